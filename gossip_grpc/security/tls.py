@@ -5,6 +5,9 @@ from __future__ import annotations
 import os
 import re
 from collections.abc import Callable, Sequence
+from importlib import import_module
+from inspect import unwrap
+from types import SimpleNamespace
 from typing import Any
 
 import grpc
@@ -47,17 +50,25 @@ def _server_configuration(credentials: Credentials) -> Any:
     return grpc.ssl_server_certificate_configuration([pair], root_certificates=credentials.authorities)
 
 
-def connect(address: str, options: Options, credentials: Credentials | grpc.ChannelCredentials | None) -> grpc.Channel:
-    """A channel; without TLS if there are no credentials, and to a Unix socket, which its file's permissions guard."""
-    channel: grpc.Channel = _channel(grpc, address, options, credentials)
+def connect(
+    address: str, options: Options, credentials: Credentials | grpc.ChannelCredentials | None, *, is_ours: bool = True
+) -> grpc.Channel:
+    """A channel; without TLS if there are no credentials, and to a Unix socket, which its file's permissions guard.
+
+    OpenTelemetry and Sentry replace the functions of gRPC that make channels. Their streams cannot be cancelled, and
+    they would record each heartbeat. So only a channel for the program's own calls is made by theirs.
+    """
+    plain = SimpleNamespace(insecure_channel=unwrap(grpc.insecure_channel), secure_channel=unwrap(grpc.secure_channel))
+    channel: grpc.Channel = _channel(plain if is_ours else grpc, address, options, credentials)
     return channel
 
 
 def connect_async(
-    address: str, options: Options, credentials: Credentials | grpc.ChannelCredentials | None
+    address: str, options: Options, credentials: Credentials | grpc.ChannelCredentials | None, *, is_ours: bool = True
 ) -> grpc.aio.Channel:
     """The same for asyncio."""
-    channel: grpc.aio.Channel = _channel(grpc.aio, address, options, credentials)
+    plain = import_module("grpc.aio._channel")
+    channel: grpc.aio.Channel = _channel(plain if is_ours else grpc.aio, address, options, credentials)
     return channel
 
 
