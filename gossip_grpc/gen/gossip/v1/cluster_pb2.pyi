@@ -644,6 +644,7 @@ class ClusterServiceGetStatusResponse(google.protobuf.message.Message):
     CERTIFICATE_EXPIRE_TIME_FIELD_NUMBER: builtins.int
     FAILURES_FIELD_NUMBER: builtins.int
     NOT_READY_REASON_FIELD_NUMBER: builtins.int
+    PROBLEMS_FIELD_NUMBER: builtins.int
     node_id: builtins.str
     """Stable name of the node."""
     generation: builtins.int
@@ -720,6 +721,10 @@ class ClusterServiceGetStatusResponse(google.protobuf.message.Message):
     def failures(self) -> google.protobuf.internal.containers.RepeatedCompositeFieldContainer[global___WorkFailures]:
         """Lasting work that has failed since the node started, in order of `work`."""
 
+    @property
+    def problems(self) -> google.protobuf.internal.containers.RepeatedScalarFieldContainer[builtins.str]:
+        """All that is wrong at the node now, the worst first: sentences for people, whose wording may change."""
+
     def __init__(
         self,
         *,
@@ -752,9 +757,10 @@ class ClusterServiceGetStatusResponse(google.protobuf.message.Message):
         certificate_expire_time: google.protobuf.timestamp_pb2.Timestamp | None = ...,
         failures: collections.abc.Iterable[global___WorkFailures] | None = ...,
         not_ready_reason: builtins.str = ...,
+        problems: collections.abc.Iterable[builtins.str] | None = ...,
     ) -> None: ...
     def HasField(self, field_name: typing.Literal["certificate_expire_time", b"certificate_expire_time", "gossip", b"gossip", "last_round_age", b"last_round_age", "storage", b"storage", "uptime", b"uptime"]) -> builtins.bool: ...
-    def ClearField(self, field_name: typing.Literal["certificate_expire_time", b"certificate_expire_time", "client_address", b"client_address", "clock", b"clock", "cluster", b"cluster", "coverage", b"coverage", "coverage_hash", b"coverage_hash", "coverage_omitted", b"coverage_omitted", "failures", b"failures", "fingerprint", b"fingerprint", "generation", b"generation", "gossip", b"gossip", "last_round_age", b"last_round_age", "last_round_peer", b"last_round_peer", "limits", b"limits", "members", b"members", "members_alive", b"members_alive", "node_id", b"node_id", "not_ready_reason", b"not_ready_reason", "origins", b"origins", "peer_address", b"peer_address", "ready", b"ready", "records", b"records", "selector", b"selector", "storage", b"storage", "strategy", b"strategy", "tombstones", b"tombstones", "tombstones_blocked", b"tombstones_blocked", "uptime", b"uptime", "version", b"version"]) -> None: ...
+    def ClearField(self, field_name: typing.Literal["certificate_expire_time", b"certificate_expire_time", "client_address", b"client_address", "clock", b"clock", "cluster", b"cluster", "coverage", b"coverage", "coverage_hash", b"coverage_hash", "coverage_omitted", b"coverage_omitted", "failures", b"failures", "fingerprint", b"fingerprint", "generation", b"generation", "gossip", b"gossip", "last_round_age", b"last_round_age", "last_round_peer", b"last_round_peer", "limits", b"limits", "members", b"members", "members_alive", b"members_alive", "node_id", b"node_id", "not_ready_reason", b"not_ready_reason", "origins", b"origins", "peer_address", b"peer_address", "problems", b"problems", "ready", b"ready", "records", b"records", "selector", b"selector", "storage", b"storage", "strategy", b"strategy", "tombstones", b"tombstones", "tombstones_blocked", b"tombstones_blocked", "uptime", b"uptime", "version", b"version"]) -> None: ...
 
 global___ClusterServiceGetStatusResponse = ClusterServiceGetStatusResponse
 
