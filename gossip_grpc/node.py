@@ -1,70 +1,36 @@
-"""A node: connects engine, driver and listeners, and starts and stops them in order.
-
-Start: read the disk, bind both ports, make the engine (it announces the addresses bound), serve peers, begin gossip,
-serve clients. Stop: report not serving, tell the peers that the node leaves and wait until some have it, stop gossip,
-close the listeners. `_open` holds all that is open, so a start that fails or is interrupted by a stop closes it.
-"""
+"""A node inside of an asyncio program: it executes the verbs of the clients itself."""
 
 from __future__ import annotations
 
 import asyncio
 import contextlib
-import dataclasses
-import os
-import random
-import secrets
-import time
-from collections.abc import AsyncGenerator, Awaitable, Coroutine, Iterable, Mapping, Sequence
-from functools import partial
-from types import TracebackType
-from typing import TYPE_CHECKING, Any, Self, TypeVar
+from collections.abc import AsyncGenerator, Iterable
+from typing import NoReturn, TypeVar
 
-from gossip_grpc.background import Background
+from gossip_grpc.bare_node import BareNode, check_files, run_loop
 from gossip_grpc.client.calls import ClientCall, Stream
 from gossip_grpc.client.failures import error_for
 from gossip_grpc.client.groups import AsyncCluster, AsyncCounters, AsyncEvents, AsyncKeyValue, AsyncSets
 from gossip_grpc.client.registrations import AsyncRegistration
 from gossip_grpc.client.results import Check, Session
 from gossip_grpc.client.verbs.discovery import registration
-from gossip_grpc.config import Config, addresses
-from gossip_grpc.core.engine import Engine, EngineSettings
-from gossip_grpc.core.members.membership import MemberChange, MemberState
-from gossip_grpc.core.state.records import Member, Origin
-from gossip_grpc.core.state.store import Store
-from gossip_grpc.discovery.registry import Registry, own_address
+from gossip_grpc.config import Config
 from gossip_grpc.errors import (
-    ConfigError,
     DeadlineError,
     GossipError,
     ProtocolError,
-    UnavailableError,
 )
-from gossip_grpc.gen.gossip.v1 import (
-    common_pb2,
-)
-from gossip_grpc.logs import get_logger
-from gossip_grpc.peers.driver import Driver
-from gossip_grpc.peers.routes import is_lost, outwards, towards, with_advertise
-from gossip_grpc.server.certificates import Certificates
-from gossip_grpc.server.health import STARTING, STOPPING, Health, health_of
-from gossip_grpc.server.listeners import Servers, Servicers
-from gossip_grpc.server.running_node import DEFAULT_PATIENCE, RunningNode, SessionWaits
-from gossip_grpc.server.statuses import STATUS, code_of
-from gossip_grpc.storage.writer import Contents, Storage
-from gossip_grpc.version import __version__
-from gossip_grpc.watch.log import KeyLog, Watchers
-from gossip_grpc.watch.views import MemberEvents
+from gossip_grpc.gen.gossip.v1 import common_pb2
+from gossip_grpc.server.running_node import DEFAULT_PATIENCE
+from gossip_grpc.server.statuses import STATUS
 from gossip_grpc.wire import common
 
-if TYPE_CHECKING:
-    from gossip_grpc.discovery.dns_port import DnsPort
-    from gossip_grpc.tracing import NodeSpans
-    from gossip_grpc.web.port import HttpPort
+__all__ = ["Node", "check_files", "run_loop"]
 
 T = TypeVar("T")
 
 
-class Node(AsyncCluster):
+class Node(BareNode, AsyncCluster):
     """A node of a cluster, embedded in a program: `async with Node(Config(...)) as node: ...`.
 
     It has the verbs of `AsyncClient` (`kv`, `counter`, `set`, `event`, `members`, `watch`, `status`, `leave` and so
@@ -76,278 +42,11 @@ class Node(AsyncCluster):
     """
 
     def __init__(self, config: Config) -> None:
-        self.config = self._given = config
-        self.limits = config.limits
-        self.started = 0.0
-        self.peer_address = ""
-        self.client_address = ""
-        self.http_address = ""
-        self.dns_address = ""
+        super().__init__(config)
         self.kv = AsyncKeyValue(self)
         self.counter = AsyncCounters(self)
         self.set = AsyncSets(self)
         self.event = AsyncEvents(self)
-        self.engine: Engine
-        self.watchers: Watchers
-        self.member_events: MemberEvents
-        self.key_log: KeyLog
-        self.driver: Driver
-        self.storage: Storage | None
-        self._contents: Contents
-        self.sessions: SessionWaits
-        self.running: RunningNode
-        self.registry: Registry
-        self._servers: Servers
-        self.background = Background(config.node_id)
-        self._log = get_logger(node_id=config.node_id)
-        self._renew()
-
-    def _renew(self) -> None:
-        """Reset everything from a former run."""
-        self._open = contextlib.AsyncExitStack()
-        self._servicers: Servicers | None = None  # set once all parts are made
-        self._process: int | None = None  # in which it runs
-        self._stop = asyncio.Event()
-        self._ready = asyncio.Event()
-        self._starting: asyncio.Task[None] | None = None
-        self._ending: asyncio.Task[None] | None = None
-        self.failure: str | None = None
-        self._is_guess = False  # where peers reach it
-        self.storage = None
-        self._http: HttpPort | None = None
-
-    async def start(self) -> None:
-        """Bind, announce, serve. If that fails, nothing stays open.
-
-        Raises:
-            ConfigError: an address or the data directory cannot be used.
-            UnavailableError: the node was stopped meanwhile.
-            RuntimeError: it runs already.
-        """
-        if self._ending is not None and self._ending.done():
-            self._renew()
-        if self._starting is not None:
-            raise RuntimeError("the node runs already; stop it before you start it again")
-        # unsupervised: awaited below
-        self._starting = asyncio.create_task(self._start())
-        if self._stop.is_set():
-            self._starting.cancel()
-        try:
-            await self._starting
-        except BaseException as error:
-            self._stop.set()
-            await self.stop()
-            task = asyncio.current_task()
-            if isinstance(error, asyncio.CancelledError) and not (task and task.cancelling()):
-                raise UnavailableError("the node was stopped while it started") from None
-            raise
-
-    async def _start(self) -> None:
-        loop = asyncio.get_running_loop()
-        self.started, self._process = loop.time(), os.getpid()
-        self._open.push_async_callback(self.background.stop)  # a call may begin more until the ports are closed
-        http = self._http = await self._open_http()
-        dns = self._bind_dns()
-        config, self._is_guess = await with_advertise(self._given)
-        self.config = config
-        self._open.push_async_callback(self._close_storage)
-        origin, store = await _whole(asyncio.to_thread(self._open_storage))
-        certificates = await _whole(asyncio.to_thread(Certificates, config))
-        self._servers = Servers(config, certificates)
-        self._open.push_async_callback(self._servers.stop)
-        if http is not None:
-            self._open.push_async_callback(http.close)
-        peer_port, client_port = self._servers.bind()
-        self.peer_address = config.peer_address(peer_port)
-        self._client_port = client_port
-        self.client_address = config.client_address(client_port) or config.client_listen
-        if self.storage is not None:
-            await _whole(asyncio.to_thread(self.storage.start, loop))
-        settings = self._settings(store)
-        self.engine = Engine(origin, self._member(), settings, random.Random(), loop.time(), store)  # noqa: S311  peers are not chosen in secret
-        self._follow_with_disk(store)
-        self.watchers = Watchers(self.limits.max_watchers, secrets.randbits(63))
-        self.member_events = MemberEvents(self.engine, self.watchers)
-        self.key_log = KeyLog(self.engine, self.watchers)
-        spans = self._spans()
-        self.driver = Driver(
-            self.engine,
-            cluster=config.cluster,
-            seeds=config.join,
-            ready=self._became_ready,
-            changed=self._member_changed,
-            applied=self.key_log.refresh,
-            step_down=self._step_down,
-            resolved=self._find_place,
-            background=self.background,
-            storage=self.storage,
-            certificates=certificates.peers,
-            spans=spans,
-        )
-        self.sessions = SessionWaits(self.driver)
-        self.running = RunningNode(
-            config,
-            driver=self.driver,
-            storage=self.storage,
-            sessions=self.sessions,
-            keys=self.key_log,
-            members=self.member_events,
-            watchers=self.watchers,
-            certificates=certificates,
-            wait_ready=self._ready.wait,
-            leave=self.leave,
-            metrics=self._metrics,
-            request_stop=self.request_stop,
-        )
-        self._tell_addresses()
-        self.registry = Registry(self.driver, config.zone)
-        self._open.callback(self.registry.close)
-        self._open.callback(self.key_log.close)
-        self._open.callback(self.member_events.log.close)  # open calls never end by themselves
-        self._open.callback(self.sessions.close)
-        self._open.push_async_callback(self.driver.stop)
-        self._servicers = Servicers(self.running, self.registry)
-        await _whole(self._servers.start(self.running, self._servicers, spans.answering if spans else None))
-        if http is not None:
-            http.open(self.running, self._servers.client_methods, self.registry)
-        self._log.info(
-            "node started",
-            cluster=config.cluster,
-            peer_address=self.peer_address,
-            client_address=self.client_address,
-            **({"generation": generation} if (generation := self.engine.store.origin.generation) else {}),
-            **({"http_address": self.http_address} if http else {}),
-            **({"dns_address": self.dns_address} if dns else {}),
-            version=__version__,
-            storage=self._storage_in_words(),
-            security=certificates.in_words(),
-        )
-        self.driver.start()
-        if dns is not None:
-            await dns.start(self.engine, config.zone, config.dns_domain)
-        if config.services_file:
-            await self._register_services(config.services_file)
-        if certificates.peers or certificates.clients or certificates.access:
-            following = partial(certificates.watch, self.driver.renew_connections, self.background.refused)
-            self.background.run("following security files", following)
-
-    async def _open_http(self) -> HttpPort | None:
-        """The HTTP port, if it is configured. It reports the state of the node from now on."""
-        if not self._given.http_listen:
-            return None
-        from gossip_grpc.web.port import HttpPort  # noqa: PLC0415  it takes time to import, and most nodes have none
-
-        http = HttpPort(self._given.http_listen, self.background, self.health)
-        self._open.push_async_callback(http.stop)
-        await http.start()
-        self.http_address = http.address
-        return http
-
-    def _spans(self) -> NodeSpans | None:
-        """Records traces, if that is on."""
-        if self.config.tracing == "off":
-            return None
-        from gossip_grpc.tracing import NodeSpans  # noqa: PLC0415  it needs an extra
-
-        return NodeSpans(self.config.node_id, code_of)
-
-    def _metrics(self) -> str:
-        """The metrics, also without an HTTP port."""
-        from gossip_grpc.web.metrics import Metrics  # noqa: PLC0415  it takes time to import, and few nodes need it
-
-        known = self._http.metrics if self._http else None
-        return (known or Metrics(self.running, self._servers.client_methods, self.registry)).text("")[0].decode()
-
-    def _bind_dns(self) -> DnsPort | None:
-        """The DNS port, if it is configured."""
-        if not self._given.dns_listen:
-            return None
-        from gossip_grpc.discovery.dns_port import DnsPort  # noqa: PLC0415  most nodes have none
-
-        dns = DnsPort(self._given.dns_listen, self.background)
-        self._open.push_async_callback(dns.stop)
-        self.dns_address = dns.address
-        return dns
-
-    async def _register_services(self, path: str) -> None:
-        """Register the services in a file once the node is ready, until it stops."""
-        from gossip_grpc.discovery import definitions  # noqa: PLC0415  few nodes have one
-
-        def address() -> Awaitable[str]:
-            return own_address(self.peer_address, "address")
-
-        with contextlib.suppress(ProtocolError):  # where this node is may turn out later
-            definitions.read(path, await address())  # a mistake in the file is a mistake in the configuration
-        file = definitions.ServicesFile(path, address, self.registry, self.background)
-        self.background.run("following the services file", partial(file.follow, self._ready.wait))
-
-    def health(self) -> Health:
-        """The state of the node, for its supervisor and the HTTP port."""
-        if self._servicers is None:
-            return STARTING
-        health = health_of(self.engine)
-        return STOPPING if health.ready and self._stop.is_set() else health
-
-    async def stop(self) -> None:
-        """Leave in order, and close everything. Does nothing if the node does not run. Interrupts a start."""
-        if self._starting is None:
-            return
-        if self._ending is None:
-            # unsupervised: awaited below
-            self._ending = asyncio.create_task(self._end(self._starting))
-        await asyncio.shield(self._ending)  # the caller may be cancelled, but the node still stops completely
-
-    async def _end(self, starting: asyncio.Task[None]) -> None:
-        self.request_stop("stopping")
-        await asyncio.wait([starting])
-        if starting.cancelled() or starting.exception() is not None:
-            await self._open.aclose()
-            return
-        self._servers.end_serving()
-        peers = await self.leave() if self.failure is None else 0
-        await self._open.aclose()
-        self._log.info("node stopped", told=peers)
-
-    async def _close_storage(self) -> None:
-        if self.storage is not None:
-            await self.storage.close()
-
-    async def leave(self) -> int:
-        """Announce that this node leaves, and return how many peers know it. The node refuses writes from now on."""
-        driver = self.driver
-        self._servers.end_serving()
-        self.registry.close()
-        while (pause := driver.step(self.engine.leave)) is not None:
-            await driver.progress(pause)
-        return len(self.engine.leave_acks)
-
-    def request_stop(self, why: str) -> None:
-        """Let `wait` return, so that the caller stops the node. Interrupts a start."""
-        if not self._stop.is_set():
-            self._log.info("stop requested", why=why)
-            self._stop.set()
-            if self._starting is not None:
-                self._starting.cancel()
-
-    async def wait(self) -> None:
-        """Wait until something asks the node to stop: a signal, or `Leave` of the API."""
-        await self._stop.wait()
-
-    async def wait_ready(self) -> None:
-        """Wait until the node accepts writes.
-
-        Raises:
-            UnavailableError: it stops before that, for example because another node runs under its name.
-        """
-        # unsupervised: awaited below
-        waits = [asyncio.create_task(event.wait()) for event in (self._ready, self._stop)]
-        try:
-            await asyncio.wait(waits, return_when=asyncio.FIRST_COMPLETED)
-        finally:
-            for wait in waits:
-                wait.cancel()
-        if not self._ready.is_set():
-            raise UnavailableError(self.failure or "the node was stopped before it was ready")
 
     async def run(self, call: ClientCall[T], /) -> T:
         """Execute one call of the clients' table. The methods of the groups use it."""
@@ -404,205 +103,14 @@ class Node(AsyncCluster):
         except ProtocolError as error:
             raise _for_users(error) from error
 
-    async def __aenter__(self) -> Self:
-        await self.start()
-        return self
-
-    async def __aexit__(
-        self, kind: type[BaseException] | None, error: BaseException | None, traceback: TracebackType | None
-    ) -> None:
-        await self.stop()
-
-    # Parts
-
-    def check_process(self) -> None:
-        """Raise UnavailableError in a forked process, which has only a copy of the node."""
-        if self._process not in (None, os.getpid()):
-            raise UnavailableError(
-                f"this node runs in the parent process; ask it from here with Client({self.client_address!r}), or "
-                "start this process with `spawn`, and a node of its own"
-            )
-
-    def _running(self) -> Servicers:
-        self.check_process()
-        if self._servicers is None:
-            raise UnavailableError("the node has not been started; use it inside of `async with Node(...) as node:`")
-        return self._servicers
-
-    def _open_storage(self) -> tuple[Origin, Store | None]:
-        """The identity of a new life of this node, and the contents of its disk, if it has one."""
-        config, now = self.config, self.started
-        generation = time.time_ns() // 1_000_000
-        new = Origin(config.node_id, generation)
-        if not config.data_dir:
-            return new, None
-        self._log.info("reading the data directory", path=config.data_dir)  # which may take a minute
-        wall_offset = time.time() - now
-        storage = Storage(config.data_dir, config.cluster, config.node_id)
-        self._contents = storage.open(generation, wall_offset)
-        self.storage = storage  # close it at the end
-        origin, clock, kept, origins, reserved, fresh = self._contents
-        if fresh:
-            return new, None
-        store = Store.load(origin, clock, kept, origins, now)
-        store.wall_offset = wall_offset
-        store.reserved = reserved
-        store.note_disk_changes(known=True)
-        kept.clear()
-        return new, store
-
-    def _follow_with_disk(self, store: Store | None) -> None:
-        storage = self.storage
-        if storage is None:
-            return
-        if store is None:
-            self.engine.store.note_disk_changes()
-
-        self.engine.writes.guard = storage.check_writable
-
-    def _storage_in_words(self) -> str:
-        if self.storage is None:
-            return "memory only: this node's state is lost when it stops, and comes back from its peers"
-        return f"{self.config.data_dir}: {'new' if self._contents.fresh else 'as it was left'}"
-
-    def _member(self) -> Member:
-        config = self.config
-        return Member(
-            incarnation=0,
-            peer_address=self.peer_address,
-            client_address=self._announced_to_clients(),
-            zone=config.zone,
-            tags=dict(config.tags),
-            version=__version__,
+    def __reduce__(self) -> NoReturn:
+        raise TypeError(
+            "a node cannot be passed to another process; pass `Client(node.client_address)`, or a Config for a node "
+            "of its own"
         )
-
-    def _settings(self, store: Store | None) -> EngineSettings:
-        config = self.config
-        # A node that it knows from its disk may have newer data, so it syncs before it accepts writes.
-        others = store is not None and any(name != config.node_id for name in store.members())
-        return EngineSettings(
-            strategy=config.strategy,
-            selector=config.selector,
-            gossip_interval=config.gossip_interval,
-            bootstrap_window=config.bootstrap_window,
-            tombstone_retention=config.tombstone_retention,
-            event_retention=config.event_retention,
-            has_seeds=bool(config.join) or others,
-            check_invariants=False,  # it takes time, and the simulator finds what is wrong
-            limits=self.limits,
-            detector=config.detector,
-        )
-
-    def _became_ready(self) -> None:
-        self._ready.set()
-        self.background.run("registering services", self.registry.adopt, ends=True)
-        self._servers.serve_clients()
-
-    def _member_changed(self, change: MemberChange) -> None:
-        self.member_events.add(change, self.driver.now())
-        own = change.node_id == self.config.node_id
-        standing = self.engine.membership.standing(change.node_id)
-        is_past = standing is not None and standing.gone is not None and standing.gone < self.started
-        if own or is_past or change.before is change.after:
-            return
-        facts = {"member": change.node_id, "cause": change.cause}
-        if change.after is None:
-            self._log.info("member forgotten", **facts)
-        elif change.after is MemberState.ALIVE and change.before is None:
-            self._log.info("member joined", member=change.node_id)
-        else:
-            level = self._log.warning if change.after in (MemberState.SUSPECT, MemberState.DEAD) else self._log.info
-            level(
-                "member has left" if change.after is MemberState.LEFT else f"member is {change.after.lower()}", **facts
-            )
-
-    def _find_place(self, seeds: Mapping[str, Sequence[str]]) -> None:
-        """Choose the advertised address again, if it was a guess, or if this host no longer has it."""
-        before = addresses.parse(self.config.advertise).host if self.config.advertise else ""
-        has_moved = bool(before) and not self._given.advertise and is_lost(before)
-        if not (self._is_guess or has_moved):
-            return
-        unplaced = dataclasses.replace(self.config, advertise=self._given.advertise)
-        try:
-            config = towards(unplaced, seeds)
-        except ConfigError as error:
-            self._is_guess = False
-            self._log.error("peers cannot call this node", error=str(error))
-            return
-        self._is_guess = config is None
-        if config is None and has_moved:
-            config = outwards(unplaced)
-        if config is None:
-            return
-        peer_address = config.peer_address(addresses.parse(self.peer_address).port)
-        if peer_address != self.peer_address:
-            self.config, self.peer_address = config, peer_address
-            self.client_address = config.client_address(self._client_port) or config.client_listen
-            self._tell_addresses()
-            self.driver.move(self.peer_address, self._announced_to_clients())
-            self.registry.move(before)
-            self._log.info(
-                "advertising another address, from which this node calls its peers now",
-                peer_address=self.peer_address,
-                client_address=self.client_address,
-            )
-
-    def _announced_to_clients(self) -> str:
-        """Where others are told that clients reach this node; empty if only its own machine does."""
-        found = self.config.client_address(self._client_port)
-        is_here = found != "" and addresses.parse(found).is_loopback
-        return "" if is_here and not addresses.parse(self.peer_address).is_loopback else found
-
-    def _tell_addresses(self) -> None:
-        self.running.peer_address, self.running.client_address = self.peer_address, self.client_address
-
-    def _step_down(self, reason: str) -> None:
-        if self.failure is None:
-            self.failure = reason
-            self._log.error("stepping down", error=reason)
-            self.request_stop("another node runs under the same id")
-
-
-async def _whole(work: Coroutine[Any, Any, T]) -> T:
-    """Do something that must not be interrupted, such as a thread's work. A cancellation is raised afterwards."""
-    # unsupervised: awaited below
-    working = asyncio.create_task(work)
-    try:
-        return await asyncio.shield(working)
-    except asyncio.CancelledError:
-        while not working.done():
-            with contextlib.suppress(asyncio.CancelledError):
-                await asyncio.wait([working])
-        raise
 
 
 def _for_users(error: ProtocolError) -> GossipError:
     """The error that a client would raise."""
     fields = {error.field: str(error)} if error.field else {}
     return error_for(STATUS[error.reason], str(error), reason=error.reason, fields=fields, metadata=error.metadata)
-
-
-async def check_files(config: Config) -> None:
-    """Read the files that a configuration names, as a node does when it starts.
-
-    Raises:
-        ConfigError: one does not serve.
-    """
-    await asyncio.to_thread(Certificates, config)
-    if not config.services_file:
-        return
-    from gossip_grpc.discovery import definitions  # noqa: PLC0415  few nodes have one
-
-    address = "127.0.0.1"
-    with contextlib.suppress(ConfigError, ProtocolError):  # where the node will be may not be known here
-        found, _ = await with_advertise(config)
-        address = await own_address(found.peer_address(0), "address")
-    definitions.read(config.services_file, address)
-
-
-def run_loop(main: Coroutine[Any, Any, T]) -> T:
-    """Run a coroutine to its end, on uvloop if it is installed."""
-    run = asyncio.run
-    with contextlib.suppress(ImportError):  # whose traceback must not precede those of the program
-        from uvloop import run  # noqa: PLC0415  an extra
-    return run(main)

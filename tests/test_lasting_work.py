@@ -16,7 +16,7 @@ from typing import Any, cast
 import pytest
 
 from gossip_grpc import Config, Node, logs
-from gossip_grpc import node as node_module
+from gossip_grpc import bare_node as node_module
 from gossip_grpc.background import Background
 from gossip_grpc.config.node_settings import Loaded
 from gossip_grpc.daemon import process

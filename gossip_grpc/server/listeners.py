@@ -9,7 +9,8 @@ import asyncio
 import contextlib
 import os
 import socket
-from collections.abc import Iterable, Iterator, Sequence
+from collections.abc import Iterable, Sequence
+from importlib import import_module
 from pathlib import Path
 from typing import Any
 
@@ -31,6 +32,7 @@ from gossip_grpc.gen.gossip.v1 import (
     pipeline_pb2,
     set_pb2,
 )
+from gossip_grpc.hosting import safe_forks
 from gossip_grpc.peers.channels import FIXED_WINDOW, RECEIVE_BYTES
 from gossip_grpc.peers.protocol import FETCH_TIMEOUT
 from gossip_grpc.security import Watched, tls
@@ -114,8 +116,6 @@ STOP_GRACE = 0.5
 
 SOCKET_UMASK = 0o117
 """Lets only the owner and the group of a socket file write to it."""
-
-_POLLING = "GRPC_POLL_STRATEGY"
 
 STALLED = 30.0
 """Seconds after which a stream ends if its caller reads nothing."""
@@ -222,8 +222,9 @@ class Servers:
         self, name: str, options: Sequence[tuple[str, int]], certificates: Watched | None, *, mutual: bool = True
     ) -> int:
         address: str = getattr(self._config, name)
-        with _safe_forks():
-            server = grpc.aio.server(options=options)
+        with safe_forks():
+            # OpenTelemetry and Sentry replace `grpc.aio.server`. Their interceptors break handlers that write.
+            server: grpc.aio.Server = import_module("grpc.aio._server").server(options=options)
         self._open.insert(0, server)  # when they are stopped: clients' before peers'
         try:
             if addresses.is_socket(address):
@@ -278,23 +279,6 @@ class Servers:
             self._node.engine.stats.refused += 1
             host = who.rpartition(":")[0]
             self._node.driver.complain("refused a peer's message", host, str(error), reason=str(error.reason))
-
-
-@contextlib.contextmanager
-def _safe_forks() -> Iterator[None]:
-    """Let gRPC wait with poll, if it begins here and nobody has chosen.
-
-    A program with a node may fork, as multiprocessing does. With epoll, gRPC crashes many of these processes (grpcio
-    1.86). gRPC reads the variable once, so programs that this one starts need not inherit it.
-    """
-    if _POLLING in os.environ:
-        yield
-        return
-    os.environ[_POLLING] = "poll"
-    try:
-        yield
-    finally:
-        del os.environ[_POLLING]
 
 
 def _bind_socket(server: grpc.aio.Server, address: str) -> int:

@@ -63,8 +63,8 @@ def channels_made(source: str) -> list[str]:
 def test_one_function_makes_all_channels() -> None:
     sources = {path: path.read_text() for path in PACKAGE.rglob("*.py")}
     named = {path: channels_made(source) for path, source in sources.items() if any(map(source.__contains__, MAKERS))}
-    made = {str(path.relative_to(PACKAGE)): sorted(names) for path, names in named.items() if names}
-    assert made == {"security/tls.py": sorted(MAKERS)}
+    made = {str(path.relative_to(PACKAGE)): set(names) for path, names in named.items() if names}
+    assert made == {"security/tls.py": MAKERS}
 
 
 @pytest.mark.parametrize(

@@ -8,7 +8,7 @@ from collections.abc import Callable
 import pytest
 
 from gossip_grpc import Node
-from gossip_grpc import node as node_module
+from gossip_grpc import bare_node as node_module
 from gossip_grpc.config import Config
 from gossip_grpc.config.addresses import Address
 from gossip_grpc.errors import ConfigError

@@ -1,0 +1,92 @@
+"""What clients and nodes must do because gRPC has one state for the whole process, which they share with its program.
+
+gRPC's asyncio has one thread that serves all event loops. A forked process lacks that thread, and cannot make another.
+So it refuses all that needs the thread, and never frees what it has inherited: gRPC would wait for the thread then.
+"""
+
+from __future__ import annotations
+
+import gc
+import logging
+import os
+import threading
+from collections.abc import Iterator
+from contextlib import contextmanager
+
+from gossip_grpc.errors import GossipError
+
+_POLLING = "GRPC_POLL_STRATEGY"
+
+
+class _Forks:
+    """Follows gRPC's asyncio through the forks of a process."""
+
+    def __init__(self) -> None:
+        self.has_asyncio = False
+        self.is_inherited = False
+        self._pausing: set[int] = set()  # threads that fork now, and have paused the garbage collector
+        os.register_at_fork(before=self._before, after_in_parent=self._resume, after_in_child=self._in_child)
+
+    def _before(self) -> None:
+        # The program may have begun it for calls of its own.
+        self.has_asyncio |= any("_poll_wrapper" in thread.name for thread in threading.enumerate())
+        if self.has_asyncio and (gc.isenabled() or self._pausing):
+            self._pausing.add(threading.get_ident())
+            gc.disable()
+
+    def _in_child(self) -> None:
+        if self.has_asyncio:
+            self.is_inherited = True
+            gc.freeze()
+        self._pausing &= {threading.get_ident()}
+        self._resume()
+
+    def _resume(self) -> None:
+        if self._pausing == {threading.get_ident()}:
+            gc.enable()
+        self._pausing.discard(threading.get_ident())
+
+
+_forks = _Forks()
+
+
+def use_asyncio(what: str) -> None:
+    """Call this before something uses gRPC's asyncio. `what` names it for the error.
+
+    Raises:
+        GossipError: it cannot work in this process.
+    """
+    if _forks.is_inherited:
+        raise GossipError(
+            f"{what} cannot work here: this process was forked after its parent had used gRPC with asyncio, as nodes "
+            "and AsyncClient do; start it with `spawn`, fork before that use, or use `Client`"
+        )
+    _forks.has_asyncio = True
+    logging.getLogger("asyncio").addFilter(_is_no_stray_wakeup)
+
+
+def _is_no_stray_wakeup(record: logging.LogRecord) -> bool:
+    """Drops two errors of gRPC that are none, in programs with several event loops.
+
+    A loop was woken for work that another one has taken, or for the end of a cancelled call whose loop is closed.
+    """
+    error = record.exc_info[1] if record.exc_info else None
+    is_stray = isinstance(error, BlockingIOError) or str(error) == "Event loop is closed"
+    return not (is_stray and "PollerCompletionQueue._handle_events" in str(record.msg))
+
+
+@contextmanager
+def safe_forks() -> Iterator[None]:
+    """Let gRPC wait with poll, if it begins here and nobody has chosen.
+
+    With epoll, gRPC crashes many forked processes (grpcio 1.86). gRPC reads the variable once, so programs that this
+    one starts need not inherit it.
+    """
+    if _POLLING in os.environ:
+        yield
+        return
+    os.environ[_POLLING] = "poll"
+    try:
+        yield
+    finally:
+        os.environ.pop(_POLLING, None)
