@@ -45,7 +45,7 @@ PYTEST = $(BIN)/pytest --numprocesses $(WORKERS) --dist worksteal --durations 10
 # The theme's advertisement of its successor is no warning of ours.
 MKDOCS := NO_MKDOCS_2_WARNING=1 $(BIN)/mkdocs
 
-.PHONY: help setup demo use-case test test-all clients soak field fuzz attack lint format buf-lint freeze surface proto proto-check docs api docs-check site site-serve \
+.PHONY: help setup demo use-case test test-all clients soak field fuzz attack lint format buf-lint freeze surface proto proto-check docs docs-check site site-serve \
   bench build image deb manifests test-deploy test-kubernetes test-upgrade package theory transcript clean
 
 help: ## Show this help
@@ -115,13 +115,10 @@ proto-check: $(VENV)/python.stamp ## Check that the committed stubs are fresh
 	$(BIN)/python proto/generate.py --check
 
 docs: $(VENV)/dev.stamp ## Generate the API, command line and configuration pages of docs/
-	$(BIN)/python -m docs.generate
-
-api: $(VENV)/dev.stamp ## Generate docs/api.md from proto/
-	$(BIN)/python -m docs.generate api
+	$(BIN)/python -m scripts.docs.generate
 
 docs-check: $(VENV)/dev.stamp ## Check that the generated pages of docs/ are fresh
-	$(BIN)/python -m docs.generate --check
+	$(BIN)/python -m scripts.docs.generate --check
 
 site: $(VENV)/dev.stamp ## Build the documentation as a site into build/site
 	@$(MKDOCS) build
@@ -133,7 +130,7 @@ bench: $(VENV)/dev.stamp ## Run the benchmarks
 	$(BIN)/python -m bench $(ARGS)
 
 theory: $(VENV)/dev.stamp ## Make the plots, outputs and tables of the pages on simulations anew (ARGS=--check compares)
-	$(BIN)/python docs/theory.py $(ARGS)
+	$(BIN)/python -m scripts.docs.simulations $(ARGS)
 
 transcript: $(VENV)/dev.stamp .tools/grpcurl-$(GRPCURL_VERSION).stamp ## Run the commands of docs/grpcurl.md anew, and put into it what they print
 	@$(WITH_TOOLS) $(BIN)/python -m tests.docs.transcripts docs/grpcurl.md

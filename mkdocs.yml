@@ -1,5 +1,5 @@
 # The site made of docs/: `make site` builds it into build/site, `make site-serve` shows it while you write.
-# docs/site_hooks.py brings in what the pages link to outside of docs/. Nothing is fetched from other hosts, neither when the
+# scripts/docs/site_hooks.py brings in what the pages link to outside of docs/. Nothing is fetched from other hosts, neither when the
 # site is built nor when it is read; it can be opened from disk too.
 site_name: gossip-grpc
 site_description: Membership, failure detection and replicated state for small clusters, over gRPC
@@ -8,13 +8,8 @@ site_dir: build/site
 use_directory_urls: false
 strict: true
 
-exclude_docs: |
-  *.py
-  pages/
-  overrides/
-
 hooks:
-  - docs/site_hooks.py
+  - scripts/docs/site_hooks.py
 watch:
   - CHANGELOG.md
   - CONTRIBUTING.md
@@ -28,16 +23,14 @@ nav:
       - Concepts: concepts.md
       - What is promised: guarantees.md
   - Use:
-      - Command line: cli.md
       - The Python client: python.md
       - Services: discovery.md
+      - Sessions: sessions.md
       - Who owns a key: ring.md
       - A node inside of your program: embedding.md
       - A session with grpcurl: grpcurl.md
       - Clients in other languages: clients.md
       - HTTP: http.md
-      - API reference: api.md
-      - Errors: errors.md
   - Use cases:
       - Overview: use-cases/index.md
       - Behind nginx: use-cases/nginx.md
@@ -49,11 +42,20 @@ nav:
       - On Kubernetes: kubernetes.md
       - Container, Debian package, systemd: packages.md
       - Security: security.md
-      - Configuration: configuration.md
       - Behind a proxy: proxies.md
       - Operations: operations.md
       - Upgrades: upgrades.md
       - Failure detection: failure-detection.md
+  - Look up:
+      - Settings: configuration.md
+      - Ports: ports.md
+      - Limits: limits.md
+      - Commands: cli.md
+      - API: api.md
+      - Errors: errors.md
+      - Metrics: metrics.md
+      - Log events: log-events.md
+      - Exit codes: exit-codes.md
       - Benchmarks: benchmarks.md
   - Build it with us:
       - Overview: learn/index.md

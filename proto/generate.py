@@ -1,6 +1,6 @@
 """Generates the stubs under gossip_grpc/gen from the schema; `--check` only says whether they are fresh.
 
-`--descriptors FILE` writes the schema itself, with its comments, for docs/pages/api.py.
+`--descriptors FILE` writes the schema itself, with its comments, for scripts/docs/schema.py.
 
 Needs nothing but the standard library: the pinned generator (requirements.txt beside this file) is installed into
 a virtual environment of its own, .cache/generator, the first time and whenever a pin changes.

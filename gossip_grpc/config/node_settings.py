@@ -1,6 +1,6 @@
 """The settings of a node, with their rules and the sources of their values.
 
-`Config` is the one table. `load`, the flags of the command line, and docs/configuration.md (by docs/generate.py) are
+`Config` is the one table. `load`, the flags of the command line, and docs/configuration.md are
 made of it. This module does not touch the network: it checks addresses as text.
 """
 
@@ -46,16 +46,16 @@ Switch = Literal["off", "on"]
 LogLevel = Literal["debug", "info", "warning", "error"]
 
 PREFIX = "GOSSIP_"
-OTHER_VARIABLES = {
-    "GOSSIP_CONFIG": "names the TOML file, if the command line does not",
-    "GOSSIP_ADDRESS": "names the node that client commands talk to",
-    "GOSSIP_TLS_CA": "names the file of the authorities that client commands trust",
-    "GOSSIP_TLS_CERT": "names the file of the certificate that client commands show",
-    "GOSSIP_TLS_KEY": "names the file of its private key",
-    "GOSSIP_TLS_NAME": "is the name that client commands expect in the certificates of nodes",
-    "GOSSIP_TOKEN": "is the token that client commands send",
-    "GOSSIP_TOKEN_FILE": "names the file of that token",
-}
+OTHER_VARIABLES = (
+    "GOSSIP_CONFIG",
+    "GOSSIP_ADDRESS",
+    "GOSSIP_TLS_CA",
+    "GOSSIP_TLS_CERT",
+    "GOSSIP_TLS_KEY",
+    "GOSSIP_TLS_NAME",
+    "GOSSIP_TOKEN",
+    "GOSSIP_TOKEN_FILE",
+)
 """Variables with that prefix that are not settings of a node."""
 
 _SERVICE_LINK = re.compile(
@@ -160,12 +160,10 @@ def _is_domain(text: str) -> bool:
 
 def _tls_file(listener: str, part: str, what: str) -> Any:
     """A file of a listener's own certificates."""
-    others = ", ".join(f"`{name}`" for name in TLS_SETTINGS[listener])
     return _setting(
         "",
         rule=FilePath(),
         help=f"PEM file with {what}. It is for the listener for {listener}s. The node loads new files while it runs.",
-        trade_off=f"Give all of {others}, or none. They win over `cluster_key_file`.",
         flag=f"--{listener}-tls-{part}",
         default="none",
     )
@@ -182,7 +180,7 @@ class Config:
     node_id: str = _setting(
         "",
         rule=Text(accepts=_is_name_or_empty, allowed=f"{_NAME}; empty for the host name"),
-        help="The node's name. It is unique in its cluster, and the same after a restart.",
+        help="The node's name: unique in its cluster, and the same after a restart.",
         trade_off="If a live node already has the name, the new one stops with exit code 4. A name that changes at "
         "every start leaves a dead member behind each time.",
         flag="--node-id",
@@ -192,8 +190,7 @@ class Config:
         "default",
         rule=Text(accepts=is_name, allowed=_NAME),
         help="The cluster's name. A node refuses nodes of other clusters before they exchange any state.",
-        trade_off="If two clusters have the same name, they merge for good as soon as one node of each meets the "
-        "other.",
+        trade_off="Two clusters of the same name merge for good as soon as their nodes meet.",
         flag="--cluster",
     )
     zone: str = _setting(
@@ -202,10 +199,9 @@ class Config:
             accepts=_is_zone,
             allowed="empty, or up to 128 printable characters",
         ),
-        help="The node's location, such as a rack or a data centre. A write crosses to each other zone about once, and "
-        "gets around within it.",
-        trade_off="If zones are too small, writes cross between them all the time. If they are too large, they hide "
-        "slow links inside.",
+        help="The node's location, such as a rack or a data centre.",
+        trade_off="A write crosses to each other zone about once. Too small: writes cross all the time. Too large: a "
+        "zone hides slow links.",
         flag="--zone",
         default="none",
     )
@@ -222,9 +218,6 @@ class Config:
         "127.0.0.1:7946",
         rule=AddressText(wildcard=True, port_zero=True),
         help="The address where the node listens for its peers. Port 0 takes any free port.",
-        trade_off="On the loopback interface, only nodes on the same machine can connect. On any other interface "
-        "everybody who reaches the machine can, so the node then wants `cluster_key_file`, `peer_tls_cert` or "
-        "`insecure`.",
         flag="--peer-listen",
     )
     client_listen: str = _setting(
@@ -232,9 +225,6 @@ class Config:
         rule=AddressText(wildcard=True, port_zero=True, socket=True),
         help="The address where the node listens for clients. Port 0 takes any free port. unix:/PATH "
         "makes a socket file, for programs of the node's user and group.",
-        trade_off="On the loopback interface, only clients on the same machine can connect. On any other interface "
-        "everybody who reaches the machine can, so the node then wants `cluster_key_file`, `client_tls_cert` or "
-        "`insecure`.",
         flag="--client-listen",
     )
     http_listen: str = _setting(
@@ -242,10 +232,8 @@ class Config:
         rule=AddressText(empty=True, wildcard=True, port_zero=True),
         help="The address where the node answers HTTP: health, metrics, and calls as JSON. The usual one is "
         "127.0.0.1:7948. Port 0 takes any free port.",
-        trade_off="The port speaks without TLS. Everybody who reaches it sees the node's health and metrics. Outside "
-        "of the loopback interface, the node needs `cluster_key_file`, `client_tls_cert` or `insecure`.",
         flag="--http-listen",
-        default="none: the node has no such port",
+        default="off",
     )
     http_origins: str = _setting(
         "",
@@ -254,9 +242,8 @@ class Config:
             allowed="empty, or origins such as https://app.example, with commas between",
             usual=_origins,
         ),
-        help="Origins of web pages whose scripts may call the node at `http_listen`, with commas between them.",
-        trade_off="Whoever opens such a page lets its scripts do at the node what he may do himself. With none, only "
-        "the node's own page gets through.",
+        help="Origins of web pages whose scripts may call the HTTP port, such as `https://app.example`.",
+        trade_off="Scripts of these pages may do at the node whatever their visitor may.",
         default="none",
     )
     dns_listen: str = _setting(
@@ -264,37 +251,29 @@ class Config:
         rule=AddressText(empty=True, wildcard=True, port_zero=True),
         help="The address where the node answers DNS questions about services and members, over UDP and TCP. The usual "
         "one is 127.0.0.1:7953. Port 0 takes any free port.",
-        trade_off="DNS asks nobody who they are. Everybody who reaches the port can ask where services are. Outside of "
-        "the loopback interface, the node needs `cluster_key_file`, `client_tls_cert` or `insecure`.",
         flag="--dns-listen",
-        default="none: the node has no such port",
+        default="off",
     )
     dns_domain: str = _setting(
         "gossip",
         rule=Text(accepts=_is_domain, allowed="a domain such as gossip.internal", usual=str.lower),
         help="The domain of all names that the node knows at `dns_listen`.",
-        trade_off="Nobody has reserved the default, so it may become a domain of the internet some day. Names below "
-        "`internal` stay private for ever.",
+        trade_off="The default is not reserved, and may become a domain of the internet. Names below `internal` stay "
+        "private.",
     )
     advertise: str = _setting(
         "",
         rule=AddressText(empty=True, port_zero=True, bare=True),
         help="The address where peers reach the node. Without a port it is the one that the node listens on.",
-        trade_off="If peers cannot reach this address, the node learns of others but is soon reported dead. The "
-        "default is a guess while no seed's name can be resolved. The node chooses again once one can, and "
-        "within seconds after this host has got another address.",
         flag="--advertise",
-        default="the address of `peer_listen`. If that is 0.0.0.0 or [::], the address from which this host calls the "
-        "seeds, or else the rest of the network",
+        default="from `peer_listen`",
     )
     advertise_client: str = _setting(
         "",
         rule=AddressText(empty=True, port_zero=True, bare=True),
         help="The address where clients reach the node. Without a port it is the one that the node listens on.",
-        trade_off="If it is wrong, clients that take addresses from the list of members cannot reach this node.",
         flag="--advertise-client",
-        default="the address of `client_listen`. If that is 0.0.0.0 or [::], it has the host of `advertise`. If only "
-        "the node's own machine can call it, others are told none",
+        default="from `client_listen`",
     )
     data_dir: str = _setting(
         "",
@@ -302,20 +281,18 @@ class Config:
         help="The directory where the node keeps its state. No other node may use it, and the node creates it if "
         "needed. `~` is the home directory. With a directory, the node acknowledges a write once it is on disk, "
         "unless the client asks for less.",
-        trade_off="Without a directory, a node that is killed loses the writes that it acknowledged in its last "
-        "moments. If no node of the cluster has one, all state is lost once none of them runs. With a directory, each "
-        "write waits for the disk.",
+        trade_off="With it, each write waits for the disk. Without it, a killed node loses its last writes, and all "
+        "state is lost once no node runs.",
         flag="--data-dir",
-        default="none: in memory only",
+        default="in memory only",
     )
     join: tuple[str, ...] = _setting(
         (),
         rule=AddressList(),
         help="The seeds: peer addresses of some nodes of the cluster. The node resolves their names again and again. "
         "Its own address may be among them, and so may a load balancer in front of the nodes.",
-        trade_off="Without seeds, the node starts a cluster of its own and waits for others to join it. If it starts "
-        "again like that, with no data directory, it takes writes before it has met the others. These may lose to "
-        "older ones, so give the first node seeds too. With a single seed, nobody can join while that seed is down.",
+        trade_off="With a single seed, nobody can join while that is down. Give the first node seeds too: after a "
+        "restart without seeds and disk it takes writes at once, and these may lose to older ones.",
         flag="--join",
         default="none",
     )
@@ -324,8 +301,8 @@ class Config:
         rule=FilePath(),
         help="The file with services that the node registers itself, for programs that cannot do so. The node takes "
         "over a new version while it runs.",
-        trade_off="Its checks may run commands as the node's user, so nobody else should be able to change it. Without "
-        "a check, a service is registered for as long as the node runs, whether its program does or not.",
+        trade_off="Its checks may run commands as the node's user, so protect the file. A service without a check "
+        "stays registered while the node runs.",
         flag="--services-file",
         default="none",
     )
@@ -334,8 +311,6 @@ class Config:
         rule=FilePath(),
         help="The file with the cluster's key, as `gossip-grpc key new` prints it. All nodes have the same key. Nodes "
         "and clients with the key speak TLS, and nobody else gets in.",
-        trade_off="Whoever has the key can be any node and any client, so protect it like a password. Without a key, "
-        "everybody who reaches a listener gets in.",
         flag="--cluster-key-file",
         default="none",
     )
@@ -344,8 +319,6 @@ class Config:
         rule=FilePath(),
         help="The file that says which client may do what. `gossip-grpc token new` adds clients to it. The node takes "
         "over a new version while it runs.",
-        trade_off="With none, whoever can connect may do everything. With one, clients that are not in it may do "
-        "nothing, and clients of a node with a cluster key need only their token, not a certificate.",
         flag="--access-file",
         default="none",
     )
@@ -353,16 +326,14 @@ class Config:
         "off",
         rule=Choice(words=get_args(Switch)),
         help="Lets the node listen to other machines without TLS.",
-        trade_off="on: everybody who reaches a listener without TLS can read, write and stop the node. Use it only in "
-        "a network that you trust as a whole. off: a node without TLS serves its own machine only.",
+        trade_off="Everybody who reaches a port can read, write and stop the node.",
         flag="--insecure",
     )
     client_tls: Switch = _setting(  # noqa: RUF009 - it makes the field
         "on",
         rule=Choice(words=get_args(Switch)),
         help="Whether clients need the cluster key, too.",
-        trade_off="on: a program beside the node needs the key or a token to call it. off: every program on the "
-        "machine can call it, and other machines cannot.",
+        trade_off="off: every program on the machine can call the node without the key, and other machines cannot.",
         flag="--client-tls",
     )
     peer_tls_cert: str = _tls_file("peer", "cert", "the node's certificate and its intermediate certificates")
@@ -373,7 +344,6 @@ class Config:
         rule=Text(accepts=_is_host_or_empty, allowed="empty, or a DNS name", usual=str.lower),
         help="The DNS name that the certificates of all nodes have. The certificate of node n1 also has the name "
         "n1.NAME.",
-        trade_off="A certificate without these names is no node's, even if the same authority signed it.",
         flag="--peer-tls-name",
         default="none",
     )
@@ -403,82 +373,70 @@ class Config:
     profile: Profile = _setting(  # noqa: RUF009 - it makes the field
         "lan",
         rule=Choice(words=tuple(PROFILES)),
-        help="Sets the intervals and timeouts together, to match the network between the nodes: lan within a data "
-        "centre, wan across the internet, local on one machine. A setting that you give yourself wins over the "
-        "profile.",
-        trade_off="If you choose local on a network, or lan across the internet, the node takes usual delays for "
-        "failures. If you choose wan within a data centre, it takes about three times as long to notice a crash.",
+        help="Sets the times to match the network. lan is for a data centre, wan for the internet, local for one "
+        "machine. A setting that you give yourself wins over the profile.",
+        trade_off="With local on a network, or lan across the internet, usual delays look like failures. With wan, a "
+        "process that hangs is noticed twice as late.",
         flag="--profile",
     )
     gossip_interval: float = _setting(
         _by_profile("gossip_interval"),
         rule=_seconds(0.01, 3600),
         help="Time between two rounds of anti-entropy that the node starts.",
-        trade_off="Too low: nodes spend processor time and traffic on comparing equal states. Too high: a write that "
-        "the rumors missed stays missing for long.",
+        trade_off="Too low: needless work and traffic. Too high: a write that the rumors missed stays missing for "
+        "long.",
         flag="--gossip-interval",
         alike=True,
     )
     bootstrap_window: float = _setting(
         10.0,
         rule=_seconds(0, 3600),
-        help="How long a starting node with seeds waits if nobody answers. After that it accepts writes, alone.",
-        trade_off="Too low: writes from before the first sync may lose to older ones. Too high: if all seeds are "
-        "down, the node refuses writes for that long.",
+        help="How long a starting node waits for its seeds, before it accepts writes alone.",
+        trade_off="Too low: early writes may lose to older ones. Too high: if all seeds are down, the node refuses "
+        "writes for that long.",
     )
     tombstone_retention: float = _setting(
         86400.0,
         rule=_seconds(1, 315_360_000),
         help="How long the node remembers deletions.",
-        trade_off="Too low: a node that was away for longer needs a full sync, which sends everything. Too high: "
-        "deletions that all nodes know take memory, and make full syncs larger.",
+        trade_off="Too low: a node that was away for longer needs a full sync. Too high: deletions take memory, and "
+        "make full syncs larger.",
         alike=True,
     )
     event_retention: float = _setting(
         60.0,
         rule=_seconds(1, 86_400),
-        help="How long the node keeps events, for subscribers that come late and for nodes that were cut off.",
-        trade_off="Too low: a node that was cut off for longer misses events. Too high: every node holds all events "
-        "of that time in memory.",
+        help="How long the node keeps events.",
+        trade_off="Too low: late subscribers, and nodes that were cut off, miss events. Too high: events take memory.",
         alike=True,
     )
     heartbeat_interval: float = _setting(
         _by_profile("heartbeat_interval"),
         rule=_seconds(0.01, 60),
-        help="How often the node sends a heartbeat. Its monitors get one in turn. It has at most 3, whatever the "
-        "cluster's size.",
-        trade_off="A monitor doubts after mean + acceptable_pause + 5.6 * deviation seconds of silence, "
-        "where the mean gap is about heartbeat_interval times the number of monitors. "
-        "Too low: heartbeats use processor time and traffic. Too high: a crash is noticed that much later. Give all "
-        "nodes the same value: a monitor expects its own interval from others until it has learned theirs.",
+        help="Time between two heartbeats.",
+        trade_off="Too low: needless work and traffic. Too high: a silent member is noticed later.",
         alike=True,
     )
     acceptable_pause: float = _setting(
         _by_profile("acceptable_pause"),
         rule=_seconds(0.05, 600),
-        help="How long a member may be silent beyond the usual gap without any doubt, for example during garbage "
-        "collection or on a busy machine. It is added to the mean from which phi is computed. A monitor waits for the "
-        "answer to a probe for 0.3 times as long, and for 0.075 times as long if the connection to the member has "
-        "ended. A suspect with one monitor only, as in a cluster of two, is dead after 0.75 times as long.",
+        help="How long a member may be silent beyond the usual gap.",
         trade_off="Too low: monitors accuse members that pause or are far away. Too high: a process that hangs is "
-        "noticed that much later. Crashes are noticed as soon as before, since they end connections.",
+        "noticed later.",
         alike=True,
     )
     reap_after: float = _setting(
         _DETECTOR.reap_after,
         rule=_seconds(1, 315_360_000),
-        help="How long the node remembers a member that is dead or has left. The time starts with the last "
-        "accusation, or when the member left. Until then the node tries to reach it now and then.",
-        trade_off="Too low: the two sides of a longer partition forget each other. Then only seeds bring them "
-        "together, and a node without seeds on the other side stays away. Too high: lists of members are full of "
-        "those that will not come back.",
+        help="How long the node remembers a member after its last accusation, or after it left.",
+        trade_off="Too low: the sides of a longer partition forget each other, and only seeds bring them together. Too "
+        "high: lists are full of former members.",
         alike=True,
     )
     log_format: LogFormat = _setting(  # noqa: RUF009 - it makes the field
         "auto",
         rule=Choice(words=get_args(LogFormat)),
         help="Format of the log on stderr. auto is console on a terminal, and json elsewhere.",
-        trade_off="json is for machines, and hard to read. console is for people, and its format may change.",
         flag="--log-format",
         live=True,
     )
@@ -486,51 +444,44 @@ class Config:
         "info",
         rule=Choice(words=get_args(LogLevel)),
         help="The least important events that are logged.",
-        trade_off="Too low (debug): several lines in each round, which costs time. Too high (error): you miss the "
-        "warnings that announce trouble.",
+        trade_off="debug logs several lines in each round. error hides the warnings that announce trouble.",
         flag="--log-level",
         live=True,
     )
     tracing: Switch = _setting(  # noqa: RUF009 - it makes the field
         "off",
         rule=Choice(words=get_args(Switch)),
-        help="Records calls whose client sends a trace of OpenTelemetry, and the way of their writes from node to "
-        "node.",
-        trade_off="on: the node needs the extra `otel`, and a collector that takes its spans (see docs/operations.md). "
-        "Calls without a trace cost nothing. off: traces end at the client.",
+        help="Records the traces of OpenTelemetry that clients begin.",
     )
     max_value_bytes: int = _setting(
         _LIMITS.max_value_bytes,
         rule=Number(kind=int, low=1, high=2 * 1024 * 1024, unit="bytes"),
         help="Largest value of a register that clients may write.",
-        trade_off="Too low: the node refuses clients' writes. Too high: one value delays everything else on its "
-        "connection, and the first write of a node goes along all links.",
+        trade_off="Too low: writes are refused. Too high: one value delays everything else on its connection.",
         alike=True,
     )
     max_records: int = _setting(
         _LIMITS.max_records,
         rule=Number(kind=int, low=1, high=1_000_000_000),
-        help="Most records that the node holds. It then refuses writes that would add one. Each 512 bytes of a value "
-        "count as one more.",
-        trade_off="Too low: the node refuses writes though there is memory. Too high: the node runs out of memory "
-        "first, and is killed.",
+        help="Most records that the node holds.",
+        trade_off="Too low: writes are refused though there is memory. Too high: the node runs out of memory, and is "
+        "killed.",
         alike=True,
     )
     max_watchers: int = _setting(
         _LIMITS.max_watchers,
         rule=Number(kind=int, low=0, high=100_000),
-        help="Most clients that may watch at a time. It counts watchers of members, entries, counters and sets "
-        "together.",
-        trade_off="Too low: the node refuses clients. Too high: when much changes at once, the node is busy with "
-        "telling all watchers. It disconnects those that fall behind, and gives them a token to continue with.",
+        help="Most watches and subscriptions at a time.",
+        trade_off="Too low: watchers are refused. Too high: when much changes, watchers fall behind and are "
+        "disconnected.",
     )
     max_connection_age: float = _setting(
         3600.0,
         rule=_seconds(0, 604_800),
-        help="Age at which a client's connection accepts no new calls, give or take a tenth. The client opens another "
-        "connection for its next calls, and resolves the node's name again. Calls in progress continue. 0 means never.",
-        trade_off="Too low: clients open new connections again and again. Too high: clients that reach the cluster by "
-        "one name, or through a load balancer, stay with their nodes, and new nodes have nothing to do.",
+        help="Age, give or take a tenth, at which a client must connect anew; 0 means never. Calls in progress "
+        "continue.",
+        trade_off="Too low: many new connections. Too high: new nodes behind one name or a load balancer get no "
+        "clients.",
     )
 
     def __post_init__(self) -> None:

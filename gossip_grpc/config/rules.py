@@ -39,7 +39,7 @@ class SettingRule:
     Attributes:
         rule: the rule for its value.
         help: what the setting does.
-        trade_off: what goes wrong if it is too low, too high, or badly chosen.
+        trade_off: what goes wrong if it is too low, too high, or badly chosen; empty if a page of its own says that.
         flag: its flag of `gossip-grpc node`; empty if it has none.
         default: its default in words, if the value itself is not enough.
         live: whether a running node applies a new value when it reloads its configuration.
@@ -48,7 +48,7 @@ class SettingRule:
 
     rule: Rule
     help: str
-    trade_off: str
+    trade_off: str = ""
     flag: str = ""
     default: str = ""
     live: bool = False

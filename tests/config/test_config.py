@@ -10,7 +10,6 @@ from typing import Any
 
 import pytest
 
-from docs.pages import configuration
 from gossip_grpc.config import Config, load
 from gossip_grpc.config.node_settings import OTHER_VARIABLES, PROFILES, SETTINGS, TLS_SETTINGS, Loaded, defaults
 from gossip_grpc.config.retired import RETIRED
@@ -712,20 +711,22 @@ def test_the_largest_record_allowed_fits_into_a_message_beside_a_full_chunk() ->
 def test_every_setting_says_what_it_is_and_what_it_trades(name: str) -> None:
     setting = SETTINGS[name]
     assert re.fullmatch(r"[A-Z].*\.", setting.help)
-    assert re.fullmatch(r"[A-Za-z].*\.", setting.trade_off)
+    assert re.fullmatch(r"([A-Za-z].*\.)?", setting.trade_off)
     if isinstance(setting.rule, Number):
         assert "Too low:" in setting.trade_off
         assert "Too high:" in setting.trade_off
     assert setting.flag in ("", "--tag", f"--{name.replace('_', '-')}")
 
 
+PAGE = Path(__file__).parents[2] / "docs" / "configuration.md"
+
+
 def test_the_documentation_names_every_setting_once() -> None:
-    headings = re.findall(r"^### (.*)$", configuration.markdown(), re.MULTILINE)
-    assert headings == list(SETTINGS)
+    assert re.findall(r'<a id="(\w+)">', PAGE.read_text()) == list(SETTINGS)
 
 
 def test_the_examples_of_the_documentation_load(tmp_path: Path) -> None:
-    text = configuration.markdown()
+    text = PAGE.read_text()
     [example] = re.findall(r"```toml\n(.*?)```", text, re.DOTALL)
     variables = dict(re.findall(r"`(GOSSIP_[A-Z]+)=([^`]+)`", text))
     result = loaded(file=toml(tmp_path, example))

@@ -12,9 +12,8 @@ from pathlib import Path
 import click
 import pytest
 
-from docs.generate import PAGES
-from docs.pages.text import anchor
 from gossip_grpc.cli.root import root
+from scripts.docs.generate import filled
 
 ROOT = Path(__file__).parents[2]
 OUTSIDE = ["README.md", "CONTRIBUTING.md", "CHANGELOG.md", "examples/clients/README.md"]
@@ -27,15 +26,15 @@ def run(tree: Path, *command: str) -> subprocess.CompletedProcess[str]:
     )
 
 
-def check(tree: Path, *pages: str) -> subprocess.CompletedProcess[str]:
-    return run(tree, "docs.generate", "--check", *pages)
+def generate(tree: Path, *arguments: str) -> subprocess.CompletedProcess[str]:
+    return run(tree, "scripts.docs.generate", *arguments)
 
 
 @pytest.fixture
 def tree(tmp_path: Path) -> Path:
     """A copy of the documentation and the schema that shares everything else with the working tree."""
     for entry in ROOT.iterdir():
-        if entry.name in ("docs", "proto"):
+        if entry.name in ("docs", "proto", "scripts"):
             shutil.copytree(entry, tmp_path / entry.name, ignore=shutil.ignore_patterns("__pycache__"))
         else:
             (tmp_path / entry.name).symlink_to(entry)
@@ -43,133 +42,57 @@ def tree(tmp_path: Path) -> Path:
     return tmp_path
 
 
-# Generated pages
+# Generated tables
 
 
-def test_the_generated_pages_are_fresh() -> None:
-    done = check(ROOT)
-    assert done.returncode == 0, done.stdout + done.stderr
+def test_the_generated_tables_are_fresh() -> None:
+    done = generate(ROOT, "--check")
+    assert done.returncode == 0, done.stderr
 
 
-def test_a_comment_of_the_schema_that_changes_makes_the_api_reference_stale(tree: Path) -> None:
+def test_a_comment_of_the_schema_that_changes_makes_its_page_stale_until_it_is_generated(tree: Path) -> None:
     schema = tree / "proto" / "gossip" / "v1" / "kv.proto"
-    schema.write_text(schema.read_text().replace("// The entry asked for. Always set.", "// The entry. Always set."))
+    schema.write_text(schema.read_text().replace("// Reads one key.", "// Fetches one key."))
 
-    done = check(tree)
+    done = generate(tree, "--check", "docs/api.md")
 
-    assert done.returncode == 1
-    assert done.stdout.splitlines() == ["stale: docs/api.md"]
-    assert "run `make docs` and commit" in done.stderr
-
-
-def test_pages_that_were_edited_by_hand_are_stale_until_they_are_generated_again(tree: Path) -> None:
-    paths = [tree / "docs" / f"{page}.md" for page in PAGES]
-    fresh = [path.read_text() for path in paths]
-    for path, text in zip(paths, fresh, strict=True):
-        path.write_text(text + "\nOne more line.\n")
-    assert check(tree).stdout.splitlines() == [f"stale: docs/{page}.md" for page in PAGES]
-
-    assert run(tree, "docs.generate").stdout.splitlines() == [f"written: docs/{page}.md" for page in PAGES]
-
-    assert [path.read_text() for path in paths] == fresh
+    assert (done.returncode, done.stderr) == (1, "api.md is stale: run `make docs` and commit\n")
+    assert generate(tree, "docs/api.md").stdout == "written: api.md\n"
+    assert "| `Get` | Fetches one key. | `key`, `session` |" in (tree / "docs" / "api.md").read_text()
 
 
-def test_what_has_no_comment_is_refused_and_named(tree: Path) -> None:
+def test_a_field_without_a_comment_is_refused(tree: Path) -> None:
     with (tree / "proto" / "gossip" / "v1" / "common.proto").open("a") as schema:
         schema.write("\n// Added.\nmessage Added {\n  string bare = 1;\n}\n")
-    done = check(tree, "api")
+    done = generate(tree, "docs/api.md")
     assert done.returncode == 2
-    assert "gossip/v1/common.proto" in done.stderr
-    assert "has no comment" in done.stderr
+    assert re.search(r"common.proto:\d+ has no comment", done.stderr)
 
 
-ODD = """
-// First * paragraph_ with <angles>, `a*b_c<d>` and 2 * 3. See `Session`, `Put`, Watch of KeyValueService and
-// EventService; the node's `max_value_bytes`.
-//
-// A list:
-//
-// - one
-// - two, `Odd` itself
-message Odd {
-  reserved 9;
-  reserved "old";
-  option deprecated = true;
-  // Gone soon.
-  string soon = 1 [deprecated = true];
-  // Maybe.
-  optional uint64 maybe = 2;
-  // Some of them.
-  //
-  // At most two.
-  repeated Dot some = 3;
-  // By name.
-  map<string, Value> named = 4;
-  // Either way.
-  oneof way {
-    // By text.
-    string text = 5;
-    // By state.
-    OddState state = 6;
-  }
-}
-
-// States.
-enum OddState {
-  // None.
-  ODD_STATE_UNSPECIFIED = 0;
-  // Former.
-  ODD_STATE_FORMER = 1 [deprecated = true];
-}
-"""
-
-TOLD = """\
-**Deprecated.**
-
-First * paragraph\\_ with &lt;angles>, `a*b_c<d>` and 2 * 3. See [`Session`](#session), `Put`, [Watch of
-KeyValueService](#keyvalueservicewatch) and [EventService](#eventservice); the node's
-[`max_value_bytes`](configuration.md#max_value_bytes).
-
-A list:
-
-- one
-- two, `Odd` itself
-
-- `soon` (string, 1, **deprecated**): Gone soon.
-- `maybe` (optional uint64, 2): Maybe.
-- `some` (repeated [Dot](#dot), 3): Some of them.
-
-    At most two.
-- `named` (map from string to [Value](#value), 4): By name.
-- one of these, `way`: Either way.
-    - `text` (string, 5): By text.
-    - `state` ([OddState](#oddstate), 6): By state.
-
-Not to be used again: 9, `old`."""
+def test_a_row_takes_its_facts_from_the_code_and_keeps_its_words() -> None:
+    page = (ROOT / "docs" / "errors.md").read_text()
+    wrong = page.replace("`NO_DISK`<br>FAILED_PRECONDITION", "`NO_DISK`<br>INTERNAL")
+    assert wrong != page
+    assert filled(wrong) == page
 
 
-def test_all_that_a_schema_may_hold_is_told(tree: Path) -> None:
-    with (tree / "proto" / "gossip" / "v1" / "common.proto").open("a") as schema:
-        schema.write(ODD)
-
-    assert run(tree, "docs.generate", "api").returncode == 0
-
-    text = (tree / "docs" / "api.md").read_text()
-    [odd] = re.findall(r"^### Odd\n\n(.*?)(?=^##)", text, re.MULTILINE | re.DOTALL)
-    assert odd.rstrip() == TOLD
-    assert "- `ODD_STATE_FORMER` (1, **deprecated**): Former.\n" in text
+def test_an_error_that_nobody_has_explained_is_refused() -> None:
+    page = re.sub(r"\| `NO_DISK`.*\n", "", (ROOT / "docs" / "errors.md").read_text())
+    with pytest.raises(ValueError, match="add a row for `NO_DISK`"):
+        filled(page)
 
 
-def test_the_api_reference_names_every_message_once() -> None:
-    text = (ROOT / "docs" / "api.md").read_text()
-    headings = re.findall(r"^#+ (\w+)$", text, re.MULTILINE)
-    messages = {
-        name
-        for path in (ROOT / "proto" / "gossip" / "v1").glob("*.proto")
-        for name in re.findall(r"^(?:message|enum|service) (\w+)", path.read_text(), re.MULTILINE)
-    }
-    assert len(headings) == len(set(headings))
-    assert messages == set(headings)
+def test_the_api_reference_has_every_service_for_clients() -> None:
+    schema = "".join(path.read_text() for path in (ROOT / "proto").rglob("*.proto"))
+    headings = re.findall(r"^## (\w+Service)$", (ROOT / "docs" / "api.md").read_text(), re.MULTILINE)
+    assert {*headings, "PeerService"} == set(re.findall(r"^service (\w+)", schema, re.MULTILINE))
+
+
+def test_every_metric_that_is_promised_has_a_row() -> None:
+    facts = (ROOT / "tests" / "surface" / "facts.txt").read_text()
+    promised = re.findall(r"^metric (gossip_\w+?)(?:_count|_sum|_bucket)?:", facts, re.MULTILINE)
+    rows = re.findall(r"^\| `(\w+)`", (ROOT / "docs" / "metrics.md").read_text(), re.MULTILINE)
+    assert set(rows) == set(promised)
 
 
 # The site
@@ -211,7 +134,8 @@ def test_links_that_lead_nowhere_end_the_build(tree: Path) -> None:
 
 def anchors(path: Path) -> set[str]:
     text = re.sub(r"```.*?```", "", path.read_text(), flags=re.DOTALL)
-    return {anchor(re.sub(r"[`*]", "", heading)) for heading in re.findall(r"^#+ (.*)$", text, re.MULTILINE)}
+    headings = re.findall(r"^#+ (.*)$", text, re.MULTILINE) + re.findall(r'<a id="(\w+)">', text)
+    return {re.sub(r"[^\w\- ]", "", heading).lower().replace(" ", "-") for heading in headings}
 
 
 PAGES_READ = [ROOT / name for name in OUTSIDE] + sorted((ROOT / "docs").rglob("*.md"))

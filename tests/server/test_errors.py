@@ -1,12 +1,11 @@
 """Each reason for which a call fails, brought about at a running node, and what its caller is told over gRPC.
 
-What gRPC refuses by itself is here too, and the table in docs/errors.md.
+What gRPC refuses by itself is here too.
 """
 
 from __future__ import annotations
 
 import asyncio
-import re
 import sqlite3
 from collections.abc import AsyncIterator, Awaitable, Callable, Coroutine, Sequence
 from contextlib import asynccontextmanager
@@ -42,8 +41,6 @@ from tests.nodes import config
 from tests.ports import closed_port
 from tests.processes import DEADLINE
 from tests.samples import member
-
-ERRORS = Path(__file__).parents[2] / "docs" / "errors.md"
 
 GET = "gossip.v1.KeyValueService/Get"
 PUT = "gossip.v1.KeyValueService/Put"
@@ -499,27 +496,5 @@ async def test_a_message_too_large_for_grpc_is_refused_by_grpc(made: Bench, meth
     await made.node.kv.put("still", "here")
 
 
-# The table
-
-
-@dataclass
-class Row:
-    code: str
-    retry: str
-
-
-def table() -> dict[str, Row]:
-    rows = {}
-    for line in ERRORS.read_text().splitlines():
-        if found := re.match(r"\| `([A-Z_]+)`<br>([A-Z_]+)(?:<br>again in (\d+ s))? \|", line):
-            assert found[1] not in rows, f"{found[1]} is there twice"
-            rows[found[1]] = Row(found[2], found[3] or "-")
-    return rows
-
-
-def test_the_table_has_every_reason_with_its_code_and_whether_to_retry() -> None:
-    assert table() == {
-        str(reason): Row(code.name, f"{RETRY_SECONDS[reason]} s" if reason in RETRY_SECONDS else "-")
-        for reason, code in STATUS.items()
-    }
+def test_every_reason_has_a_code() -> None:
     assert set(STATUS) == set(Reason)

@@ -162,7 +162,9 @@ def _log(tree: Path) -> Iterator[str]:
         for path in sorted((tree / "gossip_grpc").rglob("*.py"))
         for text in re.findall(r'"([^"\n]+)"', path.read_text(encoding="utf-8"))
     )
-    pages = "".join((tree / "docs" / page).read_text(encoding="utf-8") for page in ("operations.md", "security.md"))
+    pages = "".join(
+        (tree / "docs" / page).read_text(encoding="utf-8") for page in ("log-events.md", "operations.md", "security.md")
+    )
     named = {" ".join(words.split()) for words in re.findall(r"`([a-z]+\s[a-z;\s]+)`", pages)}
     yield from (f"log {words}" for words in named if words in texts)
 

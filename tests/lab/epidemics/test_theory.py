@@ -2,13 +2,11 @@
 
 from __future__ import annotations
 
-import importlib.util
 import json
 import math
 import re
 import subprocess
 import sys
-import types
 from pathlib import Path
 
 import pytest
@@ -16,6 +14,7 @@ import pytest
 from gossip_grpc.core.state.digests import Strategy
 from gossip_grpc.lab.epidemics import plots, theory
 from gossip_grpc.lab.epidemics.plots import Panel, Series
+from scripts.docs import simulations
 
 ROOT = Path(__file__).parents[3]
 PUSH, PULL, PUSH_PULL = Strategy.PUSH, Strategy.PULL, Strategy.PUSH_PULL
@@ -123,22 +122,14 @@ def test_a_plot_without_a_positive_value_on_a_logarithmic_axis_is_empty_and_no_f
 # --- docs/theory.md ---
 
 
-def load() -> types.ModuleType:
-    spec = importlib.util.spec_from_file_location("theory_page", ROOT / "docs/theory.py")
-    assert spec is not None
-    assert spec.loader is not None
-    module = importlib.util.module_from_spec(spec)
-    spec.loader.exec_module(module)
-    return module
-
-
-PAGE = load()
 TEXT = (ROOT / "docs/theory.md").read_text(encoding="utf-8")
 SHOWN = set(re.findall(r"\(images/theory/(.*?)\)", TEXT))
 
 
 def test_every_plot_is_shown_and_is_made_by_a_command_on_the_page() -> None:
-    made = {word.rpartition("/")[2] for command in PAGE.commands(TEXT) for word in command.split() if ".svg" in word}
+    made = {
+        word.rpartition("/")[2] for command in simulations.commands(TEXT) for word in command.split() if ".svg" in word
+    }
     there = {path.name for path in (ROOT / "docs/images/theory").iterdir()}
     assert made == there == SHOWN
     assert len(made) >= 10
@@ -149,16 +140,16 @@ def test_a_plot_of_the_page_is_small_and_has_no_date(name: str) -> None:
     path = ROOT / "docs/images/theory" / name
     assert path.stat().st_size < 100_000
     assert "dc:date" not in path.read_text()
-    assert PAGE.data_of(path)
+    assert simulations.data_of(path)
 
 
 @pytest.mark.long
 @pytest.mark.parametrize("name", ["zones.svg", "course.svg", "interval.svg"])
 def test_a_plot_and_an_output_of_the_page_are_what_their_command_makes(name: str, tmp_path: Path) -> None:
     """Those that take no time; `make theory ARGS=--check` compares all."""
-    (block,) = (match for match in PAGE._BLOCK.finditer(TEXT) if name in match[1])
-    printed = PAGE.run(block[1], tmp_path)
-    assert PAGE.data_of(tmp_path / name) == PAGE.data_of(ROOT / "docs/images/theory" / name)
+    (block,) = (match for match in simulations._BLOCK.finditer(TEXT) if name in match[1])
+    printed = simulations.run(block[1], tmp_path)
+    assert simulations.data_of(tmp_path / name) == simulations.data_of(ROOT / "docs/images/theory" / name)
     assert block[2] in ("", printed)
 
 
@@ -201,10 +192,12 @@ def test_outputs_and_tables_of_the_page_are_filled_in() -> None:
 
 def test_every_plot_of_failure_detection_is_small_and_is_made_by_a_command_on_its_page() -> None:
     text = (ROOT / "docs/failure-detection.md").read_text(encoding="utf-8")
-    made = {word.rpartition("/")[2] for command in PAGE.commands(text) for word in command.split() if ".svg" in word}
+    made = {
+        word.rpartition("/")[2] for command in simulations.commands(text) for word in command.split() if ".svg" in word
+    }
     there = {path.name: path for path in (ROOT / "docs/images/failure-detection").iterdir()}
     assert made == there.keys() == set(re.findall(r"\(images/failure-detection/(.*?)\)", text))
-    assert all(path.stat().st_size < 100_000 and PAGE.data_of(path) for path in there.values())
+    assert all(path.stat().st_size < 100_000 and simulations.data_of(path) for path in there.values())
 
 
 # --- light for those who do without ---

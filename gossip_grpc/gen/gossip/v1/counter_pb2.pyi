@@ -92,7 +92,7 @@ class CounterServiceGetRequest(google.protobuf.message.Message):
     KEY_FIELD_NUMBER: builtins.int
     SESSION_FIELD_NUMBER: builtins.int
     key: builtins.str
-    """The key: UTF-8, 1 to 512 bytes (the node's `max_key_bytes`)."""
+    """The key: UTF-8, 1 to 512 bytes."""
     @property
     def session(self) -> gossip_grpc.gen.gossip.v1.common_pb2.Session:
         """The answer shows at least what this session has seen. The node waits until it has the session's writes, for as long
@@ -150,7 +150,7 @@ class CounterServiceAddRequest(google.protobuf.message.Message):
     DURABILITY_FIELD_NUMBER: builtins.int
     REQUEST_ID_FIELD_NUMBER: builtins.int
     key: builtins.str
-    """The key: UTF-8, 1 to 512 bytes (the node's `max_key_bytes`)."""
+    """The key: UTF-8, 1 to 512 bytes."""
     amount: builtins.int
     """What to add. Negative to subtract; 0 changes nothing."""
     durability: gossip_grpc.gen.gossip.v1.common_pb2.Durability.ValueType
@@ -225,7 +225,7 @@ class CounterServiceResetRequest(google.protobuf.message.Message):
     SESSION_FIELD_NUMBER: builtins.int
     DURABILITY_FIELD_NUMBER: builtins.int
     key: builtins.str
-    """The key: UTF-8, 1 to 512 bytes (the node's `max_key_bytes`)."""
+    """The key: UTF-8, 1 to 512 bytes."""
     durability: gossip_grpc.gen.gossip.v1.common_pb2.Durability.ValueType
     """How safe the write must be before the node answers. Default: the best that the node offers."""
     @property
@@ -282,7 +282,7 @@ class CounterServiceListRequest(google.protobuf.message.Message):
     PAGE_TOKEN_FIELD_NUMBER: builtins.int
     SESSION_FIELD_NUMBER: builtins.int
     prefix: builtins.str
-    """Only keys that begin with this. At most 512 bytes (the node's `max_key_bytes`). Default: all keys."""
+    """Only keys that begin with this. At most 512 bytes. Default: all keys."""
     page_size: builtins.int
     """Most counters in one page, at most 10,000. Default: 1,000. A page may hold fewer, because it ends at 1 MiB."""
     page_token: builtins.str
@@ -338,7 +338,7 @@ class CounterServiceWatchRequest(google.protobuf.message.Message):
     RESUME_TOKEN_FIELD_NUMBER: builtins.int
     SESSION_FIELD_NUMBER: builtins.int
     prefix: builtins.str
-    """Only keys that begin with this. At most 512 bytes (the node's `max_key_bytes`). Default: all keys."""
+    """Only keys that begin with this. At most 512 bytes. Default: all keys."""
     resume_token: builtins.str
     """As in Watch of KeyValueService. Empty to begin."""
     @property

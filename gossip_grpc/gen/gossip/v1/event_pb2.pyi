@@ -134,9 +134,9 @@ class EventServicePublishRequest(google.protobuf.message.Message):
     SESSION_FIELD_NUMBER: builtins.int
     REQUEST_ID_FIELD_NUMBER: builtins.int
     topic: builtins.str
-    """The topic: UTF-8, 1 to 512 bytes (the node's `max_key_bytes`), without `*`."""
+    """The topic: UTF-8, 1 to 512 bytes, without `*`."""
     ordering_key: builtins.str
-    """Passed on to subscribers, which may divide their work by it. At most 512 bytes (the node's `max_key_bytes`). Events
+    """Passed on to subscribers, which may divide their work by it. At most 512 bytes. Events
     of one origin are in order whatever their keys. To have all events of a key in order, publish them at one node.
     """
     request_id: builtins.str
@@ -146,7 +146,7 @@ class EventServicePublishRequest(google.protobuf.message.Message):
     """
     @property
     def payload(self) -> gossip_grpc.gen.gossip.v1.common_pb2.Value:
-        """The content. Required, with one of its kinds set. May be empty, at most 64 KiB (the node's `max_event_bytes`)."""
+        """The content. Required, with one of its kinds set. May be empty, at most 64 KiB."""
 
     @property
     def session(self) -> gossip_grpc.gen.gossip.v1.common_pb2.Session:

@@ -130,7 +130,7 @@ class KeyValueServiceGetRequest(google.protobuf.message.Message):
     KEY_FIELD_NUMBER: builtins.int
     SESSION_FIELD_NUMBER: builtins.int
     key: builtins.str
-    """The key: UTF-8, 1 to 512 bytes (the node's `max_key_bytes`)."""
+    """The key: UTF-8, 1 to 512 bytes."""
     @property
     def session(self) -> gossip_grpc.gen.gossip.v1.common_pb2.Session:
         """The answer shows at least what this session has seen. The node waits until it has the session's writes, for as long
@@ -189,7 +189,7 @@ class KeyValueServicePutRequest(google.protobuf.message.Message):
     TTL_FIELD_NUMBER: builtins.int
     NODE_BOUND_FIELD_NUMBER: builtins.int
     key: builtins.str
-    """The key: UTF-8, 1 to 512 bytes (the node's `max_key_bytes`)."""
+    """The key: UTF-8, 1 to 512 bytes."""
     durability: gossip_grpc.gen.gossip.v1.common_pb2.Durability.ValueType
     """How safe the write must be before the node answers. Default: the best that the node offers."""
     node_bound: builtins.bool
@@ -268,7 +268,7 @@ class KeyValueServiceDeleteRequest(google.protobuf.message.Message):
     SESSION_FIELD_NUMBER: builtins.int
     DURABILITY_FIELD_NUMBER: builtins.int
     key: builtins.str
-    """The key: UTF-8, 1 to 512 bytes (the node's `max_key_bytes`)."""
+    """The key: UTF-8, 1 to 512 bytes."""
     durability: gossip_grpc.gen.gossip.v1.common_pb2.Durability.ValueType
     """How safe the write must be before the node answers. Default: the best that the node offers."""
     @property
@@ -329,7 +329,7 @@ class KeyValueServiceListRequest(google.protobuf.message.Message):
     PAGE_TOKEN_FIELD_NUMBER: builtins.int
     SESSION_FIELD_NUMBER: builtins.int
     prefix: builtins.str
-    """Only keys that begin with this. At most 512 bytes (the node's `max_key_bytes`). Default: all keys."""
+    """Only keys that begin with this. At most 512 bytes. Default: all keys."""
     page_size: builtins.int
     """Most entries in one page, at most 10,000. Default: 1,000. A page may hold fewer, because it ends at 1 MiB. Only an
     empty `next_page_token` ends the listing.
@@ -388,7 +388,7 @@ class PutManyEntry(google.protobuf.message.Message):
     TTL_FIELD_NUMBER: builtins.int
     NODE_BOUND_FIELD_NUMBER: builtins.int
     key: builtins.str
-    """The key: UTF-8, 1 to 512 bytes (the node's `max_key_bytes`)."""
+    """The key: UTF-8, 1 to 512 bytes."""
     node_bound: builtins.bool
     """Whether the value is bound to this node, as in Put. Default: false."""
     @property
@@ -484,7 +484,7 @@ class KeyValueServiceWatchRequest(google.protobuf.message.Message):
     RESUME_TOKEN_FIELD_NUMBER: builtins.int
     SESSION_FIELD_NUMBER: builtins.int
     prefix: builtins.str
-    """Only keys that begin with this. At most 512 bytes (the node's `max_key_bytes`). Default: all keys."""
+    """Only keys that begin with this. At most 512 bytes. Default: all keys."""
     resume_token: builtins.str
     """The last `resume_token` that was received, with the same prefix. The node then sends only what came after it. If it
     has forgotten that, or if the token is of another node, RESET and a snapshot come first. Empty to begin.

@@ -94,7 +94,7 @@ class SetServiceGetRequest(google.protobuf.message.Message):
     PAGE_TOKEN_FIELD_NUMBER: builtins.int
     SESSION_FIELD_NUMBER: builtins.int
     key: builtins.str
-    """The key: UTF-8, 1 to 512 bytes (the node's `max_key_bytes`)."""
+    """The key: UTF-8, 1 to 512 bytes."""
     page_size: builtins.int
     """Most elements in one page, at most 10,000. Default: 1,000. A page may hold fewer, because it ends at 1 MiB. Only an
     empty `next_page_token` ends the listing.
@@ -167,12 +167,12 @@ class SetServiceAddRequest(google.protobuf.message.Message):
     SESSION_FIELD_NUMBER: builtins.int
     DURABILITY_FIELD_NUMBER: builtins.int
     key: builtins.str
-    """The key: UTF-8, 1 to 512 bytes (the node's `max_key_bytes`)."""
+    """The key: UTF-8, 1 to 512 bytes."""
     durability: gossip_grpc.gen.gossip.v1.common_pb2.Durability.ValueType
     """How safe the write must be before the node answers. Default: the best that the node offers."""
     @property
     def elements(self) -> google.protobuf.internal.containers.RepeatedCompositeFieldContainer[gossip_grpc.gen.gossip.v1.common_pb2.Value]:
-        """The elements: 1 to 1,000, each 1 byte to 64 KiB (the node's `max_element_bytes`)."""
+        """The elements: 1 to 1,000, each 1 byte to 64 KiB."""
 
     @property
     def session(self) -> gossip_grpc.gen.gossip.v1.common_pb2.Session:
@@ -233,12 +233,12 @@ class SetServiceRemoveRequest(google.protobuf.message.Message):
     SESSION_FIELD_NUMBER: builtins.int
     DURABILITY_FIELD_NUMBER: builtins.int
     key: builtins.str
-    """The key: UTF-8, 1 to 512 bytes (the node's `max_key_bytes`)."""
+    """The key: UTF-8, 1 to 512 bytes."""
     durability: gossip_grpc.gen.gossip.v1.common_pb2.Durability.ValueType
     """How safe the write must be before the node answers. Default: the best that the node offers."""
     @property
     def elements(self) -> google.protobuf.internal.containers.RepeatedCompositeFieldContainer[gossip_grpc.gen.gossip.v1.common_pb2.Value]:
-        """The elements: 1 to 1,000, each 1 byte to 64 KiB (the node's `max_element_bytes`)."""
+        """The elements: 1 to 1,000, each 1 byte to 64 KiB."""
 
     @property
     def session(self) -> gossip_grpc.gen.gossip.v1.common_pb2.Session:
@@ -299,7 +299,7 @@ class SetServiceListRequest(google.protobuf.message.Message):
     PAGE_TOKEN_FIELD_NUMBER: builtins.int
     SESSION_FIELD_NUMBER: builtins.int
     prefix: builtins.str
-    """Only keys that begin with this. At most 512 bytes (the node's `max_key_bytes`). Default: all keys."""
+    """Only keys that begin with this. At most 512 bytes. Default: all keys."""
     page_size: builtins.int
     """Most sets in one page, at most 10,000. Default: 1,000. A page may hold fewer, because it ends at 1 MiB."""
     page_token: builtins.str
@@ -355,7 +355,7 @@ class SetServiceWatchRequest(google.protobuf.message.Message):
     RESUME_TOKEN_FIELD_NUMBER: builtins.int
     SESSION_FIELD_NUMBER: builtins.int
     prefix: builtins.str
-    """Only keys that begin with this. At most 512 bytes (the node's `max_key_bytes`). Default: all keys."""
+    """Only keys that begin with this. At most 512 bytes. Default: all keys."""
     resume_token: builtins.str
     """As in Watch of KeyValueService. Empty to begin."""
     @property

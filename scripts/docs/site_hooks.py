@@ -23,7 +23,7 @@ if TYPE_CHECKING:
 
 log = logging.getLogger("mkdocs.hooks.site_hooks")
 
-ROOT = Path(__file__).resolve().parent.parent
+ROOT = Path(__file__).resolve().parents[2]
 _LANGUAGES = {
     ".go": "go",
     ".java": "java",
@@ -109,8 +109,9 @@ def _add(path: str, files: Files, config: MkDocsConfig) -> list[tuple[str, str]]
 
 
 def _hidden(path: str) -> str:
-    """The head of a page that shows a file: it has room for long lines, and search leaves it out."""
-    return f"---\nhide: [toc]\nsearch:\n  exclude: true\n---\n\n# {path.rpartition('/')[2]}\n\n`{path}`\n\n"
+    """The head of a page that shows a file: it has room for long lines. Search finds only the schema."""
+    search = "" if path.endswith(".proto") else "search:\n  exclude: true\n"
+    return f"---\nhide: [toc]\n{search}---\n\n# {path.rpartition('/')[2]}\n\n`{path}`\n\n"
 
 
 def _place(path: str | None) -> str | None:
@@ -121,8 +122,8 @@ def _place(path: str | None) -> str | None:
 
 
 def _of_docs(path: str) -> bool:
-    """Whether a path is one of the site's own; mkdocs.yml leaves out scripts."""
-    return path.startswith("docs/") and not path.endswith(".py")
+    """Whether a path is one of the site's own."""
+    return path.startswith("docs/")
 
 
 def _targets(text: str) -> list[str]:

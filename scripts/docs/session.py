@@ -1,6 +1,6 @@
 """Makes the picture of the README from a real run: three nodes, a few commands, and a crash.
 
-    .venv/bin/python -m docs.session
+    .venv/bin/python -m scripts.docs.session
 
 The nodes use the ports that the picture shows, 7946 to 7951, so nothing else may listen there.
 """
@@ -24,7 +24,7 @@ from rich.text import Text
 from gossip_grpc import Client, UnavailableError
 from gossip_grpc.client import MemberStatus
 
-PICTURE = Path(__file__).parent / "images" / "session.svg"
+PICTURE = Path(__file__).parents[2] / "docs" / "images" / "session.svg"
 PROGRAM = (sys.executable, "-m", "gossip_grpc")
 PATIENCE = 60.0
 """Seconds after which what does not come about is a failure."""

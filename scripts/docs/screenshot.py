@@ -1,6 +1,6 @@
 """Makes docs/images/page.png anew: the page of a real cluster, of which one node was killed. Needs Chromium.
 
-Run it with `.venv/bin/python -m docs.screenshot`.
+Run it with `.venv/bin/python -m scripts.docs.screenshot`.
 """
 
 from __future__ import annotations
@@ -13,7 +13,7 @@ from playwright.async_api import async_playwright
 
 from tests.processes import NodeProcess
 
-PICTURE = Path(__file__).parent / "images" / "page.png"
+PICTURE = Path(__file__).parents[2] / "docs" / "images" / "page.png"
 NODES = ("cache-1", "cache-2", "cache-3", "web-1", "web-2", "web-3", "web-4")
 KILLED, WRITER = "web-3", 1
 

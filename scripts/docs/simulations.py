@@ -1,7 +1,7 @@
 """Makes what the pages on simulations show: plots and outputs by the commands above them, and tables.
 
-python docs/theory.py            writes them anew (some minutes)
-python docs/theory.py --check    makes them aside, compares, and fails if something is not what it should be
+python -m scripts.docs.simulations            writes them anew (some minutes)
+python -m scripts.docs.simulations --check    makes them aside, compares, and fails if something differs
 
 A plot is compared by the name of its data, which it carries: other versions of matplotlib draw the same data with other
 bytes. A console block that holds nothing but its command gets no output.
@@ -22,7 +22,7 @@ import numpy as np
 from gossip_grpc.core.state.digests import Strategy
 from gossip_grpc.lab.epidemics import rumor, spread
 
-ROOT = Path(__file__).parent.parent
+ROOT = Path(__file__).parents[2]
 PAGES = [ROOT / f"docs/{name}.md" for name in ("theory", "failure-detection", "simulation")]
 
 _BLOCK = re.compile(r"```console\n\$ (gossip-grpc simulate .*)\n((?:.*\n)*?)```\n")

@@ -1,0 +1,267 @@
+"""The rows of the tables to look things up in, each from the code that knows them. A row is a list of cells."""
+
+from __future__ import annotations
+
+import ast
+import re
+import time
+from collections.abc import Iterable, Iterator
+from contextlib import closing
+from http.client import HTTPConnection
+from importlib import import_module
+from pathlib import Path
+from tempfile import TemporaryDirectory
+
+import click
+from click.testing import CliRunner
+
+from gossip_grpc import BlockingNode, Config, input_files, session_tokens
+from gossip_grpc.cli.root import root
+from gossip_grpc.config.node_settings import LISTENERS, PROFILES, SETTINGS, defaults
+from gossip_grpc.config.retired import RETIRED
+from gossip_grpc.config.rules import Choice, Number, Time
+from gossip_grpc.core import limits as fixed
+from gossip_grpc.daemon.process import Exit
+from gossip_grpc.discovery import instances, registry
+from gossip_grpc.server import listeners, methods, running_node
+from gossip_grpc.server.statuses import RETRY_SECONDS, STATUS
+from gossip_grpc.web import http
+
+ROOT = Path(__file__).resolve().parents[2]
+
+Rows = Iterator[list[str]]
+
+
+def codes(names: Iterable[str]) -> str:
+    """Names as a list of code."""
+    return ", ".join(f"`{name}`" for name in names)
+
+
+def first_sentence(text: str) -> str:
+    """The beginning of a help text or a comment, in one line."""
+    return re.split(r"(?<=\.) ", " ".join(text.replace("\b", "").split()))[0]
+
+
+def _in_units(number: float, units: dict[str, int]) -> str:
+    """A number in the largest unit that divides it. The last unit takes all others."""
+    unit = next((unit for unit, size in units.items() if number and number % size == 0), [*units][-1])
+    return f"{number / units[unit]:g}{unit}"
+
+
+def _size(size: float) -> str:
+    return _in_units(size, {" MiB": 1 << 20, " KiB": 1 << 10, " B": 1})
+
+
+# Commands
+
+
+def commands() -> Rows:
+    """Each command with its arguments, what it does, and its own options."""
+    return _commands(click.Context(root, info_name=""))
+
+
+def _commands(context: click.Context) -> Rows:
+    command = context.command
+    if context.parent and getattr(command, "invoke_without_command", True):
+        arguments = [one.make_metavar(context) for one in command.params if isinstance(one, click.Argument)]
+        usage = re.sub(r"\{(.*)\}", lambda found: found[1].replace("|", "/"), " ".join(arguments))
+        own = [flag for flag in _options(command) if flag not in _options(root)]
+        shown = "[settings](configuration.md)" if {"--config", "--peer-listen"} <= set(own) else codes(own)
+        yield [f"`{f'{context.command_path} {usage}'.strip()}`", first_sentence(command.help or ""), shown]
+    if isinstance(command, click.Group):
+        for name in command.list_commands(context):
+            below = command.get_command(context, name)
+            if below is not None and not below.hidden:
+                yield from _commands(click.Context(below, info_name=name, parent=context))
+
+
+def _options(command: click.Command) -> dict[str, click.Option]:
+    return {one.opts[0]: one for one in command.params if isinstance(one, click.Option) and not one.hidden}
+
+
+def options() -> Rows:
+    """The options that all commands share."""
+    for flag, option in _options(root).items():
+        _, text = option.get_help_record(click.Context(root)) or ("", "")
+        yield [f"`{flag}`", re.sub(r"GOSSIP_\w+", r"`\g<0>`", re.sub(r"  \[(.*)\]$", r" (\1)", text))]
+
+
+# Settings
+
+
+def settings(first: str, last: str) -> Rows:
+    """Name and flag, default and meaning of the settings from one to another."""
+    names = list(SETTINGS)
+    for name in names[names.index(first) : names.index(last) + 1]:
+        setting = SETTINGS[name]
+        by_profile = [f"{kind} {_value(name, values[name])}" for kind, values in PROFILES.items() if name in values]
+        default = "<br>".join(by_profile) or setting.default or _value(name, defaults()[name])
+        marks = " *Alike.*" * setting.alike + " *Live.*" * setting.live
+        flag = setting.flag and f"<br>`{setting.flag}`"
+        yield [f'<a id="{name}"></a>`{name}`{flag}', default, first_sentence(setting.help) + _allowed(name) + marks]
+
+
+def _value(name: str, value: float | str) -> str:
+    """A value as people write it."""
+    rule = SETTINGS[name].rule
+    if isinstance(value, str):
+        return f"`{value}`"
+    if isinstance(rule, Time):
+        return _in_units(value, {"d": 86_400, "h": 3_600, "s": 1})
+    return _size(value) if getattr(rule, "unit", "") == "bytes" else f"{value:,}"
+
+
+def _allowed(name: str) -> str:
+    rule = SETTINGS[name].rule
+    if isinstance(rule, Number | Time):
+        return f" From {_value(name, rule.low)} to {_value(name, rule.high)}."
+    return f" One of {codes(rule.words)}." if isinstance(rule, Choice) and "on" not in rule.words else ""
+
+
+def trade_offs() -> Rows:
+    """What to weigh. The rest of the help is here too, where no flag shows it."""
+    for name, setting in SETTINGS.items():
+        more = "" if setting.flag else setting.help.removeprefix(first_sentence(setting.help))
+        if text := f"{more} {setting.trade_off}".strip():
+            yield [f"`{name}`", text]
+
+
+def retired() -> Rows:
+    """Settings that are gone."""
+    return ([f"`{name}`", instead] for name, instead in RETIRED.items())
+
+
+def ports() -> Rows:
+    """The listeners with their defaults."""
+    return ([f"`{SETTINGS[name].flag}`", defaults()[name] or "off"] for name in LISTENERS)
+
+
+# Limits, errors, exit codes
+
+
+def limits() -> Rows:
+    """What a client can run into."""
+    usual = fixed.Limits()
+
+    def setting(name: str) -> str:
+        return f"{_value(name, getattr(usual, name))} ([`{name}`](configuration.md#{name}))"
+
+    rows: dict[str, str | int] = {
+        "records": setting("max_records"),
+        "a value": setting("max_value_bytes"),
+        "watches and subscriptions of a node": setting("max_watchers"),
+        "a key or a topic": _size(usual.max_key_bytes),
+        "an element of a set": _size(usual.max_element_bytes),
+        "the payload of an event": _size(usual.max_event_bytes),
+        "a time to live": f"{fixed.MAX_TTL // 86_400_000:,} days",
+        "a `request_id`": _size(fixed.MAX_REQUEST_ID_BYTES),
+        "the name of a node or a cluster": f"{fixed.MAX_NAME} of `A-Za-z0-9._-`",
+        "all tags of a node": _size(usual.max_tags_bytes),
+        "instances of services at a node": registry.MAX_INSTANCES,
+        "tags of an instance": instances.MAX_TAGS,
+        "a request": f"{_size(methods.REQUEST_BYTES)} with data, {_size(methods.QUESTION_BYTES)} without",
+        "entries in a batch of `PutMany`": fixed.MAX_BATCH,
+        "elements in a call": fixed.MAX_ELEMENTS,
+        "topics of a subscription": fixed.MAX_TOPICS,
+        "items in a page": f"{fixed.MAX_PAGE:,}; {fixed.DEFAULT_PAGE:,} by default",
+        "dots in a session": session_tokens.MAX_ENTRIES,
+        "calls that wait for their sessions": running_node.MAX_WAITING,
+        "connections": f"{listeners.MAX_CONNECTIONS:,} to a gRPC port, {http.MAX_CONNECTIONS:,} to the HTTP port",
+        "a file of settings, services or rights": _size(input_files.MOST_BYTES),
+    }
+    return ([what, most if isinstance(most, str) else f"{most:,}"] for what, most in rows.items())
+
+
+def errors() -> Rows:
+    """Each reason with its code, and the delay of its RetryInfo."""
+    for reason, code in sorted(STATUS.items()):
+        again = f"<br>again in {RETRY_SECONDS[reason]} s" if reason in RETRY_SECONDS else ""
+        yield [f"`{reason}`<br>{code.name}{again}"]
+
+
+def exit_codes(whose: str) -> Rows:
+    """The exit codes of a node, or those of commands with their meanings."""
+    if whose == "node":
+        return ([str(code.value)] for code in Exit)
+    return (list(row) for row in re.findall(r"(\d) (.*?)(?:, (?=\d)|\.$)", " ".join((root.epilog or "").split())))
+
+
+# Metrics
+
+
+def metrics() -> Rows:
+    """What a node says of its metrics. Many have no series while all is well, so the labels are those promised."""
+    facts = (ROOT / "tests" / "surface" / "facts.txt").read_text(encoding="utf-8")
+    for name, text, kind in sorted(re.findall(r"^# HELP (gossip_\w+) (.*)\n# TYPE \w+ (\w+)", _scrape(), re.MULTILINE)):
+        labels = codes(re.findall(rf"^metric {name}(?:_count)?\{{(\w+)\}}", facts, re.MULTILINE))
+        yield [f"`{name}`<br>{kind}{labels and f' by {labels}'}", text]
+
+
+def _scrape() -> str:
+    """The metrics of a node that has all of them: it has a disk, a certificate, and a round with a peer behind it."""
+    with TemporaryDirectory() as folder:
+        key = Path(folder) / "cluster.key"
+        key.touch(0o600)
+        key.write_text(CliRunner().invoke(root, ["key", "new"]).stdout)
+
+        def node(name: str, *seeds: str) -> BlockingNode:
+            free = "127.0.0.1:0"
+            return BlockingNode(
+                Config(
+                    node_id=name,
+                    join=seeds,
+                    peer_listen=free,
+                    client_listen=free,
+                    http_listen=free,
+                    data_dir=f"{folder}/{name}",
+                    cluster_key_file=str(key),
+                )
+            )
+
+        with node("a") as first, node("b", first.peer_address) as second:
+            for _ in range(600):
+                with closing(HTTPConnection(second.http_address, timeout=60)) as connection:
+                    connection.request("GET", "/metrics")
+                    text = connection.getresponse().read().decode()
+                if "gossip_last_round_age_seconds" in text:
+                    return text
+                time.sleep(0.1)
+    raise ValueError("two nodes had no round within a minute")
+
+
+# Events of the log
+
+_LEVELS = ("critical", "error", "warning", "info")
+
+
+def log_events() -> Rows:
+    """The events in the source of a node, with their levels and fields."""
+    fields: dict[tuple[int, str], set[str]] = {}
+    for path in (ROOT / "gossip_grpc").rglob("*.py"):
+        parts = path.relative_to(ROOT).with_suffix("").parts
+        if parts[1] in ("client", "cli", "lab", "gen"):
+            continue
+        for call in ast.walk(ast.parse(path.read_text(encoding="utf-8"))):
+            if isinstance(call, ast.Call) and call.args and (level := _level(call)) in _LEVELS:
+                names = {word.arg for word in call.keywords if word.arg and word.arg != "exc_info"}
+                names |= {"peer", "error"} if ast.unparse(call.func).endswith("complain") else set()
+                if event := _text(call.args[0], ".".join(parts)):
+                    fields.setdefault((_LEVELS.index(level), event), set()).update(names)
+    return ([event, _LEVELS[level], codes(sorted(names))] for (level, event), names in sorted(fields.items()))
+
+
+def _level(call: ast.Call) -> str:
+    """The level at which a call logs, by a logger, a notice of the core, or a complaint about a peer."""
+    owner, _, method = ast.unparse(call.func).rpartition(".")
+    if method == "notice":
+        return str(call.args[1].value) if isinstance(call.args[1], ast.Constant) else "info"
+    if method.endswith("complain"):
+        return "warning"
+    return method if "log" in owner else ""
+
+
+def _text(argument: ast.expr, module: str) -> str:
+    """A literal or a constant; empty for a text that is made at run time."""
+    if isinstance(argument, ast.Name) and argument.id.isupper():
+        return str(getattr(import_module(module), argument.id))
+    return str(argument.value) if isinstance(argument, ast.Constant) else ""
