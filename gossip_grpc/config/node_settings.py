@@ -83,7 +83,7 @@ def _setting(value: Any, **known: Any) -> Any:
 PROFILES: dict[str, dict[str, float]] = {
     "lan": {
         "gossip_interval": 1.0,
-        "heartbeat_interval": 0.5,
+        "heartbeat_interval": 1.0,
         "acceptable_pause": 4.0,
     },
     "wan": {
@@ -107,12 +107,6 @@ class _ByProfile(float):
 def _by_profile(name: str) -> Any:
     return _ByProfile(PROFILES["lan"][name])
 
-
-PROBE_PAUSES = 0.075
-"""How long a monitor waits for a member whose connection has ended, as a share of `acceptable_pause`."""
-
-SUSPICION_PAUSES = 0.75
-"""How long a member with a single monitor stays suspect before it is dead, as a share of `acceptable_pause`."""
 
 LISTENERS = ("peer_listen", "client_listen", "http_listen", "dns_listen")
 """The settings for the ports of the node."""
@@ -514,8 +508,6 @@ class Config:
         return DetectorSettings(
             heartbeat_interval=self.heartbeat_interval,
             acceptable_pause=self.acceptable_pause,
-            probe_timeout=PROBE_PAUSES * self.acceptable_pause,
-            suspicion_timeout=SUSPICION_PAUSES * self.acceptable_pause,
             reap_after=self.reap_after,
         )
 

@@ -122,13 +122,14 @@ class Rounds:
             self.compare_with(Peer(seed))
 
     def _is_agreed(self, now: float) -> bool:
-        """Whether a round would find nothing: the heartbeats of all neighbours carry this node's digest hash.
+        """Whether a round would find nothing: the last heartbeat of each neighbour had this node's digest hash.
 
-        The rings connect all members, so all agree if all neighbours do. Some rounds are made all the same, for their
-        answers say more than a hash.
+        The rings connect all members, so all agree if all neighbours do. A write since then is no reason for a round:
+        it travels as a rumor, and the next heartbeat shows if that was lost. Some rounds are made all the same, for
+        their answers say more than a hash.
         """
         self._spared += 1
-        neighbour = self._failure_detection.agreeing(self.digest_hash(), now)
+        neighbour = self._failure_detection.agreeing(now)
         if neighbour is None or self._store.unsettled or self._spared >= MAX_SPARED:
             self._spared = 0
             return False

@@ -675,9 +675,9 @@ def test_a_profile_sets_its_settings_together(profile: Any) -> None:
 
 
 def test_what_is_given_goes_before_its_profile_even_if_it_is_the_default() -> None:
-    default = Config().heartbeat_interval
-    config = Config(profile="wan", heartbeat_interval=default)
-    assert config.heartbeat_interval == default != PROFILES["wan"]["heartbeat_interval"]
+    default = Config().gossip_interval
+    config = Config(profile="wan", gossip_interval=default)
+    assert config.gossip_interval == default != PROFILES["wan"]["gossip_interval"]
     assert config.acceptable_pause == PROFILES["wan"]["acceptable_pause"]
 
 

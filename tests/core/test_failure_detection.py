@@ -8,6 +8,7 @@ from typing import NamedTuple
 
 import pytest
 
+from gossip_grpc.config import Config
 from gossip_grpc.core.engine import Engine, EngineSettings
 from gossip_grpc.core.limits import Limits
 from gossip_grpc.core.members.detector import DetectorSettings, Phase
@@ -35,6 +36,8 @@ from gossip_grpc.wire import digests
 from tests.samples import A, B, C, D, accusation, member
 
 ALIVE, SUSPECT, DEAD, LEFT = MemberState.ALIVE, MemberState.SUSPECT, MemberState.DEAD, MemberState.LEFT
+
+QUICK = DetectorSettings(heartbeat_interval=0.5, acceptable_pause=1.0)
 
 
 class Seen(NamedTuple):
@@ -275,10 +278,24 @@ def test_a_pause_of_thirty_seconds_and_the_burst_after_it_leave_the_detectors_as
     assert world.all_alive()
     for host in world.live():
         for watch in world.of(host.name).failure_detection.detector.watches.values():
-            assert watch.intervals.mean < 1.7
+            assert watch.intervals.mean < 3.2
     world.apply(parse("cluster 6\nat 1s crash n2").actions[0])
     world.run_until(65.0)
     assert world.views("n2") == {DEAD}
+
+
+def test_a_write_that_spreads_as_a_rumor_is_no_reason_to_compare() -> None:
+    def rounds(text: str) -> int:
+        world = run(text, 60.0)
+        assert world.agreed()
+        return sum(world.of(host.name).stats.rounds for host in world.live())
+
+    assert rounds("cluster 8\nevery 5s from 5s to 55s n1 put k v") < 1.2 * rounds("cluster 8")
+
+
+@pytest.mark.parametrize("pause", [1, 4, 8])
+def test_the_simulator_has_the_detector_of_a_node(pause: int) -> None:
+    assert Watched(f"cluster 2 pause={pause}s").of("n1").settings.detector == Config(acceptable_pause=pause).detector
 
 
 # Coming back
@@ -444,7 +461,7 @@ def test_only_members_that_are_dead_or_have_left_can_be_forgotten() -> None:
 
 def engine_of(*peers: Origin, detector: DetectorSettings | None = None) -> Engine:
     """Node a at 0, ready, among some members; without rounds."""
-    settings = EngineSettings(gossip_interval=1e9, detector=detector or DetectorSettings(acceptable_pause=1.0))
+    settings = EngineSettings(gossip_interval=1e9, detector=detector or QUICK)
     engine = Engine(A, Member(0, "a:1"), settings, random.Random(1), 0.0)
     engine.store.merge([member(peer) for peer in peers], 0.0)
     engine.tick(0.0)
@@ -559,9 +576,9 @@ def test_a_late_answer_to_a_probe_withdraws_an_accusation_too() -> None:
 
 def test_only_the_only_monitors_accusation_that_has_lasted_kills() -> None:
     engine = accusing()
-    until(engine, 6.59)
+    until(engine, 4.34)
     assert engine.membership.status("b") is SUSPECT
-    until(engine, 6.6)
+    until(engine, 4.36)
     assert engine.membership.status("b") is DEAD
 
 
@@ -679,11 +696,14 @@ def test_accusations_that_count_for_nothing_are_forgotten_in_the_end() -> None:
 
 def test_what_was_found_out_of_an_incarnation_says_nothing_of_the_next_one() -> None:
     engine = accusing()
+    engine.on_push(C, "c:1", [member(C)], None, 3.7)  # with a second monitor, one accusation does not kill
     engine.on_push(C, "c:1", [member(B, 2, incarnation=2), accusation(B, C, 2, incarnation=2)], None, 4.0)
     assert engine.membership.status("b") is SUSPECT
     assert engine.failure_detection.detector.watches["b"].phase is Phase.LISTENING
-    (ping,) = until(engine, 6.8)
+    (ping,) = [call for call in until(engine, 6.8) if call.peer.node_id == "b"]
     engine.on_failure(ping, "lost", 6.9)
+    (question,) = probes(engine)
+    engine.on_failure(question, "lost", 6.9)
     assert accused(engine)
 
 

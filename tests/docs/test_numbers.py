@@ -9,7 +9,7 @@ import pytest
 
 from gossip_grpc import background, ring
 from gossip_grpc.client import connections, failover, registrations, streams
-from gossip_grpc.config import node_settings
+from gossip_grpc.config import Config
 from gossip_grpc.core import broadcast, engine, lifecycle, rounds
 from gossip_grpc.core.members import membership, rings
 from gossip_grpc.core.state import events, store
@@ -46,7 +46,12 @@ PROMISED = [
     (rounds.DIGEST_ROUNDS, 10, "protocol.md", "one round in ten asks for"),
     (events.PATIENCE, 5.0, "guarantees.md", "nodes wait 5 seconds for a late event"),
     (store.BYTES_EACH, 512, "upgrades.md", "each 512 bytes of a value count as one more record"),
-    (node_settings.SUSPICION_PAUSES, 0.75, "protocol.md", "suspected for 0.75 times `acceptable_pause`"),
+    (
+        Config(acceptable_pause=1).detector.suspicion_timeout,
+        0.75,
+        "protocol.md",
+        "suspected for 0.75 times `acceptable_pause`",
+    ),
     (checks.CheckPlan._field_defaults, CHECKS, "discovery.md", "After that, 3 failures in a row make it"),
     (checks.MOST_CHECKS, 500, "discovery.md", "up to 500 checks a second"),
     (registry.MAX_INSTANCES, 10_000, "discovery.md", "One node takes 10,000 instances"),

@@ -46,7 +46,11 @@ def accusation(target: str, accuser: Origin, sequence: int = 2, *, at: float = 0
 def engine_of(*records: Record) -> Engine:
     """An engine of node a that has heard of these members at second 0."""
     engine = Engine(
-        A, Content(0, "a:1"), EngineSettings(detector=DetectorSettings(acceptable_pause=1.0)), random.Random(1), 0.0
+        A,
+        Content(0, "a:1"),
+        EngineSettings(detector=DetectorSettings(heartbeat_interval=0.5, acceptable_pause=1.0)),
+        random.Random(1),
+        0.0,
     )
     learn(engine, *records, now=0.0)
     return engine
@@ -111,7 +115,7 @@ def test_a_monitor_explains_what_it_hears_and_who_accuses_the_member() -> None:
     )
     assert (found.accusers_needed, found.verdict) == (
         2,
-        "2 members that nobody accuses must accuse it, or any 2 for 3 s; 1 does now",
+        "2 members that nobody accuses must accuse it, or any 2 for 0.75 s; 1 does now",
     )
 
 
@@ -127,10 +131,10 @@ def test_explain_says_what_would_make_a_member_dead() -> None:
 
     assert verdict(engine_of(), "a") == "nobody monitors it, for there is no other member that nobody accuses"
     pair = engine_of(member(B))
-    assert verdict(pair) == "a, its only monitor, must accuse it for 3 s; nobody does now"
+    assert verdict(pair) == "a, its only monitor, must accuse it for 0.75 s; nobody does now"
     assert verdict(engine_of(member(B, left=True))) == "it has left by itself, and is forgotten 24 h after that"
     many = engine_of(*(member(Origin(name, 1)) for name in "bcdefghij"))
-    assert verdict(many).startswith("2 members that nobody accuses must accuse it, or any 2 for 3 s; ")
+    assert verdict(many).startswith("2 members that nobody accuses must accuse it, or any 2 for 0.75 s; ")
     learn(many, accusation("b", C), accusation("b", D), now=1.0)
     assert verdict(many).startswith("it is dead, and alive again as soon as it answers and says so")
     found = members.explain(many, "b", NOW, [("b:1", "its certificate has expired"), ("c:1", "")])

@@ -113,14 +113,22 @@ class Intervals:
 class DetectorSettings:
     """The knobs; `Config` documents each. Times in seconds."""
 
-    heartbeat_interval: float = 0.5
+    heartbeat_interval: float = 1.0
     phi_threshold: float = 8.0
     acceptable_pause: float = 4.0
     min_deviation: float = 0.1
-    probe_timeout: float = 0.3
     indirect_probes: int = 3
-    suspicion_timeout: float = 3.0
     reap_after: float = 86_400.0
+
+    @property
+    def probe_timeout(self) -> float:
+        """How long a monitor waits for a member whose connection has ended."""
+        return 0.075 * self.acceptable_pause
+
+    @property
+    def suspicion_timeout(self) -> float:
+        """How long a member with a single monitor stays suspect before it is dead."""
+        return 0.75 * self.acceptable_pause
 
 
 class Phase(Enum):
@@ -142,17 +150,17 @@ class Watch:
         beat: when its last heartbeat came; None if the time since then says nothing.
         beats: how many heartbeats came.
         last: incarnation and number of the last heartbeat.
-        digest_hash: what the member knew when it sent that; None before the first.
+        agrees: whether that one had the hash of this node's digest when it came.
         phase: what is being done about it.
         asked: others that were asked and have not answered yet.
         linked: whether its last link has not ended. If so, its host runs.
     """
 
     __slots__ = (
+        "agrees",
         "asked",
         "beat",
         "beats",
-        "digest_hash",
         "heard",
         "intervals",
         "last",
@@ -169,7 +177,7 @@ class Watch:
         self.beat: float | None = None
         self.beats = 0
         self.last = (0, 0)
-        self.digest_hash: int | None = None
+        self.agrees = False
         self.phase = Phase.LISTENING
         self.asked = 0
         self.linked = True

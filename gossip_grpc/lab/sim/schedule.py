@@ -22,6 +22,7 @@ from dataclasses import dataclass, field, fields, replace
 from enum import StrEnum
 from typing import Any, NamedTuple, NoReturn, TypeVar
 
+from gossip_grpc.core.members.detector import DetectorSettings
 from gossip_grpc.core.members.rings import SelectorKind
 from gossip_grpc.core.state.digests import Strategy
 from gossip_grpc.lab.sim import spelling
@@ -83,9 +84,9 @@ class ClusterSpec:
     selector: SelectorKind = SelectorKind.RANDOM
     links: bool = True
     interval: float = 1.0
-    heartbeat: float = 0.5
-    threshold: float = 8.0
-    pause: float = 4.0
+    heartbeat: float = DetectorSettings().heartbeat_interval
+    threshold: float = DetectorSettings().phi_threshold
+    pause: float = DetectorSettings().acceptable_pause
     gather: float = 0.005
     retention: float = 86_400.0
     bootstrap: float = 10.0

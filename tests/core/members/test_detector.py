@@ -19,7 +19,7 @@ BEAT = 0.5
 
 
 def watching(*origins: Origin, settings: DetectorSettings | None = None) -> Detector:
-    detector = Detector(settings or DetectorSettings(acceptable_pause=1.0))
+    detector = Detector(settings or DetectorSettings(heartbeat_interval=0.5, acceptable_pause=1.0))
     detector.assign({origin.node_id: (origin, 1) for origin in origins or (B,)}, 0.0)
     return detector
 

@@ -88,7 +88,7 @@ def test_a_heartbeat_proves_for_a_while_that_a_member_is_heard() -> None:
     assert not engine.failure_detection.hears(B, 0.0)
     engine.on_message(B, "b:1", beat(1), 1.0)
     assert engine.failure_detection.hears(B, 1.5)
-    assert not engine.failure_detection.hears(B, 3.0)
+    assert not engine.failure_detection.hears(B, 3.5)
     assert not engine.failure_detection.hears(B._replace(generation=9), 1.5)
     assert not engine.failure_detection.hears(C, 1.5)
 

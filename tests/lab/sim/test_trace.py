@@ -86,7 +86,7 @@ def test_messages_of_every_kind_are_told_in_words() -> None:
     text = (
         "cluster 3 chunk=64B retention=2s\ncluster big 8\nat 1s n1 fill k 9\nat 2s n1 delete k1\nat 3s cut n3 | n1 n2\n"
         "at 4s n1 fill later 5\nat 9s heal\nat 12s rot n2 k5\nat 13s join n4 via n1\nat 30s big1 put a 1\n"
-        "at 30s link big1 loss=100%\nat 31s big1 put b 1\nat 40s heal\nend 60s"
+        "at 30s link big1 loss=100%\nat 31s big1 put b 1\nat 50s heal\nend 60s"
     )
     told = "\n".join(event.what for event in trace_of(text))
     for words in (
