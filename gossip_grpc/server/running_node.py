@@ -34,6 +34,7 @@ from gossip_grpc.gen.gossip.v1 import common_pb2
 from gossip_grpc.peers.driver import Driver
 from gossip_grpc.server.certificates import Certificates
 from gossip_grpc.server.methods import client_of
+from gossip_grpc.server.vitals import Vitals
 from gossip_grpc.storage.copies import write_snapshot
 from gossip_grpc.storage.writer import Storage
 from gossip_grpc.watch.log import KeyLog, View, Watchers
@@ -132,6 +133,8 @@ class RunningNode:
         self.request_stop = request_stop
         self.started = driver.now()
         self.peer_address = self.client_address = ""
+        self.vitals = Vitals(driver)
+        driver.background.run("measuring lateness and clocks", self.vitals.watch)
 
     async def write(
         self,
