@@ -1,27 +1,40 @@
-"""A node for blocking code: it runs in its own thread, and all other threads may use it."""
+"""A node for blocking code: it runs in its own thread, and all other threads may use it.
+
+A signal's handler or a finalizer may call the node while its thread holds any lock. So the node's thread waits for no
+lock of other threads: it answers through queues, and another thread passes its log on.
+"""
 
 from __future__ import annotations
 
 import asyncio
+import logging
 import threading
 from collections.abc import Callable, Coroutine, Generator, Iterable
-from concurrent.futures import CancelledError, Future
 from contextlib import suppress
-from types import TracebackType
-from typing import Any, Self, TypeVar
+from queue import Empty, SimpleQueue
+from typing import Any, Generic, NoReturn, Self, TypeVar
 
 from gossip_grpc.client.calls import ClientCall, Ending, Stream
-from gossip_grpc.client.groups import Cluster, Counters, Events, KeyValue, Sets
+from gossip_grpc.client.groups import Cluster
 from gossip_grpc.client.methods import blocking
 from gossip_grpc.client.registrations import DRAIN_SECONDS, AsyncRegistration
 from gossip_grpc.client.results import Check, Instance, Session
 from gossip_grpc.client.verbs import cluster
 from gossip_grpc.config import Config
-from gossip_grpc.errors import UnavailableError
+from gossip_grpc.errors import DeadlineError, UnavailableError
+from gossip_grpc.hosting import use_asyncio
 from gossip_grpc.node import Node, run_loop
 from gossip_grpc.server.running_node import DEFAULT_PATIENCE
 
 T = TypeVar("T")
+
+LAST_SECONDS = 1.0
+"""How long a node that has stopped waits for its log, and a caller for the node after a call's timeout."""
+
+MAX_UNLOGGED = 10_000
+"""Events of the log that wait for the program's handlers. Further ones are discarded."""
+
+_log = logging.getLogger("gossip_grpc")
 
 
 class BlockingNode(Cluster):
@@ -41,16 +54,9 @@ class BlockingNode(Cluster):
 
     def __init__(self, config: Config) -> None:
         self.config = config
-        self.kv = KeyValue(self)
-        self.counter = Counters(self)
-        self.set = Sets(self)
-        self.event = Events(self)
-        self._thread: threading.Thread | None = None
-        self._node = Node(config)  # each run has its own, as of the next two
-        self._loop: Future[asyncio.AbstractEventLoop]
-        self._started: Future[None]
-        self._changing = threading.Lock()
-        self._stopping = False
+        super().__init__()
+        self._thread: _NodeThread | None = None
+        self._starting = threading.RLock()
 
     @property
     def peer_address(self) -> str:
@@ -78,20 +84,22 @@ class BlockingNode(Cluster):
         Raises:
             ConfigError: an address or the data directory cannot be used.
             UnavailableError: another thread stopped it meanwhile.
+            GossipError: this process was forked, and cannot have a node.
             RuntimeError: it already runs.
         """
-        with self._changing:
-            if self._thread is not None and self._thread.is_alive():
+        use_asyncio("a node")
+        with self._starting:
+            if self._thread is not None and not self._thread.ended.is_set:
                 raise RuntimeError("the node runs already; stop it before you start it again")
-            self._node, self._loop, self._started, self._stopping = Node(self.config), Future(), Future(), False
-            # unsupervised: it is the whole node, and callers are told of its end
-            self._thread = threading.Thread(target=self._run, name="gossip-grpc node", daemon=True)
-            self._thread.start()
+            thread = self._thread = _NodeThread(Node(self.config))
+            thread.start()
         try:
-            self._started.result()
+            thread.begun.wait(None)
         except BaseException:  # for example Ctrl-C
             self.stop()
             raise
+        if thread.error is not None:
+            raise thread.error
 
     def wait_ready(self) -> None:
         """Wait until the node accepts writes. Raises UnavailableError if it stops before that."""
@@ -107,18 +115,18 @@ class BlockingNode(Cluster):
 
     def stop(self) -> None:
         """Leave the cluster in order, and wait for the end. Does nothing if the node does not run."""
-        with self._changing:
-            thread, self._stopping = self._thread, True
-        if thread is None:
+        if (thread := self._thread) is None:
             return
-        with suppress(RuntimeError, CancelledError):  # it has ended by itself, or has not begun
-            # unsupervised: it only sets an event
-            self._loop.result().call_soon_threadsafe(self._node.request_stop, "the program stops it")
-        thread.join()
+        thread.is_stopping = True
+        if thread.is_alive():  # in a forked process it is not
+            thread.soon(thread.node.request_stop, "the program stops it")
+            if not thread.is_current:
+                thread.ended.wait(None)
+                thread.join(LAST_SECONDS)
 
     def run(self, call: ClientCall[T], /) -> T:
         """Execute one call of the clients' table. The methods of the groups use it."""
-        return self._await(self._running().run(call))
+        return self._await(self._running().run(call), timeout=call.timeout)
 
     def stream(self, stream: Stream[T], /, *, ending: Ending | None = None) -> Generator[T, None, None]:
         """Execute one stream of the clients' table. The call ends when the generator is closed, or by `ending`."""
@@ -127,6 +135,9 @@ class BlockingNode(Cluster):
         async def following() -> list[T]:
             return [event] if (event := await anext(events, None)) is not None else []
 
+        async def close() -> None:
+            await events.aclose()
+
         try:
             while found := self._await(following(), ending):
                 yield from found
@@ -134,8 +145,9 @@ class BlockingNode(Cluster):
             if ending is None or not ending.is_set:
                 raise
         finally:
-            if self._thread is not None and self._thread.is_alive() and not self._stopping:
-                self._await(events.aclose())
+            # A finalizer may close the stream in the node's own thread, which goes on with it by itself.
+            with suppress(UnavailableError, RuntimeError):
+                self._await(close())
 
     def register(
         self,
@@ -156,55 +168,34 @@ class BlockingNode(Cluster):
         return NodeRegistration(registration, self._await)
 
     def _running(self) -> Node:
-        self._node.check_process()
-        alive = self._thread is not None and self._thread.is_alive()
-        if self._stopping or not alive or not self._started.done():
-            raise self._gone()
-        if threading.current_thread() is self._thread:
-            raise RuntimeError("this would wait for itself: it is called from the node's own thread")
-        return self._node
+        return self._serving().node
 
-    def _gone(self) -> UnavailableError:
-        return UnavailableError(
-            self._node.failure or "the node does not run; use it inside of `with BlockingNode(...) as node:`"
-        )
+    def _serving(self) -> _NodeThread:
+        if (thread := self._thread) is None:
+            raise _gone(None)
+        thread.node.check_process()
+        if thread.is_stopping or thread.ended.is_set or not thread.begun.is_set:
+            raise _gone(thread.node.failure)
+        return thread
 
-    def _await(self, coroutine: Coroutine[Any, Any, T], ending: Ending | None = None) -> T:
-        # unsupervised: awaited below
-        waiting = asyncio.run_coroutine_threadsafe(coroutine, self._loop.result())
-        if ending is not None:
-            ending.begin(waiting)
+    def _await(self, work: Coroutine[Any, Any, T], ending: Ending | None = None, timeout: float | None = None) -> T:
         try:
-            return waiting.result()
-        except CancelledError:
-            raise self._gone() from None
-        except BaseException:
-            waiting.cancel()  # of Ctrl-C
+            errand = _Errand(self._serving(), work)
+        except (UnavailableError, RuntimeError):
+            work.close()
             raise
+        if ending is not None:
+            ending.begin(errand)
+        return errand.result(timeout)
 
-    def _run(self) -> None:
-        try:
-            run_loop(self._main())
-        except BaseException as error:
-            self._loop.cancel()
-            if not self._started.done():
-                self._started.set_exception(error)
-            else:
-                raise
-
-    async def _main(self) -> None:
-        self._loop.set_result(asyncio.get_running_loop())
-        async with self._node as node:
-            self._started.set_result(None)
-            await node.wait()
+    def __reduce__(self) -> NoReturn:
+        Node(self.config).__reduce__()
 
     def __enter__(self) -> Self:
         self.start()
         return self
 
-    def __exit__(
-        self, kind: type[BaseException] | None, error: BaseException | None, traceback: TracebackType | None
-    ) -> None:
+    def __exit__(self, *_: object) -> None:
         self.stop()
 
 
@@ -231,12 +222,132 @@ class NodeRegistration:
 
     def close(self) -> None:
         """Deregister the instance. Doing so again does nothing."""
-        self._wait(self._registration.close())
+        with suppress(UnavailableError):  # it has ended with the node, or belongs to the parent process
+            self._wait(self._registration.close())
 
     def __enter__(self) -> Self:
         return self
 
-    def __exit__(
-        self, kind: type[BaseException] | None, error: BaseException | None, traceback: TracebackType | None
-    ) -> None:
+    def __exit__(self, *_: object) -> None:
         self.close()
+
+
+# unsupervised: it is the whole node, and callers are told of its end
+class _NodeThread(threading.Thread):
+    """One run of a node.
+
+    Attributes:
+        begun: set once the node serves, or has failed to with `error`.
+        ended: set once the event loop is closed.
+        errands: those that somebody waits for.
+        events: of the log, on their way to the program's handlers; None is the last.
+    """
+
+    def __init__(self, node: Node) -> None:
+        super().__init__(name="gossip-grpc node", daemon=True)
+        self.node = node
+        self.begun, self.ended = Ending(), Ending()
+        self.error: BaseException | None = None
+        self.is_stopping = False
+        self.errands: set[_Errand[Any]] = set()
+        self.events: SimpleQueue[logging.LogRecord | None] = SimpleQueue()
+        self._loop: asyncio.AbstractEventLoop | None = None
+
+    @property
+    def is_current(self) -> bool:
+        return threading.current_thread() is self
+
+    def soon(self, function: Callable[..., object], *args: object) -> None:
+        """Call a function in the event loop, if that runs."""
+        if self._loop is not None:
+            with suppress(RuntimeError):
+                # unsupervised: it only begins or ends something that a caller waits for
+                self._loop.call_soon_threadsafe(function, *args)
+
+    def run(self) -> None:
+        # unsupervised: handlers of logging report their own errors
+        logger = threading.Thread(target=self._pass_log_on, name="gossip-grpc log", daemon=True)
+        try:
+            logger.start()
+            run_loop(self._main())
+        except BaseException as error:
+            if self.begun.is_set:
+                raise
+            self.error = error
+        finally:
+            self.events.put(None)
+            if logger.is_alive():
+                logger.join(LAST_SECONDS)
+            self.ended.end()
+            self.begun.end()
+            for errand in self.errands.copy():
+                errand.done.put(None)
+
+    async def _main(self) -> None:
+        self._loop = asyncio.get_running_loop()
+        if self.is_stopping:
+            self.node.request_stop("the program stops it")
+        async with self.node:
+            self.begun.end()
+            await self.node.wait()
+
+    def _pass_log_on(self) -> None:
+        while (event := self.events.get()) is not None:
+            _log.handle(event)
+
+
+def _is_of_another_thread(event: logging.LogRecord) -> bool:
+    """Takes the events of a node's thread out of the log, and queues them."""
+    thread = threading.current_thread()
+    if isinstance(thread, _NodeThread) and thread.events.qsize() < MAX_UNLOGGED:
+        thread.events.put(event)
+    return not isinstance(thread, _NodeThread)
+
+
+_log.addFilter(_is_of_another_thread)
+
+
+class _Errand(Generic[T]):
+    """A coroutine that the node's thread runs for another thread."""
+
+    def __init__(self, thread: _NodeThread, work: Coroutine[Any, Any, T]) -> None:
+        if thread.is_current:
+            raise RuntimeError(
+                "this would wait for itself: it is called in the node's own thread, as a finalizer may be; hand the "
+                "call to another thread"
+            )
+        self.done: SimpleQueue[asyncio.Task[T] | None] = SimpleQueue()
+        self._thread = thread
+        self._work = work
+        self._task: asyncio.Task[T] | None = None
+        thread.errands.add(self)
+        thread.soon(self._begin)
+
+    def _begin(self) -> None:
+        # unsupervised: `result` waits for it
+        self._task = asyncio.create_task(self._work)
+        self._task.add_done_callback(self.done.put)
+
+    def cancel(self) -> None:
+        self._thread.soon(lambda: self._task is not None and self._task.cancel())
+
+    def result(self, timeout: float | None) -> T:
+        try:
+            task = None if self._thread.ended.is_set else self.done.get(timeout=timeout and timeout + LAST_SECONDS)
+        except BaseException as error:  # a signal's handler may raise anything
+            self.cancel()
+            if isinstance(error, Empty):
+                raise DeadlineError(f"this node took more than {timeout:g} s") from None
+            raise
+        finally:
+            self._thread.errands.discard(self)
+        task = task or self._task
+        if task is None:
+            self._work.close()
+        if task is None or not task.done() or task.cancelled():
+            raise _gone(self._thread.node.failure)
+        return task.result()
+
+
+def _gone(failure: str | None) -> UnavailableError:
+    return UnavailableError(failure or "the node does not run; use it inside of `with BlockingNode(...) as node:`")

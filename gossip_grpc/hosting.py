@@ -9,9 +9,11 @@ from __future__ import annotations
 import gc
 import logging
 import os
+import sys
 import threading
 from collections.abc import Iterator
 from contextlib import contextmanager
+from pathlib import Path
 
 from gossip_grpc.errors import GossipError
 
@@ -22,6 +24,7 @@ class _Forks:
     """Follows gRPC's asyncio through the forks of a process."""
 
     def __init__(self) -> None:
+        self.has_grpc = False
         self.has_asyncio = False
         self.is_inherited = False
         self._pausing: set[int] = set()  # threads that fork now, and have paused the garbage collector
@@ -61,6 +64,8 @@ def use_asyncio(what: str) -> None:
             f"{what} cannot work here: this process was forked after its parent had used gRPC with asyncio, as nodes "
             "and AsyncClient do; start it with `spawn`, fork before that use, or use `Client`"
         )
+    if (monkey := sys.modules.get("gevent.monkey")) and monkey.is_module_patched("threading"):
+        raise GossipError(f"{what} cannot work with gevent, which has replaced the threads of gRPC; use `Client`")
     _forks.has_asyncio = True
     logging.getLogger("asyncio").addFilter(_is_no_stray_wakeup)
 
@@ -82,11 +87,17 @@ def safe_forks() -> Iterator[None]:
     With epoll, gRPC crashes many forked processes (grpcio 1.86). gRPC reads the variable once, so programs that this
     one starts need not inherit it.
     """
-    if _POLLING in os.environ:
+    if _forks.has_grpc or _POLLING in os.environ:
         yield
         return
     os.environ[_POLLING] = "poll"
     try:
         yield
     finally:
+        _forks.has_grpc = True
         os.environ.pop(_POLLING, None)
+
+
+def pyinstaller_hooks() -> list[str]:
+    """The folders with hooks. PyInstaller finds this function by an entry point."""
+    return [str(Path(__file__).parent / "web")]

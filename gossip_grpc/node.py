@@ -4,16 +4,14 @@ from __future__ import annotations
 
 import asyncio
 import contextlib
-from collections.abc import AsyncGenerator, Iterable
+from collections.abc import AsyncGenerator
 from typing import NoReturn, TypeVar
 
 from gossip_grpc.bare_node import BareNode, check_files, run_loop
 from gossip_grpc.client.calls import ClientCall, Stream
 from gossip_grpc.client.failures import error_for
-from gossip_grpc.client.groups import AsyncCluster, AsyncCounters, AsyncEvents, AsyncKeyValue, AsyncSets
-from gossip_grpc.client.registrations import AsyncRegistration
-from gossip_grpc.client.results import Check, Session
-from gossip_grpc.client.verbs.discovery import registration
+from gossip_grpc.client.groups import AsyncCluster
+from gossip_grpc.client.results import Session
 from gossip_grpc.config import Config
 from gossip_grpc.errors import (
     DeadlineError,
@@ -42,11 +40,8 @@ class Node(BareNode, AsyncCluster):
     """
 
     def __init__(self, config: Config) -> None:
-        super().__init__(config)
-        self.kv = AsyncKeyValue(self)
-        self.counter = AsyncCounters(self)
-        self.set = AsyncSets(self)
-        self.event = AsyncEvents(self)
+        BareNode.__init__(self, config)
+        AsyncCluster.__init__(self)
 
     async def run(self, call: ClientCall[T], /) -> T:
         """Execute one call of the clients' table. The methods of the groups use it."""
@@ -73,22 +68,6 @@ class Node(BareNode, AsyncCluster):
                     yield stream.read(response)
         except ProtocolError as error:
             raise _for_users(error) from error
-
-    def register(
-        self,
-        service: str,
-        port: int,
-        *,
-        address: str = "",
-        tags: Iterable[str] = (),
-        check: str | Check | None = None,
-    ) -> AsyncRegistration:
-        """Registers an instance of a service inside of `async with node.register(...)`.
-
-        `address` is by default the node's own. The node checks the instance if there is a `check`, such as
-        "http:///health" (see `Check`).
-        """
-        return AsyncRegistration(self, registration(service, port, address, tags, check), lambda _: None)
 
     async def reach(self, session: Session, *, patience: float = DEFAULT_PATIENCE) -> None:
         """Wait until this node has all that a session has written or seen elsewhere.

@@ -52,7 +52,7 @@ def value(field: str, given: object) -> common_pb2.Value:
 
 def content(field: str, given: object) -> common_pb2.Value:
     """Check what a key is to hold: a value, or a mapping or list, which becomes JSON text."""
-    if isinstance(given, Mapping | list | tuple):
+    if type(given) is not str and isinstance(given, Mapping | list | tuple):
         try:
             given = json.dumps(
                 dict(given) if isinstance(given, Mapping) else given, ensure_ascii=False, allow_nan=False
@@ -88,6 +88,8 @@ def durability(given: object) -> common_pb2.Durability.ValueType:
 
 def ttl(field: str, given: object) -> Duration | None:
     """Check a time to live, in seconds or as a timedelta, and return whole milliseconds. None means 0, for ever."""
+    if type(given) is float and not given:
+        return None
     seconds = given.total_seconds() if isinstance(given, timedelta) else given
     if not isinstance(seconds, int | float) or isinstance(seconds, bool) or not 0 <= seconds < MAX_SECONDS:
         raise refused(field, f"must be a number of seconds or a timedelta, 0 for ever, not {given!r}")

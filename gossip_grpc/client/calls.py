@@ -4,15 +4,17 @@ from __future__ import annotations
 
 import logging
 import math
+import os
 import time
 from collections.abc import Callable, Iterable
+from contextlib import suppress
 from dataclasses import dataclass
-from threading import Event
+from queue import Empty, SimpleQueue
 from typing import Any, Generic, Protocol, TypeAlias, TypeVar
 
 import grpc
 from google.protobuf.message import Message
-from grpc_health.v1 import health_pb2_grpc
+from grpc_health.v1 import health_pb2
 
 from gossip_grpc.client import arguments as checked
 from gossip_grpc.client.results import Session
@@ -52,7 +54,11 @@ class Stubs:
         self.event = event_pb2_grpc.EventServiceStub(channel)
         self.cluster = cluster_pb2_grpc.ClusterServiceStub(channel)
         self.discovery = discovery_pb2_grpc.DiscoveryServiceStub(channel)
-        self.health: Any = health_pb2_grpc.HealthStub(bare)  # the types do not list the methods
+        self.check_health: Any = bare.unary_unary(
+            "/grpc.health.v1.Health/Check",
+            request_serializer=health_pb2.HealthCheckRequest.SerializeToString,
+            response_deserializer=health_pb2.HealthCheckResponse.FromString,
+        )
 
 
 class RequestStream:
@@ -85,7 +91,7 @@ class RequestStream:
         raise StopAsyncIteration
 
 
-@dataclass(frozen=True, slots=True)
+@dataclass(slots=True)  # a frozen one takes five times as long to make
 class ClientCall(Generic[T]):
     """One call with one response.
 
@@ -172,6 +178,7 @@ class Stream(Generic[T]):
         reconnect: seconds for which the client looks for a node to continue with; 0 for none.
         is_snapshot: whether the data after a RESET replaces all earlier data.
         waiting: is told what the stream waits for; None if nobody asks.
+        replaces: whether another stream ends as soon as this one works.
     """
 
     method: Callable[[Stubs], Callable[..., Any]]
@@ -181,6 +188,7 @@ class Stream(Generic[T]):
     reconnect: float = 0.0
     is_snapshot: bool = True
     waiting: Waiting | None = None
+    replaces: bool = False
 
 
 class Cancelled(Protocol):
@@ -191,16 +199,16 @@ class Cancelled(Protocol):
 
 
 class Ending:
-    """Lets another thread end a blocking stream."""
+    """Says that something has ended or is to end, such as a blocking stream.
+
+    Unlike `threading.Event` it has no lock, so a signal's handler may use it while its thread is using it too.
+    """
 
     def __init__(self) -> None:
-        self._event = Event()
+        self.is_set = False
+        self._woken: SimpleQueue[None] = SimpleQueue()
         self._call: Cancelled | None = None
-
-    @property
-    def is_set(self) -> bool:
-        """Whether the stream is to end."""
-        return self._event.is_set()
+        self._process = os.getpid()
 
     def begin(self, call: Cancelled) -> None:
         """Note the present call of the stream."""
@@ -209,14 +217,17 @@ class Ending:
             call.cancel()
 
     def end(self) -> None:
-        """End the stream, whatever it is doing."""
-        self._event.set()
-        if self._call is not None:
+        """End the stream, whatever it is doing. A forked process leaves the call to its parent."""
+        self.is_set = True
+        self._woken.put(None)
+        if self._call is not None and self._process == os.getpid():
             self._call.cancel()
 
-    def wait(self, seconds: float) -> None:
+    def wait(self, seconds: float | None) -> None:
         """Wait for the end, for at most this many seconds."""
-        self._event.wait(seconds)
+        if not self.is_set:
+            with suppress(Empty):
+                self._woken.put(self._woken.get(timeout=seconds))  # for the next one who waits
 
 
 class _Paged(Protocol):

@@ -10,14 +10,15 @@ import asyncio
 import json
 import threading
 from abc import abstractmethod
-from collections.abc import AsyncGenerator, Callable, Generator, Sequence
+from collections.abc import Callable, Sequence
 from contextlib import aclosing, suppress
-from typing import Any, Protocol, Self
+from typing import Any, Self
 
 import grpc
 import grpc.aio
 
-from gossip_grpc.client.calls import Ending, Stream
+from gossip_grpc.client.calls import Ending
+from gossip_grpc.client.lasting import Streams, StreamsAsync
 from gossip_grpc.client.results import Instance
 from gossip_grpc.client.verbs.discovery import watch_service
 from gossip_grpc.errors import GossipError, UnavailableError
@@ -29,14 +30,6 @@ PAUSE = 1.0
 _POLICY = ("grpc.service_config", json.dumps({"loadBalancingConfig": [{"round_robin": {}}]}))
 
 _Found = list[Instance]
-
-
-class _Streams(Protocol):
-    def stream(self, stream: Stream[_Found], /, *, ending: Ending | None = None) -> Generator[_Found, None, None]: ...
-
-
-class _StreamsAsync(Protocol):
-    def stream(self, stream: Stream[_Found], /) -> AsyncGenerator[_Found, None]: ...
 
 
 class _Following:
@@ -104,7 +97,7 @@ class ServiceChannel(_Following, grpc.Channel):
 
     def __init__(
         self,
-        client: _Streams,
+        client: Streams,
         service: str,
         credentials: grpc.ChannelCredentials | None,
         options: Sequence[tuple[str, Any]],
@@ -150,7 +143,7 @@ class ServiceChannel(_Following, grpc.Channel):
             self._ending.wait(PAUSE)
 
     def _connect(self, target: str) -> grpc.Channel:
-        return tls.connect(target, self._options, self._credentials)
+        return tls.connect(target, self._options, self._credentials, is_ours=False)
 
     def __enter__(self) -> Self:
         return self
@@ -164,7 +157,7 @@ class AsyncServiceChannel(_Following, grpc.aio.Channel):
 
     def __init__(
         self,
-        client: _StreamsAsync,
+        client: StreamsAsync,
         service: str,
         credentials: grpc.ChannelCredentials | None,
         options: Sequence[tuple[str, Any]],
@@ -215,7 +208,7 @@ class AsyncServiceChannel(_Following, grpc.aio.Channel):
             await asyncio.sleep(PAUSE)
 
     def _connect(self, target: str) -> grpc.aio.Channel:
-        return tls.connect_async(target, self._options, self._credentials)
+        return tls.connect_async(target, self._options, self._credentials, is_ours=False)
 
     async def __aenter__(self) -> Self:
         self._following = asyncio.create_task(self._follow())

@@ -2,19 +2,25 @@
 
 `failover.py` decides where a call goes and when it is repeated, `streams.py` how a stream resumes. Both do no IO: they
 decide the steps, and the clients carry them out.
+
+A client has no lock of its own, since a signal's handler or a finalizer may call it at any line. If that line
+is inside of gRPC or a pipeline, the thread may hold their locks. Such a call therefore gets a connection of its own.
 """
 
 from __future__ import annotations
 
 import asyncio
+import math
 import os
 import threading
 import time
 from abc import ABC, abstractmethod
-from collections.abc import AsyncGenerator, Generator, Iterable, Sequence
-from contextlib import suppress
-from types import TracebackType
-from typing import Any, Generic, Self, TypeVar, cast
+from collections.abc import AsyncGenerator, Callable, Generator, Iterable, Iterator, Mapping, Sequence
+from contextlib import contextmanager, suppress
+from contextvars import ContextVar, copy_context
+from dataclasses import replace
+from functools import partial
+from typing import Any, Generic, Self, TypeAlias, TypeVar
 from uuid import uuid4
 from weakref import WeakSet
 
@@ -22,6 +28,7 @@ import grpc
 from grpc_health.v1 import health_pb2
 
 from gossip_grpc.client import connections
+from gossip_grpc.client.arguments import refused
 from gossip_grpc.client.arguments import timeout as check_timeout
 from gossip_grpc.client.calls import ClientCall, Ending, RequestStream, Stream, Stubs
 from gossip_grpc.client.channels import AsyncServiceChannel, ServiceChannel
@@ -35,30 +42,20 @@ from gossip_grpc.client.connections import (
     closed,
     needs_route,
 )
-from gossip_grpc.client.failover import Attempts, NextStep, Target, Targets
-from gossip_grpc.client.failures import Failure, failure_of, unreachable
-from gossip_grpc.client.groups import (
-    AsyncCluster,
-    AsyncCounters,
-    AsyncEvents,
-    AsyncKeyValue,
-    AsyncSets,
-    Cluster,
-    Counters,
-    Events,
-    KeyValue,
-    Sets,
-)
+from gossip_grpc.client.failover import PROBE_TIMEOUT, Attempts, NextStep, Target, Targets
+from gossip_grpc.client.failures import FULL, UNRESOLVED, Failure, failure_of, unreachable
+from gossip_grpc.client.groups import Among, AsyncCluster, Cluster
 from gossip_grpc.client.methods import awaiting, blocking
 from gossip_grpc.client.pipeline import AsyncPipeline, Pipeline
-from gossip_grpc.client.registrations import AsyncRegistration, Registration
+from gossip_grpc.client.registrations import Registration
 from gossip_grpc.client.results import Check, Session
 from gossip_grpc.client.retries import Effect
 from gossip_grpc.client.sessions import Carrier
 from gossip_grpc.client.streams import Following
 from gossip_grpc.client.verbs import cluster
 from gossip_grpc.client.verbs.discovery import registration
-from gossip_grpc.errors import ConfigError, GossipError, InvalidArgumentError, Reason
+from gossip_grpc.errors import ConfigError, GossipError, InvalidArgumentError, Reason, ResourceExhaustedError
+from gossip_grpc.hosting import safe_forks, use_asyncio
 from gossip_grpc.responses import is_empty, reading
 from gossip_grpc.security import Credentials, Reloaded, Source, TokenFile, Watched, tls
 from gossip_grpc.security.sources import check_token
@@ -69,60 +66,74 @@ C = TypeVar("C", grpc.Channel, grpc.aio.Channel)
 LOOK_AT_CERTIFICATES = 5.0
 """Seconds between two checks for a new cluster key or certificate."""
 
+_Trying: TypeAlias = Attempts | Following[Any]
+
+_INSIDE = ContextVar("inside", default=False)
+"""Whether this thread is inside of a call of gRPC. The threads that such a call begins inherit it."""
+
 _HEALTH = health_pb2.HealthCheckRequest()
 
 
 class _Bearer(ABC, Generic[C]):
-    """The common parts of both clients: addresses, session and channels.
-
-    Args:
-        address: see `Client`; the same holds for all others.
-        timeout: seconds for each call.
-        channel: a ready channel.
-        session: the first session token.
-        sessions: whether calls carry a session.
-        shuffle: whether to begin with a random address.
-        retries: whether to repeat failed calls.
-        security: key or certificates.
-        token: the access token.
-        tracing: whether to record calls.
-    """
+    """The common parts of both clients: addresses, session and channels. `Client` explains the arguments."""
 
     def __init__(
         self,
-        address: str | Sequence[str],
-        timeout: float,
-        channel: C | None,
-        session: Session | None,
-        sessions: bool,
-        shuffle: bool,
-        retries: bool,
-        security: Source | None,
-        token: str | os.PathLike[str],
-        tracing: bool,
+        address: str | Sequence[str] = DEFAULT_ADDRESS,
+        *,
+        timeout: float = DEFAULT_TIMEOUT,
+        channel: C | None = None,
+        session: Session | None = None,
+        sessions: bool = True,
+        shuffle: bool = True,
+        retries: bool = True,
+        security: Source | None = None,
+        token: str | os.PathLike[str] = "",
+        tracing: bool = False,
     ) -> None:
+        super().__init__()
+        self._another = partial(
+            type(self),
+            sessions=sessions,
+            shuffle=shuffle,
+            retries=retries,
+            security=security,
+            token=token,
+            tracing=tracing,
+        )
         self._carrier = Carrier(session, on=sessions)
         self.addresses = check_addresses(address)
         """All given addresses, in order."""
         self.timeout = _seconds(timeout)
         """Seconds for each call."""
         if channel is not None and len(self.addresses) > 1:
-            problem = "must be one where a channel is given; leave the channel out"
-            raise InvalidArgumentError(f"address {problem}", fields={"address": problem})
+            raise refused("address", "must be one where a channel is given; leave the channel out")
         self._targets = Targets(self.addresses, shuffle=shuffle)
         self._retries = retries
         self._given: C | None = channel
-        self._own: dict[Target, C] = {}
-        self._former: list[C] = []
-        """Channels with former certificates. Some calls may still use them."""
         self._certificates = None if security is None else Watched(security)
         self._token_file = None if isinstance(token, str) else Reloaded(TokenFile(os.fspath(token)))
         self._token = check_token(token, "token") if isinstance(token, str) and token else ""
         self._tracing = tracing
         self._look_at = 0.0
         self._home = Home()
+        self._closed = Ending()
+        self._unconnected()
+        _clients.add(self)
+
+    def _unconnected(self) -> None:
+        self._channels: list[C] = []  # also those with former certificates, which some calls may still use
+        self._own: dict[Target, C] = {}
         self._stubs: dict[Target, Stubs] = {}
         self._shared: dict[Target, Any] = {}
+        self._following: set[Following[Any]] = set()
+        self._loop: asyncio.AbstractEventLoop | None = None
+
+    def __reduce__(self) -> tuple[Any, ...]:
+        """Another process receives a client with the same arguments and session, and connections of its own."""
+        if self._given is not None:
+            raise TypeError("a client with a given channel cannot be passed to another process; give it an address")
+        return partial(self._another, timeout=self.timeout, session=self.session), (self.addresses,)
 
     @property
     def address(self) -> str:
@@ -150,6 +161,12 @@ class _Bearer(ABC, Generic[C]):
         """Also see what another client has written and read, from now on."""
         self._carrier.learn(session)
 
+    def _learn(self, session: Session) -> None:
+        self.adopt(session)
+
+    def _is_candidate(self, among: Among) -> bool:
+        return len(self.addresses) == 1 if isinstance(among, Mapping) else among is not None
+
     def _attempts(self, call: ClientCall[Any]) -> Attempts:
         request: Any = call.message
         if call.unnamed:
@@ -158,26 +175,55 @@ class _Bearer(ABC, Generic[C]):
             self._carrier.attach(request)  # a single one gets it when it is sent
         return Attempts(self._targets, request, timeout=call.timeout or self.timeout, retries=self._retries)
 
+    @contextmanager
+    def _follow(self, stream: Stream[T]) -> Iterator[Following[T]]:
+        """Count a stream while it is open."""
+        counted = self._following
+        if len(counted) >= connections.MAX_STREAMS and not stream.replaces:
+            raise ResourceExhaustedError(
+                f"this client holds {connections.MAX_STREAMS} registrations and watches, and its connection carries no "
+                "more; make another client for the others",
+                reason=Reason.WATCH_LIMIT,
+            )
+        following = Following(stream, self._targets, self._carrier, self.timeout, retries=self._retries)
+        counted.add(following)
+        try:
+            yield following
+        finally:
+            counted.discard(following)
+
+    def _check_open(self, cause: Exception | None) -> None:
+        if self._closed.is_set:
+            raise closed() from cause
+
     def _stubs_of(self, target: Target) -> Stubs:
+        self._check_open(None)
         if (self._certificates or self._token_file) and time.monotonic() >= self._look_at:
             self._renew()
-        stubs = self._stubs.get(target)
-        if stubs is None:
-            credentials = None if self._certificates is None else self._certificates.current
-            if self._given is None and target not in self._own:
-                self._own[target] = self._connect(target.address, credentials)
-            channel: Any = self._given or self._own[target]
-            bare = channel
-            if self._tracing:
-                from gossip_grpc.tracing import Traced  # noqa: PLC0415  it needs an extra
+        return self._stubs.get(target) or self._new_stubs(target)
 
-                channel = Traced(channel, target.address)
-            token = self._token_file.current if self._token_file else self._token
-            if not token and credentials is not None and credentials.tokens:
-                token = credentials.tokens[0]
-            shared = self._shared[target] = self._share(Labelled(channel, token, self._home))
-            stubs = self._stubs[target] = Stubs(shared, bare)
-        return stubs
+    def _new_stubs(self, target: Target) -> Stubs:
+        """Several threads may do this at once: the first one wins. A channel that loses has never connected."""
+        stubs, shared, own = self._stubs, self._shared, self._own  # before the files are read; see `_renew`
+        credentials = None if self._certificates is None else self._certificates.current
+        bare = self._given or own.get(target)
+        if bare is None:
+            name = [("grpc.default_authority", target.address)] if target.found else []
+            with safe_forks():
+                made = self._connect(target.found or target.address, (*connections.OPTIONS, *name), credentials)
+            self._channels.append(made)
+            self._check_open(None)
+            bare = own.setdefault(target, made)
+        channel: Any = bare
+        if self._tracing:
+            from gossip_grpc.tracing import Traced  # noqa: PLC0415  it needs an extra
+
+            channel = Traced(channel, target.address)
+        token = self._token_file.current if self._token_file else self._token
+        if not token and credentials is not None and credentials.tokens:
+            token = credentials.tokens[0]
+        channel = shared.setdefault(target, self._share(Labelled(channel, token, self._home)))
+        return stubs.setdefault(target, Stubs(channel, bare))
 
     def _renew(self) -> None:
         """Use new certificates and a new token, if there are any. Unusable files change nothing."""
@@ -188,16 +234,40 @@ class _Bearer(ABC, Generic[C]):
         with suppress(ConfigError):
             if self._certificates is not None and self._certificates.refresh():
                 changed = True
-                self._former += self._own.values()
-                self._own.clear()
+                self._own = {}
         if changed:
-            for shared in self._shared.values():
+            retired, self._shared, self._stubs = self._shared, {}, {}
+            for shared in list(retired.values()):
                 shared.retire()
-            self._shared.clear()
-            self._stubs.clear()
+
+    def _is_unclear(self, target: Target, failure: Failure) -> bool:
+        """Whether `_investigate` may find out more than gRPC has said."""
+        if self._given is not None or failure.error.reason is not None:
+            return False
+        has_moved = bool(target.found) and failure.effect is Effect.UNREACHABLE
+        return has_moved or failure.problem == UNRESOLVED or failure.was_closed
+
+    def _investigate(self, target: Target, failure: Failure, seconds: float) -> Failure | None:
+        """A better explanation of a failure; None if it is mended, and the attempt is to be made again. Blocks."""
+        if failure.was_closed:
+            if time.monotonic() > target.looked_at + PROBE_TIMEOUT:  # many calls may have failed together
+                target.looked_at = time.monotonic()
+                target.is_full = connections.is_full(target.address)
+            return (
+                replace(failure, error=unreachable(target.address, FULL).error, problem=FULL)
+                if target.is_full
+                else failure
+            )
+        found = connections.look_up(target.address, min(seconds, PROBE_TIMEOUT))
+        if found in ("", target.found):
+            return None if found and failure.problem == UNRESOLVED else failure  # another call has mended it
+        target.found = found
+        for made in (self._own, self._shared, self._stubs):
+            made.pop(target, None)
+        return None
 
     @abstractmethod
-    def _connect(self, address: str, credentials: Credentials | None) -> C:
+    def _connect(self, address: str, options: tls.Options, credentials: Credentials | None) -> C:
         """A new channel of this kind of client."""
 
     @abstractmethod
@@ -212,7 +282,8 @@ class _Bearer(ABC, Generic[C]):
                 self._carrier.learn(token)
         return result
 
-    def _failure(self, failed: grpc.Call, target: Target, timeout: float) -> Failure:
+    def _failure(self, failed: Any, target: Target, timeout: float) -> Failure:
+        self._check_open(failed)
         failure = failure_of(failed, address=target.address, timeout=timeout)
         if token := failure.error.metadata.get("session"):  # the key was deleted: that write has a token too
             with suppress(InvalidArgumentError):  # a malformed token must not hide the error
@@ -224,7 +295,7 @@ class _Bearer(ABC, Generic[C]):
         return failure
 
 
-class Client(Cluster, _Bearer[grpc.Channel]):
+class Client(_Bearer[grpc.Channel], Cluster):
     """A blocking client of a cluster. Threads may share it.
 
     Args:
@@ -244,29 +315,6 @@ class Client(Cluster, _Bearer[grpc.Channel]):
         tracing: whether calls are recorded by OpenTelemetry, and name their spans to the node. It needs the extra
             `otel`. Each call then goes on its own, and none share a stream.
     """
-
-    def __init__(
-        self,
-        address: str | Sequence[str] = DEFAULT_ADDRESS,
-        *,
-        timeout: float = DEFAULT_TIMEOUT,
-        channel: grpc.Channel | None = None,
-        session: Session | None = None,
-        sessions: bool = True,
-        shuffle: bool = True,
-        retries: bool = True,
-        security: Source | None = None,
-        token: str | os.PathLike[str] = "",
-        tracing: bool = False,
-    ) -> None:
-        _Bearer.__init__(self, address, timeout, channel, session, sessions, shuffle, retries, security, token, tracing)
-        self._closed = threading.Event()
-        self._connecting = threading.Lock()
-        self.kv = KeyValue(self)
-        self.counter = Counters(self)
-        self.set = Sets(self)
-        self.event = Events(self)
-        _clients.add(self)
 
     leave = blocking(cluster.leave)
 
@@ -298,200 +346,141 @@ class Client(Cluster, _Bearer[grpc.Channel]):
 
     def run(self, call: ClientCall[T], /) -> T:
         """Executes one call of the table. The methods of the groups use it."""
+        if not _INSIDE.get():
+            return self._run(call)
+        twin = object.__new__(Client)
+        vars(twin).update(vars(self), _look_at=math.inf)
+        twin._unconnected()
+        try:
+            return twin._run(call)
+        finally:
+            twin._disconnect()
+
+    def _run(self, call: ClientCall[T]) -> T:
         attempts = self._attempts(call)
-        method = call.method
         while True:
             step = attempts.next()
-            target = step.target
-            if target is None:
-                self._closed.wait(step.timeout)
-                self._check_open(None)
+            if (target := self._reach(step, attempts, call.request)) is None:
                 continue
-            stubs = self._open(target)
-            timeout = step.timeout
-            if step.probe:
-                if (unfit := self._probe(stubs, target, step)) is not None:
-                    attempts.failed(target, unfit)
-                    continue
-                timeout = min(timeout, attempts.left())
-            if self._given is None and needs_route(call.request):
-                add_route(call.request, target.address)
+            timeout = min(step.timeout, attempts.left()) if step.probe else step.timeout
             try:
-                response = method(stubs)(call.sending(), timeout=timeout)
+                response = self._inside(call.method(self._stubs_of(target)), call.sending(), timeout=timeout)
             except grpc.RpcError as error:
-                self._check_open(error)
-                _failed(attempts, target, self._failure(cast("grpc.Call", error), target, timeout), error)
+                self._failed(attempts, target, self._failure(error, target, timeout), error)
                 continue
             attempts.succeeded(target)
             return self._read(call, response)
 
-    def stream(  # noqa: PLR0912  each is one way for a connection to end
-        self, stream: Stream[T], /, *, ending: Ending | None = None
-    ) -> Generator[T, None, None]:
+    def stream(self, stream: Stream[T], /, *, ending: Ending | None = None) -> Generator[T, None, None]:
         """Executes one stream of the table. The call ends when the generator is closed, or by `ending`."""
-        following = Following(stream, self._targets, self._carrier, self.timeout, retries=self._retries)
-        while ending is None or not ending.is_set:
-            step = following.next()
-            target = step.target
-            if target is None:
-                self._closed.wait(step.timeout)
-                self._check_open(None)
-                continue
-            stubs = self._open(target)
-            if step.probe and (unfit := self._probe(stubs, target, step)) is not None:
-                following.failed(target, unfit)
-                continue
-            request = following.request()
-            if self._given is None and needs_route(request):
-                add_route(request, target.address)
-            call = stream.method(stubs)(request)
-            try:
-                if ending is not None:
-                    ending.begin(call)
-                for response in call:
-                    if not self._home.metadata:
-                        self._home.learn(call.initial_metadata())
-                    if not is_empty(response):
-                        yield from following.take(target, stream.read(response))
-                if following.ended(target):
-                    return
-            except grpc.RpcError as error:
-                if ending is not None and ending.is_set:
-                    return
-                self._check_open(error)
-                failure = self._failure(cast("grpc.Call", error), target, self.timeout)
+        ending, process = ending or Ending(), os.getpid()
+        with self._follow(stream) as following:
+            while not ending.is_set:
+                request = following.request()
+                if (target := self._reach(following.next(), following, request)) is None:
+                    continue
+                call = self._inside(stream.method(self._stubs_of(target)), request)
                 try:
-                    following.failed(target, failure)
-                except GossipError as final:
-                    raise final from error
-            finally:
-                call.cancel()
+                    ending.begin(call)
+                    while (response := self._inside(next, call, None)) is not None:
+                        if not self._home.metadata:
+                            self._home.learn(self._inside(call.initial_metadata))
+                        if not is_empty(response):
+                            yield from following.take(target, stream.read(response))
+                        if process != os.getpid():
+                            raise GossipError("this stream belongs to the parent process; begin another one here")
+                    if following.ended(target):
+                        return
+                except grpc.RpcError as error:
+                    if not ending.is_set:
+                        self._failed(following, target, self._failure(error, target, self.timeout), error)
+                finally:
+                    if process == os.getpid():
+                        self._inside(call.cancel)
+                    else:
+                        _of_parents.append(call)
 
-    def _probe(self, stubs: Stubs, target: Target, step: NextStep) -> Failure | None:
+    def _inside(self, function: Callable[..., T], *args: Any, **options: Any) -> T:
+        """Call into gRPC, so that a call which interrupts this one knows of it."""
+        context = copy_context()
+        context.run(_INSIDE.set, True)
         try:
-            health, call = stubs.health.Check.with_call(_HEALTH, timeout=step.probe)
+            return context.run(function, *args, **options)
+        except ValueError as error:  # of a channel that was closed just now
+            self._check_open(error)
+            raise
+
+    def _reach(self, step: NextStep, attempts: _Trying, request: Any) -> Target | None:
+        """Do all of a step that precedes the call. Returns where to call; None if the next step is due."""
+        if (target := step.target) is None:
+            self._closed.wait(step.timeout)
+            self._check_open(None)
+            return None
+        if step.probe and (unfit := self._probe(target, step)) is not None:
+            self._failed(attempts, target, unfit, None)
+            return None
+        if self._given is None and needs_route(request):
+            add_route(request, target.address)
+        return target
+
+    def _probe(self, target: Target, step: NextStep) -> Failure | None:
+        try:
+            health, call = self._inside(self._stubs_of(target).check_health.with_call, _HEALTH, timeout=step.probe)
         except grpc.RpcError as error:
             self._check_open(error)
-            return _unreached(cast("grpc.Call", error), target, step)
+            return _unreached(error, target, step)
         if (unfit := _unfit(health, target, step)) is None:
             self._home.learn(call.trailing_metadata())
         return unfit
 
-    def _connect(self, address: str, credentials: Credentials | None) -> grpc.Channel:
-        return tls.connect(address, connections.OPTIONS, credentials)
+    def _failed(self, attempts: _Trying, target: Target, failure: Failure, cause: Exception | None) -> None:
+        found = self._investigate(target, failure, attempts.left()) if self._is_unclear(target, failure) else failure
+        _note(attempts, target, found, cause)
+
+    def _connect(self, address: str, options: tls.Options, credentials: Credentials | None) -> grpc.Channel:
+        return tls.connect(address, options, credentials)
 
     def _share(self, channel: Any) -> Pipeline:
         return Pipeline(channel, self._carrier.attach, shares=not self._tracing)
 
-    def _open(self, target: Target) -> Stubs:
-        with self._connecting:
-            self._check_open(None)
-            return self._stubs_of(target)
-
-    def _forked(self) -> None:
-        """Go on in a forked process, with connections of its own: the threads of the others are in the parent."""
-        _of_parents.append((self._own, self._former, self._shared, self._stubs))
-        self._own, self._former, self._shared, self._stubs = {}, [], {}, {}
-        self._connecting = threading.Lock()
-        self._carrier.forked()
-        self._targets.forked()
-
-    def _check_open(self, cause: Exception | None) -> None:
-        if self._closed.is_set():
-            raise closed() from cause
-
     def close(self) -> None:
         """Closes the connections. The client cannot be used any more. Closing it again does nothing."""
-        with self._connecting:
-            self._closed.set()
-            for shared in self._shared.values():
-                shared.close()
-            for channel in (*self._own.values(), *self._former):
-                channel.close()
+        self._closed.end()
+        if _INSIDE.get():  # gRPC would wait for the call that this one has interrupted
+            threading.Thread(target=self._disconnect, name="gossip-grpc close", daemon=True).start()
+        else:
+            self._inside(self._disconnect)
+
+    def _disconnect(self) -> None:
+        for opened in (*self._shared.values(), *self._channels):
+            opened.close()
 
     def __enter__(self) -> Self:
         return self
 
-    def __exit__(
-        self, kind: type[BaseException] | None, error: BaseException | None, traceback: TracebackType | None
-    ) -> None:
+    def __exit__(self, *_: object) -> None:
         self.close()
 
 
-_clients: WeakSet[Client] = WeakSet()
+_clients: WeakSet[_Bearer[Any]] = WeakSet()
 _of_parents: list[object] = []
 """Connections of parent processes. gRPC might hang or crash if they were closed here."""
 
 
 def _after_fork() -> None:
+    """Let clients go on with connections of their own: the threads of the others are in the parent."""
     for client in list(_clients):
-        client._forked()  # noqa: SLF001
+        _of_parents.append(vars(client).copy())
+        client._unconnected()  # noqa: SLF001
 
 
 os.register_at_fork(after_in_child=_after_fork)
 
 
-class AsyncClient(AsyncCluster, _Bearer[grpc.aio.Channel]):
-    """A client of a cluster for asyncio. It has the same verbs as `Client`, and its listings are async iterators.
-
-    Args:
-        address: the client address of a node, HOST:PORT, or a list of several. Calls go to one of them. If it fails,
-            they move to the next.
-        timeout: seconds for each call, with all its attempts. A listing makes one call for each page. You can also give
-            a timeout to a single call.
-        channel: a ready channel to use instead of the client's own. It stays open when the client closes.
-        session: the token of another client, whose writes and reads this client should see; see `session`.
-        sessions: whether calls carry a session. Without one, a node answers with what it has, and never waits.
-        shuffle: whether to begin with a random address instead of the first.
-        retries: whether failed calls are repeated where that is safe (see docs/python.md).
-        security: the cluster key, `ClusterKeyFile("cluster.key")`, or `CertificateFiles(...)`. None for nodes without
-            TLS. The client loads new files for new connections.
-        token: identifies the client at nodes with an access file. Give the text that `gossip-grpc token new` prints, or
-            the path of a file with it, which is read again when it changes. With a cluster key you need none.
-        tracing: whether calls are recorded by OpenTelemetry, and name their spans to the node. It needs the extra
-            `otel`. Each call then goes on its own, and none share a stream.
-    """
-
-    def __init__(
-        self,
-        address: str | Sequence[str] = DEFAULT_ADDRESS,
-        *,
-        timeout: float = DEFAULT_TIMEOUT,
-        channel: grpc.aio.Channel | None = None,
-        session: Session | None = None,
-        sessions: bool = True,
-        shuffle: bool = True,
-        retries: bool = True,
-        security: Source | None = None,
-        token: str | os.PathLike[str] = "",
-        tracing: bool = False,
-    ) -> None:
-        _Bearer.__init__(self, address, timeout, channel, session, sessions, shuffle, retries, security, token, tracing)
-        self._closed = False
-        self._loop: asyncio.AbstractEventLoop | None = None
-        self.kv = AsyncKeyValue(self)
-        self.counter = AsyncCounters(self)
-        self.set = AsyncSets(self)
-        self.event = AsyncEvents(self)
+class AsyncClient(_Bearer[grpc.aio.Channel], AsyncCluster):
+    """A client of a cluster for asyncio. It has the arguments and verbs of `Client`; listings are async iterators."""
 
     leave = awaiting(cluster.leave)
-
-    def register(
-        self,
-        service: str,
-        port: int,
-        *,
-        address: str = "",
-        tags: Iterable[str] = (),
-        check: str | Check | None = None,
-    ) -> AsyncRegistration:
-        """Registers an instance of a service, until the end of `async with client.register(...)`.
-
-        The instance vanishes when the program ends, however that happens. By default `address` is the one from which
-        this client calls, or the node's own if both are on one machine. With a `check`, such as "http:///health", the
-        node checks the instance (see `Check`).
-        """
-        return AsyncRegistration(self, registration(service, port, address, tags, check), self.adopt)
 
     def channel(
         self,
@@ -508,97 +497,90 @@ class AsyncClient(AsyncCluster, _Bearer[grpc.aio.Channel]):
     async def run(self, call: ClientCall[T], /) -> T:
         """Executes one call of the table. The methods of the groups use it."""
         attempts = self._attempts(call)
-        method = call.method
         while True:
             step = attempts.next()
-            target = step.target
-            if target is None:
-                await asyncio.sleep(step.timeout)
+            if (target := await self._reach(step, attempts, call.request)) is None:
                 continue
-            stubs = self._open(target)
-            timeout = step.timeout
-            if step.probe:
-                if (unfit := await self._probe(stubs, target, step)) is not None:
-                    attempts.failed(target, unfit)
-                    continue
-                timeout = min(timeout, attempts.left())
-            if self._given is None and needs_route(call.request):
-                await asyncio.to_thread(add_route, call.request, target.address)
+            timeout = min(step.timeout, attempts.left()) if step.probe else step.timeout
             try:
-                response = await method(stubs)(call.sending(), timeout=timeout)
+                response = await call.method(self._open(target))(call.sending(), timeout=timeout)
             except asyncio.CancelledError:
                 self._check_cancelled()
                 raise
-            except grpc.aio.AioRpcError as error:
-                self._check_open(error)
-                _failed(attempts, target, self._failure(cast("grpc.Call", error), target, timeout), error)
+            except grpc.RpcError as error:
+                await self._failed(attempts, target, self._failure(error, target, timeout), error)
                 continue
             attempts.succeeded(target)
             return self._read(call, response)
 
-    async def stream(self, stream: Stream[T], /) -> AsyncGenerator[T, None]:  # noqa: PLR0912  as above
+    async def stream(self, stream: Stream[T], /) -> AsyncGenerator[T, None]:
         """Executes one stream of the table. The call ends when the generator is closed."""
-        following = Following(stream, self._targets, self._carrier, self.timeout, retries=self._retries)
-        while True:
-            step = following.next()
-            target = step.target
-            if target is None:
-                await asyncio.sleep(step.timeout)
-                continue
-            stubs = self._open(target)
-            if step.probe and (unfit := await self._probe(stubs, target, step)) is not None:
-                following.failed(target, unfit)
-                continue
-            request = following.request()
-            if self._given is None and needs_route(request):
-                await asyncio.to_thread(add_route, request, target.address)
-            call = stream.method(stubs)(request)
-            try:
-                async with reading(call) as responses:
-                    async for response in responses:
-                        if not self._home.metadata:
-                            self._home.learn(await call.initial_metadata())
-                        if is_empty(response):
-                            continue
-                        for event in following.take(target, stream.read(response)):
-                            yield event
-                if following.ended(target):
-                    return
-            except asyncio.CancelledError:
-                self._check_cancelled()
-                raise
-            except grpc.aio.AioRpcError as error:
-                self._check_open(error)
-                failure = self._failure(cast("grpc.Call", error), target, self.timeout)
+        with self._follow(stream) as following:
+            while True:
+                request = following.request()
+                if (target := await self._reach(following.next(), following, request)) is None:
+                    continue
+                call = stream.method(self._open(target))(request)
                 try:
-                    following.failed(target, failure)
-                except GossipError as final:
-                    raise final from error
-            finally:
-                call.cancel()
+                    async with reading(call) as responses:
+                        async for response in responses:
+                            if not self._home.metadata:
+                                self._home.learn(await call.initial_metadata())
+                            if is_empty(response):
+                                continue
+                            for event in following.take(target, stream.read(response)):
+                                yield event
+                    if following.ended(target):
+                        return
+                except asyncio.CancelledError:
+                    self._check_cancelled()
+                    raise
+                except grpc.RpcError as error:
+                    await self._failed(following, target, self._failure(error, target, self.timeout), error)
+                finally:
+                    call.cancel()
 
-    async def _probe(self, stubs: Stubs, target: Target, step: NextStep) -> Failure | None:
+    async def _reach(self, step: NextStep, attempts: _Trying, request: Any) -> Target | None:
+        """Do all of a step that precedes the call. Returns where to call; None if the next step is due."""
+        if (target := step.target) is None:
+            await asyncio.sleep(step.timeout)
+            return None
+        if step.probe and (unfit := await self._probe(target, step)) is not None:
+            await self._failed(attempts, target, unfit, None)
+            return None
+        if self._given is None and needs_route(request):
+            await asyncio.to_thread(add_route, request, target.address)
+        return target
+
+    async def _probe(self, target: Target, step: NextStep) -> Failure | None:
         try:
-            call = stubs.health.Check(_HEALTH, timeout=step.probe)
+            call = self._open(target).check_health(_HEALTH, timeout=step.probe)
             health = await call
-        except grpc.aio.AioRpcError as error:
+        except grpc.RpcError as error:
             self._check_open(error)
-            return _unreached(cast("grpc.Call", error), target, step)
+            return _unreached(error, target, step)
         if (unfit := _unfit(health, target, step)) is None:
             self._home.learn(await call.trailing_metadata())
         return unfit
 
-    def _connect(self, address: str, credentials: Credentials | None) -> grpc.aio.Channel:
+    async def _failed(self, attempts: _Trying, target: Target, failure: Failure, cause: Exception | None) -> None:
+        found: Failure | None = failure
+        if self._is_unclear(target, failure):
+            found = await asyncio.to_thread(self._investigate, target, failure, attempts.left())
+        _note(attempts, target, found, cause)
+
+    def _connect(self, address: str, options: tls.Options, credentials: Credentials | None) -> grpc.aio.Channel:
         # Only on first use, since a channel belongs to the loop that runs at that time.
-        return tls.connect_async(address, connections.OPTIONS, credentials)
+        return tls.connect_async(address, options, credentials)
 
     def _share(self, channel: Any) -> AsyncPipeline:
         return AsyncPipeline(channel, self._carrier.attach, shares=not self._tracing)
 
     def _open(self, target: Target) -> Stubs:
-        self._check_open(None)
         loop = asyncio.get_running_loop()
         if self._loop is not loop:
+            self._check_open(None)
+            use_asyncio("AsyncClient")
             if self._loop is not None:
                 raise GossipError(
                     "this client was first used in another event loop, and works in that one only; make one in each, "
@@ -607,55 +589,49 @@ class AsyncClient(AsyncCluster, _Bearer[grpc.aio.Channel]):
             self._loop = loop
         return self._stubs_of(target)
 
-    def _check_open(self, cause: Exception | None) -> None:
-        if self._closed:
-            raise closed() from cause
-
     def _check_cancelled(self) -> None:
         """Closing the client cancels its calls, but not the tasks that wait for them."""
         task = asyncio.current_task()
-        if self._closed and not (task is not None and task.cancelling()):
+        if self._closed.is_set and not (task is not None and task.cancelling()):
             raise closed() from None
 
     async def close(self) -> None:
         """Closes the connections. The client cannot be used any more. Closing it again does nothing."""
-        self._closed = True
+        self._closed.end()
         if self._loop is asyncio.get_running_loop():  # gRPC can close a channel only in the loop in which it was made
-            for shared in self._shared.values():
-                await shared.close()
-            for channel in (*self._own.values(), *self._former):
-                await channel.close()
+            for opened in (*self._shared.values(), *self._channels):
+                await opened.close()
 
     async def __aenter__(self) -> Self:
         return self
 
-    async def __aexit__(
-        self, kind: type[BaseException] | None, error: BaseException | None, traceback: TracebackType | None
-    ) -> None:
+    async def __aexit__(self, *_: object) -> None:
         await self.close()
 
 
 def _seconds(timeout: object) -> float:
     seconds = check_timeout(timeout)
     if seconds is None:
-        problem = "must be a number of seconds above 0, not None"
-        raise InvalidArgumentError(f"timeout {problem}", fields={"timeout": problem})
+        raise refused("timeout", "must be a number of seconds above 0, not None")
     return seconds
 
 
-def _failed(attempts: Attempts, target: Target, failure: Failure, cause: Exception) -> None:
+def _note(attempts: _Trying, target: Target, failure: Failure | None, cause: Exception | None) -> None:
     try:
-        attempts.failed(target, failure)
+        if failure is not None:
+            attempts.failed(target, failure)
     except GossipError as error:
         raise error from cause
 
 
-def _unreached(failed: grpc.Call, target: Target, step: NextStep) -> Failure | None:
+def _unreached(failed: Any, target: Target, step: NextStep) -> Failure | None:
     """The meaning of a failed health check. Any refusal is an answer: a node may have no health service."""
     if failed.code() is grpc.StatusCode.DEADLINE_EXCEEDED:
         return unreachable(target.address, f"no connection within {step.probe:.3g} s")
     failure = failure_of(failed, address=target.address, timeout=step.probe)
-    return None if failure.effect is Effect.ELSEWHERE else unreachable(target.address, failure.problem)
+    if failure.effect is Effect.ELSEWHERE:
+        return None
+    return replace(unreachable(target.address, failure.problem), was_closed=failure.was_closed)
 
 
 def _unfit(health: health_pb2.HealthCheckResponse, target: Target, step: NextStep) -> Failure | None:

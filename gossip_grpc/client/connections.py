@@ -7,6 +7,7 @@ import re
 import socket
 from collections.abc import Callable, Iterable
 from contextlib import suppress
+from threading import Thread
 from typing import Any
 
 from gossip_grpc.client.arguments import refused
@@ -21,6 +22,12 @@ DEFAULT_TIMEOUT = 5.0
 SILENCE = "20"
 """Seconds after which a node ends the silence of a stream: less than any usual proxy allows. HAProxy's guides set 30 to
 50, nginx has 60."""
+
+MAX_STREAMS = 990
+"""Watches and registrations of one client. A node takes 1,000 calls on a connection, and more wait in silence."""
+
+FULL_WITHIN = 0.2
+"""Seconds within which a node closes a connection for which it has no room."""
 
 OPTIONS = (
     # gRPC would share connections between all clients of a process, and with those of a forked one.
@@ -97,6 +104,7 @@ class Labelled:
         metadata = (*self._token, (MAX_SILENCE, SILENCE)) if kind == "unary_stream" else self._token
 
         def method(*args: Any, **named: Any) -> Callable[..., Any]:
+            named.pop("_registered_method", None)  # gRPC crashes if it registers one at a channel that was just closed
             plain = make(*args, **named)
 
             def call(*given: Any, **more: Any) -> Any:
@@ -131,6 +139,34 @@ def add_route(request: Any, address: str) -> None:
                 probe.connect(there)  # sends nothing
                 route.sources.append(probe.getsockname()[0])
                 route.targets.append(f"[{there[0]}]:{port}" if family == socket.AF_INET6 else f"{there[0]}:{port}")
+
+
+def look_up(address: str, seconds: float) -> str:
+    """An address as the system resolves it, as a target of gRPC; empty if it does not within the seconds.
+
+    gRPC itself knows only DNS and /etc/hosts, but not the names of mDNS or LDAP.
+    """
+    host, _, port = address.rpartition(":")
+    found: list[str] = []
+
+    def ask() -> None:
+        with suppress(OSError, UnicodeError):
+            found.extend({str(one[4][0]) for one in socket.getaddrinfo(host, port, type=socket.SOCK_STREAM)})
+
+    asking = Thread(target=ask, name="gossip-grpc look-up", daemon=True)
+    asking.start()
+    asking.join(seconds)
+    if old := sorted(f"{one}:{port}" for one in found if ":" not in one):
+        return f"ipv4:{','.join(old)}"
+    return f"ipv6:{','.join(sorted(f'[{one}]:{port}' for one in found))}" if found else ""
+
+
+def is_full(address: str) -> bool:
+    """Whether a listener closes connections before it has read anything. Then no key or certificate is the cause."""
+    host, _, port = address.rpartition(":")
+    with suppress(OSError, ValueError), socket.create_connection((host.strip("[]"), int(port)), FULL_WITHIN) as probe:
+        return not probe.recv(1)
+    return False
 
 
 def check_addresses(given: object) -> tuple[str, ...]:

@@ -14,18 +14,19 @@ With one address the call ends at once if nobody listens there, unless the node 
 
 from __future__ import annotations
 
+import math
 import random
 import time
-from collections import deque
 from collections.abc import Callable, Iterable, Sequence
-from threading import Lock
+from dataclasses import dataclass
 from typing import NamedTuple
 
 from google.protobuf.message import Message
 
+from gossip_grpc.client.arguments import refused
 from gossip_grpc.client.failures import Failure
 from gossip_grpc.client.retries import ENDS_CALLS, ENDS_STREAMS, RULES, Effect, Repeatable, is_write, may_repeat
-from gossip_grpc.errors import Attempt, GossipError, InvalidArgumentError, Reason
+from gossip_grpc.errors import Attempt, GossipError
 
 AVOID_FIRST, AVOID_MOST = 1.0, 30.0
 """Seconds for which an address is avoided: after its first failure, and at most."""
@@ -47,6 +48,7 @@ _LONGEST_PROBLEM = 300
 """Most letters of an error that one address adds to the final message."""
 
 
+@dataclass(slots=True, eq=False)
 class Target:
     """One address, and what the client knows of the node there.
 
@@ -56,19 +58,22 @@ class Target:
         known: whether it has ever answered.
         failures: the number of failures since its last answer.
         avoided_until: the end of its wait, on the clock of `Targets`.
+        found: its IP addresses as a target of gRPC, if only the system knows its name; otherwise empty.
+        is_full: whether it had no room for a connection at `looked_at`, on the steady clock.
     """
 
-    __slots__ = ("address", "avoided_until", "failures", "known", "trusted")
-
-    def __init__(self, address: str) -> None:
-        self.address = address
-        self.trusted = self.known = False
-        self.failures = 0
-        self.avoided_until = float("-inf")
+    address: str
+    trusted: bool = False
+    known: bool = False
+    failures: int = 0
+    avoided_until: float = -math.inf
+    found: str = ""
+    is_full: bool = False
+    looked_at: float = -math.inf
 
 
 class Targets:
-    """The addresses of one client. Threads may share it.
+    """The addresses of one client. Threads may share it without a lock: at worst an address is avoided for longer.
 
     Args:
         addresses: at least one, each once.
@@ -84,7 +89,6 @@ class Targets:
         if shuffle:
             self._random.shuffle(self._targets)
         self._current = 0
-        self._lock = Lock()
         self.clock = clock
 
     def __len__(self) -> int:
@@ -104,30 +108,24 @@ class Targets:
         """The address did a call. Stay with it, unless the current one works too."""
         if target.trusted and target is self._targets[self._current]:
             return  # nothing new, as nearly always
-        with self._lock:
-            target.trusted = target.known = True
-            target.failures = 0
-            target.avoided_until = float("-inf")
-            if self.current.avoided_until > self.clock() or not self.current.trusted:
-                self._current = self._targets.index(target)
+        target.trusted = target.known = True
+        target.failures = 0
+        target.avoided_until = float("-inf")
+        if self.current.avoided_until > self.clock() or not self.current.trusted:
+            self._current = self._targets.index(target)
 
     def failed(self, target: Target, least: float = 0.0) -> None:
         """The address could not do a call. Avoid it for a while, and for at least this many seconds."""
-        with self._lock:
-            target.trusted = False
-            if target.avoided_until > self.clock() and not least:
-                return  # if many calls failed together, only the first one counts
-            period = min(AVOID_FIRST * 2**target.failures, AVOID_MOST)
-            target.failures = min(target.failures + 1, 10)
-            target.avoided_until = self.clock() + max(least, period * self._random.uniform(0.75, 1.25))
+        target.trusted = False
+        if target.avoided_until > self.clock() and not least:
+            return  # if many calls failed together, only the first one counts
+        period = min(AVOID_FIRST * 2**target.failures, AVOID_MOST)
+        target.failures = min(target.failures + 1, 10)
+        target.avoided_until = self.clock() + max(least, period * self._random.uniform(0.75, 1.25))
 
     def doubt(self, target: Target) -> None:
         """The node may be gone. Check its health before the next call."""
         target.trusted = False
-
-    def forked(self) -> None:
-        """Go on in a forked process. The thread that held the lock may be missing there."""
-        self._lock = Lock()
 
     def jitter(self) -> float:
         """A random factor from 0.5 to 1."""
@@ -172,19 +170,16 @@ class Attempts:
         self._timeout = timeout
         self._retries = retries
         self._patient = patient
-        self._writes = is_write(request)
-        self._repeatable = may_repeat(request)
+        self._request = request
         self._begun: float | None = None
         self._tried: set[Target] = set()  # in this round
         self._excluded: set[Target] = set()
         self._barred: dict[Target, float] = {}  # the end of the wait that a node asked for
         self._rounds = 0
-        # Of a stream, that may look for a node for days, those of about two rounds.
-        self._failures: deque[tuple[Target, Failure]] = deque(maxlen=2 * len(targets) if patient else None)
-        if len(targets) > 1 and RULES[type(request)] is Repeatable.ONE_NODE:
-            problem = "must be that of the node which this call is about; make a client with this one alone"
-            raise InvalidArgumentError(
-                f"address {problem}", reason=Reason.INVALID_ARGUMENT, fields={"address": problem}
+        self._failures: list[tuple[Target, Failure]] = []
+        if RULES[type(request)] is Repeatable.ONE_NODE and len(targets) > 1:
+            raise refused(
+                "address", "must be that of the node which this call is about; make a client with this one alone"
             )
 
     def next(self) -> NextStep:
@@ -196,8 +191,9 @@ class Attempts:
         now = self._targets.clock()
         if self._begun is None:
             self._begun = now
-            if len(self._targets) == 1:
-                return NextStep(self._targets.current, self._timeout)
+            current = self._targets.current
+            if len(self._targets) == 1 or (current.trusted and not may_repeat(self._request)):
+                return NextStep(current, self._timeout)
         passed = now - self._begun
         left = self._timeout - passed
         if self._failures and passed >= self._timeout * (1 - LEAST_SHARE):  # never true if the timeout is infinite
@@ -214,7 +210,7 @@ class Attempts:
         fresh = [one for one in ready if one.avoided_until <= now]
         target = fresh[0] if fresh else min(ready, key=lambda one: one.avoided_until)
         others = len(fresh) - 1 if fresh else len(ready) - 1
-        share = left / 2 if others > 0 and self._repeatable and self._retries else left
+        share = left / 2 if others > 0 and may_repeat(self._request) and self._retries else left
         if len(self._targets) == 1 or target.trusted:
             return NextStep(target, share)
         return NextStep(target, share, min(PROBE_TIMEOUT, left / (others + 2)), must_serve=not self._rounds)
@@ -226,12 +222,14 @@ class Attempts:
             GossipError: the call has failed for good.
         """
         self._failures.append((target, failure))
+        if self._patient:  # it may look for a node for days
+            del self._failures[: -2 * len(self._targets)]
         effect = failure.effect
         if effect in (ENDS_STREAMS if self._patient else ENDS_CALLS):
             self._targets.answered(target)
             raise self.error()
         self._targets.failed(target, failure.retry_after or 0.0)
-        if not self._retries or (effect is Effect.UNKNOWN and not self._repeatable):
+        if not self._retries or (effect is Effect.UNKNOWN and not may_repeat(self._request)):
             raise self.error()
         self._tried.add(target)
         if effect is Effect.ELSEWHERE and not self._patient:
@@ -253,12 +251,12 @@ class Attempts:
         last = self.cause()
         error = last.error
         error.attempts = tuple(Attempt(target.address, failure.problem) for target, failure in self._failures)
-        error.may_have_taken_effect = self._writes and any(
+        error.may_have_taken_effect = is_write(self._request) and any(
             failure.effect in (Effect.UNKNOWN, Effect.STANDS) for _, failure in self._failures
         )
         effect = "; the write may have taken effect" if error.may_have_taken_effect else ""
         if len(self._failures) > 1:
-            if self._writes and not effect:
+            if is_write(self._request) and not effect:
                 effect = "; nothing was written"
             error.args = (f"no node has done it, after {_in_words(error.attempts)}{effect}",)
         elif effect and last.effect is Effect.UNKNOWN and "taken effect" not in str(error):
@@ -279,8 +277,8 @@ class Attempts:
             last = self._failures[-1][1]
             if last.effect is Effect.UNREACHABLE or (last.effect is Effect.LATER and last.retry_after is None):
                 return None
-        refused = self._failures[-1][1].effect in ENDS_CALLS
-        most = min(PAUSE_REFUSED, self._timeout / 10) if refused else PAUSE_MOST
+        is_refused = self._failures[-1][1].effect in ENDS_CALLS
+        most = min(PAUSE_REFUSED, self._timeout / 10) if is_refused else PAUSE_MOST
         pause: float = min(PAUSE_FIRST * 2.0 ** min(self._rounds, 10), most) * self._targets.jitter()
         return max(pause, min(self._barred.get(one, now) for one in left) - now)
 

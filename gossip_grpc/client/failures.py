@@ -32,6 +32,9 @@ from gossip_grpc.security import tls
 
 DOMAIN = "gossip-grpc"
 
+UNRESOLVED = "the name cannot be resolved"
+FULL = "it closes new connections unread, as a node does that has 10,000 clients, or a proxy without a node"
+
 LONGEST_DELAY = 3600.0
 """Seconds after which a node is asked again, even if it asked for a longer wait."""
 
@@ -60,6 +63,7 @@ _NOT_BEGUN = (grpc.StatusCode.CANCELLED, "CANCELLED")
 with UNAVAILABLE."""
 _HALF_OPEN = re.compile("Handshake read failed|timed out before receiving SETTINGS")
 """gRPC's words when a node took the connection, and then closed it or said nothing: it stops, or is too busy."""
+_CLOSED = re.compile("Socket closed|Handshake read failed|reset by peer|Broken pipe|End of TCP stream")
 _TOO_LARGE = "message larger than max"
 """gRPC's words when it did not read a message because of its size."""
 _REFUSED_STREAM = re.compile(r"RST_STREAM with error code 7\b")
@@ -76,12 +80,14 @@ class Failure:
         effect: whether a node may have carried out the call, and what the client may do next.
         problem: the reason in a few words, without the address.
         retry_after: seconds before which this node does not want another attempt; None if it did not say.
+        was_closed: whether the other side has closed the connection before it could carry a call.
     """
 
     error: GossipError
     effect: Effect
     problem: str
     retry_after: float | None = None
+    was_closed: bool = False
 
 
 def failure_of(call: grpc.Call, *, address: str, timeout: float) -> Failure:
@@ -98,8 +104,11 @@ def failure_of(call: grpc.Call, *, address: str, timeout: float) -> Failure:
         return Failure(error, effect, details, retry_after)
     error = error_for(code, _in_words(code, details, address, timeout), reason=None, fields=fields, metadata=metadata)
     effect = _effect(code, details)
+    was_closed = _NEVER in details and _CLOSED.search(details) is not None
     # Behind one address there may be a service with several nodes: another one answers there at once.
-    return Failure(error, effect, _in_short(code, details, timeout), 0.0 if effect is Effect.LATER else None)
+    return Failure(
+        error, effect, _in_short(code, details, timeout), 0.0 if effect is Effect.LATER else None, was_closed
+    )
 
 
 def unreachable(address: str, problem: str) -> Failure:
@@ -191,7 +200,7 @@ def _in_short(code: grpc.StatusCode, details: str, timeout: float) -> str:
             return found["cause"].lower()
         if distrusted := tls.distrust(details):
             return distrusted
-        return "the name cannot be resolved" if _RESOLVE.search(details) else details
+        return UNRESOLVED if _RESOLVE.search(details) else details
     if code is grpc.StatusCode.DEADLINE_EXCEEDED:
         return f"no answer within {timeout:.3g} s"
     return f"{code.name} ({details})"

@@ -2,9 +2,12 @@
 
 from __future__ import annotations
 
-from collections.abc import AsyncIterable
+from collections.abc import AsyncGenerator, AsyncIterable, Generator, Iterable, Mapping
+from contextlib import aclosing, closing
+from typing import Protocol, TypeAlias
 
 from gossip_grpc.client.calls import ClientCall
+from gossip_grpc.client.members import LIVING, Departures, check_ready, check_turn, chosen
 from gossip_grpc.client.methods import (
     CallsAsync,
     Runner,
@@ -19,7 +22,8 @@ from gossip_grpc.client.methods import (
     streaming_async,
 )
 from gossip_grpc.client.mirrors import AsyncMirror, Mirror, OnChange
-from gossip_grpc.client.results import Item, Json, Value, Written
+from gossip_grpc.client.registrations import AsyncRegistration
+from gossip_grpc.client.results import Check, Instance, Item, Json, Member, Session, Value, Written
 from gossip_grpc.client.upload import Entries, Upload, entries_of
 from gossip_grpc.client.verbs import cluster, data, discovery
 from gossip_grpc.errors import GossipError
@@ -189,7 +193,27 @@ class AsyncEvents(_AsyncGroup):
     subscribe = streaming_async(data.subscribe_to_events)
 
 
-class Cluster(Verbs):
+class _Registered(Protocol):
+    @property
+    def instance(self) -> Instance: ...
+
+
+Among: TypeAlias = _Registered | Mapping[str, str] | None
+"""Who could do a job: the instances of a registration's service, the members with some tags, or all members."""
+
+
+class _Whole(Verbs):
+    """What nodes and clients do in different ways. These are the ways of a node."""
+
+    def _is_candidate(self, among: Among) -> bool:  # noqa: ARG002
+        """Whether it is known which of the candidates for a turn this program is."""
+        return True
+
+    def _learn(self, session: Session) -> None:
+        """Add a write to the session."""
+
+
+class Cluster(_Whole, Runner):
     """The node that is asked, and the cluster as it sees it."""
 
     status = blocking(cluster.get_status)
@@ -207,8 +231,39 @@ class Cluster(Verbs):
     renew = blocking(discovery.renew_instance)
     deregister = blocking(discovery.deregister_instance)
 
+    def __init__(self) -> None:
+        self.kv = KeyValue(self)
+        self.counter = Counters(self)
+        self.set = Sets(self)
+        self.event = Events(self)
 
-class AsyncCluster(Verbs):
+    def has_turn(self, job: str, *, among: Among = None) -> bool:
+        """Whether this program is the one to do a job now. It is no lock: for a moment two may think so, or none.
+
+        All that ask get the same answer while they know the same candidates. `among` names them: this program's
+        registration for the healthy instances of its service, or tags for the living members that have them. A node
+        may leave it out for all living members. UnavailableError while the node is not ready.
+        """
+        check_turn(job, names_candidates=self._is_candidate(among))
+        check_ready(status := self.status())
+        if among is None or isinstance(among, Mapping):
+            living = self.members(statuses=LIVING, tags=among)
+            return chosen(job, (member.node_id for member in living)) == status.node_id
+        return chosen(job, map(str, self.resolve(among.instance.service))) == str(among.instance)
+
+    def departures(self) -> Generator[Member, None, None]:
+        """Iterates for ever over the members that die or leave from now on. Their `status` says which they did."""
+
+        def gone(departures: Departures) -> Generator[Member, None, None]:
+            with closing(self.watch()) as events:
+                for event in events:
+                    if (member := departures.take(event)) is not None:
+                        yield member
+
+        return gone(Departures())
+
+
+class AsyncCluster(_Whole, CallsAsync):
     """The node that is asked, and the cluster as it sees it."""
 
     status = awaiting(cluster.get_status)
@@ -225,3 +280,51 @@ class AsyncCluster(Verbs):
     instances = iterating_async(discovery.list_instances)
     renew = awaiting(discovery.renew_instance)
     deregister = awaiting(discovery.deregister_instance)
+
+    def __init__(self) -> None:
+        self.kv = AsyncKeyValue(self)
+        self.counter = AsyncCounters(self)
+        self.set = AsyncSets(self)
+        self.event = AsyncEvents(self)
+
+    def register(
+        self,
+        service: str,
+        port: int,
+        *,
+        address: str = "",
+        tags: Iterable[str] = (),
+        check: str | Check | None = None,
+    ) -> AsyncRegistration:
+        """Registers an instance of a service, until the end of `async with client.register(...)`.
+
+        The instance vanishes when the program ends, however that happens. By default `address` is the one from which
+        this client calls, or the node's own if both are on one machine. With a `check`, such as "http:///health", the
+        node checks the instance (see `Check`).
+        """
+        return AsyncRegistration(self, discovery.registration(service, port, address, tags, check), self._learn)
+
+    async def has_turn(self, job: str, *, among: Among = None) -> bool:
+        """Whether this program is the one to do a job now. It is no lock: for a moment two may think so, or none.
+
+        All that ask get the same answer while they know the same candidates. `among` names them: this program's
+        registration for the healthy instances of its service, or tags for the living members that have them. A node
+        may leave it out for all living members. UnavailableError while the node is not ready.
+        """
+        check_turn(job, names_candidates=self._is_candidate(among))
+        check_ready(status := await self.status())
+        if among is None or isinstance(among, Mapping):
+            living = await self.members(statuses=LIVING, tags=among)
+            return chosen(job, (member.node_id for member in living)) == status.node_id
+        return chosen(job, map(str, await self.resolve(among.instance.service))) == str(among.instance)
+
+    def departures(self) -> AsyncGenerator[Member, None]:
+        """Iterates for ever over the members that die or leave from now on. Their `status` says which they did."""
+
+        async def gone(departures: Departures) -> AsyncGenerator[Member, None]:
+            async with aclosing(self.watch()) as events:
+                async for event in events:
+                    if (member := departures.take(event)) is not None:
+                        yield member
+
+        return gone(Departures())

@@ -12,8 +12,7 @@ from abc import abstractmethod
 from collections.abc import AsyncGenerator, Generator
 from concurrent.futures import Future
 from contextlib import aclosing
-from types import TracebackType
-from typing import Generic, Protocol, Self, TypeAlias, TypeVar
+from typing import Generic, NoReturn, Protocol, Self, TypeAlias, TypeVar
 
 from gossip_grpc.client.calls import Ending, Stream, Waiting
 from gossip_grpc.client.connections import ClosedError
@@ -24,8 +23,7 @@ PAUSE = 1.0
 """Seconds until a node is asked again after none could do it."""
 
 ANSWER_SECONDS = 60.0
-"""Within these a node does what it is asked first, or refuses to. Each stream takes one of the 1,000 calls that a
-connection carries. One more would wait in gRPC for ever."""
+"""Within these a node does what it is asked first, or refuses to."""
 
 T = TypeVar("T")
 
@@ -89,6 +87,9 @@ class LastingStream(Generic[T]):
 
     def _ended(self) -> None:
         self._waiting.ends("the node has ended it")
+
+    def __reduce__(self) -> NoReturn:
+        raise TypeError(f"{self._what} cannot be passed to another process; pass the client, and begin it there")
 
     def _unanswered(self) -> DeadlineError:
         return DeadlineError(f"no node has done it within {ANSWER_SECONDS:g} s: {self._what}")
@@ -154,9 +155,7 @@ class AsyncLasting(LastingStream[T]):
         await self.start()
         return self
 
-    async def __aexit__(
-        self, kind: type[BaseException] | None, error: BaseException | None, traceback: TracebackType | None
-    ) -> None:
+    async def __aexit__(self, *_: object) -> None:
         await self.close()
 
 
@@ -218,9 +217,7 @@ class Lasting(LastingStream[T]):
     def __enter__(self) -> Self:
         return self
 
-    def __exit__(
-        self, kind: type[BaseException] | None, error: BaseException | None, traceback: TracebackType | None
-    ) -> None:
+    def __exit__(self, *_: object) -> None:
         self.close()
 
 

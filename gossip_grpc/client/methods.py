@@ -47,7 +47,7 @@ def blocking(verb: Callable[P, ClientCall[T]]) -> Callable[Concatenate[_Runs, P]
 
     @_method_of(verb)
     def method(self: _Runs, /, *args: P.args, **kwargs: P.kwargs) -> T:
-        call = _made(method, verb, *args, **kwargs)
+        call = _made(method, verb, args, kwargs)
         try:
             return self.run(call)
         except KeyNotFoundError:
@@ -63,7 +63,7 @@ def awaiting(verb: Callable[P, ClientCall[T]]) -> Callable[Concatenate[_RunsAsyn
 
     @_method_of(verb)
     async def method(self: _RunsAsync, /, *args: P.args, **kwargs: P.kwargs) -> T:
-        call = _made(method, verb, *args, **kwargs)
+        call = _made(method, verb, args, kwargs)
         try:
             return await self.run(call)
         except KeyNotFoundError:
@@ -80,7 +80,7 @@ def iterating(verb: Callable[P, Listing[T]]) -> Callable[Concatenate[_Runs, P], 
     @_method_of(verb)
     def method(self: _Runs, /, *args: P.args, **kwargs: P.kwargs) -> Iterator[T]:
         # Check the arguments here, not in the generator: a mistake then raises at the call, not at the first item.
-        return _pages(self, _made(method, verb, *args, **kwargs))
+        return _pages(self, _made(method, verb, args, kwargs))
 
     return method
 
@@ -90,7 +90,7 @@ def iterating_async(verb: Callable[P, Listing[T]]) -> Callable[Concatenate[_Runs
 
     @_method_of(verb)
     def method(self: _RunsAsync, /, *args: P.args, **kwargs: P.kwargs) -> AsyncIterator[T]:
-        return _pages_async(self, _made(method, verb, *args, **kwargs))
+        return _pages_async(self, _made(method, verb, args, kwargs))
 
     return method
 
@@ -100,7 +100,7 @@ def gathering(verb: Callable[P, Listing[T]], into: Callable[[Iterable[T]], R]) -
 
     @_method_of(verb)
     def method(self: _Runs, /, *args: P.args, **kwargs: P.kwargs) -> R:
-        return into(_pages(self, _made(method, verb, *args, **kwargs)))
+        return into(_pages(self, _made(method, verb, args, kwargs)))
 
     return method
 
@@ -112,7 +112,7 @@ def gathering_async(
 
     @_method_of(verb)
     async def method(self: _RunsAsync, /, *args: P.args, **kwargs: P.kwargs) -> R:
-        return into([item async for item in _pages_async(self, _made(method, verb, *args, **kwargs))])
+        return into([item async for item in _pages_async(self, _made(method, verb, args, kwargs))])
 
     return method
 
@@ -122,7 +122,7 @@ def streaming(verb: Callable[P, Stream[T]]) -> Callable[Concatenate[Streams, P],
 
     @_method_of(verb)
     def method(self: Streams, /, *args: P.args, **kwargs: P.kwargs) -> Generator[T, None, None]:
-        return self.stream(_made(method, verb, *args, **kwargs))
+        return self.stream(_made(method, verb, args, kwargs))
 
     return method
 
@@ -132,7 +132,7 @@ def streaming_async(verb: Callable[P, Stream[T]]) -> Callable[Concatenate[Stream
 
     @_method_of(verb)
     def method(self: StreamsAsync, /, *args: P.args, **kwargs: P.kwargs) -> AsyncGenerator[T, None]:
-        return self.stream(_made(method, verb, *args, **kwargs))
+        return self.stream(_made(method, verb, args, kwargs))
 
     return method
 
@@ -156,7 +156,7 @@ async def _pages_async(runner: _RunsAsync, listing: Listing[T]) -> AsyncIterator
             return
 
 
-def _made(method: Callable[..., object], verb: Callable[P, T], *args: P.args, **kwargs: P.kwargs) -> T:
+def _made(method: Callable[..., object], verb: Callable[..., T], args: Any, kwargs: Any) -> T:
     """What a verb makes of its arguments. If they do not fit, the error names the method and what it takes."""
     try:
         return verb(*args, **kwargs)

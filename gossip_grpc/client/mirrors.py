@@ -35,6 +35,7 @@ class _Common(LastingStream[KeyValueEvent], Mapping[str, Value]):
     @property
     def age(self) -> float:
         """For how many seconds the mirror has not been current, because no node could be reached; 0.0 while it is."""
+        self._now()
         since = self._waiting.since
         return 0.0 if since is None else time.monotonic() - since
 
@@ -124,7 +125,7 @@ class Mirror(_Common, Lasting[KeyValueEvent]):
         self._start()
 
     def _now(self) -> dict[str, Value]:
-        if self._process != os.getpid():  # a forked process has the mapping, but not the thread
+        if self._process != os.getpid() and self._holding:  # a forked process has the mapping, but not the thread
             self._process = os.getpid()
             self._waiting.problem = "this process was forked, and begins anew"
             self._holding = None

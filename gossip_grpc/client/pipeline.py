@@ -19,10 +19,11 @@ import math
 import time
 from collections import deque
 from collections.abc import AsyncGenerator, Callable, Iterator
+from contextvars import copy_context
 from functools import partial
 from queue import Empty, SimpleQueue
-from threading import Event, Lock, Thread, Timer
-from typing import Any, Generic, NamedTuple, Protocol, TypeAlias, TypeVar
+from threading import Lock, Thread, Timer
+from typing import Any, Generic, Protocol, TypeAlias, TypeVar
 
 import grpc
 import grpc.aio
@@ -58,7 +59,6 @@ UNREADABLE = "the response cannot be decoded"
 """What errors say that do not come from the node."""
 
 _CODES: dict[int, grpc.StatusCode] = {code.value[0]: code for code in grpc.StatusCode}
-_OWN = "/gossip.v1."
 
 W = TypeVar("W")
 S = TypeVar("S", bound="_Stream")
@@ -72,11 +72,8 @@ Prepare: TypeAlias = Callable[[Message], None]
 """Called with a request right before it is sent."""
 
 
-class _Call(NamedTuple):
-    name: int
-    method: str
-    request: Message
-    timeout: float
+_Call: TypeAlias = tuple[int, str, Message, float]
+"""Name, method, request and timeout."""
 
 
 class Calls(Generic[W]):
@@ -104,7 +101,7 @@ class Calls(Generic[W]):
             raise Unsent
         name = next(self._names)
         self._waiting[name] = waiter
-        self._queue.append(_Call(name, method, request, timeout))
+        self._queue.append((name, method, request, timeout))
         return name
 
     def cancel(self, name: int) -> bool:
@@ -151,7 +148,7 @@ class Calls(Generic[W]):
     def unsent(self) -> list[W]:
         """Who waits for calls that will not be sent any more, once the stream is over."""
         queue, self._queue = self._queue, deque()
-        return [self._waiting.pop(call.name) for call in queue if call.name in self._waiting]
+        return [self._waiting.pop(name) for name, *_ in queue if name in self._waiting]
 
     def answers(self, response: pipeline_pb2.PipelineServiceCallResponse) -> Iterator[tuple[W, bytes | Status]]:
         """Who waits for the answers of a message, each with the response, or with why there is none."""
@@ -175,6 +172,8 @@ class Calls(Generic[W]):
 class _Stream(Protocol):
     @property
     def is_busy(self) -> bool: ...
+
+    def retire(self) -> None: ...
 
 
 class Streams(Generic[S]):
@@ -201,7 +200,9 @@ class Streams(Generic[S]):
         self._next = 0.0
 
     def open(self) -> None:
-        """Open one, unless there is one."""
+        """Open one, unless there is one, or another thread sees to it."""
+        if self._lock.locked():
+            return
         with self._lock:
             if self.current is None and self._first is None:
                 self._first = self._another()
@@ -231,9 +232,8 @@ class Streams(Generic[S]):
 
     def close(self) -> list[S]:
         """Open no more; returns those that have not ended."""
-        with self._lock:
-            self.is_closed = True
-            return list(self._open)
+        self.is_closed = True
+        return list(self._open)
 
     def _another(self) -> S | None:
         if self.is_closed or time.monotonic() < self._next:
@@ -243,52 +243,61 @@ class Streams(Generic[S]):
         return stream
 
 
-class AsyncPipeline:
-    """A channel of asyncio whose calls share a stream while there are several."""
+class _Sharing(Generic[S]):
+    """A channel whose calls share a stream while there are several."""
 
-    def __init__(self, channel: grpc.aio.Channel, prepare: Prepare, *, shares: bool = True) -> None:
+    def __init__(self, channel: Any, prepare: Prepare, stream: Callable[..., S], *, shares: bool) -> None:
         self._channel = channel
         self._prepare = prepare
         self._shares = shares
-        self._alone = 0
-        self._streams: Streams[_AsyncStream] = Streams(partial(_AsyncStream, channel, prepare))
+        self._alone: list[None] = []  # one for each open call; threads change a list without a lock
+        self._streams: Streams[S] = Streams(partial(stream, channel, prepare))
         self.unary_stream = channel.unary_stream
         self.stream_unary = channel.stream_unary
-
-    def unary_unary(self, path: str, **coders: Any) -> Callable[..., Any]:
-        """A method, for the generated stubs."""
-        alone: Callable[..., Any] = self._channel.unary_unary(path, **coders)
-        if not path.startswith(_OWN):
-            return alone
-        decode = coders["response_deserializer"]
-
-        async def call(request: Any, *, timeout: float) -> Any:  # noqa: ASYNC109  gRPC's own parameter
-            while (stream := self._streams.current) is not None and request.ByteSize() <= LARGE:
-                begun = time.monotonic()
-                try:
-                    return decode(await stream.call(path, request, timeout))
-                except Unsent:
-                    self._streams.leave(stream)
-                    if self._streams.is_closed:
-                        raise _aio_error(grpc.StatusCode.CANCELLED, CLOSED) from None
-                    timeout = max(timeout - (time.monotonic() - begun), 0.001)
-                except DecodeError:
-                    raise _aio_error(grpc.StatusCode.INTERNAL, UNREADABLE) from None
-            self._alone += 1
-            try:
-                if self._shares and self._alone > 1:
-                    self._streams.open()
-                self._prepare(request)
-                return await alone(request, timeout=timeout)
-            finally:
-                self._alone -= 1
-
-        return call
 
     def retire(self) -> None:
         """Let the stream end with the calls that are open."""
         if (stream := self._streams.current) is not None:
             stream.retire()
+
+    def _unsent(self, stream: S, deadline: float) -> float:
+        """Leave a stream that has not sent a call. Returns the seconds that are left for the call."""
+        self._streams.leave(stream)
+        if self._streams.is_closed:
+            raise Failed(grpc.StatusCode.CANCELLED, CLOSED) from None
+        return max(deadline - time.monotonic(), 0.001)
+
+
+class AsyncPipeline(_Sharing["_AsyncStream"]):
+    """For asyncio."""
+
+    def __init__(self, channel: grpc.aio.Channel, prepare: Prepare, *, shares: bool = True) -> None:
+        super().__init__(channel, prepare, _AsyncStream, shares=shares)
+
+    def unary_unary(self, path: str, **coders: Any) -> Callable[..., Any]:
+        """A method, for the generated stubs."""
+        alone: Callable[..., Any] = self._channel.unary_unary(path, **coders)
+        decode = coders["response_deserializer"]
+
+        async def call(request: Any, *, timeout: float) -> Any:  # noqa: ASYNC109  gRPC's own parameter
+            while (stream := self._streams.current) is not None and request.ByteSize() <= LARGE:
+                deadline = time.monotonic() + timeout
+                try:
+                    return decode(await stream.call(path, request, timeout))
+                except Unsent:
+                    timeout = self._unsent(stream, deadline)
+                except DecodeError:
+                    raise Failed(grpc.StatusCode.INTERNAL, UNREADABLE) from None
+            self._alone.append(None)
+            try:
+                if self._shares and len(self._alone) > 1:
+                    self._streams.open()
+                self._prepare(request)
+                return await alone(request, timeout=timeout)
+            finally:
+                self._alone.pop()
+
+        return call
 
     async def close(self) -> None:
         """Break off the calls of all streams."""
@@ -304,6 +313,9 @@ class _AsyncStream:
         self._streams = streams
         self._timer: asyncio.TimerHandle | None = None
         self._has_waited = False
+        self._deadlines: dict[asyncio.Future[bytes], float] = {}
+        self._expiry: asyncio.TimerHandle | None = None  # one for all calls: a timer costs a tenth of a call
+        self._due = math.inf
         self._running = self._loop.create_task(self._run(channel))
 
     @property
@@ -314,14 +326,28 @@ class _AsyncStream:
         answered: asyncio.Future[bytes] = self._loop.create_future()
         name = self._calls.add(method, request, timeout, answered)
         self._wake.set()
-        timer = None if math.isinf(timeout) else self._loop.call_later(timeout, _expire, answered)
+        deadline = self._deadlines[answered] = time.monotonic() + timeout
+        if deadline < self._due:
+            self._expire_at(deadline)
         try:
             return await answered
         finally:
-            if timer is not None:
-                timer.cancel()
+            del self._deadlines[answered]
             if self._calls.cancel(name):
                 self._wake.set()
+
+    def _expire_at(self, due: float) -> None:
+        if self._expiry is not None:
+            self._expiry.cancel()
+        self._due = due
+        self._expiry = None if math.isinf(due) else self._loop.call_later(due - time.monotonic(), self._expire)
+
+    def _expire(self) -> None:
+        now = time.monotonic()
+        for answered, deadline in self._deadlines.items():
+            if deadline <= now and not answered.done():
+                answered.set_exception(Failed(grpc.StatusCode.DEADLINE_EXCEEDED, LATE))
+        self._expire_at(min((deadline for deadline in self._deadlines.values() if deadline > now), default=math.inf))
 
     def retire(self) -> None:
         self._calls.is_over = True
@@ -382,15 +408,16 @@ class _AsyncStream:
             if isinstance(outcome, bytes):
                 answered.set_result(outcome)
             else:
-                answered.set_exception(_aio_error(*_explained(outcome)))
+                answered.set_exception(Failed(*_explained(outcome)))
         self._wake.set()  # after the callers, who may make their next calls now
 
     def _end(self, problem: str) -> None:
         sent, unsent = self._calls.end()
+        self._expire_at(math.inf)
         self._wake.set()  # gRPC leaves whoever makes the requests alone if the stream ended by itself
         for answered in sent:
             if not answered.done():
-                answered.set_exception(_aio_error(grpc.StatusCode.UNAVAILABLE, problem))
+                answered.set_exception(Failed(grpc.StatusCode.UNAVAILABLE, problem))
         _send_back(unsent)
 
 
@@ -400,56 +427,36 @@ def _send_back(unsent: list[asyncio.Future[bytes]]) -> None:
             answered.set_exception(Unsent())
 
 
-class Pipeline:
-    """The same for threads that share a channel."""
+class Pipeline(_Sharing["_ThreadStream"]):
+    """For threads."""
 
     def __init__(self, channel: grpc.Channel, prepare: Prepare, *, shares: bool = True) -> None:
-        self._channel = channel
-        self._prepare = prepare
-        self._shares = shares
-        self._lock = Lock()
-        self._alone = 0
-        self._streams: Streams[_ThreadStream] = Streams(partial(_ThreadStream, channel, prepare))
-        self.unary_stream = channel.unary_stream
-        self.stream_unary = channel.stream_unary
+        super().__init__(channel, prepare, _ThreadStream, shares=shares)
 
     def unary_unary(self, path: str, **coders: Any) -> Callable[..., Any]:
         """A method, for the generated stubs."""
         alone: Callable[..., Any] = self._channel.unary_unary(path, **coders)
-        if not path.startswith(_OWN):
-            return alone
         decode = coders["response_deserializer"]
 
         def call(request: Any, *, timeout: float) -> Any:
             while (stream := self._streams.current) is not None and request.ByteSize() <= LARGE:
-                begun = time.monotonic()
+                deadline = time.monotonic() + timeout
                 try:
                     return decode(stream.call(path, request, timeout))
                 except Unsent:
-                    self._streams.leave(stream)
-                    if self._streams.is_closed:
-                        raise Failed(grpc.StatusCode.CANCELLED, CLOSED) from None
-                    timeout = max(timeout - (time.monotonic() - begun), 0.001)
+                    timeout = self._unsent(stream, deadline)
                 except DecodeError:
                     raise Failed(grpc.StatusCode.INTERNAL, UNREADABLE) from None
-            with self._lock:
-                self._alone += 1
-                are_several = self._alone > 1
-            if self._shares and are_several:
-                self._streams.open()
+            self._alone.append(None)
             try:
+                if self._shares and len(self._alone) > 1:
+                    self._streams.open()
                 self._prepare(request)
                 return alone(request, timeout=timeout)
             finally:
-                with self._lock:
-                    self._alone -= 1
+                self._alone.pop()
 
         return call
-
-    def retire(self) -> None:
-        """Let the stream end with the calls that are open."""
-        if (stream := self._streams.current) is not None:
-            stream.retire()
 
     def close(self) -> None:
         """Break off the calls of all streams."""
@@ -463,10 +470,10 @@ class _ThreadStream:
     def __init__(self, channel: grpc.Channel, prepare: Prepare, streams: Streams[_ThreadStream]) -> None:
         self._calls: Calls[SimpleQueue[bytes | grpc.RpcError | Unsent]] = Calls(prepare)
         self._lock = Lock()
-        self._wake = Event()
+        self._wake: SimpleQueue[None] = SimpleQueue()
         self._streams = streams
         self._call: Any = pipeline_pb2_grpc.PipelineServiceStub(channel).Call(self._requests())
-        Thread(target=self._run, name="gossip-grpc pipeline", daemon=True).start()
+        Thread(target=copy_context().run, args=[self._run], name="gossip-grpc pipeline", daemon=True).start()
 
     @property
     def is_busy(self) -> bool:
@@ -476,13 +483,13 @@ class _ThreadStream:
         answered: SimpleQueue[bytes | grpc.RpcError | Unsent] = SimpleQueue()
         with self._lock:
             name = self._calls.add(method, request, timeout, answered)
-        self._wake.set()
+        self._wake.put(None)
         try:
             outcome = answered.get(timeout=None if math.isinf(timeout) else timeout)
         except BaseException as error:  # a signal's handler may raise anything
             with self._lock:
                 self._calls.cancel(name)
-            self._wake.set()
+            self._wake.put(None)
             if isinstance(error, Empty):
                 raise Failed(grpc.StatusCode.DEADLINE_EXCEEDED, LATE) from None
             raise
@@ -492,7 +499,7 @@ class _ThreadStream:
 
     def retire(self) -> None:
         self._calls.is_over = True
-        self._wake.set()
+        self._wake.put(None)
 
     def close(self) -> None:
         self._call.cancel()
@@ -501,8 +508,8 @@ class _ThreadStream:
     def _requests(self) -> Iterator[pipeline_pb2.PipelineServiceCallRequest]:
         is_over = False
         while not is_over:
-            self._wake.wait()
-            self._wake.clear()
+            for _ in range(self._wake.qsize() or 1):
+                self._wake.get()
             while True:
                 with self._lock:
                     message, is_over = self._calls.message(), self._calls.is_over
@@ -527,11 +534,11 @@ class _ThreadStream:
                 if is_first:
                     late.cancel()
                     self._streams.begun(self)
-                    self._wake.set()
+                    self._wake.put(None)
                 for answered, outcome in answers:
                     answered.put(outcome if isinstance(outcome, bytes) else Failed(*_explained(outcome)))
                 if self._calls.is_over:
-                    self._wake.set()
+                    self._wake.put(None)
             in_order = self._calls.is_over
         except grpc.RpcError as error:
             problem = _problem(error)
@@ -539,7 +546,7 @@ class _ThreadStream:
             late.cancel()
             with self._lock:
                 sent, unsent = self._calls.end()
-            self._wake.set()
+            self._wake.put(None)
             self._streams.ended(self, in_order=in_order)
             for answered in sent:
                 answered.put(Failed(grpc.StatusCode.UNAVAILABLE, problem))
@@ -570,15 +577,6 @@ class Failed(grpc.RpcError):
 def _problem(failure: Any) -> str:
     """Why a stream broke, for the errors of its calls. Their outcome is unknown, whatever its own status is."""
     return failure.details() or BROKEN if failure.code() is grpc.StatusCode.UNAVAILABLE else BROKEN
-
-
-def _expire(answered: asyncio.Future[bytes]) -> None:
-    if not answered.done():
-        answered.set_exception(_aio_error(grpc.StatusCode.DEADLINE_EXCEEDED, LATE))
-
-
-def _aio_error(code: grpc.StatusCode, details: str, trailer: Any = ()) -> grpc.aio.AioRpcError:
-    return grpc.aio.AioRpcError(code, grpc.aio.Metadata(), grpc.aio.Metadata(*trailer), details)
 
 
 def _explained(status: Status) -> tuple[grpc.StatusCode, str, Any]:

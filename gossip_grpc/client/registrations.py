@@ -13,10 +13,9 @@ from typing import TypeAlias
 from uuid import uuid4
 
 from gossip_grpc.client.calls import Stream
-from gossip_grpc.client.lasting import ANSWER_SECONDS, AsyncLasting, Lasting, LastingStream, Streams, StreamsAsync
+from gossip_grpc.client.lasting import AsyncLasting, Lasting, LastingStream, Streams, StreamsAsync
 from gossip_grpc.client.results import Instance, Session
 from gossip_grpc.client.verbs.discovery import hold_instance
-from gossip_grpc.errors import DeadlineError
 from gossip_grpc.gen.gossip.v1 import discovery_pb2
 
 DRAIN_SECONDS = 5.0
@@ -51,12 +50,6 @@ class _Common(LastingStream[_Held]):
 
     def _ended(self) -> None:
         self._waiting.ends(DEREGISTERED)
-
-    def _unanswered(self) -> DeadlineError:
-        return DeadlineError(
-            f"no node has registered it within {ANSWER_SECONDS:g} s; one program can hold some 900 instances: give the "
-            "others a time to live, or another program"
-        )
 
 
 class AsyncRegistration(_Common, AsyncLasting[_Held]):

@@ -10,7 +10,7 @@ import base64
 import binascii
 import json
 import re
-from collections.abc import Callable, Iterable, Mapping
+from collections.abc import Callable, Mapping, Sequence
 from dataclasses import dataclass, field
 from datetime import timedelta
 from enum import StrEnum
@@ -43,7 +43,7 @@ def formerly(**names: str) -> Callable[[Callable[P, T]], Callable[P, T]]:
     def dress(function: Callable[P, T]) -> Callable[P, T]:
         @wraps(function)
         def call(*args: P.args, **kwargs: P.kwargs) -> T:
-            for name in names.keys() & kwargs.keys():
+            for name in names.keys() & kwargs.keys() if kwargs else ():
                 kwargs[names[name]] = kwargs.pop(name)
             return function(*args, **kwargs)
 
@@ -141,11 +141,14 @@ class Session:
         return base64.urlsafe_b64encode(self.to_bytes()).decode().rstrip("=")
 
 
-def _dots(messages: Iterable[common_pb2.Dot]) -> tuple[Dot, ...]:
+_origin = lru_cache(1024)(Origin)
+
+
+def _dots(messages: Sequence[common_pb2.Dot]) -> tuple[Dot, ...]:
     found = []
-    for message in messages:
+    for message in messages[:]:  # protobuf ends an iteration by an exception, which costs more than a copy
         origin = message.origin
-        found.append(Dot(Origin(origin.node_id, origin.generation), message.sequence))
+        found.append(Dot(_origin(origin.node_id, origin.generation), message.sequence))
     return tuple(found)
 
 
@@ -360,7 +363,7 @@ class Event:
     topic: str
     payload: Value
     ordering_key: str
-    """The publisher's data. May be empty."""
+    """As the publisher gave it. May be empty."""
     published_at: float
     """When it was published: Unix time in seconds, by the clock of that node."""
     dot: Dot
@@ -399,7 +402,7 @@ class SubscriptionEvent:
 
     @property
     def dot(self) -> Dot | None:
-        """The event's topic."""
+        """The event's unique name."""
         return None if self.event is None else self.event.dot
 
     @property

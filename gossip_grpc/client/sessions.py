@@ -3,13 +3,12 @@
 from __future__ import annotations
 
 from functools import cache
-from threading import Lock
 from typing import Any
 
 from google.protobuf.message import Message
 
+from gossip_grpc.client.arguments import refused
 from gossip_grpc.client.results import Session
-from gossip_grpc.errors import InvalidArgumentError, Reason
 
 
 @cache
@@ -19,7 +18,9 @@ def _takes_session(kind: Any) -> bool:
 
 
 class Carrier:
-    """A client's session. Threads may share it.
+    """A client's session. Threads and signal handlers may share it.
+
+    It needs no lock: a token is discarded only after a token that covers it was added.
 
     Args:
         session: the token to begin with.
@@ -28,41 +29,41 @@ class Carrier:
 
     def __init__(self, session: Session | None, *, on: bool) -> None:
         self._on = on
-        self._lock = Lock()
-        self._session = Session()
-        self._learned: list[Session] = []  # not merged yet: that is done when the session is needed
-        self._raw = b""
+        self._tokens: dict[int, Session] = {}  # by identity; they are merged when the session is needed
+        self._encoded = Session(), b""
         self.replace(session or Session())
 
     @property
     def session(self) -> Session:
         """The present token."""
-        with self._lock:
-            self._merge()
-            return self._session
+        tokens = self._tokens
+        first, *others = (known := tokens.copy()).values()
+        if not others:
+            return first
+        merged = first.merge(*others)
+        tokens[id(merged)] = merged
+        for name in known:
+            tokens.pop(name, None)
+        return merged
 
     def replace(self, session: object) -> None:
         """Replace the token."""
         if not isinstance(session, Session):
-            problem = f"must be a Session, not {type(session).__name__}; `Session.parse` reads its text"
-            raise InvalidArgumentError(
-                f"session {problem}", reason=Reason.INVALID_ARGUMENT, fields={"session": problem}
-            )
-        with self._lock:
-            self._learned.clear()
-            self._keep(session)
+            raise refused("session", f"must be a Session, not {type(session).__name__}; `Session.parse` reads its text")
+        self._tokens = {id(session): session}
 
     def learn(self, token: Session) -> None:
         """Add what a call has written or seen."""
         if self._on:
-            with self._lock:
-                self._learned.append(token)
+            self._tokens[id(token)] = token
 
     def leave_out(self, lost: str) -> None:
         """Remove lost writes, as a node names them."""
-        with self._lock:
-            self._merge()
-            self._keep(self._session.without(lost))
+        tokens = self._tokens
+        for name, token in tokens.copy().items():
+            rest = token.without(lost)
+            tokens[id(rest)] = rest
+            tokens.pop(name, None)
 
     def attach(self, request: Message) -> None:
         """Add the session to a request, or to the first of several, if the request has a field for it.
@@ -73,21 +74,10 @@ class Carrier:
         kind: Any = type(request)
         if not (self._on and _takes_session(kind)):
             return
-        if self._learned:
-            with self._lock:
-                self._merge()
+        session, raw = self._encoded
+        if (now := self.session) is not session:
+            raw = now.to_bytes()
+            self._encoded = now, raw
         message: Any = request
-        if (raw := self._raw) and not message.HasField("session"):
+        if raw and not message.HasField("session"):
             message.session.MergeFromString(raw)
-
-    def forked(self) -> None:
-        """Go on in a forked process. The thread that held the lock may be missing there."""
-        self._lock = Lock()
-
-    def _merge(self) -> None:
-        if self._learned:
-            learned, self._learned = self._learned, []
-            self._keep(self._session.merge(*learned))
-
-    def _keep(self, session: Session) -> None:
-        self._session, self._raw = session, session.to_bytes()

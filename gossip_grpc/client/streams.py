@@ -86,6 +86,10 @@ class Following(Generic[T]):
             self._waiting.fails(self._attempts.cause().error)
         return step
 
+    def left(self) -> float:
+        """Seconds for which it still looks for a node."""
+        return self._attempts.left()
+
     def request(self) -> Message:
         """The request for the next connection."""
         request = self._resuming.request()

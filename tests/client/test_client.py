@@ -778,13 +778,13 @@ def test_both_clients_have_the_same_verbs_with_the_same_parameters() -> None:
     assert list(verbs["kv.put_many"].parameters) == names == ["entries", "durability", "timeout"]
     del verbs["kv.put_many"]
     # Each returns what is used in its own kind of program.
-    for name in (".register", ".channel", "kv.mirror"):
+    for name in (".register", ".channel", ".departures", "kv.mirror"):
         assert verbs.pop(name).parameters == verbs_async.pop(name).parameters
     assert verbs == verbs_async
     assert str(verbs["set.add"]) == (
         "(key: 'str', *elements: 'Value', durability: 'str | None' = None, timeout: 'float | None' = None)"
     )
-    assert len(verbs) == 32
+    assert len(verbs) == 33
 
 
 def test_a_verb_documents_itself() -> None:

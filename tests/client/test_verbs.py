@@ -6,13 +6,28 @@ import asyncio
 import inspect
 from collections.abc import AsyncIterator, Callable
 from contextlib import AsyncExitStack, asynccontextmanager
+from dataclasses import replace
 from typing import Any
 
 import pytest
 
-from gossip_grpc import AsyncClient, BlockingNode, Client, InvalidArgumentError, KeyNotFoundError, Node
+from gossip_grpc import (
+    AsyncClient,
+    BlockingNode,
+    Client,
+    InvalidArgumentError,
+    KeyNotFoundError,
+    Node,
+    UnavailableError,
+)
+from gossip_grpc.client import MemberEvent, MemberEventKind, MemberStatus
+from gossip_grpc.client.members import Departures
 from gossip_grpc.client.mirrors import Mirror
-from tests.nodes import config, until
+from gossip_grpc.ring import Ring
+from gossip_grpc.server import listeners
+from tests.nodes import cluster, config, until
+from tests.ports import closed_port
+from tests.processes import DEADLINE
 
 Asked = Callable[[Callable[[Any], Any]], Any]
 """Applies a function to a client or a node, and waits for what it returns."""
@@ -103,3 +118,72 @@ async def mirrored(ask: Asked, *args: Any) -> AsyncIterator[Any]:
     else:
         async with mirror:
             yield mirror
+
+
+JOBS = [f"job {number}" for number in range(20)]
+
+
+async def test_each_job_is_the_turn_of_its_first_owner_among_the_living() -> None:
+    async with cluster(3) as nodes:
+        while nodes:
+            ring = Ring(await nodes[0].members(), grace=0)
+            for job in JOBS:
+                assert [one.config.node_id for one in nodes if await one.has_turn(job)] == [ring.owners(job)[0].node_id]
+            await nodes.pop().stop()
+            await until(lambda: all(len(one.engine.membership.reachable_peers()) == len(nodes) - 1 for one in nodes))
+
+
+async def test_only_members_with_the_tags_have_turns(ask: Asked) -> None:
+    assert not await ask(lambda one: one.has_turn("report", among={"role": "worker"}))
+    await ask(lambda one: one.set_tags({"role": "worker"}))
+    assert await ask(lambda one: one.has_turn("report", among={"role": "worker"}))
+
+
+async def test_clients_of_one_node_take_turns_by_their_registrations(node: Node) -> None:
+    async with AsyncClient(node.client_address) as client, client.register("w", 1) as a, client.register("w", 2) as b:
+        turns = {(await client.has_turn(job, among=a), await client.has_turn(job, among=b)) for job in JOBS}
+        assert turns == {(True, False), (False, True)}
+        await a.drain(0)
+        assert all([await client.has_turn(job, among=b) for job in JOBS])
+        with pytest.raises(InvalidArgumentError, match="among must say who could do the job"):
+            await client.has_turn("report")
+
+
+async def test_a_node_that_has_not_found_its_cluster_takes_no_turn() -> None:
+    async with Node(config(join=(closed_port(),), bootstrap_window=3600)) as node:
+        with pytest.raises(UnavailableError, match="cannot say whose turn it is"):
+            await node.has_turn("report")
+
+
+async def test_departures_leave_out_who_was_gone_before(ask: Asked) -> None:
+    async def come_and_go(name: str) -> None:
+        async with Node(config(name, join=((await ask(lambda one: one.status())).peer_address,))) as other:
+            await other.wait_ready()
+
+    await come_and_go("earlier")
+    await asyncio.sleep(0.01)  # nodes count milliseconds
+    gone = await ask(lambda one: one.departures())
+    await come_and_go("later")
+    async with asyncio.timeout(DEADLINE):
+        member = await ask(lambda _: anext(gone) if inspect.isasyncgen(gone) else next(gone))
+    assert (member.node_id, member.status) == ("later", "left")
+    await ask(lambda _: gone.aclose() if inspect.isasyncgen(gone) else gone.close())
+
+
+async def test_a_death_is_told_once_however_often_the_watch_begins_anew(node: Node) -> None:
+    [alive] = await node.members()
+    dead, departures = replace(alive, status=MemberStatus.DEAD, status_age_seconds=0.0), Departures()
+    told = [
+        departures.take(MemberEvent(MemberEventKind.SNAPSHOT, one, "", "")) for one in (alive, dead, dead, alive, dead)
+    ]
+    assert told == [None, dead, None, None, dead]
+
+
+async def test_a_client_for_which_a_node_has_no_room_is_told_so(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(listeners, "_COMMON", (("grpc.max_allowed_incoming_connections", 1),))
+    monkeypatch.setattr("gossip_grpc.client.connections.FULL_WITHIN", DEADLINE)
+    async with Node(config()) as node, AsyncClient(node.client_address) as first:
+        await first.status()
+        async with AsyncClient(node.client_address, retries=False) as second:
+            with pytest.raises(UnavailableError, match="as a node does that has 10,000 clients"):
+                await second.status()

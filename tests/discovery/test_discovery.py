@@ -32,6 +32,7 @@ from gossip_grpc import (
     GossipError,
     InvalidArgumentError,
     Node,
+    ResourceExhaustedError,
     UnavailableError,
     input_files,
 )
@@ -160,14 +161,25 @@ async def test_what_a_node_refuses_is_raised_by_register_and_leaves_nothing() ->
         assert len(node.registry) == 0
 
 
-async def test_a_program_with_too_many_registrations_is_told_so(monkeypatch: pytest.MonkeyPatch) -> None:
+async def test_a_client_refuses_one_stream_too_many_and_still_drains(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr("gossip_grpc.client.connections.MAX_STREAMS", 1)
+    async with Node(config("a")) as node, AsyncClient(node.client_address) as client:
+        for _ in range(2):
+            async with client.register("web", 80) as first:
+                with pytest.raises(ResourceExhaustedError, match="make another client"):
+                    await client.register("web", 81).start()
+                await first.drain(0)
+                assert first.instance.health == "draining"
+
+
+async def test_a_registration_that_no_node_answers_is_given_up(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr("gossip_grpc.client.lasting.ANSWER_SECONDS", 0.0)
     async with Node(config("a")) as node, AsyncClient(node.client_address) as client:
-        with pytest.raises(DeadlineError, match="one program can hold some 900 instances"):
+        with pytest.raises(DeadlineError, match="no node has done it"):
             await client.register("web", 80).start()
 
         def blocking() -> None:
-            with Client(node.client_address) as client, pytest.raises(DeadlineError, match="some 900 instances"):
+            with Client(node.client_address) as client, pytest.raises(DeadlineError, match="no node has done it"):
                 client.register("web", 80)
 
         await asyncio.to_thread(blocking)

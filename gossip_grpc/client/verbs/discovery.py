@@ -125,6 +125,7 @@ def hold_instance(asked: discovery_pb2.Registration, waiting: Waiting) -> Stream
         lambda response: (read_instance(response.instance), Session.from_message(response.session)),
         reconnect=math.inf,
         waiting=waiting,
+        replaces=asked.draining,
     )
 
 

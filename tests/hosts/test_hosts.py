@@ -1,0 +1,214 @@
+"""Clients and nodes in the life of real programs: forks, signals, finalizers, event loops, and what hosts bring."""
+
+from __future__ import annotations
+
+import asyncio
+import json
+import os
+import pickle
+import runpy
+import signal
+import subprocess
+import sys
+from collections.abc import AsyncIterator
+from contextlib import asynccontextmanager, suppress
+from importlib.metadata import entry_points
+from pathlib import Path
+
+import pytest
+
+from gossip_grpc import AsyncClient, BlockingNode, Client, Node
+from gossip_grpc.web.page import ASSETS
+from tests.hosts.guest import KINDS
+from tests.processes import DEADLINE, unmeasured
+
+ROOT = Path(__file__).parents[2]
+ALL_WORK = dict.fromkeys(KINDS, "works")
+
+pytestmark = pytest.mark.long
+
+
+@asynccontextmanager
+async def python(node: Node, *arguments: str, **variables: str) -> AsyncIterator[asyncio.subprocess.Process]:
+    """A program that ends with the block, with all that it has started."""
+    program = await asyncio.create_subprocess_exec(
+        *(sys.executable, "-W", "ignore::DeprecationWarning", *arguments),
+        cwd=ROOT,
+        env={**unmeasured(), "NODE": node.client_address, **variables},
+        stdout=asyncio.subprocess.PIPE,
+        stderr=asyncio.subprocess.STDOUT,
+        start_new_session=True,
+    )
+    try:
+        async with asyncio.timeout(DEADLINE):
+            yield program
+    finally:
+        with suppress(ProcessLookupError):
+            os.killpg(program.pid, signal.SIGKILL)
+        await program.communicate()
+
+
+async def output(node: Node, *arguments: str, **variables: str) -> str:
+    """All that a program prints, on stderr too."""
+    async with python(node, *arguments, **variables) as program:
+        printed = (await program.communicate())[0].decode()
+        assert program.returncode == 0, printed
+    return printed
+
+
+async def outcomes(node: Node, host: str, *parents: str, **variables: str) -> dict[str, str]:
+    """What works in the worker of a host. A refusal has to name the ways out."""
+    command = ("-m", "tests.hosts.guest", host, *parents)
+    if host in ("gunicorn", "uvicorn", "celery"):  # these go on
+        async with python(node, *command) as program:
+            assert program.stdout is not None
+            while not (line := (await program.stdout.readline()).decode()).startswith("{"):
+                assert line
+    else:
+        line = await output(node, *command, **variables)
+    found = json.loads(line)
+    return {kind: "refuses" if "`spawn`" in text and "Client" in text else text for kind, text in found.items()}
+
+
+@pytest.mark.parametrize("parent", KINDS)
+@pytest.mark.parametrize("host", ["fork", "fork_after_the_end", "gunicorn", "celery"])
+async def test_in_a_forked_worker_each_kind_works_or_refuses_at_once(node: Node, host: str, parent: str) -> None:
+    others = "works" if parent == "Client" else "refuses"
+    inherited = {} if host == "fork_after_the_end" else {f"inherited {parent}": others}
+    assert await outcomes(node, host, parent) == {**inherited, **dict.fromkeys(KINDS, others), "Client": "works"}
+
+
+@pytest.mark.parametrize("host", ["spawn", "uvicorn", "threads"])
+async def test_without_a_fork_all_kinds_work_whatever_the_parent_has_used(node: Node, host: str) -> None:
+    assert set((await outcomes(node, host, *KINDS)).values()) == {"works"}
+
+
+@pytest.mark.parametrize("host", ["fork", "opentelemetry", "sentry"])
+async def test_all_kinds_work_beside_what_a_host_measures(node: Node, host: str, tmp_path: Path) -> None:
+    assert await outcomes(node, host, PROMETHEUS_MULTIPROC_DIR=str(tmp_path / "missing")) == ALL_WORK
+
+
+async def test_with_gevent_a_client_works_and_the_others_refuse(node: Node) -> None:
+    found = json.loads(await output(node, "-m", "gevent.monkey", "--module", "tests.hosts.guest", "gevent"))
+    assert found.pop("Client") == "works"
+    assert all("cannot work with gevent" in text for text in found.values())
+
+
+INTERRUPTED = """
+import logging, os, sys, threading
+from tests.hosts.guest import end, make
+
+logging.basicConfig(level="INFO", filename=os.devnull)
+made, places = make(sys.argv[1]), set()
+
+def interrupt(frame, *_):
+    '''Makes a call once at each line, as a signal's handler or a finalizer may.'''
+    place = (frame.f_code, frame.f_lineno)
+    if place not in places and frame.f_code.co_name != "_delete":  # of a thread that has ended
+        places.add(place)
+        made.counter.add(f"interruptions of {os.getpid()}")
+    return interrupt
+
+def work():
+    for _ in range(50):
+        made.kv.put("k", "v")
+
+if sys.argv[1] == "Client":
+    threading.settrace(interrupt)
+sys.settrace(interrupt)
+other = threading.Thread(target=work)  # so that calls share a stream
+other.start()
+work()
+other.join()
+work()
+next(made.kv.watch())
+sys.settrace(None)
+print(made.counter.get(f"interruptions of {os.getpid()}") > 100, flush=True)
+with logging.root.handlers[0].lock:  # a node logs that it stops
+    if sys.argv[1] != "Client":
+        end(made)
+os._exit(0)
+"""
+
+
+@pytest.mark.parametrize("kind", ["Client", "BlockingNode"])
+async def test_a_call_may_interrupt_another_one_at_any_line(node: Node, kind: str) -> None:
+    assert await output(node, "-c", INTERRUPTED, kind) == "True\n"
+
+
+ENDED = """
+import signal, sys
+from gossip_grpc import GossipError
+from tests.hosts.guest import end, make
+
+for number in range(1, 11):
+    made = make(sys.argv[1])
+    signal.signal(signal.SIGALRM, lambda *_: end(made))
+    signal.setitimer(signal.ITIMER_REAL, number / 300)
+    try:
+        while True:
+            made.kv.put("k", "v") if number % 2 else list(made.watch())
+    except GossipError:
+        end(made)
+"""
+
+
+@pytest.mark.parametrize("kind", ["Client", "BlockingNode"])
+async def test_a_signal_may_end_what_its_thread_is_calling(node: Node, kind: str) -> None:
+    assert await output(node, "-c", ENDED, kind) == ""
+
+
+LOOPS = """
+import asyncio, concurrent.futures
+from tests.hosts.guest import make, use_async
+
+async def use():
+    async with make("AsyncClient") as client:
+        await use_async(client)
+
+with concurrent.futures.ThreadPoolExecutor(2) as pool:
+    list(pool.map(lambda _: asyncio.run(use()), range(40)))
+"""
+
+
+async def test_event_loops_come_and_go_in_silence(node: Node) -> None:
+    assert await output(node, "-c", LOOPS) == ""
+
+
+NAMES = """
+import os, socket, subprocess
+from tests.hosts.guest import end, make, use
+
+subprocess.run("ip link set lo up && mount --bind /dev/null /etc/resolv.conf", shell=True, check=True)
+known = socket.getaddrinfo  # it now knows one name more than DNS, as with mDNS
+socket.getaddrinfo = lambda host, *args, **more: known("127.0.0.1" if host == "box7" else host, *args, **more)
+os.environ["NODE"] = make("BlockingNode").client_address.replace("127.0.0.1", "box7")
+for kind in ("Client", "AsyncClient"):
+    use(made := make(kind))
+    end(made)
+os._exit(0)
+"""
+
+
+@pytest.mark.usefixtures("networks_possible")
+def test_a_name_that_only_the_system_knows_will_do() -> None:
+    command = ["unshare", "--net", "--mount", sys.executable, "-c", NAMES]
+    subprocess.run(command, cwd=ROOT, env=unmeasured(), timeout=DEADLINE, check=True)
+
+
+async def test_a_client_goes_to_another_process_with_its_session_and_a_node_says_that_it_cannot(node: Node) -> None:
+    async with AsyncClient(node.client_address, timeout=99) as client:
+        await client.kv.put("k", "v")
+        async with pickle.loads(pickle.dumps(client)) as copy:  # noqa: S301
+            assert (copy.session, copy.timeout) == (client.session, 99)
+            assert (await copy.kv.get("k")).value == "v"
+    assert pickle.loads(pickle.dumps(Client("box"))).addresses == ("box:7947",)  # noqa: S301
+    for made in (node, BlockingNode(node.config)):
+        with pytest.raises(TypeError, match=r"pass `Client\(node.client_address\)`"):
+            pickle.dumps(made)
+
+
+def test_pyinstaller_is_told_of_the_files_of_the_page() -> None:
+    [hooks] = [one for one in entry_points(group="pyinstaller40") if one.module.startswith("gossip_grpc")]
+    [folder] = hooks.load()()
+    assert runpy.run_path(f"{folder}/hook-gossip_grpc.py")["datas"] == [(str(ASSETS), str(ASSETS.relative_to(ROOT)))]
