@@ -61,22 +61,22 @@ class BlockingNode(Cluster):
     @property
     def peer_address(self) -> str:
         """The address for peers."""
-        return self._running().peer_address
+        return self._node.peer_address
 
     @property
     def client_address(self) -> str:
         """The address for clients."""
-        return self._running().client_address
+        return self._node.client_address
 
     @property
     def http_address(self) -> str:
         """The address of the HTTP port; empty if there is none."""
-        return self._running().http_address
+        return self._node.http_address
 
     @property
     def dns_address(self) -> str:
         """The address where it answers DNS; empty if it does not."""
-        return self._running().dns_address
+        return self._node.dns_address
 
     def start(self) -> None:
         """Start the node, and wait until it serves. Call `wait_ready` before writes. After `stop` it may start again.
@@ -103,7 +103,7 @@ class BlockingNode(Cluster):
 
     def wait_ready(self) -> None:
         """Wait until the node accepts writes. Raises UnavailableError if it stops before that."""
-        self._await(self._running().wait_ready())
+        self._await(self._node.wait_ready())
 
     def reach(self, session: Session, *, patience: float = DEFAULT_PATIENCE) -> None:
         """Wait until this node has all that a session has written or seen elsewhere.
@@ -111,7 +111,7 @@ class BlockingNode(Cluster):
         Raises:
             DeadlineError: it does not in this many seconds. `metadata["missing"]` names the missing writes.
         """
-        self._await(self._running().reach(session, patience=patience))
+        self._await(self._node.reach(session, patience=patience))
 
     def stop(self) -> None:
         """Leave the cluster in order, and wait for the end. Does nothing if the node does not run."""
@@ -126,11 +126,11 @@ class BlockingNode(Cluster):
 
     def run(self, call: ClientCall[T], /) -> T:
         """Execute one call of the clients' table. The methods of the groups use it."""
-        return self._await(self._running().run(call), timeout=call.timeout)
+        return self._await(self._node.run(call), timeout=call.timeout)
 
     def stream(self, stream: Stream[T], /, *, ending: Ending | None = None) -> Generator[T, None, None]:
         """Execute one stream of the clients' table. The call ends when the generator is closed, or by `ending`."""
-        events = self._running().stream(stream)
+        events = self._node.stream(stream)
 
         async def following() -> list[T]:
             return [event] if (event := await anext(events, None)) is not None else []
@@ -163,11 +163,12 @@ class BlockingNode(Cluster):
         `address` is by default the node's own. The node checks the instance if there is a `check`, such as
         "http:///health" (see `Check`).
         """
-        registration = self._running().register(service, port, address=address, tags=tags, check=check)
+        registration = self._node.register(service, port, address=address, tags=tags, check=check)
         self._await(registration.start())
         return NodeRegistration(registration, self._await)
 
-    def _running(self) -> Node:
+    @property
+    def _node(self) -> Node:
         return self._serving().node
 
     def _serving(self) -> _NodeThread:

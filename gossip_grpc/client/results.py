@@ -697,6 +697,8 @@ class Status:
     """Lasting work that an unexpected error has interrupted, by its name."""
     not_ready_reason: str = ""
     """Why the node accepts no writes, in words that follow "it". Empty if it does."""
+    problems: tuple[str, ...] = ()
+    """All that is wrong at the node now, the worst first, in sentences for people."""
 
 
 class InstanceHealth(StrEnum):

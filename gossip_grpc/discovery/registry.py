@@ -7,20 +7,24 @@ stays here: open calls, times to live and checks.
 from __future__ import annotations
 
 import asyncio
-from collections.abc import Callable, Iterator
+import math
+import random
+from collections.abc import Callable, Iterable, Iterator
 from contextlib import suppress
 from functools import partial
 from typing import NamedTuple
 
 from gossip_grpc.background import Background
 from gossip_grpc.config import addresses
+from gossip_grpc.core.members.membership import MemberState
 from gossip_grpc.core.state.leases import lease_of
+from gossip_grpc.core.state.members import member_of
 from gossip_grpc.discovery import checks, instances
 from gossip_grpc.discovery.checks import CheckPlan, Turns, Verdict
-from gossip_grpc.discovery.distances import Distances
 from gossip_grpc.errors import LimitError, LocalError, NotReadyError, ProtocolError, Reason
 from gossip_grpc.gen.gossip.v1 import discovery_pb2
-from gossip_grpc.peers.driver import Driver
+from gossip_grpc.logs import get_logger
+from gossip_grpc.peers.driver import Driver, ping
 from gossip_grpc.peers.routes import for_others, look_up
 
 MAX_INSTANCES = 10_000
@@ -32,6 +36,8 @@ RETURN_SECONDS = 10.0
 RETRY_SECONDS = 1.0
 """Until the node tries again to write what it could not."""
 
+KEPT_SECONDS, PINGS = 300.0, 3
+"""How long the distance to a zone is good, and of how many pings the quickest counts for it."""
 
 _TIMED, _FORMER = "time to live", "former run"
 """Holders that are no calls: the time to live of an instance, and the time for clients to come back."""
@@ -63,6 +69,7 @@ class Held:
         changed: set, and replaced, when the instance is something else, or is no longer registered.
         is_over: whether it is no longer registered.
         has_moved: whether that is because this machine no longer has its address.
+        is_failing: whether the log says that it is unhealthy.
     """
 
     def __init__(self, key: str, instance: discovery_pb2.Instance, verdict: Verdict | None = None) -> None:
@@ -70,7 +77,7 @@ class Held:
         self.instance = instance
         self.wishes: dict[object, Wish] = {}
         self.changed = asyncio.Event()
-        self.is_over = self.has_moved = False
+        self.is_over = self.has_moved = self.is_failing = False
         self._verdict = verdict or Verdict()
         self._checking: tuple[object, asyncio.Task[None]] | None = None
         self._expiry: asyncio.TimerHandle | None = None
@@ -166,6 +173,7 @@ class Registry:
         self._held: dict[str, Held] = {}
         self._retries: dict[str, asyncio.TimerHandle] = {}
         self._turns = Turns()
+        self._log = get_logger(node_id=self._engine.store.origin.node_id)
         self.is_closed = False
 
     def __len__(self) -> int:
@@ -267,7 +275,18 @@ class Registry:
         self._held.clear()
 
     def _decide(self, held: Held) -> None:
-        held.settle(partial(self._settle, held.key), self._turns, self._driver.background)
+        held.settle(partial(self._checked, held), self._turns, self._driver.background)
+
+    def _checked(self, held: Held) -> None:
+        """A check has found something new."""
+        found = held.content()
+        facts = {"service": found.service, "address": addresses.join(found.address, found.port)}
+        if found.health == instances.UNHEALTHY and not held.is_failing:
+            self._log.warning("a service is unhealthy", **facts, cause=found.cause)
+        elif found.health == instances.HEALTHY and held.is_failing:
+            self._log.info("a service is healthy again", **facts)
+        held.is_failing = found.health == instances.UNHEALTHY
+        self._settle(held.key)
 
     def _settle(self, key: str) -> None:
         """Write what has changed, now or as soon as that is possible. Never raises, so that timers may call it."""
@@ -327,3 +346,50 @@ async def own_address(peer_address: str, field: str) -> str:
         raise LocalError(
             f"{field} is empty, and this node's own, {host}, is no IP address; give that of the instance", field=field
         ) from None
+
+
+class Distances:
+    """How far other zones are: the round trip to one of their members.
+
+        It is measured only when somebody asks for a service with instances in several other zones. The first answer does
+    not wait for that.
+
+    Args:
+            driver: drives the node's engine.
+            zone: where it is.
+    """
+
+    def __init__(self, driver: Driver, zone: str) -> None:
+        self._driver = driver
+        self._zone = zone
+        self._steps: dict[str, int] = {}
+        self._until: dict[str, float] = {}
+
+    def __call__(self, zone: str) -> float:
+        """How far a zone is, in steps: 0 for the own one. Each step is about twice as far as the one before."""
+        return 0 if zone == self._zone else self._steps.get(zone, math.inf)
+
+    def need(self, found: Iterable[discovery_pb2.Instance]) -> None:
+        """Measure what is not known about the zones of these instances, in the background."""
+        zones = {instance.zone for instance in found} - {self._zone}
+        now = self._driver.now()
+        if len(zones) < 2:
+            return  # there is nothing to choose
+        for zone in zones:
+            if self._until.get(zone, 0.0) <= now:
+                self._until[zone] = now + KEPT_SECONDS
+                measuring = partial(self._measure, zone)
+                self._driver.background.run("measuring distances to zones", measuring, ends=True, zone=zone)
+
+    async def _measure(self, zone: str) -> None:
+        engine = self._driver.engine
+        members = [
+            record
+            for name, record in engine.store.members().items()
+            if member_of(record).zone == zone and engine.membership.status(name) is MemberState.ALIVE
+        ]
+        if members:
+            one = random.choice(members)  # noqa: S311  it is no secret
+            trips = [echo.seconds for _ in range(PINGS) if (echo := await ping(self._driver, one)) is not None]
+            if trips:
+                self._steps[zone] = 1 + round(math.log2(1 + 1000 * min(trips)))

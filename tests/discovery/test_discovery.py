@@ -7,6 +7,7 @@ import fcntl
 import json
 import os
 import signal
+import socket
 import sys
 import threading
 import time
@@ -302,7 +303,7 @@ async def test_other_zones_come_in_order_of_their_round_trips(monkeypatch: pytes
         pinged.append(record.origin.node_id)
         return Echo(trips[record.origin.node_id], 0.0)
 
-    monkeypatch.setattr("gossip_grpc.discovery.distances.ping", ping)
+    monkeypatch.setattr("gossip_grpc.discovery.registry.ping", ping)
     async with (
         Node(config("a", zone="a")) as a,
         Node(config("b", zone="b", join=(a.peer_address,))) as b,
@@ -1120,3 +1121,14 @@ async def test_a_channel_for_asyncio_follows_too() -> None:
             async with AsyncClient(node.client_address, timeout=0.5) as quick, quick.channel("none"):
                 pass
     await asyncio.to_thread(lambda: servers[1][0].stop(None).wait())
+
+
+async def test_the_log_says_when_a_service_fails_and_recovers(node: Node, caplog: pytest.LogCaptureFixture) -> None:
+    caplog.set_level("INFO", "gossip_grpc")
+    with socket.socket() as program:
+        program.bind(("127.0.0.1", 0))
+        async with node.register("web", program.getsockname()[1], check="tcp://"):
+            await until(lambda: "a service is unhealthy" in caplog.text)
+            program.listen()
+            await until(lambda: "a service is healthy again" in caplog.text)
+    assert caplog.text.count("a service is unhealthy") == 1

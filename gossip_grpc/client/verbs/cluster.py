@@ -305,6 +305,7 @@ def _read_status(response: cluster_pb2.ClusterServiceGetStatusResponse) -> Statu
             for failed in response.failures
         },
         not_ready_reason=response.not_ready_reason,
+        problems=tuple(response.problems),
     )
 
 
