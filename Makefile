@@ -45,13 +45,32 @@ PYTEST = $(BIN)/pytest --numprocesses $(WORKERS) --dist worksteal --durations 10
 # The theme's advertisement of its successor is no warning of ours.
 MKDOCS := NO_MKDOCS_2_WARNING=1 $(BIN)/mkdocs
 
-.PHONY: help setup demo use-case test test-all clients soak field fuzz attack lint format buf-lint freeze surface proto proto-check docs docs-check site site-serve \
-  bench build image deb manifests test-deploy test-kubernetes test-upgrade package theory transcript clean
+.PHONY: help \
+  setup test format lint demo use-case site-serve clean \
+  proto surface docs manifests theory transcript pictures \
+  buf-lint proto-check docs-check site test-all clients package test-deploy \
+  field soak fuzz attack test-kubernetes test-upgrade test-alerts test-connect bench \
+  freeze build image deb
 
-help: ## Show this help
-	@grep -hE '^[a-z-]+:.*## ' $(MAKEFILE_LIST) | awk -F ':.*## ' '{printf "  make %-12s %s\n", $$1, $$2}'
+help:
+	@awk -F ':.*## ' '/^##@/ {print "\n" substr($$0, 5)} /^[a-z-]+:.*## / {printf "  make %-16s %s\n", $$1, $$2}' Makefile
+
+##@ Every day
 
 setup: $(VENV)/dev.stamp ## Make .venv with everything for development
+
+test: $(VENV)/dev.stamp .tools/grpcurl-$(GRPCURL_VERSION).stamp ## Run the tests, but for those that take long
+	@$(WITH_TOOLS) $(PYTEST) -m 'not long' $(ARGS)
+
+format: $(VENV)/dev.stamp ## Put code into the project's form
+	$(BIN)/ruff check --fix .
+	$(BIN)/ruff format .
+
+lint: $(VENV)/dev.stamp buf-lint ## Check style, types, the schema and the subjects of commits
+	$(BIN)/ruff check .
+	$(BIN)/ruff format --check .
+	$(BIN)/mypy
+	@.ci/subjects
 
 demo: $(VENV)/run.stamp ## Run a cluster of NODES (default 5) nodes on this machine
 	$(BIN)/gossip-grpc demo --nodes $(NODES) $(ARGS)
@@ -59,8 +78,53 @@ demo: $(VENV)/run.stamp ## Run a cluster of NODES (default 5) nodes on this mach
 use-case: $(VENV)/run.stamp ## Run an example with the real programs: NAME=nginx, for one; docs/use-cases has them all
 	@$(BIN)/python examples/use-cases/$(NAME)/run_$(NAME).py $(ARGS)
 
-test: $(VENV)/dev.stamp .tools/grpcurl-$(GRPCURL_VERSION).stamp ## Run the tests, but for those that take long
-	@$(WITH_TOOLS) $(PYTEST) -m 'not long' $(ARGS)
+site-serve: $(VENV)/dev.stamp ## Show the site on http://127.0.0.1:8000 while you write
+	@$(MKDOCS) serve
+
+clean: ## Remove everything that make has made
+	rm -rf .venv .tools .cache build dist .mypy_cache .pytest_cache .ruff_cache .hypothesis .coverage .coverage.*
+	cd examples/clients && rm -rf go/gen go/tour java/target python/.venv python/stubs rust/target \
+	  typescript/dist typescript/node_modules typescript/src/gen
+	find . -name __pycache__ -type d -not -path './.git/*' -prune -exec rm -rf {} +
+
+##@ After a change, make anew
+
+proto: $(VENV)/python.stamp ## Generate the stubs from proto/
+	$(BIN)/python proto/generate.py
+
+surface: $(VENV)/dev.stamp ## List anew all that people build on, and say what of it is lost
+	@$(BIN)/python -m tests.surface
+
+docs: $(VENV)/dev.stamp ## Fill the tables of docs/ from the code
+	$(BIN)/python -m scripts.docs.generate
+
+manifests: $(VENV)/dev.stamp $(HELM) ## Make the plain manifests of the Helm chart anew
+	@$(WITH_TOOLS) $(BIN)/python deploy/manifests.py
+
+theory: $(VENV)/dev.stamp ## Make the plots, outputs and tables of the pages on simulations anew (ARGS=--check compares)
+	$(BIN)/python -m scripts.docs.simulations $(ARGS)
+
+transcript: $(VENV)/dev.stamp .tools/grpcurl-$(GRPCURL_VERSION).stamp ## Run the commands of docs/grpcurl.md anew, and put into it what they print
+	@$(WITH_TOOLS) $(BIN)/python -m tests.docs.transcripts docs/grpcurl.md
+
+pictures: $(VENV)/dev.stamp ## Make the pictures of the terminal, the page and the ring anew (needs Chromium)
+	$(BIN)/python -m scripts.docs.session
+	$(BIN)/python -m scripts.docs.screenshot
+	$(BIN)/python -m bench.ring docs/images/ring.svg
+
+##@ What .ci/run also runs
+
+buf-lint: .tools/buf-$(BUF_VERSION).stamp ## Check the schema: style, and compatibility with its last version
+	@$(WITH_TOOLS) .ci/buf-lint
+
+proto-check: $(VENV)/python.stamp ## Check that the committed stubs are fresh
+	$(BIN)/python proto/generate.py --check
+
+docs-check: $(VENV)/dev.stamp ## Check that the tables of docs/ are fresh
+	$(BIN)/python -m scripts.docs.generate --check
+
+site: $(VENV)/dev.stamp ## Build the documentation as a site into build/site
+	@$(MKDOCS) build
 
 test-all: $(VENV)/dev.stamp .tools/grpcurl-$(GRPCURL_VERSION).stamp .tools/connect/node_modules ## Run all tests, and the two coverage gates
 	@mkdir -p build
@@ -74,13 +138,21 @@ test-all: $(VENV)/dev.stamp .tools/grpcurl-$(GRPCURL_VERSION).stamp .tools/conne
 clients: $(VENV)/run.stamp .tools/buf-$(BUF_VERSION).stamp ## Build the example clients, and run them against a cluster whose nodes fail
 	@$(BIN)/python examples/clients/run.py $(ARGS)
 
+package: .tools/package.stamp ## Try the package as its users get it (PYTHONS=all: on every Python it supports)
+	@.ci/package
+
+test-deploy: $(VENV)/dev.stamp $(HELM) .tools/kustomize-$(KUSTOMIZE_VERSION).stamp ## Try chart, manifests, image and Debian package (needs root)
+	@$(WITH_TOOLS) tests/deploy/run $(ARGS)
+
+##@ Long trials
+
+field: $(VENV)/dev.stamp ## Try every promise on real nodes under faults, for SECONDS (default 60), by SEED
+	@$(BIN)/python -m tests.field --seconds $(SECONDS) --seed $(SEED)
+
 soak: $(VENV)/dev.stamp ## Run SEEDS (default 100,000) random schedules of stores, and simulate as many clusters
 	$(PYTEST) --override-ini faulthandler_timeout=0 --seeds $(SEEDS) tests/core/state/test_schedules.py \
 	  tests/core/state/test_disk_changes.py::test_a_disk_that_follows_holds_the_store_at_any_moment
 	$(BIN)/gossip-grpc simulate check --seeds $(SEEDS)
-
-field: $(VENV)/dev.stamp ## Try every promise on real nodes under faults, for SECONDS (default 60), by SEED
-	@$(BIN)/python -m tests.field --seconds $(SECONDS) --seed $(SEED)
 
 fuzz: $(VENV)/dev.stamp ## Send MESSAGES (default 1,000,000) mutated messages to all methods of a node, by SEED
 	@$(BIN)/python -m tests.server.fuzz --messages $(MESSAGES) --seed $(SEED)
@@ -88,52 +160,26 @@ fuzz: $(VENV)/dev.stamp ## Send MESSAGES (default 1,000,000) mutated messages to
 attack: $(VENV)/dev.stamp ## Attack a cluster as a stranger, as a client and as a member that lies; ONLY names attacks
 	@$(BIN)/python -m tests.security.attacks $(ONLY:%=--only "%")
 
-lint: $(VENV)/dev.stamp buf-lint ## Check style, types, the schema and the subjects of commits
-	$(BIN)/ruff check .
-	$(BIN)/ruff format --check .
-	$(BIN)/mypy
-	@.ci/subjects
+test-kubernetes: $(VENV)/dev.stamp $(HELM) .tools/kubernetes-$(KUBERNETES_VERSION).stamp ## Run the chart on a real Kubernetes (needs root; see tests/kubernetes)
+	@$(WITH_TOOLS) tests/kubernetes/run
 
-format: $(VENV)/dev.stamp ## Put code into the project's form
-	$(BIN)/ruff check --fix .
-	$(BIN)/ruff format .
+test-upgrade: $(VENV)/dev.stamp ## Roll a cluster from the commit FROM (default: the last release) to this one and back, under load
+	@$(BIN)/python -m tests.deploy.upgrade $(FROM)
 
-buf-lint: .tools/buf-$(BUF_VERSION).stamp ## Check the schema: style, and compatibility with its last version
-	@$(WITH_TOOLS) .ci/buf-lint
+test-alerts: $(VENV)/dev.stamp ## Break nodes, and see each alert fire and clear in a real Prometheus
+	@$(BIN)/python -m tests.deploy.alerts $(ARGS)
+
+test-connect: $(VENV)/dev.stamp ## Run the official suite of the Connect protocol (needs Go)
+	@$(BIN)/python -m tests.web.connect.conformance
+
+bench: $(VENV)/dev.stamp .tools/buf-$(BUF_VERSION).stamp .tools/bin/uv ## Run the benchmarks
+	$(BIN)/python -m bench $(ARGS)
+
+##@ Releases
 
 freeze: .tools/buf-$(BUF_VERSION).stamp ## Promise the schema as it is now: later ones must be compatible with it
 	@$(WITH_TOOLS) .ci/buf-lint
 	@$(WITH_TOOLS) buf build --output .ci/schema.binpb.gz
-
-surface: $(VENV)/dev.stamp ## List anew all that people build on, and say what of it is lost
-	@$(BIN)/python -m tests.surface
-
-proto: $(VENV)/python.stamp ## Generate the stubs from proto/
-	$(BIN)/python proto/generate.py
-
-proto-check: $(VENV)/python.stamp ## Check that the committed stubs are fresh
-	$(BIN)/python proto/generate.py --check
-
-docs: $(VENV)/dev.stamp ## Generate the API, command line and configuration pages of docs/
-	$(BIN)/python -m scripts.docs.generate
-
-docs-check: $(VENV)/dev.stamp ## Check that the generated pages of docs/ are fresh
-	$(BIN)/python -m scripts.docs.generate --check
-
-site: $(VENV)/dev.stamp ## Build the documentation as a site into build/site
-	@$(MKDOCS) build
-
-site-serve: $(VENV)/dev.stamp ## Show the site on http://127.0.0.1:8000 while you write
-	@$(MKDOCS) serve
-
-bench: $(VENV)/dev.stamp ## Run the benchmarks
-	$(BIN)/python -m bench $(ARGS)
-
-theory: $(VENV)/dev.stamp ## Make the plots, outputs and tables of the pages on simulations anew (ARGS=--check compares)
-	$(BIN)/python -m scripts.docs.simulations $(ARGS)
-
-transcript: $(VENV)/dev.stamp .tools/grpcurl-$(GRPCURL_VERSION).stamp ## Run the commands of docs/grpcurl.md anew, and put into it what they print
-	@$(WITH_TOOLS) $(BIN)/python -m tests.docs.transcripts docs/grpcurl.md
 
 build: .tools/build.stamp ## Build sdist and wheel into dist/: the same commit gives the same bytes
 	rm -rf dist
@@ -148,27 +194,6 @@ deb: ## Build the Debian package into DIST (default dist/), with ENGINE
 	@mkdir -p "$(DIST)"
 	$(ENGINE) run --rm --network none --volume "$(CURDIR):/src:ro" --volume "$(abspath $(DIST)):/out" --env SOURCE_DATE_EPOCH=$(EPOCH) \
 	  localhost/gossip-grpc-build deploy/debian/build /out $(VERSION)
-
-manifests: $(VENV)/dev.stamp $(HELM) ## Make the plain manifests of the Helm chart anew
-	@$(WITH_TOOLS) $(BIN)/python deploy/manifests.py
-
-test-deploy: $(VENV)/dev.stamp $(HELM) .tools/kustomize-$(KUSTOMIZE_VERSION).stamp ## Try chart, manifests, image and Debian package (needs root)
-	@$(WITH_TOOLS) tests/deploy/run $(ARGS)
-
-test-kubernetes: $(VENV)/dev.stamp $(HELM) .tools/kubernetes-$(KUBERNETES_VERSION).stamp ## Run the chart on a real Kubernetes (needs root; see tests/kubernetes)
-	@$(WITH_TOOLS) tests/kubernetes/run
-
-test-upgrade: $(VENV)/dev.stamp ## Roll a cluster from the commit FROM (default: the last release) to this one and back, under load
-	@$(BIN)/python -m tests.deploy.upgrade $(FROM)
-
-package: .tools/package.stamp ## Try the package as its users get it (PYTHONS=all: on every Python it supports)
-	@.ci/package
-
-clean: ## Remove everything that make has made
-	rm -rf .venv .tools .cache build dist .mypy_cache .pytest_cache .ruff_cache .hypothesis .coverage .coverage.*
-	cd examples/clients && rm -rf go/gen go/tour java/target python/.venv python/stubs rust/target \
-	  typescript/dist typescript/node_modules typescript/src/gen
-	find . -name __pycache__ -type d -not -path './.git/*' -prune -exec rm -rf {} +
 
 # --- environments and tools, each remade only when what it is made of changes ---
 
@@ -193,6 +218,10 @@ $(VENV)/dev.stamp: $(VENV)/python.stamp pyproject.toml
 	@rm -rf .tools/$*
 	@PYTHON=$(BIN)/python scripts/environment .tools/$* --requirement $<
 	@touch $@
+
+.tools/bin/uv: | .tools/package.stamp
+	@mkdir -p .tools/bin
+	@ln -sf ../package/bin/uv $@
 
 # Clients of the Connect protocol in JavaScript. Without npm their test is skipped.
 .tools/connect/node_modules: tests/web/connect/package-lock.json
