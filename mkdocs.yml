@@ -28,7 +28,7 @@ nav:
       - Sessions: sessions.md
       - Who owns a key: ring.md
       - A node inside of your program: embedding.md
-      - A session with grpcurl: grpcurl.md
+      - grpcurl: grpcurl.md
       - Clients in other languages: clients.md
       - HTTP: http.md
   - Use cases:
@@ -57,20 +57,24 @@ nav:
       - Log events: log-events.md
       - Exit codes: exit-codes.md
       - Benchmarks: benchmarks.md
-  - Build it with us:
+  - How gossip works:
       - Overview: learn/index.md
       - A distributed counter: learn/counter.md
       - Discovery and membership: learn/discovery.md
       - Versions with Lamport clocks: learn/clocks.md
       - Phi accrual failure detection: learn/failure-detection.md
       - Push, pull and push-pull: learn/push-pull.md
+      - How fast gossip spreads: learn/spread.md
+      - Rumors and trees: learn/rumors.md
   - Understand:
       - The protocol: protocol.md
-      - How fast gossip spreads: theory.md
       - Simulation: simulation.md
+      - Scenarios: scenarios.md
   - Project:
       - Changelog: changelog.md
       - Contributing: contributing.md
+      - Testing: testing.md
+      - Releasing: releasing.md
       - Dependencies: dependencies.md
 
 validation:

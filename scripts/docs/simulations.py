@@ -1,6 +1,6 @@
 """Makes what the pages on simulations show: plots and outputs by the commands above them, and tables.
 
-python -m scripts.docs.simulations            writes them anew (some minutes)
+python -m scripts.docs.simulations [PAGE.md]  writes them anew; all pages take some minutes
 python -m scripts.docs.simulations --check    makes them aside, compares, and fails if something differs
 
 A plot is compared by the name of its data, which it carries: other versions of matplotlib draw the same data with other
@@ -14,50 +14,30 @@ import shlex
 import subprocess
 import sys
 import tempfile
-from collections.abc import Callable
 from pathlib import Path
-
-import numpy as np
 
 from gossip_grpc.core.state.digests import Strategy
 from gossip_grpc.lab.epidemics import rumor, spread
 
 ROOT = Path(__file__).parents[2]
-PAGES = [ROOT / f"docs/{name}.md" for name in ("theory", "failure-detection", "simulation")]
+PAGES = [ROOT / f"docs/{name}.md" for name in ("learn/spread", "learn/rumors", "failure-detection")]
 
 _BLOCK = re.compile(r"```console\n\$ (gossip-grpc simulate .*)\n((?:.*\n)*?)```\n")
 _TABLE = re.compile(r"(<!-- table: (.*) -->\n)(?:.*\n)*?(<!-- end -->\n)")
 _DATA = re.compile(r"data ([0-9a-f]{16})")
 
-PAPER: dict[str, dict[int, tuple[float, float, float | None, float]]] = {
-    # k: s, m, t_ave (where it can be reproduced), t_last
-    "1": {
-        1: (0.18, 1.7, None, 16.8),
-        2: (0.037, 3.3, None, 16.9),
-        3: (0.011, 4.5, None, 17.4),
-        4: (0.0036, 5.6, None, 17.5),
-        5: (0.0012, 6.7, None, 17.7),
-    },
-    "2": {
-        1: (0.96, 0.04, None, 38.0),
-        2: (0.20, 1.6, None, 33.0),
-        3: (0.060, 2.8, None, 32.0),
-        4: (0.021, 3.9, None, 32.0),
-        5: (0.008, 4.9, None, 32.0),
-    },
-    "3": {
-        1: (3.1e-2, 2.7, 9.97, 17.63),
-        2: (5.8e-4, 4.5, 10.07, 15.39),
-        3: (4.0e-6, 6.1, 10.08, 14.00),
-    },
+PAPER: dict[str, list[tuple[float, float, float]]] = {
+    "push, feedback, counter": [
+        (0.18, 1.7, 16.8),
+        (0.037, 3.3, 16.9),
+        (0.011, 4.5, 17.4),
+        (0.0036, 5.6, 17.5),
+        (0.0012, 6.7, 17.7),
+    ],
+    "push, blind, coin": [(0.96, 0.04, 38), (0.20, 1.6, 33), (0.060, 2.8, 32), (0.021, 3.9, 32), (0.008, 4.9, 32)],
+    "pull, feedback, counter": [(3.1e-2, 2.7, 17.63), (5.8e-4, 4.5, 15.39), (4.0e-6, 6.1, 14.00)],
 }
-"""What Demers et al. publish for n = 1000: push, feedback, counter; push, blind, coin; pull, feedback, counter."""
-
-RULES: dict[str, Callable[[int], rumor.Rules]] = {
-    "1": lambda k: rumor.Rules(Strategy.PUSH, feedback=True, counter=True, k=k),
-    "2": lambda k: rumor.Rules(Strategy.PUSH, feedback=False, counter=False, k=k),
-    "3": lambda k: rumor.Rules(Strategy.PULL, feedback=True, counter=True, k=k),
-}
+"""What Demers et al. publish for n = 1000: s, m and t_last, from k = 1 on."""
 
 
 def commands(page: str) -> list[str]:
@@ -88,63 +68,46 @@ def make(page: str, plots: Path) -> str:
         return f"```console\n$ {match[1]}\n{printed if match[2] else ''}```\n"
 
     def table(match: re.Match[str]) -> str:
-        name = match[2]
-        lines = _differences() if name == "rounds" else _paper(name)
-        return match[1] + "".join(f"{line}\n" for line in lines) + match[3]
+        lines = {"rounds": _differences, "paper": _paper}[match[2]]()
+        return match[1] + "".join(f"{line}\n" for line in ["", *lines, ""]) + match[3]
 
     return _TABLE.sub(table, _BLOCK.sub(block, page))
 
 
-def _paper(name: str) -> list[str]:
-    with_average = name == "3"
-    measures = ["s", "m", *(["t_ave"] if with_average else []), "t_last"]
-    lines = [
-        f"| k | {' | '.join(f'{measure} | paper' for measure in measures)} |",
-        f"| --- | {' | '.join('--- | ---' for _ in measures)} |",
-    ]
-    for k, (s, m, t_ave, t_last) in PAPER[name].items():
-        outcome = rumor.simulate(RULES[name](k), 1000, 10_000, seed=k)
-        cells = [_figure(outcome.residue), f"{s:.2g}", _figure(outcome.traffic), f"{m:g}"]
-        if with_average:
-            cells += [_figure(outcome.t_ave), f"{t_ave}"]
-        lines.append(f"| {k} | {' | '.join([*cells, _figure(outcome.t_last), f'{t_last:g}'])} |")
+def _paper() -> list[str]:
+    lines = ["| rules | k | s | m | t_last |", "| --- | --- | --- | --- | --- |"]
+    for name, rows in PAPER.items():
+        for k, published in enumerate(rows, 1):
+            rules = rumor.Rules(Strategy(name[:4]), feedback="feedback" in name, counter="counter" in name, k=k)
+            outcome = rumor.simulate(rules, 1000, 10_000, seed=k)
+            found = (outcome.residue, outcome.traffic, outcome.t_last)
+            cells = [f"{ours.mean():#.3g} ({theirs:g})" for ours, theirs in zip(found, published, strict=True)]
+            lines.append(f"| {name if k == 1 else ''} | {k} | {' | '.join(cells)} |")
     return lines
 
 
 def _differences() -> list[str]:
-    lines = [
-        "| nodes | loss | push | pull | push-pull | runs |",
-        "| --- | --- | --- | --- | --- | --- |",
-    ]
-    for nodes, runs in ((1000, 2000), (10_000, 500), (100_000, 100), (1_000_000, 20)):
-        for loss in (0.0, 0.1, 0.25, 0.5):
+    lines = ["| nodes | loss | push | pull | push-pull |", "| --- | --- | --- | --- | --- |"]
+    for nodes, runs in ((1000, 2000), (1_000_000, 20)):
+        for loss in (0.0, 0.25, 0.5):
             cells = []
             for strategy in Strategy:
                 setting = spread.SpreadSetup(strategy, nodes, loss)
-                rounds = spread.simulate(setting, runs, seed=0).rounds
+                rounds = spread.simulate(setting, runs, seed=0).rounds.mean()
                 theory = setting.theory()
                 assert theory is not None  # noqa: S101 - there is one for the complete graph
-                cells.append(f"{rounds.mean():.1f} ({rounds.mean() - theory:+.2f} ±{_error(rounds):.2f})")
-            lines.append(f"| {nodes:,} | {loss:.0%} | {' | '.join(cells)} | {runs} |")
+                cells.append(f"{rounds:.1f} ({rounds - theory:+.1f})")
+            lines.append(f"| {nodes:,} | {loss:.0%} | {' | '.join(cells)} |")
     return lines
-
-
-def _error(values: np.ndarray[tuple[int], np.dtype[np.float64]]) -> float:
-    return float(values.std(ddof=1) / np.sqrt(len(values)))
-
-
-def _figure(values: np.ndarray[tuple[int], np.dtype[np.float64]]) -> str:
-    """A mean with three digits, and its standard error with one."""
-    return f"{values.mean():#.3g} ±{_error(values):.1g}"
 
 
 def main() -> int:
     """Writes, or compares."""
     wrong: list[str] = []
-    for page in PAGES:
+    for page in [Path(word) for word in sys.argv[1:] if word != "--check"] or PAGES:
         text = page.read_text(encoding="utf-8")
-        plots = page.parent / "images" / page.stem
-        if sys.argv[1:] == ["--check"]:
+        plots = ROOT / "docs" / "images" / page.stem
+        if "--check" in sys.argv:
             wrong += _differing(page, text, plots)
         else:
             plots.mkdir(parents=True, exist_ok=True)

@@ -16,7 +16,7 @@ from gossip_grpc.cli.root import root
 from scripts.docs.generate import filled
 
 ROOT = Path(__file__).parents[2]
-OUTSIDE = ["README.md", "CONTRIBUTING.md", "CHANGELOG.md", "examples/clients/README.md"]
+OUTSIDE = ["README.md", "CONTRIBUTING.md", "CHANGELOG.md", "examples/clients/README.md", "tests/field/README.md"]
 """What is read beside docs/."""
 
 
@@ -151,6 +151,11 @@ def test_relative_links_lead_to_files_and_headings_that_exist(page: Path) -> Non
         target = (page.parent / name).resolve() if name else page
         assert target.exists(), link
         assert not heading or heading in anchors(target), link
+
+
+def test_the_readme_leads_to_every_page() -> None:
+    linked = set(re.findall(r"\(docs/([\w-]+\.md)", (ROOT / "README.md").read_text()))
+    assert linked | {"index.md"} == {page.name for page in (ROOT / "docs").glob("*.md")}
 
 
 def shown(page: Path) -> list[str]:

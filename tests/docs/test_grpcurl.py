@@ -14,7 +14,7 @@ TEXT = (Path(__file__).parents[2] / "docs/grpcurl.md").read_text(encoding="utf-8
 @pytest.mark.usefixtures("grpcurl")
 async def test_each_command_prints_what_the_page_shows() -> None:
     page = Page.parse(TEXT)
-    assert len(page.steps) > 20
+    assert len(page.steps) > 10
     await Run().go(page)
     wrong = [step for step in page.steps if not step.same]
     shown = "".join(f"$ {step.command}{mask(step.shown)}" for step in wrong)

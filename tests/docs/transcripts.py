@@ -3,9 +3,8 @@
     python -m tests.docs.transcripts PAGE.md     runs the commands, and puts what they print into the page
 
 A page starts its nodes with `$ gossip-grpc node ...`, and asks them with `$ grpcurl ...`, in blocks of ```console.
-What differs from run to run (`MASKS`) is left out of the comparison. Where a later command names such a value of an
-earlier output, as a token to resume with, it is given that of the run. Between two commands the nodes come to agree, as
-they do while a person types.
+What differs from run to run is left out of the comparison. Between two commands the nodes come to agree, as they do
+while a person types.
 """
 
 from __future__ import annotations
@@ -25,23 +24,7 @@ _BLOCK = re.compile(r"(?<=^```console\n)(.*?)(?=^```$)", re.DOTALL | re.MULTILIN
 _COMMAND = re.compile(r"^\$ ((?:[^'\\\n]|\\.|\\\n|'[^']*')*\n)", re.MULTILINE)
 """From a prompt to the end of the line in which the command ends: after a backslash and in quotes it goes on."""
 
-CARRIED = r'"(generation|clock|sequence|resume_token|(?:next_)?page_token)": "([^"]*)"'
-"""Values that differ from run to run, and that a command may name after an output did."""
-
-MASKS: tuple[tuple[str, str], ...] = (
-    (CARRIED, r'"\1": "*"'),
-    (r'"(\w+_time|\w+_unix_milliseconds|uptime|\w*age|round_trip|heartbeat_\w+)": "[^"]*"', r'"\1": "*"'),
-    (r'"(context|previous|fingerprint|coverage_hash|run|used|heartbeats|version)": "[^"]*"', r'"\1": "*"'),
-    (r'"(\w+_seconds|made_at)": [\d.e+-]+', r'"\1": *'),
-    # In columns, one to each write.
-    (r'"(clocks|sequences)": \[[^\]]*\]', r'"\1": *'),
-    # Counters that are 0 are left out, and so is a phi of 0.
-    (r'"gossip": \{[^}]*\}', '"gossip": *'),
-    (r'^ *"phi": .*\n', ""),
-    # The node and grpcurl watch the same deadline; either may be the first.
-    (r"Message: (?:context deadline exceeded|Deadline Exceeded)", "Message: the deadline has passed"),
-)
-
+_VARYING = re.compile(r'"(generation|clock|sequence)": "[^"]*"')
 _MAX_TIME = re.compile(r"-max-time \d+")
 
 PATIENCE = (1, 4, 16)
@@ -50,9 +33,7 @@ PATIENCE = (1, 4, 16)
 
 def mask(output: str) -> str:
     """An output without what differs from run to run."""
-    for pattern, replacement in MASKS:
-        output = re.sub(pattern, replacement, output, flags=re.MULTILINE)
-    return output
+    return _VARYING.sub(r'"\1": "*"', output)
 
 
 @dataclass
@@ -86,7 +67,7 @@ class Page:
             page.steps += [Step(*pair) for pair in zip(parts[::2], parts[1::2], strict=True)]
         return page
 
-    def rewritten(self, run: Run) -> str:
+    def rewritten(self) -> str:
         """The page as it is after a run. What has not changed keeps the values it had."""
         if all(step.same for step in self.steps):
             return self.text
@@ -94,19 +75,18 @@ class Page:
 
         def block(match: re.Match[str]) -> str:
             count = len(_COMMAND.findall(match[1]))
-            return "".join(f"$ {run.carry(step.command)}{step.printed}" for step in islice(steps, count))
+            return "".join(f"$ {step.command}{step.printed}" for step in islice(steps, count))
 
         return _BLOCK.sub(block, self.text)
 
 
 @dataclass
 class Run:
-    """One run of a page: its nodes, where they are, and the values that stand for those of the page."""
+    """One run of a page: its nodes, and where they are."""
 
     patience: tuple[int, ...] = PATIENCE
     nodes: list[NodeProcess] = field(default_factory=list)
     addresses: dict[str, str] = field(default_factory=dict)
-    carried: dict[tuple[str, str], str] = field(default_factory=dict)
 
     async def go(self, page: Page) -> None:
         """Run all commands; afterwards each step has what it printed, as it would stand in the page."""
@@ -121,15 +101,6 @@ class Run:
         finally:
             await asyncio.gather(*(node.close() for node in self.nodes))
 
-    def carry(self, command: str) -> str:
-        """A command with this run's values."""
-
-        def value(match: re.Match[str]) -> str:
-            name, old = match.groups()
-            return f'"{name}": "{self.carried.get((name.removeprefix("next_"), old), old)}"'
-
-        return re.sub(CARRIED, value, command)
-
     def in_page(self, text: str) -> str:
         """A text with the addresses of the page in the place of those of the run."""
         for shown, real in self.addresses.items():
@@ -143,34 +114,13 @@ class Run:
         peer, client = flags.pop("--peer-listen", "127.0.0.1:7946"), flags.pop("--client-listen", "127.0.0.1:7947")
         if "--join" in flags:
             flags["--join"] = self.addresses[flags["--join"]]
-        # Events are to be there at the page's end, however slow the machine.
-        env = {"GOSSIP_EVENT_RETENTION": "3600"}
-        node = await NodeProcess.start(*(word for flag in flags.items() for word in flag), env=env)
+        node = await NodeProcess.start(*(word for flag in flags.items() for word in flag))
         self.nodes.append(node)
         self.addresses |= {peer: node.peer_address, client: node.client_address}
         await agree(self.nodes, members=len(self.nodes))
-        async with asyncio.timeout(DEADLINE):
-            while True:
-                if await self._heard():
-                    return
-                await asyncio.sleep(0.05)  # between two looks at processes: there is no event to wait for
-
-    async def _heard(self) -> bool:
-        """Whether each node has had a round, and hears the others, if there are any."""
-        if len(self.nodes) == 1:
-            return True
-        for node in self.nodes:
-            async with node.client() as client:
-                status, members = await client.status(), await client.members()
-            others = [member for member in members if member.node_id != status.node_id]
-            if not status.last_round_peer or any(member.phi is None for member in others):
-                return False
-            if status.gossip.heartbeats_received < 3:
-                return False
-        return True
 
     async def _ask(self, step: Step) -> None:
-        command = self.carry(step.command)
+        command = step.command
         for shown, real in self.addresses.items():
             command = command.replace(shown, real)
         for times in self.patience:
@@ -179,10 +129,6 @@ class Run:
             step.printed = self.in_page(printed).rstrip("\n") + "\n"
             if step.same or not _MAX_TIME.search(command):
                 break
-        before, now = re.findall(CARRIED, step.shown), re.findall(CARRIED, step.printed)
-        if [name for name, _ in before] == [name for name, _ in now]:
-            for (name, old), (_, new) in zip(before, now, strict=True):
-                self.carried[name.removeprefix("next_"), old] = new
 
 
 async def _output(command: str) -> str:
@@ -198,7 +144,7 @@ async def _output(command: str) -> str:
 def main(path: Path) -> None:
     page, run = Page.parse(path.read_text(encoding="utf-8")), Run(patience=(2,))
     asyncio.run(run.go(page))
-    path.write_text(page.rewritten(run), encoding="utf-8")
+    path.write_text(page.rewritten(), encoding="utf-8")
 
 
 if __name__ == "__main__":

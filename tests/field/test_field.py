@@ -219,8 +219,8 @@ def test_a_seed_makes_one_schedule_and_ten_acts_have_every_fault() -> None:
 
 @pytest.mark.parametrize("promise", PROMISES, ids=NAMES)
 def test_the_documentation_makes_each_promise_with_its_tests(promise: Promise) -> None:
-    page = (ROOT / "docs" / "guarantees.md").read_text()
-    [section] = re.findall(rf"^### [^\n]*\n\n`{promise.__name__}`.*?(?=^##|\Z)", page, re.MULTILINE | re.DOTALL)
+    page = (ROOT / "tests" / "field" / "README.md").read_text()
+    [section] = re.findall(rf"^\| `{promise.__name__}` .*", page, re.MULTILINE)
     tests = re.findall(r"`(tests/[\w/]+\.py)::(\w+)`", section)
     assert tests, "no test in the simulator is named"
     for file, test in tests:
@@ -229,4 +229,4 @@ def test_the_documentation_makes_each_promise_with_its_tests(promise: Promise) -
 
 def test_the_documentation_promises_nothing_else() -> None:
     page = (ROOT / "docs" / "guarantees.md").read_text()
-    assert sorted(re.findall(r"^### [^\n]*\n\n`(\w+)`", page, re.MULTILINE)) == sorted(NAMES)
+    assert sorted(re.findall(r"^\*\*.*\*\* \(`(\w+)`\)", page, re.MULTILINE)) == sorted(NAMES)

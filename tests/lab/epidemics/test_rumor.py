@@ -49,7 +49,7 @@ def test_push_with_feedback_and_counter_gives_table_1(k: int) -> None:
 def test_blind_push_with_a_coin_gives_table_2(k: int) -> None:
     outcome = run(PUSH, feedback=False, counter=False, k=k, runs=5000 if k == 1 else 1000)
     s, m, t_last = TABLE_2[k]
-    # For 4 and 5 the paper's residues are 6 and 15 % above its own law, s = e^-m, which holds here; see docs/theory.md.
+    # For 4 and 5 the paper's residues are 6 and 15 % above its own law, s = e^-m, which holds here.
     assert agrees(outcome.residue, s if k < 4 else theory.residue_blind(k))
     assert agrees(outcome.traffic, m)
     assert agrees(outcome.t_last, t_last)

@@ -1,4 +1,4 @@
-"""The formulae, the pictures, and docs/theory.md, which shows what its commands make."""
+"""The formulae, the pictures, and the pages that show what their commands make."""
 
 from __future__ import annotations
 
@@ -119,37 +119,36 @@ def test_a_plot_without_a_positive_value_on_a_logarithmic_axis_is_empty_and_no_f
     assert (tmp_path / "a.svg").exists()
 
 
-# --- docs/theory.md ---
+# --- the pages ---
 
 
-TEXT = (ROOT / "docs/theory.md").read_text(encoding="utf-8")
-SHOWN = set(re.findall(r"\(images/theory/(.*?)\)", TEXT))
+TEXT = "".join(page.read_text(encoding="utf-8") for page in simulations.PAGES)
+IMAGES = ROOT / "docs" / "images"
+SHOWN = set(re.findall(r"images/(\S+\.svg)\)", TEXT))
 
 
-def test_every_plot_is_shown_and_is_made_by_a_command_on_the_page() -> None:
-    made = {
-        word.rpartition("/")[2] for command in simulations.commands(TEXT) for word in command.split() if ".svg" in word
-    }
-    there = {path.name for path in (ROOT / "docs/images/theory").iterdir()}
+def test_every_plot_is_shown_and_is_made_by_a_command_on_a_page() -> None:
+    made = set(re.findall(r"images/(\S+\.svg)", " ".join(simulations.commands(TEXT))))
+    there = {str(path.relative_to(IMAGES)) for page in simulations.PAGES for path in IMAGES.glob(f"{page.stem}/*")}
     assert made == there == SHOWN
     assert len(made) >= 10
 
 
 @pytest.mark.parametrize("name", sorted(SHOWN))
 def test_a_plot_of_the_page_is_small_and_has_no_date(name: str) -> None:
-    path = ROOT / "docs/images/theory" / name
+    path = IMAGES / name
     assert path.stat().st_size < 100_000
     assert "dc:date" not in path.read_text()
     assert simulations.data_of(path)
 
 
 @pytest.mark.long
-@pytest.mark.parametrize("name", ["zones.svg", "course.svg", "interval.svg"])
+@pytest.mark.parametrize("name", ["spread/zones.svg", "rumors/course.svg", "spread/interval.svg"])
 def test_a_plot_and_an_output_of_the_page_are_what_their_command_makes(name: str, tmp_path: Path) -> None:
     """Those that take no time; `make theory ARGS=--check` compares all."""
     (block,) = (match for match in simulations._BLOCK.finditer(TEXT) if name in match[1])
     printed = simulations.run(block[1], tmp_path)
-    assert simulations.data_of(tmp_path / name) == simulations.data_of(ROOT / "docs/images/theory" / name)
+    assert simulations.data_of(tmp_path / Path(name).name) == simulations.data_of(IMAGES / name)
     assert block[2] in ("", printed)
 
 
@@ -166,38 +165,17 @@ def test_what_a_cluster_ten_times_as_large_takes_is_what_the_table_shows() -> No
 
 
 @pytest.mark.long
-@pytest.mark.parametrize("name", ["rounds", "1", "2", "3"])
-def test_a_table_of_the_page_names_a_command_that_makes_a_line_of_it(name: str) -> None:
-    before, _, after = TEXT.partition(f"<!-- table: {name} -->\n")
-    command = re.findall(r"`(gossip-grpc simulate [^`]*)`", before)[-1]
-    assert len(before) - before.rindex(command) < 500
-    if name == "rounds":
-        return  # which takes seconds
-    done = subprocess.run(
-        [sys.executable, "-m", *command.replace("-", "_", 1).split()], capture_output=True, text=True, check=True
-    )
-    residue = float(done.stdout.split("RESIDUE")[1].split("\n")[1].split()[0])
-    line = after.splitlines()[2].split(" | ")
-    assert float(line[1].split()[0]) == pytest.approx(residue, rel=0.005)
+def test_the_table_of_the_paper_names_the_command_that_makes_its_first_line(tmp_path: Path) -> None:
+    before, _, after = TEXT.partition("<!-- table: paper -->\n\n")
+    printed = simulations.run(re.findall(r"`(gossip-grpc simulate [^`]*)`", before)[-1], tmp_path)
+    residue = float(printed.split("RESIDUE")[1].split("\n")[1].split()[0])
+    assert float(after.splitlines()[2].split(" | ")[2].split()[0]) == pytest.approx(residue, rel=0.005)
 
 
 def test_outputs_and_tables_of_the_page_are_filled_in() -> None:
     assert "```console\n$ gossip-grpc simulate rumor" in TEXT
     assert "\n...\n" not in TEXT
     assert "-->\n<!-- end" not in TEXT
-
-
-# --- docs/failure-detection.md ---
-
-
-def test_every_plot_of_failure_detection_is_small_and_is_made_by_a_command_on_its_page() -> None:
-    text = (ROOT / "docs/failure-detection.md").read_text(encoding="utf-8")
-    made = {
-        word.rpartition("/")[2] for command in simulations.commands(text) for word in command.split() if ".svg" in word
-    }
-    there = {path.name: path for path in (ROOT / "docs/images/failure-detection").iterdir()}
-    assert made == there.keys() == set(re.findall(r"\(images/failure-detection/(.*?)\)", text))
-    assert all(path.stat().st_size < 100_000 and simulations.data_of(path) for path in there.values())
 
 
 # --- light for those who do without ---
