@@ -370,7 +370,7 @@ class Config:
         help="Sets the times to match the network. lan is for a data centre, wan for the internet, local for one "
         "machine. A setting that you give yourself wins over the profile.",
         trade_off="With local on a network, or lan across the internet, usual delays look like failures. With wan, a "
-        "process that hangs is noticed twice as late.",
+        "process that hangs is noticed later.",
         flag="--profile",
     )
     gossip_interval: float = _setting(

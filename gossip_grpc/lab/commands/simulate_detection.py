@@ -45,7 +45,7 @@ def _range(ctx: click.Context, parameter: click.Parameter, value: str) -> tuple[
 @click.command(cls=Command)
 @several_numbers("--nodes", 3, 10_000, "How many nodes.", metavar="N", default="100")
 @several_numbers("--loss", 0, 0.9, "The share of messages that is lost.", whole=False, metavar="P", default="0")
-@several_numbers("--phi-threshold", 0.5, 100, "As in the settings.", whole=False, metavar="PHI", default="8")
+@several_numbers("--phi-threshold", 0.5, 100, "When to probe; 8 in a node.", whole=False, metavar="PHI", default="8")
 @several_numbers("--acceptable-pause", 0.05, 600, "As in the settings.", whole=False, metavar="SECONDS", default="4")
 @click.option(
     "--crashes",

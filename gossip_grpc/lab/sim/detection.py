@@ -45,7 +45,7 @@ class DetectionSetup:
         rest: seconds before the first crash.
         stalls: the range of seconds for which a random node stands still during the rest.
         stall_every: seconds between two stalls, on average; 0 for none.
-        threshold: `phi_threshold`.
+        threshold: the phi at which a monitor probes.
         pause: `acceptable_pause`.
     """
 
