@@ -93,7 +93,7 @@ PROMISED = [
     (log.MAX_LAG, 1_000, "protocol.md", "More than 1,000 changes wait"),
     (log.PATIENCE, 5.0, "protocol.md", "one of them for more than 5 s"),
     (calls.SILENCE, 20.0, "http.md", "When nothing happens for 20 seconds"),
-    (probes.MAX_ZONES, 20, "http.md", "up to 20 zones"),
+    (probes.MAX_ZONES, 20, "metrics.md", "up to 20 zones"),
     (problems.CERTIFICATE_SECONDS, 3 * 86_400, "operations.md", "A certificate expires within three days"),
     (records.MAX_CHUNK_RECORDS, 250, "protocol.md", "about 1 MiB and 250 records"),
     (background.FIRST_PAUSE, 0.25, "operations.md", "again, after 0.25 to 10 s"),
