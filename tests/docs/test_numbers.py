@@ -7,14 +7,14 @@ from pathlib import Path
 
 import pytest
 
-from gossip_grpc import background, ring
+from gossip_grpc import background, log_writer, ring
 from gossip_grpc.client import connections, failover, registrations, streams
 from gossip_grpc.config import Config
-from gossip_grpc.core import broadcast, engine, lifecycle, rounds
-from gossip_grpc.core.members import membership, rings
+from gossip_grpc.core import broadcast, engine, failure_detection, lifecycle, rounds
+from gossip_grpc.core.members import detector, membership, rings
 from gossip_grpc.core.state import events, store
 from gossip_grpc.discovery import checks, registry
-from gossip_grpc.peers import driver
+from gossip_grpc.peers import channels, driver
 from gossip_grpc.peers import streams as peer_streams
 from gossip_grpc.security import cluster_key, sources
 from gossip_grpc.server import discovery, listeners, methods, pipeline, rights, running_node, statuses
@@ -26,8 +26,23 @@ from gossip_grpc.wire import records
 DOCS = Path(__file__).parents[2] / "docs"
 
 CHECKS = {"interval": 5.0, "timeout": 2.0, "failures": 3, "successes": 2}
+NODE = Config(node_id="a")
 
 PROMISED = [
+    (engine.EngineSettings().request_retention, 3_600.0, "limits.md", "of an addition for an hour"),
+    (NODE.limits.max_receipts, 100_000, "limits.md", "the last 100,000 additions"),
+    (NODE.limits.max_inbound_syncs, 16, "errors.md", "16 syncs of peers"),
+    (NODE.detector.phi_threshold, 8.0, "failure-detection.md", "doubts at phi 8"),
+    (NODE.detector.min_deviation, 0.1, "failure-detection.md", "deviations of at least 0.1 s"),
+    (NODE.detector.indirect_probes, 3, "failure-detection.md", "three others probe it"),
+    (NODE.detector.probe_timeout, 0.3, "failure-detection.md", "0.3 times `acceptable_pause`"),
+    (failure_detection.PATIENCE, 4, "failure-detection.md", "a quarter as long"),
+    (failure_detection.LATE, 0.25, "failure-detection.md", "more than 0.25 s late"),
+    (detector.WINDOW, 200, "failure-detection.md", "the last 200 gaps"),
+    (detector.EXCUSED, 60.0, "failure-detection.md", "up to a minute of silence"),
+    (dict(channels.OPTIONS)["grpc.keepalive_timeout_ms"], 2_000, "failure-detection.md", "links end after 2 s"),
+    (log_writer.MAX_WAITING, 10_000, "log-events.md", "up to 10,000 lines wait"),
+    (running_node.MAX_NAMES, 8, "sessions.md", "up to eight writes"),
     (connections.DEFAULT_TIMEOUT, 5.0, "python.md", "a deadline of five seconds"),
     (failover.PROBE_TIMEOUT, 2.0, "python.md", "asked for its health**, for two seconds"),
     (failover.PAUSE_REFUSED, 10.0, "python.md", "to ten if a node refuses the caller"),
