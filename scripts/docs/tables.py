@@ -67,7 +67,8 @@ def _commands(context: click.Context) -> Rows:
         usage = re.sub(r"\{(.*)\}", lambda found: found[1].replace("|", "/"), " ".join(arguments))
         own = [flag for flag in _options(command) if flag not in _options(root)]
         shown = "[settings](configuration.md)" if {"--config", "--peer-listen"} <= set(own) else codes(own)
-        yield [f"`{f'{context.command_path} {usage}'.strip()}`", first_sentence(command.help or ""), shown]
+        text = first_sentence(command.help or "") + (shown and f"<br>{shown}")
+        yield [f"`{context.command_path.strip()}` {usage}".strip(), text]
     if isinstance(command, click.Group):
         for name in command.list_commands(context):
             below = command.get_command(context, name)
