@@ -109,7 +109,7 @@ def _value(name: str, value: float | str) -> str:
         return f"`{value}`"
     if isinstance(rule, Time):
         return _in_units(value, {"d": 86_400, "h": 3_600, "s": 1})
-    return _size(value) if getattr(rule, "unit", "") == "bytes" else f"{value:,}"
+    return _size(value) if getattr(rule, "unit", "") == "bytes" else str(value)
 
 
 def _allowed(name: str) -> str:
