@@ -8,6 +8,7 @@ from __future__ import annotations
 import hashlib
 import re
 import secrets
+from bisect import bisect_left, bisect_right
 from collections.abc import Iterable, Mapping, Sequence
 from dataclasses import dataclass
 from enum import StrEnum
@@ -45,7 +46,7 @@ class Data(StrEnum):
 
 
 Prefixes = Mapping[Data, tuple[str, ...]]
-"""Kind of data -> what the keys begin with."""
+"""Kind of data -> what the keys begin with: in order, and none begins with another one."""
 
 _ALL: Prefixes = dict.fromkeys(Data, ("",))
 _KEYS = {"name", "token_sha256", "certificate", "anyone", "role", "prefixes", *Data}
@@ -67,14 +68,16 @@ class Rights:
     writes: Prefixes
     is_admin: bool = False
 
-    def __add__(self, other: Rights) -> Rights:
-        """All that either may do."""
-        return Rights(
-            self.name,
-            _joined(self.reads, other.reads),
-            _joined(self.writes, other.writes),
-            self.is_admin or other.is_admin,
-        )
+
+def covers(prefixes: Sequence[str], key: str) -> bool:
+    """Whether a key begins with one of the prefixes of a kind of data. Only the last one before it can be that."""
+    at = bisect_right(prefixes, key)
+    return at > 0 and key.startswith(prefixes[at - 1])
+
+
+def below(prefixes: Sequence[str], start: str) -> Sequence[str]:
+    """Those of the prefixes of a kind of data that begin with `start`."""
+    return prefixes[bisect_left(prefixes, start) : bisect_right(prefixes, start, key=lambda each: each[: len(start)])]
 
 
 def admin(name: str) -> Rights:
@@ -181,7 +184,7 @@ def read(path: str, text: str) -> AccessList:
         or not all(isinstance(each, dict) for each in entries)
     ):
         raise ConfigError(f"{path}: allowed are tables of the name [[client]] only; see docs/security.md")
-    found: dict[tuple[str, str], Rights] = {}
+    found: dict[tuple[str, str], list[Rights]] = {}
     problems = []
     for number, given in enumerate(entries, 1):
         try:
@@ -189,14 +192,14 @@ def read(path: str, text: str) -> AccessList:
         except ValueError as error:
             problems.append(f"{path}: client {number} ({given.get('name', 'without a name')}): {error}")
         else:
-            found[who] = found[who] + rights if who in found else rights
+            found.setdefault(who, []).append(rights)
     if problems:
         raise ConfigError("\n".join(problems))
 
     def of(kind: str) -> dict[str, Rights]:
-        return {who: rights for (known_by, who), rights in found.items() if known_by == kind}
+        return {who: _together(rights) for (known_by, who), rights in found.items() if known_by == kind}
 
-    return AccessList(of("token_sha256"), of("certificate"), found.get((ANYONE, "")))
+    return AccessList(of("token_sha256"), of("certificate"), of(ANYONE).get(""))
 
 
 def _client(given: Mapping[str, Any]) -> tuple[tuple[str, str], Rights]:
@@ -239,5 +242,18 @@ def _texts(given: Mapping[str, Any], name: str) -> tuple[str, ...]:
     return tuple(texts)
 
 
-def _joined(one: Prefixes, other: Prefixes) -> Prefixes:
-    return {data: (*one.get(data, ()), *other.get(data, ())) for data in Data}
+def _together(entries: Sequence[Rights]) -> Rights:
+    """All that any of the entries of a client allows."""
+    reads, writes = _joined([one.reads for one in entries]), _joined([one.writes for one in entries])
+    return Rights(entries[0].name, reads, writes, any(one.is_admin for one in entries))
+
+
+def _joined(parts: Sequence[Prefixes]) -> Prefixes:
+    joined = {}
+    for data in {data for part in parts for data in part}:
+        kept: list[str] = []
+        for prefix in sorted(prefix for part in parts for prefix in part.get(data, ())):
+            if not kept or not prefix.startswith(kept[-1]):
+                kept.append(prefix)
+        joined[data] = tuple(kept)
+    return joined

@@ -18,7 +18,7 @@ from gossip_grpc.config.rules import shown
 from gossip_grpc.core.limits import MAX_BATCH, MAX_TOPICS
 from gossip_grpc.errors import LocalError, NotReadyError, Reason
 from gossip_grpc.logs import Repeats, get_logger
-from gossip_grpc.security.access import AccessList, Data, Rights, admin, token_hash
+from gossip_grpc.security.access import AccessList, Data, Rights, admin, below, covers, token_hash
 from gossip_grpc.security.sources import Reloaded, Watched
 from gossip_grpc.security.tls import Trust
 from gossip_grpc.server.methods import Caller, Method, token_of
@@ -62,7 +62,7 @@ def _put_many(rights: Rights, request: Any) -> None:
     allowed = rights.writes.get(Data.KV, ())
     if not allowed:
         _check(allowed, "", "entries", "write")
-    if "" not in allowed:
+    if not covers(allowed, ""):
         _check_count(request.entries, MAX_BATCH, "entries")
         for index, entry in enumerate(request.entries):
             _check(allowed, entry.key, f"entries[{index}].key", "write")
@@ -84,7 +84,7 @@ def _lists(data: Data) -> Need:
 
 def _subscribes(rights: Rights, request: Any) -> None:
     allowed = rights.reads.get(Data.EVENT, ())
-    if "" in allowed:
+    if covers(allowed, ""):
         return
     _check_count(request.topics, MAX_TOPICS, "topics")
     topics = []
@@ -95,6 +95,9 @@ def _subscribes(rights: Rights, request: Any) -> None:
         else:
             _check(allowed, topic, field, "subscribe to")
             topics.append(topic)
+        if len(topics) > MAX_TOPICS:
+            many = f"the caller's rights make {len(topics):,} topics of the request, and {MAX_TOPICS} are allowed"
+            raise LocalError(f"{field} is {shown(topic)}: {many}; name some, such as {_some(topics)}", field=field)
     request.topics[:] = topics
 
 
@@ -306,7 +309,7 @@ def _about(request: Any) -> dict[str, str]:
 
 
 def _check(allowed: tuple[str, ...], key: str, field: str, verb: str) -> None:
-    if not key.startswith(allowed):
+    if not covers(allowed, key):
         may = f"may {verb} what begins with {_some(allowed)}" if allowed else f"may not {verb} anything of this kind"
         raise _refusal(f"{field} is {shown(key)}, and the caller {may}", field)
 
@@ -319,10 +322,9 @@ def _check_count(items: Sequence[object], most: int, field: str) -> None:
 
 def _narrowed(allowed: tuple[str, ...], prefix: str, field: str) -> Sequence[str]:
     """The part of a prefix that a client may read."""
-    if prefix.startswith(allowed):
+    if covers(allowed, prefix):
         return (prefix,)
-    inside = {each for each in allowed if each.startswith(prefix)}
-    found = sorted(each for each in inside if not each.startswith(tuple(inside - {each})))
+    found = below(allowed, prefix)
     if not found:
         _check(allowed, prefix, field, "read")
     return found

@@ -567,3 +567,22 @@ async def test_a_client_registers_and_finds_only_the_services_of_its_rights(file
                 await refused
         with pytest.raises(GossipError, match="service is ''"):
             await anext(client.watch_service())
+
+
+async def test_a_token_with_5000_prefixes_gets_exactly_those(tmp_path: Path) -> None:
+    prefixes = [f"team/{number}/" for number in range(5_000)]
+    file = access(tmp_path / "access.toml", of_role(Role.WRITE, prefixes=["team/7/a", *prefixes]))
+    async with (
+        serving(access_file=file) as node,
+        AsyncClient(node.client_address, token=TOKENS[Role.WRITE], timeout=DEADLINE) as client,
+    ):
+        for key in ("team/0/", "team/7/b", "team/4999/x", "team/999/x"):
+            await client.kv.put(key, "v")
+        for key in ("a", "team/7", "team/5000/x", "z"):
+            with pytest.raises(PermissionDeniedError, match="and 4995 more"):
+                await client.kv.put(key, "v")
+        assert [one.key async for one in client.kv.list("team/4999")] == ["team/4999/x"]
+        with pytest.raises(PermissionDeniedError, match=r"name one of .* and 106 more"):
+            await anext(client.kv.list("team/49"))
+        with pytest.raises(GossipError, match="rights make 5,000 topics"):
+            await anext(client.event.subscribe("*"))

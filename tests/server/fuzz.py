@@ -322,7 +322,7 @@ async def each(raws: Iterable[bytes]) -> AsyncIterator[bytes]:
 def nothing_leaves() -> Iterator[None]:
     """All connections to peers lead to a port where nobody listens, and no instance of a service is checked."""
     connect, check = tls.connect_async, checks.run
-    tls.connect_async = lambda address, options, credentials: connect(NOWHERE, options, credentials)
+    tls.connect_async = lambda address, options, credentials, **how: connect(NOWHERE, options, credentials, **how)
     checks.run = unchecked  # type: ignore[assignment]  # it takes whatever that takes
     try:
         yield
