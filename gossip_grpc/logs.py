@@ -14,6 +14,7 @@ import logging
 import math
 import os
 import sys
+import threading
 import time
 import traceback
 from collections.abc import Callable, Mapping, MutableMapping
@@ -55,11 +56,10 @@ def configure(format: LogFormat, level: LogLevel) -> None:  # noqa: A002 - the w
         format: auto is console if stderr is a terminal, otherwise json.
         level: the least important events that are logged, also those of the standard library.
     """
-    terminal = sys.stderr is not None and sys.stderr.isatty()  # pythonw and some daemons have no stderr
-    if format == "json" or (format == "auto" and not terminal):
+    if _is_json(format):
         _Line.render = staticmethod(_json)
     else:
-        _Line.render = staticmethod(_coloured if terminal and not os.environ.get("NO_COLOR") else _console)
+        _Line.render = staticmethod(_coloured if _is_terminal() and not os.environ.get("NO_COLOR") else _console)
     structlog.configure(
         processors=[structlog.processors.add_log_level, _to_line],
         wrapper_class=_Logger,
@@ -77,6 +77,32 @@ def configure(format: LogFormat, level: LogLevel) -> None:  # noqa: A002 - the w
     root.setLevel(_LEVELS[level])
     logging.getLogger("grpc._cython.cygrpc").addFilter(_is_no_hangup)
     logging.getLogger("asyncio").addFilter(_is_no_known_shortage)
+
+
+def _is_terminal() -> bool:
+    return sys.stderr is not None and sys.stderr.isatty()  # pythonw and some daemons have no stderr
+
+
+def _is_json(form: str) -> bool:
+    return form == "json" or (form == "auto" and not _is_terminal())
+
+
+def refusal(mistake: str, form: str) -> str:
+    """The line that says why a node does not start, for a log of this format. It is never clipped."""
+    if not _is_json(form):
+        return f"Error: {mistake}"
+    event = {"level": "error", "event": "the node cannot start"}
+    return _json({**_plain_event(event, datetime.now(UTC)), "error": mistake})
+
+
+def take_over_stderr() -> None:
+    """Log what Python itself would print: warnings, and errors that nobody can catch. For a node's own process."""
+
+    def uncaught(failure: Any) -> None:
+        get_logger().error("an error was not caught", exc_info=failure.exc_value)
+
+    logging.captureWarnings(capture=True)
+    sys.unraisablehook = threading.excepthook = uncaught
 
 
 def _is_no_hangup(record: logging.LogRecord) -> bool:
@@ -178,7 +204,7 @@ class _Handler(logging.Handler):
 
 
 def write(text: str) -> None:
-    """Write text for people to stderr, after all earlier log lines. Waits no longer than the log does."""
+    """Write a line to stderr, after all earlier log lines. Waits no longer than the log does."""
     _writer.put(sys.stderr, text)
 
 

@@ -8,9 +8,8 @@ import sys
 from io import TextIOWrapper
 from typing import cast
 
-from gossip_grpc.cli.first_process import stay_behind
 from gossip_grpc.cli.program import INTERRUPTED, PROGRAM
-from gossip_grpc.daemon.signals import kept
+from gossip_grpc.daemon.signals import kept, stay_behind
 
 
 def _stand_in() -> None:
@@ -45,6 +44,15 @@ def _import_structlog() -> None:
             del modules["rich"]
 
 
+def _run_plain_node(args: list[str]) -> None:
+    """Runs a node and exits, unless the arguments need click."""
+    from gossip_grpc.daemon.start import read_flags, start  # noqa: PLC0415
+
+    flags, is_all = read_flags(args)
+    if is_all:
+        sys.exit(start(**flags))
+
+
 def main() -> None:
     """Runs the command line and exits."""
     try:
@@ -53,10 +61,14 @@ def main() -> None:
         if sys.argv[1:2] == ["node"]:
             kept()  # signals from now on are not lost
         _stand_in()
+        # The C core of gRPC writes to stderr by itself. A node would then wait for whoever reads its log.
+        os.environ.setdefault("GRPC_VERBOSITY", "NONE")
         # The terminal may not be able to show a character. That is no reason to fail.
         if isinstance(sys.stdout, TextIOWrapper):
             sys.stdout.reconfigure(errors="backslashreplace")
         _import_structlog()
+        if sys.argv[1:2] == ["node"]:
+            _run_plain_node(sys.argv[2:])
         # Not earlier, so that Ctrl-C during Python's imports gives no traceback either.
         from gossip_grpc.cli.root import root  # noqa: PLC0415
 

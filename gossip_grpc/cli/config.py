@@ -9,16 +9,17 @@ import asyncio
 import json
 import os
 from collections.abc import Callable, Mapping
-from typing import Any, TypeVar, get_args
+from typing import Any, TypeVar
 
 import click
 
 from gossip_grpc.cli import show
 from gossip_grpc.cli.base import USAGE, Group, SharedOptions, Words, fail, output_option
 from gossip_grpc.config import load
-from gossip_grpc.config.node_settings import PROFILES, SETTINGS, Loaded, Switch, defaults
+from gossip_grpc.config.node_settings import PROFILES, SETTINGS, Loaded, defaults
 from gossip_grpc.config.retired import RETIRED_FLAGS, retired
 from gossip_grpc.config.rules import AddressList, AddressText, Choice, FilePath, Number, SettingRule, Tags, Time
+from gossip_grpc.daemon.start import is_repeatable, is_switch, takes_value
 from gossip_grpc.errors import ConfigError
 
 F = TypeVar("F", bound=Callable[..., Any])
@@ -38,13 +39,14 @@ def load_options(function: F) -> F:
         function = click.option(flag, name, hidden=True)(function)
     for name, setting in reversed(SETTINGS.items()):
         if setting.flag:
-            if isinstance(setting.rule, Choice) and setting.rule.words == get_args(Switch):
+            if not takes_value(name):
                 function = click.option(
                     setting.flag, name, is_flag=True, flag_value="on", default=None, help=setting.help
                 )(function)
                 continue
-            repeatable = isinstance(setting.rule, AddressList | Tags)
+            repeatable = is_repeatable(name)
             more = f"default: {_default(name, setting)}{'; repeatable' if repeatable else ''}"
+            alone: dict[str, Any] = {"is_flag": False, "flag_value": "on"} if is_switch(name) else {}
             # All flags are text for click. The configuration checks them by its own rules, as it does for all sources.
             function = click.option(
                 setting.flag,
@@ -53,6 +55,7 @@ def load_options(function: F) -> F:
                 metavar=_metavar(setting.rule),
                 multiple=repeatable,
                 help=f"{setting.help}  [{more}]",
+                **alone,
             )(function)
     return click.option(
         "--config",
@@ -124,7 +127,7 @@ def check(settings: SharedOptions, /, file: str | None, **flags: object) -> None
     """
     loaded = loaded_from(file, flags)
     _warn(loaded)
-    from gossip_grpc.node import check_files  # noqa: PLC0415  gRPC comes with it
+    from gossip_grpc.bare_node import check_files  # noqa: PLC0415  gRPC comes with it
 
     try:
         asyncio.run(check_files(loaded.config))

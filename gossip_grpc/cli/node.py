@@ -1,20 +1,30 @@
-"""`gossip-grpc node`: runs a node in this process. It imports only what a node needs, and above all not rich."""
+"""`gossip-grpc node`: its help, and command lines that daemon/start.py does not read by itself."""
 
 from __future__ import annotations
 
-import os
 import sys
-from functools import partial
 
 import click
 
 from gossip_grpc.cli.base import Command
-from gossip_grpc.cli.config import load_options, loaded_from
-from gossip_grpc.config import load
-from gossip_grpc.daemon.signals import kept
+from gossip_grpc.cli.config import load_options
+from gossip_grpc.daemon.start import log_format, read_flags, refuse, start
 
 
-@click.command(cls=Command)
+class _Node(Command):
+    """The command, whose stderr is a log."""
+
+    def parse_args(self, ctx: click.Context, args: list[str]) -> list[str]:
+        """Reports a wrong flag as JSON, if the log is set to that."""
+        try:
+            return super().parse_args(ctx, args)
+        except click.UsageError as error:
+            if log_format(read_flags(args)[0]) != "json":
+                raise
+            ctx.exit(refuse(error.format_message(), "json"))
+
+
+@click.command(cls=_Node)
 @load_options
 def node(file: str | None, **flags: object) -> None:
     r"""Run a node until it is stopped.
@@ -32,8 +42,4 @@ def node(file: str | None, **flags: object) -> None:
           --client-listen 127.0.0.1:8947 --join 127.0.0.1:7946
       gossip-grpc node --config node.toml --log-format json
     """
-    loaded = loaded_from(file, flags)
-    # It brings gRPC along, so import it only when the configuration is known to be right.
-    from gossip_grpc.daemon.process import run  # noqa: PLC0415
-
-    sys.exit(run(loaded, partial(load, flags=flags, environ=os.environ, file=file), kept()))
+    sys.exit(start(file, **flags))

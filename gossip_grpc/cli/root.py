@@ -2,8 +2,6 @@
 
 from __future__ import annotations
 
-import os
-
 import click
 
 from gossip_grpc.cli.base import RootGroup, node_options
@@ -60,5 +58,3 @@ def root() -> None:
 
     The options below may stand before a command or after it.
     """
-    # The C core of gRPC writes to stderr by itself. A node would then wait for whoever reads its log.
-    os.environ.setdefault("GRPC_VERBOSITY", "NONE")

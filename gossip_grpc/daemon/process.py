@@ -13,25 +13,30 @@ import errno
 import os
 import resource
 import signal
-from collections.abc import Awaitable, Callable
+from collections.abc import Callable
 from contextlib import AbstractContextManager, nullcontext, suppress
 from enum import IntEnum
+from functools import partial
 
 from gossip_grpc import logs
 from gossip_grpc.background import Background
+from gossip_grpc.bare_node import BareNode, run_loop
 from gossip_grpc.config import Config
 from gossip_grpc.config.node_settings import SETTINGS, Loaded
 from gossip_grpc.daemon.gc_pauses import keep_pauses_short
 from gossip_grpc.daemon.signals import Signals
 from gossip_grpc.daemon.supervisor import Supervisor
-from gossip_grpc.errors import ConfigError, GossipError, NotNowError, UnavailableError
-from gossip_grpc.node import Node, run_loop
+from gossip_grpc.errors import ConfigError, NotNowError, NotReadyError, ProtocolError, UnavailableError
+from gossip_grpc.server.health import count_members
 
 REPORT_INTERVAL = 5.0
 """Seconds between two reports to the supervisor; fewer if its watchdog asks for that."""
 
 LOADING = 60.0
-"""Seconds within which a node whose data still comes reports that again."""
+"""Seconds within which a node whose data still comes reports that again ..."""
+
+LOADING_A_RECORD = 30e-6
+"""... or so many for each record that it may hold, if that is more. Tables that grow stop the whole process."""
 
 
 _SETTINGS = "settings"
@@ -42,7 +47,7 @@ FEW_FILES = 4
 
 
 class Exit(IntEnum):
-    """The exit codes of a node's process. docs/operations.md says for which of them a restart helps."""
+    """The exit codes of a node's process. docs/exit-codes.md says for which of them a restart helps."""
 
     STOPPED = 0
     FAILED = 1
@@ -65,9 +70,10 @@ class Process:
         self._load = load
         self._signals = signals
         self._supervisor = Supervisor(os.environ)
-        self._node: Node
+        self._node: BareNode
         self._reloading = asyncio.Lock()
         self._background: Background
+        self._is_stopping = False
         self._terminal = _has_terminal()
         self._log = logs.get_logger(node_id=loaded.config.node_id)
 
@@ -78,18 +84,19 @@ class Process:
             ConfigError: it cannot start.
         """
         os.environ.setdefault("GRPC_POLL_STRATEGY", "all")  # gRPC's own choice, since this process never forks
-        self._node = node = Node(self._config)
+        self._node = node = BareNode(self._config)
         # Not the node's own, which ends before all is on disk.
         background = self._background = Background(self._config.node_id, node.background.failures)
         self._signals.hand_over(asyncio.get_running_loop(), self._take)
         if self._supervisor.listens:
             background.run("reporting to the supervisor", self._report)
         background.run("counting open files", self._look_at_files)
+        keep_pauses_short()  # before the disk is read: that is when most records come
         try:
             async with node:
-                keep_pauses_short()
                 background.run("waiting until the node is ready", self._tell_ready, ends=True)
                 await node.wait()
+                self._is_stopping = True
                 self._supervisor.tell(STOPPING=1, STATUS="leaving the cluster")
         except UnavailableError:  # stopped while it started: no peer knows of it yet
             self._log.info("node stopped", told=0)
@@ -116,7 +123,7 @@ class Process:
             try:
                 loaded = await asyncio.to_thread(self._load)
                 _warn(loaded)
-                await self._change(loaded.config)
+                self._change(loaded.config)
                 self._node.background.refused.pop(_SETTINGS, None)
             except ConfigError as error:
                 self._node.background.refused[_SETTINGS] = str(error)
@@ -125,7 +132,7 @@ class Process:
                 if ready:
                     self._supervisor.tell(READY=1)
 
-    async def _change(self, config: Config) -> None:
+    def _change(self, config: Config) -> None:
         changed = {
             name: getattr(config, name) for name in SETTINGS if getattr(config, name) != getattr(self._config, name)
         }
@@ -134,8 +141,8 @@ class Process:
         refused = ""
         for name, value in list(live.items()):
             try:
-                await LIVE[name](self._node, config)
-            except GossipError as error:
+                LIVE[name](self._node, config)
+            except ProtocolError as error:
                 del live[name]
                 refused = f"{name}: {error}; reload again"
             else:
@@ -162,10 +169,15 @@ class Process:
         while True:
             if watchdog is not None:
                 self._supervisor.tell(WATCHDOG=1)
-            if self._node.health().loads:
-                self._supervisor.extend(LOADING)
-            self._supervisor.tell(STATUS=await self._in_words())
+            if self._node.health().loads or self._saves():
+                self._supervisor.extend(max(LOADING, self._config.max_records * LOADING_A_RECORD))
+            self._supervisor.tell(STATUS=self._in_words())
             await asyncio.sleep(min(REPORT_INTERVAL, (watchdog or REPORT_INTERVAL * 3) / 3))
+
+    def _saves(self) -> bool:
+        """Whether the node stops, and a disk that works has changes left to take."""
+        storage = self._node.storage
+        return self._is_stopping and storage is not None and storage.pending > 0 and not storage.error
 
     async def _look_at_files(self) -> None:
         """Warn when the process may open no more files. gRPC then closes new connections without a word."""
@@ -178,25 +190,28 @@ class Process:
             said = short
             await asyncio.sleep(REPORT_INTERVAL)
 
-    async def _in_words(self) -> str:
-        try:
-            status = await self._node.status()
-        except GossipError:
-            return "starting"
-        state = self._node.health().words.removeprefix("is ")
-        disk = f"; the disk fails: {status.storage.error}" if status.storage.error else ""
-        return f"{state}; {status.members_alive} of {status.members} members alive{disk}"
+    def _in_words(self) -> str:
+        health = self._node.health()
+        if not health.started:
+            return "starting: it reads its data directory" if self._config.data_dir else "starting"
+        engine, storage = self._node.engine, self._node.storage
+        members, alive = count_members(engine)
+        come = f"; {engine.store.live:,} records so far" if health.loads else ""
+        disk = f"; the disk fails: {storage.error}" if storage and storage.error else ""
+        return f"{health.words.removeprefix('is ')}; {alive} of {members} members alive{come}{disk}"
 
 
-async def _configure_log(_: Node, config: Config) -> None:
+def _configure_log(_: BareNode, config: Config) -> None:
     logs.configure(config.log_format, config.log_level)
 
 
-async def _set_tags(node: Node, config: Config) -> None:
-    await node.set_tags(config.tags)
+def _set_tags(node: BareNode, config: Config) -> None:
+    if not node.health().started:
+        raise NotReadyError("the node has not started yet")
+    node.driver.step(partial(node.engine.set_tags, dict(config.tags)))
 
 
-LIVE: dict[str, Callable[[Node, Config], Awaitable[None]]] = {
+LIVE: dict[str, Callable[[BareNode, Config], None]] = {
     "tags": _set_tags,
     "log_format": _configure_log,
     "log_level": _configure_log,
@@ -246,6 +261,7 @@ def run(loaded: Loaded, load: Callable[[], Loaded], signals: Signals) -> Exit:
     """Run a node in this process until a signal or `Leave` stops it."""
     config = loaded.config
     logs.configure(config.log_format, config.log_level)
+    logs.take_over_stderr()
     log = logs.get_logger(node_id=config.node_id)
     if loaded.ignored:
         log.info(
@@ -263,7 +279,8 @@ def run(loaded: Loaded, load: Callable[[], Loaded], signals: Signals) -> Exit:
         with _tracing(config):
             return run_loop(main())
     except ConfigError as error:
-        logs.write(str(error))
+        for mistake in str(error).splitlines():
+            logs.write(logs.refusal(mistake, config.log_format))
         return Exit.NOT_NOW if isinstance(error, NotNowError) else Exit.CONFIGURATION
     except Exception as error:
         log.critical("the node has failed", exc_info=error)

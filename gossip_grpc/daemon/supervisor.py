@@ -55,7 +55,7 @@ class Supervisor:
         self.tell(RELOADING=1, MONOTONIC_USEC=time.clock_gettime_ns(time.CLOCK_MONOTONIC) // 1000)
 
     def extend(self, seconds: float) -> None:
-        """Ask for more time to start, until the next report."""
+        """Ask for more time to start or to stop, until the next report."""
         self.tell(EXTEND_TIMEOUT_USEC=round(seconds * 1e6))
 
     def close(self) -> None:

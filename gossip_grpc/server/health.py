@@ -10,6 +10,7 @@ from grpc_health.v1 import health_pb2
 
 from gossip_grpc.core.engine import Engine
 from gossip_grpc.core.limits import SharedPlaces
+from gossip_grpc.core.members.membership import MemberState
 from gossip_grpc.core.messages import Stage
 from gossip_grpc.errors import LimitError, NotFoundError, Reason
 from gossip_grpc.responses import CLUSTER
@@ -51,6 +52,12 @@ def health_of(engine: Engine) -> Health:
     words = _IN_WORDS.get(stage) or f"waits for its cluster: {engine.lifecycle.waits_for()}"
     loads = stage is Stage.JOINING and engine.lifecycle.joining.fetches
     return Health(started=True, ready=stage is Stage.READY, words=words, loads=loads)
+
+
+def count_members(engine: Engine) -> tuple[int, int]:
+    """How many members have not left, and how many of them are alive."""
+    states = [engine.membership.status(name) for name in engine.store.members()]
+    return len(states) - states.count(MemberState.LEFT), states.count(MemberState.ALIVE)
 
 
 class HealthServicer:

@@ -4,10 +4,8 @@ from __future__ import annotations
 
 import json
 from collections.abc import Sequence
+from typing import TYPE_CHECKING
 
-from gossip_grpc.client import AsyncClient, Status
-from gossip_grpc.client import Origin as Seen
-from gossip_grpc.client.failures import check_member
 from gossip_grpc.core.state.records import Origin
 from gossip_grpc.errors import GossipError, LocalError, ProtocolError, Reason
 from gossip_grpc.gen.gossip.v1 import cluster_pb2
@@ -17,6 +15,9 @@ from gossip_grpc.server.methods import Methods
 from gossip_grpc.server.running_node import RunningNode
 from gossip_grpc.web.calls import HttpCaller, fail, read_body
 from gossip_grpc.web.http import HttpExchange
+
+if TYPE_CHECKING:
+    from gossip_grpc.client import Status
 
 TIMEOUT = 3.0
 """Seconds that the other node may take."""
@@ -49,6 +50,8 @@ class ClusterComparison:
         except ProtocolError as error:
             await fail(exchange, error)
             return
+        from gossip_grpc.client import Origin as Seen  # noqa: PLC0415  see `_ask`
+
         store = self._node.engine.store
         has = lacks = 0
         for node_id, generation in {*theirs.coverage, *store.coverage.origins()}:
@@ -63,6 +66,9 @@ class ClusterComparison:
 
     async def _ask(self, name: str, address: str) -> Status:
         """The other node's status, asked for as a client with the cluster's key does."""
+        from gossip_grpc.client import AsyncClient  # noqa: PLC0415  few nodes are ever asked to compare
+        from gossip_grpc.client.failures import check_member  # noqa: PLC0415
+
         path = self._node.config.cluster_key_file
         try:
             check_member(name, address)

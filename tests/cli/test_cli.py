@@ -1269,7 +1269,7 @@ def test_a_wrong_configuration_is_a_line_for_each_problem_and_exit_code_2(
     cli: Cli, started: list[Loaded], monkeypatch: pytest.MonkeyPatch, command: list[str]
 ) -> None:
     monkeypatch.setenv("GOSSIP_MAX_WATCHERS", "many")
-    done = cli(*command, "--join", "nowhere", "--gossip-interval", "-1")
+    done = cli(*command, "--join", "nowhere", "--gossip-interval", "-1", "--log-format", "console")
     assert (done.code, done.out, started) == (2, "", [])
     lines = done.err.splitlines()
     assert len(lines) == 3

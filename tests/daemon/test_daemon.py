@@ -18,9 +18,11 @@ from typing import Any
 import pytest
 
 from gossip_grpc import Node
+from gossip_grpc.cli.node import node as command_of_click
 from gossip_grpc.client import AsyncClient
 from gossip_grpc.config.node_settings import SETTINGS
 from gossip_grpc.daemon.process import FEW_FILES, LIVE, Exit, is_short_of_files
+from gossip_grpc.daemon.start import read_flags
 from gossip_grpc.daemon.supervisor import Supervisor
 from gossip_grpc.errors import GossipError
 from tests.nodes import config
@@ -235,6 +237,7 @@ async def test_systemd_waits_for_a_node_that_loads_and_not_for_one_that_is_refus
         listener.setblocking(False)
         environ = {**os.environ, "NOTIFY_SOCKET": str(tmp_path / "notify"), "WATCHDOG_USEC": "300000"}
         environ["GOSSIP_BOOTSTRAP_WINDOW"] = "0.5"
+        environ["GOSSIP_MAX_RECORDS"] = "10000000"
         async with Node(config(cluster="red")) as red, asyncio.timeout(DEADLINE):
             command = node("127.0.0.1:0", "--join", red.peer_address, "--cluster", "blue")
             async with spawned(*command, stderr=DEVNULL, env=environ) as process:
@@ -247,8 +250,8 @@ async def test_systemd_waits_for_a_node_that_loads_and_not_for_one_that_is_refus
                     if len(refusals) == 5:
                         process.send_signal(signal.SIGHUP)
     assert told[0] == "WATCHDOG=1"
-    assert told[1] == "EXTEND_TIMEOUT_USEC=60000000"
-    assert "EXTEND_TIMEOUT_USEC=60000000" not in told[-20:]
+    assert told[1] == "EXTEND_TIMEOUT_USEC=300000000"
+    assert "EXTEND_TIMEOUT_USEC=300000000" not in told[-20:]
     assert not any("READY=1" in text for text in told)
 
 
@@ -270,6 +273,51 @@ def test_nobody_is_told_where_nobody_asked_and_a_supervisor_that_has_gone_does_n
     gone.tell(READY=1)
     gone.close()
     assert gone.watchdog is None
+
+
+# The start
+
+
+@pytest.mark.parametrize(
+    "line",
+    [
+        "--insecure --join a:1 --join=b:2 --tag k=v --tag=l=w --zone x --zone y --config node.toml",
+        "--client-tls off --zone=",
+        "--client-tls --insecure",
+    ],
+)
+def test_plain_flags_are_read_as_click_reads_them(line: str) -> None:
+    parsed = command_of_click.make_context("node", line.split()).params
+    assert read_flags(line.split()) == (
+        {name: given for name, given in parsed.items() if given not in (None, ())},
+        True,
+    )
+
+
+@pytest.mark.parametrize("line", ["--help", "--zone", "--insecure=on", "--insecure off", "--zon x", "--zone --help"])
+def test_all_else_is_left_to_click(line: str) -> None:
+    assert not read_flags(line.split())[1]
+
+
+async def test_a_running_node_has_imported_neither_click_nor_rich_nor_a_client() -> None:
+    telling = (
+        "import atexit, sys, gossip_grpc.cli; atexit.register(lambda: print(*sys.modules)); gossip_grpc.cli.main()"
+    )
+    arguments = node("127.0.0.1:0", "--http-listen", "127.0.0.1:0")[3:]
+    async with spawned(sys.executable, "-c", telling, *arguments, stdout=PIPE, stderr=PIPE) as process:
+        await answers((await started(process))[-1]["client_address"])
+        process.terminate()
+        printed, _ = await asyncio.wait_for(process.communicate(), DEADLINE)
+    assert {"grpc", "click", "rich", "gossip_grpc.client"} & set(printed.decode().split()) == {"grpc"}
+
+
+@pytest.mark.parametrize("flag", ["--gossip-interval", "--cluster-key-file", "--no-such-flag"])
+async def test_a_json_log_says_in_json_why_a_node_does_not_start(tmp_path: Path, flag: str) -> None:
+    file = tmp_path / "node.toml"
+    file.write_text('log_format = "json"')
+    async with spawned(*node("127.0.0.1:0", "--config", str(file), flag, "no-such"), stderr=PIPE) as process:
+        assert "no-such" in (await logged(process, "the node cannot start"))[-1]["error"]
+        assert await ended(process) == Exit.CONFIGURATION
 
 
 # Exit codes
