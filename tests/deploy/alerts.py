@@ -1,15 +1,16 @@
-"""Breaks five real nodes in every way that there is an alert for, and sees a real Prometheus fire and clear each.
+"""An operator's bad week: five secured nodes break in many ways, under writes, while a real Prometheus watches.
 
-    .venv/bin/python -m tests.deploy.alerts [nodes | rounds | disk | limits]
+    .venv/bin/python -m tests.deploy.alerts [monday ... sunday]
 
-The rules are those of deploy/prometheus/alerts.yaml, with minutes cut to seconds. Needs root, prometheus and openssl.
+It prints when each alert fires and clears, and what the tools say meanwhile. It fails on an alert without a cause, and
+on a lost write. The rules are unchanged, so the week takes over half an hour. Needs root, prometheus and nftables.
 """
 
 from __future__ import annotations
 
 import asyncio
 import json
-import re
+import shutil
 import signal
 import sqlite3
 import subprocess
@@ -17,262 +18,322 @@ import sys
 import tempfile
 import time
 import urllib.request
-from collections.abc import AsyncIterator, Awaitable, Callable, Iterable
-from contextlib import asynccontextmanager
-from functools import partial
+from collections.abc import Awaitable, Callable, Iterable, Iterator, Mapping
+from contextlib import closing, contextmanager, suppress
+from datetime import UTC, datetime, timedelta
 from pathlib import Path
+from typing import Any
 
-from gossip_grpc.client import AsyncClient
+from gossip_grpc import AsyncClient, ClusterKeyFile, GossipError
+from gossip_grpc.security.access import new_token
+from gossip_grpc.security.cluster_key import Authority, new_key, parse
 from gossip_grpc.storage.files import DATABASE
-from tests.ports import closed_port, free_ports
-from tests.processes import DEADLINE, NodeProcess
+from tests.networks import CLIENT_PORT, Cluster, Network
+from tests.ports import free_ports
 
 RULES = Path(__file__).parents[2] / "deploy" / "prometheus" / "alerts.yaml"
 NAMES = ("n1", "n2", "n3", "n4", "n5")
-ALERT = re.compile(r"- alert: (\w+)")
+HTTP_PORT = 7948
 
-# What is cut short: how long an alert must hold, the window of rates, and the age of the last round.
-SHORTER = ((r"for: \w+", "for: 2s"), (r"\[\d+m\]", "[10s]"), (r"_age_seconds > 60", "_age_seconds > 6"))
+SCRAPE = 15
+"""Seconds between two scrapes."""
 
+WEEK_SECONDS = 3_600
+"""After so long, whatever the week still waits for will not come."""
 
 AHEAD = """
-import time
+import os, time
 real = time.time
-time.time = lambda: real() + 30
+time.time = lambda: real() + 30 * os.path.exists(__file__ + ".ahead")
 time.time_ns = lambda: int(time.time() * 1e9)
 """
-"""Sets the clock of one Python half a minute ahead."""
+"""Sets the clock of one Python half a minute ahead, while a file exists."""
 
 
-class Cluster:
-    """Five nodes, each with an HTTP port that it keeps; and the Prometheus that watches them."""
+class Prometheus:
+    """One that keeps all its files in a folder."""
 
-    def __init__(self, path: Path) -> None:
-        self.path = path
-        self.nodes: dict[str, NodeProcess] = {}
-        ports = free_ports(2 * len(NAMES) + 1)
-        self._http = dict(zip(NAMES, ports, strict=False))
-        self._peers = dict(zip(NAMES, ports[len(NAMES) :], strict=False))
-        self._prometheus = ports[-1]
+    def __init__(self, folder: Path) -> None:
+        self._folder = folder
+        [self._address] = free_ports(1)
 
-    async def start(
-        self,
-        name: str,
-        *flags: str,
-        join: Iterable[str] | None = None,
-        python: str = "",
-        **settings: str,
-    ) -> None:
-        """Start a node, or start it again with other settings; `python` is where its Python finds modules first."""
-        await self.end(name)
-        seeds = [address for other, address in self._peers.items() if other != name] if join is None else join
-        given = [part for address in seeds for part in ("--join", address)]
-        ports = (
-            "--peer-listen",
-            self._peers[name],
-            "--client-listen",
-            "127.0.0.1:0",
-            "--http-listen",
-            self._http[name],
-        )
-        env = {f"GOSSIP_{setting.upper()}": value for setting, value in settings.items()}
-        env |= {"PYTHONPATH": python} if python else {}
-        command = ("--node-id", name, "--profile", "local", *ports, *given, *flags)
-        self.nodes[name] = await NodeProcess.start(*command, env=env, listen=False)
+    @contextmanager
+    def running(self, rules: str, job: str) -> Iterator[None]:
+        """Run it, with one job."""
+        folder = self._folder
+        (folder / "alerts.yaml").write_text(rules)
+        settings = {
+            "global": {"scrape_interval": f"{SCRAPE}s", "evaluation_interval": f"{SCRAPE}s"},
+            "rule_files": ["alerts.yaml"],
+            "scrape_configs": [{"job_name": job, "file_sd_configs": [{"files": ["targets.json"]}]}],
+        }
+        (folder / "prometheus.yml").write_text(json.dumps(settings))
+        command = ["prometheus", "--config.file=prometheus.yml", "--storage.tsdb.path=series", "--log.level=error"]
+        with subprocess.Popen([*command, f"--web.listen-address={self._address}"], cwd=folder) as process:
+            try:
+                yield
+            finally:
+                process.terminate()
 
-    async def end(self, name: str, number: signal.Signals = signal.SIGTERM) -> None:
-        """End a node, if it runs."""
-        if node := self.nodes.pop(name, None):
-            node.process.send_signal(number)
-            await node.wait()
+    def scrape(self, hosts: Iterable[str]) -> None:
+        """These are the nodes from now on."""
+        new = self._folder / "targets.new"
+        new.write_text(json.dumps([{"targets": [f"{host}:{HTTP_PORT}" for host in hosts]}]))
+        new.replace(self._folder / "targets.json")
 
-    def client(self, name: str) -> AsyncClient:
-        """A client of a node."""
-        return self.nodes[name].client()
+    def ask(self, path: str) -> Any:
+        """An answer of its API."""
+        with urllib.request.urlopen(f"http://{self._address}/api/v1/{path}", timeout=60) as answer:
+            return json.load(answer)["data"]
 
-    @asynccontextmanager
-    async def watched(self) -> AsyncIterator[None]:
-        """Let Prometheus watch the nodes."""
-        rules = RULES.read_text()
-        for long, short in SHORTER:
-            rules = re.sub(long, short, rules)
-        (self.path / "alerts.yaml").write_text(rules)
-        targets = json.dumps([{"targets": list(self._http.values())}])
-        (self.path / "prometheus.yml").write_text(
-            "global: {scrape_interval: 1s, evaluation_interval: 1s}\nrule_files: [alerts.yaml]\n"
-            f"scrape_configs: [{{job_name: gossip, static_configs: {targets}}}]\n"
-        )
-        process = await asyncio.create_subprocess_exec(
-            "prometheus",
-            f"--config.file={self.path}/prometheus.yml",
-            f"--storage.tsdb.path={self.path}/data",
-            f"--web.listen-address={self._prometheus}",
-            stderr=asyncio.subprocess.DEVNULL,
-        )
-        try:
-            yield
-        finally:
-            process.terminate()
-            await process.wait()
-
-    def firing(self) -> set[str]:
-        """The alerts that fire now."""
-        try:
-            with urllib.request.urlopen(f"http://{self._prometheus}/api/v1/alerts", timeout=10) as answer:
-                alerts = json.load(answer)["data"]["alerts"]
-        except OSError:
-            return {"Prometheus does not answer yet"}
-        return {alert["labels"]["alertname"] for alert in alerts if alert["state"] == "firing"}
-
-    async def see(self, *alerts: str) -> None:
-        """Wait until each of these fires."""
-        await self._wait(lambda firing: set(alerts) <= firing, f"{', '.join(alerts)}: fires")
-
-    async def calm(self) -> None:
-        """Wait until none does."""
-        await self._wait(lambda firing: not firing, "all clear")
-
-    async def _wait(self, condition: Callable[[set[str]], bool], what: str) -> None:
-        begun = time.monotonic()
-        while not condition(firing := await asyncio.to_thread(self.firing)):
-            if time.monotonic() - begun > DEADLINE:
-                sys.exit(f"not within {DEADLINE:g} s: {what}; what fires is {sorted(firing)}")
-            await asyncio.sleep(0.5)
-        print(f"{what} after {time.monotonic() - begun:.0f} s", flush=True)
+    def firing(self) -> Mapping[str, str]:
+        """The alerts that fire now, and what they say."""
+        firing = [alert for alert in self.ask("alerts")["alerts"] if alert["state"] == "firing"]
+        return {alert["labels"]["alertname"]: alert["annotations"]["summary"] for alert in firing}
 
 
-def certificate(path: Path, days: int) -> None:
-    """A certificate that is its own authority."""
-    options = ["-newkey", "ec", "-pkeyopt", "ec_paramgen_curve:P-256", "-subj", "/CN=localhost", "-days", str(days)]
-    files = ["-keyout", str(path / "tls.key"), "-out", str(path / "tls.crt")]
-    subprocess.run(["openssl", "req", "-x509", "-nodes", *options, *files], check=True, capture_output=True)
-    (path / "tls.key").chmod(0o600)
+def say(text: str) -> None:
+    print(time.strftime("%T"), text, flush=True)
 
 
-async def lose_nodes(cluster: Cluster) -> None:
-    """A node is killed. It comes back where nobody finds it: with a seed that does not answer, then with none."""
-    hidden = ("--peer-listen", "127.0.0.1:0")
-    await cluster.end("n5", signal.SIGKILL)
-    await cluster.see("GossipNodeDown", "GossipMemberDead")
-    await cluster.start("n5", *hidden, join=[closed_port()], bootstrap_window="3600")
-    await cluster.see("GossipNodeNotReady")
-    await cluster.start("n5", *hidden, join=[])
-    await cluster.see("GossipClusterSplit")
-    await cluster.start("n5")
-    await cluster.calm()
+class Week:
+    """The nodes, their files, and who watches them.
 
+    Attributes:
+        expected: the alerts that have a cause today.
+        false: those that began to fire without one.
+        written: the keys of all acknowledged writes.
+    """
 
-async def disturb_rounds(cluster: Cluster) -> None:
-    """A node that rarely compares, and one of another cluster."""
-    await cluster.start("n4", gossip_interval="40")
-    await cluster.see("GossipSyncStalled")
-    await cluster.start("n4")
-    flags = ("--node-id", "stranger", "--cluster", "other", "--join", cluster.nodes["n1"].peer_address)
-    stranger = await NodeProcess.start(*flags)
-    await cluster.see("GossipPeerRefused")
-    await stranger.close()
-    await cluster.calm()
+    def __init__(self, network: Network, path: Path) -> None:
+        self.path, self.key = path, path / "cluster.key"
+        self.key.touch(0o600)
+        self.key.write_text(new_key())
+        (path / "sitecustomize.py").write_text(AHEAD)
+        hosts = {name: network.add() for name in NAMES}
+        self.nodes = Cluster(network, [host.peer_address for host in hosts.values()], str(self.key))
+        self.nodes.hosts |= hosts
+        self.prometheus = Prometheus(path)
+        self.prometheus.scrape(host.address for host in hosts.values())
+        self.expected: set[str] = set()
+        self.false: set[str] = set()
+        self.written: set[str] = set()
+        self._firing: Mapping[str, str] = {}
 
+    async def start(self, name: str, **settings: str) -> None:
+        """Start a node, or start it again with other settings."""
+        if name in self.nodes.processes:
+            await self.nodes.stop(name)
+        files = {f"{kind}_file": self.path / f"{name}.{kind}" for kind in ("access", "services")}
+        for file in files.values():
+            file.touch()
+        http = f"{self.nodes.hosts[name].address}:{HTTP_PORT}"
+        given = {"http_listen": http, "data_dir": self.path / name / "state", **files, **settings}
+        env = {f"GOSSIP_{setting.upper()}": str(value) for setting, value in given.items()}
+        await self.nodes.start(name, env=env | ({"PYTHONPATH": str(self.path)} if name == "n3" else {}))
 
-async def damage_disk(disk: Path, cluster: Cluster) -> None:
-    """A disk that is full, and one that has lost a record."""
-    await cluster.start("n4", "--data-dir", str(disk / "state"))
-    filler = disk / "filler"
-    with filler.open("wb", buffering=0) as file:
-        try:
-            while file.write(bytes(4096)):
-                pass
-        except OSError:
-            pass
-    async with cluster.client("n1") as client:
-        for number in range(100):
-            await client.kv.put(f"disk/{number}", "x" * 5_000)
-    await cluster.see("GossipDiskFailing")
-    filler.unlink()
-    async with cluster.client("n1") as client:
-        for number in range(100):
-            await client.kv.delete(f"disk/{number}")
-        await client.kv.put("lost", "record")
-    await cluster.calm()
-    await asyncio.sleep(3)
-    await cluster.end("n4")
-    with sqlite3.connect(disk / "state" / DATABASE) as database:
-        database.execute("DELETE FROM records WHERE key = 'lost'")
-    await cluster.start("n4", "--data-dir", str(disk / "state"))
-    await cluster.see("GossipStateHealed")
-    await cluster.start("n4")
-    await cluster.calm()
+    def address(self, name: str) -> str:
+        return f"{self.nodes.hosts[name].address}:{CLIENT_PORT}"
 
+    async def show(self, name: str, command: str) -> None:
+        """Print what a command says at a node."""
+        options = ("--address", self.address(name), "--cluster-key-file", str(self.key))
+        whole = (sys.executable, "-m", "gossip_grpc", *command.split(), *options)
+        done = await asyncio.to_thread(subprocess.run, whole, capture_output=True, text=True, check=False)
+        say(f"{name}$ gossip-grpc {command}\n{done.stdout}{done.stderr}")
 
-async def use_up(cluster: Cluster) -> None:
-    """Records, processor time, a clock, and a certificate."""
-    await cluster.start("n3", max_records="100")
-    async with cluster.client("n1") as client:
-        for number in range(90):
-            await client.kv.put(f"many/{number}", "x")
-    await cluster.see("GossipRecordsNearLimit")
-    await cluster.start("n3")
-    await cluster.calm()
+    async def see(self, *alerts: str, also: Iterable[str] = ()) -> None:
+        """Wait until each of these fires; `also` may."""
+        self.expected |= {*alerts, *also}
+        while not set(alerts) <= self._firing.keys():  # noqa: ASYNC110  Prometheus tells nobody
+            await asyncio.sleep(1)
 
-    slow = cluster.nodes["n2"].process
+    async def calm(self, *but: str) -> None:
+        """Wait until no other alert fires."""
+        say("mended")
+        while self._firing.keys() - set(but):  # noqa: ASYNC110  likewise
+            await asyncio.sleep(1)
 
-    async def hold_up() -> None:
+    async def watch(self) -> None:
+        """Print alerts as they come and go, and the warnings of all logs."""
+        read: dict[object, int] = {}
         while True:
-            slow.send_signal(signal.SIGSTOP)
-            await asyncio.sleep(3)
-            slow.send_signal(signal.SIGCONT)
             await asyncio.sleep(2)
+            for node in (*self.nodes.ended, *self.nodes.processes.values()):
+                assert not node.other, "lines of the log are no JSON"
+                for line in node.log[read.get(node, 0) :]:
+                    if line["level"] != "info":
+                        say(f"  log: {' '.join(map(str, list(line.values())[2:]))}")
+                read[node] = len(node.log)
+            with suppress(OSError):  # it starts
+                before, self._firing = self._firing, await asyncio.to_thread(self.prometheus.firing)
+                for alert in before.keys() ^ self._firing.keys():
+                    say(f"{alert} clears" if alert in before else f"{alert} fires: {self._firing[alert]}")
+                self.false |= self._firing.keys() - before.keys() - self.expected
 
-    holding = asyncio.create_task(hold_up())
-    await cluster.see("GossipEventLoopLate")
-    holding.cancel()
-    slow.send_signal(signal.SIGCONT)
-    await cluster.calm()
-
-    clock = cluster.path / "clock"
-    clock.mkdir()
-    (clock / "sitecustomize.py").write_text(AHEAD)
-    await cluster.start("n3", python=str(clock))
-    await cluster.see("GossipClocksDiffer")
-    await cluster.start("n3")
-    await cluster.calm()
-
-    certificate(cluster.path, 2)
-    files = {f"client_tls_{part}": str(cluster.path / f"tls.{end}") for part, end in (("cert", "crt"), ("key", "key"))}
-    await cluster.start("n3", **files, client_tls_ca=str(cluster.path / "tls.crt"))
-    await cluster.see("GossipCertificateExpires")
-    certificate(cluster.path, 90)  # the node takes it over while it runs
-    await cluster.calm()
+    async def write(self) -> None:
+        """Write a few keys a second, at any node."""
+        async with AsyncClient(list(map(self.address, NAMES)), security=ClusterKeyFile(str(self.key))) as client:
+            while True:
+                await asyncio.sleep(0.2)
+                try:
+                    await client.kv.put(key := f"week/{len(self.written)}", "v")
+                    self.written.add(key)
+                except GossipError as error:
+                    say(f"  a write fails: {error}")
+                    await asyncio.sleep(5)
 
 
-async def break_all(cluster: Cluster, disk: Path) -> None:
-    """All of it."""
+async def monday(week: Week) -> None:
+    """Two rolling restarts, and the key is replaced."""
+    for name in NAMES * 2:
+        await week.nodes.stop(name)
+        await asyncio.sleep(5)
+        await week.start(name)
+        await asyncio.sleep(10)
+    old, new = week.key.read_text(), new_key()
+    for keys in (f"{old}\n{new}", f"{new}\n{old}", new):
+        week.key.write_text(keys)
+        await asyncio.sleep(SCRAPE)
+
+
+async def tuesday(week: Week) -> None:
+    """n5 is killed. n1 gets a broken access file, a service that is down, and a client with an unknown token."""
+
+    async def knock() -> None:
+        async with AsyncClient(week.address("n1"), security=ClusterKeyFile(str(week.key)), token=new_token()) as client:
+            for _ in range(60):
+                with suppress(GossipError):
+                    await client.status()
+                await asyncio.sleep(1)
+
+    await week.nodes.kill("n5")
+    (week.path / "n1.access").write_text("oops =")
+    (week.path / "n1.services").write_text('[[service]]\nname = "db"\nport = 1\ncheck = "tcp://"')
+    later = week.see("GossipMemberDead", "GossipNodeDown", "GossipServiceUnhealthy")
+    await asyncio.gather(knock(), week.see("GossipFileRefused", "GossipClientsRefused"), later)
+    for command in ("members explain n5", "status", "service list"):
+        await week.show("n1", command)
+    for file in ("n1.access", "n1.services"):
+        (week.path / file).write_text("# nothing")
+    await week.start("n5")
+
+
+async def wednesday(week: Week) -> None:
+    """n2 is halted for 80 % of the time, the clock of n3 is set wrong, and the disk of n4 is full."""
+
+    async def halt() -> None:
+        while not seen.done():
+            for number, seconds in ((signal.SIGSTOP, 0.8), (signal.SIGCONT, 0.2)):
+                week.nodes.processes["n2"].process.send_signal(number)
+                await asyncio.sleep(seconds)
+
+    async def look() -> None:
+        await week.see("GossipEventLoopLate", "GossipClocksDiffer", "GossipDiskFailing")
+        await week.show("n1", "top --count 2")
+
+    clock, filler = week.path / "sitecustomize.py.ahead", week.path / "n4" / "filler"
+    clock.touch()
+    with suppress(OSError):
+        filler.write_bytes(bytes(shutil.disk_usage(filler.parent).total))
+    for number in range(100):  # more than the database has room for within its files
+        await week.nodes.client("n1").kv.put(f"large/{number}", "x" * 50_000)
+    seen = asyncio.create_task(look())
+    await asyncio.gather(seen, halt())
+    clock.unlink()
+    filler.unlink()
+
+
+async def thursday(week: Week) -> None:
+    """The network is cut between n1, n2 and the others."""
+    hosts = list(week.nodes.hosts.values())
+    week.nodes.network.split(hosts[:2], hosts[2:])
+    await week.see("GossipClusterSplit")
+    await week.show("n3", "members explain n1")
+    await week.show("n3", "top --count 2")
+    week.nodes.network.heal()
+
+
+async def friday(week: Week) -> None:
+    """Two nodes are killed, and one of them loses its disk. The certificate of n3 expires."""
+
+    def issue(lasts: timedelta) -> None:
+        authority = Authority(parse(week.key.read_text())[0])
+        for file, pem in zip(files, authority.issue("n3", ["gossip-grpc"], datetime.now(UTC), lasts), strict=True):
+            file.touch(0o600)
+            file.write_bytes(pem)
+
+    files = week.path / "tls.crt", week.path / "tls.key"
+    issue(timedelta(minutes=2))
+    await week.start("n3", client_tls_cert=str(files[0]), client_tls_key=str(files[1]))
+    await week.nodes.kill("n4")
+    await week.nodes.kill("n5")
+    await week.see("GossipNodesDown", "GossipCertificateExpires")
+    await week.show("n3", "status")
+    issue(timedelta(days=90))
+    shutil.rmtree(week.path / "n5")
+    await asyncio.gather(week.start("n4"), week.start("n5"))
+
+
+async def saturday(week: Week) -> None:
+    """All nodes are killed at once."""
+    await asyncio.gather(*map(week.nodes.kill, NAMES))
+    await week.see("GossipClusterDown")
+    await asyncio.gather(*map(week.start, NAMES))
+
+
+async def sunday(week: Week) -> None:
+    """The disk of n2 has lost a record, n3 has little room, n4 rarely compares, and n5 is of another cluster."""
+    alerts = ("GossipStateHealed", "GossipRecordsNearLimit", "GossipSyncStalled", "GossipPeerRefused")
+    seen = asyncio.gather(*map(week.see, alerts), week.see("GossipNodeNotReady", also=["GossipClientsRefused"]))
+    await week.nodes.client("n2").kv.put("lost", "record")
+    await week.nodes.stop("n2")
+    with closing(sqlite3.connect(week.path / "n2" / "state" / DATABASE)) as database, database:
+        database.execute("DELETE FROM records WHERE key = 'lost'")
+    await week.start("n2")
+    await week.start("n3", max_records="100")
+    await week.start("n4", gossip_interval="600")
+    await week.start("n5", cluster="other", data_dir="")
+    await seen
+    await week.show("n1", "top --count 2")
+    for name in NAMES[2:]:
+        await week.start(name)
+
+
+DAYS: tuple[Callable[[Week], Awaitable[None]], ...] = (monday, tuesday, wednesday, thursday, friday, saturday, sunday)
+
+
+async def live(week: Week) -> None:
+    """All days, or those of the command line."""
     try:
-        await asyncio.gather(*(cluster.start(name) for name in NAMES))
-        async with cluster.watched():
-            await cluster.calm()
-            parts: dict[str, Callable[[Cluster], Awaitable[None]]] = {
-                "nodes": lose_nodes,
-                "rounds": disturb_rounds,
-                "disk": partial(damage_disk, disk),
-                "limits": use_up,
-            }
-            for name in sys.argv[1:] or parts:
-                await parts[name](cluster)
+        await asyncio.gather(*map(week.start, NAMES))
+        async with asyncio.timeout(WEEK_SECONDS), asyncio.TaskGroup() as group:
+            lasting = [group.create_task(week.watch()), group.create_task(week.write())]
+            for day in [day for day in DAYS if day.__name__ in sys.argv or not sys.argv[1:]]:
+                say(f"{day.__name__}: {day.__doc__}")
+                week.expected.clear()
+                await day(week)
+                await week.calm("GossipStateHealed", "GossipPeerRefused", "GossipClientsRefused")  # they look far back
+            for task in lasting:
+                task.cancel()
+        await week.nodes.agreed()
+        lost = week.written - {entry.key async for entry in week.nodes.client("n5").kv.list("week/")}
+        say(f"{len(week.written):,} writes, {len(lost)} lost; alerts without a cause: {sorted(week.false)}")
+        assert not lost | week.false
     finally:
-        for node in cluster.nodes.values():
-            await node.close()
+        await week.nodes.close()
 
 
 def main() -> None:
-    """Make a small disk, and break everything."""
+    """Make a network and a small disk, and break everything."""
     signal.signal(signal.SIGTERM, signal.default_int_handler)  # so that nothing is left behind
-    with tempfile.TemporaryDirectory() as place:
-        disk = Path(place) / "disk"
+    with tempfile.TemporaryDirectory() as place, Network() as network:
+        week, disk = Week(network, Path(place)), Path(place, "n4")
         disk.mkdir()
-        subprocess.run(["mount", "-t", "tmpfs", "-o", "size=16m", "tmpfs", disk], check=True)
+        subprocess.run(["mount", "-t", "tmpfs", "-o", "size=64m", "tmpfs", disk], check=True)
         try:
-            asyncio.run(break_all(Cluster(Path(place)), disk))
+            with week.prometheus.running(RULES.read_text(), "gossip"):
+                asyncio.run(live(week))
         finally:
             subprocess.run(["umount", "-l", disk], check=True)
 

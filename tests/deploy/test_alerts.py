@@ -29,6 +29,8 @@ TICK = 5
 BEGIN = 600
 """Seconds until the event: windows of rates are full by then."""
 
+ON_TIME = 'gossip_event_loop_lag_seconds_bucket{le="0.1"}'
+
 Scrape = Mapping[str, float]
 """What a node says of itself: series, and their values."""
 
@@ -69,6 +71,7 @@ def usual(node: int, second: int, nodes: int) -> dict[str, float]:
         "gossip_records_limit": 100,
         "gossip_event_loop_lag_seconds_sum": second * 0.001,
         "gossip_event_loop_lag_seconds_count": second / 2,
+        ON_TIME: second / 2,
         'gossip_work_failures_total{work="housekeeping"}': 0,
         f'gossip_monitored_clock_ahead_seconds{{member="n{(node + 1) % nodes}"}}': 0,
         f'gossip_monitored_clock_ahead_seconds{{member="n{(node + 2) % nodes}"}}': 0,
@@ -227,8 +230,11 @@ WEEK: dict[str, Event] = {
         {"GossipNodeNotReady": (390, "n2 (10.0.0.2:7948) takes no writes")},
     ),
     "a node is halted most of the time": Event(
-        at(2, lambda second: {"gossip_event_loop_lag_seconds_sum": 1 + second / 2}),
-        {"GossipEventLoopLate": (300, "n2 (10.0.0.2:7948) comes 1s late to what it has to do")},
+        at(2, lambda second: {"gossip_event_loop_lag_seconds_sum": 1 + second / 2, ON_TIME: BEGIN / 2 + second / 6}),
+        {"GossipEventLoopLate": (240, "n2 (10.0.0.2:7948) comes 1s late to what it has to do")},
+    ),
+    "a node stands still once": Event(
+        at(2, lambda second: {"gossip_event_loop_lag_seconds_sum": 40, ON_TIME: (BEGIN + second) / 2 - 1}), {}
     ),
     "a node does not compare": Event(
         at(2, lambda second: {"gossip_last_round_age_seconds": second}),
@@ -320,6 +326,13 @@ def promtool(folder: Path, *tests: Mapping[str, Any]) -> subprocess.CompletedPro
 def test_who_has_to_act_is_called_in_time_and_nobody_else(name: str, every: int, tmp_path: Path) -> None:
     found = promtool(tmp_path, played(WEEK[name], every))
     assert found.returncode == 0, (found.stdout + found.stderr)[:5_000]
+
+
+def test_nodes_are_missed_of_which_no_series_is_left(tmp_path: Path) -> None:
+    fires = 'count(ALERTS{alertstate="firing", alertname="GossipClusterDown"})'
+    look = {"expr": fires, "eval_time": "150s", "exp_samples": [{"labels": "{}", "value": 1}]}
+    found = promtool(tmp_path, {"interval": "15s", "input_series": [], "promql_expr_test": [look]})
+    assert found.returncode == 0, found.stdout + found.stderr
 
 
 @pytest.mark.long

@@ -12,8 +12,10 @@ import datetime
 import json
 import subprocess
 import tempfile
+import threading
 import time
 from collections.abc import Iterator, Mapping
+from concurrent.futures import ThreadPoolExecutor
 from pathlib import Path
 from typing import Any
 
@@ -21,6 +23,7 @@ import yaml
 
 from gossip_grpc.security.cluster_key import Authority, new_key, parse
 from tests import releases
+from tests.deploy.alerts import Prometheus
 
 ROOT = Path(__file__).parents[2]
 CHART = ROOT / "deploy" / "helm" / "gossip-grpc"
@@ -142,6 +145,34 @@ def nobody_died() -> None:
     for pod in pods():
         log = kubectl("logs", pod)
         assert "member is dead" not in log, log
+
+
+@contextlib.contextmanager
+def nobody_paged() -> Iterator[None]:
+    """A Prometheus with the chart's rules follows the pods, as a PodMonitor has it do. No alert may fire."""
+    made = run("helm", "template", "gossip-grpc", CHART, "--set=monitoring.alerts=true")
+    [rules] = [each["spec"] for each in yaml.safe_load_all(made) if each and each["kind"] == "PrometheusRule"]
+    is_over = threading.Event()
+
+    def follow() -> None:
+        nodes = "--selector=statefulset.kubernetes.io/pod-name"
+        while not is_over.wait(3):
+            prometheus.scrape(kubectl("get", "pods", nodes, "--output=jsonpath={.items[*].status.podIP}").split())
+
+    with tempfile.TemporaryDirectory() as folder, ThreadPoolExecutor() as pool:
+        prometheus = Prometheus(Path(folder))
+        with prometheus.running(json.dumps(rules), "default/gossip-grpc"):
+            following = pool.submit(follow)
+            try:
+                yield
+            finally:
+                is_over.set()
+            following.result()
+            scraped = prometheus.ask("series?match[]=gossip_ready")
+            fired = [alert for alert in prometheus.ask("series?match[]=ALERTS") if alert["alertstate"] == "firing"]
+    print(f"  Prometheus has scraped {len(scraped)} pods; alerts: {fired}")
+    assert len(scraped) > len(pods()), "it has missed the new pods"
+    assert not fired
 
 
 # --- clients ---
@@ -467,7 +498,8 @@ if __name__ == "__main__":
         judged()
     with step("helm install"):
         known = installed()
-    total = under_load(known)
+    with nobody_paged():
+        total = under_load(known)
     losses(total)
     with step("a backup is made, and begins another cluster"):
         from_backup(total)

@@ -156,9 +156,12 @@ groups:
             {{ $labels.node_id }} ({{ $labels.instance }}) holds {{ $value | humanizePercentage }} of the records that it may
           runbook_url: https://github.com/gossip-grpc/gossip-grpc/blob/main/docs/operations.md#gossiprecordsnearlimit
       - alert: GossipEventLoopLate
+        # Again and again: a single long pause raises the average too, and is over.
         expr: >-
           rate(gossip_event_loop_lag_seconds_sum[3m]) / rate(gossip_event_loop_lag_seconds_count[3m])
-          * on (job, instance) group_left (node_id) gossip_node_info > 0.25
+          * on (job, instance) group_left (node_id) gossip_node_info
+          and on (job, instance) rate(gossip_event_loop_lag_seconds_bucket{le="0.1"}[3m])
+          / on (job, instance) rate(gossip_event_loop_lag_seconds_count[3m]) < 0.75
         for: 1m
         labels: {severity: warning}
         annotations:
