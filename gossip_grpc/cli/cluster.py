@@ -35,6 +35,10 @@ def status(settings: SharedOptions) -> None:
         show.as_json(_as_json(found))
         return
     show.pairs({name: show.cell(text) for name, text in _in_words(found).items()})
+    if found.problems:
+        click.echo("\nNeeds attention:")
+        for problem in found.problems:
+            click.echo(f"- {show.cell(problem)}")
     if found.limits:
         click.echo()
         rows = (

@@ -9,9 +9,11 @@ import json
 import os
 import re
 import sys
+import textwrap
 import time
 from collections import Counter
 from contextlib import contextmanager, nullcontext, suppress
+from statistics import median_high, median_low
 from typing import TYPE_CHECKING, Any, TypeAlias
 
 import click
@@ -34,6 +36,12 @@ MOST_ASKED = 50
 FIRST_TO_GO = ("phi", "zone", "kB/s", "up", "writes/s", "records")
 """Columns that are left out where they are empty, or where the terminal is too narrow for all."""
 
+PATIENCE = 1.0
+"""Seconds for which an update waits for the members. A later answer counts for the next update."""
+
+SPREAD = 0.5
+"""Seconds that writes get to reach all members, before the first update."""
+
 HEAD = 4
 """Lines of a screen that members do not get: title, names of columns, the hint below."""
 
@@ -42,6 +50,7 @@ Row: TypeAlias = "Mapping[str, Any]"
 
 _KEY = re.compile(r"\x1b[\[O][\d;]*[A-Za-z~]|.", re.DOTALL)
 _ALL = 10**9
+_GAP = 3  # between two columns
 _SCROLLS = {
     "\x1b[A": (-1, 0),
     "\x1b[B": (1, 0),
@@ -67,8 +76,9 @@ def top(settings: SharedOptions, *, interval: float, count: int | None) -> None:
     """Watch the cluster live.
 
     STATUS is how the asked node sees each member; those that are alive come first. The other columns come from the
-    members themselves. AGREES says whether a member has the same data as most others. Lines below the table say why a
-    member takes no writes. With --output json it prints a line of JSON each time, with all members.
+    members themselves. AGREES says whether a member has the same data as most others, but for writes since the last
+    update. Lines below the table say what is wrong at a member. With --output json it prints a line of JSON each time,
+    with all members.
 
     Arrows and page keys scroll. / filters by name, status or zone. Members that left in order are hidden after a
     minute; a shows them. q ends it.
@@ -163,6 +173,8 @@ class _Top:
         self._settings = settings
         self._interval = interval
         self._clients: dict[str, AsyncClient] = {}
+        self._asking: dict[str, asyncio.Task[_Look | None]] = {}
+        self._looks: dict[str, _Look] = {}
         self._before: dict[str, _Look] = {}
 
     async def run(self, count: int | None) -> None:
@@ -190,64 +202,80 @@ class _Top:
                         if self._view.is_over.is_set():
                             return
                         try:
-                            status, members = await client.status(), await client.members()
-                            asked = _Look(time.monotonic(), status)
+                            await self._look(client, is_patient=count is not None)
+                            if not look and any(row["agrees"] is False for row in self._rows):
+                                await asyncio.sleep(SPREAD)
+                                await self._look(client, is_patient=count is not None)
                         except GossipError as error:
                             if count or is_json or not look:
                                 raise
                             live.update(f"{error}\nTrying again.", refresh=True)
                             continue
-                        others = [member for member in members if member.node_id != status.node_id]
-                        self._rows = self._made(members, {status.node_id: asked, **await self._ask(others)})
-                        self._departed = [member.node_id for member in members if member.has_departed]
                         if is_json:
                             click.echo(json.dumps(self._rows))
                         else:
                             draw()
             finally:
+                for task in self._asking.values():
+                    task.cancel()
                 await asyncio.gather(*(other.close() for other in self._clients.values()))
 
-    async def _ask(self, members: Sequence[Member]) -> Mapping[str, _Look]:
-        """The members' own view of themselves; those that do not answer in time are left out."""
+    async def _look(self, client: AsyncClient, *, is_patient: bool) -> None:
+        """Make the rows anew. A slow member keeps its last answer until the next one comes, or fails to."""
+        members, status = await client.members(), await client.status()
+        answers: dict[str, _Look | None] = {status.node_id: _Look(time.monotonic(), status)}
+        alive = {member.node_id: member for member in members if member.status in ("alive", "suspect")}
+        for name in [name for name in alive if name != status.node_id][:MOST_ASKED]:
+            if name not in self._asking:
+                self._asking[name] = asyncio.create_task(self._ask(alive[name]))
+        if self._asking:
+            await asyncio.wait(self._asking.values(), timeout=None if is_patient else PATIENCE)
+        answers |= {name: self._asking.pop(name).result() for name, task in list(self._asking.items()) if task.done()}
+        waiting = {name: look for name, look in self._looks.items() if name in self._asking and name in alive}
+        self._before = {
+            name: self._before.get(name, look) if name in waiting else look for name, look in self._looks.items()
+        }
+        self._looks = waiting | {name: look for name, look in answers.items() if look}
+        self._rows = self._made(members)
+        self._departed = [member.node_id for member in members if member.has_departed]
+
+    async def _ask(self, member: Member) -> _Look | None:
+        """A member's own view of itself; None if it does not tell."""
         from gossip_grpc.client.failures import check_member  # noqa: PLC0415 - not before it is needed
 
-        alive = [member for member in members if member.status in ("alive", "suspect")][:MOST_ASKED]
+        address = member.client_address
+        with suppress(GossipError):
+            check_member(member.node_id, address)
+            if address not in self._clients:
+                self._clients[address] = dataclasses.replace(self._settings, address=(address,)).async_client()
+            status = await self._clients[address].status()
+            check_member(member.node_id, address, status.node_id)
+            return _Look(time.monotonic(), status)
+        return None
 
-        async def ask(member: Member) -> tuple[str, _Look] | None:
-            address = member.client_address
-            with suppress(GossipError):
-                check_member(member.node_id, address)
-                if address not in self._clients:
-                    settings = dataclasses.replace(self._settings, address=(address,), timeout=max(self._interval, 1.0))
-                    self._clients[address] = settings.async_client()
-                status = await self._clients[address].status()
-                check_member(member.node_id, address, status.node_id)
-                return member.node_id, _Look(time.monotonic(), status)
-            return None
-
-        return dict(filter(None, await asyncio.gather(*map(ask, alive))))
-
-    def _made(self, members: Sequence[Member], looks: Mapping[str, _Look]) -> Sequence[Row]:
+    def _made(self, members: Sequence[Member]) -> Sequence[Row]:
         """A row for each member; None where nothing is known."""
-        counted = Counter(look.status.fingerprint for look in looks.values())
-        leading = counted.most_common(1)[0][0] if counted else ""
+        looks = self._looks
+        agreeing = _agreeing(*({name: look.status for name, look in each.items()} for each in (self._before, looks)))
         rows = []
         for member in members:
             row: dict[str, Any] = {"member": member.node_id, "status": str(member.status), "zone": member.zone}
             row |= dict.fromkeys(("agrees", "records", "writes_per_second", "bytes_per_second", "uptime_seconds"))
             row["phi"] = member.phi
-            row["problem"] = ""
+            row["problem"], row["problems"] = "", []
             if look := looks.get(member.node_id):
                 before = self._before.get(member.node_id, look)
                 seconds = look.at - before.at or 1.0
-                row["agrees"] = look.status.fingerprint == leading
+                row["agrees"] = member.node_id in agreeing
                 row["records"] = look.status.records
                 row["writes_per_second"] = max(look.writes - before.writes, 0) / seconds
                 row["bytes_per_second"] = max(look.bytes - before.bytes, 0) / seconds
                 row["uptime_seconds"] = look.status.uptime_seconds
                 row["problem"] = _problem(look.status)
+                row["problems"] = list(look.status.problems or filter(None, [row["problem"]]))  # older nodes name none
+            if member.node_id in self._asking and member.status in ("alive", "suspect"):
+                row["problems"].append(f"It has not answered within {PATIENCE:g} s.")
             rows.append(row)
-        self._before = dict(looks)
         return rows
 
     def _table(self, width: int, height: int | None) -> Group:
@@ -256,13 +284,52 @@ class _Top:
         from rich.text import Text  # noqa: PLC0415
 
         rows = self._rows
-        troubled = [f"{show.cell(row['member'])}: {show.cell(row['problem'])}" for row in rows if row["problem"]]
-        if silent := sum(row["records"] is None and row["status"] == "alive" for row in rows[:MOST_ASKED]):
-            troubled.append(f"{silent} of them cannot be asked from here: `gossip-grpc debug --all` says why")
-        below = sum(1 + len(line) // width for line in troubled)
+        troubled = [part for line in _troubles(rows) for part in textwrap.wrap(line, width, subsequent_indent="  ")]
+        if height is not None and len(troubled) > height // 3:
+            troubled[height // 3 - 1 :] = ["... `gossip-grpc top --count 1` shows all"]
+        below = len(troubled)
         shown, hint = self._view.choose(rows, self._departed, None if height is None else height - below - HEAD)
         texts = [Text("\n".join(troubled), style="red")] * bool(troubled) + [Text(hint, style="dim")] * bool(hint)
         return Group(_table(rows, shown, width), *texts)
+
+
+def _agreeing(before: Mapping[str, Status], now: Mapping[str, Status]) -> set[str]:
+    """The members that have the data of most others.
+
+    They are asked one after the other, so under writes no two fingerprints are equal. Then a member agrees if it has
+    now what most had at the look before, and most have now what it had then.
+    """
+    [(leading, _)] = Counter(status.fingerprint for status in now.values()).most_common(1)
+    same_writes = {status.coverage_hash for status in now.values() if status.fingerprint == leading}
+    origins = {origin for status in before.values() for origin in status.coverage}
+    for status in (*before.values(), *now.values()):
+        if status.origins > len(status.coverage):  # it names only those that wrote last
+            origins &= status.coverage.keys()
+    had = {origin: median_high(one.coverage.get(origin, 0) for one in before.values()) for origin in origins}
+    have = {origin: median_low(one.coverage.get(origin, 0) for one in now.values()) for origin in origins}
+
+    def keeps_up(name: str) -> bool:
+        old, new = before[name].coverage, now[name].coverage
+        return all(new.get(origin, 0) >= had[origin] and have[origin] >= old.get(origin, 0) for origin in origins)
+
+    equal = {name for name, status in now.items() if status.fingerprint == leading}
+    others = {
+        name for name in before.keys() & now.keys() if name in equal or now[name].coverage_hash not in same_writes
+    }
+    in_step = set(filter(keeps_up, others))
+    return in_step | equal if len(equal) > len(now) / 2 or not in_step else in_step
+
+
+def _troubles(rows: Sequence[Row]) -> Iterator[str]:
+    """What is wrong, the worst of each member first. What several members say is said once."""
+    said: dict[str, list[str]] = {}
+    for _, problem, name in sorted((*each, row["member"]) for row in rows for each in enumerate(row["problems"])):
+        said.setdefault(problem, []).append(name)
+    for problem, (first, *more) in said.items():
+        yield show.cell(f"{first}{f' and {len(more)} more' if more else ''}: {problem}")
+    asked = [row for row in rows if row["status"] == "alive"][:MOST_ASKED]
+    if silent := sum(row["records"] is None and not row["problems"] for row in asked):
+        yield f"{silent} of them cannot be asked from here: `gossip-grpc debug --all` says why"
 
 
 def _problem(status: Status) -> str:
@@ -302,19 +369,23 @@ def _table(rows: Sequence[Row], shown: Sequence[Row], width: int) -> Table:
     title = ", ".join(f"{number} {state}" for state, number in states.items())
     table = Table(box=box.SIMPLE_HEAD, title=title, title_justify="left", title_style="bold", show_edge=False)
     cells = [_cells(row) for row in rows]
-    widths = {name: max(cell_len(row[name]) for row in [*cells, {name: name}]) + 2 for name in cells[0]}
+    widths = {name: max(cell_len(row[name]) for row in [*cells, {name: name}]) + _GAP for name in cells[0]}
+    width += 1  # no line follows the last column
     for name in FIRST_TO_GO:
         if sum(widths.values()) > width or not any(row[name] for row in cells):
             del widths[name]
+    room = max(width - sum(widths.values()) + widths["member"] - _GAP, len("member"))
     for name in widths:
         table.add_column(name, justify="left" if name in ("member", "status", "zone", "agrees") else "right")
     for row in map(_cells, shown):
+        if len(row["member"]) > room:  # names of pods differ at their ends
+            row["member"] = f"…{row['member'][1 - room :]}"
         styles = {"member": "bold", "status": _STYLES.get(row["status"], ""), "agrees": _AGREES.get(row["agrees"], "")}
         table.add_row(*(Text(row[name], style=styles.get(name, "")) for name in widths))
     return table
 
 
-def _cells(row: Row) -> Mapping[str, str]:
+def _cells(row: Row) -> dict[str, str]:
     """What is shown of a member, by column; empty where nothing is known."""
 
     def cell(value: float | None, form: str) -> str:

@@ -59,11 +59,14 @@ class Certificates:
         followed: list[Reloaded[Any]] = [each for each in (self.peers, self.clients, self.access) if each]
         while True:
             await asyncio.sleep(LOOK_AT_CERTIFICATES)
+            taken = set()  # peers and clients may have the same files
             for watched in followed:
                 files, problem = ", ".join(watched.source.files), ""
                 try:
                     if await asyncio.to_thread(watched.refresh):
-                        self._log.info("took over new security files", files=files)
+                        if files not in taken:
+                            self._log.info("took over new security files", files=files)
+                        taken.add(files)
                         if watched is self.peers:
                             renewed()
                     refused.pop(files, None)

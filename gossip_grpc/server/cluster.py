@@ -24,8 +24,9 @@ from gossip_grpc.gen.gossip.v1 import (
 )
 from gossip_grpc.peers.driver import PING_TIMEOUT, ping
 from gossip_grpc.server import diagnosis
-from gossip_grpc.server.health import health_of
+from gossip_grpc.server.health import count_members, health_of
 from gossip_grpc.server.methods import client_of
+from gossip_grpc.server.problems import problems
 from gossip_grpc.server.running_node import PAGE_BYTES, RunningNode
 from gossip_grpc.storage.schema import FORMAT
 from gossip_grpc.version import __version__
@@ -56,7 +57,7 @@ class ClusterServicer(cluster_pb2_grpc.ClusterServiceServicer):
             )
             for origin in sorted(store.coverage.recent())
         ]
-        states = [engine.membership.status(name) for name in store.members()]
+        known, alive = count_members(engine)
         counters = engine.stats
         last = engine.rounds.last
         response = cluster_pb2.ClusterServiceGetStatusResponse(
@@ -65,6 +66,7 @@ class ClusterServicer(cluster_pb2_grpc.ClusterServiceServicer):
             cluster=node.config.cluster,
             ready=health.ready,
             not_ready_reason="" if health.ready else health.words,
+            problems=problems(node),
             clock=store.clock.time,
             fingerprint=f"{store.fingerprint:016x}",
             records=store.live,
@@ -76,8 +78,8 @@ class ClusterServicer(cluster_pb2_grpc.ClusterServiceServicer):
             selector=str(node.config.selector),
             peer_address=node.peer_address,
             client_address=node.client_address,
-            members=len(states) - states.count(MemberState.LEFT),
-            members_alive=states.count(MemberState.ALIVE),
+            members=known,
+            members_alive=alive,
             gossip=cluster_pb2.GossipCounters(**{name: getattr(counters, name) for name in counters.__slots__}),
             last_round_age=encode_duration(round(now - last[0], 3)) if last else None,
             last_round_peer=last[1] if last else "",

@@ -8,15 +8,24 @@ monitors them (3 at most, and those that are suspect).
 from __future__ import annotations
 
 import time
-from collections.abc import Iterable, Iterator, Mapping
-from itertools import islice
+from bisect import bisect_left
+from collections import Counter, defaultdict
+from collections.abc import Iterable, Iterator
+from itertools import accumulate, islice
 from typing import Any, cast
 
 from prometheus_client import CollectorRegistry, GCCollector, ProcessCollector
-from prometheus_client.core import CounterMetricFamily, GaugeMetricFamily, InfoMetricFamily, Metric, SummaryMetricFamily
+from prometheus_client.core import (
+    CounterMetricFamily,
+    GaugeMetricFamily,
+    HistogramMetricFamily,
+    InfoMetricFamily,
+    Metric,
+    SummaryMetricFamily,
+)
 from prometheus_client.exposition import choose_encoder
+from prometheus_client.utils import floatToGoString
 
-from gossip_grpc.client.results import DEPARTED_SECONDS
 from gossip_grpc.config import addresses
 from gossip_grpc.config.node_settings import SETTINGS
 from gossip_grpc.core.members.membership import MemberState
@@ -25,8 +34,14 @@ from gossip_grpc.discovery.registry import Registry
 from gossip_grpc.server.methods import Methods
 from gossip_grpc.server.running_node import RunningNode
 from gossip_grpc.version import __version__
-from gossip_grpc.web.probes import Histogram, Probes
 
+DEPARTED_SECONDS = 60.0
+"""For so long a member that has left is counted, as clients show it."""
+
+MAX_ZONES = 20
+"""Zones that are told apart; writes of all others count as one."""
+
+_BUCKETS = (0.001, 0.0025, 0.005, 0.01, 0.025, 0.05, 0.1, 0.25, 0.5, 1.0, 2.5, 5.0, 10.0, 60.0)
 _LAG_BUCKETS = (0.001, 0.005, 0.01, 0.025, 0.05, 0.1, 0.25, 0.5, 1.0, 2.5, 10.0)
 
 MOST_NAMED = 50
@@ -36,6 +51,44 @@ Sample = tuple[str, float]
 """The value of a label, and the figure."""
 
 
+class Histogram:
+    """Counts seconds in buckets.
+
+    The one of prometheus_client writes files if the environment has a PROMETHEUS_MULTIPROC_DIR for another program.
+
+    Args:
+        registry: where it is collected.
+        name: of the metric.
+        text: what it says, for people.
+        buckets: the upper end of each.
+        label: the name of a label; empty for none.
+    """
+
+    def __init__(
+        self, registry: CollectorRegistry, name: str, text: str, buckets: tuple[float, ...], label: str = ""
+    ) -> None:
+        self._family = (name, text, [label] if label else [])
+        self._buckets = (*buckets, float("inf"))
+        self._counts: dict[str, Counter[int]] = {} if label else {"": Counter()}
+        self._sums: dict[str, float] = defaultdict(float)
+        registry.register(cast("Any", self))
+
+    def observe(self, seconds: float, value: str = "") -> None:
+        """Count some seconds, with the value of the label."""
+        self._counts.setdefault(value, Counter())[bisect_left(self._buckets, seconds)] += 1
+        self._sums[value] += seconds
+
+    def collect(self) -> Iterator[HistogramMetricFamily]:
+        """For the registry."""
+        name, text, labels = self._family
+        family = HistogramMetricFamily(name, text, labels=labels)
+        for value, counts in self._counts.items():
+            totals = accumulate(counts[number] for number in range(len(self._buckets)))
+            buckets = list(zip(map(floatToGoString, self._buckets), totals, strict=True))
+            family.add_metric([value] if labels else [], buckets, self._sums[value])
+        yield family
+
+
 class Metrics:
     """All metrics of one node, in a registry of their own: a process may have several nodes.
 
@@ -43,15 +96,17 @@ class Metrics:
         node: the running node.
         methods: what its clients may call.
         registry: the instances of services that are registered at the node.
-
-    Attributes:
-        probes: measures what cannot be read.
     """
 
     def __init__(self, node: RunningNode, methods: Methods, registry: Registry) -> None:
         self._registry = CollectorRegistry(auto_describe=False)
-        self.probes = Probes(node, self._registry)
-        self._registry.register(cast("Any", _Node(node, methods, registry, self.probes.clocks)))
+        self._node = node
+        self._zones: set[str] = set()
+        text = "Round trip of a probe to a member that this node monitors."
+        self._round_trip = Histogram(self._registry, "gossip_round_trip_seconds", text, _BUCKETS)
+        text = "Time from a write to its arrival here, by both clocks; of one write a second of each node."
+        self._arrival = Histogram(self._registry, "gossip_write_arrival_seconds", text, _BUCKETS, "zone")
+        self._registry.register(cast("Any", _Node(node, methods, registry)))
         ProcessCollector(registry=self._registry)
         GCCollector(registry=self._registry)
         text = "How late the node's event loop comes to what is due."
@@ -62,9 +117,21 @@ class Metrics:
         encode, form = choose_encoder(accept)
         return encode(self._registry), form
 
-    def note_lag(self, seconds: float) -> None:
-        """Note how late the event loop came to something."""
-        self._lag.observe(seconds)
+    def measure(self) -> None:
+        """Fill the histograms from now on."""
+        self._node.driver.stamps.seen = self._arrived
+        self._node.vitals.on_lateness.append(self._lag.observe)
+        self._node.vitals.on_round_trip.append(self._round_trip.observe)
+
+    def _arrived(self, writer: str, seconds: float) -> None:
+        self._arrival.observe(seconds, self._zone(writer))
+
+    def _zone(self, writer: str) -> str:
+        record = self._node.engine.store.members().get(writer)
+        zone = member_of(record).zone if record else ""
+        if len(self._zones) < MAX_ZONES:
+            self._zones.add(zone)
+        return zone if zone in self._zones else "others"
 
 
 def _counter(name: str, text: str, samples: float | Iterable[Sample], label: str = "") -> Metric:
@@ -92,11 +159,10 @@ def _named(name: str, text: str, what: str, samples: Iterable[tuple[str, str, fl
 class _Node:
     """Reads the parts of a node: a collector, as the registry takes them."""
 
-    def __init__(self, node: RunningNode, methods: Methods, registry: Registry, clocks: Mapping[str, float]) -> None:
+    def __init__(self, node: RunningNode, methods: Methods, registry: Registry) -> None:
         self._node = node
         self._methods = methods
         self._registry = registry
-        self._clocks = clocks
 
     def collect(self) -> Iterator[Metric]:
         """All families."""
@@ -163,7 +229,7 @@ class _Node:
         text = "Time since the last heartbeat of a monitored member."
         yield _gauge("gossip_monitored_heartbeat_age_seconds", text, beats, "member")
         text = "How far the clock of a monitored member is ahead of this node's."
-        yield _gauge("gossip_monitored_clock_ahead_seconds", text, self._clocks.items(), "member")
+        yield _gauge("gossip_monitored_clock_ahead_seconds", text, node.vitals.clocks.items(), "member")
 
     def _instances(self) -> Iterator[Metric]:
         yield _gauge("gossip_instances", "Instances of services that are registered here.", len(self._registry))
@@ -171,7 +237,7 @@ class _Node:
             (instance.service, addresses.join(instance.address, instance.port), 1)
             for instance in self._registry.unhealthy()
         )
-        text = "1 for each of them that is unhealthy."
+        text = "1 for each instance of a service that is registered here and unhealthy."
         yield _named("gossip_instance_unhealthy", text, "service", unhealthy)
 
     def _gossip(self) -> Iterator[Metric]:

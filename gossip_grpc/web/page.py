@@ -21,7 +21,6 @@ from gossip_grpc.server.methods import Methods
 from gossip_grpc.server.running_node import RunningNode
 from gossip_grpc.web.calls import HttpCaller, fail, read_body
 from gossip_grpc.web.http import HttpExchange
-from gossip_grpc.web.problems import problems
 from gossip_grpc.web.trends import Trends
 
 ASSETS = Path(__file__).parent / "assets"
@@ -71,14 +70,12 @@ class Overview:
         node: the running node.
         methods: what its clients may call: who may not ask for the status does not get this either.
         trends: the node's.
-        clocks: of others; see `problems`.
     """
 
-    def __init__(self, node: RunningNode, methods: Methods, trends: Trends, clocks: Mapping[str, float]) -> None:
+    def __init__(self, node: RunningNode, methods: Methods, trends: Trends) -> None:
         self._node = node
         self._methods = methods
         self._trends = trends
-        self._clocks = clocks
         self._made_at = float("-inf")
         self._made: tuple[str, Mapping[str, list[str]]] = ("", {})
 
@@ -96,7 +93,7 @@ class Overview:
         found: dict[str, Any] = {
             "status": json_format.MessageToDict(status),
             "trends": self._trends.after(request["since"]),
-            "problems": list(problems(self._node, self._trends.lateness(), self._clocks)),
+            "problems": list(status.problems),
             "version": version,
         }
         if version != request["monitors"]:

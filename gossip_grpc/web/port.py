@@ -106,11 +106,9 @@ class HttpPort:
         self._origins = frozenset(filter(None, node.config.http_origins.split(",")))
         hosts = (node.peer_address, self.address)
         self._names = {*(addresses.parse(host).host for host in hosts), socket.gethostname().lower()}
-        trends = Trends(node, self._metrics.note_lag)
-        self._background.run("sampling trends", trends.watch)
-        self._background.run("measuring round trips", self._metrics.probes.watch)
+        self._metrics.measure()
         self._guarded = {
-            OVERVIEW: Overview(node, methods, trends, self._metrics.probes.clocks).answer,
+            OVERVIEW: Overview(node, methods, Trends(node)).answer,
             COMPARISON: ClusterComparison(node, methods).answer,
             TARGETS: ScrapeTargets(methods).answer,
         }

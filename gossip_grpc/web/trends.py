@@ -2,57 +2,34 @@
 
 from __future__ import annotations
 
-import asyncio
 import time
 from collections import deque
-from collections.abc import Callable, Mapping
+from collections.abc import Mapping
 
 from gossip_grpc.core.members.membership import MemberState
 from gossip_grpc.server.running_node import RunningNode
-
-INTERVAL = 2.0
-"""Seconds between two samples."""
-
-RECENT = 15
-"""Samples of the last half minute."""
 
 KEPT = 300
 """Samples kept: ten minutes."""
 
 
 class Trends:
-    """Samples of one node.
+    """Samples of one node: one for each sample of its lateness."""
 
-    Args:
-        node: the running node.
-        lag: told how many seconds late the event loop came to each sample.
-    """
-
-    def __init__(self, node: RunningNode, lag: Callable[[float], None]) -> None:
+    def __init__(self, node: RunningNode) -> None:
         self._node = node
-        self._lag = lag
+        self._before = self._totals()
         self._samples: deque[Mapping[str, float]] = deque(maxlen=KEPT)
+        self._take(0.0)
+        node.vitals.on_lateness.append(self._take)
 
     def after(self, at: float) -> list[Mapping[str, float]]:
         """The samples that are later than a Unix time."""
         return [sample for sample in self._samples if sample["at"] > at]
 
-    def lateness(self) -> list[float]:
-        """By how many seconds the event loop was late, in the last half minute."""
-        return [sample["late"] for sample in list(self._samples)[-RECENT:]]
-
-    async def watch(self) -> None:
-        """Take samples for ever."""
-        loop = asyncio.get_running_loop()
-        late = 0.0
-        before = self._totals()
-        while True:
-            self._samples.append(self._sample(before, late))
-            before = self._totals()
-            due = loop.time() + INTERVAL
-            await asyncio.sleep(INTERVAL)
-            late = max(loop.time() - due, 0.0)
-            self._lag(late)
+    def _take(self, late: float) -> None:
+        self._samples.append(self._sample(self._before, late))
+        self._before = self._totals()
 
     def _totals(self) -> Mapping[str, float]:
         """What only grows."""

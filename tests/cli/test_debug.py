@@ -6,12 +6,14 @@ import asyncio
 import json
 import sys
 import tarfile
+from dataclasses import replace
 from pathlib import Path
 
 import pytest
 
 from gossip_grpc import Node
-from gossip_grpc.cli.top import _View
+from gossip_grpc.cli.top import _agreeing, _View
+from gossip_grpc.client import Origin, Status
 from tests.nodes import config, until
 from tests.ports import closed_port
 from tests.web.test_calls import run
@@ -72,7 +74,7 @@ async def test_top_shows_a_line_for_each_member_and_is_json_for_programs(tmp_pat
         (tmp_path / "aside").rename(disk)
     assert shown.splitlines()[0].strip() == "1 alive"
     assert "a        alive    east   yes" in shown
-    assert "a: its disk fails, and new writes are refused: " in shown
+    assert "a: The disk fails, and new writes are refused:" in shown
     looks = [json.loads(line) for line in lines.splitlines()]
     assert [look[0]["records"] for look in looks] == [1, 1]
 
@@ -106,3 +108,38 @@ def test_top_shows_the_living_first_and_who_left_in_order_only_if_asked() -> Non
     assert shown(2) == "ba"
     view.press("q")
     assert view.is_over.is_set()
+
+
+async def test_top_has_one_line_of_80_columns_for_a_pod(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setenv("COLUMNS", "80")
+    async with Node(config("payments-" * 5 + "gossip-grpc-12", zone="europe-west1-b")) as node:
+        shown = await cli("top", "--count", "1", "--timeout", "60s", "--address", node.client_address)
+    assert shown.splitlines()[3].split() == [node.config.node_id, "alive", "yes"]
+    assert max(map(len, shown.splitlines())) <= 80
+
+
+@pytest.mark.parametrize(
+    ("before", "now", "agreeing"),
+    [
+        ((10, 11, 12), (20, 21, 22), "abc"),
+        ((5, 11, 12), (5, 21, 22), "bc"),
+        ((5, 5, 10, 11, 12), (5, 5, 20, 21, 22), "cde"),
+        ((10, 10, 12), (10, 10, 22), "ab"),
+    ],
+    ids=["all keep up", "one gets nothing", "two get nothing", "one gives nothing"],
+)
+async def test_under_writes_those_agree_that_keep_up(
+    node: Node, before: tuple[int, ...], now: tuple[int, ...], agreeing: str
+) -> None:
+    status = await node.status()
+
+    def looks(writes: tuple[int, ...]) -> dict[str, Status]:
+        return {
+            name: replace(status, coverage={Origin("c", 1): count}, fingerprint=str(count), coverage_hash=str(count))
+            for name, count in zip("abcde", writes, strict=False)
+        }
+
+    assert _agreeing(looks(before), looks(now)) == set(agreeing)
+    at_rest = looks((7, 7, 7))
+    at_rest["b"] = replace(at_rest["b"], fingerprint="damaged")
+    assert _agreeing(at_rest, at_rest) == {"a", "c"}

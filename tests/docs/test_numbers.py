@@ -17,10 +17,10 @@ from gossip_grpc.discovery import checks, registry
 from gossip_grpc.peers import channels, driver
 from gossip_grpc.peers import streams as peer_streams
 from gossip_grpc.security import cluster_key, sources
-from gossip_grpc.server import discovery, listeners, methods, pipeline, rights, running_node, statuses
+from gossip_grpc.server import discovery, listeners, methods, pipeline, problems, rights, running_node, statuses
 from gossip_grpc.storage import files, writer
 from gossip_grpc.watch import log, views
-from gossip_grpc.web import calls, probes, problems
+from gossip_grpc.web import calls, metrics
 from gossip_grpc.wire import records
 
 DOCS = Path(__file__).parents[2] / "docs"
@@ -108,7 +108,7 @@ PROMISED = [
     (log.MAX_LAG, 1_000, "protocol.md", "More than 1,000 changes wait"),
     (log.PATIENCE, 5.0, "protocol.md", "one of them for more than 5 s"),
     (calls.SILENCE, 20.0, "http.md", "When nothing happens for 20 seconds"),
-    (probes.MAX_ZONES, 20, "metrics.md", "up to 20 zones"),
+    (metrics.MAX_ZONES, 20, "metrics.md", "up to 20 zones"),
     (problems.CERTIFICATE_SECONDS, 3 * 86_400, "operations.md", "A certificate expires within three days"),
     (records.MAX_CHUNK_RECORDS, 250, "protocol.md", "about 1 MiB and 250 records"),
     (background.FIRST_PAUSE, 0.25, "operations.md", "again, after 0.25 to 10 s"),

@@ -24,7 +24,7 @@ from prometheus_client.parser import text_string_to_metric_families
 from gossip_grpc import BlockingNode, Config
 from gossip_grpc.cli.program import INTERRUPTED
 from gossip_grpc.cli.root import root
-from gossip_grpc.web import probes
+from gossip_grpc.server import vitals
 
 PATIENCE = 180.0
 """Seconds that anything may take: never a measure of speed."""
@@ -150,7 +150,7 @@ def shown(folder: Path) -> Iterator[str]:
 @contextmanager
 def _cluster(folder: Path, key: Path) -> Iterator[BlockingNode]:
     """Node A, which is asked; B, where a client writes all the time; and C, which has crashed."""
-    probes.PING_INTERVAL = 0.2
+    vitals.INTERVAL = vitals.PING_INTERVAL = 0.2
 
     here = "127.0.0.1:0"
 

@@ -138,7 +138,7 @@ async def test_metrics_show_what_the_node_holds_in_both_formats(node: Node) -> N
 def test_metrics_leave_the_folder_of_another_program_alone(tmp_path: Path) -> None:
     code = """
 from prometheus_client import CollectorRegistry, generate_latest
-from gossip_grpc.web.probes import Histogram
+from gossip_grpc.web.metrics import Histogram
 registry = CollectorRegistry()
 histogram = Histogram(registry, "a_seconds", "A.", (0.5, 1.0))
 histogram.observe(1.0)

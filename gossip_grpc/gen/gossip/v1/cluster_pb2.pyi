@@ -430,7 +430,7 @@ class GossipCounters(google.protobuf.message.Message):
     """Tombstones purged after their retention."""
     receipts_evicted: builtins.int
     """Receipts of additions with a `request_id` that were forgotten too early, because there were more than
-    `max_receipts`. If such an addition is retried, it counts twice.
+    100,000. If such an addition is retried, it counts twice.
     """
     records_sent: builtins.int
     """Records sent to neighbours as rumors, each as often as it was sent."""

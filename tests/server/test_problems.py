@@ -1,19 +1,22 @@
-"""What the page says is wrong at a node."""
+"""What a node says is wrong with it."""
 
 from __future__ import annotations
 
 import time
 from collections.abc import Mapping
-from types import MappingProxyType
+from types import MappingProxyType, SimpleNamespace
 from typing import Any
+from unittest.mock import AsyncMock
 
 import pytest
 
 from gossip_grpc import Node
 from gossip_grpc.core.members.membership import MemberState
-from gossip_grpc.web import problems as module
-from gossip_grpc.web.problems import problems
-from tests.nodes import config
+from gossip_grpc.peers.driver import Echo
+from gossip_grpc.server import problems as module
+from gossip_grpc.server import vitals
+from gossip_grpc.server.problems import problems
+from tests.nodes import config, until
 from tests.ports import closed_port
 
 
@@ -24,7 +27,10 @@ async def node() -> Any:
 
 
 def told(node: Node, *lateness: float, clocks: Mapping[str, float] = MappingProxyType({})) -> list[str]:
-    return list(problems(node.running, lateness, clocks))
+    for seconds in lateness:
+        node.running.vitals.note_lateness(seconds)
+    node.running.vitals.note_clocks(clocks)
+    return list(problems(node.running))
 
 
 async def test_a_healthy_node_has_no_problems(node: Node) -> None:
@@ -41,10 +47,10 @@ async def test_a_node_without_its_cluster_says_what_it_waits_for() -> None:
 @pytest.mark.parametrize(
     ("clocks", "said"),
     [
-        ({"b": 30.0, "c": 29.9, "d": 30.1}, "This node's clock is 29.9 s behind those of others"),
-        ({"b": -5.0, "c": -5.0}, "This node's clock is 5.0 s ahead of those of others"),
-        ({"b": 0.0, "c": 2.5}, "The clock of c is 2.5 s ahead of this node's"),
-        ({"b": -2.5}, "The clock of b is 2.5 s behind this node's"),
+        ({"b": 30.0, "c": 29.9, "d": 30.1}, "The clock of a is 30 s behind"),
+        ({"b": -5.0, "c": -5.0}, "The clock of a is 5 s ahead"),
+        ({"b": 0.0, "c": 2.5}, "The clock of c is 2 s ahead"),
+        ({"b": -2.5}, "The clock of b is 2 s behind"),
     ],
 )
 async def test_the_clock_is_blamed_that_differs_from_all(node: Node, clocks: dict[str, float], said: str) -> None:
@@ -52,10 +58,7 @@ async def test_the_clock_is_blamed_that_differs_from_all(node: Node, clocks: dic
     assert problem.startswith(said)
 
 
-async def test_a_cut_network_a_late_loop_and_a_full_store_are_named(
-    node: Node, monkeypatch: pytest.MonkeyPatch
-) -> None:
-    assert told(node, 0.5, 0.3) == ["This node is 0.4 s late on average: it has too little processor time."]
+async def test_a_cut_network_and_a_full_store_are_named(node: Node, monkeypatch: pytest.MonkeyPatch) -> None:
     for number in range(9):
         await node.kv.put(f"k{number}", "v")
     assert told(node) == ["90% of max_records are in use. At the limit this node refuses new keys."]
@@ -86,3 +89,34 @@ async def test_an_expired_certificate_is_named(node: Node, monkeypatch: pytest.M
         "The certificate for peers has expired: no peer can connect any more.",
         "The certificate for clients expires in 2 hours.",
     ]
+
+
+async def test_a_node_that_is_late_again_and_again_says_so_once(node: Node, caplog: pytest.LogCaptureFixture) -> None:
+    assert told(node, *[0.0] * 15, 30.0) == [], "a single pause is over"
+    told(node, *[0.4] * 15)
+    [said] = (await node.status()).problems
+    assert said == "This node is slow, 0.40 s late on average: it has too little processor time."
+    assert told(node, *[0.0] * 15) == []
+    assert caplog.text.count("this node is slow") == 1
+
+
+@pytest.mark.parametrize(("echo", "wrong"), [(Echo(0.0, -30.0), {"a": 30.0}), (Echo(3.0, -1.4), {})])
+async def test_a_node_whose_clock_is_set_compares_it_at_once_and_a_slow_answer_proves_nothing(
+    monkeypatch: pytest.MonkeyPatch, caplog: pytest.LogCaptureFixture, echo: Echo, wrong: dict[str, float]
+) -> None:
+    monkeypatch.setattr(vitals, "INTERVAL", 0.02)
+    monkeypatch.setattr(vitals, "PING_INTERVAL", float("inf"))
+    monkeypatch.setattr(vitals, "ping", AsyncMock(return_value=echo))
+    async with Node(config(http_listen="")) as a, Node(config("b", a)), Node(config("c", a)):
+        await until(lambda: len(a.engine.failure_detection.detector.watches) == 2)
+        monkeypatch.setattr(vitals, "time", SimpleNamespace(time=lambda: time.time() + 30))
+        await until(lambda: a.running.vitals.clocks)
+        assert a.running.vitals.wrong_clocks() == wrong
+    assert ("a clock is wrong" in caplog.text) == bool(wrong)
+
+
+async def test_a_refused_file_is_named_without_what_is_in_it(node: Node) -> None:
+    node.background.refused["access.toml"] = "token_sha256 is ['secret']"
+    [said] = (await node.status()).problems
+    assert said.startswith("A change of access.toml is refused")
+    assert "secret" not in said
