@@ -21,7 +21,7 @@ import yaml
 from tests.conftest import IN_CI
 
 RULES = Path(__file__).parents[2] / "deploy" / "prometheus" / "alerts.yaml"
-RUNBOOK = Path(__file__).parents[2] / "docs" / "operations.md"
+RUNBOOK = Path(__file__).parents[2] / "docs" / "alerts.md"
 
 TICK = 5
 """Seconds of a step. Scrapes of the nodes are that far apart."""

@@ -91,8 +91,9 @@ def helm(verb: str, name: str, *values: str, chart: Path = CHART) -> str:
 
 
 def shown(name: str) -> str:
-    """A file that docs/kubernetes.md shows."""
+    """A file that docs/kubernetes.md shows, or one for backups."""
     text = (ROOT / "docs/kubernetes.md").read_text().partition(f"# {name}\n")[2].partition("```")[0]
+    text = text or (ROOT / "deploy/kubernetes/backups" / name).read_text()
     for there, here in EXAMPLES.items():
         text = text.replace(there, here)
     return text

@@ -46,7 +46,7 @@ persistence:
   # Default: the cluster's default class.
   storageClass: ""
 
-# Measured: an empty node takes 60 MB and a hundredth of a processor. docs/kubernetes.md says what records take.
+# docs/limits.md says what records take.
 # There is no CPU limit on purpose: a throttled node looks dead to others.
 resources:
   requests: {cpu: 100m, memory: 256Mi}

@@ -1,0 +1,32 @@
+# Keeps a backup of each day of the week. Set your image; change the container `keep` to keep them elsewhere.
+apiVersion: v1
+kind: PersistentVolumeClaim
+metadata: {name: gossip-backups}
+spec: {accessModes: [ReadWriteOnce], resources: {requests: {storage: 10Gi}}}
+---
+apiVersion: batch/v1
+kind: CronJob
+metadata: {name: gossip-backup}
+spec:
+  schedule: "17 3 * * *"
+  jobTemplate:
+    spec:
+      template:
+        spec:
+          restartPolicy: OnFailure
+          securityContext: {runAsNonRoot: true, runAsUser: 65532, fsGroup: 65532, seccompProfile: {type: RuntimeDefault}}
+          initContainers:
+            - name: backup
+              image: registry.example/team/gossip-grpc:0.1.0
+              args: [backup, --force, /backups/new.db, --address, "gossip-grpc:7947", --cluster-key-file, /gossip/cluster.key]
+              securityContext: &restricted {allowPrivilegeEscalation: false, capabilities: {drop: [ALL]}}
+              volumeMounts: [{name: backups, mountPath: /backups}, {name: key, mountPath: /gossip}]
+          containers:
+            - name: keep
+              image: busybox
+              command: [sh, -c, 'mv /backups/new.db "/backups/$(date +%A).db"']
+              securityContext: *restricted
+              volumeMounts: [{name: backups, mountPath: /backups}]
+          volumes:
+            - {name: backups, persistentVolumeClaim: {claimName: gossip-backups}}
+            - {name: key, secret: {secretName: gossip-grpc-key, defaultMode: 0440}}
