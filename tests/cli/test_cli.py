@@ -737,14 +737,14 @@ def test_tags_that_do_not_fit_beside_the_rest_are_shown_below_it_word_by_word(no
     lines = [line.rstrip() for line in cli("members", terminal=80).out.splitlines()]
     assert lines[0] == "node    address        status       since"
     assert lines[2:] == [
+        "b                      unreachable  0.0 s",
         "node-1  10.0.0.1:7946  unknown      0.0 s",
         "  disk=ssd, note=a-rather-long-text-that-no-column-has-room-for,",
         "  role=database-primary",
-        "b                      unreachable  0.0 s",
     ]
     lines = [line.rstrip() for line in cli("members", terminal=40).out.splitlines()]
     assert lines[0] == "node    address        status"
-    assert lines[2:4] == ["node-1  10.0.0.1:7946  unknown", "  since 0.0 s; tags disk=ssd, note=a-rat"]
+    assert lines[4:6] == ["node-1  10.0.0.1:7946  unknown", "  since 0.0 s; tags disk=ssd, note=a-rat"]
 
 
 def explanation(own_client_address: str) -> Message:

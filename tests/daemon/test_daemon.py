@@ -326,7 +326,8 @@ async def test_a_json_log_says_in_json_why_a_node_does_not_start(tmp_path: Path,
 async def test_the_exit_code_tells_whether_another_start_may_help(tmp_path: Path) -> None:
     data = ("--data-dir", str(tmp_path / "d"))
     async with spawned(*node("127.0.0.1:0", *data), stderr=PIPE) as process:
-        await started(process)
+        async with AsyncClient((await started(process))[-1]["client_address"], timeout=DEADLINE) as client:
+            await client.kv.put("k", "v")  # a directory without data may change its cluster
         async with spawned(*node("127.0.0.1:0", *data), stderr=DEVNULL) as second:
             assert await ended(second) == Exit.NOT_NOW
         process.terminate()
