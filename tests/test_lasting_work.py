@@ -187,7 +187,7 @@ async def cluster(
         started.append(Node(config))
         return started[-1]
 
-    monkeypatch.setattr(process, "Node", made)
+    monkeypatch.setattr(process, "BareNode", made)
     monkeypatch.setattr(logs, "configure", lambda *_: None)  # it is that of all tests here
     monkeypatch.setenv("NOTIFY_SOCKET", str(folder / "notify"))
     key = folder / "key"

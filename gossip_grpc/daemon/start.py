@@ -14,7 +14,7 @@ from functools import partial
 from pathlib import Path
 from typing import Any, get_args
 
-from gossip_grpc import input_files, logs, words
+from gossip_grpc import input_files, words
 from gossip_grpc.config import load
 from gossip_grpc.config.node_settings import SETTINGS, Switch, defaults
 from gossip_grpc.config.rules import AddressList, Choice, Tags, expanded
@@ -76,6 +76,8 @@ def start(file: str | None = None, **flags: object) -> int:
 
 def refuse(mistakes: str, form: str) -> int:
     """Say why the node does not start, a line for each mistake, as a log of this format does. Returns the exit code."""
+    from gossip_grpc import logs  # noqa: PLC0415  help need not wait for it
+
     for line in mistakes.splitlines():
         print(logs.refusal(line, form), file=sys.stderr)  # noqa: T201  there is no log yet
     return WRONG

@@ -1125,7 +1125,7 @@ def test_a_watch_outlives_its_node_and_says_what_it_waits_for(
     told = kv_pb2.KeyValueServiceWatchResponse
     current = kv_pb2.KEY_VALUE_EVENT_KIND_CURRENT
     first = told(kind=current, cause="first", resume_token="t")
-    again = told(kind=current, cause="resumed")
+    again = told(kind=current, cause="resumed", resume_token="u")
     over = Fault(grpc.StatusCode.INVALID_ARGUMENT, "over", "INVALID_ARGUMENT")
     scripts: Iterator[list[Message | Fault]] = iter([[first, lost], [lost], [lost], [again, over]])
     node.answers[kv_pb2.KeyValueServiceWatchRequest] = lambda _: next(scripts)
