@@ -43,7 +43,12 @@ nav:
       - Container, Debian package, systemd: packages.md
       - Security: security.md
       - Behind a proxy: proxies.md
-      - Operations: operations.md
+      - Running a node: operations.md
+      - State on disk: storage.md
+      - Backups: backups.md
+      - Monitoring: monitoring.md
+      - Alerts: alerts.md
+      - Traces: tracing.md
       - Upgrades: upgrades.md
       - Failure detection: failure-detection.md
   - Look up:

@@ -99,8 +99,8 @@ PROMISED = [
     (running_node.MAX_MARGIN, 0.25, "protocol.md", "but at most 250 ms"),
     (running_node.MAX_WAITING, 1_000, "limits.md", "wait for their sessions | 1,000 |"),
     (statuses.MESSAGE_BYTES, 1_000, "errors.md", "is cut at 1,000 bytes"),
-    (files._WAL_LIMIT, 64 << 20, "operations.md", "cut back to 64 MiB at most"),
-    (writer.MAX_PENDING, 1_000_000, "operations.md", "more than a million changes wait"),
+    (files._WAL_LIMIT, 64 << 20, "storage.md", "cut back to 64 MiB at most"),
+    (writer.MAX_PENDING, 1_000_000, "storage.md", "more than a million changes wait"),
     (log.KEPT, 100_000, "protocol.md", "The log has at most 100,000 changes"),
     (log.KEPT_BYTES, 64 << 20, "protocol.md", "100,000 changes and 64 MiB"),
     (log.LINGER, 300.0, "protocol.md", "ends five minutes after the last one has gone"),
@@ -109,11 +109,11 @@ PROMISED = [
     (log.PATIENCE, 5.0, "protocol.md", "one of them for more than 5 s"),
     (calls.SILENCE, 20.0, "http.md", "When nothing happens for 20 seconds"),
     (metrics.MAX_ZONES, 20, "metrics.md", "up to 20 zones"),
-    (problems.CERTIFICATE_SECONDS, 3 * 86_400, "operations.md", "A certificate expires within three days"),
+    (problems.CERTIFICATE_SECONDS, 3 * 86_400, "alerts.md", "A certificate expires within three days"),
     (records.MAX_CHUNK_RECORDS, 250, "protocol.md", "about 1 MiB and 250 records"),
-    (background.FIRST_PAUSE, 0.25, "operations.md", "again, after 0.25 to 10 s"),
-    (background.MOST_PAUSE, 10.0, "operations.md", "again, after 0.25 to 10 s"),
-    (background.LOG_AGAIN, 600.0, "operations.md", "the traceback, once in ten minutes"),
+    (background.FIRST_PAUSE, 0.25, "alerts.md", "again, after 0.25 to 10 s"),
+    (background.MOST_PAUSE, 10.0, "alerts.md", "again, after 0.25 to 10 s"),
+    (background.LOG_AGAIN, 600.0, "alerts.md", "the traceback, once in ten minutes"),
 ]
 
 

@@ -133,6 +133,7 @@ def _command(path: str, command: click.Command, above: click.Context | None) -> 
         for name in names:
             yield from (f"command {path} {name}{text}" for text in [f" {choice}" for choice in choices] or [value])
             yield from [f"command {path} {name} may be repeated"] if repeated else []
+            yield from [f"command {path} {name}"] if value and getattr(one, "flag_value", None) == "on" else []
         yield from [f"command {path} needs {names[0]}"] if one.required else []
     if isinstance(command, click.Group):
         for name in command.list_commands(context):
@@ -163,7 +164,16 @@ def _log(tree: Path) -> Iterator[str]:
         for text in re.findall(r'"([^"\n]+)"', path.read_text(encoding="utf-8"))
     )
     pages = "".join(
-        (tree / "docs" / page).read_text(encoding="utf-8") for page in ("log-events.md", "operations.md", "security.md")
+        (tree / "docs" / page).read_text(encoding="utf-8")
+        for page in (
+            "log-events.md",
+            "operations.md",
+            "security.md",
+            "alerts.md",
+            "monitoring.md",
+            "storage.md",
+            "tracing.md",
+        )
     )
     named = {" ".join(words.split()) for words in re.findall(r"`([a-z]+\s[a-z;\s]+)`", pages)}
     yield from (f"log {words}" for words in named if words in texts)

@@ -65,7 +65,7 @@ networkPolicy:
   clients:
     - podSelector: {}
 
-# For Prometheus and Grafana. docs/operations.md explains the alerts.
+# For Prometheus and Grafana. docs/alerts.md explains the alerts.
 monitoring:
   # Make a PodMonitor, so that Prometheus reads the metrics of all nodes. Its operator must be there, also for the alerts.
   podMonitor: false

@@ -1,4 +1,4 @@
-# Alerts on a cluster's nodes. docs/operations.md says for each what it means and what to do.
+# Alerts on a cluster's nodes. docs/alerts.md says for each what it means and what to do.
 #
 # `critical` needs somebody now, `warning` on the next working day. What heals by itself, or is done on purpose, such as a
 # rolling restart, fires nothing. Thresholds suit the default settings, and up to a minute between two scrapes.
@@ -15,7 +15,7 @@ groups:
         labels: {severity: critical}
         annotations:
           summary: "no node answers Prometheus{{ if $labels.job }}, of the job {{ $labels.job }}{{ end }}"
-          runbook_url: https://github.com/gossip-grpc/gossip-grpc/blob/main/docs/operations.md#gossipclusterdown
+          runbook_url: https://github.com/gossip-grpc/gossip-grpc/blob/main/docs/alerts.md#gossipclusterdown
       - alert: GossipNodesDown
         # Two or more, and a third or more, of which none has answered for two minutes.
         expr: >-
@@ -28,21 +28,21 @@ groups:
           summary: >-
             {{ $value }} nodes do not answer Prometheus:{{ range printf "up{job='%s'} == 0" $labels.job | query }}
             {{ .Labels.instance }}{{ end }}
-          runbook_url: https://github.com/gossip-grpc/gossip-grpc/blob/main/docs/operations.md#gossipnodesdown
+          runbook_url: https://github.com/gossip-grpc/gossip-grpc/blob/main/docs/alerts.md#gossipnodesdown
       - alert: GossipNodeDown
         expr: up{job=~".*gossip.*"} == 0
         for: 5m
         labels: {severity: warning}
         annotations:
           summary: "{{ $labels.instance }} does not answer Prometheus"
-          runbook_url: https://github.com/gossip-grpc/gossip-grpc/blob/main/docs/operations.md#gossipnodedown
+          runbook_url: https://github.com/gossip-grpc/gossip-grpc/blob/main/docs/alerts.md#gossipnodedown
       - alert: GossipNodeNotReady
         expr: gossip_ready * on (job, instance) group_left (node_id) gossip_node_info == 0
         for: 5m
         labels: {severity: warning}
         annotations:
           summary: "{{ $labels.node_id }} ({{ $labels.instance }}) takes no writes"
-          runbook_url: https://github.com/gossip-grpc/gossip-grpc/blob/main/docs/operations.md#gossipnodenotready
+          runbook_url: https://github.com/gossip-grpc/gossip-grpc/blob/main/docs/alerts.md#gossipnodenotready
       - alert: GossipMemberDead
         expr: >-
           max by (namespace, job, cluster, member, address)
@@ -50,7 +50,7 @@ groups:
         labels: {severity: warning}
         annotations:
           summary: "{{ $labels.member }} at {{ $labels.address }} is dead"
-          runbook_url: https://github.com/gossip-grpc/gossip-grpc/blob/main/docs/operations.md#gossipmemberdead
+          runbook_url: https://github.com/gossip-grpc/gossip-grpc/blob/main/docs/alerts.md#gossipmemberdead
       - alert: GossipClusterSplit
         # Ready nodes for which no more than half of those that run are alive: a lone one, or the smaller side of a cut.
         expr: >-
@@ -63,7 +63,7 @@ groups:
         annotations:
           summary: >-
             {{ $labels.node_id }} ({{ $labels.instance }}) is cut off from most nodes; alive to it, with itself: {{ $value }}
-          runbook_url: https://github.com/gossip-grpc/gossip-grpc/blob/main/docs/operations.md#gossipclustersplit
+          runbook_url: https://github.com/gossip-grpc/gossip-grpc/blob/main/docs/alerts.md#gossipclustersplit
       - alert: GossipSyncStalled
         expr: >-
           gossip_last_round_age_seconds * on (job, instance) group_left (node_id) gossip_node_info > 60
@@ -75,20 +75,20 @@ groups:
           summary: >-
             {{ $labels.node_id }} ({{ $labels.instance }}) has not compared its data with a peer for
             {{ $value | humanizeDuration }}
-          runbook_url: https://github.com/gossip-grpc/gossip-grpc/blob/main/docs/operations.md#gossipsyncstalled
+          runbook_url: https://github.com/gossip-grpc/gossip-grpc/blob/main/docs/alerts.md#gossipsyncstalled
       - alert: GossipStateHealed
         expr: increase(gossip_heals_total[15m]) * on (job, instance) group_left (node_id) gossip_node_info > 0
         labels: {severity: warning}
         annotations:
           summary: >-
             {{ $labels.node_id }} ({{ $labels.instance }}) held other records than a peer that had the same writes
-          runbook_url: https://github.com/gossip-grpc/gossip-grpc/blob/main/docs/operations.md#gossipstatehealed
+          runbook_url: https://github.com/gossip-grpc/gossip-grpc/blob/main/docs/alerts.md#gossipstatehealed
       - alert: GossipPeerRefused
         expr: increase(gossip_messages_refused_total[5m]) * on (job, instance) group_left (node_id) gossip_node_info > 0
         labels: {severity: warning}
         annotations:
           summary: "{{ $labels.node_id }} ({{ $labels.instance }}) refuses messages of a peer"
-          runbook_url: https://github.com/gossip-grpc/gossip-grpc/blob/main/docs/operations.md#gossippeerrefused
+          runbook_url: https://github.com/gossip-grpc/gossip-grpc/blob/main/docs/alerts.md#gossippeerrefused
       - alert: GossipClientsRefused
         # Some are usual: people mistype a token. These go on.
         expr: >-
@@ -98,14 +98,14 @@ groups:
         labels: {severity: warning}
         annotations:
           summary: "{{ $labels.node_id }} ({{ $labels.instance }}) refuses calls of clients: {{ $labels.reason }}"
-          runbook_url: https://github.com/gossip-grpc/gossip-grpc/blob/main/docs/operations.md#gossipclientsrefused
+          runbook_url: https://github.com/gossip-grpc/gossip-grpc/blob/main/docs/alerts.md#gossipclientsrefused
       - alert: GossipServiceUnhealthy
         expr: gossip_instance_unhealthy == 1
         for: 5m
         labels: {severity: warning}
         annotations:
           summary: "{{ $labels.service }} at {{ $labels.address }} is unhealthy"
-          runbook_url: https://github.com/gossip-grpc/gossip-grpc/blob/main/docs/operations.md#gossipserviceunhealthy
+          runbook_url: https://github.com/gossip-grpc/gossip-grpc/blob/main/docs/alerts.md#gossipserviceunhealthy
       - alert: GossipFileRefused
         expr: gossip_file_refused * on (job, instance) group_left (node_id) gossip_node_info == 1
         for: 1m
@@ -114,7 +114,7 @@ groups:
           summary: >-
             {{ $labels.node_id }} ({{ $labels.instance }}) goes on with what was there before, for {{ $labels.file }} has a
             mistake
-          runbook_url: https://github.com/gossip-grpc/gossip-grpc/blob/main/docs/operations.md#gossipfilerefused
+          runbook_url: https://github.com/gossip-grpc/gossip-grpc/blob/main/docs/alerts.md#gossipfilerefused
       - alert: GossipSettingsDiffer
         expr: >-
           gossip_setting * on (job, instance) group_left (node_id, cluster) gossip_node_info
@@ -127,14 +127,14 @@ groups:
           summary: >-
             {{ $labels.setting }} is {{ $value }} at {{ $labels.node_id }} ({{ $labels.instance }}), and not what most nodes
             of {{ $labels.cluster }} have
-          runbook_url: https://github.com/gossip-grpc/gossip-grpc/blob/main/docs/operations.md#gossipsettingsdiffer
+          runbook_url: https://github.com/gossip-grpc/gossip-grpc/blob/main/docs/alerts.md#gossipsettingsdiffer
       - alert: GossipDiskFailing
         expr: gossip_disk_failing * on (job, instance) group_left (node_id) gossip_node_info == 1
         for: 1m
         labels: {severity: critical}
         annotations:
           summary: "{{ $labels.node_id }} ({{ $labels.instance }}) cannot write to its disk, and refuses writes"
-          runbook_url: https://github.com/gossip-grpc/gossip-grpc/blob/main/docs/operations.md#gossipdiskfailing
+          runbook_url: https://github.com/gossip-grpc/gossip-grpc/blob/main/docs/alerts.md#gossipdiskfailing
       - alert: GossipDiskSlow
         expr: >-
           rate(gossip_disk_commit_seconds_sum[5m]) / rate(gossip_disk_commit_seconds_count[5m])
@@ -144,7 +144,7 @@ groups:
         annotations:
           summary: >-
             the disk of {{ $labels.node_id }} ({{ $labels.instance }}) takes {{ $value | humanizeDuration }} for a commit
-          runbook_url: https://github.com/gossip-grpc/gossip-grpc/blob/main/docs/operations.md#gossipdiskslow
+          runbook_url: https://github.com/gossip-grpc/gossip-grpc/blob/main/docs/alerts.md#gossipdiskslow
       - alert: GossipRecordsNearLimit
         expr: >-
           sum by (job, instance) (gossip_records) / on (job, instance) gossip_records_limit
@@ -154,7 +154,7 @@ groups:
         annotations:
           summary: >-
             {{ $labels.node_id }} ({{ $labels.instance }}) holds {{ $value | humanizePercentage }} of the records that it may
-          runbook_url: https://github.com/gossip-grpc/gossip-grpc/blob/main/docs/operations.md#gossiprecordsnearlimit
+          runbook_url: https://github.com/gossip-grpc/gossip-grpc/blob/main/docs/alerts.md#gossiprecordsnearlimit
       - alert: GossipEventLoopLate
         # Again and again: a single long pause raises the average too, and is over.
         expr: >-
@@ -167,14 +167,14 @@ groups:
         annotations:
           summary: >-
             {{ $labels.node_id }} ({{ $labels.instance }}) comes {{ $value | humanizeDuration }} late to what it has to do
-          runbook_url: https://github.com/gossip-grpc/gossip-grpc/blob/main/docs/operations.md#gossipeventlooplate
+          runbook_url: https://github.com/gossip-grpc/gossip-grpc/blob/main/docs/alerts.md#gossipeventlooplate
       - alert: GossipWorkFails
         expr: increase(gossip_work_failures_total[15m]) * on (job, instance) group_left (node_id) gossip_node_info > 0
         labels: {severity: warning}
         annotations:
           summary: >-
             an unexpected error has interrupted {{ $labels.work }} at {{ $labels.node_id }} ({{ $labels.instance }})
-          runbook_url: https://github.com/gossip-grpc/gossip-grpc/blob/main/docs/operations.md#gossipworkfails
+          runbook_url: https://github.com/gossip-grpc/gossip-grpc/blob/main/docs/alerts.md#gossipworkfails
       - alert: GossipClocksDiffer
         # All monitors of a member say so. If only one does, its own clock is wrong.
         expr: >-
@@ -186,7 +186,7 @@ groups:
           summary: >-
             the clock of {{ $labels.member }}{{ range printf "gossip_node_info{job='%s', node_id='%s'}" $labels.job
             $labels.member | query }} ({{ .Labels.instance }}){{ end }} differs from others by {{ $value | humanizeDuration }}
-          runbook_url: https://github.com/gossip-grpc/gossip-grpc/blob/main/docs/operations.md#gossipclocksdiffer
+          runbook_url: https://github.com/gossip-grpc/gossip-grpc/blob/main/docs/alerts.md#gossipclocksdiffer
       - alert: GossipCertificateExpires
         # Certificates of a cluster key last a week and are renewed daily.
         expr: >-
@@ -197,7 +197,7 @@ groups:
           summary: >-
             the certificate for {{ $labels.listener }}s of {{ $labels.node_id }} ({{ $labels.instance }})
             {{ if gt $value 0.0 }}expires in {{ $value | humanizeDuration }}{{ else }}has expired{{ end }}
-          runbook_url: https://github.com/gossip-grpc/gossip-grpc/blob/main/docs/operations.md#gossipcertificateexpires
+          runbook_url: https://github.com/gossip-grpc/gossip-grpc/blob/main/docs/alerts.md#gossipcertificateexpires
       - alert: GossipCertificateExpires
         expr: >-
           (gossip_certificate_expiry_timestamp_seconds - time())
