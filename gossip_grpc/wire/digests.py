@@ -7,11 +7,12 @@ from __future__ import annotations
 
 from collections.abc import Iterable, Iterator
 from functools import lru_cache
+from typing import Any
 
 from gossip_grpc.core.limits import is_name
 from gossip_grpc.core.state.causality import Coverage, Ranges
 from gossip_grpc.core.state.digests import Chunk, Delta, Digest, layers
-from gossip_grpc.core.state.records import Origin
+from gossip_grpc.core.state.records import Dot, Origin
 from gossip_grpc.errors import RemoteError, UnreadableDigestError
 from gossip_grpc.gen.gossip.v1 import common_pb2, peer_pb2
 from gossip_grpc.wire.common import decode_origin, encode_origin, malformed
@@ -34,6 +35,9 @@ _DIGEST_MEMO = 16_384
 
 _FEW_RANGES, _SHORT_ENTRY = 16, 512
 """Of an origin, ranges and bytes up to which it is kept; those of a whole memo take 10 MB or so."""
+
+_OLDEST = 2**32 - 1
+"""The greatest age that fits into its field."""
 
 _Spans = tuple[tuple[int, int], ...]
 _Known = tuple[Origin, int, _Spans, int, int, _Spans]
@@ -223,6 +227,9 @@ def encode_delta(delta: Delta, chunk_bytes: int) -> Iterator[peer_pb2.Delta]:
     for records, superseded in parts:
         for chunk in encode_records(records, chunk_bytes):
             chunk.superseded = superseded
+            kept = map(delta.tombstones.get, _deletable(chunk))
+            if any(ages := [max(int(snapshot.made_at - entry[1]), 0) if entry else 0 for entry in kept]):
+                chunk.tombstone_ages.extend([min(age, _OLDEST) for age in ages])
             if last is first:
                 chunk.header.CopyFrom(header)
             else:
@@ -247,4 +254,17 @@ def decode_delta(message: peer_pb2.Delta, path: str = "delta") -> Chunk:
             clock=sent.clock,
             held=decode_digest(sent.held, f"{path}.header.held").coverage if sent.HasField("held") else None,
         )
-    return Chunk(header, snapshot, decode_records(message, path), message.superseded, message.complete)
+    chunk = Chunk(header, snapshot, decode_records(message, path), message.superseded, message.complete)
+    if ages := list(message.tombstone_ages):
+        dots = _deletable(message)
+        if len(ages) != len(dots):
+            raise malformed(f"{path}.tombstone_ages", f"empty, or {len(dots)} long", f"{len(ages)} long")
+        chunk.ages = dict(zip(dots, ages, strict=True))
+    return chunk
+
+
+def _deletable(chunk: peer_pb2.Delta) -> list[Dot]:
+    """The records of a chunk that may be tombstones."""
+    records: list[Any] = [*chunk.registers, *chunk.leases, *chunk.set_elements]
+    origins = [Origin(origin.node_id, origin.generation) for origin in chunk.origins] if records else []
+    return [Dot(origins[record.origin], record.sequence) for record in records]

@@ -170,6 +170,7 @@ class Membership:
         self._deadline = _NEVER
         self._void: dict[tuple[str, str], float] = {}
         """When accusations that count for nothing were first seen to do so, by target and accuser."""
+        self._has_joined = False
         self.own_address = address
         """Where peers reach this node."""
         self._contacts: dict[str, Contact] = {}
@@ -406,14 +407,17 @@ class Membership:
     def outdated(self, now: float, reap_after: float) -> list[tuple[str, str]]:
         """Accusations, by target and accuser, that have counted for nothing for longer than `reap_after`.
 
-        And the oldest of those of nobody that is known, beyond `MAX_STRANGERS`.
+        And the oldest of those of nobody that is known, beyond `MAX_STRANGERS`. Those that a node finds when it starts
+        count from when they were made: nodes that restart daily would hand them on for ever.
         """
+        is_first, self._has_joined = not self._has_joined, self.own() is not None
         void: dict[tuple[str, str], float] = {}
         for name in self._store.accused():
             valid = self.accusations(name)
-            for accuser in self._store.accusations(name):
+            for accuser, accusation in self._store.accusations(name).items():
                 if accuser not in valid:
-                    void[name, accuser] = self._void.get((name, accuser), now)
+                    made = accusation_of(accusation).at - self._store.wall_offset
+                    void[name, accuser] = self._void.get((name, accuser), min(made, now) if is_first else now)
         self._void = void
         strange = [slot for slot in void if slot[0] not in self._records]
         surplus = sorted(strange, key=void.__getitem__)[: max(len(strange) - MAX_STRANGERS, 0)]

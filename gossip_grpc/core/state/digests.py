@@ -14,14 +14,14 @@ Equal coverage with unequal fingerprints is the backstop's case: both sides exch
 
 from __future__ import annotations
 
-from collections.abc import Collection, Hashable, Iterable
+from collections.abc import Collection, Hashable, Iterable, Mapping
 from dataclasses import dataclass, field
 from enum import StrEnum
 
 from xxhash import xxh3_64_intdigest
 
 from gossip_grpc.core.state.causality import Coverage
-from gossip_grpc.core.state.records import Kind, Origin, Record
+from gossip_grpc.core.state.records import Dot, Kind, Origin, Record
 
 
 class Strategy(StrEnum):
@@ -86,6 +86,7 @@ class Delta:
         clock: the sender's Lamport clock then. It is at least that of every write covered, also of those purged since.
         held: of a full delta, the dots of all user records that the sender holds; then those that `base` covers are not
             among `records`. None where that would take too much: then all are.
+        tombstones: the sender's, each with the time since which it is kept.
     """
 
     base: Digest
@@ -96,6 +97,7 @@ class Delta:
     superseded: list[Record] = field(default_factory=list)
     clock: int = 0
     held: Coverage | None = None
+    tombstones: Mapping[Dot, tuple[Record, float]] = field(default_factory=dict, compare=False)
 
 
 @dataclass(slots=True)
@@ -108,6 +110,7 @@ class Chunk:
         records: the next ones of the delta.
         superseded: whether these have lost their slots.
         complete: whether it is the last one.
+        ages: seconds for which the sender has kept the tombstones among the records.
     """
 
     header: Delta | None = None
@@ -115,6 +118,7 @@ class Chunk:
     records: list[Record] = field(default_factory=list)
     superseded: bool = False
     complete: bool = False
+    ages: dict[Dot, int] = field(default_factory=dict)
 
 
 @dataclass(frozen=True, slots=True)

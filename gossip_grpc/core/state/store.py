@@ -108,6 +108,7 @@ class Store:
         self.news_purged = float("-inf")
         self.run = 0
         self._live = 0  # leases that are over among them
+        self._inherited_at = float("-inf")  # a tombstone may have come as late as this, however old it is
         self._logs = OriginLogs()
         self._superseded = Superseded(origin, changes.add)
         self._slots: dict[Kind, dict[Any, Record]] = {kind: {} for kind in Kind}
@@ -315,6 +316,20 @@ class Store:
                 fresh.append(record)
         return fresh
 
+    def inherit_ages(self, ages: Mapping[Dot, int]) -> None:
+        """Count the seconds for which a peer has kept tombstones.
+
+        Otherwise nodes that all restart without a disk within the retention would hand them on for ever.
+        """
+        tombstones = self._superseded.tombstones
+        for dot, age in ages.items():
+            record, since = tombstones.get(dot, (None, 0.0))
+            if record is not None and self.now - age < since:
+                tombstones.drop(dot)
+                tombstones.keep(record, self.now - age)
+                self.changes.add(record)
+                self._inherited_at = self.now
+
     def complete(self, header: Delta, received: Coverage | None = None) -> int:
         """End a complete delta: take over what the sender covered. Returns the number of records dropped.
 
@@ -402,7 +417,7 @@ class Store:
             else:
                 kept.release(record)
             tombstones.drop(dot)
-            self.news_purged = max(self.news_purged, since)
+            self.news_purged = max(self.news_purged, since, self._inherited_at)
             self._raise_floor(record.origin, record.sequence)
             purged += 1
         patience = retention + max(retention, MIN_ASKING)
@@ -448,6 +463,7 @@ class Store:
             superseded=self._superseded.logs.missing(coverage),
             clock=self.clock.time,
             held=held,
+            tombstones=self._superseded.tombstones,
         )
 
     # For a disk

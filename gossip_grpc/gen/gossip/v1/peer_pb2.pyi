@@ -301,6 +301,7 @@ class Delta(google.protobuf.message.Message):
     COUNTER_RECEIPTS_FIELD_NUMBER: builtins.int
     COUNTER_VOIDS_FIELD_NUMBER: builtins.int
     SNAPSHOT_FIELD_NUMBER: builtins.int
+    TOMBSTONE_AGES_FIELD_NUMBER: builtins.int
     complete: builtins.bool
     """Set in the last chunk of a complete delta. A delta that ends without it was cut off."""
     superseded: builtins.bool
@@ -365,6 +366,12 @@ class Delta(google.protobuf.message.Message):
     def snapshot(self) -> global___Digest:
         """More of the header's `snapshot`, where that names more origins than fit in one message."""
 
+    @property
+    def tombstone_ages(self) -> google.protobuf.internal.containers.RepeatedScalarFieldContainer[builtins.int]:
+        """In a complete delta: whole seconds for which the sender has kept each record as a tombstone, or 0. One entry for
+        each of `registers`, `leases` and `set_elements`, in that order; empty if all would be 0.
+        """
+
     def __init__(
         self,
         *,
@@ -384,9 +391,10 @@ class Delta(google.protobuf.message.Message):
         counter_receipts: collections.abc.Iterable[global___CounterReceiptRecord] | None = ...,
         counter_voids: collections.abc.Iterable[global___CounterVoidRecord] | None = ...,
         snapshot: global___Digest | None = ...,
+        tombstone_ages: collections.abc.Iterable[builtins.int] | None = ...,
     ) -> None: ...
     def HasField(self, field_name: typing.Literal["columns", b"columns", "header", b"header", "snapshot", b"snapshot"]) -> builtins.bool: ...
-    def ClearField(self, field_name: typing.Literal["accusations", b"accusations", "columns", b"columns", "complete", b"complete", "counter_receipts", b"counter_receipts", "counter_resets", b"counter_resets", "counter_shares", b"counter_shares", "counter_voids", b"counter_voids", "events", b"events", "header", b"header", "leases", b"leases", "members", b"members", "origins", b"origins", "registers", b"registers", "set_elements", b"set_elements", "snapshot", b"snapshot", "superseded", b"superseded"]) -> None: ...
+    def ClearField(self, field_name: typing.Literal["accusations", b"accusations", "columns", b"columns", "complete", b"complete", "counter_receipts", b"counter_receipts", "counter_resets", b"counter_resets", "counter_shares", b"counter_shares", "counter_voids", b"counter_voids", "events", b"events", "header", b"header", "leases", b"leases", "members", b"members", "origins", b"origins", "registers", b"registers", "set_elements", b"set_elements", "snapshot", b"snapshot", "superseded", b"superseded", "tombstone_ages", b"tombstone_ages"]) -> None: ...
 
 global___Delta = Delta
 
