@@ -124,6 +124,8 @@ class Round:
         sent: our coverage when the comparison was asked for.
         theirs: what the peer answered, if it did not agree.
         joins: whether the peer joins.
+        begun: when.
+        timeout: seconds that the peer may take for each later message, if it was slow to answer the first.
     """
 
     peer: Peer
@@ -132,6 +134,8 @@ class Round:
     sent: Coverage
     theirs: Digest | None = None
     joins: bool = False
+    begun: float = 0.0
+    timeout: float | None = None
 
 
 @dataclass(slots=True, eq=False)
@@ -142,7 +146,7 @@ class Call:
         peer: whom to call.
         request: with what.
         round: the round of anti-entropy that it is part of; None for others.
-        timeout: seconds that the peer may take; None for the driver's default.
+        timeout: seconds that the peer may take for each message; None for the driver's default.
     """
 
     peer: Peer

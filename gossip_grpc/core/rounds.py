@@ -10,7 +10,8 @@ from __future__ import annotations
 import random
 from collections.abc import Callable
 
-from gossip_grpc.core.failure_detection import FailureDetection
+from gossip_grpc.core.failure_detection import PATIENCE, FailureDetection
+from gossip_grpc.core.inbound import Inbound
 from gossip_grpc.core.lifecycle import Lifecycle
 from gossip_grpc.core.members.membership import Membership, Peer
 from gossip_grpc.core.members.rings import revive
@@ -25,6 +26,16 @@ DIGEST_ROUNDS = 10
 
 MAX_ABOUT = 1_000
 """Origins whose context a node asks for at a time."""
+
+MAX_UNSHARED = 16
+"""Origins that changed last here, which the peer's digest is to name: else it could not be read if they differ."""
+
+LONGEST_WAIT = 60.0
+"""Seconds that a peer may take to answer. A path that is cut ends the call much sooner, so this is for a peer that is
+overloaded. If its callers gave up and asked again, it would only ever answer calls that nobody waits for."""
+
+SLOW = 1.25
+"""Seconds from which a peer is slow to answer, and gets more time for the rest of the round."""
 
 MAX_SPARED = 10
 """One of so many rounds is made though all neighbours agree."""
@@ -50,6 +61,7 @@ class Rounds:
         membership: its members.
         failure_detection: its watch over them, which hears whether they agree.
         lifecycle: where the node stands.
+        inbound: what it takes in.
         outbox: where it says what it wants.
         stats: where rounds are counted.
         strategy: which ways records go in a round.
@@ -67,6 +79,7 @@ class Rounds:
         membership: Membership,
         failure_detection: FailureDetection,
         lifecycle: Lifecycle,
+        inbound: Inbound,
         outbox: Outbox,
         stats: GossipStats,
         *,
@@ -80,6 +93,7 @@ class Rounds:
         self._membership = membership
         self._failure_detection = failure_detection
         self._lifecycle = lifecycle
+        self._inbound = inbound
         self._outbox = outbox
         self._stats = stats
         self._strategy = strategy
@@ -109,17 +123,17 @@ class Rounds:
         """Begin the rounds that are due: with a peer, sometimes with one that did not answer, and with seeds."""
         reachable = self._membership.reachable_peers()
         if reachable and not self._is_agreed(now):
-            self.compare_with(self._membership.peer(self._select(reachable)))
+            self.compare_with(self._membership.peer(self._select(reachable)), now)
         dead = revive(self._membership.unreachable_peers(), len(reachable), self._rng)
         if dead is not None:
-            self.compare_with(self._membership.peer(dead))
+            self.compare_with(self._membership.peer(dead), now)
         seeds = self._membership.unreached_seeds()
         if not self._lifecycle.stage.ready:
             seeds += [seed for seed in self._lifecycle.joining.unasked() if seed not in seeds]
         elif seeds:
             seeds = [self._rng.choice(seeds)]
         for seed in seeds:
-            self.compare_with(Peer(seed))
+            self.compare_with(Peer(seed), now)
 
     def _is_agreed(self, now: float) -> bool:
         """Whether a round would find nothing: the last heartbeat of each neighbour had this node's digest hash.
@@ -136,17 +150,17 @@ class Rounds:
         self.last = (now, neighbour)
         return True
 
-    def compare_with(self, peer: Peer, *, fetch: bool = False) -> None:
+    def compare_with(self, peer: Peer, now: float, *, fetch: bool = False) -> None:
         """Begin a round with a peer, if there is none; one that fetches, whatever the strategy, if that is wanted."""
-        if peer.address in self.underway:
+        if peer.address in self.underway or self._inbound.is_busy:
             return
         both_ways = fetch or not self._lifecycle.stage.ready
         strategy = Strategy.PUSH_PULL if both_ways else self._strategy
-        current = Round(peer, strategy.fetches, strategy.sends, self.digest().coverage)
+        current = Round(peer, strategy.fetches, strategy.sends, self.digest().coverage, begun=now)
         self.underway[peer.address] = current
         self._begun += 1
         self._stats.rounds += 1
-        self._outbox.add(Call(peer, self._comparison(strategy), current))
+        self._outbox.add(Call(peer, self._comparison(strategy), current, LONGEST_WAIT))
 
     def fetch_missing(self, missing: Session, now: float) -> None:
         """Compare with who wrote what a session waits for; if that node cannot be reached, with another one."""
@@ -162,7 +176,7 @@ class Rounds:
             name = peers[self._asked_others % len(peers)]
         if now - self._asked.get(name, -ASK_AGAIN) >= ASK_AGAIN:
             self._asked[name] = now
-            self.compare_with(membership.peer(name), fetch=True)
+            self.compare_with(membership.peer(name), now, fetch=True)
 
     def forget_missing(self) -> None:
         """No session waits any more."""
@@ -173,7 +187,7 @@ class Rounds:
             # A hash would only say that both agree; the peer's causal context is in its digest.
             return PullRequest(about=sorted(self._store.unsettled)[:MAX_ABOUT])
         if strategy.fetches:
-            return PullRequest(digest_hash=self.digest_hash())
+            return PullRequest(digest_hash=self.digest_hash(), about=self._store.coverage.unshared(MAX_UNSHARED))
         return PushRequest(digest_hash=self.digest_hash())
 
     # Going on
@@ -183,13 +197,17 @@ class Rounds:
         if sender == self._store.origin:  # a seed's name led back to us
             self.drop(current)
             return
+        took = now - current.begun
+        self._failure_detection.note_delay(sender.node_id, took, now)
+        if took > SLOW:
+            current.timeout = min(PATIENCE * took, LONGEST_WAIT)
         current.joins = reply.joins or not sender.generation
         if not current.joins:
             self._lifecycle.joining.met()
         if reply.forgotten:
             self._lifecycle.come_back(now)
         theirs = reply.digest
-        if theirs is None:
+        if theirs is None or self._inbound.is_busy:
             if reply.agreed:
                 self._stats.rounds_agreed += 1
                 self.agreed(sender, current.sent)
@@ -283,4 +301,5 @@ class Rounds:
         if call is None:
             self.end(current, current.peer.node_id or current.peer.address, now)
         else:
+            call.timeout = current.timeout
             self._outbox.add(call)

@@ -24,14 +24,14 @@ from gossip_grpc.background import Background, is_cancelled
 from gossip_grpc.config import addresses
 from gossip_grpc.core.engine import Engine
 from gossip_grpc.core.members.membership import MemberChange, Peer
-from gossip_grpc.core.messages import Call, Heartbeat, Notice, ProbeRequest, PushRequest, Renewed
+from gossip_grpc.core.messages import Call, Heartbeat, Notice, ProbeRequest, PullRequest, PushRequest, Renewed
 from gossip_grpc.core.state.members import member_of
 from gossip_grpc.core.state.records import Record
 from gossip_grpc.errors import ProtocolError, Reason
 from gossip_grpc.logs import Repeats, get_logger
-from gossip_grpc.peers.channels import PROBE, Channels
+from gossip_grpc.peers.channels import PROBE, PUSH, Channels
 from gossip_grpc.peers.links import Close, Dial, Refused, Write
-from gossip_grpc.peers.protocol import FETCH_TIMEOUT, FOREIGN, Exchange, Fetch, Output, PeerProtocol, Probe
+from gossip_grpc.peers.protocol import FOREIGN, Exchange, Output, PeerProtocol, Probe
 from gossip_grpc.peers.routes import look_up, speaks_tls
 from gossip_grpc.peers.stamps import Spans, Stamps
 from gossip_grpc.peers.streams import Streams
@@ -129,7 +129,7 @@ class Driver:
         self._stopped = False
         self._will_act = False
         self._outcome = asyncio.Event()
-        self._channels = Channels(engine.stats, CALL_TIMEOUT, background, certificates)
+        self._channels = Channels(engine.stats, background, certificates)
         self.stamps = Stamps(engine.store.coverage.covers, spans)
         self.protocol = PeerProtocol(engine, cluster=cluster, stamps=self.stamps.of)
         self.streams = Streams(self.protocol, self.step, self.complain, background, certificates, self.stamps)
@@ -411,19 +411,13 @@ class Driver:
             if isinstance(call.request, PushRequest):  # a pull shows none of this node's writes
                 self._record()  # a write of this turn of the loop counts, too
                 await self._storage.own_saved(patience=None)
-        address = call.peer.address
-        if isinstance(call.request, PushRequest):
-            while (raw := exchange.request()) is not None:
-                exchange.response(await self._channels.push(address, raw), self.now())
-        elif isinstance(call.request, ProbeRequest):
-            timeout = call.timeout or CALL_TIMEOUT
-            raw = await self._channels.sign(PROBE, address, exchange.request() or b"", timeout=timeout)
-            exchange.response(raw, self.now())
-        else:
-            # A large delta may take long, as long as it does not go silent.
-            timeout = FETCH_TIMEOUT if isinstance(exchange, Fetch) else CALL_TIMEOUT
-            message = exchange.request() or b""
-            async with contextlib.aclosing(self._channels.pull(address, message, timeout=timeout)) as responses:
+        address, patience = call.peer.address, call.timeout or CALL_TIMEOUT
+        while (request := exchange.request()) is not None:
+            if not isinstance(call.request, PullRequest):
+                method = PUSH if isinstance(call.request, PushRequest) else PROBE
+                exchange.response(await self._channels.ask(method, address, request, patience), self.now())
+                continue
+            async with contextlib.aclosing(self._channels.pull(address, request, patience)) as responses:
                 async for raw in responses:
                     self.step(partial(exchange.response, raw))  # a chunk is merged at once
                     if exchange.done:
@@ -433,12 +427,8 @@ class Driver:
 
     async def probe(self, exchange: Probe) -> bool:
         """Carry out a probe for somebody else; returns whether the target was reached."""
-        call = exchange.call
-        timeout = call.timeout or CALL_TIMEOUT
         try:
-            raw = await self._channels.sign(PROBE, call.peer.address, exchange.request() or b"", timeout=timeout)
-            exchange.response(raw, self.now())
-            exchange.end(self.now())
+            await self._exchange(exchange)
         except (grpc.aio.AioRpcError, TimeoutError, ProtocolError, DecodeError):
             return False
         return exchange.reached

@@ -56,111 +56,70 @@ FETCH_TIMEOUT = 600.0
 
 
 class Exchange:
-    """One call to a peer, as the caller sees it: its requests in order, and what each answer does."""
+    """One call to a peer, as the caller sees it: its requests in order, and what each answer does.
 
-    __slots__ = ("_protocol", "call", "done")
+    Attributes:
+        done: whether the answer is complete; what else comes need not be read.
+    """
 
-    def __init__(self, protocol: PeerProtocol, call: Call) -> None:
+    def __init__(self, protocol: PeerProtocol, call: Call, bodies: Iterable[bytes]) -> None:
         self.call = call
         self.done = False
-        """Whether the answer is complete; what else comes need not be read."""
         self._protocol = protocol
+        self._bodies = iter(bodies)
+        self._raw: bytes | None = None
 
     def request(self) -> bytes | None:
         """The next request, to be sent when the one before was answered; None if there is no further one."""
-        raise NotImplementedError
+        body = next(self._bodies, None)
+        return None if body is None else self._protocol.head + body
 
-    def response(self, raw: bytes, now: float) -> None:
+    def response(self, raw: bytes, now: float) -> None:  # noqa: ARG002  a fetch needs it
         """The peer has sent a message. Only chunks of a fetch are merged at once; what others say waits for `end`."""
-        raise NotImplementedError
+        if not self.done:
+            self._raw, self.done = raw, True
 
     def end(self, now: float) -> None:
         """The peer has sent all its messages: the outcome for the engine."""
         raise NotImplementedError
 
+    def _answer(self, to: str) -> bytes:
+        if self._raw is None:
+            raise ProtocolError(f"the peer answered {to} with nothing")
+        return self._raw
+
 
 class _Push(Exchange):
     """Records or a delta: one request after the other, each with one answer."""
 
-    __slots__ = ("_answer", "_fresh", "_rest")
+    def response(self, raw: bytes, now: float) -> None:  # noqa: ARG002  like all exchanges
+        self._raw = raw
 
-    def __init__(self, protocol: PeerProtocol, call: Call, request: PushRequest) -> None:
-        self.call = call
-        self.done = False
-        self._protocol = protocol
-        whole = request.digest_hash is not None and protocol.wants_whole(call)
-        self._rest = iter(protocol.push_bodies(request, whole=whole))
-        self._answer: tuple[Origin, str, PushReply] | None = None
-        self._fresh = 0
-
-    def request(self) -> bytes | None:
-        body = next(self._rest, None)
-        return None if body is None else self._protocol.head + body
-
-    def response(self, raw: bytes, now: float) -> None:  # noqa: ARG002 - like all exchanges
-        answer = peer_pb2.PushResponse.FromString(raw)
+    def end(self, now: float) -> None:
+        answer = peer_pb2.PushResponse.FromString(self._answer("a push"))
         origin, address = self._protocol.speaker(answer.sender)
         digest = self._protocol.read_digest(answer)
-        self._fresh += answer.fresh
-        self._answer = (
-            origin,
-            address,
-            PushReply(self._fresh, answer.agreed, digest, answer.forgotten, answer.purged_up_to, answer.joining),
-        )
-
-    def end(self, now: float) -> None:
-        if self._answer is None:
-            raise ProtocolError("the peer answered a push with nothing")
-        self._protocol.engine.on_push_reply(self.call, *self._answer, now)
+        reply = PushReply(answer.fresh, answer.agreed, digest, answer.forgotten, answer.purged_up_to, answer.joining)
+        self._protocol.engine.on_push_reply(self.call, origin, address, reply, now)
 
 
-class _Pull(Exchange):
-    """What all but pushes share: one request, and one message or a stream of them as the answer."""
-
-    __slots__ = ("_body",)
-
-    def __init__(self, protocol: PeerProtocol, call: Call, body: bytes) -> None:
-        super().__init__(protocol, call)
-        self._body: bytes | None = body
-
-    def request(self) -> bytes | None:
-        body, self._body = self._body, None
-        return None if body is None else self._protocol.head + body
-
-
-class _Compare(_Pull):
+class _Compare(Exchange):
     """A comparison: the answer is one message."""
 
-    __slots__ = ("_answer",)
-
-    def __init__(self, protocol: PeerProtocol, call: Call, request: PullRequest) -> None:
-        body = peer_pb2.PullRequest(digest_hash=request.digest_hash, whole=protocol.wants_whole(call))
-        body.about.extend([common.encode_origin(origin) for origin in request.about])
-        super().__init__(protocol, call, body.SerializeToString())
-        self._answer: tuple[Origin, str, PullReply] | None = None
-
-    def response(self, raw: bytes, now: float) -> None:  # noqa: ARG002 - like all exchanges
-        if not self.done:
-            self.done = True
-            self._answer = self._protocol.read_comparison(raw)
-
     def end(self, now: float) -> None:
-        if self._answer is None:
-            raise ProtocolError("the peer answered a comparison with nothing")
-        self._protocol.engine.on_pull_reply(self.call, *self._answer, now)
+        answer = self._protocol.read_comparison(self._answer("a comparison"))
+        self._protocol.engine.on_pull_reply(self.call, *answer, now)
 
 
-class Fetch(_Pull):
+class Fetch(Exchange):
     """A fetch: the answer is a delta in chunks, and may take long."""
-
-    __slots__ = ("_begun", "_complete", "_digest")
 
     def __init__(self, protocol: PeerProtocol, call: Call, digest: Digest, *, repair: bool) -> None:
         # What the peer named is named here, too: of the others both cover the same.
         theirs = (call.round.theirs if call.round is not None else None) or Digest()
         said = digests.encode_digest(digest, also=theirs.named, whole=theirs.whole)
         body = peer_pb2.PullRequest(digest=said, repair=repair)
-        super().__init__(protocol, call, body.SerializeToString())
+        super().__init__(protocol, call, [body.SerializeToString()])
         self._begun = self._complete = False
         self._digest = digest
 
@@ -192,7 +151,7 @@ class Fetch(_Pull):
         self._protocol.engine.end_delta(self.call, now)
 
 
-class Probe(_Pull):
+class Probe(Exchange):
     """A probe: one request, one answer.
 
     Attributes:
@@ -200,30 +159,21 @@ class Probe(_Pull):
         clock: what the clock of the answering node showed, in Unix seconds; 0 from an earlier version.
     """
 
-    __slots__ = ("_answer", "_relayed", "clock", "reached")
-
     def __init__(self, protocol: PeerProtocol, call: Call, request: ProbeRequest, *, relayed: bool = False) -> None:
         body = peer_pb2.ProbeRequest(
             target_node_id=request.target.node_id, target_generation=request.target.generation, relay=request.relay
         )
-        super().__init__(protocol, call, body.SerializeToString())
+        super().__init__(protocol, call, [body.SerializeToString()])
         self.reached = False
         self.clock = 0.0
-        self._answer: peer_pb2.ProbeResponse | None = None
         self._relayed = relayed
-
-    def response(self, raw: bytes, now: float) -> None:  # noqa: ARG002 - like all exchanges
-        """The answer has come."""
-        self._answer = peer_pb2.ProbeResponse.FromString(raw)
-        self.done = True
 
     def end(self, now: float) -> None:
         """The outcome; of a probe for somebody else it is left in `reached`, and is nothing to this node's engine."""
-        if self._answer is None:
-            raise ProtocolError("the peer answered a probe with nothing")
-        origin, address = self._protocol.speaker(self._answer.sender)
-        self.reached = self._answer.reached
-        self.clock = self._answer.unix_microseconds / 1e6
+        answer = peer_pb2.ProbeResponse.FromString(self._answer("a probe"))
+        origin, address = self._protocol.speaker(answer.sender)
+        self.reached = answer.reached
+        self.clock = answer.unix_microseconds / 1e6
         if not self._relayed:
             self._protocol.engine.on_probe_reply(self.call, origin, address, ProbeReply(self.reached), now)
 
@@ -257,7 +207,7 @@ class PeerProtocol:
         engine: Engine,
         *,
         cluster: str,
-        stamps: Callable[[Collection[Record]], Iterable[wire.Stamp]] | None = None,
+        stamps: StampsOf | None = None,
     ) -> None:
         self.engine = engine
         self.cluster = cluster
@@ -326,11 +276,14 @@ class PeerProtocol:
         """The messages of a call."""
         request = call.request
         if isinstance(request, PushRequest):
-            return _Push(self, call, request)
+            whole = request.digest_hash is not None and self._wants_whole(call)
+            return _Push(self, call, self._push_bodies(request, whole=whole))
         if isinstance(request, ProbeRequest):
             return Probe(self, call, request)
         if request.digest is None:
-            return _Compare(self, call, request)
+            about = map(common.encode_origin, request.about)
+            body = peer_pb2.PullRequest(digest_hash=request.digest_hash, whole=self._wants_whole(call), about=about)
+            return _Compare(self, call, [body.SerializeToString()])
         return Fetch(self, call, request.digest, repair=request.repair)
 
     def failed(
@@ -347,14 +300,14 @@ class PeerProtocol:
             self._unread.add(call.peer.address)
         self.engine.on_failure(call, error, now, answered=answered and not foreign)
 
-    def wants_whole(self, call: Call) -> bool:
+    def _wants_whole(self, call: Call) -> bool:
         """Whether the digest that answers a call is to name everything. Each call asks for it once."""
         if call.peer.address not in self._unread:
             return False
         self._unread.remove(call.peer.address)
         return True
 
-    def push_bodies(self, request: PushRequest, *, whole: bool = False) -> Iterable[bytes]:
+    def _push_bodies(self, request: PushRequest, *, whole: bool = False) -> Iterable[bytes]:
         """The requests of a push, their sender aside; the answer is to hold a `whole` digest, if any."""
         chunk_bytes = self.engine.settings.limits.chunk_bytes
         transfer, joining = 0, not self.engine.ready  # when the delta was made, and not when its last part is sent
@@ -379,6 +332,8 @@ class PeerProtocol:
         """The answer of a comparison, after who sent it and where that one is reached."""
         answer = peer_pb2.PullResponse.FromString(raw)
         origin, address = self.speaker(answer.sender)
+        if answer.digest.origins and self.engine.store.coverage.is_empty:
+            answer.digest.ClearField("others_hash")  # a newcomer lacks all, and needs no list of that
         digest = self.read_digest(answer)
         reply = PullReply(answer.agreed, digest, None, answer.forgotten, answer.purged_up_to, answer.joining)
         return origin, address, reply

@@ -21,8 +21,8 @@ from gossip_grpc.wire.records import decode_records, encode_records
 MAX_MESSAGE_BYTES = 4 << 20
 """Largest message sent or taken."""
 
-MAX_ENTRIES_A_CHUNK = 5_000
-"""Origins of a delta's snapshot in one message: what a node reads in some 30 ms."""
+MAX_ENTRIES_A_CHUNK = 1_000
+"""Origins of a delta's snapshot in one message: what a node reads in some 10 ms."""
 
 MAX_RANGES = 20_000
 """Ranges that a digest names at most. It claims less then, and no context: the peer sends some records once more."""
@@ -30,11 +30,11 @@ MAX_RANGES = 20_000
 MAX_COLUMNS = 100_000
 """Origins that a whole digest names in columns at most: some 3 MB."""
 
-_DIGEST_MEMO = 16_384
+_DIGEST_MEMO = 4_096
 """What digests say of single origins is kept for so many: most of a digest is what it was a second before."""
 
 _FEW_RANGES, _SHORT_ENTRY = 16, 512
-"""Of an origin, ranges and bytes up to which it is kept; those of a whole memo take 10 MB or so."""
+"""Of an origin, ranges and bytes up to which it is kept; those of a whole memo take 3 MB or so."""
 
 _OLDEST = 2**32 - 1
 """The greatest age that fits into its field."""

@@ -17,7 +17,7 @@ from gossip_grpc.core.messages import Call, GossipStats
 from gossip_grpc.gen.gossip.v1 import common_pb2, peer_pb2
 from gossip_grpc.node import Node
 from gossip_grpc.peers import channels, driver
-from gossip_grpc.peers.channels import Channels
+from gossip_grpc.peers.channels import PUSH, Channels
 from gossip_grpc.wire.links import PROTOCOL
 from tests.peers.test_channels import relayed
 from tests.ports import closed_port, free_ports
@@ -108,9 +108,9 @@ async def test_a_fetch_that_goes_silent_is_given_up() -> None:
 
 
 async def test_an_address_that_nobody_calls_any_more_is_not_dialled_for_long(monkeypatch: pytest.MonkeyPatch) -> None:
-    made = Channels(GossipStats(), 180.0, Background("test"))
+    made = Channels(GossipStats(), Background("test"))
     with pytest.raises(grpc.aio.AioRpcError):
-        await made.push(closed_port(), b"")
+        await made.ask(PUSH, closed_port(), b"", 20)
     await made.close_idle()
     assert made._channels, "somebody may call again"
     monkeypatch.setattr(channels, "FAILING_SECONDS", 0.0)

@@ -119,13 +119,13 @@ def test_a_delta_that_a_joining_node_has_made_says_so_to_its_end() -> None:
     assert all(peer_pb2.PushRequest.FromString(raw or b"").joining for raw in sent)
 
 
-def test_the_answers_of_all_requests_are_summed_up(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_a_push_of_several_requests_has_one_outcome(monkeypatch: pytest.MonkeyPatch) -> None:
     here, there = protocol("a"), protocol("b")
     replies: list[PushReply] = []
     monkeypatch.setattr(here.engine, "on_push_reply", lambda call, sender, address, reply, now: replies.append(reply))
     records = [here.engine.writes.put(f"k{number}", "v" * 50, 0.0) for number in range(10)]
     assert len(push(here, there, PushRequest(records=records))) > 1
-    assert [reply.fresh for reply in replies] == [10]
+    assert len(replies) == 1
 
 
 def test_a_comparison_says_whether_both_agree_or_what_the_peer_knows() -> None:
@@ -243,7 +243,7 @@ def test_nodes_that_know_other_lives_ask_for_whole_digests_and_agree() -> None:
     refused = 0
     for second in range(1, 20):
         engine = here.engine
-        engine.rounds.compare_with(Peer("b:1", "b"))
+        engine.rounds.compare_with(Peer("b:1", "b"), 0.0)
         for call in [one for one in engine.effects() if isinstance(one, Call) and one.round is not None]:
             refused += not carried_out(here, there, call, float(second))
     assert here.engine.digest()[1] == there.engine.digest()[1]

@@ -21,9 +21,9 @@ async def test_what_is_refused_but_done_is_noticed_and_so_is_a_bug(monkeypatch: 
     mistakes = cycle([LocalError("no"), KeyError("a bug")])
 
     async def put(self: Any, request: Any, context: object) -> Any:
-        if not self._service.config.node_id.startswith("v") or request.key == "still":
+        if not self._node.config.node_id.startswith("v") or request.key == "still":
             return await right(self, request, context)  # no mutated message
-        self._service.engine.writes.put("k", "v", self._service.driver.now())
+        self._node.engine.writes.put("k", "v", self._node.driver.now())
         raise next(mistakes)
 
     monkeypatch.setattr(KeyValueServicer, "Put", put)

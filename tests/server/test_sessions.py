@@ -66,7 +66,7 @@ async def cluster(count: int = 2) -> AsyncIterator[Cluster]:
 def mute(node: Node, monkeypatch: pytest.MonkeyPatch) -> list[str]:
     """Let nobody be asked by a node; returns whom it would have asked."""
     asked: list[str] = []
-    monkeypatch.setattr(node.engine.rounds, "compare_with", lambda peer, fetch: asked.append(peer.node_id))
+    monkeypatch.setattr(node.engine.rounds, "compare_with", lambda peer, now, fetch: asked.append(peer.node_id))
     return asked
 
 
@@ -95,7 +95,7 @@ async def compare(node: Node, other: Node) -> None:
     """A round of one node with another."""
     rounds = node.engine.stats.rounds
     peer = node.engine.membership.peer(other.config.node_id)
-    node.driver.step(lambda _: node.engine.rounds.compare_with(peer))
+    node.driver.step(lambda now: node.engine.rounds.compare_with(peer, now))
     assert node.engine.stats.rounds > rounds
     await until(lambda: not node.engine.rounds.underway)
 

@@ -31,6 +31,8 @@ from __future__ import annotations
 
 from bisect import bisect_right
 from collections.abc import Iterable, Iterator, Sequence
+from itertools import islice
+from operator import attrgetter
 from typing import NamedTuple
 
 from xxhash import xxh3_64_intdigest
@@ -106,15 +108,30 @@ class Coverage:
 
     def replaced(self, part: Coverage, origins: Iterable[Origin]) -> Coverage:
         """A copy that covers of some origins what `part` does."""
-        vector, above, lost = dict(self._vector), dict(self._above), dict(self._lost)
+        copy = self.copy()
+        copy.replace(part, origins)
+        return copy
+
+    def replace(self, part: Coverage, origins: Iterable[Origin]) -> None:
+        """Cover of some origins what `part` does."""
         for origin in origins:
-            vector.pop(origin, None)
-            above.pop(origin, None)
-            lost.pop(origin, None)
-        vector.update(part._vector)
-        above.update(part._above)
-        lost.update(part._lost)
-        return Coverage(vector, _copy(above), _copy(lost))
+            self._vector.pop(origin, None)
+            self._above.pop(origin, None)
+            self._lost.pop(origin, None)
+        self._vector.update(part._vector)
+        self._above.update(_copy(part._above))
+        self._lost.update(_copy(part._lost))
+        self._sum = None
+
+    @property
+    def is_empty(self) -> bool:
+        """Whether nothing is covered."""
+        return not self._vector and not self._above
+
+    def unshared(self, most: int) -> list[Origin]:
+        """The origins that changed very last, if digests do not name all: a peer may not know of that yet."""
+        self.hash()
+        return list(islice(reversed(self._recent), most)) if len(self._vector) > self.most_recent else []
 
     def broken(self) -> set[Origin]:
         """The origins that are not covered up to their sequence alone: with ranges above it, or with lost writes."""
@@ -205,7 +222,7 @@ class Coverage:
     def merge(self, other: Coverage) -> set[Origin]:
         """Take the union with another coverage, in one pass over the ranges of both; returns whose part changed."""
         changed = set()
-        for origin in other.origins():
+        for origin in self.differing(other):
             ranges = other._above.get(origin, [])
             sequence = other._vector.get(origin, 0)
             if self._includes(origin, sequence, ranges):
@@ -276,6 +293,9 @@ class Coverage:
     def _remember(self, changed: set[Origin]) -> None:
         """These origins are those that changed last."""
         recent = self._recent
+        if len(changed) > self.most_recent:  # of very many, the youngest lives may still write
+            oldest = sorted(map(attrgetter("generation"), changed))[-self.most_recent]
+            changed = {origin for origin in changed if origin.generation >= oldest}
         for origin in sorted(changed)[-self.most_recent :]:
             recent.pop(origin, None)
             recent[origin] = None

@@ -20,11 +20,13 @@ from __future__ import annotations
 
 from bisect import bisect_right, insort
 from collections.abc import Callable, Hashable
+from itertools import islice
 
 from gossip_grpc.core.state.changes import ChangeLog, CounterUpdate
 from gossip_grpc.core.state.records import Addition, Kind, Origin, Record, Sums
 from gossip_grpc.core.state.requests import Requests
 from gossip_grpc.core.state.sorted_keys import SortedKeys
+from gossip_grpc.session_tokens import MAX_ENTRIES
 
 _SHARE, _RESET, _VOID = Kind.COUNTER_SHARE, Kind.COUNTER_RESET, Kind.COUNTER_VOID
 
@@ -190,10 +192,9 @@ class Counters:
         return self._sums(_SHARE, key, origin)
 
     def records(self, key: str) -> list[Record]:
-        """What the value reflects: shares, resets and voids of all origins."""
-        slots: list[tuple[Kind, Hashable]] = [
-            (kind, (key, origin)) for kind in (_SHARE, _RESET) for origin in self._parts.get(key, ())
-        ]
+        """What the value reflects: shares, resets and voids. Of more origins than a token names, those changed last."""
+        origins = [*islice(reversed(self._parts.get(key, {})), MAX_ENTRIES)][::-1]
+        slots: list[tuple[Kind, Hashable]] = [(kind, (key, origin)) for kind in (_SHARE, _RESET) for origin in origins]
         slots += [(_VOID, slot) for slot in self._voids.get(key, ())]
         return [record for kind, slot in slots if (record := self._held(kind, slot)) is not None]
 
@@ -234,9 +235,7 @@ class Counters:
             parts = self._parts[key] = {}
             self._values[key] = 0
             self.keys.add(key)
-        part = parts.get(origin)
-        if part is None:
-            part = parts[origin] = _Part()
+        part = parts[origin] = parts.pop(origin) if origin in parts else _Part()  # the last to change comes last
         return part
 
     def _sums(self, kind: Kind, key: str, origin: Origin) -> Sums:

@@ -47,7 +47,7 @@ class Events:
         self._arrivals: deque[tuple[float, Origin, int, Record]] = deque()  # likewise, in the order in which they came
         self._size = 0
         self._requests: dict[tuple[str, str], Record] = {}  # those told that have a request_id
-        self._repeats: list[tuple[float, Record]] = []  # with the time each would have been told
+        self._repeats: deque[tuple[float, Record]] = deque()  # with the time each would have been told
 
     def __len__(self) -> int:
         return self._size
@@ -109,11 +109,9 @@ class Events:
             self._requests.pop(_request(record), None)
             self._size -= 1
             yield record
-        old = sum(now - since >= retention for since, _ in self._repeats)
-        self._size -= old
-        for _, record in self._repeats[:old]:
-            yield record
-        del self._repeats[:old]
+        while self._repeats and now - self._repeats[0][0] >= retention:
+            self._size -= 1
+            yield self._repeats.popleft()[1]
 
     def published(self, topic: str, request_id: str) -> Record | None:
         """The event of a request, if it has been told and is kept."""

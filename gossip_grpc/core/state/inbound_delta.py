@@ -65,6 +65,7 @@ class InboundDelta:
         self.example = ""
         self._store = store
         self._received = (header.held or Coverage()) if header.full else None
+        self._dropping = iter(()) if self._received is None else store.drop_ahead(header, self._received)
 
     def extend(self, snapshot: Digest) -> None:
         """Take in more of the header's snapshot.
@@ -74,16 +75,16 @@ class InboundDelta:
         """
         self._check(self._store, snapshot)
         known = self.header.snapshot
-        known.coverage = known.coverage.replaced(snapshot.coverage, snapshot.named)
+        known.coverage.replace(snapshot.coverage, snapshot.named)
         known.floor |= snapshot.floor
         known.context |= snapshot.context
-        known.named = {*known.named, *snapshot.named}
+        known.whole = True
 
     @staticmethod
     def _check(store: Store, snapshot: Digest) -> None:
         if snapshot.coverage.highest(store.origin) > store.coverage.sequence(store.origin):
             raise _not_ours("delta.header.snapshot", "delta.header.snapshot")
-        check_writers(store, snapshot.coverage.origins() - store.coverage.origins())
+        check_writers(store, [origin for origin in snapshot.coverage.origins() if not store.coverage.highest(origin)])
 
     def merge(self, records: list[Record], now: float, *, superseded: bool = False) -> list[Record]:
         """Merge one chunk; returns the records that were new here.
@@ -147,9 +148,15 @@ class InboundDelta:
                 field="delta.header.base",
             )
 
+    def drop_piece(self) -> bool:
+        """After the last chunk of a full delta, drop a piece of what the sender has purged; False once few are left."""
+        dropped = next(self._dropping, None)
+        self.dropped += dropped or 0
+        return dropped is not None
+
     def complete(self) -> None:
         """End the delta after its last chunk: our coverage takes the maximum with the sender's."""
-        self.dropped = self._store.complete(self.header, self._received)
+        self.dropped += self._store.complete(self.header, self._received)
 
 
 def _not_ours(what: str, field: str = "") -> RemoteError:

@@ -28,7 +28,7 @@ from gossip_grpc.core.state.records import Lease, Origin, Record
 from gossip_grpc.core.state.sorted_keys import SortedKeys
 from gossip_grpc.core.state.tombstones import Tombstones
 
-MAX_DUE = 10_000
+MAX_DUE = 2_000
 """Leases that end, or are written again, in one step at most; the rest follows in the next."""
 
 MOVE_SECONDS = 1.0

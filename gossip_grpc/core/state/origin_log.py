@@ -8,6 +8,7 @@ from __future__ import annotations
 
 from bisect import bisect_right
 from collections.abc import Iterator
+from itertools import chain
 from operator import attrgetter
 
 from gossip_grpc.core.state.causality import Coverage, Ranges
@@ -147,30 +148,27 @@ class OriginLogs:
         return [] if log is None else log.between(first, last)
 
     def missing(self, coverage: Coverage) -> list[Record]:
-        """The records that a coverage lacks, by origin and sequence."""
-        found: list[Record] = []
-        covered = coverage.sequence
-        for origin in sorted([name for name, log in self._logs.items() if log.parts[-1][-1].sequence > covered(name)]):
-            records = self.between(origin, covered(origin))
-            if coverage.above(origin):
-                records = [record for record in records if not coverage.covers(origin, record.sequence)]
-            found += records
-        return found
-
-    def gone(self, covered: Coverage, held: Coverage) -> list[Record]:
-        """The records that may be deleted, and that somebody covers and does not hold."""
+        """The records that a coverage lacks: origin after origin, each in order of sequences."""
         found: list[Record] = []
         for origin, log in self._logs.items():
+            last = coverage.sequence(origin)
+            if log.parts[-1][-1].sequence <= last:
+                continue
+            for first, end in coverage.above(origin):
+                found += log.between(last, first - 1)
+                last = end
+            found += log.between(last, None) if last else chain.from_iterable(log.parts)
+        return found
+
+    def gone(self, covered: Coverage, held: Coverage) -> Iterator[Record]:
+        """The records that may be deleted, and that somebody covers and does not hold. Logs may change meanwhile."""
+        for origin in list(self._logs):
             last = 0
             for first, end in [(1, held.sequence(origin)), *held.above(origin), (covered.highest(origin) + 1, 0)]:
-                if first > last + 1:
-                    found += log.between(last, first - 1)
+                for record in self.between(origin, last, first - 1) if first > last + 1 else ():
+                    if record.kind in DELETABLE_KINDS and covered.covers(origin, record.sequence):
+                        yield record
                 last = end
-        return [
-            record
-            for record in found
-            if record.kind in DELETABLE_KINDS and covered.covers(record.origin, record.sequence)
-        ]
 
     def deletable(self, most: int) -> Coverage | None:
         """The dots of the records that may be deleted; None if they are more than so many ranges."""

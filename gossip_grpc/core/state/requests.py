@@ -18,7 +18,7 @@ within the retention.
 from __future__ import annotations
 
 from bisect import bisect_left, bisect_right, insort
-from collections.abc import Callable
+from collections.abc import Callable, Iterator
 
 from gossip_grpc.core.state.records import Addition, Origin, Receipt, Record, Sums
 
@@ -40,10 +40,12 @@ class Requests:
 
     Attributes:
         evicted: how many were forgotten before their time, because there were too many.
+        evicted_after: seconds for which the last of these was kept.
     """
 
     def __init__(self, share: Callable[[str, Origin], Sums], node_id: str) -> None:
         self.evicted = 0
+        self.evicted_after = 0.0
         self._share = share
         self._node_id = node_id
         self._kept: dict[int, tuple[float, Record]] = {}  # by identity, with the time each came
@@ -92,16 +94,15 @@ class Requests:
         if (key, origin) in self._waiting:
             self._moved[key, origin] = None
 
-    def old(self, now: float, retention: float, most: int) -> list[Record]:
+    def old(self, now: float, retention: float, most: int) -> Iterator[Record]:
         """Those that came `retention` seconds ago, and of the others the oldest beyond `most`."""
-        found: list[Record] = []
-        for since, record in self._kept.values():
+        for number, (since, record) in enumerate(self._kept.values()):
             if now - since < retention:
-                if len(self._kept) - len(found) <= most:
+                if len(self._kept) - number <= most:
                     break
                 self.evicted += 1
-            found.append(record)
-        return found
+                self.evicted_after = now - since
+            yield record
 
     def counted(self, key: str, request_id: str) -> Record | None:
         """The receipt of the first addition that was counted for a request; None if none is held here."""

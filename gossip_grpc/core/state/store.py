@@ -12,7 +12,7 @@ tells it of every change of a slot.
 from __future__ import annotations
 
 from collections.abc import Callable, Hashable, Iterable, Iterator, Mapping
-from itertools import chain
+from itertools import chain, islice
 from operator import attrgetter
 from typing import Any, Protocol
 
@@ -50,8 +50,8 @@ MAX_HELD = 20_000
 """Ranges of dots held that a full delta tells at most, no more than a digest takes (`wire.MAX_RANGES`): what is more
 fragmented is sent whole."""
 
-MAX_PURGED = 2_000
-"""Tombstones that are purged in one step at most: some 10 ms."""
+PIECE = 1_000
+"""Records that are purged, forgotten or dropped in one step at most: some 10 ms."""
 
 BYTES_EACH = 512
 """Bytes of values that count as one record more: a record without a value takes about as much memory."""
@@ -170,6 +170,11 @@ class Store:
         """What counts for `max_records`, by why."""
         large = self.value_bytes // BYTES_EACH
         return {"live": self.live, "tombstone": self.tombstones, "event": len(self.events), "large": large}
+
+    @property
+    def weight(self) -> int:
+        """The sum of `size`."""
+        return self.live + self.tombstones + len(self.events) + self.value_bytes // BYTES_EACH
 
     def get(self, kind: Kind, slot: Hashable) -> Record | None:
         """The record of a slot, tombstone or not."""
@@ -330,6 +335,16 @@ class Store:
                 self.changes.add(record)
                 self._inherited_at = self.now
 
+    def drop_ahead(self, header: Delta, received: Coverage) -> Iterator[int]:
+        """Drop in pieces what `complete` would drop at once, but for the last piece; yields how many each had."""
+        gone = self._logs.gone(header.snapshot.coverage, received)
+        while len(piece := list(islice(gone, PIECE))) == PIECE:
+            piece = [record for record in piece if self._in_slot(record)]
+            for record in piece:
+                self._take_out(record, None)
+            self.news_purged = self.now
+            yield len(piece)
+
     def complete(self, header: Delta, received: Coverage | None = None) -> int:
         """End a complete delta: take over what the sender covered. Returns the number of records dropped.
 
@@ -354,10 +369,7 @@ class Store:
 
     def learn_context(self, context: dict[Origin, int]) -> None:
         """Take over the causal context of a peer whose coverage this store's coverage includes."""
-        for origin, sequence in context.items():
-            if origin != self.origin and not self._superseded.is_settled(origin, sequence):
-                self._superseded.settle(origin, sequence)
-                self.changes.add(origin)
+        self.changes.extend(self._superseded.settle(context))
 
     def forget(self, kind: Kind, slot: Hashable) -> None:
         """Drop a record by this node's own decision. Its dot stays covered, so it never comes back."""
@@ -382,15 +394,19 @@ class Store:
         self.now = now
         return self.leases.expire(now)
 
-    def forget_events(self, now: float, retention: float) -> None:
-        """Forget the events that were told `retention` seconds ago. Their dots stay covered."""
-        for record in self.events.forget(now, retention):
-            self._change(record, None, record, now)
+    def forget_events(self, now: float, retention: float) -> int:
+        """Forget a piece of the events that were told `retention` seconds ago; returns how many."""
+        return self._forget(self.events.forget(now, retention), now)
 
-    def forget_requests(self, now: float, retention: float, most: int) -> None:
-        """Forget the receipts that came `retention` seconds ago, and the oldest of more than `most`."""
-        for record in self.requests.old(now, retention, most):
+    def forget_requests(self, now: float, retention: float, most: int) -> int:
+        """The same for receipts that came `retention` seconds ago, and the oldest of more than `most`."""
+        return self._forget(self.requests.old(now, retention, most), now)
+
+    def _forget(self, records: Iterator[Record], now: float) -> int:
+        piece = list(islice(records, PIECE))
+        for record in piece:
             self._change(record, None, record, now)
+        return len(piece)
 
     def void_repeats(self, now: float, *, own: bool = False) -> list[Record]:
         """Write the voids that are due (see requests.py): all, or those of requests that this node has counted."""
@@ -398,7 +414,7 @@ class Store:
         slots = (slot for one, other in pairs if not self.counters.is_void(slot := void_of(one, other)))
         return [self.write(Kind.COUNTER_VOID, slot, None, now) for slot in slots]
 
-    def purge(self, now: float, retention: float, most: int = MAX_PURGED) -> int:
+    def purge(self, now: float, retention: float, most: int = PIECE) -> int:
         """Purge tombstones held for at least `retention` seconds and within the causal context; returns how many.
 
         Of more than `most` that are due the rest is left to the next call.

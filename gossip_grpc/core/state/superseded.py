@@ -133,14 +133,18 @@ class Superseded:
         """Whether all is covered here that an origin covered when it wrote a sequence."""
         return origin == self.own or self.context.get(origin, 0) >= sequence
 
-    def settle(self, origin: Origin, sequence: int) -> None:
-        """An origin's writes up to a sequence are settled: those that were kept for that are needed no more."""
-        before = self.context.get(origin, 0)
-        self.context[origin] = sequence
-        self.tombstones.retry(origin)
-        for record in self.logs.between(origin, before, sequence):
-            if not record.deletes:
-                self.release(record)
+    def settle(self, context: dict[Origin, int]) -> list[Origin]:
+        """Writes up to these sequences are settled, and need no more be kept for that. Returns of whom that is news."""
+        known, own = self.context, self.own
+        news = [origin for origin, sequence in context.items() if sequence > known.get(origin, 0) and origin != own]
+        for origin in news:
+            if origin in self.tombstones.blocked:
+                self.tombstones.retry(origin)
+            for record in self.logs.between(origin, known.get(origin, 0), context[origin]) if self.records else ():
+                if not record.deletes:
+                    self.release(record)
+            known[origin] = context[origin]
+        return news
 
     def take_back(self, record: Record) -> Record:
         """In a repair, what is kept of a record's dot comes back instead of it, if a deletion, else goes.

@@ -152,8 +152,7 @@ class SimulatedCalls:
             there = target.name if target is not None else flight.call.peer.address
             self._trace_message(flight, host.name, there, raw, arrival, request=True)
         if target is None or arrival is None:
-            self.stats.lost += 1
-            events.at(deadline, self._deadline, flight)
+            self._lose(flight)
             return
         events.at(arrival, self._arrive, flight, target, raw)
         if arrival > deadline:
@@ -163,15 +162,32 @@ class SimulatedCalls:
             if again is not None:
                 events.at(max(arrival, again), self._arrive_again, flight, target, raw)
 
+    def _lose(self, flight: Flight) -> None:
+        """A message is lost. Its connection ends soon, however long the caller would wait for a slow peer."""
+        self.stats.lost += 1
+        flight.deadline = min(flight.deadline, self.now + flight.host.spec.timeout)
+        self.events.at(flight.deadline, self._deadline, flight)
+
     def _arrive(self, flight: Flight, target: Host, raw: bytes) -> None:
         engine = target.engine
         if engine is None:
             self._refuse(flight, target)
         elif target.hindered:
-            self.events.at(flight.deadline, self._deadline, flight)
+            self._hold(flight, target, engine)
             self.wait(target, self._serve, flight, target, engine, raw)
         else:
             self._serve(flight, target, engine, raw)
+
+    def _hold(self, flight: Flight, target: Host, engine: Engine) -> None:
+        """A call waits at its target, until its deadline, or until pings find that process halted or gone."""
+        if flight.done or flight.host.engine is not flight.engine:
+            return
+        if target.engine is not engine or target.paused:
+            flight.deadline = min(flight.deadline, self.now + flight.host.spec.timeout)
+        if flight.deadline > self.now + flight.host.spec.timeout:
+            self.events.at(self.now + SILENCE, self._hold, flight, target, engine)
+        else:
+            self.events.at(flight.deadline, self._deadline, flight)
 
     def _arrive_again(self, flight: Flight, target: Host, raw: bytes) -> None:
         """Serve a duplicate. Its answer is discarded."""
@@ -294,8 +310,7 @@ class SimulatedCalls:
         """When an answer arrives. If it never does, or too late, the caller sees its deadline."""
         arrival = self.network.send(target.name, flight.host.name, size, self.events.now, target.random)
         if arrival is None:
-            self.stats.lost += 1
-            self.events.at(flight.deadline, self._deadline, flight)
+            self._lose(flight)
             return None
         if arrival < flight.arrival:
             arrival = flight.arrival
@@ -337,7 +352,7 @@ class SimulatedCalls:
                 if flight.asked is not None:
                     self._probed(flight)
             else:
-                flight.deadline = min(now + host.spec.timeout, flight.limit)
+                flight.deadline = min(now + (flight.call.timeout or host.spec.timeout), flight.limit)
         except (ProtocolError, DecodeError) as error:
             self._fail(flight, str(error), answered=True)
             return

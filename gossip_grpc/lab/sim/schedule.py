@@ -10,7 +10,7 @@
     end 30s
 
 `parse` and `format` are inverse: parsing what was formatted gives an equal schedule. A schedule is data; it makes
-sense whichever of its actions are left out, so a failing one can be shortened. docs/simulation.md describes each line.
+sense whichever of its actions are left out, so a failing one can be shortened. docs/scenarios.md describes each line.
 """
 
 from __future__ import annotations

@@ -501,7 +501,7 @@ def test_a_delta_holds_members_first_then_records_by_origin_and_sequence() -> No
     put(store, "own", "1")
     store.merge([register("k3", "v", C, 3), register("k1", "v", C, 1), member(C, 2), register("k2", "v", A, 1)], 0.0)
     delta = store.delta(Digest())
-    assert [str(record.dot) for record in delta.records] == ["c/1:2", "a/1:1", "b/1:1", "c/1:1", "c/1:3"]
+    assert [str(record.dot) for record in delta.records] == ["c/1:2", "b/1:1", "c/1:1", "c/1:3", "a/1:1"]
 
 
 def test_a_delta_holds_what_the_digest_lacks_and_nothing_else() -> None:

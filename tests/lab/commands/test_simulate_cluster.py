@@ -109,8 +109,8 @@ def test_the_figures_are_printed_as_json(small: str) -> None:
     times = figures["time_to_agreement"]
     assert 0.001 <= times["median"] == times["p99"] == times["max"] <= 0.005
     rumors = figures["traffic"]["rumor"]
-    assert (rumors["requests"], rumors["answers"]) == (1, 0)
-    assert rumors["messages_per_node_second"] == pytest.approx(1 / 8)
+    assert (rumors["requests"], rumors["answers"]) == (6, 0)  # the write, four hellos, and bye on the second link
+    assert rumors["messages_per_node_second"] == pytest.approx(6 / 8)
     assert rumors["bytes_per_node_second"] == pytest.approx((rumors["request_bytes"] + rumors["answer_bytes"]) / 8)
     assert [second["time"] for second in figures["rounds"]] == [1.0, 2.0, 3.0, 4.0]
     assert sum(second["rounds"] for second in figures["rounds"]) == figures["traffic"]["compare"]["requests"]

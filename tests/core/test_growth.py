@@ -1,0 +1,148 @@
+"""Clusters that are old, large or overloaded: nothing piles up, and no step goes over everything."""
+
+from __future__ import annotations
+
+import time
+
+import pytest
+
+from bench import size
+from gossip_grpc.core.engine import EVICTED, Engine, EngineSettings
+from gossip_grpc.core.limits import Limits
+from gossip_grpc.core.members.membership import MemberState
+from gossip_grpc.core.messages import PushRequest
+from gossip_grpc.core.state import store
+from gossip_grpc.core.state.digests import Strategy
+from gossip_grpc.core.state.records import Origin, fingerprint
+from gossip_grpc.errors import LimitError
+from gossip_grpc.lab.sim.actions import Simulation
+from gossip_grpc.lab.sim.call_kinds import COMPARE
+from gossip_grpc.lab.sim.schedule import parse
+from tests.core.virtual import VirtualCluster
+from tests.samples import C, D, accusation, register
+
+
+@pytest.mark.parametrize(
+    "ending", ["n1 put k v\nat 2s n1 delete k", "n1 put k v ttl=1s", "n1 set-add s e\nat 2s n1 set-remove s e"]
+)
+def test_a_deletion_is_forgotten_on_time_though_no_node_lives_so_long(ending: str) -> None:
+    restarts = "".join(f"at {at}s crash n{n}\nat {at + 1}s restart n{n}\n" for n, at in ((1, 20), (2, 40)))
+    world = Simulation(parse(f"cluster 2 retention=60s\nat 1s {ending}\n{restarts}end 70s"), 1)
+    world.run_until(60.0)
+    assert [host.store.tombstones for host in world.live()] == [1, 1]
+    assert world.run() == []
+    assert [host.store.tombstones for host in world.live()] == [0, 0]
+
+
+def test_a_newcomer_does_not_keep_a_void_accusation_for_another_day() -> None:
+    cluster = VirtualCluster()
+    old = cluster.add("n0")
+    cluster.pass_time(2.0)
+    old.store.merge([accusation(C, D, 1, at=0.0, withdrawn=True)], cluster.now)
+    new = cluster.add("n1", seeds=("n0",))
+    cluster.hosts["n1"].skew(86_390.0, cluster.now)
+    assert cluster.pass_time(5.0, lambda: bool(new.store.accusations("c")))
+    assert cluster.pass_time(15.0, lambda: not new.store.accusations("c"))
+
+
+@pytest.mark.parametrize("strategy", list(Strategy))
+def test_nodes_that_were_away_drop_in_pieces_and_take_nobody_for_corrupt_meanwhile(
+    strategy: Strategy, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(store, "PIECE", 4)
+    cluster = VirtualCluster()
+    *_, away = cluster.grow(3, EngineSettings(strategy=strategy, tombstone_retention=1.0))
+    keys = [f"k{number}" for number in range(30)]
+    cluster.act("n0", lambda engine, now: [engine.writes.put(key, "v", now) for key in keys])
+    assert cluster.pass_time(10.0, lambda: away.ready and cluster.agreed())
+    cluster.partition("n0")
+    cluster.pass_time(5.0)
+    cluster.act("n0", lambda engine, now: [engine.writes.delete(key, now) for key in keys[1:]])
+    cluster.pass_time(5.0)
+    shows_digest: dict[int, bool] = {}
+
+    def ask(_: object) -> None:
+        shows_digest[away.store.live] = away.on_push(C, "c:1", [], 0, cluster.now).digest is not None
+
+    cluster.engines["n0"].broadcast.link_up = lambda *_, **__: None  # type: ignore[method-assign]  # no rumors help
+    cluster.after_input.append(ask)
+    cluster.network.heal()
+    assert cluster.pass_time(60.0, cluster.agreed)
+    assert shows_digest == {30: True, **dict.fromkeys(range(26, 1, -4), False), 1: True}
+    assert not cluster.history.heals
+
+
+def with_lives(engine: Engine, count: int) -> None:
+    lives = [Origin(f"worker-{number}", 1) for number in range(count)]
+    engine.store.merge([register(life.node_id, "v", life) for life in lives], 0.0)
+    engine.store.coverage.most_recent = 10
+
+
+def test_a_newcomer_gets_the_past_once_and_no_list_of_it_before() -> None:
+    cluster = VirtualCluster()
+    with_lives(cluster.add("n0", EngineSettings(gossip_interval=0.002)), 3_000)
+    new = cluster.add("n1", seeds=("n0",))
+    assert cluster.pass_time(5.0, lambda: new.ready)
+    assert (new.store.live, new.stats.rounds_failed) == (3_000, 0)
+    assert cluster.stats.answers[COMPARE][1] < 3_000
+    assert sum(isinstance(call.request, PushRequest) for _, call in cluster.calls) <= 1
+
+
+def test_a_write_that_a_peer_lacks_needs_no_whole_digest() -> None:
+    cluster = VirtualCluster(links=False)
+    one, other = cluster.grow(2)
+    assert cluster.pass_time(5.0, lambda: other.ready and cluster.agreed())
+    cluster.silence("n1")
+    for engine in (one, other):
+        with_lives(engine, 100)
+        engine.digest_hash()
+    one.store.merge([register("k", "v", C)], cluster.now)
+    assert cluster.pass_time(5.0, cluster.have("k", "v"))
+    assert one.stats.rounds_failed == 0
+
+
+@pytest.mark.long
+@pytest.mark.no_cover
+def test_nodes_that_overrun_their_seeds_settle_without_an_accusation() -> None:
+    """A seed needs longer for all first calls than a call used to wait. So it only answered those that had given up."""
+    busy = "".join(f"at 0s slow n{number} 300ms\n" for number in range(1, 31))
+    world = Simulation(parse(f"cluster 30 start=cold\nnetwork latency=1ms..100ms\n{busy}end 150s\n"), 1)
+    found: set[MemberState | None] = set()
+    world.after_change.append(lambda _, change: found.add(change.after))
+    world.run()
+    assert found == {MemberState.ALIVE}
+    assert {len(host.store.members()) for host in world.live()} == {30}
+
+
+def test_a_node_says_once_that_it_forgets_requests_early() -> None:
+    cluster = VirtualCluster()
+    cluster.add("n0", EngineSettings(limits=Limits(max_receipts=2)))
+    for _ in range(6):
+        cluster.act("n0", lambda engine, now: engine.writes.add("c", 1, now, request_id=str(now)))
+        cluster.pass_time(5.0)
+    (notice,) = [notice for _, notice in cluster.told if notice.event == EVICTED]
+    assert 10 <= notice.facts["known_for_seconds"] <= 12
+
+
+def test_a_node_that_is_full_of_large_values_says_how_many_it_holds() -> None:
+    engine = VirtualCluster().add("n0", EngineSettings(limits=Limits(max_records=5_000)))
+    for key in "ab":
+        engine.writes.put(key, bytes(1 << 20), 0.0)
+    with pytest.raises(LimitError, match=r"holds 2 records and 2\.1 MB of values"):
+        engine.writes.put("c", bytes(1 << 20), 0.0)
+
+
+@pytest.mark.long
+@pytest.mark.no_cover
+def test_with_a_million_keys_no_turn_of_the_loop_goes_over_all_of_them() -> None:
+    """The bound is what this machine needs for the least work on each key: a slow one passes like a fast one."""
+
+    def one_pass() -> float:
+        record, begun = register("key", "v" * 100), time.thread_time()
+        for _ in range(1_000_000):
+            fingerprint(record)
+        return time.thread_time() - begun
+
+    before, found = one_pass(), size.in_a_process(1_000_000, "keys")
+    bound = max(before, one_pass())
+    assert {name: longest for name, (_, longest) in found.items() if longest > bound} == {}
