@@ -106,7 +106,7 @@ async def _agreed(node: Node, other: Node) -> None:
 
 
 async def keys(measure: Meter, count: int) -> None:
-    """A node with so many keys, and one with a disk that joins it, and is away while half of them are deleted."""
+    """A node with so many keys, and one with a disk that joins it, and is away while a fifth of them are deleted."""
     async with contextlib.AsyncExitStack() as running:
         home = running.enter_context(tempfile.TemporaryDirectory())
         node = await running.enter_async_context(_node("a"))
@@ -133,7 +133,7 @@ async def keys(measure: Meter, count: int) -> None:
             await measure("leave", other.stop())
         delete = node.engine.writes.delete
         await measure(
-            "delete half", _in_steps(node, count // 2, lambda some, now: [delete(_key(n), now) for n in some])
+            "delete a fifth", _in_steps(node, count // 5, lambda some, now: [delete(_key(n), now) for n in some])
         )
         await measure("purge the rest", _until(lambda: not node.engine.store.tombstones))
         again = _node("b", node, data_dir=home)

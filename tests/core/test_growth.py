@@ -135,7 +135,7 @@ def test_a_node_that_is_full_of_large_values_says_how_many_it_holds() -> None:
 @pytest.mark.long
 @pytest.mark.no_cover
 def test_with_a_million_keys_no_turn_of_the_loop_goes_over_all_of_them() -> None:
-    """The bound is what this machine needs for the least work on each key: a slow one passes like a fast one."""
+    """The bound is half of what this machine needs to hash each record: a slow one passes like a fast one."""
 
     def one_pass() -> float:
         record, begun = register("key", "v" * 100), time.thread_time()
@@ -144,5 +144,5 @@ def test_with_a_million_keys_no_turn_of_the_loop_goes_over_all_of_them() -> None
         return time.thread_time() - begun
 
     before, found = one_pass(), size.in_a_process(1_000_000, "keys")
-    bound = max(before, one_pass())
+    bound = max(before, one_pass()) / 2
     assert {name: longest for name, (_, longest) in found.items() if longest > bound} == {}

@@ -99,9 +99,7 @@ class Coverage:
 
     def differing(self, other: Coverage) -> set[Origin]:
         """The origins of which the other covers something else."""
-        theirs = other._vector.get
-        found = {origin for origin, sequence in self._vector.items() if theirs(origin) != sequence}
-        found |= other._vector.keys() - self._vector.keys()
+        found = {origin for origin, _ in self._vector.items() ^ other._vector.items()}
         for mine, its in ((self._above, other._above), (self._lost, other._lost)):
             found |= {origin for origin in mine.keys() | its.keys() if mine.get(origin) != its.get(origin)}
         return found
@@ -221,16 +219,19 @@ class Coverage:
 
     def merge(self, other: Coverage) -> set[Origin]:
         """Take the union with another coverage, in one pass over the ranges of both; returns whose part changed."""
-        changed = set()
-        for origin in self.differing(other):
-            ranges = other._above.get(origin, [])
-            sequence = other._vector.get(origin, 0)
-            if self._includes(origin, sequence, ranges):
-                continue
-            changed.add(origin)
-            self._touch(origin)
-            own = self._above.get(origin)
-            self._store(origin, max(sequence, self._vector.get(origin, 0)), union(own, ranges) if own else list(ranges))
+        covered = self._vector.get
+        further = {origin: sequence for origin, sequence in other._vector.items() if sequence > covered(origin, 0)}
+        changed = set(further)
+        changed.update(origin for origin, ranges in other._above.items() if not self._includes(origin, 0, ranges))
+        if len(changed) > max(self.most_recent, len(self._vector) // 2):
+            self._sum = None  # to hash all anew is less work than to take each part out first
+        else:
+            for origin in changed:
+                self._touch(origin)
+        self._vector.update(further)
+        for origin in changed & (self._above.keys() | other._above.keys()):
+            own, theirs = self.above(origin), other.above(origin)
+            self._store(origin, covered(origin, 0), union(own, theirs) if theirs else own)
         changed.update(origin for origin, lost in other._lost.items() if self._lose(origin, lost))
         return changed
 

@@ -453,6 +453,7 @@ class Store:
 
     def digest(self) -> Digest:
         """What this store knows, as of now."""
+        self.coverage.hash()  # here, and not once in each copy
         return Digest(self.coverage.copy(), dict(self.floor), self.context, self.fingerprint, self.run, self.now)
 
     def delta(self, base: Digest, *, repair: bool = False) -> Delta:
