@@ -29,7 +29,7 @@ from heapq import heappop, heappush
 from itertools import islice
 
 from gossip_grpc.core.messages import Graft, Have, Message, Prune, Records, Send
-from gossip_grpc.core.state.records import Dot, Event, Lease, Origin, Record
+from gossip_grpc.core.state.records import Dot, Origin, Record, bytes_of
 
 MAX_RECENT = 10_000
 """Records that are kept for neighbours that may ask for them, at most."""
@@ -75,12 +75,16 @@ class _Recent:
 
     Attributes:
         record: it.
+        dot: its write.
+        size: bytes of its value.
         is_pushed: whether a neighbour sent it on its tree.
         known: the neighbours that have it, or will get it. True for those that this node has sent it to.
         heard: when it was announced first, if it had to be asked for.
     """
 
     record: Record
+    dot: Dot
+    size: int
     is_pushed: bool
     known: dict[str, bool]
     heard: float | None = None
@@ -190,7 +194,7 @@ class Broadcast:
         for recent in told:
             recent.known[name] = False
         if told:
-            self._send(name, Have([recent.record.dot for recent in told]))
+            self._send(name, Have([recent.dot for recent in told]))
 
     def _newest(self) -> Iterator[_Recent]:
         return islice(reversed(self._recent.values()), MAX_TOLD)
@@ -210,11 +214,11 @@ class Broadcast:
         self.now = now
         kept = []
         for record in records:
-            dot = record.dot
-            recent = _Recent(record, is_pushed, {record.origin.node_id: False})
+            dot, size = record.dot, bytes_of(record.kind, record.slot, record.content)
+            recent = _Recent(record, dot, size, is_pushed, {record.origin.node_id: False})
             if source is not None:
                 recent.known[source] = False
-            missing = self._missing.pop(dot, None)
+            missing = self._missing.pop(dot, None) if self._missing else None
             if missing is not None:
                 recent.known.update(dict.fromkeys([*missing.holders, *missing.asked], False))
                 if source not in missing.asked:
@@ -222,12 +226,12 @@ class Broadcast:
                 else:
                     recent.heard = missing.heard
             self._recent[dot] = recent
-            self._recent_bytes += _size(record)
+            self._recent_bytes += size
             kept.append(recent)
         while len(self._recent) > MAX_RECENT or self._recent_bytes > MAX_RECENT_BYTES:
             # Many at once: the search for the oldest passes by all that were removed before.
             for dot in list(islice(self._recent, 1 + len(self._recent) // 10)):
-                self._recent_bytes -= _size(self._recent.pop(dot).record)
+                self._recent_bytes -= self._recent.pop(dot).size
         return kept
 
     def _announce_later(self, recents: list[_Recent], now: float) -> None:
@@ -353,11 +357,15 @@ class Broadcast:
     def _push(self, bundles: dict[str, list[Record]], now: float) -> None:
         self._next_push = now + self._interval
         fresh, self._fresh = self._fresh, []
+        writer, eager, is_forming = "", self.links, False
         for recent in fresh:
-            tree = self._tree(recent.record.origin.node_id, now)
-            is_forming = now - tree.since < FORMING
-            for name, is_far in self.links.items():
-                if name in tree.lazy or name in recent.known:
+            if recent.record.origin.node_id != writer:
+                writer = recent.record.origin.node_id
+                tree = self._tree(writer, now)
+                is_forming = now - tree.since < FORMING
+                eager = {name: is_far for name, is_far in self.links.items() if name not in tree.lazy}
+            for name, is_far in eager.items():
+                if name in recent.known:
                     continue
                 recent.known[name] = not (is_far and is_forming)
                 if recent.known[name]:
@@ -379,12 +387,11 @@ class Broadcast:
     def _announce(self) -> None:
         unannounced, self._unannounced = self._unannounced, []
         for name in self.links:
-            dots = [recent.record.dot for recent in unannounced if name not in recent.known]
-            if dots:
-                self._send(name, Have(dots))
-        for recent in unannounced:
-            for name in self.links:
-                recent.known.setdefault(name, False)
+            unaware = [recent for recent in unannounced if name not in recent.known]
+            for recent in unaware:
+                recent.known[name] = False
+            if unaware:
+                self._send(name, Have([recent.dot for recent in unaware]))
 
     def _ask(self, now: float) -> None:
         """Ask for what has not come in time, each record of the first neighbour that has it and was not asked yet."""
@@ -408,13 +415,3 @@ class Broadcast:
 
     def _send(self, name: str, message: Message) -> None:
         self._sends.append(Send(name, message))
-
-
-def _size(record: Record) -> int:
-    """Bytes of a record's value, about."""
-    content = record.content
-    if isinstance(content, Lease):
-        content = content.value
-    elif isinstance(content, Event):
-        content = content.payload
-    return len(content) if isinstance(content, str | bytes) else 0

@@ -132,7 +132,7 @@ class KeyValueServicer(kv_pb2_grpc.KeyValueServiceServicer):
         except ProtocolError as error:
             error.metadata["written"] = str(await _kept(node, durability, written, kept))
             raise
-        session = node.token([record.dot for record in last])
+        session = common.encode_session([record.dot for record in last], node.engine.store.clock.time)
         # A node that covers the last write also covers all earlier ones of this node, so one dot is enough.
         session.complete.extend(session.dots)
         del session.dots[:]

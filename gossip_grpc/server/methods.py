@@ -104,6 +104,7 @@ class Method:
         response: the class of its responses.
         takes_many: whether it takes a stream of requests.
         gives_many: whether it answers with a stream of responses.
+        most_bytes: size of its largest request.
         handler: the servicer's method. It receives the request or an iterator of requests, and the caller.
     """
 
@@ -113,11 +114,7 @@ class Method:
     takes_many: bool
     gives_many: bool
     handler: Callable[[Any, Any], Any]
-
-    @property
-    def most_bytes(self) -> int:
-        """Size of its largest request."""
-        return REQUEST_BYTES if self.name.rpartition("/")[2] in _CARRY_DATA else QUESTION_BYTES
+    most_bytes: int = QUESTION_BYTES
 
     @property
     def is_unary(self) -> bool:
@@ -356,6 +353,7 @@ def _method(descriptor: MethodDescriptor, servicer: object, traced: Traced | Non
         descriptor.client_streaming,
         descriptor.server_streaming,
         handler if traced is None or descriptor.server_streaming else traced(name, handler),
+        REQUEST_BYTES if descriptor.name in _CARRY_DATA else QUESTION_BYTES,
     )
 
 

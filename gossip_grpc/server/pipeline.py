@@ -1,13 +1,16 @@
 """Answers many calls on one stream.
 
-Each call is a task of its own, so a waiting call delays no other. Answers that are ready at the same time share one
-message. A client that reads slowly delays only itself: the node reads no more of its calls while too many are open.
+One task answers the calls of a message one after the other, so their writes are one commit, one push and one message
+of answers. If a call has to wait, the rest get tasks of their own, so it delays no other. A client that reads slowly
+delays only itself: the node reads no more of its calls while too many are open.
 """
 
 from __future__ import annotations
 
 import asyncio
+from collections import deque
 from collections.abc import AsyncIterator, Iterable, Mapping
+from math import inf
 from typing import Any
 
 from gossip_grpc.errors import LocalError, ProtocolError
@@ -87,20 +90,20 @@ class PipelineServicer(pipeline_pb2_grpc.PipelineServiceServicer):
 class _Call:
     """The caller of one open call: that of the stream, with the call's own deadline."""
 
-    __slots__ = ("_caller", "_loop", "deadline", "size", "task")
+    __slots__ = ("_caller", "_loop", "deadline", "method", "name", "request", "task")
 
-    def __init__(self, caller: Caller, loop: asyncio.AbstractEventLoop, timeout_ms: int, size: int) -> None:
-        self.size = size
+    def __init__(self, caller: Caller, loop: asyncio.AbstractEventLoop, message: pipeline_pb2.PipelinedCall) -> None:
+        self.name, self.method, self.request = message.id, message.method, message.request
         self._caller = caller
         self._loop = loop
-        self.deadline = loop.time() + timeout_ms / 1000 if timeout_ms else float("inf")
-        self.task: asyncio.Task[None]
+        self.deadline = loop.time() + (message.timeout_ms / 1000 or inf)
+        self.task: asyncio.Task[None] | None = None
 
     def peer(self) -> str:
         return self._caller.peer()
 
     def time_remaining(self) -> float | None:
-        return None if self.deadline == float("inf") else max(self.deadline - self._loop.time(), 0.0)
+        return None if self.deadline == inf else max(self.deadline - self._loop.time(), 0.0)
 
     def invocation_metadata(self) -> Iterable[tuple[str, str | bytes]] | None:
         return self._caller.invocation_metadata()
@@ -117,6 +120,8 @@ class _Stream:
         self._caller = caller
         self._loop = asyncio.get_running_loop()
         self._open: dict[int, _Call] = {}
+        self._queued: deque[_Call] = deque()  # open calls that have not begun
+        self._do_wait = True  # the last calls waited, as for a disk: the next begin together, to share a commit
         self._answers: list[tuple[int, bytes, bool]] = []  # id, outcome, whether it is a response
         self._bytes = 0  # bytes of the answers
         self._request_bytes = 0  # bytes of the requests of open calls
@@ -126,7 +131,7 @@ class _Stream:
         self._changed = asyncio.Event()  # wakes the sender of the answers
         self._room = asyncio.Event()  # wakes the reader of the calls
         self._timer: asyncio.TimerHandle | None = None
-        self._due = float("inf")
+        self._due = inf
 
     def close(self) -> None:
         """Ask the client to end the stream."""
@@ -137,8 +142,8 @@ class _Stream:
         """Cancel all open calls."""
         if self._timer is not None:
             self._timer.cancel()
-        for call in self._open.values():
-            call.task.cancel()
+        for name in list(self._open):
+            self._cancel(name)
 
     async def read(self, requests: AsyncIterator[pipeline_pb2.PipelineServiceCallRequest]) -> None:
         """Begin the calls of a stream, until it ends.
@@ -150,16 +155,20 @@ class _Stream:
             async for request in requests:
                 for name in request.cancelled_ids:
                     self._cancel(name)
-                for number, call in enumerate(request.calls):
-                    if number % BEGUN_AT_ONCE == 0:
-                        await self._until_room()
-                    self._begin(call)
+                for first in range(0, len(request.calls), BEGUN_AT_ONCE):
+                    await self._until_room()
+                    for call in request.calls[first : first + BEGUN_AT_ONCE]:
+                        self._queue(call)
+                    self._begin(len(self._queued) if self._do_wait else 1)
+                    await asyncio.sleep(0)  # they run now, and other tasks too
+                    self._do_wait |= bool(self._queued)
+                    self._begin(len(self._queued))
         finally:
+            self._begin(len(self._queued))
             self._complete = True
             self._changed.set()
 
     async def _until_room(self) -> None:
-        await asyncio.sleep(0)  # let other tasks run
         while (
             len(self._open) + len(self._answers) >= MAX_OPEN
             or self._bytes >= MAX_ANSWER_BYTES
@@ -193,44 +202,60 @@ class _Stream:
         self._room.set()
         return response
 
-    def _begin(self, message: pipeline_pb2.PipelinedCall) -> None:
-        name = message.id
-        if name in self._open:
-            raise LocalError(f"id {name} names a call that is still open; give each call its own", field="calls.id")
-        call = _Call(self._caller, self._loop, message.timeout_ms, len(message.request))
+    def _queue(self, message: pipeline_pb2.PipelinedCall) -> None:
+        call = _Call(self._caller, self._loop, message)
+        if call.name in self._open:
+            raise LocalError(
+                f"id {call.name} names a call that is still open; give each call its own", field="calls.id"
+            )
         if self._left > 0:
-            self._left -= call.size + len(message.method) + CALL_BYTES
+            self._left -= len(call.request) + len(call.method) + CALL_BYTES
             if self._left <= 0:
                 self.close()
-        # unsupervised: it ends with an answer, whatever happens
-        call.task = self._loop.create_task(self._answer(name, message.method, message.request, call))
-        self._open[name] = call
-        self._request_bytes += call.size
+        self._open[call.name] = call
+        self._queued.append(call)
+        self._request_bytes += len(call.request)
         if call.deadline < self._due:
             self._watch(call.deadline)
 
+    def _begin(self, tasks: int) -> None:
+        for _ in range(tasks):
+            # unsupervised: each call ends with an answer, whatever happens
+            self._loop.create_task(self._work())
+
     def _cancel(self, name: int) -> None:
-        """Cancel a call. This also cleans up after a task that has not begun yet."""
         if (call := self._open.pop(name, None)) is not None:
-            self._request_bytes -= call.size
-            call.task.cancel()
+            self._request_bytes -= len(call.request)
+            if call.task is None:
+                self._queued.remove(call)
+            else:
+                call.task.cancel()
             self._changed.set()
             self._room.set()
 
-    async def _answer(self, name: int, method: str, request: bytes, call: _Call) -> None:
+    async def _work(self) -> None:
+        if not self._queued:
+            self._do_wait = False  # an earlier task has done this one's call too
+        task = asyncio.current_task()
+        while self._queued:
+            call = self._queued.popleft()
+            call.task = task
+            await self._answer(call)
+
+    async def _answer(self, call: _Call) -> None:
         while self._bytes >= MAX_ANSWER_BYTES:
             self._room.clear()
             await self._room.wait()
         try:
-            if not self._methods.find(method).is_unary:
-                raise LocalError(f"{method} has a stream; make it as a call of its own", field="calls.method")
-            response = await self._methods.answer(method, request, call)
+            if not self._methods.find(call.method).is_unary:
+                raise LocalError(f"{call.method} has a stream; make it as a call of its own", field="calls.method")
+            response = await self._methods.answer(call.method, call.request, call)
             data, succeeded = response.SerializeToString(), True
         except ProtocolError as error:
             data, succeeded = status_of(error).SerializeToString(), False
-        del self._open[name]
-        self._request_bytes -= call.size
-        self._answers.append((name, data, succeeded))
+        del self._open[call.name]
+        self._request_bytes -= len(call.request)
+        self._answers.append((call.name, data, succeeded))
         self._bytes += len(data)
         self._changed.set()
 
@@ -241,11 +266,11 @@ class _Stream:
             self._timer.cancel()
         self._due = due
         # unsupervised: clients keep their deadlines themselves
-        self._timer = self._loop.call_at(due, self._give_up) if due < float("inf") else None
+        self._timer = self._loop.call_at(due, self._give_up) if due < inf else None
 
     def _give_up(self) -> None:
         now = self._loop.time()
-        due = float("inf")
+        due = inf
         for name, call in list(self._open.items()):
             if call.deadline <= now:
                 self._cancel(name)

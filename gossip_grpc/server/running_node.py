@@ -159,9 +159,10 @@ class RunningNode:
         durability = self.promise(request.durability) if on_disk else common_pb2.DURABILITY_MEMORY
         response, dots = self.driver.write(verb)
         self.driver.stamps.wrote(dots)
-        response.session.CopyFrom(self.token(dots))  # type: ignore[attr-defined]  # all responses to writes have one
+        common.fill_session(response.session, dots, self.engine.store.clock.time)  # type: ignore[attr-defined]  # all responses to writes have one
         if on_disk:
             response.durability = durability  # type: ignore[attr-defined]
+        if durability == common_pb2.DURABILITY_DISK:
             await self.keep(durability)
         return response
 
@@ -193,10 +194,6 @@ class RunningNode:
         if self.storage is not None and promised == common_pb2.DURABILITY_DISK:
             await self.driver.written()
             await self.storage.saved(self.storage.ticket)
-
-    def token(self, dots: Sequence[Dot]) -> common_pb2.Session:
-        """The token of new writes."""
-        return common.encode_session(dots, self.engine.store.clock.time)
 
     async def page(
         self, listing: str, request: Any, items: Callable[[str, str | None], Iterator[tuple[str, Any]]]

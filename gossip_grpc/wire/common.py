@@ -75,7 +75,19 @@ def encode_dot(record: Record) -> common_pb2.Dot:
 
 def encode_session(dots: Sequence[Dot], clock: int) -> common_pb2.Session:
     """The session token of some writes. `clock` is the node's."""
-    return common_pb2.Session(clock=clock, dots=map(_encode_dot, dots))
+    session = common_pb2.Session()
+    fill_session(session, dots, clock)
+    return session
+
+
+def fill_session(session: common_pb2.Session, dots: Sequence[Dot], clock: int) -> None:
+    """The same in a message that is there. Setting fields takes a third of the time of making messages."""
+    session.clock = clock
+    for origin, sequence in dots:
+        dot = session.dots.add()
+        writer = dot.origin
+        writer.node_id, writer.generation = origin
+        dot.sequence = sequence
 
 
 def encode_reading(records: Sequence[Record]) -> common_pb2.Session | None:

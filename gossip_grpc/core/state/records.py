@@ -49,6 +49,8 @@ class Kind(IntEnum):
 # Kind.REGISTER is looked up anew, in 70 ns, wherever it stands; a record merged came by four such places.
 _REGISTER, _SET_ELEMENT = Kind.REGISTER, Kind.SET_ELEMENT
 
+_new_tuple = tuple.__new__
+
 Value = str | bytes
 """A register's value or a set's element: text or bytes, which are never equal to each other."""
 
@@ -215,7 +217,7 @@ class Record:
     @property
     def dot(self) -> Dot:
         """The write that this record comes from."""
-        return Dot(self.origin, self.sequence)
+        return _new_tuple(Dot, (self.origin, self.sequence))  # half the time of `Dot(...)`
 
     @property
     def is_tombstone(self) -> bool:
@@ -340,6 +342,8 @@ RANKS: dict[Kind, Callable[[Record], tuple[Any, ...]]] = {
 
 def wins(new: Record, old: Record) -> bool:
     """Whether `new` supersedes `old`, another record of the same slot. Equal records do not supersede each other."""
+    if new.kind is _REGISTER and new.clock != old.clock:  # nearly always, and a rank would copy the value
+        return new.clock > old.clock
     rank = RANKS[new.kind]
     return rank(new) > rank(old)
 

@@ -195,7 +195,10 @@ def deletion_always_wins() -> list[Patch]:
     def rank(record: Record) -> tuple[Any, ...]:
         return (record.content is None, record.clock, record.origin.node_id, record.origin.generation)
 
-    return [(RANKS, Kind.REGISTER, rank)]  # type: ignore[list-item]  # the name of an entry, here
+    def wins(new: Record, old: Record) -> bool:
+        return rank(new) > rank(old) if new.kind is Kind.REGISTER else records_module.wins(new, old)
+
+    return [(store_module, "wins", wins)]
 
 
 def removal_always_wins() -> list[Patch]:
