@@ -13,6 +13,7 @@ each node finds out by itself.
 
 One exception: instances of services (keys that begin with RESERVED) are shown for `MOVE_SECONDS` after their node is
 down, or has begun a new life. Meanwhile their programs register again, there or elsewhere, and nobody misses them.
+Many instances get more time, and it begins anew with each one that arrives at its new node.
 
 What ages is purged one day, but may be live again before that. An abandoned one is no more so if its origin turns out
 to be a member: its record may have overtaken the member's. One is no more over if the wall clock is set back.
@@ -33,6 +34,9 @@ MAX_DUE = 2_000
 
 MOVE_SECONDS = 1.0
 """A client that knows several nodes needs a tenth of that to register at another one."""
+
+MOVE_EACH, MOVE_MOST = 0.01, 20.0
+"""Seconds more for each further instance of the node, and in all at most. A program moves them all at once."""
 
 SET_BACK = 1.0
 """Seconds by which a wall clock must be set back to count. Smaller steps are the usual work of a time service."""
@@ -86,6 +90,7 @@ class Leases:
         self._states: dict[str, UpdateCause] = {}  # by key
         self._bound: dict[str, dict[str, Record]] = {}  # the node-bound ones, by node and key
         self._moving: dict[str, float] = {}  # until when the instances of services that a node had are shown
+        self._unmoved: dict[str, set[str]] = {}  # of these nodes: the instances that have not arrived anywhere yet
         self._ends: list[tuple[int, int, Record]] = []  # by time; the number keeps records from being compared
         self._number = 0
         self._last_end = 0  # Unix time in milliseconds: the greatest end of those that are over
@@ -97,6 +102,10 @@ class Leases:
         key = record.slot
         if record.content.node_bound:
             self._bound.setdefault(record.origin.node_id, {})[key] = record
+            for node_id, unmoved in self._unmoved.items():
+                if (instance := key.rpartition("/")[0]) in unmoved:
+                    unmoved.remove(instance)
+                    self._moving[node_id] = max(self._moving[node_id], now + _move_seconds(len(unmoved)))
         state = self._states[key] = _EXPIRED if ages else self._state(record, now)
         if state is _EXPIRED:
             self.over += 1
@@ -149,7 +158,7 @@ class Leases:
             for key in [key for key, state in self._states.items() if state is _EXPIRED]:
                 self._review(self._records[key], now)
         for node_id in [name for name, until in self._moving.items() if until <= now]:
-            del self._moving[node_id]
+            del self._moving[node_id], self._unmoved[node_id]
             self._review_node(node_id, now)
         count = 0
         while count < MAX_DUE and self._next_end() - self.wall_offset <= now:
@@ -182,8 +191,9 @@ class Leases:
     def _let_move(self, node_id: str, now: float) -> None:
         """Show a node's instances of services for a moment longer, if there are any."""
         bound = self._bound.get(node_id, {})
-        if any(key.startswith(RESERVED) and self._states[key] is _SHOWN for key in bound):
-            self._moving[node_id] = now + MOVE_SECONDS
+        shown = {key.rpartition("/")[0] for key in bound if key.startswith(RESERVED) and self._states[key] is _SHOWN}
+        if shown:  # a key ends with the name of its node
+            self._moving[node_id], self._unmoved[node_id] = now + _move_seconds(len(shown)), shown - {""}
 
     def _review_node(self, node_id: str, now: float) -> None:
         """Something else is known of a node."""
@@ -256,6 +266,10 @@ class Leases:
         end = record.content.expires_at
         if end > self._last_end and end / 1000 - self.wall_offset <= now:
             self._last_end = end
+
+
+def _move_seconds(instances: int) -> float:
+    return min(MOVE_SECONDS + (instances - 1) * MOVE_EACH, MOVE_MOST)
 
 
 def lease_of(record: Record) -> Lease:

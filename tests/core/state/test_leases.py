@@ -315,6 +315,18 @@ def test_instances_of_services_stay_for_a_moment_after_their_node_has_begun_a_ne
     check(store)
 
 
+def test_many_instances_stay_longer_and_as_long_as_they_keep_arriving_elsewhere() -> None:
+    store = store_of(A, B)
+    store.merge([lease(f"\0web/{n}/b", "v", B, 2 + n, node_bound=True) for n in range(801)], 0.0)
+    store.leases.set_down("b", 0.0, down=True, lately=True)
+    assert store.leases.deadline() == 9.0
+    for sequence, now in enumerate((8.0, 12.0), 1):  # an instance counts once
+        store.merge([lease("\0web/0/c", "v", Origin("c", 1), sequence, node_bound=True)], now)
+        assert store.leases.deadline() == pytest.approx(16.99)
+    store.expire(17.0)
+    assert list(store.registers.keys.after()) == []
+
+
 def test_instances_that_are_hidden_do_not_come_back_with_a_new_life() -> None:
     store = store_of(A, B)
     store.merge([lease("\0web", "v", B, 2, node_bound=True)], 0.0)
