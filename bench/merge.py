@@ -7,9 +7,9 @@ import statistics
 from bench import data
 from bench.results import Benchmark, Measurement, at_least
 from bench.timing import timed
+from gossip_grpc.core.inbound import InboundDelta
 from gossip_grpc.core.limits import Limits
 from gossip_grpc.core.state.digests import Digest
-from gossip_grpc.core.state.inbound_delta import InboundDelta
 from gossip_grpc.core.state.records import Origin
 from gossip_grpc.core.state.store import Store
 from gossip_grpc.gen.gossip.v1 import peer_pb2

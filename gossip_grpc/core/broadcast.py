@@ -143,7 +143,6 @@ class Broadcast:
     Args:
         covers: whether this node reflects a write.
         interval: seconds for which fresh records are collected while more of them come. The first go at once.
-        rng: the only source of randomness.
 
     Attributes:
         links: the neighbours, and whether they are far.

@@ -57,16 +57,8 @@ class Rounds:
     """The rounds of one node.
 
     Args:
-        store: what the node holds.
-        membership: its members.
-        failure_detection: its watch over them, which hears whether they agree.
-        lifecycle: where the node stands.
-        inbound: what it takes in.
-        outbox: where it says what it wants.
-        stats: where rounds are counted.
         strategy: which ways records go in a round.
         select: says who of some peers is next.
-        rng: the only source of randomness.
 
     Attributes:
         underway: the rounds that have begun and not ended, by the peer's address.

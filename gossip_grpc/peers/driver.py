@@ -78,7 +78,6 @@ class Driver:
     """The driver of one engine.
 
     Args:
-        engine: the state machine.
         cluster: the cluster's name, sent with every message.
         seeds: names of peers, HOST:PORT; resolved again and again.
         ready: called once when the engine becomes ready.
@@ -86,7 +85,6 @@ class Driver:
         applied: called after every input of the engine.
         step_down: called with the reason when this node must stop.
         resolved: called with the addresses of the seeds, by name: now and then, and before any that are new are called.
-        background: runs the lasting work of the node.
         storage: what follows the engine on disk; its store notes its changes for the disk then.
         certificates: with which it calls its peers; None to do so without TLS.
         spans: records traces; None if tracing is off.

@@ -39,14 +39,14 @@ from gossip_grpc.core.messages import (
     Send,
     StepDown,
 )
-from gossip_grpc.core.state.digests import Delta, Digest, layers
+from gossip_grpc.core.state.digests import Delta, Digest
 from gossip_grpc.core.state.records import Origin, Record
 from gossip_grpc.errors import LimitError, ProtocolError, Reason, RemoteError
 from gossip_grpc.gen.gossip.v1 import peer_pb2
 from gossip_grpc.peers.links import Close, Dial, Links, Refused, Write
 from gossip_grpc.wire import common, digests
 from gossip_grpc.wire import links as wire
-from gossip_grpc.wire.records import encode_records
+from gossip_grpc.wire.records import encode_records, layers
 
 FOREIGN = (Reason.FOREIGN_CLUSTER, Reason.INCOMPATIBLE_PROTOCOL)
 """Refusals by somebody who is no peer of ours: the peer meant did not answer."""
@@ -189,7 +189,6 @@ class PeerProtocol:
     """One node's side of all that nodes say to each other.
 
     Args:
-        engine: decides what to say.
         cluster: the cluster's name, sent with every message and asked of every message.
         stamps: those that go with records on links.
 

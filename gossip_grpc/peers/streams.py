@@ -149,7 +149,6 @@ class Streams:
         protocol: decides what is done.
         step: gives it an input.
         complain: logs what a peer sent wrong.
-        background: runs what dials.
         certificates: with which peers are dialled; None without TLS.
         stamps: are told of those that come with records.
 

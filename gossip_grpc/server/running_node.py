@@ -84,13 +84,9 @@ class RunningNode:
 
     Args:
         config: the configuration, with the address that peers use.
-        driver: drives the engine.
-        storage: the disk, if there is one.
         sessions: lets calls wait for the writes of their sessions.
         keys: the log for watchers of keys and events.
         members: the log for watchers of members.
-        watchers: all watchers.
-        certificates: the node's certificates.
         wait_ready: waits until the node accepts writes.
         leave: leaves the cluster, and returns how many peers know.
         metrics: the node's metrics for Prometheus.
@@ -265,11 +261,7 @@ class _Waiter:
 
 
 class SessionWaits:
-    """Lets calls wait for the writes of their sessions.
-
-    Args:
-        driver: drives the node's engine.
-    """
+    """Lets calls wait for the writes of their sessions."""
 
     def __init__(self, driver: Driver) -> None:
         self._driver = driver

@@ -78,8 +78,6 @@ class Head(NamedTuple):
     """The table `meta`: the node that owns the database, and where it may continue.
 
     Attributes:
-        cluster: the cluster's name.
-        node_id: the node's name.
         generation: the life that wrote last.
         clock: the Lamport clock at the last commit.
         clock_reserve: no write has used a clock above this.

@@ -23,7 +23,7 @@ from collections.abc import Callable
 from pathlib import Path
 from typing import NamedTuple
 
-from gossip_grpc.core.members.identity import generation_after
+from gossip_grpc.core.identity import generation_after
 from gossip_grpc.core.state.changes import DiskChanges, Kept, Knowledge
 from gossip_grpc.core.state.records import Origin
 from gossip_grpc.errors import LimitError, LocalError, NotNowError, Reason
@@ -125,8 +125,6 @@ class Storage:
 
     Args:
         path: the data directory.
-        cluster: the cluster's name.
-        node_id: the node's name.
 
     Attributes:
         error: why the last attempt to write failed; empty while all is well.

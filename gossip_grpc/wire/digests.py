@@ -11,12 +11,12 @@ from typing import Any
 
 from gossip_grpc.core.limits import is_name
 from gossip_grpc.core.state.causality import Coverage, Ranges
-from gossip_grpc.core.state.digests import Chunk, Delta, Digest, layers
+from gossip_grpc.core.state.digests import Chunk, Delta, Digest
 from gossip_grpc.core.state.records import Dot, Origin
 from gossip_grpc.errors import RemoteError, UnreadableDigestError
 from gossip_grpc.gen.gossip.v1 import common_pb2, peer_pb2
 from gossip_grpc.wire.common import decode_origin, encode_origin, malformed
-from gossip_grpc.wire.records import decode_records, encode_records
+from gossip_grpc.wire.records import decode_records, encode_records, layers
 
 MAX_MESSAGE_BYTES = 4 << 20
 """Largest message sent or taken."""

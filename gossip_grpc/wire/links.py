@@ -10,12 +10,11 @@ from typing import Literal, NamedTuple
 
 from gossip_grpc.core.limits import is_name
 from gossip_grpc.core.messages import Graft, Have, Heartbeat, LinkEnd, Message, Prune, Records
-from gossip_grpc.core.state.digests import layers
 from gossip_grpc.core.state.records import Dot, Origin
 from gossip_grpc.errors import Reason, RemoteError
 from gossip_grpc.gen.gossip.v1 import peer_pb2
 from gossip_grpc.wire.common import decode_origin, encode_origin, malformed
-from gossip_grpc.wire.records import decode_records, encode_records
+from gossip_grpc.wire.records import decode_records, encode_records, layers
 
 PROTOCOL = 5
 """The newest version of the peer protocol. docs/protocol.md says how to add the next one."""

@@ -76,19 +76,33 @@ def encode_records(records: Iterable[Record], chunk_bytes: int) -> Iterator[peer
         yield chunk.take()
 
 
+def layers(records: Iterable[Record]) -> list[list[Record]]:
+    """Split records, in order, into as few lists as possible that hold at most one record of a slot each."""
+    result: list[list[Record]] = []
+    depth: dict[tuple[Kind, Hashable], int] = {}
+    for record in records:
+        slot = (record.kind, record.slot)
+        layer = depth.get(slot, 0)
+        depth[slot] = layer + 1
+        if layer == len(result):
+            result.append([])
+        result[layer].append(record)
+    return result
+
+
 def decode_records(message: peer_pb2.Delta, path: str) -> list[Record]:
     """The records of a chunk, checked: indices, dots, clocks above 0, keys, contents, and no slot twice."""
-    count = len(message.columns.keys) + sum([len(getattr(message, name)) for name in _READERS if name != "columns"])
+    given = {field.name: part for field, part in message.ListFields() if field.name in _READERS}
+    count = sum([len(part.keys if name == "columns" else part) for name, part in given.items()])
     if count > MAX_TAKEN_RECORDS:
         raise malformed(path, f"at most {MAX_TAKEN_RECORDS} records in a message", str(count))
     origins = [decode_origin(origin, f"{path}.origins[{i}]") for i, origin in enumerate(message.origins)]
     records: list[Record] = []
     keys: set[Hashable] = set()  # of registers, which come in three lists
-    given = {field.name for field, _ in message.ListFields()}
     for name, (kind, read) in _READERS.items():
         if name not in given:
             continue
-        part, place = getattr(message, name), f"{path}.{name}"
+        part, place = given[name], f"{path}.{name}"
         found = _decode_list(kind, read, part, origins, place) if read else _decode_columns(part, origins, place)
         if found:
             slots = {record.slot for record in found}

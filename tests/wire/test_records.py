@@ -11,17 +11,17 @@ from google.protobuf.message import DecodeError
 from hypothesis import given
 from hypothesis import strategies as st
 
+from gossip_grpc.core.inbound import InboundDelta, check_records
 from gossip_grpc.core.limits import MAX_WIRE_KEY_BYTES
 from gossip_grpc.core.members.detector import MAX_PHI
 from gossip_grpc.core.state.causality import MAX_CLOCK, Coverage
-from gossip_grpc.core.state.digests import Chunk, Delta, Digest, layers
-from gossip_grpc.core.state.inbound_delta import InboundDelta, check_records
+from gossip_grpc.core.state.digests import Chunk, Delta, Digest
 from gossip_grpc.core.state.records import Accusation, Dot, Event, Kind, Member, Origin, Record
 from gossip_grpc.core.state.store import Store
 from gossip_grpc.errors import LocalError, Reason, RemoteError, UnreadableDigestError
 from gossip_grpc.gen.gossip.v1 import common_pb2, peer_pb2
 from gossip_grpc.wire import common, digests, links
-from gossip_grpc.wire.records import MAX_UNIX_SECONDS, _Chunk, encode_records
+from gossip_grpc.wire.records import MAX_UNIX_SECONDS, _Chunk, encode_records, layers
 from tests import samples
 from tests.samples import A, B, accusation, addition, lease, member, receipt, register, removal, reset, share, void
 

@@ -162,8 +162,6 @@ class Counters:
 
     Args:
         held: the record of a slot, if there is one.
-        changes: the log of all that changes in the store.
-        node_id: of the store.
 
     Attributes:
         keys: all counters.

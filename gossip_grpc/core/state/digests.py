@@ -14,14 +14,14 @@ Equal coverage with unequal fingerprints is the backstop's case: both sides exch
 
 from __future__ import annotations
 
-from collections.abc import Collection, Hashable, Iterable, Mapping
+from collections.abc import Collection, Mapping
 from dataclasses import dataclass, field
 from enum import StrEnum
 
 from xxhash import xxh3_64_intdigest
 
 from gossip_grpc.core.state.causality import Coverage
-from gossip_grpc.core.state.records import Dot, Kind, Origin, Record
+from gossip_grpc.core.state.records import Dot, Origin, Record
 
 
 class Strategy(StrEnum):
@@ -139,20 +139,6 @@ class Comparison:
     def agreed(self) -> bool:
         """Whether nothing is left to do."""
         return not (self.we_lack or self.they_lack or self.diverged)
-
-
-def layers(records: Iterable[Record]) -> list[list[Record]]:
-    """Split records, in order, into as few lists as possible that hold at most one record of a slot each."""
-    result: list[list[Record]] = []
-    depth: dict[tuple[Kind, Hashable], int] = {}
-    for record in records:
-        slot = (record.kind, record.slot)
-        layer = depth.get(slot, 0)
-        depth[slot] = layer + 1
-        if layer == len(result):
-            result.append([])
-        result[layer].append(record)
-    return result
 
 
 def compare(ours: Digest, theirs: Digest) -> Comparison:

@@ -33,7 +33,6 @@ class Events:
 
     Args:
         coverage: of the store, which covers an event before it is taken.
-        changes: the log of all that changes in the store.
     """
 
     def __init__(self, coverage: Coverage, changes: ChangeLog) -> None:

@@ -27,7 +27,7 @@ from gossip_grpc.core.limits import RESERVED
 from gossip_grpc.core.state.changes import ChangeLog, RegisterUpdate, UpdateCause
 from gossip_grpc.core.state.records import Lease, Origin, Record
 from gossip_grpc.core.state.sorted_keys import SortedKeys
-from gossip_grpc.core.state.tombstones import Tombstones
+from gossip_grpc.core.state.superseded import Tombstones
 
 MAX_DUE = 2_000
 """Leases that end, or are written again, in one step at most; the rest follows in the next."""
@@ -56,7 +56,6 @@ class Leases:
         members: the member records, by name.
         tombstones: what ages.
         floor: the store's GC floor.
-        changes: the log of all that changes in the store.
 
     Attributes:
         wall_offset: Unix time less the steady clock, in seconds.

@@ -23,7 +23,6 @@ class Registers:
         records: their records, by key. The store changes them.
         keys: the keys that clients see.
         leases: what becomes of the leases among them.
-        changes: the log of all that changes in the store.
     """
 
     def __init__(self, records: dict[str, Record], keys: SortedKeys, leases: Leases, changes: ChangeLog) -> None:

@@ -36,7 +36,6 @@ class Requests:
 
     Args:
         share: what an origin has added to a counter and subtracted from it, as far as the store knows.
-        node_id: of the store.
 
     Attributes:
         evicted: how many were forgotten before their time, because there were too many.

@@ -61,7 +61,6 @@ class Sets:
 
     Args:
         records: the additions and removals, by slot. The store changes them.
-        changes: the log of all that changes in the store.
     """
 
     def __init__(self, records: dict[Hashable, Record], changes: ChangeLog) -> None:

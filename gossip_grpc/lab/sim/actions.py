@@ -9,8 +9,8 @@ from typing import ClassVar
 from xxhash import xxh3_64_intdigest
 
 from gossip_grpc.core.engine import Engine
+from gossip_grpc.core.identity import generation_after
 from gossip_grpc.core.lifecycle import LEAVE_RETRY
-from gossip_grpc.core.members.identity import generation_after
 from gossip_grpc.core.state.changes import Reader
 from gossip_grpc.core.state.records import Kind
 from gossip_grpc.lab.sim import checkers

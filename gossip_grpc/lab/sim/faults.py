@@ -15,6 +15,7 @@ from gossip_grpc.core import rounds as rounds_module
 from gossip_grpc.core.broadcast import Broadcast
 from gossip_grpc.core.engine import Engine
 from gossip_grpc.core.failure_detection import FailureDetection
+from gossip_grpc.core.inbound import InboundDelta
 from gossip_grpc.core.lifecycle import Joining, Lifecycle
 from gossip_grpc.core.messages import Call, Prune
 from gossip_grpc.core.state import digests as sync_module
@@ -25,7 +26,6 @@ from gossip_grpc.core.state.causality import Coverage, LamportClock, Session
 from gossip_grpc.core.state.changes import Area, DiskChanges, Knowledge
 from gossip_grpc.core.state.counters import Counters, _Joint
 from gossip_grpc.core.state.digests import Comparison, Delta, Digest
-from gossip_grpc.core.state.inbound_delta import InboundDelta
 from gossip_grpc.core.state.leases import Leases
 from gossip_grpc.core.state.origin_log import OriginLogs
 from gossip_grpc.core.state.records import RANKS, Kind, Origin, Record

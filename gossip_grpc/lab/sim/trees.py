@@ -10,8 +10,6 @@ import random
 from collections import Counter
 from collections.abc import Callable, Iterable
 from dataclasses import dataclass
-from heapq import heappop, heappush
-from typing import Any
 
 from gossip_grpc.core.broadcast import Broadcast
 from gossip_grpc.core.members.rings import Monitors
@@ -19,12 +17,13 @@ from gossip_grpc.core.messages import Graft, Have, Prune, Records, Send
 from gossip_grpc.core.state.causality import Coverage
 from gossip_grpc.core.state.records import Dot, Kind, Member, Origin, Record
 from gossip_grpc.core.state.store import Store
+from gossip_grpc.lab.sim.events import EventQueue
 from gossip_grpc.wire import digests
 
 LATENCY = (0.001, 0.003)
 
 
-class TreeNetwork:
+class TreeNetwork(EventQueue):
     """Nodes and their links, which carry messages in order.
 
     Args:
@@ -51,8 +50,8 @@ class TreeNetwork:
         zone: Callable[[int], int] = lambda _: 0,
         interval: float = 0.005,
     ) -> None:
+        super().__init__()
         self.rng = random.Random(seed)
-        self.now = 0.0
         self.latency = latency
         self.zone = zone
         self.links = {frozenset(link) for link in links}
@@ -68,8 +67,6 @@ class TreeNetwork:
         self.messages: Counter[type] = Counter()
         self.is_lost: Callable[[Send], bool] = lambda _: False
         self._written: dict[Dot, float] = {}
-        self._events: list[tuple[float, int, Callable[..., object], tuple[Any, ...]]] = []
-        self._order = 0
         self._arrived: dict[tuple[int, int], float] = {}
         for one, other in sorted(map(sorted, self.links)):
             self.connect(one, other)
@@ -106,18 +103,9 @@ class TreeNetwork:
         self._act(node)
         return record.dot
 
-    def at(self, time: float, work: Callable[..., object], *arguments: Any) -> None:
-        """Do something later."""
-        self._order += 1
-        heappush(self._events, (time, self._order, work, arguments))
-
     def run(self, seconds: float) -> None:
         """Let time pass."""
-        end = self.now + seconds
-        while self._events and self._events[0][0] <= end:
-            self.now, _, work, arguments = heappop(self._events)
-            work(*arguments)
-        self.now = end
+        self.run_until(self.now + seconds)
 
     def _lose(self, node: int, neighbour: int) -> None:
         self.trees[node].link_down(str(neighbour))

@@ -7,8 +7,9 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from gossip_grpc.core.state.causality import Coverage
-from gossip_grpc.core.state.digests import Comparison, Digest, Strategy, compare, layers
+from gossip_grpc.core.state.digests import Comparison, Digest, Strategy, compare
 from gossip_grpc.core.state.records import Record
+from gossip_grpc.wire.records import layers
 from tests import samples
 from tests.samples import A, B, addition, register
 

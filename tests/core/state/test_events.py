@@ -9,11 +9,11 @@ from unittest.mock import Mock
 import pytest
 
 from gossip_grpc.core.engine import Engine, EngineSettings
+from gossip_grpc.core.inbound import InboundDelta
 from gossip_grpc.core.limits import MAX_WIRE_PAYLOAD_BYTES
 from gossip_grpc.core.state import events
 from gossip_grpc.core.state.changes import EventUpdate, Knowledge
 from gossip_grpc.core.state.events import PATIENCE, event_of
-from gossip_grpc.core.state.inbound_delta import InboundDelta
 from gossip_grpc.core.state.records import Event, Kind, Member, Origin, Record
 from gossip_grpc.core.state.store import Store
 from gossip_grpc.errors import LimitError, Reason, RemoteError

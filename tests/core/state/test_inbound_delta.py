@@ -4,9 +4,9 @@ from __future__ import annotations
 
 import pytest
 
+from gossip_grpc.core.inbound import MAX_EXAMPLE, InboundDelta, check_records
 from gossip_grpc.core.state.causality import MAX_CLOCK, Coverage
 from gossip_grpc.core.state.digests import Delta, Digest
-from gossip_grpc.core.state.inbound_delta import MAX_EXAMPLE, InboundDelta, check_records
 from gossip_grpc.core.state.records import Kind, Origin
 from gossip_grpc.core.state.store import Store
 from gossip_grpc.errors import Reason, RemoteError

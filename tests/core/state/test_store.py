@@ -8,11 +8,11 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
+from gossip_grpc.core.inbound import InboundDelta
 from gossip_grpc.core.state import origin_log, superseded
 from gossip_grpc.core.state import store as module
 from gossip_grpc.core.state.causality import Coverage
 from gossip_grpc.core.state.digests import Delta, Digest
-from gossip_grpc.core.state.inbound_delta import InboundDelta
 from gossip_grpc.core.state.leases import is_over
 from gossip_grpc.core.state.members import member_of
 from gossip_grpc.core.state.origin_log import OriginLogs

@@ -13,8 +13,8 @@ from collections.abc import Callable
 from dataclasses import dataclass, field
 from typing import Any
 
+from gossip_grpc.core.inbound import InboundDelta
 from gossip_grpc.core.state.digests import Delta, compare
-from gossip_grpc.core.state.inbound_delta import InboundDelta
 from gossip_grpc.core.state.leases import lease_of
 from gossip_grpc.core.state.members import member_of
 from gossip_grpc.core.state.records import Addition, Dot, Kind, Lease, Member, Origin, Receipt, Record, Sums

@@ -46,7 +46,6 @@ class Rivals:
     """Other lives that hold this node's name, and whether they run.
 
     Args:
-        store: of this node.
         membership: its members. A life at its own address is a former one of its own.
     """
 
