@@ -37,8 +37,8 @@ overloaded. If its callers gave up and asked again, it would only ever answer ca
 SLOW = 1.25
 """Seconds from which a peer is slow to answer, and gets more time for the rest of the round."""
 
-MAX_SPARED = 10
-"""One of so many rounds is made though all neighbours agree."""
+SPARED, SPARED_AT_REST = 10, 60
+"""One of so many rounds is made though all neighbours agree; and once they have done so for the second number."""
 
 TRANSFERS_LOST = 3
 """So many transfers of records in a row must fail until something is said of it."""
@@ -136,8 +136,10 @@ class Rounds:
         """
         self._spared += 1
         neighbour = self._failure_detection.agreeing(now)
-        if neighbour is None or self._store.unsettled or self._spared >= MAX_SPARED:
+        if neighbour is None or self._store.unsettled:
             self._spared = 0
+            return False
+        if self._spared % (SPARED if self._spared < SPARED_AT_REST else SPARED_AT_REST) == 0:
             return False
         self.last = (now, neighbour)
         return True
