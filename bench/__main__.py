@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import argparse
 import json
-import os
 import signal
 import sys
 from datetime import UTC, datetime
@@ -84,10 +83,9 @@ def main() -> int:
     found: dict[str, list[Measurement]] = {}
     for name in options.only or BENCHMARKS:
         print(f"{name}: {BENCHMARKS[name].summary} ...", file=sys.stderr, flush=True)
-        load = os.getloadavg()[0]
         found[name] = BENCHMARKS[name].run(options.runs)
         if options.page:
-            report.fill(options.page, name, found[name], load)
+            report.fill(options.page, name, found[name])
     report.show(found, facts)
     results = {name: [line.as_json() for line in lines] for name, lines in found.items()}
     options.json.parent.mkdir(parents=True, exist_ok=True)

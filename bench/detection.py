@@ -10,11 +10,9 @@ import asyncio
 import contextlib
 import os
 import statistics
-import sys
 import time
-from collections.abc import AsyncIterator
-from contextlib import asynccontextmanager
 
+from bench import processes
 from bench.cluster import Cluster, NodeProcess
 from bench.results import Benchmark, Measurement, at_most
 from gossip_grpc.client.results import MemberEventKind, MemberStatus
@@ -59,25 +57,12 @@ async def _kills(cluster: Cluster, count: int) -> list[float]:
     return times
 
 
-@asynccontextmanager
-async def _busy_machine() -> AsyncIterator[None]:
-    """As many processes as there are cores that never rest."""
-    spin = (sys.executable, "-c", "while True: pass")
-    spinners = [await asyncio.create_subprocess_exec(*spin) for _ in range(os.cpu_count() or 1)]
-    try:
-        yield
-    finally:
-        for spinner in spinners:
-            spinner.kill()
-            await spinner.wait()
-
-
 async def _deaths_while_busy(cluster: Cluster, seconds: float) -> tuple[int, int]:
     """How many members were ever DEAD, and SUSPECT, to any node when looked at; all of them run."""
     gone = {name for name, status in (await _statuses(cluster.nodes[0])).items() if status is not MemberStatus.ALIVE}
     found: dict[MemberStatus, set[tuple[str, str]]] = {MemberStatus.DEAD: set(), MemberStatus.SUSPECT: set()}
     end = time.monotonic() + seconds
-    async with _busy_machine():
+    with processes.computing(os.cpu_count() or 1):
         while time.monotonic() < end:
             await asyncio.sleep(LOOK)
             for node in cluster.nodes:

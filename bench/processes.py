@@ -1,21 +1,32 @@
-"""What the kernel says of a process."""
+"""What the kernel says of a process, and processes that keep a machine busy."""
 
 from __future__ import annotations
 
+import contextlib
 import os
+import subprocess
+import sys
+import time
+from collections.abc import Iterator
 from pathlib import Path
 
-_TICKS = os.sysconf("SC_CLK_TCK")
 _PAGE = os.sysconf("SC_PAGE_SIZE")
 
 
 def cpu_seconds(pid: int) -> float:
     """Seconds of a core that a process has used since it started."""
-    # The name in parentheses may hold anything; utime and stime are fields 14 and 15 of all.
-    fields = Path(f"/proc/{pid}/stat").read_text().rpartition(")")[2].split()
-    return (int(fields[11]) + int(fields[12])) / _TICKS
+    return time.clock_gettime(~pid << 3 | 2)  # its clock_getcpuclockid(3): /proc counts in steps of 10 ms
 
 
 def memory_bytes(pid: int) -> int:
     """Resident memory of a process."""
     return int(Path(f"/proc/{pid}/statm").read_text().split()[1]) * _PAGE
+
+
+@contextlib.contextmanager
+def computing(count: int) -> Iterator[None]:
+    """So many processes that never rest."""
+    with contextlib.ExitStack() as running:
+        for _ in range(count):
+            running.callback(running.enter_context(subprocess.Popen([sys.executable, "-c", "while True: pass"])).kill)
+        yield

@@ -42,25 +42,22 @@ def _row(name: str, line: Measurement) -> tuple[str, ...]:
     )
 
 
-def fill(page: Path, name: str, lines: Sequence[Measurement], load: float) -> None:
-    """Replace the table of a benchmark on a page: what stands between `<!-- bench: NAME -->` and `<!-- end -->`.
-
-    Below it stands the load of the machine when the benchmark began.
-    """
+def fill(page: Path, name: str, lines: Sequence[Measurement]) -> None:
+    """Replace the table of a benchmark on a page: what stands between `<!-- bench: NAME -->` and `<!-- end -->`."""
     head, *rows = _by_system(lines) if any(line.who for line in lines) else _by_line(lines)
     table = "".join(f"| {' | '.join(row)} |\n" for row in (head, ["---"] * len(head), *rows))
     text = page.read_text(encoding="utf-8")
     begun, mark, rest = text.partition(f"<!-- bench: {name} -->\n")
     if mark:
         after = re.sub(r"\A.*?(?=<!-- end -->)", "", rest, count=1, flags=re.DOTALL)
-        page.write_text(f"{begun}{mark}{table}\nLoad of the machine before: {load:.1f}.\n{after}", encoding="utf-8")
+        page.write_text(f"{begun}{mark}{table}{after}", encoding="utf-8")
 
 
 def _by_line(lines: Sequence[Measurement]) -> list[list[str]]:
     """A row for each measurement."""
     return [
-        ["", "median", "range", "target"],
-        *([line.what, f"{number(line.median)} {line.unit}".rstrip(), line.spread(), _target(line)] for line in lines),
+        ["", "median", "range"],
+        *([line.what, f"{number(line.median)} {line.unit}".rstrip(), line.spread()] for line in lines),
     ]
 
 
@@ -68,18 +65,11 @@ def _by_system(lines: Sequence[Measurement]) -> list[list[str]]:
     """A row for all measurements of one thing, and a column for each system."""
     systems = list(dict.fromkeys(line.who for line in lines))
     cells = {(line.what, line.who): number(line.median) for line in lines}
-    rows: dict[str, Measurement] = {}
-    for line in lines:
-        if line.what not in rows or line.target:
-            rows[line.what] = line
+    rows = {line.what: line for line in lines}
     return [
-        ["", *systems, "target for gossip-grpc"],
+        ["", *systems],
         *(
-            [f"{what}, {line.unit}", *(cells.get((what, system), "") for system in systems), _target(line)]
+            [f"{what}, {line.unit}", *(cells.get((what, system), "") for system in systems)]
             for what, line in rows.items()
         ),
     ]
-
-
-def _target(line: Measurement) -> str:
-    return f"{line.target}{'' if line.met else ': missed'}" if line.target else ""

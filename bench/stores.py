@@ -3,15 +3,14 @@
 from __future__ import annotations
 
 import contextlib
-import statistics
 import sys
 
 from bench.peers import programs, servers
 from bench.results import Benchmark, Measurement, at_least
 from gossip_grpc.node import run_loop
 
-GOALS = {"etcd": 3.0, "redis": 0.3}
-"""How many times as fast as these this package is to be."""
+GOALS = {"Go": 15_000, "Python": 9_000}
+"""Writes a second into this package, by the language of the client."""
 
 
 async def _measure(runs: int) -> list[Measurement]:
@@ -29,17 +28,11 @@ async def _measure(runs: int) -> list[Measurement]:
                 measured.setdefault((name, "Go"), []).append(await servers.measure(program, name, server))
             ours = started["gossip-grpc"]
             measured.setdefault(("gossip-grpc", "Python"), []).append(await servers.measure_python(ours))
-    medians = {
-        name: statistics.median(rate for rate, _ in values)
-        for (name, language), values in measured.items()
-        if language == "Go"
-    }
-    goal = max(times * medians.get(name, 0.0) for name, times in GOALS.items())
     found = []
     for (name, language), values in measured.items():
         rates, costs = zip(*values, strict=True)
         callers = f"{servers.CALLERS} callers of one {language} client"
-        target = at_least(goal) if name == "gossip-grpc" else None
+        target = at_least(GOALS[language]) if name == "gossip-grpc" else None
         found += [
             Measurement(f"small writes of {callers}", "writes/s", rates, target, who=name),
             Measurement(f"processor of all servers for one of {callers}", "us", [1e6 * c for c in costs], who=name),

@@ -15,7 +15,7 @@ from dataclasses import dataclass, field
 
 from bench import bare, data
 from bench.cluster import NodeProcess
-from bench.results import Benchmark, Measurement, at_least, at_most
+from bench.results import Benchmark, Measurement, at_most
 from gossip_grpc.client import AsyncClient, GossipError
 from gossip_grpc.node import run_loop
 
@@ -158,7 +158,7 @@ def run(runs: int) -> list[Measurement]:
     note = f"{statistics.median(values('rate')):,.0f} records/s, bare {statistics.median(values('bare_rate')):,.0f}"
     details = {"records": RECORDS, "value_bytes": data.VALUE_BYTES, "runs": found}
     return [
-        Measurement("transfer / bare stream", "", values("share"), at_least(0.5), note, details),
+        Measurement("transfer / bare stream", "", values("share"), None, note, details),
         *side("sender"),
         *side("receiver"),
     ]

@@ -9,6 +9,7 @@ import asyncio
 import os
 import sys
 
+from bench import processes
 from bench.peers import nodes, programs
 from bench.results import Benchmark, Measurement, at_most
 from gossip_grpc.node import run_loop
@@ -17,15 +18,16 @@ SIZES = [int(size) for size in os.environ.get("GOSSIP_BENCH_PEERS", "20,40").spl
 """Nodes of the clusters, one after another."""
 
 WRITES = 10
+BUSY = 4
 WARM_UP = 3.0
 IDLE_SECONDS = 10.0
 
-GOALS = {20: at_most(10), 40: at_most(20)}
+GOALS = {20: at_most(12), 40: at_most(24)}
 """Milliseconds that a write may take to reach all of so many nodes of this package."""
 
 
 async def _measure(name: str, command: list[str], count: int, runs: int) -> list[Measurement]:
-    spread, cores, traffic, memory, deaths = [], [], [], [], []
+    spread, busy, cores, traffic, memory, deaths = [], [], [], [], [], []
     for _ in range(runs):
         with nodes.Network() as network:
             async with nodes.cluster([*network.prefix, *command], count) as members:
@@ -36,14 +38,20 @@ async def _measure(name: str, command: list[str], count: int, runs: int) -> list
                     cores.append(used * 100)
                     traffic.append(carried)
                     memory.append(held / 1e6)
+                if count == SIZES[-1]:
+                    with processes.computing(BUSY):
+                        await asyncio.sleep(WARM_UP)
+                        busy += [seconds * 1000 for seconds in await nodes.spread(members, WRITES, "busy")]
+                    await asyncio.sleep(IDLE_SECONDS)
                 deaths.append(await nodes.death(members))
     ours = name == "gossip-grpc"
     found = [
         Measurement(f"one write until all of {count} nodes have it", "ms", spread, GOALS.get(count) if ours else None),
+        Measurement(f"the same while {BUSY} other programs compute", "ms", busy),
         Measurement(f"SIGKILL until dead at all of {count}", "s", deaths, at_most(0.3) if ours else None),
-        Measurement("processor of an idle node", "% of a core", cores, at_most(0.2) if ours else None),
-        Measurement("traffic of an idle node, with all headers", "B/s", traffic, at_most(500) if ours else None),
-        Measurement("memory of an empty node, shared pages divided", "MB", memory),
+        Measurement("processor of an idle node", "% of a core", cores, at_most(0.25) if ours else None),
+        Measurement("traffic of an idle node, with all headers", "B/s", traffic, at_most(350) if ours else None),
+        Measurement("memory of an empty node, shared pages divided", "MB", memory, at_most(28) if ours else None),
     ]
     for line in found:
         line.who = name

@@ -131,13 +131,13 @@ async def cluster(command: Sequence[str], count: int) -> AsyncIterator[list[Memb
         await asyncio.gather(*(member.kill() for member in members if hasattr(member, "process")))
 
 
-async def spread(members: Sequence[Member], writes: int) -> list[float]:
+async def spread(members: Sequence[Member], writes: int, prefix: str = "key") -> list[float]:
     """Seconds that each write of one node takes until all nodes have it, but for its first ones."""
     took = []
     for number in range(FIRST + writes):
         begun = time.monotonic()
-        members[0].write(f"key-{number}")
-        took.append(max([await member.until(f"got key-{number}") for member in members]) - begun)
+        members[0].write(f"{prefix}-{number}")
+        took.append(max([await member.until(f"got {prefix}-{number}") for member in members]) - begun)
         await asyncio.sleep(PAUSE)
     return took[FIRST:]
 
