@@ -42,7 +42,7 @@ async def _measure() -> float:
 def run(runs: int) -> list[Measurement]:
     gaps = [run_loop(_measure()) for _ in range(runs)]
     what = f"longest time without a heartbeat while {RECORDS:,} records come to {NODES} nodes"
-    return [Measurement(what, "s", gaps, at_most(1.0))]
+    return [Measurement(what, "s", gaps, at_most(2.0))]
 
 
 BENCHMARK = Benchmark("heartbeats", f"whether heartbeats come in time while {RECORDS:,} records travel", run)

@@ -685,6 +685,7 @@ def test_a_probe_that_led_to_somebody_else_goes_no_further() -> None:
 
 def test_accusations_that_count_for_nothing_are_forgotten_in_the_end() -> None:
     engine = engine_of(B)
+    engine.failure_detection.reap(0.0)
     engine.on_push(C, "c:1", [accusation(B, C, incarnation=0)], None, 0.6)
     engine.failure_detection.reap(1.0)
     engine.failure_detection.reap(86_400.9)
@@ -834,3 +835,12 @@ def test_a_node_whose_neighbours_all_know_the_same_makes_few_rounds() -> None:
     assert rounds(20, {B: same}) >= 15  # until the last heartbeat of c is old
     engine.store.write(Kind.REGISTER, "k", "v", 99.0)
     assert rounds(20, {B: same, C: same}) >= 20
+
+
+@pytest.mark.parametrize(("slow", "at", "seconds"), [("c", 0.0, 0.3), ("cd", 0.0, 8.0), ("cd", -30.0, 0.3)])
+def test_probes_wait_longer_while_two_nodes_are_slow(slow: str, at: float, seconds: float) -> None:
+    engine = engine_of(B)
+    for name in slow:
+        engine.failure_detection.note_delay(name, 2.0, at)
+    (ping,) = until(engine, 3.5)
+    assert ping.timeout == seconds

@@ -72,6 +72,20 @@ def test_nodes_that_were_away_drop_in_pieces_and_take_nobody_for_corrupt_meanwhi
     assert not cluster.history.heals
 
 
+def test_a_node_at_rest_compares_once_a_minute() -> None:
+    world = Simulation(parse("cluster 3\nend 400s"), 1)
+    world.run_until(90.0)
+    before = world.stats.requests[COMPARE][0]
+    world.run_until(390.0)
+    assert world.stats.requests[COMPARE][0] - before == 3 * 5
+
+
+def test_a_slow_peer_gets_more_time_for_the_rest_of_a_round() -> None:
+    world = Simulation(parse("cluster 1\nat 0s n1 put k v\nat 0s slow n1 6s\nat 1s join n2 via n1\nend 60s"), 1)
+    world.run()
+    assert world.hosts["n2"].store.registers.get("k")
+
+
 def with_lives(engine: Engine, count: int) -> None:
     lives = [Origin(f"worker-{number}", 1) for number in range(count)]
     engine.store.merge([register(life.node_id, "v", life) for life in lives], 0.0)

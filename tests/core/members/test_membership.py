@@ -653,7 +653,10 @@ def test_a_member_that_returns_is_not_reaped() -> None:
 
 
 def test_accusations_that_count_for_nothing_are_outdated_a_day_after_that_was_seen_whatever_time_they_say() -> None:
-    membership = judged(
+    membership = judged()
+    assert membership.outdated(0.0, DAY) == []
+    learn(
+        membership,
         accusation(B, C, at=1e11),
         accusation(B, D, at=1e11, withdrawn=True),
         accusation(Origin("unknown", 1), E, at=1e11),

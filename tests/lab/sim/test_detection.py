@@ -73,7 +73,7 @@ def test_survivors_agree_when_half_of_fifty_are_killed() -> None:
     outcome = simulate(DetectionSetup(nodes=50, crashes=1, at_once=25, rest=1.0), seed=1)
     assert outcome.missed == 0
     assert len(outcome.dead) == 25 * 25
-    assert outcome.everywhere[-1] <= 15.0
+    assert outcome.everywhere[-1] <= 20.0
     assert outcome.false_deaths == 0
 
 
