@@ -16,7 +16,7 @@ import threading
 import time
 from abc import ABC, abstractmethod
 from collections.abc import AsyncGenerator, Callable, Generator, Iterable, Iterator, Mapping, Sequence
-from contextlib import contextmanager, suppress
+from contextlib import ExitStack, contextmanager, suppress
 from contextvars import ContextVar, copy_context
 from dataclasses import replace
 from functools import partial
@@ -65,6 +65,9 @@ C = TypeVar("C", grpc.Channel, grpc.aio.Channel)
 
 LOOK_AT_CERTIFICATES = 5.0
 """Seconds between two checks for a new cluster key or certificate."""
+
+RESUMING = 8
+"""Streams of an AsyncClient that resume at a time. Otherwise a busy loop begins all before it completes any."""
 
 _Trying: TypeAlias = Attempts | Following[Any]
 
@@ -127,6 +130,7 @@ class _Bearer(ABC, Generic[C]):
         self._stubs: dict[Target, Stubs] = {}
         self._shared: dict[Target, Any] = {}
         self._following: set[Following[Any]] = set()
+        self._resuming = asyncio.Semaphore(RESUMING)
         self._loop: asyncio.AbstractEventLoop | None = None
 
     def __reduce__(self) -> tuple[Any, ...]:
@@ -515,15 +519,17 @@ class AsyncClient(_Bearer[grpc.aio.Channel], AsyncCluster):
 
     async def stream(self, stream: Stream[T], /) -> AsyncGenerator[T, None]:
         """Executes one stream of the table. The call ends when the generator is closed."""
-        with self._follow(stream) as following:
+        with self._follow(stream) as following, ExitStack() as turn:
             while True:
+                step = await self._next(following, turn)
                 request = following.request()
-                if (target := await self._reach(following.next(), following, request)) is None:
+                if (target := await self._reach(step, following, request)) is None:
                     continue
                 call = stream.method(self._open(target))(request)
                 try:
                     async with reading(call) as responses:
                         async for response in responses:
+                            turn.close()
                             if not self._home.metadata:
                                 self._home.learn(await call.initial_metadata())
                             if is_empty(response):
@@ -539,6 +545,17 @@ class AsyncClient(_Bearer[grpc.aio.Channel], AsyncCluster):
                     await self._failed(following, target, self._failure(error, target, self.timeout), error)
                 finally:
                     call.cancel()
+
+    async def _next(self, following: Following[Any], turn: ExitStack) -> NextStep:
+        """The next step of a stream. One that resumes waits for its turn, and keeps it until a pause or a response."""
+        turn.close()
+        if following.is_patient:
+            await self._resuming.acquire()
+            turn.callback(self._resuming.release)
+        step = following.next()
+        if step.target is None:
+            turn.close()
+        return step
 
     async def _reach(self, step: NextStep, attempts: _Trying, request: Any) -> Target | None:
         """Do all of a step that precedes the call. Returns where to call; None if the next step is due."""

@@ -89,6 +89,7 @@ class Targets:
         if shuffle:
             self._random.shuffle(self._targets)
         self._current = 0
+        self._turn = -math.inf
         self.clock = clock
 
     def __len__(self) -> int:
@@ -126,6 +127,12 @@ class Targets:
     def doubt(self, target: Target) -> None:
         """The node may be gone. Check its health before the next call."""
         target.trusted = False
+
+    def turn(self, apart: float) -> float:
+        """Seconds to wait, so that those who ask go on so many seconds apart."""
+        now = self.clock()
+        turn = self._turn = max(self._turn + apart, now)
+        return turn - now
 
     def jitter(self) -> float:
         """A random factor from 0.5 to 1."""

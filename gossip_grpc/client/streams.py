@@ -30,6 +30,9 @@ from gossip_grpc.gen.gossip.v1 import common_pb2
 LASTING = 5.0
 """Seconds after which a connection counts as stable."""
 
+SPREAD = 0.005
+"""Seconds between two streams of a client that resume. All at once, hundreds would let each other time out."""
+
 KNOWN_WITHIN = 10.0
 """Seconds after which a new token is known to all nodes. They look for a new access file every 5 seconds."""
 
@@ -51,6 +54,9 @@ class Following(Generic[T]):
         carrier: the client's session.
         timeout: seconds for the first connection.
         retries: whether to try more than one address.
+
+    Attributes:
+        is_patient: whether it looks for a node to continue with.
     """
 
     def __init__(self, stream: Stream[T], targets: Targets, carrier: Carrier, timeout: float, *, retries: bool) -> None:
@@ -60,7 +66,7 @@ class Following(Generic[T]):
         self._retries = retries
         self._resuming = Resuming(stream)
         self._waiting = stream.waiting or Waiting(_name_of(stream.request))
-        self._is_patient = False
+        self.is_patient = False
         self._attempts = Attempts(targets, stream.request, timeout=timeout, retries=retries)
         self._told = False  # whether the present connection has brought anything
         self._begun = 0.0
@@ -82,7 +88,7 @@ class Following(Generic[T]):
             step = self._attempts.next()
         except GossipError as error:
             raise self._final(error) from None
-        if step.target is None and self._is_patient:
+        if step.target is None and self.is_patient:
             self._waiting.fails(self._attempts.cause().error)
         return step
 
@@ -124,7 +130,7 @@ class Following(Generic[T]):
             if self._resuming.must_begin_anew(failure.error):
                 self._reset = self._resuming.begin_anew(f"{target.address} does not go on after the token")
                 return
-            may_wait = self._retries and self._stream.reconnect and not self._is_patient
+            may_wait = self._retries and self._stream.reconnect and not self.is_patient
             if may_wait and failure.error.reason == Reason.UNAUTHENTICATED:
                 self._search(min(KNOWN_WITHIN, self._stream.reconnect))
             try:
@@ -148,6 +154,7 @@ class Following(Generic[T]):
             self._pause = min(PAUSE_FIRST * 2.0 ** min(self._restarts, 10), PAUSE_MOST) * self._targets.jitter()
         if slow or len(self._targets) == 1:  # with several addresses, another node is asked meanwhile
             self._pause = max(self._pause, failure.retry_after or 0.0)
+        self._pause += self._targets.turn(SPREAD)
         self._search(self._stream.reconnect)
 
     def ended(self, target: Target) -> bool:
@@ -163,7 +170,7 @@ class Following(Generic[T]):
 
     def _search(self, seconds: float) -> None:
         """Look for a node for so long, whatever they answer meanwhile, but for `ENDS_STREAMS`."""
-        self._is_patient = True
+        self.is_patient = True
         self._attempts = Attempts(self._targets, self._stream.request, timeout=seconds, patient=True)
 
     def _final(self, error: GossipError) -> GossipError:

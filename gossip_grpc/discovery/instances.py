@@ -3,13 +3,15 @@
 An instance is a node-bound register, written by the node where it is registered. So it is hidden everywhere once that
 node is dead, and gone once the node has left. Its key names service, address, port and node, so no two nodes write the
 same key. If an instance has moved to another node, both may know it for a moment. Then the newest registration counts.
+
+The store keeps its keys in order, so the keys of a service are its index: a look-up reads those and no others.
 """
 
 from __future__ import annotations
 
 import re
+import time
 from collections.abc import Callable, Iterable, Iterator
-from functools import lru_cache
 from ipaddress import ip_address
 from itertools import groupby
 
@@ -32,6 +34,9 @@ MAX_ANSWER = 10_000
 MAX_ANSWER_BYTES = 2 << 20
 
 MAX_TAGS = 32
+
+DECODED_LEAST, DECODED_SECONDS = 10_000, 300.0
+"""Instances that stay decoded in any case, and for how long others do at least that nobody reads."""
 
 HEALTHY = discovery_pb2.INSTANCE_HEALTH_HEALTHY
 UNHEALTHY = discovery_pb2.INSTANCE_HEALTH_UNHEALTHY
@@ -130,8 +135,9 @@ def instance_at(store: Store, key: str) -> discovery_pb2.Instance | None:
 
 def found_elsewhere(store: Store, key: str) -> discovery_pb2.Instance | None:
     """The instance of a key as another node has registered it; None if none has. Not to be changed."""
-    place, _, own = key.rpartition("/")
-    others = (instance_at(store, f"{place}/{name}") for name in store.members() if name != own)
+    others = (
+        instance_at(store, other) for other in store.registers.keys.after(f"{_without_node(key)}/") if other != key
+    )
     return next((instance for instance in others if instance is not None), None)
 
 
@@ -141,10 +147,30 @@ def _instance_of(store: Store, record: Record) -> discovery_pb2.Instance | None:
     name = record.origin.node_id
     member = store.members().get(name)
     zone = "" if member is None else member_of(member).zone
-    return _decode(str(record.slot), lease_of(record).value, name, zone)
+    return _decoded[record.slot, lease_of(record).value, name, zone]
 
 
-@lru_cache(10_000)
+_Coded = tuple[str, str | bytes, str, str]
+
+
+class _Decoded(dict[_Coded, discovery_pb2.Instance | None]):
+    """The instances that were read lately, however many: a cache of a fixed size fails each listing that exceeds it."""
+
+    def __init__(self) -> None:
+        self._older: dict[_Coded, discovery_pb2.Instance | None] = {}
+        self._until = 0.0
+
+    def __missing__(self, coded: _Coded) -> discovery_pb2.Instance | None:
+        if len(self) > DECODED_LEAST and time.monotonic() > self._until:
+            self._older, self._until = self.copy(), time.monotonic() + DECODED_SECONDS
+            self.clear()
+        found = self[coded] = self._older.get(coded) or _decode(*coded)
+        return found
+
+
+_decoded = _Decoded()
+
+
 def _decode(key: str, value: str | bytes, node_id: str, zone: str) -> discovery_pb2.Instance | None:
     """What a value says; None if it is no instance, or one of other rules than ours: nobody else has checked it."""
     if isinstance(value, str):
@@ -206,20 +232,15 @@ def choose(
     """
     wanted = set(tags)
     found = [
-        instance
-        for _, instance in instances(store, service)
-        if (include_unhealthy or instance.health == HEALTHY) and wanted <= set(instance.tags)
+        (distance(instance.zone), xxh3_64_intdigest(name.encode(), salt), name, instance)
+        for name, instance in instances(store, service)
+        if (include_unhealthy or instance.health == HEALTHY) and (not wanted or wanted <= set(instance.tags))
     ]
-    found.sort(
-        key=lambda one: (
-            distance(one.zone),
-            xxh3_64_intdigest(f"{one.service}/{one.address}/{one.port}".encode(), seed=salt),
-        )
-    )
-    return _fitting(found)
+    return [instance for *_, instance in sorted(found)]
 
 
-def _fitting(found: list[discovery_pb2.Instance]) -> list[discovery_pb2.Instance]:
+def fitting(found: list[discovery_pb2.Instance]) -> list[discovery_pb2.Instance]:
+    """The first instances, as many as fit into an answer."""
     size = 0
     for index, instance in enumerate(found[:MAX_ANSWER]):
         size += instance.ByteSize() + 4

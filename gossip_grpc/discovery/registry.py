@@ -351,7 +351,7 @@ async def own_address(peer_address: str, field: str) -> str:
 class Distances:
     """How far other zones are: the round trip to one of their members.
 
-        It is measured only when somebody asks for a service with instances in several other zones. The first answer does
+    It is measured only when somebody asks for a service with instances in several other zones. The first answer does
     not wait for that.
 
     Args:

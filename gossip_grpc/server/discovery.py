@@ -81,7 +81,8 @@ class DiscoveryServicer(discovery_pb2_grpc.DiscoveryServiceServicer):
         instances.check_service(request.service)
         instances.check_tags(request.tags)
         await self._node.sessions.reach(request, context)
-        return discovery_pb2.DiscoveryServiceResolveResponse(instances=self._choose(request, _salt()))
+        found, omitted = self._choose(request, _salt())
+        return discovery_pb2.DiscoveryServiceResolveResponse(instances=found, omitted=omitted)
 
     async def Watch(
         self, request: discovery_pb2.DiscoveryServiceWatchRequest, context: Any
@@ -95,11 +96,11 @@ class DiscoveryServicer(discovery_pb2_grpc.DiscoveryServiceServicer):
         async with aclosing(self._node.keys.changes(prefix, client_of(context))) as changes:
             before = None
             async for _ in changes:
-                found = self._choose(request, salt)
-                if found != before:
-                    yield discovery_pb2.DiscoveryServiceWatchResponse(instances=found)
+                found, omitted = now = self._choose(request, salt)
+                if now != before:
+                    yield discovery_pb2.DiscoveryServiceWatchResponse(instances=found, omitted=omitted)
                     await asyncio.sleep(min(len(found) * REST, MOST_REST))
-                before = found
+                before = now
 
     async def List(
         self, request: discovery_pb2.DiscoveryServiceListRequest, context: Any
@@ -115,7 +116,8 @@ class DiscoveryServicer(discovery_pb2_grpc.DiscoveryServiceServicer):
         found, token = await self._node.page(f"service {request.service}", request, items)
         return discovery_pb2.DiscoveryServiceListResponse(instances=found, next_page_token=token)
 
-    def _choose(self, request: Any, salt: int) -> list[discovery_pb2.Instance]:
+    def _choose(self, request: Any, salt: int) -> tuple[list[discovery_pb2.Instance], int]:
+        """The instances of an answer, and how many do not fit into it."""
         if self._node.engine.leaving:  # instances that are bound to this node are already hidden
             raise NotReadyError("the node is leaving; ask another one", reason=Reason.STOPPING)
         found = instances.choose(
@@ -127,7 +129,8 @@ class DiscoveryServicer(discovery_pb2_grpc.DiscoveryServiceServicer):
             include_unhealthy=request.include_unhealthy,
         )
         self._distances.need(found)
-        return found
+        fitting = instances.fitting(found)
+        return fitting, len(found) - len(fitting)
 
     async def _wish(self, asked: discovery_pb2.Registration, context: Any, ttl: float = 0.0) -> Wish:
         """What a client wants to register.

@@ -13,7 +13,7 @@ import threading
 import time
 from collections.abc import AsyncIterator, Callable
 from concurrent.futures import ThreadPoolExecutor
-from contextlib import aclosing, asynccontextmanager, suppress
+from contextlib import AsyncExitStack, aclosing, asynccontextmanager, suppress
 from pathlib import Path
 from types import SimpleNamespace
 from typing import Any
@@ -1132,3 +1132,28 @@ async def test_the_log_says_when_a_service_fails_and_recovers(node: Node, caplog
             program.listen()
             await until(lambda: "a service is healthy again" in caplog.text)
     assert caplog.text.count("a service is unhealthy") == 1
+
+
+async def test_instances_beyond_an_answer_are_counted_and_none_is_decoded_twice(
+    node: Node, monkeypatch: pytest.MonkeyPatch, caplog: pytest.LogCaptureFixture
+) -> None:
+    monkeypatch.setattr(instances, "MAX_ANSWER", 3)
+    monkeypatch.setattr(instances, "DECODED_LEAST", 3)
+    for port in range(1, 11):
+        await node.renew("many", port, ttl=3600)
+    monkeypatch.delattr(instances, "_decode")
+    assert len(await node.resolve("many")) == 3
+    assert "7 instances do not fit" in caplog.text
+    assert len([one async for one in node.instances("many")]) == 10
+
+
+@pytest.mark.long
+async def test_many_instances_move_to_another_node_without_a_storm_of_health_checks() -> None:
+    async with Node(config("a")) as a, Node(config("b", a)) as b, AsyncExitStack() as stack:
+        await b.wait_ready()
+        client = await stack.enter_async_context(AsyncClient([a.client_address, b.client_address], shuffle=False))
+        for port in range(1, 201):
+            await stack.enter_async_context(client.register("web", port, address="127.0.0.1"))
+        await a.stop()
+        await until(lambda: len(b.registry) == 200)
+        assert sum(b._servers.common[1].methods.calls.values()) < 50

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import logging
 import math
 from collections.abc import Iterable
 
@@ -33,7 +34,7 @@ def resolve_service(
             tags=_tags(tags),
             include_unhealthy=checked.flag("include_unhealthy", include_unhealthy),
         ),
-        lambda response: list(map(read_instance, response.instances)),
+        _read_found,
         timeout=timeout,
     )
 
@@ -57,7 +58,7 @@ def watch_service(
             tags=_tags(tags),
             include_unhealthy=checked.flag("include_unhealthy", include_unhealthy),
         ),
-        lambda response: list(map(read_instance, response.instances)),
+        _read_found,
         reconnect=checked.reconnect(reconnect),
     )
 
@@ -167,6 +168,16 @@ def read_instance(instance: discovery_pb2.Instance) -> Instance:
         node_id=instance.node_id,
         zone=instance.zone,
     )
+
+
+def _read_found(
+    response: discovery_pb2.DiscoveryServiceResolveResponse | discovery_pb2.DiscoveryServiceWatchResponse,
+) -> list[Instance]:
+    if response.omitted:
+        logging.getLogger("gossip_grpc.client").warning(
+            "%d instances do not fit into the answer; ask by service or tag, or list them", response.omitted
+        )
+    return list(map(read_instance, response.instances))
 
 
 def _tags(given: Iterable[str]) -> list[str]:

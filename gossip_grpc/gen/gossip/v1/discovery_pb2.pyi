@@ -431,6 +431,9 @@ class DiscoveryServiceResolveResponse(google.protobuf.message.Message):
     DESCRIPTOR: google.protobuf.descriptor.Descriptor
 
     INSTANCES_FIELD_NUMBER: builtins.int
+    OMITTED_FIELD_NUMBER: builtins.int
+    omitted: builtins.int
+    """How many more there are, which do not fit. List returns all."""
     @property
     def instances(self) -> google.protobuf.internal.containers.RepeatedCompositeFieldContainer[global___Instance]:
         """The instances, nearest first: at most 10,000, and 2 MiB."""
@@ -439,8 +442,9 @@ class DiscoveryServiceResolveResponse(google.protobuf.message.Message):
         self,
         *,
         instances: collections.abc.Iterable[global___Instance] | None = ...,
+        omitted: builtins.int = ...,
     ) -> None: ...
-    def ClearField(self, field_name: typing.Literal["instances", b"instances"]) -> None: ...
+    def ClearField(self, field_name: typing.Literal["instances", b"instances", "omitted", b"omitted"]) -> None: ...
 
 global___DiscoveryServiceResolveResponse = DiscoveryServiceResolveResponse
 
@@ -487,10 +491,13 @@ class DiscoveryServiceWatchResponse(google.protobuf.message.Message):
 
     INSTANCES_FIELD_NUMBER: builtins.int
     UNCHANGED_FIELD_NUMBER: builtins.int
+    OMITTED_FIELD_NUMBER: builtins.int
     unchanged: builtins.bool
     """Whether this response only ends a silence, since the caller has asked for that with the metadata
     `gossip-max-silence`. Then `instances` is empty, and the response before still holds.
     """
+    omitted: builtins.int
+    """How many more there are, which do not fit. List returns all."""
     @property
     def instances(self) -> google.protobuf.internal.containers.RepeatedCompositeFieldContainer[global___Instance]:
         """All instances there are now, nearest first: at most 10,000, and 2 MiB."""
@@ -500,8 +507,9 @@ class DiscoveryServiceWatchResponse(google.protobuf.message.Message):
         *,
         instances: collections.abc.Iterable[global___Instance] | None = ...,
         unchanged: builtins.bool = ...,
+        omitted: builtins.int = ...,
     ) -> None: ...
-    def ClearField(self, field_name: typing.Literal["instances", b"instances", "unchanged", b"unchanged"]) -> None: ...
+    def ClearField(self, field_name: typing.Literal["instances", b"instances", "omitted", b"omitted", "unchanged", b"unchanged"]) -> None: ...
 
 global___DiscoveryServiceWatchResponse = DiscoveryServiceWatchResponse
 
