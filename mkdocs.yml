@@ -27,6 +27,7 @@ nav:
       - Services: discovery.md
       - Sessions: sessions.md
       - Who owns a key: ring.md
+      - When only one may do it: locks.md
       - A node inside of your program: embedding.md
       - grpcurl: grpcurl.md
       - Clients in other languages: clients.md

@@ -44,6 +44,7 @@ PROMISED = [
     (log_writer.MAX_WAITING, 10_000, "log-events.md", "up to 10,000 lines wait"),
     (running_node.MAX_NAMES, 8, "sessions.md", "up to eight writes"),
     (connections.DEFAULT_TIMEOUT, 5.0, "python.md", "a deadline of five seconds"),
+    (connections.MAX_STREAMS, 990, "python.md", "holds 990 of them"),
     (failover.PROBE_TIMEOUT, 2.0, "python.md", "asked for its health**, for two seconds"),
     (failover.PAUSE_REFUSED, 10.0, "python.md", "to ten if a node refuses the caller"),
     (failover.PAUSE_FIRST, 0.05, "python.md", "The pause is 0.05 s at first"),

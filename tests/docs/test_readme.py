@@ -56,19 +56,13 @@ async def test_the_python_programs_run_and_print_what_they_say() -> None:
     assert quick_start[0] == ["hello", "5", "['apple', 'pear']"]
     assert python[0][:-1] == ["hello", "10", "['apple', 'pear']", "n0 alive", "n1 alive", "n2 alive"]
     assert python[0][-1] == readme[0][4].replace("alive", "left")
-    assert python[1] == ["100"]
-    assert python[2] == ["off 0 0.0"]
-    assert python[3][1:] == ["greeting hello"]
-    assert python[4] == ["32"]
-    assert python[5] == ["1", "1"]
-    assert python[6] == ["hello"]
-    assert python[7][0].endswith("KEY_NOT_FOUND")
-    assert python[7][2] == "False ['127.0.0.1:1', '127.0.0.1:2']"
-    assert python[8] == ["hello"]
-    assert python[9] == ["up to date: ['shops/paris']"]
-    assert python[10] == ["deploys/web v1.2.3"]
-    assert python[11][:3] == ["n0 alive", "n1 alive", "n2 alive"]
-    assert python[12] == ["127.0.0.1:8080"]
+    assert python[1:] == [
+        ["off", "100", "off 0.0"],
+        ["worker left"],
+        ["I write the report"],
+        ["greeting hello"],
+        ["deploys/web v1.2.3"],
+    ]
 
 
 def test_the_python_programs_have_the_right_types(tmp_path: Path) -> None:
