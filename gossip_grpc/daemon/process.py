@@ -73,7 +73,7 @@ class Process:
         self._node: BareNode
         self._reloading = asyncio.Lock()
         self._background: Background
-        self._is_stopping = False
+        self._patience = max(LOADING, loaded.config.max_records * LOADING_A_RECORD)
         self._terminal = _has_terminal()
         self._log = logs.get_logger(node_id=loaded.config.node_id)
 
@@ -96,8 +96,8 @@ class Process:
             async with node:
                 background.run("waiting until the node is ready", self._tell_ready, ends=True)
                 await node.wait()
-                self._is_stopping = True
                 self._supervisor.tell(STOPPING=1, STATUS="leaving the cluster")
+                self._supervisor.extend(self._patience)  # for its disk to catch up; once, since that may hang
         except UnavailableError:  # stopped while it started: no peer knows of it yet
             self._log.info("node stopped", told=0)
         finally:
@@ -169,15 +169,10 @@ class Process:
         while True:
             if watchdog is not None:
                 self._supervisor.tell(WATCHDOG=1)
-            if self._node.health().loads or self._saves():
-                self._supervisor.extend(max(LOADING, self._config.max_records * LOADING_A_RECORD))
+            if self._node.health().loads:
+                self._supervisor.extend(self._patience)
             self._supervisor.tell(STATUS=self._in_words())
             await asyncio.sleep(min(REPORT_INTERVAL, (watchdog or REPORT_INTERVAL * 3) / 3))
-
-    def _saves(self) -> bool:
-        """Whether the node stops, and a disk that works has changes left to take."""
-        storage = self._node.storage
-        return self._is_stopping and storage is not None and storage.pending > 0 and not storage.error
 
     async def _look_at_files(self) -> None:
         """Warn when the process may open no more files. gRPC then closes new connections without a word."""

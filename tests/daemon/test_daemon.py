@@ -227,7 +227,7 @@ async def test_systemd_is_told_when_the_node_is_ready_alive_reloading_and_stoppi
             process.send_signal(signal.SIGHUP)
             await told("RELOADING=1\nMONOTONIC_USEC=", "READY=1")
             process.terminate()
-            await told("STOPPING=1")
+            await told("STOPPING=1", "EXTEND_TIMEOUT_USEC=60000000")
             assert await ended(process) == 0
 
 
