@@ -101,7 +101,6 @@ def _in_words(status: Status) -> dict[str, str]:
         "certificate": _expiry(status.certificate_expires_at),
         "fingerprint": status.fingerprint,
         "records": f"{status.records:,}, and {_count(status.tombstones, 'tombstone')}",
-        **_nearly_full(status),
         "clock": str(status.clock),
         "storage": _storage_in_words(status.storage),
         "gossip": f"{status.strategy}, {status.selector}",
@@ -119,16 +118,6 @@ def _in_words(status: Status) -> dict[str, str]:
         f"{_count(status.tombstones_blocked, 'old one')} waiting for news",
         "ended": _count(gossip.expired, "value"),
     }
-
-
-def _nearly_full(status: Status) -> dict[str, str]:
-    from gossip_grpc.core.limits import NEARLY_FULL  # noqa: PLC0415 - for this command only
-
-    room = status.limits.get("max_records")
-    if room is None or not room.used or room.used <= NEARLY_FULL * room.limit:
-        return {}
-    share = f"{room.used / room.limit:.0%} of max_records are in use, with one for each 512 bytes of a value"
-    return {"nearly full": f"{share}; at the limit the node refuses new keys: raise it, or delete something"}
 
 
 def _failures_in_words(failures: Mapping[str, WorkFailures]) -> str:

@@ -960,12 +960,10 @@ def test_status_tells_people_what_matters(node: FakeNode, cli: Cli) -> None:
     ]
 
 
-@pytest.mark.parametrize(("used", "full"), [(80, False), (81, True)])
-def test_status_says_before_a_node_refuses_new_keys(node: FakeNode, cli: Cli, used: int, full: bool) -> None:
-    status = cluster_pb2.ClusterServiceGetStatusResponse()
-    status.limits.add(name="max_records", used=used, limit=100)
-    node.answers[cluster_pb2.ClusterServiceGetStatusRequest] = status
-    assert ("nearly full     81% of max_records are in use" in cli("status").out) == full
+def test_status_lists_what_needs_attention(node: FakeNode, cli: Cli) -> None:
+    response = cluster_pb2.ClusterServiceGetStatusResponse(problems=["The disk fails.", "A peer says \x1b[2J"])
+    node.answers[cluster_pb2.ClusterServiceGetStatusRequest] = response
+    assert "Needs attention:\n- The disk fails.\n- A peer says \\x1b[2J\n" in cli("status").out
 
 
 def test_status_as_json_has_all_of_the_response(node: FakeNode, cli: Cli) -> None:
