@@ -38,10 +38,12 @@ _TABLE = re.compile(r"(?P<head><!-- make docs: (?P<call>.*) -->\n\n\|.*\n(?P<rul
 
 
 def filled(page: str) -> str:
-    """The text of a page with fresh tables. Raises ValueError if a row lacks its words."""
+    """The text of a page with fresh tables. Raises ValueError if a row lacks its words, or a name is no setting."""
     text, count = _TABLE.subn(_table, page)
     if count != page.count("\n<!-- make docs:"):
         raise ValueError("an empty line and the head of a table must follow each `<!-- make docs: ... -->`")
+    if names := tables.no_settings(text.partition("<!-- make docs: retired -->")[0]):
+        raise ValueError(f"there is no setting {tables.codes(sorted(names))}")
     return text
 
 

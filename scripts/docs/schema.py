@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import re
 import subprocess
 import sys
 import tempfile
@@ -11,7 +12,8 @@ from pathlib import Path
 
 from google.protobuf.descriptor_pb2 import FileDescriptorProto, FileDescriptorSet
 
-from scripts.docs.tables import codes, first_sentence
+from gossip_grpc.config.node_settings import SETTINGS
+from scripts.docs.tables import codes, first_sentence, no_settings
 
 SCHEMA = Path(__file__).resolve().parents[2] / "proto"
 
@@ -50,9 +52,14 @@ def _comments(file: FileDescriptorProto) -> dict[tuple[int, ...], str]:
 
 
 def _mistakes(files: list[FileDescriptorProto]) -> Iterator[str]:
+    fields = {field.name for file in files for message in file.message_type for field in message.field}
     for file in files:
         for place in file.source_code_info.location:
             path, where = list(place.path), f"{file.name}:{place.span[0] + 1}"
             declares = len(path) == 2 or (len(path) == 4 and path[2] == _PARTS)
             if declares and path[0] in (_MESSAGES, _ENUMS, _SERVICES) and not place.leading_comments:
                 yield f"{where} has no comment"
+            comment = " ".join(place.leading_comments.split())
+            names = set(re.findall(r"`([a-z]+_[a-z_]+)`", comment)) - SETTINGS.keys()
+            for name in sorted((names | no_settings(comment)) - fields):
+                yield f"{where} names `{name}`, which is no setting and no field"

@@ -17,7 +17,7 @@ from click.testing import CliRunner
 
 from gossip_grpc import BlockingNode, Config, input_files, session_tokens
 from gossip_grpc.cli.root import root
-from gossip_grpc.config.node_settings import LISTENERS, PROFILES, SETTINGS, defaults
+from gossip_grpc.config.node_settings import LISTENERS, OTHER_VARIABLES, PREFIX, PROFILES, SETTINGS, defaults
 from gossip_grpc.config.retired import RETIRED
 from gossip_grpc.config.rules import Choice, Number, Time
 from gossip_grpc.core import limits as fixed
@@ -88,6 +88,13 @@ def options() -> Rows:
 
 
 # Settings
+
+
+def no_settings(text: str) -> set[str]:
+    """The names that a text gives as settings or as their variables, and that a node does not have."""
+    named = set(re.findall(r"\bsetting \[?`(\w+)`", text)) | (set(re.findall(r"`(\w+)`", text)) & RETIRED.keys())
+    variables = set(re.findall(rf"\b{PREFIX}(?!BENCH_)[A-Z_]*[A-Z]\b", text))
+    return (named | variables) - {*SETTINGS, *OTHER_VARIABLES, *(PREFIX + name.upper() for name in SETTINGS)}
 
 
 def settings(first: str, last: str) -> Rows:

@@ -61,12 +61,19 @@ def test_a_comment_of_the_schema_that_changes_makes_its_page_stale_until_it_is_g
     assert "| `Get` | Fetches one key. | `key`, `session` |" in (tree / "docs" / "api.md").read_text()
 
 
-def test_a_field_without_a_comment_is_refused(tree: Path) -> None:
+def test_a_comment_that_is_missing_or_names_no_setting_is_refused(tree: Path) -> None:
     with (tree / "proto" / "gossip" / "v1" / "common.proto").open("a") as schema:
-        schema.write("\n// Added.\nmessage Added {\n  string bare = 1;\n}\n")
+        schema.write("\n// At most `max_bare_bytes`.\nmessage Added {\n  string bare = 1;\n}\n")
     done = generate(tree, "docs/api.md")
     assert done.returncode == 2
     assert re.search(r"common.proto:\d+ has no comment", done.stderr)
+    assert "names `max_bare_bytes`, which is no setting" in done.stderr
+
+
+@pytest.mark.parametrize("words", ["Raise `max_key_bytes`.", "See the setting `pace`.", "export GOSSIP_SEEDS=a:1"])
+def test_a_page_that_names_no_setting_is_refused(words: str) -> None:
+    with pytest.raises(ValueError, match="there is no setting"):
+        filled(words)
 
 
 def test_a_row_takes_its_facts_from_the_code_and_keeps_its_words() -> None:
