@@ -17,6 +17,7 @@ from click.testing import CliRunner
 
 from gossip_grpc import BlockingNode, Config, input_files, session_tokens
 from gossip_grpc.cli.root import root
+from gossip_grpc.client.connections import MAX_STREAMS
 from gossip_grpc.config.node_settings import LISTENERS, OTHER_VARIABLES, PREFIX, PROFILES, SETTINGS, defaults
 from gossip_grpc.config.retired import RETIRED
 from gossip_grpc.config.rules import Choice, Number, Time
@@ -166,6 +167,8 @@ def limits() -> Rows:
         "the name of a node or a cluster": f"{fixed.MAX_NAME} of `A-Za-z0-9._-`",
         "all tags of a node": _size(usual.max_tags_bytes),
         "instances of services at a node": registry.MAX_INSTANCES,
+        "instances in an answer": instances.MAX_ANSWER,
+        "registrations and watches of a Python client": MAX_STREAMS,
         "tags of an instance": instances.MAX_TAGS,
         "a request": f"{_size(methods.REQUEST_BYTES)} with data, {_size(methods.QUESTION_BYTES)} without",
         "entries in a batch of `PutMany`": fixed.MAX_BATCH,
