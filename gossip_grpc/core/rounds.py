@@ -233,7 +233,9 @@ class Rounds:
         """What this node lacked has come: send what the peer lacks; after a repair whatever differs, always."""
         self._fetching = None
         self._lost = 0
-        self._lifecycle.synced(current.peer.node_id or current.peer.address, now, joins=current.joins)
+        # If the peer has started again since the comparison, it may be empty now.
+        if current.theirs is not None and current.theirs.run == header.snapshot.run:
+            self._lifecycle.synced(current.peer.node_id or current.peer.address, now, joins=current.joins)
         verdict = compare(self.digest(), header.snapshot)
         repair = header.repair and verdict.diverged
         is_due = repair or (verdict.they_lack and current.sends)

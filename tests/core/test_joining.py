@@ -14,6 +14,7 @@ from gossip_grpc.core.members.membership import Membership
 from gossip_grpc.core.state.store import Store
 from gossip_grpc.gen.gossip.v1 import peer_pb2
 from gossip_grpc.server.peers import PeerServicer
+from tests.core.virtual import VirtualCluster
 from tests.nodes import config
 from tests.processes import DEADLINE
 from tests.samples import A
@@ -99,3 +100,12 @@ async def test_a_real_node_is_ready_once_it_holds_what_its_seed_held(monkeypatch
             await b.wait_ready()
             assert b.engine.store.live == keys
             assert (await b.status()).uptime_seconds > window
+
+
+def test_a_seed_that_starts_empty_between_comparison_and_fetch_makes_nobody_ready() -> None:
+    cluster = VirtualCluster()
+    cluster.add("n0").writes.put("k", "v", 0.0)
+    newcomer = cluster.add("n1", seeds=("n0",))
+    cluster.run_until(0.0025)  # the fetch is on its way
+    cluster.add("n0", seeds=("n9",))
+    assert not cluster.pass_time(3.0, lambda: newcomer.ready)
