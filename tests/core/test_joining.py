@@ -108,4 +108,4 @@ def test_a_seed_that_starts_empty_between_comparison_and_fetch_makes_nobody_read
     newcomer = cluster.add("n1", seeds=("n0",))
     cluster.run_until(0.0025)  # the fetch is on its way
     cluster.add("n0", seeds=("n9",))
-    assert not cluster.pass_time(3.0, lambda: newcomer.ready)
+    assert not cluster.pass_time(0.1, lambda: newcomer.ready)

@@ -216,7 +216,8 @@ def test_every_invariant_is_checked_at_the_end_though_the_scenario_asks_for_noth
 
 
 def test_mistakes_that_show_only_over_time_are_found(tmp_path: Path) -> None:
-    text = "cluster 2 links=off pause=1s heartbeat=500ms\nat 1s cut n1 | n2\nat 2s n1 fill a 5\nat 2s n2 put b 1\nat 3s heal\nend 20s\n"
+    text = "cluster 2 links=off pause=1s heartbeat=500ms\nat 1s cut n1 | n2\n"
+    text += "at 2s n1 fill a 5\nat 2s n2 put b 1\nat 3s heal\nend 20s\n"
     path = written(tmp_path, text)
     with faults.planted("clock-goes-back"):
         failures = loaded("--scenario", path, "--seed", "3", code=1)["failures"]
