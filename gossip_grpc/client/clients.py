@@ -95,7 +95,7 @@ class _Bearer(ABC, Generic[C]):
         tracing: bool = False,
     ) -> None:
         super().__init__()
-        self._another = partial(
+        self._another: Callable[..., object] = partial(
             type(self),
             sessions=sessions,
             shuffle=shuffle,
@@ -212,7 +212,7 @@ class _Bearer(ABC, Generic[C]):
         credentials = None if self._certificates is None else self._certificates.current
         bare = self._given or own.get(target)
         if bare is None:
-            name = [("grpc.default_authority", target.address)] if target.found else []
+            name: tls.Options = [("grpc.default_authority", target.address)] if target.found else []
             with safe_forks():
                 made = self._connect(target.found or target.address, (*connections.OPTIONS, *name), credentials)
             self._channels.append(made)
