@@ -363,7 +363,8 @@ def work(address, seconds):
         node.counter.get("done")
     except UnavailableError as error:
         assert f"ask it from here with Client({address!r})" in str(error)
-    with Client(address) as client:
+    forked.wait()  # gRPC may lose a connection that arrives during a fork: docs/python.md
+    with Client(address, timeout=60) as client:
         client.counter.add("done", 1)
     time.sleep(seconds)
 
@@ -372,10 +373,12 @@ config = Config(node_id="a", data_dir=sys.argv[1], **dict(zip(names, sys.argv[2:
 with BlockingNode(config) as node:
     node.wait_ready()
     fork = multiprocessing.get_context("fork")
+    forked = fork.Event()
     short = [fork.Process(target=work, args=[node.client_address, 0.2]) for _ in range(10)]  # time for a crash
     long = fork.Process(target=work, args=[node.client_address, 60], daemon=True)
     for process in (*short, long):
         process.start()
+    forked.set()
     for process in short:
         process.join()
     print([process.exitcode for process in short])
