@@ -25,6 +25,7 @@ from gossip_grpc.core.messages import Notice
 from gossip_grpc.core.state.records import Dot, Kind, Origin, Record
 from gossip_grpc.core.state.store import Store
 from gossip_grpc.lab.sim.actions import Simulation
+from gossip_grpc.lab.sim.calls import SILENCE
 from gossip_grpc.lab.sim.checkers import Deletion, check, ghosts_of, leases_of, order, purged
 from gossip_grpc.lab.sim.heals import unexplained
 from gossip_grpc.lab.sim.history import Told
@@ -202,8 +203,13 @@ class WorldMonitor:
             lacks = sorted(dot for dot in join.held if not host.store.coverage.covers(*dot))
             waited = self._world.now - join.start >= host.spec.bootstrap / MAX_RATE
             has_seed = any(seed.engine is there and not seed.hindered for seed, there in join.seeds)
-            if lacks and has_seed and network.plain and not waited:
+            if lacks and has_seed and network.plain and not waited and not self._were_forgotten(join.start):
                 self._violations.append(f"readiness: {host.name} is ready without {lacks[0]}, which all others had")
+
+    def _were_forgotten(self, since: float) -> bool:
+        """Whether a firewall has silenced connections since then, and so may have hidden a seed."""
+        world = self._world
+        return any(one.verb == "forget" and since - SILENCE <= one.time <= world.now for one in world.schedule.actions)
 
     def _look_for_ghosts(self, host: Host) -> None:
         """No node ever shows data that it knows to be deleted. A heal soon after would hide the mistake."""
