@@ -148,7 +148,7 @@ class _View:
             row
             for row in rows
             if (self._with_departed or row["member"] not in departed)
-            and self._wanted in f"{row['member']} {row['status']} {row['zone']}"
+            and self._wanted.lower() in f"{row['member']} {row['status']} {row['zone']}".lower()
         ]
         found.sort(key=lambda row: show.order_of(row["status"]))
         hidden = f"{len(departed)} more left in order" if departed and not self._with_departed else ""
@@ -160,7 +160,9 @@ class _View:
         part = f"{self._first + 1} to {self._first + len(shown)} of {len(found)}" if len(shown) < len(found) else ""
         wanted = f"/{self._wanted}{'_' * self._is_typing}" if self._wanted or self._is_typing else "/ filter"
         everybody = "a all" if departed else ""
-        return shown, "   ".join(filter(None, (part, hidden, wanted, everybody, "q quit")))
+        return shown, "   ".join(
+            filter(None, (part, hidden, wanted, everybody, "Esc clear" if self._is_typing else "q quit"))
+        )
 
 
 class _Top:

@@ -3,10 +3,11 @@
 from __future__ import annotations
 
 from collections.abc import AsyncGenerator, AsyncIterable, Generator, Iterable, Mapping
-from contextlib import aclosing, closing
+from contextlib import aclosing, closing, suppress
 from typing import Protocol, TypeAlias
 
 from gossip_grpc.client.calls import ClientCall
+from gossip_grpc.client.connections import ClosedError
 from gossip_grpc.client.members import LIVING, Departures, check_ready, check_turn, chosen
 from gossip_grpc.client.methods import (
     CallsAsync,
@@ -244,7 +245,7 @@ class Cluster(_Whole, Runner):
         registration for the healthy instances of its service, or tags for the living members that have them. A node
         may leave it out for all living members. UnavailableError while the node is not ready.
         """
-        check_turn(job, names_candidates=self._is_candidate(among))
+        check_turn(job, among, names_candidates=self._is_candidate(among))
         check_ready(status := self.status())
         if among is None or isinstance(among, Mapping):
             living = self.members(statuses=LIVING, tags=among)
@@ -252,10 +253,10 @@ class Cluster(_Whole, Runner):
         return chosen(job, map(str, self.resolve(among.instance.service))) == str(among.instance)
 
     def departures(self) -> Generator[Member, None, None]:
-        """Iterates for ever over the members that die or leave from now on. Their `status` says which they did."""
+        """Iterates over the members that die or leave from now on, until the client is closed. See their `status`."""
 
         def gone(departures: Departures) -> Generator[Member, None, None]:
-            with closing(self.watch()) as events:
+            with suppress(ClosedError), closing(self.watch()) as events:
                 for event in events:
                     if (member := departures.take(event)) is not None:
                         yield member
@@ -311,7 +312,7 @@ class AsyncCluster(_Whole, CallsAsync):
         registration for the healthy instances of its service, or tags for the living members that have them. A node
         may leave it out for all living members. UnavailableError while the node is not ready.
         """
-        check_turn(job, names_candidates=self._is_candidate(among))
+        check_turn(job, among, names_candidates=self._is_candidate(among))
         check_ready(status := await self.status())
         if among is None or isinstance(among, Mapping):
             living = await self.members(statuses=LIVING, tags=among)
@@ -319,12 +320,13 @@ class AsyncCluster(_Whole, CallsAsync):
         return chosen(job, map(str, await self.resolve(among.instance.service))) == str(among.instance)
 
     def departures(self) -> AsyncGenerator[Member, None]:
-        """Iterates for ever over the members that die or leave from now on. Their `status` says which they did."""
+        """Iterates over the members that die or leave from now on, until the client is closed. See their `status`."""
 
         async def gone(departures: Departures) -> AsyncGenerator[Member, None]:
-            async with aclosing(self.watch()) as events:
-                async for event in events:
-                    if (member := departures.take(event)) is not None:
-                        yield member
+            with suppress(ClosedError):
+                async with aclosing(self.watch()) as events:
+                    async for event in events:
+                        if (member := departures.take(event)) is not None:
+                            yield member
 
         return gone(Departures())

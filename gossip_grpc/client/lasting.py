@@ -178,7 +178,7 @@ class Lasting(LastingStream[T]):
         if holding is not None:
             _end(*holding)
 
-    def _start(self, *, wait: bool = True) -> None:
+    def _start(self, *, wait: bool = True) -> Future[None]:
         """Begin, and wait until it works if that is wanted. Otherwise no mistake is raised."""
         before = self._holding
         begun: Future[None] = Future()
@@ -199,6 +199,7 @@ class Lasting(LastingStream[T]):
         self._holding = ending, thread
         if before is not None:
             _end(*before)
+        return begun
 
     def _hold(self, begun: Future[None], ending: Ending, is_first: bool) -> None:
         while not ending.is_set:

@@ -3,11 +3,12 @@
 from __future__ import annotations
 
 import time
-from collections.abc import Iterable
+from collections.abc import Iterable, Mapping
 
 from xxhash import xxh3_64_intdigest
 
 from gossip_grpc.client import arguments as checked
+from gossip_grpc.client.lasting import LastingStream
 from gossip_grpc.client.results import Member, MemberEvent, MemberEventKind, MemberStatus, Status
 from gossip_grpc.errors import Reason, UnavailableError
 
@@ -36,10 +37,10 @@ class Departures:
         return member if member.status_age_seconds < time.monotonic() - self._begun else None
 
 
-def check_turn(job: str, *, names_candidates: bool) -> None:
+def check_turn(job: str, among: object, *, names_candidates: bool) -> None:
     """Refuse a question that all clients of a node would answer with yes."""
     checked.text("job", job)
-    if not names_candidates:
+    if not names_candidates or not isinstance(among, Mapping | LastingStream | None):
         raise checked.refused(
             "among",
             "must say who could do the job: this program's registration, or the tags of nodes with one such program "

@@ -6,6 +6,7 @@ import logging
 import os
 import time
 from collections.abc import Callable, ItemsView, Iterator, Mapping, ValuesView
+from concurrent.futures import wait
 from dataclasses import replace
 from typing import TypeAlias
 
@@ -16,6 +17,13 @@ from gossip_grpc.client.verbs.data import watch_entries
 
 OnChange: TypeAlias = Callable[[str, Value | None], object]
 """Is called with a key and its new value; None if it has none any more."""
+
+CATCH_UP = 5.0
+"""Seconds for which the first read in a forked process waits for what has changed since."""
+
+_forks: list[float] = []
+"""When this process and its ancestors were forked, on the steady clock."""
+os.register_at_fork(after_in_child=lambda: _forks.append(time.monotonic()))
 
 _log = logging.getLogger("gossip_grpc.client")
 
@@ -121,15 +129,17 @@ class Mirror(_Common, Lasting[KeyValueEvent]):
 
     def __init__(self, client: Streams, prefix: str, on_change: OnChange | None) -> None:
         super().__init__(client, self._follow(prefix, on_change))
-        self._process = os.getpid()
+        self._process, self._forks = os.getpid(), len(_forks)
         self._start()
 
     def _now(self) -> dict[str, Value]:
         if self._process != os.getpid() and self._holding:  # a forked process has the mapping, but not the thread
             self._process = os.getpid()
+            self._waiting.since = self._waiting.since or min(_forks[self._forks :], default=None)
+            self._forks = len(_forks)
             self._waiting.problem = "this process was forked, and begins anew"
             self._holding = None
-            self._start(wait=False)
+            wait([self._start(wait=False)], CATCH_UP)
         return self._known
 
 

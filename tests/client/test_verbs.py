@@ -187,3 +187,15 @@ async def test_a_client_for_which_a_node_has_no_room_is_told_so(monkeypatch: pyt
         async with AsyncClient(node.client_address, retries=False) as second:
             with pytest.raises(UnavailableError, match="as a node does that has 10,000 clients"):
                 await second.status()
+
+
+async def test_a_name_is_no_list_of_candidates(ask: Asked) -> None:
+    with pytest.raises(InvalidArgumentError, match="among must say"):
+        await ask(lambda one: one.has_turn("report", among="reports"))
+
+
+async def test_departures_end_with_their_client(node: Node) -> None:
+    with Client(node.client_address) as client:
+        reading = asyncio.ensure_future(asyncio.to_thread(list, client.departures()))
+        await until(lambda: node.watchers.count)
+    assert await reading == []

@@ -212,3 +212,22 @@ def test_pyinstaller_is_told_of_the_files_of_the_page() -> None:
     [hooks] = [one for one in entry_points(group="pyinstaller40") if one.module.startswith("gossip_grpc")]
     [folder] = hooks.load()()
     assert runpy.run_path(f"{folder}/hook-gossip_grpc.py")["datas"] == [(str(ASSETS), str(ASSETS.relative_to(ROOT)))]
+
+
+FORKED_MIRROR = """
+import os
+from gossip_grpc import Client
+from gossip_grpc.client import mirrors
+
+mirrors.CATCH_UP = 600
+with Client(os.environ["NODE"], timeout=600) as client, client.kv.mirror() as flags:
+    if not os.fork():
+        client.kv.put("flag", "new")
+        print("the child reads", flags.get("flag"), flush=True)
+        os._exit(0)
+    os.wait()
+"""
+
+
+async def test_the_first_read_of_a_mirror_in_a_forked_child_is_current(node: Node) -> None:
+    assert "the child reads new" in await output(node, "-c", FORKED_MIRROR)
