@@ -109,14 +109,14 @@ def _at_home(_: click.Context, __: click.Parameter, path: Path) -> Path:
 @output_option()
 @click.pass_obj
 def restore(settings: SharedOptions, file: Path, data_dir: Path, node_id: str | None, cluster: str | None) -> None:
-    """Make a data directory from a backup, and start a node with it.
+    """Make a data directory from a backup.
 
     The node begins a new generation, and gets from its peers what they have learned since the backup.
 
     Examples:
       gossip-grpc restore monday.db --data-dir /var/lib/gossip
       gossip-grpc node --node-id a --data-dir /var/lib/gossip
-      gossip-grpc restore monday.db --data-dir rehearsal --cluster staging
+      gossip-grpc restore monday.db --data-dir rehearsal --cluster staging --node-id a
     """
     from gossip_grpc.core.limits import is_name  # noqa: PLC0415 - for this command only
     from gossip_grpc.storage import copies  # noqa: PLC0415

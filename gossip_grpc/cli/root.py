@@ -25,7 +25,7 @@ COMMANDS = {
     "backup": ("gossip_grpc.cli.disk:backup", "Write all data of a node into FILE, as of one moment."),
     "restore": (
         "gossip_grpc.cli.disk:restore",
-        "Make a data directory from a backup, and start a node with it.",
+        "Make a data directory from a backup.",
     ),
     "inspect": ("gossip_grpc.cli.disk:inspect", "Show the contents of a data directory or a backup."),
     "top": ("gossip_grpc.cli.top:top", "Watch the cluster live."),
