@@ -114,7 +114,7 @@ ELSEWHERE = {
     "lab/demo/nodes.py": "logs of its nodes",
     "lab/demo/services.py": "a list of the package",
     "lab/sim/world.py": "the history of a simulation",
-    "node.py": "ports and disks",
+    "bare_node.py": "ports and disks",
     "server/cluster.py": "a copy of the database",
     "storage/files.py": "the database",
     "storage/writer.py": "likewise",

@@ -25,6 +25,7 @@ from uuid import uuid4
 from weakref import WeakSet
 
 import grpc
+import grpc._channel  # gRPC would do so in the first call, where a signal handler could meet it half imported
 from grpc_health.v1 import health_pb2
 
 from gossip_grpc.client import connections

@@ -231,3 +231,18 @@ with Client(os.environ["NODE"], timeout=600) as client, client.kv.mirror() as fl
 
 async def test_the_first_read_of_a_mirror_in_a_forked_child_is_current(node: Node) -> None:
     assert "the child reads new" in await output(node, "-c", FORKED_MIRROR)
+
+
+FIRST_CALL = """
+import os, sys
+from gossip_grpc import Client
+
+with Client(os.environ["NODE"], timeout=600) as client:
+    before = set(sys.modules)
+    client.counter.add("calls")
+    print("imported:", sorted(set(sys.modules) - before))
+"""
+
+
+async def test_the_first_call_imports_nothing_that_a_signal_handler_could_meet_half_done(node: Node) -> None:
+    assert "imported: []" in await output(node, "-c", FIRST_CALL)

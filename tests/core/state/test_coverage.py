@@ -300,3 +300,10 @@ def test_parts_can_be_compared_and_replaced(one: list[Span], other: list[Span], 
     assert mixed.differing(second) == different - some
     mixed.add_range(A, 1, 60)
     assert first == before
+
+
+def test_the_hash_is_right_after_very_many_origins_came_at_once() -> None:
+    few, many = (Coverage.of((Origin(f"n{number}", 1), 1) for number in range(count)) for count in (3, 2_000))
+    assert few.hash() != many.hash()
+    assert len(few.merge(many)) == 1_997
+    assert few.hash() == many.hash()

@@ -635,7 +635,7 @@ def test_calls_end_whatever_hinders_either_side(seed: int) -> None:
 
 
 def test_a_clock_that_drifts_makes_more_rounds() -> None:
-    made = ran("cluster 2\nat 0s drift n1 2\nend 200s", 200.0)
+    made = ran("cluster 2 heartbeat=1h\nat 0s drift n1 2\nend 200s", 200.0)
     fast, right = (host.engine.stats.rounds for host in made.live() if host.engine is not None)
     assert fast / right == pytest.approx(2.0, rel=0.1)
     assert made.agreed()
