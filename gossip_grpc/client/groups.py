@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import asyncio
 from collections.abc import AsyncGenerator, AsyncIterable, Generator, Iterable, Mapping
 from contextlib import aclosing, closing, suppress
 from typing import Protocol, TypeAlias
@@ -25,7 +26,7 @@ from gossip_grpc.client.methods import (
 from gossip_grpc.client.mirrors import AsyncMirror, Mirror, OnChange
 from gossip_grpc.client.registrations import AsyncRegistration
 from gossip_grpc.client.results import Check, Instance, Item, Json, Member, Session, Value, Written
-from gossip_grpc.client.upload import Entries, Upload, entries_of
+from gossip_grpc.client.upload import BATCH, Entries, Upload, entries_of
 from gossip_grpc.client.verbs import cluster, data, discovery
 from gossip_grpc.errors import GossipError
 
@@ -152,7 +153,9 @@ class AsyncKeyValue(_AsyncGroup):
                 if (call := upload.add(entry)) is not None:
                     await self._send(upload, call)
         else:
-            for entry in entries_of(entries):
+            for number, entry in enumerate(entries_of(entries), 1):
+                if number % BATCH == 0:
+                    await asyncio.sleep(0)  # a node may run on this loop
                 if (call := upload.add(entry)) is not None:
                     await self._send(upload, call)
         if (call := upload.rest()) is not None:
