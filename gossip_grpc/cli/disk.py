@@ -116,7 +116,7 @@ def restore(settings: SharedOptions, file: Path, data_dir: Path, node_id: str | 
     Examples:
       gossip-grpc restore monday.db --data-dir /var/lib/gossip
       gossip-grpc node --node-id a --data-dir /var/lib/gossip
-      gossip-grpc restore monday.db --data-dir rehearsal --cluster staging --node-id a
+      gossip-grpc restore monday.db --data-dir test --cluster test --node-id a
     """
     from gossip_grpc.core.limits import is_name  # noqa: PLC0415 - for this command only
     from gossip_grpc.storage import copies  # noqa: PLC0415
