@@ -2,7 +2,9 @@
 
 from __future__ import annotations
 
+import os
 import time
+from unittest import mock
 
 import pytest
 
@@ -19,6 +21,7 @@ from gossip_grpc.lab.sim.actions import Simulation
 from gossip_grpc.lab.sim.call_kinds import COMPARE
 from gossip_grpc.lab.sim.schedule import parse
 from tests.core.virtual import VirtualCluster
+from tests.processes import unmeasured
 from tests.samples import C, D, accusation, register
 
 
@@ -32,6 +35,27 @@ def test_a_deletion_is_forgotten_on_time_though_no_node_lives_so_long(ending: st
     assert [host.store.tombstones for host in world.live()] == [1, 1]
     assert world.run() == []
     assert [host.store.tombstones for host in world.live()] == [0, 0]
+
+
+def test_an_age_from_a_peer_makes_no_tombstone_younger_and_no_value_old() -> None:
+    held, deletion, value = store.Store(D), register("gone", None, C, 1), register("there", "v", C, 2)
+    held.merge([deletion], 0.0)
+    held.merge([value], 50.0)
+    held.learn_context({C: 2})
+    held.inherit_ages({deletion.dot: 1, value.dot: 1_000})
+    assert (held.purge(60.0, 60.0), held.live) == (1, 1)
+
+
+def test_a_purge_of_many_goes_on_at_once_after_each_piece() -> None:
+    engine = VirtualCluster().add("n0", EngineSettings(tombstone_retention=1.0))
+    for number in range(2_500):
+        engine.writes.put(str(number), "v", 0.0)
+        engine.writes.delete(str(number), 0.0)
+    left = []
+    while engine.deadline() <= 5.0:
+        engine.tick(5.0)
+        left.append(engine.store.tombstones)
+    assert left == [1_500, 500, 0]
 
 
 def test_a_newcomer_does_not_keep_a_void_accusation_for_another_day() -> None:
@@ -157,6 +181,7 @@ def test_with_a_million_keys_no_turn_of_the_loop_goes_over_all_of_them() -> None
             fingerprint(record)
         return time.thread_time() - begun
 
-    before, found = one_pass(), size.in_a_process(1_000_000, "keys")
+    with mock.patch.dict(os.environ, unmeasured(), clear=True):
+        before, found = one_pass(), size.in_a_process(1_000_000, "keys")
     bound = max(before, one_pass()) / 2
     assert {name: longest for name, (_, longest) in found.items() if longest > bound} == {}
