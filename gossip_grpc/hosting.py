@@ -11,9 +11,10 @@ import logging
 import os
 import sys
 import threading
-from collections.abc import Iterator
-from contextlib import contextmanager
+from inspect import unwrap
 from pathlib import Path
+
+import grpc
 
 from gossip_grpc.errors import GossipError
 
@@ -24,7 +25,7 @@ class _Forks:
     """Follows gRPC's asyncio through the forks of a process."""
 
     def __init__(self) -> None:
-        self.has_grpc = False
+        self.anchor: grpc.Channel | None = None
         self.has_asyncio = False
         self.is_inherited = False
         self._pausing: set[int] = set()  # threads that fork now, and have paused the garbage collector
@@ -80,22 +81,24 @@ def _is_no_stray_wakeup(record: logging.LogRecord) -> bool:
     return not (is_stray and "PollerCompletionQueue._handle_events" in str(record.msg))
 
 
-@contextmanager
-def safe_forks() -> Iterator[None]:
-    """Let gRPC wait with poll, if it begins here and nobody has chosen.
+def use_grpc() -> None:
+    """Call this before making a channel or a server. It begins gRPC so that forks are safe, and keeps it running.
 
-    With epoll, gRPC crashes many forked processes (grpcio 1.86). gRPC reads the variable once, so programs that this
-    one starts need not inherit it.
+    With epoll, gRPC crashes many forked processes (grpcio 1.86), so it waits with poll unless somebody has chosen. It
+    reads that variable once: programs that this one starts need not inherit it.
+
+    After its last channel is closed, gRPC shuts down in a thread of its own. A child that is forked meanwhile inherits
+    that thread's lock, and waits for it for ever. So one channel, which never connects, stays open.
     """
-    if _forks.has_grpc or _POLLING in os.environ:
-        yield
+    if _forks.anchor is not None:
         return
-    os.environ[_POLLING] = "poll"
+    is_ours = _POLLING not in os.environ
+    os.environ.setdefault(_POLLING, "poll")
     try:
-        yield
+        _forks.anchor = unwrap(grpc.insecure_channel)("unix:/", [("grpc.enable_http_proxy", 0)])
     finally:
-        _forks.has_grpc = True
-        os.environ.pop(_POLLING, None)
+        if is_ours:
+            os.environ.pop(_POLLING, None)
 
 
 def pyinstaller_hooks() -> list[str]:

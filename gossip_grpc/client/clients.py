@@ -56,7 +56,7 @@ from gossip_grpc.client.streams import Following
 from gossip_grpc.client.verbs import cluster
 from gossip_grpc.client.verbs.discovery import registration
 from gossip_grpc.errors import ConfigError, GossipError, InvalidArgumentError, Reason, ResourceExhaustedError
-from gossip_grpc.hosting import safe_forks, use_asyncio
+from gossip_grpc.hosting import use_asyncio, use_grpc
 from gossip_grpc.responses import is_empty, reading
 from gossip_grpc.security import Credentials, Reloaded, Source, TokenFile, Watched, tls
 from gossip_grpc.security.sources import check_token
@@ -214,8 +214,8 @@ class _Bearer(ABC, Generic[C]):
         bare = self._given or own.get(target)
         if bare is None:
             name: tls.Options = [("grpc.default_authority", target.address)] if target.found else []
-            with safe_forks():
-                made = self._connect(target.found or target.address, (*connections.OPTIONS, *name), credentials)
+            use_grpc()
+            made = self._connect(target.found or target.address, (*connections.OPTIONS, *name), credentials)
             self._channels.append(made)
             self._check_open(None)
             bare = own.setdefault(target, made)

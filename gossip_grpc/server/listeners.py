@@ -32,7 +32,7 @@ from gossip_grpc.gen.gossip.v1 import (
     pipeline_pb2,
     set_pb2,
 )
-from gossip_grpc.hosting import safe_forks
+from gossip_grpc.hosting import use_grpc
 from gossip_grpc.peers.channels import FIXED_WINDOW, RECEIVE_BYTES
 from gossip_grpc.peers.protocol import FETCH_TIMEOUT
 from gossip_grpc.security import Watched, tls
@@ -222,9 +222,9 @@ class Servers:
         self, name: str, options: Sequence[tuple[str, int]], certificates: Watched | None, *, mutual: bool = True
     ) -> int:
         address: str = getattr(self._config, name)
-        with safe_forks():
-            # OpenTelemetry and Sentry replace `grpc.aio.server`. Their interceptors break handlers that write.
-            server: grpc.aio.Server = import_module("grpc.aio._server").server(options=options)
+        use_grpc()
+        # OpenTelemetry and Sentry replace `grpc.aio.server`. Their interceptors break handlers that write.
+        server: grpc.aio.Server = import_module("grpc.aio._server").server(options=options)
         self._open.insert(0, server)  # when they are stopped: clients' before peers'
         try:
             if addresses.is_socket(address):

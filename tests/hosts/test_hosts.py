@@ -233,6 +233,29 @@ async def test_the_first_read_of_a_mirror_in_a_forked_child_is_current(node: Nod
     assert "the child reads new" in await output(node, "-c", FORKED_MIRROR)
 
 
+FORKS_AFTER_CLOSING = """
+import os, signal
+from gossip_grpc import Client
+
+def call():
+    with Client(os.environ["NODE"], timeout=600) as client:
+        client.counter.add("calls")
+
+for _ in range(60):
+    call()
+    if not os.fork():
+        signal.alarm(120)
+        call()
+        os._exit(0)
+    assert os.wait()[1] == 0
+print("all children have ended")
+"""
+
+
+async def test_a_program_may_fork_just_after_it_has_closed_its_last_client(node: Node) -> None:
+    assert "all children have ended" in await output(node, "-c", FORKS_AFTER_CLOSING)
+
+
 FIRST_CALL = """
 import os, sys
 from gossip_grpc import Client
