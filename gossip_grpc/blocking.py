@@ -174,14 +174,15 @@ class BlockingNode(Cluster):
     def _serving(self) -> _NodeThread:
         if (thread := self._thread) is None:
             raise _gone(None)
-        thread.node.check_process()
         if thread.is_stopping or thread.ended.is_set or not thread.begun.is_set:
             raise _gone(thread.node.failure)
         return thread
 
     def _await(self, work: Coroutine[Any, Any, T], ending: Ending | None = None, timeout: float | None = None) -> T:
         try:
-            errand = _Errand(self._serving(), work)
+            thread = self._serving()
+            thread.node.check_process()  # not before: a forked process may ask for the addresses
+            errand = _Errand(thread, work)
         except (UnavailableError, RuntimeError):
             work.close()
             raise

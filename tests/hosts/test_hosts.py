@@ -233,6 +233,26 @@ async def test_the_first_read_of_a_mirror_in_a_forked_child_is_current(node: Nod
     assert "the child reads new" in await output(node, "-c", FORKED_MIRROR)
 
 
+ASKS_ITS_PARENT = """
+import os
+from gossip_grpc import Client
+from tests.hosts.guest import make
+
+node = make("BlockingNode")
+if not os.fork():
+    print("the child asks", Client(node.client_address).address, flush=True)
+    os._exit(0)
+os.wait()
+print("the parent serves", node.client_address, flush=True)
+os._exit(0)
+"""
+
+
+async def test_a_forked_child_may_read_the_address_of_its_parents_node(node: Node) -> None:
+    asked, served = (await output(node, "-c", ASKS_ITS_PARENT)).splitlines()
+    assert asked.removeprefix("the child asks") == served.removeprefix("the parent serves")
+
+
 FORKS_AFTER_CLOSING = """
 import os, signal
 from gossip_grpc import Client
