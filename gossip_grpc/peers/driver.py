@@ -241,10 +241,16 @@ class Driver:
             if self._timer is not None:
                 self._timer.cancel()
             # Its clock has whole milliseconds. A timer that is early by a part of one would be set again and again.
-            delay = math.ceil(1000 * max(deadline - self._loop.time(), 0.0)) / 1000
-            # unsupervised: it only sets an event
-            self._timer = self._loop.call_later(delay, self._is_due.set)
+            now = self._loop.time()
+            delay = math.ceil(1000 * max(deadline - now, 0.0)) / 1000
+            # unsupervised: it only notes the time, and sets an event
+            self._timer = self._loop.call_later(delay, self._ring, now + delay)
             self._due = deadline  # kept here: uvloop's handles do not tell
+
+    def _ring(self, due: float) -> None:
+        now = self._loop.time()
+        self.streams.crowding.note(now - due, now)
+        self._is_due.set()
 
     async def _wake_engine(self) -> None:
         """Have the engine do what is due, whenever something is."""

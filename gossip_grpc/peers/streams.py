@@ -15,6 +15,7 @@ from collections import Counter, deque
 from collections.abc import AsyncGenerator, AsyncIterator, Callable, Iterable, Iterator
 from functools import partial
 from itertools import chain
+from math import inf
 from typing import TYPE_CHECKING, Any, cast
 
 import grpc
@@ -48,14 +49,11 @@ TURN = 0.01
 OPENING = 5.0
 """Seconds that a peer has to say hello."""
 
-CROWDED = 0.1
-"""Seconds that a pause of a millisecond takes at least where too many processes want to run."""
+CROWDED, MEMORY = 0.1, 10.0
+"""Too many processes want to run if three timers came so many seconds late within so many seconds."""
 
 GATHERING = 0.25
 """Seconds for which frames gather there before they are sent as one message."""
-
-MEMORY = 10.0
-"""Seconds for which a machine that was crowded is taken to be so."""
 
 CLOSING = 0.2
 """Seconds that links have to close when the node stops."""
@@ -65,12 +63,27 @@ OPTIONS = (*channels.OPTIONS, *channels.FIXED_WINDOW)
 _LINK = "/gossip.v1.PeerService/Link"
 
 
+class Crowding:
+    """Finds out whether processes have to wait for a processor. One or two pauses, as of a start, do not count."""
+
+    def __init__(self) -> None:
+        self._late = deque([-inf] * 3, maxlen=3)
+
+    def note(self, lateness: float, now: float) -> None:
+        """A timer has come so many seconds late."""
+        if lateness > CROWDED:
+            self._late.append(now)
+
+    def is_crowded(self, now: float) -> bool:
+        """Whether they have had to lately."""
+        return now - self._late[0] < MEMORY
+
+
 class Stream:
     """What waits to be sent on one link."""
 
-    crowded_until = 0.0  # on the steady clock; of the whole process
-
-    def __init__(self) -> None:
+    def __init__(self, crowding: Crowding) -> None:
+        self._crowding = crowding
         self.is_closing = False
         self._waiting: deque[bytes] = deque()
         self._size = 0
@@ -100,24 +113,13 @@ class Stream:
         while True:
             while self._waiting:
                 yield self._take()
-                await self._gather()
+                # The peer waits for a processor with each message, however small. It would fall behind, and seem dead.
+                if self._crowding.is_crowded(asyncio.get_running_loop().time()) and not self.is_closing:
+                    await asyncio.sleep(GATHERING)
             if self.is_closing:
                 return
             self._wake.clear()
             await self._wake.wait()
-
-    async def _gather(self) -> None:
-        """Let frames gather if processes have to wait for a processor.
-
-        The peer then waits for one with each message, however small. It would fall behind, and seem dead.
-        """
-        begun = time.monotonic()
-        await asyncio.sleep(0.001)
-        now = time.monotonic()
-        if now - begun > CROWDED:
-            Stream.crowded_until = now + MEMORY
-        if now < Stream.crowded_until and not self.is_closing:
-            await asyncio.sleep(GATHERING)
 
     def _take(self) -> bytes:
         parts = [self._waiting.popleft()]
@@ -153,6 +155,7 @@ class Streams:
         stamps: are told of those that come with records.
 
     Attributes:
+        crowding: is to be told how late timers come.
         sent: how many frames were given to links, by kind.
         sent_bytes: their bytes.
         received: how many frames came, by kind.
@@ -176,6 +179,7 @@ class Streams:
         self._stamps = stamps
         self._streams: dict[Link, Stream] = {}
         self._dialled: set[asyncio.Task[None]] = set()
+        self.crowding = Crowding()
         self.sent: Counter[str] = Counter()
         self.sent_bytes: Counter[str] = Counter()
         self.received: Counter[str] = Counter()
@@ -183,7 +187,7 @@ class Streams:
     def dial(self, link: Link) -> None:
         """Open a link to `link.peer`."""
         assert link.peer is not None  # noqa: S101  a link that is dialled has one
-        self._streams[link] = Stream()
+        self._streams[link] = Stream(self.crowding)
         dialling = partial(self._dial, link, link.peer.address)
         task = self._background.run("linking to neighbours", dialling, ends=True, peer=link.peer.node_id)
         self._dialled.add(task)
@@ -255,7 +259,7 @@ class Streams:
         Raises:
             ProtocolError: the peer is refused.
         """
-        link, stream = Link(), Stream()
+        link, stream = Link(), Stream(self.crowding)
         self._streams[link] = stream
         self._step(lambda _: self._protocol.links.opened(link))
         reader: asyncio.Task[None] | None = None

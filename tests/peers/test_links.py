@@ -14,6 +14,7 @@ from typing import Any, cast
 import grpc.aio
 import pytest
 
+from gossip_grpc import Node
 from gossip_grpc.background import Background
 from gossip_grpc.core.limits import Limits
 from gossip_grpc.core.members.membership import Peer
@@ -25,7 +26,7 @@ from gossip_grpc.gen.gossip.v1 import peer_pb2
 from gossip_grpc.peers import streams
 from gossip_grpc.peers.driver import Driver
 from gossip_grpc.peers.links import Write
-from gossip_grpc.peers.streams import Stream
+from gossip_grpc.peers.streams import Crowding, Stream
 from gossip_grpc.server.handlers import Handlers
 from gossip_grpc.server.listeners import PEER_SERVICE
 from gossip_grpc.server.methods import Methods
@@ -273,7 +274,7 @@ def encoded(message: Message) -> list[bytes]:
 
 
 async def test_frames_that_wait_are_sent_together_and_beats_first() -> None:
-    stream = Stream()
+    stream = Stream(Crowding())
     stream.send(encoded(Have([Dot(A, 1)])))
     stream.send(encoded(Prune([])))
     stream.send(encoded(Heartbeat(1, 1, 1)), first=True)
@@ -285,7 +286,7 @@ async def test_frames_that_wait_are_sent_together_and_beats_first() -> None:
 async def test_a_slow_peer_gets_no_more_than_may_wait_but_every_beat(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(streams, "MAX_WAITING", 5_000)
     monkeypatch.setattr(streams, "MAX_JOINED", 1_000)
-    stream = Stream()
+    stream = Stream(Crowding())
     stream.send(encoded(Prune([])))
     large = encoded(Records([register("k", "x" * 2_000)]))
     for _ in range(10):
@@ -296,14 +297,35 @@ async def test_a_slow_peer_gets_no_more_than_may_wait_but_every_beat(monkeypatch
     assert await outgoing(stream) == [["heartbeat", "prune"], ["records"], ["records"], ["bye"]]
 
 
-async def test_frames_gather_where_processes_wait_for_a_processor(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(Stream, "crowded_until", 0.0)
-    loop, stream = asyncio.get_running_loop(), Stream()
+@pytest.mark.parametrize(
+    ("late_at", "is_crowded"), [([], False), ([8, 9], False), ([1, 8, 9], True), ([-1, 8, 9], False)]
+)
+def test_a_machine_is_crowded_if_three_timers_were_late_within_ten_seconds(
+    late_at: list[float], is_crowded: bool
+) -> None:
+    crowding = Crowding()
+    for at in late_at:
+        crowding.note(0.11, at)
+        crowding.note(0.09, at)
+    assert crowding.is_crowded(10.0) is is_crowded
+
+
+async def test_frames_gather_where_processes_wait_for_a_processor() -> None:
+    loop, crowding = asyncio.get_running_loop(), Crowding()
+    for _ in range(3):
+        crowding.note(1.0, loop.time() + 600)
+    stream = Stream(crowding)
     stream.send(encoded(Prune([])))
     messages = stream.messages()
     await anext(messages)
-    loop.call_soon(time.sleep, 2 * streams.CROWDED)  # nothing else runs meanwhile
     stream.send(encoded(Prune([])))
-    loop.call_later(streams.GATHERING / 2, stream.send, encoded(Prune([])))
+    loop.call_soon(stream.send, encoded(Prune([])))
     assert len(peer_pb2.LinkRequest.FromString(await anext(messages)).frames) == 2
     await messages.aclose()
+
+
+async def test_a_node_whose_timers_are_late_finds_its_machine_crowded(node: Node) -> None:
+    async with asyncio.timeout(DEADLINE):
+        while not node.driver.streams.crowding.is_crowded(node.driver.now()):
+            time.sleep(0.5)  # noqa: ASYNC251  as if the process had to wait
+            await asyncio.sleep(0)
