@@ -19,14 +19,15 @@ import time
 import traceback
 from collections.abc import Callable, Mapping, MutableMapping
 from datetime import UTC, datetime
+from functools import cache, partialmethod
+from sys import modules
 from typing import TYPE_CHECKING, Any, cast
-
-import structlog
-from structlog.typing import FilteringBoundLogger
 
 from gossip_grpc.log_writer import Writer
 
 if TYPE_CHECKING:
+    from structlog.typing import FilteringBoundLogger
+
     from gossip_grpc.config.node_settings import LogFormat, LogLevel
 
 MAX_TEXT = 500
@@ -56,20 +57,22 @@ def configure(format: LogFormat, level: LogLevel) -> None:  # noqa: A002 - the w
         format: auto is console if stderr is a terminal, otherwise json.
         level: the least important events that are logged, also those of the standard library.
     """
+    import structlog  # noqa: PLC0415  see `get_logger`
+
     if _is_json(format):
         _Line.render = staticmethod(_json)
     else:
         _Line.render = staticmethod(_coloured if _is_terminal() and not os.environ.get("NO_COLOR") else _console)
     structlog.configure(
         processors=[structlog.processors.add_log_level, _to_line],
-        wrapper_class=_Logger,
+        wrapper_class=_logger_class(),
         context_class=dict,
         logger_factory=_Line,
         cache_logger_on_first_use=True,
     )
     for name, method in vars(structlog.make_filtering_bound_logger(_LEVELS[level])).items():
         if not name.startswith("_"):
-            setattr(_Logger, name, method)
+            setattr(_logger_class(), name, method)
     root = logging.getLogger()
     for handler in [handler for handler in root.handlers if isinstance(handler, _Handler)]:
         root.removeHandler(handler)
@@ -122,18 +125,12 @@ def get_logger(**bound: object) -> FilteringBoundLogger:
     """A logger whose events all have these facts, such as `node_id`. Call `configure` first.
 
     If nobody has called `configure`, for example in a program with an embedded node, events go to the standard
-    library's logger `gossip_grpc` as text.
+    library's logger `gossip_grpc` as text. Such a program is spared the import of structlog, which brings rich along.
     """
-    if structlog.is_configured():
-        return cast("FilteringBoundLogger", structlog.get_logger(**bound).bind())
-    return cast(
-        "FilteringBoundLogger",
-        structlog.wrap_logger(
-            logging.getLogger("gossip_grpc"),
-            processors=[structlog.stdlib.filter_by_level, _to_message],
-            wrapper_class=structlog.stdlib.BoundLogger,
-        ).bind(**bound),
-    )
+    is_configured = getattr(modules.get("structlog"), "is_configured", None)  # another thread may be importing it
+    if is_configured is not None and is_configured():
+        return cast("FilteringBoundLogger", modules["structlog"].get_logger(**bound).bind())
+    return cast("FilteringBoundLogger", _ToProgram(bound))
 
 
 class Repeats:
@@ -170,8 +167,28 @@ class Repeats:
 _shortages = Repeats(again=SHORTAGE_AGAIN, most=SHORTAGE_MOST)
 
 
-class _Logger(structlog.BoundLoggerBase):
+@cache
+def _logger_class() -> type[Any]:
     """What all loggers are. `configure` gives it the methods of the level, which do nothing below it."""
+    return type("Logger", (modules["structlog"].BoundLoggerBase,), {})
+
+
+class _ToProgram:
+    """Gives events as text to the standard library's logger, which adds time and level itself."""
+
+    def __init__(self, bound: Mapping[str, object]) -> None:
+        self._bound = bound
+
+    def _log(self, level: int, event: str, *, exc_info: Any = None, **facts: object) -> None:
+        logger = logging.getLogger("gossip_grpc")
+        if logger.isEnabledFor(level):
+            plain = _plain_event({**self._bound, **facts, "event": event}, datetime.now(UTC))
+            logger.log(level, _text(plain), exc_info=exc_info, stacklevel=2)
+
+    debug = partialmethod(_log, logging.DEBUG)
+    info = partialmethod(_log, logging.INFO)
+    warning = partialmethod(_log, logging.WARNING)
+    error = partialmethod(_log, logging.ERROR)
 
 
 class _Line:
@@ -229,13 +246,6 @@ _writer = Writer(_missing)
 def _to_line(_: object, __: str, event: MutableMapping[str, Any]) -> str:
     """The last processor of structlog."""
     return _Line.render(_plain_event(event, datetime.now(UTC)))
-
-
-def _to_message(_: object, __: str, event: MutableMapping[str, Any]) -> tuple[tuple[str], dict[str, Any]]:
-    """The last processor for the standard library's logger, which adds time and level itself."""
-    exc_info = event.pop("exc_info", None)
-    text = _text(_plain_event(event, datetime.now(UTC)))
-    return (text,), {"exc_info": exc_info}
 
 
 def _plain_event(event: MutableMapping[str, Any], when: datetime) -> dict[str, Plain]:

@@ -276,6 +276,20 @@ async def test_a_program_may_fork_just_after_it_has_closed_its_last_client(node:
     assert "all children have ended" in await output(node, "-c", FORKS_AFTER_CLOSING)
 
 
+EMBEDDED = """
+import sys
+from gossip_grpc import BlockingNode, Config
+
+with BlockingNode(Config(peer_listen="127.0.0.1:0", client_listen="127.0.0.1:0")) as node:
+    node.kv.put("k", "v")
+print("imported:", sorted({"click", "rich", "structlog"} & set(sys.modules)))
+"""
+
+
+async def test_a_node_in_a_program_imports_nothing_that_is_for_terminals(node: Node) -> None:
+    assert await output(node, "-c", EMBEDDED) == "imported: []\n"
+
+
 FIRST_CALL = """
 import os, sys
 from gossip_grpc import Client
