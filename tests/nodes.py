@@ -3,12 +3,21 @@
 from __future__ import annotations
 
 import asyncio
-from collections.abc import AsyncGenerator, AsyncIterator, Callable
-from contextlib import AsyncExitStack, asynccontextmanager
+import sqlite3
+import threading
+import time
+from collections.abc import AsyncGenerator, AsyncIterator, Callable, Iterator
+from contextlib import AsyncExitStack, asynccontextmanager, contextmanager
 from typing import Any, TypeVar
+from unittest.mock import patch
+
+import pytest
 
 from gossip_grpc.config import Config
 from gossip_grpc.node import Node
+from gossip_grpc.server import listeners
+from gossip_grpc.server.listeners import Servicers
+from gossip_grpc.storage import schema
 from tests.processes import DEADLINE
 
 T = TypeVar("T")
@@ -35,7 +44,33 @@ async def cluster(count: int, **settings: Any) -> AsyncIterator[list[Node]]:
 
 def silence(node: Node) -> None:
     """Let a node begin no more rounds by itself, nor say that it lives."""
-    node.engine._next_round = node.engine.failure_detection._next_beat = float("inf")
+    engine = node.engine
+    engine._next_round = engine.failure_detection._next_beat = float("inf")  # noqa: SLF001  no setting does this later on
+
+
+def servicers(node: Node) -> Servicers:
+    """What answers the clients of a node, for calls without gRPC."""
+    return Servicers(node.running, node.registry)
+
+
+def allow_connections(monkeypatch: pytest.MonkeyPatch, count: int) -> None:
+    """Let nodes that start from now on take so many connections of clients."""
+    usual, few = listeners.client_options, {"grpc.max_allowed_incoming_connections": count}
+    monkeypatch.setattr(
+        listeners, "client_options", lambda config: [(name, few.get(name, value)) for name, value in usual(config)]
+    )
+
+
+@contextmanager
+def failing_disks() -> Iterator[None]:
+    """No commit to a disk succeeds meanwhile."""
+    with patch.object(schema, "write_head", side_effect=sqlite3.OperationalError("disk I/O error")):
+        yield
+
+
+def threads(name: str) -> set[threading.Thread]:
+    """The threads of this name that run."""
+    return {thread for thread in threading.enumerate() if thread.name == name}
 
 
 async def until(condition: Callable[[], object]) -> None:
@@ -43,6 +78,14 @@ async def until(condition: Callable[[], object]) -> None:
     async with asyncio.timeout(DEADLINE):
         while not condition():  # noqa: ASYNC110  there is no event to wait for
             await asyncio.sleep(0.01)
+
+
+def wait_until(condition: Callable[[], object]) -> None:
+    """The same without an event loop: it holds up this thread."""
+    end = time.monotonic() + DEADLINE
+    while not condition():
+        assert time.monotonic() < end
+        time.sleep(0.01)
 
 
 async def take(stream: AsyncGenerator[T, None], count: int) -> list[T]:

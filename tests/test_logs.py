@@ -9,9 +9,8 @@ import logging
 import os
 import sys
 import threading
-import time
 import timeit
-from collections.abc import Callable, Iterator
+from collections.abc import Iterator
 from datetime import UTC, datetime
 from enum import StrEnum
 from pathlib import Path
@@ -24,6 +23,7 @@ from hypothesis import strategies as st
 
 from gossip_grpc import log_writer, logs
 from gossip_grpc.config.node_settings import LogFormat
+from tests.nodes import wait_until
 
 ESCAPE = "\x1b"
 
@@ -415,7 +415,7 @@ def test_logging_never_waits_for_the_reader_and_reports_the_gap(pipe: tuple[int,
     for number in range(1 + log_writer.MAX_WAITING + more):  # the first is being written
         log.info("line", number=number)
         if not number:
-            wait_until(lambda: not logs._writer._lines)
+            wait_until(lambda: not logs._writer._lines)  # noqa: SLF001  nothing else tells that its thread has taken it
     read = b""
     while b"missing" not in read:
         read += os.read(reader, 1 << 20)
@@ -439,7 +439,7 @@ def test_what_a_full_disk_did_not_take_is_told_when_it_does(monkeypatch: pytest.
         logs.configure("json", "info")
         for _ in range(3):
             logs.get_logger().info("lost")
-        wait_until(lambda: logs._writer._lost == 3)
+        wait_until(lambda: logs._writer._lost == 3)  # noqa: SLF001  it cannot say so yet
         assert not logs.flush(60)
         os.dup2(kept, number)
         os.close(kept)
@@ -474,13 +474,6 @@ def test_a_gap_is_told_before_anything_that_was_logged_after_it(monkeypatch: pyt
     wait_until(lambda: logs.flush(60))
     (line,) = stream.lines()
     assert json.loads(line)["count"] == 3
-
-
-def wait_until(condition: Callable[[], object]) -> None:
-    deadline = time.monotonic() + 180
-    while not condition():
-        assert time.monotonic() < deadline
-        time.sleep(0.001)  # another thread works on it
 
 
 async def test_a_port_without_free_descriptors_is_logged_once_in_a_while(

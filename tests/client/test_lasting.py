@@ -5,7 +5,6 @@ from __future__ import annotations
 import asyncio
 import logging
 import threading
-import time
 from collections.abc import Callable, Iterator
 from contextlib import AsyncExitStack, aclosing, closing
 from typing import Any
@@ -19,7 +18,7 @@ from gossip_grpc.errors import Reason
 from gossip_grpc.gen.gossip.v1 import common_pb2, discovery_pb2, kv_pb2
 from tests.client import proxy
 from tests.client.fake_node import FakeNode, Fault, serving
-from tests.nodes import config
+from tests.nodes import config, threads, until, wait_until
 from tests.processes import DEADLINE
 
 Code = grpc.StatusCode
@@ -149,14 +148,6 @@ def wait_for(registration: AsyncRegistration | Registration, *, over: bool) -> N
     wait_until(lambda: registration.problem == (OVER if over else None))
 
 
-def wait_until(condition: Callable[[], bool]) -> None:
-    """Wait until something is so."""
-    end = time.monotonic() + DEADLINE
-    while not condition():
-        assert time.monotonic() < end
-        time.sleep(0.01)
-
-
 async def hold(address: str) -> None:
     """Register an instance, and wait until a node says that it is over."""
     async with AsyncClient(address) as client, client.register("web", 80) as registration:
@@ -243,10 +234,9 @@ def test_a_mirror_shows_what_it_knew_until_it_has_all_again_and_then_tells_what_
 def test_a_registration_ends_with_its_client(node: FakeNode) -> None:
     answers(node, HOLD, [HELD, Fault(Code.UNAVAILABLE, "gone")])
     client = Client(node.address)
-    registration = client.register("web", 80)
+    client.register("ending", 80)
+    [thread] = threads("gossip-grpc: the registration of ending at port 80")
     client.close()
-    assert registration._holding is not None
-    _, thread = registration._holding
     thread.join(DEADLINE)
     assert not thread.is_alive()
 
@@ -302,13 +292,6 @@ def named(cluster: str, address: str) -> Node:
     return Node(config(cluster, cluster=cluster, client_listen=address))
 
 
-def wait_for_log(caplog: pytest.LogCaptureFixture, text: str) -> None:
-    end = time.monotonic() + DEADLINE
-    while not any(text in message for message in caplog.messages):
-        assert time.monotonic() < end, caplog.messages
-        time.sleep(0.01)
-
-
 @pytest.mark.parametrize("kind", [Client, AsyncClient])
 async def test_a_registration_never_moves_to_another_cluster(
     caplog: pytest.LogCaptureFixture, kind: type[Client] | type[AsyncClient]
@@ -325,9 +308,7 @@ async def test_a_registration_never_moves_to_another_cluster(
             else:
                 stack.callback(client.close)
                 registration = await asyncio.to_thread(client.register, "web", 80)
-        await asyncio.to_thread(
-            wait_for_log, caplog, "this node belongs to the cluster 'other', and the caller to 'home'"
-        )
+        await until(lambda: "this node belongs to the cluster 'other', and the caller to 'home'" in caplog.text)
         async with named("home", address) as home:
             await asyncio.to_thread(wait_for, registration, over=False)
             assert [instance.port for instance in await home.resolve("web")] == [80]

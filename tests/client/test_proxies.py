@@ -39,7 +39,7 @@ from gossip_grpc.web.calls import HttpCaller
 from gossip_grpc.web.http import HttpExchange, _Connection
 from tests.conftest import IN_CI
 from tests.networks import Network
-from tests.nodes import config
+from tests.nodes import config, servicers
 from tests.ports import free_ports
 from tests.processes import DEADLINE, NodeProcess
 
@@ -240,7 +240,7 @@ async def test_what_is_announced_is_where_the_caller_is(
         await node.wait_ready()
         monkeypatch.setattr(node.running, "client_address", "10.0.0.2:7947")
         request = discovery_pb2.DiscoveryServiceRegisterRequest(registration=asked)
-        registering = node._running().discovery.Register(request, Caller(f"ipv4:{peer}:5000", forwarded))
+        registering = servicers(node).discovery.Register(request, Caller(f"ipv4:{peer}:5000", forwarded))
         if address is None:
             with pytest.raises(LocalError, match=r"comes through a proxy .* give the IP address where others reach"):
                 await registering

@@ -245,18 +245,14 @@ def test_the_error_names_all_that_were_tried_and_what_each_said(
     assert {attempt.address for attempt in caught.value.attempts} == {dead, two[0].address}
 
 
-def test_a_dead_address_does_not_cost_each_call_its_time(two: list[FakeNode]) -> None:
-    two[0].answers[kv_pb2.KeyValueServiceGetRequest] = GOT
-    with (
-        socket.create_server(("127.0.0.1", 0)) as silent,
-        client_of(f"127.0.0.1:{silent.getsockname()[1]}", two[0]) as client,
-    ):
-        client.kv.get("k")
-        asked = client._targets.order()[1]
-        assert (client.address, asked.failures) == (two[0].address, 1)
+def test_an_address_that_has_failed_does_not_cost_each_call_its_time(two: list[FakeNode]) -> None:
+    two[0].answers[kv_pb2.KeyValueServiceGetRequest] = LOST
+    two[1].answers[kv_pb2.KeyValueServiceGetRequest] = GOT
+    with client_of(*two) as client:
         for _ in range(20):
             client.kv.get("k")
-        assert asked.failures == 1
+        assert client.address == two[1].address
+    assert [len(node.requests) for node in two] == [1, 20]
 
 
 def test_with_retries_off_each_call_is_one_attempt(run: Callable[..., object], two: list[FakeNode]) -> None:

@@ -24,8 +24,7 @@ from gossip_grpc.client import MemberEvent, MemberEventKind, MemberStatus
 from gossip_grpc.client.members import Departures
 from gossip_grpc.client.mirrors import Mirror
 from gossip_grpc.ring import Ring
-from gossip_grpc.server import listeners
-from tests.nodes import cluster, config, until
+from tests.nodes import allow_connections, cluster, config, until
 from tests.ports import closed_port
 from tests.processes import DEADLINE
 
@@ -181,7 +180,7 @@ async def test_a_death_is_told_once_however_often_the_watch_begins_anew(node: No
 
 
 async def test_a_client_for_which_a_node_has_no_room_is_told_so(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(listeners, "_COMMON", (("grpc.max_allowed_incoming_connections", 1),))
+    allow_connections(monkeypatch, 1)
     monkeypatch.setattr("gossip_grpc.client.connections.FULL_WITHIN", DEADLINE)
     async with Node(config()) as node, AsyncClient(node.client_address) as first:
         await first.status()

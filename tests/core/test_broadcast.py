@@ -136,8 +136,8 @@ def test_a_tree_follows_the_fast_links() -> None:
     network = TreeNetwork([(0, 1), (1, 2), (0, 2)], latency=(0.1, 0.1))
     network.run(1.0)
     slow = {(0, 2), (2, 0)}
-    original = network._receive
-    network._receive = lambda node, source, message: (  # type: ignore[method-assign]  # one link is slow
+    original = network._receive  # noqa: SLF001  the network has one latency for all links
+    network._receive = lambda node, source, message: (  # type: ignore[method-assign]  # noqa: SLF001  as above
         network.at(network.now + 0.5, original, node, source, message)
         if (node, source) in slow
         else original(node, source, message)

@@ -221,7 +221,7 @@ def test_if_nobody_answers_a_node_is_ready_after_the_bootstrap_window(seeds: tup
 def test_a_node_that_is_its_own_seed_stops_asking_itself() -> None:
     cluster = VirtualCluster()
     engine = cluster.add("n1", seeds=("alias",))
-    cluster._at_address["alias:1"] = cluster.hosts["n1"]  # the name leads back to us
+    cluster.alias("n1", "alias")
     cluster.pass_time(1.0)
     asked = len(cluster.calls)
     assert asked >= 1
@@ -580,7 +580,7 @@ def test_the_backstop_heals_a_divergence_counts_it_once_and_says_so(strategy: St
     assert record is not None
     store.forget(Kind.REGISTER, "x")
     if harm == "altered":
-        store._apply(register("x", "bits rot", record.origin, record.sequence, record.clock), cluster.now)
+        store.merge([register("x", "bits rot", record.origin, record.sequence, record.clock)], cluster.now, repair=True)
     assert not cluster.agreed()
 
     assert cluster.pass_time(5.0, cluster.agreed)
@@ -1488,7 +1488,8 @@ def test_tags_are_replaced_and_said_once() -> None:
 
 
 def wall_clocked() -> Engine:
-    engine = ready_engine()
+    """Node a, ready, whose first round is far away."""
+    engine = ready_engine(EngineSettings(gossip_interval=3600.0))
     engine.store.wall_offset = 1_000.0
     engine.tick(1.0)
     engine.effects()
@@ -1500,8 +1501,6 @@ def test_a_value_is_leased_by_the_wall_clock_of_its_writer_and_a_tick_ends_it() 
     record = engine.writes.put("x", "v", 1.0, ttl=2_500)
     assert record.content == Lease("v", 1_003_500, False)
     assert engine.deadline() <= 3.5
-    engine._next_round = float("inf")
-    engine.failure_detection._next_beat = float("inf")
     engine.effects()
     engine.tick(2.0)
     assert engine.deadline() == 3.5
@@ -1510,8 +1509,7 @@ def test_a_value_is_leased_by_the_wall_clock_of_its_writer_and_a_tick_ends_it() 
     engine.tick(3.5)
     assert engine.store.registers.get("x") is None
     assert engine.deadline() > 3.5
-    engine._next_round = 4.0
-    engine.tick(4.0)
+    engine.tick(3600.0)
     assert engine.stats.expired == 1
 
 

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import random
 from dataclasses import replace
+from itertools import islice
 from typing import NamedTuple
 
 import pytest
@@ -101,8 +102,8 @@ def run(text: str, until: float, seed: int = 1) -> Watched:
 def reap_after(world: Watched, seconds: float) -> None:
     """Let those that are up forget the dead after so long."""
     for host in world.live():
-        failure_detection = world.of(host.name).failure_detection
-        failure_detection._settings = replace(failure_detection._settings, reap_after=seconds)
+        detection = world.of(host.name).failure_detection
+        detection._settings = replace(detection._settings, reap_after=seconds)  # noqa: SLF001  schedules cannot set it
 
 
 # Crashes
@@ -645,8 +646,8 @@ def test_who_accuses_most_others_and_is_accused_was_cut_off_itself_and_withdraws
 ) -> None:
     engine = engine_of(B, C, D)
     for target in silent:
-        record = engine.store.members()[target.node_id]
-        engine.failure_detection._accuse(target.node_id, record, 0.2)
+        said = accusation(target, A)
+        engine.store.write(said.kind, said.slot, said.content, 0.2)
     engine.lifecycle.settle(0.2)
     engine.on_push(D, "d:1", [accusation(A, D, 9)], None, 1.0)
     assert engine.membership.own() == Member(2, "a:1")
@@ -813,16 +814,17 @@ def test_a_node_wants_links_to_its_monitors() -> None:
     assert not [one for one in engine.effects() if isinstance(one, Neighbours)]
 
 
-def test_a_node_whose_neighbours_all_know_the_same_makes_few_rounds() -> None:
-    engine = engine_of(B, C)
-    engine.settings = EngineSettings(gossip_interval=1.0)
+def test_a_node_whose_neighbours_all_know_the_same_makes_few_rounds(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr("gossip_grpc.core.engine.JITTER", 0.0)  # a round is due at each second
+    engine = Engine(A, Member(0, "a:1"), EngineSettings(gossip_interval=1.0, detector=QUICK), random.Random(1), -1.0)
+    engine.store.merge([member(B), member(C)], 0.0)
+    seconds_left = iter(range(60))
 
     def rounds(seconds: int, hashes: dict[Origin, int]) -> int:
-        before, start = engine.stats.rounds, int(engine.deadline())
-        for now in range(start, start + seconds):
+        before = engine.stats.rounds
+        for now in islice(seconds_left, seconds):
             for origin, digest_hash in hashes.items():
                 engine.on_message(origin, f"{origin.node_id}:1", Heartbeat(1, now, digest_hash), now)
-            engine._next_round = now
             engine.tick(now)
             for call in engine.effects():
                 if isinstance(call, Call) and call.round is not None:

@@ -84,7 +84,11 @@ class VirtualCluster(World):
     def silence(self, *names: str) -> None:
         """Let nodes (all, if none is named) begin no more rounds of anti-entropy; they answer and spread rumors."""
         for name in names or self.engines:
-            self.engines[name]._next_round = float("inf")
+            self.engines[name]._next_round = float("inf")  # noqa: SLF001  no setting does this later on
+
+    def alias(self, name: str, other: str) -> None:
+        """Let another name lead to a node too."""
+        self._at_address[f"{other}:1"] = self.hosts[name]
 
     def values(self, key: str) -> dict[str, object]:
         """What each node that is up has in a register; None if nothing."""

@@ -10,7 +10,6 @@ import signal
 import socket
 import sys
 import threading
-import time
 from collections.abc import AsyncIterator, Callable
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import AsyncExitStack, aclosing, asynccontextmanager, suppress
@@ -48,7 +47,7 @@ from gossip_grpc.gen.gossip.v1.discovery_pb2_grpc import DiscoveryServiceStub
 from gossip_grpc.peers.driver import Echo
 from tests.discovery.test_dns import ask as ask_dns
 from tests.discovery.test_dns import query
-from tests.nodes import config, until
+from tests.nodes import config, servicers, until, wait_until
 from tests.ports import closed_port
 from tests.processes import DEADLINE, NodeProcess, unmeasured
 from tests.web.test_http import ask as ask_http
@@ -189,9 +188,7 @@ async def test_a_registration_that_no_node_answers_is_given_up(monkeypatch: pyte
 async def test_a_registration_ends_when_somebody_removes_the_instance(node: Node) -> None:
     async with AsyncClient(node.client_address) as client, client.register("web", 80) as registration:
         assert await node.deregister("web", 80)
-        assert registration._holding is not None
-        async with asyncio.timeout(DEADLINE):
-            await registration._holding
+        await until(lambda: registration.problem == "somebody has deregistered it")
         assert await client.resolve("web") == []
 
 
@@ -670,14 +667,6 @@ def test_checks_of_many_instances_take_turns(monkeypatch: pytest.MonkeyPatch) ->
     assert [round(turns.take() / 1000) for _ in range(3)] == [1, 2, 3]
 
 
-def wait(condition: Callable[[], bool]) -> None:
-    """Hold up everything in this thread until a condition holds."""
-    end = time.monotonic() + DEADLINE
-    while not condition():
-        assert time.monotonic() < end
-        time.sleep(0.01)
-
-
 @pytest.mark.parametrize("run", LOOPS)
 def test_a_script_that_hangs_ends_with_all_that_it_has_started(tmp_path: Path, run: Callable[[Any], None]) -> None:
     pipe = tmp_path / "pipe"
@@ -694,13 +683,13 @@ def test_a_script_that_hangs_ends_with_all_that_it_has_started(tmp_path: Path, r
     async def main() -> None:
         checking = asyncio.ensure_future(checks.command(["sh", "-c", f"sleep 1000 3> {pipe} & wait"])())
         await asyncio.sleep(0)
-        wait(is_held)  # the loop stands still, so the check cannot learn that its script has started
+        wait_until(is_held)  # the loop stands still, so the check cannot learn that its script has started
         checking.cancel()
         with pytest.raises(asyncio.CancelledError):
             await checking
 
     run(main())
-    wait(lambda: not is_held())
+    wait_until(lambda: not is_held())
     os.close(reading)
 
 
@@ -1044,7 +1033,7 @@ class Remote:
 
 
 async def test_a_client_of_another_machine_is_registered_there_and_cannot_reach_into_the_nodes_own(node: Node) -> None:
-    servicer = node._running().discovery
+    servicer = servicers(node).discovery
 
     async def register(**asked: Any) -> discovery_pb2.Instance:
         registration = discovery_pb2.Registration(service="web", port=80, **asked)
@@ -1087,8 +1076,7 @@ def test_a_channel_of_grpc_follows_the_instances_of_a_service() -> None:
                 assert stub.Check(health_pb2.HealthCheckRequest()).status == health_pb2.HealthCheckResponse.SERVING
                 node.renew("web", following)
                 node.deregister("web", port)
-                while str(port) in channel.target:
-                    time.sleep(0.01)
+                wait_until(lambda: str(port) not in channel.target)  # noqa: B023  it is called at once
                 if server is servers[0][0]:
                     server.stop(None).wait()
                     assert stub.Check.future(health_pb2.HealthCheckRequest()).result()
@@ -1156,4 +1144,4 @@ async def test_many_instances_move_to_another_node_without_a_storm_of_health_che
             await stack.enter_async_context(client.register("web", port, address="127.0.0.1"))
         await a.stop()
         await until(lambda: len(b.registry) == 200)
-        assert sum(b._servers.common[1].methods.calls.values()) < 50
+        assert sum(b._servers.common[1].methods.calls.values()) < 50  # noqa: SLF001  metrics leave out health checks

@@ -100,7 +100,7 @@ PROMISED = [
     (running_node.MAX_MARGIN, 0.25, "protocol.md", "but at most 250 ms"),
     (running_node.MAX_WAITING, 1_000, "limits.md", "wait for their sessions | 1,000 |"),
     (statuses.MESSAGE_BYTES, 1_000, "errors.md", "is cut at 1,000 bytes"),
-    (files._WAL_LIMIT, 64 << 20, "storage.md", "cut back to 64 MiB at most"),
+    (files._WAL_LIMIT, 64 << 20, "storage.md", "cut back to 64 MiB at most"),  # noqa: SLF001  a constant
     (writer.MAX_PENDING, 1_000_000, "storage.md", "more than a million changes wait"),
     (log.KEPT, 100_000, "protocol.md", "The log has at most 100,000 changes"),
     (log.KEPT_BYTES, 64 << 20, "protocol.md", "100,000 changes and 64 MiB"),

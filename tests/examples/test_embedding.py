@@ -28,7 +28,8 @@ from gossip_grpc.client import AsyncClient, Client, KeyValueEventKind, MemberSta
 from gossip_grpc.node import run_loop
 from gossip_grpc.server.listeners import Servers
 from gossip_grpc.storage.files import Directory
-from tests.nodes import config
+from gossip_grpc.storage.writer import Storage
+from tests.nodes import config, threads, wait_until
 from tests.ports import closed_port, free_ports
 from tests.processes import DEADLINE
 
@@ -248,7 +249,7 @@ async def test_a_node_that_runs_is_not_started_again() -> None:
         await node.kv.put("k", "v")
 
 
-@pytest.mark.parametrize(("part", "step"), [(Node, "_open_storage"), (Servers, "bind"), (Servers, "start")])
+@pytest.mark.parametrize(("part", "step"), [(Storage, "open"), (Servers, "bind"), (Servers, "start")])
 @pytest.mark.parametrize("error", [UnavailableError, asyncio.CancelledError], ids=["stopped", "cancelled"])
 async def test_a_start_that_is_broken_off_leaves_nothing_open(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch, part: type, step: str, error: type[BaseException]
@@ -276,15 +277,17 @@ async def test_a_start_that_is_broken_off_leaves_nothing_open(
 
 
 async def test_a_node_that_reads_its_disk_for_long_still_waits_for_its_cluster(
-    monkeypatch: pytest.MonkeyPatch, caplog: pytest.LogCaptureFixture
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch, caplog: pytest.LogCaptureFixture
 ) -> None:
-    def read_for_an_hour(node: Node) -> object:
-        node.started -= 3600
-        return read(node)
+    node = Node(replace(CONFIG, join=(closed_port(),), bootstrap_window=600, data_dir=str(tmp_path)))
+    read = Storage.open
 
-    read = Node._open_storage
-    monkeypatch.setattr(Node, "_open_storage", read_for_an_hour)
-    async with Node(replace(CONFIG, join=(closed_port(),), bootstrap_window=600)) as node:
+    def read_for_an_hour(*arguments: Any) -> object:
+        node.started -= 3600
+        return read(*arguments)
+
+    monkeypatch.setattr(Storage, "open", read_for_an_hour)
+    async with node:
         node.driver.step(node.engine.tick)
         assert not node.engine.ready
     assert "stood still" not in caplog.text
@@ -326,6 +329,8 @@ def test_without_uvloop_no_error_of_a_program_speaks_of_it(monkeypatch: pytest.M
 
 
 # BlockingNode
+
+THREAD = "gossip-grpc node"
 
 
 def test_a_node_in_a_thread_has_the_verbs_of_the_client() -> None:
@@ -416,11 +421,11 @@ def test_one_that_cannot_start_raises_what_is_wrong() -> None:
 
 
 def test_whoever_waits_for_a_node_learns_that_another_one_has_its_name() -> None:
+    others = threads(THREAD)
     with BlockingNode(CONFIG) as node, BlockingNode(replace(CONFIG, join=(node.peer_address,))) as twin:
         with pytest.raises(UnavailableError, match="another node runs as a, at"):
             twin.wait_ready()
-        assert twin._thread is not None
-        twin._thread.join(DEADLINE)
+        wait_until(lambda: len(threads(THREAD) - others) == 1)
         with pytest.raises(UnavailableError, match="another node runs as a, at"):
             twin.members()
 
@@ -430,10 +435,11 @@ def test_a_stopped_blocking_node_refuses_calls_and_can_be_stopped_again(end: Cal
     node = BlockingNode(CONFIG)
     with pytest.raises(UnavailableError, match="the node does not run"):
         node.kv.get("k")
+    others = threads(THREAD)
     node.start()
+    [thread] = threads(THREAD) - others
     end(node)
-    assert node._thread is not None
-    node._thread.join(DEADLINE)
+    thread.join(DEADLINE)
     with pytest.raises(UnavailableError, match="the node does not run"):
         node.kv.get("k")
     node.stop()
@@ -443,12 +449,14 @@ def test_a_stopped_blocking_node_refuses_calls_and_can_be_stopped_again(end: Cal
 def test_one_that_never_ran_can_be_stopped_and_one_that_was_stopped_runs_again() -> None:
     node = BlockingNode(CONFIG)
     node.stop()
+    others = threads(THREAD)
     for _ in range(2):
         with node:
+            [thread] = threads(THREAD) - others
             with pytest.raises(RuntimeError, match="runs already"):
                 node.start()
             node.kv.put("k", "v")
-        assert not node._thread or not node._thread.is_alive()
+        assert not thread.is_alive()
 
 
 def test_one_that_is_stopped_while_it_starts_says_so_and_ends(monkeypatch: pytest.MonkeyPatch) -> None:

@@ -31,6 +31,7 @@ from gossip_grpc import (
     PermissionDeniedError,
 )
 from gossip_grpc.cli.root import root
+from gossip_grpc.client import clients
 from gossip_grpc.client.results import KeyValueEventKind
 from gossip_grpc.errors import LocalError, Reason
 from gossip_grpc.gen.gossip.v1 import common_pb2, event_pb2, kv_pb2
@@ -356,7 +357,7 @@ def test_an_access_file_that_everybody_can_change_is_refused(file: Path) -> None
 
 async def taken_over(node: Node, file: Path, *entries: str) -> None:
     """Replace an access file, and wait until its node has noticed."""
-    known = node._servers._certificates.access
+    known = node.running.certificates.access
     assert known is not None
     before = known.current
     access(file, *entries)
@@ -404,7 +405,10 @@ async def test_a_program_whose_token_is_revoked_is_no_longer_registered(
             assert await anext(changes) == []
 
 
-async def test_a_client_takes_over_a_new_token_from_its_file(file: Path, tmp_path: Path) -> None:
+async def test_a_client_takes_over_a_new_token_from_its_file(
+    file: Path, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(clients, "LOOK_AT_CERTIFICATES", 0.0)
     token = tmp_path / "token"
     token.touch(0o600)
     async with serving(access_file=str(file)) as node:
@@ -413,7 +417,6 @@ async def test_a_client_takes_over_a_new_token_from_its_file(file: Path, tmp_pat
             with pytest.raises(PermissionDeniedError):
                 await client.kv.put("k", "v")
             token.write_text(TOKENS[Role.WRITE] + "\n\n")
-            client._look_at = 0.0
             await client.kv.put("k", "v")
 
 
@@ -421,6 +424,7 @@ async def test_a_watch_goes_on_once_its_token_is_known_again(
     file: Path, tmp_path: Path, monkeypatch: pytest.MonkeyPatch, caplog: pytest.LogCaptureFixture
 ) -> None:
     monkeypatch.setattr(node_certificates, "LOOK_AT_CERTIFICATES", 0.02)
+    monkeypatch.setattr(clients, "LOOK_AT_CERTIFICATES", 0.0)
     monkeypatch.setattr("gossip_grpc.server.methods.CHECK_RIGHTS_SECONDS", 3600)  # the changes below end it
     token = tmp_path / "token"
     token.touch(0o600)
@@ -429,7 +433,6 @@ async def test_a_watch_goes_on_once_its_token_is_known_again(
         watch = client.kv.watch()
         assert (await anext(watch)).kind is KeyValueEventKind.CURRENT
         token.write_text(TOKENS[Role.WRITE])
-        client._look_at = 0.0
         await taken_over(node, file, of_role(Role.WRITE))
         await node.kv.put("k", "v")
         assert [(await anext(watch)).kind for _ in range(2)] == [KeyValueEventKind.PUT, KeyValueEventKind.CURRENT]

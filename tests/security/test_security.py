@@ -35,7 +35,7 @@ from gossip_grpc.server import certificates as node_certificates
 from gossip_grpc.server import listeners
 from gossip_grpc.wire.links import PROTOCOL
 from tests import nodes
-from tests.nodes import until
+from tests.nodes import allow_connections, until
 from tests.processes import DEADLINE
 
 KEYS = [f"gossip-key-1:{letter * 43}" for letter in "AE"]  # the same in each process: they name tests
@@ -269,9 +269,7 @@ async def test_a_node_speaks_in_its_own_name_only(
 
 
 def certificates(*nodes: Node) -> list[Watched]:
-    found = [
-        each for node in nodes for each in (node._servers._certificates.peers, node._servers._certificates.clients)
-    ]
+    found = [each for node in nodes for each in (node.running.certificates.peers, node.running.certificates.clients)]
     assert None not in found
     return [each for each in found if each is not None]
 
@@ -575,10 +573,7 @@ async def test_whoever_does_not_finish_the_handshake_is_sent_away(
 
 
 async def test_one_connection_too_many_is_closed_and_the_others_work(monkeypatch: pytest.MonkeyPatch) -> None:
-    few = [
-        (name, 20 if name == "grpc.max_allowed_incoming_connections" else value) for name, value in listeners._COMMON
-    ]
-    monkeypatch.setattr(listeners, "_COMMON", few)
+    allow_connections(monkeypatch, 20)
     async with Node(config("a")) as a, AsyncClient(a.client_address) as client:
         await client.kv.put("k", "v")
         host, _, port = a.client_address.rpartition(":")

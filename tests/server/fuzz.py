@@ -78,21 +78,21 @@ def config(name: str, *join: str, **settings: Any) -> Config:
 
 def methods_of(node: Node) -> list[Methods]:
     """Those of both listeners."""
-    servers = node._servers
+    servers = node._servers  # noqa: SLF001  it calls them without gRPC
     return [servers.client_methods, servers.peer_methods, *(common.methods for common in servers.common)]
 
 
 async def record() -> Recorded:
     """All requests that two nodes and a client make at work, each different one once."""
     found: dict[tuple[str, tuple[bytes, ...]], None] = {}
-    accept = Methods._accept
+    accept = Methods._accept  # noqa: SLF001  every request passes there, however it came
 
     def accepting(self: Methods, method: Method, request: Any, caller: Any) -> Any:
         raw = request if isinstance(request, bytes) else request.SerializeToString()
         found[method.name, (raw,)] = None
         return accept(self, method, request, caller)
 
-    Methods._accept = accepting  # type: ignore[method-assign]  # put back below
+    Methods._accept = accepting  # type: ignore[method-assign]  # noqa: SLF001  put back below
     try:
         async with Node(config("a")) as a, Node(config("b", a.peer_address)) as b:
             await b.wait_ready()
@@ -103,7 +103,7 @@ async def record() -> Recorded:
                 while b.engine.digest_hash() != a.engine.digest_hash():  # noqa: ASYNC110  another node's state
                     await asyncio.sleep(0.01)
     finally:
-        Methods._accept = accept  # type: ignore[method-assign]
+        Methods._accept = accept  # type: ignore[method-assign]  # noqa: SLF001
     return list(found)
 
 

@@ -19,7 +19,7 @@ from gossip_grpc.errors import KeyNotFoundError, UnavailableError
 from gossip_grpc.gen.gossip.v1 import kv_pb2
 from gossip_grpc.node import Node
 from gossip_grpc.wire.common import encode_duration
-from tests.nodes import config
+from tests.nodes import config, servicers
 
 Code = grpc.StatusCode
 
@@ -161,7 +161,7 @@ async def test_others_have_the_loop_between_batches_and_while_a_large_one_is_che
             await asyncio.sleep(0)
 
     task = asyncio.create_task(other())
-    await node._running().kv.PutMany(requests(), None)
+    await servicers(node).kv.PutMany(requests(), None)
     task.cancel()
     assert [turns.count(count) >= 2 for count in (0, 3_000, 6_000)] == [True] * 3
 

@@ -6,7 +6,6 @@ What gRPC refuses by itself is here too.
 from __future__ import annotations
 
 import asyncio
-import sqlite3
 from collections.abc import AsyncIterator, Awaitable, Callable, Coroutine, Sequence
 from contextlib import asynccontextmanager
 from dataclasses import dataclass
@@ -37,7 +36,7 @@ from gossip_grpc.server.statuses import MESSAGE_BYTES, RETRY_SECONDS, STATUS
 from gossip_grpc.storage import writer
 from gossip_grpc.watch.views import KEPT_MEMBERS
 from gossip_grpc.wire.links import PROTOCOL
-from tests.nodes import config
+from tests.nodes import config, failing_disks
 from tests.ports import closed_port
 from tests.processes import DEADLINE
 from tests.samples import member
@@ -327,43 +326,30 @@ async def _(bench: Bench) -> Told:
     return await bench.fail(PUT, put())
 
 
-async def break_disk(bench: Bench) -> Callable[[], None]:
-    """Let no commit succeed until what is returned is called."""
+@asynccontextmanager
+async def broken_disk(bench: Bench) -> AsyncIterator[None]:
+    """Let no commit succeed meanwhile."""
     storage = bench.node.storage
     assert storage is not None
     await storage.saved(storage.ticket)  # what the node wrote when it started
-    commit, failing = storage._commit, True
-
-    def failing_commit(batch: writer.Commit, *, closing: bool) -> None:
-        if failing:
-            raise sqlite3.OperationalError("disk I/O error")
-        commit(batch, closing=closing)
-
-    def mend() -> None:
-        nonlocal failing
-        failing = False
-
     bench.monkeypatch.setattr(writer, "RETRY_INTERVAL", 0.01)
-    bench.monkeypatch.setattr(storage, "_commit", failing_commit)
-    return mend
+    with failing_disks():
+        yield
 
 
 @provokes(Reason.NOT_ON_DISK, disk=True)
 async def _(bench: Bench) -> Told:
-    mend = await break_disk(bench)
-    told = await bench.fail(PUT, put())
-    assert (await bench.node.kv.get("k")).value == "x"
-    mend()
+    async with broken_disk(bench):
+        told = await bench.fail(PUT, put())
+        assert (await bench.node.kv.get("k")).value == "x"
     return told
 
 
 @provokes(Reason.DISK_FAILED, disk=True)
 async def _(bench: Bench) -> Told:
-    mend = await break_disk(bench)
-    await bench.fail(PUT, put())
-    told = await bench.fail(PUT, put(key="other"))
-    mend()
-    return told
+    async with broken_disk(bench):
+        await bench.fail(PUT, put())
+        return await bench.fail(PUT, put(key="other"))
 
 
 @provokes(Reason.INTERNAL)

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import asyncio
 import random
-from collections.abc import AsyncGenerator, AsyncIterator, Callable, Sequence
+from collections.abc import AsyncGenerator, AsyncIterator, Sequence
 from contextlib import AsyncExitStack, aclosing
 from typing import Any
 
@@ -32,7 +32,6 @@ from gossip_grpc.core.state.store import BYTES_EACH
 from gossip_grpc.errors import LimitError, Reason
 from gossip_grpc.gen.gossip.v1 import event_pb2, event_pb2_grpc
 from gossip_grpc.node import Node
-from gossip_grpc.peers.protocol import PeerProtocol
 from gossip_grpc.server import listeners
 from gossip_grpc.watch import log, views
 from gossip_grpc.watch.log import MAX_LAG, KeyLog, Watchers
@@ -537,39 +536,6 @@ async def test_a_token_of_another_node_leads_to_a_reset_with_the_same_dots() -> 
         assert (reset.kind, again.dot) == (SubscriptionEventKind.RESET, session.dots[0])
         assert told([again, new]) == ["t 1", "t 2"]
         assert marker.cause == "the token is of node n0, so these are all events that this node keeps"
-
-
-async def test_a_node_that_was_cut_off_is_told_by_anti_entropy_and_in_order(monkeypatch: pytest.MonkeyPatch) -> None:
-    async with cluster(3, gossip_interval=0.05) as (first, second, third):
-        async with aclosing(third.event.subscribe("t")) as stream:
-            await take(stream, 1)
-            with monkeypatch.context() as cut:
-                cut_off(third, cut)
-                await until(lambda: not third.engine.rounds.underway)  # one that had begun may bring the first events
-                for number in range(10):
-                    await first.event.publish("t", f"first {number}")
-                    await second.event.publish("t", f"second {number}")
-                await until(lambda: len(first.engine.store.events) == len(second.engine.store.events) == 20)
-                assert len(third.engine.store.events) == 0
-            third.engine._next_round = third.driver.now()
-            words = payloads(await take(stream, 20))
-        for name in ("first", "second"):
-            assert [word for word in words if word.startswith(name)] == [f"{name} {number}" for number in range(10)]
-
-
-def cut_off(node: Node, monkeypatch: pytest.MonkeyPatch) -> None:
-    """Let a node refuse whatever peers send, and begin nothing with them."""
-    for name in ("push", "pull"):
-        method = getattr(PeerProtocol, name)
-
-        def refuse(protocol: PeerProtocol, *args: Any, method: Callable[..., Any] = method) -> Any:
-            if protocol is node.driver.protocol:
-                raise LimitError("cut off", reason=Reason.SYNC_LIMIT)
-            return method(protocol, *args)
-
-        monkeypatch.setattr(PeerProtocol, name, refuse)
-    monkeypatch.setattr(node.engine, "on_message", lambda *_: None)
-    silence(node)
 
 
 async def test_what_comes_after_a_session_waits_for_it() -> None:

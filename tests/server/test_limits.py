@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import asyncio
 import gc
+import re
 from collections.abc import AsyncIterator, Awaitable, Callable
 from typing import Any
 
@@ -179,9 +180,12 @@ async def test_a_client_that_takes_no_answers_gets_few_large_ones_and_delays_nob
         await node.kv.put("large", bytes(1 << 20))
         get: Any = channel.unary_stream("/gossip.v1.KeyValueService/Get")  # as a stream, for that can be left unread
         calls = [get(request) for _ in range(2 * TURNS)]
-        answered = node._servers.client_methods.calls
-        await until(lambda: answered["/gossip.v1.KeyValueService/Get"] >= TURNS)
+
+        def answered() -> float:
+            return sum(map(float, re.findall(r'method="KeyValueService/Get"} (\S+)', node.running.metrics())))
+
+        await until(lambda: answered() >= TURNS)
         async with AsyncClient(node.client_address, token="another") as other:  # noqa: S106
             assert (await other.kv.get("large")).value == bytes(1 << 20)
-        assert answered["/gossip.v1.KeyValueService/Get"] < 1.5 * TURNS  # a window may take an answer or two
+        assert answered() < 1.5 * TURNS  # a window may take an answer or two
         assert all(len(answer) > 1 << 20 for answer in await asyncio.gather(*(call.read() for call in calls)))

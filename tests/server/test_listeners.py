@@ -60,7 +60,8 @@ async def test_grpcurl_lists_and_describes_all_services_of_both_listeners(grpcur
 
 
 async def test_grpcurl_gets_reflection_by_the_name_that_it_tries_first(node: Node, grpcurl: str) -> None:
-    for common, address in zip(node._servers.common, (node.peer_address, node.client_address), strict=True):
+    both = node._servers.common  # noqa: SLF001  metrics leave out reflection
+    for common, address in zip(both, (node.peer_address, node.client_address), strict=True):
         assert "ServerReflection" in await output(grpcurl, "-plaintext", address, "list")
         assert list(common.methods.calls) == ["/grpc.reflection.v1.ServerReflection/ServerReflectionInfo"]
 
@@ -133,7 +134,7 @@ async def test_a_node_that_steps_down_is_not_serving_while_it_stops(node: Node) 
         watch = stub.Watch(health_pb2.HealthCheckRequest(), timeout=DEADLINE)
         while (await watch.read()).status != SERVING:
             pass
-        node._step_down("a newer node runs as a")
+        node.failure = "a newer node runs as a"
         stopping = asyncio.create_task(node.stop())
         assert (await watch.read()).status == NOT_SERVING
         await stopping

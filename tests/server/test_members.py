@@ -27,7 +27,7 @@ from gossip_grpc.gen.gossip.v1 import cluster_pb2
 from gossip_grpc.node import Node
 from gossip_grpc.wire import members
 from gossip_grpc.wire.common import encode_duration, encode_timestamp
-from tests.nodes import config
+from tests.nodes import config, servicers
 from tests.samples import A, B, C, D, member
 
 NOW = 10.0
@@ -184,7 +184,7 @@ async def test_the_status_counts_who_has_not_left_and_who_of_them_is_alive(node:
 
 async def test_a_page_token_is_good_for_the_filter_that_it_came_from_only(node: Node) -> None:
     request = cluster_pb2.ClusterServiceListMembersRequest
-    stub = node._running().cluster
+    stub = servicers(node).cluster
     first = await stub.ListMembers(request(page_size=1, zone="east"), None)
     assert [one.node_id for one in first.members] == ["b"]
     second = await stub.ListMembers(request(zone="east", page_token=first.next_page_token), None)

@@ -555,8 +555,8 @@ async def test_results_and_errors_of_a_node_are_the_same_either_way(node: Node, 
             return found
 
         alone = await outcomes()
-        shared: Any = next(iter(callers.client._shared.values()))  # no call says which way it went
-        while shared._streams.current is None:
+        shared: Any = next(iter(callers.client._shared.values()))  # noqa: SLF001  no call says which way it went
+        while shared._streams.current is None:  # noqa: SLF001  as above
             await callers.put()
         assert await outcomes() == alone
         assert InvalidArgumentError.__name__ in alone[-1]

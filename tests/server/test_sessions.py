@@ -298,8 +298,8 @@ async def test_at_the_deadline_what_is_missing_is_named_and_nothing_is_done(
 async def kill(c: Cluster, number: int, *, seen_by: int) -> None:
     """End a node without a word, and let another one know that it is dead."""
     node, other = c.nodes[number], c.nodes[seen_by]
-    await node.driver.stop()
-    await node._servers.stop(None)
+    node.failure = "killed"  # so it does not say that it leaves
+    await node.stop()
     origin, incarnation = node.engine.store.origin, node.engine.membership.incarnation() - 1
     said = [accusation(origin, accuser, incarnation=incarnation) for accuser in (C, D)]
     other.engine.store.merge(said, other.driver.now())

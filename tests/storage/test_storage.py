@@ -30,7 +30,7 @@ from gossip_grpc.storage.files import Directory
 from gossip_grpc.storage.schema import Head, Origins
 from gossip_grpc.storage.writer import Commit, Contents, Storage
 from tests import samples
-from tests.nodes import config, until
+from tests.nodes import config, failing_disks, until
 from tests.processes import DEADLINE
 from tests.samples import A, B, register
 
@@ -154,7 +154,7 @@ class Held:
         self.entered = threading.Event()
         self.go_on = threading.Event()
         self.sizes: list[int] = []
-        commit = storage._commit
+        commit = storage._commit  # noqa: SLF001  only there is a commit whole, and not begun
 
         def slow(batch: writer.Commit, *, closing: bool) -> None:
             self.sizes.append(len(batch.kept))
@@ -162,7 +162,7 @@ class Held:
             assert self.go_on.wait(DEADLINE)
             commit(batch, closing=closing)
 
-        storage._commit = slow  # type: ignore[method-assign]
+        storage._commit = slow  # type: ignore[method-assign]  # noqa: SLF001
 
     async def in_commit(self) -> None:
         assert await asyncio.to_thread(self.entered.wait, DEADLINE)
@@ -742,25 +742,16 @@ async def test_peers_are_refused_only_while_very_much_waits_for_a_failing_disk(
     monkeypatch.setattr(writer, "MAX_PENDING", 2)
     monkeypatch.setattr(writer, "RETRY_INTERVAL", 0.01)
     async with followed(tmp_path / "d") as one:
-        commit = one.storage._commit
-        failing = True
-
-        def failing_commit(batch: writer.Commit, *, closing: bool) -> None:
-            if failing:
-                raise sqlite3.OperationalError("disk I/O error")
-            commit(batch, closing=closing)
-
-        one.storage._commit = failing_commit  # type: ignore[method-assign]
-        one.store.merge([register("x", "1", B)], 0)
-        ticket = one.submit()
-        with pytest.raises(LocalError, match="disk I/O error"):
-            await one.storage.saved(ticket)
-        one.storage.check_room()
-        one.store.merge([register("y", "1", B, 2), register("z", "1", B, 3)], 0)
-        last = one.submit()
-        with pytest.raises(LocalError, match="wait for this node's disk"):
+        with failing_disks():
+            one.store.merge([register("x", "1", B)], 0)
+            ticket = one.submit()
+            with pytest.raises(LocalError, match="disk I/O error"):
+                await one.storage.saved(ticket)
             one.storage.check_room()
-        failing = False
+            one.store.merge([register("y", "1", B, 2), register("z", "1", B, 3)], 0)
+            last = one.submit()
+            with pytest.raises(LocalError, match="wait for this node's disk"):
+                one.storage.check_room()
         await _mended(one.storage)
         await one.storage.saved(last)
         one.storage.check_room()

@@ -550,11 +550,14 @@ async def test_a_watcher_that_comes_in_time_keeps_the_feed(monkeypatch: pytest.M
         assert told(await take(stream, 1)) == ["put k >v"]
 
 
-async def test_a_token_from_before_the_feed_was_off_is_of_no_use_even_if_nothing_has_changed_since() -> None:
+async def test_a_token_from_before_the_feed_was_off_is_of_no_use_even_if_nothing_has_changed_since(
+    monkeypatch: pytest.MonkeyPatch,
+) -> None:
+    monkeypatch.setattr(watching, "LINGER", 0.0)
     watched = Watched()
     async with aclosing(watched.kv()) as stream:
         token = (await take(stream, 1))[-1].resume_token
-    watched.changes._stop()
+    await until(lambda: not is_on(watched))
     watched.put("unseen")
     async with aclosing(watched.kv("", token)) as stream:
         assert told(await take(stream, 3)) == ["reset", "snapshot unseen >v", "current"]

@@ -19,6 +19,7 @@ import h11
 import pytest
 
 from gossip_grpc import ConfigError, Node
+from gossip_grpc.storage.writer import Storage
 from gossip_grpc.web import http as web_http
 from tests.conftest import IN_CI
 from tests.nodes import config, until
@@ -100,14 +101,14 @@ async def test_a_node_that_reads_its_disk_is_alive_but_not_started(
     reads = asyncio.Event()
     loop = asyncio.get_running_loop()
     go_on = threading.Event()
-    whole = node._open_storage
+    whole = Storage.open
 
-    def slow() -> Any:
+    def slow(*arguments: Any) -> Any:
         loop.call_soon_threadsafe(reads.set)
         assert go_on.wait(DEADLINE)
-        return whole()
+        return whole(*arguments)
 
-    monkeypatch.setattr(node, "_open_storage", slow)
+    monkeypatch.setattr(Storage, "open", slow)
     starting = asyncio.create_task(node.start())
     try:
         await reads.wait()

@@ -291,7 +291,7 @@ def test_what_is_kept_is_what_would_be_found_anew(history: list[Event]) -> None:
     for event in history:
         event(membership)
         anew = copy.copy(membership)
-        anew._view = None
+        anew._view = None  # noqa: SLF001  the cache itself is what is tested
         assert seen(membership) == seen(anew)
 
 
@@ -328,7 +328,7 @@ def test_who_speaks_to_us_as_its_record_says_takes_no_memory() -> None:
     membership.heard(C, "c:1")
     membership.store.merge([member(C)], 0.0)
     membership.heard(C, "c:1")
-    assert membership._contacts == {}
+    assert membership._contacts == {}  # noqa: SLF001  nothing shows what takes memory
 
 
 # Our own record

@@ -60,21 +60,25 @@ def test_coming_and_going_leaves_what_would_be_built_anew(history: list[tuple[bo
             monitors.remove(name)
             members.discard(name)
     anew = of(members)
-    assert monitors._in_order() == anew._in_order()
-    assert all((name in monitors) == (name in members) for name in map("n{}".format, range(41)))
+    for name in map("n{}".format, range(41)):
+        assert (name in monitors) == (name in members)
+        assert monitors.of(name) == anew.of(name)
+    assert all(monitors.monitored_by(name) == anew.monitored_by(name) for name in members)
 
 
-def test_a_monitor_is_the_successor_on_a_ring() -> None:
+def test_the_monitors_are_the_successors_on_rings_that_each_have_their_own_order() -> None:
     members = [f"n{number}" for number in range(30)]
     monitors = of(members)
-    ring = sorted(members, key=lambda name: (position(name, FIRST_RING), name))
-    following = dict(zip(ring, [*ring[1:], ring[0]], strict=True))
-    assert all(monitors.of(name)[0] == following[name] for name in members)
 
+    def successors(number: int) -> dict[str, str]:
+        ring = sorted(members, key=lambda name: (position(name, number), name))
+        return dict(zip(ring, [*ring[1:], ring[0]], strict=True))
 
-def test_the_rings_are_orders_of_their_own() -> None:
-    monitors = of([f"n{number}" for number in range(30)])
-    assert len({tuple(name for _, name in ring) for ring in monitors._in_order()}) == RINGS
+    rings = [successors(FIRST_RING + number) for number in range(RINGS)]
+    assert len({tuple(ring) for ring in rings}) == RINGS
+    for name in members:
+        assert monitors.of(name)[0] == rings[0][name]
+        assert {ring[name] for ring in rings} <= set(monitors.of(name))
 
 
 def test_nobody_monitors_among_nobody() -> None:

@@ -2,6 +2,9 @@
 
 from __future__ import annotations
 
+from typing import Any
+from weakref import WeakSet
+
 import pytest
 
 from gossip_grpc.core.state.changes import ChangeLog, Reader
@@ -22,16 +25,24 @@ def test_each_reader_reads_on_from_where_it_stopped() -> None:
 
 
 def test_the_change_log_keeps_only_unread_changes() -> None:
-    log = ChangeLog()
-    log.add(A)
-    assert (log.end, log._entries) == (1, [])
+    class Change:
+        """Is gone as soon as the log does not hold it."""
+
+    log, kept = ChangeLog(), WeakSet[Change]()
+
+    def change() -> Any:
+        kept.add(made := Change())
+        return made
+
+    log.add(change())
+    assert (log.end, len(kept)) == (1, 0)
     log.follow(Reader.DISK)
     log.follow(Reader.WATCHERS)
-    log.extend([B, C])
+    log.extend([change(), change()])
     log.read(Reader.DISK)
-    assert log._entries == [B, C]
+    assert len(kept) == 2
     log.leave(Reader.WATCHERS)
-    assert (log.end, log._entries) == (3, [])
+    assert (log.end, len(kept)) == (3, 0)
 
 
 def test_who_does_not_follow_cannot_read() -> None:

@@ -15,7 +15,7 @@ from gossip_grpc.core.state.records import Kind, Lease, Member, Origin, Receipt,
 from gossip_grpc.core.state.store import Store
 from tests import samples
 from tests.core.state.shadow import Shadow, same
-from tests.core.state.test_store import DAY, pull, put
+from tests.core.state.test_store import DAY, aging, pull, put
 from tests.core.state.world import RETENTION, World
 from tests.samples import A, B, C, D, lease, register, share
 
@@ -83,9 +83,8 @@ class Change:
     @staticmethod
     def repair(store: Store, data: st.DataObject, now: float) -> None:
         # Honest as to which write is of which slot: of two of one dot a disk, which goes by dots, would hold one.
-        held = {record.dot: (record.kind, record.slot) for record in store.records()}
-        held |= {record.dot: (record.kind, record.slot) for record, _ in store._superseded.tombstones.values()}
-        held |= {one.dot: (one.kind, one.slot) for one in store._superseded}
+        kept = [*store.records(), *(one for one, _ in aging(store).values()), *store.delta(Digest()).superseded]
+        held = {one.dot: (one.kind, one.slot) for one in kept}
         drawn = data.draw(st.lists(anything, max_size=8))
         honest = [one for one in drawn if held.setdefault(one.dot, (one.kind, one.slot)) == (one.kind, one.slot)]
         store.merge(honest, now, repair=True)
@@ -314,11 +313,7 @@ def test_loading_takes_rows_in_any_order_and_ages_as_they_were() -> None:
     ]
     store = Store.load(A, 9, kept, {B: Knowledge(3, (), 0, 3)}, 8.0)
     assert (store.clock.time, store.live, store.tombstones, store.guarded) == (9, 1, 3, 1)
-    assert {record.slot: since for record, since in store._superseded.tombstones.values()} == {
-        "x": -DAY,
-        "z": 5,
-        "y": 7,
-    }
+    assert {record.slot: since for record, since in aging(store).values()} == {"x": -DAY, "z": 5, "y": 7}
     assert store.purge(8.0, DAY) == 1
     assert store.floor == {B: 1}
 

@@ -179,7 +179,7 @@ def test_of_publishers_that_were_told_of_long_ago_nothing_is_kept(monkeypatch: p
     store.merge([event(1, 0, origin) for origin in publishers], 0.0)
     store.merge([event(2, 1, publishers[0])], 1.0)
     assert told(store) == [1, 1, 1, 2], "its coverage says that there is nothing to wait for"
-    assert len(store.events._last) == 2
+    assert len(store.events.last()) == 2
 
 
 def publishing() -> Engine:
@@ -317,7 +317,7 @@ def test_a_request_is_forgotten_with_its_events() -> None:
 def test_events_that_wait_are_not_looked_through_at_each_input(monkeypatch: pytest.MonkeyPatch) -> None:
     store = watched()
     store.merge([event(4 * number, 4 * number - 2) for number in range(1, 1_001)], 0.0)
-    looks = Mock(wraps=store.events._is_due)
+    looks = Mock(wraps=store.events._is_due)  # noqa: SLF001  counts the work, where time would be a matter of luck
     monkeypatch.setattr(store.events, "_is_due", looks)
     store.events.tell(1.0)
     assert store.events.deadline() == PATIENCE

@@ -9,6 +9,7 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from gossip_grpc.core.engine import Engine, EngineSettings
+from gossip_grpc.core.state.digests import Digest
 from gossip_grpc.core.state.invariants import Invariants
 from gossip_grpc.core.state.records import Member
 from gossip_grpc.core.state.store import Store
@@ -35,8 +36,8 @@ def test_what_went_too_early_is_named() -> None:
     invariants = Invariants(store)
     store.merge([register("x", "1", B, 1, clock=1), register("x", "2", C, 1, clock=2)], 0.0)
     assert invariants.broken() == []
-    (kept,) = store._superseded
-    store._superseded.release(kept)
+    (kept,) = store.delta(Digest()).superseded
+    store._superseded.release(kept)  # noqa: SLF001  no input breaks an invariant
     (broken,) = invariants.broken()
     assert broken == f"{kept} went before it was settled, and no later one of its origin is held (I2)"
 
@@ -46,7 +47,7 @@ def test_a_record_that_is_held_twice_is_named() -> None:
     store.merge([register("x", "1", B, 1, clock=1)], 0.0)
     invariants = Invariants(store)
     again = register("x", "1", B, 1, clock=1)
-    store._superseded.put(again)
+    store._superseded.put(again)  # noqa: SLF001  no input breaks an invariant
     store.changes.add(again)
     assert invariants.broken() == [f"{again} is held twice"]
 
@@ -55,7 +56,7 @@ def test_what_is_held_and_not_covered_is_named() -> None:
     store = Store(A)
     invariants = Invariants(store)
     stray = register("x", "1", B, 1, clock=9)
-    store._apply(stray, 0.0)
+    store._apply(stray, 0.0)  # noqa: SLF001  no input breaks an invariant
     assert invariants.broken() == [
         f"{stray} came, and its dot is not covered (I1)",
         f"{stray} came, and the Lamport clock is still 0",
@@ -67,7 +68,8 @@ def test_what_is_known_of_an_origin_is_looked_at_too() -> None:
     invariants = Invariants(store)
     store.coverage.add(A, 3)
     store.changes.add(A)
-    store._raise_floor(B, 5)
+    store.floor[B] = 5
+    store.changes.add(B)
     assert invariants.broken() == [
         "a/1 is this node, and covers its own writes with a hole",
         "of b/1 a tombstone was purged that is not covered",

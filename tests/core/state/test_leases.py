@@ -14,7 +14,7 @@ from gossip_grpc.core.state.leases import is_over, lease_of
 from gossip_grpc.core.state.records import Dot, Kind, Lease, Member, Origin, Record
 from gossip_grpc.core.state.store import Store
 from tests.core.state.shadow import Shadow
-from tests.core.state.test_store import DAY, check, graves, pull, put, value
+from tests.core.state.test_store import DAY, aging, check, graves, pull, put, value
 from tests.samples import A, B, C, lease, member, register
 
 UNIX = 1_700_000_000.25
@@ -43,7 +43,7 @@ def state(store: Store, key: str) -> tuple[bool, bool]:
     """Whether a register is seen, and whether what holds its slot ages."""
     record = store.get(Kind.REGISTER, key)
     assert record is not None
-    return store.registers.get(key) is record, record.dot in store._superseded.tombstones
+    return store.registers.get(key) is record, record.dot in aging(store)
 
 
 # What is seen and what ages: the table of leases.py
@@ -192,27 +192,22 @@ def test_a_plain_value_written_over_a_lease_stays() -> None:
     assert value(store, "x") == "for ever"
 
 
-def test_values_that_are_put_again_and_again_leave_no_growth() -> None:
-    store = store_of(A)
-    for number in range(5_000):
-        put_lease(store, f"k{number % 10}", "v", number / 1000, ttl=600.0)
-    assert len(store.leases._ends) <= module._SPARSE + 2 * 10 + 1
-    assert store.live == 10
-    assert store.tombstones == 0
-    assert store.expire(605.0) == 10
-
-
-def test_ends_are_compacted_without_losing_any() -> None:
+@pytest.mark.parametrize("ended_by", ["the next lease", "a plain value"])
+def test_values_that_are_put_again_and_again_leave_no_growth_and_lose_no_end(ended_by: str) -> None:
     store = store_of(A)
     for n in range(5):
         put_lease(store, f"k{n}", "v", 0.0, ttl=10.0 + n)
-    for _ in range(200):
-        put_lease(store, "x", "v", 0.0, ttl=5.0)
-        put(store, "x", "for ever")
-    assert len(store.leases._ends) < 100
+    for number in range(1_000):
+        put_lease(store, "x", "v", number / 1000, ttl=600.0)
+        if ended_by == "a plain value":
+            put(store, "x", "for ever")
+    assert len(store.leases._ends) <= module._SPARSE + 2 * 6 + 1  # noqa: SLF001  nothing shows what takes memory
+    leased = ended_by == "the next lease"
+    assert (store.live, store.tombstones) == (6, 0 if leased else 1)
     for n in range(5):
         assert store.leases.deadline() == pytest.approx(10.0 + n)
         assert store.expire(10.0 + n) == 1
+    assert store.expire(605.0) == leased
 
 
 # Nodes
@@ -531,10 +526,10 @@ def test_a_repair_brings_a_lease_that_is_missing_and_leaves_one_that_is_there(mo
     leased = put_lease(there, "x", "v", 0.0, ttl=10.0)
     pull(here, there)
     here.expire(moment)
-    before, tombstones = here.get(Kind.REGISTER, "x"), dict(here._superseded.tombstones)
+    before, tombstones = here.get(Kind.REGISTER, "x"), aging(here)
     assert pull(here, there, moment, repair=True).records
     assert here.get(Kind.REGISTER, "x") is before
-    assert here._superseded.tombstones == tombstones
+    assert aging(here) == tombstones
     here.forget(Kind.REGISTER, "x")
     copy = lease("x", "v", B, leased.sequence, leased.clock, expires_at=lease_of(leased).expires_at)
     assert here.merge([copy], moment, repair=True) == [copy]

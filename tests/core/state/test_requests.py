@@ -116,7 +116,7 @@ def test_voids_are_summed_up_once_and_not_with_each_addition() -> None:
     store.merge([share("n", 10_000, 0, B, 20_000), share("n", 5_000, 0, A, 20_000)], 0.0)
     store.merge([void("n", 1, (A, (mark, 0)), (B, (mark, 0)), A, mark) for mark in range(1, 5_001)], 0.0)
     assert store.counters.value("n") == 10_000
-    store.counters._parts["n"][B].joined.clear()  # whoever looked at all of them again would find none
+    store.counters._parts["n"][B].joined.clear()  # noqa: SLF001  whoever looked at all of them again would find none
     store.merge([share("n", 10_001, 0, B, 20_001)], 0.0)
     assert store.counters.value("n") == 10_001
 

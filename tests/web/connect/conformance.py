@@ -6,6 +6,8 @@ The suite (connectrpc.com/conformance, built by Go) starts this module as the se
 also sends headers and trailers. No service of a node does, so this module adds them from outside.
 """
 
+# ruff: noqa: SLF001 - the suite wants trailers, which a node never sends
+
 from __future__ import annotations
 
 import asyncio
