@@ -2,10 +2,12 @@
 
 from __future__ import annotations
 
+import random
 from typing import Any
 
 from hypothesis import strategies as st
 
+from gossip_grpc.core.engine import Engine, EngineSettings
 from gossip_grpc.core.state.records import (
     Accusation,
     Addition,
@@ -253,3 +255,8 @@ def accusations(
         return Record(Kind.ACCUSATION, (target, origin.node_id), origin, sequence, clock, content)
 
     return st.builds(build, targets, origins, numbers, numbers, contents)
+
+
+def new_engine(**settings: Any) -> Engine:
+    """Node a at second 0, which knows nobody."""
+    return Engine(A, Member(0, "a:1"), EngineSettings(**settings), random.Random(1), 0.0)

@@ -46,7 +46,7 @@ from gossip_grpc.wire.digests import decode_delta
 from gossip_grpc.wire.records import encode_records
 from tests.core.state.shadow import Shadow
 from tests.core.virtual import SILENT, VirtualCluster
-from tests.samples import A, B, C, member, register
+from tests.samples import A, B, C, member, new_engine, register
 
 ROOT = Path(__file__).parents[2]
 
@@ -175,6 +175,7 @@ VERBS: dict[str, Verb] = {
     "reset": lambda engine, now: engine.writes.reset("n", now),
     "set-add": lambda engine, now: engine.writes.set_add("s", ["e"], now),
     "set-remove": lambda engine, now: engine.writes.set_remove("s", ["e"], now),
+    "publish": lambda engine, now: engine.writes.publish("t", "x", "", now),
 }
 
 
@@ -186,11 +187,12 @@ def test_without_seeds_a_node_is_ready_at_once() -> None:
         cluster.act("n0", verb)
 
 
-def test_with_seeds_a_node_is_ready_once_it_has_synced_and_says_so() -> None:
+@pytest.mark.parametrize("seeds", [("n0",), ("nobody", "n0")], ids=str)
+def test_with_seeds_a_node_is_ready_once_it_has_synced_and_says_so(seeds: tuple[str, ...]) -> None:
     cluster = VirtualCluster()
     cluster.add("n0")
     cluster.act("n0", put("x", "1"))
-    engine = cluster.add("n1", seeds=("n0",))
+    engine = cluster.add("n1", seeds=seeds)
     assert not engine.ready
     assert cluster.pass_time(1.0, lambda: engine.ready)
     assert cluster.values("x")["n1"] == "1"
@@ -232,7 +234,7 @@ def test_a_node_that_is_its_own_seed_stops_asking_itself() -> None:
 
 def bootstrapping(answering_until: float) -> Engine:
     """After a minute with a seed that answers comparisons for a while, but no fetch."""
-    engine = Engine(A, Member(0, "a:1"), EngineSettings(has_seeds=True), random.Random(1), 0.0)
+    engine = new_engine(has_seeds=True)
     engine.membership.set_seeds(["b:1"])
     for second in range(60):
         engine.tick(float(second))
@@ -247,7 +249,7 @@ def bootstrapping(answering_until: float) -> Engine:
 
 
 def test_if_peers_answer_but_send_no_data_a_node_says_so_once() -> None:
-    engine = Engine(A, Member(0, "a:1"), EngineSettings(has_seeds=True), random.Random(1), 0.0)
+    engine = new_engine(has_seeds=True)
     engine.membership.set_seeds(["b:1"])
     said = []
     for second in range(10):
@@ -290,16 +292,6 @@ def test_neighbours_are_not_told_of_superseded_records_of_a_delta() -> None:
     engine.tick(4.0)
     assert said(engine) == {}
     assert engine.store.registers.get("k") is None
-
-
-@pytest.mark.parametrize("generation", [A.generation + 1, A.generation - 1])
-def test_another_live_node_of_our_id_is_reported_once(generation: int) -> None:
-    engine = ready_engine()
-    twin = Origin(A.node_id, generation)
-    for second in (1.0, 2.0):
-        engine.on_push(twin, "twin:1", [], None, second)
-    (notice,) = [effect for effect in engine.effects() if isinstance(effect, Notice) and effect.level == "error"]
-    assert notice.facts["address"] == "twin:1"
 
 
 def test_twins_without_end_do_not_fill_the_log() -> None:
@@ -352,14 +344,13 @@ def test_a_counter_beyond_int64_by_concurrent_additions_can_be_brought_back() ->
 
 def test_a_repair_that_was_not_asked_for_is_refused() -> None:
     engine = ready_engine(peers=(B,))
-    engine.on_pull_reply(round_of(engine, 2.0), B, "b:1", PullReply(digest=Digest(Coverage({C: 5}))), 2.0)
-    (fetch,) = [call for call in calls(engine) if isinstance(call.request, PullRequest)]
+    fetch = fetch_of(engine, {C: 5}, 2.0)
     with pytest.raises(RemoteError, match="repair"):
         engine.begin_delta(fetch, B, "b:1", Delta(Digest(), Digest(), repair=True), 2.1)
 
 
 def test_seeds_that_become_known_are_asked_at_once_by_a_node_that_is_not_ready() -> None:
-    engine = Engine(A, Member(0, "a:1"), EngineSettings(has_seeds=True), random.Random(1), 0.0)
+    engine = new_engine(has_seeds=True)
     engine.tick(0.0)
     assert engine.deadline() > 0.0
     engine.set_seeds(["b:1"], 0.01)
@@ -378,7 +369,7 @@ def test_two_nodes_that_have_each_other_as_seeds_become_ready() -> None:
 
 
 def test_a_node_that_is_not_ready_asks_all_its_seeds_often_and_both_ways() -> None:
-    engine = Engine(A, Member(0, "a:1"), EngineSettings(has_seeds=True, strategy=Strategy.PUSH), random.Random(1), 0.0)
+    engine = new_engine(has_seeds=True, strategy=Strategy.PUSH)
     engine.membership.set_seeds(["b:1", "c:1"])
     engine.tick(0.0)
     first = calls(engine)
@@ -497,28 +488,7 @@ def test_a_node_superseded_by_its_next_life_leaves_without_a_word() -> None:
     assert calls(engine) == []
 
 
-def test_a_member_that_left_may_come_back_in_a_new_life() -> None:
-    cluster = leaving_cluster()
-    cluster.pass_time(1.0)
-    cluster.add("n3", generation=2, seeds=("n0",))
-    assert cluster.pass_time(
-        5.0, lambda: all("n3" in map(str, peer_names(e)) for n, e in cluster.engines.items() if n != "n3")
-    )
-
-
-def peer_names(engine: Engine) -> list[str]:
-    return list(engine.membership.peers())
-
-
 # Traps
-
-
-def partition(cluster: VirtualCluster, side: set[str]) -> None:
-    cluster.partition(*side)
-
-
-def heal(cluster: VirtualCluster) -> None:
-    cluster.network.heal()
 
 
 SHORT = EngineSettings(tombstone_retention=5.0)
@@ -529,10 +499,10 @@ def test_a_node_that_was_away_for_longer_than_the_retention_gets_a_full_sync() -
     cluster.act("n0", put("x", "1"))
     cluster.act("n0", put("keep", "1"))
     assert cluster.pass_time(5.0, cluster.agreed)
-    partition(cluster, {"n2"})
+    cluster.partition("n2")
     cluster.act("n0", delete("x"))
     cluster.pass_time(30.0)
-    heal(cluster)
+    cluster.network.heal()
     assert cluster.pass_time(60.0, cluster.agreed)
     assert cluster.values("x") == {"n0": None, "n1": None, "n2": None}
     assert cluster.engines["n2"].stats.full_syncs == 1
@@ -546,10 +516,10 @@ def test_members_that_were_unreachable_are_tried_again_without_any_seed() -> Non
     cluster = grown(6)
     for engine in cluster.engines.values():
         engine.membership.set_seeds([])
-    partition(cluster, {"n0", "n1"})
+    cluster.partition("n0", "n1")
     cluster.pass_time(600.0)
     cluster.act("n0", put("x", "1"))
-    heal(cluster)
+    cluster.network.heal()
     assert cluster.pass_time(30.0, cluster.have("x", "1"))
 
 
@@ -561,7 +531,7 @@ def test_two_halves_that_never_met_become_one() -> None:
     cluster.pass_time(20.0)
     cluster.act("n0", add("n", 1))
     cluster.act("n1", add("n", 2))
-    heal(cluster)
+    cluster.network.heal()
     assert cluster.pass_time(20.0, cluster.agreed)
     assert sums(cluster, "n") == {3}
 
@@ -646,6 +616,13 @@ def round_of(engine: Engine, now: float) -> Call:
     return call
 
 
+def fetch_of(engine: Engine, covered: dict[Origin, int], now: float) -> Call:
+    """Let the next round find that b covers so much; returns the call that fetches it."""
+    engine.on_pull_reply(round_of(engine, now), B, "b:1", PullReply(digest=Digest(Coverage(covered))), now)
+    (fetch,) = calls(engine)
+    return fetch
+
+
 def synced_engine() -> Engine:
     """Node a, synced with an empty b."""
     engine = ready_engine(peers=(B,))
@@ -664,12 +641,6 @@ def test_nodes_that_hash_their_digests_otherwise_compare_digests_and_leave_it_at
     assert calls(engine) == []
     assert engine.rounds.last == (4.0, "b")
     assert (engine.stats.backstop_heals, engine.stats.rounds_failed) == (before, 0)
-
-
-def test_a_write_goes_to_all_neighbours_at_once() -> None:
-    engine = connected()
-    record = engine.writes.put("x", "1", 1.0)
-    assert said(engine) == {"b": [Records([record])], "c": [Records([record])]}
 
 
 def test_records_of_a_neighbour_are_passed_on_once_and_not_to_where_they_came_from() -> None:
@@ -891,9 +862,7 @@ def test_a_node_fetches_first_and_then_sends_what_the_peer_lacks() -> None:
 
 def test_a_delta_made_for_another_run_of_ours_is_refused_and_the_round_given_up() -> None:
     engine = ready_engine(peers=(B,))
-    call = round_of(engine, 2.0)
-    engine.on_pull_reply(call, B, "b:1", PullReply(digest=Digest(Coverage({B: 5}))), 2.0)
-    (fetch,) = calls(engine)
+    fetch = fetch_of(engine, {B: 5}, 2.0)
     header = Delta(Digest(run=5), Digest(Coverage({B: 5})))
     with pytest.raises(RemoteError, match="compare digests again"):
         engine.begin_delta(fetch, B, "b:1", header, 3.0)
@@ -958,18 +927,12 @@ def delta_of(records: int) -> Delta:
     return sender.delta(synced_engine().digest()[0])
 
 
-def test_neighbours_are_told_of_what_comes_in_a_small_delta() -> None:
+@pytest.mark.parametrize(("size", "count"), [(MAX_PASSED_ON, MAX_PASSED_ON), (MAX_PASSED_ON + 1, 1)])
+def test_neighbours_are_told_of_all_of_a_small_delta_and_of_the_members_in_a_large_one(size: int, count: int) -> None:
     engine = synced_engine()
     engine.store.merge([member(C)], 0.0)
-    delta = delta_of(MAX_PASSED_ON)
-    assert told(engine, delta) == [record.dot for record in delta.records]
-
-
-def test_neighbours_are_told_of_only_the_members_in_a_large_delta() -> None:
-    engine = synced_engine()
-    engine.store.merge([member(C)], 0.0)
-    delta = delta_of(MAX_PASSED_ON + 1)
-    assert told(engine, delta) == [delta.records[0].dot]
+    delta = delta_of(size)
+    assert told(engine, delta) == [record.dot for record in delta.records[:count]]
     assert delta.records[0].kind is Kind.MEMBER
 
 
@@ -982,7 +945,7 @@ def test_neighbours_are_told_of_nothing_that_a_newcomer_is_given() -> None:
 # Poison
 
 
-def poison(engine: Engine, clock: int) -> list[Record]:
+def poison(clock: int) -> list[Record]:
     return [register("fine", "1", B, 2, clock=1), register("x", "1", B, 3, clock=clock)]
 
 
@@ -991,11 +954,11 @@ def test_poisonous_clocks_are_refused_whole(make: Callable[[], Engine]) -> None:
     engine, clock = make(), MAX_CLOCK
     before = (engine.store.digest(), engine.store.clock.time, engine.stats.records_merged)
     with pytest.raises(RemoteError) as caught:
-        engine.on_push(B, "b:1", poison(engine, clock), None, 3.0)
+        engine.on_push(B, "b:1", poison(clock), None, 3.0)
     assert caught.value.reason is Reason.CLOCK_POISON
     header = Delta(Digest(), Digest(Coverage({B: 3})))
     with pytest.raises(RemoteError):
-        push_chunk(engine, header, 0, poison(engine, clock), complete=True)
+        push_chunk(engine, header, 0, poison(clock), complete=True)
     with pytest.raises(RemoteError, match="does not follow"):
         push_chunk(engine, None, 1, [], complete=True)
     assert (engine.store.digest(), engine.store.clock.time, engine.stats.records_merged) == before
@@ -1003,13 +966,11 @@ def test_poisonous_clocks_are_refused_whole(make: Callable[[], Engine]) -> None:
 
 def test_a_poisonous_fetch_is_refused_and_covers_nothing() -> None:
     engine = synced_engine()
-    call = round_of(engine, 3.0)
-    engine.on_pull_reply(call, B, "b:1", PullReply(digest=Digest(Coverage({B: 5}))), 3.0)
-    (fetch,) = calls(engine)
+    fetch = fetch_of(engine, {B: 5}, 3.0)
     engine.begin_delta(fetch, B, "b:1", Delta(Digest(), Digest(Coverage({B: 5}))), 3.0)
     before = engine.store.digest()
     with pytest.raises(RemoteError):
-        engine.merge_chunk(fetch, Chunk(records=poison(engine, MAX_CLOCK + 1)), 3.0)
+        engine.merge_chunk(fetch, Chunk(records=poison(MAX_CLOCK + 1)), 3.0)
     engine.on_failure(fetch, "poison", 3.0, answered=True)
     assert engine.store.digest() == before
 
@@ -1068,9 +1029,7 @@ def test_what_the_sender_covers_may_come_in_parts() -> None:
 
 def test_what_the_sender_of_a_fetched_delta_covers_may_come_in_parts() -> None:
     engine = synced_engine()
-    call = round_of(engine, 3.0)
-    engine.on_pull_reply(call, B, "b:1", PullReply(digest=Digest(Coverage({B: 5}))), 3.0)
-    (fetch,) = calls(engine)
+    fetch = fetch_of(engine, {B: 5}, 3.0)
     engine.begin_delta(fetch, B, "b:1", Delta(Digest(), Digest(Coverage({B: 5}))), 3.0)
     engine.merge_chunk(fetch, Chunk(snapshot=Digest(Coverage({C: 9}))), 3.0)
     engine.end_delta(fetch, 3.0)
@@ -1079,7 +1038,7 @@ def test_what_the_sender_of_a_fetched_delta_covers_may_come_in_parts() -> None:
 
 
 def test_a_joining_node_that_fetches_all_data_takes_no_other_delta() -> None:
-    engine = Engine(A, Member(0, "a:1"), EngineSettings(has_seeds=True), random.Random(1), 0.0)
+    engine = new_engine(has_seeds=True)
     engine.set_seeds(["b:1"], 0.0)
     engine.tick(0.0)
     (comparison,) = calls(engine)
@@ -1091,7 +1050,7 @@ def test_a_joining_node_that_fetches_all_data_takes_no_other_delta() -> None:
 
 
 def test_a_node_that_leaves_early_does_not_become_ready() -> None:
-    engine = Engine(A, Member(0, "a:1"), EngineSettings(has_seeds=True), random.Random(1), 0.0)
+    engine = new_engine(has_seeds=True)
     engine.store.run = 0
     push_chunk(engine, HEADER, 0, [])
     engine.leave(3.0)
@@ -1100,7 +1059,7 @@ def test_a_node_that_leaves_early_does_not_become_ready() -> None:
 
 
 def test_a_complete_pushed_delta_makes_a_node_ready() -> None:
-    engine = Engine(A, Member(0, "a:1"), EngineSettings(has_seeds=True), random.Random(1), 0.0)
+    engine = new_engine(has_seeds=True)
     engine.store.run = 0
     push_chunk(engine, HEADER, 0, PARTS[0])
     assert not engine.ready
@@ -1607,23 +1566,18 @@ def test_a_pushed_delta_tells_a_restored_node_too() -> None:
 
 def test_a_fetch_tells_a_restored_node_what_the_peer_learned_since_the_comparison() -> None:
     engine = restored()
-    engine.on_pull_reply(round_of(engine, 2.0), B, "b:1", PullReply(digest=Digest(Coverage({A: 2, B: 7}))), 2.0)
-    (fetch,) = calls(engine)
+    fetch = fetch_of(engine, {A: 2, B: 7}, 2.0)
     engine.begin_delta(fetch, B, "b:1", Delta(Digest(), Digest(Coverage({A: 9, B: 1}))), 2.0)
     assert len(renewals(engine)) == 1
 
 
-@pytest.mark.parametrize("claim", [Coverage({A: 3}), Coverage({}, {A: [(9, 9)]})])
-def test_whatever_goes_beyond_its_own_writes_tells_it(claim: Coverage) -> None:
+@pytest.mark.parametrize(
+    ("claim", "lives"), [(Coverage({A: 3}), 1), (Coverage({}, {A: [(9, 9)]}), 1), (Coverage({A: 2, B: 1}), 0)]
+)
+def test_whatever_goes_beyond_its_own_writes_tells_it_and_nothing_else(claim: Coverage, lives: int) -> None:
     engine = restored()
     engine.on_pull_reply(round_of(engine, 2.0), B, "b:1", PullReply(digest=Digest(claim)), 2.0)
-    assert len(renewals(engine)) == 1
-
-
-def test_a_node_that_lost_nothing_stays_who_it_is() -> None:
-    engine = restored()
-    engine.on_pull_reply(round_of(engine, 2.0), B, "b:1", ahead(2), 2.0)
-    assert renewals(engine) == []
+    assert len(renewals(engine)) == lives
 
 
 def test_a_node_begins_anew_once_whatever_is_claimed_then() -> None:

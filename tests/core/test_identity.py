@@ -250,12 +250,14 @@ def test_a_leaving_node_does_not_defend_its_name() -> None:
     assert not [one for one in answer(engine, asked, reached=True) if isinstance(one, StepDown)]
 
 
-def test_somebody_else_who_speaks_under_the_name_is_reported_once() -> None:
+@pytest.mark.parametrize("generation", [0, 1000], ids=["that joins", "newer"])
+def test_somebody_else_who_speaks_under_the_name_is_reported_once(generation: int) -> None:
     engine = running()
-    for _ in range(2):
-        engine.on_push(NEWER, "new:1", [], None, 1.0)
+    for now in (1.0, 2.0):
+        engine.on_push(Origin("a", generation), "new:1", [], None, now)
     (notice,) = [one for one in engine.effects() if isinstance(one, Notice)]
-    assert notice.facts == {"address": "new:1", "generation": 1000, "own_generation": 1}
+    assert notice.level == "error"
+    assert notice.facts == {"address": "new:1", "generation": generation, "own_generation": 1}
 
 
 def test_a_node_whose_seed_leads_back_to_it_takes_itself_for_nobody_else() -> None:

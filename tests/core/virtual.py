@@ -111,11 +111,11 @@ class VirtualCluster(World):
         finally:
             self.pump(self.hosts[name])
 
-    def pass_time(self, seconds: float, until: Callable[[], bool] = lambda: False) -> bool:
+    def pass_time(self, seconds: float, until: Callable[[], bool] | None = None) -> bool:
         """Let time pass; returns whether `until` came true."""
         end = self.now + seconds
-        while not (came := until()) and self.now < end:
-            self.run_until(min(self.now + STEP, end))
+        while not (came := until is not None and until()) and self.now < end:
+            self.run_until(end if until is None else min(self.now + STEP, end))
         assert not self.failures, self.failures
         return came
 

@@ -8,18 +8,17 @@ from unittest.mock import Mock
 
 import pytest
 
-from gossip_grpc.core.engine import Engine, EngineSettings
-from gossip_grpc.core.inbound import InboundDelta
 from gossip_grpc.core.limits import MAX_WIRE_PAYLOAD_BYTES
 from gossip_grpc.core.state import events
 from gossip_grpc.core.state.changes import EventUpdate, Knowledge
 from gossip_grpc.core.state.events import PATIENCE, event_of
-from gossip_grpc.core.state.records import Event, Kind, Member, Origin, Record
+from gossip_grpc.core.state.records import Event, Kind, Origin, Record
 from gossip_grpc.core.state.store import Store
 from gossip_grpc.errors import LimitError, Reason, RemoteError
 from gossip_grpc.gen.gossip.v1 import common_pb2, peer_pb2
 from gossip_grpc.wire.digests import decode_delta
-from tests.samples import A, B, C
+from tests.core.state.test_store import pull
+from tests.samples import A, B, C, new_engine
 
 
 def event(sequence: int, previous: int = 0, origin: Origin = A, topic: str = "t") -> Record:
@@ -41,13 +40,6 @@ def told(store: Store) -> list[int]:
 def kept(store: Store) -> list[int]:
     """The sequences of the events told that are kept."""
     return [store.events.told(number).sequence for number in store.events.kept]
-
-
-def sync(store: Store, source: Store, now: float) -> None:
-    delta = source.delta(store.digest())
-    inbound = InboundDelta(store, delta)
-    inbound.merge(delta.records, now)
-    inbound.complete()
 
 
 def test_an_event_is_told_once_by_whatever_ways_it_comes() -> None:
@@ -97,7 +89,7 @@ def test_an_event_waits_no_longer_for_one_that_was_forgotten_elsewhere() -> None
     assert source.get(Kind.EVENT, first.slot) is None
     store.merge([event(2, 1)], 60.0)
     assert told(store) == []
-    sync(store, source, 60.0)
+    pull(store, source, 60.0)
     store.events.tell(60.0)
     assert told(store) == [2]
 
@@ -133,7 +125,7 @@ def test_a_forgotten_event_never_comes_back() -> None:
     assert kept(store) == [1]
     store.forget_events(60.0, 60.0)
     assert len(store.events) == 0
-    sync(store, late, 61.0)
+    pull(store, late, 61.0)
     store.merge([event(1)], 61.0, repair=True)
     assert told(store) == []
     assert len(store.events) == 0
@@ -148,7 +140,7 @@ def test_events_neither_count_as_records_nor_change_the_fingerprint() -> None:
 def test_a_newcomer_gets_what_is_kept_in_order() -> None:
     source, newcomer = Store(A), watched()
     source.merge([event(2, 1), event(1), event(3, 2)], 0.0)
-    sync(newcomer, source, 1.0)
+    pull(newcomer, source, 1.0)
     assert told(newcomer) == [1, 2, 3]
     assert kept(newcomer) == [1, 2, 3]
 
@@ -182,12 +174,8 @@ def test_of_publishers_that_were_told_of_long_ago_nothing_is_kept(monkeypatch: p
     assert len(store.events.last()) == 2
 
 
-def publishing() -> Engine:
-    return Engine(A, Member(0, "a:1"), EngineSettings(), random.Random(1), 0.0)
-
-
 def test_an_event_names_the_one_that_its_publisher_published_before_it() -> None:
-    engine = publishing()
+    engine = new_engine()
     first = engine.writes.publish("t", "1", "", 0.0)
     engine.writes.put("k", "v", 0.0)
     second = engine.writes.publish("t", "2", "", 0.0)
@@ -195,7 +183,7 @@ def test_an_event_names_the_one_that_its_publisher_published_before_it() -> None
 
 
 def test_an_event_of_a_new_life_comes_after_none() -> None:
-    engine = publishing()
+    engine = new_engine()
     engine.writes.publish("t", "1", "", 0.0)
     engine.store.renew(2)
     record = engine.writes.publish("t", "2", "", 0.0)
@@ -203,7 +191,7 @@ def test_an_event_of_a_new_life_comes_after_none() -> None:
 
 
 def test_an_event_has_the_slot_of_its_dot_after_sequences_that_a_crash_has_used() -> None:
-    engine = publishing()
+    engine = new_engine()
     engine.store.reserved = 100
     record = engine.writes.publish("t", "1", "", 0.0)
     assert (record.sequence, record.slot) == (101, (A, 101))
@@ -211,7 +199,7 @@ def test_an_event_has_the_slot_of_its_dot_after_sequences_that_a_crash_has_used(
 
 
 def test_an_event_that_was_not_written_is_not_waited_for() -> None:
-    engine = publishing()
+    engine = new_engine()
     first = engine.writes.publish("t", "1", "", 0.0)
 
     def full(_origin: object, _sequence: int) -> None:

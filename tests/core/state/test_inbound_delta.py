@@ -22,17 +22,11 @@ def sender_of(count: int) -> Store:
     return store
 
 
-def test_an_interrupted_delta_covers_what_came_and_no_more() -> None:
+def test_an_interrupted_delta_covers_what_came_and_resumes_with_the_rest() -> None:
     sender, here = sender_of(4), Store(A)
     delta = sender.delta(here.digest())
     InboundDelta(here, delta).merge(delta.records[:2], 0.0)
     assert here.coverage == Coverage.of(record.dot for record in delta.records[:2])
-
-
-def test_an_interrupted_delta_resumes_with_what_did_not_come() -> None:
-    sender, here = sender_of(4), Store(A)
-    delta = sender.delta(here.digest())
-    InboundDelta(here, delta).merge(delta.records[:2], 0.0)
     rest = sender.delta(here.digest())
     assert rest.records == delta.records[2:]
     inbound = InboundDelta(here, rest)

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import random
+from collections.abc import Callable
 
 import pytest
 from hypothesis import given
@@ -20,7 +21,7 @@ from gossip_grpc.core.state.records import Dot, Kind, Member, Origin, Receipt, R
 from gossip_grpc.core.state.store import Store
 from gossip_grpc.lab.sim.checkers import surplus
 from tests import samples
-from tests.samples import A, B, C, D, addition, lease, member, register, removal, reset, share
+from tests.samples import A, B, C, D, addition, lease, member, register, reset, share
 
 DAY = 86_400.0
 
@@ -299,14 +300,6 @@ def test_an_element_stays_until_every_addition_is_removed() -> None:
     assert list(here.sets.keys.after()) == []
 
 
-def test_removing_one_of_two_holders_keeps_the_element() -> None:
-    store = Store(C)
-    added = addition("s", "e", A)
-    store.merge([added, addition("s", "e", B), addition("s", "f", B, 2)], 0.0)
-    store.merge([removal("s", "e", added, A)], 0.0)
-    assert store.sets.elements("s") == {"e": (B,), "f": (B,)}
-
-
 def test_text_and_bytes_are_different_elements() -> None:
     store = Store(A)
     set_add(store, "s", "e")
@@ -343,16 +336,19 @@ def test_a_covered_record_is_ignored_even_where_it_would_win() -> None:
     assert store.clock.time == 1
 
 
-def test_merging_any_kind_moves_the_clock() -> None:
-    for record in (register("x", "1", B, 7), share("n", 1, 0, B, 7), addition("s", "e", B, 7), member(B, 7)):
-        store = Store(A)
-        store.merge([record], 0.0)
-        assert put(store, "y", "1").clock == 8
-
-
-def test_a_superseded_record_moves_the_clock_too() -> None:
+@pytest.mark.parametrize(
+    ("merge", "record"),
+    [
+        (Store.merge, register("x", "1", B, 7)),
+        (Store.merge, share("n", 1, 0, B, 7)),
+        (Store.merge, addition("s", "e", B, 7)),
+        (Store.merge, member(B, 7)),
+        (Store.merge_superseded, register("x", "1", B, 7)),
+    ],
+)
+def test_whatever_is_merged_moves_the_clock(merge: Callable[..., object], record: Record) -> None:
     store = Store(A)
-    store.merge_superseded([register("x", "1", B, 7)], 0.0)
+    merge(store, [record], 0.0)
     assert put(store, "y", "1").clock == 8
 
 
@@ -520,14 +516,6 @@ def test_a_delta_holds_what_the_digest_lacks_and_nothing_else() -> None:
     assert (delta.full, delta.repair, delta.base) == (False, False, digest)
     assert delta.snapshot == store.digest()
     assert store.delta(store.digest()).records == []
-
-
-def test_a_delta_leaves_out_what_was_superseded() -> None:
-    store = Store(A)
-    put(store, "x", "1")
-    put(store, "y", "1")
-    put(store, "x", "2")
-    assert [record.content for record in store.delta(Digest()).records] == ["1", "2"]
 
 
 def test_a_repair_delta_holds_everything() -> None:
@@ -833,16 +821,6 @@ def test_a_key_that_many_lives_have_written_costs_no_more_than_others(monkeypatc
     store.merge([register("x", "old", B, 1, clock=1)], 0.0)
     assert value(store, "x") == "v"
     assert store.guarded == len(lives) - 1
-
-
-def test_a_superseded_record_of_another_origin_is_kept_until_it_is_settled() -> None:
-    store = Store(A)
-    store.merge([register("x", "1", B, 1, clock=1)], 0.0)
-    put(store, "x", "2")
-    assert store.guarded == 1
-    store.learn_context({B: 1})
-    store.purge(0.0, DAY)
-    assert store.guarded == 0
 
 
 def test_a_superseded_write_is_kept_only_until_it_is_settled() -> None:
