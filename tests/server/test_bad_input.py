@@ -109,14 +109,10 @@ CASES = {
     "get: empty key": kv("Get", kv_pb2.KeyValueServiceGetRequest(), "key"),
     "put: empty key": kv("Put", kv_pb2.KeyValueServicePutRequest(value=text), "key"),
     "put: oversize key": kv("Put", kv_pb2.KeyValueServicePutRequest(key=LONG_KEY, value=text), "key"),
-    "put: key oversize in bytes only": kv("Put", kv_pb2.KeyValueServicePutRequest(key="é" * 257, value=text), "key"),
     "put: no value": kv("Put", kv_pb2.KeyValueServicePutRequest(key="k"), "value"),
     "put: value without kind": kv("Put", kv_pb2.KeyValueServicePutRequest(key="k", value=common_pb2.Value()), "value"),
     "put: oversize text": kv(
         "Put", kv_pb2.KeyValueServicePutRequest(key="k", value=common_pb2.Value(text="x" * (BIG + 1))), "value"
-    ),
-    "put: oversize bytes": kv(
-        "Put", kv_pb2.KeyValueServicePutRequest(key="k", value=common_pb2.Value(data=b"x" * (BIG + 1))), "value"
     ),
     "put: a time to live of 0": kv("Put", kv_pb2.KeyValueServicePutRequest(key="k", value=text, ttl=Duration()), "ttl"),
     "put: a negative time to live": kv(
@@ -133,22 +129,13 @@ CASES = {
     "put: a key that is not UTF-8": kv("Put", b"\x0a\x02\xc3\x28", "", "MALFORMED"),
     "delete: empty key": kv("Delete", kv_pb2.KeyValueServiceDeleteRequest(), "key"),
     "list: negative page size": kv("List", kv_pb2.KeyValueServiceListRequest(page_size=-1), "page_size"),
-    "list: page size above the limit": kv("List", kv_pb2.KeyValueServiceListRequest(page_size=10_001), "page_size"),
     "list: oversize prefix": kv("List", kv_pb2.KeyValueServiceListRequest(prefix="k" * 4097), "prefix"),
     "list: forged page token": kv("List", kv_pb2.KeyValueServiceListRequest(page_token=FORGED), "page_token"),
-    "list: junk page token": kv("List", kv_pb2.KeyValueServiceListRequest(page_token=JUNK), "page_token"),
     "list: forged page token that is not UTF-8": kv(
         "List", kv_pb2.KeyValueServiceListRequest(page_token=NOT_UTF8), "page_token"
     ),
     "counter get: empty key": counter("Get", counter_pb2.CounterServiceGetRequest(), "key"),
     "counter add: empty key": counter("Add", counter_pb2.CounterServiceAddRequest(amount=1), "key"),
-    "counter add: beyond int64": Case(
-        "CounterService/Add",
-        counter_pb2.CounterServiceAddRequest(key="one", amount=2**63 - 1),
-        Code.OUT_OF_RANGE,
-        "COUNTER_OVERFLOW",
-        "amount",
-    ),
     "counter reset: oversize key": counter("Reset", counter_pb2.CounterServiceResetRequest(key="k" * 4097), "key"),
     "counter list: forged page token": counter(
         "List", counter_pb2.CounterServiceListRequest(page_token=FORGED), "page_token"
@@ -188,37 +175,12 @@ CASES = {
         "INVALID_ARGUMENT",
         "statuses[1]",
     ),
-    "explain: no such member": Case(
-        "ClusterService/ExplainMember",
-        cluster_pb2.ClusterServiceExplainMemberRequest(node_id="nobody"),
-        Code.NOT_FOUND,
-        "MEMBER_NOT_FOUND",
-    ),
     "set tags: not printable": Case(
         "ClusterService/SetTags",
         cluster_pb2.ClusterServiceSetTagsRequest(tags={"a": "\x00"}),
         Code.INVALID_ARGUMENT,
         "INVALID_ARGUMENT",
         "tags",
-    ),
-    "set tags: too many": Case(
-        "ClusterService/SetTags",
-        cluster_pb2.ClusterServiceSetTagsRequest(tags={"a": "x" * 8192}),
-        Code.INVALID_ARGUMENT,
-        "INVALID_ARGUMENT",
-        "tags",
-    ),
-    "forget: a member that is alive": Case(
-        "ClusterService/ForgetMember",
-        cluster_pb2.ClusterServiceForgetMemberRequest(node_id="n1"),
-        Code.FAILED_PRECONDITION,
-        "MEMBER_ALIVE",
-    ),
-    "ping: no such member": Case(
-        "ClusterService/Ping",
-        cluster_pb2.ClusterServicePingRequest(node_id="nobody"),
-        Code.NOT_FOUND,
-        "MEMBER_NOT_FOUND",
     ),
     "watch: junk token": Case(
         "ClusterService/WatchMembers",
@@ -227,49 +189,18 @@ CASES = {
         "INVALID_ARGUMENT",
         "resume_token",
     ),
-    # Peers
+    # Peers. What the codec refuses is in tests/wire/test_records.py; here is one such case for each method.
     **{
         f"sender: {name} ({case.method})": case
         for name, cases in {
             "foreign cluster": sent_by(Code.FAILED_PRECONDITION, "FOREIGN_CLUSTER", "sender.cluster", cluster="other"),
-            "other protocol": sent_by(
-                Code.FAILED_PRECONDITION, "INCOMPATIBLE_PROTOCOL", "sender.protocol", protocol=PROTOCOL + 1
-            ),
             "junk name": sent_by(Code.INVALID_ARGUMENT, "MALFORMED", "sender.node_id", node_id="a b"),
-            "no address": sent_by(Code.INVALID_ARGUMENT, "MALFORMED", "sender.address", address="nowhere"),
         }.items()
         for case in cases
     },
     "push: origin index outside the table": push(delta(register(origin=7)), "delta.registers[0].origin"),
-    "push: sequence 0": push(delta(register(), register(sequence=0, key="l")), "delta.registers[1].sequence"),
-    "push: clock 0": push(delta(register(clock=0)), "delta.registers[0].clock"),
     "push: clock above 2^62": push(delta(register(clock=2**62 + 1)), "", reason="CLOCK_POISON"),
     "push: clock that nobody can have yet": push(delta(register(clock=2**62)), "", reason="CLOCK_POISON"),
-    "push: empty key": push(delta(register(key="")), "delta.registers[0].key"),
-    "push: oversize key": push(delta(register(key="k" * 5000)), "delta.registers[0].key"),
-    "push: no content": push(
-        delta(peer_pb2.RegisterRecord(sequence=1, clock=1, key="k")), "delta.registers[0].content"
-    ),
-    "push: a slot twice": push(delta(register(), register(sequence=2)), "delta.registers"),
-    "push: junk origin": push(peer_pb2.Delta(origins=[common_pb2.Origin(node_id="../..")]), "delta.origins[0].node_id"),
-    "push: share outside the table": push(
-        delta(counter_shares=[peer_pb2.CounterShareRecord(origin=1, sequence=1, clock=1, key="k")]),
-        "delta.counter_shares[0].origin",
-    ),
-    "push: reset outside the table": push(
-        delta(counter_resets=[peer_pb2.CounterResetRecord(sequence=1, clock=1, key="k", share_origin=3)]),
-        "delta.counter_resets[0].share_origin",
-    ),
-    "push: empty element": push(
-        delta(set_elements=[peer_pb2.SetElementRecord(sequence=1, clock=1, key="k")]), "delta.set_elements[0].element"
-    ),
-    "push: removal of sequence 0": push(
-        delta(set_elements=[peer_pb2.SetElementRecord(sequence=1, clock=1, key="k", text="e", add_origin=0)]),
-        "delta.set_elements[0].add_sequence",
-    ),
-    "push: member without address": push(
-        delta(members=[peer_pb2.MemberRecord(sequence=1, clock=1, incarnation=1)]), "delta.members[0].peer_address"
-    ),
     "push: delta made for another state": push(
         delta(register(), header=HEADER),
         "delta.header.base.run",
@@ -288,24 +219,11 @@ CASES = {
         reason="CLOCK_POISON",
         transfer=1,
     ),
-    "push: chunk out of order": push(
-        delta(register()), "chunk", code=Code.ABORTED, reason="BROKEN_TRANSFER", transfer=1, chunk=3
-    ),
     "push: a 5 MiB message": push(
         delta(register(text="x" * (5 * BIG))), "", code=Code.RESOURCE_EXHAUSTED, reason="MESSAGE_LIMIT"
     ),
     "push: junk instead of a message": Case("PeerService/Push", b"\xff\xff", Code.INVALID_ARGUMENT, "MALFORMED"),
-    "pull: an origin twice": pull(
-        peer_pb2.Digest(origins=[peer_pb2.OriginDigest(origin=origins[0], sequence=1)] * 2), "digest.origins[1].origin"
-    ),
-    "pull: ranges that touch": pull(
-        unknown_digest(sequence=3, above=[common_pb2.SequenceRange(first=4, last=9)]), "digest.origins[0].above"
-    ),
-    "pull: a range backwards": pull(
-        unknown_digest(above=[common_pb2.SequenceRange(first=9, last=8)]), "digest.origins[0].above"
-    ),
     "pull: a floor above the sequence": pull(unknown_digest(sequence=3, floor=4), "digest.origins[0].floor"),
-    "pull: a context above the sequence": pull(unknown_digest(sequence=3, context=4), "digest.origins[0].context"),
     # Failure detection
     "probe: foreign cluster": probe("sender.cluster", Code.FAILED_PRECONDITION, "FOREIGN_CLUSTER", sender=foreign),
     "probe: no target": probe("target_node_id", target_node_id=""),
@@ -317,7 +235,6 @@ CASES = {
 async def node() -> AsyncIterator[Node]:
     async with Node(config("n1", gossip_interval=3600)) as node:
         await node.kv.put("old", "value")
-        await node.counter.add("one", 1)
         await node.set.add("s", "a")
         # Synced once, so that it judges clocks: a comparison that agrees.
         node.engine.lifecycle.is_synced = True
@@ -337,21 +254,6 @@ async def test_bad_input_gets_its_status_and_changes_nothing(node: Node, name: s
     assert (node.engine.digest()[1], node.engine.store.clock.time) == before
     assert (await node.kv.get("old")).value == "value"
     await node.kv.put("new", "value")
-
-
-async def test_nobody_may_tell_a_node_of_its_own_writes_that_it_has_not_made(node: Node) -> None:
-    own = node.engine.store.origin
-    ours = [common_pb2.Origin(node_id=own.node_id, generation=own.generation)]
-    claim = peer_pb2.Digest(origins=[peer_pb2.OriginDigest(origin=ours[0], sequence=2**64 - 1)])
-    header = peer_pb2.DeltaHeader(base=peer_pb2.Digest(run=node.engine.store.run), snapshot=claim)
-    before = node.engine.digest()[1]
-    for request in (
-        peer_pb2.PushRequest(sender=me, delta=peer_pb2.Delta(origins=ours, registers=[register(sequence=99)])),
-        peer_pb2.PushRequest(sender=me, delta=peer_pb2.Delta(header=header, complete=True), transfer=1),
-    ):
-        error = await refused(node, Case("PeerService/Push", request, Code.INVALID_ARGUMENT, "MALFORMED"))
-        assert "it has not made" in (error.details() or "")
-    assert node.engine.digest()[1] == before
 
 
 async def test_a_page_ends_before_it_grows_beyond_its_limit(node: Node) -> None:

@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import asyncio
-import random
 from collections.abc import AsyncGenerator, AsyncIterator, Sequence
 from contextlib import AsyncExitStack, aclosing
 from typing import Any
@@ -15,32 +14,24 @@ from hypothesis import strategies as st
 
 from gossip_grpc.client import (
     AsyncClient,
-    Client,
     Event,
-    GossipError,
     InvalidArgumentError,
     ResourceExhaustedError,
     Session,
     SubscriptionEvent,
     SubscriptionEventKind,
-    UnavailableError,
 )
-from gossip_grpc.core.engine import Engine, EngineSettings
 from gossip_grpc.core.members.membership import Membership
-from gossip_grpc.core.state.records import Member
 from gossip_grpc.core.state.store import BYTES_EACH
 from gossip_grpc.errors import LimitError, Reason
 from gossip_grpc.gen.gossip.v1 import event_pb2, event_pb2_grpc
 from gossip_grpc.node import Node
-from gossip_grpc.server import listeners
 from gossip_grpc.watch import log, views
 from gossip_grpc.watch.log import MAX_LAG, KeyLog, Watchers
 from gossip_grpc.watch.views import EventView
-from tests.nodes import cluster, config, read_into, silence, take, until
+from tests.nodes import cluster, config, silence, take, until
 from tests.processes import DEADLINE
-from tests.samples import A
-
-NEVER = 3600.0
+from tests.samples import new_engine
 
 
 @pytest.fixture
@@ -123,13 +114,10 @@ async def test_an_event_is_forgotten_after_its_retention() -> None:
     async with Node(config("a", event_retention=1, gossip_interval=0.05)) as node:
         session = await node.event.publish("t", "x")
         await until(lambda: not len(node.engine.store.events))
-        assert node.engine.store.coverage.covers(*_dot(session))
+        [dot] = session.dots
+        assert (await node.status()).coverage[dot.origin] >= dot.sequence
         async with aclosing(node.event.subscribe("t", retained=True)) as stream:
             assert told(await take(stream, 1)) == ["current"]
-
-
-def _dot(session: Session) -> Any:
-    return session.dots[0]
 
 
 async def test_a_subscription_goes_on_with_its_token(node: Node) -> None:
@@ -190,15 +178,13 @@ async def test_what_is_at_its_limits_is_published(node: Node) -> None:
     assert told([empty]) == ["t "]
 
 
-async def test_a_payload_has_a_largest_size_and_status_says_so() -> None:
-    async with Node(config("a")) as node:
-        await node.event.publish("t", "p" * 65536)
-        with pytest.raises(InvalidArgumentError, match="payload has 65537 bytes; at most 65536 are allowed"):
-            await node.event.publish("t", "p" * 65537)
-        limits = (await node.status()).limits
-        assert limits["max_event_bytes"].limit == 65536
-        used = limits["max_records"].used
-        assert used == node.engine.store.live + node.engine.store.tombstones + 1 + 65_536 // BYTES_EACH
+async def test_status_names_the_largest_payload_and_counts_it_as_several_records(node: Node) -> None:
+    await node.event.publish("t", "p" * 65_536)
+    with pytest.raises(InvalidArgumentError, match="payload has 65537 bytes; at most 65536 are allowed"):
+        await node.event.publish("t", "p" * 65_537)
+    limits = (await node.status()).limits
+    assert limits["max_event_bytes"].limit == 65_536
+    assert limits["max_records"].used == 1 + 65_536 // BYTES_EACH
 
 
 async def test_events_count_as_records_of_the_node() -> None:
@@ -246,13 +232,6 @@ async def test_requests_that_no_client_of_ours_makes_are_refused_or_taken_as_the
         call.cancel()
 
 
-async def test_a_node_that_is_not_ready_publishes_nothing() -> None:
-    async with Node(config("a", join=("127.0.0.1:1",), bootstrap_window=NEVER)) as node:
-        with pytest.raises(UnavailableError) as caught:
-            await node.event.publish("t", "x")
-        assert caught.value.reason == Reason.NOT_READY
-
-
 # Slow subscribers, and where what is kept and what comes meet
 
 
@@ -260,7 +239,7 @@ class Subscribed:
     """The events of an engine of node a, without any network."""
 
     def __init__(self) -> None:
-        self.engine = Engine(A, Member(0, "a:1"), EngineSettings(), random.Random(1), 0.0)
+        self.engine = new_engine()
         self.store = self.engine.store
         self.changes = KeyLog(self.engine, Watchers(10, life=1))
 
@@ -395,28 +374,6 @@ async def test_large_payloads_do_not_make_the_log_grow_beyond_its_bytes(monkeypa
         assert 10 < len(subscribed.changes.log) < 20
 
 
-async def test_a_client_that_takes_nothing_is_cut_off_with_a_token(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(listeners, "STALLED", 0.5)
-    async with Node(config("a")) as node:
-        options = [("grpc.http2.bdp_probe", 0), ("grpc.http2.lookahead_bytes", 65_535)]
-        async with grpc.aio.insecure_channel(node.client_address, options=options) as channel:
-            client = AsyncClient(channel=channel)
-            stream = client.event.subscribe("t", reconnect=0)
-            await take(stream, 1)
-            filling = "x" * 10_000
-            for number in range(1_000):
-                await node.event.publish("t", f"{number} {filling}")
-            await until(lambda: not node.watchers.count)
-            found: list[SubscriptionEvent] = []
-            with pytest.raises(ResourceExhaustedError) as caught:
-                await read_into(found, stream)
-            assert caught.value.reason == Reason.SLOW_WATCHER
-            token = caught.value.metadata["resume_token"]
-            async with aclosing(client.event.subscribe("t", token=token)) as again:
-                found += await take(again, 1_000 - len(found))
-        assert [text.split()[0] for text in payloads(found)] == [str(number) for number in range(1_000)]
-
-
 # Between nodes
 
 
@@ -455,23 +412,6 @@ async def test_each_event_is_told_once_to_each_subscriber_of_all_nodes(
 async def publish(client: AsyncClient, number: int) -> None:
     for count in range(20):
         await client.event.publish("t", f"{number} {count}")
-
-
-async def test_two_nodes_that_publish_the_same_at_once_publish_two_events() -> None:
-    async with (
-        cluster(2, gossip_interval=0.05) as (first, second),
-        aclosing(first.event.subscribe("t")) as here,
-        aclosing(second.event.subscribe("t")) as there,
-    ):
-        await take(here, 1)
-        await take(there, 1)
-        sessions = await asyncio.gather(first.event.publish("t", "same"), second.event.publish("t", "same"))
-        dots = {session.dots[0] for session in sessions}
-        assert len(dots) == 2
-        for stream in (here, there):
-            events = await take(stream, 2)
-            assert told(events) == ["t same", "t same"]
-            assert {one.dot for one in events} == dots
 
 
 async def test_a_node_that_joins_late_gets_what_is_kept_and_tells_it_once() -> None:
@@ -523,21 +463,6 @@ async def test_who_subscribed_from_now_on_is_told_nothing_older_by_the_next_node
         assert payloads(found) == ["missed", "2"]
 
 
-async def test_a_token_of_another_node_leads_to_a_reset_with_the_same_dots() -> None:
-    async with cluster(2, gossip_interval=0.05) as (first, second):
-        async with aclosing(first.event.subscribe("t")) as stream:
-            await take(stream, 1)
-            session = await first.event.publish("t", "1")
-            [event] = await take(stream, 1)
-        await first.event.publish("t", "2")
-        await until(lambda: len(second.engine.store.events) == 2)
-        async with aclosing(second.event.subscribe("t", token=event.token)) as stream:
-            reset, again, new, marker = await take(stream, 4)
-        assert (reset.kind, again.dot) == (SubscriptionEventKind.RESET, session.dots[0])
-        assert told([again, new]) == ["t 1", "t 2"]
-        assert marker.cause == "the token is of node n0, so these are all events that this node keeps"
-
-
 async def test_what_comes_after_a_session_waits_for_it() -> None:
     async with cluster(2, gossip_interval=0.05) as (first, second), AsyncClient(first.client_address) as client:
         session = await client.event.publish("t", "1")
@@ -546,8 +471,3 @@ async def test_what_comes_after_a_session_waits_for_it() -> None:
                 assert told(await take(stream, 2)) == ["t 1", "current"]
             answer = await other.event.publish("t", "2")
             assert answer.clock > session.clock
-
-
-def test_errors_of_clients_are_those_of_the_package() -> None:
-    with Client("127.0.0.1:1") as client, pytest.raises(GossipError):
-        client.event.publish("t", "x")

@@ -101,20 +101,22 @@ async def check(address: str, service: str) -> Any:
         return (await stub.Check(health_pb2.HealthCheckRequest(service=service), timeout=DEADLINE)).status
 
 
-@pytest.mark.parametrize("service", ["", *sorted(SERVICES)])
-async def test_a_service_is_serving_from_the_first_sync_until_the_node_stops(service: str) -> None:
-    seed = config(node_id="seed")
+async def test_each_service_is_serving_from_the_first_sync_until_the_node_stops() -> None:
     joining = config(join=(closed_port(),), bootstrap_window=3600)
-    async with Node(seed) as other, Node(joining) as node, health(node.client_address) as stub:
-        watch = stub.Watch(health_pb2.HealthCheckRequest(service=service), timeout=DEADLINE)
-        assert (await watch.read()).status == NOT_SERVING
-        assert await check(node.client_address, service) == NOT_SERVING
+    async with Node(config("seed")) as other, Node(joining) as node, health(node.client_address) as stub:
+        requests = [health_pb2.HealthCheckRequest(service=service) for service in ("", *SERVICES)]
+        watches = [stub.Watch(request, timeout=DEADLINE) for request in requests]
+
+        async def statuses() -> set[int]:
+            """What all watches tell next, and what all checks answer then."""
+            told = {(await watch.read()).status for watch in watches}
+            return told | {await check(node.client_address, request.service) for request in requests}
+
+        assert await statuses() == {NOT_SERVING}
         node.driver.step(partial(node.engine.set_seeds, [other.peer_address]))
-        assert (await watch.read()).status == SERVING
-        assert await check(node.client_address, service) == SERVING
+        assert await statuses() == {SERVING}
         await node.leave()
-        assert (await watch.read()).status == NOT_SERVING
-        assert await check(node.client_address, service) == NOT_SERVING
+        assert await statuses() == {NOT_SERVING}
 
 
 @pytest.mark.parametrize("service", ["", "gossip.v1.PeerService"])
@@ -158,23 +160,26 @@ async def test_an_unknown_service_has_no_health(node: Node) -> None:
 # Pings
 
 
-@pytest.mark.parametrize("listener", ["client", "peer"])
-async def test_a_client_may_ping_each_second_without_a_call(listener: str) -> None:
+async def test_callers_of_both_listeners_may_ping_each_second_with_a_silent_call_or_without_any(node: Node) -> None:
     options = (
         ("grpc.keepalive_time_ms", 1000),
         ("grpc.keepalive_permit_without_calls", 1),
         ("grpc.http2.max_pings_without_data", 0),
         ("grpc.use_local_subchannel_pool", 1),
     )
-    async with Node(config()) as node:
-        address = node.client_address if listener == "client" else node.peer_address
+
+    async def ping(address: str, method: str) -> None:
         async with grpc.aio.insecure_channel(address, options=options) as channel:
-            stub: Any = health_pb2_grpc.HealthStub(channel)
-            await stub.Check(health_pb2.HealthCheckRequest(), timeout=DEADLINE)
+            call: Any = channel.unary_stream(f"/grpc.health.v1.Health/{method}")
+            open_call = call(b"", timeout=DEADLINE)
+            await open_call.read()
             assert channel.get_state() is grpc.ChannelConnectivity.READY
             with pytest.raises(TimeoutError):
                 async with asyncio.timeout(5):  # gRPC sends away who pings too often at the third ping
                     await channel.wait_for_state_change(grpc.ChannelConnectivity.READY)
+
+    addresses = (node.client_address, node.peer_address)
+    await asyncio.gather(*(ping(address, method) for address in addresses for method in ("Check", "Watch")))
 
 
 class Relay:

@@ -150,26 +150,16 @@ async def test_a_write_at_a_node_whose_clock_is_slow_wins_over_what_its_session_
         assert (await c.first.kv.get("a")).value == (await c.second.kv.get("a")).value == "new"
 
 
-async def test_a_write_wins_over_what_its_session_has_only_read() -> None:
-    async with cluster() as c:
-        for number in range(50):
-            await c.first.kv.put("a", f"old {number}")
-        async with c.client(0) as reader:
-            await reader.kv.get("a")
-            c.second.adopt(reader.session)
-        await c.second.kv.put("a", "new")
-        await compare(c.nodes[0], c.nodes[1])
-        assert (await c.first.kv.get("a")).value == "new"
-
-
-async def test_a_write_wins_over_a_deletion_that_its_session_has_read() -> None:
+@pytest.mark.parametrize("read", ["old", None], ids=["a value", "a deletion"])
+async def test_a_write_wins_over_what_its_session_has_only_read(read: str | None) -> None:
     async with cluster() as c:
         for _ in range(50):
             await c.first.kv.put("a", "old")
-        await c.first.kv.delete("a")
+        if read is None:
+            await c.first.kv.delete("a")
         async with c.client(0) as reader:
-            with pytest.raises(KeyNotFoundError):
-                await reader.kv.get("a")
+            found = await reader.kv.get("a", default=None)
+            assert (found and found.value) == read
             c.second.adopt(reader.session)
         await c.second.kv.put("a", "new")
         await compare(c.nodes[0], c.nodes[1])
@@ -491,27 +481,26 @@ NAMED = common_pb2.Origin(node_id="n0", generation=1)
         (common_pb2.Session(complete=[common_pb2.Dot(origin=NAMED, sequence=1)] * 1001), "session.complete"),
     ],
 )
-async def test_what_is_no_token_is_refused_and_changes_nothing(session: common_pb2.Session, field: str) -> None:
-    async with cluster() as c:
-        clock = c.nodes[1].engine.store.clock.time
-        request = counter_pb2.CounterServiceGetRequest(key="hits", session=session)
-        with pytest.raises(InvalidArgumentError) as caught:
-            await c.second.run(ClientCall(lambda stubs: stubs.counter.Get, request, str))
-        assert list(caught.value.fields) == [field]
-        assert c.nodes[1].engine.store.clock.time == clock
+async def test_what_is_no_token_is_refused_and_changes_nothing(
+    node: Node, session: common_pb2.Session, field: str
+) -> None:
+    clock = node.engine.store.clock.time
+    with pytest.raises(InvalidArgumentError) as caught:
+        await read_with(node, session)
+    assert list(caught.value.fields) == [field]
+    assert node.engine.store.clock.time == clock
 
 
-async def test_as_many_dots_as_are_allowed_are_taken() -> None:
-    async with cluster() as c:
-        token = await c.second.kv.put("a", "1")
-        origin = token.dots[0].origin
-        message = common_pb2.Dot(
-            origin=common_pb2.Origin(node_id=origin.node_id, generation=origin.generation), sequence=1
-        )
-        session = common_pb2.Session(dots=[message] * 1000, complete=[message] * 1000)
-        request = counter_pb2.CounterServiceGetRequest(key="hits", session=session)
-        async with c.client(1) as other:
-            await other.run(ClientCall(lambda stubs: stubs.counter.Get, request, str))
+async def read_with(node: Node, session: common_pb2.Session) -> None:
+    """Send a session as it is."""
+    request = counter_pb2.CounterServiceGetRequest(key="hits", session=session)
+    async with AsyncClient(node.client_address) as client:
+        await client.run(ClientCall(lambda stubs: stubs.counter.Get, request, str))
+
+
+async def test_as_many_dots_as_are_allowed_are_taken(node: Node) -> None:
+    [dot] = common_pb2.Session.FromString((await node.kv.put("a", "1")).to_bytes()).dots
+    await read_with(node, common_pb2.Session(dots=[dot] * 1000, complete=[dot] * 1000))
 
 
 async def test_tokens_alone_never_lift_a_clock_out_of_what_peers_take() -> None:

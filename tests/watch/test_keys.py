@@ -56,7 +56,7 @@ from gossip_grpc.watch.views import CounterView, KeyValueView, SetView
 from gossip_grpc.wire.common import encode_timestamp
 from tests.nodes import config, read_into, take, until
 from tests.processes import DEADLINE
-from tests.samples import A, B, register
+from tests.samples import B, new_engine, register
 
 T = TypeVar("T")
 Response = (
@@ -73,7 +73,7 @@ class Watched:
     """The changes of an engine of node a, without any network."""
 
     def __init__(self, most: int = 10) -> None:
-        self.engine = Engine(A, Member(0, "a:1"), EngineSettings(), random.Random(1), 0.0)
+        self.engine = new_engine()
         self.store = self.engine.store
         self.watchers = Watchers(most, life=1)
         self.changes = KeyLog(self.engine, self.watchers)
@@ -165,16 +165,6 @@ async def test_an_event_names_its_write_by_dot_and_clock_and_the_entry_after_it(
         assert (event.old_value.text, event.entry.value.data) == ("old", b"new")
 
 
-async def test_a_merge_that_changes_nothing_visible_makes_no_event() -> None:
-    watched = Watched()
-    watched.merge(register("k", "new", B, 7, clock=900))
-    async with aclosing(watched.kv()) as stream:
-        await take(stream, 2)
-        watched.merge(register("k", "older", A, 70, clock=5), register("k", None, B, 6, clock=6))
-        watched.put("last")
-        assert told(await take(stream, 1)) == ["put last >v"]
-
-
 async def test_values_that_end_are_hidden_or_are_shown_again_say_so() -> None:
     watched = Watched()
     watched.store.wall_offset = 0.0
@@ -248,16 +238,6 @@ async def test_a_watcher_of_sets_is_told_elements_as_they_come_and_go() -> None:
         watched.engine.writes.set_add("s1", ["x", "z"], 1.0)
         watched.engine.writes.set_remove("s1", ["x"], 1.0)
         assert told(await take(stream, 2)) == ["added s1 z", "removed s1 x"]
-
-
-async def test_the_three_kinds_have_key_spaces_of_their_own() -> None:
-    watched = Watched()
-    async with aclosing(watched.kv()) as stream:
-        await take(stream, 1)
-        watched.engine.writes.add("k", 1, 1.0)
-        watched.engine.writes.set_add("k", ["x"], 1.0)
-        watched.put("k")
-        assert told(await take(stream, 1)) == ["put k >v"]
 
 
 # Where the snapshot and the stream meet

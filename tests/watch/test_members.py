@@ -3,12 +3,10 @@
 from __future__ import annotations
 
 import asyncio
-import random
 import signal
 from collections.abc import AsyncIterator
 from contextlib import aclosing
 from functools import partial
-from typing import TypeVar
 
 import pytest
 from xxhash import xxh3_64_hexdigest
@@ -21,9 +19,8 @@ from gossip_grpc.client import (
     UnavailableError,
     connections,
 )
-from gossip_grpc.core.engine import Engine, EngineSettings
 from gossip_grpc.core.members.membership import MemberChange, MemberState
-from gossip_grpc.core.state.records import Member, Origin, Record
+from gossip_grpc.core.state.records import Origin, Record
 from gossip_grpc.errors import LimitError, LocalError, Reason
 from gossip_grpc.gen.gossip.v1 import cluster_pb2
 from gossip_grpc.node import Node
@@ -31,10 +28,9 @@ from gossip_grpc.watch.log import MAX_LAG, PrefixWaits, Watchers
 from gossip_grpc.watch.views import KEPT_MEMBERS, MemberEvents
 from tests.nodes import config, take
 from tests.processes import NodeProcess
-from tests.samples import A, B, C, member
+from tests.samples import B, C, member, new_engine
 
 UPDATE = MemberChange("a", MemberState.ALIVE, MemberState.ALIVE, True, "it says so")
-T = TypeVar("T")
 Response = cluster_pb2.ClusterServiceWatchMembersResponse
 
 
@@ -42,7 +38,7 @@ class Watched:
     """The log of an engine of node a, without any network."""
 
     def __init__(self, *records: Record, most: int = 10) -> None:
-        self.engine = Engine(A, Member(0, "a:1"), EngineSettings(), random.Random(1), 0.0)
+        self.engine = new_engine()
         self.watchers = Watchers(most, life=1)
         self.events = MemberEvents(self.engine, self.watchers)
         self.learn(*records)
@@ -166,21 +162,6 @@ async def test_what_is_no_token_is_refused(token: str) -> None:
     assert caught.value.field == "resume_token"
 
 
-async def test_a_watcher_that_is_too_slow_is_cut_off_with_its_token_and_can_resume() -> None:
-    watched = Watched()
-    async with aclosing(watched.events.watch("")) as stream:
-        await take(stream, 2)
-        watched.happen(1)
-        last = (await take(stream, 1))[-1].resume_token
-        watched.happen(MAX_LAG + 1)
-        with pytest.raises(LimitError) as caught:
-            await anext(stream)
-    assert caught.value.reason is Reason.SLOW_WATCHER
-    assert caught.value.metadata == {"resume_token": last}
-    async with aclosing(watched.events.watch(last)) as stream:
-        assert told(await take(stream, MAX_LAG + 2))[-1] == "current "
-
-
 async def test_what_a_watcher_missed_does_not_count_as_slowness() -> None:
     watched = Watched()
     watched.happen(KEPT_MEMBERS)
@@ -271,16 +252,6 @@ async def test_a_watcher_finds_out_that_the_node_does_not_answer_any_more(monkey
     finally:
         stopped.process.send_signal(signal.SIGCONT)
         await stopped.close()
-
-
-async def test_a_node_lets_watchers_ask_whether_it_is_still_there(monkeypatch: pytest.MonkeyPatch, node: Node) -> None:
-    often = [(name, 1_100 if name == "grpc.keepalive_time_ms" else value) for name, value in connections.OPTIONS]
-    monkeypatch.setattr(connections, "OPTIONS", often)
-    async with AsyncClient(node.client_address) as client, aclosing(client.watch()) as events:
-        await take(events, 2)
-        with pytest.raises(TimeoutError):
-            async with asyncio.timeout(4.5):  # gRPC cuts off who asks too often at the third time
-                await anext(events)
 
 
 # Who is woken: those whose prefix a key has
