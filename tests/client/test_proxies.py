@@ -37,6 +37,7 @@ from gossip_grpc.security import cluster_key, tls
 from gossip_grpc.server import callers, handlers
 from gossip_grpc.web.calls import HttpCaller
 from gossip_grpc.web.http import HttpExchange, _Connection
+from tests.callers import Caller
 from tests.conftest import IN_CI
 from tests.networks import Network
 from tests.nodes import config, servicers
@@ -193,20 +194,6 @@ HERE = ("127.0.0.1", "10.0.0.2")
 """The addresses of the node's machine; the node listens at 10.0.0.2:7947, and its own address is 127.0.0.1."""
 
 
-class Caller:
-    """A call, as a node sees it."""
-
-    def __init__(self, peer: str, forwarded: str = "") -> None:
-        self._peer = peer
-        self._metadata = (("x-forwarded-for", forwarded),) if forwarded else ()
-
-    def peer(self) -> str:
-        return self._peer
-
-    def invocation_metadata(self) -> tuple[tuple[str, str], ...]:
-        return self._metadata
-
-
 @pytest.mark.parametrize(
     ("peer", "forwarded", "way", "address"),
     [
@@ -240,7 +227,7 @@ async def test_what_is_announced_is_where_the_caller_is(
         await node.wait_ready()
         monkeypatch.setattr(node.running, "client_address", "10.0.0.2:7947")
         request = discovery_pb2.DiscoveryServiceRegisterRequest(registration=asked)
-        registering = servicers(node).discovery.Register(request, Caller(f"ipv4:{peer}:5000", forwarded))
+        registering = servicers(node).discovery.Register(request, Caller(host=peer, forwarded=forwarded))
         if address is None:
             with pytest.raises(LocalError, match=r"comes through a proxy .* give the IP address where others reach"):
                 await registering

@@ -45,6 +45,7 @@ from gossip_grpc.errors import LocalError, NotReadyError
 from gossip_grpc.gen.gossip.v1 import discovery_pb2
 from gossip_grpc.gen.gossip.v1.discovery_pb2_grpc import DiscoveryServiceStub
 from gossip_grpc.peers.driver import Echo
+from tests.callers import Caller
 from tests.discovery.test_dns import ask as ask_dns
 from tests.discovery.test_dns import query
 from tests.nodes import config, servicers, until, wait_until
@@ -193,19 +194,13 @@ async def test_a_registration_ends_when_somebody_removes_the_instance(node: Node
 
 
 async def test_an_instance_moves_to_another_node_when_its_own_is_lost() -> None:
-    async with Node(config("a")) as a:
-        b = Node(config("b", join=(a.peer_address,)))
-        await b.start()
-        try:
-            await b.wait_ready()
-            client = AsyncClient([b.client_address, a.client_address], shuffle=False)
-            async with client, client.register("web", 8080) as registration:
-                assert registration.instance.node_id == "b"
-                await b.stop()
-                found = await seen(a, "web", lambda found: [one.node_id for one in found] == ["a"])
-                assert [instance.port for instance in found] == [8080]
-        finally:
+    async with pair() as (a, b):
+        client = AsyncClient([b.client_address, a.client_address], shuffle=False)
+        async with client, client.register("web", 8080) as registration:
+            assert registration.instance.node_id == "b"
             await b.stop()
+            found = await seen(a, "web", lambda found: [one.node_id for one in found] == ["a"])
+            assert [instance.port for instance in found] == [8080]
 
 
 async def test_nobody_misses_an_instance_whose_node_stops() -> None:
@@ -745,7 +740,7 @@ async def test_a_program_on_a_disk_that_hangs_does_not_hold_up_the_node(tmp_path
         await checking
 
 
-async def test_an_instance_leaves_all_answers_while_its_check_fails() -> None:
+async def test_an_instance_leaves_all_answers_while_its_check_fails_and_others_see_why() -> None:
     status = [b"200 OK"]
     health = answering(lambda: b"HTTP/1.1 " + status[0] + b"\r\n\r\n")
     async with health as port, pair() as (a, b), a.register("web", port, check=Check("http:///", interval=0.1)):
@@ -754,17 +749,10 @@ async def test_an_instance_leaves_all_answers_while_its_check_fails() -> None:
         (instance,) = await seen(b, "web", lambda found: [one.health for one in found] == ["unhealthy"])
         assert instance.cause == "HTTP status 500"
         assert await b.resolve("web") == []
-        status[0] = b"200 OK"
-        await seen(b, "web", lambda found: [one.health for one in found] == ["healthy"])
-
-
-async def test_others_see_why_an_instance_is_unhealthy_now() -> None:
-    status = [b"500 Broken"]
-    health = answering(lambda: b"HTTP/1.1 " + status[0] + b"\r\n\r\n")
-    async with health as port, pair() as (a, b), a.register("web", port, check=Check("http:///", interval=0.1)):
-        await seen(b, "web", lambda found: [one.cause for one in found] == ["HTTP status 500"])
         status[0] = b"404 Not Found"
         await seen(b, "web", lambda found: [one.cause for one in found] == ["HTTP status 404"])
+        status[0] = b"200 OK"
+        await seen(b, "web", lambda found: [one.health for one in found] == ["healthy"])
 
 
 async def test_an_error_that_nobody_expects_is_a_problem_of_the_check_and_the_next_one_runs(
@@ -1022,23 +1010,13 @@ async def test_a_node_whose_name_cannot_be_looked_up_yet_registers_its_services_
         assert [str(one) for one in await seen(node, "db", at(5432))] == ["10.0.0.7:5432"]
 
 
-class Remote:
-    """A caller at another machine."""
-
-    def peer(self) -> str:
-        return "ipv4:10.0.0.7:5000"
-
-    def invocation_metadata(self) -> tuple[()]:
-        return ()
-
-
 async def test_a_client_of_another_machine_is_registered_there_and_cannot_reach_into_the_nodes_own(node: Node) -> None:
     servicer = servicers(node).discovery
 
     async def register(**asked: Any) -> discovery_pb2.Instance:
         registration = discovery_pb2.Registration(service="web", port=80, **asked)
         request = discovery_pb2.DiscoveryServiceRegisterRequest(registration=registration)
-        return (await servicer.Register(request, Remote())).instance
+        return (await servicer.Register(request, Caller(host="10.0.0.7"))).instance
 
     assert (await register()).address == "10.0.0.7"
     with pytest.raises(LocalError, match=r"registration\.address is 127\.0\.0\.1, which others cannot reach"):

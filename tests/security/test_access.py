@@ -6,7 +6,7 @@ import asyncio
 import contextlib
 import re
 import time
-from collections.abc import AsyncIterator, Iterable, Mapping
+from collections.abc import AsyncIterator
 from contextlib import asynccontextmanager
 from functools import partial
 from pathlib import Path
@@ -42,6 +42,7 @@ from gossip_grpc.server.listeners import REFLECTION_V1
 from gossip_grpc.server.methods import Method
 from gossip_grpc.server.rights import AGAIN, Audit, Guard, need_of
 from tests import nodes
+from tests.callers import Caller
 from tests.nodes import until
 from tests.ports import free_ports
 from tests.processes import DEADLINE
@@ -151,26 +152,6 @@ async def test_each_method_is_for_its_role_and_those_above_and_for_nobody_else(f
                     code = await code_of(channel, method, TOKENS[role] if role else "")
                     may = lowest is None or (role is not None and list(Role).index(role) >= list(Role).index(lowest))
                     assert (code not in DENIED) is may, (method, role, code)
-
-
-class Caller:
-    """One with a token, or with a certificate."""
-
-    def __init__(self, token: str = "", name: str = "") -> None:
-        self.token = token
-        self.name = name
-
-    def peer(self) -> str:
-        return "ipv4:10.0.0.1:5000"
-
-    def time_remaining(self) -> float | None:
-        return None
-
-    def invocation_metadata(self) -> Iterable[tuple[str, str | bytes]]:
-        return [("authorization", f"Bearer {self.token}")] if self.token else []
-
-    def auth_context(self) -> Mapping[str, Iterable[bytes]]:
-        return {"peer_dns": [self.name.encode()]} if self.name else {}
 
 
 def method(name: str) -> Method:
@@ -532,7 +513,7 @@ def test_what_admins_do_and_what_is_refused_is_logged_without_a_flood(
     known = guard(file)
     request = kv_pb2.KeyValueServicePutRequest(key="k", value=common_pb2.Value(text="a secret"))
     with caplog.at_level("INFO"):
-        known.authorize(method("ClusterService/Leave"), None, Caller(TOKENS[Role.ADMIN]))
+        known.authorize(method("ClusterService/Leave"), None, Caller(TOKENS[Role.ADMIN], host="10.0.0.1"))
         for number in range(100):
             request.key = f"k{number}"
             with pytest.raises(LocalError):

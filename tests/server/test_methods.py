@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import contextlib
-from collections.abc import AsyncIterator, Iterable, Mapping
+from collections.abc import AsyncIterator
 from typing import Any
 
 import pytest
@@ -11,25 +11,10 @@ import pytest
 from gossip_grpc.errors import LocalError, ProtocolError, Reason
 from gossip_grpc.gen.gossip.v1 import common_pb2, kv_pb2
 from gossip_grpc.server.methods import QUESTION_BYTES, REQUEST_BYTES, Authorize, Method, Methods
+from tests.callers import Caller
 
 KEY_VALUE = kv_pb2.DESCRIPTOR.services_by_name["KeyValueService"]
 GET, PUT, PUT_MANY, WATCH = (f"/gossip.v1.KeyValueService/{name}" for name in ("Get", "Put", "PutMany", "Watch"))
-
-
-class Nobody:
-    """A caller of whom nothing is known."""
-
-    def peer(self) -> str:
-        return "ipv4:127.0.0.1:1"
-
-    def time_remaining(self) -> float | None:
-        return None
-
-    def invocation_metadata(self) -> Iterable[tuple[str, str | bytes]]:
-        return ()
-
-    def auth_context(self) -> Mapping[str, Iterable[bytes]]:
-        return {}
 
 
 class Servicer:
@@ -68,14 +53,14 @@ async def batches(*sizes: int) -> AsyncIterator[kv_pb2.KeyValueServicePutManyReq
 async def test_a_request_may_be_bytes_or_a_message() -> None:
     request = kv_pb2.KeyValueServiceGetRequest(key="k")
     for form in (request, request.SerializeToString()):
-        assert (await methods().answer(GET, form, Nobody())).entry.key == "k"
+        assert (await methods().answer(GET, form, Caller())).entry.key == "k"
 
 
 async def test_calls_with_many_requests_or_responses_are_answered_too() -> None:
-    assert (await methods().answer(PUT_MANY, batches(2, 3), Nobody())).written == 5
+    assert (await methods().answer(PUT_MANY, batches(2, 3), Caller())).written == 5
     keys = []
     with pytest.raises(LocalError, match="no more"):  # noqa: PT012  what comes before the error counts
-        async for response in methods().stream(WATCH, kv_pb2.KeyValueServiceWatchRequest(prefix="x"), Nobody()):
+        async for response in methods().stream(WATCH, kv_pb2.KeyValueServiceWatchRequest(prefix="x"), Caller()):
             keys += [response.key]
     assert keys == ["xa", "xb"]
 
@@ -95,7 +80,7 @@ async def test_malformed_messages_raise_protocol_errors_only(
     name: str, request_: bytes, reason: Reason, text: str
 ) -> None:
     with pytest.raises(ProtocolError) as caught:
-        await methods().answer(name, request_, Nobody())
+        await methods().answer(name, request_, Caller())
     assert caught.value.reason is reason
     assert text in str(caught.value)
 
@@ -109,12 +94,12 @@ async def test_each_request_of_every_kind_of_call_needs_leave() -> None:
             raise LocalError("not you")
 
     one = methods(refuse_second)
-    await one.answer(GET, kv_pb2.KeyValueServiceGetRequest(key="k"), Nobody())
+    await one.answer(GET, kv_pb2.KeyValueServiceGetRequest(key="k"), Caller())
     with pytest.raises(LocalError, match="not you"):
-        await anext(one.stream(WATCH, b"", Nobody()))
+        await anext(one.stream(WATCH, b"", Caller()))
     asked.clear()
     with pytest.raises(LocalError, match="not you"):
-        await one.answer(PUT_MANY, batches(1, 1, 1), Nobody())
+        await one.answer(PUT_MANY, batches(1, 1, 1), Caller())
     assert asked == [f"{PUT_MANY} KeyValueServicePutManyRequest"] * 2
 
 
@@ -130,6 +115,6 @@ async def test_closing_a_stream_ends_its_handler() -> None:
                 ended.append(True)
 
     one = Methods({KEY_VALUE: Endless()}, listener="a test", limits="")
-    async with contextlib.aclosing(one.stream(WATCH, b"", Nobody())) as responses:
+    async with contextlib.aclosing(one.stream(WATCH, b"", Caller())) as responses:
         await anext(responses)
     assert ended

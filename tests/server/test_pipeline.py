@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import asyncio
-from collections.abc import AsyncIterator, Callable, Iterable, Mapping
+from collections.abc import AsyncIterator, Callable
 from contextlib import aclosing, asynccontextmanager
 from pathlib import Path
 from typing import Any
@@ -22,6 +22,7 @@ from gossip_grpc.node import Node
 from gossip_grpc.server import pipeline
 from gossip_grpc.server.methods import Methods
 from gossip_grpc.server.pipeline import PipelineServicer
+from tests.callers import Caller
 from tests.nodes import config
 from tests.processes import DEADLINE
 
@@ -32,20 +33,6 @@ KEY_VALUE = "/gossip.v1.KeyValueService/"
 
 
 # The node
-
-
-class Caller:
-    def peer(self) -> str:
-        return "ipv4:127.0.0.1:1"
-
-    def time_remaining(self) -> float | None:
-        return None
-
-    def invocation_metadata(self) -> Iterable[tuple[str, str | bytes]]:
-        return ()
-
-    def auth_context(self) -> Mapping[str, Iterable[bytes]]:
-        return {}
 
 
 class Servicer:
