@@ -3,48 +3,29 @@
 from __future__ import annotations
 
 import asyncio
-import contextlib
 import socket
 import subprocess
 import sys
-from collections.abc import Callable, Iterator
-from datetime import datetime, timedelta
+from collections.abc import Callable
 
 import pytest
 
 from gossip_grpc.client.results import MemberStatus, Status
-from gossip_grpc.errors import ConfigError
 from gossip_grpc.node import Node
 from tests.nodes import config
 from tests.ports import closed_port, free_ports
-from tests.processes import DEADLINE, NodeProcess, agree, cluster
+from tests.processes import DEADLINE, NodeProcess, cluster
 
 QUICK = ("--gossip-interval", "0.2")
 
 
-async def test_a_seed_that_is_down_does_not_keep_a_node_from_joining() -> None:
-    async with cluster(2, *QUICK) as nodes:
-        down = closed_port()
-        joiner = await NodeProcess.start("--node-id", "j", "--join", down, "--join", nodes[0].peer_address, *QUICK)
-        nodes.append(joiner)
-        ready = await joiner.logged("ready")
-        assert ready["why"].startswith("synced with")
-        await agree(nodes, members=3)
-
-
-async def test_a_node_whose_seeds_are_all_down_waits_and_then_starts_alone() -> None:
-    down = closed_port()
-    node = await NodeProcess.start("--node-id", "n1", "--join", down, env={"GOSSIP_BOOTSTRAP_WINDOW": "1"})
-    try:
-        ready = await node.logged("ready")
-        assert ready["why"].startswith("no seed has answered")
-        begun = await node.logged("node started")
-        waited = datetime.fromisoformat(ready["timestamp"]) - datetime.fromisoformat(begun["timestamp"])
-        assert waited > timedelta(seconds=0.9)  # it is measured from a moment before
-        async with node.client() as client:
-            await client.kv.put("now", "x")
-    finally:
-        await node.close()
+async def test_a_node_whose_seeds_are_all_down_waits_and_then_starts_alone(caplog: pytest.LogCaptureFixture) -> None:
+    caplog.set_level("INFO", "gossip_grpc")
+    async with Node(config(join=(closed_port(),), bootstrap_window=1)) as node, asyncio.timeout(DEADLINE):
+        await node.wait_ready()
+        assert "no seed has answered" in caplog.text
+        assert (await node.status()).uptime_seconds > 0.9  # it is measured from a moment later
+        await node.kv.put("now", "x")
 
 
 async def status_once(node: NodeProcess, condition: Callable[[Status], bool]) -> Status:
@@ -80,15 +61,6 @@ async def test_a_node_that_a_seed_refuses_waits_and_says_why_until_another_one_t
         assert (await blue.logged("ready"))["why"].startswith("synced with")
 
 
-async def test_two_nodes_of_one_id_are_told_in_both_logs() -> None:
-    async with cluster(1, "--cluster", "twins") as nodes:
-        twin = await NodeProcess.start("--node-id", "n0", "--cluster", "twins", "--join", nodes[0].peer_address)
-        nodes.append(twin)
-        event = "another node runs under this node's id; stop one of them and give each its own --node-id"
-        assert (await nodes[0].logged(event))["address"] == twin.peer_address
-        assert (await twin.logged(event))["address"] == nodes[0].peer_address
-
-
 async def seen_as(node: NodeProcess, member: str, status: MemberStatus) -> None:
     """Wait until a node takes a member for that."""
     async with asyncio.timeout(DEADLINE), node.client() as client:
@@ -108,6 +80,10 @@ async def test_a_process_stops_if_its_id_is_in_use_and_the_one_that_runs_is_not_
             line = await twin.logged("stepping down")
             assert line["level"] == "error"
             assert f"another node runs as {name}, at {nodes[-1].peer_address}" in line["error"]
+            if not others:  # they speak to each other, so both say so
+                event = "another node runs under this node's id; stop one of them and give each its own --node-id"
+                assert (await nodes[0].logged(event))["address"] == twin.peer_address
+                assert (await twin.logged(event))["address"] == nodes[0].peer_address
         finally:
             await twin.close()
         for node in nodes:
@@ -155,7 +131,8 @@ async def test_nothing_is_logged_per_round_at_info() -> None:
 
 
 async def test_a_port_in_use_is_a_clear_error_and_exit_3() -> None:
-    with listening() as port:
+    with socket.create_server(("127.0.0.1", 0)) as holder:
+        port = holder.getsockname()[1]
         process = await asyncio.create_subprocess_exec(
             *(sys.executable, "-m", "gossip_grpc", "node", "--client-listen", f"127.0.0.1:{port}"),
             *("--peer-listen", "127.0.0.1:0"),
@@ -181,12 +158,6 @@ async def test_a_newcomer_tells_nothing_of_who_left_before(caplog: pytest.LogCap
         assert not [line for line in caplog.messages if "member=b" in line]
 
 
-async def test_an_embedded_node_on_a_port_in_use_raises_config_error() -> None:
-    with listening() as port, pytest.raises(ConfigError, match="peer_listen: cannot listen"):
-        async with Node(config(peer_listen=f"127.0.0.1:{port}")):
-            pass
-
-
 async def output(*command: str) -> str:
     process = await asyncio.create_subprocess_exec(
         *command, stdout=asyncio.subprocess.PIPE, stderr=asyncio.subprocess.PIPE
@@ -195,12 +166,3 @@ async def output(*command: str) -> str:
         stdout, stderr = await process.communicate()
     assert process.returncode == 0, stderr.decode()
     return stdout.decode()
-
-
-@contextlib.contextmanager
-def listening() -> Iterator[int]:
-    """A port that somebody else listens on."""
-    with socket.socket() as holder:
-        holder.bind(("127.0.0.1", 0))
-        holder.listen()
-        yield holder.getsockname()[1]

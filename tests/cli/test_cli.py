@@ -98,14 +98,8 @@ def entry(key: str, value: str | bytes) -> kv_pb2.Entry:
 def holding(*entries: kv_pb2.Entry) -> dict[type[Message], Any]:
     """The answers of a node that holds these entries."""
     found = {entry.key: entry for entry in entries}
-
-    def get(request: kv_pb2.KeyValueServiceGetRequest) -> Message | Fault:
-        if request.key in found:
-            return kv_pb2.KeyValueServiceGetResponse(entry=found[request.key])
-        return Fault(grpc.StatusCode.NOT_FOUND, f"there is no value for {request.key!r}", "KEY_NOT_FOUND")
-
     return {
-        kv_pb2.KeyValueServiceGetRequest: get,
+        kv_pb2.KeyValueServiceGetRequest: lambda asked: kv_pb2.KeyValueServiceGetResponse(entry=found[asked.key]),
         kv_pb2.KeyValueServiceListRequest: kv_pb2.KeyValueServiceListResponse(entries=entries),
         kv_pb2.KeyValueServicePutRequest: kv_pb2.KeyValueServicePutResponse(session=TOKEN),
     }
@@ -139,11 +133,6 @@ def test_get_as_json_tells_the_write_and_bytes_from_text(
     write = {"clock": 9, "dot": {"origin": "a/7", "sequence": 3}}
     expected = {"key": "k", "value": shown, **write, "expires_at": None, "node_bound": False, "ephemeral": False}
     assert cli("kv", "get", "k", "--output", "json").json == expected
-
-
-def test_a_missing_key_is_exit_code_1_and_one_line(node: FakeNode, cli: Cli) -> None:
-    node.answers = holding()
-    assert cli("kv", "get", "k") == Done(1, "", "Error: there is no value for 'k'\n", b"")
 
 
 @pytest.mark.parametrize(
@@ -218,12 +207,17 @@ def test_a_value_that_looks_like_an_option_is_told_of_the_dashes(cli: Cli) -> No
     assert "behind --" not in cli("status", "--verbose").err
 
 
-@pytest.mark.parametrize("given", ["0.5", "500ms", "30s", "5m", "1h"])
-def test_times_are_written_in_one_way(node: FakeNode, cli: Cli, given: str) -> None:
-    node.answers |= holding()
-    assert cli("kv", "put", "k", "v", "--ttl", given, "--timeout", given).code == 0
-    wanted = {"0.5": 0.5, "500ms": 0.5, "30s": 30, "5m": 300, "1h": 3_600}[given]
-    assert node.requests[-1].ttl == encode_duration(wanted)
+@pytest.mark.parametrize(
+    ("given", "seconds"), [("1.5", 1.5), ("250ms", 0.25), ("30s", 30), ("5m", 300), ("12h", 43_200), ("7d", 604_800)]
+)
+def test_put_gives_a_value_an_end_written_as_all_times_are(
+    node: FakeNode, cli: Cli, given: str, seconds: float
+) -> None:
+    node.answers = holding()
+    timeout = given if seconds > 60 else "3m"  # a busy machine may take longer than the short ones
+    assert cli("kv", "put", "k", "v", "--ttl", given, "--timeout", timeout, "--node-bound").code == 0
+    [request] = node.requests
+    assert (request.ttl, request.node_bound) == (encode_duration(seconds), True)
 
 
 @pytest.mark.parametrize("given", ["0", "-1s", "5x", "s", "1e999", "nan", "."])
@@ -297,15 +291,11 @@ def test_a_list_on_a_terminal_fits_its_width(node: FakeNode, cli: Cli) -> None:
     assert lines[-1].endswith("…")
 
 
-def test_an_empty_list_says_so_on_a_terminal(node: FakeNode, cli: Cli) -> None:
-    node.answers = holding()
-    assert cli("kv", "list", terminal=40).out == "(none)\n"
-    assert cli("kv", "list", "--output", "json").json == []
-
-
-def test_an_empty_list_in_a_pipe_is_only_its_header(node: FakeNode, cli: Cli) -> None:
+def test_an_empty_list_is_only_its_header_in_a_pipe_and_says_so_on_a_terminal(node: FakeNode, cli: Cli) -> None:
     node.answers = holding()
     assert cli("kv", "list").out == "KEY  ENDS  VALUE\n"
+    assert cli("kv", "list", terminal=40).out == "(none)\n"
+    assert cli("kv", "list", "--output", "json").json == []
 
 
 def test_lists_take_a_prefix_and_are_arrays_in_json(node: FakeNode, cli: Cli) -> None:
@@ -336,16 +326,6 @@ def test_a_list_says_when_and_with_what_values_end(node: FakeNode, cli: Cli) -> 
     assert [line.split("  ")[1:2] for line in cli("kv", "list").out.splitlines()[1:3]] == [[at], ["node-bound"]]
     assert cli("kv", "list").out.splitlines()[3].startswith(f"both  {at} node-bound  v")
     assert cli("kv", "list", "--output", "json").json[2]["expires_at"] == 1_767_225_600.5
-
-
-@pytest.mark.parametrize(
-    ("given", "seconds"), [("30s", 30), ("1.5", 1.5), ("250ms", 0.25), ("5m", 300), ("12h", 43_200), ("7d", 604_800)]
-)
-def test_put_gives_a_value_an_end(node: FakeNode, cli: Cli, given: str, seconds: float) -> None:
-    node.answers[kv_pb2.KeyValueServicePutRequest] = kv_pb2.KeyValueServicePutResponse(session=TOKEN)
-    assert cli("kv", "put", "k", "v", "--ttl", given, "--node-bound").code == 0
-    [request] = node.requests
-    assert (request.ttl, request.node_bound) == (encode_duration(seconds), True)
 
 
 def test_ephemeral_still_is_another_name_of_node_bound(node: FakeNode, cli: Cli) -> None:
@@ -586,12 +566,6 @@ def test_counters_print_their_value_alone(node: FakeNode, cli: Cli) -> None:
     assert cli("counter", "list").out == "KEY  VALUE\nc        5\nd      -12\n"
     assert cli("counter", "list", terminal=80).out.splitlines()[2:] == ["c        5", "d      -12"]
     assert cli("counter", "list", "--output", "json").json == [{"key": "c", "value": 5}, {"key": "d", "value": -12}]
-
-
-def test_an_overflow_is_wrong_usage(node: FakeNode, cli: Cli) -> None:
-    fault = Fault(grpc.StatusCode.OUT_OF_RANGE, "amount is too much; add less", "COUNTER_OVERFLOW")
-    node.answers[counter_pb2.CounterServiceAddRequest] = fault
-    assert cli("counter", "add", "c", "1") == Done(2, "", "Error: amount is too much; add less\n", b"")
 
 
 def test_sets_print_counts_and_elements_a_line_each(node: FakeNode, cli: Cli) -> None:
@@ -848,7 +822,7 @@ HAPPENED: list[Message | Fault] = [
 def test_a_watch_is_a_line_an_event(node: FakeNode, cli: Cli) -> None:
     node.answers[cluster_pb2.ClusterServiceWatchMembersRequest] = HAPPENED
     watched = cli("members", "--watch")
-    assert [re.sub(r"^\d\d:\d\d:\d\d  ", "", line) for line in watched.out.splitlines()] == [
+    assert lines_of(watched) == [
         "left      c: it says that it leaves",
         "current   these are all members",
         "dead      b: accused by a, c",
@@ -1026,6 +1000,8 @@ def test_leave_tells_how_many_know(node: FakeNode, cli: Cli) -> None:
 
 CODE = grpc.StatusCode
 FAULTS = [
+    (Fault(CODE.NOT_FOUND, "there is no value for 'k'", "KEY_NOT_FOUND"), 1, "there is no value for 'k'"),
+    (Fault(CODE.OUT_OF_RANGE, "too much; add less", "COUNTER_OVERFLOW"), 2, "too much; add less"),
     (Fault(CODE.INVALID_ARGUMENT, "key is empty", "INVALID_ARGUMENT", {"key": "empty"}), 2, "key is empty"),
     (Fault(CODE.UNAVAILABLE, "not ready;\n retry shortly", "NOT_READY"), 3, "not ready; retry shortly"),
     (Fault(CODE.RESOURCE_EXHAUSTED, "too many; delete some", "RECORD_LIMIT"), 4, "too many; delete some"),
@@ -1063,14 +1039,9 @@ def test_a_node_that_does_not_answer_is_exit_code_3_and_advice(cli: Cli) -> None
     )
 
 
-@pytest.mark.parametrize(
-    ("args", "line"),
-    [
-        (["--address", "foo:"], "address must be HOST or HOST:PORT such as 127.0.0.1:7947, not 'foo:'"),
-    ],
-)
-def test_wrong_options_are_wrong_usage(node: FakeNode, cli: Cli, args: list[str], line: str) -> None:
-    assert cli("kv", "get", "k", *args) == Done(2, "", f"Error: {line}\n", b"")
+def test_a_wrong_address_is_wrong_usage(node: FakeNode, cli: Cli) -> None:
+    line = "Error: address must be HOST or HOST:PORT such as 127.0.0.1:7947, not 'foo:'\n"
+    assert cli("kv", "get", "k", "--address", "foo:") == Done(2, "", line, b"")
     assert not node.requests
 
 

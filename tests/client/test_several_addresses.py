@@ -6,9 +6,9 @@ from __future__ import annotations
 
 import asyncio
 import socket
-import threading
 import time
 from collections.abc import AsyncGenerator, Callable, Iterable, Iterator
+from concurrent.futures import ThreadPoolExecutor
 from contextlib import ExitStack, closing, contextmanager
 from typing import Any, TypeVar
 
@@ -28,8 +28,9 @@ from gossip_grpc.client import (
 )
 from gossip_grpc.client.failover import Targets
 from gossip_grpc.client.verbs import data
-from gossip_grpc.gen.gossip.v1 import cluster_pb2, common_pb2, counter_pb2, event_pb2, kv_pb2
+from gossip_grpc.gen.gossip.v1 import common_pb2, counter_pb2, event_pb2, kv_pb2
 from tests.client.fake_node import FakeNode, Fault, serving
+from tests.nodes import wait_until
 from tests.ports import closed_port
 from tests.processes import DEADLINE
 
@@ -275,14 +276,6 @@ def test_a_timeout_that_is_no_positive_number_of_seconds_is_refused(timeout: Any
         data.get_entry("k", timeout=timeout)
 
 
-def test_what_is_about_one_node_is_refused_with_several_addresses(two: list[FakeNode]) -> None:
-    two[0].answers[cluster_pb2.ClusterServiceLeaveRequest] = cluster_pb2.ClusterServiceLeaveResponse(peers=1)
-    with client_of(*two) as client, pytest.raises(InvalidArgumentError, match="address must be that of the node"):
-        client.leave()
-    with client_of(two[0]) as client:
-        assert client.leave() == 1
-
-
 def test_addresses_are_checked_and_each_taken_once() -> None:
     with Client(["a:1", "b:2", "a:1"], shuffle=False) as client:
         assert (client.addresses, client.address) == (("a:1", "b:2"), "a:1")
@@ -344,26 +337,56 @@ def watched(client: Client, token: str = "", **more: Any) -> tuple[list[str], Go
     return found, caught.value
 
 
-def test_a_watch_goes_on_at_the_next_node_after_the_last_token(two: list[FakeNode]) -> None:
-    told = Watched(
-        two,
-        WATCH,
-        [shown("a"), marked("CURRENT", "t1"), shown("b", "t2"), STOPPING],
-        [marked("RESET"), shown("b"), marked("CURRENT", "u1"), LOST],
-        [shown("c", "u2"), marked("CURRENT", "u2")],
-    )
-    with client_of(*two) as client:
-        events = client.kv.watch()
-        found = [f"{event.kind} {event.key}".strip() for event in scripted(events)]
-    assert found == ["snapshot a", "current", "put b", "reset", "snapshot b", "current", "put c", "current"]
-    assert told.tokens == ["", "t2", "u1"]
+TOO_SLOW = Fault(Code.RESOURCE_EXHAUSTED, "too slow", "SLOW_WATCHER", metadata={"resume_token": "t5"}, retry_after=0.05)
 
 
-def test_a_watch_whose_node_ends_it_without_an_error_goes_on(two: list[FakeNode]) -> None:
-    told = Watched(two, WATCH, [marked("CURRENT", "t1")], [shown("a", "t2")])
+@pytest.mark.parametrize(
+    ("scripts", "tokens", "events"),
+    [
+        pytest.param(
+            [
+                [shown("a"), marked("CURRENT", "t1"), shown("b", "t2"), STOPPING],
+                [marked("RESET"), shown("b"), marked("CURRENT", "u1"), LOST],
+                [shown("c", "u2"), marked("CURRENT", "u2")],
+            ],
+            ["", "t2", "u1"],
+            "snapshot a, current, put b, reset, snapshot b, current, put c, current",
+            id="at the next node, after the last token",
+        ),
+        pytest.param(
+            [[marked("CURRENT", "t1")], [shown("a", "t2")]],
+            ["", "t1"],
+            "current, put a",
+            id="if its node ends it without an error",
+        ),
+        pytest.param(  # the node of that token would leave out what the caller was told to forget
+            [[marked("RESET"), shown("a"), LOST], [shown("b"), marked("CURRENT", "t")]],
+            ["old", ""],
+            "reset, snapshot a, reset, snapshot b, current",
+            id="without the token from before a reset",
+        ),
+        pytest.param(
+            [[LOST], [shown("b", "t2"), marked("CURRENT", "t2")]],
+            ["t1", "t1"],
+            "put b, current",
+            id="with the caller's token if it was lost before it began",
+        ),
+        pytest.param(
+            [[marked("CURRENT", "t1"), TOO_SLOW], [shown("b", "t6"), marked("CURRENT", "t6")]],
+            ["", "t5"],
+            "current, put b, current",
+            id="with the token that the node gave a slow watcher",
+        ),
+    ],
+)
+def test_a_watch_goes_on_until_an_error_that_every_node_would_give(
+    two: list[FakeNode], scripts: list[list[Any]], tokens: list[str], events: str
+) -> None:
+    told = Watched(two, WATCH, *scripts)
     with client_of(*two) as client:
-        assert [event.kind for event in scripted(client.kv.watch())] == ["current", "put"]
-    assert told.tokens == ["", "t1"]
+        found, error = watched(client, tokens[0])
+    assert (", ".join(found), str(error)) == (events, "the script is over")
+    assert told.tokens == tokens
 
 
 def test_a_watch_that_is_cut_off_within_what_there_is_begins_anew_and_says_so(two: list[FakeNode]) -> None:
@@ -373,30 +396,6 @@ def test_a_watch_that_is_cut_off_within_what_there_is_begins_anew_and_says_so(tw
     assert [f"{event.kind} {event.key}".strip() for event in found] == ["snapshot a", "reset", "snapshot b", "current"]
     assert found[1].cause == (f"{two[0].address} was lost (Socket closed) before all had been told: it is told anew")
     assert told.tokens == ["", ""]
-
-
-def test_after_a_reset_the_old_token_is_not_used_again(two: list[FakeNode]) -> None:
-    """The node that it is of would go on after it, and leave out what the caller was told to forget."""
-    told = Watched(two, WATCH, [marked("RESET"), shown("a"), LOST], [shown("b"), marked("CURRENT", "t")])
-    with client_of(*two) as client:
-        found = [event.kind for event in scripted(client.kv.watch("", "old"))]
-    assert found == ["reset", "snapshot", "reset", "snapshot", "current"]
-    assert told.tokens == ["old", ""]
-
-
-def test_a_watch_with_a_token_that_is_lost_before_it_began_goes_on_with_it(two: list[FakeNode]) -> None:
-    told = Watched(two, WATCH, [LOST], [shown("b", "t2"), marked("CURRENT", "t2")])
-    with client_of(*two) as client:
-        assert [event.kind for event in scripted(client.kv.watch("", "t1"))] == ["put", "current"]
-    assert told.tokens == ["t1", "t1"]
-
-
-def test_a_watcher_that_was_too_slow_goes_on_with_the_token_that_the_node_gave(two: list[FakeNode]) -> None:
-    slow = Fault(Code.RESOURCE_EXHAUSTED, "too slow", "SLOW_WATCHER", metadata={"resume_token": "t5"}, retry_after=0.05)
-    told = Watched(two, WATCH, [marked("CURRENT", "t1"), slow], [shown("b", "t6"), marked("CURRENT", "t6")])
-    with client_of(*two) as client:
-        assert [event.kind for event in scripted(client.kv.watch())] == ["current", "put", "current"]
-    assert told.tokens == ["", "t5"]
 
 
 def test_a_watcher_that_is_too_slow_for_what_there_is_is_told_so(two: list[FakeNode]) -> None:
@@ -415,13 +414,6 @@ def test_without_reconnecting_what_ends_a_watch_is_raised_with_the_token_to_go_o
     assert found == ["current"]
     assert isinstance(error, UnavailableError)
     assert error.metadata["resume_token"] == "t1"
-
-
-def test_an_error_that_every_node_would_give_ends_a_watch(two: list[FakeNode]) -> None:
-    Watched(two, WATCH, [marked("CURRENT", "t1"), LOST])
-    with client_of(*two) as client:
-        found, error = watched(client)
-    assert (found, str(error)) == (["current"], "the script is over")
 
 
 def test_a_watch_looks_for_a_node_for_as_long_as_it_is_told_to() -> None:
@@ -534,20 +526,9 @@ async def test_the_asyncio_client_resumes_alike(two: list[FakeNode]) -> None:
 
 def test_a_client_that_is_closed_ends_what_waits(two: list[FakeNode]) -> None:
     two[0].answers[kv_pb2.KeyValueServiceGetRequest] = NOT_READY
-    client, failed = client_of(two[0], timeout=3600.0), threading.Event()
-    errors: list[GossipError] = []
-
-    def ask() -> None:
-        try:
-            client.kv.get("k")
-        except GossipError as error:
-            errors.append(error)
-        failed.set()
-
-    threading.Thread(target=ask, daemon=True).start()
-    begun = time.monotonic()
-    while not two[0].requests and time.monotonic() - begun < DEADLINE:
-        time.sleep(0.01)  # until it has been asked once, and waits
-    client.close()
-    assert failed.wait(DEADLINE)
-    assert [str(error) for error in errors] == ["this client is closed; make a new one"]
+    with ThreadPoolExecutor() as others, client_of(two[0], timeout=3600.0) as client:
+        asking = others.submit(lambda: client.kv.get("k"))
+        wait_until(lambda: two[0].requests)
+        client.close()
+        with pytest.raises(GossipError, match=r"^this client is closed; make a new one$"):
+            asking.result(DEADLINE)

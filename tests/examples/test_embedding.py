@@ -122,15 +122,12 @@ async def test_a_program_works_with_others_and_leaves_in_order(program: str, end
 
 
 @pytest.mark.parametrize("program", PROGRAMS)
-async def test_a_program_whose_port_is_taken_says_so(program: str) -> None:
-    ports = free_ports(3)
-    async with running("asyncio_program.py", *flags("a", ports[0], ports[1])) as first:
-        await first.until("clients may ask")
-        async with running(f"{program}.py", *flags("b", ports[0], ports[2])) as second:
-            assert await second.end() == 1
+async def test_a_program_whose_port_is_taken_says_so(program: str, node: Node) -> None:
+    async with running(f"{program}.py", *flags("b", node.peer_address, "127.0.0.1:0")) as second:
+        assert await second.end() == 1
     advice = "give another address, or stop what uses this one"
     said = [line for line in second.lines if line.startswith("peer_listen")]
-    assert said == [f"peer_listen: cannot listen on {ports[0]}: Address already in use; {advice}"]
+    assert said == [f"peer_listen: cannot listen on {node.peer_address}: Address already in use; {advice}"]
     assert not any("Traceback" in line for line in second.lines)
 
 
@@ -187,12 +184,10 @@ async def test_a_starlette_application_counts_and_knows_its_members() -> None:
 
 
 @pytest.mark.parametrize("app", APPS)
-async def test_an_application_whose_nodes_port_is_taken_says_so_and_ends(app: str) -> None:
-    http, peer, client, other = free_ports(4)
-    async with running("asyncio_program.py", *flags("a", peer, client)) as first:
-        await first.until("clients may ask")
-        async with running(*serve(app, http), **variables("b", peer, other)) as second:
-            assert await second.end() == 3
+async def test_an_application_whose_nodes_port_is_taken_says_so_and_ends(app: str, node: Node) -> None:
+    [http], peer = free_ports(1), node.peer_address
+    async with running(*serve(app, http), **variables("b", peer, "127.0.0.1:0")) as second:
+        assert await second.end() == 3
     assert any(f"peer_listen: cannot listen on {peer}: Address already in use" in line for line in second.lines)
 
 
@@ -478,21 +473,10 @@ def test_one_that_is_stopped_while_it_starts_says_so_and_ends(monkeypatch: pytes
 
 
 def test_waiting_calls_get_an_error_when_the_node_stops() -> None:
-    node = BlockingNode(CONFIG)
-    node.start()
-    told = threading.Event()
-    errors: list[Exception] = []
-    events = node.kv.watch()
-    next(events)
-
-    def wait() -> None:
-        try:
-            next(events)
-        except UnavailableError as error:
-            errors.append(error)
-        told.set()
-
-    threading.Thread(target=wait, daemon=True).start()
-    node.stop()
-    assert told.wait(DEADLINE)
-    assert len(errors) == 1
+    with ThreadPoolExecutor() as others, BlockingNode(CONFIG) as node:
+        events = node.kv.watch()
+        next(events)
+        waiting = others.submit(next, events)
+        node.stop()
+        with pytest.raises(UnavailableError):
+            waiting.result(DEADLINE)

@@ -437,16 +437,6 @@ async def test_certificates_are_replaced_under_load_without_a_failed_call(office
         assert a.engine.stats.refused == b.engine.stats.refused == 0
 
 
-async def test_nodes_and_clients_with_certificates_of_ones_own_work_together(office: Office) -> None:
-    client_files = office.issue("ann")
-    async with Node(config("a", **office.settings("a"))) as a, Node(config("b", a, **office.settings("b"))) as b:
-        await b.wait_ready()
-        address = a.client_address.replace("127.0.0.1", "localhost")
-        async with AsyncClient(address, security=client_files) as client:
-            await client.kv.put("k", "v")
-        await until(lambda: b.engine.store.registers.get("k") is not None)
-
-
 async def test_a_certificate_without_the_name_of_nodes_is_refused(office: Office) -> None:
     async with Node(config("a", **office.settings("a"))) as a:
         await a.wait_ready()

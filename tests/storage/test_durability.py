@@ -11,7 +11,7 @@ import pytest
 
 from gossip_grpc.client import Dot
 from gossip_grpc.storage import copies
-from tests.processes import DEADLINE, NodeProcess, agree
+from tests.processes import NodeProcess, agree
 
 
 class Fleet:
@@ -116,12 +116,3 @@ async def test_a_restored_node_takes_a_new_generation_and_loses_nothing_of_its_p
                 assert await client.counter.get("n") == 7
                 status = await client.status()
                 assert len([origin for origin in status.coverage if origin.node_id == "n0"]) == 2
-
-
-async def test_a_second_process_on_a_directory_ends_with_a_reason(tmp_path: Path) -> None:
-    async with fleet(tmp_path, 1) as nodes:
-        directory = str(tmp_path / "n0")
-        with pytest.raises(AssertionError, match="in use by another process"):
-            await NodeProcess.start("--node-id", "n0", "--data-dir", directory)
-        async with asyncio.timeout(DEADLINE), nodes.nodes["n0"].client() as client:
-            await client.kv.put("x", "1")

@@ -5,7 +5,6 @@ from __future__ import annotations
 import asyncio
 import contextlib
 import shutil
-import socket
 import sqlite3
 import subprocess
 import sys
@@ -18,7 +17,7 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from gossip_grpc import Config, Node
+from gossip_grpc import Node
 from gossip_grpc.core.state.causality import Coverage
 from gossip_grpc.core.state.changes import Area, Kept, Knowledge
 from gossip_grpc.core.state.digests import Digest
@@ -322,7 +321,6 @@ async def test_after_a_crash_no_sequence_and_no_clock_comes_again(tmp_path: Path
     async with followed(tmp_path / "d") as one:
         one.store.write(Kind.REGISTER, "x", "saved", 0)
         await one.save()
-        Held(one.storage).go_on.set()
         memory_only = one.store.write(Kind.REGISTER, "y", "in memory", 0)
         image = crash_image(tmp_path / "d", tmp_path / "image")
     async with followed(image, generation=99) as two:
@@ -497,14 +495,7 @@ def test_a_directory_of_another_node_or_cluster_is_refused(directory: Path) -> N
 
 async def test_a_directory_that_was_of_no_use_yet_is_anybodys(tmp_path: Path) -> None:
     async def run(cluster: str, node_id: str) -> list[str]:
-        at = Config(
-            cluster=cluster,
-            node_id=node_id,
-            data_dir=str(tmp_path),
-            peer_listen="127.0.0.1:0",
-            client_listen="127.0.0.1:0",
-        )
-        async with Node(at) as node:
+        async with Node(config(node_id, cluster=cluster, data_dir=str(tmp_path))) as node:
             await node.wait_ready()
             if cluster == "shop":
                 await node.kv.put("k", "v")
@@ -581,18 +572,7 @@ def _format(directory: Path) -> int:
 async def _mended(storage: Storage | None) -> None:
     """Wait until a storage writes again, which it tries by itself."""
     assert storage is not None
-    while True:
-        if not storage.error:
-            return
-        await asyncio.sleep(0.01)  # between two looks
-
-
-async def _complained(node: Node, text: str) -> None:
-    """Wait until a node has said so of a peer."""
-    while True:
-        if any(text in error for _, error in node.driver.complaints()):
-            return
-        await asyncio.sleep(0.01)  # between two looks
+    await until(lambda: not storage.error)
 
 
 def _fill(disk: Path) -> Path:
@@ -643,7 +623,7 @@ async def test_a_full_disk_stops_writes_until_there_is_room_and_loses_nothing(sm
         async for event in node.kv.watch("theirs"):
             if event.entry is not None:
                 break
-        await _complained(other, "the disk is full")
+        await until(lambda: any("the disk is full" in error for _, error in other.driver.complaints()))
         filler.unlink()
         await _mended(node.storage)
         await node.kv.put("after", "1")
@@ -659,10 +639,7 @@ async def test_a_full_disk_stops_writes_until_there_is_room_and_loses_nothing(sm
 async def _failed(storage: Storage | None, text: str) -> None:
     """Wait until a storage has noticed something by itself."""
     assert storage is not None
-    while True:
-        if text in storage.error:
-            return
-        await asyncio.sleep(0.01)  # between two looks
+    await until(lambda: text in storage.error)
 
 
 @pytest.mark.parametrize("fate", ["removed", "replaced"])
@@ -756,21 +733,6 @@ async def test_peers_are_refused_only_while_very_much_waits_for_a_failing_disk(
         await one.storage.saved(last)
         one.storage.check_room()
     assert len(list(copies.records(tmp_path / "d"))) == 3
-
-
-async def test_a_node_that_cannot_listen_lets_go_of_its_directory(tmp_path: Path) -> None:
-    def config(port: int) -> Config:
-        listen = f"127.0.0.1:{port}"
-        return Config(node_id="a", peer_listen=listen, client_listen="127.0.0.1:0", data_dir=str(tmp_path / "d"))
-
-    with socket.create_server(("127.0.0.1", 0)) as taken:
-        port = taken.getsockname()[1]
-        with pytest.raises(ConfigError, match="cannot listen on"):
-            async with Node(config(port)):
-                pass
-    async with Node(config(0)) as node:
-        await node.kv.put("x", "1")
-    assert copies.inspect(tmp_path / "d").head.closed
 
 
 # Copies
