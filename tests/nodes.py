@@ -42,10 +42,17 @@ async def cluster(count: int, **settings: Any) -> AsyncIterator[list[Node]]:
         yield nodes
 
 
-def silence(node: Node) -> None:
-    """Let a node begin no more rounds by itself, nor say that it lives."""
-    engine = node.engine
-    engine._next_round = engine.failure_detection._next_beat = float("inf")  # noqa: SLF001  no setting does this later on
+async def silence(*nodes: Node) -> None:
+    """Let nodes begin no more rounds by themselves, nor say that they live; waits for the rounds that have begun."""
+    engines = [node.engine for node in nodes]
+    for engine in engines:
+        engine._next_round = engine.failure_detection._next_beat = float("inf")  # noqa: SLF001  no setting does this later on
+    await until(lambda: not any(engine.rounds.underway for engine in engines))
+
+
+async def agree(*nodes: Node) -> None:
+    """Wait until nodes hold the same."""
+    await until(lambda: len({node.engine.digest_hash() for node in nodes}) == 1)
 
 
 def servicers(node: Node) -> Servicers:

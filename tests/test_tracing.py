@@ -19,7 +19,7 @@ from gossip_grpc.peers.stamps import Stamps
 from gossip_grpc.wire import links as wire
 from gossip_grpc.wire.links import Stamp
 from tests.conftest import IN_CI
-from tests.nodes import config, until
+from tests.nodes import agree, config, silence, until
 from tests.processes import DEADLINE, NodeProcess
 from tests.samples import A, register
 from tests.web.test_http import ask
@@ -28,8 +28,8 @@ GET, PUT = "gossip.v1.KeyValueService/Get", "gossip.v1.KeyValueService/Put"
 
 
 @pytest.fixture(scope="session")
-def recorded() -> Iterator[Any]:
-    """What OpenTelemetry's own exporter for tests has received. A process can set only one provider."""
+def exporter() -> Iterator[Any]:
+    """OpenTelemetry's own exporter for tests. A process can set only one provider."""
     if find_spec("opentelemetry.sdk") is None:
         assert not IN_CI, "opentelemetry-sdk is missing, and CI=true does not allow a test to be skipped"
         pytest.skip("opentelemetry-sdk is missing")
@@ -43,6 +43,26 @@ def recorded() -> Iterator[Any]:
     trace.set_tracer_provider(provider)
     yield exporter
     provider.shutdown()
+
+
+@pytest.fixture
+def recorded(exporter: Any) -> Any:
+    """The spans of this test, whichever tests its process has run before."""
+    exporter.clear()
+    return exporter
+
+
+async def only_links(*nodes: Node) -> None:
+    """Let writes travel on links alone. A round may overtake a link, and carries neither stamp nor span."""
+    await until(lambda: all(len(node.driver.protocol.links.open) == len(nodes) - 1 for node in nodes))
+    await agree(*nodes)
+    await silence(*nodes)
+
+
+async def put_traced(http_address: str, **more: str) -> None:
+    """Write over HTTP, as a part of a trace."""
+    headers = {"content-type": "application/json", "traceparent": f"00-{'a' * 32}-{'b' * 16}-01", **more}
+    await ask(http_address, f"/{PUT}", method="POST", body=b'{"key": "k", "value": {"text": "v"}}', headers=headers)
 
 
 def ways(spans: Any) -> dict[str, list[str]]:
@@ -66,7 +86,7 @@ async def test_a_trace_leads_from_the_client_over_the_links_to_all_nodes(recorde
         Node(config(node_id="b", tracing="on", http_listen="", join=(a.peer_address,))) as b,
         Node(config(node_id="c", tracing="on", http_listen="", join=(a.peer_address,))) as c,
     ):
-        await until(lambda: all(len(node.driver.protocol.links.open) == 2 for node in (a, b, c)))
+        await only_links(a, b, c)
         await a.kv.put("before", "no trace follows it")
         assert recorded.get_finished_spans() == ()
         async with AsyncClient(a.client_address, tracing=True) as client:
@@ -85,7 +105,8 @@ async def test_a_trace_leads_from_the_client_over_the_links_to_all_nodes(recorde
                 client.kv.put("k", "w")
 
         await asyncio.to_thread(block)
-        await until(lambda: sorted(ways(recorded.get_finished_spans())) == ["b", "c"])
+        await until(lambda: len(recorded.get_finished_spans()) == 4)
+        assert sorted(ways(recorded.get_finished_spans())) == ["b", "c"]
 
 
 async def test_spans_say_what_the_conventions_for_rpc_want(recorded: Any) -> None:
@@ -93,7 +114,6 @@ async def test_spans_say_what_the_conventions_for_rpc_want(recorded: Any) -> Non
     from opentelemetry.trace import StatusCode  # noqa: PLC0415
 
     known = {str(value) for module in (rpc_attributes, error_attributes) for value in vars(module).values()}
-    recorded.clear()
     async with Node(config(tracing="on", http_listen="")) as a:
         async with AsyncClient(a.client_address, tracing=True) as client:
             with pytest.raises(KeyNotFoundError):
@@ -116,12 +136,8 @@ async def test_what_a_tracing_system_adds_to_a_span_goes_with_the_write_to_all_n
         Node(config(tracing="on")) as a,
         Node(config(node_id="b", tracing="on", http_listen="", join=(a.peer_address,))) as b,
     ):
-        await until(lambda: len(a.driver.protocol.links.open) == len(b.driver.protocol.links.open) == 1)
-        recorded.clear()
-        headers = {"content-type": "application/json", "traceparent": f"00-{'a' * 32}-{'b' * 16}-01"}
-        headers["tracestate"] = "vendor=x,other=y"
-        body = b'{"key": "k", "value": {"text": "v"}}'
-        await ask(a.http_address, f"/{PUT}", method="POST", body=body, headers=headers)
+        await only_links(a, b)
+        await put_traced(a.http_address, tracestate="vendor=x,other=y")
         await until(lambda: len(recorded.get_finished_spans()) == 2)
         states = [span.context.trace_state.to_header() for span in recorded.get_finished_spans()]
         assert states == ["vendor=x,other=y"] * 2
@@ -148,9 +164,7 @@ async def test_a_node_of_its_own_sends_its_spans_to_a_collector() -> None:
     env = {"GOSSIP_TRACING": "on", "OTEL_EXPORTER_OTLP_ENDPOINT": f"http://127.0.0.1:{port}"}
     node = await NodeProcess.start("--node-id", "a", "--http-listen", "127.0.0.1:0", env=env)
     try:
-        address = (await node.logged("node started"))["http_address"]
-        headers = {"content-type": "application/json", "traceparent": f"00-{'a' * 32}-{'b' * 16}-01"}
-        await ask(address, f"/{PUT}", method="POST", body=b'{"key": "k", "value": {"text": "v"}}', headers=headers)
+        await put_traced((await node.logged("node started"))["http_address"])
         node.terminate()
         async with asyncio.timeout(DEADLINE):
             [resource] = (await taken.get()).resource_spans
@@ -189,9 +203,7 @@ async def test_the_variables_of_opentelemetry_win_over_what_a_node_would_say() -
     }
     node = await NodeProcess.start("--node-id", "a", "--http-listen", "127.0.0.1:0", env=env)
     try:
-        address = (await node.logged("node started"))["http_address"]
-        headers = {"content-type": "application/json", "traceparent": f"00-{'a' * 32}-{'b' * 16}-01"}
-        await ask(address, f"/{PUT}", method="POST", body=b'{"key": "k", "value": {"text": "v"}}', headers=headers)
+        await put_traced((await node.logged("node started"))["http_address"])
         node.terminate()
         async with asyncio.timeout(DEADLINE):
             [resource] = otlp.ExportTraceServiceRequest.FromString(await taken.get()).resource_spans
@@ -232,7 +244,7 @@ def test_a_node_that_has_a_write_already_measures_nothing() -> None:
 
 async def test_the_time_that_a_write_takes_is_measured_by_the_writers_zone() -> None:
     async with Node(config(zone="east")) as a, Node(config(node_id="b", join=(a.peer_address,))) as b:
-        await until(lambda: len(a.driver.protocol.links.open) == len(b.driver.protocol.links.open) == 1)
+        await only_links(a, b)
         await a.kv.put("k", "v")
         await until(lambda: b.engine.store.registers.get("k") is not None)
         text = (await ask(b.http_address, "/metrics")).text

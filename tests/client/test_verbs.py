@@ -24,7 +24,7 @@ from gossip_grpc.client import MemberEvent, MemberEventKind, MemberStatus
 from gossip_grpc.client.members import Departures
 from gossip_grpc.client.mirrors import Mirror
 from gossip_grpc.ring import Ring
-from tests.nodes import allow_connections, cluster, config, until
+from tests.nodes import agree, allow_connections, cluster, config, until
 from tests.ports import closed_port
 from tests.processes import DEADLINE
 
@@ -125,7 +125,7 @@ JOBS = [f"job {number}" for number in range(20)]
 async def test_each_job_is_the_turn_of_its_first_owner_among_the_living() -> None:
     async with cluster(3) as nodes:
         while nodes:
-            await until(lambda: len({one.engine.digest_hash() for one in nodes}) == 1)
+            await agree(*nodes)
             ring = Ring(await nodes[0].members(), grace=0)
             for job in JOBS:
                 assert [one.config.node_id for one in nodes if await one.has_turn(job)] == [ring.owners(job)[0].node_id]

@@ -113,9 +113,10 @@ async def test_renewing_an_instance_writes_nothing_and_wakes_nobody() -> None:
 
 async def test_an_instance_is_gone_once_its_time_to_live_is_over() -> None:
     async with pair() as (a, b):
-        await a.renew("web", 8080, ttl=1)
+        await a.renew("web", 8080, ttl=3600)
         await a.renew("web", 8081, ttl=3600)
         await seen(b, "web", at(8080, 8081))
+        await a.renew("web", 8080, ttl=1)  # only now, for a second may be over before b has seen it
         await seen(b, "web", at(8081))
         assert await a.deregister("web", 8081)
         assert not await a.deregister("web", 8081)

@@ -385,9 +385,7 @@ async def test_each_event_is_told_once_to_each_subscriber_of_all_nodes(
         monkeypatch.setattr(Membership, "neighbours", lambda _: ())
     async with cluster(3, gossip_interval=0.05) as found, AsyncExitStack() as stack:
         if how == "rumor":
-            for node in found:
-                silence(node)
-            await until(lambda: not any(node.engine.rounds.underway for node in found))
+            await silence(*found)
         clients = [await stack.enter_async_context(AsyncClient(node.client_address)) for node in found]
         streams = []
         for client in clients:

@@ -2,9 +2,7 @@
 
 from __future__ import annotations
 
-import asyncio
-from collections.abc import AsyncIterator
-from contextlib import aclosing, asynccontextmanager
+from contextlib import aclosing
 from pathlib import Path
 from typing import Any
 
@@ -16,6 +14,7 @@ from gossip_grpc.config import Config
 from gossip_grpc.gen.gossip.v1 import common_pb2, counter_pb2, counter_pb2_grpc, event_pb2, event_pb2_grpc
 from gossip_grpc.node import Node
 from tests import nodes
+from tests.nodes import agree, until
 from tests.processes import DEADLINE
 
 
@@ -23,15 +22,9 @@ def config(node_id: str, *seeds: Node, **more: Any) -> Config:
     return nodes.config(node_id, *seeds, gossip_interval=0.05, **more)
 
 
-@asynccontextmanager
-async def channel(node: Node) -> AsyncIterator[grpc.aio.Channel]:
-    async with grpc.aio.insecure_channel(node.client_address) as channel:
-        yield channel
-
-
 async def add(node: Node, amount: int = 5, request_id: str = "r") -> counter_pb2.CounterServiceAddResponse:
     request = counter_pb2.CounterServiceAddRequest(key="n", amount=amount, request_id=request_id)
-    async with channel(node) as to:
+    async with grpc.aio.insecure_channel(node.client_address) as to:
         stub: Any = counter_pb2_grpc.CounterServiceStub(to)
         response: counter_pb2.CounterServiceAddResponse = await stub.Add(request, timeout=DEADLINE)
         return response
@@ -39,7 +32,7 @@ async def add(node: Node, amount: int = 5, request_id: str = "r") -> counter_pb2
 
 async def value(node: Node, session: common_pb2.Session | None = None) -> int:
     request = counter_pb2.CounterServiceGetRequest(key="n", session=session)
-    async with channel(node) as to:
+    async with grpc.aio.insecure_channel(node.client_address) as to:
         stub: Any = counter_pb2_grpc.CounterServiceStub(to)
         return int((await stub.Get(request, timeout=DEADLINE)).counter.value)
 
@@ -47,16 +40,10 @@ async def value(node: Node, session: common_pb2.Session | None = None) -> int:
 async def publish(node: Node, request_id: str, text: str = "hello") -> event_pb2.EventServicePublishResponse:
     payload = common_pb2.Value(text=text)
     request = event_pb2.EventServicePublishRequest(topic="t", payload=payload, request_id=request_id)
-    async with channel(node) as to:
+    async with grpc.aio.insecure_channel(node.client_address) as to:
         stub: Any = event_pb2_grpc.EventServiceStub(to)
         response: event_pb2.EventServicePublishResponse = await stub.Publish(request, timeout=DEADLINE)
         return response
-
-
-async def agree(*nodes: Node) -> None:
-    async with asyncio.timeout(DEADLINE):
-        while len({node.engine.digest_hash() for node in nodes}) > 1:
-            await nodes[0].driver.progress(1)
 
 
 async def test_an_addition_that_is_asked_for_again_counts_once_here_and_elsewhere() -> None:
@@ -82,9 +69,7 @@ async def test_what_two_nodes_counted_before_they_met_counts_once_at_all_of_them
         await add(second, 2, request_id="")
         async with Node(config("c", first, second)) as third:
             await third.wait_ready()
-            async with asyncio.timeout(DEADLINE):
-                while len(third.engine.store.members()) < 3:
-                    await third.driver.progress(1)
+            await until(lambda: len(third.engine.store.members()) == 3)
             await agree(first, second, third)
             assert [await value(node) for node in (first, second, third)] == [7, 7, 7]
             assert [(await add(node)).repeated_request for node in (first, second, third)] == [True] * 3

@@ -29,7 +29,7 @@ from gossip_grpc.node import Node
 from gossip_grpc.server import running_node
 from gossip_grpc.session_tokens import EXACT
 from tests import nodes
-from tests.nodes import silence, until
+from tests.nodes import agree, silence, until
 from tests.processes import DEADLINE
 from tests.samples import C, D, accusation
 
@@ -55,10 +55,8 @@ class Cluster:
 async def cluster(count: int = 2) -> AsyncIterator[Cluster]:
     """Nodes that know each other, and a client of each."""
     async with nodes.cluster(count, gossip_interval=0.05) as running, AsyncExitStack() as stack:
-        await until(lambda: len({node.engine.digest_hash() for node in running}) == 1)
-        for node in running:
-            silence(node)
-        await until(lambda: not any(node.engine.rounds.underway for node in running))
+        await agree(*running)
+        await silence(*running)
         clients = [await stack.enter_async_context(AsyncClient(node.client_address)) for node in running]
         yield Cluster(running, clients)
 

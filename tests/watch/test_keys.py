@@ -612,7 +612,7 @@ async def test_changes_of_other_keys_are_nothing_that_a_watcher_falls_behind_wit
     async with aclosing(watched.kv("a")) as stream:
         await take(stream, 1)
         waiting = asyncio.ensure_future(anext(stream))
-        await asyncio.sleep(0.01)  # until it waits, which nothing tells
+        await until(lambda: len(watched.changes.log.waits))
         for number in range(50):
             watched.put("b", str(number))
             watched.changes.refresh()
