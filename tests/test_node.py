@@ -122,10 +122,8 @@ async def test_leave_by_the_api_stops_the_process() -> None:
 async def test_nothing_is_logged_per_round_at_info() -> None:
     async with cluster(2, "--gossip-interval", "0.02") as nodes:
         before = len(nodes[0].log)
-        async with nodes[0].client() as client, asyncio.timeout(DEADLINE):
-            start = (await client.status()).gossip.rounds
-            while (await client.status()).gossip.rounds < start + 20:
-                pass
+        start = (await status_once(nodes[0], lambda _: True)).gossip.rounds
+        await status_once(nodes[0], lambda status: status.gossip.rounds >= start + 20)
         # Who has just joined may still be told.
         assert [line for line in nodes[0].log[before:] if line["event"] != "member joined"] == []
 

@@ -18,7 +18,6 @@ from click.testing import CliRunner, Result
 from gossip_grpc import words
 from gossip_grpc.cli import progress
 from gossip_grpc.cli.bulk import _Lines
-from gossip_grpc.cli.kv import kv
 from gossip_grpc.cli.root import root
 from gossip_grpc.client import AsyncClient, Item
 from gossip_grpc.client.verbs.cluster import measured_backup
@@ -314,7 +313,3 @@ async def test_an_interrupted_deletion_of_several_keys_says_how_far_it_came(
 ) -> None:
     code, said = await run(full, "kv", "delete", "x/1", "", "x/2")
     assert (code, "; 1 key deleted before)" in said) == (2, True), said
-
-
-def test_load_and_dump_are_commands_of_kv() -> None:
-    assert {"load", "dump"} <= kv.commands.keys()

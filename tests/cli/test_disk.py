@@ -16,44 +16,39 @@ from unittest.mock import ANY
 import pytest
 from click.testing import CliRunner, Result
 
+from gossip_grpc import Node
 from gossip_grpc.cli.root import root
-from tests.processes import NodeProcess
+from tests.nodes import config
+from tests.processes import DEADLINE
 
 Run = Callable[..., Awaitable[Result]]
 
 
 @pytest.fixture
-async def disk(tmp_path: Path) -> AsyncIterator[NodeProcess]:
+async def disk(tmp_path: Path) -> AsyncIterator[Node]:
     """A node with a data directory, `data`, and some content."""
-    node = await NodeProcess.start("--node-id", "a", "--data-dir", str(tmp_path / "data"))
-    try:
-        async with node.client() as client:
-            await client.kv.put("greeting", "hello")
-            await client.kv.put("logo", b"\x00\xff")
-            await client.kv.put("gone", "1")
-            await client.kv.delete("gone")
-            await client.counter.add("hits", 5)
-            await client.set.add("fruit", "apple")
+    async with Node(config(data_dir=str(tmp_path / "data"))) as node:
+        await node.kv.put("greeting", "hello")
+        await node.kv.put("logo", b"\x00\xff")
+        await node.kv.put("gone", "1")
+        await node.kv.delete("gone")
+        await node.counter.add("hits", 5)
+        await node.set.add("fruit", "apple")
         yield node
-    finally:
-        await node.close()
 
 
 @pytest.fixture
-async def memory() -> AsyncIterator[NodeProcess]:
+async def memory() -> AsyncIterator[Node]:
     """A node without a data directory."""
-    node = await NodeProcess.start("--node-id", "m")
-    try:
+    async with Node(config("m")) as node:
         yield node
-    finally:
-        await node.close()
 
 
 @pytest.fixture
 def run(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Run:
     monkeypatch.chdir(tmp_path)
 
-    async def run(*args: str, at: NodeProcess | None = None, code: int = 0) -> Result:
+    async def run(*args: str, at: Node | None = None, code: int = 0) -> Result:
         env = {"GOSSIP_ADDRESS": at.client_address if at else None}
         result = await asyncio.to_thread(CliRunner().invoke, root, args, env=env)
         assert result.exit_code == code, result.output
@@ -67,7 +62,7 @@ def _names(directory: Path) -> set[str]:
 
 
 async def test_restore_takes_a_tilde_for_the_home_directory_as_a_node_does(
-    run: Run, disk: NodeProcess, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+    run: Run, disk: Node, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setenv("HOME", str(tmp_path / "home"))
     await run("backup", "b", at=disk)
@@ -76,7 +71,7 @@ async def test_restore_takes_a_tilde_for_the_home_directory_as_a_node_does(
     assert "no home directory" in (await run("restore", "b", "--data-dir=~nobody-of-that-name/x", code=2)).output
 
 
-async def test_a_backup_is_restored_and_a_node_starts_on_it(disk: NodeProcess, run: Run, tmp_path: Path) -> None:
+async def test_a_backup_is_restored_and_a_node_starts_on_it(disk: Node, run: Run, tmp_path: Path) -> None:
     assert "bytes written to b.db" in (await run("backup", "b.db", at=disk)).output
     await run("backup", "b.db", at=disk, code=2)
     written = json.loads((await run("backup", "b.db", "--force", "--output", "json", at=disk)).output)
@@ -89,21 +84,16 @@ async def test_a_backup_is_restored_and_a_node_starts_on_it(disk: NodeProcess, r
         "--node-id is 'no name'"
         in (await run("restore", "b.db", "--data-dir", "x", "--node-id", "no name", code=2)).output
     )
-    node = await NodeProcess.start("--node-id", "c", "--data-dir", "new")
-    try:
-        await node.logged("ready")
-        async with node.client() as client:
-            assert (await client.kv.get("greeting")).value == "hello"
-            assert await client.counter.get("hits") == 5
-    finally:
-        await node.close()
+    async with Node(config("c", data_dir="new")) as node, asyncio.timeout(DEADLINE):
+        await node.wait_ready()
+        assert (await node.kv.get("greeting")).value == "hello"
+        assert await node.counter.get("hits") == 5
 
 
 async def test_another_cluster_begins_with_the_data_of_a_backup_and_without_its_members(
-    disk: NodeProcess, run: Run, tmp_path: Path
+    disk: Node, run: Run, tmp_path: Path
 ) -> None:
-    async with disk.client() as client:
-        await client.kv.put("bound", "to a", node_bound=True)
+    await disk.kv.put("bound", "to a", node_bound=True)
     await run("backup", "b.db", at=disk)
     assert (
         "--cluster is 'no name'"
@@ -111,30 +101,24 @@ async def test_another_cluster_begins_with_the_data_of_a_backup_and_without_its_
     )
     restored = await run("restore", "b.db", "--data-dir", "new", "--node-id", "s", "--cluster", "staging")
     assert restored.output == "new is ready for node s of cluster staging\n"
-    node = await NodeProcess.start("--node-id", "s", "--cluster", "staging", "--data-dir", "new")
-    try:
-        async with node.client() as client:
-            assert [member.node_id for member in await client.members()] == ["s"]
-            assert {entry.key async for entry in client.kv.list()} == {"greeting", "logo"}
-            assert await client.counter.add("hits", 1) == 6
-    finally:
-        await node.close()
+    async with Node(config("s", cluster="staging", data_dir="new")) as node:
+        assert [member.node_id for member in await node.members()] == ["s"]
+        assert {entry.key async for entry in node.kv.list()} == {"greeting", "logo"}
+        assert await node.counter.add("hits", 1) == 6
 
 
-async def test_a_node_without_a_disk_can_be_backed_up_too(memory: NodeProcess, run: Run) -> None:
-    async with memory.client() as client:
-        await client.kv.put("x", "1")
-        await client.kv.put("y", "2", durability="memory")
+async def test_a_node_without_a_disk_can_be_backed_up_too(memory: Node, run: Run) -> None:
+    await memory.kv.put("x", "1")
+    await memory.kv.put("y", "2", durability="memory")
     await run("backup", "b.db", at=memory)
     found = json.loads((await run("inspect", "b.db", "--output", "json")).output)
     assert found["node_id"] == "m"
     assert found["records"]["register"] == 2
     await run("restore", "b.db", "--data-dir", "new", "--output", "json")
-    async with memory.client() as client:
-        await client.kv.put("z", "3")  # no journal is left behind
+    await memory.kv.put("z", "3")  # no journal is left behind
 
 
-async def test_a_minus_is_standard_output(disk: NodeProcess, tmp_path: Path) -> None:
+async def test_a_minus_is_standard_output(disk: Node, tmp_path: Path) -> None:
     async def printed(command: str) -> bytes:
         process = await asyncio.create_subprocess_exec(
             sys.executable, "-m", "gossip_grpc", command, "-", "--address", disk.client_address,
@@ -155,13 +139,13 @@ async def test_a_backup_of_nobody_leaves_no_file(run: Run, tmp_path: Path) -> No
     assert _names(tmp_path) == set()
 
 
-async def test_a_backup_that_cannot_be_written_says_so_and_why(memory: NodeProcess, run: Run, tmp_path: Path) -> None:
+async def test_a_backup_that_cannot_be_written_says_so_and_why(memory: Node, run: Run, tmp_path: Path) -> None:
     missing = tmp_path / "nowhere" / "b.db"
     failed = await run("backup", str(missing), "--address", memory.client_address, code=4)
     assert failed.output == f"Error: {missing} cannot be written: no such file or directory\n"
 
 
-async def test_inspect_tells_what_is_inside(disk: NodeProcess, run: Run) -> None:
+async def test_inspect_tells_what_is_inside(disk: Node, run: Run) -> None:
     shown = [line.split(maxsplit=1) for line in (await run("inspect", "data")).output.splitlines()]
     assert ["node", ANY] in shown
     assert ["state", "running, or was killed"] in shown
@@ -178,13 +162,12 @@ async def test_inspect_tells_what_is_inside(disk: NodeProcess, run: Run) -> None
     table = (await run("inspect", "data", "--prefix", "lo")).output
     assert "base64:AP8=" in table
     assert "greeting" not in table
-    disk.terminate()
-    await disk.wait()
+    await disk.stop()
     assert "stopped in order" in (await run("inspect", "data")).output
     assert "no database" in (await run("inspect", "nowhere", code=2)).output
 
 
-async def test_status_tells_of_the_disk(disk: NodeProcess, memory: NodeProcess, run: Run) -> None:
+async def test_status_tells_of_the_disk(disk: Node, memory: Node, run: Run) -> None:
     assert "bytes on disk" in (await run("status", at=disk)).output
     assert "memory only" in (await run("status", at=memory)).output
     found = json.loads((await run("status", "--output", "json", at=disk)).output)["storage"]
@@ -206,7 +189,7 @@ async def test_status_tells_of_the_disk(disk: NodeProcess, memory: NodeProcess, 
     ids=" ".join,
 )
 async def test_every_write_may_ask_for_disk_and_is_refused_without(
-    command: tuple[str, ...], disk: NodeProcess, memory: NodeProcess, run: Run
+    command: tuple[str, ...], disk: Node, memory: Node, run: Run
 ) -> None:
     await run(*command, "--durability", "disk", at=disk)
     await run(*command, "--durability", "memory", at=disk)

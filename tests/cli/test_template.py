@@ -7,7 +7,6 @@ import errno
 import os
 import subprocess
 import sys
-import time
 from collections.abc import AsyncIterator, Callable
 from contextlib import asynccontextmanager
 from pathlib import Path
@@ -18,7 +17,7 @@ import pytest
 from gossip_grpc import Node
 from gossip_grpc.cli import template
 from gossip_grpc.cli.template import File, TemplateError
-from tests.nodes import until
+from tests.nodes import until, wait_until
 from tests.processes import DEADLINE
 
 WEB = "{% for one in service('web') %}server {{ one }};\n{% endfor %}"
@@ -171,10 +170,7 @@ def test_a_command_that_hangs_is_ended_with_all_that_it_has_started(
         file.write("text")
     assert content(tmp_path / "out") == ("" if is_check else "text")
     status = Path("/proc", content(started).strip(), "status")
-    end = time.monotonic() + DEADLINE
-    while "State:\tZ" not in (content(status) or "State:\tZ"):
-        assert time.monotonic() < end
-        time.sleep(0.01)
+    wait_until(lambda: "State:\tZ" in (content(status) or "State:\tZ"))
 
 
 async def test_a_command_that_fails_is_told_once_and_run_until_it_succeeds(node: Node, tmp_path: Path) -> None:

@@ -502,8 +502,11 @@ async def test_no_stream_carries_more_than_a_proxy_lets_through_and_each_call_is
 
 async def test_a_call_in_a_stream_has_its_deadline_and_the_node_hears_of_it(kind: Any) -> None:
     async with fake_node(does_nothing) as node, Callers(kind, node.address) as callers:
-        with pytest.raises(DeadlineError) as caught:
-            await callers.open_stream(node, timeout=0.3)
+        while True:
+            with pytest.raises(DeadlineError) as caught:
+                await callers.open_stream(node, timeout=0.3)
+            if node.streamed:  # on a busy machine the time may be up before there is a stream
+                break
         assert caught.value.may_have_taken_effect
         async with asyncio.timeout(DEADLINE):
             await node.cancelled.wait()

@@ -23,7 +23,7 @@ from gossip_grpc.security.cluster_key import new_key
 from tests.conftest import IN_CI
 from tests.nodes import config, until
 from tests.processes import DEADLINE
-from tests.web.test_http import Answer, ask, ask_strictly
+from tests.web.test_http import Answer, ask, ask_strictly, connect
 
 KV = "/gossip.v1.KeyValueService"
 CLIENT = Path(__file__).parent / "connect"
@@ -97,8 +97,7 @@ async def test_a_watch_ends_with_a_reason_when_the_node_stops() -> None:
 
 
 async def test_a_watcher_that_hangs_up_frees_its_place(node: Node) -> None:
-    host, _, port = node.http_address.rpartition(":")
-    reader, writer = await asyncio.open_connection(host, int(port))
+    reader, writer = await connect(node.http_address)
     head = f"POST {KV}/Watch HTTP/1.1\r\nhost: {node.http_address}\r\ncontent-type: application/json\r\n"
     writer.write(f"{head}content-length: 2\r\n\r\n{{}}".encode())
     await reader.readuntil(b"CURRENT")

@@ -61,12 +61,18 @@ class Strict(NamedTuple):
     is_last: bool
 
 
+async def connect(address: str) -> tuple[asyncio.StreamReader, asyncio.StreamWriter]:
+    """A connection for bytes that no client would send."""
+    host, _, port = address.rpartition(":")
+    return await asyncio.open_connection(host, int(port))
+
+
 async def ask_strictly(address: str, target: str, method: str = "GET", body: bytes = b"", **headers: str) -> Strict:
     """Make one request as h11 does."""
     client = h11.Connection(h11.CLIENT)
     given = {"host": address, **{name.replace("_", "-"): value for name, value in headers.items()}}
     request = client.send(h11.Request(method=method, target=target, headers=list(given.items())))
-    reader, writer = await asyncio.open_connection(*address.rsplit(":", 1))
+    reader, writer = await connect(address)
     writer.write((request or b"") + body)
     raw, found, response = b"", b"", None
     try:
@@ -176,16 +182,14 @@ async def test_a_taken_port_is_named(node: Node) -> None:
 
 
 async def test_what_is_no_http_is_told_so_and_cut_off(node: Node) -> None:
-    host, _, port = node.http_address.rpartition(":")
-    reader, writer = await asyncio.open_connection(host, int(port))
+    reader, writer = await connect(node.http_address)
     writer.write(b"\x16\x03\x01 hello\r\n\r\n")
     assert (await reader.read()).startswith(b"HTTP/1.1 400 Bad Request\r\n")
     writer.close()
 
 
 async def test_one_connection_takes_several_requests_also_at_once(node: Node) -> None:
-    host, _, port = node.http_address.rpartition(":")
-    reader, writer = await asyncio.open_connection(host, int(port))
+    reader, writer = await connect(node.http_address)
     request = b"GET /livez HTTP/1.1\r\nhost: a\r\n\r\n"
     writer.write(request * 2)
     for _ in range(2):
@@ -198,8 +202,7 @@ async def test_one_connection_takes_several_requests_also_at_once(node: Node) ->
 async def test_a_client_that_never_finishes_its_request_is_disconnected(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(web_http, "HEAD_SECONDS", 0.05)
     async with Node(config()) as node:
-        host, _, port = node.http_address.rpartition(":")
-        reader, writer = await asyncio.open_connection(host, int(port))
+        reader, writer = await connect(node.http_address)
         writer.write(b"GET /livez HTTP/1.1\r\n")
         async with asyncio.timeout(DEADLINE):
             assert await reader.read() == b""
@@ -212,28 +215,26 @@ async def test_slow_clients_make_room_for_others_but_not_those_that_are_being_an
     monkeypatch.setattr(web_http, "MAX_CONNECTIONS", 2)
     watch = b"POST /gossip.v1.KeyValueService/Watch HTTP/1.1\r\nHost: x\r\nContent-Type: application/json\r\n"
     async with Node(config()) as node:
-        host, _, port = node.http_address.rpartition(":")
-        watching, watcher = await asyncio.open_connection(host, int(port))
+        watching, watcher = await connect(node.http_address)
         watcher.write(watch + b"Content-Length: 2\r\n\r\n{}")
         assert await watching.readuntil(b"CURRENT")
-        slow, writer = await asyncio.open_connection(host, int(port))
+        slow, writer = await connect(node.http_address)
         writer.write(b"GET /livez HTTP/1.1\r\nHos")
         assert (await ask(node.http_address, "/livez")).status == 200
         assert await slow.read() == b""
         await node.kv.put("k", "v")
         assert await watching.readuntil(b'"k"')
-        second, second_watcher = await asyncio.open_connection(host, int(port))
+        second, second_watcher = await connect(node.http_address)
         second_watcher.write(watch + b"Content-Length: 2\r\n\r\n{}")
         assert await second.readuntil(b"CURRENT")
-        refused, third = await asyncio.open_connection(host, int(port))
+        refused, third = await connect(node.http_address)
         assert await refused.read() == b""
         for one in (watcher, writer, second_watcher, third):
             one.close()
 
 
 async def test_a_head_without_end_is_refused(node: Node) -> None:
-    host, _, port = node.http_address.rpartition(":")
-    reader, writer = await asyncio.open_connection(host, int(port))
+    reader, writer = await connect(node.http_address)
     writer.write(b"GET /livez HTTP/1.1\r\nx: " + b"y" * 2 * web_http.MAX_HEAD_BYTES)
     assert (await reader.readline()).startswith(b"HTTP/1.1 431 ")
     writer.close()

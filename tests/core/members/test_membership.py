@@ -50,25 +50,22 @@ def test_peers_are_the_other_members_that_have_not_left_in_order() -> None:
 # Where a node is reached
 
 
-def test_a_member_is_reached_where_its_record_says() -> None:
-    membership = make(member(B, address="new:1"))
-    membership.heard(B, "old:1")
+@pytest.mark.parametrize(
+    ("records", "heard"),
+    [
+        pytest.param([member(B, address="new:1")], [(B, "old:1")], id="where its record says"),
+        pytest.param([], [(B, "new:1")], id="where it said, before its record arrives"),
+        pytest.param([member(B, address="old:1", zone="z")], [(B2, "new:1")], id="where a newer life said"),
+        pytest.param([], [(B2, "new:1"), (B, "old:1")], id="not where an older life said"),
+    ],
+)
+def test_a_peer_is_reached(records: list[Record], heard: list[tuple[Origin, str]]) -> None:
+    membership = make(*records)
+    for origin, address in heard:
+        membership.heard(origin, address)
+    assert membership.peers() == ("b",)
     assert membership.address("b") == "new:1"
     assert membership.peer("b") == Peer("new:1", "b")
-
-
-def test_a_node_that_spoke_to_us_is_a_peer_before_its_record_arrives() -> None:
-    membership = make()
-    membership.heard(B, "b:7")
-    assert membership.peers() == ("b",)
-    assert membership.peer("b") == Peer("b:7", "b")
-
-
-def test_a_newer_life_that_spoke_to_us_is_reached_where_it_said() -> None:
-    membership = make(member(B, address="old:1", zone="z"))
-    membership.heard(B2, "new:1")
-    assert membership.address("b") == "new:1"
-    assert membership.peers() == ("b",)
 
 
 def test_a_newer_life_of_a_member_that_left_is_a_peer_again() -> None:
@@ -78,13 +75,6 @@ def test_a_newer_life_of_a_member_that_left_is_a_peer_again() -> None:
     assert membership.peers() == (), "its farewell calls do not bring it back"
     membership.heard(B2, "b:1")
     assert membership.peers() == ("b",)
-
-
-def test_an_older_life_cannot_speak_for_a_newer_one() -> None:
-    membership = make()
-    membership.heard(B2, "new:1")
-    membership.heard(B, "old:1")
-    assert membership.address("b") == "new:1"
 
 
 def test_nobody_knows_where_a_stranger_is() -> None:
@@ -106,12 +96,7 @@ def test_strangers_cannot_fill_our_memory(monkeypatch: pytest.MonkeyPatch) -> No
     membership = make(member(B))
     for number in range(10):
         membership.heard(Origin(f"s{number}", 1), "s:1")
-    assert membership.peers() == (
-        "b",
-        "s0",
-        "s1",
-        "s2",
-    )
+    assert membership.peers() == ("b", "s0", "s1", "s2")
     membership.heard(Origin("s1", 2), "moved:1")
     assert membership.address("s1") == "moved:1", "those known are still heard"
     membership.failed(Peer("b:1", "b"))
@@ -131,10 +116,7 @@ def test_one_lost_call_is_forgiven_two_in_a_row_are_not() -> None:
     assert not membership.reachable("b")
     assert membership.reachable_peers() == ("c",)
     assert membership.unreachable_peers() == ["b"]
-    assert membership.peers() == (
-        "b",
-        "c",
-    )
+    assert membership.peers() == ("b", "c")
 
 
 @pytest.mark.parametrize("records", [[member(B)], []], ids=["a member", "a node without a record"])
@@ -200,12 +182,6 @@ def test_seeds_are_unreached_until_a_peer_worth_calling_has_their_address() -> N
     assert membership.unreached_seeds() == ["b:1"]
 
 
-def test_our_own_address_is_no_seed() -> None:
-    membership = make()
-    membership.set_seeds(["a:1", "b:1"])
-    assert membership.unreached_seeds() == ["b:1"]
-
-
 def test_a_name_that_led_back_to_us_is_no_seed_until_the_next_look() -> None:
     membership = make()
     membership.set_seeds(["alias:1", "b:1"])
@@ -222,10 +198,10 @@ def test_another_life_under_our_name_is_not_us() -> None:
     assert membership.unreached_seeds() == ["alias:1"]
 
 
-def test_seeds_are_replaced_as_names_resolve_anew() -> None:
+def test_seeds_are_replaced_as_names_resolve_anew_and_our_own_address_is_none() -> None:
     membership = make()
     membership.set_seeds(["old:1"])
-    membership.set_seeds(["new:1"])
+    membership.set_seeds(["a:1", "new:1"])
     assert membership.unreached_seeds() == ["new:1"]
 
 
@@ -495,17 +471,10 @@ def test_every_change_has_its_cause() -> None:
 def test_the_dead_and_the_gone_are_no_peers_and_only_the_dead_are_tried_again() -> None:
     membership = judged(member(C, 3, left=True, incarnation=2))
     learn(membership, accusation(B, D), accusation(B, E))
-    assert membership.peers() == (
-        "d",
-        "e",
-    )
+    assert membership.peers() == ("d", "e")
     assert membership.unreachable_peers() == ["b"]
     membership.heard(B2, "new:1")
-    assert membership.peers() == (
-        "b",
-        "d",
-        "e",
-    ), "a newer life is another matter"
+    assert membership.peers() == ("b", "d", "e"), "a newer life is another matter"
 
 
 def test_the_suspect_stay_monitored_and_the_dead_do_not() -> None:
