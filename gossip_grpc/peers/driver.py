@@ -31,15 +31,12 @@ from gossip_grpc.errors import ProtocolError, Reason
 from gossip_grpc.logs import Repeats, get_logger
 from gossip_grpc.peers.channels import PROBE, PUSH, Channels
 from gossip_grpc.peers.links import Close, Dial, Refused, Write
-from gossip_grpc.peers.protocol import FOREIGN, Exchange, Output, PeerProtocol, Probe
+from gossip_grpc.peers.protocol import CALL_TIMEOUT, FOREIGN, Exchange, Output, PeerProtocol, Probe
 from gossip_grpc.peers.routes import look_up, speaks_tls
 from gossip_grpc.peers.stamps import Spans, Stamps
 from gossip_grpc.peers.streams import Streams
 from gossip_grpc.security import Watched, tls
 from gossip_grpc.storage.writer import Storage
-
-CALL_TIMEOUT = 5.0
-"""Seconds that a peer may take to answer, and that may pass between two parts of a long answer."""
 
 SEED_INTERVAL = 5.0
 """Seconds between two looks for the addresses of a seed."""

@@ -51,8 +51,17 @@ from gossip_grpc.wire.records import encode_records, layers
 FOREIGN = (Reason.FOREIGN_CLUSTER, Reason.INCOMPATIBLE_PROTOCOL)
 """Refusals by somebody who is no peer of ours: the peer meant did not answer."""
 
+CALL_TIMEOUT = 5.0
+"""Seconds that a peer may take to answer, and that may pass between two parts of a long answer."""
+
 FETCH_TIMEOUT = 600.0
 """Seconds that one fetch may take as a whole. One that breaks off resumes where it stopped."""
+
+ACK_TIMEOUT = 2.0
+"""Seconds without an acknowledgement after which a connection ends, with its calls or its link."""
+
+PING_INTERVAL = 10.0
+"""Seconds after which a connection that may be dead is tested."""
 
 
 class Exchange:
