@@ -2,4 +2,4 @@
 
 from gossip_grpc.lab import epidemics, rename, sim
 
-rename(__name__, epidemics, sim)
+rename(__name__, epidemics, sim, merged={"flight": "calls", "memo": "connections"})

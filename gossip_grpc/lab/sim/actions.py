@@ -181,7 +181,7 @@ class Simulation(World):
             return
         host.skew(action.args[0], self.now)
         if host.engine is not None:
-            self._pump(host, host.engine)
+            self.pump(host)
 
     def _drift(self, action: Action) -> None:
         host = self.hosts.get(action.nodes[0])
@@ -189,7 +189,7 @@ class Simulation(World):
             return
         host.drift(action.args[0], self.now)
         if host.engine is not None:
-            self._pump(host, host.engine)
+            self.pump(host)
 
     def _join(self, action: Action) -> None:
         name = action.nodes[0]
@@ -212,7 +212,7 @@ class Simulation(World):
         pause: float | None = LEAVE_RETRY
         if not host.paused:
             pause = engine.leave(host.clock(self.now))
-            self._pump(host, engine)
+            self.pump(host)
         if pause is None:
             self._stop(host, "leave")
             host.left = True
@@ -227,7 +227,7 @@ class Simulation(World):
             host.store.forget(Kind.REGISTER, key)
             host.store.changes.read(Reader.INVARIANTS)  # the core has done nothing wrong
             self.history.rots.append((self.now, host.name, key))
-            self._pump(host, self._engine(host))
+            self.pump(host)
 
     def _swap(self, action: Action) -> None:
         here, there = (self.hosts.get(name) for name in action.nodes)

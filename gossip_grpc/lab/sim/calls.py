@@ -1,8 +1,7 @@
-"""Carries calls through the simulated network: from an engine's `Call` to its outcome.
+"""Carries calls through the simulated network: from a protocol's `Exchange` to its outcome.
 
-A call takes the same steps as in a node (see protocol.py and driver.py there). Its request takes the link's latency. A
-node without a process refuses at once. If a request or an answer is lost or late, the caller sees only its deadline. A
-paused node handles what has arrived when it wakes.
+A request takes the link's latency. A node without a process refuses at once. If a request or an answer is lost or late,
+the caller sees only its deadline. A paused node handles what has arrived when it wakes.
 
 A push of several messages sends each one after the answer to the previous one. The answer to a pull is a stream: if one
 message is lost, the rest is lost too.
@@ -11,427 +10,297 @@ message is lost, the rest is lost too.
 from __future__ import annotations
 
 from collections.abc import Callable, Generator
+from dataclasses import dataclass, field, replace
 from typing import Any
 
 from google.protobuf.message import DecodeError
 
 from gossip_grpc.core.engine import Engine
+from gossip_grpc.core.messages import PushRequest
 from gossip_grpc.errors import ProtocolError, Reason, RemoteError
 from gossip_grpc.gen.gossip.v1 import peer_pb2
 from gossip_grpc.lab.sim.call_kinds import COMPARE, FETCH, KINDS, PROBE, kind_of
-from gossip_grpc.lab.sim.events import EventQueue
-from gossip_grpc.lab.sim.flight import Flight
+from gossip_grpc.lab.sim.carrier import Carrier
 from gossip_grpc.lab.sim.host import NEVER, Host
-from gossip_grpc.lab.sim.links import Network
-from gossip_grpc.lab.sim.stats import Stats
-from gossip_grpc.lab.sim.trace import Trace, described
-from gossip_grpc.peers.protocol import FETCH_TIMEOUT, FOREIGN, Exchange, Fetch, Probe
+from gossip_grpc.lab.sim.trace import described
+from gossip_grpc.peers.protocol import ACK_TIMEOUT, FETCH_TIMEOUT, FOREIGN, Exchange, Probe
 
-SILENCE = 2.0
-"""Seconds without an acknowledgement after which a connection ends, with its calls (`OPTIONS` of peers/channels.py)."""
+SILENCE = ACK_TIMEOUT
+"""Seconds for which calls still use a connection that carries nothing."""
+
+_TOO_LATE = "nobody answered in time"
 
 Responses = Generator[peer_pb2.PullResponse, None, None]
 
 
-class SimulatedCalls:
-    """Carries the calls of all hosts.
+@dataclass(slots=True)
+class Flight:
+    """One call on its way.
 
-    Args:
-        events: virtual time.
-        network: all links.
-        stats: counts messages.
-        trace: records messages; None for no trace.
-        at_address: the host at each address.
-        pump: called after every input of an engine.
+    Attributes:
+        host: the caller.
+        engine: the caller's process.
+        kind: the call's purpose, as an index of `KINDS`.
+        limit: when the caller gives up, even if messages still come.
+        asked: the probe that this call must answer.
+        deadline: when the caller gives up, unless a message comes.
+        arrival: when the last sent message of the answer arrives. No message of a stream overtakes another.
+        done: whether it has had its outcome.
     """
 
-    def __init__(
-        self,
-        events: EventQueue,
-        network: Network,
-        stats: Stats,
-        trace: Trace | None,
-        at_address: dict[str, Host],
-        pump: Callable[[Host, Engine], None],
-    ) -> None:
-        self.events = events
-        self.network = network
-        self.stats = stats
-        self.trace = trace
-        self._at_address = at_address
-        self._pump = pump
-        self._silent: dict[tuple[str, str], float] = {}
-        """When each connection ends that carries nothing: since a cut, or since a firewall has forgotten it."""
+    host: Host
+    engine: Engine
+    exchange: Exchange
+    kind: int
+    limit: float
+    asked: Flight | None = None
+    deadline: float = NEVER
+    arrival: float = 0.0
+    done: bool = False
 
     @property
-    def now(self) -> float:
-        """Virtual seconds."""
-        return self.events.now
+    def push(self) -> bool:
+        """Whether it is a push."""
+        return isinstance(self.exchange.call.request, PushRequest)
 
-    def wait(self, host: Host, callback: Callable[..., object], *args: Any) -> None:
-        """Keep an input for a paused or slow host until it can handle it."""
-        if host.paused:
-            host.waiting.append((callback, args))
-            return
-        host.busy = max(host.busy, self.now) + host.slow
-        self.events.at(host.busy, self._later, host, host.engine, callback, args)
+    @property
+    def is_over(self) -> bool:
+        """Whether nobody waits for it any more."""
+        return self.done or self.host.engine is not self.engine
 
-    def _later(self, host: Host, engine: Engine | None, callback: Callable[..., object], args: tuple[Any, ...]) -> None:
-        if host.engine is not engine:
-            return
-        if host.paused:
-            host.waiting.append((callback, args))
-            return
-        callback(*args)
-        if not host.slow and host.busy <= self.now:  # not `paused`, which was checked above
-            host.hindered = False
-            host.adjusted = self.now
+    def wait_from(self, now: float) -> None:
+        """Begin to wait for the next message."""
+        self.deadline = min(now + (self.exchange.call.timeout or self.host.spec.timeout), self.limit)
+
+
+@dataclass
+class SimulatedCalls(Carrier):
+    """Carries the calls of all hosts."""
+
+    _silent: dict[tuple[str, str], float] = field(default_factory=dict)
+    """When each connection ends that carries nothing: since a cut, or since a firewall has forgotten it."""
+
+    def make(self, host: Host, engine: Engine, exchange: Exchange, asked: Flight | None = None) -> None:
+        """Make a call of a node, or a probe that another one has `asked` for. Its outcome follows by itself."""
+        kind = kind_of(exchange.call)
+        limit = self.events.now + FETCH_TIMEOUT if kind == FETCH else NEVER
+        self._request(Flight(host, engine, exchange, kind, limit, asked))
+
+    def forget(self, host: Host) -> None:
+        """A firewall forgets the connections of a host."""
+        end = self.events.now + SILENCE
+        for other in self.at_address.values():
+            if other is not host:
+                self._silent[host.name, other.name] = self._silent[other.name, host.name] = end
 
     # The request
-
-    def make(self, host: Host, engine: Engine, exchange: Exchange) -> None:
-        """Make a call of a node. Its outcome follows by itself."""
-        now = self.events.now
-        limit = now + (FETCH_TIMEOUT if isinstance(exchange, Fetch) else NEVER)
-        self._request(Flight(host, engine, exchange, kind_of(exchange.call), limit))
 
     def _request(self, flight: Flight) -> bool:
         """Send the next request, if there is one."""
         raw = flight.exchange.request()
         if raw is None:
             return False
-        events, host, kind = self.events, flight.host, flight.kind
-        now = events.now
-        size = len(raw)
-        counters = flight.engine.stats
+        host, now, address = flight.host, self.events.now, flight.exchange.call.peer.address
         if flight.push:
-            counters.pushes_sent += 1
-        elif kind in (COMPARE, FETCH):
-            counters.pulls_sent += 1
-        counters.bytes_sent += size
-        count = self.stats.requests[kind]
-        count[0] += 1
-        count[1] += size
-        if size > self.stats.largest:
-            self.stats.largest = size
-        flight.deadline = deadline = min(now + (flight.call.timeout or host.spec.timeout), flight.limit)
-        target = self._at_address.get(flight.call.peer.address)
-        if target is not None and (end := self._silent_until(host.name, target.name)):
-            if self.trace is not None:
-                self._trace_message(flight, host.name, target.name, raw, None, request=True)
-            self.stats.lost += 1
-            flight.deadline = min(deadline, end)
-            events.at(flight.deadline, self._deadline, flight)
+            flight.engine.stats.pushes_sent += 1
+        elif flight.kind != PROBE:
+            flight.engine.stats.pulls_sent += 1
+        self.stats.sent(host, flight.kind, len(raw))
+        flight.wait_from(now)
+        target = self.at_address.get(address)
+        end = self._silent_until(host.name, target.name) if target is not None else None
+        arrival = self.arrival(host, target, len(raw)) if target is not None and end is None else None
+        self._trace(flight, "call", host.name, target.name if target is not None else address, raw, arrival)
+        if target is None or arrival is None:
+            self._lose(flight, end)
             return True
-        self._send(flight, target, raw)
+        self.events.at(arrival, self._arrive, flight, target, raw)
+        if arrival > flight.deadline:
+            self.events.at(flight.deadline, self._deadline, flight)
+        again = self.network.repeat(host.name, target.name, len(raw), now, host.random)
+        if again is not None:
+            self.events.at(max(arrival, again), self._arrive_again, flight, target, raw)
         return True
 
-    def _silent_until(self, name: str, other: str) -> float:
-        """When a connection will end that carries nothing; 0 if it works."""
+    def _silent_until(self, name: str, other: str) -> float | None:
+        """When a connection will end that carries nothing; None if it works."""
         pair, now = (name, other), self.events.now
         if self._silent.get(pair, now) < now:
             del self._silent[pair]
         if pair not in self._silent and self.network.default.tcp and self.network.is_cut(*pair):
             self._silent[pair] = now + SILENCE
-        return self._silent.get(pair, 0.0)
+        return self._silent.get(pair)
 
-    def forget(self, host: Host) -> None:
-        """A firewall forgets the connections of a host."""
-        for other in self._at_address.values():
-            if other is not host:
-                self._silent[host.name, other.name] = self._silent[other.name, host.name] = self.now + SILENCE
-
-    def _send(self, flight: Flight, target: Host | None, raw: bytes) -> None:
-        """Send a request on a working connection."""
-        events, host, deadline = self.events, flight.host, flight.deadline
-        now, size = events.now, len(raw)
-        arrival = None
-        if target is not None:
-            arrival = self.network.send(host.name, target.name, size, now, host.random)
-        if self.trace is not None:
-            there = target.name if target is not None else flight.call.peer.address
-            self._trace_message(flight, host.name, there, raw, arrival, request=True)
-        if target is None or arrival is None:
-            self._lose(flight)
-            return
-        events.at(arrival, self._arrive, flight, target, raw)
-        if arrival > deadline:
-            events.at(deadline, self._deadline, flight)
-        if not self.network.plain:
-            again = self.network.repeat(host.name, target.name, size, now, host.random)
-            if again is not None:
-                events.at(max(arrival, again), self._arrive_again, flight, target, raw)
-
-    def _lose(self, flight: Flight) -> None:
+    def _lose(self, flight: Flight, end: float | None = None) -> None:
         """A message is lost. Its connection ends soon, however long the caller would wait for a slow peer."""
         self.stats.lost += 1
-        flight.deadline = min(flight.deadline, self.now + flight.host.spec.timeout)
+        flight.deadline = min(flight.deadline, end or self.events.now + flight.host.spec.timeout)
         self.events.at(flight.deadline, self._deadline, flight)
 
     def _arrive(self, flight: Flight, target: Host, raw: bytes) -> None:
         engine = target.engine
         if engine is None:
             self._refuse(flight, target)
-        elif target.hindered:
+            return
+        if target.hindered:
             self._hold(flight, target, engine)
-            self.wait(target, self._serve, flight, target, engine, raw)
-        else:
-            self._serve(flight, target, engine, raw)
+        target.give(self.events, self._serve, flight, target, engine, raw)
+
+    def _arrive_again(self, flight: Flight, target: Host, raw: bytes) -> None:
+        """Serve a duplicate. Nobody waits for its answer."""
+        if target.up:
+            self._trace(flight, "duplicate", flight.host.name, target.name, raw, self.events.now)
+            self._arrive(replace(flight, done=True), target, raw)
 
     def _hold(self, flight: Flight, target: Host, engine: Engine) -> None:
         """A call waits at its target, until its deadline, or until pings find that process halted or gone."""
-        if flight.done or flight.host.engine is not flight.engine:
+        if flight.is_over:
             return
+        soon = self.events.now + flight.host.spec.timeout
         if target.engine is not engine or target.paused:
-            flight.deadline = min(flight.deadline, self.now + flight.host.spec.timeout)
-        if flight.deadline > self.now + flight.host.spec.timeout:
-            self.events.at(self.now + SILENCE, self._hold, flight, target, engine)
+            flight.deadline = min(flight.deadline, soon)
+        if flight.deadline > soon:
+            self.events.at(self.events.now + SILENCE, self._hold, flight, target, engine)
         else:
             self.events.at(flight.deadline, self._deadline, flight)
-
-    def _arrive_again(self, flight: Flight, target: Host, raw: bytes) -> None:
-        """Serve a duplicate. Its answer is discarded."""
-        engine = target.engine
-        if engine is None:
-            return
-        if self.trace is not None:
-            words = f"{KINDS[flight.kind]}: {described(raw, flight.kind, push=flight.push, request=True)}"
-            self.trace.message(self.now, "duplicate", flight.host.name, target.name, words, raw)
-        ghost = Flight(flight.host, flight.engine, flight.exchange, flight.kind, flight.limit)
-        ghost.done = True
-        if target.hindered:
-            self.wait(target, self._serve, ghost, target, engine, raw)
-        else:
-            self._serve(ghost, target, engine, raw)
 
     # Being served
 
     def _serve(self, flight: Flight, target: Host, engine: Engine, raw: bytes) -> None:
-        if target.engine is not engine:
-            self._refuse(flight, target)
-            return
-        counters = engine.stats
-        responses: Responses | None = None
-        answer = b""
+        engine.stats.bytes_received += len(raw)
+        found: peer_pb2.PushResponse | peer_pb2.ProbeResponse | Probe | Responses
         try:
             if flight.push:
-                answer = target.protocol.push(
-                    peer_pb2.PushRequest.FromString(raw), target.clock(self.events.now)
-                ).SerializeToString()
-                counters.bytes_received += len(raw)
-                counters.bytes_sent += len(answer)
+                found = target.protocol.push(peer_pb2.PushRequest.FromString(raw), target.clock(self.events.now))
+            elif flight.kind == PROBE:
+                found = target.protocol.probe(peer_pb2.ProbeRequest.FromString(raw))
             else:
-                counters.bytes_received += len(raw)
-                if flight.kind == PROBE:
-                    found = target.protocol.probe(peer_pb2.ProbeRequest.FromString(raw))
-                    if isinstance(found, Probe):
-                        self._relay(flight, target, engine, found)
-                        return
-                    answer = found.SerializeToString()
-                    counters.bytes_sent += len(answer)
-                else:
-                    responses = target.protocol.pull(peer_pb2.PullRequest.FromString(raw))
+                found = target.protocol.pull(peer_pb2.PullRequest.FromString(raw))
         except ProtocolError as error:
-            if isinstance(error, RemoteError):
-                counters.refused += 1
+            engine.stats.refused += isinstance(error, RemoteError)
             if self.trace is not None:
-                self.trace.add(self.now, "refused", target.name, flight.host.name, str(error))
+                self.trace.add(self.events.now, "refused", target.name, flight.host.name, str(error))
             self._refuse(flight, target, error)
             return
-        self._pump(target, engine)
-        if responses is not None:
-            self._stream(flight, target, engine, responses)
-            return
-        if not flight.done:
-            self._answer(flight, target, answer)
-
-    def _relay(self, asked: Flight, target: Host, engine: Engine, exchange: Probe) -> None:
-        """Let a node probe another one for a third, and answer when it knows."""
-        flight = Flight(target, engine, exchange, PROBE, NEVER)
-        flight.asked = asked
-        self._request(flight)
-
-    def _probed(self, flight: Flight) -> None:
-        """Return the result of a probe to the node that asked for it."""
-        asked = flight.asked
-        exchange = flight.exchange
-        if asked is not None and not asked.done and isinstance(exchange, Probe):
-            answer = flight.host.protocol.relayed(exchange, flight.host.clock(self.now)).SerializeToString()
-            flight.engine.stats.bytes_sent += len(answer)
-            self._answer(asked, flight.host, answer)
+        self.pump(target)
+        if isinstance(found, Probe):
+            self.make(target, engine, found, flight)
+        elif isinstance(found, Generator):
+            self._stream(flight, target, engine, found)
+        else:
+            self._answer(flight, target, found.SerializeToString())
 
     def _stream(self, flight: Flight, target: Host, engine: Engine, responses: Responses) -> None:
         """Send the next message of a pull's answer, if the caller still waits."""
-        if target.engine is not engine or flight.done or flight.host.engine is not flight.engine:
+        if target.engine is not engine or flight.is_over:
             responses.close()
-            if not flight.done:
-                self._refuse(flight, target)
-            return
-        if target.paused:
-            target.waiting.append((self._stream, (flight, target, engine, responses)))
-            return
-        message = next(responses, None)
-        if message is None:
-            self.events.at(max(flight.arrival, self.now), self._end, flight)
-            return
-        answer = message.SerializeToString()
-        engine.stats.bytes_sent += len(answer)
-        if not self._answer(flight, target, answer) or flight.kind == COMPARE:
+            self._refuse(flight, target)
+        elif target.paused:
+            target.give(self.events, self._stream, flight, target, engine, responses)
+        elif (message := next(responses, None)) is None:
+            self.events.at(max(flight.arrival, self.events.now), self._reach, flight, self._end)
+        elif not self._answer(flight, target, message.SerializeToString()) or flight.kind == COMPARE:
             responses.close()
-            return
-        ready = self.network.sent_at(target.name, flight.host.name, self.now)
-        self.events.at(ready, self._stream, flight, target, engine, responses)
+        else:
+            ready = self.network.sent_at(target.name, flight.host.name, self.events.now)
+            self.events.at(ready, self._stream, flight, target, engine, responses)
 
-    def _answer(self, flight: Flight, target: Host, answer: bytes) -> bool:
+    def _answer(self, flight: Flight, target: Host, raw: bytes) -> bool:
         """Send one message of an answer. Returns whether it will arrive."""
-        size = len(answer)
-        count = self.stats.answers[flight.kind]
-        count[0] += 1
-        count[1] += size
-        if size > self.stats.largest:
-            self.stats.largest = size
-        arrival = self._back(flight, target, size)
-        if self.trace is not None:
-            self._trace_message(flight, target.name, flight.host.name, answer, arrival, request=False)
-        if arrival is None:
+        if flight.done:
             return False
-        self.events.at(arrival, self._response, flight, answer)
-        return True
+        self.stats.sent(target, flight.kind, len(raw), is_answer=True)
+        arrival = self._back(flight, target, len(raw), self._take, raw)
+        self._trace(flight, "answer", target.name, flight.host.name, raw, arrival)
+        return arrival is not None
 
     def _refuse(self, flight: Flight, target: Host, error: ProtocolError | None = None) -> None:
         """Send the caller an error, or the refusal of a host without a process."""
-        if flight.done:
-            return
-        arrival = self._back(flight, target, 0)
-        if arrival is not None:
-            self.events.at(arrival, self._refused, flight, error)
+        if not flight.done:
+            self._back(flight, target, 0, self._fail, error or "connection refused")
 
-    def _back(self, flight: Flight, target: Host, size: int) -> float | None:
-        """When an answer arrives. If it never does, or too late, the caller sees its deadline."""
-        arrival = self.network.send(target.name, flight.host.name, size, self.events.now, target.random)
+    def _back(self, flight: Flight, target: Host, size: int, work: Callable[..., None], what: object) -> float | None:
+        """Send the caller something, and return when it arrives. If never, or too late, it sees its deadline."""
+        arrival = self.arrival(target, flight.host, size)
         if arrival is None:
             self._lose(flight)
             return None
-        if arrival < flight.arrival:
-            arrival = flight.arrival
-        flight.arrival = arrival
+        arrival = flight.arrival = max(arrival, flight.arrival)
         if arrival > flight.deadline:
             self.events.at(flight.deadline, self._deadline, flight)
+        self.events.at(arrival, self._reach, flight, work, what)
         return arrival
 
     # The outcome
 
-    def _response(self, flight: Flight, raw: bytes) -> None:
-        if flight.done or flight.host.engine is not flight.engine:
-            return
-        if flight.host.hindered:
-            self.wait(flight.host, self._take, flight, raw)
-        else:
-            self._take(flight, raw)
+    def _reach(self, flight: Flight, work: Callable[..., None], *args: Any) -> None:
+        """Something arrives at the caller's host."""
+        if not flight.is_over:
+            flight.host.give(self.events, self._step, flight, work, *args)
 
-    def _take(self, flight: Flight, raw: bytes) -> None:
-        """One message of an answer has arrived."""
-        host, engine, exchange = flight.host, flight.engine, flight.exchange
-        if flight.done or host.engine is not engine:
+    def _step(self, flight: Flight, work: Callable[..., None], *args: Any) -> None:
+        """One input of the caller, if it still waits."""
+        if flight.is_over:
             return
-        now = self.events.now
-        if now > flight.deadline:  # the caller was paused, and its own timer comes first
-            self._deadline(flight)
-            return
-        engine.stats.bytes_received += len(raw)
-        clock = host.clock(now)
         try:
-            exchange.response(raw, clock)
-            if flight.push:
-                if not self._request(flight):
-                    flight.done = True
-                    exchange.end(clock)
-            elif exchange.done:
-                flight.done = True
-                exchange.end(clock)
-                if flight.asked is not None:
-                    self._probed(flight)
-            else:
-                flight.deadline = min(now + (flight.call.timeout or host.spec.timeout), flight.limit)
+            work(flight, *args)
         except (ProtocolError, DecodeError) as error:
             self._fail(flight, str(error), answered=True)
-            return
-        self._pump(host, engine)
-
-    def _end(self, flight: Flight) -> None:
-        """The answer of a fetch is complete."""
-        host, engine = flight.host, flight.engine
-        if flight.done or host.engine is not engine:
-            return
-        if host.hindered:
-            self.wait(host, self._ended_at, flight)
-        else:
-            self._ended_at(flight)
-
-    def _ended_at(self, flight: Flight) -> None:
-        host, engine = flight.host, flight.engine
-        if flight.done or host.engine is not engine:
-            return
-        flight.done = True
-        try:
-            flight.exchange.end(host.clock(self.now))
-        except ProtocolError as error:
-            self._fail(flight, str(error), answered=True)
-            return
-        self._pump(host, engine)
-
-    def _refused(self, flight: Flight, error: ProtocolError | None) -> None:
-        """The target has refused the call, or there is no process (None)."""
-        if flight.done or flight.host.engine is not flight.engine:
-            return
-        if flight.host.hindered:
-            self.wait(flight.host, self._refused_now, flight, error)
-        else:
-            self._refused_now(flight, error)
-
-    def _refused_now(self, flight: Flight, error: ProtocolError | None) -> None:
-        if flight.done or flight.host.engine is not flight.engine:
-            return
-        if error is None:
-            self._fail(flight, "connection refused", answered=False)
-        else:
-            is_seed = flight.call.peer.address in flight.engine.membership.seeds()
-            refusal = str(error) if is_seed and error.reason is not Reason.BROKEN_TRANSFER else ""
-            self._fail(flight, str(error), answered=True, foreign=error.reason in FOREIGN, refusal=refusal)
+        self.pump(flight.host)
 
     def _deadline(self, flight: Flight) -> None:
         """The deadline of a call may have passed."""
-        host = flight.host
-        if flight.done or host.engine is not flight.engine:
+        if flight.is_over:
             return
-        if flight.deadline > self.now:
+        if flight.deadline > self.events.now:
             self.events.at(flight.deadline, self._deadline, flight)
-        elif host.paused:
-            host.waiting.append((self._deadline, (flight,)))
+        elif flight.host.paused:
+            flight.host.give(self.events, self._deadline, flight)
         else:
-            self._fail(flight, "nobody answered in time", answered=False)
+            self._step(flight, self._fail, _TOO_LATE)
 
-    def _fail(self, flight: Flight, error: str, *, answered: bool, foreign: bool = False, refusal: str = "") -> None:
-        flight.done = True
-        host, engine = flight.host, flight.engine
-        if self.trace is not None:
-            who = flight.call.peer.node_id or flight.call.peer.address
-            self.trace.add(self.now, "failed", host.name, who, f"{KINDS[flight.kind]}: {error}")
-        if flight.asked is not None:
-            self._probed(flight)
+    def _take(self, flight: Flight, raw: bytes) -> None:
+        """Take one message of an answer."""
+        now = self.events.now
+        if now > flight.deadline:  # the caller was paused, and its own timer comes first
+            self._fail(flight, _TOO_LATE)
             return
-        clock = host.clock(self.now)
-        host.protocol.failed(flight.call, error, clock, answered=answered, foreign=foreign, refusal=refusal)
-        self._pump(host, engine)
+        flight.engine.stats.bytes_received += len(raw)
+        flight.exchange.response(raw, flight.host.clock(now))
+        if flight.kind == FETCH and not flight.exchange.done:
+            flight.wait_from(now)
+        elif not self._request(flight):
+            self._end(flight)
 
-    def _trace_message(
-        self, flight: Flight, source: str, target: str, raw: bytes, arrival: float | None, *, request: bool
-    ) -> None:
-        assert self.trace is not None  # noqa: S101 - the caller has looked
-        kind = "call" if request else "answer"
-        words = described(raw, flight.kind, push=flight.push, request=request)
-        if arrival is None:
-            kind += " lost"
+    def _end(self, flight: Flight) -> None:
+        """The answer is complete."""
+        flight.done = True
+        flight.exchange.end(flight.host.clock(self.events.now))
+        self._relay(flight)
+
+    def _fail(self, flight: Flight, error: ProtocolError | str, *, answered: bool = False) -> None:
+        """The call has failed: with an error by which the peer refuses it, or for a reason that the caller sees."""
+        flight.done = True
+        host, call, now = flight.host, flight.exchange.call, flight.host.clock(self.events.now)
+        if self.trace is not None:
+            who = call.peer.node_id or call.peer.address
+            self.trace.add(self.events.now, "failed", host.name, who, f"{KINDS[flight.kind]}: {error}")
+        if flight.asked is not None:
+            self._relay(flight)
+        elif isinstance(error, ProtocolError):
+            is_seed = call.peer.address in flight.engine.membership.seeds()
+            refusal = str(error) if is_seed and error.reason is not Reason.BROKEN_TRANSFER else ""
+            host.protocol.failed(call, str(error), now, answered=True, foreign=error.reason in FOREIGN, refusal=refusal)
         else:
-            words += f" ({1000 * (arrival - self.now):.3f} ms)"
-        self.trace.message(self.now, kind, source, target, f"{KINDS[flight.kind]}: {words}", raw)
+            host.protocol.failed(call, error, now, answered=answered)
+
+    def _relay(self, flight: Flight) -> None:
+        """Return the result of a probe to the node that has asked for it, if one has."""
+        if flight.asked is not None and isinstance(flight.exchange, Probe):
+            answer = flight.host.protocol.relayed(flight.exchange, flight.host.clock(self.events.now))
+            self._answer(flight.asked, flight.host, answer.SerializeToString())
+
+    def _trace(self, flight: Flight, event: str, source: str, target: str, raw: bytes, arrival: float | None) -> None:
+        if self.trace is not None:
+            words = f"{KINDS[flight.kind]}: {described(raw, flight.kind, push=flight.push, request=event != 'answer')}"
+            self.trace.message(self.events.now, event, source, target, words, raw, arrival)

@@ -8,23 +8,18 @@ and bye, so these are repeated here as well.
 
 from __future__ import annotations
 
-from collections.abc import Callable
-from typing import Any
+from dataclasses import dataclass, field
 
-from gossip_grpc.core.engine import Engine
 from gossip_grpc.core.messages import Heartbeat, Message, Records
 from gossip_grpc.errors import RemoteError
+from gossip_grpc.gen.gossip.v1 import peer_pb2
 from gossip_grpc.lab.sim.call_kinds import HEARTBEAT, KINDS, RUMOR
-from gossip_grpc.lab.sim.events import EventQueue
+from gossip_grpc.lab.sim.carrier import Carrier
 from gossip_grpc.lab.sim.host import Host
-from gossip_grpc.lab.sim.links import Network
-from gossip_grpc.lab.sim.memo import Memo
-from gossip_grpc.lab.sim.stats import Stats
-from gossip_grpc.lab.sim.trace import Trace, describe_frame
+from gossip_grpc.lab.sim.trace import describe_frame
 from gossip_grpc.peers.links import Link, Write
-
-SILENCE = 2.0
-"""Seconds without an acknowledgement after which a connection ends."""
+from gossip_grpc.peers.protocol import ACK_TIMEOUT, PING_INTERVAL
+from gossip_grpc.wire import links as wire
 
 UNANSWERED = 0.5
 """Seconds after which an attempt to connect is given up."""
@@ -32,8 +27,11 @@ UNANSWERED = 0.5
 REPEAT = 0.2
 """Seconds after which the frames on a stalled connection are sent again."""
 
-PING = 10.0
-"""Seconds after which a connection that may be dead is tested."""
+MEMO_ENTRIES = 4096
+"""Most messages that are kept decoded."""
+
+MEMO_BYTES = 4096
+"""Longest message that is kept decoded. Longer ones are rarely sent twice."""
 
 _SYN_BYTES = 60
 
@@ -67,54 +65,47 @@ class Connection:
         return self.hosts[self.hosts[0] is host]
 
 
-class Connections:
-    """The connections of all hosts.
+class Memo:
+    """Decodes equal bytes only once: a write reaches a thousand nodes in equal messages, and records are immutable."""
 
-    Args:
-        events: virtual time.
-        network: all paths.
-        stats: counts frames.
-        trace: records frames; None for no trace.
-        at_address: the host at each address.
-        pump: called after every input of an engine.
-        wait: keeps an input for a paused or slow host.
-    """
+    def __init__(self) -> None:
+        self._heard: dict[bytes, list[wire.Frame | RemoteError]] = {}
 
-    def __init__(
-        self,
-        events: EventQueue,
-        network: Network,
-        stats: Stats,
-        trace: Trace | None,
-        at_address: dict[str, Host],
-        pump: Callable[[Host, Engine], None],
-        wait: Callable[..., None],
-    ) -> None:
-        self._events = events
-        self._network = network
-        self._stats = stats
-        self._trace = trace
-        self._memo = Memo()
-        self._at_address = at_address
-        self._pump = pump
-        self._wait = wait
-        self._of: dict[Link, Connection] = {}
-        """By the links at both ends, while there is a process that knows the link."""
+    def messages(self, raw: bytes) -> list[wire.Frame | RemoteError]:
+        """What such bytes say."""
+        heard = self._heard.get(raw)
+        if heard is None:
+            heard = list(wire.read(peer_pb2.LinkRequest.FromString(raw).frames))
+            if len(raw) <= MEMO_BYTES:
+                if len(self._heard) >= MEMO_ENTRIES:
+                    self._heard.clear()
+                self._heard[raw] = heard
+        return heard
+
+
+@dataclass
+class Connections(Carrier):
+    """The connections of all hosts."""
+
+    _of: dict[Link, Connection] = field(default_factory=dict)
+    """By the links at both ends, while there is a process that knows the link."""
+
+    _memo: Memo = field(default_factory=Memo)
 
     # What protocols want
 
     def dial(self, host: Host, link: Link) -> None:
         """Connect a host to `link.peer`."""
         assert link.peer is not None  # noqa: S101  a link that is dialled has one
-        now, target = self._events.now, self._at_address.get(link.peer.address)
+        now, target = self.events.now, self.at_address.get(link.peer.address)
         connection = self._of[link] = Connection(host, link, target or host)
         arrival = None
-        if target is not None and not self._network.is_cut(target.name, host.name):
-            arrival = self._network.send(host.name, target.name, _SYN_BYTES, now, host.random)
+        if target is not None and not self.network.is_cut(target.name, host.name):
+            arrival = self.arrival(host, target, _SYN_BYTES)
         if target is None or arrival is None:
-            self._events.at(now + UNANSWERED, self._give, host, self._closed, host, link, "no answer")
+            self.deliver(now + UNANSWERED, host, self._closed, host, link, "no answer")
         else:
-            self._events.at(arrival, self._give, target, self._accept, connection, target)
+            self.deliver(arrival, target, self._accept, connection, target)
 
     def write(self, host: Host, write: Write) -> None:
         """Send frames on a link."""
@@ -122,7 +113,7 @@ class Connections:
         if connection is None:
             return
         if isinstance(message, Records):
-            self._stats.copies += len(message.records)
+            self.stats.copies += len(message.records)
         is_open = connection.waiting is None or connection.silent is not None
         for raw in write.frames:
             frame = (host, raw, message)
@@ -158,35 +149,33 @@ class Connections:
         self._of[link] = connection
         waiting, connection.waiting = connection.waiting or [], None
         target.protocol.links.opened(link)
-        self._pump(target, target.engine)
+        self.pump(target)
         for frame in waiting:
             self._count(frame)
             self._take(connection, target, frame[1])
-        self._events.at(self._events.now + PING, self._ping, connection)
+        self.events.at(self.events.now + PING_INTERVAL, self._ping, connection)
 
     def _end(self, connection: Connection, host: Host, error: str = "") -> None:
         """A host ends a connection. The other one learns of it, if the path works."""
         other = connection.other(host)
         if self._passes(connection):
-            arrival = self._network.send(host.name, other.name, 0, self._events.now, host.random)
-            arrival = max(arrival or self._events.now + REPEAT, connection.arrivals[other.name])
-            self._events.at(arrival, self._give, other, self._closed, other, connection.links[other.name], error)
+            arrival = self.arrival(host, other, 0)
+            arrival = max(arrival or self.events.now + REPEAT, connection.arrivals[other.name])
+            self.deliver(arrival, other, self._closed, other, connection.links[other.name], error)
         else:
             self._stall(connection)
 
     def _closed(self, host: Host, link: Link, error: str = "") -> None:
         """A host learns that a connection has ended."""
         if self._of.pop(link, None) is not None and host.engine is not None:
-            host.protocol.links.closed(link, host.clock(self._events.now), error)
-            self._pump(host, host.engine)
+            host.protocol.links.closed(link, host.clock(self.events.now), error)
+            self.pump(host)
 
     # Frames
 
     def _count(self, frame: Frame) -> None:
         source, raw, message = frame
-        if source.engine is not None:
-            source.engine.stats.bytes_sent += len(raw)
-        self._stats.framed(_kind(message), len(raw))
+        self.stats.sent(source, _kind(message), len(raw))
 
     def _send(self, connection: Connection, frame: Frame) -> None:
         if connection.waiting is None and self._passes(connection):
@@ -196,28 +185,19 @@ class Connections:
 
     def _carry(self, connection: Connection, frame: Frame) -> None:
         source, raw, message = frame
-        target, now = connection.other(source), self._events.now
-        arrival = self._network.send(source.name, target.name, len(raw), now, source.random)
+        target = connection.other(source)
+        arrival = self.arrival(source, target, len(raw))
         if arrival is None:
-            self._stats.lost += 1
+            self.stats.lost += 1
             if message is None or isinstance(message, Heartbeat):
                 self._stall(connection).append(frame)
         else:
             connection.silent = None
             arrival = connection.arrivals[target.name] = max(arrival, connection.arrivals[target.name])
-            self._events.at(arrival, self._give, target, self._take, connection, target, raw)
-        if self._trace is not None:
+            self.deliver(arrival, target, self._take, connection, target, raw)
+        if self.trace is not None:
             words = f"{KINDS[_kind(message)]}: {describe_frame(raw)}"
-            words += "" if arrival is None else f" ({1000 * (arrival - now):.3f} ms)"
-            event = "frame lost" if arrival is None else "frame"
-            self._trace.message(now, event, source.name, target.name, words, raw)
-
-    def _give(self, host: Host, callback: Callable[..., object], *arguments: Any) -> None:
-        """Deliver something to a host, now or when it can handle it."""
-        if host.hindered:
-            self._wait(host, callback, *arguments)
-        else:
-            callback(*arguments)
+            self.trace.message(self.events.now, "frame", source.name, target.name, words, raw, arrival)
 
     def _take(self, connection: Connection, target: Host, raw: bytes) -> None:
         link, engine = connection.links[target.name], target.engine
@@ -226,10 +206,10 @@ class Connections:
         engine.stats.bytes_received += len(raw)
         error = ""
         try:
-            target.protocol.links.received(link, self._memo.messages(raw), target.clock(self._events.now))
+            target.protocol.links.received(link, self._memo.messages(raw), target.clock(self.events.now))
         except RemoteError as refusal:
             error = str(refusal)
-        self._pump(target, engine)
+        self.pump(target)
         if link.is_over or error:
             self._closed(target, link)
             self._end(connection, target, error)
@@ -238,7 +218,7 @@ class Connections:
 
     def _passes(self, connection: Connection) -> bool:
         one, other = (host.name for host in connection.hosts)
-        network = self._network
+        network = self.network
         return not connection.is_forgotten and not (
             network.cuts and (network.is_cut(one, other) or network.is_cut(other, one))
         )
@@ -248,27 +228,27 @@ class Connections:
         if connection.waiting is None:
             connection.waiting = []
             if connection.silent is None:
-                connection.silent = self._events.now
-            self._events.at(self._events.now + REPEAT, self._repeat, connection, connection.silent)
+                connection.silent = self.events.now
+            self.events.at(self.events.now + REPEAT, self._repeat, connection, connection.silent)
         return connection.waiting
 
     def _repeat(self, connection: Connection, since: float) -> None:
-        if self._events.now - since >= SILENCE:
-            self._stats.lost += len(connection.waiting or ())
+        if self.events.now - since >= ACK_TIMEOUT:
+            self.stats.lost += len(connection.waiting or ())
             for host in connection.hosts:
-                self._give(host, self._closed, host, connection.links[host.name])
+                host.give(self.events, self._closed, host, connection.links[host.name])
         elif self._passes(connection):
             waiting, connection.waiting = connection.waiting or [], None
             for frame in waiting:
                 self._send(connection, frame)
         else:
-            self._events.at(self._events.now + REPEAT, self._repeat, connection, since)
+            self.events.at(self.events.now + REPEAT, self._repeat, connection, since)
 
     def _ping(self, connection: Connection) -> None:
         if any(link in self._of for link in connection.links.values()):
             if not self._passes(connection):
                 self._stall(connection)
-            self._events.at(self._events.now + PING, self._ping, connection)
+            self.events.at(self.events.now + PING_INTERVAL, self._ping, connection)
 
 
 def _kind(message: Message | None) -> int:

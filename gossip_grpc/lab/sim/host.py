@@ -14,6 +14,7 @@ from gossip_grpc.core.state.invariants import Invariants
 from gossip_grpc.core.state.records import Dot, Member, Origin
 from gossip_grpc.core.state.store import Store
 from gossip_grpc.lab.sim.disk import Disk
+from gossip_grpc.lab.sim.events import EventQueue
 from gossip_grpc.lab.sim.history import ProcessRun
 from gossip_grpc.lab.sim.schedule import ClusterSpec
 from gossip_grpc.peers.protocol import PeerProtocol
@@ -178,6 +179,31 @@ class Host:
     def _set_offset(self, now: float) -> None:
         if self.engine is not None:
             self.engine.store.wall_offset = self.wall(now) - self.clock(now)
+
+    # Inputs
+
+    def give(self, events: EventQueue, callback: Callable[..., object], *args: Any) -> None:
+        """Have it handle an input: at once, or later if it is paused or slow. What waits ends with the process."""
+        if not self.hindered:
+            callback(*args)
+        elif self.paused:
+            self.waiting.append((callback, args))
+        else:
+            self.busy = max(self.busy, events.now) + self.slow
+            events.at(self.busy, self._later, events, self.engine, callback, args)
+
+    def _later(
+        self, events: EventQueue, engine: Engine | None, callback: Callable[..., object], args: tuple[Any, ...]
+    ) -> None:
+        if self.engine is not engine:
+            return
+        if self.paused:
+            self.waiting.append((callback, args))
+            return
+        callback(*args)
+        if not self.slow and self.busy <= events.now:  # not `paused`, which was checked above
+            self.hindered = False
+            self.adjusted = events.now
 
     # Processes
 

@@ -27,6 +27,7 @@ from gossip_grpc.core.members.rings import SelectorKind
 from gossip_grpc.core.state.digests import Strategy
 from gossip_grpc.lab.sim import spelling
 from gossip_grpc.lab.sim.links import LinkQuality
+from gossip_grpc.peers.protocol import CALL_TIMEOUT
 
 ANY = "any"
 """In place of a node's name: a live node, chosen by the seed."""
@@ -70,7 +71,7 @@ class ClusterSpec:
         gather: seconds for which new writes are collected, `rumor_interval`.
         retention: seconds for which tombstones are kept.
         bootstrap: seconds that a node waits for a seed until it takes writes, `bootstrap_window`.
-        timeout: seconds that a peer may take to answer, `exchange_timeout`.
+        timeout: seconds that a peer may take to answer.
         syncs: how many syncs a node serves at a time, `max_inbound_syncs`.
         chunk: bytes of a chunk of a delta, about.
         zones: the nodes are spread over so many zones in turn.
@@ -90,7 +91,7 @@ class ClusterSpec:
     gather: float = 0.005
     retention: float = 86_400.0
     bootstrap: float = 10.0
-    timeout: float = 5.0
+    timeout: float = CALL_TIMEOUT
     syncs: int = 16
     chunk: int = 1 << 20
     zones: int = 1

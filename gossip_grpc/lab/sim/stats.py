@@ -96,12 +96,14 @@ class Stats:
         """The bytes of all messages, also of lost ones."""
         return sum(size for _, size in (*self.requests, *self.answers))
 
-    def framed(self, kind: int, size: int) -> None:
-        """Count a frame on a link, which has no answer."""
-        count = self.requests[kind]
+    def sent(self, host: Host, kind: int, size: int, *, is_answer: bool = False) -> None:
+        """Count a message of a host, also in its engine. A frame on a link counts as a request."""
+        count = (self.answers if is_answer else self.requests)[kind]
         count[0] += 1
         count[1] += size
         self.largest = max(self.largest, size)
+        if host.engine is not None:
+            host.engine.stats.bytes_sent += size
 
     def written(self, host: Host, dot: Dot, hosts: Iterable[Host], now: float) -> None:
         """Count a write that a host acknowledged. `hosts` are all live hosts of its cluster."""

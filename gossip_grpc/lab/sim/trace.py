@@ -53,8 +53,14 @@ class Trace:
         """Record an event that is not a message."""
         self._tell(TraceEvent(time, kind, source, target, what))
 
-    def message(self, time: float, kind: str, source: str, target: str, what: str, raw: bytes) -> None:
-        """Record a message. `what` comes before the description of its bytes."""
+    def message(
+        self, time: float, kind: str, source: str, target: str, what: str, raw: bytes, arrival: float | None
+    ) -> None:
+        """Record a message, and how long it takes. One without an `arrival` is lost."""
+        if arrival is None:
+            kind += " lost"
+        elif kind != "duplicate":  # which is recorded when it arrives
+            what += f" ({1000 * (arrival - time):.3f} ms)"
         self._tell(TraceEvent(time, kind, source, target, what, len(raw)))
 
 

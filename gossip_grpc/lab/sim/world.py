@@ -58,12 +58,12 @@ class World:
         history: what clients did.
         stats: the costs.
         notices: warnings and errors of engines, with time and node.
+        connections: they carry the links between neighbours.
         failures: failed expectations, one line each.
         after_input: called with the host when it starts, and after every input of its engine.
         after_heal: called with the host and its notice when it finds different fingerprints at equal coverage.
         after_load: called with a host that is down and the store from its disk, before it starts.
         after_call: called with the host and its answer to a client with a session.
-        connections: they carry the links between neighbours.
         after_change: called with the host and a change of a member in its view.
     """
 
@@ -92,10 +92,9 @@ class World:
             for action in schedule.actions
             if action.verb == "snapshot" or (action.verb == "crash" and action.args[0])
         }
-        self._calls = SimulatedCalls(self.events, self.network, self.stats, trace, self._at_address, self._pump)
-        self.connections = Connections(
-            self.events, self.network, self.stats, trace, self._at_address, self._pump, self._calls.wait
-        )
+        parts = (self.events, self.network, self.stats, trace, self._at_address, self.pump)
+        self._calls = SimulatedCalls(*parts)
+        self.connections = Connections(*parts)
         self._ended = [0, 0, 0]  # rounds of ended lives: begun, agreed, failed
         for spec in schedule.clusters:
             self._build(spec)
@@ -190,16 +189,13 @@ class World:
             self.trace.add(self.now, "start", host.name, what=f"{host.store.origin} at {host.address}, {how}")
         self.history.lives.append(host.life)
         self.stats.came(host, {other.name for other in self._clusters[host.cluster]})
-        self._pump(host, self._engine(host))
+        self.pump(host)
 
     # Time
 
     def pump(self, host: Host) -> None:
-        """Carry out the effects of a live host's engine."""
-        self._pump(host, self._engine(host))
-
-    def _pump(self, host: Host, engine: Engine) -> None:
-        """Carry out the effects of an engine after an input, and call the hooks."""
+        """Carry out the effects of a live host's protocol after an input, and call the hooks."""
+        engine = self._engine(host)
         for broken in host.invariants.broken():
             self.failures.append(f"invariants: {broken} (at {host.name}, {self.now:.3f} s)")
         for effect in host.protocol.effects(host.clock(self.events.now)):
@@ -238,23 +234,17 @@ class World:
             self.events.at(self.now, self._step_down, host, engine)
 
     def _timer(self, host: Host, engine: Engine, due: float) -> None:
-        if host.engine is not engine or host.timer != due:
-            return
-        if host.hindered:
-            self._calls.wait(host, self._tick, host, engine)
-        else:
-            self._tick(host, engine)
+        if host.engine is engine and host.timer == due:
+            host.give(self.events, self._tick, host)
 
-    def _tick(self, host: Host, engine: Engine) -> None:
-        if host.engine is not engine:
-            return
+    def _tick(self, host: Host) -> None:
         host.timer = NEVER
         deadline = host.protocol.deadline()
         now = host.clock(self.events.now)
         host.follow_wall_clock(self.events.now)
         if host.when(deadline) <= self.events.now:
             host.protocol.tick(max(now, deadline))
-        self._pump(host, engine)
+        self.pump(host)
 
     def _step_down(self, host: Host, engine: Engine) -> None:
         if host.engine is engine:
@@ -306,7 +296,7 @@ class World:
             words = " ".join(map(str, (verb, *args)))
             self.trace.add(self.now, "write", name, what=f"{words}: {write.outcome} {dots}".rstrip())
         if host is not None and not host.paused:
-            self._pump(host, self._engine(host))
+            self.pump(host)
         return write
 
     def _write(self, host: Host, write: ClientWrite) -> None:
@@ -330,7 +320,7 @@ class World:
             host.save()
         if how == "leave":
             host.protocol.links.close(host.clock(self.now))
-            self._pump(host, self._engine(host))
+            self.pump(host)
         host.stop(self.now, how)
         self.connections.stopped(host)
         self.stats.gone(host, self.now)

@@ -334,4 +334,5 @@ def test_the_former_name_of_the_simulator_leads_to_the_same_modules() -> None:
     """With copies, a cluster that is to begin formed would begin empty: each copy has an enum of its own."""
     former = importlib.import_module("gossip_grpc.sim.schedule")
     assert former.Start is Start
+    assert importlib.import_module("gossip_grpc.sim.flight").Flight.__module__ == "gossip_grpc.lab.sim.calls"
     assert importlib.import_module("gossip_grpc.demo.story") is importlib.import_module("gossip_grpc.lab.demo.story")

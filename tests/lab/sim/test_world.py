@@ -895,10 +895,10 @@ def test_what_comes_to_a_slow_node_is_done_in_order_even_if_it_is_slow_no_more()
     done: list[int] = []
     world.apply(Action(0.0, "slow", ("n2",), (1.0,)))
     for number in (1, 2):
-        world._calls.wait(host, done.append, number)
+        host.give(world.events, done.append, number)
     world.apply(Action(0.0, "slow", ("n2",), (0.0,)))
     assert host.hindered, "two inputs wait still"
-    world._calls.wait(host, done.append, 3)
+    host.give(world.events, done.append, 3)
     world.run_until(1.5)
     assert done == [1]
     world.run_until(3.0)
