@@ -2,4 +2,4 @@
 
 from gossip_grpc.lab import epidemics, rename, sim
 
-rename(__name__, epidemics, sim, merged={"flight": "calls", "memo": "connections"})
+rename(__name__, epidemics, sim, merged={"call_kinds": "stats", "flight": "calls", "memo": "connections"})

@@ -31,8 +31,8 @@ from gossip_grpc.core.state.records import Kind, Lease, Member, Origin, Record
 from gossip_grpc.core.state.store import Store
 from gossip_grpc.errors import LocalError, NotFoundError, Reason
 from gossip_grpc.lab.sim.actions import Simulation
-from gossip_grpc.lab.sim.call_kinds import PROBE
 from gossip_grpc.lab.sim.schedule import parse
+from gossip_grpc.lab.sim.stats import PROBE
 from gossip_grpc.wire import digests
 from tests.samples import A, B, C, D, accusation, member
 

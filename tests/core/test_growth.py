@@ -18,8 +18,8 @@ from gossip_grpc.core.state.digests import Strategy
 from gossip_grpc.core.state.records import Origin, fingerprint
 from gossip_grpc.errors import LimitError
 from gossip_grpc.lab.sim.actions import Simulation
-from gossip_grpc.lab.sim.call_kinds import COMPARE
 from gossip_grpc.lab.sim.schedule import parse
+from gossip_grpc.lab.sim.stats import COMPARE
 from tests.core.virtual import VirtualCluster
 from tests.processes import unmeasured
 from tests.samples import C, D, accusation, register

@@ -228,8 +228,7 @@ def _rounds(samples: list[dict[str, Any]]) -> Iterator[tuple[str, ...]]:
 def panels(world: World) -> Iterator[Panel]:
     """The plots: how writes reached the nodes, and the kinds of traffic."""
     from gossip_grpc.lab.epidemics.plots import Panel, Series  # noqa: PLC0415 - only for whoever wants a picture
-    from gossip_grpc.lab.sim.call_kinds import KINDS  # noqa: PLC0415 - likewise
-    from gossip_grpc.lab.sim.stats import informed, percentile  # noqa: PLC0415 - likewise
+    from gossip_grpc.lab.sim.stats import KINDS, informed, percentile  # noqa: PLC0415 - likewise
 
     spreads = [spread for spread in world.stats.spreads if spread.delays]
     curves = Panel("milliseconds after the write", "share of the nodes that have it", x_log=True, percent=True, y_min=0)

@@ -19,9 +19,9 @@ from gossip_grpc.core.engine import Engine
 from gossip_grpc.core.messages import PushRequest
 from gossip_grpc.errors import ProtocolError, Reason, RemoteError
 from gossip_grpc.gen.gossip.v1 import peer_pb2
-from gossip_grpc.lab.sim.call_kinds import COMPARE, FETCH, KINDS, PROBE, kind_of
 from gossip_grpc.lab.sim.carrier import Carrier
 from gossip_grpc.lab.sim.host import NEVER, Host
+from gossip_grpc.lab.sim.stats import COMPARE, FETCH, KINDS, PROBE, kind_of
 from gossip_grpc.lab.sim.trace import described
 from gossip_grpc.peers.protocol import ACK_TIMEOUT, FETCH_TIMEOUT, FOREIGN, Exchange, Probe
 

@@ -13,9 +13,9 @@ from dataclasses import dataclass, field
 from gossip_grpc.core.messages import Heartbeat, Message, Records
 from gossip_grpc.errors import RemoteError
 from gossip_grpc.gen.gossip.v1 import peer_pb2
-from gossip_grpc.lab.sim.call_kinds import HEARTBEAT, KINDS, RUMOR
 from gossip_grpc.lab.sim.carrier import Carrier
 from gossip_grpc.lab.sim.host import Host
+from gossip_grpc.lab.sim.stats import HEARTBEAT, KINDS, RUMOR
 from gossip_grpc.lab.sim.trace import describe_frame
 from gossip_grpc.peers.links import Link, Write
 from gossip_grpc.peers.protocol import ACK_TIMEOUT, PING_INTERVAL

@@ -15,11 +15,10 @@ from typing import Any
 from gossip_grpc.core.members.membership import MemberChange, MemberState
 from gossip_grpc.core.state.members import member_of
 from gossip_grpc.lab.sim.actions import Simulation
-from gossip_grpc.lab.sim.call_kinds import KINDS
 from gossip_grpc.lab.sim.host import Host
 from gossip_grpc.lab.sim.links import DEFAULT_LATENCY, Latency, LinkQuality
 from gossip_grpc.lab.sim.schedule import Action, ClusterSpec, Schedule
-from gossip_grpc.lab.sim.stats import percentile
+from gossip_grpc.lab.sim.stats import KINDS, percentile
 
 SETTLE = 10.0
 """Seconds before anything is counted, so that detectors can learn the usual gaps."""

@@ -6,8 +6,7 @@ from collections import Counter
 from dataclasses import asdict
 from typing import Any
 
-from gossip_grpc.lab.sim.call_kinds import KINDS
-from gossip_grpc.lab.sim.stats import percentile
+from gossip_grpc.lab.sim.stats import KINDS, percentile
 from gossip_grpc.lab.sim.world import World
 
 

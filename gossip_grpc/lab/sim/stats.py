@@ -7,9 +7,27 @@ from bisect import bisect_right
 from collections.abc import Iterable, Sequence
 from dataclasses import dataclass
 
+from gossip_grpc.core.messages import Call, PullRequest, PushRequest
 from gossip_grpc.core.state.records import Dot
-from gossip_grpc.lab.sim.call_kinds import KINDS
 from gossip_grpc.lab.sim.host import Host
+
+KINDS = ("rumor", "compare", "fetch", "send", "heartbeat", "probe")
+"""The purposes of messages: rumors on links, comparing digests, fetching a delta, sending one, and failure
+detection."""
+
+RUMOR, COMPARE, FETCH, SEND, HEARTBEAT, PROBE = range(6)
+
+
+def kind_of(call: Call) -> int:
+    """The purpose of a call, as an index of `KINDS`."""
+    request = call.request
+    if isinstance(request, PushRequest):
+        if request.delta is not None:
+            return SEND
+        return RUMOR if call.round is None else COMPARE
+    if isinstance(request, PullRequest):
+        return COMPARE if request.digest is None else FETCH
+    return PROBE
 
 
 class Spread:

@@ -13,7 +13,7 @@ from gossip_grpc.core.state.digests import Digest
 from gossip_grpc.core.state.records import Kind, Lease, Record, value_of
 from gossip_grpc.errors import ProtocolError
 from gossip_grpc.gen.gossip.v1 import peer_pb2
-from gossip_grpc.lab.sim.call_kinds import PROBE
+from gossip_grpc.lab.sim.stats import PROBE
 from gossip_grpc.wire import digests, links
 
 _NAMED = 6

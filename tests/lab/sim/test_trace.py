@@ -9,8 +9,8 @@ import pytest
 
 from gossip_grpc.core.state.records import Accusation, Kind, Member, Origin, Record
 from gossip_grpc.lab.sim.actions import Simulation
-from gossip_grpc.lab.sim.call_kinds import PROBE, RUMOR
 from gossip_grpc.lab.sim.schedule import parse
+from gossip_grpc.lab.sim.stats import PROBE, RUMOR
 from gossip_grpc.lab.sim.trace import Trace, TraceEvent, describe_record, described, readable
 
 SCENARIO = """\

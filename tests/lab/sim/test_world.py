@@ -13,10 +13,10 @@ from gossip_grpc.core.messages import Call, PushRequest
 from gossip_grpc.core.state.records import Dot, Origin
 from gossip_grpc.errors import RemoteError
 from gossip_grpc.lab.sim.actions import Simulation
-from gossip_grpc.lab.sim.call_kinds import RUMOR
 from gossip_grpc.lab.sim.history import ACKNOWLEDGED, DOWN, PAUSED
 from gossip_grpc.lab.sim.host import EPOCH, Host
 from gossip_grpc.lab.sim.schedule import Action, parse
+from gossip_grpc.lab.sim.stats import RUMOR
 from gossip_grpc.lab.sim.trace import Trace, TraceEvent
 
 SILENT = "interval=1h heartbeat=1h links=off"
