@@ -50,7 +50,7 @@ class _Joined:
 
     def __init__(self, amount: int) -> None:
         self.live = self.gone = self.replaced = 0
-        self.group = _Joint(amount, self)
+        self.group = Group(amount, self)
 
     def update(self, mark: Sums, share: Sums, reset: Sums) -> int:
         """The sums are others now. Returns by how much the group's surplus has grown."""
@@ -72,7 +72,7 @@ class _Joined:
         return group.surplus() - before
 
 
-class _Joint:
+class Group:
     """Additions that are one.
 
     Attributes:
@@ -94,7 +94,7 @@ class _Joint:
         """How much more the parts have of it than counts."""
         return self.amount * (self.live - (self.live > self.replaced and not self.gone))
 
-    def join(self, other: _Joint) -> int:
+    def join(self, other: Group) -> int:
         """Make one group of two; returns by how much their surplus has grown."""
         if other is self:
             return 0

@@ -24,7 +24,7 @@ from gossip_grpc.core.state import records as records_module
 from gossip_grpc.core.state import store as store_module
 from gossip_grpc.core.state.causality import Coverage, LamportClock, Session
 from gossip_grpc.core.state.changes import Area, DiskChanges, Knowledge
-from gossip_grpc.core.state.counters import Counters, _Joint
+from gossip_grpc.core.state.counters import Counters, Group
 from gossip_grpc.core.state.digests import Comparison, Delta, Digest
 from gossip_grpc.core.state.leases import Leases
 from gossip_grpc.core.state.origin_log import OriginLogs
@@ -238,12 +238,12 @@ def nothing_is_void() -> list[Patch]:
 
 def reset_forgets_the_request() -> list[Patch]:
     """A reset cancels only the addition that it has seen, and not another one for the same request."""
-    return [(_Joint, "surplus", lambda self: self.amount * max(self.live - 1, 0))]
+    return [(Group, "surplus", lambda self: self.amount * max(self.live - 1, 0))]
 
 
 def void_does_not_wait() -> list[Patch]:
     """Of two additions for one request the second never counts, even if the first is missing."""
-    return [(_Joint, "surplus", lambda self: self.amount * (len(self.additions) - 1 if not self.gone else self.live))]
+    return [(Group, "surplus", lambda self: self.amount * (len(self.additions) - 1 if not self.gone else self.live))]
 
 
 def clock_not_merged() -> list[Patch]:
@@ -446,7 +446,7 @@ def fingerprint_keeps_the_dead() -> list[Patch]:
 
 def repair_overtaken() -> list[Patch]:
     """A node accepts a repair although it has purged tombstones since the comparison."""
-    return [(InboundDelta, "_check_repair", lambda self: None)]
+    return [(InboundDelta, "check_repair", lambda self: None)]
 
 
 def repair_of_everything() -> list[Patch]:
