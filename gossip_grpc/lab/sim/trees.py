@@ -1,7 +1,8 @@
 """The trees of rumors alone, without engines, for up to 10^4 nodes: `core/broadcast.py` over links in virtual time.
 
 Here a store is no more than the dots that it covers. Each node has links to its successors on the rings, as in a real
-cluster of so many members.
+cluster of so many members. Real engines do not reach such sizes in one process: each holds a record of every member, so
+memory and time grow with the square of their number.
 """
 
 from __future__ import annotations
