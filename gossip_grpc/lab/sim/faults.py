@@ -2,22 +2,23 @@
 
 `gossip-grpc simulate check --plant NAME` runs schedules against a core with that mistake. A test checks that each
 mistake is found within 500 seeds. If no checker finds a mistake, a checker is missing.
+
+A patch replaces something with a public name, and takes the same parameters. The core has no code for these faults.
 """
 
 from __future__ import annotations
 
-from collections.abc import Callable, Iterable, Iterator, Sequence
-from contextlib import ExitStack, contextmanager
+from collections.abc import Callable, Hashable, Iterable, Iterator
+from contextlib import ExitStack, contextmanager, suppress
 from dataclasses import replace
 from typing import Any
 
+from gossip_grpc.core import broadcast as broadcast_module
 from gossip_grpc.core import rounds as rounds_module
 from gossip_grpc.core.broadcast import Broadcast
-from gossip_grpc.core.engine import Engine
-from gossip_grpc.core.failure_detection import FailureDetection
-from gossip_grpc.core.inbound import InboundDelta
+from gossip_grpc.core.inbound import Inbound, InboundDelta
 from gossip_grpc.core.lifecycle import Joining, Lifecycle
-from gossip_grpc.core.messages import Call, Prune
+from gossip_grpc.core.messages import Call, Prune, Send
 from gossip_grpc.core.state import digests as sync_module
 from gossip_grpc.core.state import leases as leases_module
 from gossip_grpc.core.state import records as records_module
@@ -28,9 +29,9 @@ from gossip_grpc.core.state.counters import Counters, Group
 from gossip_grpc.core.state.digests import Comparison, Delta, Digest
 from gossip_grpc.core.state.leases import Leases
 from gossip_grpc.core.state.origin_log import OriginLogs
-from gossip_grpc.core.state.records import RANKS, Kind, Origin, Record
-from gossip_grpc.core.state.store import Store
-from gossip_grpc.core.state.superseded import Superseded
+from gossip_grpc.core.state.records import RANKS, Dot, Kind, Origin, Record
+from gossip_grpc.core.state.store import PIECE, Store
+from gossip_grpc.core.state.superseded import Entry, Superseded, Tombstones
 from gossip_grpc.core.writes import Writes
 from gossip_grpc.lab.sim import calls as calls_module
 from gossip_grpc.lab.sim.host import Host
@@ -81,15 +82,12 @@ def describe(name: str) -> str:
 
 def interrupted_delta_completes() -> list[Patch]:
     """An interrupted delta advances coverage to the sender's snapshot."""
-    original = Engine.on_failure
 
-    def on_failure(self: Engine, call: Call, error: str, now: float, *, answered: bool = False) -> None:
-        inbound = self._inbound._fetches.get(call)
-        if inbound is not None:
-            inbound.complete()
-        original(self, call, error, now, answered=answered)
+    def drop(self: Inbound, call: Call) -> None:
+        with suppress(KeyError):  # no delta has begun
+            self.end(call, lambda header, now: None, 0.0)
 
-    return [(Engine, "on_failure", on_failure)]
+    return [(Inbound, "drop", drop)]
 
 
 def coverage_without_holes() -> list[Patch]:
@@ -103,16 +101,12 @@ def coverage_without_holes() -> list[Patch]:
 
 def covered_dots_accepted() -> list[Patch]:
     """A record whose dot is covered is merged again."""
+    original = Store.merge
 
     def merge(self: Store, records: Iterable[Record], now: float, *, repair: bool = False) -> list[Record]:
-        fresh = []
-        for record in records:
-            new = self.coverage.add(record.origin, record.sequence)
-            self.clock.witness(record.clock)
-            if self._apply(record, now, guarded=not repair) or new:
-                fresh.append(record)
-                self.changes.add(record.origin)
-        return fresh
+        records = list(records)
+        covered = [record for record in records if self.coverage.covers(*record.dot)]
+        return original(self, records, now, repair=repair) + original(self, covered, now, repair=True)
 
     return [(Store, "merge", merge)]
 
@@ -149,9 +143,9 @@ def delta_chunk_lost() -> list[Patch]:
     """A chunk in the middle of a fetched delta is not merged."""
     original = InboundDelta.merge
 
-    def merge(self: InboundDelta, records: list[Record], *arguments: Any, **options: Any) -> list[Record]:
+    def merge(self: InboundDelta, records: list[Record], now: float, *, superseded: bool = False) -> list[Record]:
         keep = records if self.merged + self.ignored == 0 else records[:-1]
-        return original(self, keep, *arguments, **options)
+        return original(self, keep, now, superseded=superseded)
 
     return [(InboundDelta, "merge", merge)]
 
@@ -160,8 +154,8 @@ def foreign_base_taken() -> list[Patch]:
     """A node accepts a delta that was made for its former life."""
     original = InboundDelta.__init__
 
-    def init(self: InboundDelta, store: Store, header: Delta, **options: Any) -> None:
-        original(self, store, replace(header, base=Digest(run=store.run)), **options)
+    def init(self: InboundDelta, store: Store, header: Delta) -> None:
+        original(self, store, replace(header, base=Digest(run=store.run)))
 
     return [(InboundDelta, "__init__", init)]
 
@@ -224,7 +218,7 @@ def reset_cancels_everything() -> list[Patch]:
     original = Counters.value
 
     def value(self: Counters, key: str) -> int:
-        if any(self._held(Kind.COUNTER_RESET, (key, origin)) for origin in self.origins(key)):
+        if any(record.kind is Kind.COUNTER_RESET for record in self.records(key)):
             return 0
         return original(self, key)
 
@@ -275,12 +269,12 @@ def clock_of_records_alone() -> list[Patch]:
 
 def tombstone_forgotten_at_once() -> list[Patch]:
     """A tombstone is discarded at once, and the floor does not show it."""
+    original = Store.purge
 
-    def purge(self: Store, now: float, retention: float) -> int:
-        dead = [record for record, _ in self._superseded.tombstones.values() if self._in_slot(record)]
-        for record in dead:
+    def purge(self: Store, now: float, retention: float, most: int = PIECE) -> int:
+        for record in [record for record in self.records() if record.is_tombstone]:
             self.forget(record.kind, record.slot)
-        return len(dead)
+        return original(self, now, retention, most)
 
     return [(Store, "purge", purge)]
 
@@ -289,13 +283,9 @@ def purged_unsettled() -> list[Patch]:
     """A tombstone is purged once it is old, even if not all that its deleter had seen has arrived."""
     original = Store.purge
 
-    def purge(self: Store, now: float, retention: float) -> int:
-        kept = self._superseded
-        learned = kept.context
-        kept.context = {origin: self.coverage.highest(origin) for origin in self.coverage.origins()}
-        purged = original(self, now, retention)
-        kept.context = learned
-        return purged
+    def purge(self: Store, now: float, retention: float, most: int = PIECE) -> int:
+        with _patched(Superseded, "is_settled", lambda self, origin, sequence: True):
+            return original(self, now, retention, most)
 
     return [(Store, "purge", purge)]
 
@@ -317,8 +307,8 @@ def purged_without_floor() -> list[Patch]:
     """Purging does not raise the floor, so peers keep deleted data."""
     original = Store.purge
 
-    def purge(self: Store, now: float, retention: float) -> int:
-        purged = original(self, now, retention)
+    def purge(self: Store, now: float, retention: float, most: int = PIECE) -> int:
+        purged = original(self, now, retention, most)
         self.floor.clear()
         return purged
 
@@ -351,7 +341,7 @@ def full_sync_drops_the_unseen() -> list[Patch]:
 
 def tombstones_never_purged() -> list[Patch]:
     """Tombstones are kept for ever."""
-    return [(Store, "purge", lambda self, now, retention: 0)]
+    return [(Store, "purge", lambda self, now, retention, most=PIECE: 0)]
 
 
 # Values that are not to stay
@@ -368,8 +358,8 @@ def ended_value_forgotten_at_once() -> list[Patch]:
 
     def expire(self: Store, now: float) -> int:
         ended = original(self, now)
-        for record, _ in list(self._superseded.tombstones.values()):
-            if record.is_lease:
+        for record in [record for record in self.records() if record.is_lease] if ended else ():
+            if leases_module.is_over(record, now, self.wall_offset, record.origin):
                 self.forget(record.kind, record.slot)
         return ended
 
@@ -378,19 +368,12 @@ def ended_value_forgotten_at_once() -> list[Patch]:
 
 def ended_values_never_purged() -> list[Patch]:
     """An expired value is kept for ever."""
-    original = Store.purge
+    original = Tombstones.take_due
 
-    def purge(self: Store, now: float, retention: float) -> int:
-        aging = self._superseded.tombstones
-        ended = [entry for entry in aging.values() if entry[0].is_lease]
-        for record, _ in ended:
-            aging.drop(record.dot)
-        purged = original(self, now, retention)
-        for record, since in ended:
-            aging.keep(record, since)
-        return purged
+    def take_due(self: Tombstones, now: float, retention: float, most: int) -> dict[Dot, Entry]:
+        return {dot: entry for dot, entry in original(self, now, retention, most).items() if not entry[0].is_lease}
 
-    return [(Store, "purge", purge)]
+    return [(Tombstones, "take_due", take_due)]
 
 
 def lease_fingerprinted() -> list[Patch]:
@@ -404,7 +387,7 @@ def lease_fingerprinted() -> list[Patch]:
 
 def node_bound_value_of_the_dead_shown() -> list[Patch]:
     """A node-bound value stays visible after its node is gone."""
-    return [(Leases, "set_down", lambda self, node_id, now, down, lately=False: None)]
+    return [(Leases, "set_down", lambda self, node_id, now, *, down, lately=False: None)]
 
 
 def node_bound_value_outlives_its_life() -> list[Patch]:
@@ -433,15 +416,16 @@ def fingerprints_not_compared() -> list[Patch]:
 
 
 def fingerprint_keeps_the_dead() -> list[Patch]:
-    """A record that leaves its slot stays in the fingerprint."""
-    original = Store._leave
+    """A value that a node overwrites or deletes stays in the fingerprint."""
+    original = Store.write
 
-    def leave(self: Store, record: Record) -> None:
-        before = self.fingerprint
-        original(self, record)
-        self.fingerprint = before
+    def write(self: Store, kind: Kind, slot: Hashable, content: Any, now: float, *, clock: int = 0) -> Record:
+        old = self.registers.get(str(slot)) if kind is Kind.REGISTER else None
+        if old is not None:
+            self.fingerprint += records_module.fingerprint(old)
+        return original(self, kind, slot, content, now, clock=clock)
 
-    return [(Store, "_leave", leave)]
+    return [(Store, "write", write)]
 
 
 def repair_overtaken() -> list[Patch]:
@@ -464,16 +448,15 @@ def repair_of_everything() -> list[Patch]:
 
 def forgotten_taken_for_settled() -> list[Patch]:
     """When a node is forgotten, all its writes count as settled."""
-    original = FailureDetection.forget
+    original = Store.forget
 
-    def forget(self: FailureDetection, node_id: str) -> None:
-        original(self, node_id)
-        coverage = self._store.coverage
-        self._store.learn_context(
-            {origin: coverage.sequence(origin) for origin in coverage.origins() if origin.node_id == node_id}
-        )
+    def forget(self: Store, kind: Kind, slot: Hashable) -> None:
+        original(self, kind, slot)
+        if kind is Kind.MEMBER:
+            lives = [origin for origin in self.coverage.origins() if origin.node_id == slot]
+            self.learn_context({origin: self.coverage.sequence(origin) for origin in lives})
 
-    return [(FailureDetection, "forget", forget)]
+    return [(Store, "forget", forget)]
 
 
 def renewal_forgotten() -> list[Patch]:
@@ -528,8 +511,16 @@ def _loading(change: Callable[..., tuple[Any, ...]]) -> Any:
     """`Store.load` of a disk with wrong content."""
     original = Store.load.__func__  # type: ignore[attr-defined]  # of the class method
 
-    def load(cls: type[Store], origin: Origin, clock: int, kept: Any, origins: Any, now: float = 0.0) -> Any:
-        return original(cls, origin, *change(clock, kept, origins), now)
+    def load(
+        cls: type[Store],
+        origin: Origin,
+        clock: int,
+        kept: Any,
+        origins: Any,
+        now: float = 0.0,
+        wall_offset: float = 0.0,
+    ) -> Any:
+        return original(cls, origin, *change(clock, kept, origins), now, wall_offset)
 
     return classmethod(load)
 
@@ -585,24 +576,24 @@ def connections_never_replaced() -> list[Patch]:
 
 def trees_cut_off() -> list[Patch]:
     """A node that gets a record twice asks all its neighbours for dots only."""
-    original = Broadcast.on_records
+    original = Broadcast.take
 
-    def on_records(self: Broadcast, name: str, fresh: Sequence[Record], repeated: Sequence[Record], now: float) -> None:
-        original(self, name, fresh, repeated, now)
-        for neighbour in self.links if repeated else ():
-            self._send(neighbour, Prune([record.dot for record in repeated]))
+    def take(self: Broadcast, now: float) -> list[Send]:
+        sends = original(self, now)
+        prunes = [send.message for send in sends if isinstance(send.message, Prune)]
+        return sends + [Send(neighbour, prune) for prune in prunes for neighbour in self.links]
 
-    return [(Broadcast, "on_records", on_records)]
+    return [(Broadcast, "take", take)]
 
 
 def lost_records_not_asked_for() -> list[Patch]:
     """A record that was announced and does not come is not asked for."""
-    return [(Broadcast, "_ask", lambda self, now: self._missing.clear())]
+    return [(broadcast_module, "MAX_MISSING", 0)]
 
 
 def new_links_are_told_nothing() -> list[Patch]:
     """A new neighbour does not hear of what was spread before."""
-    return [(Broadcast, "_renew", lambda self, name: None)]
+    return [(broadcast_module, "MAX_TOLD", 0)]
 
 
 FAULTS: dict[str, Callable[[], list[Patch]]] = {

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import inspect
 import json
 import os
 import re
@@ -14,12 +15,14 @@ from multiprocessing import active_children
 from pathlib import Path
 from threading import Event
 from time import monotonic
+from typing import Any
 
 import pytest
 from click.testing import CliRunner
 
 from gossip_grpc.cli.root import root
 from gossip_grpc.core.state.records import Kind, Record
+from gossip_grpc.core.state.store import Store
 from gossip_grpc.lab.sim import check, faults
 from gossip_grpc.lab.sim.actions import Simulation
 from gossip_grpc.lab.sim.check import CheckedSchedule, Results, judge, run, run_batch, run_seed, run_seeds
@@ -49,6 +52,7 @@ RARE = {
     "forgotten-taken-for-settled": "deleted-by-a-node-that-is-forgotten",
     "graves-forgotten": "deletion-superseded-before-it-spread",
     "interrupted-delta-completes": "delta-broken-off",
+    "purged-unsettled": "deleted-by-a-node-that-is-forgotten",
     "recovered-without-ranges": "restart-with-a-hole",
     "removal-always-wins": "added-while-removed",
     "renewal-forgotten": "copy-put-back",
@@ -58,8 +62,18 @@ RARE = {
 }
 """Faults that it takes dozens of random schedules to meet, or more, and the schedule that meets each."""
 
-OWN = {"invariants"}
-"""Findings of the core itself. A checker that knows only what clients did must see each fault too."""
+OWN = {"invariants", "crash"}
+"""Findings of the core itself, or of a broken patch. A checker that knows what clients did must see each fault too."""
+
+SEEN_BY = {
+    "connections-never-replaced": "agreement",
+    "disk-keeps-what-is-gone": "recovery",
+    "lease-fingerprinted": "heals",
+    "purged-unsettled": "ghosts",
+    "tombstone-forgotten-at-once": "ghosts",
+    "writes-taken-before-the-first-sync": "readiness",
+}
+"""Faults with side effects that may be found first, and the checker that sees the harm which each describes."""
 
 
 @pytest.fixture(autouse=True)
@@ -81,6 +95,10 @@ def tell(outcome: CheckedSchedule) -> str:
     return f"seed {outcome.seed}: {'; '.join(outcome.violations[:3])}\n{outcome.text}"
 
 
+def finds(outcome: CheckedSchedule, plant: str) -> bool:
+    return SEEN_BY[plant] in outcome.kinds if plant in SEEN_BY else bool(outcome.kinds - OWN)
+
+
 def test_random_schedules_keep_every_promise(simulated: range) -> None:
     failures = [failure for batch in run_seeds(simulated) for failure in batch.failures]
     assert not failures, f"{len(failures)} fail, such as {tell(failures[0])}"
@@ -99,7 +117,7 @@ def test_what_failed_once_fails_no_more(path: Path, simulated: range) -> None:
 def test_rare_faults_are_found_by_their_schedules(plant: str) -> None:
     path = next(path for path in SCHEDULES if path.stem == RARE[plant])
     with faults.planted(plant):
-        assert any(run(path.read_text(), seed).kinds - OWN for seed in (seed_of(path), *range(BETWEEN)))
+        assert any(finds(run(path.read_text(), seed), plant) for seed in (seed_of(path), *range(BETWEEN)))
 
 
 @pytest.mark.long
@@ -107,7 +125,30 @@ def test_rare_faults_are_found_by_their_schedules(plant: str) -> None:
 @pytest.mark.parametrize("plant", [name for name in faults.FAULTS if name not in RARE])
 def test_every_planted_fault_is_found(plant: str) -> None:
     with faults.planted(plant):
-        assert any(run_seed(seed).kinds - OWN for seed in range(BETWEEN)), "no checker sees it"
+        assert any(finds(run_seed(seed), plant) for seed in range(BETWEEN)), "no checker sees it"
+
+
+def test_a_fault_is_not_found_by_a_crash_of_its_patch(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setitem(faults.FAULTS, "stale", lambda: [(Store, "purge", lambda self: 0)])
+    with faults.planted("stale"):
+        outcome = run_seed(0)
+    assert outcome.failed
+    assert not finds(outcome, "stale")
+
+
+def parameters(function: Any) -> list[tuple[str, object, bool]]:
+    found = inspect.signature(getattr(function, "__func__", function)).parameters.values()
+    return [(one.name, one.kind, one.default is one.empty) for one in found]
+
+
+@pytest.mark.parametrize("plant", faults.FAULTS)
+def test_a_fault_replaces_something_public_and_takes_its_parameters(plant: str) -> None:
+    for target, name, substitute in faults.FAULTS[plant]():
+        if isinstance(target, dict):
+            continue
+        assert not any(re.match(r"_[^_]", word) for word in (target.__name__, name))
+        if callable(original := getattr(target, name)):
+            assert parameters(substitute) == parameters(original)
 
 
 def test_at_least_fifteen_faults_are_planted_and_each_is_described() -> None:
