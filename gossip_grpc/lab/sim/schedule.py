@@ -22,7 +22,7 @@ from dataclasses import dataclass, field, fields, replace
 from enum import StrEnum
 from typing import Any, NamedTuple, NoReturn, TypeVar
 
-from gossip_grpc.core.members.detector import DetectorSettings
+from gossip_grpc.core.engine import EngineSettings
 from gossip_grpc.core.members.rings import SelectorKind
 from gossip_grpc.core.state.digests import Strategy
 from gossip_grpc.lab.sim import spelling
@@ -38,6 +38,8 @@ CLIENT_VERBS = ("put", "delete", "add", "reset", "set-add", "set-remove", "fill"
 MAX_NODES = 100_000
 
 _NODE = re.compile(r"([A-Za-z]+)([1-9]\d*)\Z")
+
+_DEFAULTS = EngineSettings()
 
 _LONGEST = 60
 """Most letters of a wrong word in a message."""
@@ -81,19 +83,19 @@ class ClusterSpec:
 
     nodes: int
     name: str = "n"
-    strategy: Strategy = Strategy.PUSH_PULL
-    selector: SelectorKind = SelectorKind.RANDOM
+    strategy: Strategy = _DEFAULTS.strategy
+    selector: SelectorKind = _DEFAULTS.selector
     links: bool = True
-    interval: float = 1.0
-    heartbeat: float = DetectorSettings().heartbeat_interval
-    threshold: float = DetectorSettings().phi_threshold
-    pause: float = DetectorSettings().acceptable_pause
-    gather: float = 0.005
-    retention: float = 86_400.0
-    bootstrap: float = 10.0
+    interval: float = _DEFAULTS.gossip_interval
+    heartbeat: float = _DEFAULTS.detector.heartbeat_interval
+    threshold: float = _DEFAULTS.detector.phi_threshold
+    pause: float = _DEFAULTS.detector.acceptable_pause
+    gather: float = _DEFAULTS.rumor_interval
+    retention: float = _DEFAULTS.tombstone_retention
+    bootstrap: float = _DEFAULTS.bootstrap_window
     timeout: float = CALL_TIMEOUT
-    syncs: int = 16
-    chunk: int = 1 << 20
+    syncs: int = _DEFAULTS.limits.max_inbound_syncs
+    chunk: int = _DEFAULTS.limits.chunk_bytes
     zones: int = 1
     start: Start = Start.FORMED
     preload: int = 0
