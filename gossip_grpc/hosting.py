@@ -11,14 +11,12 @@ import logging
 import os
 import sys
 import threading
-from inspect import unwrap
 from pathlib import Path
 
 import grpc
 
 from gossip_grpc.errors import GossipError
-
-_POLLING = "GRPC_POLL_STRATEGY"
+from gossip_grpc.security import tls
 
 
 class _Forks:
@@ -82,23 +80,36 @@ def _is_no_stray_wakeup(record: logging.LogRecord) -> bool:
 
 
 def use_grpc() -> None:
-    """Call this before making a channel or a server. It begins gRPC so that forks are safe, and keeps it running.
+    """Call this before making a channel or a server, so that forks are safe.
 
-    With epoll, gRPC crashes many forked processes (grpcio 1.86), so it waits with poll unless somebody has chosen. It
-    reads that variable once: programs that this one starts need not inherit it.
+    With epoll, gRPC crashes some forked processes (grpcio 1.86). So it waits with poll, unless somebody has chosen.
+    """
+    _begin_grpc("GRPC_POLL_STRATEGY", "poll")
+
+
+def use_names_of_the_system() -> None:
+    """Let gRPC find names as all else here does, and not by DNS alone: also those of mDNS, for example.
+
+    Only for programs of our own, at their start.
+    """
+    _begin_grpc("GRPC_DNS_RESOLVER", "native")
+
+
+def _begin_grpc(variable: str, default: str) -> None:
+    """Begin gRPC, which reads its variables only once. Programs that this one starts choose for themselves.
 
     After its last channel is closed, gRPC shuts down in a thread of its own. A child that is forked meanwhile inherits
     that thread's lock, and waits for it for ever. So one channel, which never connects, stays open.
     """
     if _forks.anchor is not None:
         return
-    is_ours = _POLLING not in os.environ
-    os.environ.setdefault(_POLLING, "poll")
+    is_ours = variable not in os.environ
+    os.environ.setdefault(variable, default)
     try:
-        _forks.anchor = unwrap(grpc.insecure_channel)("unix:/", [("grpc.enable_http_proxy", 0)])
+        _forks.anchor = tls.connect("unix:/", (), None)
     finally:
         if is_ours:
-            os.environ.pop(_POLLING, None)
+            os.environ.pop(variable, None)
 
 
 def pyinstaller_hooks() -> list[str]:

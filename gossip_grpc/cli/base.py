@@ -181,7 +181,7 @@ class SharedOptions:
 
     def _chosen(self) -> dict[str, Any]:
         """What was chosen, as clients take it."""
-        from gossip_grpc.security.tls import use_names_of_the_system  # noqa: PLC0415 - see the head of the file
+        from gossip_grpc.hosting import use_names_of_the_system  # noqa: PLC0415 - see the head of the file
 
         use_names_of_the_system()
         chosen: dict[str, Any] = {}

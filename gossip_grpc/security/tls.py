@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import os
 import re
 from collections.abc import Callable, Sequence
 from importlib import import_module
@@ -22,8 +21,6 @@ Options = Sequence[tuple[str, Any]]
 _DIRECT = ("grpc.enable_http_proxy", 0)
 """A proxy that the environment names is meant for the web. gRPC takes the first of two equal options, so a program can
 still choose it."""
-
-_RESOLVER = "GRPC_DNS_RESOLVER"
 
 _DNS, _PEM = "peer_dns", "x509_pem_cert"
 """Where gRPC tells the DNS names of a caller's certificate, and the certificate itself."""
@@ -70,18 +67,6 @@ def connect_async(
     plain = import_module("grpc.aio._channel")
     channel: grpc.aio.Channel = _channel(plain if is_ours else grpc.aio, address, options, credentials)
     return channel
-
-
-def use_names_of_the_system() -> None:
-    """Let gRPC in this process find names as all else here does, and not by DNS alone: also those of mDNS, for example.
-
-    gRPC reads that from the environment with its first channel. Only for programs of our own, at their start: other
-    threads must not read the environment meanwhile.
-    """
-    if _RESOLVER not in os.environ:
-        os.environ[_RESOLVER] = "native"
-        connect("unix:/", (), None).close()
-        del os.environ[_RESOLVER]  # programs that are started from here choose for themselves
 
 
 def _channel(kind: Any, address: str, options: Options, credentials: Any) -> Any:
