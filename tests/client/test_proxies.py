@@ -298,6 +298,8 @@ def configure(name: str, text: str, folder: Path, node: Sequence[str], ports: Se
     places = dict(zip(("127.0.0.1:7947", "127.0.0.1:7948", "17947", "17948"), (*node, *ports), strict=True))
     text = re.sub("|".join(places), lambda found: places[found[0]], text).replace("50s", f"{PATIENCE}s")
     text = re.sub(r'grpc: {address: (".*?")}', rf"grpc: {{address: \1, {TRAEFIK}}}", text)
+    if name == "caddy" and subprocess.check_output(["caddy", "version"]).startswith(b"2.6.2"):  # Debian's
+        text = re.sub(r"request_buffers .*: ", "", text)
     text = text.replace("/etc/traefik/gossip.yml", str(folder / "1.yml"))
     for number, file in enumerate((f"{NGINX}{text}}}" if name == "nginx" else text).split("\0")):
         (folder / f"{number}.yml").write_text(file)
