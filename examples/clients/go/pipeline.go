@@ -5,8 +5,10 @@ import (
 	"errors"
 	"io"
 	"runtime"
+	"slices"
 	"strings"
 	"sync"
+	"sync/atomic"
 	"time"
 
 	statuspb "google.golang.org/genproto/googleapis/rpc/status"
@@ -31,27 +33,31 @@ const (
 // message. Hand it to the generated clients in place of the grpc.ClientConn; they notice no difference.
 type Pipeline struct {
 	*grpc.ClientConn
-	mu     sync.Mutex
-	alone  int       // calls that are open now, each on its own
-	stream *stream   // nil until several calls are open at once
-	next   time.Time // when a stream may be tried again
+	mu      sync.Mutex
+	alone   int       // calls that are open now, each on its own
+	streams []*stream // none until several calls are open at once; a second one follows a busy one
+	next    time.Time // when a stream may be tried again
 }
 
 // Invoke makes a call with one request and one response.
 func (p *Pipeline) Invoke(ctx context.Context, method string, request, response any, options ...grpc.CallOption) error {
 	p.mu.Lock()
-	shared := p.stream
+	if len(p.streams) == 1 && p.streams[0].nearlyFull.Load() {
+		p.open()
+	}
+	streams := p.streams
 	p.mu.Unlock()
-	if shared != nil && strings.HasPrefix(method, "/gossip.v1.") {
-		if taken, err := shared.call(ctx, method, request.(proto.Message), response.(proto.Message)); taken {
-			return err
+	if strings.HasPrefix(method, "/gossip.v1.") {
+		for _, shared := range streams {
+			if taken, err := shared.call(ctx, method, request.(proto.Message), response.(proto.Message)); taken {
+				return err
+			}
 		}
 	}
 	p.mu.Lock()
 	p.alone++
-	if p.alone > 1 && p.stream == nil && time.Now().After(p.next) {
-		p.stream = &stream{room: streamBytes, wake: make(chan struct{}, 1), heard: make(chan struct{}, 1), open: map[uint64]chan *gossipv1.PipelinedAnswer{}}
-		go p.run(p.stream)
+	if p.alone > 1 && len(p.streams) == 0 {
+		p.open()
 	}
 	p.mu.Unlock()
 	defer func() {
@@ -62,14 +68,22 @@ func (p *Pipeline) Invoke(ctx context.Context, method string, request, response 
 	return p.ClientConn.Invoke(ctx, method, request, response, options...)
 }
 
-func (p *Pipeline) run(s *stream) {
-	err := s.run(gossipv1.NewPipelineServiceClient(p.ClientConn))
-	p.mu.Lock()
-	defer p.mu.Unlock()
-	p.stream = nil
-	if err != nil {
-		p.next = time.Now().Add(streamPause)
+// open begins a stream, unless one has failed lately. Hold the lock.
+func (p *Pipeline) open() {
+	if time.Now().Before(p.next) {
+		return
 	}
+	s := &stream{room: streamBytes, wake: make(chan struct{}, 1), heard: make(chan struct{}, 1), open: map[uint64]chan *gossipv1.PipelinedAnswer{}}
+	p.streams = append(p.streams, s)
+	go func() {
+		err := s.run(gossipv1.NewPipelineServiceClient(p.ClientConn))
+		p.mu.Lock()
+		defer p.mu.Unlock()
+		p.streams = slices.DeleteFunc(slices.Clone(p.streams), func(other *stream) bool { return other == s })
+		if err != nil {
+			p.next = time.Now().Add(streamPause)
+		}
+	}()
 }
 
 // stream is the calls that share one stream.
@@ -82,6 +96,8 @@ type stream struct {
 	wake  chan struct{}             // says that the queue or ready has changed
 	heard chan struct{}             // says that a response has come
 	open  map[uint64]chan *gossipv1.PipelinedAnswer
+
+	nearlyFull atomic.Bool // whether it is time to open the next one
 }
 
 // call is false if the stream does not take the call. Then nothing was sent.
@@ -106,6 +122,7 @@ func (s *stream) call(ctx context.Context, method string, request, response prot
 		return false, nil
 	}
 	s.room -= size
+	s.nearlyFull.Store(s.room < streamBytes/5)
 	s.last++
 	call.Id = s.last
 	s.open[call.Id] = answered
