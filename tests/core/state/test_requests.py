@@ -165,6 +165,13 @@ def test_a_reset_that_has_seen_a_request_cancels_it_wherever_it_was_counted(orde
     assert heard(*order).counters.value("n") == 1 + 2 - 3
 
 
+def test_a_void_tells_that_a_reset_has_seen_a_request_whose_share_is_lost() -> None:
+    store = heard(AT_A, [SEEN_AT_B])
+    assert store.counters.value("n") == 1 + 5
+    store.merge([one for one in heard(AT_A, AT_B).records() if one.kind is Kind.COUNTER_VOID], 0.0)
+    assert store.counters.value("n") == 1
+
+
 def test_a_reset_that_has_not_seen_a_request_cancels_nothing_of_it() -> None:
     assert heard([reset("n", B, (0, 0), C, 20)], AT_A, AT_B).counters.value("n") == 8
     assert heard(AT_A, AT_B, [reset("n", A, (1, 0), C, 20)]).counters.value("n") == 7

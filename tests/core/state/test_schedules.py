@@ -24,3 +24,9 @@ def run_schedule(seed: int) -> World:
 def test_any_schedule_ends_in_agreement(schedules: range) -> None:
     for seed in schedules:
         run_schedule(seed)
+
+
+def test_a_request_stays_reset_though_the_share_that_the_reset_had_seen_is_lost() -> None:
+    world = run_schedule(32082)
+    counters = world.stores[0].counters
+    assert any(counters.share("a", origin) == (0, 0) for origin in counters.origins("a")), "the seed meets it no more"

@@ -417,24 +417,37 @@ class World:
     def replicated(self, store: Store, key: str) -> int:
         """What was added up to the last addition of each origin that reached the store: a share counts all before it.
 
-        Each request once, and none that a reset which reached the store had seen anywhere.
+        Each request once, and none that a reset which reached the store had seen anywhere. That holds also where the
+        share that the reset had seen is lost, if a void names its addition.
         """
-        additions: dict[object, tuple[int, bool]] = {}
-        voids: list[Any] = [void.slot for void in self.history.voids if store.coverage.covers(*void.dot)]
-        joined = {(name, addition) for name, _, *pair in voids for addition in pair}
-        for (name, origin), adds in self.history.adds.items():
-            covered = [index for index, (dot, _) in enumerate(adds) if name == key and store.coverage.covers(*dot)]
-            resets = [seen for dot, seen in self.history.resets[name, origin] if store.coverage.covers(*dot)]
-            added = subtracted = 0
-            for dot, amount in adds[: max(covered, default=-1) + 1]:
-                added, subtracted = added + max(amount, 0), subtracted + max(-amount, 0)
-                request, receipt = self.history.requests.get(dot, (None, dot))
-                # Where the receipt has been lost nobody knows what the addition was made for, unless a void tells.
-                known = store.coverage.covers(*receipt) or (name, Addition(origin, (added, subtracted))) in joined
-                addition = request if request and known else dot
-                reset = (added, subtracted) <= max(resets, default=(0, 0))
-                additions[addition] = (amount, reset or additions.get(addition, (0, False))[1])
-        return sum(amount for amount, reset in additions.values() if not reset)
+        covers = store.coverage.covers
+        held: dict[Addition, int] = {}
+        reset: set[Addition] = set()
+        # What tells that additions are one: their receipts while their shares are there, or else a void.
+        same: dict[Any, set[Addition]] = defaultdict(set)
+        for void in self.history.voids:
+            slot: Any = void.slot
+            if slot[0] == key and covers(*void.dot):
+                same[slot] = set(slot[2:])
+        for origin in [origin for name, origin in self.history.adds if name == key]:
+            adds = self.history.adds[key, origin]
+            last = max((index for index, (dot, _) in enumerate(adds) if covers(*dot)), default=-1)
+            seen = max((sums for dot, sums in self.history.resets[key, origin] if covers(*dot)), default=(0, 0))
+            mark = (0, 0)
+            for index, (dot, amount) in enumerate(adds):
+                mark = (mark[0] + max(amount, 0), mark[1] + max(-amount, 0))
+                addition = Addition(origin, mark)
+                if mark <= seen:
+                    reset.add(addition)
+                if index <= last:
+                    held[addition] = amount
+                    request, receipt = self.history.requests.get(dot, (dot, dot))
+                    same[request if covers(*receipt) else dot].add(addition)
+        groups: list[set[Addition]] = []
+        for one in same.values():
+            joined = one.union(*(group for group in groups if group & one))
+            groups = [*(group for group in groups if not group & one), joined]
+        return sum(held[min(there)] for group in groups if (there := group & held.keys()) and not group & reset)
 
 
 def receive(store: Store, delta: Delta, now: float, stop_after: int | None = None) -> bool:
