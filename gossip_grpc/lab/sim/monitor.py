@@ -7,7 +7,7 @@
 | `invention` | no node covers more of an origin than it wrote                                              |
 | `ghosts`    | no node ever shows data that it knows to be deleted                                         |
 | `readiness` | a node without data accepts no writes before it has met its cluster, or waited for it; and  |
-|             | it is ready once it holds what its cluster held when it started                             |
+|             | it is ready once it holds what had reached all ready nodes when it started                  |
 | `leases`    | no node ever shows a value that has ended, or hides one that has not                        |
 | `recovery`  | a node finds on its disk what it had when it crashed                                        |
 | `sessions`  | a client with a session sees all that it has written and seen, and its writes win over that |
@@ -45,7 +45,7 @@ class _Join(NamedTuple):
         engine: its engine.
         start: when that was.
         seeds: the ready nodes among its seeds, with their engines.
-        held: the writes that all ready nodes held then.
+        held: the writes that all ready nodes held then, and that each node held which has become ready since.
     """
 
     engine: Engine
@@ -72,6 +72,7 @@ class WorldMonitor:
         self._dots: dict[str, dict[Dot, None]] = defaultdict(dict)
         self._known: dict[tuple[str, str], Record] = {}
         self._joins: dict[str, _Join] = {}
+        self._ready: dict[str, Engine] = {}
         world.after_call.append(self._after_call)
         world.after_input.append(self._after_input)
         world.after_heal.append(self._after_heal)
@@ -202,14 +203,31 @@ class WorldMonitor:
             self._joins[host.name] = join._replace(seeds=[])
             lacks = sorted(dot for dot in join.held if not host.store.coverage.covers(*dot))
             waited = self._world.now - join.start >= host.spec.bootstrap / MAX_RATE
-            has_seed = any(seed.engine is there and not seed.hindered for seed, there in join.seeds)
-            if lacks and has_seed and network.plain and not waited and not self._were_forgotten(join.start):
+            has_seed = any(
+                seed.engine is there and not seed.hindered and not self._was_silenced(host, seed, join.start)
+                for seed, there in join.seeds
+            )
+            if lacks and has_seed and network.plain and not waited:
                 self._violations.append(f"readiness: {host.name} is ready without {lacks[0]}, which all others had")
+        if engine.ready and self._ready.get(host.name) is not engine:
+            self._ready[host.name] = engine
+            self._expect_no_more_than(host)
 
-    def _were_forgotten(self, since: float) -> bool:
-        """Whether a firewall has silenced connections since then, and so may have hidden a seed."""
-        world = self._world
-        return any(one.verb == "forget" and since - SILENCE <= one.time <= world.now for one in world.schedule.actions)
+    def _expect_no_more_than(self, ready: Host) -> None:
+        """Any ready node is enough for those that join, also one that has become ready after their start."""
+        covers = ready.store.coverage.covers
+        for name, join in self._joins.items():
+            if join.seeds and self._world.hosts[name].cluster == ready.cluster:
+                join.held.difference_update([dot for dot in join.held if not covers(*dot)])
+
+    def _was_silenced(self, host: Host, seed: Host, since: float) -> bool:
+        """Whether a firewall has silenced the connection between a node and its seed at some time since then."""
+        return any(
+            action.verb == "forget"
+            and action.nodes[0] in (host.name, seed.name)
+            and since - SILENCE <= action.time <= self._world.now
+            for action in self._world.schedule.actions
+        )
 
     def _look_for_ghosts(self, host: Host) -> None:
         """No node ever shows data that it knows to be deleted. A heal soon after would hide the mistake."""

@@ -1,0 +1,50 @@
+"""What the monitor demands of a node that joins, and what the protocol leaves open."""
+
+from __future__ import annotations
+
+from gossip_grpc.lab.sim import faults
+from gossip_grpc.lab.sim.actions import Simulation
+from gossip_grpc.lab.sim.monitor import WorldMonitor
+from gossip_grpc.lab.sim.schedule import parse
+
+
+def findings_when_ready_without_k(text: str, *names: str) -> list[str]:
+    """What the monitor has found when the first of some nodes is ready, which must be without the key k."""
+    world = Simulation(parse(f"{text}end 20s"), 0)
+    monitor = WorldMonitor(world)
+    world.run_until(max(action.time for action in world.schedule.actions))
+    hosts = [world.hosts[name] for name in names]
+    while not (ready := [host for host in hosts if host.engine and host.engine.ready]):
+        assert world.now < world.schedule.end
+        world.run_until(world.now + 0.01)
+    assert ready[0].store.registers.get("k") is None
+    return monitor.look()
+
+
+def test_a_newcomer_may_lack_a_write_that_has_not_reached_its_peer_yet() -> None:
+    text = "cluster 2 links=off interval=1h\nnetwork latency=100ms\nat 0s crash n1\nat 1s restart n1\n"
+    text += "at 1310ms n2 put k v\nat 1350ms join n3\n"  # the delta for n1 is on its way
+    assert findings_when_ready_without_k(text, "n3") == []
+
+
+def test_a_newcomer_may_sync_with_a_node_that_has_begun_alone() -> None:
+    text = "cluster 2 links=off interval=1h\nnetwork latency=400ms\nat 0s crash n1\nat 0s n2 put k v\n"
+    text += "at 1s cut n1 | n2\nat 1s restart n1\nat 10990ms heal\nat 10990ms join n3\n"
+    assert findings_when_ready_without_k(text, "n3") == []
+
+
+def restarts(forgotten: str) -> str:
+    """Two of three seeds start empty, just after a firewall has forgotten the connections of a node."""
+    text = "cluster 3 links=off interval=1h\ncluster B 1\nnetwork latency=10ms\n"
+    text += "at 0s crash n1\nat 0s crash n2\nat 0s n3 put k v\n"
+    return f"{text}at 1s forget {forgotten}\nat 1s restart n1\nat 1s restart n2\n"
+
+
+def test_nodes_may_begin_together_while_a_firewall_hides_their_ready_seed() -> None:
+    assert findings_when_ready_without_k(restarts("n3"), "n1", "n2") == []
+
+
+def test_a_firewall_that_hides_no_seed_excuses_nothing() -> None:
+    with faults.planted("ready-with-one-that-joins"):
+        found = findings_when_ready_without_k(restarts("B1"), "n1")
+    assert any(one.startswith("readiness: n1 is ready without") for one in found)
