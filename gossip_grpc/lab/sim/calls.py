@@ -93,6 +93,11 @@ class SimulatedCalls(Carrier):
             if other is not host:
                 self._silent[host.name, other.name] = self._silent[other.name, host.name] = end
 
+    def started(self, host: Host) -> None:
+        """A new process makes new connections, whatever has silenced those of the former one."""
+        for pair in [pair for pair in self._silent if pair[0] == host.name]:
+            del self._silent[pair]
+
     # The request
 
     def _request(self, flight: Flight) -> bool:

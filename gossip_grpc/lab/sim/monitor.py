@@ -25,7 +25,6 @@ from gossip_grpc.core.messages import Notice
 from gossip_grpc.core.state.records import Dot, Kind, Origin, Record
 from gossip_grpc.core.state.store import Store
 from gossip_grpc.lab.sim.actions import Simulation
-from gossip_grpc.lab.sim.calls import SILENCE
 from gossip_grpc.lab.sim.checkers import Deletion, check, ghosts_of, leases_of, order, purged
 from gossip_grpc.lab.sim.heals import unexplained
 from gossip_grpc.lab.sim.history import Told
@@ -221,11 +220,11 @@ class WorldMonitor:
                 join.held.difference_update([dot for dot in join.held if not covers(*dot)])
 
     def _was_silenced(self, host: Host, seed: Host, since: float) -> bool:
-        """Whether a firewall has silenced the connection between a node and its seed at some time since then."""
+        """Whether a firewall has silenced the connection between a node and its seed since then."""
         return any(
             action.verb == "forget"
             and action.nodes[0] in (host.name, seed.name)
-            and since - SILENCE <= action.time <= self._world.now
+            and since <= action.time <= self._world.now
             for action in self._world.schedule.actions
         )
 

@@ -188,6 +188,7 @@ class World:
         if self.trace is not None:
             self.trace.add(self.now, "start", host.name, what=f"{host.store.origin} at {host.address}, {how}")
         self.history.lives.append(host.life)
+        self._calls.started(host)
         self.stats.came(host, {other.name for other in self._clusters[host.cluster]})
         self.pump(host)
 

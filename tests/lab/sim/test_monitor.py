@@ -34,10 +34,10 @@ def test_a_newcomer_may_sync_with_a_node_that_has_begun_alone() -> None:
 
 
 def restarts(forgotten: str) -> str:
-    """Two of three seeds start empty, just after a firewall has forgotten the connections of a node."""
+    """Two of three seeds start empty, just as a firewall forgets the connections of a node."""
     text = "cluster 3 links=off interval=1h\ncluster B 1\nnetwork latency=10ms\n"
     text += "at 0s crash n1\nat 0s crash n2\nat 0s n3 put k v\n"
-    return f"{text}at 1s forget {forgotten}\nat 1s restart n1\nat 1s restart n2\n"
+    return f"{text}at 1s restart n1\nat 1s restart n2\nat 1s forget {forgotten}\n"
 
 
 def test_nodes_may_begin_together_while_a_firewall_hides_their_ready_seed() -> None:
@@ -48,3 +48,11 @@ def test_a_firewall_that_hides_no_seed_excuses_nothing() -> None:
     with faults.planted("ready-with-one-that-joins"):
         found = findings_when_ready_without_k(restarts("B1"), "n1")
     assert any(one.startswith("readiness: n1 is ready without") for one in found)
+
+
+def test_a_new_process_inherits_no_silent_connection() -> None:
+    world = Simulation(parse("cluster 2\nat 0s crash n2\nat 900ms forget n1\nat 1s restart n2\nend 2s"), 0)
+    world.run_until(1.5)
+    engine = world.hosts["n2"].engine
+    assert engine is not None
+    assert engine.ready
