@@ -207,6 +207,8 @@ class Rounds:
                 self.agreed(sender, current.sent)
                 self._lifecycle.synced(sender.node_id, now, joins=current.joins)
                 self._lifecycle.bound_purged(reply.purged_up_to)
+            else:
+                self._lifecycle.joining.heard()  # one of the two is busy with data, so there is a cluster to wait for
             self.end(current, sender.node_id, now)
             return
         self._lifecycle.recognize(theirs.coverage, now, compared=True)

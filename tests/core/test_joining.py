@@ -3,14 +3,18 @@
 from __future__ import annotations
 
 import asyncio
+import random
 from collections.abc import AsyncIterator
 from typing import Any
 
 import pytest
 
 from gossip_grpc import Node
+from gossip_grpc.core.engine import Engine, EngineSettings
 from gossip_grpc.core.lifecycle import Joining
 from gossip_grpc.core.members.membership import Membership
+from gossip_grpc.core.messages import Call, PullReply
+from gossip_grpc.core.state.records import Member, Origin
 from gossip_grpc.core.state.store import Store
 from gossip_grpc.gen.gossip.v1 import peer_pb2
 from gossip_grpc.server.peers import PeerServicer
@@ -109,3 +113,14 @@ def test_a_seed_that_starts_empty_between_comparison_and_fetch_makes_nobody_read
     cluster.run_until(0.0025)  # the fetch is on its way
     cluster.add("n0", seeds=("n9",))
     assert not cluster.pass_time(0.1, lambda: newcomer.ready)
+
+
+def test_a_node_waits_for_a_seed_that_still_fetches_its_own_data() -> None:
+    engine = Engine(A, Member(0, "a:1"), EngineSettings(has_seeds=True, bootstrap_window=10.0), random.Random(1), 0.0)
+    engine.set_seeds(["b:1"], 0.0)
+    for second in range(30):
+        engine.tick(second)
+        for call in engine.effects():
+            if isinstance(call, Call):
+                engine.on_pull_reply(call, Origin("b", 0), "b:1", PullReply(joins=True), second)
+    assert not engine.ready
