@@ -25,7 +25,7 @@ from google.protobuf.message import Message
 
 from gossip_grpc.client.arguments import refused
 from gossip_grpc.client.failures import Failure
-from gossip_grpc.client.retries import ENDS_CALLS, ENDS_STREAMS, RULES, Effect, Repeatable, is_write, may_repeat
+from gossip_grpc.client.retries import ENDS_CALLS, ENDS_STREAMS, Effect, is_node_local, is_write, may_repeat
 from gossip_grpc.errors import Attempt, GossipError
 
 AVOID_FIRST, AVOID_MOST = 1.0, 30.0
@@ -184,7 +184,7 @@ class Attempts:
         self._barred: dict[Target, float] = {}  # the end of the wait that a node asked for
         self._rounds = 0
         self._failures: list[tuple[Target, Failure]] = []
-        if RULES[type(request)] is Repeatable.ONE_NODE and len(targets) > 1:
+        if len(targets) > 1 and is_node_local(request):
             raise refused(
                 "address", "must be that of the node which this call is about; make a client with this one alone"
             )

@@ -4,16 +4,10 @@ Only an answer with google.rpc.ErrorInfo of our domain proves that a node has sp
 another program, or gRPC itself. So they never end a stream or a registration that has worked: `ENDS_STREAMS`.
 
 A failure shows whether the call may have been carried out. If it was not, any call may be repeated. If nobody knows, a
-call may be repeated only if two have the same effect as one:
-
-- Reads change nothing.
-- A program says of itself where it listens. Saying so again changes nothing.
-- An addition to a counter, and an event, have a `request_id`. With it all nodes count them once.
-- Other writes are not repeated. A second Put could overwrite a later write of somebody else. A second Delete or Remove
-  could remove one. A second Add to a set could bring back a removed element. A second Reset could remove later
-  additions. If a caller knows that nobody else writes the key, it may repeat the call itself: the error says that the
-  write may have taken effect.
-- SetTags and Leave are about the node that is asked. At another node they would mean something else.
+call may be repeated only if two have the same effect as one. The schema says so for each method: see `Retry` in
+common.proto. A second Put could overwrite a later write of somebody else, and a second Delete, Remove or Reset could
+remove one. A second Add to a set could bring back a removed element. If a caller knows that nobody else writes the key,
+it may repeat the call itself: the error says that the write may have taken effect.
 """
 
 from __future__ import annotations
@@ -22,58 +16,18 @@ from enum import Enum
 
 import grpc
 from google.protobuf.message import Message
+from google.protobuf.message_factory import GetMessageClass
 
 from gossip_grpc.errors import Reason
-from gossip_grpc.gen.gossip.v1 import cluster_pb2, counter_pb2, discovery_pb2, event_pb2, kv_pb2, set_pb2
+from gossip_grpc.gen.gossip.v1 import cluster_pb2, common_pb2, counter_pb2, discovery_pb2, event_pb2, kv_pb2, set_pb2
 
-
-class Repeatable(Enum):
-    """When a call may be repeated although a node may have carried it out."""
-
-    ALWAYS = "it reads"
-    SAME = "it says once more what its client is"
-    NAMED = "it has a request_id"
-    NEVER = "it writes"
-    ONE_NODE = "it writes, and is about the node asked"
-
-
-RULES: dict[type[Message], Repeatable] = {
-    kv_pb2.KeyValueServiceGetRequest: Repeatable.ALWAYS,
-    kv_pb2.KeyValueServicePutRequest: Repeatable.NEVER,
-    kv_pb2.KeyValueServicePutManyRequest: Repeatable.NEVER,
-    kv_pb2.KeyValueServiceDeleteRequest: Repeatable.NEVER,
-    kv_pb2.KeyValueServiceListRequest: Repeatable.ALWAYS,
-    kv_pb2.KeyValueServiceWatchRequest: Repeatable.ALWAYS,
-    counter_pb2.CounterServiceGetRequest: Repeatable.ALWAYS,
-    counter_pb2.CounterServiceAddRequest: Repeatable.NAMED,
-    counter_pb2.CounterServiceResetRequest: Repeatable.NEVER,
-    counter_pb2.CounterServiceListRequest: Repeatable.ALWAYS,
-    counter_pb2.CounterServiceWatchRequest: Repeatable.ALWAYS,
-    set_pb2.SetServiceGetRequest: Repeatable.ALWAYS,
-    set_pb2.SetServiceAddRequest: Repeatable.NEVER,
-    set_pb2.SetServiceRemoveRequest: Repeatable.NEVER,
-    set_pb2.SetServiceListRequest: Repeatable.ALWAYS,
-    set_pb2.SetServiceWatchRequest: Repeatable.ALWAYS,
-    event_pb2.EventServicePublishRequest: Repeatable.NAMED,
-    event_pb2.EventServiceSubscribeRequest: Repeatable.ALWAYS,
-    cluster_pb2.ClusterServiceGetStatusRequest: Repeatable.ALWAYS,
-    cluster_pb2.ClusterServiceListMembersRequest: Repeatable.ALWAYS,
-    cluster_pb2.ClusterServiceExplainMemberRequest: Repeatable.ALWAYS,
-    cluster_pb2.ClusterServiceWatchMembersRequest: Repeatable.ALWAYS,
-    cluster_pb2.ClusterServicePingRequest: Repeatable.ALWAYS,
-    cluster_pb2.ClusterServiceBackupRequest: Repeatable.ALWAYS,
-    cluster_pb2.ClusterServiceDiagnoseRequest: Repeatable.ALWAYS,
-    cluster_pb2.ClusterServiceSetTagsRequest: Repeatable.ONE_NODE,
-    cluster_pb2.ClusterServiceForgetMemberRequest: Repeatable.NEVER,
-    cluster_pb2.ClusterServiceLeaveRequest: Repeatable.ONE_NODE,
-    discovery_pb2.DiscoveryServiceHoldRequest: Repeatable.SAME,
-    discovery_pb2.DiscoveryServiceRegisterRequest: Repeatable.SAME,
-    discovery_pb2.DiscoveryServiceDeregisterRequest: Repeatable.SAME,
-    discovery_pb2.DiscoveryServiceResolveRequest: Repeatable.ALWAYS,
-    discovery_pb2.DiscoveryServiceWatchRequest: Repeatable.ALWAYS,
-    discovery_pb2.DiscoveryServiceListRequest: Repeatable.ALWAYS,
+RULES: dict[type[Message], int] = {
+    GetMessageClass(method.input_type): method.GetOptions().Extensions[common_pb2.rule].retry
+    for schema in (cluster_pb2, counter_pb2, discovery_pb2, event_pb2, kv_pb2, set_pb2)
+    for service in schema.DESCRIPTOR.services_by_name.values()
+    for method in service.methods
 }
-"""The rule of each call, by the type of its request."""
+"""The `Retry` of each method, by the type of its request."""
 
 
 class Effect(Enum):
@@ -151,12 +105,17 @@ def effect_without_reason(code: grpc.StatusCode) -> Effect:
 
 def is_write(request: Message) -> bool:
     """Whether a call may change anything."""
-    return RULES[type(request)] is not Repeatable.ALWAYS
+    return RULES[type(request)] != common_pb2.RETRY_READ_ONLY
+
+
+def is_node_local(request: Message) -> bool:
+    """Whether a call is about the node that is asked, so that it must not go to another one."""
+    return RULES[type(request)] == common_pb2.RETRY_NODE_LOCAL
 
 
 def may_repeat(request: Message) -> bool:
     """Whether a call may be repeated although a node may have carried it out."""
     rule = RULES[type(request)]
-    return rule in (Repeatable.ALWAYS, Repeatable.SAME) or (
-        rule is Repeatable.NAMED and getattr(request, "request_id", "") != ""
+    return rule in (common_pb2.RETRY_READ_ONLY, common_pb2.RETRY_IDEMPOTENT) or (
+        rule == common_pb2.RETRY_WITH_REQUEST_ID and getattr(request, "request_id", "") != ""
     )

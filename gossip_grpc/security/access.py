@@ -1,6 +1,6 @@
 """Who may do what: the clients that an access file names, by their tokens or certificates, with their rights.
 
-It knows no calls: `server/rights.py` says which right each of them needs.
+It knows no calls: the schema says which right each of them needs, and `server/rights.py` checks it.
 """
 
 from __future__ import annotations

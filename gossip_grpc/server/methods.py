@@ -20,6 +20,7 @@ from google.protobuf.message_factory import GetMessageClass
 
 from gossip_grpc.config.rules import shown
 from gossip_grpc.errors import LimitError, LocalError, ProtocolError, Reason, RemoteError
+from gossip_grpc.gen.gossip.v1 import common_pb2
 from gossip_grpc.logs import get_logger
 from gossip_grpc.responses import CLUSTER
 from gossip_grpc.version import __version__
@@ -29,9 +30,6 @@ REQUEST_BYTES = 8 << 20
 
 QUESTION_BYTES = 1 << 20
 """The same for requests that carry no data. Nobody needs more, and a message of a million parts holds up the node."""
-
-_CARRY_DATA = {"Put", "PutMany", "Add", "Remove", "Publish", "Call", "Push", "Pull", "Link"}
-"""Methods with larger requests, by their last names."""
 
 CHECK_RIGHTS_SECONDS = 1.0
 """Seconds between two checks whether the caller of a silent stream is still allowed to have it."""
@@ -353,7 +351,7 @@ def _method(descriptor: MethodDescriptor, servicer: object, traced: Traced | Non
         descriptor.client_streaming,
         descriptor.server_streaming,
         handler if traced is None or descriptor.server_streaming else traced(name, handler),
-        REQUEST_BYTES if descriptor.name in _CARRY_DATA else QUESTION_BYTES,
+        REQUEST_BYTES if descriptor.GetOptions().Extensions[common_pb2.rule].carries_data else QUESTION_BYTES,
     )
 
 

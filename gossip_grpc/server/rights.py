@@ -1,7 +1,7 @@
-"""The right that each method of the client services needs, and the check of every call.
+"""Checks every call of a client for the right that the schema names for its method (`Right` in common.proto).
 
-Nobody may call a method that is not in the table. If a listing, a watch or a subscription asks for more than its caller
-may read, it is narrowed to what the caller may read. If that is several prefixes, the caller must choose one.
+Nobody may call a method that names no right. If a listing, a watch or a subscription asks for more than its caller may
+read, it is narrowed to what the caller may read. If that is several prefixes, the caller must choose one.
 
 The audit log says what clients do with admin rights, and what is refused. It contains no values and no tokens. A client
 that is refused again and again must not fill the log, or hide others. So a refusal of the same method for the same host
@@ -12,11 +12,22 @@ from __future__ import annotations
 
 from collections.abc import Callable, Mapping, Sequence
 from operator import attrgetter
+from types import ModuleType
 from typing import Any
 
 from gossip_grpc.config.rules import shown
 from gossip_grpc.core.limits import MAX_BATCH, MAX_TOPICS
 from gossip_grpc.errors import LocalError, NotReadyError, Reason
+from gossip_grpc.gen.gossip.v1 import (
+    cluster_pb2,
+    common_pb2,
+    counter_pb2,
+    discovery_pb2,
+    event_pb2,
+    kv_pb2,
+    pipeline_pb2,
+    set_pb2,
+)
 from gossip_grpc.logs import Repeats, get_logger
 from gossip_grpc.security.access import AccessList, Data, Rights, admin, below, covers, token_hash
 from gossip_grpc.security.sources import Reloaded, Watched
@@ -110,42 +121,40 @@ def _finds(rights: Rights, request: Any) -> None:
     _check(rights.reads.get(Data.SERVICE, ()), request.service, "service", "see")
 
 
+_BY_RIGHT: dict[int, Need] = {
+    common_pb2.RIGHT_AUTHENTICATED: _anything,
+    common_pb2.RIGHT_ADMIN: _admin,
+    common_pb2.RIGHT_WRITE_ENTRIES: _put_many,
+    common_pb2.RIGHT_PUBLISH: _publishes,
+    common_pb2.RIGHT_SUBSCRIBE: _subscribes,
+    common_pb2.RIGHT_REGISTER: _registers,
+    common_pb2.RIGHT_RESOLVE: _finds,
+}
+
+
+def _needs(schema: ModuleType, data: Data | None = None) -> dict[str, Need]:
+    """The checks for the methods in a file of the schema. `data` is what the keys in their requests belong to."""
+    checks = dict(_BY_RIGHT)
+    if data is not None:
+        checks[common_pb2.RIGHT_READ_KEY] = _reads(data)
+        checks[common_pb2.RIGHT_READ_PREFIX] = _lists(data)
+        checks[common_pb2.RIGHT_WRITE_KEY] = _writes(data)
+    return {
+        f"/{service.full_name}/{method.name}": checks[right]
+        for service in schema.DESCRIPTOR.services_by_name.values()
+        for method in service.methods
+        if (right := method.GetOptions().Extensions[common_pb2.rule].right) in checks
+    }
+
+
 NEEDS: dict[str, Need] = {
-    "/gossip.v1.KeyValueService/Get": _reads(Data.KV),
-    "/gossip.v1.KeyValueService/Put": _writes(Data.KV),
-    "/gossip.v1.KeyValueService/Delete": _writes(Data.KV),
-    "/gossip.v1.KeyValueService/List": _lists(Data.KV),
-    "/gossip.v1.KeyValueService/PutMany": _put_many,
-    "/gossip.v1.KeyValueService/Watch": _lists(Data.KV),
-    "/gossip.v1.CounterService/Get": _reads(Data.COUNTER),
-    "/gossip.v1.CounterService/Add": _writes(Data.COUNTER),
-    "/gossip.v1.CounterService/Reset": _writes(Data.COUNTER),
-    "/gossip.v1.CounterService/List": _lists(Data.COUNTER),
-    "/gossip.v1.CounterService/Watch": _lists(Data.COUNTER),
-    "/gossip.v1.SetService/Get": _reads(Data.SET),
-    "/gossip.v1.SetService/Add": _writes(Data.SET),
-    "/gossip.v1.SetService/Remove": _writes(Data.SET),
-    "/gossip.v1.SetService/List": _lists(Data.SET),
-    "/gossip.v1.SetService/Watch": _lists(Data.SET),
-    "/gossip.v1.EventService/Publish": _publishes,
-    "/gossip.v1.EventService/Subscribe": _subscribes,
-    "/gossip.v1.DiscoveryService/Hold": _registers,
-    "/gossip.v1.DiscoveryService/Register": _registers,
-    "/gossip.v1.DiscoveryService/Deregister": _registers,
-    "/gossip.v1.DiscoveryService/Resolve": _finds,
-    "/gossip.v1.DiscoveryService/Watch": _finds,
-    "/gossip.v1.DiscoveryService/List": _finds,
-    "/gossip.v1.ClusterService/GetStatus": _anything,
-    "/gossip.v1.ClusterService/ListMembers": _anything,
-    "/gossip.v1.ClusterService/ExplainMember": _anything,
-    "/gossip.v1.ClusterService/WatchMembers": _anything,
-    "/gossip.v1.ClusterService/Ping": _anything,
-    "/gossip.v1.ClusterService/SetTags": _admin,
-    "/gossip.v1.ClusterService/ForgetMember": _admin,
-    "/gossip.v1.ClusterService/Leave": _admin,
-    "/gossip.v1.ClusterService/Backup": _admin,
-    "/gossip.v1.ClusterService/Diagnose": _admin,
-    "/gossip.v1.PipelineService/Call": _anything,  # each of the calls in it is checked, too
+    **_needs(kv_pb2, Data.KV),
+    **_needs(counter_pb2, Data.COUNTER),
+    **_needs(set_pb2, Data.SET),
+    **_needs(event_pb2),
+    **_needs(discovery_pb2),
+    **_needs(cluster_pb2),
+    **_needs(pipeline_pb2),
     "/grpc.health.v1.Health/": _free,
     "/grpc.reflection.v1.ServerReflection/": _anything,
     "/grpc.reflection.v1alpha.ServerReflection/": _anything,

@@ -18,9 +18,9 @@ from gossip_grpc.client.failover import (
     Targets,
 )
 from gossip_grpc.client.failures import Failure, failure_of, unreachable
-from gossip_grpc.client.retries import RULES, Effect, Repeatable, effect_of, is_write, may_repeat
+from gossip_grpc.client.retries import RULES, Effect, effect_of, is_write, may_repeat
 from gossip_grpc.errors import Reason
-from gossip_grpc.gen.gossip.v1 import cluster_pb2, counter_pb2, event_pb2, kv_pb2, set_pb2
+from gossip_grpc.gen.gossip.v1 import cluster_pb2, common_pb2, counter_pb2, event_pb2, kv_pb2, set_pb2
 from tests.client.fake_node import SERVICES
 
 READ = kv_pb2.KeyValueServiceGetRequest(key="k")
@@ -372,11 +372,12 @@ def test_what_is_about_one_node_wants_one_address(request_: Message) -> None:
 def test_every_call_of_the_schema_has_its_rule() -> None:
     names = {method.input_type.full_name for service in SERVICES for method in service.methods}
     assert {request.DESCRIPTOR.full_name for request in RULES} == names
+    assert common_pb2.RETRY_UNSPECIFIED not in RULES.values()
 
 
 def test_a_call_is_named_by_its_request_id_alone() -> None:
     for request, rule in RULES.items():
-        assert (rule is Repeatable.NAMED) == ("request_id" in request.DESCRIPTOR.fields_by_name)
+        assert (rule == common_pb2.RETRY_WITH_REQUEST_ID) == ("request_id" in request.DESCRIPTOR.fields_by_name)
     assert not may_repeat(event_pb2.EventServicePublishRequest())
     assert may_repeat(event_pb2.EventServicePublishRequest(request_id="x"))
     assert not may_repeat(set_pb2.SetServiceAddRequest())

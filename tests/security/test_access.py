@@ -146,7 +146,7 @@ async def test_each_method_is_for_its_role_and_those_above_and_for_nobody_else(f
         methods.sort(key=lambda method: method.endswith("/Leave"))  # the node stops then
         async with grpc.aio.insecure_channel(node.client_address) as channel:
             for method in methods:
-                assert need_of(method) is not None, f"say in server/rights.py who may call {method}"
+                assert need_of(method) is not None, f"say in the schema who may call {method}"
                 lowest = lowest_role(method)
                 for role in (None, *Role):
                     code = await code_of(channel, method, TOKENS[role] if role else "")

@@ -22,9 +22,10 @@ _runtime_version.ValidateProtobufRuntimeVersion(
 _sym_db = _symbol_database.Default()
 
 
+from gossip_grpc.gen.gossip.v1 import common_pb2 as gossip_dot_v1_dot_common__pb2
 
 
-DESCRIPTOR = _descriptor_pool.Default().AddSerializedFile(b'\n\x18gossip/v1/pipeline.proto\x12\tgossip.v1\"\\\n\x1aPipelineServiceCallRequest\x12\'\n\x05\x63\x61lls\x18\x01 \x03(\x0b\x32\x18.gossip.v1.PipelinedCall\x12\x15\n\rcancelled_ids\x18\x02 \x03(\x04\"P\n\rPipelinedCall\x12\n\n\x02id\x18\x01 \x01(\x04\x12\x0e\n\x06method\x18\x02 \x01(\t\x12\x0f\n\x07request\x18\x03 \x01(\x0c\x12\x12\n\ntimeout_ms\x18\x04 \x01(\r\"[\n\x1bPipelineServiceCallResponse\x12+\n\x07\x61nswers\x18\x01 \x03(\x0b\x32\x1a.gossip.v1.PipelinedAnswer\x12\x0f\n\x07\x63losing\x18\x02 \x01(\x08\"N\n\x0fPipelinedAnswer\x12\n\n\x02id\x18\x01 \x01(\x04\x12\x12\n\x08response\x18\x02 \x01(\x0cH\x00\x12\x10\n\x06status\x18\x03 \x01(\x0cH\x00\x42\t\n\x07outcome2l\n\x0fPipelineService\x12Y\n\x04\x43\x61ll\x12%.gossip.v1.PipelineServiceCallRequest\x1a&.gossip.v1.PipelineServiceCallResponse(\x01\x30\x01\x42Z\n\x0cio.gossip.v1P\x01Z<github.com/gossip-grpc/gossip-grpc/gen/go/gossip/v1;gossipv1\xaa\x02\tGossip.V1b\x06proto3')
+DESCRIPTOR = _descriptor_pool.Default().AddSerializedFile(b'\n\x18gossip/v1/pipeline.proto\x12\tgossip.v1\x1a\x16gossip/v1/common.proto\"\\\n\x1aPipelineServiceCallRequest\x12\'\n\x05\x63\x61lls\x18\x01 \x03(\x0b\x32\x18.gossip.v1.PipelinedCall\x12\x15\n\rcancelled_ids\x18\x02 \x03(\x04\"P\n\rPipelinedCall\x12\n\n\x02id\x18\x01 \x01(\x04\x12\x0e\n\x06method\x18\x02 \x01(\t\x12\x0f\n\x07request\x18\x03 \x01(\x0c\x12\x12\n\ntimeout_ms\x18\x04 \x01(\r\"[\n\x1bPipelineServiceCallResponse\x12+\n\x07\x61nswers\x18\x01 \x03(\x0b\x32\x1a.gossip.v1.PipelinedAnswer\x12\x0f\n\x07\x63losing\x18\x02 \x01(\x08\"N\n\x0fPipelinedAnswer\x12\n\n\x02id\x18\x01 \x01(\x04\x12\x12\n\x08response\x18\x02 \x01(\x0cH\x00\x12\x10\n\x06status\x18\x03 \x01(\x0cH\x00\x42\t\n\x07outcome2v\n\x0fPipelineService\x12\x63\n\x04\x43\x61ll\x12%.gossip.v1.PipelineServiceCallRequest\x1a&.gossip.v1.PipelineServiceCallResponse\"\x08\xf2\xe6&\x04\x08\x01\x18\x01(\x01\x30\x01\x42Z\n\x0cio.gossip.v1P\x01Z<github.com/gossip-grpc/gossip-grpc/gen/go/gossip/v1;gossipv1\xaa\x02\tGossip.V1b\x06proto3')
 
 _globals = globals()
 _builder.BuildMessageAndEnumDescriptors(DESCRIPTOR, _globals)
@@ -32,14 +33,16 @@ _builder.BuildTopDescriptorsAndMessages(DESCRIPTOR, 'gossip_grpc.gen.gossip.v1.p
 if not _descriptor._USE_C_DESCRIPTORS:
   _globals['DESCRIPTOR']._loaded_options = None
   _globals['DESCRIPTOR']._serialized_options = b'\n\014io.gossip.v1P\001Z<github.com/gossip-grpc/gossip-grpc/gen/go/gossip/v1;gossipv1\252\002\tGossip.V1'
-  _globals['_PIPELINESERVICECALLREQUEST']._serialized_start=39
-  _globals['_PIPELINESERVICECALLREQUEST']._serialized_end=131
-  _globals['_PIPELINEDCALL']._serialized_start=133
-  _globals['_PIPELINEDCALL']._serialized_end=213
-  _globals['_PIPELINESERVICECALLRESPONSE']._serialized_start=215
-  _globals['_PIPELINESERVICECALLRESPONSE']._serialized_end=306
-  _globals['_PIPELINEDANSWER']._serialized_start=308
-  _globals['_PIPELINEDANSWER']._serialized_end=386
-  _globals['_PIPELINESERVICE']._serialized_start=388
-  _globals['_PIPELINESERVICE']._serialized_end=496
+  _globals['_PIPELINESERVICE'].methods_by_name['Call']._loaded_options = None
+  _globals['_PIPELINESERVICE'].methods_by_name['Call']._serialized_options = b'\362\346&\004\010\001\030\001'
+  _globals['_PIPELINESERVICECALLREQUEST']._serialized_start=63
+  _globals['_PIPELINESERVICECALLREQUEST']._serialized_end=155
+  _globals['_PIPELINEDCALL']._serialized_start=157
+  _globals['_PIPELINEDCALL']._serialized_end=237
+  _globals['_PIPELINESERVICECALLRESPONSE']._serialized_start=239
+  _globals['_PIPELINESERVICECALLRESPONSE']._serialized_end=330
+  _globals['_PIPELINEDANSWER']._serialized_start=332
+  _globals['_PIPELINEDANSWER']._serialized_end=410
+  _globals['_PIPELINESERVICE']._serialized_start=412
+  _globals['_PIPELINESERVICE']._serialized_end=530
 # @@protoc_insertion_point(module_scope)

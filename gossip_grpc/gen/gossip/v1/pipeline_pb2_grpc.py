@@ -55,7 +55,7 @@ class PipelineServiceServicer(object):
     """
 
     def Call(self, request_iterator, context):
-        """Carries calls of the other services, those with one request and one response.
+        """Carries calls of the other services, those with one request and one response. Each needs its own right.
 
         The first response is empty, and comes at once: it shows that responses get through while the stream is open. Send
         calls once it has come. When `closing` comes, send no further calls, and end your side of the stream; all calls that

@@ -30,7 +30,7 @@ class PipelineServiceStub:
         gossip_grpc.gen.gossip.v1.pipeline_pb2.PipelineServiceCallRequest,
         gossip_grpc.gen.gossip.v1.pipeline_pb2.PipelineServiceCallResponse,
     ]
-    """Carries calls of the other services, those with one request and one response.
+    """Carries calls of the other services, those with one request and one response. Each needs its own right.
 
     The first response is empty, and comes at once: it shows that responses get through while the stream is open. Send
     calls once it has come. When `closing` comes, send no further calls, and end your side of the stream; all calls that
@@ -49,7 +49,7 @@ class PipelineServiceAsyncStub:
         gossip_grpc.gen.gossip.v1.pipeline_pb2.PipelineServiceCallRequest,
         gossip_grpc.gen.gossip.v1.pipeline_pb2.PipelineServiceCallResponse,
     ]
-    """Carries calls of the other services, those with one request and one response.
+    """Carries calls of the other services, those with one request and one response. Each needs its own right.
 
     The first response is empty, and comes at once: it shows that responses get through while the stream is open. Send
     calls once it has come. When `closing` comes, send no further calls, and end your side of the stream; all calls that
@@ -70,7 +70,7 @@ class PipelineServiceServicer(metaclass=abc.ABCMeta):
         request_iterator: _MaybeAsyncIterator[gossip_grpc.gen.gossip.v1.pipeline_pb2.PipelineServiceCallRequest],
         context: _ServicerContext,
     ) -> typing.Union[collections.abc.Iterator[gossip_grpc.gen.gossip.v1.pipeline_pb2.PipelineServiceCallResponse], collections.abc.AsyncIterator[gossip_grpc.gen.gossip.v1.pipeline_pb2.PipelineServiceCallResponse]]:
-        """Carries calls of the other services, those with one request and one response.
+        """Carries calls of the other services, those with one request and one response. Each needs its own right.
 
         The first response is empty, and comes at once: it shows that responses get through while the stream is open. Send
         calls once it has come. When `closing` comes, send no further calls, and end your side of the stream; all calls that
