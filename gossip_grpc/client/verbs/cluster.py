@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Callable, Iterable, Mapping
 from dataclasses import fields
-from typing import TypeVar
+from typing import Any, TypeVar
 
 from gossip_grpc.client import arguments as checked
 from gossip_grpc.client.calls import DEFAULT_RECONNECT, ClientCall, Listing, Stream, call, listing, stream
@@ -26,30 +26,15 @@ from gossip_grpc.client.results import (
     StorageStatus,
     WorkFailures,
 )
-from gossip_grpc.client.verbs.data import read_origin, read_seconds, read_time
+from gossip_grpc.client.verbs.data import enum_reader, read_origin, read_seconds, read_time
 from gossip_grpc.gen.gossip.v1 import cluster_pb2, common_pb2
 
 T = TypeVar("T")
 
-_STATUSES: dict[cluster_pb2.MemberStatus.ValueType, MemberStatus] = {
-    cluster_pb2.MEMBER_STATUS_ALIVE: MemberStatus.ALIVE,
-    cluster_pb2.MEMBER_STATUS_SUSPECT: MemberStatus.SUSPECT,
-    cluster_pb2.MEMBER_STATUS_DEAD: MemberStatus.DEAD,
-    cluster_pb2.MEMBER_STATUS_LEFT: MemberStatus.LEFT,
-}
-_PHASES: dict[int, MonitorPhase] = {
-    cluster_pb2.MONITOR_PHASE_LISTENING: MonitorPhase.LISTENING,
-    cluster_pb2.MONITOR_PHASE_PINGING: MonitorPhase.PINGING,
-    cluster_pb2.MONITOR_PHASE_ASKING: MonitorPhase.ASKING,
-    cluster_pb2.MONITOR_PHASE_ACCUSING: MonitorPhase.ACCUSING,
-}
-_EVENTS: dict[int, MemberEventKind] = {
-    cluster_pb2.MemberEventKind.Value(f"MEMBER_EVENT_KIND_{kind.name}"): kind
-    for kind in MemberEventKind
-    if kind is not MemberEventKind.UNKNOWN
-}
-_NUMBERS = {str(status): number for number, status in _STATUSES.items()}
-_COUNTERS = tuple(field.name for field in fields(GossipCounters) if field.name != "repairs")
+_read_member_status = enum_reader(cluster_pb2.MemberStatus, MemberStatus)
+_read_phase = enum_reader(cluster_pb2.MonitorPhase, MonitorPhase)
+_read_kind = enum_reader(cluster_pb2.MemberEventKind, MemberEventKind)
+_NUMBERS = {str(_read_member_status(number)): number for number in cluster_pb2.MemberStatus.values() if number}
 
 
 def get_status(*, timeout: float | None = None) -> ClientCall[Status]:
@@ -192,21 +177,21 @@ def diagnose() -> Stream[tuple[str, str]]:
     )
 
 
+def _read(kind: type[T], message: object, **converted: object) -> T:
+    """A dataclass with the fields of a message. Those that are not `converted` have the same name and type in both."""
+    result: Any = kind
+    copied = {field.name: getattr(message, field.name) for field in fields(result) if field.name not in converted}
+    return kind(**copied, **converted)
+
+
 def _read_member(member: cluster_pb2.Member) -> Member:
-    return Member(
-        node_id=member.node_id,
-        generation=member.generation,
-        incarnation=member.incarnation,
-        peer_address=member.peer_address,
-        client_address=member.client_address,
-        zone=member.zone,
+    return _read(
+        Member,
+        member,
         tags=dict(member.tags),
-        version=member.version,
-        status=_STATUSES.get(member.status, MemberStatus.UNKNOWN),
-        reachable=member.reachable,
+        status=_read_member_status(member.status),
         phi=member.phi if member.HasField("phi") else None,
         status_age_seconds=read_seconds(member.status_age),
-        cause=member.cause,
     )
 
 
@@ -217,7 +202,7 @@ def _read_view(view: cluster_pb2.MonitorView) -> MonitorView:
         heartbeat_deviation_seconds=read_seconds(view.heartbeat_deviation),
         heartbeat_age_seconds=read_time(view, "heartbeat_age"),
         heartbeats=view.heartbeats,
-        phase=_PHASES.get(view.phase, MonitorPhase.UNKNOWN),
+        phase=_read_phase(view.phase),
     )
 
 
@@ -241,7 +226,7 @@ def _read_explanation(response: cluster_pb2.ClusterServiceExplainMemberResponse)
 
 def _read_event(response: cluster_pb2.ClusterServiceWatchMembersResponse) -> MemberEvent:
     return MemberEvent(
-        kind=_EVENTS.get(response.kind, MemberEventKind.UNKNOWN),
+        kind=_read_kind(response.kind),
         member=_read_member(response.member) if response.HasField("member") else None,
         cause=response.cause,
         token=response.resume_token,
@@ -251,27 +236,14 @@ def _read_event(response: cluster_pb2.ClusterServiceWatchMembersResponse) -> Mem
 
 def _read_storage(storage: cluster_pb2.StorageStatus) -> StorageStatus:
     on_disk = storage.default_durability == common_pb2.DURABILITY_DISK
-    return StorageStatus(
-        default_durability=Durability.DISK if on_disk else Durability.MEMORY,
-        file_bytes=storage.file_bytes,
-        pending_changes=storage.pending_changes,
-        error=storage.error,
-        commits=storage.commits,
-        format_version=storage.format_version,
-    )
+    return _read(StorageStatus, storage, default_durability=Durability.DISK if on_disk else Durability.MEMORY)
 
 
 def _read_status(response: cluster_pb2.ClusterServiceGetStatusResponse) -> Status:
     coverage = [(read_origin(item.origin), item) for item in response.coverage]
-    return Status(
-        node_id=response.node_id,
-        generation=response.generation,
-        cluster=response.cluster,
-        ready=response.ready,
-        clock=response.clock,
-        fingerprint=response.fingerprint,
-        records=response.records,
-        tombstones=response.tombstones,
+    return _read(
+        Status,
+        response,
         coverage={origin: item.sequence for origin, item in coverage},
         coverage_above={
             origin: tuple((covered.first, covered.last) for covered in item.above)
@@ -279,32 +251,15 @@ def _read_status(response: cluster_pb2.ClusterServiceGetStatusResponse) -> Statu
             if item.above
         },
         uptime_seconds=read_seconds(response.uptime),
-        version=response.version,
-        strategy=response.strategy,
-        selector=response.selector,
-        peer_address=response.peer_address,
-        client_address=response.client_address,
-        members=response.members,
-        members_alive=response.members_alive,
-        coverage_omitted=response.coverage_omitted,
-        gossip=GossipCounters(
-            **{name: getattr(response.gossip, name) for name in _COUNTERS}, repairs=dict(response.gossip.repairs)
-        ),
+        gossip=_read(GossipCounters, response.gossip, repairs=dict(response.gossip.repairs)),
         last_round_age_seconds=read_time(response, "last_round_age"),
-        last_round_peer=response.last_round_peer,
         limits={use.name: LimitUse(use.used if use.HasField("used") else None, use.limit) for use in response.limits},
         storage=_read_storage(response.storage),
-        origins=response.origins,
-        coverage_hash=response.coverage_hash,
-        tombstones_blocked=response.tombstones_blocked,
-        certificate_expires_at=response.certificate_expire_time.ToMicroseconds() / 1e6
-        if response.HasField("certificate_expire_time")
-        else None,
+        certificate_expires_at=read_time(response, "certificate_expire_time"),
         failures={
             failed.work: WorkFailures(failed.count, failed.error, read_seconds(failed.age))
             for failed in response.failures
         },
-        not_ready_reason=response.not_ready_reason,
         problems=tuple(response.problems),
     )
 

@@ -2,10 +2,11 @@
 
 from __future__ import annotations
 
-from collections.abc import Sequence
+from collections.abc import Callable, Sequence
 from datetime import timedelta
+from enum import StrEnum
 from types import EllipsisType
-from typing import Any, overload
+from typing import Any, TypeVar, overload
 
 from google.protobuf.duration_pb2 import Duration
 from google.protobuf.message import Message
@@ -36,11 +37,21 @@ from gossip_grpc.client.results import (
 )
 from gossip_grpc.gen.gossip.v1 import common_pb2, counter_pb2, event_pb2, kv_pb2, set_pb2
 
-_KEY_VALUE_EVENTS: dict[int, KeyValueEventKind] = {
-    kv_pb2.KeyValueEventKind.Value(f"KEY_VALUE_EVENT_KIND_{kind.name}"): kind
-    for kind in KeyValueEventKind
-    if kind is not KeyValueEventKind.UNKNOWN
-}
+E = TypeVar("E", bound=StrEnum)
+
+
+def enum_reader(schema: Any, kind: type[E]) -> Callable[[int], E]:
+    """Reads an enum of the schema as the member of `kind` with the same name; as UNKNOWN if there is none."""
+    prefix = schema.Name(0).removesuffix("UNSPECIFIED")
+    unknown = kind["UNKNOWN"]
+    known = {schema.Value(prefix + member.name): member for member in kind if member is not unknown}
+    return lambda number: known.get(number, unknown)
+
+
+_read_kv_kind = enum_reader(kv_pb2.KeyValueEventKind, KeyValueEventKind)
+_read_counter_kind = enum_reader(counter_pb2.CounterEventKind, CounterEventKind)
+_read_set_kind = enum_reader(set_pb2.SetEventKind, SetEventKind)
+_read_subscription_kind = enum_reader(event_pb2.SubscriptionEventKind, SubscriptionEventKind)
 
 
 @overload
@@ -181,7 +192,7 @@ def _read_entry(entry: kv_pb2.Entry) -> Entry:
 
 def _read_kv_event(response: kv_pb2.KeyValueServiceWatchResponse) -> KeyValueEvent:
     return KeyValueEvent(
-        kind=_KEY_VALUE_EVENTS.get(response.kind, KeyValueEventKind.UNKNOWN),
+        kind=_read_kv_kind(response.kind),
         key=response.key,
         entry=_read_entry(response.entry) if response.HasField("entry") else None,
         old_value=read_value(response.old_value) if response.HasField("old_value") else None,
@@ -196,13 +207,6 @@ def _read_kv_event(response: kv_pb2.KeyValueServiceWatchResponse) -> KeyValueEve
 
 def _reset_entries(cause: str) -> KeyValueEvent:
     return KeyValueEvent(KeyValueEventKind.RESET, "", None, None, None, 0, "", cause)
-
-
-_COUNTER_EVENTS: dict[int, CounterEventKind] = {
-    counter_pb2.CounterEventKind.Value(f"COUNTER_EVENT_KIND_{kind.name}"): kind
-    for kind in CounterEventKind
-    if kind is not CounterEventKind.UNKNOWN
-}
 
 
 def get_counter(key: str, *, timeout: float | None = None) -> ClientCall[int]:
@@ -297,7 +301,7 @@ def _read_counter(counter: counter_pb2.Counter) -> Counter:
 
 def _read_counter_event(response: counter_pb2.CounterServiceWatchResponse) -> CounterEvent:
     return CounterEvent(
-        kind=_COUNTER_EVENTS.get(response.kind, CounterEventKind.UNKNOWN),
+        kind=_read_counter_kind(response.kind),
         counter=_read_counter(response.counter) if response.HasField("counter") else None,
         old_value=read_number(response.old_counter),
         dot=read_dot(response.dot) if response.HasField("dot") else None,
@@ -310,13 +314,6 @@ def _read_counter_event(response: counter_pb2.CounterServiceWatchResponse) -> Co
 
 def _reset_counters(cause: str) -> CounterEvent:
     return CounterEvent(CounterEventKind.RESET, None, 0, None, 0, "", cause)
-
-
-_SET_EVENTS: dict[int, SetEventKind] = {
-    set_pb2.SetEventKind.Value(f"SET_EVENT_KIND_{kind.name}"): kind
-    for kind in SetEventKind
-    if kind is not SetEventKind.UNKNOWN
-}
 
 
 def list_elements(key: str, *, timeout: float | None = None) -> Listing[Value]:
@@ -401,7 +398,7 @@ def watch_sets(prefix: str = "", token: str = "", *, reconnect: float = DEFAULT_
 
 def _read_set_event(response: set_pb2.SetServiceWatchResponse) -> SetEvent:
     return SetEvent(
-        kind=_SET_EVENTS.get(response.kind, SetEventKind.UNKNOWN),
+        kind=_read_set_kind(response.kind),
         key=response.key,
         element=read_value(response.element) if response.HasField("element") else None,
         dot=read_dot(response.dot) if response.HasField("dot") else None,
@@ -414,13 +411,6 @@ def _read_set_event(response: set_pb2.SetServiceWatchResponse) -> SetEvent:
 
 def _reset_sets(cause: str) -> SetEvent:
     return SetEvent(SetEventKind.RESET, "", None, None, 0, "", cause)
-
-
-_SUBSCRIPTION_EVENTS: dict[int, SubscriptionEventKind] = {
-    event_pb2.SubscriptionEventKind.Value(f"SUBSCRIPTION_EVENT_KIND_{kind.name}"): kind
-    for kind in SubscriptionEventKind
-    if kind is not SubscriptionEventKind.UNKNOWN
-}
 
 
 def publish_event(
@@ -487,7 +477,7 @@ def subscribe_to_events(
 
 def _read_subscription_event(response: event_pb2.EventServiceSubscribeResponse) -> SubscriptionEvent:
     return SubscriptionEvent(
-        kind=_SUBSCRIPTION_EVENTS.get(response.kind, SubscriptionEventKind.UNKNOWN),
+        kind=_read_subscription_kind(response.kind),
         event=_read_published(response.event) if response.HasField("event") else None,
         token=response.resume_token,
         cause=response.cause,

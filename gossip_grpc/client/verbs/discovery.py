@@ -9,14 +9,10 @@ from collections.abc import Iterable
 from gossip_grpc.client import arguments as checked
 from gossip_grpc.client.calls import DEFAULT_RECONNECT, ClientCall, Listing, Stream, Waiting, call, listing
 from gossip_grpc.client.results import Check, Instance, InstanceHealth, Session
-from gossip_grpc.client.verbs.data import read_time
+from gossip_grpc.client.verbs.data import enum_reader, read_time
 from gossip_grpc.gen.gossip.v1 import discovery_pb2
 
-_HEALTH: dict[int, InstanceHealth] = {
-    discovery_pb2.InstanceHealth.Value(f"INSTANCE_HEALTH_{health.name}"): health
-    for health in InstanceHealth
-    if health is not InstanceHealth.UNKNOWN
-}
+_read_health = enum_reader(discovery_pb2.InstanceHealth, InstanceHealth)
 
 
 def resolve_service(
@@ -162,7 +158,7 @@ def read_instance(instance: discovery_pb2.Instance) -> Instance:
         address=instance.address,
         port=instance.port,
         tags=tuple(instance.tags),
-        health=_HEALTH.get(instance.health, InstanceHealth.UNKNOWN),
+        health=_read_health(instance.health),
         cause=instance.cause,
         ttl_seconds=read_time(instance, "ttl"),
         node_id=instance.node_id,
