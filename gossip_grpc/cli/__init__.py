@@ -8,7 +8,6 @@ import sys
 from io import TextIOWrapper
 from typing import cast
 
-from gossip_grpc.cli.program import INTERRUPTED, PROGRAM
 from gossip_grpc.daemon.signals import kept, stay_behind
 
 
@@ -70,8 +69,9 @@ def main() -> None:
         if sys.argv[1:2] == ["node"]:
             _run_plain_node(sys.argv[2:])
         # Not earlier, so that Ctrl-C during Python's imports gives no traceback either.
+        from gossip_grpc.cli.base import PROGRAM  # noqa: PLC0415
         from gossip_grpc.cli.root import root  # noqa: PLC0415
 
         root.main(prog_name=PROGRAM)
     except KeyboardInterrupt:
-        sys.exit(INTERRUPTED)
+        sys.exit(128 + signal.SIGINT)  # as shells report it

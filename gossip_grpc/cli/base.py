@@ -21,7 +21,6 @@ import click
 from click.core import ParameterSource
 
 from gossip_grpc import words
-from gossip_grpc.cli.program import INTERRUPTED
 from gossip_grpc.errors import (
     ConfigError,
     DeadlineError,
@@ -36,7 +35,12 @@ if TYPE_CHECKING:
     from gossip_grpc.client import AsyncClient, Client, Session
     from gossip_grpc.security import Source
 
+PROGRAM = "gossip-grpc"
+
 NOT_FOUND, USAGE, UNAVAILABLE, FAILED = 1, 2, 3, 4
+INTERRUPTED, _BROKEN_PIPE = 128 + 2, 128 + 13
+"""The exit codes that shells give to a process ended by SIGINT, and by SIGPIPE."""
+
 _EXIT_CODES: dict[type[GossipError], int] = {
     KeyNotFoundError: NOT_FOUND,
     MemberNotFoundError: NOT_FOUND,
@@ -52,7 +56,6 @@ _ADVICE: dict[type[GossipError], str] = {
 _NOBODY = "connection refused"
 """Tells that no node listens. Where one does, another one does not help."""
 
-_BROKEN_PIPE = 128 + 13
 _NUMBER = re.compile(r"-\.?\d")
 
 _SECURITY = {

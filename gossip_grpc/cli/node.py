@@ -1,14 +1,108 @@
-"""`gossip-grpc node`: its help, and command lines that daemon/start.py does not read by itself."""
+"""`gossip-grpc node` and `config`, with the flags that both make from the table of settings.
+
+`node` has the help, and takes the command lines that daemon/start.py does not read by itself. `config` checks and
+prints a configuration without starting a node.
+"""
 
 from __future__ import annotations
 
+import asyncio
+import json
+import os
 import sys
+from collections.abc import Callable, Mapping
+from typing import Any, TypeVar
 
 import click
 
-from gossip_grpc.cli.base import Command
-from gossip_grpc.cli.config import load_options
-from gossip_grpc.daemon.start import log_format, read_flags, refuse, start
+from gossip_grpc.cli import show
+from gossip_grpc.cli.base import USAGE, Command, Group, SharedOptions, Words, fail, output_option
+from gossip_grpc.config import load
+from gossip_grpc.config.node_settings import PROFILES, SETTINGS, Loaded, defaults
+from gossip_grpc.config.retired import RETIRED_FLAGS, retired
+from gossip_grpc.config.rules import AddressList, AddressText, Choice, FilePath, Number, SettingRule, Tags, Time
+from gossip_grpc.daemon.start import is_repeatable, is_switch, log_format, read_flags, refuse, start, takes_value
+from gossip_grpc.errors import ConfigError
+
+F = TypeVar("F", bound=Callable[..., Any])
+
+
+class _Words(Words):
+    """One of some words, or one that is gone."""
+
+    def convert(self, value: Any, param: click.Parameter | None, ctx: click.Context | None) -> Any:
+        """Leaves a retired word to the configuration, which warns."""
+        return value if param and retired(str(param.name), "", value) else super().convert(value, param, ctx)
+
+
+def _load_options(function: F) -> F:
+    """Adds the flags of a node and `--config`. The function receives them as `file` and keywords."""
+    for name, flag in RETIRED_FLAGS.items():
+        function = click.option(flag, name, hidden=True)(function)
+    for name, setting in reversed(SETTINGS.items()):
+        if setting.flag:
+            if not takes_value(name):
+                function = click.option(
+                    setting.flag, name, is_flag=True, flag_value="on", default=None, help=setting.help
+                )(function)
+                continue
+            repeatable = is_repeatable(name)
+            more = f"default: {_default(name, setting)}{'; repeatable' if repeatable else ''}"
+            alone: dict[str, Any] = {"is_flag": False, "flag_value": "on"} if is_switch(name) else {}
+            # All flags are text for click. The configuration checks them by its own rules, as it does for all sources.
+            function = click.option(
+                setting.flag,
+                name,
+                type=_Words(list(map(str, setting.rule.words))) if isinstance(setting.rule, Choice) else str,
+                metavar=_metavar(setting.rule),
+                multiple=repeatable,
+                help=f"{setting.help}  [{more}]",
+                **alone,
+            )(function)
+    return click.option(
+        "--config",
+        "file",
+        metavar="FILE.toml",
+        help="Read settings from a TOML file. Flags and environment variables win over it.  [env: GOSSIP_CONFIG]",
+    )(function)
+
+
+def _default(name: str, setting: SettingRule) -> str:
+    """The default in words. Profiles have their own defaults for some settings."""
+    standard = _seconds(defaults()[name]) if isinstance(setting.rule, Time) else str(defaults()[name])
+    by_profile = {profile: values[name] for profile, values in PROFILES.items() if name in values}
+    if not by_profile:
+        return setting.default or standard
+    return f"by --profile: {', '.join(f'{profile} {_seconds(value)}' for profile, value in by_profile.items())}"
+
+
+def _seconds(number: float) -> str:
+    return f"{number:g}s"
+
+
+def _loaded(file: str | None, flags: dict[str, object]) -> Loaded:
+    """The configuration from all its sources. If anything is wrong, prints all mistakes and exits."""
+    try:
+        return load(flags=flags, environ=os.environ, file=file)
+    except ConfigError as error:
+        fail(*str(error).splitlines(), code=USAGE)
+
+
+def _metavar(rule: object) -> str | None:
+    match rule:
+        case AddressText(socket=True):
+            return "ADDRESS"
+        case AddressText() | AddressList():
+            return "HOST:PORT"
+        case Tags():
+            return "NAME=VALUE"
+        case FilePath():
+            return "FILE"
+        case Time():
+            return "TIME"
+        case Number(kind=kind, unit=unit):
+            return unit.upper() or ("INTEGER" if kind is int else "NUMBER")
+    return None
 
 
 class _Node(Command):
@@ -25,7 +119,7 @@ class _Node(Command):
 
 
 @click.command(cls=_Node)
-@load_options
+@_load_options
 def node(file: str | None, **flags: object) -> None:
     r"""Run a node until it is stopped.
 
@@ -43,3 +137,91 @@ def node(file: str | None, **flags: object) -> None:
       gossip-grpc node --config node.toml --log-format json
     """
     sys.exit(start(file, **flags))
+
+
+@click.group(cls=Group)
+@output_option("toml", hidden=True)
+def config() -> None:
+    """Check and print a node's configuration.
+
+    A flag wins over an environment variable (GOSSIP_ and the setting's name), that over the TOML file, that over the
+    profile, and that over the default.
+    """
+
+
+@config.command()
+@_load_options
+@output_option()
+@click.pass_obj
+def check(settings: SharedOptions, /, file: str | None, **flags: object) -> None:
+    """Check whether a node would start with this configuration, and with the files that it names.
+
+    Prints OK, or one line for each mistake, and then exits with 2.
+
+    Examples:
+      gossip-grpc config check --config node.toml
+    """
+    loaded = _loaded(file, flags)
+    _warn(loaded)
+    from gossip_grpc.bare_node import check_files  # noqa: PLC0415  gRPC comes with it
+
+    try:
+        asyncio.run(check_files(loaded.config))
+    except ConfigError as error:
+        fail(*str(error).splitlines(), code=USAGE)
+    if settings.json:
+        show.as_json({"ok": True})
+    else:
+        click.echo("OK")
+
+
+@config.command("print")
+@_load_options
+@output_option("toml")
+@click.pass_obj
+def print_config(settings: SharedOptions, /, file: str | None, **flags: object) -> None:
+    """Print every setting with its value and its source.
+
+    With --output toml it is a file for --config. Settings that nobody has given are comments there.
+
+    Examples:
+      gossip-grpc config print
+      gossip-grpc config print --output toml > node.toml
+      gossip-grpc config print --config node.toml --output json
+    """
+    loaded = _loaded(file, flags)
+    _warn(loaded)
+    values = {name: getattr(loaded.config, name) for name in SETTINGS}
+    if settings.json:
+        show.as_json(
+            {
+                name: {"value": dict(value) if isinstance(value, Mapping) else value, "source": loaded.sources[name]}
+                for name, value in values.items()
+            }
+        )
+    elif settings.output == "toml":
+        for name, value in values.items():
+            source = loaded.sources[name]
+            is_given = source != "default" and not source.startswith("profile ")
+            click.echo(f"{'' if is_given else '# '}{name} = {_as_toml(value)}  # {show.cell(source)}")
+    else:
+        rows = ((name, show.cell(_in_words(value)), show.cell(loaded.sources[name])) for name, value in values.items())
+        show.table(["setting", "value", "source"], rows)
+
+
+def _warn(loaded: Loaded) -> None:
+    for warning in loaded.retired:
+        click.echo(f"Warning: {warning}", err=True)
+
+
+def _as_toml(value: object) -> str:
+    """A value that no rule refuses. Its JSON is TOML too, but for mappings."""
+    if isinstance(value, Mapping):
+        return f"{{{', '.join(f'{_as_toml(name)} = {_as_toml(text)}' for name, text in value.items())}}}"
+    return json.dumps(value, ensure_ascii=False)
+
+
+def _in_words(value: object) -> str:
+    if isinstance(value, Mapping):
+        return ",".join(f"{name}={text}" for name, text in value.items())
+    return ",".join(value) if isinstance(value, tuple) else str(value)

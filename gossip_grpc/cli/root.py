@@ -1,11 +1,10 @@
-"""The root of the command line: the table of commands."""
+"""The root of the command line: the table of commands, and the scripts with which shells complete them."""
 
 from __future__ import annotations
 
 import click
 
-from gossip_grpc.cli.base import RootGroup, node_options
-from gossip_grpc.cli.program import PROGRAM
+from gossip_grpc.cli.base import PROGRAM, Command, RootGroup, Words, node_options
 from gossip_grpc.version import __version__
 
 COMMANDS = {
@@ -20,21 +19,18 @@ COMMANDS = {
     "members": ("gossip_grpc.cli.members:members", "List the members of the cluster."),
     "ring": ("gossip_grpc.cli.ring:ring", "Show which members own a key, and the share of each."),
     "status": ("gossip_grpc.cli.cluster:status", "Show the state of the node."),
-    "health": ("gossip_grpc.cli.health:health", "Ask whether a node is ready: exit code 0 if it is, 3 if not."),
+    "health": ("gossip_grpc.cli.cluster:health", "Ask whether a node is ready: exit code 0 if it is, 3 if not."),
     "leave": ("gossip_grpc.cli.cluster:leave", "Make the node leave its cluster and stop."),
     "backup": ("gossip_grpc.cli.disk:backup", "Write all data of a node into FILE, as of one moment."),
-    "restore": (
-        "gossip_grpc.cli.disk:restore",
-        "Make a data directory from a backup.",
-    ),
+    "restore": ("gossip_grpc.cli.disk:restore", "Make a data directory from a backup."),
     "inspect": ("gossip_grpc.cli.disk:inspect", "Show the contents of a data directory or a backup."),
     "top": ("gossip_grpc.cli.top:top", "Watch the cluster live."),
     "debug": ("gossip_grpc.cli.debug:debug", "Write an archive for a bug report."),
     "key": ("gossip_grpc.cli.key:key", "Make the key that secures a cluster."),
     "token": ("gossip_grpc.cli.token:token", "Make tokens that say which client may do what."),
     "simulate": ("gossip_grpc.lab.commands.simulate:simulate", "Watch gossip spread, without a cluster."),
-    "config": ("gossip_grpc.cli.config:config", "Check and print a node's configuration."),
-    "completion": ("gossip_grpc.cli.completion:completion", "Print a script that completes commands in your shell."),
+    "config": ("gossip_grpc.cli.node:config", "Check and print a node's configuration."),
+    "completion": ("gossip_grpc.cli.root:completion", "Print a script that completes commands in your shell."),
 }
 
 
@@ -58,3 +54,24 @@ def root() -> None:
 
     The options below may stand before a command or after it.
     """
+
+
+@click.command(cls=Command)
+@click.argument("shell", type=Words(["bash", "zsh", "fish"]))
+@click.pass_context
+def completion(ctx: click.Context, shell: str) -> None:
+    """Print a script that completes commands in your shell.
+
+    Install it once, then start a new shell:
+      bash:  gossip-grpc completion bash > ~/.gossip-grpc-complete.bash
+             echo '. ~/.gossip-grpc-complete.bash' >> ~/.bashrc
+      zsh:   gossip-grpc completion zsh > ~/.gossip-grpc-complete.zsh
+             echo '. ~/.gossip-grpc-complete.zsh' >> ~/.zshrc
+      fish:  gossip-grpc completion fish > ~/.config/fish/completions/gossip-grpc.fish
+    """
+    from click.shell_completion import get_completion_class  # noqa: PLC0415 - for this command only
+
+    made = get_completion_class(shell)
+    assert made is not None  # noqa: S101 - click has all three
+    variable = f"_{PROGRAM}_COMPLETE".replace("-", "_").upper()
+    click.echo(made(ctx.find_root().command, {}, PROGRAM, variable).source())

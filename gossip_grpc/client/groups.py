@@ -1,15 +1,22 @@
-"""The verbs in groups, as blocking and asyncio methods. A client or an embedded node executes them."""
+"""The verbs in groups, as blocking and asyncio methods. A client or an embedded node executes them.
+
+It also has what programs conclude from the list of members: who has gone, and whose turn it is.
+"""
 
 from __future__ import annotations
 
 import asyncio
+import time
 from collections.abc import AsyncGenerator, AsyncIterable, Generator, Iterable, Mapping
 from contextlib import aclosing, closing, suppress
 from typing import Protocol, TypeAlias
 
+from xxhash import xxh3_64_intdigest
+
+from gossip_grpc.client import arguments as checked
 from gossip_grpc.client.calls import ClientCall
 from gossip_grpc.client.connections import ClosedError
-from gossip_grpc.client.members import LIVING, Departures, check_ready, check_turn, chosen
+from gossip_grpc.client.lasting import LastingStream
 from gossip_grpc.client.methods import (
     CallsAsync,
     Runner,
@@ -25,10 +32,25 @@ from gossip_grpc.client.methods import (
 )
 from gossip_grpc.client.mirrors import AsyncMirror, Mirror, OnChange
 from gossip_grpc.client.registrations import AsyncRegistration
-from gossip_grpc.client.results import Check, Instance, Item, Json, Member, Session, Value, Written
+from gossip_grpc.client.results import (
+    Check,
+    Instance,
+    Item,
+    Json,
+    Member,
+    MemberEvent,
+    MemberEventKind,
+    MemberStatus,
+    Session,
+    Status,
+    Value,
+    Written,
+)
 from gossip_grpc.client.upload import BATCH, Entries, Upload, entries_of
 from gossip_grpc.client.verbs import cluster, data, discovery
-from gossip_grpc.errors import GossipError
+from gossip_grpc.errors import GossipError, Reason, UnavailableError
+
+LIVING = (MemberStatus.ALIVE, MemberStatus.SUSPECT)
 
 
 class _Group(Verbs):
@@ -248,12 +270,12 @@ class Cluster(_Whole, Runner):
         registration for the healthy instances of its service, or tags for the living members that have them. A node
         may leave it out for all living members. UnavailableError while the node is not ready.
         """
-        check_turn(job, among, names_candidates=self._is_candidate(among))
-        check_ready(status := self.status())
+        _check_turn(job, among, names_candidates=self._is_candidate(among))
+        _check_ready(status := self.status())
         if among is None or isinstance(among, Mapping):
             living = self.members(statuses=LIVING, tags=among)
-            return chosen(job, (member.node_id for member in living)) == status.node_id
-        return chosen(job, map(str, self.resolve(among.instance.service))) == str(among.instance)
+            return _first_owner(job, (member.node_id for member in living)) == status.node_id
+        return _first_owner(job, map(str, self.resolve(among.instance.service))) == str(among.instance)
 
     def departures(self) -> Generator[Member, None, None]:
         """Iterates over the members that die or leave from now on, until the client is closed. See their `status`."""
@@ -315,12 +337,12 @@ class AsyncCluster(_Whole, CallsAsync):
         registration for the healthy instances of its service, or tags for the living members that have them. A node
         may leave it out for all living members. UnavailableError while the node is not ready.
         """
-        check_turn(job, among, names_candidates=self._is_candidate(among))
-        check_ready(status := await self.status())
+        _check_turn(job, among, names_candidates=self._is_candidate(among))
+        _check_ready(status := await self.status())
         if among is None or isinstance(among, Mapping):
             living = await self.members(statuses=LIVING, tags=among)
-            return chosen(job, (member.node_id for member in living)) == status.node_id
-        return chosen(job, map(str, await self.resolve(among.instance.service))) == str(among.instance)
+            return _first_owner(job, (member.node_id for member in living)) == status.node_id
+        return _first_owner(job, map(str, await self.resolve(among.instance.service))) == str(among.instance)
 
     def departures(self) -> AsyncGenerator[Member, None]:
         """Iterates over the members that die or leave from now on, until the client is closed. See their `status`."""
@@ -333,3 +355,49 @@ class AsyncCluster(_Whole, CallsAsync):
                             yield member
 
         return gone(Departures())
+
+
+class Departures:
+    """Finds the members that die or leave from now on in a watch, each once, however often the watch begins anew."""
+
+    def __init__(self) -> None:
+        self._begun = time.monotonic()
+        self._known: dict[str, Member] = {}
+
+    def take(self, event: MemberEvent) -> Member | None:
+        """The member that has gone with this event, if any."""
+        if (member := event.member) is None:
+            return None
+        before = self._known.pop(member.node_id, None)
+        if event.kind is MemberEventKind.FORGOTTEN:
+            return None
+        self._known[member.node_id] = member
+        if member.status in LIVING:
+            return None
+        if before is not None and before.generation == member.generation:
+            return member if before.status in LIVING else None
+        return member if member.status_age_seconds < time.monotonic() - self._begun else None
+
+
+def _check_turn(job: str, among: object, *, names_candidates: bool) -> None:
+    """Refuse a question that all clients of a node would answer with yes."""
+    checked.text("job", job)
+    if not names_candidates or not isinstance(among, Mapping | LastingStream | None):
+        raise checked.refused(
+            "among",
+            "must say who could do the job: this program's registration, or the tags of nodes with one such program "
+            "each, for a client with the address of its own node alone",
+        )
+
+
+def _check_ready(status: Status) -> None:
+    """Refuse a node that may know nobody else yet, and would give all turns to itself."""
+    if not status.ready:
+        raise UnavailableError(
+            f"the node cannot say whose turn it is: it {status.not_ready_reason}", reason=Reason.NOT_READY
+        )
+
+
+def _first_owner(job: str, names: Iterable[str]) -> str | None:
+    """The first owner of a job by rendezvous hashing, as in `gossip_grpc.ring`; None if there is nobody."""
+    return min(names, key=lambda name: xxh3_64_intdigest(job.encode(), xxh3_64_intdigest(name.encode())), default=None)

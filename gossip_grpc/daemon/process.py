@@ -10,20 +10,22 @@ from __future__ import annotations
 import asyncio
 import dataclasses
 import errno
+import gc
 import os
 import resource
 import signal
+import time
 from collections.abc import Callable
 from contextlib import AbstractContextManager, nullcontext, suppress
 from enum import IntEnum
 from functools import partial
+from typing import Any
 
 from gossip_grpc import logs
 from gossip_grpc.background import Background
 from gossip_grpc.bare_node import BareNode, run_loop
 from gossip_grpc.config import Config
 from gossip_grpc.config.node_settings import SETTINGS, Loaded
-from gossip_grpc.daemon.gc_pauses import keep_pauses_short
 from gossip_grpc.daemon.signals import Signals
 from gossip_grpc.daemon.supervisor import Supervisor
 from gossip_grpc.errors import ConfigError, NotNowError, NotReadyError, ProtocolError, UnavailableError
@@ -44,6 +46,11 @@ _SETTINGS = "settings"
 
 FEW_FILES = 4
 """The process warns when it may open only this many more files."""
+
+LONG_COLLECTION = 0.008
+"""Seconds. After a longer full collection (some 50,000 objects), surviving objects are hidden from the collector."""
+
+_OLDEST = 2
 
 
 class Exit(IntEnum):
@@ -236,6 +243,33 @@ def _tracing(config: Config) -> AbstractContextManager[None]:
     from gossip_grpc.tracing import exporting  # noqa: PLC0415  it needs an extra
 
     return exporting(config.node_id)
+
+
+class _Collections:
+    def __init__(self) -> None:
+        self._begun = 0.0
+
+    def __call__(self, phase: str, info: dict[str, Any]) -> None:
+        if info["generation"] != _OLDEST:
+            return
+        if phase == "start":
+            self._begun = time.perf_counter()
+        elif time.perf_counter() - self._begun > LONG_COLLECTION:
+            gc.freeze()
+
+
+def keep_pauses_short() -> None:
+    """Keep the pauses of the garbage collector short. It affects the whole process, which must be nothing but a node.
+
+    Every record is an object that the collector looks at, though no record is ever part of a cycle. With a million
+    records a full collection stops the node for half a second, and there are dozens of them while a million arrive. So
+    after each slow full collection, all surviving objects are hidden from the collector. They are still freed when
+    nobody refers to them any more. Garbage has just been collected at that moment, so hardly any is hidden: only
+    objects in use that become a cycle later, a call or two among a hundred thousand records.
+    """
+    gc.collect()
+    gc.freeze()
+    gc.callbacks.append(_Collections())
 
 
 def is_short_of_files(limit: int) -> bool:

@@ -7,6 +7,7 @@ from __future__ import annotations
 
 import json
 import time
+from collections import deque
 from collections.abc import Mapping
 from hashlib import sha256
 from pathlib import Path
@@ -14,6 +15,7 @@ from typing import Any
 
 from google.protobuf import json_format
 
+from gossip_grpc.core.members.membership import MemberState
 from gossip_grpc.errors import LocalError, ProtocolError
 from gossip_grpc.gen.gossip.v1 import cluster_pb2
 from gossip_grpc.server.handlers import SMALL
@@ -21,12 +23,14 @@ from gossip_grpc.server.methods import Methods
 from gossip_grpc.server.running_node import RunningNode
 from gossip_grpc.web.calls import HttpCaller, fail, read_body
 from gossip_grpc.web.http import HttpExchange
-from gossip_grpc.web.trends import Trends
 
 ASSETS = Path(__file__).parent / "assets"
 
 MONITORS_SECONDS = 3.0
 """With a thousand members it takes 20 ms to find out who monitors whom."""
+
+SAMPLES = 300
+"""Samples of the trends that are kept: ten minutes."""
 
 _TYPES = {".html": "text/html", ".css": "text/css", ".js": "text/javascript", ".svg": "image/svg+xml"}
 
@@ -63,19 +67,66 @@ class Files:
         await exchange.respond(200, self._files[path], headers)
 
 
+class Trends:
+    """The last minutes of a node's main figures: one sample for each sample of its lateness.
+
+    So nobody needs a Prometheus for a first look.
+    """
+
+    def __init__(self, node: RunningNode) -> None:
+        self._node = node
+        self._before = self._totals()
+        self._samples: deque[Mapping[str, float]] = deque(maxlen=SAMPLES)
+        self._take(0.0)
+        node.vitals.on_lateness.append(self._take)
+
+    def after(self, at: float) -> list[Mapping[str, float]]:
+        """The samples that are later than a Unix time."""
+        return [sample for sample in self._samples if sample["at"] > at]
+
+    def _take(self, late: float) -> None:
+        self._samples.append(self._sample(self._before, late))
+        self._before = self._totals()
+
+    def _totals(self) -> Mapping[str, float]:
+        """What only grows."""
+        engine = self._node.engine
+        stats = engine.stats
+        return {
+            "time": time.monotonic(),
+            "writes": engine.store.next_sequence + stats.records_merged,
+            "bytes": stats.bytes_sent + stats.bytes_received,
+            "processor": time.process_time(),
+        }
+
+    def _sample(self, before: Mapping[str, float], late: float) -> Mapping[str, float]:
+        """Rates since a moment, and what there is now."""
+        now = self._totals()
+        seconds = max(now["time"] - before["time"], 0.001)
+        engine = self._node.engine
+        membership = engine.membership
+        alive = sum(membership.status(name) is MemberState.ALIVE for name in engine.store.members())
+        return {
+            "at": round(time.time(), 3),
+            "alive": alive,
+            "records": engine.store.live,
+            "late": round(late, 4),
+            **{name: round((now[name] - before[name]) / seconds, 4) for name in ("writes", "bytes", "processor")},
+        }
+
+
 class Overview:
     """What the page asks for again and again, in one answer: the status, what is wrong, who monitors whom, and trends.
 
     Args:
         node: the running node.
         methods: what its clients may call: who may not ask for the status does not get this either.
-        trends: the node's.
     """
 
-    def __init__(self, node: RunningNode, methods: Methods, trends: Trends) -> None:
+    def __init__(self, node: RunningNode, methods: Methods) -> None:
         self._node = node
         self._methods = methods
-        self._trends = trends
+        self._trends = Trends(node)
         self._made_at = float("-inf")
         self._made: tuple[str, Mapping[str, list[str]]] = ("", {})
 

@@ -30,7 +30,6 @@ from gossip_grpc.web.http import HttpExchange, Listener
 from gossip_grpc.web.metrics import Metrics
 from gossip_grpc.web.page import Files, Overview
 from gossip_grpc.web.targets import ScrapeTargets
-from gossip_grpc.web.trends import Trends
 
 STOP_GRACE = 0.5
 """Seconds that calls in progress get to end when the node stops."""
@@ -108,7 +107,7 @@ class HttpPort:
         self._names = {*(addresses.parse(host).host for host in hosts), socket.gethostname().lower()}
         self._metrics.measure()
         self._guarded = {
-            OVERVIEW: Overview(node, methods, Trends(node)).answer,
+            OVERVIEW: Overview(node, methods).answer,
             COMPARISON: ClusterComparison(node, methods).answer,
             TARGETS: ScrapeTargets(methods).answer,
         }

@@ -21,7 +21,7 @@ from gossip_grpc import (
     UnavailableError,
 )
 from gossip_grpc.client import MemberEvent, MemberEventKind, MemberStatus
-from gossip_grpc.client.members import Departures
+from gossip_grpc.client.groups import Departures
 from gossip_grpc.client.mirrors import Mirror
 from gossip_grpc.ring import Ring
 from tests.nodes import agree, allow_connections, cluster, config, until

@@ -10,7 +10,7 @@ from collections.abc import Mapping
 from pathlib import Path
 from typing import TYPE_CHECKING
 
-from gossip_grpc.cli.program import PROGRAM
+from gossip_grpc.cli.base import PROGRAM
 
 if TYPE_CHECKING:
     from gossip_grpc.lab.demo.checks import Expected
