@@ -11,6 +11,7 @@ import re
 import sys
 from collections.abc import Callable, Mapping
 from dataclasses import dataclass, field
+from functools import partial
 from importlib import import_module
 from importlib.util import find_spec
 from inspect import cleandoc
@@ -214,6 +215,17 @@ def _remember(ctx: click.Context, parameter: click.Parameter, value: Any) -> Non
     setattr(settings, name, value)
 
 
+def stacked(*options: Callable[[Any], Any]) -> Callable[[F], F]:
+    """One decorator for several of click's options, in this order."""
+
+    def decorate(function: F) -> F:
+        for option in reversed(options):
+            function = option(function)
+        return function
+
+    return decorate
+
+
 def output_option(*more: str, hidden: bool = False) -> Callable[[F], F]:
     """Adds `--output`, with more forms than the usual ones."""
     return click.option(
@@ -228,42 +240,32 @@ def output_option(*more: str, hidden: bool = False) -> Callable[[F], F]:
 
 def node_options(*, hidden: bool = False) -> Callable[[F], F]:
     """Adds the options of every command that asks a node: `--address`, `--timeout`, `--output`."""
-
-    def decorate(function: F) -> F:
-        address = click.option(
+    shared = partial(click.option, expose_value=False, callback=_remember, hidden=hidden)
+    return stacked(
+        shared(
             "--address",
             metavar="HOST:PORT[,...]",
             envvar="GOSSIP_ADDRESS",
             multiple=True,
-            expose_value=False,
-            callback=_remember,
-            hidden=hidden,
             help="The node to ask. With several, separated by commas, the first that can do it.  [env: GOSSIP_ADDRESS; "
             "default: 127.0.0.1:7947]",
-        )
-        timeout = click.option(
+        ),
+        shared(
             "--timeout",
             type=TIME,
-            expose_value=False,
-            callback=_remember,
-            hidden=hidden,
             help="Most time for each call, over all nodes together, such as 500ms or 30s.  [default: 5s]",
-        )
-        function = output_option(hidden=hidden)(function)
-        for name, text in reversed(_SECURITY.items()):
-            flag = name.replace("_", "-")
-            function = click.option(
-                f"--{flag}",
+        ),
+        *(
+            shared(
+                f"--{name.replace('_', '-')}",
                 metavar="NAME" if name == "tls_name" else "FILE",
                 envvar=f"GOSSIP_{name.upper()}",
-                expose_value=False,
-                callback=_remember,
-                hidden=hidden,
                 help=f"{text}  [env: GOSSIP_{name.upper()}]",
-            )(function)
-        return address(timeout(function))
-
-    return decorate
+            )
+            for name, text in _SECURITY.items()
+        ),
+        output_option(hidden=hidden),
+    )
 
 
 def not_empty(ctx: click.Context, parameter: click.Parameter, text: str | None) -> str | None:
@@ -273,24 +275,19 @@ def not_empty(ctx: click.Context, parameter: click.Parameter, text: str | None) 
     return text
 
 
-def request_id_option(function: F) -> F:
-    """Adds `--request-id`, for commands that count once even if they are repeated."""
-    return click.option(
-        "--request-id",
-        metavar="ID",
-        callback=not_empty,
-        help="Commands with the same ID take effect once, whichever nodes they ask.  [default: a new one]",
-    )(function)
+request_id_option = click.option(
+    "--request-id",
+    metavar="ID",
+    callback=not_empty,
+    help="Commands with the same ID take effect once, whichever nodes they ask.  [default: a new one]",
+)
 
-
-def durability_option(function: F) -> F:
-    """Adds `--durability`, for commands that write."""
-    return click.option(
-        "--durability",
-        type=Words(["memory", "disk"]),
-        help="What success means: the write is in the node's memory, or on its disk.  [default: disk, at a node "
-        "that has one]",
-    )(function)
+durability_option = click.option(
+    "--durability",
+    type=Words(["memory", "disk"]),
+    help="What success means: the write is in the node's memory, or on its disk.  [default: disk, at a node that has "
+    "one]",
+)
 
 
 def session_option() -> Callable[[F], F]:

@@ -281,6 +281,5 @@ def _value(given: Any) -> str | bytes:
     raise ValueError('value must be text, or {"base64": "..."} for bytes')
 
 
-def _count(number: int | str) -> str:
-    count = int(number)
-    return f"{count:,} {'entry' if count == 1 else 'entries'}"
+def _count(number: int) -> str:
+    return show.count(number, "entry", "entries")

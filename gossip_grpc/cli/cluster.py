@@ -12,6 +12,7 @@ import click
 
 from gossip_grpc.cli import show
 from gossip_grpc.cli.base import Command, SharedOptions, node_options
+from gossip_grpc.cli.show import count
 from gossip_grpc.errors import GossipError, UnavailableError
 
 if TYPE_CHECKING:
@@ -120,7 +121,7 @@ def leave(settings: SharedOptions) -> None:
     if settings.json:
         show.as_json({"peers": peers})
     else:
-        click.echo(f"the node has left its cluster and stops; it has told {_count(peers, 'peer')}")
+        click.echo(f"the node has left its cluster and stops; it has told {count(peers, 'peer')}")
 
 
 def _as_json(status: Status) -> dict[str, Any]:
@@ -143,7 +144,7 @@ def _in_words(status: Status) -> dict[str, str]:
         last = f"{show.duration(status.last_round_age_seconds)} ago, with {status.last_round_peer}"
     return {
         "node": f"{status.node_id}, generation {status.generation}",
-        "cluster": f"{status.cluster}, {_count(status.members, 'member')}, {status.members_alive:,} alive",
+        "cluster": f"{status.cluster}, {count(status.members, 'member')}, {status.members_alive:,} alive",
         "ready": "yes" if status.ready else f"no, it takes no writes: it {_reason(status)}",
         **({"failures": _failures_in_words(status.failures)} if status.failures else {}),
         "version": status.version,
@@ -152,23 +153,23 @@ def _in_words(status: Status) -> dict[str, str]:
         "client address": status.client_address,
         "certificate": _expiry(status.certificate_expires_at),
         "fingerprint": status.fingerprint,
-        "records": f"{status.records:,}, and {_count(status.tombstones, 'tombstone')}",
+        "records": f"{status.records:,}, and {count(status.tombstones, 'tombstone')}",
         "clock": str(status.clock),
         "storage": _storage_in_words(status.storage),
         "gossip": f"{status.strategy}, {status.selector}",
         "last round": last,
         "rounds": f"{gossip.rounds:,}, {gossip.rounds_agreed:,} agreed at once, {gossip.rounds_failed:,} failed",
         "pushes": f"{gossip.pushes_sent:,} sent, {gossip.pushes_received:,} received",
-        "rumors": f"{_count(gossip.records_sent, 'record')} sent to neighbours",
+        "rumors": f"{count(gossip.records_sent, 'record')} sent to neighbours",
         "pulls": f"{gossip.pulls_sent:,} sent, {gossip.pulls_received:,} received",
         "bytes": f"{gossip.bytes_sent:,} sent, {gossip.bytes_received:,} received",
         "heartbeats": f"{gossip.heartbeats_sent:,} sent, {gossip.heartbeats_received:,} received",
-        "merges": f"{_count(gossip.records_merged, 'record')} new, {gossip.records_ignored:,} known already",
-        "repairs": f"{_count(gossip.full_syncs, 'full sync')}, {_count(gossip.backstop_heals, 'divergence')} healed",
-        "refused": f"{_count(gossip.refused, 'message')} of peers",
-        "purged": f"{_count(gossip.purged, 'tombstone')}, "
-        f"{_count(status.tombstones_blocked, 'old one')} waiting for news",
-        "ended": _count(gossip.expired, "value"),
+        "merges": f"{count(gossip.records_merged, 'record')} new, {gossip.records_ignored:,} known already",
+        "repairs": f"{count(gossip.full_syncs, 'full sync')}, {count(gossip.backstop_heals, 'divergence')} healed",
+        "refused": f"{count(gossip.refused, 'message')} of peers",
+        "purged": f"{count(gossip.purged, 'tombstone')}, "
+        f"{count(status.tombstones_blocked, 'old one')} waiting for news",
+        "ended": count(gossip.expired, "value"),
     }
 
 
@@ -176,7 +177,7 @@ def _failures_in_words(failures: Mapping[str, WorkFailures]) -> str:
     """Which work has failed, the last one first."""
     latest = sorted(failures.items(), key=lambda each: each[1].age_seconds)
     return "; ".join(
-        f"{work} failed {_count(failed.count, 'time')}, last {show.duration(failed.age_seconds)} ago: {failed.error}"
+        f"{work} failed {count(failed.count, 'time')}, last {show.duration(failed.age_seconds)} ago: {failed.error}"
         for work, failed in latest
     )
 
@@ -195,16 +196,12 @@ def _expiry(at: float | None) -> str:
 def _storage_in_words(storage: StorageStatus) -> str:
     if not storage.format_version:
         return "memory only"
-    state = f"{storage.file_bytes:,} bytes on disk, {_count(storage.commits, 'commit')}"
+    state = f"{storage.file_bytes:,} bytes on disk, {count(storage.commits, 'commit')}"
     if storage.error:
         return (
-            f"FAILS, writes are refused: {storage.error}; {_count(storage.pending_changes, 'change')} waiting; {state}"
+            f"FAILS, writes are refused: {storage.error}; {count(storage.pending_changes, 'change')} waiting; {state}"
         )
     return state
-
-
-def _count(number: int, thing: str) -> str:
-    return f"{number:,} {thing}{'' if number == 1 else 's'}"
 
 
 def _ranges(ranges: tuple[tuple[int, int], ...]) -> str:

@@ -100,7 +100,7 @@ def reset(
     if settings.json:
         show.as_json({"reset": chosen, "session": str(client.session)})
     elif len(chosen) != 1:
-        click.echo(f"{several.count(chosen)} reset")
+        click.echo(f"{show.count(len(chosen), 'key')} reset")
 
 
 @counter.command("list")

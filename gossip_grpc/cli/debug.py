@@ -19,8 +19,6 @@ from gossip_grpc.errors import GossipError
 if TYPE_CHECKING:
     from collections.abc import Mapping
 
-    from gossip_grpc.client import Client
-
 
 @click.command(cls=Command)
 @click.argument("file", type=click.Path(dir_okay=False, path_type=Path), default=Path("gossip-grpc-debug.tar.gz"))
@@ -44,7 +42,7 @@ def debug(settings: SharedOptions, file: Path, *, every: bool, force: bool) -> N
         fail(f"{file} is there already; give another name, or --force to replace it", code=USAGE)
     with settings.client() as client:
         asked = client.status().node_id
-        found = {asked: _files(client)}
+        found: dict[str, Mapping[str, str]] = {asked: dict(client.diagnose())}
         others = {member.node_id: member.client_address for member in client.members()} if every else {}
     for name, address in others.items():
         if name != asked:
@@ -59,9 +57,8 @@ def debug(settings: SharedOptions, file: Path, *, every: bool, force: bool) -> N
     if settings.json:
         show.as_json({"file": str(file), "nodes": list(found), "silent": silent})
         return
-    nodes = "1 node" if len(found) == 1 else f"{len(found):,} nodes"
     missing = f"; {', '.join(silent)} did not answer" if silent else ""
-    click.echo(f"{file}: {nodes}, {file.stat().st_size:,} bytes{missing}")
+    click.echo(f"{file}: {show.count(len(found), 'node')}, {file.stat().st_size:,} bytes{missing}")
 
 
 def _ask(settings: SharedOptions, name: str, address: str) -> Mapping[str, str]:
@@ -72,13 +69,9 @@ def _ask(settings: SharedOptions, name: str, address: str) -> Mapping[str, str]:
         check_member(name, address)
         with dataclasses.replace(settings, address=(address,)).client() as client:
             check_member(name, address, client.status().node_id)
-            return _files(client)
+            return dict(client.diagnose())
     except GossipError as error:
         return {"error.txt": str(error)}
-
-
-def _files(client: Client) -> Mapping[str, str]:
-    return dict(client.diagnose())
 
 
 def _write(file: Path, found: Mapping[str, Mapping[str, str]], stream: IO[bytes] | None) -> None:

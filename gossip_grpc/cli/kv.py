@@ -19,8 +19,7 @@ if TYPE_CHECKING:
 
 def session_as_json(session: Session, client: Client) -> dict[str, Any]:
     """The clock and the dots of a write, and the token of its session."""
-    dots = [{"origin": str(dot.origin), "sequence": dot.sequence} for dot in session.dots]
-    return {"clock": session.clock, "dots": dots, "session": str(client.session)}
+    return {"clock": session.clock, "dots": list(map(show.dot_as_json, session.dots)), "session": str(client.session)}
 
 
 def read_content(given: str | None, file: IO[bytes] | None, name: str) -> str | bytes:
@@ -154,7 +153,7 @@ def delete(
     elif len(chosen) == 1:
         click.echo("deleted" if found else "nothing to delete")
     else:
-        click.echo(f"{several.count(found)} deleted")
+        click.echo(f"{show.count(len(found), 'key')} deleted")
 
 
 @kv.command("list")
@@ -243,7 +242,7 @@ def _as_json(entry: Entry) -> dict[str, Any]:
         "key": entry.key,
         "value": show.value_as_json(entry.value),
         "clock": entry.clock,
-        "dot": {"origin": str(entry.dot.origin), "sequence": entry.dot.sequence},
+        "dot": show.dot_as_json(entry.dot),
         "expires_at": entry.expires_at,
         "node_bound": entry.node_bound,
         "ephemeral": entry.node_bound,  # its former name

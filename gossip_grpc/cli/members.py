@@ -4,15 +4,15 @@ from __future__ import annotations
 
 import json
 import sys
-from collections.abc import Callable, Iterator, Mapping
+from collections.abc import Iterator, Mapping
 from dataclasses import asdict, replace
 from datetime import datetime
-from typing import TYPE_CHECKING, Any, TypeVar
+from typing import TYPE_CHECKING, Any
 
 import click
 
 from gossip_grpc.cli import show, watching
-from gossip_grpc.cli.base import Group, SharedOptions, Words, node_options, not_empty
+from gossip_grpc.cli.base import Group, SharedOptions, Words, node_options, not_empty, stacked
 from gossip_grpc.config.rules import Tags
 
 if TYPE_CHECKING:
@@ -35,44 +35,33 @@ def tag_pairs(ctx: click.Context, parameter: click.Parameter, given: tuple[str, 
         raise click.BadParameter(str(error), ctx, parameter) from None
 
 
-F = TypeVar("F", bound=Callable[..., None])
-
-
-def _list_options(function: F) -> F:
-    """Adds the options that filter members."""
-    for option in reversed(
-        (
-            click.option(
-                "--status",
-                "statuses",
-                type=Words(STATUSES),
-                multiple=True,
-                help="Only members with this status; repeatable.",
-            ),
-            click.option("--zone", help="Only members of this zone."),
-            click.option(
-                "--tag",
-                "tags",
-                metavar="NAME=VALUE",
-                multiple=True,
-                callback=tag_pairs,
-                help="Only members with this tag; repeatable.",
-            ),
-            click.option(
-                "--all", "everybody", is_flag=True, help="Also those that left in order more than a minute ago."
-            ),
-            click.option("--watch", is_flag=True, help="Then show each change on its own line, until Ctrl-C."),
-            click.option(
-                "--resume",
-                metavar="TOKEN",
-                default="",
-                callback=not_empty,
-                help="With --watch: continue after the event with this token.",
-            ),
-        )
-    ):
-        function = option(function)
-    return function
+_list_options = stacked(
+    click.option(
+        "--status",
+        "statuses",
+        type=Words(STATUSES),
+        multiple=True,
+        help="Only members with this status; repeatable.",
+    ),
+    click.option("--zone", help="Only members of this zone."),
+    click.option(
+        "--tag",
+        "tags",
+        metavar="NAME=VALUE",
+        multiple=True,
+        callback=tag_pairs,
+        help="Only members with this tag; repeatable.",
+    ),
+    click.option("--all", "everybody", is_flag=True, help="Also those that left in order more than a minute ago."),
+    click.option("--watch", is_flag=True, help="Then show each change on its own line, until Ctrl-C."),
+    click.option(
+        "--resume",
+        metavar="TOKEN",
+        default="",
+        callback=not_empty,
+        help="With --watch: continue after the event with this token.",
+    ),
+)
 
 
 @click.group(cls=Group, invoke_without_command=True)

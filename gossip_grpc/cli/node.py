@@ -10,21 +10,19 @@ import asyncio
 import json
 import os
 import sys
-from collections.abc import Callable, Mapping
-from typing import Any, TypeVar
+from collections.abc import Mapping
+from typing import Any
 
 import click
 
 from gossip_grpc.cli import show
-from gossip_grpc.cli.base import USAGE, Command, Group, SharedOptions, Words, fail, output_option
+from gossip_grpc.cli.base import USAGE, Command, F, Group, SharedOptions, Words, fail, output_option
 from gossip_grpc.config import load
 from gossip_grpc.config.node_settings import PROFILES, SETTINGS, Loaded, defaults
 from gossip_grpc.config.retired import RETIRED_FLAGS, retired
 from gossip_grpc.config.rules import AddressList, AddressText, Choice, FilePath, Number, SettingRule, Tags, Time
 from gossip_grpc.daemon.start import is_repeatable, is_switch, log_format, read_flags, refuse, start, takes_value
 from gossip_grpc.errors import ConfigError
-
-F = TypeVar("F", bound=Callable[..., Any])
 
 
 class _Words(Words):

@@ -2,51 +2,38 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable
 from dataclasses import asdict
-from typing import TYPE_CHECKING, TypeVar
+from typing import TYPE_CHECKING
 
 import click
 
 from gossip_grpc.cli import show
-from gossip_grpc.cli.base import NOT_FOUND, TIME, Group, SharedOptions, fail, node_options
+from gossip_grpc.cli.base import NOT_FOUND, TIME, Group, SharedOptions, fail, node_options, stacked
 from gossip_grpc.cli.members import tag_pairs
 
 if TYPE_CHECKING:
     from gossip_grpc.ring import Ring
 
-F = TypeVar("F", bound=Callable[..., None])
-
-
-def _ring_options(function: F) -> F:
-    """Adds the options that say which ring is meant. They must be those of the program."""
-    for option in reversed(
-        (
-            click.option(
-                "--copies", type=click.IntRange(1), default=3, show_default=True, help="How many members own a key."
-            ),
-            click.option(
-                "--tag",
-                "tags",
-                metavar="NAME=VALUE",
-                multiple=True,
-                callback=tag_pairs,
-                help="Only members with this tag own keys; repeatable.",
-            ),
-            click.option(
-                "--grace",
-                type=TIME,
-                default="30s",
-                show_default=True,
-                help="How long a member that is gone keeps its share.",
-            ),
-            click.option(
-                "--without", metavar="NODE", multiple=True, help="As if this member were gone for good; repeatable."
-            ),
-        )
-    ):
-        function = option(function)
-    return function
+_ring_options = stacked(
+    click.option("--copies", type=click.IntRange(1), default=3, show_default=True, help="How many members own a key."),
+    click.option(
+        "--tag",
+        "tags",
+        metavar="NAME=VALUE",
+        multiple=True,
+        callback=tag_pairs,
+        help="Only members with this tag own keys; repeatable.",
+    ),
+    click.option(
+        "--grace",
+        type=TIME,
+        default="30s",
+        show_default=True,
+        help="How long a member that is gone keeps its share.",
+    ),
+    click.option("--without", metavar="NODE", multiple=True, help="As if this member were gone for good; repeatable."),
+)
+"""They say which ring is meant, and must be those of the program."""
 
 
 @click.group(cls=Group)

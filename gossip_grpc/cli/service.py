@@ -38,7 +38,7 @@ alone."""
 _LOOK = 0.1
 """Seconds between two looks at a command: nobody tells of its end and of signals together."""
 
-_COLORS = {"healthy": "green", "unhealthy": "red", "draining": "yellow", "gone": "red"}
+_COLORS = show.STYLES | {"gone": "red"}
 
 
 @click.group(cls=Group)
@@ -145,7 +145,7 @@ def list_(settings: SharedOptions, name: str) -> None:
     with settings.client() as client:
         found = client.instances(name)
         if settings.json:
-            show.as_json_array(map(_as_json, found))
+            show.as_json_array(map(asdict, found))
         else:
             show.table(_COLUMNS, map(_row, found))
 
@@ -168,7 +168,7 @@ def resolve(settings: SharedOptions, name: str, tags: tuple[str, ...]) -> None:
     with settings.client() as client:
         found = client.resolve(name, tags=tags)
     if settings.json:
-        show.as_json_array(map(_as_json, found))
+        show.as_json_array(map(asdict, found))
     elif not found:
         fail(f"there is no healthy instance of {name}", code=NOT_FOUND)
     else:
@@ -192,7 +192,7 @@ def watch(settings: SharedOptions, name: str) -> None:
     with settings.client() as client:
         for found in client.watch_service(name, include_unhealthy=True):
             if settings.json:
-                click.echo(json.dumps([_as_json(instance) for instance in found]))
+                click.echo(json.dumps([asdict(instance) for instance in found]))
                 continue
             now = {(instance.service, str(instance)): instance for instance in found}
             for key in sorted(before.keys() | now.keys()):
@@ -209,13 +209,9 @@ def _changed(instance: Instance, word: str) -> None:
 
 def _tell(settings: SharedOptions, instance: Instance, until: str = "") -> None:
     if settings.json:
-        show.as_json(_as_json(instance))
+        show.as_json(asdict(instance))
     else:
         click.echo(f"registered {instance.service} at {instance}, at node {instance.node_id}{until}")
-
-
-def _as_json(instance: Instance) -> dict[str, object]:
-    return asdict(instance)
 
 
 def _row(instance: Instance) -> tuple[str, ...]:

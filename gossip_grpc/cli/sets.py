@@ -94,7 +94,7 @@ def clear(
     if settings.json:
         show.as_json({"cleared": found, "session": str(client.session)})
     else:
-        click.echo(f"{several.count(found)} cleared")
+        click.echo(f"{show.count(len(found), 'key')} cleared")
 
 
 @sets.command()

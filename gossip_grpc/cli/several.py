@@ -5,28 +5,26 @@ from __future__ import annotations
 import sys
 from collections.abc import Callable, Iterable, Iterator, Sequence
 from itertools import chain, islice
-from typing import Any, TypeVar
+from typing import TypeVar
 
 import click
 
 from gossip_grpc.cli import show
-from gossip_grpc.cli.base import USAGE, fail, not_empty
+from gossip_grpc.cli.base import USAGE, fail, not_empty, stacked
 from gossip_grpc.errors import GossipError
 
 _EXAMPLES = 3
 """Most keys that the question lists."""
 
-F = TypeVar("F", bound=Callable[..., Any])
 T = TypeVar("T")
 
-
-def keys_or_prefix(function: F) -> F:
-    """Adds KEY..., `--prefix` and `--yes`."""
-    yes = click.option("--yes", is_flag=True, help="With --prefix: do not ask for confirmation.")
-    prefix = click.option(
+keys_or_prefix = stacked(
+    click.argument("keys", metavar="[KEY]...", nargs=-1),
+    click.option(
         "--prefix", metavar="TEXT", callback=not_empty, help="Take all keys that begin with this, after a confirmation."
-    )
-    return click.argument("keys", metavar="[KEY]...", nargs=-1)(prefix(yes(function)))
+    ),
+    click.option("--yes", is_flag=True, help="With --prefix: do not ask for confirmation."),
+)
 
 
 def below(prefix: str, items: Iterable[T]) -> Iterator[T]:
@@ -54,13 +52,11 @@ def chosen(
         raise click.UsageError("Give one or more KEYs, or --prefix TEXT.")
     if prefix is None:
         return tuple(dict.fromkeys(keys))
-    if yes:
-        return tuple(below(prefix, listed(prefix)))
     found = tuple(below(prefix, listed(prefix)))
-    if not found:
+    if yes or not found:
         return found
     some = ", ".join(map(show.cell, found[:_EXAMPLES])) + (", ..." if len(found) > _EXAMPLES else "")
-    what = f"{verb} {count(found)} ({some})"
+    what = f"{verb} {show.count(len(found), 'key')} ({some})"
     if not sys.stdin.isatty():
         fail(f"this would {what}; add --yes to do so without a question", code=USAGE)
     if not click.confirm(f"{what[0].upper()}{what[1:]}?", err=True):
@@ -83,11 +79,6 @@ def each(keys: Sequence[str], work: Callable[[str], bool], *, done: str) -> list
                 found.append(key)
         except GossipError as error:
             if found:
-                error.args = (f"{error} (at {show.cell(key)!r}; {count(found)} {done} before)",)
+                error.args = (f"{error} (at {show.cell(key)!r}; {show.count(len(found), 'key')} {done} before)",)
             raise
     return found
-
-
-def count(keys: Sequence[str]) -> str:
-    """The number of keys in words."""
-    return f"{len(keys):,} {'key' if len(keys) == 1 else 'keys'}"

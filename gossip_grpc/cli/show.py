@@ -13,9 +13,12 @@ import textwrap
 from base64 import b64encode
 from collections.abc import Iterable, Iterator, Mapping, Sequence
 from itertools import chain, islice
-from typing import Literal
+from typing import TYPE_CHECKING, Literal
 
 import click
+
+if TYPE_CHECKING:
+    from gossip_grpc.client import Dot
 
 _MEASURED = 1000
 """The width of plain columns is measured on these first rows. Later rows are printed as they come."""
@@ -72,6 +75,15 @@ def as_it_is(content: bytes) -> None:
 def value_as_json(value: str | bytes) -> object:
     """Text as it is; bytes as an object that names the encoding."""
     return value if isinstance(value, str) else {"base64": b64encode(value).decode()}
+
+
+def dot_as_json(dot: Dot) -> dict[str, object]:
+    return {"origin": str(dot.origin), "sequence": dot.sequence}
+
+
+def count(number: int, thing: str, plural: str = "") -> str:
+    """Such as `1 key` or `1,200 keys`."""
+    return f"{number:,} {thing if number == 1 else plural or f'{thing}s'}"
 
 
 def cell(value: str | bytes) -> str:

@@ -10,12 +10,12 @@ import sys
 import time
 from collections.abc import Callable, Iterable
 from datetime import datetime
-from typing import TYPE_CHECKING, Any, Protocol, TypeVar
+from typing import TYPE_CHECKING, Protocol, TypeVar
 
 import click
 
 from gossip_grpc.cli import show
-from gossip_grpc.cli.base import not_empty
+from gossip_grpc.cli.base import not_empty, stacked
 from gossip_grpc.errors import GossipError
 
 if TYPE_CHECKING:
@@ -37,8 +37,6 @@ _COLORS = {
     "reset": "yellow",
 }
 
-F = TypeVar("F", bound=Callable[..., Any])
-
 
 class _Event(Protocol):
     @property
@@ -58,22 +56,16 @@ class _Event(Protocol):
 E = TypeVar("E", bound=_Event)
 
 
-def resume_option(function: F) -> F:
-    """Adds `--resume`."""
-    return click.option(
-        "--resume", metavar="TOKEN", default="", callback=not_empty, help="Continue after the event with this token."
-    )(function)
+def _note_star(_: click.Context, __: click.Parameter, prefix: str) -> str:
+    if prefix.endswith("*"):
+        click.echo(f"Note: a prefix is no pattern, so this waits for names that begin with {prefix!r}", err=True)
+    return prefix
 
 
-def watch_options(function: F) -> F:
-    """Adds PREFIX and `--resume`."""
-
-    def note(_: click.Context, __: click.Parameter, prefix: str) -> str:
-        if prefix.endswith("*"):
-            click.echo(f"Note: a prefix is no pattern, so this waits for names that begin with {prefix!r}", err=True)
-        return prefix
-
-    return click.argument("prefix", default="", callback=note)(resume_option(function))
+resume_option = click.option(
+    "--resume", metavar="TOKEN", default="", callback=not_empty, help="Continue after the event with this token."
+)
+watch_options = stacked(click.argument("prefix", default="", callback=_note_star), resume_option)
 
 
 def follow(
@@ -119,10 +111,9 @@ def value(given: str | bytes) -> str:
 
 
 def _rest(event: _Event) -> dict[str, object]:
-    dot = event.dot
     return {
         "clock": event.clock,
-        "dot": None if dot is None else {"origin": str(dot.origin), "sequence": dot.sequence},
+        "dot": None if event.dot is None else show.dot_as_json(event.dot),
         "cause": event.cause,
         "token": event.token,
         "happened_at": event.happened_at,
