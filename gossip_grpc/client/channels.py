@@ -10,7 +10,7 @@ import asyncio
 import json
 import threading
 from abc import abstractmethod
-from collections.abc import Callable, Sequence
+from collections.abc import Callable
 from contextlib import aclosing, suppress
 from typing import Any, Self
 
@@ -43,11 +43,7 @@ class _Following:
     """
 
     def __init__(
-        self,
-        service: str,
-        credentials: grpc.ChannelCredentials | None,
-        options: Sequence[tuple[str, Any]],
-        timeout: float,
+        self, service: str, credentials: grpc.ChannelCredentials | None, options: tls.Options, timeout: float
     ) -> None:
         self.target = ""
         """What gRPC calls the instances that there are now."""
@@ -100,7 +96,7 @@ class ServiceChannel(_Following, grpc.Channel):
         client: Streams,
         service: str,
         credentials: grpc.ChannelCredentials | None,
-        options: Sequence[tuple[str, Any]],
+        options: tls.Options,
         timeout: float,
     ) -> None:
         super().__init__(service, credentials, options, timeout)
@@ -160,7 +156,7 @@ class AsyncServiceChannel(_Following, grpc.aio.Channel):
         client: StreamsAsync,
         service: str,
         credentials: grpc.ChannelCredentials | None,
-        options: Sequence[tuple[str, Any]],
+        options: tls.Options,
         timeout: float,
     ) -> None:
         super().__init__(service, credentials, options, timeout)

@@ -74,6 +74,15 @@ def with_port(text: str) -> str:
         return text if ":" in text else f"{text}:0"
 
 
+def is_ip(host: str) -> bool:
+    """Whether a host, without brackets, is an IP address and not a name."""
+    try:
+        ip_address(host)
+    except ValueError:
+        return False
+    return True
+
+
 def is_wildcard(host: str) -> bool:
     """Whether the host, a name or an address without brackets, means all interfaces (0.0.0.0, ::)."""
     if ":" not in host:

@@ -163,10 +163,6 @@ def _tls_file(listener: str, part: str, what: str) -> Any:
     )
 
 
-def _seconds(low: float, high: float) -> Time:
-    return Time(low=low, high=high)
-
-
 @dataclass(frozen=True, kw_only=True)
 class Config:
     """The checked settings of one node. A wrong value raises ConfigError, with one line for each mistake."""
@@ -375,7 +371,7 @@ class Config:
     )
     gossip_interval: float = _setting(
         _by_profile("gossip_interval"),
-        rule=_seconds(0.01, 3600),
+        rule=Time(low=0.01, high=3600),
         help="Time between two rounds of anti-entropy that the node starts.",
         trade_off="Too low: needless work and traffic. Too high: a write that the rumors missed stays missing for "
         "long.",
@@ -384,14 +380,14 @@ class Config:
     )
     bootstrap_window: float = _setting(
         10.0,
-        rule=_seconds(0, 3600),
+        rule=Time(low=0, high=3600),
         help="How long a starting node waits for its seeds, before it accepts writes alone.",
         trade_off="Too low: early writes may lose to older ones. Too high: if all seeds are down, the node refuses "
         "writes for that long.",
     )
     tombstone_retention: float = _setting(
         86400.0,
-        rule=_seconds(1, 315_360_000),
+        rule=Time(low=1, high=315_360_000),
         help="How long the node remembers deletions.",
         trade_off="Too low: a node that was away for longer needs a full sync. Too high: deletions take memory, and "
         "make full syncs larger.",
@@ -399,21 +395,21 @@ class Config:
     )
     event_retention: float = _setting(
         60.0,
-        rule=_seconds(1, 86_400),
+        rule=Time(low=1, high=86_400),
         help="How long the node keeps events.",
         trade_off="Too low: late subscribers, and nodes that were cut off, miss events. Too high: events take memory.",
         alike=True,
     )
     heartbeat_interval: float = _setting(
         _by_profile("heartbeat_interval"),
-        rule=_seconds(0.01, 60),
+        rule=Time(low=0.01, high=60),
         help="Time between two heartbeats.",
         trade_off="Too low: needless work and traffic. Too high: a silent member is noticed later.",
         alike=True,
     )
     acceptable_pause: float = _setting(
         _by_profile("acceptable_pause"),
-        rule=_seconds(0.05, 600),
+        rule=Time(low=0.05, high=600),
         help="How long a member may be silent beyond the usual gap.",
         trade_off="Too low: monitors accuse members that pause or are far away. Too high: a process that hangs is "
         "noticed later.",
@@ -421,7 +417,7 @@ class Config:
     )
     reap_after: float = _setting(
         _DETECTOR.reap_after,
-        rule=_seconds(1, 315_360_000),
+        rule=Time(low=1, high=315_360_000),
         help="How long the node remembers a member after its last accusation, or after it left.",
         trade_off="Too low: the sides of a longer partition forget each other, and only seeds bring them together. Too "
         "high: lists are full of former members.",
@@ -471,7 +467,7 @@ class Config:
     )
     max_connection_age: float = _setting(
         3600.0,
-        rule=_seconds(0, 604_800),
+        rule=Time(low=0, high=604_800),
         help="Age, give or take a tenth, at which a client must connect anew; 0 means never. Calls in progress "
         "continue.",
         trade_off="Too low: many new connections. Too high: new nodes behind one name or a load balancer get no "
@@ -658,7 +654,7 @@ def _complete(values: dict[str, Any], source: Callable[[str], str]) -> list[str]
     problems += _overlaps(values, source)
     problems += filter(None, (_unsecured(listener, values, source) for listener in TLS_SETTINGS))
     problems += filter(None, (_open_plain(name, values, source) for name in ("http_listen", "dns_listen")))
-    size = sum(len(text.encode()) for pair in values.get("tags", {}).items() for text in pair)
+    size = Tags.size(values.get("tags", {}))
     if size > _LIMITS.max_tags_bytes:
         problems.append(
             f"tags ({source('tags')}): got {size:,} bytes of names and values, allowed is up to "

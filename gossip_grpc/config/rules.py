@@ -262,6 +262,11 @@ class Tags:
                 raise ValueError(f"{shown(name)} is not a name")
         return dict(value)
 
+    @staticmethod
+    def size(tags: Mapping[str, str]) -> int:
+        """Bytes of all names and values, which `max_tags_bytes` limits."""
+        return sum(len(text.encode()) for pair in tags.items() for text in pair)
+
 
 def _pairs(tags: Iterable[object]) -> dict[str, str]:
     """The names and values of tags, each of the form NAME=VALUE."""

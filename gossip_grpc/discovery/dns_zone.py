@@ -230,7 +230,7 @@ class Zone:
 
     def names_of_hosts(self) -> set[str]:
         """The names by which members are known that are not known by an IP address."""
-        return {host for _, host in self._members() if not _is_ip(host)}
+        return {host for _, host in self._members() if not addresses.is_ip(host)}
 
     def _node(self, labels: list[str]) -> Iterable[Record]:
         wanted = ".".join(labels)
@@ -239,7 +239,9 @@ class Zone:
         if wanted and not below:
             raise NoSuchNameError
         hosts = [host for name, host in below if wanted in ("", name)]
-        known = [address for host in hosts for address in ([host] if _is_ip(host) else self.hosts.get(host, []))]
+        known = [
+            address for host in hosts for address in ([host] if addresses.is_ip(host) else self.hosts.get(host, []))
+        ]
         found = [address for address in known if "%" not in address]  # such a one is of use on its own link only
         random.shuffle(found)
         return [(_kind(address), 0, partial(_data, address)) for address in dict.fromkeys(found)]
@@ -300,14 +302,6 @@ def _address_of(label: str) -> str:
     except ValueError:
         pass
     raise NoSuchNameError
-
-
-def _is_ip(host: str) -> bool:
-    try:
-        ip_address(host)
-    except ValueError:
-        return False
-    return True
 
 
 def _kind(address: str) -> int:

@@ -230,7 +230,7 @@ def _limit_uses(node: RunningNode) -> list[cluster_pb2.LimitUse]:
         "max_inbound_syncs": max(node.driver.protocol.serving.used, engine.transfers),
         "max_watchers": node.watchers.count,
         "max_receipts": len(engine.store.requests),
-        "max_tags_bytes": _tags_bytes(own.tags) if own is not None else 0,
+        "max_tags_bytes": Tags.size(own.tags) if own is not None else 0,
     }
     names = [*used, *(name for name in limits.__slots__ if name not in used)]
     return [cluster_pb2.LimitUse(name=name, used=used.get(name), limit=getattr(limits, name)) for name in names]
@@ -279,12 +279,7 @@ def _check_tags(tags: Mapping[str, str], limit: int) -> dict[str, str]:
         Tags().check(tags)
     except ValueError as error:
         raise LocalError(f"tags: {error}; allowed are {Tags().allowed}", field="tags") from None
-    size = _tags_bytes(tags)
+    size = Tags.size(tags)
     if size > limit:
         raise LocalError(f"tags have {size} bytes of names and values; at most {limit} are allowed", field="tags")
     return dict(tags)
-
-
-def _tags_bytes(tags: Mapping[str, str]) -> int:
-    """The total size of all names and values in bytes, which `max_tags_bytes` limits."""
-    return sum(len(text.encode()) for pair in tags.items() for text in pair)

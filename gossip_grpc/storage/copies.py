@@ -119,26 +119,17 @@ def restore(backup: Path, directory: Path, node_id: str | None = None, cluster: 
         if directory.exists() and any(directory.iterdir()):
             raise ConfigError(f"data_dir: {directory} is not empty, and is left as it is; give a new directory")
         directory.mkdir(mode=0o700, parents=True, exist_ok=True)
-        target = directory / files.DATABASE
-        new = target.with_name(target.name + files.NEW)
-        try:
-            new.touch(mode=0o600)
-            with (
-                contextlib.closing(files.connect_to_read(backup)) as source,
-                contextlib.closing(sqlite3.connect(new, isolation_level=None)) as connection,
-            ):
-                source.backup(connection)  # include a log beside it: the backup may be a copy of a killed node's files
-                files.keep_journal(connection, "delete")
-                connection.execute("BEGIN IMMEDIATE")
-                if head.cluster != former.cluster:
-                    schema.forget_members(connection)
-                schema.write_head(connection, head)
-                connection.execute("COMMIT")
-            files.sync_directory(new)
-            new.replace(target)
-            files.sync_directory(directory)
-        finally:
-            new.unlink(missing_ok=True)
+        with (
+            files.new_database(directory / files.DATABASE) as connection,
+            contextlib.closing(files.connect_to_read(backup)) as source,
+        ):
+            source.backup(connection)  # include a log beside it: the backup may be a copy of a killed node's files
+            files.keep_journal(connection, "delete")
+            connection.execute("BEGIN IMMEDIATE")
+            if head.cluster != former.cluster:
+                schema.forget_members(connection)
+            schema.write_head(connection, head)
+            connection.execute("COMMIT")
     except (OSError, sqlite3.Error) as error:
         raise ConfigError(f"data_dir: {files.why_not(directory, error)}") from error
     return head

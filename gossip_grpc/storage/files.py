@@ -162,15 +162,13 @@ def new_database(path: Path) -> Iterator[sqlite3.Connection]:
     """A new database, which appears only when it is complete."""
     new = path.with_name(path.name + NEW)
     new.touch(mode=0o600)
-    connection = sqlite3.connect(new, isolation_level=None)
     try:
-        yield connection
-        connection.close()
+        with contextlib.closing(sqlite3.connect(new, isolation_level=None)) as connection:
+            yield connection
         sync_directory(new)
         new.replace(path)
         sync_directory(path.parent)
     finally:
-        connection.close()
         new.unlink(missing_ok=True)
 
 

@@ -19,6 +19,7 @@ import asyncio
 import re
 from collections.abc import AsyncGenerator, Callable, Iterable, Iterator
 from contextlib import AbstractContextManager, contextmanager
+from functools import partial
 from sys import getsizeof
 from typing import Generic, NamedTuple, Protocol, TypeVar
 from weakref import WeakSet
@@ -472,7 +473,7 @@ class KeyLog:
     def close(self) -> None:
         """Disconnect all watchers, and discard the log."""
         self.log.close()
-        self._stop()
+        self._record(on=False)
 
     def watch(self, view: View[Update, R], token: str, client: str = "") -> AsyncGenerator[R, None]:
         """Existing data or the changes after the token, then new changes.
@@ -506,7 +507,7 @@ class KeyLog:
     def _watching(self, client: str) -> Iterator[None]:
         """Count a watcher, and keep the log as long as there is one."""
         with self._watchers.admit(client):
-            self._start()
+            self._record(on=True)
             self._count += 1
             try:
                 yield
@@ -514,24 +515,18 @@ class KeyLog:
                 self._count -= 1
                 if not self._count and not self.log.closed:
                     # unsupervised: the end of the next watcher sets another one
-                    self._end = asyncio.get_running_loop().call_later(LINGER, self._stop)
+                    self._end = asyncio.get_running_loop().call_later(LINGER, partial(self._record, on=False))
 
-    def _start(self) -> None:
+    def _record(self, *, on: bool) -> None:
+        """Let the store record its changes, or not. Without them the log is of no use."""
         if self._end is not None:
             self._end.cancel()
             self._end = None
-        if not self.on:
-            self.on = True
-            self._engine.store.changes.watch(on=True)
-
-    def _stop(self) -> None:
-        if self._end is not None:
-            self._end.cancel()
-            self._end = None
-        if self.on:
-            self.on = False
-            self._engine.store.changes.watch(on=False)
-            self.log.clear()
+        if self.on != on:
+            self.on = on
+            self._engine.store.changes.watch(on=on)
+            if not on:
+                self.log.clear()
 
 
 def _size(update: Update) -> int:

@@ -57,7 +57,22 @@ P = TypeVar("P", str, tuple[str, Place])
 R = TypeVar("R")
 
 
-class _Walk(Generic[U, P, R]):
+class _Markers(Generic[R]):
+    """Makes the two responses of a view that carry no data."""
+
+    response: Callable[..., R]
+    markers: tuple[int, int]  # the kinds of events for `reset` and `current`
+
+    def reset(self, cause: str) -> R:
+        """Tells the watcher to forget all that it has, since a snapshot follows."""
+        return self.response(kind=self.markers[0], cause=cause)
+
+    def current(self, cause: str, token: str) -> R:
+        """The marker between existing and new data."""
+        return self.response(kind=self.markers[1], cause=cause, resume_token=token)
+
+
+class _Walk(_Markers[R], Generic[U, P, R]):
     """One watcher's position in the existing data.
 
     Args:
@@ -67,8 +82,6 @@ class _Walk(Generic[U, P, R]):
 
     call: str
     kind: type[U]
-    response: Callable[..., R]
-    markers: tuple[int, int]  # the kinds of events for `reset` and `current`
 
     def __init__(self, store: Store, prefix: str) -> None:
         self.scope = f"{self.call} {prefix}"
@@ -85,14 +98,6 @@ class _Walk(Generic[U, P, R]):
         if reached is not None:
             found = [entry for entry in found if self._place(entry.item) <= reached]
         return (self._dated(entry, token) for entry in found)
-
-    def reset(self, cause: str) -> R:
-        """Tells the watcher to forget all that it has, since a snapshot follows."""
-        return self.response(kind=self.markers[0], cause=cause)
-
-    def current(self, cause: str, token: str) -> R:
-        """The marker between existing and new data."""
-        return self.response(kind=self.markers[1], cause=cause, resume_token=token)
 
     def _dated(self, entry: LogEntry[Any], token: Callable[[int], str]) -> R:
         response: Any = self._event(entry.item, token(entry.number))
@@ -417,11 +422,13 @@ class MemberEvents:
         return follow(self, _Members(self._engine), token, self._watchers.admit(client))
 
 
-class _Members:
+class _Members(_Markers[cluster_pb2.ClusterServiceWatchMembersResponse]):
     """The view of a watcher of members."""
 
     scope = "members"
     noun = "members"
+    response = cluster_pb2.ClusterServiceWatchMembersResponse
+    markers = cluster_pb2.MEMBER_EVENT_KIND_RESET, cluster_pb2.MEMBER_EVENT_KIND_CURRENT
     kind = LoggedChange
     prefix = ""
 
@@ -462,12 +469,3 @@ class _Members:
             resume_token=token,
             observe_time=encode_moment(at, self._engine.store.wall_offset),
         )
-
-    def reset(self, cause: str) -> cluster_pb2.ClusterServiceWatchMembersResponse:
-        """Tells the watcher to forget all members, since a snapshot follows."""
-        kind = cluster_pb2.MEMBER_EVENT_KIND_RESET
-        return cluster_pb2.ClusterServiceWatchMembersResponse(kind=kind, cause=cause)
-
-    def current(self, cause: str, token: str) -> cluster_pb2.ClusterServiceWatchMembersResponse:
-        kind = cluster_pb2.MEMBER_EVENT_KIND_CURRENT
-        return cluster_pb2.ClusterServiceWatchMembersResponse(kind=kind, cause=cause, resume_token=token)

@@ -62,7 +62,7 @@ class ClusterComparison:
             has += _size(covered) - common
             lacks += _size(ours) - common
         found = {"agrees": theirs.fingerprint == f"{store.fingerprint:016x}", "has": has, "lacks": lacks}
-        await exchange.respond(200, json.dumps(found).encode(), [("content-type", "application/json")])
+        await exchange.respond_json(found)
 
     async def _ask(self, name: str, address: str) -> Status:
         """The other node's status, asked for as a client with the cluster's key does."""

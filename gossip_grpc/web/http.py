@@ -8,6 +8,7 @@ from __future__ import annotations
 
 import asyncio
 import contextlib
+import json
 import re
 import socket
 from collections.abc import AsyncIterator, Awaitable, Callable, Coroutine, Sequence
@@ -120,6 +121,9 @@ class HttpExchange:
                 await self.write(body)
         await self.end()
 
+    async def respond_json(self, document: object) -> None:
+        await self.respond(200, json.dumps(document).encode(), [("content-type", "application/json")])
+
     def _has(self, tag: str | None) -> bool:
         """Whether the client has a version of what it asks for."""
         known = self.headers.get("if-none-match", "")
@@ -178,7 +182,7 @@ class _Connection:
         while (request := await self._next()) is not None:
             exchange = HttpExchange(self, request)
             await handle(exchange)
-            if not await self._is_reusable():
+            if not self._is_reusable():
                 return
 
     async def _next(self) -> h11.Request | None:
@@ -188,7 +192,7 @@ class _Connection:
             event = await self.receive(HEAD_SECONDS)
         return event if isinstance(event, h11.Request) else None
 
-    async def _is_reusable(self) -> bool:
+    def _is_reusable(self) -> bool:
         """Whether another request may follow. What is left of a body is not read: it may be endless."""
         if self._protocol.our_state is not h11.DONE or self._protocol.their_state is not h11.DONE:
             return False

@@ -11,6 +11,7 @@ import time
 from bisect import bisect_left
 from collections import Counter, defaultdict
 from collections.abc import Iterable, Iterator
+from functools import partial
 from itertools import accumulate, islice
 from typing import Any, cast
 
@@ -134,18 +135,15 @@ class Metrics:
         return zone if zone in self._zones else "others"
 
 
-def _counter(name: str, text: str, samples: float | Iterable[Sample], label: str = "") -> Metric:
-    family = CounterMetricFamily(name, text, labels=[label] if label else None)
+def _family(kind: Any, name: str, text: str, samples: float | Iterable[Sample], label: str = "") -> Metric:
+    family = kind(name, text, labels=[label] if label else None)
     for value, figure in [("", samples)] if isinstance(samples, float | int) else samples:
         family.add_metric([value] if label else [], figure)
-    return family
+    return cast("Metric", family)
 
 
-def _gauge(name: str, text: str, samples: float | Iterable[Sample], label: str = "") -> Metric:
-    family = GaugeMetricFamily(name, text, labels=[label] if label else None)
-    for value, figure in [("", samples)] if isinstance(samples, float | int) else samples:
-        family.add_metric([value] if label else [], figure)
-    return family
+_counter = partial(_family, CounterMetricFamily)
+_gauge = partial(_family, GaugeMetricFamily)
 
 
 def _named(name: str, text: str, what: str, samples: Iterable[tuple[str, str, float]]) -> Metric:

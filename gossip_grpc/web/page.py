@@ -149,7 +149,7 @@ class Overview:
         }
         if version != request["monitors"]:
             found["monitors"] = monitors
-        await exchange.respond(200, json.dumps(found).encode(), [("content-type", "application/json")])
+        await exchange.respond_json(found)
 
     def _monitors(self) -> tuple[str, Mapping[str, list[str]]]:
         """Who monitors each member, and a name for that. Made at most once in `MONITORS_SECONDS`."""

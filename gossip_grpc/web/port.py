@@ -11,7 +11,6 @@ import re
 import socket
 from collections.abc import Awaitable, Callable, Mapping
 from functools import partial
-from ipaddress import ip_address
 from typing import Any
 from urllib.parse import urlsplit
 
@@ -219,7 +218,8 @@ class HttpPort:
             return False
         host = headers.get("host", "").lower()
         name = host.rpartition(":")[0] if host.rpartition(":")[2].isdecimal() else host
-        return urlsplit(origin).netloc.lower() != host or not (_is_ip(name) or name in self._names | {"localhost"})
+        is_own = addresses.is_ip(name.strip("[]")) or name in self._names | {"localhost"}
+        return urlsplit(origin).netloc.lower() != host or not is_own
 
     # Health
 
@@ -252,14 +252,6 @@ class HttpPort:
 async def say(exchange: HttpExchange, status: int, text: str) -> None:
     """Answer with a line of text."""
     await exchange.respond(status, f"{text}\n".encode(), [TEXT])
-
-
-def _is_ip(host: str) -> bool:
-    try:
-        ip_address(host.strip("[]"))
-    except ValueError:
-        return False
-    return True
 
 
 def _wants_certificates(node: RunningNode) -> bool:

@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import json
 import re
 from collections.abc import AsyncIterator, Iterator
 from typing import Any
@@ -44,7 +43,7 @@ class ScrapeTargets:
         except ProtocolError as error:
             await fail(exchange, error)
             return
-        await exchange.respond(200, json.dumps(found).encode(), [("content-type", "application/json")])
+        await exchange.respond_json(found)
 
     async def _instances(self, service: str, caller: HttpCaller) -> AsyncIterator[discovery_pb2.Instance]:
         request = discovery_pb2.DiscoveryServiceListRequest(service=service, page_size=MAX_PAGE)
