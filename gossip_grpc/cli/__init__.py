@@ -53,7 +53,6 @@ def _run_plain_node(args: list[str]) -> None:
 
 
 def main() -> None:
-    """Runs the command line and exits."""
     try:
         signal.signal(signal.SIGCHLD, signal.SIG_DFL)  # exit codes are lost if it is ignored, as by some parents
         stay_behind()

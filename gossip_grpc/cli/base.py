@@ -150,7 +150,6 @@ class SharedOptions:
 
     @property
     def json(self) -> bool:
-        """Whether the output is for programs."""
         return self.output == "json"
 
     @property
@@ -178,7 +177,6 @@ class SharedOptions:
         return Client(**self._chosen())
 
     def async_client(self) -> AsyncClient:
-        """The same for asyncio."""
         from gossip_grpc.client import AsyncClient  # noqa: PLC0415 - see the head of the file
 
         return AsyncClient(**self._chosen())
@@ -436,7 +434,6 @@ class RootGroup(LazyGroup):
         return [f"{group} {name}" for group in found]
 
     def main(self, *args: Any, **extra: Any) -> Any:
-        """Parses the command line and runs the command."""
         for name in [each for each in os.environ if each.startswith("GOSSIP_")]:
             os.environ[name] = words.plain(os.environ[name])
         try:
@@ -447,7 +444,6 @@ class RootGroup(LazyGroup):
             sys.exit(FAILED)
 
     def invoke(self, ctx: click.Context) -> Any:
-        """Runs the command."""
         try:
             return super().invoke(ctx)
         except GossipError as error:

@@ -117,11 +117,6 @@ def dump(settings: SharedOptions, prefix: str) -> None:
 class _Lines:
     """The entries in a file, up to the first wrong one.
 
-    Args:
-        file: the open file.
-        progress: is told how far it is.
-        skip: how many entries to leave out at the beginning.
-
     Attributes:
         numbers: the number of each entry's line.
         wrong: the mistake behind the last entry.
@@ -136,7 +131,6 @@ class _Lines:
         self._line = self._read = 0
 
     def items(self) -> Iterator[Item]:
-        """The entries."""
         objects = self._objects()
         while True:
             try:

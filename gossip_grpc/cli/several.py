@@ -42,9 +42,6 @@ def chosen(
     """The keys that a command should change.
 
     Args:
-        keys: the named keys.
-        prefix: the prefix of the keys; None if keys were named.
-        yes: whether to skip the question.
         listed: the existing keys with a prefix.
         verb: what will happen to them, such as "delete".
     """
@@ -68,7 +65,6 @@ def each(keys: Sequence[str], work: Callable[[str], bool], *, done: str) -> list
     """Change each key. Returns the keys that had something to change.
 
     Args:
-        keys: from `chosen`.
         work: changes one key, and returns whether there was something to change.
         done: what has happened to a key, such as "deleted".
     """

@@ -47,7 +47,6 @@ def order_of(status: str) -> int:
 
 
 def as_json(document: object) -> None:
-    """Prints a document."""
     click.echo(json.dumps(document, indent=2))
 
 
@@ -96,7 +95,6 @@ def cell(value: str | bytes) -> str:
 
 
 def pairs(rows: Mapping[str, str]) -> None:
-    """Prints names with their values."""
     width = max(map(len, rows))
     for name, text in rows.items():
         click.echo(f"{name:{width}}  {text}")
@@ -122,7 +120,6 @@ def table(
     """Prints a table.
 
     Args:
-        columns: their names.
         rows: a printable cell for each column; empty for none.
         right: the names of the columns that are aligned to the right.
         cut: whether a long last column is shortened on a terminal. Otherwise it takes several lines.

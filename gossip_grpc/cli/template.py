@@ -98,7 +98,6 @@ class File:
     """The file that is written.
 
     Args:
-        path: where it is.
         check: a command that must succeed with the new content; None for none.
         command: to run after each change; None for none.
     """
@@ -231,11 +230,7 @@ def _as_json(value: object) -> None:
 
 
 class Sources:
-    """What a template may call, and what is known of it. Each source is watched from the first call on.
-
-    Args:
-        client: asks the nodes.
-    """
+    """What a template may call, and what is known of it. Each source is watched from the first call on."""
 
     def __init__(self, client: Client) -> None:
         self._client = client
@@ -266,7 +261,6 @@ class Sources:
         return {key: _written(key, value) for key, value in found.items()}
 
     def key(self, name: str, default: object = ...) -> object:
-        """The value of one key."""
         if default is ...:
             default = _Missing(f'there is no key {name!r}; write it, or give a default: key({name!r}, "...")')
         return self.keys(name).get(name, default)

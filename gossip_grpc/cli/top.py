@@ -166,8 +166,6 @@ class _View:
 
 
 class _Top:
-    """One run of the command."""
-
     def __init__(self, settings: SharedOptions, interval: float) -> None:
         self._view = _View()
         self._departed: Collection[str] = ()

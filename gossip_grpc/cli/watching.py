@@ -74,10 +74,7 @@ def follow(
     """Prints events until they end.
 
     Args:
-        events: from a watch of a client.
-        as_json: whether the output is for programs.
         about: the event in words, for people.
-        facts: the event for programs.
     """
     token = ""
     try:

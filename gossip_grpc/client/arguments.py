@@ -26,7 +26,6 @@ _DURABILITIES: dict[str, common_pb2.Durability.ValueType] = {
 
 
 def refused(field: str, problem: str) -> InvalidArgumentError:
-    """The error for a wrong field."""
     return InvalidArgumentError(f"{field} {problem}", reason=Reason.INVALID_ARGUMENT, fields={field: problem})
 
 
@@ -42,7 +41,6 @@ def text(field: str, given: object) -> str:
 
 
 def value(field: str, given: object) -> common_pb2.Value:
-    """Check a value: text or bytes."""
     if isinstance(given, bytes):
         return common_pb2.Value(data=given)
     if not isinstance(given, str):
@@ -63,7 +61,6 @@ def content(field: str, given: object) -> common_pb2.Value:
 
 
 def elements(given: tuple[object, ...]) -> list[common_pb2.Value]:
-    """Check the elements of a set."""
     return [value(f"elements[{index}]", element) for index, element in enumerate(given)]
 
 
@@ -78,7 +75,6 @@ def integer(field: str, given: object, bits: int) -> int:
 
 
 def durability(given: object) -> common_pb2.Durability.ValueType:
-    """Check the durability that a write asks for."""
     if given is None:
         return common_pb2.DURABILITY_UNSPECIFIED
     if not isinstance(given, str) or given not in _DURABILITIES:
@@ -98,14 +94,12 @@ def ttl(field: str, given: object) -> Duration | None:
 
 
 def flag(field: str, given: object) -> bool:
-    """Check a boolean."""
     if not isinstance(given, bool):
         raise refused(field, f"must be True or False, not {type(given).__name__}")
     return given
 
 
 def tags(given: object) -> dict[str, str]:
-    """Check the names and values of tags."""
     if not isinstance(given, Mapping):
         raise refused("tags", f"must be a mapping, not {type(given).__name__}")
     return {text("tags", name): text(f"tags[{name!r}]", content) for name, content in given.items()}

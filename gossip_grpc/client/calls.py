@@ -43,7 +43,6 @@ class Stubs:
     """The generated stubs of one channel. Those for blocking and for asyncio calls have the same methods.
 
     Args:
-        channel: the channel.
         bare: gRPC's own, for health checks: the metadata of their answers is read.
     """
 
@@ -122,9 +121,6 @@ class ClientCall(Generic[T]):
 class Waiting:
     """What something that lasts waits for, while it does not work.
 
-    Args:
-        what: it is, in words.
-
     Attributes:
         since: when it stopped to work, on the steady clock; None while it does.
     """
@@ -154,7 +150,6 @@ class Waiting:
             _log.warning("%s waits, and tries again: %s", self._what, self.problem)
 
     def works(self) -> None:
-        """It works, or works again."""
         self.problem = None
         if self._logged:
             self._logged.clear()
@@ -171,9 +166,7 @@ class Stream(Generic[T]):
     """One call with many responses, until either side ends it.
 
     Attributes:
-        method: the method of the stubs.
         request: the first request. Later ones have another token.
-        read: reads a response.
         reset: makes the event RESET, with a cause in words. None if the call cannot resume.
         reconnect: seconds for which the client looks for a node to continue with; 0 for none.
         is_snapshot: whether the data after a RESET replaces all earlier data.
@@ -211,7 +204,6 @@ class Ending:
         self._process = os.getpid()
 
     def begin(self, call: Cancelled) -> None:
-        """Note the present call of the stream."""
         self._call = call
         if self.is_set:
             call.cancel()

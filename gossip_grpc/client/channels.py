@@ -36,9 +36,7 @@ class _Following:
     """What both kinds of channel are made of.
 
     Args:
-        service: whose instances are called.
         credentials: with which; None to call without TLS.
-        options: for gRPC.
         timeout: seconds that a caller waits for the first instance.
     """
 

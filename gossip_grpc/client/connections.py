@@ -88,9 +88,7 @@ class Labelled:
     """A channel of either kind whose calls carry metadata: as much of one as the generated stubs need.
 
     Args:
-        channel: the channel.
         token: goes with all calls; empty for none.
-        home: the cluster that all calls are for.
     """
 
     def __init__(self, channel: Any, token: str, home: Home) -> None:
@@ -125,7 +123,6 @@ def add_route(request: Any, address: str) -> None:
     """Tell a node by which way this machine calls it, so that it notices a proxy. Names are looked up for that.
 
     Args:
-        request: of Hold or Register.
         address: of the node, as the client was given it.
     """
     request.registration.ClearField("route")
@@ -197,5 +194,4 @@ class ClosedError(GossipError):
 
 
 def closed() -> ClosedError:
-    """The error of a client that is closed."""
     return ClosedError("this client is closed; make a new one")

@@ -56,7 +56,6 @@ class Target:
         address: as the user gave it.
         trusted: whether it has answered since its last failure.
         known: whether it has ever answered.
-        failures: the number of failures since its last answer.
         avoided_until: the end of its wait, on the clock of `Targets`.
         found: its IP addresses as a target of gRPC, if only the system knows its name; otherwise empty.
         is_full: whether it had no room for a connection at `looked_at`, on the steady clock.
@@ -78,7 +77,6 @@ class Targets:
     Args:
         addresses: at least one, each once.
         shuffle: whether to begin with a random address, so that clients with the same list do not all use the first.
-        clock: returns seconds.
     """
 
     def __init__(
@@ -159,7 +157,6 @@ class Attempts:
     """The attempts of one call.
 
     Args:
-        targets: the addresses.
         request: the request, or the first of several.
         timeout: seconds for all attempts together.
         retries: whether there may be more than one attempt.
@@ -250,7 +247,6 @@ class Attempts:
         return max(self._timeout - passed, 0.001)
 
     def succeeded(self, target: Target) -> None:
-        """Note a successful attempt."""
         self._targets.answered(target)
 
     def error(self) -> GossipError:

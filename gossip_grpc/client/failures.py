@@ -76,7 +76,6 @@ class Failure:
     """A failed attempt.
 
     Attributes:
-        error: the error for the user.
         effect: whether a node may have carried out the call, and what the client may do next.
         problem: the reason in a few words, without the address.
         retry_after: seconds before which this node does not want another attempt; None if it did not say.
@@ -112,7 +111,6 @@ def failure_of(call: grpc.Call, *, address: str, timeout: float) -> Failure:
 
 
 def unreachable(address: str, problem: str) -> Failure:
-    """The failure of an attempt that did not reach the node."""
     return Failure(UnavailableError(f"cannot reach {address}: {problem}"), Effect.UNREACHABLE, problem)
 
 
@@ -120,7 +118,6 @@ def check_member(node_id: str, address: str, answered: str | None = None) -> Non
     """Refuse to take another node for a member that is to be asked itself.
 
     Args:
-        node_id: the member.
         address: where it says that clients reach it.
         answered: who has answered there; None before it is called.
 
@@ -139,7 +136,6 @@ def check_member(node_id: str, address: str, answered: str | None = None) -> Non
 
 
 def error_of(call: grpc.Call, *, address: str, timeout: float) -> GossipError:
-    """The same, but only the error."""
     return failure_of(call, address=address, timeout=timeout).error
 
 

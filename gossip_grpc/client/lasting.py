@@ -46,11 +46,7 @@ class StreamsAsync(Protocol):
 
 
 class LastingStream(Generic[T]):
-    """What both kinds share.
-
-    Args:
-        what: it is, in words.
-    """
+    """What both kinds share."""
 
     def __init__(self, what: str) -> None:
         self._what = what
@@ -96,12 +92,7 @@ class LastingStream(Generic[T]):
 
 
 class AsyncLasting(LastingStream[T]):
-    """A stream that a task keeps open, inside of `async with`.
-
-    Args:
-        client: or a node.
-        what: it is, in words.
-    """
+    """A stream that a task keeps open, inside of `async with`."""
 
     def __init__(self, client: StreamsAsync, what: str) -> None:
         super().__init__(what)
@@ -160,12 +151,7 @@ class AsyncLasting(LastingStream[T]):
 
 
 class Lasting(LastingStream[T]):
-    """A stream that a thread of its own keeps open until `close`, or the end of `with`.
-
-    Args:
-        client: or a node.
-        what: it is, in words.
-    """
+    """A stream that a thread of its own keeps open until `close`, or the end of `with`."""
 
     def __init__(self, client: Streams, what: str) -> None:
         super().__init__(what)

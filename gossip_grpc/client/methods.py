@@ -43,7 +43,6 @@ class Verbs:
 
 
 def blocking(verb: Callable[P, ClientCall[T]]) -> Callable[Concatenate[_Runs, P], T]:
-    """A method that makes a call."""
 
     @_method_of(verb)
     def method(self: _Runs, /, *args: P.args, **kwargs: P.kwargs) -> T:
@@ -59,7 +58,6 @@ def blocking(verb: Callable[P, ClientCall[T]]) -> Callable[Concatenate[_Runs, P]
 
 
 def awaiting(verb: Callable[P, ClientCall[T]]) -> Callable[Concatenate[_RunsAsync, P], Coroutine[Any, Any, T]]:
-    """A coroutine that makes a call."""
 
     @_method_of(verb)
     async def method(self: _RunsAsync, /, *args: P.args, **kwargs: P.kwargs) -> T:
@@ -86,7 +84,6 @@ def iterating(verb: Callable[P, Listing[T]]) -> Callable[Concatenate[_Runs, P], 
 
 
 def iterating_async(verb: Callable[P, Listing[T]]) -> Callable[Concatenate[_RunsAsync, P], AsyncIterator[T]]:
-    """The same for asyncio."""
 
     @_method_of(verb)
     def method(self: _RunsAsync, /, *args: P.args, **kwargs: P.kwargs) -> AsyncIterator[T]:
@@ -108,7 +105,6 @@ def gathering(verb: Callable[P, Listing[T]], into: Callable[[Iterable[T]], R]) -
 def gathering_async(
     verb: Callable[P, Listing[T]], into: Callable[[Iterable[T]], R]
 ) -> Callable[Concatenate[_RunsAsync, P], Coroutine[Any, Any, R]]:
-    """The same for asyncio."""
 
     @_method_of(verb)
     async def method(self: _RunsAsync, /, *args: P.args, **kwargs: P.kwargs) -> R:
@@ -118,7 +114,6 @@ def gathering_async(
 
 
 def streaming(verb: Callable[P, Stream[T]]) -> Callable[Concatenate[Streams, P], Generator[T, None, None]]:
-    """A method that iterates over a stream."""
 
     @_method_of(verb)
     def method(self: Streams, /, *args: P.args, **kwargs: P.kwargs) -> Generator[T, None, None]:
@@ -128,7 +123,6 @@ def streaming(verb: Callable[P, Stream[T]]) -> Callable[Concatenate[Streams, P],
 
 
 def streaming_async(verb: Callable[P, Stream[T]]) -> Callable[Concatenate[StreamsAsync, P], AsyncGenerator[T, None]]:
-    """The same for asyncio."""
 
     @_method_of(verb)
     def method(self: StreamsAsync, /, *args: P.args, **kwargs: P.kwargs) -> AsyncGenerator[T, None]:

@@ -220,7 +220,6 @@ class Streams(Generic[S]):
                 self.current = self._another() if stream.is_busy else None
 
     def ended(self, stream: S, *, in_order: bool) -> None:
-        """Note how one has ended."""
         with self._lock:
             self._open.discard(stream)
             self._failures = 0 if in_order else self._failures + 1
@@ -562,15 +561,12 @@ class Failed(grpc.RpcError):
         self._told = code, details, trailer
 
     def code(self) -> grpc.StatusCode:
-        """As of `grpc.Call`."""
         return self._told[0]
 
     def details(self) -> str:
-        """As of `grpc.Call`."""
         return self._told[1]
 
     def trailing_metadata(self) -> Any:
-        """As of `grpc.Call`."""
         return self._told[2]
 
 

@@ -28,8 +28,6 @@ _Held: TypeAlias = tuple[Instance, Session]
 
 
 class _Common(LastingStream[_Held]):
-    """The common parts of both kinds of registration."""
-
     instance: Instance
     """As the node last said that it is."""
 
@@ -53,13 +51,7 @@ class _Common(LastingStream[_Held]):
 
 
 class AsyncRegistration(_Common, AsyncLasting[_Held]):
-    """One instance, registered inside of `async with`.
-
-    Args:
-        client: or a node.
-        asked: what is to be registered.
-        learn: called with the token of each write.
-    """
+    """One instance, registered inside of `async with`."""
 
     def __init__(
         self, client: StreamsAsync, asked: discovery_pb2.Registration, learn: Callable[[Session], None]
@@ -80,9 +72,6 @@ class Registration(_Common, Lasting[_Held]):
     """One instance, registered from the beginning until `close`, or the end of `with`. A thread of its own keeps it.
 
     Args:
-        client: that registers it.
-        asked: what is to be registered.
-        learn: called with the token of each write.
         wait: whether to return only when it is registered. Otherwise there is no `instance` while there is a `problem`.
 
     Raises:

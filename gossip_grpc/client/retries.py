@@ -89,7 +89,6 @@ def effect_of(reason: str, *, written: int, retry_after: float | None) -> Effect
     """The effect of a failure that a node has explained.
 
     Args:
-        reason: from google.rpc.ErrorInfo.
         written: the number of entries that an upload wrote before it failed.
         retry_after: the seconds in google.rpc.RetryInfo, if it was sent.
     """
@@ -104,7 +103,6 @@ def effect_without_reason(code: grpc.StatusCode) -> Effect:
 
 
 def is_write(request: Message) -> bool:
-    """Whether a call may change anything."""
     return RULES[type(request)] != common_pb2.RETRY_READ_ONLY
 
 

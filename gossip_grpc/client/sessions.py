@@ -13,7 +13,6 @@ from gossip_grpc.client.results import Session
 
 @cache
 def _takes_session(kind: Any) -> bool:
-    """Whether messages of this type have a session."""
     return "session" in kind.DESCRIPTOR.fields_by_name
 
 
@@ -23,7 +22,6 @@ class Carrier:
     It needs no lock: a token is discarded only after a token that covers it was added.
 
     Args:
-        session: the token to begin with.
         on: whether calls carry the session. If not, a node answers with what it has, and never waits.
     """
 
@@ -35,7 +33,6 @@ class Carrier:
 
     @property
     def session(self) -> Session:
-        """The present token."""
         tokens = self._tokens
         first, *others = (known := tokens.copy()).values()
         if not others:
@@ -47,7 +44,6 @@ class Carrier:
         return merged
 
     def replace(self, session: object) -> None:
-        """Replace the token."""
         if not isinstance(session, Session):
             raise refused("session", f"must be a Session, not {type(session).__name__}; `Session.parse` reads its text")
         self._tokens = {id(session): session}

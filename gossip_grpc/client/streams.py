@@ -49,9 +49,6 @@ class Following(Generic[T]):
     """One stream, over all its connections.
 
     Args:
-        stream: from the table of calls.
-        targets: the addresses.
-        carrier: the client's session.
         timeout: seconds for the first connection.
         retries: whether to try more than one address.
 

@@ -29,7 +29,6 @@ Entries: TypeAlias = Mapping[str, Value | Json] | Iterable[tuple[str, Value | Js
 
 
 def entries_of(given: Entries) -> Iterable[tuple[str, Value | Json] | Item]:
-    """Pairs of key and value, or items."""
     return given.items() if isinstance(given, Mapping) else given
 
 

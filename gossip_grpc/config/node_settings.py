@@ -545,7 +545,6 @@ class Loaded:
     """A configuration, and the source of each value.
 
     Attributes:
-        config: the settings.
         sources: name -> "flag --zone", "environment GOSSIP_STRATEGY", "file node.toml", "profile wan" or "default".
         ignored: variables that begin with GOSSIP_, but come from Kubernetes or Docker.
         retired: a warning for each given value that is gone (see retired.py).

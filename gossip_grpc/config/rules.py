@@ -66,7 +66,6 @@ class Number:
 
     @property
     def allowed(self) -> str:
-        """What is allowed."""
         article = "an integer" if self.kind is int else "a number"
         unit = " bytes, also with KiB or MiB" if self.unit == "bytes" else self.unit and f" {self.unit}"
         return f"{article} from {self.low} to {self.high}{unit}"
@@ -92,11 +91,9 @@ class Time:
 
     @property
     def allowed(self) -> str:
-        """What is allowed."""
         return f"a number from {self.low} to {self.high} {words.TIMES}"
 
     def check(self, value: object) -> object:
-        """Refuse other types, and what is out of bounds."""
         if isinstance(value, str):
             value = words.seconds(value, self.high)
         return Number(kind=float, low=self.low, high=self.high).check(value)
@@ -170,7 +167,6 @@ class Choice:
 
     @property
     def allowed(self) -> str:
-        """What is allowed."""
         return f"one of {', '.join(self.words)}"
 
     def check(self, value: object) -> object:
@@ -194,7 +190,6 @@ class AddressText:
 
     @property
     def allowed(self) -> str:
-        """What is allowed."""
         port = "0 to 65535" if self.port_zero else "1 to 65535"
         host = "" if self.wildcard else " that can be called"
         socket = ", or unix:/PATH" if self.socket else ""

@@ -67,9 +67,7 @@ class Process:
     """One run of a node's process.
 
     Args:
-        loaded: the configuration.
         load: reads the configuration again.
-        signals: the signals that the process handles.
     """
 
     def __init__(self, loaded: Loaded, load: Callable[[], Loaded], signals: Signals) -> None:

@@ -16,9 +16,6 @@ _MOST_WAITING = 100
 class Supervisor:
     """The supervisor that started this process, if the environment names its socket.
 
-    Args:
-        environ: the environment.
-
     Attributes:
         listens: whether there is a supervisor.
         watchdog: seconds within which it expects each report; None if it expects none.
@@ -59,6 +56,5 @@ class Supervisor:
         self.tell(EXTEND_TIMEOUT_USEC=round(seconds * 1e6))
 
     def close(self) -> None:
-        """Close the socket."""
         if self._socket is not None:
             self._socket.close()

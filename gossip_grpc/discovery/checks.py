@@ -166,9 +166,6 @@ def decode(message: discovery_pb2.Check, address: str, port: int, *, is_local: b
     """What a client asks for.
 
     Args:
-        message: of the client.
-        address: of the instance.
-        port: of the instance.
         is_local: whether the client is on this machine: then a check may call its loopback addresses.
 
     Raises:
@@ -210,7 +207,6 @@ class Run(threading.Thread):
     """One run of a program. It has a thread, since a disk that hangs holds up its start and its end for ever.
 
     Args:
-        arguments: the program, and what it is given.
         is_silent: whether its output is discarded.
 
     Attributes:
@@ -228,7 +224,6 @@ class Run(threading.Thread):
         self.start()
 
     def run(self) -> None:
-        """What the thread does."""
         try:
             # In a session of its own, it can be killed together with what it has started.
             process = subprocess.Popen(

@@ -81,9 +81,7 @@ class ServicesFile:
     """Keeps registered what a file says. Whatever is wrong with the file, its services stay.
 
     Args:
-        path: of the file.
         address: where services are now that do not say.
-        registry: of the node.
         background: of the node, which notes whether the file is refused.
     """
 

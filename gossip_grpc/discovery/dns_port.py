@@ -44,11 +44,7 @@ _TRIES = 20
 
 
 class DnsPort:
-    """Serves one run of a node.
-
-    Args:
-        address: where to listen, HOST:PORT.
-        background: runs the lasting work of the node.
+    """Serves one run of a node at HOST:PORT.
 
     Raises:
         NotNowError: the address cannot be listened on.
@@ -73,7 +69,6 @@ class DnsPort:
         self._server = await asyncio.start_server(self._serve, sock=self._tcp, limit=MAX_QUESTION)
 
     async def stop(self) -> None:
-        """Close the port."""
         if self._server is not None:
             self._server.close()
         for task in self._serving:

@@ -79,9 +79,7 @@ class Zone:
     """What a node says to DNS.
 
     Args:
-        engine: of the node.
         zone: where the node is; instances of other zones are the last resort in SRV records.
-        domain: what all names end with.
 
     Attributes:
         hosts: the IP addresses of members that are known by a name, by that name. Somebody else looks them up.
@@ -256,8 +254,6 @@ def brief(question: bytes, code: int = RCODE.NOERROR, *, truncated: bool = False
     """An answer without records. It costs next to nothing, and is no longer than the question.
 
     Args:
-        question: the message.
-        code: the result.
         truncated: whether the answer says "ask over TCP".
 
     Returns:

@@ -54,11 +54,7 @@ _TAG = re.compile(r"[A-Za-z0-9._:/@+=][A-Za-z0-9._:/@+=-]{0,127}")
 
 
 def check_service(name: str, field: str = "service") -> str:
-    """The name of a service: a label of DNS.
-
-    Raises:
-        LocalError: it is none.
-    """
+    """The name of a service: a label of DNS. LocalError for any other text."""
     if _LABEL.fullmatch(name) is None:
         raise LocalError(
             f"{field} is {name[:80]!r}; give 1 to 63 characters of a-z, 0-9 and -, neither first nor last a -",
@@ -102,11 +98,7 @@ def check_address(text: str, field: str = "address") -> str:
 
 
 def check_port(port: int, field: str = "port") -> int:
-    """A port.
-
-    Raises:
-        LocalError: it is none.
-    """
+    """LocalError unless it is 1 to 65535."""
     if not 0 < port < 2**16:
         raise LocalError(f"{field} is {port}; give the port where the instance listens, 1 to 65535", field=field)
     return port
@@ -118,7 +110,6 @@ def prefix_of(service: str) -> str:
 
 
 def key_of(instance: discovery_pb2.Instance, node_id: str) -> str:
-    """The key of an instance that is registered at a node."""
     return f"{prefix_of(instance.service)}{instance.address}/{instance.port}/{node_id}"
 
 
@@ -223,12 +214,8 @@ def choose(
     """Instances with all these tags, near ones first. Not to be changed.
 
     Args:
-        store: what the node holds.
         service: whose; empty for all.
-        tags: that each must have.
-        distance: how far a zone is.
         salt: instances that are equally near come in an order that depends on it.
-        include_unhealthy: whether all others come too.
     """
     wanted = set(tags)
     found = [

@@ -63,11 +63,9 @@ class Held:
     """One instance that is registered here.
 
     Attributes:
-        key: of its record.
         instance: as its holders want it together.
         wishes: what each holder wants, in the order in which they came. Without any, it is not registered.
         changed: set, and replaced, when the instance is something else, or is no longer registered.
-        is_over: whether it is no longer registered.
         has_moved: whether that is because this machine no longer has its address.
         is_failing: whether the log says that it is unhealthy.
     """
@@ -145,7 +143,6 @@ class Held:
         changed.set()
 
     def end(self) -> None:
-        """It is no longer registered."""
         self.is_over = True
         self._stop_checking()
         if self._expiry is not None:
@@ -157,12 +154,7 @@ class Held:
 class Registry:
     """All instances that are registered at one node.
 
-    Args:
-        driver: drives the node's engine.
-        zone: where the node is.
-
     Attributes:
-        distances: how far other zones are.
         is_closed: whether the node stops.
     """
 
@@ -353,10 +345,6 @@ class Distances:
 
     It is measured only when somebody asks for a service with instances in several other zones. The first answer does
     not wait for that.
-
-    Args:
-            driver: drives the node's engine.
-            zone: where it is.
     """
 
     def __init__(self, driver: Driver, zone: str) -> None:

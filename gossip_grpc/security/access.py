@@ -141,7 +141,6 @@ class AccessFile:
 
 
 def new_token() -> str:
-    """A new token."""
     return TOKEN_PREFIX + secrets.token_urlsafe(TOKEN_BYTES)
 
 
@@ -155,8 +154,6 @@ def entry(name: str, token: str, role: Role, prefixes: Mapping[str, Sequence[str
 
     Args:
         name: who it is.
-        token: the token; the file gets its hash.
-        role: the role.
         prefixes: "prefixes" for keys of all kinds, or a kind of data -> what the keys begin with; none for all keys.
     """
     lines = [f"name = {_quoted(name)}", f'token_sha256 = "{token_hash(token)}"', f'role = "{role}"']

@@ -96,7 +96,6 @@ class Authority:
 
     @property
     def pem(self) -> bytes:
-        """Its certificate."""
         pem: bytes = self._certificate.public_bytes(serialization.Encoding.PEM)
         return pem
 
@@ -108,7 +107,6 @@ class Authority:
         Args:
             who: what people read in it.
             names: DNS names; with none it is a client's.
-            now: the time.
             valid: how long it is to hold.
         """
         key = ec.generate_private_key(ec.SECP256R1())

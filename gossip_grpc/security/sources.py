@@ -172,7 +172,6 @@ class TokenFile:
         return float("inf")
 
     def load(self) -> str:
-        """Read the file."""
         return check_token(_read_secret(self.path, errors="strict"), self.path)
 
 

@@ -152,7 +152,6 @@ def check_node(name: str, caller: Any) -> None:
 
     Args:
         name: the DNS name that all nodes have.
-        caller: the caller.
 
     Raises:
         RemoteError: the certificate does not have that name.

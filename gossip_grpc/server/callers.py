@@ -32,7 +32,6 @@ def is_hidden(context: Any, route: discovery_pb2.Route, own: str) -> bool:
     """Whether a proxy hides the caller's address.
 
     Args:
-        context: the call.
         route: the way to this node, as the caller sees it; empty if it has not said so.
         own: the address where this node listens to clients.
     """

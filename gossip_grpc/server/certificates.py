@@ -21,9 +21,6 @@ LOOK_AT_CERTIFICATES = 5.0
 class Certificates:
     """The certificates of one node; None for a side without TLS. It reads files, so make it in a thread.
 
-    Args:
-        config: the node's configuration.
-
     Raises:
         ConfigError: the files cannot be used.
     """

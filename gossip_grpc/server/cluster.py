@@ -260,7 +260,6 @@ class _Filter:
             self.listing += f" {json.dumps([sorted(self._statuses), self._zone, sorted(self._tags.items())])}"
 
     def takes(self, engine: Engine, record: Record) -> bool:
-        """Whether the request asks for a member."""
         member = member_of(record)
         return (
             (not self._statuses or engine.membership.status(record.origin.node_id) in self._statuses)

@@ -47,7 +47,6 @@ STOPPING = Health(started=True, ready=False, words="stops")
 
 
 def health_of(engine: Engine) -> Health:
-    """The state of a running node."""
     stage = engine.stage
     words = _IN_WORDS.get(stage) or f"waits for its cluster: {engine.lifecycle.waits_for()}"
     loads = stage is Stage.JOINING and engine.lifecycle.joining.fetches
@@ -90,7 +89,6 @@ class HealthServicer:
         self._has_ended = True
 
     async def Check(self, request: health_pb2.HealthCheckRequest, context: Any) -> health_pb2.HealthCheckResponse:
-        """The health of a service."""
         context.set_trailing_metadata(((CLUSTER, self._cluster),))
         if request.service not in self._services:
             raise NotFoundError(f"there is no service {request.service[:200]!r} here; leave it out for the whole node")

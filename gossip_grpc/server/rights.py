@@ -168,11 +168,7 @@ def need_of(method: str) -> Need | None:
 
 
 class Audit:
-    """The audit log of one node.
-
-    Args:
-        node_id: the node's name.
-    """
+    """The audit log of one node."""
 
     def __init__(self, node_id: str) -> None:
         self._log = get_logger(node_id=node_id)
@@ -196,7 +192,6 @@ class Guard:
     Args:
         access: the access file; None to allow everything to every client that TLS accepts.
         credentials: those of the listener for clients, if it has TLS.
-        audit: the log.
 
     Attributes:
         is_open: whether everybody who connects may do everything. Then only the audit log has an interest in calls.

@@ -21,10 +21,8 @@ class Summary(NamedTuple):
     """The contents of a database.
 
     Attributes:
-        path: the file.
         format: the version of its tables.
         head: the node that it belongs to.
-        origins: the knowledge about each origin.
         counts: how many records of each kind hold a slot, without deletions.
         tombstones: deletions, also superseded ones.
         guards: superseded writes that are kept until they are settled.
@@ -105,8 +103,6 @@ def restore(backup: Path, directory: Path, node_id: str | None = None, cluster: 
     """Put a backup into a directory, which must be empty or not exist. A node that starts there begins a new life.
 
     Args:
-        backup: the file.
-        directory: the new data directory.
         node_id: the name of the node that will run there; None for that of the backup.
         cluster: the name of its cluster; None for that of the backup. Another one begins without members.
 
@@ -204,8 +200,6 @@ def records(path: Path, prefix: str = "", *, members: bool = False) -> Iterator[
     """The records whose keys begin with a prefix, in order of kind and key. Their `since` is Unix time.
 
     Args:
-        path: a data directory or a backup.
-        prefix: the prefix of the keys.
         members: whether to return only member records, whatever their names.
 
     Raises:

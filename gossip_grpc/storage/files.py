@@ -84,7 +84,6 @@ class Directory:
         _locked.add(self)
 
     def unlock(self) -> None:
-        """Unlock the directory."""
         if self._lock >= 0:
             os.close(self._lock)
             self._lock = -1
@@ -93,8 +92,6 @@ class Directory:
         """Open the database in the present format. Create it if there is none.
 
         Args:
-            cluster: the cluster that it must belong to.
-            node_id: the node that it must belong to.
             generation: the generation for a new database.
 
         Raises:
@@ -217,7 +214,6 @@ def check(path: Path, name: str, *, cluster: str | None = None, node_id: str | N
     """Check that a file is a complete database of ours, and belongs to the right node or to none yet.
 
     Args:
-        path: the file.
         name: its name in errors.
         cluster: the cluster that it must belong to, if anything was ever stored there; None for any.
         node_id: the node that it must belong to, likewise.

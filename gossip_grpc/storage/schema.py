@@ -106,7 +106,6 @@ def create(connection: sqlite3.Connection, head: Head) -> None:
 
 
 def version_of(connection: sqlite3.Connection) -> int:
-    """The format of a database."""
     (version,) = connection.execute("PRAGMA user_version").fetchone()
     return int(version)
 
@@ -196,7 +195,6 @@ MIGRATIONS: Mapping[int, Callable[[sqlite3.Connection], None]] = {1: _from_1, 2:
 
 
 def write_head(connection: sqlite3.Connection, head: Head) -> None:
-    """Write the table `meta`."""
     facts = head._asdict().items()
     connection.executemany(
         _INSERT_META, [(name, value if isinstance(value, str) else pack(value)) for name, value in facts]
@@ -295,7 +293,6 @@ class Origins:
         return self._by_id[number]
 
     def write(self, origin: Origin, knowledge: Knowledge) -> None:
-        """Write the knowledge about an origin."""
         sequence, above, floor, context, lost = knowledge
         self._connection.execute(
             "UPDATE origins SET sequence = ?, above = ?, floor = ?, context = ?, lost = ? WHERE id = ?",
@@ -303,7 +300,6 @@ class Origins:
         )
 
     def read(self) -> dict[Origin, Knowledge]:
-        """The knowledge about each origin, if there is any."""
         found = {}
         for number, sequence, above, floor, context, lost in self._connection.execute(
             "SELECT id, sequence, above, floor, context, lost FROM origins ORDER BY id"
@@ -325,7 +321,6 @@ def row(kept: Kept, wall_offset: float, number: Callable[[Origin], int]) -> Row:
     """The row of a record.
 
     Args:
-        kept: the record, as the store keeps it.
         wall_offset: the difference between Unix time and the steady clock.
         number: returns the number of an origin.
     """

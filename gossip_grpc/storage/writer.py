@@ -62,8 +62,6 @@ class Contents(NamedTuple):
 
     Attributes:
         origin: the origin that writes from now on.
-        clock: its Lamport clock.
-        kept: the records.
         origins: the knowledge about each origin.
         reserved: clients, but no peers, may know sequences up to this one.
         fresh: whether the directory was new.
@@ -94,7 +92,6 @@ class Commit:
         return len(self.kept) + len(self.gone) + len(self.origins)
 
     def add(self, changes: DiskChanges, wall_offset: float, ticket: int) -> None:
-        """Add changes."""
         kept, gone = self.kept, self.gone
         for dot in changes.gone:
             kept.pop(dot, None)
@@ -121,14 +118,10 @@ class Commit:
 
 
 class Storage:
-    """The state of one node on disk. All methods are for the event loop's thread.
-
-    Args:
-        path: the data directory.
+    """The state of one node in its data directory. All methods are for the event loop's thread.
 
     Attributes:
         error: why the last attempt to write failed; empty while all is well.
-        commits: how many there were.
         commit_seconds: how long they took together.
         file_bytes: of the database and its log, when they were last looked at.
     """
@@ -308,10 +301,6 @@ class Storage:
 
     def check_writable(self, origin: Origin, sequence: int) -> None:
         """Refuse a client's write if the disk may be unable to store it.
-
-        Args:
-            origin: the origin of the write.
-            sequence: the sequence of the write.
 
         Raises:
             LocalError: the disk fails, or is too far behind.

@@ -143,7 +143,6 @@ class PrefixWaits:
                 self._wake(kind, key[:length], number)
 
     def wake_all(self) -> None:
-        """Wake all watchers."""
         for kind, lengths in list(self._waits.items()):
             for prefix in [prefix for waits in lengths.values() for prefix in waits]:
                 self._wake(kind, prefix, 0)
@@ -165,7 +164,6 @@ class Log(Generic[T]):
     """The last events, numbered from 1.
 
     Args:
-        most: the most events that are kept.
         most_bytes: the most bytes that they may take together. A single event may take more.
 
     Attributes:
@@ -269,7 +267,6 @@ class View(Protocol[T, R_co]):
         """The events about data that a piece has reached, or all events if no pieces are read.
 
         Args:
-            entries: from the log.
             token: makes the token of an event from its number.
         """
 
@@ -284,7 +281,6 @@ class Watchers:
     """All watchers of a node, of every kind.
 
     Args:
-        most: the most watchers at a time.
         life: the number of this run of the node.
     """
 
@@ -294,7 +290,6 @@ class Watchers:
 
     @property
     def count(self) -> int:
-        """How many there are."""
         return self._places.used
 
     @contextmanager
@@ -339,7 +334,6 @@ async def follow(
     """Existing data, or the events after the given token; then new events.
 
     Args:
-        source: the log to follow.
         view: turns events into what this watcher receives.
         given: the watcher's token, or empty.
         admitted: counts the watcher while it watches.
@@ -442,12 +436,7 @@ def _checksum(scope: str) -> str:
 
 
 class KeyLog:
-    """The log of one run of a node.
-
-    Args:
-        engine: the node's engine.
-        watchers: all watchers of the node.
-    """
+    """The changes of data in one run of a node."""
 
     def __init__(self, engine: Engine, watchers: Watchers) -> None:
         self.log: Log[Update] = Log(KEPT, KEPT_BYTES)

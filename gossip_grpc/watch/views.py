@@ -73,12 +73,7 @@ class _Markers(Generic[R]):
 
 
 class _Walk(_Markers[R], Generic[U, P, R]):
-    """One watcher's position in the existing data.
-
-    Args:
-        store: the store.
-        prefix: the prefix of the watched keys.
-    """
+    """One watcher's position in the existing data."""
 
     call: str
     kind: type[U]
@@ -121,7 +116,6 @@ class KeyValueView(_Walk[RegisterUpdate, str, kv_pb2.KeyValueServiceWatchRespons
     kind = RegisterUpdate
 
     def pieces(self) -> Iterator[Iterable[kv_pb2.KeyValueServiceWatchResponse]]:
-        """The existing entries."""
         self._reached = LAST_RESERVED
         while records := self._next():
             self._reached = str(records[-1].slot)
@@ -174,7 +168,6 @@ class CounterView(_Walk[CounterUpdate, str, counter_pb2.CounterServiceWatchRespo
     kind = CounterUpdate
 
     def pieces(self) -> Iterator[Iterable[counter_pb2.CounterServiceWatchResponse]]:
-        """The existing counters."""
         store = self._store
         self._reached = ""
         while keys := list(islice(store.counters.keys.after(self.prefix, self._reached), PIECE)):
@@ -293,7 +286,6 @@ class EventView:
     """One subscriber's position in the retained events.
 
     Args:
-        store: the store.
         patterns: the topics, or prefixes that end in `*`.
         retained: whether to begin with the retained events. Must be true if the node cannot continue from a token.
         before: the last event of each origin when the subscription began without retained events; those are not part of
@@ -382,17 +374,11 @@ class LoggedChange(NamedTuple):
 
     @property
     def key(self) -> str:
-        """The member's name."""
         return self.change.node_id
 
 
 class MemberEvents:
-    """The log of one run of a node.
-
-    Args:
-        engine: the node's engine.
-        watchers: all watchers of the node.
-    """
+    """The changes of members in one run of a node."""
 
     def __init__(self, engine: Engine, watchers: Watchers) -> None:
         self.log: Log[LoggedChange] = Log(KEPT_MEMBERS)
@@ -402,7 +388,6 @@ class MemberEvents:
         self._watchers = watchers
 
     def add(self, change: MemberChange, now: float) -> None:
-        """Log a change of a member."""
         record = self._engine.store.members().get(change.node_id) if change.after is not None else None
         self.log.add([(LoggedChange(change, record), 0)], now)
 

@@ -72,15 +72,12 @@ class HttpCaller:
         self._end = None if seconds is None else time.monotonic() + seconds
 
     def peer(self) -> str:
-        """Its address."""
         return f"http:{self._exchange.peer}"
 
     def time_remaining(self) -> float | None:
-        """Seconds left."""
         return None if self._end is None else max(self._end - time.monotonic(), 0.0)
 
     def invocation_metadata(self) -> Iterable[tuple[str, str | bytes]]:
-        """The headers."""
         return tuple(self._exchange.headers.items())
 
     def auth_context(self) -> Mapping[str, Iterable[bytes]]:
@@ -93,8 +90,6 @@ class _Form:
     """How the messages of a call are written.
 
     Attributes:
-        media: the content type of requests and responses.
-        is_json: else protobuf.
         envelopes: "connect", "grpc-web", or empty for a plain body.
         base64: whether the bodies are base64, for browsers that read no bytes.
         is_strict: whether fields that this version does not know are mistakes.
@@ -122,7 +117,6 @@ class _Form:
             raise LocalError(f"the request is no {name} in JSON: {error}; docs/api.md has its fields") from None
 
     def encode(self, response: Message) -> bytes:
-        """A response."""
         return _to_json(response).encode() if self.is_json else response.SerializeToString()
 
 
@@ -165,7 +159,6 @@ class _Stream:
     """How an answer of many parts is written.
 
     Attributes:
-        media: its content type.
         encode: makes the part for a response.
         end: makes the last part, which says how the call has ended.
         nothing: makes a part that says nothing.
@@ -180,11 +173,7 @@ class _Stream:
 
 
 class JsonCalls:
-    """Answers the calls of one node's clients.
-
-    Args:
-        methods: those of the port for clients.
-    """
+    """Answers the calls of one node's clients."""
 
     def __init__(self, methods: Methods) -> None:
         self._methods = methods
@@ -200,7 +189,6 @@ class JsonCalls:
         return True
 
     async def answer(self, exchange: HttpExchange) -> None:
-        """Answer one call."""
         form = _form_of(exchange)
         if exchange.method != "POST" or form is None:
             await _refuse(exchange)
@@ -488,8 +476,6 @@ async def fail(exchange: HttpExchange, error: ProtocolError | _LateError, code: 
     """Say why a call has failed, in the form of the call, before anything else was answered.
 
     Args:
-        exchange: the call.
-        error: why it failed.
         code: the HTTP status, if not the one that fits.
     """
     status = error.status if isinstance(error, _LateError) else status_of(error)

@@ -30,7 +30,6 @@ class ClusterComparison:
     """Compares one node with others.
 
     Args:
-        node: the running node.
         methods: what its clients may call: who may not look at members may not compare them.
     """
 

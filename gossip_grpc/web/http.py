@@ -66,7 +66,6 @@ class HttpExchange:
     """One request, and the way to answer it: `respond` once, or `begin`, `write` as often as needed, and `end`.
 
     Attributes:
-        method: such as GET.
         path: without the query.
         query: what follows the question mark.
         headers: by name in lower case; several with one name are joined by commas.
@@ -105,7 +104,6 @@ class HttpExchange:
         return b"".join(pieces)
 
     async def pieces(self) -> AsyncIterator[bytes]:
-        """The body as it comes."""
         while isinstance(event := await self._connection.receive(HEAD_SECONDS), h11.Data):
             yield bytes(event.data)
 
@@ -305,7 +303,6 @@ class Listener:
         self._serving: dict[asyncio.Task[None], _Connection] = {}
 
     async def start(self) -> None:
-        """Take connections from now on."""
         # unsupervised: an error costs one connection, and is reported
         self._server = await asyncio.start_server(self._serve, sock=self._socket, limit=READ_BYTES)
 

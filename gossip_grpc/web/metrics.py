@@ -58,9 +58,6 @@ class Histogram:
     The one of prometheus_client writes files if the environment has a PROMETHEUS_MULTIPROC_DIR for another program.
 
     Args:
-        registry: where it is collected.
-        name: of the metric.
-        text: what it says, for people.
         buckets: the upper end of each.
         label: the name of a label; empty for none.
     """
@@ -80,7 +77,6 @@ class Histogram:
         self._sums[value] += seconds
 
     def collect(self) -> Iterator[HistogramMetricFamily]:
-        """For the registry."""
         name, text, labels = self._family
         family = HistogramMetricFamily(name, text, labels=labels)
         for value, counts in self._counts.items():
@@ -91,13 +87,7 @@ class Histogram:
 
 
 class Metrics:
-    """All metrics of one node, in a registry of their own: a process may have several nodes.
-
-    Args:
-        node: the running node.
-        methods: what its clients may call.
-        registry: the instances of services that are registered at the node.
-    """
+    """All metrics of one node, in a registry of their own: a process may have several nodes."""
 
     def __init__(self, node: RunningNode, methods: Methods, registry: Registry) -> None:
         self._registry = CollectorRegistry(auto_describe=False)
@@ -163,7 +153,6 @@ class _Node:
         self._registry = registry
 
     def collect(self) -> Iterator[Metric]:
-        """All families."""
         yield from self._identity()
         yield from self._members()
         yield from self._instances()

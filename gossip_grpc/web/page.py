@@ -119,7 +119,6 @@ class Overview:
     """What the page asks for again and again, in one answer: the status, what is wrong, who monitors whom, and trends.
 
     Args:
-        node: the running node.
         methods: what its clients may call: who may not ask for the status does not get this either.
     """
 

@@ -45,12 +45,7 @@ TEXT = ("content-type", "text/plain; charset=utf-8")
 
 
 class HttpPort:
-    """Serves one run of a node.
-
-    Args:
-        address: where to listen, HOST:PORT.
-        background: runs the lasting work of the node.
-        health: tells how the node is now.
+    """Serves one run of a node at HOST:PORT.
 
     Raises:
         NotNowError: the address cannot be listened on.
@@ -84,18 +79,11 @@ class HttpPort:
         return self._metrics
 
     async def start(self) -> None:
-        """Answer questions about health from now on."""
         self._background.failures.setdefault("answering HTTP", Failures())
         await self._listener.start()
 
     def open(self, node: RunningNode, methods: Methods, registry: Registry) -> None:
-        """Serve all else too.
-
-        Args:
-            node: the running node.
-            methods: what its clients may call.
-            registry: the instances of services that are registered there.
-        """
+        """Serve all else too, besides health."""
         self._metrics = Metrics(node, methods, registry)
         self._calls = JsonCalls(methods)
         self._is_guarded = _wants_certificates(node)
@@ -118,7 +106,6 @@ class HttpPort:
             await asyncio.wait(self._calling, timeout=STOP_GRACE)
 
     async def stop(self) -> None:
-        """Close the port."""
         await self._listener.stop()
 
     async def _answer(self, exchange: HttpExchange) -> None:

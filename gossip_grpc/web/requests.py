@@ -20,7 +20,6 @@ def from_json(kind: type[Message], raw: bytes, *, is_strict: bool) -> Message:
     """A message of JSON.
 
     Args:
-        kind: of the message.
         raw: the JSON; nothing is an empty message.
         is_strict: whether to refuse unknown fields. Else they are ignored, as always in protobuf.
 

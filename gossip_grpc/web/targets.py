@@ -33,7 +33,6 @@ class ScrapeTargets:
         self._methods = methods
 
     async def answer(self, exchange: HttpExchange) -> None:
-        """Answer one request."""
         found: list[dict[str, Any]] = []
         try:
             asked = _asked(exchange.query)

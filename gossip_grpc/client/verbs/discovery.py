@@ -65,7 +65,7 @@ def list_instances(service: str = "", page_size: int = 0, *, timeout: float | No
     return listing(
         lambda stubs: stubs.discovery.List,
         lambda token: discovery_pb2.DiscoveryServiceListRequest(service=service, page_size=page_size, page_token=token),
-        lambda response: map(read_instance, response.instances),
+        lambda response: map(_read_instance, response.instances),
         timeout=timeout,
     )
 
@@ -91,7 +91,7 @@ def renew_instance(
             registration=registration(service, port, address, tags, check, draining=draining),
             ttl=checked.ttl("ttl", ttl),
         ),
-        lambda response: read_instance(response.instance),
+        lambda response: _read_instance(response.instance),
         lambda response, _: Session.from_message(response.session),
         timeout=timeout,
     )
@@ -119,7 +119,7 @@ def hold_instance(asked: discovery_pb2.Registration, waiting: Waiting) -> Stream
     return Stream(
         lambda stubs: stubs.discovery.Hold,
         discovery_pb2.DiscoveryServiceHoldRequest(registration=asked),
-        lambda response: (read_instance(response.instance), Session.from_message(response.session)),
+        lambda response: (_read_instance(response.instance), Session.from_message(response.session)),
         reconnect=math.inf,
         waiting=waiting,
         replaces=asked.draining,
@@ -151,8 +151,7 @@ def registration(
     return asked
 
 
-def read_instance(instance: discovery_pb2.Instance) -> Instance:
-    """An instance."""
+def _read_instance(instance: discovery_pb2.Instance) -> Instance:
     return Instance(
         service=instance.service,
         address=instance.address,
@@ -173,7 +172,7 @@ def _read_found(
         logging.getLogger("gossip_grpc.client").warning(
             "%d instances do not fit into the answer; ask by service or tag, or list them", response.omitted
         )
-    return list(map(read_instance, response.instances))
+    return list(map(_read_instance, response.instances))
 
 
 def _tags(given: Iterable[str]) -> list[str]:
