@@ -8,7 +8,7 @@ import sys
 from io import TextIOWrapper
 from typing import cast
 
-from gossip_grpc.daemon.signals import kept, stay_behind
+from gossip_grpc.daemon.signals import kept, run_as_init
 
 
 def _stand_in() -> None:
@@ -55,7 +55,7 @@ def _run_plain_node(args: list[str]) -> None:
 def main() -> None:
     try:
         signal.signal(signal.SIGCHLD, signal.SIG_DFL)  # exit codes are lost if it is ignored, as by some parents
-        stay_behind()
+        run_as_init()
         if sys.argv[1:2] == ["node"]:
             kept()  # signals from now on are not lost
         _stand_in()

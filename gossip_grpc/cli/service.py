@@ -35,8 +35,8 @@ _PASSED_ON = (signal.SIGHUP, signal.SIGQUIT, signal.SIGUSR1, signal.SIGUSR2, sig
 """Signals by which servers are reloaded or asked for something. Here they would end this process, and leave the server
 alone."""
 
-_LOOK = 0.1
-"""Seconds between two looks at a command: nobody tells of its end and of signals together."""
+_POLL_SECONDS = 0.1
+"""Seconds between two polls of a command: nobody tells of its end and of signals together."""
 
 _COLORS = show.STYLES | {"gone": "red"}
 
@@ -266,7 +266,7 @@ def _run(
 
     def runs() -> bool:
         nonlocal stops
-        time.sleep(_LOOK)
+        time.sleep(_POLL_SECONDS)
         while received:
             number = received.pop(0)
             if number in _STOPS and stops < 2:

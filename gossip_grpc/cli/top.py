@@ -92,7 +92,7 @@ def top(settings: SharedOptions, *, interval: float, count: int | None) -> None:
 
 
 @dataclasses.dataclass(frozen=True, slots=True)
-class _Look:
+class _Sample:
     """What a member has said, and when."""
 
     at: float
@@ -173,12 +173,12 @@ class _Top:
         self._settings = settings
         self._interval = interval
         self._clients: dict[str, AsyncClient] = {}
-        self._asking: dict[str, asyncio.Task[_Look | None]] = {}
-        self._looks: dict[str, _Look] = {}
-        self._before: dict[str, _Look] = {}
+        self._asking: dict[str, asyncio.Task[_Sample | None]] = {}
+        self._samples: dict[str, _Sample] = {}
+        self._before: dict[str, _Sample] = {}
 
     async def run(self, count: int | None) -> None:
-        """Look again and again, `count` times or for ever."""
+        """Refresh again and again, `count` times or for ever."""
         from rich.console import Console  # noqa: PLC0415 - only for people who watch
         from rich.live import Live  # noqa: PLC0415
 
@@ -195,19 +195,19 @@ class _Top:
 
             try:
                 with nullcontext() if is_json else live, nullcontext() if is_json or count else _typed(press):
-                    for look in range(count) if count else itertools.count():
-                        if look:
+                    for number in range(count) if count else itertools.count():
+                        if number:
                             with suppress(TimeoutError):
                                 await asyncio.wait_for(self._view.is_over.wait(), self._interval)
                         if self._view.is_over.is_set():
                             return
                         try:
-                            await self._look(client, is_patient=count is not None)
-                            if not look and any(row["agrees"] is False for row in self._rows):
+                            await self._refresh(client, is_patient=count is not None)
+                            if not number and any(row["agrees"] is False for row in self._rows):
                                 await asyncio.sleep(SPREAD)
-                                await self._look(client, is_patient=count is not None)
+                                await self._refresh(client, is_patient=count is not None)
                         except GossipError as error:
-                            if count or is_json or not look:
+                            if count or is_json or not number:
                                 raise
                             live.update(f"{error}\nTrying again.", refresh=True)
                             continue
@@ -220,10 +220,10 @@ class _Top:
                     task.cancel()
                 await asyncio.gather(*(other.close() for other in self._clients.values()))
 
-    async def _look(self, client: AsyncClient, *, is_patient: bool) -> None:
+    async def _refresh(self, client: AsyncClient, *, is_patient: bool) -> None:
         """Make the rows anew. A slow member keeps its last answer until the next one comes, or fails to."""
         members, status = await client.members(), await client.status()
-        answers: dict[str, _Look | None] = {status.node_id: _Look(time.monotonic(), status)}
+        answers: dict[str, _Sample | None] = {status.node_id: _Sample(time.monotonic(), status)}
         alive = {member.node_id: member for member in members if member.status in ("alive", "suspect")}
         for name in [name for name in alive if name != status.node_id][:MOST_ASKED]:
             if name not in self._asking:
@@ -231,15 +231,16 @@ class _Top:
         if self._asking:
             await asyncio.wait(self._asking.values(), timeout=None if is_patient else PATIENCE)
         answers |= {name: self._asking.pop(name).result() for name, task in list(self._asking.items()) if task.done()}
-        waiting = {name: look for name, look in self._looks.items() if name in self._asking and name in alive}
+        waiting = {name: sample for name, sample in self._samples.items() if name in self._asking and name in alive}
         self._before = {
-            name: self._before.get(name, look) if name in waiting else look for name, look in self._looks.items()
+            name: self._before.get(name, sample) if name in waiting else sample
+            for name, sample in self._samples.items()
         }
-        self._looks = waiting | {name: look for name, look in answers.items() if look}
+        self._samples = waiting | {name: sample for name, sample in answers.items() if sample}
         self._rows = self._made(members)
         self._departed = [member.node_id for member in members if member.has_departed]
 
-    async def _ask(self, member: Member) -> _Look | None:
+    async def _ask(self, member: Member) -> _Sample | None:
         """A member's own view of itself; None if it does not tell."""
         from gossip_grpc.client.failures import check_member  # noqa: PLC0415 - not before it is needed
 
@@ -250,29 +251,32 @@ class _Top:
                 self._clients[address] = dataclasses.replace(self._settings, address=(address,)).async_client()
             status = await self._clients[address].status()
             check_member(member.node_id, address, status.node_id)
-            return _Look(time.monotonic(), status)
+            return _Sample(time.monotonic(), status)
         return None
 
     def _made(self, members: Sequence[Member]) -> Sequence[Row]:
         """A row for each member; None where nothing is known."""
-        looks = self._looks
-        agreeing = _agreeing(*({name: look.status for name, look in each.items()} for each in (self._before, looks)))
+        samples = self._samples
+        agreeing = _agreeing(
+            *({name: sample.status for name, sample in each.items()} for each in (self._before, samples))
+        )
         rows = []
         for member in members:
             row: dict[str, Any] = {"member": member.node_id, "status": str(member.status), "zone": member.zone}
             row |= dict.fromkeys(("agrees", "records", "writes_per_second", "bytes_per_second", "uptime_seconds"))
             row["phi"] = member.phi
             row["problem"], row["problems"] = "", []
-            if look := looks.get(member.node_id):
-                before = self._before.get(member.node_id, look)
-                seconds = look.at - before.at or 1.0
+            if sample := samples.get(member.node_id):
+                before = self._before.get(member.node_id, sample)
+                seconds = sample.at - before.at or 1.0
                 row["agrees"] = member.node_id in agreeing
-                row["records"] = look.status.records
-                row["writes_per_second"] = max(look.writes - before.writes, 0) / seconds
-                row["bytes_per_second"] = max(look.bytes - before.bytes, 0) / seconds
-                row["uptime_seconds"] = look.status.uptime_seconds
-                row["problem"] = _problem(look.status)
-                row["problems"] = list(look.status.problems or filter(None, [row["problem"]]))  # older nodes name none
+                row["records"] = sample.status.records
+                row["writes_per_second"] = max(sample.writes - before.writes, 0) / seconds
+                row["bytes_per_second"] = max(sample.bytes - before.bytes, 0) / seconds
+                row["uptime_seconds"] = sample.status.uptime_seconds
+                row["problem"] = _problem(sample.status)
+                # Older nodes name no problems.
+                row["problems"] = list(sample.status.problems or filter(None, [row["problem"]]))
             if member.node_id in self._asking and member.status in ("alive", "suspect"):
                 row["problems"].append(f"It has not answered within {PATIENCE:g} s.")
             rows.append(row)
@@ -297,7 +301,7 @@ def _agreeing(before: Mapping[str, Status], now: Mapping[str, Status]) -> set[st
     """The members that have the data of most others.
 
     They are asked one after the other, so under writes no two fingerprints are equal. Then a member agrees if it has
-    now what most had at the look before, and most have now what it had then.
+    now what most had in the sample before, and most have now what it had then.
     """
     [(leading, _)] = Counter(status.fingerprint for status in now.values()).most_common(1)
     same_writes = {status.coverage_hash for status in now.values() if status.fingerprint == leading}

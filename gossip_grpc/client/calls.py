@@ -96,7 +96,7 @@ class ClientCall(Generic[T]):
 
     It says which requests to send, how to read the response, and which session token follows from it. `token` receives
     the response and what was read from it. It is None for calls that are not about data. `timeout` is in seconds; None
-    means the client's. `unnamed` asks the client for a `request_id`. An embedded node needs none, since no answer of it
+    means the client's. With `needs_request_id` the client makes one. An embedded node does not, since no answer of it
     is lost. `missing` is the answer if there is no such key; None raises KeyNotFoundError.
     """
 
@@ -105,7 +105,7 @@ class ClientCall(Generic[T]):
     read: Callable[[Any], T]
     token: Callable[[Any, T], Session | None] | None = None
     timeout: float | None = None
-    unnamed: bool = False
+    needs_request_id: bool = False
     missing: Callable[[], T] | None = None
 
     @property
@@ -239,11 +239,11 @@ def call(
     token: Callable[[_Response, T], Session | None] | None = None,
     *,
     timeout: float | None,
-    unnamed: bool = False,
+    needs_request_id: bool = False,
     missing: Callable[[], T] | None = None,
 ) -> ClientCall[T]:
     """A call. It is a function, not the class itself, so that the type checker connects the types of its parts."""
-    return ClientCall(method, request, read, token, checked.timeout(timeout), unnamed, missing)
+    return ClientCall(method, request, read, token, checked.timeout(timeout), needs_request_id, missing)
 
 
 def listing(

@@ -32,7 +32,7 @@ _POLICY = ("grpc.service_config", json.dumps({"loadBalancingConfig": [{"round_ro
 _Found = list[Instance]
 
 
-class _Following:
+class _BaseChannel:
     """What both kinds of channel are made of.
 
     Args:
@@ -86,7 +86,7 @@ class _Following:
         return _Method(self, "stream_stream", args, options)
 
 
-class ServiceChannel(_Following, grpc.Channel):
+class ServiceChannel(_BaseChannel, grpc.Channel):
     """Works as any channel of gRPC does: give it to a stub. The client must stay open."""
 
     def __init__(
@@ -146,7 +146,7 @@ class ServiceChannel(_Following, grpc.Channel):
         self.close()
 
 
-class AsyncServiceChannel(_Following, grpc.aio.Channel):
+class AsyncServiceChannel(_BaseChannel, grpc.aio.Channel):
     """The same for asyncio, inside of `async with`, which waits for the first instance."""
 
     def __init__(
@@ -221,7 +221,7 @@ class AsyncServiceChannel(_Following, grpc.aio.Channel):
 class _Method:
     """A method of a stub: finds the channel anew for each call."""
 
-    def __init__(self, channel: _Following, kind: str, args: tuple[Any, ...], options: dict[str, Any]) -> None:
+    def __init__(self, channel: _BaseChannel, kind: str, args: tuple[Any, ...], options: dict[str, Any]) -> None:
         self._channel = channel
         self._make = (kind, args, options)
         self._made: tuple[Any, Any] = (None, None)

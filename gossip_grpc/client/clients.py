@@ -36,8 +36,8 @@ from gossip_grpc.client.channels import AsyncServiceChannel, ServiceChannel
 from gossip_grpc.client.connections import (
     DEFAULT_ADDRESS,
     DEFAULT_TIMEOUT,
-    Home,
-    Labelled,
+    MetadataChannel,
+    PinnedCluster,
     add_route,
     check_addresses,
     closed,
@@ -51,8 +51,8 @@ from gossip_grpc.client.pipeline import AsyncPipeline, Pipeline
 from gossip_grpc.client.registrations import Registration
 from gossip_grpc.client.results import Check, Session
 from gossip_grpc.client.retries import Effect
-from gossip_grpc.client.sessions import Carrier
-from gossip_grpc.client.streams import Following
+from gossip_grpc.client.sessions import SessionState
+from gossip_grpc.client.streams import ResumableStream
 from gossip_grpc.client.verbs import cluster
 from gossip_grpc.client.verbs.discovery import registration
 from gossip_grpc.errors import ConfigError, GossipError, InvalidArgumentError, Reason, ResourceExhaustedError
@@ -70,7 +70,7 @@ LOOK_AT_CERTIFICATES = 5.0
 RESUMING = 8
 """Streams of an AsyncClient that resume at a time. Otherwise a busy loop begins all before it completes any."""
 
-_Trying: TypeAlias = Attempts | Following[Any]
+_Trying: TypeAlias = Attempts | ResumableStream[Any]
 
 _INSIDE = ContextVar("inside", default=False)
 """Whether this thread is inside of a call of gRPC. The threads that such a call begins inherit it."""
@@ -78,7 +78,7 @@ _INSIDE = ContextVar("inside", default=False)
 _HEALTH = health_pb2.HealthCheckRequest()
 
 
-class _Bearer(ABC, Generic[C]):
+class _BaseClient(ABC, Generic[C]):
     """The common parts of both clients: addresses, session and channels. `Client` explains the arguments."""
 
     def __init__(
@@ -105,7 +105,7 @@ class _Bearer(ABC, Generic[C]):
             token=token,
             tracing=tracing,
         )
-        self._carrier = Carrier(session, on=sessions)
+        self._session = SessionState(session, on=sessions)
         self.addresses = check_addresses(address)
         """All given addresses, in order."""
         self.timeout = _seconds(timeout)
@@ -119,8 +119,8 @@ class _Bearer(ABC, Generic[C]):
         self._token_file = None if isinstance(token, str) else Reloaded(TokenFile(os.fspath(token)))
         self._token = check_token(token, "token") if isinstance(token, str) and token else ""
         self._tracing = tracing
-        self._look_at = 0.0
-        self._home = Home()
+        self._reload_at = 0.0
+        self._cluster = PinnedCluster()
         self._closed = Ending()
         self._unconnected()
         _clients.add(self)
@@ -130,7 +130,7 @@ class _Bearer(ABC, Generic[C]):
         self._own: dict[Target, C] = {}
         self._stubs: dict[Target, Stubs] = {}
         self._shared: dict[Target, Any] = {}
-        self._following: set[Following[Any]] = set()
+        self._open_streams: set[ResumableStream[Any]] = set()
         self._resuming = asyncio.Semaphore(RESUMING)
         self._loop: asyncio.AbstractEventLoop | None = None
 
@@ -156,15 +156,15 @@ class _Bearer(ABC, Generic[C]):
 
         You can set it. `Session()` is the token of a client that has seen nothing.
         """
-        return self._carrier.session
+        return self._session.session
 
     @session.setter
     def session(self, session: Session) -> None:
-        self._carrier.replace(session)
+        self._session.replace(session)
 
     def adopt(self, session: Session) -> None:
         """Also see what another client has written and read, from now on."""
-        self._carrier.learn(session)
+        self._session.learn(session)
 
     def _learn(self, session: Session) -> None:
         self.adopt(session)
@@ -174,28 +174,28 @@ class _Bearer(ABC, Generic[C]):
 
     def _attempts(self, call: ClientCall[Any]) -> Attempts:
         request: Any = call.message
-        if call.unnamed:
+        if call.needs_request_id:
             request.request_id = str(uuid4())
         if isinstance(call.request, RequestStream):
-            self._carrier.attach(request)  # a single one gets it when it is sent
+            self._session.attach(request)  # a single one gets it when it is sent
         return Attempts(self._targets, request, timeout=call.timeout or self.timeout, retries=self._retries)
 
     @contextmanager
-    def _follow(self, stream: Stream[T]) -> Iterator[Following[T]]:
+    def _follow(self, stream: Stream[T]) -> Iterator[ResumableStream[T]]:
         """Count a stream while it is open."""
-        counted = self._following
+        counted = self._open_streams
         if len(counted) >= connections.MAX_STREAMS and not stream.replaces:
             raise ResourceExhaustedError(
                 f"this client holds {connections.MAX_STREAMS} registrations and watches, and its connection carries no "
                 "more; make another client for the others",
                 reason=Reason.WATCH_LIMIT,
             )
-        following = Following(stream, self._targets, self._carrier, self.timeout, retries=self._retries)
-        counted.add(following)
+        resumable = ResumableStream(stream, self._targets, self._session, self.timeout, retries=self._retries)
+        counted.add(resumable)
         try:
-            yield following
+            yield resumable
         finally:
-            counted.discard(following)
+            counted.discard(resumable)
 
     def _check_open(self, cause: Exception | None) -> None:
         if self._closed.is_set:
@@ -203,7 +203,7 @@ class _Bearer(ABC, Generic[C]):
 
     def _stubs_of(self, target: Target) -> Stubs:
         self._check_open(None)
-        if (self._certificates or self._token_file) and time.monotonic() >= self._look_at:
+        if (self._certificates or self._token_file) and time.monotonic() >= self._reload_at:
             self._renew()
         return self._stubs.get(target) or self._new_stubs(target)
 
@@ -227,12 +227,12 @@ class _Bearer(ABC, Generic[C]):
         token = self._token_file.current if self._token_file else self._token
         if not token and credentials is not None and credentials.tokens:
             token = credentials.tokens[0]
-        channel = shared.setdefault(target, self._share(Labelled(channel, token, self._home)))
+        channel = shared.setdefault(target, self._share(MetadataChannel(channel, token, self._cluster)))
         return stubs.setdefault(target, Stubs(channel, bare))
 
     def _renew(self) -> None:
         """Use new certificates and a new token, if there are any. Unusable files change nothing."""
-        self._look_at = time.monotonic() + LOOK_AT_CERTIFICATES
+        self._reload_at = time.monotonic() + LOOK_AT_CERTIFICATES
         changed = False
         with suppress(ConfigError):
             changed = self._token_file is not None and self._token_file.refresh()
@@ -255,8 +255,8 @@ class _Bearer(ABC, Generic[C]):
     def _investigate(self, target: Target, failure: Failure, seconds: float) -> Failure | None:
         """A better explanation of a failure; None if it is mended, and the attempt is to be made again. Blocks."""
         if failure.was_closed:
-            if time.monotonic() > target.looked_at + PROBE_TIMEOUT:  # many calls may have failed together
-                target.looked_at = time.monotonic()
+            if time.monotonic() > target.probed_at + PROBE_TIMEOUT:  # many calls may have failed together
+                target.probed_at = time.monotonic()
                 target.is_full = connections.is_full(target.address)
             return (
                 replace(failure, error=unreachable(target.address, FULL).error, problem=FULL)
@@ -284,7 +284,7 @@ class _Bearer(ABC, Generic[C]):
         if call.token is not None:
             token = call.token(response, result)
             if token is not None:
-                self._carrier.learn(token)
+                self._session.learn(token)
         return result
 
     def _failure(self, failed: Any, target: Target, timeout: float) -> Failure:
@@ -292,15 +292,15 @@ class _Bearer(ABC, Generic[C]):
         failure = failure_of(failed, address=target.address, timeout=timeout)
         if token := failure.error.metadata.get("session"):  # the key was deleted: that write has a token too
             with suppress(InvalidArgumentError):  # a malformed token must not hide the error
-                self._carrier.learn(Session.parse(token))
+                self._session.learn(Session.parse(token))
         if failure.error.reason == Reason.FOREIGN_CLUSTER:
-            self._home.refused(target.address, failure.error)
+            self._cluster.refused(target.address, failure.error)
         if lost := failure.error.metadata.get("lost"):
-            self._carrier.leave_out(lost)
+            self._session.leave_out(lost)
         return failure
 
 
-class Client(_Bearer[grpc.Channel], Cluster):
+class Client(_BaseClient[grpc.Channel], Cluster):
     """A blocking client of a cluster. Threads may share it.
 
     Args:
@@ -354,7 +354,7 @@ class Client(_Bearer[grpc.Channel], Cluster):
         if not _INSIDE.get():
             return self._run(call)
         twin = object.__new__(Client)
-        vars(twin).update(vars(self), _look_at=math.inf)
+        vars(twin).update(vars(self), _reload_at=math.inf)
         twin._unconnected()
         try:
             return twin._run(call)
@@ -379,26 +379,26 @@ class Client(_Bearer[grpc.Channel], Cluster):
     def stream(self, stream: Stream[T], /, *, ending: Ending | None = None) -> Generator[T, None, None]:
         """Executes one stream of the table. The call ends when the generator is closed, or by `ending`."""
         ending, process = ending or Ending(), os.getpid()
-        with self._follow(stream) as following:
+        with self._follow(stream) as resumable:
             while not ending.is_set:
-                request = following.request()
-                if (target := self._reach(following.next(), following, request)) is None:
+                request = resumable.request()
+                if (target := self._reach(resumable.next(), resumable, request)) is None:
                     continue
                 call = self._inside(stream.method(self._stubs_of(target)), request)
                 try:
                     ending.begin(call)
                     while (response := self._inside(next, call, None)) is not None:
-                        if not self._home.metadata:
-                            self._home.learn(self._inside(call.initial_metadata))
+                        if not self._cluster.metadata:
+                            self._cluster.learn(self._inside(call.initial_metadata))
                         if not is_empty(response):
-                            yield from following.take(target, stream.read(response))
+                            yield from resumable.take(target, stream.read(response))
                         if process != os.getpid():
                             raise GossipError("this stream belongs to the parent process; begin another one here")
-                    if following.ended(target):
+                    if resumable.ended(target):
                         return
                 except grpc.RpcError as error:
                     if not ending.is_set:
-                        self._failed(following, target, self._failure(error, target, self.timeout), error)
+                        self._failed(resumable, target, self._failure(error, target, self.timeout), error)
                 finally:
                     if process == os.getpid():
                         self._inside(call.cancel)
@@ -435,7 +435,7 @@ class Client(_Bearer[grpc.Channel], Cluster):
             self._check_open(error)
             return _unreached(error, target, step)
         if (unfit := _unfit(health, target, step)) is None:
-            self._home.learn(call.trailing_metadata())
+            self._cluster.learn(call.trailing_metadata())
         return unfit
 
     def _failed(self, attempts: _Trying, target: Target, failure: Failure, cause: Exception | None) -> None:
@@ -446,7 +446,7 @@ class Client(_Bearer[grpc.Channel], Cluster):
         return tls.connect(address, options, credentials)
 
     def _share(self, channel: Any) -> Pipeline:
-        return Pipeline(channel, self._carrier.attach, shares=not self._tracing)
+        return Pipeline(channel, self._session.attach, shares=not self._tracing)
 
     def close(self) -> None:
         """Closes the connections. The client cannot be used any more. Closing it again does nothing."""
@@ -467,7 +467,7 @@ class Client(_Bearer[grpc.Channel], Cluster):
         self.close()
 
 
-_clients: WeakSet[_Bearer[Any]] = WeakSet()
+_clients: WeakSet[_BaseClient[Any]] = WeakSet()
 _of_parents: list[object] = []
 """Connections of parent processes. gRPC might hang or crash if they were closed here."""
 
@@ -482,7 +482,7 @@ def _after_fork() -> None:
 os.register_at_fork(after_in_child=_after_fork)
 
 
-class AsyncClient(_Bearer[grpc.aio.Channel], AsyncCluster):
+class AsyncClient(_BaseClient[grpc.aio.Channel], AsyncCluster):
     """A client of a cluster for asyncio. It has the arguments and verbs of `Client`; listings are async iterators."""
 
     leave = awaiting(cluster.leave)
@@ -520,40 +520,40 @@ class AsyncClient(_Bearer[grpc.aio.Channel], AsyncCluster):
 
     async def stream(self, stream: Stream[T], /) -> AsyncGenerator[T, None]:
         """Executes one stream of the table. The call ends when the generator is closed."""
-        with self._follow(stream) as following, ExitStack() as turn:
+        with self._follow(stream) as resumable, ExitStack() as turn:
             while True:
-                step = await self._next(following, turn)
-                request = following.request()
-                if (target := await self._reach(step, following, request)) is None:
+                step = await self._next(resumable, turn)
+                request = resumable.request()
+                if (target := await self._reach(step, resumable, request)) is None:
                     continue
                 call = stream.method(self._open(target))(request)
                 try:
                     async with reading(call) as responses:
                         async for response in responses:
                             turn.close()
-                            if not self._home.metadata:
-                                self._home.learn(await call.initial_metadata())
+                            if not self._cluster.metadata:
+                                self._cluster.learn(await call.initial_metadata())
                             if is_empty(response):
                                 continue
-                            for event in following.take(target, stream.read(response)):
+                            for event in resumable.take(target, stream.read(response)):
                                 yield event
-                    if following.ended(target):
+                    if resumable.ended(target):
                         return
                 except asyncio.CancelledError:
                     self._check_cancelled()
                     raise
                 except grpc.RpcError as error:
-                    await self._failed(following, target, self._failure(error, target, self.timeout), error)
+                    await self._failed(resumable, target, self._failure(error, target, self.timeout), error)
                 finally:
                     call.cancel()
 
-    async def _next(self, following: Following[Any], turn: ExitStack) -> NextStep:
+    async def _next(self, resumable: ResumableStream[Any], turn: ExitStack) -> NextStep:
         """The next step of a stream. One that resumes waits for its turn, and keeps it until a pause or a response."""
         turn.close()
-        if following.is_patient:
+        if resumable.is_patient:
             await self._resuming.acquire()
             turn.callback(self._resuming.release)
-        step = following.next()
+        step = resumable.next()
         if step.target is None:
             turn.close()
         return step
@@ -578,7 +578,7 @@ class AsyncClient(_Bearer[grpc.aio.Channel], AsyncCluster):
             self._check_open(error)
             return _unreached(error, target, step)
         if (unfit := _unfit(health, target, step)) is None:
-            self._home.learn(await call.trailing_metadata())
+            self._cluster.learn(await call.trailing_metadata())
         return unfit
 
     async def _failed(self, attempts: _Trying, target: Target, failure: Failure, cause: Exception | None) -> None:
@@ -592,7 +592,7 @@ class AsyncClient(_Bearer[grpc.aio.Channel], AsyncCluster):
         return tls.connect_async(address, options, credentials)
 
     def _share(self, channel: Any) -> AsyncPipeline:
-        return AsyncPipeline(channel, self._carrier.attach, shares=not self._tracing)
+        return AsyncPipeline(channel, self._session.attach, shares=not self._tracing)
 
     def _open(self, target: Target) -> Stubs:
         loop = asyncio.get_running_loop()

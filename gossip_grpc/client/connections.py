@@ -61,7 +61,7 @@ _log = logging.getLogger("gossip_grpc.client")
 _REGISTER = (discovery_pb2.DiscoveryServiceHoldRequest, discovery_pb2.DiscoveryServiceRegisterRequest)
 
 
-class Home:
+class PinnedCluster:
     """The cluster of a client: the first that a node has named. Threads may share it.
 
     Attributes:
@@ -84,16 +84,16 @@ class Home:
             _log.warning("%s has refused this client: %s", address, problem)
 
 
-class Labelled:
+class MetadataChannel:
     """A channel of either kind whose calls carry metadata: as much of one as the generated stubs need.
 
     Args:
         token: goes with all calls; empty for none.
     """
 
-    def __init__(self, channel: Any, token: str, home: Home) -> None:
+    def __init__(self, channel: Any, token: str, cluster: PinnedCluster) -> None:
         self._channel = channel
-        self._home = home
+        self._cluster = cluster
         self._token = (("authorization", f"Bearer {token}"),) if token else ()
 
     def __getattr__(self, kind: str) -> Callable[..., Any]:
@@ -106,7 +106,7 @@ class Labelled:
             plain = make(*args, **named)
 
             def call(*given: Any, **more: Any) -> Any:
-                labels = (*metadata, *self._home.metadata)
+                labels = (*metadata, *self._cluster.metadata)
                 return plain(*given, metadata=labels, **more) if labels else plain(*given, **more)
 
             return call

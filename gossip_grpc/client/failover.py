@@ -58,7 +58,7 @@ class Target:
         known: whether it has ever answered.
         avoided_until: the end of its wait, on the clock of `Targets`.
         found: its IP addresses as a target of gRPC, if only the system knows its name; otherwise empty.
-        is_full: whether it had no room for a connection at `looked_at`, on the steady clock.
+        is_full: whether it had no room for a connection at `probed_at`, on the steady clock.
     """
 
     address: str
@@ -68,7 +68,7 @@ class Target:
     avoided_until: float = -math.inf
     found: str = ""
     is_full: bool = False
-    looked_at: float = -math.inf
+    probed_at: float = -math.inf
 
 
 class Targets:

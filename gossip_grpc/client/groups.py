@@ -18,7 +18,7 @@ from gossip_grpc.client.calls import ClientCall
 from gossip_grpc.client.connections import ClosedError
 from gossip_grpc.client.lasting import LastingStream
 from gossip_grpc.client.methods import (
-    CallsAsync,
+    AsyncRunner,
     Runner,
     Verbs,
     awaiting,
@@ -130,7 +130,7 @@ class Events(_Group):
 
 
 class _AsyncGroup(Verbs):
-    def __init__(self, client: CallsAsync) -> None:
+    def __init__(self, client: AsyncRunner) -> None:
         self.run = client.run
         self.stream = client.stream
 
@@ -228,7 +228,7 @@ Among: TypeAlias = _Registered | Mapping[str, str] | None
 """Who could do a job: the instances of a registration's service, the members with some tags, or all members."""
 
 
-class _Whole(Verbs):
+class _BaseCluster(Verbs):
     """What nodes and clients do in different ways. These are the ways of a node."""
 
     def _is_candidate(self, among: Among) -> bool:  # noqa: ARG002
@@ -239,7 +239,7 @@ class _Whole(Verbs):
         """Add a write to the session."""
 
 
-class Cluster(_Whole, Runner):
+class Cluster(_BaseCluster, Runner):
     """The node that is asked, and the cluster as it sees it."""
 
     status = blocking(cluster.get_status)
@@ -289,7 +289,7 @@ class Cluster(_Whole, Runner):
         return gone(Departures())
 
 
-class AsyncCluster(_Whole, CallsAsync):
+class AsyncCluster(_BaseCluster, AsyncRunner):
     """The node that is asked, and the cluster as it sees it."""
 
     status = awaiting(cluster.get_status)

@@ -28,7 +28,7 @@ class Runner(_Runs, Streams, Protocol):
     """Executes calls and streams of the table."""
 
 
-class CallsAsync(_RunsAsync, StreamsAsync, Protocol):
+class AsyncRunner(_RunsAsync, StreamsAsync, Protocol):
     """The same for asyncio."""
 
 

@@ -16,7 +16,7 @@ def _takes_session(kind: Any) -> bool:
     return "session" in kind.DESCRIPTOR.fields_by_name
 
 
-class Carrier:
+class SessionState:
     """A client's session. Threads and signal handlers may share it.
 
     It needs no lock: a token is discarded only after a token that covers it was added.

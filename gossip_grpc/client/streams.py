@@ -23,7 +23,7 @@ from gossip_grpc.client.failover import PAUSE_FIRST, PAUSE_MOST, Attempts, NextS
 from gossip_grpc.client.failures import Failure
 from gossip_grpc.client.results import Dot, Event
 from gossip_grpc.client.retries import ENDS_STREAMS, Effect
-from gossip_grpc.client.sessions import Carrier
+from gossip_grpc.client.sessions import SessionState
 from gossip_grpc.errors import GossipError, Reason, UnavailableError
 from gossip_grpc.gen.gossip.v1 import common_pb2
 
@@ -45,7 +45,7 @@ REMEMBERED = 20_000
 T = TypeVar("T")
 
 
-class Following(Generic[T]):
+class ResumableStream(Generic[T]):
     """One stream, over all its connections.
 
     Args:
@@ -56,16 +56,18 @@ class Following(Generic[T]):
         is_patient: whether it looks for a node to continue with.
     """
 
-    def __init__(self, stream: Stream[T], targets: Targets, carrier: Carrier, timeout: float, *, retries: bool) -> None:
+    def __init__(
+        self, stream: Stream[T], targets: Targets, session: SessionState, timeout: float, *, retries: bool
+    ) -> None:
         self._stream = stream
         self._targets = targets
-        self._carrier = carrier
+        self._session = session
         self._retries = retries
-        self._resuming = Resuming(stream)
+        self._position = StreamPosition(stream)
         self._waiting = stream.waiting or Waiting(_name_of(stream.request))
         self.is_patient = False
         self._attempts = Attempts(targets, stream.request, timeout=timeout, retries=retries)
-        self._told = False  # whether the present connection has brought anything
+        self._has_received = False  # whether the present connection has brought anything
         self._begun = 0.0
         self._restarts = 0
         self._lost = 0
@@ -95,21 +97,21 @@ class Following(Generic[T]):
 
     def request(self) -> Message:
         """The request for the next connection."""
-        request = self._resuming.request()
-        self._carrier.attach(request)
+        request = self._position.request()
+        self._session.attach(request)
         return request
 
     def take(self, target: Target, event: T) -> Iterator[T]:
         """The events for the caller when a message has arrived."""
-        if not self._told:
-            self._told = True
+        if not self._has_received:
+            self._has_received = True
             self._begun = self._targets.clock()
             self._attempts.succeeded(target)
         if self._reset is not None:
             reset, self._reset = self._reset, None
             yield reset
-        is_new = self._resuming.take(event)
-        if self._waiting.problem is not None and self._resuming.is_complete:
+        is_new = self._position.take(event)
+        if self._waiting.problem is not None and self._position.is_complete:
             self._waiting.works()
         if is_new:
             yield event
@@ -123,9 +125,9 @@ class Following(Generic[T]):
         if failure.error.reason == Reason.SESSION_LOST and self._lost < MAX_LOST:
             self._lost += 1  # the session no longer has the lost writes, and the stream itself says what may be missing
             return
-        if not self._told:
-            if self._resuming.must_begin_anew(failure.error):
-                self._reset = self._resuming.begin_anew(f"{target.address} does not go on after the token")
+        if not self._has_received:
+            if self._position.must_begin_anew(failure.error):
+                self._reset = self._position.begin_anew(f"{target.address} does not go on after the token")
                 return
             may_wait = self._retries and self._stream.reconnect and not self.is_patient
             if may_wait and failure.error.reason == Reason.UNAUTHENTICATED:
@@ -135,8 +137,8 @@ class Following(Generic[T]):
             except GossipError as error:
                 raise self._final(error) from None
             return
-        self._told = False
-        slow = self._resuming.can_follow(failure.error)
+        self._has_received = False
+        slow = self._position.can_follow(failure.error)
         if not self._stream.reconnect or (failure.effect in ENDS_STREAMS and not slow):
             raise self._final(failure.error)
         if failure.effect in (Effect.LATER, Effect.NOT_YET):
@@ -144,7 +146,7 @@ class Following(Generic[T]):
         elif not slow:
             self._targets.doubt(target)
         self._waiting.problem = str(failure.error)
-        self._reset = self._reset or self._resuming.restart(f"{target.address} was lost ({failure.problem})")
+        self._reset = self._reset or self._position.restart(f"{target.address} was lost ({failure.problem})")
         lasted = self._targets.clock() - self._begun > LASTING
         self._restarts = 0 if lasted else self._restarts + 1
         if self._restarts > 1:
@@ -171,12 +173,12 @@ class Following(Generic[T]):
         self._attempts = Attempts(self._targets, self._stream.request, timeout=seconds, patient=True)
 
     def _final(self, error: GossipError) -> GossipError:
-        if self._resuming.token:
-            error.metadata.setdefault("resume_token", self._resuming.token)
+        if self._position.token:
+            error.metadata.setdefault("resume_token", self._position.token)
         return error
 
 
-class Resuming(Generic[T]):
+class StreamPosition(Generic[T]):
     """The position in one stream.
 
     Attributes:

@@ -95,7 +95,7 @@ class Process:
         self._signals.hand_over(asyncio.get_running_loop(), self._take)
         if self._supervisor.listens:
             background.run("reporting to the supervisor", self._report)
-        background.run("counting open files", self._look_at_files)
+        background.run("counting open files", self._count_open_files)
         keep_pauses_short()  # before the disk is read: that is when most records come
         try:
             async with node:
@@ -179,7 +179,7 @@ class Process:
             self._supervisor.tell(STATUS=self._in_words())
             await asyncio.sleep(min(REPORT_INTERVAL, (watchdog or REPORT_INTERVAL * 3) / 3))
 
-    async def _look_at_files(self) -> None:
+    async def _count_open_files(self) -> None:
         """Warn when the process may open no more files. gRPC then closes new connections without a word."""
         limit, _ = resource.getrlimit(resource.RLIMIT_NOFILE)
         said = False

@@ -44,7 +44,7 @@ def kept() -> Signals:
     return Signals()
 
 
-def stay_behind() -> None:
+def run_as_init() -> None:
     """If this is process 1, return in a child of it only. Process 1 ends with the child, and with its exit code.
 
     In a container, the kernel hands process 1 the children of all processes that have ended, such as those of a check.

@@ -119,7 +119,7 @@ class Verdict:
         return True
 
 
-class Turns:
+class RateLimiter:
     """Spreads the checks of one node over time."""
 
     def __init__(self) -> None:
@@ -136,13 +136,13 @@ async def run(
     check: CheckPlan,
     verdict: Verdict,
     changed: Callable[[], None],
-    turns: Turns,
+    limiter: RateLimiter,
     failed: Callable[[Exception], None],
 ) -> None:
     """Check for ever; `changed` is called when others are to hear of it, and `failed` with an error of the check's."""
     begun = time.monotonic()
     while True:
-        await asyncio.sleep(turns.take())
+        await asyncio.sleep(limiter.take())
         problem = ""
         try:
             async with asyncio.timeout(check.timeout):

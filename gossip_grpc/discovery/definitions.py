@@ -18,7 +18,7 @@ from gossip_grpc.config import addresses
 from gossip_grpc.config.rules import Number, Rule
 from gossip_grpc.discovery import checks, instances
 from gossip_grpc.discovery.checks import CheckPlan
-from gossip_grpc.discovery.registry import Held, Registry, Wish
+from gossip_grpc.discovery.registry import Claim, Held, Registry
 from gossip_grpc.errors import ConfigError, LocalError, ProtocolError
 from gossip_grpc.gen.gossip.v1 import discovery_pb2
 from gossip_grpc.logs import get_logger
@@ -39,7 +39,7 @@ _CHECK_NUMBERS: dict[str, Rule] = {
 }
 
 
-def read(path: str, address: str) -> list[Wish]:
+def read(path: str, address: str) -> list[Claim]:
     """What a file says; `address` is where services are that do not say.
 
     Raises:
@@ -56,12 +56,12 @@ def _text(path: str) -> str:
     return input_files.text(path)
 
 
-def _parse(path: str, text: str, address: str) -> list[Wish]:
+def _parse(path: str, text: str, address: str) -> list[Claim]:
     table = input_files.parse_toml(path, text)
     given = table.get("service", [])
     if table.keys() - {"service"} or not isinstance(given, list) or not all(isinstance(one, dict) for one in given):
         raise ConfigError(f"services_file: {path}: allowed are tables of the name [[service]] only")
-    found: dict[str, Wish] = {}
+    found: dict[str, Claim] = {}
     problems = []
     for number, one in enumerate(given, 1):
         try:
@@ -105,7 +105,7 @@ class ServicesFile:
         while True:
             problem = ""
             try:
-                await self._look()
+                await self._poll()
             except (ConfigError, ProtocolError) as error:
                 problem = str(error)
             if problem:
@@ -117,7 +117,7 @@ class ServicesFile:
             logged = problem
             await asyncio.sleep(LOOK_SECONDS)
 
-    async def _look(self) -> None:
+    async def _poll(self) -> None:
         """Take over what is new."""
         before, self._content = self._content, await self._read()
         present = self._content, await self._address()
@@ -151,7 +151,7 @@ class ServicesFile:
             if reading.done():
                 self._reading = None
 
-    def _register(self, definitions: list[Wish]) -> str:
+    def _register(self, definitions: list[Claim]) -> str:
         """Register these, and nothing else that was held; returns what has gone."""
         wanted = set()
         for one in definitions:
@@ -170,7 +170,7 @@ def _place(instance: discovery_pb2.Instance) -> str:
     return f"{instance.service} at {addresses.join(instance.address, instance.port)}"
 
 
-def _definition(given: Mapping[str, Any], address: str) -> Wish:
+def _definition(given: Mapping[str, Any], address: str) -> Claim:
     _only(given, _KEYS)
     port = _number("port", given.get("port", 0), _PORT)
     tags = given.get("tags", [])
@@ -186,11 +186,11 @@ def _definition(given: Mapping[str, Any], address: str) -> Wish:
     )
     check = given.get("check")
     if check is None:
-        return Wish(instance, None, "")
+        return Claim(instance, None, "")
     asked = {"target": check} if isinstance(check, str) else check
     if not isinstance(asked, Mapping):
         raise ValueError('check must be a text such as "http:///health", or a table')
-    return Wish(instance, _check(asked, instance), repr(asked))
+    return Claim(instance, _check(asked, instance), repr(asked))
 
 
 def _check(given: Mapping[str, Any], instance: discovery_pb2.Instance) -> CheckPlan:

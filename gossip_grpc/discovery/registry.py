@@ -20,7 +20,7 @@ from gossip_grpc.core.members.membership import MemberState
 from gossip_grpc.core.state.leases import lease_of
 from gossip_grpc.core.state.members import member_of
 from gossip_grpc.discovery import checks, instances
-from gossip_grpc.discovery.checks import CheckPlan, Turns, Verdict
+from gossip_grpc.discovery.checks import CheckPlan, RateLimiter, Verdict
 from gossip_grpc.errors import LimitError, LocalError, NotReadyError, ProtocolError, Reason
 from gossip_grpc.gen.gossip.v1 import discovery_pb2
 from gossip_grpc.logs import get_logger
@@ -43,7 +43,7 @@ _TIMED, _FORMER = "time to live", "former run"
 """Holders that are no calls: the time to live of an instance, and the time for clients to come back."""
 
 
-class Wish(NamedTuple):
+class Claim(NamedTuple):
     """What one holder wants an instance to be.
 
     Attributes:
@@ -73,7 +73,7 @@ class Held:
     def __init__(self, key: str, instance: discovery_pb2.Instance, verdict: Verdict | None = None) -> None:
         self.key = key
         self.instance = instance
-        self.wishes: dict[object, Wish] = {}
+        self.claims: dict[object, Claim] = {}
         self.changed = asyncio.Event()
         self.is_over = self.has_moved = self.is_failing = False
         self._verdict = verdict or Verdict()
@@ -89,17 +89,22 @@ class Held:
             current.cause = self._verdict.cause
         return current
 
-    def settle(self, changed: Callable[[], None], turns: Turns, background: Background) -> None:
+    def settle(self, changed: Callable[[], None], limiter: RateLimiter, background: Background) -> None:
         """Be what the holders want: the newest one decides, but those that drain count only if all do."""
-        ranked = sorted(self.wishes.values(), key=lambda wish: wish.instance.health != instances.DRAINING)
+        ranked = sorted(self.claims.values(), key=lambda claim: claim.instance.health != instances.DRAINING)
         before, self.instance = self.instance, ranked[-1].instance
         if before.health == instances.DRAINING != self.instance.health:
             self._forget()
-        check = next((wish for wish in reversed(ranked) if wish.check is not None), ranked[-1])
-        self._check(check.check, check.check_name, changed, turns, background)
+        check = next((claim for claim in reversed(ranked) if claim.check is not None), ranked[-1])
+        self._check(check.check, check.check_name, changed, limiter, background)
 
     def _check(
-        self, check: CheckPlan | None, name: object, changed: Callable[[], None], turns: Turns, background: Background
+        self,
+        check: CheckPlan | None,
+        name: object,
+        changed: Callable[[], None],
+        limiter: RateLimiter,
+        background: Background,
     ) -> None:
         """Check it like this from now on. A check of the same name goes on as it is."""
         if check is not None and self._checking is not None and self._checking[0] == name:
@@ -112,7 +117,7 @@ class Held:
         self._verdict = Verdict(check.failures, check.successes, healthy=before.healthy, cause=before.cause)
         service = self.instance.service
         failed = partial(background.failed, "checking services", service=service)
-        checking = partial(checks.run, check, self._verdict, changed, turns, failed)
+        checking = partial(checks.run, check, self._verdict, changed, limiter, failed)
         self._checking = (name, background.run("checking services", checking, service=service))
 
     def _forget(self) -> None:
@@ -164,7 +169,7 @@ class Registry:
         self._engine = driver.engine
         self._held: dict[str, Held] = {}
         self._retries: dict[str, asyncio.TimerHandle] = {}
-        self._turns = Turns()
+        self._limiter = RateLimiter()
         self._log = get_logger(node_id=self._engine.store.origin.node_id)
         self.is_closed = False
 
@@ -190,10 +195,10 @@ class Registry:
             verdict = Verdict(healthy=instance.health == instances.HEALTHY, cause=instance.cause)
             held = self._held[key] = Held(key, _plain(instance), verdict)
             holder = _TIMED if instance.ttl.seconds else _FORMER
-            held.wishes[holder] = Wish(held.instance, None, None)
+            held.claims[holder] = Claim(held.instance, None, None)
             held.keep(instance.ttl.seconds or RETURN_SECONDS, partial(self.release, held, holder))
 
-    def register(self, wish: Wish, holder: object = _TIMED, ttl: float = 0.0) -> Held:
+    def register(self, claim: Claim, holder: object = _TIMED, ttl: float = 0.0) -> Held:
         """Register an instance for a holder, or change what that one wants. Without a `ttl`, it has to `release` it.
 
         Raises:
@@ -201,7 +206,7 @@ class Registry:
         """
         if self.is_closed:
             raise NotReadyError("the node stops; register at another one", reason=Reason.STOPPING)
-        key = instances.key_of(wish.instance, self._engine.store.origin.node_id)
+        key = instances.key_of(claim.instance, self._engine.store.origin.node_id)
         held = self._held.get(key)
         if held is None:
             if len(self._held) >= MAX_INSTANCES:
@@ -209,19 +214,19 @@ class Registry:
             # One that moves here is as healthy as it was: others do not miss it until its first check.
             before_it = instances.found_elsewhere(self._engine.store, key)
             is_well = before_it is not None and before_it.health == instances.HEALTHY
-            held = self._held[key] = Held(key, wish.instance, Verdict(healthy=True, cause="") if is_well else None)
-        before = held.wishes.copy()
-        held.wishes.pop(_FORMER, None)
-        held.wishes[holder] = wish
-        if wish.caller and wish.instance.health == instances.DRAINING:  # a program drains with a call of its own
-            for other, earlier in held.wishes.items():
-                if earlier.caller == wish.caller:
-                    held.wishes[other] = earlier._replace(instance=wish.instance)
+            held = self._held[key] = Held(key, claim.instance, Verdict(healthy=True, cause="") if is_well else None)
+        before = held.claims.copy()
+        held.claims.pop(_FORMER, None)
+        held.claims[holder] = claim
+        if claim.caller and claim.instance.health == instances.DRAINING:  # a program drains with a call of its own
+            for other, earlier in held.claims.items():
+                if earlier.caller == claim.caller:
+                    held.claims[other] = earlier._replace(instance=claim.instance)
         self._decide(held)
         try:
             self._write(key)
         except Exception:
-            held.wishes = before
+            held.claims = before
             if before:
                 self._decide(held)
             else:
@@ -234,9 +239,9 @@ class Registry:
 
     def release(self, held: Held, holder: object) -> None:
         """A holder no longer needs the instance. It is what the others want then, or goes with the last one."""
-        if held.wishes.pop(holder, None) is None or held.is_over:
+        if held.claims.pop(holder, None) is None or held.is_over:
             return
-        if held.wishes:
+        if held.claims:
             self._decide(held)
             self._settle(held.key)
         else:
@@ -267,7 +272,7 @@ class Registry:
         self._held.clear()
 
     def _decide(self, held: Held) -> None:
-        held.settle(partial(self._checked, held), self._turns, self._driver.background)
+        held.settle(partial(self._checked, held), self._limiter, self._driver.background)
 
     def _checked(self, held: Held) -> None:
         """A check has found something new."""

@@ -58,8 +58,8 @@ class Credentials:
     tokens: tuple[str, ...] = ()
 
 
-class Made(Protocol[T_co]):
-    """What is made of files."""
+class Loader(Protocol[T_co]):
+    """Loads something from files."""
 
     @property
     def files(self) -> tuple[str, ...]:
@@ -79,7 +79,7 @@ class Made(Protocol[T_co]):
         ...
 
 
-Source = Made[Credentials]
+Source = Loader[Credentials]
 """Where credentials come from."""
 
 
@@ -194,7 +194,7 @@ class Reloaded(Generic[T]):
         ConfigError: the files do not serve.
     """
 
-    def __init__(self, source: Made[T]) -> None:
+    def __init__(self, source: Loader[T]) -> None:
         self.source = source
         self._state = _state(source)
         self._loaded = time.time()
@@ -244,7 +244,7 @@ def read_keys(path: str) -> list[Authority]:
     return [cluster_key.Authority(secret) for secret in found]
 
 
-def _state(source: Made[object]) -> list[tuple[int, ...]]:
+def _state(source: Loader[object]) -> list[tuple[int, ...]]:
     """What changes with the files; a file that is not there has none. Links are followed, as Kubernetes has them."""
     found: list[tuple[int, ...]] = []
     for path in source.files:

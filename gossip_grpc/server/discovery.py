@@ -11,7 +11,7 @@ from typing import Any
 
 from gossip_grpc.core.state.records import Kind
 from gossip_grpc.discovery import checks, instances
-from gossip_grpc.discovery.registry import Held, Registry, Wish, own_address
+from gossip_grpc.discovery.registry import Claim, Held, Registry, own_address
 from gossip_grpc.errors import LocalError, NotReadyError, Reason
 from gossip_grpc.gen.gossip.v1 import common_pb2, discovery_pb2, discovery_pb2_grpc
 from gossip_grpc.server import callers
@@ -39,7 +39,7 @@ class DiscoveryServicer(discovery_pb2_grpc.DiscoveryServiceServicer):
         self, request: discovery_pb2.DiscoveryServiceHoldRequest, context: Any
     ) -> AsyncIterator[discovery_pb2.DiscoveryServiceHoldResponse]:
         holder = object()
-        held = self._registry.register(await self._wish(request.registration, context), holder)
+        held = self._registry.register(await self._claim(request.registration, context), holder)
         try:
             while not held.is_over:
                 changed = held.changed
@@ -57,7 +57,7 @@ class DiscoveryServicer(discovery_pb2_grpc.DiscoveryServiceServicer):
         self, request: discovery_pb2.DiscoveryServiceRegisterRequest, context: Any
     ) -> discovery_pb2.DiscoveryServiceRegisterResponse:
         ttl = checks.decode_seconds(request, "ttl", DEFAULT_TTL, 1, 86_400)
-        held = self._registry.register(await self._wish(request.registration, context, ttl), ttl=ttl)
+        held = self._registry.register(await self._claim(request.registration, context, ttl), ttl=ttl)
         await self._node.keep(self._node.promise(common_pb2.DURABILITY_UNSPECIFIED))
         instance, session = self._known(held)
         return discovery_pb2.DiscoveryServiceRegisterResponse(instance=instance, session=session)
@@ -132,7 +132,7 @@ class DiscoveryServicer(discovery_pb2_grpc.DiscoveryServiceServicer):
         fitting = instances.fitting(found)
         return fitting, len(found) - len(fitting)
 
-    async def _wish(self, asked: discovery_pb2.Registration, context: Any, ttl: float = 0.0) -> Wish:
+    async def _claim(self, asked: discovery_pb2.Registration, context: Any, ttl: float = 0.0) -> Claim:
         """What a client wants to register.
 
         Raises:
@@ -152,7 +152,7 @@ class DiscoveryServicer(discovery_pb2_grpc.DiscoveryServiceServicer):
             ttl=encode_duration(ttl) if ttl else None,
         )
         caller = asked.holder[:64] or (context.peer() if context is not None else "")
-        return Wish(instance, check, asked.check.SerializeToString(deterministic=True), caller)
+        return Claim(instance, check, asked.check.SerializeToString(deterministic=True), caller)
 
     def _known(self, held: Held) -> tuple[discovery_pb2.Instance, common_pb2.Session | None]:
         """An instance as all nodes see it, and the token of its last write."""

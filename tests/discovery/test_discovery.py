@@ -659,8 +659,8 @@ async def test_commands_are_checks_also_if_who_started_the_node_ignores_the_end_
 
 def test_checks_of_many_instances_take_turns(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(checks, "MOST_CHECKS", 0.001)
-    turns = checks.Turns()
-    assert [round(turns.take() / 1000) for _ in range(3)] == [1, 2, 3]
+    limiter = checks.RateLimiter()
+    assert [round(limiter.take() / 1000) for _ in range(3)] == [1, 2, 3]
 
 
 @pytest.mark.parametrize("run", LOOPS)

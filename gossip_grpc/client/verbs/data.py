@@ -248,7 +248,7 @@ def add_to_counter(
         lambda response: read_number(response.counter),
         lambda response, _: Session.from_message(response.session),
         timeout=timeout,
-        unnamed=request_id is None,
+        needs_request_id=request_id is None,
     )
 
 
@@ -440,7 +440,7 @@ def publish_event(
         lambda response: Session.from_message(response.session),
         lambda _, session: session,
         timeout=timeout,
-        unnamed=request_id is None,
+        needs_request_id=request_id is None,
     )
 
 
