@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterator
 from typing import TYPE_CHECKING
 
 import click
@@ -89,14 +88,11 @@ def reset(
     """
     with settings.client() as client:
 
-        def listed(prefix: str) -> Iterator[str]:
-            return (found.key for found in client.counter.list(prefix))
-
         def work(key: str) -> bool:
             client.counter.reset(key, durability=durability)
             return True
 
-        chosen = several.each(several.chosen(keys, prefix, yes, listed, verb="reset"), work, done="reset")
+        chosen = several.each(several.chosen(keys, prefix, yes, client.counter.list, verb="reset"), work, done="reset")
     if settings.json:
         show.as_json({"reset": chosen, "session": str(client.session)})
     elif len(chosen) != 1:

@@ -7,12 +7,15 @@ import datetime
 import os
 import stat
 import sys
+from functools import partial
 from io import UnsupportedOperation
 from pathlib import Path
 
 import click
 
 from gossip_grpc.cli.base import TIME, Group
+
+_key_file = partial(click.option, "--cluster-key-file", metavar="FILE", envvar="GOSSIP_CLUSTER_KEY_FILE", required=True)
 
 
 @click.group(cls=Group)
@@ -49,7 +52,7 @@ def print_secret(text: str) -> None:
 
 
 @key.command()
-@click.option("--cluster-key-file", metavar="FILE", envvar="GOSSIP_CLUSTER_KEY_FILE", required=True, help="The key.")
+@_key_file(help="The key.")
 def ca(cluster_key_file: str) -> None:
     r"""Print the certificate by which clients know the nodes. It is no secret.
 
@@ -67,7 +70,7 @@ def ca(cluster_key_file: str) -> None:
 
 
 @key.command()
-@click.option("--cluster-key-file", metavar="FILE", envvar="GOSSIP_CLUSTER_KEY_FILE", required=True, help="The key.")
+@_key_file(help="The key.")
 def token(cluster_key_file: str) -> None:
     r"""Print the key's own token, for the HTTP port and its page.
 
@@ -83,13 +86,7 @@ def token(cluster_key_file: str) -> None:
 
 @key.command()
 @click.argument("directory", type=click.Path(path_type=Path))
-@click.option(
-    "--cluster-key-file",
-    metavar="FILE",
-    envvar="GOSSIP_CLUSTER_KEY_FILE",
-    required=True,
-    help="The file of the cluster's key.",
-)
+@_key_file(help="The file of the cluster's key.")
 @click.option("--valid", type=TIME, default="365d", show_default=True, help="How long the certificate is valid.")
 def client(directory: Path, cluster_key_file: str, valid: float) -> None:
     r"""Write a client's certificate into DIRECTORY, for programs that cannot read a cluster key.

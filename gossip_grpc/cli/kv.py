@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import sys
-from collections.abc import Iterator
 from datetime import datetime
 from typing import IO, TYPE_CHECKING, Any
 
@@ -142,11 +141,7 @@ def delete(
       gossip-grpc kv delete --prefix sessions/
     """
     with settings.client() as client:
-
-        def listed(prefix: str) -> Iterator[str]:
-            return (entry.key for entry in client.kv.list(prefix))
-
-        chosen = several.chosen(keys, prefix, yes, listed, verb="delete")
+        chosen = several.chosen(keys, prefix, yes, client.kv.list, verb="delete")
         found = several.each(chosen, lambda key: client.kv.delete(key, durability=durability).found, done="deleted")
     if settings.json:
         show.as_json({"deleted": found, "session": str(client.session)})

@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterator
 from typing import TYPE_CHECKING
 
 import click
@@ -81,16 +80,13 @@ def clear(
     """
     with settings.client() as client:
 
-        def listed(prefix: str) -> Iterator[str]:
-            return (found.key for found in client.set.list(prefix))
-
         def work(key: str) -> bool:
             elements = list(client.set.get(key))
             for start in range(0, len(elements), _AT_ONCE):
                 client.set.remove(key, *elements[start : start + _AT_ONCE], durability=durability)
             return bool(elements)
 
-        found = several.each(several.chosen(keys, prefix, yes, listed, verb="clear"), work, done="cleared")
+        found = several.each(several.chosen(keys, prefix, yes, client.set.list, verb="clear"), work, done="cleared")
     if settings.json:
         show.as_json({"cleared": found, "session": str(client.session)})
     else:

@@ -5,7 +5,7 @@ from __future__ import annotations
 import sys
 from collections.abc import Callable, Iterable, Iterator, Sequence
 from itertools import chain, islice
-from typing import TypeVar
+from typing import Any, TypeVar
 
 import click
 
@@ -37,19 +37,19 @@ def below(prefix: str, items: Iterable[T]) -> Iterator[T]:
 
 
 def chosen(
-    keys: tuple[str, ...], prefix: str | None, yes: bool, listed: Callable[[str], Iterable[str]], *, verb: str
+    keys: tuple[str, ...], prefix: str | None, yes: bool, listed: Callable[[str], Iterable[Any]], *, verb: str
 ) -> Sequence[str]:
     """The keys that a command should change.
 
     Args:
-        listed: the existing keys with a prefix.
+        listed: lists what exists with a prefix. Each item has a `key`.
         verb: what will happen to them, such as "delete".
     """
     if bool(keys) == (prefix is not None):
         raise click.UsageError("Give one or more KEYs, or --prefix TEXT.")
     if prefix is None:
         return tuple(dict.fromkeys(keys))
-    found = tuple(below(prefix, listed(prefix)))
+    found = tuple(item.key for item in below(prefix, listed(prefix)))
     if yes or not found:
         return found
     some = ", ".join(map(show.cell, found[:_EXAMPLES])) + (", ..." if len(found) > _EXAMPLES else "")
