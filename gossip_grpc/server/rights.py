@@ -132,7 +132,7 @@ _BY_RIGHT: dict[int, Need] = {
 }
 
 
-def _needs(schema: ModuleType, data: Data | None = None) -> dict[str, Need]:
+def needs_in(schema: ModuleType, data: Data | None = None) -> dict[str, Need]:
     """The checks for the methods in a file of the schema. `data` is what the keys in their requests belong to."""
     checks = dict(_BY_RIGHT)
     if data is not None:
@@ -148,13 +148,13 @@ def _needs(schema: ModuleType, data: Data | None = None) -> dict[str, Need]:
 
 
 NEEDS: dict[str, Need] = {
-    **_needs(kv_pb2, Data.KV),
-    **_needs(counter_pb2, Data.COUNTER),
-    **_needs(set_pb2, Data.SET),
-    **_needs(event_pb2),
-    **_needs(discovery_pb2),
-    **_needs(cluster_pb2),
-    **_needs(pipeline_pb2),
+    **needs_in(kv_pb2, Data.KV),
+    **needs_in(counter_pb2, Data.COUNTER),
+    **needs_in(set_pb2, Data.SET),
+    **needs_in(event_pb2),
+    **needs_in(discovery_pb2),
+    **needs_in(cluster_pb2),
+    **needs_in(pipeline_pb2),
     "/grpc.health.v1.Health/": _free,
     "/grpc.reflection.v1.ServerReflection/": _anything,
     "/grpc.reflection.v1alpha.ServerReflection/": _anything,

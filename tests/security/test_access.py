@@ -34,13 +34,13 @@ from gossip_grpc.cli.root import root
 from gossip_grpc.client import clients
 from gossip_grpc.client.results import KeyValueEventKind
 from gossip_grpc.errors import LocalError, Reason
-from gossip_grpc.gen.gossip.v1 import common_pb2, event_pb2, kv_pb2
+from gossip_grpc.gen.gossip.v1 import common_pb2, event_pb2, kv_pb2, peer_pb2
 from gossip_grpc.security import Reloaded, cluster_key
 from gossip_grpc.security.access import AccessFile, Data, Rights, Role, entry, new_token, read
 from gossip_grpc.server import certificates as node_certificates
 from gossip_grpc.server.listeners import REFLECTION_V1
 from gossip_grpc.server.methods import Method
-from gossip_grpc.server.rights import AGAIN, Audit, Guard, need_of
+from gossip_grpc.server.rights import AGAIN, Audit, Guard, need_of, needs_in
 from tests import nodes
 from tests.callers import Caller
 from tests.nodes import until
@@ -167,6 +167,10 @@ def test_a_method_that_nobody_has_classified_is_for_nobody(file: Path) -> None:
         with pytest.raises(LocalError, match="nobody has said") as caught:
             known.authorize(method("NewService/Do"), None, Caller(TOKENS[Role.ADMIN]))
         assert caught.value.reason is Reason.PERMISSION_DENIED
+
+
+def test_a_method_without_a_right_in_the_schema_has_no_check() -> None:
+    assert needs_in(peer_pb2, Data.KV) == {}  # Probe has no rule at all, and the other rules name no right
 
 
 # What a prefix allows
