@@ -17,6 +17,12 @@ CLUSTER = "gossip-cluster"
 """Metadata with the name of a cluster. A node says to which one it belongs, in its answers to health checks and at
 the beginning of streams. A client repeats that in all later calls, and nodes of other clusters refuse them."""
 
+DOMAIN = "gossip-grpc"
+"""The domain of google.rpc.ErrorInfo in the errors of nodes."""
+
+DEPARTED_SECONDS = 60.0
+"""After so long a member that has left in order is of the past: it is neither shown nor counted."""
+
 T = TypeVar("T")
 
 

@@ -28,9 +28,8 @@ from gossip_grpc.errors import (
     SessionLostError,
     UnavailableError,
 )
+from gossip_grpc.responses import DOMAIN
 from gossip_grpc.security import tls
-
-DOMAIN = "gossip-grpc"
 
 UNRESOLVED = "the name cannot be resolved"
 FULL = "it closes new connections unread, as a node does that has 10,000 clients, or a proxy without a node"

@@ -21,6 +21,7 @@ from google.protobuf.message import DecodeError
 
 from gossip_grpc.errors import InvalidArgumentError, Reason
 from gossip_grpc.gen.gossip.v1 import common_pb2
+from gossip_grpc.responses import DEPARTED_SECONDS
 from gossip_grpc.session_tokens import join
 
 P = ParamSpec("P")
@@ -414,10 +415,6 @@ class SubscriptionEvent:
     def happened_at(self) -> float | None:
         """When the event was published."""
         return None if self.event is None else self.event.published_at
-
-
-DEPARTED_SECONDS = 60.0
-"""After so long a member that has left in order is of the past."""
 
 
 class MemberStatus(StrEnum):

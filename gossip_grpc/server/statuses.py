@@ -11,9 +11,7 @@ from google.rpc.error_details_pb2 import BadRequest, ErrorInfo, RetryInfo
 from google.rpc.status_pb2 import Status as RpcStatus
 
 from gossip_grpc.errors import ProtocolError, Reason
-
-DOMAIN = "gossip-grpc"
-"""The domain of google.rpc.ErrorInfo."""
+from gossip_grpc.responses import DOMAIN
 
 STATUS: dict[Reason, grpc.StatusCode] = {
     Reason.INVALID_ARGUMENT: grpc.StatusCode.INVALID_ARGUMENT,

@@ -32,12 +32,10 @@ from gossip_grpc.config.node_settings import SETTINGS
 from gossip_grpc.core.members.membership import MemberState
 from gossip_grpc.core.state.members import member_of
 from gossip_grpc.discovery.registry import Registry
+from gossip_grpc.responses import DEPARTED_SECONDS
 from gossip_grpc.server.methods import Methods
 from gossip_grpc.server.running_node import RunningNode
 from gossip_grpc.version import __version__
-
-DEPARTED_SECONDS = 60.0
-"""For so long a member that has left is counted, as clients show it."""
 
 MAX_ZONES = 20
 """Zones that are told apart; writes of all others count as one."""
