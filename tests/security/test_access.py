@@ -16,7 +16,9 @@ import grpc
 import grpc.aio
 import pytest
 from click.testing import CliRunner
+from google.protobuf import descriptor_pool
 from google.protobuf.message import Message
+from google.protobuf.message_factory import GetMessageClass
 from grpc_reflection.v1alpha import reflection_pb2
 
 from gossip_grpc import (
@@ -36,11 +38,11 @@ from gossip_grpc.client.results import KeyValueEventKind
 from gossip_grpc.errors import LocalError, Reason
 from gossip_grpc.gen.gossip.v1 import common_pb2, event_pb2, kv_pb2, peer_pb2
 from gossip_grpc.security import Reloaded, cluster_key
-from gossip_grpc.security.access import AccessFile, Data, Rights, Role, entry, new_token, read
+from gossip_grpc.security.access import AccessFile, Data, Rights, Role, admin, entry, new_token, read
 from gossip_grpc.server import certificates as node_certificates
 from gossip_grpc.server.listeners import REFLECTION_V1
 from gossip_grpc.server.methods import Method
-from gossip_grpc.server.rights import AGAIN, Audit, Guard, need_of, needs_in
+from gossip_grpc.server.rights import AGAIN, NEEDS, Audit, Guard, need_of, needs_in
 from tests import nodes
 from tests.callers import Caller
 from tests.nodes import until
@@ -171,6 +173,13 @@ def test_a_method_that_nobody_has_classified_is_for_nobody(file: Path) -> None:
 
 def test_a_method_without_a_right_in_the_schema_has_no_check() -> None:
     assert needs_in(peer_pb2, Data.KV) == {}  # Probe has no rule at all, and the other rules name no right
+
+
+@pytest.mark.parametrize("name", [name for name in NEEDS if name.startswith("/gossip.")])
+def test_a_request_has_the_fields_that_its_right_names(name: str) -> None:
+    found = descriptor_pool.Default().FindMethodByName(name[1:].replace("/", "."))
+    request = GetMessageClass(found.input_type)()
+    assert NEEDS[name](admin("anyone"), request) is None  # a field that is missing raises AttributeError
 
 
 # What a prefix allows
