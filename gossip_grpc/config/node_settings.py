@@ -434,7 +434,7 @@ class Config:
         "info",
         rule=Choice(words=get_args(LogLevel)),
         help="The least important events that are logged.",
-        trade_off="debug logs several lines in each round. error hides the warnings that announce trouble.",
+        trade_off="debug adds failed rounds, and many lines of gRPC. error hides the warnings that announce trouble.",
         flag="--log-level",
         live=True,
     )
