@@ -52,7 +52,7 @@ class PullReply:
 
     `forgotten`: the responder has forgotten the sender, which is to announce itself anew. `purged_up_to`: up to
     this sequence it may have purged node-bound values of the sender while it had forgotten it. `joins`: the responder
-    joins, and may not hold what its cluster holds.
+    joins, and may not hold what its cluster holds. `waits`: it also expects a cluster (see `Joining`).
     """
 
     agreed: bool = False
@@ -61,6 +61,7 @@ class PullReply:
     forgotten: bool = False
     purged_up_to: int = 0
     joins: bool = False
+    waits: bool = False
 
 
 @dataclass(slots=True)

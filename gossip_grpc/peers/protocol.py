@@ -343,7 +343,9 @@ class PeerProtocol:
         if answer.digest.origins and self.engine.store.coverage.is_empty:
             answer.digest.ClearField("others_hash")  # a newcomer lacks all, and needs no list of that
         digest = self.read_digest(answer)
-        reply = PullReply(answer.agreed, digest, None, answer.forgotten, answer.purged_up_to, answer.joining)
+        reply = PullReply(
+            answer.agreed, digest, None, answer.forgotten, answer.purged_up_to, answer.joining, answer.waiting
+        )
         return origin, address, reply
 
     def read_digest(
@@ -467,6 +469,7 @@ class PeerProtocol:
                 forgotten=reply.forgotten,
                 purged_up_to=reply.purged_up_to,
                 joining=reply.joins,
+                waiting=reply.waits,
             )
             return
         name = request.sender.node_id

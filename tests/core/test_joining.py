@@ -17,6 +17,8 @@ from gossip_grpc.core.messages import Call, PullReply
 from gossip_grpc.core.state.records import Member, Origin
 from gossip_grpc.core.state.store import Store
 from gossip_grpc.gen.gossip.v1 import peer_pb2
+from gossip_grpc.lab.sim.actions import Simulation
+from gossip_grpc.lab.sim.schedule import parse
 from gossip_grpc.server.peers import PeerServicer
 from tests.core.virtual import VirtualCluster
 from tests.nodes import config
@@ -124,3 +126,29 @@ def test_a_node_waits_for_a_seed_that_still_fetches_its_own_data() -> None:
             if isinstance(call, Call):
                 engine.on_pull_reply(call, Origin("b", 0), "b:1", PullReply(joins=True), second)
     assert not engine.ready
+
+
+def test_nobody_begins_a_cluster_with_a_node_that_waits() -> None:
+    node = joining("b:1")
+    node.asked("b:1", answered=True)
+    node.compared("b:1", waits=True)
+    assert (node.is_enough(joins=True), node.unasked(), node.waits) == (False, ["b:1"], False)
+    node.asked("b:1", answered=False)
+    assert node.is_enough(joins=True)
+
+
+@pytest.mark.parametrize("paused_at", ["1s", "2.002s"], ids=["before it answers", "before it is fetched from"])
+def test_two_newcomers_in_a_chain_wait_for_the_seed_at_its_end(paused_at: str) -> None:
+    schedule = f"""
+        cluster 1 preload=100 bootstrap=10s
+        at {paused_at} pause n1
+        at 2s join n2 via n1
+        at 2s join n3 via n2
+        at 9s resume n1
+        end 20s
+    """
+    world = Simulation(parse(schedule), 1)
+    world.run_until(8.5)
+    assert [host.engine.ready for host in world.hosts.values()] == [True, False, False]
+    world.run_until(12.0)
+    assert [(host.engine.ready, host.store.live) for host in world.hosts.values()] == [(True, 100)] * 3

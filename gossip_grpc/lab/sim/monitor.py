@@ -202,10 +202,7 @@ class WorldMonitor:
             self._joins[host.name] = join._replace(seeds=[])
             lacks = sorted(dot for dot in join.held if not host.store.coverage.covers(*dot))
             waited = self._world.now - join.start >= host.spec.bootstrap / MAX_RATE
-            has_seed = any(
-                seed.engine is there and not seed.hindered and not self._was_silenced(host, seed, join.start)
-                for seed, there in join.seeds
-            )
+            has_seed = any(seed.engine is there and not seed.hindered for seed, there in join.seeds)
             if lacks and has_seed and network.plain and not waited:
                 self._violations.append(f"readiness: {host.name} is ready without {lacks[0]}, which all others had")
         if engine.ready and self._ready.get(host.name) is not engine:
@@ -218,15 +215,6 @@ class WorldMonitor:
         for name, join in self._joins.items():
             if join.seeds and self._world.hosts[name].cluster == ready.cluster:
                 join.held.difference_update([dot for dot in join.held if not covers(*dot)])
-
-    def _was_silenced(self, host: Host, seed: Host, since: float) -> bool:
-        """Whether a firewall has silenced the connection between a node and its seed since then."""
-        return any(
-            action.verb == "forget"
-            and action.nodes[0] in (host.name, seed.name)
-            and since <= action.time <= self._world.now
-            for action in self._world.schedule.actions
-        )
 
     def _look_for_ghosts(self, host: Host) -> None:
         """No node ever shows data that it knows to be deleted. A heal soon after would hide the mistake."""

@@ -33,20 +33,24 @@ def test_a_newcomer_may_sync_with_a_node_that_has_begun_alone() -> None:
     assert findings_when_ready_without_k(text, "n3") == []
 
 
-def restarts(forgotten: str) -> str:
-    """Two of three seeds start empty, just as a firewall forgets the connections of a node."""
-    text = "cluster 3 links=off interval=1h\ncluster B 1\nnetwork latency=10ms\n"
-    text += "at 0s crash n1\nat 0s crash n2\nat 0s n3 put k v\n"
-    return f"{text}at 1s restart n1\nat 1s restart n2\nat 1s forget {forgotten}\n"
+RESTARTS = (
+    "cluster 3 links=off interval=1h\nnetwork latency=10ms\nat 0s crash n1\nat 0s crash n2\nat 0s n3 put k v\n"
+    "at 1s restart n1\nat 1s restart n2\nat 1s forget n3\n"
+)
+"""Two of three seeds start empty, just as a firewall forgets the connections of the third."""
 
 
-def test_nodes_may_begin_together_while_a_firewall_hides_their_ready_seed() -> None:
-    assert findings_when_ready_without_k(restarts("n3"), "n1", "n2") == []
+def test_nodes_do_not_begin_together_while_a_firewall_hides_their_ready_seed() -> None:
+    world = Simulation(parse(f"{RESTARTS}end 20s"), 0)
+    monitor = WorldMonitor(world)
+    world.run_until(9.0)
+    assert [host.store.live for host in world.hosts.values() if host.engine and host.engine.ready] == [1, 1, 1]
+    assert monitor.look() == []
 
 
-def test_a_firewall_that_hides_no_seed_excuses_nothing() -> None:
+def test_a_firewall_excuses_no_node_that_is_ready_without_data() -> None:
     with faults.planted("ready-with-one-that-joins"):
-        found = findings_when_ready_without_k(restarts("B1"), "n1")
+        found = findings_when_ready_without_k(RESTARTS, "n1")
     assert any(one.startswith("readiness: n1 is ready without") for one in found)
 
 

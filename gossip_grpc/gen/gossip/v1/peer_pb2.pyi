@@ -1171,6 +1171,7 @@ class PullResponse(google.protobuf.message.Message):
     FORGOTTEN_FIELD_NUMBER: builtins.int
     PURGED_UP_TO_FIELD_NUMBER: builtins.int
     JOINING_FIELD_NUMBER: builtins.int
+    WAITING_FIELD_NUMBER: builtins.int
     agreed: builtins.bool
     """Comparison: whether both hashes are equal."""
     forgotten: builtins.bool
@@ -1181,6 +1182,10 @@ class PullResponse(google.protobuf.message.Message):
     """
     joining: builtins.bool
     """The answering node joins: it may not hold yet what its cluster holds."""
+    waiting: builtins.bool
+    """It also expects a cluster: it has met one, or a seed of its own has not answered yet. So nobody is to begin a new
+    cluster with it.
+    """
     @property
     def sender(self) -> global___Sender:
         """Who answers; set on the first message."""
@@ -1203,9 +1208,10 @@ class PullResponse(google.protobuf.message.Message):
         forgotten: builtins.bool = ...,
         purged_up_to: builtins.int = ...,
         joining: builtins.bool = ...,
+        waiting: builtins.bool = ...,
     ) -> None: ...
     def HasField(self, field_name: typing.Literal["delta", b"delta", "digest", b"digest", "sender", b"sender"]) -> builtins.bool: ...
-    def ClearField(self, field_name: typing.Literal["agreed", b"agreed", "delta", b"delta", "digest", b"digest", "forgotten", b"forgotten", "joining", b"joining", "purged_up_to", b"purged_up_to", "sender", b"sender"]) -> None: ...
+    def ClearField(self, field_name: typing.Literal["agreed", b"agreed", "delta", b"delta", "digest", b"digest", "forgotten", b"forgotten", "joining", b"joining", "purged_up_to", b"purged_up_to", "sender", b"sender", "waiting", b"waiting"]) -> None: ...
 
 global___PullResponse = PullResponse
 
