@@ -51,8 +51,9 @@ def passes(release: Path, tests: str, which: str) -> None:
 def test_programs_and_commands_of_its_pages_work(release: Path, tests: str, which: str) -> None:
     shutil.rmtree(release / "gossip_grpc")
     (release / "gossip_grpc").symlink_to(ROOT / "gossip_grpc")
-    for path in (release / "tests").glob("*.py"):  # a part of the package that no page promises
-        path.write_text(path.read_text().replace("gossip_grpc.server.servers", "gossip_grpc.server.listeners"))
+    for path in (*release.glob("tests/*.py"), *release.glob("docs/pages/*.py")):  # parts that no page promises
+        text = path.read_text().replace("gossip_grpc.server.servers", "gossip_grpc.server.listeners")
+        path.write_text(text.replace("gossip_grpc.cli.program", "gossip_grpc.cli.base"))
     passes(release, tests, which)
 
 
