@@ -149,6 +149,6 @@ def test_two_newcomers_in_a_chain_wait_for_the_seed_at_its_end(paused_at: str) -
     """
     world = Simulation(parse(schedule), 1)
     world.run_until(8.5)
-    assert [host.engine.ready for host in world.hosts.values()] == [True, False, False]
+    assert [host.engine and host.engine.ready for host in world.hosts.values()] == [True, False, False]
     world.run_until(12.0)
-    assert [(host.engine.ready, host.store.live) for host in world.hosts.values()] == [(True, 100)] * 3
+    assert [(host.engine and host.engine.ready, host.store.live) for host in world.hosts.values()] == [(True, 100)] * 3
