@@ -57,8 +57,8 @@ _NEVER = float("inf")
 _HEARD = "it is heard"
 
 SILENCES = {
-    Silence.NO_ANSWER: "nobody answers at {}",
-    Silence.REFUSED: "{} refuses connections",
+    Silence.NO_ANSWER: "no answer at {}",
+    Silence.REFUSED: "connection refused at {}",
     Silence.REPLACED: "another node answers at {}",
     Silence.INSECURE: "no secure connection to {}",
 }

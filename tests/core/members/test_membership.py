@@ -445,7 +445,7 @@ def test_every_change_has_its_cause() -> None:
         MemberChange("b", MemberState.ALIVE, MemberState.SUSPECT, False, "accused by c")
     ]
     assert learn(membership, accusation(B, D, silence=Silence.NO_ANSWER)) == [
-        MemberChange("b", MemberState.SUSPECT, MemberState.DEAD, False, "accused by c, d: nobody answers at b:1")
+        MemberChange("b", MemberState.SUSPECT, MemberState.DEAD, False, "accused by c, d: no answer at b:1")
     ]
     assert learn(membership, accusation(B, C, 3, withdrawn=True)) == [], "one is enough for the dead to stay so"
     assert learn(membership, accusation(B, D, 3, withdrawn=True)) == [
