@@ -21,7 +21,7 @@ from gossip_grpc.security.sources import read_keys
 from gossip_grpc.web.page import ASSETS
 from tests.conftest import IN_CI
 from tests.nodes import config, until
-from tests.processes import DEADLINE, NodeProcess
+from tests.processes import DEADLINE, NodeProcess, agree
 from tests.samples import member
 from tests.web.test_calls import run
 from tests.web.test_http import ask
@@ -123,6 +123,7 @@ async def test_a_death_and_a_write_are_seen_without_a_reload(browser: Any) -> No
         await page.get_by_label("Value").fill("edited <b>here</b>")
         await page.get_by_role("button", name="Save").click()
         await page.get_by_role("row", name="greeting edited <b>here</b> n1").wait_for()
+        await agree(nodes[:3])
         async with nodes[2].client() as client:
             assert (await client.kv.get("greeting")).value == "edited <b>here</b>"
         assert (asked, errors) == ({address}, [])
