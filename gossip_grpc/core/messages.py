@@ -241,23 +241,18 @@ Effect = Call | Neighbours | Send | Notice | MemberChange | StepDown | Renewed
 
 
 class Outbox:
-    """What the parts of one engine want to be done. `Engine.effects` alone hands it to the driver."""
+    """What the parts of one engine want to be done. `Engine.effects` alone takes it out, for the driver."""
 
     def __init__(self) -> None:
-        self._effects: list[Effect] = []
+        self.effects: list[Effect] = []
 
     def add(self, *effects: Effect) -> None:
         """Want these effects."""
-        self._effects += effects
+        self.effects += effects
 
     def notice(self, event: str, level: str, **facts: object) -> None:
         """Tell an operator of something."""
-        self._effects.append(Notice(event, level, dict(facts)))
-
-    def take(self) -> list[Effect]:
-        """The effects since the last time."""
-        effects, self._effects = self._effects, []
-        return effects
+        self.effects.append(Notice(event, level, dict(facts)))
 
 
 @dataclass(slots=True)

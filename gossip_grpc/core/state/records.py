@@ -281,6 +281,12 @@ def bytes_of(kind: Kind, slot: Any, content: Any) -> int:
     return len(value) if type(value) is bytes or value.isascii() else 4 * len(value)
 
 
+def bytes_of_values(records: Iterable[Record]) -> int:
+    """The sum of `bytes_of` for registers with plain values, without a call for each."""
+    values = [record.content for record in records]
+    return sum([len(value) if type(value) is bytes or value.isascii() else 4 * len(value) for value in values])
+
+
 def _register_rank(record: Record) -> tuple[Any, ...]:
     content = record.content
     lease = content[1:] if type(content) is Lease else (0, False)

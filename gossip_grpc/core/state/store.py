@@ -33,6 +33,7 @@ from gossip_grpc.core.state.records import (
     Origin,
     Record,
     bytes_of,
+    bytes_of_values,
     fingerprint,
     fingerprint_of_registers,
     wins,
@@ -299,7 +300,7 @@ class Store:
         found = list(values.values())
         self._logs.extend(found)
         self._live += len(found)
-        self.value_bytes += sum([bytes_of(one.kind, None, one.content) for one in found])
+        self.value_bytes += bytes_of_values(found)
         self.fingerprint = (self.fingerprint + fingerprint_of_registers(origin, found)) % _MODULUS
         self.changes.extend(found)
         return found
