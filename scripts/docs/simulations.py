@@ -22,7 +22,7 @@ from gossip_grpc.lab.epidemics import rumor, spread
 ROOT = Path(__file__).parents[2]
 PAGES = [ROOT / f"docs/{name}.md" for name in ("learn/spread", "learn/rumors", "failure-detection")]
 
-_BLOCK = re.compile(r"```console\n\$ (gossip-grpc simulate .*)\n((?:.*\n)*?)```\n")
+BLOCK = re.compile(r"```console\n\$ (gossip-grpc simulate .*)\n((?:.*\n)*?)```\n")
 _TABLE = re.compile(r"(<!-- table: (.*) -->\n)(?:.*\n)*?(<!-- end -->\n)")
 _DATA = re.compile(r"data ([0-9a-f]{16})")
 
@@ -42,7 +42,7 @@ PAPER: dict[str, list[tuple[float, float, float]]] = {
 
 def commands(page: str) -> list[str]:
     """The commands of the page's console blocks."""
-    return [match[1] for match in _BLOCK.finditer(page)]
+    return [match[1] for match in BLOCK.finditer(page)]
 
 
 def data_of(plot: Path) -> str:
@@ -71,7 +71,7 @@ def make(page: str, plots: Path) -> str:
         lines = {"rounds": _differences, "paper": _paper}[match[2]]()
         return match[1] + "".join(f"{line}\n" for line in ["", *lines, ""]) + match[3]
 
-    return _TABLE.sub(table, _BLOCK.sub(block, page))
+    return _TABLE.sub(table, BLOCK.sub(block, page))
 
 
 def _paper() -> list[str]:

@@ -104,7 +104,7 @@ async def test_renewed_channels_close_once_their_calls_have_ended() -> None:
     async with peer() as (relay, server), opened() as made:
         slow = asyncio.create_task(made.ask(PUSH, relay.address, b"wait", 20))
         await server.asked.wait()
-        old = made._channels[relay.address]
+        old = made._channels[relay.address]  # noqa: SLF001  gRPC closes its socket in its own time
         made.renew()
         assert await made.ask(PUSH, relay.address, b"one", 20) == b"one"
         assert not is_closed(old)
@@ -118,7 +118,7 @@ async def test_closing_closes_channels_that_have_just_been_renewed_too() -> None
     async with peer() as (relay, _):
         async with opened() as made:
             await made.ask(PUSH, relay.address, b"one", 20)
-            old = made._channels[relay.address]
+            old = made._channels[relay.address]  # noqa: SLF001  gRPC closes its socket in its own time
             made.renew()
         assert is_closed(old)
 

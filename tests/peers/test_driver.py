@@ -112,10 +112,11 @@ async def test_an_address_that_nobody_calls_any_more_is_not_dialled_for_long(mon
     with pytest.raises(grpc.aio.AioRpcError):
         await made.ask(PUSH, closed_port(), b"", 20)
     await made.close_idle()
-    assert made._channels, "somebody may call again"
+    kept = made._channels  # noqa: SLF001  gRPC dials in its own time
+    assert kept, "somebody may call again"
     monkeypatch.setattr(channels, "FAILING_SECONDS", 0.0)
     await made.close_idle()
-    assert not made._channels
+    assert not kept
 
 
 async def test_a_seed_that_leads_back_to_the_node_is_asked_on_new_connections_until_it_leads_to_another(

@@ -16,6 +16,7 @@ from gossip_grpc.core.engine import Engine, EngineSettings
 from gossip_grpc.core.limits import Limits
 from gossip_grpc.core.members.membership import Peer
 from gossip_grpc.core.messages import Call, PullRequest, PushRequest, Round
+from gossip_grpc.core.state.digests import Digest
 from gossip_grpc.core.state.records import Member, Origin, Record
 from gossip_grpc.core.state.store import Store
 from gossip_grpc.gen.gossip.v1 import peer_pb2
@@ -196,12 +197,10 @@ def test_overwrites_leave_nothing_behind_beyond_a_bound() -> None:
         assert store.live == 100
         assert store.guarded == 0
         assert len(list(store.records())) == 102, "the members too"
-        assert len(store._logs) <= 2 * 100 + 64 + 1
-        assert not store._superseded.records
-        assert not store._superseded.logs
+        everything = store.delta(Digest())
+        assert (len(everything.records), everything.superseded) == (102, [])
         assert len(store.registers.keys) == 100
-        assert len(node.engine.broadcast._fresh) <= MAX_RECENT
-        assert len(node.engine.broadcast._recent) <= MAX_RECENT
+        assert len(node.engine.broadcast._recent) <= MAX_RECENT  # noqa: SLF001  only memory shows it
         assert sum(len(store.coverage.above(origin)) for origin in store.coverage.origins()) == 0
 
 

@@ -24,7 +24,8 @@ class Side:
     def __init__(self, name: str) -> None:
         engine = Engine(Origin(name, 1), Member(0, f"{name}:1"), EngineSettings(), random.Random(1), 0.0)
         self.name = name
-        self.links = PeerProtocol(engine, cluster="c").links
+        self.protocol = PeerProtocol(engine, cluster="c")
+        self.links = self.protocol.links
         self.ends: list[LinkEnd] = []
         engine.on_link_down = self.lose  # type: ignore[method-assign]
 
@@ -41,7 +42,7 @@ class Side:
 
     def hears(self, link: Link, other: Side) -> None:
         """The other side says hello on a link."""
-        frames = peer_pb2.LinkRequest.FromString(other.links._hello()).frames
+        frames = peer_pb2.LinkRequest.FromString(wire.encode_hello(other.protocol.sender)).frames
         self.links.received(link, wire.read(frames), 0.0)
 
 

@@ -160,7 +160,8 @@ async def test_two_that_dial_each_other_keep_one_link_and_lose_no_message() -> N
     async with neighbours("a", "b") as (a, b):
         a.want(b)
         b.want(a)
-        await b.until(lambda: b.driver.protocol.links._dialled["a"].is_over)
+        dialled = b.driver.protocol.links._dialled["a"]  # noqa: SLF001  the engine is not told that it ends
+        await b.until(lambda: dialled.is_over)
         await a.until(lambda: a.linked() == {"b": 1})
         await b.until(lambda: b.linked() == {"a": 1})
         a.send("b", Heartbeat(1, 1, 1))

@@ -239,7 +239,6 @@ def test_nodes_that_know_other_lives_ask_for_whole_digests_and_agree() -> None:
     for side in (here, there):
         side.engine.store.coverage.most_recent = 1
         side.engine.writes.put(f"{side.engine.store.origin}", "v", 0.0)
-        side.engine.rounds._fetching = None
     refused = 0
     for second in range(1, 20):
         engine = here.engine

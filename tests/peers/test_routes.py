@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import asyncio
-from collections.abc import Callable
 
 import pytest
 
@@ -13,6 +12,7 @@ from gossip_grpc.config import Config
 from gossip_grpc.config.addresses import Address
 from gossip_grpc.errors import ConfigError
 from gossip_grpc.peers import driver, routes
+from tests.nodes import until
 from tests.processes import DEADLINE
 
 WAYS = {"10.0.0.9": "10.0.0.1", "10.0.0.1": "10.0.0.1", "127.0.0.1": "127.0.0.1", "2001:db8::9": "2001:db8::5"}
@@ -139,7 +139,7 @@ async def test_a_seed_whose_name_comes_late_still_tells_where_the_node_is_reache
         assert node.driver.protocol.sender.address == node.peer_address
         ways["127.0.0.2"] = "10.9.9.9"
         late_names["other.test"] = ["127.0.0.2:1"]
-        await until(lambda: "other.test:1" in node.driver._resolved)
+        await until(lambda: "other.test:1" in node.driver._resolved)  # noqa: SLF001  nothing is to come of it
         assert node.peer_address.startswith("10.0.0.1:"), "it has chosen"
 
 
@@ -167,7 +167,7 @@ async def test_a_node_whose_host_gets_another_address_moves_there_with_its_servi
                 assert registration.instance.address == "10.0.0.1"
                 lost.add("10.0.0.1")
                 ways.clear()  # the old address has gone, and there is no new one yet
-                await until(lambda: node._is_guess)
+                await until(lambda: node._is_guess)  # noqa: SLF001  it waits without a sign
                 ways.update({"127.0.0.1": "10.0.0.2", "192.0.2.1": "10.0.0.2"})
                 await until(lambda: registration.instance.address == "10.0.0.2")
             (member,) = await node.members()
@@ -190,14 +190,9 @@ async def test_a_node_that_a_late_seed_cannot_call_says_so(
     config = Config(node_id="a", peer_listen="127.0.0.1:0", client_listen="127.0.0.1:0", join=("seed.test:1",))
     async with asyncio.timeout(180), Node(config) as node:
         late_names["seed.test"] = ["127.0.0.1:1"]
-        await until(lambda: bool(node.driver._resolved))
+        await until(lambda: "peers cannot call this node" in caplog.text)
         assert node.peer_address.startswith("127.0.0.1:")
     assert "set --peer-listen 10.0.0.1:7946" in caplog.text
-
-
-async def until(is_so: Callable[[], bool]) -> None:
-    while not is_so():  # noqa: ASYNC110  names tell nobody
-        await asyncio.sleep(0.01)
 
 
 @pytest.fixture

@@ -88,7 +88,7 @@ def test_the_only_seed_of_a_cluster_learns_from_its_callers_that_it_has_another_
     world = Simulation(parse("cluster 3 preload=10 bootstrap=10s\nat 1s crash n1\nat 2s restart n1\nend 120s"), 1)
     spoken |= {"n1": AFTER}
     host = world.hosts["n1"]
-    host._seeds[:] = [host.address, "10.9.9.9:1"]
+    host.seeds[:] = [host.address, "10.9.9.9:1"]
     world.run_until(100.0)
     assert host.engine is not None
     assert not host.engine.ready

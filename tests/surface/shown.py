@@ -162,8 +162,9 @@ def _cluster(folder: Path, key: Path) -> Iterator[BlockingNode]:
     disk = str(folder / "data")
     with run("A", data_dir=disk, zone="Here", tags={"Team": "web"}, http_listen=here, dns_listen=here) as node:
         node.wait_ready()
-        node._node.engine.stats.repairs["missing"] = 0  # nothing is broken here
-        node._node.background.refused["a file"] = "it would have a mistake"
+        inner = node._node  # noqa: SLF001  nothing is broken here, and some metrics appear only then
+        inner.engine.stats.repairs["missing"] = 0
+        inner.background.refused["a file"] = "it would have a mistake"
         with run("B", join=(node.peer_address,)) as other, _crashed("C", node, key):
             writing = threading.Thread(target=_write, args=(other, done))
             writing.start()

@@ -68,7 +68,7 @@ class _LiveView(Protocol):
     def summarize(self, board: Board) -> None: ...
 
 
-class _Interruption:
+class Interruption:
     """Handles signals. The first ends the demo, or the cluster that `--keep` holds. Later ones kill the nodes at once.
 
     Attributes:
@@ -96,7 +96,7 @@ class _Interruption:
 
 
 @contextmanager
-def _signals(interruption: _Interruption) -> Iterator[None]:
+def _signals(interruption: Interruption) -> Iterator[None]:
     loop = asyncio.get_running_loop()
     # A signal that was ignored at the start (nohup) stays ignored.
     taken = [number for number in _SIGNALS if signal.getsignal(number) != signal.SIG_IGN]
@@ -114,7 +114,7 @@ async def _demo(nodes: int, services: Services, seed: int, keep: bool) -> int:
     from gossip_grpc.lab.demo.nodes import NodeProcesses  # noqa: PLC0415 - gRPC comes with it
 
     cluster = NodeProcesses(nodes)
-    interruption = _Interruption(cluster)
+    interruption = Interruption(cluster)
     try:
         with _signals(interruption):
             async with cluster:
@@ -128,7 +128,7 @@ async def _demo(nodes: int, services: Services, seed: int, keep: bool) -> int:
     return 128 + interruption.number
 
 
-async def _show(cluster: NodeProcesses, services: Services, seed: int, keep: _Interruption | None) -> int:
+async def _show(cluster: NodeProcesses, services: Services, seed: int, keep: Interruption | None) -> int:
     from gossip_grpc.lab.commands.demo_suggestions import suggestions  # noqa: PLC0415 - as above
     from gossip_grpc.lab.demo.story import Story  # noqa: PLC0415
 

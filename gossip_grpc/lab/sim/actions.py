@@ -147,7 +147,7 @@ class Simulation(World):
         host = self._host(action.nodes[0])
         if host is not None:
             self.connections.forget(host)
-            self._calls.forget(host)
+            self.exchanges.forget(host)
 
     def _cut(self, action: Action) -> None:
         one_way, *groups = action.args

@@ -71,7 +71,6 @@ class Host:
         "_offset",
         "_rate",
         "_seed",
-        "_seeds",
         "_wall_offset",
         "address",
         "adjusted",
@@ -91,6 +90,7 @@ class Host:
         "protocol",
         "random",
         "restores",
+        "seeds",
         "set_back",
         "slow",
         "spec",
@@ -125,7 +125,7 @@ class Host:
         self.random = random.Random(f"{seed}/network/{name}")
         self.engine: Engine | None = None
         self._seed = seed
-        self._seeds = seeds
+        self.seeds = seeds
         self._rate = 1.0
         self._offset = 0.0
         self._wall_offset = 0.0
@@ -237,8 +237,8 @@ class Host:
         """
         spec = self.spec
         origin = store.origin if store is not None else self.new_origin(now)
-        seeds = self._seeds if seeds is None else seeds
-        self._seeds = seeds
+        seeds = self.seeds if seeds is None else seeds
+        self.seeds = seeds
         settings = EngineSettings(
             strategy=spec.strategy,
             selector=spec.selector,

@@ -93,7 +93,7 @@ class World:
             if action.verb == "snapshot" or (action.verb == "crash" and action.args[0])
         }
         parts = (self.events, self.network, self.stats, trace, self._at_address, self.pump)
-        self._calls = SimulatedCalls(*parts)
+        self.exchanges = SimulatedCalls(*parts)
         self.connections = Connections(*parts)
         self._ended = [0, 0, 0]  # rounds of ended lives: begun, agreed, failed
         for spec in schedule.clusters:
@@ -188,7 +188,7 @@ class World:
         if self.trace is not None:
             self.trace.add(self.now, "start", host.name, what=f"{host.store.origin} at {host.address}, {how}")
         self.history.lives.append(host.life)
-        self._calls.started(host)
+        self.exchanges.started(host)
         self.stats.came(host, {other.name for other in self._clusters[host.cluster]})
         self.pump(host)
 
@@ -219,7 +219,7 @@ class World:
 
     def _carry_out(self, host: Host, engine: Engine, effect: Output) -> None:
         if isinstance(effect, Exchange):
-            self._calls.make(host, engine, effect)
+            self.exchanges.make(host, engine, effect)
         elif isinstance(effect, Write):
             self.connections.write(host, effect)
         elif isinstance(effect, Dial) and host.spec.links:

@@ -85,8 +85,7 @@ def same(one: Store, other: Store) -> None:
     assert (other.tombstones, other.guarded) == (one.tombstones, one.guarded)
     assert other.digest() == one.digest()
     assert other.digest().hash() == one.digest().hash()
-    for kind in Kind:
-        assert other._slots[kind] == one._slots[kind]
+    assert set(other.records()) == set(one.records())
     assert other._superseded.tombstones == one._superseded.tombstones
     assert other._superseded.records == one._superseded.records
     assert other.leases._states == one.leases._states

@@ -330,7 +330,7 @@ class NodesHere:
 async def crash(node: Node) -> None:
     """Stop without a word to anybody."""
     await node.driver.stop()
-    await node._servers.stop(None)
+    await node._servers.stop(None)  # noqa: SLF001  only a kill stops a node so
 
 
 @asynccontextmanager
@@ -493,7 +493,7 @@ async def test_each_service_is_read_on_another_node_than_it_was_written_on(monke
 async def test_a_deleted_key_that_returns_with_a_node_fails_the_demo(monkeypatch: pytest.MonkeyPatch) -> None:
     cluster = NodesHere()
     async with told(monkeypatch, cluster) as tale:
-        rejoin = tale._start_node
+        rejoin = tale._start_node  # noqa: SLF001  to plant the fault
 
         async def resurrecting(step: StoryStep, node: str, life: NodeState = NodeState.UP) -> None:
             await rejoin(step, node, life)
@@ -672,7 +672,7 @@ async def test_a_node_that_does_not_listen_in_time_is_told_too(monkeypatch: pyte
 
 async def test_the_second_signal_kills_the_nodes_at_once() -> None:
     killed = []
-    interruption = demo._Interruption(cast("NodeProcesses", SimpleNamespace(kill_all=lambda: killed.append(True))))
+    interruption = demo.Interruption(cast("NodeProcesses", SimpleNamespace(kill_all=lambda: killed.append(True))))
     interruption.held = asyncio.Event()
     interruption.take(signal.SIGINT)
     assert (interruption.held.is_set(), interruption.number, killed) == (True, None, [])

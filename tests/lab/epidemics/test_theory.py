@@ -146,7 +146,7 @@ def test_a_plot_of_the_page_is_small_and_has_no_date(name: str) -> None:
 @pytest.mark.parametrize("name", ["spread/zones.svg", "rumors/course.svg", "spread/interval.svg"])
 def test_a_plot_and_an_output_of_the_page_are_what_their_command_makes(name: str, tmp_path: Path) -> None:
     """Those that take no time; `make theory ARGS=--check` compares all."""
-    (block,) = (match for match in simulations._BLOCK.finditer(TEXT) if name in match[1])
+    (block,) = (match for match in simulations.BLOCK.finditer(TEXT) if name in match[1])
     printed = simulations.run(block[1], tmp_path)
     assert simulations.data_of(tmp_path / Path(name).name) == simulations.data_of(IMAGES / name)
     assert block[2] in ("", printed)

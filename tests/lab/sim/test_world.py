@@ -34,12 +34,12 @@ def push(made: Simulation, host: Host) -> None:
     engine = host.engine
     if engine is None or host.spec.links:
         return
-    fresh, engine.broadcast._fresh = engine.broadcast._fresh, []
+    fresh, engine.broadcast._fresh = engine.broadcast._fresh, []  # noqa: SLF001  else only links get it
     for peer in engine.membership.peers():
         records = [recent.record for recent in fresh if peer not in recent.known]
         if records:
             call = Call(engine.membership.peer(peer), PushRequest(records=records))
-            made._calls.make(host, engine, host.protocol.begin(call))
+            made.exchanges.make(host, engine, host.protocol.begin(call))
 
 
 def ran(text: str, until: float, seed: int = 1) -> Simulation:
