@@ -9,6 +9,7 @@ import subprocess
 import sys
 from collections.abc import AsyncIterator, Callable
 from contextlib import asynccontextmanager
+from itertools import count
 from pathlib import Path
 from types import SimpleNamespace
 
@@ -159,12 +160,14 @@ def test_a_command_that_hangs_is_ended_with_all_that_it_has_started(
 ) -> None:
     started = tmp_path / "started"
 
+    asked = count()
+
     def now() -> float:
-        """The time is up once the command has started another one."""
-        return template.MOST_SECONDS if content(started).endswith("\n") else 0.0
+        """It begins at 0, and is up once the command has started another one."""
+        return template.MOST_SECONDS if next(asked) and content(started).endswith("\n") else 0.0
 
     monkeypatch.setattr(template, "time", SimpleNamespace(monotonic=now))
-    command = f"sh -c 'sleep 20 & echo $! > {started}; wait'"
+    command = f"sh -c 'sleep 600 & echo $! > {started}; wait'"
     file = File(tmp_path / "out", *((command, None) if is_check else (None, command)))
     with pytest.raises(TemplateError, match="has not ended within 300 s, and was killed"):
         file.write("text")

@@ -185,6 +185,7 @@ def _crashed(name: str, node: BlockingNode, key: Path) -> Iterator[None]:
         finally:
             process.kill()
     _wait(lambda: node.members(statuses=["dead"]))
+    _wait(lambda: any(one.view and one.view.heartbeat_age_seconds is not None for one in node.explain("B").monitors))
     yield
 
 
