@@ -267,7 +267,9 @@ class Story:
         await self._agree(step, self._cluster.names)
         await self._inspect(step, self._cluster.names)
         await self._enlist(self._victim)
-        if step.agreed:
+        if caught_up := step.agreed:
+            await self._agree(step, self._cluster.names)  # that was a write, too, and the last table is to show it
+            step.agreed = caught_up
             self.board.rows[self._victim].life = NodeState.UP
             step.detail = f"caught up in {duration(step.agreed[self._victim])}, nothing deleted is back"
 
