@@ -295,6 +295,11 @@ class _BaseClient(ABC, Generic[C]):
                 self._session.learn(Session.parse(token))
         if failure.error.reason == Reason.FOREIGN_CLUSTER:
             self._cluster.refused(target.address, failure.error)
+        return failure
+
+    def _call_failure(self, failed: Any, target: Target, timeout: float) -> Failure:
+        """The failure of a call. Its caller is told of lost writes, so only now does the session go on without them."""
+        failure = self._failure(failed, target, timeout)
         if lost := failure.error.metadata.get("lost"):
             self._session.leave_out(lost)
         return failure
@@ -371,7 +376,7 @@ class Client(_BaseClient[grpc.Channel], Cluster):
             try:
                 response = self._inside(call.method(self._stubs_of(target)), call.sending(), timeout=timeout)
             except grpc.RpcError as error:
-                self._failed(attempts, target, self._failure(error, target, timeout), error)
+                self._failed(attempts, target, self._call_failure(error, target, timeout), error)
                 continue
             attempts.succeeded(target)
             return self._read(call, response)
@@ -513,7 +518,7 @@ class AsyncClient(_BaseClient[grpc.aio.Channel], AsyncCluster):
                 self._check_cancelled()
                 raise
             except grpc.RpcError as error:
-                await self._failed(attempts, target, self._failure(error, target, timeout), error)
+                await self._failed(attempts, target, self._call_failure(error, target, timeout), error)
                 continue
             attempts.succeeded(target)
             return self._read(call, response)

@@ -61,11 +61,11 @@ class SessionState:
             tokens[id(rest)] = rest
             tokens.pop(name, None)
 
-    def attach(self, request: Message) -> None:
+    def attach(self, request: Message, without: str = "") -> None:
         """Add the session to a request, or to the first of several, if the request has a field for it.
 
         Call it right before the request is sent. Then calls that leave together merge the session once. A request that
-        has a session keeps it, such as at a second attempt.
+        has a session keeps it, such as at a second attempt. It may do `without` lost writes, as a node names them.
         """
         kind: Any = type(request)
         if not (self._on and _takes_session(kind)):
@@ -74,6 +74,8 @@ class SessionState:
         if (now := self.session) is not session:
             raw = now.to_bytes()
             self._encoded = now, raw
+        if without:
+            raw = now.without(without).to_bytes()
         message: Any = request
         if raw and not message.HasField("session"):
             message.session.MergeFromString(raw)

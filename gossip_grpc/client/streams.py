@@ -37,7 +37,7 @@ KNOWN_WITHIN = 10.0
 """Seconds after which a new token is known to all nodes. They look for a new access file every 5 seconds."""
 
 MAX_LOST = 10
-"""Most restarts of a stream because of lost writes. A node names only some lost writes at a time."""
+"""Most restarts in a row because of lost writes. A node names only some lost writes at a time."""
 
 REMEMBERED = 20_000
 """Names of past events that are kept to recognise repeats. An event with a `request_id` has two names."""
@@ -70,7 +70,7 @@ class ResumableStream(Generic[T]):
         self._has_received = False  # whether the present connection has brought anything
         self._begun = 0.0
         self._restarts = 0
-        self._lost = 0
+        self._lost: list[str] = []  # writes that only this stream does without: the next call is to tell of them
         self._pause = 0.0
         self._reset: T | None = None
 
@@ -98,13 +98,14 @@ class ResumableStream(Generic[T]):
     def request(self) -> Message:
         """The request for the next connection."""
         request = self._position.request()
-        self._session.attach(request)
+        self._session.attach(request, without=",".join(self._lost))
         return request
 
     def take(self, target: Target, event: T) -> Iterator[T]:
         """The events for the caller when a message has arrived."""
         if not self._has_received:
             self._has_received = True
+            self._lost.clear()
             self._begun = self._targets.clock()
             self._attempts.succeeded(target)
         if self._reset is not None:
@@ -122,8 +123,8 @@ class ResumableStream(Generic[T]):
         Raises:
             GossipError: the stream has failed for good. If known, `resume_token` in the metadata says where to resume.
         """
-        if failure.error.reason == Reason.SESSION_LOST and self._lost < MAX_LOST:
-            self._lost += 1  # the session no longer has the lost writes, and the stream itself says what may be missing
+        if failure.error.reason == Reason.SESSION_LOST and len(self._lost) < MAX_LOST:
+            self._lost.append(failure.error.metadata.get("lost", ""))
             return
         if not self._has_received:
             if self._position.must_begin_anew(failure.error):

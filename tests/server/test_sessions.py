@@ -321,13 +321,18 @@ async def test_a_write_that_died_with_its_node_is_told_once_and_then_the_client_
         await done(client.close)
 
 
-async def test_a_watch_goes_on_by_itself_without_what_died_with_a_node(monkeypatch: pytest.MonkeyPatch) -> None:
+async def test_a_watch_goes_on_without_what_died_with_a_node_and_the_next_call_tells_of_it(
+    monkeypatch: pytest.MonkeyPatch,
+) -> None:
     monkeypatch.setattr(running_node, "LOST_AFTER", 0.05)
     async with cluster() as c:
         await c.first.kv.put("a", "1")
         await kill(c, 0, seen_by=1)
         async with c.client(1, session=c.first.session) as client, aclosing(client.kv.watch()) as events:
             assert (await anext(events)).kind == "current"
+            with pytest.raises(SessionLostError):
+                await client.kv.get("a", default=None)
+            assert await client.kv.get("a", default=None) is None
 
 
 @pytest.mark.usefixtures("impatient")
