@@ -63,10 +63,12 @@ _LAZY = {
 }
 
 
-def __getattr__(name: str) -> Any:
-    """Import what needs gRPC when it is first used: a command line that only prints help stays quick."""
-    if name in _LAZY:
-        from importlib import import_module  # noqa: PLC0415  needed here only
+if not TYPE_CHECKING:  # a type checker would take any name for one of ours
 
-        return getattr(import_module(_LAZY[name]), name)
-    raise AttributeError(f"module {__name__!r} has no attribute {name!r}")
+    def __getattr__(name: str) -> Any:
+        """Import what needs gRPC when it is first used: a command line that only prints help stays quick."""
+        if name in _LAZY:
+            from importlib import import_module  # noqa: PLC0415  needed here only
+
+            return getattr(import_module(_LAZY[name]), name)
+        raise AttributeError(f"module {__name__!r} has no attribute {name!r}")
