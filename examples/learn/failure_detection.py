@@ -6,6 +6,7 @@ python examples/learn/failure_detection.py     draws failure_detection.svg
 from __future__ import annotations
 
 import random
+from itertools import count
 from pathlib import Path
 from statistics import fmean, stdev
 
@@ -18,13 +19,13 @@ INTERVAL = 0.5
 THRESHOLD = 8.0
 """From here on the node asks others: one suspicion in 10^8 is wrong."""
 
-silence = [0.02 * step for step in range(101)]
+silence = [0.02 * step for step in range(101)]  # what is drawn
 lines = []
 for colour, (network, jitter) in enumerate({"quiet network": 0.05, "busy network": 0.15}.items()):
     gaps = [random.gauss(INTERVAL, jitter) for _ in range(200)]
     usual, spread = fmean(gaps), stdev(gaps)
     levels = [phi(seconds, usual, spread) for seconds in silence]
-    suspected = next(seconds for seconds, level in zip(silence, levels, strict=True) if level > THRESHOLD)
+    suspected = next(seconds for seconds in count(0, 0.02) if phi(seconds, usual, spread) > THRESHOLD)
     print(f"{network}: every {usual:.2f} s ± {spread:.2f} s, suspected after {suspected:.2f} s")
     shown = [level for level in levels if level < 12]
     lines.append(Series(network, silence[: len(shown)], shown, colour=colour))
