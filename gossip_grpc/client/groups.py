@@ -223,6 +223,9 @@ class _Registered(Protocol):
     @property
     def instance(self) -> Instance: ...
 
+    @property
+    def standby(self) -> bool: ...
+
 
 Among: TypeAlias = _Registered | Mapping[str, str] | None
 """Who could do a job: the instances of a registration's service, the members with some tags, or all members."""
@@ -275,7 +278,7 @@ class Cluster(_BaseCluster, Runner):
         if among is None or isinstance(among, Mapping):
             living = self.members(statuses=LIVING, tags=among)
             return _first_owner(job, (member.node_id for member in living)) == status.node_id
-        return _first_owner(job, map(str, self.resolve(among.instance.service))) == str(among.instance)
+        return _is_turn_of(among, job, self.resolve(among.instance.service))
 
     def departures(self) -> Generator[Member, None, None]:
         """Iterates over the members that die or leave from now on, until the client is closed. See their `status`."""
@@ -342,7 +345,7 @@ class AsyncCluster(_BaseCluster, AsyncRunner):
         if among is None or isinstance(among, Mapping):
             living = await self.members(statuses=LIVING, tags=among)
             return _first_owner(job, (member.node_id for member in living)) == status.node_id
-        return _first_owner(job, map(str, await self.resolve(among.instance.service))) == str(among.instance)
+        return _is_turn_of(among, job, await self.resolve(among.instance.service))
 
     def departures(self) -> AsyncGenerator[Member, None]:
         """Iterates over the members that die or leave from now on, until the client is closed. See their `status`."""
@@ -396,6 +399,13 @@ def _check_ready(status: Status) -> None:
         raise UnavailableError(
             f"the node cannot say whose turn it is: it {status.not_ready_reason}", reason=Reason.NOT_READY
         )
+
+
+def _is_turn_of(me: _Registered, job: str, instances: Iterable[Instance]) -> bool:
+    """Of the programs that hold the job's instance, it is the first at the node where the registration counts."""
+    nodes = {str(instance): instance.node_id for instance in instances}
+    own = str(me.instance)
+    return _first_owner(job, nodes) == own and nodes[own] == me.instance.node_id and not me.standby
 
 
 def _first_owner(job: str, names: Iterable[str]) -> str | None:

@@ -24,12 +24,14 @@ DRAIN_SECONDS = 5.0
 DEREGISTERED = "somebody has deregistered it"
 """The problem of a registration that is not tried again."""
 
-_Held: TypeAlias = tuple[Instance, Session]
+_Held: TypeAlias = tuple[Instance, Session, bool]
 
 
 class _Common(LastingStream[_Held]):
     instance: Instance
     """As the node last said that it is."""
+    standby = False
+    """Whether another program has held the same instance for longer, as another worker at the same port may."""
 
     def _ask(self, asked: discovery_pb2.Registration, learn: Callable[[Session], None]) -> str:
         """Note what is to be registered. Returns it in words."""
@@ -42,7 +44,7 @@ class _Common(LastingStream[_Held]):
         return hold_instance(self._asked, self._waiting)
 
     def _take(self, event: _Held) -> bool:
-        self.instance, session = event
+        self.instance, session, self.standby = event
         self._learn(session)
         return True
 

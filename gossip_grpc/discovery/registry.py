@@ -64,8 +64,9 @@ class Held:
 
     Attributes:
         instance: as its holders want it together.
-        wishes: what each holder wants, in the order in which they came. Without any, it is not registered.
-        changed: set, and replaced, when the instance is something else, or is no longer registered.
+        claims: what each holder wants, in the order in which they came. Without any, it is not registered.
+        first: the program that has held it for longest with a call, and does not drain; empty if there is none.
+        changed: set, and replaced, when the instance or `first` is something else, or it is no longer registered.
         has_moved: whether that is because this machine no longer has its address.
         is_failing: whether the log says that it is unhealthy.
     """
@@ -74,6 +75,7 @@ class Held:
         self.key = key
         self.instance = instance
         self.claims: dict[object, Claim] = {}
+        self.first = ""
         self.changed = asyncio.Event()
         self.is_over = self.has_moved = self.is_failing = False
         self._verdict = verdict or Verdict()
@@ -97,6 +99,11 @@ class Held:
             self._forget()
         check = next((claim for claim in reversed(ranked) if claim.check is not None), ranked[-1])
         self._check(check.check, check.check_name, changed, limiter, background)
+        calls = (claim for holder, claim in self.claims.items() if holder not in (_TIMED, _FORMER))
+        first = next((claim.caller for claim in calls if claim.instance.health != instances.DRAINING), "")
+        if first != self.first:
+            self.first = first
+            self.tell()
 
     def _check(
         self,

@@ -39,12 +39,17 @@ class DiscoveryServicer(discovery_pb2_grpc.DiscoveryServiceServicer):
         self, request: discovery_pb2.DiscoveryServiceHoldRequest, context: Any
     ) -> AsyncIterator[discovery_pb2.DiscoveryServiceHoldResponse]:
         holder = object()
-        held = self._registry.register(await self._claim(request.registration, context), holder)
+        claim = await self._claim(request.registration, context)
+        held = self._registry.register(claim, holder)
         try:
+            told = None
             while not held.is_over:
                 changed = held.changed
                 instance, session = self._known(held)
-                yield discovery_pb2.DiscoveryServiceHoldResponse(instance=instance, session=session)
+                standby = held.first not in ("", claim.caller)
+                news = discovery_pb2.DiscoveryServiceHoldResponse(instance=instance, session=session, standby=standby)
+                if news != told:
+                    yield (told := news)
                 await changed.wait()
         finally:
             self._registry.release(held, holder)

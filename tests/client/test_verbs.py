@@ -149,6 +149,25 @@ async def test_clients_of_one_node_take_turns_by_their_registrations(node: Node)
             await client.has_turn("report")
 
 
+async def test_of_workers_that_share_a_port_one_has_the_turn_and_then_the_next(node: Node) -> None:
+    async with AsyncClient(node.client_address) as client, AsyncExitStack() as stack:
+        a, b, c = [await stack.enter_async_context(client.register("w", 1)) for _ in range(3)]
+        assert [await client.has_turn("report", among=one) for one in (a, b, c)] == [True, False, False]
+        await a.drain(0)
+        await until(lambda: not b.standby)
+        assert [await client.has_turn("report", among=one) for one in (a, b, c)] == [False, True, False]
+        await b.close()
+        await until(lambda: not c.standby)
+        assert await client.has_turn("report", among=c)
+
+
+async def test_workers_that_share_a_port_and_ask_different_nodes_do_not_both_have_the_turn() -> None:
+    async with cluster(2) as nodes, nodes[0].register("w", 1) as a, nodes[1].register("w", 1) as b:
+        await agree(*nodes)
+        turns = [await node.has_turn("report", among=me) for node, me in zip(nodes, (a, b), strict=True)]
+        assert sorted(turns) == [False, True]
+
+
 async def test_a_node_that_has_not_found_its_cluster_takes_no_turn() -> None:
     async with Node(config(join=(closed_port(),), bootstrap_window=3600)) as node:
         with pytest.raises(UnavailableError, match="cannot say whose turn it is"):

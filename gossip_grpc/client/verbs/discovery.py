@@ -114,12 +114,12 @@ def deregister_instance(
     )
 
 
-def hold_instance(asked: discovery_pb2.Registration, waiting: Waiting) -> Stream[tuple[Instance, Session]]:
+def hold_instance(asked: discovery_pb2.Registration, waiting: Waiting) -> Stream[tuple[Instance, Session, bool]]:
     """Registers an instance for as long as somebody iterates over what becomes of it; see registrations.py."""
     return Stream(
         lambda stubs: stubs.discovery.Hold,
         discovery_pb2.DiscoveryServiceHoldRequest(registration=asked),
-        lambda response: (_read_instance(response.instance), Session.from_message(response.session)),
+        lambda response: (_read_instance(response.instance), Session.from_message(response.session), response.standby),
         reconnect=math.inf,
         waiting=waiting,
         replaces=asked.draining,

@@ -263,6 +263,11 @@ class DiscoveryServiceHoldResponse(google.protobuf.message.Message):
 
     INSTANCE_FIELD_NUMBER: builtins.int
     SESSION_FIELD_NUMBER: builtins.int
+    STANDBY_FIELD_NUMBER: builtins.int
+    standby: builtins.bool
+    """Whether another program has held the instance at this node for longer, and does not drain. Of several workers that
+    share a port, all but one are told so.
+    """
     @property
     def instance(self) -> global___Instance:
         """The instance as it is now."""
@@ -276,9 +281,10 @@ class DiscoveryServiceHoldResponse(google.protobuf.message.Message):
         *,
         instance: global___Instance | None = ...,
         session: gossip_grpc.gen.gossip.v1.common_pb2.Session | None = ...,
+        standby: builtins.bool = ...,
     ) -> None: ...
     def HasField(self, field_name: typing.Literal["instance", b"instance", "session", b"session"]) -> builtins.bool: ...
-    def ClearField(self, field_name: typing.Literal["instance", b"instance", "session", b"session"]) -> None: ...
+    def ClearField(self, field_name: typing.Literal["instance", b"instance", "session", b"session", "standby", b"standby"]) -> None: ...
 
 global___DiscoveryServiceHoldResponse = DiscoveryServiceHoldResponse
 
