@@ -15,8 +15,8 @@ from hypothesis import settings
 
 from gossip_grpc.client import AsyncClient, Client
 from gossip_grpc.node import Node
-from tests import networks, nodes
-from tests.processes import DEADLINE
+from tests import networks, nodes, slow_gossip
+from tests.processes import DEADLINE, NodeProcess
 
 # Without a deadline: a busy machine is no bug. In CI the examples are the same in each run, so that it fails for a
 # change and not for luck; elsewhere they are new ones each time, and Hypothesis keeps what failed.
@@ -76,6 +76,13 @@ def pytest_addoption(parser: pytest.Parser) -> None:
         action="store_true",
         help="write what the scenarios of tests/core/scenarios/ print now as what is expected of them",
     )
+    group.addoption("--slow-gossip", action="store_true", help="find the tests that do not wait for other nodes")
+
+
+def pytest_configure(config: pytest.Config) -> None:
+    if config.getoption("--slow-gossip"):
+        slow_gossip.slow_down()
+        NodeProcess.module = slow_gossip.__name__
 
 
 def pytest_collection_modifyitems(items: list[pytest.Item]) -> None:

@@ -31,6 +31,8 @@ def first_of(process: asyncio.subprocess.Process) -> int:
 class NodeProcess:
     """One `gossip-grpc node`. Its log is read as it comes, so that it never blocks on a full pipe."""
 
+    module = "gossip_grpc"
+
     def __init__(self, process: asyncio.subprocess.Process) -> None:
         self.process = process
         self.log: list[dict[str, Any]] = []
@@ -51,7 +53,7 @@ class NodeProcess:
                 *command,
                 sys.executable,
                 "-m",
-                "gossip_grpc",
+                cls.module,
                 "node",
                 *ports,
                 *flags,
