@@ -9,6 +9,7 @@ import asyncio
 import time
 from collections.abc import AsyncGenerator, AsyncIterable, Generator, Iterable, Mapping
 from contextlib import aclosing, closing, suppress
+from dataclasses import replace
 from typing import Protocol, TypeAlias
 
 from xxhash import xxh3_64_intdigest
@@ -375,8 +376,9 @@ class Departures:
         if event.kind is MemberEventKind.FORGOTTEN:
             return None
         self._known[member.node_id] = member
-        if member.status in LIVING:
-            return None
+        if member.status in LIVING:  # it may have been started again, without its state, before anybody missed it
+            has_died = before is not None and before.status in LIVING and before.generation < member.generation
+            return replace(before, status=MemberStatus.DEAD, status_age_seconds=0.0) if before and has_died else None
         if before is not None and before.generation == member.generation:
             return member if before.status in LIVING else None
         return member if member.status_age_seconds < time.monotonic() - self._begun else None

@@ -198,6 +198,13 @@ async def test_a_death_is_told_once_however_often_the_watch_begins_anew(node: No
     assert told == [None, dead, None, None, dead]
 
 
+async def test_a_member_that_is_back_without_its_state_before_it_was_missed_has_died(node: Node) -> None:
+    [old] = await node.members()
+    new, departures = replace(old, generation=old.generation + 1), Departures()
+    told = [departures.take(MemberEvent(MemberEventKind.SNAPSHOT, one, "", "")) for one in (old, new, new)]
+    assert [one and (one.generation, one.status) for one in told] == [None, (old.generation, "dead"), None]
+
+
 async def test_a_client_for_which_a_node_has_no_room_is_told_so(monkeypatch: pytest.MonkeyPatch) -> None:
     allow_connections(monkeypatch, 1)
     monkeypatch.setattr("gossip_grpc.client.connections.FULL_WITHIN", DEADLINE)
