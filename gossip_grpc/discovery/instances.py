@@ -14,6 +14,7 @@ import time
 from collections.abc import Callable, Iterable, Iterator
 from ipaddress import ip_address
 from itertools import groupby
+from typing import cast
 
 from google.protobuf.message import DecodeError
 from xxhash import xxh3_64_intdigest
@@ -113,9 +114,16 @@ def key_of(instance: discovery_pb2.Instance, node_id: str) -> str:
     return f"{prefix_of(instance.service)}{instance.address}/{instance.port}/{node_id}"
 
 
-def encode(instance: discovery_pb2.Instance) -> bytes:
-    """An instance as a value; the same bytes for the same content."""
-    return instance.SerializeToString(deterministic=True)
+def encode(instance: discovery_pb2.Instance, check: discovery_pb2.Check | None = None) -> bytes:
+    """An instance as a value, with a check that only `check_of` reads; the same bytes for the same content."""
+    parts = instance, discovery_pb2.Instance(stored_check=check)
+    return b"".join(part.SerializeToString(deterministic=True) for part in parts)
+
+
+def check_of(record: Record) -> discovery_pb2.Check | None:
+    """The check in the record of an instance, if it has one."""
+    stored = discovery_pb2.Instance.FromString(cast("bytes", lease_of(record).value))
+    return stored.stored_check if stored.HasField("stored_check") else None
 
 
 def instance_at(store: Store, key: str) -> discovery_pb2.Instance | None:
@@ -178,6 +186,7 @@ def _decode(key: str, value: str | bytes, node_id: str, zone: str) -> discovery_
         return None
     if key != key_of(instance, node_id):
         return None
+    instance.ClearField("stored_check")
     instance.node_id, instance.zone = node_id, zone
     return instance
 

@@ -12,7 +12,7 @@ import random
 from collections.abc import Callable, Iterable, Iterator
 from contextlib import suppress
 from functools import partial
-from typing import NamedTuple
+from typing import NamedTuple, cast
 
 from gossip_grpc.background import Background
 from gossip_grpc.config import addresses
@@ -49,13 +49,13 @@ class Claim(NamedTuple):
     Attributes:
         instance: as it is to be registered; its health only says whether it drains.
         check: what the node does to find out whether it is healthy; None for nothing.
-        check_name: another one if anything about the check changes.
+        asked: the check as it was given; it is another one if anything about the check changes.
         caller: the program that wants it, as far as is known.
     """
 
     instance: discovery_pb2.Instance
     check: CheckPlan | None
-    check_name: object
+    asked: object
     caller: str = ""
 
 
@@ -98,7 +98,7 @@ class Held:
         if before.health == instances.DRAINING != self.instance.health:
             self._forget()
         check = next((claim for claim in reversed(ranked) if claim.check is not None), ranked[-1])
-        self._check(check.check, check.check_name, changed, limiter, background)
+        self._check(check.check, check.asked, changed, limiter, background)
         calls = (claim for holder, claim in self.claims.items() if holder not in (_TIMED, _FORMER))
         first = next((claim.caller for claim in calls if claim.instance.health != instances.DRAINING), "")
         if first != self.first:
@@ -202,7 +202,12 @@ class Registry:
             verdict = Verdict(healthy=instance.health == instances.HEALTHY, cause=instance.cause)
             held = self._held[key] = Held(key, _plain(instance), verdict)
             holder = _TIMED if instance.ttl.seconds else _FORMER
-            held.claims[holder] = Claim(held.instance, None, None)
+            asked, check = instances.check_of(record), None
+            with suppress(LocalError):  # a later version may have stored what this one cannot do
+                check = asked and checks.decode(asked, instance.address, instance.port, is_local=True)
+            held.claims[holder] = Claim(held.instance, check, asked)
+            if check is not None:
+                self._decide(held)
             held.keep(instance.ttl.seconds or RETURN_SECONDS, partial(self.release, held, holder))
 
     def register(self, claim: Claim, holder: object = _TIMED, ttl: float = 0.0) -> Held:
@@ -314,7 +319,8 @@ class Registry:
             if record is not None:
                 self._driver.step(partial(self._engine.writes.delete, key))
             return
-        value = instances.encode(held.content())
+        timed = held.claims.get(_TIMED)  # no call brings its check back after a restart
+        value = instances.encode(held.content(), cast("discovery_pb2.Check | None", timed and timed.asked))
         # What a former life of this node has written vanishes with that.
         is_own = record is not None and record.is_lease and record.origin == self._engine.store.origin
         if record is None or not is_own or lease_of(record).value != value:

@@ -157,7 +157,7 @@ class DiscoveryServicer(discovery_pb2_grpc.DiscoveryServiceServicer):
             ttl=encode_duration(ttl) if ttl else None,
         )
         caller = asked.holder[:64] or (context.peer() if context is not None else "")
-        return Claim(instance, check, asked.check.SerializeToString(deterministic=True), caller)
+        return Claim(instance, check, check and asked.check, caller)
 
     def _known(self, held: Held) -> tuple[discovery_pb2.Instance, common_pb2.Session | None]:
         """An instance as all nodes see it, and the token of its last write."""

@@ -251,6 +251,20 @@ async def test_a_node_that_was_killed_keeps_its_instances_until_their_clients_ar
         await node.close()
 
 
+async def test_an_instance_with_a_time_to_live_is_still_checked_after_its_node_has_started_again(
+    tmp_path: Path,
+) -> None:
+    server = await asyncio.start_server(lambda _, writer: writer.close(), "127.0.0.1", 0)
+    async with server, Node(config("a", data_dir=str(tmp_path))) as node:
+        await node.renew("web", server.sockets[0].getsockname()[1], ttl=3600, check=Check("tcp://", interval=0.1))
+        await seen(node, "web", lambda found: [one.health for one in found] == ["healthy"])
+    async with Node(config("a", data_dir=str(tmp_path))) as node:
+        await seen(node, "web", lambda found: [one.health for one in found] == ["unhealthy"])
+        request = discovery_pb2.DiscoveryServiceResolveRequest(service="web", include_unhealthy=True)
+        [told] = (await servicers(node).discovery.Resolve(request, Caller())).instances
+        assert not told.HasField("stored_check"), "its URL may have a secret"
+
+
 async def test_a_killed_program_is_gone_from_every_answer() -> None:
     program = (
         "import sys, time; from gossip_grpc import Client\n"

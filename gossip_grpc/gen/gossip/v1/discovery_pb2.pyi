@@ -64,6 +64,7 @@ class Instance(google.protobuf.message.Message):
     TTL_FIELD_NUMBER: builtins.int
     NODE_ID_FIELD_NUMBER: builtins.int
     ZONE_FIELD_NUMBER: builtins.int
+    STORED_CHECK_FIELD_NUMBER: builtins.int
     service: builtins.str
     """The service."""
     address: builtins.str
@@ -86,6 +87,10 @@ class Instance(google.protobuf.message.Message):
     def ttl(self) -> google.protobuf.duration_pb2.Duration:
         """The time to live that its client has asked for. Absent if the instance is bound to a call of its client."""
 
+    @property
+    def stored_check(self) -> global___Check:
+        """The check of an instance with a time to live, as its node stores it for its next start. Absent in all answers."""
+
     def __init__(
         self,
         *,
@@ -98,9 +103,10 @@ class Instance(google.protobuf.message.Message):
         ttl: google.protobuf.duration_pb2.Duration | None = ...,
         node_id: builtins.str = ...,
         zone: builtins.str = ...,
+        stored_check: global___Check | None = ...,
     ) -> None: ...
-    def HasField(self, field_name: typing.Literal["ttl", b"ttl"]) -> builtins.bool: ...
-    def ClearField(self, field_name: typing.Literal["address", b"address", "cause", b"cause", "health", b"health", "node_id", b"node_id", "port", b"port", "service", b"service", "tags", b"tags", "ttl", b"ttl", "zone", b"zone"]) -> None: ...
+    def HasField(self, field_name: typing.Literal["stored_check", b"stored_check", "ttl", b"ttl"]) -> builtins.bool: ...
+    def ClearField(self, field_name: typing.Literal["address", b"address", "cause", b"cause", "health", b"health", "node_id", b"node_id", "port", b"port", "service", b"service", "stored_check", b"stored_check", "tags", b"tags", "ttl", b"ttl", "zone", b"zone"]) -> None: ...
 
 global___Instance = Instance
 
