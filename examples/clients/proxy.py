@@ -60,12 +60,15 @@ class Proxy:
         self._is_silent = True
         time.sleep(SILENCE)
         with proxy(*(way for way in WRONG for _ in range(OFTEN)), [last], tls=self._tls) as address:
-            self._instead = address
-            self._break()
+            self.lead_to(address)
             self._is_silent = False
             is_over.wait()
-            self._instead = ""
-            self._break()
+            self.lead_to("")
+
+    def lead_to(self, address: str) -> None:
+        """Break all connections, and let new ones go to this address; to the nodes if it is empty."""
+        self._instead = address
+        self._break()
 
     def _listen(self, node: str) -> str:
         listener = socket.create_server(("127.0.0.1", 0))

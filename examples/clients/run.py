@@ -1,7 +1,8 @@
 """Builds the five clients and compares what they see of one real cluster with what is expected.
 
 They run at once against three nodes with TLS, each with a token of its own, which the nodes get to know only later. The
-node that they talk to is killed, and started again. Then proxies answer their calls in place of the nodes.
+node that they talk to is killed, and started again. Then proxies answer their calls in place of the nodes, and at
+last a node of another cluster does.
 
     .venv/bin/python examples/clients/run.py [LANGUAGE...] [--no-build]
 
@@ -26,6 +27,7 @@ from dataclasses import dataclass, field
 from pathlib import Path
 from typing import IO, Any
 
+from examples.clients.foreign import ForeignNode
 from examples.clients.proxy import Proxy
 from gossip_grpc import ClusterKeyFile
 from gossip_grpc.client import Client, GossipError, MemberStatus
@@ -34,6 +36,7 @@ HERE = Path(__file__).resolve().parent
 ROOT = HERE.parent.parent
 LOGS = ROOT / "build" / "clients"
 IN_CI = os.environ.get("CI", "").lower() not in ("", "0", "false")
+CLUSTER = "clients"
 NODES = ("n0", "n1", "n2")
 ENVIRONMENT = {name: value for name, value in os.environ.items() if not name.startswith("GOSSIP_")}
 
@@ -246,7 +249,7 @@ class Node:
         with self.log.open("ab") as output:
             self.process = subprocess.Popen(
                 [
-                    *(sys.executable, "-m", "gossip_grpc", "node", "--node-id", self.name, "--cluster", "clients"),
+                    *(sys.executable, "-m", "gossip_grpc", "node", "--node-id", self.name, "--cluster", CLUSTER),
                     *("--peer-listen", self.peer, "--client-listen", self.client),
                     *("--cluster-key-file", str(KEY), "--access-file", str(ACCESS)),
                     *("--data-dir", str(self.state), "--log-format", "json", *seeds),
@@ -318,6 +321,7 @@ class Tour:
     token: str = ""
     lines: list[dict[str, Any]] = field(default_factory=list)
     problem: str = "was not begun"
+    faults: set[str] = field(default_factory=set)
     process: subprocess.Popen[bytes] | None = None
 
     @property
@@ -366,10 +370,10 @@ class Tour:
             code = self.process.wait()
             self.problem = f"ended with exit code {code}" if code else ""
 
-    def is_counting(self, node: Node) -> bool:
-        """Whether it makes writes that must not be repeated, or will never do so."""
+    def counted(self, node: Node) -> int:
+        """How many writes it has made that must not be repeated."""
         with client_of(node) as client:
-            return self.has_ended() or client.counter.get(f"{self.language.name}/once") > COUNTING
+            return client.counter.get(f"{self.language.name}/once")
 
     def kill(self) -> None:
         if self.process is not None and self.process.poll() is None:
@@ -407,6 +411,31 @@ class Tour:
                     self.lines.append({"not JSON": line.decode(errors="replace")})
 
 
+def wait_for_writes(tours: list[Tour], node: Node) -> None:
+    """Wait until the tasks of all tours are at work, or will never be."""
+    goals = [(tour, tour.counted(node) + COUNTING) for tour in tours]
+    wait_for(lambda: all(tour.has_ended() or tour.counted(node) > goal for tour, goal in goals), "all tours to count")
+
+
+def meet_foreign_nodes(tours: list[Tour]) -> None:
+    """Give the addresses of the nodes to another cluster, until it has seen what each tour sends."""
+    met = [(tour, ForeignNode(CLUSTER, PROXY)) for tour in tours]
+    try:
+        for tour, foreign in met:
+            tour.faults = foreign.faults
+            tour.proxy.lead_to(foreign.address)
+        while met:
+            wait_for(lambda: any(tour.has_ended() or one.has_seen_enough() for tour, one in met), "calls to come")
+            # None waits for the others: its calls would run out of time.
+            for tour, foreign in [(tour, one) for tour, one in met if tour.has_ended() or one.has_seen_enough()]:
+                tour.proxy.lead_to("")
+                foreign.stop()
+                met.remove((tour, foreign))
+    finally:
+        for _, foreign in met:
+            foreign.stop()
+
+
 def run(tours: list[Tour]) -> None:
     """All tours at once, through the death and the return of the node they talk to."""
     if not tours:
@@ -434,13 +463,16 @@ def run(tours: list[Tour]) -> None:
         wait_for(lambda: all(tour.has_reached(MOVED) for tour in tours), "all tours to go on at another node")
         print("all have moved: n0 is started again")
         nodes[0].start(node.peer for node in nodes[1:])
-        wait_for(lambda: all(tour.is_counting(nodes[1]) for tour in tours), "all tours to count once more")
+        wait_for_writes(tours, nodes[1])
         print("all have come back: proxies lose answers, and then answer calls themselves")
         troubles = [(tour, threading.Thread(target=tour.proxy.fail, daemon=True)) for tour in tours]
         for _, trouble in troubles:
             trouble.start()
         wait_for(lambda: all(tour.has_ended() or not trouble.is_alive() for tour, trouble in troubles), "that to end")
-        print("that is over")
+        wait_for_writes(tours, nodes[1])
+        print("that is over: another cluster gets the addresses")
+        meet_foreign_nodes(tours)
+        print("that is over too")
         with client_of(nodes[1]) as client:
             for tour in tours:
                 client.kv.put(f"{tour.language.name}/trouble", "over")
@@ -487,7 +519,7 @@ def prepare(language: Language, *, wanted: bool) -> tuple[str, str]:
 
 def judge(tour: Tour) -> tuple[str, str]:
     """The verdict on a tour, and a line or more that say why."""
-    differences = tour.differences()
+    differences = "\n".join(filter(None, (*sorted(tour.faults), tour.differences())))
     if not tour.problem and not differences:
         return "passed", f"saw all {len(tour.lines)} steps as expected"
     return "failed", f"{tour.problem or 'saw something else'}\n{differences}\n{tail(tour.log)}"

@@ -19,7 +19,9 @@ import (
 	"google.golang.org/grpc/credentials"
 	"google.golang.org/grpc/credentials/insecure"
 	"google.golang.org/grpc/keepalive"
+	"google.golang.org/grpc/metadata"
 	"google.golang.org/grpc/status"
+	"google.golang.org/protobuf/proto"
 
 	gossipv1 "gossip.example/tour/gen/gossip/v1"
 )
@@ -45,7 +47,9 @@ func Info(err error) *errdetails.ErrorInfo {
 }
 
 // A node that gives one of these reasons has done nothing, and another one may do it.
-var askAnother = []string{"NOT_READY", "STOPPING", "DISK_FAILED", "SESSION_BEHIND", "SESSION_LIMIT", "WATCH_LIMIT"}
+var askAnother = []string{
+	"NOT_READY", "STOPPING", "DISK_FAILED", "SESSION_BEHIND", "SESSION_LIMIT", "WATCH_LIMIT", "FOREIGN_CLUSTER", "NOT_IMPLEMENTED",
+}
 
 // triesAgain tells whether a failed call goes to another node. If no node has spoken, nobody knows whether the call took
 // effect. Then it goes there only if twice does no harm.
@@ -84,10 +88,30 @@ type Node struct {
 // Cluster knows several nodes. It asks one of them, and moves on to the next when that one fails.
 type Cluster struct {
 	Nodes    []*Node
+	name     *clusterName
 	mu       sync.Mutex
 	current  int
 	answered atomic.Bool // whether the current node has
 }
+
+// clusterName is what the first stream has said. It goes with each later call, so that another cluster that gets an
+// address refuses the call.
+type clusterName struct{ known atomic.Pointer[string] }
+
+func (n *clusterName) learn(stream grpc.ClientStream) {
+	if header, _ := stream.Header(); len(header["gossip-cluster"]) > 0 {
+		n.known.CompareAndSwap(nil, &header["gossip-cluster"][0])
+	}
+}
+
+func (n *clusterName) GetRequestMetadata(context.Context, ...string) (map[string]string, error) {
+	if name := n.known.Load(); name != nil {
+		return map[string]string{"gossip-cluster": *name}, nil
+	}
+	return nil, nil
+}
+
+func (n *clusterName) RequireTransportSecurity() bool { return false }
 
 // bearer is a token that is sent with each call.
 type bearer string
@@ -119,7 +143,9 @@ func Dial(addresses []string) (*Cluster, error) {
 	if err != nil {
 		return nil, err
 	}
+	cluster := &Cluster{name: &clusterName{}}
 	options = append(options,
+		grpc.WithPerRPCCredentials(cluster.name),
 		// Otherwise gRPC goes through the proxy of HTTPS_PROXY.
 		grpc.WithNoProxy(),
 		// gRPC's own default waits for up to two minutes after a node is back.
@@ -131,7 +157,6 @@ func Dial(addresses []string) (*Cluster, error) {
 		// proxies may end a connection whose pings come more often.
 		grpc.WithKeepaliveParams(keepalive.ClientParameters{Time: 10 * time.Second, Timeout: 5 * time.Second}),
 	)
-	cluster := &Cluster{}
 	for _, address := range addresses {
 		conn, err := grpc.NewClient("passthrough:///"+address, options...)
 		if err != nil {
@@ -154,7 +179,7 @@ func Dial(addresses []string) (*Cluster, error) {
 
 // StartingAt is the same nodes and connections, for one that asks another node first.
 func (c *Cluster) StartingAt(index int) *Cluster {
-	return &Cluster{Nodes: c.Nodes, current: index % len(c.Nodes)}
+	return &Cluster{Nodes: c.Nodes, name: c.name, current: index % len(c.Nodes)}
 }
 
 // Close closes all connections.
@@ -286,6 +311,11 @@ func (l *Lasting) Problem() error {
 
 func (l *Lasting) waitsFor(problem error) { l.problem.Store(&problem) }
 
+// neverSilent asks for an empty response after 20 s of silence, since proxies end silent streams.
+func neverSilent(ctx context.Context) context.Context {
+	return metadata.AppendToOutgoingContext(ctx, "gossip-max-silence", "20")
+}
+
 // follow is a stream that goes on where it was, whatever interrupts it, until the rule says that it is over: at the same
 // node without loss or repeat; another one sends RESET and what it has. Breaking out of the loop ends it; the ResumeToken
 // of what was received resumes it later.
@@ -299,11 +329,12 @@ func follow[T any](
 		for failures := 0; ; {
 			node := c.Current()
 			var first time.Time // when the node has sent something
-			stream, err := begin(ctx, node, token)
+			stream, err := begin(neverSilent(ctx), node, token)
 			for err == nil {
 				var told *T
-				if told, err = stream.Recv(); err == nil {
+				if told, err = stream.Recv(); err == nil && proto.Size(any(told).(proto.Message)) > 0 {
 					if first.IsZero() {
+						c.name.learn(stream)
 						first = time.Now()
 						lasting.problem.Store(nil)
 					}

@@ -460,6 +460,9 @@ func (t *tour) trouble(ctx context.Context) error {
 			if err != nil || event.Key != "" {
 				return err
 			}
+			if event.Kind == gossipv1.KeyValueEventKind_KEY_VALUE_EVENT_KIND_UNSPECIFIED {
+				return errors.New("an empty response was taken for an event")
+			}
 		}
 		return nil
 	})

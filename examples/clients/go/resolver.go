@@ -49,10 +49,10 @@ func (r *Resolver) follow(ctx context.Context, service string, conn resolver.Cli
 
 // watch tells gRPC all instances, now and after each change, until the node is lost.
 func watch(ctx context.Context, node grpc.ClientConnInterface, service string, conn resolver.ClientConn) error {
-	stream, err := gossipv1.NewDiscoveryServiceClient(node).Watch(ctx, &gossipv1.DiscoveryServiceWatchRequest{Service: service})
+	stream, err := gossipv1.NewDiscoveryServiceClient(node).Watch(neverSilent(ctx), &gossipv1.DiscoveryServiceWatchRequest{Service: service})
 	for err == nil {
 		var found *gossipv1.DiscoveryServiceWatchResponse
-		if found, err = stream.Recv(); err == nil {
+		if found, err = stream.Recv(); err == nil && !found.GetUnchanged() {
 			_ = conn.UpdateState(resolver.State{Addresses: near(found.GetInstances())}) // the policy says what is wrong with it
 		}
 	}

@@ -2,6 +2,7 @@ package main
 
 import (
 	"context"
+	"errors"
 	"net"
 	"testing"
 	"time"
@@ -10,7 +11,9 @@ import (
 	"google.golang.org/grpc/credentials/insecure"
 	"google.golang.org/grpc/health"
 	healthpb "google.golang.org/grpc/health/grpc_health_v1"
+	"google.golang.org/grpc/metadata"
 	"google.golang.org/grpc/peer"
+	"google.golang.org/grpc/resolver"
 
 	gossipv1 "gossip.example/tour/gen/gossip/v1"
 )
@@ -34,6 +37,45 @@ func (n *node) Watch(_ *gossipv1.DiscoveryServiceWatchRequest, stream grpc.Serve
 		case <-stream.Context().Done():
 			return nil
 		}
+	}
+}
+
+// quietNode tells of one instance, ends a silence if the watcher wants that, and goes.
+type quietNode struct {
+	gossipv1.UnimplementedDiscoveryServiceServer
+}
+
+func (quietNode) Watch(_ *gossipv1.DiscoveryServiceWatchRequest, stream grpc.ServerStreamingServer[gossipv1.DiscoveryServiceWatchResponse]) error {
+	if len(metadata.ValueFromIncomingContext(stream.Context(), "gossip-max-silence")) == 0 {
+		return errors.New("a proxy has ended the silent stream")
+	}
+	return errors.Join(
+		stream.Send(&gossipv1.DiscoveryServiceWatchResponse{Instances: []*gossipv1.Instance{{Address: "127.0.0.1", Port: 1}}}),
+		stream.Send(&gossipv1.DiscoveryServiceWatchResponse{Unchanged: true}),
+	)
+}
+
+// updates is what a resolver has told gRPC.
+type updates struct {
+	resolver.ClientConn
+	states []resolver.State
+}
+
+func (u *updates) UpdateState(state resolver.State) error {
+	u.states = append(u.states, state)
+	return nil
+}
+
+func TestASilenceTakesNoInstanceAway(t *testing.T) {
+	address := serve(t, func(s *grpc.Server) { gossipv1.RegisterDiscoveryServiceServer(s, quietNode{}) })
+	toNode, err := grpc.NewClient(address.String(), grpc.WithTransportCredentials(insecure.NewCredentials()))
+	if err != nil {
+		t.Fatal(err)
+	}
+	defer toNode.Close()
+	told := &updates{}
+	if err := watch(t.Context(), toNode, "web", told); len(told.states) != 1 {
+		t.Fatalf("gRPC was told %v, and then: %v", told.states, err)
 	}
 }
 

@@ -62,7 +62,10 @@ def info(error: grpc.aio.AioRpcError) -> ErrorInfo | None:
 
 
 # A node that gives one of these reasons has done nothing, and another one may do it.
-ASK_ANOTHER = frozenset({"NOT_READY", "STOPPING", "DISK_FAILED", "SESSION_BEHIND", "SESSION_LIMIT", "WATCH_LIMIT"})
+ASK_ANOTHER = frozenset(
+    {"NOT_READY", "STOPPING", "DISK_FAILED", "SESSION_BEHIND", "SESSION_LIMIT", "WATCH_LIMIT"}
+    | {"FOREIGN_CLUSTER", "NOT_IMPLEMENTED"}
+)
 
 
 def tries_again(error: grpc.aio.AioRpcError, *, harmless: bool) -> bool:
@@ -100,20 +103,38 @@ OPTIONS = (
     ("grpc.http2.max_pings_without_data", 0),
 )
 
+NEVER_SILENT = ("gossip-max-silence", "20")
+"""Asks for an empty response after 20 s of silence, since proxies end silent streams."""
+
 T = TypeVar("T")
+Metadata = tuple[tuple[str, str], ...]
 
 
-def connect(address: str) -> grpc.aio.Channel:
+class ClusterName(grpc.aio.UnaryUnaryClientInterceptor):
+    """What the first stream has said. It goes with later calls, which another cluster at the address refuses."""
+
+    metadata: Metadata = ()
+
+    def learn(self, headers: grpc.aio.Metadata) -> None:
+        self.metadata = self.metadata or tuple(pair for pair in headers if pair[0] == "gossip-cluster")
+
+    async def intercept_unary_unary(
+        self, continuation: Callable[..., Awaitable[T]], details: grpc.aio.ClientCallDetails, request: Message
+    ) -> T:
+        return await continuation(details._replace(metadata=(*(details.metadata or ()), *self.metadata)), request)
+
+
+def connect(address: str, name: ClusterName) -> grpc.aio.Channel:
     """A connection with TLS if GOSSIP_TLS_CA names the authority's certificate, and with the token of GOSSIP_TOKEN."""
     ca, token = os.environ.get("GOSSIP_TLS_CA"), os.environ.get("GOSSIP_TOKEN")
     if not ca:
-        return grpc.aio.insecure_channel(address, options=OPTIONS)
+        return grpc.aio.insecure_channel(address, options=OPTIONS, interceptors=[name])
     credentials = grpc.ssl_channel_credentials(Path(ca).read_bytes())
     if token:  # it is sent with each call, as `authorization: Bearer TOKEN`
         credentials = grpc.composite_channel_credentials(credentials, grpc.access_token_call_credentials(token))
     # With a cluster key each node has a certificate of this name.
     options = (*OPTIONS, ("grpc.ssl_target_name_override", "gossip-grpc"))
-    return grpc.aio.secure_channel(address, credentials, options=options)
+    return grpc.aio.secure_channel(address, credentials, options=options, interceptors=[name])
 
 
 class Node:
@@ -121,7 +142,8 @@ class Node:
 
     def __init__(self, address: str) -> None:
         self.address = address
-        self.channel = connect(address)
+        self.cluster_name = ClusterName()
+        self.channel = connect(address, self.cluster_name)
         self.kv = kv_pb2_grpc.KeyValueServiceStub(self.channel)
         self.counter = counter_pb2_grpc.CounterServiceStub(self.channel)
         self.set = set_pb2_grpc.SetServiceStub(self.channel)
@@ -223,11 +245,12 @@ class Cluster:
     ) -> AsyncGenerator[kv_pb2.KeyValueServiceWatchResponse, None]:
         """What there is below a prefix and every change of it, for ever."""
 
-        def begin(node: Node, token: str) -> AsyncIterator[kv_pb2.KeyValueServiceWatchResponse]:
+        def begin(node: Node, token: str, metadata: Metadata) -> AsyncIterator[kv_pb2.KeyValueServiceWatchResponse]:
             return node.kv.Watch(
                 kv_pb2.KeyValueServiceWatchRequest(
                     prefix=prefix, resume_token=token, session=session.token() if session else None
-                )
+                ),
+                metadata=metadata,
             )
 
         return self._follow(Waiting(f"watch of {prefix}"), begin, token)
@@ -237,8 +260,9 @@ class Cluster:
     ) -> AsyncGenerator[event_pb2.EventServiceSubscribeResponse, None]:
         """The events of some topics that come from now on, or after a token, for ever."""
 
-        def begin(node: Node, token: str) -> AsyncIterator[event_pb2.EventServiceSubscribeResponse]:
-            return node.event.Subscribe(event_pb2.EventServiceSubscribeRequest(topics=topics, resume_token=token))
+        def begin(node: Node, token: str, metadata: Metadata) -> AsyncIterator[event_pb2.EventServiceSubscribeResponse]:
+            request = event_pb2.EventServiceSubscribeRequest(topics=topics, resume_token=token)
+            return node.event.Subscribe(request, metadata=metadata)
 
         return self._follow(Waiting("subscription"), begin, token)
 
@@ -246,10 +270,11 @@ class Cluster:
         """Keep an instance of a service registered until `close`, at whichever node can be reached."""
         waiting = Waiting(f"registration of {instance.service}")
         request = discovery_pb2.DiscoveryServiceHoldRequest(registration=instance)
-        return Registration(waiting, self._follow(waiting, lambda node, _: node.service.Hold(request), ""))
+        held = self._follow(waiting, lambda node, _, metadata: node.service.Hold(request, metadata=metadata), "")
+        return Registration(waiting, held)
 
     async def _follow(
-        self, waiting: Waiting, begin: Callable[[Node, str], AsyncIterator[T]], token: str
+        self, waiting: Waiting, begin: Callable[[Node, str, Metadata], AsyncIterator[T]], token: str
     ) -> AsyncGenerator[T, None]:
         """A stream that goes on where it was, whatever interrupts it, until the rule says that it is over.
 
@@ -259,11 +284,16 @@ class Cluster:
         failures = 0
         while True:
             node = self.current
-            stream = begin(node, token)
+            stream = begin(node, token, (NEVER_SILENT, *node.cluster_name.metadata))
             first = None  # when the node has sent something
             try:
                 async for told in stream:
-                    first = first or monotonic()
+                    if not told.ByteSize():  # it only ends a silence
+                        continue
+                    if not first:
+                        first = monotonic()
+                        for each in self.nodes:
+                            each.cluster_name.learn(await stream.initial_metadata())
                     waiting.problem = None
                     token = getattr(told, "resume_token", "") or token
                     yield told

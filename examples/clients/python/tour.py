@@ -274,6 +274,8 @@ class Tour:
             for task in range(TASKS):
                 group.create_task(add(task))
             async for event in watch:
+                if not event.kind:
+                    raise RuntimeError("an empty response was taken for an event")
                 if event.key:
                     break
             over.set()

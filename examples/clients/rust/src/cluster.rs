@@ -1,7 +1,8 @@
 use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering};
-use std::sync::{Arc, Mutex};
+use std::sync::{Arc, Mutex, OnceLock};
 use std::time::Duration;
 
+use prost::Message;
 use tokio::task::JoinHandle;
 use tokio::time::{Instant, sleep};
 use tonic::metadata::{Ascii, MetadataValue};
@@ -47,13 +48,15 @@ pub fn info(error: &Status) -> Option<ErrorInfo> {
 }
 
 /// A node that gives one of these reasons has done nothing, and another one may do it.
-const ASK_ANOTHER: [&str; 6] = [
+const ASK_ANOTHER: [&str; 8] = [
     "NOT_READY",
     "STOPPING",
     "DISK_FAILED",
     "SESSION_BEHIND",
     "SESSION_LIMIT",
     "WATCH_LIMIT",
+    "FOREIGN_CLUSTER",
+    "NOT_IMPLEMENTED",
 ];
 
 /// Whether a failed call goes to another node. If no node has spoken, nobody knows whether the call took effect. Then it
@@ -74,23 +77,32 @@ fn is_over(error: &Status) -> bool {
 
 // --- the nodes ---
 
-/// Sends a token with each call, if there is one.
-#[derive(Clone)]
-pub struct Bearer(Option<MetadataValue<Ascii>>);
+/// What the first stream has said. It goes with later calls, so that another cluster that gets an address refuses them.
+type ClusterName = Arc<OnceLock<MetadataValue<Ascii>>>;
 
-impl Interceptor for Bearer {
+/// Sends a token and the name of the cluster with each call, if there are any.
+#[derive(Clone)]
+pub struct Caller {
+    token: Option<MetadataValue<Ascii>>,
+    cluster: ClusterName,
+}
+
+impl Interceptor for Caller {
     fn call(&mut self, mut request: Request<()>) -> Result<Request<()>, Status> {
-        if let Some(token) = &self.0 {
+        if let Some(token) = &self.token {
             request.metadata_mut().insert("authorization", token.clone());
+        }
+        if let Some(name) = self.cluster.get() {
+            request.metadata_mut().insert("gossip-cluster", name.clone());
         }
         Ok(request)
     }
 }
 
-type Connection = InterceptedService<Channel, Bearer>;
+type Connection = InterceptedService<Channel, Caller>;
 
 /// A connection with TLS if GOSSIP_TLS_CA names the authority's certificate, and with the token of GOSSIP_TOKEN.
-fn connect(address: &str) -> Result<Connection, Box<dyn std::error::Error + Send + Sync>> {
+fn connect(address: &str, cluster: ClusterName) -> Result<Connection, Box<dyn std::error::Error + Send + Sync>> {
     let mut endpoint = match std::env::var("GOSSIP_TLS_CA") {
         Ok(ca) => {
             let trusted = Certificate::from_pem(std::fs::read(ca)?);
@@ -112,7 +124,10 @@ fn connect(address: &str) -> Result<Connection, Box<dyn std::error::Error + Send
         Ok(token) => Some(format!("Bearer {token}").parse()?),
         Err(_) => None,
     };
-    Ok(InterceptedService::new(endpoint.connect_lazy(), Bearer(token)))
+    Ok(InterceptedService::new(
+        endpoint.connect_lazy(),
+        Caller { token, cluster },
+    ))
 }
 
 /// One node, with the clients of its services; all share one connection, and a copy is cheap.
@@ -128,8 +143,8 @@ pub struct Node {
 }
 
 impl Node {
-    fn new(index: usize, address: &str) -> Result<Self, Box<dyn std::error::Error + Send + Sync>> {
-        let channel = connect(address)?;
+    fn new(index: usize, address: &str, name: ClusterName) -> Result<Self, Box<dyn std::error::Error + Send + Sync>> {
+        let channel = connect(address, name)?;
         Ok(Self {
             index,
             kv: KeyValueServiceClient::new(channel.clone()),
@@ -154,9 +169,17 @@ pub fn within<T>(timeout: Duration, message: T) -> Request<T> {
     request
 }
 
+/// A request that asks for an empty response after 20 s of silence, since proxies end silent streams.
+fn never_silent<T>(message: T) -> Request<T> {
+    let mut request = Request::new(message);
+    request.metadata_mut().insert("gossip-max-silence", 20.into());
+    request
+}
+
 /// A client of several nodes: it asks one of them, and moves on to the next when that one fails.
 pub struct Cluster {
     pub nodes: Arc<[Node]>,
+    name: ClusterName,
     position: AtomicUsize,
     /// Whether the current node has.
     answered: AtomicBool,
@@ -164,13 +187,15 @@ pub struct Cluster {
 
 impl Cluster {
     pub fn new(addresses: &[String]) -> Result<Self, Box<dyn std::error::Error + Send + Sync>> {
+        let name = ClusterName::default();
         let nodes = addresses
             .iter()
             .enumerate()
-            .map(|(index, address)| Node::new(index, address))
+            .map(|(index, address)| Node::new(index, address, name.clone()))
             .collect::<Result<_, _>>()?;
         Ok(Self {
             nodes,
+            name,
             position: AtomicUsize::new(0),
             answered: AtomicBool::new(false),
         })
@@ -180,6 +205,7 @@ impl Cluster {
     pub fn starting_at(&self, index: usize) -> Arc<Self> {
         Arc::new(Self {
             nodes: self.nodes.clone(),
+            name: self.name.clone(),
             position: AtomicUsize::new(index % self.nodes.len()),
             answered: AtomicBool::new(false),
         })
@@ -310,7 +336,7 @@ impl Cluster {
 
 /// A request for a stream that can go on where it was.
 pub trait Resumable: Clone {
-    type Message;
+    type Message: Message;
 
     async fn begin(self, node: Node) -> Result<Response<Streaming<Self::Message>>, Status>;
     fn token_of(message: &Self::Message) -> &str;
@@ -321,7 +347,7 @@ impl Resumable for KeyValueServiceWatchRequest {
     type Message = KeyValueServiceWatchResponse;
 
     async fn begin(self, mut node: Node) -> Result<Response<Streaming<Self::Message>>, Status> {
-        node.kv.watch(self).await
+        node.kv.watch(never_silent(self)).await
     }
 
     fn token_of(message: &Self::Message) -> &str {
@@ -337,7 +363,7 @@ impl Resumable for EventServiceSubscribeRequest {
     type Message = EventServiceSubscribeResponse;
 
     async fn begin(self, mut node: Node) -> Result<Response<Streaming<Self::Message>>, Status> {
-        node.event.subscribe(self).await
+        node.event.subscribe(never_silent(self)).await
     }
 
     fn token_of(message: &Self::Message) -> &str {
@@ -353,7 +379,7 @@ impl Resumable for DiscoveryServiceHoldRequest {
     type Message = DiscoveryServiceHoldResponse;
 
     async fn begin(self, mut node: Node) -> Result<Response<Streaming<Self::Message>>, Status> {
-        node.service.hold(self).await
+        node.service.hold(never_silent(self)).await
     }
 
     fn token_of(_: &Self::Message) -> &str {
@@ -405,6 +431,7 @@ impl<R: Resumable> Stream<R> {
     pub async fn next(&mut self) -> Result<R::Message, Status> {
         loop {
             let error = match self.receive().await {
+                Ok(message) if message.encoded_len() == 0 => continue, // it only ends a silence
                 Ok(message) => {
                     if self.first.is_none() {
                         self.first = Some(Instant::now());
@@ -453,7 +480,11 @@ impl<R: Resumable> Stream<R> {
             none => {
                 let node = self.cluster.current().clone();
                 self.node = node.index;
-                none.insert(self.request.clone().begin(node).await?.into_inner())
+                let response = self.request.clone().begin(node).await?;
+                if let Some(name) = response.metadata().get("gossip-cluster") {
+                    self.cluster.name.get_or_init(|| name.clone());
+                }
+                none.insert(response.into_inner())
             }
         };
         let message = messages.message().await?;

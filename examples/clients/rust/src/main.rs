@@ -422,7 +422,13 @@ impl Tour {
             let mut watch = self
                 .cluster
                 .watch(format!("{}trouble", self.prefix), String::new(), None);
-            while watch.next().await?.key.is_empty() {}
+            loop {
+                let event = watch.next().await?;
+                assert_ne!(event.kind, 0, "an empty response was taken for an event");
+                if !event.key.is_empty() {
+                    break;
+                }
+            }
             over.store(true, Ordering::SeqCst);
             Ok(())
         };

@@ -2,6 +2,7 @@ import { readFileSync } from "node:fs";
 import { setTimeout as sleep } from "node:timers/promises";
 
 import {
+  type CallOptions,
   type Channel,
   ChannelCredentials,
   type Client,
@@ -59,6 +60,8 @@ const ASK_ANOTHER = new Set([
   "SESSION_BEHIND",
   "SESSION_LIMIT",
   "WATCH_LIMIT",
+  "FOREIGN_CLUSTER",
+  "NOT_IMPLEMENTED",
 ]);
 
 /**
@@ -105,12 +108,18 @@ const announceDeadline: ClientMiddleware<DeadlineOptions> = (call, options) => {
   return call.next(call.request, { ...options, metadata });
 };
 
-/** Sends the token of GOSSIP_TOKEN with each call, if there is one. */
-const announceCaller: ClientMiddleware = (call, options) => {
-  const metadata = new Metadata(options.metadata);
-  if (process.env.GOSSIP_TOKEN) metadata.set("authorization", `Bearer ${process.env.GOSSIP_TOKEN}`);
-  return call.next(call.request, { ...options, metadata });
-};
+/** Sends the token of GOSSIP_TOKEN and the name of the cluster with each call, if there are any. */
+function announceCaller(node: Node): ClientMiddleware {
+  return (call, options) => {
+    const metadata = new Metadata(options.metadata);
+    if (process.env.GOSSIP_TOKEN) metadata.set("authorization", `Bearer ${process.env.GOSSIP_TOKEN}`);
+    if (node.clusterName) metadata.set("gossip-cluster", node.clusterName);
+    return call.next(call.request, { ...options, metadata });
+  };
+}
+
+/** Asks for an empty response after 20 s of silence, since proxies end silent streams. */
+const NEVER_SILENT = new Metadata({ "gossip-max-silence": "20" });
 
 /** A connection, with TLS if GOSSIP_TLS_CA names the authority's certificate. */
 function connect(address: string): Channel {
@@ -121,12 +130,6 @@ function connect(address: string): Channel {
   return createChannel(address, ChannelCredentials.createSsl(readFileSync(ca)), options);
 }
 
-const factory = createClientFactory()
-  .use(errorDetailsClientMiddleware)
-  .use(deadlineMiddleware)
-  .use(announceDeadline)
-  .use(announceCaller); // the last one is called first
-
 /** One node, with the clients of its services. Calls have a deadline; streams have none. */
 export class Node {
   readonly channel: Channel;
@@ -136,9 +139,16 @@ export class Node {
   readonly event: Client<typeof EventServiceDefinition, DeadlineOptions>;
   readonly cluster: Client<typeof ClusterServiceDefinition, DeadlineOptions>;
   readonly service: Client<typeof DiscoveryServiceDefinition, DeadlineOptions>;
+  /** What the first stream has said. It goes with later calls, which another cluster at this address refuses. */
+  clusterName: string | undefined;
 
   constructor(readonly address: string) {
     this.channel = connect(address);
+    const factory = createClientFactory()
+      .use(errorDetailsClientMiddleware)
+      .use(deadlineMiddleware)
+      .use(announceDeadline)
+      .use(announceCaller(this)); // the last one is called first
     const defaults = { "*": { deadline: ATTEMPT_TIMEOUT } };
     this.kv = factory.create(KeyValueServiceDefinition, this.channel, { ...defaults, watch: {} });
     this.counter = factory.create(CounterServiceDefinition, this.channel, defaults);
@@ -224,15 +234,15 @@ export class Cluster {
 
   /** What there is below a prefix and every change of it, for ever. */
   watch(prefix: string, token = "", session?: Session): Stream<KeyValueServiceWatchResponse> {
-    return this.follow({ name: `watch of ${prefix}` }, token, (node, resumeToken, signal) =>
-      node.kv.watch({ prefix, resumeToken, session: session?.token() }, { signal }),
+    return this.follow({ name: `watch of ${prefix}` }, token, (node, resumeToken, options) =>
+      node.kv.watch({ prefix, resumeToken, session: session?.token() }, options),
     );
   }
 
   /** The events of some topics that come from now on, or after a token, for ever. */
   subscribe(topics: string[], token = ""): Stream<EventServiceSubscribeResponse> {
-    return this.follow({ name: "subscription" }, token, (node, resumeToken, signal) =>
-      node.event.subscribe({ topics, resumeToken }, { signal }),
+    return this.follow({ name: "subscription" }, token, (node, resumeToken, options) =>
+      node.event.subscribe({ topics, resumeToken }, options),
     );
   }
 
@@ -244,8 +254,8 @@ export class Cluster {
       problem: "no node has answered yet",
       close: () => closed.abort(),
     };
-    const held = this.follow<DiscoveryServiceHoldResponse & { resumeToken?: string }>(kept, "", (node, _, signal) =>
-      node.service.hold({ registration }, { signal: AbortSignal.any([signal, closed.signal]) }),
+    const held = this.follow<DiscoveryServiceHoldResponse>(kept, "", (node, _, options) =>
+      node.service.hold({ registration }, { ...options, signal: AbortSignal.any([options.signal, closed.signal]) }),
     );
     void (async () => {
       try {
@@ -262,17 +272,21 @@ export class Cluster {
    * without loss or repeat; another one sends RESET and what it has. The resumeToken of what was received resumes it
    * later; leaving the loop, or `return()`, ends it.
    */
-  private async *follow<T extends { resumeToken?: string }>(
+  private async *follow<T extends { resumeToken?: string; kind?: number; instance?: unknown }>(
     lasting: Lasting,
     token: string,
-    begin: (node: Node, token: string, signal: AbortSignal) => AsyncIterable<T>,
+    begin: (node: Node, token: string, options: CallOptions & { signal: AbortSignal }) => AsyncIterable<T>,
   ): Stream<T> {
+    const onHeader = (header: Metadata) => {
+      for (const node of this.nodes) node.clusterName ??= header.get("gossip-cluster");
+    };
     for (let failures = 0; ; ) {
       const node = this.current;
       const end = new AbortController();
       let first = 0; // when the node has sent something
       try {
-        for await (const told of begin(node, token, end.signal)) {
+        for await (const told of begin(node, token, { signal: end.signal, metadata: NEVER_SILENT, onHeader })) {
+          if (!told.kind && !told.instance) continue; // it only ends a silence
           first ||= Date.now();
           lasting.problem = undefined;
           token = told.resumeToken || token;

@@ -262,7 +262,10 @@ class Tour {
       }
     });
     const watching = async () => {
-      for await (const event of this.cluster.watch(`${this.prefix}trouble`)) if (event.key) break;
+      for await (const event of this.cluster.watch(`${this.prefix}trouble`)) {
+        if (!event.kind) throw new Error("an empty response was taken for an event");
+        if (event.key) break;
+      }
       over = true;
     };
     say("ready for trouble");

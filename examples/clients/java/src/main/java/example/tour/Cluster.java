@@ -24,6 +24,9 @@ import io.gossip.v1.KeyValueServiceWatchResponse;
 import io.gossip.v1.Registration;
 import io.gossip.v1.SetServiceGrpc;
 import io.gossip.v1.SetServiceGrpc.SetServiceBlockingStub;
+import io.grpc.Channel;
+import io.grpc.ClientInterceptor;
+import io.grpc.ClientInterceptors;
 import io.grpc.Context;
 import io.grpc.Grpc;
 import io.grpc.InsecureChannelCredentials;
@@ -46,6 +49,7 @@ import java.util.Optional;
 import java.util.Set;
 import java.util.concurrent.ThreadLocalRandom;
 import java.util.concurrent.TimeUnit;
+import java.util.concurrent.atomic.AtomicReference;
 import java.util.function.BiFunction;
 import java.util.function.Function;
 
@@ -79,7 +83,9 @@ final class Cluster implements AutoCloseable {
 
   /** A node that gives one of these reasons has done nothing, and another one may do it. */
   private static final Set<String> ASK_ANOTHER =
-      Set.of("NOT_READY", "STOPPING", "DISK_FAILED", "SESSION_BEHIND", "SESSION_LIMIT", "WATCH_LIMIT");
+      Set.of(
+          "NOT_READY", "STOPPING", "DISK_FAILED", "SESSION_BEHIND", "SESSION_LIMIT", "WATCH_LIMIT", "FOREIGN_CLUSTER",
+          "NOT_IMPLEMENTED");
 
   /**
    * Whether a failed call goes to another node. If no node has spoken, nobody knows whether the call took effect. Then it
@@ -102,10 +108,22 @@ final class Cluster implements AutoCloseable {
 
   // --- the nodes ---
 
+  private static Metadata.Key<String> key(String name) {
+    return Metadata.Key.of(name, Metadata.ASCII_STRING_MARSHALLER);
+  }
+
+  /** Sends this metadata with each call. */
+  private static ClientInterceptor sending(String name, String value) {
+    var sent = new Metadata();
+    sent.put(key(name), value);
+    return MetadataUtils.newAttachHeadersInterceptor(sent);
+  }
+
   /** One node. Its stubs have a deadline, from the moment that they are asked for; those of streams have none. */
   static final class Node {
     final String address;
     private final ManagedChannel channel;
+    private volatile Channel calls; // the channel, with the name of the cluster once that is known
 
     Node(String address) {
       this.address = address;
@@ -118,6 +136,15 @@ final class Cluster implements AutoCloseable {
               .keepAliveTime(10, TimeUnit.SECONDS)
               .keepAliveTimeout(5, TimeUnit.SECONDS)
               .build();
+      this.calls = channel;
+    }
+
+    /** Sends what the first stream has said with later calls, which another cluster at this address refuses. */
+    private synchronized void learnCluster(Metadata headers) {
+      String name = headers.get(key("gossip-cluster"));
+      if (name != null && calls == channel) {
+        calls = ClientInterceptors.intercept(channel, sending("gossip-cluster", name));
+      }
     }
 
     /** With TLS if GOSSIP_TLS_CA names the authority's certificate, and with the token of GOSSIP_TOKEN. */
@@ -132,9 +159,7 @@ final class Cluster implements AutoCloseable {
         // With a cluster key each node has a certificate of this name.
         var builder = Grpc.newChannelBuilder(address, trusted).overrideAuthority("gossip-grpc");
         if (token != null) {
-          var sent = new Metadata();
-          sent.put(Metadata.Key.of("authorization", Metadata.ASCII_STRING_MARSHALLER), "Bearer " + token);
-          builder.intercept(MetadataUtils.newAttachHeadersInterceptor(sent));
+          builder.intercept(sending("authorization", "Bearer " + token));
         }
         return builder;
       } catch (IOException error) {
@@ -143,27 +168,27 @@ final class Cluster implements AutoCloseable {
     }
 
     KeyValueServiceBlockingStub kv() {
-      return KeyValueServiceGrpc.newBlockingStub(channel).withDeadlineAfter(ATTEMPT_TIMEOUT);
+      return KeyValueServiceGrpc.newBlockingStub(calls).withDeadlineAfter(ATTEMPT_TIMEOUT);
     }
 
     CounterServiceBlockingStub counter() {
-      return CounterServiceGrpc.newBlockingStub(channel).withDeadlineAfter(ATTEMPT_TIMEOUT);
+      return CounterServiceGrpc.newBlockingStub(calls).withDeadlineAfter(ATTEMPT_TIMEOUT);
     }
 
     SetServiceBlockingStub set() {
-      return SetServiceGrpc.newBlockingStub(channel).withDeadlineAfter(ATTEMPT_TIMEOUT);
+      return SetServiceGrpc.newBlockingStub(calls).withDeadlineAfter(ATTEMPT_TIMEOUT);
     }
 
     EventServiceBlockingStub event() {
-      return EventServiceGrpc.newBlockingStub(channel).withDeadlineAfter(ATTEMPT_TIMEOUT);
+      return EventServiceGrpc.newBlockingStub(calls).withDeadlineAfter(ATTEMPT_TIMEOUT);
     }
 
     ClusterServiceBlockingStub cluster() {
-      return ClusterServiceGrpc.newBlockingStub(channel).withDeadlineAfter(ATTEMPT_TIMEOUT);
+      return ClusterServiceGrpc.newBlockingStub(calls).withDeadlineAfter(ATTEMPT_TIMEOUT);
     }
 
     DiscoveryServiceBlockingStub service() {
-      return DiscoveryServiceGrpc.newBlockingStub(channel).withDeadlineAfter(ATTEMPT_TIMEOUT);
+      return DiscoveryServiceGrpc.newBlockingStub(calls).withDeadlineAfter(ATTEMPT_TIMEOUT);
     }
 
     /** gRPC waits ever longer between attempts to connect, up to two minutes; the next call is to try at once. */
@@ -256,7 +281,7 @@ final class Cluster implements AutoCloseable {
         "watch of " + prefix,
         token,
         KeyValueServiceWatchResponse::getResumeToken,
-        (node, last) -> KeyValueServiceGrpc.newBlockingStub(node.channel).watch(request.setResumeToken(last).build()));
+        (channel, last) -> KeyValueServiceGrpc.newBlockingStub(channel).watch(request.setResumeToken(last).build()));
   }
 
   /** The events of some topics that come from now on, or after a token, for ever. */
@@ -266,7 +291,7 @@ final class Cluster implements AutoCloseable {
         "subscription",
         token,
         EventServiceSubscribeResponse::getResumeToken,
-        (node, last) -> EventServiceGrpc.newBlockingStub(node.channel).subscribe(request.setResumeToken(last).build()));
+        (channel, last) -> EventServiceGrpc.newBlockingStub(channel).subscribe(request.setResumeToken(last).build()));
   }
 
   /** Keeps an instance of a service registered, at whichever node can be reached. Returns at once. */
@@ -277,7 +302,7 @@ final class Cluster implements AutoCloseable {
             "registration of " + instance.getService(),
             "",
             held -> "",
-            (node, last) -> DiscoveryServiceGrpc.newBlockingStub(node.channel).hold(request));
+            (channel, last) -> DiscoveryServiceGrpc.newBlockingStub(channel).hold(request));
     Thread reader = new Thread(registration::readAll, registration.name);
     reader.setDaemon(true);
     reader.start();
@@ -294,10 +319,11 @@ final class Cluster implements AutoCloseable {
    * same node without loss or repeat; another one sends RESET and what it has. The resume_token of what was received
    * resumes it later.
    */
-  final class Stream<T> implements AutoCloseable {
+  final class Stream<T extends Message> implements AutoCloseable {
     private final String name;
     private final Function<T, String> tokenOf;
-    private final BiFunction<Node, String, Iterator<T>> begin;
+    private final BiFunction<Channel, String, Iterator<T>> begin;
+    private final AtomicReference<Metadata> headers = new AtomicReference<>();
     private String token;
     private Node node;
     private Iterator<T> messages;
@@ -308,7 +334,7 @@ final class Cluster implements AutoCloseable {
     private volatile Exception problem = new IllegalStateException("no node has answered yet");
 
     private Stream(
-        String name, String token, Function<T, String> tokenOf, BiFunction<Node, String, Iterator<T>> begin) {
+        String name, String token, Function<T, String> tokenOf, BiFunction<Channel, String, Iterator<T>> begin) {
       this.name = name;
       this.token = token;
       this.tokenOf = tokenOf;
@@ -330,7 +356,11 @@ final class Cluster implements AutoCloseable {
       while (true) {
         try {
           T message = messages.next();
+          if (message.getSerializedSize() == 0) {
+            continue; // it only ends a silence
+          }
           if (first == 0) {
+            nodes.forEach(each -> each.learnCluster(headers.get()));
             first = System.nanoTime();
             problem = null;
           }
@@ -365,7 +395,13 @@ final class Cluster implements AutoCloseable {
       node = current();
       first = 0;
       context = Context.current().withCancellation();
-      context.run(() -> messages = begin.apply(node, token));
+      Channel channel =
+          ClientInterceptors.intercept(
+              node.calls,
+              // Proxies end silent streams. This asks for an empty response after 20 s of silence.
+              sending("gossip-max-silence", "20"),
+              MetadataUtils.newCaptureMetadataInterceptor(headers, new AtomicReference<>()));
+      context.run(() -> messages = begin.apply(channel, token));
       if (closed) {
         context.cancel(null);
       }

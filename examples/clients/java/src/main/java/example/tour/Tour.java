@@ -390,10 +390,13 @@ final class Tour {
             });
     say("ready for trouble", Map.of());
     try (Cluster.Stream<KeyValueServiceWatchResponse> watch = cluster.watch(prefix + "trouble", "", null)) {
-      boolean found;
+      KeyValueServiceWatchResponse event;
       do {
-        found = !watch.next().getKey().isEmpty();
-      } while (!found);
+        event = watch.next();
+        if (event.getKindValue() == 0) {
+          throw new IllegalStateException("an empty response was taken for an event");
+        }
+      } while (event.getKey().isEmpty());
     } finally {
       over.set(true);
     }

@@ -1,0 +1,65 @@
+"""A node of another cluster that has got the addresses of a client's nodes. It looks at the metadata of what comes."""
+
+from __future__ import annotations
+
+from collections.abc import Iterator
+from concurrent.futures import ThreadPoolExecutor
+from pathlib import Path
+from typing import Any
+
+import grpc
+
+from gossip_grpc.errors import LocalError, Reason
+from gossip_grpc.responses import CLUSTER, MAX_SILENCE
+from gossip_grpc.server.statuses import STATUS, status_of
+
+STREAMS = ("Watch", "Hold")
+"""What a tour has open meanwhile. It also calls `Add`."""
+
+
+class ForeignNode(grpc.GenericRpcHandler):
+    """Refuses all calls with FOREIGN_CLUSTER. A stream first gets an empty response, as after a silence.
+
+    Args:
+        cluster: the name that the client should have learnt.
+        certificate: file with a certificate that the client takes for a node's, and its key.
+
+    Attributes:
+        address: where it listens.
+        faults: what the client has left out.
+    """
+
+    def __init__(self, cluster: str, certificate: Path) -> None:
+        self.faults: set[str] = set()
+        self._cluster = cluster
+        self._called: list[str] = []
+        self._server = grpc.server(ThreadPoolExecutor(4), handlers=[self])
+        both = certificate.read_bytes()
+        port = self._server.add_secure_port("127.0.0.1:0", grpc.ssl_server_credentials([(both, both)]))
+        self.address = f"127.0.0.1:{port}"
+        self._server.start()
+
+    def has_seen_enough(self) -> bool:
+        """Whether the client has come again with all that it does, so that it has read the first answers."""
+        return all(self._called.count(method) > 1 for method in (*STREAMS, "Add"))
+
+    def stop(self) -> None:
+        self._server.stop(None).wait()
+
+    def service(self, handler_call_details: grpc.HandlerCallDetails) -> grpc.RpcMethodHandler[Any, Any]:
+        method = handler_call_details.method.rpartition("/")[2]
+
+        def refuse(_: object, context: Any) -> Iterator[bytes]:
+            sent = dict(context.invocation_metadata())
+            if sent.get(CLUSTER) != self._cluster:
+                self.faults.add(f"calls {method} without {CLUSTER}: {self._cluster}")
+            if method in STREAMS:
+                if sent.get(MAX_SILENCE) != "20":
+                    self.faults.add(f"calls {method} without {MAX_SILENCE}: 20")
+                yield b""
+            self._called.append(method)
+            status = status_of(LocalError("this node belongs to another cluster", reason=Reason.FOREIGN_CLUSTER))
+            context.set_trailing_metadata((("grpc-status-details-bin", status.SerializeToString()),))
+            context.abort(STATUS[Reason.FOREIGN_CLUSTER], status.message)
+
+        return grpc.stream_stream_rpc_method_handler(refuse)
