@@ -9,6 +9,7 @@ import json
 import os
 import re
 import shutil
+import signal
 import socket
 import subprocess
 import sys
@@ -16,7 +17,8 @@ import time
 import urllib.request
 from collections.abc import Callable, Iterator, Sequence
 from concurrent.futures import ThreadPoolExecutor
-from contextlib import closing, contextmanager, suppress
+from contextlib import ExitStack, closing, contextmanager, suppress
+from datetime import UTC, datetime
 from pathlib import Path
 from typing import Any
 from unittest.mock import Mock
@@ -28,19 +30,19 @@ from grpc_health.v1 import health_pb2, health_pb2_grpc
 from grpc_health.v1.health import HealthServicer
 
 import gossip_grpc
-from gossip_grpc import BlockingNode, Client, ClusterKeyFile, Node
-from gossip_grpc.client import MemberEventKind, connections
-from gossip_grpc.errors import LocalError
+from gossip_grpc import BlockingNode, CertificateFiles, Client, ClusterKeyFile, Node
+from gossip_grpc.client import GossipError, MemberEventKind, connections
+from gossip_grpc.errors import LocalError, Reason
 from gossip_grpc.gen.gossip.v1 import discovery_pb2, kv_pb2, kv_pb2_grpc
 from gossip_grpc.responses import MAX_SILENCE
-from gossip_grpc.security import cluster_key, tls
+from gossip_grpc.security import access, cluster_key, tls
 from gossip_grpc.server import callers, handlers
 from gossip_grpc.web.calls import HttpCaller
 from gossip_grpc.web.http import HttpExchange, _Connection
 from tests.callers import Caller
 from tests.conftest import IN_CI
 from tests.networks import Network
-from tests.nodes import config, servicers
+from tests.nodes import config, servicers, wait_until
 from tests.ports import free_ports
 from tests.processes import DEADLINE, NodeProcess
 
@@ -438,6 +440,71 @@ def test_a_cluster_key_works_through_a_proxy_that_passes_on_tcp(tmp_path: Path) 
         ):
             client.kv.put("k", "v")
             assert node.kv.get("k").value == "v"
+
+
+@pytest.mark.long
+@pytest.mark.parametrize("ports", [3, 1])
+def test_nginx_with_its_own_certificate_leads_to_all_nodes_and_a_watch_outlasts_a_reload_and_a_node(
+    ports: int, tmp_path: Path
+) -> None:
+    need("nginx")
+    secret, token = cluster_key.new_key(), access.new_token()
+    own = cluster_key.Authority(b"of the proxy")
+    certificate, key = own.issue("proxy", ["proxy.test"], datetime.now(UTC))
+    files = {
+        "cluster.key": secret.encode(),
+        "access.toml": access.entry("shop", token, access.Role.WRITE, {}).encode(),
+        "ca.crt": cluster_key.Authority(cluster_key.parse(secret)[0]).pem,
+        "proxy.crt": certificate,
+        "proxy.key": key,
+        "own.crt": own.pem,
+    }
+    for name, content in files.items():
+        (tmp_path / name).touch(0o600)
+        (tmp_path / name).write_bytes(content)
+    secured = {"cluster_key_file": str(tmp_path / "cluster.key"), "access_file": str(tmp_path / "access.toml")}
+    trusted = CertificateFiles(ca=str(tmp_path / "own.crt"), name="proxy.test")
+    text = shown("nginx before several nodes").replace("/etc/nginx", str(tmp_path))
+    if ports == 1:
+        servers = "".join(f"server {node};" for node in re.findall(r"10\.[\d.]+:7947", text))
+        text = f"upstream gossip {{{servers}}}" + text.replace("grpcs://$node", "grpcs://gossip")
+    with ExitStack() as stack:
+        nodes: dict[str, BlockingNode] = {}
+        for number in "123":
+            seeds = tuple(node.peer_address for node in nodes.values())
+            nodes[number] = stack.enter_context(BlockingNode(config(number, join=seeds, **secured)))
+            nodes[number].wait_ready()
+            text = text.replace(f"10.0.0.{number}:7947", nodes[number].client_address)
+        free = free_ports(3)
+        places = dict(zip(("17947", "17957", "17967"), (address.rpartition(":")[2] for address in free), strict=True))
+        text = re.sub(r"(?<= )179[456]7", lambda found: places[found[0]], text)
+        command = configure("nginx", text, tmp_path, ("", ""), ("17947", "17948"))
+        [line] = re.findall("`(worker_shutdown_timeout .*?)`", PAGE.read_text())
+        stack.enter_context(running([*command, "-g", line.replace("30s", "1s")], tmp_path, lambda: listens(free[2])))
+
+        def connect(addresses: Sequence[str], token: str) -> Client:
+            client = Client(addresses, timeout=DEADLINE, security=trusted, token=token, sessions=False)
+            return stack.enter_context(client)
+
+        with pytest.raises(GossipError) as refused:
+            connect(free[:1], "").kv.put("k", "v")
+        assert refused.value.reason == Reason.UNAUTHENTICATED
+        if ports == 3:  # so all streams of a connection end together
+            for name, address in zip(nodes, free, strict=True):
+                one = connect([address], token)
+                assert {one.status().node_id for _ in range(3)} == {name}
+
+        client = connect(free[:ports], token)
+        watch = stack.enter_context(closing(client.kv.watch("k")))
+        next(watch)
+        master = int((tmp_path / "pid").read_text())
+        [worker] = Path(f"/proc/{master}/task/{master}/children").read_text().split()
+        os.kill(master, signal.SIGHUP)
+        wait_until(lambda: not Path("/proc", worker).exists())
+        nodes[client.status().node_id].stop()
+        client.counter.add("k", 1)  # it may be repeated, whatever nginx says of the node that is gone
+        client.kv.put("k", "v")
+        assert any(event.key == "k" for event in watch)
 
 
 def listens(address: str) -> bool:
