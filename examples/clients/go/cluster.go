@@ -1,6 +1,7 @@
 package main
 
 import (
+	"cmp"
 	"context"
 	"errors"
 	"io"
@@ -128,8 +129,8 @@ func secured() ([]grpc.DialOption, error) {
 	if ca == "" {
 		return []grpc.DialOption{grpc.WithTransportCredentials(insecure.NewCredentials())}, nil
 	}
-	// With a cluster key each node has a certificate of this name.
-	trusted, err := credentials.NewClientTLSFromFile(ca, "gossip-grpc")
+	// With a cluster key each node has a certificate of the name gossip-grpc. A proxy's has another one.
+	trusted, err := credentials.NewClientTLSFromFile(ca, cmp.Or(os.Getenv("GOSSIP_TLS_NAME"), "gossip-grpc"))
 	options := []grpc.DialOption{grpc.WithTransportCredentials(trusted)}
 	if token != "" {
 		options = append(options, grpc.WithPerRPCCredentials(bearer(token)))

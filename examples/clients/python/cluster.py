@@ -132,8 +132,8 @@ def connect(address: str, name: ClusterName) -> grpc.aio.Channel:
     credentials = grpc.ssl_channel_credentials(Path(ca).read_bytes())
     if token:  # it is sent with each call, as `authorization: Bearer TOKEN`
         credentials = grpc.composite_channel_credentials(credentials, grpc.access_token_call_credentials(token))
-    # With a cluster key each node has a certificate of this name.
-    options = (*OPTIONS, ("grpc.ssl_target_name_override", "gossip-grpc"))
+    # With a cluster key each node has a certificate of the name gossip-grpc. A proxy's has another one.
+    options = (*OPTIONS, ("grpc.ssl_target_name_override", os.environ.get("GOSSIP_TLS_NAME") or "gossip-grpc"))
     return grpc.aio.secure_channel(address, credentials, options=options, interceptors=[name])
 
 

@@ -106,10 +106,9 @@ fn connect(address: &str, cluster: ClusterName) -> Result<Connection, Box<dyn st
     let mut endpoint = match std::env::var("GOSSIP_TLS_CA") {
         Ok(ca) => {
             let trusted = Certificate::from_pem(std::fs::read(ca)?);
-            // With a cluster key each node has a certificate of this name.
-            let tls = ClientTlsConfig::new()
-                .ca_certificate(trusted)
-                .domain_name("gossip-grpc");
+            // With a cluster key each node has a certificate of the name gossip-grpc. A proxy's has another one.
+            let name = std::env::var("GOSSIP_TLS_NAME").unwrap_or("gossip-grpc".to_owned());
+            let tls = ClientTlsConfig::new().ca_certificate(trusted).domain_name(name);
             Endpoint::from_shared(format!("https://{address}"))?.tls_config(tls)?
         }
         Err(_) => Endpoint::from_shared(format!("http://{address}"))?,

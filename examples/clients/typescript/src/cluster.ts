@@ -125,8 +125,8 @@ const NEVER_SILENT = new Metadata({ "gossip-max-silence": "20" });
 function connect(address: string): Channel {
   const ca = process.env.GOSSIP_TLS_CA;
   if (!ca) return createChannel(address, undefined, OPTIONS);
-  // With a cluster key each node has a certificate of this name.
-  const options = { ...OPTIONS, "grpc.ssl_target_name_override": "gossip-grpc" };
+  // With a cluster key each node has a certificate of the name gossip-grpc. A proxy's has another one.
+  const options = { ...OPTIONS, "grpc.ssl_target_name_override": process.env.GOSSIP_TLS_NAME || "gossip-grpc" };
   return createChannel(address, ChannelCredentials.createSsl(readFileSync(ca)), options);
 }
 

@@ -156,8 +156,9 @@ final class Cluster implements AutoCloseable {
       }
       try {
         var trusted = TlsChannelCredentials.newBuilder().trustManager(new File(ca)).build();
-        // With a cluster key each node has a certificate of this name.
-        var builder = Grpc.newChannelBuilder(address, trusted).overrideAuthority("gossip-grpc");
+        // With a cluster key each node has a certificate of the name gossip-grpc. A proxy's has another one.
+        String name = System.getenv().getOrDefault("GOSSIP_TLS_NAME", "gossip-grpc");
+        var builder = Grpc.newChannelBuilder(address, trusted).overrideAuthority(name);
         if (token != null) {
           builder.intercept(sending("authorization", "Bearer " + token));
         }
