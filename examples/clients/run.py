@@ -130,6 +130,7 @@ LANGUAGES = (
         (
             ("go", "generate", "./..."),
             ("go", "vet", "./..."),
+            ("go", "vet", "cluster.go", "session.go"),  # what people copy needs no other file
             ("go", "test", "./..."),
             ("go", "build", "-o", "tour", "."),
         ),

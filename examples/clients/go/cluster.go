@@ -138,8 +138,9 @@ func secured() ([]grpc.DialOption, error) {
 	return options, err
 }
 
-// Dial makes a client of the nodes at these addresses. It connects when it is first used.
-func Dial(addresses []string) (*Cluster, error) {
+// Dial makes a client of the nodes at these addresses. It connects when it is first used. The stubs call through
+// what a layer makes of the connection: give Pipelined, of pipeline.go, if many calls are made at a time.
+func Dial(addresses []string, layers ...func(grpc.ClientConnInterface) grpc.ClientConnInterface) (*Cluster, error) {
 	options, err := secured()
 	if err != nil {
 		return nil, err
@@ -163,7 +164,10 @@ func Dial(addresses []string) (*Cluster, error) {
 		if err != nil {
 			return nil, err
 		}
-		calls := &Pipeline{ClientConn: conn}
+		var calls grpc.ClientConnInterface = conn
+		for _, layer := range layers {
+			calls = layer(calls)
+		}
 		cluster.Nodes = append(cluster.Nodes, &Node{
 			Address: address,
 			KV:      gossipv1.NewKeyValueServiceClient(calls),
@@ -221,6 +225,10 @@ func CallOnce[T any](ctx context.Context, c *Cluster, call func(context.Context,
 		}
 	}
 	return callAll(ctx, c, false, call)
+}
+
+func getStatus(ctx context.Context, node *Node) (*gossipv1.ClusterServiceGetStatusResponse, error) {
+	return node.Cluster.GetStatus(ctx, &gossipv1.ClusterServiceGetStatusRequest{})
 }
 
 func callAll[T any](ctx context.Context, c *Cluster, harmless bool, call func(context.Context, *Node) (T, error)) (T, error) {

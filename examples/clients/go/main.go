@@ -43,7 +43,7 @@ func main() {
 		fmt.Fprintln(os.Stderr, "usage: tour PREFIX ADDRESS...")
 		os.Exit(2)
 	}
-	cluster, err := Dial(os.Args[2:])
+	cluster, err := Dial(os.Args[2:], Pipelined)
 	if err == nil {
 		defer cluster.Close()
 		t := &tour{cluster: cluster, prefix: os.Args[1], session: &Session{}}
@@ -574,10 +574,6 @@ func awaitReady(ctx context.Context, node *Node) (*gossipv1.ClusterServiceGetSta
 func (t *tour) service() string { return strings.Trim(t.prefix, "/") }
 
 // --- calls ---
-
-func getStatus(ctx context.Context, node *Node) (*gossipv1.ClusterServiceGetStatusResponse, error) {
-	return node.Cluster.GetStatus(ctx, &gossipv1.ClusterServiceGetStatusRequest{})
-}
 
 func (t *tour) putAt(key string, value *gossipv1.Value, session *Session) func(context.Context, *Node) (*gossipv1.KeyValueServicePutResponse, error) {
 	return func(ctx context.Context, node *Node) (*gossipv1.KeyValueServicePutResponse, error) {

@@ -32,11 +32,16 @@ const (
 // Pipeline is a connection whose calls share a stream when several are made at a time: whatever waits is sent as one
 // message. Hand it to the generated clients in place of the grpc.ClientConn; they notice no difference.
 type Pipeline struct {
-	*grpc.ClientConn
+	grpc.ClientConnInterface
 	mu      sync.Mutex
 	alone   int       // calls that are open now, each on its own
 	streams []*stream // none until several calls are open at once; a second one follows a busy one
 	next    time.Time // when a stream may be tried again
+}
+
+// Pipelined makes a Pipeline of a connection.
+func Pipelined(conn grpc.ClientConnInterface) grpc.ClientConnInterface {
+	return &Pipeline{ClientConnInterface: conn}
 }
 
 // Invoke makes a call with one request and one response.
@@ -65,7 +70,7 @@ func (p *Pipeline) Invoke(ctx context.Context, method string, request, response 
 		p.alone--
 		p.mu.Unlock()
 	}()
-	return p.ClientConn.Invoke(ctx, method, request, response, options...)
+	return p.ClientConnInterface.Invoke(ctx, method, request, response, options...)
 }
 
 // open begins a stream, unless one has failed lately. Hold the lock.
@@ -76,7 +81,7 @@ func (p *Pipeline) open() {
 	s := &stream{room: streamBytes, wake: make(chan struct{}, 1), heard: make(chan struct{}, 1), open: map[uint64]chan *gossipv1.PipelinedAnswer{}}
 	p.streams = append(p.streams, s)
 	go func() {
-		err := s.run(gossipv1.NewPipelineServiceClient(p.ClientConn))
+		err := s.run(gossipv1.NewPipelineServiceClient(p.ClientConnInterface))
 		p.mu.Lock()
 		defer p.mu.Unlock()
 		p.streams = slices.DeleteFunc(slices.Clone(p.streams), func(other *stream) bool { return other == s })
