@@ -7,6 +7,7 @@ import signal
 import subprocess
 import threading
 import time
+from contextlib import suppress
 from dataclasses import asdict
 from typing import TYPE_CHECKING, Any, NoReturn
 
@@ -240,6 +241,30 @@ def _stop_signals() -> threading.Event:
     return stop
 
 
+def _start(command: tuple[str, ...]) -> subprocess.Popen[bytes]:
+    try:
+        # In a group of its own: Ctrl-C is for this process, which lets the command finish its requests first.
+        return subprocess.Popen(command, process_group=0)
+    except OSError as error:
+        fail(f"{command[0]} cannot be run: {error.strerror}")
+
+
+def _guard(group: int) -> subprocess.Popen[bytes] | None:
+    """Start a process that kills a group once this process is gone, however it went. None if there is no shell.
+
+    PR_SET_PDEATHSIG would not do: it spares the workers of a server, and a server that changes its user.
+    """
+    with suppress(OSError):
+        return subprocess.Popen(
+            ("/bin/sh", "-c", f"read _; kill -KILL -{group}"),
+            stdin=subprocess.PIPE,
+            stdout=subprocess.DEVNULL,
+            stderr=subprocess.DEVNULL,
+            start_new_session=True,  # a supervisor may kill the whole group of this process
+        )
+    return None
+
+
 def _run(
     settings: SharedOptions,
     client: Client,
@@ -257,11 +282,8 @@ def _run(
     for number in (*_STOPS, *_PASSED_ON):
         if number in _STOPS or signal.getsignal(number) is not signal.SIG_IGN:  # under nohup the command ignores SIGHUP
             signal.signal(number, lambda number, _: received.append(number))
-    try:
-        # In a group of its own: Ctrl-C is for this process, which lets the command finish its requests first.
-        process = subprocess.Popen(command, process_group=0)
-    except OSError as error:
-        fail(f"{command[0]} cannot be run: {error.strerror}")
+    process = _start(command)
+    guard = _guard(process.pid)
     stops = 0
 
     def runs() -> bool:
@@ -293,6 +315,9 @@ def _run(
     process.terminate()  # nothing happens if it has ended
     while runs():
         pass
+    if guard is not None:
+        guard.kill()  # what the command has left behind on purpose stays
+        guard.communicate()
     registration.close()
     code = process.returncode
     raise click.exceptions.Exit(code if code >= 0 else 128 - code)

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import asyncio
 import json
+import os
 import signal
 import subprocess
 import sys
@@ -133,6 +134,28 @@ async def test_as_process_1_it_collects_the_orphans_of_a_program(node: Node) -> 
     words = ("register", "web", "80", "--", "sh", "-c", program)
     async with started(node.client_address, *words, before=AS_FIRST) as process, asyncio.timeout(DEADLINE):
         assert await process.wait() == 7
+
+
+async def test_a_program_and_its_workers_are_killed_with_the_command(node: Node) -> None:
+    program = "trap '' TERM HUP; sleep 600 & echo begun; wait"
+    async with started(node, "register", "web", "80", "--", "sh", "-c", program, before=["setsid"]) as process:
+        assert process.stdout is not None
+        async with asyncio.timeout(DEADLINE):
+            lines = [await process.stdout.readline() for _ in range(2)]
+            assert sorted(line.split()[0] for line in lines) == [b"begun", b"registered"]
+            os.killpg(process.pid, signal.SIGKILL)
+            assert await process.stdout.read() == b""  # nobody has it open any more
+            await process.wait()
+
+
+async def test_what_a_program_leaves_behind_stays(node: Node, tmp_path: Path) -> None:
+    go = tmp_path / "go"
+    program = f"(until [ -e {go} ]; do sleep 0.01; done; touch {go}.seen) > /dev/null &"
+    async with started(node, "register", "web", "80", "--", "sh", "-c", program) as process:
+        async with asyncio.timeout(DEADLINE):
+            await process.wait()
+    go.touch()
+    await until(go.with_suffix(".seen").exists)
 
 
 async def test_a_program_that_ends_by_itself_is_gone_at_once(node: Node) -> None:
