@@ -3,6 +3,8 @@
 from __future__ import annotations
 
 import json
+import os
+import shutil
 import signal
 import subprocess
 import threading
@@ -25,6 +27,7 @@ from gossip_grpc.cli.base import (
     node_options,
     session_option,
 )
+from gossip_grpc.daemon.signals import variables_for
 
 if TYPE_CHECKING:
     from gossip_grpc.client import Client, Instance
@@ -242,9 +245,13 @@ def _stop_signals() -> threading.Event:
 
 
 def _start(command: tuple[str, ...]) -> subprocess.Popen[bytes]:
+    """Start a command with the files and sockets that this process was given."""
+    if (names := variables_for(os.getpid())) and shutil.which(command[0]) and shutil.which("/bin/sh"):
+        # Only the new process knows its number before the command begins.
+        command = ("/bin/sh", "-c", f'{" ".join(f"{name}=$$" for name in names)} exec "$@"', "sh", *command)
     try:
         # In a group of its own: Ctrl-C is for this process, which lets the command finish its requests first.
-        return subprocess.Popen(command, process_group=0)
+        return subprocess.Popen(command, process_group=0, close_fds=False)
     except OSError as error:
         fail(f"{command[0]} cannot be run: {error.strerror}")
 

@@ -44,6 +44,11 @@ def kept() -> Signals:
     return Signals()
 
 
+def variables_for(pid: int) -> list[str]:
+    """The variables by which a supervisor says that its sockets and its watchdog are meant for this one process."""
+    return [name for name in ("LISTEN_PID", "WATCHDOG_PID") if os.environ.get(name) == str(pid)]
+
+
 def run_as_init() -> None:
     """If this is process 1, return in a child of it only. Process 1 ends with the child, and with its exit code.
 
@@ -56,6 +61,7 @@ def run_as_init() -> None:
     before = signal.pthread_sigmask(signal.SIG_BLOCK, every)
     child = os.fork()
     if child == 0:
+        os.environ.update(dict.fromkeys(variables_for(1), str(os.getpid())))
         signal.pthread_sigmask(signal.SIG_SETMASK, before)
         return
     while True:

@@ -12,6 +12,7 @@ from collections.abc import AsyncIterator, Callable, Sequence
 from contextlib import aclosing, asynccontextmanager
 from pathlib import Path
 
+import pytest
 from click.testing import CliRunner, Result
 
 from gossip_grpc import Node
@@ -146,6 +147,20 @@ async def test_a_program_and_its_workers_are_killed_with_the_command(node: Node)
             os.killpg(process.pid, signal.SIGKILL)
             assert await process.stdout.read() == b""  # nobody has it open any more
             await process.wait()
+
+
+@pytest.mark.parametrize("first", [(), AS_FIRST])
+async def test_a_program_gets_what_a_supervisor_has_passed_and_no_other_files(
+    node: Node, tmp_path: Path, first: tuple[str, ...]
+) -> None:
+    supervisor = (*first, "sh", "-c", f'LISTEN_PID=$$ WATCHDOG_PID=$$ exec "$@" 3> {tmp_path}/passed', "sh")
+    program = "echo $((LISTEN_PID - $$)) $((WATCHDOG_PID - $$)) >&3; exec ls /proc/self/fd >&3"
+    async with started(node, "register", "web", "80", "--", "sh", "-c", program, before=supervisor) as process:
+        async with asyncio.timeout(DEADLINE):
+            assert await process.wait() == 0
+    differences, *files = (tmp_path / "passed").read_text().splitlines()
+    assert differences == "0 0"
+    assert files == ["0", "1", "2", "3", "4"]  # the last is the folder that ls reads
 
 
 async def test_what_a_program_leaves_behind_stays(node: Node, tmp_path: Path) -> None:
