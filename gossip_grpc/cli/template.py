@@ -8,9 +8,9 @@ from __future__ import annotations
 
 import errno
 import os
+import secrets
 import shlex
 import signal
-import tempfile
 import threading
 import time
 from collections.abc import Callable, Iterator
@@ -37,6 +37,8 @@ MOST_SECONDS = 300.0
 
 RETRY_SECONDS = 1.0
 """Until a source is watched again that no node could tell about, or a command runs again that has failed."""
+
+_ACL = "system.posix_acl_access"
 
 
 @click.command(cls=GossipCommand)
@@ -127,19 +129,16 @@ class File:
 
     def _replace(self, content: bytes) -> None:
         path = self._path.resolve()  # a link stays one
-        number, name = tempfile.mkstemp(dir=path.parent, prefix=f".{path.name}.")
+        name = str(path.with_name(f".{path.name}.{secrets.token_hex(4)}"))
+        # The first file gets what the umask or the folder's default ACL gives to any other.
+        number = os.open(name, os.O_WRONLY | os.O_CREAT | os.O_EXCL, 0o600 if path.exists() else 0o666)
         try:
             with os.fdopen(number, "wb") as file:
                 file.write(content)
                 file.flush()
                 os.fsync(number)
-            if path.exists():
-                old = path.stat()
-                Path(name).chmod(old.st_mode & 0o7777)
-                with suppress(PermissionError):
-                    os.chown(name, old.st_uid, old.st_gid)
-            else:
-                Path(name).chmod(0o666 & ~_umask())
+                if path.exists():
+                    _copy_rights(path, number)
             if self._check:
                 self._run(self._check, name)
             try:
@@ -399,7 +398,25 @@ def _compiled(path: Path, sources: Sources) -> Callable[[], str]:
         fail(f"{path}, line {error.lineno}: {error.message}")
 
 
-def _umask() -> int:
-    mask = os.umask(0o077)
-    os.umask(mask)
-    return mask
+def _copy_rights(old: Path, new: int) -> None:
+    """Give an open file the mode and ACL of another, and its owner, group and attributes as far as that is allowed."""
+    status = old.stat()
+    with suppress(PermissionError):
+        os.chown(new, -1, status.st_gid)  # by itself, since a member of the group may do that
+    names: list[str] = []
+    with suppress(OSError):  # not all file systems have attributes
+        names = os.listxattr(old)
+    for name in set(names) - {_ACL, "security.ima", "security.evm"}:  # these two vouch for the old content
+        with suppress(OSError):
+            os.setxattr(new, name, os.getxattr(old, name))
+    try:
+        if _ACL in names:
+            os.setxattr(new, _ACL, os.getxattr(old, _ACL))
+        else:
+            os.removexattr(new, _ACL)  # the folder's default
+    except OSError as error:
+        if _ACL in names and error.errno != errno.ENOTSUP:  # with that, the old file is mounted, and keeps its own
+            raise  # without the ACL, the mode would give the group what was meant for others
+    os.chmod(new, status.st_mode & 0o7777)
+    with suppress(PermissionError):
+        os.chown(new, status.st_uid, -1)

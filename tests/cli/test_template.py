@@ -5,6 +5,7 @@ from __future__ import annotations
 import asyncio
 import errno
 import os
+import struct
 import subprocess
 import sys
 from collections.abc import AsyncIterator, Callable
@@ -198,6 +199,35 @@ def test_a_new_file_has_the_mode_of_the_old_one_and_a_link_stays_one(tmp_path: P
     assert out.stat().st_mode & 0o777 == 0o600
     with pytest.raises(TemplateError, match="No such file or directory; the old file stays"):
         File(tmp_path / "none" / "out", None, None).write("text")
+
+
+def let_read(path: Path, kind: str) -> None:
+    """Set an ACL by which one named user may read, and neither the group nor others."""
+    entries = ((1, 6, -1), (2, 4, os.getuid()), (4, 0, -1), (16, 4, -1), (32, 0, -1))  # owner, user, group, mask, other
+    acl = struct.pack("<I", 2) + b"".join(struct.pack("<HHi", *entry) for entry in entries)
+    os.setxattr(path, f"system.posix_acl_{kind}", acl)
+
+
+def rights(path: Path) -> tuple[int, dict[str, bytes]]:
+    return path.stat().st_mode, {name: os.getxattr(path, name) for name in os.listxattr(path)}
+
+
+@pytest.mark.parametrize("has_acl", [True, False])
+def test_a_new_file_has_the_acl_and_attributes_of_the_old_one_and_no_others(tmp_path: Path, has_acl: bool) -> None:
+    out = tmp_path / "out"
+    out.touch(0o640)
+    os.setxattr(out, "user.origin", b"here")
+    let_read(*((out, "access") if has_acl else (tmp_path, "default")))
+    before = rights(out)
+    File(out, None, None).write("text")
+    assert rights(out) == before
+
+
+def test_the_first_file_has_the_rights_of_any_new_one_in_its_folder(tmp_path: Path) -> None:
+    let_read(tmp_path, "default")
+    (tmp_path / "other").touch()
+    File(tmp_path / "out", None, None).write("text")
+    assert rights(tmp_path / "out") == rights(tmp_path / "other")
 
 
 def test_a_file_that_is_a_mount_point_is_written_in_place(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
