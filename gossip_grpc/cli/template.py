@@ -108,7 +108,6 @@ class File:
         self._path = path
         self._check = check
         self._command = command
-        self._is_told = True  # whether the command has succeeded since the last change
 
     def write(self, text: str) -> None:
         """Replace the content, if it is another one.
@@ -118,17 +117,21 @@ class File:
         """
         content = text.encode()
         try:
-            if not self._path.exists() or self._path.read_bytes() != content:
-                self._replace(content)
-                self._is_told = False
+            path = Path(os.path.realpath(self._path))  # a link stays one
+            # It is there from before a change until the command has succeeded, however this process ends meanwhile.
+            pending = path.with_name(f".{path.name}.pending")
+            if not path.exists() or path.read_bytes() != content:
+                self._replace(path, content, pending)
         except OSError as error:
             raise TemplateError(f"{self._path}: {error.strerror}; the old file stays") from None
-        if not self._is_told and self._command:
+        if self._command and os.path.lexists(pending):
             self._run(self._command, "")
-        self._is_told = True
+            try:
+                pending.unlink(missing_ok=True)
+            except OSError as error:  # no TemplateError, after which the command would run each second
+                click.echo(f"Warning: {pending} cannot be removed: {error.strerror}", err=True)
 
-    def _replace(self, content: bytes) -> None:
-        path = self._path.resolve()  # a link stays one
+    def _replace(self, path: Path, content: bytes, pending: Path) -> None:
         name = str(path.with_name(f".{path.name}.{secrets.token_hex(4)}"))
         # The first file gets what the umask or the folder's default ACL gives to any other.
         number = os.open(name, os.O_WRONLY | os.O_CREAT | os.O_EXCL, 0o600 if path.exists() else 0o666)
@@ -141,6 +144,9 @@ class File:
                     _copy_rights(path, number)
             if self._check:
                 self._run(self._check, name)
+            if self._command:
+                with suppress(FileExistsError):
+                    pending.touch(exist_ok=False)
             try:
                 Path(name).replace(path)
             except OSError as error:

@@ -155,6 +155,17 @@ def test_a_command_that_has_failed_is_run_again_though_the_file_is_the_same(tmp_
     file.write("text")  # the command has succeeded, and is not run again
 
 
+def test_the_next_run_makes_up_for_a_command_that_has_not_succeeded(tmp_path: Path) -> None:
+    out, ran = tmp_path / "out", tmp_path / "ran"
+    with pytest.raises(TemplateError, match="ended with 1"):
+        File(out, None, "false").write("text")
+    File(out, None, f"touch {ran}").write("text")
+    assert sorted(tmp_path.iterdir()) == [out, ran]
+    with pytest.raises(TemplateError, match="the old file stays"):
+        File(out, "false", "false").write("refused")
+    File(out, None, "false").write("text")  # nothing is left to do
+
+
 @pytest.mark.parametrize("is_check", [True, False])
 def test_a_command_that_hangs_is_ended_with_all_that_it_has_started(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch, is_check: bool
