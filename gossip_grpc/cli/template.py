@@ -27,7 +27,8 @@ from jinja2.loaders import split_template_path
 from gossip_grpc import input_files
 from gossip_grpc.cli.base import TIME, SharedOptions, fail, node_options
 from gossip_grpc.cli.base import Command as GossipCommand
-from gossip_grpc.errors import GossipError
+from gossip_grpc.daemon.signals import has_terminal
+from gossip_grpc.errors import ConfigError, GossipError
 
 if TYPE_CHECKING:
     from gossip_grpc.client import Client, Instance, Member
@@ -57,7 +58,7 @@ def template(
 
     OUT is what the Jinja template IN makes of the cluster's present state. The template may call service("web"),
     services(), members(), key("name", "default") and keys("prefix/"). OUT is replaced as a whole, and only if its
-    content changes. Commands run without a shell, and for 5 minutes at most.
+    content changes. Commands run without a shell, and for 5 minutes at most. After SIGHUP it reads IN again.
 
     Examples:
       gossip-grpc template web.j2 web.conf --exec "nginx -s reload"
@@ -66,10 +67,21 @@ def template(
     signal.signal(signal.SIGTERM, signal.default_int_handler)  # as Ctrl-C: no half-written file stays
     with settings.client() as client:
         sources = Sources(client)
-        render = _compiled(source, sources)
+        hangups = _hangups(sources)
+        try:
+            render = _compiled(source, sources)
+        except TemplateError as error:
+            fail(str(error))
         file = File(target, check, command)
         told = ""
         while True:
+            if hangups:
+                hangups.clear()
+                told = ""
+                try:
+                    render = _compiled(source, sources)
+                except (TemplateError, ConfigError) as error:
+                    click.echo(f"Error: {error}; the old template stays", err=True)
             problem, retry = "", False
             try:
                 text = render()
@@ -92,8 +104,25 @@ def template(
             sources.wait(wait, retry=retry)
 
 
+def _hangups(sources: Sources) -> list[int]:
+    """Gets each SIGHUP from now on. That of a closed terminal is as Ctrl-C, and under nohup there is none."""
+    received: list[int] = []
+    had_terminal = has_terminal()
+
+    def handle(number: int, _: object) -> None:
+        if had_terminal and not has_terminal():
+            signal.signal(number, signal.SIG_IGN)  # the shell and the kernel each send one
+            raise KeyboardInterrupt
+        received.append(number)
+        sources.wake()
+
+    if signal.getsignal(signal.SIGHUP) is not signal.SIG_IGN:
+        signal.signal(signal.SIGHUP, handle)
+    return received
+
+
 class TemplateError(Exception):
-    """A new file does not count, or a command failed after it."""
+    """A template or a new file does not count, or a command failed after it."""
 
 
 class File:
@@ -290,6 +319,10 @@ class Sources:
             while True:
                 self._take(*self._changes.get_nowait())
 
+    def wake(self) -> None:
+        """End a `wait` as a change does. A handler of signals may call this."""
+        self._changes.put((_Source("", ""), None))
+
     def _next(self) -> tuple[_Source, Any]:
         while True:
             with suppress(Empty):
@@ -308,7 +341,7 @@ class Sources:
             if not self._is_away:
                 click.echo(f"Warning: {value}; the file stays as it is", err=True)
             self._is_away = True
-        else:
+        elif value is not None:
             self._known[source] = value
             self._is_away = False
 
@@ -401,7 +434,9 @@ def _compiled(path: Path, sources: Sources) -> Callable[[], str]:
     try:
         return environment.get_template(path.name).render
     except TemplateSyntaxError as error:
-        fail(f"{path}, line {error.lineno}: {error.message}")
+        raise TemplateError(f"{path}, line {error.lineno}: {error.message}") from None
+    except OSError:
+        raise TemplateError(f"{path} is no file that can be read") from None
 
 
 def _copy_rights(old: Path, new: int) -> None:

@@ -26,7 +26,7 @@ from gossip_grpc.background import Background
 from gossip_grpc.bare_node import BareNode, run_loop
 from gossip_grpc.config import Config
 from gossip_grpc.config.node_settings import SETTINGS, Loaded
-from gossip_grpc.daemon.signals import Signals
+from gossip_grpc.daemon.signals import Signals, has_terminal
 from gossip_grpc.daemon.supervisor import Supervisor
 from gossip_grpc.errors import ConfigError, NotNowError, NotReadyError, ProtocolError, UnavailableError
 from gossip_grpc.server.health import count_members
@@ -79,7 +79,7 @@ class Process:
         self._reloading = asyncio.Lock()
         self._background: Background
         self._patience = max(LOADING, loaded.config.max_records * LOADING_A_RECORD)
-        self._terminal = _has_terminal()
+        self._terminal = has_terminal()
         self._log = logs.get_logger(node_id=loaded.config.node_id)
 
     async def run(self) -> Exit:
@@ -113,7 +113,7 @@ class Process:
     def _take(self, number: signal.Signals) -> None:
         if number != signal.SIGHUP:
             self._node.request_stop(number.name)
-        elif self._terminal and not _has_terminal():
+        elif self._terminal and not has_terminal():
             self._node.request_stop("its terminal was closed")
         else:
             self._background.run("reloading the configuration", self._reload, ends=True)
@@ -217,15 +217,6 @@ LIVE: dict[str, Callable[[BareNode, Config], None]] = {
     "log_level": _configure_log,
 }
 """How a running node applies a new value of each `live` setting."""
-
-
-def _has_terminal() -> bool:
-    """Whether a terminal controls this process. Once the terminal is closed, there is none."""
-    try:
-        os.close(os.open("/dev/tty", os.O_RDONLY | os.O_NOCTTY | os.O_NONBLOCK))
-    except OSError:
-        return False
-    return True
 
 
 def _warn(loaded: Loaded) -> None:

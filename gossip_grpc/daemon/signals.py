@@ -44,6 +44,15 @@ def kept() -> Signals:
     return Signals()
 
 
+def has_terminal() -> bool:
+    """Whether a terminal controls this process. Once the terminal is closed, there is none."""
+    try:
+        os.close(os.open("/dev/tty", os.O_RDONLY | os.O_NOCTTY | os.O_NONBLOCK))
+    except OSError:
+        return False
+    return True
+
+
 def variables_for(pid: int) -> list[str]:
     """The variables by which a supervisor says that its sockets and its watchdog are meant for this one process."""
     return [name for name in ("LISTEN_PID", "WATCHDOG_PID") if os.environ.get(name) == str(pid)]

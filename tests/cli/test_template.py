@@ -5,10 +5,11 @@ from __future__ import annotations
 import asyncio
 import errno
 import os
+import signal
 import struct
 import subprocess
 import sys
-from collections.abc import AsyncIterator, Callable
+from collections.abc import AsyncIterator, Callable, Sequence
 from contextlib import asynccontextmanager
 from itertools import count
 from pathlib import Path
@@ -26,12 +27,14 @@ WEB = "{% for one in service('web') %}server {{ one }};\n{% endfor %}"
 
 
 @asynccontextmanager
-async def running(node: Node, template: str, out: Path, *flags: str) -> AsyncIterator[asyncio.subprocess.Process]:
+async def running(
+    node: Node, template: str, out: Path, *flags: str, before: Sequence[str] = (), stdin: int | None = None
+) -> AsyncIterator[asyncio.subprocess.Process]:
     source = out.with_name("in.j2")
     source.write_text(template)
     command = ["template", str(source), str(out), "--address", node.client_address, "--wait", "1ms", *flags]
     process = await asyncio.create_subprocess_exec(
-        sys.executable, "-m", "gossip_grpc", *command, stderr=subprocess.PIPE
+        *before, sys.executable, "-m", "gossip_grpc", *command, stdin=stdin, stderr=subprocess.PIPE
     )
     try:
         yield process
@@ -72,6 +75,38 @@ async def test_a_file_follows_the_cluster_and_stays_when_the_node_is_away(node: 
             assert b"the file stays as it is" in await process.stderr.readline()
         assert out.read_text() == both
         assert log.read_text().count("-") == 2
+
+
+async def test_after_sighup_a_template_is_read_again_and_a_wrong_one_is_refused(node: Node, tmp_path: Path) -> None:
+    out, source = tmp_path / "out", tmp_path / "in.j2"
+    await node.kv.put("k", "one")
+    async with running(node, "old", out, before=["env", "--default-signal=HUP"]) as process, asyncio.timeout(DEADLINE):
+        assert process.stderr is not None
+        await until(out.exists)
+        source.write_text("{{ key('k') }}")
+        process.send_signal(signal.SIGHUP)
+        await until(lambda: content(out) == "one" or process.returncode is not None)
+        assert process.returncode is None
+        for spoil in (lambda: source.write_text("{% if %}"), lambda: source.write_bytes(b"\xff"), source.unlink):
+            spoil()
+            process.send_signal(signal.SIGHUP)
+            assert b"the old template stays" in await process.stderr.readline()
+        await node.kv.put("k", "two")
+        await until_written(out, lambda text: text == "two")
+
+
+async def test_a_closed_terminal_ends_it_and_leaves_no_half_written_file(node: Node, tmp_path: Path) -> None:
+    terminal, inside = os.openpty()
+    check = ("--check", "sh -c 'echo begun >&2; exec sleep 600 2>&-'")
+    before = ("env", "--default-signal=HUP", "setsid", "--ctty")
+    async with running(node, "text", tmp_path / "out", *check, before=before, stdin=inside) as process:
+        os.close(inside)
+        assert process.stderr is not None
+        async with asyncio.timeout(DEADLINE):
+            assert await process.stderr.readline() == b"begun\n"
+            os.close(terminal)
+            await process.wait()
+    assert os.listdir(tmp_path) == ["in.j2"]  # noqa: PTH208  it has one file
 
 
 async def test_a_template_reads_services_members_and_keys(node: Node, tmp_path: Path) -> None:
