@@ -111,7 +111,9 @@ class Process:
         return Exit.STOPPED if node.failure is None else Exit.SUPERSEDED
 
     def _take(self, number: signal.Signals) -> None:
-        if number != signal.SIGHUP:
+        if number in (signal.SIGUSR1, signal.SIGUSR2):  # other servers open their log anew, so logrotate sends them
+            self._log.info("signal ignored", signal=number.name)
+        elif number != signal.SIGHUP:
             self._node.request_stop(number.name)
         elif self._terminal and not has_terminal():
             self._node.request_stop("its terminal was closed")

@@ -14,14 +14,14 @@ if TYPE_CHECKING:
 
 
 class Signals:
-    """Keeps SIGTERM, SIGINT and SIGHUP from now on, until an event loop handles them.
+    """Keeps SIGTERM, SIGINT, SIGHUP, SIGUSR1 and SIGUSR2 from now on, until an event loop handles them.
 
     The kernel discards a signal for the first process of a container if it has no handler. Ignored signals stay
     ignored: SIGHUP under nohup, and SIGINT in the background jobs of a script.
     """
 
     def __init__(self) -> None:
-        numbers = (signal.SIGTERM, signal.SIGINT, signal.SIGHUP)
+        numbers = (signal.SIGTERM, signal.SIGINT, signal.SIGHUP, signal.SIGUSR1, signal.SIGUSR2)
         self._numbers = [number for number in numbers if signal.getsignal(number) is not signal.SIG_IGN]
         self._early: list[int] = []
         for number in self._numbers:

@@ -145,6 +145,16 @@ async def test_signals_that_were_ignored_stay_ignored() -> None:
         assert await ended(process) == 0
 
 
+async def test_the_signals_of_logrotate_do_not_end_a_node() -> None:
+    async with spawned(*node(), stderr=PIPE) as process:
+        await started(process)
+        for number in (signal.SIGUSR1, signal.SIGUSR2):
+            process.send_signal(number)
+            assert (await logged(process, "signal ignored"))[-1]["signal"] == number.name
+        process.terminate()
+        assert await ended(process) == 0
+
+
 async def test_a_signal_that_comes_before_the_node_has_started_stops_it(tmp_path: Path) -> None:
     fifo = tmp_path / "node.toml"
     os.mkfifo(fifo)
