@@ -15,7 +15,7 @@ import ssl
 import subprocess
 import threading
 import time
-from collections.abc import Awaitable, Callable, Sequence
+from collections.abc import Awaitable, Callable, Mapping, Sequence
 from concurrent.futures import Future
 from ipaddress import ip_address
 from pathlib import Path
@@ -55,6 +55,9 @@ UNCHECKED = "not checked yet"
 
 _PORTS = {"http": 80, "https": 443}
 _READ_BYTES = 16_384
+
+_OF_SYSTEMD = ("NOTIFY_SOCKET", "WATCHDOG_USEC", "WATCHDOG_PID", "LISTEN_FDS", "LISTEN_FDNAMES", "LISTEN_PID")
+"""Variables that are meant for the node alone. With them, a check could tell systemd that the node is ready or well."""
 
 
 class CheckFailed(Exception):  # noqa: N818  it is no error of ours
@@ -188,7 +191,7 @@ def command(arguments: Sequence[str]) -> Callable[[], Awaitable[None]]:
         nonlocal last
         if last is not None and last.is_left():
             raise CheckFailed(f"{arguments[0]} of an earlier check still runs")
-        last = Run(arguments)
+        last = Run(arguments, environ={name: value for name, value in os.environ.items() if name not in _OF_SYSTEMD})
         try:
             code = await asyncio.wrap_future(last.code)
         except OSError as error:
@@ -208,16 +211,20 @@ class Run(threading.Thread):
 
     Args:
         is_silent: whether its output is discarded.
+        environ: its variables; None for those of this process.
 
     Attributes:
         code: its exit code, once it has ended.
     """
 
-    def __init__(self, arguments: Sequence[str], *, is_silent: bool = True) -> None:
+    def __init__(
+        self, arguments: Sequence[str], *, is_silent: bool = True, environ: Mapping[str, str] | None = None
+    ) -> None:
         super().__init__(daemon=True)
         self.code: Future[int] = Future()
         self.code.set_running_or_notify_cancel()
         self._arguments = arguments
+        self._environ = environ
         self._output = subprocess.DEVNULL if is_silent else None
         self._process: subprocess.Popen[bytes] | None = None
         self._is_killed = False
@@ -227,7 +234,11 @@ class Run(threading.Thread):
         try:
             # In a session of its own, it can be killed together with what it has started.
             process = subprocess.Popen(
-                self._arguments, stdin=subprocess.DEVNULL, stdout=self._output, start_new_session=True
+                self._arguments,
+                stdin=subprocess.DEVNULL,
+                stdout=self._output,
+                env=self._environ,
+                start_new_session=True,
             )
             self._process = process
             if self._is_killed:

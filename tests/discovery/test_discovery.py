@@ -658,6 +658,12 @@ def test_a_command_is_healthy_if_it_ends_with_0(run: Callable[[Any], None]) -> N
     run(main())
 
 
+async def test_a_command_cannot_speak_to_systemd_for_the_node(monkeypatch: pytest.MonkeyPatch) -> None:
+    for name in ("NOTIFY_SOCKET", "WATCHDOG_USEC", "WATCHDOG_PID", "PGUSER"):
+        monkeypatch.setenv(name, "1")
+    await checks.command(["sh", "-c", '[ "$NOTIFY_SOCKET$WATCHDOG_USEC$WATCHDOG_PID,$PGUSER" = ,1 ]'])()
+
+
 async def test_commands_are_checks_also_if_who_started_the_node_ignores_the_end_of_children(tmp_path: Path) -> None:
     ignoring = (
         "import os, signal, sys; signal.signal(signal.SIGCHLD, signal.SIG_IGN); os.execv(sys.argv[1], sys.argv[1:])"
