@@ -10,6 +10,7 @@ from __future__ import annotations
 
 import asyncio
 import os
+import threading
 from collections import defaultdict
 from collections.abc import Awaitable, Callable, Iterator, Mapping
 from contextlib import contextmanager
@@ -46,8 +47,8 @@ _FAULTS = frozenset(
 )
 """The outcomes that are errors of whoever answers. To a caller, all but OK are errors."""
 
-LAST_SPANS = 1_000
-"""Milliseconds that a collector has to take the last spans when the process ends."""
+LAST_SPANS = 1.0
+"""Seconds that a collector has to take the last spans when the process ends."""
 
 
 @contextmanager
@@ -72,7 +73,11 @@ def exporting(node_id: str) -> Iterator[None]:
     try:
         yield
     finally:
-        provider.force_flush(LAST_SPANS)
+        # The SDK ignores the timeout of a flush, and tries again and again.
+        # unsupervised: the process ends, with it or without
+        flush = threading.Thread(target=provider.force_flush, daemon=True)
+        flush.start()
+        flush.join(LAST_SPANS)
 
 
 def _exporters() -> Iterator[Any]:

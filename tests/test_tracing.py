@@ -3,6 +3,8 @@
 from __future__ import annotations
 
 import asyncio
+import socket
+import sys
 from collections.abc import Iterator
 from importlib.util import find_spec
 from typing import Any
@@ -25,6 +27,13 @@ from tests.samples import A, register
 from tests.web.test_http import ask
 
 GET, PUT = "gossip.v1.KeyValueService/Get", "gossip.v1.KeyValueService/Put"
+
+PATIENT = (
+    sys.executable,
+    "-c",
+    f"import sys; from gossip_grpc import cli, tracing; tracing.LAST_SPANS = {DEADLINE}; del sys.argv[:3]; cli.main()",
+)
+"""Before the command of a node: it waits for its last spans however slow the machine is."""
 
 
 @pytest.fixture(scope="session")
@@ -162,7 +171,7 @@ async def test_a_node_of_its_own_sends_its_spans_to_a_collector() -> None:
     port = collector.add_insecure_port("127.0.0.1:0")
     await collector.start()
     env = {"GOSSIP_TRACING": "on", "OTEL_EXPORTER_OTLP_ENDPOINT": f"http://127.0.0.1:{port}"}
-    node = await NodeProcess.start("--node-id", "a", "--http-listen", "127.0.0.1:0", env=env)
+    node = await NodeProcess.start("--node-id", "a", "--http-listen", "127.0.0.1:0", env=env, command=PATIENT)
     try:
         await put_traced((await node.logged("node started"))["http_address"])
         node.terminate()
@@ -176,6 +185,24 @@ async def test_a_node_of_its_own_sends_its_spans_to_a_collector() -> None:
     finally:
         await node.close()
         await collector.stop(None)
+
+
+@pytest.mark.long
+@pytest.mark.usefixtures("recorded")
+async def test_a_silent_collector_does_not_keep_a_node_from_ending() -> None:
+    with socket.create_server(("127.0.0.1", 0)) as silent:
+        env = {
+            "GOSSIP_TRACING": "on",
+            "OTEL_EXPORTER_OTLP_ENDPOINT": f"http://127.0.0.1:{silent.getsockname()[1]}",
+            "OTEL_EXPORTER_OTLP_TIMEOUT": "3600",
+        }
+        node = await NodeProcess.start("--http-listen", "127.0.0.1:0", env=env)
+        try:
+            await put_traced((await node.logged("node started"))["http_address"])
+            node.terminate()
+            assert await node.wait() == 0
+        finally:
+            await node.close()
 
 
 @pytest.mark.long
@@ -201,7 +228,7 @@ async def test_the_variables_of_opentelemetry_win_over_what_a_node_would_say() -
         "OTEL_EXPORTER_OTLP_ENDPOINT": "http://{}:{}".format(*collector.sockets[0].getsockname()),
         "OTEL_RESOURCE_ATTRIBUTES": "service.name=mine,service.instance.id=first",
     }
-    node = await NodeProcess.start("--node-id", "a", "--http-listen", "127.0.0.1:0", env=env)
+    node = await NodeProcess.start("--node-id", "a", "--http-listen", "127.0.0.1:0", env=env, command=PATIENT)
     try:
         await put_traced((await node.logged("node started"))["http_address"])
         node.terminate()
