@@ -9,6 +9,7 @@ import asyncio
 import contextlib
 import os
 import random
+import re
 import signal
 import socket
 import ssl
@@ -54,6 +55,7 @@ TIMEOUT = Time(low=0.01, high=60)
 UNCHECKED = "not checked yet"
 
 _PORTS = {"http": 80, "https": 443}
+_NAME = re.compile(r"(?=.{1,253}$)([a-z0-9_-]{1,63}\.)*(?![0-9]+$)[a-z0-9_-]{1,63}")
 _READ_BYTES = 16_384
 
 _OF_SYSTEMD = ("NOTIFY_SOCKET", "WATCHDOG_USEC", "WATCHDOG_PID", "LISTEN_FDS", "LISTEN_FDNAMES", "LISTEN_PID")
@@ -301,6 +303,9 @@ def _probe(target: str, address: str, port: int, *, is_local: bool) -> Callable[
         host, port = url.hostname or address, url.port or port
     except ValueError:
         raise refused("it is no URL, such as http:///health") from None
+    name = host
+    if url.scheme in _PORTS and _NAME.fullmatch(name) and not _is_loopback(name):
+        host = address  # the name is only said to the instance, and never looked up
     if host != address and not (is_local and _is_loopback(host)):
         raise refused(f"a node checks only the instance's own address, {address}; leave the host out")
     if url.scheme == "tcp":
@@ -309,7 +314,7 @@ def _probe(target: str, address: str, port: int, *, is_local: bool) -> Callable[
         path = quote(url.path or "/", safe="/%:@!$&'()*+,;=~") + (
             f"?{quote(url.query, safe='/%:@!$&()*+,;=~?')}" if url.query else ""
         )
-        return lambda: _http(host, port, path, is_secure=url.scheme == "https")
+        return lambda: _http(host, port, name, path, is_secure=url.scheme == "https")
     if url.scheme == "grpc":
         return lambda: _grpc(host, port, url.path.strip("/"))
     raise refused("give tcp://, http://, https:// or grpc://")
@@ -327,13 +332,13 @@ async def _tcp(host: str, port: int) -> None:
     writer.close()
 
 
-async def _http(host: str, port: int, path: str, *, is_secure: bool) -> None:
+async def _http(host: str, port: int, name: str, path: str, *, is_secure: bool) -> None:
     import h11  # noqa: PLC0415  few nodes need it
 
-    reader, writer = await _connect(host, port, is_secure=is_secure)
+    reader, writer = await _connect(host, port, tls_name=name if is_secure else None)
     try:
         protocol = h11.Connection(h11.CLIENT)
-        headers = [("host", addresses.join(host, port)), ("user-agent", "gossip-grpc"), ("connection", "close")]
+        headers = [("host", addresses.join(name, port)), ("user-agent", "gossip-grpc"), ("connection", "close")]
         request = h11.Request(method="GET", target=path, headers=headers)
         writer.write((protocol.send(request) or b"") + (protocol.send(h11.EndOfMessage()) or b""))
 
@@ -370,15 +375,15 @@ async def _grpc(host: str, port: int, service: str) -> None:
 
 
 async def _connect(
-    host: str, port: int, *, is_secure: bool = False
+    host: str, port: int, *, tls_name: str | None = None
 ) -> tuple[asyncio.StreamReader, asyncio.StreamWriter]:
     context = None
-    if is_secure:  # whether it answers is the question, not who it is
+    if tls_name:  # whether it answers is the question, not who it is
         context = ssl.create_default_context()
         context.check_hostname = False
         context.verify_mode = ssl.CERT_NONE
     try:
-        return await asyncio.open_connection(host, port, ssl=context)
+        return await asyncio.open_connection(host, port, ssl=context, server_hostname=tls_name)
     except OSError as error:
         number = (
             None if isinstance(error, ssl.SSLError | socket.gaierror) else error.errno

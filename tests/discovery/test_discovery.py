@@ -8,6 +8,7 @@ import json
 import os
 import signal
 import socket
+import ssl
 import sys
 import threading
 from collections.abc import AsyncIterator, Callable
@@ -624,6 +625,35 @@ async def test_http_is_healthy_with_a_status_from_200_to_299(answer: bytes, prob
     async with answering(lambda: answer) as port:
         assert await outcome("http:///health?deep=1", port) == problem
         assert await outcome("tcp://", port) == ""
+
+
+async def test_a_name_in_a_check_is_said_to_the_instance_and_not_looked_up() -> None:
+    names: list[str | None] = []
+    context = ssl.SSLContext(ssl.PROTOCOL_TLS_SERVER)  # without a certificate: the name comes before that is missed
+    context.sni_callback = lambda _, name, __: names.append(name)
+    with socket.create_server(("127.0.0.1", 0)) as server:
+        server.settimeout(DEADLINE)
+        port = server.getsockname()[1]
+
+        def answer() -> bytes:
+            with server.accept()[0] as plain:
+                request = plain.recv(1000)
+                plain.sendall(b"HTTP/1.1 204 No Content\r\n\r\n")
+            with server.accept()[0] as secure, suppress(ssl.SSLError):
+                context.wrap_socket(secure, server_side=True).close()
+            return request
+
+        answered = asyncio.ensure_future(asyncio.to_thread(answer))
+        assert await outcome("http://shop.test/health", port) == ""
+        await outcome("https://shop.test/health", port)
+        assert f"host: shop.test:{port}\r\n".encode() in await answered
+    assert names == ["shop.test"]
+
+
+@pytest.mark.parametrize("target", ["tcp://shop.test", "grpc://shop.test", "http://127.0.0.2", "http://a b.test"])
+def test_only_http_takes_a_name_and_only_a_name(target: str) -> None:
+    with pytest.raises(LocalError, match="a node checks only the instance's own address"):
+        checks.decode(discovery_pb2.Check(target=target), "127.0.0.1", 1, is_local=False)
 
 
 async def test_a_closed_port_is_not_healthy() -> None:

@@ -125,7 +125,8 @@ class Check(google.protobuf.message.Message):
     """What to call: `tcp://`, `http://`, `https://` or `grpc://`, as `SCHEME://HOST:PORT/PATH`. HOST and PORT default to
     those of the instance, as in `http:///health`. HOST must be the instance's address, or a loopback address if the
     client calls from the node's own machine. HTTP succeeds with a status from 200 to 299. PATH of grpc is the name of a
-    service in the standard health protocol; certificates are not verified.
+    service in the standard health protocol; certificates are not verified. With HTTP, HOST may also be a name other
+    than `localhost`: it is sent as `Host` and SNI to the instance's address, and never looked up.
     """
     failures: builtins.int
     """Failures in a row until a healthy instance is unhealthy, at most 100. Default: 3."""
