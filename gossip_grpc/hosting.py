@@ -26,10 +26,17 @@ class _Forks:
         self.anchor: grpc.Channel | None = None
         self.has_asyncio = False
         self.is_inherited = False
+        self._process = os.getpid()
         self._pausing: set[int] = set()  # threads that fork now, and have paused the garbage collector
         os.register_at_fork(before=self._before, after_in_parent=self._resume, after_in_child=self._in_child)
 
+    def notice(self) -> None:
+        """Make up for the hooks, which some hosts, such as uWSGI, do not run."""
+        if self._process != os.getpid():
+            self._in_child()
+
     def _before(self) -> None:
+        self.notice()
         # The program may have begun it for calls of its own.
         self.has_asyncio |= any("_poll_wrapper" in thread.name for thread in threading.enumerate())
         if self.has_asyncio and (gc.isenabled() or self._pausing):
@@ -40,6 +47,7 @@ class _Forks:
         if self.has_asyncio:
             self.is_inherited = True
             gc.freeze()
+        self._process = os.getpid()
         self._pausing &= {threading.get_ident()}
         self._resume()
 
@@ -58,10 +66,11 @@ def use_asyncio(what: str) -> None:
     Raises:
         GossipError: it cannot work in this process.
     """
+    _forks.notice()
     if _forks.is_inherited:
         raise GossipError(
             f"{what} cannot work here: this process was forked after its parent had used gRPC with asyncio, as nodes "
-            "and AsyncClient do; start it with `spawn`, fork before that use, or use `Client`"
+            "and AsyncClient do; start it with `spawn`, fork before that use (uWSGI: `--lazy-apps`), or use `Client`"
         )
     if (monkey := sys.modules.get("gevent.monkey")) and monkey.is_module_patched("threading"):
         raise GossipError(f"{what} cannot work with gevent, which has replaced the threads of gRPC; use `Client`")

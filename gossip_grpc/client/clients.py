@@ -133,6 +133,17 @@ class _BaseClient(ABC, Generic[C]):
         self._open_streams: set[ResumableStream[Any]] = set()
         self._resuming = asyncio.Semaphore(RESUMING)
         self._loop: asyncio.AbstractEventLoop | None = None
+        self._process = os.getpid()  # last, so that no other thread goes on with what is the parent's
+
+    def _leave_parent(self) -> None:
+        """Go on with connections of its own: the threads of the others are in the parent."""
+        _of_parents.append(vars(self).copy())
+        self._unconnected()
+
+    def _notice_fork(self) -> None:
+        """Call this before a connection is touched. Some hosts, such as uWSGI, fork without Python's hooks."""
+        if self._process != os.getpid():
+            self._leave_parent()
 
     def __reduce__(self) -> tuple[Any, ...]:
         """Another process receives a client with the same arguments and session, and connections of its own."""
@@ -203,6 +214,7 @@ class _BaseClient(ABC, Generic[C]):
 
     def _stubs_of(self, target: Target) -> Stubs:
         self._check_open(None)
+        self._notice_fork()
         if (self._certificates or self._token_file) and time.monotonic() >= self._reload_at:
             self._renew()
         return self._stubs.get(target) or self._new_stubs(target)
@@ -462,6 +474,7 @@ class Client(_BaseClient[grpc.Channel], Cluster):
             self._inside(self._disconnect)
 
     def _disconnect(self) -> None:
+        self._notice_fork()
         for opened in (*self._shared.values(), *self._channels):
             opened.close()
 
@@ -478,10 +491,8 @@ _of_parents: list[object] = []
 
 
 def _after_fork() -> None:
-    """Let clients go on with connections of their own: the threads of the others are in the parent."""
     for client in list(_clients):
-        _of_parents.append(vars(client).copy())
-        client._unconnected()  # noqa: SLF001
+        client._leave_parent()  # noqa: SLF001
 
 
 os.register_at_fork(after_in_child=_after_fork)
@@ -601,6 +612,7 @@ class AsyncClient(_BaseClient[grpc.aio.Channel], AsyncCluster):
 
     def _open(self, target: Target) -> Stubs:
         loop = asyncio.get_running_loop()
+        self._notice_fork()
         if self._loop is not loop:
             self._check_open(None)
             use_asyncio("AsyncClient")
@@ -621,6 +633,7 @@ class AsyncClient(_BaseClient[grpc.aio.Channel], AsyncCluster):
     async def close(self) -> None:
         """Closes the connections. The client cannot be used any more. Closing it again does nothing."""
         self._closed.end()
+        self._notice_fork()
         if self._loop is asyncio.get_running_loop():  # gRPC can close a channel only in the loop in which it was made
             for opened in (*self._shared.values(), *self._channels):
                 await opened.close()

@@ -130,12 +130,13 @@ class Mirror(_Common, Lasting[KeyValueEvent]):
     def __init__(self, client: Streams, prefix: str, on_change: OnChange | None) -> None:
         super().__init__(client, self._follow(prefix, on_change))
         self._process, self._forks = os.getpid(), len(_forks)
+        self._made = time.monotonic()  # stands for the time of a fork that has run no hooks
         self._start()
 
     def _now(self) -> dict[str, Value]:
         if self._process != os.getpid() and self._holding:  # a forked process has the mapping, but not the thread
             self._process = os.getpid()
-            self._waiting.since = self._waiting.since or min(_forks[self._forks :], default=None)
+            self._waiting.since = self._waiting.since or min(_forks[self._forks :], default=self._made)
             self._forks = len(_forks)
             self._waiting.problem = "this process was forked, and begins anew"
             self._holding = None

@@ -229,8 +229,34 @@ with Client(os.environ["NODE"], timeout=600) as client, client.kv.mirror() as fl
 """
 
 
-async def test_the_first_read_of_a_mirror_in_a_forked_child_is_current(node: Node) -> None:
-    assert "the child reads new" in await output(node, "-c", FORKED_MIRROR)
+# uWSGI runs no hooks at a fork. Those of Python itself stay here, since a child may be stuck without them.
+UNTOLD = """
+import os, asyncio, concurrent.futures.thread
+os.register_at_fork = lambda **_: None
+"""
+
+
+@pytest.mark.parametrize("host", ["", UNTOLD], ids=["with hooks", "without"])
+async def test_the_first_read_of_a_mirror_in_a_forked_child_is_current(node: Node, host: str) -> None:
+    assert "the child reads new" in await output(node, "-c", host + FORKED_MIRROR)
+
+
+FORKED_ASYNCIO = """
+from tests.hosts.guest import make, outcome, use
+
+use(made := make("AsyncClient"))
+if not os.fork():
+    print(outcome("AsyncClient", made), outcome("Node"), outcome("Client"), flush=True)
+    os._exit(0)
+os.wait()
+os._exit(0)
+"""
+
+
+async def test_after_a_fork_without_hooks_asyncio_refuses_and_a_client_works(node: Node) -> None:
+    printed = await output(node, "-c", UNTOLD + FORKED_ASYNCIO)
+    assert printed.count("`--lazy-apps`") == 2
+    assert printed.endswith(" works\n")
 
 
 ASKS_ITS_PARENT = """
