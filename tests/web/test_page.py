@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import json
 import os
+import re
 import shutil
 import sys
 import time
@@ -39,6 +40,10 @@ async def test_the_page_is_small_and_asks_no_other_host() -> None:
         assert "default-src 'none'" in page.headers["content-security-policy"]
         again = await ask(node.http_address, "/", headers={"if-none-match": page.headers["etag"]})
         assert (again.status, again.text) == (304, "")
+
+
+def test_the_page_has_no_absolute_path_so_that_it_works_below_a_prefix() -> None:
+    assert [found for path in ASSETS.iterdir() for found in re.findall(r"""["'`(]/\w+""", path.read_text())] == []
 
 
 async def test_the_overview_has_the_status_who_monitors_whom_and_new_samples_only(node: Node) -> None:

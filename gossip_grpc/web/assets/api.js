@@ -1,4 +1,5 @@
 // Calls the node by the Connect protocol: the same calls that curl and other programs make.
+// Paths are relative, since a proxy may serve the page below a prefix.
 
 const TOKEN = "gossip-grpc token";
 
@@ -35,11 +36,11 @@ export async function ask(path, request, signal) {
 }
 
 export const call = (service, method, request = {}, signal) =>
-  ask(`/gossip.v1.${service}Service/${method}`, request, signal);
+  ask(`gossip.v1.${service}Service/${method}`, request, signal);
 
 // The responses of a watch, a line each.
 export async function* watch(service, method, request, signal) {
-  const response = await post(`/gossip.v1.${service}Service/${method}`, request, signal);
+  const response = await post(`gossip.v1.${service}Service/${method}`, request, signal);
   if (!response.ok) throw await failure(response);
   const reader = response.body.pipeThrough(new TextDecoderStream()).getReader();
   let rest = "";

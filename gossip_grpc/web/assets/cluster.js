@@ -206,7 +206,7 @@ export class Cluster {
         name !== this.self && !gone && act("Measure the round trip", async () =>
           `${duration(seconds((await call("Cluster", "Ping", { nodeId: name })).roundTrip))} there and back`),
         name !== this.self && !gone && act("Compare its data", async () => {
-          const { agrees, lacks, has } = await ask("/comparison", { nodeId: name });
+          const { agrees, lacks, has } = await ask("comparison", { nodeId: name });
           if (agrees) return `${name} and ${this.self} hold the same`;
           return `${name} has ${plural(has, "write")} that ${this.self} lacks, and lacks ${lacks} that ${this.self} has`;
         }),

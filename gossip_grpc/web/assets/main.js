@@ -44,7 +44,7 @@ function restart() {
 async function look(signal) {
   while (!signal.aborted) {
     try {
-      const found = await ask("/overview", { since: cluster.trends.since, monitors }, signal);
+      const found = await ask("overview", { since: cluster.trends.since, monitors }, signal);
       monitors = found.version;
       cluster.overview(found);
       tell(found.status);
@@ -98,7 +98,7 @@ function askToken() {
   const input = h("input", { type: "password", required: true, autocomplete: "current-password" });
   const enter = async ({ token }) => {
     setToken(token.trim());
-    await ask("/overview", { since: 0, monitors: "" }); // a token that the node does not know is told here
+    await ask("overview", { since: 0, monitors: "" }); // a token that the node does not know is told here
     restart();
   };
   const text = "This node asks for a token: the one that “gossip-grpc key token” prints, or that you were given.";
