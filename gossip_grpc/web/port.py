@@ -161,10 +161,13 @@ class HttpPort:
             return
         origin = self._origin_of(exchange)
         if self._is_foreign(origin, exchange.headers):
-            advice = (
-                f"a web page of {origin[:200]} may not call this node; open the node's own page by its IP address, or "
-                "by localhost"
+            way_out = (
+                "if it is the node's own page, let the proxy pass on the header Host with its port (nginx: "
+                "`proxy_set_header Host $http_host;`)"
+                if self._is_own(_host_of(origin))
+                else "open the node's own page by its IP address or by localhost"
             )
+            advice = f"a web page of {origin[:200]} may not call this node; {way_out}, or add it to http_origins"
             await fail(exchange, LocalError(advice, reason=Reason.PERMISSION_DENIED))
             return
         task = asyncio.current_task()
@@ -196,17 +199,16 @@ class HttpPort:
         return headers.get("origin", f"http://{headers.get('host', '')}" if asked_here else "")
 
     def _is_foreign(self, origin: str, headers: Mapping[str, str]) -> bool:
-        """Whether a page is not of this node.
-
-        The host must be one that only this machine can have: else a stranger's name could lead to this address, and his
-        page would pass for ours (DNS rebinding).
-        """
+        """Whether a page is not of this node."""
         if not origin or origin in self._origins:
             return False
         host = headers.get("host", "").lower()
+        return _host_of(origin) != host or not self._is_own(host)
+
+    def _is_own(self, host: str) -> bool:
+        """Whether no stranger can let a host lead to this machine, so that his page passes for ours (DNS rebinding)."""
         name = host.rpartition(":")[0] if host.rpartition(":")[2].isdecimal() else host
-        is_own = addresses.is_ip(name.strip("[]")) or name in self._names | {"localhost"}
-        return urlsplit(origin).netloc.lower() != host or not is_own
+        return addresses.is_ip(name.strip("[]")) or name in self._names | {"localhost"}
 
     # Health
 
@@ -247,6 +249,14 @@ def _wants_certificates(node: RunningNode) -> bool:
     if certificates.clients is not None:
         return certificates.clients_have_certificates
     return certificates.access is None and addresses.is_socket(node.config.client_listen)
+
+
+def _host_of(origin: str) -> str:
+    """HOST or HOST:PORT; empty if the origin has none."""
+    try:
+        return urlsplit(origin).netloc.lower()
+    except ValueError:
+        return ""
 
 
 def _bind(address: str) -> socket.socket:

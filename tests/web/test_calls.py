@@ -125,6 +125,23 @@ async def test_a_web_page_of_somebody_else_cannot_call_a_node(
     assert [entry.key async for entry in node.kv.list()] == (["k"] if status == 200 else [])
 
 
+@pytest.mark.parametrize(
+    ("origin", "host", "advice"),
+    [
+        ("http://localhost:17948", "127.0.0.1:7948", "pass on the header Host"),
+        ("http://[::1]:17948", "[::1]", "pass on the header Host"),
+        ("https://gossip.example", "gossip.example", "by its IP address"),
+        ("https://gossip.example", "127.0.0.1:7948", "by its IP address"),  # Host would not help
+        ("http://[", "127.0.0.1:7948", "by its IP address"),
+    ],
+)
+async def test_a_page_behind_a_proxy_is_told_the_way_out(node: Node, origin: str, host: str, advice: str) -> None:
+    answer = await call(node, f"{KV}/Get", {"key": "k"}, origin=origin, host=host)
+    assert answer.status == 403
+    assert advice in answer.text
+    assert "http_origins" in answer.text
+
+
 async def test_a_page_whose_origin_is_named_may_call_and_browsers_are_told_so() -> None:
     origin = {"origin": "https://app.example"}
     async with Node(config(http_origins="https://app.example,http://localhost:3000")) as node:
