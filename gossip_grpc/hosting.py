@@ -72,10 +72,33 @@ def use_asyncio(what: str) -> None:
             f"{what} cannot work here: this process was forked after its parent had used gRPC with asyncio, as nodes "
             "and AsyncClient do; start it with `spawn`, fork before that use (uWSGI: `--lazy-apps`), or use `Client`"
         )
-    if (monkey := sys.modules.get("gevent.monkey")) and monkey.is_module_patched("threading"):
+    if _has_gevent():
         raise GossipError(f"{what} cannot work with gevent, which has replaced the threads of gRPC; use `Client`")
+    use_threads(what)
     _forks.has_asyncio = True
     logging.getLogger("asyncio").addFilter(_is_no_stray_wakeup)
+
+
+def use_threads(what: str) -> None:
+    """Call this before gRPC waits in a thread of its own, as it does for each stream. `what` names that for the error.
+
+    Raises:
+        GossipError: threads are green here, so that the whole program would wait with it.
+    """
+    if (patcher := sys.modules.get("eventlet.patcher")) and patcher.is_monkey_patched("thread"):
+        raise GossipError(
+            f"{what} cannot work with eventlet, which has replaced the threads of gRPC; call "
+            "`eventlet.monkey_patch(thread=False)`, or use gevent"
+        )
+    if _has_gevent() and "grpc.experimental.gevent" not in sys.modules:  # gRPC does not tell whether it was called
+        raise GossipError(
+            f"{what} cannot work with gevent until gRPC knows of it; call `grpc.experimental.gevent.init_gevent()`"
+        )
+
+
+def _has_gevent() -> bool:
+    monkey = sys.modules.get("gevent.monkey")
+    return monkey is not None and monkey.is_module_patched("threading")
 
 
 def _is_no_stray_wakeup(record: logging.LogRecord) -> bool:

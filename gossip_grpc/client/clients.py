@@ -56,7 +56,7 @@ from gossip_grpc.client.streams import ResumableStream
 from gossip_grpc.client.verbs import cluster
 from gossip_grpc.client.verbs.discovery import registration
 from gossip_grpc.errors import ConfigError, GossipError, InvalidArgumentError, Reason, ResourceExhaustedError
-from gossip_grpc.hosting import use_asyncio, use_grpc
+from gossip_grpc.hosting import use_asyncio, use_grpc, use_threads
 from gossip_grpc.responses import is_empty, reading
 from gossip_grpc.security import Credentials, Reloaded, Source, TokenFile, Watched, tls
 from gossip_grpc.security.sources import check_token
@@ -364,10 +364,13 @@ class Client(_BaseClient[grpc.Channel], Cluster):
         options: Sequence[tuple[str, Any]] = (),
     ) -> ServiceChannel:
         """A gRPC channel to the healthy instances of a service, for stubs of any kind. It follows them by itself."""
+        use_threads("a channel to a service")
         return ServiceChannel(self, service, credentials, options, self.timeout)
 
     def run(self, call: ClientCall[T], /) -> T:
         """Executes one call of the table. The methods of the groups use it."""
+        if isinstance(call.request, RequestStream):
+            use_threads("put_many")
         if not _INSIDE.get():
             return self._run(call)
         twin = object.__new__(Client)
@@ -395,6 +398,7 @@ class Client(_BaseClient[grpc.Channel], Cluster):
 
     def stream(self, stream: Stream[T], /, *, ending: Ending | None = None) -> Generator[T, None, None]:
         """Executes one stream of the table. The call ends when the generator is closed, or by `ending`."""
+        use_threads("a stream, such as a watch, a mirror or a registration,")
         ending, process = ending or Ending(), os.getpid()
         with self._follow(stream) as resumable:
             while not ending.is_set:

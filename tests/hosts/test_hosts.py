@@ -94,6 +94,41 @@ async def test_with_gevent_a_client_works_and_the_others_refuse(node: Node) -> N
     assert all("cannot work with gevent" in text for text in found.values())
 
 
+GEVENT = "import gevent.monkey; gevent.monkey.patch_all()"
+EVENTLET = """
+import sys, types
+sys.modules["eventlet.patcher"] = types.SimpleNamespace(is_monkey_patched={"thread"}.__contains__)
+"""
+STREAMS = """
+from gossip_grpc import GossipError
+from tests.hosts.guest import make, outcome
+
+client = make("Client")
+client.kv.put("k", "v")
+for use in (
+    client.kv.mirror,
+    lambda: client.register("web", 80),
+    lambda: next(client.watch()),
+    lambda: client.kv.put_many({"k": "v"}),
+    lambda: client.channel("web"),
+):
+    try:
+        use()
+    except GossipError as error:
+        print(error)
+print(outcome("BlockingNode"))
+"""
+
+
+@pytest.mark.parametrize(
+    ("host", "way_out"), [(GEVENT, "init_gevent()"), (EVENTLET, "thread=False")], ids=["gevent", "eventlet"]
+)
+async def test_with_green_threads_what_would_hang_names_the_way_out(node: Node, host: str, way_out: str) -> None:
+    *refusals, of_a_node = (await output(node, "-c", host + STREAMS)).splitlines()
+    assert [way_out in refusal for refusal in refusals] == [True] * 5
+    assert "cannot work with" in of_a_node
+
+
 INTERRUPTED = """
 import logging, os, sys, threading
 from tests.hosts.guest import end, make
@@ -256,7 +291,7 @@ os._exit(0)
 async def test_after_a_fork_without_hooks_asyncio_refuses_and_a_client_works(node: Node) -> None:
     printed = await output(node, "-c", UNTOLD + FORKED_ASYNCIO)
     assert printed.count("`--lazy-apps`") == 2
-    assert printed.endswith(" works\n")
+    assert " works\n" in printed
 
 
 ASKS_ITS_PARENT = """
