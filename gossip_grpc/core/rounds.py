@@ -40,6 +40,9 @@ SLOW = 1.25
 SPARED, SPARED_AT_REST = 10, 60
 """One of so many rounds is made though all neighbours agree; and once they have done so for the second number."""
 
+IN_VAIN, ACQUAINTED = 3, 8
+"""After so many rounds without an answer there is one more, with one of so many peers that were heard last."""
+
 TRANSFERS_LOST = 3
 """So many transfers of records in a row must fail until something is said of it."""
 
@@ -93,6 +96,8 @@ class Rounds:
         self._rng = rng
         self._begun = 0
         self._spared = 0  # rounds in a row that were not needed
+        self._in_vain = 0  # rounds since the last answer
+        self._heard: dict[str, None] = {}  # peers, the last one last
         self._fetching: Round | None = None
         self._lost = 0  # transfers of records in a row that did not arrive
         self._digest: tuple[int, Digest] | None = None
@@ -116,6 +121,10 @@ class Rounds:
         reachable = self._membership.reachable_peers()
         if reachable and not self._is_agreed(now):
             self.compare_with(self._membership.peer(self._select(reachable)), now)
+            self._in_vain += 1
+            # If most members have died at once, or never were, the others would not find each other for minutes.
+            if self._in_vain > IN_VAIN and (known := [name for name in self._heard if name in reachable]):
+                self.compare_with(self._membership.peer(self._rng.choice(known)), now)
         dead = revive(self._membership.unreachable_peers(), len(reachable), self._rng)
         if dead is not None:
             self.compare_with(self._membership.peer(dead), now)
@@ -191,6 +200,8 @@ class Rounds:
         if sender == self._store.origin:  # a seed's name led back to us
             self.drop(current)
             return
+        self._in_vain = 0
+        self._hear(sender.node_id)
         took = now - current.begun
         self._failure_detection.note_delay(sender.node_id, took, now)
         if took > SLOW:
@@ -227,9 +238,16 @@ class Rounds:
 
         Not what came since: between the peer's answer and now it may have seen more, and written after that.
         """
+        self._hear(peer.node_id)
         sequence = coverage.sequence(peer)
         if sequence:
             self._store.learn_context({peer: sequence})
+
+    def _hear(self, name: str) -> None:
+        self._heard.pop(name, None)
+        self._heard[name] = None
+        if len(self._heard) > ACQUAINTED:
+            del self._heard[next(iter(self._heard))]
 
     def fetched(self, current: Round, header: Delta, now: float) -> None:
         """What this node lacked has come: send what the peer lacks; after a repair whatever differs, always."""

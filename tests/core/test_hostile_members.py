@@ -233,13 +233,17 @@ def test_invented_writes_on_a_link_delay_nobody_for_long(
     assert cluster.works()
 
 
+@pytest.mark.no_cover
 def test_invented_members_do_not_keep_writes_from_spreading(cluster: Attacked) -> None:
-    names = [f"ghost{number}" for number in range(30)]
+    names = [f"ghost{number}" for number in range(300)]
     members = [
         peer_pb2.MemberRecord(origin=number, sequence=1, clock=1, incarnation=1, peer_address=f"{name}:1")
         for number, name in enumerate(names)
     ]
     origins = [common_pb2.Origin(node_id=name, generation=1) for name in names]
     assert cluster.push("n1", peer_pb2.Delta(origins=origins, members=members))
-    assert cluster.pass_time(60, lambda: all("ghost0" in engine.store.members() for engine in cluster.engines.values()))
-    assert cluster.works()
+    assert cluster.pass_time(10, lambda: all("ghost0" in engine.store.members() for engine in cluster.engines.values()))
+    for name in cluster.engines:
+        cluster.act(name, lambda engine, now, name=name: engine.writes.put(name, "y", now))  # type: ignore[misc]
+    assert cluster.pass_time(10, lambda: all(cluster.have(name, "y")() for name in cluster.engines))
+    assert cluster.engines["n0"].membership.peers()[100:], "long before they are all found out"
