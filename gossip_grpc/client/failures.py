@@ -58,8 +58,8 @@ _CONNECT = re.compile(r"Failed to connect to remote host: (?:.*: )?(?P<cause>[^:
 _NEVER = "failed to connect to all addresses"
 """gRPC's words when there was no connection for the call."""
 _NOT_BEGUN = (grpc.StatusCode.CANCELLED, "CANCELLED")
-"""gRPC's answer for a call that a server had not begun when it stopped (grpc/grpc#41785). A call that it had begun ends
-with UNAVAILABLE."""
+"""gRPC's answer for a call that a server had not begun when it stopped (grpc/grpc#41785), or when over 1,000 waited. A
+call that it had begun ends with UNAVAILABLE."""
 _HALF_OPEN = re.compile("Handshake read failed|timed out before receiving SETTINGS")
 """gRPC's words when a node took the connection, and then closed it or said nothing: it stops, or is too busy."""
 _CLOSED = re.compile("Socket closed|Handshake read failed|reset by peer|Broken pipe|End of TCP stream")
@@ -216,7 +216,7 @@ def _in_words(code: grpc.StatusCode, details: str, address: str, timeout: float)
             "check the address, or allow more time"
         )
     if (code, details) == _NOT_BEGUN:
-        return f"{address} stopped before it began the call; nothing was done"
+        return f"{address} stopped before it began the call, or has too many that wait; nothing was done"
     if code is grpc.StatusCode.UNIMPLEMENTED:
         return f"{address} does not know this call ({details}); is it the client address of a gossip-grpc node?"
     if _TOO_LARGE in details:
