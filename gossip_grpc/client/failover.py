@@ -278,7 +278,7 @@ class Attempts:
             return None
         if len(self._targets) == 1 and not (self._patient or self._targets.current.known):
             last = self._failures[-1][1]
-            if last.effect is Effect.UNREACHABLE or (last.effect is Effect.LATER and last.retry_after is None):
+            if last.effect in (Effect.UNREACHABLE, Effect.LATER) and last.retry_after is None:
                 return None
         is_refused = self._failures[-1][1].effect in ENDS_CALLS
         most = min(PAUSE_REFUSED, self._timeout / 10) if is_refused else PAUSE_MOST

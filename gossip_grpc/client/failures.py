@@ -62,6 +62,8 @@ _NOT_BEGUN = (grpc.StatusCode.CANCELLED, "CANCELLED")
 call that it had begun ends with UNAVAILABLE."""
 _HALF_OPEN = re.compile("Handshake read failed|timed out before receiving SETTINGS")
 """gRPC's words when a node took the connection, and then closed it or said nothing: it stops, or is too busy."""
+_SILENT = re.compile(r"handshaker shutdown|FD Shutdown|Timeout occurred|connect\(\) timed out")
+"""gRPC's words when a host has not answered in the time of one attempt to connect: it is gone, or too busy."""
 _CLOSED = re.compile("Socket closed|Handshake read failed|reset by peer|Broken pipe|End of TCP stream")
 _TOO_LARGE = "message larger than max"
 """gRPC's words when it did not read a message because of its size."""
@@ -104,9 +106,12 @@ def failure_of(call: grpc.Call, *, address: str, timeout: float) -> Failure:
     effect = _effect(code, details)
     was_closed = _NEVER in details and _CLOSED.search(details) is not None
     # Behind one address there may be a service with several nodes: another one answers there at once.
-    return Failure(
-        error, effect, _in_short(code, details, timeout), 0.0 if effect is Effect.LATER else None, was_closed
-    )
+    is_worth_again = effect is Effect.LATER or _is_silent(details)
+    return Failure(error, effect, _in_short(code, details, timeout), 0.0 if is_worth_again else None, was_closed)
+
+
+def _is_silent(details: str) -> bool:
+    return _NEVER in details and _SILENT.search(details) is not None
 
 
 def unreachable(address: str, problem: str) -> Failure:
@@ -191,6 +196,8 @@ def _effect(code: grpc.StatusCode, details: str) -> Effect:
 
 def _in_short(code: grpc.StatusCode, details: str, timeout: float) -> str:
     if code is grpc.StatusCode.UNAVAILABLE:
+        if _is_silent(details):
+            return "its host does not answer"
         if found := _CONNECT.search(details):
             return found["cause"].lower()
         if distrusted := tls.distrust(details):
@@ -203,6 +210,8 @@ def _in_short(code: grpc.StatusCode, details: str, timeout: float) -> str:
 
 def _in_words(code: grpc.StatusCode, details: str, address: str, timeout: float) -> str:
     if code is grpc.StatusCode.UNAVAILABLE:
+        if _is_silent(details):
+            return f"cannot reach {address}: its host does not answer; is the address right, and open in the firewall?"
         if found := _CONNECT.search(details):
             return f"cannot reach {address}: {found['cause'].lower()}; is the node running?"
         if distrusted := tls.distrust(details):

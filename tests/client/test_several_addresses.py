@@ -115,10 +115,11 @@ def test_a_node_that_is_not_ready_has_done_nothing_and_a_write_goes_to_the_next(
         Fault(Code.CANCELLED, "CANCELLED"),
         Fault(Code.UNAVAILABLE, "failed to connect to all addresses; Handshake read failed (Endpoint closing)"),
         Fault(Code.UNAVAILABLE, "failed to connect to all addresses; timed out before receiving SETTINGS frame"),
+        Fault(Code.UNAVAILABLE, "failed to connect to all addresses; last error: tcp handshaker shutdown"),
     ],
     ids=lambda fault: fault.message,
 )
-def test_what_a_stopping_node_had_not_begun_is_tried_again_at_a_service_with_one_address(
+def test_what_a_stopping_or_busy_node_had_not_begun_is_tried_again_at_a_single_address(
     run: Callable[..., object], two: list[FakeNode], fault: Fault
 ) -> None:
     answers = iter([fault, PUT])
