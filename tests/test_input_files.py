@@ -108,7 +108,7 @@ ELSEWHERE = {
     "cli/bulk.py": "entries, read by `input_files.lines`",
     "cli/template.py": "what it has written itself",
     "client/pipeline.py": "streams",
-    "daemon/process.py": "/dev/tty",
+    "daemon/signals.py": "/dev/tty",
     "discovery/checks.py": "/proc",
     "lab/commands/simulate_cluster.py": "scenarios of the package",
     "lab/demo/nodes.py": "logs of its nodes",
