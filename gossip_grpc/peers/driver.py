@@ -456,6 +456,8 @@ class Driver:
         except OSError as error:
             self.complain("a seed's name cannot be resolved; trying again", seed, str(error))
             return
+        for mended in [one for one in self._last_complaints if one[1] == seed and seed not in found]:
+            self._last_complaints.remove(mended)
         news = self._resolved.get(seed) != found
         self._resolved[seed] = found
         if news:

@@ -12,6 +12,7 @@ from gossip_grpc.config import Config
 from gossip_grpc.config.addresses import Address
 from gossip_grpc.errors import ConfigError
 from gossip_grpc.peers import driver, routes
+from tests import nodes
 from tests.nodes import until
 from tests.processes import DEADLINE
 
@@ -193,6 +194,15 @@ async def test_a_node_that_a_late_seed_cannot_call_says_so(
         await until(lambda: "peers cannot call this node" in caplog.text)
         assert node.peer_address.startswith("127.0.0.1:")
     assert "set --peer-listen 10.0.0.1:7946" in caplog.text
+
+
+async def test_a_name_that_resolves_again_is_no_problem_any_more(late_names: dict[str, list[str]]) -> None:
+    late = nodes.config("b", join=("seed.test:1",), bootstrap_window=3600)
+    async with asyncio.timeout(DEADLINE), Node(nodes.config("a")) as seed, Node(late) as node:
+        await until(lambda: ("seed.test:1", "no name server") in node.driver.complaints())
+        late_names["seed.test"] = [seed.peer_address]
+        await node.wait_ready()
+        assert not [problem for problem in (await node.status()).problems if "no name server" in problem]
 
 
 @pytest.fixture
