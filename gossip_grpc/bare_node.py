@@ -284,6 +284,9 @@ class BareNode:
             return
         self._servers.end_serving()
         peers = await self.leave() if self.failure is None else 0
+        store = self.engine.store
+        if not peers and self.failure is None and self.storage is not None and store.live and len(store.members()) > 1:
+            self._log.warning("no peer has confirmed this node's last writes; keep its data, and start it again")
         await self._open.aclose()
         self._log.info("node stopped", told=peers)
 

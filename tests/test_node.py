@@ -7,12 +7,13 @@ import socket
 import subprocess
 import sys
 from collections.abc import Callable
+from pathlib import Path
 
 import pytest
 
 from gossip_grpc.client.results import MemberStatus, Status
 from gossip_grpc.node import Node
-from tests.nodes import config
+from tests.nodes import config, until
 from tests.ports import closed_port, free_ports
 from tests.processes import DEADLINE, NodeProcess, cluster
 
@@ -56,6 +57,18 @@ async def test_a_node_that_a_seed_refuses_waits_and_says_why_until_another_one_t
         seed = ("--node-id", "a", "--cluster", "blue", "--peer-listen", away, "--client-listen", "127.0.0.1:0")
         nodes.append(await NodeProcess.start(*seed, listen=False))
         assert (await blue.logged("ready"))["why"].startswith("synced with")
+
+
+async def test_the_last_node_to_stop_warns_that_only_its_disk_has_its_writes(
+    tmp_path: Path, caplog: pytest.LogCaptureFixture
+) -> None:
+    async with Node(config("a", data_dir=str(tmp_path / "a"))) as a:
+        async with Node(config("b", a, data_dir=str(tmp_path / "b"))) as b:
+            await b.wait_ready()
+            await until(lambda: "b" in a.engine.store.members())
+        caplog.clear()
+        await a.kv.put("late", "x")
+    assert "no peer has confirmed this node's last writes" in caplog.text
 
 
 async def seen_as(node: NodeProcess, member: str, status: MemberStatus) -> None:
