@@ -334,6 +334,10 @@ def under_load(first: tuple[str, str]) -> str:
         assert len(members("gossip-grpc-0")) == 3
         assert of("gossip-grpc-key", ".data", "secret") == key
         nobody_died()
+    with step("the key is taken from Helm, and stays"):
+        helm("upgrade", "gossip-grpc", "--reset-then-reuse-values", "--set=security.keySecret=gossip-grpc-key")
+        assert of("gossip-grpc-key", ".data", "secret") == key
+        assert "kind: Secret" not in run("helm", "get", "manifest", "gossip-grpc")
     with step("a machine is drained"):
         print(kubectl("drain", "machine-2", "--ignore-daemonsets", "--delete-emptydir-data"))
         rolled_out()
@@ -379,6 +383,9 @@ def from_backup(total: str) -> None:
     helm("install", "staging", "--set=replicas=1")
     assert ask("staging-gossip-grpc-0", "counter", "get", "load") == total
     assert set(members("staging-gossip-grpc-0")) == {"staging-gossip-grpc-0"}
+    assert "NEW key" not in helm("upgrade", "staging", "--reset-then-reuse-values", "--dry-run=server")
+    kubectl("delete", "secret", "staging-gossip-grpc-key")
+    assert "NEW key" in helm("upgrade", "staging", "--reset-then-reuse-values", "--dry-run=server")
     run("helm", "uninstall", "staging")
 
 

@@ -4,7 +4,7 @@
 # StatefulSet: some nodes that others talk to. DaemonSet: a node on every machine.
 kind: StatefulSet
 
-# Only of a StatefulSet. Nothing else depends on it: scale as you like.
+# Only of a StatefulSet. Scale as you like, but come back from 0 with as many as there were.
 replicas: 3
 
 image:
