@@ -1,4 +1,4 @@
-"""What servicers get from their node: waits for sessions, the one path of every write, pages of listings, and watches.
+"""What servicers get from their node: waits for sessions, the path of a client's write, pages of listings, and watches.
 
 A servicer's method reads the request, asks the engine, and builds the response. It never awaits between reading and
 changing state. A missed deadline cancels it only at an await, so no write is left half done. Other tasks run now and
