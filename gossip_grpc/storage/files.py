@@ -113,12 +113,13 @@ class Directory:
                     connection.execute("COMMIT")
             head = check(self.database, "data_dir", cluster=cluster, node_id=node_id)
             connection = connect(self.database)
-            former = schema.migrate(connection)
-            if (head.cluster, head.node_id) != (cluster, node_id):
-                connection.execute("BEGIN IMMEDIATE")
-                schema.forget_members(connection)
-                schema.write_head(connection, head._replace(cluster=cluster, node_id=node_id, restored=True))
-                connection.execute("COMMIT")
+            with _closed_on_failure(connection):
+                former = schema.migrate(connection)
+                if (head.cluster, head.node_id) != (cluster, node_id):
+                    connection.execute("BEGIN IMMEDIATE")
+                    schema.forget_members(connection)
+                    schema.write_head(connection, head._replace(cluster=cluster, node_id=node_id, restored=True))
+                    connection.execute("COMMIT")
         except (OSError, sqlite3.Error) as error:
             raise _unusable(self.path, error) from error
         except (ValueError, KeyError, TypeError) as error:
@@ -181,10 +182,21 @@ def sync_directory(path: Path) -> None:
 def connect(path: Path) -> sqlite3.Connection:
     """A connection for writing. When a commit returns, it is on disk."""
     connection = sqlite3.connect(path, isolation_level=None, check_same_thread=False, timeout=10)
-    keep_journal(connection, "wal")
-    connection.execute("PRAGMA synchronous = FULL")
-    connection.execute(f"PRAGMA journal_size_limit = {_WAL_LIMIT}")
+    with _closed_on_failure(connection):
+        keep_journal(connection, "wal")
+        connection.execute("PRAGMA synchronous = FULL")
+        connection.execute(f"PRAGMA journal_size_limit = {_WAL_LIMIT}")
     return connection
+
+
+@contextlib.contextmanager
+def _closed_on_failure(connection: sqlite3.Connection) -> Iterator[None]:
+    """Otherwise its locks would stay for as long as somebody holds the error."""
+    try:
+        yield
+    except BaseException:
+        connection.close()
+        raise
 
 
 def keep_journal(connection: sqlite3.Connection, mode: str) -> None:
