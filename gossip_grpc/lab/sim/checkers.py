@@ -246,6 +246,8 @@ def requests(_world: World, truth: Truth) -> Iterator[str]:
 
 def once(world: World, truth: Truth) -> Iterator[str]:
     """If a node knows several additions for one request, its voids join them to one."""
+    if not any(host.engine is not None and host.engine.ready for host in truth.hosts):
+        return  # nodes from backups may agree before any of them may write a void
     retention = EngineSettings().request_retention
     for (key, request_id), receipts in truth.requests.items():
         if any(world.now - time >= retention for time, _ in receipts):
