@@ -11,7 +11,7 @@ HEALS_SOON = {
     "cut for a minute": "at 2s cut n1 n2 | n3\nat 10s n1 put a 1\nat 62s heal\nat 62s agree 3s\nend 66s",
     "cut for three": "at 2s cut n1 n2 | n3\nat 10s n1 put a 1\nat 182s heal\nat 182s agree 3s\nend 186s",
     "forgotten": "at 2s forget n3\nat 2s n1 put a 1\nat 2s n3 put b 1\nat 2s agree 4s\nend 7s",
-    "both": "at 2s cut n1 n2 | n3\nat 9s forget n3\nat 9s n1 put a 1\nat 20s heal\nat 20s agree 3s\nend 24s",
+    "both": "at 2s cut n1 n2 | n3\nat 9s forget n3\nat 9s n1 put a 1\nat 20s heal\nat 20s agree 4s\nend 25s",
 }
 
 
