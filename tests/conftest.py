@@ -16,7 +16,7 @@ from hypothesis import settings
 from gossip_grpc.client import AsyncClient, Client
 from gossip_grpc.node import Node
 from tests import networks, nodes, slow_gossip
-from tests.processes import DEADLINE, NodeProcess
+from tests.processes import AS_FIRST, DEADLINE, NodeProcess
 
 # Without a deadline: a busy machine is no bug. In CI the examples are the same in each run, so that it fails for a
 # change and not for luck; elsewhere they are new ones each time, and Hypothesis keeps what failed.
@@ -128,6 +128,17 @@ def small_disk(tmp_path: Path) -> Iterator[Path]:
         yield path
     finally:
         subprocess.run(["umount", "-l", path], check=True)
+
+
+@pytest.fixture(scope="session")
+def as_first() -> tuple[str, ...]:
+    """Before a command: it becomes process 1. Many containers refuse that; in CI the test then fails."""
+    tried = subprocess.run([*AS_FIRST, "true"], capture_output=True, text=True, check=False)
+    if tried.returncode and IN_CI:
+        pytest.fail(f"{tried.stderr.strip()}, and CI=true does not allow a test to be skipped", pytrace=False)
+    if tried.returncode:
+        pytest.skip(f"no process can become process 1: {tried.stderr.strip()}")
+    return AS_FIRST
 
 
 @pytest.fixture(scope="session")

@@ -20,7 +20,7 @@ from gossip_grpc.cli.root import root
 from gossip_grpc.client import Instance
 from tests.nodes import config, until
 from tests.ports import free_ports
-from tests.processes import AS_FIRST, DEADLINE
+from tests.processes import DEADLINE
 
 
 async def command(node: Node, *args: str) -> Result:
@@ -130,10 +130,10 @@ async def test_a_program_runs_without_a_node_and_is_registered_once_there_is_one
         assert await process.wait() == 7
 
 
-async def test_as_process_1_it_collects_the_orphans_of_a_program(node: Node) -> None:
+async def test_as_process_1_it_collects_the_orphans_of_a_program(node: Node, as_first: tuple[str, ...]) -> None:
     program = "orphan=$(sleep 0.1 > /dev/null & echo $!); while [ -e /proc/$orphan ]; do sleep 0.01; done; exit 7"
     words = ("register", "web", "80", "--", "sh", "-c", program)
-    async with started(node.client_address, *words, before=AS_FIRST) as process, asyncio.timeout(DEADLINE):
+    async with started(node.client_address, *words, before=as_first) as process, asyncio.timeout(DEADLINE):
         assert await process.wait() == 7
 
 
@@ -149,10 +149,11 @@ async def test_a_program_and_its_workers_are_killed_with_the_command(node: Node)
             await process.wait()
 
 
-@pytest.mark.parametrize("first", [(), AS_FIRST])
+@pytest.mark.parametrize("is_first", [False, True])
 async def test_a_program_gets_what_a_supervisor_has_passed_and_no_other_files(
-    node: Node, tmp_path: Path, first: tuple[str, ...]
+    node: Node, tmp_path: Path, request: pytest.FixtureRequest, is_first: bool
 ) -> None:
+    first = request.getfixturevalue("as_first") if is_first else ()
     supervisor = (*first, "sh", "-c", f'LISTEN_PID=$$ WATCHDOG_PID=$$ exec "$@" 3> {tmp_path}/passed', "sh")
     program = "echo $((LISTEN_PID - $$)) $((WATCHDOG_PID - $$)) >&3; exec ls /proc/self/fd >&3"
     async with started(node, "register", "web", "80", "--", "sh", "-c", program, before=supervisor) as process:

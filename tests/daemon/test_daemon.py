@@ -27,7 +27,7 @@ from gossip_grpc.daemon.supervisor import Supervisor
 from gossip_grpc.errors import GossipError
 from tests.nodes import config
 from tests.ports import free_ports
-from tests.processes import AS_FIRST, DEADLINE, first_of
+from tests.processes import DEADLINE, first_of
 
 
 @asynccontextmanager
@@ -168,7 +168,9 @@ async def test_a_signal_that_comes_before_the_node_has_started_stops_it(tmp_path
         assert await ended(process) == 0
 
 
-async def test_as_process_1_a_node_stops_in_order_and_collects_orphans(tmp_path: Path) -> None:
+async def test_as_process_1_a_node_stops_in_order_and_collects_orphans(
+    tmp_path: Path, as_first: tuple[str, ...]
+) -> None:
     # The first check leaves an orphan behind. The service is healthy once that is gone.
     orphan = tmp_path / "orphan"
     check = f"[ -e {orphan} ] || (sleep 0.1 & echo $! > {orphan}); [ ! -e /proc/$(cat {orphan}) ]"
@@ -178,7 +180,7 @@ async def test_as_process_1_a_node_stops_in_order_and_collects_orphans(tmp_path:
     )
     [address] = free_ports(1)
     command = node(address, "--services-file", str(services))
-    async with spawned(*AS_FIRST, *command, stderr=DEVNULL) as process:
+    async with spawned(*as_first, *command, stderr=DEVNULL) as process:
         await answers(address)
         async with asyncio.timeout(DEADLINE), AsyncClient(address) as client:
             async for found in client.watch_service("db"):

@@ -15,7 +15,7 @@ import sys
 import termios
 import time
 from collections.abc import AsyncIterator, Callable, Iterator
-from contextlib import asynccontextmanager
+from contextlib import asynccontextmanager, suppress
 from pathlib import Path
 from types import SimpleNamespace
 from typing import Any, cast
@@ -738,8 +738,11 @@ def few_services(tmp_path_factory: pytest.TempPathFactory) -> str:
 
 def nodes_of(cluster: str) -> dict[str, int]:
     """The node processes of a demo that run: node -> process id."""
-    listing = subprocess.run(["ps", "-A", "-ww", "-o", "pid=,args="], check=True, capture_output=True, text=True).stdout
-    rows = [line.split() for line in listing.splitlines() if f"--cluster {cluster} " in line and "gossip_grpc" in line]
+    lines = []
+    for path in Path("/proc").glob("[0-9]*/cmdline"):  # a small system has no `ps`
+        with suppress(OSError):
+            lines.append(f"{path.parent.name} {path.read_text(errors='replace')}".replace("\0", " "))
+    rows = [line.split() for line in lines if f"--cluster {cluster} " in line and "gossip_grpc" in line]
     return {words[words.index("--node-id") + 1]: int(words[0]) for words in rows}
 
 
