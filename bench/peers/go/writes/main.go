@@ -44,7 +44,7 @@ func connect(server, address string) (put, error) {
 		return func(ctx context.Context, key string) error { return client.Set(ctx, key, value, 0).Err() }, nil
 	case "gossip-grpc":
 		conn, err := grpc.NewClient(address, grpc.WithTransportCredentials(insecure.NewCredentials()))
-		client := gossipv1.NewKeyValueServiceClient(&Pipeline{ClientConn: conn})
+		client := gossipv1.NewKeyValueServiceClient(Pipelined(conn))
 		text := &gossipv1.Value{Kind: &gossipv1.Value_Text{Text: value}}
 		return func(ctx context.Context, key string) error {
 			_, err := client.Put(ctx, &gossipv1.KeyValueServicePutRequest{Key: key, Value: text})
