@@ -154,7 +154,8 @@ def main(seconds: float) -> int:
             results = [stop(load) for load in loads]
             print(f"{part:18}", *(f"{f'{wrong} of {sent}':>14}" for wrong, sent in results), flush=True)
             failed[part] = results[0][0]
-    allowed = {"a fourth comes": 0, "two drain and end": 0, "one is killed": CONNECTIONS}
+    # Each connection may lose its open request, and the next one too: a port can close later than what it has accepted.
+    allowed = {"a fourth comes": 0, "two drain and end": 0, "one is killed": 2 * CONNECTIONS}
     if wrong := [part for part, count in failed.items() if count > allowed[part]]:
         print("More requests failed by DNS than should:", ", ".join(wrong))
         return 1
