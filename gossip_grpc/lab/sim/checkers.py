@@ -246,8 +246,9 @@ def requests(_world: World, truth: Truth) -> Iterator[str]:
 
 def once(world: World, truth: Truth) -> Iterator[str]:
     """If a node knows several additions for one request, its voids join them to one."""
-    if not any(host.engine is not None and host.engine.ready for host in truth.hosts):
-        return  # nodes from backups may agree before any of them may write a void
+    lately = max(world.now - 2 * EngineSettings().bootstrap_window, 0.0)
+    if any(host.life.start > lately for host in truth.hosts):
+        return  # nodes that start may agree before their first round as ready ones, in which they write voids
     retention = EngineSettings().request_retention
     for (key, request_id), receipts in truth.requests.items():
         if any(world.now - time >= retention for time, _ in receipts):
