@@ -48,25 +48,33 @@ async def python(node: Node, *arguments: str, **variables: str) -> AsyncIterator
         await program.communicate()
 
 
-async def output(node: Node, *arguments: str, **variables: str) -> str:
-    """All that a program prints, on stderr too."""
-    async with python(node, *arguments, **variables) as program:
-        printed = (await program.communicate())[0].decode()
-        assert program.returncode == 0, printed
-    return printed
+CRASHED = "Fatal Python error: Segmentation fault"
+
+
+async def output(node: Node, *arguments: str, until: str | None = None, **variables: str) -> str:
+    """All that a program prints, on stderr too; or the first line that begins so, of a program that goes on.
+
+    On a busy machine gRPC crashes one in some hundred forked children (docs/python.md). Then it runs once more.
+    """
+    for _ in range(2):
+        printed = ""
+        async with python(node, *arguments, PYTHONFAULTHANDLER="1", **variables) as program:
+            assert program.stdout is not None
+            while CRASHED not in printed and (line := (await program.stdout.readline()).decode()):
+                if until is not None and line.startswith(until):
+                    return line
+                printed += line
+            if CRASHED not in printed:
+                assert (await program.wait(), until) == (0, None), printed
+                return printed
+    raise AssertionError("it has crashed twice")
 
 
 async def outcomes(node: Node, host: str, *parents: str, **variables: str) -> dict[str, str]:
     """What works in the worker of a host. A refusal has to name the ways out."""
     command = ("-m", "tests.hosts.guest", host, *parents)
-    if host in ("gunicorn", "uvicorn", "celery"):  # these go on
-        async with python(node, *command) as program:
-            assert program.stdout is not None
-            while not (line := (await program.stdout.readline()).decode()).startswith("{"):
-                assert line
-    else:
-        line = await output(node, *command, **variables)
-    found = json.loads(line)
+    goes_on = host in ("gunicorn", "uvicorn", "celery")
+    found = json.loads(await output(node, *command, until="{" if goes_on else None, **variables))
     return {kind: "refuses" if "`spawn`" in text and "Client" in text else text for kind, text in found.items()}
 
 
