@@ -37,6 +37,7 @@ from gossip_grpc.lab.demo.nodes import NodeProcessError, NodeProcesses
 from gossip_grpc.lab.demo.services import ListedService, Services
 from gossip_grpc.lab.demo.story import Api, Story
 from gossip_grpc.node import Node
+from tests.ports import free_ports
 from tests.processes import DEADLINE, unmeasured
 
 # --- the parser ---
@@ -298,12 +299,14 @@ class NodesHere:
         self.nodes: dict[str, Node] = {}
         self.dead: dict[str, int] = {}
         self.lies = lies or {}
+        # `crash` ends links in order. Peers then vouch for the node a moment, and one at another address would stop.
+        self._addresses = dict(zip(self.names, free_ports(3), strict=True))
 
     async def start(self, node: str) -> str:
         config = Config(
             node_id=node,
             cluster="demo-test",
-            peer_listen="127.0.0.1:0",
+            peer_listen=self._addresses[node],
             client_listen="127.0.0.1:0",
             join=tuple(other.peer_address for other in self.nodes.values()),
             gossip_interval=0.2,
