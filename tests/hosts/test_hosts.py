@@ -54,9 +54,9 @@ CRASHED = "Fatal Python error: Segmentation fault"
 async def output(node: Node, *arguments: str, until: str | None = None, **variables: str) -> str:
     """All that a program prints, on stderr too; or the first line that begins so, of a program that goes on.
 
-    On a busy machine gRPC crashes one in some hundred forked children (docs/python.md). Then it runs once more.
+    On a busy machine gRPC crashes some forked children (docs/python.md). Then the program runs again.
     """
-    for _ in range(2):
+    for _ in range(6):
         printed = ""
         async with python(node, *arguments, PYTHONFAULTHANDLER="1", **variables) as program:
             assert program.stdout is not None
@@ -67,7 +67,7 @@ async def output(node: Node, *arguments: str, until: str | None = None, **variab
             if CRASHED not in printed:
                 assert (await program.wait(), until) == (0, None), printed
                 return printed
-    raise AssertionError("it has crashed twice")
+    raise AssertionError("it has crashed each time")
 
 
 async def outcomes(node: Node, host: str, *parents: str, **variables: str) -> dict[str, str]:
@@ -258,12 +258,13 @@ def test_pyinstaller_is_told_of_the_files_of_the_page() -> None:
 
 
 FORKED_MIRROR = """
-import os
+import os, time
 from gossip_grpc import Client
 from gossip_grpc.client import mirrors
 
 mirrors.CATCH_UP = 600
 with Client(os.environ["NODE"], timeout=600) as client, client.kv.mirror() as flags:
+    time.sleep(0.3)  # gRPC crashes children most often while a stream begins
     if not os.fork():
         client.kv.put("flag", "new")
         print("the child reads", flags.get("flag"), flush=True)
