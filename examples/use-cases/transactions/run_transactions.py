@@ -11,7 +11,7 @@ import asyncio
 import random
 import sys
 from collections import Counter
-from contextlib import AsyncExitStack, aclosing
+from contextlib import AsyncExitStack, aclosing, suppress
 from hashlib import sha256
 from math import isqrt
 
@@ -38,17 +38,19 @@ async def send(transaction: bytes, nodes: list[AsyncClient]) -> None:
         raise ConnectionError(f"no node has taken the transaction: {answers}")
 
 
-async def receive(node: AsyncClient, ends: int) -> Counter[str]:
-    """What a program beside each node does. Returns how often each transaction came."""
+async def receive(node: AsyncClient, ends: int, count: int) -> Counter[str]:
+    """What a program beside each node does. Returns how often each transaction came, within five minutes."""
     received: Counter[str] = Counter()
-    async with aclosing(node.event.subscribe("transactions", "end", retained=True)) as events:
-        async for told in events:
-            if told.event is not None and told.event.topic == "transactions":
-                received[told.event.request_id] += 1
-            elif told.event is not None:
-                ends -= 1
-            if ends == 0:  # the events of one node come in order, so there are no more
-                break
+    with suppress(TimeoutError):
+        async with asyncio.timeout(300), aclosing(node.event.subscribe("transactions", "end", retained=True)) as events:
+            async for told in events:
+                if told.event is not None and told.event.topic == "transactions":
+                    received[told.event.request_id] += 1
+                elif told.event is not None:
+                    ends -= 1
+                # Only the events of one node come in order. Those of the killed one may come after all ends.
+                if ends == 0 and len(received) == count:
+                    break
     return received
 
 
@@ -58,7 +60,7 @@ async def real_nodes(count: int) -> bool:
     async with NodeProcesses(5) as nodes, AsyncExitStack() as wallet:
         await nodes.start("n1")
         await asyncio.gather(*map(nodes.start, nodes.names[1:]))
-        receiving = [asyncio.create_task(receive(nodes.client(name), 4)) for name in nodes.names[:4]]
+        receiving = [asyncio.create_task(receive(nodes.client(name), 4, count)) for name in nodes.names[:4]]
         ways = []
         for name in nodes.names:
             await nodes.client(name).event.publish("start", "")  # it waits until the node is ready
