@@ -180,8 +180,17 @@ def invention(_world: World, truth: Truth) -> Iterator[str]:
             if record.kind in _OTHERS or (record.kind is Kind.REGISTER and slot.startswith(PRELOAD)):
                 continue
             known = written.get(record.dot)
+            if known is None and any(_is_again(record, one) for one in truth.slots.get((record.kind, slot), ())):
+                continue
             if known is None or order(known) != order(record) or known.content != record.content:
                 yield f"{host.name} holds {tell(record)} as {record.dot}; what was written is {tell(known)}"
+
+
+def _is_again(record: Record, first: Record) -> bool:
+    """Whether a node has written its node-bound value again, as it does in a new life: see `Store.rewrite`."""
+    if not (first.is_lease and first.content.node_bound):
+        return False
+    return (record.origin.node_id, record.clock, record.content) == (first.origin.node_id, first.clock, first.content)
 
 
 def ghosts(_world: World, truth: Truth) -> Iterator[str]:
