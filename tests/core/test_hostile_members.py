@@ -247,3 +247,4 @@ def test_invented_members_do_not_keep_writes_from_spreading(cluster: Attacked) -
         cluster.act(name, lambda engine, now, name=name: engine.writes.put(name, "y", now))  # type: ignore[misc]
     assert cluster.pass_time(10, lambda: all(cluster.have(name, "y")() for name in cluster.engines))
     assert cluster.engines["n0"].membership.peers()[100:], "long before they are all found out"
+    assert cluster.works()

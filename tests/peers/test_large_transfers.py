@@ -200,7 +200,12 @@ def test_overwrites_leave_nothing_behind_beyond_a_bound() -> None:
         everything = store.delta(Digest())
         assert (len(everything.records), everything.superseded) == (102, [])
         assert len(store.registers.keys) == 100
-        assert len(node.engine.broadcast._recent) <= MAX_RECENT  # noqa: SLF001  only memory shows it
+        logs, superseded = store._logs, store._superseded  # noqa: SLF001  only memory shows these
+        assert len(logs) <= 2 * 100 + 64 + 1
+        assert not superseded.records
+        assert not superseded.logs
+        assert len(node.engine.broadcast._fresh) <= MAX_RECENT  # noqa: SLF001  likewise
+        assert len(node.engine.broadcast._recent) <= MAX_RECENT  # noqa: SLF001  likewise
         assert sum(len(store.coverage.above(origin)) for origin in store.coverage.origins()) == 0
 
 
