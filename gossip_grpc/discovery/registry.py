@@ -203,8 +203,10 @@ class Registry:
             held = self._held[key] = Held(key, _plain(instance), verdict)
             holder = _TIMED if instance.ttl.seconds else _FORMER
             asked, check = instances.check_of(record), None
-            with suppress(LocalError):  # a later version may have stored what this one cannot do
+            try:
                 check = asked and checks.decode(asked, instance.address, instance.port, is_local=True)
+            except LocalError as error:  # a later version may have stored what this one cannot do
+                self._driver.background.failed("checking services", error, service=instance.service)
             held.claims[holder] = Claim(held.instance, check, asked)
             if check is not None:
                 self._decide(held)
