@@ -241,18 +241,23 @@ Effect = Call | Neighbours | Send | Notice | MemberChange | StepDown | Renewed
 
 
 class Outbox:
-    """What the parts of one engine want to be done. `Engine.effects` alone takes it out, for the driver."""
+    """What the parts of one engine want to be done. `Engine.effects` alone hands it to the driver."""
 
     def __init__(self) -> None:
-        self.effects: list[Effect] = []
+        self._effects: list[Effect] = []
 
     def add(self, *effects: Effect) -> None:
         """Want these effects."""
-        self.effects += effects
+        self._effects += effects
 
     def notice(self, event: str, level: str, **facts: object) -> None:
         """Tell an operator of something."""
-        self.effects.append(Notice(event, level, dict(facts)))
+        self._effects.append(Notice(event, level, dict(facts)))
+
+    def take(self) -> list[Effect]:
+        """The effects since the last time."""
+        effects, self._effects = self._effects, []
+        return effects
 
 
 @dataclass(slots=True)
