@@ -496,7 +496,7 @@ _of_parents: list[object] = []
 
 def _after_fork() -> None:
     for client in list(_clients):
-        client._leave_parent()  # noqa: SLF001
+        client._leave_parent()  # noqa: SLF001  it is no verb for users
 
 
 os.register_at_fork(after_in_child=_after_fork)

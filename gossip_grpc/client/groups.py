@@ -376,9 +376,11 @@ class Departures:
         if event.kind is MemberEventKind.FORGOTTEN:
             return None
         self._known[member.node_id] = member
-        if member.status in LIVING:  # it may have been started again, without its state, before anybody missed it
-            has_died = before is not None and before.status in LIVING and before.generation < member.generation
-            return replace(before, status=MemberStatus.DEAD, status_age_seconds=0.0) if before and has_died else None
+        if member.status in LIVING:
+            if before is None or before.status not in LIVING or before.generation >= member.generation:
+                return None
+            # It has started again without its state, and nobody had missed it yet.
+            return replace(before, status=MemberStatus.DEAD, status_age_seconds=0.0)
         if before is not None and before.generation == member.generation:
             return member if before.status in LIVING else None
         return member if member.status_age_seconds < time.monotonic() - self._begun else None
