@@ -85,7 +85,7 @@ def use_threads(what: str) -> None:
     Raises:
         GossipError: threads are green here, so that the whole program would wait with it.
     """
-    if (patcher := sys.modules.get("eventlet.patcher")) and patcher.is_monkey_patched("thread"):
+    if _has_eventlet():
         raise GossipError(
             f"{what} cannot work with eventlet, which has replaced the threads of gRPC; call "
             "`eventlet.monkey_patch(thread=False)`, or use gevent"
@@ -94,6 +94,16 @@ def use_threads(what: str) -> None:
         raise GossipError(
             f"{what} cannot work with gevent until gRPC knows of it; call `grpc.experimental.gevent.init_gevent()`"
         )
+
+
+def has_green_threads() -> bool:
+    """Whether gevent or eventlet has replaced the threads."""
+    return _has_gevent() or _has_eventlet()
+
+
+def _has_eventlet() -> bool:
+    patcher = sys.modules.get("eventlet.patcher")
+    return patcher is not None and patcher.is_monkey_patched("thread")
 
 
 def _has_gevent() -> bool:

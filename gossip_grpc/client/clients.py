@@ -28,7 +28,7 @@ import grpc
 import grpc._channel  # gRPC would do so in the first call, where a signal handler could meet it half imported
 from grpc_health.v1 import health_pb2
 
-from gossip_grpc.client import connections
+from gossip_grpc.client import connections, forks
 from gossip_grpc.client.arguments import refused
 from gossip_grpc.client.arguments import timeout as check_timeout
 from gossip_grpc.client.calls import ClientCall, Ending, RequestStream, Stream, Stubs
@@ -389,7 +389,7 @@ class Client(_BaseClient[grpc.Channel], Cluster):
                 continue
             timeout = min(step.timeout, attempts.left()) if step.probe else step.timeout
             try:
-                response = self._inside(call.method(self._stubs_of(target)), call.sending(), timeout=timeout)
+                response = self._call(call.method(self._stubs_of(target)), call.sending(), timeout=timeout)
             except grpc.RpcError as error:
                 self._failed(attempts, target, self._call_failure(error, target, timeout), error)
                 continue
@@ -405,7 +405,7 @@ class Client(_BaseClient[grpc.Channel], Cluster):
                 request = resumable.request()
                 if (target := self._reach(resumable.next(), resumable, request)) is None:
                     continue
-                call = self._inside(stream.method(self._stubs_of(target)), request)
+                call = self._call(stream.method(self._stubs_of(target)), request)
                 try:
                     ending.begin(call)
                     while (response := self._inside(next, call, None)) is not None:
@@ -425,6 +425,10 @@ class Client(_BaseClient[grpc.Channel], Cluster):
                         self._inside(call.cancel)
                     else:
                         _of_parents.append(call)
+
+    def _call(self, method: Callable[..., T], request: Any, **options: Any) -> T:
+        with forks.calling():
+            return self._inside(method, request, **options)
 
     def _inside(self, function: Callable[..., T], *args: Any, **options: Any) -> T:
         """Call into gRPC, so that a call which interrupts this one knows of it."""
@@ -451,7 +455,7 @@ class Client(_BaseClient[grpc.Channel], Cluster):
 
     def _probe(self, target: Target, step: NextStep) -> Failure | None:
         try:
-            health, call = self._inside(self._stubs_of(target).check_health.with_call, _HEALTH, timeout=step.probe)
+            health, call = self._call(self._stubs_of(target).check_health.with_call, _HEALTH, timeout=step.probe)
         except grpc.RpcError as error:
             self._check_open(error)
             return _unreached(error, target, step)
@@ -494,12 +498,18 @@ _of_parents: list[object] = []
 """Connections of parent processes. gRPC might hang or crash if they were closed here."""
 
 
+def _before_fork() -> None:
+    if not _INSIDE.get():  # or else this thread may hold the locks of a channel
+        ours = (one for one in list(_clients) if isinstance(one, Client) and one._process == os.getpid())  # noqa: SLF001
+        forks.pause(channel for client in ours for channel in client._channels.copy())  # noqa: SLF001  as below
+
+
 def _after_fork() -> None:
     for client in list(_clients):
         client._leave_parent()  # noqa: SLF001  it is no verb for users
 
 
-os.register_at_fork(after_in_child=_after_fork)
+os.register_at_fork(before=_before_fork, after_in_child=_after_fork)
 
 
 class AsyncClient(_BaseClient[grpc.aio.Channel], AsyncCluster):

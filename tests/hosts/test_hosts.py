@@ -6,6 +6,7 @@ import asyncio
 import json
 import os
 import pickle
+import platform
 import runpy
 import signal
 import subprocess
@@ -54,7 +55,7 @@ CRASHED = "Fatal Python error: Segmentation fault"
 async def output(node: Node, *arguments: str, until: str | None = None, **variables: str) -> str:
     """All that a program prints, on stderr too; or the first line that begins so, of a program that goes on.
 
-    On a busy machine gRPC crashes some forked children (docs/python.md). Then the program runs again.
+    gRPC crashes a few children of a node, or of a host without hooks (docs/python.md). Then the program runs again.
     """
     for _ in range(6):
         printed = ""
@@ -258,13 +259,12 @@ def test_pyinstaller_is_told_of_the_files_of_the_page() -> None:
 
 
 FORKED_MIRROR = """
-import os, time
+import os
 from gossip_grpc import Client
 from gossip_grpc.client import mirrors
 
 mirrors.CATCH_UP = 600
 with Client(os.environ["NODE"], timeout=600) as client, client.kv.mirror() as flags:
-    time.sleep(0.3)  # gRPC crashes children most often while a stream begins
     if not os.fork():
         client.kv.put("flag", "new")
         print("the child reads", flags.get("flag"), flush=True)
@@ -283,6 +283,45 @@ os.register_at_fork = lambda **_: None
 @pytest.mark.parametrize("host", ["", UNTOLD], ids=["with hooks", "without"])
 async def test_the_first_read_of_a_mirror_in_a_forked_child_is_current(node: Node, host: str) -> None:
     assert "the child reads new" in await output(node, "-c", host + FORKED_MIRROR)
+
+
+FORKED_BESIDE_THREADS = """
+import ctypes, os, sys, threading, time
+from gossip_grpc import Client
+from gossip_grpc.client import forks
+
+forks.PATIENCE = 600
+client, calling = Client(os.environ["NODE"], timeout=600), threading.Semaphore(0)
+
+def call():
+    while True:
+        client.kv.put("busy", "yes")
+        calling.release()
+
+flags = client.kv.mirror() if sys.argv[1] == "0" else None
+for _ in range(int(sys.argv[1])):
+    threading.Thread(target=call, daemon=True).start()
+for _ in range(20 * int(sys.argv[1])):
+    calling.acquire()
+for thread in threading.enumerate()[1:]:  # children find its stack wiped, as if another thread had used it already
+    below_its_record = ((thread.ident or 0) - 1024) & -os.sysconf("SC_PAGESIZE")
+    ctypes.CDLL(None).madvise(ctypes.c_void_p(below_its_record - 2**20), ctypes.c_size_t(2**20), 18)  # WIPEONFORK
+ends = set()
+for _ in range(40):
+    if not os.fork():
+        time.sleep(0.02)  # lets gRPC end the parent's calls
+        client.kv.put("flag", "new")
+        os._exit(0)
+    ends.add(os.wait()[1])
+print("the children end with", ends, flush=True)
+os._exit(0)
+"""
+
+
+@pytest.mark.skipif(platform.libc_ver()[0] != "glibc", reason="only there a thread's name is the top of its stack")
+@pytest.mark.parametrize("callers", [0, 1, 4], ids=["a mirror", "a caller", "callers that share a stream"])
+async def test_children_survive_the_threads_that_wait_for_a_node_in_their_parent(node: Node, callers: int) -> None:
+    assert "the children end with {0}" in await output(node, "-c", FORKED_BESIDE_THREADS, str(callers))
 
 
 FORKED_ASYNCIO = """
