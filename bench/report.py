@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import re
+import sys
 from collections.abc import Mapping, Sequence
 from pathlib import Path
 from typing import Any
@@ -43,12 +44,18 @@ def _row(name: str, line: Measurement) -> tuple[str, ...]:
 
 
 def fill(page: Path, name: str, lines: Sequence[Measurement]) -> None:
-    """Replace the table of a benchmark on a page: what stands between `<!-- bench: NAME -->` and `<!-- end -->`."""
+    """Replace the table of a benchmark on a page: what stands between `<!-- bench: NAME -->` and `<!-- end -->`.
+
+    It stays if a system of it was left out, since the figures of one table must come from one run.
+    """
     head, *rows = _by_system(lines) if any(line.who for line in lines) else _by_line(lines)
     table = "".join(f"| {' | '.join(row)} |\n" for row in (head, ["---"] * len(head), *rows))
     text = page.read_text(encoding="utf-8")
     begun, mark, rest = text.partition(f"<!-- bench: {name} -->\n")
-    if mark:
+    columns = {cell.strip() for cell in rest.partition("\n")[0].split("|")} if rest.startswith("|") else set()
+    if missing := sorted(columns - set(head)):
+        print(f"{page} keeps its table of {name}: this run lacks {', '.join(missing)}", file=sys.stderr)
+    elif mark:
         after = re.sub(r"\A.*?(?=<!-- end -->)", "", rest, count=1, flags=re.DOTALL)
         page.write_text(f"{begun}{mark}{table}{after}", encoding="utf-8")
 
