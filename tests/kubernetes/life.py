@@ -22,6 +22,7 @@ from typing import Any
 import yaml
 
 from gossip_grpc.security.cluster_key import Authority, new_key, parse
+from gossip_grpc.version import __version__
 from tests import releases
 from tests.deploy.alerts import Prometheus
 
@@ -31,7 +32,7 @@ PATIENCE = "900s"
 IMAGE = ("--set", "image.tag=test", "--set", "image.pullPolicy=Never")
 PYTHON = "/usr/lib/gossip-grpc/bin/python"
 EXAMPLES = {
-    "registry.example/team/gossip-grpc:0.1.0": "localhost/gossip-grpc:test",
+    f"registry.example/team/gossip-grpc:{__version__}": "localhost/gossip-grpc:test",
     "image: busybox": "image: localhost/gossip-grpc-debian:trixie",
     "storage: 10Gi": "storage: 1Gi",
 }
