@@ -381,7 +381,7 @@ class SubscriptionEventKind(StrEnum):
     UNKNOWN = "unknown"
     """The node sent a kind that this version of the client does not know."""
     RESET = "reset"
-    """The token is of no use: some events may be missing, and others may come twice."""
+    """The token is of no use, or retained events are gone: some may be missing, and others may come twice."""
     CURRENT = "current"
     """All retained events have been sent. What follows is new."""
     EVENT = "event"

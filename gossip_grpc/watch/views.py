@@ -37,6 +37,10 @@ LARGEST = digests.MAX_MESSAGE_BYTES - 64
 EVENTS_PIECE = 1_000
 """Retained events that one step examines."""
 
+MAX_OVERTAKEN = 3
+"""How often retained events may be forgotten ahead of a subscriber until it counts as slow. It begins with the oldest,
+and a node forgets all at once that it got at once: so this happens to the fastest, too."""
+
 KEPT_MEMBERS = 10_000
 """Most changes in the log of members."""
 
@@ -313,14 +317,16 @@ class EventView:
 
     def _kept(self) -> Iterator[Iterable[event_pb2.EventServiceSubscribeResponse]]:
         """The retained events, from the first one when it is read to the last. Later events are in the log."""
-        following = self._store.events.kept.start
+        following, overtaken = self._store.events.kept.start, 0
         while self._reading:
             kept = self._store.events.kept
             if following < kept.start:
-                raise LimitError(
-                    "events were forgotten before this subscriber had read them; begin anew, and read faster",
-                    reason=Reason.SLOW_WATCHER,
-                )
+                cause = "events were forgotten before this subscriber had read them"
+                if (overtaken := overtaken + 1) > MAX_OVERTAKEN:
+                    raise LimitError(f"{cause}; begin anew, and read faster", reason=Reason.SLOW_WATCHER)
+                following = kept.start
+                yield [self.reset(f"{cause}; all that are left follow")]
+                continue
             found: list[Record] = []
             size = 0
             for number in range(following, min(following + EVENTS_PIECE, kept.stop)):

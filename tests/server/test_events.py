@@ -345,18 +345,39 @@ async def test_a_subscriber_that_is_too_slow_is_cut_off_and_goes_on_with_its_tok
     assert found == [str(number) for number in range(MAX_LAG + 1)]
 
 
-async def test_events_forgotten_while_a_subscriber_reads_what_is_kept_cut_it_off(
+async def test_a_subscriber_is_told_if_events_are_forgotten_ahead_of_it_and_goes_on(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
     monkeypatch.setattr(views, "EVENTS_PIECE", 2)
     subscribed = Subscribed()
-    for number in range(6):
+    for number in range(7):
+        subscribed.publish(str(number), now=float(number))
+    async with aclosing(subscribed.subscribe()) as stream:
+        assert await read(stream, 2) == ["0", "1"]
+        subscribed.store.forget_events(61.0, 60.0)  # what was read
+        assert await read(stream, 2) == ["2", "3"]
+        subscribed.store.forget_events(64.5, 60.0)
+        reset = await anext(stream)
+        assert reset.kind == event_pb2.SUBSCRIPTION_EVENT_KIND_RESET
+        assert reset.cause.startswith("events were forgotten before this subscriber had read them")
+        subscribed.publish("7", now=65.0)
+        assert await read(stream, 3) == ["5", "6", "7"]
+        assert (await anext(stream)).kind == event_pb2.SUBSCRIPTION_EVENT_KIND_CURRENT
+
+
+async def test_a_subscriber_that_reads_more_slowly_than_events_are_forgotten_is_cut_off(
+    monkeypatch: pytest.MonkeyPatch,
+) -> None:
+    monkeypatch.setattr(views, "EVENTS_PIECE", 1)
+    subscribed = Subscribed()
+    for number in range(20):
         subscribed.publish(str(number), now=float(number))
     stream = subscribed.subscribe()
-    assert await read(stream, 2) == ["0", "1"]
-    subscribed.store.forget_events(61.0, 60.0)  # what was read
-    assert await read(stream, 2) == ["2", "3"]
-    subscribed.store.forget_events(64.5, 60.0)
+    for first in range(0, 2 * views.MAX_OVERTAKEN + 1, 2):
+        if first:
+            assert (await anext(stream)).kind == event_pb2.SUBSCRIPTION_EVENT_KIND_RESET
+        assert await read(stream, 1) == [str(first)]
+        subscribed.store.forget_events(first + 61.5, 60.0)
     with pytest.raises(LimitError, match="events were forgotten before this subscriber had read them") as caught:
         await anext(stream)
     assert (caught.value.reason, caught.value.metadata) == (Reason.SLOW_WATCHER, {})

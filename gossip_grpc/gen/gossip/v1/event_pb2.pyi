@@ -54,7 +54,9 @@ class _SubscriptionEventKindEnumTypeWrapper(google.protobuf.internal.enum_type_w
     SUBSCRIPTION_EVENT_KIND_UNSPECIFIED: _SubscriptionEventKind.ValueType  # 0
     """Never sent."""
     SUBSCRIPTION_EVENT_KIND_RESET: _SubscriptionEventKind.ValueType  # 1
-    """The node cannot continue from the subscriber's token. Some events may be missing, and others may come again."""
+    """The node cannot continue from the subscriber's token, or has forgotten retained events before it could send them.
+    Some events may be missing, and others may come again.
+    """
     SUBSCRIPTION_EVENT_KIND_CURRENT: _SubscriptionEventKind.ValueType  # 2
     """The events that the node kept, or that were missed, are complete. What follows is new. Has no event."""
     SUBSCRIPTION_EVENT_KIND_EVENT: _SubscriptionEventKind.ValueType  # 3
@@ -66,7 +68,9 @@ class SubscriptionEventKind(_SubscriptionEventKind, metaclass=_SubscriptionEvent
 SUBSCRIPTION_EVENT_KIND_UNSPECIFIED: SubscriptionEventKind.ValueType  # 0
 """Never sent."""
 SUBSCRIPTION_EVENT_KIND_RESET: SubscriptionEventKind.ValueType  # 1
-"""The node cannot continue from the subscriber's token. Some events may be missing, and others may come again."""
+"""The node cannot continue from the subscriber's token, or has forgotten retained events before it could send them.
+Some events may be missing, and others may come again.
+"""
 SUBSCRIPTION_EVENT_KIND_CURRENT: SubscriptionEventKind.ValueType  # 2
 """The events that the node kept, or that were missed, are complete. What follows is new. Has no event."""
 SUBSCRIPTION_EVENT_KIND_EVENT: SubscriptionEventKind.ValueType  # 3
