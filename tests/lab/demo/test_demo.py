@@ -456,13 +456,22 @@ def diverges(node: Node) -> object:
         (miscounts, "count", "n2: the counter is 59, it should be 60"),
         (keeps_the_deleted, "delete", "was deleted and is readable again"),
         (deletes_nothing, "delete", "was deleted and is readable again"),
-        (diverges, "start", "no agreement, and no change for 0.5 s: n2 has fingerprint 0123456789abcdef"),
+        (diverges, "start", "no agreement, and no change for 0 s: n2 has fingerprint 0123456789abcdef"),
     ],
 )
 async def test_a_node_that_is_wrong_fails_the_story(
     lie: Lie, step: str, problem: str, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(story, "AGREE_TIMEOUT", 0.5 if lie is diverges else DEADLINE)
+    observe = Agreement.observe
+
+    def lose_patience_at_the_lie(agreement: Agreement, *seen: Any) -> bool:
+        agreed = observe(agreement, *seen)
+        if any("n2 has fingerprint 0123456789abcdef" in line for line in agreement.problems()):
+            monkeypatch.setattr(story, "AGREE_TIMEOUT", 0)
+        return agreed
+
+    monkeypatch.setattr(story, "AGREE_TIMEOUT", DEADLINE)
+    monkeypatch.setattr(Agreement, "observe", lose_patience_at_the_lie)
     async with told(monkeypatch, NodesHere({"n2": lie})) as tale:
         await tale.run()
     failed = next(each for each in tale.board.steps if each.name == step)
