@@ -499,9 +499,8 @@ _of_parents: list[object] = []
 
 
 def _before_fork() -> None:
-    if not _INSIDE.get():  # or else this thread may hold the locks of a channel
-        ours = (one for one in list(_clients) if isinstance(one, Client) and one._process == os.getpid())  # noqa: SLF001
-        forks.pause(channel for client in ours for channel in client._channels.copy())  # noqa: SLF001  as below
+    ours = [one for one in list(_clients) if isinstance(one, Client) and one._process == os.getpid()]  # noqa: SLF001
+    forks.pause([channel for client in ours for channel in client._channels.copy()])  # noqa: SLF001  as below
 
 
 def _after_fork() -> None:

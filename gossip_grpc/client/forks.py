@@ -10,24 +10,25 @@ from __future__ import annotations
 
 import os
 import time
-from collections.abc import Iterable, Iterator
+from collections.abc import Iterator, Sequence
 from contextlib import contextmanager, suppress
 from queue import Empty, SimpleQueue
-from threading import get_ident
+from threading import Thread, get_ident
 
 import grpc
 
 from gossip_grpc.client.calls import Ending
 from gossip_grpc.hosting import has_green_threads
 
-PATIENCE = 1.0
-"""Seconds for which a fork waits for the threads. Then it goes on, since most children survive."""
+PATIENCE = 0.25
+"""Seconds for which a fork waits for either kind of thread. Then it goes on, since most children survive. It is short
+because Python drops what a signal's handler raises meanwhile."""
 
 _callers: list[tuple[int, int]] = []
 """Process and thread of each open call. Threads change a list without a lock."""
 
-_forks: dict[int, Ending] = {}
-"""Thread that forks now -> ends when it has."""
+_forks: dict[Ending, int] = {}
+"""Ends when a fork is done -> the thread that forks."""
 
 
 @contextmanager
@@ -36,7 +37,7 @@ def calling() -> Iterator[None]:
     caller = (os.getpid(), get_ident())
     try:
         _callers.append(caller)  # first, so that a fork sees the call or the call sees the fork
-        if _forks and caller[1] not in _forks:
+        if _forks:
             _let_forks_pass(caller)
         yield
     finally:
@@ -45,41 +46,55 @@ def calling() -> Iterator[None]:
 
 
 def _let_forks_pass(caller: tuple[int, int]) -> None:
-    deadline = time.monotonic() + 2 * PATIENCE
-    while (forks := list(_forks.values())) and (left := deadline - time.monotonic()) > 0:
+    deadline = time.monotonic() + 4 * PATIENCE  # others may fork without a break
+    while (left := deadline - time.monotonic()) > 0:
+        forks = [fork for fork, forker in _forks.copy().items() if forker != caller[1] and not fork.is_set]
+        if not forks:
+            return
         _callers.remove(caller)
         forks[0].wait(left)
         _callers.append(caller)
 
 
-def pause(channels: Iterable[grpc.Channel]) -> None:
+def pause(channels: Sequence[grpc.Channel]) -> None:
     """Before a fork: let the open calls end, hold new ones back, and take the threads of these channels aside."""
     # With that variable gRPC stops its threads by itself, or lets children make no calls.
-    if has_green_threads() or "GRPC_ENABLE_FORK_SUPPORT" in os.environ:
-        return
-    process, thread = os.getpid(), get_ident()
-    fork = _forks[thread] = Ending()
-    deadline = time.monotonic() + PATIENCE
-    while any(one[0] == process and one[1] != thread for one in _callers.copy()) and time.monotonic() < deadline:
-        time.sleep(0.001)
-    deadline = max(deadline, time.monotonic() + PATIENCE / 2)  # a call that lasts must not cost the streams their turn
-    for channel in channels:
-        with suppress(ValueError, Empty):  # it is closed; its thread is late
-            _take_aside(channel, fork, deadline)
+    if channels and not has_green_threads() and "GRPC_ENABLE_FORK_SUPPORT" not in os.environ:
+        ready = Ending()
+        # Not in this thread: a signal's handler may raise here at any line, and would leave gRPC's locks taken.
+        Thread(target=_hold, args=(get_ident(), channels, ready), name="gossip-grpc fork", daemon=True).start()
+        ready.wait(2 * PATIENCE)
+
+
+def _hold(forker: int, channels: Sequence[grpc.Channel], ready: Ending) -> None:
+    process, fork = os.getpid(), Ending()
+    _forks[fork] = forker
+    try:
+        deadline = time.monotonic() + PATIENCE
+        while any(one[0] == process and one[1] != forker for one in _callers.copy()) and time.monotonic() < deadline:
+            time.sleep(0.001)
+        for channel in channels:
+            with suppress(ValueError, Empty):  # it is closed; its thread is late
+                _take_aside(channel, fork, deadline + PATIENCE)
+        ready.end()
+        fork.wait(2 * PATIENCE)
+    finally:
+        fork.end()
+        del _forks[fork]
 
 
 def _take_aside(channel: grpc.Channel, fork: Ending, deadline: float) -> None:
     """A channel's thread runs the callbacks of its calls. So it stays in that of a call that is cancelled at once."""
-    forker = get_ident()
+    holder = get_ident()
     arrived: SimpleQueue[bool] = SimpleQueue()
 
     def stay(_: object) -> None:
-        is_its_thread = get_ident() != forker  # the callback of a call that has ended already runs at once
+        is_its_thread = get_ident() != holder  # the callback of a call that has ended already runs at once
         arrived.put(is_its_thread)
         if is_its_thread:
-            fork.wait(2 * PATIENCE)
+            fork.wait(None)
 
-    while (left := deadline - time.monotonic()) > 0:
+    while not fork.is_set and (left := deadline - time.monotonic()) > 0:
         call = channel.unary_unary("/grpc.health.v1.Health/Check").future(b"", wait_for_ready=True)
         call.add_done_callback(stay)
         call.cancel()
@@ -88,8 +103,9 @@ def _take_aside(channel: grpc.Channel, fork: Ending, deadline: float) -> None:
 
 
 def _resume() -> None:
-    if (fork := _forks.pop(get_ident(), None)) is not None:
-        fork.end()
+    for fork, forker in _forks.copy().items():
+        if forker == get_ident():
+            fork.end()
 
 
 os.register_at_fork(after_in_parent=_resume, after_in_child=_forks.clear)

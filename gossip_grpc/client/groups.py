@@ -32,7 +32,7 @@ from gossip_grpc.client.methods import (
     streaming_async,
 )
 from gossip_grpc.client.mirrors import AsyncMirror, Mirror, OnChange
-from gossip_grpc.client.registrations import AsyncRegistration
+from gossip_grpc.client.registrations import INHERITED, AsyncRegistration
 from gossip_grpc.client.results import (
     Check,
     Instance,
@@ -395,6 +395,8 @@ def _check_turn(job: str, among: object, *, names_candidates: bool) -> None:
             "must say who could do the job: this program's registration, or the tags of nodes with one such program "
             "each, for a client with the address of its own node alone",
         )
+    if isinstance(among, LastingStream) and among.problem == INHERITED:
+        raise checked.refused("among", f"would give each worker the same answer: {INHERITED}")
 
 
 def _check_ready(status: Status) -> None:

@@ -7,6 +7,7 @@ nothing changes. Whoever deregisters the instance ends the registration, too.
 from __future__ import annotations
 
 import asyncio
+import os
 import time
 from collections.abc import Callable
 from typing import TypeAlias
@@ -24,6 +25,9 @@ DRAIN_SECONDS = 5.0
 DEREGISTERED = "somebody has deregistered it"
 """The problem of a registration that is not tried again."""
 
+INHERITED = "this registration belongs to the parent process; register in each worker, after the fork"
+"""The problem of a registration in a forked process, which hears nothing of it any more."""
+
 _Held: TypeAlias = tuple[Instance, Session, bool]
 
 
@@ -33,11 +37,17 @@ class _Common(LastingStream[_Held]):
     standby = False
     """Whether another program has held the same instance for longer, as another worker at the same port may."""
 
+    @property
+    def problem(self) -> str | None:
+        """Why it does not work now, in words; None while it does."""
+        return super().problem if self._process == os.getpid() else INHERITED
+
     def _ask(self, asked: discovery_pb2.Registration, learn: Callable[[Session], None]) -> str:
         """Note what is to be registered. Returns it in words."""
         self._asked = asked
         self._asked.holder = uuid4().hex
         self._learn = learn
+        self._process = os.getpid()
         return f"the registration of {asked.service} at port {asked.port}"
 
     def _stream(self) -> Stream[_Held]:

@@ -7,6 +7,7 @@ import json
 import os
 import pickle
 import platform
+import re
 import runpy
 import signal
 import subprocess
@@ -322,6 +323,63 @@ os._exit(0)
 @pytest.mark.parametrize("callers", [0, 1, 4], ids=["a mirror", "a caller", "callers that share a stream"])
 async def test_children_survive_the_threads_that_wait_for_a_node_in_their_parent(node: Node, callers: int) -> None:
     assert "the children end with {0}" in await output(node, "-c", FORKED_BESIDE_THREADS, str(callers))
+
+
+INTERRUPTED_FORK = """
+import os, sys, threading
+from gossip_grpc import Client
+
+sys.unraisablehook = lambda _: None
+client, places, changed = Client(os.environ["NODE"], timeout=600), set(), threading.Semaphore(0)
+flags = client.kv.mirror(on_change=lambda *_: changed.release())
+
+def interrupt(frame, *_):
+    '''Raises once at each line of the hooks, as a signal's handler may.'''
+    place, file = (frame.f_code, frame.f_lineno), frame.f_code.co_filename
+    if place not in places and ("/grpc/" in file or "/client/" in file):
+        places.add(place)
+        raise KeyboardInterrupt
+    return interrupt
+
+known = -1
+while known < (known := len(places)):
+    sys.settrace(interrupt)
+    child = os.fork()
+    sys.settrace(None)
+    if not child:
+        os._exit(0)
+    os.wait()
+    client.kv.put("flag", str(known))
+    changed.acquire()
+client.close()
+print("it goes on after", known, "interruptions")
+"""
+
+
+async def test_a_signal_may_raise_at_any_line_of_a_fork(node: Node) -> None:
+    assert re.search(r"it goes on after \d\d+ interruptions", await output(node, "-c", INTERRUPTED_FORK))
+
+
+FORKED_REGISTRATION = """
+import os
+from gossip_grpc import Client, InvalidArgumentError
+
+with Client(os.environ["NODE"], timeout=600) as client, client.register("reports", 80) as me:
+    if not os.fork():
+        try:
+            client.has_turn("job", among=me)
+        except InvalidArgumentError as error:
+            print("the child:", me.problem in str(error), me.problem, flush=True)
+        os._exit(0)
+    os.wait()
+    print("the parent:", client.has_turn("job", among=me), me.problem)
+"""
+
+
+async def test_a_registration_stays_with_the_parent_and_says_so_in_a_child(node: Node) -> None:
+    printed = await output(node, "-c", FORKED_REGISTRATION)
+    assert "the child: True this registration belongs to the parent process" in printed
+    assert "the parent: True None" in printed
 
 
 FORKED_ASYNCIO = """
