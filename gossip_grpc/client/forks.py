@@ -87,6 +87,7 @@ def _take_aside(channel: grpc.Channel, fork: Ending, deadline: float) -> None:
     """A channel's thread runs the callbacks of its calls. So it stays in that of a call that is cancelled at once."""
     holder = get_ident()
     arrived: SimpleQueue[bool] = SimpleQueue()
+    check: grpc.UnaryUnaryMultiCallable[bytes, bytes] = channel.unary_unary("/grpc.health.v1.Health/Check")
 
     def stay(_: object) -> None:
         is_its_thread = get_ident() != holder  # the callback of a call that has ended already runs at once
@@ -95,7 +96,7 @@ def _take_aside(channel: grpc.Channel, fork: Ending, deadline: float) -> None:
             fork.wait(None)
 
     while not fork.is_set and (left := deadline - time.monotonic()) > 0:
-        call = channel.unary_unary("/grpc.health.v1.Health/Check").future(b"", wait_for_ready=True)
+        call = check.future(b"", wait_for_ready=True)
         call.add_done_callback(stay)
         call.cancel()
         if arrived.get(timeout=left):
