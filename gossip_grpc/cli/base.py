@@ -434,7 +434,8 @@ class RootGroup(LazyGroup):
         return [f"{group} {name}" for group in found]
 
     def main(self, *args: Any, **extra: Any) -> Any:
-        for name in [each for each in os.environ if each.startswith("GOSSIP_")]:
+        # The rule of a data directory must see its quotes: they may be a part of the name of one that exists.
+        for name in [each for each in os.environ if each.startswith("GOSSIP_") and each != "GOSSIP_DATA_DIR"]:
             os.environ[name] = words.plain(os.environ[name])
         try:
             return super().main(*args, **extra)

@@ -1249,6 +1249,18 @@ def test_a_wrong_configuration_is_a_line_for_each_problem_and_exit_code_2(
     }
 
 
+@pytest.mark.parametrize("command", [["node"], ["config", "check"], ["config", "print"]])
+def test_each_command_notices_a_data_directory_whose_name_has_quotes(
+    cli: Cli, started: list[Loaded], monkeypatch: pytest.MonkeyPatch, tmp_path: Path, command: list[str]
+) -> None:
+    monkeypatch.chdir(tmp_path)
+    (tmp_path / '"data"').mkdir()
+    monkeypatch.setenv("GOSSIP_DATA_DIR", '"data"')
+    done = cli(*command)
+    assert (done.code, started) == (2, [])
+    assert "move that to data" in done.err
+
+
 def test_config_check_says_ok(cli: Cli) -> None:
     assert cli("config", "check", "--gossip-interval", "2").out == "OK\n"
     assert cli("config", "check", "--output", "json").json == {"ok": True}
