@@ -67,12 +67,14 @@ class Histogram:
         self._buckets = (*buckets, float("inf"))
         self._counts: dict[str, Counter[int]] = {} if label else {"": Counter()}
         self._sums: dict[str, float] = defaultdict(float)
+        self._created: dict[str, float] = dict.fromkeys(self._counts, time.time())
         registry.register(cast("Any", self))
 
     def observe(self, seconds: float, value: str = "") -> None:
         """Count some seconds, with the value of the label."""
         self._counts.setdefault(value, Counter())[bisect_left(self._buckets, seconds)] += 1
         self._sums[value] += seconds
+        self._created.setdefault(value, time.time())
 
     def collect(self) -> Iterator[HistogramMetricFamily]:
         name, text, labels = self._family
@@ -81,6 +83,7 @@ class Histogram:
             totals = accumulate(counts[number] for number in range(len(self._buckets)))
             buckets = list(zip(map(floatToGoString, self._buckets), totals, strict=True))
             family.add_metric([value] if labels else [], buckets, self._sums[value])
+            family.add_sample(f"{name}_created", dict.fromkeys(labels, value), self._created[value])
         yield family
 
 

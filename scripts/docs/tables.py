@@ -205,7 +205,8 @@ def metrics() -> Rows:
     facts = (ROOT / "tests" / "surface" / "facts.txt").read_text(encoding="utf-8")
     for name, text, kind in sorted(re.findall(r"^# HELP (gossip_\w+) (.*)\n# TYPE \w+ (\w+)", _scrape(), re.MULTILINE)):
         labels = codes(re.findall(rf"^metric {name}(?:_count)?\{{(\w+)\}}", facts, re.MULTILINE))
-        yield [f"`{name}`<br>{kind}{labels and f' by {labels}'}", text]
+        if not name.endswith("_created"):
+            yield [f"`{name}`<br>{kind}{labels and f' by {labels}'}", text]
 
 
 def _scrape() -> str:

@@ -283,7 +283,7 @@ def _http(address: str, token: str) -> Iterator[str]:
 
     _wait(lambda: all(one.samples for one in metrics()))
     for family in metrics():
-        for sample in family.samples if not family.name.endswith("_created") else ():
+        for sample in family.samples:
             yield f"metric {sample.name}: {family.type}"
             yield from (f"metric {sample.name}{{{label}}}" for label in sample.labels)
 
