@@ -365,7 +365,8 @@ class Seeker:
         question = f"GET /sd/prometheus?service=web HTTP/1.1\r\nHost: {address}\r\n{token}\r\n\r\n"
         answer = await _ask(address, HTTP_PORT, question.encode())
         head, _, body = answer.partition(b"\r\n\r\n")
-        if b" 200 " not in head.partition(b"\r\n")[0]:
+        is_whole = f"content-length: {len(body)}".encode() in head.lower().split(b"\r\n")  # unless it was killed
+        if b" 200 " not in head.partition(b"\r\n")[0] or not is_whole:
             raise OSError(head.decode())
         return [int(target.rpartition(":")[2]) for group in json.loads(body) for target in group["targets"]]
 
