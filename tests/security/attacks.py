@@ -692,6 +692,8 @@ def main() -> int:
     _, most = resource.getrlimit(resource.RLIMIT_NOFILE)
     resource.setrlimit(resource.RLIMIT_NOFILE, (most, most))
     names = [name for name in ATTACKS if not arguments.only or any(part in name for part in arguments.only)]
+    if not names:
+        parser.error(f"no attack has that in its name; there are: {', '.join(ATTACKS)}")
     if arguments.against:
         asyncio.run(strike(names[0], Target(*arguments.against), arguments.seconds))
         return 0
