@@ -41,11 +41,12 @@ class Disk:
             self._kept[kept.record.dot] = kept
         self._origins |= changes.origins
 
-    def load(self, now: float, origin: Origin | None = None) -> Store:
+    def load(self, now: float, wall_offset: float, origin: Origin | None = None) -> Store:
         """The store as the disk has it.
 
         Args:
             now: the time on the steady clock.
+            wall_offset: Unix time less the steady clock.
             origin: the origin that continues to write; by default the former one.
 
         Raises:
@@ -55,7 +56,7 @@ class Disk:
         if origin is None:
             raise ValueError("the disk is empty")
         self._origin = origin
-        return Store.load(origin, self._clock, self._kept.values(), self._origins, now)
+        return Store.load(origin, self._clock, self._kept.values(), self._origins, now, wall_offset)
 
     def copy(self) -> Disk:
         """A backup."""

@@ -292,7 +292,7 @@ class Host:
     def load(self, now: float, origin: Origin | None = None) -> Store:
         """What the disk has."""
         assert self.disk is not None  # noqa: S101 - whoever loads has kept
-        return self.disk.load(self.clock(now), origin)
+        return self.disk.load(self.clock(now), self.wall(now) - self.clock(now), origin)
 
     @property
     def met(self) -> bool:

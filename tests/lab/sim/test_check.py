@@ -329,7 +329,7 @@ def test_a_write_that_a_node_let_go_of_by_itself_is_a_finding() -> None:
 
 def test_a_disk_without_a_node_has_nothing_to_load() -> None:
     with pytest.raises(ValueError, match="the disk is empty"):
-        Disk().load(0.0)
+        Disk().load(0.0, 0.0)
 
 
 def test_a_crash_of_the_core_is_a_finding() -> None:
