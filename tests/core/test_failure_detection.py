@@ -429,6 +429,15 @@ def test_a_node_that_was_away_until_a_member_was_forgotten_finds_out_that_it_is_
     assert world.of("n1").membership.status(member) is DEAD
 
 
+def test_a_node_that_left_long_ago_by_its_clock_does_not_forget_itself() -> None:
+    left = "at 5s leave n1\nat 5001ms crash n1 disk\nat 10s skew n1 +48h"
+    back = "at 12s cut n1 | n2 n3\nat 12s restart n1\nat 14s heal"
+    world = run(f"cluster 3\n{left}\n{back}", 11.9)
+    assert world.views("n1") == {LEFT}
+    world.run_until(40.0)
+    assert world.all_alive(), "its incarnations have not begun anew, below the one in which it left"
+
+
 def test_an_operator_has_a_dead_member_forgotten_everywhere_and_a_new_life_of_it_is_welcome() -> None:
     world = run("cluster 6\nat 5s crash n3\nat 40s restart n3", 20.0)
     world.of("n1").forget_member("n3", world.hosts["n1"].clock(world.now))

@@ -400,8 +400,11 @@ class Membership:
         ]
 
     def expired(self, now: float, reap_after: float) -> list[str]:
-        """Members that have been dead or gone for longer than `reap_after`."""
-        gone = {name: self._standings[name].gone for name in self._gone}
+        """Members that have been dead or gone for longer than `reap_after`.
+
+        Never this node, which may have left before its restart: its next incarnation follows from its record.
+        """
+        gone = {name: self._standings[name].gone for name in self._gone if name != self._name}
         return sorted(name for name, since in gone.items() if since is not None and now - since > reap_after)
 
     def outdated(self, now: float, reap_after: float) -> list[tuple[str, str]]:
