@@ -97,7 +97,7 @@ def test_the_api_reference_has_every_service_for_clients() -> None:
 
 def test_every_metric_that_is_promised_has_a_row() -> None:
     facts = (ROOT / "tests" / "surface" / "facts.txt").read_text()
-    promised = re.findall(r"^metric (gossip_\w+?)(?:_count|_sum|_bucket)?:", facts, re.MULTILINE)
+    promised = re.findall(r"^metric (gossip_\w+?)(?:_count|_sum|_bucket|_created)?:", facts, re.MULTILINE)
     rows = re.findall(r"^\| `(\w+)`", (ROOT / "docs" / "metrics.md").read_text(), re.MULTILINE)
     assert set(rows) == set(promised)
 
