@@ -147,7 +147,7 @@ test-deploy: $(VENV)/dev.stamp $(HELM) .tools/kustomize-$(KUSTOMIZE_VERSION).sta
 ##@ Long trials
 
 field: $(VENV)/dev.stamp ## Try every promise on real nodes under faults, for SECONDS (default 60), by SEED
-	@$(BIN)/python -m tests.field --seconds $(SECONDS) --seed $(SEED)
+	@GRPC_VERBOSITY=NONE $(BIN)/python -m tests.field --seconds $(SECONDS) --seed $(SEED)
 
 soak: $(VENV)/dev.stamp ## Run SEEDS (default 100,000) random schedules of stores, and simulate as many clusters
 	$(PYTEST) --override-ini faulthandler_timeout=0 --seeds $(SEEDS) tests/core/state/test_schedules.py \
