@@ -22,6 +22,8 @@ from typing import NamedTuple
 
 from gossip_grpc.core.engine import Engine
 from gossip_grpc.core.messages import Notice
+from gossip_grpc.core.state.changes import Area
+from gossip_grpc.core.state.leases import lease_of
 from gossip_grpc.core.state.records import Dot, Kind, Origin, Record
 from gossip_grpc.core.state.store import Store
 from gossip_grpc.lab.sim.actions import Simulation
@@ -261,6 +263,13 @@ def _life(host: Host) -> tuple[Origin, int]:
 def _image_differences(one: Store, other: Store) -> dict[str, tuple[object, object]]:
     """The differences between two stores in what a disk keeps, and the records that only one of them has."""
     before, after = _image(one), _image(other)
+    for record in other.records():  # a value whose end has come meanwhile ages from the start
+        is_due = record.is_lease and 0 < lease_of(record).expires_at / 1000 <= other.now + other.wall_offset + 1e-3
+        if is_due and (before["records"].get(record.dot), after["records"][record.dot]) == (
+            (Area.SLOT, None),
+            (Area.SLOT, other.now),
+        ):
+            del before["records"][record.dot], after["records"][record.dot]
     found: dict[str, tuple[object, object]] = {}
     for name, parts in before.items():
         if parts != after[name]:
