@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import random
-from dataclasses import replace
 from itertools import islice
 from typing import NamedTuple
 
@@ -97,13 +96,6 @@ def run(text: str, until: float, seed: int = 1) -> Watched:
     world = Watched(text, seed)
     world.run_until(until)
     return world
-
-
-def reap_after(world: Watched, seconds: float) -> None:
-    """Let those that are up forget the dead after so long."""
-    for host in world.live():
-        detection = world.of(host.name).failure_detection
-        detection._settings = replace(detection._settings, reap_after=seconds)  # noqa: SLF001  schedules cannot set it
 
 
 # Crashes
@@ -312,8 +304,7 @@ def test_both_halves_of_a_split_take_the_other_for_dead_and_agree_again_when_it_
 
 
 def test_a_split_that_lasts_until_both_sides_have_forgotten_each_other_heals_too() -> None:
-    world = Watched("cluster 6\nat 5s cut n1 n2 n3 | n4 n5 n6\nat 60s heal")
-    reap_after(world, 20.0)
+    world = Watched("cluster 6 reap=20s\nat 5s cut n1 n2 n3 | n4 n5 n6\nat 60s heal")
     world.run_until(59.9)
     assert {world.of("n1").membership.standing(name) for name in ("n4", "n5", "n6")} == {None}
     world.run_until(70.0)
@@ -327,8 +318,7 @@ def test_a_split_that_lasts_until_both_sides_have_forgotten_each_other_heals_too
 @pytest.mark.parametrize("seed", range(3))
 def test_node_bound_values_are_the_same_everywhere_after_a_split_in_which_they_were_purged(seed: int) -> None:
     cut, heal = "at 5s cut n1 n2 | n3 n4\n", "at 60s heal\n"
-    world = Watched(f"cluster 4 retention=10s\nat 1s n1 put k v node-bound\n{cut}{heal}", seed)
-    reap_after(world, 20.0)
+    world = Watched(f"cluster 4 reap=20s retention=10s\nat 1s n1 put k v node-bound\n{cut}{heal}", seed)
     world.run_until(59.9)
     assert [host.store.registers.get("k") is None for host in world.live()] == [False, False, True, True]
     assert world.of("n3").store.floor, "it is purged there"
@@ -406,8 +396,7 @@ def test_two_thousand_members_fit_in_messages_of_less_than_four_mebibytes() -> N
 
 def test_a_dead_member_is_reaped_and_not_learned_again_from_a_slow_node() -> None:
     """Trap 9."""
-    world = Watched("cluster 6\nat 5s crash n3\nat 15s pause n6\nat 60s resume n6")
-    reap_after(world, 30.0)
+    world = Watched("cluster 6 reap=30s\nat 5s crash n3\nat 15s pause n6\nat 60s resume n6")
     world.run_until(59.9)
     assert world.views("n3") == {None}
     assert world.of("n6").membership.status("n3") is DEAD, "it slept"
@@ -421,12 +410,11 @@ def test_a_dead_member_is_reaped_and_not_learned_again_from_a_slow_node() -> Non
 
 @pytest.mark.parametrize(("member", "end"), [("n5", "crash"), ("n3", "leave")], ids=["monitored by it", "by others"])
 def test_a_node_that_was_away_until_a_member_was_forgotten_finds_out_that_it_is_gone(member: str, end: str) -> None:
-    world = Watched(f"cluster 6\nat 5s crash n1 disk\nat 7s {end} {member}\nat 60s restart n1")
-    reap_after(world, 20.0)
+    world = Watched(f"cluster 6 reap=20s\nat 5s crash n1 disk\nat 7s {end} {member}\nat 60s restart n1")
     world.run_until(59.9)
     assert world.views(member) == {None}
     world.run_until(200.0)
-    assert world.of("n1").membership.status(member) is DEAD
+    assert [one.after for one in world.seen if (one.at, one.member) == ("n1", member)][-2:] == [DEAD, None]
 
 
 def test_a_node_that_left_long_ago_by_its_clock_does_not_forget_itself() -> None:
@@ -436,6 +424,49 @@ def test_a_node_that_left_long_ago_by_its_clock_does_not_forget_itself() -> None
     assert world.views("n1") == {LEFT}
     world.run_until(40.0)
     assert world.all_alive(), "its incarnations have not begun anew, below the one in which it left"
+
+
+def test_a_node_that_has_forgotten_the_others_need_not_wait_until_each_calls_it() -> None:
+    cut = "at 6s skew n4 -30s\nat 7s cut n5 > n4 n3 n2 n1\nat 8s skew n3 -30s\nat 22s heal"
+    world = run(f"cluster 5 reap=3s\nnetwork latency=1ms..200ms\n{cut}", 21.9, seed=282)
+    assert world.of("n5").membership.standing("n4") is None
+    world.run_until(40.0)
+    assert world.all_alive()
+
+
+def comings_and_goings(seed: int) -> tuple[str, float]:
+    """A schedule in which nodes are often away for longer than others remember them, and when all is well again."""
+    rng = random.Random(seed)
+    nodes = [f"n{number}" for number in range(1, rng.randint(3, 5) + 1)]
+    now, lines = 1.0, [(0.0, "")]
+    for _ in range(rng.randint(3, 12)):
+        now += rng.choice([0.1, 1.0, 5.0])
+        node, *others = rng.sample(nodes, len(nodes))
+        rest, back = " ".join(others), now + rng.choice([1.0, 5.0, 15.0])
+        leaves = [(now, f"leave {node}"), (now + 0.001, f"crash {node} disk"), (back, f"restart {node}")]
+        lines += rng.choice(
+            [
+                leaves,
+                [*leaves, (now + 0.5, f"skew {node} +30s"), (now + 0.5, f"cut {rest} | {node}"), (back + 1.0, "heal")],
+                [(now, f"crash {node} disk"), (back, f"restart {node}")],
+                [(now, f"{rng.choice(['crash', 'leave'])} {node}"), (back, f"restart {node}")],
+                [(now, f"pause {node}"), (back, f"resume {node}")],
+                [(now, f"cut {rest} {rng.choice('>|')} {node}"), (back, "heal")],
+                [(now, f"cut {node} > {rest}"), (back, "heal")],
+                [(now, f"skew {node} {rng.choice(['+30s', '-30s'])}")],
+            ]
+        )
+    end = now + 30.0
+    lines += [(end, f"restart {node}") for node in nodes]
+    head = f"cluster {len(nodes)} reap={rng.choice([3, 10])}s\nnetwork latency={rng.choice(['1ms', '1ms..200ms'])}"
+    return "\n".join([head, *(f"at {time * 1000:.0f}ms {line}" for time, line in sorted(lines) if line)]), end
+
+
+@pytest.mark.no_cover
+def test_all_know_each_other_again_whoever_has_forgotten_whom(simulated: range) -> None:
+    for seed in simulated:
+        schedule, end = comings_and_goings(seed)
+        assert run(schedule, end + 30.0, seed).all_alive(), f"seed {seed}:\n{schedule}"
 
 
 def test_an_operator_has_a_dead_member_forgotten_everywhere_and_a_new_life_of_it_is_welcome() -> None:

@@ -171,6 +171,7 @@ class Membership:
         self._void: dict[tuple[str, str], float] = {}
         """When accusations that count for nothing were first seen to do so, by target and accuser."""
         self._has_joined = False
+        self._absence = 0.0
         self.own_address = address
         """Where peers reach this node."""
         self._contacts: dict[str, Contact] = {}
@@ -426,6 +427,11 @@ class Membership:
         surplus = sorted(strange, key=void.__getitem__)[: max(len(strange) - MAX_STRANGERS, 0)]
         return list(dict.fromkeys([*surplus, *(slot for slot, since in void.items() if now - since > reap_after)]))
 
+    def take_absence(self) -> float:
+        """For how many seconds members were away that have come back since the last call, at most."""
+        absence, self._absence = self._absence, 0.0
+        return absence
+
     def deadline(self) -> float:
         """When a status changes by time alone, at the earliest."""
         return self._deadline
@@ -467,6 +473,8 @@ class Membership:
     def _judge(self, name: str, record: Record, now: float, wall_offset: float, changes: list[MemberChange]) -> None:
         accusations = self.accusations(name) if name in self._accused else {}
         standing = self._standings.get(name)
+        if not accusations and not member_of(record).left:
+            self._absence = max(self._absence, _absence(standing, record, now))
         if standing is None and not accusations and not member_of(record).left:
             # Nearly always at the start, and then this is done for every member.
             self._standings[name] = Standing(MemberState.ALIVE, now, record, _HEARD)
@@ -607,6 +615,13 @@ class Membership:
 def _life(record: Record) -> tuple[int, int]:
     """What accusations are about: a member's generation and incarnation."""
     return record.origin.generation, member_of(record).incarnation
+
+
+def _absence(standing: Standing | None, record: Record, now: float) -> float:
+    """For how long a member was away that is alive now. A new one with a past may have been forgotten here."""
+    if standing is None:
+        return _NEVER if member_of(record).incarnation > 1 else 0.0
+    return now - standing.since if standing.status is MemberState.DEAD else 0.0
 
 
 def _gone(

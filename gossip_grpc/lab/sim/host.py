@@ -249,7 +249,10 @@ class Host:
             check_invariants=False,  # the world does so, and goes on
             has_seeds=not ready and any(seed != self.address for seed in seeds),
             detector=DetectorSettings(
-                heartbeat_interval=spec.heartbeat, phi_threshold=spec.threshold, acceptable_pause=spec.pause
+                heartbeat_interval=spec.heartbeat,
+                phi_threshold=spec.threshold,
+                acceptable_pause=spec.pause,
+                reap_after=spec.reap,
             ),
             limits=Limits(chunk_bytes=spec.chunk, max_inbound_syncs=spec.syncs),
         )

@@ -72,6 +72,7 @@ class ClusterSpec:
         pause: seconds, `acceptable_pause`.
         gather: seconds for which new writes are collected, `rumor_interval`.
         retention: seconds for which tombstones are kept.
+        reap: seconds after which dead members are forgotten, `reap_after`.
         bootstrap: seconds that a node waits for a seed until it takes writes, `bootstrap_window`.
         timeout: seconds that a peer may take to answer.
         syncs: how many syncs a node serves at a time, `max_inbound_syncs`.
@@ -92,6 +93,7 @@ class ClusterSpec:
     pause: float = _DEFAULTS.detector.acceptable_pause
     gather: float = _DEFAULTS.rumor_interval
     retention: float = _DEFAULTS.tombstone_retention
+    reap: float = _DEFAULTS.detector.reap_after
     bootstrap: float = _DEFAULTS.bootstrap_window
     timeout: float = CALL_TIMEOUT
     syncs: int = _DEFAULTS.limits.max_inbound_syncs
@@ -185,6 +187,7 @@ _CLUSTER_OPTIONS = {
     "pause": _Option(spelling.read_duration, spelling.write_duration),
     "gather": _Option(spelling.read_duration, spelling.write_duration),
     "retention": _Option(lambda word: spelling.read_duration(word, 1.0), spelling.write_duration),
+    "reap": _Option(spelling.read_duration, spelling.write_duration),
     "bootstrap": _Option(spelling.read_duration, spelling.write_duration),
     "timeout": _Option(lambda word: spelling.read_duration(word, 0.01), spelling.write_duration),
     "syncs": _Option(spelling.number_reader(1, 10_000), str),
