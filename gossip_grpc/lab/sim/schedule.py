@@ -72,7 +72,6 @@ class ClusterSpec:
         pause: seconds, `acceptable_pause`.
         gather: seconds for which new writes are collected, `rumor_interval`.
         retention: seconds for which tombstones are kept.
-        reap: seconds after which dead members are forgotten, `reap_after`.
         bootstrap: seconds that a node waits for a seed until it takes writes, `bootstrap_window`.
         timeout: seconds that a peer may take to answer.
         syncs: how many syncs a node serves at a time, `max_inbound_syncs`.
@@ -80,6 +79,7 @@ class ClusterSpec:
         zones: the nodes are spread over so many zones in turn.
         start: `formed`: all know all from the beginning; `cold`: they join by their seeds, the first three nodes.
         preload: so many registers `preload/1` ... are at every node of a formed cluster from the beginning.
+        reap: seconds after which dead members are forgotten, `reap_after`.
     """
 
     nodes: int
@@ -93,7 +93,6 @@ class ClusterSpec:
     pause: float = _DEFAULTS.detector.acceptable_pause
     gather: float = _DEFAULTS.rumor_interval
     retention: float = _DEFAULTS.tombstone_retention
-    reap: float = _DEFAULTS.detector.reap_after
     bootstrap: float = _DEFAULTS.bootstrap_window
     timeout: float = CALL_TIMEOUT
     syncs: int = _DEFAULTS.limits.max_inbound_syncs
@@ -101,6 +100,7 @@ class ClusterSpec:
     zones: int = 1
     start: Start = Start.FORMED
     preload: int = 0
+    reap: float = _DEFAULTS.detector.reap_after
 
 
 class Action(NamedTuple):

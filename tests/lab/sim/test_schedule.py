@@ -313,6 +313,7 @@ specs = st.builds(
     st.integers(1, 9),
     st.sampled_from(Start),
     st.integers(0, 10**6),
+    intervals,
 )
 schedules = st.builds(
     Schedule,
