@@ -499,8 +499,9 @@ _of_parents: list[object] = []
 
 
 def _before_fork() -> None:
+    """Hand over the channels of blocking clients. They and their process are private, since no user needs them."""
     ours = [one for one in list(_clients) if isinstance(one, Client) and one._process == os.getpid()]  # noqa: SLF001
-    forks.pause([channel for client in ours for channel in client._channels.copy()])  # noqa: SLF001  as below
+    forks.pause([channel for client in ours for channel in client._channels.copy()])  # noqa: SLF001
 
 
 def _after_fork() -> None:

@@ -72,7 +72,7 @@ def _hold(forker: int, channels: Sequence[grpc.Channel], ready: Ending) -> None:
     try:
         deadline = time.monotonic() + PATIENCE
         while any(one[0] == process and one[1] != forker for one in _callers.copy()) and time.monotonic() < deadline:
-            time.sleep(0.001)
+            time.sleep(0.001)  # calls set no event: its lock would not be safe in a signal's handler
         for channel in channels:
             with suppress(ValueError, Empty):  # it is closed; its thread is late
                 _take_aside(channel, fork, deadline + PATIENCE)

@@ -38,8 +38,8 @@ EVENTS_PIECE = 1_000
 """Retained events that one step examines."""
 
 MAX_OVERTAKEN = 3
-"""How often retained events may be forgotten ahead of a subscriber until it counts as slow. It begins with the oldest,
-and a node forgets all at once that it got at once: so this happens to the fastest, too."""
+"""How often a node may forget retained events ahead of a subscriber, until that counts as slow. Fast subscribers meet
+this too: they begin with the oldest events, and a node forgets together what it got together."""
 
 KEPT_MEMBERS = 10_000
 """Most changes in the log of members."""
