@@ -375,10 +375,8 @@ class BareNode:
         origin, clock, kept, origins, reserved, fresh = self._contents
         if fresh:
             return new, None
-        store = Store.load(origin, clock, kept, origins, now)
-        store.wall_offset = wall_offset
+        store = Store.load(origin, clock, kept, origins, now, wall_offset)
         store.reserved = reserved
-        store.note_disk_changes(known=True)
         kept.clear()
         return new, store
 

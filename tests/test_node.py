@@ -6,12 +6,15 @@ import asyncio
 import socket
 import subprocess
 import sys
+import time
 from collections.abc import Callable
 from pathlib import Path
 
 import pytest
 
 from gossip_grpc.client.results import MemberStatus, Status
+from gossip_grpc.core.state import leases
+from gossip_grpc.errors import KeyNotFoundError
 from gossip_grpc.node import Node
 from tests.nodes import config, until
 from tests.ports import closed_port, free_ports
@@ -69,6 +72,20 @@ async def test_the_last_node_to_stop_warns_that_only_its_disk_has_its_writes(
         caplog.clear()
         await a.kv.put("late", "x")
     assert "no peer has confirmed this node's last writes" in caplog.text
+
+
+async def test_a_node_does_not_show_for_a_moment_what_ended_while_it_was_down(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    async with Node(config(data_dir=str(tmp_path))) as node:
+        await node.kv.put("lasting", "x")
+        await node.kv.put("fleeting", "x", ttl=3600)
+    monkeypatch.setattr(leases, "MAX_DUE", 0)  # as if very many had to end before this one
+    monkeypatch.setattr(time, "time", lambda real=time.time: real() + 7200)
+    async with Node(config(data_dir=str(tmp_path))) as node:
+        assert (await node.kv.get("lasting")).value == "x"
+        with pytest.raises(KeyNotFoundError):
+            await node.kv.get("fleeting")
 
 
 async def seen_as(node: NodeProcess, member: str, status: MemberStatus) -> None:

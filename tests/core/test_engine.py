@@ -1399,7 +1399,7 @@ def test_a_restored_node_that_others_know_more_of_says_where_it_is_as_its_next_l
     known = copy.origins
     cluster.act("n1", put("later", "1"))
     assert cluster.pass_time(10.0, cluster.agreed)
-    store = Store.load(copy.origin, copy.clock, kept, known)
+    store = Store.load(copy.origin, copy.clock, kept, known, 0.0, 0.0)
     store.reserved = 100
     again = Engine(
         copy.origin,

@@ -117,9 +117,10 @@ class Followed:
         self.storage = Storage(path, "c", node_id)
         self.contents: Contents = self.storage.open(generation, OFFSET)
         origin, clock, kept, known, reserved, fresh = self.contents
-        self.store = Store(origin) if fresh else Store.load(origin, clock, kept, known)
+        self.store = Store(origin) if fresh else Store.load(origin, clock, kept, known, 0.0, OFFSET)
         self.store.reserved = reserved
-        self.store.note_disk_changes(known=not fresh)
+        if fresh:
+            self.store.note_disk_changes()
 
     def submit(self) -> int:
         changes = self.store.take_changes()
@@ -235,7 +236,7 @@ def test_many_changes_add_up_to_the_store(data: st.DataObject) -> None:
         write(whole)
         found = list(schema.read_records(connection, numbers, OFFSET))
         known = numbers.read()
-    loaded = Store.load(store.origin, store.clock.time, found, known)
+    loaded = Store.load(store.origin, store.clock.time, found, known, 0.0, 0.0)
     assert contents(loaded) == contents(store)
 
 

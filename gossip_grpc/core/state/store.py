@@ -493,10 +493,10 @@ class Store:
         clock: int,
         kept: Iterable[Kept],
         origins: Mapping[Origin, Knowledge],
-        now: float = 0.0,
-        wall_offset: float = 0.0,
+        now: float,
+        wall_offset: float,
     ) -> Store:
-        """A store as its changes (`take_changes`) add up to it.
+        """A store as its changes (`take_changes`) add up to it. It goes on noting them.
 
         Args:
             origin: who writes here.
@@ -538,13 +538,16 @@ class Store:
             store.leases.enter(record, now, ages=ages)
         # Last: a member that was there before is not one that has come back.
         store.floor.update({name: known.floor for name, known in origins.items() if known.floor})
+        store.changes.follow(Reader.DISK)
+        # What has ended meanwhile ages from now. If the disk did not learn that, it would from each start anew.
+        aging = store._superseded.tombstones
+        store.changes.extend([record for record, ages in leases if not ages and aging.get(record.dot) is not None])
         return store
 
-    def note_disk_changes(self, *, known: bool = False) -> None:
-        """Note from now on what changes, for `take_changes`; all that there is counts as changed, if not `known`."""
+    def note_disk_changes(self) -> None:
+        """Note from now on what changes, for `take_changes`; all that there is counts as changed."""
         self.changes.follow(Reader.DISK)
-        if not known:
-            self.changes.extend(self._everything())
+        self.changes.extend(self._everything())
 
     def take_changes(self) -> DiskChanges | None:
         """What has changed for the disk since the last time; None if nothing has. Call `note_disk_changes` first."""

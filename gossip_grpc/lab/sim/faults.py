@@ -517,8 +517,8 @@ def _loading(change: Callable[..., tuple[Any, ...]]) -> Any:
         clock: int,
         kept: Any,
         origins: Any,
-        now: float = 0.0,
-        wall_offset: float = 0.0,
+        now: float,
+        wall_offset: float,
     ) -> Any:
         return original(cls, origin, *change(clock, kept, origins), now, wall_offset)
 

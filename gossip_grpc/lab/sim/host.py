@@ -259,11 +259,10 @@ class Host:
         self.lives += 1
         rng = random.Random(f"{self._seed}/engine/{self.name}/{self.lives}")
         clock = self.clock(now)
-        if store is not None:
-            self._keep(store, fresh=False)
         engine = Engine(origin, self.member(), settings, rng, clock, store)
-        if store is None:
-            self._keep(engine.store, fresh=True)
+        if self.disk is not None and (store is None or self.disk.origin is None):  # not loaded from it
+            self.disk = Disk()
+            engine.store.note_disk_changes()
         engine.set_seeds(seeds, clock)
         self.run(engine, now, from_disk=store is not None, restored=restored)
 
@@ -281,16 +280,6 @@ class Host:
         self.timer = NEVER
         self.version = -1
         self.busy = now
-
-    def _keep(self, store: Store, *, fresh: bool) -> None:
-        """Have the store's changes written to the disk, if there is one."""
-        if self.disk is None:
-            return
-        if fresh:
-            self.disk = Disk()
-        store.note_disk_changes()
-        if not fresh and self.disk.origin is not None:
-            store.take_changes()  # the disk has all that
 
     def load(self, now: float, origin: Origin | None = None) -> Store:
         """What the disk has."""

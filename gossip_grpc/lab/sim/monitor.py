@@ -279,12 +279,9 @@ def _image_differences(one: Store, other: Store) -> dict[str, tuple[object, obje
 
 
 def _image(store: Store) -> dict[str, dict[Hashable, Hashable]]:
-    store.note_disk_changes()
-    changes = store.take_changes()
-    kept = changes.kept if changes is not None else []
-    origins = changes.origins if changes is not None else {}
+    changes = store.snapshot()()
     return {
-        "records": {one.record.dot: (one.area, one.since) for one in kept},
-        "origins": dict(origins),
+        "records": {one.record.dot: (one.area, one.since) for one in changes.kept},
+        "origins": dict(changes.origins),
         "clock": {"time": store.clock.time},
     }

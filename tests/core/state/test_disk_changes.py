@@ -311,7 +311,7 @@ def test_loading_takes_rows_in_any_order_and_ages_as_they_were() -> None:
         Kept(share("n", 2, 1, C, 1), Area.SLOT),
         Kept(register("x", "v", D, 1), Area.SUPERSEDED),
     ]
-    store = Store.load(A, 9, kept, {B: Knowledge(3, (), 0, 3)}, 8.0)
+    store = Store.load(A, 9, kept, {B: Knowledge(3, (), 0, 3)}, 8.0, 0.0)
     assert (store.clock.time, store.live, store.tombstones, store.guarded) == (9, 1, 3, 1)
     assert {record.slot: since for record, since in aging(store).values()} == {"x": -DAY, "z": 5, "y": 7}
     assert store.purge(8.0, DAY) == 1
@@ -320,7 +320,7 @@ def test_loading_takes_rows_in_any_order_and_ages_as_they_were() -> None:
 
 def test_what_was_over_before_a_restart_stays_so_whatever_the_wall_clock_says_at_first() -> None:
     record = lease("x", "v", B, 1, expires_at=9_000)
-    store = Store.load(A, 9, [Kept(record, Area.SLOT, 5.0)], {B: Knowledge(1)}, 8.0)
+    store = Store.load(A, 9, [Kept(record, Area.SLOT, 5.0)], {B: Knowledge(1)}, 8.0, 0.0)
     assert (store.registers.get("x"), store.live, store.tombstones) == (None, 0, 1)
     store.expire(10.0)
     assert store.registers.get("x") is None

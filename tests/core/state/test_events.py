@@ -158,7 +158,7 @@ def test_a_disk_is_told_that_events_are_covered_but_not_what_they_say() -> None:
 def test_after_a_restart_an_event_comes_after_all_that_was_covered_before() -> None:
     store = Store(A)
     store.write(Kind.REGISTER, "k", "v", 0.0)
-    loaded = Store.load(A, store.clock.time, [], {A: Knowledge(1)})
+    loaded = Store.load(A, store.clock.time, [], {A: Knowledge(1)}, 0.0, 0.0)
     loaded.changes.watch(on=True)
     loaded.write(Kind.EVENT, (A, 2), Event("t", "x", previous=1), 0.0)
     assert told(loaded) == [2]

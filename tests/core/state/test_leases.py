@@ -577,3 +577,14 @@ def test_what_ended_while_the_node_was_down_is_not_seen_again() -> None:
     assert list(loaded.registers.keys.after()) == []
     assert loaded.purge(19.0 + DAY, DAY) == 0, "its retention counts from when the node saw it"
     assert loaded.purge(20.0 + DAY, DAY) == 2
+
+
+def test_what_ended_while_the_node_was_down_keeps_its_age_over_the_next_start() -> None:
+    store = store_of(A)
+    shadow = Shadow(store)
+    put_lease(store, "x", "v", 0.0, ttl=10.0)
+    shadow.follow(store)
+    shadow.follow(shadow.load(20.0, UNIX))
+    again = shadow.load(500.0, UNIX)
+    assert again.take_changes() is None
+    assert again.purge(20.0 + DAY, DAY) == 1

@@ -21,6 +21,7 @@ from gossip_grpc.core.state.records import Dot, Kind, Member, Origin, Receipt, R
 from gossip_grpc.core.state.store import Store
 from gossip_grpc.lab.sim.checkers import surplus
 from tests import samples
+from tests.core.state.shadow import Shadow
 from tests.samples import A, B, C, D, addition, lease, member, register, reset, share
 
 DAY = 86_400.0
@@ -1080,10 +1081,10 @@ def test_a_snapshot_takes_nothing_from_a_journal() -> None:
     assert [kept.record for kept in changes.kept] == [record]
 
 
-def test_a_journal_of_what_is_known_already_begins_empty() -> None:
+def test_the_journal_of_a_loaded_store_begins_empty() -> None:
     store = Store(A)
     store.write(Kind.REGISTER, "x", "1", 0.0)
-    store.note_disk_changes(known=True)
+    store = Shadow(store).load(0.0)
     assert store.take_changes() is None
     record = store.write(Kind.REGISTER, "y", "1", 0.0)
     changes = store.take_changes()
