@@ -137,7 +137,7 @@ class Driver:
         self._begun = 0.0
 
     def set_wall_clock(self) -> None:
-        """Tell the engine how far Unix time is from its clock. Only what people read depends on it."""
+        """Tell the engine how far Unix time is from its clock. It decides when values end, never which write wins."""
         self.engine.store.wall_offset = time.time() - self.now()
 
     def start(self) -> None:
