@@ -1,4 +1,4 @@
-"""The last release, and its files: what was written for it must work today."""
+"""Releases, and their files: what was written for them must work today."""
 
 from __future__ import annotations
 
@@ -7,8 +7,11 @@ from pathlib import Path
 
 ROOT = Path(__file__).parent.parent
 
-LAST = "04830c5"
-"""The commit of the last release, which is 0.1.0."""
+FIRST = "04830c5"
+"""The commit of 0.1.0, since which promises hold."""
+
+LAST = "7a3fb38"
+"""The commit of the last release, which is 0.2.0."""
 
 
 def unpack(commit: str, folder: Path, *paths: str) -> None:

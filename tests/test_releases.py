@@ -1,4 +1,4 @@
-"""What was made for the last release works today: its programs, and its client library at today's nodes."""
+"""What was made for the first and the last release works today: programs, and the client library at today's nodes."""
 
 from __future__ import annotations
 
@@ -10,7 +10,7 @@ from pathlib import Path
 import pytest
 
 from tests.processes import unmeasured
-from tests.releases import LAST, ROOT, unpack
+from tests.releases import FIRST, LAST, ROOT, unpack
 
 TODAYS_NODE = """\
 import os, sys
@@ -21,17 +21,18 @@ os.execv(sys.executable, [sys.executable, "-m", "gossip_grpc", *sys.argv[1:]])
 
 
 @pytest.fixture
-def release(tmp_path: Path) -> Path:
-    """All files of the last release."""
+def release(commit: str, tmp_path: Path) -> Path:
+    """All files of a release."""
     if not (ROOT / ".git").exists():
-        pytest.skip("a source archive has no history, and so no files of the last release")
-    unpack(LAST, tmp_path)
+        pytest.skip("a source archive has no history, and so no files of releases")
+    unpack(commit, tmp_path)
     return tmp_path
 
 
 def passes(release: Path, tests: str, which: str) -> None:
     """Run tests of the release, with the package that is there now."""
-    command = [sys.executable, "-m", "pytest", "-q", "-p", "no:cacheprovider", f"tests/{tests}.py", "-k", which]
+    [file] = release.glob(f"tests/**/{tests}.py")
+    command = [sys.executable, "-m", "pytest", "-q", "-p", "no:cacheprovider", str(file), "-k", which]
     env = unmeasured() | {"PYTHONPATH": str(release)}
     done = subprocess.run(command, cwd=release, env=env, capture_output=True, text=True, check=False)
     assert done.returncode == 0, done.stdout + done.stderr
@@ -48,6 +49,7 @@ def passes(release: Path, tests: str, which: str) -> None:
         ("test_use_cases", "real_programs and (blocks or nginx or prometheus or store)"),
     ],
 )
+@pytest.mark.parametrize("commit", [FIRST, LAST])
 def test_programs_and_commands_of_its_pages_work(release: Path, tests: str, which: str) -> None:
     shutil.rmtree(release / "gossip_grpc")
     (release / "gossip_grpc").symlink_to(ROOT / "gossip_grpc")
@@ -60,7 +62,9 @@ def test_programs_and_commands_of_its_pages_work(release: Path, tests: str, whic
 
 
 @pytest.mark.long
-@pytest.mark.parametrize("tests", ["test_readme", "test_client_processes"])
+@pytest.mark.parametrize(
+    ("commit", "tests"), [(FIRST, "test_readme"), (FIRST, "test_client_processes"), (LAST, "test_readme")]
+)
 def test_its_client_library_works_with_todays_nodes(release: Path, tests: str) -> None:
     (release / "gossip_grpc" / "__main__.py").write_text(TODAYS_NODE.format(root=str(ROOT)))
     # One needs a node that starts within two seconds.

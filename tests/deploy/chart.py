@@ -201,9 +201,10 @@ def test_names_are_overridden_as_in_other_charts() -> None:
     assert names(nameOverride="bus", fullnameOverride="state") == {"state"}
 
 
-def test_an_upgrade_may_reuse_the_values_of_the_last_release(tmp_path: Path) -> None:
+@pytest.mark.parametrize("commit", [releases.FIRST, releases.LAST])
+def test_an_upgrade_may_reuse_the_values_of_a_release(tmp_path: Path, commit: str) -> None:
     chart = CHART.relative_to(ROOT)
-    releases.unpack(releases.LAST, tmp_path, str(chart / "values.yaml"))
+    releases.unpack(commit, tmp_path, str(chart / "values.yaml"))
     old = yaml.safe_load((tmp_path / chart / "values.yaml").read_text())
     shutil.copytree(CHART, tmp_path / chart, ignore=shutil.ignore_patterns("values.yaml"), dirs_exist_ok=True)
     ways = [helm("template", "shop", str(each), "--skip-tests", values=old) for each in (CHART, tmp_path / chart)]

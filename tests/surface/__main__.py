@@ -34,8 +34,7 @@ def _promised() -> list[str]:
         print("There is no history here: facts.txt itself is what was released.")
         return FACTS.read_text(encoding="utf-8").splitlines()
     name = FACTS.relative_to(ROOT)
-    first = _git("log", "--diff-filter=A", "--format=%H", "--", str(name))[-1:]  # for 0.1.0, after which it came
-    released = _git("show", f"{LAST}:{name}") or [line for commit in first for line in _git("show", f"{commit}:{name}")]
+    released = _git("show", f"{LAST}:{name}")
     if not released:
         sys.exit(f"git knows no {name} of the last release: fetch the whole history")
     base = subprocess.run([ROOT / ".ci" / "base"], capture_output=True, text=True, check=True).stdout.strip()
