@@ -539,7 +539,7 @@ class Store:
         # Last: a member that was there before is not one that has come back.
         store.floor.update({name: known.floor for name, known in origins.items() if known.floor})
         store.changes.follow(Reader.DISK)
-        # What has ended meanwhile ages from now. If the disk did not learn that, it would from each start anew.
+        # Leases that have ended meanwhile age from now. The disk must know, or each start begins their retention anew.
         aging = store._superseded.tombstones
         store.changes.extend([record for record, ages in leases if not ages and aging.get(record.dot) is not None])
         return store
@@ -550,7 +550,10 @@ class Store:
         self.changes.extend(self._everything())
 
     def take_changes(self) -> DiskChanges | None:
-        """What has changed for the disk since the last time; None if nothing has. Call `note_disk_changes` first."""
+        """What has changed for the disk since the last time; None if nothing has.
+
+        A store that was not loaded needs `note_disk_changes` first.
+        """
         changes = self.changes.read(Reader.DISK)
         return self._for_disk(changes) if changes else None
 
