@@ -2,28 +2,36 @@
 
 from __future__ import annotations
 
+import itertools
+import os
 import random
 import socket
 
 _PORTS = range(10_000, 32_000)
 """Below those that the system hands out: to whoever binds to port 0, and to each connection that is opened."""
 
+# A port is free until its node has started, and while that is down. So each worker of pytest has its own ports, and
+# hands them out in turn: two tests that drew the same one would fail to start, or join each other's clusters.
+_WORKER = int(os.environ.get("PYTEST_XDIST_WORKER", "gw0").removeprefix("gw"))
+_OWN = _PORTS[_WORKER :: int(os.environ.get("PYTEST_XDIST_WORKER_COUNT", "1"))]
+_TURNS = itertools.cycle(random.SystemRandom().sample(_OWN, len(_OWN)))
+
 
 def free_ports(count: int) -> list[str]:
     """Addresses where nobody listens now, such as `127.0.0.1:12345`."""
-    found: list[str] = []
-    for port in random.SystemRandom().sample(_PORTS, len(_PORTS)):
-        if len(found) == count:
-            break
-        with socket.socket() as probe:
-            try:
-                probe.bind(("127.0.0.1", port))
-            except OSError:
-                continue
-        found.append(f"127.0.0.1:{port}")
-    return found
+    free = filter(_is_free, itertools.islice(_TURNS, len(_OWN)))
+    return [f"127.0.0.1:{port}" for port in itertools.islice(free, count)]
 
 
 def closed_port() -> str:
     """An address where nobody listens, nor will."""
     return free_ports(1)[0]
+
+
+def _is_free(port: int) -> bool:
+    with socket.socket() as probe:
+        try:
+            probe.bind(("127.0.0.1", port))
+        except OSError:
+            return False
+    return True

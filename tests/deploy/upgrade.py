@@ -12,7 +12,6 @@ import contextlib
 import json
 import os
 import signal
-import socket
 import subprocess
 import sys
 import tempfile
@@ -23,6 +22,7 @@ from pathlib import Path
 from gossip_grpc import AsyncClient, GossipError
 from gossip_grpc.client import MemberStatus
 from tests import processes
+from tests.ports import free_ports
 from tests.processes import NodeProcess
 from tests.releases import LAST, ROOT, unpack
 
@@ -46,15 +46,6 @@ def sources_of(commit: str) -> Iterator[Path]:
         yield Path(folder)
 
 
-def free_ports(number: int) -> list[int]:
-    """Ports that nobody uses now: a node keeps its own from run to run."""
-    with contextlib.ExitStack() as held:
-        sockets = [held.enter_context(socket.socket()) for _ in range(number)]
-        for each in sockets:
-            each.bind(("127.0.0.1", 0))
-        return [each.getsockname()[1] for each in sockets]
-
-
 class Cluster:
     """Three nodes, each of which runs from one of the two sources."""
 
@@ -67,21 +58,21 @@ class Cluster:
 
     async def start(self, name: str, sources: Path) -> None:
         """Start a node from these sources, and wait until it is ready."""
-        seeds = [flag for port in self.peers.values() for flag in ("--join", f"127.0.0.1:{port}")]
+        seeds = [flag for peer in self.peers.values() for flag in ("--join", peer)]
         self.nodes[name] = await NodeProcess.start(
             "--node-id",
             name,
             "--peer-listen",
-            f"127.0.0.1:{self.peers[name]}",
+            self.peers[name],
             "--client-listen",
-            f"127.0.0.1:{self.clients[name]}",
+            self.clients[name],
             "--data-dir",
             str(self.folder / name),
             *seeds,
             listen=False,
             env={"PYTHONPATH": str(sources), "PYTHONSAFEPATH": "1"},  # else those of the working directory go first
         )
-        async with asyncio.timeout(PATIENCE), AsyncClient(f"127.0.0.1:{self.clients[name]}") as client:
+        async with asyncio.timeout(PATIENCE), AsyncClient(self.clients[name]) as client:
             while True:
                 with contextlib.suppress(GossipError):
                     if (await client.status()).ready:
@@ -102,8 +93,8 @@ class Cluster:
     async def members(self) -> str:
         """How each node sees the others; fails if somebody is dead."""
         found = set()
-        for port in self.clients.values():
-            async with AsyncClient(f"127.0.0.1:{port}", timeout=PATIENCE) as client:
+        for address in self.clients.values():
+            async with AsyncClient(address, timeout=PATIENCE) as client:
                 for member in await client.members():
                     assert member.status is not MemberStatus.DEAD, f"{member.node_id} is dead: {member.cause}"
                     found.add(f"{member.node_id} {member.status}")
@@ -130,7 +121,7 @@ async def main(commit: str) -> None:
                 for name in NAMES:
                     starting.create_task(cluster.start(name, old))
             say(f"three nodes run from {commit}")
-            addresses = ",".join(f"127.0.0.1:{port}" for port in cluster.clients.values())
+            addresses = ",".join(cluster.clients.values())
             load = await asyncio.create_subprocess_exec(
                 sys.executable,
                 "tests/deploy/load.py",
@@ -150,8 +141,8 @@ async def main(commit: str) -> None:
             print(printed)
             verdict = json.loads(printed.splitlines()[-1])
             sums = []
-            for port in cluster.clients.values():
-                async with AsyncClient(f"127.0.0.1:{port}", timeout=PATIENCE) as client:
+            for address in cluster.clients.values():
+                async with AsyncClient(address, timeout=PATIENCE) as client:
                     sums.append(await client.counter.get("load"))
             say(f"the counter is {sums}; {verdict['added']} were added")
             assert not verdict["failed"], f"{verdict['failed']} calls have failed"
