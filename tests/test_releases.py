@@ -26,6 +26,7 @@ def release(commit: str, tmp_path: Path) -> Path:
     if not (ROOT / ".git").exists():
         pytest.skip("a source archive has no history, and so no files of releases")
     unpack(commit, tmp_path)
+    shutil.copy(ROOT / "tests/ports.py", tmp_path / "tests")  # or its tests take ports of those that run beside them
     return tmp_path
 
 
@@ -36,6 +37,12 @@ def passes(release: Path, tests: str, which: str) -> None:
     env = unmeasured() | {"PYTHONPATH": str(release)}
     done = subprocess.run(command, cwd=release, env=env, capture_output=True, text=True, check=False)
     assert done.returncode == 0, done.stdout + done.stderr
+
+
+def replace(file: Path, old: str, new: str) -> None:
+    """Change one place in a file of the release."""
+    before, after = file.read_text().split(old)
+    file.write_text(before + new + after)
 
 
 @pytest.mark.long
@@ -62,10 +69,21 @@ def test_programs_and_commands_of_its_pages_work(release: Path, tests: str, whic
 
 
 @pytest.mark.long
-@pytest.mark.parametrize(
-    ("commit", "tests"), [(FIRST, "test_readme"), (FIRST, "test_client_processes"), (LAST, "test_readme")]
-)
-def test_its_client_library_works_with_todays_nodes(release: Path, tests: str) -> None:
+@pytest.mark.parametrize("commit", [FIRST, LAST])
+def test_its_client_library_works_with_todays_nodes(release: Path) -> None:
     (release / "gossip_grpc" / "__main__.py").write_text(TODAYS_NODE.format(root=str(ROOT)))
+    passes(release, "test_readme", "not types")
+
+
+@pytest.mark.long
+@pytest.mark.parametrize("commit", [FIRST])
+def test_its_client_library_goes_on_when_one_of_todays_nodes_ends(release: Path) -> None:
+    (release / "gossip_grpc" / "__main__.py").write_text(TODAYS_NODE.format(root=str(ROOT)))
+    # Its test expects every event, so it has to wait for its subscription before it publishes the first one.
+    file = release / "tests/test_client_processes.py"
+    replace(file, "self.events: list[str] = []", "self.events, self.begun = [], asyncio.Event()")
+    replace(file, '.subscribe("topic"):', '.subscribe("topic"):\n            self.begun.set()')
+    replace(file, "def run(self) -> None:", "def run(self, begun) -> None:\n        await begun.wait()")
+    replace(file, "work.run()", "work.run(mirror.begun)")
     # One needs a node that starts within two seconds.
-    passes(release, tests, "not types and not a_session_sees_what_it_has_written_at_the_node_that_was_killed")
+    passes(release, file.stem, "not a_session_sees_what_it_has_written_at_the_node_that_was_killed")
