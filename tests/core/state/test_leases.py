@@ -162,6 +162,19 @@ def test_what_ended_only_because_the_wall_clock_was_ahead_is_back_once_it_is_rig
     assert list(store.registers.keys.after()) == ["x"]
 
 
+@pytest.mark.parametrize(("wrong_for", "passed_on"), [(DAY - 1, True), (DAY, False)])
+def test_a_wrong_clock_costs_a_newcomer_a_value_only_after_a_retention(wrong_for: float, passed_on: bool) -> None:
+    writer, ahead, newcomer = store_of(A, B, C), store_of(B, A, C), store_of(C, A, B)
+    leased = put_lease(writer, "x", "v", 0.0, ttl=3 * DAY)
+    ahead.wall_offset += 3 * DAY
+    pull(ahead, writer)
+    ahead.learn_context({A: leased.sequence})
+    ahead.purge(wrong_for, DAY)
+    pull(newcomer, ahead, wrong_for)
+    pull(newcomer, writer, wrong_for)
+    assert [store.registers.get("x") == leased for store in (writer, ahead, newcomer)] == [True, False, passed_on]
+
+
 def test_a_lease_that_is_over_when_it_comes_was_never_seen() -> None:
     store = store_of(A, B)
     store.changes.watch(on=True)
