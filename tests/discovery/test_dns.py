@@ -12,7 +12,7 @@ from typing import Any
 
 import pytest
 from dnslib import EDNS0, OPCODE, QTYPE, RCODE, DNSHeader, DNSLabel, DNSQuestion, DNSRecord
-from hypothesis import given
+from hypothesis import assume, given
 from hypothesis import strategies as st
 
 from gossip_grpc import Config, ConfigError, Node
@@ -255,6 +255,7 @@ def test_any_question_has_an_answer_to_just_that(labels: list[str], top: str, ki
         instance = discovery_pb2.Instance(service="web", address=f"10.0.0.{number}", port=80, health=instances.HEALTHY)
         engine.writes.put(instances.key_of(instance, "a"), instance.SerializeToString(), 0.0, node_bound=True)
     asked = DNSRecord(q=DNSQuestion(DNSLabel([label.encode() for label in (*labels, top) if label]), kind))
+    assume(len(asked.q.qname) <= 253)  # DNS has no longer names, so nobody can ask for one
     asked.add_ar(EDNS0(udp_len=size))
     raw = Zone(engine, "", "gossip").answer(asked.pack(), tcp=tcp)
     assert raw is not None
