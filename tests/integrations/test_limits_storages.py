@@ -105,6 +105,15 @@ def test_a_sliding_window_admits_the_hits_that_it_reports_as_remaining(
     assert limiter.hit(limit)
 
 
+@pytest.mark.parametrize("strategy", ["fixed-window", "sliding-window-counter"])
+def test_a_cost_that_overflows_the_counter_is_rejected_without_an_error(storage: Any, strategy: str) -> None:
+    limiter = strategies.STRATEGIES[strategy](storage)
+    assert not limiter.hit(THREE_A_DAY, "ann", cost=2**64)
+    assert not limiter.hit(THREE_A_DAY, "bob", cost=2**63 - 1)
+    # As in other storages, only a fixed window counts rejected hits.
+    assert limiter.hit(THREE_A_DAY, "bob") == (strategy != "fixed-window")
+
+
 def test_the_moving_window_is_reported_as_unsupported(storage: Any) -> None:
     with pytest.raises(NotImplementedError, match="MovingWindow"):
         strategies.MovingWindowRateLimiter(storage)

@@ -14,11 +14,14 @@ from typing import Any
 from limits.limits import TIME_TYPES
 
 from gossip_grpc import DeadlineError, GossipError, UnavailableError
+from gossip_grpc.errors import Reason
 
 MAX_PLAIN_KEY_BYTES = 384
 """Longer keys are hashed. They often contain request data, and a node rejects keys above 512 bytes."""
 
 MAX_PREFIX_BYTES = 100
+
+MAX_COUNTER_VALUE = 2**63 - 1
 
 WINDOW_INDEX_REFRESH = 60.0
 """Seconds after which a process lists a window length in the cluster again, in case the nodes have lost their data."""
@@ -57,12 +60,18 @@ class WindowCounters:
         if _parse_window(key) not in (window, None):
             self._keys_state_window = False
         await self._index_window(window)
-        name = self._counter_name(key)
-        total: int = await self._call(
-            lambda cluster, timeout: cluster.counter.add(
-                name, amount, window=window, keep=0, request_id="", durability="memory", timeout=timeout
+        name, amount = self._counter_name(key), min(amount, MAX_COUNTER_VALUE)
+        try:
+            total: int = await self._call(
+                lambda cluster, timeout: cluster.counter.add(
+                    name, amount, window=window, keep=0, request_id="", durability="memory", timeout=timeout
+                )
             )
-        )
+        except GossipError as error:
+            # A cost may come from the request, and an application that swallows storage errors would admit it.
+            if error.reason == Reason.COUNTER_OVERFLOW and amount > 0:
+                return MAX_COUNTER_VALUE + amount
+            raise
         return total
 
     async def get_total(self, key: str) -> int:
@@ -79,6 +88,8 @@ class WindowCounters:
 
     async def acquire_sliding(self, key: str, limit: int, window: int, amount: int) -> bool:
         """Count `amount` hits if the sliding window allows them."""
+        if amount > limit:
+            return False
         await self._index_window(window)
         name = self._counter_name(key)
 
