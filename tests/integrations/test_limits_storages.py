@@ -10,7 +10,7 @@ import subprocess
 import sys
 import time
 from collections.abc import Callable, Iterator
-from contextlib import ExitStack, closing
+from contextlib import ExitStack, closing, suppress
 from pathlib import Path
 from typing import Any
 
@@ -21,7 +21,7 @@ from limits import RateLimitItemPerDay, RateLimitItemPerSecond, aio, parse, stra
 from limits.errors import ConfigurationError, StorageError
 from limits.storage import storage_from_string
 
-from gossip_grpc import BlockingNode, ClusterKeyFile, Config, UnavailableError
+from gossip_grpc import BlockingNode, ClusterKeyFile, Config, GossipError, UnavailableError
 from gossip_grpc.integrations.limits import worker_node
 from gossip_grpc.testing import cluster
 from tests.integrations.app_servers import DAY, avoid_midnight, eventually
@@ -171,6 +171,25 @@ def test_a_node_that_does_not_respond_causes_a_storage_error(open_storage: OpenS
             assert not storage.check()
     with pytest.raises(UnavailableError):
         open_storage(f"gossip://{closed_port()}", wrap_exceptions=False).get("key/1/1/day")
+
+
+def test_calls_fail_without_waiting_during_an_outage_and_recover_after_it(open_storage: OpenStorage) -> None:
+    address = closed_port()
+    storage = open_storage(f"gossip://{address}", timeout=0.5, wrap_exceptions=False)
+    attempts = []
+    for _ in range(4):
+        with pytest.raises(UnavailableError, match="refused") as caught:
+            storage.incr("key", DAY)
+        attempts.append(bool(caught.value.attempts))
+    assert attempts == [True, True, False, False]
+
+    with cluster(1, client_listen=address):
+        deadline, total = time.monotonic() + DEADLINE, 0
+        while not total and time.monotonic() < deadline:
+            time.sleep(0.05)
+            with suppress(GossipError):
+                total = storage.incr("key", DAY)
+        assert storage.incr("key", DAY) == total + 1
 
 
 def test_flask_limiter_falls_back_to_memory_without_a_node() -> None:

@@ -7,6 +7,7 @@ them without an event loop.
 from __future__ import annotations
 
 import hashlib
+import math
 import time
 from collections.abc import Awaitable, Callable
 from typing import Any
@@ -25,6 +26,12 @@ MAX_COUNTER_VALUE = 2**63 - 1
 
 WINDOW_INDEX_REFRESH = 60.0
 """Seconds after which a process lists a window length in the cluster again, in case the nodes have lost their data."""
+
+OUTAGE_PROBE_INTERVAL = 2.0
+"""Seconds for which calls fail immediately after a probe has found no node."""
+
+MIN_PROBE_TIMEOUT = 0.5
+"""A probe gets a tenth of the timeout, but at least this many seconds."""
 
 Request = Callable[[Any, float], Any]
 """Makes one call, given a client or node and a timeout in seconds."""
@@ -51,7 +58,10 @@ class WindowCounters:
         self._hits_prefix = f"{prefix}/hits/"
         self._index_prefix = f"{prefix}/windows/"
         self._timeout = timeout
-        self._first_timeout = timeout / 2 if has_failover else timeout
+        self._probe_timeout = min(timeout, max(timeout / 10, MIN_PROBE_TIMEOUT))
+        self._has_failover = has_failover
+        self._outage_cause = ""
+        self._next_probe_time = -math.inf
         self._indexed_until: dict[int, float] = {}
         self._keys_state_window = True
 
@@ -132,6 +142,7 @@ class WindowCounters:
 
     async def is_healthy(self) -> bool:
         """Whether a node responds and accepts writes."""
+        self._next_probe_time = -math.inf  # the caller has its own backoff
         try:
             status = await self._call(lambda cluster, timeout: cluster.status(timeout=timeout))
         except GossipError:
@@ -139,14 +150,40 @@ class WindowCounters:
         return bool(status.ready)
 
     async def _call(self, request: Request) -> Any:
+        """Make a call through a circuit breaker, so that an outage does not block every worker for the whole timeout.
+
+        Once a call has found no node, the next one is a probe with a short timeout. Other calls fail immediately while
+        it runs, and for a while after it has failed.
+        """
+        timeout = self._timeout
+        if cause := self._outage_cause:
+            if time.monotonic() < self._next_probe_time:
+                raise UnavailableError(f"the call was not sent, because a recent one failed: {cause}")
+            timeout = self._probe_timeout
+            self._next_probe_time = time.monotonic() + timeout + OUTAGE_PROBE_INTERVAL
+        try:
+            result = await self._call_with_retry(request, timeout)
+        except (UnavailableError, DeadlineError) as error:
+            self._outage_cause = str(error)
+            raise
+        except GossipError:  # a node has responded
+            self._end_outage()
+            raise
+        self._end_outage()
+        return result
+
+    def _end_outage(self) -> None:
+        self._outage_cause, self._next_probe_time = "", -math.inf
+
+    async def _call_with_retry(self, request: Request, seconds: float) -> Any:
         """Make a call, and retry it once.
 
         Hits carry no request ID, since its receipt would take memory on every node for each HTTP request. So the client
         does not retry them, and this retry may count a hit twice if its node fails during the call.
         """
-        deadline = time.monotonic() + self._timeout
+        deadline = time.monotonic() + seconds
         try:
-            return await self._transport(request, self._first_timeout)
+            return await self._transport(request, seconds / 2 if self._has_failover else seconds)
         except (UnavailableError, DeadlineError) as error:
             left = deadline - time.monotonic()
             is_refused = isinstance(error, UnavailableError) and not error.may_have_taken_effect
