@@ -12,6 +12,7 @@ import time
 from collections.abc import Callable, Iterator
 from contextlib import ExitStack, closing, suppress
 from pathlib import Path
+from types import SimpleNamespace
 from typing import Any
 
 import pytest
@@ -22,7 +23,7 @@ from limits.errors import ConfigurationError, StorageError
 from limits.storage import storage_from_string
 
 from gossip_grpc import BlockingNode, ClusterKeyFile, Config, GossipError, UnavailableError
-from gossip_grpc.integrations.limits import worker_node
+from gossip_grpc.integrations.limits import counters, worker_node
 from gossip_grpc.testing import cluster
 from tests.integrations.app_servers import DAY, avoid_midnight, eventually
 from tests.ports import closed_port
@@ -112,6 +113,28 @@ def test_a_cost_that_overflows_the_counter_is_rejected_without_an_error(storage:
     assert not limiter.hit(THREE_A_DAY, "bob", cost=2**63 - 1)
     # As in other storages, only a fixed window counts rejected hits.
     assert limiter.hit(THREE_A_DAY, "bob") == (strategy != "fixed-window")
+
+
+@pytest.mark.parametrize("skew", [-3.5, 3.5])
+def test_the_reset_time_follows_the_clock_of_the_node(
+    daemon: BlockingNode, open_storage: OpenStorage, monkeypatch: pytest.MonkeyPatch, skew: float
+) -> None:
+    monkeypatch.setattr(counters, "time", SimpleNamespace(time=lambda: time.time() + skew, monotonic=time.monotonic))
+    storage, key = open_storage(f"gossip://{daemon.client_address}"), THREE_A_DAY.key_for()
+    storage.incr(key, DAY)
+    seconds_left = DAY - time.time() % DAY
+    assert storage.get_expiry(key) - counters.time.time() == pytest.approx(seconds_left, abs=2)
+    assert storage.get_sliding_window(key, DAY)[3] == pytest.approx(seconds_left + DAY, abs=2)
+
+
+def test_a_hit_at_the_end_of_a_window_is_not_told_to_wait_for_the_next_one(
+    daemon: BlockingNode, open_storage: OpenStorage
+) -> None:
+    limiter = strategies.FixedWindowRateLimiter(open_storage(f"gossip://{daemon.client_address}"))
+    limit = RateLimitItemPerSecond(1, 2)
+    assert not limiter.hit(limit, cost=2)
+    time.sleep(2.01 - time.time() % 2)
+    assert limiter.get_window_stats(limit).reset_time <= time.time()
 
 
 def test_the_moving_window_is_reported_as_unsupported(storage: Any) -> None:

@@ -27,6 +27,12 @@ MAX_COUNTER_VALUE = 2**63 - 1
 WINDOW_INDEX_REFRESH = 60.0
 """Seconds after which a process lists a window length in the cluster again, in case the nodes have lost their data."""
 
+CLOCK_PROBE_WINDOW = 366 * 86_400
+"""The longest window that a node accepts. The time left in it reveals the node's clock."""
+
+CLOCK_RESOLUTION = 0.002
+"""Seconds by which a node's reported time may be off, because it counts whole milliseconds."""
+
 OUTAGE_PROBE_INTERVAL = 2.0
 """Seconds for which calls fail immediately after a probe has found no node."""
 
@@ -64,6 +70,8 @@ class WindowCounters:
         self._next_probe_time = -math.inf
         self._indexed_until: dict[int, float] = {}
         self._keys_state_window = True
+        self._clock_offset = 0.0
+        """Seconds by which the clock of the node, which switches the windows, is ahead of the local one."""
 
     async def increment(self, key: str, window: int, amount: int) -> int:
         """Add to the current fixed window, and return its total."""
@@ -89,12 +97,15 @@ class WindowCounters:
         return sum([await self._read_window(key, window) for window in await self._find_windows(key)])
 
     async def get_reset_time(self, key: str) -> float:
-        """Return the Unix time at which the current fixed window ends."""
+        """Return the local Unix time at which the current fixed window ends."""
         windows = await self._find_windows(key)
-        if len(windows) > 1:
+        node_time = time.time() + self._clock_offset
+        # Just after a window has begun, the caller's hit may have been rejected in the previous one.
+        if len(windows) > 1 or any(node_time % window < 1 < window for window in windows):
             windows = [window for window in windows if await self._read_window(key, window)]
-        now = time.time()
-        return min(((now // window + 1) * window for window in windows), default=now)
+        ends = ((node_time // window + 1) * window - self._clock_offset for window in windows)
+        # Flask-Limiter drops the fraction, which would make Retry-After too short.
+        return min((float(math.ceil(end)) for end in ends), default=time.time())
 
     async def acquire_sliding(self, key: str, limit: int, window: int, amount: int) -> bool:
         """Count `amount` hits if the sliding window allows them."""
@@ -115,14 +126,14 @@ class WindowCounters:
             return True
         # A node rounds the previous window's share up, but `limits` rounds it down when it reports the remaining hits.
         previous = await self._read_window(key, window, ago=1)
-        is_rounded = previous * _seconds_left(window) % window > 0
+        is_rounded = previous * self._seconds_left(window) % window > 0
         return is_rounded and await try_limit(limit + 1)
 
     async def get_sliding(self, key: str, window: int) -> tuple[int, float, int, float]:
         """Return the total and the TTL of the previous window, and then of the current one."""
         previous = await self._read_window(key, window, ago=1)
         current = await self._read_window(key, window)
-        left = _seconds_left(window)
+        left = self._seconds_left(window)
         return previous, left if previous else 0.0, current, left + window
 
     async def clear_key(self, key: str, window: int | None = None) -> None:
@@ -233,8 +244,24 @@ class WindowCounters:
                 key, "", ttl=ttl, idempotent=True, durability="memory", timeout=timeout
             )
         )
+        await self._measure_clock_offset()
         current = {length: until for length, until in self._indexed_until.items() if until > now}
         self._indexed_until = current | {window: now + WINDOW_INDEX_REFRESH}
+
+    async def _measure_clock_offset(self) -> None:
+        """Take the smallest offset that explains the node's response, so that equal clocks give exactly 0."""
+        sent = time.time()
+        result = await self._call(
+            lambda cluster, timeout: cluster.counter.limit(
+                self._hits_prefix, 0, CLOCK_PROBE_WINDOW, 0, request_id="", durability="memory", timeout=timeout
+            )
+        )
+        latency = time.time() - sent
+        largest = math.remainder(-result.reset_after - sent, CLOCK_PROBE_WINDOW)
+        self._clock_offset = min(max(0.0, largest - latency - CLOCK_RESOLUTION), largest + CLOCK_RESOLUTION)
+
+    def _seconds_left(self, window: int) -> float:
+        return window - (time.time() + self._clock_offset) % window
 
 
 def _parse_window(key: str) -> int | None:
@@ -245,7 +272,3 @@ def _parse_window(key: str) -> int | None:
         return None
     seconds: int = TIME_TYPES[unit].seconds
     return int(multiple) * seconds
-
-
-def _seconds_left(window: int) -> float:
-    return window - time.time() % window
