@@ -78,6 +78,27 @@ async def test_a_listener_response_has_all_subscriptions_and_a_resubscription_is
     assert "'web:80', which is not a service name" in caplog.text
 
 
+@pytest.mark.parametrize(("version", "served"), [("7", ["api"]), ("", ["api", "web"])])
+async def test_a_new_server_does_not_empty_the_endpoints_of_a_reconnecting_client(
+    node: Node, version: str, served: list[str]
+) -> None:
+    await node.renew("api", 81)
+    async with open_stream(node.client_address) as call:
+        await call.write(DiscoveryRequest(type_url=ENDPOINTS_TYPE, resource_names=["api", "web"], version_info=version))
+        assert [each.cluster_name for each in await read_resources(call)] == served
+        await node.renew("web", 80)
+        assert await read_ports(call) == {80}
+
+
+async def test_a_reconnecting_client_learns_of_an_empty_service_after_the_grace_period(
+    node: Node, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(catalog_module, "RECOVERY_GRACE_PERIOD", 0.5)
+    async with open_stream(node.client_address) as call:
+        await call.write(DiscoveryRequest(type_url=ENDPOINTS_TYPE, resource_names=["web"], version_info="7"))
+        assert await read_ports(call) == set()
+
+
 async def test_too_many_subscriptions_end_the_stream(node: Node) -> None:
     async with open_stream(node.client_address) as call:
         names = [f"s{number}" for number in range(MAX_SUBSCRIPTIONS + 1)]

@@ -61,14 +61,21 @@ class EndpointCatalog:
         self._services: dict[str, frozenset[ServiceEndpoint]] = {}
         self._is_in_sync = False
         self._is_holding = False
+        self._is_starting = True
+        self._startup_timer: asyncio.TimerHandle | None = None
         self._release_timer: asyncio.TimerHandle | None = None
         self._report = InstanceList()
+        self._listed_services: set[str] = set()
         self._fallback: dict[_InstanceKey, tuple[Instance, float]] = {}
         """The instances to keep serving during an outage, each with the time at which it stops qualifying."""
 
     def endpoints_of(self, service: str) -> frozenset[ServiceEndpoint] | None:
         """Return the endpoints of a service, or None if none are known and the node's view may be incomplete."""
         return self._services.get(service, frozenset() if self._is_in_sync else None)
+
+    def is_awaiting_instances(self, service: str) -> bool:
+        """Whether the catalog is new and has seen no instance of a service, whose instances may yet register again."""
+        return self._is_starting and service not in self._listed_services
 
     async def watch_services(self, client: AsyncClient) -> NoReturn:
         """Follow the service watch until cancelled, reconnecting as needed.
@@ -100,10 +107,14 @@ class EndpointCatalog:
     def apply_report(self, report: InstanceList) -> None:
         """Update the endpoints from one response of the watch, which lists all instances in any health."""
         self._report = report
+        if self._is_starting:
+            self._listed_services |= {instance.service for instance in report}
         if report.sync is not None and report.sync.status is not SyncStatus.IN_SYNC:
             self._hold_endpoints()
         else:
             self._is_in_sync = True
+            if self._startup_timer is None:
+                self._startup_timer = asyncio.get_running_loop().call_later(RECOVERY_GRACE_PERIOD, self._end_startup)
             if self._is_holding and self._release_timer is None:
                 delay = RECOVERY_GRACE_PERIOD if self._fallback else 0
                 self._release_timer = asyncio.get_running_loop().call_later(delay, self._release_endpoints)
@@ -112,6 +123,11 @@ class EndpointCatalog:
     def on_disconnect(self) -> None:
         """Keep the current endpoints. The next node to respond may have restarted, and may not know them yet."""
         self._hold_endpoints()
+
+    def _end_startup(self) -> None:
+        self._is_starting = False
+        self._listed_services.clear()
+        self._on_change()
 
     def _hold_endpoints(self) -> None:
         if not self._is_holding:

@@ -3,7 +3,8 @@
 Protocol: https://www.envoyproxy.io/docs/envoy/latest/api-docs/xds_protocol
 
 Every valid service name has a listener and a cluster, so a client may start before the service does. Endpoints that the
-catalog does not know are withheld, not sent as empty, so that a client keeps those that it has cached.
+catalog does not know are withheld, not sent as empty, so that a client keeps those that it has cached. A new
+server also briefly withholds an empty service from a reconnecting client, since its node may have restarted too.
 """
 
 from __future__ import annotations
@@ -52,6 +53,7 @@ class AdsStream:
     Attributes:
         wakeup: set when the client may need a response, or the stream has ended.
         subscriptions: by type URL, each subscribed name with the encoded resource last sent; None before the first.
+        cached_services: the services whose endpoints the client may still have from an earlier stream.
     """
 
     def __init__(self, peer: str) -> None:
@@ -61,6 +63,7 @@ class AdsStream:
         self.subscriptions: dict[str, dict[str, bytes | None]] = {
             type_url: {} for type_url in (resources.LISTENER_TYPE, resources.CLUSTER_TYPE, resources.ENDPOINTS_TYPE)
         }
+        self.cached_services: set[str] = set()
         self.versions = itertools.count(1)
         self._peer = peer
         self._has_logged_invalid_name = False
@@ -93,6 +96,8 @@ class AdsStream:
                     self.client_name,
                     name[:200],
                 )
+        if request.type_url == resources.ENDPOINTS_TYPE and request.version_info and not request.response_nonce:
+            self.cached_services = set(current)
         self.wakeup.set()
 
 
@@ -172,7 +177,7 @@ class XdsServer:
     def _pending_responses(self, stream: AdsStream) -> Iterator[DiscoveryResponse]:
         for type_url in stream.subscriptions:
             sent = stream.subscriptions[type_url]
-            current = {name: self._encode_resource(type_url, name, stream.zone) for name in sent}
+            current = {name: self._encode_resource(type_url, name, stream) for name in sent}
             changed = {name: raw for name, raw in current.items() if raw is not None and raw != sent[name]}
             if not changed:
                 continue
@@ -187,15 +192,17 @@ class XdsServer:
                 resources=[protobuf.Any(type_url=type_url, value=raw) for raw in included.values() if raw],
             )
 
-    def _encode_resource(self, type_url: str, service: str, client_zone: str) -> bytes | None:
+    def _encode_resource(self, type_url: str, service: str, stream: AdsStream) -> bytes | None:
         if type_url == resources.LISTENER_TYPE:
             return resources.encode_listener(service)
         if type_url == resources.CLUSTER_TYPE:
             return resources.encode_cluster(service)
+        if service in stream.cached_services and self._catalog.is_awaiting_instances(service):
+            return None
         endpoints = self._catalog.endpoints_of(service)
         if not endpoints:  # not cached, because clients choose these names
             return None if endpoints is None else resources.encode_endpoints(service, (), "")
-        key = service, endpoints, client_zone if any(each.zone == client_zone for each in endpoints) else ""
+        key = service, endpoints, stream.zone if any(each.zone == stream.zone for each in endpoints) else ""
         if key not in self._encoded:
             self._encoded[key] = resources.encode_endpoints(*key)
         return self._encoded[key]
