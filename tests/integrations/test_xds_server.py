@@ -107,6 +107,22 @@ async def test_too_many_subscriptions_end_the_stream(node: Node) -> None:
         assert "at most 1,000 services" in await call.details()
 
 
+async def test_a_stopping_server_ends_its_streams_without_logging_errors(
+    node: Node, caplog: pytest.LogCaptureFixture
+) -> None:
+    server = XdsServer("127.0.0.1:0")
+    async with AsyncClient(node.client_address) as client, grpc.aio.insecure_channel(f"127.0.0.1:{server.port}") as ads:
+        serving = asyncio.create_task(server.serve_forever(client))
+        method: Any = ads.stream_stream(f"/{ADS_SERVICE}/StreamAggregatedResources", bytes, DiscoveryResponse.parse)
+        call = method(timeout=DEADLINE, wait_for_ready=True)
+        await call.write(DiscoveryRequest(type_url=ENDPOINTS_TYPE, resource_names=["web"]))
+        await call.read()
+        serving.cancel()
+        await asyncio.wait([serving])
+        assert (await call.code(), await call.details()) == (grpc.StatusCode.UNAVAILABLE, "the xDS server is stopping")
+    assert not [record for record in caplog.records if record.levelno >= logging.ERROR]
+
+
 async def test_a_port_in_use_is_an_error(node: Node) -> None:
     with pytest.raises(ConfigError, match="cannot listen on"):
         XdsServer(node.client_address)

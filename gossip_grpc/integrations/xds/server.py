@@ -34,6 +34,9 @@ MAX_SUBSCRIPTIONS = 1_000
 
 MAX_REQUEST_BYTES = 256 * 1024
 
+SHUTDOWN_GRACE_PERIOD = 1.0
+"""Seconds for streams to end by themselves. gRPC logs a traceback for each one that it has to cancel."""
+
 _SERVER_OPTIONS = (
     ("grpc.so_reuseport", 0),  # otherwise a second server silently shares the port
     ("grpc.max_receive_message_length", MAX_REQUEST_BYTES),
@@ -118,6 +121,7 @@ class XdsServer:
     def __init__(self, listen: str, credentials: grpc.ServerCredentials | None = None) -> None:
         self._catalog = EndpointCatalog(self._on_catalog_change)
         self._streams: set[AdsStream] = set()
+        self._is_stopping = False
         self._encoded: dict[tuple[str, frozenset[ServiceEndpoint], str], bytes] = {}
         """Encoded endpoints by service, content and preferred zone. Encoding is slow, so all streams share it."""
         handler: Any = grpc.stream_stream_rpc_method_handler(self._serve_stream, DiscoveryRequest.parse, bytes)
@@ -144,7 +148,10 @@ class XdsServer:
         try:
             await self._catalog.watch_services(client)
         finally:
-            await self._server.stop(None)
+            self._is_stopping = True
+            for stream in self._streams:
+                stream.wakeup.set()
+            await self._server.stop(SHUTDOWN_GRACE_PERIOD)
 
     def _on_catalog_change(self) -> None:
         self._encoded = {key: raw for key, raw in self._encoded.items() if self._catalog.endpoints_of(key[0]) == key[1]}
@@ -163,11 +170,13 @@ class XdsServer:
         reader.add_done_callback(lambda _: stream.wakeup.set())
         self._streams.add(stream)
         try:
-            while not reader.done():
+            while not (reader.done() or self._is_stopping):
                 await stream.wakeup.wait()
                 stream.wakeup.clear()
                 for response in self._pending_responses(stream):
                     await context.write(response)
+            if self._is_stopping:
+                await context.abort(grpc.StatusCode.UNAVAILABLE, "the xDS server is stopping")
             if (error := reader.exception()) is not None:
                 await context.abort(grpc.StatusCode.INVALID_ARGUMENT, f"invalid discovery request: {error}"[:500])
         finally:
