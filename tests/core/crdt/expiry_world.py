@@ -4,7 +4,8 @@ The network, disks and restarts are those of `World`. Clients' writes go through
 a counter adds its own power of 8, so the octal digits of a value say how often each request counts.
 
 In *calm* schedules all stores sync before any of them purges, so no write arrives later than the retention. There the
-guarantees hold without exception. In the others, a late increment may bring back earlier ones of its share.
+guarantees hold without exception. In the others, a late increment may bring back earlier ones of its share. A calm
+schedule stops being calm if a wiped store accepts a retry of a request whose delete has already been purged.
 """
 
 from __future__ import annotations
@@ -115,7 +116,17 @@ class ExpiryWorld(World):
         if writes.find_duplicate(key, 8**number, request_id) is None:
             share = writes.add(key, 8**number, self.now, request_id=request_id, keep=KEEP_MS)
             assert share is not None
+            if is_retry and self.is_delete_purged(key, requests[number]):
+                self.is_calm = False
             requests.setdefault(number, []).append(Increment(share.slot[1], share.content[:2], share.dot, self.now))
+
+    def is_delete_purged(self, key: CounterKey, increments: list[Increment]) -> bool:
+        """Whether any store has purged a delete of these increments."""
+        return isinstance(key, str) and any(
+            store.coverage.covers(*cancel.dot) and store.get(Kind.COUNTER_RESET, cancel.slot) is None
+            for cancel in self.cancels_of(key, increments)
+            for store in self.stores
+        )
 
     def cancel(self) -> None:
         if writer := self.pick_writer():

@@ -39,3 +39,8 @@ def test_a_request_stays_reset_even_if_the_observed_share_is_lost() -> None:
     assert any(counters.share("a", origin) == (0, 0) for origin in counters.actors("a")), (
         "the seed no longer reaches this case"
     )
+
+
+def test_stores_converge_after_a_retry_of_an_increment_whose_delete_is_partly_purged() -> None:
+    world = run_schedule(17545, ExpiryWorld)
+    assert world.heals, "the seed no longer reaches this case"
