@@ -297,7 +297,7 @@ def _run_registered_command(
 ) -> NoReturn:
     """Run a command, keep it registered, and exit with its code. A failed registration never stops the command."""
     from gossip_grpc.client.registrations import Registration  # noqa: PLC0415 - imports gRPC
-    from gossip_grpc.client.verbs.discovery import build_registration as asked_for  # noqa: PLC0415 - as above
+    from gossip_grpc.client.verbs.discovery import build_registration  # noqa: PLC0415 - as above
 
     received: list[int] = []
     for number in (*_STOP_SIGNALS, *_FORWARDED_SIGNALS):
@@ -320,7 +320,7 @@ def _run_registered_command(
                 process.send_signal(number)
         return process.poll() is None
 
-    registration = Registration(client, asked_for(name, port, **what), client.adopt, wait=False)
+    registration = Registration(client, build_registration(name, port, **what), client.adopt, wait=False)
     has_printed = False
     while poll_command() and not stop_signals:
         if not has_printed and registration.problem is None:

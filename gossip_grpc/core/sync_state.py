@@ -11,9 +11,10 @@ The first row that applies is the node's `SyncStatus`:
 | `CATCHING_UP` | reaches a majority again, and has not yet completed a sync with a peer                 |
 | `IN_SYNC`     | otherwise; also a deliberate single node, and one whose peers have all left gracefully |
 
-A member counts as reached while it is ALIVE, since its writes then arrive, directly or through other nodes. In a large
-cluster an isolated node needs minutes to accuse every member, so a node that hears from no member at all for
-`isolation_timeout` is isolated whatever the member records say.
+A member counts as reached while it is ALIVE, since its writes then arrive, directly or through other nodes. So does,
+briefly, a suspect that only the other side of a healed partition accuses. In a large cluster an isolated node needs
+minutes to accuse every member, so a node that hears from no member at all for `isolation_timeout` is isolated whatever
+the member records say.
 
 The sync state only informs. It never blocks a read or a write.
 """

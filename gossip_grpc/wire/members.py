@@ -43,7 +43,7 @@ def encode_member(engine: Engine, record: Record, now: float) -> cluster_pb2.Mem
         reachable=is_reachable(membership.status(name), answered=membership.is_reachable(name)),
         phi=None if phi is None else round(phi, 3),
         status_age=encode_duration(round(now - info.since, 3) if info else 0.0),
-        cause="it is the connected node" if name == membership.node_id else info.cause if info else "",
+        cause="the connected node" if name == membership.node_id else info.cause if info else "",
     )
 
 

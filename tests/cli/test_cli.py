@@ -603,7 +603,7 @@ MEMBERS = [
         reachable=True,
         phi=0.25,
         status_age=encode_duration(3725.5),
-        cause="it is heard",
+        cause="not suspected",
     ),
     cluster_pb2.Member(node_id="b", status=cluster_pb2.MEMBER_STATUS_ALIVE),
     cluster_pb2.Member(node_id="c", status=cluster_pb2.MEMBER_STATUS_LEFT),
@@ -634,7 +634,7 @@ def test_members_are_listed_with_their_status(node: FakeNode, cli: Cli) -> None:
         "reachable": True,
         "phi": 0.25,
         "status_age_seconds": 3725.5,
-        "cause": "it is heard",
+        "cause": "not suspected",
     }
     assert (second["status"], second["reachable"], second["phi"]) == ("alive", False, None)
 
@@ -804,7 +804,7 @@ def test_explaining_a_member_that_nobody_monitors_or_accuses_says_so(node: FakeN
 
 HAPPENED: list[Message | Fault] = [
     cluster_pb2.ClusterServiceWatchMembersResponse(
-        kind=cluster_pb2.MEMBER_EVENT_KIND_SNAPSHOT, member=MEMBERS[2], cause="it says that it leaves"
+        kind=cluster_pb2.MEMBER_EVENT_KIND_SNAPSHOT, member=MEMBERS[2], cause="left gracefully"
     ),
     cluster_pb2.ClusterServiceWatchMembersResponse(
         kind=cluster_pb2.MEMBER_EVENT_KIND_CURRENT, cause="these are all members", resume_token="a/7/1"
@@ -820,7 +820,7 @@ def test_a_member_watch_prints_one_line_per_event(node: FakeNode, cli: Cli) -> N
     node.answers[cluster_pb2.ClusterServiceWatchMembersRequest] = HAPPENED
     watched = cli("members", "--watch")
     assert lines_of(watched) == [
-        "left      c: it says that it leaves",
+        "left      c: left gracefully",
         "current   these are all members",
         "dead      b: accused by a, c",
     ]

@@ -244,7 +244,7 @@ def test_members_are_collected_from_all_pages_with_their_status() -> None:
         reachable=True,
         phi=0,
         status_age=encode_duration(1.5),
-        cause="it is heard",
+        cause="not suspected",
     )
     newer = cluster_pb2.Member(node_id="c", status=99)  # type: ignore[arg-type]  # as a later schema may send
     with talk(
@@ -253,7 +253,7 @@ def test_members_are_collected_from_all_pages_with_their_status() -> None:
     ) as client:
         first, second, third = client.members()
     assert (first.node_id, first.status, first.reachable) == ("a", MemberStatus.ALIVE, True)
-    assert (first.phi, first.status_age_seconds, first.cause) == (0.0, 1.5, "it is heard")
+    assert (first.phi, first.status_age_seconds, first.cause) == (0.0, 1.5, "not suspected")
     assert second.phi is None
     assert (second.peer_address, second.client_address) == ("10.0.0.2:7946", "10.0.0.2:7947")
     assert (second.generation, second.incarnation) == (2, 5)

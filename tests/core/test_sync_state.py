@@ -92,6 +92,18 @@ def test_only_the_smaller_side_of_a_partition_reports_a_problem() -> None:
     assert cluster.state("n1").since >= 40
 
 
+@pytest.mark.parametrize("seed", [2, 3])
+@pytest.mark.parametrize(("size", "minority"), [(3, 1), (5, 2)])
+def test_the_majority_reports_no_problem_when_a_partition_heals(size: int, minority: int, seed: int) -> None:
+    names = [f"n{number + 1}" for number in range(size)]
+    cut = f"at 5s cut {' '.join(names[:minority])} | {' '.join(names[minority:])}"
+    cluster = Cluster(f"cluster {size}", cut, "at 21s heal", seed=seed)
+    assert cluster.statuses_at(4) == ["IN_SYNC"] * size
+    cluster.seen.clear()
+    assert cluster.statuses_at(36) == ["IN_SYNC"] * size
+    assert [cluster.seen[name] for name in names[minority:]] == [["IN_SYNC"]] * (size - minority)
+
+
 def test_half_of_the_members_are_no_majority() -> None:
     assert Cluster("cluster 4", "at 5s cut n1 n2 | n3 n4").statuses_at(25) == ["MINORITY"] * 4
 

@@ -319,7 +319,8 @@ async def _(bench: Bench) -> Told:
     async def much_happens() -> None:
         for _ in range(MAX_MEMBER_LOG_ENTRIES + 1):
             node.member_events.add(
-                MemberChange("a", MemberState.ALIVE, MemberState.ALIVE, True, "it says so"), node.driver.now()
+                MemberChange("a", MemberState.ALIVE, MemberState.ALIVE, True, "updated its member record"),
+                node.driver.now(),
             )
 
     told = await fail_to_watch(bench, much_happens)

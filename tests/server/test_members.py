@@ -65,9 +65,9 @@ def test_a_member_has_its_status_with_age_and_cause() -> None:
     learn(engine, accusation("b", C), now=4.0)
     assert (shown(engine, "b").status, shown(engine, "b").status_age) == (2, encode_duration(6))
     assert shown(engine, "b").cause == "accused by c"
-    assert (shown(engine, "d").status, shown(engine, "d").cause) == (4, "it says that it leaves")
+    assert (shown(engine, "d").status, shown(engine, "d").cause) == (4, "left gracefully")
     assert (shown(engine, "c").status, shown(engine, "c").status_age) == (1, encode_duration(10))
-    assert shown(engine, "a").cause == "it is the connected node"
+    assert shown(engine, "a").cause == "the connected node"
 
 
 def test_the_cause_names_all_current_accusers() -> None:
@@ -77,7 +77,7 @@ def test_the_cause_names_all_current_accusers() -> None:
     learn(engine, accusation("b", D), now=5.0)
     assert shown(engine, "b").cause == "accused by c, d"
     learn(engine, member(B, 2, incarnation=2), now=6.0)
-    assert (shown(engine, "b").status, shown(engine, "b").cause) == (1, "it refuted what was said of it")
+    assert (shown(engine, "b").status, shown(engine, "b").cause) == (1, "refuted the accusations")
 
 
 def test_phi_is_shown_only_for_monitored_members() -> None:

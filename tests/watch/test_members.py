@@ -30,7 +30,7 @@ from tests.nodes import config, take
 from tests.processes import NodeProcess
 from tests.samples import B, C, member, new_engine
 
-UPDATE = MemberChange("a", MemberState.ALIVE, MemberState.ALIVE, True, "it says so")
+UPDATE = MemberChange("a", MemberState.ALIVE, MemberState.ALIVE, True, "updated its member record")
 Response = cluster_pb2.ClusterServiceWatchMembersResponse
 
 
@@ -86,10 +86,10 @@ async def test_a_watch_sends_all_members_then_current_then_changes() -> None:
         after = await take(stream, 4)
     assert told(after) == ["alive c", "updated c", "left c", "forgotten c"]
     assert [one.cause for one in after] == [
-        "it is heard",
-        "it says so",
-        "it says that it leaves",
-        "it was forgotten",
+        "not suspected",
+        "updated its member record",
+        "left gracefully",
+        "removed from the member list",
     ]
     assert after[1].member.tags == {"k": "v"}
     assert (after[3].member.node_id, after[3].member.status) == ("c", cluster_pb2.MEMBER_STATUS_LEFT)

@@ -55,7 +55,7 @@ MAX_UNKNOWN_NODES = 10_000
 
 _NEVER = float("inf")
 
-_ALIVE_CAUSE = "it is heard"
+_ALIVE_CAUSE = "not suspected"
 
 UNVERIFIED_CAUSE = "known only from this node's disk"
 """The cause of a member that is SUSPECT because no peer has confirmed it since this node started."""
@@ -119,6 +119,7 @@ class MemberInfo:
         suspected_at: when this node received the first currently valid accusation. Infinite if there is none.
         gone_at: when the member died or left, as reported by itself or its accusers. Converted to the monotonic clock,
             and never later than this node learned of it.
+        cleared_at: when the member's last accusation was refuted or withdrawn.
     """
 
     status: MemberState
@@ -127,6 +128,7 @@ class MemberInfo:
     cause: str
     suspected_at: float = _NEVER
     gone_at: float | None = None
+    cleared_at: float = float("-inf")
 
 
 @dataclass(slots=True)
@@ -158,6 +160,7 @@ class Membership:
         self._infos: dict[str, MemberInfo] = {}
         self._accused: set[str] = set()
         self._suspects: set[str] = set()  # accused, but neither dead nor left
+        self._doubtful_suspects: set[str] = set()  # suspects that still count as reachable
         self._gone: set[str] = set()  # dead or left
         self._left: set[str] = set()  # excludes this node
         self._unverified: dict[str, Record] = {}  # records as loaded from disk; all are on the rings
@@ -376,9 +379,9 @@ class Membership:
         return MemberState.ALIVE if info is None else info.status
 
     def count_peers(self) -> tuple[int, int]:
-        """How many other members are ALIVE, and how many have not left, as of the last `refresh`."""
+        """How many other members are reachable, and how many have not left, as of the last `refresh`."""
         alive = len(self.monitors) - (self._name in self.monitors) - len(self._unverified)
-        return alive, len(self._infos) - (self._name in self._infos) - len(self._left)
+        return alive + len(self._doubtful_suspects), len(self._infos) - (self._name in self._infos) - len(self._left)
 
     def is_removed(self, origin: Origin) -> bool:
         """Whether an operator has asked all nodes to forget this generation of a member."""
@@ -521,6 +524,8 @@ class Membership:
                 self._remove_member(name, changes)
                 continue
             accused = name != self._name and bool(self.accusations(name))
+            if name in self._accused and not accused:
+                self._infos[name].cleared_at = now
             (self._accused.add if accused else self._accused.discard)(name)
             (self._left.add if name != self._name and member_of(record).left else self._left.discard)(name)
             on_the_rings = not accused and not member_of(record).left
@@ -532,11 +537,30 @@ class Membership:
             self._update_status(name, members[name], now, wall_offset, changes)
             is_suspect = name in self._accused and self.status(name) is MemberState.SUSPECT
             (self._suspects.add if is_suspect else self._suspects.discard)(name)
+        self._update_doubtful_suspects(changes, now)
         self._deadline = min(map(self._suspicion_deadline, self._suspects), default=_NEVER)
         self._stale_peers.update(
             change.node_id for change in changes if MemberState.DEAD in (change.before, change.after)
         )
         return changes
+
+    def _update_doubtful_suspects(self, changes: list[MemberChange], now: float) -> None:
+        """Find the new suspects whose only accusers are, or just were, accused themselves.
+
+        When a partition heals, the other side's old accusations arrive before their targets can refute them. Without
+        this grace period, a node of the majority would briefly report that it is isolated.
+        """
+        candidates = {change.node_id for change in changes if change.before is MemberState.ALIVE}
+        self._doubtful_suspects = {
+            name
+            for name in (candidates | self._doubtful_suspects) & self._suspects
+            if now < self._infos[name].suspected_at + self._suspicion_timeout
+            and all(self._was_recently_accused(accuser, now) for accuser in self.accusations(name))
+        }
+
+    def _was_recently_accused(self, name: str, now: float) -> bool:
+        info = self._infos.get(name)
+        return name in self._accused or (info is not None and now < info.cleared_at + self._suspicion_timeout)
 
     def _update_status(
         self, name: str, record: Record, now: float, wall_offset: float, changes: list[MemberChange]
@@ -571,9 +595,9 @@ class Membership:
             updated = has_restarted or info.record.content != record.content
             info.record, info.suspected_at, info.status = record, suspected_at, status
             if has_restarted and status is MemberState.ALIVE:
-                cause = f"it has started again, at {member_of(record).peer_address}"
+                cause = f"restarted at {member_of(record).peer_address}"
             elif before in (MemberState.SUSPECT, MemberState.DEAD) and status is MemberState.ALIVE:
-                cause = "it is heard again" if not updated else "it refuted what was said of it"
+                cause = "the accusations were withdrawn" if not updated else "refuted the accusations"
                 cause = VERIFIED_CAUSE if info.cause == UNVERIFIED_CAUSE else cause
             if status is not before or has_restarted:
                 info.since = now
@@ -581,7 +605,11 @@ class Membership:
                 info.cause = cause  # there may be more accusers by now
             if status is not before or updated:
                 is_update_only = status is before and not has_restarted
-                changes.append(MemberChange(name, before, status, updated, "it says so" if is_update_only else cause))
+                changes.append(
+                    MemberChange(
+                        name, before, status, updated, "updated its member record" if is_update_only else cause
+                    )
+                )
         if status is not before or known is None:
             info.gone_at = _departure_time(status, record, accusations, now, wall_offset)
             (self._gone.discard if info.gone_at is None else self._gone.add)(name)
@@ -612,9 +640,10 @@ class Membership:
         return accusers >= ACCUSER_QUORUM or len(self.monitors.monitors_of(name)) < ACCUSER_QUORUM
 
     def _suspicion_deadline(self, name: str) -> float:
-        """When a suspicion times out. Infinite if a timeout would not change the suspect's status."""
+        """When a suspicion times out. Infinite if a timeout would change nothing."""
         due = self._infos[name].suspected_at + self._suspicion_timeout
-        return due if self._is_dead_after_timeout(name, len(self.accusations(name))) else _NEVER
+        has_effect = name in self._doubtful_suspects or self._is_dead_after_timeout(name, len(self.accusations(name)))
+        return due if has_effect else _NEVER
 
     def _remove_member(self, name: str, changes: list[MemberChange]) -> None:
         info = self._infos.pop(name, None)
@@ -629,7 +658,7 @@ class Membership:
         self._contacts.pop(name, None)
         self._unreachable.discard(name)
         self._stale_peers.add(name)
-        changes.append(MemberChange(name, info.status, None, False, "it was forgotten"))
+        changes.append(MemberChange(name, info.status, None, False, "removed from the member list"))
 
     def is_reaped(self, origin: Origin) -> bool:
         """Whether this node has reaped a generation: it has seen that generation's writes, but has no member record."""
@@ -706,7 +735,7 @@ def _departure_time(
 
 def _describe_cause(status: MemberState, address: str, accusations: Mapping[str, Record]) -> str:
     if status is MemberState.LEFT:
-        return "it says that it leaves"
+        return "left gracefully"
     if not accusations:
         return _ALIVE_CAUSE
     silences = {accusation_of(accusation).silence for accusation in accusations.values()}

@@ -475,22 +475,22 @@ def test_every_change_has_its_cause() -> None:
     ]
     assert learn(membership, accusation(B, C, 3, withdrawn=True)) == [], "one is enough for the dead to stay so"
     assert learn(membership, accusation(B, D, 3, withdrawn=True)) == [
-        MemberChange("b", MemberState.DEAD, MemberState.ALIVE, False, "it is heard again")
+        MemberChange("b", MemberState.DEAD, MemberState.ALIVE, False, "the accusations were withdrawn")
     ]
     learn(membership, accusation(B, C, 4), accusation(B, D, 4))
     assert learn(membership, member(B, 2, incarnation=2)) == [
-        MemberChange("b", MemberState.DEAD, MemberState.ALIVE, True, "it refuted what was said of it")
+        MemberChange("b", MemberState.DEAD, MemberState.ALIVE, True, "refuted the accusations")
     ]
     assert learn(membership, member(B, 3, incarnation=3, zone="z")) == [
-        MemberChange("b", MemberState.ALIVE, MemberState.ALIVE, True, "it says so")
+        MemberChange("b", MemberState.ALIVE, MemberState.ALIVE, True, "updated its member record")
     ]
     assert learn(membership, member(B, 4, incarnation=4, left=True)) == [
-        MemberChange("b", MemberState.ALIVE, MemberState.LEFT, True, "it says that it leaves")
+        MemberChange("b", MemberState.ALIVE, MemberState.LEFT, True, "left gracefully")
     ]
     membership.store.forget(Kind.MEMBER, "b")
-    assert membership.refresh(0.0) == [MemberChange("b", MemberState.LEFT, None, False, "it was forgotten")]
+    assert membership.refresh(0.0) == [MemberChange("b", MemberState.LEFT, None, False, "removed from the member list")]
     assert learn(membership, member(Origin("x", 1))) == [
-        MemberChange("x", None, MemberState.ALIVE, True, "it is heard")
+        MemberChange("x", None, MemberState.ALIVE, True, "not suspected")
     ]
 
 
@@ -679,11 +679,11 @@ def test_accusations_of_unknown_nodes_are_bounded(monkeypatch: pytest.MonkeyPatc
 def test_a_member_that_restarts_unnoticed_is_alive_since_its_restart() -> None:
     membership = five_members()
     assert learn(membership, member(B2, address="new:1"), now=9.0) == [
-        MemberChange("b", MemberState.ALIVE, MemberState.ALIVE, True, "it has started again, at new:1")
+        MemberChange("b", MemberState.ALIVE, MemberState.ALIVE, True, "restarted at new:1")
     ]
     standing = membership.member_info("b")
     assert standing is not None
-    assert (standing.since, standing.cause) == (9.0, "it has started again, at new:1")
+    assert (standing.since, standing.cause) == (9.0, "restarted at new:1")
 
 
 # Accusers that are accused themselves
@@ -721,7 +721,7 @@ def test_the_dead_stay_dead_when_another_monitor_joins() -> None:
 def test_an_accused_later_incarnation_restarts_the_suspicion_timer() -> None:
     membership = small(accusation(B, A), now=10.0)
     assert learn(membership, member(B, 2, incarnation=2), accusation(B, C, 3, incarnation=2), now=12.0) == [
-        MemberChange("b", MemberState.SUSPECT, MemberState.SUSPECT, True, "it says so")
+        MemberChange("b", MemberState.SUSPECT, MemberState.SUSPECT, True, "updated its member record")
     ]
     assert membership.deadline() == 15.0
 
@@ -766,3 +766,17 @@ def test_a_generation_is_reaped_if_its_writes_are_covered_without_a_member_recor
     assert not membership.is_reaped(Origin("x", 1)), "it has not been heard yet"
     membership.store.forget(Kind.MEMBER, "b")
     assert membership.is_reaped(B)
+
+
+def test_a_suspect_of_an_accused_member_counts_as_reachable_until_the_suspicion_timeout() -> None:
+    membership = make(member(A), member(B), member(C), member(D))
+    membership.refresh(0.0)
+    membership.store.merge([accusation(C, A)], 0.0)
+    membership.refresh(0.0)
+    assert membership.count_peers() == (2, 3)
+    membership.store.merge([accusation(B, C)], 1.0)
+    membership.refresh(1.0)
+    assert (membership.status("b"), membership.count_peers()) == (MemberState.SUSPECT, (2, 3))
+    assert membership.deadline() == 4.0
+    membership.refresh(4.0)
+    assert (membership.status("b"), membership.count_peers()) == (MemberState.SUSPECT, (1, 3))

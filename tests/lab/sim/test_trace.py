@@ -105,7 +105,7 @@ def test_each_kind_of_message_has_a_description() -> None:
         "probe: not reached",
         "n3 ALIVE > SUSPECT: accused by ",
         "n3 SUSPECT > DEAD: accused by ",
-        "n3 DEAD > ALIVE: it refuted what was said of it",
+        "n3 DEAD > ALIVE: refuted the accusations",
         "fingerprints differ at equal coverage",
     ):
         assert words in told, words
