@@ -16,7 +16,7 @@ from gossip_grpc import AsyncClient, GossipError
 @asynccontextmanager
 async def lifespan(_app: FastAPI) -> AsyncIterator[dict[str, object]]:
     # The lifespan runs in each worker, so each has its own client and its own mirror.
-    async with AsyncClient.from_env() as client, client.kv.mirror("settings/") as settings:
+    async with AsyncClient.from_env(sessions=False) as client, client.kv.mirror("settings/") as settings:
         yield {"client": client, "settings": settings}
 
 

@@ -10,7 +10,7 @@ from collections.abc import Iterable
 from wsgiref.simple_server import make_server
 from wsgiref.types import StartResponse, WSGIApplication, WSGIEnvironment
 
-from gossip_grpc import Client, GossipError
+from gossip_grpc import Client, GossipError, InvalidArgumentError
 
 log = logging.getLogger(__name__)
 
@@ -19,6 +19,8 @@ def rate_limited(app: WSGIApplication, client: Client, limit: int, window: int) 
     def middleware(environ: WSGIEnvironment, start_response: StartResponse) -> Iterable[bytes]:
         try:
             result = client.counter.limit(f"ip/{environ['REMOTE_ADDR']}", limit, window=window, sliding=True)
+        except InvalidArgumentError:
+            raise  # a key that is too long must not bypass the limit
         except GossipError as error:
             log.warning("rate limit unavailable, allowing the request: %s", error)
             return app(environ, start_response)
@@ -37,7 +39,7 @@ def hello(_environ: WSGIEnvironment, start_response: StartResponse) -> Iterable[
 
 def main(port: int, limit: int, window: int) -> None:
     with (
-        Client.from_env(timeout=2) as client,
+        Client.from_env(timeout=2, sessions=False) as client,
         make_server("127.0.0.1", port, rate_limited(hello, client, limit, window)) as server,
     ):
         print("listening on port", server.server_port, flush=True)
