@@ -6,6 +6,8 @@ import asyncio
 import contextlib
 import json
 import sqlite3
+import subprocess
+import sys
 import time
 from collections.abc import AsyncIterator
 from pathlib import Path
@@ -139,6 +141,11 @@ async def test_a_retry_at_another_node_counts_once_in_a_window() -> None:
                 await asyncio.sleep(0.01)
 
 
+async def inspect(data_dir: Path) -> str:
+    command = [sys.executable, "-m", "gossip_grpc", "inspect", str(data_dir)]
+    return await asyncio.to_thread(subprocess.check_output, command, text=True)
+
+
 @pytest.mark.long
 async def test_new_calls_wait_for_the_last_node_of_0_2_0_and_then_lock_it_out(
     stack: contextlib.AsyncExitStack, tmp_path: Path
@@ -161,8 +168,12 @@ async def test_new_calls_wait_for_the_last_node_of_0_2_0_and_then_lock_it_out(
             assert (caught.value.reason, await client.counter.get("hits")) == (reason, 0)
         old.terminate()
         await a.wait_for_log("member has left", member="old")
+        assert "0.2.0 can open this file" in await inspect(tmp_path / "a")
         assert await new_client.counter.limit("rate", 5, window=YEAR)
     await agree([a, b])
+    for node in (a, b):
+        await node.wait_for_log("the cluster uses features of 0.3.0, and can no longer be rolled back to 0.2.0")
+    assert "0.2.0 cannot open this file" in await inspect(tmp_path / "a")
     late = await start(stack, "late", "--join", b.peer_address, env=release)
     refusal = await late.wait_for_log("this node is refused, and takes no writes until its cluster accepts it")
     assert "the receiver version 6" in refusal["error"]

@@ -279,6 +279,7 @@ def _format_summary(found: DatabaseSummary, *, backup: bool) -> dict[str, str]:
     state = "a backup" if backup else "stopped gracefully" if head.closed else "running, or was killed"
     return {
         "file": f"{found.path}, {found.file_bytes:,} bytes, format {found.format}",
+        "rollback": f"0.2.0 {'cannot' if head.needs_protocol_6 else 'can'} open this file",
         "node": f"{head.node_id}, generation {head.generation}",
         "cluster": head.cluster,
         "state": "restored from a backup, will start a new generation" if head.restored else state,

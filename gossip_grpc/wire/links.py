@@ -81,8 +81,8 @@ def check_cluster(sender: peer_pb2.Sender, cluster: str, supported: Versions = S
     theirs = Versions(sender.protocol, max(sender.protocol, sender.newest_protocol))
     if (theirs.newest < supported.oldest or theirs.oldest > supported.newest) and (sender.protocol or sender.node_id):
         raise RemoteError(
-            f"sender.protocol: the sender speaks {theirs} of the peer protocol, and the receiver {supported}; run "
-            "neighbouring versions of gossip-grpc in one cluster",
+            f"sender.protocol: the sender speaks {theirs} of the peer protocol, and the receiver {supported}; "
+            "upgrade the older node",
             reason=Reason.INCOMPATIBLE_PROTOCOL,
             field="sender.protocol",
         )

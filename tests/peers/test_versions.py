@@ -68,7 +68,7 @@ async def test_a_node_two_versions_ahead_is_rejected_and_reports_it(
     why = (
         f"the sender speaks versions {PROTOCOL_VERSION + 1} to "
         f"{PROTOCOL_VERSION + 2} of the peer protocol, and the receiver "
-        f"{SUPPORTED_VERSIONS}; run neighbouring versions of gossip-grpc in one cluster"
+        f"{SUPPORTED_VERSIONS}; upgrade the older node"
     )
     async with AsyncExitStack() as stack, asyncio.timeout(DEADLINE):
         old = await stack.enter_async_context(Node(config("old")))
