@@ -1,9 +1,9 @@
-# Everything a developer runs. Needs make and Python 3.11; Go too for grpcurl (a few tests) and buf (lint).
+# Development tasks. They need Python 3.11, and Go or micromamba to install grpcurl (a few tests) and buf (lint).
 #
-# PYTHON=python3.12 make test   picks the Python that .venv is made of
-# make test ARGS="-x"           hands arguments to pytest
+# PYTHON=python3.12 make test   selects the Python for .venv
+# make test ARGS="-x"           passes arguments to pytest
 # make use-case NAME=nginx      runs one of examples/use-cases
-# make test WORKERS=0           runs the tests in one process; more than there are cores, for half of them wait
+# make test WORKERS=0           runs the tests in one process; the default exceeds the cores, because many tests wait
 # make field SECONDS=600 SEED=7 tests the guarantees for ten minutes, with the faults of seed 7
 SHELL := /bin/bash
 # Without the bytecode cache, each process that a test starts would recompile everything.
@@ -26,9 +26,9 @@ MESSAGES ?= 1000000
 ENGINE ?= podman
 DIST ?= dist
 VERSION ?= $(shell sed -n 's/^__version__ = "\(.*\)"/\1/p' gossip_grpc/version.py)
-# The time of all that is built: that of the commit.
+# Build artifacts carry the commit's timestamp.
 EPOCH = $(or $(SOURCE_DATE_EPOCH),$(shell git log -1 --format=%ct 2>/dev/null),1580601600)
-# Docker knows neither the time nor another format than its own, which is the one with a health check.
+# Docker has neither of these options. Podman needs Docker's format for the health check.
 IMAGE = --file deploy/Containerfile $(if $(findstring docker,$(ENGINE)),,--format docker --timestamp $(EPOCH))
 
 GRPCURL_VERSION := v1.9.3
@@ -44,7 +44,7 @@ TOOLS := $(CURDIR)/.tools/bin
 WITH_TOOLS := PATH="$(TOOLS):$$PATH"
 HELM := .tools/helm-$(HELM_VERSION).stamp
 PYTEST = $(BIN)/pytest --numprocesses $(WORKERS) --dist worksteal --durations 10
-# The theme's advertisement of its successor is no warning of ours.
+# Silences the theme's notice about MkDocs 2.
 MKDOCS := NO_MKDOCS_2_WARNING=1 $(BIN)/mkdocs
 
 .PHONY: help \
@@ -59,7 +59,7 @@ help:
 
 ##@ Every day
 
-setup: $(VENV)/dev.stamp ## Make .venv with everything for development
+setup: $(VENV)/dev.stamp ## Create .venv with the development dependencies
 
 test: $(VENV)/dev.stamp .tools/grpcurl-$(GRPCURL_VERSION).stamp ## Run the tests, except the long ones
 	@$(if $(COVERAGE),$(BIN)/coverage erase)
@@ -78,13 +78,13 @@ lint: $(VENV)/dev.stamp buf-lint ## Check style, types, the schema and the subje
 demo: $(VENV)/run.stamp ## Run a cluster of NODES (default 5) nodes on this machine
 	$(BIN)/gossip-grpc demo --nodes $(NODES) $(ARGS)
 
-use-case: $(VENV)/run.stamp ## Run an example with the real programs: NAME=nginx, for one; docs/use-cases has them all
+use-case: $(VENV)/run.stamp ## Run an example with the real programs: NAME=nginx, or another from docs/use-cases
 	@$(BIN)/python examples/use-cases/$(NAME)/run_$(NAME).py $(ARGS)
 
 site-serve: $(VENV)/dev.stamp ## Serve the site on http://127.0.0.1:8000 while you write
 	@$(MKDOCS) serve
 
-clean: ## Remove everything that make has made
+clean: ## Remove all environments, tools and build output
 	rm -rf .venv .tools .cache build dist .mypy_cache .pytest_cache .ruff_cache .hypothesis .coverage .coverage.*
 	cd examples/clients && rm -rf go/gen go/tour java/target python/.venv python/stubs rust/target \
 	  typescript/dist typescript/node_modules typescript/src/gen
@@ -120,10 +120,10 @@ pictures: $(VENV)/dev.stamp ## Regenerate the pictures of the terminal, the web 
 buf-lint: .tools/buf-$(BUF_VERSION).stamp ## Check the schema: style, and compatibility with its last version
 	@$(WITH_TOOLS) .ci/buf-lint
 
-proto-check: $(VENV)/python.stamp ## Check that the committed stubs are fresh
+proto-check: $(VENV)/python.stamp ## Check that the committed stubs are up to date
 	$(BIN)/python proto/generate.py --check
 
-docs-check: $(VENV)/dev.stamp ## Check that the tables of docs/ are fresh
+docs-check: $(VENV)/dev.stamp ## Check that the tables of docs/ are up to date
 	$(BIN)/python -m scripts.docs.generate --check
 
 site: $(VENV)/dev.stamp ## Build the documentation as a site into build/site
@@ -204,7 +204,7 @@ deb: ## Build the Debian package into DIST (default dist/), with ENGINE
 	$(ENGINE) run --rm --network none --volume "$(CURDIR):/src:ro" --volume "$(abspath $(DIST)):/out" --env SOURCE_DATE_EPOCH=$(EPOCH) \
 	  localhost/gossip-grpc-build deploy/debian/build /out $(VERSION)
 
-# --- environments and tools, each remade only when what it is made of changes ---
+# --- environments and tools, each rebuilt only when its inputs change ---
 
 $(VENV)/python.stamp:
 	@command -v $(PYTHON) >/dev/null || { echo "gossip-grpc needs Python 3.11 or newer; there is no '$(PYTHON)'." >&2; exit 1; }
@@ -222,7 +222,7 @@ $(VENV)/dev.stamp: $(VENV)/python.stamp pyproject.toml
 	@scripts/environment $(VENV) --editable '.[dev,docs,uvloop,sim]'
 	@touch $(VENV)/run.stamp $@
 
-# What builds the package, and what tries it: environments of their own, pinned.
+# Separate, pinned environments for building and for testing the package.
 .tools/build.stamp .tools/package.stamp: .tools/%.stamp: .ci/%-requirements.txt $(VENV)/python.stamp
 	@rm -rf .tools/$*
 	@PYTHON=$(BIN)/python scripts/environment .tools/$* --requirement $<
@@ -245,10 +245,10 @@ $(VENV)/dev.stamp: $(VENV)/python.stamp pyproject.toml
 	$(call go-install,buf=$(BUF_VERSION:v%=%),github.com/bufbuild/buf/cmd/buf@$(BUF_VERSION),the schema is not linted)
 
 $(HELM):
-	$(call go-install,kubernetes-helm=$(HELM_VERSION:v%=%),helm.sh/helm/v4/cmd/helm@$(HELM_VERSION),the chart is not tried)
+	$(call go-install,kubernetes-helm=$(HELM_VERSION:v%=%),helm.sh/helm/v4/cmd/helm@$(HELM_VERSION),the chart is not tested)
 
 .tools/kustomize-$(KUSTOMIZE_VERSION).stamp:
-	$(call go-install,kustomize=$(KUSTOMIZE_VERSION:v%=%),sigs.k8s.io/kustomize/kustomize/v5@$(KUSTOMIZE_VERSION),the plain manifests are not tried)
+	$(call go-install,kustomize=$(KUSTOMIZE_VERSION:v%=%),sigs.k8s.io/kustomize/kustomize/v5@$(KUSTOMIZE_VERSION),the plain manifests are not tested)
 
 .tools/traefik-$(TRAEFIK_VERSION).stamp:
 	@if scripts/conda "$(TOOLS)" traefik=$(TRAEFIK_VERSION); then touch $@; \
@@ -259,8 +259,8 @@ $(HELM):
 	  || { echo "Kubernetes comes from conda-forge: install micromamba first" >&2; exit 1; }
 	@touch $@
 
-# A tool written in Go: a package of conda-forge where micromamba is, or else built, which takes minutes. Without Go, too, it
-# does without, and says so.
+# Installs a Go tool from conda-forge if micromamba is available, and otherwise builds it, which takes minutes. Without Go
+# either, it prints a warning.
 define go-install
 @if scripts/conda "$(TOOLS)" $(1); then \
   touch $@; \
@@ -268,6 +268,6 @@ elif command -v $(GO) >/dev/null; then \
   echo "GOBIN=.tools/bin $(GO) install $(2)"; \
   GOBIN="$(TOOLS)" $(GO) install $(2) && touch $@; \
 else \
-  echo "There is no Go to install $(1) with; unless it is on PATH, $(3)."; \
+  echo "Cannot install $(1) without Go; unless it is on PATH, $(3)."; \
 fi
 endef

@@ -91,11 +91,12 @@ def pytest_collection_modifyitems(items: list[pytest.Item]) -> None:
 
 
 def pytest_generate_tests(metafunc: pytest.Metafunc) -> None:
-    # The `schedules` fixture is one slice of the seeds of the random schedules.
+    # The `schedules` fixture is one slice of the seeds of the random schedules. Only the first slice is a quick test.
     if "schedules" in metafunc.fixturenames:
         every = metafunc.config.getoption("--seeds") or range(400)
         parts = [every[first : first + SCHEDULES_PER_TEST] for first in range(0, len(every), SCHEDULES_PER_TEST)]
-        metafunc.parametrize("schedules", parts, ids=lambda part: f"{part[0]}..{part[-1]}")
+        cases = [parts[0], *(pytest.param(part, marks=pytest.mark.long) for part in parts[1:])]
+        metafunc.parametrize("schedules", cases, ids=lambda part: f"{part[0]}..{part[-1]}")
 
 
 @pytest.fixture

@@ -135,6 +135,7 @@ def reads(source: str) -> bool:
     return False
 
 
+@pytest.mark.no_cover
 def test_user_files_are_read_only_through_input_files() -> None:
     package = Path(gossip_grpc.__file__).parent
     found = {

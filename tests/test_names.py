@@ -57,6 +57,7 @@ def one_word_constants(modules):
     }
 
 
+@pytest.mark.no_cover
 def test_no_two_classes_share_a_name(modules):
     assert duplicate_classes(modules) == {}
 

@@ -72,6 +72,7 @@ def escapes(source: str) -> Iterator[str]:
             yield f"line {node.lineno}: {lines[node.lineno - 1].strip()}"
 
 
+@pytest.mark.no_cover
 def test_every_task_of_a_node_is_supervised_or_has_a_documented_exception() -> None:
     found = {name: list(escapes(source)) for name, source in parts().items() if name != "gossip_grpc.tasks"}
     assert {name: lines for name, lines in found.items() if lines} == {}, f"use TaskSupervisor, or say {REASON!r}why"

@@ -112,6 +112,7 @@ def test_a_crashed_node_is_suspect_and_then_dead_everywhere_within_seconds(seed:
 
 
 @pytest.mark.parametrize("seed", range(3))
+@pytest.mark.no_cover
 def test_an_unresponsive_host_is_declared_dead_despite_packet_loss(seed: int) -> None:
     text = "cluster 20\nnetwork loss=10%\nat 10s link n7 loss=100%"
     world = run(text, 22.0, seed)
@@ -229,6 +230,7 @@ def declared_dead(world: Watched, *, but: str = "") -> set[str]:
 
 
 @pytest.mark.parametrize("seed", range(3))
+@pytest.mark.no_cover
 def test_a_monitor_without_inbound_traffic_causes_no_false_deaths(seed: int) -> None:
     world = run(f"cluster 10\n{deaf('n1', 10)}", 60.0, seed)
     assert "n1" in world.accusers()
@@ -241,6 +243,7 @@ def test_a_monitor_without_inbound_traffic_causes_no_false_deaths(seed: int) -> 
 
 
 @pytest.mark.parametrize("seed", range(3))
+@pytest.mark.no_cover
 def test_one_way_links_cause_no_false_deaths(seed: int) -> None:
     rng = random.Random(seed)
     links = [rng.sample(range(1, 11), 2) for _ in range(8)]
@@ -466,6 +469,7 @@ def comings_and_goings(seed: int) -> tuple[str, float]:
 
 
 @pytest.mark.no_cover
+@pytest.mark.long
 def test_membership_converges_after_arbitrary_reaping(simulated: range) -> None:
     for seed in simulated:
         schedule, end = comings_and_goings(seed)

@@ -335,7 +335,9 @@ def promtool(folder: Path, *tests: Mapping[str, Any]) -> subprocess.CompletedPro
     return subprocess.run([command, "test", "rules", str(file)], capture_output=True, text=True, check=False)
 
 
-@pytest.mark.parametrize("every", [15, 30, 60])
+@pytest.mark.parametrize(
+    "every", [pytest.param(15, marks=pytest.mark.long), 30, pytest.param(60, marks=pytest.mark.long)]
+)
 @pytest.mark.parametrize(
     "name", [pytest.param(name, marks=pytest.mark.long) if event.nodes > 5 else name for name, event in WEEK.items()]
 )

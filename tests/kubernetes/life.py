@@ -221,12 +221,8 @@ def validate_manifests() -> None:
         assert "periodSecond" in kubectl(*strictly, text=text.replace("periodSeconds", "periodSecond"), fails=True)
 
     path = "deploy/kubernetes/statefulset/manifests.yaml"
-    released = run("git", "-C", ROOT, "tag", "--list", "v*", "--sort=-creatordate").split()
-    first = run("git", "-C", ROOT, "log", "--format=%h", "--diff-filter=A", "--", path).split()
-    old = (released or first)[-1 if not released else 0]
-    print(f"  an upgrade of the manifests of {old}{'' if released else ', the first ones: there is no release yet'}")
     kubectl("create", "namespace", "upgrade")
-    for text in (run("git", "-C", ROOT, "show", f"{old}:{path}"), (ROOT / path).read_text()):
+    for text in (run("git", "-C", ROOT, "show", f"{releases.LAST}:{path}"), (ROOT / path).read_text()):
         text = text.replace("replicas: 3", "replicas: 0")  # noqa: PLW2901  # only later steps need pods
         kubectl("--namespace", "upgrade", "apply", "--validate=strict", "--filename", "-", text=text)
     kubectl("delete", "namespace", "upgrade", "--wait=false")

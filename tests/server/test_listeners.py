@@ -251,6 +251,7 @@ async def test_a_partitioned_watcher_releases_its_slot(monkeypatch: pytest.Monke
 # Maximum connection age
 
 
+@pytest.mark.long
 async def test_calls_succeed_while_connections_are_renewed_at_their_maximum_age() -> None:
     async with (
         Node(config(max_connection_age=0.3)) as node,
@@ -269,6 +270,7 @@ async def test_without_a_maximum_age_a_connection_stays_open() -> None:
     assert not [name for name in options if "age" in name.split(".")[-1].split("_")]
 
 
+@pytest.mark.long
 async def test_a_watch_outlives_the_age_of_its_connection() -> None:
     async with (
         Node(config(max_connection_age=0.2)) as node,

@@ -636,6 +636,7 @@ end 40s
 
 
 @pytest.mark.parametrize("seed", range(3))
+@pytest.mark.long
 def test_calls_finish_despite_slow_paused_and_crashed_peers(seed: int) -> None:
     sim = world(HINDERED, seed)
     assert sim.run() == []
