@@ -128,7 +128,7 @@ def simulate(nodes: int, crash: float, seed: int) -> Iterator[tuple[str, str, fl
     for name in victims:
         world.apply(Action(world.now, "crash", (name,), (False,)))
     seconds = world.seconds_until(lambda host: all(host.name in world.deaths.get(name, ()) for name in victims))
-    yield f"{crash:.0%} crash: the last death is known to all", "s", seconds
+    yield f"{100 * crash:g} % crash: the last death is known to all", "s", seconds
     world.run_until(world.now + 2.0)
     yield "false deaths", "", len(world.deaths.keys() - set(victims))
     gc.unfreeze()
