@@ -44,9 +44,13 @@ class Stubs:
 
     Args:
         bare: the unwrapped gRPC channel. Health checks use it, because they read the response metadata.
+        handle: keeps the channel open while these stubs exist, so a call must refer to them until it ends.
     """
 
-    def __init__(self, channel: grpc.Channel | grpc.aio.Channel, bare: grpc.Channel | grpc.aio.Channel) -> None:
+    def __init__(
+        self, channel: grpc.Channel | grpc.aio.Channel, bare: grpc.Channel | grpc.aio.Channel, handle: object = None
+    ) -> None:
+        self._handle = handle
         self.kv = kv_pb2_grpc.KeyValueServiceStub(channel)
         self.counter = counter_pb2_grpc.CounterServiceStub(channel)
         self.set = set_pb2_grpc.SetServiceStub(channel)

@@ -46,6 +46,7 @@ from gossip_grpc.client.failover import PROBE_TIMEOUT, Attempts, NextStep, Targe
 from gossip_grpc.client.failures import FULL, UNRESOLVED, Failure, failure_of, unreachable_failure
 from gossip_grpc.client.groups import AsyncCluster, Cluster
 from gossip_grpc.client.membership import Among
+from gossip_grpc.client.open_channels import ChannelHandle, OpenChannels
 from gossip_grpc.client.pipeline import AsyncPipeline, Pipeline
 from gossip_grpc.client.results import Session
 from gossip_grpc.client.retries import FailureClass
@@ -144,8 +145,9 @@ class _BaseClient(ABC, Generic[C]):
         return cls(**client_arguments() | options)
 
     def _reset_connections(self) -> None:
-        self._channels: list[C] = []  # includes those with replaced certificates, which calls may still use
-        self._channel_by_target: dict[Target, C] = {}
+        self._channels: OpenChannels[C] = OpenChannels()
+        self._channel_by_target: dict[Target, ChannelHandle[C]] = {}
+        self._closing_tasks: set[asyncio.Task[None]] = set()
         self._stubs: dict[Target, Stubs] = {}
         self._pipelines: dict[Target, Any] = {}
         self._open_streams: set[ResumableStream[Any]] = set()
@@ -257,15 +259,16 @@ class _BaseClient(ABC, Generic[C]):
         # Read before the credentials, which a reload replaces first
         stubs, shared, own = self._stubs, self._pipelines, self._channel_by_target
         credentials = None if self._certificates is None else self._certificates.current
-        bare = self._user_channel or own.get(target)
-        if bare is None:
+        handle = own.get(target) if self._user_channel is None else ChannelHandle(self._user_channel)
+        if handle is None:
+            for unused in self._channels.take_unused():
+                self._close_channel(unused)
             name: tls.Options = [("grpc.default_authority", target.address)] if target.resolved else []
             use_grpc()
             new_channel = self._connect(target.resolved or target.address, (*connections.OPTIONS, *name), credentials)
-            self._channels.append(new_channel)
+            handle = own.setdefault(target, self._channels.add(new_channel))
             self._check_open(None)
-            bare = own.setdefault(target, new_channel)
-        channel: Any = bare
+        channel: Any = handle.channel
         if self._tracing:
             from gossip_grpc.tracing import TracedChannel  # noqa: PLC0415  # optional dependency
 
@@ -274,7 +277,7 @@ class _BaseClient(ABC, Generic[C]):
         if not token and credentials is not None and credentials.tokens:
             token = credentials.tokens[0]
         channel = shared.setdefault(target, self._new_pipeline(MetadataChannel(channel, token, self._cluster)))
-        return stubs.setdefault(target, Stubs(channel, bare))
+        return stubs.setdefault(target, Stubs(channel, handle.channel, handle))
 
     def _reload_credentials(self) -> None:
         """Reload changed certificates and tokens. Invalid files are ignored."""
@@ -323,6 +326,10 @@ class _BaseClient(ABC, Generic[C]):
     @abstractmethod
     def _connect(self, address: str, options: tls.Options, credentials: Credentials | None) -> C:
         """Create a channel of this client's kind, blocking or asyncio."""
+
+    @abstractmethod
+    def _close_channel(self, channel: C) -> None:
+        """Close a channel that has no calls."""
 
     @abstractmethod
     def _new_pipeline(self, channel: Any) -> Any:
@@ -419,9 +426,8 @@ class Client(_BaseClient[grpc.Channel], Cluster):
                 continue
             timeout = min(step.timeout, attempts.time_left()) if step.probe else step.timeout
             try:
-                response = self._call_grpc(
-                    call.method(self._stubs_of(target)), call.request_for_attempt(), timeout=timeout
-                )
+                stubs = self._stubs_of(target)
+                response = self._call_grpc(call.method(stubs), call.request_for_attempt(), timeout=timeout)
             except grpc.RpcError as error:
                 self._on_failure(attempts, target, self._classify_call_error(error, target, timeout), error)
                 continue
@@ -438,7 +444,8 @@ class Client(_BaseClient[grpc.Channel], Cluster):
                 if (target := self._prepare_attempt(step, resumable, request)) is None:
                     continue
                 resumable.record_attempt(target, step)
-                call = self._call_grpc(stream.method(self._stubs_of(target)), request)
+                stubs = self._stubs_of(target)
+                call = self._call_grpc(stream.method(stubs), request)
                 try:
                     ending.set_callback(partial(self._enter_grpc, call.cancel))
                     while (response := self._enter_grpc(next, call, None)) is not None:
@@ -490,9 +497,8 @@ class Client(_BaseClient[grpc.Channel], Cluster):
 
     def _probe_health(self, target: Target, step: NextStep) -> Failure | None:
         try:
-            health, call = self._call_grpc(
-                self._stubs_of(target).check_health.with_call, _HEALTH_REQUEST, timeout=step.probe
-            )
+            stubs = self._stubs_of(target)
+            health, call = self._call_grpc(stubs.check_health.with_call, _HEALTH_REQUEST, timeout=step.probe)
         except grpc.RpcError as error:
             self._check_open(error)
             return _probe_failure(error, target, step)
@@ -511,6 +517,10 @@ class Client(_BaseClient[grpc.Channel], Cluster):
     def _connect(self, address: str, options: tls.Options, credentials: Credentials | None) -> grpc.Channel:
         return tls.connect(address, options, credentials)
 
+    def _close_channel(self, channel: grpc.Channel) -> None:
+        with forks.guard_call():
+            self._enter_grpc(channel.close)
+
     def _new_pipeline(self, channel: Any) -> Pipeline:
         return Pipeline(channel, self._session.attach, shares=not self._tracing)
 
@@ -523,7 +533,7 @@ class Client(_BaseClient[grpc.Channel], Cluster):
             self._enter_grpc(self._disconnect)
 
     def _blocking_channels(self) -> Sequence[grpc.Channel]:
-        return self._channels.copy() if self._process == os.getpid() else ()
+        return list(self._channels) if self._process == os.getpid() else ()
 
     def _disconnect(self) -> None:
         self._check_fork()
@@ -559,7 +569,8 @@ class AsyncClient(_BaseClient[grpc.aio.Channel], AsyncCluster):
                 continue
             timeout = min(step.timeout, attempts.time_left()) if step.probe else step.timeout
             try:
-                response = await call.method(self._stubs_in_loop(target))(call.request_for_attempt(), timeout=timeout)
+                stubs = self._stubs_in_loop(target)
+                response = await call.method(stubs)(call.request_for_attempt(), timeout=timeout)
             except asyncio.CancelledError:
                 self._check_cancelled()
                 raise
@@ -578,7 +589,8 @@ class AsyncClient(_BaseClient[grpc.aio.Channel], AsyncCluster):
                 if (target := await self._prepare_attempt(step, resumable, request)) is None:
                     continue
                 resumable.record_attempt(target, step)
-                call = stream.method(self._stubs_in_loop(target))(request)
+                stubs = self._stubs_in_loop(target)
+                call = stream.method(stubs)(request)
                 try:
                     async with reading(call) as responses:
                         async for response in responses:
@@ -660,6 +672,11 @@ class AsyncClient(_BaseClient[grpc.aio.Channel], AsyncCluster):
         # Called on first use, because a channel belongs to the event loop in which it is created.
         return tls.connect_async(address, options, credentials)
 
+    def _close_channel(self, channel: grpc.aio.Channel) -> None:
+        task = asyncio.create_task(channel.close(None))
+        self._closing_tasks.add(task)
+        task.add_done_callback(self._closing_tasks.discard)
+
     def _new_pipeline(self, channel: Any) -> AsyncPipeline:
         return AsyncPipeline(channel, self._session.attach, shares=not self._tracing)
 
@@ -690,6 +707,7 @@ class AsyncClient(_BaseClient[grpc.aio.Channel], AsyncCluster):
         if self._loop is asyncio.get_running_loop():  # gRPC can close a channel only in the loop that created it
             for opened in (*self._pipelines.values(), *self._channels):
                 await opened.close()
+            await asyncio.gather(*self._closing_tasks)
 
     async def __aenter__(self) -> Self:
         return self

@@ -439,6 +439,34 @@ async def test_certificates_are_rotated_under_load_without_a_failed_call(office:
         assert a.engine.stats.refused == b.engine.stats.refused == 0
 
 
+@pytest.mark.usefixtures("quick_looks")
+@pytest.mark.parametrize("kind", [Client, AsyncClient])
+async def test_a_client_closes_replaced_connections_but_not_those_in_use(kind: type, tmp_path: Path) -> None:
+    async def call(method: Callable[..., Any], *arguments: Any) -> Any:
+        return await (asyncio.to_thread(method, *arguments) if kind is Client else method(*arguments))
+
+    def count_open_files() -> int:
+        return len(list(Path("/proc/self/fd").iterdir()))
+
+    node_key, client_key = (write(tmp_path / name, KEYS[0]) for name in ("node.key", "client.key"))
+    async with Node(config("a", cluster_key_file=node_key)) as node:
+        await node.wait_ready()
+        client = kind(node.client_address, security=ClusterKeyFile(client_key), retries=False)
+        try:
+            watch = client.kv.watch("watched", reconnect=0)
+            assert (await call(watch.read, DEADLINE)).kind == "current"
+            before = count_open_files()
+            for _ in range(20):
+                write(Path(client_key), KEYS[0])
+                await asyncio.gather(*(call(client.counter.add, "calls") for _ in range(4)))
+            await until(lambda: count_open_files() < before + 20)  # a connection has two descriptors here
+            await node.kv.put("watched", "v")
+            assert (await call(watch.read, DEADLINE)).key == "watched"
+            assert await node.counter.get("calls") == 80
+        finally:
+            await call(client.close)
+
+
 async def test_a_certificate_without_the_node_name_is_rejected(office: Office) -> None:
     async with Node(config("a", **office.settings("a"))) as a:
         await a.wait_ready()
