@@ -13,6 +13,7 @@ import subprocess
 import sys
 import threading
 import time
+from functools import partial
 from pathlib import Path
 from typing import Any
 
@@ -397,3 +398,33 @@ async def test_seeds_are_found_by_names_that_come_late_and_change(network: Netwo
             say(f"a running node found the seed that took the name over in {time.monotonic() - changed:.1f} s")
         finally:
             await nodes.close()
+
+
+async def test_a_service_survives_the_return_of_a_node_that_has_reaped_all_others(network: Network) -> None:
+    hosts = {name: network.add() for name in ("n0", "n1", "n2")}
+    nodes = Cluster(network, [hosts["n0"].peer_address])
+    settings = {"GOSSIP_REAP_AFTER": "3", "GOSSIP_TOMBSTONE_RETENTION": "2"}
+
+    async def finds_service(name: str) -> bool:
+        return bool(await nodes.client(name).resolve("api"))
+
+    async def has_purged_everything() -> bool:
+        status = await nodes.client("n2").status()
+        return not (status.records or status.tombstones)
+
+    try:
+        await nodes.start("n0", hosts["n0"], env=settings)
+        await nodes.wait_converged()
+        async with nodes.client("n0").register("api", 80):
+            await asyncio.gather(*(nodes.start(name, hosts[name], env=settings) for name in ("n1", "n2")))
+            await nodes.wait_converged()
+            network.split([hosts["n0"], hosts["n1"]], [hosts["n2"]])
+            await nodes.client("n2").kv.put("k", "v")
+            await nodes.client("n2").kv.delete("k")  # once this is purged, the others need a full sync
+            await eventually(has_purged_everything, lambda: "n2 still has records or tombstones")
+            network.heal()
+            await nodes.wait_converged()
+            for name in hosts:
+                await eventually(partial(finds_service, name), lambda: "the instance is missing")
+    finally:
+        await nodes.close()

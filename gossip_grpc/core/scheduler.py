@@ -229,6 +229,8 @@ class Scheduler:
                 recent := [name for name in self._recent_peers if name in reachable]
             ):
                 self.start_round(self._membership.peer(self._rng.choice(recent)), now)
+        if (name := self._lifecycle.lease_recovery.next_peer_to_ask()) is not None and name in reachable:
+            self.start_round(self._membership.peer(name), now)
         # Retrying unreachable members and seeds is how the two sides of a healed partition find each other.
         unreachable = select_unreachable_peer(self._membership.unreachable_peers(), len(reachable), self._rng)
         if unreachable is not None:
@@ -311,13 +313,13 @@ class Scheduler:
             self._release_round(current)
             return
         self._record_responder(current, sender, reply, now)
-        theirs = reply.digest
+        theirs, recovery = reply.digest, self._lifecycle.lease_recovery
         if theirs is None or self._inbound.is_busy:
             if reply.agreed:  # the usual case: equal hashes
                 self._stats.rounds_agreed += 1
                 self.record_agreement(sender, current.sent)
                 self._report_synced(current, sender.node_id, now)
-                self._lifecycle.record_purged_leases(reply.purged_up_to)
+                recovery.record_report(sender.node_id, reply.purged_up_to, is_final=not reply.forgotten)
             else:  # one side is busy with a large sync, so there is a cluster for a joining node to wait for
                 self._lifecycle.joining.record_activity()
             self._finish_round(current, sender.node_id, now)
@@ -328,7 +330,7 @@ class Scheduler:
         if not difference.we_lack:
             self._store.learn_context(theirs.context)
             self._report_synced(current, sender.node_id, now)
-            self._lifecycle.record_purged_leases(reply.purged_up_to)
+            recovery.record_report(sender.node_id, reply.purged_up_to, is_final=not reply.forgotten)
         if difference.diverged and self._pulling_round is None:
             self._report_divergence(sender.node_id, ours, theirs)
         self._continue_round(current, self._plan_transfer(current, theirs, difference), now)
@@ -345,7 +347,7 @@ class Scheduler:
         if not current.joins:
             self._lifecycle.joining.record_ready_peer()
         if reply.forgotten:
-            self._lifecycle.on_reaped_by_peer(now)
+            self._lifecycle.on_reaped_by_peers([sender.node_id], now)
 
     def record_agreement(self, peer: Origin, coverage: Coverage) -> None:
         """Record that a peer's version vector was equal to `coverage`.

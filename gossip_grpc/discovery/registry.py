@@ -366,7 +366,7 @@ class Registry:
         write = self._driver.write_urgent if is_urgent else self._driver.write
         held, record = self._instances.get(key), self._engine.store.registers.get(key)
         if held is None:
-            if record is not None:
+            if record is not None or key in self._engine.store.leases.dropped:
                 write(partial(self._engine.writes.delete, key))
             return
         timed = held.claims.get(_TTL_HOLDER)  # no client resends this check after a restart

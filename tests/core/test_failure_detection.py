@@ -423,6 +423,19 @@ def test_a_returning_node_detects_the_death_of_an_already_reaped_member(member: 
     assert [one.after for one in world.seen if (one.at, one.member) == ("n1", member)][-2:] == [DEAD, None]
 
 
+def test_a_stale_suspect_is_accused_once_in_each_reap_after() -> None:
+    settings = EngineSettings(check_invariants=False, detector=DetectorSettings(reap_after=30.0))
+    engine = Engine(A, Member(0, "a:1"), settings, random.Random(0), 0.0)
+    others = [Origin(name, 1) for name in "bcde"]
+    engine.on_push(B, "b:1", [*map(member, others), accusation(C, B)], None, 0.0)
+    written = []
+    for now in (29.0, 31.0, 32.0, 60.0, 62.0):
+        engine.failure_detection.accuse_stale_suspects(now)
+        own = engine.membership.accusations("c").get("a")
+        written.append(own and accusation_of(own).at - engine.store.wall_offset)
+    assert written == [None, 31.0, 31.0, 31.0, 62.0]
+
+
 def test_a_node_that_left_long_ago_does_not_reap_itself() -> None:
     left = "at 5s leave n1\nat 5001ms crash n1 disk\nat 10s skew n1 +48h"
     back = "at 12s cut n1 | n2 n3\nat 12s restart n1\nat 14s heal"

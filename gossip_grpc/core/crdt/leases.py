@@ -86,6 +86,8 @@ class Leases:
         ended_count: the number of ENDED leases that are still in their slots.
         returned: origins that rejoined after being reaped -> their GC floor at that time. Their node-bound values up to
             that sequence may have been purged here as abandoned, although their writer still has them.
+        dropped: this node's own node-bound values that a full sync has dropped, by slot (core/lease_recovery.py).
+        dropped_at: the time of the last such drop.
     """
 
     def __init__(
@@ -102,6 +104,8 @@ class Leases:
         self.expired = 0
         self.ended_count = 0
         self.returned: dict[Origin, int] = {}
+        self.dropped: dict[Hashable, Record] = {}
+        self.dropped_at = float("-inf")
         self._slots = slots
         self._on_visibility = on_visibility
         self._timers = timers
@@ -167,6 +171,15 @@ class Leases:
             return False
         timer_end = self._timers.end_of(record)
         return lease.expires_at / 1000 - self.wall_offset <= now or (timer_end is not None and timer_end <= now)
+
+    def has_bound(self, node_id: str) -> bool:
+        """Whether any lease is bound to a node."""
+        return node_id in self._bound
+
+    def remember_dropped(self, record: Record, now: float) -> None:
+        """Remember a record of this node that a full sync drops, if it is a live node-bound value."""
+        if record.is_lease and lease_of(record).node_bound and not record.is_released:
+            self.dropped[record.slot], self.dropped_at = record, now
 
     def bound_to(self, origin: Origin, now: float, last: float = float("inf")) -> list[Record]:
         """Return an origin's unexpired node-bound leases up to the sequence `last`, including abandoned ones."""

@@ -444,6 +444,8 @@ class Store:
         """Drop those of the records that are still in their slots. Returns how many."""
         present = [record for record in records if self._is_in_slot(record)]
         for record in present:
+            if record.origin == self.origin:
+                self.leases.remember_dropped(record, self.now)
             if record.kind not in COUNTER_KINDS:
                 self._evict_record(record, None)
         self._remove_counter_records([record for record in present if record.kind in COUNTER_KINDS])

@@ -171,7 +171,7 @@ class Membership:
         Each has the time at which it was first found to have no effect.
         """
         self._has_joined = False
-        self._absence = 0.0
+        self._absences: dict[str, float] = {}
         self.own_address = address
         """This node's advertised peer address."""
         self._contacts: dict[str, Contact] = {}
@@ -429,6 +429,10 @@ class Membership:
         """The members whose current incarnation a node accuses."""
         return sorted(name for name in self._accused if accuser in self.accusations(name))
 
+    def suspects_since(self, time: float) -> list[str]:
+        """The members that have been suspect since before a monotonic time."""
+        return sorted(name for name in self._suspects if self._infos[name].suspected_at < time)
+
     def accused_incarnation(self) -> int | None:
         """The highest incarnation of this node's generation that is accused or marked for removal. None if none is."""
         own = self.own_member()
@@ -493,10 +497,10 @@ class Membership:
         expired = (slot for slot, (since, _) in void.items() if now - since > reap_after)
         return list(dict.fromkeys([*surplus, *expired]))
 
-    def take_absence(self) -> float:
-        """Return the longest downtime, in seconds, of the members that came back to life since the last call."""
-        absence, self._absence = self._absence, 0.0
-        return absence
+    def take_absences(self) -> dict[str, float]:
+        """Return the members that came back to life since the last call, each with its downtime in seconds."""
+        absences, self._absences = self._absences, {}
+        return absences
 
     def deadline(self) -> float:
         """The earliest time at which a suspicion times out."""
@@ -567,8 +571,8 @@ class Membership:
     ) -> None:
         accusations = self.accusations(name) if name in self._accused else {}
         info = self._infos.get(name)
-        if not accusations and not member_of(record).left:
-            self._absence = max(self._absence, _absence_seconds(info, record, now))
+        if not accusations and not member_of(record).left and (absence := _absence_seconds(info, record, now)):
+            self._absences[name] = absence
         if info is None and not accusations and not member_of(record).left and name not in self._unverified:
             # Fast path: at startup this runs for nearly every member.
             self._infos[name] = MemberInfo(MemberState.ALIVE, now, record, _ALIVE_CAUSE)
