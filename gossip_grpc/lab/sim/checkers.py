@@ -41,12 +41,13 @@ from __future__ import annotations
 from bisect import bisect_left
 from collections import defaultdict
 from collections.abc import Callable, Collection, Container, Iterable, Iterator, Mapping, Set
-from typing import Any
+from typing import Any, cast
 
 from gossip_grpc.core.crdt.digests import Digest
 from gossip_grpc.core.crdt.idempotency import receipt_of
 from gossip_grpc.core.crdt.leases import lease_of
 from gossip_grpc.core.crdt.records import (
+    COUNTER_KINDS,
     SYSTEM_KINDS,
     USER_KINDS,
     Actor,
@@ -63,6 +64,7 @@ from gossip_grpc.core.crdt.records import (
     value_of,
 )
 from gossip_grpc.core.crdt.store import Store
+from gossip_grpc.core.crdt.superseded import Tombstones
 from gossip_grpc.core.engine import EngineSettings
 from gossip_grpc.core.members.membership import MemberState
 from gossip_grpc.lab.sim.counter_checks import (
@@ -77,6 +79,9 @@ from gossip_grpc.lab.sim.host import SimulatedHost
 from gossip_grpc.lab.sim.world import PRELOAD_PREFIX, World
 
 MAX_MESSAGE = 4 << 20
+
+LEASE_RECOVERY_GRACE = 30.0
+"""Seconds after the last fault within which a returning member must have rewritten its node-bound values."""
 
 _DERIVED_KINDS = (*SYSTEM_KINDS, Kind.COUNTER_RECEIPT, Kind.COUNTER_VOID)
 """Kinds of records that the core derives, and that no client writes directly."""
@@ -179,8 +184,12 @@ def _run_checks(world: World, checks: dict[str, Check]) -> list[str]:
 # Checks that hold at all times
 
 
-def check_reflection(_world: World, truth: GroundTruth) -> Iterator[str]:
-    """I1: a node that covers a write holds it or a newer one, unless the slot has been deleted and purged."""
+def check_reflection(world: World, truth: GroundTruth) -> Iterator[str]:
+    """I1: a node that covers a write holds it or a newer one, unless the slot has been deleted and purged.
+
+    The purged node-bound values of a reaped member that has returned need to be back only once all faults are over.
+    """
+    has_recovered = world.has_converged() and _quiet_seconds(world, truth) > LEASE_RECOVERY_GRACE
     for (kind, slot), records in truth.intact_slots():
         for host in truth.hosts:
             store = host.store
@@ -194,6 +203,8 @@ def check_reflection(_world: World, truth: GroundTruth) -> Iterator[str]:
             if held is not None and record_rank(held) >= record_rank(best):
                 continue
             if truth.is_deletion(best) and (held is None or is_purged(store, best)):
+                continue
+            if not has_recovered and best.is_lease and lease_of(best).node_bound and is_purged(store, best):
                 continue
             if any(aside.dot == best.dot for aside in store.delta(Digest()).superseded):
                 continue  # a delta is in progress, and the newer record has not arrived yet
@@ -348,8 +359,8 @@ def check_sets(_world: World, truth: GroundTruth) -> Iterator[str]:
                 shown = should_be_visible(host, held, truth.now)
                 expected = there if shown is None else shown
                 removals = []
-            elif held is None and covered and max(covered, key=record_rank).is_lease:
-                continue  # `reflection` checks whether the record may be missing
+            elif (held is None or held.is_tombstone) and covered and max(covered, key=record_rank).is_lease:
+                continue  # `reflection` checks whether the lease may have been purged
             if there == expected or (there and any(is_purged(store, record) for record in removals)):
                 continue
             should = "should be" if expected else "should not be"
@@ -497,9 +508,17 @@ def check_oblivion(world: World, truth: GroundTruth) -> Iterator[str]:
     # A leaving node tells only a few peers that its last writes are settled, and none if it is partitioned.
     has_left = any(life.ended.startswith("leave") for life in truth.lives)
     for host in truth.hosts:
-        kept = host.store.tombstone_count - (host.store.purge_blocked if has_left else 0)
+        kept = host.store.tombstone_count - (_count_blocked(host.store) if has_left else 0)
         if quiet > 2 * host.spec.retention + OBLIVION_GRACE * host.spec.interval and kept:
             yield f"{host.name} still keeps {kept} tombstones, {quiet:.0f} s after anything happened"
+
+
+def _count_blocked(store: Store) -> int:
+    """The tombstones that are not settled, and the records of deleted counters that must be purged with them."""
+    tombstones = cast("Tombstones", store.delta(store.digest()).tombstones)
+    blocked = {dot for dots in tombstones.blocked.values() for dot in dots}
+    counters = [record for dot in blocked if (record := tombstones[dot][0]).kind in COUNTER_KINDS]
+    return len(blocked | {one.dot for record in counters for one in store.counters.deleted.bundle_records(record)})
 
 
 def check_freed(world: World, truth: GroundTruth) -> Iterator[str]:

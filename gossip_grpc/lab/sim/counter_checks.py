@@ -82,9 +82,16 @@ def deleted_counter_violations(
         yield f"{host.name} says that counter {key} is {value}; what it covers makes {least} to {most}"
 
 
-def has_late_increment(writes: Sequence[ClientWrite]) -> bool:
-    """Whether a share of a counter grew after a delete had seen it."""
-    return any(_has_late_increment(*entry) for entry in _by_actor(writes).values())
+def has_late_write(writes: Sequence[ClientWrite]) -> bool:
+    """Whether a share of a counter grew after a delete had seen it, or was reset by a node unaware of the delete."""
+    cancels = [(record, write) for write in writes for record in write.records if record.kind is Kind.COUNTER_RESET]
+    has_late_reset = any(
+        reset.slot == delete.slot and delete.dot not in write.seen_dots and reset.dot not in deleting.seen_dots
+        for reset, write in cancels
+        for delete, deleting in cancels
+        if type(delete.content) is Deletion and type(reset.content) is not Deletion
+    )
+    return has_late_reset or any(_has_late_increment(*entry) for entry in _by_actor(writes).values())
 
 
 def _has_late_increment(increments: list[tuple[Record, int]], cancels: list[Record]) -> bool:

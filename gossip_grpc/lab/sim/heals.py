@@ -4,7 +4,7 @@ The backstop (checksum repair) fixes states that should not exist. There are two
 
 - corruption, which the schedule injects
 - a write that the deleter had not seen arrives after the tombstone of its slot was purged, so one node treats it as new
-  and the others as superseded; likewise a late increment of a deleted counter
+  and the others as superseded; likewise a late increment or reset of a deleted counter
 
 Any other cause is a bug.
 """
@@ -17,7 +17,7 @@ from gossip_grpc.core.crdt.records import USER_KINDS, Record
 from gossip_grpc.core.crdt.store import Store
 from gossip_grpc.core.messages import Notice
 from gossip_grpc.lab.sim.checkers import GroundTruth, Slot, format_record, is_purged, record_rank
-from gossip_grpc.lab.sim.counter_checks import classify_deleted, has_late_increment
+from gossip_grpc.lab.sim.counter_checks import classify_deleted, has_late_write
 from gossip_grpc.lab.sim.host import SimulatedHost
 from gossip_grpc.lab.sim.world import World
 
@@ -54,7 +54,7 @@ def find_cause(truth: GroundTruth, slot: Slot) -> HealCause | None:
         return HealCause.CORRUPTION
     if truth.is_of_deleted_counter(slot):
         has_purged = any(host.store.floor for host in truth.machines)
-        return HealCause.PURGED if has_purged and has_late_increment(truth.deleted_counters[slot[1][0]]) else None
+        return HealCause.PURGED if has_purged and has_late_write(truth.deleted_counters[slot[1][0]]) else None
     records = truth.slots.get(slot, [])
     for deletion in records:
         if not truth.is_deletion(deletion) or not any(is_purged(host.store, deletion) for host in truth.machines):

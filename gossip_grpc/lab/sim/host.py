@@ -236,7 +236,8 @@ class SimulatedHost:
             seeds: addresses to join through; by default those of the cluster.
         """
         spec = self.spec
-        origin = store.origin if store is not None else self.new_origin(now)
+        # The disk of a node that stopped during its first join has no generation yet.
+        origin = store.origin if store is not None and store.origin.generation else self.new_origin(now)
         seeds = self.seeds if seeds is None else seeds
         self.seeds = seeds
         settings = EngineSettings(

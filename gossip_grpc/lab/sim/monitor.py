@@ -218,7 +218,7 @@ class WorldMonitor:
             lacks = sorted(dot for dot in join.held if not host.store.coverage.covers(*dot))
             waited = self._world.now - join.start >= host.spec.bootstrap / MAX_CLOCK_RATE
             has_seed = any(seed.engine is there and not seed.hindered for seed, there in join.seeds)
-            if lacks and has_seed and network.plain and not waited:
+            if lacks and has_seed and network.plain and not waited and not engine.leaving:
                 self._violations.append(f"readiness: {host.name} is ready without {lacks[0]}, which all others had")
         if engine.ready and self._ready.get(host.name) is not engine:
             self._ready[host.name] = engine
