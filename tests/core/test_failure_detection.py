@@ -14,6 +14,7 @@ from gossip_grpc.core.crdt.members import accusation_of
 from gossip_grpc.core.crdt.records import Kind, Lease, Member, Origin, Record, UnreachableReason
 from gossip_grpc.core.crdt.store import Store
 from gossip_grpc.core.engine import Engine, EngineSettings
+from gossip_grpc.core.failure_detection import ReachabilityTracker
 from gossip_grpc.core.limits import Limits
 from gossip_grpc.core.members.membership import MemberState
 from gossip_grpc.core.members.phi_accrual import DetectorSettings, Phase
@@ -434,6 +435,26 @@ def test_a_stale_suspect_is_accused_once_in_each_reap_after() -> None:
         own = engine.membership.accusations("c").get("a")
         written.append(own and accusation_of(own).at - engine.store.wall_offset)
     assert written == [None, 31.0, 31.0, 31.0, 62.0]
+
+
+def test_a_node_seconds_only_the_latest_incarnation_of_a_reaped_member() -> None:
+    engine = Engine(A, Member(0, "a:1"), EngineSettings(check_invariants=False), random.Random(0), 0.0)
+    engine.on_push(B, "b:1", [member(B), member(C), member(D)], None, 0.0)
+    engine.failure_detection.drop_member("d")
+    engine.on_push(B, "b:1", [accusation(D, B, incarnation=2), accusation(D, C, incarnation=1)], None, 1.0)
+    seconded = engine.store.accusations("d")["a"]
+    assert accusation_of(seconded).incarnation == 2
+    engine.on_push(C, "c:1", [accusation(D, C, 3, incarnation=1)], None, 2.0)
+    assert engine.store.accusations("d")["a"] is seconded, "two nodes would answer each other forever"
+
+
+def test_a_member_whose_host_stays_silent_is_probed_after_many_failed_calls() -> None:
+    tracker, due = ReachabilityTracker(), []
+    for failures in range(1, 50):
+        tracker.record_failure("b", "b:1", "no answer")
+        due += [failures] * tracker.needs_probe("b", is_accused=False)
+        assert not tracker.needs_probe("b", is_accused=True)
+    assert due == [22, 42]
 
 
 def test_a_node_that_left_long_ago_does_not_reap_itself() -> None:

@@ -409,7 +409,8 @@ class Membership:
     def accusations_of_reaped(self) -> list[tuple[str, str, Accusation]]:
         """Return (target, accuser, content) for new accusations of members that this node has already reaped.
 
-        An accusation is left out if this node already accuses the same incarnation.
+        An accusation is left out if this node already accuses that incarnation or a later one. A node has only one
+        accusation per member, so it would otherwise alternate between two incarnations forever.
         """
         found = []
         for name in sorted(name for name in self.poll_changes() if name not in self._records):
@@ -417,13 +418,13 @@ class Membership:
             own = accusations.get(self._name)
             for accuser, accusation in accusations.items():
                 content = accusation_of(accusation)
-                repeated = own is not None and accusation_of(own)[:2] == content[:2]
+                repeated = own is not None and accusation_of(own)[:2] >= content[:2]
                 # Seconding an old accusation after our own has expired would keep accusations circulating forever.
                 is_old = self._void.get((name, accuser), (0.0, None))[1] is accusation
                 is_new = not (content.withdrawn or content.forget or repeated or is_old)
                 if is_new and self.is_reaped(Origin(name, content.generation)):
                     found.append((name, accuser, content))
-        return found
+        return sorted(found, key=lambda one: (one[0], one[2][:2]))  # the latest incarnation is seconded last
 
     def accused_by(self, accuser: str) -> list[str]:
         """The members whose current incarnation a node accuses."""

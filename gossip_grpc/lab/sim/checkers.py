@@ -547,6 +547,10 @@ def check_members(world: World, truth: GroundTruth) -> Iterator[str]:
     for host in truth.hosts:
         assert host.engine is not None  # noqa: S101  # the host is up
         seen = {name: host.engine.membership.status(name) for name in host.store.members()}
+        # A node that missed a departure needs minutes to notice it, unless it monitors that member.
+        for name in seen.keys() - running - set(host.engine.membership.monitored_members()):
+            if seen[name] is MemberState.ALIVE:
+                del seen[name]
         if seen != dict.fromkeys(running, MemberState.ALIVE):
             listed = ", ".join(f"{name} {status}" for name, status in sorted(seen.items()))
             yield f"{host.name} lists {listed}, and {', '.join(sorted(running))} are running"
