@@ -204,7 +204,8 @@ def check_reflection(world: World, truth: GroundTruth) -> Iterator[str]:
                 continue
             if truth.is_deletion(best) and (held is None or is_purged(store, best)):
                 continue
-            if not has_recovered and best.is_lease and lease_of(best).node_bound and is_purged(store, best):
+            was_abandoned = best.is_lease and lease_of(best).node_bound and best.origin.node_id in world.reaped
+            if was_abandoned and not has_recovered and is_purged(store, best):
                 continue
             if any(aside.dot == best.dot for aside in store.delta(Digest()).superseded):
                 continue  # a delta is in progress, and the newer record has not arrived yet

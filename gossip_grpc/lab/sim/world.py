@@ -61,6 +61,7 @@ class World:
         notices: warnings and errors of engines, with time and node.
         connections: the connections that carry the links between neighbours.
         failures: failed expectations, one line each.
+        reaped: the IDs of the members that any node has ever reaped.
         after_input: hooks called with a host when it starts, and after every input of its engine.
         after_heal: hooks called with a host and its notice when it finds different fingerprints at equal coverage.
         after_load: hooks called with a stopped host and the store loaded from its disk, before it starts.
@@ -79,6 +80,7 @@ class World:
         self.stats = SimulationStats()
         self.notices: list[tuple[float, str, Notice]] = []
         self.failures: list[str] = []
+        self.reaped: set[str] = set()
         self.after_input: list[Callable[[SimulatedHost], object]] = []
         self.after_heal: list[Callable[[SimulatedHost, Notice], object]] = []
         self.after_load: list[Callable[[SimulatedHost, Store], object]] = []
@@ -255,6 +257,8 @@ class World:
             self._stop_host(host, "superseded")
 
     def _on_member_change(self, host: SimulatedHost, change: MemberChange) -> None:
+        if change.after is None:
+            self.reaped.add(change.node_id)
         for hook in self.after_change:
             hook(host, change)
         if self.trace is not None:
