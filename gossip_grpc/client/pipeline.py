@@ -453,8 +453,8 @@ class _AsyncStream:
             in_order = self._calls.is_draining
         except grpc.aio.AioRpcError as failure:
             problem = _describe_stream_failure(failure)
-        except TimeoutError:
-            pass
+        except (TimeoutError, asyncio.CancelledError):
+            pass  # a cancelled task would keep the call, and so its connection, until a garbage collection
         finally:
             call.cancel()
             self._fail_calls(problem)

@@ -5,6 +5,7 @@ from __future__ import annotations
 import asyncio
 import contextlib
 import datetime
+import gc
 import os
 import socket
 import ssl
@@ -452,6 +453,7 @@ async def test_a_client_closes_replaced_connections_but_not_those_in_use(kind: t
     async with Node(config("a", cluster_key_file=node_key)) as node:
         await node.wait_ready()
         client = kind(node.client_address, security=ClusterKeyFile(client_key), retries=False)
+        gc.disable()  # a connection must not wait for the collector
         try:
             watch = client.kv.watch("watched", reconnect=0)
             assert (await call(watch.read, DEADLINE)).kind == "current"
@@ -464,6 +466,7 @@ async def test_a_client_closes_replaced_connections_but_not_those_in_use(kind: t
             assert (await call(watch.read, DEADLINE)).key == "watched"
             assert await node.counter.get("calls") == 80
         finally:
+            gc.enable()
             await call(client.close)
 
 
