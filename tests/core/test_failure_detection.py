@@ -448,13 +448,13 @@ def test_a_node_seconds_only_the_latest_incarnation_of_a_reaped_member() -> None
     assert engine.store.accusations("d")["a"] is seconded, "two nodes would answer each other forever"
 
 
-def test_a_member_whose_host_stays_silent_is_probed_after_many_failed_calls() -> None:
+def test_a_member_whose_host_stays_silent_is_probed_once_after_many_failed_calls() -> None:
     tracker, due = ReachabilityTracker(), []
     for failures in range(1, 50):
         tracker.record_failure("b", "b:1", "no answer")
         due += [failures] * tracker.needs_probe("b", is_accused=False)
         assert not tracker.needs_probe("b", is_accused=True)
-    assert due == [22, 42]
+    assert due == [22]
 
 
 def test_a_node_that_left_long_ago_does_not_reap_itself() -> None:
