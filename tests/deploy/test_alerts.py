@@ -335,12 +335,9 @@ def promtool(folder: Path, *tests: Mapping[str, Any]) -> subprocess.CompletedPro
     return subprocess.run([command, "test", "rules", str(file)], capture_output=True, text=True, check=False)
 
 
-@pytest.mark.parametrize(
-    "every", [pytest.param(15, marks=pytest.mark.long), 30, pytest.param(60, marks=pytest.mark.long)]
-)
-@pytest.mark.parametrize(
-    "name", [pytest.param(name, marks=pytest.mark.long) if event.nodes > 5 else name for name, event in WEEK.items()]
-)
+@pytest.mark.long
+@pytest.mark.parametrize("every", [15, 30, 60])
+@pytest.mark.parametrize("name", WEEK)
 def test_only_the_expected_alerts_fire_and_in_time(name: str, every: int, tmp_path: Path) -> None:
     found = promtool(tmp_path, played(WEEK[name], every))
     assert found.returncode == 0, (found.stdout + found.stderr)[:5_000]

@@ -68,6 +68,7 @@ async def test_the_python_programs_run_and_print_what_they_say() -> None:
     assert pubsub == [["{'user/2': 'Bob'}"]]
 
 
+@pytest.mark.long
 def test_the_python_programs_have_the_right_types(tmp_path: Path) -> None:
     names = []
     for page, number, program in PROGRAMS:

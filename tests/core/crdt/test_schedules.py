@@ -28,6 +28,7 @@ def test_every_schedule_converges(schedules: range) -> None:
 
 
 @pytest.mark.no_cover
+@pytest.mark.long
 def test_short_lived_data_is_never_lost_early_and_is_freed(schedules: range) -> None:
     for seed in schedules:
         run_schedule(seed, ExpiryWorld)

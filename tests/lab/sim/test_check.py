@@ -154,6 +154,7 @@ def test_random_schedules_keep_every_promise(simulated: range, part: slice) -> N
 
 @pytest.mark.no_cover
 @pytest.mark.parametrize("path", SCHEDULES, ids=lambda path: path.stem)
+@pytest.mark.long
 def test_regression_schedules_pass(path: Path, simulated: range) -> None:
     for seed in {seed_of(path), *simulated[::SEED_STRIDE]}:
         outcome = run(path.read_text(), seed)

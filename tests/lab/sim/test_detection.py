@@ -49,6 +49,7 @@ def lossy_crashes() -> DetectionResult:
 
 @pytest.mark.no_cover
 @pytest.mark.parametrize(("loss", "usual", "most"), [(0.0, 4.0, 6.0), (0.1, 5.0, 8.0)])
+@pytest.mark.long
 def test_all_know_of_a_crash_in_time(loss: float, usual: float, most: float) -> None:
     outcome = simulate(DetectionSetup(nodes=50, crashes=2, loss=loss, rest=1.0), seed=1)
     assert outcome.missed == 0

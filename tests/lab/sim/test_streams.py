@@ -22,7 +22,7 @@ from gossip_grpc.lab.sim.host import SimulatedHost
 from gossip_grpc.lab.sim.schedule import parse
 from gossip_grpc.lab.sim.world import World
 
-pytestmark = pytest.mark.no_cover
+pytestmark = [pytest.mark.no_cover, pytest.mark.long]
 
 SEEDS = 12
 
