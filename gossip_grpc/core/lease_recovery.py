@@ -12,7 +12,7 @@ because leases are not part of the fingerprint. So the writer writes the values 
 from __future__ import annotations
 
 from collections.abc import Iterable
-from itertools import islice
+from itertools import islice, takewhile
 
 from gossip_grpc.core.broadcast import Broadcast
 from gossip_grpc.core.crdt.leases import EXPIRY_BATCH_SIZE
@@ -67,11 +67,11 @@ class LeaseRecovery:
 
     def _take_dropped(self, now: float) -> list[Record]:
         store, dropped = self._store, self._store.leases.dropped
+        for slot in list(takewhile(lambda slot: now > dropped[slot][1] + RECOVERY_PERIOD, dropped)):
+            del dropped[slot]
         if now > self._reaped_at + RECOVERY_PERIOD:
-            if now > store.leases.dropped_at + RECOVERY_PERIOD:
-                dropped.clear()
             return []
-        batch = [dropped.pop(slot) for slot in list(islice(dropped, EXPIRY_BATCH_SIZE))]
+        batch = [dropped.pop(slot)[0] for slot in list(islice(dropped, EXPIRY_BATCH_SIZE))]
         purged_up_to = store.floor.get(store.origin, 0)
         return [
             record

@@ -54,6 +54,16 @@ def test_a_deleted_value_is_not_restored_by_a_node_that_was_not_reaped(monkeypat
     assert not any(host.store.registers.get("k") for host in world.live_hosts())
 
 
+def test_later_full_syncs_do_not_keep_a_dropped_value_forever() -> None:
+    world = Watched("cluster 2\nat 1s n1 put old v node-bound\nat 1s n1 put new v node-bound\n")
+    world.run_until(2.0)
+    engine = world.of("n1")
+    for key, dropped_at in (("old", 2.0), ("new", 500.0)):
+        engine.store.leases.remember_dropped(engine.store.registers.get(key), dropped_at)
+    engine.lifecycle.lease_recovery.rewrite_batch(700.0)
+    assert list(engine.store.leases.dropped) == ["new"]
+
+
 def test_a_peer_that_is_no_longer_a_member_is_asked_only_once() -> None:
     world = Watched("cluster 2\nat 1s n1 put k v node-bound\n")
     world.run_until(2.0)

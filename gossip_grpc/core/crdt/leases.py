@@ -86,8 +86,8 @@ class Leases:
         ended_count: the number of ENDED leases that are still in their slots.
         returned: origins that rejoined after being reaped -> their GC floor at that time. Their node-bound values up to
             that sequence may have been purged here as abandoned, although their writer still has them.
-        dropped: this node's own node-bound values that a full sync has dropped, by slot (core/lease_recovery.py).
-        dropped_at: the time of the last such drop.
+        dropped: this node's own node-bound values that a full sync has dropped, by slot and oldest first, each with the
+            time of the drop (core/lease_recovery.py).
     """
 
     def __init__(
@@ -104,8 +104,7 @@ class Leases:
         self.expired = 0
         self.ended_count = 0
         self.returned: dict[Origin, int] = {}
-        self.dropped: dict[Hashable, Record] = {}
-        self.dropped_at = float("-inf")
+        self.dropped: dict[Hashable, tuple[Record, float]] = {}
         self._slots = slots
         self._on_visibility = on_visibility
         self._timers = timers
@@ -179,7 +178,8 @@ class Leases:
     def remember_dropped(self, record: Record, now: float) -> None:
         """Remember a record of this node that a full sync drops, if it is a live node-bound value."""
         if record.is_lease and lease_of(record).node_bound and not record.is_released:
-            self.dropped[record.slot], self.dropped_at = record, now
+            self.dropped.pop(record.slot, None)
+            self.dropped[record.slot] = record, now
 
     def bound_to(self, origin: Origin, now: float, last: float = float("inf")) -> list[Record]:
         """Return an origin's unexpired node-bound leases up to the sequence `last`, including abandoned ones."""
