@@ -297,7 +297,7 @@ def _run_registered_command(
 ) -> NoReturn:
     """Run a command, keep it registered, and exit with its code. A failed registration never stops the command."""
     from gossip_grpc.client.registrations import Registration  # noqa: PLC0415 - imports gRPC
-    from gossip_grpc.client.verbs.discovery import build_registration  # noqa: PLC0415 - as above
+    from gossip_grpc.client.verbs.discovery import build_registration  # noqa: PLC0415 - imports gRPC
 
     received: list[int] = []
     for number in (*_STOP_SIGNALS, *_FORWARDED_SIGNALS):

@@ -3,7 +3,7 @@
 That happens in a partition longer than `reap_after` plus `tombstone_retention`. Anti-entropy would not repair the loss,
 because leases are not part of the fingerprint. So the writer writes the values again, in two cases:
 
-- It still holds them. It then asks each peer that may have reaped it up to which sequence that peer has purged.
+- The writer still holds them. It asks the peers that may have reaped it for the highest sequence that they purged.
 - A full sync has dropped them here too, because a missing record looks like a purged deletion. The two cannot be told
   apart, so the values are restored only if this node may have been reaped. Otherwise one node that returns from a long
   isolation would remove every service instance of the cluster.
@@ -20,7 +20,7 @@ from gossip_grpc.core.crdt.records import Record
 from gossip_grpc.core.crdt.store import Store
 
 RECOVERY_PERIOD = 600.0
-"""Most seconds between a full sync and the sign that this node was reaped, in either order."""
+"""Maximum seconds between dropping a value and learning that this node may have been reaped, in either order."""
 
 
 class LeaseRecovery:

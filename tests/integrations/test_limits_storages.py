@@ -133,7 +133,7 @@ def test_a_hit_at_the_end_of_a_window_is_not_told_to_wait_for_the_next_one(
     limiter = strategies.FixedWindowRateLimiter(open_storage(f"gossip://{daemon.client_address}"))
     limit = RateLimitItemPerSecond(1, 2)
     assert not limiter.hit(limit, cost=2)
-    time.sleep(2.01 - time.time() % 2)
+    time.sleep(2.01 - time.time() % 2)  # until the next window begins; only the node's wall clock switches windows
     assert limiter.get_window_stats(limit).reset_time <= time.time()
 
 
@@ -209,7 +209,7 @@ def test_calls_fail_without_waiting_during_an_outage_and_recover_after_it(open_s
     with cluster(1, client_listen=address):
         deadline, total = time.monotonic() + DEADLINE, 0
         while not total and time.monotonic() < deadline:
-            time.sleep(0.05)
+            time.sleep(0.05)  # no event marks the end of the circuit breaker's backoff
             with suppress(GossipError):
                 total = storage.incr("key", DAY)
         assert storage.incr("key", DAY) == total + 1
