@@ -10,7 +10,7 @@ from pathlib import Path
 
 import pytest
 
-from gossip_grpc import AsyncClient, Config, Node
+from gossip_grpc import AsyncClient, Config, DeadlineError, Node, UnavailableError
 from tests.integrations.app_servers import DAY, ROOT, avoid_midnight, eventually, serve
 from tests.ports import closed_port
 from tests.processes import DEADLINE, cluster
@@ -19,11 +19,32 @@ FLASK_APP = "examples.integrations.flask_app:app"
 SLOWAPI_APP = "examples.integrations.slowapi_app:app"
 
 
+async def count_hits(reader: AsyncClient | Node) -> int:
+    return sum([counter.value async for counter in reader.counter.list("limits/hits/", window=DAY)])
+
+
 async def wait_for_hits(reader: AsyncClient | Node, hits: int) -> None:
     async def has_hits() -> bool:
-        return sum([counter.value async for counter in reader.counter.list("limits/hits/", window=DAY)]) == hits
+        return await count_hits(reader) == hits
 
     await eventually(has_hits)
+
+
+async def wait_for_hits_on_all_members(observer: Node, hits: int) -> None:
+    """On an overloaded host, a hit can reach one member a quarter of a second later than another."""
+
+    async def all_have_hits() -> bool:
+        for member in await observer.members():
+            if member.status in ("alive", "suspect"):
+                try:
+                    async with AsyncClient(member.client_address, timeout=1) as client:
+                        if await count_hits(client) != hits:
+                            return False
+                except (UnavailableError, DeadlineError):  # the worker is slow, or is being recycled
+                    return False
+        return True
+
+    await eventually(all_have_hits)
 
 
 @pytest.mark.long
@@ -70,6 +91,7 @@ async def test_embedded_workers_share_a_limit_while_they_are_recycled_and_the_se
                 workers.add(body)
                 await wait_for_hits(observer, hits)  # so every worker is in the observer's cluster
 
+            await wait_for_hits_on_all_members(observer, 100)
             assert await running.count_admitted(15) == 0
             assert len(workers) >= 8
             origins = (await observer.status()).coverage
