@@ -348,6 +348,8 @@ class Scheduler:
             self._lifecycle.joining.record_ready_peer()
         if reply.forgotten:
             self._lifecycle.on_reaped_by_peers([sender.node_id], now)
+            # The peer no longer monitors this node, so it may not pull the new member record for a long time.
+            current.sends = True
 
     def record_agreement(self, peer: Origin, coverage: Coverage) -> None:
         """Record that a peer's version vector was equal to `coverage`.
