@@ -783,12 +783,12 @@ def test_a_direct_probe_that_reaches_another_node_is_not_relayed() -> None:
 
 def test_void_accusations_are_eventually_dropped() -> None:
     engine = engine_of(B)
-    engine.failure_detection.reap_members(0.0)
+    engine.failure_detection.reap_members(0.0, 86_400.0)
     engine.on_push(C, "c:1", [accusation(B, C, incarnation=0)], None, 0.6)
-    engine.failure_detection.reap_members(1.0)
-    engine.failure_detection.reap_members(86_400.9)
+    engine.failure_detection.reap_members(1.0, 86_400.0)
+    engine.failure_detection.reap_members(86_400.9, 86_400.0)
     assert engine.store.accusations("b")
-    engine.failure_detection.reap_members(86_401.1)
+    engine.failure_detection.reap_members(86_401.1, 86_400.0)
     assert not engine.store.accusations("b")
     assert engine.membership.status("b") is ALIVE
 

@@ -468,14 +468,22 @@ class Membership:
             and member_of(record).incarnation <= request.incarnation <= MAX_INCARNATION
         ]
 
-    def expired_members(self, now: float, reap_after: float) -> list[str]:
+    def expired_members(self, now: float, reap_after: float, min_time_dead: float = 0.0) -> list[str]:
         """The members that died or left more than `reap_after` ago.
+
+        A member that this node saw die must also have been dead for `min_time_dead` on the monotonic clock.
 
         Never includes this node. Its record may say that it left before a restart, but is still needed to compute its
         next incarnation.
         """
-        gone = {name: self._infos[name].gone_at for name in self._gone if name != self._name}
-        return sorted(name for name, since in gone.items() if since is not None and now - since > reap_after)
+        gone = {name: self._infos[name] for name in self._gone if name != self._name}
+        return sorted(
+            name
+            for name, info in gone.items()
+            if info.gone_at is not None
+            and now - info.gone_at > reap_after
+            and (info.status is MemberState.LEFT or now - info.since >= min_time_dead)
+        )
 
     def sweep_void_accusations(self, now: float, reap_after: float) -> list[tuple[str, str]]:
         """Return the accusations to drop, as (target, accuser): those without effect for longer than `reap_after`.

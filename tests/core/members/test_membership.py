@@ -609,6 +609,15 @@ def test_a_later_wall_clock_jump_reaps_no_member() -> None:
     assert reaped(membership, 10.0) == []
 
 
+def test_a_fast_local_clock_does_not_shorten_the_minimum_time_that_a_member_is_dead() -> None:
+    membership = make(*map(member, (A, B, C, D)))
+    membership.refresh(0.0, WALL)
+    membership.store.merge([accusation(B, C, at=WALL), accusation(B, D, at=WALL)], 10.0)
+    membership.refresh(10.0, WALL + 2 * DAY)
+    assert membership.expired_members(109.0, DAY, min_time_dead=100.0) == []
+    assert membership.expired_members(110.0, DAY, min_time_dead=100.0) == ["b"]
+
+
 def test_an_accusers_fast_clock_does_not_delay_reaping() -> None:
     membership = five_members(accusation(B, C, at=1e11), accusation(B, D, at=1e11), now=0.0)
     assert reaped(membership, DAY) == []
