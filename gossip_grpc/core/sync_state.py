@@ -28,6 +28,7 @@ from enum import StrEnum
 from gossip_grpc.core.crdt.records import Origin
 from gossip_grpc.core.crdt.store import Store
 from gossip_grpc.core.members.membership import Membership
+from gossip_grpc.core.members.phi_accrual import DetectorSettings
 from gossip_grpc.core.messages import Stage
 
 MAX_MISSING_MEMBERS = 1_000
@@ -102,7 +103,7 @@ class SyncTracker:
     """Derives the sync state of one node. `update` runs after every input, so it takes constant time.
 
     Args:
-        isolation_timeout: seconds without a message from any member after which the node is isolated.
+        settings: has the timeouts for a silence of all members.
         has_seeds: whether the node has a cluster to sync with when it starts.
 
     Attributes:
@@ -113,14 +114,16 @@ class SyncTracker:
     """
 
     def __init__(
-        self, store: Store, membership: Membership, *, isolation_timeout: float, has_seeds: bool, now: float
+        self, store: Store, membership: Membership, settings: DetectorSettings, *, has_seeds: bool, now: float
     ) -> None:
         self.state = SyncState(SyncStatus.SYNCING, now)
         self.missing: dict[str, int] = {}
         self._store = store
         self._members = store.members()
         self._membership = membership
-        self._isolation_timeout = isolation_timeout
+        self._isolation_timeout = settings.isolation_timeout
+        self._interruption_timeout = settings.interruption_timeout
+        self._interrupted_until = now  # the end of the latest silence that exceeded `_interruption_timeout`
         self._has_synced = not has_seeds
         self._is_behind = False
         self._last_contact = now
@@ -158,8 +161,11 @@ class SyncTracker:
                 del self.missing[name]
 
     def in_sync_seconds(self, now: float) -> float:
-        """For how long the node has been in sync without interruption; 0 if it is not."""
-        return now - self.state.since if self.state.is_in_sync else 0.0
+        """For how long the node has been in sync without interruption; 0 if it is not.
+
+        A partition that was too short to change the status still counts, because the node may have been replaced.
+        """
+        return now - max(self.state.since, self._interrupted_until) if self.state.is_in_sync else 0.0
 
     def deadline(self) -> float:
         """When the node becomes isolated unless a message arrives."""
@@ -169,6 +175,8 @@ class SyncTracker:
         """Derive the state again. A node that is leaving keeps its last state, because peers stop talking to it."""
         if now >= self.deadline():
             self._is_behind = True  # also if a message has just arrived: this process may have been paused
+        if self.state.reachable > 1 and now - self._last_contact > self._interruption_timeout:
+            self._interrupted_until = now
         if self._has_new_contact:
             self._has_new_contact, self._last_contact = False, now
         if stage.leaving:

@@ -180,6 +180,20 @@ def test_a_running_node_stops_for_a_running_successor() -> None:
     assert engine.leaving
 
 
+@pytest.mark.parametrize(("silence", "stops"), [(3.0, False), (4.5, True), (6.5, True), (30.0, True)])
+def test_a_node_that_was_replaced_during_a_partition_stops(silence: float, stops: bool) -> None:
+    """Monitors can accuse a node before it notices its isolation. A gap between two heartbeats is no partition."""
+    engine = Engine(A, Member(0, "a:1"), EngineSettings(), random.Random(1), 0.0)
+    for second in range(21):
+        engine.on_push(B, "b:1", [member(B)], None, float(second))
+    assert engine.sync.in_sync_seconds(20.0) == 20.0
+    healed = 20.0 + silence
+    engine.on_push(B, "b:1", [member(NEWER, address="new:1")], None, healed)
+    (direct,) = [call for call in questions(engine) if call.peer.address == "new:1"]
+    engine.on_probe_reply(direct, NEWER, "new:1", ProbeReply(reached=True, in_sync_seconds=0.5), healed + 0.01)
+    assert any(isinstance(effect, StepDown) for effect in engine.effects()) == stops
+
+
 def test_a_running_node_reclaims_its_id_from_a_dead_rival() -> None:
     engine = running()
     engine.on_push(B, "b:1", [member(NEWER, address="new:1")], None, 1.0)

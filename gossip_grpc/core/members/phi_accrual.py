@@ -149,6 +149,15 @@ class DetectorSettings:
         """
         return RING_COUNT * self.heartbeat_interval + self.acceptable_pause
 
+    @property
+    def interruption_timeout(self) -> float:
+        """Seconds without any message after which a node's monitors may have accused it.
+
+        That can happen before `isolation_timeout`, if the silence began just before a heartbeat was due. The result is
+        always longer than the normal gap between two heartbeats.
+        """
+        return max(self.acceptable_pause, (RING_COUNT + 1) * self.heartbeat_interval)
+
 
 class Phase(Enum):
     """How far the check of a monitored member has progressed."""
