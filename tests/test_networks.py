@@ -350,7 +350,7 @@ async def healed(network: Network, nodes: Cluster, *, seconds: float) -> None:
 # --- faults of processes ---
 
 
-async def test_of_two_that_took_one_id_during_a_cut_one_stops_when_they_meet(network: Network) -> None:
+async def test_a_node_that_was_replaced_during_a_partition_exits_when_it_heals(network: Network) -> None:
     async with cluster(network, 4) as nodes:
         others, host = ["n0", "n1", "n2"], network.add()
         older = nodes.processes["n3"]
