@@ -128,13 +128,15 @@ def test_the_reset_time_follows_the_clock_of_the_node(
 
 
 def test_a_hit_at_the_end_of_a_window_is_not_told_to_wait_for_the_next_one(
-    daemon: BlockingNode, open_storage: OpenStorage
+    daemon: BlockingNode, open_storage: OpenStorage, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     limiter = strategies.FixedWindowRateLimiter(open_storage(f"gossip://{daemon.client_address}"))
     limit = RateLimitItemPerSecond(1, 2)
     assert not limiter.hit(limit, cost=2)
     time.sleep(2.01 - time.time() % 2)  # until the next window begins; only the node's wall clock switches windows
-    assert limiter.get_window_stats(limit).reset_time <= time.time()
+    just_after = time.time() // 2 * 2 + 0.01  # frozen, because a busy machine may oversleep
+    monkeypatch.setattr(counters, "time", SimpleNamespace(time=lambda: just_after, monotonic=time.monotonic))
+    assert limiter.get_window_stats(limit).reset_time <= just_after
 
 
 def test_the_moving_window_is_reported_as_unsupported(storage: Any) -> None:
