@@ -15,6 +15,7 @@ from hypothesis import settings
 
 from gossip_grpc.client import AsyncClient, Client
 from gossip_grpc.node import Node
+from proto import generate
 from tests import networks, nodes, slow_gossip
 from tests.processes import AS_FIRST, DEADLINE, NodeProcess
 
@@ -151,6 +152,17 @@ def grpcurl() -> str:
     if IN_CI:
         pytest.fail("grpcurl is not on PATH, and CI=true does not allow a test to be skipped", pytrace=False)
     pytest.skip("grpcurl is not on PATH")
+
+
+@pytest.fixture(scope="session")
+def stub_generator() -> None:
+    """Skip the test if no installed Python can run the pinned stub generator, or fail in CI."""
+    if generate.find_python() is not None:
+        return
+    reason = f"the stub generator needs one of {', '.join(generate.GENERATOR_PYTHONS)}"
+    if IN_CI:
+        pytest.fail(f"{reason}, and CI=true does not allow a test to be skipped", pytrace=False)
+    pytest.skip(reason)
 
 
 @pytest.fixture(scope="session")
