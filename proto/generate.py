@@ -84,11 +84,11 @@ def ensure_generator(base_python: str) -> Path:
     """Returns the Python of the generator's environment, after making it if it is missing or has other pins."""
     python = GENERATOR / "bin" / "python"
     stamp = GENERATOR / "stamp"
-    wanted = hashlib.sha256(REQUIREMENTS.read_bytes() + sys.version.encode()).hexdigest()
+    wanted = hashlib.sha256(REQUIREMENTS.read_bytes()).hexdigest()
     CACHE.mkdir(exist_ok=True)
     with (CACHE / "generator.lock").open("w") as lock:
         fcntl.flock(lock, fcntl.LOCK_EX)  # tests and make may both want it made
-        if stamp.exists() and stamp.read_text() == wanted:
+        if python.exists() and stamp.exists() and stamp.read_text() == wanted:
             return python
         subprocess.run([base_python, "-m", "venv", "--clear", str(GENERATOR)], check=True)
         pip = [str(python), "-m", "pip", "install", "--quiet", "--disable-pip-version-check", "--only-binary=:all:"]
