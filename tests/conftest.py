@@ -9,6 +9,7 @@ import subprocess
 import sys
 from collections.abc import AsyncIterator, Iterator
 from pathlib import Path
+from typing import NoReturn
 
 import pytest
 from hypothesis import settings
@@ -48,6 +49,13 @@ if "PYTEST_XDIST_WORKER" in os.environ and "coverage" in sys.modules:
 
 SCHEDULES_PER_TEST = 100
 """Random schedules per test, so that the workers can share the load."""
+
+
+def skip_or_fail(reason: str) -> NoReturn:
+    """Skip a test whose prerequisite is missing on a developer's machine. CI must have all of them, so fail there."""
+    if IN_CI:
+        pytest.fail(f"{reason}, and CI=true does not allow a test to be skipped", pytrace=False)
+    pytest.skip(reason)
 
 
 def seeds(text: str) -> range:
@@ -122,10 +130,8 @@ def small_disk(tmp_path: Path) -> Iterator[Path]:
     made = subprocess.run(
         ["mount", "-t", "tmpfs", "-o", "size=2m", "tmpfs", path], capture_output=True, text=True, check=False
     )
-    if made.returncode and IN_CI:
-        pytest.fail(f"{made.stderr.strip()}, and CI=true does not allow a test to be skipped", pytrace=False)
     if made.returncode:
-        pytest.skip(f"no file system can be mounted: {made.stderr.strip()}")
+        skip_or_fail(f"no file system can be mounted: {made.stderr.strip()}")
     try:
         yield path
     finally:
@@ -136,10 +142,8 @@ def small_disk(tmp_path: Path) -> Iterator[Path]:
 def as_first() -> tuple[str, ...]:
     """A command prefix that runs a program as PID 1. If the host forbids that, the test skips, or fails in CI."""
     tried = subprocess.run([*AS_FIRST, "true"], capture_output=True, text=True, check=False)
-    if tried.returncode and IN_CI:
-        pytest.fail(f"{tried.stderr.strip()}, and CI=true does not allow a test to be skipped", pytrace=False)
     if tried.returncode:
-        pytest.skip(f"no process can become process 1: {tried.stderr.strip()}")
+        skip_or_fail(f"no process can become process 1: {tried.stderr.strip()}")
     return AS_FIRST
 
 
@@ -149,30 +153,22 @@ def grpcurl() -> str:
     path = shutil.which("grpcurl")
     if path is not None:
         return path
-    if IN_CI:
-        pytest.fail("grpcurl is not on PATH, and CI=true does not allow a test to be skipped", pytrace=False)
-    pytest.skip("grpcurl is not on PATH")
+    skip_or_fail("grpcurl is not on PATH")
 
 
 @pytest.fixture(scope="session")
 def stub_generator() -> None:
     """Skip the test if no installed Python can run the pinned stub generator, or fail in CI."""
-    if generate.find_python() is not None:
-        return
-    reason = f"the stub generator needs one of {', '.join(generate.GENERATOR_PYTHONS)}"
-    if IN_CI:
-        pytest.fail(f"{reason}, and CI=true does not allow a test to be skipped", pytrace=False)
-    pytest.skip(reason)
+    if generate.find_python() is None:
+        skip_or_fail(f"the stub generator needs one of {', '.join(generate.GENERATOR_PYTHONS)}")
 
 
 @pytest.fixture(scope="session")
 def networks_possible() -> None:
     """Skip the test if network namespaces are unavailable, or fail in CI."""
     reason = networks.missing()
-    if reason is not None and IN_CI:
-        pytest.fail(f"{reason}, and CI=true does not allow a test to be skipped", pytrace=False)
     if reason is not None:
-        pytest.skip(reason)
+        skip_or_fail(reason)
 
 
 @pytest.fixture
