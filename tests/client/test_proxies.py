@@ -389,6 +389,15 @@ def test_idle_streams_survive_a_proxy(proxy: list[str], node: BlockingNode) -> N
             stream.close()
 
 
+CHECK_LIVENESS = """
+import http.client, sys
+
+connection = http.client.HTTPConnection(sys.argv[1])
+connection.request("GET", "/livez")
+sys.exit(connection.getresponse().status != 200)
+"""
+
+
 @pytest.mark.long
 @pytest.mark.parametrize("name", PROXIES)
 async def test_a_service_behind_a_proxy_gets_its_real_address_or_a_clear_error(
@@ -405,9 +414,10 @@ async def test_a_service_behind_a_proxy_gets_its_real_address_or_a_clear_error(
         run = (*program.command(), sys.executable, "-m", "gossip_grpc", *command)
         return subprocess.run(run, capture_output=True, text=True, check=False, timeout=DEADLINE)
 
-    def is_open() -> bool:
-        look = (*between.command(), "ss", "-Htln", "sport", "17947")
-        return subprocess.run(look, capture_output=True, check=True).stdout != b""
+    def is_routing() -> bool:
+        """An open port is not enough, because Traefik responds with 404 until it has loaded its routes."""
+        run = (*program.command(), sys.executable, "-c", CHECK_LIVENESS, f"{between.address}:17948")
+        return subprocess.run(run, capture_output=True, check=False, timeout=DEADLINE).returncode == 0
 
     # The other proxies forward the caller's address by default
     silent = re.sub("grpc_set_header.*|option forwardfor", "", shown(name))
@@ -418,7 +428,7 @@ async def test_a_service_behind_a_proxy_gets_its_real_address_or_a_clear_error(
     try:
         for text, words in told.items():
             command = (*between.command(), *configure(name, text, tmp_path, places, ("17947", "17948")))
-            with running(command, tmp_path, is_open):
+            with running(command, tmp_path, is_routing):
                 done = await asyncio.to_thread(register)
             assert words in done.stdout + done.stderr
     finally:
