@@ -18,6 +18,7 @@ from __future__ import annotations
 import asyncio
 import itertools
 import math
+import sys
 import time
 from collections import deque
 from collections.abc import AsyncGenerator, Callable, Iterator
@@ -25,7 +26,8 @@ from contextlib import suppress
 from contextvars import copy_context
 from functools import partial
 from queue import Empty, SimpleQueue
-from threading import Lock, Thread, Timer
+from threading import Lock, Thread
+from types import FrameType
 from typing import Any, Generic, Protocol, TypeAlias, TypeVar
 
 import grpc
@@ -499,6 +501,9 @@ class Pipeline(_BasePipeline["_ThreadStream"]):
         decode = coders["response_deserializer"]
 
         def call(request: Any, *, timeout: float) -> Any:
+            if _may_hold_grpc_lock():
+                self._prepare(request)
+                return unary_rpc(request, timeout=timeout)
             if opening := self._open_if_concurrent(request, timeout):
                 deadline = time.monotonic() + timeout
                 opening[0].opened.wait(opening[1])
@@ -527,6 +532,21 @@ class Pipeline(_BasePipeline["_ThreadStream"]):
             stream.close()
 
 
+def _may_hold_grpc_lock() -> bool:
+    """Whether a signal handler or a finalizer may have interrupted this thread while it holds a gRPC stream's lock.
+
+    One thread delivers the events of all streams on a channel, and takes each stream's lock to do so. A pipelined call
+    could therefore deadlock, but a unary RPC does not need that thread. Only the stack can tell, because gRPC also
+    takes the lock in a finalizer of its own.
+    """
+    frame: FrameType | None = sys._getframe()  # noqa: SLF001  documented, despite its name
+    while frame is not None:
+        if frame.f_globals.get("__name__") == "grpc._channel":
+            return True
+        frame = frame.f_back
+    return False
+
+
 class _ThreadStream:
     """A stream with its own thread for reading responses. One of gRPC's threads consumes the requests."""
 
@@ -537,7 +557,9 @@ class _ThreadStream:
         self._wake: SimpleQueue[None] = SimpleQueue()
         self._streams = streams
         self._call: Any = pipeline_pb2_grpc.PipelineServiceStub(channel).Call(self._generate_requests())
-        Thread(target=copy_context().run, args=[self._read_responses], name="gossip-grpc pipeline", daemon=True).start()
+        # Both threads take locks, so they inherit the context that marks a call from a finalizer as re-entrant.
+        for work in (self._read_responses, self._cancel_if_not_established):
+            Thread(target=copy_context().run, args=[work], name="gossip-grpc pipeline", daemon=True).start()
 
     @property
     def is_busy(self) -> bool:
@@ -585,18 +607,24 @@ class _ThreadStream:
         for answered in unsent:
             answered.put(CallNotSent())
 
+    def _cancel_if_not_established(self) -> None:
+        self.opened.wait(STREAM_OPEN_TIMEOUT)
+        with self._lock:
+            if self._calls.is_established:
+                return
+            _, unsent = self._calls.take_all()  # first, so that nothing is sent if the node responds right now
+        for answered in unsent:
+            answered.put(CallNotSent())
+        self._call.cancel()
+
     def _read_responses(self) -> None:
         problem, in_order = STREAM_BROKEN_MESSAGE, False
-        late = Timer(STREAM_OPEN_TIMEOUT, self._call.cancel)
-        late.daemon = True
-        late.start()
         try:
             for response in self._call:
                 is_first = not self._calls.is_established
                 with self._lock:
                     answers = list(self._calls.take_answers(response))
                 if is_first:
-                    late.cancel()
                     self._streams.on_established(self)
                     self.opened.cancel()
                     self._wake.put(None)
@@ -608,7 +636,6 @@ class _ThreadStream:
         except grpc.RpcError as error:
             problem = _describe_stream_failure(error)
         finally:
-            late.cancel()
             with self._lock:
                 sent, unsent = self._calls.take_all()
             self._wake.put(None)

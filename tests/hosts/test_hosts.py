@@ -181,6 +181,46 @@ async def test_a_call_may_interrupt_another_one_at_any_line(node: Node, kind: st
     assert await output(node, "-c", INTERRUPTED, kind) == "True\n"
 
 
+HOLDS_A_CALL_LOCK = """
+import os, sys, threading, time
+from gossip_grpc import Client
+from gossip_grpc.client import pipeline
+
+pipeline.FREQUENT_CALL_COUNT, pipeline.FREQUENT_CALL_PERIOD = 1, 600  # so that every call uses a stream
+client, places = Client(os.environ["NODE"], timeout=600), set()
+
+def interrupt_once(frame, *_):
+    '''Makes one call per watch, because an earlier call would wait for the pending events.'''
+    place = (frame.f_code, frame.f_lineno)
+    if len(places) == known and place not in places:
+        places.add(place)
+        client.counter.add("interruptions")
+    return interrupt_once
+
+def trace(frame, *_):
+    if frame.f_code.co_name == "handle_event":  # so that a watch still has events pending when its call is freed
+        time.sleep(0.005)
+    elif "Rendezvous" in frame.f_code.co_qualname and threading.current_thread().name != "gossip-grpc pipeline":
+        return interrupt_once
+
+known = -1
+threading.settrace(trace)
+sys.settrace(trace)
+while known < (known := len(places)):
+    client.kv.put("k", "v")
+    next(client.kv.watch())
+    for thread in threading.enumerate():
+        if thread.name == "gossip-grpc stream":
+            thread.join()
+print(*sorted({code.co_name for code, _ in places}), flush=True)
+os._exit(0)
+"""
+
+
+async def test_a_call_may_interrupt_a_thread_that_holds_the_lock_of_a_grpc_stream(node: Node) -> None:
+    assert {"__del__", "cancel"} <= set((await output(node, "-c", HOLDS_A_CALL_LOCK)).split())
+
+
 ENDED = """
 import signal, sys
 from gossip_grpc import GossipError

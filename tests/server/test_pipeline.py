@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+import threading
 from collections.abc import AsyncIterator, Callable
 from contextlib import aclosing, asynccontextmanager
 from pathlib import Path
@@ -13,6 +14,7 @@ import grpc.aio
 import pytest
 from google.rpc.error_details_pb2 import ErrorInfo
 from google.rpc.status_pb2 import Status
+from grpc._channel import _Rendezvous
 
 from gossip_grpc.client import AsyncClient, Client, DeadlineError, GossipError, InvalidArgumentError, UnavailableError
 from gossip_grpc.client import pipeline as client_pipeline
@@ -456,6 +458,39 @@ async def test_calls_fall_back_to_unary_if_the_node_has_no_pipeline_or_a_proxy_b
         alone = node.alone
         await callers.put(5)
         assert (node.alone, node.streamed) == (alone + 5, 0)
+
+
+async def test_a_stream_that_opens_just_as_it_times_out_fails_no_call(monkeypatch: pytest.MonkeyPatch) -> None:
+    loop, timed_out, may_cancel = asyncio.get_running_loop(), asyncio.Event(), threading.Event()
+    cancel = _Rendezvous.cancel
+
+    def cancel_late(call: Any) -> bool:
+        loop.call_soon_threadsafe(timed_out.set)
+        may_cancel.wait(DEADLINE)
+        return cancel(call)
+
+    async def responds_late(node: FakeNode, requests: AsyncIterator[Frame]) -> AsyncIterator[Answers]:
+        is_first = node.streams == 1
+        await timed_out.wait()
+        yield Answers()
+        async for frame in requests:
+            if is_first:  # these calls would be lost with the stream
+                may_cancel.set()
+            else:
+                yield node.answers(frame)
+
+    monkeypatch.setattr(_Rendezvous, "cancel", cancel_late)
+    monkeypatch.setattr(client_pipeline, "STREAM_OPEN_TIMEOUT", 0.2)
+    monkeypatch.setattr(client_pipeline, "STREAM_OPEN_WAIT", 0)
+    async with fake_node(responds_late) as node, Callers(Client, node.address) as callers, asyncio.timeout(DEADLINE):
+        try:
+            while not timed_out.is_set():
+                await callers.put()
+            for _ in range(20):
+                await callers.put()
+            assert not may_cancel.is_set()
+        finally:
+            may_cancel.set()
 
 
 @pytest.mark.parametrize("script", [breaks, fails])
