@@ -8,7 +8,7 @@ metadata:
   labels:
     app.kubernetes.io/name: gossip-grpc
     app.kubernetes.io/instance: gossip-grpc
-    app.kubernetes.io/version: "0.2.0"
+    app.kubernetes.io/version: "0.3.0"
 spec:
   podSelector:
     matchLabels:
@@ -37,7 +37,7 @@ metadata:
   labels:
     app.kubernetes.io/name: gossip-grpc
     app.kubernetes.io/instance: gossip-grpc
-    app.kubernetes.io/version: "0.2.0"
+    app.kubernetes.io/version: "0.3.0"
 spec:
   clusterIP: None
   publishNotReadyAddresses: true
@@ -55,7 +55,7 @@ metadata:
   labels:
     app.kubernetes.io/name: gossip-grpc
     app.kubernetes.io/instance: gossip-grpc
-    app.kubernetes.io/version: "0.2.0"
+    app.kubernetes.io/version: "0.3.0"
 spec:
   type: ClusterIP
   # Each pod gets the node of its own machine.
@@ -74,7 +74,7 @@ metadata:
   labels:
     app.kubernetes.io/name: gossip-grpc
     app.kubernetes.io/instance: gossip-grpc
-    app.kubernetes.io/version: "0.2.0"
+    app.kubernetes.io/version: "0.3.0"
 spec:
   selector:
     matchLabels:
@@ -104,7 +104,7 @@ spec:
       terminationGracePeriodSeconds: 30
       containers:
         - name: node
-          image: localhost/gossip-grpc:0.2.0
+          image: localhost/gossip-grpc:0.3.0
           imagePullPolicy: IfNotPresent
           args: [node]
           env:

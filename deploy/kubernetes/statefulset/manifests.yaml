@@ -8,7 +8,7 @@ metadata:
   labels:
     app.kubernetes.io/name: gossip-grpc
     app.kubernetes.io/instance: gossip-grpc
-    app.kubernetes.io/version: "0.2.0"
+    app.kubernetes.io/version: "0.3.0"
 spec:
   podSelector:
     matchLabels:
@@ -36,7 +36,7 @@ metadata:
   labels:
     app.kubernetes.io/name: gossip-grpc
     app.kubernetes.io/instance: gossip-grpc
-    app.kubernetes.io/version: "0.2.0"
+    app.kubernetes.io/version: "0.3.0"
 spec:
   maxUnavailable: 1
   # A pod that is not ready serves nobody: it shall not keep a machine from being drained.
@@ -55,7 +55,7 @@ metadata:
   labels:
     app.kubernetes.io/name: gossip-grpc
     app.kubernetes.io/instance: gossip-grpc
-    app.kubernetes.io/version: "0.2.0"
+    app.kubernetes.io/version: "0.3.0"
 spec:
   clusterIP: None
   publishNotReadyAddresses: true
@@ -73,7 +73,7 @@ metadata:
   labels:
     app.kubernetes.io/name: gossip-grpc
     app.kubernetes.io/instance: gossip-grpc
-    app.kubernetes.io/version: "0.2.0"
+    app.kubernetes.io/version: "0.3.0"
 spec:
   type: ClusterIP
   selector:
@@ -90,7 +90,7 @@ metadata:
   labels:
     app.kubernetes.io/name: gossip-grpc
     app.kubernetes.io/instance: gossip-grpc
-    app.kubernetes.io/version: "0.2.0"
+    app.kubernetes.io/version: "0.3.0"
 spec:
   selector:
     matchLabels:
@@ -141,7 +141,7 @@ spec:
               app.kubernetes.io/instance: gossip-grpc
       containers:
         - name: node
-          image: localhost/gossip-grpc:0.2.0
+          image: localhost/gossip-grpc:0.3.0
           imagePullPolicy: IfNotPresent
           args: [node]
           env:
