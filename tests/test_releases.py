@@ -46,18 +46,29 @@ def replace(file: Path, old: str, new: str) -> None:
     file.write_text(before + new + after)
 
 
+DOCUMENTED_PROGRAMS = {
+    # A test module of a release, and the expression that selects its tests of programs and commands.
+    "test_readme": "programs",
+    "test_docs": "commands_that_are_shown",
+    "test_embedding": "works_with_others or writes_another_one_reads or counts_and_knows",
+    "test_use_cases": "real_programs or to_learn_from",
+    "test_recipes": "not page_shows",
+}
+
+MISSING_TESTS = {("0.1.0", "test_recipes"), ("0.2.0", "test_recipes")}
+
+
 @pytest.mark.long
 @pytest.mark.parametrize(
-    ("tests", "which"),
+    ("commit", "tests"),
     [
-        ("test_readme", "programs"),
-        ("test_docs", "commands_that_are_shown"),
-        ("test_embedding", "works_with_others or writes_another_one_reads or counts_and_knows"),
-        ("test_use_cases", "real_programs or to_learn_from"),
+        (commit, tests)
+        for version, commit in RELEASES.items()
+        for tests in DOCUMENTED_PROGRAMS
+        if (version, tests) not in MISSING_TESTS
     ],
 )
-@pytest.mark.parametrize("commit", RELEASES.values())
-def test_programs_and_commands_of_its_pages_work(release: Path, tests: str, which: str) -> None:
+def test_programs_and_commands_of_its_pages_work(release: Path, tests: str) -> None:
     shutil.rmtree(release / "gossip_grpc")
     (release / "gossip_grpc").symlink_to(ROOT / "gossip_grpc")
     for path in release.glob("tests/*.py"):  # the tests themselves may import private modules
@@ -68,7 +79,7 @@ def test_programs_and_commands_of_its_pages_work(release: Path, tests: str, whic
         generator.write_text("filled = None")
     nginx = release / "examples/use-cases/nginx/run_nginx.py"  # its bound was too low: see today's
     nginx.write_text(nginx.read_text().replace('"one is killed": CONNECTIONS', '"one is killed": 2 * CONNECTIONS'))
-    passes(release, tests, which)
+    passes(release, tests, DOCUMENTED_PROGRAMS[tests])
 
 
 @pytest.mark.long
