@@ -462,11 +462,13 @@ async def test_calls_fall_back_to_unary_if_the_node_has_no_pipeline_or_a_proxy_b
 
 async def test_a_stream_that_opens_just_as_it_times_out_fails_no_call(monkeypatch: pytest.MonkeyPatch) -> None:
     loop, timed_out, may_cancel = asyncio.get_running_loop(), asyncio.Event(), threading.Event()
-    cancel = _Rendezvous.cancel
+    cancel, earlier_threads = _Rendezvous.cancel, set(threading.enumerate())
 
     def cancel_late(call: Any) -> bool:
-        loop.call_soon_threadsafe(timed_out.set)
-        may_cancel.wait(DEADLINE)
+        # A thread of the previous test may still be cancelling its own stream.
+        if threading.current_thread() not in earlier_threads and not may_cancel.is_set():
+            loop.call_soon_threadsafe(timed_out.set)
+            may_cancel.wait(DEADLINE)
         return cancel(call)
 
     async def responds_late(node: FakeNode, requests: AsyncIterator[Frame]) -> AsyncIterator[Answers]:
