@@ -50,7 +50,7 @@ MKDOCS := NO_MKDOCS_2_WARNING=1 $(BIN)/mkdocs
 .PHONY: help \
   setup test format lint demo use-case site-serve clean \
   proto surface docs manifests theory transcript pictures \
-  buf-lint proto-check docs-check site test-long coverage test-all clients package test-deploy \
+  buf-lint proto-check docs-check site wheel-check test-long coverage test-all clients package test-deploy \
   field soak fuzz attack test-kubernetes test-upgrade test-alerts test-connect bench \
   freeze build image deb
 
@@ -130,7 +130,8 @@ site: $(VENV)/dev.stamp ## Build the documentation as a site into build/site
 	@$(MKDOCS) build
 
 test-long: $(VENV)/dev.stamp .tools/grpcurl-$(GRPCURL_VERSION).stamp .tools/traefik-$(TRAEFIK_VERSION).stamp .tools/connect/node_modules ## Run the tests that `make test` leaves out
-	@$(WITH_TOOLS) $(PYTEST) -m 'long and not soak' --junitxml=build/junit-long.xml $(ARGS)
+	@$(WITH_TOOLS) $(PYTEST) -m 'long and not soak' --junitxml=build/junit-long.xml $(ARGS) \
+	  || { status=$$?; [[ $$status == 5 && -n "$(ARGS)" ]] || exit $$status; } # 5: ARGS select no long test
 
 test-all: ## Run all tests, and the two coverage gates
 	@$(MAKE) --no-print-directory test COVERAGE=1
@@ -145,6 +146,9 @@ coverage: $(VENV)/dev.stamp ## Check the two coverage gates, after `make test CO
 
 clients: $(VENV)/run.stamp .tools/buf-$(BUF_VERSION).stamp ## Build the example clients, and run them against a cluster whose nodes fail
 	@$(BIN)/python examples/clients/run.py $(ARGS)
+
+wheel-check: .tools/build.stamp ## Build the wheel, install it, and use it
+	@.ci/wheel
 
 package: .tools/package.stamp ## Test the installed package (PYTHONS=all: on every Python it supports)
 	@.ci/package
