@@ -108,6 +108,7 @@ class ClientCall(Generic[T]):
             cannot be lost.
         missing: returns the result for a key that does not exist. If None, KeyNotFoundError is raised.
         idempotent: whether the caller allows a retry even if a node may have applied the write.
+        fail_fast: whether the call goes through the circuit breaker even if the client's other calls do not.
     """
 
     method: Callable[[Stubs], Callable[..., Any]]
@@ -118,6 +119,7 @@ class ClientCall(Generic[T]):
     needs_request_id: bool = False
     missing: Callable[[], T] | None = None
     idempotent: bool = False
+    fail_fast: bool = False
 
     @property
     def message(self) -> Message:

@@ -29,7 +29,7 @@ import grpc._channel  # imported early: during gRPC's lazy import, a signal hand
 from grpc_health.v1 import health_pb2
 
 from gossip_grpc.client import connections, forks
-from gossip_grpc.client.arguments import check_timeout, invalid_argument
+from gossip_grpc.client.arguments import check_flag, check_timeout, invalid_argument
 from gossip_grpc.client.calls import CancelToken, ClientCall, RequestStream, Stream, Stubs
 from gossip_grpc.client.connections import (
     DEFAULT_ADDRESS,
@@ -43,9 +43,11 @@ from gossip_grpc.client.connections import (
 )
 from gossip_grpc.client.environment import client_arguments
 from gossip_grpc.client.failover import PROBE_TIMEOUT, Attempts, NextStep, Target, Targets
-from gossip_grpc.client.failures import FULL, UNRESOLVED, Failure, failure_of, unreachable_failure
+from gossip_grpc.client.failures import FULL, UNRESOLVED, Failure, cut_off_failure, failure_of, unreachable_failure
+from gossip_grpc.client.green_threads import call_in_native_thread
 from gossip_grpc.client.groups import AsyncCluster, Cluster
 from gossip_grpc.client.membership import Among
+from gossip_grpc.client.monitor import NodeHealth, NodeMonitor
 from gossip_grpc.client.open_channels import ChannelHandle, OpenChannels
 from gossip_grpc.client.pipeline import AsyncPipeline, Pipeline
 from gossip_grpc.client.results import Session
@@ -54,7 +56,7 @@ from gossip_grpc.client.sessions import SessionState
 from gossip_grpc.client.streams import ResumableStream
 from gossip_grpc.errors import ConfigError, GossipError, InvalidArgumentError, Reason, ResourceExhaustedError
 from gossip_grpc.fork_safety import release_grpc, use_asyncio, use_grpc, use_threads
-from gossip_grpc.responses import is_empty, reading
+from gossip_grpc.responses import CLUSTER, is_empty, reading
 from gossip_grpc.security import Credentials, ReloadingCredentials, ReloadingValue, Source, TokenFile, tls
 from gossip_grpc.security.sources import check_token
 
@@ -91,6 +93,8 @@ class _BaseClient(ABC, Generic[C]):
         security: Source | None = None,
         token: str | os.PathLike[str] = "",
         tracing: bool = False,
+        fail_fast: bool = False,
+        prefer_in_sync: bool = True,
     ) -> None:
         super().__init__()
         self._clone: Callable[..., object] = partial(
@@ -101,6 +105,8 @@ class _BaseClient(ABC, Generic[C]):
             security=security,
             token=token,
             tracing=tracing,
+            fail_fast=fail_fast,
+            prefer_in_sync=prefer_in_sync,
         )
         self._session = SessionState(session, on=sessions)
         self.addresses = check_addresses(address)
@@ -117,6 +123,9 @@ class _BaseClient(ABC, Generic[C]):
             raise invalid_argument("security", "must be ClusterKeyFile(path) or CertificateFiles(...), not a path")
         self._targets = Targets(self.addresses, shuffle=shuffle)
         self._retries = retries
+        self._fail_fast = check_flag("fail_fast", fail_fast)
+        self._follows_sync = check_flag("prefer_in_sync", prefer_in_sync) and retries and len(self.addresses) > 1
+        self._new_prober = partial(Client, self.addresses, security=security, prefer_in_sync=False)
         self._user_channel: C | None = channel
         self._certificates = None if security is None else ReloadingCredentials(security)
         self._token_file = None if isinstance(token, str) else ReloadingValue(TokenFile(os.fspath(token)))
@@ -154,6 +163,8 @@ class _BaseClient(ABC, Generic[C]):
         self._probes: dict[object, asyncio.Task[Failure | None]] = {}
         self._resuming = asyncio.Semaphore(MAX_RESUMING_STREAMS)
         self._loop: asyncio.AbstractEventLoop | None = None
+        self._monitor = NodeMonitor(self, self._targets, follows_sync=self._follows_sync)
+        self._prober: Client | None = None
         self._process = os.getpid()  # set last, so that no other thread continues with the parent's state
 
     def _reset_after_fork(self) -> None:
@@ -180,6 +191,12 @@ class _BaseClient(ABC, Generic[C]):
     def address(self) -> str:
         """The address of the node that currently receives calls. It changes after a failover."""
         return self._targets.current.address
+
+    @property
+    def problem(self) -> str | None:
+        """Why calls with `fail_fast` are being rejected, as readable text. None while they are sent."""
+        self._check_fork()
+        return self._monitor.breaker.problem
 
     @property
     def session(self) -> Session:
@@ -224,7 +241,29 @@ class _BaseClient(ABC, Generic[C]):
         if isinstance(call.request, RequestStream):
             self._session.attach(request)  # a unary request gets the session when it is sent
         timeout = call.timeout or self.timeout
-        return Attempts(self._targets, request, timeout=timeout, retries=self._retries, idempotent=call.idempotent)
+        breaker = None
+        if self._fail_fast or call.fail_fast:
+            self._check_open(None)
+            self._check_fork()
+            breaker = self._monitor.breaker
+        return Attempts(
+            self._targets, request, timeout=timeout, retries=self._retries, idempotent=call.idempotent, breaker=breaker
+        )
+
+    def _stream_targets(self) -> list[Target]:
+        return [target for stream in self._open_streams.copy() if (target := stream.movable_from)]
+
+    def _move_streams(self, target: Target) -> None:
+        for stream in self._open_streams.copy():
+            stream.move_away(target)
+
+    @abstractmethod
+    def _check_node(self, target: Target) -> NodeHealth:
+        """Run a health check in the monitor's thread."""
+
+    @abstractmethod
+    def _renew_connection(self, target: Target) -> None:
+        """Prepare for calls to a node that has passed a health check after an outage."""
 
     @contextmanager
     def _track_stream(self, stream: Stream[T]) -> Iterator[ResumableStream[T]]:
@@ -268,6 +307,7 @@ class _BaseClient(ABC, Generic[C]):
             new_channel = self._connect(target.resolved or target.address, (*connections.OPTIONS, *name), credentials)
             handle = own.setdefault(target, self._channels.add(new_channel))
             self._check_open(None)
+        self._monitor.start()
         channel: Any = handle.channel
         if self._tracing:
             from gossip_grpc.tracing import TracedChannel  # noqa: PLC0415  # optional dependency
@@ -319,9 +359,13 @@ class _BaseClient(ABC, Generic[C]):
         if resolved in ("", target.resolved):
             return None if resolved and failure.problem == UNRESOLVED else failure  # a concurrent call has fixed it
         target.resolved = resolved
+        self._forget_connection(target)
+        return None
+
+    def _forget_connection(self, target: Target) -> None:
+        """Make the next call to an address open a new channel. The old one is closed after its last call."""
         for cache in (self._channel_by_target, self._pipelines, self._stubs):
             cache.pop(target, None)
-        return None
 
     @abstractmethod
     def _connect(self, address: str, options: tls.Options, credentials: Credentials | None) -> C:
@@ -398,6 +442,10 @@ class Client(_BaseClient[grpc.Channel], Cluster):
             `Path` of a file that contains it and is reloaded when it changes. Not needed with a cluster key.
         tracing: whether to record calls as OpenTelemetry spans and propagate the trace context. Requires the `otel`
             extra, and disables pipelining.
+        fail_fast: whether to use a circuit breaker. A call then tries each address only once. After one call has found
+            no node, the others raise `UnavailableError` immediately, until a background health check finds one.
+        prefer_in_sync: whether to move calls, streams and registrations away from a node that is cut off from its
+            cluster, if another address has a node that is in sync.
 
     Raises:
         InvalidArgumentError: an argument is invalid.
@@ -411,8 +459,10 @@ class Client(_BaseClient[grpc.Channel], Cluster):
         if not _INSIDE_GRPC.get():
             return self._run(call)
         twin = object.__new__(Client)
+        self._check_fork()
         vars(twin).update(vars(self), _reload_at=math.inf)
         twin._reset_connections()
+        twin._monitor = self._monitor
         try:
             return twin._run(call)
         finally:
@@ -447,7 +497,8 @@ class Client(_BaseClient[grpc.Channel], Cluster):
                 stubs = self._stubs_of(target)
                 call = self._call_grpc(stream.method(stubs), request)
                 try:
-                    ending.set_callback(partial(self._enter_grpc, call.cancel))
+                    ending.set_callback(cancel := partial(self._enter_grpc, call.cancel))
+                    resumable.on_connect(target, cancel)
                     while (response := self._enter_grpc(next, call, None)) is not None:
                         if not self._cluster.metadata:
                             self._cluster.pin_from_metadata(self._enter_grpc(call.initial_metadata))
@@ -461,8 +512,11 @@ class Client(_BaseClient[grpc.Channel], Cluster):
                         return
                 except grpc.RpcError as error:
                     if not ending.is_set:
-                        self._on_failure(resumable, target, self._classify_error(error, target, self.timeout), error)
+                        failure = self._classify_error(error, target, self.timeout)
+                        failure = cut_off_failure(target.address) if resumable.is_moving else failure
+                        self._on_failure(resumable, target, failure, error)
                 finally:
+                    resumable.on_disconnect()
                     if process == os.getpid():
                         self._enter_grpc(call.cancel)
                     else:
@@ -506,6 +560,24 @@ class Client(_BaseClient[grpc.Channel], Cluster):
             self._cluster.pin_from_metadata(call.trailing_metadata())
         return unfit
 
+    def _check_node(self, target: Target) -> NodeHealth:
+        try:
+            check = partial(self._call_grpc, self._stubs_of(target).check_health.with_call, timeout=PROBE_TIMEOUT)
+            health, call = call_in_native_thread(partial(check, _HEALTH_REQUEST))
+        except grpc.RpcError as error:
+            self._check_open(error)
+            failure = _probe_failure(error, target, NextStep(target, 0.0, PROBE_TIMEOUT))
+            if failure is not None and not failure.was_closed and self._needs_diagnosis(target, failure):
+                self._diagnose_failure(target, failure, PROBE_TIMEOUT)
+            return NodeHealth(is_serving=failure is None)
+        metadata = dict(call.trailing_metadata() or ())
+        is_ours = all(metadata.get(CLUSTER, name) == name for _, name in self._cluster.metadata)
+        is_serving = is_ours and health.status != health_pb2.HealthCheckResponse.NOT_SERVING
+        return NodeHealth(is_serving, metadata.get("gossip-sync-status", ""))
+
+    def _renew_connection(self, target: Target) -> None:
+        """Do nothing, because the health check has used the same channel as the calls."""
+
     def _on_failure(self, attempts: _RetryState, target: Target, failure: Failure, cause: Exception | None) -> None:
         found = (
             self._diagnose_failure(target, failure, attempts.time_left())
@@ -527,6 +599,7 @@ class Client(_BaseClient[grpc.Channel], Cluster):
     def close(self) -> None:
         """Close all connections. Later calls raise `GossipError`. Closing a closed client does nothing."""
         self._closed.cancel()
+        self._monitor.stop()
         if _INSIDE_GRPC.get():  # gRPC would deadlock, waiting for the interrupted call
             threading.Thread(target=self._disconnect, name="gossip-grpc close", daemon=True).start()
         else:
@@ -592,6 +665,7 @@ class AsyncClient(_BaseClient[grpc.aio.Channel], AsyncCluster):
                 stubs = self._stubs_in_loop(target)
                 call = stream.method(stubs)(request)
                 try:
+                    resumable.on_connect(target, partial(_call_in_loop, asyncio.get_running_loop(), call.cancel))
                     async with reading(call) as responses:
                         async for response in responses:
                             permit.close()
@@ -605,10 +679,13 @@ class AsyncClient(_BaseClient[grpc.aio.Channel], AsyncCluster):
                         return
                 except asyncio.CancelledError:
                     self._check_cancelled()
-                    raise
+                    if not resumable.is_moving or _is_task_cancelled():
+                        raise
+                    resumable.on_failure(target, cut_off_failure(target.address))
                 except grpc.RpcError as error:
                     await self._on_failure(resumable, target, self._classify_error(error, target, self.timeout), error)
                 finally:
+                    resumable.on_disconnect()
                     call.cancel()
 
     async def _next_step(self, resumable: ResumableStream[Any], permit: ExitStack) -> NextStep:
@@ -660,6 +737,27 @@ class AsyncClient(_BaseClient[grpc.aio.Channel], AsyncCluster):
             self._cluster.pin_from_metadata(await call.trailing_metadata())
         return unfit
 
+    def _check_node(self, target: Target) -> NodeHealth:
+        """Use a blocking client, because the monitor's thread has no event loop."""
+        if self._user_channel is not None:  # only its own loop can use it, so the next call has to be the check
+            return NodeHealth(is_serving=True)
+        if (prober := self._prober) is None:
+            prober = self._prober = self._new_prober()
+            prober._cluster = self._cluster  # noqa: SLF001  internal to this module
+        if self._closed.is_set:
+            prober.close()
+        own = next(one for one in prober._targets.in_preferred_order() if one.address == target.address)  # noqa: SLF001  as above
+        return prober._check_node(own)  # noqa: SLF001  as above
+
+    def _renew_connection(self, target: Target) -> None:
+        if self._loop is not None and self._user_channel is None:
+            _call_in_loop(self._loop, partial(self._replace_failed_channel, target))
+
+    def _replace_failed_channel(self, target: Target) -> None:
+        handle = self._channel_by_target.get(target)
+        if handle is not None and handle.channel.get_state() is grpc.ChannelConnectivity.TRANSIENT_FAILURE:
+            self._forget_connection(target)
+
     async def _on_failure(
         self, attempts: _RetryState, target: Target, failure: Failure, cause: Exception | None
     ) -> None:
@@ -696,14 +794,16 @@ class AsyncClient(_BaseClient[grpc.aio.Channel], AsyncCluster):
 
     def _check_cancelled(self) -> None:
         """Turn a cancellation that `close` caused into an error, because the calling task was not cancelled."""
-        task = asyncio.current_task()
-        if self._closed.is_set and not (task is not None and task.cancelling()):
+        if self._closed.is_set and not _is_task_cancelled():
             raise closed_error() from None
 
     async def close(self) -> None:
         """Close all connections. Later calls raise `GossipError`. Closing a closed client does nothing."""
         self._closed.cancel()
         self._check_fork()
+        self._monitor.stop()
+        if self._prober is not None:
+            self._prober.close()
         if self._loop is asyncio.get_running_loop():  # gRPC can close a channel only in the loop that created it
             for opened in (*self._pipelines.values(), *self._channels):
                 await opened.close()
@@ -714,6 +814,16 @@ class AsyncClient(_BaseClient[grpc.aio.Channel], AsyncCluster):
 
     async def __aexit__(self, *_: object) -> None:
         await self.close()
+
+
+def _is_task_cancelled() -> bool:
+    task = asyncio.current_task()
+    return task is not None and task.cancelling() > 0
+
+
+def _call_in_loop(loop: asyncio.AbstractEventLoop, function: Callable[[], object]) -> None:
+    with suppress(RuntimeError):  # the loop is closed, and its calls with it
+        loop.call_soon_threadsafe(function)
 
 
 def _check_default_timeout(timeout: object) -> float:

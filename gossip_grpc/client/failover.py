@@ -9,7 +9,7 @@ times out leaves no write in doubt. With a single address there is no alternativ
 
 A call tries all addresses, backs off exponentially with jitter, and tries them again until its deadline. With a single
 address, a refused connection fails the call immediately, unless that node has responded before and is probably
-restarting.
+restarting. A call that goes through the circuit breaker tries each address once, and never backs off.
 """
 
 from __future__ import annotations
@@ -24,9 +24,10 @@ from typing import NamedTuple
 from google.protobuf.message import Message
 
 from gossip_grpc.client.arguments import invalid_argument
+from gossip_grpc.client.breaker import CircuitBreaker
 from gossip_grpc.client.failures import Failure
 from gossip_grpc.client.retries import ENDS_CALLS, ENDS_STREAMS, FailureClass, is_idempotent, is_node_local, is_write
-from gossip_grpc.errors import Attempt, GossipError
+from gossip_grpc.errors import Attempt, GossipError, Reason
 
 INITIAL_AVOID_PERIOD, MAX_AVOID_PERIOD = 1.0, 30.0
 """Seconds for which a failed address is avoided: after its first failure, and at most."""
@@ -61,6 +62,7 @@ class Target:
         avoided_until: when the client stops avoiding the address, on the clock of `Targets`.
         resolved: its IP addresses as a gRPC target, if only the system resolver knows the name; otherwise empty.
         is_full: whether the node was at its connection limit at `probed_at`, on the monotonic clock.
+        is_cut_off: whether the node is cut off from its cluster while another one is in sync. It is the last resort.
     """
 
     address: str
@@ -71,6 +73,7 @@ class Target:
     resolved: str = ""
     is_full: bool = False
     probed_at: float = -math.inf
+    is_cut_off: bool = False
 
 
 class Targets:
@@ -101,9 +104,14 @@ class Targets:
         return self._targets[self._current]
 
     def in_preferred_order(self) -> list[Target]:
-        """Return all addresses, starting with the current one."""
+        """Return all addresses, starting with the current one. Nodes that are cut off come last."""
         begin = self._current
-        return self._targets[begin:] + self._targets[:begin]
+        return sorted(self._targets[begin:] + self._targets[:begin], key=lambda target: target.is_cut_off)
+
+    def move_to(self, target: Target) -> None:
+        """Make an address the current one, because it has passed a health check."""
+        self.report_success(target)
+        self._current = self._targets.index(target)
 
     def report_success(self, target: Target) -> None:
         """Record that an address has served a call. It becomes the current one, unless that one works too."""
@@ -112,7 +120,7 @@ class Targets:
         target.trusted = target.known = True
         target.failures = 0
         target.avoided_until = float("-inf")
-        if self.current.avoided_until > self.clock() or not self.current.trusted:
+        if not target.is_cut_off and (self.current.avoided_until > self.clock() or not self.current.trusted):
             self._current = self._targets.index(target)
 
     def report_failure(self, target: Target, min_period: float = 0.0) -> None:
@@ -165,6 +173,7 @@ class Attempts:
         patient: whether this is a stream that has worked, or soon may. It is retried after every failure except
             `ENDS_STREAMS`, even if a single address refuses connections.
         idempotent: whether the caller allows a retry even if a node may have applied the write.
+        breaker: the circuit breaker, if the call must fail fast.
 
     Raises:
         InvalidArgumentError: the call targets one specific node, but the client has several addresses.
@@ -179,7 +188,9 @@ class Attempts:
         retries: bool = True,
         patient: bool = False,
         idempotent: bool = False,
+        breaker: CircuitBreaker | None = None,
     ) -> None:
+        self._breaker = breaker
         self._targets = targets
         self._timeout = timeout
         self._retries = retries
@@ -203,6 +214,11 @@ class Attempts:
         Raises:
             GossipError: no attempt is left. The error lists the failed ones.
         """
+        if self._breaker is not None and self._breaker.problem is not None:
+            if self._failures:
+                raise self.final_error()
+            if wait := self._breaker.admit_call():
+                return NextStep(None, wait)
         now = self._targets.clock()
         if self._started_at is None:
             self._started_at = now
@@ -221,7 +237,7 @@ class Attempts:
         ]
         ready = [node for node in untried if self._retry_not_before.get(node, now) <= now]
         if not ready:
-            backoff = self._next_backoff(now)
+            backoff = self._next_backoff(now) if self._breaker is None else None
             if backoff is None or backoff >= left:
                 raise self.final_error()
             self._tried.clear()
@@ -246,7 +262,7 @@ class Attempts:
             del self._failures[: -2 * len(self._targets)]
         failure_class = failure.effect
         if failure_class in (ENDS_STREAMS if self._patient else ENDS_CALLS):
-            self._targets.report_success(target)
+            self.on_success(target)
             raise self.final_error()
         self._targets.report_failure(target, failure.retry_after or 0.0)
         if not self._retries or (failure_class is FailureClass.UNKNOWN and not self._can_retry()):
@@ -264,9 +280,11 @@ class Attempts:
 
     def on_success(self, target: Target) -> None:
         self._targets.report_success(target)
+        if self._breaker is not None:
+            self._breaker.on_call_served()
 
     def final_error(self) -> GossipError:
-        """Return the call's final error, which summarizes all failures."""
+        """Return the call's final error, which summarizes all failures. It opens the breaker if no node has served."""
         last = self.main_failure()
         error = last.error
         error.attempts = tuple(Attempt(target.address, failure.problem) for target, failure in self._failures)
@@ -280,6 +298,8 @@ class Attempts:
             error.args = (f"all attempts failed: {_describe_attempts(error.attempts)}{effect}",)
         elif effect and last.effect is FailureClass.UNKNOWN and "taken effect" not in str(error):
             error.args = (f"{error}{effect}",)
+        if self._breaker is not None and all(_is_outage(failure) for _, failure in self._failures):
+            self._breaker.on_call_failed(error)
         return error
 
     def main_failure(self) -> Failure:
@@ -303,6 +323,13 @@ class Attempts:
         max_backoff = min(REJECTED_BACKOFF, self._timeout / 10) if is_rejected else MAX_BACKOFF
         backoff: float = min(INITIAL_BACKOFF * 2.0 ** min(self._rounds, 10), max_backoff) * self._targets.jitter()
         return max(backoff, min(self._retry_not_before.get(node, now) for node in usable) - now)
+
+
+def _is_outage(failure: Failure) -> bool:
+    """Whether a failure concerns every call to its address, and a health check can tell when it is over."""
+    if failure.error.reason is not None:
+        return failure.error.reason in (Reason.NOT_READY, Reason.STOPPING)
+    return failure.effect in (FailureClass.UNREACHABLE, FailureClass.UNKNOWN, FailureClass.LATER)
 
 
 def _describe_attempts(attempts: Sequence[Attempt]) -> str:

@@ -132,6 +132,12 @@ def unreachable_failure(address: str, problem: str) -> Failure:
     return Failure(UnavailableError(f"cannot reach {address}: {problem}"), FailureClass.UNREACHABLE, problem)
 
 
+def cut_off_failure(address: str) -> Failure:
+    """The failure of a stream that the client has interrupted, in order to resume it at a better node."""
+    problem = "the node is cut off from its cluster"
+    return Failure(UnavailableError(f"moving away from {address}: {problem}"), FailureClass.UNKNOWN, problem)
+
+
 def check_member(node_id: str, address: str, answered: str | None = None) -> None:
     """Check that a member can be called directly, and that the node at its address is that member.
 

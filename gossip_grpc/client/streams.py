@@ -8,7 +8,7 @@ and otherwise fails over. A stream that keeps breaking backs off exponentially.
 
 from __future__ import annotations
 
-from collections.abc import Iterator
+from collections.abc import Callable, Iterator
 from typing import Generic, TypeVar
 
 from google.protobuf.message import Message
@@ -45,6 +45,7 @@ class ResumableStream(Generic[T]):
 
     Attributes:
         is_reconnecting: whether the stream retries under its `reconnect` limit instead of the call's timeout.
+        is_moving: whether `move_away` has cancelled the current connection.
     """
 
     def __init__(
@@ -65,6 +66,28 @@ class ResumableStream(Generic[T]):
         self._was_unreachable = False  # whether `problem` reports a connection error
         self._backoff = 0.0
         self._reset: T | None = None
+        self._connection: tuple[Target, Callable[[], object]] | None = None
+        self.is_moving = False
+
+    @property
+    def movable_from(self) -> Target | None:
+        """The address at which the stream is working, if it could resume at another one."""
+        connection = self._connection
+        return connection[0] if connection and self._has_received and self._stream.reconnect else None
+
+    def on_connect(self, target: Target, cancel: Callable[[], object]) -> None:
+        """Record the call that carries the stream. `cancel` must work from any thread."""
+        self._connection, self.is_moving = (target, cancel), False
+
+    def on_disconnect(self) -> None:
+        self._connection = None
+
+    def move_away(self, target: Target) -> None:
+        """Cancel the connection if it is to this address, so that the stream resumes. Any thread may call this."""
+        connection = self._connection
+        if connection and connection[0] is target is self.movable_from:
+            self.is_moving = True
+            connection[1]()
 
     def next_step(self) -> NextStep:
         """Return the next attempt or backoff.

@@ -1,0 +1,96 @@
+"""The circuit breaker, and the move away from a node that is cut off."""
+
+from __future__ import annotations
+
+import asyncio
+import signal
+from typing import Any
+
+import pytest
+
+from gossip_grpc import AsyncClient, Client, DeadlineError, KeyNotFoundError, Node, UnavailableError
+from gossip_grpc.client import breaker, monitor
+from tests import processes
+from tests.client.facade import Facade
+from tests.nodes import config, until
+from tests.ports import closed_port, free_ports
+from tests.processes import DEADLINE
+
+both_clients = pytest.mark.parametrize("kind", [Client, AsyncClient])
+
+
+def client_of(kind: type, *addresses: str, **options: Any) -> Any:
+    return Facade(kind(addresses, shuffle=False, **options), is_blocking=kind is Client)
+
+
+@both_clients
+async def test_the_breaker_rejects_calls_until_a_background_probe_finds_a_node(kind: type) -> None:
+    addresses = free_ports(2)
+    async with client_of(kind, *addresses, fail_fast=True, timeout=DEADLINE) as client:
+        with pytest.raises(UnavailableError) as first:
+            await client.kv.put("key", "1")
+        assert [attempt.address for attempt in first.value.attempts] == addresses
+        with pytest.raises(UnavailableError, match=r"was not sent.*refused") as second:
+            await client.kv.put("key", "2")
+        assert (second.value.attempts, second.value.may_have_taken_effect) == ((), False)
+        async with Node(config(client_listen=addresses[1])):
+            await until(lambda: client.raw.problem is None)
+            with pytest.raises(KeyNotFoundError):
+                await client.kv.get("key")
+            assert (client.raw.problem, client.raw.address) == (None, addresses[1])
+
+
+@pytest.mark.long
+@both_clients
+async def test_only_the_first_call_waits_for_a_hung_node(kind: type) -> None:
+    async with processes.cluster(1) as [node], client_of(kind, node.client_address, fail_fast=True) as client:
+        await client.kv.put("key", "1", timeout=DEADLINE)
+        node.process.send_signal(signal.SIGSTOP)
+        with pytest.raises(DeadlineError):
+            await client.kv.get("key", timeout=0.2)
+        with pytest.raises(UnavailableError, match="was not sent"):
+            await client.kv.get("key", timeout=DEADLINE)
+        node.process.send_signal(signal.SIGCONT)
+        await until(lambda: client.raw.problem is None)
+        assert (await client.kv.get("key", timeout=DEADLINE)).value == "1"
+
+
+def test_the_breaker_delays_probes_that_mislead_and_lets_a_call_through_if_none_runs() -> None:
+    now, delays = 0.0, []
+    circuit = breaker.CircuitBreaker(lambda: None, lambda: now)
+    for _ in range(4):
+        circuit.close()
+        circuit.on_call_failed(UnavailableError("down"))
+        delays.append(circuit.probe_at)
+    assert delays == [0, 0.5, 1, 2]
+    now = breaker.PROBE_OVERDUE_TIMEOUT
+    assert circuit.admit_call() == 0
+    with pytest.raises(UnavailableError, match="down"):
+        circuit.admit_call()
+    circuit.on_call_served()
+    assert circuit.problem is None
+
+
+@both_clients
+async def test_a_client_leaves_a_cut_off_node_with_its_streams_once_a_better_one_exists(
+    kind: type, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(monitor, "SYNC_CHECK_INTERVAL", 0.02)
+    monkeypatch.setattr(monitor, "CUT_OFF_CONFIRMATION", 0.02)
+    addresses = free_ports(2)
+    async with Node(config("alone", client_listen=addresses[0], join=(closed_port(),), bootstrap_window=0.1)) as alone:
+        await alone.wait_ready()
+        async with (
+            client_of(kind, *addresses, sessions=False) as client,
+            client_of(kind, *addresses, prefer_in_sync=False) as staying,
+            await client.kv.mirror() as mirror,
+            await client.register("web", 80) as registration,
+        ):
+            assert (await client.status()).node_id == (await staying.status()).node_id == "alone"
+            async with Node(config("better", client_listen=addresses[1])) as better:
+                await better.kv.put("flag", "on")
+                await until(lambda: mirror.contents() == {"flag": "on"} and mirror.raw.problem is None)
+                await until(lambda: registration.raw.instance.node_id == "better")
+                assert ((await client.status()).node_id, (await staying.status()).node_id) == ("better", "alone")
+            async with asyncio.timeout(DEADLINE):  # the node that is cut off remains the last resort
+                assert (await client.status()).node_id == "alone"
