@@ -427,7 +427,7 @@ class BareNode:
             client_address=self._advertised_client_address(),
             zone=config.zone,
             tags=dict(config.tags),
-            version=announced_version(__version__),
+            version=announced_version(__version__, hybrid_clock=config.clock == "hybrid"),
         )
 
     def _build_engine_settings(self, store: Store | None) -> EngineSettings:

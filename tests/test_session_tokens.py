@@ -108,14 +108,14 @@ def test_an_older_session_does_not_move_the_clock() -> None:
 
 
 def test_sessions_can_advance_a_clock_only_by_a_bounded_total() -> None:
-    clock = LamportClock(5)
-    clock.witness_session(5 + MAX_SESSION_ADVANCE // 2)
-    clock.witness_session(5 + MAX_SESSION_ADVANCE)
+    clock = LamportClock(start := 2**40)
+    clock.witness_session(start + MAX_SESSION_ADVANCE // 2)
+    clock.witness_session(start + MAX_SESSION_ADVANCE)
     with pytest.raises(LocalError) as caught:
-        clock.witness_session(6 + MAX_SESSION_ADVANCE)
+        clock.witness_session(start + 1 + MAX_SESSION_ADVANCE)
     assert caught.value.reason is Reason.CLOCK_POISON
     assert caught.value.field == "session.clock"
-    assert clock.time == 5 + MAX_SESSION_ADVANCE
+    assert clock.time == start + MAX_SESSION_ADVANCE
 
 
 # As text

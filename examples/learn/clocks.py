@@ -17,7 +17,7 @@ WRONG_BY = (0, 7, -4)
 VERSIONS = range(1, 13)
 wall, lamport = [], []
 
-with cluster(3) as nodes, ThreadPoolExecutor() as pool:
+with cluster(3, clock="logical") as nodes, ThreadPoolExecutor() as pool:
     for version in VERSIONS:
         turn = version % 3
         written = nodes[turn].kv.put("document", f"version {version}")

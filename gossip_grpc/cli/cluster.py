@@ -200,6 +200,8 @@ def _format_status(status: Status) -> dict[str, str]:
             f"{format_count(gossip.full_syncs, 'full sync')}, "
             f"{format_count(gossip.backstop_heals, 'divergence')} repaired"
         ),
+        "conflicts": f"ordered by {'time' if status.orders_by_time else 'count'}, "
+        f"{format_count(gossip.writes_discarded, 'concurrent write')} discarded",
         "rejected": f"{format_count(gossip.refused, 'message')} from peers",
         "purged": f"{format_count(gossip.purged, 'tombstone')}, "
         f"{format_count(status.tombstones_blocked, 'old one')} waiting for an unresponsive node",

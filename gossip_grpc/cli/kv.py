@@ -40,10 +40,9 @@ def read_content(given: str | None, file: IO[bytes] | None, name: str) -> str | 
 def kv() -> None:
     """Read and write keys.
 
-    Conflicts are resolved by last-writer-wins on a Lamport clock, not on wall-clock time. A write always replaces the
-    values that its node has already received. If two nodes write a key without seeing each other's write, all nodes
-    keep the one with the higher Lamport clock. A network partition favours the side with more writes, so a value that
-    was written later can be overwritten when the partition heals.
+    Conflicts are resolved by last-writer-wins on a hybrid logical clock. A write always replaces the values that its
+    node has already received. If two nodes write a key without seeing each other's write, all nodes keep the later
+    one, as far as the nodes' wall clocks agree. `gossip-grpc status` says when a node cannot order writes by time.
 
     Text and bytes are different values. Bytes are shown in base64, and in JSON as {"base64": "..."}.
     """
@@ -51,27 +50,40 @@ def kv() -> None:
 
 @kv.command()
 @click.argument("key")
+@click.option("--details", is_flag=True, help="Also show when and at which node the value was written.")
 @node_options()
 @session_option()
 @click.pass_obj
-def get(settings: SharedOptions, key: str) -> None:
+def get(settings: SharedOptions, key: str, details: bool) -> None:
     """Print the value of a key.
 
     Text is printed with a trailing newline, and bytes unchanged. On a terminal, control characters are escaped. With
-    --output json the result is an object with key, value, clock, dot (the write ID), expires_at (Unix time in seconds)
-    and node_bound.
+    --output json the result is an object with key, value, clock, dot (the write ID), written_by (a node ID), written_at
+    and expires_at (Unix times in seconds), and node_bound.
 
     The exit code is 1 if the node has no value for the key.
 
     Examples:
       gossip-grpc kv get greeting
+      gossip-grpc kv get greeting --details
       gossip-grpc kv get logo > logo.png
       gossip-grpc kv get greeting --output json
     """
     with settings.client() as client:
         entry = client.kv.get(key)
     if settings.json:
-        show.as_json(_as_json(entry))
+        show.as_json({**_as_json(entry), "written_by": entry.dot.origin.node_id, "written_at": entry.written_at})
+    elif details:
+        at = entry.written_at
+        show.print_pairs(
+            {
+                "value": show.format_cell(entry.value),
+                "written by": entry.dot.origin.node_id,
+                "written at": "unknown, the clock is logical" if at is None else _format_time(at),
+                "clock": str(entry.clock),
+                "expires": _format_expiry(entry) or "never",
+            }
+        )
     elif isinstance(entry.value, str):
         show.print_raw(entry.value.encode() + b"\n")
     else:
@@ -237,8 +249,12 @@ def _format_expiry(entry: Entry) -> str:
     """Describe an entry's expiry time and node binding; empty if it has neither."""
     words = ["node-bound"] if entry.node_bound else []
     if entry.expires_at is not None:
-        words.append(f"{datetime.fromtimestamp(entry.expires_at).astimezone():%Y-%m-%d %H:%M:%S}")
+        words.append(_format_time(entry.expires_at))
     return " ".join(reversed(words))
+
+
+def _format_time(unix_time: float) -> str:
+    return f"{datetime.fromtimestamp(unix_time).astimezone():%Y-%m-%d %H:%M:%S}"
 
 
 kv.add_command(bulk.load)

@@ -44,6 +44,7 @@ from gossip_grpc.errors import ConfigError
 LogFormat = Literal["auto", "json", "console"]
 Profile = Literal["lan", "wan", "local"]
 Switch = Literal["off", "on"]
+ClockKind = Literal["hybrid", "logical"]
 LogLevel = Literal["debug", "info", "warning", "error"]
 
 PREFIX = "GOSSIP_"
@@ -363,6 +364,14 @@ class Config:
         help="How the node selects the peer for each anti-entropy round.",
         trade_off="random is robust, but may skip a peer for a while. round-robin bounds that wait.",
         flag="--selector",
+    )
+    clock: ClockKind = _setting(  # noqa: RUF009 - it makes the field
+        "hybrid",
+        rule=Choice(words=get_args(ClockKind)),
+        help="The clock that orders concurrent writes of a key: hybrid for a Lamport clock that follows wall time, "
+        "logical for one that only counts writes. One logical member makes the whole cluster count.",
+        trade_off="With hybrid, the later write wins as far as the wall clocks agree. With logical, wall clocks do not "
+        "matter, but the busier side of a partition wins.",
     )
     profile: Profile = _setting(  # noqa: RUF009 - it makes the field
         "lan",

@@ -72,6 +72,7 @@ class PullReply:
         has_unverified: the responder knows some members only from its disk.
         missing: dead members that the responder reaped while it had no majority. They may be running beyond a
             partition, so they still count towards the cluster size (`SyncTracker.missing`).
+        unix_time: the responder's wall clock; 0 if it runs an older version.
     """
 
     agreed: bool = False
@@ -83,6 +84,7 @@ class PullReply:
     waits: bool = False
     has_unverified: bool = False
     missing: Sequence[Origin] = ()
+    unix_time: float = 0.0
 
 
 @dataclass(slots=True)
@@ -332,6 +334,7 @@ class GossipStats:
     expired: int = 0
     receipts_evicted: int = 0
     records_sent: int = 0
+    writes_discarded: int = 0
     repairs: Counter[str] = field(default_factory=Counter)
     """Repairs that this node has received, by what they found: `missing` records, `older` records, or `nothing`."""
 

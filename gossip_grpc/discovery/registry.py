@@ -35,6 +35,12 @@ MAX_INSTANCES = 10_000
 RECONNECT_GRACE_PERIOD = 10.0
 """Seconds that clients have to register again after their node restarts from its disk."""
 
+UNSAVED_TICKS = 2**20
+"""Clock ticks (about a second of a hybrid clock) that a node with instances skips if it cannot sync after a crash.
+
+Peers may hold versions of the instances that a failing disk never stored, and the next writes must win over those.
+"""
+
 WRITE_RETRY_INTERVAL = 1.0
 """Seconds before a failed write is retried."""
 
@@ -212,6 +218,8 @@ class Registry:
         for key in store.registers.keys.after(instances.PREFIX):
             if (record := store.registers.get(key)) is not None and record.origin.node_id == store.origin.node_id:
                 records[key] = record
+        if records and former is not None and former.has_crashed and not self._engine.sync_state.has_synced:
+            store.clock.witness(store.clock.time + UNSAVED_TICKS)
         for key, record in records.items():
             if key.startswith(instances.PREFIX) and key not in self._instances:
                 try:

@@ -53,6 +53,9 @@ from gossip_grpc.tasks import TaskSupervisor, is_cancelled
 SEED_RESOLVE_INTERVAL = 5.0
 """Seconds between DNS lookups of a seed."""
 
+MAX_UNCHECKED_CLOCK_STEP = 1.0
+"""Seconds by which the wall clock may move without a comparison with peers. server/vitals.py applies larger steps."""
+
 HOUSEKEEPING_INTERVAL = 5.0
 """Seconds between runs of housekeeping, which closes idle channels, refreshes the seeds and reads the wall clock."""
 
@@ -156,9 +159,15 @@ class Driver:
         self._recent_errors: deque[tuple[float, str, str]] = deque(maxlen=5)
         self._started_at = 0.0
 
-    def set_wall_clock(self) -> None:
-        """Update the store's offset to Unix time. It affects when values expire, never which write wins."""
-        self.engine.store.wall_offset = time.time() - self.now()
+    def set_wall_clock(self, max_step: float = math.inf) -> None:
+        """Update the store's offset to Unix time, which decides when values expire and which concurrent write wins.
+
+        Args:
+            max_step: leave the offset unchanged if it would change by more seconds than this.
+        """
+        offset = time.time() - self.now()
+        if abs(offset - self.engine.store.wall_offset) <= max_step:
+            self.engine.store.wall_offset = offset
 
     def start(self) -> None:
         """Start the background tasks. Each seed is contacted as soon as its name resolves."""
@@ -571,7 +580,7 @@ class Driver:
             self.step(self._set_seeds)
             # Behind a load balancer, only a new connection may lead to another node.
             await self._channels.close_idle(self.engine.membership.unreached_seeds())
-            self.set_wall_clock()
+            self.set_wall_clock(MAX_UNCHECKED_CLOCK_STEP)
 
     def _log_notice(self, notice: Notice) -> None:
         getattr(self._log, notice.level)(notice.event, **notice.facts)

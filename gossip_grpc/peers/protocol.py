@@ -400,6 +400,7 @@ class PeerProtocol:
             response.agreed, digest, None, response.forgotten, response.purged_up_to, response.joining, response.waiting
         )
         reply.has_unverified = response.has_unverified_members
+        reply.unix_time = response.unix_microseconds / 1e6
         missing = response.missing_members[:MAX_MISSING_MEMBERS]
         reply.missing = tuple(common.decode_origin(origin, "missing_members") for origin in missing)
         return origin, address, reply
@@ -536,6 +537,7 @@ class PeerProtocol:
                 waiting=reply.waits,
                 has_unverified_members=reply.has_unverified,
                 missing_members=map(common.encode_origin, reply.missing),
+                unix_microseconds=max(round(reply.unix_time * 1e6), 0),
             )
             return
         name = request.sender.node_id

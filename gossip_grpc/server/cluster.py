@@ -70,6 +70,7 @@ class ClusterServicer(cluster_pb2_grpc.ClusterServiceServicer):
             problems=list_problems(node),
             sync=common.encode_sync_state(engine.sync_state, now),
             clock=store.clock.time,
+            orders_by_time=engine.write_order.is_by_time,
             fingerprint=f"{store.fingerprint:016x}",
             records=store.live_count,
             tombstones=store.tombstone_count,

@@ -42,12 +42,12 @@ def list_problems(node: RunningNode) -> Iterator[str]:
     if node.vitals.slow_by:
         yield f"This node is slow, {node.vitals.slow_by:.2f} s late on average: it has too little CPU time."
     yield from _clock_problems(node)
+    yield from _write_order_problems(node)
     members = engine.store.members()
     dead = [name for name in sorted(members) if engine.membership.status(name) is MemberState.DEAD]
     alive = sum(engine.membership.status(name) is MemberState.ALIVE for name in members)
     if len(dead) > 1:  # a single one is obvious from the member list
-        named = ", ".join(dead[:MAX_NAMED_MEMBERS]) + ", ..." * (len(dead) > MAX_NAMED_MEMBERS)
-        yield f"{len(dead)} members appear dead: {named}. If they are running, the network is partitioned."
+        yield f"{len(dead)} members appear dead: {_join_names(dead)}. If they are running, the network is partitioned."
     for peer, error in node.driver.recent_peer_errors():
         if not (health.ready and error.startswith("UNAVAILABLE")):  # the member list shows unreachable peers
             yield f"The peer at {peer}: {error}"
@@ -57,6 +57,31 @@ def list_problems(node: RunningNode) -> Iterator[str]:
     share = sum(engine.store.size.values()) / node.limits.max_records
     if share > NEARLY_FULL_RATIO:
         yield f"{share:.0%} of max_records are in use. At the limit this node rejects new keys."
+
+
+def _join_names(names: list[str]) -> str:
+    return ", ".join(names[:MAX_NAMED_MEMBERS]) + ", ..." * (len(names) > MAX_NAMED_MEMBERS)
+
+
+def _write_order_problems(node: RunningNode) -> Iterator[str]:
+    order = node.engine.write_order
+    if not order.is_hybrid or order.is_by_time:
+        return
+    if not order.is_wall_clock_trusted and node.vitals.wrong_clocks():
+        return  # already reported, as a wrong clock
+    if order.logical_members:
+        cause = (
+            f"these members run an older release or have clock = logical: {_join_names(sorted(order.logical_members))}."
+            " Upgrade them, or remove those that are gone with `gossip-grpc members forget`"
+        )
+    elif not order.is_wall_clock_trusted:
+        cause = "this node's wall clock disagrees with its peers' clocks. Check NTP"
+    else:
+        cause = (
+            f"the Lamport clock is {order.clock_lead:,.0f} s ahead of this node's wall clock. A node's clock was "
+            "ahead, or this one is behind. The order by time returns once wall time has caught up"
+        )
+    yield f"The later of two concurrent writes may lose, because {cause}."
 
 
 def _task_problems(node: RunningNode) -> Iterator[str]:

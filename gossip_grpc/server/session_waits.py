@@ -109,13 +109,13 @@ class SessionWaits:
         session = common.decode_session(request.session)
         if not session.is_covered_by(self._store.coverage):
             await self._wait_for_writes(session, _wait_timeout(context), client_of(context))
-        self._store.clock.witness_session(session.clock)
+        self._store.clock.witness_session(session.clock, self._store.unix_time)
 
     async def wait(self, session: Session, max_wait: float) -> None:
         """Like `wait_for_session`, for a decoded session of this process and at most `max_wait` seconds."""
         if not session.is_covered_by(self._store.coverage):
             await self._wait_for_writes(session, max_wait, "")
-        self._store.clock.witness_session(session.clock)
+        self._store.clock.witness_session(session.clock, self._store.unix_time)
 
     def close(self) -> None:
         """Fail all waiting calls, because the node is stopping."""

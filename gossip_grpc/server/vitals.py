@@ -80,11 +80,10 @@ class Vitals:
         """Compare the wall clock with the neighbours': after a jump, when they change, and periodically."""
         driver, now = self._driver, self._driver.now
         started = pinged = now()
-        offset = time.time() - now()
         compared: list[Record] = []
         while True:
             await asyncio.sleep(STARTUP_POLL_INTERVAL if now() - started < STARTUP_SECONDS else CLOCK_POLL_INTERVAL)
-            was_set = abs(time.time() - now() - offset) > CLOCK_TOLERANCE
+            was_set = abs(time.time() - now() - driver.engine.store.wall_offset) > CLOCK_TOLERANCE
             neighbours = self._clock_peers()
             interval = PING_INTERVAL if self.on_round_trip else RARE_PING_INTERVAL
             if len(self.clocks) < len(neighbours) or self.wrong_clocks():
@@ -92,9 +91,11 @@ class Vitals:
             if was_set or neighbours != compared or now() - pinged >= interval:
                 pinged, offset, compared = now(), time.time() - now(), neighbours
                 clocks = await self._measure_clocks(neighbours)
-                # Update both without an await in between, so that the node never trusts a wrong clock.
-                self.note_clocks(clocks)
-                driver.step(lambda _: driver.set_wall_clock())
+                # Update both without an await in between, so that the node never trusts a wrong clock. If the clock
+                # was set during the measurement, the next iteration measures again.
+                if abs(time.time() - now() - offset) <= CLOCK_TOLERANCE:
+                    self.note_clocks(clocks, was_set=was_set)
+                    driver.step(lambda _: driver.set_wall_clock())
 
     def record_loop_lag(self, seconds: float) -> None:
         """Record a lag sample, and log when the node becomes slow or recovers."""
@@ -110,10 +111,11 @@ class Vitals:
         for callback in self.on_loop_lag:
             callback(seconds)
 
-    def note_clocks(self, clocks: Mapping[str, float]) -> None:
+    def note_clocks(self, clocks: Mapping[str, float], *, was_set: bool = False) -> None:
         """Record the clock offsets of the members that have responded, and log newly wrong clocks."""
         before, self.clocks = self.wrong_clocks(), clocks
         self._driver.engine.writes.clock_skew = self._own_skew()
+        self._driver.engine.write_order.compare_clocks(clocks.values(), was_set=was_set)
         wrong = self.wrong_clocks()
         for name in sorted(wrong.keys() - before.keys()):
             self._log.warning("a clock is wrong", member=name, seconds_ahead=round(wrong[name], 1))

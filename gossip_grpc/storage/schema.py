@@ -134,9 +134,9 @@ class Head(NamedTuple):
     Attributes:
         generation: the generation that wrote last.
         clock: the Lamport clock at the last commit.
-        clock_reserve: no write has used a clock above this.
+        clock_reserve: equal to `clock`. Release 0.3.0 and older keep it ahead, and resume from it.
         sequence_reserve: no peer or client has received a sequence above this.
-        closed: whether the node shut down gracefully. Both reserves then equal the values actually used.
+        closed: whether the node shut down gracefully. `sequence_reserve` is then the last sequence used.
         restored: whether it comes from a backup, so that the next node must begin a new generation.
         running_milliseconds: the running time at the last commit (see `ClockOffsets`).
         needs_protocol_6: whether its node supports only protocol 6.

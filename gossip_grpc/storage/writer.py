@@ -8,8 +8,9 @@ until its change is on disk.
 **Crash recovery.** A node must not forget writes that its peers have received, or it would reuse their sequences. So it
 sends its own writes to peers only once they are on disk (`wait_own_saved`). After a crash it restarts from an earlier
 state, but no peer has seen a newer one. Clients may have: a write that was acknowledged from memory has its sequence in
-the session token. So sequences and clocks are reserved on disk in advance, and after a crash the node resumes above the
-reserved range. No peer has seen the skipped sequences, and the first new write covers them.
+the session token. So sequences are reserved on disk in advance, and after a crash the node resumes above the reserved
+range. No peer has seen the skipped sequences, and the first new write covers them. The Lamport clock resumes where the
+disk left it: a lost write competes with nothing, and skipping ahead would win conflicts unfairly.
 
 The exception is a disk that fails or stalls. *Urgent* writes, about the node's liveness and its service instances, are
 then sent unsaved (peers/urgent.py). They also stay within the reserved range.
@@ -38,9 +39,6 @@ from gossip_grpc.storage.schema import ClockOffsets, Head, OriginTable
 
 SEQUENCE_RESERVE = 100_000
 """The number of sequences reserved at a time. The next range is reserved when half of them are used."""
-
-CLOCK_RESERVE = 1 << 20
-"""How far ahead the clock is reserved. Each write is one tick, so the reserved sequences run out first."""
 
 CLIENT_MARGIN = 20_000
 """Reserved sequences that clients cannot use: enough for the largest call, plus the node's own writes."""
@@ -201,7 +199,6 @@ class Storage:
         except (sqlite3.Error, ValueError, KeyError, TypeError) as error:
             raise files.unreadable_error("data_dir", path, error) from error
         origin = Origin(head.node_id, head.generation)
-        clock = max(head.clock, head.clock_reserve)
         self._reserved = head.sequence_reserve
         if head.restored:
             # Peers have the writes that the old generation made after the backup, so its sequences must not be reused.
@@ -210,17 +207,16 @@ class Storage:
         self._origins = origins
         self._head = head._replace(
             generation=origin.generation,
-            clock=clock,
-            clock_reserve=clock + CLOCK_RESERVE,
+            clock_reserve=head.clock,
             sequence_reserve=self._reserved + SEQUENCE_RESERVE,
             closed=False,
             restored=False,
         )
         self._reserve = (origin, self._reserved + SEQUENCE_RESERVE)
-        return RecoveredState(origin, clock, stored, states, self._reserved, fresh, head.needs_protocol_6)
+        return RecoveredState(origin, head.clock, stored, states, self._reserved, fresh, head.needs_protocol_6)
 
     def start(self, loop: asyncio.AbstractEventLoop) -> None:
-        """Reserve sequences and clocks, and start the thread. This waits for the disk, so call it in a thread.
+        """Reserve sequences, and start the thread. This waits for the disk, so call it in a thread.
 
         Args:
             loop: the event loop that uses all other methods.
@@ -499,17 +495,16 @@ class Storage:
             head = head._replace(
                 generation=batch.origin.generation,
                 clock=batch.clock,
+                clock_reserve=batch.clock,
                 running_milliseconds=max(head.running_milliseconds, int(1000 * (batch.now + self._running_offset))),
                 needs_protocol_6=head.needs_protocol_6 or batch.needs_protocol_6,
             )
         if closing:  # no further sequences will be used
-            return head._replace(sequence_reserve=self._reserved, clock_reserve=head.clock)
-        reserve, clock_reserve = head.sequence_reserve, head.clock_reserve
+            return head._replace(sequence_reserve=self._reserved)
+        reserve = head.sequence_reserve
         if head.generation != self._head.generation or reserve - self._reserved < SEQUENCE_RESERVE // 2:
             reserve = self._reserved + SEQUENCE_RESERVE
-        if clock_reserve - head.clock < CLOCK_RESERVE // 2:
-            clock_reserve = head.clock + CLOCK_RESERVE
-        return head._replace(clock_reserve=clock_reserve, sequence_reserve=reserve)
+        return head._replace(sequence_reserve=reserve)
 
 
 def _not_on_disk_error(error: str) -> LocalError:

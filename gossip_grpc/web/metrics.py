@@ -236,6 +236,11 @@ class _NodeCollector:
         yield _gauge("gossip_monitored_clock_ahead_seconds", text, clocks, "member")
         text = "How far this node's clock is ahead of most peers' clocks. Beyond 10 s it rejects TTLs and windows."
         yield _gauge("gossip_clock_skew_seconds", text, node.engine.writes.clock_skew)
+        order = node.engine.write_order
+        text = "1 if the node's writes carry the current time, so that the later of two concurrent writes wins."
+        yield _gauge("gossip_orders_by_time", text, int(order.is_by_time))
+        text = "How far the Lamport clock is ahead of the wall clock, usually because a node's clock was ahead."
+        yield _gauge("gossip_lamport_clock_ahead_seconds", text, order.clock_lead)
 
     def _instance_metrics(self) -> Iterator[Metric]:
         yield _gauge("gossip_instances", "Service instances registered at this node.", len(self._registry))
@@ -273,6 +278,8 @@ class _NodeCollector:
         yield _counter("gossip_records_sent", "Records sent to neighbours as rumors.", stats.records_sent)
         merged = [("new", stats.records_merged), ("known", stats.records_ignored)]
         yield _counter("gossip_records_received", "Records received from peers.", merged, "novelty")
+        text = "Received writes of keys that lost to a concurrent write of this node."
+        yield _counter("gossip_writes_discarded", text, stats.writes_discarded)
         yield _counter("gossip_full_syncs", "Full states received instead of deltas.", stats.full_syncs)
         yield _counter("gossip_heals", "Repairs of records that differed at equal coverage.", stats.backstop_heals)
         text = "Repairs received, by what was wrong at this node: missing or older records, or nothing."

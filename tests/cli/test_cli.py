@@ -132,7 +132,7 @@ def test_get_as_json_has_the_write_id_and_distinguishes_bytes(
     node.answers = holding(entry("k", value))
     write = {"clock": 9, "dot": {"origin": "a/7", "sequence": 3}}
     expected = {"key": "k", "value": shown, **write, "expires_at": None, "node_bound": False, "ephemeral": False}
-    assert cli("kv", "get", "k", "--output", "json").json == expected
+    assert cli("kv", "get", "k", "--output", "json").json == expected | {"written_by": "a", "written_at": None}
 
 
 @pytest.mark.parametrize(

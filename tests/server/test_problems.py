@@ -58,6 +58,17 @@ async def test_the_clock_that_differs_from_all_others_is_reported_as_wrong(
 ) -> None:
     [problem] = told(node, clocks=clocks)
     assert problem.startswith(said)
+    assert (await node.status()).orders_by_time != ("30 s" in said), "only a clock that is far off is no longer used"
+
+
+async def test_a_lamport_clock_that_was_pulled_ahead_is_reported(node: Node) -> None:
+    node.engine.store.clock.witness(int((time.time() + 86_400) * 1e6))
+    [problem] = told(node)
+    assert problem.startswith("The later of two concurrent writes may lose, because the Lamport clock is 86,")
+    assert not (await node.status()).orders_by_time
+    metrics = dict(line.split() for line in node.running.metrics().splitlines() if line.count(" ") == 1)
+    assert float(metrics["gossip_lamport_clock_ahead_seconds"]) == pytest.approx(86_400, abs=600)
+    assert metrics["gossip_orders_by_time"] == "0.0"
 
 
 async def test_a_partition_and_a_full_store_are_reported(node: Node, monkeypatch: pytest.MonkeyPatch) -> None:

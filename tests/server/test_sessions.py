@@ -166,8 +166,8 @@ async def test_a_write_wins_over_what_its_session_has_only_read(read: str | None
 
 async def test_a_write_is_ordered_after_the_clock_of_a_session_without_writes() -> None:
     async with cluster() as c:
-        clock = c.nodes[1].engine.store.clock.time + 100
-        c.second.adopt(Session(clock))
+        clock = c.nodes[1].engine.store.clock.time = 2**60  # so that wall time does not decide
+        c.second.adopt(Session(clock := clock + 100))
         assert (await c.second.kv.put("a", "1")).clock == clock + 1
 
 
@@ -512,7 +512,7 @@ async def test_the_maximum_number_of_dots_is_accepted(node: Node) -> None:
 async def test_sessions_cannot_raise_a_clock_beyond_what_peers_accept() -> None:
     async with cluster() as c:
         clock = c.nodes[1].engine.store.clock
-        start = clock.time
+        start = clock.time = 2**60  # far beyond wall time, up to which a session may always advance a clock
         await ask(c, Session(start + MAX_SESSION_ADVANCE // 3))
         await ask(c, Session(start + MAX_SESSION_ADVANCE))
         with pytest.raises(InvalidArgumentError) as caught:

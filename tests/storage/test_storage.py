@@ -326,9 +326,9 @@ def crash_image(path: Path, target: Path) -> Path:
     return Path(shutil.copytree(path, target))
 
 
-async def test_no_sequence_or_clock_is_reused_after_a_crash(tmp_path: Path) -> None:
+async def test_after_a_crash_no_sequence_is_reused_and_the_clock_gains_no_lead(tmp_path: Path) -> None:
     async with followed(tmp_path / "d") as one:
-        one.store.write(Kind.REGISTER, "x", "saved", 0)
+        saved = one.store.write(Kind.REGISTER, "x", "saved", 0)
         await one.save()
         memory_only = one.store.write(Kind.REGISTER, "y", "in memory", 0)
         image = crash_image(tmp_path / "d", tmp_path / "image")
@@ -337,7 +337,7 @@ async def test_no_sequence_or_clock_is_reused_after_a_crash(tmp_path: Path) -> N
         assert two.store.coverage == Coverage({Origin("a", 1): 1})  # a peer that covers more reveals a stale copy
         later = two.store.write(Kind.REGISTER, "z", "later", 0)
         assert later.sequence > memory_only.sequence
-        assert later.clock > memory_only.clock
+        assert later.clock == saved.clock + 1
         # Lost writes are covered, so that peers' coverage has no gap. A client that saw one can be told that it is
         # lost.
         assert two.store.coverage.sequence(Origin("a", 1)) == later.sequence

@@ -21,6 +21,9 @@ Value: TypeAlias = str | bytes
 Json: TypeAlias = Mapping[str, object] | list[Any] | tuple[Any, ...]
 """A value that is stored as JSON text, which clients in any language can read."""
 
+_HYBRID_CLOCKS = range(10**15, 2**53)
+"""The clocks that are Unix microseconds, from the year 2001 to 2255. No cluster makes that many writes."""
+
 
 def accept_old_names(**names: str) -> Callable[[Callable[P, T]], Callable[P, T]]:
     """Let a function accept deprecated keyword names, given as `old_name="new_name"`."""
@@ -53,6 +56,14 @@ class Entry:
     """When the TTL runs out, in Unix seconds by the clock of the node that wrote it. None without a TTL."""
     node_bound: bool = False
     """Whether the value is visible only while the node that wrote it is a live member."""
+
+    @property
+    def written_at(self) -> float | None:
+        """When the value was written, in Unix seconds by the cluster's hybrid clock. None if `clock` is not a time.
+
+        The time is exact only if the writer's `Status.orders_by_time` was true. The writer is `dot.origin.node_id`.
+        """
+        return self.clock / 1e6 if self.clock in _HYBRID_CLOCKS else None
 
     def json(self) -> Any:
         """Parse the value as JSON. Raises ValueError if it is not valid JSON."""

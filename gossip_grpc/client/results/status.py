@@ -56,6 +56,8 @@ class GossipCounters:
     """Records sent as rumors, counted once per send."""
     repairs: Mapping[str, int] = field(default_factory=dict)
     """Repairs received, by the defect found at this node: `missing`, `older` or `nothing`."""
+    writes_discarded: int = 0
+    """Received writes of keys that lost to a concurrent write of this node with another value."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -181,3 +183,5 @@ class Status:
     """Records and memory by data type, such as `keys` or `receipts`. Empty from nodes before 0.3.0."""
     oldest_protocol: int = 5
     """The oldest peer protocol that the node supports. From 6 on, it cannot be rolled back to 0.2.0."""
+    orders_by_time: bool = False
+    """Whether the node's writes carry the current time, so that the later of two concurrent writes wins."""

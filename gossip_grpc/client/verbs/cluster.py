@@ -326,6 +326,7 @@ def _read_status(response: cluster_pb2.ClusterServiceGetStatusResponse) -> Statu
         limits={use.name: LimitUse(use.used if use.HasField("used") else None, use.limit) for use in response.limits},
         usage={use.data_type: DataUsage(use.records, use.memory_bytes) for use in response.usage},
         oldest_protocol=response.oldest_protocol or 5,
+        orders_by_time=response.orders_by_time,
         storage=_read_storage(response.storage),
         certificate_expires_at=read_time(response, "certificate_expire_time"),
         failures={

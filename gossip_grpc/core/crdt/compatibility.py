@@ -1,4 +1,4 @@
-"""Which records need version 6 of the peer protocol, and which members speak it.
+"""Which records need version 6 of the peer protocol, and which features a member announces.
 
 A node of protocol 5 (release 0.2.0 and older) would ignore the fields of windows, deleted counters and set elements
 with a TTL, but cover their dots. So a node rejects those writes until every member announces protocol 6. Once a store
@@ -15,15 +15,23 @@ _PROTOCOL_6_SUFFIX = "+p6"
 A separate field would not work, because older nodes drop unknown fields when they relay or store a member record.
 """
 
+_HYBRID_CLOCK_MARK = "+hlc"
+"""In the version of a node with a hybrid clock. It precedes the suffix, which 0.3.0 expects at the end."""
 
-def announced_version(release: str) -> str:
+
+def announced_version(release: str, *, hybrid_clock: bool = False) -> str:
     """The version that a node of this release puts into its member record."""
-    return release + _PROTOCOL_6_SUFFIX
+    return release + _HYBRID_CLOCK_MARK * hybrid_clock + _PROTOCOL_6_SUFFIX
 
 
 def release_of(member: Member) -> str:
     """The release that a member runs, for display."""
-    return member.version.removesuffix(_PROTOCOL_6_SUFFIX)
+    return member.version.removesuffix(_PROTOCOL_6_SUFFIX).replace(_HYBRID_CLOCK_MARK, "")
+
+
+def has_hybrid_clock(member: Member) -> bool:
+    """Whether a member stamps its writes with wall time, once all members do (core/write_order.py)."""
+    return _HYBRID_CLOCK_MARK in member.version
 
 
 def speaks_protocol_6(member: Member) -> bool:

@@ -4,8 +4,8 @@ Every write of a key carries a timestamp: (Lamport clock, node ID, generation). 
 one with the higher timestamp. Timestamps are totally ordered, so all nodes pick the same winner, in whatever order the
 writes arrive. A delete writes a tombstone, which competes like any other value.
 
-"Last" refers to the Lamport clock (lamport.py), not to wall-clock time. A write always replaces the values that its
-node had seen. Of two concurrent writes one is discarded, and it may be the later one.
+"Last" refers to the Lamport clock (lamport.py). A write always replaces the values that its node had seen. Of two
+concurrent writes one is discarded: the earlier one, as far as the clock follows wall time and the wall clocks agree.
 
 Sources: Johnson and Thomas, "The Maintenance of Duplicate Databases", RFC 677, 1975; Shapiro, Preguica, Baquero and
 Zawirski, "A comprehensive study of Convergent and Commutative Replicated Data Types", INRIA RR-7506, 2011.
@@ -21,8 +21,9 @@ from collections.abc import Callable, Sequence
 
 from gossip_grpc.core.crdt.changes import ChangeLog, RegisterUpdate, UpdateCause
 from gossip_grpc.core.crdt.leases import Leases
-from gossip_grpc.core.crdt.records import Kind, Lease, Record
+from gossip_grpc.core.crdt.records import Kind, Lease, Origin, Record
 from gossip_grpc.core.crdt.sorted_keys import SortedKeys
+from gossip_grpc.core.limits import RESERVED_PREFIX
 
 _REGISTER = Kind.REGISTER  # avoids a slow enum lookup; see records.py
 _PLAIN = (str, bytes)
@@ -140,6 +141,21 @@ class LWWRegisters:
 def is_plain(record: Record) -> bool:
     """Whether a record is a register value that has no TTL and is not bound to a node."""
     return record.kind is _REGISTER and type(record.content) in _PLAIN
+
+
+def is_lost_update(received: Record, held: Record, own: Origin) -> bool:
+    """Whether a newly received write of a key, which loses to the held one, is known to be concurrent with it.
+
+    Only the winner's node can tell, because it made its write without having received the loser. Elsewhere, the loser
+    may just be an overwritten value that arrives late. So one node counts each conflict.
+    """
+    return (
+        held.origin == own
+        and held.kind is _REGISTER
+        and received.origin.node_id != own.node_id
+        and received.content != held.content
+        and not held.slot.startswith(RESERVED_PREFIX)
+    )
 
 
 def _is_same(before: Record | None, after: Record | None) -> bool:

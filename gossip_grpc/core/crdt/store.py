@@ -36,7 +36,7 @@ from gossip_grpc.core.crdt.events import EventBuffer
 from gossip_grpc.core.crdt.idempotency import void_slot
 from gossip_grpc.core.crdt.lamport import LamportClock
 from gossip_grpc.core.crdt.leases import EXPIRY_BATCH_SIZE, Leases
-from gossip_grpc.core.crdt.lww_register import LWWRegisters, is_plain
+from gossip_grpc.core.crdt.lww_register import LWWRegisters, is_lost_update, is_plain
 from gossip_grpc.core.crdt.members import MemberIndex
 from gossip_grpc.core.crdt.or_set import ORSets
 from gossip_grpc.core.crdt.origin_log import OriginLogs
@@ -121,6 +121,7 @@ class Store:
             so that until then a peer that covers more of them reveals that this store is a stale copy.
         newest_purged_at: the arrival time of the newest tombstone purged here, or by the sender of a full delta.
         run: a random ID that distinguishes this store from those of the node's other runs; 0 if not needed.
+        discarded_writes: the received writes of keys that lost to a concurrent local write.
         registers, leases, counters, receipts, windows, sets, events: the indexes that serve client reads.
     """
 
@@ -137,6 +138,7 @@ class Store:
         self.reserved_sequence = 0
         self.newest_purged_at = float("-inf")
         self.run = 0
+        self.discarded_writes = 0
         self._live = 0  # includes ended leases and deleted counters
         self._fingerprint = 0  # includes deleted counters
         self._unhashed_new: dict[int, Record] = {}  # by identity: shares that are yet to be added to `_fingerprint`
@@ -288,7 +290,9 @@ class Store:
         self.now = now
         written = self.coverage.sequence(self.origin)
         sequence = max(written, self.reserved_sequence) + 1
-        record = Record(kind, slot, self.origin, sequence, clock or self.clock.tick(), content)
+        # Membership needs no wall time. Without it, a node with a wrong clock does no harm just by starting.
+        clock = clock or self.clock.tick(0.0 if kind in SYSTEM_KINDS else now + self.leases.wall_offset)
+        record = Record(kind, slot, self.origin, sequence, clock, content)
         if sequence > written + 1:
             self.coverage.mark_lost(self.origin, written + 1, sequence - 1)
         self.coverage.add(self.origin, sequence)
@@ -395,6 +399,8 @@ class Store:
                 old = self._slots[record.kind].get(record.slot)
                 if old is not None and wins(record, old):
                     self._evict_record(old, record)
+                else:
+                    self._count_discarded(record, old)
                 self._superseded.keep_if_needed(record, old, now)
                 self.changes.add(record.origin)
                 fresh.append(record)
@@ -747,15 +753,22 @@ class Store:
         if record.deletes and not self._register_deletion(record, old, now):
             return False
         if guarded and superseded.records and superseded.supersedes(record):
+            self._count_discarded(record, old)
             superseded.keep_if_needed(record, None, now)
             return False
         if old is not None:
             if not wins(record, old):
+                if guarded:
+                    self._count_discarded(record, old)
                 superseded.keep_if_needed(record, old, now)
                 return False
             superseded.keep_if_needed(old, record, now)
         self._replace_slot(old, record, record, now)
         return True
+
+    def _count_discarded(self, loser: Record, winner: Record | None) -> None:
+        if winner is not None and is_lost_update(loser, winner, self.origin):
+            self.discarded_writes += 1
 
     def _try_overwrite(self, old: Record, new: Record) -> bool:
         """Apply the most common write, in which an origin replaces its own plain value or advances its own share.

@@ -9,7 +9,7 @@ A patch replaces an attribute with a public name, and takes the same parameters.
 
 from __future__ import annotations
 
-from collections.abc import Callable, Hashable, Iterable, Iterator, Mapping
+from collections.abc import Callable, Collection, Hashable, Iterable, Iterator, Mapping
 from contextlib import ExitStack, contextmanager, suppress
 from dataclasses import replace
 from typing import Any
@@ -23,7 +23,7 @@ from gossip_grpc.core.crdt import records as records_module
 from gossip_grpc.core.crdt import store as store_module
 from gossip_grpc.core.crdt.changes import Area, DiskChanges, OriginState
 from gossip_grpc.core.crdt.digests import Comparison, Delta, Digest
-from gossip_grpc.core.crdt.lamport import LamportClock
+from gossip_grpc.core.crdt.lamport import TICKS_PER_SECOND, LamportClock
 from gossip_grpc.core.crdt.leases import Leases
 from gossip_grpc.core.crdt.or_set import ORSets
 from gossip_grpc.core.crdt.origin_log import OriginLogs
@@ -34,9 +34,11 @@ from gossip_grpc.core.crdt.store import CLEANUP_BATCH_SIZE, Store
 from gossip_grpc.core.crdt.superseded import Entry, SupersededRecords, Tombstones
 from gossip_grpc.core.crdt.timers import Timers
 from gossip_grpc.core.crdt.version_vector import Coverage
+from gossip_grpc.core.engine import Engine
 from gossip_grpc.core.inbound import Inbound, InboundDelta
 from gossip_grpc.core.lifecycle import JoinTracker, Lifecycle
 from gossip_grpc.core.messages import Call, Prune, Send
+from gossip_grpc.core.write_order import WriteOrder
 from gossip_grpc.core.writes import Writes
 from gossip_grpc.lab.sim import calls as calls_module
 from gossip_grpc.lab.sim.host import SimulatedHost
@@ -275,6 +277,69 @@ def clock_goes_back() -> list[Patch]:
         self.time = max(time, 1)
 
     return [(LamportClock, "witness", witness)]
+
+
+def wall_time_alone() -> list[Patch]:
+    """A write is stamped with wall time, even if its node has seen a higher clock."""
+    original = LamportClock.tick
+
+    def tick(self: LamportClock, unix_time: float = 0.0) -> int:
+        ticked = original(self, unix_time)
+        return int(unix_time * TICKS_PER_SECOND) if self.uses_wall_time and unix_time else ticked
+
+    return [(LamportClock, "tick", tick)]
+
+
+def wall_time_ignored() -> list[Patch]:
+    """A hybrid clock only counts writes."""
+    original = LamportClock.tick
+    return [(LamportClock, "tick", lambda self, unix_time=0.0: original(self))]
+
+
+def clock_follows_step_back() -> list[Patch]:
+    """When the wall clock is set back, the Lamport clock is set back with it."""
+    original = SimulatedHost.step_wall_clock
+
+    def step_wall_clock(self: SimulatedHost, seconds: float, now: float) -> None:
+        original(self, seconds, now)
+        self.store.clock.time = min(self.store.clock.time, int(self.wall_time(now) * TICKS_PER_SECOND))
+
+    return [(SimulatedHost, "step_wall_clock", step_wall_clock)]
+
+
+def clock_misses_step_forward() -> list[Patch]:
+    """A node keeps distrusting its wall clock after that clock was corrected."""
+    original = WriteOrder.compare_clocks
+
+    def compare_clocks(self: WriteOrder, offsets: Collection[float], *, was_set: bool = False) -> None:
+        original(self, [float("inf")] if was_set else offsets)
+
+    return [(WriteOrder, "compare_clocks", compare_clocks)]
+
+
+def clock_skips_after_restart() -> list[Patch]:
+    """A node that restarts from its disk resumes with its clock a minute ahead."""
+    original = SimulatedHost.load_store
+
+    def load_store(self: SimulatedHost, now: float, origin: Origin | None = None) -> Store:
+        store = original(self, now, origin)
+        store.clock.time += 60 * TICKS_PER_SECOND
+        return store
+
+    return [(SimulatedHost, "load_store", load_store)]
+
+
+def restored_without_wall_time() -> list[Patch]:
+    """A node that was restored from a backup counts on from the backup's clock."""
+    original = SimulatedHost.attach_engine
+
+    def attach_engine(
+        self: SimulatedHost, engine: Engine, now: float, *, from_disk: bool = False, restored: bool = False
+    ) -> None:
+        engine.write_order.is_hybrid &= not restored
+        original(self, engine, now, from_disk=from_disk, restored=restored)
+
+    return [(SimulatedHost, "attach_engine", attach_engine)]
 
 
 def clock_of_records_alone() -> list[Patch]:
@@ -697,6 +762,12 @@ FAULTS: dict[str, Callable[[], list[Patch]]] = {
         clock_not_merged,
         clock_goes_back,
         clock_of_records_alone,
+        wall_time_alone,
+        wall_time_ignored,
+        clock_follows_step_back,
+        clock_misses_step_forward,
+        clock_skips_after_restart,
+        restored_without_wall_time,
         tombstone_forgotten_at_once,
         purged_unsettled,
         graves_forgotten,

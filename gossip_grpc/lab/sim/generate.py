@@ -101,6 +101,8 @@ class _ScheduleGenerator:
         self.expiring_verbs = self.expiry.sample(EXPIRING_VERBS, self.expiry.choice([0, 0, 0, 1, 1, 4]))
         if self.expiring_verbs and self.expiry.random() < 0.5:
             self.faults += [self.skew_by_a_day] * 2
+        # For the order of writes: logical clocks, or wall clocks that are slightly off and are stepped.
+        self.clocks = random.Random(f"clocks {seed}")
         self.seed = seed
 
     def generate_text(self) -> str:
@@ -133,6 +135,8 @@ class _ScheduleGenerator:
         if trouble:  # for all links, until the repair
             for node in self.nodes:
                 self.add_line(f"link {node} {' '.join(trouble)}")
+        if self.clocks.random() < 0.3:
+            settings.append("clock=logical")
         head = [
             f"# Random schedule {self.seed}.",
             f"cluster {len(self.nodes)} {' '.join(settings)}",
@@ -149,6 +153,7 @@ class _ScheduleGenerator:
                 self.add_expiring_write()
             if rng.random() < 0.05:
                 self.add_line("check")
+        self.add_clock_steps()
         self.repair_all()
         lines = [f"at {_format_duration(time)} {line}" for time, line in sorted(self.lines, key=lambda entry: entry[0])]
         return "\n".join([*head, *lines, f"end {_format_duration(self.now)}"]) + "\n"
@@ -337,6 +342,12 @@ class _ScheduleGenerator:
     def add_clock_jump(self) -> None:
         """A node's wall clock jumps."""
         self.add_line(f"skew {self.rng.choice(self.nodes)} {self.rng.choice(['+30', '+3600', '-30'])}s")
+
+    def add_clock_steps(self) -> None:
+        """Wall clocks are stepped in both directions, at random times until now, too little to count as wrong."""
+        for _ in range(self.clocks.choice([0, 0, 4])):
+            step = self.clocks.choice(["+50ms", "-50ms", "+2s", "-2s"])
+            self.add_line(f"skew {self.clocks.choice(self.nodes[:2])} {step}", -self.clocks.uniform(0, self.now))
 
     def skew_by_a_day(self) -> None:
         """A node's wall clock is a day ahead or behind for a while."""

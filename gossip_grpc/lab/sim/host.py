@@ -17,7 +17,7 @@ from gossip_grpc.core.members.phi_accrual import DetectorSettings
 from gossip_grpc.lab.sim.disk import SimulatedDisk
 from gossip_grpc.lab.sim.events import EventQueue
 from gossip_grpc.lab.sim.history import ProcessRun
-from gossip_grpc.lab.sim.schedule import ClusterSpec
+from gossip_grpc.lab.sim.schedule import ClockKind, ClusterSpec
 from gossip_grpc.peers.protocol import PeerProtocol
 from gossip_grpc.version import __version__
 
@@ -154,6 +154,8 @@ class SimulatedHost:
         self._wall_offset += seconds
         self.set_back = self.set_back or seconds < 0
         self.set_wall_clock(now)
+        if self.engine is not None:  # the worst case: a real node first compares the new time with its peers' clocks
+            self.engine.write_order.compare_clocks((), was_set=True)
 
     def set_clock_rate(self, rate: float, now: float) -> None:
         """From now on, run the monotonic clock at `rate` times the speed of virtual time."""
@@ -211,7 +213,8 @@ class SimulatedHost:
         """The member record that the node announces."""
         zone = f"z{(self.number - 1) % self.spec.zones + 1}" if self.spec.zones > 1 else ""
         client = f"{self.address.rpartition(':')[0]}:7947"
-        return Member(0, self.address, client, zone, {}, announced_version(__version__))
+        version = announced_version(__version__, hybrid_clock=self.spec.clock is ClockKind.HYBRID)
+        return Member(0, self.address, client, zone, {}, version)
 
     def new_origin(self, now: float) -> Origin:
         """The id and generation for a process that starts without earlier state."""

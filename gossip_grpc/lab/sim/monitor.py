@@ -3,6 +3,7 @@
 | check       | invariant                                                                                     |
 | ----------- | --------------------------------------------------------------------------------------------- |
 | `clocks`    | a Lamport clock never decreases within a generation                                           |
+| `later`     | the later write of a key wins, as far as the wall clocks allow; see later_wins.py             |
 | `shares`    | a node's view of another node's counter share never decreases                                 |
 | `invention` | no node covers more writes of an origin than that origin made                                 |
 | `ghosts`    | no node ever serves data that it knows to be deleted                                          |
@@ -38,6 +39,7 @@ from gossip_grpc.lab.sim.checkers import (
 from gossip_grpc.lab.sim.heals import find_unexplained_repair
 from gossip_grpc.lab.sim.history import SessionResponse
 from gossip_grpc.lab.sim.host import SimulatedHost
+from gossip_grpc.lab.sim.later_wins import LaterWinsCheck
 
 MAX_CLOCK_RATE = 2
 """Maximum speed of a monotonic clock relative to virtual time. It shortens the bootstrap window by this factor."""
@@ -73,6 +75,7 @@ class WorldMonitor:
         self._shares: dict[tuple[Origin, int, str, Actor], tuple[int, int]] = {}
         self._leases: dict[str, dict[str, None]] = defaultdict(dict)
         self._seen = 0
+        self._later_wins = LaterWinsCheck(world.schedule)
         self._deletions: dict[str, list[Deletion]] = defaultdict(list)
         self._versions: dict[Origin, int] = {}
         self._states: dict[str, tuple[Store, int, int]] = {}
@@ -187,9 +190,12 @@ class WorldMonitor:
         )
 
     def _check_writes(self, host: SimulatedHost) -> None:
-        """Check that an empty node accepts no writes before it finds its cluster or its bootstrap window ends."""
+        """Check the order of new writes, and that an empty node makes none before it may become ready."""
         writes = self._world.history.writes
         for write in writes[self._seen :]:
+            if write.is_acknowledged:
+                found = self._later_wins.check_write(self._world.hosts[write.node], write)
+                self._violations += [f"later: {problem} (at {write.time:.3f} s)" for problem in found]
             if write.verb in ("delete", "set-remove") or any(record.is_lease for record in write.records):
                 cluster = self._world.hosts[write.node].cluster
                 self._deletions[cluster] += [(record, write.seen_dots) for record in write.records if record.deletes]

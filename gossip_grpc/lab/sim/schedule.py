@@ -62,6 +62,13 @@ class ScheduleError(ValueError):
     """An invalid scenario. The message names the line, the token and the expected input."""
 
 
+class ClockKind(StrEnum):
+    """The values of `Config.clock`."""
+
+    HYBRID = "hybrid"
+    LOGICAL = "logical"
+
+
 class StartMode(StrEnum):
     """How a cluster starts."""
 
@@ -93,6 +100,7 @@ class ClusterSpec:
         start: `formed` if all nodes know each other from the start; `cold` if they join through the first three nodes.
         preload: the number of registers `preload/1` ... that every node of a formed cluster starts with.
         reap: `reap_after`, the seconds after which dead members are reaped.
+        clock: `hybrid` or `logical`.
     """
 
     nodes: int
@@ -114,6 +122,7 @@ class ClusterSpec:
     start: StartMode = StartMode.FORMED
     preload: int = 0
     reap: float = _DEFAULTS.detector.reap_after
+    clock: ClockKind = ClockKind.HYBRID
 
 
 class Action(NamedTuple):
@@ -210,6 +219,7 @@ _CLUSTER_OPTIONS = {
     "syncs": _OptionCodec(spelling.number_reader(1, 10_000), str),
     "chunk": _OptionCodec(spelling.read_size, spelling.write_size),
     "zones": _OptionCodec(spelling.number_reader(1, 1000), str),
+    "clock": _OptionCodec(spelling.choice_reader(ClockKind), str),
     "start": _OptionCodec(spelling.choice_reader(StartMode), str),
     "preload": _OptionCodec(spelling.number_reader(0, 10_000_000), str),
 }

@@ -58,7 +58,7 @@ class SessionClients:
                 )
             return
         try:
-            host.store.clock.witness_session(session.clock)
+            host.store.clock.witness_session(session.clock, host.store.unix_time)
         except ProtocolError as error:
             world.record_failure(f"sessions: {name} was refused by {host.name}: {error}")
             return

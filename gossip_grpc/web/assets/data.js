@@ -10,6 +10,8 @@ const text = (value) => {
   if (value?.data === undefined) return value?.text ?? "";
   return `${plural(atob(value.data).length, "byte")}: ${value.data}`;
 };
+// A hybrid clock is Unix time in microseconds. A smaller clock only counts writes.
+const writeTime = (clock) => (clock >= 1e15 && clock < 2 ** 53 ? new Date(clock / 1000).toLocaleString("sv-SE") : "");
 const short = (value) => (value.length > LONG ? `${value.slice(0, LONG)}…` : value);
 
 // Opens a form dialog. An action's `work` receives the field values, and its errors are shown in the dialog.
@@ -103,7 +105,7 @@ class Table {
 
 export class Keys extends Table {
   constructor() {
-    super("Key", ["Key", "Value", "Written by", "Expires"]);
+    super("Key", ["Key", "Value", "Written by", "Written at", "Expires"]);
   }
 
   async list(request) {
@@ -112,10 +114,10 @@ export class Keys extends Table {
   }
 
   row(entry) {
-    const { key, value, dot, expireTime, nodeBound } = entry;
+    const { key, value, dot, clock, expireTime, nodeBound } = entry;
     const left = expireTime && (Date.parse(expireTime) - Date.now()) / 1000;
     const ends = [left && `in ${duration(Math.max(left, 0))}`, nodeBound && "with its node"].filter(Boolean).join(", ");
-    return h("tr", {}, this.opener(key, entry), h("td", { class: "value" }, short(text(value))), h("td", {}, dot.origin.nodeId), h("td", {}, ends));
+    return h("tr", {}, this.opener(key, entry), h("td", { class: "value" }, short(text(value))), h("td", {}, dot.origin.nodeId), h("td", {}, writeTime(clock)), h("td", {}, ends));
   }
 
   edit(entry) {

@@ -46,6 +46,12 @@ QUICK_SEEDS = 20
 """The number of random schedules in `make test`. The rest are marked `long`."""
 
 DIRECTED_SCHEDULES = {
+    "wall-time-alone": "later-write-wins",
+    "wall-time-ignored": "later-write-wins",
+    "clock-follows-step-back": "later-write-wins",
+    "clock-misses-step-forward": "later-write-wins",
+    "clock-skips-after-restart": "later-write-wins",
+    "restored-without-wall-time": "later-write-wins",
     "lost-records-not-asked-for": "rumor-lost-with-its-links",
     "new-links-are-told-nothing": "rumor-lost-with-its-links",
     "trees-cut-off": "second-write-of-a-node",
@@ -99,6 +105,12 @@ INTERNAL_CHECKS = {"invariants", "crash"}
 """Violations from the core's own checks or from a broken patch. A history checker must detect each fault too."""
 
 REQUIRED_CHECKER = {
+    "wall-time-alone": "causality",
+    "wall-time-ignored": "later",
+    "clock-follows-step-back": "causality",
+    "clock-misses-step-forward": "later",
+    "clock-skips-after-restart": "later",
+    "restored-without-wall-time": "later",
     "connections-never-replaced": "agreement",
     "delete-cancels-the-unseen": "deletes",
     "disk-keeps-what-is-gone": "recovery",

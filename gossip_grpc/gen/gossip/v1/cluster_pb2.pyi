@@ -402,6 +402,7 @@ class GossipCounters(google.protobuf.message.Message):
     RECEIPTS_EVICTED_FIELD_NUMBER: builtins.int
     RECORDS_SENT_FIELD_NUMBER: builtins.int
     REPAIRS_FIELD_NUMBER: builtins.int
+    WRITES_DISCARDED_FIELD_NUMBER: builtins.int
     rounds: builtins.int
     """Anti-entropy rounds started."""
     rounds_agreed: builtins.int
@@ -446,6 +447,8 @@ class GossipCounters(google.protobuf.message.Message):
     """
     records_sent: builtins.int
     """Records broadcast to neighbours, counting every copy."""
+    writes_discarded: builtins.int
+    """Writes of keys, received from other nodes, that lost to a concurrent write of this node with another value."""
     @property
     def repairs(self) -> google.protobuf.internal.containers.ScalarMap[builtins.str, builtins.int]:
         """Checksum repairs that this node has received, by its own defect: `missing` or `older` records, or `nothing`."""
@@ -474,8 +477,9 @@ class GossipCounters(google.protobuf.message.Message):
         receipts_evicted: builtins.int = ...,
         records_sent: builtins.int = ...,
         repairs: collections.abc.Mapping[builtins.str, builtins.int] | None = ...,
+        writes_discarded: builtins.int = ...,
     ) -> None: ...
-    def ClearField(self, field_name: typing.Literal["backstop_heals", b"backstop_heals", "bytes_received", b"bytes_received", "bytes_sent", b"bytes_sent", "expired", b"expired", "full_syncs", b"full_syncs", "heartbeats_received", b"heartbeats_received", "heartbeats_sent", b"heartbeats_sent", "pulls_received", b"pulls_received", "pulls_sent", b"pulls_sent", "purged", b"purged", "pushes_received", b"pushes_received", "pushes_sent", b"pushes_sent", "receipts_evicted", b"receipts_evicted", "records_ignored", b"records_ignored", "records_merged", b"records_merged", "records_sent", b"records_sent", "refused", b"refused", "repairs", b"repairs", "rounds", b"rounds", "rounds_agreed", b"rounds_agreed", "rounds_failed", b"rounds_failed"]) -> None: ...
+    def ClearField(self, field_name: typing.Literal["backstop_heals", b"backstop_heals", "bytes_received", b"bytes_received", "bytes_sent", b"bytes_sent", "expired", b"expired", "full_syncs", b"full_syncs", "heartbeats_received", b"heartbeats_received", "heartbeats_sent", b"heartbeats_sent", "pulls_received", b"pulls_received", "pulls_sent", b"pulls_sent", "purged", b"purged", "pushes_received", b"pushes_received", "pushes_sent", b"pushes_sent", "receipts_evicted", b"receipts_evicted", "records_ignored", b"records_ignored", "records_merged", b"records_merged", "records_sent", b"records_sent", "refused", b"refused", "repairs", b"repairs", "rounds", b"rounds", "rounds_agreed", b"rounds_agreed", "rounds_failed", b"rounds_failed", "writes_discarded", b"writes_discarded"]) -> None: ...
 
 global___GossipCounters = GossipCounters
 
@@ -660,6 +664,7 @@ class ClusterServiceGetStatusResponse(google.protobuf.message.Message):
     SYNC_FIELD_NUMBER: builtins.int
     USAGE_FIELD_NUMBER: builtins.int
     OLDEST_PROTOCOL_FIELD_NUMBER: builtins.int
+    ORDERS_BY_TIME_FIELD_NUMBER: builtins.int
     node_id: builtins.str
     """The node's stable ID."""
     generation: builtins.int
@@ -681,7 +686,7 @@ class ClusterServiceGetStatusResponse(google.protobuf.message.Message):
     members_alive: builtins.int
     """How many of `members` are ALIVE, including this node."""
     clock: builtins.int
-    """Lamport clock."""
+    """Lamport clock. A hybrid clock is close to the Unix time of the latest known write, in microseconds."""
     fingerprint: builtins.str
     """Hash of all live user records, 16 hex digits. Equal on nodes that hold the same data."""
     records: builtins.int
@@ -709,6 +714,10 @@ class ClusterServiceGetStatusResponse(google.protobuf.message.Message):
     oldest_protocol: builtins.int
     """The oldest peer protocol version that the node still supports. From 6 on, it cannot run alongside release 0.2.0 or
     be rolled back to it. 0 from that release and older ones.
+    """
+    orders_by_time: builtins.bool
+    """Whether the node's writes carry the current time, so that the later of two concurrent writes wins. Otherwise its
+    clock only counts writes, and `problems` says why, unless the node's own `clock` setting is the reason.
     """
     @property
     def uptime(self) -> google.protobuf.duration_pb2.Duration:
@@ -790,9 +799,10 @@ class ClusterServiceGetStatusResponse(google.protobuf.message.Message):
         sync: gossip_grpc.gen.gossip.v1.common_pb2.SyncState | None = ...,
         usage: collections.abc.Iterable[global___DataUsage] | None = ...,
         oldest_protocol: builtins.int = ...,
+        orders_by_time: builtins.bool = ...,
     ) -> None: ...
     def HasField(self, field_name: typing.Literal["certificate_expire_time", b"certificate_expire_time", "gossip", b"gossip", "last_round_age", b"last_round_age", "storage", b"storage", "sync", b"sync", "uptime", b"uptime"]) -> builtins.bool: ...
-    def ClearField(self, field_name: typing.Literal["certificate_expire_time", b"certificate_expire_time", "client_address", b"client_address", "clock", b"clock", "cluster", b"cluster", "coverage", b"coverage", "coverage_hash", b"coverage_hash", "coverage_omitted", b"coverage_omitted", "failures", b"failures", "fingerprint", b"fingerprint", "generation", b"generation", "gossip", b"gossip", "last_round_age", b"last_round_age", "last_round_peer", b"last_round_peer", "limits", b"limits", "members", b"members", "members_alive", b"members_alive", "node_id", b"node_id", "not_ready_reason", b"not_ready_reason", "oldest_protocol", b"oldest_protocol", "origins", b"origins", "peer_address", b"peer_address", "problems", b"problems", "ready", b"ready", "records", b"records", "selector", b"selector", "storage", b"storage", "strategy", b"strategy", "sync", b"sync", "tombstones", b"tombstones", "tombstones_blocked", b"tombstones_blocked", "uptime", b"uptime", "usage", b"usage", "version", b"version"]) -> None: ...
+    def ClearField(self, field_name: typing.Literal["certificate_expire_time", b"certificate_expire_time", "client_address", b"client_address", "clock", b"clock", "cluster", b"cluster", "coverage", b"coverage", "coverage_hash", b"coverage_hash", "coverage_omitted", b"coverage_omitted", "failures", b"failures", "fingerprint", b"fingerprint", "generation", b"generation", "gossip", b"gossip", "last_round_age", b"last_round_age", "last_round_peer", b"last_round_peer", "limits", b"limits", "members", b"members", "members_alive", b"members_alive", "node_id", b"node_id", "not_ready_reason", b"not_ready_reason", "oldest_protocol", b"oldest_protocol", "orders_by_time", b"orders_by_time", "origins", b"origins", "peer_address", b"peer_address", "problems", b"problems", "ready", b"ready", "records", b"records", "selector", b"selector", "storage", b"storage", "strategy", b"strategy", "sync", b"sync", "tombstones", b"tombstones", "tombstones_blocked", b"tombstones_blocked", "uptime", b"uptime", "usage", b"usage", "version", b"version"]) -> None: ...
 
 global___ClusterServiceGetStatusResponse = ClusterServiceGetStatusResponse
 

@@ -97,7 +97,7 @@ class Entry(google.protobuf.message.Message):
     key: builtins.str
     """The key."""
     clock: builtins.int
-    """Lamport clock of that write."""
+    """Lamport clock of that write. From 10^15 on it is a hybrid clock: the Unix time of the write, in microseconds."""
     node_bound: builtins.bool
     """Whether the value is bound to the node that wrote it: visible only while that node is a live member."""
     @property

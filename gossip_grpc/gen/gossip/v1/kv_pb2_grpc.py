@@ -27,8 +27,10 @@ if _version_not_supported:
 
 class KeyValueServiceStub(object):
     """A replicated key-value store of last-writer-wins registers. If several nodes write a key, the write with the greatest
-    Lamport clock wins on all nodes. Reads are local to the connected node. Writes are acknowledged once that node has
-    stored them (see `Durability`), and replicate to the other nodes within milliseconds.
+    Lamport clock wins on all nodes: by default the later write, to within the skew of the nodes' wall clocks.
+
+    Reads are local to the connected node. Writes are acknowledged once that node has stored them (see
+    `Durability`), and replicate to the other nodes within milliseconds.
     """
 
     def __init__(self, channel):
@@ -71,8 +73,10 @@ class KeyValueServiceStub(object):
 
 class KeyValueServiceServicer(object):
     """A replicated key-value store of last-writer-wins registers. If several nodes write a key, the write with the greatest
-    Lamport clock wins on all nodes. Reads are local to the connected node. Writes are acknowledged once that node has
-    stored them (see `Durability`), and replicate to the other nodes within milliseconds.
+    Lamport clock wins on all nodes: by default the later write, to within the skew of the nodes' wall clocks.
+
+    Reads are local to the connected node. Writes are acknowledged once that node has stored them (see
+    `Durability`), and replicate to the other nodes within milliseconds.
     """
 
     def Get(self, request, context):
@@ -178,8 +182,10 @@ def add_KeyValueServiceServicer_to_server(servicer, server):
  # This class is part of an EXPERIMENTAL API.
 class KeyValueService(object):
     """A replicated key-value store of last-writer-wins registers. If several nodes write a key, the write with the greatest
-    Lamport clock wins on all nodes. Reads are local to the connected node. Writes are acknowledged once that node has
-    stored them (see `Durability`), and replicate to the other nodes within milliseconds.
+    Lamport clock wins on all nodes: by default the later write, to within the skew of the nodes' wall clocks.
+
+    Reads are local to the connected node. Writes are acknowledged once that node has stored them (see
+    `Durability`), and replicate to the other nodes within milliseconds.
     """
 
     @staticmethod

@@ -19,8 +19,10 @@ class _ServicerContext(grpc.ServicerContext, grpc.aio.ServicerContext):  # type:
 
 class KeyValueServiceStub:
     """A replicated key-value store of last-writer-wins registers. If several nodes write a key, the write with the greatest
-    Lamport clock wins on all nodes. Reads are local to the connected node. Writes are acknowledged once that node has
-    stored them (see `Durability`), and replicate to the other nodes within milliseconds.
+    Lamport clock wins on all nodes: by default the later write, to within the skew of the nodes' wall clocks.
+
+    Reads are local to the connected node. Writes are acknowledged once that node has stored them (see
+    `Durability`), and replicate to the other nodes within milliseconds.
     """
 
     def __init__(self, channel: typing.Union[grpc.Channel, grpc.aio.Channel]) -> None: ...
@@ -86,8 +88,10 @@ class KeyValueServiceStub:
 
 class KeyValueServiceAsyncStub:
     """A replicated key-value store of last-writer-wins registers. If several nodes write a key, the write with the greatest
-    Lamport clock wins on all nodes. Reads are local to the connected node. Writes are acknowledged once that node has
-    stored them (see `Durability`), and replicate to the other nodes within milliseconds.
+    Lamport clock wins on all nodes: by default the later write, to within the skew of the nodes' wall clocks.
+
+    Reads are local to the connected node. Writes are acknowledged once that node has stored them (see
+    `Durability`), and replicate to the other nodes within milliseconds.
     """
 
     Get: grpc.aio.UnaryUnaryMultiCallable[
@@ -152,8 +156,10 @@ class KeyValueServiceAsyncStub:
 
 class KeyValueServiceServicer(metaclass=abc.ABCMeta):
     """A replicated key-value store of last-writer-wins registers. If several nodes write a key, the write with the greatest
-    Lamport clock wins on all nodes. Reads are local to the connected node. Writes are acknowledged once that node has
-    stored them (see `Durability`), and replicate to the other nodes within milliseconds.
+    Lamport clock wins on all nodes: by default the later write, to within the skew of the nodes' wall clocks.
+
+    Reads are local to the connected node. Writes are acknowledged once that node has stored them (see
+    `Durability`), and replicate to the other nodes within milliseconds.
     """
 
     @abc.abstractmethod

@@ -1314,6 +1314,7 @@ class PullResponse(google.protobuf.message.Message):
     WAITING_FIELD_NUMBER: builtins.int
     HAS_UNVERIFIED_MEMBERS_FIELD_NUMBER: builtins.int
     MISSING_MEMBERS_FIELD_NUMBER: builtins.int
+    UNIX_MICROSECONDS_FIELD_NUMBER: builtins.int
     agreed: builtins.bool
     """Comparison: whether both hashes are equal."""
     forgotten: builtins.bool
@@ -1330,6 +1331,10 @@ class PullResponse(google.protobuf.message.Message):
     """
     has_unverified_members: builtins.bool
     """The responder knows some members only from its disk, so a sync with it does not confirm that they are alive."""
+    unix_microseconds: builtins.int
+    """Comparison: the responder's wall clock, as Unix time in microseconds. A joining caller whose own clock disagrees
+    does not stamp its writes with it. 0 from version 0.3.0 and older.
+    """
     @property
     def sender(self) -> global___Sender:
         """The responding node. Set in the first message."""
@@ -1361,9 +1366,10 @@ class PullResponse(google.protobuf.message.Message):
         waiting: builtins.bool = ...,
         has_unverified_members: builtins.bool = ...,
         missing_members: collections.abc.Iterable[gossip_grpc.gen.gossip.v1.common_pb2.Origin] | None = ...,
+        unix_microseconds: builtins.int = ...,
     ) -> None: ...
     def HasField(self, field_name: typing.Literal["delta", b"delta", "digest", b"digest", "sender", b"sender"]) -> builtins.bool: ...
-    def ClearField(self, field_name: typing.Literal["agreed", b"agreed", "delta", b"delta", "digest", b"digest", "forgotten", b"forgotten", "has_unverified_members", b"has_unverified_members", "joining", b"joining", "missing_members", b"missing_members", "purged_up_to", b"purged_up_to", "sender", b"sender", "waiting", b"waiting"]) -> None: ...
+    def ClearField(self, field_name: typing.Literal["agreed", b"agreed", "delta", b"delta", "digest", b"digest", "forgotten", b"forgotten", "has_unverified_members", b"has_unverified_members", "joining", b"joining", "missing_members", b"missing_members", "purged_up_to", b"purged_up_to", "sender", b"sender", "unix_microseconds", b"unix_microseconds", "waiting", b"waiting"]) -> None: ...
 
 global___PullResponse = PullResponse
 
