@@ -12,11 +12,13 @@ from math import inf
 from typing import Any, NoReturn, TypeVar
 
 from gossip_grpc.bare_node import BareNode, check_files, run_loop
+from gossip_grpc.client.arguments import check_seconds
 from gossip_grpc.client.calls import ClientCall, Stream
 from gossip_grpc.client.failures import error_for
 from gossip_grpc.client.groups import AsyncCluster
 from gossip_grpc.client.positions import StreamPosition
 from gossip_grpc.client.results import Session
+from gossip_grpc.client.retries import is_write
 from gossip_grpc.config import Config
 from gossip_grpc.direct_calls import DIRECT_READS, DIRECT_WRITES, DirectRead, DirectWrite
 from gossip_grpc.errors import (
@@ -26,7 +28,7 @@ from gossip_grpc.errors import (
     Reason,
     UnavailableError,
 )
-from gossip_grpc.gen.gossip.v1 import common_pb2
+from gossip_grpc.gen.gossip.v1 import cluster_pb2, common_pb2
 from gossip_grpc.server.listeners import Servicers
 from gossip_grpc.server.session_waits import DEFAULT_WAIT_TIMEOUT
 from gossip_grpc.server.statuses import STATUS
@@ -49,8 +51,8 @@ class Node(BareNode, AsyncCluster):
     """A cluster node embedded in an asyncio application: `async with Node(Config(...)) as node: ...`.
 
     It has the methods of `AsyncClient` (`kv`, `counter`, `set`, `event`, `members`, `watch`, `status`, `leave` and so
-    on), with the same results and exceptions, but without a network round trip. A stopped node can be restarted, even
-    in another event loop.
+    on), with the same results and exceptions, but without a network round trip. A stopped node still serves reads from
+    its last state. It can be restarted, even in another event loop.
 
     Raises:
         ConfigError: on start, if the node cannot listen on a configured address.
@@ -81,7 +83,9 @@ class Node(BareNode, AsyncCluster):
         return result
 
     async def _call_servicer(self, call: ClientCall[T]) -> T:
-        servicers = self._require_servicers()
+        # A ping is read-only, but needs the node's connections.
+        is_read = not (is_write(call.message) or isinstance(call.message, cluster_pb2.ClusterServicePingRequest))
+        servicers = self._servicers_for_read() if is_read else self._require_servicers()
         deadline = asyncio.timeout(call.timeout)
         try:
             async with deadline:
@@ -105,7 +109,7 @@ class Node(BareNode, AsyncCluster):
 
     def _read_directly(self, read: DirectRead, request: object, earliest: float = -inf) -> Any:
         """Run a read at the event loop's time, or at `earliest` if that is later."""
-        servicers = self._require_servicers()
+        servicers = self._servicers_for_read()
         try:
             self.sessions.check_joined()
             return read(servicers, request, max(self.driver.now(), earliest))
@@ -146,12 +150,20 @@ class Node(BareNode, AsyncCluster):
         Raises:
             DeadlineError: `patience` seconds have passed. `metadata["missing"]` lists the missing writes.
         """
-        self._require_servicers()
+        self._servicers_for_read()
+        patience = check_seconds("patience", max(patience, 0))
         message = common_pb2.Session.FromString(session.to_bytes())
         try:
             await self.sessions.wait(common.decode_session(message), patience)
         except ProtocolError as error:
             raise _to_client_error(error) from error
+
+    def _servicers_for_read(self) -> Servicers:
+        """A stopped node serves its last state, unless a failure has stopped it without the application's knowledge."""
+        servicers = self._servicers
+        if servicers is not None and self._pid == os.getpid() and not self.failure:
+            return servicers
+        return self._require_servicers()
 
     def _require_servicers(self) -> Servicers:
         servicers = self._servicers

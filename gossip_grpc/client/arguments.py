@@ -23,6 +23,9 @@ from gossip_grpc.gen.gossip.v1 import common_pb2
 MAX_DURATION_SECONDS = 2**53
 """Longest duration that a request can encode. The node applies its own limits."""
 
+MAX_WAIT_SECONDS = 10**9
+"""Longest timeout, about 31 years. Longer ones would overflow in gRPC or in a lock, and expire immediately."""
+
 _DURABILITIES: dict[str, common_pb2.Durability.ValueType] = {
     Durability.MEMORY: common_pb2.DURABILITY_MEMORY,
     Durability.DISK: common_pb2.DURABILITY_DISK,
@@ -100,6 +103,7 @@ def encode_ttl(field: str, given: object) -> Duration | None:
     if not 0 <= seconds < MAX_DURATION_SECONDS:
         raise invalid_argument(field, f"is {seconds} seconds, which is {'negative' if seconds < 0 else 'too long'}")
     milliseconds = ceil(round(seconds * 1000, 6))  # 1.1 * 1000 is slightly above 1100
+    milliseconds = max(milliseconds, 1) if seconds else 0  # 0 would mean forever
     return Duration(seconds=milliseconds // 1000, nanos=milliseconds % 1000 * 10**6) if milliseconds else None
 
 
@@ -166,21 +170,21 @@ def check_timeout(given: object) -> float | None:
         return None
     if not isinstance(given, int | float) or isinstance(given, bool) or not 0 < given < float("inf"):
         raise invalid_argument("timeout", f"must be a number of seconds above 0, not {given!r}")
-    return given
+    return min(given, MAX_WAIT_SECONDS)
 
 
 def check_seconds(field: str, given: object) -> float:
     """Check a wait in seconds, which may be 0."""
     if not isinstance(given, int | float) or isinstance(given, bool) or not given >= 0:
         raise invalid_argument(field, f"must be a number of seconds, at least 0, not {given!r}")
-    return given
+    return min(given, MAX_WAIT_SECONDS)
 
 
 def check_reconnect(given: object) -> float:
     """Check the seconds for which a stream tries to reconnect."""
     if not isinstance(given, int | float) or isinstance(given, bool) or not given >= 0:
         raise invalid_argument("reconnect", f"must be a number of seconds, 0 not to reconnect, not {given!r}")
-    return given
+    return given if given <= MAX_WAIT_SECONDS else inf
 
 
 def check_request_id(given: object) -> str:

@@ -11,10 +11,12 @@ import threading
 from abc import abstractmethod
 from collections.abc import AsyncGenerator, Generator
 from concurrent.futures import Future
+from concurrent.futures import wait as wait_for_futures
 from contextlib import aclosing
 from contextvars import ContextVar
 from typing import Generic, NoReturn, Protocol, Self, TypeAlias, TypeVar
 
+from gossip_grpc.client.arguments import check_seconds
 from gossip_grpc.client.calls import CancelToken, Stream, StreamHealth
 from gossip_grpc.client.connections import ClosedError
 from gossip_grpc.client.failover import REJECTED_BACKOFF
@@ -61,6 +63,11 @@ class BaseBackgroundStream(Generic[T]):
         self._description = description
         self._waiting = StreamHealth(description)
         self._is_closed = False
+        self._max_start_wait: float | None = None
+
+    def _allow_offline_start(self, wait: float | None) -> None:
+        """Make the start wait at most this many seconds, and retry all errors instead of raising them."""
+        self._max_start_wait = None if wait is None else check_seconds("wait", wait)
 
     @property
     def problem(self) -> str | None:
@@ -127,6 +134,13 @@ class AsyncBackgroundStream(BaseBackgroundStream[T]):
             GossipError: no node has accepted the stream.
         """
         previous, self._is_closed = self._worker, False
+        if previous is None and self._max_start_wait is not None:
+            try:
+                await asyncio.wait([self._start_in_background()], timeout=self._max_start_wait)
+            except asyncio.CancelledError:
+                await self.close()
+                raise
+            return
         started: asyncio.Future[None] = asyncio.get_running_loop().create_future()
         worker = asyncio.create_task(self._keep_open(started, is_first=previous is None))
         try:
@@ -146,12 +160,13 @@ class AsyncBackgroundStream(BaseBackgroundStream[T]):
         if self._is_closed:  # another task has closed it in the meantime
             await self.close()
 
-    def _start_in_background(self) -> None:
-        """Start without waiting. Every error is retried."""
+    def _start_in_background(self) -> asyncio.Future[None]:
+        """Start without waiting. Every error is retried. The result completes with the first success or error."""
         started: asyncio.Future[None] = asyncio.get_running_loop().create_future()
-        started.set_result(None)
+        started.add_done_callback(asyncio.Future.exception)  # `problem` reports it, so asyncio need not
         self._waiting.problem = CONNECTING
         self._worker = asyncio.create_task(self._keep_open(started, is_first=False))
+        return started
 
     async def close(self) -> None:
         """Close the stream. Closing it again does nothing. A callback that calls this runs to completion."""
@@ -222,6 +237,17 @@ class BackgroundStream(BaseBackgroundStream[T]):
 
     def _notify_application(self) -> None:
         """Run the application's callbacks for the last event."""
+
+    def _start_first(self) -> None:
+        """Start for the first time, offline if that is allowed."""
+        if self._max_start_wait is None:
+            self._start()
+            return
+        try:
+            wait_for_futures([self._start(wait=False)], self._max_start_wait)
+        except BaseException:  # for example Ctrl-C
+            self.close()
+            raise
 
     def _start(self, *, wait: bool = True) -> Future[None]:
         """Start the stream. With `wait`, block until it works and raise any error; otherwise retry all errors."""

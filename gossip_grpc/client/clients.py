@@ -16,16 +16,16 @@ import threading
 import time
 from abc import ABC, abstractmethod
 from collections.abc import AsyncGenerator, Callable, Generator, Iterator, Mapping, Sequence
-from contextlib import ExitStack, contextmanager, suppress
+from contextlib import ExitStack, aclosing, contextmanager, suppress
 from contextvars import ContextVar, copy_context
 from copy import copy
 from dataclasses import replace
 from functools import partial
+from importlib import import_module
 from typing import Any, Generic, Self, TypeAlias, TypeVar
 from uuid import uuid4
 
 import grpc
-import grpc._channel  # imported early: during gRPC's lazy import, a signal handler could see it half loaded
 from grpc_health.v1 import health_pb2
 
 from gossip_grpc.client import connections, forks
@@ -49,7 +49,7 @@ from gossip_grpc.client.groups import AsyncCluster, Cluster
 from gossip_grpc.client.membership import Among
 from gossip_grpc.client.monitor import NodeHealth, NodeMonitor
 from gossip_grpc.client.open_channels import ChannelHandle, OpenChannels
-from gossip_grpc.client.pipeline import AsyncPipeline, Pipeline
+from gossip_grpc.client.pipeline import GRPC_CHANNEL_MODULE, AsyncPipeline, Pipeline
 from gossip_grpc.client.results import Session
 from gossip_grpc.client.retries import FailureClass
 from gossip_grpc.client.sessions import SessionState
@@ -59,6 +59,9 @@ from gossip_grpc.fork_safety import release_grpc, use_asyncio, use_grpc, use_thr
 from gossip_grpc.responses import CLUSTER, is_empty, reading
 from gossip_grpc.security import Credentials, ReloadingCredentials, ReloadingValue, Source, TokenFile, tls
 from gossip_grpc.security.sources import check_token
+
+with suppress(ImportError):  # during gRPC's lazy import, a signal handler could see the module half loaded
+    import_module(GRPC_CHANNEL_MODULE)
 
 T = TypeVar("T")
 C = TypeVar("C", grpc.Channel, grpc.aio.Channel)
@@ -132,6 +135,7 @@ class _BaseClient(ABC, Generic[C]):
         self._token = check_token(token, "token") if isinstance(token, str) and token else ""
         self._tracing = tracing
         self._reload_at = 0.0
+        self._loaded = self._current_credentials()
         self._cluster = PinnedCluster()
         self._closed = CancelToken()
         self._reset_connections()
@@ -165,6 +169,8 @@ class _BaseClient(ABC, Generic[C]):
         self._loop: asyncio.AbstractEventLoop | None = None
         self._monitor = NodeMonitor(self, self._targets, follows_sync=self._follows_sync)
         self._prober: Client | None = None
+        self._by_loop: dict[asyncio.AbstractEventLoop, AsyncClient] = {}
+        self._first_loop: dict[None, asyncio.AbstractEventLoop] = {}  # `setdefault` decides a race of threads
         self._process = os.getpid()  # set last, so that no other thread continues with the parent's state
 
     def _reset_after_fork(self) -> None:
@@ -319,17 +325,21 @@ class _BaseClient(ABC, Generic[C]):
         channel = shared.setdefault(target, self._new_pipeline(MetadataChannel(channel, token, self._cluster)))
         return stubs.setdefault(target, Stubs(channel, handle.channel, handle))
 
+    def _current_credentials(self) -> tuple[object, object]:
+        return self._token_file and self._token_file.current, self._certificates and self._certificates.current
+
     def _reload_credentials(self) -> None:
         """Reload changed certificates and tokens. Invalid files are ignored."""
         self._reload_at = time.monotonic() + CREDENTIALS_POLL_INTERVAL
-        changed = False
-        with suppress(ConfigError):
-            changed = self._token_file is not None and self._token_file.refresh()
-        with suppress(ConfigError):
-            if self._certificates is not None and self._certificates.refresh():
-                changed = True
-                self._channel_by_target = {}
-        if changed:
+        for source in (self._token_file, self._certificates):
+            with suppress(ConfigError):
+                if source is not None:
+                    source.refresh()
+        # Compare, because the copy of this client in another event loop may have done the refresh.
+        before, self._loaded = self._loaded, self._current_credentials()
+        if self._loaded[1] is not before[1]:
+            self._channel_by_target = {}
+        if self._loaded[0] != before[0] or self._loaded[1] is not before[1]:
             old_pipelines, self._pipelines, self._stubs = self._pipelines, {}, {}
             for pipeline in list(old_pipelines.values()):
                 pipeline.retire()
@@ -624,8 +634,8 @@ class Client(_BaseClient[grpc.Channel], Cluster):
 class AsyncClient(_BaseClient[grpc.aio.Channel], AsyncCluster):
     """An asyncio client for a cluster, with the same arguments, methods and errors as `Client`.
 
-    Calls are coroutines, and listings and watches are async iterators. The client belongs to the event loop that first
-    uses it, and does not survive `fork()`. Close it with `close` or an `async with` block.
+    Calls are coroutines, and listings and watches are async iterators. Each event loop that uses the client gets its
+    own connections. The client does not survive `fork()`. Close it with `close` or an `async with` block.
 
     ```python
     async with AsyncClient("127.0.0.1:7947") as client:
@@ -635,6 +645,8 @@ class AsyncClient(_BaseClient[grpc.aio.Channel], AsyncCluster):
 
     async def run(self, call: ClientCall[T], /) -> T:
         """Execute one unary operation of `verbs/`, with retries and failover. Used by the public methods."""
+        if self._loop is not asyncio.get_running_loop():
+            return await (await self._for_running_loop()).run(call)
         attempts = self._new_attempts(call)
         while True:
             step = attempts.next_step()
@@ -655,6 +667,12 @@ class AsyncClient(_BaseClient[grpc.aio.Channel], AsyncCluster):
 
     async def stream(self, stream: Stream[T], /) -> AsyncGenerator[T, None]:
         """Execute one streaming operation of `verbs/`, until the generator is closed."""
+        client = await self._for_running_loop()
+        async with aclosing(client._stream(stream)) as events:  # noqa: SLF001  this client, or a copy
+            async for event in events:
+                yield event
+
+    async def _stream(self, stream: Stream[T]) -> AsyncGenerator[T, None]:
         with self._track_stream(stream) as resumable, ExitStack() as permit:
             while True:
                 step = await self._next_step(resumable, permit)
@@ -750,8 +768,9 @@ class AsyncClient(_BaseClient[grpc.aio.Channel], AsyncCluster):
         return prober._check_node(own)  # noqa: SLF001  as above
 
     def _renew_connection(self, target: Target) -> None:
-        if self._loop is not None and self._user_channel is None:
-            _call_in_loop(self._loop, partial(self._replace_failed_channel, target))
+        if self._user_channel is None:
+            for loop, client in self._by_loop.copy().items():
+                _call_in_loop(loop, partial(client._replace_failed_channel, target))  # noqa: SLF001  a copy of this client
 
     def _replace_failed_channel(self, target: Target) -> None:
         handle = self._channel_by_target.get(target)
@@ -779,18 +798,40 @@ class AsyncClient(_BaseClient[grpc.aio.Channel], AsyncCluster):
         return AsyncPipeline(channel, self._session.attach, shares=not self._tracing)
 
     def _stubs_in_loop(self, target: Target) -> Stubs:
-        loop = asyncio.get_running_loop()
-        self._check_fork()
-        if self._loop is not loop:
-            self._check_open(None)
+        if self._process != os.getpid():
             use_asyncio("AsyncClient")
-            if self._loop is not None:
-                raise GossipError(
-                    "this client belongs to another event loop, in which it was first used; create one per loop, "
-                    "for example with `async with AsyncClient(...) as client`"
-                )
-            self._loop = loop
         return self._stubs_of(target)
+
+    async def _for_running_loop(self) -> AsyncClient:
+        """Return the client that has this loop's connections: this one for the first loop, and otherwise a copy.
+
+        A copy shares the session, the addresses and the circuit breaker.
+        """
+        loop = asyncio.get_running_loop()
+        self._check_open(None)
+        self._check_fork()
+        if (client := self._by_loop.get(loop)) is None:
+            use_asyncio("AsyncClient")
+            if self._first_loop.setdefault(None, loop) is loop:
+                client = self
+            elif self._user_channel is not None:
+                raise GossipError("this client's channel belongs to another event loop; create a client for each loop")
+            else:
+                client = object.__new__(AsyncClient)
+                vars(client).update(vars(self))
+                client._reset_connections()
+                client._monitor, client._open_streams = self._monitor, self._open_streams
+            client._loop, self._by_loop[loop] = loop, client
+            await self._release_closed_loops()
+        client.timeout = self.timeout
+        return client
+
+    async def _release_closed_loops(self) -> None:
+        """Close the channels of event loops that have ended, so that short loops do not accumulate connections."""
+        for loop in self._by_loop.copy():
+            if loop.is_closed() and (client := self._by_loop.pop(loop, None)) is not None:
+                for channel in client._channels:  # noqa: SLF001  a copy of this client
+                    await channel.close(None)
 
     def _check_cancelled(self) -> None:
         """Turn a cancellation that `close` caused into an error, because the calling task was not cancelled."""
@@ -804,10 +845,21 @@ class AsyncClient(_BaseClient[grpc.aio.Channel], AsyncCluster):
         self._monitor.stop()
         if self._prober is not None:
             self._prober.close()
-        if self._loop is asyncio.get_running_loop():  # gRPC can close a channel only in the loop that created it
-            for opened in (*self._pipelines.values(), *self._channels):
-                await opened.close()
-            await asyncio.gather(*self._closing_tasks)
+        for loop, client in self._by_loop.copy().items():
+            if loop is asyncio.get_running_loop():
+                await client._disconnect()  # noqa: SLF001  a copy of this client
+            elif loop.is_running():
+                _call_in_loop(loop, client._disconnect_soon)  # noqa: SLF001  as above
+        await self._release_closed_loops()
+
+    async def _disconnect(self) -> None:
+        for opened in (*self._pipelines.values(), *self._channels):
+            await opened.close()
+        await asyncio.gather(*self._closing_tasks)
+
+    def _disconnect_soon(self) -> None:
+        for channel in self._channels:
+            self._close_channel(channel)
 
     async def __aenter__(self) -> Self:
         return self

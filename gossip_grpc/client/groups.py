@@ -17,8 +17,10 @@ from gossip_grpc.client.membership import (
     DepartureTracker,
     check_turn,
     first_owner,
+    is_truncated,
     is_turn_of,
     may_take_turns,
+    select_healthy,
 )
 from gossip_grpc.client.methods import (
     AsyncRunner,
@@ -35,7 +37,7 @@ from gossip_grpc.client.methods import (
     stream_method,
     unary_method,
 )
-from gossip_grpc.client.mirrors import AsyncMirror, Mirror, OnChange, OpenMirrors
+from gossip_grpc.client.mirrors import AsyncMirror, CachePath, Mirror, OnChange, OpenMirrors
 from gossip_grpc.client.readers import AsyncResultStream, ResultStream
 from gossip_grpc.client.registrations import AsyncRegistration, Registration
 from gossip_grpc.client.results import (
@@ -83,7 +85,14 @@ class KeyValue(_BlockingGroup):
         show_writes()
         return result
 
-    def mirror(self, prefix: str = "", on_change: OnChange | None = None) -> Mirror:
+    def mirror(
+        self,
+        prefix: str = "",
+        on_change: OnChange | None = None,
+        *,
+        wait: float | None = None,
+        cache_file: CachePath = None,
+    ) -> Mirror:
         """Return a local, read-only mapping of the keys with a prefix, which a background watch keeps current.
 
         Reading the mirror makes no call, and shows this client's acknowledged writes immediately. While no node is
@@ -94,12 +103,16 @@ class KeyValue(_BlockingGroup):
             prefix: the key prefix; empty for all keys.
             on_change: called as `on_change(key, value)` in the mirror's thread after each change. `value` is None if
                 the key was removed. It must not be `async`.
+            wait: start even if no node is reachable, after waiting at most this many seconds for the initial snapshot.
+                The mirror is then empty and has a `problem`, until a node responds. With None, that is an error.
+            cache_file: a file in which the mirror keeps its last contents, and from which it starts if no node is
+                reachable. It implies `wait=1`. A damaged file is ignored with a warning.
 
         Raises:
             InvalidArgumentError: `on_change` is not a plain function of two arguments.
-            GossipError: the initial snapshot could not be loaded.
+            GossipError: the initial snapshot could not be loaded, and neither `wait` nor `cache_file` is given.
         """
-        return Mirror(self, prefix, on_change)
+        return Mirror(self, prefix, on_change, wait=wait, cache_file=cache_file)
 
     def put_many(self, entries: Entries, *, durability: str | None = None, timeout: float | None = None) -> Written:
         """Write many keys in order. This is much faster than calling `put` for each.
@@ -193,7 +206,14 @@ class AsyncKeyValue(_AsyncGroup):
         show_writes()
         return result
 
-    def mirror(self, prefix: str = "", on_change: OnChange | None = None) -> AsyncMirror:
+    def mirror(
+        self,
+        prefix: str = "",
+        on_change: OnChange | None = None,
+        *,
+        wait: float | None = None,
+        cache_file: CachePath = None,
+    ) -> AsyncMirror:
         """Return a local, read-only mapping of the keys with a prefix, which is kept current inside `async with`.
 
         Reading the mirror makes no call, and shows this client's acknowledged writes immediately. While no node is
@@ -204,11 +224,15 @@ class AsyncKeyValue(_AsyncGroup):
             prefix: the key prefix; empty for all keys.
             on_change: called as `on_change(key, value)` in the event loop after each change. `value` is None if the key
                 was removed. It may be `async`.
+            wait: start even if no node is reachable, after waiting at most this many seconds for the initial snapshot.
+                The mirror is then empty and has a `problem`, until a node responds. With None, that is an error.
+            cache_file: a file in which the mirror keeps its last contents, and from which it starts if no node is
+                reachable. It implies `wait=1`. A damaged file is ignored with a warning.
 
         Raises:
             InvalidArgumentError: `on_change` is not a function of two arguments.
         """
-        return AsyncMirror(self, prefix, on_change)
+        return AsyncMirror(self, prefix, on_change, wait=wait, cache_file=cache_file)
 
     async def put_many(
         self,
@@ -333,6 +357,7 @@ class Cluster(_BaseCluster, Runner):
         address: str = "",
         tags: Iterable[str] = (),
         check: str | Check | None = None,
+        wait: float | None = None,
     ) -> Registration:
         """Register a service instance, and keep it registered until `close` or the end of a `with` block.
 
@@ -346,13 +371,15 @@ class Cluster(_BaseCluster, Runner):
                 node's address if both are on one machine.
             tags: up to 32 labels by which lookups can filter, such as `"primary"` or `"version=2"`.
             check: a health check for the node to run: a target such as `"http:///health"`, or a `Check`.
+            wait: start even if no node is reachable, after waiting at most this many seconds. The registration then
+                has a `problem` and no `instance`, until a node accepts it. With None, that is an error.
 
         Raises:
             InvalidArgumentError: an argument is invalid, or a proxy hides the client's address and `address` is empty.
             ResourceExhaustedError: the node or the client has reached its limit on registrations.
         """
         return Registration(
-            self, discovery.build_registration(service, port, address, tags, check), self._add_to_session
+            self, discovery.build_registration(service, port, address, tags, check), self._add_to_session, max_wait=wait
         )
 
     def has_turn(self, job: str, *, among: Among = None, majority: bool = False) -> bool:
@@ -378,7 +405,10 @@ class Cluster(_BaseCluster, Runner):
         if among is None or isinstance(among, Mapping):
             living = self.members(statuses=LIVE_STATUSES, tags=among)
             return first_owner(job, (member.node_id for member in living)) == status.node_id
-        return is_turn_of(among, job, self.resolve(among.instance.service))
+        found = self.resolve(among.instance.service)
+        return is_turn_of(
+            among, job, select_healthy(self.instances(among.instance.service)) if is_truncated(found) else found
+        )
 
     def departures(self) -> ResultStream[Member]:
         """Iterate over the members that fail or leave after this call, until the client is closed.
@@ -445,6 +475,7 @@ class AsyncCluster(_BaseCluster, AsyncRunner):
         address: str = "",
         tags: Iterable[str] = (),
         check: str | Check | None = None,
+        wait: float | None = None,
     ) -> AsyncRegistration:
         """Return a registration that keeps a service instance registered inside `async with`.
 
@@ -458,9 +489,11 @@ class AsyncCluster(_BaseCluster, AsyncRunner):
                 node's address if both are on one machine.
             tags: up to 32 labels by which lookups can filter, such as `"primary"` or `"version=2"`.
             check: a health check for the node to run: a target such as `"http:///health"`, or a `Check`.
+            wait: start even if no node is reachable, after waiting at most this many seconds. The registration then
+                has a `problem` and no `instance`, until a node accepts it. With None, that is an error.
         """
         return AsyncRegistration(
-            self, discovery.build_registration(service, port, address, tags, check), self._add_to_session
+            self, discovery.build_registration(service, port, address, tags, check), self._add_to_session, max_wait=wait
         )
 
     async def has_turn(self, job: str, *, among: Among = None, majority: bool = False) -> bool:
@@ -486,7 +519,9 @@ class AsyncCluster(_BaseCluster, AsyncRunner):
         if among is None or isinstance(among, Mapping):
             living = await self.members(statuses=LIVE_STATUSES, tags=among)
             return first_owner(job, (member.node_id for member in living)) == status.node_id
-        return is_turn_of(among, job, await self.resolve(among.instance.service))
+        if is_truncated(found := await self.resolve(among.instance.service)):
+            found = select_healthy([instance async for instance in self.instances(among.instance.service)])
+        return is_turn_of(among, job, found)
 
     def departures(self) -> AsyncResultStream[Member]:
         """Iterate over the members that fail or leave after this call, until the client is closed.

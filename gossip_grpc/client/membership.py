@@ -10,8 +10,19 @@ from typing import Protocol, TypeAlias
 from xxhash import xxh3_64_intdigest
 
 from gossip_grpc.client import arguments as checked
+from gossip_grpc.client.background_stream import NOT_STARTED
 from gossip_grpc.client.registrations import INHERITED, AsyncRegistration, Registration
-from gossip_grpc.client.results import Instance, Member, MemberEvent, MemberEventKind, MemberStatus, Status, SyncStatus
+from gossip_grpc.client.results import (
+    Instance,
+    InstanceHealth,
+    Member,
+    MemberEvent,
+    MemberEventKind,
+    MemberStatus,
+    Status,
+    SyncStatus,
+)
+from gossip_grpc.client.verbs.discovery import TruncatedInstanceList
 from gossip_grpc.errors import Reason, UnavailableError
 
 LIVE_STATUSES = (MemberStatus.ALIVE, MemberStatus.SUSPECT)
@@ -90,6 +101,8 @@ def check_turn(job: str, among: object, majority: object, *, names_candidates: b
     if getattr(among, "problem", None) == INHERITED:
         raise checked.invalid_argument("among", f"would give each worker the same answer: {INHERITED}")
     if is_registration and not hasattr(among, "instance"):
+        if (problem := getattr(among, "problem", None)) != NOT_STARTED:
+            raise UnavailableError(f"this candidate is not registered yet: {problem}")
         raise checked.invalid_argument(
             "among", "is not registered yet; use it inside `async with client.register(...)`"
         )
@@ -108,6 +121,16 @@ def may_take_turns(status: Status, *, majority: bool) -> bool:
     if status.sync is None:  # a node before 0.3.0
         return 2 * status.members_alive > status.members
     return status.sync.status is SyncStatus.IN_SYNC
+
+
+def is_truncated(instances: list[Instance]) -> bool:
+    """Whether a node has omitted instances. It omits different ones for each caller, so several might get a turn."""
+    return isinstance(instances, TruncatedInstanceList)
+
+
+def select_healthy(instances: Iterable[Instance]) -> list[Instance]:
+    """Return the instances of a listing that a lookup would return."""
+    return [instance for instance in instances if instance.health is InstanceHealth.HEALTHY]
 
 
 def is_turn_of(me: _RegistrationLike, job: str, instances: Iterable[Instance]) -> bool:

@@ -9,12 +9,13 @@ import os
 import sys
 import time
 from collections.abc import Callable, ItemsView, Iterable, Iterator, Mapping, ValuesView
-from concurrent.futures import wait
+from concurrent import futures
 from dataclasses import replace
 from typing import Any, TypeAlias, TypeVar
 
 from gossip_grpc.client.arguments import invalid_argument
 from gossip_grpc.client.background_stream import (
+    CONNECTING,
     AsyncBackgroundStream,
     AsyncStreamRunner,
     BackgroundStream,
@@ -22,6 +23,7 @@ from gossip_grpc.client.background_stream import (
     StreamRunner,
 )
 from gossip_grpc.client.calls import ClientCall, Stream
+from gossip_grpc.client.mirror_cache import MirrorCache
 from gossip_grpc.client.mirror_contents import AcknowledgedWrite, MirrorContents, Replica, writes_of
 from gossip_grpc.client.results import KeyValueEvent, KeyValueEventKind, SyncStatus, Value
 from gossip_grpc.client.verbs.data import watch_entries
@@ -31,6 +33,11 @@ OnChange: TypeAlias = Callable[[str, Value | None], object]
 
 FORK_SNAPSHOT_TIMEOUT = 5.0
 """Seconds for which the first read in a forked process waits for a new snapshot."""
+
+CACHED_START_WAIT = 1.0
+"""Default seconds for which a mirror with a cache file waits for its first snapshot."""
+
+CachePath: TypeAlias = str | os.PathLike[str] | None
 
 T = TypeVar("T")
 
@@ -73,8 +80,27 @@ class _BaseMirror(BaseBackgroundStream[KeyValueEvent], Mapping[str, Value]):
         self._incoming: Replica | None = None  # a snapshot that is incomplete, or whose node has not synced
         self._changes: list[tuple[str, Value | None]] = []  # for `on_change`
         self._has_contents = self._has_synced = False
+        self._cache: MirrorCache | None = None
         self._process = os.getpid()
         return f"the mirror of {prefix or 'all keys'}"
+
+    def _init_offline_start(self, wait: float | None, cache_file: CachePath) -> None:
+        self._allow_offline_start(CACHED_START_WAIT if wait is None and cache_file is not None else wait)
+        if cache_file is None:
+            return
+        self._cache = MirrorCache(cache_file, self._prefix, self._copy_replica)
+        if (saved := self._cache.load()) is not None:
+            self._contents.replica.values, age = saved
+            self._has_synced = True  # only a synced node's contents are saved
+            self._waiting.problem = self._waiting.problem or CONNECTING
+            self._waiting.since = time.monotonic() - age
+
+    def _copy_replica(self) -> dict[str, Value]:
+        return self._contents.replica.values.copy()
+
+    def _save_contents(self) -> None:
+        if self._cache is not None and self._has_synced:
+            self._cache.schedule_save()
 
     @property
     def age(self) -> float:
@@ -107,6 +133,7 @@ class _BaseMirror(BaseBackgroundStream[KeyValueEvent], Mapping[str, Value]):
             self._incoming.apply(event)
         elif self._contents.apply(event):
             self._changes.append((event.key, None if event.entry is None else event.entry.value))
+            self._save_contents()
         return False
 
     def _apply_sync_state(self, event: KeyValueEvent) -> bool:
@@ -116,7 +143,9 @@ class _BaseMirror(BaseBackgroundStream[KeyValueEvent], Mapping[str, Value]):
         # Show an unsynced node's snapshot only if the mirror has never had one from a synced node.
         if is_complete and self._incoming is not None and (has_synced or not self._has_synced):
             self._show_snapshot(self._incoming)
-        self._has_synced |= is_complete and has_synced
+        if is_complete and has_synced:
+            self._has_synced = True
+            self._save_contents()
         if sync is not None and sync.status is not SyncStatus.IN_SYNC:
             self._waiting.on_stale(f"the node {sync.problem}", sync.age if self._incoming is None else 0.0)
         elif is_complete:
@@ -175,12 +204,38 @@ class AsyncMirror(_BaseMirror, AsyncBackgroundStream[KeyValueEvent]):
     Args:
         client: a client or an embedded node.
         prefix: the key prefix.
-        on_change: called in the event loop after each change, and awaited if it returns an awaitable. Its exceptions
-            are logged, and do not stop the mirror.
+        on_change: called in the event loop after each change, and awaited if it returns a coroutine. A task or
+            future that it returns is not awaited. Its exceptions are logged, and do not stop the mirror.
+        wait: seconds to wait for the initial snapshot before starting without it; None to raise an error instead.
+        cache_file: a file for the last contents.
     """
 
-    def __init__(self, client: AsyncStreamRunner, prefix: str, on_change: OnChange | None) -> None:
+    def __init__(
+        self,
+        client: AsyncStreamRunner,
+        prefix: str,
+        on_change: OnChange | None,
+        *,
+        wait: float | None = None,
+        cache_file: CachePath = None,
+    ) -> None:
         super().__init__(client, self._init_watch(client, prefix, on_change))
+        self._init_offline_start(wait, cache_file)
+
+    async def start(self) -> None:
+        """Start the mirror, and wait for its initial snapshot. `async with` calls this.
+
+        Raises:
+            GossipError: the snapshot could not be loaded, and the mirror has neither `wait` nor `cache_file`.
+        """
+        await super().start()
+        self._has_contents = True  # so that `on_change` reports a snapshot that arrives later
+
+    async def close(self) -> None:
+        """Close the mirror. Closing it again does nothing. A callback that calls this runs to completion."""
+        await super().close()
+        if self._cache is not None:
+            await asyncio.to_thread(self._cache.flush)
 
     async def _notify_application(self) -> None:
         changes, self._changes = self._changes, []
@@ -188,7 +243,8 @@ class AsyncMirror(_BaseMirror, AsyncBackgroundStream[KeyValueEvent]):
             if self._is_closed:
                 return
             try:
-                if self._on_change is not None and inspect.isawaitable(result := self._on_change(key, value)):
+                result = None if self._on_change is None else self._on_change(key, value)
+                if inspect.isawaitable(result) and not asyncio.isfuture(result):  # a task or future runs on its own
                     await result
             except (Exception, asyncio.CancelledError):  # an application error must not stop the mirror
                 if (task := asyncio.current_task()) is not None and task.cancelling():
@@ -207,18 +263,36 @@ class Mirror(_BaseMirror, BackgroundStream[KeyValueEvent]):
         prefix: the key prefix.
         on_change: called in the mirror's thread after each change. Its exceptions are logged, and do not stop the
             mirror.
+        wait: seconds to wait for the initial snapshot before starting without it; None to raise an error instead.
+        cache_file: a file for the last contents.
 
     Raises:
-        GossipError: the initial snapshot could not be loaded.
+        GossipError: the initial snapshot could not be loaded, and the mirror has neither `wait` nor `cache_file`.
     """
 
-    def __init__(self, client: StreamRunner, prefix: str, on_change: OnChange | None) -> None:
+    def __init__(
+        self,
+        client: StreamRunner,
+        prefix: str,
+        on_change: OnChange | None,
+        *,
+        wait: float | None = None,
+        cache_file: CachePath = None,
+    ) -> None:
         super().__init__(client, self._init_watch(client, prefix, on_change))
         if _is_defined_as(on_change, inspect.iscoroutinefunction):
             raise invalid_argument("on_change", _NEEDS_LOOP)
         self._forks = len(_forks)
         self._created_at = time.monotonic()  # a lower bound for the time of a fork that ran no hooks
-        self._start()
+        self._init_offline_start(wait, cache_file)
+        self._start_first()
+        self._has_contents = True  # so that `on_change` reports a snapshot that arrives later
+
+    def close(self) -> None:
+        """Close the mirror. Closing it again does nothing."""
+        super().close()
+        if self._cache is not None:
+            self._cache.flush()
 
     def _notify_application(self) -> None:
         changes, self._changes = self._changes, []
@@ -241,7 +315,8 @@ class Mirror(_BaseMirror, BackgroundStream[KeyValueEvent]):
                 self._forks = len(_forks)
                 self._waiting.problem = "this process was forked, and is loading a new snapshot"
                 self._worker = None
-                wait([self._start(wait=False)], FORK_SNAPSHOT_TIMEOUT)
+                seconds = FORK_SNAPSHOT_TIMEOUT if self._max_start_wait is None else self._max_start_wait
+                futures.wait([self._start(wait=False)], min(seconds, FORK_SNAPSHOT_TIMEOUT))
         return super()._current_contents()
 
 

@@ -60,6 +60,16 @@ CALL_OVERHEAD_BYTES = 50
 STREAM_OPEN_TIMEOUT = 5.0
 """Seconds within which the node must send its first response on a stream."""
 
+POOL_LOCK_TIMEOUT = 0.25
+"""Seconds that a call waits for the replacement of a stream, before it is sent as a unary RPC.
+
+The wait is bounded because a finalizer may make a call in a thread of the new stream, while that thread is starting and
+the thread that holds the lock is waiting for it.
+"""
+
+GRPC_CHANNEL_MODULE = "grpc._channel"
+"""The private module whose code holds a stream's lock. If grpcio renames it, a test fails, but calls still work."""
+
 STREAM_OPEN_WAIT = 1.0
 """Seconds after opening a stream during which calls wait for it, each for at most a quarter of its timeout."""
 
@@ -243,9 +253,14 @@ class StreamPool(Generic[S]):
 
     def release_stream(self, stream: S) -> None:
         """Stop using a stream. A busy one is replaced by a new stream, which queues calls until it is established."""
-        with self._lock:
+        is_locked = False
+        try:
+            is_locked = self._lock.acquire(timeout=POOL_LOCK_TIMEOUT)
             if self.current is stream:
-                self.current = self._open_stream() if stream.is_busy else None
+                self.current = self._open_stream() if is_locked and stream.is_busy else None
+        finally:
+            if is_locked:
+                self._lock.release()
 
     def on_ended(self, stream: S, *, in_order: bool) -> None:
         with self._lock:
@@ -541,7 +556,7 @@ def _may_hold_grpc_lock() -> bool:
     """
     frame: FrameType | None = sys._getframe()  # noqa: SLF001  documented, despite its name
     while frame is not None:
-        if frame.f_globals.get("__name__") == "grpc._channel":
+        if frame.f_globals.get("__name__") == GRPC_CHANNEL_MODULE:
             return True
         frame = frame.f_back
     return False

@@ -436,9 +436,7 @@ class AsyncResultStream(AsyncGenerator[T, None]):
 
 
 def _deadline_after(timeout: float | None) -> float | None:
-    if timeout is None or checked.check_seconds("timeout", timeout) > threading.TIMEOUT_MAX:
-        return None
-    return time.monotonic() + timeout
+    return None if timeout is None else time.monotonic() + checked.check_seconds("timeout", timeout)
 
 
 def _timeout_error() -> TimeoutError:

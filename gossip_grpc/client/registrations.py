@@ -86,9 +86,15 @@ class AsyncRegistration(_BaseRegistration, AsyncBackgroundStream[_HoldEvent]):
     """
 
     def __init__(
-        self, client: AsyncStreamRunner, asked: discovery_pb2.Registration, learn: Callable[[Session], None]
+        self,
+        client: AsyncStreamRunner,
+        asked: discovery_pb2.Registration,
+        learn: Callable[[Session], None],
+        *,
+        max_wait: float | None = None,
     ) -> None:
         super().__init__(client, self._init_request(asked, learn))
+        self._allow_offline_start(max_wait)
 
     async def drain(self, seconds: float = DRAIN_SECONDS) -> None:
         """Hide the instance from lookups, and wait for clients to notice. Call this before a graceful shutdown.
@@ -101,7 +107,7 @@ class AsyncRegistration(_BaseRegistration, AsyncBackgroundStream[_HoldEvent]):
         """
         if self._start_draining(seconds):
             await self.start()
-            await asyncio.sleep(seconds)
+            await asyncio.sleep(min(seconds, checked.MAX_WAIT_SECONDS))
 
 
 class Registration(_BaseRegistration, BackgroundStream[_HoldEvent]):
@@ -112,6 +118,7 @@ class Registration(_BaseRegistration, BackgroundStream[_HoldEvent]):
 
     Args:
         wait: whether to wait for the first registration. If False, `instance` is unset until that has succeeded.
+        max_wait: seconds after which that wait ends without an error; None to raise one if the registration fails.
 
     Raises:
         GossipError: `wait` is set, and the first registration failed.
@@ -124,9 +131,14 @@ class Registration(_BaseRegistration, BackgroundStream[_HoldEvent]):
         learn: Callable[[Session], None],
         *,
         wait: bool = True,
+        max_wait: float | None = None,
     ) -> None:
         super().__init__(client, self._init_request(asked, learn))
-        self._start(wait=wait)
+        self._allow_offline_start(max_wait)
+        if wait:
+            self._start_first()
+        else:
+            self._start(wait=False)
 
     def drain(self, seconds: float = DRAIN_SECONDS) -> None:
         """Hide the instance from lookups, and wait for clients to notice. Call this before a graceful shutdown.
@@ -139,4 +151,4 @@ class Registration(_BaseRegistration, BackgroundStream[_HoldEvent]):
         """
         if self._start_draining(seconds):
             self._start()
-            time.sleep(seconds)
+            time.sleep(min(seconds, checked.MAX_WAIT_SECONDS))

@@ -68,7 +68,10 @@ def connect_async(
     address: str, options: Options, credentials: Credentials | grpc.ChannelCredentials | None, *, is_ours: bool = True
 ) -> grpc.aio.Channel:
     """Create an asyncio channel, as `connect` does."""
-    plain = import_module("grpc.aio._channel")
+    try:  # the unpatched factories exist only in a private module
+        plain = import_module("grpc.aio._channel")
+    except ImportError:
+        plain = grpc.aio
     channel: grpc.aio.Channel = _make_channel(plain if is_ours else grpc.aio, address, options, credentials)
     return channel
 

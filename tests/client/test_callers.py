@@ -325,7 +325,7 @@ async def test_a_caller_that_was_closed_or_stopped_rejects_calls(api: Any) -> No
     await api.kv.put("k", "v")
     await api.__aexit__(None, None, None)
     with pytest.raises(GossipError, match=r"closed|stopped|not running"):
-        await api.kv.get("k")
+        await api.kv.put("k", "later")
     with pytest.raises(GossipError, match=r"closed|stopped|not running"):
         await (await api.kv.watch()).read(DEADLINE)
 

@@ -17,6 +17,7 @@ from collections.abc import AsyncIterator, Callable, Iterator
 from contextlib import contextmanager
 from dataclasses import fields
 from datetime import timedelta
+from pathlib import Path
 from typing import Any, cast
 
 import grpc
@@ -58,7 +59,7 @@ from gossip_grpc.node import Node
 from gossip_grpc.wire import common
 from gossip_grpc.wire.common import encode_duration, encode_timestamp
 from tests.client.fake_node import SERVICES, FakeNode, Fault, serving, serving_async
-from tests.nodes import config
+from tests.nodes import config, wait_until
 from tests.ports import closed_port
 
 ORIGIN = common_pb2.Origin(node_id="a", generation=7)
@@ -615,13 +616,16 @@ async def node() -> AsyncIterator[FakeNode]:
         yield node
 
 
-def test_an_asyncio_client_rejects_use_from_another_event_loop() -> None:
+def test_an_asyncio_client_works_in_one_event_loop_after_another_and_keeps_no_old_connections() -> None:
     with serving() as node:
         node.answers[kv_pb2.KeyValueServicePutRequest] = kv_pb2.KeyValueServicePutResponse()
         client = AsyncClient(node.address)
         asyncio.run(cast("Any", client.kv.put("k", "v")))
-        with pytest.raises(GossipError, match="belongs to another event loop"):
+        before = len(list(Path("/dev/fd").iterdir()))
+        for _ in range(40):
             asyncio.run(cast("Any", client.kv.put("k", "v")))
+        assert len(node.requests) == 41
+        wait_until(lambda: len(list(Path("/dev/fd").iterdir())) < before + 20)
         asyncio.run(client.close())
 
 

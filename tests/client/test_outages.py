@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import asyncio
 import signal
+from pathlib import Path
 from typing import Any
 
 import pytest
@@ -94,3 +95,47 @@ async def test_a_client_leaves_a_cut_off_node_with_its_streams_once_a_better_one
                 assert ((await client.status()).node_id, (await staying.status()).node_id) == ("better", "alone")
             async with asyncio.timeout(DEADLINE):  # the node that is cut off remains the last resort
                 assert (await client.status()).node_id == "alone"
+
+
+@both_clients
+async def test_a_mirror_and_a_registration_start_offline_and_fill_later(kind: type) -> None:
+    [address] = free_ports(1)
+    changes: list[object] = []
+    async with (
+        client_of(kind, address) as client,
+        await client.kv.mirror("", lambda *change: changes.append(change), wait=DEADLINE) as mirror,
+        await client.register("web", 80, wait=0) as me,
+    ):
+        assert (mirror.contents(), "refused" in mirror.raw.problem) == ({}, True)
+        with pytest.raises(UnavailableError, match="not registered yet"):
+            await client.has_turn("job", among=me.raw)
+        async with Node(config(client_listen=address)) as node:
+            await node.kv.put("flag", "on")
+            await until(lambda: changes == [("flag", "on")] and me.raw.problem is None)
+            assert await client.has_turn("job", among=me.raw)
+
+
+@both_clients
+async def test_a_mirror_starts_from_its_cache_file_and_ignores_a_damaged_one(
+    kind: type, tmp_path: Path, caplog: pytest.LogCaptureFixture
+) -> None:
+    path, values = tmp_path / "cache", {"f/text": "é", "f/bytes": b"\xff"}
+
+    async def offline_contents(prefix: str = "f/") -> object:
+        async with client_of(kind, closed_port()) as client, await client.kv.mirror(prefix, cache_file=path) as mirror:
+            assert mirror.raw.problem
+            return mirror.contents()
+
+    async with (
+        Node(config()) as node,
+        client_of(kind, node.client_address) as client,
+        await client.kv.mirror("f/", cache_file=path, wait=DEADLINE) as mirror,
+    ):
+        await node.kv.put_many(values)
+        await until(lambda: mirror.contents() == values)
+    assert (await offline_contents(), await offline_contents(), await offline_contents("g/")) == (values, values, {})
+    for damaged in (path.read_bytes()[:-5], b"", b"[]", b"\xff", path.read_bytes().replace(b'"\\u00e9"', b"1")):
+        caplog.clear()
+        path.write_bytes(damaged)
+        assert await offline_contents() == {}
+        assert "ignoring the cache file" in caplog.text

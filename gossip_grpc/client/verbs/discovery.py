@@ -23,6 +23,10 @@ from gossip_grpc.gen.gossip.v1 import discovery_pb2
 _read_health = enum_reader(discovery_pb2.InstanceHealth, InstanceHealth)
 
 
+class TruncatedInstanceList(InstanceList):
+    """Some of a service's instances, because not all of them fit into a response. An absent one may still exist."""
+
+
 def resolve_service(
     service: str, *, tags: Iterable[str] = (), include_unhealthy: bool = False, timeout: float | None = None
 ) -> ClientCall[list[Instance]]:
@@ -225,7 +229,7 @@ def _read_instances(
         logging.getLogger("gossip_grpc.client").warning(
             "%d instances did not fit into the response; filter by service or tag, or use instances()", response.omitted
         )
-    found = InstanceList(map(_read_instance, response.instances))
+    found = (TruncatedInstanceList if response.omitted else InstanceList)(map(_read_instance, response.instances))
     found.sync = read_sync(response)
     return found
 

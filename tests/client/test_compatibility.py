@@ -1,0 +1,96 @@
+"""Behaviour that programs rely on at the edges: extreme durations, stopped nodes, and gRPC's private names."""
+
+from __future__ import annotations
+
+import asyncio
+import sys
+import threading
+from contextlib import suppress
+from importlib import import_module
+from typing import Any
+
+import grpc
+import pytest
+
+from gossip_grpc import AsyncClient, DeadlineError, Node, UnavailableError
+from gossip_grpc.client import pipeline
+from gossip_grpc.discovery import instances
+from tests.client.facade import CALLERS, running
+from tests.nodes import config, until
+from tests.processes import DEADLINE
+
+
+async def test_a_mirror_does_not_wait_for_a_task_that_its_callback_returns() -> None:
+    never = asyncio.create_task(asyncio.Event().wait())
+    async with Node(config()) as node, AsyncClient(node.client_address) as client:
+        async with client.kv.mirror(on_change=lambda *_: never) as mirror:
+            for value in "12":
+                await node.kv.put("key", value)
+            await until(lambda: mirror.get("key") == "2")
+        assert never.cancel()
+
+
+async def test_a_stopped_node_serves_reads_and_rejects_writes() -> None:
+    async with Node(config()) as node:
+        written = await node.kv.put("key", "value")
+        await node.counter.add("jobs", 3)
+    await node.reach(written)
+    assert [entry.value async for entry in node.kv.list()] == [(await node.kv.get("key")).value] == ["value"]
+    assert (await node.counter.get("jobs"), len(await node.members()), (await node.status()).ready) == (3, 1, False)
+    with pytest.raises(UnavailableError, match="stopped"):
+        await node.counter.add("jobs")
+
+
+@pytest.mark.parametrize("kind", CALLERS)
+async def test_extreme_durations_keep_their_meaning(kind: type, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(pipeline, "FREQUENT_CALL_COUNT", 3)  # so that the later calls are pipelined
+    async with running(kind, config()) as caller, asyncio.timeout(DEADLINE):
+        api = caller.api
+        for huge in (1e10, sys.float_info.max, 10**400) * 2:
+            await api.kv.put("key", "value", timeout=huge)
+            assert (await (await api.kv.list(timeout=huge)).read(huge)).key == "key"
+            async with await api.kv.watch(reconnect=huge), await api.kv.mirror(wait=huge) as mirror:
+                assert mirror.contents() == {"key": "value"}
+        for tiny in (5e-324, 1e-10):
+            with suppress(DeadlineError):  # an embedded node may finish without waiting
+                await api.status(timeout=tiny)
+            await api.kv.put("short", "lived", ttl=tiny)
+            while await api.kv.get("short", default=None):  # noqa: ASYNC110  there is no event to wait for
+                await asyncio.sleep(0.001)
+
+
+async def test_exactly_one_candidate_has_the_turn_although_lookups_are_truncated(
+    monkeypatch: pytest.MonkeyPatch,
+) -> None:
+    monkeypatch.setattr(instances, "truncate_to_response", lambda found: found[:1])
+    async with Node(config()) as node, node.register("web", 80) as one, node.register("web", 81) as other:
+        for job in map(str, range(20)):
+            assert await node.has_turn(job, among=one) != await node.has_turn(job, among=other)
+
+
+def test_the_private_modules_of_grpc_still_have_the_expected_contents() -> None:
+    with grpc.insecure_channel("unix:/") as channel:
+        call = channel.unary_stream("/a/b")(b"")
+        assert type(call).cancel.__module__ == type(call).__del__.__module__ == pipeline.GRPC_CHANNEL_MODULE
+    assert import_module("grpc.aio._channel").secure_channel
+
+
+def test_a_call_from_a_starting_thread_of_a_replacement_stream_does_not_deadlock() -> None:
+    class Stream:
+        is_busy = True
+
+    def open_stream(_: object) -> Any:
+        if pool.current is not None:  # like `Thread.start`, this waits for a thread in which a finalizer makes a call
+            finalizer = threading.Thread(target=pool.release_stream, args=[pool.current], daemon=True)
+            finalizer.start()
+            finalizer.join(DEADLINE)
+            assert not finalizer.is_alive()
+        opened.append(Stream())
+        return opened[-1]
+
+    opened: list[Any] = []
+    pool = pipeline.StreamPool(open_stream)
+    pool.open()
+    pool.on_established(opened[0])
+    pool.release_stream(opened[0])
+    assert pool.current is opened[1]
