@@ -110,7 +110,11 @@ def sidecar(plain: str) -> dict[str, Any]:
         # A sidecar: it starts before the others, and ends after them.
         "restartPolicy": "Always",
         "env": [
-            *(each for each in env if each["name"] not in ("GOSSIP_DATA_DIR", "GOSSIP_HTTP_LISTEN")),
+            *(
+                each
+                for each in env
+                if each["name"] not in ("GOSSIP_DATA_DIR", "GOSSIP_HTTP_LISTEN", "GOSSIP_BOOTSTRAP_ALONE")
+            ),
             *({"name": k, **v} for k, v in own.items()),
         ],
         "ports": [{"name": "peers", "containerPort": 7946}],

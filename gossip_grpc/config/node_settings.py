@@ -397,6 +397,14 @@ class Config:
         trade_off="Too low: early writes may lose to older ones. Too high: if all seeds are down, the node rejects "
         "writes for that long.",
     )
+    bootstrap_alone: Switch = _setting(  # noqa: RUF009 - it makes the field
+        "on",
+        rule=Choice(words=get_args(Switch)),
+        help="Whether a node with seeds and without stored state becomes ready alone after bootstrap_window. With off, "
+        "it waits for a second node.",
+        trade_off="With on, new nodes that cannot find each other each serve as a cluster of one. With off, a new node "
+        "whose peers are all down does not become ready.",
+    )
     tombstone_retention: float = _setting(
         86400.0,
         rule=Time(low=1, high=315_360_000),

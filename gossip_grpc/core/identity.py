@@ -15,6 +15,7 @@ generation owns the node id, because its member record wins the merge. Correctne
 4. A running node may learn of a higher generation of its id, after a partition or because it bootstrapped alone. It
    probes in the same way. If the rival is gone, this node takes a generation above the rival's. If both are running,
    the one that has been in sync with the cluster for longer keeps the id (`wins_id_conflict`), and the other stops.
+   `Seniority` adjusts that time for a node that has only just obtained the id.
 """
 
 from __future__ import annotations
@@ -43,6 +44,12 @@ CONFLICT_TIMEOUT = 15.0
 SENIORITY_MARGIN = 1.0
 """Seconds by which a node must have been in sync for longer than its rival: the rival's figure may be that old."""
 
+TAKEOVER_PERIOD = 60.0
+"""Seconds for which a takeover outweighs time in sync. By then the predecessor has noticed its partition."""
+
+TAKEOVER_SENIORITY = 1e9
+"""Seconds that a node adds to its seniority after a takeover: more than any uptime."""
+
 _GENERATION_JITTER = 2**16
 """Upper bound of a random increment, so that two nodes that exceed the same generation choose different ones."""
 
@@ -65,6 +72,12 @@ class NodeIdConflicts:
         self._ended: dict[Origin, bool] = {}  # generations that count as gone -> whether that is proven
         self._is_vacant = False  # whether the latest direct probe showed that the rival is not at its address
         self._is_rumored = False  # whether a helper has reported the rival as reached, which may be outdated
+        self._is_confirmed = False  # whether a helper has reached the rival just now
+
+    @property
+    def has_outlived_rival(self) -> bool:
+        """Whether a probed rival counts as gone."""
+        return bool(self._ended)
 
     def current_holder(self) -> Record | None:
         """The member record of this node's id, if it belongs to another generation."""
@@ -90,6 +103,7 @@ class NodeIdConflicts:
         elif self._pending_probes or now - self._last_probe_at < CONFLICT_PROBE_INTERVAL:
             return []
         self._last_probe_at, self._is_vacant, self._is_rumored = now, False, False
+        self._is_confirmed = False
         name = record.origin.node_id
         calls = [Call(Peer(member_of(record).peer_address, name), ProbeRequest(record.origin), timeout=timeout)]
         others = self._membership.reachable_peers()
@@ -119,10 +133,15 @@ class NodeIdConflicts:
         if reply is not None and reply.reached:
             # The heartbeats that a helper remembers may be this node's own, from just before it was moved.
             is_early = self._target == self._store.origin and now - self._first_probe_at <= self._heartbeat_memory
-            if not (is_relayed and is_early):
+            if not is_relayed:
                 self._pending_probes.clear()
                 return True
             self._is_rumored = True
+            self._is_confirmed |= not is_early
+        # Only a direct response has the rival's seniority, so wait for it.
+        if self._is_confirmed and all(cast("ProbeRequest", other.request).relay for other in self._pending_probes):
+            self._pending_probes.clear()
+            return True
         self._is_vacant |= refused and not is_relayed
         if self._pending_probes or self._is_rumored:  # firewalls also refuse connections, so wait for the helpers
             return None
@@ -135,6 +154,34 @@ class NodeIdConflicts:
     def overrule_rival(self) -> None:
         """Record that the probed rival is running, but has lost the id to this node."""
         self._ended[cast("Origin", self._target)] = False
+
+
+class Seniority:
+    """Adjusts a node's time in sync by how the node obtained its id, since a short fault can distort that time.
+
+    A node that started alone has not checked its id, and loses even to an original that was stalled until just now. A
+    node that took the id over while in sync wins even against a predecessor that has not noticed its partition.
+    """
+
+    def __init__(self) -> None:
+        self._unchecked_until = self._takeover_until = float("-inf")
+
+    def on_ready(self, now: float, *, has_synced: bool, has_replaced: bool) -> None:
+        """A node with seeds has become ready. `has_replaced` is set if it found its predecessor gone."""
+        if not has_synced:
+            self._unchecked_until = float("inf")
+        elif has_replaced:
+            self._takeover_until = now + TAKEOVER_PERIOD
+
+    def on_synced(self, now: float) -> None:
+        """The node has met its cluster, where any rival soon learns of it."""
+        self._unchecked_until = min(self._unchecked_until, now + CONFLICT_TIMEOUT)
+
+    def adjust_seconds(self, in_sync_seconds: float, now: float, *, is_in_sync: bool) -> float:
+        """Return the seniority of a node that has been in sync for this long."""
+        if now < self._unchecked_until:
+            return -2 * SENIORITY_MARGIN
+        return in_sync_seconds + TAKEOVER_SENIORITY * (is_in_sync and now < self._takeover_until)
 
 
 def wins_id_conflict(own: float, rival: float | None, isolation_timeout: float) -> bool:

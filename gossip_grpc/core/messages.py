@@ -21,7 +21,7 @@ A *link* is a long-lived bidirectional stream between two neighbours (see peers/
 from __future__ import annotations
 
 from collections import Counter
-from collections.abc import Collection, Sequence
+from collections.abc import Collection, Mapping, Sequence
 from dataclasses import dataclass, field
 from enum import Enum
 from typing import Any
@@ -73,6 +73,8 @@ class PullReply:
         missing: dead members that the responder reaped while it had no majority. They may be running beyond a
             partition, so they still count towards the cluster size (`SyncTracker.missing`).
         unix_time: the responder's wall clock; 0 if it runs an older version.
+        replaced: dead members that no longer count, each with its successor (members/replacements.py).
+        members: with `forgotten`, the responder's members. The caller was away, and may know others that are long gone.
     """
 
     agreed: bool = False
@@ -85,6 +87,8 @@ class PullReply:
     has_unverified: bool = False
     missing: Sequence[Origin] = ()
     unix_time: float = 0.0
+    replaced: Mapping[str, str] = field(default_factory=dict)
+    members: Sequence[str] = ()
 
 
 @dataclass(slots=True)

@@ -13,8 +13,9 @@ The first row that applies is the node's `SyncStatus`:
 
 A member counts as reached while it is ALIVE, since its writes then arrive, directly or through other nodes. So does,
 briefly, a suspect that only the other side of a healed partition accuses. In a large cluster an isolated node needs
-minutes to accuse every member, so a node that hears from no member at all for `isolation_timeout` is isolated whatever
-the member records say.
+minutes to accuse every member, so a node that hears from no member at all is isolated whatever the member records say:
+once its probes stay unanswered (silence.py), and after `isolation_timeout` at the latest. Dead members that new ones
+have replaced do not count (members/replacements.py).
 
 The sync state only informs. It never blocks a read or a write.
 """
@@ -29,6 +30,7 @@ from gossip_grpc.core.crdt.records import Origin
 from gossip_grpc.core.crdt.store import Store
 from gossip_grpc.core.members.membership import Membership
 from gossip_grpc.core.members.phi_accrual import DetectorSettings
+from gossip_grpc.core.members.replacements import Replacements
 from gossip_grpc.core.messages import Stage
 
 MAX_MISSING_MEMBERS = 1_000
@@ -56,6 +58,7 @@ class SyncState:
             problem to the next, so it tells for how long the node's data may have been stale.
         reachable: the members that the node reaches, itself included.
         members: the members that have not left, itself included, and those that it reaped while it had no majority.
+            Replaced members are left out.
     """
 
     status: SyncStatus
@@ -111,6 +114,8 @@ class SyncTracker:
         missing: the dead members that were reaped while the node had no majority, with their generations. They may be
             running on the other side of a partition, so they count until the node has a majority in spite of them, they
             return, or an operator removes them.
+        replacements: the dead members that no longer count.
+        last_contact: when the latest message from a member arrived.
     """
 
     def __init__(
@@ -118,6 +123,7 @@ class SyncTracker:
     ) -> None:
         self.state = SyncState(SyncStatus.SYNCING, now)
         self.missing: dict[str, int] = {}
+        self.replacements = Replacements(store, membership, 2 * settings.isolation_timeout)
         self._store = store
         self._members = store.members()
         self._membership = membership
@@ -126,13 +132,19 @@ class SyncTracker:
         self._interrupted_until = now  # the end of the latest silence that exceeded `_interruption_timeout`
         self._has_synced = not has_seeds
         self._is_behind = False
-        self._last_contact = now
+        self.last_contact = now
         self._has_new_contact = False
+        self._is_cut_off = False
 
     def record_contact(self, sender: Origin) -> None:
         """A message has arrived from a node. One that is still joining is no evidence of a cluster."""
         if sender.generation and sender.node_id != self._store.origin.node_id:
             self._has_new_contact = True
+            self.replacements.record_contact(sender.node_id)
+
+    def record_isolation(self) -> None:
+        """No member has responded to the probes that followed a silence."""
+        self._is_cut_off = True
 
     def record_sync(self) -> None:
         """Record that this node holds everything that a peer held a moment ago."""
@@ -142,7 +154,7 @@ class SyncTracker:
     def record_reaped(self, dead: Iterable[Origin]) -> None:
         """Keep counting reaped members if this node has no majority."""
         if not self.state.has_majority:
-            self._add_missing(dead)
+            self._add_missing(origin for origin in dead if origin.node_id not in self.replacements.successors)
 
     def inherit_missing(self, missing: Iterable[Origin]) -> None:
         """A peer has named its missing members. A node that starts counts them, since it may be joining a minority."""
@@ -169,21 +181,22 @@ class SyncTracker:
 
     def deadline(self) -> float:
         """When the node becomes isolated unless a message arrives."""
-        return self._last_contact + self._isolation_timeout if self.state.reachable > 1 else float("inf")
+        return self.last_contact + self._isolation_timeout if self.state.reachable > 1 else float("inf")
 
     def update(self, stage: Stage, now: float) -> None:
         """Derive the state again. A node that is leaving keeps its last state, because peers stop talking to it."""
         if now >= self.deadline():
             self._is_behind = True  # also if a message has just arrived: this process may have been paused
-        if self.state.reachable > 1 and now - self._last_contact > self._interruption_timeout:
+        if self.state.reachable > 1 and now - self.last_contact > self._interruption_timeout:
             self._interrupted_until = now
         if self._has_new_contact:
-            self._has_new_contact, self._last_contact = False, now
+            self._has_new_contact, self._is_cut_off, self.last_contact = False, False, now
         if stage.leaving:
-            self._last_contact = now
+            self.last_contact = now
             return
         alive, present = self._membership.count_peers()
-        reachable = 1 + (alive if now < self._last_contact + self._isolation_timeout else 0)
+        present -= self.replacements.count
+        reachable = 1 + (0 if self._is_cut_off or now >= self.last_contact + self._isolation_timeout else alive)
         members = 1 + present + len(self.missing)
         status = self._derive_status(stage, reachable, members)
         if self.missing and status is SyncStatus.IN_SYNC:

@@ -23,7 +23,7 @@ from typing import cast
 from gossip_grpc.core.crdt.digests import Delta, Digest
 from gossip_grpc.core.crdt.records import Origin, Record, UnreachableReason
 from gossip_grpc.core.engine import Engine
-from gossip_grpc.core.limits import FairQuota
+from gossip_grpc.core.limits import FairQuota, is_name
 from gossip_grpc.core.members.membership import MemberChange
 from gossip_grpc.core.messages import (
     Call,
@@ -400,6 +400,9 @@ class PeerProtocol:
             response.agreed, digest, None, response.forgotten, response.purged_up_to, response.joining, response.waiting
         )
         reply.has_unverified = response.has_unverified_members
+        reply.members = response.member_ids
+        replaced = response.replaced_members.items()
+        reply.replaced = {old: new for old, new in replaced if is_name(old) and is_name(new)}
         reply.unix_time = response.unix_microseconds / 1e6
         missing = response.missing_members[:MAX_MISSING_MEMBERS]
         reply.missing = tuple(common.decode_origin(origin, "missing_members") for origin in missing)
@@ -480,7 +483,7 @@ class PeerProtocol:
         if isinstance(result, ProbeReply):
             response = self.probe_response(reached=result.reached)
             if result.reached:
-                response.in_sync_seconds = self.engine.sync.in_sync_seconds(self.engine.store.now)
+                response.in_sync_seconds = self.engine.lifecycle.seniority(self.engine.store.now)
             return response
         return ProbeExchange(self, result, ProbeRequest(target), relayed=True)
 
@@ -538,6 +541,8 @@ class PeerProtocol:
                 has_unverified_members=reply.has_unverified,
                 missing_members=map(common.encode_origin, reply.missing),
                 unix_microseconds=max(round(reply.unix_time * 1e6), 0),
+                replaced_members=reply.replaced,
+                member_ids=reply.members,
             )
             return
         name = request.sender.node_id

@@ -143,7 +143,8 @@ def test_a_member_that_crashes_with_its_monitors_is_dead_within_a_second(crashed
     assert world.ever(SUSPECT) | world.ever(DEAD) == victims
 
 
-def test_a_dead_member_is_only_called_occasionally() -> None:
+def test_a_dead_member_is_only_called_occasionally(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(DetectorSettings, "silence_probe_delay", float("inf"))  # those probes go to live members
     world = run("cluster 10\nat 5s crash n4", 10.0)
     assert all("n4" not in world.of(host.name).membership.peers() for host in world.live_hosts())
     probes = world.stats.requests[KIND_PROBE][0]
@@ -416,10 +417,11 @@ def test_a_dead_member_is_reaped_and_not_learned_again_from_a_slow_node() -> Non
 
 
 @pytest.mark.parametrize(("member", "end"), [("n5", "crash"), ("n3", "leave")], ids=["monitored by it", "by others"])
-def test_a_returning_node_detects_the_death_of_an_already_reaped_member(member: str, end: str) -> None:
-    world = Watched(f"cluster 6 reap=20s\nat 5s crash n1 disk\nat 7s {end} {member}\nat 60s restart n1")
+def test_a_resumed_node_detects_the_death_of_an_already_reaped_member(member: str, end: str) -> None:
+    away = "at 5s pause n1\nat 5s cut n1 | n2 n3 n4 n5 n6"
+    world = Watched(f"cluster 6 reap=20s\n{away}\nat 7s {end} {member}\nat 60s heal\nat 60s resume n1")
     world.run_until(59.9)
-    assert world.views(member) == {None}
+    assert world.of("n2").membership.member_info(member) is None
     world.run_until(200.0)
     assert [one.after for one in world.seen if (one.at, one.member) == ("n1", member)][-2:] == [DEAD, None]
 
@@ -552,7 +554,8 @@ def engine_of(*peers: Origin, detector: DetectorSettings | None = None) -> Engin
 
 
 def probes(engine: Engine) -> list[Call]:
-    return [one for one in engine.effects() if isinstance(one, Call) and isinstance(one.request, ProbeRequest)]
+    """The probes of failure detection, without those that only test a silence."""
+    return [one for one in engine.effects() if isinstance(one, Call) and type(one.request) is ProbeRequest]
 
 
 def until(engine: Engine, end: float) -> list[Call]:

@@ -158,6 +158,9 @@ spec:
               value: "$(POD_NAMESPACE).gossip-grpc"
             - name: GOSSIP_JOIN
               value: gossip-grpc-peers:7946
+            # A pod with a new volume waits for a second pod, even if DNS is late, instead of serving as a cluster of one.
+            - name: GOSSIP_BOOTSTRAP_ALONE
+              value: "off"
             - name: GOSSIP_PEER_LISTEN
               value: "[::]:7946"
             - name: GOSSIP_CLIENT_LISTEN

@@ -142,12 +142,22 @@ class DetectorSettings:
 
     @property
     def isolation_timeout(self) -> float:
-        """Seconds without any message after which a node considers itself isolated.
+        """Seconds without any message after which a node considers itself isolated, however slow nodes are.
 
         Each member sends its heartbeats to its monitors in turn, so one monitor receives one per `RING_COUNT`
         intervals.
         """
         return RING_COUNT * self.heartbeat_interval + self.acceptable_pause
+
+    @property
+    def silence_probe_delay(self) -> float:
+        """Seconds without any message after which a node probes its monitors (core/silence.py)."""
+        return max(self.acceptable_pause / 2, 2 * self.heartbeat_interval)
+
+    @property
+    def silence_probe_timeout(self) -> float:
+        """Further seconds without any message after which that node is isolated, unless nodes were slow recently."""
+        return max(0.2 * self.acceptable_pause, 0.8)
 
     @property
     def interruption_timeout(self) -> float:

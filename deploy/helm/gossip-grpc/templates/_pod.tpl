@@ -67,6 +67,12 @@ spec:
           value: {{ .Values.cluster | default (printf "$(POD_NAMESPACE).%s" (include "gossip-grpc.name" .)) | quote }}
         - name: GOSSIP_JOIN
           value: {{ include "gossip-grpc.name" . }}-peers:7946
+        {{- $isSet := hasKey (include "gossip-grpc.settings" . | fromJson) "bootstrap_alone" }}
+        {{- if and (not $daemon) .Values.persistence.enabled (ne (int .Values.replicas) 1) (not $isSet) }}
+        # A pod with a new volume waits for a second pod, even if DNS is late, instead of serving as a cluster of one.
+        - name: GOSSIP_BOOTSTRAP_ALONE
+          value: "off"
+        {{- end }}
         - name: GOSSIP_PEER_LISTEN
           value: "[::]:7946"
         - name: GOSSIP_CLIENT_LISTEN

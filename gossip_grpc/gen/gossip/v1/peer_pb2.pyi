@@ -1304,6 +1304,22 @@ class PullResponse(google.protobuf.message.Message):
 
     DESCRIPTOR: google.protobuf.descriptor.Descriptor
 
+    @typing.final
+    class ReplacedMembersEntry(google.protobuf.message.Message):
+        DESCRIPTOR: google.protobuf.descriptor.Descriptor
+
+        KEY_FIELD_NUMBER: builtins.int
+        VALUE_FIELD_NUMBER: builtins.int
+        key: builtins.str
+        value: builtins.str
+        def __init__(
+            self,
+            *,
+            key: builtins.str = ...,
+            value: builtins.str = ...,
+        ) -> None: ...
+        def ClearField(self, field_name: typing.Literal["key", b"key", "value", b"value"]) -> None: ...
+
     SENDER_FIELD_NUMBER: builtins.int
     AGREED_FIELD_NUMBER: builtins.int
     DIGEST_FIELD_NUMBER: builtins.int
@@ -1315,6 +1331,8 @@ class PullResponse(google.protobuf.message.Message):
     HAS_UNVERIFIED_MEMBERS_FIELD_NUMBER: builtins.int
     MISSING_MEMBERS_FIELD_NUMBER: builtins.int
     UNIX_MICROSECONDS_FIELD_NUMBER: builtins.int
+    REPLACED_MEMBERS_FIELD_NUMBER: builtins.int
+    MEMBER_IDS_FIELD_NUMBER: builtins.int
     agreed: builtins.bool
     """Comparison: whether both hashes are equal."""
     forgotten: builtins.bool
@@ -1353,6 +1371,18 @@ class PullResponse(google.protobuf.message.Message):
         counts them too, so that a restart does not turn a minority into a majority.
         """
 
+    @property
+    def replaced_members(self) -> google.protobuf.internal.containers.ScalarMap[builtins.str, builtins.str]:
+        """Comparison: dead members that no longer count towards the cluster's size, each with the ID of the member that has
+        replaced it. At most 1,000.
+        """
+
+    @property
+    def member_ids(self) -> google.protobuf.internal.containers.RepeatedScalarFieldContainer[builtins.str]:
+        """With `forgotten`: the IDs of all members that the responder holds. The caller drops the members from its disk that
+        the responder has reaped.
+        """
+
     def __init__(
         self,
         *,
@@ -1367,9 +1397,11 @@ class PullResponse(google.protobuf.message.Message):
         has_unverified_members: builtins.bool = ...,
         missing_members: collections.abc.Iterable[gossip_grpc.gen.gossip.v1.common_pb2.Origin] | None = ...,
         unix_microseconds: builtins.int = ...,
+        replaced_members: collections.abc.Mapping[builtins.str, builtins.str] | None = ...,
+        member_ids: collections.abc.Iterable[builtins.str] | None = ...,
     ) -> None: ...
     def HasField(self, field_name: typing.Literal["delta", b"delta", "digest", b"digest", "sender", b"sender"]) -> builtins.bool: ...
-    def ClearField(self, field_name: typing.Literal["agreed", b"agreed", "delta", b"delta", "digest", b"digest", "forgotten", b"forgotten", "has_unverified_members", b"has_unverified_members", "joining", b"joining", "missing_members", b"missing_members", "purged_up_to", b"purged_up_to", "sender", b"sender", "unix_microseconds", b"unix_microseconds", "waiting", b"waiting"]) -> None: ...
+    def ClearField(self, field_name: typing.Literal["agreed", b"agreed", "delta", b"delta", "digest", b"digest", "forgotten", b"forgotten", "has_unverified_members", b"has_unverified_members", "joining", b"joining", "member_ids", b"member_ids", "missing_members", b"missing_members", "purged_up_to", b"purged_up_to", "replaced_members", b"replaced_members", "sender", b"sender", "unix_microseconds", b"unix_microseconds", "waiting", b"waiting"]) -> None: ...
 
 global___PullResponse = PullResponse
 
@@ -1422,7 +1454,8 @@ class ProbeResponse(google.protobuf.message.Message):
     """The responder's wall clock: Unix time in microseconds."""
     in_sync_seconds: builtins.float
     """Seconds for which the target has been in sync with its cluster without interruption, or 0. It decides which of two
-    nodes with one id stops. Absent in a relayed response, and from version 0.2.0.
+    nodes with one id stops. Absent in a relayed response, and from version 0.2.0. A node that has just started alone
+    reports a negative value, and one that has just taken over its id with a majority adds 10^9.
     """
     @property
     def sender(self) -> global___Sender:
