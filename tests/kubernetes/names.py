@@ -58,6 +58,8 @@ settings.write_text(
     f"listen-address={address}\nbind-interfaces\nno-resolv\nno-hosts\nlocal=/cluster.local/\naddn-hosts={hosts}\n"
     f"servers-file={servers}\nuser=root\n"
 )
+# The first reload may be requested before dnsmasq has installed its handler, and must not kill it.
+signal.signal(signal.SIGHUP, signal.SIG_IGN)
 server = subprocess.Popen(["dnsmasq", "--keep-in-foreground", f"--conf-file={settings}", "--pid-file="])
 before: tuple[list[str], list[str]] = [], []
 while server.poll() is None:
