@@ -25,6 +25,7 @@ nav:
       - Architecture: architecture.md
       - Guarantees: guarantees.md
       - Network partitions: partitions.md
+      - Outages: outages.md
       - Comparison: comparison.md
   - Guides:
       - Python client: python.md

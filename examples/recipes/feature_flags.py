@@ -3,6 +3,7 @@
 Usage: python feature_flags.py FLAG USER...
 """
 
+import os
 import sys
 import threading
 import zlib
@@ -22,11 +23,18 @@ def is_enabled(flags: Mapping[str, str | bytes], flag: str, user: str) -> bool:
 
 def main(flag: str, *users: str) -> None:
     changed = threading.Event()
-    with Client.from_env() as client, client.kv.mirror("flags/", on_change=lambda *_: changed.set()) as flags:
+    cache_file = os.environ.get("FLAGS_CACHE_FILE")
+    with (
+        Client.from_env() as client,
+        client.kv.mirror("flags/", on_change=lambda *_: changed.set(), wait=2, cache_file=cache_file) as flags,
+    ):
         while True:
             changed.clear()
             print("enabled for", [user for user in users if is_enabled(flags, flag, user)], flush=True)
-            changed.wait()
+            if problem := flags.problem:
+                print("not in sync:", problem, flush=True)
+            while not changed.wait(1) and bool(flags.problem) == bool(problem):
+                pass
 
 
 if __name__ == "__main__":

@@ -6,6 +6,7 @@ Usage: python presence.py USER TTL_SECONDS
 import asyncio
 import logging
 import sys
+from contextlib import suppress
 
 from gossip_grpc import AsyncClient, GossipError
 
@@ -35,12 +36,22 @@ async def print_room(client: AsyncClient) -> None:
             print("online:", sorted(online), flush=True)
 
 
+async def follow_room(client: AsyncClient) -> None:
+    while True:  # a watch reconnects on its own, but raises an error if its first connection fails
+        try:
+            await print_room(client)
+        except GossipError as error:
+            log.warning("cannot watch the room: %s", error)
+            await asyncio.sleep(1)
+
+
 async def main(user: str, ttl: float) -> None:
     async with AsyncClient.from_env() as client:
         try:
-            await asyncio.gather(send_heartbeats(client, user, ttl), print_room(client))
+            await asyncio.gather(send_heartbeats(client, user, ttl), follow_room(client))
         finally:
-            await client.set.remove(ROOM, user)  # on Ctrl-C; after a crash the TTL removes the user
+            with suppress(GossipError):
+                await client.set.remove(ROOM, user)  # on Ctrl-C; after a crash the TTL removes the user
 
 
 if __name__ == "__main__":

@@ -14,7 +14,7 @@ log = logging.getLogger(__name__)
 
 def main(interval: float) -> None:
     # The port only identifies the candidate. Nothing listens on it.
-    with Client.from_env() as client, client.register("cleanup-workers", 9000) as me:
+    with Client.from_env() as client, client.register("cleanup-workers", 9000, wait=2) as me:
         while True:
             try:
                 is_my_turn = client.has_turn("cleanup", among=me, majority=True)

@@ -12,12 +12,14 @@ from collections.abc import AsyncIterator, Awaitable, Callable
 from contextlib import closing, suppress
 from http.client import HTTPConnection
 from pathlib import Path
+from types import SimpleNamespace
 from typing import Any
 
 import pytest
 
 from gossip_grpc import Node
-from tests.nodes import cluster
+from tests.nodes import cluster, config
+from tests.ports import closed_port
 from tests.processes import DEADLINE, env_without_coverage
 
 ROOT = Path(__file__).parents[2]
@@ -187,3 +189,23 @@ async def test_fastapi_workers_share_a_counter_and_follow_a_setting(nodes: list[
 def test_a_page_shows_the_whole_program(program: Path) -> None:
     pages = "".join(page.read_text() for page in (ROOT / "docs" / "recipes").glob("*.md"))
     assert f"```python\n{program.read_text()}```" in pages
+
+
+@pytest.mark.long
+async def test_recipes_start_without_a_node_and_work_once_one_appears(start: Start, tmp_path: Path) -> None:
+    later: Any = SimpleNamespace(client_address=closed_port())
+    flags = await start(later, "feature_flags.py", "checkout", "ann")
+    job = await start(later, "singleton_job.py", "0.05")
+    presence = await start(later, "presence.py", "ann", "1")
+    cache = await start(later, "cache_invalidation.py", str(tmp_path))
+    server = await start(later, "-m", "uvicorn", "fastapi_workers:app", "--port", "0")
+    await flags.wait_for_line("not in sync")
+    await job.wait_for_line("standing by")
+    await presence.wait_for_line("cannot watch")
+    assert await cache.send_line("motd new") == "new"
+    assert (await http_get((await server.wait_for_line(r"running on http://127.0.0.1:(\d+)"))[1]))[0] == 200
+    async with Node(config(client_listen=later.client_address)) as node:
+        await node.kv.put("flags/checkout", "100")
+        await flags.wait_for_line(r"enabled for \['ann'\]")
+        await job.wait_for_line("running the cleanup")
+        await presence.wait_for_line(r"online: \['ann'\]")
