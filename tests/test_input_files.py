@@ -107,6 +107,7 @@ ELSEWHERE = {
     "cli/kv.py": "a value, likewise",
     "cli/bulk.py": "entries, read by `input_files.read_lines`",
     "cli/template.py": "what it has written itself",
+    "client/mirror_cache.py": "the cache file that it has written itself",
     "client/pipeline.py": "streams",
     "daemon/signals.py": "/dev/tty",
     "discovery/checks.py": "/proc",
