@@ -7,11 +7,11 @@ import random
 import pytest
 
 from gossip_grpc.core.crdt.records import Kind, Member, Origin
-from gossip_grpc.core.crdt.store import Store
 from gossip_grpc.core.engine import Engine, EngineSettings
 from gossip_grpc.core.identity import CONFLICT_TIMEOUT, TAKEOVER_PERIOD
 from gossip_grpc.core.members import replacements
 from gossip_grpc.core.messages import ProbeReply, Stage
+from gossip_grpc.core.replica.store import Store
 from tests.core.test_identity import NEWER, answer, joining, questions
 from tests.core.test_sync_state import Cluster
 from tests.samples import A, B, member
@@ -68,6 +68,16 @@ def test_a_minority_does_not_become_a_majority_by_replacing_the_other_side(joins
     cluster.run_until(90)
     assert not any("IN_SYNC" in cluster.seen[name] for name in ("n1", "n2", "n6"))
     assert (cluster.state("n1").reachable, cluster.state("n1").members) == (3, 6)
+
+
+def test_a_voter_that_stays_alive_confirms_a_replacement_without_a_message(monkeypatch: pytest.MonkeyPatch) -> None:
+    """In a large cluster, most members never contact a given node."""
+    monkeypatch.setattr(replacements.Replacements, "record_contact", lambda *_: None)
+    cluster = Cluster("cluster 3", "at 5s crash n3", "at 15s join n4 via n1")
+    cluster.run_until(17)
+    assert cluster.state("n1").members == 4
+    cluster.run_until(60)
+    assert cluster.state("n1").members == 3
 
 
 def test_a_replaced_member_counts_again_when_it_returns() -> None:
