@@ -164,7 +164,7 @@ field: $(VENV)/dev.stamp ## Test every guarantee on real nodes under faults, for
 soak: $(VENV)/dev.stamp ## Test a million keys, run SEEDS (default 100,000) store schedules, and simulate as many clusters
 	$(PYTEST) -m soak
 	$(PYTEST) --override-ini faulthandler_timeout=0 --seeds $(SEEDS) tests/core/crdt/test_schedules.py \
-	  tests/core/crdt/test_disk_changes.py::test_a_disk_that_follows_holds_the_store_at_any_moment
+	  tests/core/replica/test_disk_changes.py::test_a_disk_that_follows_holds_the_store_at_any_moment
 	$(BIN)/gossip-grpc simulate check --seeds $(SEEDS)
 
 fuzz: $(VENV)/dev.stamp ## Send MESSAGES (default 1,000,000) mutated messages to all methods of a node, by SEED

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from gossip_grpc.core.crdt.records import Kind, Origin
-from gossip_grpc.core.crdt.store import Store
+from gossip_grpc.core.replica.store import Store
 
 VALUE_BYTES = 100
 

@@ -5,10 +5,10 @@ from __future__ import annotations
 from bench import data
 from bench.results import Benchmark, Measurement, at_most
 from bench.timing import timed
-from gossip_grpc.core.crdt.digests import Digest
 from gossip_grpc.core.crdt.records import Kind, Origin
-from gossip_grpc.core.crdt.store import Store
 from gossip_grpc.core.limits import Limits
+from gossip_grpc.core.replica.digests import Digest
+from gossip_grpc.core.replica.store import Store
 from gossip_grpc.wire import digests
 
 RECORDS = 100_000

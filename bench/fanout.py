@@ -12,8 +12,8 @@ import grpc.aio
 from bench.cluster import one_node
 from bench.results import Benchmark, Measurement
 from gossip_grpc import Client
+from gossip_grpc.embedding.node import run_loop
 from gossip_grpc.gen.gossip.v1 import kv_pb2, kv_pb2_grpc
-from gossip_grpc.node import run_loop
 
 WATCHERS = 1_000
 CHANNELS = 10

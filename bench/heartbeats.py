@@ -7,7 +7,7 @@ import asyncio
 from bench.cluster import Cluster, NodeProcess
 from bench.loader import load
 from bench.results import Benchmark, Measurement, at_most
-from gossip_grpc.node import run_loop
+from gossip_grpc.embedding.node import run_loop
 
 NODES = 2
 RECORDS = 1_000_000

@@ -25,7 +25,7 @@ from bench import processes
 from bench.cluster import Cluster
 from bench.results import Benchmark, Measurement, at_most
 from gossip_grpc import BlockingNode, Config
-from gossip_grpc.node import run_loop
+from gossip_grpc.embedding.node import run_loop
 
 WORKER_COUNT = 3
 REQUESTS_PER_RUN = 200

@@ -17,8 +17,8 @@ import grpc.aio
 from bench import data, processes
 from bench.cluster import one_node
 from bench.results import Benchmark, Measurement, at_least
+from gossip_grpc.embedding.node import run_loop
 from gossip_grpc.gen.gossip.v1 import common_pb2, kv_pb2, kv_pb2_grpc
-from gossip_grpc.node import run_loop
 
 CALLERS = (1, 32)
 KEYS = 10_000

@@ -17,7 +17,7 @@ from dataclasses import dataclass, field
 from bench.cluster import Cluster, NodeProcess
 from bench.results import Benchmark, Measurement, at_most
 from gossip_grpc.client import AsyncClient, GossipError
-from gossip_grpc.node import run_loop
+from gossip_grpc.embedding.node import run_loop
 
 NODES = 3
 SECONDS = float(os.environ.get("GOSSIP_BENCH_SHORT_LIVED_SECONDS", "600"))

@@ -7,7 +7,7 @@ import sys
 
 from bench.peers import programs, servers
 from bench.results import Benchmark, Measurement, at_least
-from gossip_grpc.node import run_loop
+from gossip_grpc.embedding.node import run_loop
 
 MIN_RATIO_TO_ETCD = 2.5
 """The target for the Go client's write rate, relative to etcd's in the same run."""

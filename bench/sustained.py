@@ -16,7 +16,7 @@ from typing import Any
 from bench.cluster import Cluster, one_node
 from bench.results import Benchmark, Measurement, at_least
 from gossip_grpc.client import AsyncClient, Durability
-from gossip_grpc.node import run_loop
+from gossip_grpc.embedding.node import run_loop
 
 NODES = 5
 CLIENTS = 10

@@ -17,7 +17,7 @@ from bench import bare, data
 from bench.cluster import NodeProcess
 from bench.results import Benchmark, Measurement, at_most
 from gossip_grpc.client import AsyncClient, GossipError
-from gossip_grpc.node import run_loop
+from gossip_grpc.embedding.node import run_loop
 
 RECORDS = 1_000_000
 SETTLE_TIME = 3.0

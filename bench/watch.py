@@ -18,9 +18,9 @@ from bench import data
 from bench.cluster import one_node
 from bench.results import Benchmark, Measurement, at_most
 from gossip_grpc.client import AsyncClient
-from gossip_grpc.client.failures import error_of
+from gossip_grpc.client.transport.failures import error_of
+from gossip_grpc.embedding.node import run_loop
 from gossip_grpc.gen.gossip.v1 import kv_pb2, kv_pb2_grpc
-from gossip_grpc.node import run_loop
 
 WATCHERS = 1_000
 CHANNELS = 10

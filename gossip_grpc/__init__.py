@@ -6,8 +6,10 @@ to a running cluster. All four have the same methods and exceptions.
 
 from __future__ import annotations
 
+import sys
 from typing import TYPE_CHECKING, Any
 
+from gossip_grpc._moved import MovedModuleImporter
 from gossip_grpc.errors import (
     ConfigError,
     DeadlineError,
@@ -23,10 +25,10 @@ from gossip_grpc.errors import (
 from gossip_grpc.version import __version__
 
 if TYPE_CHECKING:
-    from gossip_grpc.blocking import BlockingNode
     from gossip_grpc.client import AsyncClient, Client, Session
     from gossip_grpc.config import Config
-    from gossip_grpc.node import Node
+    from gossip_grpc.embedding.blocking import BlockingNode
+    from gossip_grpc.embedding.node import Node
     from gossip_grpc.security import CertificateFiles, ClusterKeyFile
 
 __all__ = [
@@ -51,14 +53,16 @@ __all__ = [
     "__version__",
 ]
 
+sys.meta_path.append(MovedModuleImporter())
+
 _LAZY = {
     "AsyncClient": "gossip_grpc.client",
-    "BlockingNode": "gossip_grpc.blocking",
+    "BlockingNode": "gossip_grpc.embedding.blocking",
     "CertificateFiles": "gossip_grpc.security",
     "Client": "gossip_grpc.client",
     "ClusterKeyFile": "gossip_grpc.security",
     "Config": "gossip_grpc.config",
-    "Node": "gossip_grpc.node",
+    "Node": "gossip_grpc.embedding.node",
     "Session": "gossip_grpc.client",
 }
 

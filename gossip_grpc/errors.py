@@ -13,6 +13,32 @@ from collections.abc import Mapping
 from enum import StrEnum
 from typing import NamedTuple
 
+__all__ = [
+    "Attempt",
+    "BehindError",
+    "ConfigError",
+    "DeadlineError",
+    "GossipError",
+    "InvalidArgumentError",
+    "KeyNotFoundError",
+    "LimitError",
+    "LocalError",
+    "LostError",
+    "MemberNotFoundError",
+    "NotFoundError",
+    "NotNowError",
+    "NotReadyError",
+    "PermissionDeniedError",
+    "ProtocolError",
+    "Reason",
+    "RemoteError",
+    "ResourceExhaustedError",
+    "SessionLostError",
+    "UnavailableError",
+    "UnreadableDigestError",
+    "without_extra",
+]
+
 
 class Reason(StrEnum):
     """Why a call failed: the `reason` of google.rpc.ErrorInfo in the domain `gossip-grpc`."""

@@ -23,6 +23,8 @@ from xxhash import xxh3_64_intdigest
 from gossip_grpc.client.results import Member, MemberEvent, MemberEventKind, MemberStatus
 from gossip_grpc.core.members.rings import ring_position
 
+__all__ = ["DEFAULT_COPIES", "DEFAULT_GRACE", "Ring"]
+
 DEFAULT_COPIES = 3
 DEFAULT_GRACE = 30.0
 """Seconds for which a departed member keeps its keys; long enough for a process to restart."""

@@ -6,8 +6,10 @@ from collections.abc import Iterator
 from contextlib import ExitStack, closing, contextmanager
 from typing import Any
 
-from gossip_grpc.blocking import BlockingNode
 from gossip_grpc.config import Config
+from gossip_grpc.embedding.blocking import BlockingNode
+
+__all__ = ["cluster"]
 
 
 @contextmanager

@@ -15,7 +15,7 @@ import pytest
 from hypothesis import settings
 
 from gossip_grpc.client import AsyncClient, Client
-from gossip_grpc.node import Node
+from gossip_grpc.embedding.node import Node
 from proto import generate
 from tests import networks, nodes, slow_gossip
 from tests.processes import AS_FIRST, DEADLINE, NodeProcess

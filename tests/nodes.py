@@ -14,7 +14,7 @@ from unittest.mock import patch
 import pytest
 
 from gossip_grpc.config import Config
-from gossip_grpc.node import Node
+from gossip_grpc.embedding.node import Node
 from gossip_grpc.server import listeners
 from gossip_grpc.server.listeners import Servicers
 from gossip_grpc.storage import schema

@@ -14,10 +14,10 @@ PACKAGE = Path(gossip_grpc.__file__).parent
 CORE = PACKAGE / "core"
 TABLE = PACKAGE.parent / "CONTRIBUTING.md"
 
-SHARED = [PACKAGE / "session_tokens.py"]
+SHARED = [PACKAGE / "common/session_tokens.py"]
 """Pure as the core is: clients use it too."""
 
-OURS = ("gossip_grpc.core", "gossip_grpc.errors", "gossip_grpc.session_tokens")
+OURS = ("gossip_grpc.core", "gossip_grpc.errors", "gossip_grpc.common.session_tokens")
 OTHERS = {"xxhash"}
 PURE = {
     "__future__",
@@ -34,7 +34,6 @@ PURE = {
     "random",
     "re",
     "typing",
-    "warnings",  # for deprecated module names
 }
 
 
@@ -99,7 +98,7 @@ def test_the_rule_sees_what_it_forbids(source: str, complaint: str) -> None:
 
 
 def test_the_rule_allows_a_seeded_generator() -> None:
-    assert violations("import random\nfrom gossip_grpc.core.crdt.store import Store\nrng = random.Random(1)") == []
+    assert violations("import random\nfrom gossip_grpc.core.replica.store import Store\nrng = random.Random(1)") == []
 
 
 # Imports between modules

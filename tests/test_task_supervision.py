@@ -15,12 +15,13 @@ from typing import Any, cast
 
 import pytest
 
-from gossip_grpc import Config, Node, logs
-from gossip_grpc import bare_node as node_module
+from gossip_grpc import Config, Node
 from gossip_grpc.config.node_settings import Loaded
 from gossip_grpc.daemon import process
+from gossip_grpc.embedding import bare_node as node_module
+from gossip_grpc.runtime import logs
+from gossip_grpc.runtime.tasks import TaskSupervisor
 from gossip_grpc.security import cluster_key
-from gossip_grpc.tasks import TaskSupervisor
 from tests import nodes
 from tests.discovery.test_dns import ask, data, query
 from tests.processes import DEADLINE
@@ -42,7 +43,7 @@ def parts() -> dict[str, str]:
     """The sources of all that runs in a node. Clients have a rule of their own: docs/clients.md."""
     modules = sources()
     importing, found = imports(modules), dict[str, str]()
-    left = {"gossip_grpc.daemon.process", "gossip_grpc.blocking"}
+    left = {"gossip_grpc.daemon.process", "gossip_grpc.embedding.blocking"}
     while left:
         name = left.pop()
         if name in modules and place(name) != "client/":
@@ -74,7 +75,7 @@ def escapes(source: str) -> Iterator[str]:
 
 @pytest.mark.no_cover
 def test_every_task_of_a_node_is_supervised_or_has_a_documented_exception() -> None:
-    found = {name: list(escapes(source)) for name, source in parts().items() if name != "gossip_grpc.tasks"}
+    found = {name: list(escapes(source)) for name, source in parts().items() if name != "gossip_grpc.runtime.tasks"}
     assert {name: lines for name, lines in found.items() if lines} == {}, f"use TaskSupervisor, or say {REASON!r}why"
 
 

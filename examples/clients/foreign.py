@@ -9,8 +9,8 @@ from typing import Any
 
 import grpc
 
+from gossip_grpc.common.responses import CLUSTER, MAX_SILENCE
 from gossip_grpc.errors import LocalError, Reason
-from gossip_grpc.responses import CLUSTER, MAX_SILENCE
 from gossip_grpc.server.statuses import STATUS, status_of
 
 STREAMS = ("Watch", "Hold")

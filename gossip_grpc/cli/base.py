@@ -22,7 +22,7 @@ from typing import TYPE_CHECKING, Any, NoReturn, TypeVar
 import click
 from click.core import ParameterSource
 
-from gossip_grpc import parsing
+from gossip_grpc.common import parsing
 from gossip_grpc.errors import (
     ConfigError,
     DeadlineError,
@@ -195,7 +195,7 @@ class SharedOptions:
 
     def _client_arguments(self) -> dict[str, Any]:
         """Translate the options into keyword arguments of a client."""
-        from gossip_grpc.fork_safety import use_system_resolver  # noqa: PLC0415 - see the module docstring
+        from gossip_grpc.runtime.fork_safety import use_system_resolver  # noqa: PLC0415 - see the module docstring
 
         use_system_resolver()
         arguments: dict[str, Any] = {}

@@ -14,10 +14,10 @@ from typing import IO, TYPE_CHECKING, Any
 
 import click
 
-from gossip_grpc import input_files, parsing
 from gossip_grpc.cli import several, show
 from gossip_grpc.cli.base import EXIT_USAGE, Command, SharedOptions, fail, node_options, warn
 from gossip_grpc.cli.progress import ProgressLine
+from gossip_grpc.common import input_files, parsing
 from gossip_grpc.errors import ConfigError, GossipError, InvalidArgumentError
 
 if TYPE_CHECKING:

@@ -95,13 +95,13 @@ def health(settings: SharedOptions) -> None:
     import grpc  # noqa: PLC0415 - see the docstring of base.py
     from grpc_health.v1 import health_pb2, health_pb2_grpc  # noqa: PLC0415
 
-    from gossip_grpc.client.connections import (  # noqa: PLC0415
+    from gossip_grpc.client.transport.connections import (  # noqa: PLC0415
         DEFAULT_ADDRESS,
         DEFAULT_TIMEOUT,
         OPTIONS,
         check_addresses,
     )
-    from gossip_grpc.client.failures import error_of  # noqa: PLC0415
+    from gossip_grpc.client.transport.failures import error_of  # noqa: PLC0415
     from gossip_grpc.security import tls  # noqa: PLC0415
 
     # Use only the first address, because a probe is about one node.

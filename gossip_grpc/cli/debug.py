@@ -63,7 +63,7 @@ def debug(settings: SharedOptions, file: Path, *, every: bool, force: bool) -> N
 
 def _fetch_diagnostics(settings: SharedOptions, name: str, address: str) -> Mapping[str, str]:
     """Fetch the diagnostic files of another node, or an `error.txt` that explains the failure."""
-    from gossip_grpc.client.failures import check_member  # noqa: PLC0415 - slow to import
+    from gossip_grpc.client.transport.failures import check_member  # noqa: PLC0415 - slow to import
 
     try:
         check_member(name, address)

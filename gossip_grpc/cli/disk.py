@@ -86,7 +86,7 @@ def _download_backup(settings: SharedOptions, file: Path, *, force: bool) -> int
 
 def _receive_backup(settings: SharedOptions, target: IO[bytes]) -> int:
     """Stream a backup from the node into `target`, and return its size in bytes."""
-    from gossip_grpc.client.verbs.cluster import backup_with_size  # noqa: PLC0415 - imports gRPC
+    from gossip_grpc.client.operations.cluster import backup_with_size  # noqa: PLC0415 - imports gRPC
 
     size = 0
     with settings.client() as client, ProgressLine("received") as progress:

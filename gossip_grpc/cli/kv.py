@@ -8,9 +8,9 @@ from typing import IO, TYPE_CHECKING, Any
 
 import click
 
-from gossip_grpc import input_files
 from gossip_grpc.cli import bulk, several, show, watching
 from gossip_grpc.cli.base import DURATION, CommandGroup, SharedOptions, durability_option, node_options, session_option
+from gossip_grpc.common import input_files
 
 if TYPE_CHECKING:
     from gossip_grpc.client import Client, Entry, KeyValueEvent, Session

@@ -182,7 +182,7 @@ def check(settings: SharedOptions, /, file: str | None, **flags: object) -> None
     _print_warnings(loaded)
     if os.path.isfile(loaded.config.data_dir):  # noqa: PTH113 - pathlib raises without search permission
         fail(f"data_dir: {loaded.config.data_dir} is a file, but must be a directory", code=EXIT_USAGE)
-    from gossip_grpc.bare_node import check_files  # noqa: PLC0415 - imports gRPC
+    from gossip_grpc.embedding.bare_node import check_files  # noqa: PLC0415 - imports gRPC
     from gossip_grpc.storage.copies import check_directory  # noqa: PLC0415
 
     try:

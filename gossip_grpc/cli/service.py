@@ -97,7 +97,7 @@ def register(
       gossip-grpc service register web 8080 --check tcp:// -- ./server
       gossip-grpc service register backup 9000 --ttl 1h
     """
-    from gossip_grpc.client.registrations import DEREGISTERED  # noqa: PLC0415 - imports gRPC
+    from gossip_grpc.client.streaming.registrations import DEREGISTERED  # noqa: PLC0415 - imports gRPC
 
     details: dict[str, Any] = {"address": host, "tags": tags, "check": check}
     with settings.client() as client:
@@ -296,8 +296,8 @@ def _run_registered_command(
     what: dict[str, Any],
 ) -> NoReturn:
     """Run a command, keep it registered, and exit with its code. A failed registration never stops the command."""
-    from gossip_grpc.client.registrations import Registration  # noqa: PLC0415 - imports gRPC
-    from gossip_grpc.client.verbs.discovery import build_registration  # noqa: PLC0415 - imports gRPC
+    from gossip_grpc.client.operations.discovery import build_registration  # noqa: PLC0415 - imports gRPC
+    from gossip_grpc.client.streaming.registrations import Registration  # noqa: PLC0415 - imports gRPC
 
     received: list[int] = []
     for number in (*_STOP_SIGNALS, *_FORWARDED_SIGNALS):

@@ -25,12 +25,12 @@ import click
 from jinja2 import Environment, FunctionLoader, StrictUndefined, TemplateSyntaxError, Undefined
 from jinja2.loaders import split_template_path
 
-from gossip_grpc import input_files
 from gossip_grpc.cli.base import DURATION, SharedOptions, fail, node_options, warn
 from gossip_grpc.cli.base import Command as GossipCommand
+from gossip_grpc.common import input_files
+from gossip_grpc.common.parsing import escape_controls
 from gossip_grpc.daemon.signals import has_terminal
 from gossip_grpc.errors import ConfigError, GossipError
-from gossip_grpc.parsing import escape_controls
 
 if TYPE_CHECKING:
     from gossip_grpc.client import Client, Instance, Member, SyncState

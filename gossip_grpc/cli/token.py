@@ -6,9 +6,9 @@ from pathlib import Path
 
 import click
 
-from gossip_grpc import input_files
 from gossip_grpc.cli.base import CaseInsensitiveChoice, CommandGroup, fail, warn
 from gossip_grpc.cli.key import print_secret
+from gossip_grpc.common import input_files
 from gossip_grpc.errors import ConfigError
 
 

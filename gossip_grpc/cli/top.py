@@ -257,7 +257,7 @@ class _TopScreen:
 
     async def _poll_member(self, member: Member) -> _StatusSample | None:
         """Poll a member's status; None if that fails."""
-        from gossip_grpc.client.failures import check_member  # noqa: PLC0415 - slow to import
+        from gossip_grpc.client.transport.failures import check_member  # noqa: PLC0415 - slow to import
 
         address = member.client_address
         with suppress(GossipError):

@@ -13,15 +13,11 @@ async with AsyncClient() as client:
         print(entry.key, entry.value)
 ```
 
-Both clients have the same methods, results and errors, because both execute the operations defined in `verbs/`. This
-package depends on the schema and the errors, but not on node internals.
+Both clients have the same methods, results and errors, because both execute the operations defined in `operations/`.
+This package depends on the schema and the errors, but not on node internals.
 """
 
 from gossip_grpc.client.clients import AsyncClient, Client
-from gossip_grpc.client.connections import DEFAULT_ADDRESS, DEFAULT_TIMEOUT
-from gossip_grpc.client.mirrors import AsyncMirror, Mirror
-from gossip_grpc.client.readers import AsyncResultStream, ResultStream
-from gossip_grpc.client.registrations import AsyncRegistration, Registration
 from gossip_grpc.client.results import (
     Check,
     Counter,
@@ -68,6 +64,10 @@ from gossip_grpc.client.results import (
     WorkFailures,
     Written,
 )
+from gossip_grpc.client.streaming.mirrors import AsyncMirror, Mirror
+from gossip_grpc.client.streaming.readers import AsyncResultStream, ResultStream
+from gossip_grpc.client.streaming.registrations import AsyncRegistration, Registration
+from gossip_grpc.client.transport.connections import DEFAULT_ADDRESS, DEFAULT_TIMEOUT
 from gossip_grpc.errors import (
     Attempt,
     DeadlineError,

@@ -1,4 +1,4 @@
-"""`Client` and `AsyncClient`, which execute the operations of `verbs/` with threads and with asyncio.
+"""`Client` and `AsyncClient`, which execute the operations of `operations/` with threads and with asyncio.
 
 `failover.py` decides where a call goes and when it is retried, and `streams.py` how a stream resumes. Neither does IO:
 they return the next step, and the clients carry it out.
@@ -28,10 +28,15 @@ from uuid import uuid4
 import grpc
 from grpc_health.v1 import health_pb2
 
-from gossip_grpc.client import connections, forks
 from gossip_grpc.client.arguments import check_flag, check_timeout, invalid_argument
 from gossip_grpc.client.calls import CancelToken, ClientCall, RequestStream, Stream, Stubs
-from gossip_grpc.client.connections import (
+from gossip_grpc.client.groups import AsyncCluster, Cluster
+from gossip_grpc.client.membership import Among
+from gossip_grpc.client.results import Session
+from gossip_grpc.client.sessions import SessionState
+from gossip_grpc.client.streaming.streams import ResumableStream
+from gossip_grpc.client.transport import connections, forks
+from gossip_grpc.client.transport.connections import (
     DEFAULT_ADDRESS,
     DEFAULT_TIMEOUT,
     MetadataChannel,
@@ -41,22 +46,24 @@ from gossip_grpc.client.connections import (
     closed_error,
     needs_route,
 )
-from gossip_grpc.client.environment import client_arguments
-from gossip_grpc.client.failover import PROBE_TIMEOUT, Attempts, NextStep, Target, Targets
-from gossip_grpc.client.failures import FULL, UNRESOLVED, Failure, cut_off_failure, failure_of, unreachable_failure
-from gossip_grpc.client.green_threads import call_in_native_thread
-from gossip_grpc.client.groups import AsyncCluster, Cluster
-from gossip_grpc.client.membership import Among
-from gossip_grpc.client.monitor import NodeHealth, NodeMonitor
-from gossip_grpc.client.open_channels import ChannelHandle, OpenChannels
-from gossip_grpc.client.pipeline import GRPC_CHANNEL_MODULE, AsyncPipeline, Pipeline
-from gossip_grpc.client.results import Session
-from gossip_grpc.client.retries import FailureClass
-from gossip_grpc.client.sessions import SessionState
-from gossip_grpc.client.streams import ResumableStream
+from gossip_grpc.client.transport.environment import client_arguments
+from gossip_grpc.client.transport.failover import PROBE_TIMEOUT, Attempts, NextStep, Target, Targets
+from gossip_grpc.client.transport.failures import (
+    FULL,
+    UNRESOLVED,
+    Failure,
+    cut_off_failure,
+    failure_of,
+    unreachable_failure,
+)
+from gossip_grpc.client.transport.green_threads import call_in_native_thread
+from gossip_grpc.client.transport.monitor import NodeHealth, NodeMonitor
+from gossip_grpc.client.transport.open_channels import ChannelHandle, OpenChannels
+from gossip_grpc.client.transport.pipeline import GRPC_CHANNEL_MODULE, AsyncPipeline, Pipeline
+from gossip_grpc.client.transport.retries import FailureClass
+from gossip_grpc.common.responses import CLUSTER, is_empty, reading
 from gossip_grpc.errors import ConfigError, GossipError, InvalidArgumentError, Reason, ResourceExhaustedError
-from gossip_grpc.fork_safety import release_grpc, use_asyncio, use_grpc, use_threads
-from gossip_grpc.responses import CLUSTER, is_empty, reading
+from gossip_grpc.runtime.fork_safety import release_grpc, use_asyncio, use_grpc, use_threads
 from gossip_grpc.security import Credentials, ReloadingCredentials, ReloadingValue, Source, TokenFile, tls
 from gossip_grpc.security.sources import check_token
 
@@ -316,7 +323,7 @@ class _BaseClient(ABC, Generic[C]):
         self._monitor.start()
         channel: Any = handle.channel
         if self._tracing:
-            from gossip_grpc.tracing import TracedChannel  # noqa: PLC0415  # optional dependency
+            from gossip_grpc.runtime.tracing import TracedChannel  # noqa: PLC0415  # optional dependency
 
             channel = TracedChannel(channel, target.address)
         token = self._token_file.current if self._token_file else self._token
@@ -463,7 +470,7 @@ class Client(_BaseClient[grpc.Channel], Cluster):
     """
 
     def run(self, call: ClientCall[T], /) -> T:
-        """Execute one unary operation of `verbs/`, with retries and failover. Used by the public methods."""
+        """Execute one unary operation of `operations/`, with retries and failover. Used by the public methods."""
         if isinstance(call.request, RequestStream):
             use_threads("put_many")
         if not _INSIDE_GRPC.get():
@@ -495,7 +502,7 @@ class Client(_BaseClient[grpc.Channel], Cluster):
             return self._read_response(call, response)
 
     def stream(self, stream: Stream[T], /, *, ending: CancelToken | None = None) -> Generator[T, None, None]:
-        """Execute one streaming operation of `verbs/`, until the generator is closed or `ending` cancels it."""
+        """Execute one streaming operation of `operations/`, until the generator is closed or `ending` cancels it."""
         use_threads("a stream, such as a watch, a mirror or a registration,")
         ending, process = ending or CancelToken(), os.getpid()
         with self._track_stream(stream) as resumable:
@@ -644,7 +651,7 @@ class AsyncClient(_BaseClient[grpc.aio.Channel], AsyncCluster):
     """
 
     async def run(self, call: ClientCall[T], /) -> T:
-        """Execute one unary operation of `verbs/`, with retries and failover. Used by the public methods."""
+        """Execute one unary operation of `operations/`, with retries and failover. Used by the public methods."""
         if self._loop is not asyncio.get_running_loop():
             return await (await self._for_running_loop()).run(call)
         attempts = self._new_attempts(call)
@@ -666,7 +673,7 @@ class AsyncClient(_BaseClient[grpc.aio.Channel], AsyncCluster):
             return self._read_response(call, response)
 
     async def stream(self, stream: Stream[T], /) -> AsyncGenerator[T, None]:
-        """Execute one streaming operation of `verbs/`, until the generator is closed."""
+        """Execute one streaming operation of `operations/`, until the generator is closed."""
         client = await self._for_running_loop()
         async with aclosing(client._stream(stream)) as events:  # noqa: SLF001  this client, or a copy
             async for event in events:

@@ -9,8 +9,6 @@ from typing import Any, TypeVar
 import grpc
 
 from gossip_grpc.client.calls import CancelToken, ClientCall
-from gossip_grpc.client.channels import AsyncServiceChannel, ServiceChannel
-from gossip_grpc.client.connections import DEFAULT_TIMEOUT, ClosedError
 from gossip_grpc.client.membership import (
     LIVE_STATUSES,
     Among,
@@ -37,9 +35,7 @@ from gossip_grpc.client.methods import (
     stream_method,
     unary_method,
 )
-from gossip_grpc.client.mirrors import AsyncMirror, CachePath, Mirror, OnChange, OpenMirrors
-from gossip_grpc.client.readers import AsyncResultStream, ResultStream
-from gossip_grpc.client.registrations import AsyncRegistration, Registration
+from gossip_grpc.client.operations import cluster, counters, discovery, events, kv, sets
 from gossip_grpc.client.results import (
     Check,
     Item,
@@ -49,8 +45,12 @@ from gossip_grpc.client.results import (
     Value,
     Written,
 )
+from gossip_grpc.client.streaming.channels import AsyncServiceChannel, ServiceChannel
+from gossip_grpc.client.streaming.mirrors import AsyncMirror, CachePath, Mirror, OnChange, OpenMirrors
+from gossip_grpc.client.streaming.readers import AsyncResultStream, ResultStream
+from gossip_grpc.client.streaming.registrations import AsyncRegistration, Registration
+from gossip_grpc.client.transport.connections import DEFAULT_TIMEOUT, ClosedError
 from gossip_grpc.client.upload import MAX_BATCH_ENTRIES, MAX_CALL_BATCHES, Entries, Upload, entries_of
-from gossip_grpc.client.verbs import cluster, data, discovery
 from gossip_grpc.errors import GossipError
 
 T = TypeVar("T")
@@ -65,11 +65,11 @@ class _BlockingGroup(Verbs):
 class KeyValue(_BlockingGroup):
     """The key-value store, available as `client.kv`. Each key is a last-writer-wins register."""
 
-    get = unary_method(data.get_entry)
-    put = unary_method(data.put_entry)
-    delete = unary_method(data.delete_entry)
-    list = listing_method(data.list_entries)
-    watch = stream_method(data.watch_entries)
+    get = unary_method(kv.get_entry)
+    put = unary_method(kv.put_entry)
+    delete = unary_method(kv.delete_entry)
+    list = listing_method(kv.list_entries)
+    watch = stream_method(kv.watch_entries)
 
     def __init__(self, client: Runner) -> None:
         super().__init__(client)
@@ -151,30 +151,30 @@ class KeyValue(_BlockingGroup):
 class Counters(_BlockingGroup):
     """Distributed counters and rate limits, available as `client.counter`. Each counter is a PN-counter."""
 
-    get = unary_method(data.get_counter)
-    add = unary_method(data.add_to_counter)
-    limit = unary_method(data.check_limit)
-    reset = unary_method(data.reset_counter)
-    delete = unary_method(data.delete_counter)
-    list = listing_method(data.list_counters)
-    watch = stream_method(data.watch_counters)
+    get = unary_method(counters.get_counter)
+    add = unary_method(counters.add_to_counter)
+    limit = unary_method(counters.check_limit)
+    reset = unary_method(counters.reset_counter)
+    delete = unary_method(counters.delete_counter)
+    list = listing_method(counters.list_counters)
+    watch = stream_method(counters.watch_counters)
 
 
 class Sets(_BlockingGroup):
     """Replicated sets, available as `client.set`. Each is an OR-set: an add wins over a concurrent remove."""
 
-    get = collecting_method(data.list_elements, set)
-    add = unary_method(data.add_elements)
-    remove = unary_method(data.remove_elements)
-    list = listing_method(data.list_sets)
-    watch = stream_method(data.watch_sets)
+    get = collecting_method(sets.list_elements, set)
+    add = unary_method(sets.add_elements)
+    remove = unary_method(sets.remove_elements)
+    list = listing_method(sets.list_sets)
+    watch = stream_method(sets.watch_sets)
 
 
 class Events(_BlockingGroup):
     """Publish/subscribe across all nodes, available as `client.event`."""
 
-    publish = unary_method(data.publish_event)
-    subscribe = stream_method(data.subscribe_to_events)
+    publish = unary_method(events.publish_event)
+    subscribe = stream_method(events.subscribe_to_events)
 
 
 class _AsyncGroup(Verbs):
@@ -186,11 +186,11 @@ class _AsyncGroup(Verbs):
 class AsyncKeyValue(_AsyncGroup):
     """The key-value store, available as `client.kv`. Each key is a last-writer-wins register."""
 
-    get = async_unary_method(data.get_entry)
-    put = async_unary_method(data.put_entry)
-    delete = async_unary_method(data.delete_entry)
-    list = async_listing_method(data.list_entries)
-    watch = async_stream_method(data.watch_entries)
+    get = async_unary_method(kv.get_entry)
+    put = async_unary_method(kv.put_entry)
+    delete = async_unary_method(kv.delete_entry)
+    list = async_listing_method(kv.list_entries)
+    watch = async_stream_method(kv.watch_entries)
 
     def __init__(self, client: AsyncRunner) -> None:
         super().__init__(client)
@@ -284,30 +284,30 @@ class AsyncKeyValue(_AsyncGroup):
 class AsyncCounters(_AsyncGroup):
     """Distributed counters and rate limits, available as `client.counter`. Each counter is a PN-counter."""
 
-    get = async_unary_method(data.get_counter)
-    add = async_unary_method(data.add_to_counter)
-    limit = async_unary_method(data.check_limit)
-    reset = async_unary_method(data.reset_counter)
-    delete = async_unary_method(data.delete_counter)
-    list = async_listing_method(data.list_counters)
-    watch = async_stream_method(data.watch_counters)
+    get = async_unary_method(counters.get_counter)
+    add = async_unary_method(counters.add_to_counter)
+    limit = async_unary_method(counters.check_limit)
+    reset = async_unary_method(counters.reset_counter)
+    delete = async_unary_method(counters.delete_counter)
+    list = async_listing_method(counters.list_counters)
+    watch = async_stream_method(counters.watch_counters)
 
 
 class AsyncSets(_AsyncGroup):
     """Replicated sets, available as `client.set`. Each is an OR-set: an add wins over a concurrent remove."""
 
-    get = async_collecting_method(data.list_elements, set)
-    add = async_unary_method(data.add_elements)
-    remove = async_unary_method(data.remove_elements)
-    list = async_listing_method(data.list_sets)
-    watch = async_stream_method(data.watch_sets)
+    get = async_collecting_method(sets.list_elements, set)
+    add = async_unary_method(sets.add_elements)
+    remove = async_unary_method(sets.remove_elements)
+    list = async_listing_method(sets.list_sets)
+    watch = async_stream_method(sets.watch_sets)
 
 
 class AsyncEvents(_AsyncGroup):
     """Publish/subscribe across all nodes, available as `client.event`."""
 
-    publish = async_unary_method(data.publish_event)
-    subscribe = async_stream_method(data.subscribe_to_events)
+    publish = async_unary_method(events.publish_event)
+    subscribe = async_stream_method(events.subscribe_to_events)
 
 
 class _BaseCluster(Verbs):

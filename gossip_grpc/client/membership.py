@@ -10,8 +10,7 @@ from typing import Protocol, TypeAlias
 from xxhash import xxh3_64_intdigest
 
 from gossip_grpc.client import arguments as checked
-from gossip_grpc.client.background_stream import NOT_STARTED
-from gossip_grpc.client.registrations import INHERITED, AsyncRegistration, Registration
+from gossip_grpc.client.operations.discovery import TruncatedInstanceList
 from gossip_grpc.client.results import (
     Instance,
     InstanceHealth,
@@ -22,7 +21,8 @@ from gossip_grpc.client.results import (
     Status,
     SyncStatus,
 )
-from gossip_grpc.client.verbs.discovery import TruncatedInstanceList
+from gossip_grpc.client.streaming.background_stream import NOT_STARTED
+from gossip_grpc.client.streaming.registrations import INHERITED, AsyncRegistration, Registration
 from gossip_grpc.errors import Reason, UnavailableError
 
 LIVE_STATUSES = (MemberStatus.ALIVE, MemberStatus.SUSPECT)

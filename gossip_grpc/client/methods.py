@@ -1,4 +1,4 @@
-"""Turns the operations in `verbs/` into client methods with the same parameters and docstrings."""
+"""Turns the operations in `operations/` into client methods with the same parameters and docstrings."""
 
 from __future__ import annotations
 
@@ -8,9 +8,9 @@ from functools import wraps
 from inspect import Parameter, Signature, signature
 from typing import Any, Concatenate, ParamSpec, Protocol, TypeVar, cast
 
-from gossip_grpc.client.background_stream import AsyncStreamRunner, StreamRunner
 from gossip_grpc.client.calls import CancelToken, ClientCall, Listing, Stream
-from gossip_grpc.client.readers import AsyncResultStream, ResultStream
+from gossip_grpc.client.streaming.background_stream import AsyncStreamRunner, StreamRunner
+from gossip_grpc.client.streaming.readers import AsyncResultStream, ResultStream
 from gossip_grpc.errors import KeyNotFoundError
 
 P = ParamSpec("P")
@@ -44,11 +44,11 @@ class Verbs:
                 method.__name__, method.__qualname__ = name, f"{cls.__qualname__}.{name}"
 
 
-def unary_method(verb: Callable[P, ClientCall[T]]) -> Callable[Concatenate[_CallRunner, P], T]:
+def unary_method(operation: Callable[P, ClientCall[T]]) -> Callable[Concatenate[_CallRunner, P], T]:
 
-    @_copy_signature(verb)
+    @_copy_signature(operation)
     def method(self: _CallRunner, /, *args: P.args, **kwargs: P.kwargs) -> T:
-        call = _build_call(method, verb, args, kwargs)
+        call = _build_call(method, operation, args, kwargs)
         try:
             return self.run(call)
         except KeyNotFoundError:
@@ -60,12 +60,12 @@ def unary_method(verb: Callable[P, ClientCall[T]]) -> Callable[Concatenate[_Call
 
 
 def async_unary_method(
-    verb: Callable[P, ClientCall[T]],
+    operation: Callable[P, ClientCall[T]],
 ) -> Callable[Concatenate[_AsyncCallRunner, P], Coroutine[Any, Any, T]]:
 
-    @_copy_signature(verb)
+    @_copy_signature(operation)
     async def method(self: _AsyncCallRunner, /, *args: P.args, **kwargs: P.kwargs) -> T:
-        call = _build_call(method, verb, args, kwargs)
+        call = _build_call(method, operation, args, kwargs)
         try:
             return await self.run(call)
         except KeyNotFoundError:
@@ -76,72 +76,80 @@ def async_unary_method(
     return method
 
 
-def listing_method(verb: Callable[P, Listing[T]]) -> Callable[Concatenate[_CallRunner, P], ResultStream[T]]:
+def listing_method(operation: Callable[P, Listing[T]]) -> Callable[Concatenate[_CallRunner, P], ResultStream[T]]:
     """Create a method that iterates over the items of a listing, page by page."""
 
-    @_copy_signature(verb)
+    @_copy_signature(operation)
     def method(self: _CallRunner, /, *args: P.args, **kwargs: P.kwargs) -> ResultStream[T]:
         # Build the call outside the generator, so that invalid arguments raise here and not at the first item.
-        return ResultStream(_iter_pages(self, _build_call(method, verb, args, kwargs)), CancelToken(), is_listing=True)
-
-    return method
-
-
-def async_listing_method(
-    verb: Callable[P, Listing[T]],
-) -> Callable[Concatenate[_AsyncCallRunner, P], AsyncResultStream[T]]:
-
-    @_copy_signature(verb)
-    def method(self: _AsyncCallRunner, /, *args: P.args, **kwargs: P.kwargs) -> AsyncResultStream[T]:
-        return AsyncResultStream(_iter_pages_async(self, _build_call(method, verb, args, kwargs)), is_listing=True)
-
-    return method
-
-
-def collecting_method(
-    verb: Callable[P, Listing[T]], into: Callable[[Iterable[T]], R]
-) -> Callable[Concatenate[_CallRunner, P], R]:
-    """Create a method that collects all items of a listing."""
-
-    @_copy_signature(verb)
-    def method(self: _CallRunner, /, *args: P.args, **kwargs: P.kwargs) -> R:
-        return into(item for page in _iter_pages(self, _build_call(method, verb, args, kwargs)) for item in page)
-
-    return method
-
-
-def async_collecting_method(
-    verb: Callable[P, Listing[T]], into: Callable[[Iterable[T]], R]
-) -> Callable[Concatenate[_AsyncCallRunner, P], Coroutine[Any, Any, R]]:
-
-    @_copy_signature(verb)
-    async def method(self: _AsyncCallRunner, /, *args: P.args, **kwargs: P.kwargs) -> R:
-        return into(
-            [item async for page in _iter_pages_async(self, _build_call(method, verb, args, kwargs)) for item in page]
+        return ResultStream(
+            _iter_pages(self, _build_call(method, operation, args, kwargs)), CancelToken(), is_listing=True
         )
 
     return method
 
 
-def stream_method(verb: Callable[P, Stream[T]]) -> Callable[Concatenate[StreamRunner, P], ResultStream[T]]:
+def async_listing_method(
+    operation: Callable[P, Listing[T]],
+) -> Callable[Concatenate[_AsyncCallRunner, P], AsyncResultStream[T]]:
 
-    @_copy_signature(verb)
+    @_copy_signature(operation)
+    def method(self: _AsyncCallRunner, /, *args: P.args, **kwargs: P.kwargs) -> AsyncResultStream[T]:
+        return AsyncResultStream(_iter_pages_async(self, _build_call(method, operation, args, kwargs)), is_listing=True)
+
+    return method
+
+
+def collecting_method(
+    operation: Callable[P, Listing[T]], into: Callable[[Iterable[T]], R]
+) -> Callable[Concatenate[_CallRunner, P], R]:
+    """Create a method that collects all items of a listing."""
+
+    @_copy_signature(operation)
+    def method(self: _CallRunner, /, *args: P.args, **kwargs: P.kwargs) -> R:
+        return into(item for page in _iter_pages(self, _build_call(method, operation, args, kwargs)) for item in page)
+
+    return method
+
+
+def async_collecting_method(
+    operation: Callable[P, Listing[T]], into: Callable[[Iterable[T]], R]
+) -> Callable[Concatenate[_AsyncCallRunner, P], Coroutine[Any, Any, R]]:
+
+    @_copy_signature(operation)
+    async def method(self: _AsyncCallRunner, /, *args: P.args, **kwargs: P.kwargs) -> R:
+        return into(
+            [
+                item
+                async for page in _iter_pages_async(self, _build_call(method, operation, args, kwargs))
+                for item in page
+            ]
+        )
+
+    return method
+
+
+def stream_method(operation: Callable[P, Stream[T]]) -> Callable[Concatenate[StreamRunner, P], ResultStream[T]]:
+
+    @_copy_signature(operation)
     def method(self: StreamRunner, /, *args: P.args, **kwargs: P.kwargs) -> ResultStream[T]:
         ending = CancelToken()
         return ResultStream(
-            iter_batches(self.stream(_build_call(method, verb, args, kwargs), ending=ending), _as_list), ending
+            iter_batches(self.stream(_build_call(method, operation, args, kwargs), ending=ending), _as_list), ending
         )
 
     return method
 
 
 def async_stream_method(
-    verb: Callable[P, Stream[T]],
+    operation: Callable[P, Stream[T]],
 ) -> Callable[Concatenate[AsyncStreamRunner, P], AsyncResultStream[T]]:
 
-    @_copy_signature(verb)
+    @_copy_signature(operation)
     def method(self: AsyncStreamRunner, /, *args: P.args, **kwargs: P.kwargs) -> AsyncResultStream[T]:
-        return AsyncResultStream(iter_batches_async(self.stream(_build_call(method, verb, args, kwargs)), _as_list))
+        return AsyncResultStream(
+            iter_batches_async(self.stream(_build_call(method, operation, args, kwargs)), _as_list)
+        )
 
     return method
 
@@ -185,12 +193,12 @@ async def _iter_pages_async(runner: _AsyncCallRunner, listing: Listing[T]) -> As
             return
 
 
-def _build_call(method: Callable[..., object], verb: Callable[..., T], args: Any, kwargs: Any) -> T:
+def _build_call(method: Callable[..., object], operation: Callable[..., T], args: Any, kwargs: Any) -> T:
     """Call an operation with a method's arguments. A TypeError names the method and lists its parameters."""
     try:
-        return verb(*args, **kwargs)
+        return operation(*args, **kwargs)
     except TypeError:
-        takes = signature(verb)
+        takes = signature(operation)
         try:
             takes.bind(*args, **kwargs)
         except TypeError as error:
@@ -198,12 +206,12 @@ def _build_call(method: Callable[..., object], verb: Callable[..., T], args: Any
         raise
 
 
-def _copy_signature(verb: Callable[..., Any]) -> Callable[[T], T]:
+def _copy_signature(operation: Callable[..., Any]) -> Callable[[T], T]:
     """Return a decorator that copies an operation's docstring and signature to its method, for `help()` and editors."""
 
     def dress(method: T) -> T:
-        wrapper: Any = wraps(verb)(cast("Any", method))
-        own = [Parameter("self", Parameter.POSITIONAL_ONLY), *signature(verb).parameters.values()]
+        wrapper: Any = wraps(operation)(cast("Any", method))
+        own = [Parameter("self", Parameter.POSITIONAL_ONLY), *signature(operation).parameters.values()]
         wrapper.__signature__ = Signature(own)
         return cast("T", wrapper)
 

@@ -17,7 +17,7 @@ from dataclasses import dataclass
 from pathlib import Path
 from typing import Any, Literal, get_args
 
-from gossip_grpc import input_files, parsing
+from gossip_grpc.common import input_files, parsing
 from gossip_grpc.config import addresses
 from gossip_grpc.config.retired import REMOVED_SETTINGS, drop_removed
 from gossip_grpc.config.rules import (
@@ -35,10 +35,10 @@ from gossip_grpc.config.rules import (
     format_value,
     likely_mistake,
 )
-from gossip_grpc.core.crdt.digests import Strategy
 from gossip_grpc.core.limits import Limits, is_name
 from gossip_grpc.core.members.peer_selection import SelectorKind
 from gossip_grpc.core.members.phi_accrual import DetectorSettings
+from gossip_grpc.core.replica.digests import Strategy
 from gossip_grpc.errors import ConfigError
 
 LogFormat = Literal["auto", "json", "console"]

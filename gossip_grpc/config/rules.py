@@ -16,7 +16,7 @@ from enum import StrEnum
 from pathlib import Path
 from typing import Protocol
 
-from gossip_grpc import parsing
+from gossip_grpc.common import parsing
 from gossip_grpc.config import addresses
 
 

@@ -26,10 +26,10 @@ from typing import cast
 
 from gossip_grpc.core.crdt.members import member_of
 from gossip_grpc.core.crdt.records import Origin, Record
-from gossip_grpc.core.crdt.store import Store
 from gossip_grpc.core.members.membership import Membership, Peer
 from gossip_grpc.core.members.peer_selection import sample_peers
 from gossip_grpc.core.messages import Call, ProbeReply, ProbeRequest
+from gossip_grpc.core.replica.store import Store
 from gossip_grpc.errors import Reason, RemoteError
 
 MAX_GENERATION_LEAD = 2**40

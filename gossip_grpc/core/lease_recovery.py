@@ -17,7 +17,7 @@ from itertools import islice, takewhile
 from gossip_grpc.core.broadcast import Broadcast
 from gossip_grpc.core.crdt.leases import EXPIRY_BATCH_SIZE
 from gossip_grpc.core.crdt.records import Record
-from gossip_grpc.core.crdt.store import Store
+from gossip_grpc.core.replica.store import Store
 
 RECOVERY_PERIOD = 600.0
 """Maximum seconds between dropping a value and learning that this node may have been reaped, in either order."""

@@ -24,8 +24,9 @@ the result. For each received record of a write that it has not seen, a node
 - keeps the record if it wins against the local one. For a key, the higher `(clock, node id, generation)` wins.
 
 For example, A holds `x=1` at clock 3 and pulls `x=2` at clock 7 from B. A keeps `x=2` and moves its clock to 7, so its
-next write of `x` gets clock 8 and wins on both nodes. Counters and sets have their own merge rules (crdt/pn_counter.py,
-crdt/or_set.py). Every rule is commutative and idempotent, so nodes converge whatever the order of their rounds.
+next write of `x` gets clock 8 and wins on both nodes. Counters and sets have their own merge rules
+(crdt/counter/pn_counter.py, crdt/or_set.py). Every rule is commutative and idempotent, so nodes converge whatever the
+order of their rounds.
 
 The scheduler does no IO. It queues each request as a `Call`, and the engine passes the response to the next step. The
 responder's side is `Engine.on_pull` and `Engine.on_push_chunk`.
@@ -38,13 +39,8 @@ from collections.abc import Callable
 from functools import partial
 from typing import cast
 
-from gossip_grpc.core.crdt.digests import Chunk, Comparison, Delta, Digest, Strategy, compare_digests, hash_digest
 from gossip_grpc.core.crdt.records import Origin
-from gossip_grpc.core.crdt.session import Session
-from gossip_grpc.core.crdt.store import Store
-from gossip_grpc.core.crdt.version_vector import Coverage
 from gossip_grpc.core.failure_detection import TIMEOUT_MULTIPLIER, FailureDetection
-from gossip_grpc.core.inbound import Inbound
 from gossip_grpc.core.lifecycle import Lifecycle
 from gossip_grpc.core.members.membership import Membership, Peer
 from gossip_grpc.core.members.peer_selection import RoundRobin, SelectorKind, select_unreachable_peer
@@ -59,6 +55,11 @@ from gossip_grpc.core.messages import (
     Round,
     Stage,
 )
+from gossip_grpc.core.replica.digests import Chunk, Comparison, Delta, Digest, Strategy, compare_digests, hash_digest
+from gossip_grpc.core.replica.inbound import Inbound
+from gossip_grpc.core.replica.session import Session
+from gossip_grpc.core.replica.store import Store
+from gossip_grpc.core.replica.version_vector import Coverage
 
 ROUND_JITTER = 0.2
 """Each interval between rounds varies randomly by up to this fraction, so that nodes do not synchronize."""
@@ -67,7 +68,7 @@ BOOTSTRAP_INTERVAL = 0.25
 """Seconds between rounds while the node is joining."""
 
 FULL_DIGEST_PERIOD = 10
-"""While tombstones wait to become causally stable (crdt/superseded.py), one round in this many requests the peer's
+"""While tombstones wait to become causally stable (replica/tombstones.py), one round in this many requests the peer's
 digest even if the hashes are equal.
 """
 

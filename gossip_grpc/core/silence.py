@@ -7,11 +7,11 @@ too. Time during which this process was stalled is no evidence, and recently obs
 
 from __future__ import annotations
 
-from gossip_grpc.core.crdt.store import Store
 from gossip_grpc.core.failure_detection import LOCAL_PAUSE_THRESHOLD, FailureDetection
 from gossip_grpc.core.members.membership import Membership
 from gossip_grpc.core.members.phi_accrual import DetectorSettings
 from gossip_grpc.core.messages import Call, Outbox, ProbeRequest
+from gossip_grpc.core.replica.store import Store
 from gossip_grpc.core.sync_state import SyncTracker
 
 

@@ -27,11 +27,11 @@ from dataclasses import dataclass
 from enum import StrEnum
 
 from gossip_grpc.core.crdt.records import Origin
-from gossip_grpc.core.crdt.store import Store
 from gossip_grpc.core.members.membership import Membership
 from gossip_grpc.core.members.phi_accrual import DetectorSettings
 from gossip_grpc.core.members.replacements import Replacements
 from gossip_grpc.core.messages import Stage
+from gossip_grpc.core.replica.store import Store
 
 MAX_MISSING_MEMBERS = 1_000
 """Maximum number of reaped members that still count towards the cluster's size."""

@@ -13,12 +13,12 @@ from __future__ import annotations
 
 from collections.abc import Collection, Iterable
 
-from gossip_grpc.core.crdt.compatibility import has_hybrid_clock
 from gossip_grpc.core.crdt.lamport import TICKS_PER_SECOND
 from gossip_grpc.core.crdt.members import member_of
 from gossip_grpc.core.crdt.records import Member
-from gossip_grpc.core.crdt.store import Store
 from gossip_grpc.core.limits import MAX_CLOCK_SKEW
+from gossip_grpc.core.replica.compatibility import has_hybrid_clock
+from gossip_grpc.core.replica.store import Store
 
 
 class WriteOrder:

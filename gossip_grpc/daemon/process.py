@@ -21,15 +21,15 @@ from enum import IntEnum
 from functools import partial
 from typing import Any
 
-from gossip_grpc import logs
-from gossip_grpc.bare_node import BareNode, run_loop
 from gossip_grpc.config import Config
 from gossip_grpc.config.node_settings import SETTINGS, Loaded
 from gossip_grpc.daemon.signals import Signals, has_terminal
 from gossip_grpc.daemon.supervisor import Supervisor
+from gossip_grpc.embedding.bare_node import BareNode, run_loop
 from gossip_grpc.errors import ConfigError, NotNowError, NotReadyError, ProtocolError, UnavailableError
+from gossip_grpc.runtime import logs
+from gossip_grpc.runtime.tasks import TaskSupervisor
 from gossip_grpc.server.health import count_members
-from gossip_grpc.tasks import TaskSupervisor
 
 REPORT_INTERVAL = 5.0
 """Seconds between status reports to the supervisor, unless its watchdog needs them more often."""
@@ -241,7 +241,7 @@ def _export_traces(config: Config) -> AbstractContextManager[None]:
     """Return a context that exports traces, if tracing is enabled."""
     if config.tracing == "off":
         return nullcontext()
-    from gossip_grpc.tracing import export_spans  # noqa: PLC0415  it needs an extra
+    from gossip_grpc.runtime.tracing import export_spans  # noqa: PLC0415  it needs an extra
 
     return export_spans(config.node_id)
 

@@ -14,7 +14,7 @@ from functools import partial
 from pathlib import Path
 from typing import Any, get_args
 
-from gossip_grpc import input_files, parsing
+from gossip_grpc.common import input_files, parsing
 from gossip_grpc.config import load
 from gossip_grpc.config.node_settings import SETTINGS, Switch, defaults
 from gossip_grpc.config.rules import AddressList, Choice, Tags, expand_home
@@ -76,7 +76,7 @@ def start(file: str | None = None, **flags: object) -> int:
 
 def report_config_errors(errors: str, form: str) -> int:
     """Print one line for each configuration error in the given log format, and return the exit code."""
-    from gossip_grpc import logs  # noqa: PLC0415  # keeps --help fast
+    from gossip_grpc.runtime import logs  # noqa: PLC0415  # keeps --help fast
 
     for line in errors.splitlines():
         print(logs.format_start_error(line, form), file=sys.stderr)  # noqa: T201  logging is not set up yet

@@ -12,7 +12,7 @@ from functools import partial
 from pathlib import Path
 from typing import Any
 
-from gossip_grpc import input_files, parsing
+from gossip_grpc.common import input_files, parsing
 from gossip_grpc.config import addresses
 from gossip_grpc.config.rules import Number, Rule
 from gossip_grpc.discovery import checks, instances
@@ -20,8 +20,8 @@ from gossip_grpc.discovery.checks import CheckPlan
 from gossip_grpc.discovery.registry import MAX_INSTANCES, InstanceClaim, LocalInstance, Registry
 from gossip_grpc.errors import ConfigError, LocalError, ProtocolError
 from gossip_grpc.gen.gossip.v1 import discovery_pb2
-from gossip_grpc.logs import get_logger
-from gossip_grpc.tasks import TaskSupervisor, run_in_daemon_thread
+from gossip_grpc.runtime.logs import get_logger
+from gossip_grpc.runtime.tasks import TaskSupervisor, run_in_daemon_thread
 
 FILE_POLL_INTERVAL = 1.0
 """Seconds between reads of the file. A change applies after two identical reads, in case the file is being written."""

@@ -14,8 +14,8 @@ from gossip_grpc.core.engine import Engine
 from gossip_grpc.discovery.dns_zone import DnsZone, empty_response
 from gossip_grpc.errors import NotNowError
 from gossip_grpc.peers.routes import external_addresses, look_up_or_empty
-from gossip_grpc.sockets import ANCILLARY_BYTES, listening_socket, reply_ancillary
-from gossip_grpc.tasks import TaskSupervisor
+from gossip_grpc.runtime.sockets import ANCILLARY_BYTES, listening_socket, reply_ancillary
+from gossip_grpc.runtime.tasks import TaskSupervisor
 
 MAX_QUERY_BYTES = 4_096
 """Real resolvers send queries of under 300 bytes."""

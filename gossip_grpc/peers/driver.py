@@ -38,7 +38,6 @@ from gossip_grpc.core.messages import (
 )
 from gossip_grpc.core.sync_state import SyncState
 from gossip_grpc.errors import ProtocolError, Reason
-from gossip_grpc.logs import LogRateLimiter, get_logger
 from gossip_grpc.peers.channels import DETAILS_KEY, PROBE, PUSH, Channels, is_from_foreign_server
 from gossip_grpc.peers.links import Close, Dial, MessageRejected, WriteFrames
 from gossip_grpc.peers.protocol import CALL_TIMEOUT, FOREIGN_REASONS, Exchange, Output, PeerProtocol, ProbeExchange
@@ -46,9 +45,10 @@ from gossip_grpc.peers.routes import accepts_tls, look_up
 from gossip_grpc.peers.stamps import Spans, Stamps
 from gossip_grpc.peers.streams import LinkStreams
 from gossip_grpc.peers.urgent import UrgentWrites
+from gossip_grpc.runtime.logs import LogRateLimiter, get_logger
+from gossip_grpc.runtime.tasks import TaskSupervisor, is_cancelled
 from gossip_grpc.security import ReloadingCredentials, tls
 from gossip_grpc.storage.writer import Storage
-from gossip_grpc.tasks import TaskSupervisor, is_cancelled
 
 SEED_RESOLVE_INTERVAL = 5.0
 """Seconds between DNS lookups of a seed."""

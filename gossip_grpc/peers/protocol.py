@@ -20,7 +20,6 @@ from __future__ import annotations
 from collections.abc import Callable, Collection, Generator, Iterable, Sequence
 from typing import cast
 
-from gossip_grpc.core.crdt.digests import Delta, Digest
 from gossip_grpc.core.crdt.records import Origin, Record, UnreachableReason
 from gossip_grpc.core.engine import Engine
 from gossip_grpc.core.limits import FairQuota, is_name
@@ -42,6 +41,7 @@ from gossip_grpc.core.messages import (
     Send,
     StepDown,
 )
+from gossip_grpc.core.replica.digests import Delta, Digest
 from gossip_grpc.core.sync_state import MAX_MISSING_MEMBERS
 from gossip_grpc.errors import LimitError, ProtocolError, Reason, RemoteError
 from gossip_grpc.gen.gossip.v1 import peer_pb2

@@ -12,7 +12,7 @@ from collections.abc import Mapping, Sequence
 from gossip_grpc.config import Config, addresses
 from gossip_grpc.config.addresses import Address
 from gossip_grpc.errors import ConfigError, NotNowError
-from gossip_grpc.tasks import run_in_daemon_thread
+from gossip_grpc.runtime.tasks import run_in_daemon_thread
 
 LOOKUP_TIMEOUT = 2.0
 """Seconds to wait for a DNS lookup, such as that of a seed at startup, or for a test TLS handshake."""

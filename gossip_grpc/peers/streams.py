@@ -22,6 +22,7 @@ import grpc
 import grpc.aio
 from google.protobuf.message import DecodeError
 
+from gossip_grpc.common.responses import reading
 from gossip_grpc.core.messages import Heartbeat
 from gossip_grpc.errors import ProtocolError
 from gossip_grpc.gen.gossip.v1 import peer_pb2
@@ -29,9 +30,8 @@ from gossip_grpc.peers import channels
 from gossip_grpc.peers.links import Link, WriteFrames
 from gossip_grpc.peers.protocol import PeerProtocol
 from gossip_grpc.peers.stamps import Stamps
-from gossip_grpc.responses import reading
+from gossip_grpc.runtime.tasks import TaskSupervisor, is_cancelled
 from gossip_grpc.security import tls
-from gossip_grpc.tasks import TaskSupervisor, is_cancelled
 from gossip_grpc.wire import links as wire
 
 if TYPE_CHECKING:

@@ -16,7 +16,7 @@ from enum import StrEnum
 from pathlib import Path
 from typing import Any
 
-from gossip_grpc import input_files, parsing
+from gossip_grpc.common import input_files, parsing
 from gossip_grpc.errors import ConfigError
 
 TOKEN_PREFIX = "gossip-token-1."  # noqa: S105  a public prefix, not a secret

@@ -15,7 +15,7 @@ from dataclasses import dataclass
 from pathlib import Path
 from typing import TYPE_CHECKING, Generic, Protocol, TypeVar
 
-from gossip_grpc import input_files
+from gossip_grpc.common import input_files
 from gossip_grpc.errors import ConfigError
 
 if TYPE_CHECKING:

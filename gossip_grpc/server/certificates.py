@@ -9,7 +9,7 @@ from typing import Any
 
 from gossip_grpc.config import Config, addresses
 from gossip_grpc.errors import ConfigError
-from gossip_grpc.logs import get_logger
+from gossip_grpc.runtime.logs import get_logger
 from gossip_grpc.security import CertificateFiles, ClusterKeyFile, ReloadingCredentials, ReloadingValue, Source
 from gossip_grpc.security.access import AccessFile
 from gossip_grpc.security.sources import expires_soon

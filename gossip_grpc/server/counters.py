@@ -5,9 +5,9 @@ from __future__ import annotations
 from collections.abc import AsyncIterator, Iterator
 from typing import Any
 
+from gossip_grpc.core.crdt.counter.rate_limit import RateLimit, RateLimitDecision
 from gossip_grpc.core.crdt.records import CounterKey, Dot, Window
 from gossip_grpc.core.limits import MAX_TTL, MAX_WINDOW
-from gossip_grpc.core.rate_limit import RateLimit, RateLimitDecision
 from gossip_grpc.errors import LocalError
 from gossip_grpc.gen.gossip.v1 import counter_pb2 as pb
 from gossip_grpc.gen.gossip.v1 import counter_pb2_grpc

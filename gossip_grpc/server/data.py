@@ -28,8 +28,8 @@ from gossip_grpc.gen.gossip.v1 import (
     set_pb2,
     set_pb2_grpc,
 )
-from gossip_grpc.logs import get_logger
 from gossip_grpc.peers.protocol import check_size
+from gossip_grpc.runtime.logs import get_logger
 from gossip_grpc.server.methods import client_of
 from gossip_grpc.server.running_node import RunningNode, fill_page
 from gossip_grpc.watch.views import LAST_RESERVED, EventView, KeyValueView, SetView

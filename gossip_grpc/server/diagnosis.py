@@ -15,8 +15,8 @@ from collections.abc import Iterator
 from google.protobuf import json_format
 from google.protobuf.message import Message
 
-from gossip_grpc import logs
 from gossip_grpc.core.members.membership import MemberState
+from gossip_grpc.runtime import logs
 from gossip_grpc.server.running_node import RunningNode
 from gossip_grpc.version import __version__
 from gossip_grpc.wire import members

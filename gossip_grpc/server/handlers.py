@@ -15,9 +15,9 @@ from typing import Any, Self
 import grpc
 import grpc.aio
 
+from gossip_grpc.common.responses import CLUSTER, MAX_SILENCE, empty
 from gossip_grpc.core.messages import GossipStats
 from gossip_grpc.errors import LocalError, ProtocolError
-from gossip_grpc.responses import CLUSTER, MAX_SILENCE, empty
 from gossip_grpc.server.admission import MAX_UNREAD_LARGE_RESPONSES, SMALL_MESSAGE_BYTES, AdmissionControl
 from gossip_grpc.server.methods import Caller, MethodTable, RpcMethod, client_of, slow_consumer_error
 from gossip_grpc.server.statuses import STATUS, status_of

@@ -8,12 +8,12 @@ from typing import Any, NamedTuple
 
 from grpc_health.v1 import health_pb2
 
+from gossip_grpc.common.responses import CLUSTER
 from gossip_grpc.core.engine import Engine
 from gossip_grpc.core.limits import FairQuota
 from gossip_grpc.core.members.membership import MemberState
 from gossip_grpc.core.messages import Stage
 from gossip_grpc.errors import LimitError, NotFoundError, Reason
-from gossip_grpc.responses import CLUSTER
 from gossip_grpc.server.methods import host_of
 
 MAX_WATCHERS = 1_000

@@ -22,7 +22,6 @@ from grpc_reflection.v1alpha import reflection, reflection_pb2
 from gossip_grpc.config import Config, addresses
 from gossip_grpc.discovery.registry import Registry
 from gossip_grpc.errors import NotNowError, ProtocolError, Reason, RemoteError
-from gossip_grpc.fork_safety import use_grpc
 from gossip_grpc.gen.gossip.v1 import (
     cluster_pb2,
     counter_pb2,
@@ -35,6 +34,7 @@ from gossip_grpc.gen.gossip.v1 import (
 )
 from gossip_grpc.peers.channels import FIXED_WINDOW, MAX_RECEIVE_BYTES
 from gossip_grpc.peers.protocol import FETCH_TIMEOUT
+from gossip_grpc.runtime.fork_safety import use_grpc
 from gossip_grpc.security import ReloadingCredentials, tls
 from gossip_grpc.server.certificates import Certificates
 from gossip_grpc.server.cluster import ClusterServicer

@@ -18,11 +18,11 @@ from google.protobuf.descriptor import MethodDescriptor, ServiceDescriptor
 from google.protobuf.message import DecodeError, Message
 from google.protobuf.message_factory import GetMessageClass
 
+from gossip_grpc.common.responses import CLUSTER
 from gossip_grpc.config.rules import format_value
 from gossip_grpc.errors import LimitError, LocalError, ProtocolError, Reason, RemoteError
 from gossip_grpc.gen.gossip.v1 import common_pb2
-from gossip_grpc.logs import get_logger
-from gossip_grpc.responses import CLUSTER
+from gossip_grpc.runtime.logs import get_logger
 from gossip_grpc.version import __version__
 
 MAX_DATA_REQUEST_BYTES = 8 << 20

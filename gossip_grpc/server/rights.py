@@ -29,7 +29,7 @@ from gossip_grpc.gen.gossip.v1 import (
     pipeline_pb2,
     set_pb2,
 )
-from gossip_grpc.logs import LogRateLimiter, get_logger
+from gossip_grpc.runtime.logs import LogRateLimiter, get_logger
 from gossip_grpc.security.access import (
     AccessList,
     Data,

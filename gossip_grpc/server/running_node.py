@@ -19,7 +19,7 @@ from google.protobuf.message import Message
 from gossip_grpc.config import Config
 from gossip_grpc.core.crdt.changes import Update
 from gossip_grpc.core.crdt.records import Dot
-from gossip_grpc.core.crdt.store import Store
+from gossip_grpc.core.replica.store import Store
 from gossip_grpc.core.sync_state import SyncState
 from gossip_grpc.errors import LocalError, Reason
 from gossip_grpc.gen.gossip.v1 import common_pb2

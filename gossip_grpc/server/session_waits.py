@@ -2,7 +2,7 @@
 
 A client that stays with one node rarely waits, and its call costs one lookup in the version vector. Any merge may end a
 wait. Rumors normally arrive within milliseconds; after that the node fetches the missing writes from their origin,
-without waiting for an anti-entropy round. core/crdt/session.py defines when a session is satisfied.
+without waiting for an anti-entropy round. core/replica/session.py defines when a session is satisfied.
 """
 
 from __future__ import annotations
@@ -12,9 +12,9 @@ from functools import partial
 from typing import Any
 
 from gossip_grpc.core.crdt.records import Origin
-from gossip_grpc.core.crdt.session import Session
 from gossip_grpc.core.limits import FairQuota
 from gossip_grpc.core.members.membership import MemberState
+from gossip_grpc.core.replica.session import Session
 from gossip_grpc.core.scheduler import SESSION_FETCH_INTERVAL
 from gossip_grpc.errors import BehindError, LimitError, LostError, NotReadyError, Reason
 from gossip_grpc.peers.driver import Driver

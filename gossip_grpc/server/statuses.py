@@ -10,8 +10,8 @@ from google.protobuf.message import Message
 from google.rpc.error_details_pb2 import BadRequest, ErrorInfo, RetryInfo
 from google.rpc.status_pb2 import Status as RpcStatus
 
+from gossip_grpc.common.responses import DOMAIN
 from gossip_grpc.errors import ProtocolError, Reason
-from gossip_grpc.responses import DOMAIN
 
 STATUS: dict[Reason, grpc.StatusCode] = {
     Reason.INVALID_ARGUMENT: grpc.StatusCode.INVALID_ARGUMENT,

@@ -10,8 +10,8 @@ from collections import deque
 from collections.abc import Callable, Mapping
 
 from gossip_grpc.core.crdt.records import Record
-from gossip_grpc.logs import get_logger
 from gossip_grpc.peers.driver import Driver, ping
+from gossip_grpc.runtime.logs import get_logger
 
 LAG_SAMPLE_INTERVAL = 2.0
 """Mean seconds between samples of event loop lag."""

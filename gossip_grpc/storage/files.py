@@ -17,7 +17,7 @@ from pathlib import Path
 from weakref import WeakSet
 
 from gossip_grpc.errors import ConfigError, NotNowError
-from gossip_grpc.logs import get_logger
+from gossip_grpc.runtime.logs import get_logger
 from gossip_grpc.storage import schema
 from gossip_grpc.storage.schema import Head
 

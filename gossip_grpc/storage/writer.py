@@ -32,7 +32,7 @@ from gossip_grpc.core.crdt.changes import DiskChanges, OriginState, StoredRecord
 from gossip_grpc.core.crdt.records import Origin
 from gossip_grpc.core.identity import generation_after
 from gossip_grpc.errors import LimitError, LocalError, NotNowError, Reason
-from gossip_grpc.logs import get_logger
+from gossip_grpc.runtime.logs import get_logger
 from gossip_grpc.storage import copies, files, schema
 from gossip_grpc.storage.files import Directory
 from gossip_grpc.storage.schema import ClockOffsets, Head, OriginTable

@@ -23,9 +23,9 @@ from google.protobuf import json_format
 from google.protobuf.message import Message
 from google.rpc.status_pb2 import Status
 
-from gossip_grpc import parsing
+from gossip_grpc.common import parsing
+from gossip_grpc.common.responses import empty
 from gossip_grpc.errors import LimitError, LocalError, ProtocolError, Reason
-from gossip_grpc.responses import empty
 from gossip_grpc.server.admission import MAX_UNREAD_LARGE_RESPONSES, AdmissionControl
 from gossip_grpc.server.handlers import KeepaliveTimer, keepalive_interval_of
 from gossip_grpc.server.methods import MAX_DATA_REQUEST_BYTES, MethodTable, RpcMethod, client_of, slow_consumer_error

@@ -66,7 +66,7 @@ class ClusterComparison:
     async def _fetch_status(self, name: str, address: str) -> Status:
         """Fetch the other node's status, authenticating with the cluster key."""
         from gossip_grpc.client import AsyncClient  # noqa: PLC0415 - rarely needed
-        from gossip_grpc.client.failures import check_member  # noqa: PLC0415
+        from gossip_grpc.client.transport.failures import check_member  # noqa: PLC0415
 
         path = self._node.config.cluster_key_file
         try:

@@ -15,7 +15,7 @@ from google.protobuf import json_format
 from google.protobuf.descriptor import FieldDescriptor
 from google.protobuf.message import Message
 
-from gossip_grpc import parsing
+from gossip_grpc.common import parsing
 from gossip_grpc.core.limits import MAX_BATCH, MAX_ELEMENTS, MAX_TOPICS
 
 MAX_TOKENS = 300_000

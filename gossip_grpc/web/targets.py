@@ -7,7 +7,7 @@ from collections.abc import AsyncIterator, Iterator
 from typing import Any
 from urllib.parse import parse_qsl
 
-from gossip_grpc import parsing
+from gossip_grpc.common import parsing
 from gossip_grpc.config import addresses
 from gossip_grpc.core.limits import MAX_PAGE
 from gossip_grpc.errors import LocalError, NotReadyError, ProtocolError

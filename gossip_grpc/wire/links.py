@@ -32,7 +32,7 @@ class Versions(NamedTuple):
 
 
 SUPPORTED_VERSIONS = Versions(PROTOCOL_VERSION - 1, PROTOCOL_VERSION)
-"""The versions of this release. A node drops protocol 5 once it needs protocol 6 (core/crdt/compatibility.py)."""
+"""The versions of this release. A node drops protocol 5 once it needs protocol 6 (core/replica/compatibility.py)."""
 
 
 def encode_sender(

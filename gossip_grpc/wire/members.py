@@ -4,12 +4,12 @@ from __future__ import annotations
 
 from collections.abc import Iterable
 
-from gossip_grpc.core.crdt.compatibility import release_of
 from gossip_grpc.core.crdt.members import accusation_of, member_of
 from gossip_grpc.core.crdt.records import Accusation, Record
 from gossip_grpc.core.engine import Engine
 from gossip_grpc.core.limits import is_name
 from gossip_grpc.core.members.membership import ACCUSER_QUORUM, MemberState
+from gossip_grpc.core.replica.compatibility import release_of
 from gossip_grpc.errors import LocalError, NotFoundError, Reason
 from gossip_grpc.gen.gossip.v1 import cluster_pb2
 from gossip_grpc.wire.common import encode_duration, encode_timestamp

@@ -12,8 +12,8 @@ from __future__ import annotations
 from collections.abc import Callable, Hashable, Iterable, Iterator, Sequence
 from typing import Any, TypeAlias
 
+from gossip_grpc.core.crdt.counter.idempotency import receipt_of
 from gossip_grpc.core.crdt.events import event_of
-from gossip_grpc.core.crdt.idempotency import receipt_of
 from gossip_grpc.core.crdt.leases import lease_of
 from gossip_grpc.core.crdt.records import (
     Accusation,

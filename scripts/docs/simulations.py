@@ -16,7 +16,7 @@ import sys
 import tempfile
 from pathlib import Path
 
-from gossip_grpc.core.crdt.digests import Strategy
+from gossip_grpc.core.replica.digests import Strategy
 from gossip_grpc.lab.epidemics import rumor, spread
 
 ROOT = Path(__file__).parents[2]

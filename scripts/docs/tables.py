@@ -15,9 +15,10 @@ from tempfile import TemporaryDirectory
 import click
 from click.testing import CliRunner
 
-from gossip_grpc import BlockingNode, Config, input_files, session_tokens
+from gossip_grpc import BlockingNode, Config
 from gossip_grpc.cli.root import root
-from gossip_grpc.client.connections import MAX_STREAMS
+from gossip_grpc.client.transport.connections import MAX_STREAMS
+from gossip_grpc.common import input_files, session_tokens
 from gossip_grpc.config.node_settings import LISTENERS, OTHER_VARIABLES, PREFIX, PROFILES, SETTINGS, defaults
 from gossip_grpc.config.retired import REMOVED_SETTINGS
 from gossip_grpc.config.rules import Choice, Number, Time

@@ -15,14 +15,14 @@ from typing import Any
 import pytest
 from click.testing import CliRunner, Result
 
-from gossip_grpc import parsing
 from gossip_grpc.cli import progress
 from gossip_grpc.cli.bulk import _EntryReader
 from gossip_grpc.cli.root import root
 from gossip_grpc.client import AsyncClient, Item
-from gossip_grpc.client.verbs.cluster import backup_with_size
+from gossip_grpc.client.operations.cluster import backup_with_size
+from gossip_grpc.common import parsing
 from gossip_grpc.core.crdt.records import Kind
-from gossip_grpc.node import Node
+from gossip_grpc.embedding.node import Node
 
 TIMES = f"expected {parsing.DURATION_SYNTAX}"
 INSTANTS = f"expected {parsing.TIMESTAMP_SYNTAX}; use ttl for a relative time"

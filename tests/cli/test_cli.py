@@ -27,10 +27,11 @@ import grpc
 import pytest
 from google.protobuf.message import Message
 
-from gossip_grpc import __version__, input_files
+from gossip_grpc import __version__
 from gossip_grpc.cli import main
 from gossip_grpc.cli.base import LazyGroup
 from gossip_grpc.cli.root import COMMANDS, root
+from gossip_grpc.common import input_files
 from gossip_grpc.config.node_settings import Loaded, load
 from gossip_grpc.gen.gossip.v1 import cluster_pb2, common_pb2, counter_pb2, event_pb2, kv_pb2, set_pb2
 from gossip_grpc.wire.common import encode_duration, encode_timestamp

@@ -13,7 +13,8 @@ import grpc
 import pytest
 
 from gossip_grpc import AsyncClient, Client, GossipError, Node, PermissionDeniedError
-from gossip_grpc.client import AsyncRegistration, KeyValueEvent, Registration, background_stream, streams
+from gossip_grpc.client import AsyncRegistration, KeyValueEvent, Registration
+from gossip_grpc.client.streaming import background_stream, streams
 from gossip_grpc.errors import Reason
 from gossip_grpc.gen.gossip.v1 import common_pb2, discovery_pb2, kv_pb2
 from tests.client import proxy

@@ -303,7 +303,7 @@ async def test_a_channel_calls_the_instances_of_a_service(caller: Running) -> No
 
 
 async def test_a_channel_reports_an_invalid_name(api: Any, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr("gossip_grpc.client.channels.VALIDATION_TIMEOUT", DEADLINE)
+    monkeypatch.setattr("gossip_grpc.client.streaming.channels.VALIDATION_TIMEOUT", DEADLINE)
     for name in ("no name!", ""):
         with pytest.raises(InvalidArgumentError, match="service"):
             async with await api.channel(name):

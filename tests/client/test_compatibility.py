@@ -13,7 +13,7 @@ import grpc
 import pytest
 
 from gossip_grpc import AsyncClient, DeadlineError, Node, UnavailableError
-from gossip_grpc.client import pipeline
+from gossip_grpc.client.transport import pipeline
 from gossip_grpc.discovery import instances
 from tests.client.facade import CALLERS, running
 from tests.nodes import config, until

@@ -7,7 +7,7 @@ import pytest
 from google.protobuf.message import Message
 
 from gossip_grpc.client import Attempt, GossipError, InvalidArgumentError, UnavailableError
-from gossip_grpc.client.failover import (
+from gossip_grpc.client.transport.failover import (
     INITIAL_AVOID_PERIOD,
     INITIAL_BACKOFF,
     MAX_AVOID_PERIOD,
@@ -17,8 +17,8 @@ from gossip_grpc.client.failover import (
     NextStep,
     Targets,
 )
-from gossip_grpc.client.failures import Failure, failure_of, unreachable_failure
-from gossip_grpc.client.retries import RULES, FailureClass, classify_reason, is_idempotent, is_write
+from gossip_grpc.client.transport.failures import Failure, failure_of, unreachable_failure
+from gossip_grpc.client.transport.retries import RULES, FailureClass, classify_reason, is_idempotent, is_write
 from gossip_grpc.errors import Reason
 from gossip_grpc.gen.gossip.v1 import cluster_pb2, common_pb2, counter_pb2, event_pb2, kv_pb2, set_pb2
 from tests.client.fake_node import SERVICES

@@ -12,7 +12,8 @@ import grpc
 import pytest
 
 from gossip_grpc import AsyncClient, Client, ConfigError, InvalidArgumentError, Node, UnavailableError
-from gossip_grpc.client import pipeline, upload
+from gossip_grpc.client import upload
+from gossip_grpc.client.transport import pipeline
 from gossip_grpc.gen.gossip.v1 import discovery_pb2, kv_pb2
 from gossip_grpc.security import cluster_key
 from tests.client.facade import Facade

@@ -10,7 +10,7 @@ from typing import Any
 import pytest
 
 from gossip_grpc import AsyncClient, Client, DeadlineError, KeyNotFoundError, Node, UnavailableError
-from gossip_grpc.client import breaker, monitor
+from gossip_grpc.client.transport import breaker, monitor
 from tests import processes
 from tests.client.facade import Facade
 from tests.nodes import config, until

@@ -31,10 +31,11 @@ from grpc_health.v1.health import HealthServicer
 
 import gossip_grpc
 from gossip_grpc import BlockingNode, CertificateFiles, Client, ClusterKeyFile, Node
-from gossip_grpc.client import GossipError, MemberEventKind, connections
+from gossip_grpc.client import GossipError, MemberEventKind
+from gossip_grpc.client.transport import connections
+from gossip_grpc.common.responses import MAX_SILENCE
 from gossip_grpc.errors import LocalError, Reason
 from gossip_grpc.gen.gossip.v1 import discovery_pb2, kv_pb2, kv_pb2_grpc
-from gossip_grpc.responses import MAX_SILENCE
 from gossip_grpc.security import access, cluster_key, tls
 from gossip_grpc.server import callers, handlers
 from gossip_grpc.web.calls import HttpCaller

@@ -26,8 +26,8 @@ from gossip_grpc.client import (
     ResourceExhaustedError,
     UnavailableError,
 )
-from gossip_grpc.client.failover import Targets
-from gossip_grpc.client.verbs import data
+from gossip_grpc.client.operations import counters, kv
+from gossip_grpc.client.transport.failover import Targets
 from gossip_grpc.gen.gossip.v1 import common_pb2, counter_pb2, event_pb2, kv_pb2
 from tests.client.fake_node import FakeNode, Fault, serving
 from tests.nodes import wait_until
@@ -96,14 +96,14 @@ def run(request: pytest.FixtureRequest) -> Callable[..., object]:
 
 def test_a_dead_address_is_skipped(run: Callable[..., object], two: list[FakeNode]) -> None:
     two[0].answers[kv_pb2.KeyValueServicePutRequest] = PUT
-    run(data.put_entry("k", "v"), closed_port(), two[0])
+    run(kv.put_entry("k", "v"), closed_port(), two[0])
     assert len(two[0].requests) == 1
 
 
 def test_a_write_fails_over_from_a_node_that_is_not_ready(run: Callable[..., object], two: list[FakeNode]) -> None:
     two[0].answers[kv_pb2.KeyValueServicePutRequest] = NOT_READY
     two[1].answers[kv_pb2.KeyValueServicePutRequest] = PUT
-    run(data.put_entry("k", "v"), *two)
+    run(kv.put_entry("k", "v"), *two)
     assert [len(node.requests) for node in two] == [1, 1]
 
 
@@ -122,14 +122,14 @@ def test_a_call_that_a_stopping_or_busy_node_never_started_is_retried_at_a_singl
 ) -> None:
     answers = iter([fault, PUT])
     two[0].answers[kv_pb2.KeyValueServicePutRequest] = lambda _: next(answers)  # type: ignore[assignment]
-    run(data.put_entry("k", "v"), two[0])
+    run(kv.put_entry("k", "v"), two[0])
     assert len(two[0].requests) == 2
 
 
 def test_a_node_that_reports_not_serving_is_skipped(run: Callable[..., object], two: list[FakeNode]) -> None:
     two[0].health = health_pb2.HealthCheckResponse(status=health_pb2.HealthCheckResponse.NOT_SERVING)
     two[1].answers[kv_pb2.KeyValueServiceGetRequest] = GOT
-    run(data.get_entry("k"), *two)
+    run(kv.get_entry("k"), *two)
     assert [len(node.requests) for node in two] == [0, 1]
 
 
@@ -137,7 +137,7 @@ def test_reads_are_attempted_even_if_no_node_is_serving(run: Callable[..., objec
     for node in two:
         node.health = health_pb2.HealthCheckResponse(status=health_pb2.HealthCheckResponse.NOT_SERVING)
         node.answers[kv_pb2.KeyValueServiceGetRequest] = GOT
-    run(data.get_entry("k"), *two)
+    run(kv.get_entry("k"), *two)
 
 
 def test_an_unresponsive_address_does_not_leave_a_write_in_doubt(
@@ -145,7 +145,7 @@ def test_an_unresponsive_address_does_not_leave_a_write_in_doubt(
 ) -> None:
     two[0].answers[kv_pb2.KeyValueServicePutRequest] = PUT
     with socket.create_server(("127.0.0.1", 0)) as silent:
-        run(data.put_entry("k", "v"), f"127.0.0.1:{silent.getsockname()[1]}", two[0])
+        run(kv.put_entry("k", "v"), f"127.0.0.1:{silent.getsockname()[1]}", two[0])
     assert len(two[0].requests) == 1
 
 
@@ -154,14 +154,14 @@ def test_a_read_whose_response_is_lost_is_retried_at_the_next_node(
 ) -> None:
     two[0].answers[kv_pb2.KeyValueServiceGetRequest] = LOST
     two[1].answers[kv_pb2.KeyValueServiceGetRequest] = GOT
-    run(data.get_entry("k"), *two)
+    run(kv.get_entry("k"), *two)
 
 
 def test_a_put_whose_response_is_lost_is_not_retried(run: Callable[..., object], two: list[FakeNode]) -> None:
     for node in two:
         node.answers[kv_pb2.KeyValueServicePutRequest] = LOST
     with pytest.raises(UnavailableError, match=r"Socket closed.*; the write may have taken effect$") as caught:
-        run(data.put_entry("k", "v"), *two)
+        run(kv.put_entry("k", "v"), *two)
     assert caught.value.may_have_taken_effect
     assert [attempt.address for attempt in caught.value.attempts] == [two[0].address]
     assert [len(node.requests) for node in two] == [1, 0]
@@ -191,7 +191,7 @@ def test_an_increment_whose_response_is_lost_is_retried_and_counts_once(
     run: Callable[..., object], two: list[FakeNode], count: int
 ) -> None:
     ledger = Ledger(two, lost=3)
-    assert run(data.add_to_counter("c", 5), *two[:count]) == 5
+    assert run(counters.add_to_counter("c", 5), *two[:count]) == 5
     assert ledger.calls == 4
 
 
@@ -206,7 +206,7 @@ def test_each_increment_gets_a_new_request_id_unless_one_is_given(two: list[Fake
 def test_an_increment_with_an_empty_request_id_is_not_retried(run: Callable[..., object], two: list[FakeNode]) -> None:
     two[0].answers[counter_pb2.CounterServiceAddRequest] = LOST
     with pytest.raises(UnavailableError) as caught:
-        run(data.add_to_counter("c", 1, request_id=""), *two)
+        run(counters.add_to_counter("c", 1, request_id=""), *two)
     assert caught.value.may_have_taken_effect
     assert two[1].requests == []
 
@@ -238,7 +238,7 @@ def test_the_error_lists_every_attempt_and_its_problem(
     dead = closed_port()
     two[0].answers[kv_pb2.KeyValueServicePutRequest] = NOT_READY
     with pytest.raises(UnavailableError) as caught:
-        run(data.put_entry("k", "v"), dead, two[0])
+        run(kv.put_entry("k", "v"), dead, two[0])
     text = str(caught.value)
     assert f"{dead}: connection refused" in text
     assert f"{two[0].address}: this node is not ready" in text
@@ -260,7 +260,7 @@ def test_a_failed_address_does_not_delay_every_call(two: list[FakeNode]) -> None
 def test_with_retries_off_each_call_is_one_attempt(run: Callable[..., object], two: list[FakeNode]) -> None:
     two[0].answers[kv_pb2.KeyValueServiceGetRequest] = LOST
     with pytest.raises(UnavailableError):
-        run(data.get_entry("k"), *two, retries=False)
+        run(kv.get_entry("k"), *two, retries=False)
     assert [len(node.requests) for node in two] == [1, 0]
 
 
@@ -268,13 +268,13 @@ def test_a_call_can_override_the_timeout(run: Callable[..., object]) -> None:
     with socket.create_server(("127.0.0.1", 0)) as silent:
         address = f"127.0.0.1:{silent.getsockname()[1]}"
         with pytest.raises(DeadlineError, match=r"did not respond within 0\.1 s"):
-            run(data.get_entry("k", timeout=0.1), address, timeout=3600.0)
+            run(kv.get_entry("k", timeout=0.1), address, timeout=3600.0)
 
 
 @pytest.mark.parametrize("timeout", [0, -1, float("nan"), float("inf"), "5", True])
 def test_a_timeout_that_is_no_positive_number_of_seconds_is_rejected(timeout: Any) -> None:
     with pytest.raises(InvalidArgumentError, match="timeout must be a number of seconds above 0, not"):
-        data.get_entry("k", timeout=timeout)
+        kv.get_entry("k", timeout=timeout)
 
 
 def test_addresses_are_validated_and_deduplicated() -> None:
@@ -499,7 +499,7 @@ def test_a_subscription_keeps_its_token_through_a_reset_and_misses_nothing(two: 
 
 
 def test_a_client_remembers_a_limited_number_of_events(two: list[FakeNode], monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr("gossip_grpc.client.positions.MAX_RECENT_EVENTS", 2)
+    monkeypatch.setattr("gossip_grpc.client.streaming.positions.MAX_RECENT_EVENTS", 2)
     Watched(
         two,
         SUBSCRIBE,

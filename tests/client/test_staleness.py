@@ -120,7 +120,7 @@ async def test_departures_include_a_member_that_the_next_node_has_already_reaped
 async def test_a_failover_repeats_no_event_that_the_client_no_longer_remembers(
     kind: type, retained: bool, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr("gossip_grpc.client.positions.MAX_RECENT_EVENTS", 4)
+    monkeypatch.setattr("gossip_grpc.client.streaming.positions.MAX_RECENT_EVENTS", 4)
     async with (
         cluster(2) as (first, second),
         client_of(kind, first.client_address, second.client_address) as client,

@@ -19,8 +19,8 @@ from gossip_grpc.core.broadcast import (
     GraftTimeout,
 )
 from gossip_grpc.core.crdt.records import Event, Kind, Record
-from gossip_grpc.core.crdt.version_vector import Coverage
 from gossip_grpc.core.messages import Graft, Have, Message, Prune, Records, Send
+from gossip_grpc.core.replica.version_vector import Coverage
 from gossip_grpc.lab.sim.trees import TreeNetwork, ring_links
 from tests.samples import A, B, lease, register
 

@@ -12,15 +12,10 @@ from pathlib import Path
 
 import pytest
 
-from gossip_grpc.core.crdt.digests import Chunk, Delta, Digest, Strategy
 from gossip_grpc.core.crdt.lamport import MAX_CLOCK
 from gossip_grpc.core.crdt.members import member_of
 from gossip_grpc.core.crdt.records import Dot, Kind, Lease, Member, Origin, Record
-from gossip_grpc.core.crdt.session import Session
-from gossip_grpc.core.crdt.store import Store
-from gossip_grpc.core.crdt.version_vector import Coverage
 from gossip_grpc.core.engine import Engine, EngineSettings
-from gossip_grpc.core.inbound import MAX_ANNOUNCED_DELTA, TRANSFER_TIMEOUT
 from gossip_grpc.core.lifecycle import (
     LEAVE_RETRY_INTERVAL,
     LEAVE_TIMEOUT,
@@ -48,6 +43,11 @@ from gossip_grpc.core.messages import (
     Renewed,
     Send,
 )
+from gossip_grpc.core.replica.digests import Chunk, Delta, Digest, Strategy
+from gossip_grpc.core.replica.inbound import MAX_ANNOUNCED_DELTA, TRANSFER_TIMEOUT
+from gossip_grpc.core.replica.session import Session
+from gossip_grpc.core.replica.store import Store
+from gossip_grpc.core.replica.version_vector import Coverage
 from gossip_grpc.core.scheduler import SESSION_FETCH_INTERVAL, TRANSFERS_LOST_EVENT
 from gossip_grpc.core.writes import PutEntry
 from gossip_grpc.errors import LimitError, LocalError, NotReadyError, Reason, RemoteError

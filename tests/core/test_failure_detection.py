@@ -9,10 +9,8 @@ from typing import NamedTuple
 import pytest
 
 from gossip_grpc.config import Config
-from gossip_grpc.core.crdt.digests import Digest
 from gossip_grpc.core.crdt.members import accusation_of
 from gossip_grpc.core.crdt.records import Kind, Lease, Member, Origin, Record, UnreachableReason
-from gossip_grpc.core.crdt.store import Store
 from gossip_grpc.core.engine import Engine, EngineSettings
 from gossip_grpc.core.failure_detection import ReachabilityTracker
 from gossip_grpc.core.limits import Limits
@@ -29,6 +27,8 @@ from gossip_grpc.core.messages import (
     Send,
     Stage,
 )
+from gossip_grpc.core.replica.digests import Digest
+from gossip_grpc.core.replica.store import Store
 from gossip_grpc.errors import LocalError, NotFoundError, Reason
 from gossip_grpc.lab.sim.actions import Simulation
 from gossip_grpc.lab.sim.schedule import parse

@@ -9,13 +9,13 @@ from unittest import mock
 import pytest
 
 from bench import size
-from gossip_grpc.core.crdt import store
-from gossip_grpc.core.crdt.digests import Strategy
 from gossip_grpc.core.crdt.records import Origin, fingerprint
 from gossip_grpc.core.engine import RECEIPTS_EVICTED_EVENT, Engine, EngineSettings
 from gossip_grpc.core.limits import Limits
 from gossip_grpc.core.members.membership import MemberState
 from gossip_grpc.core.messages import PushRequest
+from gossip_grpc.core.replica import store
+from gossip_grpc.core.replica.digests import Strategy
 from gossip_grpc.errors import LimitError
 from gossip_grpc.lab.sim.actions import Simulation
 from gossip_grpc.lab.sim.schedule import parse

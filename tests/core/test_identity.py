@@ -7,13 +7,13 @@ from dataclasses import replace
 
 import pytest
 
-from gossip_grpc.core.crdt.digests import Digest
 from gossip_grpc.core.crdt.records import Kind, Member, Origin, UnreachableReason
-from gossip_grpc.core.crdt.store import Store
 from gossip_grpc.core.engine import Engine, EngineSettings
 from gossip_grpc.core.identity import CONFLICT_TIMEOUT, MAX_GENERATION_LEAD, next_generation
 from gossip_grpc.core.lifecycle import MAX_ID_RECLAIMS
 from gossip_grpc.core.messages import Call, Notice, ProbeReply, ProbeRequest, PullReply, PullRequest, Renewed, StepDown
+from gossip_grpc.core.replica.digests import Digest
+from gossip_grpc.core.replica.store import Store
 from gossip_grpc.errors import NotReadyError, Reason, RemoteError
 from tests.core.virtual import SILENT
 from tests.samples import A, B, C, accusation, member, register

@@ -11,11 +11,11 @@ import pytest
 
 from gossip_grpc import Node
 from gossip_grpc.core.crdt.records import Member, Origin
-from gossip_grpc.core.crdt.store import Store
 from gossip_grpc.core.engine import Engine, EngineSettings
 from gossip_grpc.core.lifecycle import JoinTracker
 from gossip_grpc.core.members.membership import Membership
 from gossip_grpc.core.messages import Call, PullReply
+from gossip_grpc.core.replica.store import Store
 from gossip_grpc.gen.gossip.v1 import peer_pb2
 from gossip_grpc.lab.sim.actions import Simulation
 from gossip_grpc.lab.sim.schedule import parse

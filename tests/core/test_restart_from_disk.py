@@ -7,7 +7,6 @@ import random
 import pytest
 
 from gossip_grpc.core.crdt.records import Kind, Member, UnreachableReason
-from gossip_grpc.core.crdt.store import Store
 from gossip_grpc.core.engine import Engine, EngineSettings
 from gossip_grpc.core.identity import CONFLICT_TIMEOUT
 from gossip_grpc.core.lifecycle import UNSAVED_INCARNATIONS
@@ -23,6 +22,7 @@ from gossip_grpc.core.messages import (
     Stage,
     StepDown,
 )
+from gossip_grpc.core.replica.store import Store
 from tests.core.test_identity import NEWER, answer, later, questions
 from tests.core.test_sync_state import Cluster
 from tests.samples import A, B, C, accusation, member

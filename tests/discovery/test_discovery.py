@@ -35,9 +35,9 @@ from gossip_grpc import (
     Node,
     ResourceExhaustedError,
     UnavailableError,
-    input_files,
 )
 from gossip_grpc.client import Check, Instance
+from gossip_grpc.common import input_files
 from gossip_grpc.core.crdt.records import Record
 from gossip_grpc.core.writes import Writes
 from gossip_grpc.discovery import checks, instances
@@ -166,7 +166,7 @@ async def test_a_rejected_registration_raises_and_leaves_no_state() -> None:
 
 
 async def test_a_client_rejects_one_stream_too_many_and_still_drains(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr("gossip_grpc.client.connections.MAX_STREAMS", 1)
+    monkeypatch.setattr("gossip_grpc.client.transport.connections.MAX_STREAMS", 1)
     async with Node(config("a")) as node, AsyncClient(node.client_address) as client:
         for _ in range(2):
             async with client.register("web", 80) as first:
@@ -177,7 +177,7 @@ async def test_a_client_rejects_one_stream_too_many_and_still_drains(monkeypatch
 
 
 async def test_a_registration_fails_if_no_node_responds(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr("gossip_grpc.client.background_stream.START_TIMEOUT", 0.0)
+    monkeypatch.setattr("gossip_grpc.client.streaming.background_stream.START_TIMEOUT", 0.0)
     async with Node(config("a")) as node, AsyncClient(node.client_address) as client:
         with pytest.raises(DeadlineError, match="no node has started the stream"):
             await client.register("web", 80).start()

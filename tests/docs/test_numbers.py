@@ -7,15 +7,18 @@ from pathlib import Path
 
 import pytest
 
-from gossip_grpc import log_writer, ring, tasks
-from gossip_grpc.client import connections, failover, registrations, streams
+from gossip_grpc import ring
+from gossip_grpc.client.streaming import registrations, streams
+from gossip_grpc.client.transport import connections, failover
 from gossip_grpc.config import Config
 from gossip_grpc.core import broadcast, engine, failure_detection, lifecycle, scheduler
-from gossip_grpc.core.crdt import events, usage
+from gossip_grpc.core.crdt import events
 from gossip_grpc.core.members import membership, phi_accrual, rings
+from gossip_grpc.core.replica import usage
 from gossip_grpc.discovery import checks, registry
 from gossip_grpc.peers import channels, driver
 from gossip_grpc.peers import streams as peer_streams
+from gossip_grpc.runtime import log_writer, tasks
 from gossip_grpc.security import cluster_key, sources
 from gossip_grpc.server import discovery, listeners, methods, pipeline, problems, rights, session_waits, statuses
 from gossip_grpc.storage import files, writer

@@ -25,7 +25,7 @@ from examples.embedding.test_with_a_cluster import (
 )
 from gossip_grpc import BlockingNode, Config, ConfigError, KeyNotFoundError, Node, UnavailableError
 from gossip_grpc.client import AsyncClient, Client, KeyValueEventKind, MemberStatus
-from gossip_grpc.node import run_loop
+from gossip_grpc.embedding.node import run_loop
 from gossip_grpc.server.listeners import Servers
 from gossip_grpc.storage.files import Directory
 from gossip_grpc.storage.writer import Storage

@@ -19,7 +19,8 @@ from pathlib import Path
 
 import pytest
 
-from gossip_grpc import AsyncClient, BlockingNode, Client, Node, fork_safety
+from gossip_grpc import AsyncClient, BlockingNode, Client, Node
+from gossip_grpc.runtime import fork_safety
 from gossip_grpc.web.page import ASSETS
 from tests.hosts.guest import KINDS
 from tests.processes import DEADLINE, env_without_coverage
@@ -184,7 +185,7 @@ async def test_a_call_may_interrupt_another_one_at_any_line(node: Node, kind: st
 HOLDS_A_CALL_LOCK = """
 import os, sys, threading, time
 from gossip_grpc import Client
-from gossip_grpc.client import pipeline
+from gossip_grpc.client.transport import pipeline
 
 pipeline.FREQUENT_CALL_COUNT, pipeline.FREQUENT_CALL_PERIOD = 1, 600  # so that every call uses a stream
 client, places = Client(os.environ["NODE"], timeout=600), set()
@@ -302,7 +303,7 @@ def test_the_pyinstaller_hook_includes_the_web_ui_files() -> None:
 FORKED_MIRROR = """
 import os
 from gossip_grpc import Client
-from gossip_grpc.client import mirrors
+from gossip_grpc.client.streaming import mirrors
 
 mirrors.FORK_SNAPSHOT_TIMEOUT = 600
 with Client(os.environ["NODE"], timeout=600) as client, client.kv.mirror() as flags:
@@ -329,7 +330,7 @@ async def test_the_first_read_of_a_mirror_in_a_forked_child_is_current(node: Nod
 FORKED_BESIDE_THREADS = """
 import ctypes, os, sys, threading, time
 from gossip_grpc import Client
-from gossip_grpc.client import forks
+from gossip_grpc.client.transport import forks
 
 forks.FORK_WAIT_TIMEOUT = 600
 client, calling = Client(os.environ["NODE"], timeout=600), threading.Semaphore(0)

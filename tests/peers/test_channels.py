@@ -16,11 +16,11 @@ import pytest
 
 from gossip_grpc import AsyncClient, Config, Node
 from gossip_grpc.client import KeyValueEventKind
-from gossip_grpc.client import connections as client_connections
+from gossip_grpc.client.transport import connections as client_connections
 from gossip_grpc.core.messages import GossipStats
 from gossip_grpc.peers import channels
 from gossip_grpc.peers.channels import PUSH, Channels
-from gossip_grpc.tasks import TaskSupervisor
+from gossip_grpc.runtime.tasks import TaskSupervisor
 from tests.ports import closed_port
 
 

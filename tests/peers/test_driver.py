@@ -13,11 +13,11 @@ import pytest
 
 from gossip_grpc.config import Config
 from gossip_grpc.core.messages import Call, GossipStats
+from gossip_grpc.embedding.node import Node
 from gossip_grpc.gen.gossip.v1 import common_pb2, peer_pb2
-from gossip_grpc.node import Node
 from gossip_grpc.peers import channels, driver
 from gossip_grpc.peers.channels import PUSH, Channels
-from gossip_grpc.tasks import TaskSupervisor
+from gossip_grpc.runtime.tasks import TaskSupervisor
 from gossip_grpc.wire.links import PROTOCOL_VERSION
 from tests.peers.test_channels import relayed
 from tests.ports import closed_port, free_ports

@@ -6,7 +6,6 @@ import random
 
 import pytest
 
-from gossip_grpc.core.crdt.digests import Digest
 from gossip_grpc.core.crdt.records import Member, Origin
 from gossip_grpc.core.engine import Engine, EngineSettings
 from gossip_grpc.core.limits import Limits
@@ -19,6 +18,7 @@ from gossip_grpc.core.messages import (
     PushRequest,
     Round,
 )
+from gossip_grpc.core.replica.digests import Digest
 from gossip_grpc.errors import LimitError, ProtocolError, Reason, RemoteError
 from gossip_grpc.gen.gossip.v1 import peer_pb2
 from gossip_grpc.peers.protocol import Exchange, PeerProtocol, ProbeExchange, check_size

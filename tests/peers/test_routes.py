@@ -7,9 +7,9 @@ import asyncio
 import pytest
 
 from gossip_grpc import Node
-from gossip_grpc import bare_node as node_module
 from gossip_grpc.config import Config
 from gossip_grpc.config.addresses import Address
+from gossip_grpc.embedding import bare_node as node_module
 from gossip_grpc.errors import ConfigError
 from gossip_grpc.peers import driver, routes
 from tests import nodes

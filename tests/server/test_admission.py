@@ -9,7 +9,7 @@ import pytest
 
 from gossip_grpc.core.limits import FAIR_SHARE_FACTOR, FairQuota
 from gossip_grpc.errors import LimitError, Reason
-from gossip_grpc.logs import LogRateLimiter, get_logger
+from gossip_grpc.runtime.logs import LogRateLimiter, get_logger
 from gossip_grpc.server import admission
 from gossip_grpc.server.admission import (
     MAX_LONG_LIVED_STREAMS,

@@ -17,8 +17,8 @@ from google.protobuf.message import Message
 from google.rpc.error_details_pb2 import BadRequest, ErrorInfo
 from grpc_status import rpc_status
 
+from gossip_grpc.embedding.node import Node
 from gossip_grpc.gen.gossip.v1 import cluster_pb2, common_pb2, counter_pb2, kv_pb2, peer_pb2, set_pb2
-from gossip_grpc.node import Node
 from gossip_grpc.wire.common import encode_page_token
 from gossip_grpc.wire.links import PROTOCOL_VERSION
 from tests.nodes import config

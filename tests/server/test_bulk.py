@@ -15,9 +15,9 @@ from grpc_status import rpc_status
 from gossip_grpc.client import AsyncClient, Client, InvalidArgumentError, Item, ResourceExhaustedError
 from gossip_grpc.client.results import Value
 from gossip_grpc.client.upload import MAX_BATCH_ENTRIES, MAX_CALL_BATCHES, Upload
+from gossip_grpc.embedding.node import Node
 from gossip_grpc.errors import KeyNotFoundError, UnavailableError
 from gossip_grpc.gen.gossip.v1 import kv_pb2
-from gossip_grpc.node import Node
 from gossip_grpc.wire.common import encode_duration
 from tests.nodes import config, servicers
 

@@ -12,9 +12,9 @@ import pytest
 
 from gossip_grpc.client import AsyncClient, ResetCause
 from gossip_grpc.core.crdt.records import Origin
-from gossip_grpc.core.crdt.store import Store
+from gossip_grpc.core.replica.store import Store
+from gossip_grpc.embedding.node import Node
 from gossip_grpc.gen.gossip.v1 import event_pb2
-from gossip_grpc.node import Node
 from gossip_grpc.watch import notices
 from gossip_grpc.watch.views import EventView
 from tests.core.crdt.test_event_gaps import publish

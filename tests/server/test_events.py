@@ -21,11 +21,11 @@ from gossip_grpc.client import (
     SubscriptionEvent,
     SubscriptionEventKind,
 )
-from gossip_grpc.core.crdt.usage import BYTES_PER_RECORD
 from gossip_grpc.core.members.membership import Membership
+from gossip_grpc.core.replica.usage import BYTES_PER_RECORD
+from gossip_grpc.embedding.node import Node
 from gossip_grpc.errors import LimitError, Reason
 from gossip_grpc.gen.gossip.v1 import event_pb2, event_pb2_grpc
-from gossip_grpc.node import Node
 from gossip_grpc.watch import log, views
 from gossip_grpc.watch.log import MAX_WATCHER_LAG, KeyLog, Watchers
 from gossip_grpc.watch.views import EventView

@@ -18,12 +18,12 @@ import pytest
 from grpc_health.v1 import health_pb2, health_pb2_grpc
 
 from gossip_grpc.client import AsyncClient, KeyValueEventKind
-from gossip_grpc.node import Node
+from gossip_grpc.embedding.node import Node
 from gossip_grpc.server import listeners
+from tests.embedding.test_node import output
 from tests.nodes import config, until
 from tests.ports import closed_port
 from tests.processes import DEADLINE, NodeProcess
-from tests.test_node import output
 
 SERVICES = {
     "gossip.v1.ClusterService",

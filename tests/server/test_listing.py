@@ -8,7 +8,7 @@ import random
 import pytest
 
 from gossip_grpc.client import AsyncClient
-from gossip_grpc.node import Node
+from gossip_grpc.embedding.node import Node
 from gossip_grpc.server import running_node
 
 KEYS = 600

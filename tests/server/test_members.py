@@ -22,9 +22,9 @@ from gossip_grpc.core.crdt.records import Member as Content
 from gossip_grpc.core.engine import Engine, EngineSettings
 from gossip_grpc.core.members.phi_accrual import DetectorSettings
 from gossip_grpc.core.messages import Heartbeat
+from gossip_grpc.embedding.node import Node
 from gossip_grpc.errors import LocalError
 from gossip_grpc.gen.gossip.v1 import cluster_pb2
-from gossip_grpc.node import Node
 from gossip_grpc.wire import members
 from gossip_grpc.wire.common import encode_duration, encode_timestamp
 from tests.nodes import config, servicers

@@ -17,10 +17,10 @@ from google.rpc.status_pb2 import Status
 from grpc._channel import _Rendezvous
 
 from gossip_grpc.client import AsyncClient, Client, DeadlineError, GossipError, InvalidArgumentError, UnavailableError
-from gossip_grpc.client import pipeline as client_pipeline
+from gossip_grpc.client.transport import pipeline as client_pipeline
+from gossip_grpc.embedding.node import Node
 from gossip_grpc.errors import LocalError
 from gossip_grpc.gen.gossip.v1 import common_pb2, kv_pb2, kv_pb2_grpc, pipeline_pb2, pipeline_pb2_grpc
-from gossip_grpc.node import Node
 from gossip_grpc.server import pipeline
 from gossip_grpc.server.methods import MethodTable
 from gossip_grpc.server.pipeline import PipelineServicer
@@ -439,9 +439,9 @@ async def test_concurrent_calls_share_a_stream(kind: Any) -> None:
 async def test_a_single_caller_gets_a_stream_if_it_calls_often_and_has_real_threads(
     kind: Any, period: float, is_green: bool, streams: int, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr("gossip_grpc.client.pipeline.FREQUENT_CALL_COUNT", 3)
-    monkeypatch.setattr("gossip_grpc.client.pipeline.FREQUENT_CALL_PERIOD", period)
-    monkeypatch.setattr("gossip_grpc.client.pipeline.has_green_threads", lambda: is_green)
+    monkeypatch.setattr("gossip_grpc.client.transport.pipeline.FREQUENT_CALL_COUNT", 3)
+    monkeypatch.setattr("gossip_grpc.client.transport.pipeline.FREQUENT_CALL_PERIOD", period)
+    monkeypatch.setattr("gossip_grpc.client.transport.pipeline.has_green_threads", lambda: is_green)
     async with fake_node(works) as node, Callers(kind, node.address) as callers, asyncio.timeout(DEADLINE):
         while node.alone + node.streamed < 10 or node.streamed < streams:
             await callers.put(1)

@@ -11,8 +11,8 @@ import grpc.aio
 import pytest
 
 from gossip_grpc.config import Config
+from gossip_grpc.embedding.node import Node
 from gossip_grpc.gen.gossip.v1 import common_pb2, counter_pb2, counter_pb2_grpc, event_pb2, event_pb2_grpc
-from gossip_grpc.node import Node
 from tests import nodes
 from tests.nodes import agree, until
 from tests.processes import DEADLINE

@@ -14,8 +14,10 @@ import pytest
 
 from gossip_grpc.client import AsyncClient, Client, Dot, Entry, Origin, Session
 from gossip_grpc.client.calls import ClientCall
+from gossip_grpc.common.session_tokens import MAX_EXACT_DOTS
 from gossip_grpc.core.crdt.lamport import MAX_CLOCK, MAX_SESSION_ADVANCE
 from gossip_grpc.core.members.membership import Membership
+from gossip_grpc.embedding.node import Node
 from gossip_grpc.errors import (
     DeadlineError,
     InvalidArgumentError,
@@ -25,9 +27,7 @@ from gossip_grpc.errors import (
     UnavailableError,
 )
 from gossip_grpc.gen.gossip.v1 import common_pb2, counter_pb2, kv_pb2, kv_pb2_grpc, set_pb2
-from gossip_grpc.node import Node
 from gossip_grpc.server import session_waits
-from gossip_grpc.session_tokens import MAX_EXACT_DOTS
 from tests import nodes
 from tests.nodes import agree, silence, until
 from tests.processes import DEADLINE

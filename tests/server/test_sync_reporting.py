@@ -19,7 +19,7 @@ from dnslib import RCODE, DNSRecord
 
 from gossip_grpc.client import AsyncClient, SyncStatus, UnavailableError
 from gossip_grpc.discovery.dns_zone import DnsZone
-from gossip_grpc.node import Node
+from gossip_grpc.embedding.node import Node
 from tests.cli.test_template import WEB, rendered, running, until_written
 from tests.nodes import cluster, config, take, until
 from tests.processes import DEADLINE, NodeProcess

@@ -20,7 +20,7 @@ import pytest
 from gossip_grpc import Config, Node
 from gossip_grpc.core.crdt.changes import Area
 from gossip_grpc.core.crdt.records import Kind, Origin
-from gossip_grpc.core.crdt.store import Store
+from gossip_grpc.core.replica.store import Store
 from gossip_grpc.errors import ConfigError
 from gossip_grpc.storage import copies, files, schema
 from gossip_grpc.storage.schema import ClockOffsets, Head, OriginTable

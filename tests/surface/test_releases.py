@@ -10,6 +10,7 @@ import subprocess
 import sys
 from collections.abc import Iterator
 from importlib import import_module
+from importlib.util import find_spec
 from pathlib import Path
 from tempfile import TemporaryDirectory
 from typing import Any
@@ -129,6 +130,16 @@ def test_a_deprecated_module_warns_and_needs_no_optional_package(module: str) ->
     program = f"import sys; sys.modules['numpy'] = sys.modules['matplotlib'] = None; import gossip_grpc.{module}"
     done = subprocess.run([sys.executable, "-c", program], capture_output=True, text=True, check=True, timeout=DEADLINE)
     assert "DeprecationWarning: gossip_grpc." in done.stderr
+
+
+@pytest.mark.filterwarnings("ignore:gossip_grpc.* is deprecated:DeprecationWarning")
+def test_every_import_path_of_0_3_0_still_works(releases: dict[str, Path]) -> None:
+    tree = releases["0.3.0"]
+    paths = [path.relative_to(tree).with_suffix("") for path in tree.glob("gossip_grpc/**/*.py")]
+    names = [".".join(path.parts).removesuffix(".__init__") for path in paths if path.name != "__main__"]
+    assert [name for name in names if find_spec(name) is None] == []
+    assert import_module("gossip_grpc.node") is import_module("gossip_grpc.embedding.node")
+    assert import_module("gossip_grpc.client.verbs.data").check_limit.__module__.endswith("operations.counters")
 
 
 def read_inputs(tree: Path) -> dict[str, object]:

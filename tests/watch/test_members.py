@@ -17,13 +17,13 @@ from gossip_grpc.client import (
     MemberEventKind,
     MemberStatus,
     UnavailableError,
-    connections,
 )
+from gossip_grpc.client.transport import connections
 from gossip_grpc.core.crdt.records import Origin, Record
 from gossip_grpc.core.members.membership import MemberChange, MemberState
+from gossip_grpc.embedding.node import Node
 from gossip_grpc.errors import LimitError, LocalError, Reason
 from gossip_grpc.gen.gossip.v1 import cluster_pb2
-from gossip_grpc.node import Node
 from gossip_grpc.watch.log import MAX_WAKEUPS_PER_STEP, MAX_WATCHER_LAG, PrefixWaits, Watchers
 from gossip_grpc.watch.views import MAX_MEMBER_LOG_ENTRIES, MemberEvents
 from tests.nodes import config, take

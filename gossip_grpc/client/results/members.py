@@ -6,7 +6,7 @@ from dataclasses import dataclass
 from enum import StrEnum
 
 from gossip_grpc.client.results.sync import SyncState
-from gossip_grpc.responses import DEPARTED_SECONDS
+from gossip_grpc.common.responses import DEPARTED_SECONDS
 
 
 class MemberStatus(StrEnum):

@@ -12,9 +12,9 @@ from typing import NamedTuple
 
 from google.protobuf.message import DecodeError
 
+from gossip_grpc.common.session_tokens import join
 from gossip_grpc.errors import InvalidArgumentError, Reason
 from gossip_grpc.gen.gossip.v1 import common_pb2
-from gossip_grpc.session_tokens import join
 
 _LOST = re.compile(r"([^/,]+)/([0-9]{1,20}):([0-9]{1,20})(?:-([0-9]{1,20}))?", re.ASCII)
 """A lost write, or a range of lost writes, in a node's error metadata."""

@@ -175,7 +175,7 @@ class Area(IntEnum):
     SLOT = 1
     """The record is the current content of its slot."""
     SUPERSEDED = 2
-    """The record has lost its slot, but must be retained (see superseded.py)."""
+    """The record has lost its slot, but must be retained (see tombstones.py)."""
 
 
 class StoredRecord(NamedTuple):

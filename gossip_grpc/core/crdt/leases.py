@@ -30,9 +30,9 @@ from typing import TypeGuard, cast
 
 from gossip_grpc.core.crdt.changes import ChangeLog, UpdateCause
 from gossip_grpc.core.crdt.records import Kind, Lease, Origin, Record
-from gossip_grpc.core.crdt.superseded import Tombstones
 from gossip_grpc.core.crdt.timers import Timers
 from gossip_grpc.core.limits import RESERVED_PREFIX
+from gossip_grpc.core.replica.tombstones import Tombstones
 
 EXPIRY_BATCH_SIZE = 2_000
 """The most leases expired or rewritten in one step. The rest follow in the next step."""

@@ -102,7 +102,7 @@ class LWWRegisters:
             start: the index of the first record to examine.
             covered: the highest sequence of that record's origin that the store has seen.
             is_superseded: whether a record loses against an overwritten one that the store still retains
-                (superseded.py). None if the store retains none.
+                (tombstones.py). None if the store retains none.
         """
         origin, existing, last_sequence = records[start].origin, self._records, covered
         run: dict[str, Record] = {}

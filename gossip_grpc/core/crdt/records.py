@@ -64,7 +64,7 @@ USER_KINDS = (Kind.REGISTER, Kind.COUNTER_SHARE, Kind.COUNTER_RESET, Kind.SET_EL
 """The kinds that hold application data. Only these are included in the fingerprint."""
 
 DELETABLE_KINDS = (Kind.REGISTER, Kind.SET_ELEMENT)
-"""The kinds whose superseded records are retained (superseded.py), and which any full sync may drop."""
+"""The kinds whose superseded records are retained (tombstones.py), and which any full sync may drop."""
 
 COUNTER_KINDS = (Kind.COUNTER_SHARE, Kind.COUNTER_RESET, Kind.COUNTER_VOID)
 """Kinds that make up a counter's value."""
@@ -91,7 +91,7 @@ class Origin(NamedTuple):
 
 
 class Epoch(NamedTuple):
-    """An origin's increments of one counter since its previous share was deleted (counter_deletion.py).
+    """An origin's increments of one counter since its previous share was deleted (deletion.py).
 
     Attributes:
         first: the origin's sequence when the epoch began.

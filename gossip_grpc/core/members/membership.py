@@ -34,9 +34,9 @@ from typing import NamedTuple
 from gossip_grpc.core.crdt.changes import ChangeReader
 from gossip_grpc.core.crdt.members import accusation_of, member_of
 from gossip_grpc.core.crdt.records import SYSTEM_KINDS, Accusation, Kind, Member, Origin, Record, UnreachableReason
-from gossip_grpc.core.crdt.store import Store
 from gossip_grpc.core.members.peer_list import PeerList
 from gossip_grpc.core.members.rings import MonitorRings
+from gossip_grpc.core.replica.store import Store
 
 MAX_INCARNATION = 2**62
 """A request to remove a member is ignored above this incarnation, because the member could not refute it."""

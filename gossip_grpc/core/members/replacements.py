@@ -15,8 +15,8 @@ from collections.abc import Iterable, Mapping
 from dataclasses import dataclass
 
 from gossip_grpc.core.crdt.members import member_of
-from gossip_grpc.core.crdt.store import Store
 from gossip_grpc.core.members.membership import MemberChange, Membership, MemberState
+from gossip_grpc.core.replica.store import Store
 
 MAX_REPLACED_MEMBERS = 1_000
 """Maximum number of replacements that are remembered, and of those that wait for their confirmation."""

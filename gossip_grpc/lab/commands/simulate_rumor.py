@@ -11,7 +11,7 @@ import click
 
 from gossip_grpc.cli import show
 from gossip_grpc.cli.base import Command, SharedOptions
-from gossip_grpc.core.crdt.digests import Strategy
+from gossip_grpc.core.replica.digests import Strategy
 from gossip_grpc.lab.commands.simulate import json_option, plot_option, progress_bar, require_packages, seed_option
 from gossip_grpc.lab.commands.simulate_series import (
     choice_list_option,

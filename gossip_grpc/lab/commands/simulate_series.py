@@ -8,8 +8,8 @@ from typing import TYPE_CHECKING, Any, TypeVar
 
 import click
 
-from gossip_grpc import parsing
 from gossip_grpc.cli.base import CaseInsensitiveChoice
+from gossip_grpc.common import parsing
 from gossip_grpc.lab.commands.simulate import FiniteFloatRange
 
 if TYPE_CHECKING:

@@ -10,7 +10,7 @@ from dataclasses import dataclass
 from importlib import resources
 from pathlib import Path
 
-from gossip_grpc import input_files
+from gossip_grpc.common import input_files
 from gossip_grpc.errors import ConfigError
 
 DEFAULT_FILE = Path("/etc/services")

@@ -31,7 +31,7 @@ from dataclasses import dataclass, field
 import numpy as np
 from numpy.typing import NDArray
 
-from gossip_grpc.core.crdt.digests import Strategy
+from gossip_grpc.core.replica.digests import Strategy
 
 MAX_NODES = 10_000_000
 """Maximum number of nodes. At 64 bytes each they take 640 MB, and a run takes ten seconds."""

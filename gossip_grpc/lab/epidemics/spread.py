@@ -20,7 +20,7 @@ from dataclasses import dataclass, field
 import numpy as np
 from numpy.typing import NDArray
 
-from gossip_grpc.core.crdt.digests import Strategy
+from gossip_grpc.core.replica.digests import Strategy
 from gossip_grpc.lab.epidemics import theory
 from gossip_grpc.lab.epidemics.topology import Indices, PartnerKind, Topology, make_selector, zone_of
 

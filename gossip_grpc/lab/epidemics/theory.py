@@ -15,7 +15,7 @@ from __future__ import annotations
 
 import math
 
-from gossip_grpc.core.crdt.digests import Strategy
+from gossip_grpc.core.replica.digests import Strategy
 
 
 def expected_rounds(strategy: Strategy, nodes: int, loss: float = 0.0, fanout: int = 1) -> float:

@@ -33,7 +33,7 @@ The final checks run once every fault is repaired and the cluster has converged:
 | `members`     | running nodes see each other alive, have reaped the rest, and are in sync if none is missing      |
 
 monitor.py checks the invariants that span time. Violations named `invariants` come from the core's own checks
-(core/crdt/invariants.py), and name the first inconsistent record.
+(core/replica/invariants.py), and name the first inconsistent record.
 """
 
 from __future__ import annotations
@@ -43,8 +43,7 @@ from collections import defaultdict
 from collections.abc import Callable, Collection, Container, Iterable, Iterator, Mapping, Set
 from typing import Any, cast
 
-from gossip_grpc.core.crdt.digests import Digest
-from gossip_grpc.core.crdt.idempotency import receipt_of
+from gossip_grpc.core.crdt.counter.idempotency import receipt_of
 from gossip_grpc.core.crdt.leases import lease_of
 from gossip_grpc.core.crdt.records import (
     COUNTER_KINDS,
@@ -63,10 +62,11 @@ from gossip_grpc.core.crdt.records import (
     make_actor,
     value_of,
 )
-from gossip_grpc.core.crdt.store import Store
-from gossip_grpc.core.crdt.superseded import Tombstones
 from gossip_grpc.core.engine import EngineSettings
 from gossip_grpc.core.members.membership import MemberState
+from gossip_grpc.core.replica.digests import Digest
+from gossip_grpc.core.replica.store import Store
+from gossip_grpc.core.replica.tombstones import Tombstones
 from gossip_grpc.lab.sim.counter_checks import (
     WINDOW_VERBS,
     classify_deleted,

@@ -8,7 +8,7 @@ from __future__ import annotations
 
 from gossip_grpc.core.crdt.changes import DiskChanges, OriginState, StoredRecord
 from gossip_grpc.core.crdt.records import Dot, Origin
-from gossip_grpc.core.crdt.store import Store
+from gossip_grpc.core.replica.store import Store
 
 
 class SimulatedDisk:

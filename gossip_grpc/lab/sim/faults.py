@@ -17,27 +17,27 @@ from typing import Any
 from gossip_grpc.core import broadcast as broadcast_module
 from gossip_grpc.core import scheduler as rounds_module
 from gossip_grpc.core.broadcast import Broadcast
-from gossip_grpc.core.crdt import digests as sync_module
 from gossip_grpc.core.crdt import leases as leases_module
 from gossip_grpc.core.crdt import records as records_module
-from gossip_grpc.core.crdt import store as store_module
 from gossip_grpc.core.crdt.changes import Area, DiskChanges, OriginState
-from gossip_grpc.core.crdt.digests import Comparison, Delta, Digest
+from gossip_grpc.core.crdt.counter.pn_counter import DuplicateGroup, PNCounters
 from gossip_grpc.core.crdt.lamport import TICKS_PER_SECOND, LamportClock
 from gossip_grpc.core.crdt.leases import Leases
 from gossip_grpc.core.crdt.or_set import ORSets
-from gossip_grpc.core.crdt.origin_log import OriginLogs
-from gossip_grpc.core.crdt.pn_counter import DuplicateGroup, PNCounters
 from gossip_grpc.core.crdt.records import RANKS, CounterKey, Deletion, Dot, Kind, Origin, Record, Window
-from gossip_grpc.core.crdt.session import Session
-from gossip_grpc.core.crdt.store import CLEANUP_BATCH_SIZE, Store
-from gossip_grpc.core.crdt.superseded import Entry, SupersededRecords, Tombstones
 from gossip_grpc.core.crdt.timers import Timers
-from gossip_grpc.core.crdt.version_vector import Coverage
 from gossip_grpc.core.engine import Engine
-from gossip_grpc.core.inbound import Inbound, InboundDelta
 from gossip_grpc.core.lifecycle import JoinTracker, Lifecycle
 from gossip_grpc.core.messages import Call, Prune, Send
+from gossip_grpc.core.replica import digests as sync_module
+from gossip_grpc.core.replica import store as store_module
+from gossip_grpc.core.replica.digests import Comparison, Delta, Digest
+from gossip_grpc.core.replica.inbound import Inbound, InboundDelta
+from gossip_grpc.core.replica.origin_log import OriginLogs
+from gossip_grpc.core.replica.session import Session
+from gossip_grpc.core.replica.store import CLEANUP_BATCH_SIZE, Store
+from gossip_grpc.core.replica.tombstones import Entry, SupersededRecords, Tombstones
+from gossip_grpc.core.replica.version_vector import Coverage
 from gossip_grpc.core.write_order import WriteOrder
 from gossip_grpc.core.writes import Writes
 from gossip_grpc.lab.sim import calls as calls_module

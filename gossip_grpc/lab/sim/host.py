@@ -7,13 +7,13 @@ from collections import deque
 from collections.abc import Callable
 from typing import Any
 
-from gossip_grpc.core.crdt.compatibility import announced_version
-from gossip_grpc.core.crdt.invariants import Invariants
 from gossip_grpc.core.crdt.records import Dot, Member, Origin
-from gossip_grpc.core.crdt.store import Store
 from gossip_grpc.core.engine import Engine, EngineSettings
 from gossip_grpc.core.limits import Limits
 from gossip_grpc.core.members.phi_accrual import DetectorSettings
+from gossip_grpc.core.replica.compatibility import announced_version
+from gossip_grpc.core.replica.invariants import Invariants
+from gossip_grpc.core.replica.store import Store
 from gossip_grpc.lab.sim.disk import SimulatedDisk
 from gossip_grpc.lab.sim.events import EventQueue
 from gossip_grpc.lab.sim.history import ProcessRun

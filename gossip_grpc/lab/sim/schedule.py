@@ -22,9 +22,9 @@ from dataclasses import dataclass, field, fields, replace
 from enum import StrEnum
 from typing import Any, NamedTuple, NoReturn, TypeVar
 
-from gossip_grpc.core.crdt.digests import Strategy
 from gossip_grpc.core.engine import EngineSettings
 from gossip_grpc.core.members.peer_selection import SelectorKind
+from gossip_grpc.core.replica.digests import Strategy
 from gossip_grpc.lab.sim import spelling
 from gossip_grpc.lab.sim.links import LinkQuality
 from gossip_grpc.peers.protocol import CALL_TIMEOUT

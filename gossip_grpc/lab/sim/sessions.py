@@ -5,8 +5,8 @@ from __future__ import annotations
 from typing import Any
 
 from gossip_grpc.core.crdt.records import Kind, Record
-from gossip_grpc.core.crdt.session import Session
 from gossip_grpc.core.engine import Engine
+from gossip_grpc.core.replica.session import Session
 from gossip_grpc.errors import ProtocolError
 from gossip_grpc.lab.sim.history import SessionResponse
 from gossip_grpc.lab.sim.host import SimulatedHost

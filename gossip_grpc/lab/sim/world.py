@@ -10,12 +10,12 @@ from collections.abc import Callable
 from math import nextafter
 from typing import Any
 
+from gossip_grpc.core.crdt.counter.rate_limit import RateLimit
 from gossip_grpc.core.crdt.records import Kind, Record
-from gossip_grpc.core.crdt.store import Store
 from gossip_grpc.core.engine import Engine
 from gossip_grpc.core.members.membership import MemberChange
 from gossip_grpc.core.messages import Notice, StepDown
-from gossip_grpc.core.rate_limit import RateLimit
+from gossip_grpc.core.replica.store import Store
 from gossip_grpc.core.scheduler import DIVERGED_EVENT
 from gossip_grpc.errors import ProtocolError
 from gossip_grpc.lab.sim.calls import SimulatedCalls

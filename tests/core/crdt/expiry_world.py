@@ -15,12 +15,12 @@ from dataclasses import dataclass
 from types import SimpleNamespace
 from typing import Any, cast
 
-from gossip_grpc.core.crdt.digests import Chunk, Delta
+from gossip_grpc.core.crdt.counter.rate_limit import RateLimit
 from gossip_grpc.core.crdt.records import COUNTER_KINDS, Actor, CounterKey, Dot, Kind, Record, Sums, Window
-from gossip_grpc.core.crdt.store import Store
-from gossip_grpc.core.inbound import InboundDelta
 from gossip_grpc.core.messages import Stage
-from gossip_grpc.core.rate_limit import RateLimit
+from gossip_grpc.core.replica.digests import Chunk, Delta
+from gossip_grpc.core.replica.inbound import InboundDelta
+from gossip_grpc.core.replica.store import Store
 from gossip_grpc.core.writes import Writes
 from gossip_grpc.wire import digests
 from tests.core.crdt.world import RETENTION, SKEW, World

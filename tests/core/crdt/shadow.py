@@ -8,10 +8,10 @@ from typing import Any
 import pytest
 
 from gossip_grpc.core.crdt.changes import OriginState, StoredRecord
-from gossip_grpc.core.crdt.digests import Digest
 from gossip_grpc.core.crdt.records import Dot, Kind, Origin, Record, Value
-from gossip_grpc.core.crdt.store import Store
-from gossip_grpc.core.crdt.version_vector import Coverage
+from gossip_grpc.core.replica.digests import Digest
+from gossip_grpc.core.replica.store import Store
+from gossip_grpc.core.replica.version_vector import Coverage
 
 
 class Shadow:

@@ -12,12 +12,12 @@ from gossip_grpc.core.crdt import events
 from gossip_grpc.core.crdt.changes import EventUpdate, OriginState
 from gossip_grpc.core.crdt.events import REORDER_TIMEOUT, event_of
 from gossip_grpc.core.crdt.records import Event, Kind, Origin, Record
-from gossip_grpc.core.crdt.store import Store
 from gossip_grpc.core.limits import MAX_WIRE_PAYLOAD_BYTES, Limits
+from gossip_grpc.core.replica.store import Store
 from gossip_grpc.errors import LimitError, Reason, RemoteError
 from gossip_grpc.gen.gossip.v1 import common_pb2, peer_pb2
 from gossip_grpc.wire.digests import decode_delta
-from tests.core.crdt.test_store import pull
+from tests.core.replica.test_store import pull
 from tests.samples import A, B, C, new_engine
 
 

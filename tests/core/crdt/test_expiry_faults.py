@@ -8,13 +8,13 @@ from typing import Any
 import pytest
 
 from gossip_grpc.core import writes
-from gossip_grpc.core.crdt.counter_purge import CounterPurge
+from gossip_grpc.core.crdt.counter.pn_counter import PNCounters
+from gossip_grpc.core.crdt.counter.purge import CounterPurge
+from gossip_grpc.core.crdt.counter.rate_limit import check_rate_limit
+from gossip_grpc.core.crdt.counter.windows import Windows
 from gossip_grpc.core.crdt.or_set import ORSets
-from gossip_grpc.core.crdt.pn_counter import PNCounters
 from gossip_grpc.core.crdt.records import Record
-from gossip_grpc.core.crdt.store import Store
-from gossip_grpc.core.crdt.windows import Windows
-from gossip_grpc.core.rate_limit import check_rate_limit
+from gossip_grpc.core.replica.store import Store
 from tests.core.crdt.expiry_world import ExpiryWorld
 from tests.core.crdt.test_schedules import run_schedule
 

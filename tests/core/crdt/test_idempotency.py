@@ -11,16 +11,16 @@ from hypothesis import given, settings
 from hypothesis import strategies as st
 
 from gossip_grpc.core.crdt.changes import CounterUpdate
-from gossip_grpc.core.crdt.digests import Digest
-from gossip_grpc.core.crdt.idempotency import VOID_BATCH_SIZE, ReceiptIndex
+from gossip_grpc.core.crdt.counter.idempotency import VOID_BATCH_SIZE, ReceiptIndex
 from gossip_grpc.core.crdt.records import Actor, CounterKey, Dot, Kind, Member, Origin, Record
-from gossip_grpc.core.crdt.store import Store
 from gossip_grpc.core.engine import Engine, EngineSettings
 from gossip_grpc.core.limits import Limits
 from gossip_grpc.core.messages import Records, Send
+from gossip_grpc.core.replica.digests import Digest
+from gossip_grpc.core.replica.store import Store
 from gossip_grpc.errors import LocalError
 from tests.core.crdt.shadow import Shadow
-from tests.core.crdt.test_store import check
+from tests.core.replica.test_store import check
 from tests.samples import A, B, C, D, receipt, reset, share, void
 
 # The writes of a and b when one caller retried at both: each added 5, besides its own other additions.

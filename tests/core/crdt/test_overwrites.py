@@ -7,9 +7,9 @@ from typing import Any
 
 import pytest
 
-from gossip_grpc.core.crdt import store as store_module
 from gossip_grpc.core.crdt.records import Deletion, Kind, Lease, Origin, Record, Window, WindowSums
-from gossip_grpc.core.crdt.store import Store
+from gossip_grpc.core.replica import store as store_module
+from gossip_grpc.core.replica.store import Store
 
 ORIGINS = Origin("a", 1), Origin("b", 1)
 WINDOW = Window("w", 1_000, 0)

@@ -11,10 +11,10 @@ from hypothesis import strategies as st
 
 from gossip_grpc.core.crdt.changes import CounterUpdate, RegisterUpdate, SetUpdate, UpdateCause
 from gossip_grpc.core.crdt.records import Kind, Record, Value
-from gossip_grpc.core.crdt.store import Store
-from tests.core.crdt.test_disk_changes import CHANGES, Change
-from tests.core.crdt.test_store import add, put, set_add, set_remove
+from gossip_grpc.core.replica.store import Store
 from tests.core.crdt.world import World
+from tests.core.replica.test_disk_changes import CHANGES, Change
+from tests.core.replica.test_store import add, put, set_add, set_remove
 from tests.samples import A, B, C, addition, lease, member, register, removal, reset, share
 
 V = TypeVar("V")

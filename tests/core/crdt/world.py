@@ -13,12 +13,12 @@ from collections.abc import Callable
 from dataclasses import dataclass, field
 from typing import Any
 
-from gossip_grpc.core.crdt.digests import Delta, compare_digests
 from gossip_grpc.core.crdt.leases import lease_of
 from gossip_grpc.core.crdt.members import member_of
 from gossip_grpc.core.crdt.records import Actor, Addition, Dot, Kind, Lease, Member, Origin, Receipt, Record, Sums
-from gossip_grpc.core.crdt.store import Store
-from gossip_grpc.core.inbound import InboundDelta
+from gossip_grpc.core.replica.digests import Delta, compare_digests
+from gossip_grpc.core.replica.inbound import InboundDelta
+from gossip_grpc.core.replica.store import Store
 from tests.core.crdt.shadow import Shadow
 
 RETENTION = 40.0

@@ -10,7 +10,6 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from gossip_grpc.core.crdt.records import Kind, Origin, Record, UnreachableReason
-from gossip_grpc.core.crdt.store import Store
 from gossip_grpc.core.members import membership as module
 from gossip_grpc.core.members.membership import (
     DROP_CONTACT_AFTER_FAILURES,
@@ -21,6 +20,7 @@ from gossip_grpc.core.members.membership import (
     Peer,
 )
 from gossip_grpc.core.members.rings import MonitorRings
+from gossip_grpc.core.replica.store import Store
 from tests.samples import A, B, C, D, accusation, member
 
 B2 = Origin("b", 2)

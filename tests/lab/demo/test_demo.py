@@ -26,6 +26,7 @@ from rich.console import Console
 from gossip_grpc.client import Entry, GossipCounters, KeyNotFoundError, Origin, Status
 from gossip_grpc.client.results import Dot, Session
 from gossip_grpc.config import Config
+from gossip_grpc.embedding.node import Node
 from gossip_grpc.errors import UnavailableError
 from gossip_grpc.lab.commands import demo, demo_suggestions
 from gossip_grpc.lab.commands.demo_live import LiveView
@@ -36,7 +37,6 @@ from gossip_grpc.lab.demo.checks import ExpectedData, ObservedData
 from gossip_grpc.lab.demo.nodes import NodeProcessError, NodeProcesses
 from gossip_grpc.lab.demo.services import ListedService, ServiceList
 from gossip_grpc.lab.demo.story import DemoClient, Story
-from gossip_grpc.node import Node
 from tests.ports import free_ports
 from tests.processes import DEADLINE, env_without_coverage
 

@@ -8,7 +8,7 @@ import numpy as np
 import pytest
 from numpy.typing import NDArray
 
-from gossip_grpc.core.crdt.digests import Strategy
+from gossip_grpc.core.replica.digests import Strategy
 from gossip_grpc.lab.epidemics import rumor, theory
 from gossip_grpc.lab.epidemics.rumor import Rules, RumorResult, simulate
 

@@ -10,7 +10,7 @@ import numpy as np
 import pytest
 from numpy.typing import NDArray
 
-from gossip_grpc.core.crdt.digests import Strategy
+from gossip_grpc.core.replica.digests import Strategy
 from gossip_grpc.lab.epidemics import spread, topology
 from gossip_grpc.lab.epidemics.spread import SpreadResult, SpreadSetup, simulate
 from gossip_grpc.lab.epidemics.topology import (

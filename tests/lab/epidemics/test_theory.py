@@ -11,7 +11,7 @@ from pathlib import Path
 
 import pytest
 
-from gossip_grpc.core.crdt.digests import Strategy
+from gossip_grpc.core.replica.digests import Strategy
 from gossip_grpc.lab.epidemics import plots, theory
 from gossip_grpc.lab.epidemics.plots import Panel, Series
 from scripts.docs import simulations

@@ -22,7 +22,7 @@ from click.testing import CliRunner
 
 from gossip_grpc.cli.root import root
 from gossip_grpc.core.crdt.records import Kind, Record
-from gossip_grpc.core.crdt.store import Store
+from gossip_grpc.core.replica.store import Store
 from gossip_grpc.lab.sim import check, faults
 from gossip_grpc.lab.sim.actions import Simulation
 from gossip_grpc.lab.sim.check import BatchResult, CheckedSchedule, find_violations, run, run_batch, run_seed, run_seeds

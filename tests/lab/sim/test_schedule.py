@@ -9,8 +9,8 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from gossip_grpc.core.crdt.digests import Strategy
 from gossip_grpc.core.members.peer_selection import SelectorKind
+from gossip_grpc.core.replica.digests import Strategy
 from gossip_grpc.lab.sim.links import Latency, LinkQuality
 from gossip_grpc.lab.sim.schedule import (
     Action,

@@ -13,8 +13,8 @@ import pytest
 from gossip_grpc.core.crdt.changes import CounterUpdate, EventUpdate, RegisterUpdate, SetUpdate
 from gossip_grpc.core.crdt.events import REORDER_TIMEOUT
 from gossip_grpc.core.crdt.records import Dot, Origin
-from gossip_grpc.core.crdt.store import Store
 from gossip_grpc.core.engine import Engine, EngineSettings
+from gossip_grpc.core.replica.store import Store
 from gossip_grpc.errors import LocalError, Reason
 from gossip_grpc.lab.sim.actions import Simulation
 from gossip_grpc.lab.sim.generate import generate

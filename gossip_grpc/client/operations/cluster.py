@@ -1,0 +1,353 @@
+"""Operations on the connected node, and on its view of the cluster."""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Iterable, Mapping
+from dataclasses import fields
+from typing import Any, TypeVar
+
+from gossip_grpc.client import arguments as checked
+from gossip_grpc.client.calls import (
+    DEFAULT_RECONNECT,
+    ClientCall,
+    Listing,
+    Stream,
+    paged_call,
+    resumable_stream,
+    unary_call,
+)
+from gossip_grpc.client.operations.fields import enum_reader, read_origin, read_seconds, read_sync, read_time
+from gossip_grpc.client.results import (
+    DataUsage,
+    Durability,
+    Explanation,
+    GossipCounters,
+    LimitUse,
+    Member,
+    MemberAccusation,
+    MemberEvent,
+    MemberEventKind,
+    MemberStatus,
+    Monitor,
+    MonitorPhase,
+    MonitorView,
+    Pong,
+    Status,
+    StorageStatus,
+    WorkFailures,
+)
+from gossip_grpc.gen.gossip.v1 import cluster_pb2, common_pb2
+
+T = TypeVar("T")
+
+_read_member_status = enum_reader(cluster_pb2.MemberStatus, MemberStatus)
+_read_phase = enum_reader(cluster_pb2.MonitorPhase, MonitorPhase)
+_read_kind = enum_reader(cluster_pb2.MemberEventKind, MemberEventKind)
+_NUMBERS = {str(_read_member_status(number)): number for number in cluster_pb2.MemberStatus.values() if number}
+
+
+def get_status(*, timeout: float | None = None) -> ClientCall[Status]:
+    """Return the status of the connected node: readiness, sync state, record counts, limits and current problems.
+
+    Args:
+        timeout: the deadline in seconds; None for the client's default.
+    """
+    return unary_call(
+        lambda stubs: stubs.cluster.GetStatus,
+        cluster_pb2.ClusterServiceGetStatusRequest(),
+        _read_status,
+        timeout=timeout,
+    )
+
+
+def list_members(
+    *,
+    statuses: Iterable[str] = (),
+    zone: str | None = None,
+    tags: Mapping[str, str] | None = None,
+    timeout: float | None = None,
+) -> Listing[Member]:
+    """Return the members that the connected node knows, including itself, ordered by node id.
+
+    Args:
+        statuses: only members with one of these statuses: `"alive"`, `"suspect"`, `"dead"` or `"left"`.
+        zone: only members in this zone. An empty string selects members without a zone.
+        tags: only members that have all of these tags.
+        timeout: the deadline in seconds for each page; None for the client's default.
+    """
+    numbers = _status_numbers(statuses)
+    zone = None if zone is None else checked.check_text("zone", zone)
+    tags = checked.check_tags(tags or {})
+    return paged_call(
+        lambda stubs: stubs.cluster.ListMembers,
+        lambda token: cluster_pb2.ClusterServiceListMembersRequest(
+            page_token=token, statuses=numbers, zone=zone, tags=tags
+        ),
+        lambda response: map(_read_member, response.members),
+        timeout=timeout,
+    )
+
+
+def explain_member(node_id: str, *, timeout: float | None = None) -> ClientCall[Explanation]:
+    """Explain why the connected node gives a member its status.
+
+    The result lists the member's monitors and the accusations (suspicions) against it. Heartbeat statistics are
+    included only if the connected node is a monitor, so query each monitor for its own view.
+
+    Args:
+        node_id: the member to explain.
+        timeout: the deadline in seconds; None for the client's default.
+
+    Raises:
+        MemberNotFoundError: the node knows no such member.
+    """
+    return unary_call(
+        lambda stubs: stubs.cluster.ExplainMember,
+        cluster_pb2.ClusterServiceExplainMemberRequest(node_id=checked.check_text("node_id", node_id)),
+        _read_explanation,
+        timeout=timeout,
+    )
+
+
+def watch_members(
+    token: str = "", *, reconnect: float = DEFAULT_RECONNECT, report_sync: bool = False
+) -> Stream[MemberEvent]:
+    """Watch membership: iterate over a snapshot of all members, and then over every change, until closed.
+
+    The stream sends a SNAPSHOT event for each member, then CURRENT, and then ALIVE, UPDATED, SUSPECT, DEAD, LEFT and
+    FORGOTTEN events as the connected node observes them.
+
+    If the connection is lost or you read too slowly, the watch resumes automatically, at another node if necessary. If
+    events may have been missed, it sends RESET and a new snapshot. The client's timeout applies only to the first
+    connection.
+
+    Args:
+        token: the `token` of the last event of an earlier watch, to resume after it. If the node no longer has the
+            later events, the stream starts with RESET and a snapshot.
+        reconnect: seconds for which an interrupted watch tries to resume; by default forever. With 0 it raises the
+            error instead.
+        report_sync: also send a SYNC event whenever the node's sync status changes.
+
+    Raises:
+        UnavailableError: the watch could not resume within `reconnect` seconds. Continue with
+            `metadata["resume_token"]`, if present.
+        ResourceExhaustedError: the node has too many watchers, or you read too slowly (reason `SLOW_WATCHER`) and the
+            watch could not resume.
+    """
+    return resumable_stream(
+        lambda stubs: stubs.cluster.WatchMembers,
+        cluster_pb2.ClusterServiceWatchMembersRequest(
+            resume_token=checked.check_text("token", token), report_sync=checked.check_flag("report_sync", report_sync)
+        ),
+        _read_event,
+        _reset_event,
+        reconnect=reconnect,
+    )
+
+
+def set_tags(tags: Mapping[str, str], *, timeout: float | None = None) -> ClientCall[None]:
+    """Replace all tags of the connected node. The client must have only that node's address.
+
+    Args:
+        tags: the new tags. Names must not be empty or contain `=`.
+        timeout: the deadline in seconds; None for the client's default.
+
+    Raises:
+        InvalidArgumentError: a tag is invalid, the tags exceed 8,192 bytes, or the client has several addresses.
+    """
+    request = cluster_pb2.ClusterServiceSetTagsRequest(tags=checked.check_tags(tags))
+    return unary_call(lambda stubs: stubs.cluster.SetTags, request, lambda _: None, timeout=timeout)
+
+
+def forget_member(node_id: str, *, timeout: float | None = None) -> ClientCall[None]:
+    """Remove a member that is dead or has left from the member lists of all nodes.
+
+    If the member comes back, it joins again.
+
+    Args:
+        node_id: the member to remove.
+        timeout: the deadline in seconds; None for the client's default.
+
+    Raises:
+        MemberNotFoundError: the node knows no such member.
+        GossipError: the member is neither dead nor has it left (reason `MEMBER_ALIVE`).
+    """
+    request = cluster_pb2.ClusterServiceForgetMemberRequest(node_id=checked.check_text("node_id", node_id))
+    return unary_call(lambda stubs: stubs.cluster.ForgetMember, request, lambda _: None, timeout=timeout)
+
+
+def ping_member(node_id: str, *, timeout: float | None = None) -> ClientCall[Pong]:
+    """Measure the round-trip time and the clock offset between the connected node and a member.
+
+    Args:
+        node_id: the member to ping.
+        timeout: the deadline in seconds; None for the client's default.
+
+    Raises:
+        MemberNotFoundError: the node knows no such member.
+        UnavailableError: the member did not respond (reason `MEMBER_UNREACHABLE`).
+    """
+    return unary_call(
+        lambda stubs: stubs.cluster.Ping,
+        cluster_pb2.ClusterServicePingRequest(node_id=checked.check_text("node_id", node_id)),
+        lambda response: Pong(
+            read_seconds(response.round_trip) * 1000, response.address, read_seconds(response.clock_ahead)
+        ),
+        timeout=timeout,
+    )
+
+
+def leave(*, timeout: float | None = None) -> ClientCall[int]:
+    """Make the connected node leave its cluster gracefully and stop. The client must have only that node's address.
+
+    Args:
+        timeout: the deadline in seconds; None for the client's default.
+
+    Returns:
+        The number of peers that know of the departure.
+
+    Raises:
+        InvalidArgumentError: the client has several addresses.
+    """
+    return unary_call(
+        lambda stubs: stubs.cluster.Leave,
+        cluster_pb2.ClusterServiceLeaveRequest(),
+        lambda response: response.peers,
+        timeout=timeout,
+    )
+
+
+def backup() -> Stream[bytes]:
+    """Stream a point-in-time backup of the connected node's data, as chunks of bytes.
+
+    Write the chunks to a file for `gossip-grpc restore`. An interrupted backup raises an error and cannot resume.
+    """
+    return _backup_stream(lambda response: response.data)
+
+
+def backup_with_size() -> Stream[tuple[bytes, int]]:
+    """Like `backup`, but pair each chunk with the total file size, or with 0 if the node does not report it."""
+    return _backup_stream(lambda response: (response.data, response.total_bytes))
+
+
+def _backup_stream(read: Callable[[cluster_pb2.ClusterServiceBackupResponse], T]) -> Stream[T]:
+    return Stream(lambda stubs: stubs.cluster.Backup, cluster_pb2.ClusterServiceBackupRequest(), read)
+
+
+def diagnose() -> Stream[tuple[str, str]]:
+    """Stream the connected node's diagnostics for a bug report, as pairs of file name and text.
+
+    The files cover versions, status, configuration, members, metrics, recent log lines and stack traces.
+    """
+    return Stream(
+        lambda stubs: stubs.cluster.Diagnose,
+        cluster_pb2.ClusterServiceDiagnoseRequest(),
+        lambda response: (response.name, response.text),
+    )
+
+
+def _read_dataclass(kind: type[T], message: object, **converted: object) -> T:
+    """Convert a message to a dataclass. Fields not in `converted` have the same name and type in both."""
+    result: Any = kind
+    copied = {field.name: getattr(message, field.name) for field in fields(result) if field.name not in converted}
+    return kind(**copied, **converted)
+
+
+def _read_member(member: cluster_pb2.Member) -> Member:
+    return _read_dataclass(
+        Member,
+        member,
+        tags=dict(member.tags),
+        status=_read_member_status(member.status),
+        phi=member.phi if member.HasField("phi") else None,
+        status_age_seconds=read_seconds(member.status_age),
+    )
+
+
+def _read_view(view: cluster_pb2.MonitorView) -> MonitorView:
+    return MonitorView(
+        phi=view.phi,
+        heartbeat_interval_seconds=read_seconds(view.heartbeat_interval),
+        heartbeat_deviation_seconds=read_seconds(view.heartbeat_deviation),
+        heartbeat_age_seconds=read_time(view, "heartbeat_age"),
+        heartbeats=view.heartbeats,
+        phase=_read_phase(view.phase),
+    )
+
+
+def _read_explanation(response: cluster_pb2.ClusterServiceExplainMemberResponse) -> Explanation:
+    return Explanation(
+        member=_read_member(response.member),
+        monitors=tuple(
+            Monitor(one.node_id, one.client_address, _read_view(one.view) if one.HasField("view") else None)
+            for one in response.monitors
+        ),
+        accusations=tuple(
+            MemberAccusation(
+                one.accuser, read_seconds(one.accuse_time), read_seconds(one.age), one.phi, one.incarnation
+            )
+            for one in response.accusations
+        ),
+        accusers_needed=response.accusers_needed,
+        verdict=response.verdict,
+    )
+
+
+def _read_event(response: cluster_pb2.ClusterServiceWatchMembersResponse) -> MemberEvent:
+    return MemberEvent(
+        kind=_read_kind(response.kind),
+        member=_read_member(response.member) if response.HasField("member") else None,
+        cause=response.cause,
+        token=response.resume_token,
+        happened_at=read_time(response, "observe_time"),
+        sync=read_sync(response),
+    )
+
+
+def _read_storage(storage: cluster_pb2.StorageStatus) -> StorageStatus:
+    on_disk = storage.default_durability == common_pb2.DURABILITY_DISK
+    return _read_dataclass(StorageStatus, storage, default_durability=Durability.DISK if on_disk else Durability.MEMORY)
+
+
+def _read_status(response: cluster_pb2.ClusterServiceGetStatusResponse) -> Status:
+    coverage = [(read_origin(item.origin), item) for item in response.coverage]
+    return _read_dataclass(
+        Status,
+        response,
+        coverage={origin: item.sequence for origin, item in coverage},
+        coverage_above={
+            origin: tuple((covered.first, covered.last) for covered in item.above)
+            for origin, item in coverage
+            if item.above
+        },
+        uptime_seconds=read_seconds(response.uptime),
+        gossip=_read_dataclass(GossipCounters, response.gossip, repairs=dict(response.gossip.repairs)),
+        last_round_age_seconds=read_time(response, "last_round_age"),
+        limits={use.name: LimitUse(use.used if use.HasField("used") else None, use.limit) for use in response.limits},
+        usage={use.data_type: DataUsage(use.records, use.memory_bytes) for use in response.usage},
+        oldest_protocol=response.oldest_protocol or 5,
+        orders_by_time=response.orders_by_time,
+        storage=_read_storage(response.storage),
+        certificate_expires_at=read_time(response, "certificate_expire_time"),
+        failures={
+            failed.work: WorkFailures(failed.count, failed.error, read_seconds(failed.age))
+            for failed in response.failures
+        },
+        problems=tuple(response.problems),
+        sync=read_sync(response),
+    )
+
+
+def _status_numbers(given: Iterable[object]) -> list[cluster_pb2.MemberStatus.ValueType]:
+    # A single string is iterable too, but means one status.
+    words = [given] if isinstance(given, str) else list(given)
+    for index, word in enumerate(words):
+        if not isinstance(word, str) or word not in _NUMBERS:
+            raise checked.invalid_argument(
+                f"statuses[{index}]", f"must be one of {', '.join(_NUMBERS)}, not {str(word)!r}"
+            )
+    return [_NUMBERS[str(word)] for word in words]
+
+
+def _reset_event(cause: str) -> MemberEvent:
+    return MemberEvent(MemberEventKind.RESET, None, cause, "")

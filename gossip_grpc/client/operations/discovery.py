@@ -1,0 +1,252 @@
+"""Service discovery operations."""
+
+from __future__ import annotations
+
+import logging
+import math
+from collections.abc import Iterable, Mapping
+
+from gossip_grpc.client import arguments as checked
+from gossip_grpc.client.calls import (
+    DEFAULT_RECONNECT,
+    ClientCall,
+    Listing,
+    Stream,
+    StreamHealth,
+    paged_call,
+    unary_call,
+)
+from gossip_grpc.client.operations.fields import enum_reader, read_sync, read_time
+from gossip_grpc.client.results import Check, Instance, InstanceHealth, InstanceList, Session
+from gossip_grpc.gen.gossip.v1 import discovery_pb2
+
+_read_health = enum_reader(discovery_pb2.InstanceHealth, InstanceHealth)
+
+
+class TruncatedInstanceList(InstanceList):
+    """Some of a service's instances, because not all of them fit into a response. An absent one may still exist."""
+
+
+def resolve_service(
+    service: str, *, tags: Iterable[str] = (), include_unhealthy: bool = False, timeout: float | None = None
+) -> ClientCall[list[Instance]]:
+    """Return the healthy instances of a service, nearest first; an empty list if there are none.
+
+    Equally near instances are shuffled on each call, so always taking the first one spreads the load.
+
+    Args:
+        service: the service name.
+        tags: only instances that have all of these tags.
+        include_unhealthy: also return unhealthy and draining instances.
+        timeout: the deadline in seconds; None for the client's default.
+
+    Raises:
+        UnavailableError: the node is still joining its cluster, or is leaving it.
+    """
+    return unary_call(
+        lambda stubs: stubs.discovery.Resolve,
+        discovery_pb2.DiscoveryServiceResolveRequest(
+            service=checked.check_text("service", service),
+            tags=_check_tags(tags),
+            include_unhealthy=checked.check_flag("include_unhealthy", include_unhealthy),
+        ),
+        _read_instances,
+        timeout=timeout,
+    )
+
+
+def watch_service(
+    service: str = "",
+    *,
+    tags: Iterable[str] = (),
+    include_unhealthy: bool = False,
+    reconnect: float = DEFAULT_RECONNECT,
+    report_sync: bool = False,
+) -> Stream[InstanceList]:
+    """Watch a service: iterate over the current result of `resolve`, and then over every changed result.
+
+    Each item is the complete list, which replaces the previous one. If the connection is lost, the watch resumes
+    automatically, at another node if necessary.
+
+    Args:
+        service: the service name; empty for all services.
+        tags: only instances that have all of these tags.
+        include_unhealthy: also list unhealthy and draining instances.
+        reconnect: seconds for which an interrupted watch tries to resume; by default forever.
+        report_sync: also send the list whenever the node's sync status changes.
+
+    Raises:
+        UnavailableError: the watch could not resume within `reconnect` seconds.
+    """
+    return Stream(
+        lambda stubs: stubs.discovery.Watch,
+        discovery_pb2.DiscoveryServiceWatchRequest(
+            service=checked.check_text("service", service),
+            tags=_check_tags(tags),
+            include_unhealthy=checked.check_flag("include_unhealthy", include_unhealthy),
+            report_sync=checked.check_flag("report_sync", report_sync),
+        ),
+        _read_instances,
+        reconnect=checked.check_reconnect(reconnect),
+        is_endless=True,
+    )
+
+
+def list_instances(service: str = "", page_size: int = 0, *, timeout: float | None = None) -> Listing[Instance]:
+    """Iterate over registered instances, healthy or not, ordered by service, address and port.
+
+    Args:
+        service: the service name; empty for all services.
+        page_size: instances to fetch per call; 0 for the node's default.
+        timeout: the deadline in seconds for each page; None for the client's default.
+    """
+    service, page_size = checked.check_text("service", service), checked.check_page_size(page_size)
+    return paged_call(
+        lambda stubs: stubs.discovery.List,
+        lambda token: discovery_pb2.DiscoveryServiceListRequest(service=service, page_size=page_size, page_token=token),
+        lambda response: map(_read_instance, response.instances),
+        timeout=timeout,
+    )
+
+
+def renew_instance(
+    service: str,
+    port: int,
+    *,
+    ttl: float = 30.0,
+    address: str = "",
+    tags: Iterable[str] = (),
+    check: str | Check | None = None,
+    draining: bool = False,
+    timeout: float | None = None,
+) -> ClientCall[Instance]:
+    """Register a service instance with a TTL, or renew its TTL, and return the instance.
+
+    This suits processes that run only periodically. Long-running ones should use `register`, which removes the instance
+    as soon as they exit. Send renewals to the same node.
+
+    Args:
+        service: the service name.
+        port: the port on which the instance listens.
+        ttl: seconds until the instance expires unless it is renewed, from 1 to 86,400.
+        address: the instance's IP address, with the same default as in `register`.
+        tags: labels by which lookups can filter.
+        check: a health check for the node to run, as in `register`.
+        draining: mark the instance as draining, which hides it from lookups.
+        timeout: the deadline in seconds; None for the client's default.
+    """
+    return unary_call(
+        lambda stubs: stubs.discovery.Register,
+        discovery_pb2.DiscoveryServiceRegisterRequest(
+            registration=build_registration(service, port, address, tags, check, draining=draining),
+            ttl=checked.encode_instance_ttl(ttl),
+        ),
+        lambda response: _read_instance(response.instance),
+        lambda response, _: Session.from_message(response.session),
+        timeout=timeout,
+    )
+
+
+def deregister_instance(
+    service: str, port: int, *, address: str = "", timeout: float | None = None
+) -> ClientCall[bool]:
+    """Remove an instance that is registered at the connected node, and return whether it existed.
+
+    Args:
+        service: the service name.
+        port: the instance's port.
+        address: the instance's IP address, with the same default as in `register`.
+        timeout: the deadline in seconds; None for the client's default.
+    """
+    return unary_call(
+        lambda stubs: stubs.discovery.Deregister,
+        discovery_pb2.DiscoveryServiceDeregisterRequest(
+            service=checked.check_text("service", service),
+            address=checked.check_text("address", address),
+            port=_check_port(port),
+        ),
+        lambda response: response.found,
+        lambda response, _: Session.from_message(response.session),
+        timeout=timeout,
+    )
+
+
+def hold_instance(request: discovery_pb2.Registration, waiting: StreamHealth) -> Stream[tuple[Instance, Session, bool]]:
+    """Keep an instance registered while the stream is open, and report its state. See registrations.py."""
+    return Stream(
+        lambda stubs: stubs.discovery.Hold,
+        discovery_pb2.DiscoveryServiceHoldRequest(registration=request),
+        lambda response: (_read_instance(response.instance), Session.from_message(response.session), response.standby),
+        reconnect=math.inf,
+        waiting=waiting,
+        replaces=request.draining,
+    )
+
+
+def build_registration(
+    service: str, port: int, address: str, tags: Iterable[str], check: str | Check | None, *, draining: bool = False
+) -> discovery_pb2.Registration:
+    """Check the arguments of a registration, and build its message."""
+    message = discovery_pb2.Registration(
+        service=checked.check_text("service", service),
+        port=_check_port(port),
+        address=checked.check_text("address", address),
+        tags=_check_tags(tags),
+        draining=checked.check_flag("draining", draining),
+    )
+    if check is not None:
+        health_check = check if isinstance(check, Check) else Check(check)
+        message.check.CopyFrom(
+            discovery_pb2.Check(
+                target=checked.check_text("check", health_check.target),
+                interval=checked.encode_ttl("check.interval", health_check.interval),
+                timeout=checked.encode_ttl("check.timeout", health_check.timeout),
+                failures=checked.check_integer("check.failures", health_check.failures, 32),
+                successes=checked.check_integer("check.successes", health_check.successes, 32),
+            )
+        )
+    return message
+
+
+def _read_instance(instance: discovery_pb2.Instance) -> Instance:
+    return Instance(
+        service=instance.service,
+        address=instance.address,
+        port=instance.port,
+        tags=tuple(instance.tags),
+        health=_read_health(instance.health),
+        cause=instance.cause,
+        ttl_seconds=read_time(instance, "ttl"),
+        node_id=instance.node_id,
+        zone=instance.zone,
+    )
+
+
+def _read_instances(
+    response: discovery_pb2.DiscoveryServiceResolveResponse | discovery_pb2.DiscoveryServiceWatchResponse,
+) -> InstanceList:
+    if response.omitted:
+        logging.getLogger("gossip_grpc.client").warning(
+            "%d instances did not fit into the response; filter by service or tag, or use instances()", response.omitted
+        )
+    found = (TruncatedInstanceList if response.omitted else InstanceList)(map(_read_instance, response.instances))
+    found.sync = read_sync(response)
+    return found
+
+
+def _check_tags(given: Iterable[str]) -> list[str]:
+    if isinstance(given, Mapping):  # iterating over it would drop the values
+        given = [
+            name if value is None or value is True or value == "" else f"{checked.check_text('tags', name)}={value}"
+            for name, value in given.items()
+        ]
+    # A single string is iterable too, but means one tag.
+    tags = [given] if isinstance(given, str) else list(given)
+    return [checked.check_text(f"tags[{index}]", tag) for index, tag in enumerate(tags)]
+
+
+def _check_port(given: object) -> int:
+    port = checked.check_integer("port", given, 32)
+    if not 0 < port < 2**16:
+        raise checked.invalid_argument("port", f"must be 1 to 65535, not {port}")
+    return port

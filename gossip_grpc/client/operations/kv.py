@@ -1,0 +1,224 @@
+"""Operations on keys and values."""
+
+from __future__ import annotations
+
+from collections.abc import Sequence
+from datetime import timedelta
+from types import EllipsisType
+from typing import Any, overload
+
+from gossip_grpc.client import arguments as checked
+from gossip_grpc.client.calls import (
+    DEFAULT_RECONNECT,
+    ClientCall,
+    Listing,
+    Stream,
+    paged_call,
+    resumable_stream,
+    unary_call,
+)
+from gossip_grpc.client.operations.fields import (
+    enum_reader,
+    read_dot,
+    read_session,
+    read_sync,
+    read_time,
+    read_value,
+)
+from gossip_grpc.client.results import (
+    Deletion,
+    Dot,
+    Entry,
+    Json,
+    KeyValueEvent,
+    KeyValueEventKind,
+    Origin,
+    Session,
+    Value,
+    accept_old_names,
+)
+from gossip_grpc.gen.gossip.v1 import kv_pb2
+
+_read_kv_kind = enum_reader(kv_pb2.KeyValueEventKind, KeyValueEventKind)
+
+
+@overload
+def get_entry(key: str, *, default: None, timeout: float | None = None) -> ClientCall[Entry | None]: ...
+@overload
+def get_entry(
+    key: str, *, default: Value | Json | EllipsisType = ..., timeout: float | None = None
+) -> ClientCall[Entry]: ...
+def get_entry(  # type: ignore[misc]  # with `default=None` it may return None, as the first form says
+    key: str, *, default: Value | Json | EllipsisType | None = ..., timeout: float | None = None
+) -> ClientCall[Entry]:
+    """Reads one key.
+
+    If the node has no value for the key, KeyNotFoundError is raised unless a `default` is given. With `default=None`
+    the result is None. Any other default is returned as an entry with clock 0.
+    """
+    missing: Any = None
+    if default is not None and default is not ...:
+        missing = Entry(key, read_value(checked.encode_content("default", default)), Dot(Origin("", 0), 0), 0)
+    return unary_call(
+        lambda stubs: stubs.kv.Get,
+        kv_pb2.KeyValueServiceGetRequest(key=checked.check_text("key", key)),
+        read_get_response,
+        read_session,
+        timeout=timeout,
+        missing=None if default is ... else lambda: missing,
+    )
+
+
+@accept_old_names(ephemeral="node_bound")
+def put_entry(
+    key: str,
+    value: Value | Json,
+    *,
+    ttl: float | timedelta | None = None,
+    node_bound: bool = False,
+    durability: str | None = None,
+    idempotent: bool = False,
+    timeout: float | None = None,
+) -> ClientCall[Session]:
+    """Writes one key. Raises UnavailableError until the node has first synced with its cluster.
+
+    A mapping or a list is stored as JSON text, which `get(key).json()` and clients in other languages can parse.
+
+    A value with a `ttl` (seconds or a timedelta) expires by the node's clock. None means no expiry. The next put
+    replaces both the value and the TTL. A `node_bound` value is visible only while the node that accepted it is a live
+    member.
+
+    `durability` selects when this or any other write is acknowledged: once it is in the node's `memory`, or on its
+    `disk`. The default is the strongest that the node supports.
+
+    If a node may have received the call, it is not retried, because a retry could overwrite another client's later
+    write. Pass `idempotent=True` to allow the retry, for example for a heartbeat key that has only one writer.
+    """
+    return unary_call(
+        lambda stubs: stubs.kv.Put,
+        kv_pb2.KeyValueServicePutRequest(
+            key=checked.check_text("key", key),
+            value=checked.encode_content("value", value),
+            ttl=checked.encode_expiry("ttl", ttl),
+            node_bound=checked.check_flag("node_bound", node_bound),
+            durability=checked.encode_durability(durability),
+        ),
+        read_put_response,
+        lambda _, session: session,
+        timeout=timeout,
+        idempotent=checked.check_flag("idempotent", idempotent),
+    )
+
+
+def delete_entry(
+    key: str, *, durability: str | None = None, idempotent: bool = False, timeout: float | None = None
+) -> ClientCall[Deletion]:
+    """Deletes one key everywhere. The result is false if the node held no value for it, which is no error.
+
+    If a node may have received the call, it is not retried, because a retry could delete another client's later write.
+    Pass `idempotent=True` to allow the retry. The result may then be false although the first attempt found the key.
+    """
+    return unary_call(
+        lambda stubs: stubs.kv.Delete,
+        kv_pb2.KeyValueServiceDeleteRequest(
+            key=checked.check_text("key", key), durability=checked.encode_durability(durability)
+        ),
+        lambda response: Deletion(response.found, Session.from_message(response.session)),
+        lambda _, deletion: deletion.session,
+        timeout=timeout,
+        idempotent=checked.check_flag("idempotent", idempotent),
+    )
+
+
+def list_entries(prefix: str = "", page_size: int = 0, *, timeout: float | None = None) -> Listing[Entry]:
+    """Iterates over the entries whose keys have the prefix, in key order, page by page.
+
+    The pages are not a snapshot: concurrent writes may or may not appear.
+    """
+    prefix, page_size = checked.check_text("prefix", prefix), checked.check_page_size(page_size)
+    return paged_call(
+        lambda stubs: stubs.kv.List,
+        lambda token: kv_pb2.KeyValueServiceListRequest(prefix=prefix, page_size=page_size, page_token=token),
+        lambda response: map(_read_entry, response.entries),
+        lambda _, entries: _session_of_entries(entries),
+        timeout=timeout,
+    )
+
+
+def watch_entries(
+    prefix: str = "", token: str = "", *, reconnect: float = DEFAULT_RECONNECT, report_sync: bool = False
+) -> Stream[KeyValueEvent]:
+    """Streams all entries with the prefix, and then their changes as the node sees them, until it is closed.
+
+    Pass the token of the last received event to resume after it. If the node no longer has the later events, it sends
+    RESET and then all entries again. After a lost connection, the stream reconnects for up to `reconnect` seconds. With
+    `report_sync`, a SYNC event reports each change of the node's sync status.
+    """
+    return resumable_stream(
+        lambda stubs: stubs.kv.Watch,
+        kv_pb2.KeyValueServiceWatchRequest(
+            prefix=checked.check_text("prefix", prefix),
+            resume_token=checked.check_text("token", token),
+            report_sync=checked.check_flag("report_sync", report_sync),
+        ),
+        _read_kv_event,
+        _reset_entries,
+        reconnect=reconnect,
+    )
+
+
+def _session_of_entries(entries: Sequence[Entry]) -> Session:
+    """Returns the session token of a page: the dot of a single entry, or else all writes up to each origin's latest."""
+    clock = max((entry.clock for entry in entries), default=0)
+    if len(entries) == 1:
+        return Session(clock, (entries[0].dot,))
+    last: dict[Origin, Dot] = {}
+    for entry in entries:
+        dot = entry.dot
+        if dot.origin not in last or last[dot.origin].sequence < dot.sequence:
+            last[dot.origin] = dot
+    return Session(clock, (), tuple(last.values()))
+
+
+def _read_entry(entry: kv_pb2.Entry) -> Entry:
+    return Entry(
+        entry.key,
+        read_value(entry.value),
+        read_dot(entry.dot),
+        entry.clock,
+        read_time(entry, "expire_time"),
+        entry.node_bound,
+    )
+
+
+def _read_kv_event(response: kv_pb2.KeyValueServiceWatchResponse) -> KeyValueEvent:
+    return KeyValueEvent(
+        kind=_read_kv_kind(response.kind),
+        key=response.key,
+        entry=_read_entry(response.entry) if response.HasField("entry") else None,
+        old_value=read_value(response.old_value) if response.HasField("old_value") else None,
+        dot=read_dot(response.dot) if response.HasField("dot") else None,
+        clock=response.clock,
+        token=response.resume_token,
+        cause=response.cause,
+        happened_at=read_time(response, "observe_time"),
+        sync=read_sync(response),
+        old_value_omitted=response.old_value_omitted,
+    )
+
+
+def _reset_entries(cause: str) -> KeyValueEvent:
+    return KeyValueEvent(KeyValueEventKind.RESET, "", None, None, None, 0, "", cause)
+
+
+# An embedded node recognizes calls by the next readers, and computes their results directly (direct_calls.py).
+
+
+def read_get_response(response: kv_pb2.KeyValueServiceGetResponse) -> Entry:
+    """Decodes the result of `kv.get`."""
+    return _read_entry(response.entry)
+
+
+def read_put_response(response: kv_pb2.KeyValueServicePutResponse) -> Session:
+    """Decodes the result of `kv.put`."""
+    return Session.from_message(response.session)

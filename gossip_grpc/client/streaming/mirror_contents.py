@@ -1,0 +1,168 @@
+"""The contents of a mirror: the state from its watch, overlaid with its own client's writes. No IO.
+
+A write is acknowledged before or after the watch delivers it. Until the watch has delivered that write or a later one
+of the same key, reads return the written value. So a write never waits for a mirror, and a read never waits at all.
+"""
+
+from __future__ import annotations
+
+import threading
+import time
+from collections import OrderedDict
+from collections.abc import Iterable, Iterator
+from typing import Any, NamedTuple
+
+from gossip_grpc.client.calls import RequestStream
+from gossip_grpc.client.operations.fields import read_value
+from gossip_grpc.client.results import Dot, KeyValueEvent, Session, Value
+from gossip_grpc.gen.gossip.v1 import kv_pb2
+
+OVERLAY_TIMEOUT = 30.0
+"""Seconds for which a healthy mirror shows a write that its watch does not deliver. That happens if the watch is at
+another node, and the write loses a conflict there or is lost with its node."""
+
+MAX_DELETIONS = 10_000
+"""Deleted keys whose version is kept, for acknowledgements that arrive after a later deletion."""
+
+
+class KeyVersion(NamedTuple):
+    """The last event of a key."""
+
+    dot: Dot | None
+    clock: int
+
+
+class AcknowledgedWrite(NamedTuple):
+    """An acknowledged put or delete. A delete has no value, and one that found nothing has no dot."""
+
+    key: str
+    value: Value | None
+    dot: Dot | None
+    clock: int
+    acknowledged_at: float
+
+
+def writes_of(request: object, response: Any) -> Iterator[AcknowledgedWrite]:
+    """The writes of an acknowledged call. An upload must have one batch, since only then are its dots consecutive."""
+    changes: list[tuple[str, Value | None]]
+    if isinstance(request, kv_pb2.KeyValueServicePutRequest):
+        changes = [(request.key, read_value(request.value))]
+    elif isinstance(request, kv_pb2.KeyValueServiceDeleteRequest):
+        changes = [(request.key, None)]
+    elif isinstance(request, RequestStream):
+        changes = [(entry.key, read_value(entry.value)) for batch in request.messages for entry in batch.entries]
+    else:
+        return
+    session, now = Session.from_message(response.session), time.monotonic()
+    last = next(iter(session.dots + session.complete), None)
+    for offset, (key, value) in enumerate(changes, 1 - len(changes)):
+        yield AcknowledgedWrite(key, value, last and Dot(last.origin, last.sequence + offset), session.clock, now)
+
+
+class Replica:
+    """The keys as one node has sent them: a snapshot and the changes since."""
+
+    def __init__(self) -> None:
+        self.values: dict[str, Value] = {}
+        self.started_at = time.monotonic()
+        self._versions: dict[str, KeyVersion] = {}
+        self._deletions: OrderedDict[str, KeyVersion] = OrderedDict()
+
+    def apply(self, event: KeyValueEvent) -> bool:
+        """Apply an event. Returns whether the key's value has changed."""
+        key, version = event.key, KeyVersion(event.dot, event.clock)
+        before = self.values.get(key)
+        self._deletions.pop(key, None)
+        if event.entry is not None:
+            self.values[key], self._versions[key] = event.entry.value, version
+            return before != event.entry.value
+        self.values.pop(key, None)
+        self._versions.pop(key, None)
+        self._deletions[key] = version
+        if len(self._deletions) > MAX_DELETIONS:
+            self._deletions.popitem(last=False)
+        return before is not None
+
+    def has_write(self, write: AcknowledgedWrite) -> bool:
+        """Whether this write, or a later one of its key, has been applied."""
+        if write.dot is None and write.key not in self.values:
+            return write.value is None
+        version = self._versions.get(write.key) or self._deletions.get(write.key)
+        if version is None:
+            return False
+        if write.dot and version.dot and version.dot.origin == write.dot.origin:
+            return version.dot.sequence >= write.dot.sequence
+        # After a delete that found nothing, the node's clock may be that of the value which it has seen expire.
+        return version.clock >= write.clock + (write.dot is None)
+
+
+class MirrorContents:
+    """A replica, and the acknowledged writes that it does not include yet. Any thread may read it without a lock."""
+
+    def __init__(self) -> None:
+        self.replica = Replica()
+        self._overlay: OrderedDict[str, AcknowledgedWrite] = OrderedDict()  # oldest first
+        self.reset_lock()
+
+    def reset_lock(self) -> None:
+        """Call this after a fork. The lock is reentrant because a signal handler may write."""
+        self._lock = threading.RLock()
+
+    def get(self, key: str) -> Value | None:
+        """The value of a key; None if it has none."""
+        write = self._overlay.get(key)
+        return self.replica.values.get(key) if write is None else write.value
+
+    def copy(self) -> dict[str, Value]:
+        """All keys with their values."""
+        overlay = self._overlay.copy()  # first, because a write leaves the overlay only after it is in the replica
+        values = self.replica.values.copy()
+        for key, write in overlay.items():
+            if write.value is None:
+                values.pop(key, None)
+            else:
+                values[key] = write.value
+        return values
+
+    def __len__(self) -> int:
+        return len(self.copy() if self._overlay else self.replica.values)
+
+    def apply(self, event: KeyValueEvent) -> bool:
+        """Apply an event to the replica. Returns whether the key's value has changed there."""
+        with self._lock:
+            has_changed = self.replica.apply(event)
+            if (write := self._overlay.get(event.key)) is not None and self.replica.has_write(write):
+                del self._overlay[event.key]
+            return has_changed
+
+    def replace_replica(self, replica: Replica) -> None:
+        """Show a new snapshot. It was requested with the session, so it reflects the writes from before its start."""
+        with self._lock:
+            self.replica = replica
+            self._overlay = OrderedDict(
+                (key, write)
+                for key, write in self._overlay.items()
+                if write.acknowledged_at > replica.started_at and not replica.has_write(write)
+            )
+
+    def add_writes(self, writes: Iterable[AcknowledgedWrite]) -> None:
+        """Show writes until the replica includes them."""
+        with self._lock:
+            for write in writes:
+                earlier = self._overlay.get(write.key)
+                if earlier is not None and earlier.clock > write.clock:
+                    continue  # concurrent calls may return in any order
+                if self.replica.has_write(write):
+                    self._overlay.pop(write.key, None)
+                else:
+                    self._overlay[write.key] = write
+                    self._overlay.move_to_end(write.key)
+
+    def expire_writes(self) -> None:
+        """Stop showing writes that the watch should long have delivered."""
+        if not self._overlay:
+            return
+        with self._lock:
+            limit = time.monotonic() - OVERLAY_TIMEOUT
+            while (oldest := next(iter(self._overlay.values()), None)) and oldest.acknowledged_at < limit:
+                del self._overlay[oldest.key]

@@ -1,0 +1,352 @@
+"""Mirrors: local, read-only mappings of the keys with a prefix, kept current by a watch."""
+
+from __future__ import annotations
+
+import asyncio
+import inspect
+import logging
+import os
+import sys
+import time
+from collections.abc import Callable, ItemsView, Iterable, Iterator, Mapping, ValuesView
+from concurrent import futures
+from dataclasses import replace
+from typing import Any, TypeAlias, TypeVar
+
+from gossip_grpc.client.arguments import invalid_argument
+from gossip_grpc.client.calls import ClientCall, Stream
+from gossip_grpc.client.operations.kv import watch_entries
+from gossip_grpc.client.results import KeyValueEvent, KeyValueEventKind, SyncStatus, Value
+from gossip_grpc.client.streaming.background_stream import (
+    CONNECTING,
+    AsyncBackgroundStream,
+    AsyncStreamRunner,
+    BackgroundStream,
+    BaseBackgroundStream,
+    StreamRunner,
+)
+from gossip_grpc.client.streaming.mirror_cache import MirrorCache
+from gossip_grpc.client.streaming.mirror_contents import AcknowledgedWrite, MirrorContents, Replica, writes_of
+
+OnChange: TypeAlias = Callable[[str, Value | None], object]
+"""A callback that receives a key and its new value, or None if the key was removed."""
+
+FORK_SNAPSHOT_TIMEOUT = 5.0
+"""Seconds for which the first read in a forked process waits for a new snapshot."""
+
+CACHED_START_WAIT = 1.0
+"""Default seconds for which a mirror with a cache file waits for its first snapshot."""
+
+CachePath: TypeAlias = str | os.PathLike[str] | None
+
+T = TypeVar("T")
+
+_forks: list[float] = []
+"""When this process and its ancestors were forked, on the monotonic clock."""
+os.register_at_fork(after_in_child=lambda: _forks.append(time.monotonic()))
+
+_log = logging.getLogger("gossip_grpc.client")
+
+
+class OpenMirrors(set["_BaseMirror"]):
+    """The open mirrors of one client or node, which must reflect its acknowledged writes."""
+
+    def track_writes(self, call: ClientCall[T]) -> tuple[ClientCall[T], Callable[[], None]]:
+        """Return a call to execute instead, and a function that applies its writes to the mirrors on success."""
+        responses: list[object] = []
+
+        def read(response: object) -> T:
+            responses.append(response)
+            return call.read(response)
+
+        def show() -> None:
+            writes = list(writes_of(call.request, responses[-1]))
+            for mirror in self.copy():
+                mirror._show_writes(writes)  # noqa: SLF001  # internal to this module
+
+        return replace(call, read=read), show
+
+
+class _BaseMirror(BaseBackgroundStream[KeyValueEvent], Mapping[str, Value]):
+    """The mapping behind `Mirror` and `AsyncMirror`. Reads are thread-safe."""
+
+    def _init_watch(self, client: object, prefix: str, on_change: OnChange | None) -> str:
+        """Set up the watch and the empty contents. Return a description for log messages."""
+        self._watch = watch_entries(prefix, report_sync=True)
+        self._prefix = prefix
+        self._on_change = _checked_callback(on_change)
+        self._open: OpenMirrors = getattr(getattr(client, "kv", client), "_mirrors", OpenMirrors())
+        self._contents = MirrorContents()
+        self._incoming: Replica | None = None  # a snapshot that is incomplete, or whose node has not synced
+        self._changes: list[tuple[str, Value | None]] = []  # for `on_change`
+        self._has_contents = self._has_synced = False
+        self._cache: MirrorCache | None = None
+        self._process = os.getpid()
+        return f"the mirror of {prefix or 'all keys'}"
+
+    def _init_offline_start(self, wait: float | None, cache_file: CachePath) -> None:
+        self._allow_offline_start(CACHED_START_WAIT if wait is None and cache_file is not None else wait)
+        if cache_file is None:
+            return
+        self._cache = MirrorCache(cache_file, self._prefix, self._copy_replica)
+        if (saved := self._cache.load()) is not None:
+            self._contents.replica.values, age = saved
+            self._has_synced = True  # only a synced node's contents are saved
+            self._waiting.problem = self._waiting.problem or CONNECTING
+            self._waiting.since = time.monotonic() - age
+
+    def _copy_replica(self) -> dict[str, Value]:
+        return self._contents.replica.values.copy()
+
+    def _save_contents(self) -> None:
+        if self._cache is not None and self._has_synced:
+            self._cache.schedule_save()
+
+    @property
+    def age(self) -> float:
+        """Seconds for which the mirror may have been stale, or 0.0 while it is current. `problem` says why."""
+        self._current_contents()
+        since = self._waiting.since
+        return 0.0 if since is None else time.monotonic() - since
+
+    @property
+    def problem(self) -> str | None:
+        """Why the mirror may be stale, such as an unreachable or out-of-sync node. None while it is current."""
+        self._current_contents()
+        return super().problem
+
+    def _new_stream(self) -> Stream[KeyValueEvent]:
+        self._open.add(self)
+        self._incoming = Replica()
+        return replace(self._watch, waiting=self._waiting)
+
+    def _on_stopped(self) -> None:
+        self._open.discard(self)
+
+    def _apply_event(self, event: KeyValueEvent) -> bool:
+        if event.kind is KeyValueEventKind.RESET:
+            self._incoming = Replica()
+            self._waiting.problem = self._waiting.problem or "a new snapshot is loading"
+        elif event.kind in (KeyValueEventKind.CURRENT, KeyValueEventKind.SYNC):
+            return self._apply_sync_state(event)
+        elif self._incoming is not None:
+            self._incoming.apply(event)
+        elif self._contents.apply(event):
+            self._changes.append((event.key, None if event.entry is None else event.entry.value))
+            self._save_contents()
+        return False
+
+    def _apply_sync_state(self, event: KeyValueEvent) -> bool:
+        sync = event.sync
+        is_complete = event.kind is KeyValueEventKind.CURRENT or bool(event.token)
+        has_synced = sync is None or sync.has_synced
+        # Show an unsynced node's snapshot only if the mirror has never had one from a synced node.
+        if is_complete and self._incoming is not None and (has_synced or not self._has_synced):
+            self._show_snapshot(self._incoming)
+        if is_complete and has_synced:
+            self._has_synced = True
+            self._save_contents()
+        if sync is not None and sync.status is not SyncStatus.IN_SYNC:
+            self._waiting.on_stale(f"the node {sync.problem}", sync.age if self._incoming is None else 0.0)
+        elif is_complete:
+            self._waiting.on_recovery()
+        return is_complete
+
+    def _show_snapshot(self, replica: Replica) -> None:
+        before, after = self._contents.replica.values, replica.values
+        self._contents.replace_replica(replica)
+        if self._has_contents:
+            self._changes += [(key, after.get(key)) for key in before | after if before.get(key) != after.get(key)]
+        self._incoming, self._has_contents = None, True
+
+    def _show_writes(self, writes: Iterable[AcknowledgedWrite]) -> None:
+        if self._process == os.getpid():  # after a fork, the first read loads a snapshot with these writes
+            self._current_contents().add_writes(write for write in writes if write.key.startswith(self._prefix))
+
+    def _current_contents(self) -> MirrorContents:
+        if self._waiting.problem is None:
+            self._contents.expire_writes()
+        return self._contents
+
+    def __getitem__(self, key: str) -> Value:
+        if (value := self._current_contents().get(key)) is None:
+            raise KeyError(key)
+        return value
+
+    def __len__(self) -> int:
+        return len(self._current_contents())
+
+    # These methods copy the contents, which may change during an iteration.
+
+    def __iter__(self) -> Iterator[str]:
+        return iter(self._current_contents().copy())
+
+    def items(self) -> ItemsView[str, Value]:
+        """Return a snapshot of the keys and values, which later changes do not affect."""
+        return self._current_contents().copy().items()
+
+    def values(self) -> ValuesView[Value]:
+        """Return a snapshot of the values, which later changes do not affect."""
+        return self._current_contents().copy().values()
+
+    def __repr__(self) -> str:
+        return f"{type(self).__name__}({self._contents.copy()!r})"
+
+    __hash__ = object.__hash__
+
+
+class AsyncMirror(_BaseMirror, AsyncBackgroundStream[KeyValueEvent]):
+    """A read-only mapping of the keys with a prefix, kept current by a task inside `async with`.
+
+    Create it with `client.kv.mirror()`. Entering the block waits for the initial snapshot, and raises a `GossipError`
+    if that fails. After that the mirror reconnects automatically. Values are `str` or `bytes`.
+
+    Args:
+        client: a client or an embedded node.
+        prefix: the key prefix.
+        on_change: called in the event loop after each change, and awaited if it returns a coroutine. A task or
+            future that it returns is not awaited. Its exceptions are logged, and do not stop the mirror.
+        wait: seconds to wait for the initial snapshot before starting without it; None to raise an error instead.
+        cache_file: a file for the last contents.
+    """
+
+    def __init__(
+        self,
+        client: AsyncStreamRunner,
+        prefix: str,
+        on_change: OnChange | None,
+        *,
+        wait: float | None = None,
+        cache_file: CachePath = None,
+    ) -> None:
+        super().__init__(client, self._init_watch(client, prefix, on_change))
+        self._init_offline_start(wait, cache_file)
+
+    async def start(self) -> None:
+        """Start the mirror, and wait for its initial snapshot. `async with` calls this.
+
+        Raises:
+            GossipError: the snapshot could not be loaded, and the mirror has neither `wait` nor `cache_file`.
+        """
+        await super().start()
+        self._has_contents = True  # so that `on_change` reports a snapshot that arrives later
+
+    async def close(self) -> None:
+        """Close the mirror. Closing it again does nothing. A callback that calls this runs to completion."""
+        await super().close()
+        if self._cache is not None:
+            await asyncio.to_thread(self._cache.flush)
+
+    async def _notify_application(self) -> None:
+        changes, self._changes = self._changes, []
+        for key, value in changes:
+            if self._is_closed:
+                return
+            try:
+                result = None if self._on_change is None else self._on_change(key, value)
+                if inspect.isawaitable(result) and not asyncio.isfuture(result):  # a task or future runs on its own
+                    await result
+            except (Exception, asyncio.CancelledError):  # an application error must not stop the mirror
+                if (task := asyncio.current_task()) is not None and task.cancelling():
+                    raise
+                _report_callback_error(f"on_change failed for {key}")
+
+
+class Mirror(_BaseMirror, BackgroundStream[KeyValueEvent]):
+    """A read-only mapping of the keys with a prefix, kept current by a thread until `close`.
+
+    Create it with `client.kv.mirror()`, which waits for the initial snapshot. After that the mirror reconnects
+    automatically. Values are `str` or `bytes`. In a forked child, the first read reloads the snapshot.
+
+    Args:
+        client: a client or an embedded node.
+        prefix: the key prefix.
+        on_change: called in the mirror's thread after each change. Its exceptions are logged, and do not stop the
+            mirror.
+        wait: seconds to wait for the initial snapshot before starting without it; None to raise an error instead.
+        cache_file: a file for the last contents.
+
+    Raises:
+        GossipError: the initial snapshot could not be loaded, and the mirror has neither `wait` nor `cache_file`.
+    """
+
+    def __init__(
+        self,
+        client: StreamRunner,
+        prefix: str,
+        on_change: OnChange | None,
+        *,
+        wait: float | None = None,
+        cache_file: CachePath = None,
+    ) -> None:
+        super().__init__(client, self._init_watch(client, prefix, on_change))
+        if _is_defined_as(on_change, inspect.iscoroutinefunction):
+            raise invalid_argument("on_change", _NEEDS_LOOP)
+        self._forks = len(_forks)
+        self._created_at = time.monotonic()  # a lower bound for the time of a fork that ran no hooks
+        self._init_offline_start(wait, cache_file)
+        self._start_first()
+        self._has_contents = True  # so that `on_change` reports a snapshot that arrives later
+
+    def close(self) -> None:
+        """Close the mirror. Closing it again does nothing."""
+        super().close()
+        if self._cache is not None:
+            self._cache.flush()
+
+    def _notify_application(self) -> None:
+        changes, self._changes = self._changes, []
+        for key, value in changes:
+            if self._is_closed:
+                return
+            try:
+                if self._on_change is not None and inspect.iscoroutine(result := self._on_change(key, value)):
+                    result.close()
+                    _report_callback_error(f"on_change {_NEEDS_LOOP}")
+            except (Exception, SystemExit):  # noqa: BLE001  as above; `sys.exit` would end only this thread
+                _report_callback_error(f"on_change failed for {key}")
+
+    def _current_contents(self) -> MirrorContents:
+        if self._process != os.getpid():  # a forked process has the mapping, but not the thread
+            self._contents.reset_lock()
+            self._process = os.getpid()
+            if self._worker:
+                self._waiting.since = self._waiting.since or min(_forks[self._forks :], default=self._created_at)
+                self._forks = len(_forks)
+                self._waiting.problem = "this process was forked, and is loading a new snapshot"
+                self._worker = None
+                seconds = FORK_SNAPSHOT_TIMEOUT if self._max_start_wait is None else self._max_start_wait
+                futures.wait([self._start(wait=False)], min(seconds, FORK_SNAPSHOT_TIMEOUT))
+        return super()._current_contents()
+
+
+_NEEDS_LOOP = "is asynchronous, but a blocking mirror has no event loop; pass a plain function, or use AsyncClient"
+
+
+def _report_callback_error(message: str) -> None:
+    """Log the exception of an application callback. Unlike the client's warnings, this is visible by default."""
+    package = logging.getLogger("gossip_grpc")
+    is_configured = len(_log.handlers) > 1 or not _log.propagate or package.hasHandlers()
+    if _log.isEnabledFor(logging.ERROR):
+        # The client's logger has a NullHandler. Its parent has none, so Python prints the record to stderr.
+        (_log if is_configured else package).error("%s", message, exc_info=sys.exception())
+
+
+def _checked_callback(given: OnChange | None) -> OnChange | None:
+    if given is None:
+        return None
+    if not callable(given):
+        raise invalid_argument("on_change", f"must be a function, not {type(given).__name__}")
+    if _is_defined_as(given, inspect.isgeneratorfunction) or _is_defined_as(given, inspect.isasyncgenfunction):
+        raise invalid_argument("on_change", "is a generator function, whose body would never run; remove its `yield`")
+    try:
+        inspect.signature(given, follow_wrapped=False).bind("key", None)
+    except ValueError:  # some builtins have no signature
+        pass
+    except TypeError:
+        raise invalid_argument("on_change", "must accept two arguments: the key and its new value") from None
+    return given
+
+
+def _is_defined_as(function: Any, is_kind: Callable[[Any], bool]) -> bool:
+    return callable(function) and (is_kind(function) or is_kind(type(function).__call__))

@@ -1,0 +1,210 @@
+"""Decides when, where and from which point an interrupted stream resumes. No IO: the clients carry out the steps.
+
+The first connection is made like a call, within the client's timeout. An authentication failure is retried for a few
+seconds, because the node may not have reloaded its access file yet. Once a node has sent a message, the stream resumes
+after every failure except a permanent rejection (see retries.py). It prefers the same node, where its token is valid,
+and otherwise fails over. A stream that keeps breaking backs off exponentially.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Iterator
+from typing import Generic, TypeVar
+
+from google.protobuf.message import Message
+
+from gossip_grpc.client.calls import Stream, StreamHealth
+from gossip_grpc.client.sessions import SessionState
+from gossip_grpc.client.streaming.positions import StreamPosition
+from gossip_grpc.client.transport.failover import INITIAL_BACKOFF, MAX_BACKOFF, Attempts, NextStep, Target, Targets
+from gossip_grpc.client.transport.failures import Failure
+from gossip_grpc.client.transport.retries import ENDS_STREAMS, FailureClass
+from gossip_grpc.errors import GossipError, Reason, UnavailableError
+
+STABLE_CONNECTION_AGE = 5.0
+"""Seconds after which a connection counts as stable."""
+
+RESUME_SPACING = 0.005
+"""Seconds between the reconnects of one client's streams. Hundreds at the same time would make each other time out."""
+
+TOKEN_PROPAGATION_TIMEOUT = 10.0
+"""Seconds within which all nodes know a new token. They check their access file every 5 seconds."""
+
+MAX_LOST_RESTARTS = 10
+"""Maximum consecutive restarts because of lost writes. A node reports only some lost writes at a time."""
+
+T = TypeVar("T")
+
+
+class ResumableStream(Generic[T]):
+    """The state of one stream across all its connections.
+
+    Args:
+        timeout: seconds for the first connection.
+        retries: whether to try more than one address.
+
+    Attributes:
+        is_reconnecting: whether the stream retries under its `reconnect` limit instead of the call's timeout.
+        is_moving: whether `move_away` has cancelled the current connection.
+    """
+
+    def __init__(
+        self, stream: Stream[T], targets: Targets, session: SessionState, timeout: float, *, retries: bool
+    ) -> None:
+        self._stream = stream
+        self._targets = targets
+        self._session = session
+        self._retries = retries
+        self._position = StreamPosition(stream)
+        self._waiting = stream.waiting or StreamHealth(_method_name(stream.request))
+        self.is_reconnecting = False
+        self._attempts = Attempts(targets, stream.request, timeout=timeout, retries=retries)
+        self._has_received = False  # on the current connection
+        self._connected_at = 0.0
+        self._restarts = 0
+        self._lost: list[str] = []  # omitted for this stream only; the next call must report them
+        self._was_unreachable = False  # whether `problem` reports a connection error
+        self._backoff = 0.0
+        self._reset: T | None = None
+        self._connection: tuple[Target, Callable[[], object]] | None = None
+        self.is_moving = False
+
+    @property
+    def movable_from(self) -> Target | None:
+        """The address at which the stream is working, if it could resume at another one."""
+        connection = self._connection
+        return connection[0] if connection and self._has_received and self._stream.reconnect else None
+
+    def on_connect(self, target: Target, cancel: Callable[[], object]) -> None:
+        """Record the call that carries the stream. `cancel` must work from any thread."""
+        self._connection, self.is_moving = (target, cancel), False
+
+    def on_disconnect(self) -> None:
+        self._connection = None
+
+    def move_away(self, target: Target) -> None:
+        """Cancel the connection if it is to this address, so that the stream resumes. Any thread may call this."""
+        connection = self._connection
+        if connection and connection[0] is target is self.movable_from:
+            self.is_moving = True
+            connection[1]()
+
+    def next_step(self) -> NextStep:
+        """Return the next attempt or backoff.
+
+        Raises:
+            GossipError: no attempt is left.
+        """
+        if self._backoff:
+            step, self._backoff = NextStep(None, self._backoff), 0.0
+            return step
+        try:
+            step = self._attempts.next_step()
+        except GossipError as error:
+            raise self._position.with_token(error) from None
+        if step.target is None and self.is_reconnecting:
+            cause = self._attempts.main_failure()
+            self._waiting.on_failure(cause.error)
+            self._was_unreachable = cause.effect is FailureClass.UNREACHABLE
+        return step
+
+    def record_attempt(self, target: Target, step: NextStep) -> None:
+        """The stream is about to be opened. If a health check came first, a connection error is out of date."""
+        if step.probe and self._was_unreachable:
+            self._report_session_wait(target)
+
+    def _report_session_wait(self, target: Target) -> None:
+        self._was_unreachable = False
+        self._waiting.problem = f"{target.address} is reachable, but may be waiting for writes of this client's session"
+
+    def time_left(self) -> float:
+        """Return the seconds until the stream stops trying to connect."""
+        return self._attempts.time_left()
+
+    def next_request(self) -> Message:
+        """Build the request for the next connection."""
+        request = self._position.resume_request()
+        self._session.attach(request, without=",".join(self._lost))
+        return request
+
+    def on_event(self, target: Target, event: T) -> Iterator[T]:
+        """Yield the events that the caller should receive for a message."""
+        if not self._has_received:
+            self._has_received, self._was_unreachable = True, False
+            self._lost.clear()
+            self._connected_at = self._targets.clock()
+            self._attempts.on_success(target)
+        if self._reset is not None:
+            reset, self._reset = self._reset, None
+            yield reset
+        is_new = self._position.on_event(event)
+        # A mirror or a registration decides for itself when it has recovered.
+        if self._stream.waiting is None and self._waiting.problem is not None and self._position.is_complete:
+            self._waiting.on_recovery()
+        if is_new:
+            yield event
+
+    def on_failure(self, target: Target, failure: Failure) -> None:
+        """Record that the connection was lost, or could not be opened.
+
+        Raises:
+            GossipError: the stream has failed permanently. Its metadata has the `resume_token`, if one is known.
+        """
+        if failure.error.reason == Reason.SESSION_LOST and len(self._lost) < MAX_LOST_RESTARTS:
+            self._lost.append(failure.error.metadata.get("lost", ""))
+            if self.is_reconnecting:
+                self._report_session_wait(target)
+            return
+        if not self._has_received:
+            if self._position.is_token_rejected(failure.error):
+                self._reset = self._position.drop_token(f"{target.address} cannot resume from the token")
+                return
+            may_wait = self._retries and self._stream.reconnect and not self.is_reconnecting
+            if may_wait and failure.error.reason == Reason.UNAUTHENTICATED:
+                self._start_reconnecting(min(TOKEN_PROPAGATION_TIMEOUT, self._stream.reconnect))
+            try:
+                self._attempts.on_failure(target, failure)
+            except GossipError as error:
+                raise self._position.with_token(error) from None
+            return
+        self._has_received = False
+        slow = self._position.resume_after_slow_read(failure.error)
+        if not self._stream.reconnect or (failure.effect in ENDS_STREAMS and not slow):
+            raise self._position.with_token(failure.error)
+        if failure.effect in (FailureClass.LATER, FailureClass.NOT_YET):
+            self._targets.report_failure(target, failure.retry_after or 0.0)
+        elif not slow:
+            self._targets.require_probe(target)
+        self._waiting.problem = str(failure.error)
+        self._reset = self._reset or self._position.reset_if_incomplete(
+            f"{target.address} was lost ({failure.problem})"
+        )
+        was_stable = self._targets.clock() - self._connected_at > STABLE_CONNECTION_AGE
+        self._restarts = 0 if was_stable else self._restarts + 1
+        if self._restarts > 1:
+            self._backoff = min(INITIAL_BACKOFF * 2.0 ** min(self._restarts, 10), MAX_BACKOFF) * self._targets.jitter()
+        if slow or len(self._targets) == 1:  # with several addresses, another node is tried instead of waiting
+            self._backoff = max(self._backoff, failure.retry_after or 0.0)
+        self._backoff += self._targets.reserve_slot(RESUME_SPACING)
+        self._start_reconnecting(self._stream.reconnect)
+
+    def on_end(self, target: Target) -> bool:
+        """Handle a stream that has ended without an error. Return whether it ends for the caller too.
+
+        An endless stream resumes instead, because its node has stopped or a proxy has closed it.
+        """
+        if not (self._stream.is_endless and self._stream.reconnect):
+            return True
+        problem = "the stream was closed"
+        self.on_failure(target, Failure(UnavailableError(f"{target.address}: {problem}"), FailureClass.LATER, problem))
+        return False
+
+    def _start_reconnecting(self, seconds: float) -> None:
+        """Retry for this many seconds, after every failure except `ENDS_STREAMS`."""
+        self.is_reconnecting = True
+        self._attempts = Attempts(self._targets, self._stream.request, timeout=seconds, patient=True)
+
+
+def _method_name(request: Message) -> str:
+    """Return the method's name for log messages, such as KeyValueService.Watch."""
+    return request.DESCRIPTOR.name.removesuffix("Request").replace("Service", "Service.")

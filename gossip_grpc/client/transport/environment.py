@@ -1,0 +1,40 @@
+"""Reads the arguments of a client from the environment variables that the command line uses."""
+
+from __future__ import annotations
+
+import os
+from pathlib import Path
+from typing import Any
+
+from gossip_grpc.client.transport.connections import check_addresses
+from gossip_grpc.common import parsing
+from gossip_grpc.errors import ConfigError, InvalidArgumentError
+from gossip_grpc.security import CertificateFiles, ClusterKeyFile
+
+
+def client_arguments() -> dict[str, Any]:
+    """Return the client arguments that the environment sets. An empty variable counts as unset.
+
+    Raises:
+        ConfigError: GOSSIP_ADDRESS is malformed.
+    """
+    arguments: dict[str, Any] = {}
+    if given := _read_variable("ADDRESS"):
+        addresses = parsing.split_list(given) or [given]  # separators alone are an error, as in "$A,$B" with both unset
+        try:
+            arguments |= {"address": check_addresses(map(parsing.normalize_address, addresses)), "shuffle": False}
+        except InvalidArgumentError as error:
+            raise ConfigError(f"GOSSIP_ADDRESS: {error}") from None
+    ca, cert, key, name = (_read_variable(f"TLS_{part}") for part in ("CA", "CERT", "KEY", "NAME"))
+    if ca or cert:
+        arguments["security"] = CertificateFiles(ca, cert, key, name)
+    elif key_file := _read_variable("CLUSTER_KEY_FILE"):
+        arguments["security"] = ClusterKeyFile(key_file)
+    token_file = _read_variable("TOKEN_FILE")
+    if token := Path(token_file) if token_file else _read_variable("TOKEN"):
+        arguments["token"] = token
+    return arguments
+
+
+def _read_variable(name: str) -> str:
+    return parsing.unquote(os.environ.get(f"GOSSIP_{name}", ""))

@@ -1,0 +1,351 @@
+"""Failover and retry policy: chooses the node for each attempt of a call. No IO: the clients carry out the steps.
+
+A client sticks to one node while that works, so its session rarely has to wait. After a failure it moves to the next
+address and stays there. It avoids a failed address for 1 s, doubling up to 30 s, so that a dead node does not slow down
+every call. If every address is being avoided, it tries them anyway, starting with the one whose period ends first.
+
+An address that has not responded yet, or not since its last failure, gets a health check first. A health check that
+times out leaves no write in doubt. With a single address there is no alternative, and so no health check.
+
+A call tries all addresses, backs off exponentially with jitter, and tries them again until its deadline. With a single
+address, a refused connection fails the call immediately, unless that node has responded before and is probably
+restarting. A call that goes through the circuit breaker tries each address once, and never backs off.
+"""
+
+from __future__ import annotations
+
+import math
+import random
+import time
+from collections.abc import Callable, Iterable, Sequence
+from dataclasses import dataclass
+from typing import NamedTuple
+
+from google.protobuf.message import Message
+
+from gossip_grpc.client.arguments import invalid_argument
+from gossip_grpc.client.transport.breaker import CircuitBreaker
+from gossip_grpc.client.transport.failures import Failure
+from gossip_grpc.client.transport.retries import (
+    ENDS_CALLS,
+    ENDS_STREAMS,
+    FailureClass,
+    is_idempotent,
+    is_node_local,
+    is_write,
+)
+from gossip_grpc.errors import Attempt, GossipError, Reason
+
+INITIAL_AVOID_PERIOD, MAX_AVOID_PERIOD = 1.0, 30.0
+"""Seconds for which a failed address is avoided: after its first failure, and at most."""
+
+INITIAL_BACKOFF, MAX_BACKOFF = 0.05, 1.0
+"""Seconds of backoff after each pass through all addresses: initially, and at most."""
+
+REJECTED_BACKOFF = 10.0
+"""Maximum backoff in seconds after a node rejects an established stream. Nodes do not reload their files faster."""
+
+PROBE_TIMEOUT = 2.0
+"""Seconds within which an address must accept a connection and respond to the health check."""
+
+MIN_ATTEMPT_SHARE = 0.02
+"""The smallest fraction of a call's timeout that is worth another attempt.
+
+A shorter attempt would only time out, and hide why the others failed.
+"""
+
+_MAX_PROBLEM_LENGTH = 300
+"""Maximum characters that one attempt's error adds to the final message."""
+
+
+@dataclass(slots=True, eq=False)
+class Target:
+    """One address, and the client's knowledge of the node there.
+
+    Attributes:
+        address: the address as configured.
+        trusted: whether the node has responded since its last failure.
+        known: whether the node has ever responded.
+        avoided_until: when the client stops avoiding the address, on the clock of `Targets`.
+        resolved: its IP addresses as a gRPC target, if only the system resolver knows the name; otherwise empty.
+        is_full: whether the node was at its connection limit at `probed_at`, on the monotonic clock.
+        is_cut_off: whether the node is cut off from its cluster while another one is in sync. It is the last resort.
+    """
+
+    address: str
+    trusted: bool = False
+    known: bool = False
+    failures: int = 0
+    avoided_until: float = -math.inf
+    resolved: str = ""
+    is_full: bool = False
+    probed_at: float = -math.inf
+    is_cut_off: bool = False
+
+
+class Targets:
+    """The addresses of one client. Threads share it without a lock: at worst, an address is avoided for longer.
+
+    Args:
+        addresses: at least one address, without duplicates.
+        shuffle: whether to start with a random address, so that clients with the same list spread across it.
+    """
+
+    def __init__(
+        self, addresses: Iterable[str], *, shuffle: bool = False, clock: Callable[[], float] = time.monotonic
+    ) -> None:
+        self._targets = [Target(address) for address in addresses]
+        self._random = random.Random()  # noqa: S311 - not used for secrets
+        if shuffle:
+            self._random.shuffle(self._targets)
+        self._current = 0
+        self._last_slot = -math.inf
+        self.clock = clock
+
+    def __len__(self) -> int:
+        return len(self._targets)
+
+    @property
+    def current(self) -> Target:
+        """The address that currently receives calls."""
+        return self._targets[self._current]
+
+    def in_preferred_order(self) -> list[Target]:
+        """Return all addresses, starting with the current one. Nodes that are cut off come last."""
+        begin = self._current
+        return sorted(self._targets[begin:] + self._targets[:begin], key=lambda target: target.is_cut_off)
+
+    def move_to(self, target: Target) -> None:
+        """Make an address the current one, because it has passed a health check."""
+        self.report_success(target)
+        self._current = self._targets.index(target)
+
+    def report_success(self, target: Target) -> None:
+        """Record that an address has served a call. It becomes the current one, unless that one works too."""
+        if target.trusted and target is self._targets[self._current]:
+            return  # the common case
+        target.trusted = target.known = True
+        target.failures = 0
+        target.avoided_until = float("-inf")
+        if not target.is_cut_off and (self.current.avoided_until > self.clock() or not self.current.trusted):
+            self._current = self._targets.index(target)
+
+    def report_failure(self, target: Target, min_period: float = 0.0) -> None:
+        """Record a failure, and avoid the address with exponential backoff, for at least `min_period` seconds."""
+        target.trusted = False
+        if target.avoided_until > self.clock() and not min_period:
+            return  # if many calls failed together, only the first one counts
+        period = min(INITIAL_AVOID_PERIOD * 2**target.failures, MAX_AVOID_PERIOD)
+        target.failures = min(target.failures + 1, 10)
+        target.avoided_until = self.clock() + max(min_period, period * self._random.uniform(0.75, 1.25))
+
+    def require_probe(self, target: Target) -> None:
+        """Require a health check before the next call to an address, because its node may be gone."""
+        target.trusted = False
+
+    def reserve_slot(self, spacing: float) -> float:
+        """Return the seconds to wait, so that successive callers proceed `spacing` seconds apart."""
+        now = self.clock()
+        slot = self._last_slot = max(self._last_slot + spacing, now)
+        return slot - now
+
+    def jitter(self) -> float:
+        """Return a random factor from 0.5 to 1."""
+        return self._random.uniform(0.5, 1.0)
+
+
+class NextStep(NamedTuple):
+    """The next step of a call: a backoff, or an attempt at an address.
+
+    Attributes:
+        target: the address; None for a backoff.
+        timeout: the duration of the backoff, or the timeout of the attempt, in seconds.
+        probe: the timeout of a health check before the attempt; 0 for no check.
+        must_serve: whether the health check must report SERVING. Otherwise any response is enough.
+    """
+
+    target: Target | None
+    timeout: float
+    probe: float = 0.0
+    must_serve: bool = False
+
+
+class Attempts:
+    """The retry state of one call.
+
+    Args:
+        request: the request, or the first message of a request stream.
+        timeout: seconds for all attempts together.
+        retries: whether more than one attempt is allowed.
+        patient: whether this is a stream that has worked, or soon may. It is retried after every failure except
+            `ENDS_STREAMS`, even if a single address refuses connections.
+        idempotent: whether the caller allows a retry even if a node may have applied the write.
+        breaker: the circuit breaker, if the call must fail fast.
+
+    Raises:
+        InvalidArgumentError: the call targets one specific node, but the client has several addresses.
+    """
+
+    def __init__(
+        self,
+        targets: Targets,
+        request: Message,
+        *,
+        timeout: float,
+        retries: bool = True,
+        patient: bool = False,
+        idempotent: bool = False,
+        breaker: CircuitBreaker | None = None,
+    ) -> None:
+        self._breaker = breaker
+        self._targets = targets
+        self._timeout = timeout
+        self._retries = retries
+        self._patient = patient
+        self._request = request
+        self._idempotent = idempotent
+        self._started_at: float | None = None
+        self._tried: set[Target] = set()  # in the current pass
+        self._excluded: set[Target] = set()
+        self._retry_not_before: dict[Target, float] = {}  # when each node's retry delay ends
+        self._rounds = 0
+        self._failures: list[tuple[Target, Failure]] = []
+        if len(targets) > 1 and is_node_local(request):
+            raise invalid_argument(
+                "address", "must be a single address, because this call acts on one node; create a client for that node"
+            )
+
+    def next_step(self) -> NextStep:
+        """Return the next attempt or backoff.
+
+        Raises:
+            GossipError: no attempt is left. The error lists the failed ones.
+        """
+        if self._breaker is not None and self._breaker.problem is not None:
+            if self._failures:
+                raise self.final_error()
+            if wait := self._breaker.admit_call():
+                return NextStep(None, wait)
+        now = self._targets.clock()
+        if self._started_at is None:
+            self._started_at = now
+            current = self._targets.current
+            if len(self._targets) == 1 or (current.trusted and not self._can_retry()):
+                return NextStep(current, self._timeout)
+        elapsed = now - self._started_at
+        left = self._timeout - elapsed
+        # Never true if the timeout is infinite.
+        if self._failures and elapsed >= self._timeout * (1 - MIN_ATTEMPT_SHARE):
+            raise self.final_error()
+        untried = [
+            node
+            for node in self._targets.in_preferred_order()
+            if node not in self._tried and node not in self._excluded
+        ]
+        ready = [node for node in untried if self._retry_not_before.get(node, now) <= now]
+        if not ready:
+            backoff = self._next_backoff(now) if self._breaker is None else None
+            if backoff is None or backoff >= left:
+                raise self.final_error()
+            self._tried.clear()
+            self._rounds += 1
+            return NextStep(None, backoff)
+        fresh = [node for node in ready if node.avoided_until <= now]
+        target = fresh[0] if fresh else min(ready, key=lambda node: node.avoided_until)
+        others = len(fresh) - 1 if fresh else len(ready) - 1
+        share = left / 2 if others > 0 and self._can_retry() and self._retries else left
+        if len(self._targets) == 1 or target.trusted:
+            return NextStep(target, share)
+        return NextStep(target, share, min(PROBE_TIMEOUT, left / (others + 2)), must_serve=not self._rounds)
+
+    def on_failure(self, target: Target, failure: Failure) -> None:
+        """Record a failed attempt.
+
+        Raises:
+            GossipError: the call must not be retried.
+        """
+        self._failures.append((target, failure))
+        if self._patient:  # bound the history, since a stream may retry for days
+            del self._failures[: -2 * len(self._targets)]
+        failure_class = failure.effect
+        if failure_class in (ENDS_STREAMS if self._patient else ENDS_CALLS):
+            self.on_success(target)
+            raise self.final_error()
+        self._targets.report_failure(target, failure.retry_after or 0.0)
+        if not self._retries or (failure_class is FailureClass.UNKNOWN and not self._can_retry()):
+            raise self.final_error()
+        self._tried.add(target)
+        if failure_class is FailureClass.ELSEWHERE and not self._patient:
+            self._excluded.add(target)
+        if failure.retry_after:
+            self._retry_not_before[target] = self._targets.clock() + failure.retry_after
+
+    def time_left(self) -> float:
+        """Return the seconds until the deadline. The result is always positive, as gRPC requires."""
+        passed = 0.0 if self._started_at is None else self._targets.clock() - self._started_at
+        return max(self._timeout - passed, 0.001)
+
+    def on_success(self, target: Target) -> None:
+        self._targets.report_success(target)
+        if self._breaker is not None:
+            self._breaker.on_call_served()
+
+    def final_error(self) -> GossipError:
+        """Return the call's final error, which summarizes all failures. It opens the breaker if no node has served."""
+        last = self.main_failure()
+        error = last.error
+        error.attempts = tuple(Attempt(target.address, failure.problem) for target, failure in self._failures)
+        error.may_have_taken_effect = is_write(self._request) and any(
+            failure.effect in (FailureClass.UNKNOWN, FailureClass.STANDS) for _, failure in self._failures
+        )
+        effect = "; the write may have taken effect" if error.may_have_taken_effect else ""
+        if len(self._failures) > 1:
+            if is_write(self._request) and not effect:
+                effect = "; nothing was written"
+            error.args = (f"all attempts failed: {_describe_attempts(error.attempts)}{effect}",)
+        elif effect and last.effect is FailureClass.UNKNOWN and "taken effect" not in str(error):
+            error.args = (f"{error}{effect}",)
+        if self._breaker is not None and all(_is_outage(failure) for _, failure in self._failures):
+            self._breaker.on_call_failed(error)
+        return error
+
+    def main_failure(self) -> Failure:
+        """Return the last failure that a node has explained, or else the last one: a connection error says less."""
+        explained = [failure for _, failure in self._failures if failure.error.reason is not None]
+        return explained[-1] if explained else self._failures[-1][1]
+
+    def _can_retry(self) -> bool:
+        return self._idempotent or is_idempotent(self._request)
+
+    def _next_backoff(self, now: float) -> float | None:
+        """Return the seconds until the next pass through the addresses; None if there will be none."""
+        usable = [node for node in self._targets.in_preferred_order() if node not in self._excluded]
+        if not usable:
+            return None
+        if len(self._targets) == 1 and not (self._patient or self._targets.current.known):
+            last = self._failures[-1][1]
+            if last.effect in (FailureClass.UNREACHABLE, FailureClass.LATER) and last.retry_after is None:
+                return None
+        is_rejected = self._failures[-1][1].effect in ENDS_CALLS
+        max_backoff = min(REJECTED_BACKOFF, self._timeout / 10) if is_rejected else MAX_BACKOFF
+        backoff: float = min(INITIAL_BACKOFF * 2.0 ** min(self._rounds, 10), max_backoff) * self._targets.jitter()
+        return max(backoff, min(self._retry_not_before.get(node, now) for node in usable) - now)
+
+
+def _is_outage(failure: Failure) -> bool:
+    """Whether a failure concerns every call to its address, and a health check can tell when it is over."""
+    if failure.error.reason is not None:
+        return failure.error.reason in (Reason.NOT_READY, Reason.STOPPING)
+    return failure.effect in (FailureClass.UNREACHABLE, FailureClass.UNKNOWN, FailureClass.LATER)
+
+
+def _describe_attempts(attempts: Sequence[Attempt]) -> str:
+    """Summarize attempts: each distinct problem once, with its addresses and its count."""
+    found: dict[str, list[str]] = {}
+    for address, problem in attempts:
+        found.setdefault(problem[:_MAX_PROBLEM_LENGTH], []).append(address)
+    parts = []
+    for problem, addresses in found.items():
+        often = f" ({len(addresses)} times)" if len(addresses) > 1 else ""
+        parts.append(f"{', '.join(dict.fromkeys(addresses))}: {problem}{often}")
+    return "; ".join(parts)

@@ -1,0 +1,111 @@
+"""Converts a store's state for persistence: either its latest changes, or a snapshot of everything.
+
+Events are never persisted. disk_import.py does the reverse.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Iterable, Iterator
+from typing import Protocol
+
+from gossip_grpc.core.crdt.changes import Area, DiskChanges, Entry, OriginState, StoredRecord
+from gossip_grpc.core.crdt.lamport import LamportClock
+from gossip_grpc.core.crdt.lww_register import is_plain
+from gossip_grpc.core.crdt.records import Dot, Kind, Origin, Record
+from gossip_grpc.core.replica.tombstones import SupersededRecords
+from gossip_grpc.core.replica.version_vector import Coverage
+
+
+class StoreState(Protocol):
+    """The parts of a `Store` that an export reads."""
+
+    origin: Origin
+    coverage: Coverage
+    clock: LamportClock
+    floor: dict[Origin, int]
+    now: float
+    needs_protocol_6: bool
+
+    def records(self) -> Iterator[Record]:
+        """Every record that is in its slot."""
+
+    def area_of(self, record: Record) -> Area | None:
+        """Where the store holds a record."""
+
+    def timer_end(self, record: Record) -> float | None:
+        """When a record's timer ends."""
+
+
+def all_entries(store: StoreState, superseded: SupersededRecords) -> list[Entry]:
+    """Return a store's whole persistent state as change log entries."""
+    return [*store.records(), *superseded, *{*store.coverage.origins(), *store.floor, *superseded.context}]
+
+
+def export_changes(store: StoreState, superseded: SupersededRecords, changes: Iterable[Entry]) -> DiskChanges:
+    """The current state of the records and origins that have changed."""
+    stored: dict[Dot, StoredRecord] = {}
+    removed: dict[Dot, None] = {}
+    origins: dict[Origin, None] = {}
+    for change in changes:
+        if type(change) is Origin:
+            origins[change] = None
+        elif type(change) is Record and change.kind is not Kind.EVENT:
+            area = store.area_of(change)
+            if area is None:
+                removed[change.dot] = None
+            else:
+                tombstone = superseded.tombstones.get(change.dot)
+                stored[change.dot] = StoredRecord(
+                    change, area, None if tombstone is None else tombstone[1], store.timer_end(change)
+                )
+    return DiskChanges(
+        store.origin,
+        store.clock.time,
+        store.coverage.sequence(store.origin),
+        list(stored.values()),
+        [dot for dot in removed if dot not in stored],
+        {origin: _origin_state(origin, store.coverage, store.floor, superseded.context) for origin in origins},
+        store.origin in origins,
+        store.now,
+        store.needs_protocol_6,
+    )
+
+
+def prepare_snapshot(store: StoreState, superseded: SupersededRecords) -> Callable[[], DiskChanges]:
+    """Capture the whole state now, and return a function that converts it. That function may run in a thread."""
+    origin, clock, now = store.origin, store.clock.time, store.now
+    areas = (Area.SLOT, [*store.records()]), (Area.SUPERSEDED, [*superseded])
+    coverage, floor, context = store.coverage.copy(), dict(store.floor), dict(superseded.context)
+    tombstones, needs_protocol_6 = superseded.tombstones, store.needs_protocol_6
+
+    def since(record: Record) -> float | None:
+        tombstone = None if is_plain(record) else tombstones.get(record.dot)
+        if tombstone is not None:
+            return tombstone[1]
+        return now if record.is_tombstone else None  # purged since the capture
+
+    def convert() -> DiskChanges:
+        stored = [
+            StoredRecord(record, area, since(record), None if is_plain(record) else store.timer_end(record))
+            for area, records in areas
+            for record in records
+            if record.kind is not Kind.EVENT
+        ]
+        origins = coverage.origins() | floor.keys() | context.keys()
+        states = {writer: _origin_state(writer, coverage, floor, context) for writer in origins}
+        sequence = coverage.sequence(origin)
+        return DiskChanges(origin, clock, sequence, stored, [], states, origin in origins, now, needs_protocol_6)
+
+    return convert
+
+
+def _origin_state(
+    origin: Origin, coverage: Coverage, floor: dict[Origin, int], context: dict[Origin, int]
+) -> OriginState:
+    return OriginState(
+        coverage.sequence(origin),
+        tuple(coverage.ranges_above(origin)),
+        floor.get(origin, 0),
+        context.get(origin, 0),
+        tuple(coverage.lost_ranges(origin)),
+    )

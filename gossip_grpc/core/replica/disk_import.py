@@ -1,0 +1,98 @@
+"""Restores a store's state from the rows of a disk, for `Store.load`. disk_export.py does the reverse.
+
+Rows may come in any order. Records depend on each other, so they are inserted in phases.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Iterable, Mapping
+from operator import attrgetter
+
+from gossip_grpc.core.crdt.changes import Area, OriginState, StoredRecord
+from gossip_grpc.core.crdt.leases import lease_of
+from gossip_grpc.core.crdt.lww_register import is_plain
+from gossip_grpc.core.crdt.records import Dot, Kind, Origin, Record
+from gossip_grpc.core.replica.tombstones import SupersededRecords
+from gossip_grpc.core.replica.version_vector import Coverage
+
+_sequence = attrgetter("sequence")
+
+
+def restore_coverage(origins: Mapping[Origin, OriginState]) -> Coverage:
+    """Build the coverage that the stored origin states describe."""
+    return Coverage(
+        {origin: state.sequence for origin, state in origins.items() if state.sequence},
+        {origin: list(state.above) for origin, state in origins.items() if state.above},
+        {origin: list(state.lost) for origin, state in origins.items() if state.lost},
+    )
+
+
+class DiskImport:
+    """The stored records of one disk, sorted into the phases in which a store must receive them.
+
+    Args:
+        stored: all stored records, with `since` and `timer_end` converted to the current monotonic clock.
+        now: the monotonic time.
+
+    Attributes:
+        time_left: the seconds left on the stored expiry timers.
+    """
+
+    def __init__(self, stored: Iterable[StoredRecord], now: float) -> None:
+        self.time_left: dict[Dot, float] = {}
+        self._now = now
+        self._plain_values: dict[Origin, list[Record]] = {}
+        self._leases: list[StoredRecord] = []
+        self._others: list[StoredRecord] = []
+        self._retention_starts: list[tuple[Record, float]] = []
+        for entry in stored:
+            record, area, since, timer_end = entry
+            if timer_end is not None:
+                self.time_left[record.dot] = timer_end - now
+            if since is not None:
+                self._retention_starts.append((record, since))
+            if area is Area.SLOT and record.is_lease:
+                self._leases.append(entry)
+            elif area is Area.SLOT and is_plain(record):
+                self._plain_values.setdefault(record.origin, []).append(record)
+            else:
+                self._others.append(entry)
+
+    def insert_records(
+        self,
+        superseded: SupersededRecords,
+        *,
+        insert: Callable[[Record], None],
+        insert_bulk: Callable[[Origin, dict[str, Record]], object],
+        insert_ended_lease: Callable[[Record], None],
+    ) -> list[Record]:
+        """Insert all records into an empty store. Returns the leases that have ended since they were stored.
+
+        Args:
+            superseded: the store's superseded records and tombstones.
+            insert: puts a record into its slot.
+            insert_bulk: puts one origin's plain values, in sequence order, into their slots.
+            insert_ended_lease: puts a lease into its slot as ended, whatever the wall clock says.
+        """
+        tombstones = superseded.tombstones
+        for record, area, since, _ in self._others:
+            if record.deletes:
+                tombstones.keep(record, self._now if since is None else since)
+            if area is Area.SLOT:
+                insert(record)
+            else:
+                superseded.put(record)
+        for origin, records in self._plain_values.items():
+            insert_bulk(origin, {record.slot: record for record in sorted(records, key=_sequence)})
+        for record, _, since, _ in self._leases:  # after the member records, which node-bound leases depend on
+            if since is not None and record.kind is Kind.REGISTER and not lease_of(record).lifetime:
+                # It has no timer, so if the wall clock is behind, only the disk knows that it ended.
+                insert_ended_lease(record)
+            else:
+                insert(record)
+        # Last, because a counter's records gain and lose tombstone status while they are inserted.
+        for record, since in self._retention_starts:
+            if tombstones.get(record.dot, (record, since))[1] != since:
+                tombstones.drop(record.dot)
+                tombstones.keep(record, since)
+        return [entry.record for entry in self._leases if entry.since is None and entry.record.dot in tombstones]

@@ -1,0 +1,62 @@
+"""Session tokens, which give a client consistent reads and writes when it switches nodes.
+
+A token lists the writes that the client has made or read, and their highest Lamport clock. A node serves a call only
+once its coverage includes those writes and its clock has reached the token's. A read then reflects those writes
+(read-your-writes, monotonic reads), and a new write wins over them (writes follow reads).
+
+A node's clock is at least that of every write it covers, so it has usually reached the token's clock already. Only a
+token without writes, from a call that changed nothing, advances the clock.
+"""
+
+from __future__ import annotations
+
+from typing import NamedTuple
+
+from gossip_grpc.common.session_tokens import MAX_EXACT_DOTS, join
+from gossip_grpc.core.crdt.records import Dot
+from gossip_grpc.core.replica.version_vector import Coverage
+
+
+class Session(NamedTuple):
+    """A decoded session token.
+
+    Attributes:
+        clock: the highest Lamport clock of the session's writes.
+        dots: individual writes, the most recently seen last.
+        complete: version vector entries. Each stands for all writes of its origin up to its sequence.
+    """
+
+    clock: int = 0
+    dots: tuple[Dot, ...] = ()
+    complete: tuple[Dot, ...] = ()
+
+    def merge(self, other: Session, exact: int = MAX_EXACT_DOTS) -> Session:
+        """Return a token that requires the writes of both tokens (see session_tokens.py)."""
+        dots, complete = join((*self.dots, *other.dots), (*self.complete, *other.complete), exact)
+        return Session(max(self.clock, other.clock), dots, complete)
+
+    def missing_from(self, coverage: Coverage) -> Session:
+        """Return the part of this session that a coverage lacks or has marked as lost."""
+        return Session(
+            self.clock,
+            tuple(dot for dot in self.dots if not coverage.covers(*dot) or coverage.has_lost(*dot)),
+            tuple(end for end in self.complete if coverage.sequence(end.origin) < end.sequence),
+        )
+
+    def lost_dots(self, coverage: Coverage) -> list[Dot]:
+        """Return the session's writes that were lost in a crash: they are covered, but no node has them."""
+        return [dot for dot in self.dots if coverage.has_lost(*dot)]
+
+    def is_covered_by(self, coverage: Coverage) -> bool:
+        """Whether a coverage has all of the session's writes, and none of them is lost."""
+        for origin, sequence in self.complete:  # runs in every client call, so it avoids generators
+            if coverage.sequence(origin) < sequence:
+                return False
+        for origin, sequence in self.dots:
+            if not coverage.covers(origin, sequence) or coverage.has_lost(origin, sequence):
+                return False
+        return True
+
+    def describe_writes(self) -> list[str]:
+        """Format each write as `node/generation:sequence`, and each vector entry as `node/generation:1-sequence`."""
+        return [*map(str, self.dots), *(f"{end.origin}:1-{end.sequence}" for end in self.complete)]

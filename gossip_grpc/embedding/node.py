@@ -1,0 +1,186 @@
+"""A node embedded in an asyncio application. It serves the client methods in-process."""
+
+from __future__ import annotations
+
+import asyncio
+import contextlib
+import os
+import time
+from collections.abc import AsyncGenerator
+from functools import partial
+from math import inf
+from typing import Any, NoReturn, TypeVar
+
+from gossip_grpc.client.arguments import check_seconds
+from gossip_grpc.client.calls import ClientCall, Stream
+from gossip_grpc.client.groups import AsyncCluster
+from gossip_grpc.client.results import Session
+from gossip_grpc.client.streaming.positions import StreamPosition
+from gossip_grpc.client.transport.failures import error_for
+from gossip_grpc.client.transport.retries import is_write
+from gossip_grpc.config import Config
+from gossip_grpc.embedding.bare_node import BareNode, check_files, run_loop
+from gossip_grpc.embedding.direct_calls import DIRECT_READS, DIRECT_WRITES, DirectRead, DirectWrite
+from gossip_grpc.errors import (
+    DeadlineError,
+    GossipError,
+    ProtocolError,
+    Reason,
+    UnavailableError,
+)
+from gossip_grpc.gen.gossip.v1 import cluster_pb2, common_pb2
+from gossip_grpc.server.listeners import Servicers
+from gossip_grpc.server.session_waits import DEFAULT_WAIT_TIMEOUT
+from gossip_grpc.server.statuses import STATUS
+from gossip_grpc.wire import common
+
+__all__ = ["Node", "check_files", "run_loop"]
+
+T = TypeVar("T")
+
+TIME_SLICE = 0.001
+"""Seconds after which a loop of calls that never suspend yields to the event loop."""
+
+MAX_WRITES_PER_SLICE = 5
+"""Writes after which such a loop yields earlier, since watchers see a write only once the event loop runs."""
+
+_MEMORY = common_pb2.DURABILITY_MEMORY
+
+
+class Node(BareNode, AsyncCluster):
+    """A cluster node embedded in an asyncio application: `async with Node(Config(...)) as node: ...`.
+
+    It has the methods of `AsyncClient` (`kv`, `counter`, `set`, `event`, `members`, `watch`, `status`, `leave` and so
+    on), with the same results and exceptions, but without a network round trip. A stopped node still serves reads from
+    its last state. It can be restarted, even in another event loop.
+
+    Raises:
+        ConfigError: on start, if the node cannot listen on a configured address.
+    """
+
+    def __init__(self, config: Config) -> None:
+        BareNode.__init__(self, config)
+        AsyncCluster.__init__(self)
+        self._writes_left, self._slice_end = 0, 0.0
+
+    async def run(self, call: ClientCall[T], /) -> T:
+        """Execute a unary call. The methods of `kv`, `counter` and the other groups use this."""
+        read, write = DIRECT_READS.get(call.read), None
+        if read is None:
+            write = self._find_direct_write(call)
+            self._writes_left -= 1 if write else MAX_WRITES_PER_SLICE
+        # Most calls finish without suspending. A loop of them would otherwise starve gossip and heartbeats.
+        if self._writes_left <= 0 or time.monotonic() >= self._slice_end:
+            await asyncio.sleep(0)
+            self._writes_left, self._slice_end = MAX_WRITES_PER_SLICE, time.monotonic() + TIME_SLICE
+        result: T
+        if read is not None:
+            result = self._read_directly(read, call.request)
+        elif write is not None:
+            result = self._write_directly(write, call.request)
+        else:
+            result = await self._call_servicer(call)
+        return result
+
+    async def _call_servicer(self, call: ClientCall[T]) -> T:
+        # A ping is read-only, but needs the node's connections.
+        is_read = not (is_write(call.message) or isinstance(call.message, cluster_pb2.ClusterServicePingRequest))
+        servicers = self._servicers_for_read() if is_read else self._require_servicers()
+        deadline = asyncio.timeout(call.timeout)
+        try:
+            async with deadline:
+                response = await call.method(servicers)(call.request_for_attempt(), None)  # type: ignore[arg-type]  # servicers have the stubs' methods
+        except ProtocolError as error:
+            raise _to_client_error(error) from error
+        except TimeoutError as error:
+            if not deadline.expired():
+                raise
+            raise DeadlineError(f"this node took more than {call.timeout:g} s") from error
+        return call.read(response)
+
+    def _find_direct_write(self, call: ClientCall[Any]) -> DirectWrite | None:
+        """Return the direct form of a write, unless the write has to wait for a disk or asks for one."""
+        write = DIRECT_WRITES.get(call.read)
+        if write is None:
+            return None
+        request: Any = call.request
+        durability = request.durability
+        return write if durability == _MEMORY or not (durability or self.config.data_dir) else None
+
+    def _read_directly(self, read: DirectRead, request: object, earliest: float = -inf) -> Any:
+        """Run a read at the event loop's time, or at `earliest` if that is later."""
+        servicers = self._servicers_for_read()
+        try:
+            self.sessions.check_joined()
+            return read(servicers, request, max(self.driver.now(), earliest))
+        except ProtocolError as error:
+            raise _to_client_error(error) from error
+
+    def _write_directly(self, write: DirectWrite, request: object) -> Any:
+        servicers = self._require_servicers()
+        try:
+            self.sessions.check_joined()
+            result, dots = self.driver.write(partial(write, servicers, request))
+        except ProtocolError as error:
+            raise _to_client_error(error) from error
+        self.driver.stamps.on_local_write(dots)
+        return result
+
+    async def stream(self, stream: Stream[T], /) -> AsyncGenerator[T, None]:
+        """Execute a streaming call. As with a remote client, a slow reader resumes from its token."""
+        servicers = self._require_servicers()
+        position = StreamPosition(stream)
+        while True:
+            responses = stream.method(servicers)(position.resume_request(), None)  # type: ignore[arg-type]  # as above
+            try:
+                async with contextlib.aclosing(responses):
+                    async for response in responses:
+                        if position.on_event(event := stream.read(response)):
+                            yield event
+            except ProtocolError as cause:
+                error = _to_client_error(cause)
+                if not (stream.reconnect and position.resume_after_slow_read(error)):
+                    raise position.with_token(error) from cause
+            else:
+                return
+
+    async def reach(self, session: Session, *, patience: float = DEFAULT_WAIT_TIMEOUT) -> None:
+        """Wait until this node has every write that a session has made or read elsewhere.
+
+        Raises:
+            DeadlineError: `patience` seconds have passed. `metadata["missing"]` lists the missing writes.
+        """
+        self._servicers_for_read()
+        patience = check_seconds("patience", max(patience, 0))
+        message = common_pb2.Session.FromString(session.to_bytes())
+        try:
+            await self.sessions.wait(common.decode_session(message), patience)
+        except ProtocolError as error:
+            raise _to_client_error(error) from error
+
+    def _servicers_for_read(self) -> Servicers:
+        """A stopped node serves its last state, unless a failure has stopped it without the application's knowledge."""
+        servicers = self._servicers
+        if servicers is not None and self._pid == os.getpid() and not self.failure:
+            return servicers
+        return self._require_servicers()
+
+    def _require_servicers(self) -> Servicers:
+        servicers = self._servicers
+        if servicers is not None and self._stop_task is None and self._pid == os.getpid():
+            return servicers
+        super()._require_servicers()
+        stopped = "the node has stopped; use it inside `async with Node(...) as node:`"
+        raise UnavailableError(self.failure or stopped, reason=Reason.STOPPING)
+
+    def __reduce__(self) -> NoReturn:
+        raise TypeError(
+            "a node cannot be passed to another process; pass `Client(node.client_address)`, or a Config for a node "
+            "of its own"
+        )
+
+
+def _to_client_error(error: ProtocolError) -> GossipError:
+    """Convert a server-side error into the exception that a remote client would raise."""
+    fields = {error.field: str(error)} if error.field else {}
+    return error_for(STATUS[error.reason], str(error), reason=error.reason, fields=fields, metadata=error.metadata)

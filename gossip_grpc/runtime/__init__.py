@@ -1,0 +1,1 @@
+"""Process-wide services: logging, tracing, task supervision, listening sockets and fork safety."""

@@ -1,0 +1,156 @@
+"""Files that people write: whatever editor saves them, they mean the same, or the error names the cause."""
+
+from __future__ import annotations
+
+import ast
+import io
+import re
+from codecs import BOM_UTF16_BE, BOM_UTF16_LE
+from pathlib import Path
+
+import pytest
+
+import gossip_grpc
+from gossip_grpc.common import input_files
+from gossip_grpc.errors import ConfigError
+
+TEXT = "a = 1\nb = 'ü ਊĊ'\n\nc = 2"
+"""The bytes of its Gurmukhi and its C with a dot look like newlines in UTF-16."""
+
+ENCODED = {
+    "utf-8": TEXT.encode(),
+    "byte order mark": TEXT.encode("utf-8-sig"),
+    "utf-16-le": BOM_UTF16_LE + TEXT.encode("utf-16-le"),
+    "utf-16-be": BOM_UTF16_BE + TEXT.encode("utf-16-be"),
+}
+encodings = pytest.mark.parametrize("raw", ENCODED.values(), ids=ENCODED)
+
+
+@pytest.fixture
+def file(tmp_path: Path) -> Path:
+    return tmp_path / "file"
+
+
+@encodings
+def test_the_encoding_is_detected_from_the_first_bytes(file: Path, raw: bytes) -> None:
+    file.write_bytes(raw)
+    assert input_files.read_text(file) == TEXT
+    assert input_files.read_toml(file) == {"a": 1, "b": "ü ਊĊ", "c": 2}
+    assert list(input_files.read_lines(io.BytesIO(raw))) == TEXT.splitlines(keepends=True)
+
+
+@pytest.mark.parametrize("end", ["\r\n", "\r"])
+def test_line_endings_are_normalized(file: Path, end: str) -> None:
+    file.write_bytes(TEXT.replace("\n", end).encode("utf-16"))
+    assert input_files.read_text(file) == TEXT
+
+
+@encodings
+def test_appended_text_uses_the_encoding_of_the_file(file: Path, raw: bytes) -> None:
+    file.write_bytes(raw)
+    input_files.append_text(file, "\nd = 'ö'\n")
+    assert input_files.read_text(file) == f"{TEXT}\nd = 'ö'\n"
+
+
+def test_a_missing_file_is_created_as_utf_8(file: Path) -> None:
+    input_files.append_text(file, "ö")
+    assert file.read_bytes() == "ö".encode()
+
+
+@pytest.mark.parametrize(
+    ("raw", "line"),
+    [
+        ("\n\nzone = 'Köln'".encode("cp1252"), 3),
+        ("\ufeffa\nü".encode("utf-16-le")[:-1], 2),
+        ("a = 1".encode("utf-16-le"), 1),
+        (b"a\nb\0", 2),
+    ],
+)
+def test_invalid_utf_8_is_rejected_with_its_line(file: Path, raw: bytes, line: int) -> None:
+    file.write_bytes(raw)
+    with pytest.raises(ConfigError, match=rf"file: is not UTF-8 \(line {line}\); save it as UTF-8"):
+        input_files.read_text(file)
+    with pytest.raises(ConfigError, match=f"line {line}: it is not UTF-8"):
+        list(input_files.read_lines(io.BytesIO(raw)))
+
+
+def test_reading_stops_at_the_size_limit(file: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(input_files, "MAX_FILE_BYTES", 10)
+    file.write_bytes(b"0123456789")
+    assert input_files.read_text(file) == "0123456789"
+    endless = Path("/dev/zero")
+    with pytest.raises(ConfigError, match="/dev/zero: is larger than the maximum of 16 MiB"):
+        input_files.read_text(endless)
+
+
+@pytest.mark.parametrize("encoding", ["utf-8", "utf-16"])
+def test_a_line_that_is_too_long_is_rejected_before_the_rest_of_it_is_read(
+    monkeypatch: pytest.MonkeyPatch, encoding: str
+) -> None:
+    monkeypatch.setattr(input_files, "MAX_FILE_BYTES", 10)
+    given = io.BytesIO(("1\n2\n" + "x" * 100).encode(encoding))
+    lines = input_files.read_lines(given)
+    assert (next(lines), next(lines)) == ("1\n", "2\n")
+    with pytest.raises(ConfigError, match="line 3: it is longer than the maximum of 16 MiB"):
+        next(lines)
+    assert given.tell() < 24
+
+
+# Nobody else reads them
+
+READERS = {"open", "fdopen", "read_text", "read_bytes", "File", "FileSystemLoader"}
+ELSEWHERE = {
+    "cli/__init__.py": "standard streams",
+    "cli/base.py": "/dev/null",
+    "cli/debug.py": "the archive that it writes",
+    "cli/event.py": "a payload, which is sent as it is",
+    "cli/kv.py": "a value, likewise",
+    "cli/bulk.py": "entries, read by `input_files.read_lines`",
+    "cli/template.py": "what it has written itself",
+    "client/streaming/mirror_cache.py": "the cache file that it has written itself",
+    "client/transport/pipeline.py": "streams",
+    "daemon/signals.py": "/dev/tty",
+    "discovery/checks.py": "/proc",
+    "runtime/fork_safety.py": "/proc",
+    "integrations/limits/worker_slots.py": "what its workers have written",
+    "lab/commands/simulate_cluster.py": "scenarios of the package",
+    "lab/demo/nodes.py": "logs of its nodes",
+    "lab/demo/services.py": "a list of the package",
+    "embedding/bare_node.py": "ports and disks",
+    "server/cluster.py": "a copy of the database",
+    "storage/files.py": "the database",
+    "storage/writer.py": "likewise",
+    "web/page.py": "the page of the package",
+}
+"""What modules read that people have not written."""
+
+
+def reads(source: str) -> bool:
+    """Whether a module opens files, or knows TOML."""
+    for node in ast.walk(ast.parse(source)):
+        called = re.split(r"\W", ast.unparse(node.func)) if isinstance(node, ast.Call) else [""]
+        if called[-1] in READERS and called[0] != "input_files":
+            return True
+        if isinstance(node, ast.Import | ast.ImportFrom) and "tomllib" in ast.unparse(node):
+            return True
+    return False
+
+
+@pytest.mark.no_cover
+def test_user_files_are_read_only_through_input_files() -> None:
+    package = Path(gossip_grpc.__file__).parent
+    found = {
+        str(path.relative_to(package))
+        for path in package.rglob("*.py")
+        if reads(path.read_text(encoding="utf-8")) and path.name != "input_files.py"
+    }
+    assert found == set(ELSEWHERE), (
+        "use gossip_grpc/common/input_files.py for what people write; else say here what it is"
+    )
+
+
+@pytest.mark.parametrize(
+    "source", ["open('a')", "Path(p).read_text()", "with p.open() as f: pass", "click.File('rb')", "import tomllib"]
+)
+def test_the_check_detects_a_file_read_elsewhere(source: str) -> None:
+    assert reads(source)
