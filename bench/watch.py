@@ -67,7 +67,7 @@ async def watch(stub: kv_pb2_grpc.KeyValueServiceAsyncStub, prefix: str, state: 
                 state.last = number
                 state.events += 1
     except grpc.aio.AioRpcError as error:
-        failure = error_of(error, address="", timeout=0)  # type: ignore[arg-type]  # as in clients.py
+        failure = error_of(error, address="", timeout=0)  # type: ignore[arg-type]  # the error is also a call
         state.end, state.has_token = failure.reason or str(error.code()), "resume_token" in failure.metadata
     finally:
         call.cancel()
@@ -119,7 +119,7 @@ async def _measure(own: bool) -> Run:
         watchers = [WatcherState(stalled=number == 0) for number in range(WATCHERS)]
         tasks = [
             asyncio.create_task(
-                watch(stubs[number % CHANNELS], f"{number % PREFIXES:03}/" if own else "", state)  # type: ignore[arg-type]  # as in clients.py
+                watch(stubs[number % CHANNELS], f"{number % PREFIXES:03}/" if own else "", state)  # type: ignore[arg-type]  # an asyncio stub
             )
             for number, state in enumerate(watchers)
         ]

@@ -18,6 +18,7 @@ MOVED_MODULES = {
     "cli.program": ("cli.base",),
     "client.background_stream": ("client.streaming.background_stream",),
     "client.channels": ("client.streaming.channels",),
+    "client.clients": ("client.blocking", "client.asynchronous", "client.base"),
     "client.connections": ("client.transport.connections",),
     "client.environment": ("client.transport.environment",),
     "client.failover": ("client.transport.failover",),

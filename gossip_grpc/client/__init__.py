@@ -17,7 +17,8 @@ Both clients have the same methods, results and errors, because both execute the
 This package depends on the schema and the errors, but not on node internals.
 """
 
-from gossip_grpc.client.clients import AsyncClient, Client
+from gossip_grpc.client.asynchronous import AsyncClient
+from gossip_grpc.client.blocking import Client
 from gossip_grpc.client.results import (
     Check,
     Counter,

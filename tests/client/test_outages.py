@@ -1,4 +1,4 @@
-"""The circuit breaker, and the move away from a node that is cut off."""
+"""The circuit breaker, and the move away from a partitioned node."""
 
 from __future__ import annotations
 
@@ -73,11 +73,11 @@ def test_the_breaker_delays_probes_that_mislead_and_lets_a_call_through_if_none_
 
 
 @both_clients
-async def test_a_client_leaves_a_cut_off_node_with_its_streams_once_a_better_one_exists(
+async def test_a_client_leaves_a_partitioned_node_with_its_streams_once_a_better_one_exists(
     kind: type, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(monitor, "SYNC_CHECK_INTERVAL", 0.02)
-    monkeypatch.setattr(monitor, "CUT_OFF_CONFIRMATION", 0.02)
+    monkeypatch.setattr(monitor, "PARTITION_CONFIRMATION", 0.02)
     addresses = free_ports(2)
     async with Node(config("alone", client_listen=addresses[0], join=(closed_port(),), bootstrap_window=0.1)) as alone:
         await alone.wait_ready()
@@ -93,7 +93,7 @@ async def test_a_client_leaves_a_cut_off_node_with_its_streams_once_a_better_one
                 await until(lambda: mirror.contents() == {"flag": "on"} and mirror.raw.problem is None)
                 await until(lambda: registration.raw.instance.node_id == "better")
                 assert ((await client.status()).node_id, (await staying.status()).node_id) == ("better", "alone")
-            async with asyncio.timeout(DEADLINE):  # the node that is cut off remains the last resort
+            async with asyncio.timeout(DEADLINE):  # the node that is partitioned remains the last resort
                 assert (await client.status()).node_id == "alone"
 
 

@@ -234,7 +234,7 @@ def test_a_temporarily_rejected_upload_fails_over_completely(two: list[FakeNode]
 def test_the_error_lists_every_attempt_and_its_problem(
     run: Callable[..., object], two: list[FakeNode], monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr("gossip_grpc.client.clients.Targets", Hurried)
+    monkeypatch.setattr("gossip_grpc.client.base.Targets", Hurried)
     dead = closed_port()
     two[0].answers[kv_pb2.KeyValueServicePutRequest] = NOT_READY
     with pytest.raises(UnavailableError) as caught:

@@ -33,7 +33,6 @@ from gossip_grpc import (
     PermissionDeniedError,
 )
 from gossip_grpc.cli.root import root
-from gossip_grpc.client import clients
 from gossip_grpc.client.results import KeyValueEventKind
 from gossip_grpc.errors import LocalError, Reason
 from gossip_grpc.gen.gossip.v1 import common_pb2, event_pb2, kv_pb2, peer_pb2
@@ -413,7 +412,7 @@ async def test_a_program_whose_token_is_revoked_is_no_longer_registered(
 
 
 async def test_a_client_reloads_its_token_file(file: Path, tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(clients, "CREDENTIALS_POLL_INTERVAL", 0.0)
+    monkeypatch.setattr("gossip_grpc.client.base.CREDENTIALS_POLL_INTERVAL", 0.0)
     token = tmp_path / "token"
     token.touch(0o600)
     async with serving(access_file=str(file)) as node:
@@ -429,7 +428,7 @@ async def test_a_watch_resumes_once_its_token_is_valid_again(
     file: Path, tmp_path: Path, monkeypatch: pytest.MonkeyPatch, caplog: pytest.LogCaptureFixture
 ) -> None:
     monkeypatch.setattr(node_certificates, "CREDENTIALS_POLL_INTERVAL", 0.02)
-    monkeypatch.setattr(clients, "CREDENTIALS_POLL_INTERVAL", 0.0)
+    monkeypatch.setattr("gossip_grpc.client.base.CREDENTIALS_POLL_INTERVAL", 0.0)
     monkeypatch.setattr("gossip_grpc.server.methods.PERMISSION_CHECK_INTERVAL", 3600)  # the changes below end it
     token = tmp_path / "token"
     token.touch(0o600)

@@ -28,7 +28,6 @@ from cryptography import x509
 
 from gossip_grpc import AsyncClient, CertificateFiles, Client, ClusterKeyFile, Config, ConfigError, Node
 from gossip_grpc.cli.root import root
-from gossip_grpc.client import clients
 from gossip_grpc.errors import PermissionDeniedError, UnavailableError
 from gossip_grpc.gen.gossip.v1 import peer_pb2
 from gossip_grpc.security import Credentials, ReloadingCredentials, Source, cluster_key, sources, tls
@@ -60,7 +59,7 @@ def key_file(tmp_path: Path) -> str:
 def quick_looks(monkeypatch: pytest.MonkeyPatch) -> None:
     """New files are seen at once."""
     monkeypatch.setattr(node_certificates, "CREDENTIALS_POLL_INTERVAL", 0.02)
-    monkeypatch.setattr(clients, "CREDENTIALS_POLL_INTERVAL", 0.0)
+    monkeypatch.setattr("gossip_grpc.client.base.CREDENTIALS_POLL_INTERVAL", 0.0)
 
 
 def config(name: str, *join: Node, **settings: Any) -> Config:

@@ -69,7 +69,7 @@ class Target:
         avoided_until: when the client stops avoiding the address, on the clock of `Targets`.
         resolved: its IP addresses as a gRPC target, if only the system resolver knows the name; otherwise empty.
         is_full: whether the node was at its connection limit at `probed_at`, on the monotonic clock.
-        is_cut_off: whether the node is cut off from its cluster while another one is in sync. It is the last resort.
+        is_partitioned: whether the node is partitioned while another one is in sync. It is the last resort.
     """
 
     address: str
@@ -80,7 +80,7 @@ class Target:
     resolved: str = ""
     is_full: bool = False
     probed_at: float = -math.inf
-    is_cut_off: bool = False
+    is_partitioned: bool = False
 
 
 class Targets:
@@ -111,9 +111,9 @@ class Targets:
         return self._targets[self._current]
 
     def in_preferred_order(self) -> list[Target]:
-        """Return all addresses, starting with the current one. Nodes that are cut off come last."""
+        """Return all addresses, starting with the current one. Nodes that are partitioned come last."""
         begin = self._current
-        return sorted(self._targets[begin:] + self._targets[:begin], key=lambda target: target.is_cut_off)
+        return sorted(self._targets[begin:] + self._targets[:begin], key=lambda target: target.is_partitioned)
 
     def move_to(self, target: Target) -> None:
         """Make an address the current one, because it has passed a health check."""
@@ -127,7 +127,7 @@ class Targets:
         target.trusted = target.known = True
         target.failures = 0
         target.avoided_until = float("-inf")
-        if not target.is_cut_off and (self.current.avoided_until > self.clock() or not self.current.trusted):
+        if not target.is_partitioned and (self.current.avoided_until > self.clock() or not self.current.trusted):
             self._current = self._targets.index(target)
 
     def report_failure(self, target: Target, min_period: float = 0.0) -> None:

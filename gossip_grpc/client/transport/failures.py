@@ -132,9 +132,9 @@ def unreachable_failure(address: str, problem: str) -> Failure:
     return Failure(UnavailableError(f"cannot reach {address}: {problem}"), FailureClass.UNREACHABLE, problem)
 
 
-def cut_off_failure(address: str) -> Failure:
+def partition_failure(address: str) -> Failure:
     """The failure of a stream that the client has interrupted, in order to resume it at a better node."""
-    problem = "the node is cut off from its cluster"
+    problem = "the node is partitioned from its cluster"
     return Failure(UnavailableError(f"moving away from {address}: {problem}"), FailureClass.UNKNOWN, problem)
 
 

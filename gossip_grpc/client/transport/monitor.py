@@ -1,7 +1,7 @@
 """Checks a client's nodes in the background, so that no call has to wait for a check.
 
 While the circuit breaker is open, the monitor looks for a node that serves. Otherwise it checks the sync state of the
-nodes in use, and moves the client away from one that is cut off from its cluster. The client moves only to a node that
+nodes in use, and moves the client away from one that is partitioned. The client moves only to a node that
 is in sync, and never moves back without a reason, so it does not flap.
 
 The monitor is a thread for an asyncio client too, because an event loop may end before a check does.
@@ -15,13 +15,16 @@ from collections.abc import Iterable
 from contextlib import suppress
 from queue import Empty, SimpleQueue
 from threading import Lock, Thread
-from typing import NamedTuple, Protocol
+from typing import Protocol
 from weakref import ref
 
 from gossip_grpc.client.results import SyncStatus
 from gossip_grpc.client.transport.breaker import CircuitBreaker
 from gossip_grpc.client.transport.connections import ClosedError
 from gossip_grpc.client.transport.failover import Target, Targets
+from gossip_grpc.client.transport.health import (
+    NodeHealth,
+)
 
 OUTAGE_PROBE_INTERVAL = 0.25
 """Seconds between rounds of health checks while the breaker is open."""
@@ -29,24 +32,12 @@ OUTAGE_PROBE_INTERVAL = 0.25
 SYNC_CHECK_INTERVAL = 4.0
 """Maximum seconds between checks of a node that is in sync. Every client of the node makes them."""
 
-CUT_OFF_CONFIRMATION = 1.5
-"""Seconds after which a node that is cut off is checked again. The client moves if the second check agrees."""
+PARTITION_CONFIRMATION = 1.5
+"""Seconds after which a partitioned node is checked again. The client moves if the second check agrees."""
 
-_CUT_OFF = (SyncStatus.ISOLATED, SyncStatus.MINORITY, SyncStatus.GAVE_UP)
+_PARTITIONED = (SyncStatus.ISOLATED, SyncStatus.MINORITY, SyncStatus.GAVE_UP)
 
 _log = logging.getLogger("gossip_grpc.client")
-
-
-class NodeHealth(NamedTuple):
-    """The result of a health check.
-
-    Attributes:
-        is_serving: whether a node of the client's cluster has responded, and is ready.
-        sync: its `SyncStatus`; empty if it has reported none.
-    """
-
-    is_serving: bool
-    sync: str = ""
 
 
 class MonitoredClient(Protocol):
@@ -69,7 +60,7 @@ class NodeMonitor:
     """The background checks of one client in one process. The thread does not keep the client alive.
 
     Args:
-        follows_sync: whether to move away from nodes that are cut off.
+        follows_sync: whether to move away from nodes that are partitioned.
 
     Attributes:
         breaker: the client's circuit breaker.
@@ -83,7 +74,7 @@ class NodeMonitor:
         self._is_stopped = False
         self._running = Lock()  # held for the thread; never acquired with blocking
         self._wakeups: SimpleQueue[None] = SimpleQueue()
-        self._suspects: set[Target] = set()  # cut off at the last check
+        self._suspects: set[Target] = set()  # partitioned at the last check
         self._is_confirming = False
 
     def start(self) -> None:
@@ -110,10 +101,10 @@ class NodeMonitor:
             if not self._find_serving_node(client):
                 return OUTAGE_PROBE_INTERVAL
         elif self._follows_sync:
-            self._leave_cut_off_nodes(client)
+            self._leave_partitioned_nodes(client)
         if not self._follows_sync:
             return 0.0
-        return CUT_OFF_CONFIRMATION if self._is_confirming else SYNC_CHECK_INTERVAL * (1 + self._targets.jitter()) / 2
+        return PARTITION_CONFIRMATION if self._is_confirming else SYNC_CHECK_INTERVAL * (1 + self._targets.jitter()) / 2
 
     def _has_work(self) -> bool:
         return (self._follows_sync or self.breaker.problem is not None) and not self._is_stopped
@@ -150,7 +141,7 @@ class NodeMonitor:
             self.breaker.on_probe_failed()
         return False
 
-    def _leave_cut_off_nodes(self, client: MonitoredClient) -> None:
+    def _leave_partitioned_nodes(self, client: MonitoredClient) -> None:
         targets, statuses = self._targets.in_preferred_order(), dict[Target, str]()
 
         def status_of(target: Target) -> str:
@@ -160,13 +151,15 @@ class NodeMonitor:
             return statuses.get(target, "")
 
         in_use = {self._targets.current, *client._stream_targets()}  # noqa: SLF001  as above
-        cut_off = {one for one in targets if (one in in_use or one.is_cut_off) and status_of(one) in _CUT_OFF}
-        confirmed = {one for one in cut_off if one in self._suspects}
+        partitioned = {
+            one for one in targets if (one in in_use or one.is_partitioned) and status_of(one) in _PARTITIONED
+        }
+        confirmed = {one for one in partitioned if one in self._suspects}
         better = next((one for one in targets if status_of(one) == SyncStatus.IN_SYNC), None) if confirmed else None
-        self._suspects, self._is_confirming = cut_off, cut_off != confirmed
+        self._suspects, self._is_confirming = partitioned, partitioned != confirmed
         for target in targets:
-            target.is_cut_off = better is not None and target in confirmed
-            if better is not None and target.is_cut_off and target in in_use:
+            target.is_partitioned = better is not None and target in confirmed
+            if better is not None and target.is_partitioned and target in in_use:
                 _log.warning("moving from %s (%s) to %s", target.address, statuses[target], better.address)
                 if target is self._targets.current:
                     self._targets.move_to(better)
