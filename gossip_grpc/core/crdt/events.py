@@ -63,7 +63,7 @@ class EventBuffer:
         return self._size
 
     def on_slot_change(self, _old: Record | None, new: Record | None, _cause: Record, now: float) -> None:
-        """Deliver a new event, or queue it behind its predecessor; see `RecordIndex.on_slot_change` in store.py."""
+        """Deliver a new event, or queue it behind its predecessor; see `RecordIndex.on_slot_change` in slots.py."""
         if new is None:
             return  # `pop_expired` has already removed it
         origin, previous = new.origin, event_of(new).previous

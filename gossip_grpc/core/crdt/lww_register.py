@@ -56,7 +56,7 @@ class LWWRegisters:
         return None if record is None or self._leases.has_expired(record, now) else record
 
     def on_slot_change(self, old: Record | None, new: Record | None, cause: Record, now: float) -> None:
-        """Update the visible keys and notify watchers; see `RecordIndex.on_slot_change` in store.py."""
+        """Update the visible keys and notify watchers; see `RecordIndex.on_slot_change` in slots.py."""
         key = cause.slot
         was_visible = old is not None and (
             self._leases.remove_lease(old) if type(old.content) is Lease else old.content is not None

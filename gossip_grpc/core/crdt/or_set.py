@@ -121,7 +121,7 @@ class ORSets:
         return (sort_key for sort_key in keys if last is None or sort_key > last)
 
     def on_slot_change(self, old: Record | None, new: Record | None, cause: Record, now: float) -> None:
-        """Update the set's elements and notify watchers; see `RecordIndex.on_slot_change` in store.py."""
+        """Update the set's elements and notify watchers; see `RecordIndex.on_slot_change` in slots.py."""
         key, element, origin = cause.slot
         was_visible = old is not None and (self._leases.remove_lease(old) if old.is_lease else not old.content[1])
         is_visible = new is not None and (self._leases.add_lease(new, now) if new.is_lease else not new.content[1])

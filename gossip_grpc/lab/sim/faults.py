@@ -30,7 +30,8 @@ from gossip_grpc.core.engine import Engine
 from gossip_grpc.core.lifecycle import JoinTracker, Lifecycle
 from gossip_grpc.core.messages import Call, Prune, Send
 from gossip_grpc.core.replica import digests as sync_module
-from gossip_grpc.core.replica import store as store_module
+from gossip_grpc.core.replica import merge as merge_module
+from gossip_grpc.core.replica import slots as slots_module
 from gossip_grpc.core.replica.digests import Comparison, Delta, Digest
 from gossip_grpc.core.replica.inbound import Inbound, InboundDelta
 from gossip_grpc.core.replica.origin_log import OriginLogs
@@ -190,7 +191,7 @@ def tie_by_arrival() -> list[Patch]:
             return new.clock >= old.clock
         return records_module.wins(new, old)
 
-    return [(store_module, "wins", wins)]
+    return [(merge_module, "wins", wins)]
 
 
 def last_arrival_wins() -> list[Patch]:
@@ -199,7 +200,7 @@ def last_arrival_wins() -> list[Patch]:
     def wins(new: Record, old: Record) -> bool:
         return new.kind is Kind.REGISTER or records_module.wins(new, old)
 
-    return [(store_module, "wins", wins)]
+    return [(merge_module, "wins", wins)]
 
 
 def deletion_always_wins() -> list[Patch]:
@@ -211,7 +212,7 @@ def deletion_always_wins() -> list[Patch]:
     def wins(new: Record, old: Record) -> bool:
         return rank(new) > rank(old) if new.kind is Kind.REGISTER else records_module.wins(new, old)
 
-    return [(store_module, "wins", wins)]
+    return [(merge_module, "wins", wins)]
 
 
 def removal_always_wins() -> list[Patch]:
@@ -470,7 +471,7 @@ def lease_fingerprinted() -> list[Patch]:
     def fingerprint(record: Record) -> int:
         return record.sequence if record.is_lease else records_module.fingerprint(record)
 
-    return [(store_module, "fingerprint", fingerprint)]
+    return [(slots_module, "fingerprint", fingerprint)]
 
 
 def node_bound_value_of_the_dead_shown() -> list[Patch]:
@@ -563,7 +564,7 @@ def fingerprint_keeps_the_dead() -> list[Patch]:
     def write(self: Store, kind: Kind, slot: Hashable, content: Any, now: float, *, clock: int = 0) -> Record:
         old = self.registers.get(str(slot)) if kind is Kind.REGISTER else None
         if old is not None:
-            self._fingerprint += records_module.fingerprint(old)
+            self._slots._fingerprint += records_module.fingerprint(old)  # noqa: SLF001  planted inside
         return original(self, kind, slot, content, now, clock=clock)
 
     return [(Store, "write", write)]

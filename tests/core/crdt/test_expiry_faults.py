@@ -14,6 +14,7 @@ from gossip_grpc.core.crdt.counter.rate_limit import check_rate_limit
 from gossip_grpc.core.crdt.counter.windows import Windows
 from gossip_grpc.core.crdt.or_set import ORSets
 from gossip_grpc.core.crdt.records import Record
+from gossip_grpc.core.replica.slots import SlotTable
 from gossip_grpc.core.replica.store import Store
 from tests.core.crdt.expiry_world import ExpiryWorld
 from tests.core.crdt.test_schedules import run_schedule
@@ -22,15 +23,15 @@ Plant = Callable[[pytest.MonkeyPatch], None]
 
 
 def timers_follow_the_wall_clock(patch: pytest.MonkeyPatch) -> None:
-    track = Store._track_record  # noqa: SLF001  a fault is planted inside
+    track = SlotTable._track_record  # noqa: SLF001  a fault is planted inside
 
-    def by_wall_clock(store: Store, record: Record, sign: int) -> None:
+    def by_wall_clock(slots: SlotTable, record: Record, sign: int) -> None:
         if record.lease is not None and record.lease.lifetime:
-            left = record.lease.expires_at / 1000 - store.unix_time
-            patch.setattr(store, "_time_left", {record.dot: left})
-        track(store, record, sign)
+            left = record.lease.expires_at / 1000 - slots._now() - slots.leases.wall_offset  # noqa: SLF001
+            patch.setattr(slots, "time_left", {record.dot: left})
+        track(slots, record, sign)
 
-    patch.setattr(Store, "_track_record", by_wall_clock)
+    patch.setattr(SlotTable, "_track_record", by_wall_clock)
 
 
 def windows_follow_the_wall_clock(patch: pytest.MonkeyPatch) -> None:

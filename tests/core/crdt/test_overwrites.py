@@ -8,16 +8,11 @@ from typing import Any
 import pytest
 
 from gossip_grpc.core.crdt.records import Deletion, Kind, Lease, Origin, Record, Window, WindowSums
-from gossip_grpc.core.replica import store as store_module
+from gossip_grpc.core.replica import slots
 from gossip_grpc.core.replica.store import Store
 
 ORIGINS = Origin("a", 1), Origin("b", 1)
 WINDOW = Window("w", 1_000, 0)
-
-
-class GeneralStore(Store):
-    def _try_overwrite(self, old: Record, new: Record) -> bool:
-        return False
 
 
 def make_records(rng: random.Random) -> list[Record]:
@@ -46,9 +41,10 @@ def observe(store: Store) -> list[object]:
 
 @pytest.mark.parametrize("seed", range(20))
 def test_the_shortcut_and_the_general_path_agree(seed: int, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(store_module, "MAX_UNHASHED_SHARES", 2)
+    monkeypatch.setattr(slots, "MAX_UNHASHED_SHARES", 2)
     rng = random.Random(seed)
-    fast, general = Store(Origin("z", 1)), GeneralStore(Origin("z", 1))
+    fast, general = Store(Origin("z", 1)), Store(Origin("z", 1))
+    monkeypatch.setattr(general._slots, "try_overwrite", lambda *_: False)  # noqa: SLF001
     for store in (fast, general):
         store.changes.set_watched(on=bool(seed % 2))
     for now, record in enumerate(make_records(rng)):

@@ -55,7 +55,7 @@ def test_a_held_record_that_is_not_covered_is_reported() -> None:
     store = Store(A)
     invariants = Invariants(store)
     stray = register("x", "1", B, 1, clock=9)
-    store._apply_record(stray, 0.0)  # noqa: SLF001  no input breaks an invariant
+    store._merger.apply_record(stray, 0.0)  # noqa: SLF001  no input breaks an invariant
     assert invariants.find_violations() == [
         f"{stray} was stored, but its dot is not covered (I1)",
         f"{stray} was stored, but the Lamport clock is still 0",

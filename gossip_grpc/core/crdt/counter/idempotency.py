@@ -76,7 +76,7 @@ class ReceiptIndex:
         return len(self._arrivals)
 
     def on_slot_change(self, old: Record | None, new: Record | None, _cause: Record, now: float) -> None:
-        """Index or unindex a receipt; see `RecordIndex.on_slot_change` in store.py."""
+        """Index or unindex a receipt; see `RecordIndex.on_slot_change` in slots.py."""
         if old is not None:
             self._remove_receipt(old)
         if new is not None:

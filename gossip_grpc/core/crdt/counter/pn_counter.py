@@ -264,7 +264,7 @@ class PNCounters:
         return self._records_of(key, self.actors(key))
 
     def on_slot_change(self, old: Record | None, new: Record | None, cause: Record, now: float) -> None:
-        """Update the counter's value and notify watchers; see `RecordIndex.on_slot_change` in store.py."""
+        """Update the counter's value and notify watchers; see `RecordIndex.on_slot_change` in slots.py."""
         key = cause.slot[0]
         if new is None:
             self.recount(key, [cause], now)

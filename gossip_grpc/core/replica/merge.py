@@ -1,0 +1,166 @@
+"""The path of a record into a store.
+
+1. **Validate.** inbound.py checks a whole chunk before any of it is merged.
+2. **Merge.** `Merger.merge` skips the dots that are already covered, and `Merger.apply_record` keeps the record with
+   the higher rank (`wins` in crdt/records.py). A local write enters here.
+3. **Index.** `SlotTable.replace` puts the winner into its slot, and updates the origin log and the fingerprint.
+4. **Notify.** The index of the data type derives the new value, and appends it to the change log for watchers.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Iterable, Mapping
+from typing import Protocol
+
+from gossip_grpc.core.crdt.lamport import LamportClock
+from gossip_grpc.core.crdt.lww_register import is_lost_update
+from gossip_grpc.core.crdt.records import (
+    TRANSIENT_KINDS,
+    Dot,
+    Kind,
+    Origin,
+    Record,
+    wins,
+)
+from gossip_grpc.core.replica.compatibility import needs_protocol_6
+from gossip_grpc.core.replica.slots import NO_TIMES, SlotTable
+from gossip_grpc.core.replica.tombstones import copy_record
+from gossip_grpc.core.replica.version_vector import Coverage
+
+
+class MergeState(Protocol):
+    """The parts of a `Store` that a merge advances, apart from its slots."""
+
+    origin: Origin
+    coverage: Coverage
+    clock: LamportClock
+    needs_protocol_6: bool
+    discarded_writes: int
+
+    def require_protocol_6(self) -> None:
+        """Support only protocol 6 from now on."""
+
+
+class Merger:
+    """Decides which records enter the slots of one store."""
+
+    def __init__(self, store: MergeState, slots: SlotTable) -> None:
+        self._store = store
+        self._slots = slots
+
+    def merge(
+        self, records: Iterable[Record], now: float, *, repair: bool = False, time_left: Mapping[Dot, float] = NO_TIMES
+    ) -> list[Record]:
+        """Merge received records and cover their dots. Returns those that were new or, in a repair, changed a slot.
+
+        Args:
+            records: the received records, with validated dots and clocks.
+            now: the monotonic time. The retention of new tombstones starts then.
+            repair: also merge records whose dots are already covered.
+            time_left: the seconds left on the sender's expiry timers.
+        """
+        self._slots.time_left = time_left
+        records = list(map(copy_record, records) if repair else records)
+        can_bulk_merge = not repair and not self._slots.changes.is_watched
+        clock = self._store.clock.time
+        fresh: list[Record] = []
+        origins: dict[Origin, None] = {}
+        index = 0
+        while index < len(records):
+            record = records[index]
+            if can_bulk_merge and (values := self._merge_bulk_run(records, index)):
+                index += len(values)
+                clock = max(clock, *[value.clock for value in values])
+                origins[record.origin] = None
+                fresh += values
+                continue
+            index += 1
+            is_new = self._store.coverage.add(record.origin, record.sequence)
+            if is_new:
+                origins[record.origin] = None
+            elif not repair or record.kind in TRANSIENT_KINDS or record.window is not None:
+                continue
+            clock = max(clock, record.clock)
+            if self.apply_record(record, now, guarded=not repair) or is_new:
+                fresh.append(record)
+        self._store.clock.witness(clock)
+        self._slots.changes.extend(origins)
+        self._slots.time_left = NO_TIMES
+        return fresh
+
+    def merge_superseded(
+        self, records: Iterable[Record], now: float, time_left: Mapping[Dot, float] = NO_TIMES
+    ) -> list[Record]:
+        """Merge records that are superseded at the sender, after its current ones. Returns those that were new."""
+        self._slots.time_left = time_left
+        fresh = []
+        for record in records:
+            if self._store.coverage.add(record.origin, record.sequence):
+                self._store.clock.witness(record.clock)
+                if needs_protocol_6(record):
+                    self._store.require_protocol_6()
+                old = self._slots.by_kind[record.kind].get(record.slot)
+                if old is not None and wins(record, old):
+                    self._slots.evict(old, record)
+                else:
+                    self._count_discarded(record, old)
+                self._slots.superseded.keep_if_needed(record, old, now)
+                self._slots.changes.add(record.origin)
+                fresh.append(record)
+        self._slots.time_left = NO_TIMES
+        return fresh
+
+    def _merge_bulk_run(self, records: list[Record], start: int) -> list[Record]:
+        """Merge the run of conflict-free values at `start`, if any (`LWWRegisters.collect_bulk_run`)."""
+        origin, superseded = records[start].origin, self._slots.superseded
+        is_superseded = superseded.supersedes if superseded.records else None
+        values = self._slots.registers.collect_bulk_run(
+            records, start, self._store.coverage.highest_sequence(origin), is_superseded
+        )
+        if not values:
+            return []
+        run = self._slots.insert_bulk(origin, values)
+        self._store.coverage.add_range(origin, run[0].sequence, run[-1].sequence)
+        return run
+
+    def apply_record(self, record: Record, now: float, *, guarded: bool = True) -> bool:
+        """Put a record into its slot if it wins there. Returns whether it did.
+
+        A repair (not `guarded`) skips the check against superseded records: the peer has equal coverage, so its record
+        cannot be a deleted value coming back.
+        """
+        superseded, old = self._slots.superseded, self._slots.by_kind[record.kind].get(record.slot)
+        if old is not None and guarded and self._slots.try_overwrite(old, record):
+            return True
+        if not self._store.needs_protocol_6 and record.kind is not Kind.REGISTER and needs_protocol_6(record):
+            self._store.require_protocol_6()
+        if not guarded:
+            record = superseded.restore_for_repair(record)
+        if record.deletes and not self._register_deletion(record, old, now):
+            return False
+        if guarded and superseded.records and superseded.supersedes(record):
+            self._count_discarded(record, old)
+            superseded.keep_if_needed(record, None, now)
+            return False
+        if old is not None:
+            if not wins(record, old):
+                if guarded:
+                    self._count_discarded(record, old)
+                superseded.keep_if_needed(record, old, now)
+                return False
+            superseded.keep_if_needed(old, record, now)
+        self._slots.replace(old, record, record, now)
+        return True
+
+    def _register_deletion(self, record: Record, old: Record | None, now: float) -> bool:
+        """Start the retention of a deletion. Returns False if the store already has it, as happens in a repair."""
+        if old is not None and old.is_lease and old.dot == record.dot:
+            return False
+        tombstones = self._slots.superseded.tombstones
+        if record.is_lease and record.dot not in tombstones:
+            return True  # `Leases` decides when it becomes a tombstone
+        return tombstones.keep(record, now) is record  # False if it is already in its slot, or two writes share a dot
+
+    def _count_discarded(self, loser: Record, winner: Record | None) -> None:
+        if winner is not None and is_lost_update(loser, winner, self._store.origin):
+            self._store.discarded_writes += 1
