@@ -1,0 +1,58 @@
+"""Runs a Python program against a node, and collects its output."""
+
+from __future__ import annotations
+
+import asyncio
+import os
+import signal
+import sys
+from collections.abc import AsyncIterator
+from contextlib import asynccontextmanager, suppress
+from pathlib import Path
+
+from gossip_grpc import Node
+from tests.processes import DEADLINE, env_without_coverage
+
+ROOT = Path(__file__).parents[2]
+
+
+@asynccontextmanager
+async def python(node: Node, *arguments: str, **variables: str) -> AsyncIterator[asyncio.subprocess.Process]:
+    """A program that ends with the block, with all that it has started."""
+    program = await asyncio.create_subprocess_exec(
+        *(sys.executable, "-W", "ignore::DeprecationWarning", *arguments),
+        cwd=ROOT,
+        env={**env_without_coverage(), "NODE": node.client_address, **variables},
+        stdout=asyncio.subprocess.PIPE,
+        stderr=asyncio.subprocess.STDOUT,
+        start_new_session=True,
+    )
+    try:
+        async with asyncio.timeout(DEADLINE):
+            yield program
+    finally:
+        with suppress(ProcessLookupError):
+            os.killpg(program.pid, signal.SIGKILL)
+        await program.communicate()
+
+
+CRASHED = "Fatal Python error: Segmentation fault"
+
+
+async def output(node: Node, *arguments: str, until: str | None = None, **variables: str) -> str:
+    """All that a program prints, on stderr too; or the first line that begins so, of a program that goes on.
+
+    gRPC crashes a few children of a node, or of a host without hooks (docs/python.md). Then the program runs again.
+    """
+    for _ in range(6):
+        printed = ""
+        async with python(node, *arguments, PYTHONFAULTHANDLER="1", **variables) as program:
+            assert program.stdout is not None
+            while CRASHED not in printed and (line := (await program.stdout.readline()).decode()):
+                if until is not None and line.startswith(until):
+                    return line
+                printed += line
+            if CRASHED not in printed:
+                assert (await program.wait(), until) == (0, None), printed
+                return printed
+    raise AssertionError("it has crashed each time")

@@ -1,0 +1,87 @@
+"""Event loops, name resolution, pickling, bundling and imports in an application."""
+
+from __future__ import annotations
+
+import pickle
+import runpy
+import subprocess
+import sys
+from importlib.metadata import entry_points
+
+import pytest
+
+from gossip_grpc import AsyncClient, BlockingNode, Client, Node
+from gossip_grpc.web.page import ASSETS
+from tests.hosts.programs import ROOT, output
+from tests.processes import DEADLINE, env_without_coverage
+
+pytestmark = pytest.mark.long
+
+LOOPS = """
+import asyncio, concurrent.futures
+from tests.hosts.guest import make, use_async
+
+async def use():
+    async with make("AsyncClient") as client:
+        await use_async(client)
+
+with concurrent.futures.ThreadPoolExecutor(2) as pool:
+    list(pool.map(lambda _: asyncio.run(use()), range(40)))
+"""
+
+
+async def test_event_loops_come_and_go_in_silence(node: Node) -> None:
+    assert await output(node, "-c", LOOPS) == ""
+
+
+NAMES = """
+import os, socket, subprocess
+from tests.hosts.guest import end, make, use
+
+subprocess.run("ip link set lo up && mount --bind /dev/null /etc/resolv.conf", shell=True, check=True)
+known = socket.getaddrinfo  # it now knows one name more than DNS, as with mDNS
+socket.getaddrinfo = lambda host, *args, **more: known("127.0.0.1" if host == "box7" else host, *args, **more)
+os.environ["NODE"] = make("BlockingNode").client_address.replace("127.0.0.1", "box7")
+for kind in ("Client", "AsyncClient"):
+    use(made := make(kind))
+    end(made)
+os._exit(0)
+"""
+
+
+@pytest.mark.usefixtures("networks_possible")
+def test_a_name_that_only_the_system_knows_will_do() -> None:
+    command = ["unshare", "--net", "--mount", sys.executable, "-c", NAMES]
+    subprocess.run(command, cwd=ROOT, env=env_without_coverage(), timeout=DEADLINE, check=True)
+
+
+async def test_a_client_goes_to_another_process_with_its_session_and_a_node_says_that_it_cannot(node: Node) -> None:
+    async with AsyncClient(node.client_address, timeout=99) as client:
+        await client.kv.put("k", "v")
+        async with pickle.loads(pickle.dumps(client)) as copy:  # noqa: S301
+            assert (copy.session, copy.timeout) == (client.session, 99)
+            assert (await copy.kv.get("k")).value == "v"
+    assert pickle.loads(pickle.dumps(Client("box"))).addresses == ("box:7947",)  # noqa: S301
+    for made in (node, BlockingNode(node.config)):
+        with pytest.raises(TypeError, match=r"pass `Client\(node.client_address\)`"):
+            pickle.dumps(made)
+
+
+def test_the_pyinstaller_hook_includes_the_web_ui_files() -> None:
+    [hooks] = [one for one in entry_points(group="pyinstaller40") if one.module.startswith("gossip_grpc")]
+    [folder] = hooks.load()()
+    assert runpy.run_path(f"{folder}/hook-gossip_grpc.py")["datas"] == [(str(ASSETS), str(ASSETS.relative_to(ROOT)))]
+
+
+EMBEDDED = """
+import sys
+from gossip_grpc import BlockingNode, Config
+
+with BlockingNode(Config(peer_listen="127.0.0.1:0", client_listen="127.0.0.1:0")) as node:
+    node.kv.put("k", "v")
+print("imported:", sorted({"click", "rich", "structlog"} & set(sys.modules)))
+"""
+
+
+async def test_a_node_in_a_program_imports_nothing_that_is_for_terminals(node: Node) -> None:
+    assert await output(node, "-c", EMBEDDED) == "imported: []\n"
