@@ -1,7 +1,7 @@
-"""Detects quickly that this node is cut off from all of its peers.
+"""Detects quickly that this node is partitioned from all of its peers.
 
 Each neighbour sends this node a heartbeat only every few seconds, so a short silence proves nothing. A node that has
-heard nothing for `silence_probe_delay` therefore probes its monitors, and is cut off if the silence outlasts the probes
+heard nothing for `silence_probe_delay` probes its monitors, and is isolated if the silence outlasts the probes
 too. Time during which this process was stalled is no evidence, and recently observed delays extend the wait.
 """
 
@@ -42,7 +42,7 @@ class SilenceDetector:
         return self._probes_end if self._is_probing else self._sync.last_contact + self._settings.silence_probe_delay
 
     def tick(self, now: float) -> None:
-        """Probe, or conclude that the node is cut off, if that is due."""
+        """Probe, or conclude that the node is isolated, if that is due."""
         late = now - self.deadline()
         if late < 0:
             return

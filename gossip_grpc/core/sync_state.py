@@ -134,7 +134,7 @@ class SyncTracker:
         self._is_behind = False
         self.last_contact = now
         self._has_new_contact = False
-        self._is_cut_off = False
+        self._is_isolated = False
 
     def record_contact(self, sender: Origin) -> None:
         """A message has arrived from a node. One that is still joining is no evidence of a cluster."""
@@ -144,7 +144,7 @@ class SyncTracker:
 
     def record_isolation(self) -> None:
         """No member has responded to the probes that followed a silence."""
-        self._is_cut_off = True
+        self._is_isolated = True
 
     def record_sync(self) -> None:
         """Record that this node holds everything that a peer held a moment ago."""
@@ -190,13 +190,13 @@ class SyncTracker:
         if self.state.reachable > 1 and now - self.last_contact > self._interruption_timeout:
             self._interrupted_until = now
         if self._has_new_contact:
-            self._has_new_contact, self._is_cut_off, self.last_contact = False, False, now
+            self._has_new_contact, self._is_isolated, self.last_contact = False, False, now
         if stage.leaving:
             self.last_contact = now
             return
         alive, present = self._membership.count_peers()
         present -= self.replacements.count
-        reachable = 1 + (0 if self._is_cut_off or now >= self.last_contact + self._isolation_timeout else alive)
+        reachable = 1 + (0 if self._is_isolated or now >= self.last_contact + self._isolation_timeout else alive)
         members = 1 + present + len(self.missing)
         status = self._derive_status(stage, reachable, members)
         if self.missing and status is SyncStatus.IN_SYNC:

@@ -16,14 +16,8 @@ from gossip_grpc.core.crdt.lamport import MAX_CLOCK
 from gossip_grpc.core.crdt.members import member_of
 from gossip_grpc.core.crdt.records import Dot, Kind, Lease, Member, Origin, Record
 from gossip_grpc.core.engine import Engine, EngineSettings
-from gossip_grpc.core.lifecycle import (
-    LEAVE_RETRY_INTERVAL,
-    LEAVE_TIMEOUT,
-    MAX_LOGGED_CONFLICTS,
-    MIN_LEAVE_DELAY,
-    MIN_RENEWAL_INTERVAL,
-    REQUIRED_LEAVE_ACKS,
-)
+from gossip_grpc.core.leaving import LEAVE_RETRY_INTERVAL, LEAVE_TIMEOUT, MIN_LEAVE_DELAY, REQUIRED_LEAVE_ACKS
+from gossip_grpc.core.lifecycle import MAX_LOGGED_CONFLICTS, MIN_RENEWAL_INTERVAL
 from gossip_grpc.core.limits import INT64_MAX, INT64_MIN, MAX_TTL, UINT64_MAX, Limits
 from gossip_grpc.core.members.membership import MemberState, Peer
 from gossip_grpc.core.members.peer_selection import SelectorKind

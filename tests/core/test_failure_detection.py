@@ -12,10 +12,10 @@ from gossip_grpc.config import Config
 from gossip_grpc.core.crdt.members import accusation_of
 from gossip_grpc.core.crdt.records import Kind, Lease, Member, Origin, Record, UnreachableReason
 from gossip_grpc.core.engine import Engine, EngineSettings
-from gossip_grpc.core.failure_detection import ReachabilityTracker
 from gossip_grpc.core.limits import Limits
 from gossip_grpc.core.members.membership import MemberState
 from gossip_grpc.core.members.phi_accrual import DetectorSettings, Phase
+from gossip_grpc.core.members.reachability import ReachabilityTracker
 from gossip_grpc.core.messages import (
     Call,
     Heartbeat,

@@ -12,7 +12,7 @@ import pytest
 from gossip_grpc import Node
 from gossip_grpc.core.crdt.records import Member, Origin
 from gossip_grpc.core.engine import Engine, EngineSettings
-from gossip_grpc.core.lifecycle import JoinTracker
+from gossip_grpc.core.joining import JoinTracker
 from gossip_grpc.core.members.membership import Membership
 from gossip_grpc.core.messages import Call, PullReply
 from gossip_grpc.core.replica.store import Store

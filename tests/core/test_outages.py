@@ -1,4 +1,4 @@
-"""A node notices quickly that it is cut off, keeps its majority through replacements, and resolves id conflicts."""
+"""A node notices quickly that it is isolated, keeps its majority through replacements, and resolves id conflicts."""
 
 from __future__ import annotations
 
@@ -23,7 +23,7 @@ def cut(size: int, *side: int, at: float) -> str:
 
 
 @pytest.mark.parametrize(("size", "seed"), [(2, 1), (3, 2), (5, 3), (12, 4)])
-def test_a_node_that_is_cut_off_says_so_within_three_seconds(size: int, seed: int) -> None:
+def test_a_node_that_is_isolated_says_so_within_three_seconds(size: int, seed: int) -> None:
     cluster = Cluster(f"cluster {size}", cut(size, 1, at=10), "at 13s heal", seed=seed)
     assert cluster.statuses_at(12.9)[0] == "ISOLATED"
     assert cluster.statuses_at(30) == ["IN_SYNC"] * size

@@ -11,9 +11,9 @@ from gossip_grpc import ring
 from gossip_grpc.client.streaming import registrations, streams
 from gossip_grpc.client.transport import connections, failover
 from gossip_grpc.config import Config
-from gossip_grpc.core import broadcast, engine, failure_detection, lifecycle, scheduler
+from gossip_grpc.core import broadcast, engine, failure_detection, leaving, scheduler
 from gossip_grpc.core.crdt import events
-from gossip_grpc.core.members import membership, phi_accrual, rings
+from gossip_grpc.core.members import contacts, membership, phi_accrual, rings
 from gossip_grpc.core.replica import usage
 from gossip_grpc.discovery import checks, registry
 from gossip_grpc.peers import channels, driver
@@ -56,10 +56,10 @@ DOCUMENTED = [
     (streams.TOKEN_PROPAGATION_TIMEOUT, 10.0, "python.md", "unknown token is retried for 10 seconds"),
     (broadcast.MAX_CROSS_ZONE_DELAY, 0.05, "protocol.md", "other zones delay records by up to 50 ms"),
     (scheduler.ROUND_JITTER, 0.2, "protocol.md", "(1 s, with 20 % jitter)"),
-    (lifecycle.REQUIRED_LEAVE_ACKS, 2, "protocol.md", "until two remaining peers have all its data"),
-    (lifecycle.LEAVE_TIMEOUT, 3.0, "protocol.md", "leaves gracefully waits up to 3 s"),
+    (leaving.REQUIRED_LEAVE_ACKS, 2, "protocol.md", "until two remaining peers have all its data"),
+    (leaving.LEAVE_TIMEOUT, 3.0, "protocol.md", "leaves gracefully waits up to 3 s"),
     (membership.ACCUSER_QUORUM, 2, "failure-detection.md", "two accusers that are not accused"),
-    (membership.UNREACHABLE_AFTER_FAILURES, 2, "protocol.md", "after two consecutive unanswered calls"),
+    (contacts.UNREACHABLE_AFTER_FAILURES, 2, "protocol.md", "after two consecutive unanswered calls"),
     (rings.RING_COUNT, 3, "protocol.md", "its successors on three rings"),
     (scheduler.FULL_DIGEST_PERIOD, 10, "protocol.md", "one round in ten requests"),
     (events.REORDER_TIMEOUT, 5.0, "guarantees.md", "nodes wait at most 5 seconds for a late event"),

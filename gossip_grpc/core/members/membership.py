@@ -1,4 +1,4 @@
-"""The member list: each member's status, the seeds, and which peers this node can reach.
+"""The member list: derives each member's status, and combines it with seeds.py and contacts.py into the peers.
 
 Membership is replicated data. Each member writes its own member record, and is watched by up to three other members,
 its *monitors* (rings.py). A monitor that cannot reach the member writes an *accusation* (SWIM's suspect message). Both
@@ -24,126 +24,39 @@ list (peer_list.py) is updated for the changed nodes when it is next read, and r
 
 from __future__ import annotations
 
-from collections.abc import Collection, Iterable, Mapping
+from collections.abc import Collection, Iterable
 from collections.abc import Set as AbstractSet
-from dataclasses import dataclass
-from enum import StrEnum
 from itertools import chain
-from typing import NamedTuple
 
 from gossip_grpc.core.crdt.changes import ChangeReader
 from gossip_grpc.core.crdt.members import accusation_of, member_of
-from gossip_grpc.core.crdt.records import SYSTEM_KINDS, Accusation, Kind, Member, Origin, Record, UnreachableReason
+from gossip_grpc.core.crdt.records import SYSTEM_KINDS, Accusation, Kind, Member, Origin, Record
+from gossip_grpc.core.members.contacts import MAX_UNKNOWN_NODES, Contacts, Peer
 from gossip_grpc.core.members.peer_list import PeerList
 from gossip_grpc.core.members.rings import MonitorRings
+from gossip_grpc.core.members.seeds import Seeds
+from gossip_grpc.core.members.status import (
+    ALIVE_CAUSE,
+    NEVER,
+    UNVERIFIED_CAUSE,
+    VERIFIED_CAUSE,
+    MemberChange,
+    MemberInfo,
+    MemberState,
+    absence_seconds,
+    departure_time,
+    describe_cause,
+    incarnation_id,
+)
 from gossip_grpc.core.replica.store import Store
+
+__all__ = ["ACCUSER_QUORUM", "UNVERIFIED_CAUSE", "VERIFIED_CAUSE", "MemberChange", "MemberState", "Membership", "Peer"]
 
 MAX_INCARNATION = 2**62
 """A request to remove a member is ignored above this incarnation, because the member could not refute it."""
 
 ACCUSER_QUORUM = 2
 """Accusers needed to declare a member dead: a majority of three monitors, or both of two."""
-
-UNREACHABLE_AFTER_FAILURES = 2
-"""Consecutive failed calls after which a peer is unreachable. A single failure may be a lost packet."""
-
-DROP_CONTACT_AFTER_FAILURES = 10
-"""Consecutive failed calls after which a node without a member record is no longer a peer."""
-
-MAX_UNKNOWN_NODES = 10_000
-"""Maximum number of contacts, and of accusations, for nodes without a member record. Bounds their memory."""
-
-_NEVER = float("inf")
-
-_ALIVE_CAUSE = "not suspected"
-
-UNVERIFIED_CAUSE = "known only from this node's disk"
-"""The cause of a member that is SUSPECT because no peer has confirmed it since this node started."""
-
-VERIFIED_CAUSE = "confirmed since this node started"
-"""The cause with which such a member becomes ALIVE."""
-
-UNREACHABLE_CAUSES = {
-    UnreachableReason.NO_ANSWER: "no answer at {}",
-    UnreachableReason.REFUSED: "connection refused at {}",
-    UnreachableReason.REPLACED: "another node answers at {}",
-    UnreachableReason.INSECURE: "no secure connection to {}",
-}
-"""Templates for the cause of an accusation, each formatted with the member's address."""
-
-
-class MemberState(StrEnum):
-    """A member's status in the local view."""
-
-    ALIVE = "ALIVE"
-    SUSPECT = "SUSPECT"
-    DEAD = "DEAD"
-    LEFT = "LEFT"
-
-
-class Peer(NamedTuple):
-    """The target of a call: an address, and the node id expected there. The id is None for a seed."""
-
-    address: str
-    node_id: str | None = None
-
-
-class MemberChange(NamedTuple):
-    """A change of a member in the local view.
-
-    Attributes:
-        node_id: the member.
-        before: the previous status. None for a new member.
-        after: the new status. None for a member that was reaped or removed.
-        updated: whether its member record has changed.
-        cause: the reason, for display.
-    """
-
-    node_id: str
-    before: MemberState | None
-    after: MemberState | None
-    updated: bool
-    cause: str
-
-
-@dataclass(slots=True)
-class MemberInfo:
-    """The derived state of one member, like memberlist's `nodeState`.
-
-    Attributes:
-        status: derived from the records.
-        since: when the status or the generation last changed, on the monotonic clock. For a member that was already
-            dead or had left when this node first saw it, the same as `gone_at`.
-        record: the member record that the status was derived from.
-        cause: the reason for the status, for display.
-        suspected_at: when this node received the first currently valid accusation. Infinite if there is none.
-        gone_at: when the member died or left, as reported by itself or its accusers. Converted to the monotonic clock,
-            and never later than this node learned of it.
-        cleared_at: when the member's last accusation was refuted or withdrawn.
-    """
-
-    status: MemberState
-    since: float
-    record: Record
-    cause: str
-    suspected_at: float = _NEVER
-    gone_at: float | None = None
-    cleared_at: float = float("-inf")
-
-
-@dataclass(slots=True)
-class Contact:
-    """What this node knows about a peer from direct calls, rather than from its member record.
-
-    Attributes:
-        origin: the generation last heard from.
-        address: the address that the peer advertised in a call. Used until its member record arrives.
-        failures: number of consecutive failed calls.
-    """
-
-    origin: Origin
-    address: str
-    failures: int = 0
 
 
 class Membership:
@@ -164,7 +77,7 @@ class Membership:
         self._gone: set[str] = set()  # dead or left
         self._left: set[str] = set()  # excludes this node
         self._unverified: dict[str, Record] = {}  # records as loaded from disk; all are on the rings
-        self._deadline = _NEVER
+        self._deadline = NEVER
         self._void: dict[tuple[str, str], tuple[float, Record]] = {}
         """Accusations that have no effect, such as refuted ones, by (target, accuser). Unrelated to counter voids.
 
@@ -174,13 +87,11 @@ class Membership:
         self._absences: dict[str, float] = {}
         self.own_address = address
         """This node's advertised peer address."""
-        self._contacts: dict[str, Contact] = {}
-        self._seeds: tuple[str, ...] = ()
-        self._own_seeds: set[str] = set()
-        self._configured_seeds: tuple[str, ...] | None = None  # None while a name is unresolved
-        self._unreachable: set[str] = set()
+        self._seeds = Seeds()
         self._peer_list: PeerList | None = None
         self._stale_peers: set[str] = set()  # nodes whose entry in the peer list may be outdated
+        self._contacts = Contacts(self._records, self._stale_peers.add, self._invalidate_reachable)
+        self._unreachable = self._contacts.unreachable
 
     @property
     def node_id(self) -> str:
@@ -189,24 +100,11 @@ class Membership:
 
     def on_new_generation(self) -> None:
         """Recheck the seeds after a generation change: one that responded under this id may have been another node."""
-        self._own_seeds.clear()
+        self._seeds.own_aliases.clear()
 
     def set_seeds(self, addresses: Iterable[str], *, remembered: Iterable[str] = (), unresolved: bool = False) -> None:
-        """Replace the seed addresses.
-
-        An address that pointed to this node is checked again, since it may have moved.
-
-        Args:
-            addresses: the configured seeds, as their names resolve now.
-            remembered: addresses of members known from the disk, which also serve as seeds.
-            unresolved: whether the name of a configured seed has no address yet.
-        """
-        self._own_seeds.clear()
-        configured = tuple(addresses)
-        self._configured_seeds = None if unresolved else configured
-        seeds = tuple(dict.fromkeys([*configured, *remembered]))
-        if seeds != self._seeds:
-            self._seeds = seeds
+        """Replace the seed addresses (see `Seeds.replace_addresses`)."""
+        if self._seeds.replace_addresses(addresses, remembered, unresolved=unresolved):
             self._peer_list = None
 
     def has_moved(self) -> bool:
@@ -237,49 +135,17 @@ class Membership:
     def record_contact(self, origin: Origin, address: str, called: str | None = None) -> None:
         """Record a message from a node, or its response to a call to the address `called`."""
         name = origin.node_id
-        record = self._records.get(name)
         if name == self._name:
             if called is not None and origin == self._store.origin:
-                self._own_seeds.add(called)
+                self._seeds.own_aliases.add(called)
             return
         if self._unverified:
             self.mark_verified(origin)
-        contact = self._contacts.get(name)
-        known = record is not None and record.origin.generation >= origin.generation
-        if known and contact is None and name not in self._unreachable:
-            return  # fast path, since this runs for every message
-        if contact is not None and contact.origin.generation > origin.generation:
-            return
-        if name in self._unreachable:
-            self._unreachable.remove(name)
-            self._invalidate_reachable()
-        if known:
-            self._contacts.pop(name, None)  # the member record is sufficient
-        elif contact is not None and contact.origin == origin and contact.address == address:
-            contact.failures = 0
-        elif contact is not None or record is not None or len(self._contacts) < MAX_UNKNOWN_NODES:
-            self._contacts[name] = Contact(origin, address)
-            self._stale_peers.add(name)
+        self._contacts.record_contact(origin, address)
 
     def record_failure(self, peer: Peer) -> None:
         """Record a call that got no response."""
-        name = peer.node_id
-        if name is None:
-            return
-        contact, record = self._contacts.get(name), self._records.get(name)
-        if contact is None:
-            if record is None:
-                return  # reaped since the call started
-            contact = self._contacts[name] = Contact(record.origin, peer.address)
-        contact.failures += 1
-        if record is None and contact.failures >= DROP_CONTACT_AFTER_FAILURES:
-            del self._contacts[name]
-            self._unreachable.discard(name)
-            self._stale_peers.add(name)
-            return
-        if contact.failures == UNREACHABLE_AFTER_FAILURES:
-            self._unreachable.add(name)
-            self._invalidate_reachable()
+        self._contacts.record_failure(peer)
 
     def is_reachable(self, node_id: str) -> bool:
         """False once `UNREACHABLE_AFTER_FAILURES` calls in a row have failed, until the node is heard from again."""
@@ -287,10 +153,9 @@ class Membership:
 
     def address(self, node_id: str) -> str | None:
         """A node's address from its member record, or from a direct contact with a newer generation."""
+        if (address := self._contacts.newer_address(node_id)) is not None:
+            return address
         record = self._records.get(node_id)
-        contact = self._contacts.get(node_id)
-        if contact and (record is None or record.origin.generation < contact.origin.generation):
-            return contact.address
         return member_of(record).peer_address if record else None
 
     def peers(self) -> tuple[str, ...]:
@@ -341,16 +206,15 @@ class Membership:
     @property
     def has_seeds(self) -> bool:
         """Whether any seed address is known, including this node's own."""
-        return bool(self._seeds)
+        return bool(self._seeds.addresses)
 
     def seeds(self) -> list[str]:
         """The seed addresses, without those that point to this node."""
-        return [seed for seed in self._seeds if seed != self.own_address and seed not in self._own_seeds]
+        return self._seeds.other_addresses(self.own_address)
 
     def expects_peers(self) -> bool:
         """Whether a configured seed is, or may turn out to be, another node."""
-        configured = self._configured_seeds
-        return configured is None or any(seed in configured for seed in self.seeds())
+        return self._seeds.expects_peers(self.own_address)
 
     def unreached_seeds(self) -> list[str]:
         """The seeds that are not the address of a reachable peer."""
@@ -394,15 +258,11 @@ class Membership:
         accusations = self._store.accusations(node_id)
         if record is None or not accusations:
             return {}
-        incarnation_id = _incarnation_id(record)
+        current = incarnation_id(record)
         valid = {}
         for accuser, accusation in accusations.items():
             content = accusation_of(accusation)
-            if (
-                not content.withdrawn
-                and not content.forget
-                and (content.generation, content.incarnation) == incarnation_id
-            ):
+            if not content.withdrawn and not content.forget and (content.generation, content.incarnation) == current:
                 valid[accuser] = accusation
         return valid
 
@@ -551,7 +411,7 @@ class Membership:
             is_suspect = name in self._accused and self.status(name) is MemberState.SUSPECT
             (self._suspects.add if is_suspect else self._suspects.discard)(name)
         self._update_doubtful_suspects(changes, now)
-        self._deadline = min(map(self._suspicion_deadline, self._suspects), default=_NEVER)
+        self._deadline = min(map(self._suspicion_deadline, self._suspects), default=NEVER)
         self._stale_peers.update(
             change.node_id for change in changes if MemberState.DEAD in (change.before, change.after)
         )
@@ -580,16 +440,16 @@ class Membership:
     ) -> None:
         accusations = self.accusations(name) if name in self._accused else {}
         info = self._infos.get(name)
-        if not accusations and not member_of(record).left and (absence := _absence_seconds(info, record, now)):
+        if not accusations and not member_of(record).left and (absence := absence_seconds(info, record, now)):
             self._absences[name] = absence
         if info is None and not accusations and not member_of(record).left and name not in self._unverified:
             # Fast path: at startup this runs for nearly every member.
-            self._infos[name] = MemberInfo(MemberState.ALIVE, now, record, _ALIVE_CAUSE)
-            changes.append(MemberChange(name, None, MemberState.ALIVE, True, _ALIVE_CAUSE))
+            self._infos[name] = MemberInfo(MemberState.ALIVE, now, record, ALIVE_CAUSE)
+            changes.append(MemberChange(name, None, MemberState.ALIVE, True, ALIVE_CAUSE))
             return
         before = info.status if info is not None else None
-        known = info if info is not None and _incarnation_id(info.record) == _incarnation_id(record) else None
-        suspected_at = _NEVER
+        known = info if info is not None and incarnation_id(info.record) == incarnation_id(record) else None
+        suspected_at = NEVER
         if accusations:
             suspected_at = now if known is None else min(known.suspected_at, now)
         was_dead = known is not None and before is MemberState.DEAD
@@ -597,7 +457,7 @@ class Membership:
         cause = (
             UNVERIFIED_CAUSE
             if name in self._unverified
-            else _describe_cause(status, member_of(record).peer_address, accusations)
+            else describe_cause(status, member_of(record).peer_address, accusations)
         )
         if info is None:
             info = self._infos[name] = MemberInfo(status, now, record, cause, suspected_at)
@@ -624,7 +484,7 @@ class Membership:
                     )
                 )
         if status is not before or known is None:
-            info.gone_at = _departure_time(status, record, accusations, now, wall_offset)
+            info.gone_at = departure_time(status, record, accusations, now, wall_offset)
             (self._gone.discard if info.gone_at is None else self._gone.add)(name)
             if before is None and info.gone_at is not None:
                 info.since = info.gone_at  # it was gone before this node joined, so it is not a recent change
@@ -656,7 +516,7 @@ class Membership:
         """When a suspicion times out. Infinite if a timeout would change nothing."""
         due = self._infos[name].suspected_at + self._suspicion_timeout
         has_effect = name in self._doubtful_suspects or self._is_dead_after_timeout(name, len(self.accusations(name)))
-        return due if has_effect else _NEVER
+        return due if has_effect else NEVER
 
     def _remove_member(self, name: str, changes: list[MemberChange]) -> None:
         info = self._infos.pop(name, None)
@@ -668,9 +528,7 @@ class Membership:
         self._gone.discard(name)
         self._left.discard(name)
         self._unverified.pop(name, None)
-        self._contacts.pop(name, None)
-        self._unreachable.discard(name)
-        self._stale_peers.add(name)
+        self._contacts.remove_node(name)
         changes.append(MemberChange(name, info.status, None, False, "removed from the member list"))
 
     def is_reaped(self, origin: Origin) -> bool:
@@ -695,62 +553,25 @@ class Membership:
         own = self._records.get(self._name)
         zone = member_of(own).zone if own else ""
         if self._peer_list is None or self._peer_list.zone != zone:
-            self._peer_list = PeerList(self._name, zone, self._seeds)
-            self._stale_peers = {*self._records, *self._contacts}
+            self._peer_list = PeerList(self._name, zone, self._seeds.addresses)
+            self._stale_peers.update(self._records, self._contacts)
         if self._stale_peers:
             for name in sorted(self._stale_peers - {self._name}):  # sorted, so that a bulk load only appends
                 self._index_peer(self._peer_list, name)
-            self._stale_peers = set()
+            self._stale_peers.clear()
         return self._peer_list
 
     def _index_peer(self, peers: PeerList, name: str) -> None:
         """A node is a peer if it is a member that is not dead and has not left, or a newer generation has called."""
-        record, contact = self._records.get(name), self._contacts.get(name)
+        record = self._records.get(name)
         address, zone = None, ""
         if record is not None and not member_of(record).left and self.status(name) is not MemberState.DEAD:
             address, zone = member_of(record).peer_address, member_of(record).zone
-        if contact is not None and (record is None or record.origin.generation < contact.origin.generation):
-            address = contact.address
+        if (newer := self._contacts.newer_address(name)) is not None:
+            address = newer
         peers.update_peer(name, address, is_same_zone=zone == peers.zone)
 
     def _invalidate_reachable(self) -> None:
         """Discard the cached list of reachable peers."""
         if self._peer_list is not None:
             self._peer_list.invalidate_reachable()
-
-
-def _incarnation_id(record: Record) -> tuple[int, int]:
-    """The generation and incarnation, which together identify the target of an accusation."""
-    return record.origin.generation, member_of(record).incarnation
-
-
-def _absence_seconds(info: MemberInfo | None, record: Record, now: float) -> float:
-    """Seconds for which a member that is now alive was considered dead.
-
-    Infinite if the member is new to this node but past its first incarnation, because this node may have reaped it.
-    """
-    if info is None:
-        return _NEVER if member_of(record).incarnation > 1 else 0.0
-    return now - info.since if info.status is MemberState.DEAD else 0.0
-
-
-def _departure_time(
-    status: MemberState, record: Record, accusations: Mapping[str, Record], now: float, wall_offset: float
-) -> float | None:
-    """Compute `MemberInfo.gone_at`. The event may predate this node's start, but is never later than `now`."""
-    if status is MemberState.LEFT:
-        left_at = member_of(record).left_at
-        return min(now, left_at - wall_offset) if left_at else now
-    if status is MemberState.DEAD:
-        return min(now, max(accusation_of(accusation).at for accusation in accusations.values()) - wall_offset)
-    return None
-
-
-def _describe_cause(status: MemberState, address: str, accusations: Mapping[str, Record]) -> str:
-    if status is MemberState.LEFT:
-        return "left gracefully"
-    if not accusations:
-        return _ALIVE_CAUSE
-    silences = {accusation_of(accusation).silence for accusation in accusations.values()}
-    found = [UNREACHABLE_CAUSES[silence].format(address) for silence in sorted(silences) if silence]
-    return ": ".join(filter(None, (f"accused by {', '.join(sorted(accusations))}", ", ".join(found))))

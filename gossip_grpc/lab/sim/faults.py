@@ -27,7 +27,8 @@ from gossip_grpc.core.crdt.or_set import ORSets
 from gossip_grpc.core.crdt.records import RANKS, CounterKey, Deletion, Dot, Kind, Origin, Record, Window
 from gossip_grpc.core.crdt.timers import Timers
 from gossip_grpc.core.engine import Engine
-from gossip_grpc.core.lifecycle import JoinTracker, Lifecycle
+from gossip_grpc.core.joining import JoinTracker
+from gossip_grpc.core.lifecycle import Lifecycle
 from gossip_grpc.core.messages import Call, Prune, Send
 from gossip_grpc.core.replica import digests as sync_module
 from gossip_grpc.core.replica import merge as merge_module

@@ -11,7 +11,7 @@ import math
 import random
 from collections.abc import Callable
 
-from gossip_grpc.core.lifecycle import LEAVE_TIMEOUT
+from gossip_grpc.core.leaving import LEAVE_TIMEOUT
 from gossip_grpc.lab.sim.checkers import MEMBERSHIP_GRACE
 
 KEYS = ("a", "b")

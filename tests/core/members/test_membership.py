@@ -11,14 +11,8 @@ from hypothesis import strategies as st
 
 from gossip_grpc.core.crdt.records import Kind, Origin, Record, UnreachableReason
 from gossip_grpc.core.members import membership as module
-from gossip_grpc.core.members.membership import (
-    DROP_CONTACT_AFTER_FAILURES,
-    MAX_INCARNATION,
-    MemberChange,
-    Membership,
-    MemberState,
-    Peer,
-)
+from gossip_grpc.core.members.contacts import DROP_CONTACT_AFTER_FAILURES
+from gossip_grpc.core.members.membership import MAX_INCARNATION, MemberChange, Membership, MemberState, Peer
 from gossip_grpc.core.members.rings import MonitorRings
 from gossip_grpc.core.replica.store import Store
 from tests.samples import A, B, C, D, accusation, member
@@ -94,7 +88,7 @@ def test_a_node_is_not_its_own_peer() -> None:
 
 
 def test_contacts_of_unknown_nodes_are_bounded(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(module, "MAX_UNKNOWN_NODES", 3)
+    monkeypatch.setattr("gossip_grpc.core.members.contacts.MAX_UNKNOWN_NODES", 3)
     membership = make(member(B))
     for number in range(10):
         membership.record_contact(Origin(f"s{number}", 1), "s:1")
@@ -330,7 +324,7 @@ def test_a_contact_that_matches_its_record_uses_no_memory() -> None:
     membership.record_contact(C, "c:1")
     membership.store.merge([member(C)], 0.0)
     membership.record_contact(C, "c:1")
-    assert membership._contacts == {}  # noqa: SLF001  # memory use has no public view
+    assert list(membership._contacts) == []  # noqa: SLF001  # memory use has no public view
 
 
 # Our own record

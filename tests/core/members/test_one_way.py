@@ -9,14 +9,15 @@ import pytest
 from gossip_grpc.core.crdt.members import accusation_of
 from gossip_grpc.core.crdt.records import Member, UnreachableReason
 from gossip_grpc.core.engine import Engine, EngineSettings
-from gossip_grpc.core.failure_detection import (
+from gossip_grpc.core.members.membership import Peer
+from gossip_grpc.core.members.reachability import (
     MAX_TRACKED_PEERS,
     ONE_WAY_THRESHOLD,
     PROBE_AFTER_REFUSALS,
     REPROBE_AFTER_FAILURES,
     ReachabilityTracker,
 )
-from gossip_grpc.core.members.membership import UNREACHABLE_CAUSES, Peer
+from gossip_grpc.core.members.status import UNREACHABLE_CAUSES
 from gossip_grpc.core.messages import Call, Heartbeat, LinkEnd, Notice, ProbeReply, ProbeRequest
 from tests.samples import A, B, C, D, member
 

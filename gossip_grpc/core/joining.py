@@ -1,0 +1,121 @@
+"""Decides when a joining node is ready, or starts a new cluster. lifecycle.py acts on the decision."""
+
+from __future__ import annotations
+
+from gossip_grpc.core.members.membership import Membership
+
+
+class JoinTracker:
+    """Decides when a joining node is ready, which is once it holds its cluster's data.
+
+    | response from | the node is ready |
+    | --- | --- |
+    | a ready node | once it holds everything that this peer holds |
+    | only joining nodes, none of which `expects_cluster` | likewise; together they bootstrap a new cluster |
+    | no node for `bootstrap_window` | then, as a cluster of one |
+    | its own cluster, with a rejection | once a ready node accepts it, or after `bootstrap_window` without a response |
+    | a foreign server, such as a node of another cluster | as if nothing were listening at that address |
+
+    So nodes that their cluster rejects never bootstrap a new one, alone or together. Otherwise a rolling upgrade could
+    move the nodes into an empty cluster, a few at a time.
+
+    Args:
+        membership: has the seeds.
+        window: seconds without a response after which the node bootstraps alone.
+
+    Attributes:
+        rejection: the address that rejects this node, and the error. None if there is no rejection.
+    """
+
+    def __init__(self, membership: Membership, window: float, now: float) -> None:
+        self.rejection: tuple[str, str] | None = None
+        self._membership = membership
+        self._window = window
+        self._last_activity = now
+        self._has_new_activity = False  # since `_last_activity`
+        self._has_seen_cluster = False  # whether a ready node has been seen
+        self._contacted: set[str] = set()  # addresses with a known result, including seeds
+        self._waiting: set[str] = set()  # addresses of joining peers that last reported that they expect a cluster
+        self._was_rejected = False
+        self._foreign_rejection: tuple[str, str] | None = None  # address and error of the latest one
+
+    # Inputs
+
+    def record_ready_peer(self) -> None:
+        """A ready node has contacted this one, so a cluster exists."""
+        self._has_seen_cluster = self._has_new_activity = True
+
+    def record_activity(self) -> None:
+        """Data is arriving, or a seed is receiving some. Restarts the bootstrap window."""
+        self._has_new_activity = True
+
+    def record_attempt(self, address: str, *, answered: bool) -> None:
+        """A call got a response, or showed that no node runs at the address."""
+        self._contacted.add(address)
+        if not answered:
+            self._waiting.discard(address)
+        elif self.rejection is not None and self.rejection[0] == address:
+            self.rejection = None
+
+    def record_peer_waiting(self, address: str, *, waits: bool) -> None:
+        """Record whether another joining node expects an existing cluster."""
+        (self._waiting.add if waits else self._waiting.discard)(address)
+
+    def record_rejection(self, address: str, error: str) -> bool:
+        """Record a rejection by this node's cluster, which also counts as activity. Returns whether it is the first."""
+        self.rejection = address, error
+        self._contacted.add(address)
+        self._has_new_activity = True
+        was_rejected, self._was_rejected = self._was_rejected, True
+        return not was_rejected
+
+    def record_foreign_rejection(self, address: str, error: str) -> None:
+        """Record a rejection by a server outside the cluster.
+
+        It does not block a bootstrap, but may reveal a mistake.
+        """
+        self.record_attempt(address, answered=False)
+        self._foreign_rejection = address, error
+
+    # Decisions
+
+    def pending_seeds(self) -> list[str]:
+        """The seeds that have no result yet, or that are joining and expect a cluster."""
+        return [seed for seed in self._membership.seeds() if seed not in self._contacted or seed in self._waiting]
+
+    @property
+    def expects_cluster(self) -> bool:
+        """Whether this node has seen a cluster, was rejected by one, or still waits for one of its seeds.
+
+        Waiting peers do not count, because nodes that are each other's seeds would deadlock.
+        """
+        has_tried_all_seeds = self._membership.has_seeds and self._contacted.issuperset(self._membership.seeds())
+        return self._has_seen_cluster or self.rejection is not None or not has_tried_all_seeds
+
+    def is_sync_sufficient(self, *, joins: bool) -> bool:
+        """Whether a completed sync with one peer makes this node ready.
+
+        Args:
+            joins: whether that peer is still joining too.
+        """
+        return not joins or not (self.expects_cluster or self._waiting)
+
+    def check_bootstrap_timeout(self, now: float) -> bool:
+        """Apply recent activity to the bootstrap window, and return whether the window has expired."""
+        if self._has_new_activity:
+            self._has_new_activity, self._last_activity = False, now
+        return now >= self._last_activity + self._window
+
+    @property
+    def is_fetching(self) -> bool:
+        """Whether the node has found its cluster, and is still fetching the data."""
+        return self._has_seen_cluster and self.rejection is None
+
+    def describe_wait(self) -> str:
+        """Explain what the joining node is waiting for."""
+        if self.is_fetching:
+            return "it is still fetching data"
+        rejection = self.rejection or self._foreign_rejection
+        if rejection is not None:
+            return "{} refuses it: {}".format(*rejection)
+        return "no ready node has answered" + ", and bootstrap_alone is off" * (self._window == float("inf"))

@@ -1,0 +1,44 @@
+"""The addresses through which a node finds its cluster. The driver resolves their names."""
+
+from __future__ import annotations
+
+from collections.abc import Iterable
+
+
+class Seeds:
+    """The configured and remembered seeds of one node.
+
+    Attributes:
+        addresses: all seeds, including those that point to this node.
+        own_aliases: the addresses at which this node has reached itself.
+    """
+
+    def __init__(self) -> None:
+        self.addresses: tuple[str, ...] = ()
+        self.own_aliases: set[str] = set()
+        self._configured: tuple[str, ...] | None = None  # None while a name is unresolved
+
+    def replace_addresses(self, addresses: Iterable[str], remembered: Iterable[str], *, unresolved: bool) -> bool:
+        """Replace the seed addresses, and return whether they have changed.
+
+        An address that pointed to this node is checked again, since it may have moved.
+
+        Args:
+            addresses: the configured seeds, as their names resolve now.
+            remembered: addresses of members known from the disk, which also serve as seeds.
+            unresolved: whether the name of a configured seed has no address yet.
+        """
+        self.own_aliases.clear()
+        configured = tuple(addresses)
+        self._configured = None if unresolved else configured
+        before, self.addresses = self.addresses, tuple(dict.fromkeys([*configured, *remembered]))
+        return self.addresses != before
+
+    def other_addresses(self, own_address: str) -> list[str]:
+        """The seeds that do not point to this node."""
+        return [seed for seed in self.addresses if seed != own_address and seed not in self.own_aliases]
+
+    def expects_peers(self, own_address: str) -> bool:
+        """Whether a configured seed is, or may turn out to be, another node."""
+        configured = self._configured
+        return configured is None or any(seed in configured for seed in self.other_addresses(own_address))
