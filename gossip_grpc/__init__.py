@@ -29,6 +29,7 @@ if TYPE_CHECKING:
     from gossip_grpc.config import Config
     from gossip_grpc.embedding.blocking import BlockingNode
     from gossip_grpc.embedding.node import Node
+    from gossip_grpc.embedding.worker_slots import worker_slot
     from gossip_grpc.security import CertificateFiles, ClusterKeyFile
 
 __all__ = [
@@ -51,6 +52,7 @@ __all__ = [
     "SessionLostError",
     "UnavailableError",
     "__version__",
+    "worker_slot",
 ]
 
 sys.meta_path.append(MovedModuleImporter())
@@ -64,6 +66,7 @@ _LAZY = {
     "Config": "gossip_grpc.config",
     "Node": "gossip_grpc.embedding.node",
     "Session": "gossip_grpc.client",
+    "worker_slot": "gossip_grpc.embedding.worker_slots",
 }
 
 

@@ -68,6 +68,7 @@ MOVED_MODULES = {
     "input_files": ("common.input_files",),
     "log_writer": ("runtime.log_writer",),
     "logs": ("runtime.logs",),
+    "integrations.limits.worker_slots": ("embedding.worker_slots",),
     "node": ("embedding.node",),
     "parsing": ("common.parsing",),
     "responses": ("common.responses",),

@@ -39,7 +39,8 @@ async def run(program: str) -> list[str]:
 
 
 @pytest.mark.long
-async def test_the_python_programs_run_and_print_what_they_say() -> None:
+async def test_the_python_programs_run_and_print_what_they_say(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setenv("TMPDIR", str(tmp_path))  # for the worker's slot
     async with cluster(3) as nodes:
         shown = ("127.0.0.1:7947", "127.0.0.1:8947", "127.0.0.1:9947")
         real = {address: node.client_address for address, node in zip(shown, nodes, strict=True)}
@@ -52,7 +53,7 @@ async def test_the_python_programs_run_and_print_what_they_say() -> None:
     readme, quick_start, python, expiry, rate_limits, pubsub = printed.values()
     assert readme[0][0] == "jobs done by all workers: 1"
     assert readme[0][1:4] == ["n0 alive", "n1 alive", "n2 alive"]
-    assert re.fullmatch(r"worker-\d+ alive", readme[0][4])
+    assert re.fullmatch(r"worker-0-\w+ alive", readme[0][4])
     assert quick_start[0] == ["hello", "5", "['apple', 'pear']"]
     assert python[0][:-1] == ["hello", "10", "['apple', 'pear']", "n0 alive", "n1 alive", "n2 alive"]
     assert python[0][-1] == readme[0][4].replace("alive", "left")

@@ -20,8 +20,8 @@ from contextlib import suppress
 from typing import Any
 
 from gossip_grpc import BlockingNode, ClusterKeyFile, Config, ConfigError, UnavailableError
+from gossip_grpc.embedding.worker_slots import WorkerSlot, prepare_slots_directory
 from gossip_grpc.errors import NotNowError
-from gossip_grpc.integrations.limits.worker_slots import WorkerSlot, prepare_slots_directory
 
 SUPERVISION_INTERVAL = 2.0
 """Mean seconds between two checks of the node and the seed addresses, and between attempts to start the node."""

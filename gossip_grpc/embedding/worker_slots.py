@@ -1,13 +1,14 @@
 """Slots: the node identities that the workers of one machine pass on to their successors.
 
-Every node that starts without state is a new origin, which its cluster remembers forever. An application server that
-recycles its workers would create thousands a day. So a worker locks the first free slot, which is a directory with a
+Every node that starts without state is a new origin, with its own share of each counter. An application server
+that recycles workers would create thousands a day. So a worker locks the first free slot, which is a directory with a
 node ID and a data directory, and continues as the node that used it before. Members, origins and counter shares then
-grow with the number of concurrent workers, and not with time. The contents of a slot are disposable.
+grow with the number of concurrent workers, and not with time.
 """
 
 from __future__ import annotations
 
+import dataclasses
 import fcntl
 import hashlib
 import itertools
@@ -19,10 +20,40 @@ import socket
 import stat
 import tempfile
 from collections.abc import Iterator
-from contextlib import contextmanager, suppress
+from contextlib import ExitStack, contextmanager, suppress
 from pathlib import Path
 
-from gossip_grpc import ConfigError
+from gossip_grpc.config import Config
+from gossip_grpc.errors import ConfigError
+
+MAX_ID_PREFIX_LENGTH = 110
+"""Leaves room for the slot's number and a random suffix in a node ID."""
+
+
+@contextmanager
+def worker_slot(config: Config) -> Iterator[Config]:
+    """Let an embedded node continue as an earlier worker of this machine, instead of joining as a new member.
+
+    Locks the first free slot until the block or the process ends, and yields `config` with the slot's node ID and data
+    directory. Start and stop the node inside the block. Workers share slots if their `cluster`, `join` and `node_id`
+    are equal.
+
+    Args:
+        config: the settings of all workers. `node_id` is the prefix of their IDs. `data_dir` holds the slots; by
+            default they are in the temporary directory.
+
+    Raises:
+        ConfigError: the directory cannot be used.
+    """
+    identity = f"{config.cluster} {sorted(config.join)} {config.node_id}"
+    with ExitStack() as stack:
+        try:
+            slot = WorkerSlot(prepare_slots_directory(config.data_dir, identity))
+            stack.callback(slot.release)
+            node_id = slot.load_node_id(config.node_id)
+        except OSError as error:
+            raise ConfigError(f"data_dir: cannot create a worker slot: {error}") from error
+        yield dataclasses.replace(config, node_id=node_id, data_dir=str(slot.data_dir))
 
 
 def prepare_slots_directory(data_dir: str, cluster_identity: str) -> Path:
@@ -76,12 +107,12 @@ class WorkerSlot:
                 is_locked = True
             yield is_locked
 
-    def load_node_id(self) -> str:
-        """Return the slot's node ID, which is created at first use."""
+    def load_node_id(self, prefix: str = "") -> str:
+        """Return the slot's node ID, which is created at first use from `prefix` or the host name."""
         if node_id := _read_text(self._path / "node-id"):
             return node_id
-        host = re.sub(r"[^\w.-]", "-", socket.gethostname(), flags=re.ASCII)
-        node_id = f"{host}-{self._path.name}-{secrets.token_hex(3)}"
+        prefix = prefix or re.sub(r"[^\w.-]", "-", socket.gethostname(), flags=re.ASCII)
+        node_id = f"{prefix[:MAX_ID_PREFIX_LENGTH]}-{self._path.name}-{secrets.token_hex(3)}"
         self.discard_state()
         self._write_text("node-id", node_id)
         return node_id
