@@ -189,6 +189,8 @@ class AsyncClient(BaseClient[grpc.aio.Channel], AsyncCluster):
             prober._cluster = self._cluster  # noqa: SLF001  the two clients share their base
         if self._closed.is_set:
             prober.close()
+        if target.is_from_srv:
+            return prober._check_node(target)  # noqa: SLF001  as above
         own = next(one for one in prober._targets.in_preferred_order() if one.address == target.address)  # noqa: SLF001  as above
         return prober._check_node(own)  # noqa: SLF001  as above
 

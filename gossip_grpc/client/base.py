@@ -54,6 +54,8 @@ from gossip_grpc.client.transport.monitor import NodeMonitor
 from gossip_grpc.client.transport.open_channels import ChannelHandle, OpenChannels
 from gossip_grpc.client.transport.pipeline import GRPC_CHANNEL_MODULE
 from gossip_grpc.client.transport.retries import FailureClass
+from gossip_grpc.client.transport.srv_targets import SrvTargets
+from gossip_grpc.common.srv_names import is_srv_name
 from gossip_grpc.errors import ConfigError, GossipError, InvalidArgumentError, Reason, ResourceExhaustedError
 from gossip_grpc.runtime.fork_safety import use_grpc
 from gossip_grpc.security import Credentials, ReloadingCredentials, ReloadingValue, Source, TokenFile, tls
@@ -107,7 +109,9 @@ class BaseClient(ABC, Generic[C]):
         """All configured node addresses, in the order given."""
         self.timeout = _check_default_timeout(timeout)
         """The default deadline of each call, in seconds."""
-        if channel is not None and len(self.addresses) > 1:
+        has_srv_name = any(map(is_srv_name, self.addresses))
+        self._targets = (SrvTargets if has_srv_name else Targets)(self.addresses, shuffle=shuffle)
+        if channel is not None and len(self._targets) > 1:
             raise invalid_argument("address", "must be a single address if channel is given; omit the channel")
         if isinstance(channel, grpc.Channel if isinstance(self, AsyncCluster) else grpc.aio.Channel):
             raise invalid_argument(
@@ -115,10 +119,9 @@ class BaseClient(ABC, Generic[C]):
             )
         if isinstance(security, str | os.PathLike):
             raise invalid_argument("security", "must be ClusterKeyFile(path) or CertificateFiles(...), not a path")
-        self._targets = Targets(self.addresses, shuffle=shuffle)
         self._retries = retries
         self._fail_fast = check_flag("fail_fast", fail_fast)
-        self._follows_sync = check_flag("prefer_in_sync", prefer_in_sync) and retries and len(self.addresses) > 1
+        self._follows_sync = check_flag("prefer_in_sync", prefer_in_sync) and retries and len(self._targets) > 1
         self._security = security
         self._user_channel: C | None = channel
         self._certificates = None if security is None else ReloadingCredentials(security)
@@ -222,7 +225,7 @@ class BaseClient(ABC, Generic[C]):
         return self.timeout
 
     def _is_candidate(self, among: Among) -> bool:
-        return len(self.addresses) == 1 if isinstance(among, Mapping) else among is not None
+        return len(self._targets) == 1 if isinstance(among, Mapping) else among is not None
 
     def _new_attempts(self, call: ClientCall[Any]) -> Attempts:
         request: Any = call.message
@@ -290,6 +293,9 @@ class BaseClient(ABC, Generic[C]):
         credentials = None if self._certificates is None else self._certificates.current
         handle = own.get(target) if self._user_channel is None else ChannelHandle(self._user_channel)
         if handle is None:
+            for other in own.copy():
+                if other.is_removed:
+                    self._forget_connection(other)
             for unused in self._channels.take_unused():
                 self._close_channel(unused)
             name: tls.Options = [("grpc.default_authority", target.address)] if target.resolved else []

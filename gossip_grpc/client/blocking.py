@@ -61,7 +61,7 @@ class Client(BaseClient[grpc.Channel], Cluster):
 
     Args:
         address: a node's client address as HOST:PORT, or several as a list or separated by commas. Calls go to one
-            node, and fail over to the next.
+            node, and fail over to the next. `srv:NAME` stands for the addresses in the DNS SRV records of NAME.
         timeout: the default deadline of a call in seconds, including retries. It applies to each page of a listing.
             Methods accept their own `timeout`.
         channel: an existing gRPC channel to use. The client does not close it.

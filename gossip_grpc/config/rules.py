@@ -17,6 +17,7 @@ from pathlib import Path
 from typing import Protocol
 
 from gossip_grpc.common import parsing
+from gossip_grpc.common.srv_names import is_srv_name, parse_srv_name
 from gossip_grpc.config import addresses
 
 
@@ -184,13 +185,14 @@ class Choice:
 
 @dataclass(frozen=True, kw_only=True)
 class AddressText:
-    """A HOST:PORT address, stored as text. `socket` also allows unix:/PATH, and `bare` a host without a port."""
+    """A HOST:PORT address, stored as text. `socket` also allows unix:/PATH, `srv` srv:NAME, and `bare` only HOST."""
 
     empty: bool = False
     wildcard: bool = False
     port_zero: bool = False
     bare: bool = False
     socket: bool = False
+    srv: bool = False
 
     @property
     def allowed(self) -> str:
@@ -208,6 +210,9 @@ class AddressText:
         if self.socket and addresses.is_socket(text):
             addresses.check_socket(text)
             return text
+        if self.srv and is_srv_name(text):
+            parse_srv_name(text)
+            return text
         if self.bare:
             text = addresses.with_port(text)
         address = addresses.parse(text)
@@ -222,13 +227,13 @@ class AddressText:
 class AddressList:
     """A list of addresses to connect to."""
 
-    allowed: str = "a list of HOST:PORT, each with a host other than a wildcard and a port from 1 to 65535"
+    allowed: str = "a list of HOST:PORT, each with a host other than a wildcard and a port from 1 to 65535, or srv:NAME"
 
     def check(self, value: object) -> object:
         """Reject anything but addresses. One string may contain several."""
         if not isinstance(value, str | list | tuple):
             raise ValueError(f"its type is {type(value).__name__}")
-        one = AddressText()
+        one = AddressText(srv=True)
         result: dict[str, None] = {}
         for text in [value] if isinstance(value, str) else value:
             for item in parsing.split_list(text) if isinstance(text, str) else [text]:

@@ -85,7 +85,7 @@ class DnsPort:
             for name in hosts.keys() - names:
                 del hosts[name]
             for name in names:
-                if found := await look_up_or_empty(name, 0):  # otherwise keep the previous result
+                if found := await look_up_or_empty(f"{name}:0"):  # otherwise keep the previous result
                     hosts[name] = external_addresses(name, found)
             await asyncio.sleep(MEMBER_LOOKUP_INTERVAL)
 

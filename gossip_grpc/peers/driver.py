@@ -20,7 +20,6 @@ import grpc
 import grpc.aio
 from google.protobuf.message import DecodeError
 
-from gossip_grpc.config import addresses
 from gossip_grpc.core.crdt.members import member_of
 from gossip_grpc.core.crdt.records import Record
 from gossip_grpc.core.engine import Engine
@@ -41,7 +40,7 @@ from gossip_grpc.errors import ProtocolError, Reason
 from gossip_grpc.peers.channels import DETAILS_KEY, PROBE, PUSH, Channels, is_from_foreign_server
 from gossip_grpc.peers.links import Close, Dial, MessageRejected, WriteFrames
 from gossip_grpc.peers.protocol import CALL_TIMEOUT, FOREIGN_REASONS, Exchange, Output, PeerProtocol, ProbeExchange
-from gossip_grpc.peers.routes import accepts_tls, look_up
+from gossip_grpc.peers.routes import accepts_tls, look_up_address
 from gossip_grpc.peers.stamps import Spans, Stamps
 from gossip_grpc.peers.streams import LinkStreams
 from gossip_grpc.peers.urgent import UrgentWrites
@@ -91,7 +90,7 @@ class Driver:
 
     Args:
         cluster: the cluster name, sent with every message.
-        seeds: the seeds as HOST:PORT. They are resolved periodically.
+        seeds: the seeds as HOST:PORT or SRV names. They are resolved periodically.
         ready: called once, when the engine becomes ready.
         changed: called when a member's state changes.
         applied: called after every input to the engine.
@@ -546,9 +545,8 @@ class Driver:
 
     async def _resolve_seed(self, seed: str) -> None:
         """Resolve a seed and pass its addresses to the engine. If the lookup fails, the previous addresses are kept."""
-        host, port = addresses.parse(seed)
         try:
-            resolved = await look_up(host, port)
+            resolved = await look_up_address(seed)
         except OSError as error:
             self.log_peer_error("a seed's name cannot be resolved; trying again", seed, str(error))
             return

@@ -9,9 +9,11 @@ import socket
 import ssl
 from collections.abc import Mapping, Sequence
 
+from gossip_grpc.common.srv_names import is_srv_name
 from gossip_grpc.config import Config, addresses
 from gossip_grpc.config.addresses import Address
 from gossip_grpc.errors import ConfigError, NotNowError
+from gossip_grpc.runtime.srv_lookup import look_up_srv
 from gossip_grpc.runtime.tasks import run_in_daemon_thread
 
 LOOKUP_TIMEOUT = 2.0
@@ -38,11 +40,18 @@ async def look_up(host: str, port: int) -> list[str]:
     return await run_in_daemon_thread(f"look up {host}", work)
 
 
-async def look_up_or_empty(host: str, port: int) -> list[str]:
-    """Like `look_up`, but return an empty list if the lookup fails or takes longer than `LOOKUP_TIMEOUT`."""
+async def look_up_address(address: str) -> list[str]:
+    """Like `look_up`, for HOST:PORT or an SRV name."""
+    if is_srv_name(address):
+        return list(await run_in_daemon_thread(f"look up {address}", lambda: look_up_srv(address)))
+    return await look_up(*addresses.parse(address))
+
+
+async def look_up_or_empty(address: str) -> list[str]:
+    """Like `look_up_address`, but return an empty list if the lookup fails or takes longer than `LOOKUP_TIMEOUT`."""
     with contextlib.suppress(OSError, TimeoutError):
         async with asyncio.timeout(LOOKUP_TIMEOUT):
-            return await look_up(host, port)
+            return await look_up_address(address)
     return []
 
 
@@ -118,12 +127,12 @@ async def choose_advertise(config: Config) -> tuple[Config, bool]:
     if config.advertise:
         return config, False
     if not (listen.is_wildcard or listen.is_loopback):
-        resolved = [addresses.parse(address) for address in await look_up_or_empty(*listen)]
+        resolved = [addresses.parse(address) for address in await look_up_or_empty(str(listen))]
         if not resolved or not all(address.is_loopback for address in resolved):
             return config, False
         listen = resolved[0]  # this host's own name, which Debian's /etc/hosts maps to loopback
         config = dataclasses.replace(config, peer_listen=str(listen))
-    found = await asyncio.gather(*(look_up_or_empty(*addresses.parse(seed)) for seed in config.join))
+    found = await asyncio.gather(*(look_up_or_empty(seed) for seed in config.join))
     chosen = advertise_by_seed_route(config, dict(zip(config.join, found, strict=True)))
     if chosen is not None:
         return chosen, False

@@ -112,6 +112,7 @@ ELSEWHERE = {
     "daemon/signals.py": "/dev/tty",
     "discovery/checks.py": "/proc",
     "runtime/fork_safety.py": "/proc",
+    "runtime/srv_lookup.py": "/etc/resolv.conf",
     "embedding/worker_slots.py": "what its workers have written",
     "lab/commands/simulate_cluster.py": "scenarios of the package",
     "lab/demo/nodes.py": "logs of its nodes",

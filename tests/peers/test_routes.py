@@ -225,7 +225,6 @@ def late_names(monkeypatch: pytest.MonkeyPatch) -> dict[str, list[str]]:
             raise OSError("no name server")
         return names[host]
 
-    for module in (routes, driver):
-        monkeypatch.setattr(module, "look_up", look_up)
+    monkeypatch.setattr(routes, "look_up", look_up)
     monkeypatch.setattr(driver, "SEED_RETRY_INTERVAL", 0.01)
     return names

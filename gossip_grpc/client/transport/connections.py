@@ -13,6 +13,7 @@ from typing import Any
 from gossip_grpc.client.arguments import invalid_argument
 from gossip_grpc.common import parsing
 from gossip_grpc.common.responses import CLUSTER, MAX_SILENCE
+from gossip_grpc.common.srv_names import is_srv_name, parse_srv_name
 from gossip_grpc.errors import GossipError
 from gossip_grpc.gen.gossip.v1 import discovery_pb2
 
@@ -192,6 +193,12 @@ def check_addresses(given: object) -> tuple[str, ...]:
 
 
 def _check_address(address: object) -> str:
+    if isinstance(address, str) and is_srv_name(address):
+        try:
+            parse_srv_name(address)
+        except ValueError as error:
+            raise invalid_argument("address", f"is {address!r}: {error}") from None
+        return address
     found = _ADDRESS.fullmatch(address) if isinstance(address, str) else None
     if not isinstance(address, str) or not found or not 0 < int(found["port"] or 1) < 2**16:
         raise invalid_argument("address", f"must be HOST or HOST:PORT such as {DEFAULT_ADDRESS}, not {address!r}")

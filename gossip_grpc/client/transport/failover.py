@@ -25,7 +25,7 @@ from google.protobuf.message import Message
 
 from gossip_grpc.client.arguments import invalid_argument
 from gossip_grpc.client.transport.breaker import CircuitBreaker
-from gossip_grpc.client.transport.failures import Failure
+from gossip_grpc.client.transport.failures import Failure, unreachable_failure
 from gossip_grpc.client.transport.retries import (
     ENDS_CALLS,
     ENDS_STREAMS,
@@ -47,6 +47,9 @@ REJECTED_BACKOFF = 10.0
 
 PROBE_TIMEOUT = 2.0
 """Seconds within which an address must accept a connection and respond to the health check."""
+
+LOOKUP_POLL_INTERVAL = 0.01
+"""Seconds between checks whether an SRV name has been resolved for the first time."""
 
 MIN_ATTEMPT_SHARE = 0.02
 """The smallest fraction of a call's timeout that is worth another attempt.
@@ -70,6 +73,8 @@ class Target:
         resolved: its IP addresses as a gRPC target, if only the system resolver knows the name; otherwise empty.
         is_full: whether the node was at its connection limit at `probed_at`, on the monotonic clock.
         is_partitioned: whether the node is partitioned while another one is in sync. It is the last resort.
+        is_from_srv: whether the address is the result of an SRV lookup, and not configured.
+        is_removed: whether its SRV record is gone, so that its connection can be closed.
     """
 
     address: str
@@ -81,6 +86,8 @@ class Target:
     is_full: bool = False
     probed_at: float = -math.inf
     is_partitioned: bool = False
+    is_from_srv: bool = False
+    is_removed: bool = False
 
 
 class Targets:
@@ -89,6 +96,9 @@ class Targets:
     Args:
         addresses: at least one address, without duplicates.
         shuffle: whether to start with a random address, so that clients with the same list spread across it.
+
+    Attributes:
+        lookup_problem: why the last lookup of SRV names has failed; empty while one is running.
     """
 
     def __init__(
@@ -98,7 +108,8 @@ class Targets:
         self._random = random.Random()  # noqa: S311 - not used for secrets
         if shuffle:
             self._random.shuffle(self._targets)
-        self._current = 0
+        self._current = self._targets[0]
+        self.lookup_problem = ""
         self._last_slot = -math.inf
         self.clock = clock
 
@@ -108,27 +119,28 @@ class Targets:
     @property
     def current(self) -> Target:
         """The address that currently receives calls."""
-        return self._targets[self._current]
+        return self._current
 
     def in_preferred_order(self) -> list[Target]:
         """Return all addresses, starting with the current one. Nodes that are partitioned come last."""
-        begin = self._current
-        return sorted(self._targets[begin:] + self._targets[:begin], key=lambda target: target.is_partitioned)
+        targets, current = self._targets, self._current  # an SRV lookup may replace both
+        begin = targets.index(current) if current in targets else 0
+        return sorted(targets[begin:] + targets[:begin], key=lambda target: target.is_partitioned)
 
     def move_to(self, target: Target) -> None:
         """Make an address the current one, because it has passed a health check."""
         self.report_success(target)
-        self._current = self._targets.index(target)
+        self._current = target
 
     def report_success(self, target: Target) -> None:
         """Record that an address has served a call. It becomes the current one, unless that one works too."""
-        if target.trusted and target is self._targets[self._current]:
+        if target.trusted and target is self._current:
             return  # the common case
         target.trusted = target.known = True
         target.failures = 0
         target.avoided_until = float("-inf")
         if not target.is_partitioned and (self.current.avoided_until > self.clock() or not self.current.trusted):
-            self._current = self._targets.index(target)
+            self._current = target
 
     def report_failure(self, target: Target, min_period: float = 0.0) -> None:
         """Record a failure, and avoid the address with exponential backoff, for at least `min_period` seconds."""
@@ -237,11 +249,9 @@ class Attempts:
         # Never true if the timeout is infinite.
         if self._failures and elapsed >= self._timeout * (1 - MIN_ATTEMPT_SHARE):
             raise self.final_error()
-        untried = [
-            node
-            for node in self._targets.in_preferred_order()
-            if node not in self._tried and node not in self._excluded
-        ]
+        if not (known := self._targets.in_preferred_order()):
+            return self._wait_for_lookup(left)
+        untried = [node for node in known if node not in self._tried and node not in self._excluded]
         ready = [node for node in untried if self._retry_not_before.get(node, now) <= now]
         if not ready:
             backoff = self._next_backoff(now) if self._breaker is None else None
@@ -257,6 +267,14 @@ class Attempts:
         if len(self._targets) == 1 or target.trusted:
             return NextStep(target, share)
         return NextStep(target, share, min(PROBE_TIMEOUT, left / (others + 2)), must_serve=not self._rounds)
+
+    def _wait_for_lookup(self, left: float) -> NextStep:
+        """Return a short backoff while the client has only unresolved SRV names, or raise if the lookup has failed."""
+        name, problem = self._targets.current, self._targets.lookup_problem
+        if not problem and left > 2 * LOOKUP_POLL_INTERVAL:
+            return NextStep(None, LOOKUP_POLL_INTERVAL)
+        self._failures.append((name, unreachable_failure(name.address, problem or "the DNS lookup timed out")))
+        raise self.final_error()
 
     def on_failure(self, target: Target, failure: Failure) -> None:
         """Record a failed attempt.

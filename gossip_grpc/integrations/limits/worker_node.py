@@ -20,8 +20,10 @@ from contextlib import suppress
 from typing import Any
 
 from gossip_grpc import BlockingNode, ClusterKeyFile, Config, ConfigError, UnavailableError
+from gossip_grpc.common.srv_names import is_srv_name
 from gossip_grpc.embedding.worker_slots import WorkerSlot, prepare_slots_directory
 from gossip_grpc.errors import NotNowError
+from gossip_grpc.runtime.srv_lookup import look_up_srv
 
 SUPERVISION_INTERVAL = 2.0
 """Mean seconds between two checks of the node and the seed addresses, and between attempts to start the node."""
@@ -270,7 +272,7 @@ def _choose_listen_address(config: Config, former_address: str, *, may_bind_seed
     elif _is_single_host(config):
         host = "127.0.0.1"
     else:
-        host = _WILDCARD_HOSTS[any(":" in address for seed in config.join for address in _resolve_host(seed))]
+        host = _WILDCARD_HOSTS[any(":" in address for seed in _expand_seeds(config) for address in _resolve_host(seed))]
     former_port = _split_address(former_address)[1] if former_address else 0
     if (host, former_port) in seeds:
         former_port = 0
@@ -280,13 +282,20 @@ def _choose_listen_address(config: Config, former_address: str, *, may_bind_seed
 def _find_local_seeds(config: Config) -> Iterator[tuple[str, int]]:
     """Yield the address to listen on for each seed that leads to this machine."""
     is_single_host = _is_single_host(config)
-    for seed in config.join:
+    for seed in _expand_seeds(config):
         for host in _resolve_host(seed):
             if _probe_port(host, 0):
                 # Debian resolves a machine's own name to 127.0.1.1, while other machines get its real address.
                 is_own_name = _is_loopback(host) and not is_single_host
                 yield _WILDCARD_HOSTS[":" in host] if is_own_name else host, _split_address(seed)[1]
                 break
+
+
+def _expand_seeds(config: Config) -> Iterator[str]:
+    """Yield the seeds as HOST:PORT, with the current addresses of each SRV name."""
+    for seed in config.join:
+        with suppress(OSError):
+            yield from look_up_srv(seed) if is_srv_name(seed) else [seed]
 
 
 def _resolve_host(address: str) -> list[str]:
@@ -308,7 +317,7 @@ def _probe_port(host: str, port: int) -> int:
 
 
 def _is_single_host(config: Config) -> bool:
-    return all(_is_loopback(_split_address(seed)[0]) for seed in config.join)
+    return all(not is_srv_name(seed) and _is_loopback(_split_address(seed)[0]) for seed in config.join)
 
 
 def _is_loopback(host: str) -> bool:
