@@ -110,11 +110,7 @@ def sidecar(plain: str) -> dict[str, Any]:
         # A sidecar: it starts before the others, and ends after them.
         "restartPolicy": "Always",
         "env": [
-            *(
-                each
-                for each in env
-                if each["name"] not in ("GOSSIP_DATA_DIR", "GOSSIP_HTTP_LISTEN", "GOSSIP_BOOTSTRAP_ALONE")
-            ),
+            *(each for each in env if each["name"] not in ("GOSSIP_DATA_DIR", "GOSSIP_HTTP_LISTEN")),
             *({"name": k, **v} for k, v in own.items()),
         ],
         "ports": [{"name": "peers", "containerPort": 7946}],
@@ -131,7 +127,7 @@ def sidecar(plain: str) -> dict[str, Any]:
         "securityContext": {**node["securityContext"], "runAsGroup": 0},
         "volumeMounts": [{"name": "gossip-key", "mountPath": "/security", "readOnly": True}],
     }
-    del node["startupProbe"]["httpGet"], node["readinessProbe"], node["lifecycle"]
+    del node["startupProbe"]["httpGet"], node["readinessProbe"], node["lifecycle"], node["envFrom"]
     key = {"name": "gossip-key", "secret": {"secretName": "gossip-sidecar-key", "defaultMode": 0o440}}
     return {
         "apiVersion": "apps/v1",

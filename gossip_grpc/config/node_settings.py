@@ -44,6 +44,7 @@ from gossip_grpc.errors import ConfigError
 LogFormat = Literal["auto", "json", "console"]
 Profile = Literal["lan", "wan", "local"]
 Switch = Literal["off", "on"]
+BootstrapRule = Literal["off", "on", "if-resolved"]
 ClockKind = Literal["hybrid", "logical"]
 LogLevel = Literal["debug", "info", "warning", "error"]
 
@@ -397,11 +398,11 @@ class Config:
         trade_off="Too low: early writes may lose to older ones. Too high: if all seeds are down, the node rejects "
         "writes for that long.",
     )
-    bootstrap_alone: Switch = _setting(  # noqa: RUF009 - it makes the field
+    bootstrap_alone: BootstrapRule = _setting(  # noqa: RUF009 - it makes the field
         "on",
-        rule=Choice(words=get_args(Switch)),
+        rule=Choice(words=get_args(BootstrapRule)),
         help="Whether a node with seeds and without stored state becomes ready alone after bootstrap_window. With off, "
-        "it waits for a second node.",
+        "it waits for a second node. With if-resolved, it waits while the name of a seed does not resolve.",
         trade_off="With on, new nodes that cannot find each other each serve as a cluster of one. With off, a new node "
         "whose peers are all down does not become ready.",
     )

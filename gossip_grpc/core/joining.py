@@ -2,7 +2,11 @@
 
 from __future__ import annotations
 
+from typing import Literal
+
 from gossip_grpc.core.members.membership import Membership
+
+BootstrapAlone = Literal["off", "on", "if-resolved"]
 
 
 class JoinTracker:
@@ -12,7 +16,7 @@ class JoinTracker:
     | --- | --- |
     | a ready node | once it holds everything that this peer holds |
     | only joining nodes, none of which `expects_cluster` | likewise; together they bootstrap a new cluster |
-    | no node for `bootstrap_window` | then, as a cluster of one |
+    | no node for `bootstrap_window` | then, as a cluster of one, if `bootstrap_alone` allows it |
     | its own cluster, with a rejection | once a ready node accepts it, or after `bootstrap_window` without a response |
     | a foreign server, such as a node of another cluster | as if nothing were listening at that address |
 
@@ -22,15 +26,17 @@ class JoinTracker:
     Args:
         membership: has the seeds.
         window: seconds without a response after which the node bootstraps alone.
+        alone: whether it may do so. With "if-resolved", the window begins once the seeds' names have resolved.
 
     Attributes:
         rejection: the address that rejects this node, and the error. None if there is no rejection.
     """
 
-    def __init__(self, membership: Membership, window: float, now: float) -> None:
+    def __init__(self, membership: Membership, window: float, now: float, alone: BootstrapAlone = "on") -> None:
         self.rejection: tuple[str, str] | None = None
         self._membership = membership
         self._window = window
+        self._alone = alone
         self._last_activity = now
         self._has_new_activity = False  # since `_last_activity`
         self._has_seen_cluster = False  # whether a ready node has been seen
@@ -102,9 +108,16 @@ class JoinTracker:
 
     def check_bootstrap_timeout(self, now: float) -> bool:
         """Apply recent activity to the bootstrap window, and return whether the window has expired."""
+        if self._alone == "off" or self._is_waiting_for_dns:
+            self._has_new_activity = True
+            return False
         if self._has_new_activity:
             self._has_new_activity, self._last_activity = False, now
         return now >= self._last_activity + self._window
+
+    @property
+    def _is_waiting_for_dns(self) -> bool:
+        return self._alone == "if-resolved" and not self._membership.has_resolved_seeds
 
     @property
     def is_fetching(self) -> bool:
@@ -118,4 +131,6 @@ class JoinTracker:
         rejection = self.rejection or self._foreign_rejection
         if rejection is not None:
             return "{} refuses it: {}".format(*rejection)
-        return "no ready node has answered" + ", and bootstrap_alone is off" * (self._window == float("inf"))
+        if self._is_waiting_for_dns:
+            return "the name of a seed does not resolve, and bootstrap_alone is if-resolved"
+        return "no ready node has answered" + ", and bootstrap_alone is off" * (self._alone == "off")

@@ -442,7 +442,7 @@ class BareNode:
             tombstone_retention=config.tombstone_retention,
             event_retention=config.event_retention,
             has_seeds=bool(config.join) or others,
-            may_bootstrap_alone=config.bootstrap_alone == "on",
+            bootstrap_alone=config.bootstrap_alone,
             check_invariants=False,  # too slow for production; the simulator checks them
             limits=self.limits,
             detector=config.detector,

@@ -278,7 +278,7 @@ BAD_TEXT: list[tuple[str, str, str]] = [
     ("peer_tls_name", "a b", "empty, or a DNS name"),
     ("strategy", "gossip", "one of push, pull, push-pull"),
     ("selector", "best", "one of random, round-robin"),
-    ("bootstrap_alone", "maybe", "one of off, on"),
+    ("bootstrap_alone", "maybe", "one of off, on, if-resolved"),
     ("clock", "wall", "one of hybrid, logical"),
     ("zone", "x" * 129, "up to 128 printable characters"),
     ("zone", "a\x1b[2J", "up to 128 printable characters"),

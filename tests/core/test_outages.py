@@ -144,10 +144,22 @@ def test_a_replacement_wins_over_a_predecessor_that_has_not_noticed_its_partitio
 
 
 def test_without_bootstrap_alone_only_a_node_with_stored_state_starts_alone() -> None:
-    settings = EngineSettings(has_seeds=True, may_bootstrap_alone=False)
+    settings = EngineSettings(has_seeds=True, bootstrap_alone="off")
     new = start_alone(settings)
     assert not new.ready
     assert "bootstrap_alone is off" in new.lifecycle.describe_wait()
     store = Store(A)
     store.write(Kind.MEMBER, "a", Member(1, "a:1"), 0.0)
     assert start_alone(settings, store).ready
+
+
+def test_with_if_resolved_the_bootstrap_window_begins_when_dns_responds() -> None:
+    settings = EngineSettings(has_seeds=True, bootstrap_alone="if-resolved")
+    engine = Engine(Origin("a", 1), Member(0, "a:1"), settings, random.Random(1), 0.0)
+    engine.set_seeds([], 0.0, unresolved=True)
+    engine.tick(60.0)
+    assert "does not resolve" in engine.lifecycle.describe_wait()
+    engine.set_seeds(["b:1"], 100.0)
+    for now, is_ready in [(100.0, False), (108.0, False), (111.0, True)]:
+        engine.tick(now)
+        assert engine.ready is is_ready

@@ -199,9 +199,41 @@ def test_a_node_takes_its_settings(rendered: list[Any], values: dict[str, Any], 
         assert getattr(loaded.config, name) == value
 
 
+def render(values: dict[str, Any]) -> list[Any]:
+    return list(filter(None, yaml.safe_load_all(helm("template", "shop", str(CHART), "--skip-tests", values=values))))
+
+
+@pytest.mark.parametrize(
+    ("given", "expected"),
+    [
+        ({}, "if-resolved"),
+        ({"persistence": {"enabled": False}}, "if-resolved"),
+        ({"kind": "DaemonSet", "replicas": 1}, "if-resolved"),
+        ({"replicas": 1}, "on"),
+        ({"settings": {"bootstrap_alone": False}}, "off"),
+        ({"image": {"tag": "0.30.0"}}, "if-resolved"),
+        ({"image": {"tag": "0.3.0"}}, None),
+        ({"image": {"digest": "sha256:" + "0" * 64}}, None),
+    ],
+)
+def test_several_empty_pods_wait_for_dns_if_their_image_can(given: dict[str, Any], expected: str | None) -> None:
+    found = render(given)
+    node = next(pods(found))["containers"][0]
+    maps = {each["metadata"]["name"]: each["data"] for each in found if each["kind"] == "ConfigMap"}
+    variables = environment(node)
+    for source in node.get("envFrom", []):
+        variables = maps[source["configMapRef"]["name"]] | variables
+    assert variables.get("GOSSIP_BOOTSTRAP_ALONE") == expected
+    assert node_settings.load(flags={}, environ=variables, file=None).config.bootstrap_alone == (expected or "on")
+
+
+def test_scaling_restarts_no_pod() -> None:
+    assert list(pods(render({"replicas": 1}))) == list(pods(render({"replicas": 3})))
+
+
 def names(**values: str) -> set[str]:
     made = yaml.safe_load_all(helm("template", "shop", str(CHART), "--skip-tests", values=values))
-    return {each["metadata"]["name"].removesuffix("-key").removesuffix("-peers") for each in made if each}
+    return {re.sub("-(key|peers|start)$", "", each["metadata"]["name"]) for each in made if each}
 
 
 def test_names_are_overridden_as_in_other_charts() -> None:

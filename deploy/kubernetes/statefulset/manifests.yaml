@@ -47,6 +47,20 @@ spec:
       app.kubernetes.io/instance: gossip-grpc
 
 ---
+# Defaults that depend on the number of replicas. They are not in the pod template, so that scaling restarts no pod.
+apiVersion: v1
+kind: ConfigMap
+metadata:
+  name: gossip-grpc-start
+  labels:
+    app.kubernetes.io/name: gossip-grpc
+    app.kubernetes.io/instance: gossip-grpc
+    app.kubernetes.io/version: "0.3.0"
+data:
+  # Empty pods wait for DNS, instead of each serving as a cluster of one.
+  GOSSIP_BOOTSTRAP_ALONE: if-resolved
+
+---
 # Where nodes find each other: the addresses of all pods, ready or not, for it is by their peers that they become ready.
 apiVersion: v1
 kind: Service
@@ -144,6 +158,8 @@ spec:
           image: localhost/gossip-grpc:0.3.0
           imagePullPolicy: IfNotPresent
           args: [node]
+          envFrom:
+            - configMapRef: {name: gossip-grpc-start, optional: true}
           env:
             - name: POD_NAMESPACE
               valueFrom: {fieldRef: {fieldPath: metadata.namespace}}
@@ -158,9 +174,6 @@ spec:
               value: "$(POD_NAMESPACE).gossip-grpc"
             - name: GOSSIP_JOIN
               value: gossip-grpc-peers:7946
-            # A pod with a new volume waits for a second pod, even if DNS is late, instead of serving as a cluster of one.
-            - name: GOSSIP_BOOTSTRAP_ALONE
-              value: "off"
             - name: GOSSIP_PEER_LISTEN
               value: "[::]:7946"
             - name: GOSSIP_CLIENT_LISTEN

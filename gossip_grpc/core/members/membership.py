@@ -208,6 +208,11 @@ class Membership:
         """Whether any seed address is known, including this node's own."""
         return bool(self._seeds.addresses)
 
+    @property
+    def has_resolved_seeds(self) -> bool:
+        """Whether the name of every configured seed has an address."""
+        return self._seeds.is_resolved
+
     def seeds(self) -> list[str]:
         """The seed addresses, without those that point to this node."""
         return self._seeds.other_addresses(self.own_address)

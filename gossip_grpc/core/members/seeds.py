@@ -34,6 +34,11 @@ class Seeds:
         before, self.addresses = self.addresses, tuple(dict.fromkeys([*configured, *remembered]))
         return self.addresses != before
 
+    @property
+    def is_resolved(self) -> bool:
+        """Whether the name of every configured seed has an address."""
+        return self._configured is not None
+
     def other_addresses(self, own_address: str) -> list[str]:
         """The seeds that do not point to this node."""
         return [seed for seed in self.addresses if seed != own_address and seed not in self.own_aliases]

@@ -53,6 +53,12 @@ spec:
       image: {{ include "gossip-grpc.image" . }}
       imagePullPolicy: {{ .Values.image.pullPolicy }}
       args: [node]
+      {{- /* Nodes up to 0.3 reject these variables, and a digest without a tag does not tell the version. */}}
+      {{- $tag := .Values.image.tag | default "" | toString }}
+      {{- if not (or (regexMatch "^v?0[.][0-3]([^0-9]|$)" $tag) (and .Values.image.digest (not $tag))) }}
+      envFrom:
+        - configMapRef: {name: {{ include "gossip-grpc.name" . }}-start, optional: true}
+      {{- end }}
       env:
         - name: POD_NAMESPACE
           valueFrom: {fieldRef: {fieldPath: metadata.namespace}}
@@ -67,12 +73,6 @@ spec:
           value: {{ .Values.cluster | default (printf "$(POD_NAMESPACE).%s" (include "gossip-grpc.name" .)) | quote }}
         - name: GOSSIP_JOIN
           value: {{ include "gossip-grpc.name" . }}-peers:7946
-        {{- $isSet := hasKey (include "gossip-grpc.settings" . | fromJson) "bootstrap_alone" }}
-        {{- if and (not $daemon) .Values.persistence.enabled (ne (int .Values.replicas) 1) (not $isSet) }}
-        # A pod with a new volume waits for a second pod, even if DNS is late, instead of serving as a cluster of one.
-        - name: GOSSIP_BOOTSTRAP_ALONE
-          value: "off"
-        {{- end }}
         - name: GOSSIP_PEER_LISTEN
           value: "[::]:7946"
         - name: GOSSIP_CLIENT_LISTEN

@@ -1,0 +1,13 @@
+# Defaults that depend on the number of replicas. They are not in the pod template, so that scaling restarts no pod.
+apiVersion: v1
+kind: ConfigMap
+metadata:
+  name: {{ include "gossip-grpc.name" . }}-start
+  labels: {{- include "gossip-grpc.labels" . | nindent 4 }}
+data:
+  {{- if and (eq .Values.kind "StatefulSet") (eq (int .Values.replicas) 1) }}
+  GOSSIP_BOOTSTRAP_ALONE: "on"
+  {{- else }}
+  # Empty pods wait for DNS, instead of each serving as a cluster of one.
+  GOSSIP_BOOTSTRAP_ALONE: if-resolved
+  {{- end }}
