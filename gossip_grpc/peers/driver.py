@@ -21,7 +21,7 @@ import grpc.aio
 from google.protobuf.message import DecodeError
 
 from gossip_grpc.core.crdt.members import member_of
-from gossip_grpc.core.crdt.records import Record
+from gossip_grpc.core.crdt.records import Kind, Record
 from gossip_grpc.core.engine import Engine
 from gossip_grpc.core.members.membership import MemberChange, Peer
 from gossip_grpc.core.messages import (
@@ -149,7 +149,7 @@ class Driver:
         self.protocol = PeerProtocol(engine, cluster=cluster, stamps=self.stamps.for_records)
         self.streams = LinkStreams(self.protocol, self.step, self.log_peer_error, background, certificates, self.stamps)
         self._urgent = None if storage is None else UrgentWrites(storage, self._push_urgent)
-        self._unsaved: list[WriteFrames] = []
+        self._unsaved: deque[tuple[int, WriteFrames]] = deque()  # each with the ticket that it waits for
         self._unsaved_bytes = 0
         self._has_unsaved = asyncio.Event()
         self._resolved: dict[str, list[str]] = {}
@@ -407,23 +407,26 @@ class Driver:
         elif (
             len(self._unsaved) < MAX_UNSAVED_MESSAGES and self._unsaved_bytes < MAX_UNSAVED_BYTES
         ):  # else left to anti-entropy
-            self._unsaved.append(effect)
+            if isinstance(message, Records) and any(record.kind is Kind.EVENT for record in message.records):
+                storage.flush()  # subscribers wait for events, although their publisher does not
+            elif not storage.is_own_saved:
+                storage.flush_paced()
+            self._unsaved.append((storage.own_ticket, effect))
             self._unsaved_bytes += sum(map(len, effect.frames))
             self._has_unsaved.set()
 
     async def _send_when_durable(self, storage: Storage) -> None:
         while True:
             await self._has_unsaved.wait()
-            batch = list(self._unsaved)
+            ticket, effect = self._unsaved[0]
             try:
-                await storage.wait_own_saved(max_wait=None)
-                for effect in batch:
-                    self.streams.write(effect)
+                await storage.wait_saved(ticket, flush=False)
+                self.streams.write(effect)
             except ProtocolError:
                 pass  # the disk is failing, and peers must not see writes that it lacks
             finally:
-                del self._unsaved[: len(batch)]
-                self._unsaved_bytes -= sum(len(frame) for effect in batch for frame in effect.frames)
+                self._unsaved.popleft()
+                self._unsaved_bytes -= sum(map(len, effect.frames))
                 if not self._unsaved:
                     self._has_unsaved.clear()
 

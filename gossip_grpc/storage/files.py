@@ -11,6 +11,7 @@ import fcntl
 import os
 import re
 import secrets
+import shutil
 import sqlite3
 from collections.abc import Iterator
 from pathlib import Path
@@ -33,6 +34,15 @@ _MAGIC = b"SQLite format 3\x00"
 _HEADER_BYTES = 100
 _WAL_SIZE_LIMIT = 64 << 20
 """The size in bytes to which the write-ahead log is truncated after a checkpoint."""
+
+PAGE_BYTES = 1024
+"""SQLite's page size. A commit writes at least one page of each table, so the default of 4096 wears the disk more."""
+
+_CHECKPOINT_BYTES = 4 << 20
+"""The size of the write-ahead log that triggers a checkpoint."""
+
+_MAX_REWRITTEN_BYTES = 256 << 20
+"""The largest database whose page size is changed at startup. A larger one would delay the start too long."""
 
 
 _locked: WeakSet[Directory] = WeakSet()
@@ -126,6 +136,7 @@ class Directory:
                     schema.create_tables(connection, Head(cluster, node_id, generation))
                     connection.execute("COMMIT")
             head = check_database(self.database, "data_dir", cluster=cluster, node_id=node_id)
+            _shrink_pages(self.database)
             connection = connect(self.database)
             with _closed_on_failure(connection):
                 former = schema.migrate(connection)
@@ -177,12 +188,35 @@ def new_database(path: Path) -> Iterator[sqlite3.Connection]:
     new = create_temporary(path.parent)
     try:
         with contextlib.closing(sqlite3.connect(new, isolation_level=None)) as connection:
+            connection.execute(f"PRAGMA page_size = {PAGE_BYTES}")
             yield connection
         sync_directory(new)
         new.replace(path)
         sync_directory(path.parent)
     finally:
         new.unlink(missing_ok=True)
+
+
+def _shrink_pages(path: Path) -> None:
+    """Atomically replace a database that has larger pages with a copy. If that fails, the database remains in use."""
+    if path.is_symlink() or path.stat().st_size > _MAX_REWRITTEN_BYTES:
+        return
+    with contextlib.closing(connect_to_read(path)) as source:
+        if _page_size(source) <= PAGE_BYTES:
+            return
+    with contextlib.suppress(OSError, sqlite3.Error), new_database(path) as copy:
+        shutil.copymode(path, copy.execute("PRAGMA database_list").fetchone()[2])
+        with contextlib.closing(connect(path)) as source:
+            source.backup(copy)
+        set_journal_mode(copy, "delete")
+        copy.execute(f"PRAGMA page_size = {PAGE_BYTES}")
+        copy.execute("VACUUM")
+        if wal_path(path).exists():  # SQLite would apply it to the copy
+            raise FileExistsError("another process has the database open")
+
+
+def _page_size(connection: sqlite3.Connection) -> int:
+    return int(connection.execute("PRAGMA page_size").fetchone()[0])
 
 
 def create_temporary(directory: Path) -> Path:
@@ -230,6 +264,7 @@ def connect(path: Path) -> sqlite3.Connection:
         set_journal_mode(connection, "wal")
         connection.execute("PRAGMA synchronous = FULL")
         connection.execute(f"PRAGMA journal_size_limit = {_WAL_SIZE_LIMIT}")
+        connection.execute(f"PRAGMA wal_autocheckpoint = {_CHECKPOINT_BYTES // _page_size(connection)}")
     return connection
 
 

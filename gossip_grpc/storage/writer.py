@@ -5,6 +5,10 @@ state of each record, and writes them in one transaction (group commit). So the 
 of the node, and under load one commit serves many writers. `submit` returns a *ticket*, with which a writer can wait
 until its change is on disk.
 
+**Disk wear.** A commit writes several kilobytes however little has changed, so it starts immediately only if a caller
+waits for it (`flush`). Commits that only replication waits for are rate limited (`flush_paced`), and all other changes
+are collected for `COMMIT_DELAY`.
+
 **Crash recovery.** A node must not forget writes that its peers have received, or it would reuse their sequences. So it
 sends its own writes to peers only once they are on disk (`wait_own_saved`). After a crash it restarts from an earlier
 state, but no peer has seen a newer one. Clients may have: a write that was acknowledged from memory has its sequence in
@@ -20,6 +24,7 @@ from __future__ import annotations
 
 import asyncio
 import contextlib
+import math
 import random
 import sqlite3
 import threading
@@ -29,7 +34,7 @@ from pathlib import Path
 from typing import NamedTuple
 
 from gossip_grpc.core.crdt.changes import DiskChanges, OriginState, StoredRecord
-from gossip_grpc.core.crdt.records import Origin
+from gossip_grpc.core.crdt.records import SYSTEM_KINDS, Origin
 from gossip_grpc.core.identity import generation_after
 from gossip_grpc.errors import LimitError, LocalError, NotNowError, Reason
 from gossip_grpc.runtime.logs import get_logger
@@ -45,6 +50,18 @@ CLIENT_MARGIN = 20_000
 
 URGENT_MARGIN = 1_000
 """The part of that margin that service instances cannot use either, kept for member records and accusations."""
+
+COMMIT_DELAY = 1.0
+"""Seconds for which changes are collected if nothing waits for them."""
+
+MAX_DELAYED_CHANGES = 1_000
+"""The number of changes that are committed without further delay, so that the next waiting writer is not held up."""
+
+PACED_COMMIT_INTERVAL, PACED_COMMIT_BURST = 0.2, 10
+"""The token bucket of `flush_paced`: seconds per commit, and the commits that may follow each other immediately."""
+
+MAX_PACED_SEQUENCES = 32
+"""The number of unsaved local writes that are worth a commit even if the token bucket is empty."""
 
 RETRY_INTERVAL = 1.0
 """Seconds between attempts to write while the disk fails."""
@@ -95,11 +112,16 @@ class Commit:
         self.now = self.wall_offset = 0.0
         self.needs_protocol_6 = False
         self.ticket = 0
+        self.due = math.inf  # the monotonic time at which the transaction starts
+        self.first_sequence = 0
+        self.is_paced = False
 
     def __len__(self) -> int:
         return len(self.stored) + len(self.removed) + len(self.origins)
 
     def add(self, changes: DiskChanges, wall_offset: float, ticket: int) -> None:
+        if not self.ticket:
+            self.first_sequence = changes.sequence
         stored, removed = self.stored, self.removed
         for dot in changes.removed:
             stored.pop(dot, None)
@@ -159,6 +181,7 @@ class Storage:
         self._ticket = self._own_ticket = self._saved_ticket = 0
         self._waiters: list[tuple[int, asyncio.Future[None]]] = []
         self._failed_at = 0.0
+        self._bucket_full_at = 0.0
         self._log = get_logger(node_id=node_id)
 
     # Startup and shutdown
@@ -261,16 +284,46 @@ class Storage:
             self._own_ticket = self._ticket
         with self._wake:
             self._pending.add(changes, wall_offset, self._ticket)
-            self._wake.notify()
+            is_due = (
+                len(self._pending) >= MAX_DELAYED_CHANGES
+                or self.reserve_of(changes.origin) - changes.sequence < SEQUENCE_RESERVE // 2
+                # A restarted node finds its cluster through the members on its disk.
+                or any(entry.record.kind in SYSTEM_KINDS for entry in changes.stored)
+            )
+            self._schedule_commit(0.0 if is_due else COMMIT_DELAY)
         return self._ticket
+
+    def flush(self) -> None:
+        """Commit the submitted changes as soon as possible."""
+        with self._wake:
+            self._schedule_commit(0.0)
+
+    def flush_paced(self) -> None:
+        """Commit the submitted changes within `PACED_COMMIT_INTERVAL`, and immediately if such calls are rare."""
+        with self._wake:
+            pending, now = self._pending, time.monotonic()
+            if pending.sequence - pending.first_sequence >= MAX_PACED_SEQUENCES:
+                self._schedule_commit(0.0)
+            elif pending.ticket and pending.due > now and not pending.is_paced:
+                pending.is_paced = True
+                burst = PACED_COMMIT_BURST * PACED_COMMIT_INTERVAL
+                debt = min(max(self._bucket_full_at - now, 0.0), burst) + PACED_COMMIT_INTERVAL
+                self._bucket_full_at = now + debt
+                self._schedule_commit(debt - burst)
+
+    def _schedule_commit(self, delay: float) -> None:
+        due = time.monotonic() + delay
+        if self._pending.ticket and due < self._pending.due:
+            self._pending.due = due
+            self._wake.notify()
 
     @property
     def ticket(self) -> int:
         """The ticket of the last submitted changes."""
         return self._ticket
 
-    async def wait_saved(self, ticket: int) -> None:
-        """Wait until the changes of a ticket are on disk.
+    async def wait_saved(self, ticket: int, *, flush: bool = True) -> None:
+        """Wait until the changes of a ticket are on disk. Without `flush`, their commit is not brought forward.
 
         Raises:
             LocalError: the disk fails. The changes are in memory, and will be written when the disk works again.
@@ -279,9 +332,16 @@ class Storage:
             return
         if self.error:
             raise _not_on_disk_error(self.error)
+        if flush:
+            self.flush()
         waiter: asyncio.Future[None] = self._loop.create_future()
         self._waiters.append((ticket, waiter))
         await waiter
+
+    @property
+    def own_ticket(self) -> int:
+        """The ticket of this node's last own write."""
+        return self._own_ticket
 
     @property
     def saved_ticket(self) -> int:
@@ -425,7 +485,7 @@ class Storage:
             try:
                 with self._wake:
                     if not batch.ticket:
-                        self._wake.wait_for(lambda: self._pending.ticket or self._closing, CHECK_INTERVAL)
+                        self._wait_until_due()
                     closing = self._closing
                     if self._pending.ticket:
                         batch.merge(self._pending)  # the pending changes survive if this fails
@@ -457,6 +517,12 @@ class Storage:
             if closing:
                 return
             batch = Commit()
+
+    def _wait_until_due(self) -> None:
+        """Wait until the pending changes are due or, if there are none, until the files need a check."""
+        self._wake.wait_for(lambda: self._pending.ticket or self._closing, CHECK_INTERVAL)
+        while self._pending.ticket and not self._closing and (delay := self._pending.due - time.monotonic()) > 0:
+            self._wake.wait(min(delay, COMMIT_DELAY))
 
     def _commit_batch(self, batch: Commit, *, closing: bool) -> None:
         head = self._next_head(batch, closing=closing)
