@@ -68,12 +68,18 @@ def connect_async(
     address: str, options: Options, credentials: Credentials | grpc.ChannelCredentials | None, *, is_ours: bool = True
 ) -> grpc.aio.Channel:
     """Create an asyncio channel, as `connect` does."""
-    try:  # the unpatched factories exist only in a private module
-        plain = import_module("grpc.aio._channel")
-    except ImportError:
-        plain = grpc.aio
+    plain = find_unpatched_factories("grpc.aio._channel", "insecure_channel", "secure_channel")
     channel: grpc.aio.Channel = _make_channel(plain if is_ours else grpc.aio, address, options, credentials)
     return channel
+
+
+def find_unpatched_factories(private_module: str, *names: str) -> Any:
+    """Return the private module that has the unpatched factories of `grpc.aio`, or `grpc.aio` if they have moved."""
+    try:
+        module = import_module(private_module)
+    except ImportError:
+        return grpc.aio
+    return module if all(hasattr(module, name) for name in names) else grpc.aio
 
 
 def _make_channel(factories: Any, address: str, options: Options, credentials: Any) -> Any:

@@ -10,7 +10,6 @@ import contextlib
 import os
 import socket
 from collections.abc import Iterable, Sequence
-from importlib import import_module
 from pathlib import Path
 from typing import Any
 
@@ -237,7 +236,7 @@ class Servers:
         address: str = getattr(self._config, name)
         use_grpc()
         # OpenTelemetry and Sentry patch `grpc.aio.server`, and their interceptors break handlers that write.
-        server: grpc.aio.Server = import_module("grpc.aio._server").server(options=options)
+        server: grpc.aio.Server = tls.find_unpatched_factories("grpc.aio._server", "server").server(options=options)
         self._open.insert(0, server)  # stop order: clients before peers
         try:
             if addresses.is_socket(address):
