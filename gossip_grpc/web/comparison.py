@@ -53,7 +53,8 @@ class ClusterComparison:
 
         store = self._node.engine.store
         has = lacks = 0
-        for node_id, generation in {*theirs.coverage, *store.coverage.origins()}:
+        is_partial = theirs.origins > len(theirs.coverage)  # a status lists only the most recent writers
+        for node_id, generation in {*theirs.coverage, *(() if is_partial else store.coverage.origins())}:
             other, own = Seen(node_id, generation), Origin(node_id, generation)
             covered = [(1, theirs.coverage.get(other, 0)), *theirs.coverage_above.get(other, ())]
             ours = [(1, store.coverage.sequence(own)), *store.coverage.ranges_above(own)]
@@ -61,7 +62,7 @@ class ClusterComparison:
             has += _count_writes(covered) - common
             lacks += _count_writes(ours) - common
         found = {"agrees": theirs.fingerprint == f"{store.fingerprint:016x}", "has": has, "lacks": lacks}
-        await exchange.respond_json(found)
+        await exchange.respond_json(found | {"partial": True} if is_partial else found)
 
     async def _fetch_status(self, name: str, address: str) -> Status:
         """Fetch the other node's status, authenticating with the cluster key."""

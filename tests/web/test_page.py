@@ -60,7 +60,7 @@ async def test_the_overview_has_the_status_who_monitors_whom_and_new_samples_onl
     assert (await overview("[]")).status == 400
 
 
-async def test_two_nodes_are_compared_by_the_writes_that_each_lacks() -> None:
+async def test_two_nodes_are_compared_by_the_writes_that_each_lacks(monkeypatch: pytest.MonkeyPatch) -> None:
     async with Node(config()) as a, Node(config(node_id="b", join=(a.peer_address,), gossip_interval=3600)) as b:
         await until(lambda: len(a.engine.store.members()) == len(b.engine.store.members()) == 2)
 
@@ -75,6 +75,8 @@ async def test_two_nodes_are_compared_by_the_writes_that_each_lacks() -> None:
         b.engine.writes.put("k", "v", b.driver.now())
         assert json.loads((await compare("b")).text) == {"agrees": False, "has": 1, "lacks": 0}
         assert (await compare("c")).status == 404
+        monkeypatch.setattr(type(b.engine.store.coverage), "recent_origins", lambda _: {b.engine.store.origin})
+        assert json.loads((await compare("b")).text) == {"agrees": False, "has": 1, "lacks": 0, "partial": True}
 
 
 @pytest.fixture
@@ -216,3 +218,16 @@ async def test_short_lived_data_is_managed_in_the_browser(browser: Any) -> None:
         await page.get_by_role("row", name="online 1").wait_for()
         await page.get_by_text("There are no sets yet.").wait_for()
         assert errors == []
+
+
+@pytest.mark.long
+async def test_the_search_finds_a_service_beyond_the_first_page(browser: Any, node: Node) -> None:
+    for port in range(1, 1_100):
+        await node.renew("api", port, ttl=3_600)
+    await node.renew("zebra", 80, ttl=3_600)
+    page = await browser.new_page()
+    page.set_default_timeout(MILLISECONDS)
+    await page.goto(f"http://{node.http_address}/")
+    await page.get_by_role("link", name="Services").click()
+    await page.get_by_label("Services that begin with").fill("z")
+    await page.get_by_text("zebra").wait_for()

@@ -218,9 +218,9 @@ export class Cluster {
         name !== this.self && !gone && act("Ping", async () =>
           `${duration(seconds((await call("Cluster", "Ping", { nodeId: name })).roundTrip))} round trip`),
         name !== this.self && !gone && act("Compare data", async () => {
-          const { agrees, lacks, has } = await ask("comparison", { nodeId: name });
+          const { agrees, lacks, has, partial } = await ask("comparison", { nodeId: name });
           if (agrees) return `${name} and ${this.self} have the same data`;
-          return `${name} has ${plural(has, "write")} that ${this.self} lacks, and lacks ${lacks} that ${this.self} has`;
+          return `${name} has ${plural(has, "write")} that ${this.self} lacks, and lacks ${lacks} that ${this.self} has${partial ? ", counting only recent writers" : ""}`;
         }),
         gone && act("Remove member", async () => {
           await call("Cluster", "ForgetMember", { nodeId: name });

@@ -288,9 +288,16 @@ export class Services extends Table {
   }
 
   async list({ prefix, pageSize }) {
-    const { instances = [], nextPageToken } = await call("Discovery", "List", { pageSize });
-    const items = instances.map((instance) => ({ ...instance, key: [instance.service, instance.address, instance.port, instance.nodeId].join(" ") }));
-    return { items: items.filter(({ service }) => service.startsWith(prefix)), next: nextPageToken };
+    // The node cannot filter by prefix, so the matches may be on any page.
+    const found = [];
+    let pageToken = "";
+    do {
+      const page = await call("Discovery", "List", { pageSize: prefix ? 1000 : pageSize, pageToken });
+      found.push(...(page.instances ?? []).filter(({ service }) => service.startsWith(prefix)));
+      pageToken = page.nextPageToken;
+    } while (pageToken && found.length < pageSize);
+    const items = found.slice(0, pageSize).map((instance) => ({ ...instance, key: [instance.service, instance.address, instance.port, instance.nodeId].join(" ") }));
+    return { items, next: pageToken || found.length > pageSize };
   }
 
   row({ service, address, port, health, cause, nodeId, tags = [] }) {
