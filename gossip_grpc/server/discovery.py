@@ -97,8 +97,11 @@ class DiscoveryServicer(discovery_pb2_grpc.DiscoveryServiceServicer):
         instances.check_service(request.service)
         instances.check_tags(request.tags)
         await self._wait_until_readable(request, context)
-        found, omitted = self._select_instances(request, _random_salt())
-        return discovery_pb2.DiscoveryServiceResolveResponse(instances=found, omitted=omitted, sync=self._sync_state())
+        found = self._select_instances(request, _random_salt())
+        fitting = instances.truncate_to_response(found)
+        return discovery_pb2.DiscoveryServiceResolveResponse(
+            instances=fitting, omitted=len(found) - len(fitting), sync=self._sync_state()
+        )
 
     async def Watch(
         self, request: discovery_pb2.DiscoveryServiceWatchRequest, context: Any
@@ -112,12 +115,11 @@ class DiscoveryServicer(discovery_pb2_grpc.DiscoveryServiceServicer):
         async with aclosing(self._node.keys.notify_changes(prefix, client_of(context))) as changes:
             before = None
             async for _ in changes:
-                found, omitted = self._select_instances(request, salt)
-                now = found, omitted, request.report_sync and self._node.sync_state.status
+                found = self._select_instances(request, salt)
+                now = found, request.report_sync and self._node.sync_state.status
                 if now != before:
-                    yield discovery_pb2.DiscoveryServiceWatchResponse(
-                        instances=found, omitted=omitted, sync=self._sync_state()
-                    )
+                    for response in _encode_watch_responses(found, self._sync_state(), allow_parts=request.allow_parts):
+                        yield response
                     await asyncio.sleep(min(len(found) * WATCH_DELAY_PER_INSTANCE, MAX_WATCH_DELAY))
                 before = now
 
@@ -151,8 +153,8 @@ class DiscoveryServicer(discovery_pb2_grpc.DiscoveryServiceServicer):
     def _sync_state(self) -> common_pb2.SyncState:
         return common.encode_sync_state(self._node.sync_state, self._node.driver.now())
 
-    def _select_instances(self, request: Any, salt: int) -> tuple[list[discovery_pb2.Instance], int]:
-        """Return the instances for a response, and the number that do not fit."""
+    def _select_instances(self, request: Any, salt: int) -> list[discovery_pb2.Instance]:
+        """Return all instances that a request selects, nearest first."""
         if self._node.engine.leaving:  # instances that are bound to this node are already hidden
             raise NotReadyError("the node is leaving; use another one", reason=Reason.STOPPING)
         found = instances.select_instances(
@@ -164,8 +166,7 @@ class DiscoveryServicer(discovery_pb2_grpc.DiscoveryServiceServicer):
             include_unhealthy=request.include_unhealthy,
         )
         self._distances.measure_missing(found)
-        fitting = instances.truncate_to_response(found)
-        return fitting, len(found) - len(fitting)
+        return found
 
     async def _parse_claim(
         self, registration: discovery_pb2.Registration, context: Any, ttl: float = 0.0
@@ -228,6 +229,21 @@ class DiscoveryServicer(discovery_pb2_grpc.DiscoveryServiceServicer):
         if caller is not None:
             return caller, False
         return await own_address(self._node.peer_address, field), True
+
+
+def _encode_watch_responses(
+    found: list[discovery_pb2.Instance], sync: common_pb2.SyncState, *, allow_parts: bool
+) -> Iterator[discovery_pb2.DiscoveryServiceWatchResponse]:
+    """Yield the parts of a list, or only its first part."""
+    offset, has_more = 0, True
+    while has_more:
+        part = instances.truncate_to_response(found[offset:])
+        omitted = len(found) - offset - len(part)
+        has_more = allow_parts and omitted > 0 and len(part) > 0  # a peer's oversized record fits in no part
+        yield discovery_pb2.DiscoveryServiceWatchResponse(
+            instances=part, omitted=omitted, has_more=has_more, offset=offset, sync=sync
+        )
+        offset += len(part)
 
 
 def _random_salt() -> int:

@@ -27,6 +27,26 @@ class TruncatedInstanceList(InstanceList):
     """Some of a service's instances, because not all of them fit into a response. An absent one may still exist."""
 
 
+class PendingInstanceList(InstanceList):
+    """Stands for a list whose last part has not arrived. The caller of a watch never receives it."""
+
+
+class _ListAssembler:
+    """Joins the parts in which a watch sends a long list."""
+
+    def __init__(self) -> None:
+        self._earlier: list[Instance] = []
+
+    def read_part(self, response: discovery_pb2.DiscoveryServiceWatchResponse) -> InstanceList:
+        del self._earlier[response.offset :]  # a new connection starts over
+        if response.has_more:
+            self._earlier += map(_read_instance, response.instances)
+            return PendingInstanceList()
+        found = _read_instances(response)
+        found[:0], self._earlier = self._earlier, []
+        return found
+
+
 def resolve_service(
     service: str, *, tags: Iterable[str] = (), include_unhealthy: bool = False, timeout: float | None = None
 ) -> ClientCall[list[Instance]]:
@@ -85,8 +105,9 @@ def watch_service(
             tags=_check_tags(tags),
             include_unhealthy=checked.check_flag("include_unhealthy", include_unhealthy),
             report_sync=checked.check_flag("report_sync", report_sync),
+            allow_parts=True,
         ),
-        _read_instances,
+        _ListAssembler().read_part,
         reconnect=checked.check_reconnect(reconnect),
         is_endless=True,
     )

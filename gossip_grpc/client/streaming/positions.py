@@ -17,6 +17,7 @@ from typing import Any, Generic, TypeVar, cast
 from google.protobuf.message import Message
 
 from gossip_grpc.client.calls import Stream
+from gossip_grpc.client.operations.discovery import PendingInstanceList
 from gossip_grpc.client.results import Dot, Event, Origin, SubscriptionEvent
 from gossip_grpc.errors import GossipError, Reason
 from gossip_grpc.gen.gossip.v1 import common_pb2, event_pb2
@@ -74,7 +75,7 @@ class StreamPosition(Generic[T]):
     def on_event(self, event: T) -> bool:
         """Update the position from a message. Return whether the caller should receive the message."""
         if self._stream.reset is None:
-            return True
+            return not isinstance(event, PendingInstanceList)
         message: Any = event
         if message.token:
             self.token, self._without_token = message.token, False

@@ -24,6 +24,7 @@ from gossip_grpc.client import (
     SyncStatus,
     UnavailableError,
 )
+from gossip_grpc.client.membership import is_truncated
 
 WATCH_RETRY_INTERVAL = 1.0
 """Seconds between attempts to reopen the watch."""
@@ -66,12 +67,21 @@ class EndpointCatalog:
         self._release_timer: asyncio.TimerHandle | None = None
         self._report = InstanceList()
         self._listed_services: set[str] = set()
+        self._changed_services: set[str] = set()
+        self._taken_state = self._is_in_sync, self._is_starting
         self._fallback: dict[_InstanceKey, tuple[Instance, float]] = {}
         """The instances to keep serving during an outage, each with the time at which it stops qualifying."""
 
     def endpoints_of(self, service: str) -> frozenset[ServiceEndpoint] | None:
         """Return the endpoints of a service, or None if none are known and the node's view may be incomplete."""
         return self._services.get(service, frozenset() if self._is_in_sync else None)
+
+    def take_changes(self) -> set[str] | None:
+        """Return the services that have changed since the last call, or None if any service may have."""
+        state = self._is_in_sync, self._is_starting
+        changed = self._changed_services if state == self._taken_state else None
+        self._changed_services, self._taken_state = set(), state
+        return changed
 
     def is_awaiting_instances(self, service: str) -> bool:
         """Whether the catalog is new and has seen no instance of a service, whose instances may yet register again."""
@@ -88,6 +98,8 @@ class EndpointCatalog:
             try:
                 async for report in client.watch_service(include_unhealthy=True, report_sync=True, reconnect=0):
                     has_connected = True
+                    if is_truncated(report):  # by a node of 0.3.0 or earlier
+                        report[:] = [instance async for instance in client.instances()]
                     self.apply_report(report)
                     problem = report.sync.problem if report.sync else ""
                     if problem and problem != logged:
@@ -108,7 +120,9 @@ class EndpointCatalog:
         """Update the endpoints from one response of the watch, which lists all instances in any health."""
         self._report = report
         if self._is_starting:
-            self._listed_services |= {instance.service for instance in report}
+            new = {instance.service for instance in report} - self._listed_services
+            self._listed_services |= new
+            self._changed_services |= new
         if report.sync is not None and report.sync.status is not SyncStatus.IN_SYNC:
             self._hold_endpoints()
         else:
@@ -123,6 +137,7 @@ class EndpointCatalog:
     def on_disconnect(self) -> None:
         """Keep the current endpoints. The next node to respond may have restarted, and may not know them yet."""
         self._hold_endpoints()
+        self._on_change()
 
     def _end_startup(self) -> None:
         self._is_starting = False
@@ -158,7 +173,12 @@ class EndpointCatalog:
         services: dict[str, set[ServiceEndpoint]] = {name: set() for name, known in self._services.items() if known}
         for (service, address, port), instance in served.items():
             services.setdefault(service, set()).add(ServiceEndpoint(instance.zone, address, port))
-        self._services = {name: frozenset(endpoints) for name, endpoints in services.items()}
+        changed = {name for name, endpoints in services.items() if frozenset(endpoints) != self._services.get(name)}
+        self._services = {
+            name: frozenset(endpoints) if name in changed else self._services[name]
+            for name, endpoints in services.items()
+        }
+        self._changed_services |= changed
         self._on_change()
 
     def _update_fallback(self, healthy: dict[_InstanceKey, Instance]) -> None:

@@ -30,6 +30,8 @@ RESOURCE_CACHE_SIZE = 4_096
 UNLIMITED_REQUESTS = 2**31 - 1
 """Replaces the default circuit breaker of xDS, which fails a client's calls beyond 1,024 concurrent ones."""
 
+_LOWER_PRIORITY = bytes(endpoint.LocalityLbEndpoints(priority=1))
+
 
 @lru_cache(RESOURCE_CACHE_SIZE)
 def encode_listener(service: str) -> bytes:
@@ -59,29 +61,43 @@ def encode_cluster(service: str) -> bytes:
     )
 
 
-def encode_endpoints(service: str, endpoints: Collection[ServiceEndpoint], preferred_zone: str) -> bytes:
-    """Encode endpoints with one locality per zone, weighted by size so that all instances get the same load.
+class EncodedEndpoints:
+    """A service's endpoints with one locality per zone, weighted by size so that all instances get the same load."""
 
-    Args:
-        service: the name of the resource.
-        endpoints: the healthy instances.
-        preferred_zone: the zone that gets all calls while it is reachable; empty for none. It must have an endpoint,
-            because clients reject priorities that do not start at 0.
-    """
-    localities = []
-    for zone, group in groupby(sorted(endpoints), key=lambda each: each.zone):
-        members = [_build_endpoint(each) for each in group]
-        localities.append(
-            endpoint.LocalityLbEndpoints(
-                locality=core.Locality(zone=zone),
-                lb_endpoints=members,
-                load_balancing_weight=len(members),
-                priority=int(preferred_zone not in ("", zone)),
+    def __init__(self, service: str, endpoints: Collection[ServiceEndpoint]) -> None:
+        self._name = _encode_field(1, service.encode())  # ClusterLoadAssignment.cluster_name
+        self._localities: dict[str, bytes] = {}
+        self._by_preferred_zone: dict[str, bytes] = {}
+        for zone, group in groupby(sorted(endpoints), key=lambda each: each.zone):
+            members = [_encode_endpoint(each) for each in group]
+            head = endpoint.LocalityLbEndpoints(locality=core.Locality(zone=zone), load_balancing_weight=len(members))
+            self._localities[zone] = bytes(head) + b"".join(members)
+
+    def encode_for_zone(self, client_zone: str) -> bytes:
+        """Return the ClusterLoadAssignment with which a client prefers its own zone, if that has an endpoint."""
+        preferred = client_zone if client_zone in self._localities else ""  # priorities must start at 0
+        if preferred not in self._by_preferred_zone:
+            self._by_preferred_zone[preferred] = self._name + b"".join(
+                _encode_field(2, locality if preferred in ("", zone) else locality + _LOWER_PRIORITY)  # .endpoints
+                for zone, locality in self._localities.items()
             )
-        )
-    return bytes(endpoint.ClusterLoadAssignment(cluster_name=service, endpoints=localities))
+        return self._by_preferred_zone[preferred]
 
 
-def _build_endpoint(target: ServiceEndpoint) -> endpoint.LbEndpoint:
-    address = core.Address(socket_address=core.SocketAddress(address=target.address, port_value=target.port))
-    return endpoint.LbEndpoint(endpoint=endpoint.Endpoint(address=address))
+def _encode_endpoint(target: ServiceEndpoint) -> bytes:
+    """Encode one of `lb_endpoints`. The generated classes would stall the server on each change of a large service."""
+    raw = _encode_field(2, target.address.encode()) + _encode_field(3, target.port)  # SocketAddress
+    for number in (1, 1, 1, 2):  # socket_address, address, endpoint, lb_endpoints
+        raw = _encode_field(number, raw)
+    return raw
+
+
+def _encode_field(number: int, value: bytes | int) -> bytes:
+    if isinstance(value, int):
+        return _encode_varint(number << 3) + _encode_varint(value)
+    return _encode_varint(number << 3 | 2) + _encode_varint(len(value)) + value
+
+
+def _encode_varint(value: int) -> bytes:
+    rest, low = divmod(value, 0x80)
+    return bytes([low | 0x80]) + _encode_varint(rest) if rest else bytes([low])

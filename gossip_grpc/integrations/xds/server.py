@@ -22,7 +22,7 @@ from envoy_data_plane.google import protobuf
 
 from gossip_grpc import AsyncClient, ConfigError
 from gossip_grpc.integrations.xds import resources
-from gossip_grpc.integrations.xds.catalog import EndpointCatalog, ServiceEndpoint
+from gossip_grpc.integrations.xds.catalog import EndpointCatalog
 
 ADS_SERVICE = "envoy.service.discovery.v3.AggregatedDiscoveryService"
 
@@ -40,6 +40,9 @@ SHUTDOWN_GRACE_PERIOD = 1.0
 _SERVER_OPTIONS = (
     ("grpc.so_reuseport", 0),  # otherwise a second server silently shares the port
     ("grpc.max_receive_message_length", MAX_REQUEST_BYTES),
+    # All clients reconnect together after a restart. By default, gRPC cancels calls when 1,000 wait to be accepted.
+    ("grpc.server.max_pending_requests", MAX_STREAMS),
+    ("grpc.server.max_pending_requests_hard_limit", MAX_STREAMS),
     ("grpc.keepalive_time_ms", 60_000),  # frees the streams of clients that have vanished
     ("grpc.http2.max_pings_without_data", 0),
     ("grpc.http2.min_ping_interval_without_data_ms", 10_000),  # the default equals the clients' ping interval
@@ -122,8 +125,8 @@ class XdsServer:
         self._catalog = EndpointCatalog(self._on_catalog_change)
         self._streams: set[AdsStream] = set()
         self._is_stopping = False
-        self._encoded: dict[tuple[str, frozenset[ServiceEndpoint], str], bytes] = {}
-        """Encoded endpoints by service, content and preferred zone. Encoding is slow, so all streams share it."""
+        self._encoded: dict[str, resources.EncodedEndpoints] = {}
+        """The requested services that have endpoints. All streams share their encoding."""
         handler: Any = grpc.stream_stream_rpc_method_handler(self._serve_stream, DiscoveryRequest.parse, bytes)
         self._server = grpc.aio.server(
             handlers=[grpc.method_handlers_generic_handler(ADS_SERVICE, {"StreamAggregatedResources": handler})],
@@ -154,9 +157,12 @@ class XdsServer:
             await self._server.stop(SHUTDOWN_GRACE_PERIOD)
 
     def _on_catalog_change(self) -> None:
-        self._encoded = {key: raw for key, raw in self._encoded.items() if self._catalog.endpoints_of(key[0]) == key[1]}
+        changed = self._catalog.take_changes()
+        for service in list(self._encoded) if changed is None else changed:
+            self._encoded.pop(service, None)
         for stream in self._streams:
-            stream.wakeup.set()
+            if changed is None or not stream.subscriptions[resources.ENDPOINTS_TYPE].keys().isdisjoint(changed):
+                stream.wakeup.set()
 
     async def _serve_stream(self, requests: AsyncIterator[DiscoveryRequest], context: Any) -> None:
         """Write all responses of a stream. A slow client skips intermediate states, so nothing queues up."""
@@ -210,8 +216,7 @@ class XdsServer:
             return None
         endpoints = self._catalog.endpoints_of(service)
         if not endpoints:  # not cached, because clients choose these names
-            return None if endpoints is None else resources.encode_endpoints(service, (), "")
-        key = service, endpoints, stream.zone if any(each.zone == stream.zone for each in endpoints) else ""
-        if key not in self._encoded:
-            self._encoded[key] = resources.encode_endpoints(*key)
-        return self._encoded[key]
+            return None if endpoints is None else resources.EncodedEndpoints(service, ()).encode_for_zone("")
+        if service not in self._encoded:
+            self._encoded[service] = resources.EncodedEndpoints(service, endpoints)
+        return self._encoded[service].encode_for_zone(stream.zone)

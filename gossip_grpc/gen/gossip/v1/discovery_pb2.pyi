@@ -488,11 +488,16 @@ class DiscoveryServiceWatchRequest(google.protobuf.message.Message):
     TAGS_FIELD_NUMBER: builtins.int
     INCLUDE_UNHEALTHY_FIELD_NUMBER: builtins.int
     SESSION_FIELD_NUMBER: builtins.int
+    ALLOW_PARTS_FIELD_NUMBER: builtins.int
     REPORT_SYNC_FIELD_NUMBER: builtins.int
     service: builtins.str
     """The service. Empty for all services."""
     include_unhealthy: builtins.bool
     """Whether to send unhealthy and draining instances too. Default: false."""
+    allow_parts: builtins.bool
+    """Whether to send a list that does not fit in one response as several consecutive responses. Default: false, which
+    truncates the list. Nodes up to 0.3.0 always truncate it.
+    """
     report_sync: builtins.bool
     """Whether to send the list again whenever the node's sync status changes. Default: false."""
     @property
@@ -510,10 +515,11 @@ class DiscoveryServiceWatchRequest(google.protobuf.message.Message):
         tags: collections.abc.Iterable[builtins.str] | None = ...,
         include_unhealthy: builtins.bool = ...,
         session: gossip_grpc.gen.gossip.v1.common_pb2.Session | None = ...,
+        allow_parts: builtins.bool = ...,
         report_sync: builtins.bool = ...,
     ) -> None: ...
     def HasField(self, field_name: typing.Literal["session", b"session"]) -> builtins.bool: ...
-    def ClearField(self, field_name: typing.Literal["include_unhealthy", b"include_unhealthy", "report_sync", b"report_sync", "service", b"service", "session", b"session", "tags", b"tags"]) -> None: ...
+    def ClearField(self, field_name: typing.Literal["allow_parts", b"allow_parts", "include_unhealthy", b"include_unhealthy", "report_sync", b"report_sync", "service", b"service", "session", b"session", "tags", b"tags"]) -> None: ...
 
 global___DiscoveryServiceWatchRequest = DiscoveryServiceWatchRequest
 
@@ -526,6 +532,8 @@ class DiscoveryServiceWatchResponse(google.protobuf.message.Message):
     INSTANCES_FIELD_NUMBER: builtins.int
     UNCHANGED_FIELD_NUMBER: builtins.int
     OMITTED_FIELD_NUMBER: builtins.int
+    HAS_MORE_FIELD_NUMBER: builtins.int
+    OFFSET_FIELD_NUMBER: builtins.int
     SYNC_FIELD_NUMBER: builtins.int
     unchanged: builtins.bool
     """Whether this is only a keepalive response, which the caller requested with the metadata `gossip-max-silence`. Then
@@ -533,6 +541,10 @@ class DiscoveryServiceWatchResponse(google.protobuf.message.Message):
     """
     omitted: builtins.int
     """The number of further instances that do not fit in the response. List returns all of them."""
+    has_more: builtins.bool
+    """With `allow_parts`: whether the omitted instances follow in the next responses."""
+    offset: builtins.int
+    """With `allow_parts`: the number of instances in the earlier parts of this list. 0 starts a new list."""
     @property
     def instances(self) -> google.protobuf.internal.containers.RepeatedCompositeFieldContainer[global___Instance]:
         """All current instances, nearest first: at most 10,000, and 2 MiB."""
@@ -547,10 +559,12 @@ class DiscoveryServiceWatchResponse(google.protobuf.message.Message):
         instances: collections.abc.Iterable[global___Instance] | None = ...,
         unchanged: builtins.bool = ...,
         omitted: builtins.int = ...,
+        has_more: builtins.bool = ...,
+        offset: builtins.int = ...,
         sync: gossip_grpc.gen.gossip.v1.common_pb2.SyncState | None = ...,
     ) -> None: ...
     def HasField(self, field_name: typing.Literal["sync", b"sync"]) -> builtins.bool: ...
-    def ClearField(self, field_name: typing.Literal["instances", b"instances", "omitted", b"omitted", "sync", b"sync", "unchanged", b"unchanged"]) -> None: ...
+    def ClearField(self, field_name: typing.Literal["has_more", b"has_more", "instances", b"instances", "offset", b"offset", "omitted", b"omitted", "sync", b"sync", "unchanged", b"unchanged"]) -> None: ...
 
 global___DiscoveryServiceWatchResponse = DiscoveryServiceWatchResponse
 
