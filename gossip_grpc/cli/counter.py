@@ -2,8 +2,8 @@
 
 from __future__ import annotations
 
+from collections.abc import Iterator
 from dataclasses import asdict
-from functools import partial
 from typing import TYPE_CHECKING
 
 import click
@@ -20,6 +20,7 @@ from gossip_grpc.cli.base import (
     request_id_option,
     session_option,
 )
+from gossip_grpc.cli.long_running import long_running
 
 if TYPE_CHECKING:
     from gossip_grpc.client import CounterEvent
@@ -172,9 +173,13 @@ def reset(
             client.counter.reset(key, window=window, durability=durability)
             return True
 
-        listed = partial(client.counter.list, window=window)
+        def list_resettable(prefix: str) -> Iterator[object]:
+            yield from client.counter.list(prefix, window=window)
+            if window is not None:  # a sliding limit also counts the previous window
+                yield from client.counter.list(prefix, window=window, ago=1)
+
         chosen = several.apply_to_keys(
-            several.select_keys(keys, prefix, yes, listed, verb="reset"), reset_counter, done="reset"
+            several.select_keys(keys, prefix, yes, list_resettable, verb="reset"), reset_counter, done="reset"
         )
     if settings.json:
         show.as_json({"reset": chosen, "session": str(client.session)})
@@ -241,6 +246,7 @@ def list_counters(settings: SharedOptions, prefix: str, window: float | None, ag
 @node_options()
 @session_option()
 @click.pass_obj
+@long_running()
 def watch(settings: SharedOptions, prefix: str, resume: str) -> None:
     """Print the counters that begin with PREFIX, or all, and then every change, until Ctrl-C.
 

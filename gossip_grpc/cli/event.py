@@ -9,6 +9,7 @@ import click
 from gossip_grpc.cli import show, watching
 from gossip_grpc.cli.base import CommandGroup, SharedOptions, node_options, request_id_option, session_option
 from gossip_grpc.cli.kv import read_content, session_as_json
+from gossip_grpc.cli.long_running import long_running
 
 if TYPE_CHECKING:
     from gossip_grpc.client import SubscriptionEvent
@@ -67,6 +68,7 @@ def publish(
 @node_options()
 @session_option()
 @click.pass_obj
+@long_running()
 def subscribe(settings: SharedOptions, topics: tuple[str, ...], retained: bool, resume: str) -> None:
     """Print the events of each TOPIC as they arrive, until Ctrl-C.
 

@@ -3,13 +3,16 @@
 from __future__ import annotations
 
 import sys
+from collections.abc import Iterator
 from datetime import datetime
+from functools import partial
 from typing import IO, TYPE_CHECKING, Any
 
 import click
 
 from gossip_grpc.cli import bulk, several, show, watching
 from gossip_grpc.cli.base import DURATION, CommandGroup, SharedOptions, durability_option, node_options, session_option
+from gossip_grpc.cli.long_running import long_running
 from gossip_grpc.common import input_files
 
 if TYPE_CHECKING:
@@ -157,7 +160,7 @@ def delete(
       gossip-grpc kv delete --prefix sessions/
     """
     with settings.client() as client:
-        chosen = several.select_keys(keys, prefix, yes, client.kv.list, verb="delete")
+        chosen = several.select_keys(keys, prefix, yes, partial(_list_deletable, client), verb="delete")
         found = several.apply_to_keys(
             chosen, lambda key: client.kv.delete(key, durability=durability).found, done="deleted"
         )
@@ -167,6 +170,15 @@ def delete(
         click.echo("deleted" if found else "nothing to delete")
     else:
         click.echo(f"{show.format_count(len(found), 'key')} deleted")
+
+
+def _list_deletable(client: Client, prefix: str) -> Iterator[Entry]:
+    """List the visible entries, and the hidden ones, which would otherwise reappear with their node."""
+    from gossip_grpc.client.methods import listing_method  # noqa: PLC0415 - imports gRPC
+    from gossip_grpc.client.operations.kv import list_hidden_entries  # noqa: PLC0415 - imports gRPC
+
+    yield from client.kv.list(prefix)
+    yield from listing_method(list_hidden_entries)(client, prefix)
 
 
 @kv.command("list")
@@ -201,6 +213,7 @@ def list_entries(settings: SharedOptions, prefix: str) -> None:
 @node_options()
 @session_option()
 @click.pass_obj
+@long_running()
 def watch(settings: SharedOptions, prefix: str, resume: str) -> None:
     """Print the entries that begin with PREFIX, or all, and then every change, until Ctrl-C.
 

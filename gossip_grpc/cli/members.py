@@ -20,6 +20,7 @@ from gossip_grpc.cli.base import (
     node_options,
     reject_empty,
 )
+from gossip_grpc.cli.long_running import long_running
 from gossip_grpc.config.rules import Tags
 
 if TYPE_CHECKING:
@@ -163,6 +164,7 @@ def _format_tags(tags: Mapping[str, str], between: str = ",") -> str:
     return between.join(f"{name}={text}" for name, text in sorted(tags.items()))
 
 
+@long_running()
 def _watch_members(settings: SharedOptions, resume: str, *, everybody: bool) -> None:
     with settings.client() as client:
         for event in client.watch(resume, report_sync=True):

@@ -27,6 +27,9 @@ from gossip_grpc.cli.base import (
     session_option,
     split_list_option,
 )
+from gossip_grpc.cli.instance_lists import complete_instances
+from gossip_grpc.cli.long_running import long_running, system_service
+from gossip_grpc.daemon.file_limit import inherited_file_limit
 from gossip_grpc.daemon.signals import variables_for
 
 if TYPE_CHECKING:
@@ -107,9 +110,11 @@ def register(
             _print_registered(settings, client.renew(name, port, ttl=ttl, **details))
             return
         if command:
-            _run_registered_command(settings, client, command, drain, name, port, details)
+            with system_service(notifies=False):
+                _run_registered_command(settings, client, command, drain, name, port, details)
         stop = _install_stop_handlers()
-        with client.register(name, port, **details) as registration:
+        with system_service() as report_ready, client.register(name, port, **details) as registration:
+            report_ready()
             _print_registered(settings, registration.instance, until=", until Ctrl-C")
             while not stop.wait(1):  # wakes up to handle a signal that another thread received
                 if registration.problem == DEREGISTERED:
@@ -181,6 +186,7 @@ def resolve(settings: SharedOptions, name: str, tags: tuple[str, ...]) -> None:
     """
     with settings.client() as client:
         found = client.resolve(name, tags=tags)
+        complete_instances(client, found, name, tags=tags)
     if settings.json:
         show.as_json_array(map(asdict, found))
     elif not found:
@@ -194,6 +200,7 @@ def resolve(settings: SharedOptions, name: str, tags: tuple[str, ...]) -> None:
 @node_options()
 @session_option()
 @click.pass_obj
+@long_running()
 def watch(settings: SharedOptions, name: str) -> None:
     """Print the instances of a service, or of all services, and then every change, until Ctrl-C.
 
@@ -206,6 +213,7 @@ def watch(settings: SharedOptions, name: str) -> None:
     problem = ""
     with settings.client() as client:
         for found in client.watch_service(name, include_unhealthy=True, report_sync=True):
+            complete_instances(client, found, name, include_unhealthy=True)
             if found.sync is not None and found.sync.problem != problem:
                 problem = found.sync.problem
                 click.echo(f"Warning: the node {problem}" if problem else "The node is in sync again", err=True)
@@ -305,7 +313,8 @@ def _run_registered_command(
             number in _STOP_SIGNALS or signal.getsignal(number) is not signal.SIG_IGN
         ):  # under nohup the command ignores SIGHUP
             signal.signal(number, lambda number, _: received.append(number))
-    process = _start_command(command)
+    with inherited_file_limit():
+        process = _start_command(command)
     reaper = _start_reaper(process.pid)
     stop_signals = 0
 

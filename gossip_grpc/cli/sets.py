@@ -8,6 +8,7 @@ import click
 
 from gossip_grpc.cli import several, show, watching
 from gossip_grpc.cli.base import DURATION, CommandGroup, SharedOptions, durability_option, node_options, session_option
+from gossip_grpc.cli.long_running import long_running
 
 if TYPE_CHECKING:
     from gossip_grpc.client import Client, SetEvent
@@ -162,6 +163,7 @@ def list_sets(settings: SharedOptions, prefix: str) -> None:
 @node_options()
 @session_option()
 @click.pass_obj
+@long_running()
 def watch(settings: SharedOptions, prefix: str, resume: str) -> None:
     """Print the elements of the sets that begin with PREFIX, or of all, and then every change, until Ctrl-C.
 

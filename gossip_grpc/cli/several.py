@@ -45,14 +45,14 @@ def select_keys(
     """Return the keys to change, asking for confirmation if they were selected by prefix.
 
     Args:
-        listed: lists the items with a prefix. Each item has a `key`.
+        listed: lists the items with a prefix. Each item has a `key`, which may repeat.
         verb: the action for the prompt, such as "delete".
     """
     if bool(keys) == (prefix is not None):
         raise click.UsageError("Give one or more KEYs, or --prefix TEXT.")
     if prefix is None:
         return tuple(dict.fromkeys(keys))
-    found = tuple(item.key for item in warn_if_pattern(prefix, listed(prefix)))
+    found = sorted({item.key for item in warn_if_pattern(prefix, listed(prefix))})
     if yes or not found:
         return found
     examples = ", ".join(map(show.format_cell, found[:_MAX_EXAMPLE_KEYS])) + (

@@ -1,8 +1,8 @@
 """`gossip-grpc template`: renders a file from services, members and keys, and keeps it current.
 
-Rendering reveals which sources the template reads. A thread then watches each source, and any change renders the file
-again. While no node is reachable, the sources keep their last values and the file is unchanged. The file is also kept
-while the node has never synced with its cluster, because the node's data may be incomplete.
+Rendering reveals which sources the template reads. A thread then watches each source for as long as it is read, and any
+change renders the file again. While no node is reachable, the sources keep their last values and the file is unchanged.
+The file is also kept while the node has never synced with its cluster, because the node's data may be incomplete.
 """
 
 from __future__ import annotations
@@ -17,6 +17,7 @@ import time
 from collections.abc import Callable, Iterator
 from concurrent.futures import wait
 from contextlib import suppress
+from itertools import chain
 from pathlib import Path
 from queue import Empty, SimpleQueue
 from typing import TYPE_CHECKING, Any, NamedTuple
@@ -27,13 +28,17 @@ from jinja2.loaders import split_template_path
 
 from gossip_grpc.cli.base import DURATION, SharedOptions, fail, node_options, warn
 from gossip_grpc.cli.base import Command as GossipCommand
+from gossip_grpc.cli.instance_lists import complete_instances
+from gossip_grpc.cli.long_running import system_service
 from gossip_grpc.common import input_files
 from gossip_grpc.common.parsing import escape_controls
+from gossip_grpc.daemon.file_limit import inherited_file_limit
 from gossip_grpc.daemon.signals import has_terminal
-from gossip_grpc.errors import ConfigError, GossipError
+from gossip_grpc.errors import ConfigError, DeadlineError, GossipError, UnavailableError
 
 if TYPE_CHECKING:
     from gossip_grpc.client import Client, Instance, Member, SyncState
+    from gossip_grpc.client.calls import CancelToken
 
 COMMAND_TIMEOUT = 300.0
 """Seconds that a command may run. By default systemd allows a service 180 s to restart."""
@@ -78,7 +83,7 @@ def template(
       gossip-grpc template --once hosts.j2 hosts
     """
     signal.signal(signal.SIGTERM, signal.default_int_handler)  # like Ctrl-C, so that temporary files are removed
-    with settings.client() as client:
+    with system_service(notifies=not once) as report_ready, settings.client() as client:
         sources = TemplateSources(client)
         hangups = _install_sighup_handler(sources)
         try:
@@ -100,7 +105,7 @@ def template(
                 text = render()
             except Exception as error:  # noqa: BLE001 - a template may raise anything
                 text, problem = "", f"{source}: {error}"
-            if sources.load_missing():
+            if sources.update_watches():
                 continue  # the template read sources that were not loaded yet
             if sources.never_synced_problem and not allow_unsynced and target.exists():
                 problem = (
@@ -110,6 +115,7 @@ def template(
             try:
                 if not problem:
                     file.write(text)
+                    report_ready()
             except TemplateError as error:
                 problem, retry = str(error), True
             if problem and once:
@@ -203,6 +209,7 @@ class OutputFile:
         finally:
             Path(name).unlink(missing_ok=True)
 
+    @inherited_file_limit()
     def _run_command(self, command: str, path: str) -> None:
         from gossip_grpc.discovery.checks import CommandRun  # noqa: PLC0415 - it imports gRPC; see the docstring of base.py
 
@@ -230,6 +237,17 @@ class _TemplateSource(NamedTuple):
 
     kind: str
     name: str
+
+
+class _SourceChange(NamedTuple):
+    """A value or an error from a source's watch. Without a watch, it only wakes the main thread."""
+
+    source: _TemplateSource
+    watch: CancelToken | None
+    value: Any
+
+
+_ALL_SERVICES = _TemplateSource("service", "")
 
 
 class _MissingKey(Undefined):
@@ -282,16 +300,18 @@ def _json_default(value: object) -> None:
 
 
 class TemplateSources:
-    """The functions that a template may call, and their cached data. Each source is watched from its first use."""
+    """The functions that a template may call, and their cached data. A source is watched while it is in use."""
 
     def __init__(self, client: Client) -> None:
         self._client = client
         self._known: dict[_TemplateSource, Any] = {}
-        self._missing: set[_TemplateSource] = set()
+        self._used: set[_TemplateSource] = set()  # by the current rendering
+        self._watches: dict[_TemplateSource, CancelToken] = {}
+        self._has_loaded = False
         self._sync: dict[_TemplateSource, SyncState] = {}  # per source; older nodes send none
         self._problem = ""
         self._is_disconnected = False
-        self._changes: SimpleQueue[tuple[_TemplateSource, Any]] = SimpleQueue()
+        self._changes: SimpleQueue[_SourceChange] = SimpleQueue()
 
     @property
     def never_synced_problem(self) -> str:
@@ -300,15 +320,16 @@ class TemplateSources:
 
     def service(self, name: str, *tags: str) -> list[Instance]:
         """The healthy instances of a service with all these tags, in order of address and port."""
-        found: list[Instance] = self._get_value("service", name) or []
+        # A loop over services() needs no watch for each name, of which a node allows a client fewer than 1,000.
+        by_name: dict[str, list[Instance]] = (
+            self._get_value("service", "" if _ALL_SERVICES in self._used else name) or {}
+        )
+        found = by_name.get(name, ()) if name else chain.from_iterable(by_name.values())
         return [instance for instance in found if set(tags) <= set(instance.tags)]
 
     def services(self) -> dict[str, list[Instance]]:
         """The healthy instances of all services, by name."""
-        found: dict[str, list[Instance]] = {}
-        for instance in self._get_value("service", "") or []:
-            found.setdefault(instance.service, []).append(instance)
-        return found
+        return {name: list(instances) for name, instances in (self._get_value(*_ALL_SERVICES) or {}).items()}
 
     def members(self) -> list[Member]:
         """The members that are alive or suspect, in order of node_id."""
@@ -316,21 +337,32 @@ class TemplateSources:
 
     def keys(self, prefix: str = "") -> dict[str, str | bytes]:
         """The keys with a prefix, in their order, with their values."""
-        found: dict[str, str | bytes] = self._get_value("keys", prefix) or {}
-        return {key: _template_value(key, value) for key, value in found.items()}
+        found = self._get_entries(prefix)
+        return {key: _template_value(key, value) for key, value in found.items() if key.startswith(prefix)}
 
     def key(self, name: str, default: object = ...) -> object:
         if default is ...:
             default = _MissingKey(f'there is no key {name!r}; write it, or give a default: key({name!r}, "...")')
-        return self.keys(name).get(name, default)
+        found = self._get_entries(name)
+        return _template_value(name, found[name]) if name in found else default
 
-    def load_missing(self) -> bool:
-        """Watch the sources that were used but not loaded, and wait for their data. Return whether there were any."""
-        missing, self._missing = self._missing, set()
+    def update_watches(self) -> bool:
+        """Watch the sources of the last rendering, and wait for their data. Return whether it lacked any of them."""
+        from gossip_grpc.client.calls import CancelToken  # noqa: PLC0415 - imports gRPC
+
+        used, self._used = self._used, set()
+        missing = used - self._watches.keys()
         for source in missing:
-            threading.Thread(target=self._watch_source, args=(source,), daemon=True).start()
+            watch = self._watches[source] = CancelToken()
+            threading.Thread(target=self._watch_source, args=(source, watch), daemon=True).start()
         while not missing <= self._known.keys():
             self._apply_change(*self._next_change())
+        if not missing:  # a rendering that lacked data may have skipped sources that the next one reads
+            self._has_loaded = True
+            for source in self._watches.keys() - used:
+                self._watches.pop(source).cancel()
+                del self._known[source]
+                self._sync.pop(source, None)
         return bool(missing)
 
     def wait(self, seconds: float, *, retry: bool) -> None:
@@ -346,27 +378,34 @@ class TemplateSources:
 
     def wake(self) -> None:
         """Interrupt `wait`. Safe to call from a signal handler."""
-        self._changes.put((_TemplateSource("", ""), None))
+        self._changes.put(_SourceChange(_TemplateSource("", ""), None, None))
 
-    def _next_change(self) -> tuple[_TemplateSource, Any]:
+    def _next_change(self) -> _SourceChange:
         while True:
             with suppress(Empty):
                 return self._changes.get(timeout=1)  # wakes up to handle a signal that another thread received
 
     def _get_value(self, kind: str, name: str) -> Any:
         source = _TemplateSource(kind, name)
-        if source not in self._known:
-            self._missing.add(source)
+        self._used.add(source)
         return self._known.get(source)
 
-    def _apply_change(self, source: _TemplateSource, value: Any) -> None:
+    def _get_entries(self, prefix: str) -> dict[str, str | bytes]:
+        """Return at least the keys with a prefix, from the watch of a shorter prefix if one is in use."""
+        shorter = (prefix[:length] for length in range(len(prefix)))
+        return self._get_value("keys", next((one for one in shorter if ("keys", one) in self._used), prefix)) or {}
+
+    def _apply_change(self, source: _TemplateSource, watch: CancelToken | None, value: Any) -> None:
+        if watch is None or watch.is_set:
+            return
         if isinstance(value, GossipError):
-            if source not in self._known:
+            is_outage = self._has_loaded and isinstance(value, UnavailableError | DeadlineError)
+            if source not in self._known and not is_outage:
                 raise value
             if not self._is_disconnected:
                 warn(f"{value}; keeping the current file")
             self._is_disconnected = True
-        elif value is not None:
+        else:
             self._known[source], sync = value
             self._is_disconnected = False
             self._record_sync(source, sync)
@@ -382,31 +421,42 @@ class TemplateSources:
             warn(f"the node {problem}; the file shows only what this node knows")
         self._problem = problem
 
-    def _watch_source(self, source: _TemplateSource) -> None:
-        while True:
+    def _watch_source(self, source: _TemplateSource, watch: CancelToken) -> None:
+        while not watch.is_set:
             try:
-                while not (status := self._client.status()).ready:
-                    time.sleep(RETRY_INTERVAL)  # its data may still be incomplete
-                for value in _WATCHES[source.kind](self._client, source.name, status.node_id):
-                    self._changes.put((source, value))
+                if (status := self._client.status()).ready:  # until then, its data may be incomplete
+                    for value in _WATCHES[source.kind](self._client, source.name, status.node_id, watch):
+                        self._changes.put(_SourceChange(source, watch, value))
             except GossipError as error:
-                self._changes.put((source, error))
-            time.sleep(RETRY_INTERVAL)
+                self._changes.put(_SourceChange(source, watch, error))
+            watch.wait(RETRY_INTERVAL)
 
 
 # Each watch yields values with the node's sync state. It stops when the connected node leaves, because that node's own
 # data would then appear to be deleted.
 
 
-def _watch_service(client: Client, name: str, _: str) -> Iterator[tuple[list[Instance], SyncState | None]]:
-    for found in client.watch_service(name, reconnect=0, report_sync=True):
-        yield sorted(found, key=lambda instance: (instance.service, instance.address, instance.port)), found.sync
+def _watch_service(
+    client: Client, name: str, _: str, ending: CancelToken
+) -> Iterator[tuple[dict[str, list[Instance]], SyncState | None]]:
+    from gossip_grpc.client.operations.discovery import watch_service  # noqa: PLC0415 - imports gRPC
+
+    for found in client.stream(watch_service(name, reconnect=0, report_sync=True), ending=ending):
+        complete_instances(client, found, name)
+        by_name: dict[str, list[Instance]] = {}
+        for instance in sorted(found, key=lambda instance: (instance.service, instance.address, instance.port)):
+            by_name.setdefault(instance.service, []).append(instance)
+        yield by_name, found.sync
 
 
-def _watch_members(client: Client, _: str, node_id: str) -> Iterator[tuple[list[Member], SyncState | None]]:
+def _watch_members(
+    client: Client, _: str, node_id: str, ending: CancelToken
+) -> Iterator[tuple[list[Member], SyncState | None]]:
+    from gossip_grpc.client.operations.cluster import watch_members  # noqa: PLC0415 - imports gRPC
+
     known: dict[str, Member] = {}
     is_current, sync = False, None
-    for event in client.watch(reconnect=0, report_sync=True):
+    for event in client.stream(watch_members(reconnect=0, report_sync=True), ending=ending):
         sync = event.sync or sync
         if event.kind == "reset":
             known, is_current = {}, False
@@ -423,10 +473,14 @@ def _watch_members(client: Client, _: str, node_id: str) -> Iterator[tuple[list[
             yield [known[name] for name in sorted(known)], sync
 
 
-def _watch_keys(client: Client, prefix: str, node_id: str) -> Iterator[tuple[dict[str, str | bytes], SyncState | None]]:
+def _watch_keys(
+    client: Client, prefix: str, node_id: str, ending: CancelToken
+) -> Iterator[tuple[dict[str, str | bytes], SyncState | None]]:
+    from gossip_grpc.client.operations.kv import watch_entries  # noqa: PLC0415 - imports gRPC
+
     known: dict[str, str | bytes] = {}
     is_current, sync = False, None
-    for event in client.kv.watch(prefix, reconnect=0, report_sync=True):
+    for event in client.stream(watch_entries(prefix, reconnect=0, report_sync=True), ending=ending):
         sync = event.sync or sync
         if event.kind == "reset":
             known, is_current = {}, False
@@ -442,7 +496,7 @@ def _watch_keys(client: Client, prefix: str, node_id: str) -> Iterator[tuple[dic
             yield {key: known[key] for key in sorted(known)}, sync
 
 
-_WATCHES: dict[str, Callable[[Client, str, str], Iterator[Any]]] = {
+_WATCHES: dict[str, Callable[[Client, str, str, CancelToken], Iterator[Any]]] = {
     "service": _watch_service,
     "members": _watch_members,
     "keys": _watch_keys,

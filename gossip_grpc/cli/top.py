@@ -20,6 +20,7 @@ import click
 
 from gossip_grpc.cli import show
 from gossip_grpc.cli.base import Command, DurationType, SharedOptions, node_options
+from gossip_grpc.cli.long_running import long_running
 from gossip_grpc.errors import GossipError
 
 if TYPE_CHECKING:
@@ -76,6 +77,7 @@ _STYLES = {"alive": "green", "suspect": "yellow", "dead": "bold red", "left": "d
 @click.option("--count", type=click.IntRange(1), help="Exit after this many refreshes.  [default: until Ctrl-C]")
 @node_options()
 @click.pass_obj
+@long_running()
 def top(settings: SharedOptions, *, interval: float, count: int | None) -> None:
     """Watch the cluster live.
 
@@ -101,10 +103,14 @@ class _StatusSample:
     at: float
     status: Status
 
-    @property
-    def writes(self) -> int:
-        """The writes that the member has made or received: the sum of its version vector."""
-        return sum(self.status.coverage.values())
+    def count_writes_since(self, before: Status) -> int:
+        """The writes that the member has made or received since an earlier status."""
+        is_complete = before.origins <= len(before.coverage)  # a status lists only the most recent writers
+        return sum(
+            max(sequence - before.coverage.get(origin, 0), 0)
+            for origin, sequence in self.status.coverage.items()
+            if is_complete or origin in before.coverage
+        )
 
     @property
     def bytes(self) -> int:
@@ -286,7 +292,7 @@ class _TopScreen:
                 seconds = sample.at - before.at or 1.0
                 row["agrees"] = member.node_id in agreeing
                 row["records"] = sample.status.records
-                row["writes_per_second"] = max(sample.writes - before.writes, 0) / seconds
+                row["writes_per_second"] = sample.count_writes_since(before.status) / seconds
                 row["bytes_per_second"] = max(sample.bytes - before.bytes, 0) / seconds
                 row["uptime_seconds"] = sample.status.uptime_seconds
                 row["problem"] = _write_problem(sample.status)

@@ -4,8 +4,10 @@ from __future__ import annotations
 
 import asyncio
 import logging
+import os
 import signal
 import socket
+from collections.abc import Callable
 from contextlib import suppress
 from pathlib import Path
 from typing import TYPE_CHECKING, Any
@@ -14,6 +16,7 @@ import click
 
 from gossip_grpc.cli import show
 from gossip_grpc.cli.base import EXIT_USAGE, Command, SharedOptions, fail, node_options
+from gossip_grpc.cli.long_running import system_service
 from gossip_grpc.config import addresses
 from gossip_grpc.errors import ConfigError
 
@@ -97,10 +100,10 @@ def xds(
     certificates = (
         ReloadingCredentials(CertificateFiles(xds_tls_ca, xds_tls_cert, xds_tls_key)) if xds_tls_cert else None
     )
-    logging.basicConfig(format="%(asctime)s %(levelname)s %(message)s")
-    _log.setLevel(logging.INFO)
-    with suppress(asyncio.CancelledError):  # by SIGTERM
-        asyncio.run(_run_server(settings, listen, certificates))
+    with system_service() as report_ready, suppress(asyncio.CancelledError):  # by SIGTERM
+        logging.basicConfig(format="%(asctime)s %(levelname)s %(message)s")
+        _log.setLevel(logging.INFO)
+        asyncio.run(_run_server(settings, listen, certificates, report_ready))
 
 
 def _build_bootstrap(server: addresses.Address, zone: str, *, ca: str, cert: str, key: str) -> dict[str, Any]:
@@ -117,17 +120,21 @@ def _build_bootstrap(server: addresses.Address, zone: str, *, ca: str, cert: str
 
 
 async def _run_server(
-    settings: SharedOptions, listen: addresses.Address, certificates: ReloadingCredentials | None
+    settings: SharedOptions,
+    listen: addresses.Address,
+    certificates: ReloadingCredentials | None,
+    report_ready: Callable[[], None],
 ) -> None:
+    main_task = asyncio.current_task()
+    assert main_task is not None  # noqa: S101 - asyncio.run creates it
+    asyncio.get_running_loop().add_signal_handler(signal.SIGTERM, main_task.cancel)
+    os.environ.setdefault("GRPC_POLL_STRATEGY", "all")  # epoll scales to many clients, and this process never forks
     try:
         from gossip_grpc.integrations.xds.server import XdsServer  # noqa: PLC0415 - needs the extra
     except ModuleNotFoundError as error:
         fail(str(error), code=EXIT_USAGE)
     from gossip_grpc.security import tls  # noqa: PLC0415 - slow to import
 
-    main_task = asyncio.current_task()
-    assert main_task is not None  # noqa: S101 - asyncio.run creates it
-    asyncio.get_running_loop().add_signal_handler(signal.SIGTERM, main_task.cancel)
     credentials = reloader = None
     if certificates is not None:
         credentials = tls.server_credentials(certificates, mutual=bool(certificates.current.authorities))
@@ -136,6 +143,7 @@ async def _run_server(
         async with settings.async_client() as client:
             server = XdsServer(str(listen), credentials)
             _log.info("serving xDS on %s", addresses.join(listen.host, server.port))
+            report_ready()
             await server.serve_forever(client)
     finally:
         if reloader is not None:

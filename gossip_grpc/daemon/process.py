@@ -9,7 +9,6 @@ from __future__ import annotations
 
 import asyncio
 import dataclasses
-import errno
 import gc
 import os
 import resource
@@ -23,6 +22,7 @@ from typing import Any
 
 from gossip_grpc.config import Config
 from gossip_grpc.config.node_settings import SETTINGS, Loaded
+from gossip_grpc.daemon.file_limit import is_short_of_files, raise_file_limit
 from gossip_grpc.daemon.signals import Signals, has_terminal
 from gossip_grpc.daemon.supervisor import Supervisor
 from gossip_grpc.embedding.bare_node import BareNode, run_loop
@@ -44,9 +44,6 @@ LOAD_TIMEOUT_PER_RECORD = 30e-6
 
 _SETTINGS = "settings"
 """The key of the configuration among a node's rejected files. It may come from a file, the environment or flags."""
-
-MIN_FREE_FILES = 4
-"""The process warns when it has only this many file descriptors left."""
 
 SLOW_GC_SECONDS = 0.008
 """After a full collection that takes longer than this (some 50,000 objects), the surviving objects are frozen."""
@@ -272,20 +269,6 @@ def keep_pauses_short() -> None:
     gc.freeze()
     gc.set_threshold(*GC_THRESHOLDS)
     gc.callbacks.append(_GcFreezer())
-
-
-def is_short_of_files(limit: int) -> bool:
-    """Whether this process has almost no file descriptors left."""
-    try:
-        return len(os.listdir("/proc/self/fd")) >= limit - MIN_FREE_FILES  # noqa: PTH208  names alone, and no Path each
-    except OSError as error:
-        return error.errno == errno.EMFILE  # counting them opens a file, too
-
-
-def raise_file_limit() -> None:
-    """Raise the soft limit on open files to the hard limit. Each client and each peer needs a file descriptor."""
-    _, most = resource.getrlimit(resource.RLIMIT_NOFILE)
-    resource.setrlimit(resource.RLIMIT_NOFILE, (most, most))
 
 
 def run(loaded: Loaded, load: Callable[[], Loaded], signals: Signals) -> Exit:

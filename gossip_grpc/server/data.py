@@ -116,7 +116,12 @@ class KeyValueServicer(kv_pb2_grpc.KeyValueServiceServicer):
                 if record is not None:
                     yield key, common.encode_entry(record)
 
-        items, token = await self._node.list_page("kv", request, entries)
+        def hidden_entries(prefix: str, last: str | None) -> Iterator[tuple[str, kv_pb2.Entry]]:
+            hidden = {record.slot: record for record in store.leases.hidden_registers(self._node.driver.now())}
+            for key in sorted(key for key in hidden if key.startswith(prefix) and key > (last or LAST_RESERVED)):
+                yield key, common.encode_entry(hidden[key])
+
+        items, token = await self._node.list_page("kv", request, hidden_entries if request.only_hidden else entries)
         return kv_pb2.KeyValueServiceListResponse(entries=items, next_page_token=token)
 
     async def PutMany(

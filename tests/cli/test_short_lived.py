@@ -9,6 +9,7 @@ from click.testing import CliRunner, Result
 
 from gossip_grpc import Node
 from gossip_grpc.cli.root import root
+from tests.nodes import cluster, until
 
 
 async def command(node: Node, line: str) -> Result:
@@ -42,3 +43,25 @@ async def test_counters_are_deleted_by_name_or_prefix(node: Node) -> None:
 async def test_status_shows_what_fills_the_node(node: Node) -> None:
     assert (await command(node, "set add online ada bob --ttl 1h --node-bound")).output == "2\n"
     assert ["sets", "2", "0.0"] in [line.split() for line in (await command(node, "status")).output.splitlines()]
+
+
+async def test_a_reset_by_prefix_includes_keys_with_hits_only_in_the_previous_window(node: Node) -> None:
+    year, writes = 366 * 86_400, node.engine.writes
+    previous = writes.current_window("rate/ada", year * 1000, node.driver.now()).earlier()
+    node.driver.write(lambda now: writes.add(previous, 5, now, keep=year * 1000))
+    assert await node.counter.get("rate/ada", window=year, ago=1) == 5
+    assert (await command(node, "counter reset --prefix rate/ --yes --window 366d")).exit_code == 0
+    assert await node.counter.get("rate/ada", window=year, ago=1) == 0
+
+
+async def test_a_delete_by_prefix_includes_keys_that_are_hidden_while_their_node_is_down() -> None:
+    async with cluster(2) as (a, b):
+        await b.set.add("lock/set", "element", node_bound=True)
+        await b.kv.put("other", "kept", node_bound=True)
+        await a.reach(await b.kv.put("lock/hidden", "b", node_bound=True))
+        await a.kv.put("lock/visible", "a", node_bound=True)
+        await b.stop()
+        await until(lambda: a.engine.store.registers.get("lock/hidden") is None)
+        result = await command(a, "kv delete --prefix lock/ --yes --output json")
+        assert json.loads(result.output)["deleted"] == ["lock/hidden", "lock/visible"]
+        assert not (await a.kv.delete("lock/hidden")).found

@@ -22,6 +22,7 @@ from gossip_grpc.cli import template
 from gossip_grpc.cli.template import OutputFile, TemplateError
 from tests.nodes import until, wait_until
 from tests.processes import DEADLINE
+from tests.web.test_http import ask
 
 WEB = "{% for one in service('web') %}server {{ one }};\n{% endfor %}"
 
@@ -286,3 +287,31 @@ def test_a_file_that_is_a_mount_point_is_written_in_place(tmp_path: Path, monkey
     OutputFile(out, None, None).write("new")
     assert out.read_text() == "new"
     assert list(tmp_path.iterdir()) == [out]
+
+
+async def wait_for_watchers(node: Node, count: int) -> None:
+    async with asyncio.timeout(DEADLINE):
+        while f"\ngossip_watchers {count}.0\n" not in (await ask(node.http_address, "/metrics")).text:  # noqa: ASYNC110
+            await asyncio.sleep(0.05)
+
+
+async def test_only_the_sources_that_the_template_still_reads_are_watched(node: Node, tmp_path: Path) -> None:
+    out = tmp_path / "out"
+    async with running(node, "{{ service(key('active', 'none')) | map(attribute='port') | join }}", out):
+        for port, name in ((1, "blue"), (2, "green"), (1, "blue")):
+            await node.renew(name, port, ttl=3_600)
+            await node.kv.put("active", name)
+            await until(lambda port=port: content(out) == str(port))
+            await wait_for_watchers(node, 2)
+
+
+async def test_a_loop_over_all_services_or_keys_needs_no_watch_for_each(node: Node, tmp_path: Path) -> None:
+    out = tmp_path / "out"
+    for port in range(1, 4):
+        await node.renew(f"s{port}", port, ttl=3_600)
+        await node.kv.put(f"k/{port}", "v")
+    source = "{% for name in services() %}{{ service(name)[0].port }}{% endfor %}"
+    source += "{% for name in keys('k/') %}{{ key(name) }}{{ keys(name) | length }}{% endfor %}"
+    async with running(node, source, out):
+        await until(lambda: content(out) == "123v1v1v1")
+        await wait_for_watchers(node, 2)

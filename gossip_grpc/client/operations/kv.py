@@ -145,6 +145,16 @@ def list_entries(prefix: str = "", page_size: int = 0, *, timeout: float | None 
     )
 
 
+def list_hidden_entries(prefix: str) -> Listing[Entry]:
+    """Iterates over the node-bound entries that are hidden while their node is down."""
+    return paged_call(
+        lambda stubs: stubs.kv.List,
+        lambda token: kv_pb2.KeyValueServiceListRequest(prefix=prefix, page_token=token, only_hidden=True),
+        lambda response: map(_read_entry, response.entries),
+        timeout=None,
+    )
+
+
 def watch_entries(
     prefix: str = "", token: str = "", *, reconnect: float = DEFAULT_RECONNECT, report_sync: bool = False
 ) -> Stream[KeyValueEvent]:

@@ -175,6 +175,15 @@ class Leases:
         """Whether any lease is bound to a node."""
         return node_id in self._bound
 
+    def hidden_registers(self, now: float) -> list[Record]:
+        """Return the node-bound registers that are invisible, and would reappear if their node returned."""
+        return [
+            record
+            for bound in self._bound.values()
+            for slot, record in bound.items()
+            if self._states[slot] is not _SHOWN and record.kind is Kind.REGISTER and not self.has_expired(record, now)
+        ]
+
     def remember_dropped(self, record: Record, now: float) -> None:
         """Remember a record of this node that a full sync drops, if it is a live node-bound value."""
         if record.is_lease and lease_of(record).node_bound and not record.is_released:

@@ -15,6 +15,7 @@ from typing import TYPE_CHECKING, Protocol
 import click
 
 from gossip_grpc.cli.base import Command, fail
+from gossip_grpc.cli.long_running import long_running
 
 if TYPE_CHECKING:
     from gossip_grpc.lab.demo.board import Board, StoryStep
@@ -37,6 +38,7 @@ _SIGNALS = (signal.SIGINT, signal.SIGTERM, signal.SIGHUP)
 )
 @click.option("--seed", type=int, help="Random seed for the writes and the killed node.  [default: random]")
 @click.option("--keep", is_flag=True, help="Keep the cluster running at the end, until Ctrl-C.")
+@long_running()
 def demo(nodes: int, services: Path | None, seed: int | None, keep: bool) -> None:
     """Run a cluster on this machine and watch it.
 

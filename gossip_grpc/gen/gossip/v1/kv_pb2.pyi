@@ -336,6 +336,7 @@ class KeyValueServiceListRequest(google.protobuf.message.Message):
     PAGE_SIZE_FIELD_NUMBER: builtins.int
     PAGE_TOKEN_FIELD_NUMBER: builtins.int
     SESSION_FIELD_NUMBER: builtins.int
+    ONLY_HIDDEN_FIELD_NUMBER: builtins.int
     prefix: builtins.str
     """Only keys that begin with this. At most 512 bytes. Default: all keys."""
     page_size: builtins.int
@@ -344,6 +345,10 @@ class KeyValueServiceListRequest(google.protobuf.message.Message):
     """
     page_token: builtins.str
     """The previous page's `next_page_token`, for the same prefix. Empty for the first page."""
+    only_hidden: builtins.bool
+    """Whether to list, instead of the visible entries, the node-bound ones that are hidden because their node is dead or
+    has left. They reappear if the node returns, unless they are deleted. Default: false. Nodes up to 0.3.0 ignore this.
+    """
     @property
     def session(self) -> gossip_grpc.gen.gossip.v1.common_pb2.Session:
         """The response reflects at least the writes that this session has seen, as in Get. Absent: no wait."""
@@ -355,9 +360,10 @@ class KeyValueServiceListRequest(google.protobuf.message.Message):
         page_size: builtins.int = ...,
         page_token: builtins.str = ...,
         session: gossip_grpc.gen.gossip.v1.common_pb2.Session | None = ...,
+        only_hidden: builtins.bool = ...,
     ) -> None: ...
     def HasField(self, field_name: typing.Literal["session", b"session"]) -> builtins.bool: ...
-    def ClearField(self, field_name: typing.Literal["page_size", b"page_size", "page_token", b"page_token", "prefix", b"prefix", "session", b"session"]) -> None: ...
+    def ClearField(self, field_name: typing.Literal["only_hidden", b"only_hidden", "page_size", b"page_size", "page_token", b"page_token", "prefix", b"prefix", "session", b"session"]) -> None: ...
 
 global___KeyValueServiceListRequest = KeyValueServiceListRequest
 

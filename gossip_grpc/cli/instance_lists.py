@@ -1,0 +1,26 @@
+"""Completes lists of instances that a node has truncated, so that no command takes an omitted instance as gone."""
+
+from __future__ import annotations
+
+from collections.abc import Collection
+from typing import TYPE_CHECKING
+
+if TYPE_CHECKING:
+    from gossip_grpc.client import Client, Instance
+
+
+def complete_instances(
+    client: Client, found: list[Instance], service: str, *, tags: Collection[str] = (), include_unhealthy: bool = False
+) -> None:
+    """Append the instances that a lookup has omitted. A watch omits some only at nodes up to 0.3.0."""
+    from gossip_grpc.client.membership import is_truncated  # noqa: PLC0415 - imports gRPC
+
+    if is_truncated(found):
+        known = {(instance.service, str(instance)) for instance in found}
+        found += (
+            instance
+            for instance in client.instances(service)
+            if (instance.service, str(instance)) not in known
+            and (include_unhealthy or instance.health == "healthy")
+            and set(tags) <= set(instance.tags)
+        )
