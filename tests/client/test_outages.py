@@ -3,13 +3,16 @@
 from __future__ import annotations
 
 import asyncio
+import os
 import signal
+import time
 from pathlib import Path
 from typing import Any
 
 import pytest
 
 from gossip_grpc import AsyncClient, Client, DeadlineError, KeyNotFoundError, Node, UnavailableError
+from gossip_grpc.client.streaming import mirror_cache
 from gossip_grpc.client.transport import breaker, monitor
 from tests import processes
 from tests.client.facade import Facade
@@ -139,3 +142,31 @@ async def test_a_mirror_starts_from_its_cache_file_and_ignores_a_damaged_one(
         path.write_bytes(damaged)
         assert await offline_contents() == {}
         assert "ignoring the cache file" in caplog.text
+
+
+@both_clients
+async def test_a_cache_file_is_retried_and_restored_and_its_age_counts_from_the_last_sync(
+    kind: type, tmp_path: Path, caplog: pytest.LogCaptureFixture, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(mirror_cache, "SAVE_INTERVAL", 0.01)
+    monkeypatch.setattr(mirror_cache, "CONFIRM_INTERVAL", 0.01)
+    path, yesterday = tmp_path / "missing" / "cache", time.time() - 86_400
+
+    async def read_offline_age() -> float:
+        async with client_of(kind, closed_port()) as client, await client.kv.mirror(cache_file=path) as mirror:
+            assert mirror.contents() == {"flag": "on"}
+            return mirror.raw.age
+
+    async with Node(config()) as node, client_of(kind, node.client_address) as client:
+        await node.kv.put("flag", "on")
+        async with await client.kv.mirror(cache_file=path, wait=DEADLINE):
+            await until(lambda: "cannot write the cache file" in caplog.text)
+            path.parent.mkdir()
+            await until(path.exists)
+            path.write_text("damaged")
+            await until(lambda: "flag" in path.read_text())
+            os.utime(path, (yesterday, yesterday))
+            await until(lambda: path.stat().st_mtime > yesterday + 1)
+    assert await read_offline_age() < DEADLINE
+    os.utime(path, (yesterday, yesterday))
+    assert min(await read_offline_age(), await read_offline_age()) > 86_000

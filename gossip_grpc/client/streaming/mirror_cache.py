@@ -1,6 +1,7 @@
 """The cache file of a mirror: its last contents, for an application that starts while no node is reachable.
 
 The file is JSON. It is replaced atomically, so several processes may share it, and a crash leaves the previous version.
+Its modification time is when its contents were last known to be current, so confirming them needs no rewrite.
 A problem with the file is logged, and never stops the mirror.
 """
 
@@ -11,11 +12,12 @@ import json
 import logging
 import os
 import tempfile
+import threading
 import time
 from collections.abc import Callable
 from contextlib import suppress
+from hashlib import sha256
 from pathlib import Path
-from threading import Lock, Thread
 
 from gossip_grpc.client.arguments import invalid_argument
 from gossip_grpc.client.calls import CancelToken
@@ -23,6 +25,9 @@ from gossip_grpc.client.results import Value
 
 SAVE_INTERVAL = 1.0
 """Minimum seconds between two writes of the file, because each one writes all keys."""
+
+CONFIRM_INTERVAL = 10.0
+"""Seconds between checks that the file still has the contents, each of which updates its time."""
 
 FLUSH_TIMEOUT = 5.0
 """Seconds for which closing a mirror waits for the last write."""
@@ -37,26 +42,29 @@ class MirrorCache:
 
     Args:
         read_values: returns a copy of the contents to save.
+        read_age: returns the seconds for which the contents may have been stale.
     """
 
-    def __init__(self, path: object, prefix: str, read_values: Callable[[], dict[str, Value]]) -> None:
+    def __init__(
+        self, path: object, prefix: str, read_values: Callable[[], dict[str, Value]], read_age: Callable[[], float]
+    ) -> None:
         if not isinstance(path, str | os.PathLike) or not os.fspath(path):
             raise invalid_argument("cache_file", f"must be the path of a file, not {path!r}")
         self._path = Path(path).absolute()  # a daemon may change its directory later
         self._prefix = prefix
         self._read_values = read_values
         self._is_dirty = self._has_failed = False
-        self._reset_writer()
-
-    def _reset_writer(self) -> None:
-        self._writing = Lock()
+        self._read_age = read_age
+        self._digest = b""  # of the last saved contents
+        self._writer: threading.Thread | None = None
         self._closing = CancelToken()
         self._process = os.getpid()
 
     def load(self) -> tuple[dict[str, Value], float] | None:
         """Return the saved contents and their age in seconds; None if the file is missing or unusable."""
         try:
-            return self._parse(json.loads(self._path.read_bytes()))
+            with self._path.open("rb") as file:
+                return self._parse(json.load(file)), max(0.0, time.time() - os.fstat(file.fileno()).st_mtime)
         except FileNotFoundError:
             return None
         except (OSError, ValueError, TypeError, KeyError, AttributeError, RecursionError, OverflowError) as error:
@@ -64,71 +72,89 @@ class MirrorCache:
             return None
 
     def schedule_save(self) -> None:
-        """Save the contents soon."""
-        if self._process != os.getpid():
-            self._reset_writer()
+        """Save the contents soon, and keep the file current until `stop`."""
         self._is_dirty = True
-        if not self._writing.locked():
+        if self._writer is None or self._closing.is_set or self._process != os.getpid():
+            closing = CancelToken()
+            writer = threading.Thread(target=self._keep_saved, args=[closing], name="gossip-grpc cache", daemon=True)
             with suppress(RuntimeError):  # the interpreter is shutting down
-                Thread(target=self._save_while_dirty, name="gossip-grpc cache", daemon=True).start()
+                writer.start()
+                self._writer, self._closing, self._process = writer, closing, os.getpid()
+
+    def stop(self) -> None:
+        """End the thread after a last update of the file."""
+        self._closing.cancel()
 
     def flush(self) -> None:
-        """Write pending changes now."""
-        self._closing.cancel()
-        if self._process == os.getpid() and self._writing.acquire(timeout=FLUSH_TIMEOUT):
-            try:
-                self._save()
-            finally:
-                self._writing.release()
+        """Like `stop`, but wait for that update."""
+        self.stop()
+        if self._writer and self._writer is not threading.current_thread() and self._process == os.getpid():
+            self._writer.join(FLUSH_TIMEOUT)
 
-    def _parse(self, saved: dict[str, object]) -> tuple[dict[str, Value], float]:
-        text, binary, saved_at = saved["text"], saved["bytes"], saved["saved_at"]
+    def _parse(self, saved: dict[str, object]) -> dict[str, Value]:
+        text, binary = saved["text"], saved["bytes"]
         if (saved["format"], saved["prefix"]) != (CACHE_FORMAT, self._prefix):
             raise ValueError("it has another format, or belongs to a mirror of another prefix")
-        if not (isinstance(text, dict) and isinstance(binary, dict) and isinstance(saved_at, int | float)):
+        if not (isinstance(text, dict) and isinstance(binary, dict)):
             raise TypeError("a field has the wrong type")
         if not all(isinstance(value, str) for value in text.values()):
             raise TypeError("a value has the wrong type")
-        values = text | {key: base64.b64decode(value, validate=True) for key, value in binary.items()}
-        return values, max(0.0, time.time() - saved_at)
+        return text | {key: base64.b64decode(value, validate=True) for key, value in binary.items()}
 
-    def _save_while_dirty(self) -> None:
-        while self._is_dirty and self._writing.acquire(blocking=False):
-            try:
-                self._save()
-                self._closing.wait(SAVE_INTERVAL)
-            finally:
-                self._writing.release()
+    def _keep_saved(self, closing: CancelToken) -> None:
+        confirm_at = 0.0
+        while not closing.is_set:
+            if self._is_dirty or time.monotonic() >= confirm_at:
+                self._update_file()
+                confirm_at = time.monotonic() + CONFIRM_INTERVAL
+            closing.wait(SAVE_INTERVAL)
+        self._update_file()
 
-    def _save(self) -> None:
-        if not self._is_dirty:
-            return
+    def _update_file(self) -> None:
+        age = self._read_age()
+        current_at = time.time() - age
+        try:
+            # A stale mirror does not restore its contents, because another process may have saved newer ones.
+            if self._is_dirty or not (self._confirm_contents(current_at) or age):
+                self._save_contents(current_at)
+        except OSError as error:
+            if not self._has_failed:
+                _log.warning("cannot write the cache file %s, retrying: %s", self._path, error)
+            self._is_dirty = self._has_failed = True
+        else:
+            self._has_failed = False
+
+    def _confirm_contents(self, current_at: float) -> bool:
+        """Advance the file's time if it still has the saved contents, and return whether it has."""
+        with suppress(FileNotFoundError):
+            if sha256(self._path.read_bytes()).digest() == self._digest:
+                if self._path.stat().st_mtime < current_at:
+                    os.utime(self._path, (current_at, current_at))
+                return True
+        return False
+
+    def _save_contents(self, current_at: float) -> None:
         self._is_dirty = False
         values = self._read_values()
         saved = {
             "format": CACHE_FORMAT,
             "prefix": self._prefix,
-            "saved_at": time.time(),
             "text": {key: value for key, value in values.items() if isinstance(value, str)},
             "bytes": {key: base64.b64encode(one).decode() for key, one in values.items() if isinstance(one, bytes)},
         }
-        try:
-            _replace_file(self._path, json.dumps(saved).encode())
-        except OSError as error:
-            if not self._has_failed:
-                _log.warning("cannot write the cache file %s: %s", self._path, error)
-            self._has_failed = True
-        else:
-            self._has_failed = False
+        content = json.dumps(saved, sort_keys=True).encode()  # sorted, so that all processes write the same bytes
+        _replace_file(self._path, content, current_at)
+        self._digest = sha256(content).digest()
 
 
-def _replace_file(path: Path, content: bytes) -> None:
+def _replace_file(path: Path, content: bytes, modified_at: float) -> None:
     """Write a file atomically. Only its owner can read it, because values may be secrets."""
     descriptor, name = tempfile.mkstemp(dir=path.parent, prefix=f".{path.name}.")
     try:
         with os.fdopen(descriptor, "wb") as file:
             file.write(content)
             file.flush()
+            os.utime(name, (modified_at, modified_at))
             os.fsync(file.fileno())
         Path(name).replace(path)
     finally:

@@ -88,7 +88,7 @@ class _BaseMirror(BaseBackgroundStream[KeyValueEvent], Mapping[str, Value]):
         self._allow_offline_start(CACHED_START_WAIT if wait is None and cache_file is not None else wait)
         if cache_file is None:
             return
-        self._cache = MirrorCache(cache_file, self._prefix, self._copy_replica)
+        self._cache = MirrorCache(cache_file, self._prefix, self._copy_replica, self._read_age)
         if (saved := self._cache.load()) is not None:
             self._contents.replica.values, age = saved
             self._has_synced = True  # only a synced node's contents are saved
@@ -99,13 +99,16 @@ class _BaseMirror(BaseBackgroundStream[KeyValueEvent], Mapping[str, Value]):
         return self._contents.replica.values.copy()
 
     def _save_contents(self) -> None:
-        if self._cache is not None and self._has_synced:
+        if self._cache is not None and self._has_synced and not self._is_closed:
             self._cache.schedule_save()
 
     @property
     def age(self) -> float:
         """Seconds for which the mirror may have been stale, or 0.0 while it is current. `problem` says why."""
         self._current_contents()
+        return self._read_age()
+
+    def _read_age(self) -> float:
         since = self._waiting.since
         return 0.0 if since is None else time.monotonic() - since
 
@@ -122,6 +125,8 @@ class _BaseMirror(BaseBackgroundStream[KeyValueEvent], Mapping[str, Value]):
 
     def _on_stopped(self) -> None:
         self._open.discard(self)
+        if self._cache is not None:
+            self._cache.stop()
 
     def _apply_event(self, event: KeyValueEvent) -> bool:
         if event.kind is KeyValueEventKind.RESET:
@@ -143,13 +148,13 @@ class _BaseMirror(BaseBackgroundStream[KeyValueEvent], Mapping[str, Value]):
         # Show an unsynced node's snapshot only if the mirror has never had one from a synced node.
         if is_complete and self._incoming is not None and (has_synced or not self._has_synced):
             self._show_snapshot(self._incoming)
-        if is_complete and has_synced:
-            self._has_synced = True
-            self._save_contents()
         if sync is not None and sync.status is not SyncStatus.IN_SYNC:
             self._waiting.on_stale(f"the node {sync.problem}", sync.age if self._incoming is None else 0.0)
         elif is_complete:
             self._waiting.on_recovery()
+        if is_complete and has_synced:
+            self._has_synced = True
+            self._save_contents()  # last, because the file records the age
         return is_complete
 
     def _show_snapshot(self, replica: Replica) -> None:
