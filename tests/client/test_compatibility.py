@@ -4,10 +4,8 @@ from __future__ import annotations
 
 import asyncio
 import sys
-import threading
 from contextlib import suppress
 from importlib import import_module
-from typing import Any
 
 import grpc
 import pytest
@@ -73,24 +71,3 @@ def test_the_private_modules_of_grpc_still_have_the_expected_contents() -> None:
         call = channel.unary_stream("/a/b")(b"")
         assert type(call).cancel.__module__ == type(call).__del__.__module__ == pipeline.GRPC_CHANNEL_MODULE
     assert import_module("grpc.aio._channel").secure_channel
-
-
-def test_a_call_from_a_starting_thread_of_a_replacement_stream_does_not_deadlock() -> None:
-    class Stream:
-        is_busy = True
-
-    def open_stream(_: object) -> Any:
-        if pool.current is not None:  # like `Thread.start`, this waits for a thread in which a finalizer makes a call
-            finalizer = threading.Thread(target=pool.release_stream, args=[pool.current], daemon=True)
-            finalizer.start()
-            finalizer.join(DEADLINE)
-            assert not finalizer.is_alive()
-        opened.append(Stream())
-        return opened[-1]
-
-    opened: list[Any] = []
-    pool = pipeline.StreamPool(open_stream)
-    pool.open()
-    pool.on_established(opened[0])
-    pool.release_stream(opened[0])
-    assert pool.current is opened[1]

@@ -1,0 +1,45 @@
+"""Calls from finalizers, which the garbage collector may run in any thread at any time."""
+
+from __future__ import annotations
+
+import asyncio
+import subprocess
+import sys
+
+import pytest
+
+from gossip_grpc import Node
+from tests.processes import DEADLINE
+
+IN_STARTING_THREADS = """
+import os, sys, threading
+from gossip_grpc import Client
+from gossip_grpc.client.transport import pipeline
+
+pipeline.FREQUENT_CALL_COUNT, pipeline.FREQUENT_CALL_PERIOD, pipeline.MAX_STREAM_BYTES = 3, 180, 3_000
+client, finalized, calls = Client(sys.argv[1], timeout=180), [], 0
+
+class Garbage:
+    def __del__(self):
+        finalized.append(client.counter.add("calls"))
+
+def collect_and_start(thread, start=threading.Thread._bootstrap_inner):
+    if len(finalized) < 16:  # a stream starts up to four threads
+        Garbage()  # the thread's creator is waiting in `Thread.start`, with its locks
+    start(thread)
+
+threading.Thread._bootstrap_inner = collect_and_start
+while len(finalized) < 16:
+    client.counter.add("calls")
+    calls += 1
+print(calls + len(finalized), flush=True)
+os._exit(0)
+"""
+
+
+@pytest.mark.long
+async def test_a_finalizer_may_call_from_each_starting_thread_of_a_first_or_replacement_stream(node: Node) -> None:
+    command = [sys.executable, "-c", IN_STARTING_THREADS, node.client_address]
+    result = await asyncio.to_thread(subprocess.run, command, capture_output=True, text=True, timeout=DEADLINE)
+    assert "Exception" not in result.stderr
+    assert int(result.stdout) == await node.counter.get("calls")
