@@ -18,6 +18,7 @@ from grpc_health.v1 import health_pb2
 
 from gossip_grpc.client import arguments as checked
 from gossip_grpc.client.results import Session
+from gossip_grpc.client.transport.green_threads import create_queue
 from gossip_grpc.gen.gossip.v1 import (
     cluster_pb2_grpc,
     counter_pb2_grpc,
@@ -215,7 +216,7 @@ class CancelToken:
 
     def __init__(self) -> None:
         self.is_set = False
-        self._wakeups: SimpleQueue[None] = SimpleQueue()
+        self._waiters: list[SimpleQueue[None]] = []
         self._callback: Callable[[], object] | None = None
         self._pid = os.getpid()
 
@@ -228,15 +229,21 @@ class CancelToken:
     def cancel(self) -> None:
         """Set the token and cancel the current call. A forked process does not cancel its parent's call."""
         self.is_set = True
-        self._wakeups.put(None)
+        for woken in self._waiters.copy():
+            woken.put(None)
         if self._callback is not None and self._pid == os.getpid():
             self._callback()
 
     def wait(self, seconds: float | None) -> None:
         """Wait until the token is set, for at most `seconds`."""
-        if not self.is_set:
+        woken = create_queue()
+        self._waiters.append(woken)  # before the check, so that `cancel` cannot miss this waiter
+        try:
             with suppress(Empty):
-                self._wakeups.put(self._wakeups.get(timeout=seconds))  # pass the wakeup to the next waiter
+                if not self.is_set:
+                    woken.get(timeout=seconds)
+        finally:
+            self._waiters.remove(woken)
 
 
 class _Paged(Protocol):

@@ -21,6 +21,7 @@ from typing import Any, Generic, NoReturn, Self, TypeVar
 
 from gossip_grpc.client import arguments as checked
 from gossip_grpc.client.calls import CancelToken
+from gossip_grpc.client.transport.green_threads import create_queue
 from gossip_grpc.errors import GossipError
 from gossip_grpc.runtime.fork_safety import use_threads
 
@@ -107,12 +108,12 @@ class _ThreadBuffer(_ReadBuffer[T]):
 
     def _reset_worker(self) -> None:
         self._running = threading.Lock()  # held by the worker; never acquired with blocking
-        self._requests: SimpleQueue[None] = SimpleQueue()
+        self._requests: SimpleQueue[None] = create_queue()
         self._released = CancelToken()
         self._process = os.getpid()
 
     def wait(self, condition: Callable[[], bool], deadline: float | None) -> None:
-        woken: SimpleQueue[None] = SimpleQueue()
+        woken: SimpleQueue[None] = create_queue()
         wake = partial(woken.put, None)
         try:
             self.waiters.add(wake)

@@ -21,6 +21,7 @@ from weakref import WeakSet
 import grpc
 
 from gossip_grpc.client.calls import CancelToken
+from gossip_grpc.client.transport.green_threads import create_queue
 from gossip_grpc.runtime.fork_safety import has_green_threads
 
 FORK_WAIT_TIMEOUT = 0.25
@@ -118,7 +119,7 @@ def _park_channel_thread(channel: grpc.Channel, fork: CancelToken, deadline: flo
     That thread runs the callbacks of the channel's calls. So start a call, cancel it, and block in its callback.
     """
     holder = get_ident()
-    arrived: SimpleQueue[bool] = SimpleQueue()
+    arrived: SimpleQueue[bool] = create_queue()
     check: grpc.UnaryUnaryMultiCallable[bytes, bytes] = channel.unary_unary("/grpc.health.v1.Health/Check")
 
     def stay(_: object) -> None:

@@ -1,16 +1,33 @@
-"""Keeps a background gRPC call from blocking an application whose threads are green."""
+"""Keeps the client's waits from blocking an application whose threads are green, under gevent or eventlet."""
 
 from __future__ import annotations
 
+import _queue
+import queue
 import sys
 from collections.abc import Callable
 from importlib import import_module
-from typing import TypeVar
+from typing import Any, TypeVar
 
 from gossip_grpc.errors import GossipError
-from gossip_grpc.runtime.fork_safety import use_threads
+from gossip_grpc.runtime.fork_safety import has_green_threads, use_threads
 
 T = TypeVar("T")
+
+
+def create_queue() -> queue.SimpleQueue[Any]:
+    """Create a queue for the kind of thread that the process has now. Call this shortly before waiting.
+
+    A server may patch threads after it has imported the application, or patch `queue` but not threads. Waiting for the
+    wrong kind of queue blocks the whole process.
+    """
+    return queue.SimpleQueue() if has_green_threads() else _queue.SimpleQueue()
+
+
+def enable_gevent() -> None:
+    """Make gRPC yield to other greenlets, if gevent has patched threads and the application has not done so itself."""
+    if _has_gevent_threads() and "grpc.experimental.gevent" not in sys.modules:
+        import_module("grpc.experimental.gevent").init_gevent()
 
 
 def call_in_native_thread(function: Callable[[], T]) -> T:
@@ -21,6 +38,11 @@ def call_in_native_thread(function: Callable[[], T]) -> T:
         pass
     else:
         return function()
+    return call_in_thread_pool(function, is_gevent=_has_gevent_threads())
+
+
+def call_in_thread_pool(function: Callable[[], T], *, is_gevent: bool) -> T:
+    """Call a function in a native thread of gevent or eventlet, while other green threads continue."""
 
     def capture() -> tuple[list[T], list[Exception]]:  # both pools would print the exception
         try:
@@ -28,11 +50,14 @@ def call_in_native_thread(function: Callable[[], T]) -> T:
         except Exception as error:  # noqa: BLE001  raised below
             return [], [error]
 
-    monkey = sys.modules.get("gevent.monkey")
-    has_gevent = monkey is not None and monkey.is_module_patched("threading")
-    run = import_module("gevent").get_hub().threadpool.apply if has_gevent else import_module("eventlet.tpool").execute
+    run = import_module("gevent").get_hub().threadpool.apply if is_gevent else import_module("eventlet.tpool").execute
     outcome: tuple[list[T], list[Exception]] = run(capture)
     results, errors = outcome
     if errors:
         raise errors[0]
     return results[0]
+
+
+def _has_gevent_threads() -> bool:
+    monkey = sys.modules.get("gevent.monkey")
+    return monkey is not None and monkey.is_module_patched("threading")

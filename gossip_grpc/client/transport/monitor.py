@@ -10,11 +10,11 @@ The monitor is a thread for an asyncio client too, because an event loop may end
 from __future__ import annotations
 
 import logging
+import threading
 import time
 from collections.abc import Iterable
 from contextlib import suppress
 from queue import Empty, SimpleQueue
-from threading import Lock, Thread
 from typing import Protocol
 from weakref import ref
 
@@ -22,6 +22,7 @@ from gossip_grpc.client.results import SyncStatus
 from gossip_grpc.client.transport.breaker import CircuitBreaker
 from gossip_grpc.client.transport.connections import ClosedError
 from gossip_grpc.client.transport.failover import Target, Targets
+from gossip_grpc.client.transport.green_threads import create_queue
 from gossip_grpc.client.transport.health import (
     NodeHealth,
 )
@@ -72,8 +73,8 @@ class NodeMonitor:
         self._targets = targets
         self._follows_sync = follows_sync
         self._is_stopped = False
-        self._running = Lock()  # held for the thread; never acquired with blocking
-        self._wakeups: SimpleQueue[None] = SimpleQueue()
+        self._running = threading.Lock()  # held for the thread; never acquired with blocking
+        self._wakeups: SimpleQueue[None] = create_queue()
         self._suspects: set[Target] = set()  # partitioned at the last check
         self._is_confirming = False
 
@@ -81,7 +82,7 @@ class NodeMonitor:
         """Start the thread, unless it is running or has nothing to do."""
         if self._has_work() and self._running.acquire(blocking=False):
             try:
-                Thread(target=self._run, name="gossip-grpc monitor", daemon=True).start()
+                threading.Thread(target=self._run, name="gossip-grpc monitor", daemon=True).start()
             except RuntimeError:  # the interpreter is shutting down, or has too many threads
                 self._running.release()
 
@@ -114,6 +115,7 @@ class NodeMonitor:
         self.start()
 
     def _run(self) -> None:
+        self._wakeups = create_queue()  # threads may have become green since the client was created
         delay = SYNC_CHECK_INTERVAL if self.breaker.problem is None else 0.0
         try:
             while self._has_work():

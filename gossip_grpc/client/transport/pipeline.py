@@ -19,6 +19,7 @@ import asyncio
 import itertools
 import math
 import sys
+import threading
 import time
 from collections import deque
 from collections.abc import AsyncGenerator, Callable, Iterator
@@ -26,7 +27,6 @@ from contextlib import suppress
 from contextvars import copy_context
 from functools import partial
 from queue import Empty, SimpleQueue
-from threading import Lock, Thread
 from types import FrameType
 from typing import Any, Generic, Protocol, TypeAlias, TypeVar
 
@@ -36,6 +36,7 @@ from google.protobuf.message import DecodeError, Message
 from google.rpc.status_pb2 import Status
 
 from gossip_grpc.client.calls import CancelToken
+from gossip_grpc.client.transport.green_threads import create_queue
 from gossip_grpc.gen.gossip.v1 import pipeline_pb2, pipeline_pb2_grpc
 from gossip_grpc.runtime.fork_safety import has_green_threads
 
@@ -222,7 +223,7 @@ class StreamPool(Generic[S]):
         self.current: S | None = None
         self.is_closed = False
         self._stream_factory = make
-        self._lock = Lock()
+        self._lock = threading.Lock()
         self._open: set[S] = set()
         self._pending: S | None = None  # becomes `current` once it is established
         self._failures = 0
@@ -567,21 +568,21 @@ class _ThreadStream:
 
     def __init__(self, channel: grpc.Channel, prepare: Prepare, streams: StreamPool[_ThreadStream]) -> None:
         self._calls: CallQueue[SimpleQueue[bytes | grpc.RpcError | CallNotSent]] = CallQueue(prepare)
-        self._lock = Lock()
+        self._lock = threading.Lock()
         self.opened = CancelToken()  # set once the stream is established or has failed
-        self._wake: SimpleQueue[None] = SimpleQueue()
+        self._wake: SimpleQueue[None] = create_queue()
         self._streams = streams
         self._call: Any = pipeline_pb2_grpc.PipelineServiceStub(channel).Call(self._generate_requests())
         # Both threads take locks, so they inherit the context that marks a call from a finalizer as re-entrant.
         for work in (self._read_responses, self._cancel_if_not_established):
-            Thread(target=copy_context().run, args=[work], name="gossip-grpc pipeline", daemon=True).start()
+            threading.Thread(target=copy_context().run, args=[work], name="gossip-grpc pipeline", daemon=True).start()
 
     @property
     def is_busy(self) -> bool:
         return self._calls.is_busy
 
     def call(self, method: str, request: Message, timeout: float) -> bytes:
-        answered: SimpleQueue[bytes | grpc.RpcError | CallNotSent] = SimpleQueue()
+        answered: SimpleQueue[bytes | grpc.RpcError | CallNotSent] = create_queue()
         with self._lock:
             name = self._calls.add(method, request, timeout, answered)
         self._wake.put(None)

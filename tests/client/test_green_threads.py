@@ -1,0 +1,49 @@
+"""The client's background checks never block an application whose threads are green."""
+
+from __future__ import annotations
+
+import asyncio
+import subprocess
+import sys
+
+import pytest
+
+from tests import processes
+from tests.ports import closed_port
+from tests.processes import DEADLINE
+
+CREATE = """
+import os, signal, sys, time
+from gossip_grpc import Client, GossipError
+client = Client(sys.argv[1], shuffle=False, fail_fast=True, timeout=180)
+"""
+OUTLAST_HUNG_NODE = """
+client.kv.put("key", "value")
+os.kill(int(sys.argv[2]), signal.SIGSTOP)
+for timeout in (0.2, 180):
+    try:
+        client.kv.get("key", timeout=timeout)
+    except GossipError:
+        time.sleep(0.1)  # lets the health check start
+os.kill(int(sys.argv[2]), signal.SIGCONT)
+while client.problem:
+    time.sleep(0.01)
+print(client.kv.get("key").value)
+"""
+PATCHES = {
+    "gevent": "import gevent.monkey; gevent.monkey.patch_all()",
+    "eventlet": "import eventlet; eventlet.monkey_patch()",
+}
+
+
+@pytest.mark.long
+@pytest.mark.parametrize("is_preloaded", [False, True])
+@pytest.mark.parametrize("library", PATCHES)
+async def test_the_breaker_works_whether_threads_are_patched_before_or_after_the_client_is_created(
+    library: str, is_preloaded: bool
+) -> None:
+    program = (CREATE + PATCHES[library] if is_preloaded else PATCHES[library] + CREATE) + OUTLAST_HUNG_NODE
+    async with processes.cluster(1) as [node]:
+        command = [sys.executable, "-c", program, f"{node.client_address},{closed_port()}", str(node.process.pid)]
+        result = await asyncio.to_thread(subprocess.run, command, capture_output=True, text=True, timeout=DEADLINE)
+    assert (result.stdout, result.returncode) == ("value\n", 0), result.stderr
