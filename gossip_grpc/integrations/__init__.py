@@ -1,4 +1,4 @@
 """Adapters that plug a cluster into other libraries and protocols.
 
-Each module needs the optional extra of the same name, and uses only the public API. A node imports none of them.
+Each module needs the optional extra of the same name. A node imports none of them.
 """

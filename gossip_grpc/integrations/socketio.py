@@ -5,10 +5,15 @@ from __future__ import annotations
 import asyncio
 import inspect
 import logging
+import os
+import threading
+import time
 import uuid
-from collections.abc import AsyncIterator, Iterator, Sequence
-from contextlib import suppress
-from typing import TYPE_CHECKING, Any
+from collections.abc import AsyncIterator, Callable, Iterator, Sequence
+from contextlib import closing, suppress
+from dataclasses import replace
+from functools import partial
+from typing import TYPE_CHECKING, Any, TypeVar
 
 from gossip_grpc import (
     AsyncClient,
@@ -20,7 +25,13 @@ from gossip_grpc import (
     UnavailableError,
 )
 from gossip_grpc.client import ResetCause, ResultStream, SubscriptionEvent
+from gossip_grpc.client.calls import ClientCall
+from gossip_grpc.client.operations.events import publish_event
+from gossip_grpc.client.transport.connections import DEFAULT_TIMEOUT
+from gossip_grpc.client.transport.green_threads import call_in_thread_pool, enable_gevent
 from gossip_grpc.errors import without_extra
+from gossip_grpc.integrations._socketio_backlog import MessageBacklog, OutgoingMessage
+from gossip_grpc.runtime.fork_safety import has_green_threads, use_threads
 
 try:
     from socketio import PubSubManager
@@ -41,10 +52,27 @@ RESUBSCRIBE_INTERVAL = 1.0
 SUBSCRIBE_TIMEOUT = 5.0
 """Seconds that the first Socket.IO connections wait for the subscription, so that they miss no message."""
 
+EMIT_TIMEOUT = 1.0
+"""Seconds for which a server's `emit` waits for a node, before the message is retried in the background."""
+
+REPUBLISH_INTERVAL = 0.05
+"""Seconds between those retries. Most of them end at the client's circuit breaker."""
+
+CATCH_UP_DELAY = 0.005
+"""Seconds for which `emit` pauses while the backlog is being sent, so that a loop of emits cannot outrun the sender."""
+
+READ_TIMEOUT = 1.0
+"""Seconds that one read of the subscription may take. At exit, eventlet waits for the threads of its pool."""
+
 MAX_CHANNEL_BYTES = 500
 
-_TRANSIENT_ERRORS = (UnavailableError, DeadlineError, ResourceExhaustedError, SessionLostError)
-"""Publishing logs these, as the Redis manager does: local clients have the message, and the handler should go on."""
+T = TypeVar("T")
+
+_OUTAGE_ERRORS = (UnavailableError, DeadlineError)
+"""A server retries a message after these."""
+
+_TRANSIENT_ERRORS = (ResourceExhaustedError, SessionLostError)
+"""A server logs these, as the Redis manager does: local clients have the message, and the handler should go on."""
 
 _log = logging.getLogger("gossip_grpc.integrations.socketio")
 
@@ -78,6 +106,39 @@ class _EventChannel:
                 "and AsyncGossipManager takes addresses, an AsyncClient or a Node"
             )
         self.cluster: Any = cluster
+        self._backlog = MessageBacklog(self.log_publish_error)
+
+    @property
+    def backlog(self) -> MessageBacklog:
+        if self._backlog.process != os.getpid():  # the parent sends its own messages
+            self._backlog = MessageBacklog(self.log_publish_error)
+        return self._backlog
+
+    @property
+    def timeout(self) -> float:
+        return getattr(self.cluster, "timeout", DEFAULT_TIMEOUT)
+
+    @property
+    def is_breaker_open(self) -> bool:
+        return isinstance(self.cluster, Client | AsyncClient) and self.cluster.problem is not None
+
+    def create_message(self, payload: str | bytes) -> OutgoingMessage:
+        return OutgoingMessage(payload, str(uuid.uuid4()), time.monotonic() + self.timeout)
+
+    def create_call(self, message: OutgoingMessage, timeout: float) -> ClientCall[Any]:
+        """Describe an attempt that uses the circuit breaker, even if the client's other calls do not."""
+        timeout = min(timeout, self.timeout)
+        call = publish_event(self.topic, message.payload, request_id=message.request_id, timeout=timeout)
+        return replace(call, fail_fast=True)
+
+    def on_retry_failed(self, error: Exception) -> float:
+        """Handle a failure of the backlog's oldest message. Returns the seconds until the next attempt."""
+        if isinstance(error, _OUTAGE_ERRORS) and not self.is_closed:
+            self.backlog.drop_expired(error)
+            return REPUBLISH_INTERVAL
+        self.backlog.remove_oldest()
+        self.log_publish_error(error)
+        return 0.0
 
     def read_payload(self, message: SubscriptionEvent) -> str | bytes | None:
         self._is_failing = False
@@ -85,7 +146,7 @@ class _EventChannel:
             self._log.warning("Socket.IO messages from other servers may have been lost: %s", message.cause)
         return None if message.event is None else message.event.payload
 
-    def log_publish_error(self, error: GossipError) -> None:
+    def log_publish_error(self, error: object) -> None:
         self._log.error("cannot publish a Socket.IO message to other servers: %s", error)
 
     def log_subscribe_error(self, error: GossipError) -> None:
@@ -106,7 +167,8 @@ class GossipManager(PubSubManager):
     """The client manager for `socketio.Server` and Flask-SocketIO: `Server(client_manager=GossipManager(address))`.
 
     `emit` raises `InvalidArgumentError` for a message above the event payload limit, and `PermissionDeniedError` if the
-    token may not publish. If no node is available, a write-only manager raises, and a server's logs an error.
+    token may not publish. If no node is available, a write-only manager raises. A server's manager retries the message
+    in the background for the client's `timeout`, and then logs an error.
 
     Args:
         cluster: one or more client addresses, or an existing client or node, which the caller closes. By default
@@ -133,18 +195,37 @@ class GossipManager(PubSubManager):
         self._events = _EventChannel(cluster, channel, logger, Client, options)
         self._subscription: ResultStream[SubscriptionEvent] | None = None
         self._first_attempt: Any = None
+        self._hub_thread: int | None = None  # runs the server's green threads, if the client's threads are native
+
+    def set_server(self, server: Any) -> None:
+        """Attach the manager to its server, whose constructor calls this.
+
+        Raises:
+            GossipError: eventlet has patched threads, so that the server could not receive messages.
+        """
+        super().set_server(server)
+        self._prepare_threads()
+
+    def _prepare_threads(self) -> None:
+        if not self.write_only:
+            enable_gevent()
+            use_threads("a GossipManager that is not write-only")
 
     def initialize(self) -> None:
         """Start listening. The server calls this at its first connection, and so after a fork."""
         self.host_id = uuid.uuid4().hex  # forked workers with one ID would ignore each other's messages
+        self._prepare_threads()  # again, because gunicorn patches a preloaded application in each worker
+        if self.server.async_mode != "threading" and not has_green_threads():
+            self._hub_thread = threading.get_ident()
         if not self.write_only:
             self._first_attempt = self.server.eio.create_event()
         super().initialize()
 
     def pre_connect(self, *args: Any, **kwargs: Any) -> Any:
         """Register a Socket.IO client, once this server receives the messages of other servers."""
-        if self._first_attempt is not None:
+        if self._first_attempt is not None and not self._events.is_breaker_open:
             self._first_attempt.wait(SUBSCRIBE_TIMEOUT)
+            self._first_attempt.set()  # a hung node must not delay later connections too
         return super().pre_connect(*args, **kwargs)
 
     def close(self) -> None:
@@ -157,15 +238,49 @@ class GossipManager(PubSubManager):
 
     def _publish(self, data: dict[str, Any]) -> None:
         events, payload = self._events, self.json.dumps(data)
-        try:
+        if self.write_only:  # no client has received the message, so the caller gets every error
+            self._send(publish_event(events.topic, payload))
+            return
+        message = events.create_message(payload)
+        if not events.backlog.has_sender:
             try:
-                events.cluster.event.publish(events.topic, payload)
-            except SessionLostError:  # concerns earlier writes of a shared client, and nothing was published
-                events.cluster.event.publish(events.topic, payload)
-        except _TRANSIENT_ERRORS as error:
-            if self.write_only:  # no client has received the message
-                raise
-            events.log_publish_error(error)
+                with suppress(*_OUTAGE_ERRORS):
+                    self._send(events.create_call(message, EMIT_TIMEOUT))
+                    return
+            except _TRANSIENT_ERRORS as error:
+                events.log_publish_error(error)
+                return
+        if events.backlog.add(message):
+            threading.Thread(target=self._send_backlog, name="gossip-grpc Socket.IO", daemon=True).start()
+        elif not events.is_breaker_open:
+            self._call_blocking(partial(time.sleep, CATCH_UP_DELAY))
+
+    def _send_backlog(self) -> None:
+        events = self._events
+        while (message := events.backlog.next_message()) is not None:
+            try:
+                self._send(events.create_call(message, events.timeout))
+            except Exception as error:  # noqa: BLE001  without a sender, all later messages would be lost
+                time.sleep(events.on_retry_failed(error))
+            else:
+                events.backlog.remove_oldest()
+
+    def _send(self, call: ClientCall[Any]) -> None:
+        try:
+            self._call_blocking(partial(self._events.cluster.run, call))
+        except SessionLostError:  # concerns earlier writes of a shared client, and nothing was published
+            self._call_blocking(partial(self._events.cluster.run, call))
+
+    def _call_blocking(self, function: Callable[[], T]) -> T:
+        """Call a function that blocks its thread. python-socketio uses green threads even if nothing is patched."""
+        if threading.get_ident() != self._hub_thread:
+            return function()
+        return call_in_thread_pool(function, is_gevent=self.server.async_mode != "eventlet")
+
+    def _wait_for(self, read: Callable[[float], T]) -> T:
+        while True:
+            with suppress(TimeoutError):
+                return self._call_blocking(partial(read, READ_TIMEOUT))
 
     def _thread(self) -> None:
         with suppress(_ManagerClosed):
@@ -178,12 +293,15 @@ class GossipManager(PubSubManager):
                 subscription = self._subscription = events.cluster.event.subscribe(events.topic)
                 if events.is_closed:  # checked after the assignment, so that `close` cannot miss the subscription
                     raise _ManagerClosed
-                with subscription:
+                with closing(subscription):
+                    self._wait_for(subscription.wait_live)
                     self._first_attempt.set()
-                    yield from filter(None, map(events.read_payload, subscription))
+                    while True:
+                        if payload := events.read_payload(self._wait_for(subscription.read)):
+                            yield payload
             except GossipError as error:
                 events.log_subscribe_error(error)
-            except EOFError:  # closed while connecting
+            except EOFError:  # the subscription was closed
                 pass
             self._first_attempt.set()
             if events.is_closed:
@@ -208,6 +326,7 @@ class AsyncGossipManager(AsyncPubSubManager):
         super().__init__(channel=channel, write_only=write_only, logger=logger, json=json)
         self._events = _EventChannel(cluster, channel, logger, AsyncClient, options)
         self._first_attempt = asyncio.Event()
+        self._sender: asyncio.Task[None] | None = None
 
     def initialize(self) -> None:
         """Start listening. The server calls this at its first connection, and so after a fork."""
@@ -216,31 +335,63 @@ class AsyncGossipManager(AsyncPubSubManager):
 
     async def pre_connect(self, *args: Any, **kwargs: Any) -> Any:
         """Register a Socket.IO client, once this server receives the messages of other servers."""
-        if hasattr(self, "thread") and not self._first_attempt.is_set():
+        if hasattr(self, "thread") and not (self._first_attempt.is_set() or self._events.is_breaker_open):
             with suppress(TimeoutError):
                 await asyncio.wait_for(self._first_attempt.wait(), SUBSCRIBE_TIMEOUT)
+            self._first_attempt.set()  # a hung node must not delay later connections too
         return await super().pre_connect(*args, **kwargs)
 
     async def aclose(self) -> None:
         """Stop listening, and close the client if this manager has created it."""
         self._events.is_closed = True
-        if listener := getattr(self, "thread", None):
-            listener.cancel()
-            await asyncio.wait([listener])
+        for task in (getattr(self, "thread", None), self._sender):
+            if task is not None and not task.get_loop().is_closed() and task.cancel():
+                await asyncio.wait([task])
         if self._events.owns_client:
             await self._events.cluster.close()
 
     async def _publish(self, data: dict[str, Any]) -> None:
         events, payload = self._events, self.json.dumps(data)
-        try:
+        if self.write_only:  # no client has received the message, so the caller gets every error
+            await self._send(publish_event(events.topic, payload))
+            return
+        if (sender := self._sender) is not None and sender.get_loop().is_closed():
+            self._on_sender_ended(sender)  # a loop can be closed without cancelling its tasks
+        message = events.create_message(payload)
+        if not events.backlog.has_sender:
             try:
-                await events.cluster.event.publish(events.topic, payload)
-            except SessionLostError:  # concerns earlier writes of a shared client, and nothing was published
-                await events.cluster.event.publish(events.topic, payload)
-        except _TRANSIENT_ERRORS as error:
-            if self.write_only:  # no client has received the message
-                raise
-            events.log_publish_error(error)
+                with suppress(*_OUTAGE_ERRORS):
+                    await self._send(events.create_call(message, EMIT_TIMEOUT))
+                    return
+            except _TRANSIENT_ERRORS as error:
+                events.log_publish_error(error)
+                return
+        if events.backlog.add(message):
+            sender = self._sender = asyncio.create_task(self._send_backlog())
+            sender.add_done_callback(self._on_sender_ended)
+        elif not events.is_breaker_open:
+            await asyncio.sleep(CATCH_UP_DELAY)
+
+    async def _send_backlog(self) -> None:
+        events = self._events
+        while (message := events.backlog.next_message()) is not None:
+            try:
+                await self._send(events.create_call(message, events.timeout))
+            except Exception as error:  # noqa: BLE001  without a sender, all later messages would be lost
+                await asyncio.sleep(events.on_retry_failed(error))
+            else:
+                events.backlog.remove_oldest()
+
+    async def _send(self, call: ClientCall[Any]) -> None:
+        try:
+            await self._events.cluster.run(call)
+        except SessionLostError:  # concerns earlier writes of a shared client, and nothing was published
+            await self._events.cluster.run(call)
+
+    def _on_sender_ended(self, sender: asyncio.Task[None]) -> None:
+        if self._sender is sender and (sender.cancelled() or not sender.done()):
+            self._sender = None
+            self._events.backlog.drop_all("no node was available before the manager or its event loop was closed")
 
     async def _listen(self) -> AsyncIterator[str | bytes]:
         events = self._events

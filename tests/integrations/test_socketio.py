@@ -5,6 +5,7 @@ from __future__ import annotations
 import asyncio
 import copy
 import logging
+import signal
 from collections.abc import AsyncIterator
 from contextlib import aclosing, asynccontextmanager, closing
 from queue import SimpleQueue
@@ -14,6 +15,7 @@ import pytest
 import socketio
 
 from gossip_grpc import AsyncClient, BlockingNode, Client, Config, InvalidArgumentError, Node, UnavailableError
+from gossip_grpc.integrations import _socketio_backlog
 from gossip_grpc.integrations import socketio as managers
 from gossip_grpc.integrations.socketio import AsyncGossipManager, GossipManager
 from gossip_grpc.testing import cluster
@@ -142,6 +144,7 @@ async def test_servers_work_alone_until_their_node_starts(
         blocking.emit("local", 1)
         await asynchronous.emit("local", 1)
         assert blocking_packets == async_packets == ['2["local",1]']
+        await eventually(lambda: caplog.text.count("cannot publish") == 2)
         errors = sorted(one.getMessage()[:14] for one in caplog.records if one.levelno == logging.ERROR)
         assert errors == ["cannot publish"] * 2 + ["cannot receive"] * 2
 
@@ -201,3 +204,61 @@ def test_invalid_arguments_are_rejected_at_once() -> None:
             GossipManager(client, token="")
         with pytest.raises(ValueError, match="channel must have"):
             GossipManager(client, channel="chat*")
+
+
+async def emit_to(server: Any, *arguments: object) -> None:
+    if isinstance(server, socketio.AsyncServer):
+        await server.emit(*arguments)
+    else:
+        await asyncio.to_thread(server.emit, *arguments)
+
+
+@pytest.mark.long
+@pytest.mark.parametrize("kind", [GossipManager, AsyncGossipManager])
+async def test_messages_wait_for_a_hung_node_in_the_background_and_arrive_once_and_in_order(kind: type) -> None:
+    async with processes.cluster(1) as [node], node.client() as client, asyncio.timeout(DEADLINE):
+        server, _ = create_server(manager := kind(node.client_address, timeout=2 * DEADLINE))
+        async with client.event.subscribe("socketio/*") as messages:
+            for number in range(20):
+                if number in (1, 10):
+                    node.process.send_signal(signal.SIGSTOP if number == 1 else signal.SIGCONT)
+                await emit_to(server, "news", number)
+            received: list[int] = []
+            while len(received) < 20:
+                if event := (await anext(messages)).event:
+                    received += event.json()["data"]
+        manager.close() if kind is GossipManager else await manager.aclose()
+        assert received == list(range(20))
+
+
+async def test_the_backlog_is_bounded_and_each_lost_message_is_logged(
+    caplog: pytest.LogCaptureFixture, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(_socketio_backlog, "MAX_BACKLOG_BYTES", 25_000)
+    async with aclosing(AsyncGossipManager(closed_port(), timeout=DEADLINE)) as manager:
+        server, _ = create_server(manager)
+        for _ in range(5):
+            await server.emit("news", "x" * 10_000)
+        assert caplog.text.count("already waiting") == caplog.text.count("cannot publish") == 3
+    assert caplog.text.count("cannot publish") == 5
+
+
+@pytest.mark.parametrize("write_only", [False, True])
+def test_an_async_manager_emits_from_one_short_event_loop_after_another(
+    write_only: bool, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(managers, "EMIT_TIMEOUT", DEADLINE)
+    config = Config(node_id="late", peer_listen="127.0.0.1:0", client_listen=closed_port())
+    client = AsyncClient(config.client_listen, timeout=DEADLINE)
+    manager = AsyncGossipManager(client, write_only=write_only)
+    if not write_only:
+        asyncio.run(socketio.AsyncServer(async_mode="asgi", client_manager=manager).emit("news", "lost with its loop"))
+    with BlockingNode(config) as node, node.event.subscribe("socketio/*") as messages:
+        asyncio.run(eventually(lambda: client.problem is None))
+        for number in range(3):
+            asyncio.run(manager.emit("news", number))
+            while (event := messages.read(DEADLINE).event) is None:
+                pass
+            assert event.json()["data"] == [number]
+        asyncio.run(manager.aclose())
+        asyncio.run(client.close())
