@@ -92,8 +92,9 @@ clean: ## Remove all environments, tools and build output
 
 ##@ Regenerate after a change
 
-proto: $(VENV)/python.stamp ## Generate the stubs from proto/
+proto: $(VENV)/python.stamp .tools/buf-$(BUF_VERSION).stamp ## Generate the Python and Go stubs from proto/ (needs Go)
 	$(BIN)/python proto/generate.py
+	@$(WITH_TOOLS) proto/generate-go
 
 surface: $(VENV)/dev.stamp ## Regenerate the list of public interfaces, and report any that were removed
 	@$(BIN)/python -m tests.surface
@@ -120,8 +121,9 @@ pictures: $(VENV)/dev.stamp ## Regenerate the pictures of the terminal, the web 
 buf-lint: .tools/buf-$(BUF_VERSION).stamp ## Check the schema: style, and compatibility with its last version
 	@$(WITH_TOOLS) .ci/buf-lint
 
-proto-check: $(VENV)/python.stamp ## Check that the committed stubs are up to date
+proto-check: $(VENV)/python.stamp .tools/buf-$(BUF_VERSION).stamp ## Check that the committed stubs are up to date
 	$(BIN)/python proto/generate.py --check
+	@$(WITH_TOOLS) proto/generate-go --check
 
 docs-check: $(VENV)/dev.stamp ## Check that the tables of docs/ are up to date
 	$(BIN)/python -m scripts.docs.generate --check
@@ -146,6 +148,7 @@ coverage: $(VENV)/dev.stamp ## Check the two coverage gates, after `make test CO
 
 clients: $(VENV)/run.stamp .tools/buf-$(BUF_VERSION).stamp ## Build the example clients, and run them against a cluster whose nodes fail
 	@$(BIN)/python examples/clients/run.py $(ARGS)
+	@$(BIN)/python examples/clients/minimal.py $(ARGS)
 
 wheel-check: .tools/build.stamp ## Build the wheel, install it, and use it
 	@.ci/wheel

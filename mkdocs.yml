@@ -38,6 +38,7 @@ nav:
       - Locks and leader election: locks.md
       - Embedding a node: embedding.md
       - grpcurl: grpcurl.md
+      - Go client: go.md
       - Clients in other languages: clients.md
       - gRPC load balancing with xDS: xds.md
       - Traefik: traefik.md

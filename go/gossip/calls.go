@@ -1,0 +1,150 @@
+package gossip
+
+import (
+	"context"
+	"math/rand/v2"
+	"slices"
+	"strings"
+	"time"
+
+	"google.golang.org/genproto/googleapis/rpc/errdetails"
+	"google.golang.org/grpc"
+	"google.golang.org/grpc/codes"
+	"google.golang.org/grpc/peer"
+	"google.golang.org/grpc/status"
+	"google.golang.org/protobuf/proto"
+	"google.golang.org/protobuf/reflect/protoreflect"
+	"google.golang.org/protobuf/reflect/protoregistry"
+
+	gossipv1 "github.com/gossip-grpc/gossip-grpc/gen/go/gossip/v1"
+)
+
+const (
+	callTimeout    = 10 * time.Second
+	slowCall       = 500 * time.Millisecond // a call that takes longer triggers a health check
+	initialBackoff = 100 * time.Millisecond
+	maxBackoff     = time.Second
+)
+
+// isRejection reports whether a node has not executed a call that another node may accept.
+func isRejection(err error) bool {
+	reason := Reason(err)
+	for _, detail := range status.Convert(err).Details() {
+		if _, ok := detail.(*errdetails.RetryInfo); ok && reason != "" {
+			return reason != "SLOW_WATCHER" // only the same node can resume that watch
+		}
+	}
+	return reason == "FOREIGN_CLUSTER"
+}
+
+// Reason returns the reason of a node's error, such as "KEY_NOT_FOUND". It is empty if the error comes from gRPC or a
+// proxy; a write may then have taken effect.
+func Reason(err error) string {
+	for _, detail := range status.Convert(err).Details() {
+		if info, ok := detail.(*errdetails.ErrorInfo); ok && info.Domain == "gossip-grpc" {
+			return info.Reason
+		}
+	}
+	return ""
+}
+
+// failoverConn is the connection behind a client's stubs.
+type failoverConn struct{ *Client }
+
+func (c failoverConn) Invoke(ctx context.Context, method string, request, response any, options ...grpc.CallOption) error {
+	if _, hasDeadline := ctx.Deadline(); !hasDeadline {
+		var cancel context.CancelFunc
+		ctx, cancel = context.WithTimeout(ctx, callTimeout)
+		defer cancel()
+	}
+	defer time.AfterFunc(slowCall, c.requestCheck).Stop()
+	rule := retryRule(method)
+	if rule == gossipv1.Retry_RETRY_NODE_LOCAL && (len(c.sources) > 1 || c.sources[0].srvName != "") {
+		return status.Errorf(codes.InvalidArgument, "gossip: %s acts on one node; create a client with only its address", method)
+	}
+	canRepeat := isIdempotent(rule, request)
+	for failures := 1; ; failures++ {
+		l, err := c.awaitLink(ctx)
+		if err != nil {
+			return err
+		}
+		attempt, cancel := ctx, func() {}
+		if canRepeat {
+			attempt, cancel = l.bind(ctx)
+		}
+		var reached peer.Peer // stays empty unless the request was given to a connection
+		err = l.conn.Invoke(attempt, method, request, response, append(slices.Clip(options), grpc.Peer(&reached))...)
+		cancel()
+		if err == nil {
+			return nil
+		}
+		isRejected := c.reportFailure(l, err)
+		canRetry := isRejected || Reason(err) == "" && (canRepeat || reached.Addr == nil)
+		if !canRetry || !l.awaitRetry(ctx, failures) {
+			return err
+		}
+	}
+}
+
+func (c failoverConn) NewStream(ctx context.Context, desc *grpc.StreamDesc, method string, options ...grpc.CallOption) (grpc.ClientStream, error) {
+	l, err := c.awaitLink(ctx)
+	if err != nil {
+		return nil, err
+	}
+	stream, err := l.conn.NewStream(ctx, desc, method, options...)
+	if err != nil {
+		c.reportFailure(l, err)
+	}
+	return stream, err
+}
+
+// reportFailure passes an error to the monitor, and returns whether it is a rejection.
+func (c *Client) reportFailure(l *link, err error) bool {
+	reason := Reason(err)
+	isRejected := isRejection(err)
+	if isRejected {
+		l.rejection.Store(&err)
+	}
+	if isRejected || reason == "" {
+		c.requestCheck()
+	}
+	return isRejected
+}
+
+func retryRule(method string) gossipv1.Retry {
+	name := protoreflect.FullName(strings.Replace(method[1:], "/", ".", 1))
+	descriptor, err := protoregistry.GlobalFiles.FindDescriptorByName(name)
+	if err != nil {
+		return gossipv1.Retry_RETRY_NEVER
+	}
+	return proto.GetExtension(descriptor.Options(), gossipv1.E_Rule).(*gossipv1.MethodRule).GetRetry()
+}
+
+func isIdempotent(rule gossipv1.Retry, request any) bool {
+	if identified, ok := request.(interface{ GetRequestId() string }); ok && rule == gossipv1.Retry_RETRY_WITH_REQUEST_ID {
+		return identified.GetRequestId() != ""
+	}
+	return rule == gossipv1.Retry_RETRY_READ_ONLY || rule == gossipv1.Retry_RETRY_IDEMPOTENT
+}
+
+// awaitRetry backs off, but no longer than until the link is replaced. It returns false if ctx has ended.
+func (l *link) awaitRetry(ctx context.Context, failures int) bool {
+	bound, cancel := l.bind(ctx)
+	defer cancel()
+	sleep(bound, backoffAfter(failures))
+	return ctx.Err() == nil
+}
+
+func backoffAfter(failures int) time.Duration {
+	limit := min(initialBackoff<<min(failures, 10), maxBackoff)
+	return limit/2 + rand.N(limit/2)
+}
+
+func sleep(ctx context.Context, duration time.Duration) bool {
+	select {
+	case <-ctx.Done():
+		return false
+	case <-time.After(duration):
+		return true
+	}
+}

@@ -1,0 +1,123 @@
+// Package gossip is a small client for a gossip-grpc cluster: calls with failover, service registration, watches and
+// rate limits. Requests and responses are the generated types of package gossipv1.
+//
+// A client uses one node at a time. It checks that node's health in the background, and moves all calls and streams to
+// another node when the check fails.
+package gossip
+
+import (
+	"cmp"
+	"context"
+	"crypto/rand"
+	"crypto/tls"
+	"crypto/x509"
+	"errors"
+	"fmt"
+	"log/slog"
+	"os"
+	"strings"
+	"sync"
+	"sync/atomic"
+
+	gossipv1 "github.com/gossip-grpc/gossip-grpc/gen/go/gossip/v1"
+)
+
+// ErrClosed is returned by a client that was closed.
+var ErrClosed = errors.New("gossip: the client is closed")
+
+// Config has the settings of a client.
+type Config struct {
+	// Addresses are the nodes' client addresses in order of preference: HOST:PORT, unix:/PATH, srv:NAME, or
+	// srv://IP:PORT/NAME with a DNS server. SRV names are resolved again for every failover.
+	Addresses []string
+	// TLS is nil for nodes without TLS. With a cluster key, ServerName must be "gossip-grpc".
+	TLS *tls.Config
+	// Token is the bearer token for nodes with an access file.
+	Token string
+	// Logger receives failovers and outages. The default is slog.Default().
+	Logger *slog.Logger
+}
+
+// Client is a connection to a cluster. It is safe for concurrent use, so create one per process.
+//
+// Unary calls of the stubs fail over, and are retried if their method's rule allows it. Their default deadline is 10
+// seconds. Streams of the stubs do not resume; use Register, WatchPrefix and WatchService for that.
+type Client struct {
+	KV        gossipv1.KeyValueServiceClient
+	Counter   gossipv1.CounterServiceClient
+	Set       gossipv1.SetServiceClient
+	Event     gossipv1.EventServiceClient
+	Cluster   gossipv1.ClusterServiceClient
+	Discovery gossipv1.DiscoveryServiceClient
+
+	config        Config
+	sources       []*addressSource
+	holder        string // identifies this process in registrations
+	ctx           context.Context
+	cancel        context.CancelCauseFunc
+	background    sync.WaitGroup
+	current       atomic.Pointer[link]
+	clusterName   atomic.Pointer[string]
+	problem       atomic.Pointer[error] // why the last search has found no node
+	registrations atomic.Int64
+	checkRequests chan struct{}
+}
+
+// Connect creates a client from the environment: GOSSIP_TLS_CA, GOSSIP_TLS_NAME, GOSSIP_TOKEN and, if no addresses are
+// given, GOSSIP_ADDRESS (default 127.0.0.1:7947).
+func Connect(addresses ...string) (*Client, error) {
+	if len(addresses) == 0 {
+		listed := cmp.Or(os.Getenv("GOSSIP_ADDRESS"), "127.0.0.1:"+defaultPort)
+		addresses = strings.FieldsFunc(listed, func(r rune) bool { return strings.ContainsRune(",; \t\n", r) })
+	}
+	config := Config{Addresses: addresses, Token: os.Getenv("GOSSIP_TOKEN")}
+	if path := os.Getenv("GOSSIP_TLS_CA"); path != "" {
+		pem, err := os.ReadFile(path)
+		if err != nil {
+			return nil, fmt.Errorf("gossip: GOSSIP_TLS_CA: %w", err)
+		}
+		config.TLS = &tls.Config{RootCAs: x509.NewCertPool(), ServerName: cmp.Or(os.Getenv("GOSSIP_TLS_NAME"), "gossip-grpc")}
+		if !config.TLS.RootCAs.AppendCertsFromPEM(pem) {
+			return nil, fmt.Errorf("gossip: GOSSIP_TLS_CA: %s has no certificate; create one with `gossip-grpc key ca`", path)
+		}
+	} else if os.Getenv("GOSSIP_CLUSTER_KEY_FILE") != "" {
+		return nil, errors.New("gossip: this client cannot use GOSSIP_CLUSTER_KEY_FILE; set GOSSIP_TLS_CA and GOSSIP_TOKEN")
+	}
+	return New(config)
+}
+
+// New creates a client. It connects in the background, so it succeeds even if no node is running.
+func New(config Config) (*Client, error) {
+	if len(config.Addresses) == 0 {
+		return nil, errors.New("gossip: give the address of at least one node")
+	}
+	config.Logger = cmp.Or(config.Logger, slog.Default())
+	c := &Client{config: config, holder: rand.Text(), checkRequests: make(chan struct{}, 1)}
+	for _, address := range config.Addresses {
+		source, err := parseAddress(address)
+		if err != nil {
+			return nil, err
+		}
+		c.sources = append(c.sources, source)
+	}
+	conn := failoverConn{c}
+	c.KV = gossipv1.NewKeyValueServiceClient(conn)
+	c.Counter = gossipv1.NewCounterServiceClient(conn)
+	c.Set = gossipv1.NewSetServiceClient(conn)
+	c.Event = gossipv1.NewEventServiceClient(conn)
+	c.Cluster = gossipv1.NewClusterServiceClient(conn)
+	c.Discovery = gossipv1.NewDiscoveryServiceClient(conn)
+	c.ctx, c.cancel = context.WithCancelCause(context.Background())
+	c.current.Store(c.newLink("", nil))
+	c.background.Go(c.monitor)
+	return c, nil
+}
+
+// Address returns the address of the node in use, or "" before the first connection.
+func (c *Client) Address() string { return c.current.Load().address }
+
+// Close ends all calls, watches and registrations.
+func (c *Client) Close() {
+	c.cancel(ErrClosed)
+	c.background.Wait()
+}

@@ -1,0 +1,82 @@
+package gossip
+
+import (
+	"cmp"
+	"context"
+	"errors"
+	"fmt"
+	"io"
+	"sync"
+	"time"
+
+	"google.golang.org/protobuf/proto"
+
+	gossipv1 "github.com/gossip-grpc/gossip-grpc/gen/go/gossip/v1"
+)
+
+// Registration describes an instance of a service. Service and Port are required, and Address is behind a proxy.
+type Registration = gossipv1.Registration
+
+// Register registers an instance, and keeps it registered until ctx ends, the client is closed, or another client
+// deregisters it. It returns when a node has accepted the instance, and fails if none does within 10 seconds.
+//
+// If the node hangs, the registration moves to another one before the cluster hides the instance.
+func (c *Client) Register(ctx context.Context, registration *Registration) error {
+	if registration == nil {
+		return errors.New("gossip: the registration is nil")
+	}
+	request := &gossipv1.DiscoveryServiceHoldRequest{Registration: proto.CloneOf(registration)}
+	request.Registration.Holder = cmp.Or(registration.Holder, c.holder)
+	name := "registration of " + registration.Service
+
+	ctx, cancel := context.WithCancel(ctx)
+	timeout := time.AfterFunc(callTimeout, cancel)
+	result := make(chan error, 2)
+	accept := sync.OnceFunc(func() {
+		if timeout.Stop() {
+			result <- nil
+		}
+	})
+	c.registrations.Add(1)
+	c.requestCheck() // switches to the shorter interval
+	go func() {
+		defer c.registrations.Add(-1)
+		defer cancel()
+		err := c.keepStreaming(ctx, name, func(ctx context.Context, l *link, onResponse func()) error {
+			return hold(ctx, l, request, func() { onResponse(); accept() })
+		})
+		if err == nil {
+			err = errors.New("another client has deregistered the instance")
+			c.config.Logger.Warn("gossip: the "+name+" has ended", "error", err)
+		}
+		result <- fmt.Errorf("gossip: the %s has failed: %w", name, err)
+	}()
+	return <-result
+}
+
+// hold holds a registration at one node, and returns nil if it was deregistered. When the link is replaced, the call
+// stays open for the drainPeriod: a node that is merely slow would remove the instance before the next one has it.
+func hold(ctx context.Context, l *link, request *gossipv1.DiscoveryServiceHoldRequest, onResponse func()) error {
+	results := make(chan error)
+	go func() {
+		for _, err := range responses(gossipv1.NewDiscoveryServiceClient(l.conn).Hold(ctx, request)) {
+			select {
+			case results <- err:
+			case <-l.inUse.Done():
+			}
+		}
+	}()
+	for {
+		select {
+		case <-l.inUse.Done():
+			return l.inUse.Err()
+		case err := <-results:
+			if errors.Is(err, io.EOF) {
+				return nil
+			} else if err != nil {
+				return err
+			}
+			onResponse()
+		}
+	}
+}

@@ -1,0 +1,20 @@
+"""The programs that the manual shows are the files that other tests run."""
+
+from pathlib import Path
+
+import pytest
+
+ROOT = Path(__file__).parents[2]
+
+
+@pytest.mark.parametrize(
+    ("page", "program"),
+    [
+        ("go.md", "go/examples/peers/main.go"),
+        ("clients.md", "examples/clients/typescript/minimal.mjs"),
+        ("clients.md", "examples/clients/java/Minimal.java"),
+        ("clients.md", "examples/clients/rust/examples/minimal.rs"),
+    ],
+)
+def test_the_page_shows_the_whole_program(page, program):
+    assert f"\n{(ROOT / program).read_text()}```" in (ROOT / "docs" / page).read_text()
