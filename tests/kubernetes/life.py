@@ -418,6 +418,26 @@ def use_cert_manager() -> None:
     run("helm", "uninstall", "own")
 
 
+def install_without_dns() -> None:
+    """Pods without volumes wait for DNS and then form one cluster. A single replica does not wait."""
+    sizes = {"late": 3, "single": 1}
+    for release, replicas in sizes.items():
+        apply("ConfigMap", f"{release}-gossip-grpc-peers")
+        kubectl("label", "configmap", f"{release}-gossip-grpc-peers", "withhold-dns=yes")
+        values = f"--set=replicas={replicas},persistence.enabled=false,settings.bootstrap_window=1"
+        run("helm", "install", release, CHART, *IMAGE, values)
+    wait_for_rollout("statefulset/single-gossip-grpc")
+    for pod in pods("late"):
+        has_started = "--for=jsonpath={.status.containerStatuses[0].started}=true"
+        kubectl("wait", has_started, f"pod/{pod}", f"--timeout={WAIT_TIMEOUT}")
+        assert "does not resolve" in ask(pod, "status")
+    assert of("late-gossip-grpc", ".status.readyReplicas", "statefulset") in ("", "0")
+    kubectl("delete", "configmap", "--selector=withhold-dns")
+    wait_for_rollout("statefulset/late-gossip-grpc")
+    assert len(members("late-gossip-grpc-0")) == 3
+    run("helm", "uninstall", *sizes, "--wait", "--cascade=foreground")
+
+
 def on_openshift() -> None:
     """Pods run as any user and group that OpenShift assigns, and do not join the other release in the namespace."""
     made = run(
@@ -505,6 +525,8 @@ if __name__ == "__main__":
         apply("CustomResourceDefinition", f"{names['plural']}.{group}", "apiextensions.k8s.io/v1", spec=spec)
     with step("the API server judges the manifests"):
         validate_manifests()
+    with step("a new install while DNS is late"):
+        install_without_dns()
     with step("helm install"):
         known = install_release()
     with assert_no_alerts():

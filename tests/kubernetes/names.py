@@ -32,9 +32,11 @@ def items(path: str) -> Any:
 def records() -> tuple[list[str], list[str]]:
     """Lines of a hosts file, and other servers.
 
-    A service has one address; a headless one has those of its pods, which have names, too.
+    A service has one address; a headless one has those of its pods, which have names, too. To simulate late DNS, a
+    ConfigMap with the label `withhold-dns` hides the headless service of the same name.
     """
     lines, others = [], []
+    withheld = {each["metadata"]["name"] for each in items("/api/v1/configmaps?labelSelector=withhold-dns")}
     for each in items("/api/v1/services"):
         if any(port.get("name") == "dns" for port in each["spec"]["ports"]):
             others.append(f"server=/gossip/{each['spec']['clusterIP']}")
@@ -44,6 +46,8 @@ def records() -> tuple[list[str], list[str]]:
     for each in items("/apis/discovery.k8s.io/v1/endpointslices?labelSelector=service.kubernetes.io/headless"):
         zone = f"{each['metadata']['namespace']}.svc.cluster.local"
         name = f"{each['metadata']['labels']['kubernetes.io/service-name']}.{zone}"
+        if name.partition(".")[0] in withheld:
+            continue
         for endpoint in each["endpoints"] or []:
             if endpoint["conditions"].get("ready", True):  # always true if the service publishes unready addresses
                 own = f" {endpoint['hostname']}.{name}" if endpoint.get("hostname") else ""
