@@ -131,8 +131,9 @@ class NodeIdConflicts:
         self._pending_probes.remove(call)
         is_relayed = cast("ProbeRequest", call.request).relay
         if reply is not None and reply.reached:
-            # The heartbeats that a helper remembers may be this node's own, from just before it was moved.
-            is_early = self._target == self._store.origin and now - self._first_probe_at <= self._heartbeat_memory
+            # A helper may remember heartbeats from just before this node was moved, or replaced a host that was lost.
+            is_starting = self._target == self._store.origin or not self._store.origin.generation
+            is_early = is_starting and now - self._first_probe_at <= self._heartbeat_memory
             if not is_relayed:
                 self._pending_probes.clear()
                 return True

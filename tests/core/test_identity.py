@@ -11,7 +11,18 @@ from gossip_grpc.core.crdt.records import Kind, Member, Origin, UnreachableReaso
 from gossip_grpc.core.engine import Engine, EngineSettings
 from gossip_grpc.core.identity import CONFLICT_TIMEOUT, MAX_GENERATION_LEAD, next_generation
 from gossip_grpc.core.lifecycle import MAX_ID_RECLAIMS
-from gossip_grpc.core.messages import Call, Notice, ProbeReply, ProbeRequest, PullReply, PullRequest, Renewed, StepDown
+from gossip_grpc.core.members.phi_accrual import DetectorSettings
+from gossip_grpc.core.messages import (
+    Call,
+    Notice,
+    ProbeReply,
+    ProbeRequest,
+    PullReply,
+    PullRequest,
+    Renewed,
+    Stage,
+    StepDown,
+)
 from gossip_grpc.core.replica.digests import Digest
 from gossip_grpc.core.replica.store import Store
 from gossip_grpc.errors import NotReadyError, Reason, RemoteError
@@ -22,10 +33,10 @@ NEWER = Origin("a", 1000)
 """A later generation of node a than `A`."""
 
 
-def joining(*records: object, least: int = 1) -> tuple[Engine, list[Call]]:
+def joining(*records: object, least: int = 1, detector: DetectorSettings = SILENT) -> tuple[Engine, list[Call]]:
     """Node a just after its sync with b, and the calls that it makes next."""
     engine = Engine(
-        Origin("a", least), Member(0, "a:1"), EngineSettings(has_seeds=True, detector=SILENT), random.Random(1), 0.0
+        Origin("a", least), Member(0, "a:1"), EngineSettings(has_seeds=True, detector=detector), random.Random(1), 0.0
     )
     engine.set_seeds(["b:1"], 0.0)
     engine.tick(0.0)
@@ -124,13 +135,22 @@ def later(engine: Engine, now: float) -> list[Call]:
     return [call for call in questions(engine) if engine.lifecycle.is_conflict_probe(call)]
 
 
+@pytest.mark.parametrize("is_running", [False, True])
+def test_a_joining_node_waits_until_helpers_no_longer_remember_a_lost_host(is_running: bool) -> None:
+    engine, asked = joining(member(NEWER, address="old:1"), detector=DetectorSettings())
+    answer(engine, asked, reached=True)
+    assert engine.stage is Stage.JOINING
+    answer(engine, later(engine, 8.0), reached=is_running, now=8.0)
+    assert engine.stage is (Stage.LEFT if is_running else Stage.READY)
+
+
 def test_a_paused_rival_keeps_its_id() -> None:
     engine, asked = joining(member(NEWER, address="old:1"))
     answer(engine, asked, reached=False, silence=UnreachableReason.NO_ANSWER)
     assert not engine.ready
     again = later(engine, 2.0)
     assert again, "it is asked again"
-    (stop,) = [one for one in answer(engine, again, reached=True, now=2.0) if isinstance(one, StepDown)]
+    (stop,) = [one for one in answer(engine, again[:1], reached=True, now=2.0) if isinstance(one, StepDown)]
     assert "at old:1" in stop.reason
 
 
@@ -165,7 +185,7 @@ def test_restarts_leave_one_record_of_an_element_that_is_added_at_each() -> None
 def test_a_joining_node_stops_if_its_id_is_in_use(generation: int) -> None:
     engine, asked = joining(member(Origin("a", generation), address="old:1"), least=500)
     assert engine.lifecycle.describe_wait() == "another node may be running with the same node id"
-    (stop,) = [one for one in answer(engine, asked, reached=True) if isinstance(one, StepDown)]
+    (stop,) = [one for one in answer(engine, asked[:1], reached=True) if isinstance(one, StepDown)]
     assert stop.reason.startswith("another node runs as a, at old:1")
     assert not engine.ready
     engine.tick(60.0)
