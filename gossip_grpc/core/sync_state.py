@@ -15,7 +15,7 @@ A member counts as reached while it is ALIVE, since its writes then arrive, dire
 briefly, a suspect that only the other side of a healed partition accuses. In a large cluster an isolated node needs
 minutes to accuse every member, so a node that hears from no member at all is isolated whatever the member records say:
 once its probes stay unanswered (silence.py), and after `isolation_timeout` at the latest. Dead members that new ones
-have replaced do not count (members/replacements.py).
+have replaced do not count, and cannot complete a majority by returning (members/replacements.py).
 
 The sync state only informs. It never blocks a read or a write.
 """
@@ -89,6 +89,10 @@ class SyncState:
     @property
     def problem(self) -> str:
         """Why the node's data may be stale, to follow "the node"; empty while it is in sync."""
+        if self.status is SyncStatus.MINORITY and 2 * self.reachable > self.members:
+            return (
+                f"reaches {self.reachable} of {self.members} members, but no majority without those that were replaced"
+            )
         return _PROBLEMS[self.status].format(reachable=self.reachable, members=self.members)
 
 
@@ -132,6 +136,7 @@ class SyncTracker:
         self._interrupted_until = now  # the end of the latest silence that exceeded `_interruption_timeout`
         self._has_synced = not has_seeds
         self._is_behind = False
+        self._behind_at = float("-inf")
         self.last_contact = now
         self._has_new_contact = False
         self._is_isolated = False
@@ -179,6 +184,10 @@ class SyncTracker:
         """
         return now - max(self.state.since, self._interrupted_until) if self.state.is_in_sync else 0.0
 
+    def was_recently_behind(self, now: float) -> bool:
+        """Whether the node is or has just been stalled or without a majority, so that it may have been replaced."""
+        return self._is_behind or now >= self.deadline() or now < self._behind_at + 2 * self._isolation_timeout
+
     def deadline(self) -> float:
         """When the node becomes isolated unless a message arrives."""
         return self.last_contact + self._isolation_timeout if self.state.reachable > 1 else float("inf")
@@ -187,6 +196,8 @@ class SyncTracker:
         """Derive the state again. A node that is leaving keeps its last state, because peers stop talking to it."""
         if now >= self.deadline():
             self._is_behind = True  # also if a message has just arrived: this process may have been paused
+        if self._is_behind:
+            self._behind_at = now
         if self.state.reachable > 1 and now - self.last_contact > self._interruption_timeout:
             self._interrupted_until = now
         if self._has_new_contact:
@@ -214,7 +225,8 @@ class SyncTracker:
             if members > 1 or self._membership.expects_peers():
                 return SyncStatus.GAVE_UP
             self._has_synced = True  # its only seed is itself, or it has none and its former peers have left
-        if 2 * reachable <= members:
+        returned_alive, returned = self.replacements.count_returned()
+        if 2 * reachable <= members or (returned < members and 2 * (reachable - returned_alive) <= members - returned):
             self._is_behind = True
             return SyncStatus.ISOLATED if reachable == 1 else SyncStatus.MINORITY
         if members == 1:

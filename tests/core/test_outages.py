@@ -88,6 +88,48 @@ def test_a_replaced_member_counts_again_when_it_returns() -> None:
     assert (cluster.state("n1").reachable, cluster.state("n1").members) == (4, 4)
 
 
+def replace_hung_members(*hung: int) -> list[str]:
+    """Replace members of a cluster of three, one in each 20 s. They hang until 70 s."""
+    lines = [f"at {20 * i + 1}s pause n{n}\nat {20 * i + 2}s join n{i + 4} via n1" for i, n in enumerate(hung)]
+    return ["cluster 3", *lines, *(f"at 70s resume n{n}" for n in hung)]
+
+
+@pytest.mark.parametrize(
+    ("hung", "cut_at", "side", "rest"),
+    [
+        ((2, 3), 69.9, "IN_SYNC", "MINORITY"),
+        ((2, 3, 4), 69.9, "IN_SYNC", "MINORITY"),
+        ((2, 3), 75, "MINORITY", "MINORITY"),
+        ((2, 3), 100, "MINORITY", "IN_SYNC"),
+    ],
+    ids=["before their return", "with a replaced successor", "before their readmission", "after it"],
+)
+def test_replaced_members_that_still_run_make_no_second_majority_in_a_partition(
+    hung: tuple[int, ...], cut_at: float, side: str, rest: str
+) -> None:
+    size = 3 + len(hung)
+    cluster = Cluster(*replace_hung_members(*hung), cut(size, 1, 5, at=cut_at), f"at {cut_at + 50}s heal")
+    for seconds in range(20, 50):
+        assert cluster.statuses_at(cut_at + seconds) == [side if n in (1, 5) else rest for n in range(1, size + 1)]
+    assert ("were replaced" in cluster.state("n2").problem) == (rest == "MINORITY")
+    assert cluster.statuses_at(cut_at + 70) == ["IN_SYNC"] * size
+
+
+def test_a_crashed_member_stays_replaced_if_its_accusations_are_withdrawn() -> None:
+    lines = [f"at {10 * n}s crash n{n}\nat {10 * n + 5}s join n{n + 1} via n1" for n in (3, 4, 5)]
+    cluster = Cluster("cluster 3", *lines, "at 70s cut n1 | n2 | n6", "at 100s heal")
+    assert cluster.statuses_at(160) == ["IN_SYNC"] * 3
+    assert cluster.state("n1").members == 3
+
+
+def test_a_minority_that_grows_beyond_the_other_side_cannot_be_told_from_a_recovered_cluster() -> None:
+    lines = "at 5s pause n2", "at 5s pause n3", "at 30s join n4 via n1", "at 50s join n5 via n1"
+    cluster = Cluster("cluster 3", *lines, cut(5, 2, 3, at=60), "at 61s resume n2", "at 61s resume n3")
+    cluster.run_until(49)
+    assert not cluster.state("n1").has_majority
+    assert cluster.statuses_at(90) == ["IN_SYNC"] * 5
+
+
 def test_an_old_join_replaces_no_member_and_replacements_are_bounded(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(replacements, "MAX_REPLACED_MEMBERS", 1)
     lines = "at 1s join n6", "at 70s crash n4", "at 70s crash n5", "at 100s join n7", "at 100s join n8"

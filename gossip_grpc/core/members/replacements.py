@@ -3,10 +3,14 @@
 An orchestrator replaces a crashed container under a new name. If every dead name kept counting until it is reaped, a
 few replacements would cost the cluster its majority. But a dead member may also be running beyond a partition. So each
 join replaces at most one dead member, and only if a majority of the members *before* that join is still present
-afterwards. A real minority never has one, however many nodes it adds.
+afterwards. So a minority cannot replace the other side.
 
 A member is present if a message from it arrives, or if it is still alive after the time that a minority needs to notice
 a partition.
+
+A replaced member may have been running all along, and *return* on one side of a later partition while the other side
+still leaves it out. So a node needs a majority both with and without the returned members, as in Raft's joint consensus
+(Ongaro and Ousterhout, 2014), until it has kept that majority for long enough to rule out a partition.
 """
 
 from __future__ import annotations
@@ -61,6 +65,8 @@ class Replacements:
         self._joins: dict[str, float] = {}  # recent joins that have replaced no member, oldest first
         self._proposals: dict[str, _Proposal] = {}
         self._count: int | None = 0
+        self._returned: set[str] = set()
+        self._majority_since = float("inf")  # not before the latest return
 
     @property
     def count(self) -> int:
@@ -69,21 +75,44 @@ class Replacements:
             self._count = len({new for old, new in self.successors.items() if self._is_down(old)})
         return self._count
 
-    def on_member_changes(self, changes: Iterable[MemberChange], missing: int, now: float, *, has_synced: bool) -> None:
-        """Pair deaths with joins. `missing` is the number of reaped members that still count."""
-        for name, before, after, *_ in changes:
+    def count_returned(self) -> tuple[int, int]:
+        """How many members that have returned are alive, and how many there are."""
+        if not self._returned:  # this runs for every input
+            return 0, 0
+        return sum(not self._is_down(name) for name in self._returned), len(self._returned)
+
+    def describe_for_peers(self, *, has_majority: bool) -> dict[str, str]:
+        """The argument of a peer's `adopt_replacements`. A member that has returned is its own successor.
+
+        A majority does not name those, or its nodes would keep restarting each other's wait for the readmission.
+        """
+        replaced = {old: new for old, new in self.successors.items() if old not in self._returned}
+        return replaced if has_majority else replaced | {name: name for name in sorted(self._returned)}
+
+    def on_member_changes(self, changes: Iterable[MemberChange], missing: int, now: float, *, is_current: bool) -> None:
+        """Pair deaths with joins.
+
+        Args:
+            changes: the changes of the member list.
+            missing: the number of reaped members that still count.
+            now: the current time.
+            is_current: whether a member that is new to this node has only just joined. The joins that a node has missed
+                may already have replaced other members, or the node itself.
+        """
+        for name, before, after, updated, _ in changes:
             self._count = None
+            self._track_return(name, after, has_announced=updated and before is not None)
             if after is MemberState.DEAD:
                 self._joins.pop(name, None)
                 if name not in self.successors and name not in self._proposals:
                     self._dead[name] = None
             elif after is not MemberState.SUSPECT:
-                for table in (self.successors, self._dead, self._proposals):
+                for table in (self._dead, self._proposals):
                     table.pop(name, None)
-                # Before the first sync every member is new to this node. A later incarnation is a returning member.
-                is_join = has_synced and before is None and after is MemberState.ALIVE
+                # A later incarnation is a returning member.
+                is_join = is_current and before is None and after is MemberState.ALIVE
                 is_join = is_join and name != self._membership.node_id and name not in self.successors.values()
-                if is_join and member_of(self._members[name]).incarnation == 1:
+                if is_join and name not in self._returned and member_of(self._members[name]).incarnation == 1:
                     self._joins[name] = now
         while self._joins and now - self._joins[oldest := next(iter(self._joins))] > EARLY_JOIN_WINDOW:
             del self._joins[oldest]
@@ -107,19 +136,48 @@ class Replacements:
                 if self._proposals.pop(dead, None):
                     self._dead[dead] = None
 
+    def readmit_returned(self, now: float, *, has_majority: bool) -> None:
+        """Count the returned members in full once the majority has lasted. Call this periodically."""
+        self._majority_since = min(self._majority_since, now) if has_majority else float("inf")
+        if now - self._majority_since >= self._settle_time + len(self._members):
+            for name in self._returned:
+                self.successors.pop(name, None)
+            self._returned.clear()
+
     def adopt_replacements(self, theirs: Mapping[str, str], *, has_synced: bool) -> None:
         """Adopt a peer's replacements. A node that has not synced yet does not know the dead members."""
         for old, new in theirs.items():
-            is_plausible = self._is_down(old) or not (has_synced or old in self._members)
-            if is_plausible and old not in self.successors and len(self.successors) < MAX_REPLACED_MEMBERS:
+            if old in self._returned or self._membership.status(old) is MemberState.LEFT:
+                continue
+            is_new = old != new and old not in self.successors
+            if is_new and (old in self._members or not has_synced) and len(self.successors) < MAX_REPLACED_MEMBERS:
                 self._confirm_replacement(old, new)
+            if old in self._members and not self._is_down(old):
+                self._mark_returned(old)
+
+    def _track_return(self, name: str, status: MemberState | None, *, has_announced: bool) -> None:
+        if status in (None, MemberState.LEFT):
+            self.successors.pop(name, None)
+            self._returned.discard(name)
+        elif name in self.successors and status is not MemberState.ALIVE:
+            self._returned.discard(name)
+        elif name in self.successors:
+            self._mark_returned(name)
+            # A crashed member also looks alive while its accusations are withdrawn, or have not arrived yet.
+            if has_announced:
+                del self.successors[name]
+
+    def _mark_returned(self, name: str) -> None:
+        self._returned.add(name)
+        self._majority_since = float("inf")
 
     def _propose_replacement(self, dead: str, new: str, missing: int, now: float) -> None:
         voters = {name for name in self._members if self._membership.status(name) is not MemberState.LEFT} - {new}
         size = len(voters) + missing - self.count
-        silent = voters - {self._membership.node_id, *self.successors}
-        # This node is present, so half of the size, rounded down, completes a majority.
-        self._proposals[dead] = _Proposal(new, silent, size // 2, now + self._settle_time + size)
+        silent = voters - {self._membership.node_id, *self.successors, *self._returned}
+        # This node is present, so half of the size, rounded down, completes a majority, unless it has just returned.
+        needed = size // 2 + (self._membership.node_id in self._returned)
+        self._proposals[dead] = _Proposal(new, silent, needed, now + self._settle_time + size)
 
     def _count_votes(self, dead: str, proposal: _Proposal, present: set[str]) -> None:
         proposal.silent -= present
@@ -129,6 +187,7 @@ class Replacements:
 
     def _confirm_replacement(self, old: str, new: str) -> None:
         self.successors[old], self._count = new, None
+        self._returned.discard(old)
         self._dead.pop(old, None)
         self._proposals.pop(old, None)
         self._joins.pop(new, None)

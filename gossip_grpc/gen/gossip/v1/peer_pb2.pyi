@@ -1374,7 +1374,7 @@ class PullResponse(google.protobuf.message.Message):
     @property
     def replaced_members(self) -> google.protobuf.internal.containers.ScalarMap[builtins.str, builtins.str]:
         """Comparison: dead members that no longer count towards the cluster's size, each with the ID of the member that has
-        replaced it. At most 1,000.
+        replaced it. At most 1,000. A responder without a majority adds those that have returned, each with its own ID.
         """
 
     @property
