@@ -84,6 +84,40 @@ async def test_writes_carry_wall_time_only_once_the_last_older_node_is_upgraded(
             await other.wait()
 
 
+ALONE = {"join": ["127.0.0.1:1"], "bootstrap_window": 0}
+
+
+async def test_the_tokens_of_a_node_that_started_alone_work_at_an_older_node(tmp_path: Path) -> None:
+    unpack(RELEASES["0.3.0"], tmp_path, "gossip_grpc")
+    async with Node(config("lone", **ALONE)) as lone:
+        await lone.wait_ready()
+        written = await lone.kv.put("flag", "on")
+        unchanged = (await lone.kv.delete("absent")).session
+    async with Node(config()) as seed, AsyncExitStack() as stack:
+        older = await start_process(stack, seed, command=("env", "-C", str(tmp_path)))
+        async with older.client() as client:
+            client.session = unchanged
+            await client.kv.put("flag", "off")
+            client.session = written.without(str(written.dots[0]))  # as a client does after SESSION_LOST
+            await client.kv.put("flag", "off")
+
+
+@pytest.mark.parametrize("clock", ["hybrid", "logical"])
+async def test_after_a_crash_an_instance_wins_over_versions_that_only_peers_have(tmp_path: Path, clock: str) -> None:
+    """A stalled disk stores nothing, while changes of instances still reach the peers."""
+    async with Node(config(data_dir=str(tmp_path / "data"), clock=clock)) as node:
+        await node.kv.put("saved", "1", durability="disk")
+        await asyncio.to_thread(shutil.copytree, tmp_path / "data", tmp_path / "crashed")
+        for _ in range(5):
+            await node.renew("web", 1, ttl=3600)
+            await node.deregister("web", 1)
+        unsaved = (await node.status()).clock
+    async with Node(config(data_dir=str(tmp_path / "crashed"), clock=clock, **ALONE)) as node:
+        await node.wait_ready()
+        await node.renew("web", 1, ttl=3600)
+        assert (await node.status()).clock > unsaved
+
+
 async def test_kv_get_shows_when_and_where_a_value_was_written() -> None:
     async with Node(config()) as node:
         await node.kv.put("flag", "off")

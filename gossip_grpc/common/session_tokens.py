@@ -17,6 +17,9 @@ MAX_EXACT_DOTS = 4
 MAX_ENTRIES = 1_000
 """Maximum dots in a token, and maximum entries of `complete`."""
 
+WALL_TIME_CLOCKS = range(10**15, 2**53)
+"""The clocks that are Unix microseconds, from the year 2001 to 2255. No cluster makes that many writes."""
+
 
 class WriteId(Protocol):
     """The node's or the client's `Dot` type. Equal dots identify the same write."""

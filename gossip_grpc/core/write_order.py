@@ -13,6 +13,7 @@ from __future__ import annotations
 
 from collections.abc import Collection, Iterable
 
+from gossip_grpc.common.session_tokens import WALL_TIME_CLOCKS
 from gossip_grpc.core.crdt.lamport import TICKS_PER_SECOND
 from gossip_grpc.core.crdt.members import member_of
 from gossip_grpc.core.crdt.records import Member
@@ -50,6 +51,14 @@ class WriteOrder:
     def is_by_time(self) -> bool:
         """Whether a write made now would carry the current time, to within the tolerated skew."""
         return self._store.clock.uses_wall_time and self.clock_lead <= MAX_CLOCK_SKEW
+
+    def clock_for_empty_token(self, *, has_synced: bool) -> int:
+        """The clock for the session token of a call that has changed nothing.
+
+        A node that has not met its cluster uses wall time, which members up to 0.3.0 would reject as clock poison.
+        """
+        time = self._store.clock.time
+        return time if has_synced or time not in WALL_TIME_CLOCKS else 0
 
     def update_members(self, changed: Iterable[str], missing: Collection[str]) -> None:
         """Re-read the records of changed members.

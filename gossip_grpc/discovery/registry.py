@@ -190,6 +190,7 @@ class Registry:
         self._driver = driver
         self._engine = driver.engine
         self._instances: dict[str, LocalInstance] = {}
+        self._may_reuse_clocks = False  # from a crash until the first write of an instance
         self._retries: dict[str, asyncio.TimerHandle] = {}
         self._limiter = CheckRateLimiter()
         self._log = get_logger(node_id=self._engine.store.origin.node_id)
@@ -218,8 +219,7 @@ class Registry:
         for key in store.registers.keys.after(instances.PREFIX):
             if (record := store.registers.get(key)) is not None and record.origin.node_id == store.origin.node_id:
                 records[key] = record
-        if records and former is not None and former.has_crashed and not self._engine.sync_state.has_synced:
-            store.clock.witness(store.clock.time + UNSAVED_TICKS)
+        self._may_reuse_clocks = former is not None and former.has_crashed
         for key, record in records.items():
             if key.startswith(instances.PREFIX) and key not in self._instances:
                 try:
@@ -371,6 +371,9 @@ class Registry:
 
         Every write but that of a new instance is urgent, so a failing disk rejects only new instances.
         """
+        if self._may_reuse_clocks and not self._engine.sync_state.has_synced:
+            self._engine.store.clock.witness(self._engine.store.clock.time + UNSAVED_TICKS)
+        self._may_reuse_clocks = False
         write = self._driver.write_urgent if is_urgent else self._driver.write
         held, record = self._instances.get(key), self._engine.store.registers.get(key)
         if held is None:

@@ -156,7 +156,8 @@ class KeyValueServicer(kv_pb2_grpc.KeyValueServiceServicer):
         except ProtocolError as error:
             error.metadata["written"] = str(await _count_durable(node, durability, written, durable))
             raise
-        session = common.encode_session([record.dot for record in last], node.engine.store.clock.time)
+        clock = node.engine.store.clock.time if last else node.empty_token_clock
+        session = common.encode_session([record.dot for record in last], clock)
         # One `complete` entry is enough: it stands for all of this node's writes up to the last one.
         session.complete.extend(session.dots)
         del session.dots[:]

@@ -127,12 +127,18 @@ class RunningNode:
         durability = self.resolve_durability(request.durability) if on_disk else common_pb2.DURABILITY_MEMORY
         response, dots = self.driver.write(verb)
         self.driver.stamps.on_local_write(dots)
-        common.fill_session(response.session, dots, self.engine.store.clock.time)  # type: ignore[attr-defined]  # all responses to writes have one
+        clock = self.engine.store.clock.time if dots else self.empty_token_clock
+        common.fill_session(response.session, dots, clock)  # type: ignore[attr-defined]  # all responses to writes have one
         if on_disk:
             response.durability = durability  # type: ignore[attr-defined]
         if durability == common_pb2.DURABILITY_DISK:
             await self.wait_durable(durability)
         return response
+
+    @property
+    def empty_token_clock(self) -> int:
+        """The clock for the session token of a call that has changed nothing."""
+        return self.engine.write_order.clock_for_empty_token(has_synced=self.engine.sync_state.has_synced)
 
     def resolve_durability(self, requested: common_pb2.Durability.ValueType) -> common_pb2.Durability.ValueType:
         """Return the durability that a write's acknowledgement will have, given the requested one.

@@ -123,6 +123,14 @@ def test_a_session_may_bring_any_clock_up_to_wall_time_but_little_more() -> None
     limit = NOW + int(SESSION_SKEW_ALLOWANCE * TICKS_PER_SECOND) + MAX_SESSION_ADVANCE
     for time in (2**31, NOW, limit):
         clock.witness_session(time, START_UNIX_TIME)
+    for wrong_wall_time in (limit + 1, NOW + YEAR * TICKS_PER_SECOND):
+        clock.witness_session(wrong_wall_time, START_UNIX_TIME)
     with pytest.raises(LocalError):
-        clock.witness_session(limit + 1, START_UNIX_TIME)
+        clock.witness_session(2**53, START_UNIX_TIME)
     assert clock.time == limit
+
+
+def test_a_token_without_writes_carries_wall_time_only_once_the_node_has_met_its_cluster() -> None:
+    engine = start_engine()
+    engine.writes.put("key", "1", 0.0)
+    assert [engine.write_order.clock_for_empty_token(has_synced=met) for met in (False, True)] == [0, NOW]

@@ -124,7 +124,7 @@ async def test_a_death_and_a_write_are_seen_without_a_reload(browser: Any) -> No
         await page.get_by_text("There are no keys yet.").wait_for()
         command = (sys.executable, "-m", "gossip_grpc", "kv", "put", "greeting", "hello from afar")
         await run(*command, "--address", nodes[1].client_address, cwd=Path.cwd())
-        await page.get_by_role("row", name="greeting hello from afar n2").wait_for()
+        await page.get_by_role("row", name=re.compile(r"greeting hello from afar n2 \d{4}-\d\d-\d\d \d\d:")).wait_for()
 
         await page.get_by_role("button", name="greeting").click()
         await page.get_by_label("Value").fill("edited <b>here</b>")

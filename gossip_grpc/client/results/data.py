@@ -11,6 +11,7 @@ from functools import wraps
 from typing import Any, NamedTuple, ParamSpec, TypeAlias, TypeVar
 
 from gossip_grpc.client.results.session import Dot, Session
+from gossip_grpc.common.session_tokens import WALL_TIME_CLOCKS
 
 P = ParamSpec("P")
 T = TypeVar("T")
@@ -20,9 +21,6 @@ Value: TypeAlias = str | bytes
 
 Json: TypeAlias = Mapping[str, object] | list[Any] | tuple[Any, ...]
 """A value that is stored as JSON text, which clients in any language can read."""
-
-_HYBRID_CLOCKS = range(10**15, 2**53)
-"""The clocks that are Unix microseconds, from the year 2001 to 2255. No cluster makes that many writes."""
 
 
 def accept_old_names(**names: str) -> Callable[[Callable[P, T]], Callable[P, T]]:
@@ -63,7 +61,7 @@ class Entry:
 
         The time is exact only if the writer's `Status.orders_by_time` was true. The writer is `dot.origin.node_id`.
         """
-        return self.clock / 1e6 if self.clock in _HYBRID_CLOCKS else None
+        return self.clock / 1e6 if self.clock in WALL_TIME_CLOCKS else None
 
     def json(self) -> Any:
         """Parse the value as JSON. Raises ValueError if it is not valid JSON."""

@@ -24,6 +24,7 @@ clock beyond wall time only by a fixed total (`MAX_SESSION_ADVANCE`).
 
 from __future__ import annotations
 
+from gossip_grpc.common.session_tokens import WALL_TIME_CLOCKS
 from gossip_grpc.errors import LocalError, Reason, RemoteError
 
 TICKS_PER_SECOND = 1_000_000
@@ -81,14 +82,19 @@ class LamportClock:
     def witness_session(self, time: int, unix_time: float = 0.0) -> None:
         """Raise the clock to that of a session whose writes this node already covers.
 
+        A clock that is too far ahead, but may come from a wrong wall clock, is ignored. It belongs to none of the
+        session's writes, and a rejection would block the client for as long as it keeps its session.
+
         Raises:
-            LocalError: the session's clock is too far ahead. The clock is unchanged.
+            LocalError: the session's clock is too far ahead, and is not a time. The clock is unchanged.
         """
         if time <= self.time:
             return
         # After an idle hour, one write that has not arrived here yet moves its node's clock by an hour.
         advance = max(time - max(self.time, int((unix_time + SESSION_SKEW_ALLOWANCE) * TICKS_PER_SECOND)), 0)
         if self._session_advance + advance > MAX_SESSION_ADVANCE:
+            if time in WALL_TIME_CLOCKS:
+                return
             raise LocalError(
                 f"session.clock is {time}, too far ahead of the node's clock ({self.time}) for the writes in the "
                 "session; pass tokens on unchanged, or start a new session",
