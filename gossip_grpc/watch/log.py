@@ -9,8 +9,8 @@ sent before the next chunk. After each chunk, the watcher therefore has exactly 
 A slow watcher is disconnected, and can resume with its token. A token names the node's run and not its generation,
 because with a disk the generation survives a restart, while the log does not.
 
-`KeyLog` holds the changes of data. The store records them only while there are watchers, and for `LOG_LINGER_SECONDS`
-after the last one has gone. That watcher can thus still resume, and a node without watchers pays nothing.
+`KeyLog` holds the changes of data. It records a prefix only while it has watchers, and for `LOG_LINGER_SECONDS` after
+the last one has gone. That watcher can thus still resume, and a node without watchers pays nothing.
 
 A node that is still syncing sends no data, because an incomplete snapshot would look like deletions. CURRENT and SYNC
 carry the node's sync state, and follow all changes that were logged when the node entered that state.
@@ -19,6 +19,7 @@ carry the node's sync state, and follow all changes that were logged when the no
 from __future__ import annotations
 
 import asyncio
+import math
 import re
 from collections import deque
 from collections.abc import AsyncGenerator, Callable, Iterable, Iterator
@@ -39,6 +40,7 @@ from gossip_grpc.core.sync_state import SyncStatus
 from gossip_grpc.errors import LimitError, LocalError, NotReadyError, Reason
 from gossip_grpc.gen.gossip.v1 import common_pb2
 from gossip_grpc.watch.notices import EventNotices, GapNotice, Notice
+from gossip_grpc.watch.prefixes import WatchedPrefixes
 from gossip_grpc.wire.common import encode_sync_state
 
 MAX_WATCHER_LAG = 1_000
@@ -56,6 +58,15 @@ MAX_LOG_ENTRIES = 100_000
 
 MAX_LOG_BYTES = 64 << 20
 """Maximum memory of the log, including the key and the old and new value of each change."""
+
+LOG_RETENTION = 60.0
+"""Seconds for which a log keeps each entry within its limits, so that a watcher can reconnect and resume."""
+
+RETAINED_LOG_BYTES = 4 << 20
+"""The size up to which the log of data changes keeps older entries too."""
+
+_TRIM_INTERVAL, _TRIM_BATCH_SIZE = 0.25, 2_000
+"""Minimum seconds between two searches for old entries and idle prefixes, and the most entries that one drops."""
 
 LOG_LINGER_SECONDS = 300.0
 """Seconds for which the log keeps recording after the last watcher has gone."""
@@ -211,13 +222,17 @@ class WatchLog(Generic[T]):
     Args:
         most: the maximum number of entries.
         most_bytes: the maximum total size of the entries. A single entry may exceed it.
+        on_drop: called with each entry that is dropped because of its age or a limit.
 
     Attributes:
         waits: the watchers that are caught up.
         responses: the responses that watchers share.
     """
 
-    def __init__(self, most: int, most_bytes: float = float("inf")) -> None:
+    def __init__(
+        self, most: int, most_bytes: float = float("inf"), on_drop: Callable[[LogEntry[T]], None] | None = None
+    ) -> None:
+        self._on_drop = on_drop
         self.number = 0
         self.size = 0
         self.closed = False
@@ -239,8 +254,26 @@ class WatchLog(Generic[T]):
             entries[self.number] = LogEntry(self.number, at, item, size)
             self.size += size
             while len(entries) > self._max_entries or (self.size > self._max_bytes and len(entries) > 1):
-                self.size -= entries.pop(self.number - len(entries) + 1).size
+                self._drop_oldest()
             self.waits.wake(type(item), item.key, self.number)
+
+    def trim(self, now: float, retained_bytes: int) -> None:
+        """Shrink the log towards a size. Entries within `LOG_RETENTION`, or ahead of a reading watcher, remain."""
+        if self.size > retained_bytes:
+            first = self.number - len(self._entries) + 1
+            for number in range(first, min(self._slowest_position() + 1, first + _TRIM_BATCH_SIZE)):
+                if self.size <= retained_bytes or self._entries[number].at + LOG_RETENTION >= now:
+                    break
+                self._drop_oldest()
+
+    def _drop_oldest(self) -> None:
+        entry = self._entries.pop(self.number - len(self._entries) + 1)
+        self.size -= entry.size
+        if self._on_drop is not None:
+            self._on_drop(entry)
+
+    def _slowest_position(self) -> int:
+        return min((place.last for place in self._positions if place.last is not None), default=self.number)
 
     def clear(self) -> None:
         """Discard all entries. This invalidates earlier tokens, so every watcher needs a new snapshot."""
@@ -266,8 +299,7 @@ class WatchLog(Generic[T]):
 
     def lag(self, now: float) -> float:
         """Return the age in seconds of the oldest entry that the slowest watcher has not read."""
-        read = min((place.last for place in self._positions if place.last is not None), default=self.number)
-        waiting = self._entries.get(read + 1)
+        waiting = self._entries.get(self._slowest_position() + 1)
         return now - waiting.at if waiting else 0.0
 
     def has_entries_after(self, number: int) -> bool:
@@ -392,6 +424,9 @@ class WatchSource(Protocol[T]):
 
     def refresh(self, *, if_store_changed: bool = False) -> None:
         """Log all changes up to now. With `if_store_changed`, return early if the store's version is the same."""
+
+    def resume_after(self, view: WatchView[T, Any], number: int) -> int | None:
+        """Return the entry after which a watcher at `number` continues, or None if it would miss a change."""
 
 
 async def follow_log(
@@ -546,9 +581,9 @@ def _find_start(source: WatchSource[T], view: WatchView[T, R], given: str) -> tu
     if (node_id, life) != (source.node_id, source.run_id):
         whose = f"another run of {node_id}" if node_id == source.node_id else f"node {node_id}"
         return None, f"the token is from {whose}, so these are all {view.noun}"
-    if not source.log.has_entries_after(number):
+    if (start := source.resume_after(view, number)) is None:
         return None, f"the changes after the token are no longer retained, so these are all {view.noun}"
-    return number, "resumed"
+    return start, "resumed"
 
 
 def _parse_token(view: WatchView[T, R], token: str) -> tuple[str, int, int]:
@@ -566,6 +601,12 @@ def _scope_checksum(scope: str) -> str:
     return f"{xxh3_64_intdigest(scope.encode()):016x}"
 
 
+class _PrefixesExpired(NamedTuple):
+    """An entry that no watcher receives. Its number separates an expired prefix's tokens from a later recording."""
+
+    key: str = ""
+
+
 class KeyLog:
     """The log of data changes in one run of a node.
 
@@ -574,7 +615,7 @@ class KeyLog:
     """
 
     def __init__(self, engine: Engine, watchers: Watchers) -> None:
-        self.log: WatchLog[Update | Notice] = WatchLog(MAX_LOG_ENTRIES, MAX_LOG_BYTES)
+        self.log: WatchLog[Update | Notice | _PrefixesExpired] = WatchLog(MAX_LOG_ENTRIES, MAX_LOG_BYTES, self._on_drop)
         self.node_id = engine.store.origin.node_id
         self.run_id = watchers.run_id
         self.is_recording = False
@@ -584,6 +625,8 @@ class KeyLog:
         self._watchers = watchers
         watchers.logs.append(self.log)
         self._count = 0
+        self._prefixes = WatchedPrefixes()
+        self._next_trim = -math.inf
         self._version = -1  # of the store, at the last refresh
         self._linger_timer: asyncio.TimerHandle | None = None
 
@@ -597,15 +640,42 @@ class KeyLog:
         self._add_notice(self.notices.take_gap())
         if updates := self.engine.store.changes.take_updates():
             try:
-                self.log.add([(update, _update_size(update)) for update in updates], asyncio.get_running_loop().time())
+                watched = [update for update in updates if self._prefixes.matching(type(update), update.key)]
+                self.log.add([(update, _update_size(update)) for update in watched], asyncio.get_running_loop().time())
             except Exception:  # watchers would miss these changes, so force them to take a new snapshot
                 self.log.clear()
+                self._prefixes.invalidate_tokens(self.log.number)
                 raise
+        if self.is_recording and (now := asyncio.get_running_loop().time()) >= self._next_trim:
+            self.trim(now)
         self._add_notice(self.notices.take_progress())
         if self.engine.sync_state.status is not self._sync_status:
             self._sync_status = self.engine.sync_state.status
             for log in self._watchers.logs:
                 log.wake_watchers()
+
+    def trim(self, now: float) -> None:
+        """Drop old entries, and stop recording the prefixes that have had no watcher for `LOG_LINGER_SECONDS`."""
+        self._next_trim = now + _TRIM_INTERVAL
+        if self._count:  # otherwise the linger timer will forget all prefixes
+            self._expire_prefixes(now)
+        self.log.trim(now, RETAINED_LOG_BYTES)
+
+    def _expire_prefixes(self, now: float) -> None:
+        if self._prefixes.expire_idle(now - LOG_LINGER_SECONDS):
+            self.log.add([(_PrefixesExpired(), ENTRY_OVERHEAD_BYTES)], now)
+
+    def resume_after(self, view: WatchView[Any, Any], number: int) -> int | None:
+        """Return the entry after which a watcher at `number` continues, or None if it would miss a change."""
+        if not self._prefixes.get(view.kind, view.prefix).complete_after <= number <= self.log.number:
+            return None
+        return max(number, self.log.number - len(self.log))
+
+    def _on_drop(self, entry: LogEntry[Any]) -> None:
+        if type(entry.item) is GapNotice:
+            self._prefixes.invalidate_tokens(entry.number, EventUpdate)
+        for watched in self._prefixes.matching(type(entry.item), entry.item.key):
+            watched.complete_after = max(watched.complete_after, entry.number)
 
     def _add_notice(self, notice: Notice | None) -> None:
         if notice is not None and self.is_recording and not self.log.closed:
@@ -628,7 +698,9 @@ class KeyLog:
             LimitError: there are too many watchers, or this one is too slow.
             NotReadyError: the node is stopping.
         """
-        return follow_log(self, view, token, self._track_watcher(client), report_sync=report_sync)
+        return follow_log(
+            self, view, token, self._track_watcher(client, view.kind, view.prefix), report_sync=report_sync
+        )
 
     async def notify_changes(self, prefix: str, client: str = "") -> AsyncGenerator[None, None]:
         """Yield whenever the caller should reread the store: immediately, and after a register with the prefix changes.
@@ -640,7 +712,7 @@ class KeyLog:
             LimitError: there are too many watchers.
             NotReadyError: the node is stopping.
         """
-        with self._track_watcher(client):
+        with self._track_watcher(client, RegisterUpdate, prefix):
             while not self.log.closed:
                 seen = self.log.number, self._sync_status
                 yield
@@ -650,20 +722,22 @@ class KeyLog:
             raise _stopping_error("")
 
     @contextmanager
-    def _track_watcher(self, client: str) -> Iterator[None]:
+    def _track_watcher(self, client: str, kind: object, prefix: str) -> Iterator[None]:
         """Hold a watch slot, and keep the log recording while there are watchers."""
         with self._watchers.admit(client):
             self._set_recording(on=True)
             self._count += 1
+            watched = self._prefixes.acquire(kind, prefix, self.log.number)
+            loop = asyncio.get_running_loop()
+            self._expire_prefixes(loop.time())
             try:
                 yield
             finally:
                 self._count -= 1
+                self._prefixes.release(watched, loop.time())
                 if not self._count and not self.log.closed:
                     # unsupervised: the next watcher to finish sets a new timer
-                    self._linger_timer = asyncio.get_running_loop().call_later(
-                        LOG_LINGER_SECONDS, partial(self._set_recording, on=False)
-                    )
+                    self._linger_timer = loop.call_later(LOG_LINGER_SECONDS, partial(self._set_recording, on=False))
 
     def _set_recording(self, *, on: bool) -> None:
         """Start or stop the store's recording of changes. Stopping clears the log, which would otherwise have a gap."""
@@ -675,7 +749,9 @@ class KeyLog:
             self.engine.store.changes.set_watched(on=on)
             if not on:
                 self.notices.tracks_positions = False
+                self._prefixes.expire_idle(math.inf)
                 self.log.clear()
+                self._prefixes.invalidate_tokens(self.log.number)
 
 
 def _update_size(update: Update) -> int:

@@ -21,7 +21,16 @@ from gossip_grpc.core.members.membership import MemberChange, MemberState
 from gossip_grpc.core.replica.store import Store
 from gossip_grpc.errors import LimitError, Reason
 from gossip_grpc.gen.gossip.v1 import cluster_pb2, common_pb2, counter_pb2, event_pb2, kv_pb2, set_pb2
-from gossip_grpc.watch.log import LogEntry, ResponseCache, Watchers, WatchLog, event_size, follow_log
+from gossip_grpc.watch.log import (
+    ENTRY_OVERHEAD_BYTES,
+    LogEntry,
+    ResponseCache,
+    Watchers,
+    WatchLog,
+    WatchView,
+    event_size,
+    follow_log,
+)
 from gossip_grpc.watch.notices import GapNotice, Notice, PositionNotice
 from gossip_grpc.wire import common, digests, members
 from gossip_grpc.wire.common import encode_moment
@@ -49,7 +58,10 @@ MAX_MEMBER_LOG_ENTRIES = 10_000
 """Maximum number of entries in the log of member changes."""
 
 MAX_MEMBER_LOG_BYTES = 16 << 20
-"""Maximum bytes of tags in that log."""
+"""Maximum memory of that log."""
+
+RETAINED_MEMBER_LOG_BYTES = 256 << 10
+"""The size up to which that log keeps entries beyond `LOG_RETENTION`."""
 
 LAST_RESERVED = f"{RESERVED_PREFIX}\U0010ffff"
 """Sorts after the reserved keys and before all clients' keys."""
@@ -511,7 +523,9 @@ class MemberEvents:
     def add(self, change: MemberChange, now: float) -> None:
         record = self.engine.store.members().get(change.node_id) if change.after is not None else None
         tags = {} if record is None else record.content.tags
-        self.log.add([(LoggedChange(change, record), sum(len(name) + len(text) for name, text in tags.items()))], now)
+        size = 2 * ENTRY_OVERHEAD_BYTES + sum(len(name) + len(text) for name, text in tags.items())
+        self.log.add([(LoggedChange(change, record), size)], now)
+        self.log.trim(now, RETAINED_MEMBER_LOG_BYTES)
         self._report_event_gaps(change, record, now)
 
     def _report_event_gaps(self, change: MemberChange, record: Record | None, now: float) -> None:
@@ -527,6 +541,10 @@ class MemberEvents:
 
     def refresh(self, *, if_store_changed: bool = False) -> None:
         """Does nothing, since changes are logged when they happen."""
+
+    def resume_after(self, view: WatchView[LoggedChange, Any], number: int) -> int | None:  # noqa: ARG002  all are alike
+        """Return the entry after which a watcher at `number` continues, or None if it would miss a change."""
+        return number if self.log.has_entries_after(number) else None
 
     def watch(
         self, token: str, client: str = "", *, report_sync: bool = False

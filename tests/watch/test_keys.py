@@ -543,6 +543,66 @@ async def test_a_token_from_before_the_log_was_dropped_causes_a_reset(
         assert told(await take(stream, 3)) == ["reset", "snapshot unseen >v", "current"]
 
 
+async def token_of(watched: Watched, prefix: str) -> str:
+    async with aclosing(watched.kv(prefix)) as stream:
+        return (await take(stream, 1))[-1].resume_token
+
+
+async def test_only_watched_prefixes_are_logged() -> None:
+    watched = Watched()
+    await token_of(watched, "a/")
+    for key in "a", "a/1", "b/1":
+        watched.put(key)
+    watched.engine.writes.add("a/counter", 1, 1.0)
+    watched.changes.refresh()
+    assert [entry.item.key for entry in watched.changes.log.read_after(0)] == ["a/1"]
+
+
+async def test_old_changes_are_dropped_and_a_quiet_prefix_still_resumes(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(watching, "RETAINED_LOG_BYTES", 2_000)
+    watched = Watched()
+    quiet, busy = await token_of(watched, "quiet"), await token_of(watched, "busy")
+    for key in [*50 * ["busy"], "quiet"]:
+        watched.put(key)
+    watched.changes.refresh()
+    now = asyncio.get_running_loop().time()
+    watched.changes.trim(now)
+    assert len(watched.changes.log) == 51
+    watched.changes.trim(now + watching.LOG_RETENTION + 1)
+    assert watched.changes.log.size <= 2_000
+    async with aclosing(watched.kv("quiet", quiet)) as stream:
+        assert told(await take(stream, 2)) == ["put quiet >v", "current"]
+    async with aclosing(watched.kv("busy", busy)) as stream:
+        assert told(await take(stream, 3)) == ["reset", "snapshot busy >v", "current"]
+
+
+async def test_old_changes_stay_until_a_reading_watcher_has_them() -> None:
+    log = WatchLog[Named](most=10)
+    log.add([(Named(letter), 1) for letter in "abc"], 0.0)
+    reader = log.register_reader()
+    reader.last = 1
+    log.trim(watching.LOG_RETENTION + 1, 0)
+    assert (len(log), log.has_entries_after(1)) == (2, True)
+
+
+@pytest.mark.parametrize("cause", ["age", "count"])
+async def test_the_token_of_a_prefix_that_is_no_longer_logged_causes_a_reset(
+    monkeypatch: pytest.MonkeyPatch, cause: str
+) -> None:
+    watched = Watched()
+    token = await token_of(watched, "a")
+    if cause == "count":
+        monkeypatch.setattr("gossip_grpc.watch.prefixes.MAX_IDLE_PREFIXES", 0)
+    async with aclosing(watched.kv("other")) as other:
+        await take(other, 1)
+        if cause == "age":
+            watched.changes.trim(asyncio.get_running_loop().time() + watching.LOG_LINGER_SECONDS + 1)
+        watched.put("a")
+        watched.changes.refresh()
+        async with aclosing(watched.kv("a", token)) as stream:
+            assert told(await take(stream, 3)) == ["reset", "snapshot a >v", "current"]
+
+
 class Named(NamedTuple):
     key: str
 
@@ -609,6 +669,7 @@ async def test_changes_outside_its_prefix_do_not_make_a_watcher_lag(
 ) -> None:
     monkeypatch.setattr(watching, "MAX_LOG_ENTRIES", 10)
     watched = Watched()
+    await token_of(watched, "b")
     async with aclosing(watched.kv("a")) as stream:
         await take(stream, 1)
         waiting = asyncio.ensure_future(anext(stream))
