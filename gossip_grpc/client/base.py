@@ -55,8 +55,10 @@ from gossip_grpc.client.transport.open_channels import ChannelHandle, OpenChanne
 from gossip_grpc.client.transport.pipeline import GRPC_CHANNEL_MODULE
 from gossip_grpc.client.transport.retries import FailureClass
 from gossip_grpc.client.transport.srv_targets import SrvTargets
+from gossip_grpc.common.request_ids import format_request_id
 from gossip_grpc.common.srv_names import is_srv_name
 from gossip_grpc.errors import ConfigError, GossipError, InvalidArgumentError, Reason, ResourceExhaustedError
+from gossip_grpc.gen.gossip.v1 import event_pb2
 from gossip_grpc.runtime.fork_safety import use_grpc
 from gossip_grpc.security import Credentials, ReloadingCredentials, ReloadingValue, Source, TokenFile, tls
 from gossip_grpc.security.sources import check_token
@@ -229,11 +231,12 @@ class BaseClient(ABC, Generic[C]):
 
     def _new_attempts(self, call: ClientCall[Any]) -> Attempts:
         request: Any = call.message
+        timeout = call.timeout or self.timeout
         if call.needs_request_id:
-            request.request_id = str(uuid4())
+            is_event = isinstance(request, event_pb2.EventServicePublishRequest)  # subscribers see its ID
+            request.request_id = str(uuid4()) if is_event else format_request_id(uuid4().hex, timeout)
         if isinstance(call.request, RequestStream):
             self._session.attach(request)  # a unary request gets the session when it is sent
-        timeout = call.timeout or self.timeout
         breaker = None
         if self._fail_fast or call.fail_fast:
             self._check_open(None)

@@ -13,6 +13,9 @@ Receipts are not part of a counter's state. They are not in the fingerprint, a f
 node expires them on its own after the retention period. Nodes may therefore differ in their receipts but not in their
 values, which depend only on shares, resets and voids. An addition stays counted twice if the two nodes do not sync
 within the retention period.
+
+The receipt of a generated ID (common/request_ids.py) expires soon after its client has stopped retrying. That time only
+runs while all members are reachable, because an unreachable one may hold a duplicate that still needs a void.
 """
 
 from __future__ import annotations
@@ -20,11 +23,15 @@ from __future__ import annotations
 from bisect import bisect_left, bisect_right, insort
 from collections.abc import Callable, Iterator
 
+from gossip_grpc.common.request_ids import retry_period_of
 from gossip_grpc.core.crdt.records import Actor, Addition, CounterKey, Origin, Receipt, Record, Sums, make_actor
 from gossip_grpc.core.limits import MAX_RECEIPT_BYTES
 
 VOID_BATCH_SIZE = 1_000
 """The most additions examined, and the most voids written for other nodes, in one step."""
+
+REPLICATION_MARGIN = 60.0
+"""Seconds for which a generated ID outlives its retries: enough to replicate a duplicate, or to detect a failure."""
 
 _ANY_ID = float("inf")
 
@@ -65,6 +72,8 @@ class ReceiptIndex:
         # without a list, and receipts that arrived together share one float.
         self._arrivals: dict[_ReceiptSlot, float] = {}
         self._by_request: dict[_RequestKey, Record | list[Record]] = {}
+        self._generated: dict[int, dict[_ReceiptSlot, None]] = {}  # by retry period, in order of arrival
+        self._disrupted_at = self._checked_at = float("-inf")
         # The rest concerns only requests with several receipts.
         self._waiting: dict[_ShareKey, list[tuple[Sums, int, Record]]] = {}  # until the share reaches their marks
         self._changed_shares: dict[_ShareKey, None] = {}  # shares with waiting receipts that need to be checked
@@ -88,6 +97,8 @@ class ReceiptIndex:
 
     def _add_receipt(self, record: Record, now: float) -> None:
         self._arrivals[record.slot] = now
+        if (period := retry_period_of(record.slot[1])) is not None:
+            self._generated.setdefault(period, {})[record.slot] = None
         self._bytes += _size_of(record.slot)
         lookup_key = _request_key(record)
         others = self._receipts_for(lookup_key)
@@ -99,6 +110,10 @@ class ReceiptIndex:
 
     def _remove_receipt(self, record: Record) -> None:
         del self._arrivals[record.slot]
+        if (period := retry_period_of(record.slot[1])) is not None:
+            del self._generated[period][record.slot]
+            if not self._generated[period]:
+                del self._generated[period]
         self._bytes -= _size_of(record.slot)
         lookup_key = _request_key(record)
         others = [other for other in self._receipts_for(lookup_key) if other is not record]
@@ -115,13 +130,33 @@ class ReceiptIndex:
         if (key, actor) in self._waiting:
             self._changed_shares[key, actor] = None
 
+    def record_connectivity(self, now: float, *, reaches_all: bool) -> None:
+        """Record whether this node reaches all members. A long gap between two calls means that it was frozen."""
+        if not reaches_all or now - self._checked_at > REPLICATION_MARGIN / 2:
+            self._disrupted_at = now
+        self._checked_at = now
+
+    def _expired_generated_slots(self, now: float) -> Iterator[_ReceiptSlot]:
+        for period, slots in self._generated.items():
+            for slot in slots:
+                if now < max(self._arrivals[slot], self._disrupted_at) + period + REPLICATION_MARGIN:
+                    break
+                yield slot
+
     def expired_slots(self, now: float, retention: float, limit: int) -> Iterator[_ReceiptSlot]:
         """Yield the slots of the receipts older than `retention` seconds, and of the oldest ones beyond the limits.
 
-        The limits are `limit` receipts and `limit * MAX_RECEIPT_BYTES` bytes.
+        The limits are `limit` receipts and `limit * MAX_RECEIPT_BYTES` bytes. Generated IDs may expire sooner.
         """
         count, size = len(self._arrivals), self._bytes
+        generated = set()
+        for slot in self._expired_generated_slots(now):
+            generated.add(slot)
+            count, size = count - 1, size - _size_of(slot)
+            yield slot
         for slot, since in self._arrivals.items():
+            if slot in generated:
+                continue
             if now - since < retention:
                 if count <= limit and size <= limit * MAX_RECEIPT_BYTES:
                     break
