@@ -104,8 +104,8 @@ def digest(title: str, panels: Sequence[Panel]) -> str:
     return sha256(json.dumps(plain).encode()).hexdigest()[:16]
 
 
-def draw(path: Path, title: str, panels: Sequence[Panel]) -> None:
-    """Draw panels side by side into a .png or .svg file.
+def draw(path: Path, title: str, panels: Sequence[Panel], *, rows: int = 1) -> None:
+    """Draw panels side by side, in rows of equal length, into a .png or .svg file.
 
     Raises:
         OSError: the file cannot be written.
@@ -118,9 +118,11 @@ def draw(path: Path, title: str, panels: Sequence[Panel]) -> None:
     with mpl.rc_context():
         mpl.rcdefaults()
         mpl.rcParams.update(_STYLE)
-        figure = Figure(figsize=(_FIGURE_WIDTH + (len(panels) - 1) * 3.2, _FIGURE_HEIGHT), layout="constrained")
+        columns = len(panels) // rows
+        size = _FIGURE_WIDTH + (columns - 1) * 3.2, _FIGURE_HEIGHT + (rows - 1) * 2
+        figure = Figure(figsize=size, layout="constrained")
         figure.suptitle(title, fontsize=10.5)
-        for axes, panel in zip(figure.subplots(1, len(panels), squeeze=False)[0], panels, strict=True):
+        for axes, panel in zip(figure.subplots(rows, columns, squeeze=False).flat, panels, strict=True):
             _draw_panel(axes, panel)
         figure.savefig(path, format=kind, metadata=metadata)
 
@@ -144,6 +146,8 @@ def _draw_panel(axes: Axes, panel: Panel) -> None:
         _draw_series(axes, panel, series)
     _draw_notes(axes, panel)
     if panel.y_min is not None:
+        if panel.y_min == 0 and axes.get_ylim()[0] > axes.get_ylim()[1] / 2:  # a level line would touch the top
+            axes.set_ylim(top=1.15 * axes.get_ylim()[1])
         axes.set_ylim(bottom=panel.y_min)
     if panel.percent:
         axes.yaxis.set_major_formatter(FuncFormatter(lambda share, _: f"{100 * share:.4g} %"))
