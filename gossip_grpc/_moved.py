@@ -60,7 +60,7 @@ MOVED_MODULES = {
     "core.inbound": ("core.replica.inbound",),
     "core.members.detector": ("core.members.phi_accrual",),
     "core.members.phi": ("core.members.phi_accrual",),
-    "core.rate_limit": ("core.crdt.counter.rate_limit",),
+    "core.rate_limit": ("common.rate_limit",),
     "core.state": ("core.replica",),
     "demo": ("lab.demo",),
     "direct_calls": ("embedding.direct_calls",),

@@ -14,10 +14,10 @@ PACKAGE = Path(gossip_grpc.__file__).parent
 CORE = PACKAGE / "core"
 TABLE = PACKAGE.parent / "CONTRIBUTING.md"
 
-SHARED = [PACKAGE / "common/session_tokens.py"]
+SHARED = [PACKAGE / "common/session_tokens.py", PACKAGE / "common/rate_limit.py"]
 """Pure as the core is: clients use it too."""
 
-OURS = ("gossip_grpc.core", "gossip_grpc.errors", "gossip_grpc.common.session_tokens")
+OURS = ("gossip_grpc.core", "gossip_grpc.errors", "gossip_grpc.common.session_tokens", "gossip_grpc.common.rate_limit")
 OTHERS = {"xxhash"}
 PURE = {
     "__future__",

@@ -3,27 +3,19 @@
 Usage: python rate_limiting.py PORT LIMIT SECONDS
 """
 
-import logging
 import math
 import sys
 from collections.abc import Iterable
 from wsgiref.simple_server import make_server
 from wsgiref.types import StartResponse, WSGIApplication, WSGIEnvironment
 
-from gossip_grpc import Client, GossipError, InvalidArgumentError
+from gossip_grpc import Client
+from gossip_grpc.client import Limiter
 
-log = logging.getLogger(__name__)
 
-
-def rate_limited(app: WSGIApplication, client: Client, limit: int, window: int) -> WSGIApplication:
+def rate_limited(app: WSGIApplication, limiter: Limiter, limit: int, window: int) -> WSGIApplication:
     def middleware(environ: WSGIEnvironment, start_response: StartResponse) -> Iterable[bytes]:
-        try:
-            result = client.counter.limit(f"ip/{environ['REMOTE_ADDR']}", limit, window=window, sliding=True)
-        except InvalidArgumentError:
-            raise  # a key that is too long must not bypass the limit
-        except GossipError as error:
-            log.warning("rate limit unavailable, allowing the request: %s", error)
-            return app(environ, start_response)
+        result = limiter.hit(environ["REMOTE_ADDR"], limit, window=window, sliding=True)
         if result.allowed:
             return app(environ, start_response)
         start_response("429 Too Many Requests", [("Retry-After", str(math.ceil(result.reset_after)))])
@@ -39,8 +31,9 @@ def hello(_environ: WSGIEnvironment, start_response: StartResponse) -> Iterable[
 
 def main(port: int, limit: int, window: int) -> None:
     with (
-        Client.from_env(timeout=2, sessions=False) as client,
-        make_server("127.0.0.1", port, rate_limited(hello, client, limit, window)) as server,
+        Client.from_env() as client,
+        client.counter.limiter("ip/", on_outage="local") as limiter,
+        make_server("127.0.0.1", port, rate_limited(hello, limiter, limit, window)) as server,
     ):
         print("listening on port", server.server_port, flush=True)
         server.serve_forever()

@@ -19,6 +19,7 @@ This package depends on the schema and the errors, but not on node internals.
 
 from gossip_grpc.client.asynchronous import AsyncClient
 from gossip_grpc.client.blocking import Client
+from gossip_grpc.client.limiter.limiter import Limiter
 from gossip_grpc.client.results import (
     Check,
     Counter,
@@ -115,6 +116,7 @@ __all__ = [
     "KeyValueEventKind",
     "LimitResult",
     "LimitUse",
+    "Limiter",
     "Member",
     "MemberAccusation",
     "MemberEvent",

@@ -14,9 +14,10 @@ from typing import Any, Self, TypeVar
 import grpc
 
 from gossip_grpc.client.base import BaseClient, RetryState, record_failure
-from gossip_grpc.client.blocking import Client
+from gossip_grpc.client.blocking import Client, open_limiter_transport
 from gossip_grpc.client.calls import ClientCall, Stream, Stubs
 from gossip_grpc.client.groups import AsyncCluster
+from gossip_grpc.client.limiter.calls import LimiterTransport
 from gossip_grpc.client.streaming.streams import ResumableStream
 from gossip_grpc.client.transport.connections import (
     add_route,
@@ -211,6 +212,9 @@ class AsyncClient(BaseClient[grpc.aio.Channel], AsyncCluster):
         if self._needs_diagnosis(target, failure):
             found = await asyncio.to_thread(self._diagnose_failure, target, failure, attempts.time_left())
         record_failure(attempts, target, found, cause)
+
+    def _open_limiter_transport(self, timeout: float) -> LimiterTransport:
+        return open_limiter_transport(self.addresses, **self._clone.keywords, timeout=timeout)
 
     def _connect(self, address: str, options: tls.Options, credentials: Credentials | None) -> grpc.aio.Channel:
         # Called on first use, because a channel belongs to the event loop in which it is created.

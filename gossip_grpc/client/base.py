@@ -12,7 +12,7 @@ from __future__ import annotations
 import os
 import time
 from abc import ABC, abstractmethod
-from collections.abc import Callable, Iterator, Mapping, Sequence
+from collections.abc import Iterator, Mapping, Sequence
 from contextlib import contextmanager, suppress
 from dataclasses import replace
 from functools import partial
@@ -95,7 +95,7 @@ class BaseClient(ABC, Generic[C]):
         prefer_in_sync: bool = True,
     ) -> None:
         super().__init__()
-        self._clone: Callable[..., object] = partial(
+        self._clone: partial[Any] = partial(
             type(self),
             sessions=sessions,
             shuffle=shuffle,

@@ -15,8 +15,10 @@ import grpc
 from gossip_grpc.client.base import BaseClient, RetryState, record_failure
 from gossip_grpc.client.calls import CancelToken, ClientCall, RequestStream, Stream
 from gossip_grpc.client.groups import Cluster
+from gossip_grpc.client.limiter.calls import LimiterTransport
 from gossip_grpc.client.transport import forks
 from gossip_grpc.client.transport.connections import (
+    DEFAULT_ADDRESS,
     add_route,
     needs_route,
 )
@@ -216,6 +218,11 @@ class Client(BaseClient[grpc.Channel], Cluster):
         )
         record_failure(attempts, target, found, cause)
 
+    def _open_limiter_transport(self, timeout: float) -> LimiterTransport:
+        return open_limiter_transport(
+            self.addresses, **self._clone.keywords, channel=self._user_channel, timeout=timeout
+        )
+
     def _connect(self, address: str, options: tls.Options, credentials: Credentials | None) -> grpc.Channel:
         return tls.connect(address, options, credentials)
 
@@ -249,3 +256,10 @@ class Client(BaseClient[grpc.Channel], Cluster):
 
     def __exit__(self, *_: object) -> None:
         self.close()
+
+
+def open_limiter_transport(address: Sequence[str] = DEFAULT_ADDRESS, **options: Any) -> LimiterTransport:
+    """Create a limiter's own client. Processes that prefer the same node get an exact limit, so it does not shuffle."""
+    options |= {"sessions": False, "shuffle": False, "fail_fast": True}
+    client = Client(address, **options)
+    return LimiterTransport(client.run, stream=client.stream, close=client.close)

@@ -8,7 +8,10 @@ from typing import Any, TypeVar
 
 import grpc
 
+from gossip_grpc.client.arguments import check_timeout
 from gossip_grpc.client.calls import CancelToken, ClientCall
+from gossip_grpc.client.limiter.calls import LimiterTransport
+from gossip_grpc.client.limiter.limiter import DEFAULT_LIMITER_TIMEOUT, Limiter, OutagePolicy
 from gossip_grpc.client.membership import (
     LIVE_STATUSES,
     Among,
@@ -22,8 +25,8 @@ from gossip_grpc.client.membership import (
 )
 from gossip_grpc.client.methods import (
     AsyncRunner,
+    MethodGroup,
     Runner,
-    Verbs,
     async_collecting_method,
     async_listing_method,
     async_stream_method,
@@ -56,7 +59,7 @@ from gossip_grpc.errors import GossipError
 T = TypeVar("T")
 
 
-class _BlockingGroup(Verbs):
+class _BlockingGroup(MethodGroup):
     def __init__(self, client: Runner) -> None:
         self.run = client.run
         self.stream = client.stream
@@ -148,7 +151,30 @@ class KeyValue(_BlockingGroup):
             raise
 
 
-class Counters(_BlockingGroup):
+class _LimiterFactory:
+    """The method that the blocking and the asyncio counters share."""
+
+    _cluster: _BaseCluster
+
+    def limiter(self, prefix: str = "", *, on_outage: OutagePolicy = "local", timeout: float | None = None) -> Limiter:
+        """Creates a rate limiter for frequent hits, which keeps working during an outage. This makes no call.
+
+        A client's limiter has its own connection, and tries the addresses in order, so that all processes use one node.
+
+        Args:
+            prefix: is put before each key. With an access file, the token needs read and write access to it.
+            on_outage: what happens to a hit that no node can count. "local" applies the limit to this process alone,
+                and reports the hits later. The others are "allow", "reject" and "raise".
+            timeout: seconds for a call, and so the longest delay when nodes hang. By default 2.5, or the client's
+            timeout
+                if that is shorter.
+        """
+        cluster = self._cluster
+        seconds = check_timeout(timeout) or min(DEFAULT_LIMITER_TIMEOUT, cluster._default_timeout())  # noqa: SLF001  not public
+        return Limiter(cluster._open_limiter_transport(seconds), prefix, on_outage, seconds)  # noqa: SLF001  not public
+
+
+class Counters(_BlockingGroup, _LimiterFactory):
     """Distributed counters and rate limits, available as `client.counter`. Each counter is a PN-counter."""
 
     get = unary_method(counters.get_counter)
@@ -158,6 +184,10 @@ class Counters(_BlockingGroup):
     delete = unary_method(counters.delete_counter)
     list = listing_method(counters.list_counters)
     watch = stream_method(counters.watch_counters)
+
+    def __init__(self, client: Cluster) -> None:
+        super().__init__(client)
+        self._cluster = client
 
 
 class Sets(_BlockingGroup):
@@ -177,7 +207,7 @@ class Events(_BlockingGroup):
     subscribe = stream_method(events.subscribe_to_events)
 
 
-class _AsyncGroup(Verbs):
+class _AsyncGroup(MethodGroup):
     def __init__(self, client: AsyncRunner) -> None:
         self.run = client.run
         self.stream = client.stream
@@ -281,7 +311,7 @@ class AsyncKeyValue(_AsyncGroup):
             raise
 
 
-class AsyncCounters(_AsyncGroup):
+class AsyncCounters(_AsyncGroup, _LimiterFactory):
     """Distributed counters and rate limits, available as `client.counter`. Each counter is a PN-counter."""
 
     get = async_unary_method(counters.get_counter)
@@ -291,6 +321,10 @@ class AsyncCounters(_AsyncGroup):
     delete = async_unary_method(counters.delete_counter)
     list = async_listing_method(counters.list_counters)
     watch = async_stream_method(counters.watch_counters)
+
+    def __init__(self, client: AsyncCluster) -> None:
+        super().__init__(client)
+        self._cluster = client
 
 
 class AsyncSets(_AsyncGroup):
@@ -310,7 +344,7 @@ class AsyncEvents(_AsyncGroup):
     subscribe = async_stream_method(events.subscribe_to_events)
 
 
-class _BaseCluster(Verbs):
+class _BaseCluster(MethodGroup):
     """Hooks for the behaviour that differs between nodes and clients. The defaults are those of a node."""
 
     def _is_candidate(self, among: Among) -> bool:  # noqa: ARG002
@@ -322,6 +356,9 @@ class _BaseCluster(Verbs):
 
     def _default_timeout(self) -> float:
         return DEFAULT_TIMEOUT
+
+    def _open_limiter_transport(self, timeout: float) -> LimiterTransport:
+        raise NotImplementedError
 
 
 class Cluster(_BaseCluster, Runner):

@@ -34,7 +34,7 @@ class AsyncRunner(_AsyncCallRunner, AsyncStreamRunner, Protocol):
     """Executes unary and streaming calls with asyncio."""
 
 
-class Verbs:
+class MethodGroup:
     """A base class that renames generated methods after their attributes, for `help()` and error messages."""
 
     def __init_subclass__(cls) -> None:
@@ -83,7 +83,7 @@ def listing_method(operation: Callable[P, Listing[T]]) -> Callable[Concatenate[_
     def method(self: _CallRunner, /, *args: P.args, **kwargs: P.kwargs) -> ResultStream[T]:
         # Build the call outside the generator, so that invalid arguments raise here and not at the first item.
         return ResultStream(
-            _iter_pages(self, _build_call(method, operation, args, kwargs)), CancelToken(), is_listing=True
+            iter_pages(self, _build_call(method, operation, args, kwargs)), CancelToken(), is_listing=True
         )
 
     return method
@@ -107,7 +107,7 @@ def collecting_method(
 
     @_copy_signature(operation)
     def method(self: _CallRunner, /, *args: P.args, **kwargs: P.kwargs) -> R:
-        return into(item for page in _iter_pages(self, _build_call(method, operation, args, kwargs)) for item in page)
+        return into(item for page in iter_pages(self, _build_call(method, operation, args, kwargs)) for item in page)
 
     return method
 
@@ -175,7 +175,7 @@ def _as_list(event: T) -> list[T]:
     return [event]
 
 
-def _iter_pages(runner: _CallRunner, listing: Listing[T]) -> Generator[list[T], None, None]:
+def iter_pages(runner: _CallRunner, listing: Listing[T]) -> Generator[list[T], None, None]:
     token = ""
     while True:
         items, token = runner.run(listing(token))

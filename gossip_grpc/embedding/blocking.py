@@ -19,9 +19,11 @@ from typing import Any, Generic, NoReturn, Self, TypeAlias, TypeVar
 
 from gossip_grpc.client.calls import CancelToken, ClientCall, Stream
 from gossip_grpc.client.groups import Cluster
+from gossip_grpc.client.limiter.calls import LimiterTransport
 from gossip_grpc.client.results import Session
 from gossip_grpc.client.streaming.registrations import Registration
 from gossip_grpc.config import Config
+from gossip_grpc.embedding.buffered_counters import BufferedCalls, use_buffer
 from gossip_grpc.embedding.direct_calls import DIRECT_READS
 from gossip_grpc.embedding.node import Node, run_loop
 from gossip_grpc.errors import DeadlineError, UnavailableError
@@ -67,6 +69,8 @@ class BlockingNode(Cluster):
         self._thread: _NodeThread | None = None
         self._read_count = 0
         self._start_lock = threading.RLock()
+        self._buffered = BufferedCalls(config)
+        use_buffer(self.counter, self._buffered)
 
     @property
     def peer_address(self) -> str:
@@ -103,7 +107,7 @@ class BlockingNode(Cluster):
         with self._start_lock:
             if self._thread is not None and not self._thread.ended.is_set:
                 raise RuntimeError("the node is already running; stop it before you start it again")
-            thread = self._thread = _NodeThread(_ThreadedNode(self.config))
+            thread = self._thread = _NodeThread(_ThreadedNode(self.config, self._buffered))
             thread.start()
         try:
             thread.start_finished.wait(None)
@@ -174,6 +178,9 @@ class BlockingNode(Cluster):
     def _node(self) -> _ThreadedNode:
         return self._require_thread().node
 
+    def _open_limiter_transport(self, timeout: float) -> LimiterTransport:  # noqa: ARG002  each call has its own
+        return LimiterTransport(self.run, try_hit=self._buffered.try_hit)
+
     def _require_thread(self) -> _NodeThread:
         if (thread := self._thread) is None:
             raise _not_running_error(None)
@@ -211,9 +218,13 @@ NodeRegistration = Registration
 class _ThreadedNode(Node):
     """A node with entry points for other threads.
 
-    Writes always run in the node's thread. In the caller's thread, an exception from a signal handler could leave one
-    half applied.
+    Writes to the store run in the node's thread. In the caller's thread, an exception from a signal handler could leave
+    one half applied.
     """
+
+    def __init__(self, config: Config, buffered: BufferedCalls) -> None:
+        super().__init__(config)
+        self._buffered = buffered
 
     def read_in_this_thread(self, call: ClientCall[Any]) -> Any:
         """Read without a lock. Returns `_CONFLICT` if the node's thread has changed the store meanwhile.

@@ -13,6 +13,7 @@ from collections.abc import Callable, Sequence
 from functools import lru_cache
 from typing import Any, TypeAlias
 
+from gossip_grpc.client.limiter import calls as limiter_calls
 from gossip_grpc.client.operations import counters, kv
 from gossip_grpc.client.results import Dot, Entry, LimitResult, Origin, Session
 from gossip_grpc.core.crdt import records
@@ -55,6 +56,7 @@ def _add_to_counter(
     servicers: Servicers, request: counter_pb2.CounterServiceAddRequest, now: float
 ) -> tuple[int, Sequence[records.Dot]]:
     value, _, dots = servicers.counter.apply_add(request, now)
+    servicers.counter.record_embedded_call(now)
     return value, dots
 
 
@@ -62,6 +64,7 @@ def _add_to_window(
     servicers: Servicers, request: counter_pb2.CounterServiceAddWindowRequest, now: float
 ) -> tuple[int, Sequence[records.Dot]]:
     value, _, dots = servicers.counter.apply_add_window(request, now)
+    servicers.counter.record_embedded_call(now)
     return value, dots
 
 
@@ -69,7 +72,23 @@ def _check_limit(
     servicers: Servicers, request: counter_pb2.CounterServiceLimitRequest, now: float
 ) -> tuple[LimitResult, Sequence[records.Dot]]:
     (allowed, remaining, reset_after), dots = servicers.counter.apply_limit(request, now)
+    servicers.counter.record_embedded_call(now)
     return LimitResult(allowed, clamp_int64(remaining), reset_after / 1000), dots
+
+
+def _decide_for_limiter(
+    servicers: Servicers, request: counter_pb2.CounterServiceLimitRequest, now: float
+) -> tuple[limiter_calls.NodeAnswer, Sequence[records.Dot]]:
+    decision, dots = servicers.counter.apply_limit(request, now)
+    servicers.counter.record_embedded_call(now)
+    return (decision, 0), dots
+
+
+def _count_for_limiter(
+    servicers: Servicers, request: counter_pb2.CounterServiceAddWindowRequest, now: float
+) -> tuple[limiter_calls.NodeAnswer, Sequence[records.Dot]]:
+    total, dots = _add_to_window(servicers, request, now)
+    return (total, 0), dots
 
 
 DIRECT_READS: dict[object, DirectRead] = {
@@ -82,4 +101,6 @@ DIRECT_WRITES: dict[object, DirectWrite] = {
     counters.read_add_response: _add_to_counter,
     counters.read_add_window_response: _add_to_window,
     counters.read_limit_response: _check_limit,
+    limiter_calls.read_decision: _decide_for_limiter,
+    limiter_calls.read_total: _count_for_limiter,
 }

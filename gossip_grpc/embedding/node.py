@@ -14,16 +14,19 @@ from typing import Any, NoReturn, TypeVar
 from gossip_grpc.client.arguments import check_seconds
 from gossip_grpc.client.calls import ClientCall, Stream
 from gossip_grpc.client.groups import AsyncCluster
+from gossip_grpc.client.limiter.calls import LimiterTransport
 from gossip_grpc.client.results import Session
 from gossip_grpc.client.streaming.positions import StreamPosition
 from gossip_grpc.client.transport.failures import error_for
 from gossip_grpc.client.transport.retries import is_write
 from gossip_grpc.config import Config
 from gossip_grpc.embedding.bare_node import BareNode, check_files, run_loop
+from gossip_grpc.embedding.buffered_counters import BufferedCalls, use_buffer
 from gossip_grpc.embedding.direct_calls import DIRECT_READS, DIRECT_WRITES, DirectRead, DirectWrite
 from gossip_grpc.errors import (
     DeadlineError,
     GossipError,
+    InvalidArgumentError,
     ProtocolError,
     Reason,
     UnavailableError,
@@ -62,6 +65,37 @@ class Node(BareNode, AsyncCluster):
         BareNode.__init__(self, config)
         AsyncCluster.__init__(self)
         self._writes_left, self._slice_end = 0, 0.0
+        self._buffered = BufferedCalls(config)
+        use_buffer(self.counter, self._buffered)
+        self._loop: asyncio.AbstractEventLoop | None = None
+
+    def _on_ready(self) -> None:
+        super()._on_ready()
+        self._loop = asyncio.get_running_loop()
+        self._buffered.attach(self.engine.hits, self.engine.store)
+        self._exit_stack.callback(self._buffered.detach)
+
+    def _open_limiter_transport(self, timeout: float) -> LimiterTransport:  # noqa: ARG002  each call has its own
+        return LimiterTransport(self._run_from_thread, self._run_from_any_loop, try_hit=self._buffered.try_hit)
+
+    async def _run_from_any_loop(self, call: ClientCall[T]) -> T:
+        is_own_loop = asyncio.get_running_loop() is self._loop
+        return await (self.run(call) if is_own_loop else asyncio.to_thread(self._run_from_thread, call))
+
+    def _run_from_thread(self, call: ClientCall[T]) -> T:
+        self._require_servicers()
+        if self._loop is None or self._loop.is_closed():
+            raise UnavailableError("the node is not ready", reason=Reason.NOT_READY)
+        with contextlib.suppress(RuntimeError):  # this thread has no event loop
+            if asyncio.get_running_loop() is self._loop:
+                raise InvalidArgumentError(
+                    "this call would block the node's event loop; use `await limiter.hit_async(...)`"
+                )
+        try:
+            # unsupervised: the caller waits for it
+            return asyncio.run_coroutine_threadsafe(self.run(call), self._loop).result(call.timeout)
+        except TimeoutError as error:
+            raise DeadlineError(f"this node took more than {call.timeout} s") from error
 
     async def run(self, call: ClientCall[T], /) -> T:
         """Execute a unary call. The methods of `kv`, `counter` and the other groups use this."""
@@ -86,6 +120,7 @@ class Node(BareNode, AsyncCluster):
         # A ping is read-only, but needs the node's connections.
         is_read = not (is_write(call.message) or isinstance(call.message, cluster_pb2.ClusterServicePingRequest))
         servicers = self._servicers_for_read() if is_read else self._require_servicers()
+        self.running.flush_hits()
         deadline = asyncio.timeout(call.timeout)
         try:
             async with deadline:
@@ -99,9 +134,9 @@ class Node(BareNode, AsyncCluster):
         return call.read(response)
 
     def _find_direct_write(self, call: ClientCall[Any]) -> DirectWrite | None:
-        """Return the direct form of a write, unless the write has to wait for a disk or asks for one."""
+        """Return the direct form of a write, unless the write has to wait for a disk or for limiters."""
         write = DIRECT_WRITES.get(call.read)
-        if write is None:
+        if write is None or (self._servicers and self._servicers.counter.limiters.allowances.is_active):
             return None
         request: Any = call.request
         durability = request.durability

@@ -133,6 +133,8 @@ class Driver:
         self.inputs_started = self.inputs_finished = 0
         """A seqlock for other threads. What they read from the store is consistent if `inputs_started` after the read
         equals `inputs_finished` before it."""
+        self.is_commit_urgent = False
+        """Set by a write that peers need soon, so that its commit is not paced."""
         self._was_ready = False
         self._sync_state = engine.sync_state
         self._can_roll_back = not engine.store.needs_protocol_6
@@ -237,6 +239,7 @@ class Driver:
         self.inputs_started += 1
         now = self._loop.time()
         try:
+            self.engine.hits.flush(now)
             return work(now)
         finally:
             self.inputs_finished += 1
@@ -354,6 +357,9 @@ class Driver:
             changes = self.engine.store.take_changes()
             if changes is not None:
                 self._urgent.track(changes, self._storage.submit(changes, self.engine.store.wall_offset))
+            if self.is_commit_urgent:
+                self.is_commit_urgent = False
+                self._storage.flush()
 
     def _push_urgent(self, records: list[Record]) -> None:
         self.step(lambda _: self.engine.push_urgent(records))

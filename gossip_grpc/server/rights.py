@@ -12,6 +12,7 @@ must not flood the log or hide other clients, so each combination of method and 
 from __future__ import annotations
 
 from collections.abc import Callable, Mapping, Sequence
+from functools import partial
 from operator import attrgetter
 from types import ModuleType
 from typing import Any
@@ -78,8 +79,13 @@ def _require_write(data: Data) -> PermissionCheck:
     return lambda rights, request: _check_key(rights.writes.get(data, ()), request.key, "key", "write")
 
 
-def _require_write_entries(rights: Rights, request: Any) -> None:
-    allowed = rights.writes.get(Data.KV, ())
+def _require_read_write_prefix(data: Data, rights: Rights, request: Any) -> None:
+    _check_key(rights.writes.get(data, ()), request.prefix, "prefix", "write")
+    _check_key(rights.reads.get(data, ()), request.prefix, "prefix", "read")
+
+
+def _require_write_entries(data: Data, rights: Rights, request: Any) -> None:
+    allowed = rights.writes.get(data, ())
     if not allowed:
         _check_key(allowed, "", "entries", "write")
     if not matches_prefix(allowed, ""):
@@ -138,7 +144,6 @@ def _require_resolve(rights: Rights, request: Any) -> None:
 _BY_RIGHT: dict[int, PermissionCheck] = {
     common_pb2.RIGHT_AUTHENTICATED: _allow_authenticated,
     common_pb2.RIGHT_ADMIN: _require_admin,
-    common_pb2.RIGHT_WRITE_ENTRIES: _require_write_entries,
     common_pb2.RIGHT_PUBLISH: _require_publish,
     common_pb2.RIGHT_SUBSCRIBE: _require_subscribe,
     common_pb2.RIGHT_REGISTER: _require_register,
@@ -153,6 +158,8 @@ def checks_in(schema: ModuleType, data: Data | None = None) -> dict[str, Permiss
         checks[common_pb2.RIGHT_READ_KEY] = _require_read(data)
         checks[common_pb2.RIGHT_READ_PREFIX] = _require_list(data)
         checks[common_pb2.RIGHT_WRITE_KEY] = _require_write(data)
+        checks[common_pb2.RIGHT_WRITE_ENTRIES] = partial(_require_write_entries, data)
+        checks[common_pb2.RIGHT_READ_WRITE_PREFIX] = partial(_require_read_write_prefix, data)
     return {
         f"/{service.full_name}/{method.name}": checks[right]
         for service in schema.DESCRIPTOR.services_by_name.values()

@@ -140,6 +140,11 @@ class RunningNode:
         """The clock for the session token of a call that has changed nothing."""
         return self.engine.write_order.clock_for_empty_token(has_synced=self.engine.sync_state.has_synced)
 
+    def flush_hits(self) -> None:
+        """Write the embedding application's buffered increments, so that a read of the store includes them."""
+        if not self.engine.hits.is_empty:
+            self.driver.step(self.engine.hits.flush)
+
     def resolve_durability(self, requested: common_pb2.Durability.ValueType) -> common_pb2.Durability.ValueType:
         """Return the durability that a write's acknowledgement will have, given the requested one.
 
@@ -204,6 +209,7 @@ class RunningNode:
 
     async def write_backup(self) -> Path:
         """Write all of the node's data to a temporary file, and return its path. The caller must delete it."""
+        self.flush_hits()
         if self.storage is not None and not self.storage.error:  # a failing disk lags behind memory
             return await self.storage.backup()
         store = self.engine.store

@@ -33,7 +33,7 @@ from collections.abc import Callable
 from pathlib import Path
 from typing import NamedTuple
 
-from gossip_grpc.core.crdt.changes import DiskChanges, OriginState, StoredRecord
+from gossip_grpc.core.crdt.changes import DiskChanges, OriginState, ShareChanges, StoredRecord
 from gossip_grpc.core.crdt.records import SYSTEM_KINDS, Origin
 from gossip_grpc.core.identity import generation_after
 from gossip_grpc.errors import LimitError, LocalError, NotNowError, Reason
@@ -41,6 +41,7 @@ from gossip_grpc.runtime.logs import get_logger
 from gossip_grpc.storage import copies, files, schema
 from gossip_grpc.storage.files import Directory
 from gossip_grpc.storage.schema import ClockOffsets, Head, OriginTable
+from gossip_grpc.storage.share_rows import ShareRows, count_rows
 
 SEQUENCE_RESERVE = 100_000
 """The number of sequences reserved at a time. The next range is reserved when half of them are used."""
@@ -106,6 +107,8 @@ class Commit:
         self.stored: dict[tuple[Origin, int], StoredRecord] = {}
         self.removed: set[tuple[Origin, int]] = set()
         self.origins: dict[Origin, OriginState] = {}
+        self.shares: list[ShareChanges] = []
+        self.share_rows = 0
         self.origin: Origin | None = None
         self.clock = 0
         self.sequence = 0
@@ -117,7 +120,7 @@ class Commit:
         self.is_paced = False
 
     def __len__(self) -> int:
-        return len(self.stored) + len(self.removed) + len(self.origins)
+        return len(self.stored) + len(self.removed) + len(self.origins) + self.share_rows
 
     def add(self, changes: DiskChanges, wall_offset: float, ticket: int) -> None:
         if not self.ticket:
@@ -132,6 +135,8 @@ class Commit:
             stored[key] = entry
             removed.discard(key)
         self.origins.update(changes.origins)
+        self.shares += changes.shares
+        self.share_rows += count_rows(changes.shares)
         self.origin, self.clock, self.sequence = changes.origin, changes.clock, changes.sequence
         self.now, self.needs_protocol_6 = changes.now, changes.needs_protocol_6
         self.wall_offset, self.ticket = wall_offset, ticket
@@ -144,6 +149,8 @@ class Commit:
         self.removed -= later.stored.keys()
         self.stored.update(later.stored)
         self.origins.update(later.origins)
+        self.shares += later.shares
+        self.share_rows += later.share_rows
         self.origin, self.clock, self.sequence = later.origin, later.clock, later.sequence
         self.now, self.needs_protocol_6 = later.now, later.needs_protocol_6
         self.wall_offset, self.ticket = later.wall_offset, later.ticket
@@ -168,6 +175,7 @@ class Storage:
         self._node_id = node_id
         self._connection: sqlite3.Connection
         self._origins: OriginTable
+        self._share_rows = ShareRows()
         self._head: Head
         self._reserve: tuple[Origin, int]
         self._reserved = 0
@@ -542,6 +550,7 @@ class Storage:
             offsets = ClockOffsets(batch.wall_offset, self._running_offset)
             rows = (schema.encode_row(stored, offsets, origins.ensure_id) for stored in batch.stored.values())
             connection.executemany(schema.INSERT_RECORD, rows)
+            self._share_rows.write_changes(connection, origins, batch.shares, offsets, closing=closing)
             schema.write_head(connection, head)
             connection.execute("COMMIT")
         except BaseException:
@@ -550,6 +559,7 @@ class Storage:
             origins.end_transaction(committed=False)
             raise
         origins.end_transaction(committed=True)
+        self._share_rows.on_commit(batch.shares)
         self._head = head
 
     def _next_head(self, batch: Commit, *, closing: bool) -> Head:

@@ -44,7 +44,7 @@ _MAX_AGE = 2**32 - 1
 
 _AGED = ("registers", "leases", "set_elements")
 _AGED_COUNTERS = ("counter_shares", "counter_resets", "counter_voids")
-_TIMED = ("leases", "set_elements", *_AGED_COUNTERS, "counter_receipts")
+_TIMED = ("leases", "set_elements", *_AGED_COUNTERS, "counter_receipts", "share_batches")
 """The lists of a chunk to which `tombstone_ages`, `counter_tombstone_ages` and `timers_left_milliseconds` refer."""
 
 _Spans = tuple[tuple[int, int], ...]
@@ -83,6 +83,7 @@ def encode_origins(digest: Digest, origins: Iterable[Origin]) -> peer_pb2.Digest
     ranges_left = MAX_RANGES
     head = peer_pb2.Digest(fingerprint=digest.fingerprint, run=digest.run, made_at=digest.made_at)
     head.accepts_held_dots = digest.accepts_held_dots
+    head.accepts_share_batches = digest.accepts_share_batches
     parts = [head.SerializeToString()]
     coverage, floor, context = digest.coverage, digest.floor, digest.context
     sorted_origins = sorted(origins)
@@ -161,7 +162,9 @@ def decode_digest(message: peer_pb2.Digest, path: str = "digest", ours: Coverage
             )
         coverage = ours.copy_replacing(coverage, named)
     metadata = message.fingerprint, message.run, message.made_at
-    return Digest(coverage, floor, context, *metadata, named, whole, message.accepts_held_dots)
+    return Digest(
+        coverage, floor, context, *metadata, named, whole, message.accepts_held_dots, message.accepts_share_batches
+    )
 
 
 def _read_columns(columns: peer_pb2.OriginColumns, named: set[Origin], path: str) -> dict[Origin, int]:

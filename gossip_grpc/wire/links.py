@@ -99,6 +99,7 @@ class Hello(NamedTuple):
     """The identity of the link's remote node from now on. It has not been validated yet."""
 
     sender: peer_pb2.Sender
+    accepts_share_batches: bool = True
 
 
 Frame = Hello | Message | Literal[LinkEnd.BYE]
@@ -123,7 +124,7 @@ class Stamp(NamedTuple):
 
 def encode_hello(sender: peer_pb2.Sender) -> bytes:
     """Encode a hello frame."""
-    return _serialize_frame(peer_pb2.LinkFrame(hello=peer_pb2.LinkHello(sender=sender)))
+    return _serialize_frame(peer_pb2.LinkFrame(hello=peer_pb2.LinkHello(sender=sender, accepts_share_batches=True)))
 
 
 def encode_message(message: Message, chunk_bytes: int, stamps: Iterable[Stamp] = ()) -> list[bytes]:
@@ -156,7 +157,7 @@ def decode_frame(frame: peer_pb2.LinkFrame) -> Frame | None:
         beat = frame.heartbeat
         return Heartbeat(beat.incarnation, beat.beat, beat.digest_hash)
     if kind == "hello":
-        return Hello(frame.hello.sender)
+        return Hello(frame.hello.sender, frame.hello.accepts_share_batches)
     if kind == "bye":
         return LinkEnd.BYE
     if kind == "have":

@@ -10,9 +10,13 @@ see `_WRITERS` and `_READERS`.
 from __future__ import annotations
 
 from collections.abc import Callable, Hashable, Iterable, Iterator, Sequence
+from operator import lt
 from typing import Any, TypeAlias
 
 from gossip_grpc.core.crdt.counter.idempotency import receipt_of
+from gossip_grpc.core.crdt.counter.share_batches import (
+    MAX_BATCH_SHARES,
+)
 from gossip_grpc.core.crdt.events import event_of
 from gossip_grpc.core.crdt.leases import lease_of
 from gossip_grpc.core.crdt.records import (
@@ -27,6 +31,7 @@ from gossip_grpc.core.crdt.records import (
     Origin,
     Receipt,
     Record,
+    ShareBatch,
     Sums,
     UnreachableReason,
     Value,
@@ -51,6 +56,9 @@ from gossip_grpc.wire.common import decode_origin, encode_origin, malformed_erro
 
 MAX_CHUNK_RECORDS = 250
 """The most records sent per chunk. Merging them takes a few milliseconds, after which other tasks can run."""
+
+BATCHED_SHARES_PER_RECORD = 8
+"""How many shares of a batch take as long to merge as one record."""
 
 MAX_RECEIVED_RECORDS = 5_000
 """The most records accepted per message: far more than are sent, but too few to stall the node."""
@@ -82,7 +90,7 @@ def batch_records(records: Iterable[Record], chunk_bytes: int) -> Iterator[tuple
     """Like `encode_records`, but also yield each chunk's records that are not plain values."""
     chunk = _ChunkBuilder()
     for record in records:
-        if chunk.add(record) >= chunk_bytes or chunk.count == MAX_CHUNK_RECORDS:
+        if chunk.add(record) >= chunk_bytes or chunk.count >= MAX_CHUNK_RECORDS:
             yield chunk.build(), chunk.listed
             chunk = _ChunkBuilder()
     if chunk.count:
@@ -107,6 +115,8 @@ def decode_records(message: peer_pb2.Delta, path: str) -> list[Record]:
     """Decode a chunk's records. Validates indices, dots, clocks, keys and contents, and that no slot occurs twice."""
     lists = {field.name: part for field, part in message.ListFields() if field.name in _READERS}
     count = sum([len(part.keys if name == "columns" else part) for name, part in lists.items()])
+    if "share_batches" in lists:
+        count += sum(len(batch.keys) for batch in lists["share_batches"]) // BATCHED_SHARES_PER_RECORD
     if count > MAX_RECEIVED_RECORDS:
         raise malformed_error(path, f"at most {MAX_RECEIVED_RECORDS} records in a message", str(count))
     origins = [decode_origin(origin, f"{path}.origins[{i}]") for i, origin in enumerate(message.origins)]
@@ -160,6 +170,8 @@ class _ChunkBuilder:
                 self._data.append(record)
                 self.size += _size_of(record.slot) + len(content) + COLUMN_OVERHEAD
                 return self.size
+        elif type(record.content) is ShareBatch:
+            self.count += len(record.content.keys) // BATCHED_SHARES_PER_RECORD
         self.listed.append(record)
         origin = self.origin_index(record.origin)
         name, size, fields = _WRITERS[record.kind](record, self.origin_index)
@@ -333,24 +345,28 @@ def _write_counter_key(key: CounterKey, content: object = None) -> tuple[int, di
 
 def _read_counter_key(message: Any) -> CounterKey:
     key = _read_key(message)
-    if not message.HasField("window"):
-        return key
+    return Window(key, *_read_window(message)) if message.HasField("window") else key
+
+
+def _read_window(message: Any) -> tuple[int, int]:
     length, number = message.window.length_milliseconds, message.window.number
     if not 0 < length <= MAX_WINDOW:
         raise malformed_error("window.length_milliseconds", f"1 to {MAX_WINDOW}", str(length))
     if length * number > MAX_UNIX_SECONDS * 1000:
         raise malformed_error("window.number", "Unix time divided by the length", str(number))
-    return Window(key, length, number)
+    return length, number
 
 
 def _read_counter_sums(message: Any, key: CounterKey) -> Sums | WindowSums:
     """The content of a share, or of a reset that is no delete."""
-    if isinstance(key, str):
-        return _read_sums(message)
-    keep = message.window.keep_milliseconds
+    return _read_sums(message) if isinstance(key, str) else WindowSums(*_read_sums(message), _read_keep(message))
+
+
+def _read_keep(message: Any) -> int:
+    keep: int = message.window.keep_milliseconds
     if keep > MAX_TTL:
         raise malformed_error("window.keep_milliseconds", f"at most {MAX_TTL}", str(keep))
-    return WindowSums(*_read_sums(message), keep)
+    return keep
 
 
 def _write_sums(sums: Sums) -> dict[str, int]:
@@ -380,6 +396,26 @@ def _write_share(record: Record, _: _Index) -> _Written:
 def _read_share(message: Any, origin: Origin, _: list[Origin]) -> _Read:
     key = _read_counter_key(message)
     return (key, make_actor(origin, message.epoch)), _read_counter_sums(message, key)
+
+
+def _write_share_batch(record: Record, _: _Index) -> _Written:
+    """Encode a batch of shares, which must have plain sums."""
+    length, number, keep, keys, sequences, epochs, added = record.content
+    window = peer_pb2.CounterWindow(length_milliseconds=length, number=number, keep_milliseconds=keep)
+    fields = {"window": window, "keys": keys, "sequences": sequences, "epochs": epochs, "added": added}
+    return "share_batches", _size_of("".join(keys)) + COLUMN_OVERHEAD * len(keys) + RECORD_OVERHEAD, fields
+
+
+def _read_share_batch(message: Any, origin: Origin, _: list[Origin]) -> _Read:
+    keys, sequences, epochs, added = message.keys[:], message.sequences[:], message.epochs[:], message.added[:]
+    if not 0 < len(keys) == len(sequences) == len(epochs) == len(added) <= MAX_BATCH_SHARES:
+        raise malformed_error("keys", f"as long as the other columns, 1 to {MAX_BATCH_SHARES}", f"{len(keys)} long")
+    if not all(keys) or max(map(len, keys)) > MAX_WIRE_KEY_BYTES:
+        raise malformed_error("keys", f"1 to {MAX_WIRE_KEY_BYTES} bytes each", "an empty or a longer key")
+    if sequences[-1] != message.sequence or not all(map(lt, [0, *sequences], sequences)):
+        raise malformed_error("sequences", f"increasing, up to {message.sequence}", "another order")
+    batch = ShareBatch(*_read_window(message), _read_keep(message), keys, sequences, epochs, added)
+    return (origin, message.sequence), batch
 
 
 def _write_reset(record: Record, index: _Index) -> _Written:
@@ -603,6 +639,7 @@ _WRITERS: dict[Kind, Callable[[Record, _Index], _Written]] = {
     Kind.EVENT: _write_event,
     Kind.COUNTER_RECEIPT: _write_receipt,
     Kind.COUNTER_VOID: _write_void,
+    Kind.SHARE_BATCH: _write_share_batch,
 }
 
 _READERS: dict[str, tuple[Kind, _Reader | None]] = {
@@ -612,6 +649,7 @@ _READERS: dict[str, tuple[Kind, _Reader | None]] = {
     "registers": (Kind.REGISTER, _read_register),
     "counter_receipts": (Kind.COUNTER_RECEIPT, _read_receipt),  # before the shares that they refer to
     "counter_shares": (Kind.COUNTER_SHARE, _read_share),
+    "share_batches": (Kind.SHARE_BATCH, _read_share_batch),
     "counter_resets": (Kind.COUNTER_RESET, _read_reset),
     "counter_voids": (Kind.COUNTER_VOID, _read_void),
     "set_elements": (Kind.SET_ELEMENT, _read_element),

@@ -6,7 +6,7 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from gossip_grpc.core.crdt.counter.rate_limit import RateLimit, RateLimitDecision, check_rate_limit
+from gossip_grpc.common.rate_limit import RateLimit, RateLimitDecision, check_rate_limit
 
 FIXED, SLIDING = RateLimit(10, 1_000), RateLimit(10, 1_000, sliding=True)
 

@@ -8,11 +8,11 @@ from typing import Any
 
 import pytest
 
+from gossip_grpc.common.rate_limit import RateLimit
 from gossip_grpc.core import broadcast, writes
 from gossip_grpc.core.crdt import leases as leases_module
 from gossip_grpc.core.crdt.changes import CounterUpdate, SetUpdate, UpdateCause
-from gossip_grpc.core.crdt.counter.rate_limit import RateLimit
-from gossip_grpc.core.crdt.counter.windows import Windows
+from gossip_grpc.core.crdt.counter.windows import WindowRecords
 from gossip_grpc.core.crdt.records import Deletion, Epoch, Kind, Member, Origin, Record, Window
 from gossip_grpc.core.crdt.timers import EXPIRED_RETENTION
 from gossip_grpc.core.engine import Engine, EngineSettings
@@ -448,7 +448,7 @@ def test_a_forgotten_share_no_longer_counts_and_needs_no_void() -> None:
 
 
 def test_a_superseded_receipt_leaves_its_successor_to_be_freed_with_the_window() -> None:
-    windows, window = Windows(), Window("n", MINUTE_MS, 1)
+    windows, window = WindowRecords(Store(A).windows), Window("n", MINUTE_MS, 1)
     old, new = (Record(Kind.COUNTER_RECEIPT, (window, "id", A), A, number, number, None) for number in (1, 2))
     windows.add_record(old, 10.0)
     windows.add_record(new, 10.0)

@@ -108,7 +108,7 @@ async def test_a_flag_that_is_set_on_another_node_rolls_out_by_percentage(nodes:
         assert (await app.wait_for_line("enabled for (.*)"))[1] == users
 
 
-async def test_two_servers_share_a_rate_limit_and_fail_open(nodes: list[Node], start: Start) -> None:
+async def test_two_servers_share_a_rate_limit_and_keep_it_during_an_outage(nodes: list[Node], start: Start) -> None:
     window = 366 * 86_400
     servers = [await start(node, "rate_limiting.py", "0", "3", str(window)) for node in nodes]
     first, second = [(await server.wait_for_line(r"listening on port (\d+)"))[1] for server in servers]
@@ -120,9 +120,9 @@ async def test_two_servers_share_a_rate_limit_and_fail_open(nodes: list[Node], s
     assert status == 429
     assert int(headers["Retry-After"]) > 0
 
-    await nodes[1].stop()
-    assert (await http_get(second))[0] == 200
-    await servers[1].wait_for_line("rate limit unavailable")
+    await nodes[0].stop()  # the first server last saw two hits
+    assert [(await http_get(first))[0] for _ in range(2)] == [200, 429]
+    await servers[0].wait_for_line("the shared rate limit has failed")
 
 
 async def test_a_user_goes_offline_after_a_crash_or_ctrl_c(nodes: list[Node], start: Start) -> None:

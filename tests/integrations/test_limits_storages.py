@@ -17,13 +17,13 @@ from typing import Any
 
 import pytest
 from flask import Flask
-from flask_limiter import Limiter
+from flask_limiter import Limiter, commands
 from limits import RateLimitItemPerDay, RateLimitItemPerSecond, aio, parse, strategies
 from limits.errors import ConfigurationError, StorageError
 from limits.storage import storage_from_string
 
 from gossip_grpc import BlockingNode, ClusterKeyFile, Config, GossipError, UnavailableError
-from gossip_grpc.integrations.limits import counters, worker_node
+from gossip_grpc.integrations.limits import counters, storages, worker_node
 from gossip_grpc.testing import cluster
 from tests.integrations.app_servers import DAY, avoid_midnight, eventually
 from tests.ports import closed_port
@@ -120,6 +120,7 @@ def test_the_reset_time_follows_the_clock_of_the_node(
     daemon: BlockingNode, open_storage: OpenStorage, monkeypatch: pytest.MonkeyPatch, skew: float
 ) -> None:
     monkeypatch.setattr(counters, "time", SimpleNamespace(time=lambda: time.time() + skew, monotonic=time.monotonic))
+    monkeypatch.setattr("gossip_grpc.client.limiter.reporter.time", counters.time)
     storage, key = open_storage(f"gossip://{daemon.client_address}"), THREE_A_DAY.key_for()
     storage.incr(key, DAY)
     seconds_left = DAY - time.time() % DAY
@@ -181,10 +182,68 @@ def test_hits_leave_no_record_each(daemon: BlockingNode, open_storage: OpenStora
         storage.incr("fixed", DAY)
         storage.acquire_sliding_window_entry("sliding", 100, DAY)
     assert daemon.status().limits["max_receipts"].used == 0
-    assert daemon.status().records == 3  # two counters and their window length
+    assert daemon.status().records == 2
+
+
+@pytest.mark.parametrize("strategy", ["fixed-window", "sliding-window-counter"])
+def test_a_busy_limit_is_exact_and_can_be_cleared(storage, strategy):
+    limiter, limit = strategies.STRATEGIES[strategy](storage), parse("200/day")
+    for _ in range(2):
+        assert sum(limiter.hit(limit, "ann") for _ in range(300)) == 200
+        assert limiter.get_window_stats(limit, "ann").remaining == 0
+        limiter.clear(limit, "ann")
+
+
+def test_a_window_that_is_too_long_is_rejected_and_does_not_break_reset(storage):
+    limiter = strategies.FixedWindowRateLimiter(storage)
+    assert limiter.hit(THREE_A_DAY)
+    with pytest.raises(StorageError, match="window"):
+        limiter.hit(parse("1 per 2 years"))
+    assert storage.reset() == 1
+
+
+def test_the_commands_of_flask_limiter_work(daemon):
+    app = Flask(__name__)
+    app.add_url_rule("/", "index", lambda: "")
+    limiter = Limiter(lambda: "ann", app=app, default_limits=["2/day"], storage_uri=f"gossip://{daemon.client_address}")
+
+    def run(*arguments):
+        return app.test_cli_runner().invoke(commands.cli, arguments, catch_exceptions=False).output
+
+    with closing(limiter.storage):
+        app.test_client().get("/")
+        assert "GossipStorage" in run("config")
+        assert "1 out of 2" in run("limits", "--key", "ann")
+        run("clear", "--key", "ann", "-y")
+        assert "2 out of 2" in run("limits", "--key", "ann")
 
 
 # Failures and options
+
+
+@pytest.mark.parametrize(("text", "value"), [("false", False), ("0", False), ("OFF", False), ("true", True)])
+def test_a_boolean_option_is_parsed(text, value, open_storage, monkeypatch):
+    given = {}
+    connect = storages.open_limiter_transport
+    monkeypatch.setattr(
+        storages, "open_limiter_transport", lambda **options: given.update(options) or connect(**options)
+    )
+    open_storage(f"gossip://{closed_port()}?tracing={text}")
+    assert given["tracing"] is value
+
+
+@pytest.mark.parametrize("strategy", ["fixed-window", "sliding-window-counter"])
+@pytest.mark.parametrize(
+    ("policy", "statuses"), [("local", [200, 200, 429]), ("allow", [200] * 3), ("reject", [429] * 3)]
+)
+def test_an_application_follows_its_outage_policy_and_is_told(policy, statuses, strategy):
+    app = Flask(__name__)
+    app.add_url_rule("/", "index", lambda: "")
+    uri = f"gossip://{closed_port()}?on_outage={policy}"
+    options = {"default_limits": ["2/day"], "headers_enabled": True, "strategy": strategy}
+    with closing(Limiter(lambda: "ann", app=app, storage_uri=uri, **options).storage) as storage:
+        assert [app.test_client().get("/").status_code for _ in range(3)] == statuses
+        assert "refused" in storage.problem
 
 
 def test_a_node_that_does_not_respond_causes_a_storage_error(open_storage: OpenStorage) -> None:
@@ -206,7 +265,7 @@ def test_calls_fail_without_waiting_during_an_outage_and_recover_after_it(open_s
         with pytest.raises(UnavailableError, match="refused") as caught:
             storage.incr("key", DAY)
         attempts.append(bool(caught.value.attempts))
-    assert attempts == [True, True, False, False]
+    assert attempts == [True, False, False, False]
 
     with cluster(1, client_listen=address):
         deadline, total = time.monotonic() + DEADLINE, 0
@@ -253,6 +312,8 @@ def test_the_cluster_key_comes_from_the_uri_an_option_or_the_environment(
         ("gossip://127.0.0.1:1?timeout=soon", "timeout must be a positive number"),
         ("gossip://127.0.0.1:1?key_prefix=", "key_prefix must be"),
         ("async+gossip://127.0.0.1:1?timout=1", "unknown option 'timout'"),
+        ("gossip://127.0.0.1:1?on_outage=ignore", "must be local, allow, reject or raise"),
+        ("gossip://127.0.0.1:1?tracing=maybe", "tracing must be true or false"),
         ("gossip+embedded://", "at least one seed"),
         ("gossip+embedded://127.0.0.1:1?node_id=a", "unknown option 'node_id'"),
         ("gossip+embedded://127.0.0.1:1?reap_after=never", "reap_after"),
@@ -335,7 +396,7 @@ async def test_recycled_workers_add_no_origins_or_records(start_worker: OpenStor
             start_worker(str(number)).close()
         await eventually(lambda: observer.counter.get("limits/hits/key", window=DAY) == 5)
         status = observer.status()
-    assert (len(status.coverage), status.records) == (2, 2)
+    assert (len(status.coverage), status.records) == (2, 1)
 
 
 def test_a_damaged_slot_is_replaced(start_worker: OpenStorage, tmp_path: Path) -> None:

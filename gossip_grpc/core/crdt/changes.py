@@ -11,7 +11,7 @@ counted.
 
 from __future__ import annotations
 
-from collections.abc import Collection
+from collections.abc import Collection, Sequence
 from enum import Enum, IntEnum, StrEnum
 from typing import NamedTuple
 
@@ -79,10 +79,27 @@ class EventUpdate(NamedTuple):
 
 Update = RegisterUpdate | CounterUpdate | SetUpdate | EventUpdate
 
-Entry = Record | Origin | Update
+
+class ShareChanges(NamedTuple):
+    """Changes to one origin's shares of windows.
+
+    Attributes:
+        removed: the sequences of the shares that were replaced or freed.
+        stored: the new shares, as a SHARE_BATCH record.
+        timer_end: the monotonic time at which the expiry timer of the new shares ends.
+    """
+
+    origin: Origin
+    removed: Sequence[int]
+    stored: Record | None = None
+    timer_end: float = 0.0
+
+
+Entry = Record | ShareChanges | Origin | Update
 """One entry of the log.
 
 - A record: it entered or left the store, or is stored differently. The reader looks up its current state.
+- Share changes: shares of windows entered or left the store.
 - An origin: its coverage, GC floor or causal context changed.
 - An update: a change visible to clients. Logged only while there are watchers.
 """
@@ -225,6 +242,7 @@ class DiskChanges(NamedTuple):
         has_own_writes: whether the batch includes a local write. Member records and accusations count too.
         now: the monotonic time at which the changes were taken.
         needs_protocol_6: see `Store.needs_protocol_6`.
+        shares: the changes to shares of windows, in order. `stored` and `removed` do not include them.
     """
 
     origin: Origin
@@ -236,3 +254,4 @@ class DiskChanges(NamedTuple):
     has_own_writes: bool
     now: float = 0.0
     needs_protocol_6: bool = False
+    shares: Sequence[ShareChanges] = ()

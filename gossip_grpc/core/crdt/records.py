@@ -16,7 +16,8 @@ commutative, associative and idempotent, so replicas converge whatever the order
 | COUNTER_VOID    | key, amount, two additions  | none                             | timestamp                        |
 | ACCUSATION      | target, accuser             | Accusation                       | accuser's (generation, sequence) |
 
-The key of a counter record is a string or a `Window`.
+The key of a counter record is a string or a `Window`. A SHARE_BATCH has no slot: it carries many shares of one
+window between nodes (counter/share_tables.py).
 
 Two resets of one share must merge to the element-wise maximum of the sums that they observed. Both sums of a share only
 grow, so any two observations are ordered, and the greater pair is that maximum. Comparing the pairs therefore picks one
@@ -28,7 +29,7 @@ store replaces records and never mutates them, so a list of references is a snap
 
 from __future__ import annotations
 
-from collections.abc import Callable, Iterable, Mapping
+from collections.abc import Callable, Iterable, Mapping, Sequence
 from enum import IntEnum
 from typing import Any, NamedTuple
 
@@ -47,6 +48,7 @@ class Kind(IntEnum):
     EVENT = 7
     COUNTER_RECEIPT = 8
     COUNTER_VOID = 9
+    SHARE_BATCH = 20
 
 
 # Each lookup of Kind.REGISTER costs 70 ns, and merging one record would take four of them.
@@ -150,6 +152,30 @@ class WindowSums(NamedTuple):
     added: int
     subtracted: int
     keep: int
+
+
+class ShareBatch(NamedTuple):
+    """One origin's shares of several keys in one window, in columns. Each share has its own dot.
+
+    Attributes:
+        length, number: identify the window, as in `Window`.
+        keep: as in `WindowSums`.
+        sequences: in increasing order.
+        epochs: the first sequence of each share's epoch.
+        sums: the added total of each share, plus its subtracted total times 2^128.
+    """
+
+    length: int
+    number: int
+    keep: int
+    keys: Sequence[str]
+    sequences: Sequence[int]
+    epochs: Sequence[int]
+    sums: Sequence[int]
+
+
+BATCHED_SHARE_BYTES = 150
+"""Approximate bytes of memory that a share takes in a batch or a table, without the characters of its key."""
 
 
 class Deletion(NamedTuple):
@@ -403,6 +429,8 @@ def value_bytes_of(kind: Kind, slot: Any, content: Any) -> int:
         value = content.value if type(content) is Lease else content
     elif kind is _SET_ELEMENT:
         value = slot[1]
+    elif type(content) is ShareBatch:
+        return sum(map(len, content.keys)) + BATCHED_SHARE_BYTES * len(content.keys)
     else:
         value = content.payload if kind is Kind.EVENT else None
     if value is None:

@@ -53,6 +53,7 @@ class Digest:
         named: in a received digest, the origins that it listed. For all others, the sender's coverage equals ours.
         whole: whether the sender was asked to list all origins.
         accepts_held_dots: whether the node understands `Delta.held_records`. Release 0.2.0 does not.
+        accepts_share_batches: whether the node understands SHARE_BATCH records. Release 0.3.0 does not.
     """
 
     coverage: Coverage = field(default_factory=Coverage)
@@ -64,6 +65,7 @@ class Digest:
     named: Collection[Origin] = field(default=(), compare=False)
     whole: bool = field(default=False, compare=False)
     accepts_held_dots: bool = field(default=False, compare=False)
+    accepts_share_batches: bool = field(default=False, compare=False)
 
     def hash(self) -> int:
         """Return a 64-bit hash of coverage and fingerprint. Floor and context may differ between converged nodes."""

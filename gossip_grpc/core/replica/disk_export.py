@@ -8,7 +8,10 @@ from __future__ import annotations
 from collections.abc import Callable, Iterable, Iterator
 from typing import Protocol
 
-from gossip_grpc.core.crdt.changes import Area, DiskChanges, Entry, OriginState, StoredRecord
+from gossip_grpc.core.crdt.changes import Area, DiskChanges, Entry, OriginState, ShareChanges, StoredRecord
+from gossip_grpc.core.crdt.counter.share_batches import (
+    expand_batches,
+)
 from gossip_grpc.core.crdt.lamport import LamportClock
 from gossip_grpc.core.crdt.lww_register import is_plain
 from gossip_grpc.core.crdt.records import Dot, Kind, Origin, Record
@@ -26,7 +29,7 @@ class StoreState(Protocol):
     now: float
     needs_protocol_6: bool
 
-    def records(self) -> Iterator[Record]:
+    def records(self, *, batched: bool) -> Iterator[Record]:
         """Every record that is in its slot."""
 
     def area_of(self, record: Record) -> Area | None:
@@ -38,7 +41,11 @@ class StoreState(Protocol):
 
 def all_entries(store: StoreState, superseded: SupersededRecords) -> list[Entry]:
     """Return a store's whole persistent state as change log entries."""
-    return [*store.records(), *superseded, *{*store.coverage.origins(), *store.floor, *superseded.context}]
+    records = [
+        ShareChanges(one.origin, (), one, store.timer_end(one) or 0.0) if one.kind is Kind.SHARE_BATCH else one
+        for one in store.records(batched=True)
+    ]
+    return [*records, *superseded, *{*store.coverage.origins(), *store.floor, *superseded.context}]
 
 
 def export_changes(store: StoreState, superseded: SupersededRecords, changes: Iterable[Entry]) -> DiskChanges:
@@ -46,9 +53,12 @@ def export_changes(store: StoreState, superseded: SupersededRecords, changes: It
     stored: dict[Dot, StoredRecord] = {}
     removed: dict[Dot, None] = {}
     origins: dict[Origin, None] = {}
+    shares: list[ShareChanges] = []
     for change in changes:
         if type(change) is Origin:
             origins[change] = None
+        elif type(change) is ShareChanges:
+            shares.append(change)
         elif type(change) is Record and change.kind is not Kind.EVENT:
             area = store.area_of(change)
             if area is None:
@@ -68,13 +78,26 @@ def export_changes(store: StoreState, superseded: SupersededRecords, changes: It
         store.origin in origins,
         store.now,
         store.needs_protocol_6,
+        shares,
     )
+
+
+def expand_share_changes(changes: DiskChanges) -> DiskChanges:
+    """Return the same changes, with the shares of windows as single records in `stored` and `removed`."""
+    removed = {Dot(change.origin, sequence): None for change in changes.shares for sequence in change.removed}
+    stored = [
+        StoredRecord(share, Area.SLOT, None, change.timer_end)
+        for change in changes.shares
+        for share in expand_batches([change.stored] if change.stored else [])
+        if share.dot not in removed
+    ]
+    return changes._replace(stored=changes.stored + stored, removed=[*changes.removed, *removed], shares=())
 
 
 def prepare_snapshot(store: StoreState, superseded: SupersededRecords) -> Callable[[], DiskChanges]:
     """Capture the whole state now, and return a function that converts it. That function may run in a thread."""
     origin, clock, now = store.origin, store.clock.time, store.now
-    areas = (Area.SLOT, [*store.records()]), (Area.SUPERSEDED, [*superseded])
+    areas = (Area.SLOT, [*store.records(batched=True)]), (Area.SUPERSEDED, [*superseded])
     coverage, floor, context = store.coverage.copy(), dict(store.floor), dict(superseded.context)
     tombstones, needs_protocol_6 = superseded.tombstones, store.needs_protocol_6
 
@@ -88,7 +111,7 @@ def prepare_snapshot(store: StoreState, superseded: SupersededRecords) -> Callab
         stored = [
             StoredRecord(record, area, since(record), None if is_plain(record) else store.timer_end(record))
             for area, records in areas
-            for record in records
+            for record in expand_batches(records)
             if record.kind is not Kind.EVENT
         ]
         origins = coverage.origins() | floor.keys() | context.keys()

@@ -9,6 +9,9 @@ from collections.abc import Callable, Iterable, Mapping
 from operator import attrgetter
 
 from gossip_grpc.core.crdt.changes import Area, OriginState, StoredRecord
+from gossip_grpc.core.crdt.counter.share_batches import (
+    is_window_share,
+)
 from gossip_grpc.core.crdt.leases import lease_of
 from gossip_grpc.core.crdt.lww_register import is_plain
 from gossip_grpc.core.crdt.records import Dot, Kind, Origin, Record
@@ -36,6 +39,8 @@ class DiskImport:
 
     Attributes:
         time_left: the seconds left on the stored expiry timers.
+        window_shares: the current shares of windows, which `insert_records` leaves out.
+        replaced_shares: their older versions, which a disk deletes only from time to time.
     """
 
     def __init__(self, stored: Iterable[StoredRecord], now: float) -> None:
@@ -45,18 +50,26 @@ class DiskImport:
         self._leases: list[StoredRecord] = []
         self._others: list[StoredRecord] = []
         self._retention_starts: list[tuple[Record, float]] = []
+        self.replaced_shares: list[Record] = []
+        shares: dict[object, Record] = {}
         for entry in stored:
             record, area, since, timer_end = entry
             if timer_end is not None:
                 self.time_left[record.dot] = timer_end - now
             if since is not None:
                 self._retention_starts.append((record, since))
-            if area is Area.SLOT and record.is_lease:
+            if is_window_share(record):
+                if (other := shares.setdefault(record.slot, record)) is not record:
+                    older, shares[record.slot] = sorted((other, record), key=_sequence)
+                    self.replaced_shares.append(older)
+            elif area is Area.SLOT and record.is_lease:
                 self._leases.append(entry)
             elif area is Area.SLOT and is_plain(record):
                 self._plain_values.setdefault(record.origin, []).append(record)
             else:
                 self._others.append(entry)
+        # Longest `keep` first, or a key would pass through a timer that it had already left.
+        self.window_shares = sorted(shares.values(), key=lambda share: -share.content.keep)
 
     def insert_records(
         self,

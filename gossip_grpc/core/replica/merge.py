@@ -12,6 +12,11 @@ from __future__ import annotations
 from collections.abc import Iterable, Mapping
 from typing import Protocol
 
+from gossip_grpc.core.crdt.counter.share_batches import (
+    is_window_share,
+    select_shares,
+    to_batch,
+)
 from gossip_grpc.core.crdt.lamport import LamportClock
 from gossip_grpc.core.crdt.lww_register import is_lost_update
 from gossip_grpc.core.crdt.records import (
@@ -20,6 +25,7 @@ from gossip_grpc.core.crdt.records import (
     Kind,
     Origin,
     Record,
+    ShareBatch,
     wins,
 )
 from gossip_grpc.core.replica.compatibility import needs_protocol_6
@@ -75,6 +81,11 @@ class Merger:
                 fresh += values
                 continue
             index += 1
+            if type(record.content) is ShareBatch:
+                if self.apply_batch(record):
+                    clock = max(clock, record.clock)
+                    fresh.append(record)
+                continue
             is_new = self._store.coverage.add(record.origin, record.sequence)
             if is_new:
                 origins[record.origin] = None
@@ -123,6 +134,23 @@ class Merger:
         self._store.coverage.add_range(origin, run[0].sequence, run[-1].sequence)
         return run
 
+    def apply_batch(self, record: Record) -> bool:
+        """Cover and merge those shares of a batch whose dots are new. Returns whether there were any."""
+        coverage, origin, batch = self._store.coverage, record.origin, record.content
+        first, last = batch.sequences[0], batch.sequences[-1]
+        if last <= coverage.sequence(origin):
+            return False
+        if last - first == len(batch.keys) - 1 and first > coverage.highest_sequence(origin):
+            coverage.add_range(origin, first, last)
+        elif new := [at for at, sequence in enumerate(batch.sequences) if coverage.add(origin, sequence)]:
+            batch = select_shares(batch, new)
+        else:
+            return False
+        self._store.require_protocol_6()
+        self._slots.changes.add(origin)
+        self._slots.merge_shares(record, batch)
+        return True
+
     def apply_record(self, record: Record, now: float, *, guarded: bool = True) -> bool:
         """Put a record into its slot if it wins there. Returns whether it did.
 
@@ -134,6 +162,9 @@ class Merger:
             return True
         if not self._store.needs_protocol_6 and record.kind is not Kind.REGISTER and needs_protocol_6(record):
             self._store.require_protocol_6()
+        if is_window_share(record):
+            self._slots.merge_shares(record, to_batch(record))
+            return True
         if not guarded:
             record = superseded.restore_for_repair(record)
         if record.deletes and not self._register_deletion(record, old, now):

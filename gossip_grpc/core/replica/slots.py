@@ -6,7 +6,7 @@ changes to watchers. This module does not know where a record came from.
 
 from __future__ import annotations
 
-from collections.abc import Callable, Hashable, Mapping
+from collections.abc import Callable, Mapping, Sequence
 from itertools import groupby
 from typing import Any, Protocol
 
@@ -16,7 +16,8 @@ from gossip_grpc.core.crdt.changes import (
     UpdateCause,
 )
 from gossip_grpc.core.crdt.counter.pn_counter import PNCounters
-from gossip_grpc.core.crdt.counter.windows import Windows
+from gossip_grpc.core.crdt.counter.share_tables import ShareTable, ShareTables
+from gossip_grpc.core.crdt.counter.windows import WindowRecords
 from gossip_grpc.core.crdt.events import EventBuffer
 from gossip_grpc.core.crdt.leases import Leases
 from gossip_grpc.core.crdt.lww_register import LWWRegisters, is_plain
@@ -30,6 +31,7 @@ from gossip_grpc.core.crdt.records import (
     Kind,
     Origin,
     Record,
+    ShareBatch,
     Window,
     fingerprint,
     fingerprint_of_registers,
@@ -75,7 +77,10 @@ class SlotTable:
 
     def __init__(self, origin: Origin, coverage: Coverage, floor: dict[Origin, int], now: Callable[[], float]) -> None:
         self.changes = changes = ChangeLog()
-        self.usage = Usage()
+        self.windows = ShareTables(changes)
+        self.windows.listeners.append(self._on_window_shares)
+        self.window_records = WindowRecords(self.windows)
+        self.usage = Usage(self.windows)
         self._now = now
         self._live = 0  # includes ended leases and deleted counters
         self._fingerprint = 0  # includes deleted counters
@@ -90,9 +95,8 @@ class SlotTable:
         tombstones = self.superseded.tombstones
         self.leases = Leases(self.by_kind, self._on_visibility, self.timers, tombstones, floor, changes)
         self.registers = LWWRegisters(self.by_kind[Kind.REGISTER], self.leases, changes)
-        self.counters = PNCounters(self.get, coverage.covers, tombstones, changes, origin.node_id)
+        self.counters = PNCounters(self.get, coverage.covers, tombstones, changes, origin.node_id, self.windows)
         self.receipts = self.counters.receipts
-        self.windows = Windows()
         self.sets = ORSets(self.by_kind[Kind.SET_ELEMENT], self.leases, changes)
         self.events = EventBuffer(coverage, changes)
         self.members = MemberIndex(self.leases)
@@ -111,7 +115,7 @@ class SlotTable:
     @property
     def live_count(self) -> int:
         """Number of live user records."""
-        return self._live - self.leases.ended_count - self.counters.deleted.dead_records
+        return self._live + self.windows.share_count - self.leases.ended_count - self.counters.deleted.dead_records
 
     @property
     def fingerprint(self) -> int:
@@ -120,8 +124,10 @@ class SlotTable:
             self._hash_deferred_shares()
         return (self._fingerprint - self.counters.deleted.excluded_hashes) % _HASH_MODULUS
 
-    def get(self, kind: Kind, slot: Hashable) -> Record | None:
+    def get(self, kind: Kind, slot: Any) -> Record | None:
         """Return the record in a slot, which may be a tombstone."""
+        if kind is _SHARE and type(slot[0]) is Window:
+            return self.windows.get_record(*slot)
         return self.by_kind[kind].get(slot)
 
     def area_of(self, record: Record) -> Area | None:
@@ -159,10 +165,7 @@ class SlotTable:
                 return False
             self.changes.extend((new, old))
             self.counters.advance_share(new)
-            if type(key) is Window:
-                self.windows.add_record(new, self._new_timer_end(new, (key.length + content.keep) / 1000))
-            else:
-                self._defer_fingerprint(old, new)
+            self._defer_fingerprint(old, new)
         elif is_plain(new) and is_plain(old) and new.clock > old.clock:
             if self.superseded.records and self.superseded.supersedes(new):
                 return False
@@ -176,6 +179,15 @@ class SlotTable:
         self.logs.add(new)
         self.logs.discard(old)
         return True
+
+    def merge_shares(self, carrier: Record, batch: ShareBatch) -> None:
+        """Put shares of a window into their table. `carrier` is the record in which they arrived."""
+        timer_end = self._new_timer_end(carrier, (batch.length + batch.keep) / 1000)
+        self.windows.merge(carrier.origin, carrier.clock, batch, timer_end)
+
+    def _on_window_shares(self, table: ShareTable, keys: Sequence[str]) -> None:
+        for window in self.window_records.select_windows(keys, table.length, table.number):
+            self.counters.refresh_window(window)
 
     def insert_bulk(self, origin: Origin, values: dict[str, Record]) -> list[Record]:
         """Insert one origin's plain values, in sequence order, into empty slots: 4 times as fast as `replace`."""
@@ -244,9 +256,9 @@ class SlotTable:
             if record.window is None:
                 self.timers.start(record, end)
             else:
-                self.windows.add_record(record, end)
+                self.window_records.add_record(record, end)
         elif record.kind is Kind.COUNTER_RECEIPT:
-            self.windows.remove_receipt(record)
+            self.window_records.remove_receipt(record)
         elif record.window is None and self.area_of(record) is None:
             self.timers.cancel(record)
 

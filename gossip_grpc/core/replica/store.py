@@ -25,6 +25,14 @@ from gossip_grpc.core.crdt.changes import (
 )
 from gossip_grpc.core.crdt.counter.idempotency import void_slot
 from gossip_grpc.core.crdt.counter.purge import CounterPurge
+from gossip_grpc.core.crdt.counter.share_batches import (
+    expand_batches,
+    is_window_share,
+    split_keys,
+    to_batch,
+    to_batch_record,
+    to_sendable,
+)
 from gossip_grpc.core.crdt.lamport import LamportClock
 from gossip_grpc.core.crdt.leases import EXPIRY_BATCH_SIZE
 from gossip_grpc.core.crdt.records import (
@@ -34,6 +42,7 @@ from gossip_grpc.core.crdt.records import (
     Kind,
     Origin,
     Record,
+    ShareBatch,
     Window,
     to_released,
 )
@@ -162,13 +171,15 @@ class Store:
 
     def timer_end(self, record: Record) -> float | None:
         """When the expiry timer of a record, or of its window, ends; None if there is none."""
-        window = record.window
-        return self._slots.timers.end_of(record) if window is None else self.windows.timer_end(window)
+        if type(batch := record.content) is ShareBatch:
+            return self.windows.table(batch.length, batch.number).timers.get(batch.keep)
+        if (window := record.window) is None:
+            return self._slots.timers.end_of(record)
+        return (self.windows if is_window_share(record) else self._slots.window_records).timer_end(window)
 
     def window_total(self, window: Window, now: float) -> int:
         """The value of a window as clients see it: 0 once its `keep` has run out."""
-        is_readable = self.windows.is_readable(window, self.unix_milliseconds(now))
-        return self.counters.value(window) if is_readable else 0
+        return self.windows.total(*window, self.unix_milliseconds(now))
 
     def unix_milliseconds(self, now: float) -> int:
         """Convert a monotonic time to Unix milliseconds by this node's wall clock."""
@@ -186,9 +197,11 @@ class Store:
         """Iterate over the IDs of all accused nodes, including those whose accusations are obsolete."""
         return self._slots.members.accused_ids()
 
-    def records(self) -> Iterator[Record]:
-        """Iterate over the current record of every slot."""
-        return chain.from_iterable(slots.values() for slots in self._slots.by_kind.values())
+    def records(self, *, batched: bool = False) -> Iterator[Record]:
+        """Iterate over the current record of every slot. With `batched`, the shares of windows come in batches."""
+        batches = self.windows.missing_from(Coverage())
+        by_kind = (slots.values() for slots in self._slots.by_kind.values())
+        return chain(*by_kind, batches if batched else expand_batches(batches))
 
     # Causal state
 
@@ -223,19 +236,35 @@ class Store:
     def write(self, kind: Kind, slot: Hashable, content: Any, now: float, *, clock: int = 0) -> Record:
         """Make a local write. Unless `clock` is given, it has a higher clock than every record merged so far."""
         self.now = now
-        written = self.coverage.sequence(self.origin)
-        sequence = max(written, self.reserved_sequence) + 1
+        sequence = self._skip_lost_sequences()
         # Membership needs no wall time. Without it, a node with a wrong clock does no harm just by starting.
         clock = clock or self.clock.tick(0.0 if kind in SYSTEM_KINDS else now + self.leases.wall_offset)
         record = Record(kind, slot, self.origin, sequence, clock, content)
-        if sequence > written + 1:
-            self.coverage.mark_lost(self.origin, written + 1, sequence - 1)
         self.coverage.add(self.origin, sequence)
         self.changes.add(self.origin)
         self._merger.apply_record(record, now)
         if kind is Kind.EVENT:
             self._trim_events(now)
         return record
+
+    def add_to_windows(self, period: tuple[int, int, int], amounts: Mapping[str, int], now: float) -> list[Record]:
+        """Add positive amounts to keys in the window of this length, number and `keep`. Returns the batches written."""
+        self.now = now
+        records = []
+        for part in split_keys(list(amounts)):
+            sequence = self._skip_lost_sequences()
+            batch = self.windows.draft_batch(self.origin, sequence, period, part, map(amounts.__getitem__, part))
+            records.append(to_batch_record(self.origin, self.clock.tick(self.unix_time), batch))
+            self._merger.apply_batch(records[-1])
+        return to_sendable(records)
+
+    def _skip_lost_sequences(self) -> int:
+        """Mark the sequences up to `reserved_sequence` as lost, and return that of the next local write."""
+        written = self.coverage.sequence(self.origin)
+        if written >= self.reserved_sequence:
+            return written + 1
+        self.coverage.mark_lost(self.origin, written + 1, self.reserved_sequence)
+        return self.reserved_sequence + 1
 
     def require_protocol_6(self) -> None:
         """Support only protocol 6 from now on, even after a restart."""
@@ -392,8 +421,9 @@ class Store:
     def forget_windows(self, now: float, retention: float) -> int:
         """Drop one batch of expired windows. Returns the record count; a full batch means that more may be due."""
         self.now = now
-        count = 0
-        for item in self.windows.pop_expired(now - min(retention, EXPIRED_RETENTION)):
+        ended_by = now - min(retention, EXPIRED_RETENTION)
+        count = self.windows.drop_expired(ended_by, CLEANUP_BATCH_SIZE)
+        for item in self._slots.window_records.pop_expired(ended_by) if count < CLEANUP_BATCH_SIZE else ():
             if isinstance(item, Record):
                 self._slots.replace(item, None, item, now)
                 count += 1
@@ -487,7 +517,7 @@ class Store:
         """Return a snapshot of this store's coverage, GC floor, causal context and fingerprint."""
         self.coverage.hash()  # cache the hash here, so that each copy need not compute it
         parts = self.coverage.copy(), dict(self.floor), self.context
-        return Digest(*parts, self.fingerprint, self.run, self.now, accepts_held_dots=True)
+        return Digest(*parts, self.fingerprint, self.run, self.now, accepts_held_dots=True, accepts_share_batches=True)
 
     def delta(self, base: Digest, *, repair: bool = False) -> Delta:
         """Return a consistent snapshot of the records that a peer lacks: members first, then by origin and sequence.
@@ -509,6 +539,8 @@ class Store:
         records += self._logs.missing_from(coverage)
         if repair and self.needs_protocol_6:
             records = [record for record in records if not self._is_deleted_share(record)]
+        batches = self.windows.missing_from(base.coverage)
+        records += to_sendable(batches) if base.accepts_share_batches else expand_batches(batches)
         return Delta(
             base,
             self.digest(),
@@ -566,11 +598,14 @@ class Store:
             insert_bulk=store._slots.insert_bulk,
             insert_ended_lease=store._slots.insert_ended_lease,
         )
+        for share in disk.window_shares:
+            store._slots.merge_shares(share, to_batch(share))
         store._slots.time_left = NO_TIMES
         # Set the floor last, or `Leases` would mistake each loaded member for one that returns after being reaped.
         store.floor.update({writer: state.floor for writer, state in origins.items() if state.floor})
         store.changes.register_reader(ChangeReader.DISK)
         store.changes.extend(newly_ended)  # persist their age, or each start would restart their retention
+        store.changes.extend(disk.replaced_shares)  # so that their rows are deleted
         return store
 
     def track_disk_changes(self) -> None:

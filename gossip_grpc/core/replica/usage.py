@@ -5,7 +5,15 @@ from __future__ import annotations
 from enum import StrEnum
 from typing import NamedTuple
 
-from gossip_grpc.core.crdt.records import SYSTEM_KINDS, Kind, Record, Window, bytes_of_values, value_bytes_of
+from gossip_grpc.core.crdt.counter.share_tables import ShareTables
+from gossip_grpc.core.crdt.records import (
+    SYSTEM_KINDS,
+    Kind,
+    Record,
+    Window,
+    bytes_of_values,
+    value_bytes_of,
+)
 from gossip_grpc.core.limits import RESERVED_PREFIX
 
 BYTES_PER_RECORD = 512
@@ -65,8 +73,9 @@ class Usage:
         value_bytes: bytes of all values that the store holds.
     """
 
-    def __init__(self) -> None:
+    def __init__(self, windows: ShareTables) -> None:
         self.value_bytes = 0
+        self._windows = windows
         self._totals = {data_type: _TypeTotals() for data_type in DataType}
 
     def count(self, record: Record, sign: int) -> None:
@@ -98,10 +107,13 @@ class Usage:
 
     def by_type(self) -> dict[DataType, TypeUsage]:
         """The usage of every data type."""
-        return {
+        usage = {
             data_type: TypeUsage(totals.records, totals.records * _RECORD_OVERHEAD[data_type] + totals.value_bytes)
             for data_type, totals in self._totals.items()
         }
+        records, size = usage[DataType.WINDOWS]
+        usage[DataType.WINDOWS] = TypeUsage(records + self._windows.share_count, size + self._windows.memory_bytes)
+        return usage
 
 
 def data_type_of(kind: Kind, slot: object, content: object) -> DataType:

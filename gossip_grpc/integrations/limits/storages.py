@@ -4,10 +4,11 @@ from __future__ import annotations
 
 import asyncio
 import math
+import re
 import time
-from collections.abc import AsyncIterator, Coroutine, Iterator
+from collections.abc import Iterator
 from contextlib import contextmanager
-from functools import partial
+from dataclasses import replace
 from pathlib import Path
 from typing import Any, TypeVar
 from urllib.parse import parse_qsl
@@ -17,8 +18,15 @@ from limits.errors import ConfigurationError
 from limits.storage import SlidingWindowCounterSupport, Storage
 from limits.storage.base import TimestampedSlidingWindow
 
-from gossip_grpc import AsyncClient, CertificateFiles, Client, ClusterKeyFile, ConfigError, GossipError
-from gossip_grpc.integrations.limits.counters import MAX_PREFIX_BYTES, Request, WindowCounters
+from gossip_grpc import CertificateFiles, ClusterKeyFile, ConfigError, GossipError
+from gossip_grpc.client.blocking import open_limiter_transport
+from gossip_grpc.client.calls import ClientCall
+from gossip_grpc.client.limiter.calls import LimiterTransport
+from gossip_grpc.client.transport import environment
+from gossip_grpc.common.parsing import match_choice
+from gossip_grpc.common.rate_limit import RateLimit, RateLimitDecision
+from gossip_grpc.embedding.buffered_counters import BufferedCalls
+from gossip_grpc.integrations.limits.counters import MAX_PREFIX_BYTES, WindowCounters
 from gossip_grpc.integrations.limits.worker_node import get_worker_node
 
 DEFAULT_CALL_TIMEOUT = 5.0
@@ -33,12 +41,13 @@ class _StorageOptions:
     def __init__(self, uri: str, options: dict[str, Any]) -> None:
         location, _, query = uri.partition("://")[2].partition("?")
         self.addresses = location.removesuffix("/")
-        if "@" in self.addresses or ("/" in self.addresses and "unix:" not in self.addresses):
+        if "@" in self.addresses or ("/" in self.addresses and not re.search("unix:|srv:", self.addresses)):
             raise ValueError("the URI must be SCHEME://HOST:PORT[,HOST:PORT][?OPTION=VALUE], without a user or a path")
         self.remaining: dict[str, Any] = dict(parse_qsl(query, keep_blank_values=True)) | options
         self.prefix = str(self.remaining.pop("key_prefix", DEFAULT_KEY_PREFIX))
         if not (0 < len(self.prefix.encode()) <= MAX_PREFIX_BYTES and self.prefix.isprintable()):
             raise ValueError(f"key_prefix must be 1 to {MAX_PREFIX_BYTES} bytes of printable text")
+        self.on_outage = self.remaining.pop("on_outage", "raise")
         timeout = self.remaining.pop("timeout", DEFAULT_CALL_TIMEOUT)
         try:
             self.timeout = float(timeout)
@@ -50,8 +59,7 @@ class _StorageOptions:
     def client_arguments(self) -> dict[str, Any]:
         """The remaining options as arguments of a client. URIs can only carry the paths of credentials."""
         options = dict(self.remaining)
-        # Processes that prefer the same node get an exact limit, so the addresses are tried in order.
-        arguments: dict[str, Any] = {"timeout": self.timeout, "sessions": False, "shuffle": False}
+        arguments: dict[str, Any] = {"timeout": self.timeout}
         if self.addresses:
             arguments["address"] = self.addresses
         if key_file := options.pop("cluster_key_file", ""):
@@ -61,13 +69,21 @@ class _StorageOptions:
             arguments["security"] = CertificateFiles(ca, cert, key, name)
         if token_file := options.pop("token_file", ""):
             arguments["token"] = Path(token_file)
-        arguments |= {name: options.pop(name) for name in ("security", "token", "tracing") if name in options}
+        arguments["tracing"] = _parse_flag("tracing", options.pop("tracing", False))
+        arguments |= {name: options.pop(name) for name in ("security", "token") if name in options}
         if options:
             raise ValueError(
-                f"unknown option {min(options)!r}; the options are timeout, key_prefix, cluster_key_file, tls_ca, "
-                "tls_cert, tls_key, tls_name, token_file, token, security and tracing"
+                f"unknown option {min(options)!r}; the options are timeout, key_prefix, on_outage, cluster_key_file, "
+                "tls_ca, tls_cert, tls_key, tls_name, token_file, token, security and tracing"
             )
         return arguments
+
+
+def _parse_flag(name: str, value: object) -> bool:
+    choice = match_choice(str(value or "off"), ("on", "off"))
+    if choice is None:
+        raise ValueError(f"{name} must be true or false, not {value!r}")
+    return choice == "on"
 
 
 @contextmanager
@@ -79,24 +95,33 @@ def _configuration_errors() -> Iterator[None]:
         raise ConfigurationError(f"gossip storage: {error}") from error
 
 
-def _run_blocking(operation: Coroutine[Any, Any, T]) -> T:
-    """Run a coroutine that never suspends."""
-    try:
-        operation.send(None)
-    except StopIteration as finished:
-        result: T = finished.value
-        return result
-    raise AssertionError("a blocking operation was suspended")
+def _connect_to_daemons(uri: str, options: dict[str, Any]) -> tuple[WindowCounters, str]:
+    """Return the counters of a URI, and a description of their nodes."""
+    with _configuration_errors():
+        parsed = _StorageOptions(uri, options)
+        transport = open_limiter_transport(**environment.client_arguments() | parsed.client_arguments())
+        counters = WindowCounters(transport, parsed.prefix, parsed.on_outage, parsed.timeout)
+    return counters, f"gossip-grpc at {parsed.addresses or 'the default address'}"
 
 
-def _gather(result: Any) -> Any:
-    return list(result) if isinstance(result, Iterator) else result
+class _StorageStatus:
+    """What all storages report about themselves.
 
+    Attributes:
+        storage: a description of the backend, which `flask limiter config` prints.
+    """
 
-class _BlockingStorage(Storage, SlidingWindowCounterSupport, TimestampedSlidingWindow):
-    """The blocking storage interface of `limits`, on top of `WindowCounters`."""
-
+    storage: str
     _counters: WindowCounters
+
+    @property
+    def problem(self) -> str | None:
+        """Why hits are not being shared, as readable text. None while a node counts them."""
+        return self._counters.engine.reporter.health.problem
+
+
+class _BlockingStorage(_StorageStatus, Storage, SlidingWindowCounterSupport, TimestampedSlidingWindow):
+    """The blocking storage interface of `limits`, on top of `WindowCounters`."""
 
     @property
     def base_exceptions(self) -> type[Exception]:
@@ -105,39 +130,44 @@ class _BlockingStorage(Storage, SlidingWindowCounterSupport, TimestampedSlidingW
 
     def incr(self, key: str, expiry: int, amount: int = 1) -> int:
         """Add to the current fixed window, and return its total."""
-        return _run_blocking(self._counters.increment(key, expiry, amount))
+        result = self._counters.try_increment(key, expiry, amount)
+        return self._counters.increment(key, expiry, amount) if result is None else result
 
     def get(self, key: str) -> int:
         """Return the total of the current fixed window."""
-        return _run_blocking(self._counters.get_total(key))
+        result = self._counters.try_get_total(key)
+        return self._counters.get_total(key) if result is None else result
 
     def get_expiry(self, key: str) -> float:
         """Return the Unix time at which the current fixed window ends."""
-        return _run_blocking(self._counters.get_reset_time(key))
+        result = self._counters.try_get_reset_time(key)
+        return self._counters.get_reset_time(key) if result is None else result
 
     def check(self) -> bool:
         """Whether a node responds and accepts writes."""
-        return _run_blocking(self._counters.is_healthy())
+        return self._counters.is_healthy()
 
     def reset(self) -> int:
         """Clear all limits with this `key_prefix`, and return how many had hits."""
-        return _run_blocking(self._counters.clear_all())
+        return self._counters.clear_all()
 
     def clear(self, key: str) -> None:
         """Clear one limit."""
-        _run_blocking(self._counters.clear_key(key))
+        self._counters.clear_key(key)
 
     def acquire_sliding_window_entry(self, key: str, limit: int, expiry: int, amount: int = 1) -> bool:
         """Count `amount` hits if the sliding window allows them."""
-        return _run_blocking(self._counters.acquire_sliding(key, limit, expiry, amount))
+        result = self._counters.try_acquire_sliding(key, limit, expiry, amount)
+        return self._counters.acquire_sliding(key, limit, expiry, amount) if result is None else result
 
     def get_sliding_window(self, key: str, expiry: int) -> tuple[int, float, int, float]:
         """Return the total and the TTL of the previous window, and then of the current one."""
-        return _run_blocking(self._counters.get_sliding(key, expiry))
+        result = self._counters.try_get_sliding(key, expiry)
+        return self._counters.get_sliding(key, expiry) if result is None else result
 
     def clear_sliding_window(self, key: str, expiry: int) -> None:
         """Clear one sliding limit."""
-        _run_blocking(self._counters.clear_key(key, expiry))
+        self._counters.clear_key(key, expiry)
 
 
 class GossipStorage(_BlockingStorage):
@@ -146,7 +176,8 @@ class GossipStorage(_BlockingStorage):
     Args:
         uri: may carry options as query parameters. Without addresses, GOSSIP_ADDRESS or the default address is used.
         wrap_exceptions: whether a failed call raises `limits.errors.StorageError` instead of `GossipError`.
-        options: `timeout` in seconds; `key_prefix`; `security`, `token` and `tracing` as for `Client`; or the paths
+        options: `timeout` in seconds; `key_prefix`; `on_outage`; `security`, `token` and `tracing` as for `Client`; or
+        the paths
             `cluster_key_file`, `tls_ca`, `tls_cert`, `tls_key` and `token_file`, and `tls_name`. Credentials default to
             those of `Client.from_env`.
 
@@ -158,18 +189,11 @@ class GossipStorage(_BlockingStorage):
 
     def __init__(self, uri: str = "gossip://", wrap_exceptions: bool = True, **options: Any) -> None:
         super().__init__(uri, wrap_exceptions=wrap_exceptions)
-        with _configuration_errors():
-            parsed = _StorageOptions(uri, options)
-            self._client = Client.from_env(**parsed.client_arguments())
-        has_failover = len(self._client.addresses) > 1
-        self._counters = WindowCounters(self._send, parsed.prefix, parsed.timeout, has_failover=has_failover)
+        self._counters, self.storage = _connect_to_daemons(uri, options)
 
     def close(self) -> None:
-        """Close the connections."""
-        self._client.close()
-
-    async def _send(self, request: Request, seconds: float) -> Any:
-        return _gather(request(self._client, seconds))
+        """Report the last hits, and close the connections."""
+        self._counters.engine.close()
 
 
 class EmbeddedGossipStorage(_BlockingStorage):
@@ -178,7 +202,8 @@ class EmbeddedGossipStorage(_BlockingStorage):
     Args:
         uri: the seeds, which are the same for all workers. It may carry options as query parameters.
         wrap_exceptions: whether a failed call raises `limits.errors.StorageError` instead of `GossipError`.
-        options: `timeout` in seconds; `key_prefix`; and settings of `Config`, such as `cluster_key_file`, which
+        options: `timeout` in seconds; `key_prefix`; `on_outage`; and settings of `Config`, such as `cluster_key_file`,
+        which
             defaults to GOSSIP_CLUSTER_KEY_FILE. `data_dir` is shared by the workers of one machine.
 
     Raises:
@@ -192,32 +217,41 @@ class EmbeddedGossipStorage(_BlockingStorage):
         with _configuration_errors():
             parsed = _StorageOptions(uri, options)
             self._worker_node = get_worker_node(parsed.addresses, parsed.remaining)
-        self._counters = WindowCounters(self._send, parsed.prefix, parsed.timeout, has_failover=False)
+            transport = LimiterTransport(self._run_call, try_hit=self._try_hit)
+            self._counters = WindowCounters(
+                transport, parsed.prefix, parsed.on_outage, parsed.timeout, self._read_total
+            )
+        self.storage = f"an embedded gossip-grpc node with the seeds {parsed.addresses}"
+        self._buffered: BufferedCalls | None = None
 
     def close(self) -> None:
         """Leave the cluster gracefully, as happens at exit. The next call starts the node again."""
         self._worker_node.stop()
 
-    async def _send(self, request: Request, seconds: float) -> Any:
-        deadline = time.monotonic() + seconds
-        node = self._worker_node.wait_ready(seconds)
-        return _gather(request(node, max(deadline - time.monotonic(), 0.001)))
+    def _run_call(self, call: ClientCall[T]) -> T:
+        timeout = self._counters.engine.timeout
+        deadline = time.monotonic() + timeout
+        node = self._worker_node.wait_ready(timeout)
+        self._buffered = node._buffered  # noqa: SLF001  not public
+        return node.run(replace(call, timeout=max(deadline - time.monotonic(), 0.001)))
+
+    def _try_hit(self, key: str, rule: RateLimit, amount: int) -> RateLimitDecision | None:
+        return None if self._buffered is None else self._buffered.try_hit(key, rule, amount)
+
+    def _read_total(self, key: str, length: int, ago: int) -> int | None:
+        return None if self._buffered is None else self._buffered.read_total(key, length, ago)
 
 
-class AsyncGossipStorage(async_storage.Storage, async_storage.SlidingWindowCounterSupport, TimestampedSlidingWindow):
+class AsyncGossipStorage(
+    _StorageStatus, async_storage.Storage, async_storage.SlidingWindowCounterSupport, TimestampedSlidingWindow
+):
     """`async+gossip://HOST:PORT[,HOST:PORT]`: `GossipStorage` for `limits.aio`, with the same arguments."""
 
     STORAGE_SCHEME = ["async+gossip"]  # noqa: RUF012  the base class declares an instance variable
 
     def __init__(self, uri: str = "async+gossip://", wrap_exceptions: bool = True, **options: Any) -> None:
         super().__init__(uri, wrap_exceptions=wrap_exceptions)
-        with _configuration_errors():
-            parsed = _StorageOptions(uri, options)
-            self._create_client = partial(AsyncClient.from_env, **parsed.client_arguments())
-            self._client = self._create_client()
-        self._loop: asyncio.AbstractEventLoop | None = None
-        has_failover = len(self._client.addresses) > 1
-        self._counters = WindowCounters(self._send, parsed.prefix, parsed.timeout, has_failover=has_failover)
+        self._counters, self.storage = _connect_to_daemons(uri, options)
 
     @property
     def base_exceptions(self) -> type[Exception]:
@@ -226,48 +260,49 @@ class AsyncGossipStorage(async_storage.Storage, async_storage.SlidingWindowCount
 
     async def incr(self, key: str, expiry: int, amount: int = 1) -> int:
         """Add to the current fixed window, and return its total."""
-        return await self._counters.increment(key, expiry, amount)
+        result = self._counters.try_increment(key, expiry, amount)
+        return await asyncio.to_thread(self._counters.increment, key, expiry, amount) if result is None else result
 
     async def get(self, key: str) -> int:
         """Return the total of the current fixed window."""
-        return await self._counters.get_total(key)
+        result = self._counters.try_get_total(key)
+        return await asyncio.to_thread(self._counters.get_total, key) if result is None else result
 
     async def get_expiry(self, key: str) -> float:
         """Return the Unix time at which the current fixed window ends."""
-        return await self._counters.get_reset_time(key)
+        result = self._counters.try_get_reset_time(key)
+        return await asyncio.to_thread(self._counters.get_reset_time, key) if result is None else result
 
     async def check(self) -> bool:
         """Whether a node responds and accepts writes."""
-        return await self._counters.is_healthy()
+        return await asyncio.to_thread(self._counters.is_healthy)
 
     async def reset(self) -> int:
         """Clear all limits with this `key_prefix`, and return how many had hits."""
-        return await self._counters.clear_all()
+        return await asyncio.to_thread(self._counters.clear_all)
 
     async def clear(self, key: str) -> None:
         """Clear one limit."""
-        await self._counters.clear_key(key)
+        await asyncio.to_thread(self._counters.clear_key, key)
 
     async def acquire_sliding_window_entry(self, key: str, limit: int, expiry: int, amount: int = 1) -> bool:
         """Count `amount` hits if the sliding window allows them."""
-        return await self._counters.acquire_sliding(key, limit, expiry, amount)
+        result = self._counters.try_acquire_sliding(key, limit, expiry, amount)
+        return (
+            await asyncio.to_thread(self._counters.acquire_sliding, key, limit, expiry, amount)
+            if result is None
+            else result
+        )
 
     async def get_sliding_window(self, key: str, expiry: int) -> tuple[int, float, int, float]:
         """Return the total and the TTL of the previous window, and then of the current one."""
-        return await self._counters.get_sliding(key, expiry)
+        result = self._counters.try_get_sliding(key, expiry)
+        return await asyncio.to_thread(self._counters.get_sliding, key, expiry) if result is None else result
 
     async def clear_sliding_window(self, key: str, expiry: int) -> None:
         """Clear one sliding limit."""
-        await self._counters.clear_key(key, expiry)
+        await asyncio.to_thread(self._counters.clear_key, key, expiry)
 
     async def aclose(self) -> None:
-        """Close the connections."""
-        await self._client.close()
-
-    async def _send(self, request: Request, seconds: float) -> Any:
-        # A client belongs to one event loop, but a global storage outlives the loops of an application's tests.
-        if self._loop is not None and self._loop.is_closed():
-            self._client = self._create_client()
-        self._loop = asyncio.get_running_loop()
-        result = request(self._client, seconds)
-        return [item async for item in result] if isinstance(result, AsyncIterator) else await result
+        """Report the last hits, and close the connections."""
+        await asyncio.to_thread(self._counters.engine.close)

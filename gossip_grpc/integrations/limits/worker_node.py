@@ -72,8 +72,8 @@ def _build_config(seeds: str, options: dict[str, Any]) -> Config:
     allowed = {field.name for field in dataclasses.fields(Config)} - _RESERVED_SETTINGS
     if unknown := options.keys() - allowed:
         raise ConfigError(
-            f"unknown option {min(unknown)!r}; the options are timeout, key_prefix and the settings of a node, except "
-            "node_id, peer_listen and join"
+            f"unknown option {min(unknown)!r}; the options are timeout, key_prefix, on_outage and the settings of a "
+            "node, except node_id, peer_listen and join"
         )
     defaults = DEFAULT_SETTINGS | {"cluster_key_file": os.environ.get("GOSSIP_CLUSTER_KEY_FILE", "")}
     settings: dict[str, Any] = defaults | options | {"join": seeds}

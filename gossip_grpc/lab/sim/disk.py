@@ -8,6 +8,7 @@ from __future__ import annotations
 
 from gossip_grpc.core.crdt.changes import DiskChanges, OriginState, StoredRecord
 from gossip_grpc.core.crdt.records import Dot, Origin
+from gossip_grpc.core.replica.disk_export import expand_share_changes
 from gossip_grpc.core.replica.store import Store
 
 
@@ -35,6 +36,7 @@ class SimulatedDisk:
 
     def write(self, changes: DiskChanges) -> None:
         """Apply a set of changes."""
+        changes = expand_share_changes(changes)
         self._origin, self._needs_protocol_6 = changes.origin, changes.needs_protocol_6
         for dot in changes.removed:
             self._kept.pop(dot, None)

@@ -10,7 +10,7 @@ from collections.abc import Callable
 from math import nextafter
 from typing import Any
 
-from gossip_grpc.core.crdt.counter.rate_limit import RateLimit
+from gossip_grpc.common.rate_limit import RateLimit
 from gossip_grpc.core.crdt.records import Kind, Record
 from gossip_grpc.core.engine import Engine
 from gossip_grpc.core.members.membership import MemberChange

@@ -15,7 +15,7 @@ from dataclasses import dataclass
 from types import SimpleNamespace
 from typing import Any, cast
 
-from gossip_grpc.core.crdt.counter.rate_limit import RateLimit
+from gossip_grpc.common.rate_limit import RateLimit
 from gossip_grpc.core.crdt.records import COUNTER_KINDS, Actor, CounterKey, Dot, Kind, Record, Sums, Window
 from gossip_grpc.core.messages import Stage
 from gossip_grpc.core.replica.digests import Chunk, Delta

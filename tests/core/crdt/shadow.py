@@ -10,6 +10,7 @@ import pytest
 from gossip_grpc.core.crdt.changes import OriginState, StoredRecord
 from gossip_grpc.core.crdt.records import Dot, Kind, Origin, Record, Value
 from gossip_grpc.core.replica.digests import Digest
+from gossip_grpc.core.replica.disk_export import expand_share_changes
 from gossip_grpc.core.replica.store import Store
 from gossip_grpc.core.replica.version_vector import Coverage
 
@@ -31,6 +32,7 @@ class Shadow:
         changes = store.take_changes()
         if changes is None:
             return
+        changes = expand_share_changes(changes)
         assert not changes.stored or len({one.record.dot for one in changes.stored}) == len(changes.stored)
         assert not {one.record.dot for one in changes.stored} & set(changes.removed)
         assert changes.sequence == store.coverage.sequence(store.origin)

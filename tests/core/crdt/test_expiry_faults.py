@@ -2,16 +2,16 @@
 
 from __future__ import annotations
 
+import re
 from collections.abc import Callable
 from typing import Any
 
 import pytest
 
+from gossip_grpc.common.rate_limit import check_rate_limit
 from gossip_grpc.core import writes
 from gossip_grpc.core.crdt.counter.pn_counter import PNCounters
 from gossip_grpc.core.crdt.counter.purge import CounterPurge
-from gossip_grpc.core.crdt.counter.rate_limit import check_rate_limit
-from gossip_grpc.core.crdt.counter.windows import Windows
 from gossip_grpc.core.crdt.or_set import ORSets
 from gossip_grpc.core.crdt.records import Record
 from gossip_grpc.core.replica.slots import SlotTable
@@ -38,16 +38,16 @@ def windows_follow_the_wall_clock(patch: pytest.MonkeyPatch) -> None:
     forget = Store.forget_windows
 
     def by_wall_clock(store: Store, now: float, retention: float) -> int:
-        ended = [one for one in store.records() if one.window and one.window.end + 60_000 < store.unix_time * 1000]
-        for record in ended:
-            store.forget(record.kind, record.slot)
+        has_ended = any(one.window and one.window.end + 60_000 < store.unix_time * 1000 for one in store.records())
+        if has_ended:
+            store.windows.drop_expired(now + 86_400, 1_000)
         return forget(store, now, retention)
 
     patch.setattr(Store, "forget_windows", by_wall_clock)
 
 
 def windows_stay(patch: pytest.MonkeyPatch) -> None:
-    patch.setattr(Windows, "pop_expired", lambda *_: iter(()))
+    patch.setattr(Store, "forget_windows", lambda *_: 0)
 
 
 def limit_is_off_by_one(patch: pytest.MonkeyPatch) -> None:
@@ -95,7 +95,11 @@ def removal_misses_hidden_elements(patch: pytest.MonkeyPatch) -> None:
 def test_a_planted_fault_is_found(plant: Plant, finding: str, monkeypatch: pytest.MonkeyPatch) -> None:
     def search() -> None:
         for seed in range(400):
-            run_schedule(seed, ExpiryWorld)
+            try:
+                run_schedule(seed, ExpiryWorld)
+            except AssertionError as error:
+                if re.search(finding, str(error)):  # a fault may break another check in an earlier schedule
+                    raise
 
     plant(monkeypatch)
     with pytest.raises(AssertionError, match=finding):

@@ -27,7 +27,8 @@ this writes a *void*, a record that declares the two additions duplicates (idemp
 
 The value depends only on the set of records, so nodes with the same records agree, in whatever order those arrived.
 
-deletion.py explains deleted counters and actors. windows.py explains windowed counters.
+deletion.py explains deleted counters and actors. share_tables.py holds and sums the shares of windowed counters,
+so a window has state here only once it has a reset or a void.
 """
 
 from __future__ import annotations
@@ -40,7 +41,8 @@ from gossip_grpc.common.session_tokens import MAX_ENTRIES
 from gossip_grpc.core.crdt.changes import ChangeLog, CounterUpdate
 from gossip_grpc.core.crdt.counter.deletion import DeletedCounters
 from gossip_grpc.core.crdt.counter.idempotency import ReceiptIndex
-from gossip_grpc.core.crdt.records import Actor, Addition, CounterKey, Kind, Origin, Record, Sums
+from gossip_grpc.core.crdt.counter.share_tables import ShareTables
+from gossip_grpc.core.crdt.records import Actor, Addition, CounterKey, Kind, Origin, Record, Sums, Window
 from gossip_grpc.core.crdt.sorted_keys import SortedKeys
 from gossip_grpc.core.replica.tombstones import Tombstones
 
@@ -218,7 +220,9 @@ class PNCounters:
         tombstones: Tombstones,
         changes: ChangeLog,
         node_id: str,
+        windows: ShareTables,
     ) -> None:
+        self._windows = windows
         self.keys = SortedKeys()
         self.receipts = ReceiptIndex(self.share, covers, node_id)
         self.deleted = DeletedCounters(get_record, self.all_records, tombstones, changes)
@@ -229,6 +233,8 @@ class PNCounters:
 
     def value(self, key: CounterKey) -> int:
         """Return the value of a counter, or 0 if it does not exist."""
+        if isinstance(key, Window):
+            return self._windows.table(key.length, key.number).totals.get(key.key, 0)
         return self._counters.get(key, _ABSENT).value
 
     def exists(self, key: str) -> bool:
@@ -237,7 +243,8 @@ class PNCounters:
 
     def actors(self, key: CounterKey) -> list[Actor]:
         """The actors that a counter's shares, resets and voids name."""
-        return list(self._counters.get(key, _ABSENT).actors)
+        named = self._counters.get(key, _ABSENT).actors
+        return list(dict.fromkeys([*self._windows.actors(key), *named]) if isinstance(key, Window) else named)
 
     def share(self, key: CounterKey, actor: Actor) -> Sums:
         """Return the totals that one actor has added and subtracted, ignoring resets and voids."""
@@ -245,6 +252,8 @@ class PNCounters:
 
     def live_actor(self, key: CounterKey, origin: Origin) -> Actor | None:
         """Return the actor under which this node adds to a counter, or None if its share is deleted or absent."""
+        if isinstance(key, Window):
+            return self._windows.live_actor(key, origin)
         actor = self._counters.get(key, _ABSENT).own_actor
         if actor is None or actor[:2] != origin:
             return None
@@ -256,7 +265,7 @@ class PNCounters:
 
         If the counter has more actors than a token can list, only the most recently changed ones are included.
         """
-        actors = self._counters.get(key, _ABSENT).actors
+        actors = self.actors(key) if isinstance(key, Window) else self._counters.get(key, _ABSENT).actors
         return self._records_of(key, [*islice(reversed(actors), MAX_ENTRIES)][::-1])
 
     def all_records(self, key: CounterKey) -> list[Record]:
@@ -275,6 +284,19 @@ class PNCounters:
         if type(key) is str:
             self.deleted.on_change(old, new, now)
             self._publish_update(key, before, cause, existed=existed)
+        else:
+            self.refresh_window(key)
+
+    def refresh_window(self, window: Window) -> None:
+        """Apply the current shares of a window that has resets, voids or receipts."""
+        counter = self._counters.get(window)
+        for actor in self.actors(window):
+            self.receipts.on_share_change(window, actor)
+            if counter is not None:
+                sums = self.share(window, actor), self._sums_of(_RESET, window, actor)
+                counter.value += self._touch_actor(counter, actor).update_sums(*sums)
+        if counter is not None:
+            self._windows.set_total(window, counter.value)
 
     def advance_share(self, share: Record) -> None:
         """Fast path of `on_slot_change`: apply a share that replaces a smaller one, if no actor is deleted."""
@@ -283,7 +305,7 @@ class PNCounters:
         state, before = self._touch_actor(counter, actor), counter.value
         counter.value += state.update_sums(share.content[:2], state.reset)
         self.receipts.on_share_change(key, actor)
-        if self._changes.is_watched and counter.value != before and type(key) is str:
+        if self._changes.is_watched and counter.value != before:
             self._changes.add(CounterUpdate(key, before, counter.value, share, deleted=False))
 
     def recount(self, key: CounterKey, removed: list[Record], now: float) -> None:
@@ -302,6 +324,8 @@ class PNCounters:
         key, amount, *additions = slot
         if any(self._get_record(_SHARE, (key, actor)) is None for actor, _ in additions):
             return True
+        if key not in self._counters:
+            return False
         one, other = (self._counters[key].actors[actor].linked.get((mark, amount)) for actor, mark in additions)
         return one is not None and other is not None and one.group is other.group
 

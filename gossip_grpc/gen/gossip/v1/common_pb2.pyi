@@ -126,6 +126,8 @@ class _RightEnumTypeWrapper(google.protobuf.internal.enum_type_wrapper._EnumType
     """Write access to the `service` of the request, or of its `registration`."""
     RIGHT_RESOLVE: _Right.ValueType  # 10
     """Read access to the `service`."""
+    RIGHT_READ_WRITE_PREFIX: _Right.ValueType  # 11
+    """Read and write access to all keys with the request's `prefix`."""
 
 class Right(_Right, metaclass=_RightEnumTypeWrapper):
     """The permission that a method requires. A node's access file grants roles and prefixes to clients."""
@@ -152,6 +154,8 @@ RIGHT_REGISTER: Right.ValueType  # 9
 """Write access to the `service` of the request, or of its `registration`."""
 RIGHT_RESOLVE: Right.ValueType  # 10
 """Read access to the `service`."""
+RIGHT_READ_WRITE_PREFIX: Right.ValueType  # 11
+"""Read and write access to all keys with the request's `prefix`."""
 global___Right = Right
 
 class _Retry:

@@ -352,6 +352,7 @@ class CounterServiceLimitRequest(google.protobuf.message.Message):
     REQUEST_ID_FIELD_NUMBER: builtins.int
     SESSION_FIELD_NUMBER: builtins.int
     DURABILITY_FIELD_NUMBER: builtins.int
+    ROUND_DOWN_FIELD_NUMBER: builtins.int
     key: builtins.str
     """The key: UTF-8, 1 to 512 bytes."""
     limit: builtins.int
@@ -368,6 +369,8 @@ class CounterServiceLimitRequest(google.protobuf.message.Message):
     """
     durability: gossip_grpc.gen.gossip.v1.common_pb2.Durability.ValueType
     """The durability that the write must have before the node responds. Default: the highest that the node offers."""
+    round_down: builtins.bool
+    """With `sliding`, round the previous window's part down instead of up. Nodes before release 0.4.0 ignore this."""
     @property
     def window(self) -> google.protobuf.duration_pb2.Duration:
         """The length of the window: 1 ms to 366 days, rounded up to milliseconds. Required."""
@@ -387,9 +390,10 @@ class CounterServiceLimitRequest(google.protobuf.message.Message):
         request_id: builtins.str = ...,
         session: gossip_grpc.gen.gossip.v1.common_pb2.Session | None = ...,
         durability: gossip_grpc.gen.gossip.v1.common_pb2.Durability.ValueType = ...,
+        round_down: builtins.bool = ...,
     ) -> None: ...
     def HasField(self, field_name: typing.Literal["_amount", b"_amount", "_limit", b"_limit", "amount", b"amount", "limit", b"limit", "session", b"session", "window", b"window"]) -> builtins.bool: ...
-    def ClearField(self, field_name: typing.Literal["_amount", b"_amount", "_limit", b"_limit", "amount", b"amount", "durability", b"durability", "key", b"key", "limit", b"limit", "request_id", b"request_id", "session", b"session", "sliding", b"sliding", "window", b"window"]) -> None: ...
+    def ClearField(self, field_name: typing.Literal["_amount", b"_amount", "_limit", b"_limit", "amount", b"amount", "durability", b"durability", "key", b"key", "limit", b"limit", "request_id", b"request_id", "round_down", b"round_down", "session", b"session", "sliding", b"sliding", "window", b"window"]) -> None: ...
     @typing.overload
     def WhichOneof(self, oneof_group: typing.Literal["_amount", b"_amount"]) -> typing.Literal["amount"] | None: ...
     @typing.overload
@@ -408,12 +412,15 @@ class CounterServiceLimitResponse(google.protobuf.message.Message):
     ALLOWED_FIELD_NUMBER: builtins.int
     REMAINING_FIELD_NUMBER: builtins.int
     RESET_AFTER_FIELD_NUMBER: builtins.int
+    UNIX_MILLISECONDS_FIELD_NUMBER: builtins.int
     durability: gossip_grpc.gen.gossip.v1.common_pb2.Durability.ValueType
     """The durability of the write, which is at least the requested one."""
     allowed: builtins.bool
     """Whether the request is within the limit, and has been counted."""
     remaining: builtins.int
     """How many more hits the node would admit now. Not negative."""
+    unix_milliseconds: builtins.int
+    """The node's wall clock, which selects the window, in Unix milliseconds. 0 before release 0.4.0."""
     @property
     def session(self) -> gossip_grpc.gen.gossip.v1.common_pb2.Session:
         """Session token of this write. Has no dots if nothing was counted."""
@@ -430,9 +437,10 @@ class CounterServiceLimitResponse(google.protobuf.message.Message):
         allowed: builtins.bool = ...,
         remaining: builtins.int = ...,
         reset_after: google.protobuf.duration_pb2.Duration | None = ...,
+        unix_milliseconds: builtins.int = ...,
     ) -> None: ...
     def HasField(self, field_name: typing.Literal["reset_after", b"reset_after", "session", b"session"]) -> builtins.bool: ...
-    def ClearField(self, field_name: typing.Literal["allowed", b"allowed", "durability", b"durability", "remaining", b"remaining", "reset_after", b"reset_after", "session", b"session"]) -> None: ...
+    def ClearField(self, field_name: typing.Literal["allowed", b"allowed", "durability", b"durability", "remaining", b"remaining", "reset_after", b"reset_after", "session", b"session", "unix_milliseconds", b"unix_milliseconds"]) -> None: ...
 
 global___CounterServiceLimitResponse = CounterServiceLimitResponse
 
@@ -449,6 +457,7 @@ class CounterServiceAddWindowRequest(google.protobuf.message.Message):
     REQUEST_ID_FIELD_NUMBER: builtins.int
     SESSION_FIELD_NUMBER: builtins.int
     DURABILITY_FIELD_NUMBER: builtins.int
+    LIMIT_FIELD_NUMBER: builtins.int
     key: builtins.str
     """The key: UTF-8, 1 to 512 bytes."""
     amount: builtins.int
@@ -457,6 +466,10 @@ class CounterServiceAddWindowRequest(google.protobuf.message.Message):
     """Idempotency key, as in Add. It is known in the same window and the next one."""
     durability: gossip_grpc.gen.gossip.v1.common_pb2.Durability.ValueType
     """The durability that the write must have before the node responds. Default: the highest that the node offers."""
+    limit: builtins.int
+    """A rate limit with which the caller compares the new value. Near that limit, the node first collects the unreported
+    hits of limiters. The amount is added in any case. Absent: the counter is no rate limit.
+    """
     @property
     def window(self) -> google.protobuf.duration_pb2.Duration:
         """The length of the window: 1 ms to 366 days, rounded up to milliseconds. Required."""
@@ -481,9 +494,11 @@ class CounterServiceAddWindowRequest(google.protobuf.message.Message):
         request_id: builtins.str = ...,
         session: gossip_grpc.gen.gossip.v1.common_pb2.Session | None = ...,
         durability: gossip_grpc.gen.gossip.v1.common_pb2.Durability.ValueType = ...,
+        limit: builtins.int | None = ...,
     ) -> None: ...
-    def HasField(self, field_name: typing.Literal["keep", b"keep", "session", b"session", "window", b"window"]) -> builtins.bool: ...
-    def ClearField(self, field_name: typing.Literal["amount", b"amount", "durability", b"durability", "keep", b"keep", "key", b"key", "request_id", b"request_id", "session", b"session", "window", b"window"]) -> None: ...
+    def HasField(self, field_name: typing.Literal["_limit", b"_limit", "keep", b"keep", "limit", b"limit", "session", b"session", "window", b"window"]) -> builtins.bool: ...
+    def ClearField(self, field_name: typing.Literal["_limit", b"_limit", "amount", b"amount", "durability", b"durability", "keep", b"keep", "key", b"key", "limit", b"limit", "request_id", b"request_id", "session", b"session", "window", b"window"]) -> None: ...
+    def WhichOneof(self, oneof_group: typing.Literal["_limit", b"_limit"]) -> typing.Literal["limit"] | None: ...
 
 global___CounterServiceAddWindowRequest = CounterServiceAddWindowRequest
 
@@ -497,10 +512,13 @@ class CounterServiceAddWindowResponse(google.protobuf.message.Message):
     DURABILITY_FIELD_NUMBER: builtins.int
     COUNTER_FIELD_NUMBER: builtins.int
     REPEATED_REQUEST_FIELD_NUMBER: builtins.int
+    UNIX_MILLISECONDS_FIELD_NUMBER: builtins.int
     durability: gossip_grpc.gen.gossip.v1.common_pb2.Durability.ValueType
     """The durability of the write, which is at least the requested one."""
     repeated_request: builtins.bool
     """Whether an earlier call with the same `request_id` was counted, so that this one changed nothing."""
+    unix_milliseconds: builtins.int
+    """The node's wall clock, which selects the window, in Unix milliseconds. 0 before release 0.4.0."""
     @property
     def session(self) -> gossip_grpc.gen.gossip.v1.common_pb2.Session:
         """Session token of this write. Has no dots if the amount was 0."""
@@ -516,9 +534,10 @@ class CounterServiceAddWindowResponse(google.protobuf.message.Message):
         durability: gossip_grpc.gen.gossip.v1.common_pb2.Durability.ValueType = ...,
         counter: global___Counter | None = ...,
         repeated_request: builtins.bool = ...,
+        unix_milliseconds: builtins.int = ...,
     ) -> None: ...
     def HasField(self, field_name: typing.Literal["counter", b"counter", "session", b"session"]) -> builtins.bool: ...
-    def ClearField(self, field_name: typing.Literal["counter", b"counter", "durability", b"durability", "repeated_request", b"repeated_request", "session", b"session"]) -> None: ...
+    def ClearField(self, field_name: typing.Literal["counter", b"counter", "durability", b"durability", "repeated_request", b"repeated_request", "session", b"session", "unix_milliseconds", b"unix_milliseconds"]) -> None: ...
 
 global___CounterServiceAddWindowResponse = CounterServiceAddWindowResponse
 
@@ -701,19 +720,25 @@ class CounterServiceListWindowResponse(google.protobuf.message.Message):
 
     COUNTERS_FIELD_NUMBER: builtins.int
     NEXT_PAGE_TOKEN_FIELD_NUMBER: builtins.int
+    WINDOW_LENGTHS_FIELD_NUMBER: builtins.int
     next_page_token: builtins.str
     """The token for the next page. Empty on the last page."""
     @property
     def counters(self) -> google.protobuf.internal.containers.RepeatedCompositeFieldContainer[global___Counter]:
         """The counters in order of their keys (by Unicode code point)."""
 
+    @property
+    def window_lengths(self) -> google.protobuf.internal.containers.RepeatedCompositeFieldContainer[google.protobuf.duration_pb2.Duration]:
+        """Up to 1,000 window lengths of which the node holds a counter with the prefix. Empty before release 0.4.0."""
+
     def __init__(
         self,
         *,
         counters: collections.abc.Iterable[global___Counter] | None = ...,
         next_page_token: builtins.str = ...,
+        window_lengths: collections.abc.Iterable[google.protobuf.duration_pb2.Duration] | None = ...,
     ) -> None: ...
-    def ClearField(self, field_name: typing.Literal["counters", b"counters", "next_page_token", b"next_page_token"]) -> None: ...
+    def ClearField(self, field_name: typing.Literal["counters", b"counters", "next_page_token", b"next_page_token", "window_lengths", b"window_lengths"]) -> None: ...
 
 global___CounterServiceListWindowResponse = CounterServiceListWindowResponse
 
@@ -873,3 +898,327 @@ class CounterServiceWatchResponse(google.protobuf.message.Message):
     def ClearField(self, field_name: typing.Literal["cause", b"cause", "clock", b"clock", "counter", b"counter", "deleted", b"deleted", "dot", b"dot", "kind", b"kind", "observe_time", b"observe_time", "old_counter", b"old_counter", "resume_token", b"resume_token", "sync", b"sync"]) -> None: ...
 
 global___CounterServiceWatchResponse = CounterServiceWatchResponse
+
+@typing.final
+class LimitEntry(google.protobuf.message.Message):
+    """One request of LimitBatch. The fields are those of Limit."""
+
+    DESCRIPTOR: google.protobuf.descriptor.Descriptor
+
+    KEY_FIELD_NUMBER: builtins.int
+    LIMIT_FIELD_NUMBER: builtins.int
+    WINDOW_FIELD_NUMBER: builtins.int
+    AMOUNT_FIELD_NUMBER: builtins.int
+    SLIDING_FIELD_NUMBER: builtins.int
+    key: builtins.str
+    """The key: UTF-8, 1 to 512 bytes."""
+    limit: builtins.int
+    """The maximum number of hits in one window. Required, and not negative."""
+    amount: builtins.int
+    """How many hits this request counts for. Not negative. Absent: 1."""
+    sliding: builtins.bool
+    """Also count the weighted previous window."""
+    @property
+    def window(self) -> google.protobuf.duration_pb2.Duration:
+        """The length of the window: 1 ms to 366 days. Required."""
+
+    def __init__(
+        self,
+        *,
+        key: builtins.str = ...,
+        limit: builtins.int | None = ...,
+        window: google.protobuf.duration_pb2.Duration | None = ...,
+        amount: builtins.int | None = ...,
+        sliding: builtins.bool = ...,
+    ) -> None: ...
+    def HasField(self, field_name: typing.Literal["_amount", b"_amount", "_limit", b"_limit", "amount", b"amount", "limit", b"limit", "window", b"window"]) -> builtins.bool: ...
+    def ClearField(self, field_name: typing.Literal["_amount", b"_amount", "_limit", b"_limit", "amount", b"amount", "key", b"key", "limit", b"limit", "sliding", b"sliding", "window", b"window"]) -> None: ...
+    @typing.overload
+    def WhichOneof(self, oneof_group: typing.Literal["_amount", b"_amount"]) -> typing.Literal["amount"] | None: ...
+    @typing.overload
+    def WhichOneof(self, oneof_group: typing.Literal["_limit", b"_limit"]) -> typing.Literal["limit"] | None: ...
+
+global___LimitEntry = LimitEntry
+
+@typing.final
+class LimitOutcome(google.protobuf.message.Message):
+    """The outcome of one entry of LimitBatch."""
+
+    DESCRIPTOR: google.protobuf.descriptor.Descriptor
+
+    ALLOWED_FIELD_NUMBER: builtins.int
+    REMAINING_FIELD_NUMBER: builtins.int
+    RESET_AFTER_FIELD_NUMBER: builtins.int
+    NODE_FULL_FIELD_NUMBER: builtins.int
+    allowed: builtins.bool
+    """Whether the request is within the limit, and has been counted."""
+    remaining: builtins.int
+    """How many more hits the node would admit now. Not negative."""
+    node_full: builtins.bool
+    """The request was neither checked nor counted, because its key is new and the node has reached `max_records`."""
+    @property
+    def reset_after(self) -> google.protobuf.duration_pb2.Duration:
+        """Time until the current window ends. If a sliding limit has rejected the request, until it would admit it."""
+
+    def __init__(
+        self,
+        *,
+        allowed: builtins.bool = ...,
+        remaining: builtins.int = ...,
+        reset_after: google.protobuf.duration_pb2.Duration | None = ...,
+        node_full: builtins.bool = ...,
+    ) -> None: ...
+    def HasField(self, field_name: typing.Literal["reset_after", b"reset_after"]) -> builtins.bool: ...
+    def ClearField(self, field_name: typing.Literal["allowed", b"allowed", "node_full", b"node_full", "remaining", b"remaining", "reset_after", b"reset_after"]) -> None: ...
+
+global___LimitOutcome = LimitOutcome
+
+@typing.final
+class CounterServiceLimitBatchRequest(google.protobuf.message.Message):
+    """Request of LimitBatch."""
+
+    DESCRIPTOR: google.protobuf.descriptor.Descriptor
+
+    ENTRIES_FIELD_NUMBER: builtins.int
+    @property
+    def entries(self) -> google.protobuf.internal.containers.RepeatedCompositeFieldContainer[global___LimitEntry]:
+        """At most 1,000 entries. A key may occur several times."""
+
+    def __init__(
+        self,
+        *,
+        entries: collections.abc.Iterable[global___LimitEntry] | None = ...,
+    ) -> None: ...
+    def ClearField(self, field_name: typing.Literal["entries", b"entries"]) -> None: ...
+
+global___CounterServiceLimitBatchRequest = CounterServiceLimitBatchRequest
+
+@typing.final
+class CounterServiceLimitBatchResponse(google.protobuf.message.Message):
+    """Response of LimitBatch."""
+
+    DESCRIPTOR: google.protobuf.descriptor.Descriptor
+
+    OUTCOMES_FIELD_NUMBER: builtins.int
+    @property
+    def outcomes(self) -> google.protobuf.internal.containers.RepeatedCompositeFieldContainer[global___LimitOutcome]:
+        """One outcome for each entry, in the same order."""
+
+    def __init__(
+        self,
+        *,
+        outcomes: collections.abc.Iterable[global___LimitOutcome] | None = ...,
+    ) -> None: ...
+    def ClearField(self, field_name: typing.Literal["outcomes", b"outcomes"]) -> None: ...
+
+global___CounterServiceLimitBatchResponse = CounterServiceLimitBatchResponse
+
+@typing.final
+class HitReport(google.protobuf.message.Message):
+    """A limiter's report about one rate limit in one window."""
+
+    DESCRIPTOR: google.protobuf.descriptor.Descriptor
+
+    LIMIT_FIELD_NUMBER: builtins.int
+    WINDOW_MILLISECONDS_FIELD_NUMBER: builtins.int
+    WINDOW_NUMBER_FIELD_NUMBER: builtins.int
+    SLIDING_FIELD_NUMBER: builtins.int
+    SUFFIX_FIELD_NUMBER: builtins.int
+    KEYS_FIELD_NUMBER: builtins.int
+    HITS_FIELD_NUMBER: builtins.int
+    WANTS_ALLOWANCE_FIELD_NUMBER: builtins.int
+    CURSOR_FIELD_NUMBER: builtins.int
+    limit: builtins.int
+    """The maximum number of hits per key and window. Not negative."""
+    window_milliseconds: builtins.int
+    """The length of the window: 1 ms to 366 days."""
+    window_number: builtins.int
+    """The node's Unix time in milliseconds divided by the length, rounded down. Hits in a window that is more than one
+    away from the current window are discarded.
+    """
+    sliding: builtins.bool
+    """Whether the limit also counts the weighted previous window."""
+    suffix: builtins.str
+    """The limit applies only to keys that end with this text. May be empty."""
+    wants_allowance: builtins.bool
+    """Whether the limiter wants an allowance. If not, or if a request omits this report, the allowance is returned."""
+    cursor: builtins.int
+    """`cursor` of the last allowance for this limit and window, or 0. It confirms that the limiter has stopped admitting
+    the keys recalled so far, and that this request has their last hits.
+    """
+    @property
+    def keys(self) -> google.protobuf.internal.containers.RepeatedScalarFieldContainer[builtins.str]:
+        """Distinct keys, each including the request's prefix and the suffix. At most 10,000 in all reports of a request."""
+
+    @property
+    def hits(self) -> google.protobuf.internal.containers.RepeatedScalarFieldContainer[builtins.int]:
+        """For each key, the hits since the previous request: 1 to 2^40."""
+
+    def __init__(
+        self,
+        *,
+        limit: builtins.int = ...,
+        window_milliseconds: builtins.int = ...,
+        window_number: builtins.int = ...,
+        sliding: builtins.bool = ...,
+        suffix: builtins.str = ...,
+        keys: collections.abc.Iterable[builtins.str] | None = ...,
+        hits: collections.abc.Iterable[builtins.int] | None = ...,
+        wants_allowance: builtins.bool = ...,
+        cursor: builtins.int = ...,
+    ) -> None: ...
+    def ClearField(self, field_name: typing.Literal["cursor", b"cursor", "hits", b"hits", "keys", b"keys", "limit", b"limit", "sliding", b"sliding", "suffix", b"suffix", "wants_allowance", b"wants_allowance", "window_milliseconds", b"window_milliseconds", "window_number", b"window_number"]) -> None: ...
+
+global___HitReport = HitReport
+
+@typing.final
+class Allowance(google.protobuf.message.Message):
+    """The node's response to one HitReport."""
+
+    DESCRIPTOR: google.protobuf.descriptor.Descriptor
+
+    HITS_FIELD_NUMBER: builtins.int
+    RECALLED_KEYS_FIELD_NUMBER: builtins.int
+    CURSOR_FIELD_NUMBER: builtins.int
+    TOTALS_FIELD_NUMBER: builtins.int
+    PREVIOUS_TOTALS_FIELD_NUMBER: builtins.int
+    hits: builtins.int
+    """How many hits of each key the limiter may have admitted without a response to their report. May be 0."""
+    cursor: builtins.int
+    """An opaque position in the list of recalled keys, for the next report."""
+    @property
+    def recalled_keys(self) -> google.protobuf.internal.containers.RepeatedScalarFieldContainer[builtins.str]:
+        """Keys near their limit, to which no allowance applies for the rest of the window, in addition to those of earlier
+        responses. Call Limit for them. If there are any, send the next request immediately.
+        """
+
+    @property
+    def totals(self) -> google.protobuf.internal.containers.RepeatedScalarFieldContainer[builtins.int]:
+        """For each reported key, the total of its window, including the reported hits; -1 if they were discarded."""
+
+    @property
+    def previous_totals(self) -> google.protobuf.internal.containers.RepeatedScalarFieldContainer[builtins.int]:
+        """With `sliding`, the total of each reported key in the previous window."""
+
+    def __init__(
+        self,
+        *,
+        hits: builtins.int = ...,
+        recalled_keys: collections.abc.Iterable[builtins.str] | None = ...,
+        cursor: builtins.int = ...,
+        totals: collections.abc.Iterable[builtins.int] | None = ...,
+        previous_totals: collections.abc.Iterable[builtins.int] | None = ...,
+    ) -> None: ...
+    def ClearField(self, field_name: typing.Literal["cursor", b"cursor", "hits", b"hits", "previous_totals", b"previous_totals", "recalled_keys", b"recalled_keys", "totals", b"totals"]) -> None: ...
+
+global___Allowance = Allowance
+
+@typing.final
+class CounterServiceReportHitsRequest(google.protobuf.message.Message):
+    """Request of ReportHits."""
+
+    DESCRIPTOR: google.protobuf.descriptor.Descriptor
+
+    PREFIX_FIELD_NUMBER: builtins.int
+    LIMITER_ID_FIELD_NUMBER: builtins.int
+    SEQUENCE_FIELD_NUMBER: builtins.int
+    REPORTS_FIELD_NUMBER: builtins.int
+    prefix: builtins.str
+    """The prefix of all keys of the limiter. May be empty."""
+    limiter_id: builtins.str
+    """A random ID of the limiter, 1 to 128 bytes. A forked process needs a new one."""
+    sequence: builtins.int
+    """Starts at 1, and grows after each response. A retry has the same sequence, keys, hits and cursors."""
+    @property
+    def reports(self) -> google.protobuf.internal.containers.RepeatedCompositeFieldContainer[global___HitReport]:
+        """At most 256 reports, each about a different limit or window."""
+
+    def __init__(
+        self,
+        *,
+        prefix: builtins.str = ...,
+        limiter_id: builtins.str = ...,
+        sequence: builtins.int = ...,
+        reports: collections.abc.Iterable[global___HitReport] | None = ...,
+    ) -> None: ...
+    def ClearField(self, field_name: typing.Literal["limiter_id", b"limiter_id", "prefix", b"prefix", "reports", b"reports", "sequence", b"sequence"]) -> None: ...
+
+global___CounterServiceReportHitsRequest = CounterServiceReportHitsRequest
+
+@typing.final
+class CounterServiceReportHitsResponse(google.protobuf.message.Message):
+    """Response of ReportHits."""
+
+    DESCRIPTOR: google.protobuf.descriptor.Descriptor
+
+    ALLOWANCES_FIELD_NUMBER: builtins.int
+    LEASE_MILLISECONDS_FIELD_NUMBER: builtins.int
+    UNIX_MILLISECONDS_FIELD_NUMBER: builtins.int
+    RESET_VERSION_FIELD_NUMBER: builtins.int
+    MAX_KEY_BYTES_FIELD_NUMBER: builtins.int
+    lease_milliseconds: builtins.int
+    """How long the allowances are valid, counted from when the request was sent."""
+    unix_milliseconds: builtins.int
+    """The node's wall clock, in Unix milliseconds."""
+    reset_version: builtins.int
+    """Changes when a window is reset or decremented. Until then, and within the lease, a limiter may repeat a rejection by
+    Limit for its `reset_after`.
+    """
+    max_key_bytes: builtins.int
+    """No allowance applies to a longer key, which the node would reject."""
+    @property
+    def allowances(self) -> google.protobuf.internal.containers.RepeatedCompositeFieldContainer[global___Allowance]:
+        """One allowance for each report, in the same order."""
+
+    def __init__(
+        self,
+        *,
+        allowances: collections.abc.Iterable[global___Allowance] | None = ...,
+        lease_milliseconds: builtins.int = ...,
+        unix_milliseconds: builtins.int = ...,
+        reset_version: builtins.int = ...,
+        max_key_bytes: builtins.int = ...,
+    ) -> None: ...
+    def ClearField(self, field_name: typing.Literal["allowances", b"allowances", "lease_milliseconds", b"lease_milliseconds", "max_key_bytes", b"max_key_bytes", "reset_version", b"reset_version", "unix_milliseconds", b"unix_milliseconds"]) -> None: ...
+
+global___CounterServiceReportHitsResponse = CounterServiceReportHitsResponse
+
+@typing.final
+class CounterServiceWatchRecallsRequest(google.protobuf.message.Message):
+    """Request of WatchRecalls."""
+
+    DESCRIPTOR: google.protobuf.descriptor.Descriptor
+
+    PREFIX_FIELD_NUMBER: builtins.int
+    LIMITER_ID_FIELD_NUMBER: builtins.int
+    prefix: builtins.str
+    """As in ReportHits."""
+    limiter_id: builtins.str
+    """As in ReportHits. A new stream with this ID ends the previous one."""
+    def __init__(
+        self,
+        *,
+        prefix: builtins.str = ...,
+        limiter_id: builtins.str = ...,
+    ) -> None: ...
+    def ClearField(self, field_name: typing.Literal["limiter_id", b"limiter_id", "prefix", b"prefix"]) -> None: ...
+
+global___CounterServiceWatchRecallsRequest = CounterServiceWatchRecallsRequest
+
+@typing.final
+class CounterServiceWatchRecallsResponse(google.protobuf.message.Message):
+    """Response of WatchRecalls."""
+
+    DESCRIPTOR: google.protobuf.descriptor.Descriptor
+
+    REPORT_NOW_FIELD_NUMBER: builtins.int
+    report_now: builtins.bool
+    """Whether the limiter should report now. False in a keepalive message."""
+    def __init__(
+        self,
+        *,
+        report_now: builtins.bool = ...,
+    ) -> None: ...
+    def ClearField(self, field_name: typing.Literal["report_now", b"report_now"]) -> None: ...
+
+global___CounterServiceWatchRecallsResponse = CounterServiceWatchRecallsResponse

@@ -68,6 +68,21 @@ class CounterServiceStub(object):
                 request_serializer=gossip_dot_v1_dot_counter__pb2.CounterServiceLimitRequest.SerializeToString,
                 response_deserializer=gossip_dot_v1_dot_counter__pb2.CounterServiceLimitResponse.FromString,
                 _registered_method=True)
+        self.LimitBatch = channel.unary_unary(
+                '/gossip.v1.CounterService/LimitBatch',
+                request_serializer=gossip_dot_v1_dot_counter__pb2.CounterServiceLimitBatchRequest.SerializeToString,
+                response_deserializer=gossip_dot_v1_dot_counter__pb2.CounterServiceLimitBatchResponse.FromString,
+                _registered_method=True)
+        self.ReportHits = channel.unary_unary(
+                '/gossip.v1.CounterService/ReportHits',
+                request_serializer=gossip_dot_v1_dot_counter__pb2.CounterServiceReportHitsRequest.SerializeToString,
+                response_deserializer=gossip_dot_v1_dot_counter__pb2.CounterServiceReportHitsResponse.FromString,
+                _registered_method=True)
+        self.WatchRecalls = channel.unary_stream(
+                '/gossip.v1.CounterService/WatchRecalls',
+                request_serializer=gossip_dot_v1_dot_counter__pb2.CounterServiceWatchRecallsRequest.SerializeToString,
+                response_deserializer=gossip_dot_v1_dot_counter__pb2.CounterServiceWatchRecallsResponse.FromString,
+                _registered_method=True)
         self.AddWindow = channel.unary_unary(
                 '/gossip.v1.CounterService/AddWindow',
                 request_serializer=gossip_dot_v1_dot_counter__pb2.CounterServiceAddWindowRequest.SerializeToString,
@@ -152,6 +167,31 @@ class CounterServiceServicer(object):
         context.set_details('Method not implemented!')
         raise NotImplementedError('Method not implemented!')
 
+    def LimitBatch(self, request, context):
+        """Checks up to 1,000 rate limits in order, each as Limit does with MEMORY durability. An invalid entry fails the call
+        before anything is counted.
+        """
+        context.set_code(grpc.StatusCode.UNIMPLEMENTED)
+        context.set_details('Method not implemented!')
+        raise NotImplementedError('Method not implemented!')
+
+    def ReportHits(self, request, context):
+        """Counts the hits that a limiter has admitted by itself, and renews its allowances. A busy limiter calls this ten times
+        a second, one call at a time, instead of calling Limit for each hit. See docs/protocol.md, "Allowances". A retry
+        counts once at the same node, and again at another node.
+        """
+        context.set_code(grpc.StatusCode.UNIMPLEMENTED)
+        context.set_details('Method not implemented!')
+        raise NotImplementedError('Method not implemented!')
+
+    def WatchRecalls(self, request, context):
+        """Sends a message whenever the node needs a limiter's next report immediately, because another caller waits for it.
+        The stream ends once the limiter holds no allowance at this node. Without it, such callers wait for regular reports.
+        """
+        context.set_code(grpc.StatusCode.UNIMPLEMENTED)
+        context.set_details('Method not implemented!')
+        raise NotImplementedError('Method not implemented!')
+
     def AddWindow(self, request, context):
         """Adds to the current window of a windowed counter. Retries work as in Add.
         """
@@ -222,6 +262,21 @@ def add_CounterServiceServicer_to_server(servicer, server):
                     servicer.Limit,
                     request_deserializer=gossip_dot_v1_dot_counter__pb2.CounterServiceLimitRequest.FromString,
                     response_serializer=gossip_dot_v1_dot_counter__pb2.CounterServiceLimitResponse.SerializeToString,
+            ),
+            'LimitBatch': grpc.unary_unary_rpc_method_handler(
+                    servicer.LimitBatch,
+                    request_deserializer=gossip_dot_v1_dot_counter__pb2.CounterServiceLimitBatchRequest.FromString,
+                    response_serializer=gossip_dot_v1_dot_counter__pb2.CounterServiceLimitBatchResponse.SerializeToString,
+            ),
+            'ReportHits': grpc.unary_unary_rpc_method_handler(
+                    servicer.ReportHits,
+                    request_deserializer=gossip_dot_v1_dot_counter__pb2.CounterServiceReportHitsRequest.FromString,
+                    response_serializer=gossip_dot_v1_dot_counter__pb2.CounterServiceReportHitsResponse.SerializeToString,
+            ),
+            'WatchRecalls': grpc.unary_stream_rpc_method_handler(
+                    servicer.WatchRecalls,
+                    request_deserializer=gossip_dot_v1_dot_counter__pb2.CounterServiceWatchRecallsRequest.FromString,
+                    response_serializer=gossip_dot_v1_dot_counter__pb2.CounterServiceWatchRecallsResponse.SerializeToString,
             ),
             'AddWindow': grpc.unary_unary_rpc_method_handler(
                     servicer.AddWindow,
@@ -398,6 +453,87 @@ class CounterService(object):
             '/gossip.v1.CounterService/Limit',
             gossip_dot_v1_dot_counter__pb2.CounterServiceLimitRequest.SerializeToString,
             gossip_dot_v1_dot_counter__pb2.CounterServiceLimitResponse.FromString,
+            options,
+            channel_credentials,
+            insecure,
+            call_credentials,
+            compression,
+            wait_for_ready,
+            timeout,
+            metadata,
+            _registered_method=True)
+
+    @staticmethod
+    def LimitBatch(request,
+            target,
+            options=(),
+            channel_credentials=None,
+            call_credentials=None,
+            insecure=False,
+            compression=None,
+            wait_for_ready=None,
+            timeout=None,
+            metadata=None):
+        return grpc.experimental.unary_unary(
+            request,
+            target,
+            '/gossip.v1.CounterService/LimitBatch',
+            gossip_dot_v1_dot_counter__pb2.CounterServiceLimitBatchRequest.SerializeToString,
+            gossip_dot_v1_dot_counter__pb2.CounterServiceLimitBatchResponse.FromString,
+            options,
+            channel_credentials,
+            insecure,
+            call_credentials,
+            compression,
+            wait_for_ready,
+            timeout,
+            metadata,
+            _registered_method=True)
+
+    @staticmethod
+    def ReportHits(request,
+            target,
+            options=(),
+            channel_credentials=None,
+            call_credentials=None,
+            insecure=False,
+            compression=None,
+            wait_for_ready=None,
+            timeout=None,
+            metadata=None):
+        return grpc.experimental.unary_unary(
+            request,
+            target,
+            '/gossip.v1.CounterService/ReportHits',
+            gossip_dot_v1_dot_counter__pb2.CounterServiceReportHitsRequest.SerializeToString,
+            gossip_dot_v1_dot_counter__pb2.CounterServiceReportHitsResponse.FromString,
+            options,
+            channel_credentials,
+            insecure,
+            call_credentials,
+            compression,
+            wait_for_ready,
+            timeout,
+            metadata,
+            _registered_method=True)
+
+    @staticmethod
+    def WatchRecalls(request,
+            target,
+            options=(),
+            channel_credentials=None,
+            call_credentials=None,
+            insecure=False,
+            compression=None,
+            wait_for_ready=None,
+            timeout=None,
+            metadata=None):
+        return grpc.experimental.unary_stream(
+            request,
+            target,
+            '/gossip.v1.CounterService/WatchRecalls',
+            gossip_dot_v1_dot_counter__pb2.CounterServiceWatchRecallsRequest.SerializeToString,
+            gossip_dot_v1_dot_counter__pb2.CounterServiceWatchRecallsResponse.FromString,
             options,
             channel_credentials,
             insecure,

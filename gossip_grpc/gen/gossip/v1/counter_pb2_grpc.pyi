@@ -69,6 +69,31 @@ class CounterServiceStub:
     admit slightly more, and each side of a partition admits the whole limit.
     """
 
+    LimitBatch: grpc.UnaryUnaryMultiCallable[
+        gossip_grpc.gen.gossip.v1.counter_pb2.CounterServiceLimitBatchRequest,
+        gossip_grpc.gen.gossip.v1.counter_pb2.CounterServiceLimitBatchResponse,
+    ]
+    """Checks up to 1,000 rate limits in order, each as Limit does with MEMORY durability. An invalid entry fails the call
+    before anything is counted.
+    """
+
+    ReportHits: grpc.UnaryUnaryMultiCallable[
+        gossip_grpc.gen.gossip.v1.counter_pb2.CounterServiceReportHitsRequest,
+        gossip_grpc.gen.gossip.v1.counter_pb2.CounterServiceReportHitsResponse,
+    ]
+    """Counts the hits that a limiter has admitted by itself, and renews its allowances. A busy limiter calls this ten times
+    a second, one call at a time, instead of calling Limit for each hit. See docs/protocol.md, "Allowances". A retry
+    counts once at the same node, and again at another node.
+    """
+
+    WatchRecalls: grpc.UnaryStreamMultiCallable[
+        gossip_grpc.gen.gossip.v1.counter_pb2.CounterServiceWatchRecallsRequest,
+        gossip_grpc.gen.gossip.v1.counter_pb2.CounterServiceWatchRecallsResponse,
+    ]
+    """Sends a message whenever the node needs a limiter's next report immediately, because another caller waits for it.
+    The stream ends once the limiter holds no allowance at this node. Without it, such callers wait for regular reports.
+    """
+
     AddWindow: grpc.UnaryUnaryMultiCallable[
         gossip_grpc.gen.gossip.v1.counter_pb2.CounterServiceAddWindowRequest,
         gossip_grpc.gen.gossip.v1.counter_pb2.CounterServiceAddWindowResponse,
@@ -156,6 +181,31 @@ class CounterServiceAsyncStub:
     """Checks a rate limit: adds to the current window unless the total would exceed the limit. A rejected request writes
     nothing. The limit is exact at one node. Other nodes' hits count once they have been replicated, so a cluster may
     admit slightly more, and each side of a partition admits the whole limit.
+    """
+
+    LimitBatch: grpc.aio.UnaryUnaryMultiCallable[
+        gossip_grpc.gen.gossip.v1.counter_pb2.CounterServiceLimitBatchRequest,
+        gossip_grpc.gen.gossip.v1.counter_pb2.CounterServiceLimitBatchResponse,
+    ]
+    """Checks up to 1,000 rate limits in order, each as Limit does with MEMORY durability. An invalid entry fails the call
+    before anything is counted.
+    """
+
+    ReportHits: grpc.aio.UnaryUnaryMultiCallable[
+        gossip_grpc.gen.gossip.v1.counter_pb2.CounterServiceReportHitsRequest,
+        gossip_grpc.gen.gossip.v1.counter_pb2.CounterServiceReportHitsResponse,
+    ]
+    """Counts the hits that a limiter has admitted by itself, and renews its allowances. A busy limiter calls this ten times
+    a second, one call at a time, instead of calling Limit for each hit. See docs/protocol.md, "Allowances". A retry
+    counts once at the same node, and again at another node.
+    """
+
+    WatchRecalls: grpc.aio.UnaryStreamMultiCallable[
+        gossip_grpc.gen.gossip.v1.counter_pb2.CounterServiceWatchRecallsRequest,
+        gossip_grpc.gen.gossip.v1.counter_pb2.CounterServiceWatchRecallsResponse,
+    ]
+    """Sends a message whenever the node needs a limiter's next report immediately, because another caller waits for it.
+    The stream ends once the limiter holds no allowance at this node. Without it, such callers wait for regular reports.
     """
 
     AddWindow: grpc.aio.UnaryUnaryMultiCallable[
@@ -255,6 +305,37 @@ class CounterServiceServicer(metaclass=abc.ABCMeta):
         """Checks a rate limit: adds to the current window unless the total would exceed the limit. A rejected request writes
         nothing. The limit is exact at one node. Other nodes' hits count once they have been replicated, so a cluster may
         admit slightly more, and each side of a partition admits the whole limit.
+        """
+
+    @abc.abstractmethod
+    def LimitBatch(
+        self,
+        request: gossip_grpc.gen.gossip.v1.counter_pb2.CounterServiceLimitBatchRequest,
+        context: _ServicerContext,
+    ) -> typing.Union[gossip_grpc.gen.gossip.v1.counter_pb2.CounterServiceLimitBatchResponse, collections.abc.Awaitable[gossip_grpc.gen.gossip.v1.counter_pb2.CounterServiceLimitBatchResponse]]:
+        """Checks up to 1,000 rate limits in order, each as Limit does with MEMORY durability. An invalid entry fails the call
+        before anything is counted.
+        """
+
+    @abc.abstractmethod
+    def ReportHits(
+        self,
+        request: gossip_grpc.gen.gossip.v1.counter_pb2.CounterServiceReportHitsRequest,
+        context: _ServicerContext,
+    ) -> typing.Union[gossip_grpc.gen.gossip.v1.counter_pb2.CounterServiceReportHitsResponse, collections.abc.Awaitable[gossip_grpc.gen.gossip.v1.counter_pb2.CounterServiceReportHitsResponse]]:
+        """Counts the hits that a limiter has admitted by itself, and renews its allowances. A busy limiter calls this ten times
+        a second, one call at a time, instead of calling Limit for each hit. See docs/protocol.md, "Allowances". A retry
+        counts once at the same node, and again at another node.
+        """
+
+    @abc.abstractmethod
+    def WatchRecalls(
+        self,
+        request: gossip_grpc.gen.gossip.v1.counter_pb2.CounterServiceWatchRecallsRequest,
+        context: _ServicerContext,
+    ) -> typing.Union[collections.abc.Iterator[gossip_grpc.gen.gossip.v1.counter_pb2.CounterServiceWatchRecallsResponse], collections.abc.AsyncIterator[gossip_grpc.gen.gossip.v1.counter_pb2.CounterServiceWatchRecallsResponse]]:
+        """Sends a message whenever the node needs a limiter's next report immediately, because another caller waits for it.
+        The stream ends once the limiter holds no allowance at this node. Without it, such callers wait for regular reports.
         """
 
     @abc.abstractmethod

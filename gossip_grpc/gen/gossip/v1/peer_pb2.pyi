@@ -112,6 +112,7 @@ class Digest(google.protobuf.message.Message):
     OTHERS_HASH_FIELD_NUMBER: builtins.int
     COLUMNS_FIELD_NUMBER: builtins.int
     ACCEPTS_HELD_DOTS_FIELD_NUMBER: builtins.int
+    ACCEPTS_SHARE_BATCHES_FIELD_NUMBER: builtins.int
     fingerprint: builtins.int
     """Order-independent hash of the node's live user records, except those that have a `ttl` or are bound to a node."""
     run: builtins.int
@@ -122,6 +123,8 @@ class Digest(google.protobuf.message.Message):
     """Hash of the coverage of all unlisted origins. Absent if there are none."""
     accepts_held_dots: builtins.bool
     """The node understands `Delta.held_dots`."""
+    accepts_share_batches: builtins.bool
+    """Whether the node reads `share_batches` in a Delta. Release 0.3.0 does not."""
     @property
     def origins(self) -> google.protobuf.internal.containers.RepeatedCompositeFieldContainer[global___OriginDigest]:
         """The state of each listed origin. No origin appears twice."""
@@ -140,9 +143,10 @@ class Digest(google.protobuf.message.Message):
         others_hash: builtins.int | None = ...,
         columns: global___OriginColumns | None = ...,
         accepts_held_dots: builtins.bool = ...,
+        accepts_share_batches: builtins.bool = ...,
     ) -> None: ...
     def HasField(self, field_name: typing.Literal["_others_hash", b"_others_hash", "columns", b"columns", "others_hash", b"others_hash"]) -> builtins.bool: ...
-    def ClearField(self, field_name: typing.Literal["_others_hash", b"_others_hash", "accepts_held_dots", b"accepts_held_dots", "columns", b"columns", "fingerprint", b"fingerprint", "made_at", b"made_at", "origins", b"origins", "others_hash", b"others_hash", "run", b"run"]) -> None: ...
+    def ClearField(self, field_name: typing.Literal["_others_hash", b"_others_hash", "accepts_held_dots", b"accepts_held_dots", "accepts_share_batches", b"accepts_share_batches", "columns", b"columns", "fingerprint", b"fingerprint", "made_at", b"made_at", "origins", b"origins", "others_hash", b"others_hash", "run", b"run"]) -> None: ...
     def WhichOneof(self, oneof_group: typing.Literal["_others_hash", b"_others_hash"]) -> typing.Literal["others_hash"] | None: ...
 
 global___Digest = Digest
@@ -326,6 +330,7 @@ class Delta(google.protobuf.message.Message):
     COUNTER_TOMBSTONE_AGES_FIELD_NUMBER: builtins.int
     TIMERS_LEFT_MILLISECONDS_FIELD_NUMBER: builtins.int
     HELD_DOTS_FIELD_NUMBER: builtins.int
+    SHARE_BATCHES_FIELD_NUMBER: builtins.int
     complete: builtins.bool
     """Set in the last chunk of a complete delta. A delta that ends without it was interrupted."""
     superseded: builtins.bool
@@ -406,12 +411,16 @@ class Delta(google.protobuf.message.Message):
     def timers_left_milliseconds(self) -> google.protobuf.internal.containers.RepeatedScalarFieldContainer[builtins.int]:
         """In a complete delta: milliseconds left on the sender's expiry timer of each record, or 0 if it has none. Negative if
         a window's timer has ended. One entry for each of `leases`, `set_elements`, `counter_shares`, `counter_resets`,
-        `counter_voids` and `counter_receipts`, in that order; empty if all would be 0.
+        `counter_voids`, `counter_receipts` and `share_batches`, in that order; empty if all would be 0.
         """
 
     @property
     def held_dots(self) -> global___Dots:
         """In a full delta without `held`: writes that the base covers, and whose records the sender holds."""
+
+    @property
+    def share_batches(self) -> google.protobuf.internal.containers.RepeatedCompositeFieldContainer[global___ShareBatchRecord]:
+        """Shares of windows, in columns. Sent only to a node that has set `accepts_share_batches`."""
 
     def __init__(
         self,
@@ -436,9 +445,10 @@ class Delta(google.protobuf.message.Message):
         counter_tombstone_ages: collections.abc.Iterable[builtins.int] | None = ...,
         timers_left_milliseconds: collections.abc.Iterable[builtins.int] | None = ...,
         held_dots: global___Dots | None = ...,
+        share_batches: collections.abc.Iterable[global___ShareBatchRecord] | None = ...,
     ) -> None: ...
     def HasField(self, field_name: typing.Literal["columns", b"columns", "header", b"header", "held_dots", b"held_dots", "snapshot", b"snapshot"]) -> builtins.bool: ...
-    def ClearField(self, field_name: typing.Literal["accusations", b"accusations", "columns", b"columns", "complete", b"complete", "counter_receipts", b"counter_receipts", "counter_resets", b"counter_resets", "counter_shares", b"counter_shares", "counter_tombstone_ages", b"counter_tombstone_ages", "counter_voids", b"counter_voids", "events", b"events", "header", b"header", "held_dots", b"held_dots", "leases", b"leases", "members", b"members", "origins", b"origins", "registers", b"registers", "set_elements", b"set_elements", "snapshot", b"snapshot", "superseded", b"superseded", "timers_left_milliseconds", b"timers_left_milliseconds", "tombstone_ages", b"tombstone_ages"]) -> None: ...
+    def ClearField(self, field_name: typing.Literal["accusations", b"accusations", "columns", b"columns", "complete", b"complete", "counter_receipts", b"counter_receipts", "counter_resets", b"counter_resets", "counter_shares", b"counter_shares", "counter_tombstone_ages", b"counter_tombstone_ages", "counter_voids", b"counter_voids", "events", b"events", "header", b"header", "held_dots", b"held_dots", "leases", b"leases", "members", b"members", "origins", b"origins", "registers", b"registers", "set_elements", b"set_elements", "share_batches", b"share_batches", "snapshot", b"snapshot", "superseded", b"superseded", "timers_left_milliseconds", b"timers_left_milliseconds", "tombstone_ages", b"tombstone_ages"]) -> None: ...
 
 global___Delta = Delta
 
@@ -1631,6 +1641,9 @@ class LinkHello(google.protobuf.message.Message):
     DESCRIPTOR: google.protobuf.descriptor.Descriptor
 
     SENDER_FIELD_NUMBER: builtins.int
+    ACCEPTS_SHARE_BATCHES_FIELD_NUMBER: builtins.int
+    accepts_share_batches: builtins.bool
+    """Whether the node reads `share_batches` in a Delta. Release 0.3.0 does not."""
     @property
     def sender(self) -> global___Sender:
         """The sending node. No other frame repeats it."""
@@ -1639,9 +1652,10 @@ class LinkHello(google.protobuf.message.Message):
         self,
         *,
         sender: global___Sender | None = ...,
+        accepts_share_batches: builtins.bool = ...,
     ) -> None: ...
     def HasField(self, field_name: typing.Literal["sender", b"sender"]) -> builtins.bool: ...
-    def ClearField(self, field_name: typing.Literal["sender", b"sender"]) -> None: ...
+    def ClearField(self, field_name: typing.Literal["accepts_share_batches", b"accepts_share_batches", "sender", b"sender"]) -> None: ...
 
 global___LinkHello = LinkHello
 
@@ -1716,3 +1730,60 @@ class Dots(google.protobuf.message.Message):
     def ClearField(self, field_name: typing.Literal["origins", b"origins", "sequences", b"sequences", "writers", b"writers"]) -> None: ...
 
 global___Dots = Dots
+
+@typing.final
+class ShareBatchRecord(google.protobuf.message.Message):
+    """One origin's shares of 1 to 1,000 keys in one window. It is equivalent to one CounterShareRecord for each key."""
+
+    DESCRIPTOR: google.protobuf.descriptor.Descriptor
+
+    ORIGIN_FIELD_NUMBER: builtins.int
+    SEQUENCE_FIELD_NUMBER: builtins.int
+    CLOCK_FIELD_NUMBER: builtins.int
+    WINDOW_FIELD_NUMBER: builtins.int
+    KEYS_FIELD_NUMBER: builtins.int
+    SEQUENCES_FIELD_NUMBER: builtins.int
+    EPOCHS_FIELD_NUMBER: builtins.int
+    ADDED_FIELD_NUMBER: builtins.int
+    origin: builtins.int
+    """The writer, as an index into the chunk's origins."""
+    sequence: builtins.int
+    """The last of `sequences`, which identifies the batch in a broadcast."""
+    clock: builtins.int
+    """A Lamport clock that is at least that of each share."""
+    @property
+    def window(self) -> global___CounterWindow:
+        """The window. Required."""
+
+    @property
+    def keys(self) -> google.protobuf.internal.containers.RepeatedScalarFieldContainer[builtins.str]:
+        """The keys. The other columns have one entry for each key."""
+
+    @property
+    def sequences(self) -> google.protobuf.internal.containers.RepeatedScalarFieldContainer[builtins.int]:
+        """The sequence of each share, in increasing order."""
+
+    @property
+    def epochs(self) -> google.protobuf.internal.containers.RepeatedScalarFieldContainer[builtins.int]:
+        """The first sequence of each share's epoch."""
+
+    @property
+    def added(self) -> google.protobuf.internal.containers.RepeatedScalarFieldContainer[builtins.int]:
+        """The sum of each share's increments. A share with decrements, or with a larger sum, is sent as a single record."""
+
+    def __init__(
+        self,
+        *,
+        origin: builtins.int = ...,
+        sequence: builtins.int = ...,
+        clock: builtins.int = ...,
+        window: global___CounterWindow | None = ...,
+        keys: collections.abc.Iterable[builtins.str] | None = ...,
+        sequences: collections.abc.Iterable[builtins.int] | None = ...,
+        epochs: collections.abc.Iterable[builtins.int] | None = ...,
+        added: collections.abc.Iterable[builtins.int] | None = ...,
+    ) -> None: ...
+    def HasField(self, field_name: typing.Literal["window", b"window"]) -> builtins.bool: ...
+    def ClearField(self, field_name: typing.Literal["added", b"added", "clock", b"clock", "epochs", b"epochs", "keys", b"keys", "origin", b"origin", "sequence", b"sequence", "sequences", b"sequences", "window", b"window"]) -> None: ...
+
+global___ShareBatchRecord = ShareBatchRecord

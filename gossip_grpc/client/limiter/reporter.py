@@ -1,0 +1,179 @@
+"""The threads that send a limiter's reports. They run only while it is busy or has unreported hits."""
+
+from __future__ import annotations
+
+import logging
+import os
+import threading
+import time
+from collections.abc import Callable, Iterator
+from contextlib import suppress
+from math import inf
+from queue import Empty, SimpleQueue
+
+from gossip_grpc.client.calls import CancelToken, StreamHealth
+from gossip_grpc.client.limiter.calls import LimiterTransport, recalls_stream, report_call
+from gossip_grpc.client.limiter.ledger import Ledger
+from gossip_grpc.client.operations.counters import add_to_counter
+from gossip_grpc.client.transport.green_threads import create_queue
+from gossip_grpc.errors import GossipError, InvalidArgumentError, PermissionDeniedError, Reason
+from gossip_grpc.gen.gossip.v1 import counter_pb2 as pb
+from gossip_grpc.runtime.fork_safety import has_green_threads
+
+REPORT_INTERVAL = 0.1
+"""The most seconds between two reports."""
+
+UNSUPPORTED_RETRY_INTERVAL = 60.0
+"""Seconds without batching after a node has rejected a report, for example because it runs release 0.3.0."""
+
+MAX_FLUSH_REPORTS = 100
+"""The most requests in one flush. Other threads may keep adding hits."""
+
+CLOCK_RESOLUTION = 0.002
+"""Seconds by which a node's reported time may be off, because it counts whole milliseconds."""
+
+_log = logging.getLogger("gossip_grpc.client")
+
+
+class Reporter:
+    """The state of a limiter that belongs to one process.
+
+    Attributes:
+        lock: guards the ledger. It is re-entrant, because a signal handler may use the limiter.
+        clock_offset: seconds by which the node's clock, which switches the windows, is ahead of the local one.
+        unsupported_until: the monotonic time before which the limiter must not ask for allowances.
+    """
+
+    def __init__(self, transport: LimiterTransport, prefix: str, timeout: float) -> None:
+        self.ledger = Ledger(prefix)
+        self.lock = threading.RLock()
+        self.health = StreamHealth("the shared rate limit")
+        self.process = os.getpid()
+        self.clock_offset = 0.0
+        self.unsupported_until = -inf if transport.stream else inf
+        self.is_closed = False
+        self._transport = transport
+        self._timeout = timeout
+        self._report_lock = threading.RLock()  # one report at a time
+        self._wakeups: SimpleQueue[None] = SimpleQueue()
+        self._is_running = False
+        self._recalls: CancelToken | None = None
+
+    def node_time(self) -> int:
+        """The node's clock, in Unix milliseconds."""
+        return int((time.time() + self.clock_offset) * 1000)
+
+    def adopt_node_time(self, unix: int, sent_at: float) -> None:
+        """Change the offset as little as explains a node's response, so that equal clocks keep exactly 0."""
+        if unix:
+            least = unix / 1000 - time.time()
+            most = least + time.monotonic() - sent_at
+            self.clock_offset = min(max(self.clock_offset, least - CLOCK_RESOLUTION), most + CLOCK_RESOLUTION)
+
+    def schedule_report(self) -> None:
+        """Start the thread if needed, and wake it if a report is due. Call this with the lock held."""
+        if not self._is_running:
+            self._is_running = True
+            self._wakeups = create_queue()  # only now, because a server may have made threads green since the fork
+            # Not a daemon thread, so that the process sends its last report before it exits.
+            with suppress(RuntimeError):  # the interpreter is exiting
+                threading.Thread(target=self._report_loop, name="gossip-grpc limiter", daemon=False).start()
+        elif self.ledger.is_report_due:
+            self._wake_thread()
+
+    def flush(self, *, release: bool = False) -> None:
+        """Report all hits so far in the calling thread and, with `release`, return the allowances."""
+        for _ in range(MAX_FLUSH_REPORTS):
+            with self.lock:
+                if release:
+                    self.ledger.release_allowances()
+            if not self._send_report() or not (release or self.ledger.is_report_due):
+                return
+
+    def _wake_thread(self) -> None:
+        if self._wakeups.empty():
+            self._wakeups.put(None)
+
+    def _report_loop(self) -> None:
+        try:
+            while not self.is_closed and threading.main_thread().is_alive():
+                try:
+                    if not self._send_report(may_stop=True):
+                        return
+                    self._open_recalls()
+                except GossipError:
+                    time.sleep(REPORT_INTERVAL)
+                    continue
+                with suppress(Empty):
+                    self._wakeups.get(timeout=0 if self.ledger.is_report_due else REPORT_INTERVAL)
+            self.unsupported_until = inf
+            with suppress(GossipError):  # already logged
+                self.flush(release=True)
+        finally:
+            if self._recalls is not None:
+                self._recalls.cancel()
+
+    def _send_report(self, *, may_stop: bool = False) -> bool:
+        """Send one report. Returns False if there was nothing to report."""
+        with self._report_lock:
+            with self.lock:
+                request = self.ledger.next_request(sent_at := time.monotonic(), self.node_time())
+                if request is None:
+                    self._is_running &= not may_stop
+                    return False
+            try:
+                response = self._call_node(request)
+            except GossipError as error:
+                with self.lock:
+                    self.ledger.release_allowances()
+                self.health.on_failure(error)
+                raise
+            self.adopt_node_time(response.unix_milliseconds, sent_at)
+            with self.lock:
+                self.ledger.on_response(response, sent_at)
+            if any(one.hits or min(one.totals, default=-1) >= 0 for one in response.allowances):  # the node is not full
+                self.health.on_recovery()
+            return True
+
+    def _call_node(self, request: pb.CounterServiceReportHitsRequest) -> pb.CounterServiceReportHitsResponse:
+        try:
+            response: pb.CounterServiceReportHitsResponse = self._transport.run(report_call(request, self._timeout))
+        except GossipError as error:
+            if error.reason != Reason.NOT_IMPLEMENTED and not isinstance(
+                error, PermissionDeniedError | InvalidArgumentError
+            ):
+                raise
+            _log.info("the limiter calls the node for every hit, because the node rejects its reports: %s", error)
+        else:
+            return response
+        self.unsupported_until = max(self.unsupported_until, time.monotonic() + UNSUPPORTED_RETRY_INTERVAL)
+        with self.lock:
+            self.ledger.release_allowances()
+        for report in request.reports:
+            self._add_separately(report)
+        return pb.CounterServiceReportHitsResponse()
+
+    def _add_separately(self, report: pb.HitReport) -> None:
+        window = report.window_milliseconds / 1000
+        for key, hits in zip(report.keys, report.hits, strict=True):
+            if report.window_number == self.node_time() // report.window_milliseconds:
+                with suppress(GossipError):  # a retry of the report would count the other keys again
+                    keep = window * report.sliding
+                    self._transport.run(add_to_counter(key, hits, window=window, keep=keep, durability="memory"))
+
+    def _open_recalls(self) -> None:
+        stream, is_open = self._transport.stream, self._recalls is not None and not self._recalls.is_set
+        # A stream would block green threads. The node then waits for the regular reports.
+        if stream is None or is_open or has_green_threads() or not self.ledger.has_allowance:
+            return
+        self._recalls = ending = CancelToken()
+        with suppress(RuntimeError):  # the interpreter is exiting
+            threading.Thread(
+                target=self._read_recalls, args=(stream, ending), name="gossip-grpc recalls", daemon=True
+            ).start()
+
+    def _read_recalls(self, stream: Callable[..., Iterator[bool]], ending: CancelToken) -> None:
+        with suppress(GossipError):  # the reports notice an outage
+            for _ in stream(recalls_stream(self.ledger.prefix, self.ledger.limiter_id), ending=ending):
+                self._wake_thread()
+        ending.cancel()

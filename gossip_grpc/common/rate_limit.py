@@ -1,0 +1,88 @@
+"""Decides whether a rate limit admits a request, from the totals of the current and the previous window.
+
+A fixed window counts the current window only. A sliding window counter also counts the previous window, weighted by
+the part of it that lies within one window length from now. It assumes that the previous window's hits were evenly
+spread. All arithmetic is in integers, so a limit is exact at one node.
+"""
+
+from __future__ import annotations
+
+from typing import NamedTuple
+
+MAX_WINDOW = 366 * 86_400_000
+"""The longest counter window, in milliseconds."""
+
+MAX_REPORTS, MAX_REPORTED_KEYS, MAX_REPORTED_HITS = 256, 10_000, 2**40
+"""The bounds of a ReportHits call: its reports, their keys together, and the hits of one key."""
+
+QUIET_CALL_RATE, QUIET_CALL_BURST = 20.0, 10
+"""The calls per second, and the burst of calls, up to which hits are not worth batching."""
+
+_new_tuple = tuple.__new__
+
+
+class RateLimit(NamedTuple):
+    """At most `limit` hits in `length` milliseconds.
+
+    Attributes:
+        round_down: round the previous window's part down instead of up, as the `limits` library does.
+        counts_rejected: count rejected hits too, as that library's fixed window does. `remaining` can then be negative.
+    """
+
+    limit: int
+    length: int
+    sliding: bool = False
+    round_down: bool = False
+    counts_rejected: bool = False
+
+
+class RateLimitDecision(NamedTuple):
+    """The outcome of one request.
+
+    Attributes:
+        remaining: hits that the limit would still admit now, after this request.
+        reset_after: milliseconds until the current window ends. If a sliding window has rejected the request, until it
+            would admit the same request.
+    """
+
+    allowed: bool
+    remaining: int
+    reset_after: int
+
+
+def check_rate_limit(rule: RateLimit, amount: int, *, current: int, previous: int, time_left: int) -> RateLimitDecision:
+    """Decide on a request for `amount` hits.
+
+    Args:
+        rule: the limit.
+        amount: the hits of the request.
+        current: the total of the current window, without this request.
+        previous: the total of the window before it.
+        time_left: milliseconds until the current window ends.
+    """
+    free = rule.limit - current
+    if rule.sliding and previous > 0:
+        free += -(previous * time_left // rule.length) if rule.round_down else -previous * time_left // rule.length
+    if amount <= free or rule.counts_rejected:
+        return _new_tuple(RateLimitDecision, (amount <= free, free - amount, time_left))  # twice as fast as a call
+    wait = time_left
+    if rule.sliding and amount <= rule.limit:
+        room = rule.limit - amount + rule.round_down
+        if current <= rule.limit - amount:  # enough of the previous window slides out before this one ends
+            wait -= (room - current) * rule.length // previous
+        else:
+            wait += rule.length - room * rule.length // current
+    return RateLimitDecision(allowed=False, remaining=max(free, 0), reset_after=wait)
+
+
+class BusyDetector:
+    """A leaky bucket that tells whether a caller makes enough calls to batch them."""
+
+    def __init__(self) -> None:
+        self._empty_at = float("-inf")
+
+    def record_call(self, now: float) -> bool:
+        """Record a call at a monotonic time, and return whether the bucket has overflowed."""
+        empty_at = max(self._empty_at, now) + 1 / QUIET_CALL_RATE
+        self._empty_at = min(empty_at, now + QUIET_CALL_BURST / QUIET_CALL_RATE)
+        return empty_at > self._empty_at

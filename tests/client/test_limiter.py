@@ -1,0 +1,169 @@
+"""Limiters and buffered counters, with real nodes."""
+
+import asyncio
+import subprocess
+import sys
+from concurrent.futures import ThreadPoolExecutor
+from contextlib import ExitStack
+
+import grpc
+import pytest
+
+from gossip_grpc import AsyncClient, Client, Config, GossipError, InvalidArgumentError, Node, UnavailableError
+from gossip_grpc.core.crdt.records import Kind
+from gossip_grpc.errors import LocalError, Reason
+from gossip_grpc.gen.gossip.v1 import counter_pb2, counter_pb2_grpc
+from gossip_grpc.server import allowances, limiters
+from gossip_grpc.storage.copies import inspect
+from gossip_grpc.testing import cluster
+from tests.integrations.app_servers import eventually
+from tests.ports import closed_port
+from tests.processes import DEADLINE
+
+YEAR = 366 * 86_400
+
+
+@pytest.fixture
+def node(monkeypatch):
+    for module in (allowances, limiters):  # a stalled test machine must not look like a hung limiter
+        monkeypatch.setattr(module, "LEASE_PERIOD", DEADLINE)
+    with cluster(1) as (one,):
+        yield one
+
+
+def open_limiter(address, **options):
+    return Client(address).counter.limiter(timeout=DEADLINE, **options)
+
+
+def count_writes(node):
+    return max(node.status().coverage.values())
+
+
+@pytest.mark.parametrize("sliding", [False, True])
+def test_limiters_plain_calls_and_the_node_itself_share_an_exact_limit(node, sliding):
+    with ExitStack() as stack, ThreadPoolExecutor(8) as pool:
+        callers = [stack.enter_context(open_limiter(node.client_address)).hit for _ in range(3)] * 2
+        callers += [
+            stack.enter_context(Client(node.client_address, timeout=DEADLINE)).counter.limit,
+            node.counter.limit,
+        ]
+        admitted = pool.map(lambda hit: sum(bool(hit("k", 500, YEAR, 1, sliding)) for _ in range(120)), callers)
+        assert sum(admitted) == 500
+    assert node.counter.get("k", window=YEAR) == 500
+
+
+def test_a_busy_limiter_batches_its_hits_and_reports_the_last_ones_at_close(node):
+    with open_limiter(node.client_address, prefix="ip/") as limiter:
+        assert all(limiter.hit("k", 10**6, YEAR) for _ in range(5_000))
+    assert node.counter.get("ip/k", window=YEAR) == 5_000
+    assert count_writes(node) < 2_500
+    with pytest.raises(GossipError, match="closed"):
+        limiter.hit("k", 10**6, YEAR)
+
+
+async def test_a_reset_reaches_a_limiter_that_rejects_by_itself(node):
+    with AsyncClient(node.client_address).counter.limiter(timeout=DEADLINE) as limiter:
+        assert sum([bool(await limiter.hit_async("k", 3, YEAR)) for _ in range(300)]) == 3
+        node.counter.reset("k", window=YEAR)
+        await eventually(lambda: any(limiter.hit("k", 3, YEAR) for _ in range(50)))
+
+
+def test_a_process_and_its_forked_child_each_report_their_own_hits_at_exit(node):
+    program = f"""
+import multiprocessing
+from gossip_grpc import Client
+limiter = Client({node.client_address!r}).counter.limiter(timeout={DEADLINE})
+def work():
+    for _ in range(1_000):
+        limiter.hit("k", 10**6, {YEAR})
+work()
+child = multiprocessing.get_context("fork").Process(target=work)
+child.start()
+child.join()
+work()
+"""
+    subprocess.run([sys.executable, "-c", program], check=True, timeout=3 * DEADLINE)
+    assert node.counter.get("k", window=YEAR) == 3_000
+
+
+@pytest.mark.parametrize("has_reports", [True, False], ids=["current node", "node of 0.3.0"])
+async def test_hits_during_an_outage_are_limited_locally_and_counted_afterwards(has_reports, monkeypatch):
+    def reject(*_):
+        raise LocalError("no such method", reason=Reason.NOT_IMPLEMENTED)
+
+    if not has_reports:
+        monkeypatch.setattr(limiters.LimiterCalls, "handle_report", reject)
+    address = closed_port()
+    with open_limiter(address) as limiter:
+        assert [limiter.hit("k", 2, YEAR).allowed for _ in range(3)] == [True, True, False]
+        assert "refused" in limiter.problem
+        with cluster(1, client_listen=address) as (node,):
+            await eventually(lambda: node.counter.get("k", window=YEAR) == 2)
+            assert (limiter.hit("k", 2, YEAR).allowed, limiter.problem) == (False, None)
+
+
+def test_the_policy_raise_passes_the_error_on():
+    with open_limiter(closed_port(), on_outage="raise") as limiter, pytest.raises(UnavailableError):
+        limiter.hit("k", 1)
+
+
+@pytest.mark.parametrize(
+    "arguments",
+    [("", 1), ("k" * 600, 1), (7, 1), ("k", -1), ("k", []), ("k", 1, 0), ("k", 1, 2 * YEAR), ("k", 1, 60, -1)],
+)
+def test_an_invalid_hit_is_rejected_even_during_an_outage(arguments):
+    with open_limiter(closed_port(), on_outage="allow") as limiter, pytest.raises(InvalidArgumentError):
+        limiter.hit(*arguments)
+
+
+def test_a_batch_is_checked_in_order_and_an_invalid_entry_counts_nothing():
+    def check(*keys):
+        entries = [{"key": key, "limit": 2, "window": {"seconds": YEAR}} for key in keys]
+        response = stub.LimitBatch(counter_pb2.CounterServiceLimitBatchRequest(entries=entries), timeout=DEADLINE)
+        return ["full" if one.node_full else one.allowed for one in response.outcomes]
+
+    with cluster(1, max_records=2) as (node,), grpc.insecure_channel(node.client_address) as channel:
+        stub = counter_pb2_grpc.CounterServiceStub(channel)
+        with pytest.raises(grpc.RpcError, match=r"entries\[1\].key"):
+            check("a", "")
+        assert check("a", "a", "a", "b", "c", "b") == [True, True, False, True, "full", True]
+
+
+# Embedded nodes
+
+
+def test_threads_of_an_embedded_node_get_distinct_values_and_an_exact_limit(node):
+    def work(_):
+        return [
+            (node.counter.add("n"), node.counter.add("w", window=YEAR), node.counter.limit("k", 5_000, YEAR).allowed)
+            for _ in range(2_000)
+        ]
+
+    interval = sys.getswitchinterval()
+    sys.setswitchinterval(1e-4)
+    try:
+        with ThreadPoolExecutor(4) as pool:
+            values, totals, decisions = zip(*(row for rows in pool.map(work, range(4)) for row in rows), strict=True)
+    finally:
+        sys.setswitchinterval(interval)
+    assert sorted(values) == sorted(totals) == list(range(1, 8_001))
+    with Client(node.client_address) as client:
+        assert (sum(decisions), node.counter.get("n"), client.counter.get("w", window=YEAR)) == (5_000, 8_000, 8_000)
+
+
+def test_buffered_hits_survive_a_graceful_restart(tmp_path):
+    for run in (1, 2):
+        with cluster(1, data_dir=str(tmp_path)) as (node,), node.counter.limiter(timeout=DEADLINE) as limiter:
+            assert sum(one.value for one in node.counter.list(window=YEAR)) == (run - 1) * 6_000
+            assert all(limiter.hit(f"k{number % 300}", 1_000, YEAR) for number in range(6_000))
+        assert inspect(tmp_path).counts[Kind.COUNTER_SHARE] == 300
+
+
+async def test_the_limiter_of_an_asyncio_node_works_from_its_loop_and_from_threads():
+    async with Node(Config(node_id="a", peer_listen="127.0.0.1:0", client_listen="127.0.0.1:0")) as node:
+        await node.wait_ready()
+        limiter = node.counter.limiter(timeout=DEADLINE)
+        with pytest.raises(InvalidArgumentError, match="hit_async"):
+            limiter.hit("k", 100, YEAR)
+        assert (await asyncio.to_thread(limiter.hit, "k", 100, YEAR)).remaining == 99
+        assert sum([bool(await limiter.hit_async("k", 100, YEAR)) for _ in range(200)]) == 99
