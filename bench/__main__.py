@@ -17,6 +17,7 @@ from bench import (
     fanout,
     gc_pauses,
     heartbeats,
+    hits,
     idle,
     large_cluster,
     latency,
@@ -71,7 +72,7 @@ BENCHMARKS: dict[str, Benchmark] = {
         write_budget,
         large_cluster,
     )
-} | {benchmark.name: benchmark for benchmark in (*short_lived.BENCHMARKS, *limiter.BENCHMARKS)}
+} | {benchmark.name: benchmark for benchmark in (*short_lived.BENCHMARKS, *hits.BENCHMARKS, *limiter.BENCHMARKS)}
 
 
 def main() -> int:

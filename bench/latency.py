@@ -36,10 +36,10 @@ SETTLE_SECONDS = 0.55
 TARGETS = {
     ("get", "Node"): 0.12,
     ("get", "BlockingNode"): 0.12,
-    ("counter add", "Node"): 0.5,
-    ("counter add", "BlockingNode"): 1.0,
-    ("limit", "Node"): 0.5,
-    ("limit", "BlockingNode"): 1.0,
+    ("counter add", "Node"): 0.1,
+    ("counter add", "BlockingNode"): 0.1,
+    ("limit", "Node"): 0.1,
+    ("limit", "BlockingNode"): 0.1,
 }
 """CPU time per call, as a ratio to redis-py and Redis."""
 

@@ -28,7 +28,7 @@ from gossip_grpc import BlockingNode, Config
 from gossip_grpc.embedding.node import run_loop
 
 WORKER_COUNT = 3
-REQUESTS_PER_RUN = 200
+REQUESTS_PER_RUN = 1_000
 USER_COUNT = 200
 
 SOAK_SECONDS = float(os.environ.get("GOSSIP_BENCH_RECYCLING_SECONDS", "600"))
@@ -54,10 +54,11 @@ def create_app(uri: str) -> Any:
 
 
 @contextmanager
-def _run_process(*command: str, **options: Any) -> Iterator[None]:
+def run_process(*command: str, **options: Any) -> Iterator[int]:
+    """Yields the process ID."""
     with subprocess.Popen(command, stdout=subprocess.DEVNULL, **options) as process:
         try:
-            yield
+            yield process.pid
         finally:
             process.terminate()
 
@@ -68,11 +69,11 @@ def _run_gunicorn(uri: str, *flags: str) -> Iterator[int]:
     with socket.create_server(("127.0.0.1", 0)) as listener:
         command = [sys.executable, "-m", "gunicorn", "--bind", f"fd://{listener.fileno()}", "--no-control-socket"]
         command += ["--workers", str(WORKER_COUNT), "--preload", "--log-level", "warning", *flags]
-        with _run_process(*command, f"bench.limiter:create_app({uri!r})", pass_fds=[listener.fileno()]):
+        with run_process(*command, f"bench.limiter:create_app({uri!r})", pass_fds=[listener.fileno()]):
             yield listener.getsockname()[1]
 
 
-def _find_free_port() -> int:
+def find_free_port() -> int:
     with socket.create_server(("127.0.0.1", 0)) as listener:
         return int(listener.getsockname()[1])
 
@@ -117,18 +118,18 @@ async def _measure_daemons(runs: int) -> list[Measurement]:
 def _measure_latency(runs: int) -> list[Measurement]:
     found = _measure_storage("memory (not shared)", "memory://", runs)
     if shutil.which("redis-server"):
-        port = _find_free_port()
-        with _run_process("redis-server", "--bind", "127.0.0.1", "--port", str(port), "--save", ""):
+        port = find_free_port()
+        with run_process("redis-server", "--bind", "127.0.0.1", "--port", str(port), "--save", ""):
             found += _measure_storage("Redis", f"redis://127.0.0.1:{port}", runs)
     found += run_loop(_measure_daemons(runs))
     with tempfile.TemporaryDirectory(prefix="gossip-bench-") as directory:
-        uri = f"gossip+embedded://127.0.0.1:{_find_free_port()}?data_dir={directory}"
+        uri = f"gossip+embedded://127.0.0.1:{find_free_port()}?data_dir={directory}"
         return found + _measure_storage("embedded", uri, runs)
 
 
 def _measure_recycling(_: int) -> list[Measurement]:
     """A node in this process stays for the whole run, so it sees everything that the workers leave behind."""
-    seed = f"127.0.0.1:{_find_free_port()}"
+    seed = f"127.0.0.1:{find_free_port()}"
     listen = "127.0.0.1:0"
     observer = BlockingNode(
         Config(node_id="observer", cluster="limits", join=(seed,), peer_listen=listen, client_listen=listen)

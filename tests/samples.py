@@ -7,6 +7,7 @@ from typing import Any
 
 from hypothesis import strategies as st
 
+from gossip_grpc.common.rate_limit import MAX_WINDOW
 from gossip_grpc.core.crdt.records import (
     RELEASED,
     Accusation,
@@ -26,7 +27,7 @@ from gossip_grpc.core.crdt.records import (
     WindowSums,
 )
 from gossip_grpc.core.engine import Engine, EngineSettings
-from gossip_grpc.core.limits import MAX_TTL, MAX_WINDOW
+from gossip_grpc.core.limits import MAX_TTL
 
 A, B, C, D = (Origin(name, 1) for name in "abcd")
 

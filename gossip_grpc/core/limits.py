@@ -9,7 +9,6 @@ import dataclasses
 import re
 from dataclasses import dataclass
 
-from gossip_grpc.common import rate_limit
 from gossip_grpc.core.crdt.records import Value
 from gossip_grpc.errors import LocalError
 
@@ -36,8 +35,6 @@ MAX_BATCH = 10_000
 
 MAX_TTL = 315_360_000_000
 """The longest TTL in milliseconds: ten years."""
-
-MAX_WINDOW = rate_limit.MAX_WINDOW
 
 MAX_RECEIPT_BYTES = 1 << 10
 """The byte budget per receipt. With long keys, a node keeps fewer than `max_receipts`."""

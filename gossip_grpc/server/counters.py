@@ -6,9 +6,9 @@ from collections.abc import AsyncIterator, Iterator
 from functools import partial
 from typing import Any
 
-from gossip_grpc.common.rate_limit import RateLimit, RateLimitDecision
+from gossip_grpc.common.rate_limit import MAX_WINDOW, RateLimit, RateLimitDecision
 from gossip_grpc.core.crdt.records import CounterKey, Dot, Window
-from gossip_grpc.core.limits import MAX_TTL, MAX_WINDOW
+from gossip_grpc.core.limits import MAX_TTL
 from gossip_grpc.errors import LimitError, LocalError
 from gossip_grpc.gen.gossip.v1 import counter_pb2 as pb
 from gossip_grpc.gen.gossip.v1 import counter_pb2_grpc

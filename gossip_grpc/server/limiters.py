@@ -10,8 +10,8 @@ from collections.abc import AsyncIterator
 from functools import partial
 from typing import Any
 
-from gossip_grpc.common.rate_limit import MAX_REPORTED_HITS, MAX_REPORTED_KEYS, MAX_REPORTS, RateLimit
-from gossip_grpc.core.limits import MAX_REQUEST_ID_BYTES, MAX_WINDOW
+from gossip_grpc.common.rate_limit import MAX_REPORTED_HITS, MAX_REPORTED_KEYS, MAX_REPORTS, MAX_WINDOW, RateLimit
+from gossip_grpc.core.limits import MAX_REQUEST_ID_BYTES
 from gossip_grpc.errors import LocalError
 from gossip_grpc.gen.gossip.v1 import counter_pb2 as pb
 from gossip_grpc.server.allowances import LEASE_GRACE, LEASE_PERIOD, Allowances, Grant, PoolId
@@ -121,7 +121,7 @@ class LimiterCalls:
             lease_milliseconds=int(1000 * LEASE_PERIOD),
             unix_milliseconds=self._store.unix_milliseconds(now),
             reset_version=self._first_reset_version + windows.reset_version,
-            max_key_bytes=self._node.limits.max_key_bytes,
+            longest_key_bytes=self._node.limits.max_key_bytes,
         )
         for name, amounts in reports.items():
             grant = grants.get(name, Grant())

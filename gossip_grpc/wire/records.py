@@ -13,6 +13,7 @@ from collections.abc import Callable, Hashable, Iterable, Iterator, Sequence
 from operator import lt
 from typing import Any, TypeAlias
 
+from gossip_grpc.common.rate_limit import MAX_WINDOW
 from gossip_grpc.core.crdt.counter.idempotency import receipt_of
 from gossip_grpc.core.crdt.counter.share_batches import (
     MAX_BATCH_SHARES,
@@ -43,7 +44,6 @@ from gossip_grpc.core.crdt.records import (
 from gossip_grpc.core.limits import (
     MAX_REQUEST_ID_BYTES,
     MAX_TTL,
-    MAX_WINDOW,
     MAX_WIRE_KEY_BYTES,
     MAX_WIRE_PAYLOAD_BYTES,
     UINT64_MAX,

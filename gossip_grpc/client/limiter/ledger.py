@@ -308,7 +308,7 @@ class Ledger:
     def on_response(self, response: pb.CounterServiceReportHitsResponse, sent_at: float) -> None:
         """Apply the response to the last request. An empty response ends that request without an allowance."""
         self._request = None
-        self._max_key_bytes = response.max_key_bytes or self._max_key_bytes
+        self._max_key_bytes = response.longest_key_bytes or self._max_key_bytes
         if response.reset_version != self._reset_version:
             self._reset_version = response.reset_version
             self.resets += 1

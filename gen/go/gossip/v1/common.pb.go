@@ -176,6 +176,8 @@ const (
 	Right_RIGHT_REGISTER Right = 9
 	// Read access to the `service`.
 	Right_RIGHT_RESOLVE Right = 10
+	// Read and write access to all keys with the request's `prefix`.
+	Right_RIGHT_READ_WRITE_PREFIX Right = 11
 )
 
 // Enum value maps for Right.
@@ -192,19 +194,21 @@ var (
 		8:  "RIGHT_SUBSCRIBE",
 		9:  "RIGHT_REGISTER",
 		10: "RIGHT_RESOLVE",
+		11: "RIGHT_READ_WRITE_PREFIX",
 	}
 	Right_value = map[string]int32{
-		"RIGHT_UNSPECIFIED":   0,
-		"RIGHT_AUTHENTICATED": 1,
-		"RIGHT_ADMIN":         2,
-		"RIGHT_READ_KEY":      3,
-		"RIGHT_READ_PREFIX":   4,
-		"RIGHT_WRITE_KEY":     5,
-		"RIGHT_WRITE_ENTRIES": 6,
-		"RIGHT_PUBLISH":       7,
-		"RIGHT_SUBSCRIBE":     8,
-		"RIGHT_REGISTER":      9,
-		"RIGHT_RESOLVE":       10,
+		"RIGHT_UNSPECIFIED":       0,
+		"RIGHT_AUTHENTICATED":     1,
+		"RIGHT_ADMIN":             2,
+		"RIGHT_READ_KEY":          3,
+		"RIGHT_READ_PREFIX":       4,
+		"RIGHT_WRITE_KEY":         5,
+		"RIGHT_WRITE_ENTRIES":     6,
+		"RIGHT_PUBLISH":           7,
+		"RIGHT_SUBSCRIBE":         8,
+		"RIGHT_REGISTER":          9,
+		"RIGHT_RESOLVE":           10,
+		"RIGHT_READ_WRITE_PREFIX": 11,
 	}
 )
 
@@ -869,7 +873,7 @@ const file_gossip_v1_common_proto_rawDesc = "" +
 	"\x14SYNC_STATUS_ISOLATED\x10\x03\x12\x18\n" +
 	"\x14SYNC_STATUS_MINORITY\x10\x04\x12\x1b\n" +
 	"\x17SYNC_STATUS_CATCHING_UP\x10\x05\x12\x17\n" +
-	"\x13SYNC_STATUS_IN_SYNC\x10\x06*\xf0\x01\n" +
+	"\x13SYNC_STATUS_IN_SYNC\x10\x06*\x8d\x02\n" +
 	"\x05Right\x12\x15\n" +
 	"\x11RIGHT_UNSPECIFIED\x10\x00\x12\x17\n" +
 	"\x13RIGHT_AUTHENTICATED\x10\x01\x12\x0f\n" +
@@ -882,7 +886,8 @@ const file_gossip_v1_common_proto_rawDesc = "" +
 	"\x0fRIGHT_SUBSCRIBE\x10\b\x12\x12\n" +
 	"\x0eRIGHT_REGISTER\x10\t\x12\x11\n" +
 	"\rRIGHT_RESOLVE\x10\n" +
-	"*\x8b\x01\n" +
+	"\x12\x1b\n" +
+	"\x17RIGHT_READ_WRITE_PREFIX\x10\v*\x8b\x01\n" +
 	"\x05Retry\x12\x15\n" +
 	"\x11RETRY_UNSPECIFIED\x10\x00\x12\x13\n" +
 	"\x0fRETRY_READ_ONLY\x10\x01\x12\x14\n" +

@@ -692,7 +692,9 @@ type CounterServiceLimitRequest struct {
 	// The node waits for this session's writes first, as a read does. Absent: no wait.
 	Session *Session `protobuf:"bytes,7,opt,name=session,proto3" json:"session,omitempty"`
 	// The durability that the write must have before the node responds. Default: the highest that the node offers.
-	Durability    Durability `protobuf:"varint,8,opt,name=durability,proto3,enum=gossip.v1.Durability" json:"durability,omitempty"`
+	Durability Durability `protobuf:"varint,8,opt,name=durability,proto3,enum=gossip.v1.Durability" json:"durability,omitempty"`
+	// With `sliding`, round the previous window's part down instead of up. Nodes before release 0.4.0 ignore this.
+	RoundDown     bool `protobuf:"varint,9,opt,name=round_down,json=roundDown,proto3" json:"round_down,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -783,6 +785,13 @@ func (x *CounterServiceLimitRequest) GetDurability() Durability {
 	return Durability_DURABILITY_UNSPECIFIED
 }
 
+func (x *CounterServiceLimitRequest) GetRoundDown() bool {
+	if x != nil {
+		return x.RoundDown
+	}
+	return false
+}
+
 // Response of Limit.
 type CounterServiceLimitResponse struct {
 	state protoimpl.MessageState `protogen:"open.v1"`
@@ -795,9 +804,11 @@ type CounterServiceLimitResponse struct {
 	// How many more hits the node would admit now. Not negative.
 	Remaining int64 `protobuf:"varint,4,opt,name=remaining,proto3" json:"remaining,omitempty"`
 	// Time until the current window ends. If a sliding limit has rejected the request, until it would admit it.
-	ResetAfter    *durationpb.Duration `protobuf:"bytes,5,opt,name=reset_after,json=resetAfter,proto3" json:"reset_after,omitempty"`
-	unknownFields protoimpl.UnknownFields
-	sizeCache     protoimpl.SizeCache
+	ResetAfter *durationpb.Duration `protobuf:"bytes,5,opt,name=reset_after,json=resetAfter,proto3" json:"reset_after,omitempty"`
+	// The node's wall clock, which selects the window, in Unix milliseconds. 0 before release 0.4.0.
+	UnixMilliseconds int64 `protobuf:"varint,6,opt,name=unix_milliseconds,json=unixMilliseconds,proto3" json:"unix_milliseconds,omitempty"`
+	unknownFields    protoimpl.UnknownFields
+	sizeCache        protoimpl.SizeCache
 }
 
 func (x *CounterServiceLimitResponse) Reset() {
@@ -865,6 +876,13 @@ func (x *CounterServiceLimitResponse) GetResetAfter() *durationpb.Duration {
 	return nil
 }
 
+func (x *CounterServiceLimitResponse) GetUnixMilliseconds() int64 {
+	if x != nil {
+		return x.UnixMilliseconds
+	}
+	return 0
+}
+
 // Request of AddWindow.
 type CounterServiceAddWindowRequest struct {
 	state protoimpl.MessageState `protogen:"open.v1"`
@@ -882,7 +900,10 @@ type CounterServiceAddWindowRequest struct {
 	// The node waits for this session's writes first, as a read does. Absent: no wait.
 	Session *Session `protobuf:"bytes,6,opt,name=session,proto3" json:"session,omitempty"`
 	// The durability that the write must have before the node responds. Default: the highest that the node offers.
-	Durability    Durability `protobuf:"varint,7,opt,name=durability,proto3,enum=gossip.v1.Durability" json:"durability,omitempty"`
+	Durability Durability `protobuf:"varint,7,opt,name=durability,proto3,enum=gossip.v1.Durability" json:"durability,omitempty"`
+	// A rate limit with which the caller compares the new value. Near that limit, the node first collects the unreported
+	// hits of limiters. The amount is added in any case. Absent: the counter is no rate limit.
+	Limit         *int64 `protobuf:"varint,8,opt,name=limit,proto3,oneof" json:"limit,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -966,6 +987,13 @@ func (x *CounterServiceAddWindowRequest) GetDurability() Durability {
 	return Durability_DURABILITY_UNSPECIFIED
 }
 
+func (x *CounterServiceAddWindowRequest) GetLimit() int64 {
+	if x != nil && x.Limit != nil {
+		return *x.Limit
+	}
+	return 0
+}
+
 // Response of AddWindow.
 type CounterServiceAddWindowResponse struct {
 	state protoimpl.MessageState `protogen:"open.v1"`
@@ -977,8 +1005,10 @@ type CounterServiceAddWindowResponse struct {
 	Counter *Counter `protobuf:"bytes,3,opt,name=counter,proto3" json:"counter,omitempty"`
 	// Whether an earlier call with the same `request_id` was counted, so that this one changed nothing.
 	RepeatedRequest bool `protobuf:"varint,4,opt,name=repeated_request,json=repeatedRequest,proto3" json:"repeated_request,omitempty"`
-	unknownFields   protoimpl.UnknownFields
-	sizeCache       protoimpl.SizeCache
+	// The node's wall clock, which selects the window, in Unix milliseconds. 0 before release 0.4.0.
+	UnixMilliseconds int64 `protobuf:"varint,5,opt,name=unix_milliseconds,json=unixMilliseconds,proto3" json:"unix_milliseconds,omitempty"`
+	unknownFields    protoimpl.UnknownFields
+	sizeCache        protoimpl.SizeCache
 }
 
 func (x *CounterServiceAddWindowResponse) Reset() {
@@ -1037,6 +1067,13 @@ func (x *CounterServiceAddWindowResponse) GetRepeatedRequest() bool {
 		return x.RepeatedRequest
 	}
 	return false
+}
+
+func (x *CounterServiceAddWindowResponse) GetUnixMilliseconds() int64 {
+	if x != nil {
+		return x.UnixMilliseconds
+	}
+	return 0
 }
 
 // Request of GetWindow.
@@ -1402,6 +1439,8 @@ type CounterServiceListWindowResponse struct {
 	Counters []*Counter `protobuf:"bytes,1,rep,name=counters,proto3" json:"counters,omitempty"`
 	// The token for the next page. Empty on the last page.
 	NextPageToken string `protobuf:"bytes,2,opt,name=next_page_token,json=nextPageToken,proto3" json:"next_page_token,omitempty"`
+	// Up to 1,000 window lengths of which the node holds a counter with the prefix. Empty before release 0.4.0.
+	WindowLengths []*durationpb.Duration `protobuf:"bytes,3,rep,name=window_lengths,json=windowLengths,proto3" json:"window_lengths,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -1448,6 +1487,13 @@ func (x *CounterServiceListWindowResponse) GetNextPageToken() string {
 		return x.NextPageToken
 	}
 	return ""
+}
+
+func (x *CounterServiceListWindowResponse) GetWindowLengths() []*durationpb.Duration {
+	if x != nil {
+		return x.WindowLengths
+	}
+	return nil
 }
 
 // Request of List.
@@ -1779,6 +1825,713 @@ func (x *CounterServiceWatchResponse) GetSync() *SyncState {
 	return nil
 }
 
+// One request of LimitBatch. The fields are those of Limit.
+type LimitEntry struct {
+	state protoimpl.MessageState `protogen:"open.v1"`
+	// The key: UTF-8, 1 to 512 bytes.
+	Key string `protobuf:"bytes,1,opt,name=key,proto3" json:"key,omitempty"`
+	// The maximum number of hits in one window. Required, and not negative.
+	Limit *int64 `protobuf:"varint,2,opt,name=limit,proto3,oneof" json:"limit,omitempty"`
+	// The length of the window: 1 ms to 366 days. Required.
+	Window *durationpb.Duration `protobuf:"bytes,3,opt,name=window,proto3" json:"window,omitempty"`
+	// How many hits this request counts for. Not negative. Absent: 1.
+	Amount *int64 `protobuf:"varint,4,opt,name=amount,proto3,oneof" json:"amount,omitempty"`
+	// Also count the weighted previous window.
+	Sliding       bool `protobuf:"varint,5,opt,name=sliding,proto3" json:"sliding,omitempty"`
+	unknownFields protoimpl.UnknownFields
+	sizeCache     protoimpl.SizeCache
+}
+
+func (x *LimitEntry) Reset() {
+	*x = LimitEntry{}
+	mi := &file_gossip_v1_counter_proto_msgTypes[23]
+	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+	ms.StoreMessageInfo(mi)
+}
+
+func (x *LimitEntry) String() string {
+	return protoimpl.X.MessageStringOf(x)
+}
+
+func (*LimitEntry) ProtoMessage() {}
+
+func (x *LimitEntry) ProtoReflect() protoreflect.Message {
+	mi := &file_gossip_v1_counter_proto_msgTypes[23]
+	if x != nil {
+		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+		if ms.LoadMessageInfo() == nil {
+			ms.StoreMessageInfo(mi)
+		}
+		return ms
+	}
+	return mi.MessageOf(x)
+}
+
+// Deprecated: Use LimitEntry.ProtoReflect.Descriptor instead.
+func (*LimitEntry) Descriptor() ([]byte, []int) {
+	return file_gossip_v1_counter_proto_rawDescGZIP(), []int{23}
+}
+
+func (x *LimitEntry) GetKey() string {
+	if x != nil {
+		return x.Key
+	}
+	return ""
+}
+
+func (x *LimitEntry) GetLimit() int64 {
+	if x != nil && x.Limit != nil {
+		return *x.Limit
+	}
+	return 0
+}
+
+func (x *LimitEntry) GetWindow() *durationpb.Duration {
+	if x != nil {
+		return x.Window
+	}
+	return nil
+}
+
+func (x *LimitEntry) GetAmount() int64 {
+	if x != nil && x.Amount != nil {
+		return *x.Amount
+	}
+	return 0
+}
+
+func (x *LimitEntry) GetSliding() bool {
+	if x != nil {
+		return x.Sliding
+	}
+	return false
+}
+
+// The outcome of one entry of LimitBatch.
+type LimitOutcome struct {
+	state protoimpl.MessageState `protogen:"open.v1"`
+	// Whether the request is within the limit, and has been counted.
+	Allowed bool `protobuf:"varint,1,opt,name=allowed,proto3" json:"allowed,omitempty"`
+	// How many more hits the node would admit now. Not negative.
+	Remaining int64 `protobuf:"varint,2,opt,name=remaining,proto3" json:"remaining,omitempty"`
+	// Time until the current window ends. If a sliding limit has rejected the request, until it would admit it.
+	ResetAfter *durationpb.Duration `protobuf:"bytes,3,opt,name=reset_after,json=resetAfter,proto3" json:"reset_after,omitempty"`
+	// The request was neither checked nor counted, because its key is new and the node has reached `max_records`.
+	NodeFull      bool `protobuf:"varint,4,opt,name=node_full,json=nodeFull,proto3" json:"node_full,omitempty"`
+	unknownFields protoimpl.UnknownFields
+	sizeCache     protoimpl.SizeCache
+}
+
+func (x *LimitOutcome) Reset() {
+	*x = LimitOutcome{}
+	mi := &file_gossip_v1_counter_proto_msgTypes[24]
+	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+	ms.StoreMessageInfo(mi)
+}
+
+func (x *LimitOutcome) String() string {
+	return protoimpl.X.MessageStringOf(x)
+}
+
+func (*LimitOutcome) ProtoMessage() {}
+
+func (x *LimitOutcome) ProtoReflect() protoreflect.Message {
+	mi := &file_gossip_v1_counter_proto_msgTypes[24]
+	if x != nil {
+		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+		if ms.LoadMessageInfo() == nil {
+			ms.StoreMessageInfo(mi)
+		}
+		return ms
+	}
+	return mi.MessageOf(x)
+}
+
+// Deprecated: Use LimitOutcome.ProtoReflect.Descriptor instead.
+func (*LimitOutcome) Descriptor() ([]byte, []int) {
+	return file_gossip_v1_counter_proto_rawDescGZIP(), []int{24}
+}
+
+func (x *LimitOutcome) GetAllowed() bool {
+	if x != nil {
+		return x.Allowed
+	}
+	return false
+}
+
+func (x *LimitOutcome) GetRemaining() int64 {
+	if x != nil {
+		return x.Remaining
+	}
+	return 0
+}
+
+func (x *LimitOutcome) GetResetAfter() *durationpb.Duration {
+	if x != nil {
+		return x.ResetAfter
+	}
+	return nil
+}
+
+func (x *LimitOutcome) GetNodeFull() bool {
+	if x != nil {
+		return x.NodeFull
+	}
+	return false
+}
+
+// Request of LimitBatch.
+type CounterServiceLimitBatchRequest struct {
+	state protoimpl.MessageState `protogen:"open.v1"`
+	// At most 1,000 entries. A key may occur several times.
+	Entries       []*LimitEntry `protobuf:"bytes,1,rep,name=entries,proto3" json:"entries,omitempty"`
+	unknownFields protoimpl.UnknownFields
+	sizeCache     protoimpl.SizeCache
+}
+
+func (x *CounterServiceLimitBatchRequest) Reset() {
+	*x = CounterServiceLimitBatchRequest{}
+	mi := &file_gossip_v1_counter_proto_msgTypes[25]
+	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+	ms.StoreMessageInfo(mi)
+}
+
+func (x *CounterServiceLimitBatchRequest) String() string {
+	return protoimpl.X.MessageStringOf(x)
+}
+
+func (*CounterServiceLimitBatchRequest) ProtoMessage() {}
+
+func (x *CounterServiceLimitBatchRequest) ProtoReflect() protoreflect.Message {
+	mi := &file_gossip_v1_counter_proto_msgTypes[25]
+	if x != nil {
+		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+		if ms.LoadMessageInfo() == nil {
+			ms.StoreMessageInfo(mi)
+		}
+		return ms
+	}
+	return mi.MessageOf(x)
+}
+
+// Deprecated: Use CounterServiceLimitBatchRequest.ProtoReflect.Descriptor instead.
+func (*CounterServiceLimitBatchRequest) Descriptor() ([]byte, []int) {
+	return file_gossip_v1_counter_proto_rawDescGZIP(), []int{25}
+}
+
+func (x *CounterServiceLimitBatchRequest) GetEntries() []*LimitEntry {
+	if x != nil {
+		return x.Entries
+	}
+	return nil
+}
+
+// Response of LimitBatch.
+type CounterServiceLimitBatchResponse struct {
+	state protoimpl.MessageState `protogen:"open.v1"`
+	// One outcome for each entry, in the same order.
+	Outcomes      []*LimitOutcome `protobuf:"bytes,1,rep,name=outcomes,proto3" json:"outcomes,omitempty"`
+	unknownFields protoimpl.UnknownFields
+	sizeCache     protoimpl.SizeCache
+}
+
+func (x *CounterServiceLimitBatchResponse) Reset() {
+	*x = CounterServiceLimitBatchResponse{}
+	mi := &file_gossip_v1_counter_proto_msgTypes[26]
+	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+	ms.StoreMessageInfo(mi)
+}
+
+func (x *CounterServiceLimitBatchResponse) String() string {
+	return protoimpl.X.MessageStringOf(x)
+}
+
+func (*CounterServiceLimitBatchResponse) ProtoMessage() {}
+
+func (x *CounterServiceLimitBatchResponse) ProtoReflect() protoreflect.Message {
+	mi := &file_gossip_v1_counter_proto_msgTypes[26]
+	if x != nil {
+		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+		if ms.LoadMessageInfo() == nil {
+			ms.StoreMessageInfo(mi)
+		}
+		return ms
+	}
+	return mi.MessageOf(x)
+}
+
+// Deprecated: Use CounterServiceLimitBatchResponse.ProtoReflect.Descriptor instead.
+func (*CounterServiceLimitBatchResponse) Descriptor() ([]byte, []int) {
+	return file_gossip_v1_counter_proto_rawDescGZIP(), []int{26}
+}
+
+func (x *CounterServiceLimitBatchResponse) GetOutcomes() []*LimitOutcome {
+	if x != nil {
+		return x.Outcomes
+	}
+	return nil
+}
+
+// A limiter's report about one rate limit in one window.
+type HitReport struct {
+	state protoimpl.MessageState `protogen:"open.v1"`
+	// The maximum number of hits per key and window. Not negative.
+	Limit int64 `protobuf:"varint,1,opt,name=limit,proto3" json:"limit,omitempty"`
+	// The length of the window: 1 ms to 366 days.
+	WindowMilliseconds int64 `protobuf:"varint,2,opt,name=window_milliseconds,json=windowMilliseconds,proto3" json:"window_milliseconds,omitempty"`
+	// The node's Unix time in milliseconds divided by the length, rounded down. Hits in a window that is more than one
+	// away from the current window are discarded.
+	WindowNumber int64 `protobuf:"varint,3,opt,name=window_number,json=windowNumber,proto3" json:"window_number,omitempty"`
+	// Whether the limit also counts the weighted previous window.
+	Sliding bool `protobuf:"varint,4,opt,name=sliding,proto3" json:"sliding,omitempty"`
+	// The limit applies only to keys that end with this text. May be empty.
+	Suffix string `protobuf:"bytes,5,opt,name=suffix,proto3" json:"suffix,omitempty"`
+	// Distinct keys, each including the request's prefix and the suffix. At most 10,000 in all reports of a request.
+	Keys []string `protobuf:"bytes,6,rep,name=keys,proto3" json:"keys,omitempty"`
+	// For each key, the hits since the previous request: 1 to 2^40.
+	Hits []int64 `protobuf:"varint,7,rep,packed,name=hits,proto3" json:"hits,omitempty"`
+	// Whether the limiter wants an allowance. If not, or if a request omits this report, the allowance is returned.
+	WantsAllowance bool `protobuf:"varint,8,opt,name=wants_allowance,json=wantsAllowance,proto3" json:"wants_allowance,omitempty"`
+	// `cursor` of the last allowance for this limit and window, or 0. It confirms that the limiter has stopped admitting
+	// the keys recalled so far, and that this request has their last hits.
+	Cursor        uint64 `protobuf:"varint,9,opt,name=cursor,proto3" json:"cursor,omitempty"`
+	unknownFields protoimpl.UnknownFields
+	sizeCache     protoimpl.SizeCache
+}
+
+func (x *HitReport) Reset() {
+	*x = HitReport{}
+	mi := &file_gossip_v1_counter_proto_msgTypes[27]
+	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+	ms.StoreMessageInfo(mi)
+}
+
+func (x *HitReport) String() string {
+	return protoimpl.X.MessageStringOf(x)
+}
+
+func (*HitReport) ProtoMessage() {}
+
+func (x *HitReport) ProtoReflect() protoreflect.Message {
+	mi := &file_gossip_v1_counter_proto_msgTypes[27]
+	if x != nil {
+		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+		if ms.LoadMessageInfo() == nil {
+			ms.StoreMessageInfo(mi)
+		}
+		return ms
+	}
+	return mi.MessageOf(x)
+}
+
+// Deprecated: Use HitReport.ProtoReflect.Descriptor instead.
+func (*HitReport) Descriptor() ([]byte, []int) {
+	return file_gossip_v1_counter_proto_rawDescGZIP(), []int{27}
+}
+
+func (x *HitReport) GetLimit() int64 {
+	if x != nil {
+		return x.Limit
+	}
+	return 0
+}
+
+func (x *HitReport) GetWindowMilliseconds() int64 {
+	if x != nil {
+		return x.WindowMilliseconds
+	}
+	return 0
+}
+
+func (x *HitReport) GetWindowNumber() int64 {
+	if x != nil {
+		return x.WindowNumber
+	}
+	return 0
+}
+
+func (x *HitReport) GetSliding() bool {
+	if x != nil {
+		return x.Sliding
+	}
+	return false
+}
+
+func (x *HitReport) GetSuffix() string {
+	if x != nil {
+		return x.Suffix
+	}
+	return ""
+}
+
+func (x *HitReport) GetKeys() []string {
+	if x != nil {
+		return x.Keys
+	}
+	return nil
+}
+
+func (x *HitReport) GetHits() []int64 {
+	if x != nil {
+		return x.Hits
+	}
+	return nil
+}
+
+func (x *HitReport) GetWantsAllowance() bool {
+	if x != nil {
+		return x.WantsAllowance
+	}
+	return false
+}
+
+func (x *HitReport) GetCursor() uint64 {
+	if x != nil {
+		return x.Cursor
+	}
+	return 0
+}
+
+// The node's response to one HitReport.
+type Allowance struct {
+	state protoimpl.MessageState `protogen:"open.v1"`
+	// How many hits of each key the limiter may have admitted without a response to their report. May be 0.
+	Hits int64 `protobuf:"varint,1,opt,name=hits,proto3" json:"hits,omitempty"`
+	// Keys near their limit, to which no allowance applies for the rest of the window, in addition to those of earlier
+	// responses. Call Limit for them. If there are any, send the next request immediately.
+	RecalledKeys []string `protobuf:"bytes,2,rep,name=recalled_keys,json=recalledKeys,proto3" json:"recalled_keys,omitempty"`
+	// An opaque position in the list of recalled keys, for the next report.
+	Cursor uint64 `protobuf:"varint,3,opt,name=cursor,proto3" json:"cursor,omitempty"`
+	// For each reported key, the total of its window, including the reported hits; -1 if they were discarded.
+	Totals []int64 `protobuf:"zigzag64,4,rep,packed,name=totals,proto3" json:"totals,omitempty"`
+	// With `sliding`, the total of each reported key in the previous window.
+	PreviousTotals []int64 `protobuf:"zigzag64,5,rep,packed,name=previous_totals,json=previousTotals,proto3" json:"previous_totals,omitempty"`
+	unknownFields  protoimpl.UnknownFields
+	sizeCache      protoimpl.SizeCache
+}
+
+func (x *Allowance) Reset() {
+	*x = Allowance{}
+	mi := &file_gossip_v1_counter_proto_msgTypes[28]
+	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+	ms.StoreMessageInfo(mi)
+}
+
+func (x *Allowance) String() string {
+	return protoimpl.X.MessageStringOf(x)
+}
+
+func (*Allowance) ProtoMessage() {}
+
+func (x *Allowance) ProtoReflect() protoreflect.Message {
+	mi := &file_gossip_v1_counter_proto_msgTypes[28]
+	if x != nil {
+		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+		if ms.LoadMessageInfo() == nil {
+			ms.StoreMessageInfo(mi)
+		}
+		return ms
+	}
+	return mi.MessageOf(x)
+}
+
+// Deprecated: Use Allowance.ProtoReflect.Descriptor instead.
+func (*Allowance) Descriptor() ([]byte, []int) {
+	return file_gossip_v1_counter_proto_rawDescGZIP(), []int{28}
+}
+
+func (x *Allowance) GetHits() int64 {
+	if x != nil {
+		return x.Hits
+	}
+	return 0
+}
+
+func (x *Allowance) GetRecalledKeys() []string {
+	if x != nil {
+		return x.RecalledKeys
+	}
+	return nil
+}
+
+func (x *Allowance) GetCursor() uint64 {
+	if x != nil {
+		return x.Cursor
+	}
+	return 0
+}
+
+func (x *Allowance) GetTotals() []int64 {
+	if x != nil {
+		return x.Totals
+	}
+	return nil
+}
+
+func (x *Allowance) GetPreviousTotals() []int64 {
+	if x != nil {
+		return x.PreviousTotals
+	}
+	return nil
+}
+
+// Request of ReportHits.
+type CounterServiceReportHitsRequest struct {
+	state protoimpl.MessageState `protogen:"open.v1"`
+	// The prefix of all keys of the limiter. May be empty.
+	Prefix string `protobuf:"bytes,1,opt,name=prefix,proto3" json:"prefix,omitempty"`
+	// A random ID of the limiter, 1 to 128 bytes. A forked process needs a new one.
+	LimiterId string `protobuf:"bytes,2,opt,name=limiter_id,json=limiterId,proto3" json:"limiter_id,omitempty"`
+	// Starts at 1, and grows after each response. A retry has the same sequence, keys, hits and cursors.
+	Sequence uint64 `protobuf:"varint,3,opt,name=sequence,proto3" json:"sequence,omitempty"`
+	// At most 256 reports, each about a different limit or window.
+	Reports       []*HitReport `protobuf:"bytes,4,rep,name=reports,proto3" json:"reports,omitempty"`
+	unknownFields protoimpl.UnknownFields
+	sizeCache     protoimpl.SizeCache
+}
+
+func (x *CounterServiceReportHitsRequest) Reset() {
+	*x = CounterServiceReportHitsRequest{}
+	mi := &file_gossip_v1_counter_proto_msgTypes[29]
+	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+	ms.StoreMessageInfo(mi)
+}
+
+func (x *CounterServiceReportHitsRequest) String() string {
+	return protoimpl.X.MessageStringOf(x)
+}
+
+func (*CounterServiceReportHitsRequest) ProtoMessage() {}
+
+func (x *CounterServiceReportHitsRequest) ProtoReflect() protoreflect.Message {
+	mi := &file_gossip_v1_counter_proto_msgTypes[29]
+	if x != nil {
+		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+		if ms.LoadMessageInfo() == nil {
+			ms.StoreMessageInfo(mi)
+		}
+		return ms
+	}
+	return mi.MessageOf(x)
+}
+
+// Deprecated: Use CounterServiceReportHitsRequest.ProtoReflect.Descriptor instead.
+func (*CounterServiceReportHitsRequest) Descriptor() ([]byte, []int) {
+	return file_gossip_v1_counter_proto_rawDescGZIP(), []int{29}
+}
+
+func (x *CounterServiceReportHitsRequest) GetPrefix() string {
+	if x != nil {
+		return x.Prefix
+	}
+	return ""
+}
+
+func (x *CounterServiceReportHitsRequest) GetLimiterId() string {
+	if x != nil {
+		return x.LimiterId
+	}
+	return ""
+}
+
+func (x *CounterServiceReportHitsRequest) GetSequence() uint64 {
+	if x != nil {
+		return x.Sequence
+	}
+	return 0
+}
+
+func (x *CounterServiceReportHitsRequest) GetReports() []*HitReport {
+	if x != nil {
+		return x.Reports
+	}
+	return nil
+}
+
+// Response of ReportHits.
+type CounterServiceReportHitsResponse struct {
+	state protoimpl.MessageState `protogen:"open.v1"`
+	// One allowance for each report, in the same order.
+	Allowances []*Allowance `protobuf:"bytes,1,rep,name=allowances,proto3" json:"allowances,omitempty"`
+	// How long the allowances are valid, counted from when the request was sent.
+	LeaseMilliseconds int64 `protobuf:"varint,2,opt,name=lease_milliseconds,json=leaseMilliseconds,proto3" json:"lease_milliseconds,omitempty"`
+	// The node's wall clock, in Unix milliseconds.
+	UnixMilliseconds int64 `protobuf:"varint,3,opt,name=unix_milliseconds,json=unixMilliseconds,proto3" json:"unix_milliseconds,omitempty"`
+	// Changes when a window is reset or decremented. Until then, and within the lease, a limiter may repeat a rejection by
+	// Limit for its `reset_after`.
+	ResetVersion uint64 `protobuf:"varint,4,opt,name=reset_version,json=resetVersion,proto3" json:"reset_version,omitempty"`
+	// No allowance applies to a longer key, which the node would reject.
+	LongestKeyBytes int32 `protobuf:"varint,5,opt,name=longest_key_bytes,json=longestKeyBytes,proto3" json:"longest_key_bytes,omitempty"`
+	unknownFields   protoimpl.UnknownFields
+	sizeCache       protoimpl.SizeCache
+}
+
+func (x *CounterServiceReportHitsResponse) Reset() {
+	*x = CounterServiceReportHitsResponse{}
+	mi := &file_gossip_v1_counter_proto_msgTypes[30]
+	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+	ms.StoreMessageInfo(mi)
+}
+
+func (x *CounterServiceReportHitsResponse) String() string {
+	return protoimpl.X.MessageStringOf(x)
+}
+
+func (*CounterServiceReportHitsResponse) ProtoMessage() {}
+
+func (x *CounterServiceReportHitsResponse) ProtoReflect() protoreflect.Message {
+	mi := &file_gossip_v1_counter_proto_msgTypes[30]
+	if x != nil {
+		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+		if ms.LoadMessageInfo() == nil {
+			ms.StoreMessageInfo(mi)
+		}
+		return ms
+	}
+	return mi.MessageOf(x)
+}
+
+// Deprecated: Use CounterServiceReportHitsResponse.ProtoReflect.Descriptor instead.
+func (*CounterServiceReportHitsResponse) Descriptor() ([]byte, []int) {
+	return file_gossip_v1_counter_proto_rawDescGZIP(), []int{30}
+}
+
+func (x *CounterServiceReportHitsResponse) GetAllowances() []*Allowance {
+	if x != nil {
+		return x.Allowances
+	}
+	return nil
+}
+
+func (x *CounterServiceReportHitsResponse) GetLeaseMilliseconds() int64 {
+	if x != nil {
+		return x.LeaseMilliseconds
+	}
+	return 0
+}
+
+func (x *CounterServiceReportHitsResponse) GetUnixMilliseconds() int64 {
+	if x != nil {
+		return x.UnixMilliseconds
+	}
+	return 0
+}
+
+func (x *CounterServiceReportHitsResponse) GetResetVersion() uint64 {
+	if x != nil {
+		return x.ResetVersion
+	}
+	return 0
+}
+
+func (x *CounterServiceReportHitsResponse) GetLongestKeyBytes() int32 {
+	if x != nil {
+		return x.LongestKeyBytes
+	}
+	return 0
+}
+
+// Request of WatchRecalls.
+type CounterServiceWatchRecallsRequest struct {
+	state protoimpl.MessageState `protogen:"open.v1"`
+	// As in ReportHits.
+	Prefix string `protobuf:"bytes,1,opt,name=prefix,proto3" json:"prefix,omitempty"`
+	// As in ReportHits. A new stream with this ID ends the previous one.
+	LimiterId     string `protobuf:"bytes,2,opt,name=limiter_id,json=limiterId,proto3" json:"limiter_id,omitempty"`
+	unknownFields protoimpl.UnknownFields
+	sizeCache     protoimpl.SizeCache
+}
+
+func (x *CounterServiceWatchRecallsRequest) Reset() {
+	*x = CounterServiceWatchRecallsRequest{}
+	mi := &file_gossip_v1_counter_proto_msgTypes[31]
+	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+	ms.StoreMessageInfo(mi)
+}
+
+func (x *CounterServiceWatchRecallsRequest) String() string {
+	return protoimpl.X.MessageStringOf(x)
+}
+
+func (*CounterServiceWatchRecallsRequest) ProtoMessage() {}
+
+func (x *CounterServiceWatchRecallsRequest) ProtoReflect() protoreflect.Message {
+	mi := &file_gossip_v1_counter_proto_msgTypes[31]
+	if x != nil {
+		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+		if ms.LoadMessageInfo() == nil {
+			ms.StoreMessageInfo(mi)
+		}
+		return ms
+	}
+	return mi.MessageOf(x)
+}
+
+// Deprecated: Use CounterServiceWatchRecallsRequest.ProtoReflect.Descriptor instead.
+func (*CounterServiceWatchRecallsRequest) Descriptor() ([]byte, []int) {
+	return file_gossip_v1_counter_proto_rawDescGZIP(), []int{31}
+}
+
+func (x *CounterServiceWatchRecallsRequest) GetPrefix() string {
+	if x != nil {
+		return x.Prefix
+	}
+	return ""
+}
+
+func (x *CounterServiceWatchRecallsRequest) GetLimiterId() string {
+	if x != nil {
+		return x.LimiterId
+	}
+	return ""
+}
+
+// Response of WatchRecalls.
+type CounterServiceWatchRecallsResponse struct {
+	state protoimpl.MessageState `protogen:"open.v1"`
+	// Whether the limiter should report now. False in a keepalive message.
+	ReportNow     bool `protobuf:"varint,1,opt,name=report_now,json=reportNow,proto3" json:"report_now,omitempty"`
+	unknownFields protoimpl.UnknownFields
+	sizeCache     protoimpl.SizeCache
+}
+
+func (x *CounterServiceWatchRecallsResponse) Reset() {
+	*x = CounterServiceWatchRecallsResponse{}
+	mi := &file_gossip_v1_counter_proto_msgTypes[32]
+	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+	ms.StoreMessageInfo(mi)
+}
+
+func (x *CounterServiceWatchRecallsResponse) String() string {
+	return protoimpl.X.MessageStringOf(x)
+}
+
+func (*CounterServiceWatchRecallsResponse) ProtoMessage() {}
+
+func (x *CounterServiceWatchRecallsResponse) ProtoReflect() protoreflect.Message {
+	mi := &file_gossip_v1_counter_proto_msgTypes[32]
+	if x != nil {
+		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+		if ms.LoadMessageInfo() == nil {
+			ms.StoreMessageInfo(mi)
+		}
+		return ms
+	}
+	return mi.MessageOf(x)
+}
+
+// Deprecated: Use CounterServiceWatchRecallsResponse.ProtoReflect.Descriptor instead.
+func (*CounterServiceWatchRecallsResponse) Descriptor() ([]byte, []int) {
+	return file_gossip_v1_counter_proto_rawDescGZIP(), []int{32}
+}
+
+func (x *CounterServiceWatchRecallsResponse) GetReportNow() bool {
+	if x != nil {
+		return x.ReportNow
+	}
+	return false
+}
+
 var File_gossip_v1_counter_proto protoreflect.FileDescriptor
 
 const file_gossip_v1_counter_proto_rawDesc = "" +
@@ -1833,7 +2586,7 @@ const file_gossip_v1_counter_proto_rawDesc = "" +
 	"\n" +
 	"durability\x18\x02 \x01(\x0e2\x15.gossip.v1.DurabilityR\n" +
 	"durability\x12\x14\n" +
-	"\x05found\x18\x03 \x01(\bR\x05found\"\xcc\x02\n" +
+	"\x05found\x18\x03 \x01(\bR\x05found\"\xeb\x02\n" +
 	"\x1aCounterServiceLimitRequest\x12\x10\n" +
 	"\x03key\x18\x01 \x01(\tR\x03key\x12\x19\n" +
 	"\x05limit\x18\x02 \x01(\x03H\x00R\x05limit\x88\x01\x01\x121\n" +
@@ -1845,9 +2598,11 @@ const file_gossip_v1_counter_proto_rawDesc = "" +
 	"\asession\x18\a \x01(\v2\x12.gossip.v1.SessionR\asession\x125\n" +
 	"\n" +
 	"durability\x18\b \x01(\x0e2\x15.gossip.v1.DurabilityR\n" +
-	"durabilityB\b\n" +
+	"durability\x12\x1d\n" +
+	"\n" +
+	"round_down\x18\t \x01(\bR\troundDownB\b\n" +
 	"\x06_limitB\t\n" +
-	"\a_amount\"\xf6\x01\n" +
+	"\a_amount\"\xa3\x02\n" +
 	"\x1bCounterServiceLimitResponse\x12,\n" +
 	"\asession\x18\x01 \x01(\v2\x12.gossip.v1.SessionR\asession\x125\n" +
 	"\n" +
@@ -1856,7 +2611,8 @@ const file_gossip_v1_counter_proto_rawDesc = "" +
 	"\aallowed\x18\x03 \x01(\bR\aallowed\x12\x1c\n" +
 	"\tremaining\x18\x04 \x01(\x03R\tremaining\x12:\n" +
 	"\vreset_after\x18\x05 \x01(\v2\x19.google.protobuf.DurationR\n" +
-	"resetAfter\"\xb0\x02\n" +
+	"resetAfter\x12+\n" +
+	"\x11unix_milliseconds\x18\x06 \x01(\x03R\x10unixMilliseconds\"\xd5\x02\n" +
 	"\x1eCounterServiceAddWindowRequest\x12\x10\n" +
 	"\x03key\x18\x01 \x01(\tR\x03key\x12\x16\n" +
 	"\x06amount\x18\x02 \x01(\x12R\x06amount\x121\n" +
@@ -1867,14 +2623,17 @@ const file_gossip_v1_counter_proto_rawDesc = "" +
 	"\asession\x18\x06 \x01(\v2\x12.gossip.v1.SessionR\asession\x125\n" +
 	"\n" +
 	"durability\x18\a \x01(\x0e2\x15.gossip.v1.DurabilityR\n" +
-	"durability\"\xdf\x01\n" +
+	"durability\x12\x19\n" +
+	"\x05limit\x18\b \x01(\x03H\x00R\x05limit\x88\x01\x01B\b\n" +
+	"\x06_limit\"\x8c\x02\n" +
 	"\x1fCounterServiceAddWindowResponse\x12,\n" +
 	"\asession\x18\x01 \x01(\v2\x12.gossip.v1.SessionR\asession\x125\n" +
 	"\n" +
 	"durability\x18\x02 \x01(\x0e2\x15.gossip.v1.DurabilityR\n" +
 	"durability\x12,\n" +
 	"\acounter\x18\x03 \x01(\v2\x12.gossip.v1.CounterR\acounter\x12)\n" +
-	"\x10repeated_request\x18\x04 \x01(\bR\x0frepeatedRequest\"\xa5\x01\n" +
+	"\x10repeated_request\x18\x04 \x01(\bR\x0frepeatedRequest\x12+\n" +
+	"\x11unix_milliseconds\x18\x05 \x01(\x03R\x10unixMilliseconds\"\xa5\x01\n" +
 	"\x1eCounterServiceGetWindowRequest\x12\x10\n" +
 	"\x03key\x18\x01 \x01(\tR\x03key\x121\n" +
 	"\x06window\x18\x02 \x01(\v2\x19.google.protobuf.DurationR\x06window\x12\x10\n" +
@@ -1903,10 +2662,11 @@ const file_gossip_v1_counter_proto_rawDesc = "" +
 	"\tpage_size\x18\x04 \x01(\x05R\bpageSize\x12\x1d\n" +
 	"\n" +
 	"page_token\x18\x05 \x01(\tR\tpageToken\x12,\n" +
-	"\asession\x18\x06 \x01(\v2\x12.gossip.v1.SessionR\asession\"z\n" +
+	"\asession\x18\x06 \x01(\v2\x12.gossip.v1.SessionR\asession\"\xbc\x01\n" +
 	" CounterServiceListWindowResponse\x12.\n" +
 	"\bcounters\x18\x01 \x03(\v2\x12.gossip.v1.CounterR\bcounters\x12&\n" +
-	"\x0fnext_page_token\x18\x02 \x01(\tR\rnextPageToken\"\x9d\x01\n" +
+	"\x0fnext_page_token\x18\x02 \x01(\tR\rnextPageToken\x12@\n" +
+	"\x0ewindow_lengths\x18\x03 \x03(\v2\x19.google.protobuf.DurationR\rwindowLengths\"\x9d\x01\n" +
 	"\x19CounterServiceListRequest\x12\x16\n" +
 	"\x06prefix\x18\x01 \x01(\tR\x06prefix\x12\x1b\n" +
 	"\tpage_size\x18\x02 \x01(\x05R\bpageSize\x12\x1d\n" +
@@ -1933,21 +2693,83 @@ const file_gossip_v1_counter_proto_rawDesc = "" +
 	"\x05cause\x18\a \x01(\tR\x05cause\x12=\n" +
 	"\fobserve_time\x18\b \x01(\v2\x1a.google.protobuf.TimestampR\vobserveTime\x12\x18\n" +
 	"\adeleted\x18\t \x01(\bR\adeleted\x12(\n" +
-	"\x04sync\x18\x1e \x01(\v2\x14.gossip.v1.SyncStateR\x04sync*\xd2\x01\n" +
+	"\x04sync\x18\x1e \x01(\v2\x14.gossip.v1.SyncStateR\x04sync\"\xb8\x01\n" +
+	"\n" +
+	"LimitEntry\x12\x10\n" +
+	"\x03key\x18\x01 \x01(\tR\x03key\x12\x19\n" +
+	"\x05limit\x18\x02 \x01(\x03H\x00R\x05limit\x88\x01\x01\x121\n" +
+	"\x06window\x18\x03 \x01(\v2\x19.google.protobuf.DurationR\x06window\x12\x1b\n" +
+	"\x06amount\x18\x04 \x01(\x03H\x01R\x06amount\x88\x01\x01\x12\x18\n" +
+	"\asliding\x18\x05 \x01(\bR\aslidingB\b\n" +
+	"\x06_limitB\t\n" +
+	"\a_amount\"\x9f\x01\n" +
+	"\fLimitOutcome\x12\x18\n" +
+	"\aallowed\x18\x01 \x01(\bR\aallowed\x12\x1c\n" +
+	"\tremaining\x18\x02 \x01(\x03R\tremaining\x12:\n" +
+	"\vreset_after\x18\x03 \x01(\v2\x19.google.protobuf.DurationR\n" +
+	"resetAfter\x12\x1b\n" +
+	"\tnode_full\x18\x04 \x01(\bR\bnodeFull\"R\n" +
+	"\x1fCounterServiceLimitBatchRequest\x12/\n" +
+	"\aentries\x18\x01 \x03(\v2\x15.gossip.v1.LimitEntryR\aentries\"W\n" +
+	" CounterServiceLimitBatchResponse\x123\n" +
+	"\boutcomes\x18\x01 \x03(\v2\x17.gossip.v1.LimitOutcomeR\boutcomes\"\x92\x02\n" +
+	"\tHitReport\x12\x14\n" +
+	"\x05limit\x18\x01 \x01(\x03R\x05limit\x12/\n" +
+	"\x13window_milliseconds\x18\x02 \x01(\x03R\x12windowMilliseconds\x12#\n" +
+	"\rwindow_number\x18\x03 \x01(\x03R\fwindowNumber\x12\x18\n" +
+	"\asliding\x18\x04 \x01(\bR\asliding\x12\x16\n" +
+	"\x06suffix\x18\x05 \x01(\tR\x06suffix\x12\x12\n" +
+	"\x04keys\x18\x06 \x03(\tR\x04keys\x12\x12\n" +
+	"\x04hits\x18\a \x03(\x03R\x04hits\x12'\n" +
+	"\x0fwants_allowance\x18\b \x01(\bR\x0ewantsAllowance\x12\x16\n" +
+	"\x06cursor\x18\t \x01(\x04R\x06cursor\"\x9d\x01\n" +
+	"\tAllowance\x12\x12\n" +
+	"\x04hits\x18\x01 \x01(\x03R\x04hits\x12#\n" +
+	"\rrecalled_keys\x18\x02 \x03(\tR\frecalledKeys\x12\x16\n" +
+	"\x06cursor\x18\x03 \x01(\x04R\x06cursor\x12\x16\n" +
+	"\x06totals\x18\x04 \x03(\x12R\x06totals\x12'\n" +
+	"\x0fprevious_totals\x18\x05 \x03(\x12R\x0epreviousTotals\"\xa4\x01\n" +
+	"\x1fCounterServiceReportHitsRequest\x12\x16\n" +
+	"\x06prefix\x18\x01 \x01(\tR\x06prefix\x12\x1d\n" +
+	"\n" +
+	"limiter_id\x18\x02 \x01(\tR\tlimiterId\x12\x1a\n" +
+	"\bsequence\x18\x03 \x01(\x04R\bsequence\x12.\n" +
+	"\areports\x18\x04 \x03(\v2\x14.gossip.v1.HitReportR\areports\"\x85\x02\n" +
+	" CounterServiceReportHitsResponse\x124\n" +
+	"\n" +
+	"allowances\x18\x01 \x03(\v2\x14.gossip.v1.AllowanceR\n" +
+	"allowances\x12-\n" +
+	"\x12lease_milliseconds\x18\x02 \x01(\x03R\x11leaseMilliseconds\x12+\n" +
+	"\x11unix_milliseconds\x18\x03 \x01(\x03R\x10unixMilliseconds\x12#\n" +
+	"\rreset_version\x18\x04 \x01(\x04R\fresetVersion\x12*\n" +
+	"\x11longest_key_bytes\x18\x05 \x01(\x05R\x0flongestKeyBytes\"Z\n" +
+	"!CounterServiceWatchRecallsRequest\x12\x16\n" +
+	"\x06prefix\x18\x01 \x01(\tR\x06prefix\x12\x1d\n" +
+	"\n" +
+	"limiter_id\x18\x02 \x01(\tR\tlimiterId\"C\n" +
+	"\"CounterServiceWatchRecallsResponse\x12\x1d\n" +
+	"\n" +
+	"report_now\x18\x01 \x01(\bR\treportNow*\xd2\x01\n" +
 	"\x10CounterEventKind\x12\"\n" +
 	"\x1eCOUNTER_EVENT_KIND_UNSPECIFIED\x10\x00\x12\x1c\n" +
 	"\x18COUNTER_EVENT_KIND_RESET\x10\x01\x12\x1f\n" +
 	"\x1bCOUNTER_EVENT_KIND_SNAPSHOT\x10\x02\x12\x1e\n" +
 	"\x1aCOUNTER_EVENT_KIND_CURRENT\x10\x03\x12\x1e\n" +
 	"\x1aCOUNTER_EVENT_KIND_CHANGED\x10\x04\x12\x1b\n" +
-	"\x17COUNTER_EVENT_KIND_SYNC\x10\x1e2\xf7\b\n" +
+	"\x17COUNTER_EVENT_KIND_SYNC\x10\x1e2\xd4\v\n" +
 	"\x0eCounterService\x12Z\n" +
 	"\x03Get\x12#.gossip.v1.CounterServiceGetRequest\x1a$.gossip.v1.CounterServiceGetResponse\"\b\xf2\xe6&\x04\b\x03\x10\x01\x12\\\n" +
 	"\x03Add\x12#.gossip.v1.CounterServiceAddRequest\x1a$.gossip.v1.CounterServiceAddResponse\"\n" +
 	"\xf2\xe6&\x06\b\x05\x10\x03\x18\x01\x12`\n" +
 	"\x05Reset\x12%.gossip.v1.CounterServiceResetRequest\x1a&.gossip.v1.CounterServiceResetResponse\"\b\xf2\xe6&\x04\b\x05\x10\x04\x12c\n" +
 	"\x06Delete\x12&.gossip.v1.CounterServiceDeleteRequest\x1a'.gossip.v1.CounterServiceDeleteResponse\"\b\xf2\xe6&\x04\b\x05\x10\x04\x12`\n" +
-	"\x05Limit\x12%.gossip.v1.CounterServiceLimitRequest\x1a&.gossip.v1.CounterServiceLimitResponse\"\b\xf2\xe6&\x04\b\x05\x10\x03\x12l\n" +
+	"\x05Limit\x12%.gossip.v1.CounterServiceLimitRequest\x1a&.gossip.v1.CounterServiceLimitResponse\"\b\xf2\xe6&\x04\b\x05\x10\x03\x12o\n" +
+	"\n" +
+	"LimitBatch\x12*.gossip.v1.CounterServiceLimitBatchRequest\x1a+.gossip.v1.CounterServiceLimitBatchResponse\"\b\xf2\xe6&\x04\b\x06\x10\x04\x12q\n" +
+	"\n" +
+	"ReportHits\x12*.gossip.v1.CounterServiceReportHitsRequest\x1a+.gossip.v1.CounterServiceReportHitsResponse\"\n" +
+	"\xf2\xe6&\x06\b\v\x10\x04\x18\x01\x12w\n" +
+	"\fWatchRecalls\x12,.gossip.v1.CounterServiceWatchRecallsRequest\x1a-.gossip.v1.CounterServiceWatchRecallsResponse\"\b\xf2\xe6&\x04\b\v\x10\x010\x01\x12l\n" +
 	"\tAddWindow\x12).gossip.v1.CounterServiceAddWindowRequest\x1a*.gossip.v1.CounterServiceAddWindowResponse\"\b\xf2\xe6&\x04\b\x05\x10\x03\x12l\n" +
 	"\tGetWindow\x12).gossip.v1.CounterServiceGetWindowRequest\x1a*.gossip.v1.CounterServiceGetWindowResponse\"\b\xf2\xe6&\x04\b\x03\x10\x01\x12r\n" +
 	"\vResetWindow\x12+.gossip.v1.CounterServiceResetWindowRequest\x1a,.gossip.v1.CounterServiceResetWindowResponse\"\b\xf2\xe6&\x04\b\x05\x10\x04\x12o\n" +
@@ -1970,118 +2792,141 @@ func file_gossip_v1_counter_proto_rawDescGZIP() []byte {
 }
 
 var file_gossip_v1_counter_proto_enumTypes = make([]protoimpl.EnumInfo, 1)
-var file_gossip_v1_counter_proto_msgTypes = make([]protoimpl.MessageInfo, 23)
+var file_gossip_v1_counter_proto_msgTypes = make([]protoimpl.MessageInfo, 33)
 var file_gossip_v1_counter_proto_goTypes = []any{
-	(CounterEventKind)(0),                     // 0: gossip.v1.CounterEventKind
-	(*Counter)(nil),                           // 1: gossip.v1.Counter
-	(*CounterServiceGetRequest)(nil),          // 2: gossip.v1.CounterServiceGetRequest
-	(*CounterServiceGetResponse)(nil),         // 3: gossip.v1.CounterServiceGetResponse
-	(*CounterServiceAddRequest)(nil),          // 4: gossip.v1.CounterServiceAddRequest
-	(*CounterServiceAddResponse)(nil),         // 5: gossip.v1.CounterServiceAddResponse
-	(*CounterServiceResetRequest)(nil),        // 6: gossip.v1.CounterServiceResetRequest
-	(*CounterServiceResetResponse)(nil),       // 7: gossip.v1.CounterServiceResetResponse
-	(*CounterServiceDeleteRequest)(nil),       // 8: gossip.v1.CounterServiceDeleteRequest
-	(*CounterServiceDeleteResponse)(nil),      // 9: gossip.v1.CounterServiceDeleteResponse
-	(*CounterServiceLimitRequest)(nil),        // 10: gossip.v1.CounterServiceLimitRequest
-	(*CounterServiceLimitResponse)(nil),       // 11: gossip.v1.CounterServiceLimitResponse
-	(*CounterServiceAddWindowRequest)(nil),    // 12: gossip.v1.CounterServiceAddWindowRequest
-	(*CounterServiceAddWindowResponse)(nil),   // 13: gossip.v1.CounterServiceAddWindowResponse
-	(*CounterServiceGetWindowRequest)(nil),    // 14: gossip.v1.CounterServiceGetWindowRequest
-	(*CounterServiceGetWindowResponse)(nil),   // 15: gossip.v1.CounterServiceGetWindowResponse
-	(*CounterServiceResetWindowRequest)(nil),  // 16: gossip.v1.CounterServiceResetWindowRequest
-	(*CounterServiceResetWindowResponse)(nil), // 17: gossip.v1.CounterServiceResetWindowResponse
-	(*CounterServiceListWindowRequest)(nil),   // 18: gossip.v1.CounterServiceListWindowRequest
-	(*CounterServiceListWindowResponse)(nil),  // 19: gossip.v1.CounterServiceListWindowResponse
-	(*CounterServiceListRequest)(nil),         // 20: gossip.v1.CounterServiceListRequest
-	(*CounterServiceListResponse)(nil),        // 21: gossip.v1.CounterServiceListResponse
-	(*CounterServiceWatchRequest)(nil),        // 22: gossip.v1.CounterServiceWatchRequest
-	(*CounterServiceWatchResponse)(nil),       // 23: gossip.v1.CounterServiceWatchResponse
-	(*Session)(nil),                           // 24: gossip.v1.Session
-	(Durability)(0),                           // 25: gossip.v1.Durability
-	(*durationpb.Duration)(nil),               // 26: google.protobuf.Duration
-	(*timestamppb.Timestamp)(nil),             // 27: google.protobuf.Timestamp
-	(*Dot)(nil),                               // 28: gossip.v1.Dot
-	(*SyncState)(nil),                         // 29: gossip.v1.SyncState
+	(CounterEventKind)(0),                      // 0: gossip.v1.CounterEventKind
+	(*Counter)(nil),                            // 1: gossip.v1.Counter
+	(*CounterServiceGetRequest)(nil),           // 2: gossip.v1.CounterServiceGetRequest
+	(*CounterServiceGetResponse)(nil),          // 3: gossip.v1.CounterServiceGetResponse
+	(*CounterServiceAddRequest)(nil),           // 4: gossip.v1.CounterServiceAddRequest
+	(*CounterServiceAddResponse)(nil),          // 5: gossip.v1.CounterServiceAddResponse
+	(*CounterServiceResetRequest)(nil),         // 6: gossip.v1.CounterServiceResetRequest
+	(*CounterServiceResetResponse)(nil),        // 7: gossip.v1.CounterServiceResetResponse
+	(*CounterServiceDeleteRequest)(nil),        // 8: gossip.v1.CounterServiceDeleteRequest
+	(*CounterServiceDeleteResponse)(nil),       // 9: gossip.v1.CounterServiceDeleteResponse
+	(*CounterServiceLimitRequest)(nil),         // 10: gossip.v1.CounterServiceLimitRequest
+	(*CounterServiceLimitResponse)(nil),        // 11: gossip.v1.CounterServiceLimitResponse
+	(*CounterServiceAddWindowRequest)(nil),     // 12: gossip.v1.CounterServiceAddWindowRequest
+	(*CounterServiceAddWindowResponse)(nil),    // 13: gossip.v1.CounterServiceAddWindowResponse
+	(*CounterServiceGetWindowRequest)(nil),     // 14: gossip.v1.CounterServiceGetWindowRequest
+	(*CounterServiceGetWindowResponse)(nil),    // 15: gossip.v1.CounterServiceGetWindowResponse
+	(*CounterServiceResetWindowRequest)(nil),   // 16: gossip.v1.CounterServiceResetWindowRequest
+	(*CounterServiceResetWindowResponse)(nil),  // 17: gossip.v1.CounterServiceResetWindowResponse
+	(*CounterServiceListWindowRequest)(nil),    // 18: gossip.v1.CounterServiceListWindowRequest
+	(*CounterServiceListWindowResponse)(nil),   // 19: gossip.v1.CounterServiceListWindowResponse
+	(*CounterServiceListRequest)(nil),          // 20: gossip.v1.CounterServiceListRequest
+	(*CounterServiceListResponse)(nil),         // 21: gossip.v1.CounterServiceListResponse
+	(*CounterServiceWatchRequest)(nil),         // 22: gossip.v1.CounterServiceWatchRequest
+	(*CounterServiceWatchResponse)(nil),        // 23: gossip.v1.CounterServiceWatchResponse
+	(*LimitEntry)(nil),                         // 24: gossip.v1.LimitEntry
+	(*LimitOutcome)(nil),                       // 25: gossip.v1.LimitOutcome
+	(*CounterServiceLimitBatchRequest)(nil),    // 26: gossip.v1.CounterServiceLimitBatchRequest
+	(*CounterServiceLimitBatchResponse)(nil),   // 27: gossip.v1.CounterServiceLimitBatchResponse
+	(*HitReport)(nil),                          // 28: gossip.v1.HitReport
+	(*Allowance)(nil),                          // 29: gossip.v1.Allowance
+	(*CounterServiceReportHitsRequest)(nil),    // 30: gossip.v1.CounterServiceReportHitsRequest
+	(*CounterServiceReportHitsResponse)(nil),   // 31: gossip.v1.CounterServiceReportHitsResponse
+	(*CounterServiceWatchRecallsRequest)(nil),  // 32: gossip.v1.CounterServiceWatchRecallsRequest
+	(*CounterServiceWatchRecallsResponse)(nil), // 33: gossip.v1.CounterServiceWatchRecallsResponse
+	(*Session)(nil),                            // 34: gossip.v1.Session
+	(Durability)(0),                            // 35: gossip.v1.Durability
+	(*durationpb.Duration)(nil),                // 36: google.protobuf.Duration
+	(*timestamppb.Timestamp)(nil),              // 37: google.protobuf.Timestamp
+	(*Dot)(nil),                                // 38: gossip.v1.Dot
+	(*SyncState)(nil),                          // 39: gossip.v1.SyncState
 }
 var file_gossip_v1_counter_proto_depIdxs = []int32{
-	24, // 0: gossip.v1.CounterServiceGetRequest.session:type_name -> gossip.v1.Session
+	34, // 0: gossip.v1.CounterServiceGetRequest.session:type_name -> gossip.v1.Session
 	1,  // 1: gossip.v1.CounterServiceGetResponse.counter:type_name -> gossip.v1.Counter
-	24, // 2: gossip.v1.CounterServiceGetResponse.session:type_name -> gossip.v1.Session
-	24, // 3: gossip.v1.CounterServiceAddRequest.session:type_name -> gossip.v1.Session
-	25, // 4: gossip.v1.CounterServiceAddRequest.durability:type_name -> gossip.v1.Durability
-	24, // 5: gossip.v1.CounterServiceAddResponse.session:type_name -> gossip.v1.Session
-	25, // 6: gossip.v1.CounterServiceAddResponse.durability:type_name -> gossip.v1.Durability
+	34, // 2: gossip.v1.CounterServiceGetResponse.session:type_name -> gossip.v1.Session
+	34, // 3: gossip.v1.CounterServiceAddRequest.session:type_name -> gossip.v1.Session
+	35, // 4: gossip.v1.CounterServiceAddRequest.durability:type_name -> gossip.v1.Durability
+	34, // 5: gossip.v1.CounterServiceAddResponse.session:type_name -> gossip.v1.Session
+	35, // 6: gossip.v1.CounterServiceAddResponse.durability:type_name -> gossip.v1.Durability
 	1,  // 7: gossip.v1.CounterServiceAddResponse.counter:type_name -> gossip.v1.Counter
-	24, // 8: gossip.v1.CounterServiceResetRequest.session:type_name -> gossip.v1.Session
-	25, // 9: gossip.v1.CounterServiceResetRequest.durability:type_name -> gossip.v1.Durability
-	24, // 10: gossip.v1.CounterServiceResetResponse.session:type_name -> gossip.v1.Session
-	25, // 11: gossip.v1.CounterServiceResetResponse.durability:type_name -> gossip.v1.Durability
-	24, // 12: gossip.v1.CounterServiceDeleteRequest.session:type_name -> gossip.v1.Session
-	25, // 13: gossip.v1.CounterServiceDeleteRequest.durability:type_name -> gossip.v1.Durability
-	24, // 14: gossip.v1.CounterServiceDeleteResponse.session:type_name -> gossip.v1.Session
-	25, // 15: gossip.v1.CounterServiceDeleteResponse.durability:type_name -> gossip.v1.Durability
-	26, // 16: gossip.v1.CounterServiceLimitRequest.window:type_name -> google.protobuf.Duration
-	24, // 17: gossip.v1.CounterServiceLimitRequest.session:type_name -> gossip.v1.Session
-	25, // 18: gossip.v1.CounterServiceLimitRequest.durability:type_name -> gossip.v1.Durability
-	24, // 19: gossip.v1.CounterServiceLimitResponse.session:type_name -> gossip.v1.Session
-	25, // 20: gossip.v1.CounterServiceLimitResponse.durability:type_name -> gossip.v1.Durability
-	26, // 21: gossip.v1.CounterServiceLimitResponse.reset_after:type_name -> google.protobuf.Duration
-	26, // 22: gossip.v1.CounterServiceAddWindowRequest.window:type_name -> google.protobuf.Duration
-	26, // 23: gossip.v1.CounterServiceAddWindowRequest.keep:type_name -> google.protobuf.Duration
-	24, // 24: gossip.v1.CounterServiceAddWindowRequest.session:type_name -> gossip.v1.Session
-	25, // 25: gossip.v1.CounterServiceAddWindowRequest.durability:type_name -> gossip.v1.Durability
-	24, // 26: gossip.v1.CounterServiceAddWindowResponse.session:type_name -> gossip.v1.Session
-	25, // 27: gossip.v1.CounterServiceAddWindowResponse.durability:type_name -> gossip.v1.Durability
+	34, // 8: gossip.v1.CounterServiceResetRequest.session:type_name -> gossip.v1.Session
+	35, // 9: gossip.v1.CounterServiceResetRequest.durability:type_name -> gossip.v1.Durability
+	34, // 10: gossip.v1.CounterServiceResetResponse.session:type_name -> gossip.v1.Session
+	35, // 11: gossip.v1.CounterServiceResetResponse.durability:type_name -> gossip.v1.Durability
+	34, // 12: gossip.v1.CounterServiceDeleteRequest.session:type_name -> gossip.v1.Session
+	35, // 13: gossip.v1.CounterServiceDeleteRequest.durability:type_name -> gossip.v1.Durability
+	34, // 14: gossip.v1.CounterServiceDeleteResponse.session:type_name -> gossip.v1.Session
+	35, // 15: gossip.v1.CounterServiceDeleteResponse.durability:type_name -> gossip.v1.Durability
+	36, // 16: gossip.v1.CounterServiceLimitRequest.window:type_name -> google.protobuf.Duration
+	34, // 17: gossip.v1.CounterServiceLimitRequest.session:type_name -> gossip.v1.Session
+	35, // 18: gossip.v1.CounterServiceLimitRequest.durability:type_name -> gossip.v1.Durability
+	34, // 19: gossip.v1.CounterServiceLimitResponse.session:type_name -> gossip.v1.Session
+	35, // 20: gossip.v1.CounterServiceLimitResponse.durability:type_name -> gossip.v1.Durability
+	36, // 21: gossip.v1.CounterServiceLimitResponse.reset_after:type_name -> google.protobuf.Duration
+	36, // 22: gossip.v1.CounterServiceAddWindowRequest.window:type_name -> google.protobuf.Duration
+	36, // 23: gossip.v1.CounterServiceAddWindowRequest.keep:type_name -> google.protobuf.Duration
+	34, // 24: gossip.v1.CounterServiceAddWindowRequest.session:type_name -> gossip.v1.Session
+	35, // 25: gossip.v1.CounterServiceAddWindowRequest.durability:type_name -> gossip.v1.Durability
+	34, // 26: gossip.v1.CounterServiceAddWindowResponse.session:type_name -> gossip.v1.Session
+	35, // 27: gossip.v1.CounterServiceAddWindowResponse.durability:type_name -> gossip.v1.Durability
 	1,  // 28: gossip.v1.CounterServiceAddWindowResponse.counter:type_name -> gossip.v1.Counter
-	26, // 29: gossip.v1.CounterServiceGetWindowRequest.window:type_name -> google.protobuf.Duration
-	24, // 30: gossip.v1.CounterServiceGetWindowRequest.session:type_name -> gossip.v1.Session
+	36, // 29: gossip.v1.CounterServiceGetWindowRequest.window:type_name -> google.protobuf.Duration
+	34, // 30: gossip.v1.CounterServiceGetWindowRequest.session:type_name -> gossip.v1.Session
 	1,  // 31: gossip.v1.CounterServiceGetWindowResponse.counter:type_name -> gossip.v1.Counter
-	24, // 32: gossip.v1.CounterServiceGetWindowResponse.session:type_name -> gossip.v1.Session
-	27, // 33: gossip.v1.CounterServiceGetWindowResponse.end_time:type_name -> google.protobuf.Timestamp
-	26, // 34: gossip.v1.CounterServiceResetWindowRequest.window:type_name -> google.protobuf.Duration
-	24, // 35: gossip.v1.CounterServiceResetWindowRequest.session:type_name -> gossip.v1.Session
-	25, // 36: gossip.v1.CounterServiceResetWindowRequest.durability:type_name -> gossip.v1.Durability
-	24, // 37: gossip.v1.CounterServiceResetWindowResponse.session:type_name -> gossip.v1.Session
-	25, // 38: gossip.v1.CounterServiceResetWindowResponse.durability:type_name -> gossip.v1.Durability
-	26, // 39: gossip.v1.CounterServiceListWindowRequest.window:type_name -> google.protobuf.Duration
-	24, // 40: gossip.v1.CounterServiceListWindowRequest.session:type_name -> gossip.v1.Session
+	34, // 32: gossip.v1.CounterServiceGetWindowResponse.session:type_name -> gossip.v1.Session
+	37, // 33: gossip.v1.CounterServiceGetWindowResponse.end_time:type_name -> google.protobuf.Timestamp
+	36, // 34: gossip.v1.CounterServiceResetWindowRequest.window:type_name -> google.protobuf.Duration
+	34, // 35: gossip.v1.CounterServiceResetWindowRequest.session:type_name -> gossip.v1.Session
+	35, // 36: gossip.v1.CounterServiceResetWindowRequest.durability:type_name -> gossip.v1.Durability
+	34, // 37: gossip.v1.CounterServiceResetWindowResponse.session:type_name -> gossip.v1.Session
+	35, // 38: gossip.v1.CounterServiceResetWindowResponse.durability:type_name -> gossip.v1.Durability
+	36, // 39: gossip.v1.CounterServiceListWindowRequest.window:type_name -> google.protobuf.Duration
+	34, // 40: gossip.v1.CounterServiceListWindowRequest.session:type_name -> gossip.v1.Session
 	1,  // 41: gossip.v1.CounterServiceListWindowResponse.counters:type_name -> gossip.v1.Counter
-	24, // 42: gossip.v1.CounterServiceListRequest.session:type_name -> gossip.v1.Session
-	1,  // 43: gossip.v1.CounterServiceListResponse.counters:type_name -> gossip.v1.Counter
-	24, // 44: gossip.v1.CounterServiceWatchRequest.session:type_name -> gossip.v1.Session
-	0,  // 45: gossip.v1.CounterServiceWatchResponse.kind:type_name -> gossip.v1.CounterEventKind
-	1,  // 46: gossip.v1.CounterServiceWatchResponse.counter:type_name -> gossip.v1.Counter
-	1,  // 47: gossip.v1.CounterServiceWatchResponse.old_counter:type_name -> gossip.v1.Counter
-	28, // 48: gossip.v1.CounterServiceWatchResponse.dot:type_name -> gossip.v1.Dot
-	27, // 49: gossip.v1.CounterServiceWatchResponse.observe_time:type_name -> google.protobuf.Timestamp
-	29, // 50: gossip.v1.CounterServiceWatchResponse.sync:type_name -> gossip.v1.SyncState
-	2,  // 51: gossip.v1.CounterService.Get:input_type -> gossip.v1.CounterServiceGetRequest
-	4,  // 52: gossip.v1.CounterService.Add:input_type -> gossip.v1.CounterServiceAddRequest
-	6,  // 53: gossip.v1.CounterService.Reset:input_type -> gossip.v1.CounterServiceResetRequest
-	8,  // 54: gossip.v1.CounterService.Delete:input_type -> gossip.v1.CounterServiceDeleteRequest
-	10, // 55: gossip.v1.CounterService.Limit:input_type -> gossip.v1.CounterServiceLimitRequest
-	12, // 56: gossip.v1.CounterService.AddWindow:input_type -> gossip.v1.CounterServiceAddWindowRequest
-	14, // 57: gossip.v1.CounterService.GetWindow:input_type -> gossip.v1.CounterServiceGetWindowRequest
-	16, // 58: gossip.v1.CounterService.ResetWindow:input_type -> gossip.v1.CounterServiceResetWindowRequest
-	18, // 59: gossip.v1.CounterService.ListWindow:input_type -> gossip.v1.CounterServiceListWindowRequest
-	20, // 60: gossip.v1.CounterService.List:input_type -> gossip.v1.CounterServiceListRequest
-	22, // 61: gossip.v1.CounterService.Watch:input_type -> gossip.v1.CounterServiceWatchRequest
-	3,  // 62: gossip.v1.CounterService.Get:output_type -> gossip.v1.CounterServiceGetResponse
-	5,  // 63: gossip.v1.CounterService.Add:output_type -> gossip.v1.CounterServiceAddResponse
-	7,  // 64: gossip.v1.CounterService.Reset:output_type -> gossip.v1.CounterServiceResetResponse
-	9,  // 65: gossip.v1.CounterService.Delete:output_type -> gossip.v1.CounterServiceDeleteResponse
-	11, // 66: gossip.v1.CounterService.Limit:output_type -> gossip.v1.CounterServiceLimitResponse
-	13, // 67: gossip.v1.CounterService.AddWindow:output_type -> gossip.v1.CounterServiceAddWindowResponse
-	15, // 68: gossip.v1.CounterService.GetWindow:output_type -> gossip.v1.CounterServiceGetWindowResponse
-	17, // 69: gossip.v1.CounterService.ResetWindow:output_type -> gossip.v1.CounterServiceResetWindowResponse
-	19, // 70: gossip.v1.CounterService.ListWindow:output_type -> gossip.v1.CounterServiceListWindowResponse
-	21, // 71: gossip.v1.CounterService.List:output_type -> gossip.v1.CounterServiceListResponse
-	23, // 72: gossip.v1.CounterService.Watch:output_type -> gossip.v1.CounterServiceWatchResponse
-	62, // [62:73] is the sub-list for method output_type
-	51, // [51:62] is the sub-list for method input_type
-	51, // [51:51] is the sub-list for extension type_name
-	51, // [51:51] is the sub-list for extension extendee
-	0,  // [0:51] is the sub-list for field type_name
+	36, // 42: gossip.v1.CounterServiceListWindowResponse.window_lengths:type_name -> google.protobuf.Duration
+	34, // 43: gossip.v1.CounterServiceListRequest.session:type_name -> gossip.v1.Session
+	1,  // 44: gossip.v1.CounterServiceListResponse.counters:type_name -> gossip.v1.Counter
+	34, // 45: gossip.v1.CounterServiceWatchRequest.session:type_name -> gossip.v1.Session
+	0,  // 46: gossip.v1.CounterServiceWatchResponse.kind:type_name -> gossip.v1.CounterEventKind
+	1,  // 47: gossip.v1.CounterServiceWatchResponse.counter:type_name -> gossip.v1.Counter
+	1,  // 48: gossip.v1.CounterServiceWatchResponse.old_counter:type_name -> gossip.v1.Counter
+	38, // 49: gossip.v1.CounterServiceWatchResponse.dot:type_name -> gossip.v1.Dot
+	37, // 50: gossip.v1.CounterServiceWatchResponse.observe_time:type_name -> google.protobuf.Timestamp
+	39, // 51: gossip.v1.CounterServiceWatchResponse.sync:type_name -> gossip.v1.SyncState
+	36, // 52: gossip.v1.LimitEntry.window:type_name -> google.protobuf.Duration
+	36, // 53: gossip.v1.LimitOutcome.reset_after:type_name -> google.protobuf.Duration
+	24, // 54: gossip.v1.CounterServiceLimitBatchRequest.entries:type_name -> gossip.v1.LimitEntry
+	25, // 55: gossip.v1.CounterServiceLimitBatchResponse.outcomes:type_name -> gossip.v1.LimitOutcome
+	28, // 56: gossip.v1.CounterServiceReportHitsRequest.reports:type_name -> gossip.v1.HitReport
+	29, // 57: gossip.v1.CounterServiceReportHitsResponse.allowances:type_name -> gossip.v1.Allowance
+	2,  // 58: gossip.v1.CounterService.Get:input_type -> gossip.v1.CounterServiceGetRequest
+	4,  // 59: gossip.v1.CounterService.Add:input_type -> gossip.v1.CounterServiceAddRequest
+	6,  // 60: gossip.v1.CounterService.Reset:input_type -> gossip.v1.CounterServiceResetRequest
+	8,  // 61: gossip.v1.CounterService.Delete:input_type -> gossip.v1.CounterServiceDeleteRequest
+	10, // 62: gossip.v1.CounterService.Limit:input_type -> gossip.v1.CounterServiceLimitRequest
+	26, // 63: gossip.v1.CounterService.LimitBatch:input_type -> gossip.v1.CounterServiceLimitBatchRequest
+	30, // 64: gossip.v1.CounterService.ReportHits:input_type -> gossip.v1.CounterServiceReportHitsRequest
+	32, // 65: gossip.v1.CounterService.WatchRecalls:input_type -> gossip.v1.CounterServiceWatchRecallsRequest
+	12, // 66: gossip.v1.CounterService.AddWindow:input_type -> gossip.v1.CounterServiceAddWindowRequest
+	14, // 67: gossip.v1.CounterService.GetWindow:input_type -> gossip.v1.CounterServiceGetWindowRequest
+	16, // 68: gossip.v1.CounterService.ResetWindow:input_type -> gossip.v1.CounterServiceResetWindowRequest
+	18, // 69: gossip.v1.CounterService.ListWindow:input_type -> gossip.v1.CounterServiceListWindowRequest
+	20, // 70: gossip.v1.CounterService.List:input_type -> gossip.v1.CounterServiceListRequest
+	22, // 71: gossip.v1.CounterService.Watch:input_type -> gossip.v1.CounterServiceWatchRequest
+	3,  // 72: gossip.v1.CounterService.Get:output_type -> gossip.v1.CounterServiceGetResponse
+	5,  // 73: gossip.v1.CounterService.Add:output_type -> gossip.v1.CounterServiceAddResponse
+	7,  // 74: gossip.v1.CounterService.Reset:output_type -> gossip.v1.CounterServiceResetResponse
+	9,  // 75: gossip.v1.CounterService.Delete:output_type -> gossip.v1.CounterServiceDeleteResponse
+	11, // 76: gossip.v1.CounterService.Limit:output_type -> gossip.v1.CounterServiceLimitResponse
+	27, // 77: gossip.v1.CounterService.LimitBatch:output_type -> gossip.v1.CounterServiceLimitBatchResponse
+	31, // 78: gossip.v1.CounterService.ReportHits:output_type -> gossip.v1.CounterServiceReportHitsResponse
+	33, // 79: gossip.v1.CounterService.WatchRecalls:output_type -> gossip.v1.CounterServiceWatchRecallsResponse
+	13, // 80: gossip.v1.CounterService.AddWindow:output_type -> gossip.v1.CounterServiceAddWindowResponse
+	15, // 81: gossip.v1.CounterService.GetWindow:output_type -> gossip.v1.CounterServiceGetWindowResponse
+	17, // 82: gossip.v1.CounterService.ResetWindow:output_type -> gossip.v1.CounterServiceResetWindowResponse
+	19, // 83: gossip.v1.CounterService.ListWindow:output_type -> gossip.v1.CounterServiceListWindowResponse
+	21, // 84: gossip.v1.CounterService.List:output_type -> gossip.v1.CounterServiceListResponse
+	23, // 85: gossip.v1.CounterService.Watch:output_type -> gossip.v1.CounterServiceWatchResponse
+	72, // [72:86] is the sub-list for method output_type
+	58, // [58:72] is the sub-list for method input_type
+	58, // [58:58] is the sub-list for extension type_name
+	58, // [58:58] is the sub-list for extension extendee
+	0,  // [0:58] is the sub-list for field type_name
 }
 
 func init() { file_gossip_v1_counter_proto_init() }
@@ -2091,13 +2936,15 @@ func file_gossip_v1_counter_proto_init() {
 	}
 	file_gossip_v1_common_proto_init()
 	file_gossip_v1_counter_proto_msgTypes[9].OneofWrappers = []any{}
+	file_gossip_v1_counter_proto_msgTypes[11].OneofWrappers = []any{}
+	file_gossip_v1_counter_proto_msgTypes[23].OneofWrappers = []any{}
 	type x struct{}
 	out := protoimpl.TypeBuilder{
 		File: protoimpl.DescBuilder{
 			GoPackagePath: reflect.TypeOf(x{}).PkgPath(),
 			RawDescriptor: unsafe.Slice(unsafe.StringData(file_gossip_v1_counter_proto_rawDesc), len(file_gossip_v1_counter_proto_rawDesc)),
 			NumEnums:      1,
-			NumMessages:   23,
+			NumMessages:   33,
 			NumExtensions: 0,
 			NumServices:   1,
 		},

@@ -19,17 +19,20 @@ import (
 const _ = grpc.SupportPackageIsVersion9
 
 const (
-	CounterService_Get_FullMethodName         = "/gossip.v1.CounterService/Get"
-	CounterService_Add_FullMethodName         = "/gossip.v1.CounterService/Add"
-	CounterService_Reset_FullMethodName       = "/gossip.v1.CounterService/Reset"
-	CounterService_Delete_FullMethodName      = "/gossip.v1.CounterService/Delete"
-	CounterService_Limit_FullMethodName       = "/gossip.v1.CounterService/Limit"
-	CounterService_AddWindow_FullMethodName   = "/gossip.v1.CounterService/AddWindow"
-	CounterService_GetWindow_FullMethodName   = "/gossip.v1.CounterService/GetWindow"
-	CounterService_ResetWindow_FullMethodName = "/gossip.v1.CounterService/ResetWindow"
-	CounterService_ListWindow_FullMethodName  = "/gossip.v1.CounterService/ListWindow"
-	CounterService_List_FullMethodName        = "/gossip.v1.CounterService/List"
-	CounterService_Watch_FullMethodName       = "/gossip.v1.CounterService/Watch"
+	CounterService_Get_FullMethodName          = "/gossip.v1.CounterService/Get"
+	CounterService_Add_FullMethodName          = "/gossip.v1.CounterService/Add"
+	CounterService_Reset_FullMethodName        = "/gossip.v1.CounterService/Reset"
+	CounterService_Delete_FullMethodName       = "/gossip.v1.CounterService/Delete"
+	CounterService_Limit_FullMethodName        = "/gossip.v1.CounterService/Limit"
+	CounterService_LimitBatch_FullMethodName   = "/gossip.v1.CounterService/LimitBatch"
+	CounterService_ReportHits_FullMethodName   = "/gossip.v1.CounterService/ReportHits"
+	CounterService_WatchRecalls_FullMethodName = "/gossip.v1.CounterService/WatchRecalls"
+	CounterService_AddWindow_FullMethodName    = "/gossip.v1.CounterService/AddWindow"
+	CounterService_GetWindow_FullMethodName    = "/gossip.v1.CounterService/GetWindow"
+	CounterService_ResetWindow_FullMethodName  = "/gossip.v1.CounterService/ResetWindow"
+	CounterService_ListWindow_FullMethodName   = "/gossip.v1.CounterService/ListWindow"
+	CounterService_List_FullMethodName         = "/gossip.v1.CounterService/List"
+	CounterService_Watch_FullMethodName        = "/gossip.v1.CounterService/Watch"
 )
 
 // CounterServiceClient is the client API for CounterService service.
@@ -61,6 +64,16 @@ type CounterServiceClient interface {
 	// nothing. The limit is exact at one node. Other nodes' hits count once they have been replicated, so a cluster may
 	// admit slightly more, and each side of a partition admits the whole limit.
 	Limit(ctx context.Context, in *CounterServiceLimitRequest, opts ...grpc.CallOption) (*CounterServiceLimitResponse, error)
+	// Checks up to 1,000 rate limits in order, each as Limit does with MEMORY durability. An invalid entry fails the call
+	// before anything is counted.
+	LimitBatch(ctx context.Context, in *CounterServiceLimitBatchRequest, opts ...grpc.CallOption) (*CounterServiceLimitBatchResponse, error)
+	// Counts the hits that a limiter has admitted by itself, and renews its allowances. A busy limiter calls this ten times
+	// a second, one call at a time, instead of calling Limit for each hit. See docs/protocol.md, "Allowances". A retry
+	// counts once at the same node, and again at another node.
+	ReportHits(ctx context.Context, in *CounterServiceReportHitsRequest, opts ...grpc.CallOption) (*CounterServiceReportHitsResponse, error)
+	// Sends a message whenever the node needs a limiter's next report immediately, because another caller waits for it.
+	// The stream ends once the limiter holds no allowance at this node. Without it, such callers wait for regular reports.
+	WatchRecalls(ctx context.Context, in *CounterServiceWatchRecallsRequest, opts ...grpc.CallOption) (grpc.ServerStreamingClient[CounterServiceWatchRecallsResponse], error)
 	// Adds to the current window of a windowed counter. Retries work as in Add.
 	AddWindow(ctx context.Context, in *CounterServiceAddWindowRequest, opts ...grpc.CallOption) (*CounterServiceAddWindowResponse, error)
 	// Reads one window of a windowed counter or a rate limit. The value is 0 once the window's `keep` has run out.
@@ -134,6 +147,45 @@ func (c *counterServiceClient) Limit(ctx context.Context, in *CounterServiceLimi
 	return out, nil
 }
 
+func (c *counterServiceClient) LimitBatch(ctx context.Context, in *CounterServiceLimitBatchRequest, opts ...grpc.CallOption) (*CounterServiceLimitBatchResponse, error) {
+	cOpts := append([]grpc.CallOption{grpc.StaticMethod()}, opts...)
+	out := new(CounterServiceLimitBatchResponse)
+	err := c.cc.Invoke(ctx, CounterService_LimitBatch_FullMethodName, in, out, cOpts...)
+	if err != nil {
+		return nil, err
+	}
+	return out, nil
+}
+
+func (c *counterServiceClient) ReportHits(ctx context.Context, in *CounterServiceReportHitsRequest, opts ...grpc.CallOption) (*CounterServiceReportHitsResponse, error) {
+	cOpts := append([]grpc.CallOption{grpc.StaticMethod()}, opts...)
+	out := new(CounterServiceReportHitsResponse)
+	err := c.cc.Invoke(ctx, CounterService_ReportHits_FullMethodName, in, out, cOpts...)
+	if err != nil {
+		return nil, err
+	}
+	return out, nil
+}
+
+func (c *counterServiceClient) WatchRecalls(ctx context.Context, in *CounterServiceWatchRecallsRequest, opts ...grpc.CallOption) (grpc.ServerStreamingClient[CounterServiceWatchRecallsResponse], error) {
+	cOpts := append([]grpc.CallOption{grpc.StaticMethod()}, opts...)
+	stream, err := c.cc.NewStream(ctx, &CounterService_ServiceDesc.Streams[0], CounterService_WatchRecalls_FullMethodName, cOpts...)
+	if err != nil {
+		return nil, err
+	}
+	x := &grpc.GenericClientStream[CounterServiceWatchRecallsRequest, CounterServiceWatchRecallsResponse]{ClientStream: stream}
+	if err := x.ClientStream.SendMsg(in); err != nil {
+		return nil, err
+	}
+	if err := x.ClientStream.CloseSend(); err != nil {
+		return nil, err
+	}
+	return x, nil
+}
+
+// This type alias is provided for backwards compatibility with existing code that references the prior non-generic stream type by name.
+type CounterService_WatchRecallsClient = grpc.ServerStreamingClient[CounterServiceWatchRecallsResponse]
+
 func (c *counterServiceClient) AddWindow(ctx context.Context, in *CounterServiceAddWindowRequest, opts ...grpc.CallOption) (*CounterServiceAddWindowResponse, error) {
 	cOpts := append([]grpc.CallOption{grpc.StaticMethod()}, opts...)
 	out := new(CounterServiceAddWindowResponse)
@@ -186,7 +238,7 @@ func (c *counterServiceClient) List(ctx context.Context, in *CounterServiceListR
 
 func (c *counterServiceClient) Watch(ctx context.Context, in *CounterServiceWatchRequest, opts ...grpc.CallOption) (grpc.ServerStreamingClient[CounterServiceWatchResponse], error) {
 	cOpts := append([]grpc.CallOption{grpc.StaticMethod()}, opts...)
-	stream, err := c.cc.NewStream(ctx, &CounterService_ServiceDesc.Streams[0], CounterService_Watch_FullMethodName, cOpts...)
+	stream, err := c.cc.NewStream(ctx, &CounterService_ServiceDesc.Streams[1], CounterService_Watch_FullMethodName, cOpts...)
 	if err != nil {
 		return nil, err
 	}
@@ -232,6 +284,16 @@ type CounterServiceServer interface {
 	// nothing. The limit is exact at one node. Other nodes' hits count once they have been replicated, so a cluster may
 	// admit slightly more, and each side of a partition admits the whole limit.
 	Limit(context.Context, *CounterServiceLimitRequest) (*CounterServiceLimitResponse, error)
+	// Checks up to 1,000 rate limits in order, each as Limit does with MEMORY durability. An invalid entry fails the call
+	// before anything is counted.
+	LimitBatch(context.Context, *CounterServiceLimitBatchRequest) (*CounterServiceLimitBatchResponse, error)
+	// Counts the hits that a limiter has admitted by itself, and renews its allowances. A busy limiter calls this ten times
+	// a second, one call at a time, instead of calling Limit for each hit. See docs/protocol.md, "Allowances". A retry
+	// counts once at the same node, and again at another node.
+	ReportHits(context.Context, *CounterServiceReportHitsRequest) (*CounterServiceReportHitsResponse, error)
+	// Sends a message whenever the node needs a limiter's next report immediately, because another caller waits for it.
+	// The stream ends once the limiter holds no allowance at this node. Without it, such callers wait for regular reports.
+	WatchRecalls(*CounterServiceWatchRecallsRequest, grpc.ServerStreamingServer[CounterServiceWatchRecallsResponse]) error
 	// Adds to the current window of a windowed counter. Retries work as in Add.
 	AddWindow(context.Context, *CounterServiceAddWindowRequest) (*CounterServiceAddWindowResponse, error)
 	// Reads one window of a windowed counter or a rate limit. The value is 0 once the window's `keep` has run out.
@@ -269,6 +331,15 @@ func (UnimplementedCounterServiceServer) Delete(context.Context, *CounterService
 }
 func (UnimplementedCounterServiceServer) Limit(context.Context, *CounterServiceLimitRequest) (*CounterServiceLimitResponse, error) {
 	return nil, status.Error(codes.Unimplemented, "method Limit not implemented")
+}
+func (UnimplementedCounterServiceServer) LimitBatch(context.Context, *CounterServiceLimitBatchRequest) (*CounterServiceLimitBatchResponse, error) {
+	return nil, status.Error(codes.Unimplemented, "method LimitBatch not implemented")
+}
+func (UnimplementedCounterServiceServer) ReportHits(context.Context, *CounterServiceReportHitsRequest) (*CounterServiceReportHitsResponse, error) {
+	return nil, status.Error(codes.Unimplemented, "method ReportHits not implemented")
+}
+func (UnimplementedCounterServiceServer) WatchRecalls(*CounterServiceWatchRecallsRequest, grpc.ServerStreamingServer[CounterServiceWatchRecallsResponse]) error {
+	return status.Error(codes.Unimplemented, "method WatchRecalls not implemented")
 }
 func (UnimplementedCounterServiceServer) AddWindow(context.Context, *CounterServiceAddWindowRequest) (*CounterServiceAddWindowResponse, error) {
 	return nil, status.Error(codes.Unimplemented, "method AddWindow not implemented")
@@ -399,6 +470,53 @@ func _CounterService_Limit_Handler(srv interface{}, ctx context.Context, dec fun
 	return interceptor(ctx, in, info, handler)
 }
 
+func _CounterService_LimitBatch_Handler(srv interface{}, ctx context.Context, dec func(interface{}) error, interceptor grpc.UnaryServerInterceptor) (interface{}, error) {
+	in := new(CounterServiceLimitBatchRequest)
+	if err := dec(in); err != nil {
+		return nil, err
+	}
+	if interceptor == nil {
+		return srv.(CounterServiceServer).LimitBatch(ctx, in)
+	}
+	info := &grpc.UnaryServerInfo{
+		Server:     srv,
+		FullMethod: CounterService_LimitBatch_FullMethodName,
+	}
+	handler := func(ctx context.Context, req interface{}) (interface{}, error) {
+		return srv.(CounterServiceServer).LimitBatch(ctx, req.(*CounterServiceLimitBatchRequest))
+	}
+	return interceptor(ctx, in, info, handler)
+}
+
+func _CounterService_ReportHits_Handler(srv interface{}, ctx context.Context, dec func(interface{}) error, interceptor grpc.UnaryServerInterceptor) (interface{}, error) {
+	in := new(CounterServiceReportHitsRequest)
+	if err := dec(in); err != nil {
+		return nil, err
+	}
+	if interceptor == nil {
+		return srv.(CounterServiceServer).ReportHits(ctx, in)
+	}
+	info := &grpc.UnaryServerInfo{
+		Server:     srv,
+		FullMethod: CounterService_ReportHits_FullMethodName,
+	}
+	handler := func(ctx context.Context, req interface{}) (interface{}, error) {
+		return srv.(CounterServiceServer).ReportHits(ctx, req.(*CounterServiceReportHitsRequest))
+	}
+	return interceptor(ctx, in, info, handler)
+}
+
+func _CounterService_WatchRecalls_Handler(srv interface{}, stream grpc.ServerStream) error {
+	m := new(CounterServiceWatchRecallsRequest)
+	if err := stream.RecvMsg(m); err != nil {
+		return err
+	}
+	return srv.(CounterServiceServer).WatchRecalls(m, &grpc.GenericServerStream[CounterServiceWatchRecallsRequest, CounterServiceWatchRecallsResponse]{ServerStream: stream})
+}
+
+// This type alias is provided for backwards compatibility with existing code that references the prior non-generic stream type by name.
+type CounterService_WatchRecallsServer = grpc.ServerStreamingServer[CounterServiceWatchRecallsResponse]
+
 func _CounterService_AddWindow_Handler(srv interface{}, ctx context.Context, dec func(interface{}) error, interceptor grpc.UnaryServerInterceptor) (interface{}, error) {
 	in := new(CounterServiceAddWindowRequest)
 	if err := dec(in); err != nil {
@@ -528,6 +646,14 @@ var CounterService_ServiceDesc = grpc.ServiceDesc{
 			Handler:    _CounterService_Limit_Handler,
 		},
 		{
+			MethodName: "LimitBatch",
+			Handler:    _CounterService_LimitBatch_Handler,
+		},
+		{
+			MethodName: "ReportHits",
+			Handler:    _CounterService_ReportHits_Handler,
+		},
+		{
 			MethodName: "AddWindow",
 			Handler:    _CounterService_AddWindow_Handler,
 		},
@@ -549,6 +675,11 @@ var CounterService_ServiceDesc = grpc.ServiceDesc{
 		},
 	},
 	Streams: []grpc.StreamDesc{
+		{
+			StreamName:    "WatchRecalls",
+			Handler:       _CounterService_WatchRecalls_Handler,
+			ServerStreams: true,
+		},
 		{
 			StreamName:    "Watch",
 			Handler:       _CounterService_Watch_Handler,

@@ -1155,7 +1155,7 @@ class CounterServiceReportHitsResponse(google.protobuf.message.Message):
     LEASE_MILLISECONDS_FIELD_NUMBER: builtins.int
     UNIX_MILLISECONDS_FIELD_NUMBER: builtins.int
     RESET_VERSION_FIELD_NUMBER: builtins.int
-    MAX_KEY_BYTES_FIELD_NUMBER: builtins.int
+    LONGEST_KEY_BYTES_FIELD_NUMBER: builtins.int
     lease_milliseconds: builtins.int
     """How long the allowances are valid, counted from when the request was sent."""
     unix_milliseconds: builtins.int
@@ -1164,7 +1164,7 @@ class CounterServiceReportHitsResponse(google.protobuf.message.Message):
     """Changes when a window is reset or decremented. Until then, and within the lease, a limiter may repeat a rejection by
     Limit for its `reset_after`.
     """
-    max_key_bytes: builtins.int
+    longest_key_bytes: builtins.int
     """No allowance applies to a longer key, which the node would reject."""
     @property
     def allowances(self) -> google.protobuf.internal.containers.RepeatedCompositeFieldContainer[global___Allowance]:
@@ -1177,9 +1177,9 @@ class CounterServiceReportHitsResponse(google.protobuf.message.Message):
         lease_milliseconds: builtins.int = ...,
         unix_milliseconds: builtins.int = ...,
         reset_version: builtins.int = ...,
-        max_key_bytes: builtins.int = ...,
+        longest_key_bytes: builtins.int = ...,
     ) -> None: ...
-    def ClearField(self, field_name: typing.Literal["allowances", b"allowances", "lease_milliseconds", b"lease_milliseconds", "max_key_bytes", b"max_key_bytes", "reset_version", b"reset_version", "unix_milliseconds", b"unix_milliseconds"]) -> None: ...
+    def ClearField(self, field_name: typing.Literal["allowances", b"allowances", "lease_milliseconds", b"lease_milliseconds", "longest_key_bytes", b"longest_key_bytes", "reset_version", b"reset_version", "unix_milliseconds", b"unix_milliseconds"]) -> None: ...
 
 global___CounterServiceReportHitsResponse = CounterServiceReportHitsResponse
 

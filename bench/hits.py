@@ -1,0 +1,165 @@
+"""The cost of a rate limit hit through the `limits` library, beside Redis. It needs `redis-server` on PATH."""
+
+from __future__ import annotations
+
+import asyncio
+import contextlib
+import json
+import subprocess
+import sys
+import tempfile
+import time
+from collections.abc import Callable, Iterator, Sequence
+from math import inf
+from typing import IO, NamedTuple
+
+from bench import processes
+from bench.cluster import Cluster
+from bench.limiter import find_free_port, run_process
+from bench.results import Benchmark, Measurement, at_least, at_most
+from gossip_grpc.embedding.node import run_loop
+
+WORKER_COUNT = 3
+
+SETTLE_SECONDS = 1.5
+"""The CPU time of this long after the last hit counts too, since replication and disk writes are deferred."""
+
+
+class Load(NamedTuple):
+    """What each worker does. The workers use different keys if the prefix has a `{}`."""
+
+    limit: str
+    prefix: str
+    keys: int
+    hits: int
+    rate: float = inf
+
+
+LOADS = {
+    "2,000 keys, as fast as possible": Load("1000/day", "10.0", 2_000, 10_000),
+    "1,000 hits a second, one a second for each key": Load("100/minute", "10.1.{}", 333, 2_000, 333),
+    "1,000 hits a second, each on a new key": Load("100/minute", "10.2.{}", 2_000, 2_000, 333),
+    "30 hits a second, each on a new key": Load("100/minute", "10.3.{}", 40, 40, 10),
+}
+TIGHT_LOAD = Load("60/day", "10.4", 1, 60, 50)
+SUSTAINED_LOAD = Load("1000/day", "10.5", 100_000, 1_000_000)
+
+
+class Workers:
+    """The worker processes of one storage, and the process IDs of its servers."""
+
+    def __init__(self, running: Sequence[subprocess.Popen[str]], servers: Sequence[int], log: IO[str]) -> None:
+        self._running, self._log = running, log
+        self.nodes = list(servers) or [worker.pid for worker in running]
+        self.pids = [*servers, *(worker.pid for worker in running)]
+
+    def run_load(self, load: Load, run: int = 0) -> int:
+        """Returns how many hits were admitted."""
+        for number, worker in enumerate(self._running):
+            print(
+                json.dumps(load._replace(prefix=f"{load.prefix.format(number)}.{run}")), file=worker.stdin, flush=True
+            )
+        return sum(int(worker.stdout.readline()) for worker in self._running if worker.stdout)
+
+    def measure_cpu(self, load: Load, run: int) -> float:
+        """Returns the microseconds per hit of all processes."""
+        before, admitted = sum(map(processes.cpu_seconds, self.pids)), self.run_load(load, run)
+        if admitted != load.hits * WORKER_COUNT:
+            raise RuntimeError(f"only {admitted} hits of {load} were admitted")
+        time.sleep(SETTLE_SECONDS)
+        return (sum(map(processes.cpu_seconds, self.pids)) - before) / admitted * 1e6
+
+    def read_log(self) -> str:
+        self._log.seek(0)
+        return self._log.read()
+
+
+@contextlib.contextmanager
+def _start_workers(uris: Sequence[str], servers: Sequence[int]) -> Iterator[Workers]:
+    with contextlib.ExitStack() as stack:
+        log, running = stack.enter_context(tempfile.TemporaryFile("a+")), []
+        for uri in uris:
+            command = [sys.executable, "-m", "bench.hit_worker", uri]
+            worker = subprocess.Popen(command, stdin=subprocess.PIPE, stdout=subprocess.PIPE, stderr=log, text=True)
+            running.append(stack.enter_context(worker))
+        workers = Workers(running, servers, log)
+        try:
+            workers.run_load(Load("1000/day", "warm-up", 1, 4, 1))
+            yield workers
+        except ValueError as error:
+            raise RuntimeError(f"a worker has failed: {workers.read_log()[-2_000:]}") from error
+
+
+_Measure = Callable[[str, Workers, Callable[[], str]], list[Measurement]]
+"""Measures one storage, given its name, its workers, and a function that returns the log of its nodes."""
+
+
+def _measure_both_modes(measure: _Measure) -> list[Measurement]:
+    def with_daemons(cluster: Cluster) -> list[Measurement]:
+        nodes = cluster.nodes
+        with _start_workers([f"gossip://{one.client_address}" for one in nodes], [one.pid for one in nodes]) as workers:
+            return measure("three daemons", workers, lambda: "".join(one.log for one in nodes))
+
+    async def start_daemons() -> list[Measurement]:
+        async with Cluster(WORKER_COUNT) as cluster:
+            return await asyncio.to_thread(with_daemons, cluster)
+
+    found = run_loop(start_daemons())
+    with tempfile.TemporaryDirectory(prefix="gossip-bench-") as directory:
+        uri = f"gossip+embedded://127.0.0.1:{find_free_port()}?data_dir={directory}"
+        with _start_workers([uri] * WORKER_COUNT, []) as workers:
+            return found + measure("embedded", workers, workers.read_log)
+
+
+def _measure_cost(runs: int) -> list[Measurement]:
+    def measure(who: str, workers: Workers, _: object) -> list[Measurement]:
+        found = [
+            Measurement(name, "µs", [workers.measure_cpu(load, run) for run in range(runs)], who=who)
+            for name, load in LOADS.items()
+        ]
+        admitted = [workers.run_load(TIGHT_LOAD, run) for run in range(runs)]
+        return [
+            *found,
+            Measurement("admitted by a limit of 60 at 150 hits a second", "hits", admitted, at_most(64), who=who),
+        ]
+
+    port = find_free_port()
+    with (
+        run_process("redis-server", "--bind", "127.0.0.1", "--port", str(port), "--save", "") as redis,
+        _start_workers([f"redis://127.0.0.1:{port}"] * WORKER_COUNT, [redis]) as workers,
+    ):
+        found = measure("Redis", workers, None)
+    found += _measure_both_modes(measure)
+    fastest, goals = [one for one in found if one.what == found[0].what], (None, at_most(0.25), at_most(0.15))
+    ratios = [
+        Measurement(f"{one.what}: ratio", "x Redis", [one.median / found[0].median], goal, who=one.who)
+        for one, goal in zip(fastest, goals, strict=True)
+    ]
+    return ratios + found
+
+
+def _measure_capacity(_: int) -> list[Measurement]:
+    def measure(who: str, workers: Workers, read_log: Callable[[], str]) -> list[Measurement]:
+        before, started = sum(map(processes.memory_bytes, workers.nodes)), time.monotonic()
+        rate = workers.run_load(SUSTAINED_LOAD) / (time.monotonic() - started)
+        time.sleep(SETTLE_SECONDS)
+        growth = sum(map(processes.memory_bytes, workers.nodes)) - before
+        return [
+            Measurement("sustained rate", "hits/s", [rate], at_least(50_000), who=who),
+            Measurement("suspected", "members", [read_log().count("member is suspect")], at_most(0), who=who),
+            Measurement(
+                "RSS growth of a node per key and writer",
+                "bytes",
+                [growth / SUSTAINED_LOAD.keys / WORKER_COUNT**2],
+                at_most(250),
+                who=who,
+            ),
+        ]
+
+    return _measure_both_modes(measure)
+
+
+BENCHMARKS = (
+    Benchmark("hits", "CPU time of a rate limit hit, compared with Redis", _measure_cost),
+    Benchmark("hit-rate", "three million rate limit hits on 100,000 keys", _measure_capacity),
+)
