@@ -14,10 +14,10 @@ PACKAGE = Path(gossip_grpc.__file__).parent
 CORE = PACKAGE / "core"
 TABLE = PACKAGE.parent / "CONTRIBUTING.md"
 
-SHARED = [PACKAGE / "common/session_tokens.py", PACKAGE / "common/rate_limit.py"]
+SHARED = [PACKAGE / f"common/{name}.py" for name in ("rate_limit", "request_ids", "session_tokens")]
 """Pure as the core is: clients use it too."""
 
-OURS = ("gossip_grpc.core", "gossip_grpc.errors", "gossip_grpc.common.session_tokens", "gossip_grpc.common.rate_limit")
+OURS = ("gossip_grpc.core", "gossip_grpc.errors", *(f"gossip_grpc.common.{path.stem}" for path in SHARED))
 OTHERS = {"xxhash"}
 PURE = {
     "__future__",

@@ -18,7 +18,7 @@ from click.testing import CliRunner
 from gossip_grpc import BlockingNode, Config
 from gossip_grpc.cli.root import root
 from gossip_grpc.client.transport.connections import MAX_STREAMS
-from gossip_grpc.common import input_files, session_tokens
+from gossip_grpc.common import input_files, rate_limit, session_tokens
 from gossip_grpc.config.node_settings import LISTENERS, OTHER_VARIABLES, PREFIX, PROFILES, SETTINGS, defaults
 from gossip_grpc.config.retired import REMOVED_SETTINGS
 from gossip_grpc.config.rules import Choice, Number, Time
@@ -161,7 +161,7 @@ def limits() -> Rows:
         "an element of a set": _size(usual.max_element_bytes),
         "the payload of an event": _size(usual.max_event_bytes),
         "a TTL": f"{fixed.MAX_TTL // 86_400_000:,} days",
-        "the window of a counter or rate limit": f"{fixed.MAX_WINDOW // 86_400_000:,} days",
+        "the window of a counter or rate limit": f"{rate_limit.MAX_WINDOW // 86_400_000:,} days",
         "a `request_id`": _size(fixed.MAX_REQUEST_ID_BYTES),
         "the name of a node or a cluster": f"{fixed.MAX_NAME_LENGTH} of `A-Za-z0-9._-`",
         "all tags of a node": _size(usual.max_tags_bytes),
