@@ -10,6 +10,9 @@ from google.protobuf.message import Message
 from gossip_grpc.client.arguments import invalid_argument
 from gossip_grpc.client.results import Session
 
+MAX_UNMERGED_TOKENS = 1_000
+"""The most tokens that wait for the next call to merge them. A client may adopt sessions without ever making one."""
+
 
 @cache
 def _has_session_field(kind: Any) -> bool:
@@ -54,6 +57,8 @@ class SessionState:
         """Add the token of a call's writes or reads."""
         if self._is_enabled:
             self._tokens[id(token)] = token
+            if len(self._tokens) > MAX_UNMERGED_TOKENS:
+                _ = self.session  # reading it merges the tokens
 
     def drop_lost_writes(self, lost: str) -> None:
         """Remove the writes that a node has reported as lost."""

@@ -222,7 +222,9 @@ class DnsZone:
             near = [instance for instance in found if instance.zone == self._zone]
             far = found[len(near) :]
             if len(found) >= CACHE_MIN_INSTANCES:
-                self._cache[name] = time.monotonic() + CACHE_TTL, near, far
+                now = time.monotonic()
+                self._cache = {service: entry for service, entry in self._cache.items() if entry[0] > now}
+                self._cache[name] = now + CACHE_TTL, near, far
         return _rotate_randomly(near) + _rotate_randomly(far)
 
     def _zone_distance(self, zone: str) -> int:

@@ -44,6 +44,9 @@ Peers may hold versions of the instances that a failing disk never stored, and t
 WRITE_RETRY_INTERVAL = 1.0
 """Seconds before a failed write is retried."""
 
+ZONE_DISTANCE_RETENTION = 86_400.0
+"""Seconds after which the expired distance of a zone is forgotten, if no lookup has needed it."""
+
 ZONE_DISTANCE_TTL, PINGS_PER_ZONE = 300.0, 3
 """Seconds for which a zone's distance is cached, and the number of pings whose minimum determines it."""
 
@@ -444,6 +447,11 @@ class ZoneDistances:
         now = self._driver.now()
         if len(zones) < 2:
             return  # there is nothing to rank
+        for unused in [
+            zone for zone in self._until.keys() - zones if self._until[zone] + ZONE_DISTANCE_RETENTION <= now
+        ]:
+            del self._until[unused]
+            self._steps.pop(unused, None)
         for zone in zones:
             if self._until.get(zone, 0.0) <= now:
                 self._until[zone] = now + ZONE_DISTANCE_TTL

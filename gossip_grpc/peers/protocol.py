@@ -51,6 +51,9 @@ from gossip_grpc.wire import common, digests
 from gossip_grpc.wire import links as wire
 from gossip_grpc.wire.records import encode_records, split_by_slot
 
+_MAX_WHOLE_DIGEST_FLAGS = 1_000
+"""The most addresses whose failed round is remembered. A peer that has left is never called again to clear its flag."""
+
 FOREIGN_REASONS = (Reason.FOREIGN_CLUSTER, Reason.INCOMPATIBLE_PROTOCOL)
 """Rejections by a node of another cluster or protocol version. They mean that the intended peer did not respond."""
 
@@ -350,6 +353,8 @@ class PeerProtocol:
         if refusal:
             self.engine.on_rejection(call.peer.address, refusal, rejecter)
         if answered and call.round is not None:
+            if len(self._needs_whole_digest) >= _MAX_WHOLE_DIGEST_FLAGS:
+                self._needs_whole_digest.clear()
             self._needs_whole_digest.add(call.peer.address)
         if rejecter is Rejecter.STRANGER:
             silence = UnreachableReason.REPLACED

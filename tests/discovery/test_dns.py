@@ -288,6 +288,17 @@ async def test_a_large_service_is_cached(node: Node, monkeypatch: pytest.MonkeyP
             monkeypatch.setattr(dns_zone, "time", SimpleNamespace(monotonic=lambda: math.inf))
 
 
+async def test_the_cache_forgets_services_that_are_no_longer_queried(
+    node: Node, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(dns_zone, "CACHE_MIN_INSTANCES", 0)
+    monkeypatch.setattr(dns_zone, "CACHE_TTL", 0)
+    zone = DnsZone(node.engine, "", "gossip")
+    for name in "old", "web":
+        zone.answer_query(DNSRecord.question(f"{name}.service.gossip").pack())
+    assert list(zone._cache) == ["web"]  # noqa: SLF001  no response shows it
+
+
 async def test_a_joining_node_responds_with_servfail() -> None:
     async with Node(config(join=(closed_port(),), bootstrap_window=3600)) as node:
         assert (await ask(node, query("web.service.gossip"))).header.rcode == RCODE.SERVFAIL

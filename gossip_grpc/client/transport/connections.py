@@ -27,6 +27,9 @@ STREAM_KEEPALIVE_SECONDS = "20"
 This is below common proxy timeouts: HAProxy's guides set 30 to 50 seconds, and nginx has 60.
 """
 
+_MAX_LOGGED_ADDRESSES = 1_000
+"""The most foreign nodes that are remembered as logged. An SRV name can yield new addresses forever."""
+
 MAX_STREAMS = 990
 """Maximum watches and registrations per client. A node accepts 1,000 calls per connection, and more queue silently."""
 
@@ -86,6 +89,8 @@ class PinnedCluster:
     def log_foreign_node(self, address: str, problem: Exception) -> None:
         """Log, once per address, that the address now belongs to another cluster."""
         if address not in self._foreign:
+            if len(self._foreign) >= _MAX_LOGGED_ADDRESSES:
+                self._foreign.clear()
             self._foreign.add(address)
             _log.warning("%s has rejected this client: %s", address, problem)
 
