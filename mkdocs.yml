@@ -78,6 +78,7 @@ nav:
       - Configuration: configuration.md
       - Ports: ports.md
       - Limits: limits.md
+      - Memory: memory.md
       - Command line: cli.md
       - gRPC API: api.md
       - Errors: errors.md

@@ -68,6 +68,9 @@ def status(settings: SharedOptions) -> None:
             (show.format_cell(name), f"{use.records:,}", f"{use.memory_bytes / 1e6:,.1f}") for name, use in used.items()
         )
         show.print_table(["data", "records", "about MB"], rows, right=["records", "about MB"])
+    if found.memory:
+        click.echo()
+        _print_memory(found)
     if found.coverage:
         click.echo()
         rows = (
@@ -161,6 +164,8 @@ def _as_json(status: Status) -> dict[str, Any]:
         "gossip": asdict(status.gossip),
         "limits": {name: asdict(use) for name, use in status.limits.items()},
         "usage": {name: asdict(use) for name, use in status.usage.items()},
+        "memory": status.memory,
+        "resident_bytes": status.resident_bytes,
         "storage": asdict(status.storage),
         "sync": show.sync_as_json(status.sync),
         "failures": {work: asdict(failed) for work, failed in status.failures.items()},
@@ -244,3 +249,11 @@ def _format_storage(storage: StorageStatus) -> str:
 
 def _format_ranges(ranges: tuple[tuple[int, int], ...]) -> str:
     return ", ".join(str(first) if first == last else f"{first}-{last}" for first, last in ranges)
+
+
+def _print_memory(status: Status) -> None:
+    parts = dict(status.memory)
+    if status.resident_bytes:
+        parts |= {"other": max(status.resident_bytes - sum(parts.values()), 0), "process (RSS)": status.resident_bytes}
+    rows = ((show.format_cell(name), f"{size / 1e6:,.1f}") for name, size in parts.items())
+    show.print_table(["memory", "about MB"], rows, right=["about MB"])

@@ -47,6 +47,9 @@ MAX_MISSING_DOTS = 10_000
 MAX_TREES = 10_000
 """Maximum number of writers whose trees are kept. The records of other writers are flooded."""
 
+_BYTES_PER_RECENT_RECORD, _BYTES_PER_TREE, _BYTES_PER_MISSING_DOT = 800, 400, 400
+"""Approximate memory of each, without values."""
+
 TREE_TTL = 3600.0
 """Seconds after which a node discards its part of a tree, so that trees adapt to changes in the network."""
 
@@ -192,6 +195,12 @@ class Broadcast:
         self._missing: dict[Dot, _MissingRecord] = {}
         self._sends: list[Send] = []
 
+    @property
+    def memory_bytes(self) -> int:
+        """An estimate of the memory of the cached records, which include the backlogs, and of the trees."""
+        records = len(self._recent) * _BYTES_PER_RECENT_RECORD + self._recent_bytes
+        return records + len(self._trees) * _BYTES_PER_TREE + len(self._missing) * _BYTES_PER_MISSING_DOT
+
     # Links
 
     def on_link_up(self, name: str, *, is_far: bool = False) -> None:
@@ -333,8 +342,11 @@ class Broadcast:
         tree = self._trees.get(writer)
         if tree is None or now - tree.since > TREE_TTL:
             self._trees.pop(writer, None)
-            if len(self._trees) >= MAX_TREES:
-                del self._trees[next(iter(self._trees))]
+            while self._trees:
+                oldest = next(iter(self._trees))
+                if len(self._trees) < MAX_TREES and now - self._trees[oldest].since <= TREE_TTL:
+                    break
+                del self._trees[oldest]
             tree = self._trees[writer] = _BroadcastTree(now)
         return tree
 

@@ -223,6 +223,7 @@ class BareNode:
             self.background.run("following security files", following)
 
     def _start_gossip(self) -> None:
+        self.running.memory.measure_baseline()
         self.driver.on_sync_change(self._log_sync_change)
         self.driver.start()
 

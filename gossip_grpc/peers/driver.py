@@ -217,6 +217,15 @@ class Driver:
         """Return the monotonic time that the engine uses, in seconds."""
         return self._loop.time()
 
+    async def sleep_about(self, seconds: float) -> None:
+        """Sleep until the next gossip round, or for `seconds` if that round is more than a quarter further away.
+
+        Waking up is most of an idle node's CPU time, so periodic checks share the wakeups of the rounds.
+        """
+        until_round = self.engine.scheduler.timer.deadline - self.now()
+        is_near = 0.01 < until_round <= 1.25 * seconds
+        await asyncio.sleep(math.ceil(1000 * until_round) / 1000 if is_near else seconds)
+
     def step(self, work: Callable[[float], T]) -> T:
         """Apply an input to the engine and execute its effects immediately. All engine changes must go through this.
 
@@ -400,6 +409,11 @@ class Driver:
         return list(dict.fromkeys((peer, error) for at, peer, error in self._recent_errors if at > since))
 
     # Links
+
+    @property
+    def queued_bytes(self) -> int:
+        """The bytes of link messages that wait for the disk or the network."""
+        return self._unsaved_bytes + self.streams.queued_bytes
 
     def _send_on_link(self, effect: WriteFrames) -> None:
         """Send a message on a link. If it could reveal unsaved local writes, queue it until they are on disk."""

@@ -86,15 +86,15 @@ class SendQueue:
         self._loop_lag = loop_lag
         self.is_closing = False
         self._frames: deque[bytes] = deque()
-        self._size = 0
+        self.size = 0
         self._wake = asyncio.Event()
 
     def send(self, frames: Iterable[bytes], *, first: bool = False) -> None:
         """Queue frames, or drop them if the queue is full. With `first`, they go to the front and are never dropped."""
         for frame in frames:
-            if self.is_closing or (self._size + len(frame) > MAX_QUEUED_BYTES and not first):
+            if self.is_closing or (self.size + len(frame) > MAX_QUEUED_BYTES and not first):
                 return
-            self._size += len(frame)
+            self.size += len(frame)
             (self._frames.appendleft if first else self._frames.append)(frame)
         self._wake.set()
 
@@ -127,7 +127,7 @@ class SendQueue:
         while self._frames and size + len(self._frames[0]) <= MAX_BATCH_BYTES:
             parts.append(self._frames.popleft())
             size += len(parts[-1])
-        self._size -= size
+        self.size -= size
         return b"".join(parts)
 
 
@@ -183,6 +183,11 @@ class LinkStreams:
         self.sent: Counter[str] = Counter()
         self.sent_bytes: Counter[str] = Counter()
         self.received: Counter[str] = Counter()
+
+    @property
+    def queued_bytes(self) -> int:
+        """The bytes in the send queues of all links."""
+        return sum(queue.size for queue in self._queues.values())
 
     def dial(self, link: Link) -> None:
         """Open a link to `link.peer`."""

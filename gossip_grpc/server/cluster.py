@@ -25,6 +25,7 @@ from gossip_grpc.gen.gossip.v1 import (
 from gossip_grpc.peers.driver import PING_TIMEOUT, ping
 from gossip_grpc.server import diagnosis
 from gossip_grpc.server.health import count_members, health_of
+from gossip_grpc.server.memory import resident_bytes
 from gossip_grpc.server.methods import client_of
 from gossip_grpc.server.problems import list_problems
 from gossip_grpc.server.running_node import PAGE_BYTES, RunningNode
@@ -91,6 +92,8 @@ class ClusterServicer(cluster_pb2_grpc.ClusterServiceServicer):
                 cluster_pb2.DataUsage(data_type=data_type, records=used.records, memory_bytes=used.memory_bytes)
                 for data_type, used in store.usage.by_type().items()
             ],
+            memory=node.memory.by_part(),
+            resident_bytes=resident_bytes(),
             oldest_protocol=node.driver.protocol.supported_versions.oldest,
             storage=self._storage_status(),
             origins=len(store.coverage.origins()),

@@ -25,6 +25,7 @@ from gossip_grpc.errors import LocalError, Reason
 from gossip_grpc.gen.gossip.v1 import common_pb2
 from gossip_grpc.peers.driver import Driver
 from gossip_grpc.server.certificates import Certificates
+from gossip_grpc.server.memory import MemoryAccount
 from gossip_grpc.server.methods import client_of
 from gossip_grpc.server.session_waits import SessionWaits
 from gossip_grpc.server.vitals import Vitals
@@ -94,6 +95,7 @@ class RunningNode:
         self.request_stop = request_stop
         self.started = driver.now()
         self.peer_address = self.client_address = ""
+        self.memory = MemoryAccount(driver, storage, watchers)
         self.vitals = Vitals(driver)
         driver.background.run("measuring lateness and clocks", self.vitals.watch_loop_lag)
         driver.background.run("measuring lateness and clocks", self.vitals.watch_clocks)

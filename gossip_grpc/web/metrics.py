@@ -300,6 +300,8 @@ class _NodeCollector:
         yield _gauge("gossip_data_records", "Records held by data type, including tombstones.", records, "type")
         memory = [(str(data_type), used.memory_bytes) for data_type, used in usage]
         yield _gauge("gossip_data_memory_bytes", "Estimated memory of the records, by data type.", memory, "type")
+        parts = list(self._node.memory.by_part().items())
+        yield _gauge("gossip_memory_bytes", "Estimated memory of the process, by part.", parts, "part")
         yield _gauge("gossip_records_limit", "The setting max_records.", self._node.limits.max_records)
         yield _gauge("gossip_tombstones_blocked", "Tombstones kept only for an unresponsive node.", store.purge_blocked)
         yield _counter("gossip_records_expired", "Values that have expired.", stats.expired)

@@ -325,6 +325,8 @@ def _read_status(response: cluster_pb2.ClusterServiceGetStatusResponse) -> Statu
         last_round_age_seconds=read_time(response, "last_round_age"),
         limits={use.name: LimitUse(use.used if use.HasField("used") else None, use.limit) for use in response.limits},
         usage={use.data_type: DataUsage(use.records, use.memory_bytes) for use in response.usage},
+        memory=dict(sorted(response.memory.items())),
+        resident_bytes=response.resident_bytes,
         oldest_protocol=response.oldest_protocol or 5,
         orders_by_time=response.orders_by_time,
         storage=_read_storage(response.storage),

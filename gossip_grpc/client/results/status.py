@@ -185,3 +185,7 @@ class Status:
     """The oldest peer protocol that the node supports. From 6 on, it cannot be rolled back to 0.2.0."""
     orders_by_time: bool = False
     """Whether the node's writes carry the current time, so that the later of two concurrent writes wins."""
+    memory: dict[str, int] = field(default_factory=dict)
+    """Estimated bytes of memory by part, such as `data` or `watches`. Empty from nodes up to 0.3.0."""
+    resident_bytes: int = 0
+    """The resident set size of the node's process, or 0 if it is unknown."""

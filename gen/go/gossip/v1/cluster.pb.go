@@ -1267,7 +1267,12 @@ type ClusterServiceGetStatusResponse struct {
 	OldestProtocol uint32 `protobuf:"varint,41,opt,name=oldest_protocol,json=oldestProtocol,proto3" json:"oldest_protocol,omitempty"`
 	// Whether the node's writes carry the current time, so that the later of two concurrent writes wins. Otherwise its
 	// clock only counts writes, and `problems` says why, unless the node's own `clock` setting is the reason.
-	OrdersByTime  bool `protobuf:"varint,42,opt,name=orders_by_time,json=ordersByTime,proto3" json:"orders_by_time,omitempty"`
+	OrdersByTime bool `protobuf:"varint,42,opt,name=orders_by_time,json=ordersByTime,proto3" json:"orders_by_time,omitempty"`
+	// Estimated bytes of memory by part: `baseline`, `data`, `origins`, `membership`, `watches`, `broadcast`, `links` and
+	// `disk`. More may follow. `data` is the sum of `usage`. Empty from release 0.3.0 and older ones.
+	Memory map[string]uint64 `protobuf:"bytes,50,rep,name=memory,proto3" json:"memory,omitempty" protobuf_key:"bytes,1,opt,name=key" protobuf_val:"varint,2,opt,name=value"`
+	// The resident set size of the node's process in bytes. 0 if it is unknown.
+	ResidentBytes uint64 `protobuf:"varint,51,opt,name=resident_bytes,json=residentBytes,proto3" json:"resident_bytes,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -1538,6 +1543,20 @@ func (x *ClusterServiceGetStatusResponse) GetOrdersByTime() bool {
 		return x.OrdersByTime
 	}
 	return false
+}
+
+func (x *ClusterServiceGetStatusResponse) GetMemory() map[string]uint64 {
+	if x != nil {
+		return x.Memory
+	}
+	return nil
+}
+
+func (x *ClusterServiceGetStatusResponse) GetResidentBytes() uint64 {
+	if x != nil {
+		return x.ResidentBytes
+	}
+	return 0
 }
 
 // A node's usage for one data type.
@@ -2660,8 +2679,7 @@ const file_gossip_v1_cluster_proto_rawDesc = "" +
 	"\x06origin\x18\x01 \x01(\v2\x11.gossip.v1.OriginR\x06origin\x12\x1a\n" +
 	"\bsequence\x18\x02 \x01(\x04R\bsequence\x12.\n" +
 	"\x05above\x18\x03 \x03(\v2\x18.gossip.v1.SequenceRangeR\x05above\" \n" +
-	"\x1eClusterServiceGetStatusRequest\"\xcb\n" +
-	"\n" +
+	"\x1eClusterServiceGetStatusRequest\"\xfd\v\n" +
 	"\x1fClusterServiceGetStatusResponse\x12\x17\n" +
 	"\anode_id\x18\x01 \x01(\tR\x06nodeId\x12\x1e\n" +
 	"\n" +
@@ -2701,7 +2719,12 @@ const file_gossip_v1_cluster_proto_rawDesc = "" +
 	"\x04sync\x18\x1f \x01(\v2\x14.gossip.v1.SyncStateR\x04sync\x12*\n" +
 	"\x05usage\x18( \x03(\v2\x14.gossip.v1.DataUsageR\x05usage\x12'\n" +
 	"\x0foldest_protocol\x18) \x01(\rR\x0eoldestProtocol\x12$\n" +
-	"\x0eorders_by_time\x18* \x01(\bR\fordersByTime\"e\n" +
+	"\x0eorders_by_time\x18* \x01(\bR\fordersByTime\x12N\n" +
+	"\x06memory\x182 \x03(\v26.gossip.v1.ClusterServiceGetStatusResponse.MemoryEntryR\x06memory\x12%\n" +
+	"\x0eresident_bytes\x183 \x01(\x04R\rresidentBytes\x1a9\n" +
+	"\vMemoryEntry\x12\x10\n" +
+	"\x03key\x18\x01 \x01(\tR\x03key\x12\x14\n" +
+	"\x05value\x18\x02 \x01(\x04R\x05value:\x028\x01\"e\n" +
 	"\tDataUsage\x12\x1b\n" +
 	"\tdata_type\x18\x01 \x01(\tR\bdataType\x12\x18\n" +
 	"\arecords\x18\x02 \x01(\x04R\arecords\x12!\n" +
@@ -2818,7 +2841,7 @@ func file_gossip_v1_cluster_proto_rawDescGZIP() []byte {
 }
 
 var file_gossip_v1_cluster_proto_enumTypes = make([]protoimpl.EnumInfo, 3)
-var file_gossip_v1_cluster_proto_msgTypes = make([]protoimpl.MessageInfo, 34)
+var file_gossip_v1_cluster_proto_msgTypes = make([]protoimpl.MessageInfo, 35)
 var file_gossip_v1_cluster_proto_goTypes = []any{
 	(MemberStatus)(0),                           // 0: gossip.v1.MemberStatus
 	(MonitorPhase)(0),                           // 1: gossip.v1.MonitorPhase
@@ -2855,79 +2878,81 @@ var file_gossip_v1_cluster_proto_goTypes = []any{
 	(*ClusterServiceDiagnoseResponse)(nil),      // 32: gossip.v1.ClusterServiceDiagnoseResponse
 	nil,                                         // 33: gossip.v1.Member.TagsEntry
 	nil,                                         // 34: gossip.v1.GossipCounters.RepairsEntry
-	nil,                                         // 35: gossip.v1.ClusterServiceListMembersRequest.TagsEntry
-	nil,                                         // 36: gossip.v1.ClusterServiceSetTagsRequest.TagsEntry
-	(*durationpb.Duration)(nil),                 // 37: google.protobuf.Duration
-	(*timestamppb.Timestamp)(nil),               // 38: google.protobuf.Timestamp
-	(Durability)(0),                             // 39: gossip.v1.Durability
-	(*Origin)(nil),                              // 40: gossip.v1.Origin
-	(*SequenceRange)(nil),                       // 41: gossip.v1.SequenceRange
-	(*SyncState)(nil),                           // 42: gossip.v1.SyncState
+	nil,                                         // 35: gossip.v1.ClusterServiceGetStatusResponse.MemoryEntry
+	nil,                                         // 36: gossip.v1.ClusterServiceListMembersRequest.TagsEntry
+	nil,                                         // 37: gossip.v1.ClusterServiceSetTagsRequest.TagsEntry
+	(*durationpb.Duration)(nil),                 // 38: google.protobuf.Duration
+	(*timestamppb.Timestamp)(nil),               // 39: google.protobuf.Timestamp
+	(Durability)(0),                             // 40: gossip.v1.Durability
+	(*Origin)(nil),                              // 41: gossip.v1.Origin
+	(*SequenceRange)(nil),                       // 42: gossip.v1.SequenceRange
+	(*SyncState)(nil),                           // 43: gossip.v1.SyncState
 }
 var file_gossip_v1_cluster_proto_depIdxs = []int32{
 	33, // 0: gossip.v1.Member.tags:type_name -> gossip.v1.Member.TagsEntry
 	0,  // 1: gossip.v1.Member.status:type_name -> gossip.v1.MemberStatus
-	37, // 2: gossip.v1.Member.status_age:type_name -> google.protobuf.Duration
-	37, // 3: gossip.v1.MonitorView.heartbeat_interval:type_name -> google.protobuf.Duration
-	37, // 4: gossip.v1.MonitorView.heartbeat_deviation:type_name -> google.protobuf.Duration
-	37, // 5: gossip.v1.MonitorView.heartbeat_age:type_name -> google.protobuf.Duration
+	38, // 2: gossip.v1.Member.status_age:type_name -> google.protobuf.Duration
+	38, // 3: gossip.v1.MonitorView.heartbeat_interval:type_name -> google.protobuf.Duration
+	38, // 4: gossip.v1.MonitorView.heartbeat_deviation:type_name -> google.protobuf.Duration
+	38, // 5: gossip.v1.MonitorView.heartbeat_age:type_name -> google.protobuf.Duration
 	1,  // 6: gossip.v1.MonitorView.phase:type_name -> gossip.v1.MonitorPhase
 	4,  // 7: gossip.v1.Monitor.view:type_name -> gossip.v1.MonitorView
-	38, // 8: gossip.v1.MemberAccusation.accuse_time:type_name -> google.protobuf.Timestamp
-	37, // 9: gossip.v1.MemberAccusation.age:type_name -> google.protobuf.Duration
+	39, // 8: gossip.v1.MemberAccusation.accuse_time:type_name -> google.protobuf.Timestamp
+	38, // 9: gossip.v1.MemberAccusation.age:type_name -> google.protobuf.Duration
 	34, // 10: gossip.v1.GossipCounters.repairs:type_name -> gossip.v1.GossipCounters.RepairsEntry
-	39, // 11: gossip.v1.StorageStatus.default_durability:type_name -> gossip.v1.Durability
-	37, // 12: gossip.v1.WorkFailures.age:type_name -> google.protobuf.Duration
-	40, // 13: gossip.v1.OriginCoverage.origin:type_name -> gossip.v1.Origin
-	41, // 14: gossip.v1.OriginCoverage.above:type_name -> gossip.v1.SequenceRange
-	37, // 15: gossip.v1.ClusterServiceGetStatusResponse.uptime:type_name -> google.protobuf.Duration
+	40, // 11: gossip.v1.StorageStatus.default_durability:type_name -> gossip.v1.Durability
+	38, // 12: gossip.v1.WorkFailures.age:type_name -> google.protobuf.Duration
+	41, // 13: gossip.v1.OriginCoverage.origin:type_name -> gossip.v1.Origin
+	42, // 14: gossip.v1.OriginCoverage.above:type_name -> gossip.v1.SequenceRange
+	38, // 15: gossip.v1.ClusterServiceGetStatusResponse.uptime:type_name -> google.protobuf.Duration
 	11, // 16: gossip.v1.ClusterServiceGetStatusResponse.coverage:type_name -> gossip.v1.OriginCoverage
-	37, // 17: gossip.v1.ClusterServiceGetStatusResponse.last_round_age:type_name -> google.protobuf.Duration
+	38, // 17: gossip.v1.ClusterServiceGetStatusResponse.last_round_age:type_name -> google.protobuf.Duration
 	7,  // 18: gossip.v1.ClusterServiceGetStatusResponse.gossip:type_name -> gossip.v1.GossipCounters
 	8,  // 19: gossip.v1.ClusterServiceGetStatusResponse.limits:type_name -> gossip.v1.LimitUse
 	9,  // 20: gossip.v1.ClusterServiceGetStatusResponse.storage:type_name -> gossip.v1.StorageStatus
-	38, // 21: gossip.v1.ClusterServiceGetStatusResponse.certificate_expire_time:type_name -> google.protobuf.Timestamp
+	39, // 21: gossip.v1.ClusterServiceGetStatusResponse.certificate_expire_time:type_name -> google.protobuf.Timestamp
 	10, // 22: gossip.v1.ClusterServiceGetStatusResponse.failures:type_name -> gossip.v1.WorkFailures
-	42, // 23: gossip.v1.ClusterServiceGetStatusResponse.sync:type_name -> gossip.v1.SyncState
+	43, // 23: gossip.v1.ClusterServiceGetStatusResponse.sync:type_name -> gossip.v1.SyncState
 	14, // 24: gossip.v1.ClusterServiceGetStatusResponse.usage:type_name -> gossip.v1.DataUsage
-	0,  // 25: gossip.v1.ClusterServiceListMembersRequest.statuses:type_name -> gossip.v1.MemberStatus
-	35, // 26: gossip.v1.ClusterServiceListMembersRequest.tags:type_name -> gossip.v1.ClusterServiceListMembersRequest.TagsEntry
-	3,  // 27: gossip.v1.ClusterServiceListMembersResponse.members:type_name -> gossip.v1.Member
-	3,  // 28: gossip.v1.ClusterServiceExplainMemberResponse.member:type_name -> gossip.v1.Member
-	5,  // 29: gossip.v1.ClusterServiceExplainMemberResponse.monitors:type_name -> gossip.v1.Monitor
-	6,  // 30: gossip.v1.ClusterServiceExplainMemberResponse.accusations:type_name -> gossip.v1.MemberAccusation
-	2,  // 31: gossip.v1.ClusterServiceWatchMembersResponse.kind:type_name -> gossip.v1.MemberEventKind
-	3,  // 32: gossip.v1.ClusterServiceWatchMembersResponse.member:type_name -> gossip.v1.Member
-	38, // 33: gossip.v1.ClusterServiceWatchMembersResponse.observe_time:type_name -> google.protobuf.Timestamp
-	42, // 34: gossip.v1.ClusterServiceWatchMembersResponse.sync:type_name -> gossip.v1.SyncState
-	36, // 35: gossip.v1.ClusterServiceSetTagsRequest.tags:type_name -> gossip.v1.ClusterServiceSetTagsRequest.TagsEntry
-	37, // 36: gossip.v1.ClusterServicePingResponse.round_trip:type_name -> google.protobuf.Duration
-	37, // 37: gossip.v1.ClusterServicePingResponse.clock_ahead:type_name -> google.protobuf.Duration
-	12, // 38: gossip.v1.ClusterService.GetStatus:input_type -> gossip.v1.ClusterServiceGetStatusRequest
-	15, // 39: gossip.v1.ClusterService.ListMembers:input_type -> gossip.v1.ClusterServiceListMembersRequest
-	17, // 40: gossip.v1.ClusterService.ExplainMember:input_type -> gossip.v1.ClusterServiceExplainMemberRequest
-	19, // 41: gossip.v1.ClusterService.WatchMembers:input_type -> gossip.v1.ClusterServiceWatchMembersRequest
-	21, // 42: gossip.v1.ClusterService.SetTags:input_type -> gossip.v1.ClusterServiceSetTagsRequest
-	23, // 43: gossip.v1.ClusterService.ForgetMember:input_type -> gossip.v1.ClusterServiceForgetMemberRequest
-	25, // 44: gossip.v1.ClusterService.Ping:input_type -> gossip.v1.ClusterServicePingRequest
-	27, // 45: gossip.v1.ClusterService.Leave:input_type -> gossip.v1.ClusterServiceLeaveRequest
-	29, // 46: gossip.v1.ClusterService.Backup:input_type -> gossip.v1.ClusterServiceBackupRequest
-	31, // 47: gossip.v1.ClusterService.Diagnose:input_type -> gossip.v1.ClusterServiceDiagnoseRequest
-	13, // 48: gossip.v1.ClusterService.GetStatus:output_type -> gossip.v1.ClusterServiceGetStatusResponse
-	16, // 49: gossip.v1.ClusterService.ListMembers:output_type -> gossip.v1.ClusterServiceListMembersResponse
-	18, // 50: gossip.v1.ClusterService.ExplainMember:output_type -> gossip.v1.ClusterServiceExplainMemberResponse
-	20, // 51: gossip.v1.ClusterService.WatchMembers:output_type -> gossip.v1.ClusterServiceWatchMembersResponse
-	22, // 52: gossip.v1.ClusterService.SetTags:output_type -> gossip.v1.ClusterServiceSetTagsResponse
-	24, // 53: gossip.v1.ClusterService.ForgetMember:output_type -> gossip.v1.ClusterServiceForgetMemberResponse
-	26, // 54: gossip.v1.ClusterService.Ping:output_type -> gossip.v1.ClusterServicePingResponse
-	28, // 55: gossip.v1.ClusterService.Leave:output_type -> gossip.v1.ClusterServiceLeaveResponse
-	30, // 56: gossip.v1.ClusterService.Backup:output_type -> gossip.v1.ClusterServiceBackupResponse
-	32, // 57: gossip.v1.ClusterService.Diagnose:output_type -> gossip.v1.ClusterServiceDiagnoseResponse
-	48, // [48:58] is the sub-list for method output_type
-	38, // [38:48] is the sub-list for method input_type
-	38, // [38:38] is the sub-list for extension type_name
-	38, // [38:38] is the sub-list for extension extendee
-	0,  // [0:38] is the sub-list for field type_name
+	35, // 25: gossip.v1.ClusterServiceGetStatusResponse.memory:type_name -> gossip.v1.ClusterServiceGetStatusResponse.MemoryEntry
+	0,  // 26: gossip.v1.ClusterServiceListMembersRequest.statuses:type_name -> gossip.v1.MemberStatus
+	36, // 27: gossip.v1.ClusterServiceListMembersRequest.tags:type_name -> gossip.v1.ClusterServiceListMembersRequest.TagsEntry
+	3,  // 28: gossip.v1.ClusterServiceListMembersResponse.members:type_name -> gossip.v1.Member
+	3,  // 29: gossip.v1.ClusterServiceExplainMemberResponse.member:type_name -> gossip.v1.Member
+	5,  // 30: gossip.v1.ClusterServiceExplainMemberResponse.monitors:type_name -> gossip.v1.Monitor
+	6,  // 31: gossip.v1.ClusterServiceExplainMemberResponse.accusations:type_name -> gossip.v1.MemberAccusation
+	2,  // 32: gossip.v1.ClusterServiceWatchMembersResponse.kind:type_name -> gossip.v1.MemberEventKind
+	3,  // 33: gossip.v1.ClusterServiceWatchMembersResponse.member:type_name -> gossip.v1.Member
+	39, // 34: gossip.v1.ClusterServiceWatchMembersResponse.observe_time:type_name -> google.protobuf.Timestamp
+	43, // 35: gossip.v1.ClusterServiceWatchMembersResponse.sync:type_name -> gossip.v1.SyncState
+	37, // 36: gossip.v1.ClusterServiceSetTagsRequest.tags:type_name -> gossip.v1.ClusterServiceSetTagsRequest.TagsEntry
+	38, // 37: gossip.v1.ClusterServicePingResponse.round_trip:type_name -> google.protobuf.Duration
+	38, // 38: gossip.v1.ClusterServicePingResponse.clock_ahead:type_name -> google.protobuf.Duration
+	12, // 39: gossip.v1.ClusterService.GetStatus:input_type -> gossip.v1.ClusterServiceGetStatusRequest
+	15, // 40: gossip.v1.ClusterService.ListMembers:input_type -> gossip.v1.ClusterServiceListMembersRequest
+	17, // 41: gossip.v1.ClusterService.ExplainMember:input_type -> gossip.v1.ClusterServiceExplainMemberRequest
+	19, // 42: gossip.v1.ClusterService.WatchMembers:input_type -> gossip.v1.ClusterServiceWatchMembersRequest
+	21, // 43: gossip.v1.ClusterService.SetTags:input_type -> gossip.v1.ClusterServiceSetTagsRequest
+	23, // 44: gossip.v1.ClusterService.ForgetMember:input_type -> gossip.v1.ClusterServiceForgetMemberRequest
+	25, // 45: gossip.v1.ClusterService.Ping:input_type -> gossip.v1.ClusterServicePingRequest
+	27, // 46: gossip.v1.ClusterService.Leave:input_type -> gossip.v1.ClusterServiceLeaveRequest
+	29, // 47: gossip.v1.ClusterService.Backup:input_type -> gossip.v1.ClusterServiceBackupRequest
+	31, // 48: gossip.v1.ClusterService.Diagnose:input_type -> gossip.v1.ClusterServiceDiagnoseRequest
+	13, // 49: gossip.v1.ClusterService.GetStatus:output_type -> gossip.v1.ClusterServiceGetStatusResponse
+	16, // 50: gossip.v1.ClusterService.ListMembers:output_type -> gossip.v1.ClusterServiceListMembersResponse
+	18, // 51: gossip.v1.ClusterService.ExplainMember:output_type -> gossip.v1.ClusterServiceExplainMemberResponse
+	20, // 52: gossip.v1.ClusterService.WatchMembers:output_type -> gossip.v1.ClusterServiceWatchMembersResponse
+	22, // 53: gossip.v1.ClusterService.SetTags:output_type -> gossip.v1.ClusterServiceSetTagsResponse
+	24, // 54: gossip.v1.ClusterService.ForgetMember:output_type -> gossip.v1.ClusterServiceForgetMemberResponse
+	26, // 55: gossip.v1.ClusterService.Ping:output_type -> gossip.v1.ClusterServicePingResponse
+	28, // 56: gossip.v1.ClusterService.Leave:output_type -> gossip.v1.ClusterServiceLeaveResponse
+	30, // 57: gossip.v1.ClusterService.Backup:output_type -> gossip.v1.ClusterServiceBackupResponse
+	32, // 58: gossip.v1.ClusterService.Diagnose:output_type -> gossip.v1.ClusterServiceDiagnoseResponse
+	49, // [49:59] is the sub-list for method output_type
+	39, // [39:49] is the sub-list for method input_type
+	39, // [39:39] is the sub-list for extension type_name
+	39, // [39:39] is the sub-list for extension extendee
+	0,  // [0:39] is the sub-list for field type_name
 }
 
 func init() { file_gossip_v1_cluster_proto_init() }
@@ -2945,7 +2970,7 @@ func file_gossip_v1_cluster_proto_init() {
 			GoPackagePath: reflect.TypeOf(x{}).PkgPath(),
 			RawDescriptor: unsafe.Slice(unsafe.StringData(file_gossip_v1_cluster_proto_rawDesc), len(file_gossip_v1_cluster_proto_rawDesc)),
 			NumEnums:      3,
-			NumMessages:   34,
+			NumMessages:   35,
 			NumExtensions: 0,
 			NumServices:   1,
 		},

@@ -631,6 +631,22 @@ class ClusterServiceGetStatusResponse(google.protobuf.message.Message):
 
     DESCRIPTOR: google.protobuf.descriptor.Descriptor
 
+    @typing.final
+    class MemoryEntry(google.protobuf.message.Message):
+        DESCRIPTOR: google.protobuf.descriptor.Descriptor
+
+        KEY_FIELD_NUMBER: builtins.int
+        VALUE_FIELD_NUMBER: builtins.int
+        key: builtins.str
+        value: builtins.int
+        def __init__(
+            self,
+            *,
+            key: builtins.str = ...,
+            value: builtins.int = ...,
+        ) -> None: ...
+        def ClearField(self, field_name: typing.Literal["key", b"key", "value", b"value"]) -> None: ...
+
     NODE_ID_FIELD_NUMBER: builtins.int
     GENERATION_FIELD_NUMBER: builtins.int
     CLUSTER_FIELD_NUMBER: builtins.int
@@ -665,6 +681,8 @@ class ClusterServiceGetStatusResponse(google.protobuf.message.Message):
     USAGE_FIELD_NUMBER: builtins.int
     OLDEST_PROTOCOL_FIELD_NUMBER: builtins.int
     ORDERS_BY_TIME_FIELD_NUMBER: builtins.int
+    MEMORY_FIELD_NUMBER: builtins.int
+    RESIDENT_BYTES_FIELD_NUMBER: builtins.int
     node_id: builtins.str
     """The node's stable ID."""
     generation: builtins.int
@@ -719,6 +737,8 @@ class ClusterServiceGetStatusResponse(google.protobuf.message.Message):
     """Whether the node's writes carry the current time, so that the later of two concurrent writes wins. Otherwise its
     clock only counts writes, and `problems` says why, unless the node's own `clock` setting is the reason.
     """
+    resident_bytes: builtins.int
+    """The resident set size of the node's process in bytes. 0 if it is unknown."""
     @property
     def uptime(self) -> google.protobuf.duration_pb2.Duration:
         """Time since the node started."""
@@ -763,6 +783,12 @@ class ClusterServiceGetStatusResponse(google.protobuf.message.Message):
     def usage(self) -> google.protobuf.internal.containers.RepeatedCompositeFieldContainer[global___DataUsage]:
         """Records and memory in use, with one entry for each data type."""
 
+    @property
+    def memory(self) -> google.protobuf.internal.containers.ScalarMap[builtins.str, builtins.int]:
+        """Estimated bytes of memory by part: `baseline`, `data`, `origins`, `membership`, `watches`, `broadcast`, `links` and
+        `disk`. More may follow. `data` is the sum of `usage`. Empty from release 0.3.0 and older ones.
+        """
+
     def __init__(
         self,
         *,
@@ -800,9 +826,11 @@ class ClusterServiceGetStatusResponse(google.protobuf.message.Message):
         usage: collections.abc.Iterable[global___DataUsage] | None = ...,
         oldest_protocol: builtins.int = ...,
         orders_by_time: builtins.bool = ...,
+        memory: collections.abc.Mapping[builtins.str, builtins.int] | None = ...,
+        resident_bytes: builtins.int = ...,
     ) -> None: ...
     def HasField(self, field_name: typing.Literal["certificate_expire_time", b"certificate_expire_time", "gossip", b"gossip", "last_round_age", b"last_round_age", "storage", b"storage", "sync", b"sync", "uptime", b"uptime"]) -> builtins.bool: ...
-    def ClearField(self, field_name: typing.Literal["certificate_expire_time", b"certificate_expire_time", "client_address", b"client_address", "clock", b"clock", "cluster", b"cluster", "coverage", b"coverage", "coverage_hash", b"coverage_hash", "coverage_omitted", b"coverage_omitted", "failures", b"failures", "fingerprint", b"fingerprint", "generation", b"generation", "gossip", b"gossip", "last_round_age", b"last_round_age", "last_round_peer", b"last_round_peer", "limits", b"limits", "members", b"members", "members_alive", b"members_alive", "node_id", b"node_id", "not_ready_reason", b"not_ready_reason", "oldest_protocol", b"oldest_protocol", "orders_by_time", b"orders_by_time", "origins", b"origins", "peer_address", b"peer_address", "problems", b"problems", "ready", b"ready", "records", b"records", "selector", b"selector", "storage", b"storage", "strategy", b"strategy", "sync", b"sync", "tombstones", b"tombstones", "tombstones_blocked", b"tombstones_blocked", "uptime", b"uptime", "usage", b"usage", "version", b"version"]) -> None: ...
+    def ClearField(self, field_name: typing.Literal["certificate_expire_time", b"certificate_expire_time", "client_address", b"client_address", "clock", b"clock", "cluster", b"cluster", "coverage", b"coverage", "coverage_hash", b"coverage_hash", "coverage_omitted", b"coverage_omitted", "failures", b"failures", "fingerprint", b"fingerprint", "generation", b"generation", "gossip", b"gossip", "last_round_age", b"last_round_age", "last_round_peer", b"last_round_peer", "limits", b"limits", "members", b"members", "members_alive", b"members_alive", "memory", b"memory", "node_id", b"node_id", "not_ready_reason", b"not_ready_reason", "oldest_protocol", b"oldest_protocol", "orders_by_time", b"orders_by_time", "origins", b"origins", "peer_address", b"peer_address", "problems", b"problems", "ready", b"ready", "records", b"records", "resident_bytes", b"resident_bytes", "selector", b"selector", "storage", b"storage", "strategy", b"strategy", "sync", b"sync", "tombstones", b"tombstones", "tombstones_blocked", b"tombstones_blocked", "uptime", b"uptime", "usage", b"usage", "version", b"version"]) -> None: ...
 
 global___ClusterServiceGetStatusResponse = ClusterServiceGetStatusResponse
 
