@@ -37,6 +37,8 @@ async def look_up(host: str, port: int) -> list[str]:
             raise OSError(f"{host} is not a valid host name: {failure}") from None
         return list(dict.fromkeys(addresses.join(_host_with_zone(entry[4]), port) for entry in entries))
 
+    if addresses.is_ip(host):
+        return work()  # needs no DNS query, so an idle node saves a thread every few seconds
     return await run_in_daemon_thread(f"look up {host}", work)
 
 

@@ -82,7 +82,8 @@ class Vitals:
         started = pinged = now()
         compared: list[Record] = []
         while True:
-            await asyncio.sleep(STARTUP_POLL_INTERVAL if now() - started < STARTUP_SECONDS else CLOCK_POLL_INTERVAL)
+            is_starting = now() - started < STARTUP_SECONDS
+            await driver.sleep_about(STARTUP_POLL_INTERVAL if is_starting else CLOCK_POLL_INTERVAL)
             was_set = abs(time.time() - now() - driver.engine.store.wall_offset) > CLOCK_TOLERANCE
             neighbours = self._clock_peers()
             interval = PING_INTERVAL if self.on_round_trip else RARE_PING_INTERVAL
