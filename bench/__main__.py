@@ -13,6 +13,7 @@ from bench import (
     checks,
     delta,
     detection,
+    disk_writes,
     events,
     fanout,
     gc_pauses,
@@ -70,6 +71,7 @@ BENCHMARKS: dict[str, Benchmark] = {
         fanout,
         gc_pauses,
         write_budget,
+        disk_writes,
         large_cluster,
     )
 } | {benchmark.name: benchmark for benchmark in (*short_lived.BENCHMARKS, *hits.BENCHMARKS, *limiter.BENCHMARKS)}

@@ -23,6 +23,12 @@ def memory_bytes(pid: int) -> int:
     return int(Path(f"/proc/{pid}/statm").read_text().split()[1]) * _PAGE
 
 
+def written_bytes(pid: int) -> int:
+    """Bytes that a process has sent to the storage layer since its start."""
+    counters = dict(line.split(": ") for line in Path(f"/proc/{pid}/io").read_text().splitlines())
+    return int(counters["write_bytes"])
+
+
 @contextlib.contextmanager
 def computing(count: int) -> Iterator[None]:
     """Run `count` busy-looping processes for the duration of the block."""

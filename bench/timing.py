@@ -2,9 +2,10 @@
 
 from __future__ import annotations
 
+import asyncio
 import gc
 import time
-from collections.abc import Iterator
+from collections.abc import AsyncIterator, Iterator
 from contextlib import contextmanager
 from dataclasses import dataclass
 
@@ -29,3 +30,12 @@ def timed() -> Iterator[Took]:
         took.wall, took.cpu = time.perf_counter() - wall, time.process_time() - cpu
     finally:
         gc.unfreeze()
+
+
+async def paced(interval: float, seconds: float) -> AsyncIterator[int]:
+    """Yield 0, 1, 2 and so on at a fixed interval, for some seconds. A caller that falls behind catches up."""
+    started, number = time.monotonic(), 0
+    while time.monotonic() < started + seconds:
+        yield number
+        number += 1
+        await asyncio.sleep(started + number * interval - time.monotonic())
