@@ -47,8 +47,8 @@ MAX_MISSING_DOTS = 10_000
 MAX_TREES = 10_000
 """Maximum number of writers whose trees are kept. The records of other writers are flooded."""
 
-_BYTES_PER_RECENT_RECORD, _BYTES_PER_TREE, _BYTES_PER_MISSING_DOT = 800, 400, 400
-"""Approximate memory of each, without values."""
+_BYTES_PER_RECENT_RECORD, _BYTES_PER_TREE, _BYTES_PER_MISSING_DOT = 600, 400, 400
+"""Approximate memory of each, without values. The store still holds some of the recent records, and counts those."""
 
 TREE_TTL = 3600.0
 """Seconds after which a node discards its part of a tree, so that trees adapt to changes in the network."""

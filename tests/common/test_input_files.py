@@ -105,6 +105,7 @@ ELSEWHERE = {
     "cli/debug.py": "the archive that it writes",
     "cli/event.py": "a payload, which is sent as it is",
     "cli/kv.py": "a value, likewise",
+    "server/memory.py": "the resident set size, in /proc",
     "cli/bulk.py": "entries, read by `input_files.read_lines`",
     "cli/template.py": "what it has written itself",
     "client/streaming/mirror_cache.py": "the cache file that it has written itself",
