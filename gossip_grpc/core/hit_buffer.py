@@ -42,11 +42,15 @@ MAX_BUFFERED_TOTAL = 2**62
 _NO_HITS: dict[str, int] = {}
 
 
-class InputCounts(Protocol):
-    """A seqlock over the engine: the counts differ while the node's thread applies an input."""
+class DriverState(Protocol):
+    """The driver's state. The counts are a seqlock: they differ while the node's thread applies an input."""
 
     inputs_started: int
     inputs_finished: int
+
+    @property
+    def is_disk_lagging(self) -> bool:
+        """Whether increments must take the ordinary path, which waits for the disk."""
 
 
 class HitBuffer:
@@ -64,7 +68,7 @@ class HitBuffer:
         self._writes = writes
         self._max_key_bytes = max_key_bytes
         self._load = BusyDetector()
-        self._inputs: InputCounts | None = None  # None while the buffer is closed
+        self._inputs: DriverState | None = None  # None while the buffer is closed
         self._pending: dict[tuple[int, int, int] | None, dict[str, int]] = {}  # by window length, number and `keep`
         self._free_keys = self._commits = self._commits_at_tick = 0
 
@@ -133,7 +137,7 @@ class HitBuffer:
 
     def _commit(
         self,
-        inputs: InputCounts,
+        inputs: DriverState,
         version: int,
         commits: int,
         period: tuple[int, int, int] | None,
@@ -158,7 +162,7 @@ class HitBuffer:
 
     # The node's thread, within an input
 
-    def record_unbuffered(self, inputs: InputCounts, now: float) -> None:
+    def record_unbuffered(self, inputs: DriverState, now: float) -> None:
         """Record an increment that took the ordinary path, and open the buffer if there are many."""
         if self._load.record_call(now) and self._inputs is None and self._is_writable():
             self._inputs, self.deadline = inputs, now + FLUSH_INTERVAL
@@ -170,7 +174,7 @@ class HitBuffer:
             pending, self._pending = self._pending, {}
             for period, amounts in pending.items():
                 self._writes.add_accepted(period, amounts, now)
-            self._free_keys = min(MAX_BUFFERED_KEYS, self._writes.free_records)
+            self._free_keys = 0 if self._inputs.is_disk_lagging else min(MAX_BUFFERED_KEYS, self._writes.free_records)
             if not self._is_writable():
                 self._inputs, self.deadline = None, inf
 

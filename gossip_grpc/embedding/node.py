@@ -136,7 +136,7 @@ class Node(BareNode, AsyncCluster):
     def _find_direct_write(self, call: ClientCall[Any]) -> DirectWrite | None:
         """Return the direct form of a write, unless the write has to wait for a disk or for limiters."""
         write = DIRECT_WRITES.get(call.read)
-        if write is None or (self._servicers and self._servicers.counter.limiters.allowances.is_active):
+        if write is None or (self._servicers and self._servicers.counter.may_suspend):
             return None
         request: Any = call.request
         durability = request.durability

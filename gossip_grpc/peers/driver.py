@@ -64,6 +64,9 @@ SEED_RETRY_INTERVAL = 0.5
 MAX_REMEMBERED_SEEDS = 32
 """The most members from the data directory that are used as additional seeds."""
 
+LAGGING_DISK_CHANGES = 25_000
+"""Unsaved changes from which hits are slowed down, well before the reserved sequences run out."""
+
 MAX_UNSAVED_MESSAGES = 1_000
 """The most link messages that may wait for the disk."""
 
@@ -372,6 +375,11 @@ class Driver:
 
     def _push_urgent(self, records: list[Record]) -> None:
         self.step(lambda _: self.engine.push_urgent(records))
+
+    @property
+    def is_disk_lagging(self) -> bool:
+        """Whether batched hits arrive faster than a working disk stores them, so that their callers should wait."""
+        return self._storage is not None and self._storage.pending > LAGGING_DISK_CHANGES and not self._storage.error
 
     def check_disk_backlog(self) -> None:
         """Reject data from a peer while the disk is too far behind."""

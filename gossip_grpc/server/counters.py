@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+import asyncio
+import contextlib
 from collections.abc import AsyncIterator, Iterator
 from functools import partial
 from typing import Any
@@ -10,8 +12,8 @@ from gossip_grpc.common.rate_limit import MAX_WINDOW, RateLimit, RateLimitDecisi
 from gossip_grpc.core.crdt.records import CounterKey, Dot, Window
 from gossip_grpc.core.limits import MAX_TTL
 from gossip_grpc.errors import LimitError, LocalError
+from gossip_grpc.gen.gossip.v1 import common_pb2, counter_pb2_grpc
 from gossip_grpc.gen.gossip.v1 import counter_pb2 as pb
-from gossip_grpc.gen.gossip.v1 import counter_pb2_grpc
 from gossip_grpc.server.limiters import LimiterCalls
 from gossip_grpc.server.running_node import RunningNode
 from gossip_grpc.watch.views import CounterView
@@ -19,6 +21,9 @@ from gossip_grpc.wire import common
 
 MAX_LIMIT_ENTRIES = 1_000
 """The most entries in one LimitBatch call."""
+
+LAGGING_DISK_WAIT = 0.25
+"""The most seconds for which a hit waits for a lagging disk."""
 
 MAX_LISTED_LENGTHS = 1_000
 
@@ -35,6 +40,11 @@ class CounterServicer(counter_pb2_grpc.CounterServiceServicer):
         self._writes = node.engine.writes
         self._hits = node.engine.hits
         self.limiters = LimiterCalls(node)
+
+    @property
+    def may_suspend(self) -> bool:
+        """Whether a hit may have to wait, for limiters or for a lagging disk."""
+        return self.limiters.allowances.is_active or self._node.driver.is_disk_lagging
 
     def record_embedded_call(self, now: float) -> None:
         """Record an increment of the embedding application, whose further ones are buffered if there are many."""
@@ -113,6 +123,7 @@ class CounterServicer(counter_pb2_grpc.CounterServiceServicer):
             unix = self._store.unix_milliseconds(now)
             return pb.CounterServiceLimitResponse(**_encode_decision(verdict), unix_milliseconds=unix), dots
 
+        await self._wait_for_disk()
         if self.limiters.allowances.is_active:
             await self._wait_for_reports(request, context, *self._decode_limit(request, round_down=request.round_down))
         return await self._node.write(request, context, limit)
@@ -144,6 +155,7 @@ class CounterServicer(counter_pb2_grpc.CounterServiceServicer):
     async def ReportHits(
         self, request: pb.CounterServiceReportHitsRequest, context: Any
     ) -> pb.CounterServiceReportHitsResponse:
+        await self._wait_for_disk()
         return self.limiters.handle_report(request)
 
     def WatchRecalls(
@@ -161,6 +173,7 @@ class CounterServicer(counter_pb2_grpc.CounterServiceServicer):
                 counter=counter, repeated_request=is_repeated, unix_milliseconds=self._store.unix_milliseconds(now)
             ), dots
 
+        await self._wait_for_disk()
         if self.limiters.allowances.is_active and request.HasField("limit"):
             self._node.limits.check_key(request.key)
             await self._wait_for_reports(
@@ -223,6 +236,13 @@ class CounterServicer(counter_pb2_grpc.CounterServiceServicer):
             common.encode_duration(one / 1000) for one in sorted(windows.lengths(request.prefix))[:MAX_LISTED_LENGTHS]
         ]
         return pb.CounterServiceListWindowResponse(counters=items, next_page_token=token, window_lengths=lengths)
+
+    async def _wait_for_disk(self) -> None:
+        """Slow a caller down to the speed of the disk, but do not hang with it."""
+        if self._node.driver.is_disk_lagging:
+            with contextlib.suppress(TimeoutError, LocalError):
+                async with asyncio.timeout(LAGGING_DISK_WAIT):
+                    await self._node.wait_durable(common_pb2.DURABILITY_DISK)
 
     async def _prepare_read(self, request: Any, context: Any) -> None:
         await self._node.sessions.wait_for_session(request, context)

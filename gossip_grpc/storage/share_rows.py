@@ -9,7 +9,7 @@ from __future__ import annotations
 
 import sqlite3
 import time
-from collections.abc import Iterable, Sequence
+from collections.abc import Callable, Iterable, Sequence
 from functools import lru_cache
 from itertools import chain
 
@@ -25,8 +25,8 @@ MAX_PROMPT_DELETES = 16
 MAX_DEFERRED_DELETES, MAX_DELETE_DELAY = 100_000, 30.0
 """The replaced rows, and the seconds, after which a commit deletes all replaced rows."""
 
-ROWS_PER_STATEMENT = (128, 16, 1)
-"""The sizes of INSERT statements. SQLite compiles each size once, and old versions allow only 999 parameters."""
+MAX_PARAMETERS = 4_096
+"""The most values in one statement. Each statement waits for the GIL, so there should be few."""
 
 
 class ShareRows:
@@ -54,11 +54,12 @@ class ShareRows:
         count = sum(len(sequences) for _, sequences in removed)
         is_due = closing or time.monotonic() >= self._delete_by
         self._is_deleting = is_due or not MAX_PROMPT_DELETES < count < MAX_DEFERRED_DELETES
+        by_origin: dict[Origin, list[int]] = {}
         for origin, sequences in removed if self._is_deleting else ():
-            numbers = ",".join([str(schema.pack(sequence)) for sequence in sequences])
-            connection.execute(
-                "DELETE FROM records WHERE origin = ? AND sequence IN (SELECT value FROM json_each(?))",
-                (origins.find_id(origin), f"[{numbers}]"),
+            by_origin.setdefault(origin, []).extend(sequences)
+        for origin, sequences in by_origin.items():
+            _execute_in_parts(
+                connection, _delete_statement, [origins.find_id(origin)], sorted(map(schema.pack, sequences))
             )
 
     def on_commit(self, changes: Iterable[ShareChanges]) -> None:
@@ -85,19 +86,34 @@ def _insert_batch(
         )
         return
     shared = [origins.ensure_id(record.origin), schema.pack(record.clock), timer_end + offsets.running, *batch[:3]]
-    values, first = list(chain.from_iterable(zip(*batch[3:], strict=True))), 0
-    for rows in ROWS_PER_STATEMENT:
-        while first + 4 * rows <= len(values):
-            connection.execute(_insert_statement(rows), shared + values[first : first + 4 * rows])
-            first += 4 * rows
+    _execute_in_parts(connection, _insert_statement, shared, list(chain.from_iterable(zip(*batch[3:], strict=True))))
+
+
+def _execute_in_parts(
+    connection: sqlite3.Connection, statement: Callable[[int], str], shared: Sequence[object], values: Sequence[object]
+) -> None:
+    """Values are padded to a power of two with the unused sequence 0, so that SQLite compiles few statements."""
+    is_limited = (
+        connection.getlimit(sqlite3.SQLITE_LIMIT_VARIABLE_NUMBER) < 2 * MAX_PARAMETERS
+    )  # 999 before SQLite 3.32
+    most = 512 if is_limited else MAX_PARAMETERS
+    for first in range(0, len(values), most):
+        part = values[first : first + most]
+        size = 1 << (len(part) - 1).bit_length()
+        connection.execute(statement(size), [*shared, *part, *[0] * (size - len(part))])
 
 
 @lru_cache
-def _insert_statement(rows: int) -> str:
+def _delete_statement(values: int) -> str:
+    return f"DELETE FROM records WHERE origin = ? AND sequence IN ({', '.join('?' * values)})"  # noqa: S608  constants
+
+
+@lru_cache
+def _insert_statement(values: int) -> str:
     """The statement for the same rows as `schema.encode_row` gives."""
     return (
         "INSERT OR REPLACE INTO records (origin, about, clock, timer_end, window_length, window_number, lifetime, "  # noqa: S608  constants
         "kind, area, second, key, sequence, epoch, first) "
         f"SELECT ?1, ?1, ?2, ?3, ?4, ?5, ?6, {Kind.COUNTER_SHARE:d}, {schema.IN_SLOT}, 0, * "
-        f"FROM (VALUES {', '.join(['(?, ?, ?, ?)'] * rows)})"
+        f"FROM (VALUES {', '.join(['(?, ?, ?, ?)'] * (values // 4))}) WHERE column2"
     )

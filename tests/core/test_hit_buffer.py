@@ -14,7 +14,7 @@ from tests.core.test_sync_state import Cluster
 
 RULE = RateLimit(1_000, MINUTE_MS)
 NOW = int(UNIX * 1000)
-IDLE = SimpleNamespace(inputs_started=0, inputs_finished=0)
+IDLE = SimpleNamespace(inputs_started=0, inputs_finished=0, is_disk_lagging=False)
 YEAR_MS = 366 * 86_400_000
 
 
