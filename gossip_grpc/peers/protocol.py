@@ -250,15 +250,17 @@ class PeerProtocol:
     @property
     def supported_versions(self) -> wire.Versions:
         """The protocol versions that this node currently supports."""
-        return (
-            wire.SUPPORTED_VERSIONS._replace(oldest=6)
-            if self.engine.store.needs_protocol_6
-            else wire.SUPPORTED_VERSIONS
-        )
+        return wire.Versions(self._oldest_version(), wire.SUPPORTED_VERSIONS.newest)
+
+    def _oldest_version(self) -> int:
+        store = self.engine.store
+        if store.coverage.archive.batches:  # an older node would accept the deleted records of retired origins
+            return 7
+        return 6 if store.needs_protocol_6 else wire.SUPPORTED_VERSIONS.oldest
 
     def take_effects(self, now: float) -> list[Output]:
         """Take the effects to execute after an input."""
-        if self.sender.protocol < 6 and self.engine.store.needs_protocol_6:
+        if self.sender.protocol < self._oldest_version():
             # Before any new record, so that an older neighbour closes its link instead of misreading it.
             self.refresh_identity()
         outputs: list[Output] = []

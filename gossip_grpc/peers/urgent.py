@@ -18,6 +18,7 @@ from collections.abc import Callable, Hashable
 from gossip_grpc.core.crdt.changes import Area, DiskChanges
 from gossip_grpc.core.crdt.records import SYSTEM_KINDS, Kind, Record
 from gossip_grpc.core.limits import RESERVED_PREFIX
+from gossip_grpc.core.replica.archive import ARCHIVE_PREFIX
 from gossip_grpc.errors import ProtocolError
 from gossip_grpc.storage.writer import Storage
 
@@ -33,6 +34,8 @@ MAX_RESENT_RECORDS = 250
 
 def is_urgent(record: Record) -> bool:
     """Whether a record is about membership or a service instance."""
+    if record.kind is Kind.REGISTER and record.slot.startswith(ARCHIVE_PREFIX):
+        return False  # after a crash, a batch's seal would be covered as a lost write
     return record.kind in SYSTEM_KINDS or (record.kind is Kind.REGISTER and record.slot.startswith(RESERVED_PREFIX))
 
 

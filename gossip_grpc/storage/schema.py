@@ -347,6 +347,7 @@ class OriginTable:
         self._by_id: dict[int, Origin] = {}
         self._last = 0
         self._new: list[Origin] = []  # inserted since the last commit
+        self._deleted: list[int] = []  # likewise
         for row_id, node_id, generation in connection.execute("SELECT id, node_id, generation FROM origins"):
             origin = Origin(node_id, unpack(generation))
             self._ids[origin] = row_id
@@ -372,7 +373,9 @@ class OriginTable:
         if not committed:
             for origin in self._new:
                 del self._by_id[self._ids.pop(origin)]
-        self._new = []
+        for row_id in self._deleted if committed else ():
+            del self._ids[self._by_id.pop(row_id)]
+        self._new, self._deleted = [], []
 
     def find_id(self, origin: Origin) -> int | None:
         """Return an origin's row ID, or None if it has no row."""
@@ -402,11 +405,13 @@ class OriginTable:
         return found
 
     def delete_unused(self) -> None:
-        """Delete the origins that have no state and that no record refers to."""
-        self._connection.execute(
-            "DELETE FROM origins WHERE sequence = 0 AND above = '[]' AND floor = 0 AND context = 0 AND id NOT IN "
+        """Delete the origins that have no state and that no record refers to. Call this last in a transaction."""
+        unused = self._connection.execute(
+            "SELECT id FROM origins WHERE sequence = 0 AND above = '[]' AND floor = 0 AND context = 0 AND id NOT IN "
             "(SELECT origin FROM records UNION SELECT about FROM records WHERE about IS NOT NULL)"
-        )
+        ).fetchall()
+        self._connection.executemany("DELETE FROM origins WHERE id = ?", unused)
+        self._deleted += [row_id for (row_id,) in unused]
 
 
 def encode_row(stored: StoredRecord, offsets: ClockOffsets, origin_id: Callable[[Origin], int]) -> Row:

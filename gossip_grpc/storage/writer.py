@@ -551,6 +551,8 @@ class Storage:
             rows = (schema.encode_row(stored, offsets, origins.ensure_id) for stored in batch.stored.values())
             connection.executemany(schema.INSERT_RECORD, rows)
             self._share_rows.write_changes(connection, origins, batch.shares, offsets, closing=closing)
+            if OriginState(0) in batch.origins.values():  # origins were retired
+                origins.delete_unused()
             schema.write_head(connection, head)
             connection.execute("COMMIT")
         except BaseException:

@@ -219,9 +219,11 @@ def encode_delta(delta: Delta, chunk_bytes: int) -> Iterator[peer_pb2.Delta]:
     """Encode a complete delta in chunks of about `chunk_bytes`. There is at least one, and the first has the header."""
     base, snapshot = delta.base, delta.snapshot
     # Origins for which the snapshot equals the base can be omitted: the receiver fills them in from its digest.
+    # A retired origin that the base still lists is sent with its archived sequence, so that the receiver drops its
+    # records in batches, and notices if that origin is its own and was rolled back.
     names = snapshot.coverage.differing_origins(base.coverage) | snapshot.coverage.recent_origins()
-    if delta.full:
-        names |= snapshot.floor.keys()
+    if delta.full:  # the receiver of a push has no base, and drops only the records of the origins that are listed
+        names |= snapshot.floor.keys() | snapshot.coverage.origins()
     entries = sorted(names)
     header = peer_pb2.DeltaHeader(
         base=encode_origins(Digest(run=base.run, made_at=base.made_at), ()),

@@ -17,7 +17,7 @@ from gossip_grpc.gen.gossip.v1 import peer_pb2
 from gossip_grpc.wire.common import decode_origin, encode_origin, malformed_error
 from gossip_grpc.wire.records import decode_records, encode_records, split_by_slot
 
-PROTOCOL_VERSION = 6
+PROTOCOL_VERSION = 7
 """The newest version of the peer protocol. docs/protocol.md says how to add the next one."""
 
 
@@ -31,8 +31,8 @@ class Versions(NamedTuple):
         return f"version {self.oldest}" if self.oldest == self.newest else f"versions {self.oldest} to {self.newest}"
 
 
-SUPPORTED_VERSIONS = Versions(PROTOCOL_VERSION - 1, PROTOCOL_VERSION)
-"""The versions of this release. A node drops protocol 5 once it needs protocol 6 (core/replica/compatibility.py)."""
+SUPPORTED_VERSIONS = Versions(5, PROTOCOL_VERSION)
+"""The versions of this release. A node drops older ones once its data needs a newer one (peers/protocol.py)."""
 
 
 def encode_sender(

@@ -29,6 +29,9 @@ MAX_HORIZON_ORIGINS = 5_000
 DISRUPTION_WINDOW = 10.0
 """Seconds after a disruption in which a delta with an unknown horizon is assumed to hide events."""
 
+_RETIRED_ORIGINS = Origin("_retired", 0)
+"""Stands for all retired origins in the horizon. Its sequence is their number."""
+
 
 class EventGaps:
     """The horizon of one store, and the gaps that it has detected.
@@ -69,6 +72,18 @@ class EventGaps:
         """
         cause = f"{origin.node_id} was reaped as dead, and may not have replicated its last events"
         self.record_gap(Origin(origin.node_id, 0), origin.generation, cause)
+
+    def record_retirement(self, total: int, *, has_missed_writes: bool) -> None:
+        """Note that origins were retired. Their horizons are gone, so any of their writes may have been an event."""
+        self.advance_horizon(_RETIRED_ORIGINS, total)
+        if has_missed_writes:
+            self.record_gap(_RETIRED_ORIGINS, total, "members were retired before their writes arrived")
+
+    def forget_origin(self, origin: Origin) -> None:
+        """Drop the horizon of a retired origin."""
+        self.horizon.pop(origin, None)
+        if self.horizon.get(Origin(origin.node_id, 0)) == origin.generation:
+            del self.horizon[Origin(origin.node_id, 0)]
 
     def record_disruption(self, now: float) -> None:
         """Record that this node or a member is, or has just been, unreachable."""

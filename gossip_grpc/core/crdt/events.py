@@ -103,6 +103,11 @@ class EventBuffer:
         """Return the sequence of each origin's last delivered event."""
         return dict(self._last_delivered)
 
+    def forget_origin(self, origin: Origin) -> None:
+        """Drop a retired origin from the position."""
+        self._last_delivered.pop(origin, None)
+        self.gaps.forget_origin(origin)
+
     def position(self) -> dict[Origin, int]:
         """For each origin, the sequence up to which every event has been delivered or is behind the horizon."""
         position = {origin: self._coverage.sequence(origin) for origin in self._coverage.origins()}

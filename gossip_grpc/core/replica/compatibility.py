@@ -18,15 +18,18 @@ A separate field would not work, because older nodes drop unknown fields when th
 _HYBRID_CLOCK_MARK = "+hlc"
 """In the version of a node with a hybrid clock. It precedes the suffix, which 0.3.0 expects at the end."""
 
+_PROTOCOL_7_MARK = "+p7"
+"""In the version of a node that supports protocol 7 (retirement.py). The hybrid clock's mark implies it."""
+
 
 def announced_version(release: str, *, hybrid_clock: bool = False) -> str:
     """The version that a node of this release puts into its member record."""
-    return release + _HYBRID_CLOCK_MARK * hybrid_clock + _PROTOCOL_6_SUFFIX
+    return release + (_HYBRID_CLOCK_MARK if hybrid_clock else _PROTOCOL_7_MARK) + _PROTOCOL_6_SUFFIX
 
 
 def release_of(member: Member) -> str:
     """The release that a member runs, for display."""
-    return member.version.removesuffix(_PROTOCOL_6_SUFFIX).replace(_HYBRID_CLOCK_MARK, "")
+    return member.version.removesuffix(_PROTOCOL_6_SUFFIX).replace(_HYBRID_CLOCK_MARK, "").replace(_PROTOCOL_7_MARK, "")
 
 
 def has_hybrid_clock(member: Member) -> bool:
@@ -37,6 +40,11 @@ def has_hybrid_clock(member: Member) -> bool:
 def speaks_protocol_6(member: Member) -> bool:
     """Whether a member can hold the new records. Only simulated members state no version."""
     return not member.version or member.version.endswith(_PROTOCOL_6_SUFFIX)
+
+
+def speaks_protocol_7(member: Member) -> bool:
+    """Whether a member can read the archive of retired origins."""
+    return has_hybrid_clock(member) or _PROTOCOL_7_MARK in member.version
 
 
 def needs_protocol_6(record: Record) -> bool:

@@ -125,6 +125,8 @@ def prepare_snapshot(store: StoreState, superseded: SupersededRecords) -> Callab
 def _origin_state(
     origin: Origin, coverage: Coverage, floor: dict[Origin, int], context: dict[Origin, int]
 ) -> OriginState:
+    if coverage.is_retired(origin, 1):
+        return OriginState(0)
     return OriginState(
         coverage.sequence(origin),
         tuple(coverage.ranges_above(origin)),

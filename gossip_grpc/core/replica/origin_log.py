@@ -127,6 +127,10 @@ class OriginLogs:
         else:
             log.add(record)
 
+    def origins(self) -> Iterator[Origin]:
+        """Iterate over the origins that have a record."""
+        return iter(self._logs)
+
     def extend(self, records: list[Record]) -> None:
         """Add records of one origin, sorted by sequence."""
         self.add(records[0])

@@ -51,6 +51,7 @@ from gossip_grpc.core.replica.digests import Delta, Digest
 from gossip_grpc.core.replica.disk_export import all_entries, export_changes, prepare_snapshot
 from gossip_grpc.core.replica.disk_import import DiskImport, restore_coverage
 from gossip_grpc.core.replica.merge import Merger
+from gossip_grpc.core.replica.retirement import Retirement
 from gossip_grpc.core.replica.slots import NO_TIMES, SlotTable
 from gossip_grpc.core.replica.usage import BYTES_PER_RECORD
 from gossip_grpc.core.replica.version_vector import Coverage
@@ -90,6 +91,7 @@ class Store:
         newest_purged_at: the arrival time of the newest tombstone purged here, or by the sender of a full delta.
         run: a random ID that distinguishes this store from those of the node's other runs; 0 if not needed.
         discarded_writes: the received writes of keys that lost to a concurrent local write.
+        retirement: moves the origins of past members to the archive.
         registers, leases, counters, receipts, windows, sets, events: the indexes that serve client reads.
     """
 
@@ -107,6 +109,7 @@ class Store:
         self.discarded_writes = 0
         self._slots = slots = SlotTable(origin, self.coverage, self.floor, lambda: self.now)
         self._merger = Merger(self, slots)
+        self.retirement = Retirement(self, slots, self._drop_records)
         self._logs, self._superseded = slots.logs, slots.superseded
         self.changes, self.usage = slots.changes, slots.usage
         self.registers, self.leases, self.sets, self.events = slots.registers, slots.leases, slots.sets, slots.events
@@ -218,7 +221,7 @@ class Store:
 
     def is_settled(self, origin: Origin, sequence: int) -> bool:
         """Whether this store covers everything that the origin covered when it made this write (tombstones.py)."""
-        return self._superseded.is_settled(origin, sequence)
+        return self._superseded.is_settled(origin, sequence) or sequence <= self.coverage.archive.sequence(origin)
 
     def records_for_slot(self, kind: Kind, slot: Hashable) -> list[Record]:
         """Return a slot's current record, followed by its retained superseded records."""
@@ -366,6 +369,8 @@ class Store:
             for origin, sequence in snapshot.floor.items():
                 self._raise_floor(origin, sequence)
             self.newest_purged_at = self.now
+        if header.full or header.repair:
+            self.retirement.apply_sealed(snapshot.coverage, is_from_peer=True)
         self.events.gaps.check_delta(snapshot.coverage, header.event_horizon, self.now)
         self.changes.extend(self.coverage.merge(snapshot.coverage))
         # The records' clocks are not enough: superseded and purged writes have clocks too, and are now covered.
@@ -374,6 +379,8 @@ class Store:
 
     def learn_context(self, context: dict[Origin, int]) -> None:
         """Adopt the causal context of a peer. This store must cover everything that the peer covers."""
+        if self.coverage.archive.batches:
+            context = {origin: last for origin, last in context.items() if not self.coverage.is_retired(origin, last)}
         self.changes.extend(self._superseded.merge_context(context))
 
     def forget(self, kind: Kind, slot: Hashable) -> None:
@@ -386,11 +393,14 @@ class Store:
     def start_generation(self, generation: int) -> None:
         """Switch local writes to a new generation. The covered writes of the old generation become settled."""
         old, written = self.origin, self.coverage.sequence(self.origin)
+        while self.coverage.archive.sequence(Origin(old.node_id, generation)):  # the caller cannot list these
+            generation += 1
         self.origin = self._superseded.own = Origin(old.node_id, generation)
         self.reserved_sequence = 0
         if written:
             self.learn_context({old: written})
         self.changes.add(old)
+        self.retirement.release_origin(old)
 
     # Expiry and garbage collection
 
@@ -606,6 +616,7 @@ class Store:
         store.changes.register_reader(ChangeReader.DISK)
         store.changes.extend(newly_ended)  # persist their age, or each start would restart their retention
         store.changes.extend(disk.replaced_shares)  # so that their rows are deleted
+        store.retirement.apply_sealed(store.coverage)
         return store
 
     def track_disk_changes(self) -> None:
@@ -626,6 +637,6 @@ class Store:
         return prepare_snapshot(self, self._superseded)
 
     def _raise_floor(self, origin: Origin, sequence: int) -> None:
-        if sequence > self.floor.get(origin, 0):
+        if sequence > self.floor.get(origin, 0) and not self.coverage.is_retired(origin, sequence):
             self.floor[origin] = sequence
             self.changes.add(origin)

@@ -12,6 +12,9 @@ nor the sequence, so two coverages of the same dots compare equal.
 them as *lost*: no node has those writes, or ever will. This lets a node tell a client that a write which the client saw
 before the crash is gone. Except for sessions, lost dots count as covered like any others.
 
+**Retired origins** are not *listed* in the vector, but in the `archive` (retirement.py). Their dots are still
+covered, but are not part of `origins`, the hash or a digest. A listed origin's sequence is at least its archived one.
+
 **The hash** is the sum of one hash per origin, and is cached after its first use. A change subtracts the origin's old
 hash from the sum (`_invalidate_hash`), and the next call of `hash` adds the new one. The cost therefore depends on the
 number of changes, not of origins. It also lets a digest list only the recently changed origins, plus one hash for all
@@ -28,6 +31,7 @@ from operator import attrgetter
 from xxhash import xxh3_64_intdigest
 
 from gossip_grpc.core.crdt.records import Dot, Origin
+from gossip_grpc.core.replica.archive import EMPTY_ARCHIVE
 
 _HASH_MODULUS = 2**64
 _INFINITY = float("inf")
@@ -51,10 +55,11 @@ class Coverage:
         lost: origin -> ranges of covered writes that were lost in a crash.
 
     Attributes:
+        archive: the retired origins.
         max_recent: the most origins that `recent_origins` returns.
     """
 
-    __slots__ = ("_above", "_dirty", "_hash_sum", "_lost", "_recent", "_vector", "max_recent")
+    __slots__ = ("_above", "_dirty", "_hash_sum", "_lost", "_recent", "_vector", "archive", "max_recent")
 
     def __init__(
         self,
@@ -65,6 +70,7 @@ class Coverage:
         self._vector: dict[Origin, int] = vector if vector is not None else {}
         self._above: dict[Origin, Ranges] = above if above is not None else {}
         self._lost: dict[Origin, Ranges] = lost if lost is not None else {}
+        self.archive = EMPTY_ARCHIVE
         self.max_recent = MAX_RECENT_ORIGINS
         self._recent: dict[Origin, None] = {}  # ordered from least to most recently changed
         self._hash_sum: int | None = None  # None until the hash is first needed
@@ -82,7 +88,7 @@ class Coverage:
         """An independent copy."""
         copy = Coverage(dict(self._vector), _copy_ranges(self._above), _copy_ranges(self._lost))
         copy._hash_sum, copy._dirty = self._hash_sum, set(self._dirty)
-        copy._recent, copy.max_recent = dict(self._recent), self.max_recent
+        copy._recent, copy.max_recent, copy.archive = dict(self._recent), self.max_recent, self.archive
         return copy
 
     def differing_origins(self, other: Coverage) -> set[Origin]:
@@ -93,8 +99,9 @@ class Coverage:
         return origins
 
     def copy_replacing(self, part: Coverage, origins: Iterable[Origin]) -> Coverage:
-        """Return a copy in which the entries of `origins` are replaced by those of `part`."""
+        """Build a peer's coverage: a copy without the archive, and with the entries of `origins` from `part`."""
         copy = self.copy()
+        copy.archive = EMPTY_ARCHIVE
         copy.replace_origins(part, origins)
         return copy
 
@@ -108,6 +115,23 @@ class Coverage:
         self._above.update(_copy_ranges(part._above))
         self._lost.update(_copy_ranges(part._lost))
         self._hash_sum = None
+
+    def apply_archive(self, origin: Origin, *, may_unlist: bool) -> bool:
+        """Merge an origin's archive entry. Returns whether it was unlisted, because it has no later dots."""
+        last = self.archive.sequence(origin)
+        self._invalidate_hash(origin)
+        self._set_origin(origin, max(self.sequence(origin), last), self.ranges_above(origin))
+        if not may_unlist or self.highest_sequence(origin) > last:
+            return False
+        del self._vector[origin]
+        self._lost.pop(origin, None)
+        self._recent.pop(origin, None)
+        self._dirty.discard(origin)
+        return True
+
+    def is_retired(self, origin: Origin, sequence: int) -> bool:
+        """Whether only the archive covers a dot."""
+        return origin not in self._vector and sequence <= self.archive.sequence(origin)
 
     @property
     def is_empty(self) -> bool:
@@ -137,7 +161,7 @@ class Coverage:
 
     def sequence(self, origin: Origin) -> int:
         """Return the origin's highest sequence that is covered without a gap, or 0."""
-        return self._vector.get(origin, 0)
+        return self._vector.get(origin) or self.archive.sequence(origin)
 
     def ranges_above(self, origin: Origin) -> Ranges:
         """Return the origin's covered ranges above its gapless sequence. Do not modify the result."""
@@ -148,17 +172,17 @@ class Coverage:
         return self._lost.get(origin, [])
 
     def origins(self) -> set[Origin]:
-        """Return all origins with at least one covered write."""
+        """Return the listed origins: those with a covered write that is not in the archive."""
         return self._vector.keys() | self._above.keys()
 
     def highest_sequence(self, origin: Origin) -> int:
         """Return the origin's highest covered sequence, ignoring gaps below it, or 0."""
         ranges = self._above.get(origin)
-        return ranges[-1][1] if ranges else self._vector.get(origin, 0)
+        return ranges[-1][1] if ranges else self.sequence(origin)
 
     def covers(self, origin: Origin, sequence: int) -> bool:
         """Whether the dot is in this set."""
-        if sequence <= self._vector.get(origin, 0):
+        if sequence <= (self._vector.get(origin) or self.archive.sequence(origin)):
             return True
         ranges = self._above.get(origin)
         return ranges is not None and _contains_range(ranges, sequence, sequence)
@@ -170,7 +194,7 @@ class Coverage:
 
     def add(self, origin: Origin, sequence: int) -> bool:
         """Add one dot; returns whether it was new."""
-        current = self._vector.get(origin, 0)
+        current = self._vector.get(origin) or self.archive.sequence(origin)
         if sequence <= current:
             return False
         ranges = self._above.get(origin)
@@ -179,7 +203,7 @@ class Coverage:
             if sequence == current + 1:
                 self._vector[origin] = sequence
             else:
-                self._above[origin] = [(sequence, sequence)]
+                self._set_origin(origin, current, [(sequence, sequence)])
             return True
         first, last = ranges[-1]
         if sequence > last:  # Deltas arrive in order, so nearly every dot is beyond the last range.
@@ -193,7 +217,7 @@ class Coverage:
 
     def add_range(self, origin: Origin, first: int, last: int) -> bool:
         """Add the origin's dots from `first` to `last`, both included; returns whether any was new."""
-        current = self._vector.get(origin, 0)
+        current = self.sequence(origin)
         ranges = self._above.get(origin, [])
         first = max(first, current + 1)
         if last < first or _contains_range(ranges, first, last):
@@ -211,7 +235,11 @@ class Coverage:
     def merge(self, other: Coverage) -> set[Origin]:
         """Add all dots of another coverage, in one pass over both. Returns the origins that changed."""
         covered = self._vector.get
-        advanced = {origin: sequence for origin, sequence in other._vector.items() if sequence > covered(origin, 0)}
+        advanced = {
+            origin: sequence
+            for origin, sequence in other._vector.items()
+            if sequence > covered(origin, 0) and not self.is_retired(origin, sequence)
+        }
         changed = set(advanced)
         changed.update(
             origin for origin, ranges in other._above.items() if not self._includes_origin(origin, 0, ranges)
@@ -224,8 +252,12 @@ class Coverage:
         self._vector.update(advanced)
         for origin in changed & (self._above.keys() | other._above.keys()):
             own, theirs = self.ranges_above(origin), other.ranges_above(origin)
-            self._set_origin(origin, covered(origin, 0), merge_ranges(own, theirs) if theirs else own)
-        changed.update(origin for origin, lost in other._lost.items() if self._merge_lost(origin, lost))
+            self._set_origin(origin, self.sequence(origin), merge_ranges(own, theirs) if theirs else own)
+        changed.update(
+            origin
+            for origin, lost in other._lost.items()
+            if not self.is_retired(origin, 1) and self._merge_lost(origin, lost)
+        )
         return changed
 
     def includes(self, other: Coverage, among: Iterable[Origin] | None = None) -> bool:
@@ -273,7 +305,7 @@ class Coverage:
 
     def _includes_origin(self, origin: Origin, sequence: int, ranges: Iterable[tuple[int, int]]) -> bool:
         """Whether the origin's dots up to `sequence`, and those in the sorted `ranges`, are all covered."""
-        current = self._vector.get(origin, 0)
+        current = self.sequence(origin)
         own = self._above.get(origin, ())
         if sequence > current and not _contains_range(own, current + 1, sequence):
             return False

@@ -64,6 +64,7 @@ from gossip_grpc.core.crdt.records import (
 )
 from gossip_grpc.core.engine import EngineSettings
 from gossip_grpc.core.members.membership import MemberState
+from gossip_grpc.core.replica.archive import ARCHIVE_PREFIX
 from gossip_grpc.core.replica.digests import Digest
 from gossip_grpc.core.replica.store import Store
 from gossip_grpc.core.replica.tombstones import Tombstones
@@ -218,7 +219,9 @@ def check_invention(_world: World, truth: GroundTruth) -> Iterator[str]:
     for host in truth.hosts:
         for record in host.store.records():
             slot: Any = record.slot
-            if record.kind in _DERIVED_KINDS or (record.kind is Kind.REGISTER and slot.startswith(PRELOAD_PREFIX)):
+            if record.kind in _DERIVED_KINDS or (
+                record.kind is Kind.REGISTER and slot.startswith((PRELOAD_PREFIX, ARCHIVE_PREFIX))
+            ):
                 continue
             known = written.get(record.dot)
             if known is None and any(_is_rewrite(record, one) for one in written.values()):
@@ -683,7 +686,10 @@ def visible_data(store: Store) -> dict[str, object]:
 
 def is_purged(store: Store, tombstone: Record) -> bool:
     """Whether a tombstone was purged by this store, or by a store from which it did a full sync."""
-    return store.floor.get(tombstone.origin, 0) >= tombstone.sequence
+    return (
+        max(store.floor.get(tombstone.origin, 0), store.coverage.archive.sequence(tombstone.origin))
+        >= tombstone.sequence
+    )
 
 
 def addition_of(receipt: Record) -> Addition:

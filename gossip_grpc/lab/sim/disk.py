@@ -43,6 +43,9 @@ class SimulatedDisk:
         for kept in changes.stored:
             self._kept[kept.record.dot] = kept
         self._origins |= changes.origins
+        for origin, state in changes.origins.items():
+            if state == OriginState(0):
+                del self._origins[origin]
 
     def load(self, now: float, wall_offset: float, origin: Origin | None = None) -> Store:
         """Restore a store from the disk.

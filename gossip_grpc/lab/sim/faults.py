@@ -32,7 +32,9 @@ from gossip_grpc.core.lifecycle import Lifecycle
 from gossip_grpc.core.messages import Call, Prune, Send
 from gossip_grpc.core.replica import digests as sync_module
 from gossip_grpc.core.replica import merge as merge_module
+from gossip_grpc.core.replica import retirement as retirement_module
 from gossip_grpc.core.replica import slots as slots_module
+from gossip_grpc.core.replica.archive import EMPTY_ARCHIVE, encode_batch
 from gossip_grpc.core.replica.digests import Comparison, Delta, Digest
 from gossip_grpc.core.replica.inbound import Inbound, InboundDelta
 from gossip_grpc.core.replica.origin_log import OriginLogs
@@ -741,6 +743,37 @@ def new_links_are_told_nothing() -> list[Patch]:
     return [(broadcast_module, "MAX_CATCH_UP_DOTS", 0)]
 
 
+def retired_origins_forgotten() -> list[Patch]:
+    """A node accepts the old records of a retired origin as new."""
+    original = Coverage.add
+
+    def add(self: Coverage, origin: Origin, sequence: int) -> bool:
+        archive, self.archive = self.archive, EMPTY_ARCHIVE
+        is_new = original(self, origin, sequence)
+        self.archive = archive
+        return is_new
+
+    return [(Coverage, "add", add)]
+
+
+def retired_beyond_the_seen() -> list[Patch]:
+    """Retirement also covers an origin's writes that have not arrived, as a generation floor would."""
+    return [(retirement_module, "encode_batch", lambda sequences: encode_batch(dict.fromkeys(sequences, 1_000)))]
+
+
+def retired_with_records() -> list[Patch]:
+    """An origin is retired although it still owns values or counter shares."""
+    return [(OriginLogs, "origins", lambda self: iter(()))]
+
+
+def retired_records_kept() -> list[Patch]:
+    """A returning node keeps the deleted records of retired origins."""
+    return [
+        (Coverage, "differing_origins", lambda self, other: self.origins()),
+        (retirement_module, "is_droppable", lambda record, *, counters: False),
+    ]
+
+
 FAULTS: dict[str, Callable[[], list[Patch]]] = {
     plant.__name__.replace("_", "-"): plant
     for plant in (
@@ -808,6 +841,10 @@ FAULTS: dict[str, Callable[[], list[Patch]]] = {
         trees_cut_off,
         lost_records_not_asked_for,
         new_links_are_told_nothing,
+        retired_origins_forgotten,
+        retired_beyond_the_seen,
+        retired_with_records,
+        retired_records_kept,
     )
 }
 """The faults by name."""

@@ -13,6 +13,7 @@ from collections.abc import Callable
 
 from gossip_grpc.core.leaving import LEAVE_TIMEOUT
 from gossip_grpc.lab.sim.checkers import MEMBERSHIP_GRACE
+from gossip_grpc.lab.sim.churn import CHURN_PERIOD, generate_churn
 
 KEYS = ("a", "b")
 ELEMENTS = ("x", "y")
@@ -388,4 +389,6 @@ def _format_duration(seconds: float) -> str:
 
 def generate(seed: int) -> str:
     """The random schedule of a seed, as scenario text."""
+    if seed % CHURN_PERIOD == CHURN_PERIOD - 1:
+        return generate_churn(seed // CHURN_PERIOD)
     return _ScheduleGenerator(seed).generate_text()

@@ -250,6 +250,7 @@ class SimulatedHost:
             rumor_interval=spec.gather,
             bootstrap_window=spec.bootstrap,
             tombstone_retention=spec.retention,
+            min_retired_origins=spec.retire,
             check_invariants=False,  # the world checks them itself, and continues after a violation
             has_seeds=not ready and any(seed != self.address for seed in seeds),
             detector=DetectorSettings(

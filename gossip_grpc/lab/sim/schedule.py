@@ -101,6 +101,7 @@ class ClusterSpec:
         preload: the number of registers `preload/1` ... that every node of a formed cluster starts with.
         reap: `reap_after`, the seconds after which dead members are reaped.
         clock: `hybrid` or `logical`.
+        retire: the fewest origins that are retired together.
     """
 
     nodes: int
@@ -123,6 +124,7 @@ class ClusterSpec:
     preload: int = 0
     reap: float = _DEFAULTS.detector.reap_after
     clock: ClockKind = ClockKind.HYBRID
+    retire: int = _DEFAULTS.min_retired_origins
 
 
 class Action(NamedTuple):
@@ -216,6 +218,7 @@ _CLUSTER_OPTIONS = {
     "reap": _OptionCodec(spelling.read_duration, spelling.write_duration),
     "bootstrap": _OptionCodec(spelling.read_duration, spelling.write_duration),
     "timeout": _OptionCodec(lambda word: spelling.read_duration(word, 0.01), spelling.write_duration),
+    "retire": _OptionCodec(spelling.number_reader(1, 1_000), str),
     "syncs": _OptionCodec(spelling.number_reader(1, 10_000), str),
     "chunk": _OptionCodec(spelling.read_size, spelling.write_size),
     "zones": _OptionCodec(spelling.number_reader(1, 1000), str),

@@ -46,6 +46,10 @@ QUICK_SEEDS = 20
 """The number of random schedules in `make test`. The rest are marked `long`."""
 
 DIRECTED_SCHEDULES = {
+    "retired-origins-forgotten": "retired-while-others-are-away",
+    "retired-beyond-the-seen": "retired-while-others-are-away",
+    "retired-with-records": "retired-while-others-are-away",
+    "retired-records-kept": "retired-while-others-are-away",
     "wall-time-alone": "later-write-wins",
     "wall-time-ignored": "later-write-wins",
     "clock-follows-step-back": "later-write-wins",
@@ -120,6 +124,8 @@ REQUIRED_CHECKER = {
     "windows-never-freed": "freed",
     "lease-fingerprinted": "heals",
     "purged-unsettled": "ghosts",
+    "retired-origins-forgotten": "ghosts",
+    "retired-records-kept": "ghosts",
     "tombstone-forgotten-at-once": "ghosts",
     "writes-taken-before-the-first-sync": "readiness",
 }
