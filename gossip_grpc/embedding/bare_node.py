@@ -487,7 +487,9 @@ class BareNode:
         has_moved = bool(before) and not self._given_config.advertise and is_address_gone(before)
         if not (self._is_advertise_guessed or has_moved):
             return
-        unplaced = dataclasses.replace(self.config, advertise=self._given_config.advertise)
+        unplaced = self.config
+        if unplaced.advertise != self._given_config.advertise:  # a copy validates every setting again, which is slow
+            unplaced = dataclasses.replace(unplaced, advertise=self._given_config.advertise)
         try:
             config = advertise_by_seed_route(unplaced, seeds)
         except ConfigError as error:
