@@ -37,6 +37,8 @@ POOL_DIVISOR, MIN_POOL, MAX_POOL = 8, 8, 100_000
 MAX_POOLS, MAX_LIMITERS = 256, 10_000
 """Further limits and limiters get no allowance."""
 
+_BYTES_PER_LEASE = 700
+
 MAX_RECALLED_BYTES = 16 << 20
 """The memory for all recalled keys. A pool that would exceed it grants nothing for the rest of its window."""
 
@@ -116,6 +118,11 @@ class Allowances:
         self._recalled_bytes = 0
         self._next_cleanup = 0.0
         store.windows.listeners.append(self._on_shares)
+
+    @property
+    def memory_bytes(self) -> int:
+        """An estimate of the memory of the leases and the recalled keys."""
+        return self._recalled_bytes + len(self._leases) * _BYTES_PER_LEASE
 
     def find_lease(self, prefix: str, limiter_id: str) -> LimiterLease | None:
         return self._leases.get((prefix, limiter_id))

@@ -26,6 +26,7 @@ class LimiterCalls:
         self._node = node
         self._store = node.engine.store
         self.allowances = Allowances(self._store, random.SystemRandom())
+        node.memory.add_part("limiters", lambda: self.allowances.memory_bytes)
         self._reported = asyncio.Event()
         self._first_reset_version = secrets.randbits(52)  # so that a failover counts as a reset
 

@@ -6,6 +6,7 @@ Measuring Python objects would take too long, so each part is a count times a ty
 from __future__ import annotations
 
 import mmap
+from collections.abc import Callable
 from pathlib import Path
 
 from gossip_grpc.peers.driver import Driver
@@ -35,6 +36,11 @@ class MemoryAccount:
         self._storage = storage
         self._watchers = watchers
         self._baseline = 0
+        self._added_parts: dict[str, Callable[[], int]] = {}
+
+    def add_part(self, name: str, estimate: Callable[[], int]) -> None:
+        """Include the memory of a servicer's own state."""
+        self._added_parts[name] = estimate
 
     def measure_baseline(self) -> None:
         """Attribute what no other part explains to Python, the libraries and a host application. Call it at startup."""
@@ -55,4 +61,5 @@ class MemoryAccount:
             "broadcast": engine.broadcast.memory_bytes,
             "links": self._driver.queued_bytes,
             "disk": disk,
+            **{name: estimate() for name, estimate in self._added_parts.items()},
         }
