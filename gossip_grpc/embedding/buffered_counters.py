@@ -31,6 +31,10 @@ HITS_PER_YIELD = 200
 MAX_OVERDUE = 0.02
 """Seconds by which a flush may be late. The next hit then takes the ordinary path, so that the node gets to run."""
 
+# Cached, because the system call would be a tenth of a hit. After a fork without hooks, the flush is soon overdue.
+_current_process = [os.getpid()]
+os.register_at_fork(after_in_child=lambda: _current_process.__setitem__(0, os.getpid()))
+
 
 class BufferedCalls:
     """Access to a node's hit buffer from any thread. Each method returns None to decline a call."""
@@ -46,7 +50,7 @@ class BufferedCalls:
         """Use the buffer of a node that has started. The buffer relies on the GIL, and records no traces."""
         self._hits, self._store = hits, store
         if not self._is_traced and getattr(sys, "_is_gil_enabled", lambda: True)():
-            self._process = os.getpid()
+            self._process = _current_process[0] = os.getpid()
 
     def detach(self) -> None:
         """Decline all calls, because the node is stopping."""
@@ -54,7 +58,7 @@ class BufferedCalls:
 
     def _node_time(self) -> int:
         """The node's clock in Unix milliseconds, or 0 if the buffer must not be used."""
-        if self._process != os.getpid() or (now := time.monotonic()) > self._hits.deadline + MAX_OVERDUE:
+        if self._process != _current_process[0] or (now := time.monotonic()) > self._hits.deadline + MAX_OVERDUE:
             return 0
         return int((now + self._store.leases.wall_offset) * 1000)
 

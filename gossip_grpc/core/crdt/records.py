@@ -174,8 +174,8 @@ class ShareBatch(NamedTuple):
     sums: Sequence[int]
 
 
-BATCHED_SHARE_BYTES = 150
-"""Approximate bytes of memory that a share takes in a batch or a table, without the characters of its key."""
+BATCHED_SHARE_BYTES = 450
+"""Bytes that a share in a batch counts for, beyond its key. This is thrice its size, to keep few batches cached."""
 
 
 class Deletion(NamedTuple):

@@ -42,6 +42,11 @@ class SortedItems(Generic[T]):
         for item in items:
             self.add(item)
 
+    def find(self, item: T) -> T:
+        """Return the stored object that equals an item of the set."""
+        items = self._blocks[bisect_right(self._bounds, item)]
+        return items[items.index(item)]
+
     def discard(self, item: T) -> None:
         """Remove an item that is in the set."""
         index = bisect_right(self._bounds, item)

@@ -21,7 +21,6 @@ from itertools import count
 from gossip_grpc.core.crdt.changes import ChangeLog, ShareChanges
 from gossip_grpc.core.crdt.counter.share_batches import SUM_BITS, SUM_MASK, select_shares, split_keys, to_batch_record
 from gossip_grpc.core.crdt.records import (
-    BATCHED_SHARE_BYTES,
     Actor,
     Kind,
     Origin,
@@ -36,8 +35,8 @@ from gossip_grpc.core.crdt.sorted_keys import SortedItems, SortedKeys
 from gossip_grpc.core.crdt.timers import TimeQueue
 from gossip_grpc.core.replica.version_vector import Coverage
 
-TABLE_BYTES = 1_500
-"""Approximate bytes of memory that a table takes without its shares."""
+TABLE_BYTES, KEY_BYTES, SHARE_BYTES = 1_500, 105, 90
+"""Approximate memory of an empty table, of a key without its characters, and of a share."""
 
 RECENT_KEYS_DIVISOR = 16
 """A column lists up to this fraction of its keys as recently changed."""
@@ -132,7 +131,7 @@ class ShareTables:
     @property
     def memory_bytes(self) -> int:
         """An estimate of the memory that the tables take."""
-        return self.share_count * BATCHED_SHARE_BYTES + self._key_bytes + len(self._tables) * TABLE_BYTES
+        return self.share_count * SHARE_BYTES + self._key_bytes + len(self._tables) * TABLE_BYTES
 
     def table(self, length: int, number: int) -> ShareTable:
         """The table of a window, or an empty one. Do not modify the result."""
@@ -260,8 +259,10 @@ class ShareTables:
         for key, sequence, epoch, sums in zip(batch.keys, batch.sequences, batch.epochs, batch.sums, strict=True):
             old = shares.get(key, 0)
             if not old:
-                self._key_bytes += len(key)
-                if key not in totals:
+                if key in totals:
+                    shares[table.keys.find(key)] = 0  # all columns use one string, which saves a third of the memory
+                else:
+                    self._key_bytes += KEY_BYTES + len(key)
                     totals[key] = 0
                     table.keys.add(key)
                     if batch.keep != table.keep:
@@ -349,13 +350,13 @@ class ShareTables:
             held = [key for key in keys if key in column.shares]
             self._changes.add(ShareChanges(origin, [column.shares.pop(key) & _WORD_MASK for key in held]))
             self.share_count -= len(held)
-            self._key_bytes -= sum(map(len, held))
             if not column.shares:
                 del table.columns[origin, layer]
                 self._by_origin[origin].discard((column.highest, table.length, table.number, layer))
                 if self._by_origin[origin].is_empty:
                     del self._by_origin[origin]
         for key in keys:
+            self._key_bytes -= KEY_BYTES + len(key)
             del table.totals[key]
             table.other_keeps.pop(key, None)
             table.keys.discard(key)
