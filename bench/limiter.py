@@ -89,15 +89,16 @@ def _request(port: int, path: str) -> tuple[float, int | None]:
 
 
 def _measure_storage(name: str, uri: str, runs: int) -> list[Measurement]:
-    def time_requests(path: str) -> list[float]:
-        results = [_request(port, path) for _ in range(REQUESTS_PER_RUN)]
+    def time_requests() -> list[list[float]]:
+        """The times without and with a limit. They alternate, so that both see the same machine."""
+        results = [_request(port, path) for path in ("/plain", "/limited") * REQUESTS_PER_RUN]
         if not all(worker for _, worker in results):
             raise RuntimeError(f"a request failed with {uri}")
-        return [seconds * 1e6 for seconds, _ in results]
+        return [[seconds * 1e6 for seconds, _ in results[first::2]] for first in (0, 1)]
 
     with _run_gunicorn(uri) as port:
-        time_requests("/limited")  # starts the nodes and opens the connections
-        pairs = [(time_requests("/plain"), time_requests("/limited")) for _ in range(runs)]
+        time_requests()  # starts the nodes and opens the connections
+        pairs = [time_requests() for _ in range(runs)]
 
     def added(percentile: int) -> list[float]:
         cuts = [[statistics.quantiles(times, n=100)[percentile - 1] for times in pair] for pair in pairs]
