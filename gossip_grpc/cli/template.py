@@ -56,6 +56,7 @@ _ACL = "system.posix_acl_access"
 @click.option("--check", metavar="CMD", help="Keep the old file if this fails; {} is the path of the new one.")
 @click.option("--wait", type=DURATION, default="200ms", show_default=True, help="How long to batch changes.")
 @click.option("--once", is_flag=True, help="Write the file once and exit.")
+@click.option("--retry", "retries_start", is_flag=True, help="Keep retrying if no node responds at the start.")
 @click.option("--allow-unsynced", is_flag=True, help="Replace OUT even if the node has never synced with its cluster.")
 @node_options()
 @click.pass_obj
@@ -67,6 +68,7 @@ def template(
     check: str | None,
     wait: float,
     once: bool,
+    retries_start: bool,
     allow_unsynced: bool,
 ) -> None:
     """Render a template, and update the file when the cluster changes.
@@ -84,7 +86,7 @@ def template(
     """
     signal.signal(signal.SIGTERM, signal.default_int_handler)  # like Ctrl-C, so that temporary files are removed
     with system_service(notifies=not once) as report_ready, settings.client() as client:
-        sources = TemplateSources(client)
+        sources = TemplateSources(client, retries_start=retries_start)
         hangups = _install_sighup_handler(sources)
         try:
             render = _compile_template(source, sources)
@@ -302,12 +304,12 @@ def _json_default(value: object) -> None:
 class TemplateSources:
     """The functions that a template may call, and their cached data. A source is watched while it is in use."""
 
-    def __init__(self, client: Client) -> None:
+    def __init__(self, client: Client, *, retries_start: bool = False) -> None:
         self._client = client
         self._known: dict[_TemplateSource, Any] = {}
         self._used: set[_TemplateSource] = set()  # by the current rendering
         self._watches: dict[_TemplateSource, CancelToken] = {}
-        self._has_loaded = False
+        self._outlasts_outages = retries_start  # and always after the first rendering
         self._sync: dict[_TemplateSource, SyncState] = {}  # per source; older nodes send none
         self._problem = ""
         self._is_disconnected = False
@@ -358,7 +360,7 @@ class TemplateSources:
         while not missing <= self._known.keys():
             self._apply_change(*self._next_change())
         if not missing:  # a rendering that lacked data may have skipped sources that the next one reads
-            self._has_loaded = True
+            self._outlasts_outages = True
             for source in self._watches.keys() - used:
                 self._watches.pop(source).cancel()
                 del self._known[source]
@@ -399,7 +401,7 @@ class TemplateSources:
         if watch is None or watch.is_set:
             return
         if isinstance(value, GossipError):
-            is_outage = self._has_loaded and isinstance(value, UnavailableError | DeadlineError)
+            is_outage = self._outlasts_outages and isinstance(value, UnavailableError | DeadlineError)
             if source not in self._known and not is_outage:
                 raise value
             if not self._is_disconnected:

@@ -20,7 +20,8 @@ import pytest
 from gossip_grpc import Node
 from gossip_grpc.cli import template
 from gossip_grpc.cli.template import OutputFile, TemplateError
-from tests.nodes import until, wait_until
+from tests.nodes import config, until, wait_until
+from tests.ports import closed_port
 from tests.processes import DEADLINE
 from tests.web.test_http import ask
 
@@ -315,3 +316,13 @@ async def test_a_loop_over_all_services_or_keys_needs_no_watch_for_each(node: No
     async with running(node, source, out):
         await until(lambda: content(out) == "123v1v1v1")
         await wait_for_watchers(node, 2)
+
+
+async def test_with_retry_the_command_starts_without_a_node_and_keeps_the_old_file(tmp_path: Path) -> None:
+    out, address = tmp_path / "out", closed_port()
+    out.write_text("old")
+    async with running(SimpleNamespace(client_address=address), "{{ key('k', 'new') }}", out, "--retry") as process:
+        assert b"keeping the current file" in await asyncio.wait_for(process.stderr.readline(), DEADLINE)
+        assert content(out) == "old"
+        async with Node(config(client_listen=address)):
+            await until_written(out, lambda text: text == "new")
