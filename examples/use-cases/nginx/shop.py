@@ -41,7 +41,7 @@ def main(address: str, node: str) -> None:
     signal.pthread_sigmask(signal.SIG_BLOCK, {signal.SIGTERM})  # it waits for `sigwait`
     with Server((address, PORT), Shop) as server, Client(node, timeout=60) as client:
         threading.Thread(target=server.serve_forever, daemon=True).start()
-        with client.register("shop", PORT, address=address) as registration:
+        with client.register("shop", PORT, address=address, wait=2) as registration:
             signal.sigwait({signal.SIGTERM})
             registration.drain(DRAIN_SECONDS)  # no new requests come
         server.shutdown()

@@ -16,7 +16,10 @@ from gossip_grpc import Client
 def main(address: str, team: str, node: str) -> None:
     Counter("jobs", "Jobs done.").inc()
     start_http_server(8080, address)
-    with Client(node, timeout=60) as client, client.register("worker", 8080, address=address, tags=[f"team={team}"]):
+    with (
+        Client(node, timeout=60) as client,
+        client.register("worker", 8080, address=address, tags=[f"team={team}"], wait=2),
+    ):
         signal.pause()
 
 
