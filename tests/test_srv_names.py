@@ -108,6 +108,15 @@ def test_a_client_and_its_mirror_follow_replaced_nodes_without_keeping_their_cha
         assert len(client._channel_by_target) <= 2  # noqa: SLF001  not observable otherwise
 
 
+def test_clients_that_do_not_shuffle_choose_the_same_node(dns):
+    with testing.cluster(2) as nodes:
+        dns.publish(*(addresses := [node.client_address for node in nodes]))
+        for _ in range(8):
+            with Client(dns.name, shuffle=False, timeout=DEADLINE) as client:
+                client.status()
+                assert client.address == min(addresses)
+
+
 def test_a_client_fails_over_while_dns_is_down(dns, caplog):
     with testing.cluster(2) as nodes, Client(dns.name, timeout=DEADLINE) as client:
         dns.publish(*(node.client_address for node in nodes))

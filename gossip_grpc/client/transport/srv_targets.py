@@ -29,6 +29,7 @@ class SrvTargets(Targets):
         super().__init__(addresses, shuffle=shuffle)
         self._sources = {one.address: [] if is_srv_name(one.address) else [one] for one in self._targets}
         self._targets = []
+        self._shuffle = shuffle
         self._looked_up_at = -math.inf
         self._running: dict[int, object] = {}  # by process ID, because a fork leaves the thread behind
         self._failing: set[str] = set()
@@ -73,7 +74,7 @@ class SrvTargets(Targets):
             return str(error)
         self._failing.discard(name)
         known = {one.address: one for one in self._targets}
-        ranked = sorted(priorities, key=lambda address: (priorities[address], self.jitter()))
+        ranked = sorted(priorities, key=lambda address: (priorities[address], self.jitter() if self._shuffle else 0))
         self._sources[name] = [known.get(address) or Target(address, is_from_srv=True) for address in ranked]
         self._publish_targets()
         return ""
