@@ -56,6 +56,12 @@ def writes() -> str:
     return str(_go() / "writes")
 
 
+def limiter() -> str:
+    """The path of the Go program that sends rate limit hits."""
+    _run(_tool("go"), "build", "-o", BUILD / "limiter", cwd=HERE.parent / "go-limiter")
+    return str(BUILD / "limiter")
+
+
 def chitchat() -> list[str]:
     """The command that runs a chitchat node."""
     _run(_tool("cargo"), "build", "--release", "--locked", "--target-dir", BUILD / "rust", cwd=HERE / "rust")

@@ -2,6 +2,7 @@ package gossip
 
 import (
 	"context"
+	"fmt"
 	"math/rand/v2"
 	"slices"
 	"strings"
@@ -48,6 +49,9 @@ func Reason(err error) string {
 	return ""
 }
 
+// repeatable allows the retry of a limiter's call, because a hit that counts twice does less harm than a failure.
+type repeatable struct{ grpc.EmptyCallOption }
+
 // failoverConn is the connection behind a client's stubs.
 type failoverConn struct{ *Client }
 
@@ -62,7 +66,11 @@ func (c failoverConn) Invoke(ctx context.Context, method string, request, respon
 	if rule == gossipv1.Retry_RETRY_NODE_LOCAL && (len(c.sources) > 1 || c.sources[0].srvName != "") {
 		return status.Errorf(codes.InvalidArgument, "gossip: %s acts on one node; create a client with only its address", method)
 	}
-	canRepeat := isIdempotent(rule, request)
+	canRepeat := rule == gossipv1.Retry_RETRY_READ_ONLY || rule == gossipv1.Retry_RETRY_IDEMPOTENT ||
+		slices.Contains(options, grpc.CallOption(repeatable{}))
+	if rule == gossipv1.Retry_RETRY_WITH_REQUEST_ID && !canRepeat {
+		request, canRepeat = withRequestID(ctx, request.(proto.Message)), true
+	}
 	for failures := 1; ; failures++ {
 		l, err := c.awaitLink(ctx)
 		if err != nil {
@@ -120,11 +128,18 @@ func retryRule(method string) gossipv1.Retry {
 	return proto.GetExtension(descriptor.Options(), gossipv1.E_Rule).(*gossipv1.MethodRule).GetRetry()
 }
 
-func isIdempotent(rule gossipv1.Retry, request any) bool {
-	if identified, ok := request.(interface{ GetRequestId() string }); ok && rule == gossipv1.Retry_RETRY_WITH_REQUEST_ID {
-		return identified.GetRequestId() != ""
+// withRequestID returns a request that counts once however often it is sent. The ID tells the nodes for how many seconds
+// they must remember it.
+func withRequestID(ctx context.Context, request proto.Message) proto.Message {
+	field := request.ProtoReflect().Descriptor().Fields().ByName("request_id")
+	if !request.ProtoReflect().IsValid() || request.ProtoReflect().Has(field) {
+		return request
 	}
-	return rule == gossipv1.Retry_RETRY_READ_ONLY || rule == gossipv1.Retry_RETRY_IDEMPOTENT
+	deadline, _ := ctx.Deadline()
+	seconds := min(int(time.Until(deadline).Seconds())+1, 9999)
+	request = proto.Clone(request) // the caller may send its message again as a new call
+	request.ProtoReflect().Set(field, protoreflect.ValueOfString(fmt.Sprintf("~%d~%016x%016x", seconds, rand.Uint64(), rand.Uint64())))
+	return request
 }
 
 // awaitRetry backs off, but no longer than until the link is replaced. It returns false if ctx has ended.

@@ -22,8 +22,8 @@ import (
 	gossipv1 "github.com/gossip-grpc/gossip-grpc/gen/go/gossip/v1"
 )
 
-// ErrClosed is returned by a client that was closed.
-var ErrClosed = errors.New("gossip: the client is closed")
+// ErrClosed is returned by a client or limiter that was closed.
+var ErrClosed = errors.New("gossip: the client or limiter is closed")
 
 // Config has the settings of a client.
 type Config struct {
@@ -60,6 +60,7 @@ type Client struct {
 	clusterName   atomic.Pointer[string]
 	problem       atomic.Pointer[error] // why the last search has found no node
 	registrations atomic.Int64
+	limiters      sync.Map // the open limiters, as keys
 	checkRequests chan struct{}
 }
 
@@ -116,8 +117,13 @@ func New(config Config) (*Client, error) {
 // Address returns the address of the node in use, or "" before the first connection.
 func (c *Client) Address() string { return c.current.Load().address }
 
-// Close ends all calls, watches and registrations.
+// Close reports the last hits of all limiters, and ends all calls, watches and registrations.
 func (c *Client) Close() {
+	var closing sync.WaitGroup
+	for limiter := range c.limiters.Range {
+		closing.Go(limiter.(*Limiter).Close)
+	}
+	closing.Wait()
 	c.cancel(ErrClosed)
 	c.background.Wait()
 }

@@ -82,10 +82,21 @@ func TestWatchAndCallsFailOver(t *testing.T) {
 func TestWriteInDoubtIsNotRepeated(t *testing.T) {
 	t.Parallel()
 	nodes, client := startCluster(t, 2)
-	must(0, nodes[0].Process.Signal(syscall.SIGSTOP))
-	must(syscall.Wait4(nodes[0].Process.Pid, nil, syscall.WUNTRACED, nil))
+	nodes[0].hang()
 	if _, err := client.KV.Put(bounded(t), putRequest("once")); err == nil || has(t, client, "once") {
 		t.Fatal("the write was repeated at another node")
+	}
+}
+
+func TestIncrementInDoubtIsRepeated(t *testing.T) {
+	t.Parallel()
+	nodes, client := startCluster(t, 2)
+	nodes[0].hang()
+	request := &gossipv1.CounterServiceAddRequest{Key: "visits", Amount: 1}
+	for want := int64(1); want <= 2; want++ {
+		if got := must(client.Counter.Add(bounded(t), request)).Counter.GetValue(); got != want {
+			t.Errorf("the counter is %d, want %d", got, want)
+		}
 	}
 }
 

@@ -26,6 +26,11 @@ type node struct {
 	Address string `json:"client_address"`
 }
 
+func (n *node) hang() {
+	must(0, n.Process.Signal(syscall.SIGSTOP))
+	must(syscall.Wait4(n.Process.Pid, nil, syscall.WUNTRACED, nil))
+}
+
 func must[T any](value T, err error) T {
 	if err != nil {
 		panic(err)
