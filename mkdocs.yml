@@ -52,6 +52,8 @@ nav:
       - Singleton job: recipes/singleton-job.md
       - FastAPI with several workers: recipes/fastapi.md
   - Integrations:
+      - Django: django.md
+      - FastAPI, Starlette and ASGI: asgi.md
       - Flask-Limiter and slowapi: flask-limiter.md
       - Socket.IO: socketio.md
   - Use cases:

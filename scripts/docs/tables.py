@@ -98,6 +98,7 @@ def no_settings(text: str) -> set[str]:
         set(re.findall(r"`(\w+)`", text)) & REMOVED_SETTINGS.keys()
     )
     variables = set(re.findall(rf"\b{PREFIX}(?!BENCH_)[A-Z_]*[A-Z]\b", text))
+    variables.discard("GOSSIP_GRPC")  # Django's settings block, not an environment variable
     return (named | variables) - {*SETTINGS, *OTHER_VARIABLES, *(PREFIX + name.upper() for name in SETTINGS)}
 
 

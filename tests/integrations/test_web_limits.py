@@ -1,0 +1,135 @@
+"""Rates, client addresses and the ASGI middleware, against a real node."""
+
+from __future__ import annotations
+
+import asyncio
+import socket
+from contextlib import asynccontextmanager
+from functools import partial
+
+import pytest
+from starlette.applications import Starlette
+from starlette.responses import PlainTextResponse
+from starlette.routing import Route
+
+from gossip_grpc import Client
+from gossip_grpc.errors import ConfigError
+from gossip_grpc.integrations.asgi import RateLimitMiddleware
+from gossip_grpc.integrations.http_limits import RequestRate, TrustedProxies
+from tests.integrations.app_servers import DAY, avoid_midnight
+from tests.processes import DEADLINE
+
+SITE = Starlette(routes=[Route("/{rest:path}", PlainTextResponse("hello"))])
+
+
+@pytest.mark.parametrize(("text", "rate"), [("100/minute", (100, 60)), ("5/10s", (5, 10)), ("0 per 2 h", (0, 7200))])
+def test_a_rate_is_a_count_and_a_duration(text, rate):
+    assert RequestRate.parse(text) == rate
+
+
+@pytest.mark.parametrize(
+    ("peer", "forwarded_for", "client"),
+    [
+        ("192.0.2.1", "192.0.2.2", "192.0.2.1"),
+        ("10.0.0.1", "", "10.0.0.1"),
+        ("10.0.0.1", "192.0.2.9, 192.0.2.2, 10.0.0.2", "192.0.2.2"),
+        ("::ffff:10.0.0.1", "192.0.2.2:4711", "192.0.2.2"),
+        ("10.0.0.1", "[2001:db8::7]:4711", "2001:db8::/64"),
+        ("10.0.0.1", "192.0.2.9, nonsense", "unknown"),
+        ("", "192.0.2.2", "unix"),
+    ],
+)
+def test_the_client_is_the_nearest_address_that_is_not_a_trusted_proxy(peer, forwarded_for, client):
+    assert TrustedProxies(["10.0.0.0/8"]).find_client(peer, forwarded_for) == client
+
+
+@pytest.mark.parametrize(
+    "options",
+    [
+        *({"rate": rate} for rate in (100, "100", "-1/s", "1/0s", "1/month", "1/400d")),
+        *({"trusted_proxies": proxies} for proxies in ("*", ["10.0.0.1/8"], 1)),
+        {"exempt_paths": [""]},
+        {"key": "ip"},
+    ],
+)
+def test_a_bad_option_is_rejected_at_once(options):
+    with pytest.raises(ConfigError):
+        RateLimitMiddleware(SITE, **{"rate": "1/s"} | options)
+
+
+@asynccontextmanager
+async def running(app):
+    """Run an application's lifespan, and yield a function that sends it a request."""
+    avoid_midnight()
+    events, replies = asyncio.Queue(), asyncio.Queue()
+    events.put_nowait({"type": "lifespan.startup"})
+    async with asyncio.timeout(DEADLINE), asyncio.TaskGroup() as tasks:
+        tasks.create_task(app({"type": "lifespan"}, events.get, replies.put))
+        yield partial(request, app)
+        events.put_nowait({"type": "lifespan.shutdown"})
+
+
+async def request(app, **scope):
+    sent = asyncio.Queue()
+    await app({"type": "http", "method": "GET", "path": "/", "headers": []} | scope, None, sent.put)
+    start = sent.get_nowait()
+    headers = {name.decode(): value.decode() for name, value in start.get("headers", ())}
+    assert len(headers) == len(start.get("headers", ()))
+    return {"status": start.get("status", start["type"]), **headers}
+
+
+async def test_the_tightest_limit_sets_the_headers_and_rejects(node):
+    app = SITE
+    for rate in ("5/day", "2/day", "9/day"):
+        app = RateLimitMiddleware(app, rate, client=node)
+    async with running(app) as get:
+        responses = [await get() for _ in range(3)]
+    seen = [(one["status"], one["x-ratelimit-limit"], one["x-ratelimit-remaining"]) for one in responses]
+    assert seen == [(200, "2", "1"), (200, "2", "0"), (429, "2", "0")]
+    assert "retry-after" not in responses[1]
+    assert 0 < int(responses[2]["retry-after"]) == int(responses[2]["x-ratelimit-reset"]) <= DAY
+
+
+@pytest.mark.parametrize(("proxies", "status"), [((), 429), ("unix", 200)])
+async def test_forwarded_addresses_count_only_from_a_trusted_proxy(node, proxies, status):
+    async with running(RateLimitMiddleware(SITE, "1/day", client=node, trusted_proxies=proxies)) as get:
+        forged = (b"x-forwarded-for", b"192.0.2.9")
+        await get(headers=[forged, (b"x-forwarded-for", b"192.0.2.1")])
+        assert (await get(headers=[forged, (b"x-forwarded-for", b"192.0.2.2")]))["status"] == status
+
+
+async def test_a_key_function_may_return_any_text_or_exempt_a_request(node):
+    async def key(scope):
+        return scope["user"]
+
+    async with running(RateLimitMiddleware(SITE, "1/day", client=node, key=key)) as get:
+        for user, second in [("", 429), ("x" * 5000, 429), ("\0\ud800", 429), (None, 200)]:
+            assert [(await get(user=user))["status"] for _ in range(2)] == [200, second]
+
+
+async def test_a_websocket_handshake_is_limited(node):
+    async with running(RateLimitMiddleware(SITE, "0/day", client=node)) as get:
+        assert (await get(type="websocket"))["status"] == "websocket.close"
+        assert (await get(type="websocket", extensions={"websocket.http.response": {}}))["status"] == 429
+
+
+async def test_a_shutdown_reports_all_hits_and_the_application_can_start_again(node):
+    # The node shares this event loop, so it could not respond to a middleware that blocks.
+    with Client(node.client_address) as client:
+        app = RateLimitMiddleware(SITE, "100000/day", client=client, on_outage="raise", timeout=DEADLINE)
+        for total in (300, 600):
+            async with running(app) as get:
+                for _ in range(300):
+                    await get()
+            assert await node.counter.get("ratelimit/site/100000/unix", window=DAY) == total
+
+
+async def test_a_hung_node_neither_blocks_other_requests_nor_lifts_the_limit():
+    with socket.create_server(("127.0.0.1", 0)) as hung, Client(f"127.0.0.1:{hung.getsockname()[1]}") as client:
+        app = RateLimitMiddleware(SITE, "1/day", client=client, exempt_paths=["/health"], timeout=0.3)
+        async with running(app) as get:
+            waiting = asyncio.create_task(get())
+            await asyncio.sleep(0)
+            assert (await get(path="/health"))["status"] == 200
+            assert not waiting.done()
+            assert [(await waiting)["status"], (await get())["status"]] == [200, 429]
