@@ -8,6 +8,7 @@ import sys
 
 import pytest
 
+from gossip_grpc import Node
 from tests import processes
 from tests.ports import closed_port
 from tests.processes import DEADLINE
@@ -47,3 +48,13 @@ async def test_the_breaker_works_whether_threads_are_patched_before_or_after_the
         command = [sys.executable, "-c", program, f"{node.client_address},{closed_port()}", str(node.process.pid)]
         result = await asyncio.to_thread(subprocess.run, command, capture_output=True, text=True, timeout=DEADLINE)
     assert (result.stdout, result.returncode) == ("value\n", 0), result.stderr
+
+
+@pytest.mark.long
+@pytest.mark.parametrize(("library", "outcome"), [("gevent", "{'key': 'value'}"), ("eventlet", "thread=False")])
+async def test_a_mirror_that_may_start_offline_fills_or_names_the_fix(node: Node, library: str, outcome: str) -> None:
+    await node.kv.put("key", "value")
+    program = PATCHES[library] + CREATE + "with client.kv.mirror(wait=180) as mirror: print(mirror)"
+    command = [sys.executable, "-c", program, node.client_address]
+    result = await asyncio.to_thread(subprocess.run, command, capture_output=True, text=True, timeout=DEADLINE)
+    assert outcome in result.stdout + result.stderr

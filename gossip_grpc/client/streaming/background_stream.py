@@ -20,7 +20,9 @@ from gossip_grpc.client.arguments import check_seconds
 from gossip_grpc.client.calls import CancelToken, Stream, StreamHealth
 from gossip_grpc.client.transport.connections import ClosedError
 from gossip_grpc.client.transport.failover import REJECTED_BACKOFF
+from gossip_grpc.client.transport.green_threads import enable_gevent
 from gossip_grpc.errors import DeadlineError, UnavailableError
+from gossip_grpc.runtime.fork_safety import use_threads
 
 RECONNECT_DELAY = 1.0
 """Seconds before reconnecting after no node was available."""
@@ -243,6 +245,8 @@ class BackgroundStream(BaseBackgroundStream[T]):
         if self._max_start_wait is None:
             self._start()
             return
+        enable_gevent()
+        use_threads(self._description)  # no retry could fix this
         try:
             wait_for_futures([self._start(wait=False)], self._max_start_wait)
         except BaseException:  # for example Ctrl-C

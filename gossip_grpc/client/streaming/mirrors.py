@@ -27,6 +27,7 @@ from gossip_grpc.client.streaming.background_stream import (
 )
 from gossip_grpc.client.streaming.mirror_cache import MirrorCache
 from gossip_grpc.client.streaming.mirror_contents import AcknowledgedWrite, MirrorContents, Replica, writes_of
+from gossip_grpc.client.transport.green_threads import enable_gevent
 
 OnChange: TypeAlias = Callable[[str, Value | None], object]
 """A callback that receives a key and its new value, or None if the key was removed."""
@@ -320,6 +321,7 @@ class Mirror(_BaseMirror, BackgroundStream[KeyValueEvent]):
                 self._forks = len(_forks)
                 self._waiting.problem = "this process was forked, and is loading a new snapshot"
                 self._worker = None
+                enable_gevent()  # gunicorn patches threads after the fork, and a read cannot raise an error
                 seconds = FORK_SNAPSHOT_TIMEOUT if self._max_start_wait is None else self._max_start_wait
                 futures.wait([self._start(wait=False)], min(seconds, FORK_SNAPSHOT_TIMEOUT))
         return super()._current_contents()
