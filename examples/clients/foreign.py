@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Iterator
 from concurrent.futures import ThreadPoolExecutor
+from itertools import cycle
 from pathlib import Path
 from typing import Any
 
@@ -11,14 +12,19 @@ import grpc
 
 from gossip_grpc.common.responses import CLUSTER, MAX_SILENCE
 from gossip_grpc.errors import LocalError, Reason
-from gossip_grpc.server.statuses import STATUS, status_of
+from gossip_grpc.server.statuses import RETRY_SECONDS, STATUS, status_of
 
 STREAMS = ("Watch", "Hold")
 """The streams that a tour has open at this point. It also calls `Add`."""
 
+FAILOVER_REASONS = (*RETRY_SECONDS, Reason.NOT_IMPLEMENTED, Reason.FOREIGN_CLUSTER)
+"""Every reason after which docs/errors.md tells a client to try another node."""
+
 
 class ForeignNode(grpc.GenericRpcHandler):
     """Rejects all calls with FOREIGN_CLUSTER. A stream first gets an empty keepalive response.
+
+    `Add` gets each of `FAILOVER_REASONS` in turn instead. A tour exits with an error if it does not retry one of them.
 
     Args:
         cluster: the cluster name that the client should have learnt.
@@ -33,6 +39,7 @@ class ForeignNode(grpc.GenericRpcHandler):
         self.faults: set[str] = set()
         self._cluster = cluster
         self._called: list[str] = []
+        self._reasons = cycle(FAILOVER_REASONS)
         self._server = grpc.server(ThreadPoolExecutor(4), handlers=[self])
         both = certificate.read_bytes()
         port = self._server.add_secure_port("127.0.0.1:0", grpc.ssl_server_credentials([(both, both)]))
@@ -41,7 +48,8 @@ class ForeignNode(grpc.GenericRpcHandler):
 
     def has_seen_enough(self) -> bool:
         """Whether the client has retried each kind of call, which shows that it has read the first responses."""
-        return all(self._called.count(method) > 1 for method in (*STREAMS, "Add"))
+        has_seen_reasons = self._called.count("Add") > 2 * len(FAILOVER_REASONS)
+        return has_seen_reasons and all(self._called.count(method) > 1 for method in STREAMS)
 
     def stop(self) -> None:
         self._server.stop(None).wait()
@@ -58,8 +66,9 @@ class ForeignNode(grpc.GenericRpcHandler):
                     self.faults.add(f"calls {method} without {MAX_SILENCE}: 20")
                 yield b""
             self._called.append(method)
-            status = status_of(LocalError("this node belongs to another cluster", reason=Reason.FOREIGN_CLUSTER))
+            reason = next(self._reasons) if method == "Add" else Reason.FOREIGN_CLUSTER
+            status = status_of(LocalError(f"try another node ({reason})", reason=reason))
             context.set_trailing_metadata((("grpc-status-details-bin", status.SerializeToString()),))
-            context.abort(STATUS[Reason.FOREIGN_CLUSTER], status.message)
+            context.abort(STATUS[reason], status.message)
 
         return grpc.stream_stream_rpc_method_handler(refuse)

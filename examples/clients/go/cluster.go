@@ -48,16 +48,22 @@ func Info(err error) *errdetails.ErrorInfo {
 	return nil
 }
 
-// With these reasons the node has not applied the call, so it is safe to retry on another node.
-var askAnother = []string{
-	"NOT_READY", "STOPPING", "DISK_FAILED", "SESSION_BEHIND", "SESSION_LIMIT", "WATCH_LIMIT", "FOREIGN_CLUSTER", "NOT_IMPLEMENTED",
+// These reasons have no retry delay, because only another node can serve the call.
+var askAnother = []string{"FOREIGN_CLUSTER", "NOT_IMPLEMENTED"}
+
+// A node sends a retry delay only if it has not applied the call. That also covers reasons of future versions.
+func hasRetryDelay(err error) bool {
+	return slices.ContainsFunc(status.Convert(err).Details(), func(detail any) bool {
+		_, ok := detail.(*errdetails.RetryInfo)
+		return ok
+	})
 }
 
 // triesAgain tells whether to retry a failed call on another node. If the error is not from a node, the call may have
 // taken effect, so only an idempotent call is retried.
 func triesAgain(err error, harmless bool) bool {
 	if info := Info(err); info != nil {
-		return slices.Contains(askAnother, info.Reason)
+		return hasRetryDelay(err) || slices.Contains(askAnother, info.Reason)
 	}
 	return harmless
 }

@@ -14,7 +14,7 @@ from typing import Self, TypeVar
 import grpc
 import grpc.aio
 from google.protobuf.message import Message
-from google.rpc.error_details_pb2 import ErrorInfo
+from google.rpc.error_details_pb2 import ErrorInfo, RetryInfo
 from gossip.v1 import (
     cluster_pb2,
     cluster_pb2_grpc,
@@ -61,11 +61,8 @@ def info(error: grpc.aio.AioRpcError) -> ErrorInfo | None:
     return found if found and found.domain == "gossip-grpc" else None
 
 
-# With these reasons the node has not applied the call, so it is safe to retry on another node.
-RETRYABLE_REASONS = frozenset(
-    {"NOT_READY", "STOPPING", "DISK_FAILED", "SESSION_BEHIND", "SESSION_LIMIT", "WATCH_LIMIT"}
-    | {"FOREIGN_CLUSTER", "NOT_IMPLEMENTED"}
-)
+# These reasons have no retry delay, because only another node can serve the call.
+WRONG_NODE_REASONS = frozenset({"FOREIGN_CLUSTER", "NOT_IMPLEMENTED"})
 
 
 def should_retry(error: grpc.aio.AioRpcError, *, harmless: bool) -> bool:
@@ -74,7 +71,10 @@ def should_retry(error: grpc.aio.AioRpcError, *, harmless: bool) -> bool:
     If the error is not from a node, the call may have taken effect, so only an idempotent (`harmless`) call is retried.
     """
     error_info = info(error)
-    return error_info.reason in RETRYABLE_REASONS if error_info else harmless
+    if error_info is None:
+        return harmless
+    # A node sends a retry delay only if it has not applied the call. That also covers reasons of future versions.
+    return detail(error, RetryInfo) is not None or error_info.reason in WRONG_NODE_REASONS
 
 
 # With these reasons no node will ever accept the request. All other errors may be temporary, because tokens,

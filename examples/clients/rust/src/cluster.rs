@@ -47,22 +47,16 @@ pub fn info(error: &Status) -> Option<ErrorInfo> {
         .filter(|info| info.domain == "gossip-grpc")
 }
 
-/// With these reasons the node has not applied the call, so it is safe to retry on another node.
-const ASK_ANOTHER: [&str; 8] = [
-    "NOT_READY",
-    "STOPPING",
-    "DISK_FAILED",
-    "SESSION_BEHIND",
-    "SESSION_LIMIT",
-    "WATCH_LIMIT",
-    "FOREIGN_CLUSTER",
-    "NOT_IMPLEMENTED",
-];
+/// These reasons have no retry delay, because only another node can serve the call.
+const ASK_ANOTHER: [&str; 2] = ["FOREIGN_CLUSTER", "NOT_IMPLEMENTED"];
 
 /// Whether to retry a failed call on another node. If the error is not from a node, the call may have taken effect, so
 /// only an idempotent call is retried.
 fn tries_again(error: &Status, harmless: bool) -> bool {
-    info(error).map_or(harmless, |info| ASK_ANOTHER.contains(&info.reason.as_str()))
+    info(error).map_or(harmless, |info| {
+        // A node sends a retry delay only if it has not applied the call. That also covers reasons of future versions.
+        error.get_details_retry_info().is_some() || ASK_ANOTHER.contains(&info.reason.as_str())
+    })
 }
 
 /// With these reasons no node will ever accept the request. All other errors may be temporary, because tokens,
@@ -307,6 +301,7 @@ impl Cluster {
         let name = format!("registration of {}", instance.service);
         let request = DiscoveryServiceHoldRequest {
             registration: Some(instance),
+            ..Default::default()
         };
         let mut held = self.follow(name, request);
         Registration {

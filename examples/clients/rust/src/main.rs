@@ -532,6 +532,7 @@ impl Tour {
         let request = KeyValueServiceGetRequest {
             key: format!("{}{key}", self.prefix),
             session: Some(self.session.token()),
+            ..Default::default()
         };
         let answer = node.kv.get(timed(request)).await?.into_inner();
         Ok(answer.entry.and_then(|entry| entry.value))
@@ -608,6 +609,7 @@ impl Tour {
         let request = CounterServiceGetRequest {
             key: format!("{}{counter}", self.prefix),
             session: Some(self.session.token()),
+            ..Default::default()
         };
         let answer = node.counter.get(timed(request)).await?.into_inner();
         Ok(answer.counter.unwrap_or_default().value)
@@ -649,6 +651,7 @@ impl Tour {
                 page_size,
                 page_token,
                 session: Some(self.session.token()),
+                ..Default::default()
             };
             let answer = node.kv.list(timed(request)).await?.into_inner();
             keys.extend(answer.entries.iter().map(|entry| self.short(&entry.key)));

@@ -13,7 +13,7 @@ import {
   Metadata,
 } from "nice-grpc";
 import { deadlineMiddleware, type DeadlineOptions } from "nice-grpc-client-middleware-deadline";
-import { ErrorInfo, errorDetailsClientMiddleware, RichClientError } from "nice-grpc-error-details";
+import { ErrorInfo, errorDetailsClientMiddleware, RetryInfo, RichClientError } from "nice-grpc-error-details";
 
 import { ClusterServiceDefinition } from "./gen/gossip/v1/cluster.js";
 import { CounterServiceDefinition } from "./gen/gossip/v1/counter.js";
@@ -52,17 +52,13 @@ export function infoOf(error: unknown): ErrorInfo | undefined {
   return infos.find((info) => info.domain === "gossip-grpc");
 }
 
-/** With these reasons the node has not applied the call, so it is safe to retry on another node. */
-const ASK_ANOTHER = new Set([
-  "NOT_READY",
-  "STOPPING",
-  "DISK_FAILED",
-  "SESSION_BEHIND",
-  "SESSION_LIMIT",
-  "WATCH_LIMIT",
-  "FOREIGN_CLUSTER",
-  "NOT_IMPLEMENTED",
-]);
+/** These reasons have no retry delay, because only another node can serve the call. */
+const ASK_ANOTHER = new Set(["FOREIGN_CLUSTER", "NOT_IMPLEMENTED"]);
+
+/** A node sends a retry delay only if it has not applied the call. That also covers reasons of future versions. */
+function hasRetryDelay(error: unknown): boolean {
+  return error instanceof RichClientError && error.extra.some((detail) => detail.$type === RetryInfo.$type);
+}
 
 /**
  * Whether to retry a failed call on another node. If the error is not from a node, the call may have taken effect, so
@@ -70,7 +66,7 @@ const ASK_ANOTHER = new Set([
  */
 function triesAgain(error: ClientError, harmless: boolean): boolean {
   const info = infoOf(error);
-  return info ? ASK_ANOTHER.has(info.reason) : harmless;
+  return info ? hasRetryDelay(error) || ASK_ANOTHER.has(info.reason) : harmless;
 }
 
 /**

@@ -4,6 +4,7 @@ import com.google.protobuf.Any;
 import com.google.protobuf.InvalidProtocolBufferException;
 import com.google.protobuf.Message;
 import com.google.rpc.ErrorInfo;
+import com.google.rpc.RetryInfo;
 import io.gossip.v1.ClusterServiceGetStatusRequest;
 import io.gossip.v1.ClusterServiceGrpc;
 import io.gossip.v1.ClusterServiceGrpc.ClusterServiceBlockingStub;
@@ -81,18 +82,17 @@ final class Cluster implements AutoCloseable {
     return detail(error, ErrorInfo.class).filter(info -> info.getDomain().equals("gossip-grpc"));
   }
 
-  /** With these reasons the node has not applied the call, so it is safe to retry on another node. */
-  private static final Set<String> ASK_ANOTHER =
-      Set.of(
-          "NOT_READY", "STOPPING", "DISK_FAILED", "SESSION_BEHIND", "SESSION_LIMIT", "WATCH_LIMIT", "FOREIGN_CLUSTER",
-          "NOT_IMPLEMENTED");
+  /** These reasons have no retry delay, because only another node can serve the call. */
+  private static final Set<String> ASK_ANOTHER = Set.of("FOREIGN_CLUSTER", "NOT_IMPLEMENTED");
 
   /**
    * Whether to retry a failed call on another node. If the error is not from a node, the call may have taken effect, so
    * only an idempotent call is retried.
    */
   private static boolean triesAgain(StatusRuntimeException error, boolean harmless) {
-    return info(error).map(info -> ASK_ANOTHER.contains(info.getReason())).orElse(harmless);
+    // A node sends a retry delay only if it has not applied the call. That also covers reasons of future versions.
+    boolean hasRetryDelay = detail(error, RetryInfo.class).isPresent();
+    return info(error).map(info -> hasRetryDelay || ASK_ANOTHER.contains(info.getReason())).orElse(harmless);
   }
 
   /**
