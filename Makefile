@@ -51,7 +51,7 @@ MKDOCS := NO_MKDOCS_2_WARNING=1 $(BIN)/mkdocs
   setup test format lint demo use-case site-serve clean \
   proto surface docs manifests theory transcript pictures \
   buf-lint proto-check docs-check site wheel-check test-long coverage test-all clients package test-deploy \
-  field soak fuzz attack test-kubernetes test-upgrade test-alerts test-connect bench \
+  field soak fuzz attack test-kubernetes test-upgrade test-outages test-alerts test-connect bench \
   freeze build image deb
 
 help:
@@ -181,6 +181,9 @@ test-kubernetes: $(VENV)/dev.stamp $(HELM) .tools/kubernetes-$(KUBERNETES_VERSIO
 
 test-upgrade: $(VENV)/dev.stamp ## Roll a cluster from the commit FROM (default: the last release) to this one and back, under load
 	@$(BIN)/python -m tests.deploy.upgrade $(FROM)
+
+test-outages: $(VENV)/dev.stamp .tools/traefik-$(TRAEFIK_VERSION).stamp ## Run every recipe and integration against failing nodes (needs root)
+	@$(BIN)/python -m tests.outage_matrix $(ARGS)
 
 test-alerts: $(VENV)/dev.stamp ## Break nodes, and see each alert fire and clear in a real Prometheus
 	@$(BIN)/python -m tests.deploy.alerts $(ARGS)
