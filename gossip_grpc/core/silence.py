@@ -14,6 +14,9 @@ from gossip_grpc.core.messages import Call, Outbox, ProbeRequest
 from gossip_grpc.core.replica.store import Store
 from gossip_grpc.core.sync_state import SyncTracker
 
+FIRST_PROBE_LEAD = 0.1
+"""Seconds by which one monitor is probed before the others. Most silences are harmless, and one response ends them."""
+
 
 class SilenceDetector:
     """Probes when all peers are silent, and tells the sync tracker if none responds."""
@@ -34,11 +37,14 @@ class SilenceDetector:
         self._outbox = outbox
         self._settings = settings
         self._probed_at = self._probes_end = float("-inf")
+        self._has_probed_all = False
 
     def deadline(self) -> float:
         """The time at which `tick` must be called next."""
         if self._sync.state.reachable == 1:
             return float("inf")
+        if self._is_probing and not self._has_probed_all:
+            return self._probed_at + FIRST_PROBE_LEAD
         return self._probes_end if self._is_probing else self._sync.last_contact + self._settings.silence_probe_delay
 
     def tick(self, now: float) -> None:
@@ -46,12 +52,21 @@ class SilenceDetector:
         late = now - self.deadline()
         if late < 0:
             return
-        if self._is_probing and late <= LOCAL_PAUSE_THRESHOLD:  # after a stall, responses may be waiting unread
+        monitors = self._membership.monitors.monitors_of(self._membership.node_id)
+        if not self._is_probing or late > LOCAL_PAUSE_THRESHOLD:  # after a stall, responses may be waiting unread
+            timeout = max(self._settings.silence_probe_timeout, self._failure_detection.overload_timeout())
+            self._has_probed_all = self._is_probing
+            self._probed_at, self._probes_end = now, now + timeout
+            self._probe_members(monitors if self._has_probed_all else monitors[:1])
+        elif self._has_probed_all:
             self._sync.record_isolation()
-            return
-        timeout = max(self._settings.silence_probe_timeout, self._failure_detection.overload_timeout())
-        self._probed_at, self._probes_end = now, now + timeout
-        for name in self._membership.monitors.monitors_of(self._membership.node_id):
+        else:
+            self._has_probed_all = True
+            self._probes_end += late
+            self._probe_members(monitors)  # the first one too, because an accusation may have changed the list
+
+    def _probe_members(self, names: list[str]) -> None:
+        for name in names:
             probe = SilenceProbe(self._members[name].origin)
             self._outbox.add(Call(self._membership.peer(name), probe, timeout=self._settings.isolation_timeout))
 

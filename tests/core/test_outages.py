@@ -12,6 +12,7 @@ from gossip_grpc.core.identity import CONFLICT_TIMEOUT, TAKEOVER_PERIOD
 from gossip_grpc.core.members import replacements
 from gossip_grpc.core.messages import ProbeReply, Stage
 from gossip_grpc.core.replica.store import Store
+from gossip_grpc.core.silence import SilenceProbe
 from tests.core.test_identity import NEWER, answer, joining, questions
 from tests.core.test_sync_state import Cluster
 from tests.samples import A, B, member
@@ -205,3 +206,18 @@ def test_with_if_resolved_the_bootstrap_window_begins_when_dns_responds() -> Non
     for now, is_ready in [(100.0, False), (108.0, False), (111.0, True)]:
         engine.tick(now)
         assert engine.ready is is_ready
+
+
+def test_a_harmless_silence_costs_one_probe(monkeypatch: pytest.MonkeyPatch) -> None:
+    cluster, times = Cluster("cluster 5"), []
+
+    def record_probe(origin: Origin) -> SilenceProbe:
+        times.append(cluster.now)
+        return SilenceProbe(origin)
+
+    # Shorter than the usual gaps between heartbeats, so that silences occur with any seed.
+    monkeypatch.setattr("gossip_grpc.core.members.phi_accrual.DetectorSettings.silence_probe_delay", 0.9)
+    monkeypatch.setattr("gossip_grpc.core.silence.SilenceProbe", record_probe)
+    cluster.run_until(15)
+    late = [time for time in times if time > 5]
+    assert 0 < len(late) < 1.5 * len(set(late))
