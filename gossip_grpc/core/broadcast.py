@@ -213,6 +213,8 @@ class Broadcast:
     def on_link_down(self, name: str) -> None:
         """A link has closed. It may have been the only eager link of many trees, so graft all the others."""
         if self.links.pop(name, None) is not None:
+            for recent in self._newest_records():
+                recent.known.pop(name, None)  # or each record would collect the names of all short-lived neighbours
             for other in self.links:
                 self._queue_message(other, Graft([]))
 

@@ -14,6 +14,7 @@ from gossip_grpc.client.sessions import MAX_UNMERGED_TOKENS, SessionState
 from gossip_grpc.core.broadcast import TREE_TTL, Broadcast
 from gossip_grpc.core.crdt.records import Dot, Origin
 from tests.nodes import config, until
+from tests.samples import register
 
 
 async def test_the_parts_explain_the_memory_that_writes_allocate() -> None:
@@ -45,6 +46,21 @@ def test_the_broadcast_trees_of_past_writers_are_freed() -> None:
         broadcast.on_prune("b", [Dot(Origin(f"worker-{number}", 1), 1)], number * TREE_TTL / 10)
         sizes.append(broadcast.memory_bytes)
     assert sizes[0] < sizes[20] == sizes[-1]
+
+
+def test_recent_writes_do_not_grow_with_past_neighbours() -> None:
+    broadcast = Broadcast(lambda *_: False, interval=0.005, rng=random.Random(1))
+    broadcast.announce_records([register("k", "v")], None, 0.0)
+    tracemalloc.start()
+    try:
+        for number in range(2_000):
+            broadcast.on_link_up(f"worker-{number}")
+            broadcast.on_link_down(f"worker-{number}")
+            broadcast.take_sends(1.0)
+        snapshot = tracemalloc.take_snapshot().filter_traces([tracemalloc.Filter(True, "*/broadcast.py")])
+    finally:
+        tracemalloc.stop()
+    assert sum(trace.size for trace in snapshot.traces) < 20_000
 
 
 def test_a_client_that_only_adopts_sessions_does_not_keep_them_all() -> None:
