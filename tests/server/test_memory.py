@@ -12,7 +12,9 @@ import pytest
 from gossip_grpc import Node, Session
 from gossip_grpc.client.sessions import MAX_UNMERGED_TOKENS, SessionState
 from gossip_grpc.core.broadcast import TREE_TTL, Broadcast
-from gossip_grpc.core.crdt.records import Dot, Origin
+from gossip_grpc.core.crdt.records import Dot, Member, Origin
+from gossip_grpc.core.engine import Engine, EngineSettings
+from gossip_grpc.core.messages import Call, PullReply
 from tests.nodes import config, until
 from tests.samples import register
 
@@ -61,6 +63,16 @@ def test_recent_writes_do_not_grow_with_past_neighbours() -> None:
     finally:
         tracemalloc.stop()
     assert sum(trace.size for trace in snapshot.traces) < 20_000
+
+
+def test_a_ready_node_does_not_remember_the_joining_peers_that_it_has_called() -> None:
+    engine = Engine(Origin("a", 1), Member(0, "a:1"), EngineSettings(), random.Random(1), 0.0)
+    engine.set_seeds(["b:1"], 0.0)
+    engine.tick(5.0)
+    call = next(effect for effect in engine.effects() if isinstance(effect, Call))
+    engine.on_pull_reply(call, Origin("b", 0), "b:1", PullReply(joins=True, waits=True), 5.0)
+    assert engine.ready
+    assert not engine.lifecycle.joining._waiting  # noqa: SLF001  only a joining node acts on it
 
 
 def test_a_client_that_only_adopts_sessions_does_not_keep_them_all() -> None:
