@@ -176,6 +176,6 @@ async def test_new_calls_wait_for_the_last_node_of_0_2_0_and_then_lock_it_out(
     assert "0.2.0 cannot open this file" in await inspect(tmp_path / "a")
     late = await start(stack, "late", "--join", b.peer_address, env=release)
     refusal = await late.wait_for_log("this node is refused, and takes no writes until its cluster accepts it")
-    assert "the receiver version 6" in refusal["error"]
+    assert "the receiver versions 6 to 7" in refusal["error"]
     with contextlib.closing(sqlite3.connect(tmp_path / "a" / files.DATABASE)) as connection:
         assert connection.execute("PRAGMA user_version").fetchone() == (4,), "0.2.0 no longer opens the directory"

@@ -216,6 +216,31 @@ def delete(
         click.echo(f"{show.format_count(len(found), 'key')} deleted")
 
 
+@counter.command()
+@several.keys_or_prefix
+@node_options()
+@click.pass_obj
+def compact(settings: SharedOptions, keys: tuple[str, ...], prefix: str | None, yes: bool) -> None:
+    """Merge the shares of past members, which keeps the counters' values.
+
+    Connect to the oldest member, while all members are reachable. Do not reset or delete these counters meanwhile.
+    A past member that returns later with unreplicated increments may have its earlier ones counted twice.
+
+    Examples:
+      gossip-grpc counter compact jobs
+      gossip-grpc counter compact --prefix page/
+    """
+    shares = 0
+    with settings.client() as client:
+        for key in several.select_keys(keys, prefix, yes, client.counter.list, verb="compact"):
+            while moved := client.counter.compact(key):
+                shares += moved
+    if settings.json:
+        show.as_json({"shares": shares})
+    else:
+        click.echo(f"{show.format_count(shares, 'share')} merged")
+
+
 @counter.command("list")
 @click.argument("prefix", default="")
 @_window_option

@@ -182,6 +182,7 @@ class Counters(_BlockingGroup, _LimiterFactory):
     limit = unary_method(counters.check_limit)
     reset = unary_method(counters.reset_counter)
     delete = unary_method(counters.delete_counter)
+    compact = unary_method(counters.compact_counter)
     list = listing_method(counters.list_counters)
     watch = stream_method(counters.watch_counters)
 
@@ -319,6 +320,7 @@ class AsyncCounters(_AsyncGroup, _LimiterFactory):
     limit = async_unary_method(counters.check_limit)
     reset = async_unary_method(counters.reset_counter)
     delete = async_unary_method(counters.delete_counter)
+    compact = async_unary_method(counters.compact_counter)
     list = async_listing_method(counters.list_counters)
     watch = async_stream_method(counters.watch_counters)
 

@@ -9,7 +9,8 @@ from functools import partial
 from typing import Any
 
 from gossip_grpc.common.rate_limit import MAX_WINDOW, RateLimit, RateLimitDecision
-from gossip_grpc.core.crdt.records import CounterKey, Dot, Window
+from gossip_grpc.core.compaction import compact_counter
+from gossip_grpc.core.crdt.records import CounterKey, Dot, Kind, Window
 from gossip_grpc.core.limits import MAX_TTL
 from gossip_grpc.errors import LimitError, LocalError
 from gossip_grpc.gen.gossip.v1 import common_pb2, counter_pb2_grpc
@@ -97,6 +98,15 @@ class CounterServicer(counter_pb2_grpc.CounterServiceServicer):
             return pb.CounterServiceDeleteResponse(found=bool(dots)), dots
 
         return await self._node.write(request, context, delete)
+
+    async def Compact(self, request: pb.CounterServiceCompactRequest, context: Any) -> pb.CounterServiceCompactResponse:
+        def compact(now: float) -> tuple[pb.CounterServiceCompactResponse, list[Dot]]:
+            self._node.limits.check_key(request.key, held=True)
+            records = compact_counter(self._node.engine, request.key, now)
+            moved = sum(record.kind is Kind.COUNTER_RESET for record in records)
+            return pb.CounterServiceCompactResponse(shares=moved), [record.dot for record in records]
+
+        return await self._node.write(request, context, compact)
 
     async def List(self, request: pb.CounterServiceListRequest, context: Any) -> pb.CounterServiceListResponse:
         await self._prepare_read(request, context)

@@ -90,6 +90,7 @@ simulate check: --seeds 0..0
 LAST = """
 members forget: C
 service deregister: web 8080 --host 10.0.0.7
+counter compact: hits
 leave:
 """
 

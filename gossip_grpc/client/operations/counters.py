@@ -190,6 +190,25 @@ def delete_counter(key: str, *, durability: str | None = None, timeout: float | 
     )
 
 
+def compact_counter(key: str, *, durability: str | None = None, timeout: float | None = None) -> ClientCall[int]:
+    """Moves up to 200 shares of past members into the node's share, and returns how many. The value stays the same.
+
+    A concurrent `reset` or `delete` does not cancel the moved value.
+
+    Raises:
+        InvalidArgumentError: the node is not the oldest member, is not in sync, or does not reach all members.
+    """
+    return unary_call(
+        lambda stubs: stubs.counter.Compact,
+        counter_pb2.CounterServiceCompactRequest(
+            key=checked.check_text("key", key), durability=checked.encode_durability(durability)
+        ),
+        lambda response: response.shares,
+        lambda response, _: Session.from_message(response.session),
+        timeout=timeout,
+    )
+
+
 def list_counters(
     prefix: str = "",
     page_size: int = 0,

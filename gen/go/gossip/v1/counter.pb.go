@@ -672,6 +672,134 @@ func (x *CounterServiceDeleteResponse) GetFound() bool {
 	return false
 }
 
+// Request of Compact.
+type CounterServiceCompactRequest struct {
+	state protoimpl.MessageState `protogen:"open.v1"`
+	// The key: UTF-8, 1 to 512 bytes.
+	Key string `protobuf:"bytes,1,opt,name=key,proto3" json:"key,omitempty"`
+	// The node waits for this session's writes first, as a read does. Absent: no wait.
+	Session *Session `protobuf:"bytes,2,opt,name=session,proto3" json:"session,omitempty"`
+	// The durability that the write must have before the node responds. Default: the highest that the node offers.
+	Durability    Durability `protobuf:"varint,3,opt,name=durability,proto3,enum=gossip.v1.Durability" json:"durability,omitempty"`
+	unknownFields protoimpl.UnknownFields
+	sizeCache     protoimpl.SizeCache
+}
+
+func (x *CounterServiceCompactRequest) Reset() {
+	*x = CounterServiceCompactRequest{}
+	mi := &file_gossip_v1_counter_proto_msgTypes[9]
+	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+	ms.StoreMessageInfo(mi)
+}
+
+func (x *CounterServiceCompactRequest) String() string {
+	return protoimpl.X.MessageStringOf(x)
+}
+
+func (*CounterServiceCompactRequest) ProtoMessage() {}
+
+func (x *CounterServiceCompactRequest) ProtoReflect() protoreflect.Message {
+	mi := &file_gossip_v1_counter_proto_msgTypes[9]
+	if x != nil {
+		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+		if ms.LoadMessageInfo() == nil {
+			ms.StoreMessageInfo(mi)
+		}
+		return ms
+	}
+	return mi.MessageOf(x)
+}
+
+// Deprecated: Use CounterServiceCompactRequest.ProtoReflect.Descriptor instead.
+func (*CounterServiceCompactRequest) Descriptor() ([]byte, []int) {
+	return file_gossip_v1_counter_proto_rawDescGZIP(), []int{9}
+}
+
+func (x *CounterServiceCompactRequest) GetKey() string {
+	if x != nil {
+		return x.Key
+	}
+	return ""
+}
+
+func (x *CounterServiceCompactRequest) GetSession() *Session {
+	if x != nil {
+		return x.Session
+	}
+	return nil
+}
+
+func (x *CounterServiceCompactRequest) GetDurability() Durability {
+	if x != nil {
+		return x.Durability
+	}
+	return Durability_DURABILITY_UNSPECIFIED
+}
+
+// Response of Compact.
+type CounterServiceCompactResponse struct {
+	state protoimpl.MessageState `protogen:"open.v1"`
+	// Session token of this write. Has no dots if there was nothing to move.
+	Session *Session `protobuf:"bytes,1,opt,name=session,proto3" json:"session,omitempty"`
+	// The durability of the write, which is at least the requested one.
+	Durability Durability `protobuf:"varint,2,opt,name=durability,proto3,enum=gossip.v1.Durability" json:"durability,omitempty"`
+	// The number of shares moved. Their records are freed after `tombstone_retention`.
+	Shares        uint32 `protobuf:"varint,3,opt,name=shares,proto3" json:"shares,omitempty"`
+	unknownFields protoimpl.UnknownFields
+	sizeCache     protoimpl.SizeCache
+}
+
+func (x *CounterServiceCompactResponse) Reset() {
+	*x = CounterServiceCompactResponse{}
+	mi := &file_gossip_v1_counter_proto_msgTypes[10]
+	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+	ms.StoreMessageInfo(mi)
+}
+
+func (x *CounterServiceCompactResponse) String() string {
+	return protoimpl.X.MessageStringOf(x)
+}
+
+func (*CounterServiceCompactResponse) ProtoMessage() {}
+
+func (x *CounterServiceCompactResponse) ProtoReflect() protoreflect.Message {
+	mi := &file_gossip_v1_counter_proto_msgTypes[10]
+	if x != nil {
+		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+		if ms.LoadMessageInfo() == nil {
+			ms.StoreMessageInfo(mi)
+		}
+		return ms
+	}
+	return mi.MessageOf(x)
+}
+
+// Deprecated: Use CounterServiceCompactResponse.ProtoReflect.Descriptor instead.
+func (*CounterServiceCompactResponse) Descriptor() ([]byte, []int) {
+	return file_gossip_v1_counter_proto_rawDescGZIP(), []int{10}
+}
+
+func (x *CounterServiceCompactResponse) GetSession() *Session {
+	if x != nil {
+		return x.Session
+	}
+	return nil
+}
+
+func (x *CounterServiceCompactResponse) GetDurability() Durability {
+	if x != nil {
+		return x.Durability
+	}
+	return Durability_DURABILITY_UNSPECIFIED
+}
+
+func (x *CounterServiceCompactResponse) GetShares() uint32 {
+	if x != nil {
+		return x.Shares
+	}
+	return 0
+}
+
 // Request of Limit.
 type CounterServiceLimitRequest struct {
 	state protoimpl.MessageState `protogen:"open.v1"`
@@ -701,7 +829,7 @@ type CounterServiceLimitRequest struct {
 
 func (x *CounterServiceLimitRequest) Reset() {
 	*x = CounterServiceLimitRequest{}
-	mi := &file_gossip_v1_counter_proto_msgTypes[9]
+	mi := &file_gossip_v1_counter_proto_msgTypes[11]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -713,7 +841,7 @@ func (x *CounterServiceLimitRequest) String() string {
 func (*CounterServiceLimitRequest) ProtoMessage() {}
 
 func (x *CounterServiceLimitRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_gossip_v1_counter_proto_msgTypes[9]
+	mi := &file_gossip_v1_counter_proto_msgTypes[11]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -726,7 +854,7 @@ func (x *CounterServiceLimitRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use CounterServiceLimitRequest.ProtoReflect.Descriptor instead.
 func (*CounterServiceLimitRequest) Descriptor() ([]byte, []int) {
-	return file_gossip_v1_counter_proto_rawDescGZIP(), []int{9}
+	return file_gossip_v1_counter_proto_rawDescGZIP(), []int{11}
 }
 
 func (x *CounterServiceLimitRequest) GetKey() string {
@@ -813,7 +941,7 @@ type CounterServiceLimitResponse struct {
 
 func (x *CounterServiceLimitResponse) Reset() {
 	*x = CounterServiceLimitResponse{}
-	mi := &file_gossip_v1_counter_proto_msgTypes[10]
+	mi := &file_gossip_v1_counter_proto_msgTypes[12]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -825,7 +953,7 @@ func (x *CounterServiceLimitResponse) String() string {
 func (*CounterServiceLimitResponse) ProtoMessage() {}
 
 func (x *CounterServiceLimitResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_gossip_v1_counter_proto_msgTypes[10]
+	mi := &file_gossip_v1_counter_proto_msgTypes[12]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -838,7 +966,7 @@ func (x *CounterServiceLimitResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use CounterServiceLimitResponse.ProtoReflect.Descriptor instead.
 func (*CounterServiceLimitResponse) Descriptor() ([]byte, []int) {
-	return file_gossip_v1_counter_proto_rawDescGZIP(), []int{10}
+	return file_gossip_v1_counter_proto_rawDescGZIP(), []int{12}
 }
 
 func (x *CounterServiceLimitResponse) GetSession() *Session {
@@ -910,7 +1038,7 @@ type CounterServiceAddWindowRequest struct {
 
 func (x *CounterServiceAddWindowRequest) Reset() {
 	*x = CounterServiceAddWindowRequest{}
-	mi := &file_gossip_v1_counter_proto_msgTypes[11]
+	mi := &file_gossip_v1_counter_proto_msgTypes[13]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -922,7 +1050,7 @@ func (x *CounterServiceAddWindowRequest) String() string {
 func (*CounterServiceAddWindowRequest) ProtoMessage() {}
 
 func (x *CounterServiceAddWindowRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_gossip_v1_counter_proto_msgTypes[11]
+	mi := &file_gossip_v1_counter_proto_msgTypes[13]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -935,7 +1063,7 @@ func (x *CounterServiceAddWindowRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use CounterServiceAddWindowRequest.ProtoReflect.Descriptor instead.
 func (*CounterServiceAddWindowRequest) Descriptor() ([]byte, []int) {
-	return file_gossip_v1_counter_proto_rawDescGZIP(), []int{11}
+	return file_gossip_v1_counter_proto_rawDescGZIP(), []int{13}
 }
 
 func (x *CounterServiceAddWindowRequest) GetKey() string {
@@ -1013,7 +1141,7 @@ type CounterServiceAddWindowResponse struct {
 
 func (x *CounterServiceAddWindowResponse) Reset() {
 	*x = CounterServiceAddWindowResponse{}
-	mi := &file_gossip_v1_counter_proto_msgTypes[12]
+	mi := &file_gossip_v1_counter_proto_msgTypes[14]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1025,7 +1153,7 @@ func (x *CounterServiceAddWindowResponse) String() string {
 func (*CounterServiceAddWindowResponse) ProtoMessage() {}
 
 func (x *CounterServiceAddWindowResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_gossip_v1_counter_proto_msgTypes[12]
+	mi := &file_gossip_v1_counter_proto_msgTypes[14]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1038,7 +1166,7 @@ func (x *CounterServiceAddWindowResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use CounterServiceAddWindowResponse.ProtoReflect.Descriptor instead.
 func (*CounterServiceAddWindowResponse) Descriptor() ([]byte, []int) {
-	return file_gossip_v1_counter_proto_rawDescGZIP(), []int{12}
+	return file_gossip_v1_counter_proto_rawDescGZIP(), []int{14}
 }
 
 func (x *CounterServiceAddWindowResponse) GetSession() *Session {
@@ -1093,7 +1221,7 @@ type CounterServiceGetWindowRequest struct {
 
 func (x *CounterServiceGetWindowRequest) Reset() {
 	*x = CounterServiceGetWindowRequest{}
-	mi := &file_gossip_v1_counter_proto_msgTypes[13]
+	mi := &file_gossip_v1_counter_proto_msgTypes[15]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1105,7 +1233,7 @@ func (x *CounterServiceGetWindowRequest) String() string {
 func (*CounterServiceGetWindowRequest) ProtoMessage() {}
 
 func (x *CounterServiceGetWindowRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_gossip_v1_counter_proto_msgTypes[13]
+	mi := &file_gossip_v1_counter_proto_msgTypes[15]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1118,7 +1246,7 @@ func (x *CounterServiceGetWindowRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use CounterServiceGetWindowRequest.ProtoReflect.Descriptor instead.
 func (*CounterServiceGetWindowRequest) Descriptor() ([]byte, []int) {
-	return file_gossip_v1_counter_proto_rawDescGZIP(), []int{13}
+	return file_gossip_v1_counter_proto_rawDescGZIP(), []int{15}
 }
 
 func (x *CounterServiceGetWindowRequest) GetKey() string {
@@ -1164,7 +1292,7 @@ type CounterServiceGetWindowResponse struct {
 
 func (x *CounterServiceGetWindowResponse) Reset() {
 	*x = CounterServiceGetWindowResponse{}
-	mi := &file_gossip_v1_counter_proto_msgTypes[14]
+	mi := &file_gossip_v1_counter_proto_msgTypes[16]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1176,7 +1304,7 @@ func (x *CounterServiceGetWindowResponse) String() string {
 func (*CounterServiceGetWindowResponse) ProtoMessage() {}
 
 func (x *CounterServiceGetWindowResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_gossip_v1_counter_proto_msgTypes[14]
+	mi := &file_gossip_v1_counter_proto_msgTypes[16]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1189,7 +1317,7 @@ func (x *CounterServiceGetWindowResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use CounterServiceGetWindowResponse.ProtoReflect.Descriptor instead.
 func (*CounterServiceGetWindowResponse) Descriptor() ([]byte, []int) {
-	return file_gossip_v1_counter_proto_rawDescGZIP(), []int{14}
+	return file_gossip_v1_counter_proto_rawDescGZIP(), []int{16}
 }
 
 func (x *CounterServiceGetWindowResponse) GetCounter() *Counter {
@@ -1230,7 +1358,7 @@ type CounterServiceResetWindowRequest struct {
 
 func (x *CounterServiceResetWindowRequest) Reset() {
 	*x = CounterServiceResetWindowRequest{}
-	mi := &file_gossip_v1_counter_proto_msgTypes[15]
+	mi := &file_gossip_v1_counter_proto_msgTypes[17]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1242,7 +1370,7 @@ func (x *CounterServiceResetWindowRequest) String() string {
 func (*CounterServiceResetWindowRequest) ProtoMessage() {}
 
 func (x *CounterServiceResetWindowRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_gossip_v1_counter_proto_msgTypes[15]
+	mi := &file_gossip_v1_counter_proto_msgTypes[17]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1255,7 +1383,7 @@ func (x *CounterServiceResetWindowRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use CounterServiceResetWindowRequest.ProtoReflect.Descriptor instead.
 func (*CounterServiceResetWindowRequest) Descriptor() ([]byte, []int) {
-	return file_gossip_v1_counter_proto_rawDescGZIP(), []int{15}
+	return file_gossip_v1_counter_proto_rawDescGZIP(), []int{17}
 }
 
 func (x *CounterServiceResetWindowRequest) GetKey() string {
@@ -1299,7 +1427,7 @@ type CounterServiceResetWindowResponse struct {
 
 func (x *CounterServiceResetWindowResponse) Reset() {
 	*x = CounterServiceResetWindowResponse{}
-	mi := &file_gossip_v1_counter_proto_msgTypes[16]
+	mi := &file_gossip_v1_counter_proto_msgTypes[18]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1311,7 +1439,7 @@ func (x *CounterServiceResetWindowResponse) String() string {
 func (*CounterServiceResetWindowResponse) ProtoMessage() {}
 
 func (x *CounterServiceResetWindowResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_gossip_v1_counter_proto_msgTypes[16]
+	mi := &file_gossip_v1_counter_proto_msgTypes[18]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1324,7 +1452,7 @@ func (x *CounterServiceResetWindowResponse) ProtoReflect() protoreflect.Message 
 
 // Deprecated: Use CounterServiceResetWindowResponse.ProtoReflect.Descriptor instead.
 func (*CounterServiceResetWindowResponse) Descriptor() ([]byte, []int) {
-	return file_gossip_v1_counter_proto_rawDescGZIP(), []int{16}
+	return file_gossip_v1_counter_proto_rawDescGZIP(), []int{18}
 }
 
 func (x *CounterServiceResetWindowResponse) GetSession() *Session {
@@ -1362,7 +1490,7 @@ type CounterServiceListWindowRequest struct {
 
 func (x *CounterServiceListWindowRequest) Reset() {
 	*x = CounterServiceListWindowRequest{}
-	mi := &file_gossip_v1_counter_proto_msgTypes[17]
+	mi := &file_gossip_v1_counter_proto_msgTypes[19]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1374,7 +1502,7 @@ func (x *CounterServiceListWindowRequest) String() string {
 func (*CounterServiceListWindowRequest) ProtoMessage() {}
 
 func (x *CounterServiceListWindowRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_gossip_v1_counter_proto_msgTypes[17]
+	mi := &file_gossip_v1_counter_proto_msgTypes[19]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1387,7 +1515,7 @@ func (x *CounterServiceListWindowRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use CounterServiceListWindowRequest.ProtoReflect.Descriptor instead.
 func (*CounterServiceListWindowRequest) Descriptor() ([]byte, []int) {
-	return file_gossip_v1_counter_proto_rawDescGZIP(), []int{17}
+	return file_gossip_v1_counter_proto_rawDescGZIP(), []int{19}
 }
 
 func (x *CounterServiceListWindowRequest) GetPrefix() string {
@@ -1447,7 +1575,7 @@ type CounterServiceListWindowResponse struct {
 
 func (x *CounterServiceListWindowResponse) Reset() {
 	*x = CounterServiceListWindowResponse{}
-	mi := &file_gossip_v1_counter_proto_msgTypes[18]
+	mi := &file_gossip_v1_counter_proto_msgTypes[20]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1459,7 +1587,7 @@ func (x *CounterServiceListWindowResponse) String() string {
 func (*CounterServiceListWindowResponse) ProtoMessage() {}
 
 func (x *CounterServiceListWindowResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_gossip_v1_counter_proto_msgTypes[18]
+	mi := &file_gossip_v1_counter_proto_msgTypes[20]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1472,7 +1600,7 @@ func (x *CounterServiceListWindowResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use CounterServiceListWindowResponse.ProtoReflect.Descriptor instead.
 func (*CounterServiceListWindowResponse) Descriptor() ([]byte, []int) {
-	return file_gossip_v1_counter_proto_rawDescGZIP(), []int{18}
+	return file_gossip_v1_counter_proto_rawDescGZIP(), []int{20}
 }
 
 func (x *CounterServiceListWindowResponse) GetCounters() []*Counter {
@@ -1513,7 +1641,7 @@ type CounterServiceListRequest struct {
 
 func (x *CounterServiceListRequest) Reset() {
 	*x = CounterServiceListRequest{}
-	mi := &file_gossip_v1_counter_proto_msgTypes[19]
+	mi := &file_gossip_v1_counter_proto_msgTypes[21]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1525,7 +1653,7 @@ func (x *CounterServiceListRequest) String() string {
 func (*CounterServiceListRequest) ProtoMessage() {}
 
 func (x *CounterServiceListRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_gossip_v1_counter_proto_msgTypes[19]
+	mi := &file_gossip_v1_counter_proto_msgTypes[21]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1538,7 +1666,7 @@ func (x *CounterServiceListRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use CounterServiceListRequest.ProtoReflect.Descriptor instead.
 func (*CounterServiceListRequest) Descriptor() ([]byte, []int) {
-	return file_gossip_v1_counter_proto_rawDescGZIP(), []int{19}
+	return file_gossip_v1_counter_proto_rawDescGZIP(), []int{21}
 }
 
 func (x *CounterServiceListRequest) GetPrefix() string {
@@ -1582,7 +1710,7 @@ type CounterServiceListResponse struct {
 
 func (x *CounterServiceListResponse) Reset() {
 	*x = CounterServiceListResponse{}
-	mi := &file_gossip_v1_counter_proto_msgTypes[20]
+	mi := &file_gossip_v1_counter_proto_msgTypes[22]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1594,7 +1722,7 @@ func (x *CounterServiceListResponse) String() string {
 func (*CounterServiceListResponse) ProtoMessage() {}
 
 func (x *CounterServiceListResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_gossip_v1_counter_proto_msgTypes[20]
+	mi := &file_gossip_v1_counter_proto_msgTypes[22]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1607,7 +1735,7 @@ func (x *CounterServiceListResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use CounterServiceListResponse.ProtoReflect.Descriptor instead.
 func (*CounterServiceListResponse) Descriptor() ([]byte, []int) {
-	return file_gossip_v1_counter_proto_rawDescGZIP(), []int{20}
+	return file_gossip_v1_counter_proto_rawDescGZIP(), []int{22}
 }
 
 func (x *CounterServiceListResponse) GetCounters() []*Counter {
@@ -1642,7 +1770,7 @@ type CounterServiceWatchRequest struct {
 
 func (x *CounterServiceWatchRequest) Reset() {
 	*x = CounterServiceWatchRequest{}
-	mi := &file_gossip_v1_counter_proto_msgTypes[21]
+	mi := &file_gossip_v1_counter_proto_msgTypes[23]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1654,7 +1782,7 @@ func (x *CounterServiceWatchRequest) String() string {
 func (*CounterServiceWatchRequest) ProtoMessage() {}
 
 func (x *CounterServiceWatchRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_gossip_v1_counter_proto_msgTypes[21]
+	mi := &file_gossip_v1_counter_proto_msgTypes[23]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1667,7 +1795,7 @@ func (x *CounterServiceWatchRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use CounterServiceWatchRequest.ProtoReflect.Descriptor instead.
 func (*CounterServiceWatchRequest) Descriptor() ([]byte, []int) {
-	return file_gossip_v1_counter_proto_rawDescGZIP(), []int{21}
+	return file_gossip_v1_counter_proto_rawDescGZIP(), []int{23}
 }
 
 func (x *CounterServiceWatchRequest) GetPrefix() string {
@@ -1727,7 +1855,7 @@ type CounterServiceWatchResponse struct {
 
 func (x *CounterServiceWatchResponse) Reset() {
 	*x = CounterServiceWatchResponse{}
-	mi := &file_gossip_v1_counter_proto_msgTypes[22]
+	mi := &file_gossip_v1_counter_proto_msgTypes[24]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1739,7 +1867,7 @@ func (x *CounterServiceWatchResponse) String() string {
 func (*CounterServiceWatchResponse) ProtoMessage() {}
 
 func (x *CounterServiceWatchResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_gossip_v1_counter_proto_msgTypes[22]
+	mi := &file_gossip_v1_counter_proto_msgTypes[24]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1752,7 +1880,7 @@ func (x *CounterServiceWatchResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use CounterServiceWatchResponse.ProtoReflect.Descriptor instead.
 func (*CounterServiceWatchResponse) Descriptor() ([]byte, []int) {
-	return file_gossip_v1_counter_proto_rawDescGZIP(), []int{22}
+	return file_gossip_v1_counter_proto_rawDescGZIP(), []int{24}
 }
 
 func (x *CounterServiceWatchResponse) GetKind() CounterEventKind {
@@ -1844,7 +1972,7 @@ type LimitEntry struct {
 
 func (x *LimitEntry) Reset() {
 	*x = LimitEntry{}
-	mi := &file_gossip_v1_counter_proto_msgTypes[23]
+	mi := &file_gossip_v1_counter_proto_msgTypes[25]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1856,7 +1984,7 @@ func (x *LimitEntry) String() string {
 func (*LimitEntry) ProtoMessage() {}
 
 func (x *LimitEntry) ProtoReflect() protoreflect.Message {
-	mi := &file_gossip_v1_counter_proto_msgTypes[23]
+	mi := &file_gossip_v1_counter_proto_msgTypes[25]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1869,7 +1997,7 @@ func (x *LimitEntry) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use LimitEntry.ProtoReflect.Descriptor instead.
 func (*LimitEntry) Descriptor() ([]byte, []int) {
-	return file_gossip_v1_counter_proto_rawDescGZIP(), []int{23}
+	return file_gossip_v1_counter_proto_rawDescGZIP(), []int{25}
 }
 
 func (x *LimitEntry) GetKey() string {
@@ -1924,7 +2052,7 @@ type LimitOutcome struct {
 
 func (x *LimitOutcome) Reset() {
 	*x = LimitOutcome{}
-	mi := &file_gossip_v1_counter_proto_msgTypes[24]
+	mi := &file_gossip_v1_counter_proto_msgTypes[26]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1936,7 +2064,7 @@ func (x *LimitOutcome) String() string {
 func (*LimitOutcome) ProtoMessage() {}
 
 func (x *LimitOutcome) ProtoReflect() protoreflect.Message {
-	mi := &file_gossip_v1_counter_proto_msgTypes[24]
+	mi := &file_gossip_v1_counter_proto_msgTypes[26]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1949,7 +2077,7 @@ func (x *LimitOutcome) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use LimitOutcome.ProtoReflect.Descriptor instead.
 func (*LimitOutcome) Descriptor() ([]byte, []int) {
-	return file_gossip_v1_counter_proto_rawDescGZIP(), []int{24}
+	return file_gossip_v1_counter_proto_rawDescGZIP(), []int{26}
 }
 
 func (x *LimitOutcome) GetAllowed() bool {
@@ -1991,7 +2119,7 @@ type CounterServiceLimitBatchRequest struct {
 
 func (x *CounterServiceLimitBatchRequest) Reset() {
 	*x = CounterServiceLimitBatchRequest{}
-	mi := &file_gossip_v1_counter_proto_msgTypes[25]
+	mi := &file_gossip_v1_counter_proto_msgTypes[27]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2003,7 +2131,7 @@ func (x *CounterServiceLimitBatchRequest) String() string {
 func (*CounterServiceLimitBatchRequest) ProtoMessage() {}
 
 func (x *CounterServiceLimitBatchRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_gossip_v1_counter_proto_msgTypes[25]
+	mi := &file_gossip_v1_counter_proto_msgTypes[27]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2016,7 +2144,7 @@ func (x *CounterServiceLimitBatchRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use CounterServiceLimitBatchRequest.ProtoReflect.Descriptor instead.
 func (*CounterServiceLimitBatchRequest) Descriptor() ([]byte, []int) {
-	return file_gossip_v1_counter_proto_rawDescGZIP(), []int{25}
+	return file_gossip_v1_counter_proto_rawDescGZIP(), []int{27}
 }
 
 func (x *CounterServiceLimitBatchRequest) GetEntries() []*LimitEntry {
@@ -2037,7 +2165,7 @@ type CounterServiceLimitBatchResponse struct {
 
 func (x *CounterServiceLimitBatchResponse) Reset() {
 	*x = CounterServiceLimitBatchResponse{}
-	mi := &file_gossip_v1_counter_proto_msgTypes[26]
+	mi := &file_gossip_v1_counter_proto_msgTypes[28]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2049,7 +2177,7 @@ func (x *CounterServiceLimitBatchResponse) String() string {
 func (*CounterServiceLimitBatchResponse) ProtoMessage() {}
 
 func (x *CounterServiceLimitBatchResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_gossip_v1_counter_proto_msgTypes[26]
+	mi := &file_gossip_v1_counter_proto_msgTypes[28]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2062,7 +2190,7 @@ func (x *CounterServiceLimitBatchResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use CounterServiceLimitBatchResponse.ProtoReflect.Descriptor instead.
 func (*CounterServiceLimitBatchResponse) Descriptor() ([]byte, []int) {
-	return file_gossip_v1_counter_proto_rawDescGZIP(), []int{26}
+	return file_gossip_v1_counter_proto_rawDescGZIP(), []int{28}
 }
 
 func (x *CounterServiceLimitBatchResponse) GetOutcomes() []*LimitOutcome {
@@ -2101,7 +2229,7 @@ type HitReport struct {
 
 func (x *HitReport) Reset() {
 	*x = HitReport{}
-	mi := &file_gossip_v1_counter_proto_msgTypes[27]
+	mi := &file_gossip_v1_counter_proto_msgTypes[29]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2113,7 +2241,7 @@ func (x *HitReport) String() string {
 func (*HitReport) ProtoMessage() {}
 
 func (x *HitReport) ProtoReflect() protoreflect.Message {
-	mi := &file_gossip_v1_counter_proto_msgTypes[27]
+	mi := &file_gossip_v1_counter_proto_msgTypes[29]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2126,7 +2254,7 @@ func (x *HitReport) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use HitReport.ProtoReflect.Descriptor instead.
 func (*HitReport) Descriptor() ([]byte, []int) {
-	return file_gossip_v1_counter_proto_rawDescGZIP(), []int{27}
+	return file_gossip_v1_counter_proto_rawDescGZIP(), []int{29}
 }
 
 func (x *HitReport) GetLimit() int64 {
@@ -2212,7 +2340,7 @@ type Allowance struct {
 
 func (x *Allowance) Reset() {
 	*x = Allowance{}
-	mi := &file_gossip_v1_counter_proto_msgTypes[28]
+	mi := &file_gossip_v1_counter_proto_msgTypes[30]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2224,7 +2352,7 @@ func (x *Allowance) String() string {
 func (*Allowance) ProtoMessage() {}
 
 func (x *Allowance) ProtoReflect() protoreflect.Message {
-	mi := &file_gossip_v1_counter_proto_msgTypes[28]
+	mi := &file_gossip_v1_counter_proto_msgTypes[30]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2237,7 +2365,7 @@ func (x *Allowance) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use Allowance.ProtoReflect.Descriptor instead.
 func (*Allowance) Descriptor() ([]byte, []int) {
-	return file_gossip_v1_counter_proto_rawDescGZIP(), []int{28}
+	return file_gossip_v1_counter_proto_rawDescGZIP(), []int{30}
 }
 
 func (x *Allowance) GetHits() int64 {
@@ -2292,7 +2420,7 @@ type CounterServiceReportHitsRequest struct {
 
 func (x *CounterServiceReportHitsRequest) Reset() {
 	*x = CounterServiceReportHitsRequest{}
-	mi := &file_gossip_v1_counter_proto_msgTypes[29]
+	mi := &file_gossip_v1_counter_proto_msgTypes[31]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2304,7 +2432,7 @@ func (x *CounterServiceReportHitsRequest) String() string {
 func (*CounterServiceReportHitsRequest) ProtoMessage() {}
 
 func (x *CounterServiceReportHitsRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_gossip_v1_counter_proto_msgTypes[29]
+	mi := &file_gossip_v1_counter_proto_msgTypes[31]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2317,7 +2445,7 @@ func (x *CounterServiceReportHitsRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use CounterServiceReportHitsRequest.ProtoReflect.Descriptor instead.
 func (*CounterServiceReportHitsRequest) Descriptor() ([]byte, []int) {
-	return file_gossip_v1_counter_proto_rawDescGZIP(), []int{29}
+	return file_gossip_v1_counter_proto_rawDescGZIP(), []int{31}
 }
 
 func (x *CounterServiceReportHitsRequest) GetPrefix() string {
@@ -2368,7 +2496,7 @@ type CounterServiceReportHitsResponse struct {
 
 func (x *CounterServiceReportHitsResponse) Reset() {
 	*x = CounterServiceReportHitsResponse{}
-	mi := &file_gossip_v1_counter_proto_msgTypes[30]
+	mi := &file_gossip_v1_counter_proto_msgTypes[32]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2380,7 +2508,7 @@ func (x *CounterServiceReportHitsResponse) String() string {
 func (*CounterServiceReportHitsResponse) ProtoMessage() {}
 
 func (x *CounterServiceReportHitsResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_gossip_v1_counter_proto_msgTypes[30]
+	mi := &file_gossip_v1_counter_proto_msgTypes[32]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2393,7 +2521,7 @@ func (x *CounterServiceReportHitsResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use CounterServiceReportHitsResponse.ProtoReflect.Descriptor instead.
 func (*CounterServiceReportHitsResponse) Descriptor() ([]byte, []int) {
-	return file_gossip_v1_counter_proto_rawDescGZIP(), []int{30}
+	return file_gossip_v1_counter_proto_rawDescGZIP(), []int{32}
 }
 
 func (x *CounterServiceReportHitsResponse) GetAllowances() []*Allowance {
@@ -2444,7 +2572,7 @@ type CounterServiceWatchRecallsRequest struct {
 
 func (x *CounterServiceWatchRecallsRequest) Reset() {
 	*x = CounterServiceWatchRecallsRequest{}
-	mi := &file_gossip_v1_counter_proto_msgTypes[31]
+	mi := &file_gossip_v1_counter_proto_msgTypes[33]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2456,7 +2584,7 @@ func (x *CounterServiceWatchRecallsRequest) String() string {
 func (*CounterServiceWatchRecallsRequest) ProtoMessage() {}
 
 func (x *CounterServiceWatchRecallsRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_gossip_v1_counter_proto_msgTypes[31]
+	mi := &file_gossip_v1_counter_proto_msgTypes[33]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2469,7 +2597,7 @@ func (x *CounterServiceWatchRecallsRequest) ProtoReflect() protoreflect.Message 
 
 // Deprecated: Use CounterServiceWatchRecallsRequest.ProtoReflect.Descriptor instead.
 func (*CounterServiceWatchRecallsRequest) Descriptor() ([]byte, []int) {
-	return file_gossip_v1_counter_proto_rawDescGZIP(), []int{31}
+	return file_gossip_v1_counter_proto_rawDescGZIP(), []int{33}
 }
 
 func (x *CounterServiceWatchRecallsRequest) GetPrefix() string {
@@ -2497,7 +2625,7 @@ type CounterServiceWatchRecallsResponse struct {
 
 func (x *CounterServiceWatchRecallsResponse) Reset() {
 	*x = CounterServiceWatchRecallsResponse{}
-	mi := &file_gossip_v1_counter_proto_msgTypes[32]
+	mi := &file_gossip_v1_counter_proto_msgTypes[34]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2509,7 +2637,7 @@ func (x *CounterServiceWatchRecallsResponse) String() string {
 func (*CounterServiceWatchRecallsResponse) ProtoMessage() {}
 
 func (x *CounterServiceWatchRecallsResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_gossip_v1_counter_proto_msgTypes[32]
+	mi := &file_gossip_v1_counter_proto_msgTypes[34]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2522,7 +2650,7 @@ func (x *CounterServiceWatchRecallsResponse) ProtoReflect() protoreflect.Message
 
 // Deprecated: Use CounterServiceWatchRecallsResponse.ProtoReflect.Descriptor instead.
 func (*CounterServiceWatchRecallsResponse) Descriptor() ([]byte, []int) {
-	return file_gossip_v1_counter_proto_rawDescGZIP(), []int{32}
+	return file_gossip_v1_counter_proto_rawDescGZIP(), []int{34}
 }
 
 func (x *CounterServiceWatchRecallsResponse) GetReportNow() bool {
@@ -2586,7 +2714,19 @@ const file_gossip_v1_counter_proto_rawDesc = "" +
 	"\n" +
 	"durability\x18\x02 \x01(\x0e2\x15.gossip.v1.DurabilityR\n" +
 	"durability\x12\x14\n" +
-	"\x05found\x18\x03 \x01(\bR\x05found\"\xeb\x02\n" +
+	"\x05found\x18\x03 \x01(\bR\x05found\"\x95\x01\n" +
+	"\x1cCounterServiceCompactRequest\x12\x10\n" +
+	"\x03key\x18\x01 \x01(\tR\x03key\x12,\n" +
+	"\asession\x18\x02 \x01(\v2\x12.gossip.v1.SessionR\asession\x125\n" +
+	"\n" +
+	"durability\x18\x03 \x01(\x0e2\x15.gossip.v1.DurabilityR\n" +
+	"durability\"\x9c\x01\n" +
+	"\x1dCounterServiceCompactResponse\x12,\n" +
+	"\asession\x18\x01 \x01(\v2\x12.gossip.v1.SessionR\asession\x125\n" +
+	"\n" +
+	"durability\x18\x02 \x01(\x0e2\x15.gossip.v1.DurabilityR\n" +
+	"durability\x12\x16\n" +
+	"\x06shares\x18\x03 \x01(\rR\x06shares\"\xeb\x02\n" +
 	"\x1aCounterServiceLimitRequest\x12\x10\n" +
 	"\x03key\x18\x01 \x01(\tR\x03key\x12\x19\n" +
 	"\x05limit\x18\x02 \x01(\x03H\x00R\x05limit\x88\x01\x01\x121\n" +
@@ -2756,13 +2896,14 @@ const file_gossip_v1_counter_proto_rawDesc = "" +
 	"\x1bCOUNTER_EVENT_KIND_SNAPSHOT\x10\x02\x12\x1e\n" +
 	"\x1aCOUNTER_EVENT_KIND_CURRENT\x10\x03\x12\x1e\n" +
 	"\x1aCOUNTER_EVENT_KIND_CHANGED\x10\x04\x12\x1b\n" +
-	"\x17COUNTER_EVENT_KIND_SYNC\x10\x1e2\xd4\v\n" +
+	"\x17COUNTER_EVENT_KIND_SYNC\x10\x1e2\xbc\f\n" +
 	"\x0eCounterService\x12Z\n" +
 	"\x03Get\x12#.gossip.v1.CounterServiceGetRequest\x1a$.gossip.v1.CounterServiceGetResponse\"\b\xf2\xe6&\x04\b\x03\x10\x01\x12\\\n" +
 	"\x03Add\x12#.gossip.v1.CounterServiceAddRequest\x1a$.gossip.v1.CounterServiceAddResponse\"\n" +
 	"\xf2\xe6&\x06\b\x05\x10\x03\x18\x01\x12`\n" +
 	"\x05Reset\x12%.gossip.v1.CounterServiceResetRequest\x1a&.gossip.v1.CounterServiceResetResponse\"\b\xf2\xe6&\x04\b\x05\x10\x04\x12c\n" +
-	"\x06Delete\x12&.gossip.v1.CounterServiceDeleteRequest\x1a'.gossip.v1.CounterServiceDeleteResponse\"\b\xf2\xe6&\x04\b\x05\x10\x04\x12`\n" +
+	"\x06Delete\x12&.gossip.v1.CounterServiceDeleteRequest\x1a'.gossip.v1.CounterServiceDeleteResponse\"\b\xf2\xe6&\x04\b\x05\x10\x04\x12f\n" +
+	"\aCompact\x12'.gossip.v1.CounterServiceCompactRequest\x1a(.gossip.v1.CounterServiceCompactResponse\"\b\xf2\xe6&\x04\b\x05\x10\x04\x12`\n" +
 	"\x05Limit\x12%.gossip.v1.CounterServiceLimitRequest\x1a&.gossip.v1.CounterServiceLimitResponse\"\b\xf2\xe6&\x04\b\x05\x10\x03\x12o\n" +
 	"\n" +
 	"LimitBatch\x12*.gossip.v1.CounterServiceLimitBatchRequest\x1a+.gossip.v1.CounterServiceLimitBatchResponse\"\b\xf2\xe6&\x04\b\x06\x10\x04\x12q\n" +
@@ -2792,7 +2933,7 @@ func file_gossip_v1_counter_proto_rawDescGZIP() []byte {
 }
 
 var file_gossip_v1_counter_proto_enumTypes = make([]protoimpl.EnumInfo, 1)
-var file_gossip_v1_counter_proto_msgTypes = make([]protoimpl.MessageInfo, 33)
+var file_gossip_v1_counter_proto_msgTypes = make([]protoimpl.MessageInfo, 35)
 var file_gossip_v1_counter_proto_goTypes = []any{
 	(CounterEventKind)(0),                      // 0: gossip.v1.CounterEventKind
 	(*Counter)(nil),                            // 1: gossip.v1.Counter
@@ -2804,129 +2945,137 @@ var file_gossip_v1_counter_proto_goTypes = []any{
 	(*CounterServiceResetResponse)(nil),        // 7: gossip.v1.CounterServiceResetResponse
 	(*CounterServiceDeleteRequest)(nil),        // 8: gossip.v1.CounterServiceDeleteRequest
 	(*CounterServiceDeleteResponse)(nil),       // 9: gossip.v1.CounterServiceDeleteResponse
-	(*CounterServiceLimitRequest)(nil),         // 10: gossip.v1.CounterServiceLimitRequest
-	(*CounterServiceLimitResponse)(nil),        // 11: gossip.v1.CounterServiceLimitResponse
-	(*CounterServiceAddWindowRequest)(nil),     // 12: gossip.v1.CounterServiceAddWindowRequest
-	(*CounterServiceAddWindowResponse)(nil),    // 13: gossip.v1.CounterServiceAddWindowResponse
-	(*CounterServiceGetWindowRequest)(nil),     // 14: gossip.v1.CounterServiceGetWindowRequest
-	(*CounterServiceGetWindowResponse)(nil),    // 15: gossip.v1.CounterServiceGetWindowResponse
-	(*CounterServiceResetWindowRequest)(nil),   // 16: gossip.v1.CounterServiceResetWindowRequest
-	(*CounterServiceResetWindowResponse)(nil),  // 17: gossip.v1.CounterServiceResetWindowResponse
-	(*CounterServiceListWindowRequest)(nil),    // 18: gossip.v1.CounterServiceListWindowRequest
-	(*CounterServiceListWindowResponse)(nil),   // 19: gossip.v1.CounterServiceListWindowResponse
-	(*CounterServiceListRequest)(nil),          // 20: gossip.v1.CounterServiceListRequest
-	(*CounterServiceListResponse)(nil),         // 21: gossip.v1.CounterServiceListResponse
-	(*CounterServiceWatchRequest)(nil),         // 22: gossip.v1.CounterServiceWatchRequest
-	(*CounterServiceWatchResponse)(nil),        // 23: gossip.v1.CounterServiceWatchResponse
-	(*LimitEntry)(nil),                         // 24: gossip.v1.LimitEntry
-	(*LimitOutcome)(nil),                       // 25: gossip.v1.LimitOutcome
-	(*CounterServiceLimitBatchRequest)(nil),    // 26: gossip.v1.CounterServiceLimitBatchRequest
-	(*CounterServiceLimitBatchResponse)(nil),   // 27: gossip.v1.CounterServiceLimitBatchResponse
-	(*HitReport)(nil),                          // 28: gossip.v1.HitReport
-	(*Allowance)(nil),                          // 29: gossip.v1.Allowance
-	(*CounterServiceReportHitsRequest)(nil),    // 30: gossip.v1.CounterServiceReportHitsRequest
-	(*CounterServiceReportHitsResponse)(nil),   // 31: gossip.v1.CounterServiceReportHitsResponse
-	(*CounterServiceWatchRecallsRequest)(nil),  // 32: gossip.v1.CounterServiceWatchRecallsRequest
-	(*CounterServiceWatchRecallsResponse)(nil), // 33: gossip.v1.CounterServiceWatchRecallsResponse
-	(*Session)(nil),                            // 34: gossip.v1.Session
-	(Durability)(0),                            // 35: gossip.v1.Durability
-	(*durationpb.Duration)(nil),                // 36: google.protobuf.Duration
-	(*timestamppb.Timestamp)(nil),              // 37: google.protobuf.Timestamp
-	(*Dot)(nil),                                // 38: gossip.v1.Dot
-	(*SyncState)(nil),                          // 39: gossip.v1.SyncState
+	(*CounterServiceCompactRequest)(nil),       // 10: gossip.v1.CounterServiceCompactRequest
+	(*CounterServiceCompactResponse)(nil),      // 11: gossip.v1.CounterServiceCompactResponse
+	(*CounterServiceLimitRequest)(nil),         // 12: gossip.v1.CounterServiceLimitRequest
+	(*CounterServiceLimitResponse)(nil),        // 13: gossip.v1.CounterServiceLimitResponse
+	(*CounterServiceAddWindowRequest)(nil),     // 14: gossip.v1.CounterServiceAddWindowRequest
+	(*CounterServiceAddWindowResponse)(nil),    // 15: gossip.v1.CounterServiceAddWindowResponse
+	(*CounterServiceGetWindowRequest)(nil),     // 16: gossip.v1.CounterServiceGetWindowRequest
+	(*CounterServiceGetWindowResponse)(nil),    // 17: gossip.v1.CounterServiceGetWindowResponse
+	(*CounterServiceResetWindowRequest)(nil),   // 18: gossip.v1.CounterServiceResetWindowRequest
+	(*CounterServiceResetWindowResponse)(nil),  // 19: gossip.v1.CounterServiceResetWindowResponse
+	(*CounterServiceListWindowRequest)(nil),    // 20: gossip.v1.CounterServiceListWindowRequest
+	(*CounterServiceListWindowResponse)(nil),   // 21: gossip.v1.CounterServiceListWindowResponse
+	(*CounterServiceListRequest)(nil),          // 22: gossip.v1.CounterServiceListRequest
+	(*CounterServiceListResponse)(nil),         // 23: gossip.v1.CounterServiceListResponse
+	(*CounterServiceWatchRequest)(nil),         // 24: gossip.v1.CounterServiceWatchRequest
+	(*CounterServiceWatchResponse)(nil),        // 25: gossip.v1.CounterServiceWatchResponse
+	(*LimitEntry)(nil),                         // 26: gossip.v1.LimitEntry
+	(*LimitOutcome)(nil),                       // 27: gossip.v1.LimitOutcome
+	(*CounterServiceLimitBatchRequest)(nil),    // 28: gossip.v1.CounterServiceLimitBatchRequest
+	(*CounterServiceLimitBatchResponse)(nil),   // 29: gossip.v1.CounterServiceLimitBatchResponse
+	(*HitReport)(nil),                          // 30: gossip.v1.HitReport
+	(*Allowance)(nil),                          // 31: gossip.v1.Allowance
+	(*CounterServiceReportHitsRequest)(nil),    // 32: gossip.v1.CounterServiceReportHitsRequest
+	(*CounterServiceReportHitsResponse)(nil),   // 33: gossip.v1.CounterServiceReportHitsResponse
+	(*CounterServiceWatchRecallsRequest)(nil),  // 34: gossip.v1.CounterServiceWatchRecallsRequest
+	(*CounterServiceWatchRecallsResponse)(nil), // 35: gossip.v1.CounterServiceWatchRecallsResponse
+	(*Session)(nil),                            // 36: gossip.v1.Session
+	(Durability)(0),                            // 37: gossip.v1.Durability
+	(*durationpb.Duration)(nil),                // 38: google.protobuf.Duration
+	(*timestamppb.Timestamp)(nil),              // 39: google.protobuf.Timestamp
+	(*Dot)(nil),                                // 40: gossip.v1.Dot
+	(*SyncState)(nil),                          // 41: gossip.v1.SyncState
 }
 var file_gossip_v1_counter_proto_depIdxs = []int32{
-	34, // 0: gossip.v1.CounterServiceGetRequest.session:type_name -> gossip.v1.Session
+	36, // 0: gossip.v1.CounterServiceGetRequest.session:type_name -> gossip.v1.Session
 	1,  // 1: gossip.v1.CounterServiceGetResponse.counter:type_name -> gossip.v1.Counter
-	34, // 2: gossip.v1.CounterServiceGetResponse.session:type_name -> gossip.v1.Session
-	34, // 3: gossip.v1.CounterServiceAddRequest.session:type_name -> gossip.v1.Session
-	35, // 4: gossip.v1.CounterServiceAddRequest.durability:type_name -> gossip.v1.Durability
-	34, // 5: gossip.v1.CounterServiceAddResponse.session:type_name -> gossip.v1.Session
-	35, // 6: gossip.v1.CounterServiceAddResponse.durability:type_name -> gossip.v1.Durability
+	36, // 2: gossip.v1.CounterServiceGetResponse.session:type_name -> gossip.v1.Session
+	36, // 3: gossip.v1.CounterServiceAddRequest.session:type_name -> gossip.v1.Session
+	37, // 4: gossip.v1.CounterServiceAddRequest.durability:type_name -> gossip.v1.Durability
+	36, // 5: gossip.v1.CounterServiceAddResponse.session:type_name -> gossip.v1.Session
+	37, // 6: gossip.v1.CounterServiceAddResponse.durability:type_name -> gossip.v1.Durability
 	1,  // 7: gossip.v1.CounterServiceAddResponse.counter:type_name -> gossip.v1.Counter
-	34, // 8: gossip.v1.CounterServiceResetRequest.session:type_name -> gossip.v1.Session
-	35, // 9: gossip.v1.CounterServiceResetRequest.durability:type_name -> gossip.v1.Durability
-	34, // 10: gossip.v1.CounterServiceResetResponse.session:type_name -> gossip.v1.Session
-	35, // 11: gossip.v1.CounterServiceResetResponse.durability:type_name -> gossip.v1.Durability
-	34, // 12: gossip.v1.CounterServiceDeleteRequest.session:type_name -> gossip.v1.Session
-	35, // 13: gossip.v1.CounterServiceDeleteRequest.durability:type_name -> gossip.v1.Durability
-	34, // 14: gossip.v1.CounterServiceDeleteResponse.session:type_name -> gossip.v1.Session
-	35, // 15: gossip.v1.CounterServiceDeleteResponse.durability:type_name -> gossip.v1.Durability
-	36, // 16: gossip.v1.CounterServiceLimitRequest.window:type_name -> google.protobuf.Duration
-	34, // 17: gossip.v1.CounterServiceLimitRequest.session:type_name -> gossip.v1.Session
-	35, // 18: gossip.v1.CounterServiceLimitRequest.durability:type_name -> gossip.v1.Durability
-	34, // 19: gossip.v1.CounterServiceLimitResponse.session:type_name -> gossip.v1.Session
-	35, // 20: gossip.v1.CounterServiceLimitResponse.durability:type_name -> gossip.v1.Durability
-	36, // 21: gossip.v1.CounterServiceLimitResponse.reset_after:type_name -> google.protobuf.Duration
-	36, // 22: gossip.v1.CounterServiceAddWindowRequest.window:type_name -> google.protobuf.Duration
-	36, // 23: gossip.v1.CounterServiceAddWindowRequest.keep:type_name -> google.protobuf.Duration
-	34, // 24: gossip.v1.CounterServiceAddWindowRequest.session:type_name -> gossip.v1.Session
-	35, // 25: gossip.v1.CounterServiceAddWindowRequest.durability:type_name -> gossip.v1.Durability
-	34, // 26: gossip.v1.CounterServiceAddWindowResponse.session:type_name -> gossip.v1.Session
-	35, // 27: gossip.v1.CounterServiceAddWindowResponse.durability:type_name -> gossip.v1.Durability
-	1,  // 28: gossip.v1.CounterServiceAddWindowResponse.counter:type_name -> gossip.v1.Counter
-	36, // 29: gossip.v1.CounterServiceGetWindowRequest.window:type_name -> google.protobuf.Duration
-	34, // 30: gossip.v1.CounterServiceGetWindowRequest.session:type_name -> gossip.v1.Session
-	1,  // 31: gossip.v1.CounterServiceGetWindowResponse.counter:type_name -> gossip.v1.Counter
-	34, // 32: gossip.v1.CounterServiceGetWindowResponse.session:type_name -> gossip.v1.Session
-	37, // 33: gossip.v1.CounterServiceGetWindowResponse.end_time:type_name -> google.protobuf.Timestamp
-	36, // 34: gossip.v1.CounterServiceResetWindowRequest.window:type_name -> google.protobuf.Duration
-	34, // 35: gossip.v1.CounterServiceResetWindowRequest.session:type_name -> gossip.v1.Session
-	35, // 36: gossip.v1.CounterServiceResetWindowRequest.durability:type_name -> gossip.v1.Durability
-	34, // 37: gossip.v1.CounterServiceResetWindowResponse.session:type_name -> gossip.v1.Session
-	35, // 38: gossip.v1.CounterServiceResetWindowResponse.durability:type_name -> gossip.v1.Durability
-	36, // 39: gossip.v1.CounterServiceListWindowRequest.window:type_name -> google.protobuf.Duration
-	34, // 40: gossip.v1.CounterServiceListWindowRequest.session:type_name -> gossip.v1.Session
-	1,  // 41: gossip.v1.CounterServiceListWindowResponse.counters:type_name -> gossip.v1.Counter
-	36, // 42: gossip.v1.CounterServiceListWindowResponse.window_lengths:type_name -> google.protobuf.Duration
-	34, // 43: gossip.v1.CounterServiceListRequest.session:type_name -> gossip.v1.Session
-	1,  // 44: gossip.v1.CounterServiceListResponse.counters:type_name -> gossip.v1.Counter
-	34, // 45: gossip.v1.CounterServiceWatchRequest.session:type_name -> gossip.v1.Session
-	0,  // 46: gossip.v1.CounterServiceWatchResponse.kind:type_name -> gossip.v1.CounterEventKind
-	1,  // 47: gossip.v1.CounterServiceWatchResponse.counter:type_name -> gossip.v1.Counter
-	1,  // 48: gossip.v1.CounterServiceWatchResponse.old_counter:type_name -> gossip.v1.Counter
-	38, // 49: gossip.v1.CounterServiceWatchResponse.dot:type_name -> gossip.v1.Dot
-	37, // 50: gossip.v1.CounterServiceWatchResponse.observe_time:type_name -> google.protobuf.Timestamp
-	39, // 51: gossip.v1.CounterServiceWatchResponse.sync:type_name -> gossip.v1.SyncState
-	36, // 52: gossip.v1.LimitEntry.window:type_name -> google.protobuf.Duration
-	36, // 53: gossip.v1.LimitOutcome.reset_after:type_name -> google.protobuf.Duration
-	24, // 54: gossip.v1.CounterServiceLimitBatchRequest.entries:type_name -> gossip.v1.LimitEntry
-	25, // 55: gossip.v1.CounterServiceLimitBatchResponse.outcomes:type_name -> gossip.v1.LimitOutcome
-	28, // 56: gossip.v1.CounterServiceReportHitsRequest.reports:type_name -> gossip.v1.HitReport
-	29, // 57: gossip.v1.CounterServiceReportHitsResponse.allowances:type_name -> gossip.v1.Allowance
-	2,  // 58: gossip.v1.CounterService.Get:input_type -> gossip.v1.CounterServiceGetRequest
-	4,  // 59: gossip.v1.CounterService.Add:input_type -> gossip.v1.CounterServiceAddRequest
-	6,  // 60: gossip.v1.CounterService.Reset:input_type -> gossip.v1.CounterServiceResetRequest
-	8,  // 61: gossip.v1.CounterService.Delete:input_type -> gossip.v1.CounterServiceDeleteRequest
-	10, // 62: gossip.v1.CounterService.Limit:input_type -> gossip.v1.CounterServiceLimitRequest
-	26, // 63: gossip.v1.CounterService.LimitBatch:input_type -> gossip.v1.CounterServiceLimitBatchRequest
-	30, // 64: gossip.v1.CounterService.ReportHits:input_type -> gossip.v1.CounterServiceReportHitsRequest
-	32, // 65: gossip.v1.CounterService.WatchRecalls:input_type -> gossip.v1.CounterServiceWatchRecallsRequest
-	12, // 66: gossip.v1.CounterService.AddWindow:input_type -> gossip.v1.CounterServiceAddWindowRequest
-	14, // 67: gossip.v1.CounterService.GetWindow:input_type -> gossip.v1.CounterServiceGetWindowRequest
-	16, // 68: gossip.v1.CounterService.ResetWindow:input_type -> gossip.v1.CounterServiceResetWindowRequest
-	18, // 69: gossip.v1.CounterService.ListWindow:input_type -> gossip.v1.CounterServiceListWindowRequest
-	20, // 70: gossip.v1.CounterService.List:input_type -> gossip.v1.CounterServiceListRequest
-	22, // 71: gossip.v1.CounterService.Watch:input_type -> gossip.v1.CounterServiceWatchRequest
-	3,  // 72: gossip.v1.CounterService.Get:output_type -> gossip.v1.CounterServiceGetResponse
-	5,  // 73: gossip.v1.CounterService.Add:output_type -> gossip.v1.CounterServiceAddResponse
-	7,  // 74: gossip.v1.CounterService.Reset:output_type -> gossip.v1.CounterServiceResetResponse
-	9,  // 75: gossip.v1.CounterService.Delete:output_type -> gossip.v1.CounterServiceDeleteResponse
-	11, // 76: gossip.v1.CounterService.Limit:output_type -> gossip.v1.CounterServiceLimitResponse
-	27, // 77: gossip.v1.CounterService.LimitBatch:output_type -> gossip.v1.CounterServiceLimitBatchResponse
-	31, // 78: gossip.v1.CounterService.ReportHits:output_type -> gossip.v1.CounterServiceReportHitsResponse
-	33, // 79: gossip.v1.CounterService.WatchRecalls:output_type -> gossip.v1.CounterServiceWatchRecallsResponse
-	13, // 80: gossip.v1.CounterService.AddWindow:output_type -> gossip.v1.CounterServiceAddWindowResponse
-	15, // 81: gossip.v1.CounterService.GetWindow:output_type -> gossip.v1.CounterServiceGetWindowResponse
-	17, // 82: gossip.v1.CounterService.ResetWindow:output_type -> gossip.v1.CounterServiceResetWindowResponse
-	19, // 83: gossip.v1.CounterService.ListWindow:output_type -> gossip.v1.CounterServiceListWindowResponse
-	21, // 84: gossip.v1.CounterService.List:output_type -> gossip.v1.CounterServiceListResponse
-	23, // 85: gossip.v1.CounterService.Watch:output_type -> gossip.v1.CounterServiceWatchResponse
-	72, // [72:86] is the sub-list for method output_type
-	58, // [58:72] is the sub-list for method input_type
-	58, // [58:58] is the sub-list for extension type_name
-	58, // [58:58] is the sub-list for extension extendee
-	0,  // [0:58] is the sub-list for field type_name
+	36, // 8: gossip.v1.CounterServiceResetRequest.session:type_name -> gossip.v1.Session
+	37, // 9: gossip.v1.CounterServiceResetRequest.durability:type_name -> gossip.v1.Durability
+	36, // 10: gossip.v1.CounterServiceResetResponse.session:type_name -> gossip.v1.Session
+	37, // 11: gossip.v1.CounterServiceResetResponse.durability:type_name -> gossip.v1.Durability
+	36, // 12: gossip.v1.CounterServiceDeleteRequest.session:type_name -> gossip.v1.Session
+	37, // 13: gossip.v1.CounterServiceDeleteRequest.durability:type_name -> gossip.v1.Durability
+	36, // 14: gossip.v1.CounterServiceDeleteResponse.session:type_name -> gossip.v1.Session
+	37, // 15: gossip.v1.CounterServiceDeleteResponse.durability:type_name -> gossip.v1.Durability
+	36, // 16: gossip.v1.CounterServiceCompactRequest.session:type_name -> gossip.v1.Session
+	37, // 17: gossip.v1.CounterServiceCompactRequest.durability:type_name -> gossip.v1.Durability
+	36, // 18: gossip.v1.CounterServiceCompactResponse.session:type_name -> gossip.v1.Session
+	37, // 19: gossip.v1.CounterServiceCompactResponse.durability:type_name -> gossip.v1.Durability
+	38, // 20: gossip.v1.CounterServiceLimitRequest.window:type_name -> google.protobuf.Duration
+	36, // 21: gossip.v1.CounterServiceLimitRequest.session:type_name -> gossip.v1.Session
+	37, // 22: gossip.v1.CounterServiceLimitRequest.durability:type_name -> gossip.v1.Durability
+	36, // 23: gossip.v1.CounterServiceLimitResponse.session:type_name -> gossip.v1.Session
+	37, // 24: gossip.v1.CounterServiceLimitResponse.durability:type_name -> gossip.v1.Durability
+	38, // 25: gossip.v1.CounterServiceLimitResponse.reset_after:type_name -> google.protobuf.Duration
+	38, // 26: gossip.v1.CounterServiceAddWindowRequest.window:type_name -> google.protobuf.Duration
+	38, // 27: gossip.v1.CounterServiceAddWindowRequest.keep:type_name -> google.protobuf.Duration
+	36, // 28: gossip.v1.CounterServiceAddWindowRequest.session:type_name -> gossip.v1.Session
+	37, // 29: gossip.v1.CounterServiceAddWindowRequest.durability:type_name -> gossip.v1.Durability
+	36, // 30: gossip.v1.CounterServiceAddWindowResponse.session:type_name -> gossip.v1.Session
+	37, // 31: gossip.v1.CounterServiceAddWindowResponse.durability:type_name -> gossip.v1.Durability
+	1,  // 32: gossip.v1.CounterServiceAddWindowResponse.counter:type_name -> gossip.v1.Counter
+	38, // 33: gossip.v1.CounterServiceGetWindowRequest.window:type_name -> google.protobuf.Duration
+	36, // 34: gossip.v1.CounterServiceGetWindowRequest.session:type_name -> gossip.v1.Session
+	1,  // 35: gossip.v1.CounterServiceGetWindowResponse.counter:type_name -> gossip.v1.Counter
+	36, // 36: gossip.v1.CounterServiceGetWindowResponse.session:type_name -> gossip.v1.Session
+	39, // 37: gossip.v1.CounterServiceGetWindowResponse.end_time:type_name -> google.protobuf.Timestamp
+	38, // 38: gossip.v1.CounterServiceResetWindowRequest.window:type_name -> google.protobuf.Duration
+	36, // 39: gossip.v1.CounterServiceResetWindowRequest.session:type_name -> gossip.v1.Session
+	37, // 40: gossip.v1.CounterServiceResetWindowRequest.durability:type_name -> gossip.v1.Durability
+	36, // 41: gossip.v1.CounterServiceResetWindowResponse.session:type_name -> gossip.v1.Session
+	37, // 42: gossip.v1.CounterServiceResetWindowResponse.durability:type_name -> gossip.v1.Durability
+	38, // 43: gossip.v1.CounterServiceListWindowRequest.window:type_name -> google.protobuf.Duration
+	36, // 44: gossip.v1.CounterServiceListWindowRequest.session:type_name -> gossip.v1.Session
+	1,  // 45: gossip.v1.CounterServiceListWindowResponse.counters:type_name -> gossip.v1.Counter
+	38, // 46: gossip.v1.CounterServiceListWindowResponse.window_lengths:type_name -> google.protobuf.Duration
+	36, // 47: gossip.v1.CounterServiceListRequest.session:type_name -> gossip.v1.Session
+	1,  // 48: gossip.v1.CounterServiceListResponse.counters:type_name -> gossip.v1.Counter
+	36, // 49: gossip.v1.CounterServiceWatchRequest.session:type_name -> gossip.v1.Session
+	0,  // 50: gossip.v1.CounterServiceWatchResponse.kind:type_name -> gossip.v1.CounterEventKind
+	1,  // 51: gossip.v1.CounterServiceWatchResponse.counter:type_name -> gossip.v1.Counter
+	1,  // 52: gossip.v1.CounterServiceWatchResponse.old_counter:type_name -> gossip.v1.Counter
+	40, // 53: gossip.v1.CounterServiceWatchResponse.dot:type_name -> gossip.v1.Dot
+	39, // 54: gossip.v1.CounterServiceWatchResponse.observe_time:type_name -> google.protobuf.Timestamp
+	41, // 55: gossip.v1.CounterServiceWatchResponse.sync:type_name -> gossip.v1.SyncState
+	38, // 56: gossip.v1.LimitEntry.window:type_name -> google.protobuf.Duration
+	38, // 57: gossip.v1.LimitOutcome.reset_after:type_name -> google.protobuf.Duration
+	26, // 58: gossip.v1.CounterServiceLimitBatchRequest.entries:type_name -> gossip.v1.LimitEntry
+	27, // 59: gossip.v1.CounterServiceLimitBatchResponse.outcomes:type_name -> gossip.v1.LimitOutcome
+	30, // 60: gossip.v1.CounterServiceReportHitsRequest.reports:type_name -> gossip.v1.HitReport
+	31, // 61: gossip.v1.CounterServiceReportHitsResponse.allowances:type_name -> gossip.v1.Allowance
+	2,  // 62: gossip.v1.CounterService.Get:input_type -> gossip.v1.CounterServiceGetRequest
+	4,  // 63: gossip.v1.CounterService.Add:input_type -> gossip.v1.CounterServiceAddRequest
+	6,  // 64: gossip.v1.CounterService.Reset:input_type -> gossip.v1.CounterServiceResetRequest
+	8,  // 65: gossip.v1.CounterService.Delete:input_type -> gossip.v1.CounterServiceDeleteRequest
+	10, // 66: gossip.v1.CounterService.Compact:input_type -> gossip.v1.CounterServiceCompactRequest
+	12, // 67: gossip.v1.CounterService.Limit:input_type -> gossip.v1.CounterServiceLimitRequest
+	28, // 68: gossip.v1.CounterService.LimitBatch:input_type -> gossip.v1.CounterServiceLimitBatchRequest
+	32, // 69: gossip.v1.CounterService.ReportHits:input_type -> gossip.v1.CounterServiceReportHitsRequest
+	34, // 70: gossip.v1.CounterService.WatchRecalls:input_type -> gossip.v1.CounterServiceWatchRecallsRequest
+	14, // 71: gossip.v1.CounterService.AddWindow:input_type -> gossip.v1.CounterServiceAddWindowRequest
+	16, // 72: gossip.v1.CounterService.GetWindow:input_type -> gossip.v1.CounterServiceGetWindowRequest
+	18, // 73: gossip.v1.CounterService.ResetWindow:input_type -> gossip.v1.CounterServiceResetWindowRequest
+	20, // 74: gossip.v1.CounterService.ListWindow:input_type -> gossip.v1.CounterServiceListWindowRequest
+	22, // 75: gossip.v1.CounterService.List:input_type -> gossip.v1.CounterServiceListRequest
+	24, // 76: gossip.v1.CounterService.Watch:input_type -> gossip.v1.CounterServiceWatchRequest
+	3,  // 77: gossip.v1.CounterService.Get:output_type -> gossip.v1.CounterServiceGetResponse
+	5,  // 78: gossip.v1.CounterService.Add:output_type -> gossip.v1.CounterServiceAddResponse
+	7,  // 79: gossip.v1.CounterService.Reset:output_type -> gossip.v1.CounterServiceResetResponse
+	9,  // 80: gossip.v1.CounterService.Delete:output_type -> gossip.v1.CounterServiceDeleteResponse
+	11, // 81: gossip.v1.CounterService.Compact:output_type -> gossip.v1.CounterServiceCompactResponse
+	13, // 82: gossip.v1.CounterService.Limit:output_type -> gossip.v1.CounterServiceLimitResponse
+	29, // 83: gossip.v1.CounterService.LimitBatch:output_type -> gossip.v1.CounterServiceLimitBatchResponse
+	33, // 84: gossip.v1.CounterService.ReportHits:output_type -> gossip.v1.CounterServiceReportHitsResponse
+	35, // 85: gossip.v1.CounterService.WatchRecalls:output_type -> gossip.v1.CounterServiceWatchRecallsResponse
+	15, // 86: gossip.v1.CounterService.AddWindow:output_type -> gossip.v1.CounterServiceAddWindowResponse
+	17, // 87: gossip.v1.CounterService.GetWindow:output_type -> gossip.v1.CounterServiceGetWindowResponse
+	19, // 88: gossip.v1.CounterService.ResetWindow:output_type -> gossip.v1.CounterServiceResetWindowResponse
+	21, // 89: gossip.v1.CounterService.ListWindow:output_type -> gossip.v1.CounterServiceListWindowResponse
+	23, // 90: gossip.v1.CounterService.List:output_type -> gossip.v1.CounterServiceListResponse
+	25, // 91: gossip.v1.CounterService.Watch:output_type -> gossip.v1.CounterServiceWatchResponse
+	77, // [77:92] is the sub-list for method output_type
+	62, // [62:77] is the sub-list for method input_type
+	62, // [62:62] is the sub-list for extension type_name
+	62, // [62:62] is the sub-list for extension extendee
+	0,  // [0:62] is the sub-list for field type_name
 }
 
 func init() { file_gossip_v1_counter_proto_init() }
@@ -2935,16 +3084,16 @@ func file_gossip_v1_counter_proto_init() {
 		return
 	}
 	file_gossip_v1_common_proto_init()
-	file_gossip_v1_counter_proto_msgTypes[9].OneofWrappers = []any{}
 	file_gossip_v1_counter_proto_msgTypes[11].OneofWrappers = []any{}
-	file_gossip_v1_counter_proto_msgTypes[23].OneofWrappers = []any{}
+	file_gossip_v1_counter_proto_msgTypes[13].OneofWrappers = []any{}
+	file_gossip_v1_counter_proto_msgTypes[25].OneofWrappers = []any{}
 	type x struct{}
 	out := protoimpl.TypeBuilder{
 		File: protoimpl.DescBuilder{
 			GoPackagePath: reflect.TypeOf(x{}).PkgPath(),
 			RawDescriptor: unsafe.Slice(unsafe.StringData(file_gossip_v1_counter_proto_rawDesc), len(file_gossip_v1_counter_proto_rawDesc)),
 			NumEnums:      1,
-			NumMessages:   33,
+			NumMessages:   35,
 			NumExtensions: 0,
 			NumServices:   1,
 		},

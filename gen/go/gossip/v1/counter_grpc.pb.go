@@ -23,6 +23,7 @@ const (
 	CounterService_Add_FullMethodName          = "/gossip.v1.CounterService/Add"
 	CounterService_Reset_FullMethodName        = "/gossip.v1.CounterService/Reset"
 	CounterService_Delete_FullMethodName       = "/gossip.v1.CounterService/Delete"
+	CounterService_Compact_FullMethodName      = "/gossip.v1.CounterService/Compact"
 	CounterService_Limit_FullMethodName        = "/gossip.v1.CounterService/Limit"
 	CounterService_LimitBatch_FullMethodName   = "/gossip.v1.CounterService/LimitBatch"
 	CounterService_ReportHits_FullMethodName   = "/gossip.v1.CounterService/ReportHits"
@@ -60,6 +61,10 @@ type CounterServiceClient interface {
 	// Deletes a counter. It immediately reads as 0 and leaves listings, and its records are freed after
 	// `tombstone_retention`. Increments that this node has not seen yet survive. A retry may delete later increments.
 	Delete(ctx context.Context, in *CounterServiceDeleteRequest, opts ...grpc.CallOption) (*CounterServiceDeleteResponse, error)
+	// Moves up to 200 shares of past members into this node's share, which keeps the value. Repeat it until none is
+	// moved. A concurrent Reset or Delete does not cancel the moved value. Fails with INVALID_ARGUMENT unless this node
+	// is the oldest member, is in sync, and reaches all members.
+	Compact(ctx context.Context, in *CounterServiceCompactRequest, opts ...grpc.CallOption) (*CounterServiceCompactResponse, error)
 	// Checks a rate limit: adds to the current window unless the total would exceed the limit. A rejected request writes
 	// nothing. The limit is exact at one node. Other nodes' hits count once they have been replicated, so a cluster may
 	// admit slightly more, and each side of a partition admits the whole limit.
@@ -131,6 +136,16 @@ func (c *counterServiceClient) Delete(ctx context.Context, in *CounterServiceDel
 	cOpts := append([]grpc.CallOption{grpc.StaticMethod()}, opts...)
 	out := new(CounterServiceDeleteResponse)
 	err := c.cc.Invoke(ctx, CounterService_Delete_FullMethodName, in, out, cOpts...)
+	if err != nil {
+		return nil, err
+	}
+	return out, nil
+}
+
+func (c *counterServiceClient) Compact(ctx context.Context, in *CounterServiceCompactRequest, opts ...grpc.CallOption) (*CounterServiceCompactResponse, error) {
+	cOpts := append([]grpc.CallOption{grpc.StaticMethod()}, opts...)
+	out := new(CounterServiceCompactResponse)
+	err := c.cc.Invoke(ctx, CounterService_Compact_FullMethodName, in, out, cOpts...)
 	if err != nil {
 		return nil, err
 	}
@@ -280,6 +295,10 @@ type CounterServiceServer interface {
 	// Deletes a counter. It immediately reads as 0 and leaves listings, and its records are freed after
 	// `tombstone_retention`. Increments that this node has not seen yet survive. A retry may delete later increments.
 	Delete(context.Context, *CounterServiceDeleteRequest) (*CounterServiceDeleteResponse, error)
+	// Moves up to 200 shares of past members into this node's share, which keeps the value. Repeat it until none is
+	// moved. A concurrent Reset or Delete does not cancel the moved value. Fails with INVALID_ARGUMENT unless this node
+	// is the oldest member, is in sync, and reaches all members.
+	Compact(context.Context, *CounterServiceCompactRequest) (*CounterServiceCompactResponse, error)
 	// Checks a rate limit: adds to the current window unless the total would exceed the limit. A rejected request writes
 	// nothing. The limit is exact at one node. Other nodes' hits count once they have been replicated, so a cluster may
 	// admit slightly more, and each side of a partition admits the whole limit.
@@ -328,6 +347,9 @@ func (UnimplementedCounterServiceServer) Reset(context.Context, *CounterServiceR
 }
 func (UnimplementedCounterServiceServer) Delete(context.Context, *CounterServiceDeleteRequest) (*CounterServiceDeleteResponse, error) {
 	return nil, status.Error(codes.Unimplemented, "method Delete not implemented")
+}
+func (UnimplementedCounterServiceServer) Compact(context.Context, *CounterServiceCompactRequest) (*CounterServiceCompactResponse, error) {
+	return nil, status.Error(codes.Unimplemented, "method Compact not implemented")
 }
 func (UnimplementedCounterServiceServer) Limit(context.Context, *CounterServiceLimitRequest) (*CounterServiceLimitResponse, error) {
 	return nil, status.Error(codes.Unimplemented, "method Limit not implemented")
@@ -448,6 +470,24 @@ func _CounterService_Delete_Handler(srv interface{}, ctx context.Context, dec fu
 	}
 	handler := func(ctx context.Context, req interface{}) (interface{}, error) {
 		return srv.(CounterServiceServer).Delete(ctx, req.(*CounterServiceDeleteRequest))
+	}
+	return interceptor(ctx, in, info, handler)
+}
+
+func _CounterService_Compact_Handler(srv interface{}, ctx context.Context, dec func(interface{}) error, interceptor grpc.UnaryServerInterceptor) (interface{}, error) {
+	in := new(CounterServiceCompactRequest)
+	if err := dec(in); err != nil {
+		return nil, err
+	}
+	if interceptor == nil {
+		return srv.(CounterServiceServer).Compact(ctx, in)
+	}
+	info := &grpc.UnaryServerInfo{
+		Server:     srv,
+		FullMethod: CounterService_Compact_FullMethodName,
+	}
+	handler := func(ctx context.Context, req interface{}) (interface{}, error) {
+		return srv.(CounterServiceServer).Compact(ctx, req.(*CounterServiceCompactRequest))
 	}
 	return interceptor(ctx, in, info, handler)
 }
@@ -640,6 +680,10 @@ var CounterService_ServiceDesc = grpc.ServiceDesc{
 		{
 			MethodName: "Delete",
 			Handler:    _CounterService_Delete_Handler,
+		},
+		{
+			MethodName: "Compact",
+			Handler:    _CounterService_Compact_Handler,
 		},
 		{
 			MethodName: "Limit",

@@ -339,6 +339,64 @@ class CounterServiceDeleteResponse(google.protobuf.message.Message):
 global___CounterServiceDeleteResponse = CounterServiceDeleteResponse
 
 @typing.final
+class CounterServiceCompactRequest(google.protobuf.message.Message):
+    """Request of Compact."""
+
+    DESCRIPTOR: google.protobuf.descriptor.Descriptor
+
+    KEY_FIELD_NUMBER: builtins.int
+    SESSION_FIELD_NUMBER: builtins.int
+    DURABILITY_FIELD_NUMBER: builtins.int
+    key: builtins.str
+    """The key: UTF-8, 1 to 512 bytes."""
+    durability: gossip_grpc.gen.gossip.v1.common_pb2.Durability.ValueType
+    """The durability that the write must have before the node responds. Default: the highest that the node offers."""
+    @property
+    def session(self) -> gossip_grpc.gen.gossip.v1.common_pb2.Session:
+        """The node waits for this session's writes first, as a read does. Absent: no wait."""
+
+    def __init__(
+        self,
+        *,
+        key: builtins.str = ...,
+        session: gossip_grpc.gen.gossip.v1.common_pb2.Session | None = ...,
+        durability: gossip_grpc.gen.gossip.v1.common_pb2.Durability.ValueType = ...,
+    ) -> None: ...
+    def HasField(self, field_name: typing.Literal["session", b"session"]) -> builtins.bool: ...
+    def ClearField(self, field_name: typing.Literal["durability", b"durability", "key", b"key", "session", b"session"]) -> None: ...
+
+global___CounterServiceCompactRequest = CounterServiceCompactRequest
+
+@typing.final
+class CounterServiceCompactResponse(google.protobuf.message.Message):
+    """Response of Compact."""
+
+    DESCRIPTOR: google.protobuf.descriptor.Descriptor
+
+    SESSION_FIELD_NUMBER: builtins.int
+    DURABILITY_FIELD_NUMBER: builtins.int
+    SHARES_FIELD_NUMBER: builtins.int
+    durability: gossip_grpc.gen.gossip.v1.common_pb2.Durability.ValueType
+    """The durability of the write, which is at least the requested one."""
+    shares: builtins.int
+    """The number of shares moved. Their records are freed after `tombstone_retention`."""
+    @property
+    def session(self) -> gossip_grpc.gen.gossip.v1.common_pb2.Session:
+        """Session token of this write. Has no dots if there was nothing to move."""
+
+    def __init__(
+        self,
+        *,
+        session: gossip_grpc.gen.gossip.v1.common_pb2.Session | None = ...,
+        durability: gossip_grpc.gen.gossip.v1.common_pb2.Durability.ValueType = ...,
+        shares: builtins.int = ...,
+    ) -> None: ...
+    def HasField(self, field_name: typing.Literal["session", b"session"]) -> builtins.bool: ...
+    def ClearField(self, field_name: typing.Literal["durability", b"durability", "session", b"session", "shares", b"shares"]) -> None: ...
+
+global___CounterServiceCompactResponse = CounterServiceCompactResponse
+
+@typing.final
 class CounterServiceLimitRequest(google.protobuf.message.Message):
     """Request of Limit."""
 

@@ -63,6 +63,11 @@ class CounterServiceStub(object):
                 request_serializer=gossip_dot_v1_dot_counter__pb2.CounterServiceDeleteRequest.SerializeToString,
                 response_deserializer=gossip_dot_v1_dot_counter__pb2.CounterServiceDeleteResponse.FromString,
                 _registered_method=True)
+        self.Compact = channel.unary_unary(
+                '/gossip.v1.CounterService/Compact',
+                request_serializer=gossip_dot_v1_dot_counter__pb2.CounterServiceCompactRequest.SerializeToString,
+                response_deserializer=gossip_dot_v1_dot_counter__pb2.CounterServiceCompactResponse.FromString,
+                _registered_method=True)
         self.Limit = channel.unary_unary(
                 '/gossip.v1.CounterService/Limit',
                 request_serializer=gossip_dot_v1_dot_counter__pb2.CounterServiceLimitRequest.SerializeToString,
@@ -153,6 +158,15 @@ class CounterServiceServicer(object):
     def Delete(self, request, context):
         """Deletes a counter. It immediately reads as 0 and leaves listings, and its records are freed after
         `tombstone_retention`. Increments that this node has not seen yet survive. A retry may delete later increments.
+        """
+        context.set_code(grpc.StatusCode.UNIMPLEMENTED)
+        context.set_details('Method not implemented!')
+        raise NotImplementedError('Method not implemented!')
+
+    def Compact(self, request, context):
+        """Moves up to 200 shares of past members into this node's share, which keeps the value. Repeat it until none is
+        moved. A concurrent Reset or Delete does not cancel the moved value. Fails with INVALID_ARGUMENT unless this node
+        is the oldest member, is in sync, and reaches all members.
         """
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
         context.set_details('Method not implemented!')
@@ -257,6 +271,11 @@ def add_CounterServiceServicer_to_server(servicer, server):
                     servicer.Delete,
                     request_deserializer=gossip_dot_v1_dot_counter__pb2.CounterServiceDeleteRequest.FromString,
                     response_serializer=gossip_dot_v1_dot_counter__pb2.CounterServiceDeleteResponse.SerializeToString,
+            ),
+            'Compact': grpc.unary_unary_rpc_method_handler(
+                    servicer.Compact,
+                    request_deserializer=gossip_dot_v1_dot_counter__pb2.CounterServiceCompactRequest.FromString,
+                    response_serializer=gossip_dot_v1_dot_counter__pb2.CounterServiceCompactResponse.SerializeToString,
             ),
             'Limit': grpc.unary_unary_rpc_method_handler(
                     servicer.Limit,
@@ -426,6 +445,33 @@ class CounterService(object):
             '/gossip.v1.CounterService/Delete',
             gossip_dot_v1_dot_counter__pb2.CounterServiceDeleteRequest.SerializeToString,
             gossip_dot_v1_dot_counter__pb2.CounterServiceDeleteResponse.FromString,
+            options,
+            channel_credentials,
+            insecure,
+            call_credentials,
+            compression,
+            wait_for_ready,
+            timeout,
+            metadata,
+            _registered_method=True)
+
+    @staticmethod
+    def Compact(request,
+            target,
+            options=(),
+            channel_credentials=None,
+            call_credentials=None,
+            insecure=False,
+            compression=None,
+            wait_for_ready=None,
+            timeout=None,
+            metadata=None):
+        return grpc.experimental.unary_unary(
+            request,
+            target,
+            '/gossip.v1.CounterService/Compact',
+            gossip_dot_v1_dot_counter__pb2.CounterServiceCompactRequest.SerializeToString,
+            gossip_dot_v1_dot_counter__pb2.CounterServiceCompactResponse.FromString,
             options,
             channel_credentials,
             insecure,

@@ -60,6 +60,15 @@ class CounterServiceStub:
     `tombstone_retention`. Increments that this node has not seen yet survive. A retry may delete later increments.
     """
 
+    Compact: grpc.UnaryUnaryMultiCallable[
+        gossip_grpc.gen.gossip.v1.counter_pb2.CounterServiceCompactRequest,
+        gossip_grpc.gen.gossip.v1.counter_pb2.CounterServiceCompactResponse,
+    ]
+    """Moves up to 200 shares of past members into this node's share, which keeps the value. Repeat it until none is
+    moved. A concurrent Reset or Delete does not cancel the moved value. Fails with INVALID_ARGUMENT unless this node
+    is the oldest member, is in sync, and reaches all members.
+    """
+
     Limit: grpc.UnaryUnaryMultiCallable[
         gossip_grpc.gen.gossip.v1.counter_pb2.CounterServiceLimitRequest,
         gossip_grpc.gen.gossip.v1.counter_pb2.CounterServiceLimitResponse,
@@ -172,6 +181,15 @@ class CounterServiceAsyncStub:
     ]
     """Deletes a counter. It immediately reads as 0 and leaves listings, and its records are freed after
     `tombstone_retention`. Increments that this node has not seen yet survive. A retry may delete later increments.
+    """
+
+    Compact: grpc.aio.UnaryUnaryMultiCallable[
+        gossip_grpc.gen.gossip.v1.counter_pb2.CounterServiceCompactRequest,
+        gossip_grpc.gen.gossip.v1.counter_pb2.CounterServiceCompactResponse,
+    ]
+    """Moves up to 200 shares of past members into this node's share, which keeps the value. Repeat it until none is
+    moved. A concurrent Reset or Delete does not cancel the moved value. Fails with INVALID_ARGUMENT unless this node
+    is the oldest member, is in sync, and reaches all members.
     """
 
     Limit: grpc.aio.UnaryUnaryMultiCallable[
@@ -294,6 +312,17 @@ class CounterServiceServicer(metaclass=abc.ABCMeta):
     ) -> typing.Union[gossip_grpc.gen.gossip.v1.counter_pb2.CounterServiceDeleteResponse, collections.abc.Awaitable[gossip_grpc.gen.gossip.v1.counter_pb2.CounterServiceDeleteResponse]]:
         """Deletes a counter. It immediately reads as 0 and leaves listings, and its records are freed after
         `tombstone_retention`. Increments that this node has not seen yet survive. A retry may delete later increments.
+        """
+
+    @abc.abstractmethod
+    def Compact(
+        self,
+        request: gossip_grpc.gen.gossip.v1.counter_pb2.CounterServiceCompactRequest,
+        context: _ServicerContext,
+    ) -> typing.Union[gossip_grpc.gen.gossip.v1.counter_pb2.CounterServiceCompactResponse, collections.abc.Awaitable[gossip_grpc.gen.gossip.v1.counter_pb2.CounterServiceCompactResponse]]:
+        """Moves up to 200 shares of past members into this node's share, which keeps the value. Repeat it until none is
+        moved. A concurrent Reset or Delete does not cancel the moved value. Fails with INVALID_ARGUMENT unless this node
+        is the oldest member, is in sync, and reaches all members.
         """
 
     @abc.abstractmethod

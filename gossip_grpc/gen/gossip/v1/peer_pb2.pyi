@@ -67,7 +67,7 @@ class Sender(google.protobuf.message.Message):
     cluster: builtins.str
     """Name of the cluster; must be the receiver's own."""
     protocol: builtins.int
-    """The oldest peer protocol version that the sender supports, currently 5 or 6. The receiver must support a version
+    """The oldest peer protocol version that the sender supports, currently 5 to 7. The receiver must support a version
     from this to `newest_protocol`. A caller without a node_id, such as grpcurl, may omit it.
     """
     node_id: builtins.str

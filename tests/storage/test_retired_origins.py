@@ -1,0 +1,41 @@
+"""Real nodes free their past members, in memory and on disk."""
+
+from __future__ import annotations
+
+import asyncio
+import contextlib
+import sqlite3
+from pathlib import Path
+from typing import Any
+
+import pytest
+
+from gossip_grpc import AsyncClient, Config, Node
+from gossip_grpc.core.crdt.records import Kind, Origin, Record
+from tests.processes import DEADLINE
+
+
+def config(name: str, **settings: Any) -> Config:
+    ports = {"peer_listen": "127.0.0.1:0", "client_listen": "127.0.0.1:0"}
+    return Config(node_id=name, reap_after=1, tombstone_retention=1, profile="local", **ports, **settings)
+
+
+@pytest.mark.long
+async def test_compacted_members_leave_the_disk_and_stay_covered(tmp_path: Path) -> None:
+    origins = [Origin(f"worker-{number}", number + 1) for number in range(250)]
+    shares = [Record(Kind.COUNTER_SHARE, ("jobs", origin), origin, 1, 1, (1, 0)) for origin in origins]
+    stored = config("a", data_dir=str(tmp_path))
+    async with asyncio.timeout(DEADLINE), Node(stored) as a, AsyncClient(a.client_address) as client:
+        a.driver.step(lambda now: a.engine.store.merge(shares, now))
+        assert [await client.counter.compact("jobs") for _ in range(3)] == [200, 50, 0]
+        while not a.engine.store.coverage.archive.size:
+            await a.driver.wait_for_call(0.1)
+        listed = 1 + len(origins) - a.engine.store.coverage.archive.size
+    with contextlib.closing(sqlite3.connect(tmp_path / "state.db")) as database:
+        assert database.execute("SELECT count(*) FROM origins").fetchone() == (listed,)
+    async with asyncio.timeout(DEADLINE), Node(stored) as a, Node(config("b", join=(a.peer_address,))) as b:
+        await b.wait_ready()
+        for node in (a, b):
+            assert node.engine.store.merge(shares, node.driver.now()) == []
+            assert await node.counter.get("jobs") == len(origins)
+            assert [entry async for entry in node.kv.list()] == []
