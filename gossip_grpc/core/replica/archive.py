@@ -9,7 +9,6 @@ takes effect; this module knows nothing of the store.
 
 from __future__ import annotations
 
-import struct
 from collections.abc import Mapping
 from typing import NamedTuple
 
@@ -21,7 +20,7 @@ from gossip_grpc.core.limits import RESERVED_PREFIX
 ARCHIVE_PREFIX = f"{RESERVED_PREFIX}retired/"
 """The prefix of the keys that retirement uses."""
 
-_HEADER = struct.Struct(">QQB")
+_HEADER_BYTES = 17
 _HASH_BYTES = _MAX_SEQUENCE_BYTES = 8
 
 
@@ -43,12 +42,12 @@ class ArchiveBatch(NamedTuple):
     @property
     def size(self) -> int:
         """The number of entries."""
-        return (len(self.encoded) - _HEADER.size) // (_HASH_BYTES + self.width)
+        return (len(self.encoded) - _HEADER_BYTES) // (_HASH_BYTES + self.width)
 
     def sequence(self, origin: Origin) -> int:
         """Return the sequence up to which this batch retires an origin, or 0."""
         # A match across two entries is as unlikely as a collision, and all nodes would find the same one.
-        start = self.encoded.find(_hash_origin(origin), _HEADER.size)
+        start = self.encoded.find(_hash_origin(origin), _HEADER_BYTES)
         return 0 if start < 0 else int.from_bytes(self.encoded[start + _HASH_BYTES : start + _HASH_BYTES + self.width])
 
 
@@ -57,14 +56,14 @@ def encode_batch(sequences: Mapping[Origin, int]) -> bytes:
     generations = [origin.generation for origin in sequences]
     width = (max(sequences.values()).bit_length() + 7) // 8
     entries = [_hash_origin(origin) + sequence.to_bytes(width) for origin, sequence in sequences.items()]
-    return _HEADER.pack(min(generations), max(generations), width) + b"".join(entries)
+    return b"".join([min(generations).to_bytes(8), max(generations).to_bytes(8), width.to_bytes(1), *entries])
 
 
 def decode_batch(value: object) -> ArchiveBatch | None:
     """Decode the value of a key. Returns None if it is not a batch."""
-    if not isinstance(value, bytes) or len(value) < _HEADER.size:
+    if not isinstance(value, bytes) or len(value) < _HEADER_BYTES:
         return None
-    oldest, newest, width = _HEADER.unpack_from(value)
+    oldest, newest, width = int.from_bytes(value[:8]), int.from_bytes(value[8:16]), value[16]
     return ArchiveBatch(oldest, newest, width, value) if width <= _MAX_SEQUENCE_BYTES else None
 
 
