@@ -46,6 +46,12 @@ COMMAND_TIMEOUT = 300.0
 RETRY_INTERVAL = 1.0
 """Seconds before a failed watch is reopened, or a failed command runs again."""
 
+FAILOVER_DELAY = 7.0
+"""Seconds for which a watch pauses when its node loses the majority, if there are other addresses.
+
+Meanwhile this client and those that hold registrations move to another node, so neither node lists all instances.
+"""
+
 _ACL = "system.posix_acl_access"
 
 
@@ -424,11 +430,18 @@ class TemplateSources:
         self._problem = problem
 
     def _watch_source(self, source: _TemplateSource, watch: CancelToken) -> None:
+        addresses = self._client.addresses
+        has_alternatives = len(addresses) > 1 or addresses[0].startswith("srv:")
         while not watch.is_set:
             try:
                 if (status := self._client.status()).ready:  # until then, its data may be incomplete
+                    had_majority = False
                     for value in _WATCHES[source.kind](self._client, source.name, status.node_id, watch):
                         self._changes.put(_SourceChange(source, watch, value))
+                        has_majority = value[1] is None or value[1].has_majority
+                        if had_majority and not has_majority and has_alternatives:
+                            watch.wait(FAILOVER_DELAY)
+                        had_majority = has_majority
             except GossipError as error:
                 self._changes.put(_SourceChange(source, watch, error))
             watch.wait(RETRY_INTERVAL)
@@ -443,7 +456,7 @@ def _watch_service(
 ) -> Iterator[tuple[dict[str, list[Instance]], SyncState | None]]:
     from gossip_grpc.client.operations.discovery import watch_service  # noqa: PLC0415 - imports gRPC
 
-    for found in client.stream(watch_service(name, reconnect=0, report_sync=True), ending=ending):
+    for found in client.stream(watch_service(name, reconnect=0, report_sync=True).allow_move(), ending=ending):
         complete_instances(client, found, name)
         by_name: dict[str, list[Instance]] = {}
         for instance in sorted(found, key=lambda instance: (instance.service, instance.address, instance.port)):
@@ -458,7 +471,7 @@ def _watch_members(
 
     known: dict[str, Member] = {}
     is_current, sync = False, None
-    for event in client.stream(watch_members(reconnect=0, report_sync=True), ending=ending):
+    for event in client.stream(watch_members(reconnect=0, report_sync=True).allow_move(), ending=ending):
         sync = event.sync or sync
         if event.kind == "reset":
             known, is_current = {}, False
@@ -482,7 +495,7 @@ def _watch_keys(
 
     known: dict[str, str | bytes] = {}
     is_current, sync = False, None
-    for event in client.stream(watch_entries(prefix, reconnect=0, report_sync=True), ending=ending):
+    for event in client.stream(watch_entries(prefix, reconnect=0, report_sync=True).allow_move(), ending=ending):
         sync = event.sync or sync
         if event.kind == "reset":
             known, is_current = {}, False

@@ -8,7 +8,7 @@ import os
 import time
 from collections.abc import Callable, Iterable
 from contextlib import suppress
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from queue import Empty, SimpleQueue
 from typing import Any, Generic, Protocol, TypeAlias, TypeVar
 
@@ -195,6 +195,7 @@ class Stream(Generic[T]):
         waiting: receives the stream's failures and recoveries; None if they are not tracked.
         replaces: whether another stream is closed as soon as this one works.
         is_endless: whether a normal end of the call, which a proxy can cause, also counts as an interruption.
+        is_reopened: whether the caller reconnects by itself after an error.
     """
 
     method: Callable[[Stubs], Callable[..., Any]]
@@ -206,6 +207,11 @@ class Stream(Generic[T]):
     waiting: StreamHealth | None = None
     replaces: bool = False
     is_endless: bool = False
+    is_reopened: bool = False
+
+    def allow_move(self) -> Stream[T]:
+        """Return a copy that fails when the client leaves a partitioned node, for a caller that then reopens it."""
+        return replace(self, is_reopened=True)
 
 
 class CancelToken:

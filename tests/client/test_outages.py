@@ -12,8 +12,10 @@ from typing import Any
 import pytest
 
 from gossip_grpc import AsyncClient, Client, DeadlineError, KeyNotFoundError, Node, UnavailableError
+from gossip_grpc.cli.template import TemplateSources
 from gossip_grpc.client.streaming import mirror_cache
 from gossip_grpc.client.transport import breaker, monitor
+from gossip_grpc.integrations.xds.catalog import EndpointCatalog
 from tests import processes
 from tests.client.facade import Facade
 from tests.nodes import config, until
@@ -170,3 +172,27 @@ async def test_a_cache_file_is_retried_and_restored_and_its_age_counts_from_the_
     assert await read_offline_age() < DEADLINE
     os.utime(path, (yesterday, yesterday))
     assert min(await read_offline_age(), await read_offline_age()) > 86_000
+
+
+async def test_the_xds_catalog_and_a_template_leave_a_partitioned_node(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(monitor, "SYNC_CHECK_INTERVAL", 0.02)
+    monkeypatch.setattr(monitor, "PARTITION_CONFIRMATION", 0.02)
+    addresses, changed = free_ports(2), asyncio.Event()
+    async with (
+        Node(config("alone", client_listen=addresses[0], join=(closed_port(),), bootstrap_window=0.1)) as alone,
+        AsyncClient(addresses, shuffle=False, sessions=False) as client,
+        asyncio.timeout(DEADLINE),
+    ):
+        await alone.wait_ready()
+        with Client(addresses, shuffle=False, sessions=False) as blocking:
+            catalog, sources = EndpointCatalog(changed.set), TemplateSources(blocking)
+            watching = asyncio.create_task(catalog.watch_services(client))
+            sources.service("web")
+            await asyncio.gather(changed.wait(), asyncio.to_thread(sources.update_watches))
+            async with Node(config("better", client_listen=addresses[1])) as better, better.register("web", 80):
+                await until(lambda: catalog.endpoints_of("web"))
+                while not sources.service("web"):
+                    await asyncio.to_thread(sources.wait, 0, retry=True)
+                watching.cancel()
+                for _ in range(2):  # a rendering without sources ends the watch
+                    sources.update_watches()

@@ -73,7 +73,8 @@ class ResumableStream(Generic[T]):
     def movable_from(self) -> Target | None:
         """The address at which the stream is working, if it could resume at another one."""
         connection = self._connection
-        return connection[0] if connection and self._has_received and self._stream.reconnect else None
+        can_resume = self._stream.reconnect or self._stream.is_reopened
+        return connection[0] if connection and self._has_received and can_resume else None
 
     def on_connect(self, target: Target, cancel: Callable[[], object]) -> None:
         """Record the call that carries the stream. `cancel` must work from any thread."""

@@ -25,6 +25,7 @@ from gossip_grpc.client import (
     UnavailableError,
 )
 from gossip_grpc.client.membership import is_truncated
+from gossip_grpc.client.operations.discovery import watch_service
 
 WATCH_RETRY_INTERVAL = 1.0
 """Seconds between attempts to reopen the watch."""
@@ -96,7 +97,8 @@ class EndpointCatalog:
         has_connected, logged = False, None
         while True:
             try:
-                async for report in client.watch_service(include_unhealthy=True, report_sync=True, reconnect=0):
+                watch = watch_service(include_unhealthy=True, report_sync=True, reconnect=0).allow_move()
+                async for report in client.stream(watch):
                     has_connected = True
                     if is_truncated(report):  # by a node of 0.3.0 or earlier
                         report[:] = [instance async for instance in client.instances()]
