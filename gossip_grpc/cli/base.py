@@ -98,7 +98,15 @@ class DurationType(click.ParamType):  # type: ignore[type-arg]  # not generic in
         return found
 
 
+class WaitDurationType(DurationType):
+    """A time to wait. Beyond about 31 years it is shortened, because gRPC and `time.sleep` would overflow."""
+
+    def convert(self, value: Any, param: click.Parameter | None, ctx: click.Context | None) -> float:
+        return min(super().convert(value, param, ctx), 1e9)
+
+
 DURATION = DurationType()
+WAIT_DURATION = WaitDurationType()
 
 
 class CaseInsensitiveChoice(click.Choice):  # type: ignore[type-arg]  # not generic in older versions
@@ -262,7 +270,7 @@ def node_options(*, hidden: bool = False) -> Callable[[F], F]:
         ),
         shared(
             "--timeout",
-            type=DURATION,
+            type=WAIT_DURATION,
             help="Deadline for each call, including retries on other nodes, such as 500ms or 30s.  [default: 5s]",
         ),
         *(

@@ -103,6 +103,8 @@ def client(directory: Path, cluster_key_file: str, valid: float) -> None:
 
     authorities = read_keys(cluster_key_file)
     now = datetime.datetime.now(datetime.UTC)
+    if valid >= (datetime.datetime(datetime.MAXYEAR, 12, 31, tzinfo=datetime.UTC) - now).total_seconds():
+        raise click.BadParameter("a certificate must expire before the end of the year 9999", param_hint="--valid")
     certificate, private = authorities[0].issue_certificate("client", (), now, datetime.timedelta(seconds=valid))
     directory.mkdir(parents=True, exist_ok=True)
     trusted = b"".join(authority.pem for authority in authorities)

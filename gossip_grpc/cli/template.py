@@ -26,7 +26,7 @@ import click
 from jinja2 import Environment, FunctionLoader, StrictUndefined, TemplateSyntaxError, Undefined
 from jinja2.loaders import split_template_path
 
-from gossip_grpc.cli.base import DURATION, SharedOptions, fail, node_options, warn
+from gossip_grpc.cli.base import WAIT_DURATION, SharedOptions, fail, node_options, warn
 from gossip_grpc.cli.base import Command as GossipCommand
 from gossip_grpc.cli.instance_lists import complete_instances
 from gossip_grpc.cli.long_running import system_service
@@ -60,7 +60,7 @@ _ACL = "system.posix_acl_access"
 @click.argument("target", metavar="OUT", type=click.Path(dir_okay=False, path_type=Path))
 @click.option("--exec", "command", metavar="CMD", help="Run this after each update, such as: nginx -s reload")
 @click.option("--check", metavar="CMD", help="Keep the old file if this fails; {} is the path of the new one.")
-@click.option("--wait", type=DURATION, default="200ms", show_default=True, help="How long to batch changes.")
+@click.option("--wait", type=WAIT_DURATION, default="200ms", show_default=True, help="How long to batch changes.")
 @click.option("--once", is_flag=True, help="Write the file once and exit.")
 @click.option("--retry", "retries_start", is_flag=True, help="Keep retrying if no node responds at the start.")
 @click.option("--allow-unsynced", is_flag=True, help="Replace OUT even if the node has never synced with its cluster.")
