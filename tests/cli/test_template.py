@@ -20,6 +20,7 @@ import pytest
 from gossip_grpc import Node
 from gossip_grpc.cli import template
 from gossip_grpc.cli.template import OutputFile, TemplateError
+from tests.integrations.test_xds_clients import ROOT, require_tools
 from tests.nodes import config, until, wait_until
 from tests.ports import closed_port
 from tests.processes import DEADLINE
@@ -326,3 +327,11 @@ async def test_with_retry_the_command_starts_without_a_node_and_keeps_the_old_fi
         assert content(out) == "old"
         async with Node(config(client_listen=address)):
             await until_written(out, lambda text: text == "new")
+
+
+def test_the_documented_check_accepts_only_a_valid_nginx_fragment(tmp_path: Path) -> None:
+    require_tools("nginx")
+    file = OutputFile(tmp_path / "web.conf", f"'{ROOT}/examples/integrations/check-nginx' {{}}", None)
+    file.write("upstream web { server 127.0.0.1:1 down; }")
+    with pytest.raises(TemplateError, match="keeping the old file"):
+        file.write("upstream web {}")
