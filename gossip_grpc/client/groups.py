@@ -56,6 +56,19 @@ from gossip_grpc.client.transport.connections import DEFAULT_TIMEOUT, ClosedErro
 from gossip_grpc.client.upload import MAX_BATCH_ENTRIES, MAX_CALL_BATCHES, Entries, Upload, entries_of
 from gossip_grpc.errors import GossipError
 
+__all__ = [
+    "AsyncCluster",
+    "AsyncCounters",
+    "AsyncEvents",
+    "AsyncKeyValue",
+    "AsyncSets",
+    "Cluster",
+    "Counters",
+    "Events",
+    "KeyValue",
+    "Sets",
+]
+
 T = TypeVar("T")
 
 

@@ -31,6 +31,35 @@ from gossip_grpc.core.members.membership import MemberChange, Peer
 from gossip_grpc.core.replica.digests import Delta, Digest
 from gossip_grpc.core.replica.version_vector import Coverage
 
+__all__ = [
+    "NEXT",
+    "Call",
+    "Effect",
+    "GossipStats",
+    "Graft",
+    "Have",
+    "Heartbeat",
+    "LinkEnd",
+    "Message",
+    "Neighbours",
+    "Notice",
+    "Outbox",
+    "ProbeReply",
+    "ProbeRequest",
+    "Prune",
+    "PullReply",
+    "PullRequest",
+    "PushReply",
+    "PushRequest",
+    "Records",
+    "Rejecter",
+    "Renewed",
+    "Round",
+    "Send",
+    "Stage",
+    "StepDown",
+]
+
 
 @dataclass(slots=True)
 class PullRequest:

@@ -13,6 +13,8 @@ from google.rpc.status_pb2 import Status as RpcStatus
 from gossip_grpc.common.responses import DOMAIN
 from gossip_grpc.errors import ProtocolError, Reason
 
+__all__ = ["MESSAGE_BYTES", "RETRY_SECONDS", "STATUS", "code_of", "status_of"]
+
 STATUS: dict[Reason, grpc.StatusCode] = {
     Reason.INVALID_ARGUMENT: grpc.StatusCode.INVALID_ARGUMENT,
     Reason.KEY_NOT_FOUND: grpc.StatusCode.NOT_FOUND,

@@ -27,6 +27,20 @@ from math import erfc, log, log1p, sqrt
 from gossip_grpc.core.crdt.records import Origin
 from gossip_grpc.core.members.rings import RING_COUNT
 
+__all__ = [
+    "BURST_GAP_RATIO",
+    "INITIAL_DEVIATION_RATIO",
+    "MAX_EXCUSED_SILENCE",
+    "MAX_PHI",
+    "SAMPLING_WINDOW_SIZE",
+    "DetectorSettings",
+    "MonitoredPeer",
+    "Phase",
+    "PhiAccrualDetector",
+    "SamplingWindow",
+    "phi",
+]
+
 BURST_GAP_RATIO = 0.25
 """Heartbeats closer together than this fraction of the interval are a burst.
 

@@ -8,5 +8,7 @@ from importlib.util import find_spec
 
 from gossip_grpc.errors import without_extra
 
+__all__: list[str] = []  # the public interface is the command
+
 if find_spec("envoy_data_plane") is None:
     raise ModuleNotFoundError(without_extra("envoy-data-plane", "xds"), name="envoy_data_plane")

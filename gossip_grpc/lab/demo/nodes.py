@@ -21,6 +21,8 @@ from typing import Self
 
 from gossip_grpc.client import AsyncClient
 
+__all__ = ["CALL_TIMEOUT", "START_TIMEOUT", "STOP_TIMEOUT", "NodeProcess", "NodeProcessError", "NodeProcesses"]
+
 START_TIMEOUT = 120.0
 """Seconds that a process may take to start listening. On a busy machine, Python's startup alone is slow."""
 

@@ -21,6 +21,8 @@ from gossip_grpc.core.replica.version_vector import Coverage
 from gossip_grpc.lab.sim.events import EventQueue
 from gossip_grpc.wire import digests
 
+__all__ = ["LATENCY", "TreeNetwork", "TreeResult", "digest_bytes", "ring_links", "simulate"]
+
 LATENCY = (0.001, 0.003)
 
 
