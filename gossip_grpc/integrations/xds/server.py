@@ -43,6 +43,7 @@ _SERVER_OPTIONS = (
     # All clients reconnect together after a restart. By default, gRPC cancels calls when 1,000 wait to be accepted.
     ("grpc.server.max_pending_requests", MAX_STREAMS),
     ("grpc.server.max_pending_requests_hard_limit", MAX_STREAMS),
+    ("grpc.server_max_unrequested_time_in_server", 600),  # seconds of that wait; 30 by default
     ("grpc.keepalive_time_ms", 60_000),  # frees the streams of clients that have vanished
     ("grpc.http2.max_pings_without_data", 0),
     ("grpc.http2.min_ping_interval_without_data_ms", 10_000),  # the default equals the clients' ping interval
