@@ -51,7 +51,7 @@ MKDOCS := NO_MKDOCS_2_WARNING=1 $(BIN)/mkdocs
   setup test format lint demo use-case site-serve clean \
   proto surface docs manifests theory transcript pictures \
   buf-lint proto-check docs-check site wheel-check test-long coverage test-all clients package test-deploy \
-  field soak fuzz attack test-kubernetes test-upgrade test-outages test-alerts test-connect bench \
+  field soak fuzz attack test-kubernetes test-releases test-upgrade test-outages test-alerts test-connect bench \
   freeze build image deb
 
 help:
@@ -178,6 +178,9 @@ attack: $(VENV)/dev.stamp ## Attack a cluster as an outsider, as a client and as
 
 test-kubernetes: $(VENV)/dev.stamp $(HELM) .tools/kubernetes-$(KUBERNETES_VERSION).stamp ## Run the chart on a real Kubernetes (needs root; see tests/kubernetes)
 	@$(WITH_TOOLS) tests/kubernetes/run
+
+test-releases: $(VENV)/dev.stamp .tools/grpcurl-$(GRPCURL_VERSION).stamp ## Run the public-API tests and use cases of each release, or of RELEASE, against this code
+	@$(WITH_TOOLS) $(BIN)/python -m tests.release_check $(RELEASE) --numprocesses $(WORKERS) --dist worksteal $(ARGS)
 
 test-upgrade: $(VENV)/dev.stamp ## Roll a cluster from the commit FROM (default: the last release) to this one and back, under load
 	@$(BIN)/python -m tests.deploy.upgrade $(FROM)

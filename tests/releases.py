@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import shutil
 import subprocess
 from pathlib import Path
 
@@ -17,3 +18,19 @@ def unpack(commit: str, folder: Path, *paths: str) -> None:
     """Extract the given paths of a commit into a folder, or all files if none are given."""
     archive = subprocess.run(["git", "archive", commit, *paths], cwd=ROOT, check=True, capture_output=True).stdout
     subprocess.run(["tar", "--extract", "--directory", folder], input=archive, check=True)
+
+
+def install_current_package(release: Path) -> None:
+    """Replace the package of an unpacked release with the current one, and adapt the helpers of its tests."""
+    shutil.rmtree(release / "gossip_grpc")
+    shutil.copytree(ROOT / "gossip_grpc", release / "gossip_grpc")
+    shutil.copy(ROOT / "tests/ports.py", release / "tests")
+    for path in release.glob("tests/*.py"):  # the tests themselves may import private modules
+        text = path.read_text().replace("gossip_grpc.server.servers", "gossip_grpc.server.listeners")
+        path.write_text(text.replace("gossip_grpc.wire.clients", "gossip_grpc.wire.common"))
+    # These two use internal names, and none of the selected tests calls them.
+    (release / "tests/slow_gossip.py").write_text("")
+    for generator in release.glob("scripts/docs/generate.py"):
+        generator.write_text("filled = None")
+    nginx = release / "examples/use-cases/nginx/run_nginx.py"  # its bound was too low: see today's
+    nginx.write_text(nginx.read_text().replace('"one is killed": CONNECTIONS', '"one is killed": 2 * CONNECTIONS'))

@@ -1,4 +1,7 @@
-"""What was made for any release works today: programs, and the client library at today's nodes."""
+"""What was made for any release works today: programs, and the client library at today's nodes.
+
+`make test-releases` runs many more tests of each release, and its use cases.
+"""
 
 from __future__ import annotations
 
@@ -10,7 +13,7 @@ from pathlib import Path
 import pytest
 
 from tests.processes import env_without_coverage
-from tests.releases import FIRST, RELEASES, ROOT, unpack
+from tests.releases import FIRST, RELEASES, ROOT, install_current_package, unpack
 
 TODAYS_NODE = """\
 import os, sys
@@ -51,7 +54,6 @@ DOCUMENTED_PROGRAMS = {
     "test_readme": "programs",
     "test_docs": "commands_that_are_shown",
     "test_embedding": "works_with_others or writes_another_one_reads or counts_and_knows",
-    "test_use_cases": "real_programs or to_learn_from",
     "test_recipes": "not page_shows",
 }
 
@@ -69,16 +71,7 @@ MISSING_TESTS = {("0.1.0", "test_recipes"), ("0.2.0", "test_recipes")}
     ],
 )
 def test_programs_and_commands_of_its_pages_work(release: Path, tests: str) -> None:
-    shutil.rmtree(release / "gossip_grpc")
-    (release / "gossip_grpc").symlink_to(ROOT / "gossip_grpc")
-    for path in release.glob("tests/*.py"):  # the tests themselves may import private modules
-        path.write_text(path.read_text().replace("gossip_grpc.server.servers", "gossip_grpc.server.listeners"))
-    # These two use internal names, and none of the selected tests calls them.
-    (release / "tests/slow_gossip.py").write_text("")
-    for generator in release.glob("scripts/docs/generate.py"):
-        generator.write_text("filled = None")
-    nginx = release / "examples/use-cases/nginx/run_nginx.py"  # its bound was too low: see today's
-    nginx.write_text(nginx.read_text().replace('"one is killed": CONNECTIONS', '"one is killed": 2 * CONNECTIONS'))
+    install_current_package(release)
     passes(release, tests, DOCUMENTED_PROGRAMS[tests])
 
 

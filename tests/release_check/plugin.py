@@ -1,0 +1,54 @@
+"""The pytest plugin for a release's tests: leaves out the listed differences, and tests that need internal names."""
+
+from __future__ import annotations
+
+from collections.abc import Generator
+from fnmatch import fnmatchcase
+
+import pytest
+
+from tests.release_check.rewriting import InternalNameError
+from tests.release_check.suites import DIFFERENCES
+
+
+def pytest_addoption(parser: pytest.Parser) -> None:
+    parser.addoption("--release")
+
+
+def pytest_collection_modifyitems(config: pytest.Config, items: list[pytest.Function]) -> None:
+    release = _parse_version(config.getoption("--release"))
+    for item in items:
+        for difference in DIFFERENCES:
+            is_named = any(fnmatchcase(item.name, f"test_{pattern}*") for pattern in difference.tests.split())
+            if is_named and release <= _parse_version(difference.last_release):
+                item.add_marker(pytest.mark.xfail(reason=difference.reason, run=False))  # some would wait forever
+    # The use cases are the only long tests that fit into the time. They start first, so that no worker ends late.
+    use_cases = [item for item in items if item.path.stem == "test_use_cases"]
+    items[:] = use_cases + [item for item in items if item not in use_cases and not item.get_closest_marker("long")]
+
+
+def _parse_version(text: str) -> tuple[int, ...]:
+    return tuple(map(int, text.split(".")))
+
+
+def is_caused_by_internal_name(failure: pytest.ExceptionInfo[BaseException]) -> bool:
+    """Whether the test itself, and not the package, has used a name of the package that no longer exists."""
+    error = failure.value
+    if not isinstance(error, AttributeError):
+        return isinstance(error, InternalNameError)
+    frame = failure.traceback[-1].frame
+    raised_in = frame.f_globals["__name__"]
+    if raised_in in ("_pytest.monkeypatch", "unittest.mock", "gossip_grpc._moved"):
+        return True
+    owner = getattr(error.obj, "__module__", None) or getattr(error.obj, "__name__", "")
+    return raised_in.startswith("tests.") and owner.startswith("gossip_grpc")
+
+
+@pytest.hookimpl(wrapper=True)
+def pytest_runtest_makereport(
+    item: pytest.Item, call: pytest.CallInfo[None]
+) -> Generator[None, pytest.TestReport, pytest.TestReport]:
+    report = yield
+    if report.failed and call.excinfo is not None and is_caused_by_internal_name(call.excinfo):
+        report.outcome, report.longrepr = "skipped", (str(item.path), 0, f"internal: {call.excinfo.value}")
+    return report

@@ -1,0 +1,118 @@
+"""The test modules of each release that use its public API, and those of their tests that fail by design.
+
+docs/upgrades.md explains each corrected result and each changed behaviour to users.
+"""
+
+from typing import NamedTuple
+
+_SINCE_0_2 = """
+    cli/test_bulk cli/test_cli cli/test_disk cli/test_health cli/test_service cli/test_template client/test_client
+    client/test_several_addresses client/test_verbs config/test_config discovery/test_discovery
+    examples/test_embedding examples/test_use_cases server/test_bulk server/test_events server/test_requests
+    server/test_sessions test_node test_ring watch/test_keys web/test_calls web/test_http
+"""
+
+PUBLIC_TESTS = {
+    "0.1.0": """
+        test_bulk test_cli test_cli_bulk test_cli_disk test_cli_health test_cli_service test_client test_config
+        test_discovery test_embedding test_event_service test_http test_http_calls test_node
+        test_requests_node test_ring test_sessions test_template test_use_cases test_watch_keys
+    """,
+    "0.2.0": f"{_SINCE_0_2} client/test_lasting",
+    "0.3.0": f"""{_SINCE_0_2}
+        cli/test_input cli/test_short_lived client/test_arguments client/test_background_stream client/test_callers
+        client/test_mirror_callbacks client/test_options client/test_short_lived client/test_staleness
+        discovery/test_dns examples/test_recipes integrations/test_limits_storages integrations/test_socketio
+        integrations/test_xds_server test_direct_calls web/test_json_errors
+    """,
+}
+
+REWORDED_RELEASES = ("0.1.0", "0.2.0")
+"""0.3.0 reworded nearly every message, which the policy allows."""
+
+
+class Difference(NamedTuple):
+    """Why some tests of all releases up to one no longer pass. Each is named by a pattern that follows `test_`."""
+
+    last_release: str
+    reason: str
+    tests: str
+
+
+CORRECTED_RESULTS = (
+    Difference(
+        "0.3.0",
+        "An earlier concurrent write could win, so clocks now follow wall time",
+        "*after_the_clock_of_a_session_without sessions_cannot_raise_a_clock",
+    ),
+    Difference("0.3.0", "Reads on a stopped Node raised", "a_caller_that_was_closed_or_stopped_rejects_calls?Node"),
+    Difference("0.3.0", "An AsyncClient failed in a second event loop", "an_asyncio_client_*_event_loop"),
+    Difference("0.2.0", "A watch showed an empty snapshot before the first sync", "a_node_that_knows_nothing_yet"),
+    Difference(
+        "0.2.0",
+        "Input that 0.1.0 accepted was rejected",
+        """a_prefix_with_a_star_is_refused a_token_for_a_pattern_is_refused each_command_notices_a_data_directory
+        a_line_that_is_wrong_is_named*expires_at""",
+    ),
+    Difference(
+        "0.1.0",
+        "Stored names above a limit could not be read or deleted",
+        "an_interrupted_deletion errors_reach_watchers topics_that_are_none_are_refused?topics3",
+    ),
+)
+
+CHANGED_BEHAVIOUR = (
+    Difference(
+        "0.2.0",
+        "The column ENDS of `kv list` is EXPIRES",
+        "a_list_into_a_pipe_is_whole an_empty_list_*only_its_header a_reader_that_goes_away_ends_a_list",
+    ),
+    Difference("0.2.0", "`inspect.isasyncgen` is false for a ResultStream", "departures_leave_out_who_was_gone"),
+    Difference(
+        "0.1.0",
+        "A watch command waits for its node to restart",
+        """a_watch_of_entries_shows a_watch_of_entries_in_json a_watch_of_counters_shows a_watch_of_sets_shows
+        a_watch_that_fails_at_once a_long_value_in_a_watch a_subscription_shows_events_until a_watch_is_a_line
+        a_watch_in_json_is_an_object with_several_addresses_a_watch_outlives""",
+    ),
+    Difference("0.1.0", "`members` sorts by status", "tags_that_do_not_fit_beside"),
+    Difference("0.1.0", "Startup errors have the log format", "a_wrong_configuration_is_a_line_for_each"),
+    Difference("0.1.0", "The default heartbeat_interval is 1 s", "what_is_given_goes_before_its_profile"),
+)
+"""Released changes that correct no wrong result. Undoing one would break programs of later releases. Add none."""
+
+OUTSIDE_THE_POLICY = (
+    Difference(
+        "0.3.0",
+        "The test expects that no setting or method is ever added",
+        """every_setting_is_read_from the_table_of_bad_values the_documentation_names_every_setting the_chart_knows
+        both_clients_have_the_same""",
+    ),
+    Difference(
+        "0.2.0",
+        "The test expects an error for a large payload or a list of addresses, which are now valid",
+        """what_is_beyond_a_limit_is_not_published?t-payload3 status_names_the_largest_payload
+        a_payload_has_a_largest_size addresses_are_checked_and_each""",
+    ),
+    Difference(
+        "0.1.0",
+        "The test expects an error for a spelling of a value that is now valid",
+        """wrong_options_are_wrong_usage?args0 an_address_without_host_or_port*-localhost] construction_checks_as
+        values_in_a_file_must_have a_node_does_not_start_with_a_wrong_services_file*number""",
+    ),
+    Difference(
+        "0.2.0",
+        "The test parses a message, or waits for one",
+        """a_bad_value_is_refused_with a_registration_ends_when_somebody a_node_that_a_seed_refuses
+        nodes_of_two_clusters_refuse a_token_works_after_reconnecting a_registration_says_what_it_waits_for
+        a_registration_never_moves_to_another a_registration_goes_on_whatever""",
+    ),
+    Difference(
+        "0.2.0",
+        "The test uses internals in a way that the plugin cannot detect",
+        """other_zones_come_in_order others_have_the_loop_between a_registration_that_no_node_answers
+        every_setting_says_what_it_is the_examples_of_the_documentation_load""",
+    ),
+)
+
+DIFFERENCES = (*CORRECTED_RESULTS, *CHANGED_BEHAVIOUR, *OUTSIDE_THE_POLICY)
