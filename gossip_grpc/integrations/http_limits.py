@@ -15,6 +15,16 @@ from gossip_grpc.client import LimitResult
 from gossip_grpc.common import parsing
 from gossip_grpc.errors import ConfigError
 
+__all__ = [
+    "DEFAULT_KEY_PREFIX",
+    "MAX_PLAIN_KEY_LENGTH",
+    "REJECTION_BODY",
+    "REMAINING_HEADER",
+    "RequestRate",
+    "TrustedProxies",
+    "check_path_prefixes",
+]
+
 DEFAULT_KEY_PREFIX = "ratelimit/"
 REJECTION_BODY = b'{"detail": "Too many requests"}'
 REMAINING_HEADER = "X-RateLimit-Remaining"
