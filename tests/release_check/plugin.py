@@ -18,6 +18,8 @@ def pytest_addoption(parser: pytest.Parser) -> None:
 def pytest_collection_modifyitems(config: pytest.Config, items: list[pytest.Function]) -> None:
     release = _parse_version(config.getoption("--release"))
     for item in items:
+        if "169.254.169.254" in repr(getattr(getattr(item, "callspec", None), "params", "")):
+            item.add_marker(pytest.mark.skip("after a regression, this case would contact a cloud's metadata service"))
         for difference in DIFFERENCES:
             is_named = any(fnmatchcase(item.name, f"test_{pattern}*") for pattern in difference.tests.split())
             if is_named and release <= _parse_version(difference.last_release):

@@ -98,7 +98,8 @@ OUTSIDE_THE_POLICY = (
         "0.1.0",
         "The test expects an error for a spelling of a value that is now valid",
         """wrong_options_are_wrong_usage?args0 an_address_without_host_or_port*-localhost] construction_checks_as
-        values_in_a_file_must_have a_node_does_not_start_with_a_wrong_services_file*number""",
+        values_in_a_file_must_have a_node_does_not_start_with_a_wrong_services_file*number
+        a_line_that_is_wrong_is_named*written?[[]]- a_line_that_is_wrong_is_named*node_bound?must""",
     ),
     Difference(
         "0.2.0",
