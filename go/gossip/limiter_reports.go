@@ -13,7 +13,9 @@ import (
 )
 
 const (
-	reportInterval           = 100 * time.Millisecond
+	// A report costs the nodes far more than all the hits in it cost this process, so reports are as rare as the lease of
+	// 1 s allows. A half-used allowance or a recall triggers one immediately.
+	reportInterval           = 400 * time.Millisecond
 	unsupportedRetryInterval = time.Minute
 )
 
@@ -42,7 +44,7 @@ func (l *Limiter) reportLoop(ctx context.Context) {
 		case isClosing && (response == nil || err != nil):
 			return
 		case err != nil:
-			sleep(ctx, reportInterval)
+			sleep(ctx, initialBackoff)
 		case response == nil:
 			due = nil
 		case hasAllowance(response) && !isWatching.Swap(true):
