@@ -121,7 +121,7 @@ def main() -> None:
     for fault in arguments.faults:
         started = time.monotonic()
         columns.append(asyncio.run(run_fault(fault, arguments.only)))
-        sys.stderr.write(f"{fault}: {time.monotonic() - started:.0f} s, {columns[-1]}\n")
+        sys.stderr.write(f"{fault}: {time.monotonic() - started:.0f} s\n")
     lines = [["application", *arguments.faults], ["---"] * (len(columns) + 1)]
     lines += [[name, *(column[name] for column in columns)] for name in columns[0]]
     table = "".join(f"| {' | '.join(line)} |\n" for line in lines)

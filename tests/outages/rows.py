@@ -123,7 +123,8 @@ def create_sites() -> dict[str, Application]:
     def serving(prefix: str, *arguments: str) -> Application:
         port = choose_port()
         command = [PYTHON, *(argument.replace("PORT", port) for argument in arguments)]
-        return Application(command, partial(wait_site, prefix), port, env={"KEY_PREFIX": prefix})
+        recovery = partial(wait_site, prefix) if "django" in prefix else partial(wait_counted, prefix, DAY)
+        return Application(command, recovery, port, env={"KEY_PREFIX": prefix})
 
     site = "tests.outages.django_site"
     gunicorn = ["-m", "gunicorn", f"{site}:wsgi", "--bind=127.0.0.1:PORT", "--preload", "--no-control-socket"]
