@@ -179,8 +179,7 @@ class _LimiterFactory:
             on_outage: what happens to a hit that no node can count. "local" applies the limit to this process alone,
                 and reports the hits later. The others are "allow", "reject" and "raise".
             timeout: seconds for a call, and so the longest delay when nodes hang. By default 2.5, or the client's
-            timeout
-                if that is shorter.
+                timeout if that is shorter.
         """
         cluster = self._cluster
         seconds = check_timeout(timeout) or min(DEFAULT_LIMITER_TIMEOUT, cluster._default_timeout())  # noqa: SLF001  not public
