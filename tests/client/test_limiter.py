@@ -10,6 +10,7 @@ import grpc
 import pytest
 
 from gossip_grpc import AsyncClient, Client, Config, GossipError, InvalidArgumentError, Node, UnavailableError
+from gossip_grpc.client.limiter import ledger
 from gossip_grpc.core.crdt.records import Kind
 from gossip_grpc.errors import LocalError, Reason
 from gossip_grpc.gen.gossip.v1 import counter_pb2, counter_pb2_grpc
@@ -59,6 +60,21 @@ def test_a_busy_limiter_batches_its_hits_and_reports_the_last_ones_at_close(node
     assert count_writes(node) < 2_500
     with pytest.raises(GossipError, match="closed"):
         limiter.hit("k", 10**6, YEAR)
+
+
+def test_a_hit_that_interrupts_another_one_counts_too(node, monkeypatch):
+    """As a signal handler or a finalizer would."""
+    check, nested = ledger.check_rate_limit, []
+
+    def interrupt(*args, **kwargs):
+        monkeypatch.setattr(ledger, "check_rate_limit", check)
+        nested.append(limiter.hit("k", 10**6, YEAR))
+        return check(*args, **kwargs)
+
+    monkeypatch.setattr(ledger, "check_rate_limit", interrupt)
+    with open_limiter(node.client_address) as limiter:
+        assert all(limiter.hit("k", 10**6, YEAR) for _ in range(2_000))
+    assert (len(nested), node.counter.get("k", window=YEAR)) == (1, 2_001)
 
 
 async def test_a_reset_reaches_a_limiter_that_rejects_by_itself(node):

@@ -59,7 +59,13 @@ class LimiterEngine:
             return None
         reporter = self.reporter
         with reporter.lock:
-            decision = reporter.ledger.try_hit(key, suffix, rule, amount, time.monotonic(), reporter.node_time())
+            if reporter.is_deciding:  # a signal handler has interrupted a hit, which would overwrite this one
+                return None
+            try:
+                reporter.is_deciding = True
+                decision = reporter.ledger.try_hit(key, suffix, rule, amount, time.monotonic(), reporter.node_time())
+            finally:
+                reporter.is_deciding = False
             if reporter.ledger.is_report_due:
                 reporter.schedule_report()
         return decision

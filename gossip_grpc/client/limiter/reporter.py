@@ -51,7 +51,7 @@ class Reporter:
         self.process = os.getpid()
         self.clock_offset = 0.0
         self.unsupported_until = -inf if transport.stream else inf
-        self.is_closed = False
+        self.is_closed = self.is_deciding = False
         self._transport = transport
         self._timeout = timeout
         self._report_lock = threading.RLock()  # one report at a time
