@@ -46,6 +46,7 @@ CORRECTED_RESULTS = (
         "*after_the_clock_of_a_session_without sessions_cannot_raise_a_clock",
     ),
     Difference("0.3.0", "Reads on a stopped Node raised", "a_caller_that_was_closed_or_stopped_rejects_calls?Node"),
+    Difference("0.3.0", "Probes of the limits storage stalled requests", "calls_fail_without_waiting_during_an_outage"),
     Difference("0.3.0", "An AsyncClient failed in a second event loop", "an_asyncio_client_*_event_loop"),
     Difference("0.2.0", "A watch showed an empty snapshot before the first sync", "a_node_that_knows_nothing_yet"),
     Difference(
@@ -82,6 +83,11 @@ CHANGED_BEHAVIOUR = (
 """Released changes that correct no wrong result. Undoing one would break programs of later releases. Add none."""
 
 OUTSIDE_THE_POLICY = (
+    Difference(
+        "0.3.0",
+        "The test counts an internal key of the limits storage, or patches the clock of one internal module",
+        "hits_leave_no_record_each recycled_workers_add_no_origins the_reset_time_follows_the_clock",
+    ),
     Difference(
         "0.3.0",
         "The test expects that no setting or method is ever added",

@@ -3,12 +3,14 @@
 from __future__ import annotations
 
 import random
+from itertools import filterfalse
 from typing import Any
 
 import pytest
 
 from gossip_grpc.core.crdt.changes import OriginState, StoredRecord
-from gossip_grpc.core.crdt.records import Dot, Kind, Origin, Record, Value
+from gossip_grpc.core.crdt.counter.share_batches import expand_batches, is_window_share
+from gossip_grpc.core.crdt.records import Dot, Kind, Origin, Value
 from gossip_grpc.core.replica.digests import Digest
 from gossip_grpc.core.replica.disk_export import expand_share_changes
 from gossip_grpc.core.replica.store import Store
@@ -92,7 +94,8 @@ def same(one: Store, other: Store) -> None:
     assert (other.tombstone_count, other.guard_count) == (one.tombstone_count, one.guard_count)
     assert other.digest() == one.digest()
     assert other.digest().hash() == one.digest().hash()
-    assert set(other.records()) == set(one.records())
+    assert _as_set(other.records()) == _as_set(one.records())
+    assert set(filterfalse(is_window_share, other.records())) == set(filterfalse(is_window_share, one.records()))
     assert other._superseded.tombstones == one._superseded.tombstones
     assert other._superseded.records == one._superseded.records
     assert other.leases._states == one.leases._states
@@ -138,5 +141,9 @@ def _holders(store: Store, key: str) -> dict[Value, set[Origin]]:
     return {element: set(origins) for element, origins in store.sets.elements(key).items()}
 
 
-def _as_set(records: list[Record]) -> set[tuple[object, ...]]:
-    return {(record.kind, record.slot, record.dot, record.clock, str(record.content)) for record in records}
+def _as_set(records) -> set[tuple[object, ...]]:
+    """A table keeps only an upper bound of its shares' clocks, which order nothing. It may fall at a restart."""
+    return {
+        (one.kind, one.slot, one.dot, None if is_window_share(one) else one.clock, str(one.content))
+        for one in expand_batches(records)
+    }

@@ -77,6 +77,20 @@ def test_a_reset_cancels_only_the_batched_hits_before_it():
     assert (peer.windows.lengths("an"), peer.windows.lengths("x")) == ({MINUTE_MS}, set())
 
 
+def test_a_request_that_two_nodes_counted_is_voided_even_if_the_void_arrives_first():
+    first, second, late = start(A), start(B), Store(C)
+    window = Window("ann", MINUTE_MS, NUMBER)
+    for engine in (first, second):
+        engine.writes.add(window, 5, 0.0, request_id="r")
+    sync(first.store, second.store, 0.0)
+    late.merge(first.store.void_duplicates(0.0), 0.0)
+    sync(late, first.store, 0.0)
+    assert totals(late) == totals(first.store) == {"ann": 5}
+    assert late.get(Kind.COUNTER_SHARE, (window, A)) is None  # the share belongs to an epoch of A
+    late.forget_windows(1_000.0, DAY)
+    assert held(late) == {}
+
+
 def test_a_large_table_is_freed_in_steps_and_a_key_with_a_longer_keep_stays():
     store = Store(A)
     store.add_to_windows(PERIOD, many_keys(CLEANUP_BATCH_SIZE + 11), 0.0)
