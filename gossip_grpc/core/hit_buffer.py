@@ -21,7 +21,7 @@ from gossip_grpc.core.replica.store import Store
 from gossip_grpc.core.writes import Writes
 from gossip_grpc.errors import ProtocolError
 
-FLUSH_INTERVAL = 0.1
+FLUSH_INTERVAL = 0.2
 """The most seconds for which a hit stays in the buffer."""
 
 MAX_BUFFERED_KEYS = 5_000
@@ -78,6 +78,11 @@ class HitBuffer:
         return not self._pending
 
     # Any thread
+
+    @property
+    def is_contended(self) -> bool:
+        """Whether calls are being declined only because the node's thread is applying an input."""
+        return (inputs := self._inputs) is not None and inputs.inputs_started != inputs.inputs_finished
 
     def try_hit(self, key: str, rule: RateLimit, amount: int, keep: int, unix: int) -> RateLimitDecision | None:
         """Decide on a request at `unix` milliseconds, and count it. None if it must take the ordinary path."""
@@ -187,7 +192,7 @@ class HitBuffer:
         """Flush if that is due. An idle node closes the buffer, and so sets no timer."""
         if now < self.deadline:
             return
-        if self._commits - self._commits_at_tick > 1:
+        if self._commits - self._commits_at_tick > 2:
             self.deadline = now + FLUSH_INTERVAL
             self.flush(now)
         else:

@@ -28,6 +28,9 @@ from gossip_grpc.errors import InvalidArgumentError
 HITS_PER_YIELD = 200
 """A loop of buffered calls never suspends, so one in this many yields to the event loop."""
 
+CONTENTION_PAUSE, MAX_CONTENTION_PAUSES = 0.0002, 10
+"""Seconds for which a hit releases the GIL so that the node's thread can finish an input, and how often."""
+
 MAX_OVERDUE = 0.02
 """Seconds by which a flush may be late. The next hit then takes the ordinary path, so that the node gets to run."""
 
@@ -64,8 +67,19 @@ class BufferedCalls:
 
     def try_hit(self, key: str, rule: RateLimit, amount: int) -> RateLimitDecision | None:
         """Decide on a request whose arguments have the right types."""
+        if not (unix := self._node_time()):
+            return None
+        keep = rule.length * rule.sliding
+        return self._hits.try_hit(key, rule, amount, keep, unix) or self._retry_hit(key, rule, amount, keep)
+
+    def _retry_hit(self, key: str, rule: RateLimit, amount: int, keep: int) -> RateLimitDecision | None:
+        """Try again after a race with the node's thread. The ordinary path would flush all keys early."""
+        for _ in range(MAX_CONTENTION_PAUSES):
+            if not self._hits.is_contended:
+                break
+            time.sleep(CONTENTION_PAUSE)
         unix = self._node_time()
-        return self._hits.try_hit(key, rule, amount, rule.length * rule.sliding, unix) if unix else None
+        return self._hits.try_hit(key, rule, amount, keep, unix) if unix else None
 
     def read_total(self, key: str, length: int, ago: int) -> int | None:
         """Read a window of `length` milliseconds."""

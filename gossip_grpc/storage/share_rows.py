@@ -58,8 +58,12 @@ class ShareRows:
         for origin, sequences in removed if self._is_deleting else ():
             by_origin.setdefault(origin, []).extend(sequences)
         for origin, sequences in by_origin.items():
+            sequences.sort()
             _execute_in_parts(
-                connection, _delete_statement, [origins.find_id(origin)], sorted(map(schema.pack, sequences))
+                connection,
+                _delete_statement,
+                [origins.find_id(origin)],
+                sequences if sequences[-1] < 1 << 63 else [*map(schema.pack, sequences)],
             )
 
     def on_commit(self, changes: Iterable[ShareChanges]) -> None:
@@ -67,7 +71,8 @@ class ShareRows:
             self._deferred, self._delete_by = {}, time.monotonic() + MAX_DELETE_DELAY
             return
         for change in changes:
-            self._deferred.setdefault(change.origin, []).extend(change.removed)
+            if change.removed:
+                self._deferred.setdefault(change.origin, []).extend(change.removed)
 
 
 def count_rows(changes: Iterable[ShareChanges]) -> int:

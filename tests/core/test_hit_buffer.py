@@ -58,6 +58,7 @@ def test_an_unusual_request_is_left_to_the_ordinary_path(key, amount):
 
 def test_nothing_is_buffered_while_the_node_applies_an_input():
     hits = start_busy(SimpleNamespace(inputs_started=1, inputs_finished=0)).hits
+    assert hits.is_contended
     assert [hits.try_hit("k", RULE, 1, 0, NOW), hits.try_add("n", 1), hits.read_total("k", MINUTE_MS, 0, NOW)] == [
         None
     ] * 3

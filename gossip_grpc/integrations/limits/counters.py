@@ -185,11 +185,11 @@ class WindowCounters:
 
     def _describe_key(self, key: str, window: float, *, sliding: bool) -> tuple[str, str | None, RateLimit]:
         """Return a key's counter, the suffix that identifies its limit if it has one, and that limit."""
-        name, suffix = self._counter_name(key), _suffix_of(key)
-        limit, stated_window = _parse_suffix(suffix)
-        if stated_window != window:
-            return name, None, _make_rule(MAX_COUNTER_VALUE, window, sliding)
-        return name, suffix if name.endswith(suffix) else None, _make_rule(limit, window, sliding)
+        suffix, rule = _find_rule(_suffix_of(key), window, sliding)
+        if key.isascii() and len(key) <= MAX_PLAIN_KEY_BYTES and key.isprintable():
+            return self._prefix + key, suffix, rule
+        name = self._counter_name(key)
+        return name, suffix if name.endswith(key) else None, rule
 
     def _try_read_totals(self, key: str, window: float, *, sliding: bool) -> tuple[int, int] | None:
         name, suffix, rule = self._describe_key(key, window, sliding=sliding)
@@ -272,3 +272,11 @@ def _make_rule(limit: int, window: float, sliding: bool) -> RateLimit:
     return make_rule(min(limit, MAX_COUNTER_VALUE), window, sliding)._replace(
         round_down=sliding, counts_rejected=not sliding
     )
+
+
+@lru_cache(1024)
+def _find_rule(suffix: str, window: float, sliding: bool) -> tuple[str | None, RateLimit]:
+    """The suffix and its limit, or None and an unreachable limit if the suffix does not state this window."""
+    limit, stated_window = _parse_suffix(suffix)
+    is_stated = stated_window == window
+    return suffix if is_stated else None, _make_rule(limit if is_stated else MAX_COUNTER_VALUE, window, sliding)

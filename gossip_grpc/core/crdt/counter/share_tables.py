@@ -15,6 +15,7 @@ lives longer, so they never cause a full sync.
 
 from __future__ import annotations
 
+from bisect import bisect_right
 from collections.abc import Callable, Collection, Iterable, Iterator, Sequence
 from itertools import count
 
@@ -199,12 +200,13 @@ class ShareTables:
         batches: list[Record] = []
         for origin, columns in self._by_origin.items():
             covered = coverage.sequence(origin)
+            bounds = [bound for first, last in coverage.ranges_above(origin) for bound in (first, last + 1)]
             for _, length, number, layer in columns.items((covered + 1, 0, 0, 0)):
                 table = self._tables[length, number]
                 column = table.columns[origin, layer]
                 keys = column.keys_after(covered)
-                if coverage.ranges_above(origin):
-                    keys = [key for key in keys if not coverage.covers(origin, column.shares[key] & _WORD_MASK)]
+                if bounds:  # a covered sequence follows an odd number of bounds
+                    keys = [key for key in keys if not bisect_right(bounds, column.shares[key] & _WORD_MASK) % 2]
                 batches += [to_batch_record(origin, column.clock, one) for one in _read_batches(table, column, keys)]
         return batches
 
