@@ -1,0 +1,62 @@
+"""Draws the README's bar charts from the tables of docs/benchmarks.md."""
+
+from __future__ import annotations
+
+from pathlib import Path
+
+import matplotlib as mpl
+from matplotlib.figure import Figure
+
+DOCS = Path(__file__).parents[2] / "docs"
+
+OUR_COLUMNS = {"gossip-grpc": "gossip-grpc", "three daemons": "gossip://", "embedded": "gossip+embedded://"}
+
+CHARTS = {
+    "hits": (
+        "CPU time per rate limit hit, all processes (µs, lower is better)",
+        {
+            "2,000 keys, as fast as possible, µs": "at full speed",
+            "1,000 hits a second, one a second for each key, µs": "1,000 hits a second",
+            "30 hits a second, each on a new key, µs": "30 hits a second",
+        },
+    ),
+    "peers": (
+        "20 nodes on one machine (lower is better)",
+        {
+            "one write until all of 20 nodes have it, ms": "a write reaches all (ms)",
+            "SIGKILL until dead at all of 20, s": "all detect a crash (s)",
+            "memory of an empty node (PSS), MB": "memory of a node (MB)",
+        },
+    ),
+}
+"""For each benchmark, the chart's title, and the title of the panel for each row."""
+
+
+def read_table(name: str) -> dict[str, list[str]]:
+    """The rows of a benchmark's table by their first cell, which is empty in the header."""
+    text = (DOCS / "benchmarks.md").read_text(encoding="utf-8")
+    lines = text.partition(f"<!-- bench: {name} -->\n")[2].partition("<!-- end -->")[0].splitlines()
+    rows = [[cell.strip() for cell in line.split("|")[1:-1]] for line in lines]
+    return {row[0]: row[1:] for row in rows}
+
+
+def draw_chart(name: str, path: Path) -> None:
+    """Draw one panel for each selected row, with a bar for each system."""
+    (title, panels), table = CHARTS[name], read_table(name)
+    labels = [OUR_COLUMNS.get(column, column) for column in table[""]]
+    colours = ["#0072b2" if column in OUR_COLUMNS else "#999999" for column in table[""]]
+    figure = Figure(figsize=(8, 0.8 + 0.28 * len(labels)), layout="constrained")
+    figure.suptitle(title, fontsize=11)
+    for axes, row in zip(figure.subplots(1, len(panels), sharey=True, squeeze=False).flat, panels, strict=True):
+        bars = axes.barh(labels, [float(cell.replace(",", "")) for cell in table[row]], color=colours)
+        axes.bar_label(bars, table[row], padding=3)
+        axes.set_title(panels[row], fontsize=10, loc="left")
+        axes.set(xticks=[], xmargin=0.35, ylim=(len(labels) - 0.5, -0.5), frame_on=False)
+        axes.tick_params(left=False)
+    with mpl.rc_context({"svg.fonttype": "none", "svg.hashsalt": name}):
+        figure.savefig(path, metadata={"Date": None})
+
+
+if __name__ == "__main__":
+    for benchmark in CHARTS:
+        draw_chart(benchmark, DOCS / "images" / f"{benchmark}.svg")
