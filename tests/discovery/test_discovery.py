@@ -402,7 +402,7 @@ async def test_a_service_name_must_be_a_dns_label(node: Node, name: str) -> None
         ({"address": "2001:db8::1%x; } server { y"}, "routable IP address"),
         ({"ttl": 0.5}, "ttl is 0.5 s; expected 1 to 86400 s"),
         ({"check": "ftp://"}, "expected tcp://, http://, https:// or grpc://"),
-        ({"check": "http://127.0.0.9/latest"}, "checks only the instance's own address"),
+        ({"check": "http://0.0.0.0/latest"}, "checks only the instance's own address"),
         ({"check": "http://[::1"}, "expected a URL"),
         ({"check": Check("tcp://", interval=0.01)}, r"check.interval is 0.01 s; expected 0.1 to 3600 s"),
         ({"check": Check("tcp://", failures=101)}, "check.failures is 101; at most 100 are allowed"),

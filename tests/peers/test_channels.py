@@ -84,7 +84,7 @@ def calls_left() -> Iterator[list[grpc.aio.Call]]:
     gc.disable()
     try:
         yield found
-        found += [one for one in gc.get_objects() if isinstance(one, grpc.aio.Call)]
+        found += [one for one in gc.get_objects() if issubclass(type(one), grpc.aio.Call)]  # evaluates no proxy
     finally:
         gc.enable()
 

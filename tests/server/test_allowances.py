@@ -23,7 +23,11 @@ class World:
     def __init__(self, rule, **settings):
         self.rule, self.now, self.engine = rule, 0.0, start(**settings)
         driver = SimpleNamespace(write=lambda work: work(self.now))
-        self.node = LimiterCalls(SimpleNamespace(engine=self.engine, driver=driver, limits=Limits()))
+        self.node = LimiterCalls(
+            SimpleNamespace(
+                engine=self.engine, driver=driver, limits=Limits(), memory=SimpleNamespace(add_part=lambda *_: None)
+            )
+        )
         self.admitted, self.local_hits, self.exchanges = Counter(), 0, {}
 
     @property
