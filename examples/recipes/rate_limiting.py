@@ -3,7 +3,6 @@
 Usage: python rate_limiting.py PORT LIMIT SECONDS
 """
 
-import logging
 import math
 import sys
 from collections.abc import Iterable
@@ -41,5 +40,4 @@ def main(port: int, limit: int, window: int) -> None:
 
 
 if __name__ == "__main__":
-    logging.basicConfig()  # reports an outage
     main(*map(int, sys.argv[1:]))

@@ -139,7 +139,8 @@ class StreamHealth:
         since: the monotonic time at which the stream stopped working; None while it works.
     """
 
-    def __init__(self, what: str) -> None:
+    def __init__(self, what: str, log: logging.Logger = _log) -> None:
+        self._log = log
         self.since: float | None = None
         self._problem: str | None = None
         self._description = what
@@ -161,7 +162,7 @@ class StreamHealth:
         kind = getattr(problem, "reason", None)
         if kind not in self._logged:
             self._logged.add(kind)
-            _log.warning("%s has failed and is retrying: %s", self._description, self.problem)
+            self._log.warning("%s has failed and is retrying: %s", self._description, self.problem)
 
     def on_stale(self, problem: str, age: float) -> None:
         """Record that the connection works, but that the node has been out of sync for `age` seconds."""
@@ -169,18 +170,18 @@ class StreamHealth:
         self.since = min(self.since or math.inf, time.monotonic() - age)
         if "stale" not in self._logged:
             self._logged.add("stale")
-            _log.warning("%s may be stale: %s", self._description, problem)
+            self._log.warning("%s may be stale: %s", self._description, problem)
 
     def on_recovery(self) -> None:
         self.problem = None
         if self._logged:
             self._logged.clear()
-            _log.info("%s works again", self._description)
+            self._log.info("%s works again", self._description)
 
     def on_end(self, cause: str) -> None:
         """Record that the stream has ended although the application did not close it."""
         self.problem = cause
-        _log.warning("%s has ended: %s", self._description, cause)
+        self._log.warning("%s has ended: %s", self._description, cause)
 
 
 @dataclass(frozen=True, slots=True)

@@ -32,7 +32,8 @@ MAX_FLUSH_REPORTS = 100
 CLOCK_RESOLUTION = 0.002
 """Seconds by which a node's reported time may be off, because it counts whole milliseconds."""
 
-_log = logging.getLogger("gossip_grpc.client")
+# Not the client's logger, which is silent until logging is configured: an outage policy must not hide an outage.
+_log = logging.getLogger("gossip_grpc.limiter")
 
 
 class Reporter:
@@ -47,7 +48,7 @@ class Reporter:
     def __init__(self, transport: LimiterTransport, prefix: str, timeout: float) -> None:
         self.ledger = Ledger(prefix)
         self.lock = threading.RLock()
-        self.health = StreamHealth("the shared rate limit")
+        self.health = StreamHealth("the shared rate limit", _log)
         self.process = os.getpid()
         self.clock_offset = 0.0
         self.unsupported_until = -inf if transport.stream else inf
