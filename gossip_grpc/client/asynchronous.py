@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import asyncio
 import os
+import time
 from collections.abc import AsyncGenerator
 from contextlib import ExitStack, aclosing
 from copy import copy
@@ -15,7 +16,7 @@ import grpc
 
 from gossip_grpc.client.base import BaseClient, RetryState, record_failure
 from gossip_grpc.client.blocking import Client, open_limiter_transport
-from gossip_grpc.client.calls import ClientCall, Stream, Stubs
+from gossip_grpc.client.calls import ClientCall, RequestStream, Stream, Stubs
 from gossip_grpc.client.groups import AsyncCluster
 from gossip_grpc.client.limiter.calls import LimiterTransport
 from gossip_grpc.client.streaming.streams import ResumableStream
@@ -36,7 +37,7 @@ from gossip_grpc.client.transport.health import (
     probe_failure,
 )
 from gossip_grpc.client.transport.loop_copies import LoopCopies, call_in_loop
-from gossip_grpc.client.transport.pipeline import AsyncPipeline
+from gossip_grpc.client.transport.pipeline import AsyncPipeline, PipelineRpcError
 from gossip_grpc.common.responses import is_empty, reading
 from gossip_grpc.errors import GossipError
 from gossip_grpc.runtime.fork_safety import use_asyncio
@@ -80,16 +81,25 @@ class AsyncClient(BaseClient[grpc.aio.Channel], AsyncCluster):
                 continue
             timeout = min(step.timeout, attempts.time_left()) if step.probe else step.timeout
             try:
-                stubs = self._stubs_in_loop(target)
-                response = await call.method(stubs)(call.request_for_attempt(), timeout=timeout)
-            except asyncio.CancelledError:
-                self._check_cancelled()
-                raise
+                response = await self._send_attempt(call, target, timeout)
             except grpc.RpcError as error:
                 await self._on_failure(attempts, target, self._classify_call_error(error, target, timeout), error)
                 continue
             attempts.on_success(target)
             return self._read_response(call, response)
+
+    async def _send_attempt(self, call: ClientCall[Any], target: Target, seconds: float) -> Any:
+        deadline = time.monotonic() + seconds
+        try:
+            stubs = self._stubs_in_loop(target)
+            return await call.method(stubs)(call.request_for_attempt(), timeout=seconds)
+        except asyncio.CancelledError:
+            self._check_cancelled()
+            if _is_task_cancelled() or not isinstance(call.request, RequestStream):
+                raise
+        # gRPC cancels an upload that fails while a request is being written, and hides its status.
+        code = grpc.StatusCode.DEADLINE_EXCEEDED if time.monotonic() >= deadline else grpc.StatusCode.UNAVAILABLE
+        raise PipelineRpcError(code, "the upload was interrupted")
 
     async def stream(self, stream: Stream[T], /) -> AsyncGenerator[T, None]:
         """Execute one streaming operation of `operations/`, until the generator is closed."""

@@ -134,3 +134,14 @@ async def test_commands_accept_or_reject_huge_durations(node: Node, seconds: str
     key.write_text(new_key())
     result = CliRunner().invoke(root, ["key", "client", str(tmp_path), f"--cluster-key-file={key}", "--valid", seconds])
     assert (result.exit_code, "year 9999" in result.output) == (2, True)
+
+
+async def test_an_upload_that_grpc_cancels_raises_a_client_error(node, monkeypatch):
+    def fail(_):
+        raise OSError("gRPC handles this like a write after the deadline")
+        yield
+
+    monkeypatch.setattr("gossip_grpc.client.calls.RequestStream.from_start", fail)
+    async with AsyncClient(node.client_address, timeout=DEADLINE) as client:
+        with pytest.raises(UnavailableError, match="interrupted"):
+            await client.kv.put_many({"key": "value"})
