@@ -224,7 +224,7 @@ class Registry:
                 records[key] = record
         self._may_reuse_clocks = former is not None and former.has_crashed
         for key, record in records.items():
-            if key.startswith(instances.PREFIX) and key not in self._instances:
+            if isinstance(key, str) and key.startswith(instances.PREFIX) and key not in self._instances:
                 try:
                     self._restore_instance(record, former)
                 except Exception as error:  # noqa: BLE001  one instance must not keep the node from starting

@@ -9,7 +9,7 @@ from pathlib import Path
 
 import pytest
 
-from gossip_grpc import Node, UnavailableError
+from gossip_grpc import Node, UnavailableError, testing
 from gossip_grpc.discovery import checks, instances, registry
 from gossip_grpc.storage import copies
 from tests.nodes import agree, config, until
@@ -109,3 +109,11 @@ async def test_a_restore_keeps_the_instances_with_a_ttl(tmp_path: Path, has_peer
             await agree(a, *seeds)
             for node in (a, *seeds):
                 assert await listed(node) == {"web": ("healthy", "")}
+
+
+def test_a_node_with_a_node_bound_set_element_restarts_without_an_error(tmp_path, caplog):
+    with testing.cluster(1, data_dir=str(tmp_path)) as (node,):
+        node.set.add("online", "ann", node_bound=True)
+    with testing.cluster(1, data_dir=str(tmp_path)) as (node,):
+        assert node.set.get("online") == {"ann"}
+    assert "background task failed" not in caplog.text
