@@ -177,9 +177,9 @@ attack: $(VENV)/dev.stamp ## Attack a cluster as an outsider, as a client and as
 	@$(BIN)/python -m tests.security.attacks $(ONLY:%=--only "%")
 
 test-kubernetes: $(VENV)/dev.stamp $(HELM) .tools/kubernetes-$(KUBERNETES_VERSION).stamp ## Run the chart on a real Kubernetes (needs root; see tests/kubernetes)
-	@$(WITH_TOOLS) tests/kubernetes/run
+	@$(WITH_TOOLS) tests/kubernetes/run $(ARGS)
 
-test-releases: $(VENV)/dev.stamp .tools/grpcurl-$(GRPCURL_VERSION).stamp ## Run the public-API tests and use cases of each release, or of RELEASE, against this code
+test-releases: $(VENV)/dev.stamp .tools/grpcurl-$(GRPCURL_VERSION).stamp ## Run the public-API tests and use cases of each release, or of RELEASE, against this code (needs root)
 	@$(WITH_TOOLS) $(BIN)/python -m tests.release_check $(RELEASE) --numprocesses $(WORKERS) --dist worksteal $(ARGS)
 
 test-upgrade: $(VENV)/dev.stamp ## Roll a cluster from the commit FROM (default: the last release) to this one and back, under load
