@@ -27,35 +27,37 @@ nav:
       - Network partitions: partitions.md
       - Outages: outages.md
       - Comparison: comparison.md
-  - Guides:
-      - Python client: python.md
-      - Service discovery: discovery.md
-      - Pub/sub: pubsub.md
-      - Rate limits and counters: rate-limits.md
-      - TTLs and presence: expiry.md
-      - Sessions: sessions.md
-      - Sharding: ring.md
-      - Locks and leader election: locks.md
-      - Embedding a node: embedding.md
-      - grpcurl: grpcurl.md
-      - Go client: go.md
-      - Clients in other languages: clients.md
+  - Rate limiting:
+      - Overview: rate-limits.md
+      - Flask-Limiter and slowapi: flask-limiter.md
+      - Django: django.md
+      - FastAPI, Starlette and ASGI: asgi.md
+      - WSGI middleware: recipes/rate-limiting.md
+  - Service discovery:
+      - Overview: discovery.md
       - gRPC load balancing with xDS: xds.md
       - Traefik: traefik.md
+  - Data and coordination:
+      - Counters: counters.md
+      - TTLs and node-bound values: expiry.md
+      - Sessions: sessions.md
+      - Pub/sub: pubsub.md
+      - Socket.IO: socketio.md
+      - Locks and leader election: locks.md
+      - Sharding: ring.md
+  - Clients:
+      - Python client: python.md
+      - Embedding a node: embedding.md
+      - Go client: go.md
+      - Clients in other languages: clients.md
+      - grpcurl: grpcurl.md
       - HTTP API and web UI: http.md
   - Recipes:
       - Overview: recipes/index.md
       - Feature flags: recipes/feature-flags.md
-      - Rate limiting: recipes/rate-limiting.md
       - Presence: recipes/presence.md
       - Cache invalidation: recipes/cache-invalidation.md
-      - Singleton job: recipes/singleton-job.md
       - FastAPI with several workers: recipes/fastapi.md
-  - Integrations:
-      - Django: django.md
-      - FastAPI, Starlette and ASGI: asgi.md
-      - Flask-Limiter and slowapi: flask-limiter.md
-      - Socket.IO: socketio.md
   - Use cases:
       - Overview: use-cases/index.md
       - Service discovery for nginx: use-cases/nginx.md

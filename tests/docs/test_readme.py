@@ -14,7 +14,10 @@ import pytest
 from tests.processes import DEADLINE, cluster
 
 ROOT = Path(__file__).parents[2]
-PAGES = ["README.md", *(f"docs/{name}.md" for name in ("quick-start", "python", "expiry", "rate-limits", "pubsub"))]
+PAGES = [
+    "README.md",
+    *(f"docs/{name}.md" for name in ("quick-start", "python", "expiry", "rate-limits", "counters", "pubsub")),
+]
 
 
 def programs_of(page: str) -> list[str]:
@@ -50,7 +53,7 @@ async def test_the_python_programs_run_and_print_what_they_say(tmp_path: Path, m
             for address, its in real.items():
                 program = program.replace(address, its)  # noqa: PLW2901 - it is the same one
             printed[page].append(await run(program))
-    readme, quick_start, python, expiry, rate_limits, pubsub = printed.values()
+    readme, quick_start, python, expiry, rate_limits, counters, pubsub = printed.values()
     assert readme[0][0] == "jobs done by all workers: 1"
     assert readme[0][1:4] == ["n0 alive", "n1 alive", "n2 alive"]
     assert re.fullmatch(r"worker-0-\w+ alive", readme[0][4])
@@ -60,12 +63,12 @@ async def test_the_python_programs_run_and_print_what_they_say(tmp_path: Path, m
     assert python[1:] == [
         ["off", "100", "off 0.0"],
         ["worker left"],
-        ["I write the report"],
         ["greeting hello"],
         ["deploys/web v1.2.3"],
     ]
     assert expiry == [["['ann', 'bot']"]]
-    assert rate_limits == [["True 1", "True 0", "False 0"], ["1", "0"]]
+    assert rate_limits == [["True 1", "True 0", "False 0"]]
+    assert counters == [["3"], ["1", "0"]]
     assert pubsub == [["{'user/2': 'Bob'}"]]
 
 

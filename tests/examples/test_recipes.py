@@ -187,7 +187,7 @@ async def test_fastapi_workers_share_a_counter_and_follow_a_setting(nodes: list[
 
 @pytest.mark.parametrize("program", sorted(RECIPES.glob("*.py")), ids=lambda path: path.stem)
 def test_a_page_shows_the_whole_program(program: Path) -> None:
-    pages = "".join(page.read_text() for page in (ROOT / "docs" / "recipes").glob("*.md"))
+    pages = "".join(page.read_text() for page in (ROOT / "docs").rglob("*.md"))
     assert f"```python\n{program.read_text()}```" in pages
 
 
