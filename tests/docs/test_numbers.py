@@ -8,10 +8,12 @@ from pathlib import Path
 import pytest
 
 from gossip_grpc import ring
+from gossip_grpc.client.limiter import ledger, limiter, reporter
 from gossip_grpc.client.streaming import registrations, streams
 from gossip_grpc.client.transport import connections, failover
+from gossip_grpc.common import rate_limit
 from gossip_grpc.config import Config
-from gossip_grpc.core import broadcast, engine, failure_detection, leaving, scheduler
+from gossip_grpc.core import broadcast, engine, failure_detection, hit_buffer, leaving, scheduler
 from gossip_grpc.core.crdt import events
 from gossip_grpc.core.members import contacts, membership, phi_accrual, rings
 from gossip_grpc.core.replica import usage
@@ -20,7 +22,17 @@ from gossip_grpc.peers import channels, driver
 from gossip_grpc.peers import streams as peer_streams
 from gossip_grpc.runtime import log_writer, tasks
 from gossip_grpc.security import cluster_key, sources
-from gossip_grpc.server import discovery, listeners, methods, pipeline, problems, rights, session_waits, statuses
+from gossip_grpc.server import (
+    allowances,
+    discovery,
+    listeners,
+    methods,
+    pipeline,
+    problems,
+    rights,
+    session_waits,
+    statuses,
+)
 from gossip_grpc.storage import files, writer
 from gossip_grpc.watch import log, views
 from gossip_grpc.web import calls, metrics
@@ -44,6 +56,17 @@ DOCUMENTED = [
     (phi_accrual.SAMPLING_WINDOW_SIZE, 200, "failure-detection.md", "the last 200 heartbeat intervals"),
     (phi_accrual.MAX_EXCUSED_SILENCE, 60.0, "failure-detection.md", "up to a minute without heartbeats"),
     (dict(channels.OPTIONS)["grpc.keepalive_timeout_ms"], 2_000, "failure-detection.md", "links time out after 2 s"),
+    (rate_limit.QUIET_CALL_RATE, 20.0, "rate-limits.md", "above 20 hits a second"),
+    (rate_limit.QUIET_CALL_BURST, 10, "rate-limits.md", "after a burst of ten"),
+    (reporter.REPORT_INTERVAL, 0.1, "rate-limits.md", "reports them every 100 ms"),
+    (limiter.DEFAULT_LIMITER_TIMEOUT, 2.5, "rate-limits.md", "2.5 s by default"),
+    (ledger.MAX_LEDGER_BYTES, 16 << 20, "rate-limits.md", "about 16 MiB of keys"),
+    (hit_buffer.FLUSH_INTERVAL, 0.2, "rate-limits.md", "the totals every 200 ms"),
+    (hit_buffer.UNSENT_HITS_DIVISOR, 32, "rate-limits.md", "max(1, limit / 32)"),
+    (allowances.LEASE_PERIOD + allowances.LEASE_GRACE, 1.25, "rate-limits.md", "wait up to 1.25 s"),
+    (writer.COMMIT_DELAY, 1.0, "storage.md", "without peers | within a second"),
+    (writer.PACED_COMMIT_INTERVAL, 0.2, "storage.md", "replicated every 0.2 s"),
+    (writer.MAX_PACED_SEQUENCES, 32, "storage.md", "or every 32 writes"),
     (log_writer.MAX_PENDING_LINES, 10_000, "log-events.md", "buffers up to 10,000 lines"),
     (session_waits.MAX_NAMED_WRITES, 8, "sessions.md", "up to eight writes"),
     (connections.DEFAULT_TIMEOUT, 5.0, "python.md", "a deadline of five seconds"),

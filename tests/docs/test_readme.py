@@ -11,6 +11,8 @@ from textwrap import indent
 
 import pytest
 
+from tests.integrations.app_servers import avoid_midnight
+from tests.ports import closed_port
 from tests.processes import DEADLINE, cluster
 
 ROOT = Path(__file__).parents[2]
@@ -82,6 +84,19 @@ def test_the_python_programs_have_the_right_types(tmp_path: Path) -> None:
     command = [sys.executable, "-m", "mypy", "--config-file", str(ROOT / "pyproject.toml"), *names]
     done = subprocess.run(command, cwd=ROOT, capture_output=True, text=True, check=False)
     assert done.returncode == 0, done.stdout + done.stderr
+
+
+@pytest.mark.long
+async def test_the_opening_example_shares_its_limit_with_the_next_worker(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setenv("TMPDIR", str(tmp_path))
+    avoid_midnight()
+    shown = re.findall(r"```py\n(.*?)```", (ROOT / "README.md").read_text(), re.DOTALL)[0]
+    worker = shown.replace("127.0.0.1:7950?", f"{closed_port()}?timeout={DEADLINE}&").replace("/minute", "/day")
+    worker += "app.get('/')(lambda: 'hello')\n"
+    worker += "print(sum(app.test_client().get('/').status_code == 200 for _ in range(60)))\n"
+    assert [await run(worker), await run(worker)] == [["60"], ["40"]]
 
 
 def test_what_is_shown_of_embedding_is_in_the_programs_that_are_run() -> None:
