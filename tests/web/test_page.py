@@ -231,3 +231,16 @@ async def test_the_search_finds_a_service_beyond_the_first_page(browser: Any, no
     await page.get_by_role("link", name="Services").click()
     await page.get_by_label("Services that begin with").fill("z")
     await page.get_by_text("zebra").wait_for()
+
+
+@pytest.mark.long
+async def test_show_more_reaches_keys_beyond_the_byte_limit_of_a_page(browser: Any, node: Node) -> None:
+    for number in range(8):
+        await node.kv.put(f"large/{number}", "x" * 300_000)
+    page = await browser.new_page()
+    page.set_default_timeout(MILLISECONDS)
+    await page.goto(f"http://{node.http_address}/")
+    await page.get_by_role("link", name="Keys").click()
+    await page.get_by_role("button", name="Show more").click()
+    await page.get_by_role("button", name="Show more").wait_for(state="hidden")
+    assert await page.get_by_role("button", name="large/").count() == 8

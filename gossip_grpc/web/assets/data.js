@@ -4,6 +4,7 @@ import { call } from "./api.js";
 import { duration, h, plural, reconcile } from "./dom.js";
 
 const PAGE = 100;
+const MAX_PAGE_SIZE = 10000;
 const LONG = 160; // characters of a value in the table
 
 const text = (value) => {
@@ -83,7 +84,7 @@ class Table {
     }
     this.reading = true;
     try {
-      const { items, next } = await this.list({ prefix: this.prefix, pageSize: Math.min(this.size, 10000) });
+      const { items, next } = await this.readPages(this.prefix, this.size);
       reconcile(this.body, items, (item) => item.key, (item) => this.row(item));
       this.more.hidden = !next;
       this.note.textContent = items.length ? "" : this.prefix ? `No ${this.noun.toLowerCase()} begins with “${this.prefix}”.` : this.empty;
@@ -98,6 +99,20 @@ class Table {
     }
   }
 
+  // Reads up to `size` items. A page may hold fewer than requested, because the node also limits its bytes.
+  async readPages(prefix, size) {
+    const items = [];
+    let pageToken = "";
+    let pagesLeft = this.maxPages ?? Infinity;
+    do {
+      const page = await this.list({ prefix, pageSize: Math.min(size - items.length, MAX_PAGE_SIZE), pageToken });
+      items.push(...page.items);
+      pageToken = page.next;
+      pagesLeft -= 1;
+    } while (pageToken && pagesLeft && items.length < size);
+    return { items: items.slice(0, size), next: pageToken || items.length > size };
+  }
+
   opener(key, item) {
     return h("th", { scope: "row" }, h("button", { class: "link", onclick: () => this.edit(item) }, key));
   }
@@ -106,6 +121,11 @@ class Table {
 export class Keys extends Table {
   constructor() {
     super("Key", ["Key", "Value", "Written by", "Written at", "Expires"]);
+  }
+
+  // Each refresh reads all pages again, so large values must not make it read hundreds of megabytes.
+  get maxPages() {
+    return this.size / PAGE;
   }
 
   async list(request) {
@@ -287,17 +307,12 @@ export class Services extends Table {
     super("Service", ["Service", "Address", "Health", "Node", "Tags"]);
   }
 
-  async list({ prefix, pageSize }) {
+  async list({ prefix, pageSize, pageToken }) {
     // The node cannot filter by prefix, so the matches may be on any page.
-    const found = [];
-    let pageToken = "";
-    do {
-      const page = await call("Discovery", "List", { pageSize: prefix ? 1000 : pageSize, pageToken });
-      found.push(...(page.instances ?? []).filter(({ service }) => service.startsWith(prefix)));
-      pageToken = page.nextPageToken;
-    } while (pageToken && found.length < pageSize);
-    const items = found.slice(0, pageSize).map((instance) => ({ ...instance, key: [instance.service, instance.address, instance.port, instance.nodeId].join(" ") }));
-    return { items, next: pageToken || found.length > pageSize };
+    const { instances = [], nextPageToken } = await call("Discovery", "List", { pageSize: prefix ? 1000 : pageSize, pageToken });
+    const found = instances.filter(({ service }) => service.startsWith(prefix));
+    const items = found.map((instance) => ({ ...instance, key: [instance.service, instance.address, instance.port, instance.nodeId].join(" ") }));
+    return { items, next: nextPageToken };
   }
 
   row({ service, address, port, health, cause, nodeId, tags = [] }) {
