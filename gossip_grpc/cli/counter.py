@@ -19,6 +19,7 @@ from gossip_grpc.cli.base import (
     node_options,
     request_id_option,
     session_option,
+    warn,
 )
 from gossip_grpc.cli.long_running import long_running
 
@@ -181,6 +182,8 @@ def reset(
         chosen = several.apply_to_keys(
             several.select_keys(keys, prefix, yes, list_resettable, verb="reset"), reset_counter, done="reset"
         )
+    if not chosen and window is None:
+        warn(f"no permanent counter begins with {prefix!r}. To reset rate limits, add their window: --window 1m")
     if settings.json:
         show.as_json({"reset": chosen, "session": str(client.session)})
     elif len(chosen) != 1:

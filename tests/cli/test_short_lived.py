@@ -26,6 +26,16 @@ async def test_limit_says_by_its_exit_code_whether_a_hit_is_allowed(node: Node) 
     assert (await command(node, "counter limit rate/ada 3 --window 0")).exit_code == 2
 
 
+async def test_a_reset_by_prefix_that_finds_nothing_suggests_a_window(node: Node) -> None:
+    await node.counter.add("page/1")
+    await node.counter.add("rate/ada", window=366 * 86_400)
+    missed = await command(node, "counter reset --prefix rate/ --yes")
+    assert (missed.exit_code, missed.stdout) == (0, "0 keys reset\n")
+    assert "--window" in missed.stderr
+    for options in ("--prefix page/", "--prefix other/ --window 1m"):
+        assert (await command(node, f"counter reset --yes {options}")).stderr == ""
+
+
 async def test_windows_are_added_to_read_and_listed(node: Node) -> None:
     assert (await command(node, "counter add hits 5 --window 366d --keep 0")).output == "5\n"
     assert (await command(node, "counter get hits --window 366d --ago 1")).output == "0\n"
