@@ -135,4 +135,4 @@ async def test_kv_get_shows_when_and_where_a_value_was_written() -> None:
         ]
         shown = await asyncio.to_thread(subprocess.check_output, command, text=True)
     rows = [" ".join(line.split()) for line in shown.splitlines()]
-    assert rows[:3] == ["value off", "written by a", time.strftime("written at %F %T", time.localtime(written_at))]
+    assert rows[:3] == ["value off", "written by a", time.strftime("written at %F %T %z", time.localtime(written_at))]

@@ -82,9 +82,9 @@ def get(settings: SharedOptions, key: str, details: bool) -> None:
             {
                 "value": show.format_cell(entry.value),
                 "written by": entry.dot.origin.node_id,
-                "written at": "unknown, the clock is logical" if at is None else _format_time(at),
+                "written at": "unknown, the clock is logical" if at is None else _format_time(at, with_zone=True),
                 "clock": str(entry.clock),
-                "expires": _format_expiry(entry) or "never",
+                "expires": _format_expiry(entry, with_zone=True) or "never",
             }
         )
     elif isinstance(entry.value, str):
@@ -258,16 +258,17 @@ def _event_fields(event: KeyValueEvent) -> dict[str, object]:
     }
 
 
-def _format_expiry(entry: Entry) -> str:
+def _format_expiry(entry: Entry, *, with_zone: bool = False) -> str:
     """Describe an entry's expiry time and node binding; empty if it has neither."""
     words = ["node-bound"] if entry.node_bound else []
     if entry.expires_at is not None:
-        words.append(_format_time(entry.expires_at))
+        words.append(_format_time(entry.expires_at, with_zone=with_zone))
     return " ".join(reversed(words))
 
 
-def _format_time(unix_time: float) -> str:
-    return f"{datetime.fromtimestamp(unix_time).astimezone():%Y-%m-%d %H:%M:%S}"
+def _format_time(unix_time: float, *, with_zone: bool) -> str:
+    local = datetime.fromtimestamp(unix_time).astimezone()
+    return f"{local:%Y-%m-%d %H:%M:%S}" + (f" {local:%z}" if with_zone else "")
 
 
 kv.add_command(bulk.load)
