@@ -93,6 +93,13 @@ def test_blocking_and_asynchronous_results_have_the_same_methods(blocking: type,
 # Streams
 
 
+async def test_an_asynchronous_stream_passes_for_a_native_generator(node: Node) -> None:
+    async with node.kv.watch() as stream:
+        assert inspect.isasyncgen(stream)
+        assert isinstance(stream, AsyncResultStream)
+        assert not inspect.isawaitable(stream)
+
+
 async def test_a_watch_continues_after_a_read_has_timed_out(api: Any) -> None:
     async with await api.kv.watch("k") as events:
         assert (await events.read()).kind == "current"
