@@ -18,6 +18,7 @@ import (
 	"strings"
 	"sync"
 	"sync/atomic"
+	"time"
 
 	gossipv1 "github.com/gossip-grpc/gossip-grpc/gen/go/gossip/v1"
 )
@@ -34,6 +35,8 @@ type Config struct {
 	TLS *tls.Config
 	// Token is the bearer token for nodes with an access file.
 	Token string
+	// RegisterWait is how long Register waits for a node before it continues in the background. The default is 2 seconds.
+	RegisterWait time.Duration
 	// Logger receives failovers and outages. The default is slog.Default().
 	Logger *slog.Logger
 }
@@ -91,6 +94,9 @@ func Connect(addresses ...string) (*Client, error) {
 func New(config Config) (*Client, error) {
 	if len(config.Addresses) == 0 {
 		return nil, errors.New("gossip: give the address of at least one node")
+	}
+	if config.RegisterWait < 0 {
+		return nil, errors.New("gossip: RegisterWait must not be negative")
 	}
 	config.Logger = cmp.Or(config.Logger, slog.Default())
 	c := &Client{config: config, holder: rand.Text(), checkRequests: make(chan struct{}, 1)}

@@ -49,6 +49,56 @@ func TestRegistrationDoesNotLapseAtAHungNode(t *testing.T) {
 	t.Fatal("the watch has timed out")
 }
 
+func TestServiceStartsDuringAnOutageAndRegistersLater(t *testing.T) {
+	t.Parallel()
+	address := freeAddress("127.0.54.1")
+	client, hasLogged := connectWithLog(t, gossip.Config{Addresses: []string{address}})
+	must(0, client.Register(bounded(t), &gossip.Registration{Service: "shop", Port: 1}))
+	must(0, client.Register(bounded(t), &gossip.Registration{Service: "portless"}))
+	awaitInstance(t, startNode(t, "a", "--client-listen", address), "shop")
+	eventually(t, func() bool { return hasLogged("portless was rejected") })
+}
+
+func TestNewConnectionToTheSameAddressIsNoFailover(t *testing.T) {
+	t.Parallel()
+	n := startNode(t, "a")
+	client, hasLogged := connectWithLog(t, gossip.Config{Addresses: []string{n.Address}})
+	must(0, client.Register(bounded(t), &gossip.Registration{Service: "shop", Port: 1}))
+	eventually(t, func() bool {
+		n.hang()
+		time.Sleep(3 * time.Second) // long enough to fail a health check, but not the connection attempt after it
+		must(0, n.Process.Signal(syscall.SIGCONT))
+		awaitInstance(t, n, "shop")
+		return hasLogged("reconnected") || hasLogged("failing over")
+	})
+	if hasLogged("failing over") {
+		t.Fatal("the client has logged a failover")
+	}
+}
+
+func TestClientLeavesAPartitionedNodeOnceABetterOneExists(t *testing.T) {
+	t.Setenv("GOSSIP_BOOTSTRAP_WINDOW", "0.1")
+	alone := startNode(t, "alone", "--join", freeAddress("127.0.55.1"))
+	address := freeAddress("127.0.55.2")
+	client, hasLogged := connectWithLog(t, gossip.Config{Addresses: []string{alone.Address, address}})
+	must(0, client.Register(bounded(t), &gossip.Registration{Service: "shop", Port: 1}))
+	eventually(t, func() bool { return hasLogged("partitioned") })
+	put(t, client, "old")
+	for event, err := range client.WatchPrefix(bounded(t), "") {
+		switch must(event, err).Key {
+		case "old":
+			awaitInstance(t, startNode(t, "better", "--client-listen", address), "shop")
+			put(t, connect(t, address), "new")
+		case "new":
+			if has(t, client, "old") {
+				t.Fatal("calls still go to the partitioned node")
+			}
+			return
+		}
+	}
+	t.Fatal("the watch has not moved")
+}
+
 func TestWatchAndCallsFailOver(t *testing.T) {
 	t.Parallel()
 	for _, signal := range []syscall.Signal{syscall.SIGKILL, syscall.SIGTERM, syscall.SIGSTOP} {
@@ -151,7 +201,10 @@ func TestConnectReadsTLSAndTokenFromTheEnvironment(t *testing.T) {
 		t.Setenv("GOSSIP_TOKEN", token)
 		client := must(gossip.Connect())
 		defer client.Close()
-		err := client.Register(bounded(t), &gossip.Registration{Service: "shop", Port: 1})
+		var err error
+		for _, err = range client.WatchService(bounded(t), "shop") {
+			break
+		}
 		if gossip.Reason(err) != reason || (err == nil) != (token == valid) {
 			t.Errorf("got %v, want the reason %q", err, reason)
 		}

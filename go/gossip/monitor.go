@@ -139,7 +139,11 @@ func (c *Client) ensureHealthyLink() error {
 	c.current.Store(next)
 	old.retire()
 	if old.conn != nil {
-		c.config.Logger.Warn("gossip: failing over", "from", old.address, "to", next.address, "error", cause)
+		if next.address == old.address {
+			c.config.Logger.Info("gossip: reconnected", "address", next.address, "error", cause)
+		} else {
+			c.config.Logger.Warn("gossip: failing over", "from", old.address, "to", next.address, "error", cause)
+		}
 		c.background.Go(func() { sleep(c.ctx, drainPeriod); old.close() })
 	}
 	return nil

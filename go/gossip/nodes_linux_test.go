@@ -6,7 +6,12 @@ import (
 	"encoding/json"
 	"fmt"
 	"io"
+	"log/slog"
+	"net"
+	"os"
 	"os/exec"
+	"path/filepath"
+	"strings"
 	"syscall"
 	"testing"
 	"time"
@@ -83,9 +88,35 @@ func startCluster(t *testing.T, count int) ([]*node, *gossip.Client) {
 }
 
 func connect(t *testing.T, addresses ...string) *gossip.Client {
-	client := must(gossip.New(gossip.Config{Addresses: addresses}))
+	client := must(gossip.New(gossip.Config{Addresses: addresses, RegisterWait: waitTimeout}))
 	t.Cleanup(client.Close)
 	return client
+}
+
+// connectWithLog also returns a function that tells whether the client has logged a text.
+func connectWithLog(t *testing.T, config gossip.Config) (*gossip.Client, func(string) bool) {
+	log := must(os.Create(filepath.Join(t.TempDir(), "log")))
+	config.Logger = slog.New(slog.NewTextHandler(log, nil))
+	client := must(gossip.New(config))
+	t.Cleanup(func() { client.Close(); log.Close() })
+	return client, func(text string) bool { return strings.Contains(string(must(os.ReadFile(log.Name()))), text) }
+}
+
+// freeAddress returns an address that stays free, provided that no other test uses its loopback host.
+func freeAddress(host string) string {
+	probe := must(net.Listen("tcp", host+":0"))
+	defer probe.Close()
+	return probe.Addr().String()
+}
+
+func awaitInstance(t *testing.T, n *node, service string) {
+	t.Helper()
+	for instances, err := range connect(t, n.Address).WatchService(bounded(t), service) {
+		if len(must(instances, err)) > 0 {
+			return
+		}
+	}
+	t.Fatal("the instance was not registered")
 }
 
 func bounded(t *testing.T) context.Context {

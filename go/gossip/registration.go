@@ -6,7 +6,7 @@ import (
 	"errors"
 	"fmt"
 	"io"
-	"sync"
+	"sync/atomic"
 	"time"
 
 	"google.golang.org/protobuf/proto"
@@ -14,11 +14,19 @@ import (
 	gossipv1 "github.com/gossip-grpc/gossip-grpc/gen/go/gossip/v1"
 )
 
+const (
+	defaultRegisterWait = 2 * time.Second
+	rejectedBackoff     = 10 * time.Second // enough for a node to reload its access file
+)
+
 // Registration describes an instance of a service. Service and Port are required, and Address is behind a proxy.
 type Registration = gossipv1.Registration
 
 // Register registers an instance, and keeps it registered until ctx ends, the client is closed, or another client
-// deregisters it. It returns when a node has accepted the instance, and fails if none does within 10 seconds.
+// deregisters it. It returns when a node has accepted or rejected the instance.
+//
+// An outage is not an error: after Config.RegisterWait without a response, Register returns nil and keeps trying in the
+// background. A rejection that arrives later is logged and retried.
 //
 // If the node hangs, the registration moves to another one before the cluster hides the instance.
 func (c *Client) Register(ctx context.Context, registration *Registration) error {
@@ -30,26 +38,40 @@ func (c *Client) Register(ctx context.Context, registration *Registration) error
 	name := "registration of " + registration.Service
 
 	ctx, cancel := context.WithCancel(ctx)
-	timeout := time.AfterFunc(callTimeout, cancel)
-	result := make(chan error, 2)
-	accept := sync.OnceFunc(func() {
-		if timeout.Stop() {
-			result <- nil
+	result := make(chan error, 1)
+	var hasResult atomic.Bool
+	setResult := func(err error) (isFirst bool) {
+		if isFirst = !hasResult.Swap(true); isFirst {
+			result <- err
 		}
-	})
+		return isFirst
+	}
+	defer time.AfterFunc(cmp.Or(c.config.RegisterWait, defaultRegisterWait), func() {
+		if setResult(nil) {
+			c.config.Logger.Warn("gossip: no node has accepted the " + name + " yet; retrying in the background")
+		}
+	}).Stop()
 	c.registrations.Add(1)
 	c.requestCheck() // switches to the shorter interval
 	go func() {
 		defer c.registrations.Add(-1)
 		defer cancel()
-		err := c.keepStreaming(ctx, name, func(ctx context.Context, l *link, onResponse func()) error {
-			return hold(ctx, l, request, func() { onResponse(); accept() })
-		})
-		if err == nil {
-			err = errors.New("another client has deregistered the instance")
-			c.config.Logger.Warn("gossip: the "+name+" has ended", "error", err)
+		for {
+			err := c.keepStreaming(ctx, name, func(ctx context.Context, l *link, onResponse func()) error {
+				return hold(ctx, l, request, func() { onResponse(); setResult(nil) })
+			})
+			if err == nil {
+				err = errors.New("another client has deregistered the instance")
+				c.config.Logger.Warn("gossip: the "+name+" has ended", "error", err)
+			}
+			if setResult(fmt.Errorf("gossip: the %s has failed: %w", name, err)) || Reason(err) == "" || ctx.Err() != nil {
+				return
+			}
+			c.config.Logger.Error("gossip: the "+name+" was rejected; retrying", "error", err)
+			if !sleep(ctx, rejectedBackoff) {
+				return
+			}
 		}
-		result <- fmt.Errorf("gossip: the %s has failed: %w", name, err)
 	}()
 	return <-result
 }
