@@ -5,6 +5,7 @@ from __future__ import annotations
 import inspect
 import uuid
 from contextlib import ExitStack
+from functools import partial
 from types import SimpleNamespace
 
 import django
@@ -15,6 +16,7 @@ from django.http import HttpResponse
 from django.test import RequestFactory, override_settings
 from django.utils.decorators import method_decorator
 from django.views import View
+from django.views.generic import RedirectView
 
 from gossip_grpc import testing
 from gossip_grpc.integrations.django import get_client, get_flag, is_enabled, rate_limit, rate_limit_middleware
@@ -100,6 +102,44 @@ async def test_class_based_views_do_not_share_their_limits():
         await check_limit_of_two(method_decorator(decorators, "dispatch")(view).as_view())
 
 
+async def test_generic_views_partials_and_bound_methods_do_not_share_their_limits():
+    views = [RedirectView.as_view(url="/a"), RedirectView.as_view(url="/b"), partial(hello), partial(hello_async)]
+    views += [type(name, (), {"show": lambda _, request: hello(request)})().show for name in ("Cart", "Shop")]
+    for view in map(rate_limit("1/day"), views):
+        assert [(await send(view)).status_code == 429 for _ in range(2)] == [False, True]
+
+
+async def test_view_sets_do_not_share_their_limits():
+    from rest_framework.viewsets import ViewSet  # noqa: PLC0415  reads the settings
+
+    for name in ("Orders", "Users"):
+        view = type(name, (ViewSet,), {"list": staticmethod(hello)}).as_view({"get": "list"})
+        await check_limit_of_two(rate_limit("2/day")(view))
+
+
+@pytest.mark.parametrize("method", ["dispatch", "get"])
+async def test_a_method_of_an_async_class_can_be_limited(method):
+    @method_decorator(rate_limit("2/day"), method)
+    class Page(View):
+        async def get(self, request):
+            return hello(request)
+
+    await check_limit_of_two(Page.as_view())
+
+
+async def test_stacked_limits_count_separately_if_their_keys_happen_to_be_equal():
+    by_user, by_tenant = rate_limit("2/day", key=lambda _: 7), rate_limit("2/day", key=lambda _: 7)
+    await check_limit_of_two(by_user(by_tenant(hello)))
+
+    @method_decorator(by_user, "get")
+    @method_decorator(by_tenant, "get")
+    class Page(View):
+        def get(self, request):
+            return hello(request)
+
+    await check_limit_of_two(Page.as_view())
+
+
 @pytest.mark.parametrize("name", ["AnonRateThrottle", "UserRateThrottle", "ScopedRateThrottle"])
 async def test_a_throttle_counts_in_the_cluster(name, site_node):
     from rest_framework.views import APIView  # noqa: PLC0415  reads the settings
@@ -116,9 +156,9 @@ async def test_a_throttle_counts_in_the_cluster(name, site_node):
 
 
 def test_a_flag_is_a_switch_or_a_percentage_of_users():
-    for name, value in {"on": "True", "off": "off", "half": "50%", "all": b"100", "odd": "blue"}.items():
+    for name, value in {"on": "True", "off": "off", "half": "50%", "all": b"100", "odd": "blue", "typo": "250"}.items():
         get_client().kv.put(f"flags/{name}", value)
-    names = ("on", "off", "half", "all", "odd", "missing")
+    names = ("on", "off", "half", "all", "odd", "typo", "missing")
     assert [name for name in names if is_enabled(name)] == ["on", "all"]
     assert [name for name in names if not is_enabled(name, default=True)] == ["off", "half"]
     assert 450 < sum(is_enabled("half", SimpleNamespace(pk=pk)) for pk in range(1000)) < 550

@@ -29,6 +29,8 @@ def is_enabled(name: str, user: object = None, *, default: bool = False) -> bool
     except ValueError:
         switch = parsing.match_choice(value, ("on", "off"))
         return default if switch is None else switch == "on"
+    if not 0 <= percentage <= 100:
+        return default
     if (user_id := getattr(user, "pk", user)) is None:
         return percentage >= 100
     return zlib.crc32(f"{name}/{user_id}".encode()) % 100 < percentage

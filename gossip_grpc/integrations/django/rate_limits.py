@@ -58,7 +58,9 @@ def rate_limit(
     counted = sorted(map(str.upper, parsing.split_list(methods) if isinstance(methods, str) else methods))
 
     def decorate(view: V) -> V:
-        default_name = ":".join([_name_view(view), _name_view(find_client).rpartition(".")[2], *counted])
+        # Stacked limits must count separately, even if their key functions have the same name, as lambdas do.
+        position = _count_decorators(view)
+        default_name = ":".join([_name_view(view), str(position), _name_view(find_client).rpartition(".")[2], *counted])
 
         def name_limit(request: HttpRequest) -> str | None:
             return None if counted and request.method not in counted else name or default_name
@@ -97,14 +99,33 @@ def _find_key_function(key: str | KeyFunction) -> KeyFunction:
     return cast("KeyFunction", found)
 
 
+def _count_decorators(view: Any) -> int:
+    return 1 + _count_decorators(view.__wrapped__) if hasattr(view, "__wrapped__") else 0
+
+
+def _unwrap_view(view: Any) -> Any:
+    """Return the function or bound method behind decorators and partials, such as those of `method_decorator`."""
+    inner = inspect.unwrap(view, stop=lambda one: isinstance(one, partial) or inspect.ismethod(one))
+    return _unwrap_view(inner.func) if isinstance(inner, partial) else inner
+
+
 def _name_view(view: Any) -> str:
     """Return a view's dotted path, which is the same in all processes."""
-    # `method_decorator` passes a partial of a bound method, which many classes may inherit, such as `dispatch`.
-    inner = inspect.unwrap(view, stop=lambda one: isinstance(one, partial))
-    if (instance := getattr(getattr(inner, "func", None), "__self__", None)) is not None:
-        return f"{_name_view(type(instance))}.{inner.func.__name__}"
-    view = getattr(view, "view_class", view)
+    if view_class := getattr(view, "view_class", None) or getattr(view, "cls", None):  # `cls` of a DRF view set
+        # A generic view serves several pages. Only text is certain to look the same in every process.
+        options = getattr(view, "view_initkwargs", {}).values()
+        return ":".join([_name_view(view_class), *(one for one in options if isinstance(one, str))])
+    view = _unwrap_view(view)
+    if inspect.ismethod(view):  # many classes may inherit it, such as `dispatch`
+        return f"{_name_view(view.__self__)}.{view.__name__}"
     return f"{view.__module__}.{getattr(view, '__name__', type(view).__name__)}"
+
+
+def _is_async(view: Any) -> bool:
+    """Whether a view returns an awaitable. The `dispatch` of an async class does, although it is a plain method."""
+    inner = _unwrap_view(view)
+    is_dispatch = inspect.ismethod(inner) and inner.__name__ == "dispatch"
+    return iscoroutinefunction(view) or (is_dispatch and getattr(inner.__self__, "view_is_async", False))
 
 
 def _limit_handler(
@@ -132,7 +153,7 @@ def _limit_handler(
         result = await state.limiter.hit_async(key, rate.limit, window=rate.window, sliding=state.options["SLIDING"])
         return _add_headers(await handler(request, *args, **kwargs) if result.allowed else _reject(), rate, result)
 
-    return handle_async if iscoroutinefunction(handler) else handle
+    return handle_async if _is_async(handler) else handle
 
 
 def _reject() -> HttpResponse:
