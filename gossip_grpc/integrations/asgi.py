@@ -71,7 +71,7 @@ class RateLimitMiddleware:
         """Handle one ASGI connection."""
         if scope["type"] == "lifespan":
             return await self.app(scope, partial(self._receive_lifespan_event, receive), send)
-        is_limited = scope["type"] in ("http", "websocket") and not scope["path"].startswith(self._exempt_paths)
+        is_limited = scope["type"] in ("http", "websocket") and not self._is_exempt(scope)
         client = self._key(scope) if is_limited else None
         if inspect.isawaitable(client):
             client = await client
@@ -93,6 +93,12 @@ class RateLimitMiddleware:
             await send(message)
 
         return await self.app(scope, receive, send_with_headers)
+
+    def _is_exempt(self, scope: _Scope) -> bool:
+        """Match with and without the root path, which only some servers and routers include in the path."""
+        path: str = scope["path"]
+        exempt = self._exempt_paths
+        return path.startswith(exempt) or path.removeprefix(scope.get("root_path", "")).startswith(exempt)
 
     def _find_client(self, scope: _Scope) -> str:
         peer, _ = scope.get("client") or ("", 0)

@@ -133,3 +133,9 @@ async def test_a_hung_node_neither_blocks_other_requests_nor_lifts_the_limit():
             assert (await get(path="/health"))["status"] == 200
             assert not waiting.done()
             assert [(await waiting)["status"], (await get())["status"]] == [200, 429]
+
+
+async def test_a_path_stays_exempt_below_a_root_path(node):
+    async with running(RateLimitMiddleware(SITE, "0/day", client=node, exempt_paths=["/health"])) as get:
+        statuses = [(await get(path=path, root_path="/api"))["status"] for path in ("/api/health", "/api/orders")]
+    assert statuses == [200, 429]
