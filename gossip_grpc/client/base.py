@@ -121,6 +121,12 @@ class BaseClient(ABC, Generic[C]):
             )
         if isinstance(security, str | os.PathLike):
             raise invalid_argument("security", "must be ClusterKeyFile(path) or CertificateFiles(...), not a path")
+        if security is not None and not hasattr(security, "load"):
+            raise invalid_argument(
+                "security", f"must be ClusterKeyFile(path) or CertificateFiles(...), not {type(security).__name__}"
+            )
+        if not isinstance(token, str | bytes | os.PathLike):
+            raise invalid_argument("token", f'must be text, a Path, or "" for no token, not {type(token).__name__}')
         self._retries = retries
         self._fail_fast = check_flag("fail_fast", fail_fast)
         self._follows_sync = check_flag("prefer_in_sync", prefer_in_sync) and retries and len(self._targets) > 1

@@ -37,3 +37,11 @@ def test_an_address_variable_without_an_address_is_rejected(monkeypatch: pytest.
     monkeypatch.setenv("GOSSIP_ADDRESS", ",")
     with pytest.raises(ConfigError, match=r"GOSSIP_ADDRESS: .* not ','"):
         Client.from_env()
+
+
+@pytest.mark.parametrize(
+    ("name", "value"), [("token", None), ("token", 7), ("security", True), ("address", None), ("session", "abc")]
+)
+def test_a_client_argument_of_the_wrong_type_is_named(name: str, value: Any) -> None:
+    with pytest.raises(InvalidArgumentError, match=name):
+        Client(**{name: value})
