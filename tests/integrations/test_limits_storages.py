@@ -276,6 +276,57 @@ def test_calls_fail_without_waiting_during_an_outage_and_recover_after_it(open_s
         assert storage.incr("key", DAY) == total + 1
 
 
+async def test_hits_that_are_cleared_during_an_outage_are_not_reported_after_it(open_storage: OpenStorage) -> None:
+    address = closed_port()
+    limiter = strategies.FixedWindowRateLimiter(open_storage(f"gossip://{address}?on_outage=local"))
+    limiter.hit(THREE_A_DAY, "bob")
+    limiter.clear(THREE_A_DAY, "nobody")  # sends a report, which later hits wait for
+    limiter.hit(THREE_A_DAY, "ann", cost=3)
+    limiter.clear(THREE_A_DAY, "ann")
+    limiter.hit(THREE_A_DAY, "ann")
+    with cluster(1, client_listen=address) as (node,):
+        await eventually(lambda: len(list(node.counter.list(window=DAY))) == 2)
+        assert [one.value for one in node.counter.list(window=DAY)] == [1, 1]
+
+
+def test_only_one_request_waits_for_an_embedded_node_that_is_not_ready(
+    open_storage: OpenStorage, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    with socket.create_server(("127.0.0.1", 0)) as silent:
+        uri = f"gossip+embedded://127.0.0.1:{silent.getsockname()[1]}?bootstrap_window=600&data_dir={tmp_path}"
+        started = time.monotonic()
+        for timeout in (0.001, DEADLINE):  # both storages use the same node
+            with pytest.raises(StorageError, match="not ready"):
+                open_storage(uri, timeout=timeout).incr("key", DAY)
+        monkeypatch.setattr(worker_node, "STOP_TIMEOUT", DEADLINE)
+        open_storage(uri).close()
+        assert time.monotonic() - started < DEADLINE
+
+
+@pytest.mark.long
+@pytest.mark.parametrize(
+    ("steps", "exit_code"),
+    [
+        ("patch_all(); create('local')", 1),
+        ("patch_all(); create('raise')", 0),
+        ("storage = create('raise'); patch_all(); storage.incr('key', 60)", 1),
+        ("storage = create('local'); patch_all(); storage.incr('key', 60)", 0),
+    ],
+)
+def test_the_embedded_storage_names_the_fix_under_gevent(steps: str, exit_code: int, tmp_path: Path) -> None:
+    program = f"""
+from gevent.monkey import patch_all
+def create(policy):
+    from gossip_grpc.integrations.limits import EmbeddedGossipStorage
+    return EmbeddedGossipStorage("gossip+embedded://{closed_port()}?data_dir={tmp_path}", on_outage=policy)
+{steps}
+"""
+    done = subprocess.run(
+        [sys.executable, "-c", program], capture_output=True, text=True, timeout=DEADLINE, check=False
+    )
+    assert (done.returncode, "use a gossip:// URI" in done.stderr) == (exit_code, True), done.stderr
+
+
 def test_flask_limiter_falls_back_to_memory_without_a_node() -> None:
     app = Flask(__name__)
     app.add_url_rule("/", "index", lambda: "")

@@ -186,7 +186,7 @@ class Ledger:
         """Forget what is known of a key, or with None of all keys, because they were reset."""
         self.resets += 1
         for tally in self._tallies.values():
-            for table in (tally.totals, tally.previous, tally.rejections):
+            for table in (tally.totals, tally.previous, tally.rejections, tally.unreported):
                 table.clear() if key is None else table.pop(key, None)
 
     @staticmethod

@@ -22,12 +22,13 @@ from gossip_grpc import CertificateFiles, ClusterKeyFile, ConfigError, GossipErr
 from gossip_grpc.client.blocking import open_limiter_transport
 from gossip_grpc.client.calls import ClientCall
 from gossip_grpc.client.limiter.calls import LimiterTransport
+from gossip_grpc.client.limiter.limiter import DEFAULT_LIMITER_TIMEOUT
 from gossip_grpc.client.transport import environment
 from gossip_grpc.common.parsing import match_choice
 from gossip_grpc.common.rate_limit import RateLimit, RateLimitDecision
 from gossip_grpc.embedding.buffered_counters import BufferedCalls
 from gossip_grpc.integrations.limits.counters import MAX_PREFIX_BYTES, WindowCounters
-from gossip_grpc.integrations.limits.worker_node import get_worker_node
+from gossip_grpc.integrations.limits.worker_node import check_native_threads, get_worker_node
 
 DEFAULT_CALL_TIMEOUT = 5.0
 DEFAULT_KEY_PREFIX = "limits"
@@ -48,7 +49,9 @@ class _StorageOptions:
         if not (0 < len(self.prefix.encode()) <= MAX_PREFIX_BYTES and self.prefix.isprintable()):
             raise ValueError(f"key_prefix must be 1 to {MAX_PREFIX_BYTES} bytes of printable text")
         self.on_outage = self.remaining.pop("on_outage", "raise")
-        timeout = self.remaining.pop("timeout", DEFAULT_CALL_TIMEOUT)
+        # A request that has a fallback need not wait for a node to restart.
+        default_timeout = DEFAULT_CALL_TIMEOUT if self.on_outage == "raise" else DEFAULT_LIMITER_TIMEOUT
+        timeout = self.remaining.pop("timeout", default_timeout)
         try:
             self.timeout = float(timeout)
         except (TypeError, ValueError):
@@ -216,6 +219,8 @@ class EmbeddedGossipStorage(_BlockingStorage):
         super().__init__(uri, wrap_exceptions=wrap_exceptions)
         with _configuration_errors():
             parsed = _StorageOptions(uri, options)
+            # With the default policy, released versions let a process import an application that it never serves.
+            check_native_threads(is_required=parsed.on_outage != "raise")
             self._worker_node = get_worker_node(parsed.addresses, parsed.remaining)
             transport = LimiterTransport(self._run_call, try_hit=self._try_hit)
             self._counters = WindowCounters(

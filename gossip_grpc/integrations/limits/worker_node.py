@@ -23,6 +23,7 @@ from gossip_grpc import BlockingNode, ClusterKeyFile, Config, ConfigError, Unava
 from gossip_grpc.common.srv_names import is_srv_name
 from gossip_grpc.embedding.worker_slots import WorkerSlot, prepare_slots_directory
 from gossip_grpc.errors import NotNowError
+from gossip_grpc.runtime.fork_safety import has_green_threads
 from gossip_grpc.runtime.srv_lookup import look_up_srv
 
 SUPERVISION_INTERVAL = 2.0
@@ -55,6 +56,18 @@ def get_worker_node(seeds: str, options: Mapping[str, Any]) -> WorkerNode:
     """
     config = _build_config(seeds, dict(options))
     return _worker_nodes.setdefault(repr(config), WorkerNode(config))
+
+
+def check_native_threads(*, is_required: bool = True) -> None:
+    """Raise `UnavailableError` if green threads rule out a node. Without `is_required`, only log that."""
+    if has_green_threads():
+        problem = (
+            "gossip+embedded:// cannot work with gevent or eventlet; run `gossip-grpc node` and use a gossip:// URI, "
+            "or use workers with native threads"
+        )
+        if is_required:
+            raise UnavailableError(problem)
+        _log.error("%s", problem)
 
 
 def _stop_worker_nodes() -> None:
@@ -110,6 +123,7 @@ class WorkerNode:
         """
         supervisor = self._supervisors.get(os.getpid())
         if supervisor is None:
+            check_native_threads()  # a server may patch threads after it has loaded the application
             created = _NodeSupervisor(self._config)
             # setdefault is atomic. A lock could be held by another thread at a fork.
             supervisor = self._supervisors.setdefault(os.getpid(), created)
@@ -133,12 +147,14 @@ class _NodeSupervisor(threading.Thread):
         self._changed = threading.Condition()
         self._node: BlockingNode | None = None
         self._outcome: BlockingNode | Exception | None = None  # None while the node starts
+        self._is_overdue = False  # whether a request has waited for this start in vain, so that no other one should
 
     def wait_ready(self, timeout: float) -> BlockingNode:
         outcome = self._outcome
-        if outcome is None:
+        if outcome is None and not self._is_overdue:
             with self._changed:
                 outcome = self._changed.wait_for(lambda: self._outcome, timeout)
+                self._is_overdue = outcome is None
         if outcome is None:
             raise UnavailableError(f"the node of this worker was not ready within {timeout:g} s")
         if isinstance(outcome, Exception):
@@ -168,6 +184,8 @@ class _NodeSupervisor(threading.Thread):
         try:
             node = self._node = self._start_node(slot)
             try:
+                if self._stopping.is_set():  # `stop` has found no node to interrupt
+                    return
                 slot.publish_peer_address(node.peer_address)
                 node.wait_ready()
                 self._set_outcome(node)
@@ -239,7 +257,7 @@ class _NodeSupervisor(threading.Thread):
 
     def _set_outcome(self, outcome: BlockingNode | Exception | None) -> None:
         with self._changed:
-            self._outcome = outcome
+            self._outcome, self._is_overdue = outcome, False
             self._changed.notify_all()
 
 
