@@ -17,6 +17,7 @@ from google.protobuf.message import Message
 from grpc_health.v1 import health_pb2
 
 from gossip_grpc.client import arguments as checked
+from gossip_grpc.client.logs import client_log
 from gossip_grpc.client.results import Session
 from gossip_grpc.client.transport.green_threads import create_queue
 from gossip_grpc.gen.gossip.v1 import (
@@ -31,9 +32,6 @@ from gossip_grpc.gen.gossip.v1 import (
 
 DEFAULT_RECONNECT = math.inf
 """Seconds for which an interrupted stream tries to reconnect."""
-
-_log = logging.getLogger("gossip_grpc.client")
-_log.addHandler(logging.NullHandler())  # nothing is printed unless the application configures logging
 
 T = TypeVar("T")
 _Request = TypeVar("_Request", bound=Message)
@@ -137,10 +135,11 @@ class StreamHealth:
 
     Attributes:
         since: the monotonic time at which the stream stopped working; None while it works.
+        log: a function like `Logger.log`.
     """
 
-    def __init__(self, what: str, log: logging.Logger = _log) -> None:
-        self._log = log
+    def __init__(self, what: str, log: Callable[..., None] = client_log.log) -> None:
+        self.log = log
         self.since: float | None = None
         self._problem: str | None = None
         self._description = what
@@ -162,7 +161,7 @@ class StreamHealth:
         kind = getattr(problem, "reason", None)
         if kind not in self._logged:
             self._logged.add(kind)
-            self._log.warning("%s has failed and is retrying: %s", self._description, self.problem)
+            self.log(logging.WARNING, "%s has failed and is retrying: %s", self._description, self.problem)
 
     def on_stale(self, problem: str, age: float) -> None:
         """Record that the connection works, but that the node has been out of sync for `age` seconds."""
@@ -170,18 +169,18 @@ class StreamHealth:
         self.since = min(self.since or math.inf, time.monotonic() - age)
         if "stale" not in self._logged:
             self._logged.add("stale")
-            self._log.warning("%s may be stale: %s", self._description, problem)
+            self.log(logging.WARNING, "%s may be stale: %s", self._description, problem)
 
     def on_recovery(self) -> None:
         self.problem = None
         if self._logged:
             self._logged.clear()
-            self._log.info("%s works again", self._description)
+            self.log(logging.INFO, "%s works again", self._description)
 
     def on_end(self, cause: str) -> None:
         """Record that the stream has ended although the application did not close it."""
         self.problem = cause
-        self._log.warning("%s has ended: %s", self._description, cause)
+        self.log(logging.WARNING, "%s has ended: %s", self._description, cause)
 
 
 @dataclass(frozen=True, slots=True)
@@ -197,6 +196,7 @@ class Stream(Generic[T]):
         replaces: whether another stream is closed as soon as this one works.
         is_endless: whether a normal end of the call, which a proxy can cause, also counts as an interruption.
         is_reopened: whether the caller reconnects by itself after an error.
+        on_unreachable: called before the first connection is retried, if no address has a running node.
     """
 
     method: Callable[[Stubs], Callable[..., Any]]
@@ -209,6 +209,7 @@ class Stream(Generic[T]):
     replaces: bool = False
     is_endless: bool = False
     is_reopened: bool = False
+    on_unreachable: Callable[[Exception], None] | None = None
 
     def allow_move(self) -> Stream[T]:
         """Return a copy that fails when the client leaves a partitioned node, for a caller that then reopens it."""

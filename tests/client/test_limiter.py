@@ -3,6 +3,7 @@
 import asyncio
 import subprocess
 import sys
+import threading
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import ExitStack
 
@@ -116,6 +117,28 @@ async def test_hits_during_an_outage_are_limited_locally_and_counted_afterwards(
         with cluster(1, client_listen=address) as (node,):
             await eventually(lambda: node.counter.get("k", window=YEAR) == 2)
             assert (limiter.hit("k", 2, YEAR).allowed, limiter.problem) == (False, None)
+
+
+def test_a_full_node_causes_one_warning_although_known_keys_succeed(caplog):
+    with cluster(1, max_records=2) as (node,), open_limiter(node.client_address) as limiter:
+        assert all(limiter.hit(key, 100, YEAR) for number in range(5) for key in (f"k{number}", "k0"))
+        assert limiter.problem
+    assert caplog.text.count("the shared rate limit has failed") == 1
+
+
+async def test_reports_resume_after_a_thread_could_not_be_started(monkeypatch):
+    def refuse(_):
+        raise RuntimeError("can't start new thread")
+
+    address = closed_port()
+    with open_limiter(address) as limiter:
+        start = threading.Thread.start
+        with monkeypatch.context() as patch:
+            patch.setattr(threading.Thread, "start", lambda one: (refuse if "limiter" in one.name else start)(one))
+            limiter.hit("k", 9, YEAR)
+        limiter.hit("k", 9, YEAR)
+        with cluster(1, client_listen=address) as (node,):
+            await eventually(lambda: node.counter.get("k", window=YEAR) == 2)
 
 
 def test_the_policy_raise_passes_the_error_on():

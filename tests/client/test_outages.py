@@ -5,6 +5,8 @@ from __future__ import annotations
 import asyncio
 import os
 import signal
+import subprocess
+import sys
 import time
 from pathlib import Path
 from typing import Any
@@ -118,6 +120,31 @@ async def test_a_mirror_and_a_registration_start_offline_and_fill_later(kind: ty
             await node.kv.put("flag", "on")
             await until(lambda: changes == [("flag", "on")] and me.raw.problem is None)
             assert await client.has_turn("job", among=me.raw)
+
+
+@both_clients
+async def test_an_offline_start_does_not_wait_if_all_addresses_refuse(kind: type) -> None:
+    async with (
+        client_of(kind, *free_ports(2), timeout=2 * DEADLINE) as client,
+        await client.kv.mirror(wait=DEADLINE) as mirror,
+        await client.register("web", 80, wait=DEADLINE) as me,
+    ):
+        assert "refused" in mirror.raw.problem
+        assert "refused" in me.raw.problem
+
+
+def test_an_application_without_logging_is_told_of_an_outage(tmp_path: Path) -> None:
+    (tmp_path / "cache").write_text("damaged")
+    program = f"""
+import contextlib, gossip_grpc
+client = gossip_grpc.Client({free_ports(2)}, fail_fast=True)
+mirror = client.kv.mirror(wait={DEADLINE}, cache_file="{tmp_path}/cache")
+with client, mirror, contextlib.suppress(gossip_grpc.GossipError):
+    client.status()
+"""
+    done = subprocess.run([sys.executable, "-c", program], capture_output=True, text=True, timeout=DEADLINE, check=True)
+    for warning in ("ignoring the cache file", "the mirror of all keys has failed", "calls fail immediately"):
+        assert done.stderr.count(warning) == 1
 
 
 @both_clients

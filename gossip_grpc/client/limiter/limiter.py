@@ -112,7 +112,7 @@ class LimiterEngine:
         """Record a failed call, and raise its error unless the outage policy handles it."""
         if isinstance(error, InvalidArgumentError | PermissionDeniedError):
             raise error
-        self.reporter.health.on_failure(error)
+        self.reporter.on_failure(error)
         if self.policy == "raise":
             raise error
 
@@ -137,7 +137,7 @@ class LimiterEngine:
         sent_at: float,
     ) -> RateLimitDecision:
         (decision, unix), reporter, now = answer, self.reporter, time.monotonic()
-        reporter.health.on_recovery()
+        reporter.on_success()
         reporter.adopt_node_time(unix, sent_at)
         unix = unix or reporter.node_time()
         if isinstance(decision, int):

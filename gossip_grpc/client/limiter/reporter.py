@@ -29,6 +29,9 @@ UNSUPPORTED_RETRY_INTERVAL = 60.0
 MAX_FLUSH_REPORTS = 100
 """The most requests in one flush. Other threads may keep adding hits."""
 
+FULL_NODE_PERIOD = 10.0
+"""Seconds for which a node counts as full after it has rejected a key. Hits of known keys succeed all the while."""
+
 CLOCK_RESOLUTION = 0.002
 """Seconds by which a node's reported time may be off, because it counts whole milliseconds."""
 
@@ -48,7 +51,7 @@ class Reporter:
     def __init__(self, transport: LimiterTransport, prefix: str, timeout: float) -> None:
         self.ledger = Ledger(prefix)
         self.lock = threading.RLock()
-        self.health = StreamHealth("the shared rate limit", _log)
+        self.health = StreamHealth("the shared rate limit", _log.log)
         self.process = os.getpid()
         self.clock_offset = 0.0
         self.unsupported_until = -inf if transport.stream else inf
@@ -58,6 +61,7 @@ class Reporter:
         self._report_lock = threading.RLock()  # one report at a time
         self._wakeups: SimpleQueue[None] = SimpleQueue()
         self._is_running = False
+        self._full_until = -inf
         self._recalls: CancelToken | None = None
 
     def node_time(self) -> int:
@@ -71,14 +75,27 @@ class Reporter:
             most = least + time.monotonic() - sent_at
             self.clock_offset = min(max(self.clock_offset, least - CLOCK_RESOLUTION), most + CLOCK_RESOLUTION)
 
+    def on_failure(self, error: GossipError) -> None:
+        """Record that no node has counted a hit."""
+        if error.reason == Reason.RECORD_LIMIT:
+            self._full_until = time.monotonic() + FULL_NODE_PERIOD
+        self.health.on_failure(error)
+
+    def on_success(self) -> None:
+        """Record that a node has counted a hit."""
+        if time.monotonic() >= self._full_until:
+            self.health.on_recovery()
+
     def schedule_report(self) -> None:
         """Start the thread if needed, and wake it if a report is due. Call this with the lock held."""
         if not self._is_running:
             self._is_running = True
             self._wakeups = create_queue()  # only now, because a server may have made threads green since the fork
             # Not a daemon thread, so that the process sends its last report before it exits.
-            with suppress(RuntimeError):  # the interpreter is exiting
+            try:
                 threading.Thread(target=self._report_loop, name="gossip-grpc limiter", daemon=False).start()
+            except RuntimeError:  # the interpreter is exiting, or has too many threads for now
+                self._is_running = False
         elif self.ledger.is_report_due:
             self._wake_thread()
 
@@ -127,13 +144,13 @@ class Reporter:
             except GossipError as error:
                 with self.lock:
                     self.ledger.release_allowances()
-                self.health.on_failure(error)
+                self.on_failure(error)
                 raise
             self.adopt_node_time(response.unix_milliseconds, sent_at)
             with self.lock:
                 self.ledger.on_response(response, sent_at)
             if any(one.hits or min(one.totals, default=-1) >= 0 for one in response.allowances):  # the node is not full
-                self.health.on_recovery()
+                self.on_success()
             return True
 
     def _call_node(self, request: pb.CounterServiceReportHitsRequest) -> pb.CounterServiceReportHitsResponse:

@@ -14,10 +14,12 @@ from concurrent.futures import Future
 from concurrent.futures import wait as wait_for_futures
 from contextlib import aclosing
 from contextvars import ContextVar
+from dataclasses import replace
 from typing import Generic, NoReturn, Protocol, Self, TypeAlias, TypeVar
 
 from gossip_grpc.client.arguments import check_seconds
 from gossip_grpc.client.calls import CancelToken, Stream, StreamHealth
+from gossip_grpc.client.logs import log_visibly
 from gossip_grpc.client.transport.connections import ClosedError
 from gossip_grpc.client.transport.failover import REJECTED_BACKOFF
 from gossip_grpc.client.transport.green_threads import enable_gevent
@@ -70,6 +72,8 @@ class BaseBackgroundStream(Generic[T]):
     def _allow_offline_start(self, wait: float | None) -> None:
         """Make the start wait at most this many seconds, and retry all errors instead of raising them."""
         self._max_start_wait = None if wait is None else check_seconds("wait", wait)
+        if wait is not None:  # no error will tell the application
+            self._waiting.log = log_visibly
 
     @property
     def problem(self) -> str | None:
@@ -86,6 +90,16 @@ class BaseBackgroundStream(Generic[T]):
 
     def _on_stopped(self) -> None:
         """Called when the stream will not be opened again."""
+
+    def _prepare_stream(self, started: _Started) -> Stream[T]:
+        """Return the next stream. A start that may be offline does not wait for retries while all nodes are down."""
+
+        def start_offline(error: Exception) -> None:
+            self._waiting.on_failure(error)
+            if not started.done():
+                started.set_result(None)
+
+        return replace(self._new_stream(), on_unreachable=None if self._max_start_wait is None else start_offline)
 
     def _on_event(self, event: T, started: _Started) -> None:
         if self._apply_event(event) and not started.done():
@@ -201,7 +215,7 @@ class AsyncBackgroundStream(BaseBackgroundStream[T]):
         _WORKER_TASK.set(asyncio.current_task())
         while True:
             try:
-                async with aclosing(self._client.stream(self._new_stream())) as events:
+                async with aclosing(self._client.stream(self._prepare_stream(started))) as events:
                     async for event in events:
                         self._on_event(event, started)
                         if not await self._run_callbacks():
@@ -285,7 +299,7 @@ class BackgroundStream(BaseBackgroundStream[T]):
     def _keep_open(self, started: Future[None], ending: CancelToken, is_first: bool) -> None:
         while True:
             try:
-                for event in self._client.stream(self._new_stream(), ending=ending):
+                for event in self._client.stream(self._prepare_stream(started), ending=ending):
                     if ending.is_set:
                         return
                     self._on_event(event, started)

@@ -21,6 +21,7 @@ from pathlib import Path
 
 from gossip_grpc.client.arguments import invalid_argument
 from gossip_grpc.client.calls import CancelToken
+from gossip_grpc.client.logs import log_visibly
 from gossip_grpc.client.results import Value
 
 SAVE_INTERVAL = 1.0
@@ -33,8 +34,6 @@ FLUSH_TIMEOUT = 5.0
 """Seconds for which closing a mirror waits for the last write."""
 
 CACHE_FORMAT = 1
-
-_log = logging.getLogger("gossip_grpc.client")
 
 
 class MirrorCache:
@@ -68,7 +67,9 @@ class MirrorCache:
         except FileNotFoundError:
             return None
         except (OSError, ValueError, TypeError, KeyError, AttributeError, RecursionError, OverflowError) as error:
-            _log.warning("ignoring the cache file %s, which is damaged or unreadable: %r", self._path, error)
+            log_visibly(
+                logging.WARNING, "ignoring the cache file %s, which is damaged or unreadable: %r", self._path, error
+            )
             return None
 
     def schedule_save(self) -> None:
@@ -119,7 +120,7 @@ class MirrorCache:
                 self._save_contents(current_at)
         except OSError as error:
             if not self._has_failed:
-                _log.warning("cannot write the cache file %s, retrying: %s", self._path, error)
+                log_visibly(logging.WARNING, "cannot write the cache file %s, retrying: %s", self._path, error)
             self._is_dirty = self._has_failed = True
         else:
             self._has_failed = False

@@ -15,6 +15,7 @@ from typing import Any, TypeAlias, TypeVar
 
 from gossip_grpc.client.arguments import invalid_argument
 from gossip_grpc.client.calls import ClientCall, Stream
+from gossip_grpc.client.logs import log_visibly
 from gossip_grpc.client.operations.kv import watch_entries
 from gossip_grpc.client.results import KeyValueEvent, KeyValueEventKind, SyncStatus, Value
 from gossip_grpc.client.streaming.background_stream import (
@@ -45,8 +46,6 @@ T = TypeVar("T")
 _forks: list[float] = []
 """When this process and its ancestors were forked, on the monotonic clock."""
 os.register_at_fork(after_in_child=lambda: _forks.append(time.monotonic()))
-
-_log = logging.getLogger("gossip_grpc.client")
 
 
 class OpenMirrors(set["_BaseMirror"]):
@@ -331,12 +330,7 @@ _NEEDS_LOOP = "is asynchronous, but a blocking mirror has no event loop; pass a 
 
 
 def _report_callback_error(message: str) -> None:
-    """Log the exception of an application callback. Unlike the client's warnings, this is visible by default."""
-    package = logging.getLogger("gossip_grpc")
-    is_configured = len(_log.handlers) > 1 or not _log.propagate or package.hasHandlers()
-    if _log.isEnabledFor(logging.ERROR):
-        # The client's logger has a NullHandler. Its parent has none, so Python prints the record to stderr.
-        (_log if is_configured else package).error("%s", message, exc_info=sys.exception())
+    log_visibly(logging.ERROR, "%s", message, error=sys.exception())
 
 
 def _checked_callback(given: OnChange | None) -> OnChange | None:

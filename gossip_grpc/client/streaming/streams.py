@@ -107,6 +107,8 @@ class ResumableStream(Generic[T]):
             cause = self._attempts.main_failure()
             self._waiting.on_failure(cause.error)
             self._was_unreachable = cause.effect is FailureClass.UNREACHABLE
+        elif step.target is None and self._stream.on_unreachable and self._attempts.has_found_no_node():
+            self._stream.on_unreachable(self._attempts.main_failure().error)
         return step
 
     def record_attempt(self, target: Target, step: NextStep) -> None:

@@ -13,6 +13,7 @@ import math
 import time
 from collections.abc import Callable
 
+from gossip_grpc.client.logs import log_visibly
 from gossip_grpc.errors import GossipError, UnavailableError
 
 VERDICT_WAIT, VERDICT_POLL_INTERVAL = 0.02, 0.004
@@ -26,8 +27,6 @@ INITIAL_OPEN_PERIOD, MAX_OPEN_PERIOD = 0.5, 8.0
 
 PROBE_OVERDUE_TIMEOUT = 15.0
 """Seconds without a probe after which one call is let through. Some servers do not run an application's threads."""
-
-_log = logging.getLogger("gossip_grpc.client")
 
 
 class CircuitBreaker:
@@ -78,7 +77,7 @@ class CircuitBreaker:
         self.probe_at, self._trial_at = now + period, now + PROBE_OVERDUE_TIMEOUT
         self.problem = str(error)
         self._on_open()
-        _log.warning("calls fail immediately until a node responds: %s", error)
+        log_visibly(logging.WARNING, "calls fail immediately until a node responds: %s", error)
 
     def on_call_served(self) -> None:
         """Record that a node has responded to a call, even if with an error."""
@@ -94,4 +93,4 @@ class CircuitBreaker:
         """Let calls through again."""
         if self.problem is not None:
             self.problem = None
-            _log.info("a node responds again after %.1f s", self._clock() - self._opened_at)
+            log_visibly(logging.INFO, "a node responds again after %.1f s", self._clock() - self._opened_at)

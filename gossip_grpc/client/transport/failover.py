@@ -25,7 +25,7 @@ from google.protobuf.message import Message
 
 from gossip_grpc.client.arguments import invalid_argument
 from gossip_grpc.client.transport.breaker import CircuitBreaker
-from gossip_grpc.client.transport.failures import Failure, unreachable_failure
+from gossip_grpc.client.transport.failures import NOT_SERVING, Failure, unreachable_failure
 from gossip_grpc.client.transport.retries import (
     ENDS_CALLS,
     ENDS_STREAMS,
@@ -331,6 +331,12 @@ class Attempts:
         """Return the last failure that a node has explained, or else the last one: a connection error says less."""
         explained = [failure for _, failure in self._failures if failure.error.reason is not None]
         return explained[-1] if explained else self._failures[-1][1]
+
+    def has_found_no_node(self) -> bool:
+        """Whether attempts have failed, and none has reached a node, not even one that is still starting."""
+        return bool(self._failures) and all(
+            one.effect is FailureClass.UNREACHABLE and one.problem != NOT_SERVING for _, one in self._failures
+        )
 
     def _can_retry(self) -> bool:
         return self._idempotent or is_idempotent(self._request)

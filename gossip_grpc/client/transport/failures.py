@@ -35,6 +35,7 @@ from gossip_grpc.errors import (
 from gossip_grpc.security import tls
 
 UNRESOLVED = "the name cannot be resolved"
+NOT_SERVING = "the node is not serving: it is not ready yet, or is stopping"
 FULL = "it closes new connections without reading, like a node with 10,000 clients or a proxy without a backend"
 
 MAX_RETRY_DELAY = 3600.0

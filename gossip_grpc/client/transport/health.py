@@ -13,6 +13,7 @@ from gossip_grpc.client.transport.connections import (
 )
 from gossip_grpc.client.transport.failover import NextStep, Target
 from gossip_grpc.client.transport.failures import (
+    NOT_SERVING,
     Failure,
     failure_of,
     unreachable_failure,
@@ -57,4 +58,4 @@ def not_serving_failure(health: health_pb2.HealthCheckResponse, target: Target, 
     """Return a failure if the step needs a node that serves, and this one does not."""
     if not step.must_serve or health.status != health_pb2.HealthCheckResponse.NOT_SERVING:
         return None
-    return unreachable_failure(target.address, "the node is not serving: it is not ready yet, or is stopping")
+    return unreachable_failure(target.address, NOT_SERVING)
