@@ -67,6 +67,7 @@ def run(runs: int) -> list[Measurement]:
             print(f"{name} is skipped: {missing}", file=sys.stderr)
         else:
             for count in SIZES:
+                print(f"{name}, {count} nodes ...", file=sys.stderr)
                 found += run_loop(_measure(name, command, count, runs))
     return found
 

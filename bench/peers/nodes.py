@@ -13,6 +13,7 @@ import os
 import shutil
 import socket
 import subprocess
+import sys
 import time
 from collections.abc import AsyncIterator, Sequence
 from pathlib import Path
@@ -133,12 +134,19 @@ async def cluster(command: Sequence[str], count: int) -> AsyncIterator[list[Memb
 
 
 async def spread(members: Sequence[Member], writes: int, prefix: str = "key") -> list[float]:
-    """The propagation latency in seconds of each write of one node, excluding the warm-up writes."""
+    """The propagation latency in seconds of each write of one node, excluding the warm-up writes.
+
+    A write that some node never reports counts as `WAIT_TIMEOUT`, because not every system repairs a lost broadcast.
+    """
     took = []
     for number in range(WARMUP_WRITES + writes):
         begun = time.monotonic()
         members[0].write(f"{prefix}-{number}")
-        took.append(max([await member.until(f"got {prefix}-{number}") for member in members]) - begun)
+        try:
+            took.append(max([await member.until(f"got {prefix}-{number}") for member in members]) - begun)
+        except TimeoutError:
+            print(f"  a write has not reached all nodes within {WAIT_TIMEOUT:g} s", file=sys.stderr)
+            took.append(WAIT_TIMEOUT)
         await asyncio.sleep(WRITE_INTERVAL)
     return took[WARMUP_WRITES:]
 
