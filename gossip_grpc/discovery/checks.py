@@ -354,7 +354,8 @@ async def _probe_http(host: str, port: int, name: str, path: str, *, is_secure: 
         protocol = h11.Connection(h11.CLIENT)
         headers = [("host", addresses.join(name, port)), ("user-agent", "gossip-grpc"), ("connection", "close")]
         request = h11.Request(method="GET", target=path, headers=headers)
-        writer.write((protocol.send(request) or b"") + (protocol.send(h11.EndOfMessage()) or b""))
+        if not writer.is_closing():  # uvloop raises RuntimeError after a reset
+            writer.write((protocol.send(request) or b"") + (protocol.send(h11.EndOfMessage()) or b""))
 
         async def event() -> Any:
             while (found := protocol.next_event()) is h11.NEED_DATA:

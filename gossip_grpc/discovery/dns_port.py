@@ -167,7 +167,7 @@ class DnsPort:
                     begun = time.thread_time()
                     response = self._answer_query(query, tcp=True)
                     self._charge_cpu_time(begun)
-                    if response is None:
+                    if response is None or writer.is_closing():
                         return
                     writer.write(len(response).to_bytes(2, "big") + response)
                     await writer.drain()

@@ -245,7 +245,9 @@ class _HttpConnection:
 
     def send_soon(self, *events: Any) -> None:
         """Buffer h11 events without waiting."""
-        self._writer.write(b"".join(self._protocol.send(event) or b"" for event in events))
+        data = b"".join(self._protocol.send(event) or b"" for event in events)
+        if not self._writer.is_closing():  # asyncio would ignore the write, but uvloop raises RuntimeError
+            self._writer.write(data)
 
     def send_if_idle(self, event: Any) -> None:
         """Send an h11 event, unless earlier data is still buffered."""
@@ -274,7 +276,8 @@ class _HttpConnection:
         response.
         """
         try:
-            if self._protocol.our_state is h11.MUST_CLOSE and self._protocol.their_state in _UNREAD:
+            is_unread = self._protocol.our_state is h11.MUST_CLOSE and self._protocol.their_state in _UNREAD
+            if is_unread and not self._writer.is_closing():
                 with contextlib.suppress(OSError, TimeoutError, NotImplementedError):
                     self._writer.write_eof()
                     async with asyncio.timeout(LINGER_TIMEOUT):
