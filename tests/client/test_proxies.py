@@ -390,6 +390,20 @@ def test_idle_streams_survive_a_proxy(proxy: list[str], node: BlockingNode) -> N
             stream.close()
 
 
+@pytest.mark.long
+def test_a_proxy_aborts_none_of_many_short_streams(proxy: list[str], caplog: pytest.LogCaptureFixture) -> None:
+    """Go's reverse proxy has a race between the end of a request's body and the start of its response."""
+
+    def read_keepalives(_: int) -> bytes:
+        with ask(proxy[1], WATCH, b'{"prefix": "k"}', **{MAX_SILENCE: "0.05"}) as lines:
+            lines.readline()
+            return lines.read(2)
+
+    with ThreadPoolExecutor(24) as threads:
+        assert set(threads.map(read_keepalives, range(400))) == {b"  "}
+    assert not [record for record in caplog.records if record.name == "asyncio"]
+
+
 CHECK_LIVENESS = """
 import http.client, sys
 
