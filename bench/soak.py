@@ -125,6 +125,8 @@ class Application:
             await worker.wait_ready()
             self.join_seconds.append(time.perf_counter() - started)
             self.digest_bytes = encode_digest(worker.engine.store.digest(), whole=True).ByteSize()
+            await worker.counter.add("jobs")
+            self.increments += 1
             await worker.counter.limit("workers", 100, 10)
             await worker.kv.put("last-worker", config.node_id)
             await worker.event.publish("news", VALUE)

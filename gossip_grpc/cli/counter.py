@@ -226,7 +226,7 @@ def delete(
 def compact(settings: SharedOptions, keys: tuple[str, ...], prefix: str | None, yes: bool) -> None:
     """Merge the shares of past members, which keeps the counters' values.
 
-    Connect to the oldest member, while all members are reachable. Do not reset or delete these counters meanwhile.
+    Connect to the oldest member, while all members are reachable.
     A past member that returns later with unreplicated increments may have its earlier ones counted twice.
 
     Examples:

@@ -444,6 +444,12 @@ class Config:
         "member lists fill up with former members.",
         alike=True,
     )
+    retire_members: Switch = _setting(  # noqa: RUF009 - it makes the field
+        "on",
+        rule=Choice(words=get_args(Switch)),
+        help="Free the origins and counter shares of past members. The first retirement ends rollback to 0.3.0.",
+        trade_off="With off on every node, rollback stays possible, but memory and joins grow with each past member.",
+    )
     log_format: LogFormat = _setting(  # noqa: RUF009 - it makes the field
         "auto",
         rule=Choice(words=get_args(LogFormat)),

@@ -1,12 +1,9 @@
-"""Compaction of a counter: moves the shares of past members into the local node's share, at an operator's request.
+"""Compaction of a counter: folds the shares of past members that have no heir, at an operator's request.
 
-It deletes those shares and adds their value in one step, so it needs no new kind of record. It is never automatic,
-because no node can rule out what would make it inexact:
+These members have crashed, or have left with a disk. No node can tell whether their shares are final, and a later
+version of a share counts in full if it arrives after the share was dropped. So compaction is never automatic.
 
-- A concurrent reset or delete cancels the old shares, but has not seen the moved value.
-- A later version of a moved share counts in full if it arrives after the delete was purged (counter/deletion.py).
-
-Two nodes that moved the same share would count it twice, so only the oldest member of a healthy cluster compacts.
+Only the oldest member of a healthy cluster compacts. inheritance.py drops the old shares later.
 """
 
 from __future__ import annotations
@@ -15,26 +12,33 @@ from collections.abc import Iterator
 from itertools import islice
 
 from gossip_grpc.core.crdt.members import member_of
-from gossip_grpc.core.crdt.records import Kind, Record, actors_of
+from gossip_grpc.core.crdt.records import Record, is_fold
 from gossip_grpc.core.engine import Engine
+from gossip_grpc.core.inheritance import find_retryable_counters
 from gossip_grpc.core.members.membership import MemberState
+from gossip_grpc.core.replica import folding
 from gossip_grpc.core.replica.store import Store
 from gossip_grpc.errors import LocalError
 
 MAX_COMPACTED_SHARES = 200
-"""Shares that one step moves, so that its records normally travel in one message."""
+"""Shares that one call folds."""
 
 
-def compact_counter(engine: Engine, key: str, now: float) -> list[Record]:
-    """Move one batch of shares. Returns a delete for each of them, after the local share if it has changed.
+def compact_counter(engine: Engine, key: str, now: float) -> int:
+    """Fold one batch of shares, and return how many.
 
     Raises:
         LocalError: this node must not compact now.
     """
+    store = engine.store
     engine.writes.check_writable()
+    engine.writes.check_protocol_6("counter compactions")
     _check_exclusive(engine)
-    found = list(islice(_find_past_shares(engine.store, key), MAX_COMPACTED_SHARES))
-    return engine.writes.move_shares(key, [share for share, _ in found], sum(value for _, value in found), now)
+    valuable, empty = folding.split_shares(store, list(islice(_find_past_shares(store, key), MAX_COMPACTED_SHARES)))
+    if valuable:
+        folding.write_fold(store, key, valuable, now)
+    store.drop_everywhere([record for share in empty for record in folding.with_reset(store, share)])
+    return len(valuable) + len(empty)
 
 
 def _check_exclusive(engine: Engine) -> None:
@@ -52,15 +56,13 @@ def _check_exclusive(engine: Engine) -> None:
         raise LocalError(f"only the oldest member compacts counters; connect to {oldest}")
 
 
-def _find_past_shares(store: Store, key: str) -> Iterator[tuple[Record, int]]:
-    """Yield the live shares of origins that are not members, with their values. Shares that a void names stay."""
+def _find_past_shares(store: Store, key: str) -> Iterator[Record]:
+    """Yield the shares of origins that are not members, and this node's earlier folds if there is any such share."""
     members = {record.origin for record in store.members().values()}
-    records = store.counters.all_records(key)
-    voided = {actor for record in records if record.kind is Kind.COUNTER_VOID for actor in actors_of(record)}
-    for share in records:
-        if share.kind is not Kind.COUNTER_SHARE or share.origin in members or share.slot[1] in voided:
-            continue
-        reset = store.get(Kind.COUNTER_RESET, share.slot)
-        seen = (0, 0) if reset is None else reset.content[:2]
-        if share.content >= seen and not store.counters.deleted.is_actor_deleted(*share.slot):
-            yield share, (share.content[0] - seen[0]) - (share.content[1] - seen[1])
+    shares = folding.find_foldable_shares(store, key)
+    own_folds = [share for share in shares if share.origin == store.origin and is_fold(share.slot[1])]
+    for share in shares:
+        if share.origin not in members and key not in find_retryable_counters(store, share.origin):
+            yield share
+            yield from own_folds
+            own_folds = []

@@ -10,6 +10,7 @@ from gossip_grpc.core.messages import (
     PushReply,
     PushRequest,
 )
+from gossip_grpc.core.replica.store import Store
 from gossip_grpc.core.replica.version_vector import Coverage
 
 LEAVE_TIMEOUT = 3.0
@@ -46,10 +47,11 @@ class Handover:
         self._held = held
         self._deadline = now + LEAVE_TIMEOUT
         self._next_retry = now + LEAVE_RETRY_INTERVAL
+        self._settlements: dict[str, PushRequest] = {}  # unanswered, by peer
 
     def is_finished(self, peers: int, now: float) -> bool:
         """Whether the node may stop, given the number of reachable peers."""
-        return len(self.acks) >= min(REQUIRED_LEAVE_ACKS, peers) or now >= self._deadline
+        return (len(self.acks) >= min(REQUIRED_LEAVE_ACKS, peers) and not self._settlements) or now >= self._deadline
 
     def take_retry(self, now: float) -> bool:
         """Return whether a retry is due, and if so schedule the next one."""
@@ -75,8 +77,25 @@ class Handover:
         """
         return PushRequest(records=[self._record], digest_hash=digest_hash)
 
+    def build_settlement(self, peer: str, reply: PushReply, store: Store) -> PushRequest | None:
+        """Build a delta for a peer that has all of this node's data, but does not know that.
+
+        Digest hashes rarely agree in a busy cluster. Without the delta's causal context, the peer would keep this
+        node's last writes and its origin forever (replica/tombstones.py).
+        """
+        theirs, record = reply.digest, self._record
+        if peer not in self.acks or theirs is None or theirs.context.get(record.origin, 0) >= record.sequence:
+            return None
+        request = self._settlements[peer] = PushRequest(delta=store.delta(theirs))
+        return request
+
+    def end_settlement(self, request: object) -> None:
+        """Stop waiting for a push that has succeeded or failed, if it is a settlement."""
+        self._settlements = {peer: sent for peer, sent in self._settlements.items() if sent is not request}
+
     def on_push_reply(self, request: PushRequest, peer: str, reply: PushReply) -> bool:
         """Record a peer's acknowledgement. Returns True if the peer has the leave record but still lacks other data."""
+        self.end_settlement(request)
         if all(record is not self._record for record in request.records):
             return False
         theirs = reply.digest

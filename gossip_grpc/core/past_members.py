@@ -1,4 +1,4 @@
-"""Decides when this node retires the origins of past members (replica/retirement.py).
+"""Decides when this node frees the shares (inheritance.py) and the origins (replica/retirement.py) of past members.
 
 Retirement is safe at any time, so these rules only limit its cost:
 
@@ -11,7 +11,8 @@ Retirement is safe at any time, so these rules only limit its cost:
 from __future__ import annotations
 
 from gossip_grpc.core.crdt.members import member_of
-from gossip_grpc.core.crdt.records import Kind
+from gossip_grpc.core.crdt.records import Kind, Origin, Record
+from gossip_grpc.core.inheritance import Inheritance, write_heir_record
 from gossip_grpc.core.lifecycle import Lifecycle
 from gossip_grpc.core.members.membership import Membership, MemberState
 from gossip_grpc.core.messages import Outbox
@@ -20,18 +21,21 @@ from gossip_grpc.core.replica.compatibility import speaks_protocol_7
 from gossip_grpc.core.replica.store import Store
 from gossip_grpc.core.sync_state import SyncTracker
 
-MIN_RETIRED_ORIGINS, MAX_RETIRED_ORIGINS = 128, 2_000
+MIN_RETIRED_ORIGINS, MAX_RETIRED_ORIGINS = 32, 2_000
 """The size of a batch."""
 
+LARGE_ARCHIVE_SIZE, LARGE_ARCHIVE_FACTOR = 2_000, 4
+"""Once the archive has this many entries, the smallest batch is this much larger. Each batch costs about 500 bytes."""
+
 RETIREMENT_CHECK_INTERVAL, RETIREMENT_INTERVAL = 60.0, 600.0
-"""Seconds between two searches for candidates, and after a batch. `reap_after` caps both."""
+"""Seconds between two searches for candidates, and after a batch or a fold. `reap_after` caps both."""
 
 ANNOUNCEMENT_KEY = f"{ARCHIVE_PREFIX}from"
 """Holds the Unix time from which the first batch may be written. It is replicated, since members may be short-lived."""
 
 
 class PastMembers:
-    """Retires origins on behalf of the cluster, while this node is its oldest live member."""
+    """Folds the shares that this node has inherited, and retires origins while it is the oldest live member."""
 
     def __init__(
         self,
@@ -43,6 +47,7 @@ class PastMembers:
         *,
         reap_after: float,
         min_origins: int,
+        is_enabled: bool,
     ) -> None:
         self._store = store
         self._membership = membership
@@ -52,31 +57,47 @@ class PastMembers:
         self._reap_after = reap_after
         self._min_origins = min_origins
         self._next_check = store.now + min(RETIREMENT_CHECK_INTERVAL, reap_after)
+        self._is_enabled = is_enabled
+        self._inheritance = Inheritance(
+            store, period=min(RETIREMENT_INTERVAL, reap_after), min_records=min_origins, may_fold=self._may_free
+        )
+
+    def name_heir(self, now: float) -> list[Record]:
+        """Hand this node's counter shares to a live member. The node must never change them again."""
+        return write_heir_record(self._store, self._list_live_members(), now)
 
     def tick(self, now: float) -> None:
-        """Write a batch if one is due. The node must be ready, and not in the middle of dropping records."""
+        """Do the work that is due. The node must be ready, and not in the middle of dropping records."""
+        reachable, present = self._membership.count_peers()
+        reaches_all = reachable == present and self._sync.state.is_in_sync and not self._sync.was_recently_behind(now)
+        if dropped := self._inheritance.tick(now, reaches_all=reaches_all):
+            self._outbox.notice("counter shares folded", "info", dropped_records=dropped)
         if now < self._next_check:
             return
         self._next_check = now + min(RETIREMENT_CHECK_INTERVAL, self._reap_after)
         store = self._store
         if store.coverage.archive.sequence(store.origin) >= store.coverage.sequence(store.origin):
             self._lifecycle.announce_again(now)  # peers list this node again only after another write
-        if not self._is_oldest_member():
+        if self._list_live_members()[0] != store.origin:
             return
         candidates = store.retirement.find_candidates()[:MAX_RETIRED_ORIGINS]
-        if len(candidates) >= self._min_origins and (store.coverage.archive.batches or self._advance_announcement(now)):
+        factor = LARGE_ARCHIVE_FACTOR if store.coverage.archive.size >= LARGE_ARCHIVE_SIZE else 1
+        if len(candidates) >= factor * self._min_origins and self._may_free(now):
             store.retirement.retire_origins(candidates, now)
             self._next_check = now + min(RETIREMENT_INTERVAL, self._reap_after)
             self._outbox.notice("origins retired", "info", origins=len(candidates), total=store.coverage.archive.size)
 
-    def _is_oldest_member(self) -> bool:
-        own = self._store.origin
-        return not any(
-            (record.origin.generation, name) < (own.generation, own.node_id)
-            and self._membership.status(name) is MemberState.ALIVE
-            and speaks_protocol_7(member_of(record))
+    def _list_live_members(self) -> list[Origin]:
+        """Return this node and the live members that support retirement, oldest first."""
+        origins = {
+            record.origin
             for name, record in self._store.members().items()
-        )
+            if self._membership.status(name) is MemberState.ALIVE and speaks_protocol_7(member_of(record))
+        }
+        return sorted(origins | {self._store.origin}, key=lambda origin: (origin.generation, origin.node_id))
+
+    def _may_free(self, now: float) -> bool:
+        return self._is_enabled and (bool(self._store.coverage.archive.batches) or self._advance_announcement(now))
 
     def _advance_announcement(self, now: float) -> bool:
         """Write or withdraw the announcement of the first batch. Returns whether that batch is due."""

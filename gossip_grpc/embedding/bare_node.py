@@ -326,7 +326,7 @@ class BareNode:
         driver = self.driver
         self._servers.end_serving()
         self.registry.close()
-        while (pause := driver.step(self.engine.leave)) is not None:
+        while (pause := driver.step(lambda now: self.engine.leave(now, is_final=self.storage is None))) is not None:
             await driver.wait_for_call(pause)
         return len(self.engine.leave_acks)
 
@@ -442,6 +442,7 @@ class BareNode:
             bootstrap_window=config.bootstrap_window,
             tombstone_retention=config.tombstone_retention,
             event_retention=config.event_retention,
+            retires_members=config.retire_members == "on",
             has_seeds=bool(config.join) or others,
             bootstrap_alone=config.bootstrap_alone,
             check_invariants=False,  # too slow for production; the simulator checks them

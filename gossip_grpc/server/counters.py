@@ -10,7 +10,7 @@ from typing import Any
 
 from gossip_grpc.common.rate_limit import MAX_WINDOW, RateLimit, RateLimitDecision
 from gossip_grpc.core.compaction import compact_counter
-from gossip_grpc.core.crdt.records import CounterKey, Dot, Kind, Window
+from gossip_grpc.core.crdt.records import CounterKey, Dot, Window
 from gossip_grpc.core.limits import MAX_TTL
 from gossip_grpc.errors import LimitError, LocalError
 from gossip_grpc.gen.gossip.v1 import common_pb2, counter_pb2_grpc
@@ -102,9 +102,9 @@ class CounterServicer(counter_pb2_grpc.CounterServiceServicer):
     async def Compact(self, request: pb.CounterServiceCompactRequest, context: Any) -> pb.CounterServiceCompactResponse:
         def compact(now: float) -> tuple[pb.CounterServiceCompactResponse, list[Dot]]:
             self._node.limits.check_key(request.key, held=True)
-            records = compact_counter(self._node.engine, request.key, now)
-            moved = sum(record.kind is Kind.COUNTER_RESET for record in records)
-            return pb.CounterServiceCompactResponse(shares=moved), [record.dot for record in records]
+            shares = compact_counter(self._node.engine, request.key, now)
+            last_write = Dot(self._store.origin, self._store.coverage.sequence(self._store.origin))
+            return pb.CounterServiceCompactResponse(shares=shares), [last_write] if shares else []
 
         return await self._node.write(request, context, compact)
 

@@ -38,6 +38,7 @@ from gossip_grpc.core.crdt.records import (
     Value,
     Window,
     WindowSums,
+    is_fold_share,
     make_actor,
     split_actor,
 )
@@ -140,6 +141,8 @@ def decode_records(message: peer_pb2.Delta, path: str) -> list[Record]:
                     raise malformed_error(list_path, "keys that no other list of registers has", "a key of two of them")
                 keys |= slots
             records += decoded
+    if "counter_voids" in lists:
+        records.sort(key=is_fold_share)
     return records
 
 

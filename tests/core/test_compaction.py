@@ -1,4 +1,4 @@
-"""Compaction moves the counter shares of past members, and keeps the value."""
+"""Compaction folds the counter shares of past members, and keeps the value."""
 
 from __future__ import annotations
 
@@ -18,9 +18,9 @@ def simulate(*actions: str, until: float = 15.0) -> Simulation:
 
 
 def compact(world: Simulation, name: str = "n1") -> int:
-    records = compact_counter(world.hosts[name].engine, "jobs", world.now)
+    shares = compact_counter(world.hosts[name].engine, "jobs", world.now)
     world.pump(world.hosts[name])
-    return len(records)
+    return shares
 
 
 def values_at(world: Simulation, time: float) -> set[int]:
@@ -32,24 +32,24 @@ def values_at(world: Simulation, time: float) -> set[int]:
 def test_a_compacted_member_is_retired_and_counts_once_when_it_returns() -> None:
     writes = "1s n3 add jobs 100", "2s n2 reset jobs", "3s n3 add jobs 7", "3s n3 add jobs -2", "3s n2 add jobs 10"
     world = simulate(*writes, "4s leave n3 disk", "41s restart n3", "44s n3 add jobs 1")
-    assert (compact(world), compact(world)) == (2, 0)
+    assert (compact(world), compact(world)) == (1, 0)
     assert values_at(world, 40.0) == {15}
     assert [len(host.store.coverage.origins()) for host in world.live_hosts()] == [2, 2]
     assert values_at(world, 48.0) == {16}
 
 
-def test_an_unreplicated_increment_that_arrives_within_the_retention_counts_once() -> None:
+def test_an_unreplicated_increment_that_arrives_before_the_drop_counts_once() -> None:
     crash = "2s cut n3 | n1 n2", "2100ms n3 add jobs 1", "2200ms crash n3 disk", "3s heal", "26s restart n3"
     world = simulate("1s n3 add jobs 5", *crash, until=25.0)
-    assert compact(world) == 2
+    assert compact(world) == 1
     assert values_at(world, 35.0) == {6}
 
 
-def test_a_concurrent_reset_misses_the_moved_value_so_compaction_is_not_automatic() -> None:
-    world = simulate("1s n3 add jobs 5", "2s leave n3")
+def test_a_concurrent_reset_cancels_the_folded_value() -> None:
+    world = simulate("1s n3 add jobs 5", "2s leave n3 disk")
     compact(world)
     world.write("n2", "reset", "jobs")
-    assert values_at(world, 17.0) == {5}
+    assert values_at(world, 30.0) == {0}
 
 
 def test_a_share_with_a_retried_increment_stays() -> None:

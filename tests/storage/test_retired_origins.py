@@ -39,3 +39,18 @@ async def test_compacted_members_leave_the_disk_and_stay_covered(tmp_path: Path)
             assert node.engine.store.merge(shares, node.driver.now()) == []
             assert await node.counter.get("jobs") == len(origins)
             assert [entry async for entry in node.kv.list()] == []
+
+
+@pytest.mark.long
+async def test_the_shares_of_workers_that_have_left_are_folded_and_survive_a_restart(tmp_path: Path) -> None:
+    stored = config("a", data_dir=str(tmp_path))
+    async with asyncio.timeout(2 * DEADLINE), Node(stored) as a:
+        for number in range(40):
+            async with Node(config(f"worker-{number}", join=(a.peer_address,))) as worker:
+                await worker.wait_ready()
+                await worker.counter.add("jobs")
+        while len(a.engine.store.counters.all_records("jobs")) > 10:
+            await a.driver.wait_for_call(0.1)
+    async with asyncio.timeout(DEADLINE), Node(stored) as a:
+        assert a.engine.store.counters.value("jobs") == 40
+        assert len(a.engine.store.counters.all_records("jobs")) <= 10

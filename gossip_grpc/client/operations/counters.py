@@ -191,9 +191,7 @@ def delete_counter(key: str, *, durability: str | None = None, timeout: float | 
 
 
 def compact_counter(key: str, *, durability: str | None = None, timeout: float | None = None) -> ClientCall[int]:
-    """Moves up to 200 shares of past members into the node's share, and returns how many. The value stays the same.
-
-    A concurrent `reset` or `delete` does not cancel the moved value.
+    """Folds up to 200 shares of past members into one, and returns how many. The value stays the same.
 
     Raises:
         InvalidArgumentError: the node is not the oldest member, is not in sync, or does not reach all members.

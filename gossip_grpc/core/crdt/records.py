@@ -111,6 +111,15 @@ Actor = Origin | Epoch
 """The owner of a counter share, which is the only writer of that share."""
 
 
+FOLD_EPOCH_BIT = 1 << 62
+"""Set in `Epoch.first` of a share that holds the values of past members, and never changes (replica/folding.py)."""
+
+
+def is_fold(actor: Actor) -> bool:
+    """Whether an actor's share is a fold."""
+    return isinstance(actor, Epoch) and actor.first >= FOLD_EPOCH_BIT
+
+
 def make_actor(origin: Origin, epoch: int) -> Actor:
     """The actor of an origin and an epoch's first sequence; 0 stands for the origin itself."""
     return Epoch(*origin, epoch) if epoch else origin
@@ -402,6 +411,11 @@ def lifetime_of(record: Record) -> float:
     if (window := record.window) is None:
         return 0.0
     return (window.length + (record.content.keep if type(record.content) is WindowSums else 0)) / 1000
+
+
+def is_fold_share(record: Record) -> bool:
+    """Whether a record is the share of a fold, which must be merged after its voids (replica/folding.py)."""
+    return record.kind is Kind.COUNTER_SHARE and is_fold(record.slot[1])
 
 
 def actors_of(record: Record) -> list[Actor]:

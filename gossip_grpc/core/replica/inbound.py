@@ -16,7 +16,7 @@ from functools import partial
 from typing import cast
 
 from gossip_grpc.core.broadcast import Broadcast
-from gossip_grpc.core.crdt.records import SYSTEM_KINDS, Dot, Origin, Record
+from gossip_grpc.core.crdt.records import SYSTEM_KINDS, Dot, Origin, Record, is_fold_share
 from gossip_grpc.core.identity import check_writers
 from gossip_grpc.core.lifecycle import Lifecycle
 from gossip_grpc.core.messages import Call, GossipStats, Outbox, PullRequest, Stage
@@ -424,6 +424,7 @@ class Inbound:
         """
         if inbound.merged + inbound.ignored > MAX_ANNOUNCED_DELTA:
             fresh = [record for record in fresh if record.kind in SYSTEM_KINDS]
+        fresh = [record for record in fresh if not is_fold_share(record)]
         if fresh:
             self._broadcast.announce_records(fresh, sender, now)
 

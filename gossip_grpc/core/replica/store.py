@@ -206,6 +206,14 @@ class Store:
         by_kind = (slots.values() for slots in self._slots.by_kind.values())
         return chain(*by_kind, batches if batched else expand_batches(batches))
 
+    def records_by(self, origin: Origin) -> list[Record]:
+        """Return an origin's current records, except for membership records and the shares of windows."""
+        return self._logs.between(origin, 0, self.coverage.highest_sequence(origin))
+
+    def voids(self) -> Iterable[Record]:
+        """Return the voids of all counters."""
+        return self._slots.by_kind[Kind.COUNTER_VOID].values()
+
     # Causal state
 
     @property
@@ -353,6 +361,17 @@ class Store:
                 self._slots.evict(record, None)
         self._slots.remove_counter_records([record for record in present if record.kind in COUNTER_KINDS])
         return len(present)
+
+    def drop_everywhere(self, records: list[Record]) -> None:
+        """Drop records without tombstones. Peers cover the seal only by a full sync, and so drop them too."""
+        if not records:
+            return
+        self.require_protocol_6()
+        self._drop_records(records)
+        seal = self._skip_lost_sequences()
+        self.coverage.add(self.origin, seal)
+        self._raise_floor(self.origin, seal)
+        self.newest_purged_at = self.now  # aborts a repair that would bring the records back
 
     def complete_delta(self, header: Delta, received: Coverage | None = None) -> int:
         """Finish a complete delta by adopting the sender's coverage. Returns the number of records dropped.

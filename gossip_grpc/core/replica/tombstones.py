@@ -33,13 +33,12 @@ Purging raises the *GC floor* (origin -> highest purged sequence). A peer whose 
 hold deleted data, so it gets a full delta, after which it drops the records that the sender covers but does not hold.
 
 **Old generations.** A node that restarts without its state writes as a new origin, and the coverage of the old origin
-is kept forever. So even a node that was partitioned for years contributes the writes that only it has, and nothing that
-was deleted. This costs one entry per generation in memory and on disk, and none in most digests (see
-`Coverage.recent_origins`).
+is kept forever, at least in the archive (retirement.py). So even a node that was partitioned for years contributes the
+writes that only it has, and nothing that was deleted.
 
-A tombstone written just before its origin died may never be settled, because no node can tell any more what that origin
-had seen. Such tombstones are never purged. They are rare, since nodes settle each other's writes in every round that
-finds them converged.
+A tombstone written just before its origin crashed may never be settled, because no node can tell any more what that
+origin had seen. Such tombstones are never purged. They are rare, since nodes settle each other's writes in most rounds,
+and a node that leaves settles its own (core/leaving.py).
 """
 
 from __future__ import annotations

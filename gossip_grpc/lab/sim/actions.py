@@ -211,7 +211,7 @@ class Simulation(World):
             return
         pause: float | None = LEAVE_RETRY_INTERVAL
         if not host.paused:
-            pause = engine.leave(host.monotonic_time(self.now))
+            pause = engine.leave(host.monotonic_time(self.now), is_final=how == "leave" and host.backup is None)
             self.pump(host)
         if pause is None:
             self._stop_host(host, how)

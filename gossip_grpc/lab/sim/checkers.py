@@ -12,6 +12,7 @@ writes that its node had seen) and on its own ordering of records, so a bug in t
 | `leases`      | a value with a TTL or bound to a node is visible exactly until it expires or its node is gone     |
 | `counters`    | a counter is the sum of the covered increments, minus those that covered resets and voids cancel  |
 | `deletes`     | a deleted counter keeps exactly the increments that no delete had seen                            |
+| `folds`       | after convergence, folding has lost no increment, counted none twice, and undone no reset        |
 | `windows`     | a window has all its increments, and no node admits a hit after it has seen the limit reached     |
 | `requests`    | only increments with the same request id are deduplicated                                         |
 | `sets`        | add wins: an element is present if it has a covered addition that no covered removal had seen     |
@@ -58,20 +59,25 @@ from gossip_grpc.core.crdt.records import (
     Sums,
     Value,
     fingerprint,
+    is_fold_share,
     lifetime_of,
     make_actor,
     value_of,
 )
 from gossip_grpc.core.engine import EngineSettings
+from gossip_grpc.core.inheritance import HEIR_PREFIX
 from gossip_grpc.core.members.membership import MemberState
+from gossip_grpc.core.past_members import ANNOUNCEMENT_KEY
 from gossip_grpc.core.replica.archive import ARCHIVE_PREFIX
 from gossip_grpc.core.replica.digests import Digest
+from gossip_grpc.core.replica.folding import is_fold_void
 from gossip_grpc.core.replica.store import Store
 from gossip_grpc.core.replica.tombstones import Tombstones
 from gossip_grpc.lab.sim.counter_checks import (
     WINDOW_VERBS,
     classify_deleted,
     deleted_counter_violations,
+    folded_counter_violations,
     window_violations,
 )
 from gossip_grpc.lab.sim.expiry import is_tombstoned, may_be_tombstoned, should_be_visible
@@ -126,14 +132,27 @@ class GroundTruth:
             if write.verb == "counter-delete"
         }
         """The counters that were ever deleted, each with all its writes."""
+        self.folded_counters = self._find_folded_counters()
+        """The counters in which an heir may have replaced shares, each with all its writes."""
         rates = [1.0, *(action.args[0] for action in world.schedule.actions if action.verb == "drift")]
         self.slowest_rate, self.fastest_rate = min(rates), max(rates)
         self.rotten: set[Slot] = {(Kind.REGISTER, key) for _, node, key in world.history.rots if node in names}
 
+    def _find_folded_counters(self) -> dict[str, list[ClientWrite]]:
+        if not any(host.store.registers.get(ANNOUNCEMENT_KEY) for host in self.machines):
+            return {}
+        left = {life.node for life in self.lives if life.ended == "leave"}
+        return {
+            write.args[0]: [one for one in self.writes if one.keys == write.keys]
+            for write in self.writes
+            if write.verb == "add" and write.node in left
+        }
+
     def intact_slots(self) -> Iterator[tuple[Slot, list[Record]]]:
-        """Each uncorrupted slot with its writes. Windows and deleted counters have their own checks."""
+        """Each uncorrupted slot with its writes. Windows, and deleted and folded counters, have their own checks."""
         for slot, records in self.slots.items():
-            if slot not in self.rotten and records[0].window is None and not self.is_of_deleted_counter(slot):
+            is_folded = slot[0] in COUNTER_KINDS and slot[1][0] in self.folded_counters
+            if not (slot in self.rotten or records[0].window or is_folded or self.is_of_deleted_counter(slot)):
                 yield slot, records
 
     def is_of_deleted_counter(self, slot: Slot) -> bool:
@@ -219,8 +238,10 @@ def check_invention(_world: World, truth: GroundTruth) -> Iterator[str]:
     for host in truth.hosts:
         for record in host.store.records():
             slot: Any = record.slot
-            if record.kind in _DERIVED_KINDS or (
-                record.kind is Kind.REGISTER and slot.startswith((PRELOAD_PREFIX, ARCHIVE_PREFIX))
+            if (
+                record.kind in _DERIVED_KINDS
+                or is_fold_share(record)
+                or (record.kind is Kind.REGISTER and slot.startswith((PRELOAD_PREFIX, ARCHIVE_PREFIX, HEIR_PREFIX)))
             ):
                 continue
             known = written.get(record.dot)
@@ -268,7 +289,7 @@ def check_leases(_world: World, truth: GroundTruth) -> Iterator[str]:
 def check_counters(_world: World, truth: GroundTruth) -> Iterator[str]:
     """A counter is the sum of the covered increments, minus those that covered resets had seen."""
     for key, shares in truth.adds.items():
-        if key in truth.deleted_counters:
+        if key in truth.deleted_counters or key in truth.folded_counters:
             continue
         resets: dict[Actor, list[tuple[Dot, tuple[int, int]]]] = defaultdict(list)
         for reset in truth.resets[key]:
@@ -295,9 +316,19 @@ def check_counters(_world: World, truth: GroundTruth) -> Iterator[str]:
 def check_deletes(world: World, truth: GroundTruth) -> Iterator[str]:
     """A deleted counter keeps exactly the increments that no delete had seen."""
     for key, writes in truth.deleted_counters.items():
+        if key in truth.folded_counters:
+            continue
         if all(counter != key for counter, _ in truth.requests):  # the store's random tests cover the rest
             for host in truth.hosts:
                 yield from deleted_counter_violations(key, writes, host, has_purged=world.history.purged)
+
+
+def check_folds(world: World, truth: GroundTruth) -> Iterator[str]:
+    """After convergence, folding has lost no increment, counted none twice, and undone no reset."""
+    for key, writes in truth.folded_counters.items():
+        if world.has_converged() and all(counter != key for counter, _ in truth.requests):
+            for host in truth.hosts:
+                yield from folded_counter_violations(key, writes, host, world.reaped)
 
 
 def check_windows(_world: World, truth: GroundTruth) -> Iterator[str]:
@@ -315,7 +346,7 @@ def check_requests(_world: World, truth: GroundTruth) -> Iterator[str]:
     }
     for host in truth.hosts:
         for record in host.store.records():
-            if record.kind is Kind.COUNTER_VOID:
+            if record.kind is Kind.COUNTER_VOID and not is_fold_void(record):
                 slot: Any = record.slot
                 key, amount, *additions = slot
                 named = [made.get((key, amount, addition)) for addition in additions]
@@ -588,6 +619,7 @@ _ALWAYS: dict[str, Check] = {
         check_leases,
         check_counters,
         check_deletes,
+        check_folds,
         check_windows,
         check_requests,
         check_sets,

@@ -23,6 +23,8 @@ def generate_churn(seed: int) -> str:
     rng = random.Random(f"churn {seed}")
     actions: list[tuple[float, str]] = []
     end = (_WORKER_COUNT + 3) * _STEP_SECONDS
+    # Shares are folded only while all members are reachable, so half of the schedules have no crashing workers.
+    endings = rng.choice([["leave {}"], ["leave {}", "leave {} disk", "crash {}", "crash {} disk"]])
     for step in range(_WORKER_COUNT):
         start, worker = 1 + step * _STEP_SECONDS, f"n{4 + step}"
         actions.append((start, f"join {worker}"))
@@ -30,7 +32,11 @@ def generate_churn(seed: int) -> str:
         actions += [(start + rng.uniform(1, 3), f"{name} {rng.choice(_WRITES)}") for name in writers]
         if rng.random() < 0.7:  # no later write would hide the return of this value
             actions += [(start + 1, f"{worker} put of-{worker} v"), (start + 6, f"n1 delete of-{worker}")]
-        ending = rng.choice(["leave {}", "leave {} disk", "crash {}", "crash {} disk"])
+        if len(endings) == 1:
+            actions.append((start + 2, f"{worker} add total {rng.choice([-3, 1, 20])}"))
+        if rng.random() < 0.15:
+            actions.append((start + rng.uniform(0, 7), f"n{rng.randint(1, 3)} reset total"))
+        ending = rng.choice(endings)
         actions.append((start + 3.1, ending.format(worker)))
         actions += [(start + rng.uniform(4, 7), f"n1 {write}") for write in rng.sample(_CLEANUP, 2)]
         if rng.random() < 0.3:

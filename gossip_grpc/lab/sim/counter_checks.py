@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from collections import defaultdict
-from collections.abc import Iterable, Iterator, Sequence
+from collections.abc import Container, Iterable, Iterator, Sequence
 
 from gossip_grpc.core.crdt.records import COUNTER_KINDS, Actor, Deletion, Dot, Epoch, Kind, Record, Window, actors_of
 from gossip_grpc.core.replica.store import Store
@@ -80,6 +80,30 @@ def deleted_counter_violations(
                 least, most = least + min(amount, 0), most + max(amount, 0)
     if not least <= (value := host.store.counters.value(key)) <= most:
         yield f"{host.name} says that counter {key} is {value}; what it covers makes {least} to {most}"
+
+
+def folded_counter_violations(
+    key: str, writes: Sequence[ClientWrite], host: SimulatedHost, reaped: Container[str]
+) -> Iterator[str]:
+    """After convergence, each increment counts once, unless a reset had seen it. Only the client history is used.
+
+    The documented exceptions: a reset by a reaped node may miss a fold, and a delete may meet a late write.
+    """
+    covers = host.store.coverage.covers
+    known = [write for write in writes if write.dots and covers(*write.dots[-1])]
+    cancels = [write for write in known if write.verb != "add"]
+    is_exact = all(write.verb == "reset" and write.node not in reaped for write in cancels)
+    least = most = 0
+    for increments, _ in _by_actor(writes).values():
+        received = max((share.sequence for share, _ in increments if covers(*share.dot)), default=0)
+        seen = [share.sequence for share, _ in increments if any(share.dot in one.seen_dots for one in cancels)]
+        for share, amount in increments:
+            if max(seen, default=0) < share.sequence <= received:
+                least, most = least + amount, most + amount
+            elif share.sequence <= received and not is_exact:
+                least, most = least + min(amount, 0), most + max(amount, 0)
+    if not least <= (value := host.store.counters.value(key)) <= most:
+        yield f"{host.name} says that counter {key} is {value}; its increments make {least} to {most}"
 
 
 def has_late_write(writes: Sequence[ClientWrite]) -> bool:

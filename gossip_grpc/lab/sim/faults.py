@@ -9,7 +9,7 @@ A patch replaces an attribute with a public name, and takes the same parameters.
 
 from __future__ import annotations
 
-from collections.abc import Callable, Collection, Hashable, Iterable, Iterator, Mapping
+from collections.abc import Callable, Collection, Hashable, Iterable, Iterator, Mapping, Sequence
 from contextlib import ExitStack, contextmanager, suppress
 from dataclasses import replace
 from typing import Any
@@ -31,6 +31,7 @@ from gossip_grpc.core.joining import JoinTracker
 from gossip_grpc.core.lifecycle import Lifecycle
 from gossip_grpc.core.messages import Call, Prune, Send
 from gossip_grpc.core.replica import digests as sync_module
+from gossip_grpc.core.replica import folding
 from gossip_grpc.core.replica import merge as merge_module
 from gossip_grpc.core.replica import retirement as retirement_module
 from gossip_grpc.core.replica import slots as slots_module
@@ -774,6 +775,23 @@ def retired_records_kept() -> list[Patch]:
     ]
 
 
+def folded_without_voids() -> list[Patch]:
+    """An heir drops the old shares as soon as it has copied them."""
+    original = folding.write_fold
+
+    def write_fold(store: Store, key: str, shares: Sequence[Record], now: float) -> Record:
+        fold = original(store, key, shares, now)
+        store.drop_everywhere([*shares, *store.voids()])
+        return fold
+
+    return [(folding, "write_fold", write_fold)]
+
+
+def folded_share_kept() -> list[Patch]:
+    """An heir drops the voids of a fold, but not the old shares."""
+    return [(folding, "with_reset", lambda store, share: [])]
+
+
 FAULTS: dict[str, Callable[[], list[Patch]]] = {
     plant.__name__.replace("_", "-"): plant
     for plant in (
@@ -845,6 +863,8 @@ FAULTS: dict[str, Callable[[], list[Patch]]] = {
         retired_beyond_the_seen,
         retired_with_records,
         retired_records_kept,
+        folded_without_voids,
+        folded_share_kept,
     )
 }
 """The faults by name."""

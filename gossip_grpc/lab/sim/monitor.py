@@ -25,6 +25,7 @@ from typing import NamedTuple, cast
 from gossip_grpc.core.crdt.records import Actor, Dot, Kind, Origin, Record
 from gossip_grpc.core.engine import Engine
 from gossip_grpc.core.messages import Notice
+from gossip_grpc.core.past_members import ANNOUNCEMENT_KEY
 from gossip_grpc.core.replica.store import Store
 from gossip_grpc.lab.sim.actions import Simulation
 from gossip_grpc.lab.sim.checkers import (
@@ -247,7 +248,7 @@ class WorldMonitor:
             self._violations += found[: max(0, _MAX_GHOSTS - len(self._violations))]
 
     def _check_shares(self) -> None:
-        """Check that a node's view of a counter share never decreases, unless the counter was deleted."""
+        """Check that a node's view of a counter share never decreases, unless it was deleted or folded."""
         deleted = {write.args[0] for write in self._writes if write.verb == "counter-delete"}
         for host in self._world.live_hosts():
             store = host.store
@@ -256,7 +257,8 @@ class WorldMonitor:
                     now = store.counters.share(key, origin)
                     name = (*_generation_key(host), key, origin)
                     before = self._shares.get(name, (0, 0))
-                    if now[0] < before[0] or now[1] < before[1]:
+                    is_folded = now == (0, 0) and store.registers.get(ANNOUNCEMENT_KEY) is not None
+                    if (now[0] < before[0] or now[1] < before[1]) and not is_folded:
                         self._violations.append(
                             f"shares: {host.name} read {before}, then {now} of {origin} in counter {key}"
                         )

@@ -61,9 +61,8 @@ type CounterServiceClient interface {
 	// Deletes a counter. It immediately reads as 0 and leaves listings, and its records are freed after
 	// `tombstone_retention`. Increments that this node has not seen yet survive. A retry may delete later increments.
 	Delete(ctx context.Context, in *CounterServiceDeleteRequest, opts ...grpc.CallOption) (*CounterServiceDeleteResponse, error)
-	// Moves up to 200 shares of past members into this node's share, which keeps the value. Repeat it until none is
-	// moved. A concurrent Reset or Delete does not cancel the moved value. Fails with INVALID_ARGUMENT unless this node
-	// is the oldest member, is in sync, and reaches all members.
+	// Folds up to 200 shares of past members into one, which keeps the value. Repeat it until none is folded. Fails with
+	// INVALID_ARGUMENT unless this node is the oldest member, is in sync, and reaches all members.
 	Compact(ctx context.Context, in *CounterServiceCompactRequest, opts ...grpc.CallOption) (*CounterServiceCompactResponse, error)
 	// Checks a rate limit: adds to the current window unless the total would exceed the limit. A rejected request writes
 	// nothing. The limit is exact at one node. Other nodes' hits count once they have been replicated, so a cluster may
@@ -295,9 +294,8 @@ type CounterServiceServer interface {
 	// Deletes a counter. It immediately reads as 0 and leaves listings, and its records are freed after
 	// `tombstone_retention`. Increments that this node has not seen yet survive. A retry may delete later increments.
 	Delete(context.Context, *CounterServiceDeleteRequest) (*CounterServiceDeleteResponse, error)
-	// Moves up to 200 shares of past members into this node's share, which keeps the value. Repeat it until none is
-	// moved. A concurrent Reset or Delete does not cancel the moved value. Fails with INVALID_ARGUMENT unless this node
-	// is the oldest member, is in sync, and reaches all members.
+	// Folds up to 200 shares of past members into one, which keeps the value. Repeat it until none is folded. Fails with
+	// INVALID_ARGUMENT unless this node is the oldest member, is in sync, and reaches all members.
 	Compact(context.Context, *CounterServiceCompactRequest) (*CounterServiceCompactResponse, error)
 	// Checks a rate limit: adds to the current window unless the total would exceed the limit. A rejected request writes
 	// nothing. The limit is exact at one node. Other nodes' hits count once they have been replicated, so a cluster may

@@ -42,7 +42,7 @@ from gossip_grpc.core.crdt.changes import ChangeLog, CounterUpdate
 from gossip_grpc.core.crdt.counter.deletion import DeletedCounters
 from gossip_grpc.core.crdt.counter.idempotency import ReceiptIndex
 from gossip_grpc.core.crdt.counter.share_tables import ShareTables
-from gossip_grpc.core.crdt.records import Actor, Addition, CounterKey, Kind, Origin, Record, Sums, Window
+from gossip_grpc.core.crdt.records import Actor, Addition, CounterKey, Kind, Origin, Record, Sums, Window, is_fold
 from gossip_grpc.core.crdt.sorted_keys import SortedKeys
 from gossip_grpc.core.replica.tombstones import Tombstones
 
@@ -365,7 +365,8 @@ class PNCounters:
         state = actors.pop(actor, None)
         if state is None:
             state = _ActorState()
-            if actor.node_id == self._node_id and (counter.own_actor is None or actor > counter.own_actor):
+            is_own = actor.node_id == self._node_id and not is_fold(actor)
+            if is_own and (counter.own_actor is None or actor > counter.own_actor):
                 counter.own_actor = actor
         actors[actor] = state
         return state

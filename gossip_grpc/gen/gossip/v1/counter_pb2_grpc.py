@@ -164,9 +164,8 @@ class CounterServiceServicer(object):
         raise NotImplementedError('Method not implemented!')
 
     def Compact(self, request, context):
-        """Moves up to 200 shares of past members into this node's share, which keeps the value. Repeat it until none is
-        moved. A concurrent Reset or Delete does not cancel the moved value. Fails with INVALID_ARGUMENT unless this node
-        is the oldest member, is in sync, and reaches all members.
+        """Folds up to 200 shares of past members into one, which keeps the value. Repeat it until none is folded. Fails with
+        INVALID_ARGUMENT unless this node is the oldest member, is in sync, and reaches all members.
         """
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
         context.set_details('Method not implemented!')

@@ -64,9 +64,8 @@ class CounterServiceStub:
         gossip_grpc.gen.gossip.v1.counter_pb2.CounterServiceCompactRequest,
         gossip_grpc.gen.gossip.v1.counter_pb2.CounterServiceCompactResponse,
     ]
-    """Moves up to 200 shares of past members into this node's share, which keeps the value. Repeat it until none is
-    moved. A concurrent Reset or Delete does not cancel the moved value. Fails with INVALID_ARGUMENT unless this node
-    is the oldest member, is in sync, and reaches all members.
+    """Folds up to 200 shares of past members into one, which keeps the value. Repeat it until none is folded. Fails with
+    INVALID_ARGUMENT unless this node is the oldest member, is in sync, and reaches all members.
     """
 
     Limit: grpc.UnaryUnaryMultiCallable[
@@ -187,9 +186,8 @@ class CounterServiceAsyncStub:
         gossip_grpc.gen.gossip.v1.counter_pb2.CounterServiceCompactRequest,
         gossip_grpc.gen.gossip.v1.counter_pb2.CounterServiceCompactResponse,
     ]
-    """Moves up to 200 shares of past members into this node's share, which keeps the value. Repeat it until none is
-    moved. A concurrent Reset or Delete does not cancel the moved value. Fails with INVALID_ARGUMENT unless this node
-    is the oldest member, is in sync, and reaches all members.
+    """Folds up to 200 shares of past members into one, which keeps the value. Repeat it until none is folded. Fails with
+    INVALID_ARGUMENT unless this node is the oldest member, is in sync, and reaches all members.
     """
 
     Limit: grpc.aio.UnaryUnaryMultiCallable[
@@ -320,9 +318,8 @@ class CounterServiceServicer(metaclass=abc.ABCMeta):
         request: gossip_grpc.gen.gossip.v1.counter_pb2.CounterServiceCompactRequest,
         context: _ServicerContext,
     ) -> typing.Union[gossip_grpc.gen.gossip.v1.counter_pb2.CounterServiceCompactResponse, collections.abc.Awaitable[gossip_grpc.gen.gossip.v1.counter_pb2.CounterServiceCompactResponse]]:
-        """Moves up to 200 shares of past members into this node's share, which keeps the value. Repeat it until none is
-        moved. A concurrent Reset or Delete does not cancel the moved value. Fails with INVALID_ARGUMENT unless this node
-        is the oldest member, is in sync, and reaches all members.
+        """Folds up to 200 shares of past members into one, which keeps the value. Repeat it until none is folded. Fails with
+        INVALID_ARGUMENT unless this node is the oldest member, is in sync, and reaches all members.
         """
 
     @abc.abstractmethod
