@@ -58,12 +58,13 @@ class HitBuffer:
 
     Attributes:
         deadline: when `tick` must be called next; infinite while the buffer is closed.
-        has_counter_watchers: whether permanent counters bypass the buffer, so that watchers see each increment.
+        counter_watchers: the open counter watches. Permanent counters bypass the buffer while there is one, so that
+            watchers see each increment.
     """
 
     def __init__(self, store: Store, writes: Writes, max_key_bytes: int) -> None:
         self.deadline = inf
-        self.has_counter_watchers = False
+        self.counter_watchers = 0
         self._store = store
         self._writes = writes
         self._max_key_bytes = max_key_bytes
@@ -108,7 +109,7 @@ class HitBuffer:
 
     def try_add(self, key: str, amount: int) -> int | None:
         """Add to a permanent counter, and return its value. None if the increment must take the ordinary path."""
-        if (inputs := self._inputs) is None or self.has_counter_watchers:
+        if (inputs := self._inputs) is None or self.counter_watchers:
             return None
         version, commits = inputs.inputs_finished, self._commits
         unsent = self._pending.get(None, _NO_HITS).get(key, 0) + amount

@@ -118,12 +118,17 @@ class CounterServicer(counter_pb2_grpc.CounterServiceServicer):
         items, token = await self._node.list_page("counter", request, counters)
         return pb.CounterServiceListResponse(counters=items, next_page_token=token)
 
-    def Watch(
+    async def Watch(
         self, request: pb.CounterServiceWatchRequest, context: Any
     ) -> AsyncIterator[pb.CounterServiceWatchResponse]:
-        self._hits.has_counter_watchers = True
-        self._node.flush_hits()
-        return self._node.watch(CounterView, request, context)
+        self._hits.counter_watchers += 1
+        try:
+            self._node.flush_hits()
+            async with contextlib.aclosing(self._node.watch(CounterView, request, context)) as responses:
+                async for response in responses:
+                    yield response
+        finally:
+            self._hits.counter_watchers -= 1
 
     # Windows
 

@@ -9,7 +9,7 @@ from __future__ import annotations
 
 import asyncio
 import contextlib
-from collections.abc import AsyncIterator, Awaitable, Callable, Iterator, Sequence
+from collections.abc import AsyncGenerator, Awaitable, Callable, Iterator, Sequence
 from functools import partial
 from pathlib import Path
 from typing import Any, TypeVar
@@ -195,7 +195,7 @@ class RunningNode:
 
     async def watch(
         self, view: Callable[[Store, str], WatchView[Update, M]], request: Any, context: Any
-    ) -> AsyncIterator[M]:
+    ) -> AsyncGenerator[M]:
         """Yield the responses of a watch on a key prefix."""
         self.limits.check_prefix(request.prefix)
         await self.sessions.wait_for_session(request, context, is_stream=True)
