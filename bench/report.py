@@ -76,7 +76,7 @@ def _by_system(lines: Sequence[Measurement]) -> list[list[str]]:
     return [
         ["", *systems],
         *(
-            [f"{what}, {line.unit}", *(cells.get((what, system), "") for system in systems)]
+            [f"{what}, {line.unit}".rstrip(", "), *(cells.get((what, system), "") for system in systems)]
             for what, line in rows.items()
         ),
     ]

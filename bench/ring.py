@@ -90,7 +90,7 @@ def run(runs: int) -> list[Measurement]:
             asked.append(took.cpu * 1e3)
         few, more = make(node_ids(MEMBERS)), make(node_ids(MEMBERS + 1))
         lines += [
-            Measurement(f"{label}, {MANY:,} members: owners of a key", "us", asked),
+            Measurement(f"{label}, {MANY:,} members: owners of a key", "µs", asked),
             Measurement(f"{label}, {MANY:,} members: after a change of members", "ms", built),
             Measurement(f"{label}, {MEMBERS} members: the busiest", "x average", [loads(few, node_ids(MEMBERS))[0]]),
             Measurement(f"{label}, {MEMBERS} members: one more moves", "% of copies", [100 * moved_share(few, more)]),

@@ -34,7 +34,7 @@ async def _measure(runs: int) -> list[Measurement]:
         callers = f"{servers.CALLERS} callers of one {language} client"
         found += [
             Measurement(f"small writes of {callers}", "writes/s", rates, who=name),
-            Measurement(f"server CPU time per write, {callers}", "us", [1e6 * c for c in costs], who=name),
+            Measurement(f"server CPU time per write, {callers}", "µs", [1e6 * c for c in costs], who=name),
         ]
     if ("etcd", "Go") in measured:
         pairs = zip(measured["gossip-grpc", "Go"], measured["etcd", "Go"], strict=True)
