@@ -66,11 +66,12 @@ class PastMembers:
         """Hand this node's counter shares to a live member. The node must never change them again."""
         return write_heir_record(self._store, self._list_live_members(), now)
 
-    def tick(self, now: float) -> None:
+    def tick(self, now: float, *, is_writable: bool) -> None:
         """Do the work that is due. The node must be ready, and not in the middle of dropping records."""
         reachable, present = self._membership.count_peers()
         reaches_all = reachable == present and self._sync.state.is_in_sync and not self._sync.was_recently_behind(now)
-        if dropped := self._inheritance.tick(now, reaches_all=reaches_all):
+        # While the disk fails, a fold cannot replicate.
+        if dropped := self._inheritance.tick(now, reaches_all=reaches_all and is_writable):
             self._outbox.notice("counter shares folded", "info", dropped_records=dropped)
         if now < self._next_check:
             return

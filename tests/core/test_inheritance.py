@@ -2,13 +2,17 @@
 
 from __future__ import annotations
 
+from functools import partial
+
 import pytest
 
 from gossip_grpc.core import inheritance, past_members
 from gossip_grpc.core.crdt.changes import CounterUpdate
 from gossip_grpc.core.crdt.records import Kind, Origin, Record
+from gossip_grpc.core.engine import EngineSettings
 from gossip_grpc.core.replica import folding
 from gossip_grpc.core.replica.store import Store
+from gossip_grpc.errors import LimitError
 from gossip_grpc.lab.sim.actions import Simulation
 from gossip_grpc.lab.sim.schedule import parse
 from tests.core.replica.test_retirement import sync
@@ -83,6 +87,22 @@ def test_nothing_is_folded_while_a_partitioned_member_may_reset_the_counter(monk
     monkeypatch.setattr(past_members, "RETIREMENT_INTERVAL", 5.0)
     world = simulate(*WORKERS, "35s cut n1 n2 | n3", "40s n3 reset jobs", "60s heal", until=70.0, reap=30)
     assert read_values(world) == {0}
+
+
+def test_an_heir_with_a_failing_disk_does_not_fold():
+    def reject_write(*_):
+        raise LimitError("the disk is full")
+
+    world = simulate(*WORKERS)
+    world.hosts["n1"].engine.writes.guard = reject_write
+    world.run_until(30.0)
+    assert count_records(world) == {2}
+
+
+def test_nothing_is_freed_while_retirement_is_off(monkeypatch):
+    monkeypatch.setattr("gossip_grpc.lab.sim.host.EngineSettings", partial(EngineSettings, retires_members=False))
+    world = simulate(*WORKERS, "2s leave n3", until=30.0)
+    assert (count_records(world), world.hosts["n1"].store.coverage.archive.size) == ({2}, 0)
 
 
 def test_a_member_with_a_disk_keeps_its_share():
