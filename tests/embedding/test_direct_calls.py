@@ -141,3 +141,14 @@ def test_a_blocked_node_thread_delays_no_read_and_skips_a_write_that_timed_out(m
             node.counter.add("c", timeout=0.01)
         resume.set()
         assert node.counter.add("c") == 1
+
+
+def test_a_counter_watch_sees_each_increment_and_batching_resumes_after_it() -> None:
+    with BlockingNode(config()) as node:
+        node.wait_ready()
+        with node.counter.watch("jobs") as changes:
+            next(changes)
+            totals = [node.counter.add("jobs") for _ in range(300)]
+            assert [next(changes).counter.value for _ in totals] == totals
+        hits = node._node.engine.hits  # noqa: SLF001  batching has no public state
+        wait_until(lambda: any(node.counter.add("jobs") and not hits.is_empty for _ in totals))

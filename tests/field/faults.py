@@ -13,7 +13,7 @@ from dataclasses import dataclass
 from random import Random
 
 from tests.field.history import Death, now
-from tests.field.promises import DETECTION
+from tests.field.promises import DETECTION, SKEW_DETECTION
 from tests.field.world import World
 
 HOUR = 3600.0
@@ -141,7 +141,18 @@ async def misdate(world: World, fault: Fault) -> None:
         await world.kill(node)
         await world.start(node, ahead=ahead)
         world.well(fault.nodes, "killed")
-        await asyncio.sleep(fault.length if ahead else 0.0)
+        if ahead:
+            await asyncio.sleep(fault.length)
+            await _wait_for_clock_probe(world, node, fault.length)
+
+
+async def _wait_for_clock_probe(world: World, node: str, length: float) -> None:
+    """On a loaded machine, extend a long fault until a client has probed the node after it should have noticed."""
+    due, deadline = now() - length + SKEW_DETECTION, now() + 2 * length
+    while due < now() < deadline and not any(  # noqa: ASYNC110 - the history sets no event
+        call.node == node and call.at > due for call in world.history.timed_calls
+    ):
+        await asyncio.sleep(0.1)
 
 
 async def restart(world: World, fault: Fault) -> None:
