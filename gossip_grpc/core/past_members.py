@@ -64,7 +64,7 @@ class PastMembers:
 
     def name_heir(self, now: float) -> list[Record]:
         """Hand this node's counter shares to a live member. The node must never change them again."""
-        return write_heir_record(self._store, self._list_live_members(), now)
+        return write_heir_record(self._store, self._list_live_members(), now) if self._is_enabled else []
 
     def tick(self, now: float, *, is_writable: bool) -> None:
         """Do the work that is due. The node must be ready, and not in the middle of dropping records."""

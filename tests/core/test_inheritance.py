@@ -103,6 +103,7 @@ def test_nothing_is_freed_while_retirement_is_off(monkeypatch):
     monkeypatch.setattr("gossip_grpc.lab.sim.host.EngineSettings", partial(EngineSettings, retires_members=False))
     world = simulate(*WORKERS, "2s leave n3", until=30.0)
     assert (count_records(world), world.hosts["n1"].store.coverage.archive.size) == ({2}, 0)
+    assert world.hosts["n1"].store.live_count == 2
 
 
 def test_a_member_with_a_disk_keeps_its_share():
