@@ -202,7 +202,9 @@ def delete(
     """Delete counters, by name or by prefix.
 
     Their records are freed after tombstone_retention. Increments that the node has not seen yet survive. With --prefix
-    the command lists the matches and asks for confirmation; without a terminal it needs --yes.
+    the command lists the matches and asks for confirmation; without a terminal it needs --yes. Windowed counters are
+    not
+    deleted: they expire, and `counter reset --window` clears them.
 
     Examples:
       gossip-grpc counter delete hits
