@@ -1,5 +1,5 @@
 """`make test-releases`: runs the public-API tests and the examples of each earlier release against the current code.
 
-`suites` selects the tests and lists those that are expected to fail, `rewriting` frees them from internal names and
-message texts, and `plugin` applies both inside each release's pytest run.
+`suites` selects the tests and lists those that are expected to fail, `rewriting` and `replacements` free them from
+internal names and message texts, and `plugin` applies the list inside each release's pytest run.
 """

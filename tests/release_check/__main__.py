@@ -14,6 +14,9 @@ from tests.release_check.rewriting import rewrite_tests
 from tests.release_check.suites import PUBLIC_TESTS, REWORDED_RELEASES
 from tests.releases import RELEASES, ROOT, install_current_package, unpack
 
+ISOLATION = ["unshare", "--net", "sh", "-c", 'ip link set lo up && exec "$@"', "sh"]
+"""Old tests name default ports and other hosts, so they run in a network that has only loopback."""
+
 
 def check_release(version: str, arguments: list[str]) -> bool:
     """Run the tests of one release, and return whether all had their expected results."""
@@ -23,11 +26,11 @@ def check_release(version: str, arguments: list[str]) -> bool:
         unpack(RELEASES[version], folder)
         install_current_package(folder)
         files = [f"tests/{module}.py" for module in PUBLIC_TESTS[version].split()]
-        for file in files:
+        for file in [*files, *folder.glob("tests/nodes.py"), "tests/samples.py"]:
             source = (folder / file).read_text()
             (folder / file).write_text(rewrite_tests(source, ignore_messages=version in REWORDED_RELEASES))
         shutil.copytree(ROOT / "tests/release_check", folder / "tests/release_check", dirs_exist_ok=True)
-        command = [sys.executable, "-m", "pytest", "-q", "-rfE", "-p", "tests.release_check.plugin"]
+        command = [*ISOLATION, sys.executable, "-m", "pytest", "-q", "-rfE", "-p", "tests.release_check.plugin"]
         command += ["-W", "ignore::DeprecationWarning", "-W", "ignore::FutureWarning"]  # the policy allows warnings
         command += [f"--release={version}", f"--junitxml={ROOT}/build/junit-{version}.xml", *files, *arguments]
         return subprocess.run(command, cwd=folder, env=os.environ | {"PYTHONPATH": name}, check=False).returncode == 0

@@ -43,17 +43,18 @@ CORRECTED_RESULTS = (
     Difference(
         "0.3.0",
         "An earlier concurrent write could win, so clocks now follow wall time",
-        "*after_the_clock_of_a_session_without sessions_cannot_raise_a_clock",
+        "*after_the_clock_of_a_session_without sessions_cannot_raise_a_clock a_write_passes_the_clock_of_a_session",
     ),
     Difference("0.3.0", "Reads on a stopped Node raised", "a_caller_that_was_closed_or_stopped_rejects_calls?Node"),
     Difference("0.3.0", "Probes of the limits storage stalled requests", "calls_fail_without_waiting_during_an_outage"),
+    Difference("0.3.0", "A Socket.IO emit blocked until it had failed", "servers_work_alone_until_their_node_starts"),
     Difference("0.3.0", "An AsyncClient failed in a second event loop", "an_asyncio_client_*_event_loop"),
     Difference("0.2.0", "A watch showed an empty snapshot before the first sync", "a_node_that_knows_nothing_yet"),
     Difference(
         "0.2.0",
         "Input that 0.1.0 accepted was rejected",
         """a_prefix_with_a_star_is_refused a_token_for_a_pattern_is_refused each_command_notices_a_data_directory
-        a_line_that_is_wrong_is_named*expires_at""",
+        a_line_that_is_wrong_is_named*expires_at a_bad_value_is_refused*tags-k=v;l=w""",
     ),
     Difference(
         "0.1.0",
@@ -68,7 +69,6 @@ CHANGED_BEHAVIOUR = (
         "The column ENDS of `kv list` is EXPIRES",
         "a_list_into_a_pipe_is_whole an_empty_list_*only_its_header a_reader_that_goes_away_ends_a_list",
     ),
-    Difference("0.2.0", "`inspect.isasyncgen` is false for a ResultStream", "departures_leave_out_who_was_gone"),
     Difference(
         "0.1.0",
         "A watch command waits for its node to restart",
@@ -77,7 +77,7 @@ CHANGED_BEHAVIOUR = (
         a_watch_in_json_is_an_object with_several_addresses_a_watch_outlives""",
     ),
     Difference("0.1.0", "`members` sorts by status", "tags_that_do_not_fit_beside"),
-    Difference("0.1.0", "Startup errors have the log format", "a_wrong_configuration_is_a_line_for_each"),
+    Difference("0.1.0", "Startup errors have the log format", "a_wrong_configuration_is_a_line_*command0"),
     Difference("0.1.0", "The default heartbeat_interval is 1 s", "what_is_given_goes_before_its_profile"),
 )
 """Released changes that correct no wrong result. Undoing one would break programs of later releases. Add none."""
@@ -85,13 +85,13 @@ CHANGED_BEHAVIOUR = (
 OUTSIDE_THE_POLICY = (
     Difference(
         "0.3.0",
-        "The test counts an internal key of the limits storage, or patches the clock of one internal module",
-        "hits_leave_no_record_each recycled_workers_add_no_origins the_reset_time_follows_the_clock",
+        "The test patches the clock of one internal module",
+        "the_reset_time_follows_the_clock",
     ),
     Difference(
         "0.3.0",
         "The test expects that no setting or method is ever added",
-        """every_setting_is_read_from the_table_of_bad_values the_documentation_names_every_setting the_chart_knows
+        """the_table_of_bad_values the_documentation_names_every_setting the_chart_knows
         both_clients_have_the_same""",
     ),
     Difference(
@@ -105,14 +105,10 @@ OUTSIDE_THE_POLICY = (
         "The test expects an error for a spelling of a value that is now valid",
         """wrong_options_are_wrong_usage?args0 an_address_without_host_or_port*-localhost] construction_checks_as
         values_in_a_file_must_have a_node_does_not_start_with_a_wrong_services_file*number
-        a_line_that_is_wrong_is_named*written?[[]]- a_line_that_is_wrong_is_named*node_bound?must""",
-    ),
-    Difference(
-        "0.2.0",
-        "The test parses a message, or waits for one",
-        """a_bad_value_is_refused_with a_registration_ends_when_somebody a_node_that_a_seed_refuses
-        nodes_of_two_clusters_refuse a_token_works_after_reconnecting a_registration_says_what_it_waits_for
-        a_registration_never_moves_to_another a_registration_goes_on_whatever""",
+        a_line_that_is_wrong_is_named*written?[[]]- a_line_that_is_wrong_is_named*node_bound?must
+        a_bad_value*-yes- a_bad_value*-[A-Z][A-Z][A-Z]*-one?of a_bad_value*-?x- a_bad_value*-?/data- a_bad_value*-Nodes-
+        a_bad_value*node_id-name a_bad_value*listen-a:1?- a_bad_value*listen-http: a_bad_value*a.example/-
+        a_bad_value*-1?hour""",
     ),
     Difference(
         "0.2.0",

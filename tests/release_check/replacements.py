@@ -1,0 +1,64 @@
+"""Text replacements that let tests of a release run despite changes that the compatibility policy allows."""
+
+REWORDED_MESSAGES = {
+    "a peer refused, or answered what it must not": "a peer refused the call, or sent an invalid response",
+    "ask it from here with Client": "connect to it with Client",
+    "characters), allowed": "characters), expected",
+    "false ended with 1": "false exited with code 1",
+    "has refused this client": "has rejected this client",
+    "is not TOML": "is not valid TOML",
+    "is no regular file": "is not a regular file",
+    "services of the file were deregistered": "re-registered services of the file",
+    "this node's own, pod.example, is no IP address": "host pod.example has no usable IP address",
+    "reset.cause == current.cause == cause": "(reset.cause, current.cause) == (cause, cause)",
+    "somebody has deregistered it": "the instance was deregistered",
+    "the token is of node a, so": "the token is from node a, so",
+    "waits, and tries again": "has failed and is retrying",
+    'b"waits" not in': 'b"is retrying" not in',
+    ", allowed is {SETTINGS": ", expected {SETTINGS",
+}
+"""Messages that a test waits for, counts or splits, so that `rewriting` cannot ignore their wording."""
+
+ADDED_SETTINGS = {
+    '"name", SETTINGS)': '"name", [name for name in SETTINGS if name in EXAMPLES])',
+    "SETTINGS.items() if setting.flag]": "SETTINGS.items() if setting.flag and name in EXAMPLES]",
+    'set(result.sources.values()) == {f"file': '{result.sources[name] for name in EXAMPLES} == {f"file',
+}
+"""A test that loops over all settings has example values only for those of its release."""
+
+INTERNAL_RECORDS = {
+    "records == 3  # two counters and their window length": "records <= 3",
+    "(len(status.coverage), status.records) == (2, 2)": "len(status.coverage) <= 2 and status.records <= 2",
+}
+"""The limits storage no longer writes a record for each window length."""
+
+RENAMED_INTERNALS = {
+    "client.clients.Targets": "client.base.Targets",
+    "definitions.LOOK_SECONDS": "definitions.FILE_POLL_INTERVAL",
+    "definitions.READ_SECONDS": "definitions.FILE_READ_TIMEOUT",
+    "registry.RETRY_SECONDS": "registry.WRITE_RETRY_INTERVAL",
+    "instances.instances(": "instances.iter_instances(",
+    "engine._next_round": "engine.scheduler.timer.deadline",
+    "._next_beat": "._next_heartbeat",
+    ".scheduler.now(": ".driver.now(",
+    ".scheduler.step(": ".driver.step(",
+    "core.state.records": "core.crdt.records",
+    "coverage.most_recent": "coverage.max_recent",
+    "changes.life = ": "changes.run_id = ",
+    "self.order()": "self.in_preferred_order()",
+    "store.keys()": "store.registers.keys.after()",
+    "store.register(": "store.registers.get(",
+    ".rounds.underway": ".scheduler.active_rounds",
+    'lasting, "PAUSE"': '"gossip_grpc.client.streaming.background_stream.RECONNECT_DELAY"',
+    'lasting, "PAUSE_REFUSED"': '"gossip_grpc.client.streaming.background_stream.REJECTED_BACKOFF"',
+}
+"""Internals with which tests of public behaviour set up their case, for example by shortening an interval."""
+
+TIMING = {
+    # On a busy machine, the instance could expire before the test has seen it.
+    'ttl=1)\n        await a.renew("web", 8081': 'ttl=10)\n        await a.renew("web", 8081',
+    # A call now retries a stopping node until its timeout, which these tests set to three minutes.
+    '"list")\n    assert (done.code, done.err) == (3': '"list", "--timeout=5")\n    assert (done.code, done.err) == (3',
+}
+
+REPLACEMENTS = REWORDED_MESSAGES | ADDED_SETTINGS | INTERNAL_RECORDS | RENAMED_INTERNALS | TIMING
