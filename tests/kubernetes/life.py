@@ -11,10 +11,11 @@ import contextlib
 import datetime
 import json
 import subprocess
+import sys
 import tempfile
 import threading
 import time
-from collections.abc import Iterator, Mapping
+from collections.abc import Callable, Iterator, Mapping
 from concurrent.futures import ThreadPoolExecutor
 from pathlib import Path
 from typing import Any
@@ -98,6 +99,14 @@ def shown(name: str) -> str:
     for there, here in EXAMPLES.items():
         text = text.replace(there, here)
     return text
+
+
+def wait_until(condition: Callable[[], bool]) -> None:
+    """Poll for a state that `kubectl wait` cannot express."""
+    deadline = time.monotonic() + int(WAIT_TIMEOUT.removesuffix("s"))
+    while not condition():
+        assert time.monotonic() < deadline, f"not reached within {WAIT_TIMEOUT}"
+        time.sleep(1)
 
 
 def wait_for_job(job: str) -> None:
@@ -205,8 +214,7 @@ def end_load(name: str) -> int:
 
 def has_file(pod: str, path: str, text: str) -> None:
     """Wait until the kubelet has updated a mounted file."""
-    while kubectl("exec", pod, "--", PYTHON, "-c", f"print(open('{path}').read())") != text.strip():
-        time.sleep(1)
+    wait_until(lambda: kubectl("exec", pod, "--", PYTHON, "-c", f"print(open('{path}').read())") == text.strip())
 
 
 # --- steps ---
@@ -286,8 +294,7 @@ def scale_to(replicas: int) -> None:
     kubectl("scale", "statefulset/gossip-grpc", f"--replicas={replicas}")
     wait_for_rollout()
     wanted = {f"gossip-grpc-{number}" for number in range(replicas)}
-    while not all(set(members(pod)) == wanted for pod in sorted(wanted)):
-        time.sleep(1)
+    wait_until(lambda: set(pods()) == wanted and all(set(members(pod)) == wanted for pod in wanted))
     assert_no_deaths()
 
 
@@ -411,19 +418,23 @@ def use_cert_manager() -> None:
     load("by-certificate", "own-gossip-grpc", ["own-client"], **trust)
     issue()
     for pod in pods("own"):
-        while "reloaded security files" not in kubectl("logs", pod):
-            time.sleep(1)
+        wait_until(lambda pod=pod: "reloaded security files" in kubectl("logs", pod))
         assert of(pod, ".status.containerStatuses[0].restartCount") == "0"
     end_load("by-certificate")
     run("helm", "uninstall", "own")
+
+
+def withhold_dns(service: str) -> None:
+    """Make names.py hide a headless service, until the ConfigMap is deleted."""
+    apply("ConfigMap", service)
+    kubectl("label", "configmap", service, "withhold-dns=yes")
 
 
 def install_without_dns() -> None:
     """Pods without volumes wait for DNS and then form one cluster. A single replica does not wait."""
     sizes = {"late": 3, "single": 1}
     for release, replicas in sizes.items():
-        apply("ConfigMap", f"{release}-gossip-grpc-peers")
-        kubectl("label", "configmap", f"{release}-gossip-grpc-peers", "withhold-dns=yes")
+        withhold_dns(f"{release}-gossip-grpc-peers")
         values = f"--set=replicas={replicas},persistence.enabled=false,settings.bootstrap_window=1"
         run("helm", "install", release, CHART, *IMAGE, values)
     wait_for_rollout("statefulset/single-gossip-grpc")
@@ -436,6 +447,34 @@ def install_without_dns() -> None:
     wait_for_rollout("statefulset/late-gossip-grpc")
     assert len(members("late-gossip-grpc-0")) == 3
     run("helm", "uninstall", *sizes, "--wait", "--cascade=foreground")
+
+
+def use_plain_manifests() -> None:
+    """The plain StatefulSet keeps its data through a rolling restart, a scale-down and a restart with pods missing."""
+    kubectl("create", "namespace", "plain")
+    kubectl("config", "set-context", "--current", "--namespace=plain")
+    secret("gossip-grpc-key", {"cluster.key": new_key()})
+    manifests = kubectl("kustomize", str(ROOT / "deploy/kubernetes/statefulset"))
+    kubectl("apply", "--filename", "-", text=manifests.replace(f"gossip-grpc:{__version__}", "gossip-grpc:test"))
+    wait_for_rollout()
+    assert len(members("gossip-grpc-0")) == 3
+    load("plain", "gossip-grpc", ["gossip-grpc-key"], cluster_key_file="/files/cluster.key")
+    before = {of(pod, ".metadata.uid") for pod in pods()}
+    kubectl("rollout", "restart", "statefulset/gossip-grpc")
+    wait_for_rollout()
+    assert before.isdisjoint(of(pod, ".metadata.uid") for pod in pods())
+    scale_to(2)
+    total = str(end_load("plain"))
+
+    scale_to(0)
+    withhold_dns("gossip-grpc-peers")
+    kubectl("scale", "statefulset/gossip-grpc", "--replicas=1")
+    wait_for_rollout()
+    assert "cannot be resolved" in kubectl("logs", "gossip-grpc-0")
+    assert ask("gossip-grpc-0", "counter", "get", "load") == total
+    kubectl("delete", "configmap", "--selector=withhold-dns")
+    kubectl("config", "set-context", "--current", "--namespace=default")
+    kubectl("delete", "namespace", "plain", "--wait=false")
 
 
 def on_openshift() -> None:
@@ -483,10 +522,7 @@ def on_every_machine() -> None:
         for options in ((), ("--address=daemon-gossip-grpc:7947",)):
             status = json.loads(kubectl("exec", pod, "--", "gossip-grpc", "status", "--output=json", *options))
             assert status["node_id"] == of(pod.removeprefix("pod/"), ".spec.nodeName")
-        while len(ask(pod, "service", "resolve", "web", container="web").split()) < len(
-            servers
-        ):  # they are checked first
-            time.sleep(1)
+        wait_until(lambda pod=pod: len(ask(pod, "service", "resolve", "web", container="web").split()) == len(servers))
         assert kubectl("exec", pod, "--", PYTHON, "-c", asked) == " ".join(addresses)
     print(kubectl("exec", servers[0], "--", "gossip-grpc", "service", "list"))
     kubectl("config", "set-context", "--current", "--namespace=default")
@@ -511,9 +547,40 @@ def in_each_pod() -> None:
     wait_for_rollout("deployment/web")
     first, second = kubectl("get", "pods", "--selector=app=web", "--output=name").split()
     ask(first, "kv", "put", "from", "web", container="web")
-    while len(members(second, "web")) != 2:
-        time.sleep(1)
+    wait_until(lambda: len(members(second, "web")) == 2)
 
+
+def check_installs() -> None:
+    with step("the API server judges the manifests"):
+        validate_manifests()
+    with step("a new install while DNS is late"):
+        install_without_dns()
+    with step("the plain manifests: a rolling restart, a scale-down, and a restart of one pod without DNS"):
+        use_plain_manifests()
+
+
+def check_lifecycle() -> None:
+    with step("helm install"):
+        known = install_release()
+    with assert_no_alerts():
+        total = under_load(known)
+    lose_pods(total)
+    with step("a backup is made, and begins another cluster"):
+        from_backup(total)
+    with step("a second release in the same namespace, as OpenShift runs it"):
+        on_openshift()
+
+
+def check_modes() -> None:
+    with step("certificates of cert-manager"):
+        use_cert_manager()
+    with step("a node on every machine, and services found by DNS"):
+        on_every_machine()
+    with step("a node in each pod"):
+        in_each_pod()
+
+
+PARTS = {"installs": check_installs, "lifecycle": check_lifecycle, "modes": check_modes}
 
 if __name__ == "__main__":
     kubectl("label", "namespace", "default", "pod-security.kubernetes.io/enforce=restricted")
@@ -523,22 +590,5 @@ if __name__ == "__main__":
         version = {"name": "v1", "served": True, "storage": True, "schema": anything}
         spec = {"group": group, "scope": "Namespaced", "names": names, "versions": [version]}
         apply("CustomResourceDefinition", f"{names['plural']}.{group}", "apiextensions.k8s.io/v1", spec=spec)
-    with step("the API server judges the manifests"):
-        validate_manifests()
-    with step("a new install while DNS is late"):
-        install_without_dns()
-    with step("helm install"):
-        known = install_release()
-    with assert_no_alerts():
-        total = under_load(known)
-    lose_pods(total)
-    with step("a backup is made, and begins another cluster"):
-        from_backup(total)
-    with step("certificates of cert-manager"):
-        use_cert_manager()
-    with step("a second release in the same namespace, as OpenShift runs it"):
-        on_openshift()
-    with step("a node on every machine, and services found by DNS"):
-        on_every_machine()
-    with step("a node in each pod"):
-        in_each_pod()
+    for check in [PARTS[name] for name in sys.argv[1:] or PARTS]:
+        check()

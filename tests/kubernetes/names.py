@@ -78,3 +78,4 @@ while server.poll() is None:
             file.write_text("\n".join(lines) + "\n")
         server.send_signal(signal.SIGHUP)
     time.sleep(0.5)
+sys.exit(f"dnsmasq has exited with {server.returncode}")
