@@ -307,10 +307,7 @@ class BaseClient(ABC, Generic[C]):
                     self._forget_connection(other)
             for unused in self._channels.take_unused():
                 self._close_channel(unused)
-            name: tls.Options = [("grpc.default_authority", target.address)] if target.resolved else []
-            use_grpc()
-            new_channel = self._connect(target.resolved or target.address, (*connections.OPTIONS, *name), credentials)
-            handle = own.setdefault(target, self._channels.add(new_channel))
+            handle = own.setdefault(target, self._channels.add(self._open_channel(target, credentials)))
             self._check_open(None)
         self._monitor.start()
         channel: Any = handle.channel
@@ -323,6 +320,11 @@ class BaseClient(ABC, Generic[C]):
             token = credentials.tokens[0]
         channel = shared.setdefault(target, self._new_pipeline(MetadataChannel(channel, token, self._cluster)))
         return stubs.setdefault(target, Stubs(channel, handle.channel, handle))
+
+    def _open_channel(self, target: Target, credentials: Credentials | None) -> C:
+        name: tls.Options = [("grpc.default_authority", target.address)] if target.resolved else []
+        use_grpc()
+        return self._connect(target.resolved or target.address, (*connections.OPTIONS, *name), credentials)
 
     def _current_credentials(self) -> tuple[object, object]:
         return self._token_file and self._token_file.current, self._certificates and self._certificates.current

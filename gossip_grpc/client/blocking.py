@@ -5,7 +5,8 @@ from __future__ import annotations
 import math
 import os
 import threading
-from collections.abc import Callable, Generator, Sequence
+from collections.abc import Callable, Generator, Iterator, Sequence
+from contextlib import contextmanager
 from contextvars import ContextVar, copy_context
 from functools import partial
 from typing import Any, Self, TypeVar
@@ -13,7 +14,7 @@ from typing import Any, Self, TypeVar
 import grpc
 
 from gossip_grpc.client.base import BaseClient, RetryState, record_failure
-from gossip_grpc.client.calls import CancelToken, ClientCall, RequestStream, Stream
+from gossip_grpc.client.calls import CancelToken, ClientCall, RequestStream, Stream, Stubs
 from gossip_grpc.client.groups import Cluster
 from gossip_grpc.client.limiter.calls import LimiterTransport
 from gossip_grpc.client.transport import forks
@@ -27,7 +28,7 @@ from gossip_grpc.client.transport.failures import (
     Failure,
     partition_failure,
 )
-from gossip_grpc.client.transport.green_threads import call_in_native_thread
+from gossip_grpc.client.transport.green_threads import call_in_native_thread, is_grpc_blocking
 from gossip_grpc.client.transport.health import (
     HEALTH_REQUEST,
     NodeHealth,
@@ -195,10 +196,24 @@ class Client(BaseClient[grpc.Channel], Cluster):
             self._cluster.pin_from_metadata(call.trailing_metadata())
         return unfit
 
+    @contextmanager
+    def _open_monitor_stubs(self, target: Target) -> Iterator[Stubs]:
+        """Give a check in a native thread its own channel: a green lock that two threads contend for deadlocks."""
+        shared, process = self._stubs_of(target), os.getpid()
+        if self._user_channel is not None or not is_grpc_blocking():
+            yield shared
+            return
+        channel = self._open_channel(target, None if self._certificates is None else self._certificates.current)
+        try:
+            yield Stubs(channel, channel, None)
+        finally:
+            (self._close_channel if process == os.getpid() else forks.keep_inherited)(channel)
+
     def _check_node(self, target: Target) -> NodeHealth:
         try:
-            check = partial(self._call_grpc, self._stubs_of(target).check_health.with_call, timeout=PROBE_TIMEOUT)
-            health, call = call_in_native_thread(partial(check, HEALTH_REQUEST))
+            with self._open_monitor_stubs(target) as stubs:
+                check = partial(self._call_grpc, stubs.check_health.with_call, timeout=PROBE_TIMEOUT)
+                health, call = call_in_native_thread(partial(check, HEALTH_REQUEST))
         except grpc.RpcError as error:
             self._check_open(error)
             failure = probe_failure(error, target, NextStep(target, 0.0, PROBE_TIMEOUT))
@@ -208,7 +223,8 @@ class Client(BaseClient[grpc.Channel], Cluster):
         return read_health(health, call.trailing_metadata(), self._cluster)
 
     def _renew_connection(self, target: Target) -> None:
-        """Do nothing, because the health check has used the same channel as the calls."""
+        if self._user_channel is None and is_grpc_blocking():  # otherwise the check has used the channel of the calls
+            self._forget_connection(target)
 
     def _on_failure(self, attempts: RetryState, target: Target, failure: Failure, cause: Exception | None) -> None:
         found = (

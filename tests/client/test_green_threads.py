@@ -58,3 +58,23 @@ async def test_a_mirror_that_may_start_offline_fills_or_names_the_fix(node: Node
     command = [sys.executable, "-c", program, node.client_address]
     result = await asyncio.to_thread(subprocess.run, command, capture_output=True, text=True, timeout=DEADLINE)
     assert outcome in result.stdout + result.stderr
+
+
+CALL_DURING_CHECKS = """
+from gossip_grpc.client.transport import monitor
+monitor.SYNC_CHECK_INTERVAL = 0.0001
+sys.setswitchinterval(1e-6)
+for _ in range(1_500):
+    client.counter.get("key")
+    time.sleep(0)
+print("done")
+"""
+
+
+@pytest.mark.long
+@pytest.mark.parametrize("library", PATCHES)
+async def test_calls_do_not_deadlock_with_background_checks(node: Node, library: str) -> None:
+    program = PATCHES[library] + CREATE + CALL_DURING_CHECKS
+    command = [sys.executable, "-c", program, f"{node.client_address},{closed_port()}"]
+    result = await asyncio.to_thread(subprocess.run, command, capture_output=True, text=True, timeout=DEADLINE)
+    assert (result.stdout, "Cannot switch" in result.stderr) == ("done\n", False), result.stderr

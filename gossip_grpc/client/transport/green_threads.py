@@ -6,6 +6,7 @@ import _queue
 import queue
 import sys
 from collections.abc import Callable
+from functools import cache
 from importlib import import_module
 from typing import Any, TypeVar
 
@@ -30,15 +31,29 @@ def enable_gevent() -> None:
         import_module("grpc.experimental.gevent").init_gevent()
 
 
-def call_in_native_thread(function: Callable[[], T]) -> T:
-    """Call a function that waits inside gRPC. If that would block all green threads, use their library's pool."""
+def is_grpc_blocking() -> bool:
+    """Whether a wait inside gRPC would block all green threads."""
     try:
         use_threads("a health check")
     except GossipError:
-        pass
-    else:
+        return True
+    return False
+
+
+def call_in_native_thread(function: Callable[[], T]) -> T:
+    """Call a function that waits inside gRPC. If that would block all green threads, use their library's pool."""
+    if not is_grpc_blocking():
         return function()
-    return call_in_thread_pool(function, is_gevent=_has_gevent_threads())
+    if not (is_gevent := _has_gevent_threads()):
+        _make_grpc_lock_native()
+    return call_in_thread_pool(function, is_gevent=is_gevent)
+
+
+@cache
+def _make_grpc_lock_native() -> None:
+    """Replace the global lock that every gRPC call takes briefly, because eventlet's locks deadlock across threads."""
+    if (module := sys.modules.get("grpc._observability")) is not None:
+        vars(module)["_plugin_lock"] = import_module("eventlet.patcher").original("threading").RLock()
 
 
 def call_in_thread_pool(function: Callable[[], T], *, is_gevent: bool) -> T:
