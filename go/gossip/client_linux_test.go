@@ -56,7 +56,7 @@ func TestServiceStartsDuringAnOutageAndRegistersLater(t *testing.T) {
 	must(0, client.Register(bounded(t), &gossip.Registration{Service: "shop", Port: 1}))
 	must(0, client.Register(bounded(t), &gossip.Registration{Service: "portless"}))
 	awaitInstance(t, startNode(t, "a", "--client-listen", address), "shop")
-	eventually(t, func() bool { return hasLogged("portless was rejected") })
+	eventually(t, func() bool { return hasLogged("portless was rejected") && hasLogged("available again") })
 }
 
 func TestNewConnectionToTheSameAddressIsNoFailover(t *testing.T) {

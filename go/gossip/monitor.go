@@ -101,6 +101,9 @@ func (c *Client) monitor() {
 		}
 		pause := minCheckInterval
 		if err := c.ensureHealthyLink(); err == nil {
+			if failures > 0 {
+				c.config.Logger.Info("gossip: a healthy node is available again", "address", c.Address())
+			}
 			failures = 0
 		} else if c.ctx.Err() == nil {
 			c.problem.Store(&err)
