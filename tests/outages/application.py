@@ -6,6 +6,7 @@ from __future__ import annotations
 
 import asyncio
 import os
+import random
 import signal
 import time
 from collections.abc import Awaitable, Callable, Sequence
@@ -17,6 +18,7 @@ from gossip_grpc import AsyncClient, GossipError
 from tests.processes import env_without_coverage
 
 ROOT = Path(__file__).parents[2]
+MAX_REQUEST_SECONDS = 0.05
 START_TIMEOUT = 90.0
 RECOVERY_TIMEOUT = 75.0
 """Longer than the minute for which a node keeps the record of an expired key."""
@@ -29,6 +31,7 @@ class Application:
     Attributes:
         helpers: commands of further processes, none of which may exit either.
         needs_instances: whether it routes to services, so that it cannot serve before a node has ever run.
+        seconds: the duration of each request, by the monotonic time of its start.
     """
 
     command: Sequence[str]
@@ -38,7 +41,7 @@ class Application:
     helpers: Sequence[Sequence[str]] = ()
     needs_instances: bool = False
     env: dict[str, str] = field(default_factory=dict)
-    seconds: list[float] = field(default_factory=list)
+    seconds: dict[float, float] = field(default_factory=dict)
     failures: int = 0
     processes: list[asyncio.subprocess.Process] = field(default_factory=list)
     prompting: asyncio.Lock = field(default_factory=asyncio.Lock)
@@ -96,12 +99,13 @@ class Application:
 
     async def send_requests(self) -> None:
         while (self.port or self.prompt) and self.is_running:
+            # With a fixed pause, all applications would get their requests together, and queue for the CPUs.
+            await asyncio.sleep(random.uniform(0, 0.2))
             started = time.monotonic()
             try:
                 self.failures += not await self.send_request()
             finally:  # a request that never ends counts too
-                self.seconds.append(time.monotonic() - started)
-            await asyncio.sleep(0.1)
+                self.seconds[started] = time.monotonic() - started
 
     async def measure_recovery(self, witness: AsyncClient) -> float | None:
         started = time.monotonic()
@@ -114,8 +118,15 @@ class Application:
                     await asyncio.sleep(0.2)
         return None
 
+    @property
+    def has_stalled(self) -> bool:
+        """Whether more requests were slow than the one that has to discover the fault."""
+        return sum(seconds > MAX_REQUEST_SECONDS for seconds in self.seconds.values()) > 1
+
     def describe(self, recovery: float | None) -> str:
         parts = ["exited" if not self.is_running else f"{self.failures} failed" if self.failures else "up"]
-        if slowest := sorted(self.seconds, reverse=True)[:2]:
-            parts.append("/".join(f"{seconds * 1000:.0f}" for seconds in slowest) + " ms")
+        if slowest := sorted(self.seconds.values(), reverse=True)[:2]:
+            parts.append(
+                "/".join(f"{seconds * 1000:.0f}" for seconds in slowest) + " ms" + " (slow)" * self.has_stalled
+            )
         return ", ".join([*parts, "no recovery" if recovery is None else f"{recovery:.1f} s"])

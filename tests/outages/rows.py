@@ -114,6 +114,9 @@ def create_limiters(folder: Path, nodes: Cluster, worker_host: Host) -> dict[str
             for mode, patch in programs.PATCHES.items()
         },
         "Flask-Limiter, embedded": counting("embedded", *worker_host.command(), *flask, embedded, ""),
+        "Flask-Limiter, without gossip": Application(
+            [*flask, "memory://", ""], lambda application, _: application.wait_serving(), prompt="get"
+        ),
         "limits.aio, short loops": counting("loops", PYTHON, "-c", programs.SHORT_LOOPS, daemons + "loops"),
         "slowapi": Application([PYTHON, "-c", programs.SLOWAPI, port], partial(wait_counted, "slowapi", DAY), port),
     }
