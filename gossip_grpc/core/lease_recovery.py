@@ -15,12 +15,14 @@ from collections.abc import Iterable
 from itertools import islice, takewhile
 
 from gossip_grpc.core.broadcast import Broadcast
-from gossip_grpc.core.crdt.leases import EXPIRY_BATCH_SIZE
 from gossip_grpc.core.crdt.records import Record
 from gossip_grpc.core.replica.store import Store
 
 RECOVERY_PERIOD = 600.0
 """Maximum seconds between dropping a value and learning that this node may have been reaped, in either order."""
+
+REWRITE_BATCH_SIZE = 2_000
+"""The most leases rewritten in one gossip interval."""
 
 
 class LeaseRecovery:
@@ -71,7 +73,7 @@ class LeaseRecovery:
             del dropped[slot]
         if now > self._reaped_at + RECOVERY_PERIOD:
             return []
-        batch = [dropped.pop(slot)[0] for slot in list(islice(dropped, EXPIRY_BATCH_SIZE))]
+        batch = [dropped.pop(slot)[0] for slot in list(islice(dropped, REWRITE_BATCH_SIZE))]
         purged_up_to = store.floor.get(store.origin, 0)
         return [
             record
@@ -85,7 +87,7 @@ class LeaseRecovery:
     def _find_purged(self, now: float) -> list[Record]:
         if self._purged_up_to <= self._rewritten_up_to:
             return []
-        bound = self._store.leases.bound_to(self._store.origin, now, self._purged_up_to)[:EXPIRY_BATCH_SIZE]
+        bound = self._store.leases.bound_to(self._store.origin, now, self._purged_up_to)[:REWRITE_BATCH_SIZE]
         if not bound:
             self._rewritten_up_to = self._purged_up_to
         return bound
