@@ -54,6 +54,7 @@ class Cluster:
         self.peers = dict(zip(NAMES, ports[: len(NAMES)], strict=True))
         self.clients = dict(zip(NAMES, ports[len(NAMES) :], strict=True))
         self.nodes: dict[str, NodeProcess] = {}
+        self.replaced: list[tuple[str, NodeProcess]] = []
         self.folder = folder
 
     async def start(self, name: str, sources: Path) -> None:
@@ -87,6 +88,7 @@ class Cluster:
             node.terminate()
             assert await node.wait() == 0, f"{name} did not stop gracefully"
             await self.nodes[name].close()
+            self.replaced.append((name, self.nodes[name]))
             await self.start(name, sources)
             say(f"{name} was replaced in {time.monotonic() - begun:.1f} s; members: {await self.members()}")
 
@@ -104,7 +106,7 @@ class Cluster:
         """The log lines in which a node declared a member dead."""
         return [
             f"{name}: {line}"
-            for name, node in self.nodes.items()
+            for name, node in (*self.replaced, *self.nodes.items())
             for line in node.log
             if line["event"] == "member is dead"
         ]
@@ -114,7 +116,6 @@ async def main(commit: str) -> None:
     """Upgrade, and roll back."""
     with sources_of(commit) as old, tempfile.TemporaryDirectory(prefix="gossip-upgrade-") as folder:
         cluster = Cluster(Path(folder))
-        deaths: list[str] = []
         load: asyncio.subprocess.Process | None = None
         try:
             async with asyncio.TaskGroup() as starting:  # concurrently, because each waits for its seeds
@@ -134,7 +135,6 @@ async def main(commit: str) -> None:
             for sources, words in ((ROOT, "this checkout"), (old, commit)):
                 say(f"to {words}")
                 await cluster.roll(sources)
-                deaths += cluster.verdicts()
             load.send_signal(signal.SIGTERM)
             printed = (await load.stdout.read()).decode()
             await load.wait()
@@ -147,6 +147,7 @@ async def main(commit: str) -> None:
             say(f"the counter is {sums}; {verdict['added']} were added")
             assert not verdict["failed"], f"{verdict['failed']} calls have failed"
             assert set(sums) == {verdict["added"]}, "additions were lost"
+            deaths = cluster.verdicts()
             assert not deaths, f"taken for dead: {deaths}"
         finally:
             if load is not None and load.returncode is None:
