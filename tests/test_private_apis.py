@@ -25,6 +25,7 @@ def test_the_package_names_no_other_private_module() -> None:
     assert {name for path in sources for name in PRIVATE_MODULE.findall(path.read_text())} == {
         "grpc._channel",  # see tests/client/test_compatibility.py
         "grpc._cython.cygrpc",
+        "grpc._observability",
         "grpc._utilities",  # the generated stubs guard this import
         "grpc.aio._channel",
         "grpc.aio._server",
@@ -35,6 +36,7 @@ def test_the_private_names_still_exist() -> None:
     assert find_unpatched_factories("grpc.aio._server", "server") is not grpc.aio
     assert find_unpatched_factories("grpc.aio._channel", "insecure_channel", "secure_channel") is not grpc.aio
     assert import_module("grpc._cython.cygrpc").ExecuteBatchError  # runtime/logs.py filters it by name
+    assert hasattr(import_module("grpc._observability"), "_plugin_lock")  # replaced under eventlet
     assert hasattr(threading, "_register_atexit")
 
 
