@@ -102,6 +102,7 @@ async def test_departures_include_a_member_that_the_next_node_has_already_reaped
     async with Node(config("seed")) as seed, AsyncExitStack() as stack:
         worker = await stack.enter_async_context(Node(config("worker", seed)))
         async with Node(config("local", seed, client_listen=address)) as local:
+            await worker.wait_ready()  # a joining node can have the same digest before it is a member
             await agree(seed, worker, local)
             client = await stack.enter_async_context(client_of(kind, address))
             gone = await stack.enter_async_context(await client.departures())

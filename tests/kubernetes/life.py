@@ -446,7 +446,9 @@ def install_without_dns() -> None:
     kubectl("delete", "configmap", "--selector=withhold-dns")
     wait_for_rollout("statefulset/late-gossip-grpc")
     assert len(members("late-gossip-grpc-0")) == 3
-    run("helm", "uninstall", *sizes, "--wait", "--cascade=foreground")
+    run("helm", "uninstall", *sizes)  # its `--wait` can fail early on a Service that is still terminating
+    selector = f"--selector=app.kubernetes.io/instance in ({','.join(sizes)})"
+    wait_until(lambda: "pod/" not in kubectl("get", "pod", selector, "--output=name"))
 
 
 def use_plain_manifests() -> None:

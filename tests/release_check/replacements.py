@@ -57,6 +57,10 @@ RENAMED_INTERNALS = {
 TIMING = {
     # On a busy machine, the instance could expire before the test has seen it.
     'ttl=1)\n        await a.renew("web", 8081': 'ttl=10)\n        await a.renew("web", 8081',
+    # A joining node can have the same digest before it is a member.
+    "await agree(seed, worker, local)": "await worker.wait_ready(); await agree(seed, worker, local)",
+    # gRPC may lose a connection that arrives during a fork (docs/python.md).
+    "def work(address, seconds):\n    with": "def work(address, seconds):\n    time.sleep(3)\n    with",
     # A call now retries a stopping node until its timeout, which these tests set to three minutes.
     '"list")\n    assert (done.code, done.err) == (3': '"list", "--timeout=5")\n    assert (done.code, done.err) == (3',
 }
