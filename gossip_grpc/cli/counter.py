@@ -203,8 +203,7 @@ def delete(
 
     Their records are freed after tombstone_retention. Increments that the node has not seen yet survive. With --prefix
     the command lists the matches and asks for confirmation; without a terminal it needs --yes. Windowed counters are
-    not
-    deleted: they expire, and `counter reset --window` clears them.
+    not deleted: they expire, and `counter reset --window` clears them.
 
     Examples:
       gossip-grpc counter delete hits

@@ -147,7 +147,7 @@ class _NodeSupervisor(threading.Thread):
         self._changed = threading.Condition()
         self._node: BlockingNode | None = None
         self._outcome: BlockingNode | Exception | None = None  # None while the node starts
-        self._is_overdue = False  # whether a request has waited for this start in vain, so that no other one should
+        self._is_overdue = False  # after one request has timed out on this start, the others fail immediately
 
     def wait_ready(self, timeout: float) -> BlockingNode:
         outcome = self._outcome
