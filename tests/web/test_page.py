@@ -21,7 +21,7 @@ from gossip_grpc.security.cluster_key import new_key
 from gossip_grpc.security.sources import read_keys
 from gossip_grpc.web.page import ASSETS
 from tests.conftest import IN_CI
-from tests.nodes import config, until
+from tests.nodes import config, silence, until
 from tests.processes import DEADLINE, NodeProcess, agree
 from tests.samples import member
 from tests.web.test_calls import run
@@ -61,7 +61,8 @@ async def test_the_overview_has_the_status_who_monitors_whom_and_new_samples_onl
 
 
 async def test_two_nodes_are_compared_by_the_writes_that_each_lacks(monkeypatch: pytest.MonkeyPatch) -> None:
-    async with Node(config()) as a, Node(config(node_id="b", join=(a.peer_address,), gossip_interval=3600)) as b:
+    async with Node(config()) as a, Node(config("b", a)) as b:
+        await b.wait_ready()
         await until(lambda: len(a.engine.store.members()) == len(b.engine.store.members()) == 2)
 
         async def compare(name: str) -> Any:
@@ -71,7 +72,8 @@ async def test_two_nodes_are_compared_by_the_writes_that_each_lacks(monkeypatch:
 
         await until(lambda: a.engine.store.coverage == b.engine.store.coverage)
         assert json.loads((await compare("b")).text) == {"agrees": True, "has": 0, "lacks": 0}
-        await b.driver.stop()  # it tells nobody what it writes
+        await silence(a)  # a's next round would pull the write
+        await b.driver.stop()  # b would push it
         b.engine.writes.put("k", "v", b.driver.now())
         assert json.loads((await compare("b")).text) == {"agrees": False, "has": 1, "lacks": 0}
         assert (await compare("c")).status == 404
