@@ -40,13 +40,6 @@ for number in (signal.SIGINT, signal.SIGQUIT, signal.SIGHUP):
     if signal.getsignal(number) is signal.SIG_IGN:
         signal.signal(number, lambda *_: None)
 
-
-# coverage measures every subprocess, including pytest-xdist workers. pytest-cov measures them too, and only it pauses
-# for `no_cover`. With both active, simulations take three times as long.
-if "PYTEST_XDIST_WORKER" in os.environ and "coverage" in sys.modules:
-    while (measured := sys.modules["coverage"].Coverage.current()) is not None:
-        measured.stop()
-
 SCHEDULES_PER_TEST = 100
 """Random schedules per test, so that the workers can share the load."""
 

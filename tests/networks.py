@@ -105,8 +105,7 @@ class Host:
 
     def command(self) -> tuple[str, ...]:
         """The prefix that runs a command on this host."""
-        # Disable coverage, which would double the CPU time of many processes on few cores.
-        return ("ip", "netns", "exec", self.namespace, "env", "-u", "COVERAGE_PROCESS_CONFIG")
+        return ("ip", "netns", "exec", self.namespace)
 
     async def link_local(self) -> str:
         """The host's IPv6 link-local address without its zone. Waits for duplicate address detection to finish."""

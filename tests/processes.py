@@ -59,7 +59,7 @@ class NodeProcess:
                 *flags,
                 stdout=asyncio.subprocess.DEVNULL,
                 stderr=asyncio.subprocess.PIPE,
-                env={**env_without_coverage(), **(env or {})},
+                env={**os.environ, **(env or {})},
             )
         )
         try:
@@ -125,11 +125,6 @@ class NodeProcess:
                 self._logged.notify_all()
         async with self._logged:
             self._logged.notify_all()
-
-
-def env_without_coverage() -> dict[str, str]:
-    """The environment without the variables that enable coverage, which would double a process's CPU time."""
-    return {name: value for name, value in os.environ.items() if not name.startswith("COVERAGE_PROCESS")}
 
 
 @asynccontextmanager

@@ -5,6 +5,7 @@
 
 from __future__ import annotations
 
+import os
 import shutil
 import subprocess
 import sys
@@ -12,7 +13,6 @@ from pathlib import Path
 
 import pytest
 
-from tests.processes import env_without_coverage
 from tests.releases import FIRST, RELEASES, ROOT, install_current_package, unpack
 
 TODAYS_NODE = """\
@@ -38,7 +38,7 @@ def passes(release: Path, tests: str, which: str) -> None:
     [file] = release.glob(f"tests/**/{tests}.py")
     command = [sys.executable, "-m", "pytest", "-q", "-p", "no:cacheprovider", str(file), "-k", which]
     command += ["-W", "default::DeprecationWarning"]  # a deprecated name warns, and keeps working
-    env = env_without_coverage() | {"PYTHONPATH": str(release)}
+    env = os.environ | {"PYTHONPATH": str(release)}
     done = subprocess.run(command, cwd=release, env=env, capture_output=True, text=True, check=False)
     assert done.returncode == 0, done.stdout + done.stderr
 

@@ -2,9 +2,7 @@
 
 from __future__ import annotations
 
-import os
 import time
-from unittest import mock
 
 import pytest
 
@@ -21,7 +19,6 @@ from gossip_grpc.lab.sim.actions import Simulation
 from gossip_grpc.lab.sim.schedule import parse
 from gossip_grpc.lab.sim.stats import KIND_COMPARE
 from tests.core.virtual import VirtualCluster
-from tests.processes import env_without_coverage
 from tests.samples import C, D, accusation, register
 
 
@@ -182,7 +179,6 @@ def test_no_single_step_scans_a_million_keys() -> None:
             fingerprint(record)
         return time.thread_time() - begun
 
-    with mock.patch.dict(os.environ, env_without_coverage(), clear=True):
-        before, found = one_pass(), size.in_a_process(1_000_000, "keys")
+    before, found = one_pass(), size.in_a_process(1_000_000, "keys")
     bound = max(before, one_pass()) / 2
     assert {name: longest for name, (_, longest) in found.items() if longest > bound} == {}

@@ -51,7 +51,7 @@ from tests.discovery.test_dns import ask as ask_dns
 from tests.discovery.test_dns import query
 from tests.nodes import config, servicers, until, wait_until
 from tests.ports import closed_port
-from tests.processes import DEADLINE, NodeProcess, env_without_coverage
+from tests.processes import DEADLINE, NodeProcess
 from tests.web.test_http import ask as ask_http
 
 
@@ -283,9 +283,7 @@ async def test_a_killed_instance_is_removed_from_all_lookups() -> None:
         return len(records.rr), len(json.loads(targets.text)), len(await node.resolve("web"))
 
     async with pair(dns_listen="127.0.0.1:0", http_listen="127.0.0.1:0") as (a, b):
-        worker = await asyncio.create_subprocess_exec(
-            sys.executable, "-c", program, b.client_address, env=env_without_coverage()
-        )
+        worker = await asyncio.create_subprocess_exec(sys.executable, "-c", program, b.client_address)
         try:
             await seen(a, "web", at(8080))
             assert await answers(a) == (1, 1, 1)

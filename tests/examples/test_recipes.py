@@ -20,7 +20,7 @@ import pytest
 from gossip_grpc import Node
 from tests.nodes import cluster, config
 from tests.ports import closed_port
-from tests.processes import DEADLINE, env_without_coverage
+from tests.processes import DEADLINE
 
 ROOT = Path(__file__).parents[2]
 RECIPES = ROOT / "examples" / "recipes"
@@ -67,7 +67,7 @@ async def start(nodes: list[Node]) -> AsyncIterator[Start]:
             sys.executable,
             *arguments,
             cwd=RECIPES,
-            env=env_without_coverage() | {"GOSSIP_ADDRESS": node.client_address},
+            env=os.environ | {"GOSSIP_ADDRESS": node.client_address},
             stdin=asyncio.subprocess.PIPE,
             stdout=asyncio.subprocess.PIPE,
             stderr=asyncio.subprocess.STDOUT,

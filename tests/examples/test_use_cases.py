@@ -11,7 +11,7 @@ from textwrap import indent
 import pytest
 
 from tests.conftest import IN_CI
-from tests.processes import DEADLINE, env_without_coverage
+from tests.processes import DEADLINE
 
 EXAMPLES = Path(__file__).parents[2] / "examples"
 MISSING = 77
@@ -26,7 +26,6 @@ def run(program: Path, folder: Path, *flags: str) -> subprocess.CompletedProcess
         text=True,
         timeout=DEADLINE,
         cwd=folder,
-        env=env_without_coverage(),
     )
 
 

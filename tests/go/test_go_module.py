@@ -13,7 +13,6 @@ import pytest
 from gossip_grpc import testing
 from tests.conftest import skip_or_fail
 from tests.nodes import wait_until
-from tests.processes import env_without_coverage
 
 ROOT = Path(__file__).parents[2]
 MODULE = "github.com/gossip-grpc/gossip-grpc"
@@ -24,7 +23,7 @@ pytestmark = pytest.mark.long
 def run(*command, cwd=ROOT):
     if not shutil.which(command[0]):
         skip_or_fail(f"{command[0]} is not installed")
-    env = env_without_coverage() | {"PATH": f"{Path(sys.executable).parent}:{os.environ['PATH']}"}
+    env = os.environ | {"PATH": f"{Path(sys.executable).parent}:{os.environ['PATH']}"}
     done = subprocess.run(command, cwd=cwd, env=env, capture_output=True, text=True, timeout=800, check=False)
     assert done.returncode == 0, done.stdout + done.stderr
     return done.stdout.strip()

@@ -11,7 +11,7 @@ from contextlib import asynccontextmanager, suppress
 from pathlib import Path
 
 from gossip_grpc import Node
-from tests.processes import DEADLINE, env_without_coverage
+from tests.processes import DEADLINE
 
 ROOT = Path(__file__).parents[2]
 
@@ -22,7 +22,7 @@ async def python(node: Node, *arguments: str, **variables: str) -> AsyncIterator
     program = await asyncio.create_subprocess_exec(
         *(sys.executable, "-W", "ignore::DeprecationWarning", *arguments),
         cwd=ROOT,
-        env={**env_without_coverage(), "NODE": node.client_address, **variables},
+        env={**os.environ, "NODE": node.client_address, **variables},
         stdout=asyncio.subprocess.PIPE,
         stderr=asyncio.subprocess.STDOUT,
         start_new_session=True,

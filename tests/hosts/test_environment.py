@@ -13,7 +13,7 @@ import pytest
 from gossip_grpc import AsyncClient, BlockingNode, Client, Node
 from gossip_grpc.web.page import ASSETS
 from tests.hosts.programs import ROOT, output
-from tests.processes import DEADLINE, env_without_coverage
+from tests.processes import DEADLINE
 
 pytestmark = pytest.mark.long
 
@@ -52,7 +52,7 @@ os._exit(0)
 @pytest.mark.usefixtures("networks_possible")
 def test_a_name_that_only_the_system_knows_will_do() -> None:
     command = ["unshare", "--net", "--mount", sys.executable, "-c", NAMES]
-    subprocess.run(command, cwd=ROOT, env=env_without_coverage(), timeout=DEADLINE, check=True)
+    subprocess.run(command, cwd=ROOT, timeout=DEADLINE, check=True)
 
 
 async def test_a_client_goes_to_another_process_with_its_session_and_a_node_says_that_it_cannot(node: Node) -> None:

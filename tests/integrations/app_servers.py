@@ -16,7 +16,7 @@ from contextlib import asynccontextmanager, suppress
 from pathlib import Path
 from tempfile import TemporaryFile
 
-from tests.processes import DEADLINE, env_without_coverage
+from tests.processes import DEADLINE
 
 ROOT = Path(__file__).parents[2]
 DAY = 86_400
@@ -63,7 +63,7 @@ async def serve(server: str, app: str, *flags: str, **environment: str) -> Async
         process = await asyncio.create_subprocess_exec(
             *(sys.executable, "-m", server, *bind, *flags, app),
             cwd=ROOT,
-            env=env_without_coverage() | environment,
+            env=os.environ | environment,
             pass_fds=[descriptor],
             stdout=log,
             stderr=log,

@@ -16,7 +16,7 @@ from gossip_grpc.integrations.socketio import GossipManager
 from tests import processes
 from tests.integrations.app_servers import ROOT
 from tests.ports import closed_port
-from tests.processes import DEADLINE, env_without_coverage
+from tests.processes import DEADLINE
 
 pytestmark = pytest.mark.long
 
@@ -78,7 +78,6 @@ async def test_a_server_exchanges_messages_and_outlasts_a_hung_node(name: str) -
         server = await asyncio.create_subprocess_exec(
             *(sys.executable, "-c", PROGRAMS[name] + SERVE, name.partition(" ")[0], addresses),
             cwd=ROOT,
-            env=env_without_coverage(),
             stdout=subprocess.PIPE,
         )
         try:

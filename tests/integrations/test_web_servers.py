@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+import os
 import select
 import socket
 import subprocess
@@ -14,7 +15,7 @@ import pytest
 
 from tests.integrations.app_servers import DAY, ROOT, AppServer, avoid_midnight, eventually, serve
 from tests.ports import closed_port
-from tests.processes import DEADLINE, env_without_coverage
+from tests.processes import DEADLINE
 
 pytestmark = pytest.mark.long
 
@@ -28,7 +29,7 @@ async def serve_for_development(*command, **environment):
         process = await asyncio.create_subprocess_exec(
             *(sys.executable, "-um", DJANGO, *command, str(port)),
             cwd=ROOT,
-            env=env_without_coverage() | environment,
+            env=os.environ | environment,
             stdout=log,
             stderr=log,
         )
@@ -79,6 +80,6 @@ async def test_fastapi_shares_its_limit(node):
 
 def test_a_management_command_opens_no_connection():
     with socket.create_server(("127.0.0.1", 0)) as listener:
-        env = env_without_coverage() | {"GOSSIP_ADDRESS": f"127.0.0.1:{listener.getsockname()[1]}"}
+        env = os.environ | {"GOSSIP_ADDRESS": f"127.0.0.1:{listener.getsockname()[1]}"}
         subprocess.run([sys.executable, "-m", DJANGO, "migrate"], cwd=ROOT, env=env, timeout=DEADLINE, check=True)
         assert select.select([listener], [], [], 0)[0] == []

@@ -5,6 +5,7 @@ from __future__ import annotations
 import asyncio
 import datetime
 import json
+import os
 import shutil
 import subprocess
 import sys
@@ -25,7 +26,7 @@ from tests import processes
 from tests.conftest import IN_CI
 from tests.nodes import config, until
 from tests.ports import free_ports
-from tests.processes import DEADLINE, NodeProcess, env_without_coverage
+from tests.processes import DEADLINE, NodeProcess
 
 ROOT = Path(__file__).parents[2]
 EXAMPLE = ROOT / "examples" / "integrations" / "xds"
@@ -63,7 +64,7 @@ class Program:
 @asynccontextmanager
 async def run_program(*command: str, **env: str) -> AsyncIterator[Program]:
     process = await asyncio.create_subprocess_exec(
-        *command, stdout=subprocess.PIPE, stderr=subprocess.STDOUT, env=env_without_coverage() | env
+        *command, stdout=subprocess.PIPE, stderr=subprocess.STDOUT, env=os.environ | env
     )
     program = Program(process)
     reader = asyncio.create_task(program.read_output())

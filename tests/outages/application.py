@@ -15,7 +15,6 @@ from dataclasses import dataclass, field
 from pathlib import Path
 
 from gossip_grpc import AsyncClient, GossipError
-from tests.processes import env_without_coverage
 
 ROOT = Path(__file__).parents[2]
 MAX_REQUEST_SECONDS = 0.05
@@ -55,7 +54,7 @@ class Application:
         return all(process.returncode is None for process in self.processes)
 
     async def start(self, addresses: str, log_path: Path) -> None:
-        env = {name: value for name, value in env_without_coverage().items() if not name.lower().endswith("_proxy")}
+        env = {name: value for name, value in os.environ.items() if not name.lower().endswith("_proxy")}
         with log_path.open("w") as log:
             for command in (self.command, *self.helpers):
                 process = await asyncio.create_subprocess_exec(

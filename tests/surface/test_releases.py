@@ -5,6 +5,7 @@ from __future__ import annotations
 import ast
 import inspect
 import json
+import os
 import re
 import subprocess
 import sys
@@ -17,7 +18,7 @@ from typing import Any
 
 import pytest
 
-from tests.processes import DEADLINE, env_without_coverage
+from tests.processes import DEADLINE
 from tests.releases import RELEASES, ROOT, unpack
 
 CORRECT_RELEASE = {
@@ -144,7 +145,7 @@ def test_every_import_path_of_0_3_0_still_works(releases: dict[str, Path]) -> No
 
 def read_inputs(tree: Path) -> dict[str, object]:
     """How the package in a folder reads the cases of inputs.py."""
-    env = {name: text for name, text in env_without_coverage().items() if not name.startswith("GOSSIP_")}
+    env = {name: text for name, text in os.environ.items() if not name.startswith("GOSSIP_")}
     command = [sys.executable, str(Path(__file__).with_name("inputs.py"))]
     with TemporaryDirectory() as folder:  # short enough for the path of a socket
         env |= {"PYTHONPATH": str(tree), "PYTHONSAFEPATH": "1"}

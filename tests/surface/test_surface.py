@@ -8,7 +8,6 @@ import sys
 
 import pytest
 
-from tests.processes import env_without_coverage
 from tests.releases import ROOT
 from tests.surface.__main__ import FACTS
 from tests.surface.promises import broken
@@ -28,7 +27,7 @@ PAGE = """
 @pytest.mark.long
 def test_nothing_that_was_released_is_lost() -> None:
     command = [sys.executable, "-m", "tests.surface", "--check"]
-    done = subprocess.run(command, cwd=ROOT, env=env_without_coverage(), capture_output=True, text=True, check=False)
+    done = subprocess.run(command, cwd=ROOT, capture_output=True, text=True, check=False)
     assert done.returncode == 0, done.stdout + done.stderr
 
 

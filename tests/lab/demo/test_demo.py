@@ -38,7 +38,7 @@ from gossip_grpc.lab.demo.nodes import NodeProcessError, NodeProcesses
 from gossip_grpc.lab.demo.services import ListedService, ServiceList
 from gossip_grpc.lab.demo.story import DemoClient, Story
 from tests.ports import free_ports
-from tests.processes import DEADLINE, env_without_coverage
+from tests.processes import DEADLINE
 
 # --- the parser ---
 
@@ -720,7 +720,7 @@ def started(tmp_path: Path) -> Iterator[Callable[..., subprocess.Popen[str]]]:
             subprocess.Popen(
                 [sys.executable, *prefix, "-m", "gossip_grpc", "demo", *arguments],
                 env={
-                    **env_without_coverage(),
+                    **os.environ,
                     "TMPDIR": str(tmp_path),
                     "GOSSIP_LOG_LEVEL": "wrong",
                     "TERM": "xterm-256color",

@@ -136,14 +136,6 @@ REQUIRED_CHECKER = {
 """Faults whose side effects other checkers may report first, each with the checker that must detect it."""
 
 
-@pytest.fixture(autouse=True)
-def _unmeasured(monkeypatch: pytest.MonkeyPatch) -> None:
-    """Disable coverage in worker processes, which halves their time. The core's own tests cover it."""
-    for name in list(os.environ):
-        if name.startswith("COVERAGE_PROCESS"):
-            monkeypatch.delenv(name)
-
-
 def seed_of(path: Path) -> int:
     """The seed in the first line of a schedule file."""
     match = re.match(r"# Seed (\d+): ", path.read_text())
