@@ -7,7 +7,7 @@ from __future__ import annotations
 
 from collections import Counter
 from collections.abc import Collection, Iterable, Mapping
-from dataclasses import dataclass
+from dataclasses import dataclass, field
 from typing import TypeAlias
 
 from gossip_grpc.client import Origin, Status
@@ -23,6 +23,8 @@ class ReplicaState:
     coverage: frozenset[tuple[Origin, int]]
     above: frozenset[tuple[Origin, Ranges]]
     members: int
+    records: int = field(default=0, compare=False)
+    """Live records. Each node ends a killed node's instances by its own timer, which is not replication time."""
 
     @classmethod
     def from_status(cls, status: Status) -> ReplicaState:
@@ -32,6 +34,7 @@ class ReplicaState:
             frozenset(status.coverage.items()),
             frozenset(status.coverage_above.items()),
             status.members,
+            status.records,
         )
 
 
@@ -86,6 +89,8 @@ class ConvergenceTracker:
                 problems.append(f"{node} has fingerprint {state.fingerprint}, {example} has {common.fingerprint}")
             elif (state.coverage, state.above) != (common.coverage, common.above):
                 problems.append(f"{node} and {example} have equal fingerprints, but different version vectors")
+            elif state.records != common.records:
+                problems.append(f"{node} has {state.records} records, {example} has {common.records}")
             if state.members != self.members:
                 problems.append(f"{node} knows {state.members} members, not {self.members}")
         return problems

@@ -143,6 +143,15 @@ def state(fingerprint: str = "aa", sequence: int = 1, members: int = 2) -> Repli
     return ReplicaState(fingerprint, frozenset({(ORIGIN, sequence)}), frozenset(), members)
 
 
+def test_nodes_must_have_equal_record_counts_but_that_wait_is_not_timed():
+    agreement = ConvergenceTracker(["n1", "n2"], members=2)
+    ended, in_grace = (ReplicaState("f", frozenset(), frozenset(), 2, records) for records in (350, 351))
+    assert not agreement.observe({"n1": ended, "n2": in_grace}, 0.1)
+    assert agreement.list_problems() == ["n2 has 351 records, n1 has 350"]
+    assert agreement.observe({"n1": ended, "n2": ended}, 1.0)
+    assert agreement.convergence_times() == {"n1": 0.1, "n2": 0.1}
+
+
 def test_convergence_time_is_the_first_observation_of_the_common_state() -> None:
     agreement = ConvergenceTracker(["n1", "n2"], members=2)
     assert not agreement.observe({"n1": state(sequence=5), "n2": state(sequence=3)}, 0.1)
