@@ -44,6 +44,12 @@ async def started(
         await process.communicate()
 
 
+async def wait_registered(process):
+    """Wait until the command knows that it is registered. The node lists the instance a moment earlier."""
+    async with asyncio.timeout(DEADLINE):
+        assert (await process.stdout.readline()).startswith(b"registered")
+
+
 async def until_found(node: Node, wanted: Callable[[list[Instance]], bool]) -> None:
     async with asyncio.timeout(DEADLINE), aclosing(node.watch_service(include_unhealthy=True)) as changes:
         async for found in changes:
@@ -83,15 +89,16 @@ async def test_instances_are_listed_resolved_and_removed(node: Node) -> None:
 async def test_a_program_is_registered_while_it_runs_and_drained_before_it_is_stopped(
     node: Node, tmp_path: Path
 ) -> None:
-    log = tmp_path / "log"
-    program = f"trap 'echo stopped > {log}; exit 7' TERM; while :; do sleep 0.01; done"
+    program = f"cd {tmp_path}; trap 'touch stopped; exit 7' TERM; touch begun; while :; do sleep 0.01; done"
     async with started(node, "register", "web", "80", "--drain", "300ms", "--", "sh", "-c", program) as process:
+        await wait_registered(process)
         await until_found(node, lambda found: [one.health for one in found] == ["healthy"])
+        await until((tmp_path / "begun").exists)
+        (tmp_path / "signalled").touch()
         process.send_signal(signal.SIGTERM)
-        await until_found(node, lambda found: [one.health for one in found] == ["draining"])
-        assert not log.exists()
         await until_found(node, lambda found: found == [])
-        assert log.read_text() == "stopped\n"
+        # The next test checks the state "draining", which is too short here to observe reliably.
+        assert (tmp_path / "stopped").stat().st_mtime - (tmp_path / "signalled").stat().st_mtime > 0.29
         assert await process.wait() == 7
 
 
@@ -102,11 +109,13 @@ async def test_signals_are_forwarded_and_a_second_stop_signal_skips_the_drain(no
     program = f"cd {tmp_path}; trap 'touch hup' HUP; trap 'exit 7' TERM; touch begun; while :; do sleep 0.01; done"
     async with started(node, "register", "web", "80", "--drain", "1h", "--", "sh", "-c", program) as process:
         await until_found(node, lambda found: [one.health for one in found] == ["healthy"])
+        await wait_registered(process)
         await seen("begun")
         process.send_signal(signal.SIGHUP)
         await seen("hup")
         process.send_signal(signal.SIGTERM)
         await until_found(node, lambda found: [one.health for one in found] == ["draining"])
+        assert process.returncode is None
         process.send_signal(signal.SIGTERM)
         async with asyncio.timeout(DEADLINE):
             assert await process.wait() == 7

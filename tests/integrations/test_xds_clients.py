@@ -48,6 +48,7 @@ class Program:
     def __init__(self, process: asyncio.subprocess.Process) -> None:
         self.process = process
         self.lines: list[str] = []
+        self.reader = asyncio.create_task(self.read_output())
 
     async def read_output(self) -> None:
         assert self.process.stdout is not None
@@ -55,7 +56,7 @@ class Program:
             self.lines.append(line.decode().rstrip())
 
     async def wait_for_line(self, text: str) -> str:
-        await until(lambda: any(text in line for line in self.lines) or self.process.returncode is not None)
+        await until(lambda: any(text in line for line in self.lines) or self.reader.done())
         found = [line for line in self.lines if text in line]
         assert found, self.lines
         return found[0]
@@ -67,13 +68,12 @@ async def run_program(*command: str, **env: str) -> AsyncIterator[Program]:
         *command, stdout=subprocess.PIPE, stderr=subprocess.STDOUT, env=os.environ | env
     )
     program = Program(process)
-    reader = asyncio.create_task(program.read_output())
     try:
         yield program
     finally:
         if process.returncode is None:
             process.kill()
-        await asyncio.gather(process.wait(), reader)
+        await asyncio.gather(process.wait(), program.reader)
 
 
 def require_tools(*tools: str) -> None:

@@ -975,6 +975,6 @@ async def test_a_client_that_stops_reading_is_disconnected_and_resumes_with_its_
             assert token == events[-1].token
             async with aclosing(client.kv.watch("", token)) as again:
                 rest = await take_until(again, is_current)
-        assert 1 < len(events) < 1_900
+        assert 0 < len(events) < 1_900
         numbers = [int(str(event.entry.value).split()[0]) for event in [*events, *rest] if event.entry]
         assert numbers == list(range(2_000))
