@@ -52,8 +52,10 @@ async def silence(*nodes: Node) -> None:
 
 
 async def agree(*nodes: Node) -> None:
-    """Wait until the nodes have converged."""
-    await until(lambda: len({node.engine.digest_hash() for node in nodes}) == 1)
+    """Wait until the nodes have converged. A joining node can have the same digest before it is a member."""
+    await until(
+        lambda: all(node.engine.ready for node in nodes) and len({node.engine.digest_hash() for node in nodes}) == 1
+    )
 
 
 def servicers(node: Node) -> Servicers:

@@ -61,6 +61,7 @@ async def test_nodes_of_adjacent_versions_form_one_cluster(spoken: dict[str, Ver
             assert a.engine.stats.refused == b.engine.stats.refused == 0
 
 
+@pytest.mark.long
 async def test_a_node_two_versions_ahead_is_rejected_and_reports_it(
     spoken: dict[str, Versions],
 ) -> None:
@@ -72,8 +73,8 @@ async def test_a_node_two_versions_ahead_is_rejected_and_reports_it(
     )
     async with AsyncExitStack() as stack, asyncio.timeout(DEADLINE):
         old = await stack.enter_async_context(Node(config("old")))
-        new = await stack.enter_async_context(Node(config("new", old, bootstrap_window=0.5)))
-        while new.engine.stats.rounds_failed < 10:  # four per second
+        new = await stack.enter_async_context(Node(config("new", old, bootstrap_window=3)))
+        while new.engine.stats.rounds_failed < 20:  # four per second, so this outlasts the window
             await new.driver.wait_for_call(1)
         status = await new.status()
         assert not status.ready
