@@ -46,6 +46,7 @@ from gossip_grpc.peers.streams import LinkStreams
 from gossip_grpc.peers.urgent import UrgentWrites
 from gossip_grpc.runtime.logs import LogRateLimiter, get_logger
 from gossip_grpc.runtime.tasks import TaskSupervisor, is_cancelled
+from gossip_grpc.runtime.time_slices import run_in_slices
 from gossip_grpc.security import ReloadingCredentials, tls
 from gossip_grpc.storage.writer import Storage
 
@@ -339,8 +340,13 @@ class Driver:
         while True:
             await self._timer_fired.wait()
             self._timer_fired.clear()
-            self._timer_deadline = 0.0  # forces the timer to be set again
-            self.step(self.protocol.tick)
+            await run_in_slices(self._tick)
+
+    def _tick(self) -> bool:
+        """Run the timers that are due. Returns whether work remains, such as further batches of expired keys."""
+        self._timer_deadline = 0.0  # forces the timer to be set again
+        self.step(self.protocol.tick)
+        return not self._stopped and self._timer_deadline <= self.engine.store.now
 
     def _execute_effect(self, effect: Output) -> None:
         if isinstance(effect, WriteFrames):

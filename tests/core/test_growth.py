@@ -45,14 +45,24 @@ def test_an_age_from_a_peer_makes_no_tombstone_younger_and_no_value_old() -> Non
 
 def test_a_large_purge_continues_immediately_after_each_batch() -> None:
     engine = VirtualCluster().add("n0", EngineSettings(tombstone_retention=1.0))
-    for number in range(2_500):
+    for number in range(2 * store.CLEANUP_BATCH_SIZE + 50):
         engine.writes.put(str(number), "v", 0.0)
         engine.writes.delete(str(number), 0.0)
     left = []
     while engine.deadline() <= 5.0:
         engine.tick(5.0)
         left.append(engine.store.tombstone_count)
-    assert left == [1_500, 500, 0]
+    assert left == [store.CLEANUP_BATCH_SIZE + 50, 50, 0]
+
+
+def test_tombstones_that_cannot_be_purged_do_not_delay_the_next_batch():
+    engine, batch_size = VirtualCluster().add("n0", EngineSettings(tombstone_retention=1.0)), store.CLEANUP_BATCH_SIZE
+    engine.store.merge([register(f"unsettled{n}", None, C, n + 1) for n in range(batch_size)], 0.0)
+    engine.writes.put("k", "v", 1.0)
+    engine.writes.delete("k", 1.0)
+    while engine.deadline() <= 5.0:
+        engine.tick(5.0)
+    assert engine.store.tombstone_count == engine.store.purge_blocked == batch_size
 
 
 def test_a_newcomer_does_not_keep_a_void_accusation_for_another_day() -> None:

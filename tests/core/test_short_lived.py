@@ -228,7 +228,7 @@ def test_a_node_bound_element_moves_to_the_next_generation_of_its_node() -> None
 def test_a_window_is_readable_for_keep_and_then_freed_with_its_receipts() -> None:
     engine = start()
     store, window = engine.store, engine.writes.current_window("hits", MINUTE_MS, 1.0)
-    for number in range(store_module.CLEANUP_BATCH_SIZE + 500):
+    for number in range(1_500):  # several cleanup batches
         engine.writes.add(window, 1, 1.0, request_id=f"r{number}", keep=MINUTE_MS)
     engine.writes.add(window._replace(key="other"), 1, 1.0)
     assert list(store.windows.keys(*window[1:]).after()) == ["hits", "other"]

@@ -34,8 +34,8 @@ from gossip_grpc.core.crdt.timers import Timers
 from gossip_grpc.core.limits import RESERVED_PREFIX
 from gossip_grpc.core.replica.tombstones import Tombstones
 
-EXPIRY_BATCH_SIZE = 500
-"""The most leases expired in one step. A call takes several turns of the event loop, and waits for a step in each."""
+EXPIRY_BATCH_SIZE = 100
+"""The most leases expired in one step, which then takes a few milliseconds."""
 
 FAILOVER_GRACE = 1.0
 """Seconds that an instance outlives its node. A client that knows several nodes fails over in a tenth of that."""

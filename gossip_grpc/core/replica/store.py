@@ -68,8 +68,8 @@ MAX_HELD_RANGES = 20_000
 A more fragmented store lists its dots individually.
 """
 
-CLEANUP_BATCH_SIZE = 1_000
-"""The most records purged, expired or dropped in one step, which then takes about 10 ms."""
+CLEANUP_BATCH_SIZE = 250
+"""The most records purged, expired or dropped in one step, which then takes a few milliseconds."""
 
 
 class Store:
@@ -534,6 +534,11 @@ class Store:
         for record in purged:
             self._raise_floor(record.origin, record.sequence)
         return len(purged)
+
+    @property
+    def has_purge_backlog(self) -> bool:
+        """Whether the last `purge` examined a full batch, so that more tombstones may be due."""
+        return self._superseded.tombstones.has_backlog
 
     @property
     def purge_blocked(self) -> int:

@@ -64,6 +64,7 @@ class Tombstones(dict[Dot, Entry]):
     def __init__(self) -> None:
         super().__init__()
         self.blocked: dict[Origin, dict[Dot, None]] = {}
+        self.has_backlog = False  # the last `take_due` reached its limit
         self._deletions = TimeQueue[Dot]()
         self._released = TimeQueue[Dot]()  # released leases, which have a shorter retention
         self._unqueued: set[Dot] = set()  # taken by `take_due`
@@ -95,6 +96,7 @@ class Tombstones(dict[Dot, Entry]):
         released = self._released.pop_until(now - min(retention, EXPIRED_RETENTION))
         dots = list(islice(chain(released, self._deletions.pop_until(now - retention)), limit))
         self._unqueued.update(dots)
+        self.has_backlog = len(dots) == limit
         return {dot: self[dot] for dot in dots}
 
     def block(self, dot: Dot) -> None:
