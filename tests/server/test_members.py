@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import random
+import time
 from collections.abc import AsyncIterator
 from dataclasses import replace
 from unittest.mock import ANY
@@ -175,7 +176,8 @@ async def test_members_are_filtered_by_status_zone_and_tags(node: Node) -> None:
 
 
 async def test_status_counts_members_that_have_not_left_and_those_that_are_alive(node: Node) -> None:
-    learn(node.engine, accusation("b", A), accusation("b", C), now=node.driver.now())
+    recently = time.time()  # the next round would reap a member that died long ago
+    learn(node.engine, accusation("b", A, at=recently), accusation("b", C, at=recently), now=node.driver.now())
     status = await node.status()
     dead = next(one for one in await node.members() if one.node_id == "b")
     assert (dead.status, dead.reachable) == ("dead", False)
