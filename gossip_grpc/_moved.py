@@ -33,6 +33,7 @@ MOVED_MODULES = {
     "client.registrations": ("client.streaming.registrations",),
     "client.retries": ("client.transport.retries",),
     "client.streams": ("client.streaming.streams",),
+    "client.transport.health": ("client.transport.monitor",),
     "client.verbs": ("client.operations",),
     "client.verbs.data": (
         "client.operations.kv",
@@ -75,6 +76,7 @@ MOVED_MODULES = {
     "core.limits": ("core.model.limits",),
     "core.members.detector": ("core.members.phi_accrual",),
     "core.members.phi": ("core.members.phi_accrual",),
+    "core.members.replacements": ("core.liveness.quorum",),
     "core.past_members": ("core.cleanup.past_members",),
     "core.rate_limit": ("common.rate_limit",),
     "core.replica.archive": ("core.model.archive",),

@@ -134,8 +134,9 @@ def test_a_deprecated_module_warns_and_needs_no_optional_package(module: str) ->
 
 
 @pytest.mark.filterwarnings("ignore:gossip_grpc.* is deprecated:DeprecationWarning")
-def test_every_import_path_of_0_3_0_still_works(releases: dict[str, Path]) -> None:
-    tree = releases["0.3.0"]
+@pytest.mark.parametrize("version", list(RELEASES)[2:])
+def test_every_import_path_since_0_3_0_still_works(releases: dict[str, Path], version: str) -> None:
+    tree = releases[version]
     paths = [path.relative_to(tree).with_suffix("") for path in tree.glob("gossip_grpc/**/*.py")]
     names = [".".join(path.parts).removesuffix(".__init__") for path in paths if path.name != "__main__"]
     assert [name for name in names if find_spec(name) is None] == []
