@@ -14,7 +14,7 @@ import pytest
 from gossip_grpc import testing
 from tests import networks
 from tests.processes import DEADLINE
-from tests.releases import LAST, RELEASES, ROOT, unpack
+from tests.releases import LAST, ROOT, unpack
 
 pytestmark = pytest.mark.long
 
@@ -33,13 +33,7 @@ RESULTS = {
     "long_forked_job_exits": ("", 1_500),
 }
 
-WRONG_RESULTS = {
-    RELEASES["0.4.0"]: """
-        node_exits node_counts_in_an_exit_handler node_exits_in_a_forked_worker event_loop_ends event_loop_is_abandoned
-        stopped_node_is_read limiter_outlives_the_main_thread short_forked_jobs_share_a_limit long_forked_job_exits
-        clients_are_partitioned
-    """
-}
+WRONG_RESULTS = {}
 """The programs for which a release may give a wrong result. docs/upgrades.md lists the corrections."""
 
 

@@ -12,6 +12,19 @@ _SINCE_0_2 = """
     server/test_sessions test_node test_ring watch/test_keys web/test_calls web/test_http
 """
 
+_SINCE_0_4 = """
+    cli/test_bulk cli/test_cli cli/test_disk cli/test_health cli/test_input cli/test_service cli/test_short_lived
+    cli/test_template client/test_arguments client/test_background_stream client/test_callers client/test_client
+    client/test_durations client/test_limiter client/test_mirror_callbacks client/test_operations
+    client/test_options client/test_outages client/test_several_addresses client/test_short_lived
+    client/test_staleness config/test_config discovery/test_discovery discovery/test_dns
+    embedding/test_direct_calls embedding/test_node embedding/test_worker_slots examples/test_embedding
+    examples/test_recipes examples/test_use_cases integrations/test_limits_storages integrations/test_socketio
+    integrations/test_web_django integrations/test_web_limits integrations/test_xds_server server/test_bulk
+    server/test_events server/test_requests server/test_sessions test_ring test_srv_names watch/test_keys
+    web/test_calls web/test_http web/test_json_errors
+"""
+
 PUBLIC_TESTS = {
     "0.1.0": """
         test_bulk test_cli test_cli_bulk test_cli_disk test_cli_health test_cli_service test_client test_config
@@ -25,17 +38,9 @@ PUBLIC_TESTS = {
         discovery/test_dns examples/test_recipes integrations/test_limits_storages integrations/test_socketio
         integrations/test_xds_server test_direct_calls web/test_json_errors
     """,
-    "0.4.0": """
-        cli/test_bulk cli/test_cli cli/test_disk cli/test_health cli/test_input cli/test_service cli/test_short_lived
-        cli/test_template client/test_arguments client/test_background_stream client/test_callers client/test_client
-        client/test_durations client/test_limiter client/test_mirror_callbacks client/test_operations
-        client/test_options client/test_outages client/test_several_addresses client/test_short_lived
-        client/test_staleness config/test_config discovery/test_discovery discovery/test_dns
-        embedding/test_direct_calls embedding/test_node embedding/test_worker_slots examples/test_embedding
-        examples/test_recipes examples/test_use_cases integrations/test_limits_storages integrations/test_socketio
-        integrations/test_web_django integrations/test_web_limits integrations/test_xds_server server/test_bulk
-        server/test_events server/test_requests server/test_sessions test_ring test_srv_names watch/test_keys
-        web/test_calls web/test_http web/test_json_errors
+    "0.4.0": _SINCE_0_4,
+    "0.5.0": f"""{_SINCE_0_4}
+        embedding/test_endings integrations/test_client_addresses queries/test_queries
     """,
 }
 
