@@ -35,8 +35,11 @@ class Load(NamedTuple):
     rate: float = inf
 
 
+FIRST_LOAD = Load("1000/day", "10.6", 2_000, 10_000)
+"""Measured once, because it includes the calls that a limiter makes before it batches."""
+
 LOADS = {
-    "2,000 keys, as fast as possible": Load("1000/day", "10.0", 2_000, 10_000),
+    "later hits at full speed": Load("1000/day", "10.0", 2_000, 10_000),
     "1,000 hits a second, one a second for each key": Load("100/minute", "10.1.{}", 333, 2_000, 333),
     "1,000 hits a second, each on a new key": Load("100/minute", "10.2.{}", 2_000, 2_000, 333),
     "30 hits a second, each on a new key": Load("100/minute", "10.3.{}", 40, 40, 10),
@@ -85,7 +88,6 @@ def _start_workers(uris: Sequence[str], servers: Sequence[int]) -> Iterator[Work
         workers = Workers(running, servers, log)
         try:
             workers.run_load(Load("1000/day", "warm-up", 1, 4, 1))
-            workers.run_load(Load("1000/day", "warm-up", 100, 1_100))  # a limiter batches after 1,000 calls
             yield workers
         except ValueError as error:
             raise RuntimeError(f"a worker has failed: {workers.read_log()[-2_000:]}") from error
@@ -114,7 +116,8 @@ def _measure_both_modes(measure: _Measure) -> list[Measurement]:
 
 def _measure_cost(runs: int) -> list[Measurement]:
     def measure(who: str, workers: Workers, _: object) -> list[Measurement]:
-        found = [
+        found = [Measurement("first 10,000 hits at full speed", "µs", [workers.measure_cpu(FIRST_LOAD, 0)], who=who)]
+        found += [
             Measurement(name, "µs", [workers.measure_cpu(load, run) for run in range(runs)], who=who)
             for name, load in LOADS.items()
         ]
@@ -131,10 +134,11 @@ def _measure_cost(runs: int) -> list[Measurement]:
     ):
         found = measure("Redis", workers, None)
     found += _measure_both_modes(measure)
-    fastest, goals = [one for one in found if one.what == found[0].what], (None, at_most(0.25), at_most(0.15))
+    goals = None, at_most(0.25), at_most(0.15)
     ratios = [
-        Measurement(f"{one.what}: ratio", "x Redis", [one.median / found[0].median], goal, who=one.who)
-        for one, goal in zip(fastest, goals, strict=True)
+        Measurement(f"{one.what}: ratio", "x Redis", [one.median / baseline.median], goal, who=one.who)
+        for baseline in found[:2]
+        for one, goal in zip((one for one in found if one.what == baseline.what), goals, strict=True)
     ]
     return ratios + found
 
