@@ -10,7 +10,16 @@ from contextlib import ExitStack
 import grpc
 import pytest
 
-from gossip_grpc import AsyncClient, Client, Config, GossipError, InvalidArgumentError, Node, UnavailableError
+from gossip_grpc import (
+    AsyncClient,
+    Client,
+    Config,
+    ConfigError,
+    GossipError,
+    InvalidArgumentError,
+    Node,
+    UnavailableError,
+)
 from gossip_grpc.client.limiter import ledger, reporter
 from gossip_grpc.core.model.records import Kind
 from gossip_grpc.errors import LocalError, Reason
@@ -64,6 +73,27 @@ def test_a_busy_limiter_batches_its_hits_and_reports_the_last_ones_at_close(node
         limiter.hit("k", 10**6, YEAR)
 
 
+@pytest.mark.parametrize(("batch_after", "is_batched"), [("", False), ("900", False), ("0", True), ('"50"\r', True)])
+def test_a_new_process_batches_only_after_the_configured_number_of_calls(node, monkeypatch, batch_after, is_batched):
+    monkeypatch.setenv("GOSSIP_BATCH_AFTER", batch_after)
+    program = f"""
+from gossip_grpc import Client
+limiter = Client({node.client_address!r}).counter.limiter(timeout={DEADLINE})
+for _ in range(900):
+    limiter.hit("k", 10**6, {YEAR})
+"""
+    subprocess.run([sys.executable, "-c", program], check=True, timeout=3 * DEADLINE)
+    assert node.counter.get("k", window=YEAR) == 900
+    assert (count_writes(node) < 900) == is_batched
+
+
+@pytest.mark.parametrize("batch_after", ["-1", "1s", "1.5", "off"])
+def test_a_malformed_batching_threshold_is_rejected(monkeypatch, batch_after):
+    monkeypatch.setenv("GOSSIP_BATCH_AFTER", batch_after)
+    with pytest.raises(ConfigError, match="GOSSIP_BATCH_AFTER must be a number of hits"):
+        open_limiter("127.0.0.1:1")
+
+
 def test_a_hit_that_interrupts_another_one_counts_too(node, monkeypatch):
     """As a signal handler or a finalizer would."""
     check, nested = ledger.check_rate_limit, []
@@ -86,7 +116,8 @@ async def test_a_reset_reaches_a_limiter_that_rejects_by_itself(node):
         await eventually(lambda: any(limiter.hit("k", 3, YEAR) for _ in range(50)))
 
 
-def test_a_process_and_its_forked_child_each_report_their_own_hits_at_exit(node):
+def test_a_process_and_its_forked_child_each_report_their_own_hits_at_exit(node, monkeypatch):
+    monkeypatch.setenv("GOSSIP_BATCH_AFTER", "0")
     program = f"""
 import multiprocessing
 from gossip_grpc import Client

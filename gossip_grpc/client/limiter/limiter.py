@@ -16,7 +16,7 @@ from gossip_grpc.client.calls import ClientCall
 from gossip_grpc.client.limiter.calls import LimiterTransport, NodeAnswer, hit_call
 from gossip_grpc.client.limiter.reporter import Reporter
 from gossip_grpc.client.results import LimitResult
-from gossip_grpc.client.transport import forks
+from gossip_grpc.client.transport import environment, forks
 from gossip_grpc.common.rate_limit import (
     MAX_WINDOW,
     BusyDetector,
@@ -33,7 +33,7 @@ RESTART_POLL_INTERVAL = 0.05
 """Seconds between the attempts of a call that waits for a node to restart."""
 
 MIN_CALLS_BEFORE_BATCHING = 1_000
-"""Calls in one process before a limiter takes an allowance. A short job thus loses no hit, however it ends."""
+"""The default of GOSSIP_BATCH_AFTER. A short job never takes an allowance, so it loses no hit, however it ends."""
 
 
 class LimiterEngine:
@@ -50,6 +50,7 @@ class LimiterEngine:
         self.timeout = timeout
         self.reporter = Reporter(transport, prefix, timeout)
         self.policy = on_outage
+        self._batch_after = environment.read_batch_after(MIN_CALLS_BEFORE_BATCHING)
         self._load = BusyDetector()
         self._has_reached_node = False
         forks.track(self)
@@ -151,7 +152,7 @@ class LimiterEngine:
             is_busy = suffix is not None and (self._load.record_call(now) or ledger.has_allowance)
             is_busy = is_busy and now >= reporter.unsupported_until and resets == ledger.resets
             reporter.calls += 1
-            is_busy = is_busy and reporter.calls > MIN_CALLS_BEFORE_BATCHING
+            is_busy = is_busy and reporter.calls > self._batch_after
             decision = ledger.record_decision(key, suffix or "", rule, amount, decision, now, unix, is_busy=is_busy)
             if is_busy:
                 reporter.schedule_report()

@@ -1,4 +1,4 @@
-"""Reads the arguments of a client from the environment variables that the command line uses."""
+"""Reads the arguments of a client from environment variables, most of which the command line uses too."""
 
 from __future__ import annotations
 
@@ -34,6 +34,18 @@ def client_arguments() -> dict[str, Any]:
     if token := Path(token_file) if token_file else _read_variable("TOKEN"):
         arguments["token"] = token
     return arguments
+
+
+def read_batch_after(default: int) -> int:
+    """Return the number of calls that a limiter makes in each process before it may batch hits.
+
+    Raises:
+        ConfigError: GOSSIP_BATCH_AFTER is malformed.
+    """
+    given = _read_variable("BATCH_AFTER").strip()
+    if given and not given.isdecimal():
+        raise ConfigError(f"GOSSIP_BATCH_AFTER must be a number of hits, such as 0 or 1000, not {given!r}")
+    return int(given or default)
 
 
 def _read_variable(name: str) -> str:
