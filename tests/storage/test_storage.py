@@ -19,6 +19,7 @@ from hypothesis import strategies as st
 
 from gossip_grpc import Node
 from gossip_grpc.core.model.changes import Area, OriginState, StoredRecord
+from gossip_grpc.core.model.limits import MAX_TTL
 from gossip_grpc.core.model.records import Kind, Lease, Origin, Record
 from gossip_grpc.core.model.version_vector import Coverage
 from gossip_grpc.core.replica.digests import Digest
@@ -42,7 +43,7 @@ big_amounts = st.sampled_from([-(2**63), -1, 2**63 - 1])
 huge = st.sampled_from([1, 2**63, 2**64 - 1, 2**64, 2**127])
 big_sums = st.tuples(huge, huge)
 origins = st.builds(Origin, samples.few_names, big_numbers)
-leases = st.builds(Lease, samples.few_values, st.sampled_from([0, 1, 2**62]), st.booleans())
+leases = st.builds(Lease, samples.few_values, st.sampled_from([0, 1, 2**62]), st.booleans(), st.integers(0, MAX_TTL))
 
 
 @st.composite
