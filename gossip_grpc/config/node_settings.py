@@ -55,7 +55,6 @@ DEFAULTS_PREFIX = "DEFAULT_GOSSIP_"
 OTHER_VARIABLES = (
     "GOSSIP_CONFIG",
     "GOSSIP_ADDRESS",
-    "GOSSIP_BATCH_AFTER",
     "GOSSIP_TLS_CA",
     "GOSSIP_TLS_CERT",
     "GOSSIP_TLS_KEY",
@@ -64,6 +63,9 @@ OTHER_VARIABLES = (
     "GOSSIP_TOKEN_FILE",
 )
 """Environment variables that have the prefix but are not node settings."""
+
+LIMITER_VARIABLES = ("GOSSIP_BATCH_AFTER",)
+"""Variables that only applications read, so the Helm chart does not offer them."""
 
 HANDLER_VARIABLES = (
     "GOSSIP_EVENT",
@@ -651,20 +653,16 @@ def load(*, flags: Mapping[str, object], environ: Mapping[str, str], file: Path 
                 _unknown_setting_message(format_value(name), f"file {path}", name, SETTINGS, "correct or remove it")
             )
     variables = {PREFIX + name.upper(): name for name in SETTINGS}
+    known = [*variables, *OTHER_VARIABLES, *LIMITER_VARIABLES]
     ignored = tuple(sorted(name for name, text in environ.items() if _SERVICE_LINK.fullmatch(f"{name}={text}")))
     for variable, text in sorted(environ.items()):
         if variable in variables and parsing.unquote(text):
             name = variables[variable]
             set_value(name, f"environment {variable}", text, SETTINGS[name].rule.check)
-        elif variable.startswith(PREFIX) and variable not in {
-            *variables,
-            *OTHER_VARIABLES,
-            *HANDLER_VARIABLES,
-            *ignored,
-        }:
+        elif variable.startswith(PREFIX) and variable not in {*known, *HANDLER_VARIABLES, *ignored}:
             # Do not show its value, which may be a secret.
             problems.append(
-                _unknown_setting_message(variable, "environment", variable, variables, f"correct or unset {variable}")
+                _unknown_setting_message(variable, "environment", variable, known, f"correct or unset {variable}")
             )
     for name, given in flags.items():
         setting = SETTINGS.get(name)

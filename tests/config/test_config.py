@@ -438,6 +438,12 @@ def test_an_unknown_key_without_a_close_match_gets_no_suggestion(tmp_path: Path)
     assert line.endswith("; correct or remove it")
 
 
+@pytest.mark.parametrize(("typo", "meant"), [("BATCHAFTER", "BATCH_AFTER"), ("ADRESS", "ADDRESS")])
+def test_a_misspelt_client_variable_gets_the_right_suggestion(typo, meant):
+    [line] = problems(environ={f"GOSSIP_{typo}": "0"})
+    assert f"did you mean GOSSIP_{meant}?" in line
+
+
 def test_an_unknown_variable_is_rejected_without_showing_its_value() -> None:
     [line] = problems(environ={"GOSSIP_MAX_WATCHER": "secret", "HOME": "x", "gossip_x": "y", "MY_GOSSIP_X": "z"})
     assert line.startswith("GOSSIP_MAX_WATCHER (environment): unknown setting")
@@ -505,7 +511,7 @@ def test_the_home_directory_of_an_unknown_user_is_rejected() -> None:
 def test_a_node_ignores_the_variables_of_clients() -> None:
     tls = {f"GOSSIP_TLS_{name}" for name in ("CA", "CERT", "KEY", "NAME")}
     assert set(OTHER_VARIABLES) == {"GOSSIP_CONFIG", "GOSSIP_ADDRESS", "GOSSIP_TOKEN", "GOSSIP_TOKEN_FILE", *tls}
-    assert loaded(environ={"GOSSIP_ADDRESS": "x", "GOSSIP_CONFIG": ""}) == loaded()
+    assert loaded(environ={"GOSSIP_ADDRESS": "x", "GOSSIP_CONFIG": "", "GOSSIP_BATCH_AFTER": "0"}) == loaded()
 
 
 def test_an_invalid_value_is_not_also_reported_as_missing() -> None:

@@ -17,7 +17,15 @@ import yaml
 
 from gossip_grpc import AsyncClient, BlockingNode, Client, Config, GossipError, Node
 from gossip_grpc.cli.root import root
-from gossip_grpc.config.node_settings import HANDLER_VARIABLES, OTHER_VARIABLES, PREFIX, PROFILES, SETTINGS, defaults
+from gossip_grpc.config.node_settings import (
+    HANDLER_VARIABLES,
+    LIMITER_VARIABLES,
+    OTHER_VARIABLES,
+    PREFIX,
+    PROFILES,
+    SETTINGS,
+    defaults,
+)
 from gossip_grpc.config.rules import Choice
 from gossip_grpc.daemon.process import Exit
 from gossip_grpc.errors import Reason
@@ -153,7 +161,7 @@ def _settings() -> Iterator[str]:
         yield f"setting {name}: {'word' if words else types[name]} = {json.dumps(values[name])}"
         yield from (f"setting {name}: {word}" for word in words)
         yield from (f"setting {name} with profile {kind} = {of[name]}" for kind, of in PROFILES.items() if name in of)
-    yield from (f"variable {name}" for name in (*OTHER_VARIABLES, *HANDLER_VARIABLES))
+    yield from (f"variable {name}" for name in (*OTHER_VARIABLES, *LIMITER_VARIABLES, *HANDLER_VARIABLES))
 
 
 def _log(tree: Path) -> Iterator[str]:
