@@ -90,7 +90,7 @@ for _ in range(900):
 @pytest.mark.parametrize("batch_after", ["-1", "1s", "1.5", "off"])
 def test_a_malformed_batching_threshold_is_rejected(monkeypatch, batch_after):
     monkeypatch.setenv("GOSSIP_BATCH_AFTER", batch_after)
-    with pytest.raises(ConfigError, match="GOSSIP_BATCH_AFTER must be a number of hits"):
+    with pytest.raises(ConfigError, match="GOSSIP_BATCH_AFTER must be a number of calls"):
         open_limiter("127.0.0.1:1")
 
 

@@ -42,7 +42,7 @@ async def test_workers_share_a_limit_through_daemons_while_one_is_killed(
     avoid_midnight()
     async with cluster(2) as (first, second), second.client() as survivor:
         uri = f"gossip://{first.client_address},{second.client_address}?timeout={DEADLINE}"
-        async with serve(server, app, *flags, STORAGE_URI=uri) as running:
+        async with serve(server, app, *flags, STORAGE_URI=uri, GOSSIP_BATCH_AFTER="0") as running:
             assert await running.count_admitted(60) == 60
             await wait_for_hits(survivor, 60)
             first.kill()

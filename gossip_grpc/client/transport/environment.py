@@ -44,7 +44,9 @@ def read_batch_after(default: int) -> int:
     """
     given = _read_variable("BATCH_AFTER").strip()
     if given and not given.isdecimal():
-        raise ConfigError(f"GOSSIP_BATCH_AFTER must be a number of hits, such as 0 or 1000, not {given!r}")
+        raise ConfigError(
+            f"the environment variable GOSSIP_BATCH_AFTER must be a number of calls, such as 0, not {given!r}"
+        )
     return int(given or default)
 
 
