@@ -48,6 +48,8 @@ def add_loop_handler(
                 loop.call_soon_threadsafe(handler, number)
 
         signal.signal(number, forward)
+        # The socket only wakes the loop, and if it would block, then a wakeup is pending already.
+        signal.set_wakeup_fd(signal.set_wakeup_fd(-1), warn_on_full_buffer=False)
     else:
         loop.add_signal_handler(number, handler, number)
 

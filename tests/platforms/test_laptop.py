@@ -249,3 +249,25 @@ async def test_an_impossible_socket_is_reported_in_one_line() -> None:
     error = await run(*CLI, "config", "check", "--client-listen", f"unix:/{'a' * 104}", code=2)
     assert ("not supported on Windows" if IS_WINDOWS else "the maximum is 103") in error
     assert "\n" not in error
+
+
+if IS_WINDOWS:
+
+    async def test_ctrl_c_prints_nothing_while_the_event_loop_has_unread_wakeups() -> None:
+        program = """
+import asyncio, contextlib, signal, sys
+from gossip_grpc.platforms.signals import add_loop_handler
+async def main():
+    loop, received = asyncio.get_running_loop(), asyncio.Event()
+    add_loop_handler(loop, signal.SIGINT, lambda _: received.set())
+    for size in (1 << 16, 1):
+        with contextlib.suppress(BlockingIOError):
+            while True:
+                loop._csock.send(bytes(size))
+    signal.raise_signal(signal.SIGINT)
+    await received.wait()
+    print("received")
+sys.stderr = sys.stdout
+asyncio.run(main())
+"""
+        assert (await run("python", "-c", program)).strip() == "received"
