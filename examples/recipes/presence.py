@@ -46,7 +46,8 @@ async def follow_room(client: AsyncClient) -> None:
 
 
 async def main(user: str, ttl: float) -> None:
-    async with AsyncClient.from_env() as client:
+    # Each heartbeat replaces the last, so leaving an isolated node matters more than reading earlier writes.
+    async with AsyncClient.from_env(prefer_in_sync=True) as client:
         try:
             await asyncio.gather(send_heartbeats(client, user, ttl), follow_room(client))
         finally:
