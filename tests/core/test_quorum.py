@@ -133,3 +133,13 @@ def test_a_commit_supersedes_only_earlier_proposals():
 def test_invalid_voters_are_rejected(ballots):
     with pytest.raises(RemoteError, match="voters must be"):
         decode_voters(encode_voters(tuple(map(voter_set, ballots))))
+
+
+def test_a_node_that_started_alone_has_no_majority_after_losing_the_cluster_that_it_just_met():
+    lossy = [f"at 0ms link n{number} loss=40%" for number in (1, 2, 3)]
+    start = ["cluster 5 start=cold", "network latency=1ms", *lossy]
+    cluster = Cluster(*start, "at 16343ms cut n2 | n5 n4 n3 n1", "at 80s heal", seed=9301022)
+    assert "n2" in list_majority(cluster, 16.3)
+    assert cluster.hosts["n2"].engine.quorum.committed == {"n2"}, "choose a seed with which n2 starts alone"
+    assert "n2" not in list_majority(cluster, 60)
+    assert len(list_majority(cluster, 150)) == 5

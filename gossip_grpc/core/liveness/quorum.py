@@ -92,6 +92,10 @@ class Quorum:
             if after is not None:
                 (self._departed.add if after is MemberState.LEFT else self._departed.discard)(name)
         self._count_votes()
+        # A node that started alone may have met a cluster with other voters, and lost it before learning of them.
+        is_self_appointed = self._names == [{self._membership.node_id}] and not self.voters[0].ballot
+        if is_self_appointed and 2 * len(self.replaced) > self._membership.count_peers()[1]:
+            self.start()
 
     def is_majority(self, members: AbstractSet[str]) -> bool:
         """Whether these members are a majority of every set."""
