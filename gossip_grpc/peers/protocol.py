@@ -534,7 +534,7 @@ class PeerProtocol:
         """Build the response to a probe."""
         return peer_pb2.ProbeResponse(sender=self.sender, reached=reached)
 
-    def handle_pull(self, request: peer_pb2.PullRequest) -> Generator[peer_pb2.PullResponse, None, None]:
+    def handle_pull(self, request: peer_pb2.PullRequest, now: float) -> Generator[peer_pb2.PullResponse, None, None]:
         """Handle a Pull request: a comparison or a fetch. The engine is called now, and responses are encoded lazily.
 
         Close the generator if it is not exhausted. Until then it occupies one of the node's sync slots.
@@ -555,6 +555,7 @@ class PeerProtocol:
         if digest is not None and self.serving.used >= self.serving.capacity:
             raise self._sync_limit_error()
         reply = engine.on_pull(sender, address, PullRequest(digest_hash, digest, request.repair, request.wants_voters))
+        reply.unix_time = now + engine.store.wall_offset  # the store's own time is stale after a stall or a quiet spell
         engine.stats.pulls_received += 1
         about = [common.decode_origin(origin, f"about[{index}]") for index, origin in enumerate(request.about)]
         return self._pull_responses(request, reply, about)

@@ -728,10 +728,10 @@ def test_a_pull_is_answered_with_agreement_a_digest_or_a_delta() -> None:
     engine = ready_engine()
     engine.writes.put("x", "1", 1.0)
     digest_hash = engine.digest()[1]
-    assert engine.on_pull(B, "b:1", PullRequest(digest_hash=digest_hash)) == PullReply(agreed=True, unix_time=1.0)
+    assert engine.on_pull(B, "b:1", PullRequest(digest_hash=digest_hash)) == PullReply(agreed=True)
     digest = engine.digest()[0]
-    assert engine.on_pull(B, "b:1", PullRequest(digest_hash=digest_hash + 1)) == PullReply(digest=digest, unix_time=1.0)
-    assert engine.on_pull(B, "b:1", PullRequest()) == PullReply(digest=digest, unix_time=1.0)
+    assert engine.on_pull(B, "b:1", PullRequest(digest_hash=digest_hash + 1)) == PullReply(digest=digest)
+    assert engine.on_pull(B, "b:1", PullRequest()) == PullReply(digest=digest)
     delta = engine.on_pull(B, "b:1", PullRequest(digest=Digest())).delta
     assert delta is not None
     assert len(delta.records) == 4

@@ -51,7 +51,7 @@ def fetch(here: PeerProtocol, there: PeerProtocol, chunks: int | None = None) ->
     raw = exchange.next_request()
     assert raw is not None
     came = 0
-    answers = there.handle_pull(peer_pb2.PullRequest.FromString(raw))
+    answers = there.handle_pull(peer_pb2.PullRequest.FromString(raw), 0.0)
     for number, answer in enumerate(answers):
         if number == chunks:
             answers.close()
@@ -128,7 +128,7 @@ def test_a_transfer_interrupted_before_its_last_chunk_covers_only_received_recor
     here, there = protocol("empty"), filled_protocol()
     there.engine.writes.put("k1", "again", 0.0)  # the write before it is superseded, and is in no chunk
     digest = here.engine.digest()[0]
-    chunks = len(list(there.handle_pull(peer_pb2.PullRequest(sender=here.sender, digest=peer_pb2.Digest()))))
+    chunks = len(list(there.handle_pull(peer_pb2.PullRequest(sender=here.sender, digest=peer_pb2.Digest()), 0.0)))
     fetch(here, there, chunks - 1)
     origin = there.engine.store.origin
     assert here.engine.store.coverage.sequence(origin) < there.engine.store.coverage.sequence(origin)

@@ -58,7 +58,7 @@ def pull(here: PeerProtocol, there: PeerProtocol, request: PullRequest) -> list[
     raw = exchange.next_request()
     assert raw is not None
     assert exchange.next_request() is None
-    answers = [answer.SerializeToString() for answer in there.handle_pull(peer_pb2.PullRequest.FromString(raw))]
+    answers = [answer.SerializeToString() for answer in there.handle_pull(peer_pb2.PullRequest.FromString(raw), 0.0)]
     for answer in answers:
         exchange.on_response(answer, 0.0)
     exchange.finish(0.0)
@@ -182,7 +182,7 @@ def test_a_node_of_another_cluster_is_rejected_on_both_sides() -> None:
     raw = exchange.next_request()
     assert raw is not None
     with pytest.raises(RemoteError) as refused:
-        there.handle_pull(peer_pb2.PullRequest.FromString(raw))
+        there.handle_pull(peer_pb2.PullRequest.FromString(raw), 0.0)
     assert refused.value.reason is Reason.FOREIGN_CLUSTER
     with pytest.raises(RemoteError) as refused:
         here.read_comparison(peer_pb2.PullResponse(sender=there.sender, agreed=True).SerializeToString())
@@ -203,23 +203,23 @@ def test_a_rejection_by_another_cluster_counts_as_no_response() -> None:
 def test_a_sync_beyond_the_limit_is_rejected_until_another_ends() -> None:
     there = protocol("b")
     request = peer_pb2.PullRequest(sender=protocol("a").sender, digest=peer_pb2.Digest())
-    first = there.handle_pull(request)
+    first = there.handle_pull(request, 0.0)
     next(first)
     with pytest.raises(LimitError, match="1 syncs are being served"):
-        there.handle_pull(request)
+        there.handle_pull(request, 0.0)
     first.close()
-    assert next(there.handle_pull(request)).HasField("delta")
+    assert next(there.handle_pull(request, 0.0)).HasField("delta")
 
 
 def test_a_peer_that_leaves_its_syncs_open_does_not_starve_others() -> None:
     there = protocol("b", limits=Limits())
     greedy, other = (peer_pb2.PullRequest(sender=protocol(name).sender, digest=peer_pb2.Digest()) for name in "ac")
-    held = [there.handle_pull(greedy) for _ in range(16)]
+    held = [there.handle_pull(greedy, 0.0) for _ in range(16)]
     for fetch in held[:-1]:
         next(fetch)
     with pytest.raises(LimitError, match="15 syncs are being served"):
         next(held[-1])
-    assert next(there.handle_pull(other)).HasField("delta")
+    assert next(there.handle_pull(other, 0.0)).HasField("delta")
 
 
 def test_an_oversized_message_is_rejected() -> None:
@@ -256,7 +256,7 @@ def run_call(here: PeerProtocol, there: PeerProtocol, call: Call, now: float) ->
     try:
         while (raw := exchange.next_request()) is not None:
             if isinstance(call.request, PullRequest):
-                for answer in there.handle_pull(peer_pb2.PullRequest.FromString(raw)):
+                for answer in there.handle_pull(peer_pb2.PullRequest.FromString(raw), 0.0):
                     exchange.on_response(answer.SerializeToString(), now)
             else:
                 exchange.on_response(
@@ -323,3 +323,10 @@ def test_a_probe_without_a_response_is_an_error() -> None:
     exchange = protocol("a").begin_call(probe_of(protocol("b"), ProbeRequest(Origin("b", 1))))
     with pytest.raises(ProtocolError):
         exchange.finish(0.0)
+
+
+def test_a_node_that_was_idle_responds_with_the_current_time() -> None:
+    there = protocol("b")
+    there.engine.set_wall_offset(1_000)
+    [response] = there.handle_pull(peer_pb2.PullRequest(sender=protocol("a").sender), 30.0)
+    assert response.unix_microseconds == 1_030_000_000

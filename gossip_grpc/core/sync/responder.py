@@ -47,7 +47,6 @@ class RoundResponder:
                 self._inbound.check_fetch()
             return PullReply(delta=self._store.delta(request.digest, repair=request.repair))
         reply = PullReply(forgotten=forgotten, purged_up_to=purged_up_to, joins=not self._lifecycle.stage.ready)
-        reply.unix_time = self._store.unix_time
         reply.has_unverified = bool(self._membership.unverified_members())
         self._quorum.describe_in_reply(reply, with_voters=request.wants_voters)
         reply.members = tuple(self._store.members()) if forgotten else ()

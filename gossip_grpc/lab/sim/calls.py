@@ -199,7 +199,9 @@ class SimulatedCalls(SimulatedTransport):
                     peer_pb2.ProbeRequest.FromString(raw), target.monotonic_time(self.events.now)
                 )
             else:
-                found = target.protocol.handle_pull(peer_pb2.PullRequest.FromString(raw))
+                found = target.protocol.handle_pull(
+                    peer_pb2.PullRequest.FromString(raw), target.monotonic_time(self.events.now)
+                )
         except ProtocolError as error:
             engine.stats.refused += isinstance(error, RemoteError)
             if self.trace is not None:

@@ -34,7 +34,7 @@ class PeerServicer(peer_pb2_grpc.PeerServiceServicer):
 
     async def Pull(self, request: peer_pb2.PullRequest, context: Any) -> AsyncIterator[peer_pb2.PullResponse]:
         driver = self._driver
-        responses = driver.step(lambda _: driver.protocol.handle_pull(request))
+        responses = driver.step(lambda now: driver.protocol.handle_pull(request, now))
         await driver.wait_own_writes_durable()
         with contextlib.closing(responses):
             for response in responses:
