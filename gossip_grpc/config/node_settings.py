@@ -653,16 +653,16 @@ def load(*, flags: Mapping[str, object], environ: Mapping[str, str], file: Path 
                 _unknown_setting_message(format_value(name), f"file {path}", name, SETTINGS, "correct or remove it")
             )
     variables = {PREFIX + name.upper(): name for name in SETTINGS}
-    known = [*variables, *OTHER_VARIABLES, *LIMITER_VARIABLES]
+    accepted = [*variables, *OTHER_VARIABLES, *LIMITER_VARIABLES]
     ignored = tuple(sorted(name for name, text in environ.items() if _SERVICE_LINK.fullmatch(f"{name}={text}")))
     for variable, text in sorted(environ.items()):
         if variable in variables and parsing.unquote(text):
             name = variables[variable]
             set_value(name, f"environment {variable}", text, SETTINGS[name].rule.check)
-        elif variable.startswith(PREFIX) and variable not in {*known, *HANDLER_VARIABLES, *ignored}:
+        elif variable.startswith(PREFIX) and variable not in {*accepted, *HANDLER_VARIABLES, *ignored}:
             # Do not show its value, which may be a secret.
             problems.append(
-                _unknown_setting_message(variable, "environment", variable, known, f"correct or unset {variable}")
+                _unknown_setting_message(variable, "environment", variable, accepted, f"correct or unset {variable}")
             )
     for name, given in flags.items():
         setting = SETTINGS.get(name)
