@@ -3,7 +3,7 @@
 `python -m bench.large_cluster 5000 --crash 0.002` simulates another size. All engines run in one process and each holds
 the whole member list, so time and memory grow with the square of the size. The default run of 1,000 members takes
 1 GB and about eight minutes of CPU time, mostly for the mass crash. With 5,000 members and `--crash 0.002`, it takes
-9 GB and 20 minutes.
+12 GB and 25 minutes.
 """
 
 from __future__ import annotations
