@@ -21,6 +21,7 @@ from gossip_grpc.client.transport.connections import MAX_STREAMS
 from gossip_grpc.common import input_files, rate_limit, session_tokens
 from gossip_grpc.config.node_settings import (
     HANDLER_VARIABLES,
+    LIMITER_VARIABLES,
     LISTENERS,
     OTHER_VARIABLES,
     PREFIX,
@@ -108,7 +109,7 @@ def no_settings(text: str) -> set[str]:
     )
     variables = set(re.findall(rf"\b{PREFIX}(?!BENCH_)[A-Z_]*[A-Z]\b", text))
     variables.discard("GOSSIP_GRPC")  # Django's settings block, not an environment variable
-    variables -= set(HANDLER_VARIABLES)
+    variables -= {*HANDLER_VARIABLES, *LIMITER_VARIABLES}
     return (named | variables) - {*SETTINGS, *OTHER_VARIABLES, *(PREFIX + name.upper() for name in SETTINGS)}
 
 
