@@ -256,7 +256,13 @@ class BaseClient(ABC, Generic[C]):
             self._check_fork()
             breaker = self._monitor.breaker
         return Attempts(
-            self._targets, request, timeout=timeout, retries=self._retries, idempotent=call.idempotent, breaker=breaker
+            self._targets,
+            request,
+            timeout=timeout,
+            retries=self._retries,
+            idempotent=call.idempotent,
+            breaker=breaker,
+            waits_for_restart=call.waits_for_restart,
         )
 
     def _stream_targets(self) -> list[Target]:

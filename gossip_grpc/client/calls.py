@@ -111,6 +111,7 @@ class ClientCall(Generic[T]):
         missing: returns the result for a key that does not exist. If None, KeyNotFoundError is raised.
         idempotent: whether the caller allows a retry even if a node may have applied the write.
         fail_fast: whether the call goes through the circuit breaker even if the client's other calls do not.
+        waits_for_restart: whether the first calls of an outage retry until their deadline before the breaker opens.
     """
 
     method: Callable[[Stubs], Callable[..., Any]]
@@ -122,6 +123,7 @@ class ClientCall(Generic[T]):
     missing: Callable[[], T] | None = None
     idempotent: bool = False
     fail_fast: bool = False
+    waits_for_restart: bool = False
 
     @property
     def message(self) -> Message:

@@ -2,17 +2,19 @@
 
 from __future__ import annotations
 
+from contextlib import suppress
+
 import grpc
 import pytest
 from google.protobuf.message import Message
 
 from gossip_grpc.client import Attempt, GossipError, InvalidArgumentError, UnavailableError
+from gossip_grpc.client.transport.breaker import CircuitBreaker
 from gossip_grpc.client.transport.failover import (
-    INITIAL_AVOID_PERIOD,
-    INITIAL_BACKOFF,
-    MAX_AVOID_PERIOD,
+    AVOID_BACKOFF,
     PROBE_TIMEOUT,
     REJECTED_BACKOFF,
+    RETRY_BACKOFF,
     Attempts,
     NextStep,
     Targets,
@@ -100,11 +102,28 @@ def test_a_failed_address_is_avoided_for_twice_as_long_each_time_up_to_a_limit()
         found.append(first.avoided_until - world.now)
         world.now = first.avoided_until + 1
     for number, period in enumerate(found):
-        assert period == pytest.approx(min(INITIAL_AVOID_PERIOD * 2**number, MAX_AVOID_PERIOD), rel=0.25)
+        assert period == pytest.approx(min(AVOID_BACKOFF.initial * 2**number, AVOID_BACKOFF.maximum), rel=0.25)
     assert len(set(found)) == len(found)  # jitter
     world.targets.report_success(first)
     world.targets.report_failure(first)
-    assert first.avoided_until - world.now < INITIAL_AVOID_PERIOD * 1.3
+    assert first.avoided_until - world.now < AVOID_BACKOFF.initial * 1.3
+
+
+@pytest.mark.parametrize(("has_served", "waits"), [(True, True), (True, False), (False, True)])
+def test_a_call_waits_for_a_restart_only_if_asked_and_a_node_has_served(has_served: bool, waits: bool) -> None:
+    world = World("a")
+    breaker = CircuitBreaker(lambda: None, lambda: world.now)
+    if has_served:
+        world.attempts(breaker=breaker).on_success(world.targets.current)
+    attempts = world.attempts(breaker=breaker, waits_for_restart=waits)
+    with suppress(UnavailableError):
+        while True:
+            if (step := attempts.next_step()).target is None:
+                world.now += step.timeout
+            else:
+                attempts.on_failure(step.target, refused())
+    assert (world.now > 103.9) is (has_served and waits)
+    assert breaker.problem is not None
 
 
 def test_many_calls_that_fail_together_count_as_one_failure() -> None:
@@ -112,7 +131,7 @@ def test_many_calls_that_fail_together_count_as_one_failure() -> None:
     [first, _] = world.targets.in_preferred_order()
     for _ in range(50):
         world.targets.report_failure(first)
-    assert first.avoided_until - world.now < INITIAL_AVOID_PERIOD * 1.3
+    assert first.avoided_until - world.now < AVOID_BACKOFF.initial * 1.3
 
 
 def test_if_all_addresses_are_avoided_the_one_that_expires_first_is_tried() -> None:
@@ -150,7 +169,7 @@ def test_a_call_tries_all_addresses_with_backoff_until_its_deadline() -> None:
             seen += go_on()
     assert [sorted(one) for one in seen.split("-")[:3]] == [["a", "b"]] * 3
     assert all(later > 0 for later in pauses)
-    assert pauses[0] <= INITIAL_BACKOFF < max(pauses) <= 1.0
+    assert pauses[0] <= RETRY_BACKOFF.initial < max(pauses) <= 1.0
     assert 104 < world.now <= 105
     assert len(caught.value.attempts) == len(seen.replace("-", ""))
     assert caught.value.attempts[:2] == (Attempt("a", "connection refused"), Attempt("b", "connection refused"))
@@ -204,7 +223,7 @@ def test_a_rejected_stream_backs_off_exponentially() -> None:
             world.now += step.timeout
         else:
             attempts.on_failure(step.target, failure(FailureClass.NOT_YET, "UNAUTHENTICATED"))
-    assert pauses[0] <= INITIAL_BACKOFF
+    assert pauses[0] <= RETRY_BACKOFF.initial
     assert REJECTED_BACKOFF / 2 <= pauses[-1] <= REJECTED_BACKOFF
 
 

@@ -7,7 +7,6 @@ it gracefully. Every other failure is retried.
 from __future__ import annotations
 
 import asyncio
-import random
 import threading
 from abc import abstractmethod
 from collections.abc import AsyncGenerator, Generator
@@ -21,6 +20,7 @@ from typing import Generic, NoReturn, Protocol, Self, TypeAlias, TypeVar
 from gossip_grpc.client.arguments import check_seconds
 from gossip_grpc.client.calls import CancelToken, Stream, StreamHealth
 from gossip_grpc.client.logs import log_visibly
+from gossip_grpc.client.transport.backoff import add_jitter
 from gossip_grpc.client.transport.connections import ClosedError
 from gossip_grpc.client.transport.failover import REJECTED_BACKOFF
 from gossip_grpc.client.transport.green_threads import enable_gevent
@@ -120,8 +120,7 @@ class BaseBackgroundStream(Generic[T]):
             self._on_stopped()
             return None
         self._waiting.on_failure(error)
-        delay = RECONNECT_DELAY if isinstance(error, UnavailableError) else REJECTED_BACKOFF
-        return delay * random.uniform(0.5, 1.0)  # noqa: S311  jitter, so that the clients of a failed node spread out
+        return add_jitter(RECONNECT_DELAY if isinstance(error, UnavailableError) else REJECTED_BACKOFF)
 
     def _on_end(self) -> None:
         self._waiting.on_end("the node has closed the stream")

@@ -16,7 +16,7 @@ from google.protobuf.message import Message
 from gossip_grpc.client.calls import Stream, StreamHealth
 from gossip_grpc.client.sessions import SessionState
 from gossip_grpc.client.streaming.positions import StreamPosition
-from gossip_grpc.client.transport.failover import INITIAL_BACKOFF, MAX_BACKOFF, Attempts, NextStep, Target, Targets
+from gossip_grpc.client.transport.failover import RETRY_BACKOFF, Attempts, NextStep, Target, Targets
 from gossip_grpc.client.transport.failures import Failure
 from gossip_grpc.client.transport.retries import ENDS_STREAMS, FailureClass
 from gossip_grpc.errors import GossipError, Reason, UnavailableError
@@ -185,7 +185,7 @@ class ResumableStream(Generic[T]):
         was_stable = self._targets.clock() - self._connected_at > STABLE_CONNECTION_AGE
         self._restarts = 0 if was_stable else self._restarts + 1
         if self._restarts > 1:
-            self._backoff = min(INITIAL_BACKOFF * 2.0 ** min(self._restarts, 10), MAX_BACKOFF) * self._targets.jitter()
+            self._backoff = RETRY_BACKOFF.delay(self._restarts)
         if slow or len(self._targets) == 1:  # with several addresses, another node is tried instead of waiting
             self._backoff = max(self._backoff, failure.retry_after or 0.0)
         self._backoff += self._targets.reserve_slot(RESUME_SPACING)

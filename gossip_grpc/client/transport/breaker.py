@@ -14,6 +14,7 @@ import time
 from collections.abc import Callable
 
 from gossip_grpc.client.logs import log_visibly
+from gossip_grpc.client.transport.backoff import Backoff
 from gossip_grpc.errors import GossipError, UnavailableError
 
 VERDICT_WAIT, VERDICT_POLL_INTERVAL = 0.02, 0.004
@@ -22,8 +23,8 @@ VERDICT_WAIT, VERDICT_POLL_INTERVAL = 0.02, 0.004
 If only one node has failed, the probe finds another one within this time, and no further call fails.
 """
 
-INITIAL_OPEN_PERIOD, MAX_OPEN_PERIOD = 0.5, 8.0
-"""Seconds before the first probe if the breaker opens again without a successful call in between. It doubles."""
+REOPEN_BACKOFF = Backoff(0.5, 8.0, jitter=0.0)
+"""The delay of the first probe if the breaker opens again without a successful call in between."""
 
 PROBE_OVERDUE_TIMEOUT = 15.0
 """Seconds without a probe after which one call is let through. Some servers do not run an application's threads."""
@@ -38,11 +39,13 @@ class CircuitBreaker:
     Attributes:
         problem: the error that has opened the breaker; None while it is closed.
         probe_at: when probing may begin.
+        has_served: whether a node has served a call, and the breaker has not opened since.
     """
 
     def __init__(self, on_open: Callable[[], object], clock: Callable[[], float] = time.monotonic) -> None:
         self.problem: str | None = None
         self.probe_at = -math.inf
+        self.has_served = False
         self._on_open = on_open
         self._clock = clock
         self._opened_at = self._trial_at = -math.inf
@@ -72,8 +75,9 @@ class CircuitBreaker:
             return
         now = self._opened_at = self._clock()
         # A node may pass its health checks although its calls time out.
-        period = min(INITIAL_OPEN_PERIOD * 2 ** (self._openings - 1), MAX_OPEN_PERIOD) if self._openings else 0.0
-        self._openings = min(self._openings + 1, 10)
+        period = REOPEN_BACKOFF.delay(self._openings - 1) if self._openings else 0.0
+        self._openings += 1
+        self.has_served = False
         self.probe_at, self._trial_at = now + period, now + PROBE_OVERDUE_TIMEOUT
         self.problem = str(error)
         self._on_open()
@@ -81,6 +85,7 @@ class CircuitBreaker:
 
     def on_call_served(self) -> None:
         """Record that a node has responded to a call, even if with an error."""
+        self.has_served = True
         if self._openings:
             self._openings = 0
             self.close()

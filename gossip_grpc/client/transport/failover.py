@@ -9,7 +9,8 @@ times out leaves no write in doubt. With a single address there is no alternativ
 
 A call tries all addresses, backs off exponentially with jitter, and tries them again until its deadline. With a single
 address, a refused connection fails the call immediately, unless that node has responded before and is probably
-restarting. A call that goes through the circuit breaker tries each address once, and never backs off.
+restarting. A call that goes through the circuit breaker tries each address once, and never backs off, unless
+it waits for a restart.
 """
 
 from __future__ import annotations
@@ -18,13 +19,14 @@ import math
 import random
 import time
 from collections.abc import Callable, Iterable, Sequence
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from itertools import takewhile
 from typing import NamedTuple
 
 from google.protobuf.message import Message
 
 from gossip_grpc.client.arguments import invalid_argument
+from gossip_grpc.client.transport.backoff import Backoff
 from gossip_grpc.client.transport.breaker import CircuitBreaker
 from gossip_grpc.client.transport.failures import NOT_SERVING, Failure, unreachable_failure
 from gossip_grpc.client.transport.retries import (
@@ -37,11 +39,14 @@ from gossip_grpc.client.transport.retries import (
 )
 from gossip_grpc.errors import Attempt, GossipError, Reason
 
-INITIAL_AVOID_PERIOD, MAX_AVOID_PERIOD = 1.0, 30.0
-"""Seconds for which a failed address is avoided: after its first failure, and at most."""
+AVOID_BACKOFF = Backoff(1.0, 30.0, jitter=0.25)
+"""How long a failed address is avoided."""
 
-INITIAL_BACKOFF, MAX_BACKOFF = 0.05, 1.0
-"""Seconds of backoff after each pass through all addresses: initially, and at most."""
+RETRY_BACKOFF = Backoff(0.05, 1.0)
+"""The backoff after each pass through all addresses."""
+
+RESTART_BACKOFF = Backoff(0.05, 0.1)
+"""The same for a call that waits for a restart. A request of the application is waiting too, so it stays short."""
 
 REJECTED_BACKOFF = 10.0
 """Maximum backoff in seconds after a node rejects an established stream. Nodes do not reload their files faster."""
@@ -151,9 +156,8 @@ class Targets:
         target.trusted = False
         if target.avoided_until > self.clock() and not min_period:
             return  # if many calls failed together, only the first one counts
-        period = min(INITIAL_AVOID_PERIOD * 2**target.failures, MAX_AVOID_PERIOD)
-        target.failures = min(target.failures + 1, 10)
-        target.avoided_until = self.clock() + max(min_period, period * self._random.uniform(0.75, 1.25))
+        target.avoided_until = self.clock() + max(min_period, AVOID_BACKOFF.delay(target.failures))
+        target.failures += 1
 
     def require_probe(self, target: Target) -> None:
         """Require a health check before the next call to an address, because its node may be gone."""
@@ -164,10 +168,6 @@ class Targets:
         now = self.clock()
         slot = self._last_slot = max(self._last_slot + spacing, now)
         return slot - now
-
-    def jitter(self) -> float:
-        """Return a random factor from 0.5 to 1."""
-        return self._random.uniform(0.5, 1.0)
 
 
 class NextStep(NamedTuple):
@@ -197,6 +197,8 @@ class Attempts:
             `ENDS_STREAMS`, even if a single address refuses connections.
         idempotent: whether the caller allows a retry even if a node may have applied the write.
         breaker: the circuit breaker, if the call must fail fast.
+        waits_for_restart: whether to back off until the deadline before opening the breaker, if a node has served
+            since the breaker last opened.
 
     Raises:
         InvalidArgumentError: the call targets one specific node, but the client has several addresses.
@@ -212,8 +214,10 @@ class Attempts:
         patient: bool = False,
         idempotent: bool = False,
         breaker: CircuitBreaker | None = None,
+        waits_for_restart: bool = False,
     ) -> None:
         self._breaker = breaker
+        self._may_back_off = breaker is None or (waits_for_restart and breaker.has_served)
         self._targets = targets
         self._timeout = timeout
         self._retries = retries
@@ -258,7 +262,7 @@ class Attempts:
         untried = [node for node in known if node not in self._tried and node not in self._excluded]
         ready = [node for node in untried if self._retry_not_before.get(node, now) <= now]
         if not ready:
-            backoff = self._next_backoff(now) if self._breaker is None else None
+            backoff = self._next_backoff(now) if self._may_back_off else None
             if backoff is None or backoff >= left:
                 raise self.final_error()
             self._tried.clear()
@@ -354,10 +358,10 @@ class Attempts:
             last = self._failures[-1][1]
             if last.effect in (FailureClass.UNREACHABLE, FailureClass.LATER) and last.retry_after is None:
                 return None
-        is_rejected = self._failures[-1][1].effect in ENDS_CALLS
-        max_backoff = min(REJECTED_BACKOFF, self._timeout / 10) if is_rejected else MAX_BACKOFF
-        backoff: float = min(INITIAL_BACKOFF * 2.0 ** min(self._rounds, 10), max_backoff) * self._targets.jitter()
-        return max(backoff, min(self._retry_not_before.get(node, now) for node in usable) - now)
+        backoff = RETRY_BACKOFF if self._breaker is None else RESTART_BACKOFF
+        if self._failures[-1][1].effect in ENDS_CALLS:
+            backoff = replace(backoff, maximum=min(REJECTED_BACKOFF, self._timeout / 10))
+        return max(backoff.delay(self._rounds), min(self._retry_not_before.get(node, now) for node in usable) - now)
 
 
 def _is_outage(failure: Failure) -> bool:

@@ -35,6 +35,7 @@ from gossip_grpc.client.calls import ClientCall, Stubs
 from gossip_grpc.client.operations.cluster import get_status
 from gossip_grpc.client.results import Session, Status, SyncStatus
 from gossip_grpc.client.sessions import SessionState, TrailingPuts
+from gossip_grpc.client.transport.backoff import add_jitter
 from gossip_grpc.client.transport.breaker import CircuitBreaker
 from gossip_grpc.client.transport.connections import ClosedError, PinnedCluster
 from gossip_grpc.client.transport.failover import PROBE_TIMEOUT, Attempts, NextStep, Target, Targets
@@ -235,7 +236,7 @@ class NodeMonitor:
             if (early := self.breaker.probe_at - time.monotonic()) > 0:
                 return early
             if not self._find_serving_node(client):
-                return OUTAGE_PROBE_INTERVAL * self._targets.jitter()
+                return add_jitter(OUTAGE_PROBE_INTERVAL)
         else:
             status_of = cache(partial(self._read_sync_status, client))
             if self._prefer_in_sync is not False:
@@ -244,7 +245,7 @@ class NodeMonitor:
                 self._return_to_earlier_node(client, status_of)
         if not self._follows_sync:
             return 0.0
-        return PARTITION_CONFIRMATION if self._is_confirming else SYNC_CHECK_INTERVAL * (1 + self._targets.jitter()) / 2
+        return PARTITION_CONFIRMATION if self._is_confirming else add_jitter(SYNC_CHECK_INTERVAL, 0.25)
 
     def _has_work(self) -> bool:
         return (self._follows_sync or self.breaker.problem is not None) and not self._is_stopped

@@ -36,6 +36,7 @@ from google.protobuf.message import DecodeError, Message
 from google.rpc.status_pb2 import Status
 
 from gossip_grpc.client.calls import CancelToken
+from gossip_grpc.client.transport.backoff import Backoff
 from gossip_grpc.client.transport.green_threads import create_queue
 from gossip_grpc.gen.gossip.v1 import pipeline_pb2, pipeline_pb2_grpc
 from gossip_grpc.platforms.waits import wait_for_item
@@ -78,8 +79,8 @@ STREAM_OPEN_WAIT = 1.0
 FREQUENT_CALL_COUNT, FREQUENT_CALL_PERIOD = 50, 1.0
 """A single caller also gets a stream after this many calls within this many seconds."""
 
-INITIAL_REOPEN_BACKOFF, MAX_REOPEN_BACKOFF = 1.0, 600.0
-"""Backoff in seconds before replacing a failed stream. It doubles with each failure."""
+REOPEN_BACKOFF = Backoff(1.0, 600.0)
+"""The backoff before a failed stream is replaced."""
 
 STREAM_BROKEN_MESSAGE, CHANNEL_CLOSED_MESSAGE, DEADLINE_MESSAGE = (
     "the pipeline stream has ended",
@@ -268,11 +269,7 @@ class StreamPool(Generic[S]):
         with self._lock:
             self._open.discard(stream)
             self._failures = 0 if in_order else self._failures + 1
-            self._retry_at = (
-                0.0
-                if in_order
-                else time.monotonic() + min(INITIAL_REOPEN_BACKOFF * 2.0**self._failures, MAX_REOPEN_BACKOFF)
-            )
+            self._retry_at = 0.0 if in_order else time.monotonic() + REOPEN_BACKOFF.delay(self._failures)
             if self._pending is stream:
                 self._pending = None
             if self.current is stream:
