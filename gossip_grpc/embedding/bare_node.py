@@ -11,7 +11,6 @@ from __future__ import annotations
 import asyncio
 import contextlib
 import dataclasses
-import os
 import random
 import secrets
 import time
@@ -45,6 +44,7 @@ from gossip_grpc.peers.routes import (
 )
 from gossip_grpc.runtime.fork_safety import use_asyncio
 from gossip_grpc.runtime.logs import get_logger
+from gossip_grpc.runtime.process import Process, current_process
 from gossip_grpc.runtime.tasks import TaskSupervisor
 from gossip_grpc.server.access.certificates import Certificates
 from gossip_grpc.server.diagnostics.health import STARTING, STOPPING, Health, health_of
@@ -95,7 +95,7 @@ class BareNode:
         """Discard the state of the previous run."""
         self._exit_stack = contextlib.AsyncExitStack()
         self._servicers: Servicers | None = None  # set once all components exist
-        self._pid: int | None = None  # of the process that started the node
+        self._node_process: Process | None = None
         self._stop_requested = asyncio.Event()
         self._ready = asyncio.Event()
         self._start_task: asyncio.Task[None] | None = None
@@ -136,7 +136,7 @@ class BareNode:
 
     async def _start(self) -> None:
         loop = asyncio.get_running_loop()
-        self.started, self._pid = loop.time(), os.getpid()
+        self.started, self._node_process = loop.time(), current_process()
         # Stopped last, because calls can start background tasks until the ports are closed.
         self._exit_stack.push_async_callback(self.background.stop)
         http = self._http = await self._open_http()
@@ -294,7 +294,7 @@ class BareNode:
 
         Does nothing unless the node is running in this process.
         """
-        if self._start_task is None or self._pid not in (None, os.getpid()):
+        if self._start_task is None or self._node_process not in (None, current_process()):
             return
         if self._stop_task is None:
             # unsupervised: awaited below
@@ -380,7 +380,7 @@ class BareNode:
 
     def check_process(self) -> None:
         """Raise UnavailableError in a forked process, which has only a copy of the node."""
-        if self._pid not in (None, os.getpid()):
+        if self._node_process not in (None, current_process()):
             raise UnavailableError(
                 f"this node runs in the parent process; connect to it with Client({self.client_address!r}), or start "
                 "this process with `spawn` and give it its own node"

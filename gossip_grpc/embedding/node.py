@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import asyncio
 import contextlib
-import os
 import time
 from collections.abc import AsyncGenerator
 from functools import partial
@@ -33,7 +32,7 @@ from gossip_grpc.errors import (
 )
 from gossip_grpc.gen.gossip.v1 import cluster_pb2, common_pb2
 from gossip_grpc.peers.last_writes import save_last_writes
-from gossip_grpc.runtime.exits import EXIT_TIMEOUT, call_at_exit
+from gossip_grpc.runtime.process import EXIT_TIMEOUT, call_at_exit, current_process
 from gossip_grpc.runtime.tasks import cancel_abandoned_tasks
 from gossip_grpc.server.session_waits import DEFAULT_WAIT_TIMEOUT
 from gossip_grpc.server.transport.listeners import Servicers
@@ -251,13 +250,13 @@ class Node(BareNode, AsyncCluster):
     def _servicers_for_read(self) -> Servicers:
         """A stopped node serves its last state, unless a failure has stopped it without the application's knowledge."""
         servicers = self._servicers
-        if servicers is not None and self._pid == os.getpid() and not self.failure:
+        if servicers is not None and self._node_process is current_process() and not self.failure:
             return servicers
         return self._require_servicers()
 
     def _require_servicers(self) -> Servicers:
         servicers = self._servicers
-        if servicers is not None and self._stop_task is None and self._pid == os.getpid():
+        if servicers is not None and self._stop_task is None and self._node_process is current_process():
             return servicers
         super()._require_servicers()
         stopped = "the node has stopped; use it inside `async with Node(...) as node:`"

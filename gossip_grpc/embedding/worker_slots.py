@@ -22,9 +22,9 @@ from pathlib import Path
 
 from gossip_grpc.config import Config
 from gossip_grpc.errors import ConfigError
-from gossip_grpc.platforms.forks import register_fork_hooks
 from gossip_grpc.platforms.locks import open_directory_lock, try_lock
 from gossip_grpc.platforms.permissions import is_private_directory, user_temporary_directory
+from gossip_grpc.runtime.process import Process, current_process, on_fork
 
 MAX_ID_PREFIX_LENGTH = 110
 """Leaves room for the slot's number and a random suffix in a node ID."""
@@ -83,7 +83,7 @@ class DirectoryLock:
 
     def try_acquire(self) -> bool:
         """Take the lock, unless it has another holder."""
-        _, descriptor = _open_locks[self] = os.getpid(), open_directory_lock(self._path)
+        _, descriptor = _open_locks[self] = current_process(), open_directory_lock(self._path)
         is_held = False
         try:
             if try_lock(descriptor):
@@ -109,17 +109,17 @@ class DirectoryLock:
             os.close(entry[1])
 
 
-_open_locks: dict[DirectoryLock, tuple[int, int]] = {}  # the process ID and the descriptor
+_open_locks: dict[DirectoryLock, tuple[Process, int]] = {}  # the owner and the descriptor
 
 
 def close_inherited_locks() -> None:
     """Close a forked child's copies, which would keep the locks held after the parent's end."""
     for lock, (process, _) in _open_locks.copy().items():
-        if process != os.getpid() and not lock.is_kept_by_child():
+        if not process.is_current() and not lock.is_kept_by_child():
             lock.release()
 
 
-register_fork_hooks(after_in_child=close_inherited_locks)
+on_fork(after_in_child=close_inherited_locks)
 
 
 class WorkerSlot(DirectoryLock):

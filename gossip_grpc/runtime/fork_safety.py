@@ -19,8 +19,8 @@ from pathlib import Path
 import grpc
 
 from gossip_grpc.errors import GossipError
-from gossip_grpc.platforms.forks import register_fork_hooks
 from gossip_grpc.platforms.process_data import HAS_THREAD_NAMES, list_threads
+from gossip_grpc.runtime.process import current_process, on_fork
 from gossip_grpc.security import tls
 
 SHUTDOWN_TIMEOUT = 2.0
@@ -43,19 +43,11 @@ class _ForkState:
         self.is_grpc_running = False
         self.lacks_threads = False  # forked from a running gRPC whose fork support is off
         self.released_at = -math.inf
-        self._process = os.getpid()
         self._pausing: set[int] = set()  # threads that are forking, and have paused the garbage collector
-        register_fork_hooks(
-            before=self._before_fork, after_in_parent=self._resume_gc, after_in_child=self._after_fork_in_child
-        )
-
-    def check_fork(self) -> None:
-        """Detect a fork that ran no hooks, as under uWSGI."""
-        if self._process != os.getpid():
-            self._after_fork_in_child()
+        on_fork(before=self._before_fork, after_in_parent=self._resume_gc, after_in_child=self._after_fork_in_child)
 
     def _before_fork(self) -> None:
-        self.check_fork()
+        current_process()  # notices an earlier fork without hooks
         if _is_fork_support_off():
             while _has_grpc_threads() and time.monotonic() < self.released_at + SHUTDOWN_TIMEOUT:
                 time.sleep(0.005)  # gRPC has no event for the end of its shutdown
@@ -72,7 +64,6 @@ class _ForkState:
         if self.has_asyncio:
             self.is_inherited = True
             gc.freeze()
-        self._process = os.getpid()
         self._pausing &= {threading.get_ident()}
         self._resume_gc()
 
@@ -91,7 +82,7 @@ def use_asyncio(feature: str) -> None:
     Raises:
         GossipError: it cannot. The message names `feature` and the fix.
     """
-    _forks.check_fork()
+    current_process()  # notices a fork without hooks
     if _forks.is_inherited:
         raise GossipError(
             f"{feature} cannot work here: this process was forked "
@@ -156,7 +147,7 @@ def use_grpc() -> None:
     Raises:
         GossipError: gRPC would hang in this process.
     """
-    _forks.check_fork()
+    current_process()  # notices a fork without hooks
     if _forks.lacks_threads:
         raise GossipError(
             "gRPC cannot work here: this process was forked while its parent was using gRPC, and "

@@ -6,8 +6,8 @@ import os
 import socket
 from weakref import WeakSet
 
-from gossip_grpc.platforms.forks import register_fork_hooks
 from gossip_grpc.platforms.sockets import allow_rebinding, record_destinations
+from gossip_grpc.runtime.process import on_fork
 
 _listening: WeakSet[socket.socket] = WeakSet()
 
@@ -19,7 +19,7 @@ def _after_fork() -> None:
             os.close(inherited.detach())
 
 
-register_fork_hooks(after_in_child=_after_fork)
+on_fork(after_in_child=_after_fork)
 
 
 def listening_socket(host: str, port: int, kind: socket.SocketKind) -> socket.socket:

@@ -18,9 +18,9 @@ from weakref import WeakSet
 
 from gossip_grpc.errors import ConfigError, NotNowError
 from gossip_grpc.platforms.files import SQLITE_VFS_WITHOUT_LOCKS, is_mounted_read_only, sqlite_uri, sync_path
-from gossip_grpc.platforms.forks import register_fork_hooks
 from gossip_grpc.platforms.locks import open_lock_file, try_lock
 from gossip_grpc.runtime.logs import get_logger
+from gossip_grpc.runtime.process import on_fork
 from gossip_grpc.storage import schema
 from gossip_grpc.storage.schema import Head
 
@@ -56,7 +56,7 @@ def _after_fork() -> None:
         directory.close_lock()
 
 
-register_fork_hooks(after_in_child=_after_fork)
+on_fork(after_in_child=_after_fork)
 
 
 def is_used_by_parent(path: Path) -> bool:

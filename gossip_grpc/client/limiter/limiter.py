@@ -25,7 +25,7 @@ from gossip_grpc.common.rate_limit import (
     decide_without_counting,
 )
 from gossip_grpc.errors import DeadlineError, GossipError, InvalidArgumentError, PermissionDeniedError, UnavailableError
-from gossip_grpc.runtime.exits import EXIT_TIMEOUT
+from gossip_grpc.runtime.process import EXIT_TIMEOUT
 
 OutagePolicy: TypeAlias = Literal["local", "allow", "reject", "raise"]
 

@@ -18,8 +18,8 @@ from gossip_grpc.client.operations.counters import add_to_counter
 from gossip_grpc.client.transport.green_threads import create_queue
 from gossip_grpc.errors import DeadlineError, GossipError, InvalidArgumentError, PermissionDeniedError, Reason
 from gossip_grpc.gen.gossip.v1 import counter_pb2 as pb
-from gossip_grpc.runtime.exits import call_at_exit
 from gossip_grpc.runtime.fork_safety import has_green_threads
+from gossip_grpc.runtime.process import call_at_exit
 
 REPORT_INTERVAL = 0.1
 """The most seconds between two reports."""

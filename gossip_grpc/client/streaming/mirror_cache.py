@@ -24,7 +24,7 @@ from gossip_grpc.client.calls import CancelToken
 from gossip_grpc.client.logs import log_visibly
 from gossip_grpc.client.results import Value
 from gossip_grpc.platforms.files import sync_descriptor
-from gossip_grpc.runtime.exits import call_at_exit
+from gossip_grpc.runtime.process import call_at_exit
 
 SAVE_INTERVAL = 1.0
 """Minimum seconds between two writes of the file, because each one writes all keys."""

@@ -22,8 +22,10 @@ import grpc
 
 from gossip_grpc.client.calls import CancelToken
 from gossip_grpc.client.transport.green_threads import create_queue
-from gossip_grpc.platforms.forks import register_fork_hooks
 from gossip_grpc.runtime.fork_safety import has_green_threads
+from gossip_grpc.runtime.process import Process, current_process, keep_inherited, on_fork
+
+__all__ = ["guard_call", "keep_inherited", "track"]
 
 FORK_WAIT_TIMEOUT = 0.25
 """Seconds for which a fork waits for each kind of thread. It then proceeds, since most children survive.
@@ -31,16 +33,13 @@ FORK_WAIT_TIMEOUT = 0.25
 The wait is short because Python discards exceptions that signal handlers raise during a fork hook.
 """
 
-_callers: list[tuple[int, int]] = []
+_callers: list[tuple[Process, int]] = []
 """The process and thread of each open call. A list can be changed without a lock."""
 
 _forks: dict[CancelToken, int] = {}
 """For each fork in progress, a token that is set when it completes, and the forking thread."""
 
 _clients: WeakSet[_ForkAware] = WeakSet()
-
-_inherited: list[object] = []
-"""Connections and calls of parent processes. gRPC might hang or crash if they were closed or collected here."""
 
 
 class _ForkAware(Protocol):
@@ -56,15 +55,10 @@ def track(client: _ForkAware) -> None:
     _clients.add(client)
 
 
-def keep_inherited(resource: object) -> None:
-    """Keep a gRPC object of the parent process alive, so that this process never closes it."""
-    _inherited.append(resource)
-
-
 @contextmanager
 def guard_call() -> Iterator[None]:
     """Wrap a gRPC call, so that it waits for forks in other threads, and they wait for it."""
-    caller = (os.getpid(), get_ident())
+    caller = (current_process(), get_ident())
     try:
         _callers.append(caller)  # first, so that either the fork sees the call or the call sees the fork
         if _forks:
@@ -75,7 +69,7 @@ def guard_call() -> Iterator[None]:
             _callers.remove(caller)
 
 
-def _wait_for_forks(caller: tuple[int, int]) -> None:
+def _wait_for_forks(caller: tuple[Process, int]) -> None:
     deadline = time.monotonic() + 4 * FORK_WAIT_TIMEOUT  # bounded, since other threads may fork continuously
     while (left := deadline - time.monotonic()) > 0:
         forks = [fork for fork, forker in _forks.copy().items() if forker != caller[1] and not fork.is_set]
@@ -98,11 +92,11 @@ def _pause_calls() -> None:
 
 
 def _hold_calls(forker: int, channels: Sequence[grpc.Channel], ready: CancelToken) -> None:
-    process, fork = os.getpid(), CancelToken()
+    process, fork = current_process(), CancelToken()
     _forks[fork] = forker
     try:
         deadline = time.monotonic() + FORK_WAIT_TIMEOUT
-        while any(one[0] == process and one[1] != forker for one in _callers.copy()) and time.monotonic() < deadline:
+        while any(one[0] is process and one[1] != forker for one in _callers.copy()) and time.monotonic() < deadline:
             time.sleep(0.001)  # poll, because an event's lock is not safe in a signal handler
         for channel in channels:
             with suppress(ValueError, Empty):  # the channel is closed, or its thread did not arrive in time
@@ -149,4 +143,4 @@ def _reset_in_child() -> None:
         client._reset_after_fork()  # noqa: SLF001
 
 
-register_fork_hooks(before=_pause_calls, after_in_parent=_resume_calls, after_in_child=_reset_in_child)
+on_fork(before=_pause_calls, after_in_parent=_resume_calls, after_in_child=_reset_in_child)

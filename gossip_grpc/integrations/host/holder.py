@@ -30,7 +30,7 @@ from gossip_grpc.integrations.host import table
 from gossip_grpc.integrations.host.settings import identify_cluster, prepare_host_directory
 from gossip_grpc.platforms.children import start_in_group
 from gossip_grpc.platforms.forks import register_fork_hooks
-from gossip_grpc.runtime.exits import call_at_exit
+from gossip_grpc.runtime.process import call_at_exit
 
 SUPERVISION_INTERVAL = 1.0
 """Mean seconds between a worker's attempts to become the holder."""
