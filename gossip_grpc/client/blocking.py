@@ -28,12 +28,12 @@ from gossip_grpc.client.transport.failures import (
     Failure,
     partition_failure,
 )
-from gossip_grpc.client.transport.green_threads import call_in_native_thread, is_grpc_blocking
 from gossip_grpc.client.transport.monitor import HEALTH_REQUEST
 from gossip_grpc.client.transport.pipeline import Pipeline
 from gossip_grpc.common.responses import is_empty
 from gossip_grpc.errors import GossipError
 from gossip_grpc.runtime.fork_safety import release_grpc, use_threads
+from gossip_grpc.runtime.green_threads import call_in_native_thread, is_grpc_blocking
 from gossip_grpc.security import Credentials, tls
 
 T = TypeVar("T")

@@ -19,7 +19,6 @@ from grpc_health.v1 import health_pb2
 from gossip_grpc.client import arguments as checked
 from gossip_grpc.client.logs import client_log
 from gossip_grpc.client.results import Session
-from gossip_grpc.client.transport.green_threads import create_queue
 from gossip_grpc.gen.gossip.v1 import (
     cluster_pb2_grpc,
     counter_pb2_grpc,
@@ -31,6 +30,7 @@ from gossip_grpc.gen.gossip.v1 import (
     set_pb2_grpc,
 )
 from gossip_grpc.platforms.waits import wait_for_item
+from gossip_grpc.runtime.green_threads import create_queue
 
 DEFAULT_RECONNECT = math.inf
 """Seconds for which an interrupted stream tries to reconnect."""

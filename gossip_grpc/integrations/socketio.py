@@ -28,10 +28,10 @@ from gossip_grpc.client import ResetCause, ResultStream, SubscriptionEvent
 from gossip_grpc.client.calls import ClientCall
 from gossip_grpc.client.operations.events import publish_event
 from gossip_grpc.client.transport.connections import DEFAULT_TIMEOUT
-from gossip_grpc.client.transport.green_threads import call_in_thread_pool, enable_gevent
 from gossip_grpc.errors import without_extra
 from gossip_grpc.integrations._socketio_backlog import MessageBacklog, OutgoingMessage
 from gossip_grpc.runtime.fork_safety import has_green_threads, use_threads
+from gossip_grpc.runtime.green_threads import call_in_thread_pool, enable_gevent
 from gossip_grpc.runtime.process import EXIT_TIMEOUT, call_at_exit
 from gossip_grpc.runtime.tasks import cancel_abandoned_tasks
 

@@ -89,7 +89,7 @@ def use_asyncio(feature: str) -> None:
             "after its parent had used gRPC with asyncio, as nodes "
             "and AsyncClient do; start it with `spawn`, fork before that use (uWSGI: `--lazy-apps`), or use `Client`"
         )
-    if _has_gevent():
+    if has_gevent():
         raise GossipError(f"{feature} cannot work with gevent, which has replaced the threads of gRPC; use `Client`")
     use_threads(feature)
     _forks.has_asyncio = True
@@ -107,7 +107,7 @@ def use_threads(feature: str) -> None:
             f"{feature} cannot work with eventlet, which has replaced the threads of gRPC; call "
             "`eventlet.monkey_patch(thread=False)`, or use gevent"
         )
-    if _has_gevent() and "grpc.experimental.gevent" not in sys.modules:  # gRPC does not expose whether init_gevent ran
+    if has_gevent() and "grpc.experimental.gevent" not in sys.modules:  # gRPC does not expose whether init_gevent ran
         raise GossipError(
             f"{feature} cannot work with gevent until gRPC is set "
             "up for it; call `grpc.experimental.gevent.init_gevent()`"
@@ -116,7 +116,7 @@ def use_threads(feature: str) -> None:
 
 def has_green_threads() -> bool:
     """Whether gevent or eventlet has monkey-patched threading."""
-    return _has_gevent() or _has_eventlet()
+    return has_gevent() or _has_eventlet()
 
 
 def _has_eventlet() -> bool:
@@ -124,7 +124,8 @@ def _has_eventlet() -> bool:
     return patcher is not None and patcher.is_monkey_patched("thread")
 
 
-def _has_gevent() -> bool:
+def has_gevent() -> bool:
+    """Whether gevent has monkey-patched threading."""
     monkey = sys.modules.get("gevent.monkey")
     return monkey is not None and monkey.is_module_patched("threading")
 

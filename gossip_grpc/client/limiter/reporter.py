@@ -15,10 +15,10 @@ from gossip_grpc.client.calls import CancelToken, StreamHealth
 from gossip_grpc.client.limiter.calls import LimiterTransport, recalls_stream, report_call
 from gossip_grpc.client.limiter.ledger import Ledger
 from gossip_grpc.client.operations.counters import add_to_counter
-from gossip_grpc.client.transport.green_threads import create_queue
 from gossip_grpc.errors import DeadlineError, GossipError, InvalidArgumentError, PermissionDeniedError, Reason
 from gossip_grpc.gen.gossip.v1 import counter_pb2 as pb
 from gossip_grpc.runtime.fork_safety import has_green_threads
+from gossip_grpc.runtime.green_threads import create_queue
 from gossip_grpc.runtime.process import call_at_exit
 
 REPORT_INTERVAL = 0.1

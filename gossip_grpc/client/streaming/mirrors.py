@@ -28,8 +28,8 @@ from gossip_grpc.client.streaming.background_stream import (
 )
 from gossip_grpc.client.streaming.mirror_cache import MirrorCache
 from gossip_grpc.client.streaming.mirror_contents import AcknowledgedWrite, MirrorContents, Replica, writes_of
-from gossip_grpc.client.transport.green_threads import enable_gevent
 from gossip_grpc.platforms.forks import register_fork_hooks
+from gossip_grpc.runtime.green_threads import enable_gevent
 
 OnChange: TypeAlias = Callable[[str, Value | None], object]
 """A callback that receives a key and its new value, or None if the key was removed."""

@@ -21,8 +21,8 @@ from weakref import WeakSet
 import grpc
 
 from gossip_grpc.client.calls import CancelToken
-from gossip_grpc.client.transport.green_threads import create_queue
 from gossip_grpc.runtime.fork_safety import has_green_threads
+from gossip_grpc.runtime.green_threads import create_queue
 from gossip_grpc.runtime.process import Process, current_process, keep_inherited, on_fork
 
 __all__ = ["guard_call", "keep_inherited", "track"]

@@ -40,9 +40,9 @@ from gossip_grpc.client.transport.breaker import CircuitBreaker
 from gossip_grpc.client.transport.connections import ClosedError, PinnedCluster
 from gossip_grpc.client.transport.failover import PROBE_TIMEOUT, Attempts, NextStep, Target, Targets
 from gossip_grpc.client.transport.failures import NOT_SERVING, Failure, failure_of, unreachable_failure
-from gossip_grpc.client.transport.green_threads import create_queue
 from gossip_grpc.client.transport.retries import FailureClass
 from gossip_grpc.common.responses import CLUSTER
+from gossip_grpc.runtime.green_threads import create_queue
 
 HEALTH_REQUEST = health_pb2.HealthCheckRequest()
 

@@ -11,7 +11,7 @@ from importlib import import_module
 from typing import Any, TypeVar
 
 from gossip_grpc.errors import GossipError
-from gossip_grpc.runtime.fork_safety import has_green_threads, use_threads
+from gossip_grpc.runtime.fork_safety import has_gevent, has_green_threads, use_threads
 
 T = TypeVar("T")
 
@@ -27,7 +27,7 @@ def create_queue() -> queue.SimpleQueue[Any]:
 
 def enable_gevent() -> None:
     """Make gRPC yield to other greenlets, if gevent has patched threads and the application has not done so itself."""
-    if _has_gevent_threads() and "grpc.experimental.gevent" not in sys.modules:
+    if has_gevent() and "grpc.experimental.gevent" not in sys.modules:
         import_module("grpc.experimental.gevent").init_gevent()
 
 
@@ -44,7 +44,7 @@ def call_in_native_thread(function: Callable[[], T]) -> T:
     """Call a function that waits inside gRPC. If that would block all green threads, use their library's pool."""
     if not is_grpc_blocking():
         return function()
-    if not (is_gevent := _has_gevent_threads()):
+    if not (is_gevent := has_gevent()):
         _make_grpc_lock_native()
     return call_in_thread_pool(function, is_gevent=is_gevent)
 
@@ -71,8 +71,3 @@ def call_in_thread_pool(function: Callable[[], T], *, is_gevent: bool) -> T:
     if errors:
         raise errors[0]
     return results[0]
-
-
-def _has_gevent_threads() -> bool:
-    monkey = sys.modules.get("gevent.monkey")
-    return monkey is not None and monkey.is_module_patched("threading")
