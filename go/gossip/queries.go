@@ -135,7 +135,7 @@ func (r *responder) answer(ctx context.Context, stub gossipv1.QueryServiceClient
 	}
 	ctx, cancel := context.WithDeadline(ctx, deadline)
 	defer cancel()
-	answer := &gossipv1.QueryServiceAnswerRequest{Name: query.Name, Id: query.Id}
+	answer := &gossipv1.QueryServiceAnswerRequest{Name: query.Name, Id: query.Id, NodeId: query.NodeId}
 	select {
 	case r.slots <- struct{}{}:
 		output, err := r.runHandler(ctx, append(query.Payload.GetData(), query.Payload.GetText()...))

@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import asyncio
-import time
 from collections import deque
 from collections.abc import AsyncGenerator, Collection, Iterator
 from contextlib import contextmanager
@@ -21,8 +20,15 @@ from gossip_grpc.gen.gossip.v1.query_pb2 import Query, QueryAnswer
 from gossip_grpc.peers.channels import QUERY
 from gossip_grpc.peers.driver import Driver
 from gossip_grpc.peers.failures import summarize_call_error
+from gossip_grpc.platforms.clocks import seconds_since_boot
 from gossip_grpc.queries.relay import QueryRelay
-from gossip_grpc.queries.responders import LocalResponders, check_peer_query, set_time_left, stopping_error
+from gossip_grpc.queries.responders import (
+    LocalResponders,
+    check_peer_query,
+    limit_answer,
+    set_time_left,
+    stopping_error,
+)
 
 MAX_ASKED_QUERIES = 128
 """The most queries that one node asks concurrently."""
@@ -38,6 +44,9 @@ RELAY_TIMEOUT = 1.5
 
 POLL_INTERVAL = 0.25
 """Seconds between checks for members that have died, and between attempts to call a member."""
+
+FORWARD_TIMEOUT = 5.0
+"""Seconds that a member has to accept a forwarded answer."""
 
 
 class NodeQueries:
@@ -69,18 +78,35 @@ class NodeQueries:
         finally:
             self._quota.release(client)
 
+    async def deliver_answer(self, answer: query_pb2.QueryServiceAnswerRequest) -> bool:
+        """Pass a responder's answer to the member that has delivered the query. Returns whether it was accepted."""
+        if answer.node_id in ("", self.driver.background.node_id):
+            return self.responders.accept_answer(answer)
+        address = self.driver.engine.view.membership.address(answer.node_id)
+        if address is None:
+            return False
+        limit_answer(answer)
+        request = peer_pb2.QueryRequest(target_node_id=answer.node_id, forwarded_answer=answer)
+        try:
+            response = await self.driver.call_peer(QUERY, address, request, FORWARD_TIMEOUT)
+            return peer_pb2.QueryResponse.FromString(response).accepted
+        except (grpc.aio.AioRpcError, DecodeError):
+            return False
+
     async def handle_call(self, request: peer_pb2.QueryRequest) -> peer_pb2.QueryResponse:
-        """Serve a direct call of an asking node. Raises RemoteError if it is rejected."""
+        """Serve a direct call of an asking node, or a forwarded answer. Raises RemoteError if it is rejected."""
         driver, answer = self.driver, None
         driver.step(lambda _: driver.protocol.check_caller(request.sender))
         run = driver.engine.store.run
         if request.target_node_id != driver.background.node_id:
             raise RemoteError(f"this address now belongs to {driver.background.node_id}", field="target_node_id")
+        if request.HasField("forwarded_answer"):
+            return peer_pb2.QueryResponse(accepted=self.responders.accept_answer(request.forwarded_answer))
         if request.HasField("query") and request.run == run:
             check_peer_query(request.query)
             first_sent_at = request.first_sent_seconds if request.HasField("first_sent_seconds") else None
             answer = await self.responders.fetch_answer(request.query, first_sent_at)
-        return peer_pb2.QueryResponse(clock_seconds=time.monotonic(), run=run, answer=answer)
+        return peer_pb2.QueryResponse(clock_seconds=seconds_since_boot(), run=run, answer=answer)
 
     def close(self) -> None:
         """End all queries and responders, because the node is stopping."""
@@ -94,7 +120,7 @@ class AskedQuery:
     def __init__(self, node: NodeQueries, query: Query, addressed: Collection[str]) -> None:
         self._node = node
         self._query = query
-        self._started_at = time.monotonic()
+        self._started_at = seconds_since_boot()
         self._deadline = query.start_by_seconds
         self._pending = dict.fromkeys(addressed, "the member has not responded")  # with the error for a timeout
         self._sent: set[str] = set()
@@ -140,7 +166,7 @@ class AskedQuery:
     async def _monitor_members(self) -> None:
         relay_deadline = self._started_at + min(RELAY_TIMEOUT, (self._deadline - self._started_at) / 3)
         for deadline in (relay_deadline, self._deadline):
-            while (left := deadline - time.monotonic()) > 0:
+            while (left := deadline - seconds_since_boot()) > 0:
                 await asyncio.sleep(min(left + 0.001, POLL_INTERVAL))
                 self._report_deaths()
             self._call_members(self._pending)
@@ -201,7 +227,7 @@ class AskedQuery:
             self._record_progress(name, "the handler has not finished in time")
             return await self._node.responders.fetch_answer(self._query)
         reading, clock = await self._send_request(peer_pb2.QueryRequest(target_node_id=name)), RemoteClock()
-        clock.record_reading(reading.clock_seconds, time.monotonic())
+        clock.record_reading(reading.clock_seconds, seconds_since_boot())
         request = peer_pb2.QueryRequest(target_node_id=name, run=reading.run, query=self._query)
         request.query.start_by_seconds = clock.to_remote(self._deadline)
         set_time_left(request.query, self._deadline)
@@ -219,5 +245,5 @@ class AskedQuery:
         address = driver.engine.view.membership.address(request.target_node_id)
         if address is None:
             raise RemoteError("the member was removed")
-        left = max(self._deadline - time.monotonic(), 0.001)
+        left = max(self._deadline - seconds_since_boot(), 0.001)
         return peer_pb2.QueryResponse.FromString(await driver.call_peer(QUERY, address, request, left))

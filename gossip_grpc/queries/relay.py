@@ -8,7 +8,6 @@ here: a relay reports the members that it cannot serve, and the asking node call
 from __future__ import annotations
 
 import asyncio
-import time
 from collections import defaultdict
 from collections.abc import Callable, Collection, Iterable, Iterator
 from dataclasses import dataclass, field
@@ -20,6 +19,7 @@ from gossip_grpc.gen.gossip.v1.peer_pb2 import LinkFrame, LinkQuery, LinkRequest
 from gossip_grpc.gen.gossip.v1.query_pb2 import Query, QueryAnswer
 from gossip_grpc.peers.driver import Driver
 from gossip_grpc.peers.links import Link
+from gossip_grpc.platforms.clocks import seconds_since_boot
 from gossip_grpc.queries.responders import LocalResponders, check_peer_query, timeout_of
 
 MAX_RELAYED_ANSWER_BYTES = 4 << 10
@@ -103,7 +103,7 @@ class QueryRelay:
             return
         content = frame.query
         link.clock = link.clock or RemoteClock()
-        link.clock.record_reading(content.clock_seconds, time.monotonic())
+        link.clock.record_reading(content.clock_seconds, seconds_since_boot())
         if content.HasField("report"):
             self.own_queries.get(content.report.query_id, self._merge_report)(content.report)
         elif content.HasField("query"):
@@ -161,7 +161,7 @@ class QueryRelay:
         return next((link for link in reversed(links) if link.clock and not link.is_closing), None)
 
     def _send_frame(self, link: Link, content: LinkQuery) -> bool:
-        content.clock_seconds = time.monotonic()
+        content.clock_seconds = seconds_since_boot()
         return self._driver.streams.write_query(
             link, LinkRequest(frames=[LinkFrame(query=content)]).SerializeToString()
         )

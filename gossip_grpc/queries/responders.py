@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import asyncio
 import re
-import time
 from collections.abc import AsyncGenerator, Callable
 from contextlib import suppress
 from dataclasses import dataclass, field
@@ -14,6 +13,7 @@ from gossip_grpc.core.model.limits import is_name
 from gossip_grpc.errors import LocalError, NotReadyError, Reason, RemoteError
 from gossip_grpc.gen.gossip.v1 import common_pb2, query_pb2
 from gossip_grpc.gen.gossip.v1.query_pb2 import Query, QueryAnswer
+from gossip_grpc.platforms.clocks import seconds_since_boot
 
 MAX_RUNNING_QUERIES = 512
 """The most queries that wait for the responders of one node."""
@@ -51,6 +51,15 @@ def payload_size(payload: common_pb2.Value) -> int:
     return len(payload.data or payload.text.encode())
 
 
+def limit_answer(request: query_pb2.QueryServiceAnswerRequest) -> None:
+    """Truncate an answer's error, and replace an oversized payload with an error."""
+    request.DiscardUnknownFields()
+    request.error = request.error[:MAX_ERROR_LENGTH]
+    if (size := payload_size(request.payload)) > MAX_PAYLOAD_BYTES:
+        request.error = f"the answer has {size:,} bytes; at most {MAX_PAYLOAD_BYTES:,} are allowed"
+        request.ClearField("payload")
+
+
 def timeout_of(query: Query) -> float:
     """Return the seconds that were left when a query was sent."""
     return query.timeout.seconds + query.timeout.nanos / 1e9
@@ -58,7 +67,7 @@ def timeout_of(query: Query) -> float:
 
 def set_time_left(query: Query, deadline: float) -> None:
     """Update a query's timeout just before it is sent."""
-    query.timeout.FromNanoseconds(max(int((deadline - time.monotonic()) * 1e9), 0))
+    query.timeout.FromNanoseconds(max(int((deadline - seconds_since_boot()) * 1e9), 0))
 
 
 def stopping_error() -> NotReadyError:
@@ -72,6 +81,11 @@ class _ResponderStream:
     running: set[str] = field(default_factory=set)
     unsent: dict[str, tuple[Query, float]] = field(default_factory=dict)  # each with its deadline
     has_news: asyncio.Event = field(default_factory=asyncio.Event)
+    expired: int = 0  # queries that have timed out since its last answer
+
+    def load(self) -> tuple[bool, int]:
+        """The sort key for the next query. Expired queries count, or a hung responder would look idle."""
+        return len(self.running) >= MAX_RUNNING_HANDLERS, len(self.running) + self.expired
 
 
 class LocalResponders:
@@ -80,7 +94,7 @@ class LocalResponders:
     def __init__(self, node_id: str) -> None:
         self._node_id = node_id
         self._loop = asyncio.get_running_loop()
-        self._started_at = time.monotonic()
+        self._started_at = seconds_since_boot()
         self._is_closed = False
         self._streams: dict[str, list[_ResponderStream]] = {}
         self._running: dict[str, tuple[_ResponderStream, OnAnswer]] = {}
@@ -90,7 +104,7 @@ class LocalResponders:
 
     def run_query(self, query: Query, on_answer: OnAnswer) -> bool:
         """Start a query that a relay has delivered. Returns False if it is a duplicate, or may have expired."""
-        now = time.monotonic()
+        now = seconds_since_boot()
         if query.id in self._seen or not now < query.start_by_seconds:
             return False
         if len(self._seen) >= MAX_REMEMBERED_QUERIES:
@@ -101,7 +115,7 @@ class LocalResponders:
         self._seen.add(query.id)
         # unsupervised: it only drops state. The margin covers the coarse clock of the event loop.
         self._loop.call_later(timeout_of(query) + 0.05, self._expire_query, query.id)
-        stream = min(self._streams.get(query.name, ()), key=lambda one: len(one.running), default=None)
+        stream = min(self._streams.get(query.name, ()), key=_ResponderStream.load, default=None)
         if stream is None:
             answer = self._build_failure(query_pb2.ANSWER_STATUS_NO_RESPONDER, f"nothing responds to {query.name}")
         elif len(stream.running) >= MAX_RUNNING_HANDLERS or len(self._running) >= MAX_RUNNING_QUERIES:
@@ -150,7 +164,7 @@ class LocalResponders:
         stream = _ResponderStream(name)
         self._streams.setdefault(name, []).append(stream)
         try:
-            yield query_pb2.QueryServiceRespondResponse(clock_seconds=time.monotonic(), is_first=True)
+            yield query_pb2.QueryServiceRespondResponse(clock_seconds=seconds_since_boot(), is_first=True)
             while not self._is_closed:
                 query = None
                 if not stream.unsent:
@@ -160,8 +174,9 @@ class LocalResponders:
                             await stream.has_news.wait()
                 if stream.unsent:
                     query, deadline = stream.unsent.pop(next(iter(stream.unsent)))
+                    query.node_id = self._node_id
                     set_time_left(query, deadline)
-                yield query_pb2.QueryServiceRespondResponse(query=query, clock_seconds=time.monotonic())
+                yield query_pb2.QueryServiceRespondResponse(query=query, clock_seconds=seconds_since_boot())
             raise stopping_error()
         finally:
             self._streams[name].remove(stream)
@@ -173,12 +188,10 @@ class LocalResponders:
         """Pass on a responder's answer. Returns False if no such query is waiting for one."""
         if request.id not in self._running or self._running[request.id][0].name != request.name:
             return False
-        request.DiscardUnknownFields()
-        answer = self._build_failure(query_pb2.ANSWER_STATUS_FAILED, request.error[:MAX_ERROR_LENGTH])
+        limit_answer(request)
+        answer = self._build_failure(query_pb2.ANSWER_STATUS_FAILED, request.error)
         if request.is_busy:
             answer.status, answer.error = query_pb2.ANSWER_STATUS_BUSY, "too many handlers are still running"
-        elif (size := payload_size(request.payload)) > MAX_PAYLOAD_BYTES:
-            answer.error = f"the answer has {size:,} bytes; at most {MAX_PAYLOAD_BYTES:,} are allowed"
         else:
             if request.HasField("payload"):
                 answer.payload.CopyFrom(request.payload)
@@ -206,7 +219,10 @@ class LocalResponders:
         stream, on_answer = self._running.pop(query_id)
         stream.running.remove(query_id)
         stream.unsent.pop(query_id, None)
-        if answer is not None:
+        if answer is None:
+            stream.expired += 1
+        else:
+            stream.expired = 0
             self._retain_answer(query_id, answer)
             on_answer(answer)
 

@@ -11,6 +11,7 @@ from concurrent.futures import ThreadPoolExecutor
 from contextlib import AsyncExitStack
 from typing import Any
 
+import grpc.aio
 import pytest
 
 from gossip_grpc import AsyncClient, Client, Node, testing
@@ -25,7 +26,8 @@ from gossip_grpc.client import (
 )
 from gossip_grpc.common.queries import MAX_PAYLOAD_BYTES, MAX_RUNNING_HANDLERS
 from gossip_grpc.errors import LocalError
-from gossip_grpc.gen.gossip.v1 import query_pb2
+from gossip_grpc.gen.gossip.v1 import query_pb2, query_pb2_grpc
+from gossip_grpc.platforms.clocks import seconds_since_boot
 from gossip_grpc.queries import asking, responders
 from gossip_grpc.queries.relay import QueryRelay
 from gossip_grpc.security import access
@@ -158,6 +160,44 @@ async def test_hung_handlers_are_bounded_and_harm_no_other(monkeypatch: pytest.M
         assert all(result.ok for result in await asyncio.gather(*asks))
 
 
+async def test_a_hung_responder_gets_no_queries_while_another_is_idle() -> None:
+    async with cluster(1) as [node], grpc.aio.insecure_channel(node.client_address) as channel:
+        hung = query_pb2_grpc.QueryServiceStub(channel).Respond(query_pb2.QueryServiceRespondRequest(name="q"))
+        await hung.read()
+        async with node.query.respond("q", lambda _: "healthy"):
+            assert statuses(await node.query.ask("q", timeout=0.5)) == {"n0": "timed_out"}
+            await until(lambda: not node.running.queries.responders._running)  # noqa: SLF001
+            for _ in range(3):
+                assert (await node.query.ask("q", timeout=DEADLINE)).ok
+
+
+async def test_an_answer_that_reaches_another_node_counts_for_its_own_member() -> None:
+    async with cluster(2) as nodes, AsyncExitStack() as stack:
+        await agree(*nodes)
+        channels = [await stack.enter_async_context(grpc.aio.insecure_channel(node.client_address)) for node in nodes]
+        stubs = [query_pb2_grpc.QueryServiceStub(channel) for channel in channels]
+        streams = [stub.Respond(query_pb2.QueryServiceRespondRequest(name="q"), timeout=DEADLINE) for stub in stubs]
+        for stream in streams:
+            await stream.read()
+        asked = asyncio.create_task(nodes[0].query.ask("q", timeout=DEADLINE))
+        queries = [(await stream.read()).query for stream in streams]
+        for query, other, text in zip(queries, reversed(stubs), ("first", "second"), strict=True):
+            answer = query_pb2.QueryServiceAnswerRequest(name="q", id=query.id, node_id="n9", payload={"text": text})
+            assert not (await other.Answer(answer)).accepted
+            answer.node_id = query.node_id
+            assert [(await other.Answer(answer)).accepted for _ in range(2)] == [True, False]
+        assert {answer.node_id: answer.payload for answer in await asked} == {"n0": "first", "n1": "second"}
+
+
+@pytest.mark.skipif(sys.platform != "linux", reason="imitates the clocks of Linux")
+async def test_a_query_expires_while_the_machine_is_suspended(monkeypatch: pytest.MonkeyPatch) -> None:
+    query = query_pb2.Query(id="1", name="q", start_by_seconds=seconds_since_boot() + 60, timeout={"seconds": 60})
+    read_clock = time.clock_gettime
+    monkeypatch.setattr(time, "clock_gettime", lambda clock: read_clock(clock) + 61 * (clock == time.CLOCK_BOOTTIME))
+    answer = await responders.LocalResponders("n0").fetch_answer(query)
+    assert answer.error == "the query arrived too late to run"
+
+
 async def test_a_query_leaves_nothing_behind() -> None:
     async with cluster(2) as nodes, AsyncExitStack() as stack:
         await respond_everywhere(stack, nodes)
@@ -172,8 +212,8 @@ async def test_a_query_leaves_nothing_behind() -> None:
 
 
 async def test_a_restarted_member_does_not_run_a_second_copy() -> None:
-    query = query_pb2.Query(id="1", name="q", start_by_seconds=time.monotonic() + DEADLINE, timeout={"seconds": 9})
-    first_sent_at = time.monotonic() - 1
+    query = query_pb2.Query(id="1", name="q", start_by_seconds=seconds_since_boot() + DEADLINE, timeout={"seconds": 9})
+    first_sent_at = seconds_since_boot() - 1
     answer = await responders.LocalResponders("a").fetch_answer(query, first_sent_at)
     assert answer.status == query_pb2.ANSWER_STATUS_DIED
 

@@ -48,6 +48,8 @@ class Query:
     """The node id of the asking node."""
     deadline: float
     """The value of `time.monotonic()` after which an answer is ignored."""
+    node_id: str = ""
+    """The member for which the handler answers. Empty from nodes before 0.6.0."""
 
     @property
     def seconds_left(self) -> float:

@@ -65,7 +65,7 @@ class _BaseResponder(BaseBackgroundStream[QueryServiceRespondResponse]):
             self._recent.append(sent.id)
             offset = now - self._node_clock.to_remote(now)
             deadline = event.clock_seconds + read_seconds(sent.timeout) + offset
-            query = Query(sent.id, sent.name, read_value(sent.payload), sent.asked_by, deadline)
+            query = Query(sent.id, sent.name, read_value(sent.payload), sent.asked_by, deadline, sent.node_id)
             self._start_handler(query, sent.start_by_seconds + offset)
         return True
 
@@ -75,7 +75,10 @@ class _BaseResponder(BaseBackgroundStream[QueryServiceRespondResponse]):
 
     def _build_answer(self, query: Query, outcome: object) -> ClientCall[None]:
         """Return the call that reports a handler's result or exception."""
-        request, error = QueryServiceAnswerRequest(name=query.name, id=query.id, is_busy=outcome is _BUSY), ""
+        request = QueryServiceAnswerRequest(
+            name=query.name, id=query.id, node_id=query.node_id, is_busy=outcome is _BUSY
+        )
+        error = ""
         if isinstance(outcome, CommandError):
             error, outcome = str(outcome), outcome.output
             client_log.warning("a handler of %s has failed: %s", query.name, error)

@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import secrets
-import time
 from collections.abc import AsyncIterator
 from contextlib import aclosing
 from typing import Any
@@ -14,6 +13,7 @@ from gossip_grpc.core.members.membership import MemberState
 from gossip_grpc.discovery.checks import decode_seconds
 from gossip_grpc.errors import LocalError, Reason
 from gossip_grpc.gen.gossip.v1 import query_pb2, query_pb2_grpc
+from gossip_grpc.platforms.clocks import seconds_since_boot
 from gossip_grpc.queries.asking import AskedQuery
 from gossip_grpc.queries.responders import check_query_name, payload_size, stopping_error
 from gossip_grpc.server.methods import client_of
@@ -63,7 +63,7 @@ class QueryServicer(query_pb2_grpc.QueryServiceServicer):
             name=request.name,
             payload=request.payload,
             asked_by=self._node.config.node_id,
-            start_by_seconds=time.monotonic() + timeout,
+            start_by_seconds=seconds_since_boot() + timeout,
         )
 
     def _select_members(self, request: query_pb2.QueryServiceAskRequest) -> tuple[list[str], list[str]]:
@@ -100,4 +100,4 @@ class QueryServicer(query_pb2_grpc.QueryServiceServicer):
         self, request: query_pb2.QueryServiceAnswerRequest, context: Any
     ) -> query_pb2.QueryServiceAnswerResponse:
         check_query_name(request.name)
-        return query_pb2.QueryServiceAnswerResponse(accepted=self._node.queries.responders.accept_answer(request))
+        return query_pb2.QueryServiceAnswerResponse(accepted=await self._node.queries.deliver_answer(request))

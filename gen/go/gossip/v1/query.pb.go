@@ -338,8 +338,10 @@ type Query struct {
 	Timeout *durationpb.Duration `protobuf:"bytes,5,opt,name=timeout,proto3" json:"timeout,omitempty"`
 	// The handler must not start after this time on the receiving node's monotonic clock, in seconds.
 	StartBySeconds float64 `protobuf:"fixed64,6,opt,name=start_by_seconds,json=startBySeconds,proto3" json:"start_by_seconds,omitempty"`
-	unknownFields  protoimpl.UnknownFields
-	sizeCache      protoimpl.SizeCache
+	// The member for which the responder answers. Empty between nodes, and from nodes before 0.6.0.
+	NodeId        string `protobuf:"bytes,7,opt,name=node_id,json=nodeId,proto3" json:"node_id,omitempty"`
+	unknownFields protoimpl.UnknownFields
+	sizeCache     protoimpl.SizeCache
 }
 
 func (x *Query) Reset() {
@@ -412,6 +414,13 @@ func (x *Query) GetStartBySeconds() float64 {
 		return x.StartBySeconds
 	}
 	return 0
+}
+
+func (x *Query) GetNodeId() string {
+	if x != nil {
+		return x.NodeId
+	}
+	return ""
 }
 
 // Request of Respond.
@@ -537,7 +546,9 @@ type QueryServiceAnswerRequest struct {
 	// Why the handler has failed; truncated to 1,000 characters. Empty for a success.
 	Error string `protobuf:"bytes,4,opt,name=error,proto3" json:"error,omitempty"`
 	// The responder has not run the query, because too many of its handlers are running.
-	IsBusy        bool `protobuf:"varint,5,opt,name=is_busy,json=isBusy,proto3" json:"is_busy,omitempty"`
+	IsBusy bool `protobuf:"varint,5,opt,name=is_busy,json=isBusy,proto3" json:"is_busy,omitempty"`
+	// The query's `node_id`. Another node forwards the answer to that member. Empty: the node that receives this call.
+	NodeId        string `protobuf:"bytes,6,opt,name=node_id,json=nodeId,proto3" json:"node_id,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -607,10 +618,17 @@ func (x *QueryServiceAnswerRequest) GetIsBusy() bool {
 	return false
 }
 
+func (x *QueryServiceAnswerRequest) GetNodeId() string {
+	if x != nil {
+		return x.NodeId
+	}
+	return ""
+}
+
 // Response of Answer.
 type QueryServiceAnswerResponse struct {
 	state protoimpl.MessageState `protogen:"open.v1"`
-	// False if the query is unknown, has expired, or was already answered.
+	// False if the query is unknown, has expired, or was already answered, or if the member `node_id` is unreachable.
 	Accepted      bool `protobuf:"varint,1,opt,name=accepted,proto3" json:"accepted,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
@@ -676,26 +694,28 @@ const file_gossip_v1_query_proto_rawDesc = "" +
 	"\bnode_ids\x18\x01 \x03(\tR\anodeIds\x12(\n" +
 	"\x10skipped_node_ids\x18\x02 \x03(\tR\x0eskippedNodeIds\x12(\n" +
 	"\x04sync\x18\x03 \x01(\v2\x14.gossip.v1.SyncStateR\x04sync\x120\n" +
-	"\aanswers\x18\x04 \x03(\v2\x16.gossip.v1.QueryAnswerR\aanswers\"\xd1\x01\n" +
+	"\aanswers\x18\x04 \x03(\v2\x16.gossip.v1.QueryAnswerR\aanswers\"\xea\x01\n" +
 	"\x05Query\x12\x0e\n" +
 	"\x02id\x18\x01 \x01(\tR\x02id\x12\x12\n" +
 	"\x04name\x18\x02 \x01(\tR\x04name\x12*\n" +
 	"\apayload\x18\x03 \x01(\v2\x10.gossip.v1.ValueR\apayload\x12\x19\n" +
 	"\basked_by\x18\x04 \x01(\tR\aaskedBy\x123\n" +
 	"\atimeout\x18\x05 \x01(\v2\x19.google.protobuf.DurationR\atimeout\x12(\n" +
-	"\x10start_by_seconds\x18\x06 \x01(\x01R\x0estartBySeconds\"0\n" +
+	"\x10start_by_seconds\x18\x06 \x01(\x01R\x0estartBySeconds\x12\x17\n" +
+	"\anode_id\x18\a \x01(\tR\x06nodeId\"0\n" +
 	"\x1aQueryServiceRespondRequest\x12\x12\n" +
 	"\x04name\x18\x01 \x01(\tR\x04name\"\x85\x01\n" +
 	"\x1bQueryServiceRespondResponse\x12&\n" +
 	"\x05query\x18\x01 \x01(\v2\x10.gossip.v1.QueryR\x05query\x12#\n" +
 	"\rclock_seconds\x18\x02 \x01(\x01R\fclockSeconds\x12\x19\n" +
-	"\bis_first\x18\x03 \x01(\bR\aisFirst\"\x9a\x01\n" +
+	"\bis_first\x18\x03 \x01(\bR\aisFirst\"\xb3\x01\n" +
 	"\x19QueryServiceAnswerRequest\x12\x12\n" +
 	"\x04name\x18\x01 \x01(\tR\x04name\x12\x0e\n" +
 	"\x02id\x18\x02 \x01(\tR\x02id\x12*\n" +
 	"\apayload\x18\x03 \x01(\v2\x10.gossip.v1.ValueR\apayload\x12\x14\n" +
 	"\x05error\x18\x04 \x01(\tR\x05error\x12\x17\n" +
-	"\ais_busy\x18\x05 \x01(\bR\x06isBusy\"8\n" +
+	"\ais_busy\x18\x05 \x01(\bR\x06isBusy\x12\x17\n" +
+	"\anode_id\x18\x06 \x01(\tR\x06nodeId\"8\n" +
 	"\x1aQueryServiceAnswerResponse\x12\x1a\n" +
 	"\baccepted\x18\x01 \x01(\bR\baccepted*\xe9\x01\n" +
 	"\fAnswerStatus\x12\x1d\n" +

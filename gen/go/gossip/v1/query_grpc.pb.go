@@ -38,9 +38,11 @@ type QueryServiceClient interface {
 	// QUERY_LIMIT) if the node has too many queries in flight.
 	Ask(ctx context.Context, in *QueryServiceAskRequest, opts ...grpc.CallOption) (grpc.ServerStreamingClient[QueryServiceAskResponse], error)
 	// Makes the caller a responder of this node, and streams the queries that it must pass to Answer. If a name has
-	// several responders, each query goes to the least busy one. A responder counts towards `max_watchers`.
+	// several responders, each query goes to the one with the fewest unanswered queries. A responder counts towards
+	// `max_watchers`.
 	Respond(ctx context.Context, in *QueryServiceRespondRequest, opts ...grpc.CallOption) (grpc.ServerStreamingClient[QueryServiceRespondResponse], error)
-	// Answers a query that Respond has delivered.
+	// Answers a query that Respond has delivered. Copy the query's `name`, `id` and `node_id`; any member then accepts the
+	// call, so it may pass through a load balancer.
 	Answer(ctx context.Context, in *QueryServiceAnswerRequest, opts ...grpc.CallOption) (*QueryServiceAnswerResponse, error)
 }
 
@@ -114,9 +116,11 @@ type QueryServiceServer interface {
 	// QUERY_LIMIT) if the node has too many queries in flight.
 	Ask(*QueryServiceAskRequest, grpc.ServerStreamingServer[QueryServiceAskResponse]) error
 	// Makes the caller a responder of this node, and streams the queries that it must pass to Answer. If a name has
-	// several responders, each query goes to the least busy one. A responder counts towards `max_watchers`.
+	// several responders, each query goes to the one with the fewest unanswered queries. A responder counts towards
+	// `max_watchers`.
 	Respond(*QueryServiceRespondRequest, grpc.ServerStreamingServer[QueryServiceRespondResponse]) error
-	// Answers a query that Respond has delivered.
+	// Answers a query that Respond has delivered. Copy the query's `name`, `id` and `node_id`; any member then accepts the
+	// call, so it may pass through a load balancer.
 	Answer(context.Context, *QueryServiceAnswerRequest) (*QueryServiceAnswerResponse, error)
 	mustEmbedUnimplementedQueryServiceServer()
 }

@@ -1951,6 +1951,7 @@ class QueryRequest(google.protobuf.message.Message):
     QUERY_FIELD_NUMBER: builtins.int
     RUN_FIELD_NUMBER: builtins.int
     FIRST_SENT_SECONDS_FIELD_NUMBER: builtins.int
+    FORWARDED_ANSWER_FIELD_NUMBER: builtins.int
     target_node_id: builtins.str
     """The member that is meant. Any other rejects the call."""
     run: builtins.int
@@ -1967,6 +1968,10 @@ class QueryRequest(google.protobuf.message.Message):
     def query(self) -> gossip_grpc.gen.gossip.v1.query_pb2.Query:
         """The query. Absent in the first call, which only reads the receiver's clock."""
 
+    @property
+    def forwarded_answer(self) -> gossip_grpc.gen.gossip.v1.query_pb2.QueryServiceAnswerRequest:
+        """In place of a query: an answer of one of the receiver's responders, which a load balancer has passed to the sender."""
+
     def __init__(
         self,
         *,
@@ -1975,9 +1980,10 @@ class QueryRequest(google.protobuf.message.Message):
         query: gossip_grpc.gen.gossip.v1.query_pb2.Query | None = ...,
         run: builtins.int = ...,
         first_sent_seconds: builtins.float | None = ...,
+        forwarded_answer: gossip_grpc.gen.gossip.v1.query_pb2.QueryServiceAnswerRequest | None = ...,
     ) -> None: ...
-    def HasField(self, field_name: typing.Literal["_first_sent_seconds", b"_first_sent_seconds", "first_sent_seconds", b"first_sent_seconds", "query", b"query", "sender", b"sender"]) -> builtins.bool: ...
-    def ClearField(self, field_name: typing.Literal["_first_sent_seconds", b"_first_sent_seconds", "first_sent_seconds", b"first_sent_seconds", "query", b"query", "run", b"run", "sender", b"sender", "target_node_id", b"target_node_id"]) -> None: ...
+    def HasField(self, field_name: typing.Literal["_first_sent_seconds", b"_first_sent_seconds", "first_sent_seconds", b"first_sent_seconds", "forwarded_answer", b"forwarded_answer", "query", b"query", "sender", b"sender"]) -> builtins.bool: ...
+    def ClearField(self, field_name: typing.Literal["_first_sent_seconds", b"_first_sent_seconds", "first_sent_seconds", b"first_sent_seconds", "forwarded_answer", b"forwarded_answer", "query", b"query", "run", b"run", "sender", b"sender", "target_node_id", b"target_node_id"]) -> None: ...
     def WhichOneof(self, oneof_group: typing.Literal["_first_sent_seconds", b"_first_sent_seconds"]) -> typing.Literal["first_sent_seconds"] | None: ...
 
 global___QueryRequest = QueryRequest
@@ -1991,10 +1997,13 @@ class QueryResponse(google.protobuf.message.Message):
     CLOCK_SECONDS_FIELD_NUMBER: builtins.int
     RUN_FIELD_NUMBER: builtins.int
     ANSWER_FIELD_NUMBER: builtins.int
+    ACCEPTED_FIELD_NUMBER: builtins.int
     clock_seconds: builtins.float
     """The responder's monotonic clock, in seconds."""
     run: builtins.int
     """Identifies this run (process start) of the responder."""
+    accepted: builtins.bool
+    """Whether a query was waiting for `forwarded_answer`."""
     @property
     def answer(self) -> gossip_grpc.gen.gossip.v1.query_pb2.QueryAnswer:
         """The answer. Absent if the request had no query for this run."""
@@ -2005,8 +2014,9 @@ class QueryResponse(google.protobuf.message.Message):
         clock_seconds: builtins.float = ...,
         run: builtins.int = ...,
         answer: gossip_grpc.gen.gossip.v1.query_pb2.QueryAnswer | None = ...,
+        accepted: builtins.bool = ...,
     ) -> None: ...
     def HasField(self, field_name: typing.Literal["answer", b"answer"]) -> builtins.bool: ...
-    def ClearField(self, field_name: typing.Literal["answer", b"answer", "clock_seconds", b"clock_seconds", "run", b"run"]) -> None: ...
+    def ClearField(self, field_name: typing.Literal["accepted", b"accepted", "answer", b"answer", "clock_seconds", b"clock_seconds", "run", b"run"]) -> None: ...
 
 global___QueryResponse = QueryResponse

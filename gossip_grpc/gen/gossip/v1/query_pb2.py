@@ -26,7 +26,7 @@ from google.protobuf import duration_pb2 as google_dot_protobuf_dot_duration__pb
 from gossip_grpc.gen.gossip.v1 import common_pb2 as gossip_dot_v1_dot_common__pb2
 
 
-DESCRIPTOR = _descriptor_pool.Default().AddSerializedFile(b'\n\x15gossip/v1/query.proto\x12\tgossip.v1\x1a\x1egoogle/protobuf/duration.proto\x1a\x16gossip/v1/common.proto\"y\n\x0bQueryAnswer\x12\x0f\n\x07node_id\x18\x01 \x01(\t\x12\'\n\x06status\x18\x02 \x01(\x0e\x32\x17.gossip.v1.AnswerStatus\x12!\n\x07payload\x18\x03 \x01(\x0b\x32\x10.gossip.v1.Value\x12\r\n\x05\x65rror\x18\x04 \x01(\t\"\xef\x01\n\x16QueryServiceAskRequest\x12\x0c\n\x04name\x18\x01 \x01(\t\x12!\n\x07payload\x18\x02 \x01(\x0b\x32\x10.gossip.v1.Value\x12\x10\n\x08node_ids\x18\x03 \x03(\t\x12\x39\n\x04tags\x18\x04 \x03(\x0b\x32+.gossip.v1.QueryServiceAskRequest.TagsEntry\x12*\n\x07timeout\x18\x05 \x01(\x0b\x32\x19.google.protobuf.Duration\x1a+\n\tTagsEntry\x12\x0b\n\x03key\x18\x01 \x01(\t\x12\r\n\x05value\x18\x02 \x01(\t:\x02\x38\x01\"\x92\x01\n\x17QueryServiceAskResponse\x12\x10\n\x08node_ids\x18\x01 \x03(\t\x12\x18\n\x10skipped_node_ids\x18\x02 \x03(\t\x12\"\n\x04sync\x18\x03 \x01(\x0b\x32\x14.gossip.v1.SyncState\x12\'\n\x07\x61nswers\x18\x04 \x03(\x0b\x32\x16.gossip.v1.QueryAnswer\"\x9c\x01\n\x05Query\x12\n\n\x02id\x18\x01 \x01(\t\x12\x0c\n\x04name\x18\x02 \x01(\t\x12!\n\x07payload\x18\x03 \x01(\x0b\x32\x10.gossip.v1.Value\x12\x10\n\x08\x61sked_by\x18\x04 \x01(\t\x12*\n\x07timeout\x18\x05 \x01(\x0b\x32\x19.google.protobuf.Duration\x12\x18\n\x10start_by_seconds\x18\x06 \x01(\x01\"*\n\x1aQueryServiceRespondRequest\x12\x0c\n\x04name\x18\x01 \x01(\t\"g\n\x1bQueryServiceRespondResponse\x12\x1f\n\x05query\x18\x01 \x01(\x0b\x32\x10.gossip.v1.Query\x12\x15\n\rclock_seconds\x18\x02 \x01(\x01\x12\x10\n\x08is_first\x18\x03 \x01(\x08\"x\n\x19QueryServiceAnswerRequest\x12\x0c\n\x04name\x18\x01 \x01(\t\x12\n\n\x02id\x18\x02 \x01(\t\x12!\n\x07payload\x18\x03 \x01(\x0b\x32\x10.gossip.v1.Value\x12\r\n\x05\x65rror\x18\x04 \x01(\t\x12\x0f\n\x07is_busy\x18\x05 \x01(\x08\".\n\x1aQueryServiceAnswerResponse\x12\x10\n\x08\x61\x63\x63\x65pted\x18\x01 \x01(\x08*\xe9\x01\n\x0c\x41nswerStatus\x12\x1d\n\x19\x41NSWER_STATUS_UNSPECIFIED\x10\x00\x12\x14\n\x10\x41NSWER_STATUS_OK\x10\x01\x12\x18\n\x14\x41NSWER_STATUS_FAILED\x10\x02\x12\x1e\n\x1a\x41NSWER_STATUS_NO_RESPONDER\x10\x03\x12\x16\n\x12\x41NSWER_STATUS_BUSY\x10\x04\x12\x16\n\x12\x41NSWER_STATUS_DIED\x10\x05\x12\x1b\n\x17\x41NSWER_STATUS_TIMED_OUT\x10\x06\x12\x1d\n\x19\x41NSWER_STATUS_UNSUPPORTED\x10\x07\x32\xaf\x02\n\x0cQueryService\x12X\n\x03\x41sk\x12!.gossip.v1.QueryServiceAskRequest\x1a\".gossip.v1.QueryServiceAskResponse\"\x08\xf2\xe6&\x04\x08\x0c\x10\x04\x30\x01\x12\x64\n\x07Respond\x12%.gossip.v1.QueryServiceRespondRequest\x1a&.gossip.v1.QueryServiceRespondResponse\"\x08\xf2\xe6&\x04\x08\r\x10\x05\x30\x01\x12_\n\x06\x41nswer\x12$.gossip.v1.QueryServiceAnswerRequest\x1a%.gossip.v1.QueryServiceAnswerResponse\"\x08\xf2\xe6&\x04\x08\r\x10\x05\x42Z\n\x0cio.gossip.v1P\x01Z<github.com/gossip-grpc/gossip-grpc/gen/go/gossip/v1;gossipv1\xaa\x02\tGossip.V1b\x06proto3')
+DESCRIPTOR = _descriptor_pool.Default().AddSerializedFile(b'\n\x15gossip/v1/query.proto\x12\tgossip.v1\x1a\x1egoogle/protobuf/duration.proto\x1a\x16gossip/v1/common.proto\"y\n\x0bQueryAnswer\x12\x0f\n\x07node_id\x18\x01 \x01(\t\x12\'\n\x06status\x18\x02 \x01(\x0e\x32\x17.gossip.v1.AnswerStatus\x12!\n\x07payload\x18\x03 \x01(\x0b\x32\x10.gossip.v1.Value\x12\r\n\x05\x65rror\x18\x04 \x01(\t\"\xef\x01\n\x16QueryServiceAskRequest\x12\x0c\n\x04name\x18\x01 \x01(\t\x12!\n\x07payload\x18\x02 \x01(\x0b\x32\x10.gossip.v1.Value\x12\x10\n\x08node_ids\x18\x03 \x03(\t\x12\x39\n\x04tags\x18\x04 \x03(\x0b\x32+.gossip.v1.QueryServiceAskRequest.TagsEntry\x12*\n\x07timeout\x18\x05 \x01(\x0b\x32\x19.google.protobuf.Duration\x1a+\n\tTagsEntry\x12\x0b\n\x03key\x18\x01 \x01(\t\x12\r\n\x05value\x18\x02 \x01(\t:\x02\x38\x01\"\x92\x01\n\x17QueryServiceAskResponse\x12\x10\n\x08node_ids\x18\x01 \x03(\t\x12\x18\n\x10skipped_node_ids\x18\x02 \x03(\t\x12\"\n\x04sync\x18\x03 \x01(\x0b\x32\x14.gossip.v1.SyncState\x12\'\n\x07\x61nswers\x18\x04 \x03(\x0b\x32\x16.gossip.v1.QueryAnswer\"\xad\x01\n\x05Query\x12\n\n\x02id\x18\x01 \x01(\t\x12\x0c\n\x04name\x18\x02 \x01(\t\x12!\n\x07payload\x18\x03 \x01(\x0b\x32\x10.gossip.v1.Value\x12\x10\n\x08\x61sked_by\x18\x04 \x01(\t\x12*\n\x07timeout\x18\x05 \x01(\x0b\x32\x19.google.protobuf.Duration\x12\x18\n\x10start_by_seconds\x18\x06 \x01(\x01\x12\x0f\n\x07node_id\x18\x07 \x01(\t\"*\n\x1aQueryServiceRespondRequest\x12\x0c\n\x04name\x18\x01 \x01(\t\"g\n\x1bQueryServiceRespondResponse\x12\x1f\n\x05query\x18\x01 \x01(\x0b\x32\x10.gossip.v1.Query\x12\x15\n\rclock_seconds\x18\x02 \x01(\x01\x12\x10\n\x08is_first\x18\x03 \x01(\x08\"\x89\x01\n\x19QueryServiceAnswerRequest\x12\x0c\n\x04name\x18\x01 \x01(\t\x12\n\n\x02id\x18\x02 \x01(\t\x12!\n\x07payload\x18\x03 \x01(\x0b\x32\x10.gossip.v1.Value\x12\r\n\x05\x65rror\x18\x04 \x01(\t\x12\x0f\n\x07is_busy\x18\x05 \x01(\x08\x12\x0f\n\x07node_id\x18\x06 \x01(\t\".\n\x1aQueryServiceAnswerResponse\x12\x10\n\x08\x61\x63\x63\x65pted\x18\x01 \x01(\x08*\xe9\x01\n\x0c\x41nswerStatus\x12\x1d\n\x19\x41NSWER_STATUS_UNSPECIFIED\x10\x00\x12\x14\n\x10\x41NSWER_STATUS_OK\x10\x01\x12\x18\n\x14\x41NSWER_STATUS_FAILED\x10\x02\x12\x1e\n\x1a\x41NSWER_STATUS_NO_RESPONDER\x10\x03\x12\x16\n\x12\x41NSWER_STATUS_BUSY\x10\x04\x12\x16\n\x12\x41NSWER_STATUS_DIED\x10\x05\x12\x1b\n\x17\x41NSWER_STATUS_TIMED_OUT\x10\x06\x12\x1d\n\x19\x41NSWER_STATUS_UNSUPPORTED\x10\x07\x32\xaf\x02\n\x0cQueryService\x12X\n\x03\x41sk\x12!.gossip.v1.QueryServiceAskRequest\x1a\".gossip.v1.QueryServiceAskResponse\"\x08\xf2\xe6&\x04\x08\x0c\x10\x04\x30\x01\x12\x64\n\x07Respond\x12%.gossip.v1.QueryServiceRespondRequest\x1a&.gossip.v1.QueryServiceRespondResponse\"\x08\xf2\xe6&\x04\x08\r\x10\x05\x30\x01\x12_\n\x06\x41nswer\x12$.gossip.v1.QueryServiceAnswerRequest\x1a%.gossip.v1.QueryServiceAnswerResponse\"\x08\xf2\xe6&\x04\x08\r\x10\x05\x42Z\n\x0cio.gossip.v1P\x01Z<github.com/gossip-grpc/gossip-grpc/gen/go/gossip/v1;gossipv1\xaa\x02\tGossip.V1b\x06proto3')
 
 _globals = globals()
 _builder.BuildMessageAndEnumDescriptors(DESCRIPTOR, _globals)
@@ -42,8 +42,8 @@ if not _descriptor._USE_C_DESCRIPTORS:
   _globals['_QUERYSERVICE'].methods_by_name['Respond']._serialized_options = b'\362\346&\004\010\r\020\005'
   _globals['_QUERYSERVICE'].methods_by_name['Answer']._loaded_options = None
   _globals['_QUERYSERVICE'].methods_by_name['Answer']._serialized_options = b'\362\346&\004\010\r\020\005'
-  _globals['_ANSWERSTATUS']._serialized_start=1085
-  _globals['_ANSWERSTATUS']._serialized_end=1318
+  _globals['_ANSWERSTATUS']._serialized_start=1120
+  _globals['_ANSWERSTATUS']._serialized_end=1353
   _globals['_QUERYANSWER']._serialized_start=92
   _globals['_QUERYANSWER']._serialized_end=213
   _globals['_QUERYSERVICEASKREQUEST']._serialized_start=216
@@ -53,15 +53,15 @@ if not _descriptor._USE_C_DESCRIPTORS:
   _globals['_QUERYSERVICEASKRESPONSE']._serialized_start=458
   _globals['_QUERYSERVICEASKRESPONSE']._serialized_end=604
   _globals['_QUERY']._serialized_start=607
-  _globals['_QUERY']._serialized_end=763
-  _globals['_QUERYSERVICERESPONDREQUEST']._serialized_start=765
-  _globals['_QUERYSERVICERESPONDREQUEST']._serialized_end=807
-  _globals['_QUERYSERVICERESPONDRESPONSE']._serialized_start=809
-  _globals['_QUERYSERVICERESPONDRESPONSE']._serialized_end=912
-  _globals['_QUERYSERVICEANSWERREQUEST']._serialized_start=914
-  _globals['_QUERYSERVICEANSWERREQUEST']._serialized_end=1034
-  _globals['_QUERYSERVICEANSWERRESPONSE']._serialized_start=1036
-  _globals['_QUERYSERVICEANSWERRESPONSE']._serialized_end=1082
-  _globals['_QUERYSERVICE']._serialized_start=1321
-  _globals['_QUERYSERVICE']._serialized_end=1624
+  _globals['_QUERY']._serialized_end=780
+  _globals['_QUERYSERVICERESPONDREQUEST']._serialized_start=782
+  _globals['_QUERYSERVICERESPONDREQUEST']._serialized_end=824
+  _globals['_QUERYSERVICERESPONDRESPONSE']._serialized_start=826
+  _globals['_QUERYSERVICERESPONDRESPONSE']._serialized_end=929
+  _globals['_QUERYSERVICEANSWERREQUEST']._serialized_start=932
+  _globals['_QUERYSERVICEANSWERREQUEST']._serialized_end=1069
+  _globals['_QUERYSERVICEANSWERRESPONSE']._serialized_start=1071
+  _globals['_QUERYSERVICEANSWERRESPONSE']._serialized_end=1117
+  _globals['_QUERYSERVICE']._serialized_start=1356
+  _globals['_QUERYSERVICE']._serialized_end=1659
 # @@protoc_insertion_point(module_scope)

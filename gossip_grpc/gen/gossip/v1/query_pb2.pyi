@@ -208,6 +208,7 @@ class Query(google.protobuf.message.Message):
     ASKED_BY_FIELD_NUMBER: builtins.int
     TIMEOUT_FIELD_NUMBER: builtins.int
     START_BY_SECONDS_FIELD_NUMBER: builtins.int
+    NODE_ID_FIELD_NUMBER: builtins.int
     id: builtins.str
     """Identifies the query on all members."""
     name: builtins.str
@@ -216,6 +217,8 @@ class Query(google.protobuf.message.Message):
     """The node ID of the asking node."""
     start_by_seconds: builtins.float
     """The handler must not start after this time on the receiving node's monotonic clock, in seconds."""
+    node_id: builtins.str
+    """The member for which the responder answers. Empty between nodes, and from nodes before 0.6.0."""
     @property
     def payload(self) -> gossip_grpc.gen.gossip.v1.common_pb2.Value:
         """The input."""
@@ -233,9 +236,10 @@ class Query(google.protobuf.message.Message):
         asked_by: builtins.str = ...,
         timeout: google.protobuf.duration_pb2.Duration | None = ...,
         start_by_seconds: builtins.float = ...,
+        node_id: builtins.str = ...,
     ) -> None: ...
     def HasField(self, field_name: typing.Literal["payload", b"payload", "timeout", b"timeout"]) -> builtins.bool: ...
-    def ClearField(self, field_name: typing.Literal["asked_by", b"asked_by", "id", b"id", "name", b"name", "payload", b"payload", "start_by_seconds", b"start_by_seconds", "timeout", b"timeout"]) -> None: ...
+    def ClearField(self, field_name: typing.Literal["asked_by", b"asked_by", "id", b"id", "name", b"name", "node_id", b"node_id", "payload", b"payload", "start_by_seconds", b"start_by_seconds", "timeout", b"timeout"]) -> None: ...
 
 global___Query = Query
 
@@ -299,6 +303,7 @@ class QueryServiceAnswerRequest(google.protobuf.message.Message):
     PAYLOAD_FIELD_NUMBER: builtins.int
     ERROR_FIELD_NUMBER: builtins.int
     IS_BUSY_FIELD_NUMBER: builtins.int
+    NODE_ID_FIELD_NUMBER: builtins.int
     name: builtins.str
     """The query's name."""
     id: builtins.str
@@ -307,6 +312,8 @@ class QueryServiceAnswerRequest(google.protobuf.message.Message):
     """Why the handler has failed; truncated to 1,000 characters. Empty for a success."""
     is_busy: builtins.bool
     """The responder has not run the query, because too many of its handlers are running."""
+    node_id: builtins.str
+    """The query's `node_id`. Another node forwards the answer to that member. Empty: the node that receives this call."""
     @property
     def payload(self) -> gossip_grpc.gen.gossip.v1.common_pb2.Value:
         """The output, at most 64 KiB. A larger one makes the answer FAILED. May be absent."""
@@ -319,9 +326,10 @@ class QueryServiceAnswerRequest(google.protobuf.message.Message):
         payload: gossip_grpc.gen.gossip.v1.common_pb2.Value | None = ...,
         error: builtins.str = ...,
         is_busy: builtins.bool = ...,
+        node_id: builtins.str = ...,
     ) -> None: ...
     def HasField(self, field_name: typing.Literal["payload", b"payload"]) -> builtins.bool: ...
-    def ClearField(self, field_name: typing.Literal["error", b"error", "id", b"id", "is_busy", b"is_busy", "name", b"name", "payload", b"payload"]) -> None: ...
+    def ClearField(self, field_name: typing.Literal["error", b"error", "id", b"id", "is_busy", b"is_busy", "name", b"name", "node_id", b"node_id", "payload", b"payload"]) -> None: ...
 
 global___QueryServiceAnswerRequest = QueryServiceAnswerRequest
 
@@ -333,7 +341,7 @@ class QueryServiceAnswerResponse(google.protobuf.message.Message):
 
     ACCEPTED_FIELD_NUMBER: builtins.int
     accepted: builtins.bool
-    """False if the query is unknown, has expired, or was already answered."""
+    """False if the query is unknown, has expired, or was already answered, or if the member `node_id` is unreachable."""
     def __init__(
         self,
         *,

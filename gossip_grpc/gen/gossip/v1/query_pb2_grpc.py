@@ -71,14 +71,16 @@ class QueryServiceServicer(object):
 
     def Respond(self, request, context):
         """Makes the caller a responder of this node, and streams the queries that it must pass to Answer. If a name has
-        several responders, each query goes to the least busy one. A responder counts towards `max_watchers`.
+        several responders, each query goes to the one with the fewest unanswered queries. A responder counts towards
+        `max_watchers`.
         """
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
         context.set_details('Method not implemented!')
         raise NotImplementedError('Method not implemented!')
 
     def Answer(self, request, context):
-        """Answers a query that Respond has delivered.
+        """Answers a query that Respond has delivered. Copy the query's `name`, `id` and `node_id`; any member then accepts the
+        call, so it may pass through a load balancer.
         """
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
         context.set_details('Method not implemented!')

@@ -39,14 +39,17 @@ class QueryServiceStub:
         gossip_grpc.gen.gossip.v1.query_pb2.QueryServiceRespondResponse,
     ]
     """Makes the caller a responder of this node, and streams the queries that it must pass to Answer. If a name has
-    several responders, each query goes to the least busy one. A responder counts towards `max_watchers`.
+    several responders, each query goes to the one with the fewest unanswered queries. A responder counts towards
+    `max_watchers`.
     """
 
     Answer: grpc.UnaryUnaryMultiCallable[
         gossip_grpc.gen.gossip.v1.query_pb2.QueryServiceAnswerRequest,
         gossip_grpc.gen.gossip.v1.query_pb2.QueryServiceAnswerResponse,
     ]
-    """Answers a query that Respond has delivered."""
+    """Answers a query that Respond has delivered. Copy the query's `name`, `id` and `node_id`; any member then accepts the
+    call, so it may pass through a load balancer.
+    """
 
 class QueryServiceAsyncStub:
     """Queries: ask all members, or some, and collect their answers. A member passes a query to a responder, which is a
@@ -69,14 +72,17 @@ class QueryServiceAsyncStub:
         gossip_grpc.gen.gossip.v1.query_pb2.QueryServiceRespondResponse,
     ]
     """Makes the caller a responder of this node, and streams the queries that it must pass to Answer. If a name has
-    several responders, each query goes to the least busy one. A responder counts towards `max_watchers`.
+    several responders, each query goes to the one with the fewest unanswered queries. A responder counts towards
+    `max_watchers`.
     """
 
     Answer: grpc.aio.UnaryUnaryMultiCallable[
         gossip_grpc.gen.gossip.v1.query_pb2.QueryServiceAnswerRequest,
         gossip_grpc.gen.gossip.v1.query_pb2.QueryServiceAnswerResponse,
     ]
-    """Answers a query that Respond has delivered."""
+    """Answers a query that Respond has delivered. Copy the query's `name`, `id` and `node_id`; any member then accepts the
+    call, so it may pass through a load balancer.
+    """
 
 class QueryServiceServicer(metaclass=abc.ABCMeta):
     """Queries: ask all members, or some, and collect their answers. A member passes a query to a responder, which is a
@@ -103,7 +109,8 @@ class QueryServiceServicer(metaclass=abc.ABCMeta):
         context: _ServicerContext,
     ) -> typing.Union[collections.abc.Iterator[gossip_grpc.gen.gossip.v1.query_pb2.QueryServiceRespondResponse], collections.abc.AsyncIterator[gossip_grpc.gen.gossip.v1.query_pb2.QueryServiceRespondResponse]]:
         """Makes the caller a responder of this node, and streams the queries that it must pass to Answer. If a name has
-        several responders, each query goes to the least busy one. A responder counts towards `max_watchers`.
+        several responders, each query goes to the one with the fewest unanswered queries. A responder counts towards
+        `max_watchers`.
         """
 
     @abc.abstractmethod
@@ -112,6 +119,8 @@ class QueryServiceServicer(metaclass=abc.ABCMeta):
         request: gossip_grpc.gen.gossip.v1.query_pb2.QueryServiceAnswerRequest,
         context: _ServicerContext,
     ) -> typing.Union[gossip_grpc.gen.gossip.v1.query_pb2.QueryServiceAnswerResponse, collections.abc.Awaitable[gossip_grpc.gen.gossip.v1.query_pb2.QueryServiceAnswerResponse]]:
-        """Answers a query that Respond has delivered."""
+        """Answers a query that Respond has delivered. Copy the query's `name`, `id` and `node_id`; any member then accepts the
+        call, so it may pass through a load balancer.
+        """
 
 def add_QueryServiceServicer_to_server(servicer: QueryServiceServicer, server: typing.Union[grpc.Server, grpc.aio.Server]) -> None: ...
