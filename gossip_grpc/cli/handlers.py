@@ -5,10 +5,13 @@ from __future__ import annotations
 import json
 import shutil
 import sys
+import time
 from collections.abc import Callable, Iterator, Mapping, Sequence
 from contextlib import ExitStack, contextmanager
 from dataclasses import asdict
-from typing import TYPE_CHECKING
+from functools import partial
+from itertools import chain
+from typing import TYPE_CHECKING, TypeVar
 
 import click
 
@@ -24,13 +27,18 @@ from gossip_grpc.cli.base import (
 )
 from gossip_grpc.cli.long_running import handle_signal, system_service
 from gossip_grpc.config.rules import Tags
-from gossip_grpc.errors import GossipError
+from gossip_grpc.errors import DeadlineError, GossipError, UnavailableError
 from gossip_grpc.platforms.file_limit import inherited_file_limit
 from gossip_grpc.platforms.signals import TERMINATE_SIGNALS
-from gossip_grpc.runtime.commands import CommandError, CommandRun, command_environment
+from gossip_grpc.runtime.commands import CommandError, CommandRun, command_environment, stop_commands
 
 if TYPE_CHECKING:
     from gossip_grpc.client import MemberEvent, SubscriptionEvent
+
+RETRY_INTERVAL = 0.5
+"""Seconds between attempts to reach the node at the start."""
+
+T = TypeVar("T")
 
 
 def parse_tag_pairs(ctx: click.Context, parameter: click.Parameter, given: tuple[str, ...]) -> dict[str, str]:
@@ -48,15 +56,18 @@ def tag_option(text: str) -> Callable[[F], F]:
 
 command_argument = click.argument("command", nargs=-1, required=True, metavar="-- COMMAND...")
 
+retry_option = click.option("--retry", is_flag=True, help="Keep retrying if no node responds at the start.")
+
 _handler_options = combine_options(
     click.option(
         "--command-timeout",
         type=WAIT_DURATION,
         default="30s",
         show_default=True,
-        help="Kill a command, and its children, after this time.",
+        help="Send SIGTERM to a command and its children after this time, and SIGKILL 5 s later.",
     ),
     click.option("--gaps", is_flag=True, help="Also run the command, with GOSSIP_EVENT=gap, if events may be lost."),
+    retry_option,
     command_argument,
     node_options(),
 )
@@ -88,6 +99,9 @@ class HandlerCommand:
         self._running.add(run)
         try:
             return run.check_result(self._arguments[0], seconds)
+        except (SystemExit, KeyboardInterrupt):
+            self._report_interruption()
+            raise
         finally:
             if max_output and not run.code.done():
                 run.join()  # a daemon may have inherited the pipe, and must keep counting as a running handler
@@ -106,10 +120,14 @@ class HandlerCommand:
         if runs_command:
             self.run_for_event("gap", "", {}, seconds)
 
-    def kill_running(self) -> None:
-        """Kill the running commands, because nothing would enforce their timeouts after this process exits."""
-        for run in self._running.copy():
-            run.kill()
+    def stop_running(self) -> None:
+        """Stop the running commands, because nothing would enforce their timeouts after this process exits."""
+        if runs := self._running.copy():
+            self._report_interruption()
+            stop_commands(runs)
+
+    def _report_interruption(self) -> None:
+        warn(f"{self._arguments[0]} was interrupted, because this process is stopping")
 
 
 @contextmanager
@@ -121,10 +139,35 @@ def handler_process(arguments: Sequence[str]) -> Iterator[HandlerCommand]:
         )
     with system_service() as notify_supervisor, inherited_file_limit(), ExitStack() as stack:
         handler = HandlerCommand(arguments, notify_supervisor)
-        stack.callback(handler.kill_running)
+        stack.callback(handler.stop_running)
         for number in TERMINATE_SIGNALS:
             handle_signal(stack, number, lambda _: sys.exit())
         yield handler
+
+
+def connect_to_node(connect: Callable[[], T], *, retry: bool) -> T:
+    """Return the result of `connect`. With `retry`, call it until a node responds."""
+    has_warned = False
+    while True:
+        try:
+            return connect()
+        except (UnavailableError, DeadlineError) as error:
+            if not retry:
+                raise
+            if not has_warned:
+                warn(f"retrying until a node responds: {error}")
+            has_warned = True
+        time.sleep(RETRY_INTERVAL)
+
+
+def _open_stream(create_stream: Callable[[], Iterator[T]], *, retry: bool) -> Iterator[T]:
+    """Wait for the first event of a stream, after which it reconnects by itself. Return all its events."""
+
+    def connect() -> Iterator[T]:
+        events = create_stream()
+        return chain([next(events)], events)
+
+    return connect_to_node(connect, retry=retry)
 
 
 def _report_state(handler: HandlerCommand, event: MemberEvent | SubscriptionEvent) -> None:
@@ -151,12 +194,14 @@ def handle_members(
     tags: dict[str, str],
     command_timeout: float,
     gaps: bool,
+    retry: bool,
     command: tuple[str, ...],
 ) -> None:
-    """Run COMMAND when a member joins, leaves, dies or changes its tags, until Ctrl-C.
+    """Run COMMAND when a member joins, leaves, dies or is updated, until Ctrl-C.
 
     Commands run one at a time, in order, and without a shell. Each receives the member as JSON on standard input, and
-    the variables GOSSIP_EVENT (join, leave, dead or update), GOSSIP_MEMBER and GOSSIP_MEMBER_ADDRESS.
+    the variables GOSSIP_EVENT (join, leave, dead or update), GOSSIP_MEMBER and GOSSIP_MEMBER_ADDRESS. An update is a
+    change of the member's tags, addresses, zone or version.
 
     After a gap in the stream, such as a failover, COMMAND runs for each difference in the member list.
 
@@ -168,7 +213,7 @@ def handle_members(
 
     transitions = MemberTransitions(tags)
     with handler_process(command) as handler, settings.client() as client:
-        for event in client.watch(report_sync=True):
+        for event in _open_stream(partial(client.watch, report_sync=True), retry=retry):
             _report_state(handler, event)
             if event.kind == "reset":
                 handler.report_gap(event.cause, command_timeout, runs_command=gaps)
@@ -191,6 +236,7 @@ def handle_events(
     tags: dict[str, str],
     command_timeout: float,
     gaps: bool,
+    retry: bool,
     command: tuple[str, ...],
 ) -> None:
     """Run COMMAND for each published event, until Ctrl-C.
@@ -203,7 +249,7 @@ def handle_events(
       gossip-grpc event handle --topic 'cache/*' --gaps -- ./flush-cache
     """
     with handler_process(command) as handler, settings.client() as client:
-        for received in client.event.subscribe(*topics, report_sync=True):
+        for received in _open_stream(partial(client.event.subscribe, *topics, report_sync=True), retry=retry):
             _report_state(handler, received)
             if received.reset_cause == "events_may_be_lost":
                 handler.report_gap(received.cause, command_timeout, runs_command=gaps)

@@ -11,7 +11,14 @@ import click
 
 from gossip_grpc.cli import show
 from gossip_grpc.cli.base import EXIT_INCOMPLETE, CommandGroup, SharedOptions, node_options, warn
-from gossip_grpc.cli.handlers import HandlerCommand, command_argument, handler_process, tag_option
+from gossip_grpc.cli.handlers import (
+    HandlerCommand,
+    command_argument,
+    connect_to_node,
+    handler_process,
+    retry_option,
+    tag_option,
+)
 from gossip_grpc.cli.kv import read_content
 from gossip_grpc.common.parsing import escape_controls, split_list
 from gossip_grpc.common.queries import MAX_PAYLOAD_BYTES
@@ -100,15 +107,17 @@ def _print_summary(result: QueryResult, *, as_json: bool) -> None:
 
 @query.command()
 @click.argument("name")
+@retry_option
 @command_argument
 @node_options()
 @click.pass_obj
-def respond(settings: SharedOptions, name: str, command: tuple[str, ...]) -> None:
+def respond(settings: SharedOptions, name: str, retry: bool, command: tuple[str, ...]) -> None:
     """Answer the queries called NAME by running COMMAND, until Ctrl-C.
 
     COMMAND runs without a shell. It receives the payload on standard input, and the variables GOSSIP_QUERY,
     GOSSIP_QUERY_ID and GOSSIP_QUERY_FROM. Its standard output, up to 64 KiB, is the answer, which counts as failed
-    unless the exit code is 0. At the query's deadline, it is killed with its children. Up to 32 run concurrently.
+    unless the exit code is 0. At the query's deadline, it and its children get SIGTERM, and SIGKILL 5 s later.
+    Up to 32 run concurrently.
 
     The responder answers for one member, so --address must name a single node. It reconnects if that node restarts.
 
@@ -119,7 +128,7 @@ def respond(settings: SharedOptions, name: str, command: tuple[str, ...]) -> Non
     with (
         handler_process(command) as handler,
         settings.client() as client,
-        client.query.respond(name, partial(_run_query, handler)),
+        connect_to_node(lambda: client.query.respond(name, partial(_run_query, handler)), retry=retry),
     ):
         handler.report_ready(f"responding to {name}")
         while True:

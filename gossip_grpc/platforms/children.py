@@ -94,6 +94,15 @@ def request_stop(process: subprocess.Popen[bytes]) -> None:
             kill_group(process)
 
 
+def terminate_group(process: subprocess.Popen[bytes]) -> None:
+    """Like `request_stop`, for the whole group. A shell runs its traps only after its current child has exited."""
+    if sys.platform == "win32":
+        request_stop(process)
+    else:
+        with suppress(ProcessLookupError, PermissionError):
+            os.killpg(process.pid, signal.SIGTERM)
+
+
 def forward_signal(process: subprocess.Popen[bytes], number: int) -> None:
     """Pass a signal on to a child. Windows has only stop signals and cannot send them, so the child is killed."""
     if sys.platform == "win32":

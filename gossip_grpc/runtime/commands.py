@@ -2,11 +2,12 @@
 
 from __future__ import annotations
 
+import errno
 import os
 import subprocess
 import threading
 import time
-from collections.abc import Mapping, Sequence
+from collections.abc import Collection, Mapping, Sequence
 from concurrent.futures import Future
 from contextlib import suppress
 from typing import IO
@@ -15,6 +16,12 @@ from gossip_grpc.platforms import children
 
 MIN_PIPE_BYTES = 512
 """Input up to this size fits into every system's pipe, so writing it cannot block."""
+
+STOP_GRACE = 5.0
+"""Seconds between SIGTERM and SIGKILL. Docker and supervisord give this process itself 10 s."""
+
+STOP_POLL_INTERVAL = 0.05
+"""Seconds between checks whether a command and its children have exited."""
 
 _SYSTEMD_VARIABLES = ("NOTIFY_SOCKET", "WATCHDOG_USEC", "WATCHDOG_PID", "LISTEN_FDS", "LISTEN_FDNAMES", "LISTEN_PID")
 
@@ -65,7 +72,7 @@ class CommandRun(threading.Thread):
         self._output_target = subprocess.PIPE if max_output else subprocess.DEVNULL if is_silent else None
         self._output = b""
         self._process: subprocess.Popen[bytes] | None = None
-        self._is_killed = False
+        self._is_killed = self._is_terminated = False
         self.start()
 
     def run(self) -> None:
@@ -76,7 +83,7 @@ class CommandRun(threading.Thread):
                 self._arguments, stdin=stdin, stdout=self._output_target, env=self._environ
             )
             self._process = process
-            if self._is_killed:
+            if self._is_killed or self._is_terminated:
                 self.kill()
             if len(self._input) > MIN_PIPE_BYTES:
                 # unsupervised: it ends with the command
@@ -100,7 +107,7 @@ class CommandRun(threading.Thread):
         """Wait for the command, and return its captured output, as text if it is UTF-8. `name` appears in errors.
 
         Raises:
-            CommandError: the command has failed, or was killed after `seconds`.
+            CommandError: the command has failed, or was stopped after `seconds` (see `stop_commands`).
         """
         end = time.monotonic() + seconds
         try:
@@ -110,10 +117,11 @@ class CommandRun(threading.Thread):
                 self.join(min(left, 1))  # wakes up to handle a signal that another thread received
             code = self.code.result()
         except OSError as error:
-            raise CommandError(f"{self._arguments[0]} cannot be run: {error.strerror}") from None
+            hint = "; a script needs a first line such as #!/bin/sh" if error.errno == errno.ENOEXEC else ""
+            raise CommandError(f"{self._arguments[0]} cannot be run: {error.strerror}{hint}") from None
         finally:
             if not self.code.done():
-                self.kill()
+                stop_commands([self])
         if len(self._output) > self._max_output:
             raise CommandError(f"{name} printed more than {self._max_output:,} bytes, and exited with code {code}")
         output: str | bytes = self._output
@@ -123,6 +131,12 @@ class CommandRun(threading.Thread):
             raise CommandError(f"{name} exited with code {code}", output)
         return output
 
+    def terminate(self) -> None:
+        """Ask the command and its children to exit. Only once, because a second signal would abort their cleanup."""
+        was_terminated, self._is_terminated = self._is_terminated, True
+        if self._process is not None and not was_terminated:
+            children.terminate_group(self._process)
+
     def kill(self) -> None:
         """Kill the command and its children, now or as soon as it has started."""
         self._is_killed = True
@@ -130,7 +144,20 @@ class CommandRun(threading.Thread):
             children.kill_group(self._process)
 
     def is_running(self) -> bool:
-        """Return whether the command is still running. After `kill`, surviving children count too."""
-        if self.is_alive() or self._process is None or not self._is_killed:
-            return self.is_alive()
-        return children.is_group_running(self._process)
+        """Return whether the command is still running. After `terminate` or `kill`, surviving children count too."""
+        if self.code.done() and self._process is not None and (self._is_killed or self._is_terminated):
+            return children.is_group_running(self._process)
+        return not self.code.done()
+
+
+def stop_commands(runs: Collection[CommandRun]) -> None:
+    """Send SIGTERM to commands and their children, and SIGKILL after `STOP_GRACE` or if the wait is interrupted."""
+    end = time.monotonic() + STOP_GRACE
+    try:
+        for run in runs:
+            run.terminate()
+        while any(run.is_running() for run in runs) and time.monotonic() < end:
+            time.sleep(STOP_POLL_INTERVAL)
+    finally:
+        for run in runs:
+            run.kill()

@@ -9,6 +9,7 @@ import signal
 import struct
 import subprocess
 import sys
+import time
 from collections.abc import AsyncIterator, Callable, Sequence
 from contextlib import asynccontextmanager
 from itertools import count
@@ -216,7 +217,7 @@ def test_a_hung_command_is_killed_with_its_children(
         """A fake clock that starts at 0, and jumps to the timeout once the command has started its child."""
         return template.COMMAND_TIMEOUT if next(asked) and content(started).endswith("\n") else 0.0
 
-    monkeypatch.setattr("gossip_grpc.runtime.commands.time", SimpleNamespace(monotonic=now))
+    monkeypatch.setattr("gossip_grpc.runtime.commands.time", SimpleNamespace(monotonic=now, sleep=time.sleep))
     command = f"sh -c 'sleep 600 & echo $! > {started}; wait'"
     file = OutputFile(tmp_path / "out", *((command, None) if is_check else (None, command)))
     with pytest.raises(TemplateError, match="did not exit within 300 s, and was killed"):

@@ -14,9 +14,11 @@ import pytest
 
 from gossip_grpc import Node
 from gossip_grpc.client import DeadlineError, MemberStatus
+from gossip_grpc.runtime import commands
 from gossip_grpc.runtime.commands import CommandError, CommandRun
 from tests import networks, releases
 from tests.nodes import agree, cluster, config, until
+from tests.ports import free_ports
 from tests.processes import DEADLINE, NodeProcess
 
 
@@ -47,7 +49,34 @@ def test_a_command_has_bounded_time_and_output() -> None:
     run = CommandRun(["sh", "-c", "sleep 999 & wait"], stdin=data, max_output=9)
     with pytest.raises(CommandError, match="was killed"):
         run.check_result("sh", 0.1)
-    assert run.code.result(DEADLINE) == -signal.SIGKILL  # the pipe has closed, so the child is gone too
+    assert run.code.result(DEADLINE) == -signal.SIGTERM  # the pipe has closed, so the child is gone too
+
+
+async def test_a_command_that_ignores_sigterm_is_killed(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(commands, "STOP_GRACE", 0.1)
+    run = CommandRun(["sh", "-c", f"trap '' TERM; touch {tmp_path}/started; sleep 999"])
+    await until((tmp_path / "started").exists)
+    with pytest.raises(CommandError, match="was killed"):
+        run.check_result("sh", 0)
+    assert run.code.result(DEADLINE) == -signal.SIGKILL
+
+
+@pytest.mark.parametrize("verb", ["event handle --topic q", "query respond q"])
+async def test_a_handler_waits_for_its_node_and_lets_its_command_clean_up(verb: str) -> None:
+    [address] = free_ports(1)
+    script = "trap 'sleep 0.2; echo cleaned >&2; exit' TERM; echo started >&2; while :; do sleep 0.1; done"
+    arguments = (*verb.split(), "--timeout", "1", "--retry", "--", "sh", "-c", script)
+    async with command(address, *arguments, ready="retrying") as handler, Node(config(client_listen=address)) as node:
+        await read_until(handler.stderr, "responding to" if "query" in verb else "waiting for events")
+        await node.event.publish("q", "")
+        asked = asyncio.create_task(node.query.ask("q", timeout=DEADLINE))
+        await read_until(handler.stderr, "started")
+        handler.terminate()
+        _, errors = await asyncio.wait_for(handler.communicate(), DEADLINE)
+        await asked
+    assert b"cleaned" in errors
+    assert b"sh was interrupted" in errors
+    assert handler.returncode == 0
 
 
 async def test_a_command_answers_and_the_exit_code_reports_the_others() -> None:
