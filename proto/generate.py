@@ -1,4 +1,4 @@
-"""Generates the stubs under gossip_grpc/gen from the schema; `--check` only says whether they are fresh.
+"""Generates gossip_grpc/gen and service_config.json from the schema; `--check` only says whether they are fresh.
 
 `--descriptors FILE` writes the schema itself, with its comments, for scripts/docs/schema.py.
 
@@ -25,6 +25,7 @@ CACHE = ROOT / ".cache"
 GENERATOR = CACHE / "generator"
 PACKAGE = "gossip_grpc.gen"
 TARGET = ROOT / "gossip_grpc" / "gen"
+SERVICE_CONFIG = SCHEMA / "service_config.json"
 
 GENERATOR_PYTHONS = ("python3.13", "python3.12", "python3.11")
 """The pinned grpcio-tools has wheels only for these. On a newer Python, pip would compile all of gRPC."""
@@ -97,8 +98,8 @@ def ensure_generator(base_python: str) -> Path:
     return python
 
 
-def generate(python: Path) -> dict[str, str]:
-    """Returns every file that belongs under gossip_grpc/gen: its path there and its text."""
+def generate(python: Path) -> dict[Path, str]:
+    """Returns the text of every generated file."""
     protos = sorted(path.relative_to(SCHEMA) for path in SCHEMA.rglob("*.proto"))
     services = [path for path in protos if SERVICE.search((SCHEMA / path).read_text(encoding="utf-8"))]
     with tempfile.TemporaryDirectory() as directory:
@@ -106,10 +107,18 @@ def generate(python: Path) -> dict[str, str]:
         protoc(python, services, f"--grpc_python_out={directory}", f"--mypy_grpc_out={directory}")
         out = Path(directory)
         files = {str(path.relative_to(out)): path.read_text(encoding="utf-8") for path in out.rglob("*.py*")}
-    files = {name: rewrite(text) for name, text in files.items()}
+        service_config = build_service_config(python, services, out)
+    stubs = {TARGET / name: rewrite(text) for name, text in files.items()}
     packages = {str(parent) for name in files for parent in Path(name).parents}
     note = '"""Generated from proto/ by proto/generate.py; do not edit."""\n'
-    return files | {str(Path(package) / "__init__.py"): note for package in packages}
+    return stubs | {TARGET / package / "__init__.py": note for package in packages} | {SERVICE_CONFIG: service_config}
+
+
+def build_service_config(python: Path, protos: list[Path], stubs: Path) -> str:
+    """Returns the gRPC service config for some files of the schema, given the directory of their stubs."""
+    modules = [".".join(path.with_suffix("").parts) + "_pb2" for path in protos]
+    command = [str(python), str(SCHEMA / "service_config.py"), *modules]
+    return subprocess.check_output(command, env=os.environ | {"PYTHONPATH": str(stubs)}, text=True)
 
 
 def protoc(python: Path, protos: list[Path], *options: str) -> None:
@@ -136,29 +145,27 @@ def rewrite(text: str) -> str:
     return text.rstrip() + "\n"
 
 
-def existing() -> set[str]:
-    """Returns the paths, below gossip_grpc/gen, of the stubs that are there now."""
-    return {str(path.relative_to(TARGET)) for path in TARGET.rglob("*.py*") if "__pycache__" not in path.parts}
+def existing() -> set[Path]:
+    """Returns the paths of the stubs that are there now."""
+    return {path for path in TARGET.rglob("*.py*") if "__pycache__" not in path.parts}
 
 
-def compare(wanted: dict[str, str]) -> list[str]:
+def compare(wanted: dict[Path, str]) -> list[str]:
     """Returns one line for each file that is missing, stale or without a source."""
-    changes = [f"without source: gossip_grpc/gen/{name}" for name in sorted(existing() - wanted.keys())]
-    for name, text in sorted(wanted.items()):
-        path = TARGET / name
+    changes = [f"without source: {path.relative_to(ROOT)}" for path in sorted(existing() - wanted.keys())]
+    for path, text in sorted(wanted.items()):
         if not path.exists():
-            changes.append(f"missing: gossip_grpc/gen/{name}")
+            changes.append(f"missing: {path.relative_to(ROOT)}")
         elif path.read_text(encoding="utf-8") != text:
-            changes.append(f"stale: gossip_grpc/gen/{name}")
+            changes.append(f"stale: {path.relative_to(ROOT)}")
     return changes
 
 
-def write(wanted: dict[str, str]) -> None:
-    """Makes the files below gossip_grpc/gen the wanted ones."""
-    for name in existing() - wanted.keys():
-        (TARGET / name).unlink()
-    for name, text in wanted.items():
-        path = TARGET / name
+def write(wanted: dict[Path, str]) -> None:
+    """Writes the generated files, and removes stubs without a source."""
+    for path in existing() - wanted.keys():
+        path.unlink()
+    for path, text in wanted.items():
         path.parent.mkdir(parents=True, exist_ok=True)
         path.write_text(text, encoding="utf-8")
 

@@ -33,6 +33,7 @@ COMMANDS = {
     "debug": ("gossip_grpc.cli.debug:debug", "Write a diagnostics archive for a bug report."),
     "key": ("gossip_grpc.cli.key:key", "Create the key that secures a cluster."),
     "token": ("gossip_grpc.cli.token:token", "Create access tokens for clients."),
+    "proto": ("gossip_grpc.cli.proto:proto", "Write the API's .proto files and gRPC service config to DIRECTORY."),
     "simulate": ("gossip_grpc.lab.commands.simulate:simulate", "Watch gossip spread, without a cluster."),
     "config": ("gossip_grpc.cli.node:config", "Check and print a node's configuration."),
     "completion": ("gossip_grpc.cli.root:completion", "Print a shell completion script."),

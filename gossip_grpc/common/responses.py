@@ -9,7 +9,7 @@ from typing import Any, TypeVar, cast
 
 from google.protobuf.message import Message
 
-__all__ = ["CLUSTER", "DEPARTED_SECONDS", "DOMAIN", "MAX_SILENCE", "empty", "is_empty", "reading"]
+__all__ = ["CLUSTER", "DEPARTED_SECONDS", "DOMAIN", "MAX_SILENCE", "REASON", "empty", "is_empty", "reading"]
 
 MAX_SILENCE = "gossip-max-silence"
 """Metadata key for a stream's keepalive interval in seconds.
@@ -27,6 +27,9 @@ nodes of other clusters reject them.
 
 DOMAIN = "gossip-grpc"
 """The `domain` of google.rpc.ErrorInfo in a node's errors."""
+
+REASON = "gossip-reason"
+"""Trailer with an error's reason in plain text, for clients that do not decode the status details."""
 
 DEPARTED_SECONDS = 60.0
 """Seconds after which a member that has left gracefully is no longer shown or counted."""

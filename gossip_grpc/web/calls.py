@@ -24,12 +24,12 @@ from google.protobuf.message import Message
 from google.rpc.status_pb2 import Status
 
 from gossip_grpc.common import parsing
-from gossip_grpc.common.responses import empty
+from gossip_grpc.common.responses import REASON, empty
 from gossip_grpc.errors import LimitError, LocalError, ProtocolError, Reason
 from gossip_grpc.server.access.admission import MAX_UNREAD_LARGE_RESPONSES, AdmissionControl
 from gossip_grpc.server.methods import MAX_DATA_REQUEST_BYTES, MethodTable, RpcMethod, client_of, slow_consumer_error
 from gossip_grpc.server.transport.handlers import KeepaliveTimer, keepalive_interval_of
-from gossip_grpc.server.transport.statuses import status_of
+from gossip_grpc.server.transport.statuses import reason_of, status_of
 from gossip_grpc.web import http
 from gossip_grpc.web.http import HttpExchange, TooLargeError
 from gossip_grpc.web.requests import FieldError, from_json
@@ -483,6 +483,8 @@ def _encode_trailer(form: _WireFormat, status: Status) -> bytes:
         lines.append(f"grpc-message: {quote(status.message, safe=' !#$&()*+,/:;=?@[]')}")
         details = base64.b64encode(status.SerializeToString()).decode().rstrip("=")
         lines.append(f"grpc-status-details-bin: {details}")
+        if reason := reason_of(status):
+            lines.append(f"{REASON}: {reason}")
     return _encode_envelope(form, _GRPC_END_FLAG, "".join(f"{line}\r\n" for line in lines).encode())
 
 

@@ -139,6 +139,9 @@ def try_installation() -> None:
     same("kv_pb2_grpc among the stubs", "kv_pb2_grpc" in stubs, True)
     for stub in stubs:
         importlib.import_module(f"gossip_grpc.gen.gossip.v1.{stub}")
+    with tempfile.TemporaryDirectory() as folder:
+        run("proto", folder)
+        same("the exported schema", "service KeyValueService" in Path(folder, "gossip/v1/kv.proto").read_text(), True)
 
 
 def try_client(a: Node, b: Node) -> None:

@@ -15,7 +15,7 @@ from typing import Any, Self
 import grpc
 import grpc.aio
 
-from gossip_grpc.common.responses import CLUSTER, MAX_SILENCE, empty
+from gossip_grpc.common.responses import CLUSTER, MAX_SILENCE, REASON, empty
 from gossip_grpc.core.messages import GossipStats
 from gossip_grpc.errors import LocalError, ProtocolError
 from gossip_grpc.server.access.admission import MAX_UNREAD_LARGE_RESPONSES, SMALL_MESSAGE_BYTES, AdmissionControl
@@ -273,7 +273,7 @@ def _strip_traceback(error: ProtocolError) -> ProtocolError:
 
 async def _abort(context: Any, error: ProtocolError) -> None:
     status = status_of(error)
-    trailer = (("grpc-status-details-bin", status.SerializeToString()),)
+    trailer = (("grpc-status-details-bin", status.SerializeToString()), (REASON, error.reason.value))
     await context.abort(STATUS[error.reason], status.message, trailer)
 
 

@@ -13,7 +13,7 @@ from google.rpc.status_pb2 import Status as RpcStatus
 from gossip_grpc.common.responses import DOMAIN
 from gossip_grpc.errors import ProtocolError, Reason
 
-__all__ = ["MESSAGE_BYTES", "RETRY_SECONDS", "STATUS", "code_of", "status_of"]
+__all__ = ["MESSAGE_BYTES", "RETRY_SECONDS", "STATUS", "code_of", "reason_of", "status_of"]
 
 STATUS: dict[Reason, grpc.StatusCode] = {
     Reason.INVALID_ARGUMENT: grpc.StatusCode.INVALID_ARGUMENT,
@@ -101,6 +101,15 @@ def status_of(error: ProtocolError) -> RpcStatus:
         packed.append(box)
     number, _ = STATUS[error.reason].value
     return RpcStatus(code=number, message=message, details=packed)
+
+
+def reason_of(status: RpcStatus) -> str:
+    """Return the reason in a status, or an empty string if it has none."""
+    info = ErrorInfo()
+    for detail in status.details:
+        if detail.Unpack(info):
+            return str(info.reason)
+    return ""
 
 
 def code_of(error: BaseException) -> grpc.StatusCode:
