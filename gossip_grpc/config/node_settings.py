@@ -454,6 +454,15 @@ class Config:
         "later.",
         alike=True,
     )
+    acceptable_outage: float = _setting(
+        _DETECTOR.acceptable_outage,
+        rule=Time(low=0, high=600),
+        help="How long a member's host may be silent or refuse connections before it is suspected. Set it for service "
+        "meshes and live migration.",
+        trade_off="Too low: a restarting proxy or a frozen virtual machine counts as a death. Too high: every crash is "
+        "detected that much later.",
+        alike=True,
+    )
     reap_after: float = _setting(
         _DETECTOR.reap_after,
         rule=Time(low=1, high=315_360_000),
@@ -549,6 +558,7 @@ class Config:
         return DetectorSettings(
             heartbeat_interval=self.heartbeat_interval,
             acceptable_pause=self.acceptable_pause,
+            acceptable_outage=self.acceptable_outage,
             reap_after=self.reap_after,
         )
 

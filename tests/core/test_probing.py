@@ -50,6 +50,21 @@ def test_a_short_network_outage_causes_no_accusation(seed: int) -> None:
     assert not run(f"{silence(2, 6)}\nat 7500ms heal", 14.0, seed).accusers()
 
 
+OUTAGES = [
+    ("crash n1 disk", "restart n1"),
+    ("pause n1", "resume n1"),
+    ("link n1 loss=100%", "heal"),
+    ("cut n1 n2 n3 | n4 n5 n6 n7 n8", "heal"),
+]
+
+
+@pytest.mark.parametrize(("fault", "recovery"), OUTAGES)
+def test_an_acceptable_outage_is_tolerated_and_a_longer_one_is_a_death(fault: str, recovery: str) -> None:
+    text = f"cluster 8 outage=8s\nat 6s {fault}"
+    assert not run(f"{text}\nat 14s {recovery}", 22.0).accusers()
+    assert run(text, 20.0).of("n8").membership.status("n1") is DEAD
+
+
 @pytest.mark.parametrize("seconds", [3, 5, 8, 20])
 @pytest.mark.parametrize("groups", ["n1 | n2 n3", "n1 n2 | n3"])
 def test_returning_nodes_make_no_healthy_member_suspect(groups: str, seconds: int) -> None:

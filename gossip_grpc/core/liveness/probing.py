@@ -12,6 +12,7 @@ Otherwise the evidence decides how long it lasts:
 | anything else                        | a stall, or a local outage | `acceptable_pause` after the first direct probe |
 
 A stall began before the first unanswered probe, so one that lasts at most `acceptable_pause` ends in time.
+With `acceptable_outage`, the probes continue for at least `outage_timeout`, whatever the evidence.
 
 Hosts often fail together, along with each other's monitors. So a node that sees a sign of failure also *scouts*: it
 sends only host probes, which need no TLS handshake, to the members that it monitors or is about to take over.
@@ -21,17 +22,17 @@ from __future__ import annotations
 
 import random
 from collections.abc import Callable, Iterable
-from dataclasses import dataclass, field
 from math import inf
 
 from gossip_grpc.core.liveness.accusations import AccusationWriter
+from gossip_grpc.core.liveness.inquiry import HostState, Inquiry, InquiryState
 from gossip_grpc.core.members.membership import Membership
 from gossip_grpc.core.members.peer_selection import sample_peers
 from gossip_grpc.core.members.phi_accrual import MAX_EXCUSED_SILENCE, Phase, PhiAccrualDetector
 from gossip_grpc.core.members.reachability import ReachabilityTracker
 from gossip_grpc.core.messages import Call, HostProbe, Outbox, ProbeRequest
 from gossip_grpc.core.model.loop_lag import LoopLagDetector
-from gossip_grpc.core.model.records import Origin, UnreachableReason
+from gossip_grpc.core.model.records import UnreachableReason
 from gossip_grpc.core.replica.store import Store
 
 MAX_INQUIRIES = 32
@@ -46,45 +47,8 @@ MIN_RETRY_DELAY = 0.05
 MIN_RESPONSE_TIME = 0.15
 """Minimum seconds that a member gets to respond after a stall of `acceptable_pause`."""
 
-
-@dataclass(slots=True, eq=False)
-class Inquiry:
-    """The state of the probes of one member. A time is infinite if its event is not scheduled, or has not happened.
-
-    Attributes:
-        is_scouting: whether only the host is in doubt, so that its response ends the inquiry.
-        heartbeat_due: a member that cannot be dialled may still send heartbeats, so it is not accused before this.
-        host_due: when the host counts as silent, which makes this node scout beyond it.
-        contact_at: when any other host was first heard during the host probe, which rules out a local outage.
-        direct_due: when to send the next direct probe.
-        indirect_due: when to send the next indirect probes.
-        indirect_end: when to stop waiting for the indirect probes.
-        pause_end: when the member has been unresponsive for too long to be merely stalled.
-        reason: the conclusive evidence, if any. It makes waiting for `pause_end` unnecessary.
-    """
-
-    target: Origin
-    started_at: float
-    heartbeat_due: float
-    is_scouting: bool = True
-    host_probe: HostProbe | None = None
-    host_due: float = inf
-    is_host_silent: bool = False
-    contact_at: float = inf
-    direct_probe: Call | None = None
-    direct_due: float = inf
-    has_retried: bool = False
-    indirect_probes: list[Call] = field(default_factory=list)
-    indirect_due: float = inf
-    first_indirect_at: float = inf
-    indirect_end: float = inf
-    pause_end: float = inf
-    reason: UnreachableReason | None = None
-
-    @property
-    def accusation_due(self) -> float:
-        """When the member is accused, unless it responds."""
-        return max(self.heartbeat_due, min(self.pause_end, inf if self.reason is None else self.indirect_end))
+OUTAGE_RETRY_DELAY = 0.25
+"""Seconds between direct probes during an `acceptable_outage`."""
 
 
 class MemberProber:
@@ -127,12 +91,12 @@ class MemberProber:
         if inquiry is None:
             return
         inquiry.heartbeat_due = min(inquiry.heartbeat_due, self._detector.heartbeat_due(name))
-        if inquiry.is_scouting:
-            inquiry.is_scouting = False
-            self._set_phase(name, Phase.ASKING if inquiry.indirect_probes else Phase.PINGING)
+        if inquiry.state is InquiryState.SCOUTING:
+            inquiry.state = InquiryState.PROBING
+            self._set_phase(name, Phase.ASKING if inquiry.indirect.calls else Phase.PINGING)
             self._schedule_calls(inquiry, now if is_urgent else now + self._overload_delay())
         elif is_urgent:
-            inquiry.direct_due = now
+            inquiry.direct.due = now
         self._send_due_calls(inquiry, now)
 
     def probe_failing_member(self, name: str, now: float) -> None:
@@ -140,7 +104,7 @@ class MemberProber:
         self.probe_member(name, now)
         inquiry = self.inquiries.get(name)
         if inquiry is not None and self._reachability.unreachable[name].reason is UnreachableReason.REFUSED:
-            inquiry.reason, inquiry.indirect_due = UnreachableReason.REFUSED, now
+            inquiry.reason, inquiry.indirect.due = UnreachableReason.REFUSED, now
             self.tick(now)
 
     def scout_members(self, names: Iterable[str], now: float) -> None:
@@ -155,8 +119,9 @@ class MemberProber:
     def _start_inquiry(self, name: str, now: float) -> Inquiry | None:
         if len(self.inquiries) >= MAX_INQUIRIES and name not in self._detector.peers:
             return None
-        inquiry = self.inquiries[name] = Inquiry(self._members[name].origin, now, self._detector.heartbeat_due(name))
-        inquiry.host_due = now + self._settings.probe_timeout
+        inquiry = self.inquiries[name] = Inquiry(
+            self._members[name].origin, now, self._detector.heartbeat_due(name), now + self._settings.outage_timeout
+        )
         self._probe_host(inquiry)
         return inquiry
 
@@ -171,8 +136,9 @@ class MemberProber:
             if late > self._settings.acceptable_pause:
                 self.end_inquiry(name)
             elif now - inquiry.started_at < MAX_EXCUSED_SILENCE:
-                inquiry.pause_end = max(inquiry.pause_end, now + self._settings.acceptable_pause)
-                inquiry.indirect_end += late
+                inquiry.direct.end = max(inquiry.direct.end, now + self._settings.acceptable_pause)
+                inquiry.indirect.end += late
+                inquiry.outage_end += min(late, self._settings.outage_timeout)
 
     # Timers
 
@@ -180,16 +146,14 @@ class MemberProber:
         """The time at which `tick` must be called next."""
         due = inf
         for one in self.inquiries.values():
-            due = min(due, one.host_due, one.direct_due, one.indirect_due, one.accusation_due)
+            due = min(due, self._silent_at(one), one.direct.due, one.indirect.due, one.accusation_due)
         return due
 
     def tick(self, now: float) -> None:
         """Send the probes and write the accusations that are due."""
-        for inquiry in self.inquiries.values():  # while this node is behind, a host's response may be waiting unread
-            inquiry.host_due = max(inquiry.host_due, inquiry.started_at + self._lag.call_delay / 2)
-        newly_silent = [inquiry for inquiry in self.inquiries.values() if now >= inquiry.host_due]
+        newly_silent = [inquiry for inquiry in self.inquiries.values() if now >= self._silent_at(inquiry)]
         for inquiry in newly_silent:
-            inquiry.host_due, inquiry.is_host_silent = inf, True
+            inquiry.host.state = HostState.SILENT
         if newly_silent:
             self._take_over_silent_hosts(now)
         for name, inquiry in list(self.inquiries.items()):
@@ -199,55 +163,63 @@ class MemberProber:
                 self._set_phase(name, Phase.ACCUSING)
                 self._accusations.accuse_member(name, now, inquiry.reason or UnreachableReason.NO_ANSWER)
 
+    def _silent_at(self, inquiry: Inquiry) -> float:
+        """When a host counts as silent. While this node is behind, the response may be waiting unread."""
+        if inquiry.host.state is not HostState.AWAITED:
+            return inf
+        return inquiry.started_at + max(self._settings.probe_timeout, self._lag.call_delay / 2)
+
     def _take_over_silent_hosts(self, now: float) -> None:
         """Ask about the silent hosts that this node monitors or will monitor, and scout the hosts beyond them."""
-        silent = {name: inquiry for name, inquiry in self.inquiries.items() if inquiry.is_host_silent}
+        silent = {name: inquiry for name, inquiry in self.inquiries.items() if inquiry.host.state is HostState.SILENT}
         is_partitioned = self._is_partitioned()
         if is_partitioned and not silent.keys() <= self._detector.peers.keys():
             return
         orphans, beyond = self._membership.monitors.find_orphans(self._membership.node_id, silent)
         for name, inquiry in silent.items():
-            if inquiry.first_indirect_at == inf and (name in orphans or name in self._detector.peers):
-                inquiry.indirect_due = now
+            if inquiry.indirect.first_sent_at == inf and (name in orphans or name in self._detector.peers):
+                inquiry.indirect.due = now
         self.scout_members([*self._detector.peers, *beyond], now)
 
     def _is_partitioned(self) -> bool:
         """Whether several hosts are silent, and no other has been heard meanwhile."""
-        contacts = [inquiry.contact_at for inquiry in self.inquiries.values() if inquiry.is_host_silent]
+        contacts = [
+            inquiry.host.contact_at for inquiry in self.inquiries.values() if inquiry.host.state is HostState.SILENT
+        ]
         return len(contacts) > 1 and min(contacts) == inf
 
     # Sending probes
 
     def _probe_host(self, inquiry: Inquiry) -> None:
-        inquiry.contact_at = inf
-        inquiry.host_probe = HostProbe(self._membership.peer(inquiry.target.node_id), self._settings.host_timeout)
-        self._outbox.add(inquiry.host_probe)
+        inquiry.host.contact_at = inf
+        inquiry.host.probe = HostProbe(self._membership.peer(inquiry.target.node_id), self._settings.host_timeout)
+        self._outbox.add(inquiry.host.probe)
 
     def _overload_delay(self) -> float:
         """Seconds by which calls are put off, so that heartbeats that are late for lack of CPU cause no more load."""
         return min(max(self._overload_timeout() - self._settings.probe_timeout, 0.0), self._settings.acceptable_pause)
 
     def _schedule_calls(self, inquiry: Inquiry, start: float, pauses: int = 1) -> None:
-        inquiry.direct_due = start
-        if not inquiry.indirect_probes:
-            inquiry.indirect_due = start + INDIRECT_PROBE_DELAY + self._overload_delay() / 2
+        inquiry.direct.due = start
+        if not inquiry.indirect.calls:
+            inquiry.indirect.due = start + INDIRECT_PROBE_DELAY + self._overload_delay() / 2
         response_time = max(MIN_RESPONSE_TIME, self._settings.probe_timeout / 2, self._overload_timeout())
-        inquiry.pause_end = start + pauses * self._settings.acceptable_pause + response_time
+        inquiry.direct.end = start + pauses * self._settings.acceptable_pause + response_time
 
     def _send_due_calls(self, inquiry: Inquiry, now: float) -> None:
-        if now >= inquiry.direct_due:
-            inquiry.direct_due = inf
+        if now >= inquiry.direct.due:
+            inquiry.direct.due = inf
             peer = self._membership.peer(inquiry.target.node_id)
-            timeout = max(inquiry.pause_end - now, MIN_RESPONSE_TIME)
-            inquiry.direct_probe = Call(peer, ProbeRequest(inquiry.target), timeout=timeout)
-            self._outbox.add(inquiry.direct_probe)
-        if now >= inquiry.indirect_due:
+            timeout = max(inquiry.direct.end - now, inquiry.outage_end - now, MIN_RESPONSE_TIME)
+            inquiry.direct.call = Call(peer, ProbeRequest(inquiry.target), timeout=timeout)
+            self._outbox.add(inquiry.direct.call)
+        if now >= inquiry.indirect.due:
             self._probe_indirectly(inquiry, now)
 
     def _probe_indirectly(self, inquiry: Inquiry, now: float) -> None:
         name, settings = inquiry.target.node_id, self._settings
         timeout = max(settings.relay_timeout, self._overload_timeout())
-        inquiry.indirect_due = now + 2 * timeout
+        inquiry.indirect.due = now + 2 * timeout
         if inquiry.reason is None and self._is_partitioned():
             return
         self._set_phase(name, Phase.ASKING)
@@ -257,10 +229,10 @@ class MemberProber:
             Call(self._membership.peer(helper), request, timeout=2 * timeout)
             for helper in self._select_helpers(inquiry)
         ]
-        inquiry.indirect_probes = calls
-        inquiry.first_indirect_at = min(inquiry.first_indirect_at, now)
-        inquiry.indirect_end = min(
-            inquiry.indirect_end, now + min(timeout, settings.acceptable_pause) if calls else now
+        inquiry.indirect.calls = calls
+        inquiry.indirect.first_sent_at = min(inquiry.indirect.first_sent_at, now)
+        inquiry.indirect.end = min(
+            inquiry.indirect.end, now + min(timeout, settings.acceptable_pause) if calls else now
         )
         self._outbox.add(*calls)
 
@@ -268,18 +240,24 @@ class MemberProber:
         """The member's other monitors, then the helpers of other inquiries, which are connected already, then any."""
         name, membership, count = inquiry.target.node_id, self._membership, self._settings.indirect_probes
         others = [one for one in self.inquiries.values() if one is not inquiry]
-        avoid = {name, membership.node_id, *(one.target.node_id for one in others if one.is_host_silent or one.reason)}
+        avoid = {
+            name,
+            membership.node_id,
+            *(one.target.node_id for one in others if one.host.state is HostState.SILENT or one.reason),
+        }
         peers = membership.unaccused_peers()
         candidates = [
-            *(() if inquiry.is_scouting else membership.monitors.monitors_of(name)),
-            *(str(call.peer.node_id) for one in others for call in one.indirect_probes),
+            *(() if inquiry.state is InquiryState.SCOUTING else membership.monitors.monitors_of(name)),
+            *(str(call.peer.node_id) for one in others for call in one.indirect.calls),
             *(sample_peers(peers, count, self._rng, avoid=avoid) if peers else ()),
         ]
         return [one for one in dict.fromkeys(candidates) if one not in avoid and one in membership.monitors][:count]
 
     def _set_phase(self, name: str, phase: Phase) -> None:
         inquiry = self.inquiries.get(name)
-        if inquiry is None or not inquiry.is_scouting:  # while scouting, the detector keeps waiting for a heartbeat
+        if (
+            inquiry is None or inquiry.state is InquiryState.PROBING
+        ):  # while scouting, the detector keeps waiting for a heartbeat
             self._detector.set_phase(name, phase)
 
     # Results
@@ -287,22 +265,23 @@ class MemberProber:
     def record_contact(self, now: float) -> None:
         """Record that some host has been heard, so this node's own network works."""
         for inquiry in self.inquiries.values():
-            inquiry.contact_at = min(inquiry.contact_at, now)
+            inquiry.host.contact_at = min(inquiry.host.contact_at, now)
 
     def on_host_result(self, probe: HostProbe, failure: UnreachableReason | None, now: float) -> None:
         """Handle the result of a host probe. `failure` is None if the host has accepted the connection."""
         name = str(probe.peer.node_id)
         inquiry = self.inquiries.get(name)
-        if inquiry is None or inquiry.host_probe is not probe:
+        if inquiry is None or inquiry.host.probe is not probe:
             return
         if failure is UnreachableReason.NO_ANSWER:
             self._on_host_timeout(inquiry, now)
             return
         self.record_contact(now)
-        was_silent, inquiry.is_host_silent, inquiry.host_due = inquiry.is_host_silent, False, inf
-        if failure is UnreachableReason.REFUSED and inquiry.direct_probe is None:
+        was_silent = inquiry.host.state is HostState.SILENT
+        inquiry.host.state = HostState.RESPONDED
+        if failure is UnreachableReason.REFUSED and inquiry.direct.call is None:
             self.probe_member(name, now, is_urgent=True)
-        elif inquiry.is_scouting:
+        elif inquiry.state is InquiryState.SCOUTING:
             self.end_inquiry(name)
         elif was_silent:  # packets were lost, so TCP is backing off, and the earlier calls say nothing of the process
             self._schedule_calls(inquiry, now, pauses=2)
@@ -310,10 +289,12 @@ class MemberProber:
     def _on_host_timeout(self, inquiry: Inquiry, now: float) -> None:
         name = inquiry.target.node_id
         # A contact at the last moment may be the end of a local outage.
-        is_connected = inquiry.contact_at <= now - self._settings.probe_timeout
-        if is_connected and inquiry.first_indirect_at < inf and not self._reachability.describe_problem(name):
+        is_connected = inquiry.host.contact_at <= now - self._settings.probe_timeout
+        if is_connected and inquiry.indirect.first_sent_at < inf and not self._reachability.describe_problem(name):
             inquiry.reason = UnreachableReason.NO_ANSWER
-        elif inquiry.is_scouting:
+            if now < inquiry.outage_end:  # only calls can notice the end of the outage
+                self.probe_member(name, now)
+        elif inquiry.state is InquiryState.SCOUTING:
             self.end_inquiry(name)
         else:
             self._probe_host(inquiry)
@@ -325,11 +306,11 @@ class MemberProber:
         settle the question, so the member is not accused before those have had their time.
         """
         inquiry, timeout = self.inquiries.get(name), self._settings.relay_timeout
-        if inquiry is None or call not in inquiry.indirect_probes:
+        if inquiry is None or call not in inquiry.indirect.calls:
             return False
-        is_stale = timeout <= now - inquiry.first_indirect_at < 2 * timeout
+        is_stale = timeout <= now - inquiry.indirect.first_sent_at < 2 * timeout
         if is_stale:
-            inquiry.indirect_end = inf
+            inquiry.indirect.end = inf
         return is_stale
 
     def on_probe_failed(self, call: Call, name: str, reason: UnreachableReason, now: float) -> None:
@@ -337,18 +318,20 @@ class MemberProber:
         inquiry = self.inquiries.get(name)
         if inquiry is None or name not in self._members:
             return
-        if call in inquiry.indirect_probes:
-            inquiry.indirect_probes.remove(call)
-            if not inquiry.indirect_probes:
-                inquiry.indirect_end = now
-        elif call is not inquiry.direct_probe:
+        if call in inquiry.indirect.calls:
+            inquiry.indirect.calls.remove(call)
+            if not inquiry.indirect.calls:
+                inquiry.indirect.end = now
+        elif call is not inquiry.direct.call:
             return
         elif reason is not UnreachableReason.NO_ANSWER and not self._detector.has_open_link(name):
             inquiry.reason = reason
-            if inquiry.first_indirect_at == inf:
-                inquiry.indirect_due = now
-        elif not inquiry.is_host_silent:
+            if inquiry.indirect.first_sent_at == inf:
+                inquiry.indirect.due = now
+        elif inquiry.host.state is not HostState.SILENT:
             # gRPC fails calls at once while it reconnects. Retry soon, and then more often towards the end.
-            delay = (inquiry.pause_end - now) / 2 if inquiry.has_retried else 0.0
-            inquiry.direct_due, inquiry.has_retried = now + max(delay, MIN_RETRY_DELAY), True
+            delay = (inquiry.direct.end - now) / 2 if inquiry.direct.has_retried else 0.0
+            inquiry.direct.due, inquiry.direct.has_retried = now + max(delay, MIN_RETRY_DELAY), True
+        if call is inquiry.direct.call and now < inquiry.outage_end:
+            inquiry.direct.due = now + OUTAGE_RETRY_DELAY
         self.tick(now)

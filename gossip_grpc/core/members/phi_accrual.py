@@ -56,6 +56,9 @@ MAX_EXCUSED_SILENCE = 60.0
 MAX_PHI = 300.0
 """Phi is clamped to this value, because a smaller tail probability underflows a double."""
 
+RECONNECT_TIME = 2.0
+"""Seconds until calls succeed again after an outage. TCP and gRPC each retry a connection about once a second."""
+
 SAMPLING_WINDOW_SIZE = 200
 """Number of intervals in the sampling window."""
 
@@ -137,6 +140,7 @@ class DetectorSettings:
     min_deviation: float = 0.05
     indirect_probes: int = 3
     reap_after: float = 86_400.0
+    acceptable_outage: float = 0.0
 
     @property
     def probe_timeout(self) -> float:
@@ -152,6 +156,11 @@ class DetectorSettings:
     def host_timeout(self) -> float:
         """Seconds after which a host that ignores connection attempts is down. It outlasts an outage of 1.5 s."""
         return max(0.425 * self.acceptable_pause, 1.7)
+
+    @property
+    def outage_timeout(self) -> float:
+        """Minimum seconds for which a member is probed before it is accused."""
+        return self.acceptable_outage + RECONNECT_TIME if self.acceptable_outage else 0.0
 
     @property
     def suspicion_timeout(self) -> float:

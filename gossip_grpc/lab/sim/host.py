@@ -288,6 +288,7 @@ class SimulatedHost:
                 heartbeat_interval=spec.heartbeat,
                 phi_threshold=spec.threshold,
                 acceptable_pause=spec.pause,
+                acceptable_outage=spec.outage,
                 reap_after=spec.reap,
             ),
             limits=Limits(chunk_bytes=spec.chunk, max_inbound_syncs=spec.syncs),

@@ -90,6 +90,7 @@ class ClusterSpec:
         heartbeat: `heartbeat_interval` in seconds; an hour effectively disables heartbeats.
         threshold: `phi_threshold`.
         pause: `acceptable_pause` in seconds.
+        outage: `acceptable_outage` in seconds.
         gather: `rumor_interval`, the seconds for which new writes are batched.
         retention: seconds for which tombstones are kept.
         bootstrap: `bootstrap_window`, the seconds that a node waits for a seed before it accepts writes.
@@ -115,6 +116,7 @@ class ClusterSpec:
     heartbeat: float = _DEFAULTS.detector.heartbeat_interval
     threshold: float = _DEFAULTS.detector.phi_threshold
     pause: float = _DEFAULTS.detector.acceptable_pause
+    outage: float = _DEFAULTS.detector.acceptable_outage
     gather: float = _DEFAULTS.rumor_interval
     retention: float = _DEFAULTS.tombstone_retention
     bootstrap: float = _DEFAULTS.bootstrap_window
@@ -216,6 +218,7 @@ _CLUSTER_OPTIONS = {
     "interval": _OptionCodec(lambda word: spelling.read_duration(word, 0.01), spelling.write_duration),
     "heartbeat": _OptionCodec(lambda word: spelling.read_duration(word, 0.01), spelling.write_duration),
     "threshold": _OptionCodec(spelling.read_threshold, spelling.write_number),
+    "outage": _OptionCodec(spelling.read_duration, spelling.write_duration),
     "pause": _OptionCodec(spelling.read_duration, spelling.write_duration),
     "gather": _OptionCodec(spelling.read_duration, spelling.write_duration),
     "retention": _OptionCodec(lambda word: spelling.read_duration(word, 1.0), spelling.write_duration),
