@@ -10,66 +10,38 @@ from datetime import UTC, datetime
 from pathlib import Path
 
 from bench import (
-    checks,
-    delta,
-    detection,
     disk_writes,
-    events,
     failures,
     fanout,
     gc_pauses,
     go_limiter,
-    heartbeats,
     hits,
-    idle,
     large_cluster,
     latency,
     limiter,
     machine,
     memory,
-    merge,
     peers,
-    put,
     queries,
     report,
     ring,
-    services,
     short_lived,
-    simulated,
     sites,
     size,
-    spread,
     stores,
-    sustained,
-    tls,
-    transfer,
-    watch,
     write_budget,
 )
 from bench.peers import load
 from bench.results import Benchmark, Measurement
 
+MIN_PUBLISHED_RUNS = 3
+
 BENCHMARKS: dict[str, Benchmark] = {
     module.BENCHMARK.name: module.BENCHMARK
     for module in (
-        merge,
-        delta,
-        events,
-        put,
-        spread,
-        heartbeats,
-        idle,
-        services,
-        checks,
         ring,
-        simulated,
         memory,
-        detection,
-        transfer,
         size,
-        watch,
-        sustained,
-        tls,
         peers,
         load,
         queries,
@@ -107,6 +79,8 @@ def main() -> int:
     options = parser.parse_args()
     if options.runs < 1:
         parser.error("--runs must be at least 1")
+    if options.page and options.runs < MIN_PUBLISHED_RUNS:
+        parser.error(f"--page needs at least {MIN_PUBLISHED_RUNS} runs")
     if options.list:
         for benchmark in BENCHMARKS.values():
             print(f"{benchmark.name:<9} {benchmark.summary}")

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from gossip_grpc.core.model.records import Kind, Origin
+from gossip_grpc.core.model.records import Kind
 from gossip_grpc.core.replica.store import Store
 
 VALUE_BYTES = 100
@@ -25,9 +25,3 @@ def fill(store: Store, count: int, *, first: int = 0) -> None:
     """Write registers directly into a store, bypassing the rest of a node's write path."""
     for number in range(first, first + count):
         store.write(Kind.REGISTER, key(number), value(number), 0.0)
-
-
-def filled(node_id: str, count: int, *, first: int = 0) -> Store:
-    store = Store(Origin(node_id, 1))
-    fill(store, count, first=first)
-    return store

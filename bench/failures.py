@@ -20,11 +20,12 @@ import sys
 import tempfile
 import time
 from collections.abc import AsyncIterator, Iterator, Sequence
+from dataclasses import replace
 from itertools import permutations
 
 from bench.peers import programs
 from bench.peers.nodes import CONCURRENT_STARTS, Member
-from bench.results import Benchmark, Measurement
+from bench.results import Benchmark, Measurement, repeated
 from bench.simulated_failures import TIMEOUT, WARM_UP, simulate_failure
 from tests.networks import Network
 
@@ -243,8 +244,13 @@ def run_detection(runs: int) -> list[Measurement]:
     return found
 
 
-def run_accuracy(_: int) -> list[Measurement]:
+def _run_accuracy_once() -> list[Measurement]:
     return [line for name, commands in _select_systems() for line in asyncio.run(_measure_accuracy(name, commands))]
+
+
+def run_accuracy(runs: int) -> list[Measurement]:
+    """Add up the false deaths of all runs, because a median would hide rare ones."""
+    return [replace(line, values=[sum(line.values)]) for line in repeated(_run_accuracy_once)(runs)]
 
 
 BENCHMARKS = (

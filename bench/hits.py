@@ -16,7 +16,7 @@ from typing import IO, NamedTuple
 from bench import processes
 from bench.cluster import Cluster
 from bench.limiter import find_free_port, run_process
-from bench.results import Benchmark, Measurement, at_least, at_most
+from bench.results import Benchmark, Measurement, at_least, at_most, repeated
 from gossip_grpc.embedding.node import run_loop
 
 WORKER_COUNT = 3
@@ -36,7 +36,7 @@ class Load(NamedTuple):
 
 
 FIRST_LOAD = Load("1000/day", "10.6", 2_000, 10_000)
-"""Measured once, because it includes the calls that a limiter makes before it batches."""
+"""Measured first, because it includes the calls that a limiter makes before it batches."""
 
 LOADS = {
     "later hits at full speed": Load("1000/day", "10.0", 2_000, 10_000),
@@ -56,17 +56,15 @@ class Workers:
         self.nodes = list(servers) or [worker.pid for worker in running]
         self.pids = [*servers, *(worker.pid for worker in running)]
 
-    def run_load(self, load: Load, run: int = 0) -> int:
+    def run_load(self, load: Load) -> int:
         """Returns how many hits were admitted."""
         for number, worker in enumerate(self._running):
-            print(
-                json.dumps(load._replace(prefix=f"{load.prefix.format(number)}.{run}")), file=worker.stdin, flush=True
-            )
+            print(json.dumps(load._replace(prefix=f"{load.prefix.format(number)}.0")), file=worker.stdin, flush=True)
         return sum(int(worker.stdout.readline()) for worker in self._running if worker.stdout)
 
-    def measure_cpu(self, load: Load, run: int) -> float:
+    def measure_cpu(self, load: Load) -> float:
         """Returns the microseconds per hit of all processes."""
-        before, admitted = sum(map(processes.cpu_seconds, self.pids)), self.run_load(load, run)
+        before, admitted = sum(map(processes.cpu_seconds, self.pids)), self.run_load(load)
         if admitted != load.hits * WORKER_COUNT:
             raise RuntimeError(f"only {admitted} hits of {load} were admitted")
         time.sleep(SETTLE_SECONDS)
@@ -111,17 +109,14 @@ def _measure_both_modes(measure: _Measure) -> list[Measurement]:
     with tempfile.TemporaryDirectory(prefix="gossip-bench-") as directory:
         uri = f"gossip+embedded://127.0.0.1:{find_free_port()}?data_dir={directory}"
         with _start_workers([uri] * WORKER_COUNT, []) as workers:
-            return found + measure("embedded", workers, workers.read_log)
+            return found + measure("host table", workers, workers.read_log)
 
 
-def _measure_cost(runs: int) -> list[Measurement]:
+def _measure_cost() -> list[Measurement]:
     def measure(who: str, workers: Workers, _: object) -> list[Measurement]:
-        found = [Measurement("first 10,000 hits at full speed", "µs", [workers.measure_cpu(FIRST_LOAD, 0)], who=who)]
-        found += [
-            Measurement(name, "µs", [workers.measure_cpu(load, run) for run in range(runs)], who=who)
-            for name, load in LOADS.items()
-        ]
-        admitted = [workers.run_load(TIGHT_LOAD, run) for run in range(runs)]
+        found = [Measurement("first 10,000 hits at full speed", "µs", [workers.measure_cpu(FIRST_LOAD)], who=who)]
+        found += [Measurement(name, "µs", [workers.measure_cpu(load)], who=who) for name, load in LOADS.items()]
+        admitted = [workers.run_load(TIGHT_LOAD)]
         return [
             *found,
             Measurement("admitted by a limit of 60 at 150 hits a second", "hits", admitted, at_most(64), who=who),
@@ -143,7 +138,7 @@ def _measure_cost(runs: int) -> list[Measurement]:
     return ratios + found
 
 
-def _measure_capacity(_: int) -> list[Measurement]:
+def _measure_capacity() -> list[Measurement]:
     def measure(who: str, workers: Workers, read_log: Callable[[], str]) -> list[Measurement]:
         before, started = sum(map(processes.memory_bytes, workers.nodes)), time.monotonic()
         rate = workers.run_load(SUSTAINED_LOAD) / (time.monotonic() - started)
@@ -159,12 +154,12 @@ def _measure_capacity(_: int) -> list[Measurement]:
                 at_most(250),
                 who=who,
             ),
-        ][: 1 if who == "embedded" else None]  # one host has no peers, and its counts are in a file
+        ][: 1 if who == "host table" else None]  # one host has no peers, and its counts are in a file
 
     return _measure_both_modes(measure)
 
 
 BENCHMARKS = (
-    Benchmark("hits", "CPU time of a rate limit hit, compared with Redis", _measure_cost),
-    Benchmark("hit-rate", "three million rate limit hits on 100,000 keys", _measure_capacity),
+    Benchmark("hits", "CPU time of a rate limit hit, compared with Redis", repeated(_measure_cost)),
+    Benchmark("hit-rate", "three million rate limit hits on 100,000 keys", repeated(_measure_capacity)),
 )

@@ -115,7 +115,7 @@ def _measure_latency(runs: int) -> list[Measurement]:
     found += run_loop(_measure_daemons(runs))
     with tempfile.TemporaryDirectory(prefix="gossip-bench-") as directory:
         uri = f"gossip+embedded://127.0.0.1:{find_free_port()}?data_dir={directory}"
-        return found + _measure_storage("embedded", uri, runs)
+        return found + _measure_storage("host table", uri, runs)
 
 
 BENCHMARKS = (Benchmark("limiter", "latency that Flask-Limiter adds to a request, by storage", _measure_latency),)

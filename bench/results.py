@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import statistics
 from collections.abc import Callable, Sequence
-from dataclasses import dataclass, field
+from dataclasses import dataclass, field, replace
 from typing import Any
 
 
@@ -78,6 +78,16 @@ class Benchmark:
     name: str
     summary: str
     run: Callable[[int], list[Measurement]]
+
+
+def repeated(measure: Callable[[], list[Measurement]]) -> Callable[[int], list[Measurement]]:
+    """Make a benchmark from a function that measures one run. Every run must return the same rows."""
+
+    def run(runs: int) -> list[Measurement]:
+        rows = zip(*(measure() for _ in range(runs)), strict=True)
+        return [replace(row[0], values=[value for one in row for value in one.values]) for row in rows]
+
+    return run
 
 
 def at_least(bound: float) -> Target:

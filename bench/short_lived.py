@@ -1,6 +1,6 @@
 """Short-lived data on three nodes with default settings: memory under steady load, rate limit accuracy, and catch-up.
 
-The nodes share the machine with the load. The memory workloads run once, whatever `--runs` says.
+The nodes share the machine with the load.
 """
 
 from __future__ import annotations
@@ -15,7 +15,7 @@ from collections.abc import Awaitable, Callable, Sequence
 from dataclasses import dataclass, field
 
 from bench.cluster import Cluster, NodeProcess
-from bench.results import Benchmark, Measurement, at_most
+from bench.results import Benchmark, Measurement, at_most, repeated
 from gossip_grpc.client import AsyncClient, GossipError
 from gossip_grpc.embedding.node import run_loop
 
@@ -81,14 +81,14 @@ async def _measure_memory(name: str, call: Call, rate: int) -> list[Measurement]
     ]
 
 
-async def _measure_accuracy(runs: int) -> list[Measurement]:
+async def _measure_accuracy() -> list[Measurement]:
     async def admitted(key: str, nodes: Sequence[NodeProcess]) -> int:
         clients = itertools.islice(itertools.cycle(node.client for node in nodes), SENT)
         return sum([(await client.counter.limit(key, ALLOWED, window=86_400)).allowed for client in clients])
 
     async with Cluster(NODES) as cluster:
-        one = [await admitted(f"one/{run}", cluster.nodes[:1]) for run in range(runs)]
-        three = [await admitted(f"three/{run}", cluster.nodes) for run in range(runs)]
+        one = [await admitted("one", cluster.nodes[:1])]
+        three = [await admitted("three", cluster.nodes)]
     name = f"limit of {ALLOWED}, {SENT} hits in a row: admitted"
     return [
         Measurement(f"{name} at one node", "", one, at_most(ALLOWED)),
@@ -128,17 +128,19 @@ async def _has_converged(cluster: Cluster) -> bool:
     return all(one.ready for one in statuses) and len({(one.coverage_hash, one.fingerprint) for one in statuses}) == 1
 
 
-def _run_ttl(_: int) -> list[Measurement]:
+def _run_ttl() -> list[Measurement]:
     return run_loop(_measure_memory(f"{KEYS_PER_SECOND:,} new 1 kB keys a second, TTL {TTL} s", _put, KEYS_PER_SECOND))
 
 
-def _run_limits(runs: int) -> list[Measurement]:
+def _run_limits() -> list[Measurement]:
     name = f"`limit` for {USERS:,} users, {WINDOW} s windows"
-    return run_loop(_measure_accuracy(runs)) + run_loop(_measure_memory(name, _limit, LIMITS_PER_SECOND))
+    return run_loop(_measure_accuracy()) + run_loop(_measure_memory(name, _limit, LIMITS_PER_SECOND))
 
 
 BENCHMARKS = (
-    Benchmark("ttl", "memory under a steady stream of keys with a TTL, for ten minutes", _run_ttl),
-    Benchmark("limits", "accuracy of rate limits, and their memory for ten minutes", _run_limits),
-    Benchmark("catch-up", "a node returns after five minutes of TTL keys", lambda _: run_loop(_measure_return())),
+    Benchmark("ttl", "memory under a steady stream of keys with a TTL, for ten minutes", repeated(_run_ttl)),
+    Benchmark("limits", "accuracy of rate limits, and their memory for ten minutes", repeated(_run_limits)),
+    Benchmark(
+        "catch-up", "a node returns after five minutes of TTL keys", repeated(lambda: run_loop(_measure_return()))
+    ),
 )

@@ -18,7 +18,7 @@ from pathlib import Path
 from bench import processes
 from bench.cluster import Cluster
 from bench.limiter import find_free_port, run_process
-from bench.results import Benchmark, Measurement, at_most
+from bench.results import Benchmark, Measurement, at_most, repeated
 from gossip_grpc.embedding.node import run_loop
 
 WORKER_COUNT = 8
@@ -101,7 +101,7 @@ def _run_redis_and_hosts(measure: _Measure) -> list[Measurement]:
         return found + _run_site(measure, "three hosts", [f"{uri}&data_dir={directory}/{host}" for host in "abc"])
 
 
-def _measure_ordinary_site(_: int) -> list[Measurement]:
+def _measure_ordinary_site() -> list[Measurement]:
     def measure(who: str, site: Site) -> list[Measurement]:
         cpu, latencies = site.run_load(100, 20)
         return [
@@ -128,7 +128,7 @@ def _measure_ordinary_site(_: int) -> list[Measurement]:
     ] + found
 
 
-def _measure_curve(_: int) -> list[Measurement]:
+def _measure_curve() -> list[Measurement]:
     def measure(who: str, site: Site) -> list[Measurement]:
         found, reached = [], 0.0
         for rate, seconds in CURVE_SECONDS.items():
@@ -141,6 +141,6 @@ def _measure_curve(_: int) -> list[Measurement]:
 
 
 BENCHMARKS = (
-    Benchmark("site", "a rate limit at 100 requests a second, compared with Redis", _measure_ordinary_site),
-    Benchmark("site-rates", "CPU time of a hit from 10 to 50,000 requests a second", _measure_curve),
+    Benchmark("site", "a rate limit at 100 requests a second, compared with Redis", repeated(_measure_ordinary_site)),
+    Benchmark("site-rates", "CPU time of a hit from 10 to 50,000 requests a second", repeated(_measure_curve)),
 )

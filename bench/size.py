@@ -19,7 +19,7 @@ from functools import partial
 from typing import Any
 from unittest import mock
 
-from bench.results import Benchmark, Measurement, at_most
+from bench.results import Benchmark, Measurement, at_most, repeated
 from gossip_grpc import Config, Node
 from gossip_grpc.core.model.records import Kind, Origin, Record
 from gossip_grpc.daemon.process import keep_pauses_short
@@ -184,7 +184,7 @@ def in_a_process(count: int, *parts: str) -> dict[str, tuple[float, float]]:
     return {name: (used, longest) for name, (used, longest) in json.loads(done.stdout).items()}
 
 
-def run(_runs: int) -> list[Measurement]:
+def run() -> list[Measurement]:
     return [
         line
         for count in SIZES
@@ -196,7 +196,7 @@ def run(_runs: int) -> list[Measurement]:
     ]
 
 
-BENCHMARK = Benchmark("size", "operations with 100,000 and with 1,000,000 keys", run)
+BENCHMARK = Benchmark("size", "operations with 100,000 and with 1,000,000 keys", repeated(run))
 
 if __name__ == "__main__":
     keep_pauses_short()  # as the daemon does
