@@ -9,6 +9,7 @@ import shutil
 import sys
 import time
 from collections.abc import AsyncIterator
+from contextlib import AsyncExitStack
 from importlib.util import find_spec
 from pathlib import Path
 from typing import Any
@@ -220,6 +221,29 @@ async def test_short_lived_data_is_managed_in_the_browser(browser: Any) -> None:
         await page.get_by_role("row", name="online 1").wait_for()
         await page.get_by_text("There are no sets yet.").wait_for()
         assert errors == []
+
+
+@pytest.mark.long
+async def test_the_ring_labels_similar_members_with_the_part_that_differs(browser: Any, node: Node) -> None:
+    labels = {
+        "checkout-worker-7d9f8b6c5-x2k4p": "checkout…x2k4p",
+        "checkout-worker-7d9f8b6c5-x2m9q": "checkout…x2m9q",
+        "ip-10-0-1-12.compute.internal": "ip-10-0-1-12.…",
+        "inventory-server-1.shop.example": "inven…1.shop.…",
+        "inventory-server-2.shop.example": "inven…2.shop.…",
+    }
+    async with AsyncExitStack() as stack:
+        for name in labels:
+            await stack.enter_async_context(Node(config(name, node)))
+        page = await browser.new_page()
+        page.set_default_timeout(MILLISECONDS)
+        await page.goto(f"http://{node.http_address}/")
+        await page.get_by_text("6 of 6 members alive").wait_for()
+        assert {name: await page.locator(f'[data-name="{name}"] text').text_content() for name in labels} == labels
+
+        ambiguous = [f"notifications-{kind}-{number}" for kind in ("mail", "push") for number in (0, 1)]
+        shorten = "async (names) => [...(await import('./labels.js')).shortenNames(names).values()]"
+        assert await page.evaluate(shorten, ambiguous) == ambiguous
 
 
 @pytest.mark.long

@@ -2,6 +2,7 @@
 // as they propagate along the links, several hundred times slower than in reality.
 
 import { h, s } from "./dom.js";
+import { shortenNames } from "./labels.js";
 
 const BOX = [-480, -395, 960, 790];
 const RADIUS = 330;
@@ -62,6 +63,7 @@ export class Ring {
   lay(names) {
     const size = (this.size = Math.max(5, Math.min(24, 900 / names.length)));
     this.element.toggleAttribute("data-many", names.length > 60);
+    const labels = shortenNames(names);
     const labelled = names.length <= 48;
     const zones = new Set(names.map((name) => this.members.get(name).zone ?? "")).size > 1;
     const letters = names.length <= 16 ? 26 : names.length <= 30 ? 21 : 16;
@@ -75,8 +77,7 @@ export class Ring {
       this.places.set(name, [x * radius, y * radius]);
       const far = radius + size + 12;
       const anchor = Math.abs(x) < 0.15 ? "middle" : x > 0 ? "start" : "end";
-      const short = name.length > 14 ? `${name.slice(0, 13)}…` : name;
-      const text = s("text", { x: x * far, y: y * far + letters * (0.35 + y * 0.35), "text-anchor": anchor, "font-size": letters }, short,
+      const text = s("text", { x: x * far, y: y * far + letters * (0.35 + y * 0.35), "text-anchor": anchor, "font-size": letters }, labels.get(name),
         zones && s("tspan", { class: "zone" }, ` ${this.members.get(name).zone ?? ""}`));
       this.dots.set(name, s(
         "g",
