@@ -155,7 +155,8 @@ class _EntryReader:
                 item = _parse_item(found[0], self._warn_once)
             except json.JSONDecodeError as error:
                 number = self._line - error.doc.count("\n") + error.lineno - 1
-                self.error = f"line {number}: invalid JSON: {error.msg.lower()} at column {error.colno}"
+                character = input_files.describe_character(error.doc, error.pos)
+                self.error = f"line {number}: invalid JSON: {error.msg.lower()} at column {error.colno}{character}"
                 return
             except ValueError as error:
                 self.error = f"line {self._line}: {error}"

@@ -8,6 +8,7 @@ from __future__ import annotations
 
 import re
 import tomllib
+import unicodedata
 from codecs import BOM_UTF16_BE, BOM_UTF16_LE
 from collections.abc import Iterator
 from itertools import count
@@ -118,13 +119,26 @@ def parse_toml(path: str, text: str) -> dict[str, Any]:
         raise ConfigError(f"{path}{position}: is not valid TOML 1.0 ({problem}); {advice}") from None
 
 
+def describe_character(text: str, index: int) -> str:
+    """Return a suffix for a syntax error that names the character at `index`, or "" if that is ASCII.
+
+    Text from a web page or a word processor has spaces, quotes and dashes that look like the ASCII ones.
+    """
+    character = text[index : index + 1]
+    if character.isascii():
+        return ""
+    return f": found U+{ord(character):04X} {unicodedata.name(character, '')}".rstrip()
+
+
 def _split_position(message: str, text: str) -> tuple[str, str]:
     """Split tomllib's message into its text and its 1-based position. The position is empty if it names none."""
     problem, found, _ = message.partition(" (at end of document)")
     if found:
         return problem, f", line {text.count(chr(10)) + 1}, column {len(text) - text.rfind(chr(10))}"
     if named := re.search(r" \(at line (\d+), column (\d+)\)$", message):
-        return message[: named.start()], f", line {named[1]}, column {named[2]}"
+        line, column = int(named[1]), int(named[2])
+        character = describe_character(text.split("\n")[line - 1], column - 1)
+        return message[: named.start()] + character, f", line {line}, column {column}"
     return message, ""
 
 

@@ -173,6 +173,7 @@ async def test_load_prints_the_number_of_entries_as_json(node: Node) -> None:
     ("line", "complaint"),
     [
         ('{"key" "k"}', "invalid JSON: expecting ':' delimiter at column 8"),
+        ('{"key":\u00a0"k"}', "invalid JSON: expecting value at column 8: found U+00A0 NO-BREAK SPACE"),
         (b'{"key": "\xff"}', "it is not UTF-8"),
         ("3", 'it must be an object such as {"key": "a", "value": "b"}'),
         ('{"key": "k", "valu": "v"}', "there is no 'valu'; the nearest is 'value'"),

@@ -529,6 +529,9 @@ def test_an_invalid_value_is_not_also_reported_as_missing() -> None:
     [
         ("number = 3\nzone = \n", ", line 2, column 8: is not valid TOML 1.0 (Invalid value)"),
         ("number = 3\nnumber = 4\n", ", line 2, column 11: is not valid TOML 1.0 (Cannot overwrite a value)"),
+        ("a = 1\nb =\u00a03", ", line 2, column 4: is not valid TOML 1.0 (Invalid value: found U+00A0 NO-BREAK SPACE)"),
+        ("\u200ba = 1", ", line 1, column 1: is not valid TOML 1.0 (Invalid statement: found U+200B ZERO WIDTH SPACE)"),
+        ("a = \u201cb\u201d", ", line 1, column 5: is not valid TOML 1.0 (Invalid value: found U+201C LEFT DOUBLE"),
         ("a = 1\nzone = [1,", ", line 2, column 11: is not valid TOML 1.0 ("),
         ("number", ", line 1, column 7: is not valid TOML 1.0 ("),
         ("number = " + "1" * 5000, ": is not valid TOML 1.0 (Exceeds the limit"),
