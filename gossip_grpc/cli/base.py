@@ -267,8 +267,8 @@ def node_options(*, hidden: bool = False) -> Callable[[F], F]:
             metavar="HOST:PORT[,...]",
             envvar="GOSSIP_ADDRESS",
             multiple=True,
-            help="Node to connect to. Separate several addresses with commas for failover.  [env: GOSSIP_ADDRESS; "
-            "default: 127.0.0.1:7947]",
+            help="Client address of a node, not the peer address that `members` lists. Separate several addresses with "
+            "commas for failover.  [env: GOSSIP_ADDRESS; default: 127.0.0.1:7947]",
         ),
         shared(
             "--timeout",
@@ -429,11 +429,19 @@ class LazyGroup(CommandGroup):
 
     Args:
         lazy: name -> (module:attribute, one line of help). A command does not exist if its module is missing.
+        sections: heading -> the commands that the help lists under it.
     """
 
-    def __init__(self, *args: Any, lazy: Mapping[str, tuple[str, str]], **options: Any) -> None:
+    def __init__(
+        self,
+        *args: Any,
+        lazy: Mapping[str, tuple[str, str]],
+        sections: Mapping[str, tuple[str, ...]] | None = None,
+        **options: Any,
+    ) -> None:
         super().__init__(*args, **options)
         self._lazy = lazy
+        self._sections = sections or {}
 
     def list_commands(self, ctx: click.Context) -> list[str]:  # noqa: ARG002 - click's signature
         """The names in the order of the table."""
@@ -451,8 +459,14 @@ class LazyGroup(CommandGroup):
 
     def format_commands(self, ctx: click.Context, formatter: click.HelpFormatter) -> None:
         """Lists the commands from the table, without importing any."""
-        with formatter.section("Commands"):
-            formatter.write_dl([(name, self._lazy[name][1]) for name in self.list_commands(ctx)])
+        available = self.list_commands(ctx)
+        width = max(map(len, available), default=0)  # aligns the summaries of all sections
+        others = tuple(name for name in available if not any(name in names for names in self._sections.values()))
+        sections = {**self._sections, "Other commands" if self._sections else "Commands": others}
+        for heading, names in sections.items():
+            if rows := [(name.ljust(width), self._lazy[name][1]) for name in names if name in available]:
+                with formatter.section(heading):
+                    formatter.write_dl(rows)
 
 
 class RootGroup(LazyGroup):

@@ -39,10 +39,21 @@ COMMANDS = {
     "completion": ("gossip_grpc.cli.root:completion", "Print a shell completion script."),
 }
 
+HELP_SECTIONS = {
+    "Node commands": ("node", "config", "status", "health", "debug", "leave"),
+    "Cluster commands": ("members", "query", "ring", "top"),
+    "Data commands": ("kv", "counter", "set", "event"),
+    "Service discovery commands": ("service", "template", "xds"),
+    "Backup commands": ("backup", "restore", "inspect"),
+    "Security commands": ("key", "token"),
+}
+"""The headings of `--help`. The remaining commands are listed last."""
+
 
 @click.group(
     cls=RootGroup,
     lazy=COMMANDS,
+    sections=HELP_SECTIONS,
     context_settings={"help_option_names": ["-h", "--help"], "max_content_width": 100},
     epilog="Exit codes: 0 success, 1 not found, 2 usage error, 3 the node is unreachable, not ready or too slow, "
     "4 any other failure, 5 `counter limit` rejected the hit, 6 `query ask` did not succeed on all members.",

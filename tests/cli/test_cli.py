@@ -1137,6 +1137,14 @@ def test_the_command_list_matches_each_commands_summary(cli: Cli) -> None:
     assert {"node", "kv", "counter", "set", "members", "status", "leave", "config", "completion"} <= set(names)
 
 
+def test_the_help_lists_each_command_once_under_a_heading(cli: Cli) -> None:
+    sections = re.findall(r"^(.+) commands:\n((?:  .+\n)+)", cli("--help").out, re.MULTILINE)
+    listed = {heading: re.findall(r"^  (\w+)", rows, re.MULTILINE) for heading, rows in sections}
+    assert listed["Data"] == ["kv", "counter", "set", "event"]
+    assert "completion" in listed["Other"]
+    assert sorted(name for names in listed.values() for name in names) == sorted(COMMANDS)
+
+
 @pytest.mark.parametrize("group", ["kv", "counter", "set", "event", "members"])
 def test_a_list_of_commands_has_whole_sentences(cli: Cli, group: str) -> None:
     assert "..." not in cli(group, "--help").out.partition("Commands:")[2]
