@@ -2,23 +2,23 @@
 
 from __future__ import annotations
 
+import gc
 import os
 import shutil
 import signal
 import subprocess
 import sys
-from collections.abc import AsyncIterator, Iterator
+from collections.abc import AsyncIterator, Generator, Iterator
 from pathlib import Path
 from typing import NoReturn
 
 import pytest
 from hypothesis import settings
 
-from gossip_grpc.client import AsyncClient, Client
 from gossip_grpc.embedding.node import Node
 from gossip_grpc.platforms.signals import CONTROL_SIGNALS
 from tests import networks, nodes, slow_gossip
-from tests.processes import AS_FIRST, DEADLINE, NodeProcess
+from tests.processes import AS_FIRST, NodeProcess
 
 # No deadline, because a busy machine is not a bug. CI uses the same examples in every run, so that only a change can
 # make it fail. Elsewhere the examples are new each time, and Hypothesis saves failing ones.
@@ -43,6 +43,9 @@ for number in (signal.SIGINT, *CONTROL_SIGNALS):
 SCHEDULES_PER_TEST = 100
 """Random schedules per test, so that the workers can share the load."""
 
+TOOL_FIXTURES = {"grpcurl", "stub_generator"}
+"""A test with one of these fixtures is a long one, so that `make test` needs no tools."""
+
 
 def skip_or_fail(reason: str) -> NoReturn:
     """Skip a test whose prerequisite is missing on a developer's machine. CI must have all of them, so fail there."""
@@ -55,11 +58,6 @@ def seeds(text: str) -> range:
     """Parse an inclusive range of seeds, written as `A..B`."""
     first, _, last = text.partition("..")
     return range(int(first), int(last) + 1)
-
-
-# The clients' default timeout of five seconds is too short on a busy machine.
-for client in (Client, AsyncClient):
-    client.__init__.__kwdefaults__ = {**(client.__init__.__kwdefaults__ or {}), "timeout": DEADLINE}
 
 
 def pytest_addoption(parser: pytest.Parser) -> None:
@@ -87,9 +85,25 @@ def pytest_configure(config: pytest.Config) -> None:
         NodeProcess.module = slow_gossip.__name__
 
 
+@pytest.hookimpl(tryfirst=True)  # before `-m` selects tests
 def pytest_collection_modifyitems(items: list[pytest.Item]) -> None:
+    for item in items:
+        if not TOOL_FIXTURES.isdisjoint(item.fixturenames):
+            item.add_marker(pytest.mark.long)
     # Run long tests first, so that no worker is left with one at the end.
     items.sort(key=lambda item: item.get_closest_marker("long") is None)
+
+
+@pytest.hookimpl(wrapper=True)
+def pytest_collection() -> Generator[None, object, object]:
+    # The imported modules and the collected tests are millions of objects that stay until the end. Scanning them in
+    # each full garbage collection would stall the nodes in this process.
+    gc.disable()
+    try:
+        return (yield)
+    finally:
+        gc.freeze()
+        gc.enable()
 
 
 def pytest_generate_tests(metafunc: pytest.Metafunc) -> None:
@@ -171,9 +185,3 @@ def network(networks_possible: None) -> Iterator[networks.Network]:
     """An empty private network; see tests/networks.py."""
     with networks.Network() as made:
         yield made
-
-
-@pytest.fixture(autouse=True)
-def _batch_early(monkeypatch: pytest.MonkeyPatch) -> None:
-    """Most tests make too few hits for a limiter to batch them. Programs in other processes keep the default."""
-    monkeypatch.setattr("gossip_grpc.client.limiter.limiter.MIN_CALLS_BEFORE_BATCHING", 0)

@@ -88,7 +88,7 @@ class NodeProcess:
 
     def client(self) -> AsyncClient:
         """A client of this node."""
-        return AsyncClient(self.client_address, timeout=DEADLINE)
+        return AsyncClient(self.client_address)
 
     def kill(self) -> None:
         """SIGKILL."""

@@ -14,13 +14,13 @@ from gossip_grpc.daemon import process
 def watched() -> Iterator[None]:
     """Apply the daemon's collector settings, and undo them afterwards."""
     before, thresholds = list(gc.callbacks), gc.get_threshold()
+    gc.unfreeze()  # conftest.py has frozen the objects of the test run
     process.keep_pauses_short()
     try:
         yield
     finally:
         gc.callbacks[:] = before
         gc.set_threshold(*thresholds)
-        gc.unfreeze()
 
 
 @pytest.mark.usefixtures("watched")
