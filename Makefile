@@ -1,4 +1,4 @@
-# Development tasks. They need Python 3.11, and Go or micromamba to install grpcurl (a few tests) and buf (lint).
+# Development tasks. They need Python 3.11, and Go or micromamba to install grpcurl (long tests) and buf (lint).
 #
 # PYTHON=python3.12 make test   selects the Python for .venv
 # make test ARGS="-x"           passes arguments to pytest
@@ -48,22 +48,26 @@ PYTEST = $(BIN)/pytest --numprocesses $(WORKERS) --dist worksteal --durations 10
 MKDOCS := NO_MKDOCS_2_WARNING=1 $(BIN)/mkdocs
 
 .PHONY: help \
-  setup test format lint demo use-case site-serve clean \
+  setup test test-core format lint demo use-case site-serve clean \
   proto surface docs manifests theory transcript pictures \
   mypy-linux mypy-win32 mypy-darwin buf-lint proto-check docs-check site wheel-check test-long coverage test-all clients package test-deploy \
+  test-chart test-images test-old-programs \
   field soak fuzz attack test-kubernetes test-releases test-upgrade test-outages test-alerts test-connect test-windows test-macos bench \
-  freeze build image deb
+  release-check freeze build image deb
 
 help:
-	@awk -F ':.*## ' '/^##@/ {print "\n" substr($$0, 5)} /^[a-z-]+:.*## / {printf "  make %-16s %s\n", $$1, $$2}' Makefile
+	@awk -F ':.*## ' '/^##@/ {print "\n" substr($$0, 5)} /^[a-z-]+:.*## / {printf "  make %-18s %s\n", $$1, $$2}' Makefile
 
 ##@ Every day
 
 setup: $(VENV)/dev.stamp ## Create .venv with the development dependencies
 
-test: $(VENV)/dev.stamp .tools/grpcurl-$(GRPCURL_VERSION).stamp ## Run the tests, except the long ones
+test: $(VENV)/test.stamp ## Run the tests, except the long ones
 	@$(if $(COVERAGE),$(BIN)/coverage erase)
 	@$(WITH_TOOLS) $(PYTEST) -m 'not long' $(if $(COVERAGE),--cov --cov-report=) --junitxml=build/junit-quick.xml $(ARGS)
+
+test-core: $(VENV)/test-core.stamp ## Run the quick tests of the core alone, in a small environment
+	@$(PYTEST) -m 'not long' tests/core $(ARGS)
 
 format: $(VENV)/dev.stamp ## Format the code and fix lint errors
 	$(BIN)/ruff check --fix .
@@ -122,7 +126,7 @@ pictures: $(VENV)/dev.stamp ## Regenerate the pictures of the terminal, the web 
 	$(BIN)/python -m scripts.docs.screenshot
 	$(BIN)/python -m bench.ring docs/images/ring.svg
 
-##@ What .ci/run also runs
+##@ What .ci/run also checks
 
 buf-lint: .tools/buf-$(BUF_VERSION).stamp ## Check the schema: style, and compatibility with its last version
 	@$(WITH_TOOLS) .ci/buf-lint
@@ -137,8 +141,8 @@ docs-check: $(VENV)/dev.stamp ## Check that the tables of docs/ are up to date
 site: $(VENV)/dev.stamp ## Build the documentation as a site into build/site
 	@$(MKDOCS) build
 
-test-long: $(VENV)/dev.stamp .tools/grpcurl-$(GRPCURL_VERSION).stamp .tools/traefik-$(TRAEFIK_VERSION).stamp .tools/connect/node_modules ## Run the tests that `make test` leaves out
-	@$(WITH_TOOLS) $(PYTEST) -m 'long and not soak' --junitxml=build/junit-long.xml $(ARGS) \
+test-long: $(VENV)/dev.stamp .tools/buf-$(BUF_VERSION).stamp .tools/grpcurl-$(GRPCURL_VERSION).stamp .tools/traefik-$(TRAEFIK_VERSION).stamp .tools/connect/node_modules ## Run the tests that `make test` leaves out
+	@$(WITH_TOOLS) $(PYTEST) -m 'long and not soak and not release' --junitxml=build/junit-long.xml $(ARGS) \
 	  || { status=$$?; [[ $$status == 5 && -n "$(ARGS)" ]] || exit $$status; } # 5: ARGS select no long test
 
 test-all: ## Run all tests, and the two coverage gates
@@ -146,24 +150,34 @@ test-all: ## Run all tests, and the two coverage gates
 	@$(MAKE) --no-print-directory test-long
 	@$(MAKE) --no-print-directory coverage
 
-coverage: $(VENV)/dev.stamp ## Check the two coverage gates, after `make test COVERAGE=1`
+coverage: $(VENV)/test.stamp ## Check the two coverage gates, after `make test COVERAGE=1`
 	@echo "Coverage of gossip_grpc/core: every line and every branch"
 	@$(BIN)/coverage report --include='gossip_grpc/core/**' --fail-under=100
 	@echo "Coverage of the package: 90 % of lines and branches"
 	@$(BIN)/coverage report --fail-under=90
 
+wheel-check: .tools/build.stamp ## Build the wheel, install it, and use it
+	@.ci/wheel
+
+##@ Release checks that .ci/run adds when their inputs have changed
+
 clients: $(VENV)/run.stamp .tools/buf-$(BUF_VERSION).stamp ## Build the example clients, and run them against a cluster whose nodes fail
 	@$(BIN)/python examples/clients/run.py $(ARGS)
 	@$(BIN)/python examples/clients/minimal.py $(ARGS)
 
-wheel-check: .tools/build.stamp ## Build the wheel, install it, and use it
-	@.ci/wheel
-
 package: .tools/package.stamp ## Test the installed package (PYTHONS=all: on every Python it supports)
 	@.ci/package
 
-test-deploy: $(VENV)/dev.stamp $(HELM) .tools/kustomize-$(KUSTOMIZE_VERSION).stamp ## Test chart, manifests, image and Debian package (needs root)
-	@$(WITH_TOOLS) tests/deploy/run $(ARGS)
+test-chart: $(VENV)/dev.stamp $(HELM) .tools/kustomize-$(KUSTOMIZE_VERSION).stamp ## Test the chart and the manifests, without a cluster
+	@$(WITH_TOOLS) $(BIN)/pytest -q -p no:cacheprovider tests/deploy/chart.py
+
+test-images: ## Test the container image and the Debian package (needs root)
+	@tests/deploy/run $(ARGS)
+
+test-deploy: test-chart test-images ## Run both
+
+test-old-programs: $(VENV)/dev.stamp ## Run the documented programs and the clients of earlier releases against this code
+	@$(PYTEST) -m 'release and not soak' tests/test_releases.py $(ARGS)
 
 ##@ Long tests
 
@@ -213,6 +227,11 @@ bench: $(VENV)/dev.stamp .tools/buf-$(BUF_VERSION).stamp .tools/bin/uv ## Run th
 
 ##@ Releases
 
+release-check: ## Run every check that a release must pass (needs root)
+	CI_ALL=1 .ci/run
+	@$(MAKE) --no-print-directory test-releases test-upgrade test-kubernetes test-windows test-macos
+	@$(WITH_TOOLS) $(PYTEST) -m soak
+
 freeze: .tools/buf-$(BUF_VERSION).stamp ## Freeze the current schema: later versions must be compatible with it
 	@$(WITH_TOOLS) .ci/buf-lint
 	@$(WITH_TOOLS) buf build --output .ci/schema.binpb.gz
@@ -245,9 +264,13 @@ $(VENV)/run.stamp: $(VENV)/python.stamp pyproject.toml
 	@scripts/environment $(VENV) --editable .
 	@touch $@
 
-$(VENV)/dev.stamp: $(VENV)/python.stamp pyproject.toml
-	@scripts/environment $(VENV) --editable '.[dev,docs,uvloop,sim]'
+$(VENV)/test.stamp $(VENV)/test-core.stamp: $(VENV)/%.stamp: $(VENV)/python.stamp pyproject.toml
+	@scripts/environment $(VENV) --editable '.[$*]'
 	@touch $(VENV)/run.stamp $@
+
+$(VENV)/dev.stamp: $(VENV)/python.stamp pyproject.toml
+	@scripts/environment $(VENV) --editable '.[dev,docs]'
+	@touch $(VENV)/run.stamp $(VENV)/test.stamp $(VENV)/test-core.stamp $@
 
 # Separate, pinned environments for building and for testing the package.
 .tools/build.stamp .tools/package.stamp: .tools/%.stamp: .ci/%-requirements.txt $(VENV)/python.stamp

@@ -9,7 +9,7 @@ from pathlib import Path
 import pytest
 
 ROOT = Path(__file__).parents[1]
-EVERYTHING = ["site", "clients", "package", "test-deploy", "tests"]
+EVERYTHING = ["clients", "package", "test-chart", "test-images", "test-old-programs"]
 
 
 def git(folder, *arguments):
@@ -41,22 +41,18 @@ def repository(tmp_path):
 
 
 def test_main_is_checked_for_every_commit_since_the_last_release(repository):
-    for path in ("CHANGELOG.md", "go/client.go", "bench/ring.py"):
+    for path in ("pyproject.toml", "deploy/helm/values.yaml", "gossip_grpc/ring.py"):
         commit(repository, path)
-    assert plan(repository) == ["site", "tests/docs", "tests/go"]
+    assert plan(repository) == ["package", "test-chart"]
+    commit(repository, "gossip_grpc/version.py", "release: 1.1.0")
+    assert plan(repository) == []
 
 
 def test_a_branch_is_checked_for_its_own_commits(repository):
-    commit(repository, "docs/http.md")
+    commit(repository, "pyproject.toml")
     git(repository, "switch", "--create", "work")
     commit(repository, "deploy/Containerfile")
-    assert plan(repository) == ["test-deploy", "tests/deploy"]
-
-
-@pytest.mark.parametrize("path", [".ci/run", "gossip_grpc/watch/log.py", "gossip_grpc/core/engine.py", "new/file"])
-def test_everything_runs_for_a_file_whose_effect_is_not_known_to_be_limited(repository, path):
-    commit(repository, path)
-    assert plan(repository) == EVERYTHING
+    assert plan(repository) == ["test-images"]
 
 
 @pytest.mark.parametrize("variables", [{"CI_BASE": "0" * 40}, {"CI_ALL": "1"}])
@@ -65,6 +61,5 @@ def test_everything_runs_on_request_or_without_a_known_base(repository, variable
 
 
 def test_every_pattern_of_the_plan_matches_a_file():
-    tables = runpy.run_path(str(ROOT / ".ci/plan"))
-    groups = [tables["LIMITED_INPUTS"], set().union(*tables["LIMITED_INPUTS"].values()) - set(tables["TARGETS"])]
+    groups = runpy.run_path(str(ROOT / ".ci/plan"))["INPUTS"].values()
     assert [pattern for group in groups for pattern in group if not any(ROOT.glob(pattern))] == []

@@ -11,6 +11,7 @@ from pathlib import Path
 import pytest
 
 from proto import generate
+from tests.conftest import skip_or_fail
 
 ROOT = Path(__file__).resolve().parent.parent
 
@@ -32,6 +33,13 @@ def copy_of_the_tree(directory: Path) -> Path:
 def test_committed_stubs_match_the_schema() -> None:
     done = check(ROOT)
     assert done.returncode == 0, done.stderr
+
+
+@pytest.mark.long
+def test_committed_go_stubs_match_the_schema() -> None:
+    if not (shutil.which("go") and shutil.which("buf")):
+        skip_or_fail("go or buf is not on PATH")
+    subprocess.run([ROOT / "proto" / "generate-go", "--check"], check=True, timeout=900)
 
 
 @pytest.mark.usefixtures("stub_generator")

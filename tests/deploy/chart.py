@@ -1,6 +1,6 @@
 """Checks the chart and the plain manifests, without a cluster: Kubernetes and a node must both accept them.
 
-`make test-deploy` runs it, with helm and kustomize on the path; `make test` does not. A real API server validates the
+`make test-chart` runs it, with helm and kustomize on the path; `make test` does not. A real API server validates the
 same manifests in `make test-kubernetes`.
 """
 
