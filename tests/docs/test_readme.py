@@ -56,12 +56,13 @@ async def test_the_python_programs_run_and_print_what_they_say(tmp_path: Path, m
                 program = program.replace(address, its)  # noqa: PLW2901 - it is the same one
             printed[page].append(await run(program))
     readme, quick_start, python, data, rate_limits, pubsub = printed.values()
-    assert readme[0][0] == "jobs done by all workers: 1"
-    assert readme[0][1:4] == ["n0 alive", "n1 alive", "n2 alive"]
-    assert re.fullmatch(r"worker-0-\w+ alive", readme[0][4])
+    assert readme == [["jobs: 1", "n0 alive", "n1 alive", "n2 alive"]]
+    assert quick_start[1][0] == "jobs done by all workers: 2"
+    assert quick_start[1][1:4] == ["n0 alive", "n1 alive", "n2 alive"]
+    assert re.fullmatch(r"worker-0-\w+ alive", quick_start[1][4])
     assert quick_start[0] == ["hello", "5", "['apple', 'pear']"]
     assert python[0][:-1] == ["hello", "10", "['apple', 'pear']", "n0 alive", "n1 alive", "n2 alive"]
-    assert python[0][-1] == readme[0][4].replace("alive", "left")
+    assert python[0][-1] == quick_start[1][4].replace("alive", "left")
     assert python[1:] == [
         ["off", "100", "off 0.0"],
         ["worker left"],
@@ -91,7 +92,7 @@ async def test_the_rate_limit_example_shares_its_limit_with_the_next_worker(
 ) -> None:
     monkeypatch.setenv("TMPDIR", str(tmp_path))
     avoid_midnight()
-    shown = re.findall(r"```py\n(.*?)```", (ROOT / "README.md").read_text(), re.DOTALL)[0]
+    shown = re.findall(r"```py\n(.*?)```", (ROOT / "docs/quick-start.md").read_text(), re.DOTALL)[0]
     worker = shown.replace("127.0.0.1:7950?", f"{closed_port()}?timeout={DEADLINE}&").replace("/minute", "/day")
     worker += "app.get('/')(lambda: 'hello')\n"
     worker += "print(sum(app.test_client().get('/').status_code == 200 for _ in range(60)))\n"

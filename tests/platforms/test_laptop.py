@@ -24,6 +24,7 @@ from tests.processes import DEADLINE, NodeProcess
 pytestmark = pytest.mark.long
 
 README = (ROOT / "README.md").read_text(encoding="utf-8")
+QUICK_START = (ROOT / "docs/quick-start.md").read_text(encoding="utf-8")
 TEXT = "Grüße, 世界"
 
 
@@ -96,7 +97,7 @@ async def test_every_module_imports() -> None:
 
 
 @pytest.mark.soak
-async def test_the_commands_and_the_embedded_node_of_the_readme(monkeypatch: pytest.MonkeyPatch) -> None:
+async def test_the_readme_and_the_embedded_node_of_the_quick_start(monkeypatch: pytest.MonkeyPatch) -> None:
     ports = dict(zip(("7946", "7947", "8946", "8947"), free_ports(4), strict=True))
 
     def relocate(text: str) -> str:
@@ -113,15 +114,17 @@ async def test_the_commands_and_the_embedded_node_of_the_readme(monkeypatch: pyt
             else:
                 printed = await run("gossip-grpc", *words)
                 assert not shown or printed == shown.strip()
-        for total in (6, 7):
-            lines = (await run("python", "-c", relocate(programs_of("README.md")[0]))).splitlines()
+        printed = await run("python", "-c", relocate(programs_of("README.md")[0]))
+        assert printed.splitlines() == ["jobs: 6", "a alive", "b alive"]
+        for total in (7, 8):
+            lines = (await run("python", "-c", relocate(programs_of("docs/quick-start.md")[1]))).splitlines()
             assert lines[:-1] == [f"jobs done by all workers: {total}", "a alive", "b alive"]
 
 
 def flask_worker(data_dir: str = "") -> str:
-    """The README's Flask application, which prints how many of 60 requests it admits."""
+    """The quick start's Flask application, which prints how many of 60 requests it admits."""
     avoid_midnight()
-    shown = re.search(r"```py\n(.*?)```", README, re.DOTALL)[1].replace("/minute", "/day")
+    shown = re.search(r"```py\n(.*?)```", QUICK_START, re.DOTALL)[1].replace("/minute", "/day")
     options = f"timeout={DEADLINE}&" + (data_dir and f"data_dir={data_dir}&")
     worker = shown.replace("127.0.0.1:7950?", f"{closed_port()}?{options}").replace('uri = "', 'uri = r"')
     worker = worker.replace("on_outage=local", "on_outage=raise") + "app.get('/')(lambda: 'hello')\n"
@@ -129,7 +132,7 @@ def flask_worker(data_dir: str = "") -> str:
 
 
 @pytest.mark.soak
-async def test_the_rate_limit_of_the_readme_is_exact_for_concurrent_workers() -> None:
+async def test_the_rate_limit_of_the_quick_start_is_exact_for_concurrent_workers() -> None:
     worker = flask_worker()
     assert sum(map(int, await asyncio.gather(*(run("python", "-c", worker) for _ in range(3))))) == 100
 

@@ -19,7 +19,7 @@ def broken(promised: Iterable[str], now: Iterable[str], page: str) -> Iterator[s
     """
     before, after = ({part for line in lines for part in _parts(line)} for lines in (promised, now))
     promises = dict(re.findall(r"^\| `([a-z ]+)` \| ([^|]+) \|$", page, re.MULTILINE))
-    allowed = re.findall(r"^\| `([^`]+)` \| \d+\.\d+ \|", page, re.MULTILINE)
+    allowed = re.findall(r"<!-- was: (.+?) -->", page)
     gone = {part for part in before - after if " needs " not in part}
     asked = {part for part in after - before if " needs " in part and part.partition(" needs ")[0] in before}
     whole = "nothing"

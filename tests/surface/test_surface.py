@@ -17,10 +17,10 @@ PAGE = """
 | `metric` | Alerts ask for these |
 | `setting` | Nodes start with these |
 
-| `metric old_total` | 0.2 | `new_total` |
-| `setting pause` | 0.3 | 5 s notice less |
-| `python *() takes reconnect=60` | 0.3 | for ever |
-| `python *.list() ->` | 0.3 | a subclass |
+| <!-- was: metric old_total --> | 0.2 | `new_total` |
+| <!-- was: setting pause --> | 0.3 | 5 s notice less |
+| <!-- was: python *() takes reconnect=60 --> | 0.3 | for ever |
+| <!-- was: python *.list() -> --> | 0.3 | a subclass |
 """
 
 
