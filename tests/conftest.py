@@ -185,3 +185,9 @@ def network(networks_possible: None) -> Iterator[networks.Network]:
     """An empty private network; see tests/networks.py."""
     with networks.Network() as made:
         yield made
+
+
+@pytest.fixture
+def batch_early(monkeypatch: pytest.MonkeyPatch) -> None:
+    """Let limiters batch from their first hit, for a test of batching that makes too few hits to reach it."""
+    monkeypatch.setenv("GOSSIP_BATCH_AFTER", "0")

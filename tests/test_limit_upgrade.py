@@ -16,6 +16,7 @@ YEAR = 366 * 86_400
 
 
 @pytest.mark.long
+@pytest.mark.usefixtures("batch_early")
 async def test_a_rolling_upgrade_under_rate_limit_traffic_loses_no_hit(tmp_path):
     unpack(RELEASES["0.3.0"], tmp_path, "gossip_grpc")
     peers, nodes, admitted = free_ports(3), {}, Counter()

@@ -52,6 +52,7 @@ def count_writes(node):
 
 
 @pytest.mark.parametrize("sliding", [False, True])
+@pytest.mark.usefixtures("batch_early")
 def test_limiters_plain_calls_and_the_node_itself_share_an_exact_limit(node, sliding):
     with ExitStack() as stack, ThreadPoolExecutor(8) as pool:
         callers = [stack.enter_context(open_limiter(node.client_address)).hit for _ in range(3)] * 2
@@ -94,6 +95,7 @@ def test_a_malformed_batching_threshold_is_rejected(monkeypatch, batch_after):
         open_limiter("127.0.0.1:1")
 
 
+@pytest.mark.usefixtures("batch_early")
 def test_a_hit_that_interrupts_another_one_counts_too(node, monkeypatch):
     """As a signal handler or a finalizer would."""
     check, nested = ledger.check_rate_limit, []
@@ -109,6 +111,7 @@ def test_a_hit_that_interrupts_another_one_counts_too(node, monkeypatch):
     assert (len(nested), node.counter.get("k", window=YEAR)) == (1, 2_001)
 
 
+@pytest.mark.usefixtures("batch_early")
 async def test_a_reset_reaches_a_limiter_that_rejects_by_itself(node):
     with AsyncClient(node.client_address).counter.limiter(timeout=DEADLINE) as limiter:
         assert sum([bool(await limiter.hit_async("k", 3, YEAR)) for _ in range(300)]) == 3
@@ -136,6 +139,7 @@ work()
 
 
 @pytest.mark.parametrize("has_reports", [True, False], ids=["current node", "node of 0.3.0"])
+@pytest.mark.usefixtures("batch_early")
 async def test_hits_during_an_outage_are_limited_locally_and_counted_afterwards(has_reports, monkeypatch):
     def reject(*_):
         raise LocalError("no such method", reason=Reason.NOT_IMPLEMENTED)
@@ -151,6 +155,7 @@ async def test_hits_during_an_outage_are_limited_locally_and_counted_afterwards(
             assert (limiter.hit("k", 2, YEAR).allowed, limiter.problem) == (False, None)
 
 
+@pytest.mark.usefixtures("batch_early")
 def test_a_full_node_causes_one_warning_although_known_keys_succeed(caplog):
     with cluster(1, max_records=2) as (node,), open_limiter(node.client_address) as limiter:
         assert all(limiter.hit(key, 100, YEAR) for number in range(5) for key in (f"k{number}", "k0"))
@@ -158,6 +163,7 @@ def test_a_full_node_causes_one_warning_although_known_keys_succeed(caplog):
     assert caplog.text.count("the shared rate limit has failed") == 1
 
 
+@pytest.mark.usefixtures("batch_early")
 async def test_reports_resume_after_a_thread_could_not_be_started(monkeypatch):
     def refuse(_):
         raise RuntimeError("can't start new thread")
@@ -173,6 +179,7 @@ async def test_reports_resume_after_a_thread_could_not_be_started(monkeypatch):
             await eventually(lambda: node.counter.get("k", window=YEAR) == 2)
 
 
+@pytest.mark.usefixtures("batch_early")
 def test_closing_reports_the_hits_of_an_outage_or_logs_their_loss(caplog, monkeypatch):
     address = closed_port()
     early, late = open_limiter(address), open_limiter(address)

@@ -188,6 +188,7 @@ def test_hits_leave_no_record_each(daemon: BlockingNode, open_storage: OpenStora
 
 
 @pytest.mark.parametrize("strategy", ["fixed-window", "sliding-window-counter"])
+@pytest.mark.usefixtures("batch_early")
 def test_a_busy_limit_is_exact_and_can_be_cleared(storage, strategy):
     limiter, limit = strategies.STRATEGIES[strategy](storage), parse("200/day")
     for _ in range(2):
@@ -205,6 +206,7 @@ def test_a_period_of_several_years_is_counted_in_the_longest_window(storage, str
 
 
 @pytest.mark.parametrize("amount", [1, 50, 10_000])
+@pytest.mark.usefixtures("batch_early")
 def test_a_reset_clears_the_unreported_hits_of_another_worker(daemon, open_storage, amount):
     worker, admin = (open_storage(f"gossip://{daemon.client_address}") for _ in range(2))
     limiter, limit = strategies.FixedWindowRateLimiter(worker), RateLimitItemPerDay(amount)
