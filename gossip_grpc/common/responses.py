@@ -9,7 +9,7 @@ from typing import Any, TypeVar, cast
 
 from google.protobuf.message import Message
 
-__all__ = ["CLUSTER", "DEPARTED_SECONDS", "DOMAIN", "MAX_SILENCE", "REASON", "empty", "is_empty", "reading"]
+__all__ = ["CLUSTER", "DEPARTED_SECONDS", "DOMAIN", "MAX_SILENCE", "PREFER_IN_SYNC", "REASON", "empty", "is_empty", "reading"]
 
 MAX_SILENCE = "gossip-max-silence"
 """Metadata key for a stream's keepalive interval in seconds.
@@ -17,6 +17,9 @@ MAX_SILENCE = "gossip-max-silence"
 Proxies close idle streams, so the node sends an empty response at this interval. Callers must opt in, because they
 might otherwise mistake it for an event.
 """
+
+PREFER_IN_SYNC = "gossip-prefer-in-sync"
+"""Metadata key with which a client asks a partitioned node to end its streams. The value identifies the client."""
 
 CLUSTER = "gossip-cluster"
 """Metadata key for the cluster name.

@@ -520,6 +520,14 @@ class Config:
         trade_off="Too low: watchers are rejected. Too high: under heavy writes, watchers fall behind and are "
         "disconnected.",
     )
+    failover_grace: float = _setting(
+        30.0,
+        rule=Time(low=0, high=3600),
+        help="How long a service instance on another machine stays in lookups after its node is lost, so that its "
+        "client can fail over. Set 0 if the clients are containers on their node's machine.",
+        trade_off="Too low: healthy instances vanish with their node. Too high: an instance that dies together with "
+        "its node stays in lookups.",
+    )
     max_connection_age: float = _setting(
         3600.0,
         rule=Time(low=0, high=604_800),

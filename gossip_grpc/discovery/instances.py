@@ -133,6 +133,11 @@ def stored_instance(record: Record) -> discovery_pb2.Instance:
     return discovery_pb2.Instance.FromString(cast("bytes", lease_of(record).value))
 
 
+def is_remote(store: Store, record: Record) -> bool:
+    """Whether a record is a valid instance that does not run on its node's machine."""
+    return instance_of(store, record) is not None and not stored_instance(record).stored_is_local
+
+
 def instance_at(store: Store, key: str) -> discovery_pb2.Instance | None:
     """Return the visible instance under a key, or None. The result is shared and must not be modified."""
     record = store.registers.get(key)
@@ -211,7 +216,21 @@ def iter_instances(
 
     Each instance appears once, from its newest record, with the cursor that follows it. Instances must not be modified.
     """
-    for name, keys in groupby(store.registers.keys.after(prefix_of(service), last), key=_without_node):
+    return _iter_newest(store, prefix_of(service), last)
+
+
+def name_of(key: str) -> str:
+    """Return the cursor of a key's instance, which identifies the instance at every node."""
+    return f"{_without_node(key)}/{_AFTER_NODES}"
+
+
+def find_by_name(store: Store, name: str) -> discovery_pb2.Instance | None:
+    """Return the instance with a name from `name_of`, or None. The result must not be modified."""
+    return dict(_iter_newest(store, name.removesuffix(_AFTER_NODES), None)).get(name)
+
+
+def _iter_newest(store: Store, prefix: str, last: str | None) -> Iterator[tuple[str, discovery_pb2.Instance]]:
+    for name, keys in groupby(store.registers.keys.after(prefix, last), key=_without_node):
         records = [record for key in keys if (record := store.registers.get(key)) is not None]
         if len(records) > 1:
             records.sort(key=lambda record: record.clock, reverse=True)
@@ -241,13 +260,26 @@ def select_instances(
         service: the service name; empty for all services.
         salt: determines the order of equally near instances.
     """
-    wanted = set(tags)
-    found = [
-        (distance(instance.zone), xxh3_64_intdigest(name.encode(), salt), name, instance)
+    wanted = frozenset(tags)
+    found = (
+        (name, instance)
         for name, instance in iter_instances(store, service)
-        if (include_unhealthy or instance.health == HEALTHY) and (not wanted or wanted <= set(instance.tags))
-    ]
-    return [instance for *_, instance in sorted(found)]
+        if is_selected(instance, wanted, include_unhealthy=include_unhealthy)
+    )
+    return sort_nearest_first(found, distance, salt)
+
+
+def is_selected(instance: discovery_pb2.Instance, tags: frozenset[str], *, include_unhealthy: bool) -> bool:
+    """Whether a lookup with these tags returns an instance."""
+    return (include_unhealthy or instance.health == HEALTHY) and (not tags or tags.issubset(instance.tags))
+
+
+def sort_nearest_first(
+    named: Iterable[tuple[str, discovery_pb2.Instance]], distance: Callable[[str], float], salt: int
+) -> list[discovery_pb2.Instance]:
+    """Sort instances by the distance of their zones. `salt` determines the order of equally near ones."""
+    ordered = sorted(named, key=lambda pair: (distance(pair[1].zone), xxh3_64_intdigest(pair[0].encode(), salt)))
+    return [instance for _, instance in ordered]
 
 
 def truncate_to_response(found: list[discovery_pb2.Instance]) -> list[discovery_pb2.Instance]:

@@ -33,7 +33,7 @@ MAX_INSTANCES = 10_000
 """Instances that may be registered at one node."""
 
 RECONNECT_GRACE_PERIOD = 10.0
-"""Seconds that clients have to register again after their node restarts from its disk."""
+"""Seconds that clients have to register again after their node restarts from its disk, or sends them away."""
 
 UNSAVED_TICKS = 2**20
 """Clock ticks (about a second of a hybrid clock) that a node with instances skips if it cannot sync after a crash.
@@ -53,8 +53,8 @@ ZONE_DISTANCE_TTL, PINGS_PER_ZONE = 300.0, 3
 UNCONFIRMED = "not registered again since its node restarted"
 """Why an instance without a check is unhealthy if its node was down for longer than the registration lasts."""
 
-_TTL_HOLDER, _PREVIOUS_RUN_HOLDER = "time to live", "former run"
-"""Holders that are not calls: an instance's TTL, and the grace period after a restart."""
+_TTL_HOLDER, _RECONNECT_HOLDER = "time to live", "reconnect"
+"""Holders that are not calls: an instance's TTL, and the grace period in which its client reconnects."""
 
 
 class InstanceClaim(NamedTuple):
@@ -116,7 +116,7 @@ class LocalInstance:
             self._reset_check()
         check = next((claim for claim in reversed(ranked) if claim.check is not None), ranked[-1])
         self._set_check(check.check, check.check_spec, changed, limiter, background)
-        calls = (claim for holder, claim in self.claims.items() if holder not in (_TTL_HOLDER, _PREVIOUS_RUN_HOLDER))
+        calls = (claim for holder, claim in self.claims.items() if holder not in (_TTL_HOLDER, _RECONNECT_HOLDER))
         first = next((claim.caller for claim in calls if claim.instance.health != instances.DRAINING), "")
         if first != self.first_caller:
             self.first_caller = first
@@ -184,12 +184,17 @@ class LocalInstance:
 class Registry:
     """All instances that are registered at one node.
 
+    Args:
+        failover_grace: seconds for which an instance on another machine outlives its node.
+
     Attributes:
         is_closed: whether the node is shutting down.
     """
 
-    def __init__(self, driver: Driver, zone: str) -> None:
+    def __init__(self, driver: Driver, zone: str, failover_grace: float = 0.0) -> None:
         self.distances = ZoneDistances(driver, zone)
+        store = driver.engine.store
+        store.leases.grace.minimum_of = lambda record: failover_grace if instances.is_remote(store, record) else 0.0
         self._driver = driver
         self._engine = driver.engine
         self._instances: dict[str, LocalInstance] = {}
@@ -250,7 +255,7 @@ class Registry:
             verdict = CheckState() if is_checked else CheckState(cause=UNCONFIRMED)
         held = self._instances[key] = LocalInstance(key, _without_derived_fields(instance), verdict)
         held.is_checked = is_checked
-        holder = _TTL_HOLDER if instance.ttl.seconds else _PREVIOUS_RUN_HOLDER
+        holder = _TTL_HOLDER if instance.ttl.seconds else _RECONNECT_HOLDER
         check = None
         try:
             check = asked and checks.decode_check(asked, instance.address, instance.port, is_local=True)
@@ -283,7 +288,7 @@ class Registry:
                 key, claim.instance, CheckState(healthy=True, cause="") if is_healthy else None
             )
         before = held.claims.copy()
-        held.claims.pop(_PREVIOUS_RUN_HOLDER, None)
+        held.claims.pop(_RECONNECT_HOLDER, None)
         held.claims[holder] = claim
         if claim.caller and claim.instance.health == instances.DRAINING:  # a client drains through a separate call
             for other, earlier in held.claims.items():
@@ -303,6 +308,12 @@ class Registry:
         if ttl:
             held.set_expiry(ttl, partial(self.release, held, holder))
         return held
+
+    def await_reconnect(self, held: LocalInstance, claim: InstanceClaim) -> None:
+        """Keep an instance registered while its last holder reconnects."""
+        if len(held.claims) == 1 and not held.is_deregistered:
+            held.claims[_RECONNECT_HOLDER] = claim._replace(instance=held.instance)
+            held.set_expiry(RECONNECT_GRACE_PERIOD, partial(self.release, held, _RECONNECT_HOLDER))
 
     def release(self, held: LocalInstance, holder: object) -> None:
         """Remove a holder's claim. The remaining claims then apply; without any, the instance is deregistered."""

@@ -193,7 +193,7 @@ class BareNode:
             request_stop=self.request_stop,
         )
         self._publish_addresses()
-        self.registry = Registry(self.driver, config.zone)
+        self.registry = Registry(self.driver, config.zone, config.failover_grace)
         self._exit_stack.callback(self.registry.close)
         self._exit_stack.callback(self.key_log.close)
         self._exit_stack.callback(self.member_events.log.close)  # watch streams never finish on their own

@@ -7,10 +7,9 @@ module does not depend on gRPC.
 
 from __future__ import annotations
 
-import asyncio
 import contextlib
 from collections import Counter
-from collections.abc import AsyncGenerator, AsyncIterator, Callable, Iterable, Iterator, Mapping
+from collections.abc import AsyncGenerator, AsyncIterator, Callable, Iterable, Iterator, Mapping, Sequence
 from dataclasses import dataclass, replace
 from typing import Any, Protocol, TypeAlias
 
@@ -23,6 +22,7 @@ from gossip_grpc.config.rules import format_value
 from gossip_grpc.errors import LimitError, LocalError, ProtocolError, Reason, RemoteError
 from gossip_grpc.gen.gossip.v1 import common_pb2
 from gossip_grpc.runtime.logs import get_logger
+from gossip_grpc.server.stream_checks import StreamCheck, StreamChecker
 from gossip_grpc.version import __version__
 
 MAX_DATA_REQUEST_BYTES = 8 << 20
@@ -30,9 +30,6 @@ MAX_DATA_REQUEST_BYTES = 8 << 20
 
 MAX_QUERY_REQUEST_BYTES = 1 << 20
 """Largest request that carries no data. No valid one is larger, and decoding a million fields stalls the node."""
-
-PERMISSION_CHECK_INTERVAL = 1.0
-"""Seconds between permission checks on an idle stream."""
 
 _BEARER = "bearer "
 
@@ -127,10 +124,10 @@ Authorize: TypeAlias = Callable[[RpcMethod, Any, Caller], None]
 Admit: TypeAlias = Callable[[RpcMethod, Caller], None]
 """Called with each call before its request is read. It raises ProtocolError if every request would be rejected."""
 
-Follow: TypeAlias = Callable[[RpcMethod, Any, Caller], Callable[[], None]]
+Follow: TypeAlias = Callable[[RpcMethod, Any, Caller], StreamCheck | None]
 """Called once per response stream.
 
-It returns a check that runs before each response, and that raises ProtocolError to end the stream.
+It may return a check that runs before each response, and that raises ProtocolError to end the stream.
 """
 
 Traced: TypeAlias = Callable[[str, Callable[[Any, Any], Any]], Callable[[Any, Any], Any]]
@@ -148,7 +145,7 @@ class MethodTable:
         refused: called with the caller's address and each error that its request has caused.
         admit: checks a caller before its requests are read.
         authorize: checks each request.
-        follow: detects that a caller has lost its permission during a stream.
+        follow: detect that a stream must end, for example because its caller has lost its permission.
         traced: wraps the handlers of single-response methods to record spans; None if tracing is off.
 
     Attributes:
@@ -166,7 +163,7 @@ class MethodTable:
         refused: Callable[[str, ProtocolError], None] | None = None,
         admit: Admit | None = None,
         authorize: Authorize | None = None,
-        follow: Follow | None = None,
+        follow: Sequence[Follow] = (),
         traced: Traced | None = None,
     ) -> None:
         self._listener = listener
@@ -176,6 +173,7 @@ class MethodTable:
         self._admit = admit
         self._authorize = authorize
         self._follow = follow
+        self._checker = StreamChecker()
         self.calls: Counter[str] = Counter()
         self.failures: Counter[str] = Counter()
         self._log = get_logger()
@@ -250,11 +248,11 @@ class MethodTable:
         self.calls[name] += 1
         try:
             given = self._decode_input(method, request, caller)
-            check = None if self._follow is None or method.client_streaming else self._follow(method, given, caller)
-            handled = method.handler(given, caller)
-            async with contextlib.aclosing(
-                handled if check is None else _while_authorized(handled, check)
-            ) as responses:
+            checks = [] if method.client_streaming else [follow(method, given, caller) for follow in self._follow]
+            responses = method.handler(given, caller)
+            for check in filter(None, checks):
+                responses = self._checker.guard_stream(responses, check)
+            async with contextlib.aclosing(responses):
                 async for response in responses:
                     yield response
         except Exception as error:
@@ -317,45 +315,6 @@ def slow_consumer_error(response: Any, patience: float) -> LimitError:
         reason=Reason.SLOW_WATCHER,
         metadata={"resume_token": token} if token else {},
     )
-
-
-async def _while_authorized(
-    responses: AsyncGenerator[Any, None], check: Callable[[], None]
-) -> AsyncGenerator[Any, None]:
-    """Yield responses for as long as `check` passes. It runs before each response, and periodically while idle."""
-    loop = asyncio.get_running_loop()
-    refusal: Exception | None = None
-    timer: asyncio.TimerHandle
-
-    def check_again() -> None:
-        nonlocal refusal, timer
-        try:
-            check()
-        except Exception as error:  # noqa: BLE001  it is raised below
-            refusal = error
-            limit.reschedule(loop.time())
-        else:
-            # unsupervised: `check_again` never raises
-            timer = loop.call_later(PERMISSION_CHECK_INTERVAL, check_again)
-
-    async with contextlib.aclosing(responses):
-        while True:
-            limit = asyncio.timeout(None)
-            # unsupervised: `check_again` never raises
-            timer = loop.call_later(PERMISSION_CHECK_INTERVAL, check_again)
-            try:
-                async with limit:
-                    response = await anext(responses, None)
-            except TimeoutError:
-                if refusal is None:
-                    raise
-                raise refusal from None
-            finally:
-                timer.cancel()
-            if response is None:
-                return
-            check()
-            yield response
 
 
 def _build_method(descriptor: MethodDescriptor, servicer: object, traced: Traced | None) -> RpcMethod:

@@ -28,6 +28,9 @@ from gossip_grpc.queries.asking import NodeQueries
 from gossip_grpc.server.access.certificates import Certificates
 from gossip_grpc.server.diagnostics.memory import MemoryAccount
 from gossip_grpc.server.diagnostics.vitals import Vitals
+from gossip_grpc.server.fleet.heartbeats import ClientHeartbeats
+from gossip_grpc.server.fleet.saturation import SaturationMonitor
+from gossip_grpc.server.fleet.sync_preference import SyncPreference
 from gossip_grpc.server.methods import client_of
 from gossip_grpc.server.session_waits import SessionWaits
 from gossip_grpc.storage.copies import write_snapshot
@@ -99,7 +102,11 @@ class RunningNode:
         self.peer_address = self.client_address = ""
         self.memory = MemoryAccount(driver, storage, watchers)
         self.queries = NodeQueries(driver)
+        self.heartbeats = ClientHeartbeats(driver, watchers, config.max_connection_age)
+        self.sync_preference = SyncPreference(driver)
+        self.saturation = SaturationMonitor(config.node_id, watchers)
         self.vitals = Vitals(driver)
+        self.vitals.on_loop_lag.append(lambda _: self.saturation.take_sample())
         driver.background.run("measuring lateness and clocks", self.vitals.watch_loop_lag)
         driver.background.run("measuring lateness and clocks", self.vitals.watch_clocks)
 
@@ -213,6 +220,7 @@ class RunningNode:
             request.resume_token,
             client_of(context),
             report_sync=request.report_sync,
+            allow_batches=request.allow_batches,
         )
         async with contextlib.aclosing(responses):
             async for response in responses:

@@ -21,7 +21,6 @@ from __future__ import annotations
 import asyncio
 import math
 import re
-from collections import deque
 from collections.abc import AsyncGenerator, Callable, Iterable, Iterator
 from contextlib import AbstractContextManager, contextmanager
 from functools import partial
@@ -39,8 +38,10 @@ from gossip_grpc.core.model.limits import UINT64_MAX, FairQuota
 from gossip_grpc.core.model.records import Record, value_of
 from gossip_grpc.errors import LimitError, LocalError, NotReadyError, Reason
 from gossip_grpc.gen.gossip.v1 import common_pb2
+from gossip_grpc.watch.batches import ResponseBatcher
 from gossip_grpc.watch.notices import EventNotices, GapNotice, Notice
 from gossip_grpc.watch.prefixes import WatchedPrefixes
+from gossip_grpc.watch.wakeups import PrefixWaits
 from gossip_grpc.wire.common import encode_sync_state
 
 MAX_WATCHER_LAG = 1_000
@@ -73,12 +74,6 @@ LOG_LINGER_SECONDS = 300.0
 
 ENTRY_OVERHEAD_BYTES = 500
 """Memory of a change and its record, excluding the key and the values."""
-
-NOTIFY_INTERVAL = 0.05
-"""Minimum seconds between two notifications of `KeyLog.notify_changes`."""
-
-MAX_WAKEUPS_PER_STEP = 16
-"""Watchers that are woken in one iteration of the event loop. They take about 1 ms together."""
 
 MAX_SHARED_RESPONSES, MAX_SHARED_ENTRY_BYTES = 256, 4 << 10
 """Limits of a `ResponseCache`: its responses, and the size of the log entry behind each."""
@@ -123,79 +118,6 @@ class ReadPosition:
 
     def __init__(self) -> None:
         self.last: int | None = None
-
-
-class PrefixWaits:
-    """Wakes only the watchers whose prefix matches a changed key.
-
-    Otherwise, a thousand watchers of different prefixes would all examine every change.
-    """
-
-    def __init__(self) -> None:
-        # By kind, prefix length and prefix. The innermost dict is an ordered set of futures, one for each watcher.
-        self._waits: dict[object, dict[int, dict[str, dict[asyncio.Future[int], None]]]] = {}
-        self._due: deque[tuple[asyncio.Future[int], int]] = deque()  # watchers to wake, each with its entry's number
-        self._woken_in_step = 0
-
-    def __len__(self) -> int:
-        return sum(len(waits) for lengths in self._waits.values() for waits in lengths.values())
-
-    async def wait(self, kind: object, prefix: str) -> int:
-        """Wait for a change of a key with this prefix, and return its number."""
-        waits = self._waits.setdefault(kind, {}).setdefault(len(prefix), {})
-        futures = waits.setdefault(prefix, {})
-        future: asyncio.Future[int] = asyncio.Future()
-        futures[future] = None
-        try:
-            return await future
-        finally:
-            del futures[future]
-            if not futures and waits.get(prefix) is futures:
-                self._pop_wait(kind, prefix)
-
-    def wake(self, kind: object, key: str, number: int) -> None:
-        """Wake the watchers of a key of this kind that has changed."""
-        lengths = self._waits.get(kind)
-        if lengths:
-            for length in [length for length, waits in lengths.items() if key[:length] in waits]:
-                self._wake_prefix(kind, key[:length], number)
-
-    def wake_kind(self, kind: object, number: int) -> None:
-        """Wake all watchers of one kind. They may skip the entries before `number`."""
-        for prefix in [prefix for waits in self._waits.get(kind, {}).values() for prefix in waits]:
-            self._wake_prefix(kind, prefix, number)
-
-    def wake_all(self, number: int = 0) -> None:
-        """Wake all watchers. They may skip the entries before `number`."""
-        for kind in list(self._waits):
-            self.wake_kind(kind, number)
-
-    def _wake_prefix(self, kind: object, prefix: str, number: int) -> None:
-        # Watchers that arrive from now on wait for the next change.
-        self._due.extend([(future, number) for future in self._pop_wait(kind, prefix)])
-        self._wake_due()
-
-    def _wake_due(self) -> None:
-        """Wake a few watchers in each iteration of the event loop, so that other calls are served in between."""
-        while self._due and self._woken_in_step < MAX_WAKEUPS_PER_STEP:
-            future, number = self._due.popleft()
-            if not future.done():
-                future.set_result(number)
-            if not self._woken_in_step:
-                # unsupervised: it only resolves futures
-                future.get_loop().call_soon(self._start_next_step)
-            self._woken_in_step += 1
-
-    def _start_next_step(self) -> None:
-        self._woken_in_step = 0
-        self._wake_due()
-
-    def _pop_wait(self, kind: object, prefix: str) -> dict[asyncio.Future[int], None]:
-        lengths = self._waits[kind]
-        wait = lengths[len(prefix)].pop(prefix)
-        if not lengths[len(prefix)]:
-            del lengths[len(prefix)]
-        return wait
 
 
 class ResponseCache:
@@ -318,6 +240,12 @@ class WatchLog(Generic[T]):
             found.append(entry)
         return found
 
+    def keys_after(self, number: int, prefix: str) -> Iterator[str]:
+        """Yield the keys with a prefix from all entries after a number."""
+        for following in range(number + 1, self.number + 1):
+            if (key := self._entries[following].item.key).startswith(prefix):
+                yield key
+
     def is_too_slow(self, number: int, slack: float, now: float) -> bool:
         """Whether to disconnect a watcher that has read up to `number`, and may lag by `slack` entries."""
         if not self.has_entries_after(number):
@@ -392,6 +320,10 @@ class Watchers:
     def count(self) -> int:
         return self._quota.used
 
+    @property
+    def free_slots(self) -> int:
+        return self._quota.capacity - self._quota.used
+
     @contextmanager
     def admit(self, client: str) -> Iterator[None]:
         """Hold a watch slot for the duration of the context.
@@ -436,6 +368,7 @@ async def follow_log(
     admitted: AbstractContextManager[None],
     *,
     report_sync: bool = False,
+    batcher: ResponseBatcher | None = None,
 ) -> AsyncGenerator[R, None]:
     """Yield a snapshot, or the changes after a resume token, and then new changes.
 
@@ -444,6 +377,7 @@ async def follow_log(
         given: the watcher's resume token, or an empty string.
         admitted: holds the watcher's slot.
         report_sync: whether to report changes of the node's sync status.
+        batcher: None if the watcher needs one message for each response.
 
     Raises:
         LocalError: the token is malformed.
@@ -480,9 +414,11 @@ async def follow_log(
                 position.last = None
                 cursor.last = max(cursor.last, await log.waits.wait(view.kind, view.prefix) - 1)
                 continue
-            if cursor.last < log.number:
-                position.last = cursor.last
-            for response in cursor.read_batch():
+            position.last = cursor.last if cursor.last < log.number else position.last
+            if batcher is not None and (pause := batcher.take_pause(loop.time())):
+                await asyncio.sleep(pause)
+                continue
+            for response in cursor.read_messages(batcher):
                 yield response
             if cursor.last < log.number or cursor.snapshot is not None:
                 await asyncio.sleep(0)  # an embedded watcher may never suspend, so let other tasks run
@@ -533,7 +469,15 @@ class _Cursor(Generic[T, R]):
             return self._view.sync_marker(self.resume_token(), sync)
         return self._view.current_marker(cause, self.resume_token(), sync)
 
-    def read_batch(self) -> Iterable[R]:
+    def read_messages(self, batcher: ResponseBatcher | None) -> Iterable[R]:
+        """Return the watcher's next messages."""
+        responses = self._read_responses()
+        if batcher is None:
+            return responses
+        is_caught_up = self._view.is_current and self.last == self._source.log.number
+        return batcher.combine_responses(responses, is_caught_up=is_caught_up)
+
+    def _read_responses(self) -> Iterable[R]:
         """Return the responses for the next log entries or, if the watcher is caught up, the next snapshot chunk."""
         log = self._source.log
         if self.snapshot is None or self.last < log.number:
@@ -689,7 +633,13 @@ class KeyLog:
         self._set_recording(on=False)
 
     def watch(
-        self, view: WatchView[Any, R], token: str, client: str = "", *, report_sync: bool = False
+        self,
+        view: WatchView[Any, R],
+        token: str,
+        client: str = "",
+        *,
+        report_sync: bool = False,
+        allow_batches: bool = False,
     ) -> AsyncGenerator[R, None]:
         """Yield a snapshot, or the changes after the token, and then new changes.
 
@@ -698,31 +648,14 @@ class KeyLog:
             LimitError: there are too many watchers, or this one is too slow.
             NotReadyError: the node is stopping.
         """
-        return follow_log(
-            self, view, token, self._track_watcher(client, view.kind, view.prefix), report_sync=report_sync
+        admitted = self.track_watcher(client, view.kind, view.prefix)
+        batcher = (
+            ResponseBatcher(lambda: self._prefixes.get(view.kind, view.prefix).watchers) if allow_batches else None
         )
-
-    async def notify_changes(self, prefix: str, client: str = "") -> AsyncGenerator[None, None]:
-        """Yield whenever the caller should reread the store: immediately, and after a register with the prefix changes.
-
-        Changes within `NOTIFY_INTERVAL` are coalesced. A change of the node's sync status also notifies, and a change
-        of another register may.
-
-        Raises:
-            LimitError: there are too many watchers.
-            NotReadyError: the node is stopping.
-        """
-        with self._track_watcher(client, RegisterUpdate, prefix):
-            while not self.log.closed:
-                seen = self.log.number, self._sync_status
-                yield
-                await asyncio.sleep(NOTIFY_INTERVAL)
-                if (self.log.number, self._sync_status) == seen and not self.log.closed:
-                    await self.log.waits.wait(RegisterUpdate, prefix)
-            raise _stopping_error("")
+        return follow_log(self, view, token, admitted, report_sync=report_sync, batcher=batcher)
 
     @contextmanager
-    def _track_watcher(self, client: str, kind: object, prefix: str) -> Iterator[None]:
+    def track_watcher(self, client: str, kind: object, prefix: str) -> Iterator[None]:
         """Hold a watch slot, and keep the log recording while there are watchers."""
         with self._watchers.admit(client):
             self._set_recording(on=True)

@@ -316,6 +316,9 @@ class _NodeCollector:
         node = self._node
         yield _gauge("gossip_watchers", "Open watches and subscriptions.", node.watchers.count)
         yield _gauge("gossip_watchers_limit", "The setting max_watchers.", node.limits.max_watchers)
+        yield _gauge("gossip_clients", "Client connections that receive this node's heartbeats.", len(node.heartbeats))
+        saturated = [(name, int(name in node.saturation.problems)) for name in node.saturation.RESOURCES]
+        yield _gauge("gossip_saturated", "1 for each resource that the clients nearly exhaust.", saturated, "resource")
         now = node.driver.now()
         lag = max(node.keys.log.lag(now), node.members.log.lag(now))
         yield _gauge("gossip_watcher_lag_seconds", "How long an event has waited for the slowest watcher.", lag)

@@ -145,6 +145,7 @@ EXAMPLES: dict[str, tuple[str, object]] = {
     "max_value_bytes": ("2_097_152", 2097152),
     "max_records": ("10", 10),
     "max_watchers": ("0", 0),
+    "failover_grace": ("0s", 0.0),
     "max_connection_age": ("600", 600.0),
 }
 

@@ -183,6 +183,10 @@ WEEK: dict[str, Event] = {
         at(2, lambda second: {"gossip_disk_commit_seconds_sum": (BEGIN + second) * 0.01 + second}),
         {"GossipDiskSlow": (600, "the disk of n2 (10.0.0.2:7948) takes 1.01s for a commit")},
     ),
+    "a node has too many clients": Event(
+        at(2, lambda _: {'gossip_saturated{resource="cpu"}': 1}),
+        {"GossipNodeSaturated": (210, "clients exhaust the cpu of n2 (10.0.0.2:7948); add nodes")},
+    ),
     "a clock is wrong": Event(
         other_clock, {"GossipClocksDiffer": (210, "the clock of n2 (10.0.0.2:7948) differs from others by 30s")}
     ),

@@ -14,7 +14,7 @@ from gossip_grpc.client.operations.discovery import watch_service
 from gossip_grpc.discovery import instances
 from gossip_grpc.gen.gossip.v1 import discovery_pb2
 from gossip_grpc.integrations.xds.resources import ENDPOINTS_TYPE
-from gossip_grpc.server.servicers import discovery
+from gossip_grpc.server.fleet import service_lists
 from tests.cli import test_template
 from tests.cli.test_short_lived import command
 from tests.client.facade import CALLERS, running
@@ -73,8 +73,8 @@ async def test_the_resolve_command_prints_all_matching_instances(crowded: Node) 
 async def test_commands_complete_the_truncated_watch_of_an_older_node(
     crowded: Node, monkeypatch: pytest.MonkeyPatch, tmp_path: Path
 ) -> None:
-    encode = discovery._encode_watch_responses  # noqa: SLF001  no setting makes a node ignore `allow_parts`
-    monkeypatch.setattr(discovery, "_encode_watch_responses", lambda *args, **_: encode(*args, allow_parts=False))
+    encode = service_lists._encode_parts  # noqa: SLF001  no setting makes a node ignore `allow_parts`
+    monkeypatch.setattr(service_lists, "_encode_parts", lambda *args, **_: encode(*args, allow_parts=False))
     async with (
         asyncio.timeout(DEADLINE),
         test_template.running(crowded, "{{ services().web | length }}", tmp_path / "out"),

@@ -353,6 +353,16 @@ async def _(bench: Bench) -> Told:
 # The node's own state
 
 
+@provokes(Reason.OUT_OF_SYNC, join=("127.0.0.1:1",), bootstrap_window=0.1)
+async def _(bench: Bench) -> Told:
+    async with grpc.aio.insecure_channel(bench.node.client_address) as channel:
+        call = channel.unary_stream(f"/{WATCH}")(b"", timeout=DEADLINE, metadata=[("gossip-prefer-in-sync", "pod")])
+        with pytest.raises(grpc.aio.AioRpcError) as caught:
+            async for _ in call:
+                pass
+    return told_by(caught.value)
+
+
 @provokes(Reason.NOT_READY, join=("127.0.0.1:1",), bootstrap_window=3600)
 async def _(bench: Bench) -> Told:
     return await bench.fail(PUT, put())

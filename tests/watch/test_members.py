@@ -24,8 +24,9 @@ from gossip_grpc.core.model.records import Origin, Record
 from gossip_grpc.embedding.node import Node
 from gossip_grpc.errors import LimitError, LocalError, Reason
 from gossip_grpc.gen.gossip.v1 import cluster_pb2
-from gossip_grpc.watch.log import MAX_WAKEUPS_PER_STEP, MAX_WATCHER_LAG, PrefixWaits, Watchers
+from gossip_grpc.watch.log import MAX_WATCHER_LAG, Watchers
 from gossip_grpc.watch.views import MAX_MEMBER_LOG_ENTRIES, MemberEvents
+from gossip_grpc.watch.wakeups import MAX_WAKEUPS_PER_STEP, PrefixWaits
 from tests.nodes import config, take
 from tests.processes import NodeProcess
 from tests.samples import B, C, member, new_engine

@@ -13,9 +13,8 @@ A lease (records.py) implies its own deletion. Each node turns it into a tombsto
 So a wrong wall clock can hide a value but never remove it. A lease that passed through version 0.2.0 or older has no
 timer, and is ENDED when it expires by the wall clock.
 
-Service instances (keys that start with `RESERVED_PREFIX`) are an exception. They stay visible for `FAILOVER_GRACE`
-after their node goes down or starts a new generation, so that their clients can register again, at any node, without a
-gap in lookups. The grace period is longer for many instances, and restarts whenever one of them is registered again.
+Service instances are an exception. They stay visible for a while after their node goes down or starts a new generation
+(failover_grace.py).
 
 Only the end of a timer is final. An abandoned lease is revived if its origin turns out to be a member, because the
 lease may have arrived before the member record. An expired lease is visible again if the wall clock is set back.
@@ -26,22 +25,16 @@ from __future__ import annotations
 from collections.abc import Callable, Hashable
 from enum import Enum, auto
 from heapq import heapify, heappop, heappush
-from typing import TypeGuard, cast
+from typing import cast
 
+from gossip_grpc.core.crdt.failover_grace import FailoverGrace, is_instance, key_at_node
 from gossip_grpc.core.model.changes import ChangeLog, UpdateCause
-from gossip_grpc.core.model.limits import RESERVED_PREFIX
 from gossip_grpc.core.model.records import Kind, Lease, Origin, Record
 from gossip_grpc.core.model.timers import Timers
 from gossip_grpc.core.model.tombstones import Tombstones
 
 EXPIRY_BATCH_SIZE = 100
 """The most leases expired in one step, which then takes a few milliseconds."""
-
-FAILOVER_GRACE = 1.0
-"""Seconds that an instance outlives its node. A client that knows several nodes fails over in a tenth of that."""
-
-FAILOVER_GRACE_PER_INSTANCE, MAX_FAILOVER_GRACE = 0.01, 20.0
-"""Extra seconds for each further instance of the node, and the cap on the total. A client moves all its instances."""
 
 CLOCK_STEP_TOLERANCE = 1.0
 """Seconds by which the wall clock must step back to revive leases. Smaller steps are routine time corrections."""
@@ -82,6 +75,7 @@ class Leases:
     Attributes:
         wall_offset: Unix time minus monotonic time, in seconds.
         down: the IDs of members that are DEAD or have left.
+        grace: the grace periods of service instances.
         expired: the total number of leases that have expired or been abandoned.
         ended_count: the number of ENDED leases that are still in their slots.
         returned: origins that rejoined after being reaped -> their GC floor at that time. Their node-bound values up to
@@ -101,6 +95,7 @@ class Leases:
     ) -> None:
         self.wall_offset = 0.0
         self.down: set[str] = set()
+        self.grace = FailoverGrace()
         self.expired = 0
         self.ended_count = 0
         self.returned: dict[Origin, int] = {}
@@ -114,8 +109,6 @@ class Leases:
         self._changes = changes
         self._states: dict[Hashable, LeaseState] = {}  # by slot
         self._bound: dict[str, dict[Hashable, Record]] = {}  # node-bound leases, by node ID and slot
-        self._grace_deadlines: dict[str, float] = {}  # node ID -> end of its instances' grace period
-        self._awaiting_failover: dict[str, set[str]] = {}  # node ID -> instances not yet registered again
         self._expiry_heap: list[tuple[int, int, Hashable]] = []  # expiry time, tie-breaker, slot
         self._number = 0
         self._latest_expiry = 0  # the latest expiry time that has passed, in Unix milliseconds
@@ -127,12 +120,8 @@ class Leases:
         slot = record.slot
         if lease_of(record).node_bound:
             self._bound.setdefault(record.origin.node_id, {})[slot] = record
-            for node_id, pending in self._awaiting_failover.items():
-                if _is_instance(slot) and (instance := slot.rpartition("/")[0]) in pending:
-                    pending.remove(instance)
-                    self._grace_deadlines[node_id] = max(
-                        self._grace_deadlines[node_id], now + _grace_period(len(pending))
-                    )
+            if record.origin.node_id in self.down and is_instance(slot) and not self._has_moved(record):
+                self.grace.on_late_arrival(record, now)
         state = self._states[slot] = _ENDED if ended else self._compute_state(record, now)
         self._track_latest_expiry(record, now)
         if state is _ENDED:
@@ -142,6 +131,8 @@ class Leases:
             self._tombstones.drop(record.dot)
             if state is not _OVERDUE:
                 self._schedule_expiry(record)
+        if state is _SHOWN and is_instance(slot) and record.origin.node_id not in self.down:
+            self._end_grace(record, now)
         return state is _SHOWN
 
     def remove_lease(self, record: Record) -> bool:
@@ -204,7 +195,7 @@ class Leases:
 
     def deadline(self) -> float:
         """Return the monotonic time at which `Store.expire` is next due; infinite if never."""
-        return min([self._next_expiry() - self.wall_offset, self._timers.deadline(), *self._grace_deadlines.values()])
+        return min(self._next_expiry() - self.wall_offset, self._timers.deadline(), self.grace.deadline())
 
     def expire(self, now: float) -> int:
         """Hide up to `EXPIRY_BATCH_SIZE` leases that have expired by the wall clock. Returns how many."""
@@ -212,8 +203,7 @@ class Leases:
             self._latest_expiry = 0
             for slot in [slot for slot, state in self._states.items() if state in (_OVERDUE, _ENDED)]:
                 self._refresh_lease(self._record_at(slot), now)
-        for node_id in [name for name, until in self._grace_deadlines.items() if until <= now]:
-            del self._grace_deadlines[node_id], self._awaiting_failover[node_id]
+        for node_id in self.grace.expire_periods(now):
             self._refresh_node(node_id, now)
         count = 0
         while count < EXPIRY_BATCH_SIZE and self._next_expiry() - self.wall_offset <= now:
@@ -228,7 +218,8 @@ class Leases:
         if down:
             self.down.add(node_id)
             if lately:
-                self._start_grace(node_id, now)
+                member = self._members.get(node_id)
+                self._start_grace(node_id, None if member is None else member.origin, now)
         else:
             self.down.discard(node_id)
         self._refresh_node(node_id, now)
@@ -242,18 +233,28 @@ class Leases:
         if new_origin is not None and new_origin in self._floor:
             self.returned[new_origin] = self._floor[new_origin]
         if old_origin is not None and new_origin is not None:
-            self._start_grace(node_id, now)
+            self._start_grace(node_id, old_origin, now)
         self._refresh_node(node_id, now)
 
-    def _start_grace(self, node_id: str, now: float) -> None:
-        """Start the failover grace period for a node's visible service instances, if it has any."""
-        bound = self._bound.get(node_id, {})
-        shown = {key.rpartition("/")[0] for key in bound if _is_instance(key) and self._states[key] is _SHOWN}
-        if shown:  # the last path segment of an instance's key is its node ID
-            self._grace_deadlines[node_id], self._awaiting_failover[node_id] = (
-                now + _grace_period(len(shown)),
-                shown - {""},
-            )
+    def _start_grace(self, node_id: str, lost: Origin | None, now: float) -> None:
+        """Start the grace period for a node's visible service instances, except those that have already moved."""
+        waiting = [
+            record
+            for key, record in self._bound.get(node_id, {}).items()
+            if is_instance(key) and self._states[key] is _SHOWN and not self._has_moved(record)
+        ]
+        self.grace.start_period(node_id, lost, waiting, now)
+
+    def _has_moved(self, instance: Record) -> bool:
+        """Whether an instance has a newer, visible registration at another node."""
+        others = (bound.get(key_at_node(instance.slot, node_id)) for node_id, bound in self._bound.items())
+        return any(other is not None and other.clock > instance.clock and self.is_shown(other) for other in others)
+
+    def _end_grace(self, instance: Record, now: float) -> None:
+        """Hide the records at lost nodes that a new registration replaces."""
+        for key in self.grace.on_registered(instance.slot, now):
+            if key != instance.slot and key in self._states:
+                self._refresh_lease(self._record_at(key), now)
 
     def _refresh_node(self, node_id: str, now: float) -> None:
         """Recompute the state of all leases bound to a node."""
@@ -297,7 +298,7 @@ class Leases:
         origin, lease = record.origin, lease_of(record)
         member = self._members.get(origin.node_id)
         member_origin = None if member is None else member.origin
-        is_in_grace = origin.node_id in self._grace_deadlines and _is_instance(record.slot)
+        is_in_grace = self.grace.covers(record)
         if is_in_grace and self._states.get(record.slot) is _SHOWN:
             member_origin = origin
         if is_over(record, now, self.wall_offset, member_origin):
@@ -334,15 +335,6 @@ class Leases:
         end = lease_of(record).expires_at
         if end > self._latest_expiry and end / 1000 - self.wall_offset <= now and not record.is_released:
             self._latest_expiry = end
-
-
-def _is_instance(slot: Hashable) -> TypeGuard[str]:
-    """Whether a slot holds a service instance."""
-    return isinstance(slot, str) and slot.startswith(RESERVED_PREFIX)
-
-
-def _grace_period(instances: int) -> float:
-    return min(FAILOVER_GRACE + (instances - 1) * FAILOVER_GRACE_PER_INSTANCE, MAX_FAILOVER_GRACE)
 
 
 def lease_of(record: Record) -> Lease:

@@ -285,19 +285,21 @@ class AccessGuard:
                 rights.name, _caller_host(caller), _short_method_name(name), **_audit_fields(request)
             )
 
-    def stream_check(self, method: RpcMethod, request: Any, caller: Caller) -> Callable[[], None]:
+    def stream_check(self, method: RpcMethod, request: Any, caller: Caller) -> Callable[[], None] | None:
         """Return a check that ends a stream once a changed key or access file no longer allows it."""
+        if self.is_open:
+            return None
         access = self._access
         known = access.current if access else None
 
         def check() -> None:
             nonlocal known
-            allowed = type(request)()
             try:
                 self._trust.check(caller)
                 if access is None or access.current is known:
                     return
                 known = access.current
+                allowed = type(request)()
                 allowed.CopyFrom(request)
                 self.authorize(method, allowed, caller)
             except LocalError as error:  # retryable, since the client may have the new key or token by now

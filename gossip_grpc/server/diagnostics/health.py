@@ -16,7 +16,7 @@ from gossip_grpc.core.model.limits import FairQuota
 from gossip_grpc.errors import LimitError, NotFoundError, Reason
 from gossip_grpc.server.methods import host_of
 
-MAX_WATCHERS = 1_000
+MAX_WATCHERS = 10_000
 """Maximum health watches per listener. They need no token, so they must be limited."""
 
 _STAGE_DESCRIPTIONS = {

@@ -46,6 +46,8 @@ def list_problems(node: RunningNode) -> Iterator[str]:
         yield f"A change to {file} was rejected, so the previous version still applies. The log has the error."
     if node.vitals.slow_by:
         yield f"This node is slow, {node.vitals.slow_by:.2f} s late on average: it has too little CPU time."
+    for saturation in node.saturation.problems.values():
+        yield f"This node is saturated: {saturation}."
     yield from _clock_problems(node)
     yield from _write_order_problems(node)
     members = engine.store.members()

@@ -186,6 +186,11 @@ class ClusterServicer(cluster_pb2_grpc.ClusterServiceServicer):
             async for response in responses:
                 yield response
 
+    def WatchNode(
+        self, request: cluster_pb2.ClusterServiceWatchNodeRequest, context: Any
+    ) -> AsyncIterator[cluster_pb2.ClusterServiceWatchNodeResponse]:
+        return self._node.heartbeats.watch_node(client_of(context), can_rebalance=request.can_rebalance)
+
     async def SetTags(
         self, request: cluster_pb2.ClusterServiceSetTagsRequest, context: Any
     ) -> cluster_pb2.ClusterServiceSetTagsResponse:

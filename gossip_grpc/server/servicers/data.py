@@ -374,7 +374,13 @@ class EventServicer(event_pb2_grpc.EventServiceServicer):
             report_position=request.report_position,
         )
         node.keys.notices.tracks_positions |= request.report_position
-        responses = node.keys.watch(view, request.resume_token, client_of(context), report_sync=request.report_sync)
+        responses = node.keys.watch(
+            view,
+            request.resume_token,
+            client_of(context),
+            report_sync=request.report_sync,
+            allow_batches=request.allow_batches,
+        )
         async with contextlib.aclosing(responses):
             async for response in responses:
                 yield response

@@ -17,13 +17,11 @@ from gossip_grpc.errors import LocalError, NotReadyError, Reason
 from gossip_grpc.gen.gossip.v1 import common_pb2, discovery_pb2, discovery_pb2_grpc
 from gossip_grpc.peers.urgent import DISK_WAIT_TIMEOUT
 from gossip_grpc.server.access import callers
+from gossip_grpc.server.fleet.service_lists import ServiceWatches
 from gossip_grpc.server.methods import client_of
 from gossip_grpc.server.running_node import RunningNode
 from gossip_grpc.wire import common
 from gossip_grpc.wire.common import encode_duration
-
-WATCH_DELAY_PER_INSTANCE, MAX_WATCH_DELAY = 0.0005, 0.5
-"""Seconds between updates to a watcher, per instance and at most, because each update is the whole list."""
 
 DEFAULT_TTL = 30.0
 """The TTL of a registration in seconds, if the client gives none."""
@@ -36,6 +34,7 @@ class DiscoveryServicer(discovery_pb2_grpc.DiscoveryServiceServicer):
         self._node = node
         self._registry = registry
         self._distances = registry.distances
+        self._watches = ServiceWatches(node, registry.distances)
 
     async def Hold(
         self, request: discovery_pb2.DiscoveryServiceHoldRequest, context: Any
@@ -56,6 +55,8 @@ class DiscoveryServicer(discovery_pb2_grpc.DiscoveryServiceServicer):
                     yield (last_sent := response)
                 await changed.wait()
         finally:
+            if self._node.sync_preference.is_sent_away(context):
+                self._registry.await_reconnect(held, claim)
             self._registry.release(held, holder)
         if self._registry.is_closed:
             raise NotReadyError("the node is stopping; register at another one", reason=Reason.STOPPING)
@@ -97,7 +98,7 @@ class DiscoveryServicer(discovery_pb2_grpc.DiscoveryServiceServicer):
         instances.check_service(request.service)
         instances.check_tags(request.tags)
         await self._wait_until_readable(request, context)
-        found = self._select_instances(request, _random_salt())
+        found = self._select_instances(request)
         fitting = instances.truncate_to_response(found)
         return discovery_pb2.DiscoveryServiceResolveResponse(
             instances=fitting, omitted=len(found) - len(fitting), sync=self._node.encode_sync_state()
@@ -110,20 +111,9 @@ class DiscoveryServicer(discovery_pb2_grpc.DiscoveryServiceServicer):
             instances.check_service(request.service)
         instances.check_tags(request.tags)
         await self._wait_until_readable(request, context)
-        salt = _random_salt()
-        prefix = instances.prefix_of(request.service)
-        async with aclosing(self._node.keys.notify_changes(prefix, client_of(context))) as changes:
-            before = None
-            async for _ in changes:
-                found = self._select_instances(request, salt)
-                now = found, request.report_sync and self._node.sync_state.status
-                if now != before:
-                    for response in _encode_watch_responses(
-                        found, self._node.encode_sync_state(), allow_parts=request.allow_parts
-                    ):
-                        yield response
-                    await asyncio.sleep(min(len(found) * WATCH_DELAY_PER_INSTANCE, MAX_WATCH_DELAY))
-                before = now
+        async with aclosing(self._watches.watch_service(request, client_of(context))) as responses:
+            async for response in responses:
+                yield response
 
     async def List(
         self, request: discovery_pb2.DiscoveryServiceListRequest, context: Any
@@ -152,7 +142,7 @@ class DiscoveryServicer(discovery_pb2_grpc.DiscoveryServiceServicer):
             raise engine.view.lifecycle.not_ready_error()
         await self._node.sessions.wait_for_session(request, context)
 
-    def _select_instances(self, request: Any, salt: int) -> list[discovery_pb2.Instance]:
+    def _select_instances(self, request: Any) -> list[discovery_pb2.Instance]:
         """Return all instances that a request selects, nearest first."""
         if self._node.engine.leaving:  # instances that are bound to this node are already hidden
             raise NotReadyError("the node is leaving; use another one", reason=Reason.STOPPING)
@@ -161,7 +151,7 @@ class DiscoveryServicer(discovery_pb2_grpc.DiscoveryServiceServicer):
             request.service,
             request.tags,
             distance=self._distances,
-            salt=salt,
+            salt=random.getrandbits(32),
             include_unhealthy=request.include_unhealthy,
         )
         self._distances.measure_missing(found)
@@ -228,22 +218,3 @@ class DiscoveryServicer(discovery_pb2_grpc.DiscoveryServiceServicer):
         if caller is not None:
             return caller, False
         return await own_address(self._node.peer_address, field), True
-
-
-def _encode_watch_responses(
-    found: list[discovery_pb2.Instance], sync: common_pb2.SyncState, *, allow_parts: bool
-) -> Iterator[discovery_pb2.DiscoveryServiceWatchResponse]:
-    """Yield the parts of a list, or only its first part."""
-    offset, has_more = 0, True
-    while has_more:
-        part = instances.truncate_to_response(found[offset:])
-        omitted = len(found) - offset - len(part)
-        has_more = allow_parts and omitted > 0 and len(part) > 0  # a peer's oversized record fits in no part
-        yield discovery_pb2.DiscoveryServiceWatchResponse(
-            instances=part, omitted=omitted, has_more=has_more, offset=offset, sync=sync
-        )
-        offset += len(part)
-
-
-def _random_salt() -> int:
-    return random.getrandbits(32)

@@ -25,6 +25,9 @@ from gossip_grpc.server.transport.statuses import STATUS, status_of
 MIN_KEEPALIVE_INTERVAL, MAX_KEEPALIVE_INTERVAL = 1.0, 3600.0
 """Range of the keepalive interval that a caller may request, in seconds."""
 
+KEEPALIVE_SLOTS = 10
+"""Keepalives are sent at only this many moments of each interval, because waking up costs more than sending one."""
+
 
 class Handlers(grpc.GenericRpcHandler):
     """The gRPC handlers for all methods of a listener.
@@ -318,11 +321,13 @@ class KeepaliveTimer:
         self._last_activity = self._loop.time()
 
     def _schedule_timer(self, seconds: float) -> None:
+        due = self._last_activity + seconds
+        due -= due % (seconds / KEEPALIVE_SLOTS)
         # unsupervised: `_on_timer` schedules the next timer before it calls anything that can fail
-        self._timer = self._loop.call_at(self._last_activity + seconds, self._on_timer, seconds)
+        self._timer = self._loop.call_at(due, self._on_timer, seconds, self._last_activity)
 
-    def _on_timer(self, seconds: float) -> None:
-        is_long = self._loop.time() >= self._last_activity + seconds
+    def _on_timer(self, seconds: float, idle_since: float) -> None:
+        is_long = self._last_activity == idle_since
         if is_long:
             self.record_activity()
         self._schedule_timer(seconds)

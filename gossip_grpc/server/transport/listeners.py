@@ -102,6 +102,9 @@ MAX_CONNECTIONS = 10_000
 MAX_CALLS = 1_000
 """Maximum concurrent calls per connection. Further ones queue at the client."""
 
+MAX_QUEUED_CALLS = 20_000
+"""New calls of clients that may wait for the event loop. gRPC's default of 1,000 cancels calls when a fleet starts."""
+
 _COMMON_OPTIONS = (
     # Otherwise two processes could share a port, and each would get some of the calls.
     ("grpc.so_reuseport", 0),
@@ -216,11 +219,13 @@ class Servers:
     def serve_clients(self) -> None:
         """Report SERVING to clients, because the node is ready."""
         self.standard_services[1].health.set_serving(serving=True)
+        self._node.heartbeats.send_state()
 
     def end_serving(self) -> None:
         """Report NOT_SERVING on both listeners, because the node is stopping."""
         for common in self.standard_services:
             common.health.shut_down()
+        self._node.heartbeats.close()
 
     async def stop(self, grace: float | None = STOP_GRACE) -> None:
         """Close both listeners, the client one first. Calls in progress get `grace` seconds to finish."""
@@ -275,7 +280,7 @@ class Servers:
             cluster=self._config.cluster,
             admit=None if guard.is_open else guard.admit,
             authorize=guard.authorize,
-            follow=None if guard.is_open else guard.stream_check,
+            follow=(guard.stream_check, self._node.sync_preference.admit_stream),
             traced=traced,
         )
         return methods
@@ -392,6 +397,8 @@ def client_options(config: Config) -> list[tuple[str, int]]:
         *_COMMON_OPTIONS,
         ("grpc.server_handshake_timeout_ms", _to_milliseconds(HANDSHAKE_TIMEOUT)),
         ("grpc.max_receive_message_length", CLIENT_RECEIVE_BYTES),
+        ("grpc.server.max_pending_requests", MAX_QUEUED_CALLS),
+        ("grpc.server.max_pending_requests_hard_limit", MAX_QUEUED_CALLS),
         # Bound the data that gRPC buffers before the node reads it. By default that grows to megabytes on a fast link.
         ("grpc.http2.bdp_probe", 0),
         ("grpc.http2.lookahead_bytes", MAX_UNREAD_BYTES),

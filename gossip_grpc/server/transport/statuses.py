@@ -34,6 +34,7 @@ STATUS: dict[Reason, grpc.StatusCode] = {
     Reason.SESSION_LIMIT: grpc.StatusCode.RESOURCE_EXHAUSTED,
     Reason.NOT_READY: grpc.StatusCode.UNAVAILABLE,
     Reason.STOPPING: grpc.StatusCode.UNAVAILABLE,
+    Reason.OUT_OF_SYNC: grpc.StatusCode.UNAVAILABLE,
     Reason.CLOCK_WRONG: grpc.StatusCode.UNAVAILABLE,
     Reason.UPGRADE_INCOMPLETE: grpc.StatusCode.FAILED_PRECONDITION,
     Reason.FOREIGN_CLUSTER: grpc.StatusCode.FAILED_PRECONDITION,
@@ -61,6 +62,7 @@ RETRY_SECONDS = {
     Reason.NOT_READY: 1,
     # Another node may respond at this address, or this one after a restart.
     Reason.STOPPING: 1,
+    Reason.OUT_OF_SYNC: 1,
     Reason.SYNC_LIMIT: 1,
     Reason.QUERY_LIMIT: 1,
     # The node continues to fetch the session's writes, so the next attempt may succeed.

@@ -7,6 +7,7 @@ import math
 import pytest
 
 from gossip_grpc.core.crdt import leases as module
+from gossip_grpc.core.crdt.failover_grace import FAILOVER_GRACE
 from gossip_grpc.core.crdt.leases import is_over, lease_of
 from gossip_grpc.core.model.changes import RegisterUpdate, UpdateCause
 from gossip_grpc.core.model.records import Dot, Kind, Lease, Member, Origin, Record
@@ -299,10 +300,10 @@ def test_service_instances_have_a_grace_period_after_their_node_goes_down() -> N
     store.leases.set_down("b", 1.0, down=True, lately=True)
     store.merge([lease("\0api", "v", B, 4, node_bound=True)], 1.5)
     assert list(store.registers.keys.after()) == ["\0api", "\0web"]
-    assert store.leases.deadline() == 1.0 + module.FAILOVER_GRACE
-    store.expire(0.9 + module.FAILOVER_GRACE)
+    assert store.leases.deadline() == 1.0 + FAILOVER_GRACE
+    store.expire(0.9 + FAILOVER_GRACE)
     assert list(store.registers.keys.after()) == ["\0api", "\0web"]
-    store.expire(1.0 + module.FAILOVER_GRACE)
+    store.expire(1.0 + FAILOVER_GRACE)
     assert (list(store.registers.keys.after()), store.leases.deadline()) == ([], math.inf)
     store.leases.set_down("b", 5.0, down=False)
     store.leases.set_down("b", 6.0, down=True, lately=True)
@@ -318,23 +319,67 @@ def test_service_instances_have_a_grace_period_after_their_node_changes_generati
     store.merge([member(B2)], 1.0)
     store.merge([lease("\0late", "v", B, 4, node_bound=True)], 1.5)
     assert (list(store.registers.keys.after()), state(store, "x")) == (["\0web"], AGES)
-    store.expire(0.9 + module.FAILOVER_GRACE)
+    store.expire(0.9 + FAILOVER_GRACE)
     assert state(store, "\0web") == SHOWN
-    store.expire(1.0 + module.FAILOVER_GRACE)
+    store.expire(1.0 + FAILOVER_GRACE)
     assert (list(store.registers.keys.after()), state(store, "\0web")) == ([], AGES)
     check(store)
 
 
 def test_the_grace_period_grows_with_the_instances_and_restarts_as_they_fail_over() -> None:
-    store = store_of(A, B)
+    store = store_of(A, B, C)
     store.merge([lease(f"\0web/{n}/b", "v", B, 2 + n, node_bound=True) for n in range(801)], 0.0)
     store.leases.set_down("b", 0.0, down=True, lately=True)
     assert store.leases.deadline() == 9.0
-    for sequence, now in enumerate((8.0, 12.0), 1):  # an instance counts once
-        store.merge([lease("\0web/0/c", "v", Origin("c", 1), sequence, node_bound=True)], now)
+    for sequence, now in enumerate((8.0, 12.0), 2):  # an instance counts once
+        store.merge([lease("\0web/0/c", "v", C, sequence, node_bound=True)], now)
         assert store.leases.deadline() == pytest.approx(16.99)
     store.expire(17.0)
-    assert list(store.registers.keys.after()) == []
+    assert list(store.registers.keys.after()) == ["\0web/0/c"]
+
+
+def store_with_instances():
+    """Node b has an instance on its own machine, and one on another machine with a grace of 30 s."""
+    store = store_of(A, B, C)
+    store.leases.grace.minimum_of = lambda record: 30.0 if "remote" in record.slot else 0.0
+    store.merge([lease(f"\0{name}/b", "v", B, n, node_bound=True) for n, name in ((2, "local"), (3, "remote"))], 0.0)
+    return store
+
+
+def visible_at(store, now):
+    store.expire(now)
+    check(store)
+    return [key[1:] for key in store.registers.keys.after()]
+
+
+def test_only_an_instance_on_another_machine_gets_the_long_grace_period():
+    store = store_with_instances()
+    store.leases.set_down("b", 0.0, down=True, lately=True)
+    assert visible_at(store, 1.1) == visible_at(store, 29.9) == ["remote/b"]
+    assert visible_at(store, 30.0) == []
+    store.merge([lease("\0remote2/b", "v", B, 4, node_bound=True)], 31.0)
+    assert visible_at(store, 31.0) == []
+
+
+@pytest.mark.parametrize("moves_first", [False, True])
+def test_an_instance_that_has_moved_and_then_stops_does_not_return_from_its_lost_node(moves_first):
+    store = store_with_instances()
+    steps = [
+        lambda: store.leases.set_down("b", 0.0, down=True, lately=True),
+        lambda: store.merge([lease("\0remote/c", "v", C, 9, node_bound=True)], 0.0),
+    ]
+    for step in reversed(steps) if moves_first else steps:
+        step()
+    assert visible_at(store, 0.0) == ["local/b", "remote/c"]
+
+
+def test_a_node_in_a_crash_loop_does_not_prolong_the_grace_period():
+    store = store_with_instances()
+    store.merge([member(B2)], 0.0)
+    store.merge([lease("\0local/b", "v", B2, 9, node_bound=True)], 0.5)
+    store.leases.set_down("b", 20.0, down=True, lately=True)
+    assert visible_at(store, 29.9) == ["remote/b"]
+    assert visible_at(store, 30.0) == []
 
 
 def test_hidden_instances_do_not_reappear_with_a_new_generation() -> None:

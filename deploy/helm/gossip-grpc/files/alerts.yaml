@@ -164,6 +164,14 @@ groups:
           summary: >-
             {{ $labels.node_id }} ({{ $labels.instance }}) holds {{ $value | humanizePercentage }} of the records that it may
           runbook_url: https://github.com/gossip-grpc/gossip-grpc/blob/main/docs/alerts.md#gossiprecordsnearlimit
+      - alert: GossipNodeSaturated
+        expr: gossip_saturated * on (job, instance) group_left (node_id) gossip_node_info == 1
+        for: 2m
+        labels: {severity: warning}
+        annotations:
+          summary: >-
+            clients exhaust the {{ $labels.resource }} of {{ $labels.node_id }} ({{ $labels.instance }}); add nodes
+          runbook_url: https://github.com/gossip-grpc/gossip-grpc/blob/main/docs/alerts.md#gossipnodesaturated
       - alert: GossipEventLoopLate
         # Again and again: a single long pause raises the average too, and is over.
         expr: >-

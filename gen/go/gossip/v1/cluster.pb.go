@@ -2735,6 +2735,163 @@ func (x *SeedContact) GetError() string {
 	return ""
 }
 
+// Request of WatchNode.
+type ClusterServiceWatchNodeRequest struct {
+	state protoimpl.MessageState `protogen:"open.v1"`
+	// Whether the client may reach other nodes that suit it equally well, and so wants `should_rebalance`. Default: false.
+	CanRebalance  bool `protobuf:"varint,1,opt,name=can_rebalance,json=canRebalance,proto3" json:"can_rebalance,omitempty"`
+	unknownFields protoimpl.UnknownFields
+	sizeCache     protoimpl.SizeCache
+}
+
+func (x *ClusterServiceWatchNodeRequest) Reset() {
+	*x = ClusterServiceWatchNodeRequest{}
+	mi := &file_gossip_v1_cluster_proto_msgTypes[33]
+	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+	ms.StoreMessageInfo(mi)
+}
+
+func (x *ClusterServiceWatchNodeRequest) String() string {
+	return protoimpl.X.MessageStringOf(x)
+}
+
+func (*ClusterServiceWatchNodeRequest) ProtoMessage() {}
+
+func (x *ClusterServiceWatchNodeRequest) ProtoReflect() protoreflect.Message {
+	mi := &file_gossip_v1_cluster_proto_msgTypes[33]
+	if x != nil {
+		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+		if ms.LoadMessageInfo() == nil {
+			ms.StoreMessageInfo(mi)
+		}
+		return ms
+	}
+	return mi.MessageOf(x)
+}
+
+// Deprecated: Use ClusterServiceWatchNodeRequest.ProtoReflect.Descriptor instead.
+func (*ClusterServiceWatchNodeRequest) Descriptor() ([]byte, []int) {
+	return file_gossip_v1_cluster_proto_rawDescGZIP(), []int{33}
+}
+
+func (x *ClusterServiceWatchNodeRequest) GetCanRebalance() bool {
+	if x != nil {
+		return x.CanRebalance
+	}
+	return false
+}
+
+// Response of WatchNode.
+type ClusterServiceWatchNodeResponse struct {
+	state protoimpl.MessageState `protogen:"open.v1"`
+	// The node's ID.
+	NodeId string `protobuf:"bytes,1,opt,name=node_id,json=nodeId,proto3" json:"node_id,omitempty"`
+	// Whether the node accepts writes, which the standard health check reports as SERVING.
+	IsReady bool `protobuf:"varint,2,opt,name=is_ready,json=isReady,proto3" json:"is_ready,omitempty"`
+	// The node's sync status.
+	SyncStatus SyncStatus `protobuf:"varint,3,opt,name=sync_status,json=syncStatus,proto3,enum=gossip.v1.SyncStatus" json:"sync_status,omitempty"`
+	// How long to wait for the next response before looking for another node. It grows with the number of clients.
+	Timeout *durationpb.Duration `protobuf:"bytes,4,opt,name=timeout,proto3" json:"timeout,omitempty"`
+	// The node's open WatchNode calls, including this one.
+	Clients uint32 `protobuf:"varint,5,opt,name=clients,proto3" json:"clients,omitempty"`
+	// The unused slots of `max_watchers`.
+	FreeWatchSlots uint32 `protobuf:"varint,6,opt,name=free_watch_slots,json=freeWatchSlots,proto3" json:"free_watch_slots,omitempty"`
+	// Whether this connection is about to reach `max_connection_age`. After that, gRPC sends new calls over a new
+	// connection, which may lead to another node. To keep calls and streams at one node, open a new connection and move both.
+	ShouldReconnect bool `protobuf:"varint,7,opt,name=should_reconnect,json=shouldReconnect,proto3" json:"should_reconnect,omitempty"`
+	// Whether it is this client's turn to try one other connection. If that node is in sync, and its `clients` are under 90 %
+	// of this node's, move there and end this call. The node asks more clients while they do move.
+	ShouldRebalance bool `protobuf:"varint,8,opt,name=should_rebalance,json=shouldRebalance,proto3" json:"should_rebalance,omitempty"`
+	unknownFields   protoimpl.UnknownFields
+	sizeCache       protoimpl.SizeCache
+}
+
+func (x *ClusterServiceWatchNodeResponse) Reset() {
+	*x = ClusterServiceWatchNodeResponse{}
+	mi := &file_gossip_v1_cluster_proto_msgTypes[34]
+	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+	ms.StoreMessageInfo(mi)
+}
+
+func (x *ClusterServiceWatchNodeResponse) String() string {
+	return protoimpl.X.MessageStringOf(x)
+}
+
+func (*ClusterServiceWatchNodeResponse) ProtoMessage() {}
+
+func (x *ClusterServiceWatchNodeResponse) ProtoReflect() protoreflect.Message {
+	mi := &file_gossip_v1_cluster_proto_msgTypes[34]
+	if x != nil {
+		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+		if ms.LoadMessageInfo() == nil {
+			ms.StoreMessageInfo(mi)
+		}
+		return ms
+	}
+	return mi.MessageOf(x)
+}
+
+// Deprecated: Use ClusterServiceWatchNodeResponse.ProtoReflect.Descriptor instead.
+func (*ClusterServiceWatchNodeResponse) Descriptor() ([]byte, []int) {
+	return file_gossip_v1_cluster_proto_rawDescGZIP(), []int{34}
+}
+
+func (x *ClusterServiceWatchNodeResponse) GetNodeId() string {
+	if x != nil {
+		return x.NodeId
+	}
+	return ""
+}
+
+func (x *ClusterServiceWatchNodeResponse) GetIsReady() bool {
+	if x != nil {
+		return x.IsReady
+	}
+	return false
+}
+
+func (x *ClusterServiceWatchNodeResponse) GetSyncStatus() SyncStatus {
+	if x != nil {
+		return x.SyncStatus
+	}
+	return SyncStatus_SYNC_STATUS_UNSPECIFIED
+}
+
+func (x *ClusterServiceWatchNodeResponse) GetTimeout() *durationpb.Duration {
+	if x != nil {
+		return x.Timeout
+	}
+	return nil
+}
+
+func (x *ClusterServiceWatchNodeResponse) GetClients() uint32 {
+	if x != nil {
+		return x.Clients
+	}
+	return 0
+}
+
+func (x *ClusterServiceWatchNodeResponse) GetFreeWatchSlots() uint32 {
+	if x != nil {
+		return x.FreeWatchSlots
+	}
+	return 0
+}
+
+func (x *ClusterServiceWatchNodeResponse) GetShouldReconnect() bool {
+	if x != nil {
+		return x.ShouldReconnect
+	}
+	return false
+}
+
+func (x *ClusterServiceWatchNodeResponse) GetShouldRebalance() bool {
+	if x != nil {
+		return x.ShouldRebalance
+	}
+	return false
+}
+
 var File_gossip_v1_cluster_proto protoreflect.FileDescriptor
 
 const file_gossip_v1_cluster_proto_rawDesc = "" +
@@ -2954,7 +3111,19 @@ const file_gossip_v1_cluster_proto_rawDesc = "" +
 	"\vSeedContact\x12\x18\n" +
 	"\aaddress\x18\x01 \x01(\tR\aaddress\x12\x17\n" +
 	"\anode_id\x18\x02 \x01(\tR\x06nodeId\x12\x14\n" +
-	"\x05error\x18\x03 \x01(\tR\x05error*\x91\x01\n" +
+	"\x05error\x18\x03 \x01(\tR\x05error\"E\n" +
+	"\x1eClusterServiceWatchNodeRequest\x12#\n" +
+	"\rcan_rebalance\x18\x01 \x01(\bR\fcanRebalance\"\xdc\x02\n" +
+	"\x1fClusterServiceWatchNodeResponse\x12\x17\n" +
+	"\anode_id\x18\x01 \x01(\tR\x06nodeId\x12\x19\n" +
+	"\bis_ready\x18\x02 \x01(\bR\aisReady\x126\n" +
+	"\vsync_status\x18\x03 \x01(\x0e2\x15.gossip.v1.SyncStatusR\n" +
+	"syncStatus\x123\n" +
+	"\atimeout\x18\x04 \x01(\v2\x19.google.protobuf.DurationR\atimeout\x12\x18\n" +
+	"\aclients\x18\x05 \x01(\rR\aclients\x12(\n" +
+	"\x10free_watch_slots\x18\x06 \x01(\rR\x0efreeWatchSlots\x12)\n" +
+	"\x10should_reconnect\x18\a \x01(\bR\x0fshouldReconnect\x12)\n" +
+	"\x10should_rebalance\x18\b \x01(\bR\x0fshouldRebalance*\x91\x01\n" +
 	"\fMemberStatus\x12\x1d\n" +
 	"\x19MEMBER_STATUS_UNSPECIFIED\x10\x00\x12\x17\n" +
 	"\x13MEMBER_STATUS_ALIVE\x10\x01\x12\x19\n" +
@@ -2978,12 +3147,14 @@ const file_gossip_v1_cluster_proto_rawDesc = "" +
 	"\x16MEMBER_EVENT_KIND_DEAD\x10\a\x12\x1a\n" +
 	"\x16MEMBER_EVENT_KIND_LEFT\x10\b\x12\x1f\n" +
 	"\x1bMEMBER_EVENT_KIND_FORGOTTEN\x10\t\x12\x1a\n" +
-	"\x16MEMBER_EVENT_KIND_SYNC\x10\x1e2\xb8\t\n" +
+	"\x16MEMBER_EVENT_KIND_SYNC\x10\x1e2\xa8\n" +
+	"\n" +
 	"\x0eClusterService\x12l\n" +
 	"\tGetStatus\x12).gossip.v1.ClusterServiceGetStatusRequest\x1a*.gossip.v1.ClusterServiceGetStatusResponse\"\b\xf2\xe6&\x04\b\x01\x10\x01\x12r\n" +
 	"\vListMembers\x12+.gossip.v1.ClusterServiceListMembersRequest\x1a,.gossip.v1.ClusterServiceListMembersResponse\"\b\xf2\xe6&\x04\b\x01\x10\x01\x12x\n" +
 	"\rExplainMember\x12-.gossip.v1.ClusterServiceExplainMemberRequest\x1a..gossip.v1.ClusterServiceExplainMemberResponse\"\b\xf2\xe6&\x04\b\x01\x10\x01\x12w\n" +
-	"\fWatchMembers\x12,.gossip.v1.ClusterServiceWatchMembersRequest\x1a-.gossip.v1.ClusterServiceWatchMembersResponse\"\b\xf2\xe6&\x04\b\x01\x10\x010\x01\x12f\n" +
+	"\fWatchMembers\x12,.gossip.v1.ClusterServiceWatchMembersRequest\x1a-.gossip.v1.ClusterServiceWatchMembersResponse\"\b\xf2\xe6&\x04\b\x01\x10\x010\x01\x12n\n" +
+	"\tWatchNode\x12).gossip.v1.ClusterServiceWatchNodeRequest\x1a*.gossip.v1.ClusterServiceWatchNodeResponse\"\b\xf2\xe6&\x04\b\x01\x10\x010\x01\x12f\n" +
 	"\aSetTags\x12'.gossip.v1.ClusterServiceSetTagsRequest\x1a(.gossip.v1.ClusterServiceSetTagsResponse\"\b\xf2\xe6&\x04\b\x02\x10\x05\x12u\n" +
 	"\fForgetMember\x12,.gossip.v1.ClusterServiceForgetMemberRequest\x1a-.gossip.v1.ClusterServiceForgetMemberResponse\"\b\xf2\xe6&\x04\b\x02\x10\x04\x12]\n" +
 	"\x04Ping\x12$.gossip.v1.ClusterServicePingRequest\x1a%.gossip.v1.ClusterServicePingResponse\"\b\xf2\xe6&\x04\b\x01\x10\x01\x12]\n" +
@@ -3006,7 +3177,7 @@ func file_gossip_v1_cluster_proto_rawDescGZIP() []byte {
 }
 
 var file_gossip_v1_cluster_proto_enumTypes = make([]protoimpl.EnumInfo, 3)
-var file_gossip_v1_cluster_proto_msgTypes = make([]protoimpl.MessageInfo, 38)
+var file_gossip_v1_cluster_proto_msgTypes = make([]protoimpl.MessageInfo, 40)
 var file_gossip_v1_cluster_proto_goTypes = []any{
 	(MemberStatus)(0),                           // 0: gossip.v1.MemberStatus
 	(MonitorPhase)(0),                           // 1: gossip.v1.MonitorPhase
@@ -3044,86 +3215,93 @@ var file_gossip_v1_cluster_proto_goTypes = []any{
 	(*ClusterServiceJoinRequest)(nil),           // 33: gossip.v1.ClusterServiceJoinRequest
 	(*ClusterServiceJoinResponse)(nil),          // 34: gossip.v1.ClusterServiceJoinResponse
 	(*SeedContact)(nil),                         // 35: gossip.v1.SeedContact
-	nil,                                         // 36: gossip.v1.Member.TagsEntry
-	nil,                                         // 37: gossip.v1.GossipCounters.RepairsEntry
-	nil,                                         // 38: gossip.v1.ClusterServiceGetStatusResponse.MemoryEntry
-	nil,                                         // 39: gossip.v1.ClusterServiceListMembersRequest.TagsEntry
-	nil,                                         // 40: gossip.v1.ClusterServiceSetTagsRequest.TagsEntry
-	(*durationpb.Duration)(nil),                 // 41: google.protobuf.Duration
-	(*timestamppb.Timestamp)(nil),               // 42: google.protobuf.Timestamp
-	(Durability)(0),                             // 43: gossip.v1.Durability
-	(*Origin)(nil),                              // 44: gossip.v1.Origin
-	(*SequenceRange)(nil),                       // 45: gossip.v1.SequenceRange
-	(*SyncState)(nil),                           // 46: gossip.v1.SyncState
+	(*ClusterServiceWatchNodeRequest)(nil),      // 36: gossip.v1.ClusterServiceWatchNodeRequest
+	(*ClusterServiceWatchNodeResponse)(nil),     // 37: gossip.v1.ClusterServiceWatchNodeResponse
+	nil,                                         // 38: gossip.v1.Member.TagsEntry
+	nil,                                         // 39: gossip.v1.GossipCounters.RepairsEntry
+	nil,                                         // 40: gossip.v1.ClusterServiceGetStatusResponse.MemoryEntry
+	nil,                                         // 41: gossip.v1.ClusterServiceListMembersRequest.TagsEntry
+	nil,                                         // 42: gossip.v1.ClusterServiceSetTagsRequest.TagsEntry
+	(*durationpb.Duration)(nil),                 // 43: google.protobuf.Duration
+	(*timestamppb.Timestamp)(nil),               // 44: google.protobuf.Timestamp
+	(Durability)(0),                             // 45: gossip.v1.Durability
+	(*Origin)(nil),                              // 46: gossip.v1.Origin
+	(*SequenceRange)(nil),                       // 47: gossip.v1.SequenceRange
+	(*SyncState)(nil),                           // 48: gossip.v1.SyncState
+	(SyncStatus)(0),                             // 49: gossip.v1.SyncStatus
 }
 var file_gossip_v1_cluster_proto_depIdxs = []int32{
-	36, // 0: gossip.v1.Member.tags:type_name -> gossip.v1.Member.TagsEntry
+	38, // 0: gossip.v1.Member.tags:type_name -> gossip.v1.Member.TagsEntry
 	0,  // 1: gossip.v1.Member.status:type_name -> gossip.v1.MemberStatus
-	41, // 2: gossip.v1.Member.status_age:type_name -> google.protobuf.Duration
-	41, // 3: gossip.v1.MonitorView.heartbeat_interval:type_name -> google.protobuf.Duration
-	41, // 4: gossip.v1.MonitorView.heartbeat_deviation:type_name -> google.protobuf.Duration
-	41, // 5: gossip.v1.MonitorView.heartbeat_age:type_name -> google.protobuf.Duration
+	43, // 2: gossip.v1.Member.status_age:type_name -> google.protobuf.Duration
+	43, // 3: gossip.v1.MonitorView.heartbeat_interval:type_name -> google.protobuf.Duration
+	43, // 4: gossip.v1.MonitorView.heartbeat_deviation:type_name -> google.protobuf.Duration
+	43, // 5: gossip.v1.MonitorView.heartbeat_age:type_name -> google.protobuf.Duration
 	1,  // 6: gossip.v1.MonitorView.phase:type_name -> gossip.v1.MonitorPhase
 	4,  // 7: gossip.v1.Monitor.view:type_name -> gossip.v1.MonitorView
-	42, // 8: gossip.v1.MemberAccusation.accuse_time:type_name -> google.protobuf.Timestamp
-	41, // 9: gossip.v1.MemberAccusation.age:type_name -> google.protobuf.Duration
-	37, // 10: gossip.v1.GossipCounters.repairs:type_name -> gossip.v1.GossipCounters.RepairsEntry
-	43, // 11: gossip.v1.StorageStatus.default_durability:type_name -> gossip.v1.Durability
-	41, // 12: gossip.v1.WorkFailures.age:type_name -> google.protobuf.Duration
-	44, // 13: gossip.v1.OriginCoverage.origin:type_name -> gossip.v1.Origin
-	45, // 14: gossip.v1.OriginCoverage.above:type_name -> gossip.v1.SequenceRange
-	41, // 15: gossip.v1.ClusterServiceGetStatusResponse.uptime:type_name -> google.protobuf.Duration
+	44, // 8: gossip.v1.MemberAccusation.accuse_time:type_name -> google.protobuf.Timestamp
+	43, // 9: gossip.v1.MemberAccusation.age:type_name -> google.protobuf.Duration
+	39, // 10: gossip.v1.GossipCounters.repairs:type_name -> gossip.v1.GossipCounters.RepairsEntry
+	45, // 11: gossip.v1.StorageStatus.default_durability:type_name -> gossip.v1.Durability
+	43, // 12: gossip.v1.WorkFailures.age:type_name -> google.protobuf.Duration
+	46, // 13: gossip.v1.OriginCoverage.origin:type_name -> gossip.v1.Origin
+	47, // 14: gossip.v1.OriginCoverage.above:type_name -> gossip.v1.SequenceRange
+	43, // 15: gossip.v1.ClusterServiceGetStatusResponse.uptime:type_name -> google.protobuf.Duration
 	11, // 16: gossip.v1.ClusterServiceGetStatusResponse.coverage:type_name -> gossip.v1.OriginCoverage
-	41, // 17: gossip.v1.ClusterServiceGetStatusResponse.last_round_age:type_name -> google.protobuf.Duration
+	43, // 17: gossip.v1.ClusterServiceGetStatusResponse.last_round_age:type_name -> google.protobuf.Duration
 	7,  // 18: gossip.v1.ClusterServiceGetStatusResponse.gossip:type_name -> gossip.v1.GossipCounters
 	8,  // 19: gossip.v1.ClusterServiceGetStatusResponse.limits:type_name -> gossip.v1.LimitUse
 	9,  // 20: gossip.v1.ClusterServiceGetStatusResponse.storage:type_name -> gossip.v1.StorageStatus
-	42, // 21: gossip.v1.ClusterServiceGetStatusResponse.certificate_expire_time:type_name -> google.protobuf.Timestamp
+	44, // 21: gossip.v1.ClusterServiceGetStatusResponse.certificate_expire_time:type_name -> google.protobuf.Timestamp
 	10, // 22: gossip.v1.ClusterServiceGetStatusResponse.failures:type_name -> gossip.v1.WorkFailures
-	46, // 23: gossip.v1.ClusterServiceGetStatusResponse.sync:type_name -> gossip.v1.SyncState
+	48, // 23: gossip.v1.ClusterServiceGetStatusResponse.sync:type_name -> gossip.v1.SyncState
 	14, // 24: gossip.v1.ClusterServiceGetStatusResponse.usage:type_name -> gossip.v1.DataUsage
-	38, // 25: gossip.v1.ClusterServiceGetStatusResponse.memory:type_name -> gossip.v1.ClusterServiceGetStatusResponse.MemoryEntry
+	40, // 25: gossip.v1.ClusterServiceGetStatusResponse.memory:type_name -> gossip.v1.ClusterServiceGetStatusResponse.MemoryEntry
 	0,  // 26: gossip.v1.ClusterServiceListMembersRequest.statuses:type_name -> gossip.v1.MemberStatus
-	39, // 27: gossip.v1.ClusterServiceListMembersRequest.tags:type_name -> gossip.v1.ClusterServiceListMembersRequest.TagsEntry
+	41, // 27: gossip.v1.ClusterServiceListMembersRequest.tags:type_name -> gossip.v1.ClusterServiceListMembersRequest.TagsEntry
 	3,  // 28: gossip.v1.ClusterServiceListMembersResponse.members:type_name -> gossip.v1.Member
 	3,  // 29: gossip.v1.ClusterServiceExplainMemberResponse.member:type_name -> gossip.v1.Member
 	5,  // 30: gossip.v1.ClusterServiceExplainMemberResponse.monitors:type_name -> gossip.v1.Monitor
 	6,  // 31: gossip.v1.ClusterServiceExplainMemberResponse.accusations:type_name -> gossip.v1.MemberAccusation
 	2,  // 32: gossip.v1.ClusterServiceWatchMembersResponse.kind:type_name -> gossip.v1.MemberEventKind
 	3,  // 33: gossip.v1.ClusterServiceWatchMembersResponse.member:type_name -> gossip.v1.Member
-	42, // 34: gossip.v1.ClusterServiceWatchMembersResponse.observe_time:type_name -> google.protobuf.Timestamp
-	46, // 35: gossip.v1.ClusterServiceWatchMembersResponse.sync:type_name -> gossip.v1.SyncState
-	40, // 36: gossip.v1.ClusterServiceSetTagsRequest.tags:type_name -> gossip.v1.ClusterServiceSetTagsRequest.TagsEntry
-	41, // 37: gossip.v1.ClusterServicePingResponse.round_trip:type_name -> google.protobuf.Duration
-	41, // 38: gossip.v1.ClusterServicePingResponse.clock_ahead:type_name -> google.protobuf.Duration
+	44, // 34: gossip.v1.ClusterServiceWatchMembersResponse.observe_time:type_name -> google.protobuf.Timestamp
+	48, // 35: gossip.v1.ClusterServiceWatchMembersResponse.sync:type_name -> gossip.v1.SyncState
+	42, // 36: gossip.v1.ClusterServiceSetTagsRequest.tags:type_name -> gossip.v1.ClusterServiceSetTagsRequest.TagsEntry
+	43, // 37: gossip.v1.ClusterServicePingResponse.round_trip:type_name -> google.protobuf.Duration
+	43, // 38: gossip.v1.ClusterServicePingResponse.clock_ahead:type_name -> google.protobuf.Duration
 	35, // 39: gossip.v1.ClusterServiceJoinResponse.seeds:type_name -> gossip.v1.SeedContact
-	12, // 40: gossip.v1.ClusterService.GetStatus:input_type -> gossip.v1.ClusterServiceGetStatusRequest
-	15, // 41: gossip.v1.ClusterService.ListMembers:input_type -> gossip.v1.ClusterServiceListMembersRequest
-	17, // 42: gossip.v1.ClusterService.ExplainMember:input_type -> gossip.v1.ClusterServiceExplainMemberRequest
-	19, // 43: gossip.v1.ClusterService.WatchMembers:input_type -> gossip.v1.ClusterServiceWatchMembersRequest
-	21, // 44: gossip.v1.ClusterService.SetTags:input_type -> gossip.v1.ClusterServiceSetTagsRequest
-	23, // 45: gossip.v1.ClusterService.ForgetMember:input_type -> gossip.v1.ClusterServiceForgetMemberRequest
-	25, // 46: gossip.v1.ClusterService.Ping:input_type -> gossip.v1.ClusterServicePingRequest
-	33, // 47: gossip.v1.ClusterService.Join:input_type -> gossip.v1.ClusterServiceJoinRequest
-	27, // 48: gossip.v1.ClusterService.Leave:input_type -> gossip.v1.ClusterServiceLeaveRequest
-	29, // 49: gossip.v1.ClusterService.Backup:input_type -> gossip.v1.ClusterServiceBackupRequest
-	31, // 50: gossip.v1.ClusterService.Diagnose:input_type -> gossip.v1.ClusterServiceDiagnoseRequest
-	13, // 51: gossip.v1.ClusterService.GetStatus:output_type -> gossip.v1.ClusterServiceGetStatusResponse
-	16, // 52: gossip.v1.ClusterService.ListMembers:output_type -> gossip.v1.ClusterServiceListMembersResponse
-	18, // 53: gossip.v1.ClusterService.ExplainMember:output_type -> gossip.v1.ClusterServiceExplainMemberResponse
-	20, // 54: gossip.v1.ClusterService.WatchMembers:output_type -> gossip.v1.ClusterServiceWatchMembersResponse
-	22, // 55: gossip.v1.ClusterService.SetTags:output_type -> gossip.v1.ClusterServiceSetTagsResponse
-	24, // 56: gossip.v1.ClusterService.ForgetMember:output_type -> gossip.v1.ClusterServiceForgetMemberResponse
-	26, // 57: gossip.v1.ClusterService.Ping:output_type -> gossip.v1.ClusterServicePingResponse
-	34, // 58: gossip.v1.ClusterService.Join:output_type -> gossip.v1.ClusterServiceJoinResponse
-	28, // 59: gossip.v1.ClusterService.Leave:output_type -> gossip.v1.ClusterServiceLeaveResponse
-	30, // 60: gossip.v1.ClusterService.Backup:output_type -> gossip.v1.ClusterServiceBackupResponse
-	32, // 61: gossip.v1.ClusterService.Diagnose:output_type -> gossip.v1.ClusterServiceDiagnoseResponse
-	51, // [51:62] is the sub-list for method output_type
-	40, // [40:51] is the sub-list for method input_type
-	40, // [40:40] is the sub-list for extension type_name
-	40, // [40:40] is the sub-list for extension extendee
-	0,  // [0:40] is the sub-list for field type_name
+	49, // 40: gossip.v1.ClusterServiceWatchNodeResponse.sync_status:type_name -> gossip.v1.SyncStatus
+	43, // 41: gossip.v1.ClusterServiceWatchNodeResponse.timeout:type_name -> google.protobuf.Duration
+	12, // 42: gossip.v1.ClusterService.GetStatus:input_type -> gossip.v1.ClusterServiceGetStatusRequest
+	15, // 43: gossip.v1.ClusterService.ListMembers:input_type -> gossip.v1.ClusterServiceListMembersRequest
+	17, // 44: gossip.v1.ClusterService.ExplainMember:input_type -> gossip.v1.ClusterServiceExplainMemberRequest
+	19, // 45: gossip.v1.ClusterService.WatchMembers:input_type -> gossip.v1.ClusterServiceWatchMembersRequest
+	36, // 46: gossip.v1.ClusterService.WatchNode:input_type -> gossip.v1.ClusterServiceWatchNodeRequest
+	21, // 47: gossip.v1.ClusterService.SetTags:input_type -> gossip.v1.ClusterServiceSetTagsRequest
+	23, // 48: gossip.v1.ClusterService.ForgetMember:input_type -> gossip.v1.ClusterServiceForgetMemberRequest
+	25, // 49: gossip.v1.ClusterService.Ping:input_type -> gossip.v1.ClusterServicePingRequest
+	33, // 50: gossip.v1.ClusterService.Join:input_type -> gossip.v1.ClusterServiceJoinRequest
+	27, // 51: gossip.v1.ClusterService.Leave:input_type -> gossip.v1.ClusterServiceLeaveRequest
+	29, // 52: gossip.v1.ClusterService.Backup:input_type -> gossip.v1.ClusterServiceBackupRequest
+	31, // 53: gossip.v1.ClusterService.Diagnose:input_type -> gossip.v1.ClusterServiceDiagnoseRequest
+	13, // 54: gossip.v1.ClusterService.GetStatus:output_type -> gossip.v1.ClusterServiceGetStatusResponse
+	16, // 55: gossip.v1.ClusterService.ListMembers:output_type -> gossip.v1.ClusterServiceListMembersResponse
+	18, // 56: gossip.v1.ClusterService.ExplainMember:output_type -> gossip.v1.ClusterServiceExplainMemberResponse
+	20, // 57: gossip.v1.ClusterService.WatchMembers:output_type -> gossip.v1.ClusterServiceWatchMembersResponse
+	37, // 58: gossip.v1.ClusterService.WatchNode:output_type -> gossip.v1.ClusterServiceWatchNodeResponse
+	22, // 59: gossip.v1.ClusterService.SetTags:output_type -> gossip.v1.ClusterServiceSetTagsResponse
+	24, // 60: gossip.v1.ClusterService.ForgetMember:output_type -> gossip.v1.ClusterServiceForgetMemberResponse
+	26, // 61: gossip.v1.ClusterService.Ping:output_type -> gossip.v1.ClusterServicePingResponse
+	34, // 62: gossip.v1.ClusterService.Join:output_type -> gossip.v1.ClusterServiceJoinResponse
+	28, // 63: gossip.v1.ClusterService.Leave:output_type -> gossip.v1.ClusterServiceLeaveResponse
+	30, // 64: gossip.v1.ClusterService.Backup:output_type -> gossip.v1.ClusterServiceBackupResponse
+	32, // 65: gossip.v1.ClusterService.Diagnose:output_type -> gossip.v1.ClusterServiceDiagnoseResponse
+	54, // [54:66] is the sub-list for method output_type
+	42, // [42:54] is the sub-list for method input_type
+	42, // [42:42] is the sub-list for extension type_name
+	42, // [42:42] is the sub-list for extension extendee
+	0,  // [0:42] is the sub-list for field type_name
 }
 
 func init() { file_gossip_v1_cluster_proto_init() }
@@ -3141,7 +3319,7 @@ func file_gossip_v1_cluster_proto_init() {
 			GoPackagePath: reflect.TypeOf(x{}).PkgPath(),
 			RawDescriptor: unsafe.Slice(unsafe.StringData(file_gossip_v1_cluster_proto_rawDesc), len(file_gossip_v1_cluster_proto_rawDesc)),
 			NumEnums:      3,
-			NumMessages:   38,
+			NumMessages:   40,
 			NumExtensions: 0,
 			NumServices:   1,
 		},

@@ -23,6 +23,7 @@ const (
 	ClusterService_ListMembers_FullMethodName   = "/gossip.v1.ClusterService/ListMembers"
 	ClusterService_ExplainMember_FullMethodName = "/gossip.v1.ClusterService/ExplainMember"
 	ClusterService_WatchMembers_FullMethodName  = "/gossip.v1.ClusterService/WatchMembers"
+	ClusterService_WatchNode_FullMethodName     = "/gossip.v1.ClusterService/WatchNode"
 	ClusterService_SetTags_FullMethodName       = "/gossip.v1.ClusterService/SetTags"
 	ClusterService_ForgetMember_FullMethodName  = "/gossip.v1.ClusterService/ForgetMember"
 	ClusterService_Ping_FullMethodName          = "/gossip.v1.ClusterService/Ping"
@@ -49,6 +50,12 @@ type ClusterServiceClient interface {
 	// Streams a snapshot of the members, then CURRENT, then every membership change. The rules are those of
 	// KeyValueService.Watch.
 	WatchMembers(ctx context.Context, in *ClusterServiceWatchMembersRequest, opts ...grpc.CallOption) (grpc.ServerStreamingClient[ClusterServiceWatchMembersResponse], error)
+	// Streams the state of the node at the other end of this connection: immediately, when it changes, and as a heartbeat.
+	// A client opens it first on each connection, and then needs no health checks. It takes no slot of `max_watchers`.
+	//
+	// The stream ends with UNAVAILABLE, reason STOPPING, when the node begins to stop. Nodes up to 0.5.0 return
+	// UNIMPLEMENTED.
+	WatchNode(ctx context.Context, in *ClusterServiceWatchNodeRequest, opts ...grpc.CallOption) (grpc.ServerStreamingClient[ClusterServiceWatchNodeResponse], error)
 	// Replaces the tags of this node. The new tags replicate to all nodes.
 	SetTags(ctx context.Context, in *ClusterServiceSetTagsRequest, opts ...grpc.CallOption) (*ClusterServiceSetTagsResponse, error)
 	// Immediately removes (reaps) a DEAD or LEFT member from all nodes. FAILED_PRECONDITION (reason MEMBER_ALIVE) if it
@@ -129,6 +136,25 @@ func (c *clusterServiceClient) WatchMembers(ctx context.Context, in *ClusterServ
 // This type alias is provided for backwards compatibility with existing code that references the prior non-generic stream type by name.
 type ClusterService_WatchMembersClient = grpc.ServerStreamingClient[ClusterServiceWatchMembersResponse]
 
+func (c *clusterServiceClient) WatchNode(ctx context.Context, in *ClusterServiceWatchNodeRequest, opts ...grpc.CallOption) (grpc.ServerStreamingClient[ClusterServiceWatchNodeResponse], error) {
+	cOpts := append([]grpc.CallOption{grpc.StaticMethod()}, opts...)
+	stream, err := c.cc.NewStream(ctx, &ClusterService_ServiceDesc.Streams[1], ClusterService_WatchNode_FullMethodName, cOpts...)
+	if err != nil {
+		return nil, err
+	}
+	x := &grpc.GenericClientStream[ClusterServiceWatchNodeRequest, ClusterServiceWatchNodeResponse]{ClientStream: stream}
+	if err := x.ClientStream.SendMsg(in); err != nil {
+		return nil, err
+	}
+	if err := x.ClientStream.CloseSend(); err != nil {
+		return nil, err
+	}
+	return x, nil
+}
+
+// This type alias is provided for backwards compatibility with existing code that references the prior non-generic stream type by name.
+type ClusterService_WatchNodeClient = grpc.ServerStreamingClient[ClusterServiceWatchNodeResponse]
+
 func (c *clusterServiceClient) SetTags(ctx context.Context, in *ClusterServiceSetTagsRequest, opts ...grpc.CallOption) (*ClusterServiceSetTagsResponse, error) {
 	cOpts := append([]grpc.CallOption{grpc.StaticMethod()}, opts...)
 	out := new(ClusterServiceSetTagsResponse)
@@ -181,7 +207,7 @@ func (c *clusterServiceClient) Leave(ctx context.Context, in *ClusterServiceLeav
 
 func (c *clusterServiceClient) Backup(ctx context.Context, in *ClusterServiceBackupRequest, opts ...grpc.CallOption) (grpc.ServerStreamingClient[ClusterServiceBackupResponse], error) {
 	cOpts := append([]grpc.CallOption{grpc.StaticMethod()}, opts...)
-	stream, err := c.cc.NewStream(ctx, &ClusterService_ServiceDesc.Streams[1], ClusterService_Backup_FullMethodName, cOpts...)
+	stream, err := c.cc.NewStream(ctx, &ClusterService_ServiceDesc.Streams[2], ClusterService_Backup_FullMethodName, cOpts...)
 	if err != nil {
 		return nil, err
 	}
@@ -200,7 +226,7 @@ type ClusterService_BackupClient = grpc.ServerStreamingClient[ClusterServiceBack
 
 func (c *clusterServiceClient) Diagnose(ctx context.Context, in *ClusterServiceDiagnoseRequest, opts ...grpc.CallOption) (grpc.ServerStreamingClient[ClusterServiceDiagnoseResponse], error) {
 	cOpts := append([]grpc.CallOption{grpc.StaticMethod()}, opts...)
-	stream, err := c.cc.NewStream(ctx, &ClusterService_ServiceDesc.Streams[2], ClusterService_Diagnose_FullMethodName, cOpts...)
+	stream, err := c.cc.NewStream(ctx, &ClusterService_ServiceDesc.Streams[3], ClusterService_Diagnose_FullMethodName, cOpts...)
 	if err != nil {
 		return nil, err
 	}
@@ -234,6 +260,12 @@ type ClusterServiceServer interface {
 	// Streams a snapshot of the members, then CURRENT, then every membership change. The rules are those of
 	// KeyValueService.Watch.
 	WatchMembers(*ClusterServiceWatchMembersRequest, grpc.ServerStreamingServer[ClusterServiceWatchMembersResponse]) error
+	// Streams the state of the node at the other end of this connection: immediately, when it changes, and as a heartbeat.
+	// A client opens it first on each connection, and then needs no health checks. It takes no slot of `max_watchers`.
+	//
+	// The stream ends with UNAVAILABLE, reason STOPPING, when the node begins to stop. Nodes up to 0.5.0 return
+	// UNIMPLEMENTED.
+	WatchNode(*ClusterServiceWatchNodeRequest, grpc.ServerStreamingServer[ClusterServiceWatchNodeResponse]) error
 	// Replaces the tags of this node. The new tags replicate to all nodes.
 	SetTags(context.Context, *ClusterServiceSetTagsRequest) (*ClusterServiceSetTagsResponse, error)
 	// Immediately removes (reaps) a DEAD or LEFT member from all nodes. FAILED_PRECONDITION (reason MEMBER_ALIVE) if it
@@ -276,6 +308,9 @@ func (UnimplementedClusterServiceServer) ExplainMember(context.Context, *Cluster
 }
 func (UnimplementedClusterServiceServer) WatchMembers(*ClusterServiceWatchMembersRequest, grpc.ServerStreamingServer[ClusterServiceWatchMembersResponse]) error {
 	return status.Error(codes.Unimplemented, "method WatchMembers not implemented")
+}
+func (UnimplementedClusterServiceServer) WatchNode(*ClusterServiceWatchNodeRequest, grpc.ServerStreamingServer[ClusterServiceWatchNodeResponse]) error {
+	return status.Error(codes.Unimplemented, "method WatchNode not implemented")
 }
 func (UnimplementedClusterServiceServer) SetTags(context.Context, *ClusterServiceSetTagsRequest) (*ClusterServiceSetTagsResponse, error) {
 	return nil, status.Error(codes.Unimplemented, "method SetTags not implemented")
@@ -383,6 +418,17 @@ func _ClusterService_WatchMembers_Handler(srv interface{}, stream grpc.ServerStr
 
 // This type alias is provided for backwards compatibility with existing code that references the prior non-generic stream type by name.
 type ClusterService_WatchMembersServer = grpc.ServerStreamingServer[ClusterServiceWatchMembersResponse]
+
+func _ClusterService_WatchNode_Handler(srv interface{}, stream grpc.ServerStream) error {
+	m := new(ClusterServiceWatchNodeRequest)
+	if err := stream.RecvMsg(m); err != nil {
+		return err
+	}
+	return srv.(ClusterServiceServer).WatchNode(m, &grpc.GenericServerStream[ClusterServiceWatchNodeRequest, ClusterServiceWatchNodeResponse]{ServerStream: stream})
+}
+
+// This type alias is provided for backwards compatibility with existing code that references the prior non-generic stream type by name.
+type ClusterService_WatchNodeServer = grpc.ServerStreamingServer[ClusterServiceWatchNodeResponse]
 
 func _ClusterService_SetTags_Handler(srv interface{}, ctx context.Context, dec func(interface{}) error, interceptor grpc.UnaryServerInterceptor) (interface{}, error) {
 	in := new(ClusterServiceSetTagsRequest)
@@ -540,6 +586,11 @@ var ClusterService_ServiceDesc = grpc.ServiceDesc{
 		{
 			StreamName:    "WatchMembers",
 			Handler:       _ClusterService_WatchMembers_Handler,
+			ServerStreams: true,
+		},
+		{
+			StreamName:    "WatchNode",
+			Handler:       _ClusterService_WatchNode_Handler,
 			ServerStreams: true,
 		},
 		{

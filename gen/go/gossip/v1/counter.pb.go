@@ -1772,7 +1772,10 @@ type CounterServiceWatchRequest struct {
 	Session *Session `protobuf:"bytes,3,opt,name=session,proto3" json:"session,omitempty"`
 	// Whether to send SYNC whenever the node's sync status changes. Default: false, so that older clients receive only
 	// the kinds that they know.
-	ReportSync    bool `protobuf:"varint,30,opt,name=report_sync,json=reportSync,proto3" json:"report_sync,omitempty"`
+	ReportSync bool `protobuf:"varint,30,opt,name=report_sync,json=reportSync,proto3" json:"report_sync,omitempty"`
+	// Whether the node may send several responses in one message, as `batch`, which costs far less CPU. Default: false.
+	// Nodes up to 0.5.0 never do.
+	AllowBatches  bool `protobuf:"varint,40,opt,name=allow_batches,json=allowBatches,proto3" json:"allow_batches,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -1835,6 +1838,13 @@ func (x *CounterServiceWatchRequest) GetReportSync() bool {
 	return false
 }
 
+func (x *CounterServiceWatchRequest) GetAllowBatches() bool {
+	if x != nil {
+		return x.AllowBatches
+	}
+	return false
+}
+
 // Response of Watch: one event.
 type CounterServiceWatchResponse struct {
 	state protoimpl.MessageState `protogen:"open.v1"`
@@ -1857,7 +1867,9 @@ type CounterServiceWatchResponse struct {
 	// In CHANGED: the counter has been deleted. Its value is 0, and listings no longer have it.
 	Deleted bool `protobuf:"varint,9,opt,name=deleted,proto3" json:"deleted,omitempty"`
 	// In CURRENT and SYNC: the node's sync state.
-	Sync          *SyncState `protobuf:"bytes,30,opt,name=sync,proto3" json:"sync,omitempty"`
+	Sync *SyncState `protobuf:"bytes,30,opt,name=sync,proto3" json:"sync,omitempty"`
+	// With `allow_batches`: consecutive responses, none of which is a batch. If there are any, ignore all other fields.
+	Batch         []*CounterServiceWatchResponse `protobuf:"bytes,40,rep,name=batch,proto3" json:"batch,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -1958,6 +1970,13 @@ func (x *CounterServiceWatchResponse) GetDeleted() bool {
 func (x *CounterServiceWatchResponse) GetSync() *SyncState {
 	if x != nil {
 		return x.Sync
+	}
+	return nil
+}
+
+func (x *CounterServiceWatchResponse) GetBatch() []*CounterServiceWatchResponse {
+	if x != nil {
+		return x.Batch
 	}
 	return nil
 }
@@ -2825,13 +2844,14 @@ const file_gossip_v1_counter_proto_rawDesc = "" +
 	"\asession\x18\x04 \x01(\v2\x12.gossip.v1.SessionR\asession\"t\n" +
 	"\x1aCounterServiceListResponse\x12.\n" +
 	"\bcounters\x18\x01 \x03(\v2\x12.gossip.v1.CounterR\bcounters\x12&\n" +
-	"\x0fnext_page_token\x18\x02 \x01(\tR\rnextPageToken\"\xa6\x01\n" +
+	"\x0fnext_page_token\x18\x02 \x01(\tR\rnextPageToken\"\xcb\x01\n" +
 	"\x1aCounterServiceWatchRequest\x12\x16\n" +
 	"\x06prefix\x18\x01 \x01(\tR\x06prefix\x12!\n" +
 	"\fresume_token\x18\x02 \x01(\tR\vresumeToken\x12,\n" +
 	"\asession\x18\x03 \x01(\v2\x12.gossip.v1.SessionR\asession\x12\x1f\n" +
 	"\vreport_sync\x18\x1e \x01(\bR\n" +
-	"reportSync\"\xa5\x03\n" +
+	"reportSync\x12#\n" +
+	"\rallow_batches\x18( \x01(\bR\fallowBatches\"\xe3\x03\n" +
 	"\x1bCounterServiceWatchResponse\x12/\n" +
 	"\x04kind\x18\x01 \x01(\x0e2\x1b.gossip.v1.CounterEventKindR\x04kind\x12,\n" +
 	"\acounter\x18\x02 \x01(\v2\x12.gossip.v1.CounterR\acounter\x123\n" +
@@ -2843,7 +2863,8 @@ const file_gossip_v1_counter_proto_rawDesc = "" +
 	"\x05cause\x18\a \x01(\tR\x05cause\x12=\n" +
 	"\fobserve_time\x18\b \x01(\v2\x1a.google.protobuf.TimestampR\vobserveTime\x12\x18\n" +
 	"\adeleted\x18\t \x01(\bR\adeleted\x12(\n" +
-	"\x04sync\x18\x1e \x01(\v2\x14.gossip.v1.SyncStateR\x04sync\"\xb8\x01\n" +
+	"\x04sync\x18\x1e \x01(\v2\x14.gossip.v1.SyncStateR\x04sync\x12<\n" +
+	"\x05batch\x18( \x03(\v2&.gossip.v1.CounterServiceWatchResponseR\x05batch\"\xb8\x01\n" +
 	"\n" +
 	"LimitEntry\x12\x10\n" +
 	"\x03key\x18\x01 \x01(\tR\x03key\x12\x19\n" +
@@ -3045,47 +3066,48 @@ var file_gossip_v1_counter_proto_depIdxs = []int32{
 	40, // 53: gossip.v1.CounterServiceWatchResponse.dot:type_name -> gossip.v1.Dot
 	39, // 54: gossip.v1.CounterServiceWatchResponse.observe_time:type_name -> google.protobuf.Timestamp
 	41, // 55: gossip.v1.CounterServiceWatchResponse.sync:type_name -> gossip.v1.SyncState
-	38, // 56: gossip.v1.LimitEntry.window:type_name -> google.protobuf.Duration
-	38, // 57: gossip.v1.LimitOutcome.reset_after:type_name -> google.protobuf.Duration
-	26, // 58: gossip.v1.CounterServiceLimitBatchRequest.entries:type_name -> gossip.v1.LimitEntry
-	27, // 59: gossip.v1.CounterServiceLimitBatchResponse.outcomes:type_name -> gossip.v1.LimitOutcome
-	30, // 60: gossip.v1.CounterServiceReportHitsRequest.reports:type_name -> gossip.v1.HitReport
-	31, // 61: gossip.v1.CounterServiceReportHitsResponse.allowances:type_name -> gossip.v1.Allowance
-	2,  // 62: gossip.v1.CounterService.Get:input_type -> gossip.v1.CounterServiceGetRequest
-	4,  // 63: gossip.v1.CounterService.Add:input_type -> gossip.v1.CounterServiceAddRequest
-	6,  // 64: gossip.v1.CounterService.Reset:input_type -> gossip.v1.CounterServiceResetRequest
-	8,  // 65: gossip.v1.CounterService.Delete:input_type -> gossip.v1.CounterServiceDeleteRequest
-	10, // 66: gossip.v1.CounterService.Compact:input_type -> gossip.v1.CounterServiceCompactRequest
-	12, // 67: gossip.v1.CounterService.Limit:input_type -> gossip.v1.CounterServiceLimitRequest
-	28, // 68: gossip.v1.CounterService.LimitBatch:input_type -> gossip.v1.CounterServiceLimitBatchRequest
-	32, // 69: gossip.v1.CounterService.ReportHits:input_type -> gossip.v1.CounterServiceReportHitsRequest
-	34, // 70: gossip.v1.CounterService.WatchRecalls:input_type -> gossip.v1.CounterServiceWatchRecallsRequest
-	14, // 71: gossip.v1.CounterService.AddWindow:input_type -> gossip.v1.CounterServiceAddWindowRequest
-	16, // 72: gossip.v1.CounterService.GetWindow:input_type -> gossip.v1.CounterServiceGetWindowRequest
-	18, // 73: gossip.v1.CounterService.ResetWindow:input_type -> gossip.v1.CounterServiceResetWindowRequest
-	20, // 74: gossip.v1.CounterService.ListWindow:input_type -> gossip.v1.CounterServiceListWindowRequest
-	22, // 75: gossip.v1.CounterService.List:input_type -> gossip.v1.CounterServiceListRequest
-	24, // 76: gossip.v1.CounterService.Watch:input_type -> gossip.v1.CounterServiceWatchRequest
-	3,  // 77: gossip.v1.CounterService.Get:output_type -> gossip.v1.CounterServiceGetResponse
-	5,  // 78: gossip.v1.CounterService.Add:output_type -> gossip.v1.CounterServiceAddResponse
-	7,  // 79: gossip.v1.CounterService.Reset:output_type -> gossip.v1.CounterServiceResetResponse
-	9,  // 80: gossip.v1.CounterService.Delete:output_type -> gossip.v1.CounterServiceDeleteResponse
-	11, // 81: gossip.v1.CounterService.Compact:output_type -> gossip.v1.CounterServiceCompactResponse
-	13, // 82: gossip.v1.CounterService.Limit:output_type -> gossip.v1.CounterServiceLimitResponse
-	29, // 83: gossip.v1.CounterService.LimitBatch:output_type -> gossip.v1.CounterServiceLimitBatchResponse
-	33, // 84: gossip.v1.CounterService.ReportHits:output_type -> gossip.v1.CounterServiceReportHitsResponse
-	35, // 85: gossip.v1.CounterService.WatchRecalls:output_type -> gossip.v1.CounterServiceWatchRecallsResponse
-	15, // 86: gossip.v1.CounterService.AddWindow:output_type -> gossip.v1.CounterServiceAddWindowResponse
-	17, // 87: gossip.v1.CounterService.GetWindow:output_type -> gossip.v1.CounterServiceGetWindowResponse
-	19, // 88: gossip.v1.CounterService.ResetWindow:output_type -> gossip.v1.CounterServiceResetWindowResponse
-	21, // 89: gossip.v1.CounterService.ListWindow:output_type -> gossip.v1.CounterServiceListWindowResponse
-	23, // 90: gossip.v1.CounterService.List:output_type -> gossip.v1.CounterServiceListResponse
-	25, // 91: gossip.v1.CounterService.Watch:output_type -> gossip.v1.CounterServiceWatchResponse
-	77, // [77:92] is the sub-list for method output_type
-	62, // [62:77] is the sub-list for method input_type
-	62, // [62:62] is the sub-list for extension type_name
-	62, // [62:62] is the sub-list for extension extendee
-	0,  // [0:62] is the sub-list for field type_name
+	25, // 56: gossip.v1.CounterServiceWatchResponse.batch:type_name -> gossip.v1.CounterServiceWatchResponse
+	38, // 57: gossip.v1.LimitEntry.window:type_name -> google.protobuf.Duration
+	38, // 58: gossip.v1.LimitOutcome.reset_after:type_name -> google.protobuf.Duration
+	26, // 59: gossip.v1.CounterServiceLimitBatchRequest.entries:type_name -> gossip.v1.LimitEntry
+	27, // 60: gossip.v1.CounterServiceLimitBatchResponse.outcomes:type_name -> gossip.v1.LimitOutcome
+	30, // 61: gossip.v1.CounterServiceReportHitsRequest.reports:type_name -> gossip.v1.HitReport
+	31, // 62: gossip.v1.CounterServiceReportHitsResponse.allowances:type_name -> gossip.v1.Allowance
+	2,  // 63: gossip.v1.CounterService.Get:input_type -> gossip.v1.CounterServiceGetRequest
+	4,  // 64: gossip.v1.CounterService.Add:input_type -> gossip.v1.CounterServiceAddRequest
+	6,  // 65: gossip.v1.CounterService.Reset:input_type -> gossip.v1.CounterServiceResetRequest
+	8,  // 66: gossip.v1.CounterService.Delete:input_type -> gossip.v1.CounterServiceDeleteRequest
+	10, // 67: gossip.v1.CounterService.Compact:input_type -> gossip.v1.CounterServiceCompactRequest
+	12, // 68: gossip.v1.CounterService.Limit:input_type -> gossip.v1.CounterServiceLimitRequest
+	28, // 69: gossip.v1.CounterService.LimitBatch:input_type -> gossip.v1.CounterServiceLimitBatchRequest
+	32, // 70: gossip.v1.CounterService.ReportHits:input_type -> gossip.v1.CounterServiceReportHitsRequest
+	34, // 71: gossip.v1.CounterService.WatchRecalls:input_type -> gossip.v1.CounterServiceWatchRecallsRequest
+	14, // 72: gossip.v1.CounterService.AddWindow:input_type -> gossip.v1.CounterServiceAddWindowRequest
+	16, // 73: gossip.v1.CounterService.GetWindow:input_type -> gossip.v1.CounterServiceGetWindowRequest
+	18, // 74: gossip.v1.CounterService.ResetWindow:input_type -> gossip.v1.CounterServiceResetWindowRequest
+	20, // 75: gossip.v1.CounterService.ListWindow:input_type -> gossip.v1.CounterServiceListWindowRequest
+	22, // 76: gossip.v1.CounterService.List:input_type -> gossip.v1.CounterServiceListRequest
+	24, // 77: gossip.v1.CounterService.Watch:input_type -> gossip.v1.CounterServiceWatchRequest
+	3,  // 78: gossip.v1.CounterService.Get:output_type -> gossip.v1.CounterServiceGetResponse
+	5,  // 79: gossip.v1.CounterService.Add:output_type -> gossip.v1.CounterServiceAddResponse
+	7,  // 80: gossip.v1.CounterService.Reset:output_type -> gossip.v1.CounterServiceResetResponse
+	9,  // 81: gossip.v1.CounterService.Delete:output_type -> gossip.v1.CounterServiceDeleteResponse
+	11, // 82: gossip.v1.CounterService.Compact:output_type -> gossip.v1.CounterServiceCompactResponse
+	13, // 83: gossip.v1.CounterService.Limit:output_type -> gossip.v1.CounterServiceLimitResponse
+	29, // 84: gossip.v1.CounterService.LimitBatch:output_type -> gossip.v1.CounterServiceLimitBatchResponse
+	33, // 85: gossip.v1.CounterService.ReportHits:output_type -> gossip.v1.CounterServiceReportHitsResponse
+	35, // 86: gossip.v1.CounterService.WatchRecalls:output_type -> gossip.v1.CounterServiceWatchRecallsResponse
+	15, // 87: gossip.v1.CounterService.AddWindow:output_type -> gossip.v1.CounterServiceAddWindowResponse
+	17, // 88: gossip.v1.CounterService.GetWindow:output_type -> gossip.v1.CounterServiceGetWindowResponse
+	19, // 89: gossip.v1.CounterService.ResetWindow:output_type -> gossip.v1.CounterServiceResetWindowResponse
+	21, // 90: gossip.v1.CounterService.ListWindow:output_type -> gossip.v1.CounterServiceListWindowResponse
+	23, // 91: gossip.v1.CounterService.List:output_type -> gossip.v1.CounterServiceListResponse
+	25, // 92: gossip.v1.CounterService.Watch:output_type -> gossip.v1.CounterServiceWatchResponse
+	78, // [78:93] is the sub-list for method output_type
+	63, // [63:78] is the sub-list for method input_type
+	63, // [63:63] is the sub-list for extension type_name
+	63, // [63:63] is the sub-list for extension extendee
+	0,  // [0:63] is the sub-list for field type_name
 }
 
 func init() { file_gossip_v1_counter_proto_init() }

@@ -972,7 +972,10 @@ type DiscoveryServiceWatchRequest struct {
 	// truncates the list. Nodes up to 0.3.0 always truncate it.
 	AllowParts bool `protobuf:"varint,5,opt,name=allow_parts,json=allowParts,proto3" json:"allow_parts,omitempty"`
 	// Whether to send the list again whenever the node's sync status changes. Default: false.
-	ReportSync    bool `protobuf:"varint,30,opt,name=report_sync,json=reportSync,proto3" json:"report_sync,omitempty"`
+	ReportSync bool `protobuf:"varint,30,opt,name=report_sync,json=reportSync,proto3" json:"report_sync,omitempty"`
+	// Whether the node may send only the changes of the list; see `is_delta`. It implies `allow_parts`. Default: false.
+	// Nodes up to 0.5.0 always send the whole list.
+	AllowDeltas   bool `protobuf:"varint,40,opt,name=allow_deltas,json=allowDeltas,proto3" json:"allow_deltas,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -1049,6 +1052,13 @@ func (x *DiscoveryServiceWatchRequest) GetReportSync() bool {
 	return false
 }
 
+func (x *DiscoveryServiceWatchRequest) GetAllowDeltas() bool {
+	if x != nil {
+		return x.AllowDeltas
+	}
+	return false
+}
+
 // Response of Watch.
 type DiscoveryServiceWatchResponse struct {
 	state protoimpl.MessageState `protogen:"open.v1"`
@@ -1064,7 +1074,15 @@ type DiscoveryServiceWatchResponse struct {
 	// With `allow_parts`: the number of instances in the earlier parts of this list. 0 starts a new list.
 	Offset uint32 `protobuf:"varint,5,opt,name=offset,proto3" json:"offset,omitempty"`
 	// The node's sync state. Unless `has_synced` is true, instances may be missing because the node does not know them.
-	Sync          *SyncState `protobuf:"bytes,30,opt,name=sync,proto3" json:"sync,omitempty"`
+	Sync *SyncState `protobuf:"bytes,30,opt,name=sync,proto3" json:"sync,omitempty"`
+	// With `allow_deltas`: whether this response modifies the previous list. `instances` then has only the new and the
+	// changed instances. Service, address and port identify an instance. The first response is never a delta.
+	IsDelta bool `protobuf:"varint,40,opt,name=is_delta,json=isDelta,proto3" json:"is_delta,omitempty"`
+	// In a delta: the instances that have left the list.
+	Removed []*Instance `protobuf:"bytes,41,rep,name=removed,proto3" json:"removed,omitempty"`
+	// With `allow_deltas`: the rank of each zone in the list, where 0 is the nearest. If there are ranks, the instances are
+	// unordered. Sort them by rank, and equally near ones in a random order of your own.
+	ZoneRanks     map[string]uint32 `protobuf:"bytes,42,rep,name=zone_ranks,json=zoneRanks,proto3" json:"zone_ranks,omitempty" protobuf_key:"bytes,1,opt,name=key" protobuf_val:"varint,2,opt,name=value"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -1137,6 +1155,27 @@ func (x *DiscoveryServiceWatchResponse) GetOffset() uint32 {
 func (x *DiscoveryServiceWatchResponse) GetSync() *SyncState {
 	if x != nil {
 		return x.Sync
+	}
+	return nil
+}
+
+func (x *DiscoveryServiceWatchResponse) GetIsDelta() bool {
+	if x != nil {
+		return x.IsDelta
+	}
+	return false
+}
+
+func (x *DiscoveryServiceWatchResponse) GetRemoved() []*Instance {
+	if x != nil {
+		return x.Removed
+	}
+	return nil
+}
+
+func (x *DiscoveryServiceWatchResponse) GetZoneRanks() map[string]uint32 {
+	if x != nil {
+		return x.ZoneRanks
 	}
 	return nil
 }
@@ -1342,7 +1381,7 @@ const file_gossip_v1_discovery_proto_rawDesc = "" +
 	"\x1fDiscoveryServiceResolveResponse\x121\n" +
 	"\tinstances\x18\x01 \x03(\v2\x13.gossip.v1.InstanceR\tinstances\x12\x18\n" +
 	"\aomitted\x18\x02 \x01(\rR\aomitted\x12(\n" +
-	"\x04sync\x18\x1e \x01(\v2\x14.gossip.v1.SyncStateR\x04sync\"\xe9\x01\n" +
+	"\x04sync\x18\x1e \x01(\v2\x14.gossip.v1.SyncStateR\x04sync\"\x8c\x02\n" +
 	"\x1cDiscoveryServiceWatchRequest\x12\x18\n" +
 	"\aservice\x18\x01 \x01(\tR\aservice\x12\x12\n" +
 	"\x04tags\x18\x02 \x03(\tR\x04tags\x12+\n" +
@@ -1351,14 +1390,22 @@ const file_gossip_v1_discovery_proto_rawDesc = "" +
 	"\vallow_parts\x18\x05 \x01(\bR\n" +
 	"allowParts\x12\x1f\n" +
 	"\vreport_sync\x18\x1e \x01(\bR\n" +
-	"reportSync\"\xe7\x01\n" +
+	"reportSync\x12!\n" +
+	"\fallow_deltas\x18( \x01(\bR\vallowDeltas\"\xc7\x03\n" +
 	"\x1dDiscoveryServiceWatchResponse\x121\n" +
 	"\tinstances\x18\x01 \x03(\v2\x13.gossip.v1.InstanceR\tinstances\x12\x1c\n" +
 	"\tunchanged\x18\x02 \x01(\bR\tunchanged\x12\x18\n" +
 	"\aomitted\x18\x03 \x01(\rR\aomitted\x12\x19\n" +
 	"\bhas_more\x18\x04 \x01(\bR\ahasMore\x12\x16\n" +
 	"\x06offset\x18\x05 \x01(\rR\x06offset\x12(\n" +
-	"\x04sync\x18\x1e \x01(\v2\x14.gossip.v1.SyncStateR\x04sync\"\xa1\x01\n" +
+	"\x04sync\x18\x1e \x01(\v2\x14.gossip.v1.SyncStateR\x04sync\x12\x19\n" +
+	"\bis_delta\x18( \x01(\bR\aisDelta\x12-\n" +
+	"\aremoved\x18) \x03(\v2\x13.gossip.v1.InstanceR\aremoved\x12V\n" +
+	"\n" +
+	"zone_ranks\x18* \x03(\v27.gossip.v1.DiscoveryServiceWatchResponse.ZoneRanksEntryR\tzoneRanks\x1a<\n" +
+	"\x0eZoneRanksEntry\x12\x10\n" +
+	"\x03key\x18\x01 \x01(\tR\x03key\x12\x14\n" +
+	"\x05value\x18\x02 \x01(\rR\x05value:\x028\x01\"\xa1\x01\n" +
 	"\x1bDiscoveryServiceListRequest\x12\x18\n" +
 	"\aservice\x18\x01 \x01(\tR\aservice\x12\x1b\n" +
 	"\tpage_size\x18\x02 \x01(\x05R\bpageSize\x12\x1d\n" +
@@ -1400,7 +1447,7 @@ func file_gossip_v1_discovery_proto_rawDescGZIP() []byte {
 }
 
 var file_gossip_v1_discovery_proto_enumTypes = make([]protoimpl.EnumInfo, 1)
-var file_gossip_v1_discovery_proto_msgTypes = make([]protoimpl.MessageInfo, 16)
+var file_gossip_v1_discovery_proto_msgTypes = make([]protoimpl.MessageInfo, 17)
 var file_gossip_v1_discovery_proto_goTypes = []any{
 	(InstanceHealth)(0),                        // 0: gossip.v1.InstanceHealth
 	(*Instance)(nil),                           // 1: gossip.v1.Instance
@@ -1419,52 +1466,55 @@ var file_gossip_v1_discovery_proto_goTypes = []any{
 	(*DiscoveryServiceWatchResponse)(nil),      // 14: gossip.v1.DiscoveryServiceWatchResponse
 	(*DiscoveryServiceListRequest)(nil),        // 15: gossip.v1.DiscoveryServiceListRequest
 	(*DiscoveryServiceListResponse)(nil),       // 16: gossip.v1.DiscoveryServiceListResponse
-	(*durationpb.Duration)(nil),                // 17: google.protobuf.Duration
-	(*Session)(nil),                            // 18: gossip.v1.Session
-	(*SyncState)(nil),                          // 19: gossip.v1.SyncState
+	nil,                                        // 17: gossip.v1.DiscoveryServiceWatchResponse.ZoneRanksEntry
+	(*durationpb.Duration)(nil),                // 18: google.protobuf.Duration
+	(*Session)(nil),                            // 19: gossip.v1.Session
+	(*SyncState)(nil),                          // 20: gossip.v1.SyncState
 }
 var file_gossip_v1_discovery_proto_depIdxs = []int32{
 	0,  // 0: gossip.v1.Instance.health:type_name -> gossip.v1.InstanceHealth
-	17, // 1: gossip.v1.Instance.ttl:type_name -> google.protobuf.Duration
+	18, // 1: gossip.v1.Instance.ttl:type_name -> google.protobuf.Duration
 	2,  // 2: gossip.v1.Instance.stored_check:type_name -> gossip.v1.Check
-	17, // 3: gossip.v1.Check.interval:type_name -> google.protobuf.Duration
-	17, // 4: gossip.v1.Check.timeout:type_name -> google.protobuf.Duration
+	18, // 3: gossip.v1.Check.interval:type_name -> google.protobuf.Duration
+	18, // 4: gossip.v1.Check.timeout:type_name -> google.protobuf.Duration
 	2,  // 5: gossip.v1.Registration.check:type_name -> gossip.v1.Check
 	4,  // 6: gossip.v1.Registration.route:type_name -> gossip.v1.Route
 	3,  // 7: gossip.v1.DiscoveryServiceHoldRequest.registration:type_name -> gossip.v1.Registration
 	1,  // 8: gossip.v1.DiscoveryServiceHoldResponse.instance:type_name -> gossip.v1.Instance
-	18, // 9: gossip.v1.DiscoveryServiceHoldResponse.session:type_name -> gossip.v1.Session
+	19, // 9: gossip.v1.DiscoveryServiceHoldResponse.session:type_name -> gossip.v1.Session
 	3,  // 10: gossip.v1.DiscoveryServiceRegisterRequest.registration:type_name -> gossip.v1.Registration
-	17, // 11: gossip.v1.DiscoveryServiceRegisterRequest.ttl:type_name -> google.protobuf.Duration
+	18, // 11: gossip.v1.DiscoveryServiceRegisterRequest.ttl:type_name -> google.protobuf.Duration
 	1,  // 12: gossip.v1.DiscoveryServiceRegisterResponse.instance:type_name -> gossip.v1.Instance
-	18, // 13: gossip.v1.DiscoveryServiceRegisterResponse.session:type_name -> gossip.v1.Session
-	18, // 14: gossip.v1.DiscoveryServiceDeregisterResponse.session:type_name -> gossip.v1.Session
-	18, // 15: gossip.v1.DiscoveryServiceResolveRequest.session:type_name -> gossip.v1.Session
+	19, // 13: gossip.v1.DiscoveryServiceRegisterResponse.session:type_name -> gossip.v1.Session
+	19, // 14: gossip.v1.DiscoveryServiceDeregisterResponse.session:type_name -> gossip.v1.Session
+	19, // 15: gossip.v1.DiscoveryServiceResolveRequest.session:type_name -> gossip.v1.Session
 	1,  // 16: gossip.v1.DiscoveryServiceResolveResponse.instances:type_name -> gossip.v1.Instance
-	19, // 17: gossip.v1.DiscoveryServiceResolveResponse.sync:type_name -> gossip.v1.SyncState
-	18, // 18: gossip.v1.DiscoveryServiceWatchRequest.session:type_name -> gossip.v1.Session
+	20, // 17: gossip.v1.DiscoveryServiceResolveResponse.sync:type_name -> gossip.v1.SyncState
+	19, // 18: gossip.v1.DiscoveryServiceWatchRequest.session:type_name -> gossip.v1.Session
 	1,  // 19: gossip.v1.DiscoveryServiceWatchResponse.instances:type_name -> gossip.v1.Instance
-	19, // 20: gossip.v1.DiscoveryServiceWatchResponse.sync:type_name -> gossip.v1.SyncState
-	18, // 21: gossip.v1.DiscoveryServiceListRequest.session:type_name -> gossip.v1.Session
-	1,  // 22: gossip.v1.DiscoveryServiceListResponse.instances:type_name -> gossip.v1.Instance
-	19, // 23: gossip.v1.DiscoveryServiceListResponse.sync:type_name -> gossip.v1.SyncState
-	5,  // 24: gossip.v1.DiscoveryService.Hold:input_type -> gossip.v1.DiscoveryServiceHoldRequest
-	7,  // 25: gossip.v1.DiscoveryService.Register:input_type -> gossip.v1.DiscoveryServiceRegisterRequest
-	9,  // 26: gossip.v1.DiscoveryService.Deregister:input_type -> gossip.v1.DiscoveryServiceDeregisterRequest
-	11, // 27: gossip.v1.DiscoveryService.Resolve:input_type -> gossip.v1.DiscoveryServiceResolveRequest
-	13, // 28: gossip.v1.DiscoveryService.Watch:input_type -> gossip.v1.DiscoveryServiceWatchRequest
-	15, // 29: gossip.v1.DiscoveryService.List:input_type -> gossip.v1.DiscoveryServiceListRequest
-	6,  // 30: gossip.v1.DiscoveryService.Hold:output_type -> gossip.v1.DiscoveryServiceHoldResponse
-	8,  // 31: gossip.v1.DiscoveryService.Register:output_type -> gossip.v1.DiscoveryServiceRegisterResponse
-	10, // 32: gossip.v1.DiscoveryService.Deregister:output_type -> gossip.v1.DiscoveryServiceDeregisterResponse
-	12, // 33: gossip.v1.DiscoveryService.Resolve:output_type -> gossip.v1.DiscoveryServiceResolveResponse
-	14, // 34: gossip.v1.DiscoveryService.Watch:output_type -> gossip.v1.DiscoveryServiceWatchResponse
-	16, // 35: gossip.v1.DiscoveryService.List:output_type -> gossip.v1.DiscoveryServiceListResponse
-	30, // [30:36] is the sub-list for method output_type
-	24, // [24:30] is the sub-list for method input_type
-	24, // [24:24] is the sub-list for extension type_name
-	24, // [24:24] is the sub-list for extension extendee
-	0,  // [0:24] is the sub-list for field type_name
+	20, // 20: gossip.v1.DiscoveryServiceWatchResponse.sync:type_name -> gossip.v1.SyncState
+	1,  // 21: gossip.v1.DiscoveryServiceWatchResponse.removed:type_name -> gossip.v1.Instance
+	17, // 22: gossip.v1.DiscoveryServiceWatchResponse.zone_ranks:type_name -> gossip.v1.DiscoveryServiceWatchResponse.ZoneRanksEntry
+	19, // 23: gossip.v1.DiscoveryServiceListRequest.session:type_name -> gossip.v1.Session
+	1,  // 24: gossip.v1.DiscoveryServiceListResponse.instances:type_name -> gossip.v1.Instance
+	20, // 25: gossip.v1.DiscoveryServiceListResponse.sync:type_name -> gossip.v1.SyncState
+	5,  // 26: gossip.v1.DiscoveryService.Hold:input_type -> gossip.v1.DiscoveryServiceHoldRequest
+	7,  // 27: gossip.v1.DiscoveryService.Register:input_type -> gossip.v1.DiscoveryServiceRegisterRequest
+	9,  // 28: gossip.v1.DiscoveryService.Deregister:input_type -> gossip.v1.DiscoveryServiceDeregisterRequest
+	11, // 29: gossip.v1.DiscoveryService.Resolve:input_type -> gossip.v1.DiscoveryServiceResolveRequest
+	13, // 30: gossip.v1.DiscoveryService.Watch:input_type -> gossip.v1.DiscoveryServiceWatchRequest
+	15, // 31: gossip.v1.DiscoveryService.List:input_type -> gossip.v1.DiscoveryServiceListRequest
+	6,  // 32: gossip.v1.DiscoveryService.Hold:output_type -> gossip.v1.DiscoveryServiceHoldResponse
+	8,  // 33: gossip.v1.DiscoveryService.Register:output_type -> gossip.v1.DiscoveryServiceRegisterResponse
+	10, // 34: gossip.v1.DiscoveryService.Deregister:output_type -> gossip.v1.DiscoveryServiceDeregisterResponse
+	12, // 35: gossip.v1.DiscoveryService.Resolve:output_type -> gossip.v1.DiscoveryServiceResolveResponse
+	14, // 36: gossip.v1.DiscoveryService.Watch:output_type -> gossip.v1.DiscoveryServiceWatchResponse
+	16, // 37: gossip.v1.DiscoveryService.List:output_type -> gossip.v1.DiscoveryServiceListResponse
+	32, // [32:38] is the sub-list for method output_type
+	26, // [26:32] is the sub-list for method input_type
+	26, // [26:26] is the sub-list for extension type_name
+	26, // [26:26] is the sub-list for extension extendee
+	0,  // [0:26] is the sub-list for field type_name
 }
 
 func init() { file_gossip_v1_discovery_proto_init() }
@@ -1479,7 +1529,7 @@ func file_gossip_v1_discovery_proto_init() {
 			GoPackagePath: reflect.TypeOf(x{}).PkgPath(),
 			RawDescriptor: unsafe.Slice(unsafe.StringData(file_gossip_v1_discovery_proto_rawDesc), len(file_gossip_v1_discovery_proto_rawDesc)),
 			NumEnums:      1,
-			NumMessages:   16,
+			NumMessages:   17,
 			NumExtensions: 0,
 			NumServices:   1,
 		},

@@ -463,8 +463,11 @@ type EventServiceSubscribeRequest struct {
 	ReportSync bool `protobuf:"varint,30,opt,name=report_sync,json=reportSync,proto3" json:"report_sync,omitempty"`
 	// Whether to send `position`. Without it, a failover reports EVENTS_MAY_BE_LOST more often than necessary.
 	ReportPosition bool `protobuf:"varint,31,opt,name=report_position,json=reportPosition,proto3" json:"report_position,omitempty"`
-	unknownFields  protoimpl.UnknownFields
-	sizeCache      protoimpl.SizeCache
+	// Whether the node may send several responses in one message, as `batch`, which costs far less CPU. Default: false.
+	// Nodes up to 0.5.0 never do.
+	AllowBatches  bool `protobuf:"varint,40,opt,name=allow_batches,json=allowBatches,proto3" json:"allow_batches,omitempty"`
+	unknownFields protoimpl.UnknownFields
+	sizeCache     protoimpl.SizeCache
 }
 
 func (x *EventServiceSubscribeRequest) Reset() {
@@ -546,6 +549,13 @@ func (x *EventServiceSubscribeRequest) GetReportPosition() bool {
 	return false
 }
 
+func (x *EventServiceSubscribeRequest) GetAllowBatches() bool {
+	if x != nil {
+		return x.AllowBatches
+	}
+	return false
+}
+
 // Response of Subscribe.
 type EventServiceSubscribeResponse struct {
 	state protoimpl.MessageState `protogen:"open.v1"`
@@ -566,7 +576,9 @@ type EventServiceSubscribeResponse struct {
 	ResetCause ResetCause `protobuf:"varint,31,opt,name=reset_cause,json=resetCause,proto3,enum=gossip.v1.ResetCause" json:"reset_cause,omitempty"`
 	// In CURRENT and POSITION, with `report_position`: up to these sequences, every event of each origin was sent, is not
 	// part of the subscription, or was reported as lost. POSITION has only the origins that changed. At most 10,000.
-	Position      []*Dot `protobuf:"bytes,32,rep,name=position,proto3" json:"position,omitempty"`
+	Position []*Dot `protobuf:"bytes,32,rep,name=position,proto3" json:"position,omitempty"`
+	// With `allow_batches`: consecutive responses, none of which is a batch. If there are any, ignore all other fields.
+	Batch         []*EventServiceSubscribeResponse `protobuf:"bytes,40,rep,name=batch,proto3" json:"batch,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -657,6 +669,13 @@ func (x *EventServiceSubscribeResponse) GetPosition() []*Dot {
 	return nil
 }
 
+func (x *EventServiceSubscribeResponse) GetBatch() []*EventServiceSubscribeResponse {
+	if x != nil {
+		return x.Batch
+	}
+	return nil
+}
+
 var File_gossip_v1_event_proto protoreflect.FileDescriptor
 
 const file_gossip_v1_event_proto_rawDesc = "" +
@@ -680,7 +699,7 @@ const file_gossip_v1_event_proto_rawDesc = "" +
 	"request_id\x18\x05 \x01(\tR\trequestId\"v\n" +
 	"\x1bEventServicePublishResponse\x12,\n" +
 	"\asession\x18\x01 \x01(\v2\x12.gossip.v1.SessionR\asession\x12)\n" +
-	"\x10repeated_request\x18\x02 \x01(\bR\x0frepeatedRequest\"\xad\x02\n" +
+	"\x10repeated_request\x18\x02 \x01(\bR\x0frepeatedRequest\"\xd2\x02\n" +
 	"\x1cEventServiceSubscribeRequest\x12\x16\n" +
 	"\x06topics\x18\x01 \x03(\tR\x06topics\x122\n" +
 	"\x05start\x18\x02 \x01(\x0e2\x1c.gossip.v1.SubscriptionStartR\x05start\x12!\n" +
@@ -689,7 +708,8 @@ const file_gossip_v1_event_proto_rawDesc = "" +
 	"\x06before\x18\x05 \x03(\v2\x0e.gossip.v1.DotR\x06before\x12\x1f\n" +
 	"\vreport_sync\x18\x1e \x01(\bR\n" +
 	"reportSync\x12'\n" +
-	"\x0freport_position\x18\x1f \x01(\bR\x0ereportPosition\"\xec\x02\n" +
+	"\x0freport_position\x18\x1f \x01(\bR\x0ereportPosition\x12#\n" +
+	"\rallow_batches\x18( \x01(\bR\fallowBatches\"\xac\x03\n" +
 	"\x1dEventServiceSubscribeResponse\x124\n" +
 	"\x04kind\x18\x01 \x01(\x0e2 .gossip.v1.SubscriptionEventKindR\x04kind\x12&\n" +
 	"\x05event\x18\x02 \x01(\v2\x10.gossip.v1.EventR\x05event\x12!\n" +
@@ -699,7 +719,8 @@ const file_gossip_v1_event_proto_rawDesc = "" +
 	"\x04sync\x18\x1e \x01(\v2\x14.gossip.v1.SyncStateR\x04sync\x126\n" +
 	"\vreset_cause\x18\x1f \x01(\x0e2\x15.gossip.v1.ResetCauseR\n" +
 	"resetCause\x12*\n" +
-	"\bposition\x18  \x03(\v2\x0e.gossip.v1.DotR\bposition*t\n" +
+	"\bposition\x18  \x03(\v2\x0e.gossip.v1.DotR\bposition\x12>\n" +
+	"\x05batch\x18( \x03(\v2(.gossip.v1.EventServiceSubscribeResponseR\x05batch*t\n" +
 	"\x11SubscriptionStart\x12\"\n" +
 	"\x1eSUBSCRIPTION_START_UNSPECIFIED\x10\x00\x12\x1a\n" +
 	"\x16SUBSCRIPTION_START_NOW\x10\x01\x12\x1f\n" +
@@ -767,15 +788,16 @@ var file_gossip_v1_event_proto_depIdxs = []int32{
 	12, // 12: gossip.v1.EventServiceSubscribeResponse.sync:type_name -> gossip.v1.SyncState
 	2,  // 13: gossip.v1.EventServiceSubscribeResponse.reset_cause:type_name -> gossip.v1.ResetCause
 	9,  // 14: gossip.v1.EventServiceSubscribeResponse.position:type_name -> gossip.v1.Dot
-	4,  // 15: gossip.v1.EventService.Publish:input_type -> gossip.v1.EventServicePublishRequest
-	6,  // 16: gossip.v1.EventService.Subscribe:input_type -> gossip.v1.EventServiceSubscribeRequest
-	5,  // 17: gossip.v1.EventService.Publish:output_type -> gossip.v1.EventServicePublishResponse
-	7,  // 18: gossip.v1.EventService.Subscribe:output_type -> gossip.v1.EventServiceSubscribeResponse
-	17, // [17:19] is the sub-list for method output_type
-	15, // [15:17] is the sub-list for method input_type
-	15, // [15:15] is the sub-list for extension type_name
-	15, // [15:15] is the sub-list for extension extendee
-	0,  // [0:15] is the sub-list for field type_name
+	7,  // 15: gossip.v1.EventServiceSubscribeResponse.batch:type_name -> gossip.v1.EventServiceSubscribeResponse
+	4,  // 16: gossip.v1.EventService.Publish:input_type -> gossip.v1.EventServicePublishRequest
+	6,  // 17: gossip.v1.EventService.Subscribe:input_type -> gossip.v1.EventServiceSubscribeRequest
+	5,  // 18: gossip.v1.EventService.Publish:output_type -> gossip.v1.EventServicePublishResponse
+	7,  // 19: gossip.v1.EventService.Subscribe:output_type -> gossip.v1.EventServiceSubscribeResponse
+	18, // [18:20] is the sub-list for method output_type
+	16, // [16:18] is the sub-list for method input_type
+	16, // [16:16] is the sub-list for extension type_name
+	16, // [16:16] is the sub-list for extension extendee
+	0,  // [0:16] is the sub-list for field type_name
 }
 
 func init() { file_gossip_v1_event_proto_init() }

@@ -950,7 +950,10 @@ type KeyValueServiceWatchRequest struct {
 	Session *Session `protobuf:"bytes,3,opt,name=session,proto3" json:"session,omitempty"`
 	// Whether to send SYNC whenever the node's sync status changes. Default: false, so that older clients receive only
 	// the kinds that they know.
-	ReportSync    bool `protobuf:"varint,30,opt,name=report_sync,json=reportSync,proto3" json:"report_sync,omitempty"`
+	ReportSync bool `protobuf:"varint,30,opt,name=report_sync,json=reportSync,proto3" json:"report_sync,omitempty"`
+	// Whether the node may send several responses in one message, as `batch`, which costs far less CPU. Default: false.
+	// Nodes up to 0.5.0 never do.
+	AllowBatches  bool `protobuf:"varint,40,opt,name=allow_batches,json=allowBatches,proto3" json:"allow_batches,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -1013,6 +1016,13 @@ func (x *KeyValueServiceWatchRequest) GetReportSync() bool {
 	return false
 }
 
+func (x *KeyValueServiceWatchRequest) GetAllowBatches() bool {
+	if x != nil {
+		return x.AllowBatches
+	}
+	return false
+}
+
 // Response of Watch: one event.
 type KeyValueServiceWatchResponse struct {
 	state protoimpl.MessageState `protogen:"open.v1"`
@@ -1038,7 +1048,9 @@ type KeyValueServiceWatchResponse struct {
 	// When the node observed the change, by its clock, in whole milliseconds. Absent in RESET, SNAPSHOT and CURRENT.
 	ObserveTime *timestamppb.Timestamp `protobuf:"bytes,10,opt,name=observe_time,json=observeTime,proto3" json:"observe_time,omitempty"`
 	// In CURRENT and SYNC: the node's sync state.
-	Sync          *SyncState `protobuf:"bytes,30,opt,name=sync,proto3" json:"sync,omitempty"`
+	Sync *SyncState `protobuf:"bytes,30,opt,name=sync,proto3" json:"sync,omitempty"`
+	// With `allow_batches`: consecutive responses, none of which is a batch. If there are any, ignore all other fields.
+	Batch         []*KeyValueServiceWatchResponse `protobuf:"bytes,40,rep,name=batch,proto3" json:"batch,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -1150,6 +1162,13 @@ func (x *KeyValueServiceWatchResponse) GetSync() *SyncState {
 	return nil
 }
 
+func (x *KeyValueServiceWatchResponse) GetBatch() []*KeyValueServiceWatchResponse {
+	if x != nil {
+		return x.Batch
+	}
+	return nil
+}
+
 var File_gossip_v1_kv_proto protoreflect.FileDescriptor
 
 const file_gossip_v1_kv_proto_rawDesc = "" +
@@ -1227,13 +1246,14 @@ const file_gossip_v1_kv_proto_rawDesc = "" +
 	"\n" +
 	"durability\x18\x02 \x01(\x0e2\x15.gossip.v1.DurabilityR\n" +
 	"durability\x12\x18\n" +
-	"\awritten\x18\x03 \x01(\x04R\awritten\"\xa7\x01\n" +
+	"\awritten\x18\x03 \x01(\x04R\awritten\"\xcc\x01\n" +
 	"\x1bKeyValueServiceWatchRequest\x12\x16\n" +
 	"\x06prefix\x18\x01 \x01(\tR\x06prefix\x12!\n" +
 	"\fresume_token\x18\x02 \x01(\tR\vresumeToken\x12,\n" +
 	"\asession\x18\x03 \x01(\v2\x12.gossip.v1.SessionR\asession\x12\x1f\n" +
 	"\vreport_sync\x18\x1e \x01(\bR\n" +
-	"reportSync\"\xbf\x03\n" +
+	"reportSync\x12#\n" +
+	"\rallow_batches\x18( \x01(\bR\fallowBatches\"\xfe\x03\n" +
 	"\x1cKeyValueServiceWatchResponse\x120\n" +
 	"\x04kind\x18\x01 \x01(\x0e2\x1c.gossip.v1.KeyValueEventKindR\x04kind\x12\x10\n" +
 	"\x03key\x18\x02 \x01(\tR\x03key\x12&\n" +
@@ -1246,7 +1266,8 @@ const file_gossip_v1_kv_proto_rawDesc = "" +
 	"\x05cause\x18\t \x01(\tR\x05cause\x12=\n" +
 	"\fobserve_time\x18\n" +
 	" \x01(\v2\x1a.google.protobuf.TimestampR\vobserveTime\x12(\n" +
-	"\x04sync\x18\x1e \x01(\v2\x14.gossip.v1.SyncStateR\x04sync*\xe0\x02\n" +
+	"\x04sync\x18\x1e \x01(\v2\x14.gossip.v1.SyncStateR\x04sync\x12=\n" +
+	"\x05batch\x18( \x03(\v2'.gossip.v1.KeyValueServiceWatchResponseR\x05batch*\xe0\x02\n" +
 	"\x11KeyValueEventKind\x12$\n" +
 	" KEY_VALUE_EVENT_KIND_UNSPECIFIED\x10\x00\x12\x1e\n" +
 	"\x1aKEY_VALUE_EVENT_KIND_RESET\x10\x01\x12!\n" +
@@ -1341,23 +1362,24 @@ var file_gossip_v1_kv_proto_depIdxs = []int32{
 	16, // 30: gossip.v1.KeyValueServiceWatchResponse.dot:type_name -> gossip.v1.Dot
 	17, // 31: gossip.v1.KeyValueServiceWatchResponse.observe_time:type_name -> google.protobuf.Timestamp
 	21, // 32: gossip.v1.KeyValueServiceWatchResponse.sync:type_name -> gossip.v1.SyncState
-	2,  // 33: gossip.v1.KeyValueService.Get:input_type -> gossip.v1.KeyValueServiceGetRequest
-	4,  // 34: gossip.v1.KeyValueService.Put:input_type -> gossip.v1.KeyValueServicePutRequest
-	6,  // 35: gossip.v1.KeyValueService.Delete:input_type -> gossip.v1.KeyValueServiceDeleteRequest
-	8,  // 36: gossip.v1.KeyValueService.List:input_type -> gossip.v1.KeyValueServiceListRequest
-	11, // 37: gossip.v1.KeyValueService.PutMany:input_type -> gossip.v1.KeyValueServicePutManyRequest
-	13, // 38: gossip.v1.KeyValueService.Watch:input_type -> gossip.v1.KeyValueServiceWatchRequest
-	3,  // 39: gossip.v1.KeyValueService.Get:output_type -> gossip.v1.KeyValueServiceGetResponse
-	5,  // 40: gossip.v1.KeyValueService.Put:output_type -> gossip.v1.KeyValueServicePutResponse
-	7,  // 41: gossip.v1.KeyValueService.Delete:output_type -> gossip.v1.KeyValueServiceDeleteResponse
-	9,  // 42: gossip.v1.KeyValueService.List:output_type -> gossip.v1.KeyValueServiceListResponse
-	12, // 43: gossip.v1.KeyValueService.PutMany:output_type -> gossip.v1.KeyValueServicePutManyResponse
-	14, // 44: gossip.v1.KeyValueService.Watch:output_type -> gossip.v1.KeyValueServiceWatchResponse
-	39, // [39:45] is the sub-list for method output_type
-	33, // [33:39] is the sub-list for method input_type
-	33, // [33:33] is the sub-list for extension type_name
-	33, // [33:33] is the sub-list for extension extendee
-	0,  // [0:33] is the sub-list for field type_name
+	14, // 33: gossip.v1.KeyValueServiceWatchResponse.batch:type_name -> gossip.v1.KeyValueServiceWatchResponse
+	2,  // 34: gossip.v1.KeyValueService.Get:input_type -> gossip.v1.KeyValueServiceGetRequest
+	4,  // 35: gossip.v1.KeyValueService.Put:input_type -> gossip.v1.KeyValueServicePutRequest
+	6,  // 36: gossip.v1.KeyValueService.Delete:input_type -> gossip.v1.KeyValueServiceDeleteRequest
+	8,  // 37: gossip.v1.KeyValueService.List:input_type -> gossip.v1.KeyValueServiceListRequest
+	11, // 38: gossip.v1.KeyValueService.PutMany:input_type -> gossip.v1.KeyValueServicePutManyRequest
+	13, // 39: gossip.v1.KeyValueService.Watch:input_type -> gossip.v1.KeyValueServiceWatchRequest
+	3,  // 40: gossip.v1.KeyValueService.Get:output_type -> gossip.v1.KeyValueServiceGetResponse
+	5,  // 41: gossip.v1.KeyValueService.Put:output_type -> gossip.v1.KeyValueServicePutResponse
+	7,  // 42: gossip.v1.KeyValueService.Delete:output_type -> gossip.v1.KeyValueServiceDeleteResponse
+	9,  // 43: gossip.v1.KeyValueService.List:output_type -> gossip.v1.KeyValueServiceListResponse
+	12, // 44: gossip.v1.KeyValueService.PutMany:output_type -> gossip.v1.KeyValueServicePutManyResponse
+	14, // 45: gossip.v1.KeyValueService.Watch:output_type -> gossip.v1.KeyValueServiceWatchResponse
+	40, // [40:46] is the sub-list for method output_type
+	34, // [34:40] is the sub-list for method input_type
+	34, // [34:34] is the sub-list for extension type_name
+	34, // [34:34] is the sub-list for extension extendee
+	0,  // [0:34] is the sub-list for field type_name
 }
 
 func init() { file_gossip_v1_kv_proto_init() }

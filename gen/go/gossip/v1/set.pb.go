@@ -925,7 +925,10 @@ type SetServiceWatchRequest struct {
 	Session *Session `protobuf:"bytes,3,opt,name=session,proto3" json:"session,omitempty"`
 	// Whether to send SYNC whenever the node's sync status changes. Default: false, so that older clients receive only
 	// the kinds that they know.
-	ReportSync    bool `protobuf:"varint,30,opt,name=report_sync,json=reportSync,proto3" json:"report_sync,omitempty"`
+	ReportSync bool `protobuf:"varint,30,opt,name=report_sync,json=reportSync,proto3" json:"report_sync,omitempty"`
+	// Whether the node may send several responses in one message, as `batch`, which costs far less CPU. Default: false.
+	// Nodes up to 0.5.0 never do.
+	AllowBatches  bool `protobuf:"varint,40,opt,name=allow_batches,json=allowBatches,proto3" json:"allow_batches,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -988,6 +991,13 @@ func (x *SetServiceWatchRequest) GetReportSync() bool {
 	return false
 }
 
+func (x *SetServiceWatchRequest) GetAllowBatches() bool {
+	if x != nil {
+		return x.AllowBatches
+	}
+	return false
+}
+
 // Response of Watch: one event.
 type SetServiceWatchResponse struct {
 	state protoimpl.MessageState `protogen:"open.v1"`
@@ -1010,7 +1020,9 @@ type SetServiceWatchResponse struct {
 	// In ADDED and REMOVED: the reason, if it was not a write.
 	Reason SetChangeReason `protobuf:"varint,9,opt,name=reason,proto3,enum=gossip.v1.SetChangeReason" json:"reason,omitempty"`
 	// In CURRENT and SYNC: the node's sync state.
-	Sync          *SyncState `protobuf:"bytes,30,opt,name=sync,proto3" json:"sync,omitempty"`
+	Sync *SyncState `protobuf:"bytes,30,opt,name=sync,proto3" json:"sync,omitempty"`
+	// With `allow_batches`: consecutive responses, none of which is a batch. If there are any, ignore all other fields.
+	Batch         []*SetServiceWatchResponse `protobuf:"bytes,40,rep,name=batch,proto3" json:"batch,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -1115,6 +1127,13 @@ func (x *SetServiceWatchResponse) GetSync() *SyncState {
 	return nil
 }
 
+func (x *SetServiceWatchResponse) GetBatch() []*SetServiceWatchResponse {
+	if x != nil {
+		return x.Batch
+	}
+	return nil
+}
+
 var File_gossip_v1_set_proto protoreflect.FileDescriptor
 
 const file_gossip_v1_set_proto_rawDesc = "" +
@@ -1185,13 +1204,14 @@ const file_gossip_v1_set_proto_rawDesc = "" +
 	"\asession\x18\x04 \x01(\v2\x12.gossip.v1.SessionR\asession\"k\n" +
 	"\x16SetServiceListResponse\x12)\n" +
 	"\x04sets\x18\x01 \x03(\v2\x15.gossip.v1.SetSummaryR\x04sets\x12&\n" +
-	"\x0fnext_page_token\x18\x02 \x01(\tR\rnextPageToken\"\xa2\x01\n" +
+	"\x0fnext_page_token\x18\x02 \x01(\tR\rnextPageToken\"\xc7\x01\n" +
 	"\x16SetServiceWatchRequest\x12\x16\n" +
 	"\x06prefix\x18\x01 \x01(\tR\x06prefix\x12!\n" +
 	"\fresume_token\x18\x02 \x01(\tR\vresumeToken\x12,\n" +
 	"\asession\x18\x03 \x01(\v2\x12.gossip.v1.SessionR\asession\x12\x1f\n" +
 	"\vreport_sync\x18\x1e \x01(\bR\n" +
-	"reportSync\"\x92\x03\n" +
+	"reportSync\x12#\n" +
+	"\rallow_batches\x18( \x01(\bR\fallowBatches\"\xcc\x03\n" +
 	"\x17SetServiceWatchResponse\x12+\n" +
 	"\x04kind\x18\x01 \x01(\x0e2\x17.gossip.v1.SetEventKindR\x04kind\x12\x10\n" +
 	"\x03key\x18\x02 \x01(\tR\x03key\x12*\n" +
@@ -1202,7 +1222,8 @@ const file_gossip_v1_set_proto_rawDesc = "" +
 	"\x05cause\x18\a \x01(\tR\x05cause\x12=\n" +
 	"\fobserve_time\x18\b \x01(\v2\x1a.google.protobuf.TimestampR\vobserveTime\x122\n" +
 	"\x06reason\x18\t \x01(\x0e2\x1a.gossip.v1.SetChangeReasonR\x06reason\x12(\n" +
-	"\x04sync\x18\x1e \x01(\v2\x14.gossip.v1.SyncStateR\x04sync*\xd0\x01\n" +
+	"\x04sync\x18\x1e \x01(\v2\x14.gossip.v1.SyncStateR\x04sync\x128\n" +
+	"\x05batch\x18( \x03(\v2\".gossip.v1.SetServiceWatchResponseR\x05batch*\xd0\x01\n" +
 	"\fSetEventKind\x12\x1e\n" +
 	"\x1aSET_EVENT_KIND_UNSPECIFIED\x10\x00\x12\x18\n" +
 	"\x14SET_EVENT_KIND_RESET\x10\x01\x12\x1b\n" +
@@ -1296,23 +1317,24 @@ var file_gossip_v1_set_proto_depIdxs = []int32{
 	20, // 25: gossip.v1.SetServiceWatchResponse.observe_time:type_name -> google.protobuf.Timestamp
 	1,  // 26: gossip.v1.SetServiceWatchResponse.reason:type_name -> gossip.v1.SetChangeReason
 	21, // 27: gossip.v1.SetServiceWatchResponse.sync:type_name -> gossip.v1.SyncState
-	3,  // 28: gossip.v1.SetService.Get:input_type -> gossip.v1.SetServiceGetRequest
-	5,  // 29: gossip.v1.SetService.Add:input_type -> gossip.v1.SetServiceAddRequest
-	7,  // 30: gossip.v1.SetService.AddEphemeral:input_type -> gossip.v1.SetServiceAddEphemeralRequest
-	9,  // 31: gossip.v1.SetService.Remove:input_type -> gossip.v1.SetServiceRemoveRequest
-	11, // 32: gossip.v1.SetService.List:input_type -> gossip.v1.SetServiceListRequest
-	13, // 33: gossip.v1.SetService.Watch:input_type -> gossip.v1.SetServiceWatchRequest
-	4,  // 34: gossip.v1.SetService.Get:output_type -> gossip.v1.SetServiceGetResponse
-	6,  // 35: gossip.v1.SetService.Add:output_type -> gossip.v1.SetServiceAddResponse
-	8,  // 36: gossip.v1.SetService.AddEphemeral:output_type -> gossip.v1.SetServiceAddEphemeralResponse
-	10, // 37: gossip.v1.SetService.Remove:output_type -> gossip.v1.SetServiceRemoveResponse
-	12, // 38: gossip.v1.SetService.List:output_type -> gossip.v1.SetServiceListResponse
-	14, // 39: gossip.v1.SetService.Watch:output_type -> gossip.v1.SetServiceWatchResponse
-	34, // [34:40] is the sub-list for method output_type
-	28, // [28:34] is the sub-list for method input_type
-	28, // [28:28] is the sub-list for extension type_name
-	28, // [28:28] is the sub-list for extension extendee
-	0,  // [0:28] is the sub-list for field type_name
+	14, // 28: gossip.v1.SetServiceWatchResponse.batch:type_name -> gossip.v1.SetServiceWatchResponse
+	3,  // 29: gossip.v1.SetService.Get:input_type -> gossip.v1.SetServiceGetRequest
+	5,  // 30: gossip.v1.SetService.Add:input_type -> gossip.v1.SetServiceAddRequest
+	7,  // 31: gossip.v1.SetService.AddEphemeral:input_type -> gossip.v1.SetServiceAddEphemeralRequest
+	9,  // 32: gossip.v1.SetService.Remove:input_type -> gossip.v1.SetServiceRemoveRequest
+	11, // 33: gossip.v1.SetService.List:input_type -> gossip.v1.SetServiceListRequest
+	13, // 34: gossip.v1.SetService.Watch:input_type -> gossip.v1.SetServiceWatchRequest
+	4,  // 35: gossip.v1.SetService.Get:output_type -> gossip.v1.SetServiceGetResponse
+	6,  // 36: gossip.v1.SetService.Add:output_type -> gossip.v1.SetServiceAddResponse
+	8,  // 37: gossip.v1.SetService.AddEphemeral:output_type -> gossip.v1.SetServiceAddEphemeralResponse
+	10, // 38: gossip.v1.SetService.Remove:output_type -> gossip.v1.SetServiceRemoveResponse
+	12, // 39: gossip.v1.SetService.List:output_type -> gossip.v1.SetServiceListResponse
+	14, // 40: gossip.v1.SetService.Watch:output_type -> gossip.v1.SetServiceWatchResponse
+	35, // [35:41] is the sub-list for method output_type
+	29, // [29:35] is the sub-list for method input_type
+	29, // [29:29] is the sub-list for extension type_name
+	29, // [29:29] is the sub-list for extension extendee
+	0,  // [0:29] is the sub-list for field type_name
 }
 
 func init() { file_gossip_v1_set_proto_init() }

@@ -1360,3 +1360,74 @@ class SeedContact(google.protobuf.message.Message):
     def ClearField(self, field_name: typing.Literal["address", b"address", "error", b"error", "node_id", b"node_id"]) -> None: ...
 
 global___SeedContact = SeedContact
+
+@typing.final
+class ClusterServiceWatchNodeRequest(google.protobuf.message.Message):
+    """Request of WatchNode."""
+
+    DESCRIPTOR: google.protobuf.descriptor.Descriptor
+
+    CAN_REBALANCE_FIELD_NUMBER: builtins.int
+    can_rebalance: builtins.bool
+    """Whether the client may reach other nodes that suit it equally well, and so wants `should_rebalance`. Default: false."""
+    def __init__(
+        self,
+        *,
+        can_rebalance: builtins.bool = ...,
+    ) -> None: ...
+    def ClearField(self, field_name: typing.Literal["can_rebalance", b"can_rebalance"]) -> None: ...
+
+global___ClusterServiceWatchNodeRequest = ClusterServiceWatchNodeRequest
+
+@typing.final
+class ClusterServiceWatchNodeResponse(google.protobuf.message.Message):
+    """Response of WatchNode."""
+
+    DESCRIPTOR: google.protobuf.descriptor.Descriptor
+
+    NODE_ID_FIELD_NUMBER: builtins.int
+    IS_READY_FIELD_NUMBER: builtins.int
+    SYNC_STATUS_FIELD_NUMBER: builtins.int
+    TIMEOUT_FIELD_NUMBER: builtins.int
+    CLIENTS_FIELD_NUMBER: builtins.int
+    FREE_WATCH_SLOTS_FIELD_NUMBER: builtins.int
+    SHOULD_RECONNECT_FIELD_NUMBER: builtins.int
+    SHOULD_REBALANCE_FIELD_NUMBER: builtins.int
+    node_id: builtins.str
+    """The node's ID."""
+    is_ready: builtins.bool
+    """Whether the node accepts writes, which the standard health check reports as SERVING."""
+    sync_status: gossip_grpc.gen.gossip.v1.common_pb2.SyncStatus.ValueType
+    """The node's sync status."""
+    clients: builtins.int
+    """The node's open WatchNode calls, including this one."""
+    free_watch_slots: builtins.int
+    """The unused slots of `max_watchers`."""
+    should_reconnect: builtins.bool
+    """Whether this connection is about to reach `max_connection_age`. After that, gRPC sends new calls over a new
+    connection, which may lead to another node. To keep calls and streams at one node, open a new connection and move both.
+    """
+    should_rebalance: builtins.bool
+    """Whether it is this client's turn to try one other connection. If that node is in sync, and its `clients` are under 90 %
+    of this node's, move there and end this call. The node asks more clients while they do move.
+    """
+    @property
+    def timeout(self) -> google.protobuf.duration_pb2.Duration:
+        """How long to wait for the next response before looking for another node. It grows with the number of clients."""
+
+    def __init__(
+        self,
+        *,
+        node_id: builtins.str = ...,
+        is_ready: builtins.bool = ...,
+        sync_status: gossip_grpc.gen.gossip.v1.common_pb2.SyncStatus.ValueType = ...,
+        timeout: google.protobuf.duration_pb2.Duration | None = ...,
+        clients: builtins.int = ...,
+        free_watch_slots: builtins.int = ...,
+        should_reconnect: builtins.bool = ...,
+        should_rebalance: builtins.bool = ...,
+    ) -> None: ...
+    def HasField(self, field_name: typing.Literal["timeout", b"timeout"]) -> builtins.bool: ...
+    def ClearField(self, field_name: typing.Literal["clients", b"clients", "free_watch_slots", b"free_watch_slots", "is_ready", b"is_ready", "node_id", b"node_id", "should_rebalance", b"should_rebalance", "should_reconnect", b"should_reconnect", "sync_status", b"sync_status", "timeout", b"timeout"]) -> None: ...
+
+global___ClusterServiceWatchNodeResponse = ClusterServiceWatchNodeResponse

@@ -55,6 +55,11 @@ class ClusterServiceStub(object):
                 request_serializer=gossip_dot_v1_dot_cluster__pb2.ClusterServiceWatchMembersRequest.SerializeToString,
                 response_deserializer=gossip_dot_v1_dot_cluster__pb2.ClusterServiceWatchMembersResponse.FromString,
                 _registered_method=True)
+        self.WatchNode = channel.unary_stream(
+                '/gossip.v1.ClusterService/WatchNode',
+                request_serializer=gossip_dot_v1_dot_cluster__pb2.ClusterServiceWatchNodeRequest.SerializeToString,
+                response_deserializer=gossip_dot_v1_dot_cluster__pb2.ClusterServiceWatchNodeResponse.FromString,
+                _registered_method=True)
         self.SetTags = channel.unary_unary(
                 '/gossip.v1.ClusterService/SetTags',
                 request_serializer=gossip_dot_v1_dot_cluster__pb2.ClusterServiceSetTagsRequest.SerializeToString,
@@ -122,6 +127,17 @@ class ClusterServiceServicer(object):
     def WatchMembers(self, request, context):
         """Streams a snapshot of the members, then CURRENT, then every membership change. The rules are those of
         KeyValueService.Watch.
+        """
+        context.set_code(grpc.StatusCode.UNIMPLEMENTED)
+        context.set_details('Method not implemented!')
+        raise NotImplementedError('Method not implemented!')
+
+    def WatchNode(self, request, context):
+        """Streams the state of the node at the other end of this connection: immediately, when it changes, and as a heartbeat.
+        A client opens it first on each connection, and then needs no health checks. It takes no slot of `max_watchers`.
+
+        The stream ends with UNAVAILABLE, reason STOPPING, when the node begins to stop. Nodes up to 0.5.0 return
+        UNIMPLEMENTED.
         """
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
         context.set_details('Method not implemented!')
@@ -205,6 +221,11 @@ def add_ClusterServiceServicer_to_server(servicer, server):
                     servicer.WatchMembers,
                     request_deserializer=gossip_dot_v1_dot_cluster__pb2.ClusterServiceWatchMembersRequest.FromString,
                     response_serializer=gossip_dot_v1_dot_cluster__pb2.ClusterServiceWatchMembersResponse.SerializeToString,
+            ),
+            'WatchNode': grpc.unary_stream_rpc_method_handler(
+                    servicer.WatchNode,
+                    request_deserializer=gossip_dot_v1_dot_cluster__pb2.ClusterServiceWatchNodeRequest.FromString,
+                    response_serializer=gossip_dot_v1_dot_cluster__pb2.ClusterServiceWatchNodeResponse.SerializeToString,
             ),
             'SetTags': grpc.unary_unary_rpc_method_handler(
                     servicer.SetTags,
@@ -351,6 +372,33 @@ class ClusterService(object):
             '/gossip.v1.ClusterService/WatchMembers',
             gossip_dot_v1_dot_cluster__pb2.ClusterServiceWatchMembersRequest.SerializeToString,
             gossip_dot_v1_dot_cluster__pb2.ClusterServiceWatchMembersResponse.FromString,
+            options,
+            channel_credentials,
+            insecure,
+            call_credentials,
+            compression,
+            wait_for_ready,
+            timeout,
+            metadata,
+            _registered_method=True)
+
+    @staticmethod
+    def WatchNode(request,
+            target,
+            options=(),
+            channel_credentials=None,
+            call_credentials=None,
+            insecure=False,
+            compression=None,
+            wait_for_ready=None,
+            timeout=None,
+            metadata=None):
+        return grpc.experimental.unary_stream(
+            request,
+            target,
+            '/gossip.v1.ClusterService/WatchNode',
+            gossip_dot_v1_dot_cluster__pb2.ClusterServiceWatchNodeRequest.SerializeToString,
+            gossip_dot_v1_dot_cluster__pb2.ClusterServiceWatchNodeResponse.FromString,
             options,
             channel_credentials,
             insecure,

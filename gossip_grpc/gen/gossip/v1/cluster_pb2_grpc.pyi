@@ -51,6 +51,17 @@ class ClusterServiceStub:
     KeyValueService.Watch.
     """
 
+    WatchNode: grpc.UnaryStreamMultiCallable[
+        gossip_grpc.gen.gossip.v1.cluster_pb2.ClusterServiceWatchNodeRequest,
+        gossip_grpc.gen.gossip.v1.cluster_pb2.ClusterServiceWatchNodeResponse,
+    ]
+    """Streams the state of the node at the other end of this connection: immediately, when it changes, and as a heartbeat.
+    A client opens it first on each connection, and then needs no health checks. It takes no slot of `max_watchers`.
+
+    The stream ends with UNAVAILABLE, reason STOPPING, when the node begins to stop. Nodes up to 0.5.0 return
+    UNIMPLEMENTED.
+    """
+
     SetTags: grpc.UnaryUnaryMultiCallable[
         gossip_grpc.gen.gossip.v1.cluster_pb2.ClusterServiceSetTagsRequest,
         gossip_grpc.gen.gossip.v1.cluster_pb2.ClusterServiceSetTagsResponse,
@@ -137,6 +148,17 @@ class ClusterServiceAsyncStub:
     ]
     """Streams a snapshot of the members, then CURRENT, then every membership change. The rules are those of
     KeyValueService.Watch.
+    """
+
+    WatchNode: grpc.aio.UnaryStreamMultiCallable[
+        gossip_grpc.gen.gossip.v1.cluster_pb2.ClusterServiceWatchNodeRequest,
+        gossip_grpc.gen.gossip.v1.cluster_pb2.ClusterServiceWatchNodeResponse,
+    ]
+    """Streams the state of the node at the other end of this connection: immediately, when it changes, and as a heartbeat.
+    A client opens it first on each connection, and then needs no health checks. It takes no slot of `max_watchers`.
+
+    The stream ends with UNAVAILABLE, reason STOPPING, when the node begins to stop. Nodes up to 0.5.0 return
+    UNIMPLEMENTED.
     """
 
     SetTags: grpc.aio.UnaryUnaryMultiCallable[
@@ -233,6 +255,19 @@ class ClusterServiceServicer(metaclass=abc.ABCMeta):
     ) -> typing.Union[collections.abc.Iterator[gossip_grpc.gen.gossip.v1.cluster_pb2.ClusterServiceWatchMembersResponse], collections.abc.AsyncIterator[gossip_grpc.gen.gossip.v1.cluster_pb2.ClusterServiceWatchMembersResponse]]:
         """Streams a snapshot of the members, then CURRENT, then every membership change. The rules are those of
         KeyValueService.Watch.
+        """
+
+    @abc.abstractmethod
+    def WatchNode(
+        self,
+        request: gossip_grpc.gen.gossip.v1.cluster_pb2.ClusterServiceWatchNodeRequest,
+        context: _ServicerContext,
+    ) -> typing.Union[collections.abc.Iterator[gossip_grpc.gen.gossip.v1.cluster_pb2.ClusterServiceWatchNodeResponse], collections.abc.AsyncIterator[gossip_grpc.gen.gossip.v1.cluster_pb2.ClusterServiceWatchNodeResponse]]:
+        """Streams the state of the node at the other end of this connection: immediately, when it changes, and as a heartbeat.
+        A client opens it first on each connection, and then needs no health checks. It takes no slot of `max_watchers`.
+
+        The stream ends with UNAVAILABLE, reason STOPPING, when the node begins to stop. Nodes up to 0.5.0 return
+        UNIMPLEMENTED.
         """
 
     @abc.abstractmethod

@@ -871,6 +871,7 @@ class CounterServiceWatchRequest(google.protobuf.message.Message):
     RESUME_TOKEN_FIELD_NUMBER: builtins.int
     SESSION_FIELD_NUMBER: builtins.int
     REPORT_SYNC_FIELD_NUMBER: builtins.int
+    ALLOW_BATCHES_FIELD_NUMBER: builtins.int
     prefix: builtins.str
     """Only keys that begin with this. At most 512 bytes. Default: all keys."""
     resume_token: builtins.str
@@ -878,6 +879,10 @@ class CounterServiceWatchRequest(google.protobuf.message.Message):
     report_sync: builtins.bool
     """Whether to send SYNC whenever the node's sync status changes. Default: false, so that older clients receive only
     the kinds that they know.
+    """
+    allow_batches: builtins.bool
+    """Whether the node may send several responses in one message, as `batch`, which costs far less CPU. Default: false.
+    Nodes up to 0.5.0 never do.
     """
     @property
     def session(self) -> gossip_grpc.gen.gossip.v1.common_pb2.Session:
@@ -890,9 +895,10 @@ class CounterServiceWatchRequest(google.protobuf.message.Message):
         resume_token: builtins.str = ...,
         session: gossip_grpc.gen.gossip.v1.common_pb2.Session | None = ...,
         report_sync: builtins.bool = ...,
+        allow_batches: builtins.bool = ...,
     ) -> None: ...
     def HasField(self, field_name: typing.Literal["session", b"session"]) -> builtins.bool: ...
-    def ClearField(self, field_name: typing.Literal["prefix", b"prefix", "report_sync", b"report_sync", "resume_token", b"resume_token", "session", b"session"]) -> None: ...
+    def ClearField(self, field_name: typing.Literal["allow_batches", b"allow_batches", "prefix", b"prefix", "report_sync", b"report_sync", "resume_token", b"resume_token", "session", b"session"]) -> None: ...
 
 global___CounterServiceWatchRequest = CounterServiceWatchRequest
 
@@ -912,6 +918,7 @@ class CounterServiceWatchResponse(google.protobuf.message.Message):
     OBSERVE_TIME_FIELD_NUMBER: builtins.int
     DELETED_FIELD_NUMBER: builtins.int
     SYNC_FIELD_NUMBER: builtins.int
+    BATCH_FIELD_NUMBER: builtins.int
     kind: global___CounterEventKind.ValueType
     """The kind of event."""
     clock: builtins.int
@@ -942,6 +949,10 @@ class CounterServiceWatchResponse(google.protobuf.message.Message):
     def sync(self) -> gossip_grpc.gen.gossip.v1.common_pb2.SyncState:
         """In CURRENT and SYNC: the node's sync state."""
 
+    @property
+    def batch(self) -> google.protobuf.internal.containers.RepeatedCompositeFieldContainer[global___CounterServiceWatchResponse]:
+        """With `allow_batches`: consecutive responses, none of which is a batch. If there are any, ignore all other fields."""
+
     def __init__(
         self,
         *,
@@ -955,9 +966,10 @@ class CounterServiceWatchResponse(google.protobuf.message.Message):
         observe_time: google.protobuf.timestamp_pb2.Timestamp | None = ...,
         deleted: builtins.bool = ...,
         sync: gossip_grpc.gen.gossip.v1.common_pb2.SyncState | None = ...,
+        batch: collections.abc.Iterable[global___CounterServiceWatchResponse] | None = ...,
     ) -> None: ...
     def HasField(self, field_name: typing.Literal["counter", b"counter", "dot", b"dot", "observe_time", b"observe_time", "old_counter", b"old_counter", "sync", b"sync"]) -> builtins.bool: ...
-    def ClearField(self, field_name: typing.Literal["cause", b"cause", "clock", b"clock", "counter", b"counter", "deleted", b"deleted", "dot", b"dot", "kind", b"kind", "observe_time", b"observe_time", "old_counter", b"old_counter", "resume_token", b"resume_token", "sync", b"sync"]) -> None: ...
+    def ClearField(self, field_name: typing.Literal["batch", b"batch", "cause", b"cause", "clock", b"clock", "counter", b"counter", "deleted", b"deleted", "dot", b"dot", "kind", b"kind", "observe_time", b"observe_time", "old_counter", b"old_counter", "resume_token", b"resume_token", "sync", b"sync"]) -> None: ...
 
 global___CounterServiceWatchResponse = CounterServiceWatchResponse
 

@@ -490,6 +490,7 @@ class DiscoveryServiceWatchRequest(google.protobuf.message.Message):
     SESSION_FIELD_NUMBER: builtins.int
     ALLOW_PARTS_FIELD_NUMBER: builtins.int
     REPORT_SYNC_FIELD_NUMBER: builtins.int
+    ALLOW_DELTAS_FIELD_NUMBER: builtins.int
     service: builtins.str
     """The service. Empty for all services."""
     include_unhealthy: builtins.bool
@@ -500,6 +501,10 @@ class DiscoveryServiceWatchRequest(google.protobuf.message.Message):
     """
     report_sync: builtins.bool
     """Whether to send the list again whenever the node's sync status changes. Default: false."""
+    allow_deltas: builtins.bool
+    """Whether the node may send only the changes of the list; see `is_delta`. It implies `allow_parts`. Default: false.
+    Nodes up to 0.5.0 always send the whole list.
+    """
     @property
     def tags(self) -> google.protobuf.internal.containers.RepeatedScalarFieldContainer[builtins.str]:
         """Only instances with all of these tags."""
@@ -517,9 +522,10 @@ class DiscoveryServiceWatchRequest(google.protobuf.message.Message):
         session: gossip_grpc.gen.gossip.v1.common_pb2.Session | None = ...,
         allow_parts: builtins.bool = ...,
         report_sync: builtins.bool = ...,
+        allow_deltas: builtins.bool = ...,
     ) -> None: ...
     def HasField(self, field_name: typing.Literal["session", b"session"]) -> builtins.bool: ...
-    def ClearField(self, field_name: typing.Literal["allow_parts", b"allow_parts", "include_unhealthy", b"include_unhealthy", "report_sync", b"report_sync", "service", b"service", "session", b"session", "tags", b"tags"]) -> None: ...
+    def ClearField(self, field_name: typing.Literal["allow_deltas", b"allow_deltas", "allow_parts", b"allow_parts", "include_unhealthy", b"include_unhealthy", "report_sync", b"report_sync", "service", b"service", "session", b"session", "tags", b"tags"]) -> None: ...
 
 global___DiscoveryServiceWatchRequest = DiscoveryServiceWatchRequest
 
@@ -529,12 +535,31 @@ class DiscoveryServiceWatchResponse(google.protobuf.message.Message):
 
     DESCRIPTOR: google.protobuf.descriptor.Descriptor
 
+    @typing.final
+    class ZoneRanksEntry(google.protobuf.message.Message):
+        DESCRIPTOR: google.protobuf.descriptor.Descriptor
+
+        KEY_FIELD_NUMBER: builtins.int
+        VALUE_FIELD_NUMBER: builtins.int
+        key: builtins.str
+        value: builtins.int
+        def __init__(
+            self,
+            *,
+            key: builtins.str = ...,
+            value: builtins.int = ...,
+        ) -> None: ...
+        def ClearField(self, field_name: typing.Literal["key", b"key", "value", b"value"]) -> None: ...
+
     INSTANCES_FIELD_NUMBER: builtins.int
     UNCHANGED_FIELD_NUMBER: builtins.int
     OMITTED_FIELD_NUMBER: builtins.int
     HAS_MORE_FIELD_NUMBER: builtins.int
     OFFSET_FIELD_NUMBER: builtins.int
     SYNC_FIELD_NUMBER: builtins.int
+    IS_DELTA_FIELD_NUMBER: builtins.int
+    REMOVED_FIELD_NUMBER: builtins.int
+    ZONE_RANKS_FIELD_NUMBER: builtins.int
     unchanged: builtins.bool
     """Whether this is only a keepalive response, which the caller requested with the metadata `gossip-max-silence`. Then
     `instances` is empty, and the previous response is still valid.
@@ -545,6 +570,10 @@ class DiscoveryServiceWatchResponse(google.protobuf.message.Message):
     """With `allow_parts`: whether the omitted instances follow in the next responses."""
     offset: builtins.int
     """With `allow_parts`: the number of instances in the earlier parts of this list. 0 starts a new list."""
+    is_delta: builtins.bool
+    """With `allow_deltas`: whether this response modifies the previous list. `instances` then has only the new and the
+    changed instances. Service, address and port identify an instance. The first response is never a delta.
+    """
     @property
     def instances(self) -> google.protobuf.internal.containers.RepeatedCompositeFieldContainer[global___Instance]:
         """All current instances, nearest first: at most 10,000, and 2 MiB."""
@@ -552,6 +581,16 @@ class DiscoveryServiceWatchResponse(google.protobuf.message.Message):
     @property
     def sync(self) -> gossip_grpc.gen.gossip.v1.common_pb2.SyncState:
         """The node's sync state. Unless `has_synced` is true, instances may be missing because the node does not know them."""
+
+    @property
+    def removed(self) -> google.protobuf.internal.containers.RepeatedCompositeFieldContainer[global___Instance]:
+        """In a delta: the instances that have left the list."""
+
+    @property
+    def zone_ranks(self) -> google.protobuf.internal.containers.ScalarMap[builtins.str, builtins.int]:
+        """With `allow_deltas`: the rank of each zone in the list, where 0 is the nearest. If there are ranks, the instances are
+        unordered. Sort them by rank, and equally near ones in a random order of your own.
+        """
 
     def __init__(
         self,
@@ -562,9 +601,12 @@ class DiscoveryServiceWatchResponse(google.protobuf.message.Message):
         has_more: builtins.bool = ...,
         offset: builtins.int = ...,
         sync: gossip_grpc.gen.gossip.v1.common_pb2.SyncState | None = ...,
+        is_delta: builtins.bool = ...,
+        removed: collections.abc.Iterable[global___Instance] | None = ...,
+        zone_ranks: collections.abc.Mapping[builtins.str, builtins.int] | None = ...,
     ) -> None: ...
     def HasField(self, field_name: typing.Literal["sync", b"sync"]) -> builtins.bool: ...
-    def ClearField(self, field_name: typing.Literal["has_more", b"has_more", "instances", b"instances", "offset", b"offset", "omitted", b"omitted", "sync", b"sync", "unchanged", b"unchanged"]) -> None: ...
+    def ClearField(self, field_name: typing.Literal["has_more", b"has_more", "instances", b"instances", "is_delta", b"is_delta", "offset", b"offset", "omitted", b"omitted", "removed", b"removed", "sync", b"sync", "unchanged", b"unchanged", "zone_ranks", b"zone_ranks"]) -> None: ...
 
 global___DiscoveryServiceWatchResponse = DiscoveryServiceWatchResponse
 

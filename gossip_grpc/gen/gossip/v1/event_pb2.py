@@ -26,7 +26,7 @@ from google.protobuf import timestamp_pb2 as google_dot_protobuf_dot_timestamp__
 from gossip_grpc.gen.gossip.v1 import common_pb2 as gossip_dot_v1_dot_common__pb2
 
 
-DESCRIPTOR = _descriptor_pool.Default().AddSerializedFile(b'\n\x15gossip/v1/event.proto\x12\tgossip.v1\x1a\x1fgoogle/protobuf/timestamp.proto\x1a\x16gossip/v1/common.proto\"\xc1\x01\n\x05\x45vent\x12\r\n\x05topic\x18\x01 \x01(\t\x12!\n\x07payload\x18\x02 \x01(\x0b\x32\x10.gossip.v1.Value\x12\x14\n\x0cordering_key\x18\x03 \x01(\t\x12\x1b\n\x03\x64ot\x18\x04 \x01(\x0b\x32\x0e.gossip.v1.Dot\x12\r\n\x05\x63lock\x18\x05 \x01(\x04\x12\x30\n\x0cpublish_time\x18\x06 \x01(\x0b\x32\x1a.google.protobuf.Timestamp\x12\x12\n\nrequest_id\x18\x07 \x01(\t\"\x9d\x01\n\x1a\x45ventServicePublishRequest\x12\r\n\x05topic\x18\x01 \x01(\t\x12!\n\x07payload\x18\x02 \x01(\x0b\x32\x10.gossip.v1.Value\x12\x14\n\x0cordering_key\x18\x03 \x01(\t\x12#\n\x07session\x18\x04 \x01(\x0b\x32\x12.gossip.v1.Session\x12\x12\n\nrequest_id\x18\x05 \x01(\t\"\\\n\x1b\x45ventServicePublishResponse\x12#\n\x07session\x18\x01 \x01(\x0b\x32\x12.gossip.v1.Session\x12\x18\n\x10repeated_request\x18\x02 \x01(\x08\"\xe4\x01\n\x1c\x45ventServiceSubscribeRequest\x12\x0e\n\x06topics\x18\x01 \x03(\t\x12+\n\x05start\x18\x02 \x01(\x0e\x32\x1c.gossip.v1.SubscriptionStart\x12\x14\n\x0cresume_token\x18\x03 \x01(\t\x12#\n\x07session\x18\x04 \x01(\x0b\x32\x12.gossip.v1.Session\x12\x1e\n\x06\x62\x65\x66ore\x18\x05 \x03(\x0b\x32\x0e.gossip.v1.Dot\x12\x13\n\x0breport_sync\x18\x1e \x01(\x08\x12\x17\n\x0freport_position\x18\x1f \x01(\x08\"\xa7\x02\n\x1d\x45ventServiceSubscribeResponse\x12.\n\x04kind\x18\x01 \x01(\x0e\x32 .gossip.v1.SubscriptionEventKind\x12\x1f\n\x05\x65vent\x18\x02 \x01(\x0b\x32\x10.gossip.v1.Event\x12\x14\n\x0cresume_token\x18\x03 \x01(\t\x12\r\n\x05\x63\x61use\x18\x04 \x01(\t\x12\x1e\n\x06\x62\x65\x66ore\x18\x05 \x03(\x0b\x32\x0e.gossip.v1.Dot\x12\"\n\x04sync\x18\x1e \x01(\x0b\x32\x14.gossip.v1.SyncState\x12*\n\x0breset_cause\x18\x1f \x01(\x0e\x32\x15.gossip.v1.ResetCause\x12 \n\x08position\x18  \x03(\x0b\x32\x0e.gossip.v1.Dot*t\n\x11SubscriptionStart\x12\"\n\x1eSUBSCRIPTION_START_UNSPECIFIED\x10\x00\x12\x1a\n\x16SUBSCRIPTION_START_NOW\x10\x01\x12\x1f\n\x1bSUBSCRIPTION_START_RETAINED\x10\x02*\xf3\x01\n\x15SubscriptionEventKind\x12\'\n#SUBSCRIPTION_EVENT_KIND_UNSPECIFIED\x10\x00\x12!\n\x1dSUBSCRIPTION_EVENT_KIND_RESET\x10\x01\x12#\n\x1fSUBSCRIPTION_EVENT_KIND_CURRENT\x10\x02\x12!\n\x1dSUBSCRIPTION_EVENT_KIND_EVENT\x10\x03\x12 \n\x1cSUBSCRIPTION_EVENT_KIND_SYNC\x10\x1e\x12$\n SUBSCRIPTION_EVENT_KIND_POSITION\x10\x1f*p\n\nResetCause\x12\x1b\n\x17RESET_CAUSE_UNSPECIFIED\x10\x00\x12!\n\x1dRESET_CAUSE_EVENTS_MAY_REPEAT\x10\x01\x12\"\n\x1eRESET_CAUSE_EVENTS_MAY_BE_LOST\x10\x02\x32\xe0\x01\n\x0c\x45ventService\x12\x64\n\x07Publish\x12%.gossip.v1.EventServicePublishRequest\x1a&.gossip.v1.EventServicePublishResponse\"\n\xf2\xe6&\x06\x08\x07\x10\x03\x18\x01\x12j\n\tSubscribe\x12\'.gossip.v1.EventServiceSubscribeRequest\x1a(.gossip.v1.EventServiceSubscribeResponse\"\x08\xf2\xe6&\x04\x08\x08\x10\x01\x30\x01\x42Z\n\x0cio.gossip.v1P\x01Z<github.com/gossip-grpc/gossip-grpc/gen/go/gossip/v1;gossipv1\xaa\x02\tGossip.V1b\x06proto3')
+DESCRIPTOR = _descriptor_pool.Default().AddSerializedFile(b'\n\x15gossip/v1/event.proto\x12\tgossip.v1\x1a\x1fgoogle/protobuf/timestamp.proto\x1a\x16gossip/v1/common.proto\"\xc1\x01\n\x05\x45vent\x12\r\n\x05topic\x18\x01 \x01(\t\x12!\n\x07payload\x18\x02 \x01(\x0b\x32\x10.gossip.v1.Value\x12\x14\n\x0cordering_key\x18\x03 \x01(\t\x12\x1b\n\x03\x64ot\x18\x04 \x01(\x0b\x32\x0e.gossip.v1.Dot\x12\r\n\x05\x63lock\x18\x05 \x01(\x04\x12\x30\n\x0cpublish_time\x18\x06 \x01(\x0b\x32\x1a.google.protobuf.Timestamp\x12\x12\n\nrequest_id\x18\x07 \x01(\t\"\x9d\x01\n\x1a\x45ventServicePublishRequest\x12\r\n\x05topic\x18\x01 \x01(\t\x12!\n\x07payload\x18\x02 \x01(\x0b\x32\x10.gossip.v1.Value\x12\x14\n\x0cordering_key\x18\x03 \x01(\t\x12#\n\x07session\x18\x04 \x01(\x0b\x32\x12.gossip.v1.Session\x12\x12\n\nrequest_id\x18\x05 \x01(\t\"\\\n\x1b\x45ventServicePublishResponse\x12#\n\x07session\x18\x01 \x01(\x0b\x32\x12.gossip.v1.Session\x12\x18\n\x10repeated_request\x18\x02 \x01(\x08\"\xfb\x01\n\x1c\x45ventServiceSubscribeRequest\x12\x0e\n\x06topics\x18\x01 \x03(\t\x12+\n\x05start\x18\x02 \x01(\x0e\x32\x1c.gossip.v1.SubscriptionStart\x12\x14\n\x0cresume_token\x18\x03 \x01(\t\x12#\n\x07session\x18\x04 \x01(\x0b\x32\x12.gossip.v1.Session\x12\x1e\n\x06\x62\x65\x66ore\x18\x05 \x03(\x0b\x32\x0e.gossip.v1.Dot\x12\x13\n\x0breport_sync\x18\x1e \x01(\x08\x12\x17\n\x0freport_position\x18\x1f \x01(\x08\x12\x15\n\rallow_batches\x18( \x01(\x08\"\xe0\x02\n\x1d\x45ventServiceSubscribeResponse\x12.\n\x04kind\x18\x01 \x01(\x0e\x32 .gossip.v1.SubscriptionEventKind\x12\x1f\n\x05\x65vent\x18\x02 \x01(\x0b\x32\x10.gossip.v1.Event\x12\x14\n\x0cresume_token\x18\x03 \x01(\t\x12\r\n\x05\x63\x61use\x18\x04 \x01(\t\x12\x1e\n\x06\x62\x65\x66ore\x18\x05 \x03(\x0b\x32\x0e.gossip.v1.Dot\x12\"\n\x04sync\x18\x1e \x01(\x0b\x32\x14.gossip.v1.SyncState\x12*\n\x0breset_cause\x18\x1f \x01(\x0e\x32\x15.gossip.v1.ResetCause\x12 \n\x08position\x18  \x03(\x0b\x32\x0e.gossip.v1.Dot\x12\x37\n\x05\x62\x61tch\x18( \x03(\x0b\x32(.gossip.v1.EventServiceSubscribeResponse*t\n\x11SubscriptionStart\x12\"\n\x1eSUBSCRIPTION_START_UNSPECIFIED\x10\x00\x12\x1a\n\x16SUBSCRIPTION_START_NOW\x10\x01\x12\x1f\n\x1bSUBSCRIPTION_START_RETAINED\x10\x02*\xf3\x01\n\x15SubscriptionEventKind\x12\'\n#SUBSCRIPTION_EVENT_KIND_UNSPECIFIED\x10\x00\x12!\n\x1dSUBSCRIPTION_EVENT_KIND_RESET\x10\x01\x12#\n\x1fSUBSCRIPTION_EVENT_KIND_CURRENT\x10\x02\x12!\n\x1dSUBSCRIPTION_EVENT_KIND_EVENT\x10\x03\x12 \n\x1cSUBSCRIPTION_EVENT_KIND_SYNC\x10\x1e\x12$\n SUBSCRIPTION_EVENT_KIND_POSITION\x10\x1f*p\n\nResetCause\x12\x1b\n\x17RESET_CAUSE_UNSPECIFIED\x10\x00\x12!\n\x1dRESET_CAUSE_EVENTS_MAY_REPEAT\x10\x01\x12\"\n\x1eRESET_CAUSE_EVENTS_MAY_BE_LOST\x10\x02\x32\xe0\x01\n\x0c\x45ventService\x12\x64\n\x07Publish\x12%.gossip.v1.EventServicePublishRequest\x1a&.gossip.v1.EventServicePublishResponse\"\n\xf2\xe6&\x06\x08\x07\x10\x03\x18\x01\x12j\n\tSubscribe\x12\'.gossip.v1.EventServiceSubscribeRequest\x1a(.gossip.v1.EventServiceSubscribeResponse\"\x08\xf2\xe6&\x04\x08\x08\x10\x01\x30\x01\x42Z\n\x0cio.gossip.v1P\x01Z<github.com/gossip-grpc/gossip-grpc/gen/go/gossip/v1;gossipv1\xaa\x02\tGossip.V1b\x06proto3')
 
 _globals = globals()
 _builder.BuildMessageAndEnumDescriptors(DESCRIPTOR, _globals)
@@ -38,12 +38,12 @@ if not _descriptor._USE_C_DESCRIPTORS:
   _globals['_EVENTSERVICE'].methods_by_name['Publish']._serialized_options = b'\362\346&\006\010\007\020\003\030\001'
   _globals['_EVENTSERVICE'].methods_by_name['Subscribe']._loaded_options = None
   _globals['_EVENTSERVICE'].methods_by_name['Subscribe']._serialized_options = b'\362\346&\004\010\010\020\001'
-  _globals['_SUBSCRIPTIONSTART']._serialized_start=1072
-  _globals['_SUBSCRIPTIONSTART']._serialized_end=1188
-  _globals['_SUBSCRIPTIONEVENTKIND']._serialized_start=1191
-  _globals['_SUBSCRIPTIONEVENTKIND']._serialized_end=1434
-  _globals['_RESETCAUSE']._serialized_start=1436
-  _globals['_RESETCAUSE']._serialized_end=1548
+  _globals['_SUBSCRIPTIONSTART']._serialized_start=1152
+  _globals['_SUBSCRIPTIONSTART']._serialized_end=1268
+  _globals['_SUBSCRIPTIONEVENTKIND']._serialized_start=1271
+  _globals['_SUBSCRIPTIONEVENTKIND']._serialized_end=1514
+  _globals['_RESETCAUSE']._serialized_start=1516
+  _globals['_RESETCAUSE']._serialized_end=1628
   _globals['_EVENT']._serialized_start=94
   _globals['_EVENT']._serialized_end=287
   _globals['_EVENTSERVICEPUBLISHREQUEST']._serialized_start=290
@@ -51,9 +51,9 @@ if not _descriptor._USE_C_DESCRIPTORS:
   _globals['_EVENTSERVICEPUBLISHRESPONSE']._serialized_start=449
   _globals['_EVENTSERVICEPUBLISHRESPONSE']._serialized_end=541
   _globals['_EVENTSERVICESUBSCRIBEREQUEST']._serialized_start=544
-  _globals['_EVENTSERVICESUBSCRIBEREQUEST']._serialized_end=772
-  _globals['_EVENTSERVICESUBSCRIBERESPONSE']._serialized_start=775
-  _globals['_EVENTSERVICESUBSCRIBERESPONSE']._serialized_end=1070
-  _globals['_EVENTSERVICE']._serialized_start=1551
-  _globals['_EVENTSERVICE']._serialized_end=1775
+  _globals['_EVENTSERVICESUBSCRIBEREQUEST']._serialized_end=795
+  _globals['_EVENTSERVICESUBSCRIBERESPONSE']._serialized_start=798
+  _globals['_EVENTSERVICESUBSCRIBERESPONSE']._serialized_end=1150
+  _globals['_EVENTSERVICE']._serialized_start=1631
+  _globals['_EVENTSERVICE']._serialized_end=1855
 # @@protoc_insertion_point(module_scope)

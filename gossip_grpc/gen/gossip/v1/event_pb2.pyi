@@ -260,6 +260,7 @@ class EventServiceSubscribeRequest(google.protobuf.message.Message):
     BEFORE_FIELD_NUMBER: builtins.int
     REPORT_SYNC_FIELD_NUMBER: builtins.int
     REPORT_POSITION_FIELD_NUMBER: builtins.int
+    ALLOW_BATCHES_FIELD_NUMBER: builtins.int
     start: global___SubscriptionStart.ValueType
     """Where to start if there is no resume token. Default: NOW."""
     resume_token: builtins.str
@@ -273,6 +274,10 @@ class EventServiceSubscribeRequest(google.protobuf.message.Message):
     """
     report_position: builtins.bool
     """Whether to send `position`. Without it, a failover reports EVENTS_MAY_BE_LOST more often than necessary."""
+    allow_batches: builtins.bool
+    """Whether the node may send several responses in one message, as `batch`, which costs far less CPU. Default: false.
+    Nodes up to 0.5.0 never do.
+    """
     @property
     def topics(self) -> google.protobuf.internal.containers.RepeatedScalarFieldContainer[builtins.str]:
         """Topics, or prefixes of topics that end in `*`. `*` alone means all topics. 1 to 100, each at most 512 bytes."""
@@ -299,9 +304,10 @@ class EventServiceSubscribeRequest(google.protobuf.message.Message):
         before: collections.abc.Iterable[gossip_grpc.gen.gossip.v1.common_pb2.Dot] | None = ...,
         report_sync: builtins.bool = ...,
         report_position: builtins.bool = ...,
+        allow_batches: builtins.bool = ...,
     ) -> None: ...
     def HasField(self, field_name: typing.Literal["session", b"session"]) -> builtins.bool: ...
-    def ClearField(self, field_name: typing.Literal["before", b"before", "report_position", b"report_position", "report_sync", b"report_sync", "resume_token", b"resume_token", "session", b"session", "start", b"start", "topics", b"topics"]) -> None: ...
+    def ClearField(self, field_name: typing.Literal["allow_batches", b"allow_batches", "before", b"before", "report_position", b"report_position", "report_sync", b"report_sync", "resume_token", b"resume_token", "session", b"session", "start", b"start", "topics", b"topics"]) -> None: ...
 
 global___EventServiceSubscribeRequest = EventServiceSubscribeRequest
 
@@ -319,6 +325,7 @@ class EventServiceSubscribeResponse(google.protobuf.message.Message):
     SYNC_FIELD_NUMBER: builtins.int
     RESET_CAUSE_FIELD_NUMBER: builtins.int
     POSITION_FIELD_NUMBER: builtins.int
+    BATCH_FIELD_NUMBER: builtins.int
     kind: global___SubscriptionEventKind.ValueType
     """The kind of response."""
     resume_token: builtins.str
@@ -347,6 +354,10 @@ class EventServiceSubscribeResponse(google.protobuf.message.Message):
         part of the subscription, or was reported as lost. POSITION has only the origins that changed. At most 10,000.
         """
 
+    @property
+    def batch(self) -> google.protobuf.internal.containers.RepeatedCompositeFieldContainer[global___EventServiceSubscribeResponse]:
+        """With `allow_batches`: consecutive responses, none of which is a batch. If there are any, ignore all other fields."""
+
     def __init__(
         self,
         *,
@@ -358,8 +369,9 @@ class EventServiceSubscribeResponse(google.protobuf.message.Message):
         sync: gossip_grpc.gen.gossip.v1.common_pb2.SyncState | None = ...,
         reset_cause: global___ResetCause.ValueType = ...,
         position: collections.abc.Iterable[gossip_grpc.gen.gossip.v1.common_pb2.Dot] | None = ...,
+        batch: collections.abc.Iterable[global___EventServiceSubscribeResponse] | None = ...,
     ) -> None: ...
     def HasField(self, field_name: typing.Literal["event", b"event", "sync", b"sync"]) -> builtins.bool: ...
-    def ClearField(self, field_name: typing.Literal["before", b"before", "cause", b"cause", "event", b"event", "kind", b"kind", "position", b"position", "reset_cause", b"reset_cause", "resume_token", b"resume_token", "sync", b"sync"]) -> None: ...
+    def ClearField(self, field_name: typing.Literal["batch", b"batch", "before", b"before", "cause", b"cause", "event", b"event", "kind", b"kind", "position", b"position", "reset_cause", b"reset_cause", "resume_token", b"resume_token", "sync", b"sync"]) -> None: ...
 
 global___EventServiceSubscribeResponse = EventServiceSubscribeResponse

@@ -466,6 +466,7 @@ class SetServiceWatchRequest(google.protobuf.message.Message):
     RESUME_TOKEN_FIELD_NUMBER: builtins.int
     SESSION_FIELD_NUMBER: builtins.int
     REPORT_SYNC_FIELD_NUMBER: builtins.int
+    ALLOW_BATCHES_FIELD_NUMBER: builtins.int
     prefix: builtins.str
     """Only keys that begin with this. At most 512 bytes. Default: all keys."""
     resume_token: builtins.str
@@ -473,6 +474,10 @@ class SetServiceWatchRequest(google.protobuf.message.Message):
     report_sync: builtins.bool
     """Whether to send SYNC whenever the node's sync status changes. Default: false, so that older clients receive only
     the kinds that they know.
+    """
+    allow_batches: builtins.bool
+    """Whether the node may send several responses in one message, as `batch`, which costs far less CPU. Default: false.
+    Nodes up to 0.5.0 never do.
     """
     @property
     def session(self) -> gossip_grpc.gen.gossip.v1.common_pb2.Session:
@@ -485,9 +490,10 @@ class SetServiceWatchRequest(google.protobuf.message.Message):
         resume_token: builtins.str = ...,
         session: gossip_grpc.gen.gossip.v1.common_pb2.Session | None = ...,
         report_sync: builtins.bool = ...,
+        allow_batches: builtins.bool = ...,
     ) -> None: ...
     def HasField(self, field_name: typing.Literal["session", b"session"]) -> builtins.bool: ...
-    def ClearField(self, field_name: typing.Literal["prefix", b"prefix", "report_sync", b"report_sync", "resume_token", b"resume_token", "session", b"session"]) -> None: ...
+    def ClearField(self, field_name: typing.Literal["allow_batches", b"allow_batches", "prefix", b"prefix", "report_sync", b"report_sync", "resume_token", b"resume_token", "session", b"session"]) -> None: ...
 
 global___SetServiceWatchRequest = SetServiceWatchRequest
 
@@ -507,6 +513,7 @@ class SetServiceWatchResponse(google.protobuf.message.Message):
     OBSERVE_TIME_FIELD_NUMBER: builtins.int
     REASON_FIELD_NUMBER: builtins.int
     SYNC_FIELD_NUMBER: builtins.int
+    BATCH_FIELD_NUMBER: builtins.int
     kind: global___SetEventKind.ValueType
     """The kind of event."""
     key: builtins.str
@@ -535,6 +542,10 @@ class SetServiceWatchResponse(google.protobuf.message.Message):
     def sync(self) -> gossip_grpc.gen.gossip.v1.common_pb2.SyncState:
         """In CURRENT and SYNC: the node's sync state."""
 
+    @property
+    def batch(self) -> google.protobuf.internal.containers.RepeatedCompositeFieldContainer[global___SetServiceWatchResponse]:
+        """With `allow_batches`: consecutive responses, none of which is a batch. If there are any, ignore all other fields."""
+
     def __init__(
         self,
         *,
@@ -548,8 +559,9 @@ class SetServiceWatchResponse(google.protobuf.message.Message):
         observe_time: google.protobuf.timestamp_pb2.Timestamp | None = ...,
         reason: global___SetChangeReason.ValueType = ...,
         sync: gossip_grpc.gen.gossip.v1.common_pb2.SyncState | None = ...,
+        batch: collections.abc.Iterable[global___SetServiceWatchResponse] | None = ...,
     ) -> None: ...
     def HasField(self, field_name: typing.Literal["dot", b"dot", "element", b"element", "observe_time", b"observe_time", "sync", b"sync"]) -> builtins.bool: ...
-    def ClearField(self, field_name: typing.Literal["cause", b"cause", "clock", b"clock", "dot", b"dot", "element", b"element", "key", b"key", "kind", b"kind", "observe_time", b"observe_time", "reason", b"reason", "resume_token", b"resume_token", "sync", b"sync"]) -> None: ...
+    def ClearField(self, field_name: typing.Literal["batch", b"batch", "cause", b"cause", "clock", b"clock", "dot", b"dot", "element", b"element", "key", b"key", "kind", b"kind", "observe_time", b"observe_time", "reason", b"reason", "resume_token", b"resume_token", "sync", b"sync"]) -> None: ...
 
 global___SetServiceWatchResponse = SetServiceWatchResponse

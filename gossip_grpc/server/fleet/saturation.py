@@ -1,0 +1,57 @@
+"""Tells the operator when a node has more clients than it can serve."""
+
+from __future__ import annotations
+
+import time
+from collections import deque
+
+from gossip_grpc.runtime.logs import get_logger
+from gossip_grpc.watch.log import Watchers
+
+SATURATED_WATCH_SHARE = 0.85
+"""The share of `max_watchers` that counts as saturation. Clients that share one token get at most 8/9."""
+
+SATURATED_CPU_SHARE, CPU_SAMPLES = 0.6, 5
+"""The share of a core at which the event loop is saturated, over this many samples. gRPC's threads need CPU too."""
+
+MIN_FLEET_WATCHERS = 100
+"""With fewer watchers, a busy event loop is probably serving a bulk job or an embedding application."""
+
+
+class SaturationMonitor:
+    """Samples a node's load, and logs when saturation begins and ends.
+
+    Attributes:
+        problems: for each saturated resource, `watchers` or `cpu`, a description with the remedy.
+    """
+
+    RESOURCES = ("watchers", "cpu")
+
+    def __init__(self, node_id: str, watchers: Watchers) -> None:
+        self.problems: dict[str, str] = {}
+        self._watchers = watchers
+        self._samples: deque[tuple[float, float]] = deque(maxlen=CPU_SAMPLES)  # the time, and the loop's CPU time
+        self._log = get_logger(node_id=node_id)
+
+    def take_sample(self) -> None:
+        """Update `problems`. Call this every few seconds, on the event loop."""
+        before, self.problems = self.problems, {}
+        used, limit = self._watchers.count, self._watchers.count + self._watchers.free_slots
+        if used > SATURATED_WATCH_SHARE * limit:
+            self.problems["watchers"] = (
+                f"{used:,} of {limit:,} watch slots are in use. Add nodes, or raise max_watchers"
+            )
+        if (share := self._measure_cpu_share()) > SATURATED_CPU_SHARE and used >= MIN_FLEET_WATCHERS:
+            self.problems["cpu"] = (
+                f"its event loop needs {share:.0%} of a core for {used:,} watchers and their calls. Add nodes, or "
+                "replace repeated reads with watches"
+            )
+        for resource in sorted(self.problems.keys() - before.keys()):
+            self._log.warning("this node is saturated", resource=resource, problem=self.problems[resource])
+        if before and not self.problems:
+            self._log.info("this node is no longer saturated")
+
+    def _measure_cpu_share(self) -> float:
+        self._samples.append((time.monotonic(), time.thread_time()))
+        (begun, cpu_before), (now, cpu) = self._samples[0], self._samples[-1]
+        return (cpu - cpu_before) / (now - begun) if len(self._samples) == CPU_SAMPLES and now > begun else 0.0

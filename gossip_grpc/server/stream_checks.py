@@ -1,0 +1,66 @@
+"""Ends a stream as soon as a check fails, such as that of its caller's permission. Does not depend on gRPC."""
+
+from __future__ import annotations
+
+import asyncio
+import contextlib
+from collections.abc import AsyncGenerator, Callable
+from typing import Any, TypeAlias
+
+IDLE_CHECK_INTERVAL = 1.0
+"""Seconds between checks of an idle stream."""
+
+StreamCheck: TypeAlias = Callable[[], None]
+"""Raises ProtocolError to end a stream."""
+
+
+class StreamChecker:
+    """Checks the streams of one listener. One timer serves all of them, because a timer costs more than a check."""
+
+    def __init__(self) -> None:
+        self._idle: dict[asyncio.Timeout, StreamCheck] = {}
+        self._errors: dict[asyncio.Timeout, Exception] = {}
+        self._has_timer = False
+
+    async def guard_stream(self, responses: AsyncGenerator[Any, None], check: StreamCheck) -> AsyncGenerator[Any, None]:
+        """Yield responses for as long as `check` passes. It runs before each response, and periodically while idle."""
+        async with contextlib.aclosing(responses):
+            while True:
+                interruption, response = asyncio.timeout(None), None
+                self._idle[interruption] = check
+                self._schedule_timer()
+                try:
+                    async with interruption:
+                        response = await anext(responses, None)
+                except TimeoutError:
+                    if interruption not in self._errors:
+                        raise
+                finally:
+                    self._idle.pop(interruption, None)
+                    error = self._errors.pop(interruption, None)
+                if error is not None:
+                    try:
+                        raise error
+                    finally:
+                        del error  # its traceback refers to this frame
+                if response is None:
+                    return
+                check()
+                yield response
+
+    def _schedule_timer(self) -> None:
+        if self._idle and not self._has_timer:
+            self._has_timer = True
+            # unsupervised: `_check_idle_streams` never raises
+            asyncio.get_running_loop().call_later(IDLE_CHECK_INTERVAL, self._check_idle_streams)
+
+    def _check_idle_streams(self) -> None:
+        self._has_timer = False
+        for interruption, check in list(self._idle.items()):
+            try:
+                check()
+            except Exception as error:  # noqa: BLE001  the stream raises it
+                del self._idle[interruption]
+                self._errors[interruption] = error
+                interruption.reschedule(0)
+        self._schedule_timer()
