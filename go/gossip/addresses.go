@@ -31,6 +31,7 @@ var (
 type target struct {
 	address  string
 	priority uint16
+	weight   uint16
 	lot      float64
 }
 
@@ -90,7 +91,7 @@ func (s *addressSource) refresh(ctx context.Context, shuffle bool) error {
 		var hosts []string
 		hosts, err = s.resolver.LookupHost(ctx, record.Target)
 		for _, host := range hosts {
-			next := target{address: net.JoinHostPort(host, strconv.Itoa(int(record.Port))), priority: record.Priority}
+			next := target{address: net.JoinHostPort(host, strconv.Itoa(int(record.Port))), priority: record.Priority, weight: record.Weight}
 			if shuffle {
 				next.lot = rand.ExpFloat64() / max(float64(record.Weight), zeroWeight)
 			}

@@ -7,6 +7,7 @@ import (
 	"math/rand/v2"
 	"slices"
 	"strings"
+	"sync"
 	"time"
 
 	"google.golang.org/genproto/googleapis/rpc/errdetails"
@@ -23,7 +24,7 @@ import (
 
 const (
 	callTimeout    = 10 * time.Second
-	slowCall       = 500 * time.Millisecond // a call that takes longer triggers a health check
+	slowCall       = 500 * time.Millisecond // a call that takes longer triggers a health check of a polled node
 	initialBackoff = 100 * time.Millisecond
 	maxBackoff     = time.Second
 )
@@ -100,10 +101,12 @@ func (c failoverConn) Invoke(ctx context.Context, method string, request, respon
 		}
 		attempt, cancel := ctx, func() {}
 		if canRepeat {
-			attempt, cancel = l.bind(ctx)
+			attempt, cancel = bind(ctx, l.trusted)
 		}
 		var reached peer.Peer // stays empty unless the request was given to a connection
+		l.calls.Add(1)
 		err = l.conn.Invoke(attempt, method, request, response, append(slices.Clip(options), grpc.Peer(&reached))...)
+		l.calls.Add(-1)
 		cancel()
 		if err == nil {
 			return nil
@@ -113,7 +116,7 @@ func (c failoverConn) Invoke(ctx context.Context, method string, request, respon
 		if !canRetry {
 			return err
 		}
-		if !l.awaitRetry(ctx, failures) {
+		if !l.awaitRetry(ctx, backoffAfter(failures)) {
 			if errors.Is(ctx.Err(), context.Canceled) {
 				return status.FromContextError(ctx.Err()).Err()
 			}
@@ -127,8 +130,11 @@ func (c failoverConn) NewStream(ctx context.Context, desc *grpc.StreamDesc, meth
 	if err != nil {
 		return nil, err
 	}
-	stream, err := l.conn.NewStream(ctx, desc, method, options...)
+	l.calls.Add(1)
+	release := sync.OnceFunc(func() { l.calls.Add(-1) })
+	stream, err := l.conn.NewStream(ctx, desc, method, append(slices.Clip(options), grpc.OnFinish(func(error) { release() }))...)
 	if err != nil {
+		release()
 		c.reportFailure(l, err)
 	}
 	return stream, err
@@ -139,12 +145,16 @@ func (c *Client) reportFailure(l *link, err error) bool {
 	reason := Reason(err)
 	isRejected := isRejection(err)
 	if isRejected {
-		l.rejection.Store(&err)
-	}
-	if isRejected || reason == "" {
+		l.reportRejection(err)
+	} else if reason == "" {
 		c.requestCheck()
 	}
 	return isRejected
+}
+
+func (l *link) reportRejection(err error) {
+	l.rejection.Store(&err)
+	notify(l.changed)
 }
 
 func retryRule(method string) gossipv1.Retry {
@@ -171,10 +181,10 @@ func withRequestID(ctx context.Context, request proto.Message) proto.Message {
 }
 
 // awaitRetry backs off, but no longer than until the link is replaced. It returns false if ctx has ended.
-func (l *link) awaitRetry(ctx context.Context, failures int) bool {
-	bound, cancel := l.bind(ctx)
+func (l *link) awaitRetry(ctx context.Context, backoff time.Duration) bool {
+	bound, cancel := bind(ctx, l.inUse)
 	defer cancel()
-	sleep(bound, backoffAfter(failures))
+	sleep(bound, backoff)
 	return ctx.Err() == nil
 }
 

@@ -1,8 +1,8 @@
 // Package gossip is a small client for a gossip-grpc cluster: calls with failover, service registration, watches and
 // rate limits. Requests and responses are the generated types of package gossipv1.
 //
-// A client uses one node at a time. It checks that node's health in the background, and moves all calls and streams to
-// another node when the check fails.
+// A client uses one node at a time. It follows that node's heartbeats, and moves all calls and streams to another node
+// when they stop or report a partition.
 package gossip
 
 import (
@@ -63,15 +63,14 @@ type Client struct {
 	current       atomic.Pointer[link]
 	clusterName   *atomic.Pointer[string]
 	problem       atomic.Pointer[error] // why the last search has found no node
-	registrations atomic.Int64
-	limiters      sync.Map // the open limiters, as keys
-	checkRequests chan struct{}
+	streams       atomic.Int64          // the open watches, responders and registrations
+	limiters      sync.Map              // the open limiters, as keys
 	isForLimiters bool
 	limiterClient func() *Client
 }
 
-// Connect creates a client from the environment: GOSSIP_TLS_CA, GOSSIP_TLS_NAME, GOSSIP_TOKEN and, if no addresses are
-// given, GOSSIP_ADDRESS (default 127.0.0.1:7947).
+// Connect creates a client from the environment: GOSSIP_TLS_CA, GOSSIP_TLS_CERT, GOSSIP_TLS_KEY, GOSSIP_TLS_NAME,
+// GOSSIP_TOKEN and, if no addresses are given, GOSSIP_ADDRESS (default 127.0.0.1:7947).
 func Connect(addresses ...string) (*Client, error) {
 	if len(addresses) == 0 {
 		listed := cmp.Or(os.Getenv("GOSSIP_ADDRESS"), "127.0.0.1:"+defaultPort)
@@ -87,8 +86,18 @@ func Connect(addresses ...string) (*Client, error) {
 		if !config.TLS.RootCAs.AppendCertsFromPEM(pem) {
 			return nil, fmt.Errorf("gossip: GOSSIP_TLS_CA: %s has no certificate; create one with `gossip-grpc key ca`", path)
 		}
+		if cert, key := os.Getenv("GOSSIP_TLS_CERT"), os.Getenv("GOSSIP_TLS_KEY"); cert != "" && key != "" {
+			// Read for each connection, so that a renewed certificate needs no restart.
+			config.TLS.GetClientCertificate = func(*tls.CertificateRequestInfo) (*tls.Certificate, error) {
+				pair, err := tls.LoadX509KeyPair(cert, key)
+				if err != nil {
+					return nil, fmt.Errorf("gossip: GOSSIP_TLS_CERT and GOSSIP_TLS_KEY: %w", err)
+				}
+				return &pair, nil
+			}
+		}
 	} else if os.Getenv("GOSSIP_CLUSTER_KEY_FILE") != "" {
-		return nil, errors.New("gossip: this client cannot use GOSSIP_CLUSTER_KEY_FILE; set GOSSIP_TLS_CA and GOSSIP_TOKEN")
+		return nil, errors.New("gossip: this client cannot use GOSSIP_CLUSTER_KEY_FILE; set GOSSIP_TLS_CA, and either GOSSIP_TOKEN or GOSSIP_TLS_CERT and GOSSIP_TLS_KEY")
 	}
 	return New(config)
 }
@@ -129,7 +138,7 @@ func (c *Client) hasSeveralNodes() bool { return len(c.sources) > 1 || c.sources
 
 // start creates the stubs, and runs the monitor until ctx ends or the client is closed.
 func (c *Client) start(ctx context.Context, sources []addressSource) {
-	c.holder, c.checkRequests = rand.Text(), make(chan struct{}, 1)
+	c.holder = rand.Text()
 	for _, source := range sources {
 		c.sources = append(c.sources, &source)
 	}
@@ -142,8 +151,8 @@ func (c *Client) start(ctx context.Context, sources []addressSource) {
 	c.Discovery = gossipv1.NewDiscoveryServiceClient(conn)
 	c.Query = gossipv1.NewQueryServiceClient(conn)
 	c.ctx, c.cancel = context.WithCancelCause(ctx)
-	c.current.Store(c.newLink("", nil))
-	c.background.Go(c.monitor)
+	c.current.Store(c.newLink(""))
+	c.background.Go((&monitor{Client: c}).run)
 }
 
 // Address returns the address of the node in use, or "" before the first connection.

@@ -61,16 +61,13 @@ func TestServiceStartsDuringAnOutageAndRegistersLater(t *testing.T) {
 
 func TestNewConnectionToTheSameAddressIsNoFailover(t *testing.T) {
 	t.Parallel()
-	n := startNode(t, "a")
-	client, hasLogged := connectWithLog(t, gossip.Config{Addresses: []string{n.Address}})
+	address := freeAddress("127.0.56.7")
+	n := startNode(t, "a", "--client-listen", address)
+	client, hasLogged := connectWithLog(t, gossip.Config{Addresses: []string{address}, RegisterWait: waitTimeout})
 	must(0, client.Register(bounded(t), &gossip.Registration{Service: "shop", Port: 1}))
-	eventually(t, func() bool {
-		n.hang()
-		time.Sleep(3 * time.Second) // long enough to fail a health check, but not the connection attempt after it
-		must(0, n.Process.Signal(syscall.SIGCONT))
-		awaitInstance(t, n, "shop")
-		return hasLogged("reconnected") || hasLogged("failing over")
-	})
+	kill(n.Cmd)
+	awaitInstance(t, startNode(t, "a", "--client-listen", address), "shop")
+	eventually(t, func() bool { return hasLogged("reconnected") || hasLogged("failing over") })
 	if hasLogged("failing over") {
 		t.Fatal("the client has logged a failover")
 	}

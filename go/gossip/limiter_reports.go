@@ -19,12 +19,7 @@ const (
 	unsupportedRetryInterval = time.Minute
 )
 
-func (l *Limiter) requestReport() {
-	select {
-	case l.wakeups <- struct{}{}:
-	default:
-	}
-}
+func (l *Limiter) requestReport() { notify(l.wakeups) }
 
 // reportLoop sends reports while there is anything to report, and the last ones when ctx ends.
 func (l *Limiter) reportLoop(ctx context.Context) {
@@ -93,7 +88,7 @@ func (l *Limiter) sendReport() (*gossipv1.CounterServiceReportHitsResponse, erro
 
 // watchRecalls reports early when another caller waits for this limiter's hits. The reports notice any outage.
 func (l *Limiter) watchRecalls(ctx context.Context) {
-	ctx, cancel := l.client.current.Load().bind(ctx)
+	ctx, cancel := bind(ctx, l.client.current.Load().inUse)
 	defer cancel()
 	request := &gossipv1.CounterServiceWatchRecallsRequest{Prefix: l.limit.Prefix, LimiterId: l.ledger.id}
 	for recall := range responses(l.client.Counter.WatchRecalls(ctx, request)) {

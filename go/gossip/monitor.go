@@ -1,318 +1,159 @@
 package gossip
 
 import (
-	"context"
 	"errors"
-	"fmt"
+	"math/rand/v2"
 	"slices"
-	"strings"
-	"sync/atomic"
 	"time"
-
-	"google.golang.org/grpc"
-	"google.golang.org/grpc/backoff"
-	"google.golang.org/grpc/codes"
-	"google.golang.org/grpc/credentials"
-	"google.golang.org/grpc/credentials/insecure"
-	"google.golang.org/grpc/health/grpc_health_v1"
-	"google.golang.org/grpc/keepalive"
-	"google.golang.org/grpc/metadata"
-	"google.golang.org/grpc/status"
 )
 
 const (
-	// A cluster declares a silent node dead after 3.5 s at the earliest, and hides its instances. A registration must
-	// have moved by then, which gRPC's keepalive cannot achieve: its minimum interval is 10 s.
-	registeredCheckInterval = time.Second
-	checkTimeout            = 1500 * time.Millisecond
-	idleCheckInterval       = 4 * time.Second
-	minCheckInterval        = 100 * time.Millisecond
+	// All clients of a node search at the same time, and a search may connect to that node again. So the backoff between
+	// searches grows with their number, and doubles up to maxSearchDoublings times.
+	searchBackoffPerClient = 5 * time.Millisecond
+	maxSearchDoublings     = 3
 
-	connectTimeout = 3 * time.Second
-	connectStagger = 250 * time.Millisecond // head start of each address over the next, as in RFC 8305
-	drainPeriod    = 5 * time.Second        // a replaced connection stays open for its writes and registrations
-
-	clusterKey = "gossip-cluster"
+	returnInterval = 3 * time.Second // between the limiters' checks of earlier addresses
+	rebalanceRatio = 0.9
 )
 
-var errPartitioned = errors.New("the node is partitioned from its cluster")
-
-// link is the connection to one node.
-type link struct {
-	address   string
-	conn      *grpc.ClientConn // nil until the client has found its first node
-	inUse     context.Context  // ends when the link is replaced, or the client is closed
-	retire    context.CancelFunc
-	rejection atomic.Pointer[error] // an error that calls for another node, even if this one is healthy
-
-	// When returnToEarlierNode last searched, and what it found.
-	searchedAt time.Time
-	recovered  string
+// monitor decides which node a client uses.
+type monitor struct {
+	*Client
+	failures  int       // consecutive searches that have found no better node
+	notBefore time.Time // of the next search, while the current node responds
+	isWarned  bool
+	returnAt  time.Time
+	recovered string // an earlier address that was in sync at the limiters' last check
 }
 
-func (l *link) isTo(t target) bool { return l.address == t.address }
-
-func (c *Client) newLink(address string, conn *grpc.ClientConn) *link {
-	ctx, cancel := context.WithCancel(c.ctx)
-	return &link{address: address, conn: conn, inUse: ctx, retire: cancel}
-}
-
-// bind returns a context that also ends when the link is replaced.
-func (l *link) bind(ctx context.Context) (context.Context, context.CancelFunc) {
-	ctx, cancel := context.WithCancel(ctx)
-	stop := context.AfterFunc(l.inUse, cancel)
-	return ctx, func() { stop(); cancel() }
-}
-
-func (l *link) close() {
-	l.retire()
-	if l.conn != nil {
-		_ = l.conn.Close()
-	}
-}
-
-// awaitLink returns the link in use. It waits only if the client has never had one.
-func (c *Client) awaitLink(ctx context.Context) (*link, error) {
-	for c.ctx.Err() == nil {
-		l := c.current.Load()
-		if l.conn != nil {
-			return l, nil
+// run keeps the client at a healthy node until it is closed.
+func (m *monitor) run() {
+	defer func() { m.current.Load().close() }()
+	for m.ctx.Err() == nil {
+		l := m.current.Load()
+		state := l.state.Load()
+		problem := state.problem()
+		if problem == nil && m.isWarned {
+			m.config.Logger.Info("gossip: a healthy node is available again", "address", l.address)
+			m.isWarned, m.failures = false, 0
+		}
+		if problem != nil && problem != errPartitioned {
+			if !m.failOver(l, problem, isAnyNode) {
+				sleep(m.ctx, backoffAfter(m.failures))
+			}
+			continue
+		}
+		if time.Now().After(m.notBefore) {
+			m.lookForBetterNode(l, state)
+		}
+		if state.GetShouldReconnect() && l.inUse.Err() == nil {
+			m.moveAsPlanned(l, []target{{address: l.address}}, func(s *nodeState) bool { return s.isInSync() || !state.isInSync() })
+		}
+		wait := time.Until(state.validUntil)
+		if left := time.Until(m.notBefore); left > 0 {
+			wait = min(wait, left)
 		}
 		select {
 		case <-l.inUse.Done():
-		case <-ctx.Done():
-			if problem := c.problem.Load(); problem != nil && !errors.Is(ctx.Err(), context.Canceled) {
-				return nil, status.Errorf(codes.Unavailable, "gossip: no node is available: %v", *problem)
-			}
-			return nil, status.FromContextError(ctx.Err()).Err()
-		}
-	}
-	return nil, ErrClosed
-}
-
-func (c *Client) requestCheck() {
-	select {
-	case c.checkRequests <- struct{}{}:
-	default:
-	}
-}
-
-// monitor keeps the client at a healthy node until it is closed.
-func (c *Client) monitor() {
-	defer func() { c.current.Load().close() }()
-	for failures := 0; ; {
-		interval := idleCheckInterval
-		if c.registrations.Load() > 0 {
-			interval = registeredCheckInterval
-		}
-		pause := minCheckInterval
-		if err := c.ensureHealthyLink(); err == nil {
-			if failures > 0 {
-				c.config.Logger.Info("gossip: a healthy node is available again", "address", c.Address())
-			}
-			failures = 0
-		} else if c.ctx.Err() == nil {
-			c.problem.Store(&err)
-			if failures++; failures == 1 {
-				c.config.Logger.Warn("gossip: no healthy node is available", "error", err)
-			}
-			pause, interval = backoffAfter(failures), 0
-		}
-		if !sleep(c.ctx, pause) {
-			return
-		}
-		select {
-		case <-c.ctx.Done():
-			return
-		case <-c.checkRequests:
-		case <-time.After(interval - pause):
+		case <-l.changed:
+		case <-time.After(wait):
 		}
 	}
 }
 
-// ensureHealthyLink checks the link in use, and replaces it if it has a problem and another node is better.
-func (c *Client) ensureHealthyLink() error {
-	old := c.current.Load()
-	var cause error
-	if rejection := old.rejection.Swap(nil); rejection != nil {
-		cause = *rejection
-	} else if old.conn != nil {
-		if _, cause = c.checkHealth(c.ctx, old.conn, checkTimeout); cause == nil {
-			if c.isForLimiters {
-				c.returnToEarlierNode(old)
-			}
-			return nil
-		}
+// lookForBetterNode leaves a node that still serves, if there is a reason to.
+func (m *monitor) lookForBetterNode(l *link, state *nodeState) {
+	switch rejection := l.rejection.Swap(nil); {
+	case state.problem() == errPartitioned && rejection == nil:
+		m.failOver(l, errPartitioned, (*nodeState).isInSync)
+	case rejection != nil:
+		m.failOver(l, *rejection, func(s *nodeState) bool {
+			hasRoom := s.FreeWatchSlots > 2*state.FreeWatchSlots && int64(s.FreeWatchSlots) >= m.streams.Load()-l.holds.Load()
+			isPolled := s.NodeId == ""
+			return isPolled || s.NodeId != state.NodeId && (hasRoom || Reason(*rejection) != "WATCH_LIMIT")
+		})
+	case state.ShouldRebalance:
+		_, _ = m.listTargets() // after a failed lookup, the previous addresses are good enough
+		targets := m.listEqualTargets()
+		m.moveAsPlanned(l, targets[:min(len(targets), 1)], func(s *nodeState) bool {
+			return s.isInSync() && s.Clients > 0 && float64(s.Clients) < rebalanceRatio*float64(state.Clients)
+		})
+	case m.isForLimiters:
+		m.returnToEarlierNode(l)
 	}
-	targets, lookupErr := c.listTargets()
+}
+
+// failOver replaces a link that has a problem, and returns false if it finds no suitable node.
+func (m *monitor) failOver(old *link, cause error, isSuitable func(*nodeState) bool) bool {
+	targets, lookupErr := m.listTargets()
 	// The current address comes last, because a new connection may lead to another node behind it.
 	if i := slices.IndexFunc(targets, old.isTo); i >= 0 {
 		targets = append(slices.Delete(targets, i, i+1), target{address: old.address})
-	}
-	next, err := c.findNode(targets, errors.Is(cause, errPartitioned))
-	if err != nil {
-		return errors.Join(cause, err, lookupErr)
-	}
-	c.replaceLink(old, next)
-	if old.conn != nil {
-		if next.address == old.address {
-			c.config.Logger.Info("gossip: reconnected", "address", next.address, "error", cause)
-		} else {
-			c.config.Logger.Warn("gossip: failing over", "from", old.address, "to", next.address, "error", cause)
+		if cause == errSilent && len(targets) == 1 { // a load balancer may choose the silent node again
+			targets = slices.Repeat(targets, 4)
 		}
 	}
-	return nil
+	next, err := m.findNode(targets, isSuitable)
+	state := old.state.Load()
+	if err != nil {
+		if old.conn != nil {
+			err = errors.Join(cause, err)
+		}
+		m.recordFailedSearch(state, errors.Join(err, lookupErr))
+		return false
+	}
+	m.failures, m.notBefore = 0, time.Now().Add(initialBackoff)
+	if (cause == errSilent || cause == errPartitioned) && state.problem() == nil { // the node has recovered meanwhile
+		next.close()
+		return true
+	}
+	m.replaceLink(old, next, false)
+	if next.address == old.address {
+		m.config.Logger.Info("gossip: reconnected", "address", next.address, "node", next.state.Load().GetNodeId(), "error", cause)
+	} else if old.conn != nil {
+		m.config.Logger.Warn("gossip: failing over", "from", old.address, "to", next.address, "error", cause)
+	}
+	return true
 }
 
-func (c *Client) replaceLink(old, next *link) {
-	c.current.Store(next)
-	old.retire()
-	c.background.Go(func() { sleep(c.ctx, drainPeriod); old.close() })
+func (m *monitor) recordFailedSearch(state *nodeState, err error) {
+	crowd := time.Duration(state.GetClients()) * searchBackoffPerClient << min(m.failures, maxSearchDoublings)
+	m.failures++
+	m.notBefore = time.Now().Add(backoffAfter(m.failures) + rand.N(2*crowd+1))
+	m.problem.Store(&err)
+	if !m.isWarned && state.problem() != nil && m.ctx.Err() == nil {
+		m.isWarned = true
+		m.config.Logger.Warn("gossip: no healthy node is available", "error", err)
+	}
+}
+
+func (m *monitor) moveAsPlanned(old *link, targets []target, isSuitable func(*nodeState) bool) {
+	if next, err := m.findNode(targets, isSuitable); err == nil {
+		m.replaceLink(old, next, true)
+	}
 }
 
 // returnToEarlierNode moves to an earlier address whose node was in sync at two consecutive checks. All limiters thus meet
 // at one node again, where their limit is exact.
-func (c *Client) returnToEarlierNode(old *link) {
-	if time.Since(old.searchedAt) < idleCheckInterval/2 { // failed or slow calls request many checks
+func (m *monitor) returnToEarlierNode(old *link) {
+	if time.Now().Before(m.returnAt) {
 		return
 	}
-	old.searchedAt = time.Now()
-	targets, _ := c.listTargets() // after a failed lookup, the previous addresses are good enough
+	targets, _ := m.listTargets() // after a failed lookup, the previous addresses are good enough
 	if i := slices.IndexFunc(targets, old.isTo); i >= 0 {
 		targets = targets[:i]
 	}
-	switch next, err := c.findNode(targets, true); {
+	switch next, err := m.findNode(targets, (*nodeState).isInSync); {
 	case err != nil:
-		old.recovered = ""
-	case next.address != old.recovered:
-		old.recovered = next.address
+		m.recovered = ""
+	case next.address != m.recovered:
+		m.recovered = next.address
 		next.close()
 	default:
-		c.config.Logger.Info("gossip: the limiters return to an earlier address", "from", old.address, "to", next.address)
-		c.replaceLink(old, next)
+		m.config.Logger.Info("gossip: the limiters return to an earlier address", "from", old.address, "to", next.address)
+		m.recovered = ""
+		m.replaceLink(old, next, true)
 	}
+	m.returnAt = time.Now().Add(returnInterval)
 }
-
-// listTargets resolves the SRV names, and returns all addresses in order of preference.
-func (c *Client) listTargets() (targets []target, err error) {
-	for _, source := range c.sources {
-		err = errors.Join(err, source.refresh(c.ctx, !c.isForLimiters))
-		targets = append(targets, source.targets...)
-	}
-	return targets, err
-}
-
-// findNode connects to the first serving node.
-func (c *Client) findNode(targets []target, mustBeInSync bool) (*link, error) {
-	problems := []error{errors.New("found no node to use")}
-	ctx, cancel := context.WithCancel(c.ctx)
-	defer cancel()
-	links, failures := make(chan *link), make(chan error, len(targets))
-	var startedAt time.Time
-	for started, failed := 0, 0; failed < len(targets); {
-		// A backup must not overtake a better record that is merely slow.
-		if started < len(targets) && (started == failed || targets[started].priority <= targets[started-1].priority ||
-			time.Since(startedAt) >= checkTimeout) {
-			address := targets[started].address
-			startedAt = time.Now()
-			started++
-			c.background.Go(func() {
-				l, err := c.dial(ctx, address, mustBeInSync)
-				if err != nil {
-					failures <- fmt.Errorf("%s: %w", address, err)
-					return
-				}
-				select {
-				case links <- l:
-				case <-ctx.Done():
-					l.close()
-					failures <- ctx.Err()
-				}
-			})
-		}
-		select {
-		case l := <-links:
-			return l, nil
-		case err := <-failures:
-			problems = append(problems, err)
-			failed++
-		case <-time.After(connectStagger):
-		}
-	}
-	return nil, errors.Join(problems...)
-}
-
-func (c *Client) dial(ctx context.Context, address string, mustBeInSync bool) (*link, error) {
-	transport := insecure.NewCredentials()
-	if c.config.TLS != nil {
-		transport = credentials.NewTLS(c.config.TLS)
-	}
-	target := address
-	if !strings.HasPrefix(address, "unix:") {
-		target = "passthrough:///" + strings.ReplaceAll(address, "%", "%25")
-	}
-	conn, err := grpc.NewClient(target,
-		grpc.WithTransportCredentials(transport),
-		grpc.WithPerRPCCredentials(callMetadata{c}),
-		grpc.WithNoProxy(),
-		grpc.WithDefaultCallOptions(grpc.MaxCallRecvMsgSize(16<<20)),
-		grpc.WithKeepaliveParams(keepalive.ClientParameters{Time: 10 * time.Second, Timeout: 5 * time.Second}),
-		grpc.WithConnectParams(grpc.ConnectParams{
-			Backoff:           backoff.Config{BaseDelay: initialBackoff, Multiplier: 2, Jitter: 0.2, MaxDelay: maxBackoff},
-			MinConnectTimeout: connectTimeout,
-		}),
-	)
-	if err != nil {
-		return nil, err
-	}
-	isInSync, err := c.checkHealth(ctx, conn, connectTimeout)
-	if err == nil || errors.Is(err, errPartitioned) {
-		if isInSync || !mustBeInSync {
-			return c.newLink(address, conn), nil
-		}
-		err = errors.New("the node is not in sync")
-	}
-	_ = conn.Close()
-	return nil, err
-}
-
-// checkHealth also pins the first cluster name that it sees, because an address may pass to another cluster.
-func (c *Client) checkHealth(ctx context.Context, conn *grpc.ClientConn, timeout time.Duration) (isInSync bool, err error) {
-	ctx, cancel := context.WithTimeout(ctx, timeout)
-	defer cancel()
-	var trailer metadata.MD
-	health, err := grpc_health_v1.NewHealthClient(conn).Check(ctx, &grpc_health_v1.HealthCheckRequest{}, grpc.Trailer(&trailer))
-	if err != nil {
-		return false, err
-	}
-	if health.Status != grpc_health_v1.HealthCheckResponse_SERVING {
-		return false, errors.New("the node is starting or stopping")
-	}
-	for _, name := range trailer[clusterKey] {
-		if c.clusterName.CompareAndSwap(nil, &name); *c.clusterName.Load() != name {
-			return false, fmt.Errorf("the node belongs to another cluster, %q", name)
-		}
-	}
-	sync := strings.Join(trailer["gossip-sync-status"], "")
-	if sync == "isolated" || sync == "minority" || sync == "gave_up" {
-		return false, errPartitioned
-	}
-	return sync == "in_sync", nil
-}
-
-// callMetadata adds the token and the cluster name to every call.
-type callMetadata struct{ client *Client }
-
-func (m callMetadata) GetRequestMetadata(context.Context, ...string) (map[string]string, error) {
-	pairs := map[string]string{}
-	if token := m.client.config.Token; token != "" {
-		pairs["authorization"] = "Bearer " + token
-	}
-	if name := m.client.clusterName.Load(); name != nil {
-		pairs[clusterKey] = *name
-	}
-	return pairs, nil
-}
-
-// RequireTransportSecurity is false, because a node may check tokens on loopback or a Unix socket without TLS.
-func (callMetadata) RequireTransportSecurity() bool { return false }

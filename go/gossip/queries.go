@@ -102,7 +102,9 @@ func (c *Client) Respond(ctx context.Context, name string, handler QueryHandler)
 	r := responder{handler: handler, slots: make(chan struct{}, maxRunningHandlers)}
 	request := &gossipv1.QueryServiceRespondRequest{Name: name}
 	return c.keepStreaming(ctx, "responder for "+name, request, func(ctx context.Context, l *link, onResponse func()) error {
-		ctx, cancel := l.bind(ctx)
+		l.responders.Add(1)
+		defer l.responders.Add(-1)
+		ctx, cancel := bind(ctx, l.trusted)
 		defer cancel()
 		stub := gossipv1.NewQueryServiceClient(l.conn)
 		reading, readAt := math.Inf(-1), time.Now() // the least delayed reading of the node's clock

@@ -51,14 +51,12 @@ func (c *Client) Register(ctx context.Context, registration *Registration) error
 			c.config.Logger.Warn("gossip: no node has accepted the " + name + " yet; retrying in the background")
 		}
 	}).Stop()
-	c.registrations.Add(1)
-	c.requestCheck() // switches to the shorter interval
 	go func() {
-		defer c.registrations.Add(-1)
 		defer cancel()
+		holder := &holder{request: request}
 		for {
 			err := c.keepStreaming(ctx, name, request, func(ctx context.Context, l *link, onResponse func()) error {
-				return hold(ctx, l, request, func() { onResponse(); setResult(nil) })
+				return holder.hold(ctx, l, func() { onResponse(); setResult(nil) })
 			})
 			if err == nil {
 				err = errors.New("another client has deregistered the instance")
@@ -77,12 +75,29 @@ func (c *Client) Register(ctx context.Context, registration *Registration) error
 	return <-result
 }
 
-// hold holds a registration at one node, and returns nil if it was deregistered. When the link is replaced, the call
-// stays open for the drainPeriod: a node that is merely slow would remove the instance before the next one has it.
-func hold(ctx context.Context, l *link, request *gossipv1.DiscoveryServiceHoldRequest, onResponse func()) error {
+// holder has the Hold calls of one registration.
+type holder struct {
+	request *gossipv1.DiscoveryServiceHoldRequest
+	// endAccepted ends the last call that a node has accepted. That call outlasts its link: a node that is merely slow would
+	// otherwise remove the instance before the next one has replicated it.
+	endAccepted context.CancelFunc
+}
+
+// hold holds the registration at one node, and returns nil if it was deregistered.
+func (h *holder) hold(ctx context.Context, l *link, onResponse func()) error {
+	ctx, cancel := context.WithCancel(ctx)
+	isAccepted := false
+	defer func() {
+		if !isAccepted {
+			cancel()
+		}
+	}()
+	l.holds.Add(1)
+	notify(l.checkRequests) // switches to the shorter interval
 	results := make(chan error)
 	go func() {
-		for _, err := range responses(gossipv1.NewDiscoveryServiceClient(l.conn).Hold(ctx, request)) {
+		defer l.holds.Add(-1)
+		for _, err := range responses(gossipv1.NewDiscoveryServiceClient(l.conn).Hold(ctx, h.request)) {
 			select {
 			case results <- err:
 			case <-l.inUse.Done():
@@ -98,6 +113,12 @@ func hold(ctx context.Context, l *link, request *gossipv1.DiscoveryServiceHoldRe
 				return nil
 			} else if err != nil {
 				return err
+			}
+			if !isAccepted {
+				if h.endAccepted != nil {
+					time.AfterFunc(drainPeriod, h.endAccepted)
+				}
+				isAccepted, h.endAccepted = true, cancel
 			}
 			onResponse()
 		}
