@@ -7,7 +7,7 @@ from __future__ import annotations
 
 import asyncio
 from collections.abc import AsyncGenerator, Callable, Iterable, Iterator, Mapping, Sequence
-from itertools import islice
+from itertools import chain, islice, starmap
 from os.path import commonprefix
 from typing import Any, Generic, NamedTuple, TypeVar, cast
 
@@ -252,26 +252,22 @@ class SetView(_PrefixView[SetUpdate, tuple[str, SortKey], set_pb2.SetServiceWatc
 
     def snapshot_chunks(self) -> Iterator[Iterable[set_pb2.SetServiceWatchResponse]]:
         """Yield the existing elements set by set, in order, with text before bytes."""
-        store = self._store
         self._reached = ("", _START_OF_SET)
-        while self._reached is not None:
-            key, last = self._reached
-            places = self._next_places(key, last)
-            if places:
-                self._reached = (key, places[-1])
-                yield (_encode_snapshot_element(key, place) for place in places)
-                continue
-            following = next(store.sets.keys.after(self.prefix, key), None)
-            self._reached = None if following is None else (following, _START_OF_SET)  # all earlier sets have been sent
+        while places := self._next_places(*self._reached):
+            self._reached = places[-1]
+            yield starmap(_encode_snapshot_element, places)
+        self._reached = None
 
-    def _next_places(self, key: str, last: SortKey) -> list[SortKey]:
-        places: list[SortKey] = []
+    def _next_places(self, last_key: str, last: SortKey) -> list[tuple[str, SortKey]]:
+        sets = self._store.sets
+        places: list[tuple[str, SortKey]] = []
         size = 0
-        for place in self._store.sets.sort_keys(key, last):
-            places.append(place)
-            size += len(place[1])
-            if len(places) == CHUNK_ITEMS or size > CHUNK_BYTES:
-                break
+        for key in chain([last_key], sets.keys.after(self.prefix, last_key)):
+            for place in sets.sort_keys(key, last if key == last_key else _START_OF_SET):
+                places.append((key, place))
+                size += len(place[1])
+                if len(places) == CHUNK_ITEMS or size > CHUNK_BYTES:
+                    return places
         return places
 
     def _position_of(self, update: SetUpdate) -> tuple[str, SortKey]:

@@ -13,6 +13,7 @@ from gossip_grpc.gen.gossip.v1 import (
     kv_pb2_grpc,
     set_pb2_grpc,
 )
+from tests.server.test_errors import told_by
 
 PARTITIONED = {"join": ("127.0.0.1:1",), "bootstrap_window": 0.1}
 """The settings of a node that gives up on its seeds."""
@@ -42,5 +43,5 @@ async def read_reason(call):
     try:
         await read_until(call, lambda response: response is grpc.aio.EOF)
     except grpc.aio.AioRpcError as error:
-        return error.trailing_metadata().get("gossip-reason")
+        return told_by(error).reason
     return None
