@@ -9,7 +9,17 @@ from typing import Any, TypeVar, cast
 
 from google.protobuf.message import Message
 
-__all__ = ["CLUSTER", "DEPARTED_SECONDS", "DOMAIN", "MAX_SILENCE", "PREFER_IN_SYNC", "REASON", "empty", "is_empty", "reading"]
+__all__ = [
+    "CLUSTER",
+    "DEPARTED_SECONDS",
+    "DOMAIN",
+    "MAX_SILENCE",
+    "PREFER_IN_SYNC",
+    "REASON",
+    "empty",
+    "is_empty",
+    "reading",
+]
 
 MAX_SILENCE = "gossip-max-silence"
 """Metadata key for a stream's keepalive interval in seconds.

@@ -662,7 +662,7 @@ async def test_a_snapshot_chunk_is_bounded_in_entries_and_bytes() -> None:
     assert sizes(KeyValueView(watched.store, "a")) == [200, 200, 100]
     assert sizes(KeyValueView(watched.store, "b")) == [2, 1]
     assert sizes(CounterView(watched.store, "")) == [200, 200, 100]
-    assert sizes(SetView(watched.store, "")) == [200, 200, 100, 2, 1]
+    assert sizes(SetView(watched.store, "")) == [200, 200, 102, 1]
 
 
 async def test_changes_outside_its_prefix_do_not_make_a_watcher_lag(
