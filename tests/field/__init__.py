@@ -9,7 +9,7 @@ the nodes must converge, and each guarantee is checked. The seed determines the 
 | --- | --- |
 | `faults.py` | generates the fault schedule of a seed, and injects the faults |
 | `world.py` | runs each node on its own host, with its own disk |
-| `people.py` | the clients, which record their calls and the results |
+| `workloads.py` | the clients, which record their calls and the results |
 | `history.py` | the recorded history |
 | `promises.py` | checks a history, without access to the nodes |
 | `run.py` | runs the acts |

@@ -16,7 +16,7 @@ LOADED = 20.0
 """Seconds until every process has loaded a new file: nodes and clients check every five seconds."""
 
 RIGHTS: dict[str, tuple[Role, dict[str, list[str]]]] = {
-    "people": (Role.WRITE, {}),
+    "workloads": (Role.WRITE, {}),
     "guest": (Role.READ, {"prefixes": ["keys/"]}),
 }
 
@@ -38,7 +38,7 @@ class Keys:
         self._present = self._make()
         self._write(self._present)
 
-    def client(self, address: str | list[str], who: str = "people", **options: Any) -> AsyncClient:
+    def client(self, address: str | list[str], who: str = "workloads", **options: Any) -> AsyncClient:
         """Create a client with a token."""
         trusted = CertificateFiles(ca=str(self._folder / "ca.crt"), name="gossip-grpc")
         return AsyncClient(address, **{"security": trusted, "token": self._folder / who, **options})
@@ -57,7 +57,7 @@ class Keys:
             self._put("former.key", old["key"])
             self.former = [
                 {"security": ClusterKeyFile(str(self._folder / "former.key")), "token": ""},
-                {"token": old["people"]},
+                {"token": old["workloads"]},
             ]
             self._present = new
 

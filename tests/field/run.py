@@ -16,9 +16,9 @@ from gossip_grpc.client import AsyncClient
 from gossip_grpc.client.results import MemberStatus
 from tests.field.faults import Fault, acts, carry_out
 from tests.field.history import Content, History, now
-from tests.field.people import People, people
 from tests.field.promises import AGREEMENT, PROMISES, RECOVERY, STALENESS, gaps
 from tests.field.short_lived import read_windows
+from tests.field.workloads import Workloads, workloads
 from tests.field.world import World, world
 from tests.networks import Network
 
@@ -104,7 +104,7 @@ async def _notice_stalls(world: World) -> None:
             waited[node.process.pid] = total
 
 
-async def play(world: World, clients: People, number: int, faults: list[Fault]) -> History:
+async def play(world: World, clients: Workloads, number: int, faults: list[Fault]) -> History:
     """Run one act: clients work during the faults; then the faults are healed, and all data is read."""
     former = world.history
     world.act = number
@@ -138,7 +138,7 @@ async def play(world: World, clients: People, number: int, faults: list[Fault]) 
     ]
     contents = await asyncio.gather(*(read(client, number, history.begun) for client in clients_of_all))
     history.contents = dict(zip(world.names, contents, strict=True))
-    await clients.seeker.ask_all()
+    await clients.resolver.ask_all()
     due = {event.payload for event in history.publications if history.is_heard(event)}
 
     for consumer in clients.consumers:
@@ -211,7 +211,7 @@ async def run(
     if plant:
         settings = settings | {"PYTHONPATH": str(PLANTED), "FIELD_PLANTED": plant}
     with Network() as network:
-        async with world(network, settings) as nodes, people(nodes, seed) as clients:
+        async with world(network, settings) as nodes, workloads(nodes, seed) as clients:
             tell(f"5 nodes agree after {time.monotonic() - begun:.1f} s {settings or ''}".rstrip())
             aside = [asyncio.create_task(_notice_stalls(nodes)), asyncio.create_task(nodes.keys.replace())]
             for number, faults in enumerate(islice(schedule or acts(seed, nodes.names), first - 1, None), first):

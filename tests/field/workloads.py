@@ -79,7 +79,7 @@ async def attempt(change: Change, call: Awaitable[object]) -> GossipError | None
         change.ended = now()
 
 
-class Wanderer:
+class SessionClient:
     """Moves between nodes with one session, and writes and reads keys, sets and leases."""
 
     def __init__(self, world: World, name: str, rng: Random) -> None:
@@ -330,7 +330,7 @@ EXIT_PROBABILITY = 0.01
 """The probability that a program ends, drawn ten times a second."""
 
 
-class Seeker:
+class ServiceResolver:
     """Queries the nodes in turn for instances of `web`, by gRPC, HTTP and DNS."""
 
     def __init__(self, world: World, rng: Random) -> None:
@@ -367,7 +367,7 @@ class Seeker:
         return [instance.port for instance in await self._clients[address].resolve("web")]
 
     async def _http(self, address: str) -> list[int]:
-        token = f"Authorization: Bearer {self._world.keys.token('people')}\r\nConnection: close"
+        token = f"Authorization: Bearer {self._world.keys.token('workloads')}\r\nConnection: close"
         question = f"GET /sd/prometheus?service=web HTTP/1.1\r\nHost: {address}\r\n{token}\r\n\r\n"
         answer = await _ask(address, HTTP_PORT, question.encode())
         head, _, body = answer.partition(b"\r\n\r\n")
@@ -397,7 +397,7 @@ async def _ask(address: str, port: int, question: bytes, *, answer_bytes: int = 
         writer.close()
 
 
-class Guest:
+class ReadOnlyClient:
     """Has read-only access to keys, and attempts forbidden calls and revoked credentials."""
 
     def __init__(self, world: World, rng: Random) -> None:
@@ -576,7 +576,7 @@ class Observer:
         await self._client.close()
 
 
-class People:
+class Workloads:
     """All clients of a run.
 
     Args:
@@ -589,14 +589,14 @@ class People:
         self.watchers = [Watcher(world, name) for name in ("walter", "wanda")]
         self.observers = [Observer(world, address) for address in world.places]
         self.consumers = [Consumer(world, addresses) for addresses in (*([at] for at in world.places), world.places)]
-        self.seeker = Seeker(world, Random(rng.random()))
+        self.resolver = ServiceResolver(world, Random(rng.random()))
         self._world = world
         self._workers: list[Any] = [
-            *(Wanderer(world, name, Random(rng.random())) for name in ("anna", "bert", "cleo", "dora")),
+            *(SessionClient(world, name, Random(rng.random())) for name in ("anna", "bert", "cleo", "dora")),
             *(Worker(world, name, Random(rng.random())) for name in ("emil", "fred")),
             *(Program(world, name, Random(rng.random())) for name in ("gina", "hugo", "ida")),
-            self.seeker,
-            Guest(world, Random(rng.random())),
+            self.resolver,
+            ReadOnlyClient(world, Random(rng.random())),
             *(Prober(world, node) for node in world.names),
             *(BeatWriter(world, node) for node in world.names),
             ShortLivedWorker(world, Random(rng.random())),
@@ -624,9 +624,9 @@ class People:
 
 
 @asynccontextmanager
-async def people(world: World, seed: int) -> AsyncIterator[People]:
+async def workloads(world: World, seed: int) -> AsyncIterator[Workloads]:
     """Create the clients of a run. The watches run for the whole time."""
-    made = People(world, seed)
+    made = Workloads(world, seed)
     streams = [stream for one in made.watchers for stream in (one.keys, one.counters, one.sets, one.events)]
     streams += [one.members for one in made.observers]
     streams += [stream for one in made.consumers for stream in (one.follow_keys, one.follow_events)]
