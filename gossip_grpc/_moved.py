@@ -95,7 +95,7 @@ MOVED_MODULES = {
     "fork_safety": ("runtime.fork_safety",),
     "daemon.file_limit": ("platforms.file_limit",),
     "input_files": ("common.input_files",),
-    "integrations.limits.worker_node": ("integrations.host.holder",),
+    "integrations.limits.worker_node": ("limiter.host.holder",),
     "integrations.limits.worker_slots": ("embedding.worker_slots",),
     "log_writer": ("runtime.log_writer",),
     "logs": ("runtime.logs",),

@@ -19,7 +19,6 @@ This package depends on the schema and the errors, but not on node internals.
 
 from gossip_grpc.client.asynchronous import AsyncClient
 from gossip_grpc.client.blocking import Client
-from gossip_grpc.client.limiter.limiter import Limiter
 from gossip_grpc.client.results import (
     Answer,
     AnswerStatus,
@@ -88,6 +87,7 @@ from gossip_grpc.errors import (
     SessionLostError,
     UnavailableError,
 )
+from gossip_grpc.limiter.limiter import Limiter
 
 __all__ = [
     "DEFAULT_ADDRESS",

@@ -9,44 +9,26 @@ import json
 import sys
 import warnings
 from collections.abc import Mapping
-from datetime import timedelta
 from functools import lru_cache
-from math import ceil, inf
+from math import inf
 from traceback import walk_stack
 
 from google.protobuf.duration_pb2 import Duration
 
 from gossip_grpc.client.results import Durability
-from gossip_grpc.errors import InvalidArgumentError, Reason
+from gossip_grpc.common.arguments import MAX_WAIT_SECONDS as MAX_WAIT_SECONDS
+from gossip_grpc.common.arguments import check_flag as check_flag
+from gossip_grpc.common.arguments import check_integer as check_integer
+from gossip_grpc.common.arguments import check_text as check_text
+from gossip_grpc.common.arguments import check_timeout as check_timeout
+from gossip_grpc.common.arguments import invalid_argument as invalid_argument
+from gossip_grpc.common.arguments import to_milliseconds
 from gossip_grpc.gen.gossip.v1 import common_pb2
-
-MAX_DURATION_SECONDS = 2**53
-"""Longest duration that a request can encode. The node applies its own limits."""
-
-MAX_WAIT_SECONDS = 10**9
-"""Longest timeout, about 31 years. Longer ones would overflow in gRPC or in a lock, and expire immediately."""
 
 _DURABILITIES: dict[str, common_pb2.Durability.ValueType] = {
     Durability.MEMORY: common_pb2.DURABILITY_MEMORY,
     Durability.DISK: common_pb2.DURABILITY_DISK,
 }
-
-
-def invalid_argument(field: str, problem: str) -> InvalidArgumentError:
-    return InvalidArgumentError(f"{field} {problem}", reason=Reason.INVALID_ARGUMENT, fields={field: problem})
-
-
-def check_text(field: str, given: object) -> str:
-    """Check that an argument is a string that UTF-8 can encode."""
-    if type(given) is str and given.isascii():
-        return given
-    if not isinstance(given, str):
-        raise invalid_argument(field, f"must be str, not {type(given).__name__}")
-    try:
-        given.encode()
-    except UnicodeEncodeError as error:
-        raise invalid_argument(field, "must be text that UTF-8 can encode, without lone surrogates") from error
-    return given
 
 
 def encode_value(field: str, given: object) -> common_pb2.Value:
@@ -73,18 +55,6 @@ def encode_elements(given: tuple[object, ...]) -> list[common_pb2.Value]:
     return [encode_value(f"elements[{index}]", element) for index, element in enumerate(given)]
 
 
-def check_integer(field: str, given: object, bits: int) -> int:
-    """Check that an argument is a signed integer of at most `bits` bits."""
-    if type(given) is int and given.bit_length() < bits:
-        return given
-    # A bool is an int in Python, but passing one here is a bug.
-    if not isinstance(given, int) or isinstance(given, bool):
-        raise invalid_argument(field, f"must be int, not {type(given).__name__}")
-    if not -(2 ** (bits - 1)) <= given < 2 ** (bits - 1):
-        raise invalid_argument(field, f"must be between -2^{bits - 1} and 2^{bits - 1} - 1, not {given}")
-    return given
-
-
 def encode_durability(given: object) -> common_pb2.Durability.ValueType:
     if given is None:
         return common_pb2.DURABILITY_UNSPECIFIED
@@ -97,13 +67,7 @@ def encode_ttl(field: str, given: object) -> Duration | None:
     """Encode seconds or a timedelta, rounded up to milliseconds. Returns None for 0."""
     if type(given) is float and not given:
         return None
-    seconds = given.total_seconds() if isinstance(given, timedelta) else given
-    if not isinstance(seconds, int | float) or isinstance(seconds, bool) or not -inf < seconds < inf:
-        raise invalid_argument(field, f"must be a number of seconds or a timedelta, not {given!r}")
-    if not 0 <= seconds < MAX_DURATION_SECONDS:
-        raise invalid_argument(field, f"is {seconds} seconds, which is {'negative' if seconds < 0 else 'too long'}")
-    milliseconds = ceil(round(seconds * 1000, 6))  # 1.1 * 1000 is slightly above 1100
-    milliseconds = max(milliseconds, 1) if seconds else 0  # 0 would mean forever
+    milliseconds = to_milliseconds(field, given)
     return Duration(seconds=milliseconds // 1000, nanos=milliseconds % 1000 * 10**6) if milliseconds else None
 
 
@@ -147,12 +111,6 @@ def _encode_seconds(field: str, number: float) -> Duration:
     return encode_ttl(field, number) or Duration()
 
 
-def check_flag(field: str, given: object) -> bool:
-    if not isinstance(given, bool):
-        raise invalid_argument(field, f"must be True or False, not {type(given).__name__}")
-    return given
-
-
 def check_tags(given: object) -> dict[str, str]:
     if not isinstance(given, Mapping):
         raise invalid_argument("tags", f"must be a mapping, not {type(given).__name__}")
@@ -162,15 +120,6 @@ def check_tags(given: object) -> dict[str, str]:
 def check_page_size(given: object) -> int:
     """Check a page size. 0 selects the node's default."""
     return check_integer("page_size", given, 32)
-
-
-def check_timeout(given: object) -> float | None:
-    """Check a call's timeout in seconds. None selects the client's default."""
-    if given is None:
-        return None
-    if not isinstance(given, int | float) or isinstance(given, bool) or not 0 < given < float("inf"):
-        raise invalid_argument("timeout", f"must be a number of seconds above 0, not {given!r}")
-    return min(given, MAX_WAIT_SECONDS)
 
 
 def check_seconds(field: str, given: object) -> float:

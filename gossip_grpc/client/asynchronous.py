@@ -18,7 +18,7 @@ from gossip_grpc.client.base import BaseClient, RetryState, record_failure
 from gossip_grpc.client.blocking import Client, open_limiter_transport
 from gossip_grpc.client.calls import ClientCall, RequestStream, Stream, Stubs
 from gossip_grpc.client.groups import AsyncCluster
-from gossip_grpc.client.limiter.calls import LimiterTransport
+from gossip_grpc.client.limiter import LimiterTransport
 from gossip_grpc.client.streaming.streams import ResumableStream
 from gossip_grpc.client.transport.connections import (
     add_route,

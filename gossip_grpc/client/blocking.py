@@ -16,7 +16,7 @@ import grpc
 from gossip_grpc.client.base import BaseClient, RetryState, record_failure
 from gossip_grpc.client.calls import CancelToken, ClientCall, RequestStream, Stream, Stubs
 from gossip_grpc.client.groups import Cluster
-from gossip_grpc.client.limiter.calls import LimiterTransport
+from gossip_grpc.client.limiter import LimiterTransport
 from gossip_grpc.client.transport import forks
 from gossip_grpc.client.transport.connections import (
     DEFAULT_ADDRESS,

@@ -10,8 +10,7 @@ import grpc
 
 from gossip_grpc.client.arguments import check_timeout
 from gossip_grpc.client.calls import CancelToken, ClientCall
-from gossip_grpc.client.limiter.calls import LimiterTransport
-from gossip_grpc.client.limiter.limiter import Limiter, OutagePolicy
+from gossip_grpc.client.limiter import LimiterTransport
 from gossip_grpc.client.membership import (
     LIVE_STATUSES,
     Among,
@@ -57,6 +56,8 @@ from gossip_grpc.client.transport.connections import DEFAULT_TIMEOUT, ClosedErro
 from gossip_grpc.client.upload import MAX_BATCH_ENTRIES, MAX_CALL_BATCHES, Entries, Upload, entries_of
 from gossip_grpc.common.rate_limit import DEFAULT_LIMITER_TIMEOUT
 from gossip_grpc.errors import GossipError
+from gossip_grpc.limiter.engine import OutagePolicy
+from gossip_grpc.limiter.limiter import Limiter
 
 __all__ = [
     "AsyncCluster",

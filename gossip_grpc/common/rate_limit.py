@@ -7,6 +7,7 @@ spread. All arithmetic is in integers, so a limit is exact at one node.
 
 from __future__ import annotations
 
+from dataclasses import dataclass
 from typing import NamedTuple
 
 MAX_WINDOW = 366 * 86_400_000
@@ -24,11 +25,14 @@ UNSENT_HITS_DIVISOR = 32
 UNBUFFERED_LAST_HITS = 8
 """This many last hits of a limit are replicated immediately."""
 
-DEFAULT_LIMITER_TIMEOUT = 2.5
-"""Seconds for a limiter's call. A node waits up to half of that for the lease of a hung limiter to end."""
+LEASE_PERIOD = 1.0
+"""Seconds for which an allowance is valid."""
 
-OUTAGE_RETRY_AFTER = 1_000
-"""The `reset_after` of a request that is rejected because of an outage, in milliseconds."""
+LEASE_GRACE = 0.25
+"""Further seconds for which the node waits for a limiter's report."""
+
+DEFAULT_LIMITER_TIMEOUT = 2 * (LEASE_PERIOD + LEASE_GRACE)
+"""Seconds for a limiter's call. A node waits up to half of that for the lease of a hung limiter to end."""
 
 _new_tuple = tuple.__new__
 
@@ -62,6 +66,21 @@ class RateLimitDecision(NamedTuple):
     reset_after: int
 
 
+@dataclass(frozen=True, slots=True)
+class LimitResult:
+    """The result of `counter.limit`. It is truthy if the request is allowed."""
+
+    allowed: bool
+    """Whether the request is within the limit, and has been counted."""
+    remaining: int
+    """How many more hits the node would admit now."""
+    reset_after: float
+    """Seconds until the current window ends. If a sliding limit has rejected the request, until it would admit it."""
+
+    def __bool__(self) -> bool:
+        return self.allowed
+
+
 def check_rate_limit(rule: RateLimit, amount: int, *, current: int, previous: int, time_left: int) -> RateLimitDecision:
     """Decide on a request for `amount` hits.
 
@@ -85,13 +104,6 @@ def check_rate_limit(rule: RateLimit, amount: int, *, current: int, previous: in
         else:
             wait += rule.length - room * rule.length // current
     return RateLimitDecision(allowed=False, remaining=max(free, 0), reset_after=wait)
-
-
-def decide_without_counting(rule: RateLimit, amount: int, unix: int, *, allowed: bool) -> RateLimitDecision:
-    """The decision of the outage policies `allow` and `reject`, at a time in Unix milliseconds."""
-    if allowed:
-        return RateLimitDecision(True, max(rule.limit - amount, 0), rule.length - unix % rule.length)
-    return RateLimitDecision(False, -rule.counts_rejected, OUTAGE_RETRY_AFTER)
 
 
 def is_near_limit(limit: int, remaining: int, amount: int, unsent: int, *, is_busy: bool = False) -> bool:

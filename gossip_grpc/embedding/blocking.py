@@ -19,7 +19,7 @@ from typing import Any, Generic, NoReturn, Self, TypeAlias, TypeVar
 
 from gossip_grpc.client.calls import CancelToken, ClientCall, Stream
 from gossip_grpc.client.groups import Cluster
-from gossip_grpc.client.limiter.calls import LimiterTransport
+from gossip_grpc.client.limiter import LimiterTransport
 from gossip_grpc.client.results import Session
 from gossip_grpc.client.streaming.registrations import Registration
 from gossip_grpc.config import Config

@@ -6,7 +6,6 @@ Only plainly valid arguments take this path. All others take the ordinary one, w
 from __future__ import annotations
 
 import asyncio
-import os
 import sys
 import time
 from collections.abc import Callable
@@ -17,7 +16,6 @@ from typing import Any
 
 from gossip_grpc.client.arguments import check_timeout, encode_duration
 from gossip_grpc.client.groups import AsyncCounters, Counters
-from gossip_grpc.client.limiter.limiter import make_rule
 from gossip_grpc.client.results import LimitResult
 from gossip_grpc.common.rate_limit import RateLimit, RateLimitDecision
 from gossip_grpc.config import Config
@@ -25,7 +23,8 @@ from gossip_grpc.core.model.limits import MAX_TTL
 from gossip_grpc.core.replica.store import Store
 from gossip_grpc.core.writing.hit_buffer import MAX_BUFFERED_TOTAL, HitBuffer
 from gossip_grpc.errors import InvalidArgumentError
-from gossip_grpc.platforms.forks import register_fork_hooks
+from gossip_grpc.limiter.limiter import make_rule
+from gossip_grpc.runtime.process import Process, current_process
 
 HITS_PER_YIELD = 200
 """A loop of buffered calls never suspends, so one in this many yields to the event loop."""
@@ -36,10 +35,6 @@ CONTENTION_PAUSE, MAX_CONTENTION_PAUSES = 0.0002, 10
 MAX_OVERDUE = 0.02
 """Seconds by which a flush may be late. The next hit then takes the ordinary path, so that the node gets to run."""
 
-# Cached, because the system call would be a tenth of a hit. After a fork without hooks, the flush is soon overdue.
-_current_process = [os.getpid()]
-register_fork_hooks(after_in_child=lambda: _current_process.__setitem__(0, os.getpid()))
-
 
 class BufferedCalls:
     """Access to a node's hit buffer from any thread. Each method returns None to decline a call."""
@@ -47,7 +42,7 @@ class BufferedCalls:
     def __init__(self, config: Config) -> None:
         self._durabilities = ("memory",) if config.data_dir else ("memory", None)
         self._is_traced = config.tracing != "off"
-        self._process = 0
+        self._process: Process | None = None  # while the buffer is in use
         self.used_at = -inf  # on the monotonic clock
         self._hits: HitBuffer
         self._store: Store
@@ -56,15 +51,18 @@ class BufferedCalls:
         """Use the buffer of a node that has started. The buffer relies on the GIL, and records no traces."""
         self._hits, self._store = hits, store
         if not self._is_traced and getattr(sys, "_is_gil_enabled", lambda: True)():
-            self._process = _current_process[0] = os.getpid()
+            self._process = current_process()
 
     def detach(self) -> None:
         """Decline all calls, because the node is stopping."""
-        self._process = 0
+        self._process = None
 
     def _node_time(self) -> int:
         """The node's clock in Unix milliseconds, or 0 if the buffer must not be used."""
-        if self._process != _current_process[0] or (now := time.monotonic()) > self._hits.deadline + MAX_OVERDUE:
+        # `is_current` would be a tenth of a hit. After a fork without hooks, the flush is soon overdue.
+        if (process := self._process) is None or process.is_ancestor:
+            return 0
+        if (now := time.monotonic()) > self._hits.deadline + MAX_OVERDUE:
             return 0
         self.used_at = now
         return int((now + self._store.leases.wall_offset) * 1000)
@@ -73,7 +71,7 @@ class BufferedCalls:
         """Decide on a request whose arguments have the right types."""
         if not (unix := self._node_time()):
             return None
-        keep = rule.length * rule.sliding
+        keep = rule.length if rule.sliding else 0
         return self._hits.try_hit(key, rule, amount, keep, unix) or self._retry_hit(key, rule, amount, keep)
 
     def _retry_hit(self, key: str, rule: RateLimit, amount: int, keep: int) -> RateLimitDecision | None:

@@ -13,11 +13,12 @@ from collections.abc import Callable, Sequence
 from functools import lru_cache
 from typing import Any, TypeAlias
 
-from gossip_grpc.client.limiter import calls as limiter_calls
+from gossip_grpc.client import limiter as limiter_calls
 from gossip_grpc.client.operations import counters, kv
 from gossip_grpc.client.results import Dot, Entry, LimitResult, Origin, Session
 from gossip_grpc.core.model import records
 from gossip_grpc.gen.gossip.v1 import counter_pb2, kv_pb2
+from gossip_grpc.limiter.node.calls import NodeAnswer
 from gossip_grpc.server.transport.listeners import Servicers
 from gossip_grpc.wire.common import clamp_int64
 
@@ -78,17 +79,10 @@ def _check_limit(
 
 def _decide_for_limiter(
     servicers: Servicers, request: counter_pb2.CounterServiceLimitRequest, now: float
-) -> tuple[limiter_calls.NodeAnswer, Sequence[records.Dot]]:
+) -> tuple[NodeAnswer, Sequence[records.Dot]]:
     decision, dots = servicers.counter.apply_limit(request, now)
     servicers.counter.record_embedded_call(now)
     return (decision, 0), dots
-
-
-def _count_for_limiter(
-    servicers: Servicers, request: counter_pb2.CounterServiceAddWindowRequest, now: float
-) -> tuple[limiter_calls.NodeAnswer, Sequence[records.Dot]]:
-    total, dots = _add_to_window(servicers, request, now)
-    return (total, 0), dots
 
 
 DIRECT_READS: dict[object, DirectRead] = {
@@ -102,5 +96,4 @@ DIRECT_WRITES: dict[object, DirectWrite] = {
     counters.read_add_window_response: _add_to_window,
     counters.read_limit_response: _check_limit,
     limiter_calls.read_decision: _decide_for_limiter,
-    limiter_calls.read_total: _count_for_limiter,
 }

@@ -9,22 +9,19 @@ grow with the number of concurrent workers, and not with time.
 from __future__ import annotations
 
 import dataclasses
-import hashlib
-import os
 import re
 import secrets
 import shutil
 import socket
 import sys
 from collections.abc import Iterator
-from contextlib import ExitStack, contextmanager, suppress
+from contextlib import ExitStack, contextmanager
 from pathlib import Path
 
 from gossip_grpc.config import Config
 from gossip_grpc.errors import ConfigError
-from gossip_grpc.platforms.locks import open_directory_lock, try_lock
-from gossip_grpc.platforms.permissions import is_private_directory, user_temporary_directory
-from gossip_grpc.runtime.process import Process, current_process, on_fork
+from gossip_grpc.platforms.locks import try_lock
+from gossip_grpc.runtime.directories import DirectoryLock, prepare_slots_directory, read_small_file, replace_small_file
 
 MAX_ID_PREFIX_LENGTH = 110
 """Leaves room for the slot's number and a random suffix in a node ID."""
@@ -55,71 +52,6 @@ def worker_slot(config: Config) -> Iterator[Config]:
         except OSError as error:
             raise ConfigError(f"data_dir: cannot create a worker slot: {error}") from error
         yield dataclasses.replace(config, node_id=node_id, data_dir=str(slot.data_dir))
-
-
-def prepare_slots_directory(data_dir: str, cluster_identity: str) -> Path:
-    """Create the directory for the slots of one cluster on this host, below `data_dir` or the temporary directory.
-
-    Raises:
-        ConfigError: another user could have planted the default directory.
-        OSError: it cannot be created.
-    """
-    root = Path(data_dir or user_temporary_directory())
-    root.mkdir(mode=0o700, parents=True, exist_ok=True)
-    if not data_dir and not is_private_directory(root):
-        raise ConfigError(f"{root} is not a private directory of this user; remove it, or set the option data_dir")
-    # The host name keeps clones of a machine or of a container image from sharing node IDs.
-    directory = root / hashlib.sha256(f"{socket.gethostname()} {cluster_identity}".encode()).hexdigest()[:16]
-    directory.mkdir(mode=0o700, exist_ok=True)
-    return directory
-
-
-class DirectoryLock:
-    """An exclusive lock that ends with its process, and that a forked child does not keep."""
-
-    def __init__(self, path: Path) -> None:
-        self._path = path
-        self._inode = 0
-
-    def try_acquire(self) -> bool:
-        """Take the lock, unless it has another holder."""
-        _, descriptor = _open_locks[self] = current_process(), open_directory_lock(self._path)
-        is_held = False
-        try:
-            if try_lock(descriptor):
-                self._inode, is_held = self._path.stat().st_ino, True
-        finally:
-            if not is_held:
-                self.release()
-        return is_held
-
-    def is_intact(self) -> bool:
-        """Whether the locked directory is still at its path. Otherwise the lock excludes nobody."""
-        with suppress(OSError):
-            return self._path.stat().st_ino == self._inode
-        return False
-
-    def is_kept_by_child(self) -> bool:
-        """Whether a process that has just been forked keeps the lock."""
-        return False
-
-    def release(self) -> None:
-        """Release the lock, if it is held."""
-        if entry := _open_locks.pop(self, None):
-            os.close(entry[1])
-
-
-_open_locks: dict[DirectoryLock, tuple[Process, int]] = {}  # the owner and the descriptor
-
-
-def close_inherited_locks() -> None:
-    """Close a forked child's copies, which would keep the locks held after the parent's end."""
-    for lock, (process, _) in _open_locks.copy().items():
-        if not process.is_current() and not lock.is_kept_by_child():
-            lock.release()
-
-
-on_fork(after_in_child=close_inherited_locks)
 
 
 class WorkerSlot(DirectoryLock):
@@ -153,12 +85,12 @@ class WorkerSlot(DirectoryLock):
 
     def load_node_id(self, prefix: str = "") -> str:
         """Return the slot's node ID, which is created at first use from `prefix` or the host name."""
-        if node_id := _read_text(self._path / "node-id"):
+        if node_id := read_small_file(self._path / "node-id"):
             return node_id
         prefix = prefix or re.sub(r"[^\w.-]", "-", socket.gethostname(), flags=re.ASCII)
         node_id = f"{prefix[:MAX_ID_PREFIX_LENGTH]}-{self._path.name}-{secrets.token_hex(3)}"
         self.discard_state()
-        self._write_text("node-id", node_id)
+        replace_small_file(self._path / "node-id", node_id)
         return node_id
 
     def discard_state(self) -> None:
@@ -172,24 +104,13 @@ class WorkerSlot(DirectoryLock):
 
     def read_peer_address(self) -> str:
         """The address of the slot's latest node; empty for a new slot."""
-        return _read_text(self._path / "peer-address")
+        return read_small_file(self._path / "peer-address")
 
     def publish_peer_address(self, address: str) -> None:
         """Let other workers of this machine find the node, even while no seed is running."""
-        self._write_text("peer-address", address)
+        replace_small_file(self._path / "peer-address", address)
 
     def read_sibling_addresses(self) -> list[str]:
         """The peer addresses of the other slots."""
         others = sorted(path for path in self._path.parent.iterdir() if path != self._path)
-        return [address for path in others if (address := _read_text(path / "peer-address"))]
-
-    def _write_text(self, name: str, text: str) -> None:
-        temporary = self._path / f"{name}.new"
-        temporary.write_text(text, encoding="utf-8")
-        temporary.replace(self._path / name)
-
-
-def _read_text(path: Path) -> str:
-    with suppress(OSError, UnicodeError):
-        return path.read_text(encoding="utf-8").strip("\0\n")  # a power failure can leave zeros
-    return ""
+        return [address for path in others if (address := read_small_file(path / "peer-address"))]

@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import os
 import sys
 import threading
 import time
@@ -45,7 +44,6 @@ class MessageBacklog:
 
     def __init__(self, on_loss: Callable[[object], None]) -> None:
         self.has_sender = False
-        self.process = os.getpid()
         self._on_loss = on_loss
         self._messages: deque[OutgoingMessage] = deque()
         self._bytes = 0

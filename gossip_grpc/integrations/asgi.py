@@ -11,10 +11,10 @@ from functools import partial, wraps
 from typing import Any, TypeAlias, TypeVar, cast
 
 from gossip_grpc import AsyncClient, BlockingNode, Client, Node
-from gossip_grpc.client.limiter.limiter import OutagePolicy, make_rule
 from gossip_grpc.errors import ConfigError, GossipError
 from gossip_grpc.integrations import http_limits
-from gossip_grpc.integrations.host.limiter import HostLimiter
+from gossip_grpc.limiter.engine import OutagePolicy
+from gossip_grpc.limiter.limiter import make_rule
 
 __all__ = ["RateLimitMiddleware"]
 
@@ -100,7 +100,9 @@ class RateLimitMiddleware:
         if client and embedded is not None:
             raise ConfigError("give either client or embedded, not both")
         new_limiter = (
-            (client or Client.from_env()).counter.limiter if embedded is None else partial(HostLimiter, embedded)
+            (client or Client.from_env()).counter.limiter
+            if embedded is None
+            else partial(http_limits.open_host_limiter, embedded)
         )
         self._new_limiter = partial(new_limiter, key_prefix, on_outage=on_outage, timeout=timeout)
         self._counter = http_limits.RequestCounter(self._new_limiter(), key_prefix, sliding=sliding)

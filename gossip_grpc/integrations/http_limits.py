@@ -12,13 +12,18 @@ from contextlib import contextmanager, suppress
 from functools import lru_cache
 from hashlib import blake2b
 from typing import ClassVar, NamedTuple, TypeAlias
+from urllib.parse import parse_qsl
 
 from gossip_grpc.client import Limiter, LimitResult
 from gossip_grpc.common import parsing
-from gossip_grpc.errors import ConfigError
+from gossip_grpc.common.arguments import check_timeout
+from gossip_grpc.common.rate_limit import DEFAULT_LIMITER_TIMEOUT
+from gossip_grpc.errors import ConfigError, InvalidArgumentError
 from gossip_grpc.integrations._client_addresses import TrustedProxies, list_entries
 from gossip_grpc.integrations._long_windows import MAX_WINDOW_SECONDS, cap_window
-from gossip_grpc.integrations.host.limiter import HostLimiter
+from gossip_grpc.limiter.engine import OutagePolicy
+from gossip_grpc.limiter.host.backend import HostTableSource
+from gossip_grpc.limiter.host.settings import build_config
 
 __all__ = [
     "DEFAULT_KEY_PREFIX",
@@ -120,7 +125,7 @@ class RequestCounter:
 
     _substitutes: ClassVar[list[_CountHit]] = []
 
-    def __init__(self, limiter: Limiter | HostLimiter, prefix: str, *, sliding: bool) -> None:
+    def __init__(self, limiter: Limiter, prefix: str, *, sliding: bool) -> None:
         self.limiter = limiter
         self._prefix = prefix
         self._sliding = sliding
@@ -182,6 +187,21 @@ class RequestCounter:
     def _recall_wait(self, slot: int, request: RequestSummary) -> int:
         known = self._inner_waits.get(slot)
         return max(math.ceil(known[1] - time.monotonic()), 0) if known and known[0] == request.hash_credentials() else 0
+
+
+def open_host_limiter(location: object, prefix: str, *, on_outage: OutagePolicy, timeout: float | None) -> Limiter:
+    """Create a limiter on the host table, for `SEED[,SEED][?SETTING=VALUE]` with or without `gossip+embedded://`."""
+    if not (isinstance(location, str) and location):
+        raise ConfigError(f'embedded must be seed addresses, such as "127.0.0.1:7950", not {location!r}')
+    seeds, _, query = location.removeprefix("gossip+embedded://").partition("?")
+    options = dict(parse_qsl(query, keep_blank_values=True))
+    if misplaced := options.keys() & {"key_prefix", "on_outage", "timeout"}:
+        raise ConfigError(f"embedded takes only the settings of a node; {min(misplaced)} is a separate option")
+    source, seconds = HostTableSource(build_config(seeds, options)), check_timeout(timeout) or DEFAULT_LIMITER_TIMEOUT
+    try:
+        return Limiter(source, prefix, on_outage, seconds)
+    except InvalidArgumentError as error:
+        raise ConfigError(str(error)) from error
 
 
 def merge_headers(rate: RequestRate, result: LimitResult, read: ReadHeader, *, has_origin: bool) -> dict[str, str]:

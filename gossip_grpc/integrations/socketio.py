@@ -5,7 +5,6 @@ from __future__ import annotations
 import asyncio
 import inspect
 import logging
-import os
 import threading
 import time
 import uuid
@@ -32,8 +31,8 @@ from gossip_grpc.errors import without_extra
 from gossip_grpc.integrations._socketio_backlog import MessageBacklog, OutgoingMessage
 from gossip_grpc.runtime.fork_safety import has_green_threads, use_threads
 from gossip_grpc.runtime.green_threads import call_in_thread_pool, enable_gevent
-from gossip_grpc.runtime.process import EXIT_TIMEOUT, call_at_exit
-from gossip_grpc.runtime.tasks import cancel_abandoned_tasks
+from gossip_grpc.runtime.process import EXIT_TIMEOUT, ProcessLocal, call_at_exit
+from gossip_grpc.runtime.tasks import prepare_loop_for_exit
 
 try:
     from socketio import PubSubManager
@@ -108,13 +107,11 @@ class _EventChannel:
                 "and AsyncGossipManager takes addresses, an AsyncClient or a Node"
             )
         self.cluster: Any = cluster
-        self._backlog = MessageBacklog(self.log_publish_error)
+        self._backlogs = ProcessLocal(lambda: MessageBacklog(self.log_publish_error))  # a parent sends its own messages
 
     @property
     def backlog(self) -> MessageBacklog:
-        if self._backlog.process != os.getpid():  # the parent sends its own messages
-            self._backlog = MessageBacklog(self.log_publish_error)
-        return self._backlog
+        return self._backlogs.get()
 
     @property
     def timeout(self) -> float:
@@ -403,8 +400,7 @@ class AsyncGossipManager(AsyncPubSubManager):
 
     def _flush_at_exit(self, seconds: float) -> None:
         if (sender := self._sender) is not None and not (loop := sender.get_loop()).is_running():
-            if not loop.is_closed():
-                cancel_abandoned_tasks(loop)
+            if prepare_loop_for_exit(loop):
                 loop.run_until_complete(asyncio.wait([sender], timeout=seconds))
             seconds = 0
         self._events.flush_at_exit(seconds)

@@ -16,6 +16,9 @@ from typing import Any
 
 from gossip_grpc.platforms.signals import variables_for
 
+CAN_POLL_PIPES = sys.platform != "win32"
+"""Whether a pipe can be read and written without blocking."""
+
 
 def split_command(line: str) -> list[str]:
     """Split a command line at spaces outside quotes. On Windows a backslash is part of a path, and escapes nothing.

@@ -1,4 +1,4 @@
-"""Exclusive file locks, which the system releases when their holder dies.
+"""File locks, which the system releases when their holder dies.
 
 A lock belongs to an open file, so two opens exclude each other even in one process. Closing the descriptor releases the
 lock. A forked child shares it until the child closes its copy.
@@ -16,6 +16,8 @@ if sys.platform == "win32":
     import ctypes
     import msvcrt
 
+HAS_SHARED_LOCKS = sys.platform != "win32"
+
 _WINDOWS_LOCK_OFFSET = 2**31 - 2
 """Windows denies access to locked bytes, so the locked byte is far beyond the content."""
 
@@ -32,8 +34,10 @@ def open_directory_lock(path: Path) -> int:
     return os.open(path, os.O_RDONLY)
 
 
-def try_lock(descriptor: int) -> bool:
+def try_lock(descriptor: int, *, shared: bool = False) -> bool:
     """Take the lock without waiting, and return False if it has another holder. The lock is not reentrant.
+
+    It is exclusive, unless `shared` and `HAS_SHARED_LOCKS` are both true.
 
     Raises:
         OSError: the file system does not support locks.
@@ -44,7 +48,7 @@ def try_lock(descriptor: int) -> bool:
         else:
             import fcntl
 
-            fcntl.flock(descriptor, fcntl.LOCK_EX | fcntl.LOCK_NB)
+            fcntl.flock(descriptor, (fcntl.LOCK_SH if shared else fcntl.LOCK_EX) | fcntl.LOCK_NB)
     except (BlockingIOError, PermissionError):
         return False
     return True

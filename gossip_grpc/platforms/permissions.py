@@ -31,6 +31,47 @@ def is_private_directory(path: Path) -> bool:
     return stat.S_ISDIR(found.st_mode) and found.st_uid == os.getuid() and not found.st_mode & 0o022
 
 
+def is_own_directory(path: Path) -> bool:
+    """Whether a path is a directory, and not a link, that belongs to this user. Windows owners are not read."""
+    found = path.lstat()
+    return stat.S_ISDIR(found.st_mode) and (sys.platform == "win32" or found.st_uid == os.geteuid())
+
+
+def find_user_variant(path: Path) -> Path:
+    """Return the path of a private directory, with this user's ID appended if another user has taken the name."""
+    if sys.platform == "win32":
+        return path
+    user = os.geteuid()
+    variant = path.with_name(f"{path.name}-{user}")
+    if variant.exists() and is_own_directory(variant):
+        return variant
+    if not path.exists() or path.stat().st_uid == user:
+        return path
+    # Some volumes report one owner for all files. Root has access anyway, but its files would lock the owner out.
+    return path if user != 0 and os.access(path, os.R_OK | os.W_OK | os.X_OK) else variant
+
+
+def create_directories(path: Path, mode: int = 0o700) -> None:
+    """Create a directory and its parents. If root does so, each user who could have created them can use them."""
+    if path.is_dir():
+        return
+    if sys.platform == "win32" or os.geteuid() != 0:
+        path.mkdir(mode, parents=True, exist_ok=True)
+        return
+    create_directories(path.parent, 0o777)
+    parent = path.parent.stat()
+    try:
+        path.mkdir(mode)
+    except FileExistsError:
+        return
+    if parent.st_uid != 0 or parent.st_mode & 0o022:
+        descriptor = os.open(path, os.O_RDONLY | os.O_DIRECTORY | os.O_NOFOLLOW)
+        with suppress(OSError):  # a container's root may lack the capability
+            os.fchmod(descriptor, stat.S_IMODE(parent.st_mode))
+            os.fchown(descriptor, parent.st_uid, parent.st_gid)
+        os.close(descriptor)
+
+
 def permission_bits(path: str | Path) -> int:
     """Return a file's mode. On Windows it has only the owner's bits, because Python makes up the others."""
     mode = stat.S_IMODE(Path(path).stat().st_mode)

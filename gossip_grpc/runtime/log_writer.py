@@ -6,7 +6,6 @@ or cannot be written are dropped and counted. Once writing works again, one line
 
 from __future__ import annotations
 
-import atexit
 import contextlib
 import os
 import threading
@@ -15,6 +14,7 @@ from collections.abc import Callable
 from typing import TextIO
 
 from gossip_grpc.platforms.terminal import wait_until_writable
+from gossip_grpc.runtime.process import call_at_normal_exit
 
 MAX_RECENT_LINES = 500
 """Number of recent lines kept for bug reports."""
@@ -49,7 +49,7 @@ class LogWriter:
         self._writing = self._failing = False
         self._torn = False
         self._thread: threading.Thread | None = None
-        atexit.register(self.flush)
+        call_at_normal_exit(self.flush)
 
     def put(self, stream: TextIO | None, line: str) -> None:
         """Queue a line without blocking. If stderr is closed, the line is discarded."""

@@ -175,6 +175,11 @@ def call_at_exit(flush: Callable[[float], object]) -> None:
     _wrap_immediate_exit()
 
 
+def call_at_normal_exit(function: Callable[[], object]) -> None:
+    """Call a function that `os._exit` may skip."""
+    atexit.register(function)
+
+
 def _flush_buffers() -> None:
     current_process().is_exiting = True
     flushes = _flushes.get()

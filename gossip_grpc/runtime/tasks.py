@@ -13,9 +13,11 @@ from collections.abc import Callable, Coroutine
 from contextlib import suppress
 from functools import partial
 from pathlib import Path
+from types import CoroutineType
 from typing import Any, TypeVar
 
 from gossip_grpc.runtime.logs import LogRateLimiter, get_logger
+from gossip_grpc.runtime.process import current_process
 
 T = TypeVar("T")
 
@@ -164,11 +166,29 @@ def run_in_daemon_thread(name: str, work: Callable[[], T]) -> asyncio.Future[T]:
     return future
 
 
-def cancel_abandoned_tasks(loop: asyncio.AbstractEventLoop) -> None:
-    """Cancel the tasks of a stopped loop, as `asyncio.run` does, so that running it at exit does not resume them."""
-    for task in asyncio.all_tasks(loop):
+def prepare_loop_for_exit(loop: asyncio.AbstractEventLoop) -> bool:
+    """Cancel the tasks of a stopped loop, as `asyncio.run` does, and return whether a flush may run that loop.
+
+    `os._exit` must not run a loop that has tasks of the application, because even a cancelled task runs its cleanup.
+    """
+    tasks = asyncio.all_tasks(loop)
+    if loop.is_closed() or (current_process().is_exiting_immediately and any(map(_has_application_code, tasks))):
+        return False
+    for task in tasks:
         if not task.cancelling():
             task.cancel()
+    return True
+
+
+def _has_application_code(task: asyncio.Task[Any]) -> bool:
+    """Whether a task is, or awaits, a coroutine from outside this package, gRPC and the standard library."""
+    coroutine: object = task.get_coro()
+    while isinstance(coroutine, CoroutineType) and coroutine.cr_frame is not None:
+        package = coroutine.cr_frame.f_globals.get("__name__", "").partition(".")[0]
+        if package not in ("gossip_grpc", "grpc", "asyncio", "contextlib"):
+            return True
+        coroutine = coroutine.cr_await
+    return False
 
 
 def is_cancelled() -> bool:

@@ -18,15 +18,9 @@ from dataclasses import dataclass, field
 from itertools import islice
 from typing import NamedTuple
 
-from gossip_grpc.common.rate_limit import RateLimit, check_rate_limit
+from gossip_grpc.common.rate_limit import LEASE_GRACE, LEASE_PERIOD, RateLimit, check_rate_limit
 from gossip_grpc.core.crdt.counter.share_tables import ShareTable
 from gossip_grpc.core.replica.store import Store
-
-LEASE_PERIOD = 1.0
-"""Seconds for which an allowance is valid."""
-
-LEASE_GRACE = 0.25
-"""Further seconds for which the node waits for a limiter's report."""
 
 IDLE_RETENTION = 60.0
 """Seconds for which an unused pool, and the last sequence of a silent limiter, are kept."""
@@ -219,12 +213,13 @@ class Allowances:
         pool, rule = self._pools.get(name), name.rule
         if pool is None:
             # A sliding limit also counts the previous window, whose allowances may not have been returned yet.
-            size = min(max(rule.limit // POOL_DIVISOR, MIN_POOL), rule.limit // 2 >> rule.sliding, MAX_POOL)
+            windows = 2 if rule.sliding else 1
+            size = min(max(rule.limit // POOL_DIVISOR, MIN_POOL), rule.limit // (2 * windows), MAX_POOL)
             if not size or len(self._pools) >= MAX_POOLS:
                 return None
             pool = self._pools[name] = _Pool(size, self._rng.getrandbits(52) + 1)
-            least = rule.limit - (size << rule.sliding) >> rule.sliding  # one of the two windows has more
-            for ago in range(1 + rule.sliding):
+            least = rule.limit // windows - size  # a key that is near its limit has more in at least one window
+            for ago in range(windows):
                 totals = self._store.windows.table(rule.length, name.number - ago).totals
                 self._recall_near_limit(name, pool, [key for key, total in totals.items() if total > least], now)
         pool.used_at = now

@@ -1,8 +1,8 @@
 """A limiter's local counts."""
 
-from gossip_grpc.client.limiter.ledger import Ledger
 from gossip_grpc.common.rate_limit import RateLimit, RateLimitDecision
 from gossip_grpc.gen.gossip.v1.counter_pb2 import CounterServiceReportHitsResponse
+from gossip_grpc.limiter.node.ledger import Ledger
 
 
 def test_a_limiter_that_has_reported_being_idle_repeats_no_rejection():

@@ -20,10 +20,10 @@ from gossip_grpc import (
     Node,
     UnavailableError,
 )
-from gossip_grpc.client.limiter import ledger, reporter
 from gossip_grpc.core.model.records import Kind
 from gossip_grpc.errors import LocalError, Reason
 from gossip_grpc.gen.gossip.v1 import counter_pb2, counter_pb2_grpc
+from gossip_grpc.limiter.node import ledger, reporter
 from gossip_grpc.server import allowances
 from gossip_grpc.server.servicers import limiters
 from gossip_grpc.storage.copies import inspect
@@ -187,7 +187,7 @@ def test_closing_reports_the_hits_of_an_outage_or_logs_their_loss(caplog, monkey
     monkeypatch.setattr(reporter, "LAST_RETRY_PERIOD", 0.2)
     early.close()
     monkeypatch.setattr(reporter, "LAST_RETRY_PERIOD", DEADLINE)
-    monkeypatch.setattr("gossip_grpc.client.limiter.limiter.EXIT_TIMEOUT", DEADLINE)
+    monkeypatch.setattr("gossip_grpc.limiter.node.backends.EXIT_TIMEOUT", DEADLINE)
     with cluster(1, client_listen=address) as (node,):
         late.close()
         assert node.counter.get("k", window=YEAR) == 2

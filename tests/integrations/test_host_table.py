@@ -7,24 +7,42 @@ import signal
 import sqlite3
 import subprocess
 import sys
+import threading
 import time
 from contextlib import ExitStack, closing, contextmanager, suppress
 from dataclasses import replace
+from unittest import mock
 
 import pytest
 
-from gossip_grpc import BlockingNode, Config, ResourceExhaustedError, UnavailableError
+from gossip_grpc import BlockingNode, Config, ConfigError, ResourceExhaustedError, UnavailableError
 from gossip_grpc.common.rate_limit import RateLimit
 from gossip_grpc.embedding.worker_slots import WorkerSlot
-from gossip_grpc.integrations.host import database, holder, limits, node, table
+from gossip_grpc.integrations.host import node
 from gossip_grpc.integrations.host.replication import TableReplicator
-from gossip_grpc.integrations.host.settings import build_config, prepare_host_directory
+from gossip_grpc.limiter.engine import LimiterEngine
+from gossip_grpc.limiter.host import backend, database, holder, node_process, other_hosts, table
+from gossip_grpc.limiter.host.settings import build_config, identify_cluster
+from gossip_grpc.runtime.directories import prepare_slots_directory
 from tests.integrations.app_servers import eventually
+from tests.limiter.host_nodes import run_nodes_in_threads
 from tests.ports import closed_port
 from tests.processes import DEADLINE
 
 YEAR = 366 * 86_400
 THREE, WIDE = RateLimit(3, 1000 * YEAR), RateLimit(10_000, 1000 * YEAR, counts_rejected=True)
+
+
+class Host(LimiterEngine):
+    def __init__(self, config, policy, timeout):
+        super().__init__(backend.HostTableSource(config), "k", policy, timeout)
+        self.close = self.backend.close
+
+    def add(self, key, rule, amount):
+        return rule.limit - self.hit(key, "", rule, amount).remaining
+
+    def read_total(self, key, rule):
+        return self.read_totals(key, "", rule)[0]
 
 
 @pytest.fixture
@@ -35,12 +53,12 @@ def seed():
 @pytest.fixture
 def open_host(seed, tmp_path, monkeypatch):
     monkeypatch.setattr(database, "FILE_CHECK_INTERVAL", 0)
-    monkeypatch.setattr(node, "BATCH_INTERVAL", 0.1)
+    run_nodes_in_threads(monkeypatch)
     with ExitStack() as stack:
 
         def create(name="a", policy="raise", timeout=DEADLINE, **options):
             config = build_config(seed, {"data_dir": str(tmp_path / name), **options})
-            return stack.enter_context(closing(limits.HostLimits(config, policy, timeout)))
+            return stack.enter_context(closing(Host(config, policy, timeout)))
 
         yield create
 
@@ -48,7 +66,7 @@ def open_host(seed, tmp_path, monkeypatch):
 @pytest.fixture
 def no_node(monkeypatch):
     monkeypatch.setattr(holder.NodeHolder, "_stand_by", lambda *_: None)
-    monkeypatch.setattr(limits, "NODE_SILENCE_TIMEOUT", 3_600)
+    monkeypatch.setattr(table, "NODE_SILENCE_TIMEOUT", 3_600)
 
 
 @pytest.fixture
@@ -80,7 +98,7 @@ def hit(): return storage.incr("k", {YEAR})
 
 
 def admit(host, count, key="k", rule=THREE):
-    return sum(host.hit(key, rule, 1).allowed for _ in range(count))
+    return sum(host.hit(key, "", rule, 1).allowed for _ in range(count))
 
 
 @contextmanager
@@ -95,7 +113,7 @@ def hold_lock(tmp_path, statement="BEGIN IMMEDIATE"):
 
 def test_forked_processes_that_end_abruptly_get_distinct_totals_without_loading_grpc(open_host, start_program):
     host = open_host()
-    assert host.is_healthy()
+    assert host.backend.is_healthy()
     process = start_program("""
 print(hit())
 for _ in range(4):
@@ -113,7 +131,7 @@ def test_the_policy_applies_while_a_writer_keeps_the_lock(no_node, open_host, tm
     admit(open_host(), 1)
     host = open_host(policy=policy, timeout=0.05)
     with hold_lock(tmp_path):
-        assert (host.try_hit("k", THREE, 1), admit(host, 5)) == (None, admitted)
+        assert (host.backend.try_hit("k", "", THREE, 1), admit(host, 5)) == (None, admitted)
         assert "resume or kill" in host.problem
     admit(host, 1, "other")
     assert (host.problem, open_host().read_total("k", THREE)) == (None, total)
@@ -161,8 +179,56 @@ def test_a_corrupt_file_never_causes_an_error(no_node, open_host, tmp_path):
     assert "corrupt" in host.problem
 
 
+@pytest.mark.parametrize("error", [MemoryError(), sqlite3.OperationalError("interrupted")], ids=repr)
+def test_an_error_that_is_no_corruption_keeps_the_counts(no_node, open_host, error):
+    host = open_host()
+    admit(host, 2)
+    with mock.patch.object(table, "write_rows", side_effect=error), pytest.raises(UnavailableError, match="has failed"):
+        admit(host, 1)
+    assert (admit(host, 5), host.problem) == (1, None)
+
+
+def test_a_damaged_schema_is_replaced_although_sqlite_reports_no_corruption(no_node, open_host, tmp_path):
+    host = open_host()
+    admit(host, 1)
+    host.close()
+    [path] = tmp_path.rglob("hits-*.db")
+    path.write_bytes(path.read_bytes().replace(b"unsent", b"unsenz"))
+    assert admit(host, 5) == 3
+
+
+def test_an_old_sqlite_counts_without_upsert_or_is_rejected_at_once(no_node, open_host, monkeypatch):
+    monkeypatch.setattr(table, "HAS_UPSERT", False)
+    monkeypatch.setattr(table, "_ADD", "a syntax error")
+    assert open_host().add("k", WIDE, 2) == 2
+    monkeypatch.setattr(sqlite3, "sqlite_version_info", (3, 14, 2))
+    with pytest.raises(ConfigError, match=r"needs SQLite 3\.15"):
+        open_host()
+
+
+def test_a_hit_on_an_event_loop_never_waits_for_the_lock(no_node, open_host, tmp_path):
+    host, shared = open_host(), database.SharedDatabase
+    admit(host, 1, "other")
+    with closing(sqlite3.connect(next(tmp_path.rglob("hits-*.db")), isolation_level=None)) as other:
+        other.execute("UPDATE node SET has_peers = 1, port = ?", [int(closed_port().rpartition(":")[2])])
+        with mock.patch.object(shared, "run", autospec=True, side_effect=shared.run) as run:
+            assert host.backend.try_hit("k", "", THREE, 1).allowed
+        assert [call.args[1] for call in run.call_args_list] == [0]
+        assert other.execute("SELECT key FROM urgent").fetchall() == [("k",)]
+
+
+def test_the_log_and_the_failure_of_the_node_process_reach_the_holder(seed, tmp_path, caplog):
+    (tmp_path / "0/data").mkdir(parents=True)
+    (tmp_path / "0/data/state.db").touch()
+    (tmp_path / "key").write_text("no key")
+    config = build_config(seed, {"cluster_key_file": str(tmp_path / "key")})
+    with pytest.raises(ChildProcessError, match="key"):
+        node_process.run_node_process(config, tmp_path, threading.Event())
+    assert "discarding the saved state" in caplog.text
+
+
 def test_without_a_directory_each_process_limits_by_itself_in_bounded_memory(no_node, open_host, tmp_path, monkeypatch):
-    monkeypatch.setattr(limits, "MAX_BACKLOG_KEYS", 10)
+    monkeypatch.setattr(backend, "MAX_BACKLOG_KEYS", 10)
     (tmp_path / "a").touch()
     host = open_host(policy="local")
     assert [admit(host, 5), sum(admit(host, 1, f"key{n}") for n in range(50)), admit(host, 1)] == [3, 50, 0]
@@ -192,7 +258,7 @@ def test_a_hit_that_interrupts_another_one_counts_too(no_node, open_host, monkey
     host, write = open_host(), table.write_rows
     with monkeypatch.context() as patch:
         patch.setattr(table, "write_rows", lambda *given: (patch.undo(), host.add("k", WIDE, 1), write(*given)))
-        host.hit("k", WIDE, 1)
+        admit(host, 1)
     assert (host.add("k", WIDE, 1), host.problem) == (3, None)
 
 
@@ -200,22 +266,51 @@ async def test_the_node_frees_windows_that_have_ended(open_host):
     host = open_host()
     for rule in (RateLimit(5, 10), RateLimit(5, 20, sliding=True), THREE):
         admit(host, 1, rule=rule)
-    await eventually(lambda: host.list_lengths() == {THREE.length})
+    await eventually(lambda: host.backend.list_lengths() == {THREE.length})
 
 
 # Several hosts
 
 
+def test_the_first_call_of_a_new_host_gets_the_hits_that_other_hosts_have_not_sent(open_host, monkeypatch):
+    monkeypatch.setattr(node, "BATCH_INTERVAL", 3_600)
+    for number, name in enumerate("abc"):
+        host = open_host(name)
+        assert host.add("k", WIDE, 5) == 5 * (number + 1)
+        assert host.backend.is_healthy()
+
+
+async def test_the_first_call_of_the_only_seed_finds_its_former_peers(open_host, monkeypatch, tmp_path):
+    monkeypatch.setattr(table, "HANDOVER_PERIOD", 0)
+    monkeypatch.setattr(node, "probe_port", lambda *_: 0)  # as on another machine, which cannot take the seed over
+    first, second = open_host("a"), open_host("b")
+    assert (first.backend.is_healthy(), second.backend.is_healthy()) == (True, True)
+    await eventually(lambda: any(path.read_text() for path in tmp_path.glob("a/*/other-hosts")))
+    first.close()
+    second.add("k", WIDE, 5)
+    assert first.read_total("k", WIDE) == 5
+
+
+def test_neither_a_lone_host_nor_one_with_a_node_waits(open_host, seed, tmp_path):
+    with mock.patch.object(holder.NodeHolder, "wait_for_node", side_effect=AssertionError):
+        assert admit(open_host(), 1) == 1
+    assert open_host().backend.is_healthy()
+    assert other_hosts.find_other_host(build_config(seed, {}), next(tmp_path.glob("a/*"))) is None
+    assert open_host("b").backend.is_healthy()
+    with mock.patch.object(holder.NodeHolder, "wait_for_node", side_effect=AssertionError):
+        assert admit(open_host("b"), 5) == 2
+
+
 async def test_hits_near_a_limit_and_clears_do_not_wait_for_a_batch(observer, open_host, monkeypatch):
     monkeypatch.setattr(node, "BATCH_INTERVAL", 3_600)
     first, second = hosts = [open_host(name, bootstrap_window=DEADLINE) for name in "ab"]
-    assert all(host.is_healthy() for host in hosts)
+    assert all(host.backend.is_healthy() for host in hosts)
     hundred = THREE._replace(limit=100)
-    second.hit("k", hundred, 1)
-    first.hit("k", hundred, 95)
+    second.hit("k", "", hundred, 1)
+    first.hit("k", "", hundred, 95)
     await eventually(lambda: [host.read_total("k", hundred) for host in hosts] == [96, 96])
     second.add("key that is never sent", WIDE, 1)
-    first.clear_prefix("k")
+    first.backend.reset_all(())
     await eventually(lambda: not any(second.read_total(key, WIDE) for key in ("k", "key that is never sent")))
     assert admit(first, 5) == 3
     await eventually(lambda: second.read_total("k", THREE) == 3)
@@ -226,7 +321,7 @@ async def test_hits_count_once_if_the_node_loses_them_or_the_table_is_lost(obser
     with monkeypatch.context() as patch:
         patch.setattr(TableReplicator, "_add_amounts", lambda *_: None)
         host.add("k", WIDE, 5)
-        host.is_healthy()
+        host.backend.is_healthy()
         host.close()
     host.add("other", WIDE, 1)
     await eventually(lambda: observer.counter.get("k", window=YEAR) == 5)
@@ -240,7 +335,10 @@ async def test_hits_count_once_if_the_node_loses_them_or_the_table_is_lost(obser
 
 async def test_the_first_hit_sees_the_windows_of_every_former_worker(open_host, seed, tmp_path):
     config = build_config(seed, {"data_dir": str(tmp_path / "a")})
-    for slot in [WorkerSlot.acquire_first_free(prepare_host_directory(config)) for _ in range(2)]:
+    for slot in [
+        WorkerSlot.acquire_first_free(prepare_slots_directory(config.data_dir, identify_cluster(config)))
+        for _ in range(2)
+    ]:
         with BlockingNode(replace(config, join=(), node_id=slot.load_node_id(), data_dir=str(slot.data_dir))) as former:
             former.wait_ready()
             former.counter.add("k", 10, window=YEAR)

@@ -23,10 +23,11 @@ from limits.errors import ConfigurationError, StorageError
 from limits.storage import storage_from_string
 
 from gossip_grpc import BlockingNode, ClusterKeyFile, Config, GossipError, UnavailableError
-from gossip_grpc.integrations.host import holder
 from gossip_grpc.integrations.limits import counters, storages
+from gossip_grpc.limiter.host import holder
 from gossip_grpc.testing import cluster
 from tests.integrations.app_servers import DAY, avoid_midnight, eventually
+from tests.limiter.host_nodes import run_nodes_in_threads
 from tests.ports import closed_port
 from tests.processes import DEADLINE
 
@@ -38,7 +39,7 @@ THREE_A_DAY = parse("3/day")
 def open_storage(monkeypatch: pytest.MonkeyPatch) -> Iterator[OpenStorage]:
     avoid_midnight()
     monkeypatch.setattr(holder, "SUPERVISION_INTERVAL", 0.05)
-    monkeypatch.setattr("gossip_grpc.integrations.host.node.BATCH_INTERVAL", 0.1)
+    run_nodes_in_threads(monkeypatch)
     with ExitStack() as stack:
 
         def create(uri: str, **options: Any) -> Any:
@@ -122,7 +123,7 @@ def test_the_reset_time_follows_the_clock_of_the_node(
     daemon: BlockingNode, open_storage: OpenStorage, monkeypatch: pytest.MonkeyPatch, skew: float
 ) -> None:
     monkeypatch.setattr(counters, "time", SimpleNamespace(time=lambda: time.time() + skew, monotonic=time.monotonic))
-    monkeypatch.setattr("gossip_grpc.client.limiter.reporter.time", counters.time)
+    monkeypatch.setattr("gossip_grpc.limiter.node.reporter.time", counters.time)
     storage, key = open_storage(f"gossip://{daemon.client_address}"), THREE_A_DAY.key_for()
     storage.incr(key, DAY)
     seconds_left = DAY - time.time() % DAY
@@ -304,15 +305,15 @@ async def test_hits_that_are_cleared_during_an_outage_are_not_reported_after_it(
         assert [one.value for one in node.counter.list(window=DAY)] == [1, 1]
 
 
-def test_no_request_waits_for_an_embedded_node_that_is_not_ready(
+def test_a_hung_seed_delays_only_the_first_request_and_fails_none(
     open_storage: OpenStorage, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr("gossip_grpc.integrations.host.node.LAST_SYNC_TIMEOUT", 0.01)
     with socket.create_server(("127.0.0.1", 0)) as silent:
         uri = f"gossip+embedded://127.0.0.1:{silent.getsockname()[1]}?bootstrap_window=600&data_dir={tmp_path}"
         started = time.monotonic()
-        storage = open_storage(uri, timeout=2 * DEADLINE)
-        assert [storage.incr("key", DAY) for _ in range(2)] == [1, 2]
+        storage = open_storage(uri, timeout=1)
+        assert [storage.incr("key", DAY) for _ in range(500)] == list(range(1, 501))
         storage.close()
         assert time.monotonic() - started < DEADLINE
 

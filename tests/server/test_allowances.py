@@ -6,13 +6,13 @@ from types import SimpleNamespace
 
 import pytest
 
-from gossip_grpc.client.limiter import ledger as ledger_module
-from gossip_grpc.client.limiter.ledger import Ledger
 from gossip_grpc.common.rate_limit import RateLimit
 from gossip_grpc.core.model.limits import Limits
 from gossip_grpc.errors import LocalError
 from gossip_grpc.gen.gossip.v1 import counter_pb2 as pb
 from gossip_grpc.lab.planting import is_fault_found
+from gossip_grpc.limiter.node import ledger as ledger_module
+from gossip_grpc.limiter.node.ledger import Ledger
 from gossip_grpc.server import allowances
 from gossip_grpc.server.servicers.limiters import LimiterCalls
 from tests.core.test_short_lived import start
@@ -125,9 +125,10 @@ def test_a_tight_limit_does_not_recall_the_allowances_of_a_wider_one():
 def test_a_flood_during_an_outage_is_bounded_and_lifts_no_limit(monkeypatch):
     monkeypatch.setattr(ledger_module, "MAX_LEDGER_BYTES", 20_000)
     ledger, rule = Ledger(""), RateLimit(2, HOUR_MS)
-    assert [ledger.hit_offline("ann", "", rule, 1, 0.0, 0).allowed for _ in range(3)] == [True, True, False]
-    assert all(ledger.hit_offline(f"key{n}", "", rule, 1, n / 100, 0).allowed for n in range(5_000))
-    assert not ledger.hit_offline("ann", "", rule, 1, 50.0, 0).allowed
+    ledger.defer_hits("ann", "", rule, 2, 0.0, 0)
+    for number in range(5_000):
+        ledger.defer_hits(f"key{number}", "", rule, 1, number / 100, 0)
+    assert ledger.estimate_totals("ann", "", rule, 0) == (2, 0)
     assert len(ledger.next_request(50.0, 0).reports[0].keys) < 200
 
 

@@ -11,6 +11,7 @@ from functools import wraps
 from typing import Any, NamedTuple, ParamSpec, TypeAlias, TypeVar
 
 from gossip_grpc.client.results.session import Dot, Session
+from gossip_grpc.common.rate_limit import LimitResult as LimitResult  # noqa: PLC0414  pickles name this module
 from gossip_grpc.common.session_tokens import WALL_TIME_CLOCKS
 
 P = ParamSpec("P")
@@ -135,21 +136,6 @@ class SetSummary:
     """The set's key."""
     size: int
     """The number of elements, at least 1."""
-
-
-@dataclass(frozen=True, slots=True)
-class LimitResult:
-    """The result of `counter.limit`. It is truthy if the request is allowed."""
-
-    allowed: bool
-    """Whether the request is within the limit, and has been counted."""
-    remaining: int
-    """How many more hits the node would admit now."""
-    reset_after: float
-    """Seconds until the current window ends. If a sliding limit has rejected the request, until it would admit it."""
-
-    def __bool__(self) -> bool:
-        return self.allowed
 
 
 class Durability(StrEnum):

@@ -36,19 +36,5 @@ def client_arguments() -> dict[str, Any]:
     return arguments
 
 
-def read_batch_after(default: int) -> int:
-    """Return the number of calls that a limiter makes in each process before it may batch hits.
-
-    Raises:
-        ConfigError: GOSSIP_BATCH_AFTER is malformed.
-    """
-    given = _read_variable("BATCH_AFTER").strip()
-    if given and not given.isdecimal():
-        raise ConfigError(
-            f"the environment variable GOSSIP_BATCH_AFTER must be a number of calls, such as 0, not {given!r}"
-        )
-    return int(given or default)
-
-
 def _read_variable(name: str) -> str:
     return parsing.unquote(os.environ.get(f"GOSSIP_{name}", ""))

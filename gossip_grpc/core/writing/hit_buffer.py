@@ -123,7 +123,9 @@ class HitBuffer:
         return total
 
     def _is_valid_key(self, key: str) -> bool:
-        size = len(key) if key.isascii() else 4 * len(key) * key.isprintable()
+        if not (key.isascii() or key.isprintable()):  # UTF-8 cannot encode a lone surrogate
+            return False
+        size = len(key) if key.isascii() else len(key.encode())
         return 0 < size <= self._max_key_bytes and key[0] != RESERVED_PREFIX
 
     def _commit(

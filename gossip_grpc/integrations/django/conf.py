@@ -6,7 +6,7 @@ import os
 import threading
 from collections.abc import Callable, Mapping
 from functools import partial
-from typing import Any, TypeVar, get_args
+from typing import Any, TypeVar
 
 from django.conf import settings
 from django.core.exceptions import ImproperlyConfigured
@@ -14,11 +14,11 @@ from django.core.signals import setting_changed
 
 from gossip_grpc.client import Client, Mirror
 from gossip_grpc.client.arguments import check_seconds, check_timeout
-from gossip_grpc.client.limiter.limiter import OutagePolicy
 from gossip_grpc.common import parsing
 from gossip_grpc.errors import ConfigError, InvalidArgumentError
 from gossip_grpc.integrations import http_limits
-from gossip_grpc.integrations.host.limiter import HostLimiter
+from gossip_grpc.limiter.engine import check_outage_policy
+from gossip_grpc.runtime.process import ProcessLocal
 
 DEFAULT_OPTIONS: dict[str, Any] = {
     "ADDRESS": None,
@@ -51,8 +51,7 @@ class SiteOptions:
         options = self.options = {**DEFAULT_OPTIONS, **given}
         if not isinstance(options["SLIDING"], bool):
             raise ConfigError("SLIDING must be True or False")
-        if options["ON_OUTAGE"] not in get_args(OutagePolicy):
-            raise ConfigError(f"on_outage must be local, allow, reject or raise, not {options['ON_OUTAGE']!r}")
+        check_outage_policy(options["ON_OUTAGE"])
         http_limits.check_key_prefix(options["KEY_PREFIX"])
         check_timeout(options["RATE_LIMIT_TIMEOUT"])
         _check_flag_options(options)
@@ -79,20 +78,22 @@ class SiteState(SiteOptions):
         address = {} if options["ADDRESS"] is None else {"address": options["ADDRESS"]}
         self.client = Client.from_env(**{"fail_fast": True, **address, **options["CLIENT_OPTIONS"]})
         embedded = options["EMBEDDED"]
-        new_limiter = self.client.counter.limiter if embedded is None else partial(HostLimiter, embedded)
+        new_limiter = (
+            self.client.counter.limiter if embedded is None else partial(http_limits.open_host_limiter, embedded)
+        )
         self.limiter = new_limiter(
             options["KEY_PREFIX"], on_outage=options["ON_OUTAGE"], timeout=options["RATE_LIMIT_TIMEOUT"]
         )
         self.counter = http_limits.RequestCounter(self.limiter, options["KEY_PREFIX"], sliding=options["SLIDING"])
         self._flags: Mirror | None = None
-        self._start_locks: dict[int, threading.Lock] = {}
+        self._start_lock = ProcessLocal(lambda: threading.Lock())  # noqa: PLW0108  gevent may replace the class
 
     def get_flags(self) -> Mirror:
         """Return the mirror of the flags. The first call starts it."""
         if (flags := self._flags) is not None:
             return flags
         # A lock from before the fork would deadlock a worker whose threads gevent has patched since then.
-        with self._start_locks.setdefault(os.getpid(), threading.Lock()):
+        with self._start_lock.get():
             if self._flags is None:
                 prefix, wait, cache_file = (self.options[f"FLAGS_{name}"] for name in ("PREFIX", "WAIT", "CACHE_FILE"))
                 self._flags = self.client.kv.mirror(prefix, wait=wait, cache_file=cache_file)

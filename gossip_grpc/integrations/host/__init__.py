@@ -1,12 +1,7 @@
-"""Rate limits without a daemon: the processes of a host share one table, and one of them runs a node for it.
+"""The program that runs the node of a host table. A worker starts it as a child process; see `limiter/host/`.
 
-A hit is one SQLite transaction, so a limit is exact on a host. The node only exchanges totals with other hosts.
-
-- `limits.py` decides on hits, and applies the outage policy. `limiter.py` adapts it to Django and ASGI.
-- `table.py` has the schema and the queries, and `database.py` the files and their faults.
-- `holder.py` elects the process that runs `node.py`, in which `replication.py` connects the table to the cluster.
-
-Workers that use the `limits` library load gRPC only if they run the node. Nothing here is public.
+`__main__.py` talks to that worker, and `node.py` starts and stops the node. `replication.py` connects the table to the
+cluster, and `catch_up.py` fetches the hits of other hosts at the start. Nothing here is public.
 """
 
 __all__: list[str] = []

@@ -1,4 +1,4 @@
-"""Runs the node of a host, in the holder's thread or as its child process.
+"""Runs the node of a host.
 
 The node's identity and data are in a slot (worker_slots.py), so a new holder continues as the same member. Release
 0.4.0 had a slot for each worker. The node takes over the hits of those that are no longer in use, and deletes them.
@@ -9,28 +9,24 @@ from __future__ import annotations
 import asyncio
 import dataclasses
 import logging
-import os
-import pickle
-import sys
-import threading
 import time
 from collections.abc import Callable
 from contextlib import ExitStack, suppress
 from functools import partial
+from pathlib import Path
 
 from gossip_grpc import Config
-from gossip_grpc.embedding.bare_node import BareNode, run_loop
-from gossip_grpc.embedding.worker_slots import DirectoryLock, WorkerSlot
+from gossip_grpc.embedding.node import Node, run_loop
+from gossip_grpc.embedding.worker_slots import WorkerSlot
 from gossip_grpc.errors import ConfigError, GossipError, NotNowError, ProtocolError, UnavailableError
 from gossip_grpc.gen.gossip.v1.common_pb2 import DURABILITY_DISK
+from gossip_grpc.integrations.host.catch_up import CATCH_UP_TIMEOUT, answer_batch_queries, fetch_other_hosts
 from gossip_grpc.integrations.host.listening import WILDCARD_HOSTS, choose_listen_address, find_local_seeds, probe_port
-from gossip_grpc.integrations.host.replication import TableReplicator
-from gossip_grpc.integrations.host.settings import join_address, prepare_host_directory, split_address
-from gossip_grpc.integrations.host.table import HitTable
-from gossip_grpc.runtime.fork_safety import use_asyncio
-
-BATCH_INTERVAL = 2.0
-"""Seconds between two batches of the hits that are far from their limits, and between two checks of the node."""
+from gossip_grpc.integrations.host.replication import BATCH_INTERVAL, TableReplicator, describe_problem
+from gossip_grpc.limiter.host.other_hosts import save_other_hosts
+from gossip_grpc.limiter.host.settings import join_address, split_address
+from gossip_grpc.limiter.host.table import HitTable, read_report
+from gossip_grpc.runtime.directories import DirectoryLock
 
 MAX_BIND_ATTEMPTS = 5
 """Another process can take a port between the probe and the start of the node."""
@@ -40,27 +36,20 @@ LAST_SYNC_TIMEOUT = 2.0
 
 START_POLL_INTERVAL = 0.02
 
+MAX_SAVED_HOSTS = 8
+
 _log = logging.getLogger("gossip_grpc.integrations.limits")
-
-
-def can_run_here() -> bool:
-    """Whether gRPC can work in this process."""
-    with suppress(GossipError):
-        use_asyncio("a node")
-        return True
-    return False
 
 
 class HostNode:
     """One run of a host's node."""
 
-    def __init__(self, config: Config, hits: HitTable, is_stopping: Callable[[], bool]) -> None:
+    def __init__(self, config: Config, directory: Path, hits: HitTable, is_stopping: Callable[[], bool]) -> None:
         self._config, self._table, self._is_stopping = config, hits, is_stopping
-        self._directory = prepare_host_directory(config)
+        self._directory = directory
         self._lock = DirectoryLock(self._directory)
         self._loop: asyncio.AbstractEventLoop | None = None
         self._interrupted = asyncio.Event()
-        self._node_ids: set[str] = set()
 
     def interrupt(self) -> None:
         """Make the node check `is_stopping` now. Any thread may call this."""
@@ -79,14 +68,7 @@ class HostNode:
             stack.callback(self._lock.release)
             slot = WorkerSlot.acquire_first_free(self._directory)
             stack.callback(slot.release)
-            logging.getLogger("gossip_grpc").addFilter(self._is_relevant)
-            stack.callback(logging.getLogger("gossip_grpc").removeFilter, self._is_relevant)
             run_loop(self._serve(slot))
-
-    def _is_relevant(self, record: logging.LogRecord) -> bool:
-        """Hide the warning about unconfirmed writes: hosts often stop together, and the slot keeps their hits."""
-        message = record.getMessage()
-        return not (message.startswith("no peer has confirmed") and any(one in message for one in self._node_ids))
 
     async def _serve(self, slot: WorkerSlot) -> None:
         self._loop = asyncio.get_running_loop()
@@ -95,10 +77,13 @@ class HostNode:
             await self._absorb_slots(node)
             if await self._wait_ready(node):
                 replicator = TableReplicator(node, self._table, self._lock.is_intact)
-                async with asyncio.TaskGroup() as tasks:
+                async with asyncio.TaskGroup() as tasks, answer_batch_queries(node, replicator):
                     # unsupervised: the holder logs a failure, and restarts the node
                     tasks.create_task(replicator.run())
+                    # unsupervised: as above
+                    tracker = tasks.create_task(self._track_other_hosts(node, replicator))
                     await self._supervise(node, slot, replicator)
+                    tracker.cancel()
                     replicator.request_stop()
         finally:
             await node.stop()
@@ -108,14 +93,34 @@ class HostNode:
         if node.failure:
             raise UnavailableError(node.failure)
 
-    async def _wait_ready(self, node: BareNode) -> bool:
-        waited = 0.0
+    async def _wait_ready(self, node: Node) -> bool:
+        waited, next_report = 0.0, time.monotonic() + CATCH_UP_TIMEOUT
         while not (node.engine.ready or node.failure) and waited < LAST_SYNC_TIMEOUT:
             await asyncio.sleep(START_POLL_INTERVAL)
-            waited += START_POLL_INTERVAL * self._is_stopping()
+            if self._is_stopping():
+                waited += START_POLL_INTERVAL
+            if time.monotonic() >= next_report and not node.engine.ready:  # or every new worker would wait for it
+                next_report += BATCH_INTERVAL
+                problem = describe_problem(str(node.engine.view.lifecycle.not_ready_error()))
+                with suppress(GossipError):
+                    self._table.database.run(0, self._table.update_report, {"port": 0, "problem": problem})
         return node.engine.ready
 
-    async def _supervise(self, node: BareNode, slot: WorkerSlot, replicator: TableReplicator) -> None:
+    async def _track_other_hosts(self, node: Node, replicator: TableReplicator) -> None:
+        """Fetch their hits, and then keep their addresses for the next start."""
+        with suppress(GossipError):
+            if self._table.database.run(START_POLL_INTERVAL, read_report).has_recent_totals():
+                replicator.on_caught_up()  # after a handover, a slow host must not delay new workers
+        await fetch_other_hosts(node, self._config, self._directory)
+        replicator.on_caught_up()
+        membership, saved = node.engine.view.membership, None
+        while True:
+            addresses = [membership.peer(name).address for name in membership.reachable_peers()[:MAX_SAVED_HOSTS]]
+            if addresses != saved:
+                save_other_hosts(self._directory, saved := addresses)
+            await asyncio.sleep(BATCH_INTERVAL)
+
+    async def _supervise(self, node: Node, slot: WorkerSlot, replicator: TableReplicator) -> None:
         """Time the batches. Returns also if a seed address is free, which new hosts need in order to join."""
         is_seed = was_seed_free = False
         while (
@@ -137,11 +142,11 @@ class HostNode:
                 async with asyncio.timeout(BATCH_INTERVAL):
                     await self._interrupted.wait()
 
-    async def _absorb_slots(self, node: BareNode) -> None:
+    async def _absorb_slots(self, node: Node) -> None:
         slots = [WorkerSlot(path.parents[1]) for path in self._directory.glob("*/data/state.db")]
         await asyncio.gather(*(self._absorb_slot(node, slot) for slot in slots if slot.try_acquire()))
 
-    async def _absorb_slot(self, node: BareNode, slot: WorkerSlot) -> None:
+    async def _absorb_slot(self, node: Node, slot: WorkerSlot) -> None:
         """Run an unused slot's node until it has synced, and let it leave."""
         try:
             former = await self._start_node(slot, may_bind_seed=False)
@@ -159,7 +164,7 @@ class HostNode:
         finally:
             slot.release()
 
-    async def _start_node(self, slot: WorkerSlot, *, may_bind_seed: bool) -> BareNode:
+    async def _start_node(self, slot: WorkerSlot, *, may_bind_seed: bool) -> Node:
         attempts_left = MAX_BIND_ATTEMPTS
         while True:
             attempts_left -= 1
@@ -167,7 +172,7 @@ class HostNode:
             try:
                 with slot.try_seed_lock() as has_seed_lock:
                     configure = partial(self._configure_node, slot, may_bind_seed=may_bind_seed and has_seed_lock)
-                    node = BareNode(await asyncio.to_thread(configure))
+                    node = Node(await asyncio.to_thread(configure))
                     await node.start()
             except NotNowError:
                 if not attempts_left:
@@ -178,7 +183,6 @@ class HostNode:
                 _log.warning("discarding the saved state of this host's node: %s", error)
                 slot.discard_state()
             else:
-                self._node_ids.add(node.config.node_id)
                 with suppress(OSError):
                     slot.publish_peer_address(node.peer_address)
                 return node
@@ -196,28 +200,3 @@ class HostNode:
             peer_listen=listen,
             join=tuple(peer for peer in peers if peer != listen),  # it would wait for its own response
         )
-
-
-def _run_as_child() -> None:
-    """Run the node of the configuration on standard input, until more input arrives or the holder has ended."""
-    holder, stopping = os.getppid(), threading.Event()
-    pipe = os.fdopen(sys.stdin.fileno(), "rb", buffering=0, closefd=False)
-    config = pickle.load(pipe)  # noqa: S301  from the parent
-    hits = HitTable(partial(prepare_host_directory, config), config.max_records)
-    node = HostNode(config, hits, lambda: stopping.is_set() or os.getppid() != holder)
-
-    def wait_for_input() -> None:
-        pipe.read(1)
-        stopping.set()
-        node.interrupt()
-
-    # unsupervised: it only sets an event
-    threading.Thread(target=wait_for_input, daemon=True).start()
-    try:
-        node.run()
-    except (ConfigError, GossipError, OSError) as error:
-        sys.exit(f"gossip-grpc: cannot run the node of this host: {error}")
-
-
-if __name__ == "__main__":
-    _run_as_child()

@@ -24,11 +24,14 @@ from gossip_grpc.core.model.records import Window
 from gossip_grpc.embedding.bare_node import BareNode
 from gossip_grpc.errors import GossipError, ProtocolError
 from gossip_grpc.gen.gossip.v1.common_pb2 import DURABILITY_DISK
-from gossip_grpc.integrations.host import table
-from gossip_grpc.integrations.host.database import TableLockedError, write_transaction
-from gossip_grpc.integrations.host.table import NO_ROW, ROWS_PER_BATCH, HitRow, HitTable, RowId
+from gossip_grpc.limiter.host import table
+from gossip_grpc.limiter.host.database import TableLockedError, write_transaction
+from gossip_grpc.limiter.host.table import NO_ROW, ROWS_PER_BATCH, HitRow, HitTable, RowId
 
 T = TypeVar("T")
+
+BATCH_INTERVAL = 2.0
+"""Seconds between two batches of the hits that are far from their limits, and between two checks of the node."""
 
 EXCHANGE_PAUSE = 0.002
 """Seconds for which the node leaves the table to the workers between two transactions."""
@@ -61,6 +64,8 @@ class TableReplicator(asyncio.DatagramProtocol):
         self._problem = ""
         self._needs_reload = True
         self._owns_table = owns_table
+        self._is_caught_up = False
+        self._batch_waiters: list[asyncio.Event] = []
         self._is_writing = self._is_stopping = self._is_called = self._is_batch_due = False
 
     def datagram_received(self, *_: object) -> None:
@@ -88,21 +93,38 @@ class TableReplicator(asyncio.DatagramProtocol):
                 if not self._owns_table():
                     return
                 is_last = self._is_stopping
+                waiters, self._batch_waiters = self._batch_waiters, []
                 try:
-                    await self._exchange()
+                    await self._exchange(is_requested=bool(waiters))
                 except (GossipError, ProtocolError) as error:
                     self._needs_reload = True
                     self._received.clear()
                     with suppress(GossipError):
-                        await self._query(self._table.update_report, {"problem": _describe_problem(str(error))})
+                        await self._query(self._table.update_report, {"problem": describe_problem(str(error))})
+                for waiter in waiters:
+                    waiter.set()
+            changes: dict[str, object] = {"port": 0, "problem": ""}
+            if not self._is_caught_up:
+                changes["has_peers"] = False  # the totals must not count as recent
             with suppress(GossipError):
-                await self._query(self._table.update_report, {"port": 0, "problem": ""})
+                await self._query(self._table.update_report, changes)
         finally:
             transport.close()
 
     def request_batch(self, *_: object) -> None:
         self._is_batch_due = True
         self._woken.set()
+
+    async def complete_batch(self) -> None:
+        """Hand all hits so far to the node, for another host that has asked."""
+        self._batch_waiters.append(done := asyncio.Event())
+        self.request_batch()
+        await done.wait()
+
+    def on_caught_up(self) -> None:
+        """Tell the workers that the table is filled, once it has the totals that the node has now."""
+        self._is_caught_up = True
+        self.request_batch()
 
     def _on_totals(self, shares: ShareTable, keys: Sequence[str]) -> None:
         if self._is_writing or shares.number < _current_number(shares.length) - 1:
@@ -114,21 +136,24 @@ class TableReplicator(asyncio.DatagramProtocol):
                 self._received.add((shares.length, shares.number, key))
             self._woken.set()
 
-    async def _exchange(self) -> None:
+    async def _exchange(self, *, is_requested: bool) -> None:
         if not self._is_batch_due:
             if not self._needs_reload:
                 await self._exchange_urgent()
             return
         self._is_batch_due, self._problem = False, ""
+        is_caught_up = self._is_caught_up
         engine, report = self._node.engine, await self._query(table.read_report)
-        has_peers = engine.sync_state.reachable > 1 or bool(engine.view.broadcast.links)
+        has_peers = is_requested or engine.sync_state.reachable > 1 or bool(engine.view.broadcast.links)
         with suppress(ProtocolError):
             self._writes.check_clock()
             while await self._query(self._table.drop_expired):  # noqa: ASYNC110  a pause, not a wait
                 await asyncio.sleep(EXCHANGE_PAUSE)
-        if self._needs_reload or report.port != self._port:
+        is_table_new = report.node_ids.split() != self._node_ids
+        if self._needs_reload or is_table_new:
             await self._reload(report.node_ids.split())
-        if has_peers and not (report.has_peers and report.port == self._port):
+        if is_caught_up and has_peers and not (report.has_peers and report.port == self._port):
+            await self._exchange_urgent()  # the port ends the wait of first calls
             # Before the scan, so that no urgent hit falls between the two.
             await self._query(self._table.update_report, {"port": self._port, "has_peers": True})
         version = await self._query(self._table.read_version)
@@ -140,16 +165,18 @@ class TableReplicator(asyncio.DatagramProtocol):
                 async with asyncio.timeout(None if has_peers else LAST_BATCH_TIMEOUT):
                     await self._send_rows(includes_sent=False)
             self._sent_version = None if self._problem else version
+        if not is_caught_up:
+            return
         if not engine.sync_state.is_in_sync and (self._node.config.join or engine.sync_state.members > 1):
             self._problem = f"the node {engine.sync_state.problem}; check the seeds and the network"
-        changes = {"port": self._port, "has_peers": has_peers, "problem": _describe_problem(self._problem)}
+        changes = {"port": self._port, "has_peers": has_peers, "problem": describe_problem(self._problem)}
         await self._query(self._table.update_report, changes | {"is_importing": False})
 
     async def _reload(self, node_ids: list[str]) -> None:
         """Compare every key, because the node or the table is new."""
         own = self._node.config.node_id
         self._node_ids = [*(one for one in node_ids if one != own), own][-MAX_NODE_IDS:]
-        await self._query(self._table.update_report, {"node_ids": " ".join(self._node_ids)})
+        await self._query(self._table.save_node_ids, " ".join(self._node_ids))
         await self._apply_clears()
         await self._send_rows(includes_sent=True)
         for shares in self._list_live_windows():
@@ -292,5 +319,5 @@ def _current_number(length: int) -> int:
     return time.time_ns() // 1_000_000 // length
 
 
-def _describe_problem(cause: str) -> str:
+def describe_problem(cause: str) -> str:
     return cause and f"hits are not shared with other hosts: {cause}"

@@ -1,28 +1,21 @@
 """Maps the storage operations of `limits` to a limiter. `PREFIX/hits/KEY` is the windowed counter of a key.
 
-The methods block. Those named `try_...` need no IO, and return None if the node must be asked.
+The methods block. Those named `try_...` need no IO, and return None if the backend must be asked.
 """
 
 from __future__ import annotations
 
 import math
 import time
-from dataclasses import replace
-from functools import lru_cache, partial
-from typing import Any, cast
+from collections.abc import Iterator
+from functools import lru_cache
 
 from limits.limits import TIME_TYPES
 
-from gossip_grpc import GossipError
-from gossip_grpc.client.arguments import check_integer
-from gossip_grpc.client.calls import ClientCall
-from gossip_grpc.client.limiter.calls import LimiterTransport
-from gossip_grpc.client.limiter.limiter import LimiterEngine, make_rule
-from gossip_grpc.client.methods import iter_pages
-from gossip_grpc.client.operations import cluster, counters
-from gossip_grpc.client.operations.fields import read_seconds
+from gossip_grpc.common.arguments import invalid_argument
 from gossip_grpc.common.rate_limit import RateLimit
-from gossip_grpc.errors import Reason
+from gossip_grpc.errors import GossipError, Reason
+from gossip_grpc.integrations._long_windows import cap_window
 from gossip_grpc.integrations.limits.keys import (
     MAX_COUNTER_VALUE,
     MAX_PLAIN_KEY_BYTES,
@@ -30,8 +23,11 @@ from gossip_grpc.integrations.limits.keys import (
     parse_suffix,
     suffix_of,
 )
+from gossip_grpc.limiter.backend import BackendSource
+from gossip_grpc.limiter.engine import LimiterEngine
+from gossip_grpc.limiter.limiter import make_rule
 
-MAX_REMEMBERED_WINDOWS = 1_000
+MAX_REMEMBERED_RULES = 1_000
 
 
 class WindowCounters:
@@ -42,166 +38,128 @@ class WindowCounters:
         timeout: seconds for one call, including its retries.
     """
 
-    def __init__(self, transport: LimiterTransport, prefix: str, on_outage: str, timeout: float) -> None:
+    def __init__(self, source: BackendSource, prefix: str, on_outage: str, timeout: float) -> None:
         self._prefix = f"{prefix}/hits/"
-        self.engine = LimiterEngine(transport, self._prefix, on_outage, timeout)
-        self._timeout = timeout
+        self.engine = LimiterEngine(source, self._prefix, on_outage, timeout)
+        self._backend = self.engine.backend
         self._keys_state_window = True
-        self._used_windows: set[int] = set()
+        self._rules: dict[tuple[str, float, bool], tuple[str | None, RateLimit]] = {}
 
     # Hits
 
-    def try_increment(self, key: str, window: int, amount: int) -> int | None:
+    def increment(self, key: str, window: int, amount: int) -> int:
         """Add to the current fixed window, and return its total."""
         name, suffix, rule = self._describe_key(key, window, sliding=False)
-        decision = self.engine.try_hit(name, suffix, rule, amount) if type(amount) is int else None
-        return None if decision is None else rule.limit - decision[1]
-
-    def increment(self, key: str, window: int, amount: int) -> int:
-        """Like `try_increment`, by a call."""
-        name, suffix, rule = self._describe_key(key, window, sliding=False)
-        self._keys_state_window &= parse_suffix(suffix_of(key))[1] in (window, 0)
-        self._remember_window(window)
-        amount = check_integer("amount", min(amount, MAX_COUNTER_VALUE), 64)
+        if type(amount) is not int or amount != 1:
+            amount = _check_cost(amount)
         try:
-            return rule.limit - self.engine.ask_node(name, suffix, rule, amount).remaining
+            return rule.limit - self.engine.hit(name, suffix, rule, amount).remaining
         except GossipError as error:
             # A cost may come from the request, and an application that swallows storage errors would admit it.
             if error.reason == Reason.COUNTER_OVERFLOW and amount > 0:
                 return MAX_COUNTER_VALUE + amount
             raise
 
-    def try_acquire_sliding(self, key: str, limit: int, window: int, amount: int) -> bool | None:
-        """Count `amount` hits if the sliding window allows them."""
-        if amount > limit:
-            return False
-        name, suffix, _ = self._describe_key(key, window, sliding=True)
-        decision = self.engine.try_hit(
-            name, suffix, _make_rule(limit, window, True), check_integer("amount", amount, 64)
-        )
-        return None if decision is None else decision.allowed
+    def try_increment(self, key: str, window: int, amount: int) -> int | None:
+        """Like `increment`."""
+        name, suffix, rule = self._describe_key(key, window, sliding=False)
+        decision = self._backend.try_hit(name, suffix, rule, _check_cost(amount))
+        return None if decision is None else rule.limit - decision.remaining
 
     def acquire_sliding(self, key: str, limit: int, window: int, amount: int) -> bool:
-        """Like `try_acquire_sliding`, by a call."""
-        name, suffix, _ = self._describe_key(key, window, sliding=True)
-        self._remember_window(window)
-        return self.engine.ask_node(name, suffix, _make_rule(limit, window, True), amount).allowed
+        """Count `amount` hits if the sliding window allows them."""
+        return amount <= limit and self.engine.hit(*self._describe_sliding_hit(key, limit, window, amount)).allowed
+
+    def try_acquire_sliding(self, key: str, limit: int, window: int, amount: int) -> bool | None:
+        """Like `acquire_sliding`."""
+        if amount > limit:
+            return False
+        decision = self._backend.try_hit(*self._describe_sliding_hit(key, limit, window, amount))
+        return None if decision is None else decision.allowed
 
     # Reads
 
-    def try_get_total(self, key: str) -> int | None:
+    def get_total(self, key: str) -> int:
         """Return the total of the current fixed window."""
+        return sum(self._read_total(key, window) for window in self._find_windows(key))
+
+    def try_get_total(self, key: str) -> int | None:
+        """Like `get_total`."""
         window = self._stated_window(key)
-        totals = self._try_read_totals(key, window, sliding=False) if window else None
+        totals = self._backend.try_read_totals(*self._describe_key(key, window, sliding=False)) if window else None
         return None if totals is None else totals[0]
 
-    def get_total(self, key: str) -> int:
-        """Like `try_get_total`, by a call if needed."""
-        return sum(self._read_totals(key, window, sliding=False)[0] for window in self._find_windows(key))
+    def get_reset_time(self, key: str) -> float:
+        """Return the local Unix time at which the current fixed window ends."""
+        if (reset_time := self.try_get_reset_time(key)) is not None:
+            return reset_time
+        windows = (window for window in self._find_windows(key) if self._read_total(key, window))
+        return min(map(self._window_end, windows), default=time.time())
 
     def try_get_reset_time(self, key: str) -> float | None:
-        """Return the local Unix time at which the current fixed window ends."""
+        """Like `get_reset_time`."""
         window = self._stated_window(key)
         # Just after a window has begun, the caller's hit may have been rejected in the previous one.
         return self._window_end(window) if window and not window - self._seconds_left(window) < 1 < window else None
 
-    def get_reset_time(self, key: str) -> float:
-        """Like `try_get_reset_time`, by a call if needed."""
-        windows = (one for one in self._find_windows(key) if self._read_totals(key, one, sliding=False)[0])
-        return min(map(self._window_end, windows), default=time.time())
+    def get_sliding(self, key: str, window: int) -> tuple[int, float, int, float]:
+        """Return the total and the TTL of the previous window, and then of the current one."""
+        return self._add_ttls(window, *self.engine.read_totals(*self._describe_key(key, window, sliding=True)))
 
     def try_get_sliding(self, key: str, window: int) -> tuple[int, float, int, float] | None:
-        """Return the total and the TTL of the previous window, and then of the current one."""
-        totals = self._try_read_totals(key, window, sliding=True)
+        """Like `get_sliding`."""
+        totals = self._backend.try_read_totals(*self._describe_key(key, window, sliding=True))
         return None if totals is None else self._add_ttls(window, *totals)
-
-    def get_sliding(self, key: str, window: int) -> tuple[int, float, int, float]:
-        """Like `try_get_sliding`, by a call if needed."""
-        return self._add_ttls(window, *self._read_totals(key, window, sliding=True))
-
-    def is_healthy(self) -> bool:
-        """Whether a node responds and accepts writes."""
-        try:
-            return bool(self.engine.transport.run(cluster.get_status(timeout=self._timeout)).ready)
-        except GossipError:
-            return False
 
     # Resets
 
     def clear_key(self, key: str, window: int | None = None) -> None:
         """Reset the current and the previous window of a key."""
-        name = name_counter(self._prefix, key)
+        window = window or self._stated_window(key)
+        lengths = [_make_rule(0, window, False).length] if window else self._iter_lengths()
         try:
-            self.engine.reporter.flush()
-            for length in [window] if window else self._find_windows(key):
-                self._reset_counter(name, length)
+            self._backend.reset(name_counter(self._prefix, key), lengths)
         except GossipError as error:  # applications clear a limit within a request, for example after a login
             self.engine.report_failure(error)
-        self._forget_key(name)
 
     def clear_all(self) -> int:
         """Reset all counters below the prefix, and return how many had hits."""
-        self.engine.reporter.flush()
-        self._wait_for_limiters()  # for their hits
-        count = 0
-        for window in self._list_windows():
-            names = self._list_counters(window, ago=0) | self._list_counters(window, ago=1)
-            for name in names:
-                self._reset_counter(name, window, skip_reports=True)
-            count += len(names)
-        self._wait_for_limiters()  # so that none repeats a rejection
-        self._forget_key(None)
-        return count
-
-    def _forget_key(self, name: str | None) -> None:
-        with self.engine.reporter.lock:
-            self.engine.reporter.ledger.forget_key(name)
-
-    def _wait_for_limiters(self) -> None:
-        """Any reset below the prefix makes the node exchange reports with the busy limiters of all processes."""
-        self._reset_counter(self._prefix, 1)
-
-    def _reset_counter(self, name: str, window: float, *, skip_reports: bool = False) -> None:
-        call = counters.reset_counter(name, window=window, timeout=self._timeout)
-        cast("Any", call.request).skip_reports = skip_reports
-        self.engine.run(call)
-
-    def _list_counters(self, window: float, ago: int) -> set[str]:
-        listing = counters.list_counters(self._prefix, window=window, ago=ago, timeout=self._timeout)
-        return {counter.key for page in iter_pages(self.engine, listing) for counter in page if counter.value}
+        return self._backend.reset_all(self._iter_lengths())
 
     # Keys and windows
 
     def _describe_key(self, key: str, window: float, *, sliding: bool) -> tuple[str, str | None, RateLimit]:
         """Return a key's counter, the suffix that identifies its limit if it has one, and that limit."""
-        suffix, rule = _find_rule(suffix_of(key), window, sliding)
+        ending = suffix_of(key)
+        suffix, rule = self._rules.get((ending, window, sliding)) or self._add_rule(ending, window, sliding)
         if key.isascii() and len(key) <= MAX_PLAIN_KEY_BYTES and key.isprintable():
             return self._prefix + key, suffix, rule
         name = name_counter(self._prefix, key)
         return name, suffix if name.endswith(key) else None, rule
 
-    def _try_read_totals(self, key: str, window: float, *, sliding: bool) -> tuple[int, int] | None:
-        name, suffix, rule = self._describe_key(key, window, sliding=sliding)
-        reporter = self.engine.reporter
-        with reporter.lock:
-            unix = reporter.node_time()
-            is_counting = reporter.ledger.is_counting(name, suffix or "", rule, time.monotonic(), unix)
-            return reporter.ledger.estimate_totals(name, suffix or "", rule, unix) if is_counting else None
+    def _add_rule(self, ending: str, window: float, sliding: bool) -> tuple[str | None, RateLimit]:
+        """Return the ending and the limit that it states, or None and an unreachable limit for a custom key."""
+        limit, stated_window = parse_suffix(ending)
+        suffix, rule = None, _make_rule(MAX_COUNTER_VALUE, window, sliding)
+        if 1000 * stated_window == rule.length:
+            suffix, rule = ending, _make_rule(limit, window, sliding)
+        elif stated_window and not sliding:
+            self._keys_state_window = False
+        if len(self._rules) >= MAX_REMEMBERED_RULES:
+            self._rules = {}
+        self._rules[ending, window, sliding] = suffix, rule
+        return suffix, rule
 
-    def _read_totals(self, key: str, window: float, *, sliding: bool) -> tuple[int, int]:
-        """The totals of the current window and, if `sliding`, of the previous one."""
-        if (totals := self._try_read_totals(key, window, sliding=sliding)) is not None:
-            return totals
-        name, suffix, rule = self._describe_key(key, window, sliding=sliding)
-        engine, read = self.engine, partial(counters.get_counter, name, window=window, timeout=self._timeout)
-        try:
-            return engine.run(read()), engine.run(read(ago=1)) if sliding else 0
-        except GossipError as error:
-            engine.report_failure(error)
-        if engine.policy != "local":
-            return rule.limit * (engine.policy == "reject"), 0
-        with engine.reporter.lock:
-            return engine.reporter.ledger.estimate_totals(name, suffix or "", rule, engine.reporter.node_time())
+    def _describe_sliding_hit(
+        self, key: str, limit: int, window: int, amount: int
+    ) -> tuple[str, str | None, RateLimit, int]:
+        if (amount := _check_cost(amount)) < 0:
+            raise invalid_argument("amount", f"is {amount}; it must not be negative")
+        name, suffix, _ = self._describe_key(key, window, sliding=True)
+        return name, suffix, _make_rule(limit, window, True), amount
+
+    def _read_total(self, key: str, window: float) -> int:
+        return self.engine.read_totals(*self._describe_key(key, window, sliding=False))[0]
 
     def _stated_window(self, key: str) -> int:
         return parse_suffix(suffix_of(key))[1] if self._keys_state_window else 0
@@ -211,44 +169,44 @@ class WindowCounters:
         if window := self._stated_window(key):
             return [window]
         try:
-            return self._list_windows()
+            lengths = set(self._iter_lengths())
         except GossipError as error:
             self.engine.report_failure(error)
-            return [*self._used_windows]
+            lengths = self._list_used_lengths()
+        return [length / 1000 for length in lengths]
 
-    def _list_windows(self) -> list[float]:
-        call: ClientCall[Any] = counters.list_counters(self._prefix, 1, window=1, timeout=self._timeout)("")
-        lengths = self.engine.run(replace(call, read=lambda response: list(map(read_seconds, response.window_lengths))))
-        # A node of release 0.3.0 does not list them.
-        return lengths or [*self._used_windows | {unit.seconds for unit in TIME_TYPES.values()}]
+    def _iter_lengths(self) -> Iterator[int]:
+        """Lazy, so that a reset lists the windows only after it has collected the unreported hits."""
+        usual = {1000 * unit.seconds for unit in TIME_TYPES.values()}
+        yield from self._backend.list_lengths() or self._list_used_lengths() | usual
 
-    def _remember_window(self, window: int) -> None:
-        if len(self._used_windows) < MAX_REMEMBERED_WINDOWS:
-            self._used_windows.add(window)
+    def _list_used_lengths(self) -> set[int]:
+        return {rule.length for _, rule in self._rules.copy().values()}
 
     def _seconds_left(self, window: float) -> float:
-        return window - (time.time() + self.engine.reporter.clock_offset) % window
+        return window - (time.time() + self._backend.clock_offset) % window
 
     def _window_end(self, window: float) -> float:
-        offset = self.engine.reporter.clock_offset
+        offset = self._backend.clock_offset
         # Flask-Limiter drops the fraction, which would make Retry-After too short.
         return float(math.ceil(((time.time() + offset) // window + 1) * window - round(offset, 1)))
 
     def _add_ttls(self, window: int, current: int, previous: int) -> tuple[int, float, int, float]:
+        window = cap_window(window)
         left = self._seconds_left(window)
         return previous, left if previous else 0.0, current, left + window
 
 
-@lru_cache(1024)
-def _make_rule(limit: int, window: float, sliding: bool) -> RateLimit:
-    return make_rule(min(limit, MAX_COUNTER_VALUE), window, sliding)._replace(
-        round_down=sliding, counts_rejected=not sliding
-    )
+def _check_cost(cost: object) -> int:
+    """Accept any integer, as the other storages of `limits` do. A cost function may return a bool."""
+    if not isinstance(cost, int):
+        raise invalid_argument("amount", f"must be int, not {type(cost).__name__}")
+    return max(min(int(cost), MAX_COUNTER_VALUE), -MAX_COUNTER_VALUE)
 
 
 @lru_cache(1024)
-def _find_rule(suffix: str, window: float, sliding: bool) -> tuple[str | None, RateLimit]:
-    """The suffix and its limit, or None and an unreachable limit if the suffix does not state this window."""
-    limit, stated_window = parse_suffix(suffix)
-    is_stated = stated_window == window
-    return suffix if is_stated else None, _make_rule(limit if is_stated else MAX_COUNTER_VALUE, window, sliding)
+def _make_rule(limit: int, window: object, sliding: bool) -> RateLimit:
+    if not isinstance(window, int | float):
+        raise invalid_argument("window", f"must be a positive number of seconds, not {window!r}")
+    rule = make_rule(int(min(limit, MAX_COUNTER_VALUE)), cap_window(window), sliding)
+    return rule._replace(round_down=sliding, counts_rejected=not sliding)

@@ -45,6 +45,13 @@ class StorageOptions:
         if not 0 < self.timeout < math.inf:
             raise ValueError(f"timeout must be a positive number of seconds, not {timeout!r}")
 
+    def node_settings(self) -> dict[str, Any]:
+        """The remaining options as settings of a host table's node."""
+        options = dict(self.remaining)
+        if "security" in options and isinstance(options["security"], gossip_grpc.ClusterKeyFile):
+            options["cluster_key_file"] = options.pop("security").path
+        return options
+
     def client_arguments(self) -> dict[str, Any]:
         """The remaining options as arguments of a client. URIs can only carry the paths of credentials."""
         options = dict(self.remaining)

@@ -3,27 +3,25 @@
 from __future__ import annotations
 
 import asyncio
-from typing import TYPE_CHECKING, Any
+from typing import Any
 
 from limits.aio import storage as async_storage
 from limits.storage import SlidingWindowCounterSupport, Storage
 from limits.storage.base import TimestampedSlidingWindow
 
 from gossip_grpc import GossipError
-from gossip_grpc.integrations._long_windows import cap_window
-from gossip_grpc.integrations.limits.embedded import EmbeddedGossipStorage
+from gossip_grpc.integrations.limits.counters import WindowCounters
 from gossip_grpc.integrations.limits.options import StorageOptions, configuration_errors
-
-if TYPE_CHECKING:
-    from gossip_grpc.client.limiter.calls import LimiterTransport
-    from gossip_grpc.integrations.limits.counters import WindowCounters
+from gossip_grpc.limiter.backend import BackendSource
+from gossip_grpc.limiter.host.backend import HostTableSource
+from gossip_grpc.limiter.host.settings import build_config
 
 __all__ = ["AsyncGossipStorage", "EmbeddedGossipStorage", "GossipStorage"]
 
 
-def open_limiter_transport(**arguments: Any) -> LimiterTransport:
+def open_limiter_transport(**arguments: Any) -> BackendSource:
     """Connect to daemons, with the environment's defaults."""
-    from gossip_grpc.client import blocking  # noqa: PLC0415  embedded workers do not load gRPC
+    from gossip_grpc.client import blocking  # noqa: PLC0415  the host table needs no gRPC
     from gossip_grpc.client.transport import environment  # noqa: PLC0415  as above
 
     return blocking.open_limiter_transport(**environment.client_arguments() | arguments)
@@ -31,8 +29,6 @@ def open_limiter_transport(**arguments: Any) -> LimiterTransport:
 
 def _connect_to_daemons(uri: str, options: dict[str, Any]) -> tuple[WindowCounters, str]:
     """Return the counters of a URI, and a description of their nodes."""
-    from gossip_grpc.integrations.limits.counters import WindowCounters  # noqa: PLC0415  as above
-
     with configuration_errors():
         parsed = StorageOptions(uri, options)
         transport = open_limiter_transport(**parsed.client_arguments())
@@ -41,7 +37,7 @@ def _connect_to_daemons(uri: str, options: dict[str, Any]) -> tuple[WindowCounte
 
 
 class _StorageStatus:
-    """What the storages for daemons report about themselves.
+    """What the storages report about themselves.
 
     Attributes:
         storage: a description of the backend, which `flask limiter config` prints.
@@ -52,30 +48,12 @@ class _StorageStatus:
 
     @property
     def problem(self) -> str | None:
-        """Why hits are not being shared, as readable text. None while a node counts them."""
-        return self._counters.engine.reporter.health.problem
+        """Why hits are not being shared, as readable text. None while they are."""
+        return self._counters.engine.problem
 
 
-class GossipStorage(_StorageStatus, Storage, SlidingWindowCounterSupport, TimestampedSlidingWindow):
-    """`gossip://HOST:PORT[,HOST:PORT]`: counts at daemons, whose client addresses are tried in order.
-
-    Args:
-        uri: may carry options as query parameters. Without addresses, GOSSIP_ADDRESS or the default address is used.
-        wrap_exceptions: whether a failed call raises `limits.errors.StorageError` instead of `GossipError`.
-        options: `timeout` in seconds; `key_prefix`; `on_outage`; `security`, `token` and `tracing` as for `Client`; or
-        the paths
-            `cluster_key_file`, `tls_ca`, `tls_cert`, `tls_key` and `token_file`, and `tls_name`. Credentials default to
-            those of `Client.from_env`.
-
-    Raises:
-        limits.errors.ConfigurationError: the URI or an option is invalid.
-    """
-
-    STORAGE_SCHEME = ["gossip"]  # noqa: RUF012  the base class declares an instance variable
-
-    def __init__(self, uri: str = "gossip://", wrap_exceptions: bool = True, **options: Any) -> None:
-        super().__init__(uri, wrap_exceptions=wrap_exceptions)
-        self._counters, self.storage = _connect_to_daemons(uri, options)
+class _BlockingStorage(_StorageStatus, Storage, SlidingWindowCounterSupport, TimestampedSlidingWindow):
+    """The interface of `limits`, for any backend."""
 
     @property
     def base_exceptions(self) -> type[Exception]:
@@ -84,23 +62,19 @@ class GossipStorage(_StorageStatus, Storage, SlidingWindowCounterSupport, Timest
 
     def incr(self, key: str, expiry: int, amount: int = 1) -> int:
         """Add to the current fixed window, and return its total."""
-        expiry = cap_window(expiry)
-        result = self._counters.try_increment(key, expiry, amount)
-        return self._counters.increment(key, expiry, amount) if result is None else result
+        return self._counters.increment(key, expiry, amount)
 
     def get(self, key: str) -> int:
         """Return the total of the current fixed window."""
-        result = self._counters.try_get_total(key)
-        return self._counters.get_total(key) if result is None else result
+        return self._counters.get_total(key)
 
     def get_expiry(self, key: str) -> float:
         """Return the Unix time at which the current fixed window ends."""
-        result = self._counters.try_get_reset_time(key)
-        return self._counters.get_reset_time(key) if result is None else result
+        return self._counters.get_reset_time(key)
 
     def check(self) -> bool:
-        """Whether a node responds and accepts writes."""
-        return self._counters.is_healthy()
+        """Whether hits can be counted."""
+        return self._counters.engine.backend.is_healthy()
 
     def reset(self) -> int:
         """Clear all limits with this `key_prefix`, and return how many had hits."""
@@ -112,24 +86,67 @@ class GossipStorage(_StorageStatus, Storage, SlidingWindowCounterSupport, Timest
 
     def acquire_sliding_window_entry(self, key: str, limit: int, expiry: int, amount: int = 1) -> bool:
         """Count `amount` hits if the sliding window allows them."""
-        expiry = cap_window(expiry)
-        result = self._counters.try_acquire_sliding(key, limit, expiry, amount)
-        return self._counters.acquire_sliding(key, limit, expiry, amount) if result is None else result
+        return self._counters.acquire_sliding(key, limit, expiry, amount)
 
     def get_sliding_window(self, key: str, expiry: int) -> tuple[int, float, int, float]:
         """Return the total and the TTL of the previous window, and then of the current one."""
-        expiry = cap_window(expiry)
-        result = self._counters.try_get_sliding(key, expiry)
-        return self._counters.get_sliding(key, expiry) if result is None else result
+        return self._counters.get_sliding(key, expiry)
 
     def clear_sliding_window(self, key: str, expiry: int) -> None:
         """Clear one sliding limit."""
-        expiry = cap_window(expiry)
         self._counters.clear_key(key, expiry)
 
     def close(self) -> None:
         """Report the last hits, and close the connections."""
-        self._counters.engine.close()
+        self._counters.engine.backend.close()
+
+
+class GossipStorage(_BlockingStorage):
+    """`gossip://HOST:PORT[,HOST:PORT]`: counts at daemons, whose client addresses are tried in order.
+
+    Args:
+        uri: may carry options as query parameters. Without addresses, GOSSIP_ADDRESS or the default address is used.
+        wrap_exceptions: whether a failed call raises `limits.errors.StorageError` instead of `GossipError`.
+        options: `timeout` in seconds; `key_prefix`; `on_outage`; `security`, `token` and `tracing` as for `Client`; or
+            the paths `cluster_key_file`, `tls_ca`, `tls_cert`, `tls_key` and `token_file`, and `tls_name`.
+            Credentials default to those of `Client.from_env`.
+
+    Raises:
+        limits.errors.ConfigurationError: the URI or an option is invalid.
+    """
+
+    STORAGE_SCHEME = ["gossip"]  # noqa: RUF012  the base class declares an instance variable
+
+    def __init__(self, uri: str = "gossip://", wrap_exceptions: bool = True, **options: Any) -> None:
+        super().__init__(uri, wrap_exceptions=wrap_exceptions)
+        self._counters, self.storage = _connect_to_daemons(uri, options)
+
+
+class EmbeddedGossipStorage(_BlockingStorage):
+    """`gossip+embedded://HOST:PORT[,HOST:PORT]`: counts in a table that the processes of this host share.
+
+    `check` waits up to `timeout` for a node that is starting. `close` hands the host's node over to another process, as
+    happens at exit, and the next call starts again.
+
+    Args:
+        uri: the seeds, which are the same for all workers. It may carry options as query parameters.
+        wrap_exceptions: whether a failed call raises `limits.errors.StorageError` instead of `GossipError`.
+        options: `timeout` in seconds; `key_prefix`; `on_outage`; and settings of `Config`, such as `cluster_key_file`,
+            which defaults to GOSSIP_CLUSTER_KEY_FILE. `data_dir` is shared by the workers of one machine.
+
+    Raises:
+        limits.errors.ConfigurationError: the URI or an option is invalid.
+    """
+
+    STORAGE_SCHEME = ["gossip+embedded"]  # noqa: RUF012  the base class declares an instance variable
+
+    def __init__(self, uri: str, wrap_exceptions: bool = True, **options: Any) -> None:
+        super().__init__(uri, wrap_exceptions=wrap_exceptions)
+        with configuration_errors():
+            parsed = StorageOptions(uri, options)
+            source = HostTableSource(build_config(parsed.addresses, parsed.node_settings()))
+            self._counters = WindowCounters(source, parsed.prefix, parsed.on_outage, parsed.timeout)
+        self.storage = f"an embedded gossip-grpc node with the seeds {parsed.addresses}"
 
 
 class AsyncGossipStorage(
@@ -150,7 +167,6 @@ class AsyncGossipStorage(
 
     async def incr(self, key: str, expiry: int, amount: int = 1) -> int:
         """Add to the current fixed window, and return its total."""
-        expiry = cap_window(expiry)
         result = self._counters.try_increment(key, expiry, amount)
         return await asyncio.to_thread(self._counters.increment, key, expiry, amount) if result is None else result
 
@@ -165,8 +181,8 @@ class AsyncGossipStorage(
         return await asyncio.to_thread(self._counters.get_reset_time, key) if result is None else result
 
     async def check(self) -> bool:
-        """Whether a node responds and accepts writes."""
-        return await asyncio.to_thread(self._counters.is_healthy)
+        """Whether hits can be counted."""
+        return await asyncio.to_thread(self._counters.engine.backend.is_healthy)
 
     async def reset(self) -> int:
         """Clear all limits with this `key_prefix`, and return how many had hits."""
@@ -178,7 +194,6 @@ class AsyncGossipStorage(
 
     async def acquire_sliding_window_entry(self, key: str, limit: int, expiry: int, amount: int = 1) -> bool:
         """Count `amount` hits if the sliding window allows them."""
-        expiry = cap_window(expiry)
         result = self._counters.try_acquire_sliding(key, limit, expiry, amount)
         return (
             await asyncio.to_thread(self._counters.acquire_sliding, key, limit, expiry, amount)
@@ -188,15 +203,13 @@ class AsyncGossipStorage(
 
     async def get_sliding_window(self, key: str, expiry: int) -> tuple[int, float, int, float]:
         """Return the total and the TTL of the previous window, and then of the current one."""
-        expiry = cap_window(expiry)
         result = self._counters.try_get_sliding(key, expiry)
         return await asyncio.to_thread(self._counters.get_sliding, key, expiry) if result is None else result
 
     async def clear_sliding_window(self, key: str, expiry: int) -> None:
         """Clear one sliding limit."""
-        expiry = cap_window(expiry)
         await asyncio.to_thread(self._counters.clear_key, key, expiry)
 
     async def aclose(self) -> None:
         """Report the last hits, and close the connections."""
-        await asyncio.to_thread(self._counters.engine.close)
+        await asyncio.to_thread(self._counters.engine.backend.close)

@@ -10,11 +10,19 @@ from collections.abc import AsyncIterator
 from functools import partial
 from typing import Any
 
-from gossip_grpc.common.rate_limit import MAX_REPORTED_HITS, MAX_REPORTED_KEYS, MAX_REPORTS, MAX_WINDOW, RateLimit
+from gossip_grpc.common.rate_limit import (
+    LEASE_GRACE,
+    LEASE_PERIOD,
+    MAX_REPORTED_HITS,
+    MAX_REPORTED_KEYS,
+    MAX_REPORTS,
+    MAX_WINDOW,
+    RateLimit,
+)
 from gossip_grpc.core.model.limits import MAX_REQUEST_ID_BYTES
 from gossip_grpc.errors import LocalError
 from gossip_grpc.gen.gossip.v1 import counter_pb2 as pb
-from gossip_grpc.server.allowances import LEASE_GRACE, LEASE_PERIOD, Allowances, Grant, PoolId
+from gossip_grpc.server.allowances import Allowances, Grant, PoolId
 from gossip_grpc.server.running_node import RunningNode
 from gossip_grpc.wire.common import clamp_int64
 

@@ -6,13 +6,11 @@ import dataclasses
 import ipaddress
 import os
 from contextlib import suppress
-from pathlib import Path
 from typing import Any
 
-import gossip_grpc
-from gossip_grpc import Config, ConfigError
 from gossip_grpc.common.srv_names import is_srv_name
-from gossip_grpc.embedding.worker_slots import prepare_slots_directory
+from gossip_grpc.config import Config
+from gossip_grpc.errors import ConfigError
 
 DEFAULT_SETTINGS = {
     "cluster": "limits",  # so that workers never join a cluster of daemons by accident
@@ -26,8 +24,6 @@ _RESERVED_SETTINGS = {"node_id", "peer_listen", "join"}
 
 def build_config(seeds: str, options: dict[str, Any]) -> Config:
     """Return the settings of all workers, in which the holder replaces `node_id` and `peer_listen`."""
-    if "security" in options and isinstance(options["security"], gossip_grpc.ClusterKeyFile):
-        options["cluster_key_file"] = options.pop("security").path
     allowed = {field.name for field in dataclasses.fields(Config)} - _RESERVED_SETTINGS
     if unknown := options.keys() - allowed:
         raise ConfigError(
@@ -57,11 +53,6 @@ def build_config(seeds: str, options: dict[str, Any]) -> Config:
 
 def identify_cluster(config: Config) -> str:
     return f"{config.cluster} {sorted(config.join)}"
-
-
-def prepare_host_directory(config: Config) -> Path:
-    """Create the directory of the table and the slots, which is that of earlier releases."""
-    return prepare_slots_directory(config.data_dir, identify_cluster(config))
 
 
 def is_single_host(config: Config) -> bool:

@@ -1,25 +1,21 @@
-"""The threads that send a limiter's reports. They run only while it is busy or has unreported hits."""
+"""The thread that sends a limiter's reports. It runs only while the limiter is busy or has unreported hits."""
 
 from __future__ import annotations
 
-import logging
-import os
 import threading
 import time
-from collections.abc import Callable, Iterator
 from contextlib import suppress
 from math import inf
 from queue import Empty, SimpleQueue
 
-from gossip_grpc.client.calls import CancelToken, StreamHealth
-from gossip_grpc.client.limiter.calls import LimiterTransport, recalls_stream, report_call
-from gossip_grpc.client.limiter.ledger import Ledger
-from gossip_grpc.client.operations.counters import add_to_counter
 from gossip_grpc.errors import DeadlineError, GossipError, InvalidArgumentError, PermissionDeniedError, Reason
 from gossip_grpc.gen.gossip.v1 import counter_pb2 as pb
-from gossip_grpc.runtime.fork_safety import has_green_threads
+from gossip_grpc.limiter.backend import BackendOptions
+from gossip_grpc.limiter.node.calls import NodeCalls
+from gossip_grpc.limiter.node.ledger import Ledger
+from gossip_grpc.limiter.outage import limiter_log
 from gossip_grpc.runtime.green_threads import create_queue
-from gossip_grpc.runtime.process import call_at_exit
+from gossip_grpc.runtime.process import call_at_exit, current_process
 
 REPORT_INTERVAL = 0.1
 """The most seconds between two reports."""
@@ -33,14 +29,8 @@ MAX_FLUSH_REPORTS = 100
 LAST_RETRY_PERIOD = 1.5
 """Seconds for which the last report is retried. A client needs that long to notice that its node is back."""
 
-FULL_NODE_PERIOD = 10.0
-"""Seconds for which a node counts as full after it has rejected a key. Hits of known keys succeed all the while."""
-
 CLOCK_RESOLUTION = 0.002
 """Seconds by which a node's reported time may be off, because it counts whole milliseconds."""
-
-# Not the client's logger, which is silent until logging is configured: an outage policy must not hide an outage.
-_log = logging.getLogger("gossip_grpc.limiter")
 
 
 class Reporter:
@@ -53,23 +43,21 @@ class Reporter:
         calls: the hits on which a node has decided.
     """
 
-    def __init__(self, transport: LimiterTransport, prefix: str, timeout: float) -> None:
-        self.ledger = Ledger(prefix)
+    def __init__(self, node: NodeCalls, options: BackendOptions, *, is_daemon: bool) -> None:
+        self.ledger = Ledger(options.prefix)
         self.lock = threading.RLock()
-        self.health = StreamHealth("the shared rate limit", _log.log)
-        self.process = os.getpid()
+        self.process = current_process()
         self.clock_offset = 0.0
         self.calls = 0
-        self.unsupported_until = -inf if transport.stream else inf
-        self.is_closed = self.is_deciding = False
-        self._transport = transport
-        self._timeout = timeout
+        self.unsupported_until = -inf if is_daemon else inf
+        self.is_deciding = False
+        self._node, self._is_daemon = node, is_daemon
+        self._timeout, self._outage = options.timeout, options.outage
         self._report_lock = threading.RLock()  # one report at a time
         self._wakeups: SimpleQueue[None] = SimpleQueue()
         self._is_running = self._is_finished = False
         self._deadline = inf  # of the last report
-        self._full_until = -inf
-        self._recalls: CancelToken | None = None
+        self._outage.clear()
 
     def node_time(self) -> int:
         """The node's clock, in Unix milliseconds."""
@@ -81,17 +69,6 @@ class Reporter:
             least = unix / 1000 - time.time()
             most = least + time.monotonic() - sent_at
             self.clock_offset = min(max(self.clock_offset, least - CLOCK_RESOLUTION), most + CLOCK_RESOLUTION)
-
-    def on_failure(self, error: GossipError) -> None:
-        """Record that no node has counted a hit."""
-        if error.reason == Reason.RECORD_LIMIT:
-            self._full_until = time.monotonic() + FULL_NODE_PERIOD
-        self.health.on_failure(error)
-
-    def on_success(self) -> None:
-        """Record that a node has counted a hit."""
-        if time.monotonic() >= self._full_until:
-            self.health.on_recovery()
 
     def schedule_report(self) -> None:
         """Start the thread if needed, and wake it if a report is due. Call this with the lock held."""
@@ -127,11 +104,11 @@ class Reporter:
                 self.flush(release=True)
             with self.lock:
                 lost = self.ledger.count_unconfirmed(self.node_time())
-            if not lost or self._transport.stream is None or time.monotonic() >= retry_until:
+            if not lost or not self._is_daemon or time.monotonic() >= retry_until:
                 break
             time.sleep(REPORT_INTERVAL)
         self._deadline = inf
-        _log_lost_hits(lost, self.health.problem or "the node did not respond in time")
+        _log_lost_hits(lost, self._outage.problem or "the node did not respond in time")
 
     def _time_left(self) -> float:
         if (left := self._deadline - time.monotonic()) <= 0:
@@ -148,15 +125,15 @@ class Reporter:
                 try:
                     if not self._send_report(may_stop=True):
                         return
-                    self._open_recalls()
+                    if self.ledger.has_allowance:
+                        self._node.watch_recalls(self.ledger.limiter_id, self._wake_thread)
                 except GossipError:
                     time.sleep(REPORT_INTERVAL)
                     continue
                 with suppress(Empty):
                     self._wakeups.get(timeout=0 if self.ledger.is_report_due else REPORT_INTERVAL)
         finally:
-            if self._recalls is not None:
-                self._recalls.cancel()
+            self._node.stop_recalls()
 
     def _send_report(self, *, may_stop: bool = False) -> bool:
         """Send one report. Returns False if there was nothing to report."""
@@ -166,35 +143,36 @@ class Reporter:
             with self.lock:
                 request = self.ledger.next_request(sent_at := time.monotonic(), self.node_time())
                 if request is None:
-                    self._is_running &= not may_stop
+                    if may_stop:
+                        self._is_running = False
                     return False
             try:
                 response = self._call_node(request)
             except GossipError as error:
                 with self.lock:
                     self.ledger.release_allowances()
-                self.on_failure(error)
+                self._outage.on_failure(error)
                 raise
             self.adopt_node_time(response.unix_milliseconds, sent_at)
             with self.lock:
                 self.ledger.on_response(response, sent_at)
             if any(one.hits or min(one.totals, default=-1) >= 0 for one in response.allowances):  # the node is not full
-                self.on_success()
+                self._outage.on_success()
             return True
         finally:
             self._report_lock.release()
 
     def _call_node(self, request: pb.CounterServiceReportHitsRequest) -> pb.CounterServiceReportHitsResponse:
         try:
-            response: pb.CounterServiceReportHitsResponse = self._transport.run(report_call(request, self._time_left()))
+            return self._node.report_hits(request, self._time_left())
         except GossipError as error:
             if error.reason != Reason.NOT_IMPLEMENTED and not isinstance(
                 error, PermissionDeniedError | InvalidArgumentError
             ):
                 raise
-            _log.info("the limiter calls the node for every hit, because the node rejects its reports: %s", error)
-        else:
-            return response
+            limiter_log.info(
+                "the limiter calls the node for every hit, because the node rejects its reports: %s", error
+            )
         self.unsupported_until = max(self.unsupported_until, time.monotonic() + UNSUPPORTED_RETRY_INTERVAL)
         with self.lock:
             self.ledger.release_allowances()
@@ -203,37 +181,18 @@ class Reporter:
         return pb.CounterServiceReportHitsResponse()
 
     def _add_separately(self, report: pb.HitReport) -> None:
-        window = report.window_milliseconds / 1000
-        keep, lost, problem = window * report.sliding, 0, ""
+        length = report.window_milliseconds
+        keep = length if report.sliding else 0
+        lost, problem = 0, ""
         for key, hits in zip(report.keys, report.hits, strict=True):
             if report.window_number == self.node_time() // report.window_milliseconds:
                 try:
-                    left = self._time_left()
-                    self._transport.run(
-                        add_to_counter(key, hits, window=window, keep=keep, durability="memory", timeout=left)
-                    )
+                    self._node.add_hits(key, hits, length, keep, self._time_left())
                 except GossipError as error:  # a retry of the report would count the other keys again
                     lost, problem = lost + hits, str(error)
         _log_lost_hits(lost, problem)
 
-    def _open_recalls(self) -> None:
-        stream, is_open = self._transport.stream, self._recalls is not None and not self._recalls.is_set
-        # A stream would block green threads. The node then waits for the regular reports.
-        if stream is None or is_open or has_green_threads() or not self.ledger.has_allowance:
-            return
-        self._recalls = ending = CancelToken()
-        with suppress(RuntimeError):  # the interpreter is exiting
-            threading.Thread(
-                target=self._read_recalls, args=(stream, ending), name="gossip-grpc recalls", daemon=True
-            ).start()
-
-    def _read_recalls(self, stream: Callable[..., Iterator[bool]], ending: CancelToken) -> None:
-        with suppress(GossipError):  # the reports notice an outage
-            for _ in stream(recalls_stream(self.ledger.prefix, self.ledger.limiter_id), ending=ending):
-                self._wake_thread()
-        ending.cancel()
-
 
 def _log_lost_hits(count: int, cause: str) -> None:
     if count:
-        _log.warning("%d rate limit hits may be lost, because no node has confirmed them: %s", count, cause)
+        limiter_log.warning("%d rate limit hits may be lost, because no node has confirmed them: %s", count, cause)

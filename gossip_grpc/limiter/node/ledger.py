@@ -122,17 +122,11 @@ class Ledger:
             remaining = min(rule.limit - self._count_hits(tally, key, amount), -1)
         return RateLimitDecision(allowed=False, remaining=remaining, reset_after=until - unix)
 
-    def hit_offline(
-        self, key: str, suffix: str, rule: RateLimit, amount: int, now: float, unix: int
-    ) -> RateLimitDecision:
-        """Apply a limit to this process alone, from the last known total. The hits are reported later."""
-        elapsed = unix % rule.length
+    def defer_hits(self, key: str, suffix: str, rule: RateLimit, amount: int, now: float, unix: int) -> None:
+        """Count hits that were admitted during an outage, so that they are reported later."""
         tally = self._open_tally(key, suffix, rule, now, unix)
-        current, previous = self.estimate_totals(key, suffix, rule, unix)
-        decision = check_rate_limit(rule, amount, current=current, previous=previous, time_left=rule.length - elapsed)
-        if tally is not None and amount > 0 and (decision.allowed or rule.counts_rejected):
+        if tally is not None and amount > 0:
             self._count_hits(tally, key, amount)
-        return decision
 
     def record_decision(
         self,
@@ -212,7 +206,9 @@ class Ledger:
 
     def _drop_past_windows(self, unix: int) -> None:
         for name, tally in list(self._tallies.items()):
-            if abs(unix // name[0].length - name[2]) > (name[0].sliding or bool(tally.unreported or tally.allowance)):
+            rule, _, number = name
+            max_age = 1 if rule.sliding or tally.unreported or tally.allowance else 0
+            if abs(unix // rule.length - number) > max_age:
                 del self._tallies[name]
 
     def _make_room(self, key: str, now: float) -> bool:
@@ -293,7 +289,8 @@ class Ledger:
             if not is_partial:
                 tally.unreported, tally.confirmed_cursor = {}, tally.cursor
             is_wanted |= is_partial and tally.allowance > 0
-            tally.allowance *= is_wanted
+            if not is_wanted:
+                tally.allowance = 0
             request.reports.add(
                 limit=rule.limit,
                 window_milliseconds=rule.length,

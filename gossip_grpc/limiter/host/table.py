@@ -10,8 +10,9 @@ from pathlib import Path
 from sqlite3 import Connection
 from typing import Any, NamedTuple, TypeAlias
 
-from gossip_grpc.common.rate_limit import RateLimit, RateLimitDecision, check_rate_limit
-from gossip_grpc.integrations.host.database import PAGE_BYTES, SharedDatabase, write_transaction
+from gossip_grpc.common.rate_limit import RateLimit, RateLimitDecision, check_rate_limit, is_near_limit
+from gossip_grpc.errors import ConfigError
+from gossip_grpc.limiter.host.database import PAGE_BYTES, CorruptTableError, SharedDatabase, write_transaction
 
 RowId: TypeAlias = tuple[int, int, str]
 """A window's length in milliseconds, its number, and a key."""
@@ -24,6 +25,14 @@ BYTES_PER_RECORD, MIN_TABLE_BYTES = 64, 256 << 10
 ROWS_PER_BATCH = 500
 """Bounds the time for which bulk work holds the lock."""
 
+NODE_SILENCE_TIMEOUT = 10.0
+"""Seconds without a report after which the host's node counts as stopped."""
+
+HANDOVER_PERIOD = 3.0
+"""Seconds for which the totals of a node that has stopped are recent. The next holder needs about that long."""
+
+HAS_UPSERT = sqlite3.sqlite_version_info >= (3, 24)
+
 _SCHEMA = (
     (
         "CREATE TABLE hits (length, number, key, total, unsent, share, quota, sliding,"
@@ -32,7 +41,6 @@ _SCHEMA = (
     "CREATE TABLE urgent (length, number, key, PRIMARY KEY (length, number, key)) WITHOUT ROWID",
     "CREATE TABLE clears (first, last, unix, PRIMARY KEY (first, last)) WITHOUT ROWID",
     "CREATE TABLE node (port, has_peers, problem, reported_at, node_ids, is_importing)",
-    "PRAGMA user_version = 1",
 )
 
 # `observe` stands in for RETURNING, which is slower, and missing from the SQLite of RHEL 9.
@@ -81,12 +89,24 @@ class NodeReport(NamedTuple):
     node_ids: str = ""
     is_importing: int = 0
 
+    def read_age(self) -> float:
+        """Return the seconds since the report. A clock that was set back must not keep it fresh."""
+        return abs(time.time() - self.reported_at)
+
+    def is_current(self) -> bool:
+        """Whether the node has filled the table and still runs, or has said why it cannot."""
+        return bool(self.port or self.problem) and self.read_age() < NODE_SILENCE_TIMEOUT
+
+    def has_recent_totals(self) -> bool:
+        """Whether the node was exchanging totals a moment ago."""
+        return bool(self.has_peers) and self.read_age() < (NODE_SILENCE_TIMEOUT if self.port else HANDOVER_PERIOD)
+
 
 class HitTable:
     """The windows of one host."""
 
     def __init__(self, prepare_parent: Callable[[], Path], max_records: int) -> None:
-        self.database = SharedDatabase(self.prepare_directory, self._set_up)
+        self.database = SharedDatabase(self.prepare_directory, self._set_up, _SCHEMA)
         self._prepare_parent = prepare_parent
         self._max_pages = max(max_records * BYTES_PER_RECORD, MIN_TABLE_BYTES) // PAGE_BYTES
         self._observed: dict[Any, Any] = {}
@@ -107,6 +127,7 @@ class HitTable:
                 if not _read_pragma(db, "user_version"):
                     for statement in _SCHEMA:
                         db.execute(statement)
+                    db.execute("PRAGMA user_version = 1")
                     db.execute("INSERT INTO node VALUES (?, ?, ?, ?, ?, ?)", report)
 
     @contextmanager
@@ -136,13 +157,13 @@ class HitTable:
         self.database.cursor.execute(_ADD, values)
         total, unsent = found = observed.popitem() if observed else (0, 0)
         if type(total) is not int or type(unsent) is not int:
-            raise sqlite3.DataError("a count is not a number")
+            raise CorruptTableError("a count is not a number")
         return found
 
     def decide(
         self, db: Connection, key: str, rule: RateLimit, amount: int, backlog: dict[RowId, HitRow]
-    ) -> tuple[RateLimitDecision, RowId, int]:
-        """Decide on a request, and count it with the key's hits in `backlog`. Returns also its row and `unsent`."""
+    ) -> tuple[RateLimitDecision, int | None]:
+        """Decide on a request, and count it with the key's hits in `backlog`. Returns also a port to wake."""
         self._own_hits += 1
         with db:
             db.execute("BEGIN IMMEDIATE")
@@ -157,11 +178,18 @@ class HitTable:
             )
             if amount and (decision.allowed or rule.counts_rejected):
                 row = row.add_hits(amount, row.total + amount + decision.remaining, rule.sliding)
+            port = None
             if row is not stored:
                 write_rows(db, [(name, row)])
+                if row.unsent and is_near_limit(rule.limit, decision.remaining, amount, row.unsent):
+                    port = self.mark_urgent(db, name)
         if late:
             backlog.pop(name, None)
-        return decision, name, 0 if row is stored else row.unsent
+        return decision, port
+
+    def decide_in_reserve(self, db: Connection, *arguments: Any) -> tuple[RateLimitDecision, int | None]:
+        with self.use_reserve(db):
+            return self.decide(db, *arguments)
 
     def add_backlog(self, db: Connection, backlog: dict[RowId, HitRow]) -> None:
         """Move one batch of hits that were admitted during an outage into the table."""
@@ -214,12 +242,32 @@ class HitTable:
                 report,
             )
 
+    def save_node_ids(self, db: Connection, node_ids: str) -> None:
+        """Unlike `update_report`, this does not make an earlier node's report look current."""
+        with self.use_reserve(db):
+            db.execute("UPDATE node SET node_ids = ?", (node_ids,))
+
     def mark_urgent(self, db: Connection, name: RowId) -> int | None:
         """Ask the node to send a row now. Returns the port to wake it at, 0 if it knows, or None if it has no peers."""
         for (port,) in _select(db, (int,), "SELECT port FROM node WHERE has_peers AND port BETWEEN 1 AND 65535"):
             with self.use_reserve(db):
                 return port if db.execute("INSERT OR IGNORE INTO urgent VALUES (?, ?, ?)", name).rowcount else 0
         return None
+
+
+def check_sqlite_version() -> None:
+    if sqlite3.sqlite_version_info < (3, 15):  # for row values
+        raise ConfigError(
+            f"the host table needs SQLite 3.15 or newer, but this Python has {sqlite3.sqlite_version}; upgrade SQLite, "
+            "or use a daemon"
+        )
+
+
+def read_totals(db: Connection, key: str, rule: RateLimit, unix: int) -> tuple[int, int]:
+    """Return the totals of the current window and, for a sliding rule, of the previous one."""
+    number = unix // rule.length
+    previous = read_row(db, (rule.length, number - 1, key)) if rule.sliding else NO_ROW
+    return read_row(db, (rule.length, number, key)).total, previous.total
 
 
 def read_row(db: Connection, name: RowId) -> HitRow:
@@ -238,7 +286,7 @@ def write_rows(db: Connection, rows: Iterable[tuple[RowId, HitRow]]) -> None:
 def read_report(db: Connection) -> NodeReport:
     rows = _select(db, (int, int, str, float, str, int), "SELECT * FROM node")
     if not rows:
-        raise sqlite3.DataError("the node's row is missing")
+        raise CorruptTableError("the node's row is missing")
     return NodeReport(*rows[0])
 
 
@@ -316,10 +364,10 @@ def _select(db: Connection, types: tuple[type, ...], query: str, values: tuple[o
     rows = db.execute(query, values).fetchall()
     for row in rows:
         if tuple(map(type, row)) != types:
-            raise sqlite3.DataError("a value has the wrong type")
+            raise CorruptTableError("a value has the wrong type")
     return rows
 
 
 def _check_order(earlier: tuple[Any, ...], later: tuple[Any, ...]) -> None:
     if later <= earlier:
-        raise sqlite3.DataError("rows are out of order")
+        raise CorruptTableError("rows are out of order")

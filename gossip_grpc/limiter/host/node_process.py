@@ -1,0 +1,84 @@
+"""Runs the node of a host table in a child process, whose side is `integrations/host/__main__.py`.
+
+A thread would not do: while a request computes, the node would wait for the GIL with the table locked, and so stall
+every worker of the host.
+
+The child reads its settings from standard input, and stops at any further input or when the holder ends. It writes its
+log to standard output, one JSON array in each line, so that the records reach the application's handlers.
+"""
+
+from __future__ import annotations
+
+import json
+import logging
+import os
+import pickle
+import subprocess
+import sys
+import threading
+from contextlib import suppress
+from io import FileIO
+from pathlib import Path
+from typing import Any
+
+from gossip_grpc.config import Config
+from gossip_grpc.platforms.children import CAN_POLL_PIPES, start_in_group
+from gossip_grpc.runtime.process import current_process
+
+NODE_PROGRAM = "gossip_grpc.integrations.host"
+
+CHILD_POLL_INTERVAL = 1.0
+"""Seconds between two looks at the child. A blocking read could stop all greenlets."""
+
+FAILURE_LOGGER = "gossip_grpc.host_node_failure"
+"""The logger of the child's last record, which says why it has failed."""
+
+
+def run_node_process(config: Config, directory: Path, stopping: threading.Event) -> None:
+    """Return when the node has stopped, because of `stopping` or in order to restart.
+
+    Raises:
+        OSError: the process cannot start, or has failed.
+    """
+    holder, failure = current_process(), ""
+    environment = os.environ | {"PYTHONPATH": os.pathsep.join(map(str, sys.path))}
+    pipe = subprocess.PIPE
+    child: Any = start_in_group(_build_command(), stdin=pipe, stdout=pipe, env=environment, bufsize=0)
+    with child.stdout:
+        with child.stdin, suppress(BrokenPipeError):
+            level = logging.getLogger("gossip_grpc").getEffectiveLevel()
+            child.stdin.write(pickle.dumps((config, directory, level)))
+            while child.poll() is None and not stopping.wait(CHILD_POLL_INTERVAL):
+                if not holder.is_current():  # a greenlet survives a fork
+                    return
+                failure = _forward_log(child.stdout.fileno()) or failure
+            child.stdin.write(b"\n")  # a forked process may keep the pipe open
+        code = child.wait()
+        failure = _forward_log(child.stdout.fileno()) or failure
+    if code or failure:  # the code is 0 if the application has reaped the child
+        raise ChildProcessError(failure or f"its process ended with code {code}; see the standard error output")
+
+
+def _build_command() -> list[str]:
+    if hasattr(sys, "_MEIPASS"):  # a PyInstaller bundle, whose start runs web/rthooks/host_node.py
+        return [sys.executable, "-m", NODE_PROGRAM]
+    python = Path(sys.executable)
+    if getattr(sys, "frozen", False) or not python.name.lower().startswith("py"):  # as under uWSGI and mod_wsgi
+        python = Path(sys.exec_prefix, "bin", f"python3.{sys.version_info.minor}")
+    return [str(python), "-P", "-m", NODE_PROGRAM]
+
+
+def _forward_log(pipe: int) -> str:
+    """Log the child's records so far. Returns the cause of its failure, if that is among them."""
+    if not CAN_POLL_PIPES:
+        return ""
+    os.set_blocking(pipe, False)
+    failure = ""
+    for line in (FileIO(pipe, closefd=False).read() or b"").splitlines():
+        with suppress(ValueError, TypeError):  # a full pipe may cut a line short
+            name, level, message = json.loads(line)
+            if name == FAILURE_LOGGER:
+                failure = message
+            else:
+                logging.getLogger(name).log(level, "%s", message)
+    return failure

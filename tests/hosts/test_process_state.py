@@ -1,0 +1,77 @@
+"""Per-process state and the wrapped `os._exit`, which one module owns."""
+
+import subprocess
+import sys
+
+import pytest
+
+from tests.hosts.programs import output
+from tests.processes import DEADLINE
+
+
+def run(program):
+    command = [sys.executable, "-uc", f"import os\nfrom gossip_grpc.runtime import process\n{program}"]
+    done = subprocess.run(command, stdout=subprocess.PIPE, text=True, timeout=DEADLINE, check=False)
+    return done.returncode, done.stdout.splitlines()
+
+
+@pytest.mark.parametrize("fork", ["os.fork", "ctypes.PyDLL(None).fork"], ids=["with hooks", "without hooks"])
+def test_a_child_runs_its_hooks_once_and_neither_uses_nor_frees_the_state_of_its_parent(fork):
+    assert run(f"""
+import ctypes, weakref
+class Buffer:
+    def flush(self, seconds): print("flushed")
+local, parent = process.ProcessLocal(Buffer), process.current_process()
+inherited = weakref.ref(local.get())
+process.call_at_exit(local.get().flush)
+process.on_fork(after_in_child=lambda: print("hook", local.peek()))
+if not {fork}():
+    print(parent.is_current(), local.get() is inherited())
+    del local
+    print(inherited() is None)
+    os._exit(0)
+os.wait()
+print(parent.is_current(), local.get() is inherited())
+""") == (0, ["hook None", "False False", "False", "True True", "flushed"])
+
+
+@pytest.mark.parametrize("patch", ["", "import gevent.monkey; gevent.monkey.patch_all()"], ids=["native", "gevent"])
+def test_an_immediate_exit_can_be_pickled_and_ends_a_flush_that_hangs(patch):
+    assert run(f"""
+import pickle
+from time import sleep
+{patch}
+class Buffer:
+    def flush(self, seconds): sleep(3600)
+process.EXIT_TIMEOUT, buffer = 0.1, Buffer()
+process.call_at_exit(buffer.flush)
+pickle.loads(pickle.dumps(os._exit))(7)
+""") == (7, [])
+
+
+@pytest.mark.parametrize("has_task", [False, True])
+async def test_an_immediate_exit_flushes_a_stopped_loop_unless_that_would_run_an_application_task(node, has_task):
+    program = f"""
+import asyncio, os
+from gossip_grpc import Config, Node
+node = Node(Config(node_id="job", peer_listen="127.0.0.1:0", client_listen="127.0.0.1:0", join=({node.peer_address!r},),
+                   bootstrap_window={DEADLINE}))
+async def background():
+    try:
+        await asyncio.Event().wait()
+    finally:
+        print("cleanup", flush=True)
+async def job():
+    await node.start()
+    await node.wait_ready()
+    for _ in range(100):
+        await node.counter.add("n")
+loop = asyncio.new_event_loop()
+task = {has_task} and loop.create_task(background())
+loop.run_until_complete(job())
+os._exit(0)
+"""
+    printed = await output(node, "-c", program)
+    assert "cleanup" not in printed
+    assert ("may be lost" in printed) == has_task
+    assert has_task or await node.counter.get("n") == 100

@@ -1,0 +1,17 @@
+"""Runs the nodes of host tables in threads, which saves a second of CPU time for each, and lets tests patch them."""
+
+import threading
+
+from gossip_grpc.integrations.host import catch_up, node
+from gossip_grpc.limiter.host import holder
+
+
+def run_nodes_in_threads(monkeypatch):
+    def run(config, directory, stopping):
+        runner = node.HostNode(config, directory, holder.get_holder(config).table, stopping.is_set)
+        threading.Thread(target=lambda: (stopping.wait(), runner.interrupt()), daemon=True).start()
+        runner.run()
+
+    monkeypatch.setattr(holder, "run_node_process", run)
+    monkeypatch.setattr(node, "BATCH_INTERVAL", 0.1)
+    monkeypatch.setattr(catch_up, "UNASKED_BATCH_WAIT", 0)
