@@ -64,11 +64,11 @@ class Workers:
 
     def measure_cpu(self, load: Load) -> float:
         """Returns the microseconds per hit of all processes."""
-        before, admitted = sum(map(processes.cpu_seconds, self.pids)), self.run_load(load)
+        before, admitted = sum(map(processes.cpu_seconds, processes.with_children(self.pids))), self.run_load(load)
         if admitted != load.hits * WORKER_COUNT:
             raise RuntimeError(f"only {admitted} hits of {load} were admitted")
         time.sleep(SETTLE_SECONDS)
-        return (sum(map(processes.cpu_seconds, self.pids)) - before) / admitted * 1e6
+        return (sum(map(processes.cpu_seconds, processes.with_children(self.pids))) - before) / admitted * 1e6
 
     def read_log(self) -> str:
         self._log.seek(0)
@@ -140,10 +140,10 @@ def _measure_cost() -> list[Measurement]:
 
 def _measure_capacity() -> list[Measurement]:
     def measure(who: str, workers: Workers, read_log: Callable[[], str]) -> list[Measurement]:
-        before, started = sum(map(processes.memory_bytes, workers.nodes)), time.monotonic()
+        before, started = sum(map(processes.memory_bytes, processes.with_children(workers.nodes))), time.monotonic()
         rate = workers.run_load(SUSTAINED_LOAD) / (time.monotonic() - started)
         time.sleep(SETTLE_SECONDS)
-        growth = sum(map(processes.memory_bytes, workers.nodes)) - before
+        growth = sum(map(processes.memory_bytes, processes.with_children(workers.nodes))) - before
         return [
             Measurement("sustained rate", "hits/s", [rate], at_least(50_000), who=who),
             Measurement("suspected", "members", [read_log().count("member is suspect")], at_most(0), who=who),

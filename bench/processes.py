@@ -13,6 +13,21 @@ from pathlib import Path
 _PAGE = os.sysconf("SC_PAGE_SIZE")
 
 
+def list_children(pid: int) -> list[int]:
+    """The child processes of a process."""
+    children = []
+    for path in Path("/proc").glob("[0-9]*/stat"):
+        with contextlib.suppress(OSError):
+            if int(path.read_text().rpartition(")")[2].split()[1]) == pid:
+                children.append(int(path.parent.name))
+    return children
+
+
+def with_children(pids: list[int]) -> list[int]:
+    """These processes and their children, such as the node of a host table."""
+    return pids + [child for pid in pids for child in list_children(pid)]
+
+
 def cpu_seconds(pid: int) -> float:
     """CPU time of a process since its start."""
     return time.clock_gettime(~pid << 3 | 2)  # its clock_getcpuclockid(3): /proc counts in steps of 10 ms

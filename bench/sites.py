@@ -55,10 +55,10 @@ class Site:
         return 1e6 * used / len(latencies), latencies
 
     def read_megabytes(self) -> float:
-        return sum(map(processes.proportional_bytes, self._pids)) / 2**20
+        return sum(map(processes.proportional_bytes, processes.with_children(self._pids))) / 2**20
 
     def _read_cpu(self) -> float:
-        return sum(map(processes.cpu_seconds, self._pids))
+        return sum(map(processes.cpu_seconds, processes.with_children(self._pids)))
 
     def _ask_workers(self, line: str) -> list[str]:
         for worker in self._workers:

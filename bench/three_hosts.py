@@ -47,22 +47,8 @@ def _request(address: str, user: str) -> int:
     return 0
 
 
-def _list_workers(master: int) -> list[int]:
-    workers = []
-    for path in Path("/proc").glob("[0-9]*/stat"):
-        with suppress(OSError):
-            if int(path.read_text().rpartition(")")[2].split()[1]) == master:
-                workers.append(int(path.parent.name))
-    return workers
-
-
 def _find_holders(master: int) -> list[int]:
-    holders = []
-    for worker in _list_workers(master):
-        with suppress(OSError):
-            if any(path.readlink().name == "state.db" for path in Path(f"/proc/{worker}/fd").iterdir()):
-                holders.append(worker)
-    return holders
+    return [worker for worker in processes.list_children(master) if processes.list_children(worker)]
 
 
 def _kill_holder(master: int) -> None:
@@ -73,7 +59,7 @@ def _kill_holder(master: int) -> None:
 
 def _read_megabytes(master: int) -> float:
     total = 0
-    for process in (master, *_list_workers(master)):
+    for process in (master, *processes.with_children(processes.list_children(master))):
         with suppress(OSError, IndexError):  # it is being recycled
             total += processes.proportional_bytes(process)
     return round(total / 1e6, 1)
