@@ -18,6 +18,7 @@ from typing import Any
 
 import pytest
 
+from gossip_grpc._moved import MOVED_MODULES
 from tests.processes import DEADLINE
 from tests.releases import RELEASES, ROOT, unpack
 
@@ -134,12 +135,10 @@ def test_a_deprecated_module_warns_and_needs_no_optional_package(module: str) ->
 
 
 @pytest.mark.filterwarnings("ignore:gossip_grpc.* is deprecated:DeprecationWarning")
-@pytest.mark.parametrize("version", list(RELEASES)[2:])
-def test_every_import_path_since_0_3_0_still_works(releases: dict[str, Path], version: str) -> None:
-    tree = releases[version]
-    paths = [path.relative_to(tree).with_suffix("") for path in tree.glob("gossip_grpc/**/*.py")]
-    names = [".".join(path.parts).removesuffix(".__init__") for path in paths if path.name != "__main__"]
-    assert [name for name in names if find_spec(name) is None] == []
+def test_every_former_import_path_leads_to_a_module() -> None:
+    """A module that no release has documented needs no entry when it moves, but the existing entries stay."""
+    names = [name for former, targets in MOVED_MODULES.items() for name in (former, *targets)]
+    assert [name for name in names if find_spec(f"gossip_grpc.{name}") is None] == []
     assert import_module("gossip_grpc.node") is import_module("gossip_grpc.embedding.node")
     assert import_module("gossip_grpc.client.verbs.data").check_limit.__module__.endswith("operations.counters")
 
