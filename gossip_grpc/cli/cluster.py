@@ -89,7 +89,7 @@ def health(settings: SharedOptions) -> None:
     On its client port, a node is ready from its first sync until shutdown. The peer port always reports ready, so there
     the command only shows whether the node responds.
 
-    A node that is out of sync, as in a network partition, stays ready. The output then names the problem.
+    A node that is out of sync or has lost its majority stays ready. The output then names the problem.
 
     Examples:
       gossip-grpc health
@@ -123,10 +123,13 @@ def health(settings: SharedOptions) -> None:
         raise UnavailableError(f"the node at {address} responds, but is not ready ({status}){why}", reason="NOT_READY")
     metadata = dict(call.trailing_metadata() or ())
     sync_status, problem = metadata.get("gossip-sync-status"), metadata.get("gossip-sync-problem", "")
+    majority_problem = metadata.get("gossip-majority-problem", "")
     if settings.json:
         sync = {"sync": {"status": sync_status, "problem": problem}} if sync_status else {}
-        click.echo(json.dumps({"status": "SERVING", **sync}))
+        majority = {"majority_problem": majority_problem} if majority_problem else {}
+        click.echo(json.dumps({"status": "SERVING", **sync, **majority}))
     else:
+        problem = problem or majority_problem
         click.echo(f"ready, but the node {problem}" if problem else "ready")
 
 
@@ -182,6 +185,7 @@ def _format_status(status: Status) -> dict[str, str]:
         "cluster": f"{status.cluster}, {format_count(status.members, 'member')}, {status.members_alive:,} alive",
         "ready": "yes" if status.ready else f"no, it rejects writes: it {_not_ready_reason(status)}",
         **({"sync": show.format_sync(status.sync)} if status.sync else {}),
+        **({"voters": _format_voters(status)} if status.voters else {}),
         **({"failures": _format_failures(status.failures)} if status.failures else {}),
         "version": status.version,
         "uptime": show.format_duration(status.uptime_seconds),
@@ -212,6 +216,12 @@ def _format_status(status: Status) -> dict[str, str]:
         f"{format_count(status.tombstones_blocked, 'old one')} waiting for an unresponsive node",
         "expired": format_count(gossip.expired, "value"),
     }
+
+
+def _format_voters(status: Status) -> str:
+    absent = [name for name in status.absent_members if name in status.voters]
+    role = "including" if status.node_id in status.voters else "without"
+    return f"{len(status.voters):,}, {role} this node" + (f"; absent: {', '.join(absent)}" if absent else "")
 
 
 def _format_failures(failures: Mapping[str, WorkFailures]) -> str:

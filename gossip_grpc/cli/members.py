@@ -25,7 +25,7 @@ from gossip_grpc.cli.handlers import handle_members, parse_tag_pairs, tag_option
 from gossip_grpc.cli.long_running import long_running
 
 if TYPE_CHECKING:
-    from gossip_grpc.client import Explanation, Member, MemberEvent, Monitor
+    from gossip_grpc.client import Client, Explanation, Member, MemberEvent, Monitor
 
 MONITOR_QUERY_TIMEOUT = 2.0
 """Default timeout in seconds for querying another monitor."""
@@ -68,6 +68,8 @@ def members(ctx: click.Context, /, **options: Any) -> None:
     STATUS is the connected node's view of the member: alive, suspect, dead or left. It is unreachable if the member is
     considered alive but did not respond to the node's last two calls. JSON reports these separately, as status and
     reachable.
+
+    ADDRESS is the peer address, for --join. --address needs the client address, which JSON has as client_address.
 
     Live members are listed first. Members that left gracefully are hidden after a minute, unless you pass --all or
     --status. JSON always includes them, for a day.
@@ -276,23 +278,41 @@ def set_tags(ctx: click.Context, tags: dict[str, str], clear: bool) -> None:
 
 
 @members.command()
-@click.argument("node")
+@click.argument("node", required=False)
+@click.option("--absent", is_flag=True, help="Remove all absent voters, which restores a lost majority.")
 @node_options()
 @click.pass_obj
-def forget(settings: SharedOptions, node: str) -> None:
+def forget(settings: SharedOptions, node: str | None, *, absent: bool) -> None:
     """Remove a dead or departed member from all nodes.
 
     Otherwise it is reaped after reap_after, 24 hours by default. If it returns, it becomes a member again.
 
+    Use --absent only if the voters that `status` names have stopped. If they are running beyond a partition, both sides
+    then have a majority.
+
     Examples:
       gossip-grpc members forget node-3
+      gossip-grpc members forget --absent
     """
+    if absent == (node is not None):
+        raise click.UsageError("Pass either NODE or --absent.")
     with settings.client() as client:
-        client.forget(node)
+        names = _list_absent_members(client) if node is None else [node]
+        for name in names:
+            client.forget(name)
+            if not settings.json:
+                click.echo(f"{show.format_cell(name)} is forgotten")
     if settings.json:
-        show.as_json({"node_id": node, "forgotten": True})
-    else:
-        click.echo(f"{show.format_cell(node)} is forgotten")
+        show.as_json({"node_ids": names, "forgotten": bool(names)} if absent else {"node_id": node, "forgotten": True})
+    elif not names:
+        click.echo("no voter is absent")
+
+
+def _list_absent_members(client: Client) -> list[str]:
+    status = client.status()
+    if status.majority_problem is None:
+        raise click.UsageError(f"--absent needs a newer node than {status.version}. Forget each member by name.")
+    return list(status.absent_members)
 
 
 @members.command()

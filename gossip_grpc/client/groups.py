@@ -448,8 +448,8 @@ class Cluster(_BaseCluster, Runner):
             job: the job's name. Different jobs are spread across the candidates.
             among: the candidates. Pass this process's registration for the healthy instances of its service, or a dict
                 of tags for the live members that have them. An embedded node may omit it for all live members.
-            majority: return False unless the node is in sync with a majority of its cluster. Two candidates may still
-                get True until the minority side has detected the partition.
+            majority: return False, and log why, unless the node reaches a majority of the voters. Two candidates may
+                still get True until the minority side has detected the partition.
 
         Raises:
             InvalidArgumentError: `among` does not identify this process as one candidate.
@@ -564,8 +564,8 @@ class AsyncCluster(_BaseCluster, AsyncRunner):
             job: the job's name. Different jobs are spread across the candidates.
             among: the candidates. Pass this process's registration for the healthy instances of its service, or a dict
                 of tags for the live members that have them. An embedded node may omit it for all live members.
-            majority: return False unless the node is in sync with a majority of its cluster. Two candidates may still
-                get True until the minority side has detected the partition.
+            majority: return False, and log why, unless the node reaches a majority of the voters. Two candidates may
+                still get True until the minority side has detected the partition.
 
         Raises:
             InvalidArgumentError: `among` does not identify this process as one candidate.

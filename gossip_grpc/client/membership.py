@@ -1,15 +1,18 @@
-"""Departure detection and best-effort leader election (`has_turn`), derived from membership. No IO."""
+"""Departure detection and best-effort leader election (`has_turn`), derived from membership. No calls."""
 
 from __future__ import annotations
 
+import logging
 import time
 from collections.abc import Iterable, Mapping
 from dataclasses import replace
+from functools import lru_cache
 from typing import Protocol, TypeAlias
 
 from xxhash import xxh3_64_intdigest
 
 from gossip_grpc.client import arguments as checked
+from gossip_grpc.client.logs import log_visibly
 from gossip_grpc.client.operations.discovery import TruncatedInstanceList
 from gossip_grpc.client.results import (
     Instance,
@@ -24,6 +27,9 @@ from gossip_grpc.client.results import (
 from gossip_grpc.client.streaming.background_stream import NOT_STARTED
 from gossip_grpc.client.streaming.registrations import INHERITED, AsyncRegistration, Registration
 from gossip_grpc.errors import Reason, UnavailableError
+
+MAJORITY_WARNING_INTERVAL = 600.0
+"""Seconds between two warnings about the same lack of a majority."""
 
 LIVE_STATUSES = (MemberStatus.ALIVE, MemberStatus.SUSPECT)
 
@@ -160,9 +166,19 @@ def may_take_turns(status: Status, *, majority: bool) -> bool:
         raise UnavailableError(f"the node cannot assign turns: it {status.not_ready_reason}", reason=Reason.NOT_READY)
     if not majority:
         return True
+    if status.majority_problem:
+        _warn_once(status.node_id, status.majority_problem, time.monotonic() // MAJORITY_WARNING_INTERVAL)
+    if status.majority_problem is not None:
+        return not status.majority_problem
     if status.sync is None:  # a node before 0.3.0
         return 2 * status.members_alive > status.members
     return status.sync.status is SyncStatus.IN_SYNC and status.sync.has_majority
+
+
+@lru_cache(maxsize=16)
+def _warn_once(node_id: str, problem: str, _interval: float) -> None:
+    """Tell the caller why no worker has the turn, since False also means that another worker has it."""
+    log_visibly(logging.WARNING, "has_turn(majority=True) is False because the node %s %s", node_id, problem)
 
 
 def is_truncated(instances: list[Instance]) -> bool:

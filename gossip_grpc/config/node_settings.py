@@ -471,6 +471,13 @@ class Config:
         "member lists fill up with former members.",
         alike=True,
     )
+    voter: Switch = _setting(  # noqa: RUF009 - it makes the field
+        "on",
+        rule=Choice(words=get_args(Switch)),
+        help="Whether this node counts towards the majority. Set it to off on workers that run beside daemons.",
+        trade_off="Any number of non-voters can fail without costing the majority, but they have none without voters.",
+        flag="--voter",
+    )
     retire_members: Switch = _setting(  # noqa: RUF009 - it makes the field
         "on",
         rule=Choice(words=get_args(Switch)),

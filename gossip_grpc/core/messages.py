@@ -30,7 +30,7 @@ from typing import Any
 from gossip_grpc.core.members.membership import MemberChange, Peer
 from gossip_grpc.core.model.records import Dot, Origin, Record
 from gossip_grpc.core.model.version_vector import Coverage
-from gossip_grpc.core.model.voters import Voters
+from gossip_grpc.core.model.voters import Voters, VoterSet
 from gossip_grpc.core.replica.digests import Delta, Digest
 
 __all__ = [
@@ -105,10 +105,11 @@ class PullReply:
             it (see `JoinTracker`).
         has_unverified: the responder knows some members only from its disk.
         missing: dead members that the responder reaped while it had no majority. They may be running beyond a
-            partition, so they still count towards the cluster size (`Quorum.missing`).
+            partition, so they still count towards the cluster size (`ClusterSize.missing`).
         unix_time: the responder's wall clock; 0 if it runs an older version.
         replaced: dead members that no longer count, each with its successor.
         voters: the responder's voters, if the caller wants them. They supersede `missing` and `replaced`.
+        baseline: with the voters, the members that have taken their place for the sync status (cluster_size.py).
         members: with `forgotten`, the responder's members. The caller was away, and may know others that are long gone.
     """
 
@@ -125,6 +126,7 @@ class PullReply:
     replaced: Mapping[str, str] = field(default_factory=dict)
     members: Sequence[str] = ()
     voters: Voters = ()
+    baseline: VoterSet | None = None
 
 
 @dataclass(slots=True)
@@ -159,6 +161,7 @@ class ProbeRequest:
     target: Origin
     relay: bool = False
     voters: Voters = ()
+    is_fresh_commit: bool = False
 
 
 @dataclass(slots=True)

@@ -81,8 +81,7 @@ class ReachabilityView(Protocol):
 class QuorumView(Protocol):
     """The voters."""
 
-    @property
-    def missing(self) -> Mapping[str, int]: ...
+    def list_remaining_voters(self) -> tuple[Origin, ...]: ...
     def list_absent_voters(self) -> list[str]: ...
 
 

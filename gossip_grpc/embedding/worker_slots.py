@@ -22,6 +22,7 @@ from gossip_grpc.config import Config
 from gossip_grpc.errors import ConfigError
 from gossip_grpc.platforms.locks import try_lock
 from gossip_grpc.runtime.directories import DirectoryLock, prepare_slots_directory, read_small_file, replace_small_file
+from gossip_grpc.runtime.logs import get_logger
 
 MAX_ID_PREFIX_LENGTH = 110
 """Leaves room for the slot's number and a random suffix in a node ID."""
@@ -34,6 +35,8 @@ def worker_slot(config: Config) -> Iterator[Config]:
     Locks the first free slot until the block or the process ends, and yields `config` with the slot's node ID and data
     directory. Start and stop the node inside the block. Workers share slots if their `cluster`, `join` and `node_id`
     are equal. A child that is forked before the node starts keeps the slot too, so that it can run the node.
+
+    Workers find each other only through `join`. Without it, each further worker logs a warning.
 
     Args:
         config: the settings of all workers. `node_id` is the prefix of their IDs. `data_dir` holds the slots; by
@@ -51,6 +54,11 @@ def worker_slot(config: Config) -> Iterator[Config]:
             node_id = slot.load_node_id(config.node_id)
         except OSError as error:
             raise ConfigError(f"data_dir: cannot create a worker slot: {error}") from error
+        if not slot.is_first and not config.join:  # another worker holds an earlier slot
+            get_logger(node_id=node_id).warning(
+                "workers that share a slot directory have no seed, so each is a cluster of its own",
+                hint="set join to the peer address of a daemon, and voter to off",
+            )
         yield dataclasses.replace(config, node_id=node_id, data_dir=str(slot.data_dir))
 
 
@@ -59,6 +67,7 @@ class WorkerSlot(DirectoryLock):
 
     def __init__(self, path: Path) -> None:
         super().__init__(path)
+        self.is_first = path.name == "0"
         self.data_dir = path / "data"
         self.may_pass_to_child = False
 

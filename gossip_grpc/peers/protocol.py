@@ -52,7 +52,7 @@ from gossip_grpc.peers.links import Close, Dial, Links, MessageRejected, WriteFr
 from gossip_grpc.wire import common, digests
 from gossip_grpc.wire import links as wire
 from gossip_grpc.wire.records import encode_records, split_by_slot
-from gossip_grpc.wire.voters import decode_voters, encode_voters
+from gossip_grpc.wire.voters import decode_voters, encode_voter_set, encode_voters
 
 _MAX_WHOLE_DIGEST_FLAGS = 1_000
 """The most addresses whose failed round is remembered. A peer that has left is never called again to clear its flag."""
@@ -192,6 +192,7 @@ class ProbeExchange(Exchange):
             target_generation=request.target.generation,
             relay=request.relay,
             voters=encode_voters(request.voters),
+            fresh_commit=request.is_fresh_commit,
         )
         super().__init__(protocol, call, [body.SerializeToString()])
         self.reached = False
@@ -343,7 +344,7 @@ class PeerProtocol:
         if request.digest is None:
             about = map(common.encode_origin, request.about)
             body = peer_pb2.PullRequest(
-                wants_voters=not self.engine.sync_state.has_synced,
+                wants_voters=not self.engine.sync_state.has_majority,
                 digest_hash=request.digest_hash,
                 whole=self._take_whole_flag(call),
                 about=about,
@@ -434,6 +435,7 @@ class PeerProtocol:
         reply.has_unverified = response.has_unverified_members
         reply.members = response.member_ids
         reply.voters = decode_voters(response.voters)
+        reply.baseline = decode_voters([response.baseline])[0] if response.HasField("baseline") else None
         replaced = response.replaced_members.items()
         reply.replaced = {old: new for old, new in replaced if is_name(old) and is_name(new)}
         reply.unix_time = response.unix_microseconds / 1e6
@@ -513,7 +515,10 @@ class PeerProtocol:
         origin, address = self.check_caller(request.sender)
         target = wire.decode_target(request)
         result = self.engine.on_probe(
-            origin, address, ProbeRequest(target, request.relay, decode_voters(request.voters)), now
+            origin,
+            address,
+            ProbeRequest(target, request.relay, decode_voters(request.voters), request.fresh_commit),
+            now,
         )
         if isinstance(result, ProbeReply):
             response = self.probe_response(reached=result.reached)
@@ -581,6 +586,7 @@ class PeerProtocol:
                 replaced_members=reply.replaced,
                 member_ids=reply.members,
                 voters=encode_voters(reply.voters),
+                baseline=None if reply.baseline is None else encode_voter_set(reply.baseline),
             )
             return
         name = request.sender.node_id

@@ -11,9 +11,14 @@ from gossip_grpc.wire.common import decode_origin, encode_origin, malformed_erro
 MAX_BALLOT = 2**62
 
 
+def encode_voter_set(voters: VoterSet) -> peer_pb2.VoterSet:
+    """Encode one set."""
+    return peer_pb2.VoterSet(ballot=voters.ballot, members=map(encode_origin, voters.origins))
+
+
 def encode_voters(voters: Voters) -> list[peer_pb2.VoterSet]:
     """Encode the committed set and the proposals."""
-    return [peer_pb2.VoterSet(ballot=one.ballot, members=map(encode_origin, one.origins)) for one in voters]
+    return [encode_voter_set(one) for one in voters]
 
 
 def decode_voters(messages: Sequence[peer_pb2.VoterSet]) -> Voters:

@@ -60,6 +60,7 @@ def usual(node: int, second: int, nodes: int) -> dict[str, float]:
         f'gossip_node_info{{node_id="n{node}", cluster="shop", version="1"}}': 1,
         "gossip_ready": 1,
         "gossip_out_of_sync_seconds": 0,
+        "gossip_has_majority": 1,
         'gossip_members{status="alive"}': nodes,
         "gossip_last_round_age_seconds": 1,
         "gossip_heals_total": 0,
@@ -171,6 +172,10 @@ WEEK: dict[str, Event] = {
     "a node is out of sync": Event(
         at(2, lambda second: {"gossip_out_of_sync_seconds": second}),
         {"GossipNodeOutOfSync": (210, "n2 (10.0.0.2:7948) is out of sync, and may serve stale data")},
+    ),
+    "the voters are gone": Event(
+        at(2, lambda _: {"gossip_has_majority": 0}),
+        {"GossipMajorityLost": (210, "Cluster shop has lost its majority, so jobs that need one do not run")},
     ),
     "a node is out of sync for a minute": Event(
         at(2, lambda second: {"gossip_out_of_sync_seconds": second if second < 60 else 0}), {}

@@ -5,6 +5,7 @@ from __future__ import annotations
 from pathlib import Path
 
 import pytest
+from structlog.testing import capture_logs
 
 from gossip_grpc import BlockingNode, Config, ConfigError, worker_slot
 from gossip_grpc.testing import cluster
@@ -34,3 +35,10 @@ def test_an_unusable_directory_is_a_configuration_error(tmp_path: Path) -> None:
     config = Config(data_dir=str(tmp_path / "file" / "slots"))
     with pytest.raises(ConfigError, match="cannot create a worker slot"), worker_slot(config):
         pass
+
+
+@pytest.mark.parametrize(("join", "warnings"), [((), 1), (("127.0.0.1:7946",), 0)])
+def test_a_second_worker_without_a_seed_is_warned(tmp_path: Path, join: tuple[str, ...], warnings: int) -> None:
+    config = Config(data_dir=str(tmp_path), join=join)
+    with capture_logs() as logs, worker_slot(config), worker_slot(config):
+        assert ["set join" in line["hint"] for line in logs] == [True] * warnings

@@ -16,6 +16,7 @@ from typing import Any
 
 import pytest
 from dnslib import RCODE, DNSRecord
+from structlog.testing import capture_logs
 
 from gossip_grpc.client import AsyncClient, SyncStatus, UnavailableError
 from gossip_grpc.discovery.dns_zone import DnsZone
@@ -207,3 +208,33 @@ async def test_a_template_writes_unsynced_data_only_to_a_new_file_or_on_request(
         assert (code, "--allow-unsynced" in errors, out.read_text()) == (4, True, "first")
         assert await rendered(node, f"second{WEB}", out, "--allow-unsynced") == (0, "")
         assert out.read_text() == "second"
+
+
+async def test_a_lost_majority_is_reported_everywhere_and_one_command_restores_it(caplog) -> None:
+    async with Node(config("a", profile="local")) as node, Node(config("gone", node)) as gone:
+        await until(lambda: node.engine.quorum.committed == {"a", "gone"})
+        gone.failure = "crashed"  # so that it stops without leaving
+        await gone.stop()
+        with capture_logs() as logs:
+            async with Node(config("new", node)) as new:
+                await until(lambda: node.engine.membership.status("gone") == "DEAD")
+                await until(lambda: any(line["event"] == "node has no majority" for line in logs))
+                await until(lambda: node.engine.sync_state.is_in_sync)
+                assert [await node.has_turn(job, majority=True) for job in "xyz"] == [False] * 3
+                assert "the node a has no majority without the absent voters (gone)" in caplog.text
+                assert "members forget --absent" in await command(node, "health")
+                assert "(gone)" in (await get(node, "/readyz"))[1]
+                assert "gossip_has_majority 0.0" in (await get(node, "/metrics"))[1]
+                assert await command(node, "members", "forget", "--absent") == "gone is forgotten\n"
+                await until(lambda: all(one.engine.sync_state.has_majority for one in (node, new)))
+                assert await node.has_turn("x", majority=True) != await new.has_turn("x", majority=True)
+
+
+async def test_a_non_voter_has_a_majority_only_while_a_voter_runs() -> None:
+    async with Node(config("daemon")) as daemon, Node(config("worker", daemon, voter="off")) as worker:
+        await worker.wait_ready()
+        status = await worker.status()
+        assert (status.voters, status.majority_problem) == (("daemon",), "")
+        assert {member.version for member in await worker.members()} == {status.version}
+        await daemon.stop()
+        assert "no running member is a voter" in (await worker.status()).majority_problem

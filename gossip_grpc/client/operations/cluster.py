@@ -350,6 +350,9 @@ def _read_status(response: cluster_pb2.ClusterServiceGetStatusResponse) -> Statu
         resident_bytes=response.resident_bytes,
         oldest_protocol=response.oldest_protocol or 5,
         orders_by_time=response.orders_by_time,
+        voters=tuple(response.voters),
+        absent_members=tuple(response.absent_members),
+        majority_problem=response.majority_problem if response.HasField("majority_problem") else None,
         storage=_read_storage(response.storage),
         certificate_expires_at=read_time(response, "certificate_expire_time"),
         failures={

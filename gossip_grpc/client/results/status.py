@@ -189,3 +189,9 @@ class Status:
     """Estimated bytes of memory by part, such as `data` or `watches`. Empty from nodes up to 0.3.0."""
     resident_bytes: int = 0
     """The resident set size of the node's process, or 0 if it is unknown."""
+    voters: tuple[str, ...] = ()
+    """The IDs of the members whose majority is the cluster's majority. Empty from nodes up to 0.5.0."""
+    absent_members: tuple[str, ...] = ()
+    """The unreachable members that count against the majority or the sync status. Empty from nodes up to 0.5.0."""
+    majority_problem: str | None = None
+    """Why `has_turn(majority=True)` is False at this node, or empty. None from nodes up to 0.5.0."""

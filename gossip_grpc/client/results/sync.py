@@ -20,7 +20,7 @@ class SyncStatus(StrEnum):
     MINORITY = "minority"
     """The node reaches at most half of the members that have not left."""
     CATCHING_UP = "catching_up"
-    """The node reaches a majority again, and has not yet completed a sync."""
+    """The node has not completed a sync since a partition, or knows of writes that do not arrive."""
     IN_SYNC = "in_sync"
     """The node has synced, and reaches a majority of the members."""
     STOPPED = "stopped"

@@ -1,4 +1,4 @@
-"""The cluster's size, and whether this node reaches a majority of it.
+"""The voters, and whether this node reaches a majority of them.
 
 The member list alone cannot tell, because each side of a partition changes its own list: members join, and dead ones
 are reaped. So the majority is counted among the *voters*, which change only with the consent of a majority of the old
@@ -6,19 +6,20 @@ and of the new voters (reconfiguration.py). While a change is proposed, a node n
 majorities then overlap, as in Raft's joint consensus (Ongaro and Ousterhout, 2014).
 
 A voter that has left, or that an operator has removed, is not running on any side, and stops counting immediately.
+A *non-voter* is a member that asks for no vote. It has a majority while it reaches a majority of the voters.
 """
 
 from __future__ import annotations
 
 from collections.abc import Iterable
 from collections.abc import Set as AbstractSet
-from itertools import islice
 
 from gossip_grpc.core.crdt.members import member_of
 from gossip_grpc.core.members.membership import MemberChange, Membership, MemberState
 from gossip_grpc.core.messages import PullReply
 from gossip_grpc.core.model.records import Origin
 from gossip_grpc.core.model.voters import Voters, VoterSet, merge_voters
+from gossip_grpc.core.replica.compatibility import is_non_voter
 from gossip_grpc.core.replica.store import Store
 
 MAX_MISSING_MEMBERS = 1_000
@@ -29,24 +30,24 @@ class Quorum:
     """One node's view of the voters.
 
     Attributes:
-        voters: empty until the node is ready, unless its disk or a peer has named them.
+        voters: empty until the node is ready, unless its disk or a peer has named them. Also empty in a cluster
+            that has only ever had non-voters.
+        generations: the generation of each voter of any set.
         is_reached: whether the node reaches a majority of every set in `voters`.
         missing: the voters that this node has reaped, with their generations. They may be running beyond a partition.
-        replaced: the unreachable members that are not voters. Empty without a majority, when all members count.
-        returned: without a majority, the number of reachable members that lost their vote while they were away.
+        revision: increases whenever the voters or the members have changed.
     """
 
     def __init__(self, store: Store, membership: Membership) -> None:
         self.voters: Voters = ()
-        self.is_reached = True
+        self.generations: dict[str, int] = {}
+        self.is_reached = False
         self.missing: dict[str, int] = {}
-        self.replaced: set[str] = set()
-        self.returned = 0
+        self.revision = 0
         self._store = store
         self._members = store.members()
         self._membership = membership
         self._names: list[set[str]] = []  # of each set in `voters`
-        self._generations: dict[str, int] = {}  # of the voters of all sets
         self._unlisted: set[str] = set()  # voters without a member record
         self._departed: set[str] = set()  # voters that have left or were removed
         self._older_peer_reply = PullReply()
@@ -54,8 +55,18 @@ class Quorum:
 
     @property
     def committed(self) -> AbstractSet[str]:
-        """The ids of the committed voters, once the node is ready."""
-        return self._names[0]
+        """The ids of the committed voters."""
+        return self._names[0] if self._names else frozenset()
+
+    @property
+    def is_self_appointed(self) -> bool:
+        """Whether this node is the only voter because it knew no other member when it became ready."""
+        return self._names == [{self._membership.node_id}] and not self.voters[0].ballot
+
+    def may_vote(self, name: str) -> bool:
+        """Whether a member is listed, has not left, and is no non-voter."""
+        record = self._members.get(name)
+        return record is not None and not member_of(record).left and not is_non_voter(member_of(record))
 
     def start(self) -> None:
         """Make the current members the voters, because this node is ready and no peer has named any."""
@@ -63,9 +74,10 @@ class Quorum:
         origins = {origin.node_id: origin for origin in older.missing}
         for name, record in self._members.items():
             is_replaced = name in older.replaced and self._membership.status(name) is not MemberState.ALIVE
-            if not member_of(record).left and not is_replaced:
+            if self.may_vote(name) and not is_replaced:
                 origins[name] = record.origin
-        self.merge_voters((VoterSet(0, tuple(sorted(origins.values()))),))
+        if origins:
+            self.merge_voters((VoterSet(0, tuple(sorted(origins.values()))),))
 
     def merge_voters(self, voters: Voters) -> None:
         """Learn of a proposal or a commit."""
@@ -74,11 +86,11 @@ class Quorum:
             return
         self.voters = merged
         self._names = [{origin.node_id for origin in one.origins} for one in merged]
-        self._generations = dict(origin for one in merged for origin in one.origins)
-        self._unlisted = self._generations.keys() - self._members.keys()
+        self.generations = dict(origin for one in merged for origin in one.origins)
+        self._unlisted = self.generations.keys() - self._members.keys()
         self._departed = {
             name
-            for name in self._generations
+            for name in self.generations
             if name in self._departed or self._membership.status(name) is MemberState.LEFT
         }
         self._count_votes()
@@ -86,34 +98,35 @@ class Quorum:
     def on_member_changes(self, changes: Iterable[MemberChange]) -> None:
         """Count again after the member list was refreshed."""
         for name, _, after, _, _ in changes:
-            if name not in self._generations:
+            if name not in self.generations:
                 continue
             (self._unlisted.add if after is None else self._unlisted.discard)(name)
             if after is not None:
                 (self._departed.add if after is MemberState.LEFT else self._departed.discard)(name)
         self._count_votes()
         # A node that started alone may have met a cluster with other voters, and lost it before learning of them.
-        is_self_appointed = self._names == [{self._membership.node_id}] and not self.voters[0].ballot
-        if is_self_appointed and 2 * len(self.replaced) > self._membership.count_peers()[1]:
-            self.start()
+        if self.is_self_appointed:
+            lost = sum(map(self.may_vote, self._membership.unreached_members()))
+            if 2 * lost >= sum(map(self.may_vote, self._members)):
+                self.start()
 
     def is_majority(self, members: AbstractSet[str]) -> bool:
         """Whether these members are a majority of every set."""
-        return self._has_majority_without(self._generations.keys() - members)
+        return self._has_majority_without(self.generations.keys() - members)
 
     def list_absent_voters(self) -> list[str]:
         """The voters that count against this node."""
         return sorted(
-            ((self._membership.unreached_members() & self._generations.keys()) | self._unlisted) - self._departed
+            ((self._membership.unreached_members() & self.generations.keys()) | self._unlisted) - self._departed
         )
 
-    def describe_in_reply(self, reply: PullReply, *, with_voters: bool) -> None:
-        """Tell a caller the voters, and what a node of 0.4.0 or older needs to arrive at the same cluster size."""
-        reply.voters = self.voters if with_voters else ()
-        reply.missing = tuple(Origin(*entry) for entry in islice(self.missing.items(), MAX_MISSING_MEMBERS))
-        # 0.4.0 only counts the distinct successors.
-        replaced = sorted(self.replaced)[:MAX_MISSING_MEMBERS]
-        reply.replaced = {name: f"{name[-120:]}.next" for name in replaced}
+    def list_present_voters(self) -> set[str]:
+        """The voters that this node reaches."""
+        return self.generations.keys() - self._membership.unreached_members() - self._unlisted - self._departed
+
+    def list_remaining_voters(self) -> tuple[Origin, ...]:
+        """The voters that have neither left nor been removed, sorted."""
+        return tuple(Origin(name, self.generations[name]) for name in sorted(self.generations.keys() - self._departed))
 
     def on_pull_reply(self, reply: PullReply) -> None:
         """Learn the voters from a peer. A node of 0.4.0 or older only says how they differ from its members."""
@@ -125,17 +138,15 @@ class Quorum:
         membership = self._membership
         self._departed.update(filter(membership.is_removed, self._unlisted))
         unreached = membership.unreached_members()
-        self.is_reached = self._has_majority_without(unreached | self._unlisted)
+        self.revision += 1
+        # If all voters have left, the next member that may vote takes over. Non-voters alone have no majority.
+        has_candidate = any(self.may_vote(name) for name in self._members if name not in unreached)
+        self.is_reached = bool(self.voters) and has_candidate and self._has_majority_without(unreached | self._unlisted)
         # The other unlisted voters have only just joined, and their records are on the way.
-        origins = (Origin(name, self._generations[name]) for name in sorted(self._unlisted - self._departed))
+        origins = (Origin(name, self.generations[name]) for name in sorted(self._unlisted - self._departed))
         self.missing = dict(origin for origin in origins if membership.is_reaped(origin))
         if self.voters and (self.voters[-1].ballot or self.missing):  # otherwise the member list says as much
             self._store.save_voters(self.voters)
-        if self.is_reached:
-            self.replaced, self.returned = unreached.difference(self._generations) if self.voters else set(), 0
-        else:
-            others = (member_of(self._members[name]) for name in self._members.keys() - self._names[0] - unreached)
-            self.replaced, self.returned = set(), sum(one.incarnation > 1 and not one.left for one in others)
 
     def _has_majority_without(self, absent: set[str]) -> bool:
         absent = absent - self._departed

@@ -14,12 +14,15 @@ from collections import deque
 from collections.abc import Iterable
 from typing import cast
 
+from gossip_grpc.core.crdt.members import member_of
 from gossip_grpc.core.liveness.quorum import Quorum
+from gossip_grpc.core.liveness.voter_guard import VoterGuard
 from gossip_grpc.core.members.membership import Membership, MemberState, Peer
 from gossip_grpc.core.members.status import NEVER
 from gossip_grpc.core.messages import Call, Outbox, ProbeReply, ProbeRequest
 from gossip_grpc.core.model.records import Origin
 from gossip_grpc.core.model.voters import Voters, VoterSet
+from gossip_grpc.core.replica.compatibility import promotes_non_voters
 from gossip_grpc.core.replica.store import Store
 
 MAX_CALLS_IN_FLIGHT = 4
@@ -33,6 +36,9 @@ MAX_BATCH_DELAY = 10.0
 
 TAKEOVER_DELAY = 2.0
 """Minimum seconds that a node leaves to each coordinator before it."""
+
+MAX_DISPUTE_DELAY = 6.0
+"""Upper bound of the wait for other coordinators during a dispute, of which they may not know."""
 
 MAX_RETRY_DELAY = 60.0
 """Upper bound of the backoff between attempts that change nothing, in seconds."""
@@ -58,18 +64,20 @@ class Reconfiguration:
         deadline: the time at which `tick` must be called next.
     """
 
-    def __init__(self, store: Store, membership: Membership, quorum: Quorum, outbox: Outbox) -> None:
+    def __init__(self, store: Store, membership: Membership, quorum: Quorum, guard: VoterGuard, outbox: Outbox) -> None:
         self.deadline = NEVER
         self._members = store.members()
         self._membership = membership
         self._quorum = quorum
+        self._guard = guard
         self._outbox = outbox
+        self._fresh_commit: Voters = ()  # the set that this node has committed, while it tells the members
         self._voters: Voters = ()  # the sets that `_acks` refers to
         self._acks: set[str] = set()
         self._queue: deque[tuple[Origin, Peer]] = deque()
         self._calls: set[Call] = set()
         self._waiting_since = NEVER
-        self._is_vetting = False  # calling the new members, before a proposal
+        self._is_vetting = False  # calling the new members, or in a dispute the voters, before a proposal
         self._retry_delay = 0.0
         self._size_since = 0.0
         self._earlier_sizes: deque[tuple[float, int]] = deque(maxlen=int(EARLY_JOIN_WINDOW / MIN_STABLE_SECONDS) + 1)
@@ -81,17 +89,18 @@ class Reconfiguration:
 
     def tick(self, now: float) -> None:
         """Start a change if one is needed, and if it is this node's turn."""
+        self._guard.review_dispute()
         self._follow_voters(now)
         self.deadline = NEVER
-        if self._calls:
-            return  # the last response schedules another check
+        if self._calls or not self._voters:
+            return  # the last response, or the first voter, schedules another check
+        self._fresh_commit = ()
         wanted = self._select_voters(self._members, now)
         proposals = self._voters[1:]
-        if not proposals and wanted == self._quorum.committed:
+        if not proposals and not self._guard.disputed and wanted == self._quorum.committed:
             self._waiting_since = NEVER
             return
-        earlier = sum(name < self._membership.node_id for name in self._list_alive_peers())
-        turn = self._waiting_since + earlier * (TAKEOVER_DELAY + 3 * self._batch_delay())
+        turn = self._waiting_since + self._turn_delay()
         if now < turn:
             self.deadline = turn
             return
@@ -100,29 +109,32 @@ class Reconfiguration:
         if not proposals and self._quorum.is_reached:
             # A member may look alive after a crash, and a proposal with many such members could never be committed.
             self._is_vetting = True
-            self._queue_calls(sorted(wanted - self._quorum.committed - {self._membership.node_id}))
+            called = self._quorum.list_present_voters() if self._guard.disputed else wanted - self._quorum.committed
+            self._queue_calls(sorted((called & self._members.keys()) - {self._membership.node_id}))
         else:  # also without a majority: a member may know newer voters, or may be using older ones
             self._queue_calls(self._list_alive_peers())
         self._advance(now)
 
-    def on_request(self, voters: Voters, now: float) -> Voters:
-        """Store the sets of another coordinator, and return all that this node knows."""
-        self._quorum.merge_voters(voters)
-        self._waiting_since = NEVER
-        if self._quorum.is_reached or voters != self._quorum.voters:
+    def on_request(self, sender: str, request: ProbeRequest, now: float) -> ProbeReply:
+        """Store and acknowledge the sets of another coordinator, unless they are disputed."""
+        is_stored = self._guard.offer_voters(sender, request.voters, is_fresh_commit=request.is_fresh_commit)
+        if not self._guard.disputed:
+            self._waiting_since = NEVER
+        differing = () if request.voters == self._quorum.voters else self._quorum.voters
+        if self._quorum.is_reached or differing:
             self.schedule_check(now)
         else:
             self.deadline = NEVER  # this node could achieve no more than the caller
-        return self._quorum.voters
+        return ProbeReply(is_stored and request.target.node_id == self._membership.node_id, voters=differing)
 
     def on_result(self, call: Call, reply: ProbeReply | None, now: float) -> None:
         """Handle a member's response, or with None the failure of its call."""
         self._calls.discard(call)
         if reply is not None:
-            self._quorum.merge_voters(reply.voters)
-            # A node of 0.4.0 stores nothing, but its response shows that it is on this side of any partition.
             request = cast("VotersProbe", call.request)
-            if reply.reached and request.voters == self._voters:
+            is_stored = self._guard.offer_voters(request.target.node_id, reply.voters)
+            # A node of 0.4.0 stores nothing, but its response shows that it is on this side of any partition.
+            if reply.reached and is_stored and request.voters == self._voters:
                 self._acks.add(request.target.node_id)
         self._advance(now)
 
@@ -132,11 +144,13 @@ class Reconfiguration:
         if self._is_vetting and not self._queue and not self._calls:
             self._propose_voters(now)
         if len(self._voters) > 1 and self._quorum.is_majority(self._acks | {self._membership.node_id}):
-            self._quorum.merge_voters(self._voters[-1:])
+            self._fresh_commit = self._voters[-1:]
+            self._quorum.merge_voters(self._fresh_commit)
             self._follow_voters(now, is_coordinator=True)
         while self._queue and len(self._calls) < MAX_CALLS_IN_FLIGHT:
             origin, peer = self._queue.popleft()
-            call = Call(peer, VotersProbe(origin, voters=self._voters))
+            probe = VotersProbe(origin, voters=self._voters, is_fresh_commit=self._voters == self._fresh_commit)
+            call = Call(peer, probe)
             self._calls.add(call)
             self._outbox.add(call)
         if not self._calls and (self._quorum.is_reached or self._waiting_since != NEVER):
@@ -145,11 +159,18 @@ class Reconfiguration:
 
     def _propose_voters(self, now: float) -> None:
         self._is_vetting = False
-        wanted = self._select_voters({*self._quorum.committed, *self._acks, self._membership.node_id}, now)
-        if wanted != self._quorum.committed:
-            origins = tuple(self._members[name].origin for name in sorted(wanted))
-            self._quorum.merge_voters((self._voters[0], VoterSet(self._voters[0].ballot + 1, origins)))
-            self._follow_voters(now, is_coordinator=True)
+        committed, responders = self._voters[0], self._acks | {self._membership.node_id}
+        if self._guard.disputed:
+            if not self._quorum.is_majority(responders):
+                return
+            proposal = committed._replace(ballot=max(committed.ballot, self._guard.disputed[-1].ballot) + 1)
+        else:
+            wanted = self._select_voters(responders.union(self._quorum.committed), now)
+            if wanted == self._quorum.committed:
+                return
+            proposal = VoterSet(committed.ballot + 1, tuple(self._members[name].origin for name in sorted(wanted)))
+        self._quorum.merge_voters((committed, proposal))
+        self._follow_voters(now, is_coordinator=True)
 
     def _follow_voters(self, now: float, *, is_coordinator: bool = False) -> None:
         """Discard the acknowledgements if the sets have changed. A coordinator then calls every member again."""
@@ -170,13 +191,30 @@ class Reconfiguration:
         """The members that should vote. A dead voter keeps its vote until a new member replaces it, or it is reaped."""
         current = self._quorum.committed
         status = self._membership.status
-        wanted = {name for name in candidates if name in self._members and status(name) is MemberState.ALIVE}
+        alive = {name for name in candidates if name in self._members and status(name) is MemberState.ALIVE}
+        wanted = set(filter(self._quorum.may_vote, alive))
+        if not wanted:
+            return set(current)
+        if (demoted := (alive - wanted) & current) and self._would_peer_undo_demotion():
+            wanted |= demoted
         wanted |= {name for name in current if status(name) is MemberState.SUSPECT}
         absent = sorted(name for name in current if status(name) is MemberState.DEAD)
         # So that a member has its vote back as soon as it restarts. Two such members could complete a second majority.
         absent += sorted(name for name in current if status(name) is MemberState.LEFT)[:1]
         size = min([len(current), *(size for until, size in self._earlier_sizes if now - until <= EARLY_JOIN_WINDOW)])
         return wanted.union(absent[: max(max(size, MIN_VOTERS) - len(wanted), 0)])
+
+    def _would_peer_undo_demotion(self) -> bool:
+        return any(promotes_non_voters(member_of(self._members[name])) for name in self._list_alive_peers())
+
+    def _turn_delay(self) -> float:
+        """Seconds that this node leaves to the coordinators before it."""
+        own = self._membership.node_id
+        if self._guard.disputed:
+            earlier = sum(name < own for name in self._quorum.list_present_voters())
+            # The first voter waits too, because the disputed set may be about to be committed.
+            return min((earlier + 1) * TAKEOVER_DELAY, MAX_DISPUTE_DELAY)
+        return sum(name < own for name in self._list_alive_peers()) * (TAKEOVER_DELAY + 3 * self._batch_delay())
 
     def _queue_calls(self, names: list[str]) -> None:
         self._queue = deque((self._members[name].origin, self._membership.peer(name)) for name in names)

@@ -8,14 +8,14 @@ The first row that applies is the node's `SyncStatus`:
 | `GAVE_UP`     | became ready because no seed responded, and has not synced with any peer since         |
 | `ISOLATED`    | has peers that have not left, and reaches none of them                                 |
 | `MINORITY`    | reaches at most half of the members that have not left, itself included                |
-| `CATCHING_UP` | reaches a majority again, and has not yet completed a sync with a member that is back  |
+| `CATCHING_UP` | has not synced since a partition or a stall, or has an overdue backlog (backlog.py)    |
 | `IN_SYNC`     | otherwise; also a deliberate single node, and one whose peers have all left gracefully |
 
 A member counts as reached while it is ALIVE, since its writes then arrive, directly or through other nodes. So does,
 briefly, a suspect that only the other side of a healed partition accuses. In a large cluster an isolated node needs
 minutes to accuse every member, so a node that hears from no member at all is isolated whatever the member records say:
-once its probes stay unanswered (silence.py), and after `isolation_timeout` at the latest. quorum.py decides which dead
-members still count.
+once its probes stay unanswered (silence.py), and after `isolation_timeout` at the latest. cluster_size.py decides which
+dead members still count.
 
 The sync state only informs. It never blocks a read or a write.
 """
@@ -25,6 +25,8 @@ from __future__ import annotations
 from dataclasses import dataclass
 from enum import StrEnum
 
+from gossip_grpc.core.liveness.backlog import Backlog
+from gossip_grpc.core.liveness.cluster_size import ClusterSize
 from gossip_grpc.core.liveness.quorum import Quorum
 from gossip_grpc.core.members.membership import Membership
 from gossip_grpc.core.members.phi_accrual import DetectorSettings
@@ -57,6 +59,7 @@ class SyncState:
             Replaced members are left out.
         has_quorum: whether the node reaches a majority of the voters. New members can put a minority in sync again,
             but cannot outvote the members that it has lost.
+        overdue_peer: a peer whose writes do not arrive, if that is the only reason for `CATCHING_UP`.
     """
 
     status: SyncStatus
@@ -64,6 +67,7 @@ class SyncState:
     reachable: int = 1
     members: int = 1
     has_quorum: bool = True
+    overdue_peer: str = ""
 
     @property
     def is_in_sync(self) -> bool:
@@ -83,14 +87,20 @@ class SyncState:
     @property
     def is_isolated(self) -> bool:
         """Whether the node should reach a peer, and reaches none."""
-        return self.reachable == 1 and not self.has_majority
+        return self.reachable == 1 and self.status not in (SyncStatus.CATCHING_UP, SyncStatus.IN_SYNC)
 
     @property
     def problem(self) -> str:
         """Why the node's data may be stale, to follow "the node"; empty while it is in sync."""
+        if self.overdue_peer:
+            return (
+                f"lacks writes that {self.overdue_peer} has, because they do not arrive in time; check for dropped "
+                "large packets (MTU) or an overloaded host"
+            )
         if self.status is SyncStatus.MINORITY and 2 * self.reachable > self.members:
             return (
                 f"reaches {self.reachable} of {self.members} members, but no majority without those that were replaced"
+                " or do not vote"
             )
         return _PROBLEMS[self.status].format(reachable=self.reachable, members=self.members)
 
@@ -131,6 +141,8 @@ class SyncTracker:
     ) -> None:
         self.state = SyncState(SyncStatus.SYNCING, now)
         self.quorum = quorum
+        self.size = ClusterSize(store, membership, quorum, 2 * settings.isolation_timeout)
+        self.backlog = Backlog(store, membership)
         self._store = store
         self._membership = membership
         self._isolation_timeout = settings.isolation_timeout
@@ -159,6 +171,7 @@ class SyncTracker:
         """Record that this node holds everything that a peer held a moment ago."""
         self._has_synced = True
         self._synced_peer = peer
+        self.backlog.record_sync(peer)
 
     def in_sync_seconds(self, now: float) -> float:
         """For how long the node has been in sync without interruption; 0 if it is not.
@@ -194,17 +207,21 @@ class SyncTracker:
             self.last_contact = now
             return
         alive, present = self._membership.count_peers()
-        quorum = self.quorum
+        old, size = self.state, self.size
+        size.update(now, has_synced=old.has_synced, is_in_sync=old.is_in_sync and not self._is_behind)
         reachable = 1 + (0 if self._is_isolated or now >= self.last_contact + self._isolation_timeout else alive)
-        members = 1 + present + len(quorum.missing) - len(quorum.replaced)
+        members = 1 + present + len(size.missing) - len(size.replaced)
         status = self._derive_status(stage, reachable, members)
-        old = self.state
-        if (status, reachable, members, quorum.is_reached) != (old.status, old.reachable, old.members, old.has_quorum):
+        overdue_peer = self.backlog.find_overdue_peer(now) if status is SyncStatus.IN_SYNC else ""
+        if overdue_peer:
+            status = SyncStatus.CATCHING_UP
+        details = reachable, members, self.quorum.is_reached or not stage.ready, overdue_peer
+        if status is not old.status or details != (old.reachable, old.members, old.has_quorum, old.overdue_peer):
             since = now if (status is SyncStatus.IN_SYNC) != old.is_in_sync else old.since
-            self.state = SyncState(status, since, reachable, members, quorum.is_reached)
+            self.state = SyncState(status, since, *details)
             if status in _NO_MAJORITY:
                 lost = self._store.members() if status is SyncStatus.ISOLATED else self._membership.unreached_members()
-                self._lost_members = {*lost, *quorum.missing} - {self._store.origin.node_id}
+                self._lost_members = {*lost, *size.missing} - {self._store.origin.node_id}
 
     def _may_be_stale_too(self, peer: str, now: float) -> bool:
         """Whether a peer that this node has synced with may also have missed the writes beyond a healed partition.
@@ -227,7 +244,7 @@ class SyncTracker:
             if members > 1 or self._membership.expects_peers():
                 return SyncStatus.GAVE_UP
             self._has_synced = True  # its only seed is itself, or it has none and its former peers have left
-        if 2 * reachable <= members + self.quorum.returned:  # a majority is needed without the returned members, too
+        if 2 * reachable <= members + self.size.discounted:  # a majority is needed without those members, too
             self._is_behind = True
             return SyncStatus.ISOLATED if reachable == 1 else SyncStatus.MINORITY
         if members == 1:

@@ -21,15 +21,30 @@ _HYBRID_CLOCK_MARK = "+hlc"
 _PROTOCOL_7_MARK = "+p7"
 """In the version of a node that supports protocol 7 (retirement.py). The hybrid clock's mark implies it."""
 
+_NON_VOTER_MARK = "+nv"
+"""In the version of a node that asks for no vote (liveness/quorum.py)."""
 
-def announced_version(release: str, *, hybrid_clock: bool = False) -> str:
+
+def announced_version(release: str, *, hybrid_clock: bool = False, is_voter: bool = True) -> str:
     """The version that a node of this release puts into its member record."""
-    return release + (_HYBRID_CLOCK_MARK if hybrid_clock else _PROTOCOL_7_MARK) + _PROTOCOL_6_SUFFIX
+    role = "" if is_voter else _NON_VOTER_MARK
+    return release + role + (_HYBRID_CLOCK_MARK if hybrid_clock else _PROTOCOL_7_MARK) + _PROTOCOL_6_SUFFIX
 
 
 def release_of(member: Member) -> str:
     """The release that a member runs, for display."""
-    return member.version.removesuffix(_PROTOCOL_6_SUFFIX).replace(_HYBRID_CLOCK_MARK, "").replace(_PROTOCOL_7_MARK, "")
+    release = member.version.removesuffix(_PROTOCOL_6_SUFFIX)
+    return release.replace(_HYBRID_CLOCK_MARK, "").replace(_PROTOCOL_7_MARK, "").replace(_NON_VOTER_MARK, "")
+
+
+def is_non_voter(member: Member) -> bool:
+    """Whether a member asks for no vote."""
+    return _NON_VOTER_MARK in member.version
+
+
+def promotes_non_voters(member: Member) -> bool:
+    """Whether a member gives every live member a vote. Releases before 0.5.0 have no voters at all."""
+    return release_of(member) == "0.5.0"
 
 
 def has_hybrid_clock(member: Member) -> bool:

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from gossip_grpc.core.liveness.quorum import Quorum
+from gossip_grpc.core.liveness.cluster_size import ClusterSize
 from gossip_grpc.core.members.membership import Membership
 from gossip_grpc.core.messages import (
     PullReply,
@@ -23,14 +23,14 @@ class RoundResponder:
         self,
         store: Store,
         membership: Membership,
-        quorum: Quorum,
+        size: ClusterSize,
         lifecycle: Lifecycle,
         inbound: Inbound,
         scheduler: Scheduler,
     ) -> None:
         self._store = store
         self._membership = membership
-        self._quorum = quorum
+        self._size = size
         self._lifecycle = lifecycle
         self._inbound = inbound
         self._scheduler = scheduler
@@ -48,7 +48,7 @@ class RoundResponder:
             return PullReply(delta=self._store.delta(request.digest, repair=request.repair))
         reply = PullReply(forgotten=forgotten, purged_up_to=purged_up_to, joins=not self._lifecycle.stage.ready)
         reply.has_unverified = bool(self._membership.unverified_members())
-        self._quorum.describe_in_reply(reply, with_voters=request.wants_voters)
+        self._size.describe_in_reply(reply, with_voters=request.wants_voters)
         reply.members = tuple(self._store.members()) if forgotten else ()
         reply.waits = reply.joins and self._lifecycle.joining.expects_cluster
         if sender is not None and self._inbound.is_busy:

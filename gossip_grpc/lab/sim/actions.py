@@ -15,7 +15,7 @@ from gossip_grpc.core.node.identity import generation_after
 from gossip_grpc.core.node.leaving import LEAVE_RETRY_INTERVAL
 from gossip_grpc.lab.sim import checkers
 from gossip_grpc.lab.sim.host import SimulatedHost
-from gossip_grpc.lab.sim.schedule import ANY, CLIENT_VERBS, Action, RepeatedAction, Schedule, format_action
+from gossip_grpc.lab.sim.schedule import ANY, CLIENT_VERBS, NON_VOTER, Action, RepeatedAction, Schedule, format_action
 from gossip_grpc.lab.sim.sessions import SessionClients
 from gossip_grpc.lab.sim.trace import TraceRecorder
 from gossip_grpc.lab.sim.world import World
@@ -102,6 +102,7 @@ class Simulation(World):
                 store = host.load_store(self.now)
                 for hook in self.after_load:
                     hook(host, store)
+            host.seeds = [self.hosts[seed].address for seed in action.args if seed in self.hosts] or host.seeds
             self._start_host(host, store)
 
     def _on_snapshot(self, action: Action) -> None:
@@ -197,8 +198,10 @@ class Simulation(World):
         spec = self._specs.get(cluster)
         if spec is None or name in self.hosts:
             return
-        given = [self.hosts[seed].address for seed in action.args if seed in self.hosts]
-        self._start_host(self._create_host(spec, int(name.removeprefix(cluster)), given or self._seed_addresses(spec)))
+        host = self._create_host(spec, int(name.removeprefix(cluster)), self._seed_addresses(spec))
+        host.seeds = [self.hosts[seed].address for seed in action.args if seed in self.hosts] or host.seeds
+        host.is_voter = NON_VOTER not in action.args
+        self._start_host(host)
 
     def _on_leave(self, action: Action) -> None:
         host = self._running_host(action.nodes[0])

@@ -15,6 +15,7 @@ from gossip_grpc.core.node.leaving import LEAVE_TIMEOUT
 from gossip_grpc.lab.sim.checkers.members import MEMBERSHIP_GRACE
 from gossip_grpc.lab.sim.churn import CHURN_PERIOD, generate_churn
 from gossip_grpc.lab.sim.folds import FOLDING_SEEDS, generate_folding
+from gossip_grpc.lab.sim.turnover import TURNOVER_SEED, generate_turnover
 
 KEYS = ("a", "b")
 ELEMENTS = ("x", "y")
@@ -394,4 +395,6 @@ def generate(seed: int) -> str:
         return generate_churn(seed // CHURN_PERIOD)
     if seed % 10 in FOLDING_SEEDS:
         return generate_folding(seed)
+    if seed % 10 == TURNOVER_SEED:
+        return generate_turnover(seed)
     return _ScheduleGenerator(seed).generate_text()

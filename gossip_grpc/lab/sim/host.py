@@ -56,6 +56,7 @@ class SimulatedHost:
         up: whether the process runs.
         paused: whether the process is stopped, as by SIGSTOP. Inputs are queued.
         left: whether it has left gracefully.
+        is_voter: whether it asks for a vote.
         slow: seconds that each input takes.
         hindered: whether it is paused or slow, so that inputs must queue.
         life: the current process run, or the last one.
@@ -86,6 +87,7 @@ class SimulatedHost:
         "engine",
         "hindered",
         "invariants",
+        "is_voter",
         "lacks",
         "left",
         "life",
@@ -119,6 +121,7 @@ class SimulatedHost:
         self.lives = self.restores = 0
         self.adjusted = 0.0
         self.set_back = False
+        self.is_voter = True
         self.disk: SimulatedDisk | None = None
         self.backup: SimulatedDisk | None = None
         self.up = self.paused = self.left = False
@@ -244,7 +247,9 @@ class SimulatedHost:
         """The member record that the node announces."""
         zone = f"z{(self.number - 1) % self.spec.zones + 1}" if self.spec.zones > 1 else ""
         client = f"{self.address.rpartition(':')[0]}:7947"
-        version = announced_version(__version__, hybrid_clock=self.spec.clock is ClockKind.HYBRID)
+        version = announced_version(
+            __version__, hybrid_clock=self.spec.clock is ClockKind.HYBRID, is_voter=self.is_voter
+        )
         return Member(0, self.address, client, zone, {}, version)
 
     def new_origin(self, now: float) -> Origin:

@@ -14,6 +14,7 @@
 | `recovery`  | a node recovers from its disk the state that it had when it crashed                           |
 | `sessions`  | a session sees all its earlier reads and writes, and its writes win over them                 |
 | `majority`  | at most one side of a partition has a majority; see majority.py                               |
+| `resilience`| a healthy cluster ends in sync, and has a majority or says what to do; see resilience.py      |
 | `heals`     | checksum repair only happens for known causes; see heals.py                                   |
 """
 
@@ -39,6 +40,7 @@ from gossip_grpc.lab.sim.history import SessionResponse
 from gossip_grpc.lab.sim.host import SimulatedHost
 from gossip_grpc.lab.sim.later_wins import LaterWinsCheck
 from gossip_grpc.lab.sim.majority import MajorityCheck
+from gossip_grpc.lab.sim.resilience import ResilienceCheck
 
 MAX_CLOCK_RATE = 2
 """Maximum speed of a monotonic clock relative to virtual time. It shortens the bootstrap window by this factor."""
@@ -90,6 +92,8 @@ class WorldMonitor:
         self._joins: dict[str, _JoinState] = {}
         self._ready: dict[str, Engine] = {}
         MajorityCheck(world)
+        for spec in world.schedule.clusters:
+            ResilienceCheck(world, spec)
         world.after_call.append(self._after_call)
         world.after_input.append(self._after_input)
         world.after_heal.append(self._after_heal)

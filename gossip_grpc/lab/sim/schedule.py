@@ -29,6 +29,9 @@ from gossip_grpc.lab.sim import spelling
 from gossip_grpc.lab.sim.links import LinkQuality
 from gossip_grpc.peers.protocol import CALL_TIMEOUT
 
+NON_VOTER = "non-voter"
+"""The last argument of a `join` whose node asks for no vote."""
+
 ANY = "any"
 """In place of a node name: a live node, chosen by the seed."""
 
@@ -611,7 +614,20 @@ def _read_restore(parser: _ScenarioParser) -> _Read:
 
 def _read_join(parser: _ScenarioParser) -> _Read:
     name = parser.take_new_node()
-    return (name,), (parser.take_node(),) if parser.accept_keyword("via") else ()
+    seed = _read_seed(parser)
+    return (name,), (*seed, NON_VOTER) if parser.accept_keyword(NON_VOTER) else seed
+
+
+def _read_restart(parser: _ScenarioParser) -> _Read:
+    return (parser.take_node(),), _read_seed(parser)
+
+
+def _read_seed(parser: _ScenarioParser) -> tuple[str, ...]:
+    return (parser.take_node(),) if parser.accept_keyword("via") else ()
+
+
+def _format_start(action: Action) -> tuple[str, ...]:
+    return *action.nodes, *(word if word == NON_VOTER else f"via {word}" for word in action.args)
 
 
 def _read_cut(parser: _ScenarioParser) -> _Read:
@@ -664,7 +680,7 @@ def _write_valued(write: Callable[[Any], str]) -> Callable[[Action], Iterable[st
 
 _VERBS = {
     "crash": _ActionCodec(_read_crash, lambda action: (*action.nodes, "disk") if action.args[0] else action.nodes),
-    "restart": _ActionCodec(_read_node, _write_nodes),
+    "restart": _ActionCodec(_read_restart, _format_start),
     "snapshot": _ActionCodec(_read_node, _write_nodes),
     "restore": _ActionCodec(
         _read_restore, lambda action: (*action.nodes, "unmarked") if action.args[0] else action.nodes
@@ -680,7 +696,7 @@ _VERBS = {
     ),
     "skew": _ActionCodec(_node_value_reader("a jump", spelling.read_signed), _write_valued(spelling.write_signed)),
     "drift": _ActionCodec(_node_value_reader("a rate", spelling.read_rate), _write_valued(spelling.write_number)),
-    "join": _ActionCodec(_read_join, lambda action: (*action.nodes, *(f"via {name}" for name in action.args))),
+    "join": _ActionCodec(_read_join, _format_start),
     "leave": _ActionCodec(_read_leave, lambda action: (*action.nodes, "disk") if action.args else action.nodes),
     "rot": _ActionCodec(_read_rot, _write_valued(spelling.quote_word)),
     "swap": _ActionCodec(_read_swap, _write_nodes),

@@ -14,6 +14,7 @@ from gossip_grpc.core.members.membership import MemberState
 from gossip_grpc.core.messages import Stage
 from gossip_grpc.core.model.limits import FairQuota
 from gossip_grpc.errors import LimitError, NotFoundError, Reason
+from gossip_grpc.server.diagnostics.majority import describe_lost_majority
 from gossip_grpc.server.methods import host_of
 
 MAX_WATCHERS = 10_000
@@ -49,8 +50,8 @@ STOPPING = Health(started=True, ready=False, description="is stopping")
 def health_of(engine: Engine) -> Health:
     stage = engine.stage
     words = _STAGE_DESCRIPTIONS.get(stage) or f"waits for its cluster: {engine.view.lifecycle.describe_wait()}"
-    if stage is Stage.READY and engine.sync_state.problem:
-        words += f", but {engine.sync_state.problem}"
+    if stage is Stage.READY and (problem := engine.sync_state.problem or describe_lost_majority(engine)):
+        words += f", but {problem}"
     loads = stage is Stage.JOINING and engine.view.lifecycle.joining.is_fetching
     return Health(started=True, ready=stage is Stage.READY, description=words, is_loading=loads)
 
@@ -99,6 +100,8 @@ class HealthServicer:
         if self.engine is not None:  # a probe needs no token, so it cannot call GetStatus
             state = self.engine.sync_state
             metadata |= {"gossip-sync-status": state.status.lower(), "gossip-sync-problem": state.problem}
+            if problem := describe_lost_majority(self.engine):
+                metadata["gossip-majority-problem"] = problem
         context.set_trailing_metadata(tuple(metadata.items()))
         if request.service not in self._services:
             raise NotFoundError(f"there is no service {request.service[:200]!r} here; omit it to check the whole node")

@@ -8,6 +8,7 @@ from collections.abc import Iterator
 from gossip_grpc.core.members.membership import MemberState
 from gossip_grpc.core.model.limits import MAX_CLOCK_SKEW, NEARLY_FULL_RATIO
 from gossip_grpc.server.diagnostics.health import health_of
+from gossip_grpc.server.diagnostics.majority import describe_lost_majority
 from gossip_grpc.server.running_node import RunningNode
 
 CERTIFICATE_WARNING_SECONDS = 3 * 86_400
@@ -31,11 +32,8 @@ def list_problems(node: RunningNode) -> Iterator[str]:
         yield f"This node rejects writes: it {health.description}."
     elif problem := engine.sync_state.problem:
         yield f"This node's data may be stale: it {problem}."
-    elif not engine.sync_state.has_majority:
-        yield (
-            f"Jobs that need a majority do not run without {_join_names(engine.view.quorum.list_absent_voters())}. "
-            "Remove members that are permanently gone with `gossip-grpc members forget`."
-        )
+    if health.ready and (problem := describe_lost_majority(engine)):
+        yield f"Jobs that need a majority do not run: this node {problem}."
     if node.storage is not None and node.storage.error:
         yield f"The disk is failing, and new writes are rejected: {node.storage.error}."
     yield from _task_problems(node)

@@ -27,6 +27,7 @@ from gossip_grpc.peers.new_seeds import MAX_NEW_SEEDS, join_seeds
 from gossip_grpc.platforms.process_data import resident_bytes
 from gossip_grpc.server.diagnostics import diagnosis
 from gossip_grpc.server.diagnostics.health import count_members, health_of
+from gossip_grpc.server.diagnostics.majority import describe_majority_problem
 from gossip_grpc.server.diagnostics.problems import list_problems
 from gossip_grpc.server.methods import client_of
 from gossip_grpc.server.running_node import PAGE_BYTES, RunningNode
@@ -71,6 +72,9 @@ class ClusterServicer(cluster_pb2_grpc.ClusterServiceServicer):
             not_ready_reason="" if health.ready else health.description,
             problems=list_problems(node),
             sync=node.encode_sync_state(),
+            voters=[origin.node_id for origin in engine.view.quorum.list_remaining_voters()],
+            absent_members=engine.list_absent_members(),
+            majority_problem=describe_majority_problem(engine),
             clock=store.clock.time,
             orders_by_time=engine.view.write_order.is_by_time,
             fingerprint=f"{store.fingerprint:016x}",
@@ -203,7 +207,7 @@ class ClusterServicer(cluster_pb2_grpc.ClusterServiceServicer):
         self, request: cluster_pb2.ClusterServiceForgetMemberRequest, context: Any
     ) -> cluster_pb2.ClusterServiceForgetMemberResponse:
         node = self._node
-        if request.node_id not in node.engine.view.quorum.missing:  # reaped here, but still counted for the majority
+        if request.node_id not in node.engine.list_absent_members():  # these may have been reaped
             members.find_member(node.engine, request.node_id)
         node.driver.step(partial(node.engine.forget_member, request.node_id))
         return cluster_pb2.ClusterServiceForgetMemberResponse()

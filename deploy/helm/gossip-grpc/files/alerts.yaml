@@ -73,6 +73,19 @@ groups:
         annotations:
           summary: "{{ $labels.node_id }} ({{ $labels.instance }}) is out of sync, and may serve stale data"
           runbook_url: https://github.com/gossip-grpc/gossip-grpc/blob/main/docs/alerts.md#gossipnodeoutofsync
+      - alert: GossipMajorityLost
+        # A node that is out of sync has its own alert.
+        expr: >-
+          count by (job, cluster) (
+            gossip_node_info
+            and on (job, instance) gossip_has_majority == 0
+            and on (job, instance) gossip_out_of_sync_seconds == 0
+          )
+        for: 2m
+        labels: {severity: warning}
+        annotations:
+          summary: "Cluster {{ $labels.cluster }} has lost its majority, so jobs that need one do not run"
+          runbook_url: https://github.com/gossip-grpc/gossip-grpc/blob/main/docs/alerts.md#gossipmajoritylost
       - alert: GossipSyncStalled
         expr: >-
           gossip_last_round_age_seconds * on (job, instance) group_left (node_id) gossip_node_info > 60

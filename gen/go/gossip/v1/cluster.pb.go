@@ -1268,6 +1268,14 @@ type ClusterServiceGetStatusResponse struct {
 	// Whether the node's writes carry the current time, so that the later of two concurrent writes wins. Otherwise its
 	// clock only counts writes, and `problems` says why, unless the node's own `clock` setting is the reason.
 	OrdersByTime bool `protobuf:"varint,42,opt,name=orders_by_time,json=ordersByTime,proto3" json:"orders_by_time,omitempty"`
+	// The node IDs of the voters, sorted. Empty from release 0.5.0 and older ones.
+	Voters []string `protobuf:"bytes,60,rep,name=voters,proto3" json:"voters,omitempty"`
+	// The unreachable members that count against the node's majority or its sync status, sorted. ForgetMember accepts
+	// them even if they have been reaped. Empty from release 0.5.0 and older ones.
+	AbsentMembers []string `protobuf:"bytes,61,rep,name=absent_members,json=absentMembers,proto3" json:"absent_members,omitempty"`
+	// Why a job that needs a majority must not run at this node, as a phrase that follows "the node". The wording may
+	// change. Empty if the job may run. Absent from release 0.5.0 and older ones.
+	MajorityProblem *string `protobuf:"bytes,62,opt,name=majority_problem,json=majorityProblem,proto3,oneof" json:"majority_problem,omitempty"`
 	// Estimated bytes of memory by part: `baseline`, `data`, `origins`, `membership`, `watches`, `broadcast`, `links` and
 	// `disk`. More may follow. `data` is the sum of `usage`. Empty from release 0.3.0 and older ones.
 	Memory map[string]uint64 `protobuf:"bytes,50,rep,name=memory,proto3" json:"memory,omitempty" protobuf_key:"bytes,1,opt,name=key" protobuf_val:"varint,2,opt,name=value"`
@@ -1543,6 +1551,27 @@ func (x *ClusterServiceGetStatusResponse) GetOrdersByTime() bool {
 		return x.OrdersByTime
 	}
 	return false
+}
+
+func (x *ClusterServiceGetStatusResponse) GetVoters() []string {
+	if x != nil {
+		return x.Voters
+	}
+	return nil
+}
+
+func (x *ClusterServiceGetStatusResponse) GetAbsentMembers() []string {
+	if x != nil {
+		return x.AbsentMembers
+	}
+	return nil
+}
+
+func (x *ClusterServiceGetStatusResponse) GetMajorityProblem() string {
+	if x != nil && x.MajorityProblem != nil {
+		return *x.MajorityProblem
+	}
+	return ""
 }
 
 func (x *ClusterServiceGetStatusResponse) GetMemory() map[string]uint64 {
@@ -2992,7 +3021,7 @@ const file_gossip_v1_cluster_proto_rawDesc = "" +
 	"\x06origin\x18\x01 \x01(\v2\x11.gossip.v1.OriginR\x06origin\x12\x1a\n" +
 	"\bsequence\x18\x02 \x01(\x04R\bsequence\x12.\n" +
 	"\x05above\x18\x03 \x03(\v2\x18.gossip.v1.SequenceRangeR\x05above\" \n" +
-	"\x1eClusterServiceGetStatusRequest\"\xfd\v\n" +
+	"\x1eClusterServiceGetStatusRequest\"\x81\r\n" +
 	"\x1fClusterServiceGetStatusResponse\x12\x17\n" +
 	"\anode_id\x18\x01 \x01(\tR\x06nodeId\x12\x1e\n" +
 	"\n" +
@@ -3032,12 +3061,16 @@ const file_gossip_v1_cluster_proto_rawDesc = "" +
 	"\x04sync\x18\x1f \x01(\v2\x14.gossip.v1.SyncStateR\x04sync\x12*\n" +
 	"\x05usage\x18( \x03(\v2\x14.gossip.v1.DataUsageR\x05usage\x12'\n" +
 	"\x0foldest_protocol\x18) \x01(\rR\x0eoldestProtocol\x12$\n" +
-	"\x0eorders_by_time\x18* \x01(\bR\fordersByTime\x12N\n" +
+	"\x0eorders_by_time\x18* \x01(\bR\fordersByTime\x12\x16\n" +
+	"\x06voters\x18< \x03(\tR\x06voters\x12%\n" +
+	"\x0eabsent_members\x18= \x03(\tR\rabsentMembers\x12.\n" +
+	"\x10majority_problem\x18> \x01(\tH\x00R\x0fmajorityProblem\x88\x01\x01\x12N\n" +
 	"\x06memory\x182 \x03(\v26.gossip.v1.ClusterServiceGetStatusResponse.MemoryEntryR\x06memory\x12%\n" +
 	"\x0eresident_bytes\x183 \x01(\x04R\rresidentBytes\x1a9\n" +
 	"\vMemoryEntry\x12\x10\n" +
 	"\x03key\x18\x01 \x01(\tR\x03key\x12\x14\n" +
-	"\x05value\x18\x02 \x01(\x04R\x05value:\x028\x01\"e\n" +
+	"\x05value\x18\x02 \x01(\x04R\x05value:\x028\x01B\x13\n" +
+	"\x11_majority_problem\"e\n" +
 	"\tDataUsage\x12\x1b\n" +
 	"\tdata_type\x18\x01 \x01(\tR\bdataType\x12\x18\n" +
 	"\arecords\x18\x02 \x01(\x04R\arecords\x12!\n" +
@@ -3312,6 +3345,7 @@ func file_gossip_v1_cluster_proto_init() {
 	file_gossip_v1_common_proto_init()
 	file_gossip_v1_cluster_proto_msgTypes[0].OneofWrappers = []any{}
 	file_gossip_v1_cluster_proto_msgTypes[5].OneofWrappers = []any{}
+	file_gossip_v1_cluster_proto_msgTypes[10].OneofWrappers = []any{}
 	file_gossip_v1_cluster_proto_msgTypes[12].OneofWrappers = []any{}
 	type x struct{}
 	out := protoimpl.TypeBuilder{

@@ -94,7 +94,8 @@ const (
 	SyncStatus_SYNC_STATUS_ISOLATED SyncStatus = 3
 	// The node reaches at most half of the members that have not left, itself included.
 	SyncStatus_SYNC_STATUS_MINORITY SyncStatus = 4
-	// The node reaches a majority again, and has not yet completed a sync with a peer.
+	// The node reaches a majority again, and has not yet completed a sync with a peer. Or it knows of writes at a live
+	// peer that have not arrived for several seconds.
 	SyncStatus_SYNC_STATUS_CATCHING_UP SyncStatus = 5
 	// The node's data is current, as far as it can tell. This includes a deliberate single node, and a node whose peers
 	// have all left gracefully.

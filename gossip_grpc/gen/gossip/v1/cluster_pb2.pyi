@@ -681,6 +681,9 @@ class ClusterServiceGetStatusResponse(google.protobuf.message.Message):
     USAGE_FIELD_NUMBER: builtins.int
     OLDEST_PROTOCOL_FIELD_NUMBER: builtins.int
     ORDERS_BY_TIME_FIELD_NUMBER: builtins.int
+    VOTERS_FIELD_NUMBER: builtins.int
+    ABSENT_MEMBERS_FIELD_NUMBER: builtins.int
+    MAJORITY_PROBLEM_FIELD_NUMBER: builtins.int
     MEMORY_FIELD_NUMBER: builtins.int
     RESIDENT_BYTES_FIELD_NUMBER: builtins.int
     node_id: builtins.str
@@ -737,6 +740,10 @@ class ClusterServiceGetStatusResponse(google.protobuf.message.Message):
     """Whether the node's writes carry the current time, so that the later of two concurrent writes wins. Otherwise its
     clock only counts writes, and `problems` says why, unless the node's own `clock` setting is the reason.
     """
+    majority_problem: builtins.str
+    """Why a job that needs a majority must not run at this node, as a phrase that follows "the node". The wording may
+    change. Empty if the job may run. Absent from release 0.5.0 and older ones.
+    """
     resident_bytes: builtins.int
     """The resident set size of the node's process in bytes. 0 if it is unknown."""
     @property
@@ -784,6 +791,16 @@ class ClusterServiceGetStatusResponse(google.protobuf.message.Message):
         """Records and memory in use, with one entry for each data type."""
 
     @property
+    def voters(self) -> google.protobuf.internal.containers.RepeatedScalarFieldContainer[builtins.str]:
+        """The node IDs of the voters, sorted. Empty from release 0.5.0 and older ones."""
+
+    @property
+    def absent_members(self) -> google.protobuf.internal.containers.RepeatedScalarFieldContainer[builtins.str]:
+        """The unreachable members that count against the node's majority or its sync status, sorted. ForgetMember accepts
+        them even if they have been reaped. Empty from release 0.5.0 and older ones.
+        """
+
+    @property
     def memory(self) -> google.protobuf.internal.containers.ScalarMap[builtins.str, builtins.int]:
         """Estimated bytes of memory by part: `baseline`, `data`, `origins`, `membership`, `watches`, `broadcast`, `links` and
         `disk`. More may follow. `data` is the sum of `usage`. Empty from release 0.3.0 and older ones.
@@ -826,11 +843,15 @@ class ClusterServiceGetStatusResponse(google.protobuf.message.Message):
         usage: collections.abc.Iterable[global___DataUsage] | None = ...,
         oldest_protocol: builtins.int = ...,
         orders_by_time: builtins.bool = ...,
+        voters: collections.abc.Iterable[builtins.str] | None = ...,
+        absent_members: collections.abc.Iterable[builtins.str] | None = ...,
+        majority_problem: builtins.str | None = ...,
         memory: collections.abc.Mapping[builtins.str, builtins.int] | None = ...,
         resident_bytes: builtins.int = ...,
     ) -> None: ...
-    def HasField(self, field_name: typing.Literal["certificate_expire_time", b"certificate_expire_time", "gossip", b"gossip", "last_round_age", b"last_round_age", "storage", b"storage", "sync", b"sync", "uptime", b"uptime"]) -> builtins.bool: ...
-    def ClearField(self, field_name: typing.Literal["certificate_expire_time", b"certificate_expire_time", "client_address", b"client_address", "clock", b"clock", "cluster", b"cluster", "coverage", b"coverage", "coverage_hash", b"coverage_hash", "coverage_omitted", b"coverage_omitted", "failures", b"failures", "fingerprint", b"fingerprint", "generation", b"generation", "gossip", b"gossip", "last_round_age", b"last_round_age", "last_round_peer", b"last_round_peer", "limits", b"limits", "members", b"members", "members_alive", b"members_alive", "memory", b"memory", "node_id", b"node_id", "not_ready_reason", b"not_ready_reason", "oldest_protocol", b"oldest_protocol", "orders_by_time", b"orders_by_time", "origins", b"origins", "peer_address", b"peer_address", "problems", b"problems", "ready", b"ready", "records", b"records", "resident_bytes", b"resident_bytes", "selector", b"selector", "storage", b"storage", "strategy", b"strategy", "sync", b"sync", "tombstones", b"tombstones", "tombstones_blocked", b"tombstones_blocked", "uptime", b"uptime", "usage", b"usage", "version", b"version"]) -> None: ...
+    def HasField(self, field_name: typing.Literal["_majority_problem", b"_majority_problem", "certificate_expire_time", b"certificate_expire_time", "gossip", b"gossip", "last_round_age", b"last_round_age", "majority_problem", b"majority_problem", "storage", b"storage", "sync", b"sync", "uptime", b"uptime"]) -> builtins.bool: ...
+    def ClearField(self, field_name: typing.Literal["_majority_problem", b"_majority_problem", "absent_members", b"absent_members", "certificate_expire_time", b"certificate_expire_time", "client_address", b"client_address", "clock", b"clock", "cluster", b"cluster", "coverage", b"coverage", "coverage_hash", b"coverage_hash", "coverage_omitted", b"coverage_omitted", "failures", b"failures", "fingerprint", b"fingerprint", "generation", b"generation", "gossip", b"gossip", "last_round_age", b"last_round_age", "last_round_peer", b"last_round_peer", "limits", b"limits", "majority_problem", b"majority_problem", "members", b"members", "members_alive", b"members_alive", "memory", b"memory", "node_id", b"node_id", "not_ready_reason", b"not_ready_reason", "oldest_protocol", b"oldest_protocol", "orders_by_time", b"orders_by_time", "origins", b"origins", "peer_address", b"peer_address", "problems", b"problems", "ready", b"ready", "records", b"records", "resident_bytes", b"resident_bytes", "selector", b"selector", "storage", b"storage", "strategy", b"strategy", "sync", b"sync", "tombstones", b"tombstones", "tombstones_blocked", b"tombstones_blocked", "uptime", b"uptime", "usage", b"usage", "version", b"version", "voters", b"voters"]) -> None: ...
+    def WhichOneof(self, oneof_group: typing.Literal["_majority_problem", b"_majority_problem"]) -> typing.Literal["majority_problem"] | None: ...
 
 global___ClusterServiceGetStatusResponse = ClusterServiceGetStatusResponse
 

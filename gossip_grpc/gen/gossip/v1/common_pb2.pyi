@@ -71,7 +71,9 @@ class _SyncStatusEnumTypeWrapper(google.protobuf.internal.enum_type_wrapper._Enu
     SYNC_STATUS_MINORITY: _SyncStatus.ValueType  # 4
     """The node reaches at most half of the members that have not left, itself included."""
     SYNC_STATUS_CATCHING_UP: _SyncStatus.ValueType  # 5
-    """The node reaches a majority again, and has not yet completed a sync with a peer."""
+    """The node reaches a majority again, and has not yet completed a sync with a peer. Or it knows of writes at a live
+    peer that have not arrived for several seconds.
+    """
     SYNC_STATUS_IN_SYNC: _SyncStatus.ValueType  # 6
     """The node's data is current, as far as it can tell. This includes a deliberate single node, and a node whose peers
     have all left gracefully.
@@ -93,7 +95,9 @@ SYNC_STATUS_ISOLATED: SyncStatus.ValueType  # 3
 SYNC_STATUS_MINORITY: SyncStatus.ValueType  # 4
 """The node reaches at most half of the members that have not left, itself included."""
 SYNC_STATUS_CATCHING_UP: SyncStatus.ValueType  # 5
-"""The node reaches a majority again, and has not yet completed a sync with a peer."""
+"""The node reaches a majority again, and has not yet completed a sync with a peer. Or it knows of writes at a live
+peer that have not arrived for several seconds.
+"""
 SYNC_STATUS_IN_SYNC: SyncStatus.ValueType  # 6
 """The node's data is current, as far as it can tell. This includes a deliberate single node, and a node whose peers
 have all left gracefully.

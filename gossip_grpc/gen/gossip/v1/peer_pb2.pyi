@@ -1281,7 +1281,7 @@ class PullRequest(google.protobuf.message.Message):
     whole: builtins.bool
     """Comparison: requests a whole digest, because the caller could not interpret the last one."""
     wants_voters: builtins.bool
-    """Comparison: the caller has not synced since it started, and needs the voters."""
+    """Comparison: the caller has not synced or has no majority, and needs the voters."""
     @property
     def sender(self) -> global___Sender:
         """The calling node."""
@@ -1349,6 +1349,7 @@ class PullResponse(google.protobuf.message.Message):
     REPLACED_MEMBERS_FIELD_NUMBER: builtins.int
     MEMBER_IDS_FIELD_NUMBER: builtins.int
     VOTERS_FIELD_NUMBER: builtins.int
+    BASELINE_FIELD_NUMBER: builtins.int
     agreed: builtins.bool
     """Comparison: whether both hashes are equal."""
     forgotten: builtins.bool
@@ -1403,6 +1404,12 @@ class PullResponse(google.protobuf.message.Message):
     def voters(self) -> google.protobuf.internal.containers.RepeatedCompositeFieldContainer[global___VoterSet]:
         """With `wants_voters`: the responder's voters, as in `ProbeRequest`."""
 
+    @property
+    def baseline(self) -> global___VoterSet:
+        """With `wants_voters`: the members that count for the sync status of a responder that has recovered without a
+        majority of the voters. Its ballot is unrelated to theirs. Absent otherwise, and from version 0.5.0 and older.
+        """
+
     def __init__(
         self,
         *,
@@ -1420,9 +1427,10 @@ class PullResponse(google.protobuf.message.Message):
         replaced_members: collections.abc.Mapping[builtins.str, builtins.str] | None = ...,
         member_ids: collections.abc.Iterable[builtins.str] | None = ...,
         voters: collections.abc.Iterable[global___VoterSet] | None = ...,
+        baseline: global___VoterSet | None = ...,
     ) -> None: ...
-    def HasField(self, field_name: typing.Literal["delta", b"delta", "digest", b"digest", "sender", b"sender"]) -> builtins.bool: ...
-    def ClearField(self, field_name: typing.Literal["agreed", b"agreed", "delta", b"delta", "digest", b"digest", "forgotten", b"forgotten", "has_unverified_members", b"has_unverified_members", "joining", b"joining", "member_ids", b"member_ids", "missing_members", b"missing_members", "purged_up_to", b"purged_up_to", "replaced_members", b"replaced_members", "sender", b"sender", "unix_microseconds", b"unix_microseconds", "voters", b"voters", "waiting", b"waiting"]) -> None: ...
+    def HasField(self, field_name: typing.Literal["baseline", b"baseline", "delta", b"delta", "digest", b"digest", "sender", b"sender"]) -> builtins.bool: ...
+    def ClearField(self, field_name: typing.Literal["agreed", b"agreed", "baseline", b"baseline", "delta", b"delta", "digest", b"digest", "forgotten", b"forgotten", "has_unverified_members", b"has_unverified_members", "joining", b"joining", "member_ids", b"member_ids", "missing_members", b"missing_members", "purged_up_to", b"purged_up_to", "replaced_members", b"replaced_members", "sender", b"sender", "unix_microseconds", b"unix_microseconds", "voters", b"voters", "waiting", b"waiting"]) -> None: ...
 
 global___PullResponse = PullResponse
 
@@ -1461,12 +1469,17 @@ class ProbeRequest(google.protobuf.message.Message):
     TARGET_GENERATION_FIELD_NUMBER: builtins.int
     RELAY_FIELD_NUMBER: builtins.int
     VOTERS_FIELD_NUMBER: builtins.int
+    FRESH_COMMIT_FIELD_NUMBER: builtins.int
     target_node_id: builtins.str
     """The node ID of the target."""
     target_generation: builtins.int
     """The target's generation, as far as the caller knows."""
     relay: builtins.bool
     """Whether the receiver should probe the target, if it is not the target itself."""
+    fresh_commit: builtins.bool
+    """Whether the caller has only just committed `voters`. Otherwise a receiver with a majority ignores sets that could
+    cost it that majority, and responds without `reached`.
+    """
     @property
     def sender(self) -> global___Sender:
         """The calling node."""
@@ -1485,9 +1498,10 @@ class ProbeRequest(google.protobuf.message.Message):
         target_generation: builtins.int = ...,
         relay: builtins.bool = ...,
         voters: collections.abc.Iterable[global___VoterSet] | None = ...,
+        fresh_commit: builtins.bool = ...,
     ) -> None: ...
     def HasField(self, field_name: typing.Literal["sender", b"sender"]) -> builtins.bool: ...
-    def ClearField(self, field_name: typing.Literal["relay", b"relay", "sender", b"sender", "target_generation", b"target_generation", "target_node_id", b"target_node_id", "voters", b"voters"]) -> None: ...
+    def ClearField(self, field_name: typing.Literal["fresh_commit", b"fresh_commit", "relay", b"relay", "sender", b"sender", "target_generation", b"target_generation", "target_node_id", b"target_node_id", "voters", b"voters"]) -> None: ...
 
 global___ProbeRequest = ProbeRequest
 
