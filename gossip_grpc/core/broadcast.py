@@ -230,6 +230,10 @@ class Broadcast:
 
     def on_link_up(self, name: str, *, is_far: bool = False) -> None:
         """A link has opened. The neighbour may have missed recent records, so announce them immediately."""
+        if not self.links and len(self._fresh.waiting) > MAX_CATCH_UP_DOTS:
+            # The backlog of a node that was alone may be hours old. Anti-entropy sends only the records that remain.
+            self._fresh.take()
+            self._held_count = 0
         self.links[name] = is_far
         for recent in self._newest_records():
             recent.known.pop(name, None)  # messages in flight on a previous link were lost

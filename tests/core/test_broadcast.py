@@ -67,6 +67,16 @@ def test_held_records_wait_for_the_first_deadline_or_for_a_record_that_is_not_he
     assert node.take_messages(0.3) == {"x": [Records(records[2:])]}
 
 
+def test_a_node_that_was_alone_pushes_a_short_backlog_and_only_announces_a_long_one() -> None:
+    records = [register("k", "v", A, sequence) for sequence in range(1, broadcast.MAX_CATCH_UP_DOTS + 2)]
+    newest = [record.dot for record in reversed(records[1:])]
+    for backlog, expected in (records[1:], Records(records[1:])), (records, Have(newest)):
+        node = Node()
+        node.push_records(backlog, None, 0.0)
+        node.on_link_up("x")
+        assert node.take_messages(60.0) == {"x": [expected]}
+
+
 # Whole networks
 
 
