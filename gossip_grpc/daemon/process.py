@@ -13,8 +13,8 @@ import gc
 import os
 import signal
 import time
-from collections.abc import Callable
-from contextlib import AbstractContextManager, nullcontext, suppress
+from collections.abc import Callable, Iterator
+from contextlib import AbstractContextManager, ExitStack, contextmanager, nullcontext, suppress
 from enum import IntEnum
 from functools import partial
 from typing import Any
@@ -53,6 +53,9 @@ GC_THRESHOLDS = (700, 4, 1)
 to scan. That matters most while a node frees as many records as it creates, because each object that is freed delays
 the next collection."""
 
+STARTUP_GC_THRESHOLD = 20_000
+"""Allocations between collections until the node is ready. Nearly all of them are records from a disk or a peer."""
+
 _OLDEST_GC_GENERATION = 2
 
 
@@ -80,6 +83,7 @@ class Process:
         self._supervisor = Supervisor(os.environ)
         self._node: BareNode
         self._reloading = asyncio.Lock()
+        self._until_ready = ExitStack()
         self._background: TaskSupervisor
         self._load_timeout = max(LOAD_PROGRESS_TIMEOUT, loaded.config.max_records * LOAD_TIMEOUT_PER_RECORD)
         self._terminal = has_terminal()
@@ -100,6 +104,7 @@ class Process:
             background.run("reporting to the supervisor", self._report_status)
         background.run("counting open files", self._count_open_files)
         keep_pauses_short()  # before reading the disk, which creates the most records
+        self._until_ready.enter_context(scan_records_once())
         try:
             async with node:
                 background.run("waiting until the node is ready", self._notify_when_ready, ends=True)
@@ -110,6 +115,7 @@ class Process:
         except UnavailableError:  # stopped during startup, before any peer knew of the node
             self._log.info("node stopped", told=0)
         finally:
+            self._until_ready.close()
             await background.stop()
             self._supervisor.close()
         return Exit.STOPPED if node.failure is None else Exit.SUPERSEDED
@@ -173,6 +179,7 @@ class Process:
     async def _notify_when_ready(self) -> None:
         with suppress(UnavailableError):  # the node is stopping
             await self._node.wait_ready()
+            self._until_ready.close()
             self._supervisor.notify(READY=1)
 
     async def _report_status(self) -> None:
@@ -254,6 +261,24 @@ class _GcFreezer:
             self._begun = time.perf_counter()
         elif time.perf_counter() - self._begun > SLOW_GC_SECONDS:
             gc.freeze()
+
+
+def _freeze_loaded_records(phase: str, info: dict[str, Any]) -> None:
+    if phase == "stop" and info["collected"] < STARTUP_GC_THRESHOLD // 10:
+        gc.freeze()
+
+
+@contextmanager
+def scan_records_once() -> Iterator[None]:
+    """While the heap only grows, freeze the survivors of every collection, instead of scanning each several times."""
+    thresholds = gc.get_threshold()
+    gc.set_threshold(STARTUP_GC_THRESHOLD)
+    gc.callbacks.append(_freeze_loaded_records)
+    try:
+        yield
+    finally:
+        gc.callbacks.remove(_freeze_loaded_records)
+        gc.set_threshold(*thresholds)
 
 
 def keep_pauses_short() -> None:

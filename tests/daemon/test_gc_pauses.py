@@ -47,3 +47,17 @@ def test_a_short_collection_changes_nothing(monkeypatch: pytest.MonkeyPatch) -> 
     count = gc.get_freeze_count()
     gc.collect()
     assert gc.get_freeze_count() <= count
+
+
+@pytest.mark.usefixtures("watched")
+def test_a_starting_node_freezes_new_records_but_still_frees_garbage() -> None:
+    allocations = 3 * process.STARTUP_GC_THRESHOLD
+    with process.scan_records_once():
+        count = gc.get_freeze_count()
+        for _ in range(allocations):
+            cycle: list[object] = []
+            cycle.append(cycle)
+        assert gc.get_freeze_count() <= count
+        made = [[number] for number in range(2 * allocations)]
+        assert gc.get_freeze_count() > count + len(made) / 2
+    assert gc.get_threshold() == process.GC_THRESHOLDS
