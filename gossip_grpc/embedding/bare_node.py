@@ -407,14 +407,15 @@ class BareNode:
         storage = Storage(config.data_dir, config.cluster, config.node_id)
         self._contents = storage.open(generation, wall_offset, now)
         self.storage = storage  # so that the shutdown closes it
-        origin, clock, kept, origins, reserved, fresh, needs_protocol_6 = self._contents
+        origin, clock, kept, origins, reserved, fresh, needs_protocol_6, plain_values = self._contents
         if fresh:
             return new, None
-        store = Store.load(origin, clock, kept, origins, now, wall_offset)
+        store = Store.load(origin, clock, kept, origins, now, wall_offset, plain_values)
         store.reserved_sequence, store.needs_protocol_6 = reserved, needs_protocol_6
         store.events.gaps.restore_horizon(storage.event_horizon)
         store.voters = storage.voters
         kept.clear()
+        plain_values.clear()
         return new, store
 
     def _attach_storage(self, store: Store | None) -> None:

@@ -38,6 +38,7 @@ from gossip_grpc.core.messages import (
     Renewed,
 )
 from gossip_grpc.core.model.records import Kind, Record
+from gossip_grpc.core.replica.disk_export import ExportPacer
 from gossip_grpc.errors import ProtocolError, Reason
 from gossip_grpc.peers.channels import DETAILS_KEY, PROBE, PUSH, Channels, is_from_foreign_server
 from gossip_grpc.peers.host_probes import probe_host
@@ -127,6 +128,7 @@ class Driver:
         self.engine = engine
         self.background = background
         self._storage = storage
+        self._export_pacer = ExportPacer(engine.store)
         self._certificates = certificates
         self._remembered_seeds: dict[str, str] = {}
         self._seeds = seeds
@@ -382,6 +384,8 @@ class Driver:
     def _submit_to_disk(self) -> None:
         """Submit the store's pending changes to the storage."""
         if self._storage is not None and self._urgent is not None:
+            if not (self._was_ready or self._stopped or self._export_pacer.try_export(self.now())):
+                return
             changes = self.engine.store.take_changes()
             if changes is not None:
                 self._urgent.track(changes, self._storage.submit(changes, self.engine.store.wall_offset))

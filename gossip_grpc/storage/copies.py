@@ -14,6 +14,7 @@ from gossip_grpc.core.model.changes import DiskChanges, OriginState, StoredRecor
 from gossip_grpc.core.model.records import Kind, Origin
 from gossip_grpc.errors import ConfigError, LocalError, Reason
 from gossip_grpc.storage import files, schema
+from gossip_grpc.storage.record_rows import insert_records
 from gossip_grpc.storage.schema import ClockOffsets, Head, OriginTable
 
 
@@ -72,11 +73,7 @@ def write_snapshot(cluster: str, changes: DiskChanges, wall_offset: float) -> Pa
         origins = OriginTable(connection)
         for origin, state in changes.origins.items():
             origins.write(origin, state)
-        rows = [
-            schema.encode_row(kept, ClockOffsets(wall_offset, -changes.now), origins.ensure_id)
-            for kept in changes.stored
-        ]
-        connection.executemany(schema.INSERT_RECORD, rows)
+        insert_records(connection, origins, changes.stored, ClockOffsets(wall_offset, -changes.now))
         connection.execute("COMMIT")
         return target
 

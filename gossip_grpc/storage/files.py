@@ -266,6 +266,8 @@ def connect(path: Path) -> sqlite3.Connection:
         set_journal_mode(connection, "wal")
         connection.execute("PRAGMA synchronous = FULL")
         connection.execute("PRAGMA fullfsync = ON")  # flushes the drive's cache on macOS, and has no effect elsewhere
+        # A statement with many rows has a journal of its own, and a container may have no directory for that file.
+        connection.execute("PRAGMA temp_store = MEMORY")
         connection.execute(f"PRAGMA journal_size_limit = {_WAL_SIZE_LIMIT}")
         connection.execute(f"PRAGMA wal_autocheckpoint = {_CHECKPOINT_BYTES // _page_size(connection)}")
     return connection

@@ -9,7 +9,7 @@ from __future__ import annotations
 
 import json
 import sqlite3
-from collections.abc import Callable, Iterable, Iterator, Mapping
+from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from typing import Any, NamedTuple
 
 from gossip_grpc.core.model.changes import Area, OriginState, StoredRecord
@@ -105,11 +105,12 @@ _COLUMNS = (
     "origin, sequence, kind, area, clock, since, key, value, about, first, second, expires_at, ephemeral, facts, "
     "aging_since, timer_end, lifetime, epoch, window_length, window_number"
 )
-INSERT_RECORD = f"INSERT OR REPLACE INTO records ({_COLUMNS}) VALUES ({', '.join('?' * 20)})"  # noqa: S608  constants
+RECORD_COLUMNS = _COLUMNS.split(", ")
 DELETE_RECORD = "DELETE FROM records WHERE origin = ? AND sequence = ?"
 SELECT_RECORDS = f"SELECT {_COLUMNS} FROM records"  # noqa: S608  a constant
 _INSERT_META = "INSERT OR REPLACE INTO meta VALUES (?, ?)"
 _SHARES = (Kind.COUNTER_SHARE, Kind.COUNTER_RESET)
+_KINDS = {int(kind): kind for kind in Kind}  # ten times as fast as `Kind(number)`
 _SIGN_BIT = 2**63
 
 Row = tuple[Any, ...]
@@ -330,9 +331,14 @@ def read_head(connection: sqlite3.Connection) -> Head:
 
 def pack(number: int) -> int | bytes:
     """Convert an unsigned integer for SQLite. Counter sums have up to 128 bits, and become bytes beyond 64."""
-    if number >= 2 * _SIGN_BIT:
-        return number.to_bytes(16)
-    return number if number < _SIGN_BIT else number - 2 * _SIGN_BIT
+    if number < _SIGN_BIT:
+        return number
+    return number - 2 * _SIGN_BIT if number < 2 * _SIGN_BIT else number.to_bytes(16)
+
+
+def pack_all(numbers: list[int]) -> Sequence[int | bytes]:
+    """Apply `pack` to each number, without the cost of a call for each."""
+    return numbers if max(numbers) < _SIGN_BIT else [pack(number) for number in numbers]
 
 
 def unpack(number: int | bytes) -> int:
@@ -489,7 +495,7 @@ def decode_row(columns: Row, offsets: ClockOffsets, origin: Callable[[int], Orig
         columns[:13]
     )
     facts, aging_since, timer_end, lifetime, epoch, window_length, window_number = columns[13:]
-    kind = Kind(kind_number)
+    kind = _KINDS.get(kind_number) or Kind(kind_number)
     if window_length is not None:
         key = Window(key, window_length, window_number)
     slot: Any = key

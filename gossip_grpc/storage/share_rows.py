@@ -9,14 +9,13 @@ from __future__ import annotations
 
 import sqlite3
 import time
-from collections.abc import Callable, Iterable, Sequence
-from functools import lru_cache
-from itertools import chain
+from collections.abc import Iterable, Sequence
 
 from gossip_grpc.core.crdt.counter.share_batches import expand_batches, has_plain_sums
 from gossip_grpc.core.model.changes import Area, ShareChanges, StoredRecord
 from gossip_grpc.core.model.records import Kind, Origin, Record
 from gossip_grpc.storage import schema
+from gossip_grpc.storage.record_rows import delete_records, insert_columns, insert_records
 from gossip_grpc.storage.schema import ClockOffsets, OriginTable
 
 MAX_PROMPT_DELETES = 16
@@ -24,9 +23,6 @@ MAX_PROMPT_DELETES = 16
 
 MAX_DEFERRED_DELETES, MAX_DELETE_DELAY = 100_000, 30.0
 """The replaced rows, and the seconds, after which a commit deletes all replaced rows."""
-
-MAX_PARAMETERS = 4_096
-"""The most values in one statement. Each statement waits for the GIL, so there should be few."""
 
 
 class ShareRows:
@@ -57,14 +53,7 @@ class ShareRows:
         by_origin: dict[Origin, list[int]] = {}
         for origin, sequences in removed if self._is_deleting else ():
             by_origin.setdefault(origin, []).extend(sequences)
-        for origin, sequences in by_origin.items():
-            sequences.sort()
-            _execute_in_parts(
-                connection,
-                _delete_statement,
-                [origins.find_id(origin)],
-                sequences if sequences[-1] < 1 << 63 else [*map(schema.pack, sequences)],
-            )
+        delete_records(connection, origins, by_origin)
 
     def on_commit(self, changes: Iterable[ShareChanges]) -> None:
         if self._is_deleting:
@@ -86,39 +75,20 @@ def _insert_batch(
     batch = record.content
     if not has_plain_sums(batch) or max(record.sequence, *batch.epochs) >= 1 << 63:
         shares = [StoredRecord(share, Area.SLOT, None, timer_end) for share in expand_batches([record])]
-        connection.executemany(
-            schema.INSERT_RECORD, [schema.encode_row(one, offsets, origins.ensure_id) for one in shares]
-        )
+        insert_records(connection, origins, shares, offsets)
         return
-    shared = [origins.ensure_id(record.origin), schema.pack(record.clock), timer_end + offsets.running, *batch[:3]]
-    _execute_in_parts(connection, _insert_statement, shared, list(chain.from_iterable(zip(*batch[3:], strict=True))))
-
-
-def _execute_in_parts(
-    connection: sqlite3.Connection, statement: Callable[[int], str], shared: Sequence[object], values: Sequence[object]
-) -> None:
-    """Values are padded to a power of two with the unused sequence 0, so that SQLite compiles few statements."""
-    is_limited = (
-        connection.getlimit(sqlite3.SQLITE_LIMIT_VARIABLE_NUMBER) < 2 * MAX_PARAMETERS
-    )  # 999 before SQLite 3.32
-    most = 512 if is_limited else MAX_PARAMETERS
-    for first in range(0, len(values), most):
-        part = values[first : first + most]
-        size = 1 << (len(part) - 1).bit_length()
-        connection.execute(statement(size), [*shared, *part, *[0] * (size - len(part))])
-
-
-@lru_cache
-def _delete_statement(values: int) -> str:
-    return f"DELETE FROM records WHERE origin = ? AND sequence IN ({', '.join('?' * values)})"  # noqa: S608  constants
-
-
-@lru_cache
-def _insert_statement(values: int) -> str:
-    """The statement for the same rows as `schema.encode_row` gives."""
-    return (
-        "INSERT OR REPLACE INTO records (origin, about, clock, timer_end, window_length, window_number, lifetime, "  # noqa: S608  constants
-        "kind, area, second, key, sequence, epoch, first) "
-        f"SELECT ?1, ?1, ?2, ?3, ?4, ?5, ?6, {Kind.COUNTER_SHARE:d}, {schema.IN_SLOT}, 0, * "
-        f"FROM (VALUES {', '.join(['(?, ?, ?, ?)'] * (values // 4))}) WHERE column2"
-    )
+    origin_id = origins.ensure_id(record.origin)
+    shared = {
+        "origin": origin_id,
+        "about": origin_id,
+        "kind": int(Kind.COUNTER_SHARE),
+        "area": schema.IN_SLOT,
+        "clock": schema.pack(record.clock),
+        "second": 0,
+        "timer_end": timer_end + offsets.running,
+        "lifetime": batch.keep,
+        "window_length": batch.length,
+        "window_number": batch.number,
+    }
+    columns = {"key": batch.keys, "sequence": batch.sequences, "epoch": batch.epochs, "first": batch.sums}
+    insert_columns(connection, shared, columns)

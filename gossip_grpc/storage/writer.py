@@ -34,12 +34,12 @@ from pathlib import Path
 from typing import NamedTuple
 
 from gossip_grpc.core.model.changes import DiskChanges, OriginState, ShareChanges, StoredRecord
-from gossip_grpc.core.model.records import SYSTEM_KINDS, Origin
+from gossip_grpc.core.model.records import SYSTEM_KINDS, Origin, Record
 from gossip_grpc.core.model.voters import Voters
 from gossip_grpc.core.node.identity import generation_after
 from gossip_grpc.errors import LimitError, LocalError, NotNowError, Reason
 from gossip_grpc.runtime.logs import get_logger
-from gossip_grpc.storage import copies, files, schema
+from gossip_grpc.storage import copies, files, record_rows, schema
 from gossip_grpc.storage.files import Directory
 from gossip_grpc.storage.schema import ClockOffsets, Head, OriginTable
 from gossip_grpc.storage.share_rows import ShareRows, count_rows
@@ -91,6 +91,7 @@ class RecoveredState(NamedTuple):
         reserved: clients, but no peers, may have seen sequences up to this one.
         fresh: whether the directory was new.
         needs_protocol_6: see `Store.needs_protocol_6`.
+        plain_values: see `Store.load`. `stored` has all other records.
     """
 
     origin: Origin
@@ -100,6 +101,7 @@ class RecoveredState(NamedTuple):
     reserved: int
     fresh: bool
     needs_protocol_6: bool
+    plain_values: list[Record]
 
 
 class Commit:
@@ -132,11 +134,9 @@ class Commit:
         for dot in changes.removed:
             stored.pop(dot, None)
             removed.add(dot)
-        for entry in changes.stored:
-            record = entry.record
-            key = (record.origin, record.sequence)
-            stored[key] = entry
-            removed.discard(key)
+        added = {(entry.record.origin, entry.record.sequence): entry for entry in changes.stored}
+        stored.update(added)
+        removed.difference_update(added)
         self.origins.update(changes.origins)
         self.shares += changes.shares
         self.share_rows += count_rows(changes.shares)
@@ -144,12 +144,18 @@ class Commit:
         self.now, self.needs_protocol_6, self.voters = changes.now, changes.needs_protocol_6, changes.voters
         self.wall_offset, self.ticket = wall_offset, ticket
 
+    def removed_by_origin(self) -> dict[Origin, list[int]]:
+        sequences: dict[Origin, list[int]] = {}
+        for origin, sequence in self.removed:
+            sequences.setdefault(origin, []).append(sequence)
+        return sequences
+
     def merge(self, later: Commit) -> None:
         """Merge a later commit into this one."""
         for key in later.removed:
             self.stored.pop(key, None)
         self.removed |= later.removed
-        self.removed -= later.stored.keys()
+        self.removed.difference_update(later.stored)
         self.stored.update(later.stored)
         self.origins.update(later.origins)
         self.shares += later.shares
@@ -234,7 +240,7 @@ class Storage:
             origins = OriginTable(connection)
             states = origins.read()
             self._running_offset = head.running_milliseconds / 1000 - now
-            stored = list(schema.read_records(connection, origins, ClockOffsets(wall_offset, self._running_offset)))
+            values, stored = record_rows.read_all(connection, origins, ClockOffsets(wall_offset, self._running_offset))
         except (sqlite3.Error, ValueError, KeyError, TypeError) as error:
             raise files.unreadable_error("data_dir", path, error) from error
         origin = Origin(head.node_id, head.generation)
@@ -255,7 +261,7 @@ class Storage:
             voters_milliseconds=head.voters_milliseconds if self.voters else 0,
         )
         self._reserve = (origin, self._reserved + SEQUENCE_RESERVE)
-        return RecoveredState(origin, head.clock, stored, states, self._reserved, fresh, head.needs_protocol_6)
+        return RecoveredState(origin, head.clock, stored, states, self._reserved, fresh, head.needs_protocol_6, values)
 
     def start(self, loop: asyncio.AbstractEventLoop) -> None:
         """Reserve sequences, and start the thread. This waits for the disk, so call it in a thread.
@@ -553,17 +559,9 @@ class Storage:
         try:
             for origin, state in batch.origins.items():
                 origins.write(origin, state)
-            connection.executemany(
-                schema.DELETE_RECORD,
-                (
-                    (number, schema.pack(sequence))
-                    for origin, sequence in batch.removed
-                    if (number := origins.find_id(origin)) is not None
-                ),
-            )
             offsets = ClockOffsets(batch.wall_offset, self._running_offset)
-            rows = (schema.encode_row(stored, offsets, origins.ensure_id) for stored in batch.stored.values())
-            connection.executemany(schema.INSERT_RECORD, rows)
+            record_rows.delete_records(connection, origins, batch.removed_by_origin())
+            record_rows.insert_records(connection, origins, batch.stored.values(), offsets)
             self._share_rows.write_changes(connection, origins, batch.shares, offsets, closing=closing)
             if OriginState(0) in batch.origins.values():  # origins were retired
                 origins.delete_unused()

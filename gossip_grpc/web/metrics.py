@@ -311,7 +311,7 @@ class _NodeCollector:
         text = "Deduplication records evicted early; a retried increment may count twice."
         yield _counter("gossip_receipts_evicted", text, stats.receipts_evicted)
         coverage = store.coverage
-        holes = sum(len(coverage.ranges_above(origin)) for origin in coverage.irregular_origins())
+        holes = coverage.gap_count
         yield _gauge("gossip_coverage_holes", "Gaps in the received writes, which anti-entropy fills.", holes)
 
     def _client_metrics(self) -> Iterator[Metric]:

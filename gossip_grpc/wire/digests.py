@@ -289,14 +289,16 @@ def decode_delta(message: peer_pb2.Delta, path: str = "delta") -> Chunk:
 def _add_times(chunk: peer_pb2.Delta, records: list[Record], delta: Delta) -> None:
     """Add the ages of a chunk's tombstones, and the time left on its timers. Both are as of the snapshot."""
     now = delta.snapshot.made_at
-    for field, lists in ((chunk.tombstone_ages, _AGED), (chunk.counter_tombstone_ages, _AGED_COUNTERS)):
-        tombstones = map(delta.tombstones.get, _dots_in(chunk, lists))
-        if any(ages := [max(int(now - entry[1]), 0) if entry else 0 for entry in tombstones]):
-            field.extend([min(age, _MAX_AGE) for age in ages])
-    if delta.timer_end is not None and (dots := _dots_in(chunk, _TIMED)):
-        ends = {record.dot: end for record in records if (end := delta.timer_end(record)) is not None}
+    dots = [record.dot for record in records]
+    if any(map(delta.tombstones.get, dots)):
+        for field, lists in ((chunk.tombstone_ages, _AGED), (chunk.counter_tombstone_ages, _AGED_COUNTERS)):
+            tombstones = map(delta.tombstones.get, _dots_in(chunk, lists))
+            if any(ages := [max(int(now - entry[1]), 0) if entry else 0 for entry in tombstones]):
+                field.extend([min(age, _MAX_AGE) for age in ages])
+    if delta.timer_end is not None:
+        ends = {dot: end for dot, end in zip(dots, map(delta.timer_end, records), strict=True) if end is not None}
         if ends:  # rounded up, so that no timer ends early; 0 would mean that there is none
-            left = [math.ceil(1000 * (ends[dot] - now)) or 1 if dot in ends else 0 for dot in dots]
+            left = [math.ceil(1000 * (ends[dot] - now)) or 1 if dot in ends else 0 for dot in _dots_in(chunk, _TIMED)]
             chunk.timers_left_milliseconds.extend(left)
 
 

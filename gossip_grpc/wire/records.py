@@ -10,7 +10,7 @@ see `_WRITERS` and `_READERS`.
 from __future__ import annotations
 
 from collections.abc import Callable, Hashable, Iterable, Iterator, Sequence
-from operator import lt
+from operator import attrgetter, lt
 from typing import Any, TypeAlias
 
 from gossip_grpc.common.rate_limit import MAX_WINDOW
@@ -208,10 +208,10 @@ class _ChunkBuilder:
 
 def _decode_columns(columns: peer_pb2.RegisterColumns, origins: list[Origin], path: str) -> list[Record]:
     """Decode plain values. This is the hot path of bulk syncs, so each column is read and validated as a whole."""
-    keys = list(columns.keys)
-    contents: list[Value] = [*columns.texts, *columns.data]
+    keys = columns.keys[:]  # a slice is faster than iteration
+    contents: list[Value] = [*columns.texts[:], *columns.data[:]]
     count = len(keys)
-    indices, sequences, clocks = list(columns.origins), list(columns.sequences), list(columns.clocks)
+    indices, sequences, clocks = columns.origins[:], columns.sequences[:], columns.clocks[:]
     for name, column in (("origins", indices), ("sequences", sequences), ("clocks", clocks), ("texts", contents)):
         if len(column) != count:
             raise malformed_error(f"{path}.{name}", f"as long as keys, {count}", f"{len(column)} long")
@@ -227,10 +227,13 @@ def _decode_columns(columns: peer_pb2.RegisterColumns, origins: list[Origin], pa
         index = lengths.index(0) if 0 in lengths else lengths.index(max(lengths))
         expected, given = f"1 to {MAX_WIRE_KEY_BYTES} bytes", f"{lengths[index]} characters"
         raise malformed_error(f"{path}.keys[{index}]", expected, given)
-    return [
+    records = [
         Record(_REGISTER, key, origins[index], sequence, clock, content)
         for key, index, sequence, clock, content in zip(keys, indices, sequences, clocks, contents, strict=True)
     ]
+    if columns.texts and columns.data:  # a store merges increasing sequences much faster
+        records.sort(key=attrgetter("origin", "sequence"))
+    return records
 
 
 def _decode_list(kind: Kind, read: _Reader, messages: Sequence[Any], origins: list[Origin], path: str) -> list[Record]:

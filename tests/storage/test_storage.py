@@ -9,6 +9,7 @@ import sqlite3
 import subprocess
 import sys
 import threading
+from collections import Counter
 from collections.abc import AsyncIterator, Iterator, Mapping
 from pathlib import Path
 from typing import Any
@@ -25,7 +26,7 @@ from gossip_grpc.core.model.version_vector import Coverage
 from gossip_grpc.core.replica.digests import Digest
 from gossip_grpc.core.replica.store import Store
 from gossip_grpc.errors import ConfigError, GossipError, LocalError, Reason, UnavailableError
-from gossip_grpc.storage import copies, files, schema, writer
+from gossip_grpc.storage import copies, files, record_rows, schema, writer
 from gossip_grpc.storage.files import Directory
 from gossip_grpc.storage.schema import Head, OriginTable
 from gossip_grpc.storage.writer import Commit, RecoveredState, Storage
@@ -75,15 +76,43 @@ def memory() -> Iterator[sqlite3.Connection]:
 
 # Round trips
 
+INSERT_ROW = f"INSERT INTO records VALUES ({', '.join('?' * len(schema.RECORD_COLUMNS))})"  # noqa: S608  constants
+any_stored = st.builds(StoredRecord, any_record, st.sampled_from(Area), st.none(), st.none())
+
+
+@given(st.lists(any_stored, unique_by=lambda one: one.record.dot))
+def test_records_that_are_written_together_have_the_same_rows_as_single_ones(stored: list[StoredRecord]) -> None:
+    offsets = schema.ClockOffsets()
+    with memory() as connection:
+        numbers = OriginTable(connection)
+        record_rows.insert_records(connection, numbers, stored, offsets)
+        expected = {schema.encode_row(one, offsets, numbers.ensure_id) for one in stored}
+        assert set(connection.execute(schema.SELECT_RECORDS)) == expected
+        values, others = record_rows.read_all(connection, numbers, offsets)
+    assert Counter([*others, *(StoredRecord(value, Area.SLOT) for value in values)]) == Counter(stored)
+
+
+@pytest.mark.parametrize(
+    ("count", "value_bytes", "max_parameters"), [(5_003, 1, 32_766), (1_001, 0, 999), (3, 1 << 20, 999)]
+)
+def test_a_commit_can_be_larger_than_a_statement(count: int, value_bytes: int, max_parameters: int) -> None:
+    records = [register(f"k{number}", "v" * value_bytes, A, number) for number in range(1, count + 1)]
+    offsets = schema.ClockOffsets()
+    with memory() as connection:
+        connection.setlimit(sqlite3.SQLITE_LIMIT_VARIABLE_NUMBER, max_parameters)
+        numbers = OriginTable(connection)
+        record_rows.insert_records(connection, numbers, [StoredRecord(one, Area.SLOT) for one in records], offsets)
+        assert record_rows.read_all(connection, numbers, offsets) == (records, [])
+        record_rows.delete_records(connection, numbers, {A: list(range(2, count + 1)), B: [1]})
+        assert record_rows.read_all(connection, numbers, offsets) == (records[:1], [])
+
 
 @given(any_record, st.sampled_from(Area), st.one_of(st.none(), st.sampled_from([0.0, 1.5, -3.25])))
 def test_a_record_of_any_kind_and_area_survives_a_round_trip(record: Record, area: Area, since: float | None) -> None:
     kept = StoredRecord(record, area, since, None if since is None else since + 2)
     with memory() as connection:
         numbers = OriginTable(connection)
-        connection.execute(
-            schema.INSERT_RECORD, schema.encode_row(kept, schema.ClockOffsets(OFFSET, 64.0), numbers.ensure_id)
-        )
+        connection.execute(INSERT_ROW, schema.encode_row(kept, schema.ClockOffsets(OFFSET, 64.0), numbers.ensure_id))
         (found,) = schema.read_records(connection, OriginTable(connection), schema.ClockOffsets(OFFSET, 64.0))
     assert found == kept
     assert type(found.record.content) is type(record.content)
@@ -105,10 +134,7 @@ def test_rows_are_readable_in_the_sqlite_shell() -> None:
     kept = [StoredRecord(register("k", "text"), Area.SLOT), StoredRecord(register("b", b"\x00", sequence=2), Area.SLOT)]
     with memory() as connection:
         numbers = OriginTable(connection)
-        for one in kept:
-            connection.execute(
-                schema.INSERT_RECORD, schema.encode_row(one, schema.ClockOffsets(OFFSET, 64.0), numbers.ensure_id)
-            )
+        record_rows.insert_records(connection, numbers, kept, schema.ClockOffsets(OFFSET, 64.0))
         shown = connection.execute("SELECT key, value, typeof(value) FROM records ORDER BY key").fetchall()
     assert shown == [("b", b"\x00", "blob"), ("k", "text", "text")]
 
@@ -122,8 +148,8 @@ class Followed:
     def __init__(self, path: Path, node_id: str = "a", generation: int = 1, now: float = 0.0) -> None:
         self.storage = Storage(path, "c", node_id)
         self.contents: RecoveredState = self.storage.open(generation, OFFSET, now)
-        origin, clock, kept, known, reserved, fresh, _ = self.contents
-        self.store = Store(origin) if fresh else Store.load(origin, clock, kept, known, now, OFFSET)
+        origin, clock, kept, known, reserved, fresh, _, values = self.contents
+        self.store = Store(origin) if fresh else Store.load(origin, clock, kept, known, now, OFFSET, values)
         self.store.reserved_sequence = reserved
         if fresh:
             self.store.track_disk_changes()
@@ -209,15 +235,8 @@ def test_many_changes_add_up_to_the_store(data: st.DataObject) -> None:
         def write(batch: writer.Commit) -> None:
             for origin, knowledge in batch.origins.items():
                 numbers.write(origin, knowledge)
-            connection.executemany(
-                schema.DELETE_RECORD,
-                [(number, schema.pack(n)) for o, n in batch.removed if (number := numbers.find_id(o)) is not None],
-            )
-            rows = [
-                schema.encode_row(kept, schema.ClockOffsets(OFFSET, 64.0), numbers.ensure_id)
-                for kept in batch.stored.values()
-            ]
-            connection.executemany(schema.INSERT_RECORD, rows)
+            record_rows.delete_records(connection, numbers, batch.removed_by_origin())
+            record_rows.insert_records(connection, numbers, batch.stored.values(), schema.ClockOffsets(OFFSET, 64.0))
 
         for step in range(data.draw(st.integers(1, 12))):
             key = data.draw(st.sampled_from("xy"))
@@ -243,9 +262,9 @@ def test_many_changes_add_up_to_the_store(data: st.DataObject) -> None:
                     whole = writer.Commit()
         _take(store, whole)
         write(whole)
-        found = list(schema.read_records(connection, numbers, schema.ClockOffsets(OFFSET, 64.0)))
+        values, found = record_rows.read_all(connection, numbers, schema.ClockOffsets(OFFSET, 64.0))
         known = numbers.read()
-    loaded = Store.load(store.origin, store.clock.time, found, known, 0.0, 0.0)
+    loaded = Store.load(store.origin, store.clock.time, found, known, 0.0, 0.0, values)
     assert contents(loaded) == contents(store)
 
 
@@ -345,7 +364,7 @@ async def test_after_a_crash_no_sequence_is_reused_and_the_clock_gains_no_lead(t
         assert two.store.coverage.has_lost(*memory_only.dot)
         assert not two.store.coverage.has_lost(*later.dot)
         assert two.store.context == {Origin("a", 1): later.sequence}
-        assert [kept.record.content for kept in two.contents.stored] == ["saved"]
+        assert [record.content for record in two.contents.plain_values] == ["saved"]
 
 
 async def test_after_many_crashes_in_a_row_the_reserves_still_hold(tmp_path: Path) -> None:
@@ -573,7 +592,7 @@ async def test_an_older_format_is_migrated_atomically(directory: Path, monkeypat
     monkeypatch.setattr(schema, "MIGRATIONS", whole)
     async with followed(directory) as one:
         assert one.contents.origin == Origin("a", 1)
-        assert len(one.contents.stored) == 2000
+        assert len(one.contents.plain_values) == 2000
     assert steps == [1, 2, 3, 4]
     assert _format(directory) == newest
 

@@ -847,6 +847,11 @@ async def test_status_omits_a_version_vector_that_is_too_large(node: Node) -> No
     assert (status.node_id, status.coverage_omitted, len(status.coverage)) == ("a", True, 0)
 
 
+async def test_status_omits_the_many_gaps_of_a_large_sync(node: Node) -> None:
+    node.engine.store.coverage.add_run(Origin("writer", 1), list(range(2, 50_000, 2)))
+    assert (await node.status()).coverage_omitted
+
+
 async def test_events_have_a_timestamp(node: Node) -> None:
     before = time.time()
     async with aclosing(node.kv.watch()) as entries, aclosing(node.watch()) as members:

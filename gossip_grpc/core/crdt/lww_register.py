@@ -22,11 +22,10 @@ from collections.abc import Callable, Sequence
 from gossip_grpc.core.crdt.leases import Leases
 from gossip_grpc.core.model.changes import ChangeLog, RegisterUpdate, UpdateCause
 from gossip_grpc.core.model.limits import RESERVED_PREFIX
-from gossip_grpc.core.model.records import Kind, Lease, Origin, Record
+from gossip_grpc.core.model.records import PLAIN_TYPES, Kind, Lease, Origin, Record
 from gossip_grpc.core.model.sorted_keys import SortedKeys
 
 _REGISTER = Kind.REGISTER  # avoids a slow enum lookup; see records.py
-_PLAIN = (str, bytes)
 
 
 class LWWRegisters:
@@ -90,33 +89,31 @@ class LWWRegisters:
             self._changes.add(RegisterUpdate(record.slot, before, after, record, cause))
 
     def collect_bulk_run(
-        self, records: Sequence[Record], start: int, covered: int, is_superseded: Callable[[Record], bool] | None
+        self, records: Sequence[Record], start: int, covered: float, is_superseded: Callable[[Record], bool] | None
     ) -> dict[str, Record]:
         """Collect the records from `start` on that `insert_bulk` can add without resolving any conflict.
 
-        These are plain values for new keys, with consecutive sequences of one origin. Nearly all of a bulk load
+        These are plain values for new keys, with increasing sequences of one origin. Nearly all of a bulk load
         consists of such runs.
 
         Args:
             records: the received records.
             start: the index of the first record to examine.
-            covered: the highest sequence of that record's origin that the store has seen.
+            covered: the first sequence, from that record's on, that the store has seen.
             is_superseded: whether a record loses against an overwritten one that the store still retains
                 (tombstones.py). None if the store retains none.
         """
-        origin, existing, last_sequence = records[start].origin, self._records, covered
+        origin, existing, last_sequence = records[start].origin, self._records, 0
         run: dict[str, Record] = {}
         for index in range(start, len(records)):
             record = records[index]
             key, sequence = record.slot, record.sequence
             if (
-                record.kind is not _REGISTER
-                or record.origin is not origin
-                or type(record.content) not in _PLAIN
+                record.origin is not origin
+                or type(record.content) not in PLAIN_TYPES
                 or key in existing
                 or key in run
-                or sequence <= last_sequence
-                or (sequence > last_sequence + 1 and run)
+                or not last_sequence < sequence < covered
                 or (is_superseded is not None and is_superseded(record))
             ):
                 break
@@ -140,7 +137,7 @@ class LWWRegisters:
 
 def is_plain(record: Record) -> bool:
     """Whether a record is a register value that has no TTL and is not bound to a node."""
-    return record.kind is _REGISTER and type(record.content) in _PLAIN
+    return type(record.content) in PLAIN_TYPES
 
 
 def is_lost_update(received: Record, held: Record, own: Origin) -> bool:

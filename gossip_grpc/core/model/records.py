@@ -52,12 +52,15 @@ class Kind(IntEnum):
 
 
 # Each lookup of Kind.REGISTER costs 70 ns, and merging one record would take four of them.
-_REGISTER, _SET_ELEMENT = Kind.REGISTER, Kind.SET_ELEMENT
+_REGISTER, _SET_ELEMENT, _EVENT, _VOID = Kind.REGISTER, Kind.SET_ELEMENT, Kind.EVENT, Kind.COUNTER_VOID
 
 _new_tuple = tuple.__new__
 
 Value = str | bytes
 """A register value or a set element. Text and bytes never compare equal."""
+
+PLAIN_TYPES = (str, bytes)
+"""The content of a *plain value*: a register without a lease. No other kind has content of these types."""
 
 Sums = tuple[int, int]
 """The totals that one actor has added to and subtracted from a counter: P and N of the PN-counter."""
@@ -451,7 +454,7 @@ def value_bytes_of(kind: Kind, slot: Any, content: Any) -> int:
     elif type(content) is ShareBatch:
         return sum(map(len, content.keys)) + BATCHED_SHARE_BYTES * len(content.keys)
     else:
-        value = content.payload if kind is Kind.EVENT else None
+        value = content.payload if kind is _EVENT else None
     if value is None:
         return 0
     return len(value) if type(value) is bytes or value.isascii() else 4 * len(value)
@@ -552,6 +555,8 @@ def fingerprint(record: Record) -> int:
     same input. Leases and windows hash to 0, because each node expires them on its own.
     """
     content = record.content
+    if type(content) is Lease:
+        return 0
     origin = record.origin
     node_id = origin.node_id
     slot = record.slot
@@ -559,24 +564,23 @@ def fingerprint(record: Record) -> int:
         head = f"1 {record.clock} {record.sequence} {origin.generation} {len(node_id)} {node_id} {len(slot)} {slot}"
         if type(content) is str:
             return xxh3_64_intdigest(f"{head}T{content}".encode())
-        if type(content) is Lease:
-            return 0
         return xxh3_64_intdigest(content, xxh3_64_intdigest(f"{head}B".encode()))
     head = f"{int(record.kind)} {record.clock} {record.sequence} {origin.generation} {len(node_id)} {node_id}"
-    key, *rest = slot
+    key = slot[0]
     if type(key) is Window or record.is_lease:
         return 0
-    if record.kind is Kind.COUNTER_VOID:
-        amount, *additions = rest
+    if record.kind is _VOID:
+        amount, *additions = slot[1:]
         body = f"{head} {len(key)} {key} {amount}"
         for actor, mark in additions:
             body += f" {actor.generation} {len(actor.node_id)} {actor.node_id} {mark[0]} {mark[1]}"
             body += "".join(f" @{first}" for first in actor[2:])
         return xxh3_64_intdigest(body.encode())
-    actor = rest[-1]
-    body = f"{head} {len(key)} {key} {actor.generation} {len(actor.node_id)} {actor.node_id} "
-    body += " ".join(map(str, (*content, *actor[2:])))
+    actor = slot[-1]
+    body = f"{head} {len(key)} {key} {actor.generation} {len(actor.node_id)} {actor.node_id} {content[0]} {content[1]}"
+    for extra in content[2:] + actor[2:]:
+        body += f" {extra}"
     if record.kind is _SET_ELEMENT:
-        order, element = value_sort_key(rest[0])
+        order, element = value_sort_key(slot[1])
         return xxh3_64_intdigest(element, xxh3_64_intdigest(f"{body} {order}".encode()))
     return xxh3_64_intdigest(body.encode())

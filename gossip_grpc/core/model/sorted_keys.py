@@ -39,8 +39,16 @@ class SortedItems(Generic[T]):
 
     def update(self, items: Iterable[T]) -> None:
         """Add items that are not in the set."""
-        for item in items:
+        ordered = sorted(items)
+        inner = bisect_left(ordered, self._bounds[-1]) if self._bounds else 0
+        for item in ordered[:inner]:
             self.add(item)
+        last = self._blocks[-1]  # keys often ascend, and then all belong here
+        last += ordered[inner:]
+        if len(last) > 2 * _BLOCK_SIZE:
+            last.sort()
+            self._blocks[-1:] = [last[first : first + _BLOCK_SIZE] for first in range(0, len(last), _BLOCK_SIZE)]
+            self._bounds += last[_BLOCK_SIZE::_BLOCK_SIZE]
 
     def find(self, item: T) -> T:
         """Return the stored object that equals an item of the set."""

@@ -83,7 +83,7 @@ class Timers:
 
     def end_of(self, record: Record) -> float | None:
         """When a record's timer ends; None if it has no running timer."""
-        timer = self._running.get(record.dot)
+        timer = self._running.get(record.dot) if self._running else None
         return None if timer is None else timer[0]
 
     def deadline(self) -> float:

@@ -25,7 +25,7 @@ from __future__ import annotations
 
 from bisect import bisect_right
 from collections.abc import Iterable, Iterator, Sequence
-from itertools import islice
+from itertools import islice, pairwise
 from operator import attrgetter
 
 from xxhash import xxh3_64_intdigest
@@ -41,6 +41,12 @@ MAX_RECENT_ORIGINS = 1_000
 
 MAX_LOST_RANGES = 1_000
 """The most ranges of lost writes kept per origin. Each crash adds one, and the oldest are dropped."""
+
+MAX_HASHED_RANGES = 2_000
+"""An origin with more ranges is hashed by a running checksum of its dots, instead of by a list of them.
+
+Each overwritten record is a gap until the end of a delta, so a joining node can have a million ranges.
+"""
 
 Ranges = list[tuple[int, int]]
 """Sorted, inclusive ranges of sequences, with a gap of at least one sequence between any two."""
@@ -59,7 +65,7 @@ class Coverage:
         max_recent: the most origins that `recent_origins` returns.
     """
 
-    __slots__ = ("_above", "_dirty", "_hash_sum", "_lost", "_recent", "_vector", "archive", "max_recent")
+    __slots__ = ("_above", "_checksums", "_dirty", "_hash_sum", "_lost", "_recent", "_vector", "archive", "max_recent")
 
     def __init__(
         self,
@@ -75,6 +81,7 @@ class Coverage:
         self._recent: dict[Origin, None] = {}  # ordered from least to most recently changed
         self._hash_sum: int | None = None  # None until the hash is first needed
         self._dirty: set[Origin] = set()  # origins whose hash is missing from the sum
+        self._checksums: dict[Origin, int] = {}  # a cache; see `MAX_HASHED_RANGES`
 
     @classmethod
     def from_dots(cls, dots: Iterable[Dot | tuple[Origin, int]]) -> Coverage:
@@ -88,6 +95,7 @@ class Coverage:
         """An independent copy."""
         copy = Coverage(dict(self._vector), _copy_ranges(self._above), _copy_ranges(self._lost))
         copy._hash_sum, copy._dirty = self._hash_sum, set(self._dirty)
+        copy._checksums = dict(self._checksums)
         copy._recent, copy.max_recent, copy.archive = dict(self._recent), self.max_recent, self.archive
         return copy
 
@@ -114,7 +122,7 @@ class Coverage:
         self._vector.update(part._vector)
         self._above.update(_copy_ranges(part._above))
         self._lost.update(_copy_ranges(part._lost))
-        self._hash_sum = None
+        self._reset_hash()
 
     def apply_archive(self, origin: Origin, *, may_unlist: bool) -> bool:
         """Merge an origin's archive entry. Returns whether it was unlisted, because it has no later dots."""
@@ -137,6 +145,11 @@ class Coverage:
     def is_empty(self) -> bool:
         """Whether nothing is covered."""
         return not self._vector and not self._above
+
+    @property
+    def gap_count(self) -> int:
+        """The number of gaps between covered dots, over all origins."""
+        return sum(map(len, self._above.values()))
 
     def latest_origins(self, limit: int) -> list[Origin]:
         """Return the `limit` most recently changed origins, whose changes a peer may not have seen yet.
@@ -187,6 +200,14 @@ class Coverage:
         ranges = self._above.get(origin)
         return ranges is not None and _contains_range(ranges, sequence, sequence)
 
+    def next_covered(self, origin: Origin, sequence: int) -> float:
+        """Return the origin's first covered sequence from this one on; infinite if there is none."""
+        if self.covers(origin, sequence):
+            return sequence
+        ranges = self.ranges_above(origin)
+        index = bisect_right(ranges, (sequence, _INFINITY))
+        return ranges[index][0] if index < len(ranges) else _INFINITY
+
     def has_lost(self, origin: Origin, sequence: int) -> bool:
         """Whether the write was lost when its node crashed. A client may have seen it before."""
         ranges = self._lost.get(origin)
@@ -207,7 +228,7 @@ class Coverage:
             return True
         first, last = ranges[-1]
         if sequence > last:  # Deltas arrive in order, so nearly every dot is beyond the last range.
-            self._invalidate_hash(origin)
+            self._invalidate_hash(origin, [(sequence, sequence)])
             if sequence == last + 1:
                 ranges[-1] = (first, sequence)
             else:
@@ -222,10 +243,22 @@ class Coverage:
         first = max(first, current + 1)
         if last < first or _contains_range(ranges, first, last):
             return False
-        self._invalidate_hash(origin)
+        updates_checksum = origin in self._checksums and self.next_covered(origin, first) > last
+        self._invalidate_hash(origin, [(first, last)] if updates_checksum else None)
         _insert_range(ranges, first, last)
         self._set_origin(origin, current, ranges)
         return True
+
+    def add_run(self, origin: Origin, sequences: list[int]) -> None:
+        """Add increasing sequences. No sequence from the first to the last of them may be covered yet."""
+        runs = _to_ranges(sequences)
+        self.add_range(origin, *runs[0])
+        if len(runs) > 1:  # only the first and the last range can touch a covered one
+            self.add_range(origin, *runs[-1])
+            self._invalidate_hash(origin, runs[1:-1])
+            ranges = self._above[origin]
+            index = bisect_right(ranges, (runs[0][1], _INFINITY))
+            ranges[index:index] = runs[1:-1]
 
     def mark_lost(self, origin: Origin, first: int, last: int) -> None:
         """Cover a range of dots, and mark them as lost: no node has these writes, or ever will."""
@@ -245,7 +278,7 @@ class Coverage:
             origin for origin, ranges in other._above.items() if not self._includes_origin(origin, 0, ranges)
         )
         if len(changed) > max(self.max_recent, len(self._vector) // 2):
-            self._hash_sum = None  # rehashing everything is cheaper than subtracting each origin first
+            self._reset_hash()  # rehashing everything is cheaper than subtracting each origin first
         else:
             for origin in changed:
                 self._invalidate_hash(origin)
@@ -337,15 +370,32 @@ class Coverage:
         if not sequence and not ranges:
             return 0
         node_id, generation = origin
+        above: object = ranges or ""
+        if ranges and len(ranges) > MAX_HASHED_RANGES:
+            if origin not in self._checksums:
+                self._checksums[origin] = _checksum_of([(1, sequence), *ranges])
+            above = self._checksums[origin]
         return xxh3_64_intdigest(
-            f"{len(node_id)} {node_id} {generation} {sequence} {ranges or ''}{self._lost.get(origin, '')}".encode()
+            f"{len(node_id)} {node_id} {generation} {sequence} {above}{self._lost.get(origin, '')}".encode()
         )
 
-    def _invalidate_hash(self, origin: Origin) -> None:
-        """Subtract the origin's term from the hash sum. Call this before changing the origin's entry."""
+    def _invalidate_hash(self, origin: Origin, added: Ranges | None = None) -> None:
+        """Subtract the origin's term from the hash sum. Call this before changing the origin's entry.
+
+        If `added` has exactly the dots that the change adds, the origin's checksum need not be computed again.
+        """
         if self._hash_sum is not None and origin not in self._dirty:
             self._dirty.add(origin)
             self._hash_sum -= self._origin_hash(origin)
+        if self._checksums and origin in self._checksums:
+            if added is None:
+                del self._checksums[origin]
+            else:
+                self._checksums[origin] += _checksum_of(added)
+
+    def _reset_hash(self) -> None:
+        self._hash_sum = None
+        self._checksums.clear()
 
     def _merge_lost(self, origin: Origin, lost: Ranges) -> bool:
         own = self._lost.get(origin, [])
@@ -386,6 +436,23 @@ def merge_ranges(one: Ranges, other: Ranges) -> Ranges:
     if end >= 0:
         merged.append((begin, end))
     return merged
+
+
+def _checksum_of(ranges: Ranges) -> int:
+    """The terms of touching ranges cancel out, so the sum does not depend on how the dots are split into ranges."""
+    return sum([xxh3_64_intdigest(b"", last) - xxh3_64_intdigest(b"", first - 1) for first, last in ranges])
+
+
+def _to_ranges(sequences: list[int]) -> Ranges:
+    """Convert increasing sequences to ranges."""
+    first, last = sequences[0], sequences[-1]
+    ranges: Ranges = []
+    if last - first >= len(sequences):
+        for previous, sequence in pairwise(sequences):
+            if sequence > previous + 1:
+                ranges.append((first, previous))
+                first = sequence
+    return [*ranges, (first, last)]
 
 
 def _contains_range(ranges: Sequence[tuple[int, int]], first: int, last: int) -> bool:

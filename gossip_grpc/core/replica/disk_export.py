@@ -14,10 +14,19 @@ from gossip_grpc.core.crdt.counter.share_batches import (
 from gossip_grpc.core.crdt.lww_register import is_plain
 from gossip_grpc.core.model.changes import Area, DiskChanges, Entry, OriginState, ShareChanges, StoredRecord
 from gossip_grpc.core.model.lamport import LamportClock
-from gossip_grpc.core.model.records import Dot, Kind, Origin, Record
+from gossip_grpc.core.model.records import PLAIN_TYPES, Dot, Kind, Origin, Record
 from gossip_grpc.core.model.tombstones import SupersededRecords
 from gossip_grpc.core.model.version_vector import Coverage
 from gossip_grpc.core.model.voters import Voters
+from gossip_grpc.core.replica.slots import SlotTable
+
+MAX_UNPACED_GAPS = 1_000
+"""The gaps in a coverage up to which every change is exported immediately."""
+
+EXPORT_DELAY_PER_GAP, MAX_EXPORT_DELAY = 1e-5, 3.0
+"""Seconds between exports for each further gap, which is 20 times the cost of storing it, and the cap on the total."""
+
+_new_tuple = tuple.__new__  # twice as fast as the constructor of a named tuple
 
 
 class StoreState(Protocol):
@@ -34,11 +43,31 @@ class StoreState(Protocol):
     def records(self, *, batched: bool) -> Iterator[Record]:
         """Every record that is in its slot."""
 
-    def area_of(self, record: Record) -> Area | None:
-        """Where the store holds a record."""
-
     def timer_end(self, record: Record) -> float | None:
         """When a record's timer ends."""
+
+
+class ExportPacer:
+    """Spaces out the exports of a joining node.
+
+    Each export lists all gaps in the coverage, and those accumulate until a delta ends. An export after each chunk
+    would therefore take quadratic time.
+    """
+
+    def __init__(self, store: StoreState) -> None:
+        self._store = store
+        self._exported_at = 0.0
+        self._exported: object = None
+
+    def try_export(self, now: float) -> bool:
+        """Return whether an export is due, and if so begin the wait for the next. Only data from peers can wait."""
+        store = self._store
+        own_state = (store.origin, store.coverage.sequence(store.origin), store.voters)
+        delay = min((store.coverage.gap_count - MAX_UNPACED_GAPS) * EXPORT_DELAY_PER_GAP, MAX_EXPORT_DELAY)
+        if own_state == self._exported and now < self._exported_at + delay:
+            return False
+        self._exported, self._exported_at = own_state, now
+        return True
 
 
 def all_entries(store: StoreState, superseded: SupersededRecords) -> list[Entry]:
@@ -50,26 +79,29 @@ def all_entries(store: StoreState, superseded: SupersededRecords) -> list[Entry]
     return [*records, *superseded, *{*store.coverage.origins(), *store.floor, *superseded.context}]
 
 
-def export_changes(store: StoreState, superseded: SupersededRecords, changes: Iterable[Entry]) -> DiskChanges:
+def export_changes(store: StoreState, slots: SlotTable, changes: Iterable[Entry]) -> DiskChanges:
     """The current state of the records and origins that have changed."""
-    stored: dict[Dot, StoredRecord] = {}
+    superseded, registers, in_slot = slots.superseded, slots.by_kind[Kind.REGISTER], Area.SLOT
+    stored: dict[tuple[Origin, int], StoredRecord] = {}
     removed: dict[Dot, None] = {}
     origins: dict[Origin, None] = {}
     shares: list[ShareChanges] = []
     for change in changes:
-        if type(change) is Origin:
+        if type(change) is Record and type(change.content) in PLAIN_TYPES and registers.get(change.slot) is change:
+            # Most of a join. A plain value has no timer and is no tombstone.
+            stored[change.origin, change.sequence] = _new_tuple(StoredRecord, (change, in_slot, None, None))
+        elif type(change) is Origin:
             origins[change] = None
         elif type(change) is ShareChanges:
             shares.append(change)
         elif type(change) is Record and change.kind is not Kind.EVENT:
-            area = store.area_of(change)
+            area, dot = slots.area_of(change), change.dot
             if area is None:
-                removed[change.dot] = None
+                removed[dot] = None
             else:
-                tombstone = superseded.tombstones.get(change.dot)
-                stored[change.dot] = StoredRecord(
-                    change, area, None if tombstone is None else tombstone[1], store.timer_end(change)
-                )
+                tombstone = superseded.tombstones.get(dot)
+                since = None if tombstone is None else tombstone[1]
+                stored[dot] = StoredRecord(change, area, since, store.timer_end(change))
     return DiskChanges(
         store.origin,
         store.clock.time,

@@ -6,6 +6,7 @@ Rows may come in any order. Records depend on each other, so they are inserted i
 from __future__ import annotations
 
 from collections.abc import Callable, Iterable, Mapping
+from itertools import groupby
 from operator import attrgetter
 
 from gossip_grpc.core.crdt.counter.share_batches import (
@@ -17,6 +18,9 @@ from gossip_grpc.core.model.changes import Area, OriginState, StoredRecord
 from gossip_grpc.core.model.records import Dot, Kind, Origin, Record
 from gossip_grpc.core.model.tombstones import SupersededRecords
 from gossip_grpc.core.model.version_vector import Coverage
+
+LOAD_BATCH_SIZE = 2_000
+"""The plain values that are inserted at a time. The process would keep the temporary memory of a larger batch."""
 
 _sequence = attrgetter("sequence")
 
@@ -35,6 +39,7 @@ class DiskImport:
 
     Args:
         stored: all stored records, with `since` and `timer_end` converted to the current monotonic clock.
+        plain_values: further plain values, in order of origin and sequence.
         now: the monotonic time.
 
     Attributes:
@@ -43,10 +48,10 @@ class DiskImport:
         replaced_shares: their older versions, which a disk deletes only from time to time.
     """
 
-    def __init__(self, stored: Iterable[StoredRecord], now: float) -> None:
+    def __init__(self, stored: Iterable[StoredRecord], plain_values: Iterable[Record], now: float) -> None:
         self.time_left: dict[Dot, float] = {}
         self._now = now
-        self._plain_values: dict[Origin, list[Record]] = {}
+        self._plain_values = {origin: list(records) for origin, records in groupby(plain_values, attrgetter("origin"))}
         self._leases: list[StoredRecord] = []
         self._others: list[StoredRecord] = []
         self._retention_starts: list[tuple[Record, float]] = []
@@ -96,7 +101,9 @@ class DiskImport:
             else:
                 superseded.put(record)
         for origin, records in self._plain_values.items():
-            insert_bulk(origin, {record.slot: record for record in sorted(records, key=_sequence)})
+            records.sort(key=_sequence)
+            for first in range(0, len(records), LOAD_BATCH_SIZE):
+                insert_bulk(origin, {record.slot: record for record in records[first : first + LOAD_BATCH_SIZE]})
         for record, _, since, _ in self._leases:  # after the member records, which node-bound leases depend on
             if since is not None and record.kind is Kind.REGISTER and not lease_of(record).lifetime:
                 # It has no timer, so if the wall clock is behind, only the disk knows that it ended.

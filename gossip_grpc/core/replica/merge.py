@@ -20,6 +20,7 @@ from gossip_grpc.core.crdt.counter.share_batches import (
 from gossip_grpc.core.crdt.lww_register import is_lost_update
 from gossip_grpc.core.model.lamport import LamportClock
 from gossip_grpc.core.model.records import (
+    PLAIN_TYPES,
     TRANSIENT_KINDS,
     Dot,
     Kind,
@@ -68,13 +69,14 @@ class Merger:
         self._slots.time_left = time_left
         records = list(map(copy_record, records) if repair else records)
         can_bulk_merge = not repair and not self._slots.changes.is_watched
-        clock = self._store.clock.time
+        clock, registers = self._store.clock.time, self._slots.by_kind[Kind.REGISTER]
         fresh: list[Record] = []
         origins: dict[Origin, None] = {}
         index = 0
         while index < len(records):
             record = records[index]
-            if can_bulk_merge and (values := self._merge_bulk_run(records, index)):
+            is_new_key = type(record.content) in PLAIN_TYPES and record.slot not in registers
+            if is_new_key and can_bulk_merge and (values := self._merge_bulk_run(records, index)):
                 index += len(values)
                 clock = max(clock, *[value.clock for value in values])
                 origins[record.origin] = None
@@ -125,13 +127,12 @@ class Merger:
         """Merge the run of conflict-free values at `start`, if any (`LWWRegisters.collect_bulk_run`)."""
         origin, superseded = records[start].origin, self._slots.superseded
         is_superseded = superseded.supersedes if superseded.records else None
-        values = self._slots.registers.collect_bulk_run(
-            records, start, self._store.coverage.highest_sequence(origin), is_superseded
-        )
+        covered = self._store.coverage.next_covered(origin, records[start].sequence)
+        values = self._slots.registers.collect_bulk_run(records, start, covered, is_superseded)
         if not values:
             return []
         run = self._slots.insert_bulk(origin, values)
-        self._store.coverage.add_range(origin, run[0].sequence, run[-1].sequence)
+        self._store.coverage.add_run(origin, [record.sequence for record in run])
         return run
 
     def apply_batch(self, record: Record) -> bool:

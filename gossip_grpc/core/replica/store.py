@@ -406,6 +406,7 @@ class Store:
         origins: Mapping[Origin, OriginState],
         now: float,
         wall_offset: float,
+        plain_values: Iterable[Record] = (),
     ) -> Store:
         """Rebuild a store from the accumulated results of `take_changes`. The new store keeps tracking its changes.
 
@@ -416,6 +417,8 @@ class Store:
             origins: the stored state of each origin.
             now: the monotonic time.
             wall_offset: Unix time minus monotonic time. Leases may have expired while the node was down.
+            plain_values: further current values without a TTL, in order of origin and sequence. Wrapping each in a
+                `StoredRecord` would add a fifth to the node's memory.
         """
         store = cls(origin, restore_coverage(origins))
         store.now = now
@@ -424,7 +427,7 @@ class Store:
         store._superseded.context = {
             writer: state.context for writer, state in origins.items() if state.context and writer != origin
         }
-        disk = DiskImport(stored, now)
+        disk = DiskImport(stored, plain_values, now)
         store._slots.time_left = disk.time_left
         newly_ended = disk.insert_records(
             store._superseded,
@@ -454,7 +457,7 @@ class Store:
         Unless the store came from `load`, call `track_disk_changes` first.
         """
         changes = self.changes.read(ChangeReader.DISK)
-        return export_changes(self, self._superseded, changes) if changes else None
+        return export_changes(self, self._slots, changes) if changes else None
 
     def snapshot(self) -> Callable[[], DiskChanges]:
         """Capture the whole state for a backup. The returned function takes seconds, and may run in a thread."""

@@ -8,6 +8,7 @@ from typing import NamedTuple
 from gossip_grpc.core.crdt.counter.share_tables import ShareTables
 from gossip_grpc.core.model.limits import RESERVED_PREFIX
 from gossip_grpc.core.model.records import (
+    PLAIN_TYPES,
     SYSTEM_KINDS,
     Kind,
     Record,
@@ -32,6 +33,8 @@ class DataType(StrEnum):
     RECEIPTS = "receipts"
     MEMBERS = "members"
 
+
+_KEYS, _COUNTERS = DataType.KEYS, DataType.COUNTERS  # an enum lookup is slow: see records.py
 
 _TYPE_OF_KIND = {
     Kind.REGISTER: DataType.KEYS,
@@ -119,9 +122,9 @@ class Usage:
 def data_type_of(kind: Kind, slot: object, content: object) -> DataType:
     """The data type of a record."""
     data_type = _TYPE_OF_KIND[kind]
-    if data_type is DataType.KEYS:
-        is_service = not isinstance(content, str | bytes) and str(slot).startswith(RESERVED_PREFIX)
+    if data_type is _KEYS:
+        is_service = type(content) not in PLAIN_TYPES and str(slot).startswith(RESERVED_PREFIX)
         return DataType.SERVICES if is_service else data_type
-    if data_type is DataType.COUNTERS and isinstance(slot, tuple) and type(slot[0]) is Window:
+    if data_type is _COUNTERS and isinstance(slot, tuple) and type(slot[0]) is Window:
         return DataType.WINDOWS
     return data_type

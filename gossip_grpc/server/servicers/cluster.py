@@ -50,6 +50,7 @@ class ClusterServicer(cluster_pb2_grpc.ClusterServiceServicer):
         engine, store = node.engine, node.engine.store
         health = health_of(engine)
         now = node.driver.now()
+        is_fragmented = store.coverage.gap_count > digests.MAX_RANGES  # listing the gaps would stall a large sync
         coverage = [
             cluster_pb2.OriginCoverage(
                 origin=common.encode_origin(origin),
@@ -60,6 +61,7 @@ class ClusterServicer(cluster_pb2_grpc.ClusterServiceServicer):
                 ],
             )
             for origin in sorted(store.coverage.recent_origins())
+            if not is_fragmented
         ]
         known, alive = count_members(engine)
         counters = engine.stats
@@ -114,7 +116,7 @@ class ClusterServicer(cluster_pb2_grpc.ClusterServiceServicer):
         )
         if (expire_at := node.certificates.expire_at()) is not None:
             response.certificate_expire_time.CopyFrom(encode_timestamp(round(expire_at * 1000)))
-        if response.ByteSize() > digests.MAX_MESSAGE_BYTES:
+        if is_fragmented or response.ByteSize() > digests.MAX_MESSAGE_BYTES:
             response.coverage_omitted = True
             del response.coverage[:]
         return response

@@ -66,6 +66,10 @@ _Mark = tuple[Sums, float]
 
 _ANY_AMOUNT = float("inf")
 
+# Shared by all actors without voids, and never modified. This saves 128 bytes for each share.
+_NO_LINKS: dict[_Mark, _LinkedAddition] = {}
+_NO_MARKS: list[_Mark] = []
+
 
 class _LinkedAddition:
     """An addition that a void names. The flags are integers so that its group can sum them.
@@ -156,8 +160,7 @@ class _ActorState:
     def __init__(self) -> None:
         self.share: Sums = (0, 0)
         self.reset: Sums = (0, 0)
-        self.linked: dict[_Mark, _LinkedAddition] = {}
-        self.marks: list[_Mark] = []
+        self.linked, self.marks = _NO_LINKS, _NO_MARKS
 
     def update_sums(self, share: Sums, reset: Sums) -> int:
         """Set new share and reset sums. Returns the change in the counter's value."""
@@ -180,6 +183,8 @@ class _ActorState:
         mark = (sums, amount)
         addition = self.linked.get(mark)
         if addition is None:
+            if not self.marks:
+                self.linked, self.marks = {}, []
             addition = self.linked[mark] = _LinkedAddition(amount)
             insort(self.marks, mark)
             addition.update(sums, self.share, self.reset)  # a group of one has no surplus
@@ -293,6 +298,12 @@ class PNCounters:
         key = cause.slot[0]
         if new is None:
             self.recount(key, [cause], now)
+            return
+        if new.kind is _SHARE and key not in self._counters:  # most of a join: there is no reset or void to consider
+            counter = self._counters[key] = _CounterState()
+            counter.value = self._touch_actor(key, counter, new.slot[1]).update_sums(new.content, (0, 0))
+            self.receipts.on_share_change(*new.slot)
+            self._publish_update(key, 0, cause, existed=False)
             return
         before, existed = self.value(key), type(key) is str and self.exists(key)
         if old is None or new.kind is not _VOID:

@@ -1,0 +1,134 @@
+"""Reads and writes many rows of the table `records` at once. schema.py defines what a row contains.
+
+Python spends more time on binding or fetching a value than SQLite on storing it, even if the value is NULL. The writer
+thread also waits for the GIL after each statement. So a statement carries many rows, and only the columns in use.
+"""
+
+from __future__ import annotations
+
+import sqlite3
+from collections import defaultdict
+from collections.abc import Callable, Iterable, Mapping, Sequence
+from functools import lru_cache, partial
+from itertools import chain, islice
+from typing import Any
+
+from gossip_grpc.core.model.changes import Area, StoredRecord
+from gossip_grpc.core.model.records import PLAIN_TYPES, Kind, Origin, Record
+from gossip_grpc.storage import schema
+from gossip_grpc.storage.schema import ClockOffsets, OriginTable, Row
+
+MAX_PARAMETERS = 4_096
+"""The most values in one statement, apart from those that all of its rows share."""
+
+_OLD_MAX_PARAMETERS = 512
+"""The same before SQLite 3.32, which allows 999 in all."""
+
+ENCODE_BATCH_SIZE = 4_096
+"""The records that are converted at a time, which bounds the memory of a large commit."""
+
+MAX_STATEMENT_BYTES = 256 << 10
+"""The approximate bytes of values in one statement. SQLite copies them, and keeps the copies with the statement."""
+
+_IS_PLAIN_VALUE = (
+    f"kind = {Kind.REGISTER:d} AND area = {schema.IN_SLOT} AND value IS NOT NULL AND expires_at IS NULL "
+    "AND sequence > 0 AND clock > 0"  # numbers that need no `schema.unpack`
+)
+
+
+def read_all(
+    connection: sqlite3.Connection, origins: OriginTable, offsets: ClockOffsets
+) -> tuple[list[Record], list[StoredRecord]]:
+    """Return the current plain values, in order of origin and sequence, and all other records.
+
+    Raises:
+        ValueError, KeyError, TypeError: a row is not a valid record of this version.
+    """
+    register, origin_of = Kind.REGISTER, origins.origin_of
+    rows = connection.execute(
+        f"SELECT key, origin, sequence, clock, value FROM records WHERE {_IS_PLAIN_VALUE} ORDER BY origin, sequence"  # noqa: S608  a constant
+    )
+    values = [
+        Record(register, key, origin_of(writer), sequence, clock, value) for key, writer, sequence, clock, value in rows
+    ]
+    return values, list(schema.read_records(connection, origins, offsets, f"WHERE NOT ({_IS_PLAIN_VALUE})"))
+
+
+def insert_records(
+    connection: sqlite3.Connection, origins: OriginTable, stored: Iterable[StoredRecord], offsets: ClockOffsets
+) -> None:
+    """Insert or replace the rows that `schema.encode_row` gives. The records must have distinct dots."""
+    remaining, in_slot = iter(stored), Area.SLOT
+    while batch := list(islice(remaining, ENCODE_BATCH_SIZE)):
+        values: dict[Origin, list[Record]] = defaultdict(list)
+        rows: dict[Kind, list[Row]] = defaultdict(list)
+        for entry in batch:
+            record = entry.record
+            if type(record.content) in PLAIN_TYPES and entry.area is in_slot:
+                values[record.origin].append(record)
+            else:
+                rows[record.kind].append(schema.encode_row(entry, offsets, origins.ensure_id))
+        for origin, records in values.items():
+            _insert_plain_values(connection, origins.ensure_id(origin), records)
+        for similar in rows.values():
+            columns = zip(schema.RECORD_COLUMNS, zip(*similar, strict=True), strict=True)
+            insert_columns(
+                connection, {}, {name: column for name, column in columns if column.count(None) < len(column)}
+            )
+
+
+def _insert_plain_values(connection: sqlite3.Connection, origin_id: int, records: list[Record]) -> None:
+    columns: dict[str, Sequence[object]] = {
+        "sequence": schema.pack_all([record.sequence for record in records]),
+        "clock": schema.pack_all([record.clock for record in records]),
+        "key": [record.slot for record in records],
+        "value": [record.content for record in records],
+    }
+    insert_columns(connection, {"origin": origin_id, "kind": int(Kind.REGISTER), "area": schema.IN_SLOT}, columns)
+
+
+def insert_columns(
+    connection: sqlite3.Connection, shared: Mapping[str, object], columns: Mapping[str, Sequence[Any]]
+) -> None:
+    """Insert or replace rows, given the values that they share and their other columns, which include `sequence`."""
+    statement = partial(_insert_statement, tuple(shared), tuple(columns))
+    longest = max(map(len, filter(None, columns.get("value", ()))), default=1)
+    _execute_in_parts(connection, statement, [*shared.values()], [*columns.values()], MAX_STATEMENT_BYTES // longest)
+
+
+def delete_records(connection: sqlite3.Connection, origins: OriginTable, sequences: Mapping[Origin, list[int]]) -> None:
+    """Delete the rows with these sequences, where they exist."""
+    for origin, removed in sequences.items():
+        _execute_in_parts(connection, _delete_statement, [origins.find_id(origin)], [schema.pack_all(sorted(removed))])
+
+
+def _execute_in_parts(
+    connection: sqlite3.Connection,
+    statement: Callable[[int], str],
+    shared: Sequence[object],
+    columns: Sequence[Sequence[object]],
+    max_rows: int = MAX_PARAMETERS,
+) -> None:
+    """Rows are padded to a power of two with the unused sequence 0, so that SQLite compiles few statements."""
+    is_old = connection.getlimit(sqlite3.SQLITE_LIMIT_VARIABLE_NUMBER) < 2 * MAX_PARAMETERS
+    width = len(columns)
+    max_rows = min(max(max_rows, 1), (_OLD_MAX_PARAMETERS if is_old else MAX_PARAMETERS) // width)
+    part_size = width << (max_rows.bit_length() - 1)
+    values = chain.from_iterable(zip(*columns, strict=True))
+    while part := list(islice(values, part_size)):
+        rows = 1 << (len(part) // width - 1).bit_length()
+        connection.execute(statement(rows), [*shared, *part, *[0] * (rows * width - len(part))])
+
+
+@lru_cache
+def _delete_statement(rows: int) -> str:
+    return f"DELETE FROM records WHERE origin = ? AND sequence IN ({', '.join('?' * rows)})"  # noqa: S608  constants
+
+
+@lru_cache
+def _insert_statement(shared: tuple[str, ...], columns: tuple[str, ...], rows: int) -> str:
+    row = f"({', '.join('?' * len(columns))})"
+    return (
+        f"INSERT OR REPLACE INTO records ({', '.join(shared + columns)}) SELECT {'?, ' * len(shared)}* "  # noqa: S608  constants
+        f"FROM (VALUES {', '.join([row] * rows)}) WHERE column{columns.index('sequence') + 1}"
+    )
