@@ -13,8 +13,31 @@ from typing import Any
 MAX_BATCH_MESSAGE_BYTES = 1 << 20
 """The responses of a larger batch are sent one by one, since the last may be as large as a client accepts."""
 
+MAX_SHARED_BATCHES, MAX_SHARED_BATCH_BYTES = 8, 64 << 10
+
 UNPACED_WATCHERS, PAUSE_PER_WATCHER, MAX_PAUSE = 32, 0.001, 0.4
 """The watchers of a prefix that need no pause, the seconds for each further one, and the longest pause."""
+
+
+class BatchCache:
+    """Recently built batches. Watchers at the same position of the log share their responses, and so their batch."""
+
+    def __init__(self) -> None:
+        # By the identities of the responses, which stay unique because the value keeps the responses alive.
+        self._batches: dict[tuple[int, ...], tuple[Any, list[Any]]] = {}
+
+    def get_or_build(self, responses: list[Any]) -> list[Any]:
+        """Return the messages that carry several responses."""
+        key = tuple(map(id, responses))
+        if key in self._batches:
+            return [self._batches[key][0]]
+        # The token is for the error that ends a stalled stream.
+        message = type(responses[0])(batch=responses, resume_token=responses[-1].resume_token)
+        if (size := message.ByteSize()) <= MAX_SHARED_BATCH_BYTES:
+            if len(self._batches) >= MAX_SHARED_BATCHES:
+                del self._batches[next(iter(self._batches))]
+            self._batches[key] = message, responses
+        return [message] if size <= MAX_BATCH_MESSAGE_BYTES else responses
 
 
 class ResponseBatcher:
@@ -24,7 +47,8 @@ class ResponseBatcher:
         count_watchers: returns the number of watchers with the same prefix.
     """
 
-    def __init__(self, count_watchers: Callable[[], int]) -> None:
+    def __init__(self, cache: BatchCache, count_watchers: Callable[[], int]) -> None:
+        self._cache = cache
         self._count_watchers = count_watchers
         self._paused_until = 0.0
 
@@ -34,11 +58,7 @@ class ResponseBatcher:
         if batch and is_caught_up:
             pause = min((self._count_watchers() - UNPACED_WATCHERS) * PAUSE_PER_WATCHER, MAX_PAUSE)
             self._paused_until = asyncio.get_running_loop().time() + pause
-        if len(batch) < 2:
-            return batch
-        # The token is for the error that ends a stalled stream.
-        message = type(batch[0])(batch=batch, resume_token=batch[-1].resume_token)
-        return [message] if message.ByteSize() <= MAX_BATCH_MESSAGE_BYTES else batch
+        return self._cache.get_or_build(batch) if len(batch) > 1 else batch
 
     def take_pause(self, now: float) -> float:
         """Return the seconds for which the watcher must wait before it reads the log."""

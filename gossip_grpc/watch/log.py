@@ -38,7 +38,7 @@ from gossip_grpc.core.model.limits import UINT64_MAX, FairQuota
 from gossip_grpc.core.model.records import Record, value_of
 from gossip_grpc.errors import LimitError, LocalError, NotReadyError, Reason
 from gossip_grpc.gen.gossip.v1 import common_pb2
-from gossip_grpc.watch.batches import ResponseBatcher
+from gossip_grpc.watch.batches import BatchCache, ResponseBatcher
 from gossip_grpc.watch.notices import EventNotices, GapNotice, Notice
 from gossip_grpc.watch.prefixes import WatchedPrefixes
 from gossip_grpc.watch.wakeups import PrefixWaits
@@ -570,6 +570,7 @@ class KeyLog:
         watchers.logs.append(self.log)
         self._count = 0
         self._prefixes = WatchedPrefixes()
+        self._batches = BatchCache()
         self._next_trim = -math.inf
         self._version = -1  # of the store, at the last refresh
         self._linger_timer: asyncio.TimerHandle | None = None
@@ -650,7 +651,9 @@ class KeyLog:
         """
         admitted = self.track_watcher(client, view.kind, view.prefix)
         batcher = (
-            ResponseBatcher(lambda: self._prefixes.get(view.kind, view.prefix).watchers) if allow_batches else None
+            ResponseBatcher(self._batches, lambda: self._prefixes.get(view.kind, view.prefix).watchers)
+            if allow_batches
+            else None
         )
         return follow_log(self, view, token, admitted, report_sync=report_sync, batcher=batcher)
 

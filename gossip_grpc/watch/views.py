@@ -7,6 +7,7 @@ from __future__ import annotations
 
 import asyncio
 from collections.abc import AsyncGenerator, Callable, Iterable, Iterator, Mapping, Sequence
+from functools import lru_cache
 from itertools import chain, islice, starmap
 from os.path import commonprefix
 from typing import Any, Generic, NamedTuple, TypeVar, cast
@@ -23,6 +24,8 @@ from gossip_grpc.errors import LimitError, Reason
 from gossip_grpc.gen.gossip.v1 import cluster_pb2, common_pb2, counter_pb2, event_pb2, kv_pb2, set_pb2
 from gossip_grpc.watch.log import (
     ENTRY_OVERHEAD_BYTES,
+    MAX_SHARED_ENTRY_BYTES,
+    MAX_SHARED_RESPONSES,
     LogEntry,
     ResponseCache,
     Watchers,
@@ -158,7 +161,7 @@ class KeyValueView(_PrefixView[RegisterUpdate, str, kv_pb2.KeyValueServiceWatchR
         self._reached = LAST_RESERVED
         while records := self._next_records():
             self._reached = str(records[-1].slot)
-            yield map(_encode_snapshot_entry, records)
+            yield map(_find_snapshot_entry, records)
         self._reached = None
 
     def change_responses(
@@ -293,6 +296,15 @@ def _encode_snapshot_entry(record: Record) -> kv_pb2.KeyValueServiceWatchRespons
         dot=common.encode_dot(record),
         clock=record.clock,
     )
+
+
+_encode_shared_entry = lru_cache(MAX_SHARED_RESPONSES)(_encode_snapshot_entry)
+
+
+def _find_snapshot_entry(record: Record) -> kv_pb2.KeyValueServiceWatchResponse:
+    """Return the response for an entry. After a failover, hundreds of watchers need the same ones."""
+    is_small = len(value_of(record) or "") <= MAX_SHARED_ENTRY_BYTES
+    return _encode_shared_entry(record) if is_small else _encode_snapshot_entry(record)
 
 
 def _encode_snapshot_element(key: str, place: SortKey) -> set_pb2.SetServiceWatchResponse:

@@ -29,7 +29,7 @@ HEARTBEATS_PER_SECOND = 80
 
 MIN_HEARTBEAT_INTERVAL, MAX_HEARTBEAT_INTERVAL = 0.75, 4.0
 
-MIN_TOLERATED_DELAY, MAX_TOLERATED_DELAY = 1.5, 3.0
+MIN_TOLERATED_DELAY, MAX_TOLERATED_DELAY = 1.5, 2.5
 """Seconds by which a heartbeat may be late. Within these bounds, that is one interval."""
 
 MAX_CLIENTS = 20_000

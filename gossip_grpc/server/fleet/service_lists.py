@@ -27,8 +27,8 @@ from gossip_grpc.server.running_node import RunningNode
 from gossip_grpc.watch.wakeups import Wakeups
 
 MIN_PAUSE, MAX_PAUSE = 0.05, 0.5
-PAUSE_PER_INSTANCE, PAUSE_PER_WATCHER = 0.0005, 0.0015
-"""Seconds between two updates of a list."""
+PAUSE_PER_INSTANCE = PAUSE_PER_WATCHER = 0.0005
+"""Seconds between two updates of a list. All watchers of the node count, because many lists may change at once."""
 
 MOVE_DELAY_PER_WATCHER, MAX_MOVE_DELAY = 0.003, 5.0
 """Seconds for which a changed `node_id` is held back, for each watcher of the whole node and at most."""
@@ -140,7 +140,7 @@ class _SharedList:
                         await log.waits.wait(RegisterUpdate, self._prefix)
             self._announced = self._version
             self.wakeups.wake_all()
-            cost = len(self._version.instances) * PAUSE_PER_INSTANCE + self.watchers * PAUSE_PER_WATCHER
+            cost = len(self._version.instances) * PAUSE_PER_INSTANCE + self._node.watchers.count * PAUSE_PER_WATCHER
             await asyncio.sleep(min(MIN_PAUSE + cost, MAX_PAUSE))
 
 

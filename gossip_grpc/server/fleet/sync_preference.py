@@ -16,7 +16,7 @@ from gossip_grpc.common.responses import PREFER_IN_SYNC
 from gossip_grpc.core.liveness.sync_state import SyncStatus
 from gossip_grpc.errors import NotReadyError, Reason
 from gossip_grpc.peers.driver import Driver
-from gossip_grpc.server.methods import Caller, RpcMethod, host_of
+from gossip_grpc.server.methods import Caller, RpcMethod
 from gossip_grpc.server.stream_checks import StreamCheck
 
 PARTITION_CONFIRMATION = 1.5
@@ -97,4 +97,4 @@ class SyncPreference:
 def _identify_client(caller: Caller) -> int | None:
     """Return a hash that identifies a client across its connections; None if the client has no preference."""
     name = dict(caller.invocation_metadata() or ()).get(PREFER_IN_SYNC)
-    return None if name is None else hash((host_of(caller), name))
+    return None if name is None else hash(name)
