@@ -34,9 +34,8 @@ func (m *monitor) run() {
 		l := m.current.Load()
 		state := l.state.Load()
 		problem := state.problem()
-		if problem == nil && m.isWarned {
-			m.config.Logger.Info("gossip: a healthy node is available again", "address", l.address)
-			m.isWarned, m.failures = false, 0
+		if problem == nil {
+			m.logRecovery()
 		}
 		if problem != nil && problem != errPartitioned {
 			if !m.failOver(l, problem, isAnyNode) {
@@ -109,6 +108,7 @@ func (m *monitor) failOver(old *link, cause error, isSuitable func(*nodeState) b
 		return true
 	}
 	m.replaceLink(old, next, false)
+	m.logRecovery()
 	if next.address == old.address {
 		m.config.Logger.Info("gossip: reconnected", "address", next.address, "node", next.state.Load().GetNodeId(), "error", cause)
 	} else if old.conn != nil {
@@ -125,6 +125,13 @@ func (m *monitor) recordFailedSearch(state *nodeState, err error) {
 	if !m.isWarned && state.problem() != nil && m.ctx.Err() == nil {
 		m.isWarned = true
 		m.config.Logger.Warn("gossip: no healthy node is available", "error", err)
+	}
+}
+
+func (m *monitor) logRecovery() {
+	if m.isWarned {
+		m.isWarned, m.failures = false, 0
+		m.config.Logger.Info("gossip: a healthy node is available again", "address", m.Address())
 	}
 }
 

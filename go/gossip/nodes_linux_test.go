@@ -27,6 +27,7 @@ const waitTimeout = 3 * time.Minute
 type node struct {
 	*exec.Cmd
 	Event   string `json:"event"`
+	ID      string `json:"node_id"`
 	Peer    string `json:"peer_address"`
 	Address string `json:"client_address"`
 }
@@ -66,6 +67,13 @@ func startNode(t *testing.T, id string, flags ...string) *node {
 	}
 	go io.Copy(io.Discard, log)
 	return n
+}
+
+// withSetting returns the flag for a configuration file with one line.
+func withSetting(t *testing.T, line string) string {
+	path := filepath.Join(t.TempDir(), "node.toml")
+	must(0, os.WriteFile(path, []byte(line), 0o600))
+	return "--config=" + path
 }
 
 // startCluster returns ready nodes, and a client of all of them, whose node comes first.
