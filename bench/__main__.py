@@ -13,6 +13,7 @@ from bench import (
     disk_writes,
     failures,
     fanout,
+    fleet,
     gc_pauses,
     go_limiter,
     hits,
@@ -57,6 +58,7 @@ BENCHMARKS: dict[str, Benchmark] = {
 } | {
     benchmark.name: benchmark
     for benchmark in (
+        *fleet.BENCHMARKS,
         *short_lived.BENCHMARKS,
         *hits.BENCHMARKS,
         *sites.BENCHMARKS,

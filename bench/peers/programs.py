@@ -62,6 +62,12 @@ def limiter() -> str:
     return str(BUILD / "limiter")
 
 
+def fleet() -> str:
+    """The path of the Go program that runs a fleet of clients."""
+    _run(_tool("go"), "build", "-o", BUILD / "fleet", cwd=HERE.parent / "go-fleet")
+    return str(BUILD / "fleet")
+
+
 def chitchat() -> list[str]:
     """The command that runs a chitchat node."""
     _run(_tool("cargo"), "build", "--release", "--locked", "--target-dir", BUILD / "rust", cwd=HERE / "rust")
