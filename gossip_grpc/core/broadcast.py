@@ -24,7 +24,7 @@ from __future__ import annotations
 
 import random
 from collections import deque
-from collections.abc import Callable, Collection, Iterable, Iterator, Sequence
+from collections.abc import Callable, Collection, Iterable, Iterator, Sequence, Sized
 from dataclasses import dataclass, field
 from heapq import heappop, heappush
 from itertools import islice
@@ -63,8 +63,8 @@ _BYTES_PER_RECENT_RECORD, _BYTES_PER_TREE, _BYTES_PER_MISSING_DOT = 600, 400, 40
 TREE_TTL = 3600.0
 """Seconds after which a node discards its part of a tree, so that trees adapt to changes in the network."""
 
-MEMBERSHIP_DELAY_FACTOR, MAX_MEMBERSHIP_DELAY = 6.0, 2.0
-"""A node that is behind batches membership records for six times its lag, up to two seconds.
+MIN_BACKOFF_FACTOR, BACKOFF_FACTOR_PER_MEMBER, MAX_BACKOFF = 6.0, 0.2, 2.0
+"""A node that is behind puts off announcements, grafts and membership records by a multiple of its lag, up to 2 s.
 
 When many members join or fail together, each record has a writer without a tree, and would flood the cluster by itself.
 These batches go to all neighbours, since pruning and announcing would only add messages.
@@ -183,6 +183,7 @@ class Broadcast:
         covers: tells whether this node has already seen a write.
         interval: seconds for which new records are batched under load. The first record is sent immediately.
         lag: tells whether this node is behind.
+        members: the member list. Each message of a flood competes with more others in a larger cluster.
 
     Attributes:
         links: for each linked neighbour, whether it is in another zone.
@@ -196,6 +197,7 @@ class Broadcast:
         interval: float,
         rng: random.Random,
         lag: LoopLagDetector | None = None,
+        members: Sized = (),
     ) -> None:
         self.links: dict[str, bool] = {}
         self.now = float("-inf")
@@ -204,6 +206,7 @@ class Broadcast:
         self._interval = interval
         self._rng = rng
         self._lag = lag or LoopLagDetector()
+        self._members = members
         self._trees: dict[str, _BroadcastTree] = {}
         self._recent: dict[Dot, _RecentRecord] = {}
         self._recent_bytes = 0
@@ -270,10 +273,13 @@ class Broadcast:
             self._held_until = until
         self._held_count += 1
 
+    def _backoff(self) -> float:
+        factor = max(MIN_BACKOFF_FACTOR, BACKOFF_FACTOR_PER_MEMBER * len(self._members))
+        return min(factor * self._lag.seconds, MAX_BACKOFF)
+
     def _push_deadline(self) -> float:
         if not self._has_urgent:
-            delay = min(MEMBERSHIP_DELAY_FACTOR * self._lag.seconds, MAX_MEMBERSHIP_DELAY)
-            return max(self._next_push + delay, self._burst_due)
+            return max(self._next_push + self._backoff(), self._burst_due)
         return self._held_until if len(self._fresh.waiting) == self._held_count else self._next_push
 
     def announce_records(self, records: Sequence[Record], source: str | None, now: float) -> None:
@@ -311,7 +317,7 @@ class Broadcast:
         writers = {recent.dot.origin.node_id for recent in recents}
         can_wait = len(self._unannounced.waiting) < MAX_DEFERRED_DOTS and is_broadcast
         can_wait = can_wait and all(recent.record.kind not in SYSTEM_KINDS for recent in recents)
-        self._announcements.record_writes(writers, now, can_wait=can_wait)
+        self._announcements.record_writes(writers, now, can_wait=can_wait, backoff=self._backoff())
 
     # Messages from neighbours
 
@@ -357,7 +363,9 @@ class Broadcast:
                 if missing is None:
                     if len(self._missing) >= MAX_MISSING_DOTS:
                         break
-                    missing = self._missing[dot] = _MissingRecord(now, now + self.graft_timeout.seconds)
+                    missing = self._missing[dot] = _MissingRecord(
+                        now, now + self.graft_timeout.seconds + self._backoff()
+                    )
                 if name not in missing.holders and name not in missing.asked:
                     missing.holders.append(name)
         if is_late:
@@ -496,7 +504,7 @@ class Broadcast:
                 continue  # already merged, or left to anti-entropy
             missing.holders.remove(holder)
             missing.asked.append(holder)
-            missing.due = now + self.graft_timeout.seconds
+            missing.due = now + self.graft_timeout.seconds + self._backoff()
             self._missing[dot] = missing
             grafts.setdefault(holder, []).append(dot)
             self._make_eager(dot.origin.node_id, holder)

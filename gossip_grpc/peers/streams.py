@@ -93,7 +93,7 @@ class SendQueue:
             while self._frames:
                 yield self._take_batch()
                 # The peer waits for a CPU for each message, however small. It would fall behind and seem dead.
-                if self._loop_lag.is_overloaded(asyncio.get_running_loop().time()) and not self.is_closing:
+                if self._loop_lag.is_overloaded and not self.is_closing:
                     await asyncio.sleep(BATCH_DELAY)
             if self.is_closing:
                 return

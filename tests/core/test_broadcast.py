@@ -499,3 +499,16 @@ def test_data_and_local_writes_do_not_wait_for_a_batch_of_membership_records() -
     refutation = Store(A).write(Kind.MEMBER, A.node_id, Member(2, "a:1"), 0.0)
     node.push_records([refutation], None, 0.11)
     assert node.take_messages(0.11)["x"] == [Records([refutation])]
+
+
+def test_a_node_that_is_behind_does_not_announce_each_write_of_a_slow_writer() -> None:
+    node, announced = Node("parent", "lazy"), []
+    node.on_prune("lazy", [FIRST.dot], 0.0)
+    for _ in range(2):
+        node.lag.record_lag(0.2, 0.0)
+    for tenths in range(150):
+        if tenths % 10 == 0 and tenths < 120:
+            node.receive("parent", [register("k", "v", A, 1 + tenths // 10)], tenths / 10)
+        announced += [len(have.dots) for have in node.take_messages(tenths / 10).get("lazy", ())]
+    assert sum(announced) == 12
+    assert len(announced) <= 3

@@ -970,6 +970,6 @@ def test_a_node_skips_most_rounds_while_its_neighbours_agree(monkeypatch: pytest
 def test_probes_wait_longer_while_two_nodes_are_slow(slow: str, at: float, seconds: float) -> None:
     engine = engine_of(B)
     for name in slow:
-        engine.failure_detection.record_delay(name, 2.0, at)
+        engine.failure_detection.health.record_delay(name, 2.0, at)
     (ping,) = until(engine, 3.5)
     assert ping.timeout == seconds

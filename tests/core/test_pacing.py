@@ -114,10 +114,15 @@ def test_an_idle_round_moves_towards_the_heartbeat_within_its_jitter(heartbeat: 
     assert timer.deadline == deadline
 
 
-def test_a_neighbour_that_differs_twice_ends_the_agreement() -> None:
-    quiet = QuietPeriod("a")
-    heartbeats = [True, True, True, False, True, True, False]
-    assert [quiet.record_heartbeat(matches=one, monitored=3, peers=99) for one in heartbeats] == [True] * 6 + [False]
+def test_a_second_differing_heartbeat_causes_one_round_in_a_large_cluster() -> None:
+    quiet, skipped = QuietPeriod("a"), []
+    for matches in [True, True, True, False, True, True, False, True]:
+        agrees = quiet.record_heartbeat(matches=matches, monitored=3, peers=99)
+        skipped.append(quiet.skip_round(is_converged=agrees, peers=99))
+    assert skipped == [True] * 6 + [False] * 2
+    quiet.record_round()
+    assert quiet.skip_round(is_converged=True, peers=99)
+    assert not quiet.record_heartbeat(matches=False, monitored=3, peers=5)
 
 
 # Probes

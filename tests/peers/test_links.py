@@ -305,16 +305,13 @@ async def test_a_full_send_queue_drops_frames_but_no_heartbeats(monkeypatch: pyt
 
 
 @pytest.mark.parametrize(
-    ("late_at", "is_crowded"), [([], False), ([8, 9], False), ([1, 8, 9], True), ([-1, 8, 9], False)]
+    ("lags", "is_overloaded"), [([5.0], False), ([0.09] * 6, False), ([0.11, 0, 0.11], True), ([1, 1] + [0] * 5, False)]
 )
-def test_a_host_is_overloaded_if_three_timers_were_late_within_ten_seconds(
-    late_at: list[float], is_crowded: bool
-) -> None:
-    crowding = LoopLagDetector()
-    for at in late_at:
-        crowding.record_lag(0.11, at)
-        crowding.record_lag(0.09, at)
-    assert crowding.is_overloaded(10.0) is is_crowded
+def test_a_node_is_overloaded_while_its_timers_keep_firing_very_late(lags: list[float], is_overloaded: bool) -> None:
+    detector = LoopLagDetector()
+    for now, lag in enumerate(lags):
+        detector.record_lag(lag, now)
+    assert detector.is_overloaded is is_overloaded
 
 
 async def test_an_overloaded_host_delays_frames_to_batch_them() -> None:
@@ -333,6 +330,6 @@ async def test_an_overloaded_host_delays_frames_to_batch_them() -> None:
 
 async def test_a_node_with_late_timers_detects_that_its_host_is_overloaded(node: Node) -> None:
     async with asyncio.timeout(DEADLINE):
-        while not node.driver.streams.loop_lag.is_overloaded(node.driver.now()):
+        while not node.driver.streams.loop_lag.is_overloaded:
             time.sleep(0.5)  # noqa: ASYNC251  simulates waiting for a CPU
             await asyncio.sleep(0)

@@ -12,6 +12,7 @@ import random
 from gossip_grpc.core.broadcast import Broadcast
 from gossip_grpc.core.crdt.members import accusation_of
 from gossip_grpc.core.liveness.accusations import AccusationWriter
+from gossip_grpc.core.liveness.local_health import LocalHealth
 from gossip_grpc.core.liveness.probing import MemberProber
 from gossip_grpc.core.liveness.reaping import MemberReaper
 from gossip_grpc.core.members.membership import MemberChange, Membership, MemberState, Peer
@@ -35,14 +36,8 @@ Heartbeats missed during that time are no evidence against peers. Otherwise over
 which adds to their load.
 """
 
-TIMEOUT_MULTIPLIER = 4
-"""Factor on observed delays to get a timeout."""
-
 MAX_VERIFICATION_PROBES = 16
 """Maximum number of members known only from the disk that are probed at a time."""
-
-MAX_DELAY_SAMPLES, DELAY_SAMPLE_TTL = 8, 30.0
-"""The latest delay is kept for up to 8 nodes, each for 30 seconds. The TTL also caps the probe timeout."""
 
 GONE_STATES = (MemberState.DEAD, MemberState.LEFT)
 
@@ -71,11 +66,12 @@ class FailureDetection:
         now: float,
     ) -> None:
         self.detector = PhiAccrualDetector(settings)
+        self.health = LocalHealth(store, lag)
         self._store = store
         self._membership = membership
         self._accusations = AccusationWriter(store, broadcast, self.detector)
         self.prober = MemberProber(
-            store, membership, reachability, self.detector, self._accusations, outbox, self._inquiry_timeout, lag, rng
+            store, membership, reachability, self.detector, self._accusations, outbox, self.health, rng
         )
         self.reaper = MemberReaper(store, membership, self._accusations, settings)
         self._outbox = outbox
@@ -89,7 +85,6 @@ class FailureDetection:
         self._heartbeat_number = 0
         self._monitor_index = 0  # rotates the heartbeats among the monitors
         self._stable_digest: tuple[int, float] = (-1, now)  # the local digest hash, and when it was first seen
-        self._delays: dict[str, tuple[float, float]] = {}  # node id -> (expiry time, delay in seconds)
 
     @property
     def next_heartbeat(self) -> float:
@@ -118,19 +113,12 @@ class FailureDetection:
             return
         self._next_heartbeat = now
         self._has_stalled = late > self._settings.heartbeat_interval
-        self.record_delay(self._store.origin.node_id, late, now)
+        self.health.record_delay(self._store.origin.node_id, late, now)
         self.detector.discount_local_pause(now, late)
         self.prober.discount_local_pause(now, late)
         self._membership.discount_local_pause(late)
         if late > self._settings.acceptable_pause:
             self._outbox.notice("this process stood still", "warning", seconds=round(late, 3))
-
-    def record_delay(self, node_id: str, seconds: float, now: float) -> None:
-        """Record a peer's response time, or the length of a local pause. Both can extend probe timeouts."""
-        self._delays.pop(node_id, None)
-        self._delays[node_id] = now + DELAY_SAMPLE_TTL, seconds
-        if len(self._delays) > MAX_DELAY_SAMPLES:
-            del self._delays[next(iter(self._delays))]
 
     def on_heartbeat(self, sender: Origin, message: Heartbeat, now: float, *, agrees: bool) -> None:
         """Handle a heartbeat. The sender considers this node its monitor, which the local view may not confirm yet."""
@@ -175,7 +163,7 @@ class FailureDetection:
     def _join_inquiry(self, target: Origin, now: float) -> None:
         """Another node misses a member. A death needs two accusers, so a monitor starts its own inquiry at once."""
         self.check_local_pause(now)
-        if self._lag.is_overloaded(now):  # each late heartbeat would multiply into a dozen calls
+        if self._lag.is_overloaded:  # each late heartbeat would multiply into a dozen calls
             return
         peer = self.detector.peers.get(target.node_id)
         if peer is not None and peer.origin == target and peer.phase is Phase.LISTENING:
@@ -302,7 +290,7 @@ class FailureDetection:
             if change.before is MemberState.ALIVE
             for record in self._membership.accusations(change.node_id).values()
         }
-        if reasons - PROCESS_GONE_REASONS and not self._lag.is_overloaded(now):
+        if reasons - PROCESS_GONE_REASONS and not self._lag.is_overloaded:
             self.prober.scout_members(self.detector.peers, now)
         elif reasons:  # a crash closes links, so only members without one can have crashed unnoticed
             names = [name for name in self.detector.peers if not self.detector.has_open_link(name)]
@@ -333,21 +321,8 @@ class FailureDetection:
         self._stats.heartbeats_sent += len(monitors)
         self._outbox.add(*(Send(name, message) for name in monitors))
 
-    def overload_timeout(self) -> float:
-        """Seconds that any response may take, judging by recent delays.
-
-        If two nodes were slow recently, their host or the network may be overloaded, and all members get more time
-        (Lifeguard: Dadgar, Phillips and Currey, 2018). One slow node is no evidence about the others.
-        """
-        delays = sorted([0.0, 0.0, *(seconds for until, seconds in self._delays.values() if until > self._store.now)])
-        return min(TIMEOUT_MULTIPLIER * delays[-2], DELAY_SAMPLE_TTL)
-
-    def _inquiry_timeout(self) -> float:
-        """Like `overload_timeout`, but also considers the local lag, which shows sooner than slow responses."""
-        return max(self.overload_timeout(), self._lag.call_delay)
-
     def _probe_timeout(self) -> float:
-        return max(self._settings.relay_timeout, self._inquiry_timeout())
+        return max(self._settings.relay_timeout, self.health.score)
 
 
 def _is_down(change: MemberChange, stage: Stage) -> bool:

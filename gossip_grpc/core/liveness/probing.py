@@ -21,17 +21,17 @@ sends only host probes, which need no TLS handshake, to the members that it moni
 from __future__ import annotations
 
 import random
-from collections.abc import Callable, Iterable
+from collections.abc import Iterable
 from math import inf
 
 from gossip_grpc.core.liveness.accusations import AccusationWriter
 from gossip_grpc.core.liveness.inquiry import HostState, Inquiry, InquiryState
+from gossip_grpc.core.liveness.local_health import LocalHealth
 from gossip_grpc.core.members.membership import Membership
 from gossip_grpc.core.members.peer_selection import sample_peers
 from gossip_grpc.core.members.phi_accrual import MAX_EXCUSED_SILENCE, Phase, PhiAccrualDetector
 from gossip_grpc.core.members.reachability import ReachabilityTracker
 from gossip_grpc.core.messages import Call, HostProbe, Outbox, ProbeRequest
-from gossip_grpc.core.model.loop_lag import LoopLagDetector
 from gossip_grpc.core.model.records import UnreachableReason
 from gossip_grpc.core.replica.store import Store
 
@@ -52,11 +52,7 @@ OUTAGE_RETRY_DELAY = 0.25
 
 
 class MemberProber:
-    """Runs this node's inquiries.
-
-    Args:
-        overload_timeout: returns the seconds that any response may currently take.
-    """
+    """Runs this node's inquiries."""
 
     def __init__(
         self,
@@ -66,8 +62,7 @@ class MemberProber:
         detector: PhiAccrualDetector,
         accusations: AccusationWriter,
         outbox: Outbox,
-        overload_timeout: Callable[[], float],
-        lag: LoopLagDetector,
+        health: LocalHealth,
         rng: random.Random,
     ) -> None:
         self.inquiries: dict[str, Inquiry] = {}
@@ -78,8 +73,7 @@ class MemberProber:
         self._settings = detector.settings
         self._accusations = accusations
         self._outbox = outbox
-        self._overload_timeout = overload_timeout
-        self._lag = lag
+        self._health = health
         self._rng = rng
         self._scouted: dict[str, float] = {}  # when each recently scouted member may be scouted again
 
@@ -167,7 +161,7 @@ class MemberProber:
         """When a host counts as silent. While this node is behind, the response may be waiting unread."""
         if inquiry.host.state is not HostState.AWAITED:
             return inf
-        return inquiry.started_at + max(self._settings.probe_timeout, self._lag.call_delay / 2)
+        return inquiry.started_at + max(self._settings.probe_timeout, self._health.lag.call_delay / 2)
 
     def _take_over_silent_hosts(self, now: float) -> None:
         """Ask about the silent hosts that this node monitors or will monitor, and scout the hosts beyond them."""
@@ -197,13 +191,13 @@ class MemberProber:
 
     def _overload_delay(self) -> float:
         """Seconds by which calls are put off, so that heartbeats that are late for lack of CPU cause no more load."""
-        return min(max(self._overload_timeout() - self._settings.probe_timeout, 0.0), self._settings.acceptable_pause)
+        return min(max(self._health.score - self._settings.probe_timeout, 0.0), self._settings.acceptable_pause)
 
     def _schedule_calls(self, inquiry: Inquiry, start: float, pauses: int = 1) -> None:
         inquiry.direct.due = start
         if not inquiry.indirect.calls:
             inquiry.indirect.due = start + INDIRECT_PROBE_DELAY + self._overload_delay() / 2
-        response_time = max(MIN_RESPONSE_TIME, self._settings.probe_timeout / 2, self._overload_timeout())
+        response_time = max(MIN_RESPONSE_TIME, self._settings.probe_timeout / 2, self._health.score)
         inquiry.direct.end = start + pauses * self._settings.acceptable_pause + response_time
 
     def _send_due_calls(self, inquiry: Inquiry, now: float) -> None:
@@ -218,7 +212,7 @@ class MemberProber:
 
     def _probe_indirectly(self, inquiry: Inquiry, now: float) -> None:
         name, settings = inquiry.target.node_id, self._settings
-        timeout = max(settings.relay_timeout, self._overload_timeout())
+        timeout = max(settings.relay_timeout, self._health.score)
         inquiry.indirect.due = now + 2 * timeout
         if inquiry.reason is None and self._is_partitioned():
             return

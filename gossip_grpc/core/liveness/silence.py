@@ -54,7 +54,7 @@ class SilenceDetector:
             return
         monitors = self._membership.monitors.monitors_of(self._membership.node_id)
         if not self._is_probing or late > LOCAL_PAUSE_THRESHOLD:  # after a stall, responses may be waiting unread
-            timeout = max(self._settings.silence_probe_timeout, self._failure_detection.overload_timeout())
+            timeout = max(self._settings.silence_probe_timeout, self._failure_detection.health.peer_timeout)
             self._has_probed_all = self._is_probing
             self._probed_at, self._probes_end = now, now + timeout
             self._probe_members(monitors if self._has_probed_all else monitors[:1])

@@ -28,19 +28,24 @@ class AnnouncementTimer:
     def __init__(self, rng: random.Random) -> None:
         self.deadline = inf
         self._rng = rng
+        self._is_deferred = False
         self._delay = self._earliest = self._latest = 0.0
         self._last_writes: dict[str, float] = {}  # by writer, in this batch
         self._earlier_writes: dict[str, float] = {}  # the same for the previous batch
         self._responded: set[str] = set()
 
-    def record_writes(self, writers: AbstractSet[str], now: float, *, can_wait: bool) -> None:
-        """Record that the batch has grown by writes of these nodes, and whether it may still be put off."""
+    def record_writes(self, writers: AbstractSet[str], now: float, *, can_wait: bool, backoff: float) -> None:
+        """Record that the batch has grown by writes of these nodes, and whether it may still be put off.
+
+        `backoff` extends the interval in seconds. Otherwise a writer that is slowed down by a shortage of CPU would
+        seem to stop after each write, and the announcements would sustain that shortage.
+        """
         if not self._last_writes:
             self._delay = ANNOUNCE_INTERVAL * self._rng.uniform(0.5, 1.0)
             self._earliest, self._latest = now + self._delay, now + MAX_DEFERRED_INTERVALS * self._delay
         # A node cannot miss a stream of writes whose beginning it has never heard of.
         has_new_writer = any(
-            now - self._earlier_writes.get(writer, -inf) > ANNOUNCE_INTERVAL
+            now - self._earlier_writes.get(writer, -inf) > ANNOUNCE_INTERVAL + backoff
             for writer in writers
             if writer not in self._last_writes
         )
@@ -50,10 +55,12 @@ class AnnouncementTimer:
         self.deadline = self._latest
         if self._latest > self._earliest:
             self.deadline = min(self._latest, min(self._last_writes.values(), default=now) + self._delay)
+        self._is_deferred = self.deadline > self._earliest
+        self.deadline += backoff
 
     def try_respond(self, neighbour: str) -> bool:
         """Return whether to announce a deferred batch to a neighbour now. Once, or two nodes would never stop."""
-        if self.deadline <= self._earliest or neighbour in self._responded:
+        if not self._is_deferred or neighbour in self._responded:
             return False
         self._responded.add(neighbour)
         return True

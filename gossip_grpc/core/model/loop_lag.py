@@ -12,8 +12,11 @@ from math import inf
 MIN_LAG, LAG_SAMPLES = 0.02, 6
 """A node is *behind* if two of its last `LAG_SAMPLES` timers fired more than `MIN_LAG` seconds late."""
 
-OVERLOAD_LAG, OVERLOAD_WINDOW = 0.1, 10.0
-"""A node is *overloaded* if three timers fired more than `OVERLOAD_LAG` s late within `OVERLOAD_WINDOW` s."""
+OVERLOAD_LAG = 0.1
+"""A node is *overloaded* if it is behind by more seconds than this."""
+
+RECOVERY_TIME = 10.0
+"""Seconds for which a node counts as recently behind."""
 
 WAITS_PER_CALL, MAX_CALL_DELAY = 24, 15.0
 """A call on a new connection waits for the CPU about 24 times. Timeouts grow by 24 lags, up to 15 seconds."""
@@ -30,7 +33,6 @@ class LoopLagDetector:
         self.seconds = 0.0
         self._behind_at = -inf
         self._samples = deque([0.0], maxlen=LAG_SAMPLES)
-        self._late = deque([-inf] * 3, maxlen=3)
 
     def record_lag(self, lateness: float, now: float) -> None:
         """Record that a timer fired `lateness` seconds late."""
@@ -38,8 +40,6 @@ class LoopLagDetector:
         self.seconds = sorted(self._samples)[-2]
         if self.seconds:
             self._behind_at = now
-        if lateness > OVERLOAD_LAG:
-            self._late.append(now)
 
     @property
     def call_delay(self) -> float:
@@ -47,9 +47,10 @@ class LoopLagDetector:
         return min(WAITS_PER_CALL * self.seconds, MAX_CALL_DELAY)
 
     def was_recently_behind(self, now: float) -> bool:
-        """Whether the node was behind within the last `OVERLOAD_WINDOW`."""
-        return now - self._behind_at < OVERLOAD_WINDOW
+        """Whether the node was behind within the last `RECOVERY_TIME`."""
+        return now - self._behind_at < RECOVERY_TIME
 
-    def is_overloaded(self, now: float) -> bool:
+    @property
+    def is_overloaded(self) -> bool:
         """Whether the node is so far behind that even writes should be batched."""
-        return now - self._late[0] < OVERLOAD_WINDOW
+        return self.seconds > OVERLOAD_LAG

@@ -90,20 +90,28 @@ class QuietPeriod:
         self._phase = ring_position(node_id)
         self._intervals = 0
         self._matching_heartbeats = 0  # consecutive
+        self._is_round_due = False
 
     def record_heartbeat(self, *, matches: bool, monitored: int, peers: int) -> bool:
         """Record whether a heartbeat had the local digest hash, and return whether that counts as agreement.
 
         In a large cluster, a lone mismatch is nearly always a broadcast in flight. A lost write causes a second one.
+        That one makes a single round due, rather than one in each interval until the same member's next heartbeat.
         """
-        is_lone = peers > SMALL_CLUSTER_PEERS and self._matching_heartbeats >= monitored
+        is_large, is_lone = peers > SMALL_CLUSTER_PEERS, self._matching_heartbeats >= monitored
         self._matching_heartbeats = self._matching_heartbeats + 1 if matches else 0
-        return matches or is_lone
+        if is_large and not matches and not is_lone:
+            self._is_round_due = True
+        return matches or is_large
+
+    def record_round(self) -> None:
+        """Record that a timed round has started."""
+        self._is_round_due = False
 
     def skip_round(self, *, is_converged: bool, peers: int) -> bool:
         """Count an interval, and return whether it needs no round."""
         self._intervals = self._intervals + 1 if is_converged else 0
-        if not is_converged:
+        if not is_converged or self._is_round_due:
             return False
         if peers > SMALL_CLUSTER_PEERS:  # all nodes become quiet together, so each takes another interval
             return (self._intervals + self._phase) % IDLE_ROUND_PERIOD != 0

@@ -40,7 +40,8 @@ from collections.abc import Callable
 from functools import partial
 from typing import cast
 
-from gossip_grpc.core.liveness.failure_detection import TIMEOUT_MULTIPLIER, FailureDetection
+from gossip_grpc.core.liveness.failure_detection import FailureDetection
+from gossip_grpc.core.liveness.local_health import TIMEOUT_MULTIPLIER
 from gossip_grpc.core.members.membership import Membership, Peer
 from gossip_grpc.core.members.peer_selection import RoundRobin, SelectorKind, select_unreachable_peer
 from gossip_grpc.core.messages import (
@@ -237,6 +238,7 @@ class Scheduler:
             if self._try_start(now):
                 self.start_round(self._membership.peer(self._select_peer(reachable)), now)
                 self._unanswered_rounds += 1
+                self._quiet.record_round()
             # If most members have just died, or are forged, random choices would not find a survivor for minutes.
             if (
                 self._unanswered_rounds > MAX_UNANSWERED_ROUNDS
@@ -380,7 +382,7 @@ class Scheduler:
         self._unanswered_rounds = 0
         self._remember_peer(sender.node_id)
         latency = now - current.begun
-        self._failure_detection.record_delay(sender.node_id, latency, now)
+        self._failure_detection.health.record_delay(sender.node_id, latency, now)
         self._backoff.record_latency(latency, now)
         if latency > SLOW_RESPONSE_THRESHOLD:
             current.timeout = min(TIMEOUT_MULTIPLIER * latency, MAX_RESPONSE_TIMEOUT)
