@@ -24,6 +24,7 @@ from dataclasses import replace
 from itertools import permutations
 
 from bench.peers import programs
+from bench.peers.daemons import DaemonMember, daemon_command
 from bench.peers.nodes import CONCURRENT_STARTS, Member
 from bench.results import Benchmark, Measurement, repeated
 from bench.simulated_failures import TIMEOUT, WARM_UP, simulate_failure
@@ -52,7 +53,8 @@ class HostCluster:
     def __init__(self, network: Network, commands: Commands) -> None:
         self.network = network
         hosts = [network.add() for _ in range(HOSTS)]
-        self.hosts = {Member(f"n{number}", host.peer_address): host for number, host in enumerate(hosts, 1)}
+        kind = DaemonMember if "gossip_grpc" in commands[0] else Member
+        self.hosts = {kind(f"n{number}", host.peer_address): host for number, host in enumerate(hosts, 1)}
         self.members = list(self.hosts)
         self._commands = commands
         self._starts = asyncio.Semaphore(CONCURRENT_STARTS)
@@ -129,12 +131,14 @@ def count_deaths(observers: Sequence[Member], targets: Sequence[Member], since: 
 @contextlib.asynccontextmanager
 async def _start_cluster(commands: Commands, profile: str = "lan") -> AsyncIterator[HostCluster]:
     with Network() as network, tempfile.NamedTemporaryFile() as key:
-        prefix = ["env", f"BENCH_PROFILE={profile}"]
+        prefix = ["env", f"GOSSIP_PROFILE={profile}"]
         if os.environ.get("GOSSIP_BENCH_TLS") == "1":
             await asyncio.to_thread(
                 subprocess.run, [sys.executable, "-m", "gossip_grpc", "key", "new"], stdout=key, check=True
             )
-            prefix.append(f"BENCH_KEY_FILE={key.name}")
+            prefix.append(f"GOSSIP_CLUSTER_KEY_FILE={key.name}")
+        else:
+            prefix.append("GOSSIP_INSECURE=on")
         cluster = HostCluster(network, [[*prefix, *command] for command in commands])
         try:
             await cluster.start_member(cluster.members[0])
@@ -222,10 +226,10 @@ async def _measure_accuracy(who: str, commands: Commands) -> list[Measurement]:
 
 
 def _select_systems(*others: str) -> Iterator[tuple[str, Commands]]:
-    ours: dict[str, Commands] = {"gossip-grpc": [programs.gossip_grpc()]}
+    ours: dict[str, Commands] = {"gossip-grpc": [daemon_command()]}
     if python := os.environ.get("GOSSIP_BENCH_PREVIOUS"):
-        previous = [python, str(programs.HERE / "gossip_node.py")]  # `-m` would import this checkout's package
-        ours |= {"previous": [previous], "mixed": [previous, programs.gossip_grpc()]}
+        previous = daemon_command(python)
+        ours |= {"previous": [previous], "mixed": [previous, daemon_command()]}
     for name in os.environ.get("GOSSIP_BENCH_SYSTEMS", ",".join([*ours, *others])).split(","):
         try:
             yield name, ours.get(name) or [programs.NODES[name]()]

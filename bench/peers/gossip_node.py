@@ -3,9 +3,7 @@
 from __future__ import annotations
 
 import asyncio
-import os
 import sys
-from typing import Any
 
 from gossip_grpc import Config, Node
 from gossip_grpc.client import KeyValueEventKind, MemberStatus
@@ -26,12 +24,7 @@ async def _print_keys(node: Node) -> None:
 
 
 async def main(name: str, address: str, *seeds: str) -> None:
-    key_file = os.environ.get("BENCH_KEY_FILE")
-    settings: dict[str, Any] = {"cluster_key_file": key_file} if key_file else {"insecure": True}
-    settings["profile"] = os.environ.get("BENCH_PROFILE", "lan")
-    config = Config(
-        node_id=name, peer_listen=address, client_listen="127.0.0.1:0", join=seeds, log_level="error", **settings
-    )
+    config = Config(node_id=name, peer_listen=address, client_listen="127.0.0.1:0", join=seeds, log_level="error")
     async with Node(config) as node:
         printers = [asyncio.create_task(_print_members(node)), asyncio.create_task(_print_keys(node))]
         await node.wait_ready()

@@ -17,6 +17,7 @@ from pathlib import Path
 
 from bench import processes
 from bench.peers import nodes, programs
+from bench.peers.daemons import DaemonMember, daemon_command
 from bench.results import Benchmark, Measurement, at_most
 from gossip_grpc.embedding.node import run_loop
 
@@ -58,12 +59,13 @@ async def _wait_for_all(members: Sequence[nodes.Member], events: Sequence[str]) 
         return math.inf
 
 
-async def _write_paced(members: Sequence[nodes.Member], prefix: str) -> float:
+async def _write_paced(members: Sequence[nodes.Member], prefix: str) -> str:
+    """Write the keys, and return the event of the last one."""
     begun = time.monotonic()
     for number in range(WRITES):
         await asyncio.sleep(begun + number * WRITE_INTERVAL - time.monotonic())
-        members[1].write(f"{prefix}-{number}")
-    return await _wait_for_all(members, [f"got {prefix}-{WRITES - 1}"]) - begun
+        await members[1].write(f"{prefix}-{number}")
+    return f"got {prefix}-{WRITES - 1}"
 
 
 async def _wait_until_idle(members: Sequence[nodes.Member], idle: float) -> float:
@@ -90,20 +92,23 @@ def _on_one_core(members: Sequence[nodes.Member]) -> Iterator[None]:
     confine(os.sched_getaffinity(0))
 
 
-async def _measure(command: Sequence[str]) -> tuple[float, ...]:
+async def _measure(command: Sequence[str], kind: type[nodes.Member]) -> tuple[float, ...]:
     """One value for each of `ROWS`."""
-    async with nodes.cluster(command, SIZE) as members:
+    async with nodes.cluster(command, SIZE, kind) as members:
         await asyncio.sleep(SETTLE_SECONDS)
         idle = await _used_cores(members, IDLE_SECONDS)
 
         before, begun = _cpu_seconds(members), time.monotonic()
-        await _write_paced(members, "key")
+        last = await _write_paced(members, "key")
+        await _wait_for_all(members[::10], [last])  # a sample, because polling costs a daemon CPU time
         await asyncio.sleep(AFTERMATH_SECONDS)
         per_write = (_cpu_seconds(members) - before - idle * (time.monotonic() - begun)) / SIZE / WRITES
 
         with _on_one_core(members):
             confined_idle = await _used_cores(members, RECOVERY_WINDOW)
-            writing = await _write_paced(members, "confined")
+            begun = time.monotonic()
+            last = await _write_paced(members, "confined")
+            writing = await _wait_for_all(members, [last]) - begun
             recovery = await _wait_until_idle(members, confined_idle)
 
         victims = random.Random(1).sample(members[2:], SIZE // 10)
@@ -122,13 +127,14 @@ def run(runs: int) -> list[Measurement]:
     for name in SYSTEMS:
         print(f"{name}, {SIZE} nodes ...", file=sys.stderr)
         try:
-            command = programs.NODES[name]()
-            results = [run_loop(_measure(command)) for _ in range(runs)]
+            is_ours = name == "gossip-grpc"
+            command, kind = (daemon_command(), DaemonMember) if is_ours else (programs.NODES[name](), nodes.Member)
+            results = [run_loop(_measure(command, kind)) for _ in range(runs)]
         except (programs.Missing, TimeoutError) as error:
             print(f"{name} is skipped: {str(error) or 'its cluster did not form'}", file=sys.stderr)
             continue
         for (what, unit, target), values in zip(ROWS, zip(*results, strict=True), strict=True):
-            found.append(Measurement(what, unit, values, target if name == "gossip-grpc" else None, who=name))
+            found.append(Measurement(what, unit, values, target if is_ours else None, who=name))
     return found
 
 

@@ -45,7 +45,12 @@ class Member:
         self._reading: asyncio.Task[None]
 
     async def start(self, command: Sequence[str], seeds: Sequence[str]) -> None:
-        self.process = await asyncio.create_subprocess_exec(
+        self.process = await self._spawn(command, seeds)
+        self._reading = asyncio.create_task(self._read())
+        await self.until("ready")
+
+    async def _spawn(self, command: Sequence[str], seeds: Sequence[str]) -> asyncio.subprocess.Process:
+        return await asyncio.create_subprocess_exec(
             *command,
             self.name,
             self.address,
@@ -54,19 +59,20 @@ class Member:
             stdout=asyncio.subprocess.PIPE,
             stderr=asyncio.subprocess.DEVNULL,
         )
-        self._reading = asyncio.create_task(self._read())
-        await self.until("ready")
+
+    def _parse_event(self, line: bytes) -> str:
+        return line.decode().strip()
 
     async def _read(self) -> None:
         assert self.process.stdout is not None  # noqa: S101  it is a pipe
         async for line in self.process.stdout:
-            at = time.monotonic()
-            word, _, name = line.decode().strip().partition(" ")
+            at, event = time.monotonic(), self._parse_event(line)
+            word, _, name = event.partition(" ")
             if word in ("up", "dead") and self.views.get(name, ("",))[0] != word:
                 self.views[name] = word, at
                 self.deaths += [(name, at)] * (word == "dead")
             async with self.changed:
-                self.noticed.setdefault(line.decode().strip(), at)
+                self.noticed.setdefault(event, at)
                 self.changed.notify_all()
 
     async def until(self, what: str) -> float:
@@ -75,7 +81,7 @@ class Member:
             await self.changed.wait_for(lambda: what in self.noticed)
         return self.noticed[what]
 
-    def write(self, key: str) -> None:
+    async def write(self, key: str) -> None:
         assert self.process.stdin is not None  # noqa: S101  it is a pipe
         self.process.stdin.write(f"{key}\n".encode())
 
@@ -114,13 +120,13 @@ class Network:
 
 
 @contextlib.asynccontextmanager
-async def cluster(command: Sequence[str], count: int) -> AsyncIterator[list[Member]]:
+async def cluster(command: Sequence[str], count: int, kind: type[Member] = Member) -> AsyncIterator[list[Member]]:
     """Start nodes with `command`, and wait until all know each other."""
     with contextlib.ExitStack() as held:
         sockets = [held.enter_context(socket.socket()) for _ in range(count)]
         for one in sockets:
             one.bind(("127.0.0.1", 0))
-        members = [Member(f"n{index}", f"127.0.0.1:{one.getsockname()[1]}") for index, one in enumerate(sockets)]
+        members = [kind(f"n{index}", f"127.0.0.1:{one.getsockname()[1]}") for index, one in enumerate(sockets)]
     first, *others = members
     at_once = asyncio.Semaphore(CONCURRENT_STARTS)
 
@@ -148,7 +154,7 @@ async def spread(members: Sequence[Member], writes: int, prefix: str = "key") ->
     took = []
     for number in range(WARMUP_WRITES + writes):
         begun = time.monotonic()
-        members[0].write(f"{prefix}-{number}")
+        await members[0].write(f"{prefix}-{number}")
         try:
             took.append(max([await member.until(f"got {prefix}-{number}") for member in members]) - begun)
         except TimeoutError:
