@@ -214,7 +214,7 @@ def test_only_settings_with_a_flag_can_be_given_as_one() -> None:
         "cluster cluster_key_file data_dir dns_listen gossip_interval http_listen insecure join log_format "
         "log_level "
         "node_id peer_listen peer_tls_ca peer_tls_cert peer_tls_key peer_tls_name profile selector services_file "
-        "strategy tags zone"
+        "strategy tags voter zone"
     )
     assert SETTINGS["tags"].flag == "--tag"
     for name in ("max_records", "nonsense"):
