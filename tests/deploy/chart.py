@@ -218,6 +218,12 @@ def test_several_empty_pods_wait_for_dns(given: dict[str, Any], expected: str) -
     assert node_settings.load(flags={}, environ=render_variables(given), file=None).config.bootstrap_alone == expected
 
 
+@pytest.mark.parametrize(("kind", "has_grace"), [("StatefulSet", True), ("DaemonSet", False)])
+def test_instances_outlive_only_a_central_node(kind, has_grace):
+    config = node_settings.load(flags={}, environ=render_variables({"kind": kind}), file=None).config
+    assert bool(config.failover_grace) == has_grace
+
+
 def render_variables(values: dict[str, Any]) -> dict[str, str]:
     found = render(values)
     node = next(pods(found))["containers"][0]

@@ -29,7 +29,7 @@ spec:
         - port: clients
 
 ---
-# Defaults that depend on the number of replicas. They are not in the pod template, so that scaling restarts no pod.
+# Defaults that depend on the kind and the replicas. They are not in the pod template, so that scaling restarts no pod.
 apiVersion: v1
 kind: ConfigMap
 metadata:
@@ -41,6 +41,8 @@ metadata:
 data:
   # Empty pods wait for DNS, instead of each serving as a cluster of one.
   GOSSIP_BOOTSTRAP_ALONE: if-resolved
+  # Pods use the node on their own machine, so their instances must disappear with that machine.
+  GOSSIP_FAILOVER_GRACE: "0"
 
 ---
 # Where nodes find each other: the addresses of all pods, ready or not, for it is by their peers that they become ready.

@@ -47,7 +47,7 @@ spec:
       app.kubernetes.io/instance: gossip-grpc
 
 ---
-# Defaults that depend on the number of replicas. They are not in the pod template, so that scaling restarts no pod.
+# Defaults that depend on the kind and the replicas. They are not in the pod template, so that scaling restarts no pod.
 apiVersion: v1
 kind: ConfigMap
 metadata:

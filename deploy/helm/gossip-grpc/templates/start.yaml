@@ -1,4 +1,4 @@
-# Defaults that depend on the number of replicas. They are not in the pod template, so that scaling restarts no pod.
+# Defaults that depend on the kind and the replicas. They are not in the pod template, so that scaling restarts no pod.
 apiVersion: v1
 kind: ConfigMap
 metadata:
@@ -10,4 +10,8 @@ data:
   {{- else }}
   # Empty pods wait for DNS, instead of each serving as a cluster of one.
   GOSSIP_BOOTSTRAP_ALONE: if-resolved
+  {{- end }}
+  {{- if eq .Values.kind "DaemonSet" }}
+  # Pods use the node on their own machine, so their instances must disappear with that machine.
+  GOSSIP_FAILOVER_GRACE: "0"
   {{- end }}
