@@ -96,7 +96,7 @@ site-serve: $(VENV)/dev.stamp ## Serve the site on http://127.0.0.1:8000 while y
 
 clean: ## Remove all environments, tools and build output
 	rm -rf .venv .tools .cache build dist .mypy_cache .pytest_cache .ruff_cache .hypothesis .coverage .coverage.*
-	cd examples/clients && rm -rf go/gen go/tour java/target python/.venv python/stubs rust/target \
+	cd examples/clients && rm -rf */proto java/target rust/target \
 	  typescript/dist typescript/node_modules typescript/src/gen
 	find . -name __pycache__ -type d -not -path './.git/*' -prune -exec rm -rf {} +
 
@@ -161,9 +161,8 @@ wheel-check: .tools/build.stamp ## Build the wheel, install it, and use it
 
 ##@ Release checks that .ci/run adds when their inputs have changed
 
-clients: $(VENV)/run.stamp .tools/buf-$(BUF_VERSION).stamp ## Build the example clients, and run them against a cluster whose nodes fail
-	@$(BIN)/python examples/clients/run.py $(ARGS)
-	@$(BIN)/python examples/clients/minimal.py $(ARGS)
+clients: $(VENV)/test.stamp ## Build the example services, and run them against a cluster whose nodes fail (needs root)
+	@$(BIN)/pytest tests/stock_clients/programs.py $(ARGS)
 
 package: .tools/package.stamp ## Test the installed package (PYTHONS=all: on every Python it supports)
 	@.ci/package

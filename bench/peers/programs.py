@@ -37,9 +37,7 @@ def _go() -> Path:
     go, buf = _tool("go"), _tool("buf")
     place = BUILD / "go"
     shutil.copytree(HERE / "go", place, dirs_exist_ok=True)
-    example = ROOT / "examples" / "clients" / "go"
-    shutil.copy(example / "pipeline.go", place / "writes")
-    template = (example / "buf.gen.yaml").read_text().replace("../../../proto", str(ROOT / "proto"))
+    template = (HERE / "go" / "buf.gen.yaml").read_text().replace("../../../proto", str(ROOT / "proto"))
     (place / "buf.gen.yaml").write_text(template)
     _run(buf, "generate", "--timeout", "20m", cwd=place)
     _run(go, "build", "-o", "bin/", "./members", "./writes", cwd=place)

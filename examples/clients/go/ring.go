@@ -1,4 +1,4 @@
-package main
+package recipes
 
 import (
 	"cmp"
@@ -7,7 +7,7 @@ import (
 
 	"github.com/zeebo/xxh3"
 
-	gossipv1 "gossip.example/tour/gen/gossip/v1"
+	gossipv1 "github.com/gossip-grpc/gossip-grpc/gen/go/gossip/v1"
 )
 
 // Owners are the members that own a key, in order of preference. Python programs find the same ones with

@@ -1,4 +1,4 @@
-package main
+package recipes
 
 import (
 	"encoding/json"
@@ -9,7 +9,7 @@ import (
 
 	"google.golang.org/protobuf/encoding/protojson"
 
-	gossipv1 "gossip.example/tour/gen/gossip/v1"
+	gossipv1 "github.com/gossip-grpc/gossip-grpc/gen/go/gossip/v1"
 )
 
 // The file has the answers of all languages; tests/test_ring.py reads it too.

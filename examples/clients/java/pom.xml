@@ -4,7 +4,7 @@
          xsi:schemaLocation="http://maven.apache.org/POM/4.0.0 http://maven.apache.org/xsd/maven-4.0.0.xsd">
   <modelVersion>4.0.0</modelVersion>
   <groupId>example</groupId>
-  <artifactId>tour</artifactId>
+  <artifactId>shop</artifactId>
   <version>0</version>
   <packaging>jar</packaging>
 
@@ -57,9 +57,9 @@
   </dependencies>
 
   <build>
-    <finalName>tour</finalName>
+    <finalName>shop</finalName>
     <extensions>
-      <!-- Tells the platform, which names the protoc to take. -->
+      <!-- Detects the platform, to select the protoc binary. -->
       <extension>
         <groupId>kr.motd.maven</groupId>
         <artifactId>os-maven-plugin</artifactId>
@@ -72,11 +72,7 @@
         <artifactId>protobuf-maven-plugin</artifactId>
         <version>0.6.1</version>
         <configuration>
-          <protoSourceRoot>${project.basedir}/../../../proto</protoSourceRoot>
-          <!-- What nodes say to each other is no concern of clients. -->
-          <excludes>
-            <exclude>gossip/v1/peer.proto</exclude>
-          </excludes>
+          <protoSourceRoot>${project.basedir}/proto</protoSourceRoot>
           <protocArtifact>com.google.protobuf:protoc:${protobuf.version}:exe:${os.detected.classifier}</protocArtifact>
           <pluginId>grpc-java</pluginId>
           <pluginArtifact>io.grpc:protoc-gen-grpc-java:${grpc.version}:exe:${os.detected.classifier}</pluginArtifact>
@@ -90,7 +86,7 @@
           </execution>
         </executions>
       </plugin>
-      <!-- target/tour.jar, which finds what it needs in target/lib. -->
+      <!-- target/shop.jar, which finds its dependencies in target/lib. -->
       <plugin>
         <groupId>org.apache.maven.plugins</groupId>
         <artifactId>maven-jar-plugin</artifactId>
@@ -98,7 +94,7 @@
         <configuration>
           <archive>
             <manifest>
-              <mainClass>example.tour.Tour</mainClass>
+              <mainClass>Shop</mainClass>
               <addClasspath>true</addClasspath>
               <classpathPrefix>lib/</classpathPrefix>
             </manifest>

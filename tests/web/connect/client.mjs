@@ -39,6 +39,7 @@ for (const [name, transport] of Object.entries(transports)) {
   assert.equal(missing.code, Code.NotFound);
   const [detail] = missing.findDetails(schema.getMessage("google.rpc.ErrorInfo"));
   assert.equal(detail.reason, "KEY_NOT_FOUND");
+  if (name.startsWith("grpc-web")) assert.equal(missing.metadata.get("gossip-reason"), "KEY_NOT_FOUND");
 
   // Whom the port refuses reads what to do, whatever the protocol.
   const headers = { origin: "http://evil.example" };

@@ -1,4 +1,4 @@
-# What `go generate` makes of the schema.
+# The stubs of the write client.
 version: v2
 inputs:
   - directory: ../../../proto
