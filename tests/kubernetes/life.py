@@ -10,15 +10,13 @@ import base64
 import contextlib
 import datetime
 import json
-import subprocess
 import sys
 import tempfile
 import threading
 import time
-from collections.abc import Callable, Iterator, Mapping
+from collections.abc import Iterator
 from concurrent.futures import ThreadPoolExecutor
 from pathlib import Path
-from typing import Any
 
 import yaml
 
@@ -26,18 +24,29 @@ from gossip_grpc.security.cluster_key import Authority, new_key, parse_keys
 from gossip_grpc.version import __version__
 from tests import releases
 from tests.deploy.alerts import Prometheus
+from tests.kubernetes.commands import (
+    CHART,
+    IMAGE,
+    PYTHON,
+    ROOT,
+    WAIT_TIMEOUT,
+    apply,
+    ask,
+    helm,
+    kubectl,
+    members,
+    of,
+    pods,
+    run,
+    secret,
+    shown,
+    step,
+    wait_for_job,
+    wait_for_rollout,
+    wait_until,
+)
+from tests.kubernetes.one_address import check_one_address
 
-ROOT = Path(__file__).parents[2]
-CHART = ROOT / "deploy" / "helm" / "gossip-grpc"
-WAIT_TIMEOUT = "900s"
-IMAGE = ("--set", "image.tag=test", "--set", "image.pullPolicy=Never")
-PYTHON = "/usr/lib/gossip-grpc/bin/python"
-EXAMPLES = {
-    f"registry.example/team/gossip-grpc:{__version__}": "localhost/gossip-grpc:test",
-    "image: busybox": "image: localhost/gossip-grpc-debian:trixie",
-    "storage: 10Gi": "storage: 1Gi",
-}
-"""What docs/kubernetes.md names, and what there is here."""
 LOOKS = 6
 """Seconds within which nodes and clients see that a file has changed."""
 
@@ -62,93 +71,6 @@ FOREIGN = {
     "Certificate": "cert-manager.io",
 }
 """Kinds that others bring along, and whose they are."""
-
-
-def run(*command: str | Path, text: str = "", fails: bool = False) -> str:
-    """Run a command, which ends as it should."""
-    done = subprocess.run(command, input=text, capture_output=True, text=True, check=False)
-    assert (done.returncode != 0) == fails, f"{' '.join(map(str, command))}:\n{done.stdout}{done.stderr}"
-    return (done.stdout + done.stderr if fails else done.stdout).strip()
-
-
-def kubectl(*arguments: str, text: str = "", fails: bool = False) -> str:
-    return run("kubectl", *arguments, text=text, fails=fails)
-
-
-def apply(kind: str, name: str, version: str = "v1", **content: object) -> None:
-    """Make an object, or change it."""
-    made = {"apiVersion": version, "kind": kind, "metadata": {"name": name}, **content}
-    kubectl("apply", "--filename", "-", text=json.dumps(made))
-
-
-def secret(name: str, files: Mapping[str, str | bytes]) -> None:
-    """Create or update a Secret."""
-    raw = {file: text.encode() if isinstance(text, str) else text for file, text in files.items()}
-    apply("Secret", name, data={file: base64.b64encode(text).decode() for file, text in raw.items()})
-
-
-def helm(verb: str, name: str, *values: str, chart: Path = CHART) -> str:
-    """Install or upgrade a release, and wait until it is ready."""
-    return run("helm", verb, name, chart, "--wait", "--timeout", WAIT_TIMEOUT, *IMAGE, *values)
-
-
-def shown(name: str) -> str:
-    """A file from docs/kubernetes.md, or one of the backup manifests."""
-    text = (ROOT / "docs/kubernetes.md").read_text().partition(f"# {name}\n")[2].partition("```")[0]
-    text = text or (ROOT / "deploy/kubernetes/backups" / name).read_text()
-    for there, here in EXAMPLES.items():
-        text = text.replace(there, here)
-    return text
-
-
-def wait_until(condition: Callable[[], bool]) -> None:
-    """Poll for a state that `kubectl wait` cannot express."""
-    deadline = time.monotonic() + int(WAIT_TIMEOUT.removesuffix("s"))
-    while not condition():
-        assert time.monotonic() < deadline, f"not reached within {WAIT_TIMEOUT}"
-        time.sleep(1)
-
-
-def wait_for_job(job: str) -> None:
-    """Wait until a job has completed."""
-    kubectl("wait", "--for=condition=Complete", f"job/{job}", f"--timeout={WAIT_TIMEOUT}")
-
-
-@contextlib.contextmanager
-def step(text: str) -> Iterator[None]:
-    """Print a step and its duration."""
-    begun = time.monotonic()
-    print(f"{time.strftime('%T')} {text}", flush=True)
-    yield
-    print(f"{time.strftime('%T')}   done in {time.monotonic() - begun:.1f} s", flush=True)
-
-
-def of(name: str, path: str, kind: str = "pod") -> str:
-    """A field of an object."""
-    return kubectl("get", kind, name, "--output", f"jsonpath={{{path}}}")
-
-
-def pods(release: str = "gossip-grpc") -> list[str]:
-    """The nodes of a release."""
-    found = kubectl("get", "pods", f"--selector=app.kubernetes.io/instance={release}", "--output=name")
-    return [name.removeprefix("pod/") for name in found.split()]
-
-
-def ask(pod: str, *command: str, container: str = "node") -> str:
-    """Run a CLI command in a pod, and return its output."""
-    return kubectl("exec", pod, "--container", container, "--", "gossip-grpc", *command)
-
-
-def members(pod: str, container: str = "node") -> dict[str, str]:
-    """The zone of each live member in a node's view. Fails if any member is dead."""
-    found: Any = json.loads(ask(pod, "members", "--output", "json", container=container))
-    assert all(each["status"] != "dead" for each in found), found
-    return {each["node_id"]: each["zone"] for each in found if each["status"] == "alive"}
-
-
-def wait_for_rollout(what: str = "statefulset/gossip-grpc", *options: str) -> None:
-    """Wait until all pods are updated and ready."""
-    kubectl("rollout", "status", what, f"--timeout={WAIT_TIMEOUT}", *options)
 
 
 def assert_no_deaths() -> None:
@@ -320,19 +242,19 @@ def rotate_secrets(old: tuple[str, str]) -> None:
     new = token("second")
     old_key = base64.b64decode(of("gossip-grpc-key", ".data.cluster\\.key", "secret")).decode()
     key = new_key()
-    for keys, shown, entries in (
+    for keys, client_token, entries in (
         (f"{old_key}\n{key}", old[0], old[1] + new[1]),
         (f"{key}\n{old_key}", new[0], old[1] + new[1]),
         (key, new[0], new[1]),
     ):
         secret("gossip-grpc-key", {"cluster.key": keys})
         secret("access", {"access.toml": entries})
-        secret("client", {"token": shown, "ca.crt": authorities(keys)})
+        secret("client", {"token": client_token, "ca.crt": authorities(keys)})
         for pod in pods():
             has_file(pod, "/security/cluster.key", keys)
             has_file(pod, "/security/access.toml", entries)
         has_file("by-key", "/files/cluster.key", keys)
-        has_file("by-token", "/files/token", shown)
+        has_file("by-token", "/files/token", client_token)
         time.sleep(LOOKS)
 
 
@@ -604,7 +526,7 @@ def check_modes() -> None:
         in_each_pod()
 
 
-PARTS = {"installs": check_installs, "lifecycle": check_lifecycle, "modes": check_modes}
+PARTS = {"installs": check_installs, "lifecycle": check_lifecycle, "modes": check_modes, "clients": check_one_address}
 
 if __name__ == "__main__":
     kubectl("label", "namespace", "default", "pod-security.kubernetes.io/enforce=restricted")
