@@ -34,23 +34,24 @@ _IS_PLAIN_VALUE = (
     f"kind = {Kind.REGISTER:d} AND area = {schema.IN_SLOT} AND value IS NOT NULL AND expires_at IS NULL "
     "AND sequence > 0 AND clock > 0"  # numbers that need no `schema.unpack`
 )
+_SELECT_PLAIN_VALUES = f"SELECT key, sequence, clock, value FROM records WHERE origin = ? AND {_IS_PLAIN_VALUE}"  # noqa: S608  constants
 
 
 def read_all(
     connection: sqlite3.Connection, origins: OriginTable, offsets: ClockOffsets
 ) -> tuple[list[Record], list[StoredRecord]]:
-    """Return the current plain values, in order of origin and sequence, and all other records.
+    """Return the current plain values, grouped by origin, and all other records.
 
     Raises:
         ValueError, KeyError, TypeError: a row is not a valid record of this version.
     """
-    register, origin_of = Kind.REGISTER, origins.origin_of
-    rows = connection.execute(
-        f"SELECT key, origin, sequence, clock, value FROM records WHERE {_IS_PLAIN_VALUE} ORDER BY origin, sequence"  # noqa: S608  a constant
-    )
-    values = [
-        Record(register, key, origin_of(writer), sequence, clock, value) for key, writer, sequence, clock, value in rows
-    ]
+    register = Kind.REGISTER
+    values: list[Record] = []
+    (origin_id,) = connection.execute("SELECT min(origin) FROM records").fetchone()
+    while origin_id is not None:
+        origin, rows = origins.origin_of(origin_id), connection.execute(_SELECT_PLAIN_VALUES, (origin_id,))
+        values += (Record(register, key, origin, sequence, clock, value) for key, sequence, clock, value in rows)
+        (origin_id,) = connection.execute("SELECT min(origin) FROM records WHERE origin > ?", (origin_id,)).fetchone()
     return values, list(schema.read_records(connection, origins, offsets, f"WHERE NOT ({_IS_PLAIN_VALUE})"))
 
 

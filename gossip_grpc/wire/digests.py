@@ -27,6 +27,12 @@ MAX_MESSAGE_BYTES = 4 << 20
 MAX_ORIGINS_PER_CHUNK = 1_000
 """The most origins of a delta's snapshot in one message, which then takes about 10 ms to decode."""
 
+MIN_BULK_RECORDS = 100_000
+"""The size from which a delta has larger chunks. They save a quarter of a join, but delay other work for longer."""
+
+_SELECTED_RECORDS = 4_000
+"""The records that `Delta.select_needed` examines in one step."""
+
 MAX_RANGES = 20_000
 """The most ranges in a digest. Beyond that it understates its coverage and omits the context, which causes resends."""
 
@@ -244,18 +250,33 @@ def encode_delta(delta: Delta, chunk_bytes: int) -> Iterator[peer_pb2.Delta]:
         yield last
         dots = [record.dot for record in delta.held_records[begin : begin + MAX_DOTS]]
         last = peer_pb2.Delta(held_dots=encode_dots(dots))
-    parts = [(delta.records, False), *((layer, True) for layer in split_by_slot(delta.superseded))]
-    for records, superseded in parts:
-        for chunk, batch in batch_records(records, chunk_bytes):
-            chunk.superseded = superseded
-            _add_times(chunk, batch, delta)
-            if last is first:
-                chunk.header.CopyFrom(header)
-            else:
-                yield last
-            last = chunk
+    for chunk in _encode_chunks(delta, chunk_bytes):
+        if last is first:
+            chunk.header.CopyFrom(header)
+        else:
+            yield last
+        last = chunk
     last.complete = True
     yield last
+
+
+def _encode_chunks(delta: Delta, chunk_bytes: int) -> Iterator[peer_pb2.Delta]:
+    """Encode a delta's current records, and then its superseded ones."""
+    is_bulk = len(delta.records) >= MIN_BULK_RECORDS
+    for begin in range(0, len(delta.records), _SELECTED_RECORDS):
+        records = delta.records[begin : begin + _SELECTED_RECORDS]
+        if delta.select_needed is not None:
+            records = delta.select_needed(records)
+        if not records:
+            yield peer_pb2.Delta()  # the sender serves other calls only between chunks
+        for chunk, batch in batch_records(records, chunk_bytes, is_bulk=is_bulk):
+            _add_times(chunk, batch, delta)
+            yield chunk
+    for layer in split_by_slot(delta.superseded):
+        for chunk, batch in batch_records(layer, chunk_bytes):
+            chunk.superseded = True
+            _add_times(chunk, batch, delta)
+            yield chunk
 
 
 def decode_delta(message: peer_pb2.Delta, path: str = "delta") -> Chunk:

@@ -16,11 +16,12 @@ from gossip_grpc.core.engine import Engine, EngineSettings
 from gossip_grpc.core.members.membership import Peer
 from gossip_grpc.core.messages import Call, PullRequest, PushRequest, Round
 from gossip_grpc.core.model.limits import Limits
-from gossip_grpc.core.model.records import Member, Origin, Record
-from gossip_grpc.core.replica.digests import Digest
+from gossip_grpc.core.model.records import Kind, Member, Origin, Receipt, Record
+from gossip_grpc.core.replica.digests import Delta, Digest
 from gossip_grpc.core.replica.store import Store
 from gossip_grpc.gen.gossip.v1 import peer_pb2
 from gossip_grpc.peers.protocol import PeerProtocol
+from gossip_grpc.wire.digests import decode_delta, encode_delta
 from tests import samples
 
 RECORDS = 3_000
@@ -133,6 +134,25 @@ def test_a_transfer_interrupted_before_its_last_chunk_covers_only_received_recor
     origin = there.engine.store.origin
     assert here.engine.store.coverage.sequence(origin) < there.engine.store.coverage.sequence(origin)
     assert digest.coverage.sequence(origin) == 0
+
+
+@pytest.mark.parametrize(
+    ("count", "value", "expected"), [(2_000, "v", 250), (100_000, "v", 1_000), (100_000, None, 250)]
+)
+def test_only_the_plain_values_of_a_large_delta_get_larger_chunks(count: int, value: str | None, expected: int) -> None:
+    delta = Delta(Digest(), Digest(), records=[samples.register("k", value)] * count)
+    chunk = next(encode_delta(delta, Limits().chunk_bytes))
+    assert len(chunk.columns.keys) + len(chunk.registers) == expected
+
+
+def test_a_sender_skips_spent_receipts_in_several_steps() -> None:
+    store = protocol("full").engine.store
+    for number in range(8_000):
+        store.write(Kind.COUNTER_RECEIPT, ("n", f"~1~{number:016}", store.origin), Receipt(1, (number + 1, 0)), 0.0)
+    store.write(Kind.REGISTER, "k", "v", 30.0)
+    chunks = [decode_delta(message) for message in encode_delta(store.delta(Digest()), Limits().chunk_bytes)]
+    assert [[record.slot for record in chunk.records] for chunk in chunks] == [["full"], [], ["k"]]
+    assert chunks[-1].complete
 
 
 # Bulk merges

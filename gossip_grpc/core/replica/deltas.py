@@ -74,8 +74,6 @@ class Deltas:
             if not coverage.covers(record.origin, record.sequence)
         ]
         records += self._slots.logs.missing_from(coverage)
-        if self._slots.receipts and not base.coverage.origins():
-            records = self._omit_spent_receipts(records)
         if repair and self._store.needs_protocol_6:
             records = [record for record in records if not self._is_deleted_share(record)]
         batches = self._slots.windows.missing_from(base.coverage)
@@ -94,6 +92,7 @@ class Deltas:
             drops_counters=full and self._store.needs_protocol_6,
             held_records=self._slots.logs.covered_by(coverage) if lists_dots else [],
             event_horizon=self._slots.events.gaps.horizon_for(base.coverage),
+            select_needed=self._omit_spent_receipts if self._slots.receipts and base.coverage.is_empty else None,
         )
 
     def _omit_spent_receipts(self, records: list[Record]) -> list[Record]:

@@ -39,7 +39,7 @@ class DiskImport:
 
     Args:
         stored: all stored records, with `since` and `timer_end` converted to the current monotonic clock.
-        plain_values: further plain values, in order of origin and sequence.
+        plain_values: further plain values, grouped by origin.
         now: the monotonic time.
 
     Attributes:

@@ -417,7 +417,7 @@ class Store:
             origins: the stored state of each origin.
             now: the monotonic time.
             wall_offset: Unix time minus monotonic time. Leases may have expired while the node was down.
-            plain_values: further current values without a TTL, in order of origin and sequence. Wrapping each in a
+            plain_values: further current values without a TTL, grouped by origin. Wrapping each in a
                 `StoredRecord` would add a fifth to the node's memory.
         """
         store = cls(origin, restore_coverage(origins))

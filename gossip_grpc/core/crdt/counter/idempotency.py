@@ -141,9 +141,9 @@ class ReceiptIndex:
         self._checked_at = now
 
     def is_past_retries(self, receipt: Record, now: float) -> bool:
-        """Whether a receipt has a generated ID, and its client has stopped retrying."""
+        """Whether a receipt has a generated ID, and its client has stopped retrying. It may have been evicted."""
         period = retry_period_of(receipt.slot[1])
-        return period is not None and now > self._arrivals[receipt.slot] + period + RETRY_TRANSIT_MARGIN
+        return period is not None and now > self._arrivals.get(receipt.slot, now) + period + RETRY_TRANSIT_MARGIN
 
     def _expired_generated_slots(self, now: float) -> Iterator[_ReceiptSlot]:
         for period, slots in self._generated.items():
