@@ -4,7 +4,9 @@
 import { h, s } from "./dom.js";
 import { shortenNames } from "./labels.js";
 
-const BOX = [-480, -395, 960, 790];
+const MIN_WIDTH = 960;
+const HEIGHT = 790;
+const LETTER_WIDTH = 20; // of a label in its largest font
 const RADIUS = 330;
 const HOP = 700; // milliseconds that a write takes from a node to the next one
 const MAX_LABELS = 12; // suspect or dead members that are labelled in a large ring; more would overlap
@@ -31,9 +33,15 @@ export class Ring {
     this.nodes = s("g", { onkeydown: (event) => this.move(event) });
     this.element = s(
       "svg",
-      { viewBox: BOX.join(" "), class: "ring", role: "group", "aria-label": "Members of the cluster" },
+      { class: "ring", role: "group", "aria-label": "Members of the cluster" },
       this.links, this.watched, this.watchers, this.nodes,
     );
+    this.setWidth(MIN_WIDTH);
+  }
+
+  setWidth(width) {
+    this.width = Math.max(MIN_WIDTH, width);
+    this.element.setAttribute("viewBox", [-this.width / 2, -HEIGHT / 2, this.width, HEIGHT].join(" "));
   }
 
   update(members, self, monitors, selected) {
@@ -71,11 +79,14 @@ export class Ring {
     this.places.clear();
     this.dots.clear();
     const radius = names.length > 1 ? RADIUS : 0;
+    const far = radius + size + 12;
+    // Leave room for the labels, or a narrow screen would cut off their ends.
+    const longest = labelled ? Math.max(0, ...[...labels.values()].map((label) => label.length)) : 0;
+    this.setWidth(2 * (far + longest * LETTER_WIDTH));
     names.forEach((name, index) => {
       const angle = (index / names.length) * 2 * Math.PI - Math.PI / 2;
       const [x, y] = [Math.cos(angle), Math.sin(angle)];
       this.places.set(name, [x * radius, y * radius]);
-      const far = radius + size + 12;
       const anchor = Math.abs(x) < 0.15 ? "middle" : x > 0 ? "start" : "end";
       const text = s("text", { x: x * far, y: y * far + letters * (0.35 + y * 0.35), "text-anchor": anchor, "font-size": letters }, labels.get(name),
         zones && s("tspan", { class: "zone" }, ` ${this.members.get(name).zone ?? ""}`));
@@ -173,7 +184,7 @@ export class Ring {
       const ratio = devicePixelRatio;
       if (canvas.width !== Math.round(width * ratio)) canvas.width = Math.round(width * ratio);
       if (canvas.height !== Math.round(height * ratio)) canvas.height = Math.round(height * ratio);
-      const scale = Math.min(width / BOX[2], height / BOX[3]) * ratio;
+      const scale = Math.min(width / this.width, height / HEIGHT) * ratio;
       context.setTransform(1, 0, 0, 1, 0, 0);
       context.clearRect(0, 0, canvas.width, canvas.height);
       context.setTransform(scale, 0, 0, scale, canvas.width / 2, canvas.height / 2);
@@ -194,7 +205,7 @@ export class Ring {
       this.moving = this.waves.length + this.flashes.length > 0;
       this.element.toggleAttribute("data-moving", this.waves.length > 0);
       if (this.moving) requestAnimationFrame(step);
-      else context.clearRect(-BOX[2], -BOX[3], 2 * BOX[2], 2 * BOX[3]);
+      else context.clearRect(-this.width, -HEIGHT, 2 * this.width, 2 * HEIGHT);
     };
     requestAnimationFrame(step);
   }
