@@ -151,8 +151,9 @@ def test_the_site_builds_cleanly_with_a_complete_python_reference_and_no_externa
 
 @pytest.mark.long
 def test_broken_links_fail_the_build(tree: Path) -> None:
-    for reference in (tree / "docs" / "python-api").glob("*.md"):  # rendering it would double the build time
-        reference.write_text(reference.read_text().partition(":::")[0])
+    for other in [*tree.glob("*.md"), *tree.glob("docs/**/*.md")]:  # the test above renders the real pages
+        other.unlink()  # it may be a link into the working tree
+        other.write_text("# Title\n")
     with (tree / "docs" / "index.md").open("a") as page:
         page.write(
             "\n[a](gone.md) [b](cli.md#gone) [c](#gone) [d](../gone/there.py) [e](http://host.example) "

@@ -65,7 +65,11 @@ async def test_real_nodes_keep_every_promise_through_kills_cuts_and_full_disks(n
 
 
 @pytest.mark.long
-@pytest.mark.parametrize("planted", [(), ("staleness", "gaps")], ids=["correct nodes", "planted faults"])
+@pytest.mark.parametrize(
+    "planted",
+    [(), pytest.param(("staleness", "gaps"), marks=pytest.mark.soak)],
+    ids=["correct nodes", "planted faults"],
+)
 async def test_a_long_partition_breaks_staleness_and_gaps_only_if_faults_are_planted(
     networks_possible: None, planted: tuple[str, ...]
 ) -> None:
@@ -79,7 +83,9 @@ SHORT_LIVED = ("windows", "limits", "counter_deletes", "expiry", "clocks")
 
 
 @pytest.mark.long
-@pytest.mark.parametrize("planted", [(), SHORT_LIVED], ids=["correct", "planted faults"])
+@pytest.mark.parametrize(
+    "planted", [(), pytest.param(SHORT_LIVED, marks=pytest.mark.soak)], ids=["correct", "planted faults"]
+)
 async def test_a_wrong_clock_breaks_short_lived_data_only_if_faults_are_planted(
     networks_possible: None, planted: tuple[str, ...]
 ) -> None:
