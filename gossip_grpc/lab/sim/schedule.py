@@ -119,7 +119,6 @@ class ClusterSpec:
     heartbeat: float = _DEFAULTS.detector.heartbeat_interval
     threshold: float = _DEFAULTS.detector.phi_threshold
     pause: float = _DEFAULTS.detector.acceptable_pause
-    outage: float = _DEFAULTS.detector.acceptable_outage
     gather: float = _DEFAULTS.rumor_interval
     retention: float = _DEFAULTS.tombstone_retention
     bootstrap: float = _DEFAULTS.bootstrap_window
@@ -134,6 +133,7 @@ class ClusterSpec:
     retire: int = _DEFAULTS.min_retired_origins
     cpu: float = 0.0
     cores: int = 0
+    outage: float = _DEFAULTS.detector.acceptable_outage
 
 
 class Action(NamedTuple):

@@ -314,6 +314,7 @@ specs = st.builds(
     st.sampled_from(StartMode),
     st.integers(0, 10**6),
     intervals,
+    outage=seconds,
 )
 schedules = st.builds(
     Schedule,
