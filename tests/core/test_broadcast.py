@@ -512,3 +512,13 @@ def test_a_node_that_is_behind_does_not_announce_each_write_of_a_slow_writer() -
         announced += [len(have.dots) for have in node.take_messages(tenths / 10).get("lazy", ())]
     assert sum(announced) == 12
     assert len(announced) <= 3
+
+
+@pytest.mark.parametrize(("members", "backoff"), [(3, 0.3), (100, 1.0), (1000, 2.0)])
+def test_a_node_that_is_behind_grafts_later_in_a_larger_cluster(members: int, backoff: float) -> None:
+    lag = LoopLagDetector()
+    for _ in range(2):
+        lag.record_lag(0.05, 0.0)
+    node = Broadcast(Coverage().covers, interval=0.005, rng=random.Random(1), lag=lag, members=range(members))
+    node.on_have("x", [FIRST.dot], 0.0)
+    assert node.deadline() == pytest.approx(node.graft_timeout.seconds + backoff)

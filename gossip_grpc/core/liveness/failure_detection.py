@@ -3,6 +3,15 @@
 The phi accrual detector (members/phi_accrual.py) reports overdue members, probing.py probes and accuses them, and
 members/membership.py derives each member's status from the accusations. reaping.py later removes the dead.
 Accusations against the local node are refuted in node/lifecycle.py.
+
+| an inquiry starts when                    | without this trigger                                                  |
+| ----------------------------------------- | --------------------------------------------------------------------- |
+| a heartbeat is overdue                    | a hung process is missed for as long as its connections last          |
+| a link breaks                             | a killed process is noticed only after failed redials                 |
+| another node asks for an indirect probe   | the second accuser waits for its own heartbeat, about a second more   |
+| another member is accused                 | members that failed together with their monitors are found later      |
+| a host is silent (probing.py)             | half of a cluster takes twice as long                                 |
+| calls to a member keep failing            | a member whose monitors are forged, or have reaped it, stays alive    |
 """
 
 from __future__ import annotations

@@ -2,7 +2,7 @@
 
 | state      | event                                                             | next state                 |
 | ---------- | ----------------------------------------------------------------- | -------------------------- |
-| `SCOUTING` | the host accepts a connection                                     | the inquiry ends           |
+| `SCOUTING` | the host accepts a connection, or its silence proves nothing      | the inquiry ends           |
 | `SCOUTING` | the host refuses a connection, or the member is missed            | `PROBING`                  |
 | any        | a heartbeat or a successful call                                  | the inquiry ends           |
 | any        | `accusation_due`                                                  | the member is accused      |
