@@ -46,8 +46,9 @@ async def silence(*nodes: Node) -> None:
     """Stop the nodes' rounds and heartbeats, and wait for the rounds in progress."""
     engines = [node.engine for node in nodes]
     for engine in engines:
-        # No setting does this at run time.
-        engine.scheduler.timer.deadline = engine.failure_detection._next_heartbeat = float("inf")  # noqa: SLF001
+        # No setting does this at run time. The driver cannot set a timer for an infinite deadline.
+        tomorrow = engine.failure_detection.deadline() + 86_400
+        engine.scheduler.timer.deadline = engine.failure_detection._next_heartbeat = tomorrow  # noqa: SLF001
     await until(lambda: not any(engine.scheduler.active_rounds for engine in engines))
 
 

@@ -54,6 +54,7 @@ async def test_a_restored_copy_that_began_alone_does_not_stop_its_original(tmp_p
 
 
 @pytest.mark.parametrize("has_disk", [False, True], ids=["memory", "disk"])
+@pytest.mark.long
 async def test_a_rolling_restart_of_three_nodes_reports_no_problem(tmp_path: Path, has_disk: bool) -> None:
     seeds = free_ports(3)
     async with AsyncExitStack() as stack:

@@ -245,8 +245,8 @@ def test_a_monitor_without_inbound_traffic_causes_no_false_deaths(seed: int) -> 
     assert world.all_alive()
 
 
-@pytest.mark.parametrize("seed", range(3))
-@pytest.mark.no_cover
+@pytest.mark.parametrize("seed", [0, *(pytest.param(seed, marks=pytest.mark.soak) for seed in (1, 2))])
+@pytest.mark.long
 def test_one_way_links_cause_no_false_deaths(seed: int) -> None:
     rng = random.Random(seed)
     links = [rng.sample(range(1, 11), 2) for _ in range(8)]

@@ -177,6 +177,9 @@ async def test_a_value_may_expire_or_be_bound_to_its_node(node: Node) -> None:
 # The clients
 
 
+UPLOAD_TIMEOUT = 30.0
+"""Thousands of entries can take longer than the default timeout on a busy machine."""
+
 PAIRS: dict[str, Value] = {
     f"key/{number:05}": b"v" if number % 2 else "v" for number in range(MAX_CALL_BATCHES * MAX_BATCH_ENTRIES + 1500)
 }
@@ -193,7 +196,7 @@ async def generated_async() -> AsyncIterator[tuple[str, Value]]:
 
 async def test_a_blocking_client_uploads_any_number_of_entries(node: Node) -> None:
     def work() -> tuple[int, dict[str, Value]]:
-        with Client(node.client_address) as client:
+        with Client(node.client_address, timeout=UPLOAD_TIMEOUT) as client:
             count = client.kv.put_many(generated()).count
             return count, {entry.key: entry.value for entry in client.kv.list()}
 
@@ -202,7 +205,7 @@ async def test_a_blocking_client_uploads_any_number_of_entries(node: Node) -> No
 
 @pytest.mark.parametrize("entries", [PAIRS, generated, generated_async], ids=["mapping", "iterator", "async iterator"])
 async def test_an_asyncio_client_accepts_all_forms_of_entries(node: Node, entries: Any) -> None:
-    async with AsyncClient(node.client_address) as client:
+    async with AsyncClient(node.client_address, timeout=UPLOAD_TIMEOUT) as client:
         written = await client.kv.put_many(entries() if callable(entries) else entries)
     assert written.count == len(PAIRS)
     assert held(node) == list(PAIRS)
@@ -217,7 +220,7 @@ async def test_an_embedded_node_has_put_many_too(node: Node) -> None:
 
 async def test_an_error_uses_the_entry_index_of_the_caller_and_reports_the_number_written(node: Node) -> None:
     entries = [*PAIRS.items(), ("", "v")]
-    async with AsyncClient(node.client_address) as client:
+    async with AsyncClient(node.client_address, timeout=UPLOAD_TIMEOUT) as client:
         for runner in (client, node):
             with pytest.raises(InvalidArgumentError) as caught:
                 await runner.kv.put_many(entries)

@@ -43,7 +43,7 @@ MAX_SEEDS = 500
 SEED_STRIDE = 25
 """Regression schedules also run with every 25th seed, because a change to the code shifts their timing."""
 
-QUICK_SEEDS = 20
+QUICK_SEEDS = 5
 """The number of random schedules in `make test`. The rest are marked `long`."""
 
 DIRECTED_SCHEDULES = {
@@ -110,7 +110,16 @@ FIRST_SEED = {
     "recovered-without-the-superseded": 8,
     "session-met-with-holes": 14,
     "session-forgets": 5,
-    "repair-overtaken": 64,
+    "interrupted-delta-completes": 3,
+    "coverage-without-holes": 3,
+    "foreign-base-taken": 1,
+    "tombstone-forgotten-at-once": 2,
+    "full-sync-drops-the-unseen": 3,
+    "ended-value-shown": 4,
+    "repair-overtaken": 61,
+    "session-not-waited-for": 2,
+    "trees-cut-off": 1,
+    "retired-records-kept": 5,
 }
 """A seed that is known to expose a fault. It is only tried first, so a stale entry costs time but fails no test."""
 
@@ -184,6 +193,7 @@ def test_regression_schedules_pass(path: Path, simulated: range) -> None:
         assert not outcome.has_failed, describe_failure(outcome)
 
 
+@pytest.mark.long
 @pytest.mark.no_cover
 @pytest.mark.parametrize("plant", DIRECTED_SCHEDULES)
 def test_directed_schedules_expose_their_faults(plant: str) -> None:
@@ -311,6 +321,7 @@ def test_random_schedules_include_both_kinds_of_lease_and_long_idle_times() -> N
 
 
 @pytest.mark.no_cover
+@pytest.mark.long
 def test_a_run_is_the_same_each_time() -> None:
     assert [run_seed(seed) for seed in range(5)] == [run_seed(seed) for seed in range(5)]
 
