@@ -48,7 +48,7 @@ from gossip_grpc.runtime.process import Process, current_process
 from gossip_grpc.runtime.tasks import TaskSupervisor
 from gossip_grpc.server.access.certificates import Certificates
 from gossip_grpc.server.diagnostics.health import STARTING, STOPPING, Health, health_of
-from gossip_grpc.server.diagnostics.majority import describe_lost_majority
+from gossip_grpc.server.diagnostics.majority import MajorityLog
 from gossip_grpc.server.running_node import RunningNode
 from gossip_grpc.server.session_waits import SessionWaits
 from gossip_grpc.server.transport.listeners import Servers, Servicers
@@ -231,7 +231,9 @@ class BareNode:
         self._exit_stack.callback(self.running.queries.close)
         self.running.memory.measure_baseline()
         self.driver.on_sync_change(self._log_sync_change)
-        self.driver.on_sync_change(self._log_majority_change)
+        majority_log = MajorityLog(self.engine)
+        self._exit_stack.callback(majority_log.cancel_warning)
+        self.driver.on_sync_change(majority_log.on_sync_change)
         self.driver.start()
 
     async def _open_http(self) -> HttpPort | None:
@@ -495,13 +497,6 @@ class BareNode:
             self._log.info("node is in sync again", after_seconds=round(new.since - old.since, 3))
         elif old.is_in_sync or new.status is not SyncStatus.CATCHING_UP:
             self._log.warning("node is out of sync", status=new.status.value, problem=new.problem)
-
-    def _log_majority_change(self, old: SyncState, new: SyncState) -> None:
-        # While the node is out of sync, that event says enough, and the absent voters may not all be known yet.
-        if new.is_in_sync and not new.has_quorum and (old.has_quorum or not old.is_in_sync):
-            self._log.warning("node has no majority", problem=describe_lost_majority(self.engine))
-        elif old.is_in_sync and not old.has_quorum and new.has_quorum:
-            self._log.info("node has a majority again")
 
     def _update_advertise_address(self, seeds: Mapping[str, Sequence[str]]) -> None:
         """Choose the advertised address again, if it was a guess, or if this host no longer has it."""

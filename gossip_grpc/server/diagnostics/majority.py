@@ -2,7 +2,14 @@
 
 from __future__ import annotations
 
+import asyncio
+
 from gossip_grpc.core.engine import Engine
+from gossip_grpc.core.liveness.sync_state import SyncState
+from gossip_grpc.runtime.logs import get_logger
+
+WARNING_DELAY = 3.0
+"""Seconds without a majority before a warning. Nodes that start together lack one briefly."""
 
 MAX_NAMED_VOTERS = 10
 """Maximum voters named in one phrase, which must fit into gRPC metadata."""
@@ -29,3 +36,32 @@ def describe_majority_problem(engine: Engine) -> str:
     """
     state = engine.sync_state
     return describe_lost_majority(engine) or ("" if state.overdue_peer else state.problem)
+
+
+class MajorityLog:
+    """Logs the loss and the return of a node's majority."""
+
+    def __init__(self, engine: Engine) -> None:
+        self._engine = engine
+        self._log = get_logger(node_id=engine.store.origin.node_id)
+        self._timer: asyncio.TimerHandle | None = None
+        self._has_warned = False
+
+    def on_sync_change(self, _: SyncState, new: SyncState) -> None:
+        if new.has_quorum:
+            self.cancel_warning()
+            if self._has_warned:
+                self._has_warned = False
+                self._log.info("node has a majority again")
+        elif new.has_synced and self._timer is None:
+            # unsupervised: it only logs, and is cancelled when the node stops
+            self._timer = asyncio.get_running_loop().call_later(WARNING_DELAY, self._log_warning)
+
+    def cancel_warning(self) -> None:
+        if self._timer is not None:
+            self._timer.cancel()
+            self._timer = None
+
+    def _log_warning(self) -> None:
+        self._has_warned = True
+        self._log.warning("node has no majority", problem=describe_lost_majority(self._engine))
