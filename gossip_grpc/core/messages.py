@@ -110,7 +110,7 @@ class PullReply:
         replaced: dead members that no longer count, each with its successor.
         voters: the responder's voters, if the caller wants them. They supersede `missing` and `replaced`.
         baseline: with the voters, the members that have taken their place for the sync status (cluster_size.py).
-        members: with `forgotten`, the responder's members. The caller was away, and may know others that are long gone.
+        members: the responder's members, if the caller was away, and so may know others that are long gone.
     """
 
     agreed: bool = False

@@ -72,12 +72,30 @@ def test_an_old_disk_never_takes_the_majority(stop):
     assert list_majority(cluster, 30) == [host.name for host in cluster.live_hosts()]
 
 
+def test_a_proposal_from_an_old_disk_is_outbid_even_if_it_has_the_same_names():
+    cluster = Cluster("cluster 3")
+    engine, old = cluster.engine("n1"), VoterSet(9, tuple(Origin(f"n{number}", 1) for number in range(1, 8)))
+    request = ProbeRequest(engine.store.origin, voters=(*engine.quorum.voters, old))
+    assert not engine.on_probe(old.origins[-1], "x:1", request, 0).reached
+    assert list_majority(cluster, 10) == ["n1", "n2", "n3"]
+    assert [one.ballot for one in engine.quorum.voters] == [10]
+
+
+def test_an_old_disk_drops_reaped_members_even_if_its_own_node_is_still_listed():
+    lines = cut(5, 3, at=1), "at 1s leave n4", "at 1.5s crash n3 disk", "at 12s heal", "at 12.5s restart n3"
+    cluster = Cluster("cluster 5 reap=10s", *lines)
+    cluster.run_until(12.4)
+    assert sorted(cluster.hosts["n1"].store.members()) == ["n1", "n2", "n3", "n5"]
+    cluster.run_until(12.6)
+    assert "n4" not in cluster.hosts["n3"].store.members()
+
+
 def test_a_node_that_has_not_noticed_its_isolation_does_not_outbid_newer_voters():
     cluster = Cluster("cluster 3 pause=1m", each(1, "pause {}", 2, 3))
     cluster.run_until(2)
-    engine, stranger = cluster.engine("n1"), Origin("x", 1)
-    before, request = engine.quorum.voters, ProbeRequest(engine.store.origin, voters=(VoterSet(9, (stranger,)),))
-    assert not engine.on_probe(stranger, "x:1", request, 2).reached
+    engine, foreign = cluster.engine("n1"), Origin("x", 1)
+    before, request = engine.quorum.voters, ProbeRequest(engine.store.origin, voters=(VoterSet(9, (foreign,)),))
+    assert not engine.on_probe(foreign, "x:1", request, 2).reached
     cluster.run_until(20)
     assert engine.quorum.voters == before
     replies = [engine.on_probe(cluster.hosts[name].store.origin, "x:1", request, 20) for name in ("n2", "n3")]

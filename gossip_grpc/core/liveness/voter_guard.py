@@ -14,7 +14,7 @@ from __future__ import annotations
 from gossip_grpc.core.liveness.quorum import Quorum
 from gossip_grpc.core.liveness.sync_state import SyncTracker
 from gossip_grpc.core.members.membership import Membership
-from gossip_grpc.core.model.voters import Voters, merge_voters
+from gossip_grpc.core.model.voters import Voters, VoterSet, merge_voters
 
 
 class VoterGuard:
@@ -80,10 +80,16 @@ class VoterGuard:
         new_sets = tuple(one for one in merge_voters(ours, offered) if one not in ours)
         present = self._quorum.list_present_voters()
         # Other members count only within this node's history: an old disk also brings members that look alive.
-        if offered[0] in ours:
+        if offered[0] in ours and all(map(self._keeps_running_voters, new_sets)):
             named = {origin.node_id for one in new_sets for origin in one.origins if not membership.is_reaped(origin)}
             present |= named - membership.unreached_members()
         return _is_majority_of(new_sets, present)
+
+    def _keeps_running_voters(self, proposal: VoterSet) -> bool:
+        """Whether a proposal names the current generations of most voters. One from an old disk cannot know them."""
+        infos = map(self._membership.member_info, self._quorum.list_present_voters())
+        running = {info.record.origin for info in infos if info is not None}
+        return 2 * len(running.intersection(proposal.origins)) > len(running)
 
 
 def _is_majority_of(sets: Voters, members: set[str]) -> bool:

@@ -45,7 +45,7 @@ class ResilienceCheck:
         hosts, voting = world.live_hosts(self._cluster), self._list_voting_engines()
         is_healthy = world.network.plain and world.has_converged() and not any(host.hindered for host in hosts)
         engines = {host.name: host.engine for host in hosts if host.engine is not None}
-        # A node that has never reached a seed is no part of a cluster, and says so.
+        # A node that has never reached a seed is no part of a cluster, and reports that.
         if not (is_healthy and voting and all(engine.sync_state.has_synced for engine in engines.values())):
             return
         for name, engine in engines.items():

@@ -1396,8 +1396,8 @@ class PullResponse(google.protobuf.message.Message):
 
     @property
     def member_ids(self) -> google.protobuf.internal.containers.RepeatedScalarFieldContainer[builtins.str]:
-        """With `forgotten`: the IDs of all members that the responder holds. The caller drops the members from its disk that
-        the responder has reaped.
+        """With `forgotten`, or for a caller with `wants_voters` and a generation: the IDs of all members that the responder
+        holds. The caller drops the members from its disk that the responder has reaped.
         """
 
     @property
