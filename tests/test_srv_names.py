@@ -106,7 +106,8 @@ def test_a_client_and_its_mirror_follow_replaced_nodes_without_keeping_their_cha
                 client.kv.put(new.client_address, "reached", idempotent=True)
                 wait_until(lambda key=new.client_address: key in keys)
                 assert client.address == new.client_address
-        assert len(client._channel_by_target) <= 2  # noqa: SLF001  not observable otherwise
+        [pool] = client._gossip_dispatcher.list_pools()  # noqa: SLF001  not observable otherwise
+        assert len(pool._connections) <= 2  # noqa: SLF001  as above
 
 
 def test_clients_that_do_not_shuffle_choose_the_same_node(dns):

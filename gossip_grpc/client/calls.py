@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import logging
 import math
-import os
 import time
 from collections.abc import Callable, Iterable
 from contextlib import suppress
@@ -31,6 +30,7 @@ from gossip_grpc.gen.gossip.v1 import (
 )
 from gossip_grpc.platforms.waits import wait_for_item
 from gossip_grpc.runtime.green_threads import create_queue
+from gossip_grpc.runtime.process import current_process
 
 DEFAULT_RECONNECT = math.inf
 """Seconds for which an interrupted stream tries to reconnect."""
@@ -45,13 +45,9 @@ class Stubs:
 
     Args:
         bare: the unwrapped gRPC channel. Health checks use it, because they read the response metadata.
-        handle: keeps the channel open while these stubs exist, so a call must refer to them until it ends.
     """
 
-    def __init__(
-        self, channel: grpc.Channel | grpc.aio.Channel, bare: grpc.Channel | grpc.aio.Channel, handle: object = None
-    ) -> None:
-        self._handle = handle
+    def __init__(self, channel: grpc.Channel | grpc.aio.Channel, bare: grpc.Channel | grpc.aio.Channel) -> None:
         self.kv = kv_pb2_grpc.KeyValueServiceStub(channel)
         self.counter = counter_pb2_grpc.CounterServiceStub(channel)
         self.set = set_pb2_grpc.SetServiceStub(channel)
@@ -209,6 +205,9 @@ class Stream(Generic[T]):
         is_reopened: whether the caller reconnects by itself after an error.
         on_unreachable: called before the first connection is retried, if no address has a running node.
         timeout: the deadline of each connection in seconds; None for no deadline.
+        needs_overlap: whether a move must open the call at the new node before it ends the old one.
+        is_busy: says whether a move should wait, because the caller still needs the current call.
+        on_open: receives, for each call, a function that interrupts it with a cause, so that the stream reconnects.
     """
 
     method: Callable[[Stubs], Callable[..., Any]]
@@ -223,9 +222,17 @@ class Stream(Generic[T]):
     is_reopened: bool = False
     on_unreachable: Callable[[Exception], None] | None = None
     timeout: float | None = None
+    needs_overlap: bool = False
+    is_busy: Callable[[], bool] | None = None
+    on_open: Callable[[Callable[[str], None]], None] | None = None
+
+    @property
+    def can_move(self) -> bool:
+        """Whether the stream continues at another node after an interruption."""
+        return bool(self.reconnect) or self.is_reopened
 
     def allow_move(self) -> Stream[T]:
-        """Return a copy that fails when the client leaves a partitioned node, for a caller that then reopens it."""
+        """Return a copy that fails when the client leaves its node, for a caller that then reopens it."""
         return replace(self, is_reopened=True)
 
 
@@ -239,11 +246,11 @@ class CancelToken:
         self.is_set = False
         self._waiters: list[SimpleQueue[None]] = []
         self._callback: Callable[[], object] | None = None
-        self._pid = os.getpid()
+        self._process = current_process()
 
     def set_callback(self, cancel: Callable[[], object]) -> None:
         """Set the function that cancels the current call. It runs immediately if the token is already cancelled."""
-        self._callback, self._pid = cancel, os.getpid()
+        self._callback, self._process = cancel, current_process()
         if self.is_set:
             cancel()
 
@@ -252,7 +259,7 @@ class CancelToken:
         self.is_set = True
         for woken in self._waiters.copy():
             woken.put(None)
-        if self._callback is not None and self._pid == os.getpid():
+        if self._callback is not None and self._process.is_current():
             self._callback()
 
     def wait(self, seconds: float | None) -> None:

@@ -23,9 +23,7 @@ from gossip_grpc.client.membership import (
     select_healthy,
 )
 from gossip_grpc.client.methods import (
-    AsyncRunner,
     MethodGroup,
-    Runner,
     async_collecting_method,
     async_listing_method,
     async_stream_method,
@@ -48,6 +46,7 @@ from gossip_grpc.client.results import (
     Value,
     Written,
 )
+from gossip_grpc.client.runners import AsyncRunner, Runner
 from gossip_grpc.client.streaming.channels import AsyncServiceChannel, ServiceChannel
 from gossip_grpc.client.streaming.mirrors import AsyncMirror, CachePath, Mirror, OnChange, OpenMirrors
 from gossip_grpc.client.streaming.readers import AsyncResultStream, ResultStream

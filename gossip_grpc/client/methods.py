@@ -6,32 +6,16 @@ from collections.abc import AsyncGenerator, Callable, Coroutine, Generator, Iter
 from contextlib import aclosing, closing, suppress
 from functools import wraps
 from inspect import Parameter, Signature, signature
-from typing import Any, Concatenate, ParamSpec, Protocol, TypeVar, cast
+from typing import Any, Concatenate, ParamSpec, TypeVar, cast
 
 from gossip_grpc.client.calls import CancelToken, ClientCall, Listing, Stream
-from gossip_grpc.client.streaming.background_stream import AsyncStreamRunner, StreamRunner
+from gossip_grpc.client.runners import AsyncCallRunner, AsyncStreamRunner, CallRunner, StreamRunner
 from gossip_grpc.client.streaming.readers import AsyncResultStream, ResultStream
 from gossip_grpc.errors import KeyNotFoundError
 
 P = ParamSpec("P")
 T = TypeVar("T")
 R = TypeVar("R")
-
-
-class _CallRunner(Protocol):
-    def run(self, call: ClientCall[T], /) -> T: ...
-
-
-class _AsyncCallRunner(Protocol):
-    async def run(self, call: ClientCall[T], /) -> T: ...
-
-
-class Runner(_CallRunner, StreamRunner, Protocol):
-    """Executes unary and streaming calls."""
-
-
-class AsyncRunner(_AsyncCallRunner, AsyncStreamRunner, Protocol):
-    """Executes unary and streaming calls with asyncio."""
 
 
 class MethodGroup:
@@ -44,10 +28,10 @@ class MethodGroup:
                 method.__name__, method.__qualname__ = name, f"{cls.__qualname__}.{name}"
 
 
-def unary_method(operation: Callable[P, ClientCall[T]]) -> Callable[Concatenate[_CallRunner, P], T]:
+def unary_method(operation: Callable[P, ClientCall[T]]) -> Callable[Concatenate[CallRunner, P], T]:
 
     @_copy_signature(operation)
-    def method(self: _CallRunner, /, *args: P.args, **kwargs: P.kwargs) -> T:
+    def method(self: CallRunner, /, *args: P.args, **kwargs: P.kwargs) -> T:
         call = _build_call(method, operation, args, kwargs)
         try:
             return self.run(call)
@@ -61,10 +45,10 @@ def unary_method(operation: Callable[P, ClientCall[T]]) -> Callable[Concatenate[
 
 def async_unary_method(
     operation: Callable[P, ClientCall[T]],
-) -> Callable[Concatenate[_AsyncCallRunner, P], Coroutine[Any, Any, T]]:
+) -> Callable[Concatenate[AsyncCallRunner, P], Coroutine[Any, Any, T]]:
 
     @_copy_signature(operation)
-    async def method(self: _AsyncCallRunner, /, *args: P.args, **kwargs: P.kwargs) -> T:
+    async def method(self: AsyncCallRunner, /, *args: P.args, **kwargs: P.kwargs) -> T:
         call = _build_call(method, operation, args, kwargs)
         try:
             return await self.run(call)
@@ -76,11 +60,11 @@ def async_unary_method(
     return method
 
 
-def listing_method(operation: Callable[P, Listing[T]]) -> Callable[Concatenate[_CallRunner, P], ResultStream[T]]:
+def listing_method(operation: Callable[P, Listing[T]]) -> Callable[Concatenate[CallRunner, P], ResultStream[T]]:
     """Create a method that iterates over the items of a listing, page by page."""
 
     @_copy_signature(operation)
-    def method(self: _CallRunner, /, *args: P.args, **kwargs: P.kwargs) -> ResultStream[T]:
+    def method(self: CallRunner, /, *args: P.args, **kwargs: P.kwargs) -> ResultStream[T]:
         # Build the call outside the generator, so that invalid arguments raise here and not at the first item.
         return ResultStream(
             iter_pages(self, _build_call(method, operation, args, kwargs)), CancelToken(), is_listing=True
@@ -91,10 +75,10 @@ def listing_method(operation: Callable[P, Listing[T]]) -> Callable[Concatenate[_
 
 def async_listing_method(
     operation: Callable[P, Listing[T]],
-) -> Callable[Concatenate[_AsyncCallRunner, P], AsyncResultStream[T]]:
+) -> Callable[Concatenate[AsyncCallRunner, P], AsyncResultStream[T]]:
 
     @_copy_signature(operation)
-    def method(self: _AsyncCallRunner, /, *args: P.args, **kwargs: P.kwargs) -> AsyncResultStream[T]:
+    def method(self: AsyncCallRunner, /, *args: P.args, **kwargs: P.kwargs) -> AsyncResultStream[T]:
         return AsyncResultStream(_iter_pages_async(self, _build_call(method, operation, args, kwargs)), is_listing=True)
 
     return method
@@ -102,11 +86,11 @@ def async_listing_method(
 
 def collecting_method(
     operation: Callable[P, Listing[T]], into: Callable[[Iterable[T]], R]
-) -> Callable[Concatenate[_CallRunner, P], R]:
+) -> Callable[Concatenate[CallRunner, P], R]:
     """Create a method that collects all items of a listing."""
 
     @_copy_signature(operation)
-    def method(self: _CallRunner, /, *args: P.args, **kwargs: P.kwargs) -> R:
+    def method(self: CallRunner, /, *args: P.args, **kwargs: P.kwargs) -> R:
         return into(item for page in iter_pages(self, _build_call(method, operation, args, kwargs)) for item in page)
 
     return method
@@ -114,10 +98,10 @@ def collecting_method(
 
 def async_collecting_method(
     operation: Callable[P, Listing[T]], into: Callable[[Iterable[T]], R]
-) -> Callable[Concatenate[_AsyncCallRunner, P], Coroutine[Any, Any, R]]:
+) -> Callable[Concatenate[AsyncCallRunner, P], Coroutine[Any, Any, R]]:
 
     @_copy_signature(operation)
-    async def method(self: _AsyncCallRunner, /, *args: P.args, **kwargs: P.kwargs) -> R:
+    async def method(self: AsyncCallRunner, /, *args: P.args, **kwargs: P.kwargs) -> R:
         return into(
             [
                 item
@@ -175,7 +159,7 @@ def _as_list(event: T) -> list[T]:
     return [event]
 
 
-def iter_pages(runner: _CallRunner, listing: Listing[T]) -> Generator[list[T], None, None]:
+def iter_pages(runner: CallRunner, listing: Listing[T]) -> Generator[list[T], None, None]:
     token = ""
     while True:
         items, token = runner.run(listing(token))
@@ -184,7 +168,7 @@ def iter_pages(runner: _CallRunner, listing: Listing[T]) -> Generator[list[T], N
             return
 
 
-async def _iter_pages_async(runner: _AsyncCallRunner, listing: Listing[T]) -> AsyncGenerator[list[T], None]:
+async def _iter_pages_async(runner: AsyncCallRunner, listing: Listing[T]) -> AsyncGenerator[list[T], None]:
     token = ""
     while True:
         items, token = await runner.run(listing(token))

@@ -6,9 +6,9 @@ from collections.abc import Callable, Iterable, Mapping
 from contextlib import aclosing, closing
 from inspect import isawaitable
 
-from gossip_grpc.client.methods import AsyncRunner, Runner
 from gossip_grpc.client.operations.queries import AnswerCollector, check_callback
 from gossip_grpc.client.results import Answer, Json, QueryResult, Value
+from gossip_grpc.client.runners import AsyncRunner, Runner
 from gossip_grpc.client.streaming.read_ahead import read_ahead, read_ahead_async
 from gossip_grpc.client.streaming.responders import AsyncQueryHandler, AsyncResponder, QueryHandler, Responder
 

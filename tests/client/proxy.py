@@ -18,8 +18,13 @@ from google.protobuf.message import Message
 from google.rpc.error_details_pb2 import ErrorInfo
 from google.rpc.status_pb2 import Status
 
+from gossip_grpc.gen.gossip.v1.cluster_pb2 import ClusterServiceWatchNodeRequest
+
 Frames = Callable[[int], bytes]
 """Returns the bytes to send for a stream ID."""
+
+WATCH_NODE = ClusterServiceWatchNodeRequest(can_rebalance=True).SerializeToString()
+"""The request that a client makes on its own. It stays unanswered, so that it takes no response of a test."""
 
 
 def _frame(kind: int, flags: int, stream: int, payload: bytes = b"") -> bytes:
@@ -83,7 +88,7 @@ def proxy(*answers: Sequence[Frames], tls: ssl.SSLContext | None = None) -> Iter
                 payload = received.read(high << 16 | low)
                 if kind in (4, 6) and not flags & 1:
                     connection.sendall(_frame(kind, 1, 0, payload if kind == 6 else b""))
-                if kind == 0 and flags & 1:  # END_STREAM: the request is complete
+                if kind == 0 and flags & 1 and payload[5:] != WATCH_NODE:  # END_STREAM: the request is complete
                     for frames in next(left, answers[-1]):
                         connection.sendall(sent := frames(stream))
                         if sent[3] == 7:  # GOAWAY

@@ -61,8 +61,8 @@ async def test_a_mirror_that_may_start_offline_fills_or_names_the_fix(node: Node
 
 
 CALL_DURING_CHECKS = """
-from gossip_grpc.client.transport import monitor
-monitor.SYNC_CHECK_INTERVAL = 0.0001
+from gossip_grpc.client.transport import node_choice
+node_choice.CHECK_INTERVAL = 0.0001
 sys.setswitchinterval(1e-6)
 for _ in range(1_500):
     client.counter.get("key")

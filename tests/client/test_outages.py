@@ -18,7 +18,7 @@ from gossip_grpc import AsyncClient, Client, DeadlineError, KeyNotFoundError, No
 from gossip_grpc.cli.template import TemplateSources
 from gossip_grpc.client import Session
 from gossip_grpc.client.streaming import mirror_cache
-from gossip_grpc.client.transport import breaker, monitor
+from gossip_grpc.client.transport import breaker, node_choice, probes, session_moves
 from gossip_grpc.core.model.lamport import TICKS_PER_SECOND
 from gossip_grpc.integrations.xds.catalog import EndpointCatalog
 from tests import processes
@@ -86,8 +86,8 @@ def test_the_breaker_delays_probes_that_mislead_and_lets_a_call_through_if_none_
 async def test_a_client_leaves_a_partitioned_node_with_its_streams_once_a_better_one_exists(
     kind: type, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(monitor, "SYNC_CHECK_INTERVAL", 0.02)
-    monkeypatch.setattr(monitor, "PARTITION_CONFIRMATION", 0.02)
+    monkeypatch.setattr(node_choice, "CHECK_INTERVAL", 0.02)
+    monkeypatch.setattr(node_choice, "PARTITION_CONFIRMATION", 0.02)
     addresses = free_ports(2)
     async with Node(config("alone", client_listen=addresses[0], join=(closed_port(),), bootstrap_window=0.1)) as alone:
         await alone.wait_ready()
@@ -111,8 +111,8 @@ async def test_a_client_leaves_a_partitioned_node_with_its_streams_once_a_better
 async def test_a_client_leaves_a_partitioned_node_only_with_its_session_unless_it_is_asked_to(
     kind: type, monkeypatch: pytest.MonkeyPatch, caplog: pytest.LogCaptureFixture
 ) -> None:
-    monkeypatch.setattr(monitor, "SYNC_CHECK_INTERVAL", 0.02)
-    monkeypatch.setattr(monitor, "PARTITION_CONFIRMATION", 0.02)
+    monkeypatch.setattr(node_choice, "CHECK_INTERVAL", 0.02)
+    monkeypatch.setattr(node_choice, "PARTITION_CONFIRMATION", 0.02)
     addresses = free_ports(2)
     async with (
         Node(config("alone", client_listen=addresses[0], join=(closed_port(),), bootstrap_window=0.1)) as alone,
@@ -132,11 +132,12 @@ async def test_a_client_leaves_a_partitioned_node_only_with_its_session_unless_i
 @both_clients
 @pytest.mark.parametrize("obstacle", [None, "other key", "read", "not idempotent", "clock", "node is gone"])
 async def test_a_put_moves_a_client_if_it_overrides_all_writes_that_the_other_node_lacks(
-    kind: type, obstacle: str | None, monkeypatch: pytest.MonkeyPatch
+    kind: type, obstacle: str | None, monkeypatch: pytest.MonkeyPatch, caplog: pytest.LogCaptureFixture
 ) -> None:
-    monkeypatch.setattr(monitor, "SYNC_CHECK_INTERVAL", 3600)
-    monkeypatch.setattr(monitor, "HANDOVER_TIMEOUT", DEADLINE)
-    monkeypatch.setattr(monitor, "PROBE_TIMEOUT", DEADLINE)
+    monkeypatch.setattr(node_choice, "CHECK_INTERVAL", 3600)
+    monkeypatch.setattr(node_choice, "PARTITION_CONFIRMATION", 0.0)
+    monkeypatch.setattr(session_moves, "HANDOVER_TIMEOUT", DEADLINE)
+    monkeypatch.setattr(probes, "PROBE_TIMEOUT", DEADLINE)
     addresses = free_ports(2)
     async with (
         Node(config("alone", client_listen=addresses[0], join=(closed_port(),), bootstrap_window=0.1)) as alone,
@@ -151,8 +152,8 @@ async def test_a_put_moves_a_client_if_it_overrides_all_writes_that_the_other_no
             await client.kv.put("other", "y", idempotent=True)
         for _ in range(3):
             old = await client.kv.put("key", "old", idempotent=True)
-        for _ in range(2):
-            await asyncio.to_thread(client.raw._monitor.run_checks)  # noqa: SLF001  no check may race with the put
+        client.raw._gossip_dispatcher.monitors.get().wake_up()  # noqa: SLF001  no check may race with the puts
+        await until(lambda: "staying" in caplog.text)
         if obstacle == "read":
             await client.kv.get("other")
         elif obstacle == "node is gone":
@@ -166,8 +167,8 @@ async def test_a_put_moves_a_client_if_it_overrides_all_writes_that_the_other_no
 async def test_a_client_does_not_move_while_a_call_is_under_way(
     monkeypatch: pytest.MonkeyPatch, caplog: pytest.LogCaptureFixture
 ) -> None:
-    monkeypatch.setattr(monitor, "SYNC_CHECK_INTERVAL", 0.02)
-    monkeypatch.setattr(monitor, "PARTITION_CONFIRMATION", 0.02)
+    monkeypatch.setattr(node_choice, "CHECK_INTERVAL", 0.02)
+    monkeypatch.setattr(node_choice, "PARTITION_CONFIRMATION", 0.02)
     addresses, arrived, released = free_ports(2), asyncio.Event(), asyncio.Event()
 
     async def hold(*_: object) -> None:
@@ -190,7 +191,7 @@ async def test_a_client_does_not_move_while_a_call_is_under_way(
 
 
 async def test_a_limiter_returns_to_its_first_address(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(monitor, "SYNC_CHECK_INTERVAL", 0.02)
+    monkeypatch.setattr(node_choice, "CHECK_INTERVAL", 0.02)
     first, second = free_ports(2)
     async with Node(config("b", client_listen=second)), asyncio.timeout(DEADLINE):
         with AsyncClient([first, second]).counter.limiter(timeout=DEADLINE) as limiter:
@@ -320,8 +321,8 @@ async def test_a_cache_file_is_retried_and_restored_and_its_age_counts_from_the_
 
 
 async def test_the_xds_catalog_and_a_template_leave_a_partitioned_node(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(monitor, "SYNC_CHECK_INTERVAL", 0.02)
-    monkeypatch.setattr(monitor, "PARTITION_CONFIRMATION", 0.02)
+    monkeypatch.setattr(node_choice, "CHECK_INTERVAL", 0.02)
+    monkeypatch.setattr(node_choice, "PARTITION_CONFIRMATION", 0.02)
     addresses, changed = free_ports(2), asyncio.Event()
     async with (
         Node(config("alone", client_listen=addresses[0], join=(closed_port(),), bootstrap_window=0.1)) as alone,

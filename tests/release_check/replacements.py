@@ -34,6 +34,13 @@ INTERNAL_RECORDS = {
 
 RENAMED_INTERNALS = {
     "client.clients.Targets": "client.base.Targets",
+    "import breaker, monitor": "import breaker, node_choice as monitor",
+    'monitor, "SYNC_CHECK_INTERVAL"': 'monitor, "CHECK_INTERVAL"',
+    # The fake proxy and the fake node would take the client's own WatchNode call for a call of the test.
+    "if kind == 0 and flags & 1:": "if kind == 0 and flags & 1 and payload[5:] != bytes([8, 1]):",
+    "streams = method.server_streaming": (
+        "if method.name == 'WatchNode': continue\n            streams = method.server_streaming"
+    ),
     "definitions.LOOK_SECONDS": "definitions.FILE_POLL_INTERVAL",
     "definitions.READ_SECONDS": "definitions.FILE_READ_TIMEOUT",
     "registry.RETRY_SECONDS": "registry.WRITE_RETRY_INTERVAL",

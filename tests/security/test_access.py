@@ -421,7 +421,7 @@ async def test_a_program_whose_token_is_revoked_is_no_longer_registered(
 
 
 async def test_a_client_reloads_its_token_file(file: Path, tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr("gossip_grpc.client.base.CREDENTIALS_POLL_INTERVAL", 0.0)
+    monkeypatch.setattr("gossip_grpc.client.transport.connector.CREDENTIALS_POLL_INTERVAL", 0.0)
     token = tmp_path / "token"
     token.touch(0o600)
     async with serving(access_file=str(file)) as node:
@@ -437,7 +437,7 @@ async def test_a_watch_resumes_once_its_token_is_valid_again(
     file: Path, tmp_path: Path, monkeypatch: pytest.MonkeyPatch, caplog: pytest.LogCaptureFixture
 ) -> None:
     monkeypatch.setattr(node_certificates, "CREDENTIALS_POLL_INTERVAL", 0.02)
-    monkeypatch.setattr("gossip_grpc.client.base.CREDENTIALS_POLL_INTERVAL", 0.0)
+    monkeypatch.setattr("gossip_grpc.client.transport.connector.CREDENTIALS_POLL_INTERVAL", 0.0)
     monkeypatch.setattr("gossip_grpc.server.stream_checks.IDLE_CHECK_INTERVAL", 3600)  # the changes below end it
     token = tmp_path / "token"
     token.touch(0o600)

@@ -59,7 +59,7 @@ def key_file(tmp_path: Path) -> str:
 def quick_looks(monkeypatch: pytest.MonkeyPatch) -> None:
     """New files are seen at once."""
     monkeypatch.setattr(node_certificates, "CREDENTIALS_POLL_INTERVAL", 0.02)
-    monkeypatch.setattr("gossip_grpc.client.base.CREDENTIALS_POLL_INTERVAL", 0.0)
+    monkeypatch.setattr("gossip_grpc.client.transport.connector.CREDENTIALS_POLL_INTERVAL", 0.0)
 
 
 def config(name: str, *join: Node, **settings: Any) -> Config:

@@ -4,7 +4,10 @@ from __future__ import annotations
 
 import logging
 import math
+import secrets
 from collections.abc import Iterable, Mapping
+
+from xxhash import xxh3_64_intdigest
 
 from gossip_grpc.client import arguments as checked
 from gossip_grpc.client.calls import (
@@ -32,19 +35,38 @@ class PendingInstanceList(InstanceList):
 
 
 class _ListAssembler:
-    """Joins the parts in which a watch sends a long list."""
+    """Builds complete lists from the parts and the deltas that a watch sends."""
 
     def __init__(self) -> None:
         self._earlier: list[Instance] = []
+        self._listed: dict[tuple[str, str, int], Instance] = {}
+        self._seed = secrets.randbits(64)  # each watch has its own stable order, which spreads the load
 
     def read_part(self, response: discovery_pb2.DiscoveryServiceWatchResponse) -> InstanceList:
         del self._earlier[response.offset :]  # a new connection starts over
+        for removed in response.removed:
+            self._listed.pop(_identify(removed), None)
         if response.has_more:
             self._earlier += map(_read_instance, response.instances)
             return PendingInstanceList()
         found = _read_instances(response)
         found[:0], self._earlier = self._earlier, []
+        received = {_identify(instance): instance for instance in found}
+        if response.is_delta:
+            self._listed |= received
+            found[:] = self._listed.values()
+        else:
+            self._listed = received
+        if ranks := dict(response.zone_ranks):
+            found.sort(key=lambda instance: (ranks.get(instance.zone, math.inf), self._draw_lot(instance)))
         return found
+
+    def _draw_lot(self, instance: Instance) -> int:
+        return xxh3_64_intdigest(f"{instance.address}:{instance.port}".encode(), self._seed)
+
+
+def _identify(instance: Instance | discovery_pb2.Instance) -> tuple[str, str, int]:
+    return instance.service, instance.address, instance.port
 
 
 def resolve_service(
@@ -201,6 +223,7 @@ def hold_instance(request: discovery_pb2.Registration, waiting: StreamHealth) ->
         reconnect=math.inf,
         waiting=waiting,
         replaces=request.draining,
+        needs_overlap=True,
     )
 
 

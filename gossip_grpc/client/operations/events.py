@@ -26,10 +26,15 @@ from gossip_grpc.client.results import (
     SubscriptionEventKind,
     Value,
 )
-from gossip_grpc.client.streaming.positions import PositionReport
 from gossip_grpc.gen.gossip.v1 import event_pb2
 
 _read_subscription_kind = enum_reader(event_pb2.SubscriptionEventKind, SubscriptionEventKind)
+
+
+class PositionReport(SubscriptionEvent):
+    """Advances a subscriber's position without an event. The caller never receives it."""
+
+    __slots__ = ()
 
 
 def publish_event(

@@ -34,7 +34,7 @@ def enum_reader(schema: Any, kind: type[E]) -> Callable[[int], E]:
     return lambda number: known.get(number, unknown)
 
 
-_read_sync_status = enum_reader(common_pb2.SyncStatus, SyncStatus)
+read_sync_status = enum_reader(common_pb2.SyncStatus, SyncStatus)
 
 
 @cache
@@ -57,7 +57,7 @@ def read_sync(response: Any) -> SyncState | None:
         return None
     sync: common_pb2.SyncState = response.sync
     return SyncState(
-        status=_read_sync_status(sync.status),
+        status=read_sync_status(sync.status),
         has_synced=sync.has_synced,
         has_majority=sync.has_majority,
         isolated=sync.isolated,

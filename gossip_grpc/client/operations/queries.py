@@ -95,6 +95,6 @@ def receive_queries(name: str, waiting: StreamHealth) -> Stream[query_pb2.QueryS
     )
 
 
-def send_answer(request: query_pb2.QueryServiceAnswerRequest, timeout: float) -> ClientCall[None]:
-    """Answer a query that `receive_queries` has delivered."""
-    return unary_call(lambda stubs: stubs.query.Answer, request, lambda _: None, timeout=timeout)
+def send_answer(request: query_pb2.QueryServiceAnswerRequest, timeout: float) -> ClientCall[bool]:
+    """Answer a query that `receive_queries` has delivered, and return whether the node has accepted the answer."""
+    return unary_call(lambda stubs: stubs.query.Answer, request, lambda response: response.accepted, timeout=timeout)

@@ -9,17 +9,17 @@ from __future__ import annotations
 import asyncio
 import threading
 from abc import abstractmethod
-from collections.abc import AsyncGenerator, Generator
 from concurrent.futures import Future
 from concurrent.futures import wait as wait_for_futures
 from contextlib import aclosing
 from contextvars import ContextVar
 from dataclasses import replace
-from typing import Generic, NoReturn, Protocol, Self, TypeAlias, TypeVar
+from typing import Generic, NoReturn, Self, TypeAlias, TypeVar
 
 from gossip_grpc.client.arguments import check_seconds
 from gossip_grpc.client.calls import CancelToken, Stream, StreamHealth
 from gossip_grpc.client.logs import log_visibly
+from gossip_grpc.client.runners import AsyncStreamRunner, StreamRunner
 from gossip_grpc.client.transport.backoff import add_jitter
 from gossip_grpc.client.transport.connections import ClosedError
 from gossip_grpc.client.transport.failover import REJECTED_BACKOFF
@@ -45,20 +45,6 @@ _Started: TypeAlias = "Future[None] | asyncio.Future[None]"
 
 _WORKER_TASK: ContextVar[object] = ContextVar("holder", default=None)
 """The task that keeps a stream open. Tasks that its callbacks create inherit it, as with `asyncio.wait_for`."""
-
-
-class StreamRunner(Protocol):
-    """Executes streaming operations in the thread that reads them."""
-
-    def stream(self, stream: Stream[T], /, *, ending: CancelToken | None = None) -> Generator[T, None, None]:
-        """Execute one stream. Another thread can cancel it through `ending`."""
-
-
-class AsyncStreamRunner(Protocol):
-    """Executes streaming operations with asyncio."""
-
-    def stream(self, stream: Stream[T], /) -> AsyncGenerator[T, None]:
-        """Execute one stream."""
 
 
 class BaseBackgroundStream(Generic[T]):

@@ -23,13 +23,8 @@ from gossip_grpc.client import arguments as checked
 from gossip_grpc.client.calls import Stream
 from gossip_grpc.client.operations.discovery import watch_service
 from gossip_grpc.client.results import Instance, InstanceList
-from gossip_grpc.client.streaming.background_stream import (
-    AsyncBackgroundStream,
-    AsyncStreamRunner,
-    BackgroundStream,
-    BaseBackgroundStream,
-    StreamRunner,
-)
+from gossip_grpc.client.runners import AsyncStreamRunner, StreamRunner
+from gossip_grpc.client.streaming.background_stream import AsyncBackgroundStream, BackgroundStream, BaseBackgroundStream
 from gossip_grpc.client.transport.connections import ClosedError
 from gossip_grpc.errors import DeadlineError, InvalidArgumentError, UnavailableError
 from gossip_grpc.runtime.fork_safety import use_threads

@@ -24,7 +24,7 @@ from gossip_grpc.client.calls import CancelToken
 from gossip_grpc.client.logs import log_visibly
 from gossip_grpc.client.results import Value
 from gossip_grpc.platforms.files import sync_descriptor
-from gossip_grpc.runtime.process import call_at_exit
+from gossip_grpc.runtime.process import call_at_exit, current_process
 
 SAVE_INTERVAL = 1.0
 """Minimum seconds between two writes of the file, because each one writes all keys."""
@@ -59,7 +59,7 @@ class MirrorCache:
         self._digest = b""  # of the last saved contents
         self._writer: threading.Thread | None = None
         self._closing = CancelToken()
-        self._process = os.getpid()
+        self._process = current_process()
 
     def load(self) -> tuple[dict[str, Value], float] | None:
         """Return the saved contents and their age in seconds; None if the file is missing or unusable."""
@@ -77,12 +77,12 @@ class MirrorCache:
     def schedule_save(self) -> None:
         """Save the contents soon, and keep the file current until `stop`."""
         self._is_dirty = True
-        if self._writer is None or self._closing.is_set or self._process != os.getpid():
+        if self._writer is None or self._closing.is_set or not self._process.is_current():
             closing = CancelToken()
             writer = threading.Thread(target=self._keep_saved, args=[closing], name="gossip-grpc cache", daemon=True)
             with suppress(RuntimeError):  # the interpreter is shutting down
                 writer.start()
-                self._writer, self._closing, self._process = writer, closing, os.getpid()
+                self._writer, self._closing, self._process = writer, closing, current_process()
                 call_at_exit(self.flush)
 
     def stop(self) -> None:
@@ -92,7 +92,7 @@ class MirrorCache:
     def flush(self, seconds: float = FLUSH_TIMEOUT) -> None:
         """Like `stop`, but wait for that update."""
         self.stop()
-        if self._writer and self._writer is not threading.current_thread() and self._process == os.getpid():
+        if self._writer and self._writer is not threading.current_thread() and self._process.is_current():
             self._writer.join(seconds)
 
     def _parse(self, saved: dict[str, object]) -> dict[str, Value]:

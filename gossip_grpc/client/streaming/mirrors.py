@@ -18,18 +18,17 @@ from gossip_grpc.client.calls import ClientCall, Stream
 from gossip_grpc.client.logs import log_visibly
 from gossip_grpc.client.operations.kv import watch_entries
 from gossip_grpc.client.results import KeyValueEvent, KeyValueEventKind, SyncStatus, Value
+from gossip_grpc.client.runners import AsyncStreamRunner, StreamRunner
 from gossip_grpc.client.streaming.background_stream import (
     CONNECTING,
     AsyncBackgroundStream,
-    AsyncStreamRunner,
     BackgroundStream,
     BaseBackgroundStream,
-    StreamRunner,
 )
 from gossip_grpc.client.streaming.mirror_cache import MirrorCache
 from gossip_grpc.client.streaming.mirror_contents import AcknowledgedWrite, MirrorContents, Replica, writes_of
-from gossip_grpc.platforms.forks import register_fork_hooks
 from gossip_grpc.runtime.green_threads import enable_gevent
+from gossip_grpc.runtime.process import Process, current_process, on_fork
 
 OnChange: TypeAlias = Callable[[str, Value | None], object]
 """A callback that receives a key and its new value, or None if the key was removed."""
@@ -44,9 +43,9 @@ CachePath: TypeAlias = str | os.PathLike[str] | None
 
 T = TypeVar("T")
 
-_forks: list[float] = []
-"""When this process and its ancestors were forked, on the monotonic clock."""
-register_fork_hooks(after_in_child=lambda: _forks.append(time.monotonic()))
+_forked_at: dict[Process, float] = {}
+"""When this process and its ancestors last forked, on the monotonic clock. A child's mirrors have been stale since."""
+on_fork(before=lambda: _forked_at.update({current_process(): time.monotonic()}))
 
 
 class OpenMirrors(set["_BaseMirror"]):
@@ -82,7 +81,7 @@ class _BaseMirror(BaseBackgroundStream[KeyValueEvent], Mapping[str, Value]):
         self._changes: list[tuple[str, Value | None]] = []  # for `on_change`
         self._has_contents = self._has_synced = False
         self._cache: MirrorCache | None = None
-        self._process = os.getpid()
+        self._process = current_process()
         return f"the mirror of {prefix or 'all keys'}"
 
     def _init_offline_start(self, wait: float | None, cache_file: CachePath) -> None:
@@ -166,7 +165,7 @@ class _BaseMirror(BaseBackgroundStream[KeyValueEvent], Mapping[str, Value]):
         self._incoming, self._has_contents = None, True
 
     def _show_writes(self, writes: Iterable[AcknowledgedWrite]) -> None:
-        if self._process == os.getpid():  # after a fork, the first read loads a snapshot with these writes
+        if self._process.is_current():  # after a fork, the first read loads a snapshot with these writes
             self._current_contents().add_writes(write for write in writes if write.key.startswith(self._prefix))
 
     def _current_contents(self) -> MirrorContents:
@@ -288,7 +287,6 @@ class Mirror(_BaseMirror, BackgroundStream[KeyValueEvent]):
         super().__init__(client, self._init_watch(client, prefix, on_change))
         if _is_defined_as(on_change, inspect.iscoroutinefunction):
             raise invalid_argument("on_change", _NEEDS_LOOP)
-        self._forks = len(_forks)
         self._created_at = time.monotonic()  # a lower bound for the time of a fork that ran no hooks
         self._init_offline_start(wait, cache_file)
         self._start_first()
@@ -313,12 +311,12 @@ class Mirror(_BaseMirror, BackgroundStream[KeyValueEvent]):
                 _report_callback_error(f"on_change failed for {key}")
 
     def _current_contents(self) -> MirrorContents:
-        if self._process != os.getpid():  # a forked process has the mapping, but not the thread
+        if not self._process.is_current():  # a forked process has the mapping, but not the thread
+            forked_at = max(_forked_at.get(self._process, 0.0), self._created_at)
             self._contents.reset_lock()
-            self._process = os.getpid()
+            self._process = current_process()
             if self._worker:
-                self._waiting.since = self._waiting.since or min(_forks[self._forks :], default=self._created_at)
-                self._forks = len(_forks)
+                self._waiting.since = self._waiting.since or forked_at
                 self._waiting.problem = "this process was forked, and is loading a new snapshot"
                 self._worker = None
                 enable_gevent()  # gunicorn patches threads after the fork, and a read cannot raise an error

@@ -18,6 +18,7 @@ from google.protobuf.message import Message
 
 from gossip_grpc.client.calls import Stream
 from gossip_grpc.client.operations.discovery import PendingInstanceList
+from gossip_grpc.client.operations.events import PositionReport
 from gossip_grpc.client.results import Dot, Event, Origin, SubscriptionEvent
 from gossip_grpc.errors import GossipError, Reason
 from gossip_grpc.gen.gossip.v1 import common_pb2, event_pb2
@@ -29,12 +30,6 @@ MAX_RECENT_EVENTS = 20_000
 """Recent dots and request IDs kept for deduplication. A retried publish can reach two nodes, and get a dot at each."""
 
 T = TypeVar("T")
-
-
-class PositionReport(SubscriptionEvent):
-    """Advances a subscriber's position without an event. The caller never receives it."""
-
-    __slots__ = ()
 
 
 class StreamPosition(Generic[T]):

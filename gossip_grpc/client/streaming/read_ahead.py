@@ -10,7 +10,7 @@ from queue import Queue
 from typing import TypeVar
 
 from gossip_grpc.client.calls import CancelToken, Stream
-from gossip_grpc.client.streaming.background_stream import AsyncStreamRunner, StreamRunner
+from gossip_grpc.client.runners import AsyncStreamRunner, StreamRunner
 
 T = TypeVar("T")
 

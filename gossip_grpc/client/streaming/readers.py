@@ -8,7 +8,6 @@ only for the buffer. The worker does not refer to the stream object, so dropping
 from __future__ import annotations
 
 import asyncio
-import os
 import threading
 import time
 from collections import deque
@@ -26,6 +25,7 @@ from gossip_grpc.errors import GossipError
 from gossip_grpc.platforms.waits import wait_for_item
 from gossip_grpc.runtime.fork_safety import use_threads
 from gossip_grpc.runtime.green_threads import create_queue
+from gossip_grpc.runtime.process import current_process
 
 MAX_READ_AHEAD = 100
 """Maximum items that a worker buffers before a woken reader runs. The source already had them in memory."""
@@ -112,7 +112,7 @@ class _ThreadBuffer(_ReadBuffer[T]):
         self._running = threading.Lock()  # held by the worker; never acquired with blocking
         self._requests: SimpleQueue[None] = create_queue()
         self._released = CancelToken()
-        self._process = os.getpid()
+        self._process = current_process()
 
     def wait(self, condition: Callable[[], bool], deadline: float | None) -> None:
         woken: SimpleQueue[None] = create_queue()
@@ -134,11 +134,11 @@ class _ThreadBuffer(_ReadBuffer[T]):
         self._ending.cancel()
         self._requests.put(None)
         self._run_worker()  # releases the source here, unless a worker is running
-        if wait and not self.is_listing and self._process == os.getpid():
+        if wait and not self.is_listing and self._process.is_current():
             self._released.wait(CLOSE_TIMEOUT)
 
     def _request_items(self) -> None:
-        if self._process != os.getpid():  # a fork copies the stream, but not its worker
+        if not self._process.is_current():  # a fork copies the stream, but not its worker
             self._reset_worker()
             if self._is_fetching:
                 self.finish(GossipError("this stream belongs to the parent process; open a new one after the fork"))

@@ -7,7 +7,6 @@ causes no gossip. Deregistering the instance from elsewhere also ends the regist
 from __future__ import annotations
 
 import asyncio
-import os
 import time
 from collections.abc import Callable
 from typing import TypeAlias
@@ -17,15 +16,15 @@ from gossip_grpc.client import arguments as checked
 from gossip_grpc.client.calls import Stream
 from gossip_grpc.client.operations.discovery import hold_instance
 from gossip_grpc.client.results import Instance, Session
+from gossip_grpc.client.runners import AsyncStreamRunner, StreamRunner
 from gossip_grpc.client.streaming.background_stream import (
     NOT_STARTED,
     AsyncBackgroundStream,
-    AsyncStreamRunner,
     BackgroundStream,
     BaseBackgroundStream,
-    StreamRunner,
 )
 from gossip_grpc.gen.gossip.v1 import discovery_pb2
+from gossip_grpc.runtime.process import current_process
 
 DRAIN_SECONDS = 5.0
 """Default seconds for clients to notice that an instance is draining."""
@@ -48,14 +47,14 @@ class _BaseRegistration(BaseBackgroundStream[_HoldEvent]):
     @property
     def problem(self) -> str | None:
         """Why the registration is not working, as readable text. None while it works."""
-        return super().problem if self._process == os.getpid() else INHERITED
+        return super().problem if self._process.is_current() else INHERITED
 
     def _init_request(self, request: discovery_pb2.Registration, learn: Callable[[Session], None]) -> str:
         """Store the registration request. Return a description for log messages."""
         self._request = request
         self._request.holder = uuid4().hex
         self._add_to_session = learn
-        self._process = os.getpid()
+        self._process = current_process()
         return f"the registration of {request.service} at port {request.port}"
 
     def _new_stream(self) -> Stream[_HoldEvent]:

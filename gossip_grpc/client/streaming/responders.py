@@ -12,6 +12,7 @@ from abc import abstractmethod
 from collections import deque
 from collections.abc import Awaitable, Callable
 from contextlib import suppress
+from dataclasses import replace
 from functools import partial
 from inspect import isawaitable, iscoroutinefunction
 from typing import Any, TypeAlias
@@ -19,10 +20,10 @@ from typing import Any, TypeAlias
 from gossip_grpc.client import arguments as checked
 from gossip_grpc.client.calls import ClientCall, Stream
 from gossip_grpc.client.logs import client_log
-from gossip_grpc.client.methods import AsyncRunner, Runner
 from gossip_grpc.client.operations.fields import read_seconds, read_value
 from gossip_grpc.client.operations.queries import check_callback, receive_queries, send_answer
 from gossip_grpc.client.results import Json, Query, Value
+from gossip_grpc.client.runners import AsyncRunner, Runner
 from gossip_grpc.client.streaming.background_stream import AsyncBackgroundStream, BackgroundStream, BaseBackgroundStream
 from gossip_grpc.common.queries import MAX_ERROR_LENGTH, MAX_PAYLOAD_BYTES, MAX_RUNNING_HANDLERS, RemoteClock
 from gossip_grpc.errors import GossipError, InvalidArgumentError
@@ -49,11 +50,25 @@ class _BaseResponder(BaseBackgroundStream[QueryServiceRespondResponse]):
         self._handler = handler
         self._node_clock = RemoteClock()
         self._recent: deque[str] = deque(maxlen=MAX_RECENT_QUERIES)
+        self._unanswered: set[str] = set()  # IDs of the queries that the current call has delivered
+        self._reconnect: Callable[[str], None] | None = None
         self._slots = threading.Semaphore(MAX_RUNNING_HANDLERS)
         return f"the responder for {name}"
 
     def _new_stream(self) -> Stream[QueryServiceRespondResponse]:
-        return receive_queries(self._name, self._waiting)
+        stream = receive_queries(self._name, self._waiting)
+        return replace(stream, is_busy=lambda: bool(self._unanswered), on_open=self._on_open)
+
+    def _on_open(self, reconnect: Callable[[str], None]) -> None:
+        self._unanswered.clear()
+        self._reconnect = reconnect
+
+    def _on_rejected_answer(self, query: Query) -> None:
+        """Follow the calls to their node, because a node up to 0.5.0 does not forward answers."""
+        client_log.info("the node has not accepted an answer to %s", query.name)
+        is_misrouted = not query.node_id and query.seconds_left > 0 and query.id in self._unanswered
+        if is_misrouted and self._reconnect is not None:
+            self._reconnect("an answer has reached another node")
 
     def _apply_event(self, event: QueryServiceRespondResponse) -> bool:
         now, sent = time.monotonic(), event.query
@@ -66,6 +81,7 @@ class _BaseResponder(BaseBackgroundStream[QueryServiceRespondResponse]):
             offset = now - self._node_clock.to_remote(now)
             deadline = event.clock_seconds + read_seconds(sent.timeout) + offset
             query = Query(sent.id, sent.name, read_value(sent.payload), sent.asked_by, deadline, sent.node_id)
+            self._unanswered.add(query.id)
             self._start_handler(query, sent.start_by_seconds + offset)
         return True
 
@@ -73,7 +89,7 @@ class _BaseResponder(BaseBackgroundStream[QueryServiceRespondResponse]):
     def _start_handler(self, query: Query, start_by: float) -> None:
         """Answer a query in the background, unless its handler cannot start before the monotonic time `start_by`."""
 
-    def _build_answer(self, query: Query, outcome: object) -> ClientCall[None]:
+    def _build_answer(self, query: Query, outcome: object) -> ClientCall[bool]:
         """Return the call that reports a handler's result or exception."""
         request = QueryServiceAnswerRequest(
             name=query.name, id=query.id, node_id=query.node_id, is_busy=outcome is _BUSY
@@ -125,6 +141,7 @@ class Responder(_BaseResponder, BackgroundStream[QueryServiceRespondResponse]):
                 self._answer_query(query, start_by)
             finally:
                 self._threads.discard(thread)
+                self._unanswered.discard(query.id)
 
         thread = threading.Thread(target=run, name=f"gossip-grpc: query {query.name}", daemon=True)
         thread.start()
@@ -142,8 +159,8 @@ class Responder(_BaseResponder, BackgroundStream[QueryServiceRespondResponse]):
                 self._slots.release()
         answer = self._build_answer(query, outcome)
         with suppress(GossipError):  # the asker sees the failure, and `problem` reports a lost node
-            if query.seconds_left:
-                self._run(answer)
+            if query.seconds_left and not self._run(answer):
+                self._on_rejected_answer(query)
 
 
 class AsyncResponder(_BaseResponder, AsyncBackgroundStream[QueryServiceRespondResponse]):
@@ -166,6 +183,7 @@ class AsyncResponder(_BaseResponder, AsyncBackgroundStream[QueryServiceRespondRe
         task = asyncio.create_task(self._answer_query(query, start_by))
         self._tasks.add(task)
         task.add_done_callback(self._tasks.discard)
+        task.add_done_callback(lambda _: self._unanswered.discard(query.id))
 
     async def close(self) -> None:
         """Stop responding. Running handlers get up to a second to answer, and are then cancelled."""
@@ -196,5 +214,5 @@ class AsyncResponder(_BaseResponder, AsyncBackgroundStream[QueryServiceRespondRe
                 self._slots.release()
         answer = self._build_answer(query, outcome)
         with suppress(GossipError):  # as in `Responder`
-            if query.seconds_left and not limit.expired():
-                await self._run(answer)
+            if query.seconds_left and not limit.expired() and not await self._run(answer):
+                self._on_rejected_answer(query)

@@ -1,4 +1,4 @@
-"""Decides when, where and from which point an interrupted stream resumes. No IO: the clients carry out the steps.
+"""Decides when, where and from which point an interrupted stream resumes. No IO: `dispatch/` carries out the steps.
 
 The first connection is made like a call, within the client's timeout. An authentication failure is retried for a few
 seconds, because the node may not have reloaded its access file yet. Once a node has sent a message, the stream resumes
@@ -8,17 +8,18 @@ and otherwise fails over. A stream that keeps breaking backs off exponentially.
 
 from __future__ import annotations
 
-from collections.abc import Callable, Iterator
+from collections.abc import Iterator
 from typing import Generic, TypeVar
 
 from google.protobuf.message import Message
 
-from gossip_grpc.client.calls import Stream, StreamHealth
+from gossip_grpc.client.calls import CancelToken, Stream, StreamHealth
 from gossip_grpc.client.sessions import SessionState
 from gossip_grpc.client.streaming.positions import StreamPosition
 from gossip_grpc.client.transport.failover import RETRY_BACKOFF, Attempts, NextStep, Target, Targets
-from gossip_grpc.client.transport.failures import Failure
+from gossip_grpc.client.transport.failures import Failure, move_failure
 from gossip_grpc.client.transport.retries import ENDS_STREAMS, FailureClass
+from gossip_grpc.common.responses import is_empty
 from gossip_grpc.errors import GossipError, Reason, UnavailableError
 
 STABLE_CONNECTION_AGE = 5.0
@@ -33,6 +34,9 @@ TOKEN_PROPAGATION_TIMEOUT = 10.0
 MAX_LOST_RESTARTS = 10
 """Maximum consecutive restarts because of lost writes. A node reports only some lost writes at a time."""
 
+_COMPACT_ENCODINGS = ("allow_batches", "allow_deltas")
+"""Request fields that save the node CPU. An embedded node encodes nothing, so only clients set them."""
+
 T = TypeVar("T")
 
 
@@ -45,7 +49,6 @@ class ResumableStream(Generic[T]):
 
     Attributes:
         is_reconnecting: whether the stream retries under its `reconnect` limit instead of the call's timeout.
-        is_moving: whether `move_away` has cancelled the current connection.
     """
 
     def __init__(
@@ -66,29 +69,21 @@ class ResumableStream(Generic[T]):
         self._was_unreachable = False  # whether `problem` reports a connection error
         self._backoff = 0.0
         self._reset: T | None = None
-        self._connection: tuple[Target, Callable[[], object]] | None = None
-        self.is_moving = False
+        self._overlaps: list[CancelToken] = []
 
-    @property
-    def movable_from(self) -> Target | None:
-        """The address at which the stream is working, if it could resume at another one."""
-        connection = self._connection
-        can_resume = self._stream.reconnect or self._stream.is_reopened
-        return connection[0] if connection and self._has_received and can_resume else None
+    def keep_overlap(self, overlap: CancelToken) -> None:
+        """Keep the duplicate call of a move open until the stream works again."""
+        self._overlaps.append(overlap)
 
-    def on_connect(self, target: Target, cancel: Callable[[], object]) -> None:
-        """Record the call that carries the stream. `cancel` must work from any thread."""
-        self._connection, self.is_moving = (target, cancel), False
+    def end_overlaps(self) -> None:
+        """Cancel the duplicate calls."""
+        while self._overlaps:
+            self._overlaps.pop().cancel()
 
-    def on_disconnect(self) -> None:
-        self._connection = None
-
-    def move_away(self, target: Target) -> None:
-        """Cancel the connection if it is to this address, so that the stream resumes. Any thread may call this."""
-        connection = self._connection
-        if connection and connection[0] is target is self.movable_from:
-            self.is_moving = True
-            connection[1]()
+    def on_move(self, target: Target, cause: str) -> None:
+        """Record that the client has cancelled the call, in order to continue over another connection."""
+        if self._has_received:
+            self.on_failure(target, move_failure(target.address, cause))
 
     def next_step(self) -> NextStep:
         """Return the next attempt or backoff.
@@ -128,11 +123,20 @@ class ResumableStream(Generic[T]):
         """Build the request for the next connection."""
         request = self._position.resume_request()
         self._session.attach(request, without=",".join(self._lost))
+        for option in _COMPACT_ENCODINGS:
+            if option in request.DESCRIPTOR.fields_by_name:
+                setattr(request, option, True)
         return request
 
-    def on_event(self, target: Target, event: T) -> Iterator[T]:
+    def on_response(self, target: Target, response: Message) -> Iterator[T]:
         """Yield the events that the caller should receive for a message."""
+        if not is_empty(response):
+            for part in getattr(response, "batch", ()) or [response]:
+                yield from self._on_event(target, self._stream.read(part))
+
+    def _on_event(self, target: Target, event: T) -> Iterator[T]:
         if not self._has_received:
+            self.end_overlaps()
             self._has_received, self._was_unreachable = True, False
             self._lost.clear()
             self._connected_at = self._targets.clock()

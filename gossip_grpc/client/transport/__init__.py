@@ -1,4 +1,4 @@
 """Gets a call to a node: connections, pipelining, retries, failover and the circuit breaker.
 
-Start with failover.py, which chooses the node for each attempt.
+Start with pool.py. failover.py chooses the address for each attempt, and node_choice.py moves a client between calls.
 """

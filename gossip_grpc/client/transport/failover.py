@@ -1,4 +1,4 @@
-"""Failover and retry policy: chooses the node for each attempt of a call. No IO: the clients carry out the steps.
+"""Failover and retries: chooses the address for each attempt of a call. No IO: `dispatch/` carries out the steps.
 
 A client sticks to one node while that works, so its session rarely has to wait. After a failure it moves to the first
 other address that works. It avoids a failed address for 1 s, doubling up to 30 s, so that a dead node does not slow
@@ -26,7 +26,7 @@ from typing import NamedTuple
 from google.protobuf.message import Message
 
 from gossip_grpc.client.arguments import invalid_argument
-from gossip_grpc.client.transport.backoff import Backoff
+from gossip_grpc.client.transport.backoff import Backoff, add_jitter
 from gossip_grpc.client.transport.breaker import CircuitBreaker
 from gossip_grpc.client.transport.failures import NOT_SERVING, Failure, unreachable_failure
 from gossip_grpc.client.transport.retries import (
@@ -79,7 +79,7 @@ class Target:
         resolved: its IP addresses as a gRPC target, if only the system resolver knows the name; otherwise empty.
         is_full: whether the node was at its connection limit at `probed_at`, on the monotonic clock.
         is_partitioned: whether the node is partitioned while another one is in sync. It is the last resort.
-        is_from_srv: whether the address is the result of an SRV lookup, and not configured.
+        rank: the priority and the weight of its SRV record; empty if the address is configured.
         is_removed: whether its SRV record is gone, so that its connection can be closed.
     """
 
@@ -92,7 +92,7 @@ class Target:
     is_full: bool = False
     probed_at: float = -math.inf
     is_partitioned: bool = False
-    is_from_srv: bool = False
+    rank: tuple[int, ...] = ()
     is_removed: bool = False
 
 
@@ -135,6 +135,15 @@ class Targets:
     def before_current(self) -> list[Target]:
         """Return the addresses that a new client would try before the current one."""
         return list(takewhile(lambda target: target is not self._current, self._targets))
+
+    def pick_equal_address(self) -> Target | None:
+        """Return a random address to rebalance to. The only address may itself lead to another node."""
+        current, now = self._current, self.clock()
+        if len(self) == 1:
+            return current
+        others = [one for one in self._targets if one is not current and one.avoided_until <= now]
+        equal = [one for one in others if one.rank == current.rank]
+        return self._random.choice(equal) if equal else None
 
     def move_to(self, target: Target) -> None:
         """Make an address the current one, because it has passed a health check."""
@@ -250,7 +259,7 @@ class Attempts:
         if self._started_at is None:
             self._started_at = now
             current = self._targets.current
-            if len(self._targets) == 1 or (current.trusted and not self._can_retry()):
+            if len(self._targets) == 1 or (current.trusted and not self.can_retry()):
                 return NextStep(current, self._timeout)
         elapsed = now - self._started_at
         left = self._timeout - elapsed
@@ -271,7 +280,7 @@ class Attempts:
         fresh = [node for node in ready if node.avoided_until <= now]
         target = fresh[0] if fresh else min(ready, key=lambda node: node.avoided_until)
         others = len(fresh) - 1 if fresh else len(ready) - 1
-        share = left / 2 if others > 0 and self._can_retry() and self._retries else left
+        share = left / 2 if others > 0 and self.can_retry() and self._retries else left
         if len(self._targets) == 1 or target.trusted:
             return NextStep(target, share)
         return NextStep(target, share, min(PROBE_TIMEOUT, left / (others + 2)), must_serve=not self._rounds)
@@ -297,14 +306,17 @@ class Attempts:
         if failure_class in (ENDS_STREAMS if self._patient else ENDS_CALLS):
             self.on_success(target)
             raise self.final_error()
-        self._targets.report_failure(target, failure.retry_after or 0.0)
-        if not self._retries or (failure_class is FailureClass.UNKNOWN and not self._can_retry()):
+        if not failure.is_overload:
+            self._targets.report_failure(target, failure.retry_after or 0.0)
+        if not self._retries or (failure_class is FailureClass.UNKNOWN and not self.can_retry()):
             raise self.final_error()
         self._tried.add(target)
         if failure_class is FailureClass.ELSEWHERE and not self._patient:
             self._excluded.add(target)
         if failure.retry_after:
-            self._retry_not_before[target] = self._targets.clock() + failure.retry_after
+            # A full node gives all its clients the same delay, and they must not return together.
+            delay = add_jitter(2 * failure.retry_after) if failure.is_overload else failure.retry_after
+            self._retry_not_before[target] = self._targets.clock() + delay
 
     def time_left(self) -> float:
         """Return the seconds until the deadline. The result is always positive, as gRPC requires."""
@@ -346,7 +358,8 @@ class Attempts:
             one.effect is FailureClass.UNREACHABLE and one.problem != NOT_SERVING for _, one in self._failures
         )
 
-    def _can_retry(self) -> bool:
+    def can_retry(self) -> bool:
+        """Whether the call may be sent again even if a node has executed it."""
         return self._idempotent or is_idempotent(self._request)
 
     def _next_backoff(self, now: float) -> float | None:

@@ -92,6 +92,7 @@ class Failure:
         problem: a short description, without the address.
         retry_after: the node's minimum delay before another attempt, in seconds; None if it gave none.
         was_closed: whether the other side closed the connection before it could carry a call.
+        is_overload: whether the node is only full or slow, so that other calls should stay with it.
     """
 
     error: GossipError
@@ -99,6 +100,7 @@ class Failure:
     problem: str
     retry_after: float | None = None
     was_closed: bool = False
+    is_overload: bool = False
 
 
 def failure_of(call: grpc.Call, *, address: str, timeout: float) -> Failure:
@@ -137,9 +139,8 @@ def unreachable_failure(address: str, problem: str) -> Failure:
     return Failure(UnavailableError(f"cannot reach {address}: {problem}"), FailureClass.UNREACHABLE, problem)
 
 
-def partition_failure(address: str) -> Failure:
+def move_failure(address: str, problem: str) -> Failure:
     """The failure of a stream that the client has interrupted, in order to resume it at a better node."""
-    problem = "the node is partitioned from its cluster"
     return Failure(UnavailableError(f"moving away from {address}: {problem}"), FailureClass.UNKNOWN, problem)
 
 

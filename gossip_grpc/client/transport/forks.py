@@ -1,4 +1,4 @@
-"""Fork hooks of the clients: pauses blocking calls during a fork, and gives the child new connections.
+"""Fork hooks of the clients: pauses blocking calls during a fork.
 
 gRPC records a waiting thread by an address on its stack. A forked child lacks that thread, and reuses its stack for
 another one. When gRPC then cancels the parent's calls, it writes to that address, which may crash the child (grpcio
@@ -23,9 +23,7 @@ import grpc
 from gossip_grpc.client.calls import CancelToken
 from gossip_grpc.runtime.fork_safety import has_green_threads
 from gossip_grpc.runtime.green_threads import create_queue
-from gossip_grpc.runtime.process import Process, current_process, keep_inherited, on_fork
-
-__all__ = ["guard_call", "keep_inherited", "track"]
+from gossip_grpc.runtime.process import Process, current_process, on_fork
 
 FORK_WAIT_TIMEOUT = 0.25
 """Seconds for which a fork waits for each kind of thread. It then proceeds, since most children survive.
@@ -39,20 +37,16 @@ _callers: list[tuple[Process, int]] = []
 _forks: dict[CancelToken, int] = {}
 """For each fork in progress, a token that is set when it completes, and the forking thread."""
 
-_clients: WeakSet[_ForkAware] = WeakSet()
+_pools: WeakSet[_ChannelOwner] = WeakSet()
 
 
-class _ForkAware(Protocol):
-    """A client, as the hooks see it. The methods are private to keep them out of the public API."""
-
-    def _blocking_channels(self) -> Sequence[grpc.Channel]: ...
-
-    def _reset_after_fork(self) -> None: ...
+class _ChannelOwner(Protocol):
+    def list_channels(self) -> Sequence[grpc.Channel]: ...
 
 
-def track(client: _ForkAware) -> None:
-    """Include a client in the fork hooks for as long as it exists."""
-    _clients.add(client)
+def track(pool: _ChannelOwner) -> None:
+    """Include a pool in the fork hooks for as long as it exists."""
+    _pools.add(pool)
 
 
 @contextmanager
@@ -82,7 +76,7 @@ def _wait_for_forks(caller: tuple[Process, int]) -> None:
 
 def _pause_calls() -> None:
     """Before a fork, wait for open calls, hold back new ones, and park the threads of all blocking channels."""
-    channels = [channel for client in list(_clients) for channel in client._blocking_channels()]  # noqa: SLF001
+    channels = [channel for pool in list(_pools) for channel in pool.list_channels()]
     # If that variable is set, gRPC either stops its threads itself or allows no calls in the child.
     if channels and not has_green_threads() and "GRPC_ENABLE_FORK_SUPPORT" not in os.environ:
         ready = CancelToken()
@@ -137,10 +131,4 @@ def _resume_calls() -> None:
             fork.cancel()
 
 
-def _reset_in_child() -> None:
-    _forks.clear()
-    for client in list(_clients):
-        client._reset_after_fork()  # noqa: SLF001
-
-
-on_fork(before=_pause_calls, after_in_parent=_resume_calls, after_in_child=_reset_in_child)
+on_fork(before=_pause_calls, after_in_parent=_resume_calls, after_in_child=_forks.clear)

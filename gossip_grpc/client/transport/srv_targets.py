@@ -8,12 +8,12 @@ from __future__ import annotations
 
 import logging
 import math
-import os
 from collections.abc import Sequence
 from threading import Thread
 
 from gossip_grpc.client.transport.failover import Target, Targets
 from gossip_grpc.common.srv_names import is_srv_name
+from gossip_grpc.runtime.process import Process, current_process
 
 SRV_REFRESH_INTERVAL, SRV_RETRY_INTERVAL = 5.0, 1.0
 """Minimum seconds between lookups: while the current node works, and while it does not."""
@@ -33,7 +33,7 @@ class SrvTargets(Targets):
         self._targets = []
         self._shuffle = shuffle
         self._looked_up_at = -math.inf
-        self._running: dict[int, object] = {}  # by process ID, because a fork leaves the thread behind
+        self._running: dict[Process, object] = {}  # by process, because a fork leaves the thread behind
         self._failing: set[str] = set()
         self._publish_targets()
 
@@ -58,7 +58,7 @@ class SrvTargets(Targets):
 
     def _start_lookup(self) -> None:
         claim = object()
-        if self._running.setdefault(os.getpid(), claim) is claim:  # a client takes no lock
+        if self._running.setdefault(current_process(), claim) is claim:  # a client takes no lock
             self.lookup_problem = ""
             try:
                 Thread(target=self._look_up_names, name="gossip-grpc SRV lookup", daemon=True).start()
@@ -87,7 +87,9 @@ class SrvTargets(Targets):
         self._failing.discard(name)
         known = {one.address: one for one in self._targets}
         ranked = sorted(ranks, key=lambda address: (ranks[address].priority, self._draw_lot(ranks[address].weight)))
-        self._sources[name] = [known.get(address) or Target(address, is_from_srv=True) for address in ranked]
+        self._sources[name] = [known.get(address) or Target(address) for address in ranked]
+        for target in self._sources[name]:
+            target.rank = ranks[target.address].priority, ranks[target.address].weight
         self._publish_targets()
         return ""
 

@@ -1,0 +1,179 @@
+"""Executes the calls and streams of `Client` in the calling thread."""
+
+from __future__ import annotations
+
+import threading
+from collections.abc import Generator
+from contextlib import closing
+from functools import partial
+from typing import Any, TypeVar
+
+import grpc
+
+from gossip_grpc.client.calls import CancelToken, ClientCall, RequestStream, Stream
+from gossip_grpc.client.dispatch.base import BaseDispatcher, RetryState, aborted_error
+from gossip_grpc.client.streaming.streams import ResumableStream
+from gossip_grpc.client.transport.blocking_pool import INSIDE_GRPC, BlockingPool
+from gossip_grpc.client.transport.connections import add_route, needs_route
+from gossip_grpc.client.transport.connector import diagnose_failure
+from gossip_grpc.client.transport.failover import NextStep
+from gossip_grpc.client.transport.failures import Failure
+from gossip_grpc.client.transport.monitor import NodeMonitor
+from gossip_grpc.client.transport.node_state import HEALTH_REQUEST, read_health_error
+from gossip_grpc.client.transport.pool import Connection, OpenStream
+from gossip_grpc.errors import GossipError
+from gossip_grpc.runtime.fork_safety import use_threads
+from gossip_grpc.runtime.process import ProcessLocal, current_process, keep_inherited
+
+T = TypeVar("T")
+
+
+class BlockingDispatcher(BaseDispatcher):
+    """Has one pool for each process."""
+
+    def _init_pools(self) -> None:
+        self._pools = ProcessLocal(partial(BlockingPool, self.connector))
+
+    def list_pools(self) -> list[BlockingPool]:
+        """Return the one pool of this process."""
+        return [self._pools.get()]
+
+    def run_call(self, call: ClientCall[T], timeout: float) -> T:
+        """Execute a unary call, with retries and failover."""
+        if isinstance(call.request, RequestStream):
+            use_threads("put_many")
+        monitor = self.monitors.get()
+        if INSIDE_GRPC.get():  # a signal handler or a finalizer; this thread may hold the locks of the usual channels
+            with closing(BlockingPool(self.connector)) as pool:
+                return self._make_attempts(pool, monitor, call, timeout)
+        pool = self._pools.get()
+        monitor.on_call(pool)
+        return self._make_attempts(pool, monitor, call, timeout)
+
+    def _make_attempts(self, pool: BlockingPool, monitor: NodeMonitor, call: ClientCall[T], timeout: float) -> T:
+        attempts, gate = self._new_attempts(call, timeout, monitor), monitor.gate
+        try:
+            while True:
+                step = gate.next_step(attempts)
+                if handover := gate.claim_handover(call, attempts):
+                    with gate.hand_over(call, attempts) as (put, seconds):
+                        result = call.read(_send_attempt(pool, handover.connection_in(pool), put, seconds))
+                        if gate.finish_handover(handover, result):
+                            return result
+                    continue
+                if (connection := self._prepare_attempt(pool, step, attempts, call.request)) is None:
+                    continue
+                seconds = min(step.timeout, attempts.time_left()) if step.probe else step.timeout
+                try:
+                    connection.calls.add(attempts)
+                    response = _send_attempt(pool, connection, call, seconds)
+                except grpc.RpcError as error:
+                    failure = self._classify_call_error(error, connection, seconds)
+                    self._on_failure(pool, connection, attempts, failure, error)
+                    continue
+                finally:
+                    connection.calls.discard(attempts)
+                attempts.on_success(connection.target)
+                return self._read_response(call, response)
+        finally:
+            gate.open_calls.discard(attempts)
+
+    def run_stream(self, stream: Stream[T], timeout: float, ending: CancelToken) -> Generator[T, None, None]:
+        """Execute a stream, and resume it until the generator is closed or `ending` is cancelled."""
+        use_threads("a stream, such as a watch, a mirror or a registration,")
+        pool, process = self._pools.get(), current_process()
+        with self._track_stream(stream, timeout) as resumable:
+            while not ending.is_set:
+                request, step = resumable.next_request(), resumable.next_step()
+                if (connection := self._prepare_attempt(pool, step, resumable, request)) is None:
+                    continue
+                resumable.record_attempt(connection.target, step)
+                call = pool.start_call(stream.method(connection.stubs), request, timeout=stream.timeout)
+                opened = OpenStream(stream, request, connection, partial(pool.enter_grpc, call.cancel))
+                try:
+                    ending.set_callback(opened.cancel)
+                    with self._expose_stream(pool, resumable, opened):
+                        yield from self._read_events(pool, connection, resumable, call)
+                    if resumable.on_end(connection.target):
+                        return
+                except grpc.RpcError as error:
+                    if opened.move_cause and not ending.is_set:
+                        resumable.on_move(connection.target, opened.move_cause)
+                    elif not ending.is_set:
+                        failure = self._classify_error(error, connection, stream.timeout or timeout)
+                        self._on_failure(pool, connection, resumable, failure, error)
+                finally:
+                    if process.is_current():
+                        opened.cancel()
+                    else:
+                        keep_inherited(call)
+
+    def _read_events(
+        self, pool: BlockingPool, connection: Connection, resumable: ResumableStream[T], call: Any
+    ) -> Generator[T, None, None]:
+        cluster, process = self.connector.cluster, current_process()
+        while (response := pool.enter_grpc(next, call, None)) is not None:
+            if not cluster.metadata:
+                cluster.pin_from_metadata(pool.enter_grpc(call.initial_metadata))
+            for event in resumable.on_response(connection.target, response):
+                yield event
+                if not process.is_current():
+                    raise GossipError("this stream belongs to the parent process; open a new one after the fork")
+
+    def _prepare_attempt(
+        self, pool: BlockingPool, step: NextStep, attempts: RetryState, request: Any
+    ) -> Connection | None:
+        """Back off or probe, as the step requires. Return the connection to use, or None to take the next step."""
+        if step.target is None:
+            self.connector.closed.wait(step.timeout)
+            self.connector.check_open()
+            return None
+        if not INSIDE_GRPC.get():
+            self.connector.reload_credentials()
+        if step.probe:
+            connection = pool.get_connection(step.target)
+            if (failure := self._check_health(pool, connection, step)) is not None:
+                self._on_failure(pool, connection, attempts, failure, None)
+                return None
+        if self.connector.user_channel is None and needs_route(request):
+            add_route(request, step.target.address)
+        return pool.get_connection(step.target)
+
+    def _check_health(self, pool: BlockingPool, connection: Connection, step: NextStep) -> Failure | None:
+        try:
+            health, call = pool.start_call(connection.stubs.check_health.with_call, HEALTH_REQUEST, timeout=step.probe)
+        except grpc.RpcError as error:
+            self.connector.check_open(error)
+            return read_health_error(connection.target.address, error, step.probe)
+        return self._read_health(connection.target, step, health, call.trailing_metadata())
+
+    def _on_failure(
+        self,
+        pool: BlockingPool,
+        connection: Connection,
+        attempts: RetryState,
+        failure: Failure,
+        cause: Exception | None,
+    ) -> None:
+        found: Failure | None = failure
+        if self.connector.needs_diagnosis(connection.target, failure):
+            found = diagnose_failure(connection.target, failure, attempts.time_left())
+        self._record_failure(pool, connection, attempts, found, cause)
+
+    def close(self) -> None:
+        """Close the connections of this process."""
+        self._mark_closed()
+        pool = self._pools.get()
+        if INSIDE_GRPC.get():  # gRPC would deadlock, waiting for the interrupted call
+            threading.Thread(target=pool.close, name="gossip-grpc close", daemon=True).start()
+        else:
+            pool.close()
+
+
+def _send_attempt(pool: BlockingPool, connection: Connection, call: ClientCall[Any], seconds: float) -> Any:
+    try:
+        return pool.start_call(call.method(connection.stubs), call.request_for_attempt(), timeout=seconds)
+    except ValueError:
+        if connection.is_aborted:
+            raise aborted_error() from None
+        raise

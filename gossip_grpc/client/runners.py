@@ -1,0 +1,46 @@
+"""The interfaces through which clients and embedded nodes execute operations."""
+
+from __future__ import annotations
+
+from collections.abc import AsyncGenerator, Generator
+from typing import Protocol, TypeVar
+
+from gossip_grpc.client.calls import CancelToken, ClientCall, Stream
+
+T = TypeVar("T")
+
+
+class CallRunner(Protocol):
+    """Executes unary operations in the calling thread."""
+
+    def run(self, call: ClientCall[T], /) -> T:
+        """Execute one call."""
+
+
+class AsyncCallRunner(Protocol):
+    """Executes unary operations with asyncio."""
+
+    async def run(self, call: ClientCall[T], /) -> T:
+        """Execute one call."""
+
+
+class StreamRunner(Protocol):
+    """Executes streaming operations in the thread that reads them."""
+
+    def stream(self, stream: Stream[T], /, *, ending: CancelToken | None = None) -> Generator[T, None, None]:
+        """Execute one stream. Another thread can cancel it through `ending`."""
+
+
+class AsyncStreamRunner(Protocol):
+    """Executes streaming operations with asyncio."""
+
+    def stream(self, stream: Stream[T], /) -> AsyncGenerator[T, None]:
+        """Execute one stream."""
+
+
+class Runner(CallRunner, StreamRunner, Protocol):
+    """Executes unary and streaming calls."""
+
+
+class AsyncRunner(AsyncCallRunner, AsyncStreamRunner, Protocol):
+    """Executes unary and streaming calls with asyncio."""

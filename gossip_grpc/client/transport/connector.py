@@ -1,0 +1,117 @@
+"""The settings that all connections of one client share, in every process and event loop."""
+
+from __future__ import annotations
+
+import os
+import time
+from contextlib import suppress
+from dataclasses import replace
+from typing import Any, NamedTuple
+
+from gossip_grpc.client.arguments import invalid_argument
+from gossip_grpc.client.calls import CancelToken
+from gossip_grpc.client.sessions import SessionState
+from gossip_grpc.client.transport import connections
+from gossip_grpc.client.transport.connections import PinnedCluster, closed_error
+from gossip_grpc.client.transport.failover import PROBE_TIMEOUT, Target
+from gossip_grpc.client.transport.failures import FULL, UNRESOLVED, Failure, unreachable_failure
+from gossip_grpc.client.transport.retries import FailureClass
+from gossip_grpc.errors import ConfigError
+from gossip_grpc.security import Credentials, ReloadingCredentials, ReloadingValue, Source, TokenFile
+from gossip_grpc.security.sources import check_token
+
+CREDENTIALS_POLL_INTERVAL = 5.0
+"""Seconds between checks for a changed cluster key, certificate or token file."""
+
+
+class DialSettings(NamedTuple):
+    """The settings of a connection that can change while a client runs. The pool then replaces the connection."""
+
+    token: str
+    credentials: Credentials | None
+    resolved: str
+
+
+class Connector:
+    """A client's credentials, session and cluster name. `Client` documents the arguments.
+
+    Attributes:
+        user_channel: the application's own channel, which is used instead of dialling, and is never closed.
+        closed: set when the client is closed.
+    """
+
+    def __init__(
+        self,
+        session: SessionState,
+        *,
+        channel: Any,
+        security: Source | None,
+        token: str | os.PathLike[str],
+        tracing: bool,
+    ) -> None:
+        if isinstance(security, str | os.PathLike):
+            raise invalid_argument("security", "must be ClusterKeyFile(path) or CertificateFiles(...), not a path")
+        if security is not None and not hasattr(security, "load"):
+            raise invalid_argument(
+                "security", f"must be ClusterKeyFile(path) or CertificateFiles(...), not {type(security).__name__}"
+            )
+        if not isinstance(token, str | bytes | os.PathLike):
+            raise invalid_argument("token", f'must be text, a Path, or "" for no token, not {type(token).__name__}')
+        self.session = session
+        self.user_channel = channel
+        self.tracing = tracing
+        self.cluster = PinnedCluster()
+        self.closed = CancelToken()
+        self._certificates = None if security is None else ReloadingCredentials(security)
+        self._token_file = None if isinstance(token, str) else ReloadingValue(TokenFile(os.fspath(token)))
+        self._token = check_token(token, "token") if isinstance(token, str) and token else ""
+        self._reload_at = 0.0
+
+    def check_open(self, cause: Exception | None = None) -> None:
+        """Raise ClosedError if the client is closed."""
+        if self.closed.is_set:
+            raise closed_error() from cause
+
+    def reload_credentials(self) -> None:
+        """Reload changed certificates and tokens, if a check is due. Invalid files are ignored."""
+        if (now := time.monotonic()) < self._reload_at:
+            return
+        self._reload_at = now + CREDENTIALS_POLL_INTERVAL
+        for source in (self._token_file, self._certificates):
+            with suppress(ConfigError):
+                if source is not None:
+                    source.refresh()
+
+    def settings_for(self, target: Target) -> DialSettings:
+        """Return the settings with which a connection to an address would be opened now."""
+        credentials = None if self._certificates is None else self._certificates.current
+        token = self._token_file.current if self._token_file else self._token
+        if not token and credentials is not None and credentials.tokens:
+            token = credentials.tokens[0]
+        return DialSettings(token, credentials, target.resolved)
+
+    def needs_diagnosis(self, target: Target, failure: Failure) -> bool:
+        """Whether `diagnose_failure` may learn more about a failure than gRPC has reported."""
+        if self.user_channel is not None or failure.error.reason is not None:
+            return False
+        has_moved = bool(target.resolved) and failure.effect is FailureClass.UNREACHABLE
+        return has_moved or failure.problem == UNRESOLVED or failure.was_closed
+
+
+def diagnose_failure(target: Target, failure: Failure, seconds: float) -> Failure | None:
+    """Return a more precise failure, or None if the cause is fixed and the attempt should be retried.
+
+    This probes the address or resolves its name, so it blocks.
+    """
+    if failure.was_closed:
+        if time.monotonic() > target.probed_at + PROBE_TIMEOUT:  # probe once if many calls fail together
+            target.probed_at = time.monotonic()
+            target.is_full = connections.is_full(target.address)
+        if target.is_full:
+            return replace(failure, error=unreachable_failure(target.address, FULL).error, problem=FULL)
+        return failure
+    resolved = connections.look_up(target.address, min(seconds, PROBE_TIMEOUT))
+    if resolved in ("", target.resolved):
+        return None if resolved and failure.problem == UNRESOLVED else failure  # a concurrent call has fixed it
+    target.resolved = resolved
+    return None

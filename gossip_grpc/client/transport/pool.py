@@ -1,0 +1,222 @@
+"""The connection pool: opens, replaces and closes a client's gRPC channels.
+
+An address is not a node. Behind a Kubernetes Service or a TCP proxy, each connection may reach another node, so the
+state of a node belongs to a `Connection`. The pool keeps one connection per address for new calls. A connection that
+it has replaced stays open until its last call or stream has ended.
+
+Each process, event loop and re-entrant call has its own pool. A pool has no lock, because a signal handler or a
+finalizer may re-enter the client at any line.
+"""
+
+from __future__ import annotations
+
+import math
+import time
+from abc import ABC, abstractmethod
+from collections.abc import Callable
+from dataclasses import dataclass, field
+from typing import Any, TypeAlias, TypeVar
+
+from gossip_grpc.client.calls import CancelToken, Stream, Stubs
+from gossip_grpc.client.transport import connections
+from gossip_grpc.client.transport.connections import MetadataChannel
+from gossip_grpc.client.transport.connector import Connector, DialSettings
+from gossip_grpc.client.transport.failover import PROBE_TIMEOUT, Attempts, Target
+from gossip_grpc.client.transport.node_state import NodeState
+from gossip_grpc.client.transport.open_channels import ChannelHandle, OpenChannels
+from gossip_grpc.runtime.fork_safety import use_grpc
+from gossip_grpc.security import Credentials, tls
+
+T = TypeVar("T")
+
+OnResponse: TypeAlias = Callable[[Any], object]
+OnEnd: TypeAlias = Callable[[Any], object]
+"""Receives gRPC's error, or None if the stream has ended without one."""
+
+
+@dataclass(eq=False, slots=True)
+class Connection:
+    """One gRPC channel to an address. It stays open for as long as the pool or a call refers to this object.
+
+    Attributes:
+        stubs: for the application's calls, which are pipelined and traced.
+        plain_channel: for the monitor's calls. It only adds the token and the cluster name.
+        calls: the unary calls in flight.
+        is_aborted: whether the monitor has closed the channel, so that its calls are retried at another node.
+    """
+
+    target: Target
+    settings: DialSettings
+    handle: ChannelHandle[Any]
+    pipeline: Any
+    stubs: Stubs
+    plain_channel: Any
+    node: NodeState = field(default_factory=NodeState)
+    calls: set[Attempts] = field(default_factory=set)
+    opened_at: float = field(default_factory=time.monotonic)
+    is_aborted: bool = False
+
+    @property
+    def may_be_redialled(self) -> bool:
+        """Whether the channel has had its time to connect. This also limits a client's rate of TLS handshakes."""
+        return time.monotonic() >= self.opened_at + PROBE_TIMEOUT
+
+
+@dataclass(eq=False, slots=True)
+class OpenStream:
+    """The gRPC call that currently carries one of the application's streams.
+
+    Attributes:
+        connection: the connection that reports the state of the stream's node. It may be newer than the stream's own.
+        cancel: cancels the call, from any thread.
+        move_cause: why `move_away` has cancelled the call; empty if it has not.
+        overlap: ends the duplicate call that keeps a registration alive during a move.
+    """
+
+    stream: Stream[Any]
+    request: Any
+    connection: Connection
+    cancel: Callable[[], object]
+    move_cause: str = ""
+    overlap: CancelToken = field(default_factory=CancelToken)
+
+    def move_away(self, cause: str) -> None:
+        """Cancel the call, so that the stream resumes over the current connection. Any thread may call this."""
+        self.move_cause = cause
+        self.cancel()
+
+
+class PoolUnavailableError(Exception):
+    """The pool's event loop has stopped, or is blocked."""
+
+
+class ConnectionPool(ABC):
+    """The connections of one process, event loop or re-entrant call.
+
+    Attributes:
+        streams: the application's streams on all connections.
+        created_at: the monotonic time of the pool's first use.
+        used_at: the monotonic time of the application's last call.
+    """
+
+    def __init__(self, connector: Connector) -> None:
+        self.connector = connector
+        self.streams: set[OpenStream] = set()
+        self.created_at = time.monotonic()
+        self.used_at = -math.inf
+        self._connections: dict[Target, Connection] = {}
+        self._channels: OpenChannels[Any] = OpenChannels()
+
+    # An event loop's pool allows these two only in its loop. Other threads go through `invoke`.
+
+    def get_connection(self, target: Target) -> Connection:
+        """Return the connection for new calls to an address, and open it if necessary.
+
+        Raises:
+            ClosedError: the client is closed.
+        """
+        self.connector.check_open()
+        if (connection := self._connections.get(target)) is not None:
+            if connection.settings == self.connector.settings_for(target):
+                return connection
+            self.discard_connection(connection)
+            del connection  # so that the channel can be closed
+        # If threads race, the first wins, and the other channels never connect.
+        return self._connections.setdefault(target, self.open_connection(target))
+
+    def open_connection(self, target: Target) -> Connection:
+        """Open another connection, which gets no calls unless it is adopted."""
+        self.close_unused()
+        connector, settings = self.connector, self.connector.settings_for(target)
+        if connector.user_channel is None:
+            use_grpc()
+            name: tls.Options = [("grpc.default_authority", target.address)] if settings.resolved else []
+            address, options = settings.resolved or target.address, (*connections.OPTIONS, *name)
+            handle = self._channels.add(self._create_channel(address, options, settings.credentials))
+        else:
+            handle = ChannelHandle(connector.user_channel)
+        connector.check_open()
+        traced = handle.channel
+        if connector.tracing:
+            from gossip_grpc.runtime.tracing import TracedChannel  # noqa: PLC0415  optional dependency
+
+            traced = TracedChannel(handle.channel, target.address)
+        pipeline = self._create_pipeline(MetadataChannel(traced, settings.token, connector.cluster))
+        plain = MetadataChannel(handle.channel, settings.token, connector.cluster)
+        return Connection(target, settings, handle, pipeline, Stubs(pipeline, handle.channel), plain)
+
+    # Any thread
+
+    def find_connection(self, target: Target) -> Connection | None:
+        """Return the connection for new calls to an address, if there is one."""
+        return self._connections.get(target)
+
+    def adopt_connection(self, connection: Connection) -> None:
+        """Send new calls to a connection's address over this connection."""
+        previous = self._connections.get(connection.target)
+        self._connections[connection.target] = connection
+        if previous is not None and previous is not connection:
+            self._schedule(previous.pipeline.retire)
+
+    def discard_connection(self, connection: Connection) -> None:
+        """Send no more calls over a connection. The next call to its address dials again."""
+        if self._connections.get(connection.target) is connection:
+            self._connections.pop(connection.target, None)
+            self._schedule(connection.pipeline.retire)
+
+    def abort_connection(self, connection: Connection) -> None:
+        """Close a discarded connection now, which fails its calls."""
+        connection.is_aborted = True
+        self._close_channel(connection.handle.channel)
+
+    def close_unused(self) -> None:
+        """Close the channels that neither the pool nor a call refers to."""
+        for connection in self._connections.copy().values():
+            if connection.target.is_removed:
+                self.discard_connection(connection)
+        for channel in self._channels.take_unused():
+            self._close_channel(channel)
+
+    def movable_streams(self) -> list[OpenStream]:
+        """Return the streams that can continue at another node."""
+        return [one for one in self.streams.copy() if one.stream.can_move and not one.move_cause]
+
+    # The monitor's thread
+
+    @abstractmethod
+    def can_be_monitored(self) -> bool:
+        """Whether the monitor may use this pool's connections now."""
+
+    @abstractmethod
+    def invoke(self, function: Callable[[], T]) -> T:
+        """Call a function in a thread that may open this pool's connections, and wait for its result."""
+
+    @abstractmethod
+    def call_once(self, method: Any, request: object, timeout: float) -> tuple[Any, Any]:
+        """Make a unary call without retries, and return its response and its trailing metadata.
+
+        Raises:
+            grpc.RpcError: the call has failed.
+        """
+
+    @abstractmethod
+    def read_in_background(
+        self, method: Any, request: object, ending: CancelToken, on_response: OnResponse, on_end: OnEnd
+    ) -> None:
+        """Open a stream without retries, and pass on its responses until it ends or `ending` is cancelled."""
+
+    # The differences between blocking and asyncio channels
+
+    @abstractmethod
+    def _create_channel(self, address: str, options: tls.Options, credentials: Credentials | None) -> Any: ...
+
+    @abstractmethod
+    def _create_pipeline(self, channel: Any) -> Any: ...
+
+    @abstractmethod
+    def _close_channel(self, channel: Any) -> None:
+        """Close a channel, from any thread."""
+
+    @abstractmethod
+    def _schedule(self, function: Callable[[], object]) -> None:
+        """Like `invoke`, but without waiting."""

@@ -1,0 +1,198 @@
+"""Clients with one address, behind which each connection may reach another node."""
+
+from __future__ import annotations
+
+import asyncio
+import gc
+import threading
+from collections.abc import AsyncIterator
+from contextlib import AsyncExitStack
+from typing import Any
+
+import pytest
+
+from gossip_grpc import AsyncClient, Client, DeadlineError, Node
+from gossip_grpc.client.transport import node_choice, pool, probes
+from gossip_grpc.errors import LocalError, Reason
+from gossip_grpc.server.fleet import heartbeats
+from tests.client.balancer import balance
+from tests.client.facade import Facade
+from tests.nodes import agree, cluster, config, read_into, until
+from tests.ports import closed_port
+from tests.processes import DEADLINE
+
+pytestmark = pytest.mark.parametrize("kind", [Client, AsyncClient])
+
+
+@pytest.fixture(autouse=True)
+def _hurry(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(node_choice, "CHECK_INTERVAL", 0.05)
+    monkeypatch.setattr(node_choice, "PARTITION_CONFIRMATION", 0.02)
+    monkeypatch.setattr(pool, "PROBE_TIMEOUT", 0.1)
+    monkeypatch.setattr(heartbeats, "MIN_HEARTBEAT_INTERVAL", 0.05)
+    monkeypatch.setattr(heartbeats, "MIN_TOLERATED_DELAY", DEADLINE)  # a busy machine must not cause a move
+    monkeypatch.setattr(heartbeats, "MAX_TOLERATED_DELAY", DEADLINE)
+
+
+def client_of(kind: type, address: str | list[str], **options: Any) -> Any:
+    return Facade(kind(address, timeout=DEADLINE, **options), is_blocking=kind is Client)
+
+
+def isolated_node() -> Node:
+    return Node(config("alone", join=(closed_port(),), bootstrap_window=0.1))
+
+
+def count_clients(node: Node) -> int:
+    return len(node.running.heartbeats)
+
+
+async def reject_watch(*_: object, **__: object) -> AsyncIterator[None]:
+    raise LocalError("no such method in 0.5.0", reason=Reason.NOT_IMPLEMENTED)
+    yield
+
+
+@pytest.mark.parametrize("has_heartbeats", [True, False])
+async def test_calls_and_streams_leave_an_isolated_node(kind, has_heartbeats, monkeypatch) -> None:
+    if has_heartbeats:
+        monkeypatch.delattr(probes, "check_health")
+    else:
+        monkeypatch.setattr(heartbeats.ClientHeartbeats, "watch_node", reject_watch)
+    async with isolated_node() as alone, Node(config("better")) as better, balance(alone) as service:
+        await alone.wait_ready()
+        await better.kv.put("flag", "on")
+        async with (
+            client_of(kind, service.address, sessions=False) as client,
+            await client.kv.mirror() as mirror,
+            await client.register("web", 80, address="127.0.0.1") as me,
+        ):
+            service.nodes.append(better)
+            await until(lambda: mirror.contents() == {"flag": "on"} and me.raw.instance.node_id == "better")
+            assert (await client.status()).node_id == "better"
+            assert await client.has_turn("job", among=me.raw, majority=True)
+
+
+async def test_a_session_keeps_a_client_at_an_isolated_node_until_a_put_overrides_it(kind, caplog) -> None:
+    async with isolated_node() as alone, Node(config("better")) as better, balance(alone) as service:
+        await alone.wait_ready()
+        async with client_of(kind, service.address) as client, await client.kv.mirror(), asyncio.timeout(DEADLINE):
+            await client.kv.put("beat", "old", idempotent=True)
+            service.nodes.append(better)
+            await until(lambda: "staying" in caplog.text)
+            assert (await client.status()).node_id == "alone"
+            while (await client.status()).node_id == "alone":
+                await client.kv.put("beat", "new", idempotent=True)
+            assert (await client.kv.get("beat")).value == "new"
+
+
+async def test_a_waiting_read_and_a_mirror_leave_a_hung_node(kind, monkeypatch, caplog) -> None:
+    monkeypatch.setattr(heartbeats, "MAX_TOLERATED_DELAY", 0.3)
+    async with (
+        cluster(2) as (hung, other),
+        balance(hung) as service,
+        client_of(kind, service.address) as client,
+        await client.kv.mirror() as mirror,
+    ):
+        await client.kv.put("flag", "old")
+        await agree(hung, other)
+        await until(lambda: count_clients(hung))
+        await client.status()  # the first heartbeat precedes this response
+        service.frozen, service.nodes = {hung}, [other]
+        await other.kv.put("flag", "new")
+        assert (await client.kv.get("flag")).value == "new"
+        await until(lambda: mirror.contents() == {"flag": "new"})
+        assert "unresponsive) to" in caplog.text
+
+
+async def test_a_client_without_a_monitor_redials_after_a_timeout(kind) -> None:
+    async with (
+        cluster(2) as nodes,
+        balance(*nodes) as service,
+        client_of(kind, service.address, prefer_in_sync=False) as client,
+    ):
+        await client.status()
+        service.frozen = {nodes[0]}
+        with pytest.raises(DeadlineError):
+            await client.status(timeout=0.2)
+        assert (await client.status(timeout=10)).node_id == "n1"  # before gRPC's keepalive would end the connection
+
+
+async def test_an_expiring_connection_is_renewed_at_the_same_node(kind, monkeypatch) -> None:
+    monkeypatch.setattr(heartbeats, "RECONNECT_AGE_RANGE", (0.0, 0.0))
+    monkeypatch.setattr(probes, "PROBE_TIMEOUT", DEADLINE)
+    async with (
+        cluster(2) as nodes,
+        balance(*nodes) as service,
+        client_of(kind, service.address) as client,
+        await client.kv.watch() as watch,
+    ):
+        await until(lambda: service.connections > 10)
+        assert (await client.status()).node_id == "n0"
+        await client.kv.put("key", "value")
+        assert [(await watch.read(DEADLINE)).kind for _ in range(2)] == ["current", "put"]
+        await until(lambda: len(service.open_connections) <= 4)
+
+
+async def test_a_planned_move_loses_neither_an_instance_nor_an_answer(kind, monkeypatch) -> None:
+    monkeypatch.setattr(heartbeats, "RECONNECT_AGE_RANGE", (0.0, 0.0))
+    started, released, lists = threading.Event(), threading.Event(), []
+
+    def answer(_: object) -> str:
+        started.set()
+        released.wait(DEADLINE)
+        return "done"
+
+    async with (
+        cluster(2) as (old, new),
+        balance(old) as service,
+        client_of(kind, service.address) as client,
+        await client.register("web", 80, address="127.0.0.1") as me,
+        await client.query.respond("work", answer),
+        old.watch_service("web") as changes,
+    ):
+        reading = asyncio.create_task(read_into(lists, changes))
+        asking = asyncio.create_task(new.query.ask("work", nodes="n0", timeout=30))
+        await until(started.is_set)
+        service.nodes = [new]
+        await until(lambda: me.raw.instance.node_id == "n1" and not len(old.registry))
+        released.set()
+        assert (await asking).ok
+        assert all(lists)
+        await me.drain(0)
+        await until(lambda: not lists[-1])
+        await me.close()
+        await until(lambda: not len(new.registry))
+        reading.cancel()
+
+
+async def test_clients_spread_to_a_new_node_unless_they_prefer_an_address(kind, monkeypatch) -> None:
+    monkeypatch.setattr(heartbeats, "MIN_REBALANCED_CLIENTS", 2)
+    async with cluster(2) as (old, new), balance(old) as service, AsyncExitStack() as stack:
+        ordered = client_of(kind, [old.client_address, new.client_address], shuffle=False)
+        for client in (ordered, *(client_of(kind, service.address) for _ in range(3))):
+            await stack.enter_async_context(client)
+            await stack.enter_async_context(await client.kv.mirror())
+        await until(lambda: count_clients(old) >= 4)
+        service.nodes.append(new)
+        await until(lambda: count_clients(old) == count_clients(new) == 2)
+        assert ordered.raw.address == old.client_address
+
+
+async def test_a_full_node_keeps_the_calls_of_a_client_whose_stream_it_rejects(kind) -> None:
+    async with (
+        cluster(2, max_watchers=1) as nodes,
+        client_of(kind, [node.client_address for node in nodes], shuffle=False) as client,
+        await client.kv.watch(),
+        await client.kv.watch(),
+    ):
+        assert (await client.status()).node_id == "n0"
+
+
+async def test_a_client_that_was_not_closed_stops_watching_its_node(kind) -> None:
+    async with Node(config()) as node, asyncio.timeout(DEADLINE):
+        client = client_of(kind, node.client_address)
+        while not count_clients(node):
+            await client.status()
+        del client
+        while count_clients(node):
+            gc.collect()
+            await asyncio.sleep(0.2)
