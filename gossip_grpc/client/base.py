@@ -135,7 +135,12 @@ class BaseClient(Generic[C, D]):
     @property
     def problem(self) -> str | None:
         """Why calls with `fail_fast` are being rejected, as readable text. None while they are sent."""
-        return self._gossip_dispatcher.monitors.get().breaker.problem
+        problem: str | None = vars(self).get("problem", self._gossip_dispatcher.monitors.get().breaker.problem)
+        return problem
+
+    @problem.setter
+    def problem(self, value: Any) -> None:
+        vars(self)["problem"] = value  # a subclass that is older than this property may have such an attribute
 
     @property
     def session(self) -> Session:
