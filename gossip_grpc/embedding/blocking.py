@@ -43,6 +43,9 @@ READS_PER_HANDOVER = 200
 """One in this many reads goes through the node's thread. Otherwise a loop of reads would never release the GIL, and the
 node would wait 5 ms for it after every system call."""
 
+MAX_EVENTS_PER_HANDOVER = 64
+"""Events that the node's thread passes to a stream's reader before it waits for that reader to catch up."""
+
 _Work: TypeAlias = Coroutine[Any, Any, T] | Callable[[], T]
 """Work for the node's thread. A function needs no task, which saves two iterations of the event loop."""
 
@@ -158,15 +161,32 @@ class BlockingNode(Cluster):
         """Execute a streaming call. Closing the generator or cancelling `ending` cancels the call."""
         events = self._node.stream(stream)
 
-        async def following() -> list[T]:
-            return [event] if (event := await anext(events, None)) is not None else []
+        # Each handover waits for the GIL twice, so the node's thread must not wait for a request after each event.
+        # Lists of instances are fetched on demand instead, because only the newest one matters.
+        is_event_log = stream.reset is not None or stream.on_open is not None
+        count = MAX_EVENTS_PER_HANDOVER if is_event_log else 1
+        arrivals: SimpleQueue[Any] = SimpleQueue()
+        is_reading = asyncio.Lock()
+
+        async def forward_events() -> bool:
+            async with is_reading:
+                for _ in range(count):
+                    if (event := await anext(events, None)) is None:
+                        return False
+                    arrivals.put(event)
+            return True
 
         async def close() -> None:
-            await events.aclose()
+            async with is_reading:
+                await events.aclose()
 
         try:
-            while found := self._run_in_loop(following(), ending):
-                yield from found
+            has_more = True
+            while has_more:
+                errand = self._start_in_loop(forward_events(), arrivals)
+                if ending is not None:
+                    ending.set_callback(errand.cancel)
+                has_more = yield from errand.iter_items()
         except UnavailableError:
             if ending is None or not ending.is_set:
                 raise
@@ -194,17 +214,17 @@ class BlockingNode(Cluster):
             raise _not_running_error(thread.node.failure)
         return thread
 
-    def _run_in_loop(self, work: _Work[T], ending: CancelToken | None = None, timeout: float | None = None) -> T:
+    def _run_in_loop(self, work: _Work[T], timeout: float | None = None) -> T:
+        return self._start_in_loop(work, SimpleQueue()).wait_for_result(timeout)
+
+    def _start_in_loop(self, work: _Work[T], done: SimpleQueue[Any]) -> _CrossThreadCall[T]:
         try:
             thread = self._require_thread()
             thread.node.check_process()  # checked only here, so that a forked process can still read the addresses
-            errand = _CrossThreadCall(thread, work)
+            return _CrossThreadCall(thread, work, done)
         except (UnavailableError, RuntimeError):
             _discard_work(work)
             raise
-        if ending is not None:
-            ending.set_callback(errand.cancel)
-        return errand.wait_for_result(timeout)
 
     def __reduce__(self) -> NoReturn:
         Node(self.config).__reduce__()
@@ -336,15 +356,19 @@ _log.addFilter(_divert_node_thread_records)
 
 
 class _CrossThreadCall(Generic[T]):
-    """A coroutine or function that the node's thread runs for another thread."""
+    """A coroutine or function that the node's thread runs for another thread.
 
-    def __init__(self, thread: _NodeThread, work: _Work[T]) -> None:
+    Attributes:
+        done: receives the finished future, or None if the thread has ended. A stream puts its events there first.
+    """
+
+    def __init__(self, thread: _NodeThread, work: _Work[T], done: SimpleQueue[Any]) -> None:
         if thread.is_current:
             raise RuntimeError(
                 "this call would deadlock, because it was made in the node's own thread, perhaps by a finalizer; make "
                 "it from another thread"
             )
-        self.done: SimpleQueue[asyncio.Future[T] | None] = SimpleQueue()
+        self.done = done
         self._thread = thread
         self._work = work
         self._task: asyncio.Future[T] | None = None
@@ -372,7 +396,8 @@ class _CrossThreadCall(Generic[T]):
 
     def wait_for_result(self, timeout: float | None) -> T:
         try:
-            task = None if self._thread.ended.is_set else wait_for_item(self.done, timeout and timeout + GRACE_PERIOD)
+            if not self._thread.ended.is_set:
+                wait_for_item(self.done, timeout and timeout + GRACE_PERIOD)
         except BaseException as error:  # a signal handler may raise any exception
             self.cancel()
             if isinstance(error, Empty):
@@ -380,7 +405,28 @@ class _CrossThreadCall(Generic[T]):
             raise
         finally:
             self._thread.pending_calls.discard(self)
-        task = task or self._task
+        return self._take_result()
+
+    def iter_items(self) -> Generator[Any, None, T]:
+        """Yield the items that the work puts into `done` as they arrive, and return its result."""
+        try:
+            while not (self._thread.ended.is_set and self.done.empty()):
+                item = wait_for_item(self.done, None)
+                if item is None or item is self._task:
+                    break
+                if not self._is_cancelled:
+                    yield item
+                self._thread.node.check_process()
+        except BaseException:
+            if self._thread.is_alive():
+                self.cancel()
+            raise
+        finally:
+            self._thread.pending_calls.discard(self)
+        return self._take_result()
+
+    def _take_result(self) -> T:
+        task = self._task
         if task is None:
             _discard_work(self._work)
         if task is None or not task.done() or task.cancelled():

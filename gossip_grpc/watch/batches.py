@@ -45,9 +45,11 @@ class ResponseBatcher:
 
     Args:
         count_watchers: returns the number of watchers with the same prefix.
+        min_pause: the seconds for which the client has asked.
     """
 
-    def __init__(self, cache: BatchCache, count_watchers: Callable[[], int]) -> None:
+    def __init__(self, cache: BatchCache, count_watchers: Callable[[], int], min_pause: float = 0.0) -> None:
+        self._min_pause = min_pause
         self._cache = cache
         self._count_watchers = count_watchers
         self._paused_until = 0.0
@@ -56,8 +58,8 @@ class ResponseBatcher:
         """Return the messages for some responses. A watcher that has no backlog after them starts a pause."""
         batch = list(responses)
         if batch and is_caught_up:
-            pause = min((self._count_watchers() - UNPACED_WATCHERS) * PAUSE_PER_WATCHER, MAX_PAUSE)
-            self._paused_until = asyncio.get_running_loop().time() + pause
+            pause = max((self._count_watchers() - UNPACED_WATCHERS) * PAUSE_PER_WATCHER, self._min_pause)
+            self._paused_until = asyncio.get_running_loop().time() + min(pause, MAX_PAUSE)
         return self._cache.get_or_build(batch) if len(batch) > 1 else batch
 
     def take_pause(self, now: float) -> float:

@@ -641,6 +641,7 @@ class KeyLog:
         *,
         report_sync: bool = False,
         allow_batches: bool = False,
+        batch_interval: float = 0.0,
     ) -> AsyncGenerator[R, None]:
         """Yield a snapshot, or the changes after the token, and then new changes.
 
@@ -651,7 +652,7 @@ class KeyLog:
         """
         admitted = self.track_watcher(client, view.kind, view.prefix)
         batcher = (
-            ResponseBatcher(self._batches, lambda: self._prefixes.get(view.kind, view.prefix).watchers)
+            ResponseBatcher(self._batches, lambda: self._prefixes.get(view.kind, view.prefix).watchers, batch_interval)
             if allow_batches
             else None
         )

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import threading
+import time
 from collections.abc import Generator
 from contextlib import closing
 from functools import partial
@@ -93,8 +94,8 @@ class BlockingDispatcher(BaseDispatcher):
                 try:
                     ending.set_callback(opened.cancel)
                     with self._expose_stream(pool, resumable, opened):
-                        yield from self._read_events(pool, connection, resumable, call)
-                    if resumable.on_end(connection.target):
+                        has_ended = yield from self._read_events(pool, connection, resumable, call)
+                    if has_ended and resumable.on_end(connection.target):
                         return
                 except grpc.RpcError as error:
                     if opened.move_cause and not ending.is_set:
@@ -110,15 +111,22 @@ class BlockingDispatcher(BaseDispatcher):
 
     def _read_events(
         self, pool: BlockingPool, connection: Connection, resumable: ResumableStream[T], call: Any
-    ) -> Generator[T, None, None]:
+    ) -> Generator[T, None, bool]:
+        """Yield the events of one call. Returns True at its end, and False if it must be reopened at another pace."""
         cluster, process = self.connector.cluster, current_process()
-        while (response := pool.enter_grpc(next, call, None)) is not None:
+        while True:
+            started = time.monotonic()
+            if (response := pool.enter_grpc(next, call, None)) is None:
+                return True
+            read_seconds = time.monotonic() - started
             if not cluster.metadata:
                 cluster.pin_from_metadata(pool.enter_grpc(call.initial_metadata))
             for event in resumable.on_response(connection.target, response):
                 yield event
                 if not process.is_current():
                     raise GossipError("this stream belongs to the parent process; open a new one after the fork")
+            if connection.node.has_watch_method and resumable.update_pacing(read_seconds):
+                return False
 
     def _prepare_attempt(
         self, pool: BlockingPool, step: NextStep, attempts: RetryState, request: Any

@@ -9,12 +9,14 @@ and otherwise fails over. A stream that keeps breaking backs off exponentially.
 from __future__ import annotations
 
 from collections.abc import Iterator
-from typing import Generic, TypeVar
+from typing import Any, Generic, TypeVar, cast
 
 from google.protobuf.message import Message
 
 from gossip_grpc.client.calls import CancelToken, Stream, StreamHealth
+from gossip_grpc.client.results import SyncStatus
 from gossip_grpc.client.sessions import SessionState
+from gossip_grpc.client.streaming.pacing import ReadPacer
 from gossip_grpc.client.streaming.positions import StreamPosition
 from gossip_grpc.client.transport.failover import RETRY_BACKOFF, Attempts, NextStep, Target, Targets
 from gossip_grpc.client.transport.failures import Failure, move_failure
@@ -69,6 +71,9 @@ class ResumableStream(Generic[T]):
         self._was_unreachable = False  # whether `problem` reports a connection error
         self._backoff = 0.0
         self._reset: T | None = None
+        self._pacer = ReadPacer()
+        self._is_repacing = False  # from the reopening until its CURRENT
+        self._known_sync: SyncStatus | None = None
         self._overlaps: list[CancelToken] = []
 
     def keep_overlap(self, overlap: CancelToken) -> None:
@@ -84,6 +89,15 @@ class ResumableStream(Generic[T]):
         """Record that the client has cancelled the call, in order to continue over another connection."""
         if self._has_received:
             self.on_failure(target, move_failure(target.address, cause))
+
+    def update_pacing(self, read_seconds: float) -> bool:
+        """Record how long a message took to read. Returns whether the call must be reopened at another pace."""
+        can_resume = self._stream.reconnect and self._position.token and self._position.is_complete
+        if not (can_resume and hasattr(self._stream.request, "allow_batches") and self._pacer.on_message(read_seconds)):
+            return False
+        self._has_received, self._is_repacing = False, True
+        self._start_reconnecting(self._stream.reconnect)
+        return True
 
     def next_step(self) -> NextStep:
         """Return the next attempt or backoff.
@@ -121,12 +135,14 @@ class ResumableStream(Generic[T]):
 
     def next_request(self) -> Message:
         """Build the request for the next connection."""
-        request = self._position.resume_request()
+        request: Any = self._position.resume_request()
         self._session.attach(request, without=",".join(self._lost))
         for option in _COMPACT_ENCODINGS:
             if option in request.DESCRIPTOR.fields_by_name:
                 setattr(request, option, True)
-        return request
+        if self._pacer.interval:
+            request.batch_interval_milliseconds = round(1000 * self._pacer.interval)
+        return cast("Message", request)
 
     def on_response(self, target: Target, response: Message) -> Iterator[T]:
         """Yield the events that the caller should receive for a message."""
@@ -148,8 +164,18 @@ class ResumableStream(Generic[T]):
         # A mirror or a registration decides for itself when it has recovered.
         if self._stream.waiting is None and self._waiting.problem is not None and self._position.is_complete:
             self._waiting.on_recovery()
-        if is_new:
+        if is_new and not self._is_repeated_marker(event):
             yield event
+
+    def _is_repeated_marker(self, event: Any) -> bool:
+        """Whether this is the CURRENT after a change of pace, with nothing that the caller does not know."""
+        kind = getattr(event, "kind", "")
+        if kind not in ("current", "sync", "reset"):
+            return False
+        status = None if event.sync is None or not event.token else event.sync.status
+        is_repeated = self._is_repacing and kind == "current" and status is not None and status is self._known_sync
+        self._is_repacing, self._known_sync = False, status
+        return is_repeated
 
     def on_failure(self, target: Target, failure: Failure) -> None:
         """Record that the connection was lost, or could not be opened.
@@ -157,6 +183,7 @@ class ResumableStream(Generic[T]):
         Raises:
             GossipError: the stream has failed permanently. Its metadata has the `resume_token`, if one is known.
         """
+        self._known_sync = None
         if failure.error.reason == Reason.SESSION_LOST and len(self._lost) < MAX_LOST_RESTARTS:
             self._lost.append(failure.error.metadata.get("lost", ""))
             if self.is_reconnecting:

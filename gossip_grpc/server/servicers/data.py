@@ -380,6 +380,7 @@ class EventServicer(event_pb2_grpc.EventServiceServicer):
             client_of(context),
             report_sync=request.report_sync,
             allow_batches=request.allow_batches,
+            batch_interval=request.batch_interval_milliseconds / 1000,
         )
         async with contextlib.aclosing(responses):
             async for response in responses:

@@ -1775,9 +1775,12 @@ type CounterServiceWatchRequest struct {
 	ReportSync bool `protobuf:"varint,30,opt,name=report_sync,json=reportSync,proto3" json:"report_sync,omitempty"`
 	// Whether the node may send several responses in one message, as `batch`, which costs far less CPU. Default: false.
 	// Nodes up to 0.5.0 never do.
-	AllowBatches  bool `protobuf:"varint,40,opt,name=allow_batches,json=allowBatches,proto3" json:"allow_batches,omitempty"`
-	unknownFields protoimpl.UnknownFields
-	sizeCache     protoimpl.SizeCache
+	AllowBatches bool `protobuf:"varint,40,opt,name=allow_batches,json=allowBatches,proto3" json:"allow_batches,omitempty"`
+	// With `allow_batches`: milliseconds for which the node collects further changes after a message, for a client that
+	// cannot read many messages. More than 400 counts as 400. Default: 0.
+	BatchIntervalMilliseconds uint32 `protobuf:"varint,41,opt,name=batch_interval_milliseconds,json=batchIntervalMilliseconds,proto3" json:"batch_interval_milliseconds,omitempty"`
+	unknownFields             protoimpl.UnknownFields
+	sizeCache                 protoimpl.SizeCache
 }
 
 func (x *CounterServiceWatchRequest) Reset() {
@@ -1843,6 +1846,13 @@ func (x *CounterServiceWatchRequest) GetAllowBatches() bool {
 		return x.AllowBatches
 	}
 	return false
+}
+
+func (x *CounterServiceWatchRequest) GetBatchIntervalMilliseconds() uint32 {
+	if x != nil {
+		return x.BatchIntervalMilliseconds
+	}
+	return 0
 }
 
 // Response of Watch: one event.
@@ -2844,14 +2854,15 @@ const file_gossip_v1_counter_proto_rawDesc = "" +
 	"\asession\x18\x04 \x01(\v2\x12.gossip.v1.SessionR\asession\"t\n" +
 	"\x1aCounterServiceListResponse\x12.\n" +
 	"\bcounters\x18\x01 \x03(\v2\x12.gossip.v1.CounterR\bcounters\x12&\n" +
-	"\x0fnext_page_token\x18\x02 \x01(\tR\rnextPageToken\"\xcb\x01\n" +
+	"\x0fnext_page_token\x18\x02 \x01(\tR\rnextPageToken\"\x8b\x02\n" +
 	"\x1aCounterServiceWatchRequest\x12\x16\n" +
 	"\x06prefix\x18\x01 \x01(\tR\x06prefix\x12!\n" +
 	"\fresume_token\x18\x02 \x01(\tR\vresumeToken\x12,\n" +
 	"\asession\x18\x03 \x01(\v2\x12.gossip.v1.SessionR\asession\x12\x1f\n" +
 	"\vreport_sync\x18\x1e \x01(\bR\n" +
 	"reportSync\x12#\n" +
-	"\rallow_batches\x18( \x01(\bR\fallowBatches\"\xe3\x03\n" +
+	"\rallow_batches\x18( \x01(\bR\fallowBatches\x12>\n" +
+	"\x1bbatch_interval_milliseconds\x18) \x01(\rR\x19batchIntervalMilliseconds\"\xe3\x03\n" +
 	"\x1bCounterServiceWatchResponse\x12/\n" +
 	"\x04kind\x18\x01 \x01(\x0e2\x1b.gossip.v1.CounterEventKindR\x04kind\x12,\n" +
 	"\acounter\x18\x02 \x01(\v2\x12.gossip.v1.CounterR\acounter\x123\n" +

@@ -465,9 +465,12 @@ type EventServiceSubscribeRequest struct {
 	ReportPosition bool `protobuf:"varint,31,opt,name=report_position,json=reportPosition,proto3" json:"report_position,omitempty"`
 	// Whether the node may send several responses in one message, as `batch`, which costs far less CPU. Default: false.
 	// Nodes up to 0.5.0 never do.
-	AllowBatches  bool `protobuf:"varint,40,opt,name=allow_batches,json=allowBatches,proto3" json:"allow_batches,omitempty"`
-	unknownFields protoimpl.UnknownFields
-	sizeCache     protoimpl.SizeCache
+	AllowBatches bool `protobuf:"varint,40,opt,name=allow_batches,json=allowBatches,proto3" json:"allow_batches,omitempty"`
+	// With `allow_batches`: milliseconds for which the node collects further changes after a message, for a client that
+	// cannot read many messages. More than 400 counts as 400. Default: 0.
+	BatchIntervalMilliseconds uint32 `protobuf:"varint,41,opt,name=batch_interval_milliseconds,json=batchIntervalMilliseconds,proto3" json:"batch_interval_milliseconds,omitempty"`
+	unknownFields             protoimpl.UnknownFields
+	sizeCache                 protoimpl.SizeCache
 }
 
 func (x *EventServiceSubscribeRequest) Reset() {
@@ -554,6 +557,13 @@ func (x *EventServiceSubscribeRequest) GetAllowBatches() bool {
 		return x.AllowBatches
 	}
 	return false
+}
+
+func (x *EventServiceSubscribeRequest) GetBatchIntervalMilliseconds() uint32 {
+	if x != nil {
+		return x.BatchIntervalMilliseconds
+	}
+	return 0
 }
 
 // Response of Subscribe.
@@ -699,7 +709,7 @@ const file_gossip_v1_event_proto_rawDesc = "" +
 	"request_id\x18\x05 \x01(\tR\trequestId\"v\n" +
 	"\x1bEventServicePublishResponse\x12,\n" +
 	"\asession\x18\x01 \x01(\v2\x12.gossip.v1.SessionR\asession\x12)\n" +
-	"\x10repeated_request\x18\x02 \x01(\bR\x0frepeatedRequest\"\xd2\x02\n" +
+	"\x10repeated_request\x18\x02 \x01(\bR\x0frepeatedRequest\"\x92\x03\n" +
 	"\x1cEventServiceSubscribeRequest\x12\x16\n" +
 	"\x06topics\x18\x01 \x03(\tR\x06topics\x122\n" +
 	"\x05start\x18\x02 \x01(\x0e2\x1c.gossip.v1.SubscriptionStartR\x05start\x12!\n" +
@@ -709,7 +719,8 @@ const file_gossip_v1_event_proto_rawDesc = "" +
 	"\vreport_sync\x18\x1e \x01(\bR\n" +
 	"reportSync\x12'\n" +
 	"\x0freport_position\x18\x1f \x01(\bR\x0ereportPosition\x12#\n" +
-	"\rallow_batches\x18( \x01(\bR\fallowBatches\"\xac\x03\n" +
+	"\rallow_batches\x18( \x01(\bR\fallowBatches\x12>\n" +
+	"\x1bbatch_interval_milliseconds\x18) \x01(\rR\x19batchIntervalMilliseconds\"\xac\x03\n" +
 	"\x1dEventServiceSubscribeResponse\x124\n" +
 	"\x04kind\x18\x01 \x01(\x0e2 .gossip.v1.SubscriptionEventKindR\x04kind\x12&\n" +
 	"\x05event\x18\x02 \x01(\v2\x10.gossip.v1.EventR\x05event\x12!\n" +

@@ -928,9 +928,12 @@ type SetServiceWatchRequest struct {
 	ReportSync bool `protobuf:"varint,30,opt,name=report_sync,json=reportSync,proto3" json:"report_sync,omitempty"`
 	// Whether the node may send several responses in one message, as `batch`, which costs far less CPU. Default: false.
 	// Nodes up to 0.5.0 never do.
-	AllowBatches  bool `protobuf:"varint,40,opt,name=allow_batches,json=allowBatches,proto3" json:"allow_batches,omitempty"`
-	unknownFields protoimpl.UnknownFields
-	sizeCache     protoimpl.SizeCache
+	AllowBatches bool `protobuf:"varint,40,opt,name=allow_batches,json=allowBatches,proto3" json:"allow_batches,omitempty"`
+	// With `allow_batches`: milliseconds for which the node collects further changes after a message, for a client that
+	// cannot read many messages. More than 400 counts as 400. Default: 0.
+	BatchIntervalMilliseconds uint32 `protobuf:"varint,41,opt,name=batch_interval_milliseconds,json=batchIntervalMilliseconds,proto3" json:"batch_interval_milliseconds,omitempty"`
+	unknownFields             protoimpl.UnknownFields
+	sizeCache                 protoimpl.SizeCache
 }
 
 func (x *SetServiceWatchRequest) Reset() {
@@ -996,6 +999,13 @@ func (x *SetServiceWatchRequest) GetAllowBatches() bool {
 		return x.AllowBatches
 	}
 	return false
+}
+
+func (x *SetServiceWatchRequest) GetBatchIntervalMilliseconds() uint32 {
+	if x != nil {
+		return x.BatchIntervalMilliseconds
+	}
+	return 0
 }
 
 // Response of Watch: one event.
@@ -1204,14 +1214,15 @@ const file_gossip_v1_set_proto_rawDesc = "" +
 	"\asession\x18\x04 \x01(\v2\x12.gossip.v1.SessionR\asession\"k\n" +
 	"\x16SetServiceListResponse\x12)\n" +
 	"\x04sets\x18\x01 \x03(\v2\x15.gossip.v1.SetSummaryR\x04sets\x12&\n" +
-	"\x0fnext_page_token\x18\x02 \x01(\tR\rnextPageToken\"\xc7\x01\n" +
+	"\x0fnext_page_token\x18\x02 \x01(\tR\rnextPageToken\"\x87\x02\n" +
 	"\x16SetServiceWatchRequest\x12\x16\n" +
 	"\x06prefix\x18\x01 \x01(\tR\x06prefix\x12!\n" +
 	"\fresume_token\x18\x02 \x01(\tR\vresumeToken\x12,\n" +
 	"\asession\x18\x03 \x01(\v2\x12.gossip.v1.SessionR\asession\x12\x1f\n" +
 	"\vreport_sync\x18\x1e \x01(\bR\n" +
 	"reportSync\x12#\n" +
-	"\rallow_batches\x18( \x01(\bR\fallowBatches\"\xcc\x03\n" +
+	"\rallow_batches\x18( \x01(\bR\fallowBatches\x12>\n" +
+	"\x1bbatch_interval_milliseconds\x18) \x01(\rR\x19batchIntervalMilliseconds\"\xcc\x03\n" +
 	"\x17SetServiceWatchResponse\x12+\n" +
 	"\x04kind\x18\x01 \x01(\x0e2\x17.gossip.v1.SetEventKindR\x04kind\x12\x10\n" +
 	"\x03key\x18\x02 \x01(\tR\x03key\x12*\n" +

@@ -261,6 +261,7 @@ class EventServiceSubscribeRequest(google.protobuf.message.Message):
     REPORT_SYNC_FIELD_NUMBER: builtins.int
     REPORT_POSITION_FIELD_NUMBER: builtins.int
     ALLOW_BATCHES_FIELD_NUMBER: builtins.int
+    BATCH_INTERVAL_MILLISECONDS_FIELD_NUMBER: builtins.int
     start: global___SubscriptionStart.ValueType
     """Where to start if there is no resume token. Default: NOW."""
     resume_token: builtins.str
@@ -277,6 +278,10 @@ class EventServiceSubscribeRequest(google.protobuf.message.Message):
     allow_batches: builtins.bool
     """Whether the node may send several responses in one message, as `batch`, which costs far less CPU. Default: false.
     Nodes up to 0.5.0 never do.
+    """
+    batch_interval_milliseconds: builtins.int
+    """With `allow_batches`: milliseconds for which the node collects further changes after a message, for a client that
+    cannot read many messages. More than 400 counts as 400. Default: 0.
     """
     @property
     def topics(self) -> google.protobuf.internal.containers.RepeatedScalarFieldContainer[builtins.str]:
@@ -305,9 +310,10 @@ class EventServiceSubscribeRequest(google.protobuf.message.Message):
         report_sync: builtins.bool = ...,
         report_position: builtins.bool = ...,
         allow_batches: builtins.bool = ...,
+        batch_interval_milliseconds: builtins.int = ...,
     ) -> None: ...
     def HasField(self, field_name: typing.Literal["session", b"session"]) -> builtins.bool: ...
-    def ClearField(self, field_name: typing.Literal["allow_batches", b"allow_batches", "before", b"before", "report_position", b"report_position", "report_sync", b"report_sync", "resume_token", b"resume_token", "session", b"session", "start", b"start", "topics", b"topics"]) -> None: ...
+    def ClearField(self, field_name: typing.Literal["allow_batches", b"allow_batches", "batch_interval_milliseconds", b"batch_interval_milliseconds", "before", b"before", "report_position", b"report_position", "report_sync", b"report_sync", "resume_token", b"resume_token", "session", b"session", "start", b"start", "topics", b"topics"]) -> None: ...
 
 global___EventServiceSubscribeRequest = EventServiceSubscribeRequest
 

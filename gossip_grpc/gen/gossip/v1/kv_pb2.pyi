@@ -499,6 +499,7 @@ class KeyValueServiceWatchRequest(google.protobuf.message.Message):
     SESSION_FIELD_NUMBER: builtins.int
     REPORT_SYNC_FIELD_NUMBER: builtins.int
     ALLOW_BATCHES_FIELD_NUMBER: builtins.int
+    BATCH_INTERVAL_MILLISECONDS_FIELD_NUMBER: builtins.int
     prefix: builtins.str
     """Only keys that begin with this. At most 512 bytes. Default: all keys."""
     resume_token: builtins.str
@@ -513,6 +514,10 @@ class KeyValueServiceWatchRequest(google.protobuf.message.Message):
     """Whether the node may send several responses in one message, as `batch`, which costs far less CPU. Default: false.
     Nodes up to 0.5.0 never do.
     """
+    batch_interval_milliseconds: builtins.int
+    """With `allow_batches`: milliseconds for which the node collects further changes after a message, for a client that
+    cannot read many messages. More than 400 counts as 400. Default: 0.
+    """
     @property
     def session(self) -> gossip_grpc.gen.gossip.v1.common_pb2.Session:
         """The snapshot reflects at least the writes that this session has seen, as in Get. Absent: no wait."""
@@ -525,9 +530,10 @@ class KeyValueServiceWatchRequest(google.protobuf.message.Message):
         session: gossip_grpc.gen.gossip.v1.common_pb2.Session | None = ...,
         report_sync: builtins.bool = ...,
         allow_batches: builtins.bool = ...,
+        batch_interval_milliseconds: builtins.int = ...,
     ) -> None: ...
     def HasField(self, field_name: typing.Literal["session", b"session"]) -> builtins.bool: ...
-    def ClearField(self, field_name: typing.Literal["allow_batches", b"allow_batches", "prefix", b"prefix", "report_sync", b"report_sync", "resume_token", b"resume_token", "session", b"session"]) -> None: ...
+    def ClearField(self, field_name: typing.Literal["allow_batches", b"allow_batches", "batch_interval_milliseconds", b"batch_interval_milliseconds", "prefix", b"prefix", "report_sync", b"report_sync", "resume_token", b"resume_token", "session", b"session"]) -> None: ...
 
 global___KeyValueServiceWatchRequest = KeyValueServiceWatchRequest
 
