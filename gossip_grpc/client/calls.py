@@ -205,7 +205,7 @@ class Stream(Generic[T]):
         is_reopened: whether the caller reconnects by itself after an error.
         on_unreachable: called before the first connection is retried, if no address has a running node.
         timeout: the deadline of each connection in seconds; None for no deadline.
-        needs_overlap: whether a move must open the call at the new node before it ends the old one.
+        on_overlap: if given, a move opens the call at the new node before it ends the old one. Receives that node's ID.
         is_busy: says whether a move should wait, because the caller still needs the current call.
         on_open: receives, for each call, a function that interrupts it with a cause, so that the stream reconnects.
     """
@@ -222,7 +222,7 @@ class Stream(Generic[T]):
     is_reopened: bool = False
     on_unreachable: Callable[[Exception], None] | None = None
     timeout: float | None = None
-    needs_overlap: bool = False
+    on_overlap: Callable[[str], None] | None = None
     is_busy: Callable[[], bool] | None = None
     on_open: Callable[[Callable[[str], None]], None] | None = None
 

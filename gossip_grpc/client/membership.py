@@ -195,7 +195,8 @@ def is_turn_of(me: _RegistrationLike, job: str, instances: Iterable[Instance]) -
     """Whether the job is assigned to this instance, and this process is its active holder at the deciding node."""
     nodes = {str(instance): instance.node_id for instance in instances}
     own = str(me.instance)
-    return first_owner(job, nodes) == own and nodes[own] == me.instance.node_id and not me.standby
+    holding = getattr(me, "_next_node_id", ""), me.instance.node_id
+    return first_owner(job, nodes) == own and nodes[own] in holding and not me.standby
 
 
 def first_owner(job: str, names: Iterable[str]) -> str | None:

@@ -89,7 +89,7 @@ async def test_a_waiting_read_and_a_mirror_leave_a_hung_node(kind, monkeypatch, 
     async with (
         cluster(2) as (hung, other),
         balance(hung) as service,
-        client_of(kind, service.address) as client,
+        client_of(kind, service.address, fail_fast=True) as client,
         await client.kv.mirror() as mirror,
     ):
         await client.kv.put("flag", "old")
@@ -153,6 +153,8 @@ async def test_a_planned_move_loses_neither_an_instance_nor_an_answer(kind, monk
         asking = asyncio.create_task(new.query.ask("work", nodes="n0", timeout=30))
         await until(started.is_set)
         service.nodes = [new]
+        await until(lambda: len(new.registry))
+        assert await client.has_turn("job", among=me.raw)
         await until(lambda: me.raw.instance.node_id == "n1" and not len(old.registry))
         released.set()
         assert (await asking).ok

@@ -178,6 +178,8 @@ class BaseDispatcher(ABC):
         """Count a failed attempt, unless its cause is fixed. Raises the final error if no retry may follow."""
         if failure is None:
             return
+        if connection.is_aborted and isinstance(attempts, Attempts) and attempts.can_retry():
+            return  # the monitor has already found another node, so this must not open the circuit breaker
         if len(self.targets) == 1 and self.connector.user_channel is None and should_redial(connection, failure):
             pool.discard_connection(connection)
         try:

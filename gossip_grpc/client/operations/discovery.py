@@ -223,7 +223,6 @@ def hold_instance(request: discovery_pb2.Registration, waiting: StreamHealth) ->
         reconnect=math.inf,
         waiting=waiting,
         replaces=request.draining,
-        needs_overlap=True,
     )
 
 

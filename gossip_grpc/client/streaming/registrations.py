@@ -9,6 +9,7 @@ from __future__ import annotations
 import asyncio
 import time
 from collections.abc import Callable
+from dataclasses import replace
 from typing import TypeAlias
 from uuid import uuid4
 
@@ -43,6 +44,8 @@ class _BaseRegistration(BaseBackgroundStream[_HoldEvent]):
     """The instance as the node last reported it, including its address and health."""
     standby = False
     """Whether another process registered the same instance first, such as another worker on the same port."""
+    _next_node_id = ""
+    """The node that also holds the instance while the registration moves there."""
 
     @property
     def problem(self) -> str | None:
@@ -58,10 +61,14 @@ class _BaseRegistration(BaseBackgroundStream[_HoldEvent]):
         return f"the registration of {request.service} at port {request.port}"
 
     def _new_stream(self) -> Stream[_HoldEvent]:
-        return hold_instance(self._request, self._waiting)
+        return replace(hold_instance(self._request, self._waiting), on_overlap=self._on_overlap)
+
+    def _on_overlap(self, node_id: str) -> None:
+        self._next_node_id = node_id
 
     def _apply_event(self, event: _HoldEvent) -> bool:
         self.instance, session, self.standby = event
+        self._next_node_id = ""
         self._add_to_session(session)
         self._waiting.on_recovery()
         return True

@@ -39,8 +39,11 @@ PARTITION_CONFIRMATION = 1.5
 MAX_DIALS = 6
 """Connections that a search opens to a single address. A repeated search opens one, in case it is one node."""
 
+DIAL_STAGGER = 0.5
+"""Seconds for which a search waits for one candidate before it tries the next one too."""
+
 MAX_REDIAL_INTERVAL = 30.0
-"""Maximum seconds between those searches. Every client of an isolated node makes them, each with a TLS handshake."""
+"""Maximum seconds between searches at one address. Every client of an isolated node repeats them."""
 
 REBALANCE_RATIO = 0.9
 """A client rebalances only to a node that has less than this fraction of its own node's clients."""
@@ -181,7 +184,7 @@ class NodeChooser:
 
     def _replace_failing_node(self, current: Connection) -> bool:
         """Search for a better node, and move the calls there. Returns whether they have moved."""
-        better = next((one for one in self._list_candidates(current) if self._is_alternative(one, current)), None)
+        better = self._find_alternative(current)
         was_staying, self._spare = self._spare is not None, better
         if better is None and len(self._targets) == 1:
             delay = Backoff(CHECK_INTERVAL, MAX_REDIAL_INTERVAL).delay(self._failed_searches)
@@ -205,6 +208,18 @@ class NodeChooser:
             )
         return False
 
+    def _find_alternative(self, current: Connection) -> Connection | None:
+        """Return the first suitable candidate. A slow one is put off, since it may be the silent node once more."""
+        slow = []
+        for candidate in self._list_candidates(current):
+            if not self._probes.refresh_state(candidate, DIAL_STAGGER):
+                slow.append(candidate)
+            if found := next((one for one in (*slow, candidate) if self._is_alternative(one, current)), None):
+                return found
+        for candidate in slow:
+            self._probes.await_first_response(candidate)
+        return next((one for one in slow if self._is_alternative(one, current)), None)
+
     def _list_candidates(self, current: Connection) -> Iterator[Connection]:
         if len(self._targets) > 1:
             yield from (self._connect(one) for one in self._targets.in_preferred_order() if one is not current.target)
@@ -215,9 +230,12 @@ class NodeChooser:
             if _is_failing(current) and self._is_current(current):
                 yield self._dial(current.target)
 
-    def _is_alternative(self, candidate: Connection, current: Connection) -> bool:
-        """Probe a candidate, and return whether it leads to another node that is in sync and has room."""
+    def _probe_alternative(self, candidate: Connection, current: Connection) -> bool:
         self._probes.refresh_state(candidate)
+        return self._is_alternative(candidate, current)
+
+    def _is_alternative(self, candidate: Connection, current: Connection) -> bool:
+        """Whether a probed connection leads to another node that is in sync and has room."""
         node = candidate.node
         has_room = not (node.is_full and self._pool.streams)
         return node.is_in_sync and has_room and not node.is_same_node(current.node)
@@ -270,7 +288,7 @@ class NodeChooser:
         self._return_at = time.monotonic() + add_jitter(CHECK_INTERVAL, 0.25)
         now = self._targets.clock()
         earlier = (self._connect(one) for one in self._targets.before_current() if one.avoided_until <= now)
-        first = next((one for one in earlier if self._is_alternative(one, current)), None)
+        first = next((one for one in earlier if self._probe_alternative(one, current)), None)
         if first is not None and first.target is self._recovered:
             self._move_everything(current, first, "an earlier address is in sync again")
         self._recovered = None if first is None else first.target
@@ -282,7 +300,7 @@ class NodeChooser:
         other = None
         for _ in range(MAX_DIALS):
             candidate = self._dial(current.target)
-            if self._is_alternative(candidate, current):
+            if self._probe_alternative(candidate, current):
                 other = candidate
             elif candidate.node.is_same_node(current.node):
                 self._pool.adopt_connection(candidate)  # the streams continue on the old connection
@@ -298,7 +316,10 @@ class NodeChooser:
         if not current.node.is_in_sync or (target := self._targets.pick_equal_address()) is None:
             return
         candidate = self._dial(target)
-        if self._is_alternative(candidate, current) and candidate.node.clients < REBALANCE_RATIO * current.node.clients:
+        if (
+            self._probe_alternative(candidate, current)
+            and candidate.node.clients < REBALANCE_RATIO * current.node.clients
+        ):
             self._move_everything(current, candidate, "another node has fewer clients")
 
     def _move_everything(self, old: Connection, new: Connection, cause: str) -> None:

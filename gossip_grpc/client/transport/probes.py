@@ -39,6 +39,8 @@ class _Probe:
     """A WatchNode call or a health check. Another one starts once it has ended and `repeat_at` has passed."""
 
     repeat_at: float
+    is_rejected: bool = False  # by a node without WatchNode, so that a health check must follow
+    started_at: float = field(default_factory=time.monotonic)
     answered: CancelToken = field(default_factory=CancelToken)
     ended: CancelToken = field(default_factory=CancelToken)
 
@@ -75,15 +77,22 @@ class NodeProbes:
         if (probe := self._probes.pop(connection, None)) is not None:
             probe.ended.cancel()
 
-    def refresh_state(self, connection: Connection) -> None:
-        """Bring a connection's state up to date, and wait for the node if necessary."""
+    def refresh_state(self, connection: Connection, max_wait: float = math.inf) -> bool:
+        """Bring a connection's state up to date. Returns False if the probe has no result yet."""
         probe = self._probes.get(connection)
         if probe is None or probe.ended.is_set:
             probe = self._start_probe(connection)
         if not probe.ended.is_set:
-            probe.answered.wait(PROBE_TIMEOUT)
-        if probe.repeat_at == -math.inf:  # the node has just rejected WatchNode
+            probe.answered.wait(max(min(probe.started_at + PROBE_TIMEOUT - time.monotonic(), max_wait), 0))
+        if probe.is_rejected:
             self._start_probe(connection)
+        return probe.answered.is_set or probe.ended.is_set
+
+    def await_first_response(self, connection: Connection) -> None:
+        """Give a probe that `refresh_state` has left without a result the rest of its timeout."""
+        probe = self._probes[connection]
+        if not probe.ended.is_set or probe.is_rejected:
+            self.refresh_state(connection)
 
     def fetch_status(self, connection: Connection) -> Status | None:
         """Return the status of a connection's node; None if the call fails."""
@@ -117,7 +126,7 @@ class NodeProbes:
                 node.on_disconnect()
                 if error is not None and _is_rejection(error, address):
                     node.has_watch_method = False
-                    probe.repeat_at = -math.inf
+                    probe.is_rejected, probe.repeat_at = True, -math.inf
                 probe.ended.cancel()
             probe.answered.cancel()
 

@@ -54,7 +54,8 @@ class StreamMoves:
                 if move.is_node_silent:
                     self._retry_calls(connection)
             for one in streams:
-                if one.stream.needs_overlap and one not in move.overlap_ends:
+                if one.stream.on_overlap is not None and one not in move.overlap_ends:
+                    one.stream.on_overlap(destination.node.node_id)
                     self._open_duplicate(one, destination, move.overlap_ends)
                 if _is_ready(one, move):
                     one.move_away(move.cause)
