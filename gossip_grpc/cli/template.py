@@ -16,6 +16,7 @@ import threading
 import time
 from collections.abc import Callable, Iterator
 from contextlib import suppress
+from copy import copy
 from itertools import chain
 from pathlib import Path
 from queue import Empty, SimpleQueue
@@ -49,11 +50,8 @@ COMMAND_TIMEOUT = 300.0
 RETRY_INTERVAL = 1.0
 """Seconds before a failed watch is reopened, or a failed command runs again."""
 
-FAILOVER_DELAY = 7.0
-"""Seconds for which a watch pauses when its node loses the majority, if there are other addresses.
-
-Meanwhile this client and those that hold registrations move to another node, so neither node lists all instances.
-"""
+REREGISTRATION_DELAY = 1.5
+"""Seconds in which the clients that have left a partitioned node register their instances elsewhere."""
 
 
 @click.command(cls=GossipCommand)
@@ -419,8 +417,8 @@ class TemplateSources:
         self._problem = problem
 
     def _watch_source(self, source: _TemplateSource, watch: CancelToken) -> None:
-        addresses = self._client.addresses
-        has_alternatives = len(addresses) > 1 or addresses[0].startswith("srv:")
+        from gossip_grpc.client.transport.backoff import add_jitter  # noqa: PLC0415 - imports gRPC
+
         while not watch.is_set:
             try:
                 if (status := self._client.status()).ready:  # until then, its data may be incomplete
@@ -428,12 +426,32 @@ class TemplateSources:
                     for value in _WATCHES[source.kind](self._client, source.name, status.node_id, watch):
                         self._changes.put(_SourceChange(source, watch, value))
                         has_majority = value[1] is None or value[1].has_majority
-                        if had_majority and not has_majority and has_alternatives:
-                            watch.wait(FAILOVER_DELAY)
+                        if had_majority and not has_majority:
+                            watch.wait(_find_failover_delay(self._client, status.node_id))
                         had_majority = has_majority
             except GossipError as error:
                 self._changes.put(_SourceChange(source, watch, error))
-            watch.wait(RETRY_INTERVAL)
+            watch.wait(add_jitter(RETRY_INTERVAL))
+
+
+def _find_failover_delay(client: Client, node_id: str) -> float:
+    """Return the seconds for which a watch pauses when its node loses the majority; 0 if there is no other node.
+
+    Meanwhile this client and those that hold registrations move to another node, so neither node lists all instances.
+    """
+    from gossip_grpc.client.transport import node_choice  # noqa: PLC0415 - imports gRPC
+
+    has_addresses = len(client.addresses) > 1 or client.addresses[0].startswith("srv:")
+    if has_addresses or any(_dials_other_node(client, node_id) for _ in range(node_choice.MAX_DIALS)):
+        return node_choice.CHECK_INTERVAL + node_choice.PARTITION_CONFIRMATION + REREGISTRATION_DELAY
+    return 0.0
+
+
+def _dials_other_node(client: Client, node_id: str) -> bool:
+    """Whether a new connection to the client's address leads to another node, as behind a Kubernetes Service."""
+    with suppress(GossipError), copy(client) as fresh:
+        return fresh.status(timeout=RETRY_INTERVAL).node_id != node_id
+    return False
 
 
 # Each watch yields values with the node's sync state. It stops when the connected node leaves, because that node's own

@@ -12,6 +12,7 @@ from typing import Any
 import pytest
 
 from gossip_grpc import AsyncClient, Client, DeadlineError, Node
+from gossip_grpc.cli.template import _find_failover_delay
 from gossip_grpc.client.transport import node_choice, pool, probes
 from gossip_grpc.errors import LocalError, Reason
 from gossip_grpc.server.fleet import heartbeats
@@ -21,7 +22,10 @@ from tests.nodes import agree, cluster, config, read_into, until
 from tests.ports import closed_port
 from tests.processes import DEADLINE
 
-pytestmark = pytest.mark.parametrize("kind", [Client, AsyncClient])
+
+@pytest.fixture(params=[Client, AsyncClient])
+def kind(request: pytest.FixtureRequest) -> type:
+    return request.param
 
 
 @pytest.fixture(autouse=True)
@@ -187,6 +191,13 @@ async def test_a_full_node_keeps_the_calls_of_a_client_whose_stream_it_rejects(k
         await client.kv.watch(),
     ):
         assert (await client.status()).node_id == "n0"
+
+
+async def test_a_template_waits_for_a_failover_only_if_its_address_has_other_nodes() -> None:
+    async with cluster(2) as nodes, balance(*nodes) as service:
+        with Client(service.address) as shared, Client(nodes[0].client_address) as direct:
+            assert await asyncio.to_thread(_find_failover_delay, shared, "n0") > 0
+            assert await asyncio.to_thread(_find_failover_delay, direct, "n0") == 0
 
 
 async def test_a_client_that_was_not_closed_stops_watching_its_node(kind) -> None:

@@ -26,9 +26,10 @@ from gossip_grpc.client import (
 )
 from gossip_grpc.client.membership import is_truncated
 from gossip_grpc.client.operations.discovery import watch_service
+from gossip_grpc.client.transport.backoff import add_jitter
 
 WATCH_RETRY_INTERVAL = 1.0
-"""Seconds between attempts to reopen the watch."""
+"""Maximum seconds between attempts to reopen the watch."""
 
 RECOVERY_GRACE_PERIOD = 10.0
 """Seconds for which missing endpoints are still served after an outage, so that instances can register again."""
@@ -116,7 +117,7 @@ class EndpointCatalog:
                 if logged != type(error).__name__:  # the text may differ on every attempt
                     _log.warning("cannot watch services: %s; serving the last known endpoints and retrying", error)
                 logged = type(error).__name__
-            await asyncio.sleep(WATCH_RETRY_INTERVAL)
+            await asyncio.sleep(add_jitter(WATCH_RETRY_INTERVAL))
 
     def apply_report(self, report: InstanceList) -> None:
         """Update the endpoints from one response of the watch, which lists all instances in any health."""
