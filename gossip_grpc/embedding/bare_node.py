@@ -17,7 +17,7 @@ import time
 from collections.abc import Awaitable, Coroutine, Mapping, Sequence
 from functools import partial
 from types import TracebackType
-from typing import TYPE_CHECKING, Any, Self, TypeVar
+from typing import TYPE_CHECKING, Any, Generic, Self, TypeVar, cast
 
 from gossip_grpc.config import Config, addresses
 from gossip_grpc.core.crdt.members import member_of
@@ -66,8 +66,22 @@ if TYPE_CHECKING:
 T = TypeVar("T")
 
 
+class _ComponentAlias(Generic[T]):
+    """The short name of a component. An application's subclass may use that name itself, so the node does not."""
+
+    def __set_name__(self, _: type, name: str) -> None:
+        self._attribute = f"_gossip_{name}"
+
+    def __get__(self, node: object, _: type | None = None) -> T:
+        return cast("T", self if node is None else getattr(node, self._attribute))
+
+
 class BareNode:
     """A node without the client methods, as the daemon runs it. `Node` adds them for embedding."""
+
+    background = _ComponentAlias[TaskSupervisor]()
+    driver = _ComponentAlias[Driver]()
+    running = _ComponentAlias[RunningNode]()
 
     def __init__(self, config: Config) -> None:
         self.config = self._given_config = config
@@ -81,14 +95,14 @@ class BareNode:
         self.watchers: Watchers
         self.member_events: MemberEvents
         self.key_log: KeyLog
-        self.driver: Driver
+        self._gossip_driver: Driver
         self.storage: Storage | None
         self._contents: RecoveredState
         self.sessions: SessionWaits
-        self.running: RunningNode
+        self._gossip_running: RunningNode
         self.registry: Registry
         self._servers: Servers
-        self.background = TaskSupervisor(config.node_id)
+        self._gossip_background = TaskSupervisor(config.node_id)
         self._log = get_logger(node_id=config.node_id)
         self._reset_state()
 
@@ -139,7 +153,7 @@ class BareNode:
         loop = asyncio.get_running_loop()
         self.started, self._node_process = loop.time(), current_process()
         # Stopped last, because calls can start background tasks until the ports are closed.
-        self._exit_stack.push_async_callback(self.background.stop)
+        self._exit_stack.push_async_callback(self._gossip_background.stop)
         http = self._http = await self._open_http()
         dns = self._bind_dns()
         config, self._is_advertise_guessed = await choose_advertise(self._given_config)
@@ -164,7 +178,7 @@ class BareNode:
         self.member_events = MemberEvents(self.engine, self.watchers)
         self.key_log = KeyLog(self.engine, self.watchers)
         spans = self._create_spans()
-        self.driver = Driver(
+        self._gossip_driver = Driver(
             self.engine,
             cluster=config.cluster,
             seeds=config.join,
@@ -173,15 +187,15 @@ class BareNode:
             applied=self.key_log.refresh,
             step_down=self._step_down,
             resolved=self._update_advertise_address,
-            background=self.background,
+            background=self._gossip_background,
             storage=self.storage,
             certificates=certificates.peers,
             spans=spans,
         )
-        self.sessions = SessionWaits(self.driver)
-        self.running = RunningNode(
+        self.sessions = SessionWaits(self._gossip_driver)
+        self._gossip_running = RunningNode(
             config,
-            driver=self.driver,
+            driver=self._gossip_driver,
             storage=self.storage,
             sessions=self.sessions,
             keys=self.key_log,
@@ -194,18 +208,18 @@ class BareNode:
             request_stop=self.request_stop,
         )
         self._publish_addresses()
-        self.registry = Registry(self.driver, config.zone, config.failover_grace)
+        self.registry = Registry(self._gossip_driver, config.zone, config.failover_grace)
         self._exit_stack.callback(self.registry.close)
         self._exit_stack.callback(self.key_log.close)
         self._exit_stack.callback(self.member_events.log.close)  # watch streams never finish on their own
         self._exit_stack.callback(self.sessions.close)
-        self._exit_stack.push_async_callback(self.driver.stop)
-        self._servicers = Servicers(self.running, self.registry)
+        self._exit_stack.push_async_callback(self._gossip_driver.stop)
+        self._servicers = Servicers(self._gossip_running, self.registry)
         await _run_uninterrupted(
-            self._servers.start(self.running, self._servicers, spans.wrap_handler if spans else None)
+            self._servers.start(self._gossip_running, self._servicers, spans.wrap_handler if spans else None)
         )
         if http is not None:
-            http.open(self.running, self._servers.client_methods, self.registry)
+            http.open(self._gossip_running, self._servers.client_methods, self.registry)
         self._log.info(
             "node started",
             cluster=config.cluster,
@@ -224,17 +238,19 @@ class BareNode:
         if config.services_file:
             await self._register_services(config.services_file)
         if certificates.peers or certificates.clients or certificates.access:
-            following = partial(certificates.watch_files, self.driver.renew_connections, self.background.rejected_files)
-            self.background.run("following security files", following)
+            following = partial(
+                certificates.watch_files, self._gossip_driver.renew_connections, self._gossip_background.rejected_files
+            )
+            self._gossip_background.run("following security files", following)
 
     def _start_gossip(self) -> None:
-        self._exit_stack.callback(self.running.queries.close)
-        self.running.memory.measure_baseline()
-        self.driver.on_sync_change(self._log_sync_change)
+        self._exit_stack.callback(self._gossip_running.queries.close)
+        self._gossip_running.memory.measure_baseline()
+        self._gossip_driver.on_sync_change(self._log_sync_change)
         majority_log = MajorityLog(self.engine)
         self._exit_stack.callback(majority_log.cancel_warning)
-        self.driver.on_sync_change(majority_log.on_sync_change)
-        self.driver.start()
+        self._gossip_driver.on_sync_change(majority_log.on_sync_change)
+        self._gossip_driver.start()
 
     async def _open_http(self) -> HttpPort | None:
         """Open the HTTP port, if configured. It reports the node's health during the rest of startup."""
@@ -242,7 +258,7 @@ class BareNode:
             return None
         from gossip_grpc.web.port import HttpPort  # noqa: PLC0415  it takes time to import, and most nodes have none
 
-        http = HttpPort(self._given_config.http_listen, self.background, self.health)
+        http = HttpPort(self._given_config.http_listen, self._gossip_background, self.health)
         self._exit_stack.push_async_callback(http.stop)
         await http.start()
         self.http_address = http.address
@@ -261,7 +277,9 @@ class BareNode:
         from gossip_grpc.web.metrics import Metrics  # noqa: PLC0415  it takes time to import, and few nodes need it
 
         known = self._http.metrics if self._http else None
-        return (known or Metrics(self.running, self._servers.client_methods, self.registry)).render("")[0].decode()
+        return (
+            (known or Metrics(self._gossip_running, self._servers.client_methods, self.registry)).render("")[0].decode()
+        )
 
     def _bind_dns(self) -> DnsPort | None:
         """Bind the DNS port, if configured."""
@@ -269,7 +287,7 @@ class BareNode:
             return None
         from gossip_grpc.discovery.dns_port import DnsPort  # noqa: PLC0415  most nodes have none
 
-        dns = DnsPort(self._given_config.dns_listen, self.background)
+        dns = DnsPort(self._given_config.dns_listen, self._gossip_background)
         self._exit_stack.push_async_callback(dns.stop)
         self.dns_address = dns.address
         return dns
@@ -283,8 +301,8 @@ class BareNode:
 
         with contextlib.suppress(ProtocolError):  # the node's address may not be known yet
             definitions.read_services(path, await address())  # an invalid file is a configuration error
-        file = definitions.ServicesFile(path, address, self.registry, self.background)
-        self.background.run("following the services file", partial(file.watch_file, self._ready.wait))
+        file = definitions.ServicesFile(path, address, self.registry, self._gossip_background)
+        self._gossip_background.run("following the services file", partial(file.watch_file, self._ready.wait))
 
     def health(self) -> Health:
         """Return the node's health, for its supervisor and the HTTP port."""
@@ -323,7 +341,7 @@ class BareNode:
         ):
             self._log.warning("no peer has confirmed this node's last writes; keep its data, and start it again")
         await self._exit_stack.aclose()
-        self.running.stopped_at = self.driver.now()
+        self._gossip_running.stopped_at = self._gossip_driver.now()
         self._log.info("node stopped", told=peers)
 
     async def _close_storage(self) -> None:
@@ -334,7 +352,7 @@ class BareNode:
     async def _announce_leave(self) -> int:
         """Announce the leave, and return how many peers have confirmed it. The node rejects writes from now on."""
         self.check_process()
-        driver = self.driver
+        driver = self._gossip_driver
         self._servers.end_serving()
         self.registry.close()
         while (pause := driver.step(lambda now: self.engine.leave(now, is_final=self.storage is None))) is not None:
@@ -472,7 +490,7 @@ class BareNode:
         self._servers.serve_clients()
 
     def _on_member_change(self, change: MemberChange) -> None:
-        self.member_events.add(change, self.driver.now())
+        self.member_events.add(change, self._gossip_driver.now())
         own = change.node_id == self.config.node_id
         standing = self.engine.view.membership.member_info(change.node_id)
         is_past = standing is not None and standing.gone_at is not None and standing.gone_at < self.started
@@ -531,7 +549,7 @@ class BareNode:
             self.config, self.peer_address = config, peer_address
             self.client_address = config.client_address(self._client_port) or config.client_listen
             self._publish_addresses()
-            self.driver.set_addresses(self.peer_address, self._advertised_client_address())
+            self._gossip_driver.set_addresses(self.peer_address, self._advertised_client_address())
             self.registry.on_address_lost(before)
             self._log.info(
                 "advertising a new address, because this node now reaches its peers from it",
@@ -546,7 +564,7 @@ class BareNode:
         return "" if is_here and not addresses.parse(self.peer_address).is_loopback else found
 
     def _publish_addresses(self) -> None:
-        self.running.peer_address, self.running.client_address = self.peer_address, self.client_address
+        self._gossip_running.peer_address, self._gossip_running.client_address = self.peer_address, self.client_address
 
     def _step_down(self, reason: str) -> None:
         if self.failure is None:

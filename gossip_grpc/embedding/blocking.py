@@ -258,7 +258,7 @@ class _ThreadedNode(Node):
         This is the reader's side of a seqlock. A read that overlaps a change may see half of a batch, or fail on
         half-updated indexes, so both its result and its exception are discarded.
         """
-        driver = self.driver
+        driver = self._gossip_driver
         version = driver.inputs_finished
         try:
             # uvloop's clock stands still while the loop sleeps, so TTLs are also checked against the wall clock.

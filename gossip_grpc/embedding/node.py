@@ -108,7 +108,7 @@ class Node(BareNode, AsyncCluster):
 
     async def _flush(self, seconds: float) -> bool:
         self._buffered.detach()
-        return await save_last_writes(self.driver, seconds, has_disk=self.storage is not None)
+        return await save_last_writes(self._gossip_driver, seconds, has_disk=self.storage is not None)
 
     def _check_leave(self) -> None:
         self._report_flush(is_saved=self.storage is not None or bool(self.engine.leave_acks))
@@ -116,7 +116,7 @@ class Node(BareNode, AsyncCluster):
     def _report_flush(self, *, is_saved: bool) -> None:
         """Warn of a loss, unless the node has neither a disk nor a peer, so that its data was meant to end with it."""
         write_age = time.monotonic() - max(self._written_at, self._buffered.used_at + MAX_BUFFER_DELAY)
-        is_recent = write_age < self.driver.now() - self.engine.view.scheduler.replicated_at
+        is_recent = write_age < self._gossip_driver.now() - self.engine.view.scheduler.replicated_at
         if is_recent and not is_saved and (self.storage or self.engine.sync_state.members > 1):
             self._log.warning("this node's last writes may be lost, because no peer has confirmed them")
         self._written_at = self._buffered.used_at = -inf
@@ -172,7 +172,7 @@ class Node(BareNode, AsyncCluster):
         servicers = self._servicers_for_read() if is_read else self._require_servicers()
         if not is_read:
             self._written_at = time.monotonic()
-        self.running.flush_hits()
+        self._gossip_running.flush_hits()
         deadline = asyncio.timeout(call.timeout)
         try:
             async with deadline:
@@ -199,7 +199,7 @@ class Node(BareNode, AsyncCluster):
         servicers = self._servicers_for_read()
         try:
             self.sessions.check_joined()
-            return read(servicers, request, max(self.driver.now(), earliest))
+            return read(servicers, request, max(self._gossip_driver.now(), earliest))
         except ProtocolError as error:
             raise _to_client_error(error) from error
 
@@ -207,11 +207,11 @@ class Node(BareNode, AsyncCluster):
         servicers = self._require_servicers()
         try:
             self.sessions.check_joined()
-            result, dots = self.driver.write(partial(write, servicers, request))
+            result, dots = self._gossip_driver.write(partial(write, servicers, request))
         except ProtocolError as error:
             raise _to_client_error(error) from error
         self._written_at = time.monotonic()
-        self.driver.stamps.on_local_write(dots)
+        self._gossip_driver.stamps.on_local_write(dots)
         return result
 
     async def stream(self, stream: Stream[T], /) -> AsyncGenerator[T, None]:

@@ -43,6 +43,16 @@ def test_a_subclass_keeps_attributes_that_it_sets_before_the_constructor_runs(ki
     assert {name: getattr(created, name) for name in names} == dict.fromkeys(names, "own")
 
 
+async def test_a_node_runs_although_its_subclass_uses_the_names_of_components():
+    class Worker(Node):
+        background = driver = running = "own"
+
+    async with Worker(config()) as node:
+        await node.kv.put("key", "value")
+        assert (await node.status()).ready
+        assert node.background == node.driver == node.running == "own"
+
+
 @pytest.mark.parametrize("kind", [Client, AsyncClient])
 def test_new_private_attributes_of_a_client_have_a_prefix(kind):
     plain = {name for name in vars(kind()) if name.startswith("_") and not name.startswith("_gossip_")}
