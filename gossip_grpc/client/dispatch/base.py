@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import time
 from abc import ABC, abstractmethod
 from collections.abc import Iterator, Sequence
 from contextlib import contextmanager, suppress
@@ -121,6 +122,7 @@ class BaseDispatcher(ABC):
                 self.monitors.get().wake_up()
             yield
         finally:
+            pool.used_at = time.monotonic()
             pool.streams.discard(opened)
             if opened.move_cause:
                 resumable.keep_overlap(opened.overlap)

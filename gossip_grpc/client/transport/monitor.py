@@ -122,7 +122,7 @@ class NodeMonitor:
         return 0.0 if self._preferences is None else self._choose_nodes(pools, self._preferences)
 
     def _choose_nodes(self, pools: Sequence[ConnectionPool], preferences: NodePreferences) -> float:
-        monitored = [pool for pool in pools if _is_worth_monitoring(pool)]
+        monitored = [pool for pool in pools if pool.can_be_monitored() and (pool in self._choosers or _will_last(pool))]
         if not monitored and len(self._targets) > 1:
             monitored = [self._get_own_pool()]
         self._release_pools(keep=monitored)
@@ -177,7 +177,6 @@ def _is_long_lived(pool: ConnectionPool) -> bool:
     return pool.used_at >= pool.created_at + node_choice.CHECK_INTERVAL
 
 
-def _is_worth_monitoring(pool: ConnectionPool) -> bool:
-    """Whether to use a pool's connections. A short event loop would end before the checks do."""
-    will_last = isinstance(pool, BlockingPool) or bool(pool.movable_streams()) or _is_long_lived(pool)
-    return will_last and pool.can_be_monitored()
+def _will_last(pool: ConnectionPool) -> bool:
+    """False for an event loop that may end before the checks do."""
+    return isinstance(pool, BlockingPool) or bool(pool.movable_streams()) or _is_long_lived(pool)

@@ -96,7 +96,7 @@ class ConnectionPool(ABC):
     Attributes:
         streams: the application's streams on all connections.
         created_at: the monotonic time of the pool's first use.
-        used_at: the monotonic time of the application's last call.
+        used_at: the monotonic time of the application's last call, or of the end of its last stream.
     """
 
     def __init__(self, connector: Connector) -> None:
