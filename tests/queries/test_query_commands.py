@@ -61,13 +61,13 @@ async def test_a_command_that_ignores_sigterm_is_killed(tmp_path: Path, monkeypa
     assert run.code.result(DEADLINE) == -signal.SIGKILL
 
 
-@pytest.mark.parametrize("verb", ["event handle --topic q", "query respond q"])
-async def test_a_handler_waits_for_its_node_and_lets_its_command_clean_up(verb: str) -> None:
+@pytest.mark.parametrize("subcommand", ["event handle --topic q", "query respond q"])
+async def test_a_handler_waits_for_its_node_and_lets_its_command_clean_up(subcommand: str) -> None:
     [address] = free_ports(1)
     script = "trap 'sleep 0.2; echo cleaned >&2; exit' TERM; echo started >&2; while :; do sleep 0.1; done"
-    arguments = (*verb.split(), "--timeout", "1", "--retry", "--", "sh", "-c", script)
+    arguments = (*subcommand.split(), "--timeout", "1", "--retry", "--", "sh", "-c", script)
     async with command(address, *arguments, ready="retrying") as handler, Node(config(client_listen=address)) as node:
-        await read_until(handler.stderr, "responding to" if "query" in verb else "waiting for events")
+        await read_until(handler.stderr, "responding to" if "query" in subcommand else "waiting for events")
         await node.event.publish("q", "")
         asked = asyncio.create_task(node.query.ask("q", timeout=DEADLINE))
         await read_until(handler.stderr, "started")
