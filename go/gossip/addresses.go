@@ -27,12 +27,13 @@ var (
 	srvPattern  = regexp.MustCompile(`^srv:(?://(?:([\d.]+|\[[[:xdigit:]:.]+\])(?::(\d+))?/|/)?)?([\w.-]+)$`)
 )
 
-// target is one node's address. The other fields order the addresses of an SRV name.
+// target is one node's address. Priority, weight and lot order the addresses of an SRV name.
 type target struct {
 	address  string
 	priority uint16
 	weight   uint16
 	lot      float64
+	delay    time.Duration // the previous target's head start, if it needs a longer one
 }
 
 // addressSource is one configured address. Only the monitor's goroutine uses it.

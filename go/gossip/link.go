@@ -3,6 +3,7 @@ package gossip
 import (
 	"context"
 	"errors"
+	"net"
 	"strings"
 	"sync/atomic"
 	"time"
@@ -36,6 +37,7 @@ type link struct {
 	trusted context.Context // like inUse, but outlasts a planned move
 	abandon context.CancelFunc
 
+	isAccepted    atomic.Bool // whether the node's kernel has accepted the connection
 	state         atomic.Pointer[nodeState]
 	changed       chan struct{} // wakes the monitor
 	checkRequests chan struct{} // for a node that must be polled
@@ -63,7 +65,9 @@ func (c *Client) openLink(address string, canRebalance bool) (*link, error) {
 	if !strings.HasPrefix(address, "unix:") {
 		target = "passthrough:///" + strings.ReplaceAll(address, "%", "%25")
 	}
+	l := c.newLink(address)
 	conn, err := grpc.NewClient(target,
+		grpc.WithContextDialer(l.dial),
 		grpc.WithTransportCredentials(transport),
 		grpc.WithPerRPCCredentials(callMetadata{c}),
 		grpc.WithNoProxy(),
@@ -73,20 +77,40 @@ func (c *Client) openLink(address string, canRebalance bool) (*link, error) {
 		grpc.WithKeepaliveParams(keepalive.ClientParameters{Time: 10 * time.Second, Timeout: 5 * time.Second}),
 		grpc.WithConnectParams(grpc.ConnectParams{
 			Backoff:           backoff.Config{BaseDelay: initialBackoff, Multiplier: 2, Jitter: 0.2, MaxDelay: maxBackoff},
-			MinConnectTimeout: connectTimeout,
+			MinConnectTimeout: firstHeartbeatTimeout,
 		}),
 	)
 	if err != nil {
+		l.close()
 		return nil, err
 	}
-	l := c.newLink(address)
 	following, stop := context.WithCancel(l.trusted)
 	l.conn, l.stopFollowing = conn, stop
 	c.background.Go(func() { c.followNode(following, l, canRebalance) })
 	return l, nil
 }
 
+// dial gives up on an unreachable host much sooner than gRPC gives up on the handshake with a busy node.
+func (l *link) dial(ctx context.Context, _ string) (net.Conn, error) {
+	network := "tcp"
+	address, isSocket := strings.CutPrefix(l.address, "unix:")
+	if isSocket {
+		network = "unix"
+	}
+	conn, err := (&net.Dialer{Timeout: connectTimeout, KeepAlive: -1}).DialContext(ctx, network, address) // gRPC pings
+	l.isAccepted.Store(err == nil)
+	return conn, err
+}
+
 func (l *link) isTo(t target) bool { return l.address == t.address }
+
+func (l *link) awaitChange(timeout time.Duration) {
+	select {
+	case <-l.inUse.Done():
+	case <-l.changed:
+	case <-time.After(timeout):
+	}
+}
 
 func (l *link) close() {
 	l.abandon()

@@ -13,6 +13,8 @@ const (
 	searchBackoffPerClient = 5 * time.Millisecond
 	maxSearchDoublings     = 3
 
+	redialDelay, maxRedials = 750 * time.Millisecond, 6
+
 	returnInterval = 3 * time.Second // between the limiters' checks of earlier addresses
 	rebalanceRatio = 0.9
 )
@@ -20,8 +22,9 @@ const (
 // monitor decides which node a client uses.
 type monitor struct {
 	*Client
-	failures  int       // consecutive searches that have found no better node
-	notBefore time.Time // of the next search, while the current node responds
+	failures  int           // consecutive searches that have found no better node
+	backoff   time.Duration // before the next search, while the client has no node
+	notBefore time.Time     // of the next search, while the current node responds
 	isWarned  bool
 	returnAt  time.Time
 	recovered string // an earlier address that was in sync at the limiters' last check
@@ -39,7 +42,8 @@ func (m *monitor) run() {
 		}
 		if problem != nil && problem != errPartitioned {
 			if !m.failOver(l, problem, isAnyNode) {
-				sleep(m.ctx, backoffAfter(m.failures))
+				sleep(m.ctx, initialBackoff) // rejected calls wake the monitor too
+				l.awaitChange(m.backoff - initialBackoff)
 			}
 			continue
 		}
@@ -53,11 +57,7 @@ func (m *monitor) run() {
 		if left := time.Until(m.notBefore); left > 0 {
 			wait = min(wait, left)
 		}
-		select {
-		case <-l.inUse.Done():
-		case <-l.changed:
-		case <-time.After(wait):
-		}
+		l.awaitChange(wait)
 	}
 }
 
@@ -89,9 +89,11 @@ func (m *monitor) failOver(old *link, cause error, isSuitable func(*nodeState) b
 	// The current address comes last, because a new connection may lead to another node behind it.
 	if i := slices.IndexFunc(targets, old.isTo); i >= 0 {
 		targets = append(slices.Delete(targets, i, i+1), target{address: old.address})
-		if cause == errSilent && len(targets) == 1 { // a load balancer may choose the silent node again
-			targets = slices.Repeat(targets, 4)
-		}
+	}
+	if len(targets) == 1 && old.conn != nil && cause == errSilent { // a load balancer may choose the silent node again
+		targets = append(targets, slices.Repeat([]target{{address: targets[0].address, delay: redialDelay}}, maxRedials)...)
+	} else if len(targets) == 1 && cause != errPartitioned {
+		targets = append(targets, target{address: targets[0].address, delay: connectTimeout})
 	}
 	next, err := m.findNode(targets, isSuitable)
 	state := old.state.Load()
@@ -120,7 +122,11 @@ func (m *monitor) failOver(old *link, cause error, isSuitable func(*nodeState) b
 func (m *monitor) recordFailedSearch(state *nodeState, err error) {
 	crowd := time.Duration(state.GetClients()) * searchBackoffPerClient << min(m.failures, maxSearchDoublings)
 	m.failures++
-	m.notBefore = time.Now().Add(backoffAfter(m.failures) + rand.N(2*crowd+1))
+	m.backoff = backoffAfter(m.failures)
+	if errors.Is(err, errOverloaded) { // prompt retries of thousands of clients would all time out again
+		m.backoff += rand.N(firstHeartbeatTimeout)
+	}
+	m.notBefore = time.Now().Add(m.backoff + rand.N(2*crowd+1))
 	m.problem.Store(&err)
 	if !m.isWarned && state.problem() != nil && m.ctx.Err() == nil {
 		m.isWarned = true

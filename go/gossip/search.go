@@ -16,6 +16,8 @@ const (
 	firstHeartbeatTimeout = 10 * time.Second
 )
 
+var errOverloaded = errors.New("the node accepts connections, but is overloaded or hung")
+
 // listTargets resolves the SRV names, and returns all addresses in order of preference.
 func (c *Client) listTargets() (targets []target, err error) {
 	for _, source := range c.sources {
@@ -55,8 +57,7 @@ func (c *Client) findNode(targets []target, isSuitable func(*nodeState) bool) (*
 	}()
 	var startedAt time.Time
 	for next := 0; next < len(targets) || len(pending) > 0; {
-		if next < len(targets) && (len(pending) == 0 || time.Since(startedAt) >= patientStagger ||
-			targets[next].priority <= targets[next-1].priority && !slices.ContainsFunc(pending, isConnected)) {
+		if next < len(targets) && (len(pending) == 0 || time.Since(startedAt) >= headStart(pending, targets[next-1], targets[next])) {
 			l, err := c.openLink(targets[next].address, len(c.listEqualTargets()) > 0)
 			if next++; err != nil {
 				problems = append(problems, err)
@@ -79,11 +80,18 @@ func (c *Client) findNode(targets []target, isSuitable func(*nodeState) bool) (*
 	return nil, errors.Join(problems...)
 }
 
-func isConnected(l *link) bool { return l.conn.GetState() == connectivity.Ready }
+// headStart returns how long the pending connections may take before the next target is tried as well.
+func headStart(pending []*link, previous, next target) time.Duration {
+	if next.priority > previous.priority || slices.ContainsFunc(pending, func(l *link) bool { return l.conn.GetState() == connectivity.Ready }) {
+		return max(patientStagger, next.delay)
+	}
+	return next.delay
+}
 
 func isAnyNode(*nodeState) bool { return true }
 
 func awaitFirstState(l *link, isSuitable func(*nodeState) bool) error {
+	begun := time.Now()
 	select {
 	case <-l.trusted.Done():
 	case <-l.changed:
@@ -91,6 +99,9 @@ func awaitFirstState(l *link, isSuitable func(*nodeState) bool) error {
 	}
 	state := l.state.Load()
 	if err := state.problem(); err != nil && err != errPartitioned {
+		if l.isAccepted.Load() && time.Since(begun) > connectTimeout {
+			return errOverloaded
+		}
 		return err
 	}
 	if !isSuitable(state) {
