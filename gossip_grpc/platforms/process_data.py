@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import mmap
 import sys
+import time
 from contextlib import suppress
 from pathlib import Path
 
@@ -29,3 +30,12 @@ def list_threads() -> dict[str, str]:
         with suppress(OSError):  # the thread has just exited
             threads[path.parent.name] = path.read_text(encoding="utf-8", errors="replace")
     return threads
+
+
+def thread_busy_seconds() -> float:
+    """Return the CPU time of this thread. On Linux, that includes the time for which it has waited for a CPU."""
+    try:
+        waited = int(Path("/proc/thread-self/schedstat").read_bytes().split()[1]) / 1e9
+    except OSError:
+        waited = 0.0
+    return time.thread_time() + waited

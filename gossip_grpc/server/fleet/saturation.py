@@ -5,14 +5,15 @@ from __future__ import annotations
 import time
 from collections import deque
 
+from gossip_grpc.platforms.process_data import thread_busy_seconds
 from gossip_grpc.runtime.logs import get_logger
 from gossip_grpc.watch.log import Watchers
 
 SATURATED_WATCH_SHARE = 0.85
 """The share of `max_watchers` that counts as saturation. Clients that share one token get at most 8/9."""
 
-SATURATED_CPU_SHARE, CPU_SAMPLES = 0.6, 5
-"""The share of a core at which the event loop is saturated, over this many samples. gRPC's threads need CPU too."""
+SATURATED_CPU_SHARE, CPU_SAMPLES = 0.7, 4
+"""The share of the time in which a saturated event loop uses or awaits a CPU, over this many samples."""
 
 MIN_FLEET_WATCHERS = 100
 """With fewer watchers, a busy event loop is probably serving a bulk job or an embedding application."""
@@ -41,9 +42,11 @@ class SaturationMonitor:
             self.problems["watchers"] = (
                 f"{used:,} of {limit:,} watch slots are in use. Add nodes, or raise max_watchers"
             )
-        if (share := self._measure_cpu_share()) > SATURATED_CPU_SHARE and used >= MIN_FLEET_WATCHERS:
+        if used < MIN_FLEET_WATCHERS:
+            self._samples.clear()
+        elif (share := self._measure_cpu_share()) > SATURATED_CPU_SHARE:
             self.problems["cpu"] = (
-                f"its event loop needs {share:.0%} of a core for {used:,} watchers and their calls. Add nodes, or "
+                f"its event loop is {share:.0%} busy with {used:,} watchers and their calls. Add nodes or CPU, or "
                 "replace repeated reads with watches"
             )
         for resource in sorted(self.problems.keys() - before.keys()):
@@ -52,6 +55,6 @@ class SaturationMonitor:
             self._log.info("this node is no longer saturated")
 
     def _measure_cpu_share(self) -> float:
-        self._samples.append((time.monotonic(), time.thread_time()))
+        self._samples.append((time.monotonic(), thread_busy_seconds()))
         (begun, cpu_before), (now, cpu) = self._samples[0], self._samples[-1]
         return (cpu - cpu_before) / (now - begun) if len(self._samples) == CPU_SAMPLES and now > begun else 0.0

@@ -81,5 +81,5 @@ async def test_a_busy_event_loop_is_saturation_only_with_many_watchers(monkeypat
     async with connect(node) as stubs:
         calls = [stubs.kv.Watch(kv_pb2.KeyValueServiceWatchRequest()) for _ in range(saturation.MIN_FLEET_WATCHERS)]
         await asyncio.gather(*(call.read() for call in calls))
-        monitor.take_sample()
+        await until(lambda: monitor.take_sample() or monitor.problems)
         assert "Add nodes" in monitor.problems["cpu"]
