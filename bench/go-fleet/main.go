@@ -21,7 +21,7 @@ import (
 
 const (
 	serviceSize, flagCount = 50, 50
-	waitLimit              = 45 * time.Second // a longer wait is reported as +Inf
+	waitLimit              = 90 * time.Second // a longer wait is reported as +Inf
 	faultDuration          = 35 * time.Second // longer than a lease, or a failover grace period
 )
 
@@ -130,7 +130,11 @@ func (f *fleet) measureStart() {
 		f.startPod(n, addresses)
 		time.Sleep(*startPeriod / time.Duration(*podCount))
 	}
-	report("all are current after the last start, s", f.awaitPods(time.Now(), func(p *pod) bool { return p.hasAllInstances() && f.hasLastFlag(p) }))
+	seconds := f.awaitPods(time.Now(), func(p *pod) bool { return p.hasAllInstances() && f.hasLastFlag(p) })
+	if math.IsInf(seconds, 1) {
+		log.Fatal("the fleet has not started within ", waitLimit)
+	}
+	report("all are current after the last start, s", seconds)
 }
 
 func measureCPUPercent(period time.Duration) float64 {

@@ -29,8 +29,9 @@ const (
 
 // link is the connection to one node. Another link to the same address may lead to another node.
 type link struct {
-	address string
-	conn    *grpc.ClientConn // nil until the client has found its first node
+	address  string
+	openedAt time.Time
+	conn     *grpc.ClientConn // nil until the client has found its first node
 
 	inUse   context.Context // ends when the link is replaced, or the client is closed
 	retire  context.CancelFunc
@@ -48,7 +49,7 @@ type link struct {
 }
 
 func (c *Client) newLink(address string) *link {
-	l := &link{address: address, changed: make(chan struct{}, 1), checkRequests: make(chan struct{}, 1), stopFollowing: func() {}}
+	l := &link{address: address, openedAt: time.Now(), changed: make(chan struct{}, 1), checkRequests: make(chan struct{}, 1), stopFollowing: func() {}}
 	l.trusted, l.abandon = context.WithCancel(c.ctx)
 	l.inUse, l.retire = context.WithCancel(l.trusted)
 	l.state.Store(&nodeState{})
@@ -77,7 +78,7 @@ func (c *Client) openLink(address string, canRebalance bool) (*link, error) {
 		grpc.WithKeepaliveParams(keepalive.ClientParameters{Time: 10 * time.Second, Timeout: 5 * time.Second}),
 		grpc.WithConnectParams(grpc.ConnectParams{
 			Backoff:           backoff.Config{BaseDelay: initialBackoff, Multiplier: 2, Jitter: 0.2, MaxDelay: maxBackoff},
-			MinConnectTimeout: firstHeartbeatTimeout,
+			MinConnectTimeout: handshakeTimeout,
 		}),
 	)
 	if err != nil {

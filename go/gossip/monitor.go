@@ -13,7 +13,8 @@ const (
 	searchBackoffPerClient = 5 * time.Millisecond
 	maxSearchDoublings     = 3
 
-	redialDelay, maxRedials = 750 * time.Millisecond, 6
+	overloadBackoff         = 10 * time.Second
+	redialDelay, maxRedials = 750 * time.Millisecond, 8
 
 	returnInterval = 3 * time.Second // between the limiters' checks of earlier addresses
 	rebalanceRatio = 0.9
@@ -23,6 +24,7 @@ const (
 type monitor struct {
 	*Client
 	failures  int           // consecutive searches that have found no better node
+	overloads int           // the same for searches that have timed out at a node
 	backoff   time.Duration // before the next search, while the client has no node
 	notBefore time.Time     // of the next search, while the current node responds
 	isWarned  bool
@@ -90,10 +92,20 @@ func (m *monitor) failOver(old *link, cause error, isSuitable func(*nodeState) b
 	if i := slices.IndexFunc(targets, old.isTo); i >= 0 {
 		targets = append(slices.Delete(targets, i, i+1), target{address: old.address})
 	}
-	if len(targets) == 1 && old.conn != nil && cause == errSilent { // a load balancer may choose the silent node again
-		targets = append(targets, slices.Repeat([]target{{address: targets[0].address, delay: redialDelay}}, maxRedials)...)
-	} else if len(targets) == 1 && cause != errPartitioned {
-		targets = append(targets, target{address: targets[0].address, delay: connectTimeout})
+	// A load balancer may choose a hung node, so a connection that does not respond is not the only one to try.
+	if len(targets) == 1 && m.overloads == 0 && old.state.Load().problem() != errPartitioned {
+		delays := []time.Duration{connectTimeout}
+		if old.conn != nil && cause == errSilent {
+			delays = slices.Repeat([]time.Duration{redialDelay}, maxRedials)
+		}
+		for _, delay := range delays {
+			targets = append(targets, target{address: targets[0].address, delay: delay})
+		}
+	}
+	if m.overloads > 0 {
+		for i := range targets {
+			targets[i].delay = connectTimeout
+		}
 	}
 	next, err := m.findNode(targets, isSuitable)
 	state := old.state.Load()
@@ -104,7 +116,7 @@ func (m *monitor) failOver(old *link, cause error, isSuitable func(*nodeState) b
 		m.recordFailedSearch(state, errors.Join(err, lookupErr))
 		return false
 	}
-	m.failures, m.notBefore = 0, time.Now().Add(initialBackoff)
+	m.failures, m.overloads, m.notBefore = 0, 0, time.Now().Add(initialBackoff)
 	if (cause == errSilent || cause == errPartitioned) && state.problem() == nil { // the node has recovered meanwhile
 		next.close()
 		return true
@@ -124,7 +136,10 @@ func (m *monitor) recordFailedSearch(state *nodeState, err error) {
 	m.failures++
 	m.backoff = backoffAfter(m.failures)
 	if errors.Is(err, errOverloaded) { // prompt retries of thousands of clients would all time out again
-		m.backoff += rand.N(firstHeartbeatTimeout)
+		m.backoff += rand.N(overloadBackoff << min(m.overloads, 1))
+		m.overloads++
+	} else {
+		m.overloads = 0
 	}
 	m.notBefore = time.Now().Add(m.backoff + rand.N(2*crowd+1))
 	m.problem.Store(&err)

@@ -24,6 +24,9 @@ const (
 	checkTimeout            = 1500 * time.Millisecond
 )
 
+// maxPatience bounds the time that a client adds to its node's timeout. The sum is below the default failover grace.
+const maxPatience = 15 * time.Second
+
 var (
 	errPartitioned = errors.New("the node is partitioned from its cluster")
 	errSilent      = errors.New("the node does not respond")
@@ -77,6 +80,7 @@ func (c *Client) followNode(ctx context.Context, l *link, canRebalance bool) {
 }
 
 func (c *Client) receiveHeartbeats(ctx context.Context, l *link, canRebalance bool) error {
+	dueAt, patience := time.Now(), time.Duration(0)
 	stream, err := gossipv1.NewClusterServiceClient(l.conn).WatchNode(ctx, &gossipv1.ClusterServiceWatchNodeRequest{CanRebalance: canRebalance})
 	if err != nil {
 		return err
@@ -90,7 +94,10 @@ func (c *Client) receiveHeartbeats(ctx context.Context, l *link, canRebalance bo
 		if err != nil {
 			return err
 		}
-		l.setState(beat, beat.Timeout.AsDuration())
+		// A slow start or a late heartbeat shows that the node or this process is overloaded, and a search would add to that.
+		patience = min(max(patience/2, 2*time.Since(dueAt)), maxPatience)
+		dueAt = time.Now().Add(beat.Timeout.AsDuration())
+		l.setState(beat, beat.Timeout.AsDuration()+patience)
 	}
 }
 

@@ -13,10 +13,10 @@ const (
 	connectStagger = 250 * time.Millisecond  // head start of each address over the next, as in RFC 8305
 	patientStagger = 1500 * time.Millisecond // the same for a node that is merely busy, and over a backup
 	// New calls queue at a busy node. A client that gave up early would only join the queue again.
-	firstHeartbeatTimeout = 10 * time.Second
+	handshakeTimeout, firstHeartbeatTimeout = 10 * time.Second, 20 * time.Second
 )
 
-var errOverloaded = errors.New("the node accepts connections, but is overloaded or hung")
+var errOverloaded = errors.New("the node or this process is overloaded or hung")
 
 // listTargets resolves the SRV names, and returns all addresses in order of preference.
 func (c *Client) listTargets() (targets []target, err error) {
@@ -41,7 +41,7 @@ func (c *Client) listEqualTargets() []target {
 	return best
 }
 
-// findNode connects to the first node that is ready and suitable.
+// findNode connects to the first node that is ready and suitable. It gives up if the current link recovers from a problem.
 func (c *Client) findNode(targets []target, isSuitable func(*nodeState) bool) (*link, error) {
 	type result struct {
 		*link
@@ -55,9 +55,14 @@ func (c *Client) findNode(targets []target, isSuitable func(*nodeState) bool) (*
 			l.close()
 		}
 	}()
+	current := c.current.Load()
+	hadProblem := current.state.Load().problem() != nil
 	var startedAt time.Time
 	for next := 0; next < len(targets) || len(pending) > 0; {
-		if next < len(targets) && (len(pending) == 0 || time.Since(startedAt) >= headStart(pending, targets[next-1], targets[next])) {
+		if hadProblem && current.state.Load().problem() == nil {
+			break
+		}
+		if next < len(targets) && (len(pending) == 0 || time.Since(startedAt) >= c.headStart(pending, targets[next-1], targets[next])) {
 			l, err := c.openLink(targets[next].address, len(c.listEqualTargets()) > 0)
 			if next++; err != nil {
 				problems = append(problems, err)
@@ -81,8 +86,11 @@ func (c *Client) findNode(targets []target, isSuitable func(*nodeState) bool) (*
 }
 
 // headStart returns how long the pending connections may take before the next target is tried as well.
-func headStart(pending []*link, previous, next target) time.Duration {
-	if next.priority > previous.priority || slices.ContainsFunc(pending, func(l *link) bool { return l.conn.GetState() == connectivity.Ready }) {
+func (c *Client) headStart(pending []*link, previous, next target) time.Duration {
+	isBusy := func(l *link) bool { // a needless TLS handshake costs a node more than all of a client's watches
+		return l.conn.GetState() == connectivity.Ready || c.config.TLS != nil && l.isAccepted.Load()
+	}
+	if next.priority > previous.priority || slices.ContainsFunc(pending, isBusy) {
 		return max(patientStagger, next.delay)
 	}
 	return next.delay
@@ -91,7 +99,6 @@ func headStart(pending []*link, previous, next target) time.Duration {
 func isAnyNode(*nodeState) bool { return true }
 
 func awaitFirstState(l *link, isSuitable func(*nodeState) bool) error {
-	begun := time.Now()
 	select {
 	case <-l.trusted.Done():
 	case <-l.changed:
@@ -99,8 +106,8 @@ func awaitFirstState(l *link, isSuitable func(*nodeState) bool) error {
 	}
 	state := l.state.Load()
 	if err := state.problem(); err != nil && err != errPartitioned {
-		if l.isAccepted.Load() && time.Since(begun) > connectTimeout {
-			return errOverloaded
+		if time.Since(l.openedAt) > connectTimeout+connectStagger { // an unreachable host fails on time
+			return fmt.Errorf("%w (%w)", err, errOverloaded)
 		}
 		return err
 	}
