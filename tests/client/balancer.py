@@ -15,6 +15,7 @@ class Balancer:
     Attributes:
         nodes: the nodes that get new connections.
         frozen: the nodes whose traffic is dropped, as if they hung.
+        delay: seconds before a new connection is passed on.
         connections: the number of connections so far.
         open_connections: the tasks of those that are still open.
     """
@@ -23,6 +24,7 @@ class Balancer:
         self.nodes = nodes
         self.frozen: set[Node] = set()
         self.address = ""
+        self.delay = 0.0
         self.connections = 0
         self.open_connections: set[asyncio.Task[None]] = set()
 
@@ -34,6 +36,7 @@ class Balancer:
         task.add_done_callback(lambda _: writer.close())
 
     async def _relay(self, node: Node, reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
+        await asyncio.sleep(self.delay)
         with suppress(OSError):
             from_node, to_node = await asyncio.open_connection(*node.client_address.split(":"))
             with closing(to_node):

@@ -11,10 +11,12 @@ from typing import Any
 
 import pytest
 
-from gossip_grpc import AsyncClient, Client, DeadlineError, Node
+from gossip_grpc import AsyncClient, Client, ClusterKeyFile, DeadlineError, Node
 from gossip_grpc.cli.template import _find_failover_delay
 from gossip_grpc.client.transport import node_choice, pool, probes
+from gossip_grpc.client.transport.backoff import Backoff
 from gossip_grpc.errors import LocalError, Reason
+from gossip_grpc.security.cluster_key import new_key
 from gossip_grpc.server.fleet import heartbeats
 from tests.client.balancer import balance
 from tests.client.facade import Facade
@@ -32,7 +34,7 @@ def kind(request: pytest.FixtureRequest) -> type:
 def _hurry(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(node_choice, "CHECK_INTERVAL", 0.05)
     monkeypatch.setattr(node_choice, "PARTITION_CONFIRMATION", 0.02)
-    monkeypatch.setattr(pool, "PROBE_TIMEOUT", 0.1)
+    monkeypatch.setattr(pool, "CONNECT_TIMEOUTS", Backoff(0.1, 0.1))
     monkeypatch.setattr(heartbeats, "MIN_HEARTBEAT_INTERVAL", 0.05)
     monkeypatch.setattr(heartbeats, "MIN_TOLERATED_DELAY", DEADLINE)  # a busy machine must not cause a move
     monkeypatch.setattr(heartbeats, "MAX_TOLERATED_DELAY", DEADLINE)
@@ -191,6 +193,19 @@ async def test_a_full_node_keeps_the_calls_of_a_client_whose_stream_it_rejects(k
         await client.kv.watch(),
     ):
         assert (await client.status()).node_id == "n0"
+
+
+@pytest.mark.long
+async def test_a_stream_outlasts_tls_handshakes_that_exceed_the_first_timeout(tmp_path, monkeypatch) -> None:
+    monkeypatch.undo()
+    (key := tmp_path / "key").touch(0o600)
+    key.write_text(new_key())
+    async with Node(config(cluster_key_file=str(key))) as node, balance(node) as service:
+        await node.kv.put("flag", "on")
+        service.delay = 2.5
+        client = AsyncClient(service.address, security=ClusterKeyFile(key), timeout=30)
+        async with client, client.kv.mirror() as mirror:
+            assert dict(mirror) == {"flag": "on"}
 
 
 async def test_a_template_waits_for_a_failover_only_if_its_address_has_other_nodes() -> None:

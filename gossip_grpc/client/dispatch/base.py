@@ -182,7 +182,10 @@ class BaseDispatcher(ABC):
             return
         if connection.is_aborted and isinstance(attempts, Attempts) and attempts.can_retry():
             return  # the monitor has already found another node, so this must not open the circuit breaker
-        if len(self.targets) == 1 and self.connector.user_channel is None and should_redial(connection, failure):
+        # Not for a call, which would then time out while connecting, and could not tell that nothing was written.
+        if failure.is_slow_handshake and isinstance(attempts, ResumableStream):
+            pool.on_slow_handshake(connection)
+        elif len(self.targets) == 1 and self.connector.user_channel is None and should_redial(connection, failure):
             pool.discard_connection(connection)
         try:
             attempts.on_failure(connection.target, failure)

@@ -79,6 +79,7 @@ class Target:
         resolved: its IP addresses as a gRPC target, if only the system resolver knows the name; otherwise empty.
         is_full: whether the node was at its connection limit at `probed_at`, on the monotonic clock.
         is_partitioned: whether the node is partitioned while another one is in sync. It is the last resort.
+        slow_handshakes: the TLS handshakes that have timed out since the node last responded.
         rank: the priority and the weight of its SRV record; empty if the address is configured.
         is_removed: whether its SRV record is gone, so that its connection can be closed.
     """
@@ -92,6 +93,7 @@ class Target:
     is_full: bool = False
     probed_at: float = -math.inf
     is_partitioned: bool = False
+    slow_handshakes: int = 0
     rank: tuple[int, ...] = ()
     is_removed: bool = False
 
@@ -155,7 +157,7 @@ class Targets:
         if target.trusted and target is self._current:
             return  # the common case
         target.trusted = target.known = True
-        target.failures = 0
+        target.failures = target.slow_handshakes = 0
         target.avoided_until = float("-inf")
         if not target.is_partitioned and (self.current.avoided_until > self.clock() or not self.current.trusted):
             self._current = target

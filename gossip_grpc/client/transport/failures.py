@@ -75,6 +75,8 @@ _HALF_OPEN = re.compile("Handshake read failed|timed out before receiving SETTIN
 """
 _CONNECT_TIMED_OUT = re.compile(r"handshaker shutdown|FD Shutdown|Timeout occurred|connect\(\) timed out")
 """gRPC's messages when a connection attempt timed out: the host is gone or overloaded."""
+_SLOW_HANDSHAKE = "Handshake read failed (Endpoint closing)"
+"""gRPC's message when its own timeout has ended a TLS handshake."""
 _CLOSED = re.compile("Socket closed|Handshake read failed|reset by peer|Broken pipe|End of TCP stream")
 _TOO_LARGE = "message larger than max"
 """gRPC's message when it rejects a message because of its size."""
@@ -92,6 +94,7 @@ class Failure:
         problem: a short description, without the address.
         retry_after: the node's minimum delay before another attempt, in seconds; None if it gave none.
         was_closed: whether the other side closed the connection before it could carry a call.
+        is_slow_handshake: whether the node has accepted a connection, but gRPC has given up on the TLS handshake.
         is_overload: whether the node is only full or slow, so that other calls should stay with it.
     """
 
@@ -100,6 +103,7 @@ class Failure:
     problem: str
     retry_after: float | None = None
     was_closed: bool = False
+    is_slow_handshake: bool = False
     is_overload: bool = False
 
 
@@ -122,7 +126,8 @@ def failure_of(call: grpc.Call, *, address: str, timeout: float) -> Failure:
     was_closed = _NEVER_CONNECTED in details and _was_closed(details)
     # One address may be a load balancer with several nodes, in which case an immediate retry reaches another one.
     is_worth_again = effect is FailureClass.LATER or _is_connect_timeout(details)
-    return Failure(error, effect, _short_problem(code, details, timeout), 0.0 if is_worth_again else None, was_closed)
+    problem = _short_problem(code, details, timeout)
+    return Failure(error, effect, problem, 0.0 if is_worth_again else None, was_closed, _SLOW_HANDSHAKE in details)
 
 
 def _was_closed(details: str) -> bool:

@@ -109,4 +109,8 @@ def read_health_error(address: str, error: Any, timeout: float) -> Failure | Non
     failure = failure_of(error, address=address, timeout=timeout)
     if failure.effect is FailureClass.ELSEWHERE:
         return None
-    return replace(unreachable_failure(address, failure.problem), was_closed=failure.was_closed)
+    return replace(
+        unreachable_failure(address, failure.problem),
+        was_closed=failure.was_closed,
+        is_slow_handshake=failure.is_slow_handshake,
+    )

@@ -19,15 +19,22 @@ from typing import Any, TypeAlias, TypeVar
 
 from gossip_grpc.client.calls import CancelToken, Stream, Stubs
 from gossip_grpc.client.transport import connections
+from gossip_grpc.client.transport.backoff import Backoff
 from gossip_grpc.client.transport.connections import MetadataChannel
 from gossip_grpc.client.transport.connector import Connector, DialSettings
-from gossip_grpc.client.transport.failover import PROBE_TIMEOUT, Attempts, Target
+from gossip_grpc.client.transport.failover import Attempts, Target
 from gossip_grpc.client.transport.node_state import NodeState
 from gossip_grpc.client.transport.open_channels import ChannelHandle, OpenChannels
 from gossip_grpc.runtime.fork_safety import use_grpc
 from gossip_grpc.security import Credentials, tls
 
 T = TypeVar("T")
+
+CONNECT_TIMEOUTS = Backoff(2.0, 16.0, jitter=0.0)
+"""The timeout of a connection attempt, which doubles after each TLS handshake that was too slow.
+
+If a fleet that connects at once gave up and redialled every two seconds, its node would complete no handshake at all.
+"""
 
 OnResponse: TypeAlias = Callable[[Any], object]
 OnEnd: TypeAlias = Callable[[Any], object]
@@ -51,6 +58,7 @@ class Connection:
     pipeline: Any
     stubs: Stubs
     plain_channel: Any
+    connect_timeout: float
     node: NodeState = field(default_factory=NodeState)
     calls: set[Attempts] = field(default_factory=set)
     opened_at: float = field(default_factory=time.monotonic)
@@ -59,7 +67,7 @@ class Connection:
     @property
     def may_be_redialled(self) -> bool:
         """Whether the channel has had its time to connect. This also limits a client's rate of TLS handshakes."""
-        return time.monotonic() >= self.opened_at + PROBE_TIMEOUT
+        return time.monotonic() >= self.opened_at + self.connect_timeout
 
 
 @dataclass(eq=False, slots=True)
@@ -128,11 +136,16 @@ class ConnectionPool(ABC):
         """Open another connection, which gets no calls unless it is adopted."""
         self.close_unused()
         connector, settings = self.connector, self.connector.settings_for(target)
+        connect_timeout = CONNECT_TIMEOUTS.delay(target.slow_handshakes)
         if connector.user_channel is None:
             use_grpc()
-            name: tls.Options = [("grpc.default_authority", target.address)] if settings.resolved else []
-            address, options = settings.resolved or target.address, (*connections.OPTIONS, *name)
-            handle = self._channels.add(self._create_channel(address, options, settings.credentials))
+            options: dict[str, int | str] = dict(connections.OPTIONS)
+            if target.slow_handshakes:
+                options["grpc.min_reconnect_backoff_ms"] = round(1000 * connect_timeout)
+            if settings.resolved:
+                options["grpc.default_authority"] = target.address
+            address = settings.resolved or target.address
+            handle = self._channels.add(self._create_channel(address, tuple(options.items()), settings.credentials))
         else:
             handle = ChannelHandle(connector.user_channel)
         connector.check_open()
@@ -143,7 +156,7 @@ class ConnectionPool(ABC):
             traced = TracedChannel(handle.channel, target.address)
         pipeline = self._create_pipeline(MetadataChannel(traced, settings.token, connector.cluster))
         plain = MetadataChannel(handle.channel, settings.token, connector.cluster)
-        return Connection(target, settings, handle, pipeline, Stubs(pipeline, handle.channel), plain)
+        return Connection(target, settings, handle, pipeline, Stubs(pipeline, handle.channel), plain, connect_timeout)
 
     # Any thread
 
@@ -163,6 +176,12 @@ class ConnectionPool(ABC):
         if self._connections.get(connection.target) is connection:
             self._connections.pop(connection.target, None)
             self._schedule(connection.pipeline.retire)
+
+    def on_slow_handshake(self, connection: Connection) -> None:
+        """Replace a connection by one that waits longer for its node."""
+        if self._connections.get(connection.target) is connection:
+            connection.target.slow_handshakes += 1
+            self.discard_connection(connection)
 
     def abort_connection(self, connection: Connection) -> None:
         """Close a discarded connection now, which fails its calls."""

@@ -131,7 +131,7 @@ class NodeProbes:
             probe.answered.cancel()
 
         node.on_disconnect()
-        node.silent_at = time.monotonic() + FIRST_RESPONSE_TIMEOUT
+        node.silent_at = time.monotonic() + connection.connect_timeout + FIRST_RESPONSE_TIMEOUT
         method = ClusterServiceStub(connection.plain_channel).WatchNode
         self._pool.read_in_background(method, self._request, probe.ended, on_response, on_end)
 
