@@ -144,7 +144,7 @@ class ProcessLocal(Generic[T]):
 
     def get(self) -> T:
         """Return this process's value, and create it if necessary."""
-        process = current_process()
+        process = _current if _current.pid == os.getpid() else current_process()  # spares each hit a call
         value = self._values.get(process)
         return self._values.setdefault(process, self._create()) if value is None else value
 

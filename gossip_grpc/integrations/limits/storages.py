@@ -52,8 +52,8 @@ class _StorageStatus:
         return self._counters.engine.problem
 
 
-class _BlockingStorage(_StorageStatus, Storage, SlidingWindowCounterSupport, TimestampedSlidingWindow):
-    """The interface of `limits`, for any backend."""
+class _BlockingStorage(_StorageStatus):
+    """The interface of `limits`, for any backend. As a subclass of `Storage`, its methods would be wrapped twice."""
 
     @property
     def base_exceptions(self) -> type[Exception]:
@@ -101,7 +101,7 @@ class _BlockingStorage(_StorageStatus, Storage, SlidingWindowCounterSupport, Tim
         self._counters.engine.backend.close()
 
 
-class GossipStorage(_BlockingStorage):
+class GossipStorage(_BlockingStorage, Storage, SlidingWindowCounterSupport, TimestampedSlidingWindow):
     """`gossip://HOST:PORT[,HOST:PORT]`: counts at daemons, whose client addresses are tried in order.
 
     Args:
@@ -122,7 +122,7 @@ class GossipStorage(_BlockingStorage):
         self._counters, self.storage = _connect_to_daemons(uri, options)
 
 
-class EmbeddedGossipStorage(_BlockingStorage):
+class EmbeddedGossipStorage(_BlockingStorage, Storage, SlidingWindowCounterSupport, TimestampedSlidingWindow):
     """`gossip+embedded://HOST:PORT[,HOST:PORT]`: counts in a table that the processes of this host share.
 
     `check` waits up to `timeout` for a node that is starting. `close` hands the host's node over to another process, as

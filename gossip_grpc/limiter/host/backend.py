@@ -103,16 +103,21 @@ class HostBackend(LimiterBackend):
     # Hits
 
     def hit(self, key: str, suffix: str | None, rule: RateLimit, amount: int) -> RateLimitDecision:
-        worker = self._start_worker()
-        is_recovering = bool(worker.backlog or self._outage.problem or not worker.lock_timeout)
+        worker = self._workers.get()
+        if not worker.is_started:
+            self._start_worker()
+        is_healthy = worker.lock_timeout > 0 and not worker.backlog and self._outage.problem is None
         try:
-            if rule.counts_rejected and 0 < amount < MAX_TOTAL and table.HAS_UPSERT and not is_recovering:
+            if is_healthy and rule.counts_rejected and 0 < amount < MAX_TOTAL and table.HAS_UPSERT:
                 return self._count_in_one_statement(worker, key, rule, amount)
             decision, port = worker.query(worker.table.decide, key, rule, amount, worker.backlog)
+        except TableLockedError:
+            worker.lock_timeout = 0
+            raise
         except ResourceExhaustedError as error:
             return self._hit_full_table(worker, error, key, rule, amount)
         _wake_node(port)
-        if is_recovering:
+        if not is_healthy:
             self._recover(worker)
         return decision
 
@@ -132,12 +137,13 @@ class HostBackend(LimiterBackend):
     ) -> RateLimitDecision:
         """A rule that also counts rejected hits need not read before it writes, which is much cheaper."""
         limit, length = rule.limit, rule.length
-        number, elapsed = divmod(time.time_ns() // 1_000_000, length)
-        total, unsent = worker.query(worker.table.add_hits, (length, number, key, amount, limit))
+        unix, hits = time.time_ns() // 1_000_000, worker.table
+        number = unix // length
+        total, unsent = hits.database.run(self._timeout, hits.add_hits, (length, number, key, amount, limit))
         remaining = limit - total - amount
         if is_near_limit(limit, remaining, amount, unsent + amount):
             self._send_now(worker, (length, number, key))
-        return _new_tuple(RateLimitDecision, (remaining >= 0, remaining, length - elapsed))
+        return _new_tuple(RateLimitDecision, (remaining >= 0, remaining, length - unix % length))
 
     def _send_now(self, worker: _WorkerState, name: RowId) -> None:
         if (now := time.monotonic()) < self._alone_until:
