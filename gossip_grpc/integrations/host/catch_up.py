@@ -7,7 +7,6 @@ query asks every host for a batch now. Each answers with its last write, and the
 from __future__ import annotations
 
 import asyncio
-from contextlib import suppress
 from pathlib import Path
 
 from gossip_grpc.client import AnswerStatus, AsyncResponder
@@ -18,6 +17,7 @@ from gossip_grpc.embedding.node import Node
 from gossip_grpc.errors import GossipError, ProtocolError
 from gossip_grpc.integrations.host.replication import BATCH_INTERVAL, TableReplicator
 from gossip_grpc.limiter.host.other_hosts import find_other_host
+from gossip_grpc.limiter.outage import limiter_log
 
 BATCH_QUERY = "gossip-grpc/host-table/send-batch"
 
@@ -43,7 +43,7 @@ def answer_batch_queries(node: Node, replicator: TableReplicator) -> AsyncRespon
 
 async def fetch_other_hosts(node: Node, config: Config, directory: Path) -> None:
     """Return when the node has the hits that other reachable hosts have counted so far, or cannot get them."""
-    with suppress(TimeoutError, GossipError, ProtocolError):
+    try:
         async with asyncio.timeout(CATCH_UP_TIMEOUT):
             # A node is ready without its peers if it is the only seed, or if the seeds were slow.
             if not node.engine.view.broadcast.links:
@@ -54,10 +54,14 @@ async def fetch_other_hosts(node: Node, config: Config, directory: Path) -> None
                 while not node.engine.view.broadcast.links:  # noqa: ASYNC110  links have no listeners
                     await asyncio.sleep(JOIN_POLL_INTERVAL)
             await _collect_batches(node)
+    except (TimeoutError, GossipError, ProtocolError) as error:
+        cause = str(error) or f"no response within {CATCH_UP_TIMEOUT:g} s"
+        limiter_log.warning("this host starts without the latest hits of some other hosts: %s", cause)
 
 
 async def _collect_batches(node: Node) -> None:
-    peers = node.engine.view.membership.reachable_peers()
+    if not (peers := node.engine.view.membership.reachable_peers()):
+        return
     result = await node.query.ask(BATCH_QUERY, nodes=peers, timeout=CATCH_UP_TIMEOUT)
     last_writes = []
     for answer in result.answers:
