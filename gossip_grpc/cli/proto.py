@@ -50,7 +50,7 @@ def _read_schema() -> dict[str, bytes]:
 def _print_archive(files: dict[str, bytes]) -> None:
     if sys.stdout.isatty():
         raise click.UsageError("stdout is a terminal. Pipe the archive to `tar -xf -`, or name a directory.")
-    with tarfile.open(fileobj=sys.stdout.buffer, mode="w|") as archive:
+    with tarfile.open(fileobj=sys.stdout.buffer, mode="w|", encoding="utf-8") as archive:
         for name, content in files.items():
             member = tarfile.TarInfo(f"proto/{name}")
             member.size = len(content)
