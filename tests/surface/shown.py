@@ -187,7 +187,7 @@ def _crashed(name: str, node: BlockingNode, key: Path) -> Iterator[None]:
     command += ["--peer-listen", "127.0.0.1:0", "--client-listen", "127.0.0.1:0", "--cluster-key-file", str(key)]
     with subprocess.Popen([*command, "--profile", "local"], stderr=subprocess.DEVNULL) as process:
         try:
-            _wait(lambda: {"B", name} <= {one.node_id for one in node.members(statuses=["alive"])})
+            _wait(lambda: {"B", name} <= set(node.status().voters))
         finally:
             process.kill()
     _wait(lambda: node.members(statuses=["dead"]))
