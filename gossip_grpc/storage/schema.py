@@ -108,7 +108,6 @@ _COLUMNS = (
 RECORD_COLUMNS = _COLUMNS.split(", ")
 DELETE_RECORD = "DELETE FROM records WHERE origin = ? AND sequence = ?"
 SELECT_RECORDS = f"SELECT {_COLUMNS} FROM records"  # noqa: S608  a constant
-_INSERT_META = "INSERT OR REPLACE INTO meta VALUES (?, ?)"
 _SHARES = (Kind.COUNTER_SHARE, Kind.COUNTER_RESET)
 _KINDS = {int(kind): kind for kind in Kind}  # ten times as fast as `Kind(number)`
 _SIGN_BIT = 2**63
@@ -286,10 +285,10 @@ MIGRATIONS: Mapping[int, Callable[[sqlite3.Connection], None]] = {
 
 
 def write_head(connection: sqlite3.Connection, head: Head) -> None:
-    facts = head._asdict().items()
-    connection.executemany(
-        _INSERT_META, [(name, value if isinstance(value, str) else pack(value)) for name, value in facts]
-    )
+    # One statement, because the writer thread waits for the GIL after each.
+    rows = ", ".join(f"('{name}', ?)" for name in Head._fields)
+    values = [value if isinstance(value, str) else pack(value) for value in head]
+    connection.execute(f"INSERT OR REPLACE INTO meta VALUES {rows}", values)  # noqa: S608  constants
     if head.needs_protocol_6 and connection.execute("PRAGMA user_version").fetchone() == (_ROLLBACK_FORMAT,):
         connection.execute(f"PRAGMA user_version = {DISK_FORMAT}")
 

@@ -67,13 +67,13 @@ class Deltas:
         is_fragmented = full and held is None
         lists_dots = is_fragmented and base.accepts_held_dots
         coverage = Coverage() if repair or (is_fragmented and not lists_dots) else base.coverage
-        records = [
+        records = self._slots.logs.missing_from(coverage)
+        records[:0] = [  # in place, because a copy would touch every record again
             record
             for kind in SYSTEM_KINDS
             for record in self._slots.by_kind[kind].values()
             if not coverage.covers(record.origin, record.sequence)
         ]
-        records += self._slots.logs.missing_from(coverage)
         if repair and self._store.needs_protocol_6:
             records = [record for record in records if not self._is_deleted_share(record)]
         batches = self._slots.windows.missing_from(base.coverage)
