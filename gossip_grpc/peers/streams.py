@@ -218,7 +218,7 @@ class LinkStreams:
         if link not in self._queues:
             return  # an earlier attempt failed, and the protocol will dial a new link
         certificates = self._certificates.current if self._certificates else None
-        options = (*channels.dial_options(self.loop_lag), *channels.FIXED_WINDOW)
+        options = channels.dial_options(self.loop_lag)
         async with tls.connect_async(address, options, certificates) as channel:
             dial = cast("grpc.aio.StreamStreamMultiCallable[bytes, bytes]", channel.stream_stream(_LINK))
             call = dial(self._count_sent_bytes(self._queues[link]))
