@@ -1232,7 +1232,7 @@ type ClusterServiceGetStatusResponse struct {
 	Origins uint64 `protobuf:"varint,16,opt,name=origins,proto3" json:"origins,omitempty"`
 	// The version vector, for the 1,000 most recently changed origins, ordered by origin.
 	Coverage []*OriginCoverage `protobuf:"bytes,17,rep,name=coverage,proto3" json:"coverage,omitempty"`
-	// Whether `coverage` is left out because the message would be larger than 4 MiB.
+	// Whether `coverage` is left out, because it has over 20,000 gaps or the message would be larger than 4 MiB.
 	CoverageOmitted bool `protobuf:"varint,18,opt,name=coverage_omitted,json=coverageOmitted,proto3" json:"coverage_omitted,omitempty"`
 	// Hash of the whole version vector, 16 hex digits. Equal on nodes that have seen the same writes.
 	CoverageHash string `protobuf:"bytes,19,opt,name=coverage_hash,json=coverageHash,proto3" json:"coverage_hash,omitempty"`

@@ -721,7 +721,7 @@ class ClusterServiceGetStatusResponse(google.protobuf.message.Message):
     origins: builtins.int
     """The number of origins in the version vector: one for each generation of each node that ever wrote."""
     coverage_omitted: builtins.bool
-    """Whether `coverage` is left out because the message would be larger than 4 MiB."""
+    """Whether `coverage` is left out, because it has over 20,000 gaps or the message would be larger than 4 MiB."""
     coverage_hash: builtins.str
     """Hash of the whole version vector, 16 hex digits. Equal on nodes that have seen the same writes."""
     strategy: builtins.str
