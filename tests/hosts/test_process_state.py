@@ -1,5 +1,6 @@
 """Per-process state and the wrapped `os._exit`, which one module owns."""
 
+import re
 import subprocess
 import sys
 
@@ -7,6 +8,27 @@ import pytest
 
 from tests.hosts.programs import output
 from tests.processes import DEADLINE
+from tests.test_imports import sources
+
+OTHER_USES = {
+    "cli": {"atexit"},  # the command owns its process
+    "cli.long_running": {"getpid"},  # for systemd, like the next two
+    "daemon.supervisor": {"getpid"},
+    "platforms.children": {"getpid"},
+    "platforms.signals": {"getpid"},  # process 1 of a container
+    "platforms.forks": {"register_at_fork", "register_fork_hooks"},  # the call that Windows lacks
+    "storage.files": {"getpid"},  # names the owner in a lock file
+}
+
+
+def test_one_module_has_all_fork_hooks_exit_hooks_and_process_id_checks():
+    found = {
+        name.removeprefix("gossip_grpc."): set(uses)
+        for name, source in sources().items()
+        if (uses := re.findall("getpid|atexit|register_at_fork|register_fork_hooks", source))
+    }
+    assert found.pop("runtime.process")
+    assert found == OTHER_USES, "use the helpers of gossip_grpc/runtime/process.py"
 
 
 def run(program):
