@@ -129,7 +129,7 @@ def health(settings: SharedOptions) -> None:
         majority = {"majority_problem": majority_problem} if majority_problem else {}
         click.echo(json.dumps({"status": "SERVING", **sync, **majority}))
     else:
-        problem = problem or majority_problem
+        problem = ", and ".join(filter(None, (problem, majority_problem)))
         click.echo(f"ready, but the node {problem}" if problem else "ready")
 
 

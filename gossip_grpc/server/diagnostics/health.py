@@ -50,8 +50,9 @@ STOPPING = Health(started=True, ready=False, description="is stopping")
 def health_of(engine: Engine) -> Health:
     stage = engine.stage
     words = _STAGE_DESCRIPTIONS.get(stage) or f"waits for its cluster: {engine.view.lifecycle.describe_wait()}"
-    if stage is Stage.READY and (problem := engine.sync_state.problem or describe_lost_majority(engine)):
-        words += f", but {problem}"
+    problems = [problem for problem in (engine.sync_state.problem, describe_lost_majority(engine)) if problem]
+    if stage is Stage.READY and problems:
+        words += f", but {', and '.join(problems)}"
     loads = stage is Stage.JOINING and engine.view.lifecycle.joining.is_fetching
     return Health(started=True, ready=stage is Stage.READY, description=words, is_loading=loads)
 
