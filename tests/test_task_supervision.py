@@ -224,6 +224,9 @@ async def test_every_background_task_recovers_from_an_error_at_any_await(
     expected = kinds()
     async with asyncio.timeout(DEADLINE), cluster(tmp_path, monkeypatch) as (a, b, take):
         take(signal.SIGHUP)
+        streams = a.watch_service("web"), a.running.heartbeats.watch_node("", can_rebalance=False)
+        for stream in streams:
+            await anext(stream)
         errors, since, end = 0, time.monotonic(), time.monotonic() + DEADLINE / 2
         while (now := time.monotonic()) < end and (expected - thrown.keys() or now < since + QUIET):
             await a.kv.put("key", "value")
@@ -237,6 +240,10 @@ async def test_every_background_task_recovers_from_an_error_at_any_await(
         assert reported == {work: len(places) for work, places in thrown.items()}
 
         # All goes on.
+        await a.renew("web", 3)
+        for stream in streams:
+            await anext(stream)
+            await stream.aclose()
         services.write_text(text.replace("db", "cache"))
         while not data(await ask(a, query("cache.service.gossip"))):  # noqa: ASYNC110  nobody tells
             await asyncio.sleep(0.05)

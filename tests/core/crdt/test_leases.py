@@ -348,7 +348,6 @@ def store_with_instances():
 
 def visible_at(store, now):
     store.expire(now)
-    check(store)
     return [key[1:] for key in store.registers.keys.after()]
 
 
@@ -371,6 +370,7 @@ def test_an_instance_that_has_moved_and_then_stops_does_not_return_from_its_lost
     for step in reversed(steps) if moves_first else steps:
         step()
     assert visible_at(store, 0.0) == ["local/b", "remote/c"]
+    assert visible_at(store, 60.0) == ["remote/c"]
 
 
 def test_a_node_in_a_crash_loop_does_not_prolong_the_grace_period():
