@@ -386,7 +386,9 @@ def test_a_watch_of_entries_shows_old_and_new_value_and_the_write(node: FakeNode
         'put       k: "o\\nd" -> base64:AA==  (a/7, clock 9)',
         'expired   k: "v"  (a/7, clock 9)',
     ]
-    assert node.requests == [kv_pb2.KeyValueServiceWatchRequest(prefix="k", resume_token="b/1/1/x", report_sync=True)]
+    assert node.requests == [
+        kv_pb2.KeyValueServiceWatchRequest(prefix="k", resume_token="b/1/1/x", report_sync=True, allow_batches=True)
+    ]
     end = "Error: no node does that (to continue: --resume a/1/3/x)\n"
     assert (watched.code, watched.err) == (2, end)
 
@@ -514,7 +516,12 @@ def test_a_subscription_shows_events_until_it_is_rejected(node: FakeNode, cli: C
     assert done.err == "Error: no node does that (to continue: --resume a/1/2/x)\n"
     start = event_pb2.SUBSCRIPTION_START_RETAINED
     request = event_pb2.EventServiceSubscribeRequest(
-        topics=["a/*", "b"], start=start, resume_token="a/1/0/x", report_sync=True, report_position=True
+        topics=["a/*", "b"],
+        start=start,
+        resume_token="a/1/0/x",
+        report_sync=True,
+        report_position=True,
+        allow_batches=True,
     )
     assert node.requests == [request]
     first, marker, _ = map(json.loads, cli("event", "subscribe", "*", "--output", "json").out.splitlines())
