@@ -99,7 +99,7 @@ func (c *Client) Respond(ctx context.Context, name string, handler QueryHandler)
 	if handler == nil {
 		return errors.New("gossip: the handler is nil")
 	}
-	r := responder{handler: handler, slots: make(chan struct{}, maxRunningHandlers)}
+	r := responder{client: c, handler: handler, slots: make(chan struct{}, maxRunningHandlers)}
 	request := &gossipv1.QueryServiceRespondRequest{Name: name}
 	return c.keepStreaming(ctx, "responder for "+name, request, func(ctx context.Context, l *link, onResponse func()) error {
 		l.responders.Add(1)
@@ -118,7 +118,7 @@ func (c *Client) Respond(ctx context.Context, name string, handler QueryHandler)
 			toLocal := func(seconds float64) time.Time { return now.Add(time.Duration((seconds - reading) * 1e9)) }
 			if query := response.Query; query != nil && !slices.Contains(r.recent, query.Id) {
 				r.recent = append(r.recent[max(len(r.recent)-maxRecentQueries, 0):], query.Id)
-				go r.answer(ctx, stub, query, toLocal(query.StartBySeconds), toLocal(response.ClockSeconds).Add(query.Timeout.AsDuration()))
+				go r.answer(ctx, query, toLocal(query.StartBySeconds), toLocal(response.ClockSeconds).Add(query.Timeout.AsDuration()))
 			}
 		}
 		return io.EOF
@@ -126,12 +126,13 @@ func (c *Client) Respond(ctx context.Context, name string, handler QueryHandler)
 }
 
 type responder struct {
+	client  *Client
 	handler QueryHandler
 	slots   chan struct{}
 	recent  []string
 }
 
-func (r *responder) answer(ctx context.Context, stub gossipv1.QueryServiceClient, query *gossipv1.Query, startBy, deadline time.Time) {
+func (r *responder) answer(ctx context.Context, query *gossipv1.Query, startBy, deadline time.Time) {
 	if !time.Now().Before(startBy) {
 		return
 	}
@@ -151,7 +152,8 @@ func (r *responder) answer(ctx context.Context, stub gossipv1.QueryServiceClient
 	default:
 		answer.IsBusy = true
 	}
-	_, _ = stub.Answer(ctx, answer) // the asker sees the failure
+	// Any node forwards the answer. The responder's own connection may have aged, and would then redial an unchecked node.
+	_, _ = gossipv1.NewQueryServiceClient(r.client.current.Load().conn).Answer(ctx, answer) // the asker sees the failure
 }
 
 func (r *responder) runHandler(ctx context.Context, payload []byte) (output []byte, err error) {
