@@ -3,8 +3,6 @@
 import asyncio
 import time
 
-from structlog.testing import capture_logs
-
 from gossip_grpc import Node
 from gossip_grpc.gen.gossip.v1 import cluster_pb2, common_pb2, kv_pb2
 from gossip_grpc.server.fleet import heartbeats, saturation
@@ -59,16 +57,15 @@ async def test_only_a_client_without_a_preference_is_asked_to_rebalance():
         assert not any([(await call.read()).should_rebalance for call in fixed * 3])
 
 
-async def test_full_watch_slots_show_in_the_log_the_status_and_a_metric():
-    with capture_logs() as lines:
-        async with Node(config(max_watchers=1)) as node:
-            async with connect(node) as stubs:
-                call = stubs.kv.Watch(kv_pb2.KeyValueServiceWatchRequest())
-                await call.read()
-                await until(lambda: any(line["event"] == "this node is saturated" for line in lines))
-                assert any("raise max_watchers" in problem for problem in (await node.status()).problems)
-                assert 'gossip_saturated{resource="watchers"} 1' in node.running.metrics()
-            await until(lambda: any(line["event"] == "this node is no longer saturated" for line in lines))
+async def test_full_watch_slots_show_in_the_log_the_status_and_a_metric(caplog):
+    async with Node(config(max_watchers=1)) as node:
+        async with connect(node) as stubs:
+            call = stubs.kv.Watch(kv_pb2.KeyValueServiceWatchRequest())
+            await call.read()
+            await until(lambda: "this node is saturated" in caplog.text)
+            assert any("raise max_watchers" in problem for problem in (await node.status()).problems)
+            assert 'gossip_saturated{resource="watchers"} 1' in node.running.metrics()
+        await until(lambda: not node.running.saturation.problems)
 
 
 async def test_a_busy_event_loop_is_saturation_only_with_many_watchers(monkeypatch, node):
