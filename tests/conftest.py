@@ -13,6 +13,7 @@ from pathlib import Path
 from typing import NoReturn
 
 import pytest
+import structlog
 from hypothesis import settings
 
 from gossip_grpc.embedding.node import Node
@@ -191,3 +192,12 @@ def network(networks_possible: None) -> Iterator[networks.Network]:
 def batch_early(monkeypatch: pytest.MonkeyPatch) -> None:
     """Let limiters batch from their first hit, for a test of batching that makes too few hits to reach it."""
     monkeypatch.setenv("GOSSIP_BATCH_AFTER", "0")
+
+
+@pytest.fixture(autouse=True)
+def _restore_structlog() -> Iterator[None]:
+    """`capture_logs` leaves structlog configured, and nodes would then bypass `caplog` in later tests."""
+    was_configured = structlog.is_configured()
+    yield
+    if not was_configured:
+        structlog.reset_defaults()
