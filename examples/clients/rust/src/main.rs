@@ -29,10 +29,10 @@ fn connect() -> Outcome<Channel> {
     let read = |name| std::fs::read(format!("{}/{name}", env("TLS_DIR", "/tls")));
     let tls = ClientTlsConfig::new().domain_name("gossip-grpc").ca_certificate(Certificate::from_pem(read("ca.crt")?));
     let endpoint = Channel::from_shared(format!("https://{}", env("GOSSIP_ADDRESS", "gossip-grpc:7947")))?
-        .tls_config(tls.identity(Identity::from_pem(read("client.crt")?, read("client.key")?)).timeout(5 * SECOND))?
+        .tls_config(tls.identity(Identity::from_pem(read("client.crt")?, read("client.key")?)).timeout(60 * SECOND))?
         .http2_keep_alive_interval(10 * SECOND) // detects a hung node
         .keep_alive_timeout(5 * SECOND);
-    Ok(endpoint.connect_timeout(5 * SECOND).timeout(5 * SECOND).connect_lazy())
+    Ok(endpoint.connect_lazy())
 }
 
 fn prefer_in_sync<T>(message: T) -> tonic::Request<T> {
@@ -42,11 +42,14 @@ fn prefer_in_sync<T>(message: T) -> tonic::Request<T> {
 }
 
 /// Moves to a new connection once its node has accepted the registration, and returns when a stream fails.
-async fn use_next_node(registration: Registration, tasks: &mut JoinSet<Outcome>) -> Outcome {
+async fn use_next_node(registration: Registration, tasks: &mut JoinSet<Outcome>, wait: &mut Duration) -> Outcome {
     let node = connect()?;
     let request = prefer_in_sync(DiscoveryServiceHoldRequest { registration: Some(registration) });
-    let mut hold = DiscoveryServiceClient::new(node.clone()).hold(request).await?.into_inner();
-    timeout(5 * SECOND, hold.message()).await??;
+    let accepted = timeout(*wait, DiscoveryServiceClient::new(node.clone()).hold(request)).await;
+    // Wait longer after a timeout, so that reconnects do not overload a slow node.
+    let mut hold = accepted.inspect_err(|_| *wait = (2 * *wait).min(60 * SECOND))??.into_inner();
+    hold.message().await?;
+    *wait = 5 * SECOND;
     let previous = std::mem::take(tasks);
     tasks.spawn(async move {
         while hold.message().await?.is_some() {}
@@ -116,7 +119,8 @@ async fn serve_visit() -> (StatusCode, String) {
     let (request_id, deadline) = (Uuid::new_v4().to_string(), Instant::now() + 60 * SECOND);
     let request = CounterServiceAddRequest { key: "visits".into(), amount: 1, request_id, ..Default::default() };
     let counters = || CounterServiceClient::new(CURRENT.lock().unwrap().clone());
-    while let Err(error) = counters().add(request.clone()).await {
+    let timed_out = |_| Err(tonic::Status::deadline_exceeded("timeout"));
+    while let Err(error) = timeout(5 * SECOND, counters().add(request.clone())).await.unwrap_or_else(timed_out) {
         let is_rejected = error.code() != tonic::Code::Unavailable && error.metadata().contains_key("gossip-reason");
         if is_rejected || Instant::now() > deadline {
             return (StatusCode::SERVICE_UNAVAILABLE, format!("{error}\n"));
@@ -134,9 +138,9 @@ async fn main() -> Outcome {
     let listener = TcpListener::bind((address.as_str(), port)).await?;
     tokio::spawn(axum::serve(listener, Router::new().route("/", get(serve_visit))).into_future());
     let registration = Registration { service: "shop".into(), address, port: port.into(), ..Default::default() };
-    let mut tasks = JoinSet::new();
+    let (mut tasks, mut wait) = (JoinSet::new(), 5 * SECOND);
     loop {
-        if let Err(cause) = use_next_node(registration.clone(), &mut tasks).await {
+        if let Err(cause) = use_next_node(registration.clone(), &mut tasks, &mut wait).await {
             eprintln!("reconnecting: {cause}");
         }
         sleep(Duration::from_millis(fastrand::u64(100..500))).await;

@@ -52,6 +52,7 @@ class Connection {
 }
 
 let current = new Connection();
+let connectTimeout = 5_000; // grows after a timeout, so that reconnects do not overload a slow node
 let flags = new Map<string, string | undefined>();
 let peers: string[] = [];
 
@@ -60,11 +61,13 @@ async function moveTo(node: Connection) {
   const discovery = node.stub(api.DiscoveryService);
   const registration = { service: "shop", address: POD_IP, port: Number(PORT) };
   const accepted = new Promise((resolve) => node.follow(discovery.hold({ registration }, preferInSync), resolve));
-  const problem = await Promise.race([accepted.then(() => ""), node.ended, sleep(5_000, "the node does not respond")]);
+  const problem = await Promise.race([accepted.then(() => ""), node.ended, sleep(connectTimeout, "timeout")]);
+  if (problem === "timeout") connectTimeout = Math.min(2 * connectTimeout, 60_000);
   if (problem) {
     node.end(problem);
     return node.close();
   }
+  connectTimeout = 5_000;
 
   node.follow(node.stub(api.ClusterService).watchNode({}), (state) => state.should_reconnect && node.end("connection age"));
   const queries = node.stub(api.QueryService);

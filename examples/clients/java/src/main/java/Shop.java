@@ -20,6 +20,7 @@ public class Shop {
   static final int PORT = Integer.parseInt(System.getenv().getOrDefault("PORT", "8080"));
   static final String CLIENT_ID = UUID.randomUUID().toString();
 
+  static int connectTimeout = 5; // grows after a timeout, so that reconnects do not overload a slow node
   static volatile ManagedChannel current;
   static volatile Map<String, String> flags = Map.of();
   static volatile List<String> peers = List.of();
@@ -50,12 +51,13 @@ public class Shop {
     var registration = Registration.newBuilder().setService("shop").setAddress(POD_IP).setPort(PORT);
     var hold = DiscoveryServiceHoldRequest.newBuilder().setRegistration(registration).build();
     DiscoveryServiceGrpc.newStub(node).hold(hold, new Follower<>(ended, response -> accepted.complete(null)));
-    CompletableFuture.anyOf(accepted, ended).completeOnTimeout(null, 5, SECONDS).join();
+    CompletableFuture.anyOf(accepted, ended).completeOnTimeout(null, connectTimeout, SECONDS).join();
     if (!accepted.isDone()) {
-      ended.complete("the node does not respond");
+      if (ended.complete("timeout")) connectTimeout = Math.min(2 * connectTimeout, 60);
       node.shutdownNow();
       return;
     }
+    connectTimeout = 5;
 
     var watchNode = ClusterServiceWatchNodeRequest.getDefaultInstance();
     ClusterServiceGrpc.newStub(node).watchNode(watchNode, new Follower<>(ended, state -> {
@@ -67,7 +69,7 @@ public class Shop {
       var query = response.getQuery();
       var answer = QueryServiceAnswerRequest.newBuilder().setName(query.getName()).setId(query.getId())
           .setNodeId(query.getNodeId()).setPayload(Value.newBuilder().setText("java"));
-      queries.withDeadlineAfter(5, SECONDS).answer(answer.build(), new Follower<>(ended, ignored -> {}));
+      QueryServiceGrpc.newFutureStub(node).withDeadlineAfter(5, SECONDS).answer(answer.build());
     }));
 
     var previous = current;
