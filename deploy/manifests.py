@@ -114,6 +114,8 @@ def sidecar(plain: str) -> dict[str, Any]:
             *({"name": k, **v} for k, v in own.items()),
         ],
         "ports": [{"name": "peers", "containerPort": 7946}],
+        # The chart's limit has room for a thousand clients, which a sidecar does not need.
+        "resources": {**node["resources"], "limits": {"memory": "1Gi"}},
         # The pod's other containers start once the node has synced with its cluster.
         "startupProbe": {**node["startupProbe"], "exec": {"command": [*asking]}},
         # Rarely: the command takes a third of a second of CPU time.

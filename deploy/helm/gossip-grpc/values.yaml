@@ -46,11 +46,11 @@ persistence:
   # Default: the cluster's default class.
   storageClass: ""
 
-# docs/limits.md says what records take.
+# The limit fits max_records and 1,000 clients per node; see docs/kubernetes.md#resources.
 # There is no CPU limit on purpose: a throttled node looks dead to others.
 resources:
   requests: {cpu: 100m, memory: 256Mi}
-  limits: {memory: 1Gi}
+  limits: {memory: 1536Mi}
 
 service:
   type: ClusterIP

@@ -219,7 +219,7 @@ spec:
               sleep: {seconds: 5}
           resources:
             limits:
-              memory: 1Gi
+              memory: 1536Mi
             requests:
               cpu: 100m
               memory: 256Mi
