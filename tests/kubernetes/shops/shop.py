@@ -1,4 +1,4 @@
-"""The service of examples/clients, written with the Python package and its default settings."""
+"""The service of examples/clients, written with the Python package."""
 
 import logging
 import os
@@ -9,7 +9,8 @@ from gossip_grpc import CertificateFiles, Client
 
 logging.basicConfig(level=logging.INFO, format="%(asctime)s %(message)s")
 security = CertificateFiles(ca="/tls/ca.crt", cert="/tls/client.crt", key="/tls/client.key", name="gossip-grpc")
-client = Client("gossip-grpc:7947", security=security)
+# With a session, a client that keeps writing stays with an isolated node, so that it can read its own writes.
+client = Client("gossip-grpc:7947", security=security, sessions=False)
 flags = client.kv.mirror("flags/")
 peers = []
 
