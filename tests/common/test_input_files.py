@@ -103,6 +103,7 @@ ELSEWHERE = {
     "cli/__init__.py": "standard streams",
     "cli/base.py": "/dev/null",
     "cli/debug.py": "the archive that it writes",
+    "cli/proto.py": "the package's own schema",
     "cli/event.py": "a payload, which is sent as it is",
     "cli/kv.py": "a value, likewise",
     "cli/query.py": "a payload, likewise",

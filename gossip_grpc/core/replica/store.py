@@ -26,7 +26,6 @@ from gossip_grpc.core.crdt.counter.share_batches import (
     to_sendable,
 )
 from gossip_grpc.core.model.changes import (
-    Area,
     ChangeReader,
     DiskChanges,
     OriginState,
@@ -109,10 +108,6 @@ class Store:
     def get(self, kind: Kind, slot: Hashable) -> Record | None:
         """Return the record in a slot, which may be a tombstone."""
         return self._slots.get(kind, slot)
-
-    def area_of(self, record: Record) -> Area | None:
-        """Return the area that holds this record object, or None if the store does not hold it."""
-        return self._slots.area_of(record)
 
     @property
     def live_count(self) -> int:

@@ -646,8 +646,9 @@ def _corrupt_load(change: Callable[..., tuple[Any, ...]]) -> Any:
         origins: Any,
         now: float,
         wall_offset: float,
+        plain_values: Any = (),
     ) -> Any:
-        return original(cls, origin, *change(clock, stored, origins), now, wall_offset)
+        return original(cls, origin, *change(clock, stored, origins), now, wall_offset, plain_values)
 
     return classmethod(load)
 
