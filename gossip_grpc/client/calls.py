@@ -206,6 +206,7 @@ class Stream(Generic[T]):
         on_unreachable: called before the first connection is retried, if no address has a running node.
         timeout: the deadline of each connection in seconds; None for no deadline.
         on_overlap: if given, a move opens the call at the new node before it ends the old one. Receives that node's ID.
+        is_pinned: whether the stream stays at a healthy node when the client moves, because a move may lose messages.
         is_busy: says whether a move should wait, because the caller still needs the current call.
         on_open: receives, for each call, a function that interrupts it with a cause, so that the stream reconnects.
     """
@@ -223,6 +224,7 @@ class Stream(Generic[T]):
     on_unreachable: Callable[[Exception], None] | None = None
     timeout: float | None = None
     on_overlap: Callable[[str], None] | None = None
+    is_pinned: bool = False
     is_busy: Callable[[], bool] | None = None
     on_open: Callable[[Callable[[str], None]], None] | None = None
 

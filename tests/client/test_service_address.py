@@ -11,9 +11,9 @@ from typing import Any
 
 import pytest
 
-from gossip_grpc import AsyncClient, Client, ClusterKeyFile, DeadlineError, Node
+from gossip_grpc import AsyncClient, Client, ClusterKeyFile, DeadlineError, Node, UnavailableError
 from gossip_grpc.cli.template import _find_failover_delay
-from gossip_grpc.client.transport import node_choice, pool, probes
+from gossip_grpc.client.transport import failover, node_choice, pool, probes, stream_moves
 from gossip_grpc.client.transport.backoff import Backoff
 from gossip_grpc.errors import LocalError, Reason
 from gossip_grpc.security.cluster_key import new_key
@@ -34,7 +34,8 @@ def kind(request: pytest.FixtureRequest) -> type:
 def _hurry(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(node_choice, "CHECK_INTERVAL", 0.05)
     monkeypatch.setattr(node_choice, "PARTITION_CONFIRMATION", 0.02)
-    monkeypatch.setattr(pool, "CONNECT_TIMEOUTS", Backoff(0.1, 0.1))
+    monkeypatch.setattr(stream_moves, "PLANNED_OVERLAP_PERIOD", 0.5)
+    monkeypatch.setattr(pool, "CONNECT_TIMEOUTS", Backoff(0.1, 16.0, jitter=0.0))
     monkeypatch.setattr(heartbeats, "MIN_HEARTBEAT_INTERVAL", 0.05)
     monkeypatch.setattr(heartbeats, "MIN_TOLERATED_DELAY", DEADLINE)  # a busy machine must not cause a move
     monkeypatch.setattr(heartbeats, "MAX_TOLERATED_DELAY", DEADLINE)
@@ -109,6 +110,25 @@ async def test_a_waiting_read_and_a_mirror_leave_a_hung_node(kind, monkeypatch, 
         assert "unresponsive) to" in caplog.text
 
 
+async def test_a_search_continues_after_the_connection_to_the_hung_node_has_failed(kind, monkeypatch, caplog) -> None:
+    monkeypatch.setattr(heartbeats, "MAX_TOLERATED_DELAY", 1.0)
+    monkeypatch.setattr(pool, "CONNECT_TIMEOUTS", Backoff(DEADLINE, DEADLINE))
+    async with (
+        cluster(2) as (hung, other),
+        balance(hung) as service,
+        client_of(kind, service.address) as client,
+        await client.kv.mirror(),
+    ):
+        await until(lambda: count_clients(hung))
+        await client.status()
+        to_hung = set(service.open_connections)
+        service.frozen, service.nodes, service.delay = {hung}, [other], 0.5
+        await until(lambda: service.open_connections - to_hung)
+        for relay in to_hung:
+            relay.cancel()
+        await until(lambda: "(n0, unresponsive) to" in caplog.text)
+
+
 async def test_a_client_without_a_monitor_redials_after_a_timeout(kind) -> None:
     async with (
         cluster(2) as nodes,
@@ -164,12 +184,36 @@ async def test_a_planned_move_loses_neither_an_instance_nor_an_answer(kind, monk
         await until(lambda: me.raw.instance.node_id == "n1" and not len(old.registry))
         released.set()
         assert (await asking).ok
+        for _ in range(20):  # between two queries, the responder is idle
+            assert (await new.query.ask("work", nodes="n0", timeout=30)).ok
+            await asyncio.sleep(0.01)
         assert all(lists)
         await me.drain(0)
         await until(lambda: not lists[-1])
         await me.close()
         await until(lambda: not len(new.registry))
         reading.cancel()
+
+
+async def test_an_instance_stays_if_its_old_connection_fails_during_a_move(kind, monkeypatch) -> None:
+    monkeypatch.setattr(heartbeats, "MAX_TOLERATED_DELAY", 1.0)
+    monkeypatch.setattr(stream_moves, "OVERLAP_PERIOD", DEADLINE)
+    monkeypatch.setattr(failover.Targets, "reserve_slot", lambda *_: 0.3)  # the stream is slow to resume
+    async with (
+        cluster(2) as (old, new),
+        balance(old) as service,
+        client_of(kind, service.address) as client,
+        await client.register("web", 80, address="127.0.0.1") as me,
+    ):
+        await until(lambda: count_clients(old))
+        await client.status()
+        to_old = set(service.open_connections)
+        service.frozen, service.nodes = {old}, [new]
+        await until(lambda: len(new.registry))
+        for relay in to_old:
+            relay.cancel()
+        await until(lambda: me.raw.instance.node_id == "n1" or not len(new.registry))
+        assert len(new.registry)
 
 
 async def test_clients_spread_to_a_new_node_unless_they_prefer_an_address(kind, monkeypatch) -> None:
@@ -206,6 +250,37 @@ async def test_a_stream_outlasts_tls_handshakes_that_exceed_the_first_timeout(tm
         client = AsyncClient(service.address, security=ClusterKeyFile(key), timeout=30)
         async with client, client.kv.mirror() as mirror:
             assert dict(mirror) == {"flag": "on"}
+
+
+@pytest.mark.long
+async def test_calls_outlast_slow_handshakes_and_leave_no_write_in_doubt(kind, monkeypatch) -> None:
+    monkeypatch.undo()
+    async with Node(config()) as node, balance(node) as service, client_of(kind, service.address) as client:
+        service.delay = 3.0
+        with pytest.raises(UnavailableError, match="overloaded") as raised:
+            await client.kv.put("flag", "early", timeout=5)
+        assert not raised.value.may_have_taken_effect
+        await client.kv.put("flag", "on")
+        assert (await node.kv.get("flag")).value == "on"
+
+
+async def test_a_call_that_times_out_keeps_a_watched_connection(kind, monkeypatch) -> None:
+    monkeypatch.setattr(heartbeats, "MAX_TOLERATED_DELAY", 0.1)
+    monkeypatch.setattr(node_choice, "MAX_DIALS", 0)  # the monitor finds no other node
+    monkeypatch.setattr(node_choice, "_redial_delay", lambda _: DEADLINE)
+    async with (
+        Node(config()) as node,
+        balance(node) as service,
+        client_of(kind, service.address) as client,
+        await client.kv.mirror(),
+    ):
+        await until(lambda: count_clients(node))
+        await client.status()
+        service.frozen, connections = {node}, service.connections
+        for _ in range(2):
+            with pytest.raises(DeadlineError):
+                await client.status(timeout=0.3)
+        assert service.connections == connections
 
 
 async def test_a_template_waits_for_a_failover_only_if_its_address_has_other_nodes() -> None:

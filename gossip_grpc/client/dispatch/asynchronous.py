@@ -134,6 +134,7 @@ class AsyncDispatcher(BaseDispatcher):
                     await self._on_failure(pool, connection, resumable, failure, error)
                 finally:
                     call.cancel()
+                    del opened, connection  # a discarded channel keeps dialling until it can be closed
 
     async def _prepare_attempt(
         self, pool: LoopPool, step: NextStep, attempts: RetryState, request: Any
@@ -144,6 +145,7 @@ class AsyncDispatcher(BaseDispatcher):
             return None
         self.connector.reload_credentials()
         if step.probe:
+            pool.close_unused()
             connection = pool.get_connection(step.target)
             if (failure := await self._share_health_check(pool, connection, step)) is not None:
                 await self._on_failure(pool, connection, attempts, failure, None)

@@ -124,7 +124,7 @@ class BaseDispatcher(ABC):
         finally:
             pool.used_at = time.monotonic()
             pool.streams.discard(opened)
-            if opened.move_cause:
+            if opened.has_duplicate:  # also if the old call has failed before the move could cancel it
                 resumable.keep_overlap(opened.overlap)
             else:
                 opened.overlap.cancel()
@@ -182,8 +182,7 @@ class BaseDispatcher(ABC):
             return
         if connection.is_aborted and isinstance(attempts, Attempts) and attempts.can_retry():
             return  # the monitor has already found another node, so this must not open the circuit breaker
-        # Not for a call, which would then time out while connecting, and could not tell that nothing was written.
-        if failure.is_slow_handshake and isinstance(attempts, ResumableStream):
+        if failure.is_slow_handshake:
             pool.on_slow_handshake(connection)
         elif len(self.targets) == 1 and self.connector.user_channel is None and should_redial(connection, failure):
             pool.discard_connection(connection)

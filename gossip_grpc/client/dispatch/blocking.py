@@ -108,6 +108,7 @@ class BlockingDispatcher(BaseDispatcher):
                         opened.cancel()
                     else:
                         keep_inherited(call)
+                    del opened, connection  # a discarded channel keeps dialling until it can be closed
 
     def _read_events(
         self, pool: BlockingPool, connection: Connection, resumable: ResumableStream[T], call: Any
@@ -139,6 +140,7 @@ class BlockingDispatcher(BaseDispatcher):
         if not INSIDE_GRPC.get():
             self.connector.reload_credentials()
         if step.probe:
+            pool.close_unused()
             connection = pool.get_connection(step.target)
             if (failure := self._check_health(pool, connection, step)) is not None:
                 self._on_failure(pool, connection, attempts, failure, None)

@@ -57,7 +57,7 @@ class _BaseResponder(BaseBackgroundStream[QueryServiceRespondResponse]):
 
     def _new_stream(self) -> Stream[QueryServiceRespondResponse]:
         stream = receive_queries(self._name, self._waiting)
-        return replace(stream, is_busy=lambda: bool(self._unanswered), on_open=self._on_open)
+        return replace(stream, is_pinned=True, is_busy=lambda: bool(self._unanswered), on_open=self._on_open)
 
     def _on_open(self, reconnect: Callable[[str], None]) -> None:
         self._unanswered.clear()

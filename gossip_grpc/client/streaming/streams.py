@@ -217,7 +217,8 @@ class ResumableStream(Generic[T]):
         self._restarts = 0 if was_stable else self._restarts + 1
         if self._restarts > 1:
             self._backoff = RETRY_BACKOFF.delay(self._restarts)
-        if slow or len(self._targets) == 1:  # with several addresses, another node is tried instead of waiting
+        # Another address is tried instead of waiting. So is the only one if its node stops, since it may be a proxy.
+        if slow or (len(self._targets) == 1 and failure.error.reason != Reason.STOPPING):
             self._backoff = max(self._backoff, failure.retry_after or 0.0)
         self._backoff += self._targets.reserve_slot(RESUME_SPACING)
         self._start_reconnecting(self._stream.reconnect)

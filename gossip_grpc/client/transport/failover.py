@@ -5,7 +5,8 @@ other address that works. It avoids a failed address for 1 s, doubling up to 30 
 down every call. If every address is being avoided, it tries them anyway, starting with the one whose period ends first.
 
 An address that has not responded yet, or not since its last failure, gets a health check first. A health check that
-times out leaves no write in doubt. With a single address there is no alternative, and so no health check.
+times out leaves no write in doubt. With a single address there is no alternative, and so a health check only after a
+handshake has timed out: the next handshake may outlast the call.
 
 A call tries all addresses, backs off exponentially with jitter, and tries them again until its deadline. With a single
 address, a refused connection fails the call immediately, unless that node has responded before and is probably
@@ -54,6 +55,9 @@ REJECTED_BACKOFF = 10.0
 PROBE_TIMEOUT = 2.0
 """Seconds within which an address must accept a connection and respond to the health check."""
 
+SLOW_PROBE_TIMEOUT = 20.0
+"""The same for a single address whose handshakes are slow. It exceeds the pool's longest connect timeout."""
+
 LOOKUP_POLL_INTERVAL = 0.01
 """Seconds between checks whether an SRV name has been resolved for the first time."""
 
@@ -79,7 +83,7 @@ class Target:
         resolved: its IP addresses as a gRPC target, if only the system resolver knows the name; otherwise empty.
         is_full: whether the node was at its connection limit at `probed_at`, on the monotonic clock.
         is_partitioned: whether the node is partitioned while another one is in sync. It is the last resort.
-        slow_handshakes: the TLS handshakes that have timed out since the node last responded.
+        slow_handshakes: the handshakes that have timed out since the node last responded.
         rank: the priority and the weight of its SRV record; empty if the address is configured.
         is_removed: whether its SRV record is gone, so that its connection can be closed.
     """
@@ -154,10 +158,11 @@ class Targets:
 
     def report_success(self, target: Target) -> None:
         """Record that an address has served a call. It becomes the current one, unless that one works too."""
+        target.slow_handshakes = 0
         if target.trusted and target is self._current:
             return  # the common case
         target.trusted = target.known = True
-        target.failures = target.slow_handshakes = 0
+        target.failures = 0
         target.avoided_until = float("-inf")
         if not target.is_partitioned and (self.current.avoided_until > self.clock() or not self.current.trusted):
             self._current = target
@@ -261,7 +266,9 @@ class Attempts:
         if self._started_at is None:
             self._started_at = now
             current = self._targets.current
-            if len(self._targets) == 1 or (current.trusted and not self.can_retry()):
+            if len(self._targets) == 1:
+                return _step_at_only_address(current, self._timeout)
+            if current.trusted and not self.can_retry():
                 return NextStep(current, self._timeout)
         elapsed = now - self._started_at
         left = self._timeout - elapsed
@@ -283,7 +290,9 @@ class Attempts:
         target = fresh[0] if fresh else min(ready, key=lambda node: node.avoided_until)
         others = len(fresh) - 1 if fresh else len(ready) - 1
         share = left / 2 if others > 0 and self.can_retry() and self._retries else left
-        if len(self._targets) == 1 or target.trusted:
+        if len(self._targets) == 1:
+            return _step_at_only_address(target, share)
+        if target.trusted:
             return NextStep(target, share)
         return NextStep(target, share, min(PROBE_TIMEOUT, left / (others + 2)), must_serve=not self._rounds)
 
@@ -377,6 +386,10 @@ class Attempts:
         if self._failures[-1][1].effect in ENDS_CALLS:
             backoff = replace(backoff, maximum=min(REJECTED_BACKOFF, self._timeout / 10))
         return max(backoff.delay(self._rounds), min(self._retry_not_before.get(node, now) for node in usable) - now)
+
+
+def _step_at_only_address(target: Target, timeout: float) -> NextStep:
+    return NextStep(target, timeout, min(timeout, SLOW_PROBE_TIMEOUT) if target.slow_handshakes else 0.0)
 
 
 def _is_outage(failure: Failure) -> bool:

@@ -37,6 +37,7 @@ from gossip_grpc.security import tls
 UNRESOLVED = "the name cannot be resolved"
 NOT_SERVING = "the node is not serving: it is not ready yet, or is stopping"
 FULL = "it closes new connections without reading, like a node with 10,000 clients or a proxy without a backend"
+_NO_HANDSHAKE = "it accepts connections, but the handshake timed out; the node or this machine is overloaded or hung"
 
 MAX_RETRY_DELAY = 3600.0
 """Upper bound in seconds on the retry delay that a node can request."""
@@ -75,8 +76,8 @@ _HALF_OPEN = re.compile("Handshake read failed|timed out before receiving SETTIN
 """
 _CONNECT_TIMED_OUT = re.compile(r"handshaker shutdown|FD Shutdown|Timeout occurred|connect\(\) timed out")
 """gRPC's messages when a connection attempt timed out: the host is gone or overloaded."""
-_SLOW_HANDSHAKE = "Handshake read failed (Endpoint closing)"
-"""gRPC's message when its own timeout has ended a TLS handshake."""
+_SLOW_HANDSHAKE = re.compile(r"Handshake read failed \(Endpoint closing\)|timed out before receiving SETTINGS")
+"""gRPC's messages when its own timeout has ended the TLS or the HTTP/2 handshake."""
 _CLOSED = re.compile("Socket closed|Handshake read failed|reset by peer|Broken pipe|End of TCP stream")
 _TOO_LARGE = "message larger than max"
 """gRPC's message when it rejects a message because of its size."""
@@ -94,7 +95,7 @@ class Failure:
         problem: a short description, without the address.
         retry_after: the node's minimum delay before another attempt, in seconds; None if it gave none.
         was_closed: whether the other side closed the connection before it could carry a call.
-        is_slow_handshake: whether the node has accepted a connection, but gRPC has given up on the TLS handshake.
+        is_slow_handshake: whether the node has accepted a connection, but gRPC has given up on the handshake.
         is_overload: whether the node is only full or slow, so that other calls should stay with it.
     """
 
@@ -123,11 +124,12 @@ def failure_of(call: grpc.Call, *, address: str, timeout: float) -> Failure:
         code, _error_message(code, details, address, timeout), reason=None, fields=fields, metadata=metadata
     )
     effect = _classify_status(code, details)
-    was_closed = _NEVER_CONNECTED in details and _was_closed(details)
+    is_slow_handshake = _SLOW_HANDSHAKE.search(details) is not None
+    was_closed = _NEVER_CONNECTED in details and _was_closed(details) and not is_slow_handshake
     # One address may be a load balancer with several nodes, in which case an immediate retry reaches another one.
     is_worth_again = effect is FailureClass.LATER or _is_connect_timeout(details)
     problem = _short_problem(code, details, timeout)
-    return Failure(error, effect, problem, 0.0 if is_worth_again else None, was_closed, _SLOW_HANDSHAKE in details)
+    return Failure(error, effect, problem, 0.0 if is_worth_again else None, was_closed, is_slow_handshake)
 
 
 def _was_closed(details: str) -> bool:
@@ -230,6 +232,8 @@ def _short_problem(code: grpc.StatusCode, details: str, timeout: float) -> str:
     if code is grpc.StatusCode.UNAVAILABLE:
         if _is_connect_timeout(details):
             return "the host does not respond"
+        if _SLOW_HANDSHAKE.search(details):
+            return _NO_HANDSHAKE
         if found := _CONNECT.search(details):
             return found["cause"].lower()
         if distrusted := tls.explain_tls_failure(details):
@@ -243,7 +247,9 @@ def _short_problem(code: grpc.StatusCode, details: str, timeout: float) -> str:
 def _error_message(code: grpc.StatusCode, details: str, address: str, timeout: float) -> str:
     if code is grpc.StatusCode.UNAVAILABLE:
         if _is_connect_timeout(details):
-            return f"cannot reach {address}: the host does not respond; check the address and the firewall"
+            return f"cannot reach {address}: the host does not respond; it may be down, overloaded or behind a firewall"
+        if _SLOW_HANDSHAKE.search(details):
+            return f"cannot reach {address}: {_NO_HANDSHAKE}"
         if found := _CONNECT.search(details):
             return f"cannot reach {address}: {found['cause'].lower()}; is the node running?"
         if distrusted := tls.explain_tls_failure(details):

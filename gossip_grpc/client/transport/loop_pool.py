@@ -26,8 +26,8 @@ T = TypeVar("T")
 MAX_RESUMING_STREAMS = 8
 """Maximum streams of one loop that resume concurrently. Unlimited, a busy loop starts all and finishes none."""
 
-LOOP_TIMEOUT = 1.0
-"""Seconds for which the monitor waits for a blocked event loop."""
+LOOP_TIMEOUT, LOOP_POLL_INTERVAL = 5.0, 0.5
+"""Seconds for which the monitor waits for a busy event loop, and between its checks whether the loop still runs."""
 
 IDLE_TIMEOUT = 10.0
 """Seconds without a call or a stream after which the monitor ends its tasks in a loop, which may be awaiting them."""
@@ -117,10 +117,15 @@ class LoopPool(ConnectionPool):
             finished.put(task)
 
         self._schedule(lambda: self._start_task(work).add_done_callback(report))
-        try:
-            return finished.get(timeout=timeout).result()
-        except (Empty, asyncio.CancelledError):
-            raise PoolUnavailableError from None
+        deadline = time.monotonic() + timeout
+        while True:
+            try:
+                return finished.get(timeout=LOOP_POLL_INTERVAL).result()
+            except asyncio.CancelledError:
+                raise PoolUnavailableError from None
+            except Empty:
+                if not self.loop.is_running() or time.monotonic() >= deadline:
+                    raise PoolUnavailableError from None
 
     def _start_task(self, work: Callable[[], Coroutine[Any, Any, T]]) -> asyncio.Task[T]:
         task = self.loop.create_task(work())

@@ -21,7 +21,7 @@ from functools import partial
 
 from gossip_grpc.client.logs import client_log
 from gossip_grpc.client.transport.backoff import Backoff, add_jitter
-from gossip_grpc.client.transport.failover import Target, Targets
+from gossip_grpc.client.transport.failover import PROBE_TIMEOUT, Target, Targets
 from gossip_grpc.client.transport.failures import Failure
 from gossip_grpc.client.transport.pool import Connection, ConnectionPool
 from gossip_grpc.client.transport.probes import NodeProbes
@@ -39,8 +39,17 @@ PARTITION_CONFIRMATION = 1.5
 MAX_DIALS = 6
 """Connections that a search opens to a single address. A repeated search opens one, in case it is one node."""
 
-DIAL_STAGGER = 0.5
-"""Seconds for which a search waits for one candidate before it tries the next one too."""
+DIAL_STAGGER = Backoff(0.5, 4.0, jitter=0.0)
+"""The wait before a search tries one more candidate. It doubles with each pending one, since all may be overloaded."""
+
+SEARCH_TIMEOUT, SEARCH_DOUBLINGS = 8.0, 2
+"""Seconds for which a search waits for its candidates, and the doublings of their connect timeout that allow this.
+
+All clients of a hung node search at the same time, so their handshakes are slow.
+"""
+
+LAG_FACTOR = 10
+"""The turns of a busy event loop that a response may need. A shorter silence says nothing about the node."""
 
 MAX_REDIAL_INTERVAL = 30.0
 """Maximum seconds between searches at one address. Every client of an isolated node repeats them."""
@@ -49,7 +58,7 @@ REBALANCE_RATIO = 0.9
 """A client rebalances only to a node that has less than this fraction of its own node's clients."""
 
 URGENT_MOVE_TIMEOUT, PLANNED_MOVE_TIMEOUT = 2.0, 30.0
-"""Seconds for which a stream may delay its move: from a failing node, and from a healthy one."""
+"""Seconds for which a busy stream may delay its move: from a failing node, and from a healthy one."""
 
 MOVE_POLL_INTERVAL = 0.05
 """Seconds between checks while streams are moving."""
@@ -92,7 +101,7 @@ class NodeChooser:
         self._probes = NodeProbes(pool, CHECK_INTERVAL, wake_up, can_rebalance=preferences.can_rebalance)
         self._moves = StreamMoves(pool)
         self._search_at = self._renew_at = self._return_at = -math.inf
-        self._failed_searches = 0
+        self._failed_searches = self._failed_renewals = 0
         self._spare: Connection | None = None  # to a better node that lacks writes of the session
         self._recovered: Target | None = None  # an earlier address that was in sync at the last check
 
@@ -126,15 +135,15 @@ class NodeChooser:
     def _connect(self, target: Target) -> Connection:
         return self._pool.find_connection(target) or self._pool.invoke(partial(self._pool.get_connection, target))
 
-    def _dial(self, target: Target) -> Connection:
-        return self._pool.invoke(partial(self._pool.open_connection, target))
+    def _dial(self, target: Target, doublings: int = 0) -> Connection:
+        return self._pool.invoke(partial(self._pool.open_connection, target, doublings))
 
     def _is_current(self, connection: Connection) -> bool:
         return connection is self._pool.find_connection(self._targets.current)
 
     def _connections_in_use(self) -> set[Connection]:
-        with_streams = {one.connection for one in self._pool.movable_streams()}
-        return {self._connect(self._targets.current)} | (with_streams - self._moves.leaving.keys())
+        with_streams = {one.connection for one in self._pool.movable_streams() if not self._moves.is_moving(one)}
+        return {self._connect(self._targets.current)} | with_streams
 
     def _follow_nodes(self) -> None:
         avoided = {self._connect(target) for target in self._targets.in_preferred_order() if target.is_partitioned}
@@ -184,10 +193,13 @@ class NodeChooser:
 
     def _replace_failing_node(self, current: Connection) -> bool:
         """Search for a better node, and move the calls there. Returns whether they have moved."""
+        if current.node.is_silent and (due := current.node.silent_at + self._measure_lag()) > time.monotonic():
+            self._search_at = due
+            return False
         better = self._find_alternative(current)
         was_staying, self._spare = self._spare is not None, better
         if better is None and len(self._targets) == 1:
-            delay = Backoff(CHECK_INTERVAL, MAX_REDIAL_INTERVAL).delay(self._failed_searches)
+            delay = _redial_delay(self._failed_searches)
             self._failed_searches += 1
         else:
             delay = add_jitter(CHECK_INTERVAL, 0.25)
@@ -195,7 +207,8 @@ class NodeChooser:
         if better is None:
             self._withdraw_handover()
             return False
-        self._probes.refresh_state(current)  # a slow node may have responded during the search
+        if not current.node.node_id:  # without heartbeats
+            self._probes.refresh_state(current)  # a slow node may have responded during the search
         if not _is_failing(current) or not self._is_current(current):
             return False
         if self._move_with_session(current, better):
@@ -208,17 +221,40 @@ class NodeChooser:
             )
         return False
 
+    def _measure_lag(self) -> float:
+        """Return the seconds by which this process itself may delay a response; 0 if they are negligible."""
+        started = time.monotonic()
+        lag = LAG_FACTOR * (self._pool.invoke(time.monotonic) - started)
+        return min(lag, CHECK_INTERVAL) if lag > DIAL_STAGGER.initial else 0.0
+
     def _find_alternative(self, current: Connection) -> Connection | None:
         """Return the first suitable candidate. A slow one is put off, since it may be the silent node once more."""
-        slow = []
+        candidates: list[Connection] = []
+        last_dial_at = time.monotonic() + SEARCH_TIMEOUT / 2
+        is_single = len(self._targets) == 1
         for candidate in self._list_candidates(current):
-            if not self._probes.refresh_state(candidate, DIAL_STAGGER):
-                slow.append(candidate)
-            if found := next((one for one in (*slow, candidate) if self._is_alternative(one, current)), None):
+            stagger = DIAL_STAGGER.delay(sum(map(self._probes.is_pending, candidates)) if is_single else 0)
+            candidates.append(candidate)
+            self._probes.refresh_state(candidate, 0.0)
+            stagger += self._measure_lag()
+            if found := self._await_alternative(candidates, current, time.monotonic() + stagger):
                 return found
-        for candidate in slow:
-            self._probes.await_first_response(candidate)
-        return next((one for one in slow if self._is_alternative(one, current)), None)
+            if is_single and time.monotonic() >= last_dial_at:
+                break
+        # The connections to other addresses stay open, so the next search can continue with them.
+        timeout = SEARCH_TIMEOUT if is_single else PROBE_TIMEOUT
+        return self._await_alternative(candidates, current, time.monotonic() + timeout)
+
+    def _await_alternative(
+        self, candidates: list[Connection], current: Connection, deadline: float
+    ) -> Connection | None:
+        """Wait until a candidate is suitable, all have responded, or the current node has recovered."""
+        while True:
+            pending = [one for one in candidates if self._probes.is_pending(one)]
+            found = next((one for one in candidates if self._is_alternative(one, current)), None)
+            if found or not pending or not _is_failing(current) or time.monotonic() >= deadline:
+                return found
+            self._probes.await_result(max(deadline - time.monotonic(), 0))
 
     def _list_candidates(self, current: Connection) -> Iterator[Connection]:
         if len(self._targets) > 1:
@@ -228,7 +264,7 @@ class NodeChooser:
             yield self._spare
         for _ in range(1 if self._failed_searches else MAX_DIALS):
             if _is_failing(current) and self._is_current(current):
-                yield self._dial(current.target)
+                yield self._dial(current.target, SEARCH_DOUBLINGS)
 
     def _probe_alternative(self, candidate: Connection, current: Connection) -> bool:
         self._probes.refresh_state(candidate)
@@ -299,25 +335,34 @@ class NodeChooser:
             return
         other = None
         for _ in range(MAX_DIALS):
-            candidate = self._dial(current.target)
-            if self._probe_alternative(candidate, current):
-                other = candidate
-            elif candidate.node.is_same_node(current.node):
+            candidate = self._dial(current.target, SEARCH_DOUBLINGS if self._failed_renewals else 0)
+            self._probes.refresh_state(candidate, SEARCH_TIMEOUT if self._failed_renewals else None)
+            if candidate.node.heard_at == -math.inf:
+                break  # more handshakes would add to an overload
+            if candidate.node.is_same_node(current.node):
+                self._failed_renewals = 0
                 self._pool.adopt_connection(candidate)  # the streams continue on the old connection
                 self._regroup_streams(candidate)
                 return
+            if self._is_alternative(candidate, current):
+                other = candidate
         if other is not None and current.node.is_in_sync:
+            self._failed_renewals = 0
             self._move_everything(current, other, "the connection has reached max_connection_age")
         else:
-            self._renew_at = time.monotonic() + add_jitter(CHECK_INTERVAL)
+            self._renew_at = time.monotonic() + _redial_delay(self._failed_renewals)
+            self._failed_renewals += 1
 
     def _rebalance(self, current: Connection) -> None:
         current.node.should_rebalance = False
+        if any(one.stream.is_pinned for one in self._pool.movable_streams()):
+            return  # both nodes would have this client
         if not current.node.is_in_sync or (target := self._targets.pick_equal_address()) is None:
             return
         candidate = self._dial(target)
         if (
             self._probe_alternative(candidate, current)
+            and candidate.node.node_id  # a node up to 0.5.0 does not report its clients
             and candidate.node.clients < REBALANCE_RATIO * current.node.clients
         ):
             self._move_everything(current, candidate, "another node has fewer clients")
@@ -325,7 +370,8 @@ class NodeChooser:
     def _move_everything(self, old: Connection, new: Connection, cause: str) -> None:
         client_log.info("moving from %s to %s, because %s", _describe(old), _describe(new), cause)
         self._move_calls(new)
-        self._moves.leave_connection(old, cause, PLANNED_MOVE_TIMEOUT)
+        # A node up to 0.5.0 reports no ID, and would not forward a responder's answers to the old node.
+        self._moves.leave_connection(old, cause, PLANNED_MOVE_TIMEOUT, is_planned=bool(new.node.node_id))
 
 
 def is_overload(connection: Connection, failure: Failure, timeout: float) -> bool:
@@ -340,10 +386,14 @@ def should_redial(connection: Connection, failure: Failure) -> bool:
     if not connection.may_be_redialled:
         return False
     if _is_timeout(failure):
-        has_heartbeats = bool(connection.node.node_id) and not connection.node.is_silent
-        return not (has_heartbeats or failure.is_overload)
+        # The monitor replaces a watched connection, and only once another node has responded.
+        return connection.has_outlasted_backoff and not (connection.node.is_watched or failure.is_overload)
     is_rejected_by_node = failure.error.reason not in (None, Reason.NOT_IMPLEMENTED)
     return is_rejected_by_node and failure.effect in (FailureClass.LATER, FailureClass.ELSEWHERE)
+
+
+def _redial_delay(failures: int) -> float:
+    return Backoff(CHECK_INTERVAL, MAX_REDIAL_INTERVAL).delay(failures)
 
 
 def _is_timeout(failure: Failure) -> bool:

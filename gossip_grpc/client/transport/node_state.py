@@ -18,6 +18,9 @@ from gossip_grpc.gen.gossip.v1.cluster_pb2 import ClusterServiceWatchNodeRespons
 
 HEALTH_REQUEST = health_pb2.HealthCheckRequest()
 
+MAX_PATIENCE, PATIENCE_DECAY = 8.0, 0.9
+"""The most seconds that a client adds to its node's timeout, and the share of them that remains after a heartbeat."""
+
 _PARTITIONED = (SyncStatus.ISOLATED, SyncStatus.MINORITY, SyncStatus.GAVE_UP)
 
 
@@ -35,6 +38,7 @@ class NodeState:
         has_watch_method: False once the node has rejected WatchNode, as releases up to 0.5.0 do.
         heard_at: when the last report arrived.
         silent_at: from when the node counts as unresponsive.
+        patience: seconds added to the timeout after a late heartbeat, so that an overload causes few searches.
         partitioned_at: since when the node has been reporting that it is partitioned.
     """
 
@@ -47,12 +51,23 @@ class NodeState:
     has_watch_method: bool = True
     heard_at: float = -math.inf
     silent_at: float = math.inf
+    patience: float = 0.0
     partitioned_at: float = math.inf
 
     @property
     def is_silent(self) -> bool:
         """Whether a report is overdue, although the connection has not failed."""
         return time.monotonic() >= self.silent_at
+
+    @property
+    def has_missed_heartbeat(self) -> bool:
+        """Whether the node is silent after having sent heartbeats."""
+        return bool(self.node_id) and self.is_silent
+
+    @property
+    def is_watched(self) -> bool:
+        """Whether the node has sent heartbeats, or the first one is not yet overdue."""
+        return bool(self.node_id) or time.monotonic() < self.silent_at < math.inf
 
     @property
     def is_partitioned(self) -> bool:
@@ -71,13 +86,16 @@ class NodeState:
     def on_heartbeat(self, response: ClusterServiceWatchNodeResponse) -> bool:
         """Record a response of WatchNode. Returns whether it may change the choice of the node."""
         before = self.sync, self.is_expiring, self.should_rebalance
+        if self.has_missed_heartbeat:
+            self.patience = min(2 * (time.monotonic() - self.heard_at), MAX_PATIENCE)
+        self.patience *= PATIENCE_DECAY
         self.node_id = response.node_id
         self.clients = response.clients
         self.is_full = response.free_watch_slots == 0
         self.is_expiring |= response.should_reconnect
         self.should_rebalance |= response.should_rebalance
         sync = read_sync_status(response.sync_status) if response.is_ready else ""
-        self.on_report(sync, timeout=read_seconds(response.timeout))
+        self.on_report(sync, timeout=read_seconds(response.timeout) + self.patience)
         return before != (self.sync, self.is_expiring, self.should_rebalance)
 
     def on_report(self, sync: str, *, timeout: float = math.inf) -> None:
@@ -111,6 +129,7 @@ def read_health_error(address: str, error: Any, timeout: float) -> Failure | Non
         return None
     return replace(
         unreachable_failure(address, failure.problem),
+        retry_after=0.0 if failure.is_slow_handshake else None,
         was_closed=failure.was_closed,
         is_slow_handshake=failure.is_slow_handshake,
     )

@@ -31,10 +31,14 @@ from gossip_grpc.security import Credentials, tls
 T = TypeVar("T")
 
 CONNECT_TIMEOUTS = Backoff(2.0, 16.0, jitter=0.0)
-"""The timeout of a connection attempt, which doubles after each TLS handshake that was too slow.
+"""The timeout of a connection attempt, which grows while handshakes are too slow: 2, 2, 8, 8, then 16 seconds.
 
 If a fleet that connects at once gave up and redialled every two seconds, its node would complete no handshake at all.
+Each timeout is tried twice, because a proxy may just have chosen a hung node.
 """
+
+REDIAL_MARGIN = 1.25
+"""The multiple of its connect timeout for which a channel is kept, so that gRPC can first report a slow handshake."""
 
 OnResponse: TypeAlias = Callable[[Any], object]
 OnEnd: TypeAlias = Callable[[Any], object]
@@ -67,7 +71,12 @@ class Connection:
     @property
     def may_be_redialled(self) -> bool:
         """Whether the channel has had its time to connect. This also limits a client's rate of TLS handshakes."""
-        return time.monotonic() >= self.opened_at + self.connect_timeout
+        return time.monotonic() >= self.opened_at + REDIAL_MARGIN * self.connect_timeout
+
+    @property
+    def has_outlasted_backoff(self) -> bool:
+        """Whether the channel is older than a period that doubles with the consecutive failures of its address."""
+        return time.monotonic() >= self.opened_at + CONNECT_TIMEOUTS.delay(self.target.failures)
 
 
 @dataclass(eq=False, slots=True)
@@ -79,6 +88,7 @@ class OpenStream:
         cancel: cancels the call, from any thread.
         move_cause: why `move_away` has cancelled the call; empty if it has not.
         overlap: ends the duplicate call that keeps a registration alive during a move.
+        has_duplicate: whether that call has been opened.
     """
 
     stream: Stream[Any]
@@ -87,6 +97,7 @@ class OpenStream:
     cancel: Callable[[], object]
     move_cause: str = ""
     overlap: CancelToken = field(default_factory=CancelToken)
+    has_duplicate: bool = False
 
     def move_away(self, cause: str) -> None:
         """Cancel the call, so that the stream resumes over the current connection. Any thread may call this."""
@@ -132,15 +143,16 @@ class ConnectionPool(ABC):
         # If threads race, the first wins, and the other channels never connect.
         return self._connections.setdefault(target, self.open_connection(target))
 
-    def open_connection(self, target: Target) -> Connection:
-        """Open another connection, which gets no calls unless it is adopted."""
+    def open_connection(self, target: Target, doublings: int = 0) -> Connection:
+        """Open another connection, which gets no calls unless it is adopted. `doublings` extends its timeout."""
         self.close_unused()
         connector, settings = self.connector, self.connector.settings_for(target)
-        connect_timeout = CONNECT_TIMEOUTS.delay(target.slow_handshakes)
+        doublings = max(doublings, 2 * (target.slow_handshakes // 2))
+        connect_timeout = CONNECT_TIMEOUTS.delay(doublings)
         if connector.user_channel is None:
             use_grpc()
             options: dict[str, int | str] = dict(connections.OPTIONS)
-            if target.slow_handshakes:
+            if doublings:
                 options["grpc.min_reconnect_backoff_ms"] = round(1000 * connect_timeout)
             if settings.resolved:
                 options["grpc.default_authority"] = target.address
@@ -179,7 +191,9 @@ class ConnectionPool(ABC):
 
     def on_slow_handshake(self, connection: Connection) -> None:
         """Replace a connection by one that waits longer for its node."""
-        if self._connections.get(connection.target) is connection:
+        if connection.node.has_missed_heartbeat:
+            return  # the monitor is already dialling
+        if self._connections.get(connection.target) is connection and self.connector.user_channel is None:
             connection.target.slow_handshakes += 1
             self.discard_connection(connection)
 

@@ -10,7 +10,9 @@ import math
 import sys
 import time
 from collections.abc import Callable, Collection
+from contextlib import suppress
 from dataclasses import dataclass, field
+from queue import Empty, SimpleQueue
 from typing import Any
 
 import grpc
@@ -21,7 +23,7 @@ from gossip_grpc.client.results import Status
 from gossip_grpc.client.transport.backoff import add_jitter
 from gossip_grpc.client.transport.connector import diagnose_failure
 from gossip_grpc.client.transport.failover import PROBE_TIMEOUT
-from gossip_grpc.client.transport.failures import failure_of
+from gossip_grpc.client.transport.failures import Failure, failure_of
 from gossip_grpc.client.transport.node_state import HEALTH_REQUEST, read_health, read_health_error
 from gossip_grpc.client.transport.pool import Connection, ConnectionPool
 from gossip_grpc.client.transport.retries import ENDS_CALLS, FailureClass
@@ -29,6 +31,7 @@ from gossip_grpc.common.responses import CLUSTER, is_empty
 from gossip_grpc.gen.gossip.v1.cluster_pb2 import ClusterServiceWatchNodeRequest
 from gossip_grpc.gen.gossip.v1.cluster_pb2_grpc import ClusterServiceStub
 from gossip_grpc.runtime.fork_safety import has_green_threads
+from gossip_grpc.runtime.green_threads import create_queue
 
 FIRST_RESPONSE_TIMEOUT = 10.0
 """Seconds before a node that has not answered WatchNode counts as silent. New calls queue while a fleet connects."""
@@ -40,6 +43,7 @@ class _Probe:
 
     repeat_at: float
     is_rejected: bool = False  # by a node without WatchNode, so that a health check must follow
+    is_slow_handshake: bool = False
     started_at: float = field(default_factory=time.monotonic)
     answered: CancelToken = field(default_factory=CancelToken)
     ended: CancelToken = field(default_factory=CancelToken)
@@ -58,6 +62,7 @@ class NodeProbes:
         self, pool: ConnectionPool, interval: float, on_change: Callable[[], object], *, can_rebalance: bool
     ) -> None:
         self._pool = pool
+        self._results: SimpleQueue[None] = create_queue()
         self._interval = interval
         self._on_change = on_change
         self._request = ClusterServiceWatchNodeRequest(can_rebalance=can_rebalance)
@@ -69,6 +74,8 @@ class NodeProbes:
             self.stop_probe(connection)
         for connection in connections:
             probe = self._probes.get(connection)
+            if probe is not None and probe.is_slow_handshake:
+                self._pool.on_slow_handshake(connection)
             if probe is None or (probe.ended.is_set and time.monotonic() >= probe.repeat_at):
                 self._start_probe(connection)
 
@@ -77,22 +84,29 @@ class NodeProbes:
         if (probe := self._probes.pop(connection, None)) is not None:
             probe.ended.cancel()
 
-    def refresh_state(self, connection: Connection, max_wait: float = math.inf) -> bool:
-        """Bring a connection's state up to date. Returns False if the probe has no result yet."""
+    def refresh_state(self, connection: Connection, timeout: float | None = None) -> bool:
+        """Bring a connection's state up to date. Returns False if the probe has no result within its timeout."""
         probe = self._probes.get(connection)
         if probe is None or probe.ended.is_set:
             probe = self._start_probe(connection)
         if not probe.ended.is_set:
-            probe.answered.wait(max(min(probe.started_at + PROBE_TIMEOUT - time.monotonic(), max_wait), 0))
+            deadline = probe.started_at + (PROBE_TIMEOUT if timeout is None else timeout)
+            probe.answered.wait(max(deadline - time.monotonic(), 0))
         if probe.is_rejected:
             self._start_probe(connection)
         return probe.answered.is_set or probe.ended.is_set
 
-    def await_first_response(self, connection: Connection) -> None:
-        """Give a probe that `refresh_state` has left without a result the rest of its timeout."""
+    def is_pending(self, connection: Connection) -> bool:
+        """Whether a probe that `refresh_state` has started still has no result."""
         probe = self._probes[connection]
-        if not probe.ended.is_set or probe.is_rejected:
-            self.refresh_state(connection)
+        if probe.is_rejected:
+            probe = self._start_probe(connection)
+        return not (probe.answered.is_set or probe.ended.is_set)
+
+    def await_result(self, timeout: float) -> None:
+        """Wait until any probe gets a response or ends. This may return early."""
+        with suppress(Empty):
+            self._results.get(timeout=timeout)
 
     def fetch_status(self, connection: Connection) -> Status | None:
         """Return the status of a connection's node; None if the call fails."""
@@ -111,6 +125,11 @@ class NodeProbes:
             check_health(self._pool, connection)
         return probe
 
+    def _announce_result(self, probe: _Probe) -> None:
+        probe.answered.cancel()
+        if self._results.empty():
+            self._results.put(None)
+
     def _watch_node(self, connection: Connection, probe: _Probe) -> None:
         node, address = connection.node, connection.target.address  # the callbacks must not keep the connection open
 
@@ -119,16 +138,21 @@ class NodeProbes:
                 return
             if node.on_heartbeat(response):
                 self._on_change()
-            probe.answered.cancel()
+            self._announce_result(probe)
 
         def on_end(error: Any) -> None:
             if not probe.ended.is_set:
-                node.on_disconnect()
-                if error is not None and _is_rejection(error, address):
+                if not node.has_missed_heartbeat:  # gRPC's ping timeout must not end the search for another node
+                    node.on_disconnect()
+                failure = None if error is None else failure_of(error, address=address, timeout=math.inf)
+                probe.is_slow_handshake = failure is not None and failure.is_slow_handshake
+                if failure is not None and _is_rejection(failure):
                     node.has_watch_method = False
                     probe.is_rejected, probe.repeat_at = True, -math.inf
                 probe.ended.cancel()
-            probe.answered.cancel()
+                if probe.is_slow_handshake:
+                    self._on_change()
+            self._announce_result(probe)
 
         node.on_disconnect()
         node.silent_at = time.monotonic() + connection.connect_timeout + FIRST_RESPONSE_TIMEOUT
@@ -149,7 +173,9 @@ def check_health(pool: ConnectionPool, connection: Connection) -> bool:
             node.silent_at = time.monotonic()
         else:
             node.on_disconnect()
-        if not failure.was_closed and connector.needs_diagnosis(target, failure):
+        if failure.is_slow_handshake:
+            pool.on_slow_handshake(connection)
+        elif not failure.was_closed and connector.needs_diagnosis(target, failure):
             diagnose_failure(target, failure, PROBE_TIMEOUT)
         return False
     metadata = dict(trailers)
@@ -162,9 +188,8 @@ def check_health(pool: ConnectionPool, connection: Connection) -> bool:
     return True
 
 
-def _is_rejection(error: Any, address: str) -> bool:
-    effect = failure_of(error, address=address, timeout=math.inf).effect
-    return effect is FailureClass.ELSEWHERE or effect in ENDS_CALLS
+def _is_rejection(failure: Failure) -> bool:
+    return failure.effect is FailureClass.ELSEWHERE or failure.effect in ENDS_CALLS
 
 
 def _can_wait_in_grpc() -> bool:
