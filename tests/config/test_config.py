@@ -295,7 +295,7 @@ BAD_TEXT: list[tuple[str, str, str]] = [
     ("tags", "k=\udcff", "not printable"),
     ("tags", '{"k": ', "it is not a valid JSON object"),
     ("max_watchers", "-1", "an integer from 0 to 100000"),
-    ("failover_grace", "-1", "a duration"),
+    ("failover_grace", "-1", "a number from 0 to 3600 seconds"),
     ("max_watchers", "100001", "an integer from 0 to 100000"),
     ("max_watchers", "3.0", "an integer from 0 to 100000"),
     ("max_watchers", "many", "an integer from 0 to 100000"),
