@@ -27,9 +27,6 @@ MAX_MESSAGE_BYTES = 4 << 20
 MAX_ORIGINS_PER_CHUNK = 1_000
 """The most origins of a delta's snapshot in one message, which then takes about 10 ms to decode."""
 
-MIN_BULK_RECORDS = 100_000
-"""The size from which a delta has larger chunks. They save a quarter of a join, but delay other work for longer."""
-
 _SELECTED_RECORDS = 4_000
 """The records that `Delta.select_needed` examines in one step."""
 
@@ -262,14 +259,13 @@ def encode_delta(delta: Delta, chunk_bytes: int) -> Iterator[peer_pb2.Delta]:
 
 def _encode_chunks(delta: Delta, chunk_bytes: int) -> Iterator[peer_pb2.Delta]:
     """Encode a delta's current records, and then its superseded ones."""
-    is_bulk = len(delta.records) >= MIN_BULK_RECORDS
     for begin in range(0, len(delta.records), _SELECTED_RECORDS):
         records = delta.records[begin : begin + _SELECTED_RECORDS]
         if delta.select_needed is not None:
             records = delta.select_needed(records)
         if not records:
             yield peer_pb2.Delta()  # the sender serves other calls only between chunks
-        for chunk, batch in batch_records(records, chunk_bytes, is_bulk=is_bulk):
+        for chunk, batch in batch_records(records, chunk_bytes):
             _add_times(chunk, batch, delta)
             yield chunk
     for layer in split_by_slot(delta.superseded):

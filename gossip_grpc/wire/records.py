@@ -59,9 +59,6 @@ from gossip_grpc.wire.common import decode_origin, encode_origin, malformed_erro
 MAX_CHUNK_RECORDS = 250
 """The most records sent per chunk. Merging them takes a few milliseconds, after which other tasks can run."""
 
-BULK_VALUES_PER_RECORD = 4
-"""How many plain values count as one record in a bulk transfer, where nearly all of them are new to the receiver."""
-
 BATCHED_SHARES_PER_RECORD = 8
 """How many shares of a batch take as long to merge as one record."""
 
@@ -91,16 +88,13 @@ def encode_records(records: Iterable[Record], chunk_bytes: int) -> Iterator[peer
     return (chunk for chunk, _ in batch_records(records, chunk_bytes))
 
 
-def batch_records(
-    records: Iterable[Record], chunk_bytes: int, *, is_bulk: bool = False
-) -> Iterator[tuple[peer_pb2.Delta, list[Record]]]:
+def batch_records(records: Iterable[Record], chunk_bytes: int) -> Iterator[tuple[peer_pb2.Delta, list[Record]]]:
     """Like `encode_records`, but also yield each chunk's records that are not plain values."""
-    value_weight = 1 / BULK_VALUES_PER_RECORD if is_bulk else 1
-    chunk = _ChunkBuilder(value_weight)
+    chunk = _ChunkBuilder()
     for record in records:
         if chunk.add(record) >= chunk_bytes or chunk.count >= MAX_CHUNK_RECORDS:
             yield chunk.build(), chunk.listed
-            chunk = _ChunkBuilder(value_weight)
+            chunk = _ChunkBuilder()
     if chunk.count:
         yield chunk.build(), chunk.listed
 
@@ -156,11 +150,10 @@ def decode_records(message: peer_pb2.Delta, path: str) -> list[Record]:
 class _ChunkBuilder:
     """Builds one chunk: its origin table and its records. Do not add records after `build`."""
 
-    __slots__ = ("_data", "_message", "_table", "_texts", "_value_weight", "count", "listed", "size")
+    __slots__ = ("_data", "_message", "_table", "_texts", "count", "listed", "size")
 
-    def __init__(self, value_weight: float) -> None:
-        self.count = 0.0  # weighted by the time to merge
-        self._value_weight = value_weight
+    def __init__(self) -> None:
+        self.count = 0  # weighted by the time to merge
         self.listed: list[Record] = []  # the records that are not in columns
         self._message = peer_pb2.Delta()
         self.size = 0  # estimated, in bytes
@@ -172,13 +165,13 @@ class _ChunkBuilder:
         """Add a record; returns the chunk's size so far, estimated in bytes."""
         key, content = record.slot, record.content
         if type(content) is str:
-            self.count += self._value_weight
+            self.count += 1
             self._texts.append(record)
             is_ascii = key.isascii() and content.isascii()
             self.size += (len(key) + len(content) if is_ascii else _size_of(key) + _size_of(content)) + COLUMN_OVERHEAD
             return self.size
         if type(content) is bytes:
-            self.count += self._value_weight
+            self.count += 1
             self._data.append(record)
             self.size += _size_of(key) + len(content) + COLUMN_OVERHEAD
             return self.size

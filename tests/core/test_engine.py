@@ -43,7 +43,7 @@ from gossip_grpc.core.replica.digests import Chunk, Delta, Digest, Strategy
 from gossip_grpc.core.replica.session import Session
 from gossip_grpc.core.replica.store import Store
 from gossip_grpc.core.sync.inbound import MAX_ANNOUNCED_DELTA, TRANSFER_TIMEOUT
-from gossip_grpc.core.sync.scheduler import SESSION_FETCH_INTERVAL, SLOW_LINK_TIMEOUT, TRANSFERS_LOST_EVENT
+from gossip_grpc.core.sync.scheduler import SESSION_FETCH_INTERVAL, TRANSFERS_LOST_EVENT
 from gossip_grpc.core.writing.writes import PutEntry
 from gossip_grpc.errors import LimitError, LocalError, NotReadyError, Reason, RemoteError
 from gossip_grpc.wire.digests import decode_delta
@@ -268,20 +268,6 @@ def test_repeatedly_lost_transfers_are_logged_once() -> None:
             if isinstance(effect, Notice) and effect.event == TRANSFERS_LOST_EVENT
         ]
     assert said == [(2, Notice(TRANSFERS_LOST_EVENT, "warning", {"peer": "b", "error": "silence"}))]
-
-
-def test_chunks_get_more_time_after_repeatedly_lost_transfers() -> None:
-    engine = new_engine(has_seeds=True)
-    engine.membership.set_seeds(["b:1"])
-    is_extended = []
-    for second in range(5):
-        engine.tick(float(second))
-        (call,) = calls(engine)
-        engine.on_pull_reply(call, B, "b:1", PullReply(digest=Digest(Coverage({B: 1}))), float(second))
-        (fetch,) = calls(engine)
-        engine.on_failure(fetch, "silence", float(second))
-        is_extended.append(fetch.timeout == SLOW_LINK_TIMEOUT)
-    assert is_extended == [False, False, False, True, True]
 
 
 def test_a_node_keeps_waiting_while_a_seed_responds_without_syncing() -> None:

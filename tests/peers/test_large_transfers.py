@@ -17,7 +17,7 @@ from gossip_grpc.core.members.membership import Peer
 from gossip_grpc.core.messages import Call, PullRequest, PushRequest, Round
 from gossip_grpc.core.model.limits import Limits
 from gossip_grpc.core.model.records import Kind, Member, Origin, Receipt, Record
-from gossip_grpc.core.replica.digests import Delta, Digest
+from gossip_grpc.core.replica.digests import Digest
 from gossip_grpc.core.replica.store import Store
 from gossip_grpc.gen.gossip.v1 import peer_pb2
 from gossip_grpc.peers.protocol import PeerProtocol
@@ -134,15 +134,6 @@ def test_a_transfer_interrupted_before_its_last_chunk_covers_only_received_recor
     origin = there.engine.store.origin
     assert here.engine.store.coverage.sequence(origin) < there.engine.store.coverage.sequence(origin)
     assert digest.coverage.sequence(origin) == 0
-
-
-@pytest.mark.parametrize(
-    ("count", "value", "expected"), [(2_000, "v", 250), (100_000, "v", 1_000), (100_000, None, 250)]
-)
-def test_only_the_plain_values_of_a_large_delta_get_larger_chunks(count: int, value: str | None, expected: int) -> None:
-    delta = Delta(Digest(), Digest(), records=[samples.register("k", value)] * count)
-    chunk = next(encode_delta(delta, Limits().chunk_bytes))
-    assert len(chunk.columns.keys) + len(chunk.registers) == expected
 
 
 def test_a_sender_skips_spent_receipts_in_several_steps() -> None:

@@ -281,7 +281,7 @@ def test_chunks_have_the_requested_size_give_or_take_a_record(seed: int) -> None
 
 @given(st.lists(records, min_size=1, max_size=5, unique_by=slot), st.integers(1, 2**42))
 def test_a_chunk_is_never_larger_than_estimated(sent: list[Record], largest: int) -> None:
-    encoder = _ChunkBuilder(value_weight=1)
+    encoder = _ChunkBuilder()
     for record in sent:
         record.sequence, record.clock = min(record.sequence, largest), min(record.clock, largest)
         record.origin = Origin(record.origin.node_id, min(record.origin.generation, largest))

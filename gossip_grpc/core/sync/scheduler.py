@@ -101,9 +101,6 @@ MAX_RECENT_PEERS = 8
 WARN_AFTER_LOST_TRANSFERS = 3
 """Consecutive failed pulls or pushes after which a warning is logged."""
 
-SLOW_LINK_TIMEOUT = 20.0
-"""Seconds that each chunk may take from then on, because the link may be too slow for the usual timeout."""
-
 SESSION_FETCH_INTERVAL = 0.2
 """Minimum seconds between rounds with the same peer on behalf of waiting sessions."""
 
@@ -500,8 +497,6 @@ class Scheduler:
             self._finish_round(current, current.peer.node_id or current.peer.address, now)
         else:
             call.timeout = current.timeout
-            if self._lost_transfers >= WARN_AFTER_LOST_TRANSFERS:
-                call.timeout = max(call.timeout or 0.0, SLOW_LINK_TIMEOUT)
             self._outbox.add(call)
 
     def _report_synced(self, current: Round, name: str, now: float) -> None:
