@@ -27,7 +27,8 @@ async def test_a_rolling_upgrade_under_rate_limit_traffic_loses_no_hit(tmp_path)
             assert await nodes[number].wait() == 0
         flags = [f"--node-id=n{number}", f"--data-dir={tmp_path}/n{number}", f"--peer-listen={peers[number]}"]
         flags += ["--client-listen=127.0.0.1:0", *(f"--join={peers[other]}" for other in nodes if other != number)]
-        node = await NodeProcess.start(*flags, listen=False, command=("env", "-C", str(tmp_path)) if is_old else ())
+        old_command = "env", "-u", "GOSSIP_BATCH_AFTER", "-C", str(tmp_path)  # that release rejects the variable
+        node = await NodeProcess.start(*flags, listen=False, command=old_command if is_old else ())
         stack.push_async_callback(node.close)
         if nodes:
             await node.wait_for_log("ready")
