@@ -16,8 +16,13 @@ from typing import Any
 
 from gossip_grpc.platforms.signals import variables_for
 
-CAN_POLL_PIPES = sys.platform != "win32"
-"""Whether a pipe can be read and written without blocking."""
+
+def try_unblock_pipe(descriptor: int) -> bool:
+    """Make a pipe's reads or writes non-blocking. Returns False where that is impossible."""
+    if sys.platform == "win32":
+        return False
+    os.set_blocking(descriptor, False)
+    return True
 
 
 def split_command(line: str) -> list[str]:

@@ -22,7 +22,7 @@ from pathlib import Path
 from typing import Any
 
 from gossip_grpc.config import Config
-from gossip_grpc.platforms.children import CAN_POLL_PIPES, start_in_group
+from gossip_grpc.platforms.children import start_in_group, try_unblock_pipe
 from gossip_grpc.runtime.process import current_process
 
 NODE_PROGRAM = "gossip_grpc.integrations.host"
@@ -70,9 +70,8 @@ def _build_command() -> list[str]:
 
 def _forward_log(pipe: int) -> str:
     """Log the child's records so far. Returns the cause of its failure, if that is among them."""
-    if not CAN_POLL_PIPES:
+    if not try_unblock_pipe(pipe):
         return ""
-    os.set_blocking(pipe, False)
     failure = ""
     for line in (FileIO(pipe, closefd=False).read() or b"").splitlines():
         with suppress(ValueError, TypeError):  # a full pipe may cut a line short
