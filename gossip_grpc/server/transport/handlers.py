@@ -21,6 +21,7 @@ from gossip_grpc.errors import LocalError, ProtocolError
 from gossip_grpc.server.access.admission import MAX_UNREAD_LARGE_RESPONSES, SMALL_MESSAGE_BYTES, AdmissionControl
 from gossip_grpc.server.methods import Caller, MethodTable, RpcMethod, client_of, slow_consumer_error
 from gossip_grpc.server.transport.statuses import STATUS, status_of
+from gossip_grpc.server.transport.write_turns import WriteTurns
 
 MIN_KEEPALIVE_INTERVAL, MAX_KEEPALIVE_INTERVAL = 1.0, 3600.0
 """Range of the keepalive interval that a caller may request, in seconds."""
@@ -56,6 +57,7 @@ class Handlers(grpc.GenericRpcHandler):
         self._stats = stats or GossipStats()
         self._identify_client = client
         self._write_deadlines = _WriteDeadlines(patience)
+        self._write_turns = WriteTurns()
         self._cluster = cluster
         self._admission = AdmissionControl()
         self._handlers = {method.name: self._build_handler(method) for method in methods}
@@ -120,6 +122,7 @@ class Handlers(grpc.GenericRpcHandler):
                 timeout,
             ):
                 async for response in responses:
+                    await self._write_turns.take_turn()
                     data = response.SerializeToString()
                     self._stats.bytes_sent += len(data)
                     deadlines.start_write(timeout)
