@@ -27,6 +27,7 @@ def install_current_package(release: Path) -> None:
     shutil.copy(ROOT / "tests/ports.py", release / "tests")
     for path in release.glob("tests/*.py"):  # the tests themselves may import private modules
         text = path.read_text().replace("gossip_grpc.server.servers", "gossip_grpc.server.transport.listeners")
+        text = text.replace("gossip_grpc.client.limiter.limiter", "gossip_grpc.limiter.node.backends")
         path.write_text(text.replace("gossip_grpc.wire.clients", "gossip_grpc.wire.common"))
     # These two use internal names, and none of the selected tests calls them.
     (release / "tests/slow_gossip.py").write_text("")
