@@ -35,6 +35,12 @@ MAX_INSTANCES = 10_000
 RECONNECT_GRACE_PERIOD = 10.0
 """Seconds that clients have to register again after their node restarts from its disk, or sends them away."""
 
+MOVE_CHECK_INTERVAL = 0.5
+"""Seconds between checks whether the client of a restored instance has registered it at another node."""
+
+MOVE_OVERLAP = 2.0
+"""Seconds for which both records then exist, so that no third node sees the removal before the new registration."""
+
 UNSAVED_TICKS = 2**20
 """Clock ticks (about a second of a hybrid clock) that a node with instances skips if it cannot sync after a crash.
 
@@ -239,7 +245,7 @@ class Registry:
         store, key = self._engine.store, record.slot
         instance = instances.instance_of(store, record)
         # If its client has moved to another node, a write here would be newer and hide that registration.
-        if instance is None or instances.find_at_other_node(store, key) is not None:
+        if instance is None or self._is_at_live_node(key):
             self._write_with_retry(key)
             return
         stored = instances.stored_instance(record)
@@ -249,7 +255,7 @@ class Registry:
             return
         asked = stored.stored_check if stored.HasField("stored_check") else None
         is_checked = stored.stored_is_checked or asked is not None
-        seconds = instance.ttl.seconds or RECONNECT_GRACE_PERIOD
+        seconds = instance.ttl.seconds or max(RECONNECT_GRACE_PERIOD, store.leases.grace.minimum_of(record))
         verdict = CheckState(healthy=instance.health == instances.HEALTHY, cause=instance.cause)
         if former is not None and verdict.healthy and (is_checked or former.downtime > seconds):
             verdict = CheckState() if is_checked else CheckState(cause=UNCONFIRMED)
@@ -262,11 +268,31 @@ class Registry:
         except LocalError as error:  # a later version may have stored what this one cannot do
             self._driver.background.report_failure("checking services", error, service=instance.service)
         held.claims[holder] = InstanceClaim(held.instance, check, asked)
-        held.set_expiry(seconds, partial(self.release, held, holder))
+        if holder == _TTL_HOLDER:
+            held.set_expiry(seconds, partial(self.release, held, holder))
+        else:
+            self._keep_until_moved(held, self._driver.now() + seconds)
         if check is not None:
             self._merge_claims(held)
         if former is not None:
             self._write_with_retry(key)
+
+    def _keep_until_moved(self, held: LocalInstance, deadline: float) -> None:
+        """Keep a restored instance until its client has registered it anywhere, but at most until the deadline.
+
+        A leftover would count as a registration when the client's new node restarts, and would then expire.
+        """
+        left = deadline - self._driver.now()
+        if left <= 0 or self._is_at_live_node(held.key):
+            held.set_expiry(min(left, MOVE_OVERLAP), partial(self.release, held, _RECONNECT_HOLDER))
+        elif _RECONNECT_HOLDER in held.claims:
+            held.set_expiry(min(left, MOVE_CHECK_INTERVAL), partial(self._keep_until_moved, held, deadline))
+
+    def _is_at_live_node(self, key: str) -> bool:
+        """Whether another node holds an instance, and not merely in the grace period after that node's loss."""
+        store = self._engine.store
+        other = instances.find_at_other_node(store, key)
+        return other is not None and other.node_id not in store.leases.down
 
     def register(self, claim: InstanceClaim, holder: object = _TTL_HOLDER, ttl: float = 0.0) -> LocalInstance:
         """Add or replace a holder's claim on an instance. Without a `ttl`, the holder must call `release`.

@@ -136,3 +136,20 @@ async def test_only_an_instance_on_another_machine_outlives_its_node(grace, surv
         await read_until(call, lambda response: len(response.instances) == 2)
         await nodes[1].stop()
         assert [one.port for one in (await call.read()).instances] == survivors
+
+
+async def test_a_restarted_node_keeps_a_remote_instance_until_its_client_has_moved(node, tmp_path, monkeypatch):
+    monkeypatch.setattr("gossip_grpc.discovery.registry.RECONNECT_GRACE_PERIOD", 0)
+    settings = config("b", node, data_dir=str(tmp_path), failover_grace=3600)
+    hold = discovery_pb2.DiscoveryServiceHoldRequest(registration={"service": "web", "address": "192.0.2.1", "port": 1})
+    async with Node(settings) as first, connect(first) as there:
+        await first.wait_ready()
+        call = there.discovery.Hold(hold)
+        await call.read()
+        await first.stop()
+    async with Node(settings) as restarted, connect(node) as here:
+        await agree(node, restarted)
+        assert [one.node_id for one in await node.resolve("web")] == ["b"]
+        call = here.discovery.Hold(hold)
+        await call.read()
+        await until(lambda: not len(restarted.registry))
