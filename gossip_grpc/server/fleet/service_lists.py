@@ -26,8 +26,8 @@ from gossip_grpc.gen.gossip.v1.discovery_pb2 import (
 from gossip_grpc.server.running_node import RunningNode
 from gossip_grpc.watch.wakeups import Wakeups
 
-MIN_PAUSE, MAX_PAUSE = 0.05, 0.5
-PAUSE_PER_INSTANCE = PAUSE_PER_WATCHER = 0.0005
+MIN_PAUSE, MAX_PAUSE = 0.05, 0.75
+PAUSE_PER_INSTANCE, PAUSE_PER_WATCHER = 0.0005, 0.0007
 """Seconds between two updates of a list. All watchers of the node count, because many lists may change at once."""
 
 MOVE_DELAY_PER_WATCHER, MAX_MOVE_DELAY = 0.003, 5.0
@@ -45,6 +45,14 @@ class _Selection(NamedTuple):
     include_unhealthy: bool
 
 
+class _Delta(NamedTuple):
+    """A response, and the properties that would be slow to read from it for each watcher."""
+
+    response: DiscoveryServiceWatchResponse
+    has_changes: bool
+    size: int
+
+
 @dataclass(slots=True, eq=False)
 class _ListVersion:
     """One state of a list.
@@ -59,7 +67,7 @@ class _ListVersion:
     urgent_number: int
     instances: dict[str, Instance]
     sync_status: SyncStatus
-    deltas: dict[int, DiscoveryServiceWatchResponse] = field(default_factory=dict)
+    deltas: dict[int, _Delta] = field(default_factory=dict)
 
 
 class _SharedList:
@@ -194,10 +202,10 @@ class ServiceWatches:
         if sent is not None:
             delta = self._find_delta(sent, version)
             has_sync_news = request.report_sync and version.sync_status is not sent.sync_status
-            if not (delta.instances or delta.removed or has_sync_news):
+            if not (delta.has_changes or has_sync_news):
                 return
-            if request.allow_deltas and delta.ByteSize() <= instances.MAX_RESPONSE_BYTES:
-                yield delta
+            if request.allow_deltas and delta.size <= instances.MAX_RESPONSE_BYTES:
+                yield delta.response
                 return
         if request.allow_deltas:
             found, ranks = list(version.instances.values()), self._rank_zones(version)
@@ -207,17 +215,19 @@ class ServiceWatches:
         common = DiscoveryServiceWatchResponse(sync=self._node.encode_sync_state(), zone_ranks=ranks)
         yield from _encode_parts(found, common, allow_parts=request.allow_parts or request.allow_deltas)
 
-    def _find_delta(self, old: _ListVersion, new: _ListVersion) -> DiscoveryServiceWatchResponse:
+    def _find_delta(self, old: _ListVersion, new: _ListVersion) -> _Delta:
         if (delta := new.deltas.get(old.number)) is None:
             if len(new.deltas) >= MAX_CACHED_DELTAS:
                 new.deltas.clear()
-            delta = new.deltas[old.number] = DiscoveryServiceWatchResponse(
+            response = DiscoveryServiceWatchResponse(
                 is_delta=True,
                 instances=[one for name, one in new.instances.items() if not _is_same(old.instances.get(name), one)],
                 removed=[one for name, one in old.instances.items() if name not in new.instances],
                 zone_ranks=self._rank_zones(new),
                 sync=self._node.encode_sync_state(),
             )
+            has_changes = bool(response.instances or response.removed)
+            delta = new.deltas[old.number] = _Delta(response, has_changes, response.ByteSize())
         return delta
 
     def _rank_zones(self, version: _ListVersion) -> dict[str, int]:
