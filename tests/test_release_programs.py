@@ -33,6 +33,19 @@ RESULTS = {
     "long_forked_job_exits": ("", 1_500),
 }
 
+OUTPUTS = {
+    # What each program of release_check/clients.py prints.
+    "stock_watch_gets_one_key_per_message": ["a", "b", "", "c", "d"],
+    "stock_watch_gets_whole_service_lists": [[1], [1, 2], [1]],
+    "watch_gets_every_write_of_a_burst": True,
+    "watch_continues_past_the_connection_age": {"put"},
+    "local_instance_vanishes_with_its_node": True,
+    "closed_client_leaves_no_task": 1,
+    "open_client_does_not_delay_the_exit": [],
+    "stubborn_handler_is_killed": "killed",
+    "lone_host_does_not_wait_for_others": 5,
+}
+
 WRONG_RESULTS = {}
 """The programs for which a release may give a wrong result. docs/upgrades.md lists the corrections."""
 
@@ -47,10 +60,12 @@ def package(request, tmp_path_factory):
 
 
 @asynccontextmanager
-async def start_program(package, *arguments):
-    command = sys.executable, ROOT / "tests/release_check/programs.py", *arguments
+async def start_program(package, *arguments, file="programs.py"):
+    command = sys.executable, ROOT / "tests/release_check" / file, *arguments
     env = os.environ | {"PYTHONPATH": str(package)}
-    process = await asyncio.create_subprocess_exec(*command, env=env, stdin=subprocess.PIPE, stdout=subprocess.PIPE)
+    process = await asyncio.create_subprocess_exec(
+        *command, env=env, cwd=package, stdin=subprocess.PIPE, stdout=subprocess.PIPE
+    )
     try:
         async with asyncio.timeout(DEADLINE):
             yield process
@@ -74,6 +89,14 @@ async def test_a_program_has_its_result_when_it_has_ended(package, name):
             output, _ = await program.communicate()
         count = node.counter.get(name) + node.counter.get(name, window=366 * 86_400)
     compare(package, name, (output.decode().strip(), count), RESULTS[name])
+
+
+@pytest.mark.soak
+@pytest.mark.parametrize("name", OUTPUTS)
+async def test_a_client_behaves_as_in_the_last_release(package, name):
+    async with start_program(package, name, file="clients.py") as program:
+        output, _ = await program.communicate()
+    compare(package, name, output.decode().strip(), str(OUTPUTS[name]))
 
 
 @pytest.mark.soak
