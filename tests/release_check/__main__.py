@@ -17,6 +17,8 @@ from tests.releases import RELEASES, ROOT, install_current_package, unpack
 ISOLATION = ["unshare", "--net", "sh", "-c", 'ip link set lo up && exec "$@"', "sh"]
 """Old tests name default ports and other hosts, so they run in a network that has only loopback."""
 
+HELPER_MODULES = ("tests/nodes.py", "tests/samples.py", "tests/**/fake_node.py", "tests/client/proxy.py")
+
 
 def check_release(version: str, arguments: list[str]) -> bool:
     """Run the tests of one release, and return whether all had their expected results."""
@@ -26,7 +28,7 @@ def check_release(version: str, arguments: list[str]) -> bool:
         unpack(RELEASES[version], folder)
         install_current_package(folder)
         files = [f"tests/{module}.py" for module in PUBLIC_TESTS[version].split()]
-        for file in [*files, *folder.glob("tests/nodes.py"), "tests/samples.py"]:
+        for file in [*files, *(path for pattern in HELPER_MODULES for path in folder.glob(pattern))]:
             source = (folder / file).read_text()
             (folder / file).write_text(rewrite_tests(source, ignore_messages=version in REWORDED_RELEASES))
         shutil.copytree(ROOT / "tests/release_check", folder / "tests/release_check", dirs_exist_ok=True)

@@ -22,6 +22,7 @@ REWORDED_MESSAGES = {
 ADDED_SETTINGS = {
     '"name", SETTINGS)': '"name", [name for name in SETTINGS if name in EXAMPLES])',
     "SETTINGS.items() if setting.flag]": "SETTINGS.items() if setting.flag and name in EXAMPLES]",
+    "SETTINGS.items() if setting.flag}": "SETTINGS.items() if setting.flag and name in EXAMPLES}",
     'set(result.sources.values()) == {f"file': '{result.sources[name] for name in EXAMPLES} == {f"file',
 }
 """A test that loops over all settings has example values only for those of its release."""
@@ -41,6 +42,7 @@ RENAMED_INTERNALS = {
     "streams = method.server_streaming": (
         "if method.name == 'WatchNode': continue\n            streams = method.server_streaming"
     ),
+    "[200, 200, 100, 2, 1]": "[200, 200, 102, 1]",  # small sets share a snapshot chunk, which a watcher cannot see
     "definitions.LOOK_SECONDS": "definitions.FILE_POLL_INTERVAL",
     "definitions.READ_SECONDS": "definitions.FILE_READ_TIMEOUT",
     "registry.RETRY_SECONDS": "registry.WRITE_RETRY_INTERVAL",

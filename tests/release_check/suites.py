@@ -107,7 +107,7 @@ CHANGED_BEHAVIOUR = (
 
 OUTSIDE_THE_POLICY = (
     Difference(
-        "0.4.0",
+        "0.5.0",
         "The test patches the clock of cli/template.py, but runtime/commands.py now enforces the timeout",
         "a_hung_command_is_killed_with_its_children a_command_that_hangs_is_ended_with_all",
     ),
@@ -122,7 +122,7 @@ OUTSIDE_THE_POLICY = (
         "the_reset_time_follows_the_clock",
     ),
     Difference(
-        "0.4.0",
+        "0.5.0",
         "The test expects that no setting or method is ever added",
         """the_table_of_bad_values the_documentation_names_every_setting the_chart_knows
         both_clients_have_the_same""",
