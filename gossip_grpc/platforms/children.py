@@ -17,12 +17,16 @@ from typing import Any
 from gossip_grpc.platforms.signals import variables_for
 
 
-def try_unblock_pipe(descriptor: int) -> bool:
-    """Make a pipe's reads or writes non-blocking. Returns False where that is impossible."""
-    if sys.platform == "win32":
-        return False
-    os.set_blocking(descriptor, False)
-    return True
+def unblock_pipe(descriptor: int) -> None:
+    """Make a pipe's reads or writes non-blocking. A read of an empty pipe then raises an OSError."""
+    if sys.platform == "win32":  # has `os.set_blocking` only since Python 3.12
+        import _winapi
+        import msvcrt
+
+        pipe_nowait = 1
+        _winapi.SetNamedPipeHandleState(msvcrt.get_osfhandle(descriptor), pipe_nowait, None, None)
+    else:
+        os.set_blocking(descriptor, False)
 
 
 def split_command(line: str) -> list[str]:

@@ -15,7 +15,7 @@ from gossip_grpc.errors import ConfigError, GossipError
 from gossip_grpc.integrations.host.node import HostNode
 from gossip_grpc.limiter.host.node_process import FAILURE_LOGGER
 from gossip_grpc.limiter.host.table import HitTable
-from gossip_grpc.platforms.children import try_unblock_pipe
+from gossip_grpc.platforms.children import unblock_pipe
 
 _STDIN, _STDOUT = 0, 1
 
@@ -37,8 +37,8 @@ def _configure_log(level: int) -> None:
     log = logging.getLogger("gossip_grpc")
     log.setLevel(level)
     log.addFilter(_is_relevant)
-    if try_unblock_pipe(_STDOUT):
-        log.addHandler(_HolderLog())
+    unblock_pipe(_STDOUT)
+    log.addHandler(_HolderLog())
 
 
 def main() -> int:

@@ -17,12 +17,12 @@ import subprocess
 import sys
 import threading
 from contextlib import suppress
-from io import FileIO
+from io import DEFAULT_BUFFER_SIZE, FileIO
 from pathlib import Path
 from typing import Any
 
 from gossip_grpc.config import Config
-from gossip_grpc.platforms.children import start_in_group, try_unblock_pipe
+from gossip_grpc.platforms.children import start_in_group, unblock_pipe
 from gossip_grpc.runtime.process import current_process
 
 NODE_PROGRAM = "gossip_grpc.integrations.host"
@@ -45,7 +45,8 @@ def run_node_process(config: Config, directory: Path, stopping: threading.Event)
     pipe = subprocess.PIPE
     child: Any = start_in_group(_build_command(), stdin=pipe, stdout=pipe, env=environment, bufsize=0)
     with child.stdout:
-        with child.stdin, suppress(BrokenPipeError):
+        unblock_pipe(child.stdout.fileno())
+        with child.stdin, suppress(OSError):  # the child has exited: EPIPE, or EINVAL on Windows
             level = logging.getLogger("gossip_grpc").getEffectiveLevel()
             child.stdin.write(pickle.dumps((config, directory, level)))
             while child.poll() is None and not stopping.wait(CHILD_POLL_INTERVAL):
@@ -70,10 +71,11 @@ def _build_command() -> list[str]:
 
 def _forward_log(pipe: int) -> str:
     """Log the child's records so far. Returns the cause of its failure, if that is among them."""
-    if not try_unblock_pipe(pipe):
-        return ""
-    failure = ""
-    for line in (FileIO(pipe, closefd=False).read() or b"").splitlines():
+    failure, output = "", b""
+    with suppress(OSError), FileIO(pipe, closefd=False) as file:  # eventlet's `os.read` would wait for more
+        while part := file.read(DEFAULT_BUFFER_SIZE):
+            output += part
+    for line in output.splitlines():
         with suppress(ValueError, TypeError):  # a full pipe may cut a line short
             name, level, message = json.loads(line)
             if name == FAILURE_LOGGER:
