@@ -35,6 +35,10 @@ INTERNAL_RECORDS = {
 
 RENAMED_INTERNALS = {
     "client.clients.Targets": "client.base.Targets",
+    "integrations.host import holder": "limiter.host import holder",
+    "client.limiter import ledger, reporter": "limiter.node import ledger, reporter",
+    "client.limiter.reporter.time": "limiter.node.reporter.time",
+    "client.limiter.limiter.EXIT_TIMEOUT": "limiter.node.backends.EXIT_TIMEOUT",
     "import breaker, monitor": "import breaker, node_choice as monitor",
     'monitor, "SYNC_CHECK_INTERVAL"': 'monitor, "CHECK_INTERVAL"',
     # The fake proxy and the fake node would take the client's own WatchNode call for a call of the test.

@@ -58,6 +58,11 @@ class Difference(NamedTuple):
 
 CORRECTED_RESULTS = (
     Difference(
+        "0.5.0",
+        "The first call of a new host ignored the hits of other hosts, instead of waiting for them",
+        "no_request_waits_for_an_embedded_node",
+    ),
+    Difference(
         "0.4.0",
         "An embedded hit waited for its node, failed without one, and was lost with the node's database",
         """only_one_request_waits_for_an_embedded the_cluster_key_comes_from_the_uri the_embedded_storage_names_the_fix
