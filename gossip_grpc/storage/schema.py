@@ -398,7 +398,14 @@ class OriginTable:
         sequence, above, floor, context, lost = state
         self._connection.execute(
             "UPDATE origins SET sequence = ?, above = ?, floor = ?, context = ?, lost = ? WHERE id = ?",
-            (pack(sequence), json.dumps(above), pack(floor), pack(context), json.dumps(lost), self.ensure_id(origin)),
+            (
+                pack(sequence),
+                _encode_ranges(above),
+                pack(floor),
+                pack(context),
+                _encode_ranges(lost),
+                self.ensure_id(origin),
+            ),
         )
 
     def read(self) -> dict[Origin, OriginState]:
@@ -544,6 +551,10 @@ def read_records(
     """Yield the stored records, by default in order of origin and sequence."""
     for columns in connection.execute(f"{SELECT_RECORDS} {where}", tuple(values)):
         yield decode_row(columns, offsets, origins.origin_of)
+
+
+def _encode_ranges(ranges: Sequence[tuple[int, int]]) -> str:
+    return json.dumps(ranges, check_circular=False, separators=(",", ":"))  # a joining node may have a million
 
 
 def _decode_ranges(text: str) -> tuple[tuple[int, int], ...]:
