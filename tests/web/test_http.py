@@ -330,8 +330,8 @@ async def test_httplint_has_nothing_to_say_against_the_answers(tmp_path: Path) -
         return done.stdout.decode()
 
     # In an environment of its own, since one of its dependencies installs a package named tests.
-    await run(sys.executable, "-m", "venv", str(tmp_path))
-    await run(str(tmp_path / "bin" / "pip"), "install", "--quiet", "httplint==2026.10.4")
+    installer = Path(__file__).parents[2] / "scripts/environment"
+    await run("env", f"PYTHON={sys.executable}", str(installer), str(tmp_path), "httplint==2026.10.4")
     async with Node(config()) as node:
         tag = (await ask_strictly(node.http_address, "/")).headers["etag"]
         answers = [
