@@ -337,7 +337,7 @@ class Watchers:
         if not self._quota.try_acquire(client):
             raise LimitError(
                 f"the node already has {self.count} watchers, and max_watchers is {self._quota.capacity}; the last "
-                "slots are reserved for other clients; use another node, or retry later",
+                "slots are reserved for other addresses and tokens; raise max_watchers, or use another node",
                 reason=Reason.WATCH_LIMIT,
             )
         try:
