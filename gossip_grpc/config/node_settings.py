@@ -540,7 +540,7 @@ class Config:
         rule=Time(low=0, high=604_800),
         help="The age, with 10 % jitter, at which a client must reconnect; 0 means never. Calls in progress continue.",
         trade_off="Too low: frequent reconnects. Too high: new nodes behind one DNS name or load balancer get no "
-        "clients.",
+        "stock gRPC clients.",
     )
 
     def __post_init__(self) -> None:
