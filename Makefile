@@ -51,7 +51,7 @@ MKDOCS := NO_MKDOCS_2_WARNING=1 $(BIN)/mkdocs
   setup test test-core format lint demo use-case site-serve clean \
   proto surface docs manifests theory transcript pictures \
   mypy-linux mypy-win32 mypy-darwin buf-lint proto-check docs-check site wheel-check test-long coverage test-all clients package test-deploy \
-  test-chart test-images test-old-programs \
+  test-chart test-images test-old-programs test-alert-rules test-epidemics \
   field soak fuzz attack test-kubernetes test-releases test-upgrade test-outages test-alerts test-connect test-windows test-macos bench \
   release-check freeze build image deb
 
@@ -176,7 +176,13 @@ test-images: ## Test the container image and the Debian package (needs root)
 test-deploy: test-chart test-images ## Run both
 
 test-old-programs: $(VENV)/dev.stamp ## Run the documented programs and the clients of earlier releases against this code
-	@$(PYTEST) -m 'release and not soak' tests/test_releases.py $(ARGS)
+	@$(PYTEST) -m 'release and not soak' tests/test_releases.py tests/surface $(ARGS)
+
+test-alert-rules: $(VENV)/dev.stamp ## Play modelled faults against the alert rules (needs promtool)
+	@$(PYTEST) -m release tests/deploy/test_alerts.py $(ARGS)
+
+test-epidemics: $(VENV)/dev.stamp ## Check the epidemic models at large sizes, and their plots
+	@$(PYTEST) -m release tests/lab/epidemics $(ARGS)
 
 ##@ Long tests
 

@@ -9,7 +9,15 @@ from pathlib import Path
 import pytest
 
 ROOT = Path(__file__).parents[1]
-EVERYTHING = ["clients", "package", "test-chart", "test-images", "test-old-programs"]
+EVERYTHING = [
+    "clients",
+    "package",
+    "test-chart",
+    "test-images",
+    "test-old-programs",
+    "test-alert-rules",
+    "test-epidemics",
+]
 
 
 def git(folder, *arguments):
