@@ -34,6 +34,7 @@ async def test_a_clone_of_a_running_node_stops_before_it_accepts_a_write(tmp_pat
         assert await original.counter.add("jobs") == 2
 
 
+@pytest.mark.long
 async def test_a_restored_copy_that_began_alone_does_not_stop_its_original(tmp_path: Path) -> None:
     seed = closed_port()
     async with Node(config("a", data_dir=str(tmp_path / "a"))) as original:

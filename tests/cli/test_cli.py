@@ -1441,6 +1441,7 @@ def test_a_failed_write_to_stdout_is_a_one_line_error(node: FakeNode, args: list
 @pytest.mark.parametrize(
     "args", ["simulate spread --nodes 9 --runs 2", "simulate spread --nodes 9 --json", "--version"]
 )
+@pytest.mark.long
 def test_a_closed_stdout_is_a_one_line_error_and_a_closed_stderr_is_harmless(args: str) -> None:
     def run(closed: str) -> tuple[int, bytes, bytes]:
         command = f"exec {shlex.quote(sys.executable)} -m gossip_grpc {args} {closed}"

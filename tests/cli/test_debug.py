@@ -63,6 +63,7 @@ async def test_addresses_use_the_system_resolver(node: Node) -> None:
     assert "ready" in await cli("status", "--timeout", "60s", "--address", f"127.1:{port}")  # DNS has no such name
 
 
+@pytest.mark.long
 async def test_top_shows_one_line_per_member_and_supports_json(tmp_path: Path) -> None:
     disk = tmp_path / "disk"
     async with Node(config(zone="east", data_dir=str(disk))) as node:

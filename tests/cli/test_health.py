@@ -26,6 +26,7 @@ def ask(address: str, *options: str) -> tuple[int, str]:
     return done.returncode, done.stdout + done.stderr
 
 
+@pytest.mark.long
 def test_a_node_that_serves_is_ready(node: FakeNode) -> None:
     node.health = Answer(status=Answer.SERVING)
     assert ask(node.address) == (0, "ready\n")

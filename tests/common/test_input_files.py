@@ -141,6 +141,7 @@ def reads(source: str) -> bool:
 
 
 @pytest.mark.no_cover
+@pytest.mark.long
 def test_user_files_are_read_only_through_input_files() -> None:
     package = Path(gossip_grpc.__file__).parent
     found = {

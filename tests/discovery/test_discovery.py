@@ -239,6 +239,7 @@ async def test_an_instance_stays_listed_while_it_fails_over_from_a_stopping_node
             await b.stop()
 
 
+@pytest.mark.long
 async def test_a_node_that_was_killed_keeps_its_instances_until_their_clients_are_back(tmp_path: Path) -> None:
     flags = ("--node-id", "a", "--data-dir", str(tmp_path))
     node = await NodeProcess.start(*flags)

@@ -41,6 +41,7 @@ async def status_once(node: NodeProcess, condition: Callable[[Status], bool]) ->
             await asyncio.sleep(0.05)  # between two looks at a process: there is no event to wait for
 
 
+@pytest.mark.long
 async def test_a_node_that_a_seed_refuses_waits_and_says_why_until_another_one_takes_it() -> None:
     async with cluster(1, "--cluster", "red") as nodes:
         red, [away] = nodes[0], free_ports(1)
@@ -98,6 +99,7 @@ async def seen_as(node: NodeProcess, member: str, status: MemberStatus) -> None:
 
 
 @pytest.mark.parametrize("others", [0, 2])
+@pytest.mark.long
 async def test_a_process_stops_if_its_id_is_in_use_and_the_one_that_runs_is_not_disturbed(others: int) -> None:
     async with cluster(1 + others) as nodes:
         name = str((await nodes[-1].wait_for_log("node started"))["node_id"])
@@ -119,6 +121,7 @@ async def test_a_process_stops_if_its_id_is_in_use_and_the_one_that_runs_is_not_
             await client.kv.put("still", "here")
 
 
+@pytest.mark.long
 async def test_sigterm_leaves_in_order_and_exits_0() -> None:
     async with cluster(3, *QUICK) as nodes:
         nodes[2].terminate()
@@ -139,6 +142,7 @@ async def test_ctrl_c_of_a_node_alone_exits_0_without_a_traceback() -> None:
         assert nodes[0].other == []
 
 
+@pytest.mark.long
 async def test_leave_by_the_api_stops_the_process() -> None:
     async with cluster(2, *QUICK) as nodes:
         async with nodes[1].client() as client:
@@ -146,6 +150,7 @@ async def test_leave_by_the_api_stops_the_process() -> None:
         assert await nodes[1].wait() == 0
 
 
+@pytest.mark.long
 async def test_nothing_is_logged_per_round_at_info() -> None:
     async with cluster(2, "--gossip-interval", "0.02") as nodes:
         before = len(nodes[0].log)

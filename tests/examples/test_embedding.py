@@ -144,6 +144,7 @@ def serve(app: str, port: str) -> list[str]:
     return ["-m", "uvicorn", f"{app}:app", "--host", "127.0.0.1", "--port", port.rpartition(":")[2]]
 
 
+@pytest.mark.long
 async def test_what_one_fastapi_application_writes_another_one_reads() -> None:
     http, peers, clients = free_ports(2), free_ports(2), free_ports(2)
     async with (
@@ -184,6 +185,7 @@ async def test_a_starlette_application_counts_and_knows_its_members() -> None:
 
 
 @pytest.mark.parametrize("app", APPS)
+@pytest.mark.long
 async def test_an_application_whose_nodes_port_is_taken_says_so_and_ends(app: str, node: Node) -> None:
     [http], peer = free_ports(1), node.peer_address
     async with running(*serve(app, http), **variables("b", peer, "127.0.0.1:0")) as second:
@@ -391,6 +393,7 @@ with BlockingNode(config) as node:
 """
 
 
+@pytest.mark.long
 async def test_a_program_with_a_node_may_fork(tmp_path: Path) -> None:
     async with running("-c", FORKING, str(tmp_path / "data"), *free_ports(4)) as program:
         await program.until(str([0] * 10))

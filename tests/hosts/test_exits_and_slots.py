@@ -19,6 +19,7 @@ def run_program(text, directory):
 
 
 @pytest.mark.parametrize("start", ["await node.start()", "await stack.enter_async_context(node)"])
+@pytest.mark.long
 def test_the_exit_saves_increments_without_resuming_an_interrupted_task(tmp_path, start):
     program = f"""
 async def main():

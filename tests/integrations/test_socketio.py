@@ -231,6 +231,7 @@ async def test_messages_wait_for_a_hung_node_in_the_background_and_arrive_once_a
         assert received == list(range(20))
 
 
+@pytest.mark.long
 async def test_the_backlog_is_bounded_and_each_lost_message_is_logged(
     caplog: pytest.LogCaptureFixture, monkeypatch: pytest.MonkeyPatch
 ) -> None:

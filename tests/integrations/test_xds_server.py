@@ -67,6 +67,7 @@ async def test_a_rejected_update_is_logged_and_not_sent_again(node: Node, caplog
     assert record.message.endswith(r"rejected an update of 'ClusterLoadAssignment': 'no\nway'")
 
 
+@pytest.mark.long
 async def test_a_listener_response_has_all_subscriptions_and_a_resubscription_is_served_again(
     node: Node, caplog: pytest.LogCaptureFixture
 ) -> None:

@@ -320,6 +320,7 @@ def test_a_field_cannot_overwrite_a_standard_field(stderr: Stream) -> None:
     st.text(),
     st.dictionaries(st.text().filter(lambda name: name not in {"event", "exc_info", "self"}), st.text() | st.binary()),
 )
+@pytest.mark.long
 def test_any_event_is_one_printable_line(stderr: Stream, event: str, fields: dict[str, str | bytes]) -> None:
     for form in BOTH:
         logs.configure(form, "info")

@@ -433,6 +433,7 @@ async def test_a_client_reloads_its_token_file(file: Path, tmp_path: Path, monke
             await client.kv.put("k", "v")
 
 
+@pytest.mark.long
 async def test_a_watch_resumes_once_its_token_is_valid_again(
     file: Path, tmp_path: Path, monkeypatch: pytest.MonkeyPatch, caplog: pytest.LogCaptureFixture
 ) -> None:

@@ -138,6 +138,7 @@ async def test_nodes_and_clients_with_the_key_work_together(key_file: str) -> No
 
 
 @pytest.mark.parametrize("key", [None, KEYS[1]], ids=["no key", "another key"])
+@pytest.mark.long
 async def test_a_client_or_node_without_the_key_is_rejected_everywhere(
     key_file: str, tmp_path: Path, key: str | None, caplog: pytest.LogCaptureFixture
 ) -> None:

@@ -83,10 +83,12 @@ def run_schedule(seed):
     return world
 
 
+@pytest.mark.long
 def test_a_limit_is_never_exceeded_and_every_hit_counts_once():
     assert sum(run_schedule(seed).local_hits for seed in range(25)) > 2_000
 
 
+@pytest.mark.long
 def test_the_limit_holds_when_the_lists_and_reports_overflow(monkeypatch):
     monkeypatch.setattr(allowances, "MAX_RECALLED_PER_GRANT", 1)
     monkeypatch.setattr(allowances, "MAX_RECALLED_BYTES", 600)

@@ -161,6 +161,7 @@ async def test_an_unknown_service_has_no_health(node: Node) -> None:
 # Pings
 
 
+@pytest.mark.long
 async def test_both_listeners_allow_a_ping_per_second_with_or_without_an_open_call(node: Node) -> None:
     options = (
         ("grpc.keepalive_time_ms", 1000),

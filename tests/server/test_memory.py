@@ -19,6 +19,7 @@ from tests.nodes import config, until
 from tests.samples import register
 
 
+@pytest.mark.long
 async def test_the_parts_explain_the_memory_that_writes_allocate() -> None:
     async with Node(config()) as node, node.kv.mirror("flags/") as flags:
         await node.kv.put("flags/a", "first")

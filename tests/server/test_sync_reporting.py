@@ -146,6 +146,7 @@ async def test_a_rolling_restart_reports_no_problem_and_no_gap_at_the_other_node
                 assert [event.kind for event in await take(stream, 1)] == ["event"]
 
 
+@pytest.mark.long
 async def test_status_health_and_metrics_name_the_problem_while_the_node_stays_ready() -> None:
     async with without_seed(bootstrap_window=0.1) as (node, seed):
         await node.wait_ready()
@@ -199,6 +200,7 @@ async def test_a_template_keeps_its_file_until_the_node_has_synced(template: str
             await until_written(out, lambda text: text != "good")
 
 
+@pytest.mark.long
 async def test_a_template_writes_unsynced_data_only_to_a_new_file_or_on_request(tmp_path: Path) -> None:
     out = tmp_path / "out"
     async with without_seed(bootstrap_window=0.1) as (node, _):
@@ -210,6 +212,7 @@ async def test_a_template_writes_unsynced_data_only_to_a_new_file_or_on_request(
         assert out.read_text() == "second"
 
 
+@pytest.mark.long
 async def test_a_lost_majority_is_reported_everywhere_and_one_command_restores_it(caplog) -> None:
     async with Node(config("a", profile="local")) as node, Node(config("gone", node)) as gone:
         await until(lambda: node.engine.quorum.committed == {"a", "gone"})

@@ -53,6 +53,7 @@ async def fleet(path: Path, count: int) -> AsyncIterator[Fleet]:
         await asyncio.gather(*(node.close() for node in made.nodes.values()))
 
 
+@pytest.mark.long
 async def test_a_cluster_that_was_stopped_forms_again_from_its_disks_without_seeds(tmp_path: Path) -> None:
     async with fleet(tmp_path, 3) as nodes:
         async with nodes.nodes["n1"].client() as client:

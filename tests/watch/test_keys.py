@@ -350,6 +350,7 @@ def do(watched: Watched, what: str, *given: Any) -> None:
 @pytest.mark.parametrize("view", [KeyValueView, CounterView, SetView])
 @settings(max_examples=150)
 @given(before=st.lists(writes, max_size=15), steps=steps, prefix=st.sampled_from(["", "ka", "kaa", "nothing"]))
+@pytest.mark.long
 def test_a_watcher_converges_with_the_node_under_concurrent_writes(
     view: Any, before: list[Any], steps: list[Any], prefix: str
 ) -> None:
@@ -954,6 +955,7 @@ async def test_a_stopping_node_disconnects_its_watchers_without_waiting(node: No
         assert not node.key_log.is_recording
 
 
+@pytest.mark.long
 async def test_a_client_that_stops_reading_is_disconnected_and_resumes_with_its_token(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:

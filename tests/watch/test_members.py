@@ -238,6 +238,7 @@ async def test_clients_and_embedded_nodes_watch_alike(node: Node) -> None:
         assert (here.kind, here.member.status) == (MemberEventKind.ALIVE, MemberStatus.ALIVE)
 
 
+@pytest.mark.long
 async def test_a_watcher_detects_an_unresponsive_node(monkeypatch: pytest.MonkeyPatch) -> None:
     # The ping timeout is longer than a response takes on an overloaded machine.
     times = {"grpc.keepalive_time_ms": 200, "grpc.http2.ping_timeout_ms": 2_000}

@@ -61,6 +61,7 @@ async def test_the_overview_has_the_status_who_monitors_whom_and_new_samples_onl
     assert (await overview("[]")).status == 400
 
 
+@pytest.mark.long
 async def test_two_nodes_are_compared_by_the_writes_that_each_lacks(monkeypatch: pytest.MonkeyPatch) -> None:
     async with Node(config()) as a, Node(config("b", a)) as b:
         await b.wait_ready()

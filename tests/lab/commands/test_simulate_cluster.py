@@ -245,6 +245,7 @@ def test_at_most_twenty_failures_are_listed(small: str, monkeypatch: pytest.Monk
 # Plots
 
 
+@pytest.mark.long
 def test_a_plot_is_drawn(small: str, tmp_path: Path) -> None:
     for name, start in (("a.png", b"\x89PNG"), ("a.svg", b"<?xml")):
         assert run("cluster", "--scenario", small, "--plot", str(tmp_path / name)).exit_code == 0

@@ -361,6 +361,7 @@ async def running_story(monkeypatch: pytest.MonkeyPatch, cluster: NodesHere) -> 
         await asyncio.gather(*(crash(node) for node in cluster.nodes.values()))
 
 
+@pytest.mark.long
 async def test_the_story_of_real_nodes_has_no_problems(monkeypatch: pytest.MonkeyPatch) -> None:
     async with running_story(monkeypatch, NodesHere()) as demo_story:
         await demo_story.run()
@@ -468,6 +469,7 @@ def diverges(node: Node) -> object:
         (diverges, "start", "not converged, and no change for 0 s: n2 has fingerprint 0123456789abcdef"),
     ],
 )
+@pytest.mark.long
 async def test_a_node_that_is_wrong_fails_the_story(
     lie: Lie, step: str, problem: str, monkeypatch: pytest.MonkeyPatch
 ) -> None:
@@ -489,6 +491,7 @@ async def test_a_node_that_is_wrong_fails_the_story(
     assert demo_story.board.format_verdict() == "Some checks failed."
 
 
+@pytest.mark.long
 async def test_each_service_is_read_on_another_node_than_it_was_written_on(monkeypatch: pytest.MonkeyPatch) -> None:
     told_only_to_itself: dict[str, str] = {}
 
@@ -511,6 +514,7 @@ async def test_each_service_is_read_on_another_node_than_it_was_written_on(monke
     assert not any("n2:" in line for line in found)
 
 
+@pytest.mark.long
 async def test_a_deleted_key_that_returns_with_a_node_fails_the_demo(monkeypatch: pytest.MonkeyPatch) -> None:
     cluster = NodesHere()
     async with running_story(monkeypatch, cluster) as demo_story:
@@ -528,6 +532,7 @@ async def test_a_deleted_key_that_returns_with_a_node_fails_the_demo(monkeypatch
     assert all("was deleted and is readable again" in line for line in demo_story.board.list_problems())
 
 
+@pytest.mark.long
 async def test_a_node_that_resets_its_connections_a_moment_before_it_ends_is_named(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
@@ -549,6 +554,7 @@ async def test_a_node_that_resets_its_connections_a_moment_before_it_ends_is_nam
     ]
 
 
+@pytest.mark.long
 async def test_an_unexpected_exit_ends_the_story(monkeypatch: pytest.MonkeyPatch) -> None:
     cluster = NodesHere({"n3": diverges})
     cluster.dead = {"n3": -9}
@@ -561,6 +567,7 @@ async def test_an_unexpected_exit_ends_the_story(monkeypatch: pytest.MonkeyPatch
     assert demo_story.board.rows["n3"].life is NodeState.ENDED
 
 
+@pytest.mark.long
 async def test_a_node_that_refuses_a_write_ends_the_story(monkeypatch: pytest.MonkeyPatch) -> None:
     def refuses(node: Node) -> object:
         async def add(key: str, amount: int) -> int:

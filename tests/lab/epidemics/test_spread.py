@@ -286,6 +286,7 @@ def test_round_robin_advances_for_nodes_that_did_not_call() -> None:
     assert second[0, 0] != first[5, 0]
 
 
+@pytest.mark.long
 def test_zone_aware_stays_in_its_zone_four_times_in_five_and_is_uniform_in_and_out_of_it() -> None:
     selector = make_selector(ZONE_AWARE, Topology.ZONES, 12, 2, 1, 3, rng())
     chosen = Counter(int(selector.select(number, np.array([12 + 5]))[0, 0]) - 12 for number in range(20_000))

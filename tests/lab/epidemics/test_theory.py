@@ -87,6 +87,7 @@ PANEL = Panel("x", "y", [Series("one", [1, 10, 100], [0.5, 0.25, 0.0], [0.1, 0.1
 
 
 @pytest.mark.parametrize("kind", ["svg", "png"])
+@pytest.mark.long
 def test_the_same_data_makes_the_same_file(tmp_path: Path, kind: str) -> None:
     for name in ("one", "two"):
         plots.draw(tmp_path / f"{name}.{kind}", "title", [PANEL, Panel("x", "y", [], percent=True)])

@@ -138,6 +138,7 @@ async def test_only_an_instance_on_another_machine_outlives_its_node(grace, surv
         assert [one.port for one in (await call.read()).instances] == survivors
 
 
+@pytest.mark.long
 async def test_a_restarted_node_keeps_a_remote_instance_until_its_client_has_moved(node, tmp_path, monkeypatch):
     monkeypatch.setattr("gossip_grpc.discovery.registry.RECONNECT_GRACE_PERIOD", 0)
     settings = config("b", node, data_dir=str(tmp_path), failover_grace=3600)

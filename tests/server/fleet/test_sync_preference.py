@@ -40,6 +40,7 @@ async def partitioned():
         yield node, stubs
 
 
+@pytest.mark.long
 async def test_a_client_that_keeps_returning_is_served_while_others_are_still_refused(partitioned):
     node, stubs = partitioned
     plain = stubs.kv.Watch(WATCH, timeout=DEADLINE)
@@ -52,6 +53,7 @@ async def test_a_client_that_keeps_returning_is_served_while_others_are_still_re
     assert await stubs.kv.Get(kv_pb2.KeyValueServiceGetRequest(key="flag"), **preferring("other"))
 
 
+@pytest.mark.long
 async def test_an_instance_stays_registered_for_a_while_when_its_client_is_sent_away_again(partitioned, monkeypatch):
     node, stubs = partitioned
     for name in ("MIN_STAY", "MAX_STAY", "REFUSAL_PERIOD"):
