@@ -147,6 +147,11 @@ class Lifecycle:
 
     # Joining
 
+    @property
+    def has_majority(self) -> bool:
+        """Whether the node is in sync with a majority of the voters."""
+        return self._sync.state.has_majority
+
     def on_synced(self, name: str, now: float, *, joins: bool = False, has_unverified: bool = False) -> None:
         """This node now holds everything that a peer holds.
 

@@ -342,7 +342,7 @@ class Scheduler:
         if self._store.unsettled_origins and self._rounds_started % FULL_DIGEST_PERIOD == 1:
             # Purging tombstones needs the peer's causal context, which is in its digest but not in the hash.
             return PullRequest(about=sorted(self._store.unsettled_origins)[:MAX_CONTEXT_ORIGINS])
-        if strategy.fetches:
+        if strategy.fetches or not self._lifecycle.has_majority:  # only a pull returns the voters and the baseline
             return PullRequest(
                 digest_hash=self.digest_hash(), about=self._store.coverage.latest_origins(MAX_UNSHARED_ORIGINS)
             )

@@ -217,6 +217,7 @@ class Simulation(World):
             pause = engine.leave(host.monotonic_time(self.now), is_final=how == "leave" and host.backup is None)
             self.pump(host)
         if pause is None:
+            host.life.may_have_left_unnoticed = not self.network.plain
             self._stop_host(host, how)
             host.left = True
         else:

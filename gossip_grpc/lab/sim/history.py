@@ -163,9 +163,20 @@ class ProcessRun:
         end: virtual seconds; None while it runs.
         ended: `crash`, `crash disk` (its state was kept), `leave` or `leave disk`; empty while it runs.
         restored: whether it started from a backup.
+        may_have_left_unnoticed: whether it left during a network fault, so that peers may take it for crashed.
     """
 
-    __slots__ = ("_origin", "_store", "end", "ended", "from_disk", "node", "restored", "start")
+    __slots__ = (
+        "_origin",
+        "_store",
+        "end",
+        "ended",
+        "from_disk",
+        "may_have_left_unnoticed",
+        "node",
+        "restored",
+        "start",
+    )
 
     def __init__(self, node: str, store: Store, start: float, *, from_disk: bool, restored: bool = False) -> None:
         self.node = node
@@ -176,6 +187,7 @@ class ProcessRun:
         self.restored = restored
         self.end: float | None = None
         self.ended = ""
+        self.may_have_left_unnoticed = False
 
     @property
     def origin(self) -> Origin:

@@ -74,4 +74,5 @@ class ResilienceCheck:
 
     def _count_crashes(self) -> int:
         names = {host.name for host in self._world.hosts.values() if host.is_voter and host.cluster == self._cluster}
-        return sum(life.node in names and life.ended.startswith("crash") for life in self._world.history.lives)
+        lives = (life for life in self._world.history.lives if life.node in names)
+        return sum(life.ended.startswith("crash") or life.may_have_left_unnoticed for life in lives)
