@@ -93,8 +93,10 @@ async def fail(address: str, method: str, *requests: Message | bytes, timeout: f
     raws = [one if isinstance(one, bytes) else one.SerializeToString() for one in requests]
     options = (("grpc.max_send_message_length", -1), ("grpc.use_local_subchannel_pool", 1))
     async with grpc.aio.insecure_channel(address, options=options) as channel:
-        method_of: Any = channel.stream_stream(f"/{method}")  # its types want serializers
-        call = method_of(iter(raws), timeout=timeout)
+        if len(raws) == 1:  # grpc.aio reports INTERNAL if a request stream's write races with the node's error
+            call = channel.unary_stream(f"/{method}")(raws[0], timeout=timeout)
+        else:
+            call = channel.stream_stream(f"/{method}")(iter(raws), timeout=timeout)
         with pytest.raises(grpc.aio.AioRpcError) as caught:
             async for _ in call:
                 pass
