@@ -14,6 +14,7 @@ import sys
 import tempfile
 import threading
 import time
+from pathlib import Path
 
 import grpc
 from limits import parse, storage, strategies
@@ -66,7 +67,7 @@ def watch_continues_past_the_connection_age(_):
         for _ in range(12):
             client.kv.put("key", "value")
             kinds.add(str(next(watch).kind))
-            time.sleep(0.5)
+            time.sleep(0.5)  # three connection ages in all
     return kinds
 
 
@@ -82,7 +83,7 @@ def local_instance_vanishes_with_its_node(_):
 def closed_client_leaves_no_task(node):
     async def main():
         async with AsyncClient(node.client_address) as client, client.register("web", 1):
-            await asyncio.sleep(1)
+            await asyncio.sleep(1)  # no public event says that background tasks have started
         await asyncio.gather(*asyncio.all_tasks() - {asyncio.current_task()}, return_exceptions=True)
         return len(asyncio.all_tasks())
 
@@ -92,7 +93,7 @@ def closed_client_leaves_no_task(node):
 def open_client_does_not_delay_the_exit(node):
     before = set(threading.enumerate())
     with Client(node.client_address) as client, client.register("web", 1):
-        time.sleep(1)
+        time.sleep(1)  # no public event says that background threads have started
         return [thread.name for thread in set(threading.enumerate()) - before if not thread.daemon]
 
 
@@ -106,7 +107,7 @@ def stubborn_handler_is_killed(node):
         while not (line := cli.stdout.readline().strip()).isdigit():
             node.set_tags({"time": str(time.time())})
             time.sleep(0.5)
-        wait_until(lambda: not os.path.exists(f"/proc/{int(line)}"))  # noqa: PTH110
+        wait_until(lambda: not Path(f"/proc/{int(line)}").exists())
         cli.terminate()
     return "killed"
 
