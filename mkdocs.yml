@@ -24,6 +24,7 @@ nav:
       - Start:
           - Overview: index.md
           - Quick start: quick-start.md
+          - "Tutorial: how gossip works": learn/index.md
           - Windows and macOS: platforms.md
           - Comparison: comparison.md
       - Guides:
@@ -67,6 +68,7 @@ nav:
               - Embedded nodes: python-api/nodes.md
               - Results and event kinds: python-api/results.md
               - Exceptions: python-api/errors.md
+          - Client reference: client-reference.md
           - Errors: errors.md
           - Exit codes: exit-codes.md
           - Metrics: metrics.md
@@ -76,7 +78,6 @@ nav:
   - Internals:
       - Architecture: architecture.md
       - Gossip protocol: protocol.md
-      - How gossip works: learn/index.md
       - How fast gossip spreads: learn/spread.md
       - Rumors and trees: learn/rumors.md
       - Simulation: simulation.md
