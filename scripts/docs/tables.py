@@ -122,7 +122,8 @@ def settings(first: str, last: str) -> Rows:
         default = "<br>".join(by_profile) or setting.default or _value(name, defaults()[name])
         marks = " *Must match.*" * setting.alike + " *Reloadable.*" * setting.live
         flag = setting.flag and f"<br>`{setting.flag}`"
-        yield [f'<a id="{name}"></a>`{name}`{flag}', default, first_sentence(setting.help) + _allowed(name) + marks]
+        meaning = first_sentence(setting.help) if setting.flag else setting.help  # a flag's `--help` has the rest
+        yield [f'<a id="{name}"></a>`{name}`{flag}', default, meaning + _allowed(name) + marks]
 
 
 def _value(name: str, value: float | str) -> str:
@@ -143,11 +144,8 @@ def _allowed(name: str) -> str:
 
 
 def trade_offs() -> Rows:
-    """The trade-off of each setting, and the rest of its help if it has no flag that would show it."""
-    for name, setting in SETTINGS.items():
-        more = "" if setting.flag else setting.help.removeprefix(first_sentence(setting.help))
-        if text := f"{more} {setting.trade_off}".strip():
-            yield [f"`{name}`", text]
+    """The trade-off of each setting that has one."""
+    return ([f"`{name}`", setting.trade_off] for name, setting in SETTINGS.items() if setting.trade_off)
 
 
 def ports() -> Rows:
@@ -264,7 +262,7 @@ def log_events() -> Rows:
     fields: dict[tuple[int, str], set[str]] = {}
     for path in (ROOT / "gossip_grpc").rglob("*.py"):
         parts = path.relative_to(ROOT).with_suffix("").parts
-        if parts[1] in ("client", "cli", "lab", "gen", "integrations"):
+        if parts[1] in ("client", "cli", "lab", "gen", "integrations", "limiter"):
             continue
         for call in ast.walk(ast.parse(path.read_text(encoding="utf-8"))):
             if isinstance(call, ast.Call) and call.args and (level := _level(call)) in _LEVELS:
