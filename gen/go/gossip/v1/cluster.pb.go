@@ -2831,8 +2831,12 @@ type ClusterServiceWatchNodeResponse struct {
 	// Whether it is this client's turn to try one other connection. If that node is in sync, and its `clients` are under 90 %
 	// of this node's, move there and end this call. The node asks more clients while they do move.
 	ShouldRebalance bool `protobuf:"varint,8,opt,name=should_rebalance,json=shouldRebalance,proto3" json:"should_rebalance,omitempty"`
-	unknownFields   protoimpl.UnknownFields
-	sizeCache       protoimpl.SizeCache
+	// Why the node cannot store writes: its disk is full or failing, or a commit is overdue. Empty if the disk works. Prefer
+	// any other node, but stay if there is none, because reads, watches and renewals still work. Meanwhile `is_ready` is
+	// false only while another member can store writes. Always empty from version 0.6.0.
+	DiskProblem   string `protobuf:"bytes,9,opt,name=disk_problem,json=diskProblem,proto3" json:"disk_problem,omitempty"`
+	unknownFields protoimpl.UnknownFields
+	sizeCache     protoimpl.SizeCache
 }
 
 func (x *ClusterServiceWatchNodeResponse) Reset() {
@@ -2919,6 +2923,13 @@ func (x *ClusterServiceWatchNodeResponse) GetShouldRebalance() bool {
 		return x.ShouldRebalance
 	}
 	return false
+}
+
+func (x *ClusterServiceWatchNodeResponse) GetDiskProblem() string {
+	if x != nil {
+		return x.DiskProblem
+	}
+	return ""
 }
 
 var File_gossip_v1_cluster_proto protoreflect.FileDescriptor
@@ -3146,7 +3157,7 @@ const file_gossip_v1_cluster_proto_rawDesc = "" +
 	"\anode_id\x18\x02 \x01(\tR\x06nodeId\x12\x14\n" +
 	"\x05error\x18\x03 \x01(\tR\x05error\"E\n" +
 	"\x1eClusterServiceWatchNodeRequest\x12#\n" +
-	"\rcan_rebalance\x18\x01 \x01(\bR\fcanRebalance\"\xdc\x02\n" +
+	"\rcan_rebalance\x18\x01 \x01(\bR\fcanRebalance\"\xff\x02\n" +
 	"\x1fClusterServiceWatchNodeResponse\x12\x17\n" +
 	"\anode_id\x18\x01 \x01(\tR\x06nodeId\x12\x19\n" +
 	"\bis_ready\x18\x02 \x01(\bR\aisReady\x126\n" +
@@ -3156,7 +3167,8 @@ const file_gossip_v1_cluster_proto_rawDesc = "" +
 	"\aclients\x18\x05 \x01(\rR\aclients\x12(\n" +
 	"\x10free_watch_slots\x18\x06 \x01(\rR\x0efreeWatchSlots\x12)\n" +
 	"\x10should_reconnect\x18\a \x01(\bR\x0fshouldReconnect\x12)\n" +
-	"\x10should_rebalance\x18\b \x01(\bR\x0fshouldRebalance*\x91\x01\n" +
+	"\x10should_rebalance\x18\b \x01(\bR\x0fshouldRebalance\x12!\n" +
+	"\fdisk_problem\x18\t \x01(\tR\vdiskProblem*\x91\x01\n" +
 	"\fMemberStatus\x12\x1d\n" +
 	"\x19MEMBER_STATUS_UNSPECIFIED\x10\x00\x12\x17\n" +
 	"\x13MEMBER_STATUS_ALIVE\x10\x01\x12\x19\n" +

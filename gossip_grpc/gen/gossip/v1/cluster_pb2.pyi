@@ -1414,6 +1414,7 @@ class ClusterServiceWatchNodeResponse(google.protobuf.message.Message):
     FREE_WATCH_SLOTS_FIELD_NUMBER: builtins.int
     SHOULD_RECONNECT_FIELD_NUMBER: builtins.int
     SHOULD_REBALANCE_FIELD_NUMBER: builtins.int
+    DISK_PROBLEM_FIELD_NUMBER: builtins.int
     node_id: builtins.str
     """The node's ID."""
     is_ready: builtins.bool
@@ -1432,6 +1433,11 @@ class ClusterServiceWatchNodeResponse(google.protobuf.message.Message):
     """Whether it is this client's turn to try one other connection. If that node is in sync, and its `clients` are under 90 %
     of this node's, move there and end this call. The node asks more clients while they do move.
     """
+    disk_problem: builtins.str
+    """Why the node cannot store writes: its disk is full or failing, or a commit is overdue. Empty if the disk works. Prefer
+    any other node, but stay if there is none, because reads, watches and renewals still work. Meanwhile `is_ready` is
+    false only while another member can store writes. Always empty from version 0.6.0.
+    """
     @property
     def timeout(self) -> google.protobuf.duration_pb2.Duration:
         """How long to wait for the next response before looking for another node. It grows with the number of clients."""
@@ -1447,8 +1453,9 @@ class ClusterServiceWatchNodeResponse(google.protobuf.message.Message):
         free_watch_slots: builtins.int = ...,
         should_reconnect: builtins.bool = ...,
         should_rebalance: builtins.bool = ...,
+        disk_problem: builtins.str = ...,
     ) -> None: ...
     def HasField(self, field_name: typing.Literal["timeout", b"timeout"]) -> builtins.bool: ...
-    def ClearField(self, field_name: typing.Literal["clients", b"clients", "free_watch_slots", b"free_watch_slots", "is_ready", b"is_ready", "node_id", b"node_id", "should_rebalance", b"should_rebalance", "should_reconnect", b"should_reconnect", "sync_status", b"sync_status", "timeout", b"timeout"]) -> None: ...
+    def ClearField(self, field_name: typing.Literal["clients", b"clients", "disk_problem", b"disk_problem", "free_watch_slots", b"free_watch_slots", "is_ready", b"is_ready", "node_id", b"node_id", "should_rebalance", b"should_rebalance", "should_reconnect", b"should_reconnect", "sync_status", b"sync_status", "timeout", b"timeout"]) -> None: ...
 
 global___ClusterServiceWatchNodeResponse = ClusterServiceWatchNodeResponse

@@ -1516,6 +1516,7 @@ class ProbeResponse(google.protobuf.message.Message):
     UNIX_MICROSECONDS_FIELD_NUMBER: builtins.int
     IN_SYNC_SECONDS_FIELD_NUMBER: builtins.int
     VOTERS_FIELD_NUMBER: builtins.int
+    ACCEPTS_WRITES_FIELD_NUMBER: builtins.int
     reached: builtins.bool
     """Whether the receiver is the target, or got a response from the target."""
     unix_microseconds: builtins.int
@@ -1525,6 +1526,8 @@ class ProbeResponse(google.protobuf.message.Message):
     nodes with one id stops. Absent in a relayed response, and from version 0.2.0. A node that has just started alone
     reports a negative value, and one that has just taken over its id with a majority adds 10^9.
     """
+    accepts_writes: builtins.bool
+    """Whether the responder is ready, and its disk works if it has one. False from version 0.6.0 and older."""
     @property
     def sender(self) -> global___Sender:
         """The responding node."""
@@ -1541,9 +1544,10 @@ class ProbeResponse(google.protobuf.message.Message):
         unix_microseconds: builtins.int = ...,
         in_sync_seconds: builtins.float | None = ...,
         voters: collections.abc.Iterable[global___VoterSet] | None = ...,
+        accepts_writes: builtins.bool = ...,
     ) -> None: ...
     def HasField(self, field_name: typing.Literal["_in_sync_seconds", b"_in_sync_seconds", "in_sync_seconds", b"in_sync_seconds", "sender", b"sender"]) -> builtins.bool: ...
-    def ClearField(self, field_name: typing.Literal["_in_sync_seconds", b"_in_sync_seconds", "in_sync_seconds", b"in_sync_seconds", "reached", b"reached", "sender", b"sender", "unix_microseconds", b"unix_microseconds", "voters", b"voters"]) -> None: ...
+    def ClearField(self, field_name: typing.Literal["_in_sync_seconds", b"_in_sync_seconds", "accepts_writes", b"accepts_writes", "in_sync_seconds", b"in_sync_seconds", "reached", b"reached", "sender", b"sender", "unix_microseconds", b"unix_microseconds", "voters", b"voters"]) -> None: ...
     def WhichOneof(self, oneof_group: typing.Literal["_in_sync_seconds", b"_in_sync_seconds"]) -> typing.Literal["in_sync_seconds"] | None: ...
 
 global___ProbeResponse = ProbeResponse
