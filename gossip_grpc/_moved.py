@@ -7,7 +7,7 @@ import warnings
 from importlib import import_module
 from importlib.machinery import ModuleSpec
 from importlib.util import find_spec
-from types import ModuleType
+from types import CodeType, ModuleType
 from typing import Any
 
 _PREFIX = "gossip_grpc."
@@ -95,6 +95,7 @@ MOVED_MODULES = {
     "fork_safety": ("runtime.fork_safety",),
     "daemon.file_limit": ("platforms.file_limit",),
     "input_files": ("common.input_files",),
+    "integrations.host": ("limiter.host_node",),
     "integrations.limits.worker_node": ("limiter.host.holder",),
     "integrations.limits.worker_slots": ("embedding.worker_slots",),
     "log_writer": ("runtime.log_writer",),
@@ -165,6 +166,11 @@ class MovedModuleImporter:
 
     def create_module(self, _: ModuleSpec) -> None:
         """Let Python create the module."""
+
+    def get_code(self, fullname: str) -> CodeType:
+        """Serve `python -m`. A worker of 0.6.0 starts its node that way, also after the package was upgraded."""
+        target = _PREFIX + _find_targets(fullname)[0]
+        return compile(f"import runpy; runpy.run_module({target!r}, run_name='__main__')", fullname, "exec")
 
     def exec_module(self, module: ModuleType) -> None:
         name, paths = module.__name__, _find_targets(module.__name__)

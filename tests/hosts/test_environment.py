@@ -69,7 +69,7 @@ async def test_a_client_goes_to_another_process_with_its_session_and_a_node_says
 
 def test_the_pyinstaller_hook_includes_the_web_ui_files() -> None:
     [hooks] = [one for one in entry_points(group="pyinstaller40") if one.module.startswith("gossip_grpc")]
-    [folder] = hooks.load()()
+    folder, _ = hooks.load()()
     assert runpy.run_path(f"{folder}/hook-gossip_grpc.py")["datas"] == [(str(ASSETS), str(ASSETS.relative_to(ROOT)))]
 
 

@@ -18,11 +18,11 @@ import pytest
 from gossip_grpc import BlockingNode, Config, ConfigError, ResourceExhaustedError, UnavailableError
 from gossip_grpc.common.rate_limit import RateLimit
 from gossip_grpc.embedding.worker_slots import WorkerSlot
-from gossip_grpc.integrations.host import node
-from gossip_grpc.integrations.host.replication import TableReplicator
 from gossip_grpc.limiter.engine import LimiterEngine
 from gossip_grpc.limiter.host import backend, database, holder, node_process, other_hosts, table
 from gossip_grpc.limiter.host.settings import build_config, identify_cluster
+from gossip_grpc.limiter.host_node import node
+from gossip_grpc.limiter.host_node.replication import TableReplicator
 from gossip_grpc.runtime.directories import prepare_slots_directory
 from tests.integrations.app_servers import eventually
 from tests.limiter.host_nodes import run_nodes_in_threads

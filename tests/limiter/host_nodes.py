@@ -2,8 +2,8 @@
 
 import threading
 
-from gossip_grpc.integrations.host import catch_up, node
 from gossip_grpc.limiter.host import holder
+from gossip_grpc.limiter.host_node import catch_up, node
 
 
 def run_nodes_in_threads(monkeypatch):

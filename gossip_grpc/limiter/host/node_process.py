@@ -1,4 +1,4 @@
-"""Runs the node of a host table in a child process, whose side is `integrations/host/__main__.py`.
+"""Runs the node of a host table in a child process, whose side is `limiter/host_node/__main__.py`.
 
 A thread would not do: while a request computes, the node would wait for the GIL with the table locked, and so stall
 every worker of the host.
@@ -25,7 +25,7 @@ from gossip_grpc.config import Config
 from gossip_grpc.platforms.children import start_in_group, unblock_pipe
 from gossip_grpc.runtime.process import current_process
 
-NODE_PROGRAM = "gossip_grpc.integrations.host"
+NODE_PROGRAM = "gossip_grpc.limiter.host_node"
 
 CHILD_POLL_INTERVAL = 1.0
 """Seconds between two looks at the child. A blocking read could stop all greenlets."""
@@ -61,7 +61,7 @@ def run_node_process(config: Config, directory: Path, stopping: threading.Event)
 
 
 def _build_command() -> list[str]:
-    if hasattr(sys, "_MEIPASS"):  # a PyInstaller bundle, whose start runs web/rthooks/host_node.py
+    if hasattr(sys, "_MEIPASS"):  # a PyInstaller bundle, whose start runs host_node/rthooks/host_node.py
         return [sys.executable, "-m", NODE_PROGRAM]
     python = Path(sys.executable)
     if getattr(sys, "frozen", False) or not python.name.lower().startswith("py"):  # as under uWSGI and mod_wsgi

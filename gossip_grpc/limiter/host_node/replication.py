@@ -69,6 +69,7 @@ class TableReplicator(asyncio.DatagramProtocol):
         self._is_writing = self._is_stopping = self._is_called = self._is_batch_due = False
 
     def datagram_received(self, *_: object) -> None:
+        """Wake up, because a worker has asked for a batch."""
         self._is_called = True
         self._woken.set()
 
@@ -112,6 +113,7 @@ class TableReplicator(asyncio.DatagramProtocol):
             transport.close()
 
     def request_batch(self, *_: object) -> None:
+        """Send a batch without waiting for the interval."""
         self._is_batch_due = True
         self._woken.set()
 
@@ -320,4 +322,5 @@ def _current_number(length: int) -> int:
 
 
 def describe_problem(cause: str) -> str:
+    """Return the text of `problem` for a cause, or nothing without one."""
     return cause and f"hits are not shared with other hosts: {cause}"
