@@ -176,7 +176,7 @@ test-images: ## Test the container image and the Debian package (needs root)
 test-deploy: test-chart test-images ## Run both
 
 test-old-programs: $(VENV)/dev.stamp ## Run the documented programs and the clients of earlier releases against this code
-	@$(PYTEST) -m 'release and not soak' tests/test_releases.py tests/surface $(ARGS)
+	@$(PYTEST) -m 'release and not soak' tests/release_check/test_documented_programs.py tests/surface $(ARGS)
 
 test-alert-rules: $(VENV)/dev.stamp ## Play modelled faults against the alert rules (needs promtool)
 	@$(PYTEST) -m release tests/deploy/test_alerts.py $(ARGS)
@@ -205,14 +205,14 @@ test-kubernetes: $(VENV)/dev.stamp $(HELM) .tools/kubernetes-$(KUBERNETES_VERSIO
 	@$(WITH_TOOLS) tests/kubernetes/run $(ARGS)
 
 test-releases: $(VENV)/dev.stamp .tools/grpcurl-$(GRPCURL_VERSION).stamp ## Run the public-API tests and use cases of each release, or of RELEASE, against this code (needs root)
-	@$(BIN)/pytest -q -rfEx tests/test_release_programs.py
+	@$(BIN)/pytest -q -rfEx tests/release_check/test_programs.py
 	@$(WITH_TOOLS) $(BIN)/python -m tests.release_check $(RELEASE) --numprocesses $(WORKERS) --dist worksteal $(ARGS)
 
 test-upgrade: $(VENV)/dev.stamp ## Roll a cluster from the commit FROM (default: the last release) to this one and back, under load
 	@$(BIN)/python -m tests.deploy.upgrade $(FROM)
 
 test-outages: $(VENV)/dev.stamp .tools/traefik-$(TRAEFIK_VERSION).stamp ## Run every recipe and integration against failing nodes (needs root)
-	@$(BIN)/python -m tests.outage_matrix $(ARGS)
+	@$(BIN)/python -m tests.outages $(ARGS)
 
 test-alerts: $(VENV)/dev.stamp ## Break nodes, and see each alert fire and clear in a real Prometheus
 	@$(BIN)/python -m tests.deploy.alerts $(ARGS)

@@ -1,4 +1,4 @@
-"""What an embedded node saves and reports when it ends. tests/test_release_programs.py covers exits of processes."""
+"""What an embedded node saves and reports when it ends. tests/release_check/test_programs.py covers exits."""
 
 import asyncio
 import os

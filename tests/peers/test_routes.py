@@ -1,4 +1,4 @@
-"""The address that a node advertises by default. Routes are faked here; tests/test_networks.py uses real ones."""
+"""The address that a node advertises by default. Routes are faked here; tests/peers/test_networks.py uses real ones."""
 
 from __future__ import annotations
 

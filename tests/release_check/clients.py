@@ -2,7 +2,7 @@
 
 Usage: python clients.py NAME
 
-Each program starts its own nodes, of the same release. tests/test_release_programs.py compares the output.
+Each program starts its own nodes, of the same release. tests/release_check/test_programs.py compares the output.
 """
 
 import asyncio

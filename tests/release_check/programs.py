@@ -2,7 +2,7 @@
 
 Usage: python programs.py NAME CLIENT_ADDRESS PEER_ADDRESS
 
-Each program counts under its own name. tests/test_release_programs.py compares their output and their counts.
+Each program counts under its own name. tests/release_check/test_programs.py compares their output and their counts.
 """
 
 import asyncio

@@ -13,7 +13,7 @@ import pytest
 from proto import generate
 from tests.conftest import skip_or_fail
 
-ROOT = Path(__file__).resolve().parent.parent
+ROOT = Path(__file__).resolve().parents[2]
 
 
 def check(root: Path) -> subprocess.CompletedProcess[str]:

@@ -1,6 +1,6 @@
 """Runs the recipes and integrations against failing nodes, and prints a table that docs/testing.md explains.
 
-Usage, as root: python -m tests.outage_matrix [FAULT...] [--only TEXT...] [--groups N]
+Usage, as root: python -m tests.outages [FAULT...] [--only TEXT...] [--groups N]
 
 The applications of a group share three nodes, and prefer n0. Each one that serves requests gets ten a second. It
 has recovered once n1 sees a new write of it, or once it shows a new write of n1. Logs are in build/outages/.
