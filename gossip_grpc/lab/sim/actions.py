@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Callable
 from dataclasses import replace
+from random import Random
 from typing import ClassVar
 
 from xxhash import xxh3_64_intdigest
@@ -70,9 +71,10 @@ class Simulation(World):
         if action.session:
             self._clients.start_call(action.session, name, action.verb, action.args)
         elif action.verb == "fill":
-            prefix, count = action.args
+            prefix, count, *size = action.args
             for number in range(1, count + 1):
-                self.write(name, "put", f"{prefix}{number}", str(number))
+                key = f"{prefix}{number}"
+                self.write(name, "put", key, Random(key).randbytes(size[0]).hex()[: size[0]] if size else str(number))
         else:
             self.write(name, action.verb, *action.args)
 
@@ -157,6 +159,15 @@ class Simulation(World):
     def _on_heal(self, _: Action) -> None:
         self.network.heal()
 
+    def _on_path_change(self, action: Action) -> None:
+        if self.sites:
+            self.sites.set_path_state(*action.args, is_up=action.verb == "up")
+
+    def _on_nat_reset(self, action: Action) -> None:
+        if self.tcp:
+            inside = {name for name, host in self.hosts.items() if host.zone == action.args[0]}
+            self.tcp.forget_connections(lambda here, there: here in inside and there not in inside)
+
     def _on_link(self, action: Action) -> None:
         one_way, changes = action.args
         link = replace(self.network.default, **dict(changes))
@@ -198,7 +209,7 @@ class Simulation(World):
         spec = self._specs.get(cluster)
         if spec is None or name in self.hosts:
             return
-        host = self._create_host(spec, int(name.removeprefix(cluster)), self._seed_addresses(spec))
+        host = self._create_host(spec, int(name.removeprefix(cluster)))
         host.seeds = [self.hosts[seed].address for seed in action.args if seed in self.hosts] or host.seeds
         host.is_voter = NON_VOTER not in action.args
         self._start_host(host)
@@ -280,6 +291,9 @@ class Simulation(World):
         "cut": _on_cut,
         "heal": _on_heal,
         "link": _on_link,
+        "down": _on_path_change,
+        "up": _on_path_change,
+        "nat-reset": _on_nat_reset,
         "slow": _on_slow,
         "skew": _on_skew,
         "drift": _on_drift,

@@ -50,6 +50,7 @@ class Flight:
         deadline: when the caller times out unless another message arrives.
         arrival: arrival time of the latest response message. Messages of a stream stay in order.
         done: whether the call has succeeded or failed.
+        route: in a cluster with sites, the channel and the socket on which the response returns.
     """
 
     host: SimulatedHost
@@ -61,6 +62,7 @@ class Flight:
     deadline: float = NO_DEADLINE
     arrival: float = 0.0
     done: bool = False
+    route: Any = None
 
     @property
     def is_push(self) -> bool:
@@ -106,18 +108,25 @@ class SimulatedCalls(SimulatedTransport):
 
     # Sending requests
 
-    def _send_request(self, flight: Flight) -> bool:
-        """Send the next request, if there is one."""
+    def _take_request(self, flight: Flight) -> bytes | None:
+        """Count the next request and start its timeout, if there is one."""
         raw = flight.exchange.next_request()
         if raw is None:
-            return False
-        host, now, address = flight.host, self.events.now, flight.exchange.call.peer.address
+            return None
         if flight.is_push:
             flight.engine.stats.pushes_sent += 1
         elif flight.kind != KIND_PROBE:
             flight.engine.stats.pulls_sent += 1
-        self.stats.count_message(host, flight.kind, len(raw))
-        flight.reset_deadline(now)
+        self.stats.count_message(flight.host, flight.kind, len(raw))
+        flight.reset_deadline(self.events.now)
+        return raw
+
+    def _send_request(self, flight: Flight) -> bool:
+        """Send the next request, if there is one."""
+        raw = self._take_request(flight)
+        if raw is None:
+            return False
+        host, now, address = flight.host, self.events.now, flight.exchange.call.peer.address
         target = self.at_address.get(address)
         end = self._silent_until(host.name, target.name) if target is not None else None
         arrival = self.arrival_time(host, target, len(raw)) if target is not None and end is None else None

@@ -10,6 +10,9 @@ from collections.abc import Callable
 from dataclasses import dataclass
 from typing import Any
 
+from gossip_grpc.core.engine import Engine
+from gossip_grpc.core.messages import HostProbe
+from gossip_grpc.core.model.records import UnreachableReason
 from gossip_grpc.lab.sim.events import EventQueue
 from gossip_grpc.lab.sim.host import SimulatedHost
 from gossip_grpc.lab.sim.links import SimulatedNetwork
@@ -44,3 +47,10 @@ class SimulatedTransport:
     def deliver_at(self, time: float, host: SimulatedHost, callback: Callable[..., object], *args: Any) -> None:
         """Schedule an input for a host; see `SimulatedHost.handle_input`."""
         self.events.at(time, host.handle_input, self.events, callback, *args)
+
+    def _on_host_result(
+        self, host: SimulatedHost, engine: Engine, probe: HostProbe, failure: UnreachableReason | None
+    ) -> None:
+        if host.engine is engine:
+            engine.on_host_result(probe, failure, host.monotonic_time(self.events.now))
+            self.pump(host)

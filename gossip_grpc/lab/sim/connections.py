@@ -139,13 +139,6 @@ class SimulatedConnections(SimulatedTransport):
         else:
             self.events.at(now + probe.timeout / HOST_PROBE_ATTEMPTS, self.probe_host, host, engine, probe, attempt + 1)
 
-    def _on_host_result(
-        self, host: SimulatedHost, engine: Engine, probe: HostProbe, failure: UnreachableReason | None
-    ) -> None:
-        if host.engine is engine:
-            engine.on_host_result(probe, failure, host.monotonic_time(self.events.now))
-            self.pump(host)
-
     def on_host_stop(self, host: SimulatedHost) -> None:
         """Close the connections of a host whose process has exited, as its kernel would."""
         for link, connection in self._connections_of(host):
@@ -211,7 +204,7 @@ class SimulatedConnections(SimulatedTransport):
 
     def _count_frame(self, frame: Frame) -> None:
         source, raw, message = frame
-        self.stats.count_message(source, _message_kind(message), len(raw))
+        self.stats.count_message(source, message_kind(message), len(raw))
 
     def _send_frame(self, connection: SimulatedConnection, frame: Frame) -> None:
         if connection.waiting is None and self._is_path_open(connection):
@@ -232,7 +225,7 @@ class SimulatedConnections(SimulatedTransport):
             arrival = connection.arrivals[target.name] = max(arrival, connection.arrivals[target.name])
             self.deliver_at(arrival, target, self._on_frame, connection, target, raw)
         if self.trace is not None:
-            words = f"{KINDS[_message_kind(message)]}: {describe_frame(raw)}"
+            words = f"{KINDS[message_kind(message)]}: {describe_frame(raw)}"
             self.trace.add_message(self.events.now, "frame", source.name, target.name, words, raw, arrival)
 
     def _on_frame(self, connection: SimulatedConnection, target: SimulatedHost, raw: bytes) -> None:
@@ -305,5 +298,6 @@ class SimulatedConnections(SimulatedTransport):
             self.events.at(due, self._send_keepalive, connection)
 
 
-def _message_kind(message: Message | None) -> int:
+def message_kind(message: Message | None) -> int:
+    """The purpose of a frame, as an index of `KINDS`."""
     return KIND_HEARTBEAT if isinstance(message, Heartbeat) else KIND_RUMOR

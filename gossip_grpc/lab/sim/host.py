@@ -48,6 +48,7 @@ class SimulatedHost:
         name: its node_id.
         spec: the settings of its cluster.
         address: its current address. `swap` changes it, and the process notices at its next start.
+        zone: its zone, which is the name of its site if the cluster has sites.
         engine: the state machine; None while the process is down.
         store: the records, or those of the last run while the process is down. Empty after a crash that lost the disk.
         disk: its persisted state, if it has a disk. Written after every input.
@@ -107,6 +108,7 @@ class SimulatedHost:
         "up",
         "version",
         "waiting",
+        "zone",
     )
 
     def __init__(self, name: str, number: int, spec: ClusterSpec, address: str, seeds: list[str], seed: int) -> None:
@@ -114,6 +116,7 @@ class SimulatedHost:
         self.number = number
         self.spec = spec
         self.address = address
+        self.zone = f"z{(number - 1) % spec.zones + 1}" if spec.zones > 1 else ""
         self.store = Store(Origin(name, 0))
         self.protocol: PeerProtocol
         self.invariants: Invariants
@@ -245,12 +248,11 @@ class SimulatedHost:
 
     def member_record(self) -> Member:
         """The member record that the node announces."""
-        zone = f"z{(self.number - 1) % self.spec.zones + 1}" if self.spec.zones > 1 else ""
         client = f"{self.address.rpartition(':')[0]}:7947"
         version = announced_version(
             __version__, hybrid_clock=self.spec.clock is ClockKind.HYBRID, is_voter=self.is_voter
         )
-        return Member(0, self.address, client, zone, {}, version)
+        return Member(0, self.address, client, self.zone, {}, version)
 
     def new_origin(self, now: float) -> Origin:
         """The id and generation for a process that starts without earlier state."""

@@ -27,6 +27,7 @@ from gossip_grpc.core.members.peer_selection import SelectorKind
 from gossip_grpc.core.replica.digests import Strategy
 from gossip_grpc.lab.sim import spelling
 from gossip_grpc.lab.sim.links import LinkQuality
+from gossip_grpc.lab.sim.sites.network import PathSpec, SiteSpec
 from gossip_grpc.peers.protocol import CALL_TIMEOUT
 
 NON_VOTER = "non-voter"
@@ -72,6 +73,18 @@ class ClockKind(StrEnum):
     LOGICAL = "logical"
 
 
+class Profile(StrEnum):
+    """The values of `Config.profile`."""
+
+    LAN = "lan"
+    WAN = "wan"
+    LOCAL = "local"
+
+
+PROFILE_DEFAULTS = {Profile.LAN: (1.0, 1.0, 4.0), Profile.WAN: (2.0, 1.0, 8.0), Profile.LOCAL: (0.5, 0.1, 2.0)}
+"""The `interval`, `heartbeat` and `pause` of each profile, as in `Config`."""
+
+
 class StartMode(StrEnum):
     """How a cluster starts."""
 
@@ -108,6 +121,7 @@ class ClusterSpec:
         retire: the fewest origins that are retired together.
         cpu: each node's share of a core; 0 for no limit. Inputs queue when a node has used it up.
         cores: the cores that all nodes share, as on one test machine; 0 if each node has its own.
+        profile: in a scenario, it also sets the defaults of `interval`, `heartbeat` and `pause`.
     """
 
     nodes: int
@@ -134,6 +148,12 @@ class ClusterSpec:
     cpu: float = 0.0
     cores: int = 0
     outage: float = _DEFAULTS.detector.acceptable_outage
+    profile: Profile = Profile.LAN
+
+
+def _default_spec(nodes: int, name: str, profile: Profile) -> ClusterSpec:
+    interval, heartbeat, pause = PROFILE_DEFAULTS[profile]
+    return ClusterSpec(nodes, name, interval=interval, heartbeat=heartbeat, pause=pause)
 
 
 class Action(NamedTuple):
@@ -148,7 +168,7 @@ class Action(NamedTuple):
     | counter-delete              | (node or `any`,) | (key,)                                           |
     | window-add, limit           | (node or `any`,) | (key, amount or limit, seconds of the window)    |
     | set-lease                   | (node or `any`,) | (key, element), or the same and a lease as in put |
-    | fill                        | (node or `any`,) | (prefix, count)                                  |
+    | fill                        | (node or `any`,) | (prefix, count), or (prefix, count, bytes of a value) |
     | get                         | (node or `any`,) | (key,); of a session                             |
     | crash                       | (node,)          | (keeps its disk,): a bool                        |
     | leave                       | (node,)          | (True,) if it keeps its disk, else ()            |
@@ -161,6 +181,8 @@ class Action(NamedTuple):
     | rot                         | (node,)          | (key of a register,)                             |
     | swap                        | (node, node)     | ()                                               |
     | cut                         | ()               | (one way: a bool, group of names, group, ...)    |
+    | down, up                    | ()               | (site, site)                                     |
+    | nat-reset                   | ()               | (site,)                                          |
     | heal, check                 | ()               | ()                                               |
     | link                        | (node,) or two   | (one way: a bool, ((attribute of LinkQuality, value), ...)) |
     | agree                       | ()               | (seconds,)                                       |
@@ -192,6 +214,8 @@ class Schedule:
     actions: tuple[Action, ...] = ()
     end: float = 60.0
     title: str = ""
+    sites: tuple[SiteSpec, ...] = ()
+    paths: tuple[PathSpec, ...] = ()
 
     def node_names(self) -> list[str]:
         """The names of the initial nodes."""
@@ -215,6 +239,7 @@ class _OptionCodec(NamedTuple):
 
 
 _CLUSTER_OPTIONS = {
+    "profile": _OptionCodec(spelling.choice_reader(Profile), str),
     "strategy": _OptionCodec(spelling.choice_reader(Strategy), str),
     "selector": _OptionCodec(spelling.choice_reader(SelectorKind), str),
     "links": _OptionCodec(spelling.read_switch, spelling.write_switch),
@@ -246,6 +271,7 @@ _LINK_OPTIONS = {
     "bandwidth": _OptionCodec(spelling.read_bandwidth, spelling.write_bandwidth),
     "tcp": _OptionCodec(spelling.read_switch, spelling.write_switch),
 }
+_PATH_OPTIONS = {name: _LINK_OPTIONS[name] for name in ("latency", "loss", "bandwidth")}
 
 
 class _ScenarioToken(NamedTuple):
@@ -278,6 +304,8 @@ class _ScenarioParser:
         self._next = 0
         self._clusters: list[ClusterSpec] = []
         self._network: LinkQuality | None = None
+        self._sites: dict[str, SiteSpec] = {}
+        self._paths: list[PathSpec] = []
         self._repeats: list[RepeatedAction] = []
         self._actions: list[Action] = []
         self._end: float | None = None
@@ -297,6 +325,8 @@ class _ScenarioParser:
         handlers = {
             "cluster": self._parse_cluster,
             "network": self._parse_network,
+            "site": self._parse_site,
+            "path": self._parse_path,
             "at": self._parse_at,
             "every": self._parse_every,
             "end": self._parse_end,
@@ -318,6 +348,8 @@ class _ScenarioParser:
             tuple(self._actions),
             60.0 if self._end is None else self._end,
             self._title,
+            tuple(self._sites.values()),
+            tuple(self._paths),
         )
         known = {*schedule.node_names(), *self._joined, ANY}
         for number, line, word in self._named:
@@ -325,6 +357,9 @@ class _ScenarioParser:
                 self._number, self._line = number, line
                 spans = ", ".join(f"{spec.name}1 to {spec.name}{spec.nodes}" for spec in clusters)
                 self._fail(word, f"unknown node; expected {spans}, or a node that joins")
+        placed = [node for site in schedule.sites for node in site.nodes]
+        if placed and (len(clusters) > 1 or sorted(placed) != sorted(known - {ANY})):
+            raise ScheduleError(f"{self._name}: sites need a single cluster, and each node in exactly one `site` line")
         return schedule
 
     # Lines
@@ -343,7 +378,28 @@ class _ScenarioParser:
             )
         nodes = self._convert_token(word, spelling.number_reader(1, MAX_NODES))
         options = self._parse_options(_CLUSTER_OPTIONS)
-        self._clusters.append(ClusterSpec(nodes, name, **options))
+        self._clusters.append(replace(_default_spec(nodes, name, options.get("profile", Profile.LAN)), **options))
+
+    def _parse_site(self) -> None:
+        word = self._take_token("the name of a site")
+        if not re.fullmatch(r"[a-z]{1,20}", word.text) or word.text in self._sites:
+            self._fail(word, "expected a new site name of lowercase letters")
+        nodes = self._take_nodes()
+        is_private = self.accept_keyword("private")
+        seeds = self._take_nodes() if self.accept_keyword("via") else ()
+        self._sites[word.text] = SiteSpec(word.text, nodes, is_private, seeds)
+
+    def _take_nodes(self) -> tuple[str, ...]:
+        nodes = [self.take_node()]
+        while (word := self._peek()) and _NODE.match(word.text):
+            nodes.append(self.take_node())
+        return tuple(nodes)
+
+    def _parse_path(self) -> None:
+        here, is_one_way, there = self.take_site(), self.accept_keyword(">"), self.take_site()
+        if here == there or any({here, there} == {path.here, path.there} for path in self._paths):
+            self._fail(self._words[self._next - 1], "expected another site, to which there is no path yet")
+        self._paths.append(PathSpec(here, there, is_one_way, LinkQuality(**self._parse_options(_PATH_OPTIONS))))
 
     def _parse_network(self) -> None:
         if self._network is not None:
@@ -412,7 +468,8 @@ class _ScenarioParser:
                 *self._parse_request_id(),
             )
         if verb == "fill":
-            return key, self._convert_token(self._take_token("a number of keys"), spelling.number_reader(1, 1_000_000))
+            count = self.take_value("a number of keys", spelling.number_reader(1, 1_000_000))
+            return (key, count, self.take_value("a size", spelling.read_size)) if self._peek() else (key, count)
         if verb in ("set-add", "set-remove"):
             elements = [self.take_text("an element")]
             while self._peek():
@@ -457,6 +514,13 @@ class _ScenarioParser:
         if not _NODE.match(word.text):
             self._fail(word, "expected a node name, such as n1")
         self._check_name(word)
+        return word.text
+
+    def take_site(self) -> str:
+        """Consume the name of a site."""
+        word = self._take_token("a site")
+        if word.text not in self._sites:
+            self._fail(word, "expected a site that is declared above")
         return word.text
 
     def take_new_node(self) -> str:
@@ -655,6 +719,10 @@ def _read_swap(parser: _ScenarioParser) -> _Read:
     return (parser.take_node(), parser.take_node()), ()
 
 
+def _read_sites(parser: _ScenarioParser) -> _Read:
+    return (), (parser.take_site(), parser.take_site())
+
+
 def _read_rot(parser: _ScenarioParser) -> _Read:
     return (parser.take_node(),), (parser.take_text("a key"),)
 
@@ -691,6 +759,9 @@ _VERBS = {
     "cut": _ActionCodec(_read_cut, _write_cut),
     "heal": _ActionCodec(_read_nothing, _write_nodes),
     "link": _ActionCodec(_read_link, _write_link),
+    "down": _ActionCodec(_read_sites, _write_valued(str)),
+    "up": _ActionCodec(_read_sites, _write_valued(str)),
+    "nat-reset": _ActionCodec(lambda parser: ((), (parser.take_site(),)), _write_valued(str)),
     "slow": _ActionCodec(
         _node_value_reader("a duration", spelling.read_duration), _write_valued(spelling.write_duration)
     ),
@@ -739,11 +810,17 @@ def format(schedule: Schedule) -> str:  # noqa: A001 - the counterpart of parse
     lines = [f"# {schedule.title}"] if schedule.title else []
     for spec in schedule.clusters:
         name = [] if spec.name == "n" else [spec.name]
-        options = _format_options(spec, ClusterSpec(spec.nodes, spec.name), _CLUSTER_OPTIONS)
+        options = _format_options(spec, _default_spec(spec.nodes, spec.name, spec.profile), _CLUSTER_OPTIONS)
         lines.append(" ".join(["cluster", *name, str(spec.nodes), *options]))
     changed = _format_options(schedule.network, LinkQuality(), _LINK_OPTIONS)
     if changed:
         lines.append(" ".join(["network", *changed]))
+    for site in schedule.sites:
+        seeds = ["via", *site.seeds] if site.seeds else []
+        lines.append(" ".join(["site", site.name, *site.nodes, *["private"] * site.is_private, *seeds]))
+    for here, there, is_one_way, quality in schedule.paths:
+        options = _format_options(quality, LinkQuality(), _PATH_OPTIONS)
+        lines.append(" ".join(["path", here, *[">"] * is_one_way, there, *options]))
     for every, until, action in schedule.repeats:
         span = f"from {spelling.write_duration(action.time)} to {spelling.write_duration(until)}"
         lines.append(f"every {spelling.write_duration(every)} {span} {format_action(action)}")

@@ -8,7 +8,7 @@ from __future__ import annotations
 
 from collections.abc import Callable
 from math import nextafter
-from typing import Any
+from typing import TYPE_CHECKING, Any
 
 from gossip_grpc.common.rate_limit import RateLimit
 from gossip_grpc.core.engine import Engine
@@ -30,10 +30,15 @@ from gossip_grpc.lab.sim.schedule import (
     Schedule,
     StartMode,
 )
+from gossip_grpc.lab.sim.sites.network import SiteNetwork
 from gossip_grpc.lab.sim.stats import SimulationStats
 from gossip_grpc.lab.sim.trace import TraceRecorder
 from gossip_grpc.peers.links import Dial, MessageRejected, WriteFrames
 from gossip_grpc.peers.protocol import Exchange, Output
+
+if TYPE_CHECKING:
+    from gossip_grpc.lab.sim.sites.links import SiteLinks
+    from gossip_grpc.lab.sim.sites.tcp import SimulatedTcp
 
 SEED_COUNT = 3
 """The number of seed nodes in each cluster."""
@@ -55,6 +60,7 @@ class World:
 
     Attributes:
         now: virtual seconds since the start.
+        sites: the network, if the schedule has sites; otherwise None.
         hosts: all nodes by name, including those that are down.
         history: the client operations.
         stats: traffic and convergence statistics.
@@ -74,7 +80,8 @@ class World:
         self.seed = seed
         self.trace = trace
         self.events = EventQueue()
-        self.network = SimulatedNetwork(schedule.network)
+        self.sites = SiteNetwork(schedule.network, schedule.sites, schedule.paths) if schedule.sites else None
+        self.network = self.sites or SimulatedNetwork(schedule.network)
         self.hosts: dict[str, SimulatedHost] = {}
         self.history = ClientHistory()
         self.stats = SimulationStats()
@@ -96,8 +103,16 @@ class World:
             if action.verb == "snapshot" or (action.verb in ("crash", "leave") and any(action.args))
         }
         parts = (self.events, self.network, self.stats, trace, self._at_address, self.pump)
+        self.tcp: SimulatedTcp | None = None
         self.exchanges = SimulatedCalls(*parts)
-        self.connections = SimulatedConnections(*parts)
+        self.connections: SimulatedConnections | SiteLinks = SimulatedConnections(*parts)
+        if self.sites:
+            # They read the constants of the real transport, which imports gRPC.
+            from gossip_grpc.lab.sim.sites import calls, links, tcp  # noqa: PLC0415
+
+            self.tcp = tcp.SimulatedTcp(self.events, self.sites, self.hosts)
+            self.exchanges = calls.SiteCalls(*parts, tcp=self.tcp)
+            self.connections = links.SiteLinks(*parts, self.tcp)
         self._ended = [0, 0, 0]  # rounds of exited processes: started, agreed, failed
         for spec in schedule.clusters:
             self._build_cluster(spec)
@@ -143,7 +158,7 @@ class World:
     # Startup
 
     def _build_cluster(self, spec: ClusterSpec) -> None:
-        hosts = [self._create_host(spec, number, self._seed_addresses(spec)) for number in range(1, spec.nodes + 1)]
+        hosts = [self._create_host(spec, number) for number in range(1, spec.nodes + 1)]
         formed = spec.start is StartMode.FORMED
         stores = self._preformed_stores(spec, hosts) if formed else None
         for index, host in enumerate(hosts):
@@ -168,12 +183,18 @@ class World:
             store.learn_context(context)
         return stores
 
-    def _seed_addresses(self, spec: ClusterSpec) -> list[str]:
-        return [address_of(self._places[spec.name], number) for number in range(1, min(spec.nodes, SEED_COUNT) + 1)]
+    def _address_of(self, spec: ClusterSpec, name: str) -> str:
+        private = self.sites.private_address(name) if self.sites else None
+        return private or address_of(self._places[spec.name], int(name.removeprefix(spec.name)))
 
-    def _create_host(self, spec: ClusterSpec, number: int, seeds: list[str]) -> SimulatedHost:
-        address = address_of(self._places[spec.name], number)
-        return self._register_host(SimulatedHost(f"{spec.name}{number}", number, spec, address, seeds, self.seed))
+    def _create_host(self, spec: ClusterSpec, number: int) -> SimulatedHost:
+        name = f"{spec.name}{number}"
+        first = [f"{spec.name}{seed}" for seed in range(1, min(spec.nodes, SEED_COUNT) + 1)]
+        seeds = [self._address_of(spec, seed) for seed in (self.sites.list_seeds(name) if self.sites else first)]
+        host = SimulatedHost(name, number, spec, self._address_of(spec, name), seeds, self.seed)
+        if self.sites:
+            host.zone = self.sites.site_of[name].name
+        return self._register_host(host)
 
     def _register_host(self, host: SimulatedHost) -> SimulatedHost:
         if host.name in self._kept:

@@ -130,7 +130,7 @@ def test_windows_line_ends_are_line_ends() -> None:
 @pytest.mark.parametrize(
     ("line", "problem"),
     [
-        ("foo 3", "column 1: `foo`: expected one of cluster, network, at, every, end"),
+        ("foo 3", "column 1: `foo`: expected one of cluster, network, site, path, at, every, end"),
         ("network loss=140%", "column 9: `loss=140%`: loss must be 0% to 100%"),
         ("network loss=0.5", "loss must be 0% to 100%"),
         ("network speed=3", "`speed=3`: expected one of latency=..., loss=..., duplicate="),
