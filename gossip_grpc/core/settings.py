@@ -8,6 +8,7 @@ from gossip_grpc.core.cleanup.past_members import MIN_RETIRED_ORIGINS
 from gossip_grpc.core.members.peer_selection import SelectorKind
 from gossip_grpc.core.members.phi_accrual import DetectorSettings
 from gossip_grpc.core.model.limits import Limits
+from gossip_grpc.core.model.timeouts import LAN_TIMEOUTS, PeerTimeouts
 from gossip_grpc.core.node.joining import BootstrapAlone
 from gossip_grpc.core.replica.digests import Strategy
 
@@ -29,5 +30,6 @@ class EngineSettings:
     has_seeds: bool = False
     bootstrap_alone: BootstrapAlone = "on"
     check_invariants: bool = True
+    timeouts: PeerTimeouts = LAN_TIMEOUTS
     limits: Limits = field(default_factory=Limits)
     detector: DetectorSettings = field(default_factory=DetectorSettings)

@@ -461,7 +461,9 @@ def encode_row(stored: StoredRecord, offsets: ClockOffsets, origin_id: Callable[
         key, amount, *additions = slot
         facts = json.dumps([amount, *([*actor[:2], *mark, *actor[2:]] for actor, mark in additions)])
     elif kind is Kind.MEMBER:
-        key, facts = slot, json.dumps(content._asdict())
+        fields = content._asdict()
+        bridges = fields.pop("bridges")  # not in `facts`: older versions fail on unknown keys there
+        key, value, facts = slot, json.dumps(bridges) if bridges else None, json.dumps(fields)
     else:
         fields = content._asdict()
         first = int(fields.pop("silence")) or None  # not in `facts`: older versions fail on unknown keys there
@@ -524,7 +526,7 @@ def decode_row(columns: Row, offsets: ClockOffsets, origin: Callable[[int], Orig
         slot = (key, amount, *(_addition_of(*one) for one in additions))
         content = None
     elif kind is Kind.MEMBER:
-        content = Member(**json.loads(facts))
+        content = Member(**json.loads(facts), bridges=tuple(json.loads(value)) if value else ())
     else:
         slot = (key, value)
         content = Accusation(**json.loads(facts), silence=UnreachableReason(first or 0))

@@ -578,8 +578,10 @@ def _write_member(record: Record, _: _Index) -> _Written:
         "version": member.version,
         "left": member.left,
         "left_at_seconds": member.left_at,
+        "bridges": member.bridges,
     }
-    return "members", 1024 + sum(_size_of(key) + _size_of(value) + 8 for key, value in member.tags.items()), fields
+    tags = sum(_size_of(key) + _size_of(value) + 8 for key, value in member.tags.items())
+    return "members", 1024 + tags + sum(len(name) + 3 for name in member.bridges), fields
 
 
 def _read_member(message: Any, origin: Origin, _: list[Origin]) -> _Read:
@@ -600,6 +602,7 @@ def _read_member(message: Any, origin: Origin, _: list[Origin]) -> _Read:
         message.version,
         message.left,
         message.left_at_seconds,
+        tuple(message.bridges),
     )
 
 

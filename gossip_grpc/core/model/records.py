@@ -283,6 +283,7 @@ class Member(NamedTuple):
     Attributes:
         incarnation: the version of this record within the node's generation, starting at 1.
         left_at: the time of a graceful leave, in Unix seconds by the node's own clock; 0 if not reported.
+        bridges: the members of other sites that this node can dial, and keeps a link to (members/sites.py).
     """
 
     incarnation: int
@@ -293,6 +294,7 @@ class Member(NamedTuple):
     version: str = ""
     left: bool = False
     left_at: float = 0.0
+    bridges: tuple[str, ...] = ()
 
 
 class UnreachableReason(IntEnum):

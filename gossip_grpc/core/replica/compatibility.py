@@ -24,22 +24,37 @@ _PROTOCOL_7_MARK = "+p7"
 _NON_VOTER_MARK = "+nv"
 """In the version of a node that asks for no vote (liveness/quorum.py)."""
 
+_WAN_MARK = "+wan"
+"""In the version of a node with the profile `wan`, whose zone is a site of its own (members/sites.py)."""
 
-def announced_version(release: str, *, hybrid_clock: bool = False, is_voter: bool = True) -> str:
+_RELEASES_WITHOUT_SITES = ("0.0.", "0.1.", "0.2.", "0.3.", "0.4.", "0.5.", "0.6.")
+
+
+def announced_version(release: str, *, hybrid_clock: bool = False, is_voter: bool = True, is_wan: bool = False) -> str:
     """The version that a node of this release puts into its member record."""
-    role = "" if is_voter else _NON_VOTER_MARK
+    role = ("" if is_voter else _NON_VOTER_MARK) + (_WAN_MARK if is_wan else "")
     return release + role + (_HYBRID_CLOCK_MARK if hybrid_clock else _PROTOCOL_7_MARK) + _PROTOCOL_6_SUFFIX
 
 
 def release_of(member: Member) -> str:
     """The release that a member runs, for display."""
-    release = member.version.removesuffix(_PROTOCOL_6_SUFFIX)
+    release = member.version.removesuffix(_PROTOCOL_6_SUFFIX).replace(_WAN_MARK, "")
     return release.replace(_HYBRID_CLOCK_MARK, "").replace(_PROTOCOL_7_MARK, "").replace(_NON_VOTER_MARK, "")
 
 
 def is_non_voter(member: Member) -> bool:
     """Whether a member asks for no vote."""
     return _NON_VOTER_MARK in member.version
+
+
+def has_wan_profile(member: Member) -> bool:
+    """Whether a member makes its zone a site of its own."""
+    return _WAN_MARK in member.version
+
+
+def supports_sites(member: Member) -> bool:
+    """Whether a member derives its monitors and links from the sites, once all members can."""
+    return has_wan_profile(member) or not member.version.startswith(_RELEASES_WITHOUT_SITES)
 
 
 def promotes_non_voters(member: Member) -> bool:

@@ -1117,6 +1117,7 @@ class MemberRecord(google.protobuf.message.Message):
     VERSION_FIELD_NUMBER: builtins.int
     LEFT_FIELD_NUMBER: builtins.int
     LEFT_AT_SECONDS_FIELD_NUMBER: builtins.int
+    BRIDGES_FIELD_NUMBER: builtins.int
     origin: builtins.int
     """Index of the member itself in the delta's table."""
     sequence: builtins.int
@@ -1141,6 +1142,12 @@ class MemberRecord(google.protobuf.message.Message):
     def tags(self) -> google.protobuf.internal.containers.ScalarMap[builtins.str, builtins.str]:
         """Its tags, at most 8 KiB of keys and values."""
 
+    @property
+    def bridges(self) -> google.protobuf.internal.containers.RepeatedScalarFieldContainer[builtins.str]:
+        """The node IDs of the members of other sites that it can dial, and keeps a link to. Empty unless the cluster has
+        several sites. Releases before 0.7.0 drop this field.
+        """
+
     def __init__(
         self,
         *,
@@ -1155,8 +1162,9 @@ class MemberRecord(google.protobuf.message.Message):
         version: builtins.str = ...,
         left: builtins.bool = ...,
         left_at_seconds: builtins.float = ...,
+        bridges: collections.abc.Iterable[builtins.str] | None = ...,
     ) -> None: ...
-    def ClearField(self, field_name: typing.Literal["client_address", b"client_address", "clock", b"clock", "incarnation", b"incarnation", "left", b"left", "left_at_seconds", b"left_at_seconds", "origin", b"origin", "peer_address", b"peer_address", "sequence", b"sequence", "tags", b"tags", "version", b"version", "zone", b"zone"]) -> None: ...
+    def ClearField(self, field_name: typing.Literal["bridges", b"bridges", "client_address", b"client_address", "clock", b"clock", "incarnation", b"incarnation", "left", b"left", "left_at_seconds", b"left_at_seconds", "origin", b"origin", "peer_address", b"peer_address", "sequence", b"sequence", "tags", b"tags", "version", b"version", "zone", b"zone"]) -> None: ...
 
 global___MemberRecord = MemberRecord
 
@@ -1274,6 +1282,7 @@ class PullRequest(google.protobuf.message.Message):
     WHOLE_FIELD_NUMBER: builtins.int
     ABOUT_FIELD_NUMBER: builtins.int
     WANTS_VOTERS_FIELD_NUMBER: builtins.int
+    JOINING_ZONE_FIELD_NUMBER: builtins.int
     digest_hash: builtins.int
     """Comparison: hash of the caller's digest. If the responder's hash is equal, the round is over."""
     repair: builtins.bool
@@ -1282,6 +1291,8 @@ class PullRequest(google.protobuf.message.Message):
     """Comparison: requests a whole digest, because the caller could not interpret the last one."""
     wants_voters: builtins.bool
     """Comparison: the caller has not synced or has no majority, and needs the voters."""
+    joining_zone: builtins.str
+    """Comparison: the zone of a caller that is joining. Absent from any other caller."""
     @property
     def sender(self) -> global___Sender:
         """The calling node."""
@@ -1306,10 +1317,14 @@ class PullRequest(google.protobuf.message.Message):
         whole: builtins.bool = ...,
         about: collections.abc.Iterable[gossip_grpc.gen.gossip.v1.common_pb2.Origin] | None = ...,
         wants_voters: builtins.bool = ...,
+        joining_zone: builtins.str | None = ...,
     ) -> None: ...
-    def HasField(self, field_name: typing.Literal["_digest_hash", b"_digest_hash", "digest", b"digest", "digest_hash", b"digest_hash", "sender", b"sender"]) -> builtins.bool: ...
-    def ClearField(self, field_name: typing.Literal["_digest_hash", b"_digest_hash", "about", b"about", "digest", b"digest", "digest_hash", b"digest_hash", "repair", b"repair", "sender", b"sender", "wants_voters", b"wants_voters", "whole", b"whole"]) -> None: ...
+    def HasField(self, field_name: typing.Literal["_digest_hash", b"_digest_hash", "_joining_zone", b"_joining_zone", "digest", b"digest", "digest_hash", b"digest_hash", "joining_zone", b"joining_zone", "sender", b"sender"]) -> builtins.bool: ...
+    def ClearField(self, field_name: typing.Literal["_digest_hash", b"_digest_hash", "_joining_zone", b"_joining_zone", "about", b"about", "digest", b"digest", "digest_hash", b"digest_hash", "joining_zone", b"joining_zone", "repair", b"repair", "sender", b"sender", "wants_voters", b"wants_voters", "whole", b"whole"]) -> None: ...
+    @typing.overload
     def WhichOneof(self, oneof_group: typing.Literal["_digest_hash", b"_digest_hash"]) -> typing.Literal["digest_hash"] | None: ...
+    @typing.overload
+    def WhichOneof(self, oneof_group: typing.Literal["_joining_zone", b"_joining_zone"]) -> typing.Literal["joining_zone"] | None: ...
 
 global___PullRequest = PullRequest
 
@@ -1321,6 +1336,22 @@ class PullResponse(google.protobuf.message.Message):
 
     @typing.final
     class ReplacedMembersEntry(google.protobuf.message.Message):
+        DESCRIPTOR: google.protobuf.descriptor.Descriptor
+
+        KEY_FIELD_NUMBER: builtins.int
+        VALUE_FIELD_NUMBER: builtins.int
+        key: builtins.str
+        value: builtins.str
+        def __init__(
+            self,
+            *,
+            key: builtins.str = ...,
+            value: builtins.str = ...,
+        ) -> None: ...
+        def ClearField(self, field_name: typing.Literal["key", b"key", "value", b"value"]) -> None: ...
+
+    @typing.final
+    class SiteMembersEntry(google.protobuf.message.Message):
         DESCRIPTOR: google.protobuf.descriptor.Descriptor
 
         KEY_FIELD_NUMBER: builtins.int
@@ -1350,6 +1381,7 @@ class PullResponse(google.protobuf.message.Message):
     MEMBER_IDS_FIELD_NUMBER: builtins.int
     VOTERS_FIELD_NUMBER: builtins.int
     BASELINE_FIELD_NUMBER: builtins.int
+    SITE_MEMBERS_FIELD_NUMBER: builtins.int
     agreed: builtins.bool
     """Comparison: whether both hashes are equal."""
     forgotten: builtins.bool
@@ -1410,6 +1442,12 @@ class PullResponse(google.protobuf.message.Message):
         majority of the voters. Its ballot is unrelated to theirs. Absent otherwise, and from version 0.5.0 and older.
         """
 
+    @property
+    def site_members(self) -> google.protobuf.internal.containers.ScalarMap[builtins.str, builtins.str]:
+        """With a `joining_zone` at another site: up to three live members of that site, by node ID, each with its address.
+        The caller fetches the data from one of them.
+        """
+
     def __init__(
         self,
         *,
@@ -1428,9 +1466,10 @@ class PullResponse(google.protobuf.message.Message):
         member_ids: collections.abc.Iterable[builtins.str] | None = ...,
         voters: collections.abc.Iterable[global___VoterSet] | None = ...,
         baseline: global___VoterSet | None = ...,
+        site_members: collections.abc.Mapping[builtins.str, builtins.str] | None = ...,
     ) -> None: ...
     def HasField(self, field_name: typing.Literal["baseline", b"baseline", "delta", b"delta", "digest", b"digest", "sender", b"sender"]) -> builtins.bool: ...
-    def ClearField(self, field_name: typing.Literal["agreed", b"agreed", "baseline", b"baseline", "delta", b"delta", "digest", b"digest", "forgotten", b"forgotten", "has_unverified_members", b"has_unverified_members", "joining", b"joining", "member_ids", b"member_ids", "missing_members", b"missing_members", "purged_up_to", b"purged_up_to", "replaced_members", b"replaced_members", "sender", b"sender", "unix_microseconds", b"unix_microseconds", "voters", b"voters", "waiting", b"waiting"]) -> None: ...
+    def ClearField(self, field_name: typing.Literal["agreed", b"agreed", "baseline", b"baseline", "delta", b"delta", "digest", b"digest", "forgotten", b"forgotten", "has_unverified_members", b"has_unverified_members", "joining", b"joining", "member_ids", b"member_ids", "missing_members", b"missing_members", "purged_up_to", b"purged_up_to", "replaced_members", b"replaced_members", "sender", b"sender", "site_members", b"site_members", "unix_microseconds", b"unix_microseconds", "voters", b"voters", "waiting", b"waiting"]) -> None: ...
 
 global___PullResponse = PullResponse
 
@@ -1606,6 +1645,10 @@ class LinkFrame(google.protobuf.message.Message):
     PRUNE_FIELD_NUMBER: builtins.int
     HEARTBEAT_FIELD_NUMBER: builtins.int
     QUERY_FIELD_NUMBER: builtins.int
+    CHECKPOINT_FIELD_NUMBER: builtins.int
+    SYNC_OFFER_FIELD_NUMBER: builtins.int
+    RELAYED_PROBE_FIELD_NUMBER: builtins.int
+    BACKLOG_FIELD_NUMBER: builtins.int
     STAMPS_FIELD_NUMBER: builtins.int
     @property
     def hello(self) -> global___LinkHello:
@@ -1642,6 +1685,22 @@ class LinkFrame(google.protobuf.message.Message):
         """A query, its answers, or only a clock reading."""
 
     @property
+    def checkpoint(self) -> global___LinkCheckpoint:
+        """Acknowledges the records on a bridge between two sites, or asks for that."""
+
+    @property
+    def sync_offer(self) -> global___LinkSyncOffer:
+        """The sender has writes that the link will not carry, so the receiver should start an anti-entropy round."""
+
+    @property
+    def relayed_probe(self) -> global___LinkRelayedProbe:
+        """A probe of a member that the caller may be unable to dial, or the response."""
+
+    @property
+    def backlog(self) -> global___LinkBacklog:
+        """Writes of another site that the sender's site is waiting for."""
+
+    @property
     def stamps(self) -> google.protobuf.internal.containers.RepeatedCompositeFieldContainer[global___WriteStamp]:
         """Timestamps and trace contexts for some of the writes in `records`."""
 
@@ -1656,11 +1715,15 @@ class LinkFrame(google.protobuf.message.Message):
         prune: global___Dots | None = ...,
         heartbeat: global___LinkHeartbeat | None = ...,
         query: global___LinkQuery | None = ...,
+        checkpoint: global___LinkCheckpoint | None = ...,
+        sync_offer: global___LinkSyncOffer | None = ...,
+        relayed_probe: global___LinkRelayedProbe | None = ...,
+        backlog: global___LinkBacklog | None = ...,
         stamps: collections.abc.Iterable[global___WriteStamp] | None = ...,
     ) -> None: ...
-    def HasField(self, field_name: typing.Literal["bye", b"bye", "content", b"content", "graft", b"graft", "have", b"have", "heartbeat", b"heartbeat", "hello", b"hello", "prune", b"prune", "query", b"query", "records", b"records"]) -> builtins.bool: ...
-    def ClearField(self, field_name: typing.Literal["bye", b"bye", "content", b"content", "graft", b"graft", "have", b"have", "heartbeat", b"heartbeat", "hello", b"hello", "prune", b"prune", "query", b"query", "records", b"records", "stamps", b"stamps"]) -> None: ...
-    def WhichOneof(self, oneof_group: typing.Literal["content", b"content"]) -> typing.Literal["hello", "records", "have", "graft", "bye", "prune", "heartbeat", "query"] | None: ...
+    def HasField(self, field_name: typing.Literal["backlog", b"backlog", "bye", b"bye", "checkpoint", b"checkpoint", "content", b"content", "graft", b"graft", "have", b"have", "heartbeat", b"heartbeat", "hello", b"hello", "prune", b"prune", "query", b"query", "records", b"records", "relayed_probe", b"relayed_probe", "sync_offer", b"sync_offer"]) -> builtins.bool: ...
+    def ClearField(self, field_name: typing.Literal["backlog", b"backlog", "bye", b"bye", "checkpoint", b"checkpoint", "content", b"content", "graft", b"graft", "have", b"have", "heartbeat", b"heartbeat", "hello", b"hello", "prune", b"prune", "query", b"query", "records", b"records", "relayed_probe", b"relayed_probe", "stamps", b"stamps", "sync_offer", b"sync_offer"]) -> None: ...
+    def WhichOneof(self, oneof_group: typing.Literal["content", b"content"]) -> typing.Literal["hello", "records", "have", "graft", "bye", "prune", "heartbeat", "query", "checkpoint", "sync_offer", "relayed_probe", "backlog"] | None: ...
 
 global___LinkFrame = LinkFrame
 
@@ -1771,6 +1834,107 @@ class LinkHeartbeat(google.protobuf.message.Message):
     def ClearField(self, field_name: typing.Literal["beat", b"beat", "digest_hash", b"digest_hash", "incarnation", b"incarnation"]) -> None: ...
 
 global___LinkHeartbeat = LinkHeartbeat
+
+@typing.final
+class LinkCheckpoint(google.protobuf.message.Message):
+    """A position in the records of a bridge. It bounds the bytes in flight, and measures the round-trip time."""
+
+    DESCRIPTOR: google.protobuf.descriptor.Descriptor
+
+    POSITION_FIELD_NUMBER: builtins.int
+    IS_ACKNOWLEDGEMENT_FIELD_NUMBER: builtins.int
+    position: builtins.int
+    """The estimated bytes of records that the side which sets the checkpoint has sent on this link."""
+    is_acknowledgement: builtins.bool
+    """Whether the frame returns a checkpoint that has arrived."""
+    def __init__(
+        self,
+        *,
+        position: builtins.int = ...,
+        is_acknowledgement: builtins.bool = ...,
+    ) -> None: ...
+    def ClearField(self, field_name: typing.Literal["is_acknowledgement", b"is_acknowledgement", "position", b"position"]) -> None: ...
+
+global___LinkCheckpoint = LinkCheckpoint
+
+@typing.final
+class LinkSyncOffer(google.protobuf.message.Message):
+    """Asks for an anti-entropy round."""
+
+    DESCRIPTOR: google.protobuf.descriptor.Descriptor
+
+    def __init__(
+        self,
+    ) -> None: ...
+
+global___LinkSyncOffer = LinkSyncOffer
+
+@typing.final
+class LinkRelayedProbe(google.protobuf.message.Message):
+    """A probe that floods the links on the way to its target. The response returns along `route`."""
+
+    DESCRIPTOR: google.protobuf.descriptor.Descriptor
+
+    ID_FIELD_NUMBER: builtins.int
+    ROUTE_FIELD_NUMBER: builtins.int
+    REQUEST_FIELD_NUMBER: builtins.int
+    RESPONSE_FIELD_NUMBER: builtins.int
+    id: builtins.int
+    """Chosen by the caller. A node forwards each request once."""
+    @property
+    def route(self) -> google.protobuf.internal.containers.RepeatedScalarFieldContainer[builtins.str]:
+        """The node IDs of the caller and of the nodes that have forwarded the request, at most 32. Each node removes the last
+        entry from a response, and sends the response to that node.
+        """
+
+    @property
+    def request(self) -> global___ProbeRequest:
+        """The request. `relay` is ignored."""
+
+    @property
+    def response(self) -> global___ProbeResponse:
+        """The response."""
+
+    def __init__(
+        self,
+        *,
+        id: builtins.int = ...,
+        route: collections.abc.Iterable[builtins.str] | None = ...,
+        request: global___ProbeRequest | None = ...,
+        response: global___ProbeResponse | None = ...,
+    ) -> None: ...
+    def HasField(self, field_name: typing.Literal["content", b"content", "request", b"request", "response", b"response"]) -> builtins.bool: ...
+    def ClearField(self, field_name: typing.Literal["content", b"content", "id", b"id", "request", b"request", "response", b"response", "route", b"route"]) -> None: ...
+    def WhichOneof(self, oneof_group: typing.Literal["content", b"content"]) -> typing.Literal["request", "response"] | None: ...
+
+global___LinkRelayedProbe = LinkRelayedProbe
+
+@typing.final
+class LinkBacklog(google.protobuf.message.Message):
+    """Spreads from a gateway through its site, so that no node there reports being in sync while writes are overdue."""
+
+    DESCRIPTOR: google.protobuf.descriptor.Descriptor
+
+    HOLDER_FIELD_NUMBER: builtins.int
+    DOTS_FIELD_NUMBER: builtins.int
+    @property
+    def holder(self) -> gossip_grpc.gen.gossip.v1.common_pb2.Origin:
+        """The member of another site that has the writes."""
+
+    @property
+    def dots(self) -> global___Dots:
+        """A sample of the writes, at most 32."""
+
+    def __init__(
+        self,
+        *,
+        holder: gossip_grpc.gen.gossip.v1.common_pb2.Origin | None = ...,
+        dots: global___Dots | None = ...,
+    ) -> None: ...
+    def HasField(self, field_name: typing.Literal["dots", b"dots", "holder", b"holder"]) -> builtins.bool: ...
+    def ClearField(self, field_name: typing.Literal["dots", b"dots", "holder", b"holder"]) -> None: ...
+
+global___LinkBacklog = LinkBacklog
 
 @typing.final
 class Dots(google.protobuf.message.Message):
