@@ -3,14 +3,10 @@
 from __future__ import annotations
 
 import json
-import os
 import re
-import shutil
 import sys
 import time
-from collections.abc import AsyncIterator
 from contextlib import AsyncExitStack
-from importlib.util import find_spec
 from pathlib import Path
 from typing import Any
 
@@ -21,7 +17,6 @@ from gossip_grpc.core.model.records import Origin
 from gossip_grpc.security.cluster_key import new_key
 from gossip_grpc.security.sources import read_keys
 from gossip_grpc.web.page import ASSETS
-from tests.conftest import IN_CI
 from tests.nodes import config, silence, until
 from tests.processes import DEADLINE, NodeProcess, agree
 from tests.samples import member
@@ -81,23 +76,6 @@ async def test_two_nodes_are_compared_by_the_writes_that_each_lacks(monkeypatch:
         assert (await compare("c")).status == 404
         monkeypatch.setattr(type(b.engine.store.coverage), "recent_origins", lambda _: {b.engine.store.origin})
         assert json.loads((await compare("b")).text) == {"agrees": False, "has": 1, "lacks": 0, "partial": True}
-
-
-@pytest.fixture
-async def browser() -> AsyncIterator[Any]:
-    """Debian's Chromium. Without it the test is skipped; in CI, where nothing may be skipped, it fails."""
-    path = shutil.which("chromium")
-    if path is None or find_spec("playwright") is None:
-        assert not IN_CI, "chromium or playwright is missing, and CI=true does not allow a test to be skipped"
-        pytest.skip("chromium or playwright is missing")
-    from playwright.async_api import async_playwright  # noqa: PLC0415  it may be missing
-
-    async with async_playwright() as playwright:
-        # Chromium's own sandbox does not work for root.
-        options = ["--no-sandbox"] if os.geteuid() == 0 else []
-        started = await playwright.chromium.launch(executable_path=path, args=options)
-        yield started
-        await started.close()
 
 
 @pytest.mark.long
@@ -188,6 +166,7 @@ async def test_short_lived_data_is_managed_in_the_browser(browser: Any) -> None:
         await page.get_by_role("link", name="Counters").click()
         await page.get_by_role("button", name="visits", exact=True).click()
         await page.get_by_role("button", name="Delete").click()
+        await page.get_by_role("alertdialog").get_by_role("button", name="Delete").click()
         await page.get_by_text("There are no counters yet.").wait_for()
 
         year = 365 * 86_400
@@ -209,6 +188,7 @@ async def test_short_lived_data_is_managed_in_the_browser(browser: Any) -> None:
         await page.get_by_label("Windows ago").fill("0")
         await page.get_by_role("button", name="hits", exact=True).click()
         await page.get_by_role("button", name="Reset to 0").click()
+        await page.get_by_role("alertdialog").get_by_role("button", name="Reset").click()
         await page.get_by_role("dialog").wait_for(state="detached")
         assert await node.counter.get("hits", window=year) == 0
 
@@ -256,7 +236,8 @@ async def test_the_search_finds_a_service_beyond_the_first_page(browser: Any, no
     page.set_default_timeout(MILLISECONDS)
     await page.goto(f"http://{node.http_address}/")
     await page.get_by_role("link", name="Services").click()
-    await page.get_by_label("Services that begin with").fill("z")
+    await page.get_by_label("Search by service").fill("z")
+    await page.get_by_text("1 service, 1 instance").wait_for()
     await page.get_by_text("zebra").wait_for()
 
 

@@ -3,6 +3,8 @@
 
 const TOKEN = "gossip-grpc token";
 
+let clockOffset = 0;
+
 export class CallError extends Error {
   constructor(code, message) {
     super(message);
@@ -29,8 +31,15 @@ async function failure(response) {
   }
 }
 
+// The node's wall clock, in Unix milliseconds. The browser's own clock may be wrong, which would change a TTL.
+export const nodeTime = () => Date.now() + clockOffset;
+
 export async function ask(path, request, signal) {
+  const sent = Date.now();
   const response = await post(path, request, signal);
+  // The header has whole seconds. The offset is the smallest one that agrees with it.
+  const date = Date.parse(response.headers.get("date"));
+  if (date) clockOffset = Math.min(Math.max(0, date - Date.now()), date + 1000 - sent);
   if (!response.ok) throw await failure(response);
   return response.json();
 }

@@ -1,8 +1,10 @@
 // The cluster view: the ring of members, membership events, the selected member's details, and the charts.
 
 import { ask, call } from "./api.js";
+import { confirm } from "./dialog.js";
 import { clock, duration, h, plural, reconcile, show } from "./dom.js";
 import { Ring } from "./ring.js";
+import { setOptions } from "./route.js";
 import { Trends } from "./trends.js";
 
 const MAX_EVENTS = 100;
@@ -140,7 +142,12 @@ export class Cluster {
   }
 
   select(name) {
-    this.selected = name === this.selected ? null : name;
+    this.showMember(name === this.selected ? null : name);
+    setOptions({ member: this.selected });
+  }
+
+  showMember(name) {
+    this.selected = name;
     this.draw();
     if (this.selected) this.explain();
     else this.showHappened();
@@ -223,6 +230,8 @@ export class Cluster {
           return `${name} has ${plural(has, "write")} that ${this.self} lacks, and lacks ${lacks} that ${this.self} has${partial ? ", counting only recent writers" : ""}`;
         }),
         gone && act("Remove member", async () => {
+          const risk = "Do this only if it has stopped for good. Otherwise both sides of a partition can have a majority.";
+          if (!(await confirm(`Remove the member “${name}” from all nodes?`, "Remove", risk))) return "";
           await call("Cluster", "ForgetMember", { nodeId: name });
           return "removed from all nodes";
         }),

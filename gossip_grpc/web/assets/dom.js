@@ -49,6 +49,8 @@ export function reconcile(parent, items, key, make) {
   for (const element of known.values()) element.remove();
 }
 
+export const compareNames = new Intl.Collator("en", { numeric: true }).compare;
+
 export function plural(count, noun) {
   return `${Number(count).toLocaleString("en")} ${noun}${Number(count) === 1 ? "" : "s"}`;
 }

@@ -1,8 +1,8 @@
 // Events as they reach this node, by topic.
 
 import { call, follow } from "./api.js";
+import { dialog } from "./dialog.js";
 import { clock, h } from "./dom.js";
-import { dialog } from "./data.js";
 
 const MAX_EVENTS = 500;
 

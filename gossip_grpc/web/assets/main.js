@@ -2,16 +2,30 @@
 
 import { ask, follow, setToken } from "./api.js";
 import { Cluster } from "./cluster.js";
-import { Counters, dialog, Keys, Services, Sets } from "./data.js";
+import { Counters, Keys, Sets } from "./data.js";
+import { dialog } from "./dialog.js";
 import { h, show as fill } from "./dom.js";
 import { Events } from "./events.js";
+import { Members } from "./members.js";
+import { readRoute } from "./route.js";
+import { Catalog, Instances, Services } from "./services.js";
 
 const OVERVIEW_INTERVAL = 1000; // milliseconds
 
 const find = (id) => document.getElementById(id);
-const VIEWS = { services: Services, keys: Keys, counters: Counters, sets: Sets, events: Events };
 
 const cluster = new Cluster();
+const catalog = new Catalog(showUnhealthy);
+const VIEWS = {
+  cluster: ({ member }) => { cluster.showMember(member ?? null); return cluster; },
+  members: () => new Members(cluster),
+  services: ({ service }) => new (service ? Instances : Services)(catalog),
+  keys: () => new Keys(),
+  counters: () => new Counters(),
+  sets: () => new Sets(),
+  events: () => new Events(),
+};
+
 let view = cluster;
 let monitors = "";
 let seen = ""; // the node's data version when the view was last loaded
@@ -19,12 +33,14 @@ let watching = new AbortController();
 let asked = false; // the token dialog opens automatically only once
 
 function show() {
-  const name = location.hash.slice(1) in VIEWS ? location.hash.slice(1) : "cluster";
+  const route = readRoute();
+  const name = Object.hasOwn(VIEWS, route.view) ? route.view : "cluster";
   for (const link of document.querySelectorAll("nav a")) {
     if (link.hash === `#${name}`) link.setAttribute("aria-current", "page");
     else link.removeAttribute("aria-current");
   }
-  view = name === "cluster" ? cluster : new VIEWS[name]();
+  if (name !== "cluster") cluster.showMember(null);
+  view = VIEWS[name](route.options);
   find("view").replaceChildren(view.element);
   view.refresh?.();
   restart();
@@ -35,8 +51,12 @@ function restart() {
   watching.abort();
   watching = new AbortController();
   if (document.hidden) return;
+  catalog.load().catch(() => {}); // the view or the poll reports the error
   const { signal } = watching;
-  follow("Cluster", "WatchMembers", { resumeToken: cluster.token }, signal, (event) => cluster.take(event));
+  follow("Cluster", "WatchMembers", { resumeToken: cluster.token }, signal, (event) => {
+    cluster.take(event);
+    if (!event.member && view.cluster) view.refresh(); // the snapshot is complete
+  });
   view.start?.(signal);
   pollOverview(signal);
 }
@@ -52,7 +72,8 @@ async function pollOverview(signal) {
       // Keys with a TTL are not in the fingerprint, and expire without a write.
       const { coverageHash, records, membersAlive } = found.status;
       const now = `${coverageHash} ${records} ${membersAlive}`;
-      if (now !== seen) view.refresh?.();
+      if (now !== seen) catalog.refresh();
+      if (now !== seen || view.isPolled) view.refresh?.();
       seen = now;
       find("trouble").hidden = true;
     } catch (error) {
@@ -72,6 +93,13 @@ function showStatus({ nodeId, cluster: name, ready, membersAlive, members, sync 
   find("node").dataset.state = nodeId + state + status;
   const badge = h("span", { id: "sync", class: `badge ${sync.problem ? "suspect" : "alive"}` }, status);
   find("node").replaceChildren(h("strong", {}, nodeId), ` ${state} `, badge);
+}
+
+function showUnhealthy() {
+  const { unhealthy } = catalog;
+  find("unhealthy").hidden = !unhealthy;
+  find("unhealthy").textContent = `${unhealthy.toLocaleString("en")} unhealthy`;
+  if (view.catalog) view.refresh();
 }
 
 // Updates the list only when it changes, so that screen readers do not repeat it.

@@ -1,0 +1,69 @@
+// Modal forms, and the question that precedes each action that destroys data.
+
+import { h } from "./dom.js";
+
+export const input = (properties = {}) => h("input", { autocomplete: "off", spellcheck: "false", ...properties });
+
+function open(element) {
+  element.addEventListener("close", () => element.remove());
+  document.body.append(element);
+  element.showModal();
+  return element;
+}
+
+// Resolves to whether the user agrees. Cancel has the focus, so that a repeated Enter destroys nothing.
+export function confirm(question, verb, ...details) {
+  return new Promise((resolve) => {
+    const element = open(h(
+      "dialog",
+      { role: "alertdialog", "aria-label": question, onclose: () => resolve(element.returnValue === verb) },
+      h("h2", {}, question),
+      details.map((detail) => (typeof detail === "string" ? h("p", {}, detail) : detail)),
+      h(
+        "p",
+        { class: "actions" },
+        h("button", { autofocus: true, onclick: () => element.close() }, "Cancel"),
+        // The second click of a double click must not count as the answer.
+        h("button", { class: "danger", onclick: ({ detail }) => detail < 2 && element.close(verb) }, verb),
+      ),
+    ));
+  });
+}
+
+// Opens a form. An action's `work` receives the field values. Its errors are shown in the form, which also stays open
+// if `work` returns false. The first action is the default, and the further ones destroy data.
+export function dialog(title, fields, actions, text = "") {
+  const trouble = h("p", { class: "trouble", role: "alert" });
+  const values = () => Object.fromEntries(fields.map(({ name, input }) => [name, input.type === "checkbox" ? input.checked : input.value]));
+  let isRunning = false; // a double click must not increment a counter twice
+  const run = async (work) => {
+    if (isRunning) return;
+    isRunning = true;
+    try {
+      const result = await work(values());
+      trouble.textContent = "";
+      if (result !== false) element.close();
+    } catch (error) {
+      trouble.textContent = error.message;
+    } finally {
+      isRunning = false;
+    }
+  };
+  const [first, ...others] = actions;
+  const element = open(h("dialog", {}, h(
+    "form",
+    { onsubmit: (event) => { event.preventDefault(); run(first.work); } },
+    h("h2", {}, title),
+    text && h("p", {}, text),
+    fields.map(({ label, input }) => h("label", {}, h("span", {}, label), input)),
+    trouble,
+    h(
+      "p",
+      { class: "actions" },
+      h("button", { class: "primary" }, first.name),
+      h("button", { type: "button", class: "quiet", onclick: () => element.close() }, "Cancel"),
+      others.map(({ name, work }) => h("button", { type: "button", class: "danger", onclick: () => run(work) }, name)),
+    ),
+  )));
+  return { run, insert: (child) => trouble.before(child) };
+}

@@ -1,0 +1,73 @@
+"""The tables of the web UI with much data: totals, searches in the URL, and the rows that need attention first."""
+
+from __future__ import annotations
+
+import pytest
+
+from gossip_grpc import Node
+from tests.nodes import config
+from tests.ports import closed_port
+
+pytestmark = pytest.mark.long
+
+LONG_KEY = "config/payments-gateway/production/eu-west/retry-limit"
+
+
+async def test_keys_have_a_total_and_a_search_that_survives_a_reload_and_fit_on_one_line(page, node):
+    await node.kv.put_many({LONG_KEY: "word " * 100, **{f"user/{number:04}": "v" for number in range(1_200)}})
+    await page.goto(f"http://{node.http_address}/#keys")
+    await page.get_by_text("100 of 1,201 keys").wait_for()
+    heights = await page.locator("tbody tr").evaluate_all("rows => rows.map((row) => row.offsetHeight)")
+    assert max(heights) < min(heights) + 5
+    assert await page.locator(".scroll").evaluate("box => box.scrollWidth <= box.clientWidth")
+
+    await page.get_by_label("Keys that begin with").fill("user/1")
+    await page.get_by_text("100 of 200 keys").wait_for()
+    assert page.url.endswith("#keys?q=user/1")
+    await page.reload()
+    await page.get_by_text("100 of 200 keys").wait_for()
+    await node.kv.put("user/1new", "v")
+    await page.get_by_text("100 of 201 keys").wait_for()
+
+
+async def test_unhealthy_services_come_first_and_show_in_every_view(page, node):
+    for name in ("api", "payments-gateway", "web"):
+        for port in range(1, 9):
+            await node.renew(name, port, ttl=3_600)
+    await page.goto(f"http://{node.http_address}/")
+    await page.get_by_text("1 of 1 members alive").wait_for()
+    for name, port in (("web", 9), ("web", 10), ("zebra", 9)):
+        await node.renew(name, port, address="127.0.0.1", ttl=3_600, check=f"tcp://{closed_port()}")
+    await page.get_by_role("link", name="Services 3 unhealthy").click()
+    await page.get_by_text("4 services, 27 instances, 3 unhealthy").wait_for()
+    assert await page.locator("tbody th, tbody .badge").all_inner_texts() == [
+        *("zebra", "0 of 1 healthy", "web", "8 of 10 healthy"),
+        *("api", "8 of 8 healthy", "payments-gateway", "8 of 8 healthy"),
+    ]
+
+    await page.get_by_label("Search by service").fill("Gateway")
+    await page.get_by_text("1 service, 8 instances").wait_for()
+    await page.get_by_label("Search by service").fill("eb")
+    await page.get_by_role("link", name="web", exact=True).click()
+    await page.get_by_text("10 instances, 2 unhealthy").wait_for()
+    assert await page.locator("tbody .badge").all_inner_texts() == ["unhealthy"] * 2 + ["healthy"] * 8
+    await page.go_back()
+    await page.get_by_text("2 services, 11 instances").wait_for()
+
+
+async def test_members_are_grouped_by_zone_and_found_by_a_substring(page):
+    async with (
+        Node(config("db-1", zone="west")) as node,
+        Node(config("db-2", node, zone="east")),
+        Node(config("web-db-3", node, zone="west")),
+    ):
+        await page.goto(f"http://{node.http_address}/#members")
+        await page.get_by_text("2 of 2 alive").wait_for()
+        await page.get_by_text("3 members", exact=True).wait_for()
+        names = await page.locator("tbody :is(strong, a)").all_inner_texts()
+        assert names == ["west", "db-1", "web-db-3", "east", "db-2"]
+
+        await page.get_by_label("Search by member").fill("b-3")
+        await page.get_by_text("1 of 3 members", exact=True).wait_for()
+        await page.get_by_role("link", name="web-db-3").click()
+        await page.get_by_role("heading", name="web-db-3").wait_for()
