@@ -4,22 +4,20 @@ from __future__ import annotations
 
 import argparse
 import json
-import signal
 import sys
 from datetime import UTC, datetime
 from pathlib import Path
 
 from bench import (
+    children,
     disk_writes,
     failures,
     fanout,
     fleet,
-    gc_pauses,
     go_limiter,
     hits,
     large_cluster,
     latency,
-    limiter,
     machine,
     memory,
     peers,
@@ -34,6 +32,7 @@ from bench import (
 )
 from bench.peers import load
 from bench.results import Benchmark, Measurement
+from gossip_grpc import __version__
 
 MIN_PUBLISHED_RUNS = 3
 
@@ -50,7 +49,6 @@ BENCHMARKS: dict[str, Benchmark] = {
         go_limiter,
         latency,
         fanout,
-        gc_pauses,
         write_budget,
         disk_writes,
         large_cluster,
@@ -62,7 +60,6 @@ BENCHMARKS: dict[str, Benchmark] = {
         *short_lived.BENCHMARKS,
         *hits.BENCHMARKS,
         *sites.BENCHMARKS,
-        *limiter.BENCHMARKS,
         *failures.BENCHMARKS,
     )
 }
@@ -77,6 +74,9 @@ def main() -> int:
         "--json", type=Path, default=Path("build/bench.json"), metavar="FILE", help="(default %(default)s)"
     )
     parser.add_argument("--page", type=Path, metavar="FILE", help="also update the tables of this page")
+    parser.add_argument(
+        "--release", default=__version__, help="the release that those tables name (default %(default)s)"
+    )
     parser.add_argument("--list", action="store_true", help="list the benchmarks and exit")
     options = parser.parse_args()
     if options.runs < 1:
@@ -85,17 +85,16 @@ def main() -> int:
         parser.error(f"--page needs at least {MIN_PUBLISHED_RUNS} runs")
     if options.list:
         for benchmark in BENCHMARKS.values():
-            print(f"{benchmark.name:<9} {benchmark.summary}")
+            print(f"{benchmark.name:<13} {benchmark.summary}")
         return 0
-    # Turn SIGTERM into an exception, so that child processes are killed too.
-    signal.signal(signal.SIGTERM, lambda *_: sys.exit(128 + signal.SIGTERM))
+    children.exit_on_sigterm()
     facts = {"date": datetime.now(UTC).isoformat(timespec="seconds"), **machine.facts()}
     found: dict[str, list[Measurement]] = {}
     for name in options.only or BENCHMARKS:
         print(f"{name}: {BENCHMARKS[name].summary} ...", file=sys.stderr, flush=True)
         found[name] = BENCHMARKS[name].run(options.runs)
         if options.page:
-            report.fill(options.page, name, found[name])
+            report.fill(options.page, name, found[name], options.release)
     report.show(found, facts)
     results = {name: [line.as_json() for line in lines] for name, lines in found.items()}
     options.json.parent.mkdir(parents=True, exist_ok=True)

@@ -17,6 +17,7 @@ from types import TracebackType
 from typing import Self
 
 from bench import processes
+from bench.children import ExitWatch
 from gossip_grpc.client import AsyncClient, GossipError, Status
 from gossip_grpc.security import ClusterKeyFile
 
@@ -59,6 +60,7 @@ class NodeProcess:
         self._process: asyncio.subprocess.Process | None = None
         self._log: deque[str] = deque(maxlen=_LOG_LINES)
         self._reader: asyncio.Task[None] | None = None
+        self._watch: ExitWatch | None = None
 
     @property
     def pid(self) -> int:
@@ -83,11 +85,14 @@ class NodeProcess:
         security = ClusterKeyFile(self._key_file) if self._key_file else None
         self.client = AsyncClient(self.client_address, timeout=30.0, security=security)
         self._reader = asyncio.create_task(self._read())
+        self._watch = ExitWatch(f"node {self.node_id}", self.pid, lambda: self.log)
 
     async def kill(self) -> None:
         """Kill the process with SIGKILL."""
         if self._process is None:
             return
+        if self._watch is not None:
+            self._watch.cancel()
         with contextlib.suppress(ProcessLookupError):
             self._process.kill()
         await self._process.wait()

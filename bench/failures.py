@@ -105,8 +105,10 @@ class HostCluster:
         begun = time.monotonic()
         if fault == "silence":
             await self.drop_packets(victims, 100, 100)
+        elif fault == "hang":
+            victims[0].process.send_signal(signal.SIGSTOP)
         else:
-            victims[0].process.send_signal(signal.SIGSTOP if fault == "hang" else signal.SIGKILL)
+            victims[0].send_kill()
         seconds = await self.wait_for_views("dead", self.all_except(victims), victims) - begun
         if fault == "silence":
             await self.drop_packets(victims, 0)

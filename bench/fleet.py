@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import os
 import subprocess
 import sys
 import tempfile
@@ -14,19 +15,38 @@ SYSTEMS = ("gossip-grpc", "etcd")
 FLEET_SIZES = (100, 1000, 2000)
 SCALED_FIGURES = ("idle CPU, % of a core", "memory, MB", "50 flags reach all, s", "CPU of a deploy, s")
 
+SERVICE_PODS = int(os.environ.get("GOSSIP_BENCH_PODS", "500"))
+"""The pods behind one address. More Python clients would take the cores from the nodes."""
+
+_NOT_STARTED = 3
+"""The program's exit code if not all pods became current."""
+
 
 def _run_fleet(system: str, *flags: str) -> dict[str, float]:
     server = programs.server("etcd") if system == "etcd" else Path(sys.executable).with_name("gossip-grpc")
     command = [programs.fleet(), f"-system={system}", f"-command={server}", *flags]
     with tempfile.TemporaryDirectory() as folder:
-        # A fleet that does not start reports that on stderr, and has no figures.
-        output = subprocess.run(command, cwd=folder, stdout=subprocess.PIPE, text=True, timeout=900, check=False).stdout
-    return {name: float(value) for name, value in (line.split("\t") for line in output.splitlines())}
+        environment = os.environ | {"PYTHONPATH": str(Path(__file__).parents[1])}  # for fleet_pods.py
+        done = subprocess.run(
+            command, cwd=folder, env=environment, stdout=subprocess.PIPE, text=True, timeout=900, check=False
+        )
+    if system == "etcd" and done.returncode == _NOT_STARTED:  # a result, which the table shows as an empty cell
+        return {}
+    done.check_returncode()  # the program has printed the cause
+    return {name: float(value) for name, value in (line.split("\t") for line in done.stdout.splitlines())}
 
 
 def _compare_systems() -> list[Measurement]:
     return [
         Measurement(name, "", [value], who=system) for system in SYSTEMS for name, value in _run_fleet(system).items()
+    ]
+
+
+def _compare_languages() -> list[Measurement]:
+    return [
+        Measurement(name, "", [value], who=language)
+        for language, flags in (("Python", [f"-python={sys.executable}"]), ("Go", []))
+        for name, value in _run_fleet("gossip-grpc", f"-pods={SERVICE_PODS}", "-tls", "-proxy", *flags).items()
     ]
 
 
@@ -47,4 +67,5 @@ def _compare_sizes() -> list[Measurement]:
 BENCHMARKS = (
     Benchmark("fleet", "1,000 clients of three servers, compared with etcd", repeated(_compare_systems)),
     Benchmark("fleet-sizes", "the same from 100 to 2,000 clients", repeated(_compare_sizes)),
+    Benchmark("fleet-service", "Python and Go clients with TLS behind one address", repeated(_compare_languages)),
 )

@@ -11,12 +11,12 @@ import tempfile
 import time
 from collections.abc import Callable, Iterator, Sequence
 from math import inf
-from typing import IO, NamedTuple
+from typing import NamedTuple
 
 from bench import processes
+from bench.children import find_free_port, run_process, run_worker
 from bench.cluster import Cluster
-from bench.limiter import find_free_port, run_process
-from bench.results import Benchmark, Measurement, at_least, at_most, repeated
+from bench.results import Benchmark, Measurement, at_most, repeated
 from gossip_grpc.embedding.node import run_loop
 
 WORKER_COUNT = 3
@@ -45,15 +45,13 @@ LOADS = {
     "30 hits a second, each on a new key": Load("100/minute", "10.3.{}", 40, 40, 10),
 }
 TIGHT_LOAD = Load("60/day", "10.4", 1, 60, 50)
-SUSTAINED_LOAD = Load("1000/day", "10.5", 100_000, 1_000_000)
 
 
 class Workers:
     """The worker processes of one storage, and the process IDs of its servers."""
 
-    def __init__(self, running: Sequence[subprocess.Popen[str]], servers: Sequence[int], log: IO[str]) -> None:
-        self._running, self._log = running, log
-        self.nodes = list(servers) or [worker.pid for worker in running]
+    def __init__(self, running: Sequence[subprocess.Popen[str]], servers: Sequence[int]) -> None:
+        self._running = running
         self.pids = [*servers, *(worker.pid for worker in running)]
 
     def run_load(self, load: Load) -> int:
@@ -70,36 +68,21 @@ class Workers:
         time.sleep(SETTLE_SECONDS)
         return (sum(map(processes.cpu_seconds, processes.with_children(self.pids))) - before) / admitted * 1e6
 
-    def read_log(self) -> str:
-        self._log.seek(0)
-        return self._log.read()
-
 
 @contextlib.contextmanager
 def _start_workers(uris: Sequence[str], servers: Sequence[int]) -> Iterator[Workers]:
     with contextlib.ExitStack() as stack:
-        log, running = stack.enter_context(tempfile.TemporaryFile("a+")), []
-        for uri in uris:
-            command = [sys.executable, "-m", "bench.hit_worker", uri]
-            worker = subprocess.Popen(command, stdin=subprocess.PIPE, stdout=subprocess.PIPE, stderr=log, text=True)
-            running.append(stack.enter_context(worker))
-        workers = Workers(running, servers, log)
-        try:
-            workers.run_load(Load("1000/day", "warm-up", 1, 4, 1))
-            yield workers
-        except ValueError as error:
-            raise RuntimeError(f"a worker has failed: {workers.read_log()[-2_000:]}") from error
+        running = [stack.enter_context(run_worker([sys.executable, "-m", "bench.hit_worker", uri])) for uri in uris]
+        workers = Workers(running, servers)
+        workers.run_load(Load("1000/day", "warm-up", 1, 4, 1))
+        yield workers
 
 
-_Measure = Callable[[str, Workers, Callable[[], str]], list[Measurement]]
-"""Measures one storage, given its name, its workers, and a function that returns the log of its nodes."""
-
-
-def _measure_both_modes(measure: _Measure) -> list[Measurement]:
+def _measure_both_modes(measure: Callable[[str, Workers], list[Measurement]]) -> list[Measurement]:
     def with_daemons(cluster: Cluster) -> list[Measurement]:
         nodes = cluster.nodes
         with _start_workers([f"gossip://{one.client_address}" for one in nodes], [one.pid for one in nodes]) as workers:
-            return measure("three daemons", workers, lambda: "".join(one.log for one in nodes))
+            return measure("three daemons", workers)
 
     async def start_daemons() -> list[Measurement]:
         async with Cluster(WORKER_COUNT) as cluster:
@@ -109,11 +92,11 @@ def _measure_both_modes(measure: _Measure) -> list[Measurement]:
     with tempfile.TemporaryDirectory(prefix="gossip-bench-") as directory:
         uri = f"gossip+embedded://127.0.0.1:{find_free_port()}?data_dir={directory}"
         with _start_workers([uri] * WORKER_COUNT, []) as workers:
-            return found + measure("host table", workers, workers.read_log)
+            return found + measure("host table", workers)
 
 
 def _measure_cost() -> list[Measurement]:
-    def measure(who: str, workers: Workers, _: object) -> list[Measurement]:
+    def measure(who: str, workers: Workers) -> list[Measurement]:
         found = [Measurement("first 10,000 hits at full speed", "µs", [workers.measure_cpu(FIRST_LOAD)], who=who)]
         found += [Measurement(name, "µs", [workers.measure_cpu(load)], who=who) for name, load in LOADS.items()]
         admitted = [workers.run_load(TIGHT_LOAD)]
@@ -127,7 +110,7 @@ def _measure_cost() -> list[Measurement]:
         run_process("redis-server", "--bind", "127.0.0.1", "--port", str(port), "--save", "") as redis,
         _start_workers([f"redis://127.0.0.1:{port}"] * WORKER_COUNT, [redis]) as workers,
     ):
-        found = measure("Redis", workers, None)
+        found = measure("Redis", workers)
     found += _measure_both_modes(measure)
     goals = None, at_most(0.25), at_most(0.15)
     ratios = [
@@ -138,28 +121,4 @@ def _measure_cost() -> list[Measurement]:
     return ratios + found
 
 
-def _measure_capacity() -> list[Measurement]:
-    def measure(who: str, workers: Workers, read_log: Callable[[], str]) -> list[Measurement]:
-        before, started = sum(map(processes.memory_bytes, processes.with_children(workers.nodes))), time.monotonic()
-        rate = workers.run_load(SUSTAINED_LOAD) / (time.monotonic() - started)
-        time.sleep(SETTLE_SECONDS)
-        growth = sum(map(processes.memory_bytes, processes.with_children(workers.nodes))) - before
-        return [
-            Measurement("sustained rate", "hits/s", [rate], at_least(50_000), who=who),
-            Measurement("suspected", "members", [read_log().count("member is suspect")], at_most(0), who=who),
-            Measurement(
-                "RSS growth of a node per key and writer",
-                "bytes",
-                [growth / SUSTAINED_LOAD.keys / WORKER_COUNT**2],
-                at_most(250),
-                who=who,
-            ),
-        ][: 1 if who == "host table" else None]  # one host has no peers, and its counts are in a file
-
-    return _measure_both_modes(measure)
-
-
-BENCHMARKS = (
-    Benchmark("hits", "CPU time of a rate limit hit, compared with Redis", repeated(_measure_cost)),
-    Benchmark("hit-rate", "three million rate limit hits on 100,000 keys", repeated(_measure_capacity)),
-)
+BENCHMARKS = (Benchmark("hits", "CPU time of a rate limit hit, compared with Redis", repeated(_measure_cost)),)

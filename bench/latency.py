@@ -19,6 +19,7 @@ from typing import NamedTuple
 
 from bench import processes
 from bench.caller import KEYS, VALUE
+from bench.children import ExitWatch
 from bench.cluster import one_node
 from bench.peers import programs, servers
 from bench.results import Benchmark, Measurement, at_most
@@ -74,9 +75,11 @@ async def _start_caller(kind: str, address: str, library: str) -> AsyncIterator[
         stdout=subprocess.PIPE,
         env=os.environ | {"PYTHONPATH": library},
     )
+    watch = ExitWatch(f"the caller {kind}", process.pid)
     try:
         yield process
     finally:
+        watch.cancel()
         with contextlib.suppress(ProcessLookupError):
             process.kill()
         await process.wait()

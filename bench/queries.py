@@ -15,6 +15,7 @@ from collections.abc import AsyncIterator, Awaitable, Callable, Sequence
 from contextlib import AsyncExitStack, asynccontextmanager, suppress
 from functools import partial
 
+from bench.children import ExitWatch, exit_on_sigterm
 from bench.peers import nodes
 from bench.results import Benchmark, Measurement
 from gossip_grpc import AsyncClient
@@ -34,7 +35,13 @@ async def _run_program(*command: str, ready: bytes) -> AsyncIterator[asyncio.Str
     assert process.stdout is not None  # noqa: S101  it is a pipe
     try:
         await asyncio.wait_for(process.stdout.readuntil(ready), nodes.WAIT_TIMEOUT)
-        yield process.stdout
+        watch = ExitWatch(" ".join(command), process.pid)
+        try:
+            yield process.stdout
+        finally:
+            watch.cancel()
+    except asyncio.IncompleteReadError as error:
+        raise RuntimeError(f"{' '.join(command)} has exited:\n{error.partial.decode()}") from None
     finally:
         with suppress(ProcessLookupError):
             process.kill()
@@ -104,5 +111,6 @@ def run(runs: int, sizes: Sequence[int] = SIZES) -> list[Measurement]:
 BENCHMARK = Benchmark("queries", "the last answer of a query to 20 and 100 nodes, beside Serf", run)
 
 if __name__ == "__main__":
+    exit_on_sigterm()
     for result in run(5, [int(size) for size in sys.argv[1:]]):
         print(f"{result.who}, {result.what}: {result.median:.0f} {result.unit} {result.spread()}")

@@ -43,16 +43,18 @@ def _row(name: str, line: Measurement) -> tuple[str, ...]:
     )
 
 
-def fill(page: Path, name: str, lines: Sequence[Measurement]) -> None:
+def fill(page: Path, name: str, lines: Sequence[Measurement], release: str) -> None:
     """Replace a benchmark's table on a page, between `<!-- bench: NAME -->` and `<!-- end -->`.
 
-    The table is kept if one of its systems was skipped, because the figures of a table must come from one run.
+    Its first cell names the release. The table is kept if one of its systems was skipped, because the figures
+    of a table must come from one run.
     """
     head, *rows = _by_system(lines) if any(line.who for line in lines) else _by_line(lines)
+    head[0] = f"release {release}"
     table = "".join(f"| {' | '.join(row)} |\n" for row in (head, ["---"] * len(head), *rows))
     text = page.read_text(encoding="utf-8")
     begun, mark, rest = text.partition(f"<!-- bench: {name} -->\n")
-    columns = {cell.strip() for cell in rest.partition("\n")[0].split("|")} if rest.startswith("|") else set()
+    columns = {cell.strip() for cell in rest.partition("\n")[0].split("|")[2:-1]} if rest.startswith("|") else set()
     if missing := sorted(columns - set(head)):
         print(f"{page} keeps its table of {name}: this run lacks {', '.join(missing)}", file=sys.stderr)
     elif mark:

@@ -16,8 +16,8 @@ from contextlib import ExitStack
 from pathlib import Path
 
 from bench import processes
+from bench.children import find_free_port, run_process, run_worker
 from bench.cluster import Cluster
-from bench.limiter import find_free_port, run_process
 from bench.results import Benchmark, Measurement, at_most, repeated
 from gossip_grpc.embedding.node import run_loop
 
@@ -84,8 +84,7 @@ def _run_site(measure: _Measure, who: str, uris: Sequence[str], servers: Sequenc
         workers = []
         for number in range(WORKER_COUNT):
             command = [sys.executable, "-m", "bench.site_worker", uris[number % len(uris)]]
-            workers.append(subprocess.Popen(command, stdin=subprocess.PIPE, stdout=subprocess.PIPE, text=True))
-            stack.callback(stack.enter_context(workers[-1]).kill)
+            workers.append(stack.enter_context(run_worker(command)))
         return measure(who, Site(workers, servers))
 
 

@@ -9,15 +9,13 @@ from __future__ import annotations
 import argparse
 import asyncio
 import json
-import signal
 import statistics
-import sys
 import tempfile
 import time
 from dataclasses import asdict, dataclass, replace
 from pathlib import Path
 
-from bench import machine, processes
+from bench import children, machine, processes
 from bench.cluster import Cluster
 from bench.growth_plot import plot_growth
 from bench.timing import paced
@@ -211,7 +209,7 @@ def main() -> None:
     options = parser.parse_args()
     if options.minutes < 1 or options.plot.suffix not in (".svg", ".png"):
         parser.error("--minutes must be at least 1, and --plot must end in .svg or .png")
-    signal.signal(signal.SIGTERM, lambda *_: sys.exit(128 + signal.SIGTERM))  # so that the nodes are killed too
+    children.exit_on_sigterm()
     options.json.parent.mkdir(parents=True, exist_ok=True)
     samples: list[Sample] = []
     try:

@@ -21,8 +21,8 @@ from pathlib import Path
 from typing import Any
 
 from bench import processes
+from bench.children import exit_on_sigterm, run_process
 from bench.growth_plot import plot_growth
-from bench.limiter import run_process
 from bench.sites import create_cluster_key
 
 LIMIT, WINDOW, REQUESTS_PER_SECOND, HTTP_PORT = 100, 20, 30, 8000
@@ -84,6 +84,7 @@ def main() -> None:
     parser.add_argument("--minutes", type=float, default=20)
     parser.add_argument("--plot", type=Path, default=Path("build/three-hosts.svg"))
     options = parser.parse_args()
+    exit_on_sigterm()
     windows, rows = int(options.minutes * 60 / WINDOW), []
     with ExitStack() as stack:
         directory = stack.enter_context(tempfile.TemporaryDirectory(prefix="gossip-bench-"))

@@ -10,6 +10,7 @@ import (
 	"log"
 	"math"
 	"math/rand/v2"
+	"os"
 	"slices"
 	"strconv"
 	"strings"
@@ -23,6 +24,7 @@ const (
 	serviceSize, flagCount = 50, 50
 	waitLimit              = 90 * time.Second // a longer wait is reported as +Inf
 	faultDuration          = 35 * time.Second // longer than a lease, or a failover grace period
+	exitNotStarted         = 3
 )
 
 var (
@@ -32,6 +34,7 @@ var (
 	startPeriod = flag.Duration("start", 10*time.Second, "the time over which the pods start")
 	useTLS      = flag.Bool("tls", false, "use a cluster key and client certificates")
 	useProxy    = flag.Bool("proxy", false, "give the pods one address, like a Kubernetes Service")
+	python      = flag.String("python", "", "a Python that can import bench.fleet_pods, to run the pods as Python clients")
 	phaseNames  = flag.String("phases", "idle,flags,reads,deploy,killed,hung", "what to measure; also rolling and exit")
 
 	errorCount atomic.Int64
@@ -102,7 +105,12 @@ func (f *fleet) changeFlags(count int) float64 {
 
 func (f *fleet) startPod(n int, addresses []string) {
 	held, deregister := context.WithCancel(f.ctx)
-	p := &pod{client: connect(f.ctx, addresses...), deregister: deregister}
+	p := &pod{deregister: deregister}
+	if *python != "" {
+		p.client = connectPython(f.ctx, n, addresses)
+	} else {
+		p.client = connect(f.ctx, addresses...)
+	}
 	f.pods = append(f.pods, p)
 	go p.register(held, serviceOf(n), 10000+n)
 	go p.watchFlags(func(value string) {
@@ -132,7 +140,8 @@ func (f *fleet) measureStart() {
 	}
 	seconds := f.awaitPods(time.Now(), func(p *pod) bool { return p.hasAllInstances() && f.hasLastFlag(p) })
 	if math.IsInf(seconds, 1) {
-		log.Fatal("the fleet has not started within ", waitLimit)
+		log.Print("the fleet has not started within ", waitLimit)
+		os.Exit(exitNotStarted)
 	}
 	report("all are current after the last start, s", seconds)
 }
@@ -216,7 +225,7 @@ func (f *fleet) measureLosses(name string, runFault func()) {
 func (f *fleet) measureFailure(name string, n int, signal syscall.Signal) {
 	f.measureLosses(name, func() {
 		begun := time.Now()
-		must(0, servers[n].Process.Signal(signal))
+		signalServer(n, signal)
 		time.Sleep(100 * time.Millisecond)
 		report(name+": all are current, s", 0.1+f.changeFlags(1))
 		time.Sleep(faultDuration - time.Since(begun))
@@ -262,6 +271,10 @@ func main() {
 	for n := range servers {
 		startServer(n)
 		defer stopServer(n, syscall.SIGKILL)
+	}
+	for *python != "" && len(pythonProcesses)*podsPerProcess < *podCount {
+		pythonProcesses = append(pythonProcesses, startPythonProcess())
+		time.Sleep(500 * time.Millisecond) // its imports must not count as the start of the fleet
 	}
 	time.Sleep(6 * time.Second)
 	f.operator = connect(f.ctx, clientAddress(0))

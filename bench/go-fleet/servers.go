@@ -5,19 +5,27 @@ import (
 	"crypto/x509"
 	"fmt"
 	"io"
+	"log"
 	"math/rand/v2"
 	"net"
 	"os"
 	"os/exec"
 	"strconv"
 	"strings"
+	"sync/atomic"
 	"syscall"
 )
 
 var (
-	servers   [3]*exec.Cmd
+	servers   [3]*serverProcess
 	clientTLS *tls.Config
 )
+
+type serverProcess struct {
+	*exec.Cmd
+	isSignalled atomic.Bool
+	exited      chan struct{}
+}
 
 // The ports are below the ephemeral range, so no client can take that of a stopped server.
 func peerAddress(n int) string   { return fmt.Sprint("127.0.0.1:", 17000+n) }
@@ -36,12 +44,29 @@ func startServer(n int) {
 	}
 	server.Stderr = must(os.OpenFile(name+".log", os.O_CREATE|os.O_APPEND|os.O_WRONLY, 0o600))
 	server.SysProcAttr = &syscall.SysProcAttr{Pdeathsig: syscall.SIGKILL}
-	servers[n] = must(server, server.Start())
+	process := &serverProcess{Cmd: must(server, server.Start()), exited: make(chan struct{})}
+	servers[n] = process
+	go func() {
+		if err := server.Wait(); !process.isSignalled.Load() {
+			log.Fatalf("the server %s has exited (%v):\n%s", name, err, readLogTail(name+".log"))
+		}
+		close(process.exited)
+	}()
+}
+
+func readLogTail(name string) []byte {
+	text := must(os.ReadFile(name))
+	return text[max(0, len(text)-3000):]
+}
+
+func signalServer(n int, signal syscall.Signal) {
+	servers[n].isSignalled.Store(true)
+	_ = servers[n].Process.Signal(signal)
 }
 
 func stopServer(n int, signal syscall.Signal) {
-	_ = servers[n].Process.Signal(signal)
-	_ = servers[n].Wait()
+	signalServer(n, signal)
+	<-servers[n].exited
 }
 
 // enableTLS secures the nodes with a cluster key, and gives the clients a certificate, as the Helm chart does.

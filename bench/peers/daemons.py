@@ -41,6 +41,8 @@ class DaemonMember(Member):
         )
 
     def _parse_event(self, line: bytes) -> str:
+        if not line.startswith(b"{"):  # a traceback, or a message of gRPC
+            return "other"
         entry = json.loads(line)
         if entry["event"] == self._ready_event:
             return "ready"

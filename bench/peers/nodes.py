@@ -11,20 +11,22 @@ import asyncio
 import contextlib
 import os
 import shutil
-import socket
 import subprocess
 import sys
 import time
+from collections import deque
 from collections.abc import AsyncIterator, Sequence
 from pathlib import Path
 from typing import Self
 
 from bench import processes
+from bench.children import ExitWatch, find_free_port
 
 WAIT_TIMEOUT = 120.0
 """Timeout in seconds for every wait."""
 
 CONCURRENT_STARTS = 4
+_SHOWN_LINES = 20
 
 WARMUP_WRITES, WRITE_INTERVAL = 2, 0.1
 """The number of warm-up writes, and the seconds between two writes."""
@@ -42,11 +44,13 @@ class Member:
         self.deaths: list[tuple[str, float]] = []
         self.changed = asyncio.Condition()
         self.process: asyncio.subprocess.Process
-        self._reading: asyncio.Task[None]
+        self._reading: asyncio.Future[tuple[None, None]]
+        self._output: deque[bytes] = deque(maxlen=_SHOWN_LINES)
 
     async def start(self, command: Sequence[str], seeds: Sequence[str]) -> None:
         self.process = await self._spawn(command, seeds)
-        self._reading = asyncio.create_task(self._read())
+        self._reading = asyncio.gather(self._read(), self._read_errors())
+        self._watch = ExitWatch(f"node {self.name} at {self.address}", self.process.pid, self._format_output)
         await self.until("ready")
 
     async def _spawn(self, command: Sequence[str], seeds: Sequence[str]) -> asyncio.subprocess.Process:
@@ -57,15 +61,24 @@ class Member:
             *seeds,
             stdin=asyncio.subprocess.PIPE,
             stdout=asyncio.subprocess.PIPE,
-            stderr=asyncio.subprocess.DEVNULL,
+            stderr=asyncio.subprocess.PIPE,
         )
 
     def _parse_event(self, line: bytes) -> str:
         return line.decode().strip()
 
+    def _format_output(self) -> str:
+        return b"".join(self._output.copy()).decode(errors="replace")
+
+    async def _read_errors(self) -> None:
+        if self.process.stderr is not None:
+            async for line in self.process.stderr:
+                self._output.append(line)
+
     async def _read(self) -> None:
         assert self.process.stdout is not None  # noqa: S101  it is a pipe
         async for line in self.process.stdout:
+            self._output.append(line)
             at, event = time.monotonic(), self._parse_event(line)
             word, _, name = event.partition(" ")
             if word in ("up", "dead") and self.views.get(name, ("",))[0] != word:
@@ -77,17 +90,26 @@ class Member:
 
     async def until(self, what: str) -> float:
         """Wait until the node has printed an event, and return the time of that."""
-        async with asyncio.timeout(WAIT_TIMEOUT), self.changed:
-            await self.changed.wait_for(lambda: what in self.noticed)
+        try:
+            async with asyncio.timeout(WAIT_TIMEOUT), self.changed:
+                await self.changed.wait_for(lambda: what in self.noticed)
+        except TimeoutError:
+            problem = f"node {self.name} has not printed {what!r} within {WAIT_TIMEOUT:g} s"
+            raise TimeoutError(f"{problem}. Its last output:\n{self._format_output()}") from None
         return self.noticed[what]
 
     async def write(self, key: str) -> None:
         assert self.process.stdin is not None  # noqa: S101  it is a pipe
         self.process.stdin.write(f"{key}\n".encode())
 
-    async def kill(self) -> None:
+    def send_kill(self) -> None:
+        """Send SIGKILL without waiting. Any other exit of the node ends the benchmark."""
+        self._watch.cancel()
         with contextlib.suppress(ProcessLookupError):
             self.process.kill()
+
+    async def kill(self) -> None:
+        self.send_kill()
         await self.process.wait()
         await self._reading
 
@@ -122,11 +144,7 @@ class Network:
 @contextlib.asynccontextmanager
 async def cluster(command: Sequence[str], count: int, kind: type[Member] = Member) -> AsyncIterator[list[Member]]:
     """Start nodes with `command`, and wait until all know each other."""
-    with contextlib.ExitStack() as held:
-        sockets = [held.enter_context(socket.socket()) for _ in range(count)]
-        for one in sockets:
-            one.bind(("127.0.0.1", 0))
-        members = [kind(f"n{index}", f"127.0.0.1:{one.getsockname()[1]}") for index, one in enumerate(sockets)]
+    members = [kind(f"n{index}", f"127.0.0.1:{find_free_port()}") for index in range(count)]
     first, *others = members
     at_once = asyncio.Semaphore(CONCURRENT_STARTS)
 

@@ -4,14 +4,15 @@ from __future__ import annotations
 
 import asyncio
 import contextlib
-import socket
+import signal
 import subprocess
 import tempfile
 import time
-from collections.abc import AsyncIterator, Sequence
+from collections.abc import AsyncIterator, Iterator, Sequence
 from typing import NamedTuple
 
 from bench import processes
+from bench.children import find_free_port, run_process
 from bench.cluster import Cluster
 from bench.peers import programs
 from gossip_grpc.client import AsyncClient
@@ -35,25 +36,10 @@ class Server(NamedTuple):
         return sum(map(processes.cpu_seconds, self.pids))
 
 
-def _ports(count: int) -> list[int]:
-    with contextlib.ExitStack() as held:
-        sockets = [held.enter_context(socket.socket()) for _ in range(count)]
-        for one in sockets:
-            one.bind(("127.0.0.1", 0))
-        return [one.getsockname()[1] for one in sockets]
-
-
-@contextlib.asynccontextmanager
-async def _running(*commands: Sequence[str]) -> AsyncIterator[list[int]]:
-    nowhere = subprocess.DEVNULL
-    running = [await asyncio.create_subprocess_exec(*command, stdout=nowhere, stderr=nowhere) for command in commands]
-    try:
-        yield [process.pid for process in running]
-    finally:
-        for process in running:
-            with contextlib.suppress(ProcessLookupError):
-                process.kill()
-            await process.wait()
+@contextlib.contextmanager
+def _running(*commands: Sequence[str]) -> Iterator[list[int]]:
+    with contextlib.ExitStack() as stack:
+        yield [stack.enter_context(run_process(*command, stop=signal.SIGKILL)) for command in commands]
 
 
 @contextlib.asynccontextmanager
@@ -65,9 +51,9 @@ async def gossip_grpc() -> AsyncIterator[Server]:
 @contextlib.asynccontextmanager
 async def redis() -> AsyncIterator[Server]:
     """One Redis process without persistence."""
-    (port,) = _ports(1)
+    port = find_free_port()
     command = programs.server("redis-server")
-    async with _running((command, "--bind", "127.0.0.1", "--port", str(port), "--save", "")) as pids:
+    with _running((command, "--bind", "127.0.0.1", "--port", str(port), "--save", "")) as pids:
         yield Server(f"127.0.0.1:{port}", pids)
 
 
@@ -75,7 +61,7 @@ async def redis() -> AsyncIterator[Server]:
 async def etcd() -> AsyncIterator[Server]:
     """An etcd cluster, which always writes to disk."""
     command = programs.server("etcd")
-    ports = _ports(2 * NODES)
+    ports = [find_free_port() for _ in range(2 * NODES)]
     clients = [f"http://127.0.0.1:{port}" for port in ports[:NODES]]
     peers = [f"http://127.0.0.1:{port}" for port in ports[NODES:]]
     everybody = ",".join(f"e{number}={peer}" for number, peer in enumerate(peers))
@@ -89,7 +75,7 @@ async def etcd() -> AsyncIterator[Server]:
             )
             for number, (client, peer) in enumerate(zip(clients, peers, strict=True))
         ]
-        async with _running(*commands) as pids:
+        with _running(*commands) as pids:
             yield Server(clients[0].removeprefix("http://"), pids)
 
 

@@ -36,10 +36,11 @@ CHARTS = {
 
 
 def read_table(name: str) -> dict[str, list[str]]:
-    """The rows of a benchmark's table by their first cell, which is empty in the header."""
+    """The rows of a benchmark's table by their first cell. The header's key is empty."""
     text = (DOCS / "benchmarks.md").read_text(encoding="utf-8")
     lines = text.partition(f"<!-- bench: {name} -->\n")[2].partition("<!-- end -->")[0].splitlines()
     rows = [[cell.strip() for cell in line.split("|")[1:-1]] for line in lines]
+    rows[0][0] = ""  # the release
     return {
         row[0]: [cell for column, cell in zip(rows[0], row, strict=True) if column not in OMITTED_COLUMNS]
         for row in rows
