@@ -52,6 +52,22 @@ def print_secret(text: str) -> None:
     click.echo(text)
 
 
+@key.command("list")
+@_key_file(help="The cluster key.")
+def list_keys(cluster_key_file: str) -> None:
+    """Print the id of each key in a key file. The ids are not secret.
+
+    `gossip-grpc clients` shows which of them each client uses.
+
+    Examples:
+      gossip-grpc key list --cluster-key-file cluster.key
+    """
+    from gossip_grpc.security.sources import read_keys  # noqa: PLC0415 - imports gRPC
+
+    for authority in read_keys(cluster_key_file):
+        click.echo(authority.key_id)
+
+
 @key.command()
 @_key_file(help="The cluster key.")
 def ca(cluster_key_file: str) -> None:

@@ -24,6 +24,7 @@ COMMANDS = {
     "query": ("gossip_grpc.cli.query:query", "Ask members, and collect their answers."),
     "ring": ("gossip_grpc.cli.ring:ring", "Show key ownership on the consistent hash ring."),
     "status": ("gossip_grpc.cli.cluster:status", "Show the state of the node."),
+    "clients": ("gossip_grpc.cli.clients:clients", "List the clients of a node, the busiest first."),
     "health": ("gossip_grpc.cli.cluster:health", "Check whether a node is ready: exit code 0 if it is, 3 if not."),
     "leave": ("gossip_grpc.cli.cluster:leave", "Make the node leave its cluster gracefully and shut down."),
     "backup": ("gossip_grpc.cli.disk:backup", "Write a consistent snapshot of a node's data to FILE."),
@@ -40,7 +41,7 @@ COMMANDS = {
 }
 
 HELP_SECTIONS = {
-    "Node commands": ("node", "config", "status", "health", "debug", "leave"),
+    "Node commands": ("node", "config", "status", "clients", "health", "debug", "leave"),
     "Cluster commands": ("members", "query", "ring", "top"),
     "Data commands": ("kv", "counter", "set", "event"),
     "Service discovery commands": ("service", "template", "xds"),

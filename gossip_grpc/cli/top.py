@@ -18,8 +18,9 @@ import click
 
 from gossip_grpc.cli import show
 from gossip_grpc.cli.base import Command, DurationType, SharedOptions, node_options
+from gossip_grpc.cli.clients import NUMBER_COLUMNS, format_cells
 from gossip_grpc.cli.long_running import long_running
-from gossip_grpc.errors import GossipError
+from gossip_grpc.errors import GossipError, PermissionDeniedError, Reason
 from gossip_grpc.platforms.terminal import capture_keys
 
 if TYPE_CHECKING:
@@ -28,13 +29,18 @@ if TYPE_CHECKING:
     from rich.console import Group
     from rich.table import Table
 
-    from gossip_grpc.client import AsyncClient, Member, Status
+    from gossip_grpc.client import AsyncClient, ClientInfo, Member, Status
 
 MAX_POLLED_MEMBERS = 50
 """Members that are polled directly. For the others, only the connected node's view is shown."""
 
 OPTIONAL_COLUMNS = ("phi", "zone", "kB/s", "up", "writes/s", "records")
 """Columns that are dropped, in this order, if they are empty or the terminal is too narrow."""
+
+BUSIEST_CLIENTS, MIN_CLIENT_SHARE = 3, 0.01
+"""The most clients that are shown, and the share of a node's time from which one is."""
+
+CLIENT_COLUMNS = ("address", "time", "calls/s", "rejected", "streams")
 
 POLL_TIMEOUT = 1.0
 """Seconds that a refresh waits for members. A later response is used in the next refresh."""
@@ -82,7 +88,8 @@ def top(settings: SharedOptions, *, interval: float, count: int | None) -> None:
 
     STATUS is the connected node's view of each member; live members come first. The other columns come from the members
     themselves. AGREES shows whether a member has converged with most others, ignoring writes since the last refresh.
-    Problems are listed below the table. With --output json, each refresh prints one line with all members.
+    Problems are listed below the table, and so are busy clients if you have the admin role. With --output json, each
+    refresh prints one line with all members.
 
     Arrow and page keys scroll, / filters by name, status or zone, and q quits. Members that left gracefully are hidden
     after a minute; press a to show them.
@@ -97,10 +104,11 @@ def top(settings: SharedOptions, *, interval: float, count: int | None) -> None:
 
 @dataclasses.dataclass(frozen=True, slots=True)
 class _StatusSample:
-    """A member's status, and the time at which it was received."""
+    """A member's status, the time at which it was received, and its busiest clients."""
 
     at: float
     status: Status
+    clients: Sequence[ClientInfo] = ()
 
     def count_writes_since(self, before: Status) -> int:
         """The writes that the member has made or received since an earlier status."""
@@ -185,6 +193,7 @@ class _TopScreen:
         self._settings = settings
         self._interval = interval
         self._clients: dict[str, AsyncClient] = {}
+        self._without_client_list: set[str] = set()
         self._pending_polls: dict[str, asyncio.Task[_StatusSample | None]] = {}
         self._samples: dict[str, _StatusSample] = {}
         self._previous_samples: dict[str, _StatusSample] = {}
@@ -237,7 +246,7 @@ class _TopScreen:
     async def _refresh_rows(self, client: AsyncClient, *, is_patient: bool) -> None:
         """Rebuild the rows. A slow member keeps its previous sample until its pending poll succeeds or fails."""
         members, status = await client.members(), await client.status()
-        answers: dict[str, _StatusSample | None] = {status.node_id: _StatusSample(time.monotonic(), status)}
+        answers: dict[str, _StatusSample | None] = {status.node_id: await self._take_sample(client, status)}
         alive = {member.node_id: member for member in members if member.status in ("alive", "suspect")}
         for name in [name for name in alive if name != status.node_id][:MAX_POLLED_MEMBERS]:
             if name not in self._pending_polls:
@@ -271,8 +280,21 @@ class _TopScreen:
                 self._clients[address] = dataclasses.replace(self._settings, address=(address,)).async_client()
             status = await self._clients[address].status()
             check_member(member.node_id, address, status.node_id)
-            return _StatusSample(time.monotonic(), status)
+            return await self._take_sample(self._clients[address], status)
         return None
+
+    async def _take_sample(self, client: AsyncClient, status: Status) -> _StatusSample:
+        """Add a member's busiest clients to its status, if the member lists them for this user."""
+        sample = _StatusSample(time.monotonic(), status)
+        if status.node_id not in self._without_client_list:
+            try:
+                found = await client.clients(limit=BUSIEST_CLIENTS)
+                if found.node_id == status.node_id:
+                    return dataclasses.replace(sample, clients=found.clients)
+            except GossipError as error:
+                if isinstance(error, PermissionDeniedError) or error.reason == Reason.NOT_IMPLEMENTED:
+                    self._without_client_list.add(status.node_id)  # the node would log each attempt
+        return sample
 
     def _build_rows(self, members: Sequence[Member]) -> Sequence[Row]:
         """Build one row per member, with None for unknown values."""
@@ -285,7 +307,7 @@ class _TopScreen:
             row: dict[str, Any] = {"member": member.node_id, "status": str(member.status), "zone": member.zone}
             row |= dict.fromkeys(("agrees", "records", "writes_per_second", "bytes_per_second", "uptime_seconds"))
             row["phi"] = member.phi
-            row["problem"], row["problems"] = "", []
+            row["problem"], row["problems"], row["busiest_clients"] = "", [], []
             if sample := samples.get(member.node_id):
                 before = self._previous_samples.get(member.node_id, sample)
                 seconds = sample.at - before.at or 1.0
@@ -294,6 +316,7 @@ class _TopScreen:
                 row["writes_per_second"] = sample.count_writes_since(before.status) / seconds
                 row["bytes_per_second"] = max(sample.bytes - before.bytes, 0) / seconds
                 row["uptime_seconds"] = sample.status.uptime_seconds
+                row["busiest_clients"] = [dataclasses.asdict(client) for client in sample.clients]
                 row["problem"] = _write_problem(sample.status)
                 # Older nodes send no list of problems.
                 row["problems"] = list(sample.status.problems or filter(None, [row["problem"]]))
@@ -313,12 +336,32 @@ class _TopScreen:
         ]
         if height is not None and len(troubled) > height // 3:
             troubled[height // 3 - 1 :] = ["... `gossip-grpc top --count 1` shows all"]
-        below = len(troubled)
+        busy = _client_lines(self._samples, width)
+        below = len(troubled) + len(busy)
         shown, hint = self._view.select_rows(
             rows, self._departed, None if height is None else height - below - RESERVED_LINES
         )
         texts = [Text("\n".join(troubled), style="red")] * bool(troubled) + [Text(hint, style="dim")] * bool(hint)
-        return Group(_render_table(rows, shown, width), *texts)
+        return Group(_render_table(rows, shown, width), *map(Text, busy), *texts)
+
+
+def _client_lines(samples: Mapping[str, _StatusSample], width: int) -> list[str]:
+    """Format the cluster's busiest clients as a small table; no lines if no client is busy."""
+    found = [(name, client) for name, sample in samples.items() for client in sample.clients]
+    found.sort(key=lambda each: each[1].time_share, reverse=True)
+    header = ("busiest clients", "member", *CLIENT_COLUMNS)
+    rows: list[Sequence[str]] = [header]
+    for name, client in found[:BUSIEST_CLIENTS]:
+        if client.time_share >= MIN_CLIENT_SHARE:
+            cells = format_cells(client)
+            label = cells["name"] or cells["credential"] or cells["library"]
+            rows.append((label[: width // 3], show.format_cell(name), *map(cells.__getitem__, CLIENT_COLUMNS)))
+    widths = [max(map(len, column)) for column in zip(*rows, strict=True)]
+    pads = [str.rjust if column in NUMBER_COLUMNS else str.ljust for column in header]
+    lines = [
+        " " + "  ".join(pad(text, size) for pad, text, size in zip(pads, row, widths, strict=True)) for row in rows
+    ]
+    return ["", *(line[:width] for line in lines)] if len(rows) > 1 else []
 
 
 def _converged_members(before: Mapping[str, Status], now: Mapping[str, Status]) -> set[str]:

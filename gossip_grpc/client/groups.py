@@ -387,6 +387,7 @@ class Cluster(_BaseCluster, Runner):
 
     status = unary_method(cluster.get_status)
     members = collecting_method(cluster.list_members, list)
+    clients = unary_method(cluster.list_clients)
     explain = unary_method(cluster.explain_member)
     set_tags = unary_method(cluster.set_tags)
     forget = unary_method(cluster.forget_member)
@@ -508,6 +509,7 @@ class AsyncCluster(_BaseCluster, AsyncRunner):
 
     status = async_unary_method(cluster.get_status)
     members = async_collecting_method(cluster.list_members, list)
+    clients = async_unary_method(cluster.list_clients)
     explain = async_unary_method(cluster.explain_member)
     set_tags = async_unary_method(cluster.set_tags)
     forget = async_unary_method(cluster.forget_member)

@@ -27,6 +27,8 @@ from gossip_grpc.security.access import TOKEN_BYTES, TOKEN_PREFIX
 NAME = "gossip-grpc"
 """The DNS name in every node certificate. That of node n1 also has n1.gossip-grpc."""
 
+KEY_ID_LENGTH = 8
+
 SECRET_BYTES = 32
 PREFIX = "gossip-key-1:"
 """The prefix of every key, which prevents mistaking another file for one, and lets secret scanners find it."""
@@ -82,6 +84,8 @@ class Authority:
         public = self._key.public_key()
         encoded = public.public_bytes(serialization.Encoding.DER, serialization.PublicFormat.SubjectPublicKeyInfo)
         mark = hashlib.sha256(encoded).digest()
+        self.key_id = mark.hex()[:KEY_ID_LENGTH]
+        """Identifies the key to operators. It is derived from the public key, so it is not secret."""
         # TLS looks up CAs by name, so each key needs a distinct name.
         self._name = _common_name(f"{NAME} {mark.hex()[:16]}")
         begin, end = _FOREVER
@@ -141,6 +145,12 @@ def has_issued(authorities: bytes, certificate: bytes) -> bool:
             issued.verify_directly_issued_by(authority)
             return True
     return False
+
+
+def read_key_id(certificate: bytes) -> str:
+    """Return the id of the key that has issued a PEM certificate."""
+    issuer = x509.load_pem_x509_certificate(certificate).issuer.rfc4514_string()
+    return issuer.rpartition(" ")[2][:KEY_ID_LENGTH]
 
 
 def _common_name(text: str) -> x509.Name:

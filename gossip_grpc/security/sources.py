@@ -48,6 +48,7 @@ class Credentials:
         name: the DNS name that every server certificate must have; empty for the host that is called.
         expires: when the certificate expires.
         tokens: one token per cluster key, which proves that a client has that key. Clients send the first.
+        key_ids: the id of each cluster key, in the same order.
     """
 
     certificate: bytes
@@ -56,6 +57,7 @@ class Credentials:
     name: str
     expires: datetime.datetime | None
     tokens: tuple[str, ...] = ()
+    key_ids: tuple[str, ...] = ()
 
 
 class Loader(Protocol[T_co]):
@@ -115,7 +117,9 @@ class ClusterKeyFile:
         certificate, key = authorities[0].issue_certificate(self.node_id or "client", names, now)
         trusted = b"".join(authority.pem for authority in authorities)
         tokens = tuple(authority.token for authority in authorities)
-        return Credentials(certificate, key, trusted, cluster_key.NAME, now + cluster_key.CERTIFICATE_LIFETIME, tokens)
+        key_ids = tuple(authority.key_id for authority in authorities)
+        expires = now + cluster_key.CERTIFICATE_LIFETIME
+        return Credentials(certificate, key, trusted, cluster_key.NAME, expires, tokens, key_ids)
 
 
 @dataclass(frozen=True, slots=True)

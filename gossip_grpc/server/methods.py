@@ -142,7 +142,7 @@ class MethodTable:
         listener: describes the listener in the error for an unknown method.
         limits: describes the size limits in the error for an oversized request.
         cluster: the cluster name, if callers of other clusters are to be rejected.
-        refused: called with the caller's address and each error that its request has caused.
+        refused: called with the caller and each error that its request has caused.
         admit: checks a caller before its requests are read.
         authorize: checks each request.
         follow: detect that a stream must end, for example because its caller has lost its permission.
@@ -160,7 +160,7 @@ class MethodTable:
         listener: str,
         limits: str,
         cluster: str = "",
-        refused: Callable[[str, ProtocolError], None] | None = None,
+        refused: Callable[[Caller, ProtocolError], None] | None = None,
         admit: Admit | None = None,
         authorize: Authorize | None = None,
         follow: Sequence[Follow] = (),
@@ -207,8 +207,11 @@ class MethodTable:
             )
         return method
 
-    def admit(self, method: RpcMethod, caller: Caller) -> None:
+    def admit(self, method: RpcMethod, caller: Caller, reserve: Callable[[], None] | None = None) -> None:
         """Reject a caller before reading its requests, if none of them could be accepted.
+
+        Args:
+            reserve: reserves room for an authenticated call, or raises ProtocolError.
 
         Raises:
             ProtocolError: the caller is rejected.
@@ -218,6 +221,8 @@ class MethodTable:
                 _check_cluster(caller, self._cluster)
             if self._admit is not None:
                 self._admit(method, caller)
+            if reserve is not None:
+                reserve()
         except ProtocolError as error:
             self.calls[method.name] += 1
             raise self._record_failure(error, caller) from error
@@ -299,7 +304,7 @@ class MethodTable:
         self.failures[error.reason if isinstance(error, ProtocolError) else Reason.INTERNAL] += 1
         if isinstance(error, ProtocolError):
             if self._on_rejected is not None:
-                self._on_rejected(caller.peer(), error)
+                self._on_rejected(caller, error)
             return error
         self._log.error("handler failed", error=repr(error), exc_info=error)
         return ProtocolError("internal error; see the node's log", reason=Reason.INTERNAL)

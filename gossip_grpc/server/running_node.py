@@ -26,8 +26,10 @@ from gossip_grpc.gen.gossip.v1 import common_pb2
 from gossip_grpc.peers.driver import Driver
 from gossip_grpc.queries.asking import NodeQueries
 from gossip_grpc.server.access.certificates import Certificates
+from gossip_grpc.server.access.rights import AccessGuard, AuditLog
 from gossip_grpc.server.diagnostics.memory import MemoryAccount
 from gossip_grpc.server.diagnostics.vitals import Vitals
+from gossip_grpc.server.fairness.clients import ClientTable
 from gossip_grpc.server.fleet.heartbeats import ClientHeartbeats
 from gossip_grpc.server.fleet.saturation import SaturationMonitor
 from gossip_grpc.server.fleet.sync_preference import SyncPreference
@@ -42,7 +44,7 @@ from gossip_grpc.wire import common
 PAGE_BYTES = 1 << 20
 """Maximum bytes of a page, unless a single item is larger."""
 
-LIST_BATCH_SIZE = 500
+LIST_BATCH_SIZE = 200
 """Items that a listing reads before it yields to other tasks."""
 
 K = TypeVar("K")
@@ -104,8 +106,11 @@ class RunningNode:
         self.queries = NodeQueries(driver)
         self.heartbeats = ClientHeartbeats(driver, watchers, config.max_connection_age)
         self.sync_preference = SyncPreference(driver)
-        self.saturation = SaturationMonitor(config.node_id, watchers)
+        self.guard = AccessGuard(certificates.access, certificates.clients, AuditLog(config.node_id))
+        self.clients = ClientTable(self.guard)
+        self.saturation = SaturationMonitor(config.node_id, watchers, self.clients)
         self.vitals = Vitals(driver)
+        self.vitals.on_loop_lag.append(lambda _: self.clients.sweep())
         self.vitals.on_loop_lag.append(lambda _: self.saturation.take_sample())
         driver.background.run("measuring lateness and clocks", self.vitals.watch_loop_lag)
         driver.background.run("measuring lateness and clocks", self.vitals.watch_clocks)

@@ -27,9 +27,10 @@ from gossip_grpc.common import parsing
 from gossip_grpc.common.responses import REASON, empty
 from gossip_grpc.errors import LimitError, LocalError, ProtocolError, Reason
 from gossip_grpc.server.access.admission import MAX_UNREAD_LARGE_RESPONSES, AdmissionControl
+from gossip_grpc.server.fairness.clients import ClientTable
 from gossip_grpc.server.methods import MAX_DATA_REQUEST_BYTES, MethodTable, RpcMethod, client_of, slow_consumer_error
 from gossip_grpc.server.transport.handlers import KeepaliveTimer, keepalive_interval_of
-from gossip_grpc.server.transport.statuses import reason_of, status_of
+from gossip_grpc.server.transport.statuses import RETRY_SECONDS, reason_of, status_of
 from gossip_grpc.web import http
 from gossip_grpc.web.http import HttpExchange, TooLargeError
 from gossip_grpc.web.requests import FieldError, from_json
@@ -39,6 +40,11 @@ MAX_BODY_BYTES = 2 * MAX_DATA_REQUEST_BYTES
 
 THREAD_DECODE_MIN_BYTES = 65_536
 """JSON messages of at least this size are decoded in a thread, so that they do not stall the event loop."""
+
+ABANDONED_AFTER = 1.0
+"""Seconds in the queue after which a call is dropped if its client has closed the connection. Some clients close their
+side as soon as they have sent the request, and still read the response.
+"""
 
 _COMPRESSED_FLAG, _CONNECT_END_FLAG, _GRPC_END_FLAG = 0x01, 0x02, 0x80
 
@@ -71,13 +77,19 @@ class HttpCaller:
 
     def __init__(self, exchange: HttpExchange, seconds: float | None = None) -> None:
         self._exchange = exchange
-        self._end = None if seconds is None else time.monotonic() + seconds
+        self._end = None if seconds is None else exchange.received_at + seconds
 
     def peer(self) -> str:
         return f"http:{self._exchange.peer}"
 
     def time_remaining(self) -> float | None:
         return None if self._end is None else max(self._end - time.monotonic(), 0.0)
+
+    def has_given_up(self) -> bool:
+        """Whether the deadline has passed, or the client has left, while the call was queued."""
+        now, received_at = time.monotonic(), self._exchange.received_at
+        is_late = self._end is not None and received_at < self._end < now
+        return is_late or (now - received_at > ABANDONED_AFTER and self._exchange.is_closed_by_client)
 
     def invocation_metadata(self) -> Iterable[tuple[str, str | bytes]]:
         return tuple(self._exchange.headers.items())
@@ -190,16 +202,41 @@ class _StreamEncoder:
 class JsonCalls:
     """Serves the client API of one node over HTTP."""
 
-    def __init__(self, methods: MethodTable) -> None:
+    def __init__(self, methods: MethodTable, clients: ClientTable | None = None) -> None:
         self._methods = methods
+        self._clients = clients or ClientTable()
         self._admission = AdmissionControl()
+
+    async def serve_in_turns(self, exchange: HttpExchange, route: http.Handler) -> None:
+        """Serve any request in its client's turns of the fair queue."""
+
+        async def serve() -> None:
+            await route(exchange)
+
+        with self._clients.open_call(HttpCaller(exchange), exchange.path) as call:
+            call.client.calls += 1
+            try:
+                call.admit()
+            except LimitError as error:
+                await self.reject(exchange, error)
+            else:
+                await call.run(serve())
+
+    async def reject(self, exchange: HttpExchange, error: ProtocolError, *, is_counted: bool = False) -> None:
+        """Send the error for a call that is not admitted, after the delay that slows its client down."""
+        caller = HttpCaller(exchange)
+        if not is_counted:
+            self._clients.count_failure(caller, error)
+        with self._clients.open_call(caller, exchange.path) as call:
+            await call.delay_rejection(caller)
+        await send_error(exchange, error)
 
     async def admit(self, exchange: HttpExchange) -> bool:
         """Authorize a request that is not an RPC. On failure, send the error and return False."""
         try:
             self._methods.admit(self._methods.find("/gossip.v1.ClusterService/GetStatus"), HttpCaller(exchange))
         except ProtocolError as error:
-            await send_error(exchange, error)
+            await self.reject(exchange, error, is_counted=True)
             return False
         return True
 
@@ -220,7 +257,7 @@ class JsonCalls:
             _check_encoding(exchange.headers, form)
             self._methods.admit(method, caller)
         except ProtocolError as error:
-            await send_error(exchange, error)
+            await self.reject(exchange, error, is_counted=True)
             return
         if form.envelopes:
             await self._serve_enveloped(exchange, form, method, caller)
@@ -235,13 +272,14 @@ class JsonCalls:
         self, exchange: HttpExchange, form: _WireFormat, method: RpcMethod, caller: HttpCaller
     ) -> None:
         """Serve a unary call without envelopes."""
-        client = client_of(caller)
+        client, name = client_of(caller), self._clients.find_client(caller)
         try:
             async with _enforce_deadline(caller):
-                with await self._admission.acquire_permit(client) as turn:
+                with await self._admission.acquire_permit(client, name) as turn:
                     request = await form.decode(exchange, method, await turn.read_request(read_body(exchange)))
+                    _check_waiting(caller)
                     body = form.encode(await self._methods.handle_unary(method.name, request, caller))
-                    answering = self._admission.track_response(client, len(body), MAX_UNREAD_LARGE_RESPONSES)
+                    answering = self._admission.track_response(client, len(body), MAX_UNREAD_LARGE_RESPONSES, name)
         except (ProtocolError, _DeadlineExceededError) as error:
             await send_error(exchange, error)
         else:
@@ -254,7 +292,7 @@ class JsonCalls:
         """Serve a server stream as one JSON object per line, for curl. An error is the last line."""
         try:
             longest = keepalive_interval_of(caller) or KEEPALIVE_INTERVAL
-            with await self._admission.acquire_permit(client_of(caller)) as turn:
+            with await self._admission.acquire_permit(client_of(caller), self._clients.find_client(caller)) as turn:
                 request = await form.decode(exchange, method, await turn.read_request(read_body(exchange)))
         except ProtocolError as error:
             await send_error(exchange, error)
@@ -267,7 +305,7 @@ class JsonCalls:
             lambda: next(blanks, b""),
             longest,
         )
-        await exchange.run_while_connected(self._send_responses(exchange, stream, method, request, caller))
+        await exchange.run_while_connected(self._send_in_turns(exchange, stream, method, request, caller))
 
     async def _serve_enveloped(
         self, exchange: HttpExchange, form: _WireFormat, method: RpcMethod, caller: HttpCaller
@@ -289,18 +327,28 @@ class JsonCalls:
                 async with self._admission.admit_stream(client, lasts=method.server_streaming):
                     await self._send_responses(exchange, stream, method, requests, caller)
                 return
-            with await self._admission.acquire_permit(client):
+            with await self._admission.acquire_permit(client, self._clients.find_client(caller)):
                 request = await _single_request(requests)
         except ProtocolError as error:
             await send_error(exchange, error)
             return
-        await exchange.run_while_connected(self._send_responses(exchange, stream, method, request, caller))
+        await exchange.run_while_connected(self._send_in_turns(exchange, stream, method, request, caller))
+
+    async def _send_in_turns(
+        self, exchange: HttpExchange, stream: _StreamEncoder, method: RpcMethod, request: Any, caller: HttpCaller
+    ) -> None:
+        """Like `_send_responses`, for a task of its own, which `serve_in_turns` does not cover."""
+        with self._clients.open_call(caller, exchange.path) as call:
+            if method.server_streaming:
+                call.start_stream()
+            sending = self._send_responses(exchange, stream, method, request, caller)
+            await call.run(sending, is_stream=method.server_streaming)
 
     async def _send_responses(
         self, exchange: HttpExchange, stream: _StreamEncoder, method: RpcMethod, request: Any, caller: HttpCaller
     ) -> None:
         """Send the responses of a call, followed by its status."""
-        client = client_of(caller)
+        client, name = client_of(caller), self._clients.find_client(caller)
         head = (200, [("content-type", stream.media), _NO_BUFFERING_HEADER])
         has_begun = method.server_streaming  # a client stream gets its headers only after the whole request
         if has_begun:
@@ -318,7 +366,7 @@ class JsonCalls:
                     silence.record_activity()
                     data = stream.encode(response)
                     try:
-                        with self._admission.track_response(client, len(data)):
+                        with self._admission.track_response(client, len(data), name=name):
                             await exchange.write(data)
                     except TimeoutError:
                         end = status_of(slow_consumer_error(response, http.WRITE_TIMEOUT))
@@ -347,6 +395,7 @@ class JsonCalls:
         yield None, end
 
     async def _unary_as_stream(self, method: RpcMethod, request: Any, caller: HttpCaller) -> AsyncGenerator[Any, None]:
+        _check_waiting(caller)
         yield await self._methods.handle_unary(method.name, request, caller)
 
     async def _iter_requests(self, exchange: HttpExchange, form: _WireFormat, method: RpcMethod) -> AsyncIterator[Any]:
@@ -377,6 +426,12 @@ class _DeadlineExceededError(Exception):
     """The call has exceeded its caller's deadline."""
 
     status = Status(code=4, message="the node did not respond before the caller's deadline")
+
+
+def _check_waiting(caller: HttpCaller) -> None:
+    """Drop a call whose caller has given up."""
+    if caller.has_given_up():
+        raise _DeadlineExceededError
 
 
 @contextlib.asynccontextmanager
@@ -513,6 +568,8 @@ async def send_error(exchange: HttpExchange, error: ProtocolError | _DeadlineExc
     if form is not None and form.envelopes:
         await exchange.respond(200, _encode_trailer(form, status), [("content-type", form.media)])
         return
+    if isinstance(error, LimitError) and error.reason in RETRY_SECONDS:
+        exchange.extra_headers.append(("retry-after", str(RETRY_SECONDS[error.reason])))
     body = json.dumps(_connect_error(status), ensure_ascii=False).encode()
     await exchange.respond(code or CODES.get(status.code, CODES[2])[1], body, [("content-type", "application/json")])
 

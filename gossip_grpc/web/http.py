@@ -10,6 +10,7 @@ import contextlib
 import json
 import re
 import socket
+import time
 from collections.abc import AsyncIterator, Awaitable, Callable, Coroutine, Sequence
 from email.utils import formatdate
 from http import HTTPStatus
@@ -79,6 +80,7 @@ class HttpExchange:
 
     def __init__(self, connection: _HttpConnection, request: h11.Request) -> None:
         self._connection = connection
+        self.received_at = time.monotonic()
         target = request.target.decode("ascii", errors="replace")
         self.method = request.method.decode("ascii")
         self.headers: dict[str, str] = {}
@@ -151,6 +153,11 @@ class HttpExchange:
         """End the response with a last piece of the body, without waiting for the client to read it."""
         self._connection.send_soon(h11.Data(data=last), h11.EndOfMessage())
 
+    @property
+    def is_closed_by_client(self) -> bool:
+        """Whether the client has closed its side of the connection, and all that it sent has been read."""
+        return self._connection.is_at_end
+
     async def run_while_connected(self, work: Coroutine[Any, Any, None]) -> None:
         """Run `work`, and cancel it if the client disconnects. The request must have been read completely."""
         # unsupervised: awaited below
@@ -182,6 +189,11 @@ class _HttpConnection:
         self.is_reading = False
         """Whether the connection is waiting for input from the client."""
         self.peer = addresses.join(address[0], address[1]) if isinstance(address, tuple) else str(address or "")
+
+    @property
+    def is_at_end(self) -> bool:
+        """Whether no more input will arrive."""
+        return self._reader.at_eof() or self._reader.exception() is not None
 
     async def serve(self, handle: Handler) -> None:
         """Serve requests until one side closes the connection."""

@@ -42,6 +42,9 @@ _API_PATHS = {OVERVIEW: ("POST",), COMPARISON: ("POST",), TARGETS: ("GET", "HEAD
 Prometheus service discovery.
 """
 
+_PROBES = frozenset({"/livez", "/startupz", "/readyz"})
+"""Paths that never wait in the fair queue, because a late response would get a busy node restarted."""
+
 TEXT = ("content-type", "text/plain; charset=utf-8")
 
 
@@ -57,7 +60,7 @@ class HttpPort:
         self._background = background
         bound = _bind_socket(address)
         self.address = addresses.join(addresses.parse(address).host, bound.getsockname()[1])
-        self._listener = HttpListener(bound, self._route_request, partial(background.report_failure, "answering HTTP"))
+        self._listener = HttpListener(bound, self._serve_request, partial(background.report_failure, "answering HTTP"))
         self._metrics: Metrics | None = None
         self._calls: JsonCalls | None = None
         self._api_routes: dict[str, Callable[[HttpExchange], Awaitable[None]]] = {}
@@ -86,7 +89,7 @@ class HttpPort:
     def open(self, node: RunningNode, methods: MethodTable, registry: Registry) -> None:
         """Start serving the API and the metrics."""
         self._metrics = Metrics(node, methods, registry)
-        self._calls = JsonCalls(methods)
+        self._calls = JsonCalls(methods, node.clients)
         self._requires_key_token = _requires_transport_identity(node)
         clients = node.certificates.clients
         self._tokens = lambda: clients.current.tokens if clients else ()
@@ -108,6 +111,12 @@ class HttpPort:
 
     async def stop(self) -> None:
         await self._listener.stop()
+
+    async def _serve_request(self, exchange: HttpExchange) -> None:
+        if self._calls is None or exchange.path in _PROBES:
+            await self._route_request(exchange)
+        else:
+            await self._calls.serve_in_turns(exchange, self._route_request)
 
     async def _route_request(self, exchange: HttpExchange) -> None:
         if self._origins:
@@ -160,7 +169,7 @@ class HttpPort:
                 "this node requires authentication: send a token as `authorization: Bearer TOKEN`. Use the output "
                 "of `gossip-grpc key token`; other tokens need --access-file"
             )
-            await send_error(exchange, LocalError(advice, reason=Reason.UNAUTHENTICATED))
+            await self._calls.reject(exchange, LocalError(advice, reason=Reason.UNAUTHENTICATED))
             return
         origin = self._origin_of(exchange)
         if self._is_foreign(origin, exchange.headers):
@@ -171,7 +180,7 @@ class HttpPort:
                 else "open the node's web UI by its IP address or as localhost"
             )
             advice = f"a web page of {origin[:200]} may not call this node; {remedy}, or add it to http_origins"
-            await send_error(exchange, LocalError(advice, reason=Reason.PERMISSION_DENIED))
+            await self._calls.reject(exchange, LocalError(advice, reason=Reason.PERMISSION_DENIED))
             return
         task = asyncio.current_task()
         assert task is not None  # noqa: S101 - asyncio creates one per connection

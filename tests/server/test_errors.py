@@ -12,7 +12,7 @@ from dataclasses import dataclass
 from functools import partial
 from pathlib import Path
 from typing import Any, cast
-from unittest.mock import ANY
+from unittest.mock import ANY, patch
 
 import grpc
 import grpc.aio
@@ -33,6 +33,7 @@ from gossip_grpc.gen.gossip.v1 import cluster_pb2, common_pb2, counter_pb2, kv_p
 from gossip_grpc.queries.asking import MAX_ASKED_QUERIES
 from gossip_grpc.security import ClusterKeyFile, tls
 from gossip_grpc.server import session_waits
+from gossip_grpc.server.fairness.clients import MAX_QUEUED_BYTES
 from gossip_grpc.server.transport.statuses import MESSAGE_BYTES, RETRY_SECONDS, STATUS
 from gossip_grpc.storage import writer
 from gossip_grpc.watch.views import MAX_MEMBER_LOG_ENTRIES
@@ -303,6 +304,12 @@ async def _(bench: Bench) -> Told:
         for client in range(MAX_ASKED_QUERIES):
             in_flight.enter_context(bench.node.running.queries.admit_query(str(client)))
         return await bench.fail("gossip.v1.QueryService/Ask", query_pb2.QueryServiceAskRequest(name="q"))
+
+
+@provokes(Reason.QUEUE_LIMIT)
+async def _(bench: Bench) -> Told:
+    with patch.object(bench.node.running.clients, "open_bytes", MAX_QUEUED_BYTES):
+        return await bench.fail("gossip.v1.ClusterService/GetStatus", b"")
 
 
 @provokes(Reason.WATCH_LIMIT, max_watchers=0)

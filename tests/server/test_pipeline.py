@@ -17,6 +17,8 @@ from google.rpc.status_pb2 import Status
 from gossip_grpc.embedding.node import Node
 from gossip_grpc.errors import LocalError
 from gossip_grpc.gen.gossip.v1 import common_pb2, kv_pb2, pipeline_pb2, pipeline_pb2_grpc
+from gossip_grpc.server.fairness import fair_queue
+from gossip_grpc.server.fairness.clients import ClientTable
 from gossip_grpc.server.methods import MethodTable
 from gossip_grpc.server.transport import pipeline
 from gossip_grpc.server.transport.pipeline import PipelineServicer
@@ -28,6 +30,12 @@ Frame = pipeline_pb2.PipelineServiceCallRequest
 Answers = pipeline_pb2.PipelineServiceCallResponse
 Call = pipeline_pb2.PipelinedCall
 KEY_VALUE = "/gossip.v1.KeyValueService/"
+
+
+@pytest.fixture(autouse=True)
+def endless_slices(monkeypatch: pytest.MonkeyPatch) -> None:
+    """On a busy machine, the fair queue would split the batches that these tests count."""
+    monkeypatch.setattr(fair_queue, "SLICE", 60.0)
 
 
 class Servicer:
@@ -63,6 +71,7 @@ class Stream:
         self.servicer = PipelineServicer()
         service = kv_pb2.DESCRIPTOR.services_by_name["KeyValueService"]
         self.servicer.methods = MethodTable({service: servicer}, listener="a test", limits="")
+        self.servicer.clients = ClientTable()
         self._frames: asyncio.Queue[Frame | None] = asyncio.Queue()
         self.responses = self.servicer.Call(self._requests(), Caller())
 

@@ -72,6 +72,7 @@ ring owners: greeting
 ring shares:
 health:
 top: | A
+clients:
 debug: {folder}/debug.tar.gz
 backup: {folder}/backup
 restore: {folder}/backup --data-dir {folder}/restored

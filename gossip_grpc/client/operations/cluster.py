@@ -18,6 +18,8 @@ from gossip_grpc.client.calls import (
 )
 from gossip_grpc.client.operations.fields import enum_reader, read_origin, read_seconds, read_sync, read_time
 from gossip_grpc.client.results import (
+    ClientInfo,
+    ClientList,
     DataUsage,
     Durability,
     Explanation,
@@ -85,6 +87,23 @@ def list_members(
             page_token=token, statuses=numbers, zone=zone, tags=tags
         ),
         lambda response: map(_read_member, response.members),
+        timeout=timeout,
+    )
+
+
+def list_clients(*, limit: int = 0, timeout: float | None = None) -> ClientCall[ClientList]:
+    """Return the clients of the connected node, the busiest first. This requires the admin role.
+
+    Args:
+        limit: the most clients to return; 0 for as many as fit into one response.
+        timeout: the deadline in seconds; None for the client's default.
+    """
+    if type(limit) is not int or not 0 <= limit < 2**32:
+        raise checked.invalid_argument("limit", f"must be a number of clients, or 0 for all, not {limit!r}")
+    return unary_call(
+        lambda stubs: stubs.cluster.ListClients,
+        cluster_pb2.ClusterServiceListClientsRequest(limit=limit),
+        lambda response: ClientList(response.node_id, tuple(map(_read_client, response.clients)), response.omitted),
         timeout=timeout,
     )
 
@@ -282,6 +301,12 @@ def _read_member(member: cluster_pb2.Member) -> Member:
         status=_read_member_status(member.status),
         phi=member.phi if member.HasField("phi") else None,
         status_age_seconds=read_seconds(member.status_age),
+    )
+
+
+def _read_client(client: cluster_pb2.ClientInfo) -> ClientInfo:
+    return _read_dataclass(
+        ClientInfo, client, age_seconds=read_seconds(client.age), idle_seconds=read_seconds(client.idle)
     )
 
 

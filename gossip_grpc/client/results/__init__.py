@@ -4,6 +4,7 @@ Their fields follow the schema in `proto/gossip/v1/`. Times are numbers: `..._se
 Unix time in seconds. Applications import these types from `gossip_grpc.client`.
 """
 
+from gossip_grpc.client.results.clients import ClientInfo, ClientList
 from gossip_grpc.client.results.data import (
     Counter,
     Deletion,
@@ -52,6 +53,8 @@ __all__ = [
     "Answer",
     "AnswerStatus",
     "Check",
+    "ClientInfo",
+    "ClientList",
     "Counter",
     "CounterEvent",
     "CounterEventKind",

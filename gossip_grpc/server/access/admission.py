@@ -11,9 +11,9 @@ import asyncio
 import contextlib
 import math
 from collections import Counter, deque
-from collections.abc import AsyncIterator, Awaitable
+from collections.abc import AsyncIterator, Awaitable, Hashable
 from types import TracebackType
-from typing import Self, TypeVar
+from typing import Self, TypeAlias, TypeVar
 
 from gossip_grpc.errors import LimitError, Reason
 
@@ -22,6 +22,13 @@ MAX_PERMITS = 16
 
 A permit covers a request that is being read, a large request that is being handled, or a large response that the client
 has not read yet.
+"""
+
+MAX_NAMED_POOLS = 3
+"""Clients with the same token or host that may hold permits of their own at once. Further ones share a set of permits.
+
+Otherwise one client that reads nothing would block all others with its token. The number is limited because a client
+chooses its own name.
 """
 
 SMALL_MESSAGE_BYTES = 64 << 10
@@ -43,67 +50,88 @@ REQUEST_READ_TIMEOUT = 60.0
 
 T = TypeVar("T", bound=bytes)
 
+_Pool: TypeAlias = tuple[str, Hashable]
+"""The owner of a set of permits: a token or host, and a client's name or None."""
+
 
 class AdmissionControl:
     """Tracks the permits and request streams of all clients."""
 
     def __init__(self) -> None:
-        self._permits: dict[str, int] = {}
-        self._waiting: dict[str, deque[asyncio.Future[None]]] = {}
+        self._permits: dict[_Pool, int] = {}
+        self._pool_counts: Counter[str] = Counter()
+        self._waiting: dict[_Pool, deque[asyncio.Future[None]]] = {}
         self._streams: Counter[str] = Counter()
         self._stream_ended: dict[str, asyncio.Event] = {}  # by client: set when one of its streams ends
 
-    async def acquire_permit(self, client: str) -> Permit:
-        """Wait for a permit to read one of a client's requests. The caller must release it."""
-        taken = self._permits.get(client, 0)
-        if taken < MAX_PERMITS:
-            self._permits[client] = taken + 1
-            return Permit(self, client)
+    async def acquire_permit(self, client: str, name: Hashable = None) -> Permit:
+        """Wait for a permit to read one of a client's requests. The caller must release it.
+
+        Args:
+            client: the token or host.
+            name: tells the clients with that token or host apart.
+        """
+        pool = self._find_pool(client, name)
+        if self._permits.get(pool, 0) < MAX_PERMITS:
+            return self._take_permit(pool)
         woken: asyncio.Future[None] = asyncio.get_running_loop().create_future()
-        self._waiting.setdefault(client, deque()).append(woken)
+        self._waiting.setdefault(pool, deque()).append(woken)
         try:
             await woken
         except asyncio.CancelledError:
             if woken.done() and not woken.cancelled():
-                self.release_permit(client)
+                self.release_permit(pool)
             raise
-        return Permit(self, client)
+        return Permit(self, pool)
 
-    def track_response(self, client: str, size: int, most: float = math.inf) -> Permit:
+    def track_response(self, client: str, size: int, most: float = math.inf, name: Hashable = None) -> Permit:
         """Take a permit for a response if it is large, so that fewer requests are read until the client has read it.
 
         Args:
-            client: the recipient.
+            client: the recipient's token or host.
             size: the response's size in bytes.
             most: the maximum number of permits that the client may already hold.
+            name: as for `acquire_permit`.
 
         Raises:
             LimitError: the client has too many unread large responses.
         """
         if size <= SMALL_MESSAGE_BYTES:
-            return Permit(None, client)
-        taken = self._permits.get(client, 0)
-        if taken >= most:
+            return Permit(None, (client, name))
+        pool = self._find_pool(client, name)
+        if (taken := self._permits.get(pool, 0)) >= most:
             raise LimitError(
                 f"{taken} large responses are waiting for this client to read them; make fewer concurrent calls",
                 reason=Reason.MESSAGE_LIMIT,
             )
-        self._permits[client] = taken + 1
-        return Permit(self, client)
+        return self._take_permit(pool)
 
-    def release_permit(self, client: str) -> None:
+    def release_permit(self, pool: _Pool) -> None:
         """Release a permit, and pass it to the client's next waiting request."""
-        waiting = self._waiting.get(client)
-        while waiting and self._permits[client] <= MAX_PERMITS:
+        waiting = self._waiting.get(pool)
+        while waiting and self._permits[pool] <= MAX_PERMITS:
             woken = waiting.popleft()
             if not waiting:
-                del self._waiting[client]
+                del self._waiting[pool]
             if not woken.done():
                 woken.set_result(None)
                 return
-        self._permits[client] -= 1
-        if not self._permits[client]:
-            del self._permits[client]
+        self._permits[pool] -= 1
+        if not self._permits[pool]:
+            del self._permits[pool]
+            self._pool_counts[pool[0]] -= 1
+            if not self._pool_counts[pool[0]]:
+                del self._pool_counts[pool[0]]
+
+    def _find_pool(self, client: str, name: Hashable) -> _Pool:
+        has_own = (client, name) in self._permits or self._pool_counts.get(client, 0) < MAX_NAMED_POOLS
+        return client, name if has_own else None
+
+    def _take_permit(self, pool: _Pool) -> Permit:
+        if not (taken := self._permits.get(pool, 0)):
+            self._pool_counts[pool[0]] += 1
+        self._permits[pool] = taken + 1
+        return Permit(self, pool)
 
     @contextlib.asynccontextmanager
     async def admit_stream(self, client: str, *, lasts: bool) -> AsyncIterator[None]:
@@ -133,11 +161,11 @@ class AdmissionControl:
 class Permit:
     """The permit of one request or large response. As a context manager, it is released on exit."""
 
-    __slots__ = ("_admission", "_client")
+    __slots__ = ("_admission", "_pool")
 
-    def __init__(self, intake: AdmissionControl | None, client: str) -> None:
+    def __init__(self, intake: AdmissionControl | None, pool: _Pool) -> None:
         self._admission = intake
-        self._client = client
+        self._pool = pool
 
     async def read_request(self, reading: Awaitable[T]) -> T:
         """Read a request, and release the permit if the request is small.
@@ -160,7 +188,7 @@ class Permit:
     def release(self) -> None:
         """Release the permit. Further calls do nothing."""
         if self._admission is not None:
-            self._admission.release_permit(self._client)
+            self._admission.release_permit(self._pool)
             self._admission = None
 
     def __enter__(self) -> Self:

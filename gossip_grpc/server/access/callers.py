@@ -28,6 +28,11 @@ def address_of(context: Any) -> str | None:
     return None
 
 
+def forwarded_address(context: Any) -> str:
+    """Return the IP address that a proxy gives for the caller; empty if there is none."""
+    return next((str(ip) for ip in _forwarded_addresses(context) if ip is not None), "")
+
+
 def is_hidden(context: Any, route: discovery_pb2.Route, own: str) -> bool:
     """Whether a proxy hides the caller's address.
 

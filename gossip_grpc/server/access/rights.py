@@ -15,8 +15,9 @@ from collections.abc import Callable, Mapping, Sequence
 from functools import partial
 from operator import attrgetter
 from types import ModuleType
-from typing import Any
+from typing import Any, NamedTuple
 
+from gossip_grpc.common.client_names import printable
 from gossip_grpc.config.rules import format_value
 from gossip_grpc.core.model.limits import MAX_BATCH, MAX_TOPICS
 from gossip_grpc.errors import LocalError, NotReadyError, Reason
@@ -219,6 +220,18 @@ class AuditLog:
             self._log.warning("call refused", client=client or "unknown", host=host, method=method, error=error)
 
 
+class Credential(NamedTuple):
+    """How a client has authenticated. It contains no secret.
+
+    Attributes:
+        name: its name in the access file or in its certificate.
+        key_id: identifies the cluster key that it uses; empty for none.
+    """
+
+    name: str = ""
+    key_id: str = ""
+
+
 class AccessGuard:
     """Authenticates and authorizes clients, and writes the audit log.
 
@@ -308,6 +321,39 @@ class AccessGuard:
                 raise _permission_error("the caller may no longer read all of this stream; open a new one")
 
         return check
+
+    def identify_credential(self, caller: Caller) -> Credential:
+        """Describe how a caller authenticates, for the list of clients."""
+        key_id = self._find_key_id(caller)
+        if self._access is None:
+            names = [] if self.is_open else _certificate_names(caller.auth_context())
+            return Credential("cluster key" if key_id else printable("".join(names[:1])), key_id)
+        try:
+            return Credential(printable(self._find_rights(caller).name), key_id)
+        except LocalError:
+            return Credential("invalid token" if token_of(caller) else "")
+
+    def is_admin(self, caller: Caller | None) -> bool:
+        """Whether an admitted caller has the admin role. An in-process caller, None, has."""
+        try:
+            return caller is None or self._find_rights(caller).is_admin
+        except LocalError:
+            return False
+
+    def read_version(self) -> object:
+        """Return a value that changes when the keys or the access file are reloaded."""
+        return id(self._access and self._access.current), id(self._credentials and self._credentials.current)
+
+    def _find_key_id(self, caller: Caller) -> str:
+        """Return the id of a caller's cluster key. The certificate counts first, since a connection keeps its own."""
+        if self._credentials is None or not (current := self._credentials.current).key_ids:
+            return ""
+        from gossip_grpc.security import cluster_key  # noqa: PLC0415  cryptography takes time to import
+
+        for certificate in caller.auth_context().get("x509_pem_cert", ()):
+            return cluster_key.read_key_id(certificate)
+        by_token = dict(zip(map(token_hash, current.tokens), current.key_ids, strict=True))
+        return by_token.get(token_hash(token_of(caller)), "")
 
     def _find_rights(self, caller: Caller) -> Rights:
         names = _certificate_names(caller.auth_context())

@@ -24,7 +24,7 @@ FAILURE_DISPLAY_SECONDS = 600.0
 """Seconds for which a task failure is reported. The task has restarted in the meantime."""
 
 
-def list_problems(node: RunningNode) -> Iterator[str]:
+def list_problems(node: RunningNode, *, is_admin: bool = False) -> Iterator[str]:
     """Yield a sentence for each current problem, the most severe first."""
     engine, now = node.engine, node.driver.now()
     health = health_of(engine)
@@ -44,8 +44,9 @@ def list_problems(node: RunningNode) -> Iterator[str]:
         yield f"A change to {file} was rejected, so the previous version still applies. The log has the error."
     if node.vitals.slow_by:
         yield f"This node is slow, {node.vitals.slow_by:.2f} s late on average: it has too little CPU time."
-    for saturation in node.saturation.problems.values():
-        yield f"This node is saturated: {saturation}."
+    for resource, saturation in node.saturation.problems.items():
+        culprit = node.saturation.culprits.get(resource) if is_admin else None
+        yield f"This node is saturated: {saturation}." + (f" The busiest client is {culprit}." if culprit else "")
     yield from _clock_problems(node)
     yield from _write_order_problems(node)
     members = engine.store.members()

@@ -29,6 +29,7 @@ from gossip_grpc.server.diagnostics import diagnosis
 from gossip_grpc.server.diagnostics.health import count_members, health_of
 from gossip_grpc.server.diagnostics.majority import describe_majority_problem
 from gossip_grpc.server.diagnostics.problems import list_problems
+from gossip_grpc.server.fairness.listing import list_clients
 from gossip_grpc.server.methods import client_of
 from gossip_grpc.server.running_node import PAGE_BYTES, RunningNode
 from gossip_grpc.storage.schema import DISK_FORMAT
@@ -72,7 +73,7 @@ class ClusterServicer(cluster_pb2_grpc.ClusterServiceServicer):
             cluster=node.config.cluster,
             ready=health.ready,
             not_ready_reason="" if health.ready else health.description,
-            problems=list_problems(node),
+            problems=list_problems(node, is_admin=bool(node.saturation.culprits) and node.guard.is_admin(context)),
             sync=node.encode_sync_state(),
             voters=[origin.node_id for origin in engine.view.quorum.list_remaining_voters()],
             absent_members=engine.list_absent_members(),
@@ -196,6 +197,13 @@ class ClusterServicer(cluster_pb2_grpc.ClusterServiceServicer):
         self, request: cluster_pb2.ClusterServiceWatchNodeRequest, context: Any
     ) -> AsyncIterator[cluster_pb2.ClusterServiceWatchNodeResponse]:
         return self._node.heartbeats.watch_node(client_of(context), can_rebalance=request.can_rebalance)
+
+    async def ListClients(
+        self, request: cluster_pb2.ClusterServiceListClientsRequest, context: Any
+    ) -> cluster_pb2.ClusterServiceListClientsResponse:
+        node = self._node
+        key_ids = node.certificates.clients.current.key_ids if node.certificates.clients else ()
+        return await list_clients(node.clients, node.config.node_id, key_ids, request.limit)
 
     async def SetTags(
         self, request: cluster_pb2.ClusterServiceSetTagsRequest, context: Any

@@ -9,8 +9,8 @@ from __future__ import annotations
 
 import asyncio
 import contextlib
-from collections.abc import AsyncIterator, Awaitable, Callable
-from typing import Any, Self
+from collections.abc import AsyncIterator, Awaitable, Callable, Coroutine
+from typing import Any, Self, TypeVar
 
 import grpc
 import grpc.aio
@@ -19,15 +19,17 @@ from gossip_grpc.common.responses import CLUSTER, MAX_SILENCE, REASON, empty
 from gossip_grpc.core.messages import GossipStats
 from gossip_grpc.errors import LocalError, ProtocolError
 from gossip_grpc.server.access.admission import MAX_UNREAD_LARGE_RESPONSES, SMALL_MESSAGE_BYTES, AdmissionControl
+from gossip_grpc.server.fairness.clients import Call, ClientTable
 from gossip_grpc.server.methods import Caller, MethodTable, RpcMethod, client_of, slow_consumer_error
 from gossip_grpc.server.transport.statuses import STATUS, status_of
-from gossip_grpc.server.transport.write_turns import WriteTurns
 
 MIN_KEEPALIVE_INTERVAL, MAX_KEEPALIVE_INTERVAL = 1.0, 3600.0
 """Range of the keepalive interval that a caller may request, in seconds."""
 
 KEEPALIVE_SLOTS = 10
 """Keepalives are sent at only this many moments of each interval, because waking up costs more than sending one."""
+
+T = TypeVar("T")
 
 
 class Handlers(grpc.GenericRpcHandler):
@@ -42,6 +44,7 @@ class Handlers(grpc.GenericRpcHandler):
         stats: counts the bytes sent and received.
         patience: seconds within which a caller must read each response of a stream; None for no limit.
         cluster: the cluster name to send in the initial metadata of response streams; empty to send none.
+        clients: the table in whose queue the calls take turns; None to run them at once, as for peers.
     """
 
     def __init__(
@@ -52,12 +55,13 @@ class Handlers(grpc.GenericRpcHandler):
         stats: GossipStats | None = None,
         patience: float | None = None,
         cluster: str = "",
+        clients: ClientTable | None = None,
     ) -> None:
         self._methods = methods
         self._stats = stats or GossipStats()
         self._identify_client = client
         self._write_deadlines = _WriteDeadlines(patience)
-        self._write_turns = WriteTurns()
+        self._clients = clients
         self._cluster = cluster
         self._admission = AdmissionControl()
         self._handlers = {method.name: self._build_handler(method) for method in methods}
@@ -71,9 +75,30 @@ class Handlers(grpc.GenericRpcHandler):
             return grpc.stream_stream_rpc_method_handler(self._stream_behavior(method))
         return grpc.stream_unary_rpc_method_handler(self._unary_behavior(method))
 
+    async def _serve_call(
+        self, method: RpcMethod, context: Any, handle: Callable[[RpcMethod, Any, Call | None], Coroutine[Any, Any, T]]
+    ) -> T | ProtocolError:
+        """Admit a call, and handle it in its client's turns."""
+        if self._clients is None:
+            return self._admit_call(method, context, None) or await handle(method, context, None)
+        self._clients.queue.has_new_calls = True
+        with self._clients.open_call(context, method.name) as call:
+            call.client.calls += 1
+            if (rejection := self._admit_call(method, context, call.admit)) is not None:
+                await call.delay_rejection(context)
+                return rejection
+            return await call.run(handle(method, context, call), is_stream=not method.is_unary)
+
+    def _admit_call(self, method: RpcMethod, context: Any, reserve: Callable[[], None] | None) -> ProtocolError | None:
+        try:
+            self._methods.admit(method, context, reserve)
+        except ProtocolError as error:
+            return _strip_traceback(error)
+        return None
+
     def _unary_behavior(self, method: RpcMethod) -> Callable[[Any, Any], Awaitable[bytes]]:
         async def answering(_: object, context: Any) -> bytes:
-            outcome = await self._handle_unary(method, context)
+            outcome = await self._serve_call(method, context, self._handle_unary)
             if isinstance(outcome, ProtocolError):
                 await _abort(context, outcome)  # raises
                 return b""
@@ -81,20 +106,20 @@ class Handlers(grpc.GenericRpcHandler):
 
         return answering
 
-    async def _handle_unary(self, method: RpcMethod, context: Any) -> bytes | ProtocolError:
+    async def _handle_unary(self, method: RpcMethod, context: Any, call: Call | None) -> bytes | ProtocolError:
         """Return a call's serialized response, or its error.
 
         The error is returned and not raised, because gRPC keeps the frames through which `_abort` raises until the next
         garbage collection. None of those frames may hold a request.
         """
         try:
-            async with self._read_request(method, context) as request:
+            async with self._read_request(method, context, call) as request:
                 response = await self._methods.handle_unary(method.name, request, context)
                 data: bytes = response.SerializeToString()
                 if len(data) > SMALL_MESSAGE_BYTES:
                     _on_call_done(
                         self._admission.track_response(
-                            self._identify_client(context), len(data), MAX_UNREAD_LARGE_RESPONSES
+                            self._identify_client(context), len(data), MAX_UNREAD_LARGE_RESPONSES, call and call.client
                         ).release
                     )
         except ProtocolError as error:
@@ -104,32 +129,33 @@ class Handlers(grpc.GenericRpcHandler):
 
     def _stream_behavior(self, method: RpcMethod) -> Callable[[Any, Any], Awaitable[None]]:
         async def streaming(_: object, context: Any) -> None:
-            failure = await self._handle_stream(method, context)
+            failure = await self._serve_call(method, context, self._handle_stream)
             if failure is not None:
                 await _abort(context, failure)
 
         return streaming
 
-    async def _handle_stream(self, method: RpcMethod, context: Any) -> ProtocolError | None:
+    async def _handle_stream(self, method: RpcMethod, context: Any, call: Call | None) -> ProtocolError | None:
         """Send a call's responses. Returns the error that ended the stream, if any."""
         client, deadlines, response = self._identify_client(context), self._write_deadlines, None
         timeout = asyncio.timeout(None)
         try:
             async with (
-                self._read_request(method, context) as request,
+                self._read_request(method, context, call) as request,
                 contextlib.aclosing(self._methods.handle_stream(method.name, request, context)) as responses,
                 _response_writer(context, method.response, self._cluster) as write,
                 timeout,
             ):
+                if call is not None:
+                    call.start_stream()
                 async for response in responses:
-                    await self._write_turns.take_turn()
                     data = response.SerializeToString()
                     self._stats.bytes_sent += len(data)
                     deadlines.start_write(timeout)
                     if len(data) <= SMALL_MESSAGE_BYTES:
                         await write(data)
                     else:
-                        with self._admission.track_response(client, len(data)):
+                        with self._admission.track_response(client, len(data), name=call and call.client):
                             await write(data)
                     deadlines.finish_write(timeout)
         except TimeoutError:
@@ -143,17 +169,18 @@ class Handlers(grpc.GenericRpcHandler):
         return None
 
     @contextlib.asynccontextmanager
-    async def _read_request(self, method: RpcMethod, context: Any) -> AsyncIterator[Any]:
-        """Admit a call, and yield its request or the iterator of its requests."""
-        self._methods.admit(method, context)
+    async def _read_request(self, method: RpcMethod, context: Any, call: Call | None) -> AsyncIterator[Any]:
+        """Yield a call's request, or the iterator of its requests."""
         client = self._identify_client(context)
         if method.client_streaming:
             async with self._admission.admit_stream(client, lasts=method.server_streaming):
                 yield self._read_requests(context)
             return
-        with await self._admission.acquire_permit(client) as turn:
+        with await self._admission.acquire_permit(client, call and call.client) as turn:
             request = await turn.read_request(context.read()) or b""  # grpc.aio.EOF if the caller sent none
             self._stats.bytes_received += len(request)
+            if call is not None:
+                call.add_bytes(min(len(request), SMALL_MESSAGE_BYTES))  # the permits bound larger ones
             yield request
 
     async def _read_requests(self, context: Any) -> AsyncIterator[bytes]:

@@ -38,9 +38,10 @@ from gossip_grpc.platforms.unix_sockets import open_unix_socket
 from gossip_grpc.runtime.fork_safety import use_grpc
 from gossip_grpc.security import ReloadingCredentials, tls
 from gossip_grpc.server.access.certificates import Certificates
-from gossip_grpc.server.access.rights import AccessGuard, AuditLog
+from gossip_grpc.server.access.rights import AccessGuard
 from gossip_grpc.server.diagnostics.health import HealthServicer
-from gossip_grpc.server.methods import MethodTable, Traced, host_of
+from gossip_grpc.server.fairness.clients import ClientTable
+from gossip_grpc.server.methods import Caller, MethodTable, Traced, host_of
 from gossip_grpc.server.running_node import RunningNode
 from gossip_grpc.server.servicers.cluster import ClusterServicer
 from gossip_grpc.server.servicers.counters import CounterServicer
@@ -197,16 +198,16 @@ class Servers:
         self._node = node
         for_clients, for_peers = self._open
         peer_methods = self.peer_methods = self._peer_methods(node)
-        guard = AccessGuard(self._certificates.access, self._certificates.clients, AuditLog(self._config.node_id))
-        client_methods = self.client_methods = self._client_methods(servicers, guard, traced)
+        self._pipeline.clients = clients = node.clients
+        client_methods = self.client_methods = self._client_methods(servicers, node.guard, traced)
         handlers = Handlers(peer_methods, node_of, stats=node.engine.stats, patience=STALLED_STREAM_TIMEOUT)
         for_peers.add_generic_rpc_handlers((handlers,))
         for_clients.add_generic_rpc_handlers(
-            (Handlers(client_methods, patience=STALLED_STREAM_TIMEOUT, cluster=self._config.cluster),)
+            (Handlers(client_methods, patience=STALLED_STREAM_TIMEOUT, cluster=self._config.cluster, clients=clients),)
         )
         self.standard_services = [
             StandardServices(for_peers, (PEER_SERVICE,), self._config.cluster),
-            StandardServices(for_clients, CLIENT_SERVICES, self._config.cluster, guard=guard),
+            StandardServices(for_clients, CLIENT_SERVICES, self._config.cluster, guard=node.guard, clients=clients),
         ]
         for_peers.add_generic_rpc_handlers((UnknownMethodHandler(peer_methods),))
         for_clients.add_generic_rpc_handlers((UnknownMethodHandler(client_methods),))
@@ -278,6 +279,7 @@ class Servers:
             listener=f"this port is for clients, and peers call {self._node.peer_address}",
             limits=f"{limits}; split large batches into several calls",
             cluster=self._config.cluster,
+            refused=self._node.clients.count_failure,
             admit=None if guard.is_open else guard.admit,
             authorize=guard.authorize,
             follow=(guard.stream_check, self._node.sync_preference.admit_stream),
@@ -296,12 +298,12 @@ class Servers:
             authorize=peer_authorization(certificates) if certificates else None,
         )
 
-    def _on_peer_rejected(self, peer: str, error: ProtocolError) -> None:
+    def _on_peer_rejected(self, peer: Caller, error: ProtocolError) -> None:
         # BROKEN_TRANSFER means that data changed after the digest exchange, which is not the peer's fault. Both sides
         # compare again.
         if isinstance(error, RemoteError) and error.reason is not Reason.BROKEN_TRANSFER:
             self._node.engine.stats.refused += 1
-            host = peer.rpartition(":")[0]
+            host = host_of(peer)
             self._node.driver.log_peer_error("refused a peer's message", host, str(error), reason=str(error.reason))
 
 
@@ -344,6 +346,7 @@ class StandardServices:
         server: the listener's server.
         services: the node's own services on that listener.
         guard: authorizes every call except health checks; None to allow all.
+        clients: the table in whose queue the calls take turns; None for the peer listener.
 
     Attributes:
         health: the health servicer.
@@ -357,6 +360,7 @@ class StandardServices:
         cluster: str,
         *,
         guard: AccessGuard | None = None,
+        clients: ClientTable | None = None,
     ) -> None:
         self.health = HealthServicer(["", *(service.full_name for service in services)], cluster)
         names = [*(service.full_name for service in services), HEALTH.full_name, REFLECTION.full_name]
@@ -365,11 +369,12 @@ class StandardServices:
             others,
             listener="this listener",
             limits="send a smaller request",
+            refused=clients.count_failure if clients else None,
             admit=guard.admit if guard else None,
             authorize=guard.authorize if guard else None,
         )
         self.methods.add_service_alias(REFLECTION.full_name, REFLECTION_V1)
-        server.add_generic_rpc_handlers((Handlers(self.methods, host_of),))
+        server.add_generic_rpc_handlers((Handlers(self.methods, host_of, clients=clients),))
 
 
 def peer_options(*, secured: bool = False) -> list[tuple[str, int]]:

@@ -3,18 +3,22 @@
 A single task handles the calls of a message in order, so their writes share one commit, one push and one response
 message. If a call blocks, the remaining calls get their own tasks, so it delays none of them. A client that reads
 slowly delays only itself, because the node stops reading its calls while too many are open.
+
+The calls have their own lane in the fair queue. The stream is read and written ahead of them, so that deadlines start
+on time and cancellations arrive before the work is done.
 """
 
 from __future__ import annotations
 
 import asyncio
 from collections import deque
-from collections.abc import AsyncIterator, Iterable, Mapping
+from collections.abc import AsyncIterator, Iterable, Mapping, Sequence
 from math import inf
 from typing import Any
 
-from gossip_grpc.errors import LocalError, ProtocolError
+from gossip_grpc.errors import LimitError, LocalError, ProtocolError
 from gossip_grpc.gen.gossip.v1 import pipeline_pb2, pipeline_pb2_grpc
+from gossip_grpc.server.fairness.clients import ClientTable
 from gossip_grpc.server.methods import Caller, MethodTable
 from gossip_grpc.server.transport.statuses import status_of
 
@@ -31,7 +35,7 @@ MAX_MESSAGE_BYTES = 1 << 20
 """Maximum size of a response message, unless a single response is larger."""
 
 CALLS_PER_STEP = 100
-"""Number of calls that start before the stream yields to other tasks."""
+"""Number of calls that are read, or that get their own tasks, before the stream yields to other tasks."""
 
 MAX_STREAM_AGE = 10.0
 """Seconds after which the node asks the client to close a stream.
@@ -50,16 +54,21 @@ This package's clients enforce such a limit themselves.
 CALL_OVERHEAD_BYTES = 50
 """Approximate bytes that a call adds to its request and method name."""
 
+OPEN_CALL_BYTES = 2 << 10
+"""Approximate memory of an open call and its task, without its request."""
+
 
 class PipelineServicer(pipeline_pb2_grpc.PipelineServiceServicer):
     """Serves PipelineService.
 
     Attributes:
         methods: the method table that handles the calls. Set it before the first call.
+        clients: the table in whose queue the calls take turns. Set it before the first call.
     """
 
     def __init__(self) -> None:
         self.methods: MethodTable
+        self.clients: ClientTable
         self._streams: set[_ServerPipeline] = set()
         self._closing = False
 
@@ -72,7 +81,7 @@ class PipelineServicer(pipeline_pb2_grpc.PipelineServiceServicer):
     async def Call(
         self, requests: AsyncIterator[pipeline_pb2.PipelineServiceCallRequest], context: Any
     ) -> AsyncIterator[pipeline_pb2.PipelineServiceCallResponse]:
-        stream = _ServerPipeline(self.methods, context)
+        stream = _ServerPipeline(self.methods, context, self.clients)
         # unsupervised: awaited below
         reading = asyncio.create_task(stream.read_calls(requests))
         # The stream may end without awaiting it
@@ -89,7 +98,7 @@ class PipelineServicer(pipeline_pb2_grpc.PipelineServiceServicer):
             self._streams.discard(stream)
             aging.cancel()
             reading.cancel()
-            stream.cancel_all()
+            stream.close()
 
 
 class _PipelinedCall:
@@ -120,8 +129,11 @@ class _PipelinedCall:
 class _ServerPipeline:
     """The open calls and unsent responses of one stream."""
 
-    def __init__(self, methods: MethodTable, caller: Caller) -> None:
+    def __init__(self, methods: MethodTable, caller: Caller, clients: ClientTable) -> None:
         self._methods = methods
+        self._queue = clients.queue
+        self._reading, self._calls = clients.open_call(caller, "reading"), clients.open_call(caller, "pipelined")
+        self._unstarted_workers = 0
         self._caller = caller
         self._loop = asyncio.get_running_loop()
         self._open: dict[int, _PipelinedCall] = {}
@@ -144,12 +156,14 @@ class _ServerPipeline:
         self._closing = True
         self._changed.set()
 
-    def cancel_all(self) -> None:
-        """Cancel all open calls."""
+    def close(self) -> None:
+        """Cancel all open calls, and leave the fair queue."""
         if self._timer is not None:
             self._timer.cancel()
         for name in list(self._open):
             self._cancel_call(name)
+        self._reading.close()
+        self._calls.close()
 
     async def read_calls(self, requests: AsyncIterator[pipeline_pb2.PipelineServiceCallRequest]) -> None:
         """Read and start calls until the client closes its side of the stream.
@@ -157,20 +171,19 @@ class _ServerPipeline:
         Raises:
             ProtocolError: a request is malformed. Earlier calls still get their responses.
         """
+        await self._reading.run(self._read_calls(requests), is_stream=True)
+
+    async def _read_calls(self, requests: AsyncIterator[pipeline_pb2.PipelineServiceCallRequest]) -> None:
         try:
             async for request in requests:
                 for name in request.cancelled_ids:
                     self._cancel_call(name)
                 for first in range(0, len(request.calls), CALLS_PER_STEP):
                     await self._wait_for_capacity()
-                    for call in request.calls[first : first + CALLS_PER_STEP]:
-                        self._enqueue_call(call)
-                    self._start_workers(len(self._queued) if self._calls_block else 1)
+                    self._accept_calls(request.calls[first : first + CALLS_PER_STEP])
                     await asyncio.sleep(0)  # lets the workers and other tasks run
-                    self._calls_block |= bool(self._queued)
-                    self._start_workers(len(self._queued))
         finally:
-            self._start_workers(len(self._queued))
+            self._start_workers()
             self._complete = True
             self._changed.set()
 
@@ -205,8 +218,27 @@ class _ServerPipeline:
             taken += 1
         del self._answers[:taken]
         self._answer_bytes -= size
+        self._calls.set_bytes(self._request_bytes + len(self._open) * OPEN_CALL_BYTES)
         self._capacity_freed.set()
         return response
+
+    def _accept_calls(self, messages: Sequence[pipeline_pb2.PipelinedCall]) -> None:
+        client = self._calls.client
+        client.calls += len(messages)
+        try:
+            self._calls.check_capacity()
+        except LimitError as error:
+            client.rejections += len(messages)
+            self._methods.failures[error.reason] += len(messages)
+            status = status_of(error).SerializeToString()
+            self._answers += [(message.id, status, False) for message in messages]
+            self._answer_bytes += len(status) * len(messages)
+            self._changed.set()
+            return
+        for message in messages:
+            self._enqueue_call(message)
+        self._calls.set_bytes(self._request_bytes + len(self._open) * OPEN_CALL_BYTES)
+        self._start_workers()
 
     def _enqueue_call(self, message: pipeline_pb2.PipelinedCall) -> None:
         call = _PipelinedCall(self._caller, self._loop, message)
@@ -224,10 +256,19 @@ class _ServerPipeline:
         if call.deadline < self._due:
             self._schedule_expiry(call.deadline)
 
-    def _start_workers(self, tasks: int) -> None:
-        for _ in range(tasks):
-            # unsupervised: `_handle_call` turns every failure into a response
-            self._loop.create_task(self._run_worker())
+    def _start_workers(self) -> None:
+        """Start tasks for the queued calls, unless earlier tasks have yet to get their turn."""
+        if self._queued and not self._unstarted_workers:
+            self._unstarted_workers = min(len(self._queued), CALLS_PER_STEP) if self._calls_block else 1
+            for _ in range(self._unstarted_workers):
+                # unsupervised: `_handle_call` turns every failure into a response
+                self._loop.create_task(self._run_worker())
+
+    def _check_blocked(self) -> None:
+        """Start more tasks if the earlier ones have left calls behind."""
+        if self._queued and not self._unstarted_workers:
+            self._calls_block = True
+            self._start_workers()
 
     def _cancel_call(self, name: int) -> None:
         if (call := self._open.pop(name, None)) is not None:
@@ -240,13 +281,23 @@ class _ServerPipeline:
             self._capacity_freed.set()
 
     async def _run_worker(self) -> None:
+        await self._calls.run(self._handle_queued_calls())
+
+    async def _handle_queued_calls(self) -> None:
+        self._unstarted_workers -= 1
         if not self._queued:
             self._calls_block = False  # an earlier worker has handled this one's call without blocking
+        elif not self._unstarted_workers and len(self._queued) > 1:
+            # unsupervised: it only starts tasks
+            self._loop.call_soon(self._check_blocked)
         task = asyncio.current_task()
         while self._queued:
             call = self._queued.popleft()
             call.task = task
             await self._handle_call(call)
+            if self._queued and self._queue.should_yield:
+                self._start_workers()
+                return
 
     async def _handle_call(self, call: _PipelinedCall) -> None:
         while self._answer_bytes >= MAX_ANSWER_BYTES:

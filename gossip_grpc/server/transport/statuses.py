@@ -28,6 +28,7 @@ STATUS: dict[Reason, grpc.StatusCode] = {
     Reason.MESSAGE_LIMIT: grpc.StatusCode.RESOURCE_EXHAUSTED,
     Reason.WATCH_LIMIT: grpc.StatusCode.RESOURCE_EXHAUSTED,
     Reason.QUERY_LIMIT: grpc.StatusCode.RESOURCE_EXHAUSTED,
+    Reason.QUEUE_LIMIT: grpc.StatusCode.RESOURCE_EXHAUSTED,
     Reason.SLOW_WATCHER: grpc.StatusCode.RESOURCE_EXHAUSTED,
     Reason.SESSION_BEHIND: grpc.StatusCode.DEADLINE_EXCEEDED,
     Reason.SESSION_LOST: grpc.StatusCode.DATA_LOSS,
@@ -65,6 +66,7 @@ RETRY_SECONDS = {
     Reason.OUT_OF_SYNC: 1,
     Reason.SYNC_LIMIT: 1,
     Reason.QUERY_LIMIT: 1,
+    Reason.QUEUE_LIMIT: 1,
     # The node continues to fetch the session's writes, so the next attempt may succeed.
     Reason.SESSION_BEHIND: 1,
     Reason.SESSION_LIMIT: 1,

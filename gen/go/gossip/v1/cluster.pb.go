@@ -2932,6 +2932,280 @@ func (x *ClusterServiceWatchNodeResponse) GetDiskProblem() string {
 	return ""
 }
 
+// Request of ListClients.
+type ClusterServiceListClientsRequest struct {
+	state protoimpl.MessageState `protogen:"open.v1"`
+	// The most clients to return. 0: as many as fit into 3 MiB.
+	Limit         uint32 `protobuf:"varint,1,opt,name=limit,proto3" json:"limit,omitempty"`
+	unknownFields protoimpl.UnknownFields
+	sizeCache     protoimpl.SizeCache
+}
+
+func (x *ClusterServiceListClientsRequest) Reset() {
+	*x = ClusterServiceListClientsRequest{}
+	mi := &file_gossip_v1_cluster_proto_msgTypes[35]
+	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+	ms.StoreMessageInfo(mi)
+}
+
+func (x *ClusterServiceListClientsRequest) String() string {
+	return protoimpl.X.MessageStringOf(x)
+}
+
+func (*ClusterServiceListClientsRequest) ProtoMessage() {}
+
+func (x *ClusterServiceListClientsRequest) ProtoReflect() protoreflect.Message {
+	mi := &file_gossip_v1_cluster_proto_msgTypes[35]
+	if x != nil {
+		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+		if ms.LoadMessageInfo() == nil {
+			ms.StoreMessageInfo(mi)
+		}
+		return ms
+	}
+	return mi.MessageOf(x)
+}
+
+// Deprecated: Use ClusterServiceListClientsRequest.ProtoReflect.Descriptor instead.
+func (*ClusterServiceListClientsRequest) Descriptor() ([]byte, []int) {
+	return file_gossip_v1_cluster_proto_rawDescGZIP(), []int{35}
+}
+
+func (x *ClusterServiceListClientsRequest) GetLimit() uint32 {
+	if x != nil {
+		return x.Limit
+	}
+	return 0
+}
+
+// Response of ListClients.
+type ClusterServiceListClientsResponse struct {
+	state protoimpl.MessageState `protogen:"open.v1"`
+	// The ID of the node whose clients these are.
+	NodeId string `protobuf:"bytes,1,opt,name=node_id,json=nodeId,proto3" json:"node_id,omitempty"`
+	// The clients, by descending `time_share`.
+	Clients []*ClientInfo `protobuf:"bytes,2,rep,name=clients,proto3" json:"clients,omitempty"`
+	// The number of further clients, which are less busy.
+	Omitted       uint32 `protobuf:"varint,3,opt,name=omitted,proto3" json:"omitted,omitempty"`
+	unknownFields protoimpl.UnknownFields
+	sizeCache     protoimpl.SizeCache
+}
+
+func (x *ClusterServiceListClientsResponse) Reset() {
+	*x = ClusterServiceListClientsResponse{}
+	mi := &file_gossip_v1_cluster_proto_msgTypes[36]
+	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+	ms.StoreMessageInfo(mi)
+}
+
+func (x *ClusterServiceListClientsResponse) String() string {
+	return protoimpl.X.MessageStringOf(x)
+}
+
+func (*ClusterServiceListClientsResponse) ProtoMessage() {}
+
+func (x *ClusterServiceListClientsResponse) ProtoReflect() protoreflect.Message {
+	mi := &file_gossip_v1_cluster_proto_msgTypes[36]
+	if x != nil {
+		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+		if ms.LoadMessageInfo() == nil {
+			ms.StoreMessageInfo(mi)
+		}
+		return ms
+	}
+	return mi.MessageOf(x)
+}
+
+// Deprecated: Use ClusterServiceListClientsResponse.ProtoReflect.Descriptor instead.
+func (*ClusterServiceListClientsResponse) Descriptor() ([]byte, []int) {
+	return file_gossip_v1_cluster_proto_rawDescGZIP(), []int{36}
+}
+
+func (x *ClusterServiceListClientsResponse) GetNodeId() string {
+	if x != nil {
+		return x.NodeId
+	}
+	return ""
+}
+
+func (x *ClusterServiceListClientsResponse) GetClients() []*ClientInfo {
+	if x != nil {
+		return x.Clients
+	}
+	return nil
+}
+
+func (x *ClusterServiceListClientsResponse) GetOmitted() uint32 {
+	if x != nil {
+		return x.Omitted
+	}
+	return 0
+}
+
+// One client of a node: all connections from one host that have the same name, library and credential.
+type ClientInfo struct {
+	state protoimpl.MessageState `protogen:"open.v1"`
+	// The `name` in the client's metadata `gossip-client`, which is a URL query string. Empty if it sends none. This is
+	// untrusted text of at most 100 printable characters.
+	Name string `protobuf:"bytes,1,opt,name=name,proto3" json:"name,omitempty"`
+	// The address of its newest connection, or the IP address that a proxy gives in X-Forwarded-For.
+	Address string `protobuf:"bytes,2,opt,name=address,proto3" json:"address,omitempty"`
+	// The `library` in the same metadata, or else its user agent. Untrusted like `name`.
+	Library string `protobuf:"bytes,3,opt,name=library,proto3" json:"library,omitempty"`
+	// Its name in the access file or in its certificate, `cluster key` or `invalid token`. Empty if it has no credential.
+	Credential string `protobuf:"bytes,4,opt,name=credential,proto3" json:"credential,omitempty"`
+	// The ID of the cluster key that it uses, as `gossip-grpc key list` prints it. Empty if it uses none.
+	KeyId string `protobuf:"bytes,5,opt,name=key_id,json=keyId,proto3" json:"key_id,omitempty"`
+	// The position of that key in the node's key file, from 1. 0 if it uses none, or one that has been removed.
+	KeyPosition uint32 `protobuf:"varint,6,opt,name=key_position,json=keyPosition,proto3" json:"key_position,omitempty"`
+	// Its connections that have an open call, or had one in the last 10 seconds.
+	Connections uint32 `protobuf:"varint,7,opt,name=connections,proto3" json:"connections,omitempty"`
+	// Its open response streams, such as watches and registrations.
+	Streams uint32 `protobuf:"varint,8,opt,name=streams,proto3" json:"streams,omitempty"`
+	// Its calls per second, over the last 5 to 15 seconds.
+	CallsPerSecond float64 `protobuf:"fixed64,9,opt,name=calls_per_second,json=callsPerSecond,proto3" json:"calls_per_second,omitempty"`
+	// The share of that time which the node spent in handlers for its calls, from 0 to 1.
+	TimeShare float64 `protobuf:"fixed64,10,opt,name=time_share,json=timeShare,proto3" json:"time_share,omitempty"`
+	// Its calls since it was first listed, including rejected ones.
+	Calls uint64 `protobuf:"varint,11,opt,name=calls,proto3" json:"calls,omitempty"`
+	// Its calls that were rejected because of a credential, a permission or a limit.
+	Rejections uint64 `protobuf:"varint,12,opt,name=rejections,proto3" json:"rejections,omitempty"`
+	// For how long it has been listed.
+	Age *durationpb.Duration `protobuf:"bytes,13,opt,name=age,proto3" json:"age,omitempty"`
+	// The time since it last began or finished a call.
+	Idle          *durationpb.Duration `protobuf:"bytes,14,opt,name=idle,proto3" json:"idle,omitempty"`
+	unknownFields protoimpl.UnknownFields
+	sizeCache     protoimpl.SizeCache
+}
+
+func (x *ClientInfo) Reset() {
+	*x = ClientInfo{}
+	mi := &file_gossip_v1_cluster_proto_msgTypes[37]
+	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+	ms.StoreMessageInfo(mi)
+}
+
+func (x *ClientInfo) String() string {
+	return protoimpl.X.MessageStringOf(x)
+}
+
+func (*ClientInfo) ProtoMessage() {}
+
+func (x *ClientInfo) ProtoReflect() protoreflect.Message {
+	mi := &file_gossip_v1_cluster_proto_msgTypes[37]
+	if x != nil {
+		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+		if ms.LoadMessageInfo() == nil {
+			ms.StoreMessageInfo(mi)
+		}
+		return ms
+	}
+	return mi.MessageOf(x)
+}
+
+// Deprecated: Use ClientInfo.ProtoReflect.Descriptor instead.
+func (*ClientInfo) Descriptor() ([]byte, []int) {
+	return file_gossip_v1_cluster_proto_rawDescGZIP(), []int{37}
+}
+
+func (x *ClientInfo) GetName() string {
+	if x != nil {
+		return x.Name
+	}
+	return ""
+}
+
+func (x *ClientInfo) GetAddress() string {
+	if x != nil {
+		return x.Address
+	}
+	return ""
+}
+
+func (x *ClientInfo) GetLibrary() string {
+	if x != nil {
+		return x.Library
+	}
+	return ""
+}
+
+func (x *ClientInfo) GetCredential() string {
+	if x != nil {
+		return x.Credential
+	}
+	return ""
+}
+
+func (x *ClientInfo) GetKeyId() string {
+	if x != nil {
+		return x.KeyId
+	}
+	return ""
+}
+
+func (x *ClientInfo) GetKeyPosition() uint32 {
+	if x != nil {
+		return x.KeyPosition
+	}
+	return 0
+}
+
+func (x *ClientInfo) GetConnections() uint32 {
+	if x != nil {
+		return x.Connections
+	}
+	return 0
+}
+
+func (x *ClientInfo) GetStreams() uint32 {
+	if x != nil {
+		return x.Streams
+	}
+	return 0
+}
+
+func (x *ClientInfo) GetCallsPerSecond() float64 {
+	if x != nil {
+		return x.CallsPerSecond
+	}
+	return 0
+}
+
+func (x *ClientInfo) GetTimeShare() float64 {
+	if x != nil {
+		return x.TimeShare
+	}
+	return 0
+}
+
+func (x *ClientInfo) GetCalls() uint64 {
+	if x != nil {
+		return x.Calls
+	}
+	return 0
+}
+
+func (x *ClientInfo) GetRejections() uint64 {
+	if x != nil {
+		return x.Rejections
+	}
+	return 0
+}
+
+func (x *ClientInfo) GetAge() *durationpb.Duration {
+	if x != nil {
+		return x.Age
+	}
+	return nil
+}
+
+func (x *ClientInfo) GetIdle() *durationpb.Duration {
+	if x != nil {
+		return x.Idle
+	}
+	return nil
+}
+
 var File_gossip_v1_cluster_proto protoreflect.FileDescriptor
 
 const file_gossip_v1_cluster_proto_rawDesc = "" +
@@ -3168,7 +3442,35 @@ const file_gossip_v1_cluster_proto_rawDesc = "" +
 	"\x10free_watch_slots\x18\x06 \x01(\rR\x0efreeWatchSlots\x12)\n" +
 	"\x10should_reconnect\x18\a \x01(\bR\x0fshouldReconnect\x12)\n" +
 	"\x10should_rebalance\x18\b \x01(\bR\x0fshouldRebalance\x12!\n" +
-	"\fdisk_problem\x18\t \x01(\tR\vdiskProblem*\x91\x01\n" +
+	"\fdisk_problem\x18\t \x01(\tR\vdiskProblem\"8\n" +
+	" ClusterServiceListClientsRequest\x12\x14\n" +
+	"\x05limit\x18\x01 \x01(\rR\x05limit\"\x87\x01\n" +
+	"!ClusterServiceListClientsResponse\x12\x17\n" +
+	"\anode_id\x18\x01 \x01(\tR\x06nodeId\x12/\n" +
+	"\aclients\x18\x02 \x03(\v2\x15.gossip.v1.ClientInfoR\aclients\x12\x18\n" +
+	"\aomitted\x18\x03 \x01(\rR\aomitted\"\xc5\x03\n" +
+	"\n" +
+	"ClientInfo\x12\x12\n" +
+	"\x04name\x18\x01 \x01(\tR\x04name\x12\x18\n" +
+	"\aaddress\x18\x02 \x01(\tR\aaddress\x12\x18\n" +
+	"\alibrary\x18\x03 \x01(\tR\alibrary\x12\x1e\n" +
+	"\n" +
+	"credential\x18\x04 \x01(\tR\n" +
+	"credential\x12\x15\n" +
+	"\x06key_id\x18\x05 \x01(\tR\x05keyId\x12!\n" +
+	"\fkey_position\x18\x06 \x01(\rR\vkeyPosition\x12 \n" +
+	"\vconnections\x18\a \x01(\rR\vconnections\x12\x18\n" +
+	"\astreams\x18\b \x01(\rR\astreams\x12(\n" +
+	"\x10calls_per_second\x18\t \x01(\x01R\x0ecallsPerSecond\x12\x1d\n" +
+	"\n" +
+	"time_share\x18\n" +
+	" \x01(\x01R\ttimeShare\x12\x14\n" +
+	"\x05calls\x18\v \x01(\x04R\x05calls\x12\x1e\n" +
+	"\n" +
+	"rejections\x18\f \x01(\x04R\n" +
+	"rejections\x12+\n" +
+	"\x03age\x18\r \x01(\v2\x19.google.protobuf.DurationR\x03age\x12-\n" +
+	"\x04idle\x18\x0e \x01(\v2\x19.google.protobuf.DurationR\x04idle*\x91\x01\n" +
 	"\fMemberStatus\x12\x1d\n" +
 	"\x19MEMBER_STATUS_UNSPECIFIED\x10\x00\x12\x17\n" +
 	"\x13MEMBER_STATUS_ALIVE\x10\x01\x12\x19\n" +
@@ -3192,14 +3494,14 @@ const file_gossip_v1_cluster_proto_rawDesc = "" +
 	"\x16MEMBER_EVENT_KIND_DEAD\x10\a\x12\x1a\n" +
 	"\x16MEMBER_EVENT_KIND_LEFT\x10\b\x12\x1f\n" +
 	"\x1bMEMBER_EVENT_KIND_FORGOTTEN\x10\t\x12\x1a\n" +
-	"\x16MEMBER_EVENT_KIND_SYNC\x10\x1e2\xa8\n" +
-	"\n" +
+	"\x16MEMBER_EVENT_KIND_SYNC\x10\x1e2\x9c\v\n" +
 	"\x0eClusterService\x12l\n" +
 	"\tGetStatus\x12).gossip.v1.ClusterServiceGetStatusRequest\x1a*.gossip.v1.ClusterServiceGetStatusResponse\"\b\xf2\xe6&\x04\b\x01\x10\x01\x12r\n" +
 	"\vListMembers\x12+.gossip.v1.ClusterServiceListMembersRequest\x1a,.gossip.v1.ClusterServiceListMembersResponse\"\b\xf2\xe6&\x04\b\x01\x10\x01\x12x\n" +
 	"\rExplainMember\x12-.gossip.v1.ClusterServiceExplainMemberRequest\x1a..gossip.v1.ClusterServiceExplainMemberResponse\"\b\xf2\xe6&\x04\b\x01\x10\x01\x12w\n" +
 	"\fWatchMembers\x12,.gossip.v1.ClusterServiceWatchMembersRequest\x1a-.gossip.v1.ClusterServiceWatchMembersResponse\"\b\xf2\xe6&\x04\b\x01\x10\x010\x01\x12n\n" +
-	"\tWatchNode\x12).gossip.v1.ClusterServiceWatchNodeRequest\x1a*.gossip.v1.ClusterServiceWatchNodeResponse\"\b\xf2\xe6&\x04\b\x01\x10\x010\x01\x12f\n" +
+	"\tWatchNode\x12).gossip.v1.ClusterServiceWatchNodeRequest\x1a*.gossip.v1.ClusterServiceWatchNodeResponse\"\b\xf2\xe6&\x04\b\x01\x10\x010\x01\x12r\n" +
+	"\vListClients\x12+.gossip.v1.ClusterServiceListClientsRequest\x1a,.gossip.v1.ClusterServiceListClientsResponse\"\b\xf2\xe6&\x04\b\x02\x10\x01\x12f\n" +
 	"\aSetTags\x12'.gossip.v1.ClusterServiceSetTagsRequest\x1a(.gossip.v1.ClusterServiceSetTagsResponse\"\b\xf2\xe6&\x04\b\x02\x10\x05\x12u\n" +
 	"\fForgetMember\x12,.gossip.v1.ClusterServiceForgetMemberRequest\x1a-.gossip.v1.ClusterServiceForgetMemberResponse\"\b\xf2\xe6&\x04\b\x02\x10\x04\x12]\n" +
 	"\x04Ping\x12$.gossip.v1.ClusterServicePingRequest\x1a%.gossip.v1.ClusterServicePingResponse\"\b\xf2\xe6&\x04\b\x01\x10\x01\x12]\n" +
@@ -3222,7 +3524,7 @@ func file_gossip_v1_cluster_proto_rawDescGZIP() []byte {
 }
 
 var file_gossip_v1_cluster_proto_enumTypes = make([]protoimpl.EnumInfo, 3)
-var file_gossip_v1_cluster_proto_msgTypes = make([]protoimpl.MessageInfo, 40)
+var file_gossip_v1_cluster_proto_msgTypes = make([]protoimpl.MessageInfo, 43)
 var file_gossip_v1_cluster_proto_goTypes = []any{
 	(MemberStatus)(0),                           // 0: gossip.v1.MemberStatus
 	(MonitorPhase)(0),                           // 1: gossip.v1.MonitorPhase
@@ -3262,91 +3564,99 @@ var file_gossip_v1_cluster_proto_goTypes = []any{
 	(*SeedContact)(nil),                         // 35: gossip.v1.SeedContact
 	(*ClusterServiceWatchNodeRequest)(nil),      // 36: gossip.v1.ClusterServiceWatchNodeRequest
 	(*ClusterServiceWatchNodeResponse)(nil),     // 37: gossip.v1.ClusterServiceWatchNodeResponse
-	nil,                                         // 38: gossip.v1.Member.TagsEntry
-	nil,                                         // 39: gossip.v1.GossipCounters.RepairsEntry
-	nil,                                         // 40: gossip.v1.ClusterServiceGetStatusResponse.MemoryEntry
-	nil,                                         // 41: gossip.v1.ClusterServiceListMembersRequest.TagsEntry
-	nil,                                         // 42: gossip.v1.ClusterServiceSetTagsRequest.TagsEntry
-	(*durationpb.Duration)(nil),                 // 43: google.protobuf.Duration
-	(*timestamppb.Timestamp)(nil),               // 44: google.protobuf.Timestamp
-	(Durability)(0),                             // 45: gossip.v1.Durability
-	(*Origin)(nil),                              // 46: gossip.v1.Origin
-	(*SequenceRange)(nil),                       // 47: gossip.v1.SequenceRange
-	(*SyncState)(nil),                           // 48: gossip.v1.SyncState
-	(SyncStatus)(0),                             // 49: gossip.v1.SyncStatus
+	(*ClusterServiceListClientsRequest)(nil),    // 38: gossip.v1.ClusterServiceListClientsRequest
+	(*ClusterServiceListClientsResponse)(nil),   // 39: gossip.v1.ClusterServiceListClientsResponse
+	(*ClientInfo)(nil),                          // 40: gossip.v1.ClientInfo
+	nil,                                         // 41: gossip.v1.Member.TagsEntry
+	nil,                                         // 42: gossip.v1.GossipCounters.RepairsEntry
+	nil,                                         // 43: gossip.v1.ClusterServiceGetStatusResponse.MemoryEntry
+	nil,                                         // 44: gossip.v1.ClusterServiceListMembersRequest.TagsEntry
+	nil,                                         // 45: gossip.v1.ClusterServiceSetTagsRequest.TagsEntry
+	(*durationpb.Duration)(nil),                 // 46: google.protobuf.Duration
+	(*timestamppb.Timestamp)(nil),               // 47: google.protobuf.Timestamp
+	(Durability)(0),                             // 48: gossip.v1.Durability
+	(*Origin)(nil),                              // 49: gossip.v1.Origin
+	(*SequenceRange)(nil),                       // 50: gossip.v1.SequenceRange
+	(*SyncState)(nil),                           // 51: gossip.v1.SyncState
+	(SyncStatus)(0),                             // 52: gossip.v1.SyncStatus
 }
 var file_gossip_v1_cluster_proto_depIdxs = []int32{
-	38, // 0: gossip.v1.Member.tags:type_name -> gossip.v1.Member.TagsEntry
+	41, // 0: gossip.v1.Member.tags:type_name -> gossip.v1.Member.TagsEntry
 	0,  // 1: gossip.v1.Member.status:type_name -> gossip.v1.MemberStatus
-	43, // 2: gossip.v1.Member.status_age:type_name -> google.protobuf.Duration
-	43, // 3: gossip.v1.MonitorView.heartbeat_interval:type_name -> google.protobuf.Duration
-	43, // 4: gossip.v1.MonitorView.heartbeat_deviation:type_name -> google.protobuf.Duration
-	43, // 5: gossip.v1.MonitorView.heartbeat_age:type_name -> google.protobuf.Duration
+	46, // 2: gossip.v1.Member.status_age:type_name -> google.protobuf.Duration
+	46, // 3: gossip.v1.MonitorView.heartbeat_interval:type_name -> google.protobuf.Duration
+	46, // 4: gossip.v1.MonitorView.heartbeat_deviation:type_name -> google.protobuf.Duration
+	46, // 5: gossip.v1.MonitorView.heartbeat_age:type_name -> google.protobuf.Duration
 	1,  // 6: gossip.v1.MonitorView.phase:type_name -> gossip.v1.MonitorPhase
 	4,  // 7: gossip.v1.Monitor.view:type_name -> gossip.v1.MonitorView
-	44, // 8: gossip.v1.MemberAccusation.accuse_time:type_name -> google.protobuf.Timestamp
-	43, // 9: gossip.v1.MemberAccusation.age:type_name -> google.protobuf.Duration
-	39, // 10: gossip.v1.GossipCounters.repairs:type_name -> gossip.v1.GossipCounters.RepairsEntry
-	45, // 11: gossip.v1.StorageStatus.default_durability:type_name -> gossip.v1.Durability
-	43, // 12: gossip.v1.WorkFailures.age:type_name -> google.protobuf.Duration
-	46, // 13: gossip.v1.OriginCoverage.origin:type_name -> gossip.v1.Origin
-	47, // 14: gossip.v1.OriginCoverage.above:type_name -> gossip.v1.SequenceRange
-	43, // 15: gossip.v1.ClusterServiceGetStatusResponse.uptime:type_name -> google.protobuf.Duration
+	47, // 8: gossip.v1.MemberAccusation.accuse_time:type_name -> google.protobuf.Timestamp
+	46, // 9: gossip.v1.MemberAccusation.age:type_name -> google.protobuf.Duration
+	42, // 10: gossip.v1.GossipCounters.repairs:type_name -> gossip.v1.GossipCounters.RepairsEntry
+	48, // 11: gossip.v1.StorageStatus.default_durability:type_name -> gossip.v1.Durability
+	46, // 12: gossip.v1.WorkFailures.age:type_name -> google.protobuf.Duration
+	49, // 13: gossip.v1.OriginCoverage.origin:type_name -> gossip.v1.Origin
+	50, // 14: gossip.v1.OriginCoverage.above:type_name -> gossip.v1.SequenceRange
+	46, // 15: gossip.v1.ClusterServiceGetStatusResponse.uptime:type_name -> google.protobuf.Duration
 	11, // 16: gossip.v1.ClusterServiceGetStatusResponse.coverage:type_name -> gossip.v1.OriginCoverage
-	43, // 17: gossip.v1.ClusterServiceGetStatusResponse.last_round_age:type_name -> google.protobuf.Duration
+	46, // 17: gossip.v1.ClusterServiceGetStatusResponse.last_round_age:type_name -> google.protobuf.Duration
 	7,  // 18: gossip.v1.ClusterServiceGetStatusResponse.gossip:type_name -> gossip.v1.GossipCounters
 	8,  // 19: gossip.v1.ClusterServiceGetStatusResponse.limits:type_name -> gossip.v1.LimitUse
 	9,  // 20: gossip.v1.ClusterServiceGetStatusResponse.storage:type_name -> gossip.v1.StorageStatus
-	44, // 21: gossip.v1.ClusterServiceGetStatusResponse.certificate_expire_time:type_name -> google.protobuf.Timestamp
+	47, // 21: gossip.v1.ClusterServiceGetStatusResponse.certificate_expire_time:type_name -> google.protobuf.Timestamp
 	10, // 22: gossip.v1.ClusterServiceGetStatusResponse.failures:type_name -> gossip.v1.WorkFailures
-	48, // 23: gossip.v1.ClusterServiceGetStatusResponse.sync:type_name -> gossip.v1.SyncState
+	51, // 23: gossip.v1.ClusterServiceGetStatusResponse.sync:type_name -> gossip.v1.SyncState
 	14, // 24: gossip.v1.ClusterServiceGetStatusResponse.usage:type_name -> gossip.v1.DataUsage
-	40, // 25: gossip.v1.ClusterServiceGetStatusResponse.memory:type_name -> gossip.v1.ClusterServiceGetStatusResponse.MemoryEntry
+	43, // 25: gossip.v1.ClusterServiceGetStatusResponse.memory:type_name -> gossip.v1.ClusterServiceGetStatusResponse.MemoryEntry
 	0,  // 26: gossip.v1.ClusterServiceListMembersRequest.statuses:type_name -> gossip.v1.MemberStatus
-	41, // 27: gossip.v1.ClusterServiceListMembersRequest.tags:type_name -> gossip.v1.ClusterServiceListMembersRequest.TagsEntry
+	44, // 27: gossip.v1.ClusterServiceListMembersRequest.tags:type_name -> gossip.v1.ClusterServiceListMembersRequest.TagsEntry
 	3,  // 28: gossip.v1.ClusterServiceListMembersResponse.members:type_name -> gossip.v1.Member
 	3,  // 29: gossip.v1.ClusterServiceExplainMemberResponse.member:type_name -> gossip.v1.Member
 	5,  // 30: gossip.v1.ClusterServiceExplainMemberResponse.monitors:type_name -> gossip.v1.Monitor
 	6,  // 31: gossip.v1.ClusterServiceExplainMemberResponse.accusations:type_name -> gossip.v1.MemberAccusation
 	2,  // 32: gossip.v1.ClusterServiceWatchMembersResponse.kind:type_name -> gossip.v1.MemberEventKind
 	3,  // 33: gossip.v1.ClusterServiceWatchMembersResponse.member:type_name -> gossip.v1.Member
-	44, // 34: gossip.v1.ClusterServiceWatchMembersResponse.observe_time:type_name -> google.protobuf.Timestamp
-	48, // 35: gossip.v1.ClusterServiceWatchMembersResponse.sync:type_name -> gossip.v1.SyncState
-	42, // 36: gossip.v1.ClusterServiceSetTagsRequest.tags:type_name -> gossip.v1.ClusterServiceSetTagsRequest.TagsEntry
-	43, // 37: gossip.v1.ClusterServicePingResponse.round_trip:type_name -> google.protobuf.Duration
-	43, // 38: gossip.v1.ClusterServicePingResponse.clock_ahead:type_name -> google.protobuf.Duration
+	47, // 34: gossip.v1.ClusterServiceWatchMembersResponse.observe_time:type_name -> google.protobuf.Timestamp
+	51, // 35: gossip.v1.ClusterServiceWatchMembersResponse.sync:type_name -> gossip.v1.SyncState
+	45, // 36: gossip.v1.ClusterServiceSetTagsRequest.tags:type_name -> gossip.v1.ClusterServiceSetTagsRequest.TagsEntry
+	46, // 37: gossip.v1.ClusterServicePingResponse.round_trip:type_name -> google.protobuf.Duration
+	46, // 38: gossip.v1.ClusterServicePingResponse.clock_ahead:type_name -> google.protobuf.Duration
 	35, // 39: gossip.v1.ClusterServiceJoinResponse.seeds:type_name -> gossip.v1.SeedContact
-	49, // 40: gossip.v1.ClusterServiceWatchNodeResponse.sync_status:type_name -> gossip.v1.SyncStatus
-	43, // 41: gossip.v1.ClusterServiceWatchNodeResponse.timeout:type_name -> google.protobuf.Duration
-	12, // 42: gossip.v1.ClusterService.GetStatus:input_type -> gossip.v1.ClusterServiceGetStatusRequest
-	15, // 43: gossip.v1.ClusterService.ListMembers:input_type -> gossip.v1.ClusterServiceListMembersRequest
-	17, // 44: gossip.v1.ClusterService.ExplainMember:input_type -> gossip.v1.ClusterServiceExplainMemberRequest
-	19, // 45: gossip.v1.ClusterService.WatchMembers:input_type -> gossip.v1.ClusterServiceWatchMembersRequest
-	36, // 46: gossip.v1.ClusterService.WatchNode:input_type -> gossip.v1.ClusterServiceWatchNodeRequest
-	21, // 47: gossip.v1.ClusterService.SetTags:input_type -> gossip.v1.ClusterServiceSetTagsRequest
-	23, // 48: gossip.v1.ClusterService.ForgetMember:input_type -> gossip.v1.ClusterServiceForgetMemberRequest
-	25, // 49: gossip.v1.ClusterService.Ping:input_type -> gossip.v1.ClusterServicePingRequest
-	33, // 50: gossip.v1.ClusterService.Join:input_type -> gossip.v1.ClusterServiceJoinRequest
-	27, // 51: gossip.v1.ClusterService.Leave:input_type -> gossip.v1.ClusterServiceLeaveRequest
-	29, // 52: gossip.v1.ClusterService.Backup:input_type -> gossip.v1.ClusterServiceBackupRequest
-	31, // 53: gossip.v1.ClusterService.Diagnose:input_type -> gossip.v1.ClusterServiceDiagnoseRequest
-	13, // 54: gossip.v1.ClusterService.GetStatus:output_type -> gossip.v1.ClusterServiceGetStatusResponse
-	16, // 55: gossip.v1.ClusterService.ListMembers:output_type -> gossip.v1.ClusterServiceListMembersResponse
-	18, // 56: gossip.v1.ClusterService.ExplainMember:output_type -> gossip.v1.ClusterServiceExplainMemberResponse
-	20, // 57: gossip.v1.ClusterService.WatchMembers:output_type -> gossip.v1.ClusterServiceWatchMembersResponse
-	37, // 58: gossip.v1.ClusterService.WatchNode:output_type -> gossip.v1.ClusterServiceWatchNodeResponse
-	22, // 59: gossip.v1.ClusterService.SetTags:output_type -> gossip.v1.ClusterServiceSetTagsResponse
-	24, // 60: gossip.v1.ClusterService.ForgetMember:output_type -> gossip.v1.ClusterServiceForgetMemberResponse
-	26, // 61: gossip.v1.ClusterService.Ping:output_type -> gossip.v1.ClusterServicePingResponse
-	34, // 62: gossip.v1.ClusterService.Join:output_type -> gossip.v1.ClusterServiceJoinResponse
-	28, // 63: gossip.v1.ClusterService.Leave:output_type -> gossip.v1.ClusterServiceLeaveResponse
-	30, // 64: gossip.v1.ClusterService.Backup:output_type -> gossip.v1.ClusterServiceBackupResponse
-	32, // 65: gossip.v1.ClusterService.Diagnose:output_type -> gossip.v1.ClusterServiceDiagnoseResponse
-	54, // [54:66] is the sub-list for method output_type
-	42, // [42:54] is the sub-list for method input_type
-	42, // [42:42] is the sub-list for extension type_name
-	42, // [42:42] is the sub-list for extension extendee
-	0,  // [0:42] is the sub-list for field type_name
+	52, // 40: gossip.v1.ClusterServiceWatchNodeResponse.sync_status:type_name -> gossip.v1.SyncStatus
+	46, // 41: gossip.v1.ClusterServiceWatchNodeResponse.timeout:type_name -> google.protobuf.Duration
+	40, // 42: gossip.v1.ClusterServiceListClientsResponse.clients:type_name -> gossip.v1.ClientInfo
+	46, // 43: gossip.v1.ClientInfo.age:type_name -> google.protobuf.Duration
+	46, // 44: gossip.v1.ClientInfo.idle:type_name -> google.protobuf.Duration
+	12, // 45: gossip.v1.ClusterService.GetStatus:input_type -> gossip.v1.ClusterServiceGetStatusRequest
+	15, // 46: gossip.v1.ClusterService.ListMembers:input_type -> gossip.v1.ClusterServiceListMembersRequest
+	17, // 47: gossip.v1.ClusterService.ExplainMember:input_type -> gossip.v1.ClusterServiceExplainMemberRequest
+	19, // 48: gossip.v1.ClusterService.WatchMembers:input_type -> gossip.v1.ClusterServiceWatchMembersRequest
+	36, // 49: gossip.v1.ClusterService.WatchNode:input_type -> gossip.v1.ClusterServiceWatchNodeRequest
+	38, // 50: gossip.v1.ClusterService.ListClients:input_type -> gossip.v1.ClusterServiceListClientsRequest
+	21, // 51: gossip.v1.ClusterService.SetTags:input_type -> gossip.v1.ClusterServiceSetTagsRequest
+	23, // 52: gossip.v1.ClusterService.ForgetMember:input_type -> gossip.v1.ClusterServiceForgetMemberRequest
+	25, // 53: gossip.v1.ClusterService.Ping:input_type -> gossip.v1.ClusterServicePingRequest
+	33, // 54: gossip.v1.ClusterService.Join:input_type -> gossip.v1.ClusterServiceJoinRequest
+	27, // 55: gossip.v1.ClusterService.Leave:input_type -> gossip.v1.ClusterServiceLeaveRequest
+	29, // 56: gossip.v1.ClusterService.Backup:input_type -> gossip.v1.ClusterServiceBackupRequest
+	31, // 57: gossip.v1.ClusterService.Diagnose:input_type -> gossip.v1.ClusterServiceDiagnoseRequest
+	13, // 58: gossip.v1.ClusterService.GetStatus:output_type -> gossip.v1.ClusterServiceGetStatusResponse
+	16, // 59: gossip.v1.ClusterService.ListMembers:output_type -> gossip.v1.ClusterServiceListMembersResponse
+	18, // 60: gossip.v1.ClusterService.ExplainMember:output_type -> gossip.v1.ClusterServiceExplainMemberResponse
+	20, // 61: gossip.v1.ClusterService.WatchMembers:output_type -> gossip.v1.ClusterServiceWatchMembersResponse
+	37, // 62: gossip.v1.ClusterService.WatchNode:output_type -> gossip.v1.ClusterServiceWatchNodeResponse
+	39, // 63: gossip.v1.ClusterService.ListClients:output_type -> gossip.v1.ClusterServiceListClientsResponse
+	22, // 64: gossip.v1.ClusterService.SetTags:output_type -> gossip.v1.ClusterServiceSetTagsResponse
+	24, // 65: gossip.v1.ClusterService.ForgetMember:output_type -> gossip.v1.ClusterServiceForgetMemberResponse
+	26, // 66: gossip.v1.ClusterService.Ping:output_type -> gossip.v1.ClusterServicePingResponse
+	34, // 67: gossip.v1.ClusterService.Join:output_type -> gossip.v1.ClusterServiceJoinResponse
+	28, // 68: gossip.v1.ClusterService.Leave:output_type -> gossip.v1.ClusterServiceLeaveResponse
+	30, // 69: gossip.v1.ClusterService.Backup:output_type -> gossip.v1.ClusterServiceBackupResponse
+	32, // 70: gossip.v1.ClusterService.Diagnose:output_type -> gossip.v1.ClusterServiceDiagnoseResponse
+	58, // [58:71] is the sub-list for method output_type
+	45, // [45:58] is the sub-list for method input_type
+	45, // [45:45] is the sub-list for extension type_name
+	45, // [45:45] is the sub-list for extension extendee
+	0,  // [0:45] is the sub-list for field type_name
 }
 
 func init() { file_gossip_v1_cluster_proto_init() }
@@ -3365,7 +3675,7 @@ func file_gossip_v1_cluster_proto_init() {
 			GoPackagePath: reflect.TypeOf(x{}).PkgPath(),
 			RawDescriptor: unsafe.Slice(unsafe.StringData(file_gossip_v1_cluster_proto_rawDesc), len(file_gossip_v1_cluster_proto_rawDesc)),
 			NumEnums:      3,
-			NumMessages:   40,
+			NumMessages:   43,
 			NumExtensions: 0,
 			NumServices:   1,
 		},

@@ -24,6 +24,7 @@ const (
 	ClusterService_ExplainMember_FullMethodName = "/gossip.v1.ClusterService/ExplainMember"
 	ClusterService_WatchMembers_FullMethodName  = "/gossip.v1.ClusterService/WatchMembers"
 	ClusterService_WatchNode_FullMethodName     = "/gossip.v1.ClusterService/WatchNode"
+	ClusterService_ListClients_FullMethodName   = "/gossip.v1.ClusterService/ListClients"
 	ClusterService_SetTags_FullMethodName       = "/gossip.v1.ClusterService/SetTags"
 	ClusterService_ForgetMember_FullMethodName  = "/gossip.v1.ClusterService/ForgetMember"
 	ClusterService_Ping_FullMethodName          = "/gossip.v1.ClusterService/Ping"
@@ -56,6 +57,9 @@ type ClusterServiceClient interface {
 	// The stream ends with UNAVAILABLE, reason STOPPING, when the node begins to stop. Nodes up to 0.5.0 return
 	// UNIMPLEMENTED.
 	WatchNode(ctx context.Context, in *ClusterServiceWatchNodeRequest, opts ...grpc.CallOption) (grpc.ServerStreamingClient[ClusterServiceWatchNodeResponse], error)
+	// Lists the clients of this node, the busiest first. A client is listed until a minute after its last call. Nodes up
+	// to 0.6.0 return UNIMPLEMENTED.
+	ListClients(ctx context.Context, in *ClusterServiceListClientsRequest, opts ...grpc.CallOption) (*ClusterServiceListClientsResponse, error)
 	// Replaces the tags of this node. The new tags replicate to all nodes.
 	SetTags(ctx context.Context, in *ClusterServiceSetTagsRequest, opts ...grpc.CallOption) (*ClusterServiceSetTagsResponse, error)
 	// Immediately removes (reaps) a DEAD or LEFT member from all nodes. FAILED_PRECONDITION (reason MEMBER_ALIVE) if it
@@ -154,6 +158,16 @@ func (c *clusterServiceClient) WatchNode(ctx context.Context, in *ClusterService
 
 // This type alias is provided for backwards compatibility with existing code that references the prior non-generic stream type by name.
 type ClusterService_WatchNodeClient = grpc.ServerStreamingClient[ClusterServiceWatchNodeResponse]
+
+func (c *clusterServiceClient) ListClients(ctx context.Context, in *ClusterServiceListClientsRequest, opts ...grpc.CallOption) (*ClusterServiceListClientsResponse, error) {
+	cOpts := append([]grpc.CallOption{grpc.StaticMethod()}, opts...)
+	out := new(ClusterServiceListClientsResponse)
+	err := c.cc.Invoke(ctx, ClusterService_ListClients_FullMethodName, in, out, cOpts...)
+	if err != nil {
+		return nil, err
+	}
+	return out, nil
+}
 
 func (c *clusterServiceClient) SetTags(ctx context.Context, in *ClusterServiceSetTagsRequest, opts ...grpc.CallOption) (*ClusterServiceSetTagsResponse, error) {
 	cOpts := append([]grpc.CallOption{grpc.StaticMethod()}, opts...)
@@ -266,6 +280,9 @@ type ClusterServiceServer interface {
 	// The stream ends with UNAVAILABLE, reason STOPPING, when the node begins to stop. Nodes up to 0.5.0 return
 	// UNIMPLEMENTED.
 	WatchNode(*ClusterServiceWatchNodeRequest, grpc.ServerStreamingServer[ClusterServiceWatchNodeResponse]) error
+	// Lists the clients of this node, the busiest first. A client is listed until a minute after its last call. Nodes up
+	// to 0.6.0 return UNIMPLEMENTED.
+	ListClients(context.Context, *ClusterServiceListClientsRequest) (*ClusterServiceListClientsResponse, error)
 	// Replaces the tags of this node. The new tags replicate to all nodes.
 	SetTags(context.Context, *ClusterServiceSetTagsRequest) (*ClusterServiceSetTagsResponse, error)
 	// Immediately removes (reaps) a DEAD or LEFT member from all nodes. FAILED_PRECONDITION (reason MEMBER_ALIVE) if it
@@ -311,6 +328,9 @@ func (UnimplementedClusterServiceServer) WatchMembers(*ClusterServiceWatchMember
 }
 func (UnimplementedClusterServiceServer) WatchNode(*ClusterServiceWatchNodeRequest, grpc.ServerStreamingServer[ClusterServiceWatchNodeResponse]) error {
 	return status.Error(codes.Unimplemented, "method WatchNode not implemented")
+}
+func (UnimplementedClusterServiceServer) ListClients(context.Context, *ClusterServiceListClientsRequest) (*ClusterServiceListClientsResponse, error) {
+	return nil, status.Error(codes.Unimplemented, "method ListClients not implemented")
 }
 func (UnimplementedClusterServiceServer) SetTags(context.Context, *ClusterServiceSetTagsRequest) (*ClusterServiceSetTagsResponse, error) {
 	return nil, status.Error(codes.Unimplemented, "method SetTags not implemented")
@@ -429,6 +449,24 @@ func _ClusterService_WatchNode_Handler(srv interface{}, stream grpc.ServerStream
 
 // This type alias is provided for backwards compatibility with existing code that references the prior non-generic stream type by name.
 type ClusterService_WatchNodeServer = grpc.ServerStreamingServer[ClusterServiceWatchNodeResponse]
+
+func _ClusterService_ListClients_Handler(srv interface{}, ctx context.Context, dec func(interface{}) error, interceptor grpc.UnaryServerInterceptor) (interface{}, error) {
+	in := new(ClusterServiceListClientsRequest)
+	if err := dec(in); err != nil {
+		return nil, err
+	}
+	if interceptor == nil {
+		return srv.(ClusterServiceServer).ListClients(ctx, in)
+	}
+	info := &grpc.UnaryServerInfo{
+		Server:     srv,
+		FullMethod: ClusterService_ListClients_FullMethodName,
+	}
+	handler := func(ctx context.Context, req interface{}) (interface{}, error) {
+		return srv.(ClusterServiceServer).ListClients(ctx, req.(*ClusterServiceListClientsRequest))
+	}
+	return interceptor(ctx, in, info, handler)
+}
 
 func _ClusterService_SetTags_Handler(srv interface{}, ctx context.Context, dec func(interface{}) error, interceptor grpc.UnaryServerInterceptor) (interface{}, error) {
 	in := new(ClusterServiceSetTagsRequest)
@@ -560,6 +598,10 @@ var ClusterService_ServiceDesc = grpc.ServiceDesc{
 		{
 			MethodName: "ExplainMember",
 			Handler:    _ClusterService_ExplainMember_Handler,
+		},
+		{
+			MethodName: "ListClients",
+			Handler:    _ClusterService_ListClients_Handler,
 		},
 		{
 			MethodName: "SetTags",

@@ -1459,3 +1459,126 @@ class ClusterServiceWatchNodeResponse(google.protobuf.message.Message):
     def ClearField(self, field_name: typing.Literal["clients", b"clients", "disk_problem", b"disk_problem", "free_watch_slots", b"free_watch_slots", "is_ready", b"is_ready", "node_id", b"node_id", "should_rebalance", b"should_rebalance", "should_reconnect", b"should_reconnect", "sync_status", b"sync_status", "timeout", b"timeout"]) -> None: ...
 
 global___ClusterServiceWatchNodeResponse = ClusterServiceWatchNodeResponse
+
+@typing.final
+class ClusterServiceListClientsRequest(google.protobuf.message.Message):
+    """Request of ListClients."""
+
+    DESCRIPTOR: google.protobuf.descriptor.Descriptor
+
+    LIMIT_FIELD_NUMBER: builtins.int
+    limit: builtins.int
+    """The most clients to return. 0: as many as fit into 3 MiB."""
+    def __init__(
+        self,
+        *,
+        limit: builtins.int = ...,
+    ) -> None: ...
+    def ClearField(self, field_name: typing.Literal["limit", b"limit"]) -> None: ...
+
+global___ClusterServiceListClientsRequest = ClusterServiceListClientsRequest
+
+@typing.final
+class ClusterServiceListClientsResponse(google.protobuf.message.Message):
+    """Response of ListClients."""
+
+    DESCRIPTOR: google.protobuf.descriptor.Descriptor
+
+    NODE_ID_FIELD_NUMBER: builtins.int
+    CLIENTS_FIELD_NUMBER: builtins.int
+    OMITTED_FIELD_NUMBER: builtins.int
+    node_id: builtins.str
+    """The ID of the node whose clients these are."""
+    omitted: builtins.int
+    """The number of further clients, which are less busy."""
+    @property
+    def clients(self) -> google.protobuf.internal.containers.RepeatedCompositeFieldContainer[global___ClientInfo]:
+        """The clients, by descending `time_share`."""
+
+    def __init__(
+        self,
+        *,
+        node_id: builtins.str = ...,
+        clients: collections.abc.Iterable[global___ClientInfo] | None = ...,
+        omitted: builtins.int = ...,
+    ) -> None: ...
+    def ClearField(self, field_name: typing.Literal["clients", b"clients", "node_id", b"node_id", "omitted", b"omitted"]) -> None: ...
+
+global___ClusterServiceListClientsResponse = ClusterServiceListClientsResponse
+
+@typing.final
+class ClientInfo(google.protobuf.message.Message):
+    """One client of a node: all connections from one host that have the same name, library and credential."""
+
+    DESCRIPTOR: google.protobuf.descriptor.Descriptor
+
+    NAME_FIELD_NUMBER: builtins.int
+    ADDRESS_FIELD_NUMBER: builtins.int
+    LIBRARY_FIELD_NUMBER: builtins.int
+    CREDENTIAL_FIELD_NUMBER: builtins.int
+    KEY_ID_FIELD_NUMBER: builtins.int
+    KEY_POSITION_FIELD_NUMBER: builtins.int
+    CONNECTIONS_FIELD_NUMBER: builtins.int
+    STREAMS_FIELD_NUMBER: builtins.int
+    CALLS_PER_SECOND_FIELD_NUMBER: builtins.int
+    TIME_SHARE_FIELD_NUMBER: builtins.int
+    CALLS_FIELD_NUMBER: builtins.int
+    REJECTIONS_FIELD_NUMBER: builtins.int
+    AGE_FIELD_NUMBER: builtins.int
+    IDLE_FIELD_NUMBER: builtins.int
+    name: builtins.str
+    """The `name` in the client's metadata `gossip-client`, which is a URL query string. Empty if it sends none. This is
+    untrusted text of at most 100 printable characters.
+    """
+    address: builtins.str
+    """The address of its newest connection, or the IP address that a proxy gives in X-Forwarded-For."""
+    library: builtins.str
+    """The `library` in the same metadata, or else its user agent. Untrusted like `name`."""
+    credential: builtins.str
+    """Its name in the access file or in its certificate, `cluster key` or `invalid token`. Empty if it has no credential."""
+    key_id: builtins.str
+    """The ID of the cluster key that it uses, as `gossip-grpc key list` prints it. Empty if it uses none."""
+    key_position: builtins.int
+    """The position of that key in the node's key file, from 1. 0 if it uses none, or one that has been removed."""
+    connections: builtins.int
+    """Its connections that have an open call, or had one in the last 10 seconds."""
+    streams: builtins.int
+    """Its open response streams, such as watches and registrations."""
+    calls_per_second: builtins.float
+    """Its calls per second, over the last 5 to 15 seconds."""
+    time_share: builtins.float
+    """The share of that time which the node spent in handlers for its calls, from 0 to 1."""
+    calls: builtins.int
+    """Its calls since it was first listed, including rejected ones."""
+    rejections: builtins.int
+    """Its calls that were rejected because of a credential, a permission or a limit."""
+    @property
+    def age(self) -> google.protobuf.duration_pb2.Duration:
+        """For how long it has been listed."""
+
+    @property
+    def idle(self) -> google.protobuf.duration_pb2.Duration:
+        """The time since it last began or finished a call."""
+
+    def __init__(
+        self,
+        *,
+        name: builtins.str = ...,
+        address: builtins.str = ...,
+        library: builtins.str = ...,
+        credential: builtins.str = ...,
+        key_id: builtins.str = ...,
+        key_position: builtins.int = ...,
+        connections: builtins.int = ...,
+        streams: builtins.int = ...,
+        calls_per_second: builtins.float = ...,
+        time_share: builtins.float = ...,
+        calls: builtins.int = ...,
+        rejections: builtins.int = ...,
+        age: google.protobuf.duration_pb2.Duration | None = ...,
+        idle: google.protobuf.duration_pb2.Duration | None = ...,
+    ) -> None: ...
+    def HasField(self, field_name: typing.Literal["age", b"age", "idle", b"idle"]) -> builtins.bool: ...
+    def ClearField(self, field_name: typing.Literal["address", b"address", "age", b"age", "calls", b"calls", "calls_per_second", b"calls_per_second", "connections", b"connections", "credential", b"credential", "idle", b"idle", "key_id", b"key_id", "key_position", b"key_position", "library", b"library", "name", b"name", "rejections", b"rejections", "streams", b"streams", "time_share", b"time_share"]) -> None: ...
+
+global___ClientInfo = ClientInfo

@@ -60,6 +60,11 @@ class ClusterServiceStub(object):
                 request_serializer=gossip_dot_v1_dot_cluster__pb2.ClusterServiceWatchNodeRequest.SerializeToString,
                 response_deserializer=gossip_dot_v1_dot_cluster__pb2.ClusterServiceWatchNodeResponse.FromString,
                 _registered_method=True)
+        self.ListClients = channel.unary_unary(
+                '/gossip.v1.ClusterService/ListClients',
+                request_serializer=gossip_dot_v1_dot_cluster__pb2.ClusterServiceListClientsRequest.SerializeToString,
+                response_deserializer=gossip_dot_v1_dot_cluster__pb2.ClusterServiceListClientsResponse.FromString,
+                _registered_method=True)
         self.SetTags = channel.unary_unary(
                 '/gossip.v1.ClusterService/SetTags',
                 request_serializer=gossip_dot_v1_dot_cluster__pb2.ClusterServiceSetTagsRequest.SerializeToString,
@@ -138,6 +143,14 @@ class ClusterServiceServicer(object):
 
         The stream ends with UNAVAILABLE, reason STOPPING, when the node begins to stop. Nodes up to 0.5.0 return
         UNIMPLEMENTED.
+        """
+        context.set_code(grpc.StatusCode.UNIMPLEMENTED)
+        context.set_details('Method not implemented!')
+        raise NotImplementedError('Method not implemented!')
+
+    def ListClients(self, request, context):
+        """Lists the clients of this node, the busiest first. A client is listed until a minute after its last call. Nodes up
+        to 0.6.0 return UNIMPLEMENTED.
         """
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
         context.set_details('Method not implemented!')
@@ -226,6 +239,11 @@ def add_ClusterServiceServicer_to_server(servicer, server):
                     servicer.WatchNode,
                     request_deserializer=gossip_dot_v1_dot_cluster__pb2.ClusterServiceWatchNodeRequest.FromString,
                     response_serializer=gossip_dot_v1_dot_cluster__pb2.ClusterServiceWatchNodeResponse.SerializeToString,
+            ),
+            'ListClients': grpc.unary_unary_rpc_method_handler(
+                    servicer.ListClients,
+                    request_deserializer=gossip_dot_v1_dot_cluster__pb2.ClusterServiceListClientsRequest.FromString,
+                    response_serializer=gossip_dot_v1_dot_cluster__pb2.ClusterServiceListClientsResponse.SerializeToString,
             ),
             'SetTags': grpc.unary_unary_rpc_method_handler(
                     servicer.SetTags,
@@ -399,6 +417,33 @@ class ClusterService(object):
             '/gossip.v1.ClusterService/WatchNode',
             gossip_dot_v1_dot_cluster__pb2.ClusterServiceWatchNodeRequest.SerializeToString,
             gossip_dot_v1_dot_cluster__pb2.ClusterServiceWatchNodeResponse.FromString,
+            options,
+            channel_credentials,
+            insecure,
+            call_credentials,
+            compression,
+            wait_for_ready,
+            timeout,
+            metadata,
+            _registered_method=True)
+
+    @staticmethod
+    def ListClients(request,
+            target,
+            options=(),
+            channel_credentials=None,
+            call_credentials=None,
+            insecure=False,
+            compression=None,
+            wait_for_ready=None,
+            timeout=None,
+            metadata=None):
+        return grpc.experimental.unary_unary(
+            request,
+            target,
+            '/gossip.v1.ClusterService/ListClients',
+            gossip_dot_v1_dot_cluster__pb2.ClusterServiceListClientsRequest.SerializeToString,
+            gossip_dot_v1_dot_cluster__pb2.ClusterServiceListClientsResponse.FromString,
             options,
             channel_credentials,
             insecure,

@@ -62,6 +62,14 @@ class ClusterServiceStub:
     UNIMPLEMENTED.
     """
 
+    ListClients: grpc.UnaryUnaryMultiCallable[
+        gossip_grpc.gen.gossip.v1.cluster_pb2.ClusterServiceListClientsRequest,
+        gossip_grpc.gen.gossip.v1.cluster_pb2.ClusterServiceListClientsResponse,
+    ]
+    """Lists the clients of this node, the busiest first. A client is listed until a minute after its last call. Nodes up
+    to 0.6.0 return UNIMPLEMENTED.
+    """
+
     SetTags: grpc.UnaryUnaryMultiCallable[
         gossip_grpc.gen.gossip.v1.cluster_pb2.ClusterServiceSetTagsRequest,
         gossip_grpc.gen.gossip.v1.cluster_pb2.ClusterServiceSetTagsResponse,
@@ -159,6 +167,14 @@ class ClusterServiceAsyncStub:
 
     The stream ends with UNAVAILABLE, reason STOPPING, when the node begins to stop. Nodes up to 0.5.0 return
     UNIMPLEMENTED.
+    """
+
+    ListClients: grpc.aio.UnaryUnaryMultiCallable[
+        gossip_grpc.gen.gossip.v1.cluster_pb2.ClusterServiceListClientsRequest,
+        gossip_grpc.gen.gossip.v1.cluster_pb2.ClusterServiceListClientsResponse,
+    ]
+    """Lists the clients of this node, the busiest first. A client is listed until a minute after its last call. Nodes up
+    to 0.6.0 return UNIMPLEMENTED.
     """
 
     SetTags: grpc.aio.UnaryUnaryMultiCallable[
@@ -268,6 +284,16 @@ class ClusterServiceServicer(metaclass=abc.ABCMeta):
 
         The stream ends with UNAVAILABLE, reason STOPPING, when the node begins to stop. Nodes up to 0.5.0 return
         UNIMPLEMENTED.
+        """
+
+    @abc.abstractmethod
+    def ListClients(
+        self,
+        request: gossip_grpc.gen.gossip.v1.cluster_pb2.ClusterServiceListClientsRequest,
+        context: _ServicerContext,
+    ) -> typing.Union[gossip_grpc.gen.gossip.v1.cluster_pb2.ClusterServiceListClientsResponse, collections.abc.Awaitable[gossip_grpc.gen.gossip.v1.cluster_pb2.ClusterServiceListClientsResponse]]:
+        """Lists the clients of this node, the busiest first. A client is listed until a minute after its last call. Nodes up
+        to 0.6.0 return UNIMPLEMENTED.
         """
 
     @abc.abstractmethod

@@ -1,0 +1,1 @@
+"""Shares the node between its clients, and tells the operator who they are."""

@@ -1,0 +1,200 @@
+"""Shares the event loop between clients by measured time, and keeps each of its iterations short.
+
+The unit of work is a *step*: what a handler does between two suspensions. A call needs several iterations of the loop,
+and so do heartbeats, timers and commits. Each iteration therefore runs only a `SLICE` of steps, and the others wait.
+The client that has used the least time goes first, and within a client the *lane* that has: a lane holds the calls of
+one method on one connection. This is start-time fair queuing (Goyal, Vin and Cheng, 1996) on two levels.
+
+Steps are timed with `perf_counter`, because `thread_time` is a system call, and ticks only every 16 ms on Windows.
+This module does not depend on gRPC.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import types
+from collections.abc import Coroutine, Generator
+from heapq import heappop, heappush
+from itertools import count
+from time import perf_counter
+from typing import Any, TypeVar
+
+SLICE = 0.003
+"""Seconds of queued steps in one iteration. Steps of clients without a backlog get as much again."""
+
+PAUSE_SHARE = 1 / 8
+"""A slice that overruns is followed by a pause of this share of its length, in which other calls can complete."""
+
+ACCEPT_PAUSE, MAX_PAUSES = 0.001, 8
+"""Seconds by which a slice is put off while gRPC delivers new calls, and how often in a row.
+
+gRPC delivers one call every few iterations, in order of arrival. Without some empty iterations, a call would wait for
+several slices for each call that arrived before it.
+"""
+
+MIN_STEP = 0.000_03
+"""The lowest estimate of a step in seconds, which bounds the steps that one iteration wakes."""
+
+MAX_CHARGE = 0.1
+"""The most seconds that a step is charged. A longer one was probably interrupted, as by a garbage collection."""
+
+T = TypeVar("T")
+
+
+class Flow:
+    """A node of the queue's tree: the root, a client or a lane.
+
+    Attributes:
+        seconds: the time that a client's steps have taken.
+    """
+
+    __slots__ = ("backlog", "clock", "estimate", "parent", "seconds", "used", "waiting")
+
+    def __init__(self, parent: Flow | None) -> None:
+        self.parent = parent or self
+        self.seconds = 0.0
+        self.used = 0.0  # its time on the parent's clock, without credit for having been idle
+        self.clock = 0.0  # virtual time: the `used` of the child that was served last
+        self.backlog: list[tuple[float, int, Any]] = []  # a heap of children, or of a lane's futures
+        self.waiting = 0  # a client's queued steps, including woken ones that have not run yet
+        self.estimate = MIN_STEP  # the seconds of a lane's next step
+
+
+class FairQueue:
+    """The queue of one node.
+
+    Attributes:
+        root: the parent of the clients' flows.
+        has_new_calls: set it when gRPC has delivered a call.
+    """
+
+    def __init__(self) -> None:
+        self.root = Flow(None)
+        self.has_new_calls = False
+        self._loop = asyncio.get_running_loop()
+        self._numbers = count()
+        self._step_begun = 0.0
+        self._spent_directly = self._spent_queued = 0.0  # counted apart, so that neither kind starves the other
+        self._is_scheduled = False
+        self._pauses = 0
+
+    @property
+    def should_yield(self) -> bool:
+        """Whether the running step has used a whole slice."""
+        return perf_counter() - self._step_begun >= SLICE
+
+    @types.coroutine
+    def run(self, lane: Flow, work: Coroutine[Any, Any, T], *, is_stream: bool = False) -> Generator[Any, None, T]:
+        """Await `work`, with each of its steps in a turn of `lane`. A cancellation does not wait for a turn.
+
+        A call keeps its place in the lane, so that old calls finish before their deadlines. A stream goes to the back
+        after each step, because it could otherwise starve the later ones.
+        """
+        client, number = lane.parent, next(self._numbers)
+        error: BaseException | None = None
+        while True:
+            if is_queued := error is None and not self._admit_directly(client):
+                try:
+                    yield from self._wait_for_turn(lane, next(self._numbers) if is_stream else number)
+                except BaseException as interruption:  # noqa: BLE001  `work` raises it
+                    error = interruption
+            self._step_begun = perf_counter()
+            try:
+                awaited = work.send(None) if error is None else work.throw(error)
+            except StopIteration as end:
+                return end.value  # type: ignore[no-any-return]
+            finally:
+                error = None  # its traceback refers to this frame
+                self._charge_step(lane, is_queued)
+            try:
+                yield awaited
+            except GeneratorExit:
+                work.close()
+                raise
+            except BaseException as interruption:  # noqa: BLE001  `work` raises it
+                error = interruption
+            awaited = None  # a future keeps its result, which may be a large request
+
+    def _admit_directly(self, client: Flow) -> bool:
+        """Let a step skip the queue if there is time for it, and its client is not ahead of the others."""
+        root = self.root
+        if client.waiting or self._spent_directly >= SLICE or client.used > root.clock + SLICE:
+            return False
+        if client.used < root.clock:
+            client.used = root.clock
+        elif not root.backlog:
+            root.clock = client.used  # time that no other client wanted is not held against this one
+        return True
+
+    def _charge_step(self, lane: Flow, was_queued: bool) -> None:
+        client, seconds = lane.parent, perf_counter() - self._step_begun
+        if not 0 <= seconds <= MAX_CHARGE:  # an application's tests may set the clock
+            seconds = MAX_CHARGE if seconds > 0 else 0.0
+        client.seconds += seconds
+        client.used += seconds
+        if was_queued:
+            lane.used += seconds
+            lane.estimate += (max(seconds, MIN_STEP) - lane.estimate) / 4
+            self._spent_queued += seconds
+        else:
+            self._spent_directly += seconds
+        # A nearly idle node is spared the extra iteration after each step.
+        if was_queued or self._spent_directly >= SLICE / 2:
+            self._schedule_slice()
+
+    def _wait_for_turn(self, lane: Flow, number: int) -> Generator[Any, None, None]:
+        lane.parent.waiting += 1
+        try:
+            while True:
+                turn = self._loop.create_future()
+                self._enqueue(lane, number, turn)
+                self._schedule_slice()
+                yield from turn
+                if self._spent_queued < SLICE:  # otherwise the steps before this one took longer than estimated
+                    return
+        finally:
+            lane.parent.waiting -= 1
+
+    def _enqueue(self, flow: Flow, rank: float, item: object) -> None:
+        if not flow.backlog and flow is not self.root:
+            flow.used = max(flow.used, flow.parent.clock)
+            self._enqueue(flow.parent, flow.used, flow)
+        heappush(flow.backlog, (rank, next(self._numbers), item))
+
+    def _schedule_slice(self) -> None:
+        if not self._is_scheduled and not self._loop.is_closed():
+            self._is_scheduled = True
+            # unsupervised: it only resolves futures
+            self._loop.call_soon(self._start_slice)
+
+    def _start_slice(self) -> None:
+        spent = max(self._spent_directly, self._spent_queued)
+        pause = spent * PAUSE_SHARE if spent > 2 * SLICE else 0.0
+        if self.has_new_calls and self.root.backlog:
+            pause = max(pause, ACCEPT_PAUSE)
+        self._spent_directly = self._spent_queued = 0.0
+        self.has_new_calls = False
+        if pause and self._pauses < MAX_PAUSES:
+            self._pauses += 1
+            # unsupervised: it only resolves futures
+            self._loop.call_later(pause, self._start_slice)
+            return
+        self._pauses, self._is_scheduled, planned = 0, False, 0.0
+        while self.root.backlog and planned < SLICE:
+            planned += self._wake_step(self.root)
+        if planned:
+            self._schedule_slice()  # runs right after the woken steps
+
+    def _wake_step(self, flow: Flow) -> float:
+        """Wake the next step below a flow, and return its estimated seconds."""
+        start, _, child = heappop(flow.backlog)
+        if type(child) is not Flow:
+            if child.done():  # the caller has given up
+                return 0.0
+            child.set_result(None)
+            return flow.estimate
+        flow.clock = max(flow.clock, start)
+        estimate = self._wake_step(child)
+        if child.backlog:
+            heappush(flow.backlog, (max(start, child.used) + estimate, next(self._numbers), child))
+        return estimate

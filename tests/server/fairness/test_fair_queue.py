@@ -1,0 +1,160 @@
+"""The fair queue, with a clock that only the steps of these tests advance."""
+
+import asyncio
+from collections import Counter
+
+import pytest
+
+from gossip_grpc.server.fairness import fair_queue
+from gossip_grpc.server.fairness.fair_queue import MAX_CHARGE, SLICE, FairQueue, Flow
+
+
+class Bench:
+    """Runs calls whose steps take a given time, and records the order of the steps."""
+
+    def __init__(self):
+        self.now, self.steps, self.tasks = 0.0, [], []
+        self.queue = FairQueue()
+
+    def add_client(self):
+        return Flow(self.queue.root)
+
+    def start(self, lane, name, seconds, steps=1, **options):
+        async def work():
+            for step in range(steps):
+                if step:
+                    await asyncio.sleep(0)
+                self.now += seconds
+                self.steps.append((name, seconds))
+
+        async def call():
+            await self.queue.run(lane, work(), **options)
+
+        self.tasks.append(asyncio.create_task(call()))
+        return self.tasks[-1]
+
+    async def measure_shares(self, seconds):
+        """Return each name's share of the next `seconds` of steps."""
+        first, end, used = len(self.steps), self.now + seconds, Counter()
+        while self.now < end:  # noqa: ASYNC110  it counts iterations
+            await asyncio.sleep(0)
+        for name, spent in self.steps[first:]:
+            used[name] += spent
+        return {name: spent / used.total() for name, spent in used.items()}
+
+
+@pytest.fixture
+async def bench(monkeypatch):
+    bench = Bench()
+    monkeypatch.setattr(fair_queue, "perf_counter", lambda: bench.now)
+    yield bench
+    for task in bench.tasks:
+        task.cancel()
+    await asyncio.gather(*bench.tasks, return_exceptions=True)
+
+
+async def test_an_iteration_runs_two_slices_at_most_however_many_clients_call(bench):
+    for number in range(300):
+        bench.start(Flow(bench.add_client()), number, SLICE / 3)
+    while len(bench.steps) < 300:
+        before = len(bench.steps)
+        await asyncio.sleep(0)
+        assert len(bench.steps) - before <= 8
+
+
+async def test_clients_get_equal_time_regardless_of_their_steps_calls_and_connections(bench):
+    heavy, many, serial = (bench.add_client() for _ in range(3))
+    lane = Flow(heavy)
+    for _ in range(20):
+        bench.start(lane, "heavy", SLICE, steps=1000)
+    for _ in range(100):
+        bench.start(Flow(many), "many", SLICE / 10, steps=1000)
+    bench.start(Flow(serial), "serial", 2 * SLICE, steps=1000)
+    shares = await bench.measure_shares(300 * SLICE)
+    assert shares == pytest.approx(dict.fromkeys(("heavy", "many", "serial"), 1 / 3), abs=0.08)
+
+
+async def test_the_lanes_of_one_client_get_equal_time(bench):
+    client = bench.add_client()
+    for name, calls, seconds in ("flood", 200, SLICE), ("other", 20, SLICE / 4):
+        lane = Flow(client)
+        for _ in range(calls):
+            bench.start(lane, name, seconds, steps=100)
+    assert (await bench.measure_shares(100 * SLICE))["other"] == pytest.approx(0.5, abs=0.1)
+
+
+async def test_neither_earlier_use_nor_idleness_counts_in_a_contest(bench):
+    old, new = Flow(bench.add_client()), Flow(bench.add_client())
+    await bench.start(old, "old", SLICE / 2, steps=1000)
+    for _ in range(10):
+        bench.start(old, "old", SLICE / 2, steps=100), bench.start(new, "new", SLICE / 2, steps=100)
+    assert (await bench.measure_shares(100 * SLICE))["old"] == pytest.approx(0.5, abs=0.1)
+
+
+async def test_a_light_client_waits_for_a_few_steps_of_a_flood(bench):
+    lane = Flow(bench.add_client())
+    for _ in range(500):
+        bench.start(lane, "flood", SLICE)
+    await bench.measure_shares(10 * SLICE)
+    before = len(bench.steps)
+    await bench.start(Flow(bench.add_client()), "light", SLICE / 100, steps=3)
+    assert len(bench.steps) - before < 10
+
+
+@pytest.mark.parametrize("is_stream", [False, True])
+async def test_old_calls_finish_first_but_streams_take_turns(bench, is_stream):
+    lane = Flow(bench.add_client())
+    calls = [bench.start(lane, number, SLICE, steps=10, is_stream=is_stream) for number in range(50)]
+    await asyncio.wait(calls, return_when=asyncio.FIRST_COMPLETED)
+    assert (len({name for name, _ in bench.steps}) == 50) == is_stream
+
+
+async def test_a_cancelled_call_is_dropped_without_a_turn(bench):
+    client = bench.add_client()
+    lane = Flow(client)
+    calls = [bench.start(lane, number, SLICE) for number in range(20)]
+    await asyncio.sleep(0)
+    for call in calls[10:19]:
+        call.cancel()
+    await calls[-1]
+    assert [name for name, _ in bench.steps] == [*range(10), 19]
+    assert not client.waiting
+
+
+@pytest.mark.parametrize("jump", [3600, -3600])
+async def test_a_frozen_process_or_a_set_clock_is_not_held_against_a_client(bench, jump):
+    client = bench.add_client()
+    await bench.start(Flow(client), "a", jump)
+    assert 0 <= client.used <= MAX_CHARGE
+
+
+@pytest.mark.parametrize(
+    ("seconds", "has_new_calls", "pauses"), [(SLICE, False, 0), (SLICE, True, 3), (4 * SLICE, False, 5)]
+)
+async def test_the_queue_pauses_only_for_new_calls_and_after_long_steps(
+    bench, monkeypatch, seconds, has_new_calls, pauses
+):
+    loop, timers = asyncio.get_running_loop(), []
+    monkeypatch.setattr(loop, "call_later", lambda delay, callback: timers.append(delay) or loop.call_soon(callback))
+    lane, seen = Flow(bench.add_client()), 0
+    calls = [bench.start(lane, number, seconds) for number in range(5)]
+    start_slice = bench.queue._start_slice  # noqa: SLF001  new calls arrive between two slices
+
+    def deliver_calls():
+        nonlocal seen
+        bench.queue.has_new_calls, seen = has_new_calls and seen != len(bench.steps), len(bench.steps)
+        start_slice()
+
+    monkeypatch.setattr(bench.queue, "_start_slice", deliver_calls)
+    await asyncio.gather(*calls)
+    await asyncio.sleep(0)
+    assert len(timers) == pauses
+
+
+async def test_endless_new_calls_do_not_starve_the_queue(bench):
+    lane = Flow(bench.add_client())
+    calls = [bench.start(lane, number, SLICE) for number in range(3)]
+    while not calls[-1].done():
+        bench.queue.has_new_calls = True
+        await asyncio.sleep(0)
+    assert len(bench.steps) == 3
