@@ -86,8 +86,8 @@ def status(settings: SharedOptions) -> None:
 def health(settings: SharedOptions) -> None:
     """Check whether a node is ready: exit code 0 if it is, 3 if not.
 
-    On its client port, a node is ready from its first sync until shutdown. The peer port always reports ready, so there
-    the command only shows whether the node responds.
+    On its client port, a node is ready from its first sync until shutdown, except while its disk fails and another
+    member accepts writes. The peer port always reports ready, so there the command shows only that the node responds.
 
     A node that is out of sync or has lost its majority stays ready. The output then names the problem.
 
@@ -118,10 +118,11 @@ def health(settings: SharedOptions) -> None:
         except grpc.RpcError as error:
             raise error_of(cast("grpc.Call", error), address=address, timeout=timeout) from error
     status = health_pb2.HealthCheckResponse.ServingStatus.Name(answer.status)
-    if answer.status != health_pb2.HealthCheckResponse.SERVING:
-        why = _fetch_not_ready_reason(settings, address, timeout)
-        raise UnavailableError(f"the node at {address} responds, but is not ready ({status}){why}", reason="NOT_READY")
     metadata = dict(call.trailing_metadata() or ())
+    disk_problem = str(metadata.get("gossip-disk-problem", ""))
+    if answer.status != health_pb2.HealthCheckResponse.SERVING:
+        why = f": it {disk_problem}" if disk_problem else _fetch_not_ready_reason(settings, address, timeout)
+        raise UnavailableError(f"the node at {address} responds, but is not ready ({status}){why}", reason="NOT_READY")
     sync_status, problem = metadata.get("gossip-sync-status"), metadata.get("gossip-sync-problem", "")
     majority_problem = metadata.get("gossip-majority-problem", "")
     if settings.json:
@@ -129,7 +130,7 @@ def health(settings: SharedOptions) -> None:
         majority = {"majority_problem": majority_problem} if majority_problem else {}
         click.echo(json.dumps({"status": "SERVING", **sync, **majority}))
     else:
-        problem = ", and ".join(filter(None, (problem, majority_problem)))
+        problem = ", and ".join(filter(None, (problem, majority_problem, disk_problem)))
         click.echo(f"ready, but the node {problem}" if problem else "ready")
 
 

@@ -208,10 +208,10 @@ class Process:
         health = self._node.health()
         if not health.started:
             return "starting: reading the data directory" if self._config.data_dir else "starting"
-        engine, storage = self._node.engine, self._node.storage
+        engine, problem = self._node.engine, self._node.running.disk.problem
         members, alive = count_members(engine)
         come = f"; {engine.store.live_count:,} records so far" if health.is_loading else ""
-        disk = f"; the disk is failing: {storage.error}" if storage and storage.error else ""
+        disk = f"; the disk is failing: {problem}" if problem else ""
         return f"{health.description.removeprefix('is ')}; {alive} of {members} members alive{come}{disk}"
 
 

@@ -47,7 +47,7 @@ from gossip_grpc.runtime.logs import get_logger
 from gossip_grpc.runtime.process import Process, current_process
 from gossip_grpc.runtime.tasks import TaskSupervisor
 from gossip_grpc.server.access.certificates import Certificates
-from gossip_grpc.server.diagnostics.health import STARTING, STOPPING, Health, health_of
+from gossip_grpc.server.diagnostics.health import DISK_PROBLEM, STARTING, STOPPING, Health, health_of
 from gossip_grpc.server.diagnostics.majority import MajorityLog
 from gossip_grpc.server.running_node import RunningNode
 from gossip_grpc.server.session_waits import SessionWaits
@@ -309,6 +309,8 @@ class BareNode:
         if self._servicers is None:
             return STARTING
         health = health_of(self.engine)
+        if self._gossip_running.disk.should_drain:
+            health = health._replace(drain_reason=DISK_PROBLEM)
         return STOPPING if health.ready and self._stop_requested.is_set() else health
 
     async def stop(self) -> None:

@@ -27,6 +27,7 @@ from gossip_grpc.peers.driver import Driver
 from gossip_grpc.queries.asking import NodeQueries
 from gossip_grpc.server.access.certificates import Certificates
 from gossip_grpc.server.access.rights import AccessGuard, AuditLog
+from gossip_grpc.server.diagnostics.disk import DiskMonitor
 from gossip_grpc.server.diagnostics.memory import MemoryAccount
 from gossip_grpc.server.diagnostics.vitals import Vitals
 from gossip_grpc.server.fairness.clients import ClientTable
@@ -104,7 +105,8 @@ class RunningNode:
         self.peer_address = self.client_address = ""
         self.memory = MemoryAccount(driver, storage, watchers)
         self.queries = NodeQueries(driver)
-        self.heartbeats = ClientHeartbeats(driver, watchers, config.max_connection_age)
+        self.disk = DiskMonitor(driver, storage)
+        self.heartbeats = ClientHeartbeats(driver, self.disk, watchers, config.max_connection_age)
         self.sync_preference = SyncPreference(driver)
         self.guard = AccessGuard(certificates.access, certificates.clients, AuditLog(config.node_id))
         self.clients = ClientTable(self.guard)
@@ -148,6 +150,7 @@ class RunningNode:
         """
         await self.sessions.wait_for_session(request, context)
         durability = self.resolve_durability(request.durability) if on_disk else common_pb2.DURABILITY_MEMORY
+        self.disk.check_write(context, waits_for_disk=durability == common_pb2.DURABILITY_DISK)
         response, dots = self.driver.write(verb)
         self.driver.stamps.on_local_write(dots)
         clock = self.engine.store.clock.time if dots else self.empty_token_clock
@@ -235,7 +238,7 @@ class RunningNode:
     async def write_backup(self) -> Path:
         """Write all of the node's data to a temporary file, and return its path. The caller must delete it."""
         self.flush_hits()
-        if self.storage is not None and not self.storage.error:  # a failing disk lags behind memory
+        if self.storage is not None and not self.disk.problem:  # a failing disk lags behind memory
             return await self.storage.backup()
         store = self.engine.store
         changes, wall_offset = store.snapshot(), store.wall_offset

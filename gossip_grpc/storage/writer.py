@@ -104,6 +104,16 @@ class RecoveredState(NamedTuple):
     plain_values: list[Record]
 
 
+class DiskOperation(NamedTuple):
+    """One commit of the writer thread, or one check of the files. Compare by identity.
+
+    Attributes:
+        changes: the size of the commit.
+    """
+
+    changes: int
+
+
 class Commit:
     """Changes that are written in one transaction. Only the last state of each record and origin is kept."""
 
@@ -170,12 +180,14 @@ class Storage:
 
     Attributes:
         error: the reason why the last write failed; empty if it succeeded.
+        operation: the disk access in progress, if any.
         commit_seconds: the total time spent in commits.
         file_bytes: the size of the database and its write-ahead log, as of the last check.
     """
 
     def __init__(self, path: str | Path, cluster: str, node_id: str) -> None:
         self.error = ""
+        self.operation: DiskOperation | None = None
         self.commits = 0
         self.commit_seconds = 0.0
         self.file_bytes = 0
@@ -519,12 +531,14 @@ class Storage:
                         batch.merge(self._pending)  # the pending changes survive if this fails
                         self._pending = Commit()
                     self._writing = len(batch)
+                self.operation = DiskOperation(len(batch))
                 if batch.ticket or closing:
                     started_at = time.perf_counter()
                     self._commit_batch(batch, closing=closing)
                     self.commit_seconds += time.perf_counter() - started_at
                 # SQLite keeps writing to a file that was removed or replaced, and that data would be lost.
                 self.file_bytes = self._directory.verify_files()
+                self.operation = None
                 if batch.ticket:
                     with self._wake:
                         self._writing = 0  # before any waiter is notified
@@ -535,7 +549,7 @@ class Storage:
                     self._call_on_loop(self._on_recovery)
                 failing = False
             except Exception as error:  # noqa: BLE001  if this thread died, all writers would wait forever
-                failing = True
+                failing, self.operation = True, None
                 self._call_on_loop(self._on_write_error, error)
                 if closing:
                     return

@@ -335,7 +335,8 @@ class _NodeCollector:
         storage = self._node.storage
         if storage is None:
             return
-        yield _gauge("gossip_disk_failing", "1 if the last attempt to write to disk failed.", int(bool(storage.error)))
+        is_failing = bool(self._node.disk.problem)
+        yield _gauge("gossip_disk_failing", "1 if the last write to disk failed, or is overdue.", int(is_failing))
         yield _gauge("gossip_disk_pending_changes", "Changes that wait for the disk.", storage.pending)
         yield _gauge("gossip_disk_used_bytes", "Size of the database and its log.", storage.file_bytes)
         commits = SummaryMetricFamily("gossip_disk_commit_seconds", "How long commits to disk took.")

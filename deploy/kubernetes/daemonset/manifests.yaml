@@ -176,7 +176,8 @@ spec:
             failureThreshold: 6
           # Is it of use to clients? It is from its first sync until it stops, whatever happens to its peers.
           readinessProbe:
-            httpGet: {path: /readyz, port: http}
+            # The machine's pods have no other node, so they keep reading from one whose disk fails.
+            httpGet: {path: "/readyz?exclude=disk", port: http}
             periodSeconds: 2
             timeoutSeconds: 5
             failureThreshold: 3

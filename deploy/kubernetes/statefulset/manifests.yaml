@@ -210,6 +210,7 @@ spec:
             failureThreshold: 6
           # Is it of use to clients? It is from its first sync until it stops, whatever happens to its peers.
           readinessProbe:
+            # A node whose disk fails leaves the Service while another one accepts writes.
             httpGet: {path: /readyz, port: http}
             periodSeconds: 2
             timeoutSeconds: 5

@@ -16,9 +16,12 @@ from gossip_grpc.core.model.limits import FairQuota
 from gossip_grpc.errors import LimitError, NotFoundError, Reason
 from gossip_grpc.server.diagnostics.majority import describe_lost_majority
 from gossip_grpc.server.methods import host_of
+from gossip_grpc.server.running_node import RunningNode
 
 MAX_WATCHERS = 10_000
 """Maximum health watches per listener. They need no token, so they must be limited."""
+
+DISK_PROBLEM = "cannot write to its disk"
 
 _STAGE_DESCRIPTIONS = {
     Stage.READY: "is ready",
@@ -35,12 +38,14 @@ class Health(NamedTuple):
         ready: whether the node accepts writes.
         description: the state as a phrase that follows "the node".
         is_loading: whether the node is not ready because it is still loading data from its disk or its cluster.
+        drain_reason: why clients should use another node although this one is ready; usually empty.
     """
 
     started: bool
     ready: bool
     description: str
     is_loading: bool = False
+    drain_reason: str = ""
 
 
 STARTING = Health(started=False, ready=False, description="is starting", is_loading=True)
@@ -71,11 +76,11 @@ class HealthServicer:
         cluster: the cluster name for the metadata of `Check` responses.
 
     Attributes:
-        engine: the engine whose sync state is added to that metadata; None to omit it.
+        node: the node whose problems are added to that metadata; None to omit them.
     """
 
     def __init__(self, services: Iterable[str], cluster: str) -> None:
-        self.engine: Engine | None = None
+        self.node: RunningNode | None = None
         self._cluster = cluster
         self._services = dict.fromkeys(services)
         self._status: Any = health_pb2.HealthCheckResponse.NOT_SERVING
@@ -85,9 +90,10 @@ class HealthServicer:
 
     def set_serving(self, *, serving: bool) -> None:
         """Set the status of all services, and notify watchers."""
-        if not self._has_ended:
-            kinds = health_pb2.HealthCheckResponse
-            self._status = kinds.SERVING if serving else kinds.NOT_SERVING
+        kinds = health_pb2.HealthCheckResponse
+        status = kinds.SERVING if serving else kinds.NOT_SERVING
+        if not self._has_ended and status != self._status:
+            self._status = status
             changed, self._changed = self._changed, asyncio.Event()
             changed.set()
 
@@ -98,11 +104,13 @@ class HealthServicer:
 
     async def Check(self, request: health_pb2.HealthCheckRequest, context: Any) -> health_pb2.HealthCheckResponse:
         metadata = {CLUSTER: self._cluster}
-        if self.engine is not None:  # a probe needs no token, so it cannot call GetStatus
-            state = self.engine.sync_state
+        if (node := self.node) is not None:  # a probe needs no token, so it cannot call GetStatus
+            state = node.sync_state
             metadata |= {"gossip-sync-status": state.status.lower(), "gossip-sync-problem": state.problem}
-            if problem := describe_lost_majority(self.engine):
+            if problem := describe_lost_majority(node.engine):
                 metadata["gossip-majority-problem"] = problem
+            if node.disk.problem:  # the cause may name a path
+                metadata["gossip-disk-problem"] = DISK_PROBLEM
         context.set_trailing_metadata(tuple(metadata.items()))
         if request.service not in self._services:
             raise NotFoundError(f"there is no service {request.service[:200]!r} here; omit it to check the whole node")

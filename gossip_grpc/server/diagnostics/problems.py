@@ -34,8 +34,8 @@ def list_problems(node: RunningNode, *, is_admin: bool = False) -> Iterator[str]
         yield f"This node's data may be stale: it {problem}."
     if health.ready and (problem := describe_lost_majority(engine)):
         yield f"Jobs that need a majority do not run: this node {problem}."
-    if node.storage is not None and node.storage.error:
-        yield f"The disk is failing, and new writes are rejected: {node.storage.error}."
+    if node.disk.problem:
+        yield f"The disk is failing, and new writes are rejected: {node.disk.problem}."
     yield from _task_problems(node)
     yield from _certificate_problems(node)
     for file in sorted(

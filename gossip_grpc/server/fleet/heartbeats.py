@@ -20,6 +20,7 @@ from gossip_grpc.core.model.limits import FairQuota
 from gossip_grpc.errors import LimitError, NotReadyError, Reason
 from gossip_grpc.gen.gossip.v1.cluster_pb2 import ClusterServiceWatchNodeResponse
 from gossip_grpc.peers.driver import Driver
+from gossip_grpc.server.diagnostics.disk import DiskMonitor
 from gossip_grpc.watch.log import Watchers
 from gossip_grpc.watch.wakeups import Wakeups
 from gossip_grpc.wire.common import encode_duration, encode_sync_state
@@ -54,8 +55,9 @@ class _Listener:
 class ClientHeartbeats:
     """The WatchNode calls of one node. Its length is their number."""
 
-    def __init__(self, driver: Driver, watchers: Watchers, max_connection_age: float) -> None:
+    def __init__(self, driver: Driver, disk: DiskMonitor, watchers: Watchers, max_connection_age: float) -> None:
         self._driver = driver
+        self._disk = disk
         self._watchers = watchers
         self._max_age = max_connection_age or math.inf
         self._quota = FairQuota(MAX_CLIENTS)
@@ -67,6 +69,7 @@ class ClientHeartbeats:
         self._task: asyncio.Task[None] | None = None
         self._is_closed = False
         driver.on_sync_change(self._on_sync_change)
+        disk.on_change.append(self.send_state)
 
     def __len__(self) -> int:
         return len(self._listeners)
@@ -138,7 +141,8 @@ class ClientHeartbeats:
         tolerated = min(max(len(self) / HEARTBEATS_PER_SECOND, MIN_TOLERATED_DELAY), MAX_TOLERATED_DELAY)
         return ClusterServiceWatchNodeResponse(
             node_id=engine.store.origin.node_id,
-            is_ready=engine.ready and not engine.leaving,
+            is_ready=engine.ready and not engine.leaving and not self._disk.should_drain,
+            disk_problem=self._disk.problem,
             sync_status=encode_sync_state(engine.sync_state, self._driver.now()).status,
             timeout=encode_duration(self._interval + tolerated),
             clients=len(self),

@@ -130,7 +130,7 @@ class ClusterServicer(cluster_pb2_grpc.ClusterServiceServicer):
             default_durability=common_pb2.DURABILITY_DISK,
             file_bytes=storage.file_bytes,
             pending_changes=storage.pending,
-            error=storage.error,
+            error=self._node.disk.problem,
             commits=storage.commits,
             format_version=DISK_FORMAT,
         )

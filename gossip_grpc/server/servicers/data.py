@@ -143,6 +143,7 @@ class KeyValueServicer(kv_pb2_grpc.KeyValueServiceServicer):
                 if first:
                     await node.sessions.wait_for_session(request, context)
                     durability = node.resolve_durability(request.durability)
+                    node.disk.check_write(context, waits_for_disk=durability == common_pb2.DURABILITY_DISK)
                     first = False
                 entries = await _decode_batch(node, request)
                 await node.wait_durable(
@@ -178,7 +179,8 @@ async def _count_durable(
 ) -> int:
     """Return how many entries have the promised durability. The last batch counts only if waiting for it succeeds."""
     try:
-        await node.wait_durable(durability)
+        if written > durable:
+            await node.wait_durable(durability)
     except ProtocolError:
         return durable
     return written

@@ -69,6 +69,8 @@ class DiscoveryServicer(discovery_pb2_grpc.DiscoveryServiceServicer):
         ttl = checks.decode_seconds(request, "ttl", DEFAULT_TTL, 1, 86_400)
         claim = await self._parse_claim(request.registration, context, ttl)
         is_new = not self._registry.has_instance(claim.instance)
+        if is_new:
+            self._node.disk.check_write(context, waits_for_disk=True)
         held = self._registry.register(claim, ttl=ttl)
         saved = self._node.wait_durable(self._node.resolve_durability(common_pb2.DURABILITY_UNSPECIFIED))
         if is_new:

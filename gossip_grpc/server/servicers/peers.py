@@ -14,13 +14,15 @@ from gossip_grpc.peers.driver import Driver
 from gossip_grpc.peers.protocol import ProbeExchange
 from gossip_grpc.queries.asking import NodeQueries
 from gossip_grpc.security import ReloadingCredentials, tls
+from gossip_grpc.server.diagnostics.disk import DiskMonitor
 from gossip_grpc.server.methods import Admit, Authorize, Caller, RpcMethod
 
 
 class PeerServicer(peer_pb2_grpc.PeerServiceServicer):
     """Serves the pushes, pulls, probes, queries and links of peers."""
 
-    def __init__(self, driver: Driver, queries: NodeQueries) -> None:
+    def __init__(self, driver: Driver, queries: NodeQueries, disk: DiskMonitor | None = None) -> None:
+        self._disk = disk
         self._queries = queries
         self._driver = driver
 
@@ -48,6 +50,8 @@ class PeerServicer(peer_pb2_grpc.PeerServiceServicer):
             await driver.run_probe(found)
             found = driver.protocol.relayed_probe_response(found, driver.now())
         found.unix_microseconds = time.time_ns() // 1000
+        has_disk_problem = self._disk is not None and bool(self._disk.problem)
+        found.accepts_writes = driver.engine.ready and not driver.engine.leaving and not has_disk_problem
         return found
 
     async def Query(self, request: peer_pb2.QueryRequest, context: Any) -> peer_pb2.QueryResponse:

@@ -213,14 +213,18 @@ class Servers:
         for_clients.add_generic_rpc_handlers((UnknownMethodHandler(client_methods),))
         self.standard_services[0].health.set_serving(serving=True)  # the node becomes ready through its peers
         self.standard_services[1].health.set_serving(serving=False)
-        self.standard_services[1].health.engine = self._node.engine
+        self.standard_services[1].health.node = node
         await for_peers.start()
         await for_clients.start()
 
     def serve_clients(self) -> None:
         """Report SERVING to clients, because the node is ready."""
-        self.standard_services[1].health.set_serving(serving=True)
+        self._node.disk.on_change.append(self._update_client_health)
+        self._update_client_health()
         self._node.heartbeats.send_state()
+
+    def _update_client_health(self) -> None:
+        self.standard_services[1].health.set_serving(serving=not self._node.disk.should_drain)
 
     def end_serving(self) -> None:
         """Report NOT_SERVING on both listeners, because the node is stopping."""
@@ -290,7 +294,7 @@ class Servers:
     def _peer_methods(self, node: RunningNode) -> MethodTable:
         certificates = self._certificates.peers
         return MethodTable(
-            {PEER_SERVICE: PeerServicer(node.driver, node.queries)},
+            {PEER_SERVICE: PeerServicer(node.driver, node.queries, node.disk)},
             listener=f"this port is for peers, and clients call {node.client_address}",
             limits="send smaller chunks",
             refused=self._on_peer_rejected,

@@ -132,7 +132,13 @@ spec:
         failureThreshold: 6
       # Is it of use to clients? It is from its first sync until it stops, whatever happens to its peers.
       readinessProbe:
+        {{- if $daemon }}
+        # The machine's pods have no other node, so they keep reading from one whose disk fails.
+        httpGet: {path: "/readyz?exclude=disk", port: http}
+        {{- else }}
+        # A node whose disk fails leaves the Service while another one accepts writes.
         httpGet: {path: /readyz, port: http}
+        {{- end }}
         periodSeconds: 2
         timeoutSeconds: 5
         failureThreshold: 3

@@ -1,0 +1,140 @@
+"""Tells clients when the node cannot store writes: a heartbeat proves only that the event loop runs.
+
+A failing disk returns errors, but a hung one differs from a slow one only by time. So the node reports an overdue
+commit early, because clients with another node lose nothing by moving. It rejects a write only once the commit has
+taken longer than that caller is prepared to wait.
+
+All nodes store the same data, so their disks may fill up together, and they can still serve reads. A node therefore
+leaves its load balancer only while it knows a member that accepts writes.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import random
+from collections.abc import Callable
+
+import grpc.aio
+from google.protobuf.message import DecodeError
+
+from gossip_grpc.errors import LocalError, Reason
+from gossip_grpc.gen.gossip.v1 import peer_pb2
+from gossip_grpc.peers.channels import PROBE
+from gossip_grpc.peers.driver import Driver
+from gossip_grpc.runtime.logs import get_logger
+from gossip_grpc.server.methods import Caller
+from gossip_grpc.storage.writer import DiskOperation, Storage
+
+CHECK_INTERVAL = 1.0
+"""The most seconds between two checks of the disk."""
+
+COMMIT_TIMEOUT, COMMIT_TIMEOUT_PER_CHANGE = 5.0, 0.0001
+"""Seconds after which a commit is overdue. A large commit, as after a join, is slow without any fault."""
+
+DEFAULT_WRITE_PATIENCE = 30.0
+"""Seconds of a stall that a write tolerates if it has no deadline, or does not wait for the disk."""
+
+PROBED_PEERS, PEER_PROBE_TIMEOUT = 3, 3.0
+"""The members that are asked at a time whether they accept writes, and the seconds that they have to respond."""
+
+
+class DiskMonitor:
+    """Watches the disk of one node, if it has one.
+
+    Attributes:
+        on_change: called when `problem` or `should_drain` has changed.
+    """
+
+    def __init__(self, driver: Driver, storage: Storage | None) -> None:
+        self.on_change: list[Callable[[], None]] = []
+        self._driver = driver
+        self._storage = storage
+        self._operation: DiskOperation | None = None  # in progress at the last check
+        self._stalled_seconds = 0.0  # of that operation
+        self._writable_peers: list[str] = []
+        self._announced = ("", False)
+        self._was_overdue = False
+        self._log = get_logger(node_id=driver.background.node_id)
+        if storage is not None:
+            driver.background.run("watching the disk", self._watch_disk)
+
+    @property
+    def problem(self) -> str:
+        """Why the node cannot store writes; empty if it can."""
+        if self._storage is not None and self._storage.error:
+            return self._storage.error
+        return f"a commit has not finished within {COMMIT_TIMEOUT:g} s" if self._is_overdue() else ""
+
+    @property
+    def should_drain(self) -> bool:
+        """Whether load balancers should avoid this node, because another member can store the writes that it cannot."""
+        return bool(self._writable_peers and self.problem)
+
+    def check_write(self, caller: Caller | None, *, waits_for_disk: bool) -> None:
+        """Reject a client's write if the disk has been hanging for longer than the client would wait.
+
+        Raises:
+            LocalError: the client should use another node. An embedding application has none, and is never rejected.
+        """
+        if caller is None or not self._is_overdue():
+            return
+        patience = caller.time_remaining() if waits_for_disk else None
+        if self._stalled_seconds >= (DEFAULT_WRITE_PATIENCE if patience is None else patience):
+            raise LocalError(
+                f"the node's disk has not responded for {self._stalled_seconds:.0f} s, and nothing was changed; use "
+                "another node until it recovers",
+                reason=Reason.DISK_FAILED,
+            )
+
+    def _is_overdue(self) -> bool:
+        operation = self._operation
+        if operation is None or self._storage is None or operation is not self._storage.operation:
+            return False
+        return self._stalled_seconds >= COMMIT_TIMEOUT + COMMIT_TIMEOUT_PER_CHANGE * operation.changes
+
+    async def _watch_disk(self) -> None:
+        driver = self._driver
+        while (storage := self._storage) is not None:
+            checked_at = driver.now()
+            await driver.sleep_about(CHECK_INTERVAL)
+            if (operation := storage.operation) is not self._operation:
+                self._operation, self._stalled_seconds = operation, 0.0
+            elif operation is not None:  # a pause of the whole process is not the disk's fault
+                self._stalled_seconds += min(driver.now() - checked_at, CHECK_INTERVAL)
+            self._log_stall()
+            self._announce_change()  # before the probes, which may be slow
+            self._writable_peers = await self._find_writable_peers() if self.problem else []
+            self._announce_change()
+
+    def _log_stall(self) -> None:
+        is_overdue = self._is_overdue()
+        if is_overdue and not self._was_overdue:
+            self._log.error("a commit to disk is overdue", seconds=round(self._stalled_seconds))
+        elif self._was_overdue and not self.problem:
+            self._log.info("writing to disk again")
+        self._was_overdue = is_overdue
+
+    def _announce_change(self) -> None:
+        if self._announced != (state := (self.problem, self.should_drain)):
+            self._announced = state
+            for listener in self.on_change:
+                listener()
+
+    async def _find_writable_peers(self) -> list[str]:
+        """Return some members that accept writes. Those that did at the last check are asked again."""
+        reachable = self._driver.engine.view.membership.reachable_peers()
+        sampled = random.sample(reachable, min(len(reachable), PROBED_PEERS))
+        names = list(dict.fromkeys([*self._writable_peers, *sampled]))[:PROBED_PEERS]
+        results = await asyncio.gather(*map(self._accepts_writes, names))
+        return [name for name, accepts_writes in zip(names, results, strict=True) if accepts_writes]
+
+    async def _accepts_writes(self, name: str) -> bool:
+        if (address := self._driver.engine.view.membership.address(name)) is None:
+            return False
+        try:
+            raw = await self._driver.call_peer(
+                PROBE, address, peer_pb2.ProbeRequest(target_node_id=name), PEER_PROBE_TIMEOUT
+            )
+            return peer_pb2.ProbeResponse.FromString(raw).accepts_writes
+        except (grpc.aio.AioRpcError, DecodeError):
+            return False

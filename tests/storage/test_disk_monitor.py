@@ -1,0 +1,132 @@
+"""A node that cannot store writes says so, and a node whose disk is only slow still serves patient clients."""
+
+from __future__ import annotations
+
+import asyncio
+import sqlite3
+import threading
+from contextlib import asynccontextmanager, contextmanager
+from unittest.mock import patch
+
+import grpc.aio
+import pytest
+from grpc_health.v1 import health_pb2, health_pb2_grpc
+
+from gossip_grpc import Node
+from gossip_grpc.gen.gossip.v1 import cluster_pb2, cluster_pb2_grpc, common_pb2, kv_pb2, kv_pb2_grpc
+from gossip_grpc.server.diagnostics import disk
+from tests.nodes import agree, config, until
+from tests.processes import DEADLINE
+from tests.web.test_http import ask
+
+SERVING, NOT_SERVING = health_pb2.HealthCheckResponse.SERVING, health_pb2.HealthCheckResponse.NOT_SERVING
+
+
+@pytest.fixture(autouse=True)
+def short_timeouts(monkeypatch):
+    monkeypatch.setattr(disk, "CHECK_INTERVAL", 0.05)
+    monkeypatch.setattr(disk, "COMMIT_TIMEOUT", 0.2)
+
+
+@asynccontextmanager
+async def two_nodes(tmp_path):
+    async with (
+        asyncio.timeout(DEADLINE),
+        Node(config("a", data_dir=str(tmp_path / "a"))) as a,
+        Node(config("b", a, data_dir=str(tmp_path / "b"))) as b,
+        grpc.aio.insecure_channel(a.client_address) as channel,
+    ):
+        await agree(a, b)
+        yield a, b, channel
+
+
+@contextmanager
+def broken_disk(node, fault):
+    repaired, commit = threading.Event(), node.storage._commit_batch  # noqa: SLF001
+
+    def fail_commit(batch, *, closing):
+        if fault == "full" and not repaired.is_set():
+            raise sqlite3.OperationalError("database or disk is full")
+        repaired.wait()
+        commit(batch, closing=closing)
+
+    with patch.object(node.storage, "_commit_batch", fail_commit):
+        try:
+            yield
+        finally:
+            repaired.set()
+
+
+def put(channel, key, timeout, durability=common_pb2.DURABILITY_DISK):
+    request = kv_pb2.KeyValueServicePutRequest(key=key, value={"text": "1"}, durability=durability)
+    return kv_pb2_grpc.KeyValueServiceStub(channel).Put(request, timeout=timeout)
+
+
+async def next_state(stream, *, is_ready, has_problem):
+    while True:
+        state = await stream.read()
+        if (state.is_ready, bool(state.disk_problem)) == (is_ready, has_problem):
+            return
+
+
+@pytest.mark.parametrize("fault", ["full", "hung"])
+async def test_a_node_leaves_its_load_balancer_only_while_another_member_can_write(tmp_path, fault):
+    async with two_nodes(tmp_path) as (a, b, channel):
+        states = cluster_pb2_grpc.ClusterServiceStub(channel).WatchNode(cluster_pb2.ClusterServiceWatchNodeRequest())
+        health = health_pb2_grpc.HealthStub(channel).Watch(health_pb2.HealthCheckRequest())
+        assert (await health.read()).status == SERVING
+        with broken_disk(a, fault):
+            await a.kv.put("a", "1", durability="memory")
+            await next_state(states, is_ready=False, has_problem=True)
+            assert (await health.read()).status == NOT_SERVING
+            paths = ("/readyz", "/readyz?exclude=disk", "/livez")
+            assert [(await ask(a.http_address, path)).status for path in paths] == [503, 200, 200]
+            assert "gossip_disk_failing 1" in (await ask(a.http_address, "/metrics")).text
+            assert (await a.status()).storage.error
+            with broken_disk(b, fault):
+                await b.kv.put("b", "1", durability="memory")
+                assert (await health.read()).status == SERVING
+                await next_state(states, is_ready=True, has_problem=True)
+                assert (await ask(a.http_address, "/readyz")).status == 200
+            assert (await health.read()).status == NOT_SERVING
+        assert (await health.read()).status == SERVING
+        await next_state(states, is_ready=True, has_problem=False)
+
+
+async def test_a_hung_disk_rejects_only_the_writes_that_would_not_wait_for_it(tmp_path, monkeypatch):
+    async with two_nodes(tmp_path) as (a, b, channel):
+        with broken_disk(a, "hung"):
+            waiting = put(channel, "waiting", DEADLINE)
+            await until(lambda: a.running.disk.problem)
+            patient = put(channel, "patient", DEADLINE)
+            await put(channel, "memory", DEADLINE, common_pb2.DURABILITY_MEMORY)
+            await until(lambda: a.engine.store.registers.get("patient"))
+            attempt = 0
+            while await put(channel, f"hasty{attempt}", 0.5).code() is grpc.StatusCode.DEADLINE_EXCEEDED:
+                attempt += 1
+            assert a.engine.store.registers.get(f"hasty{attempt}") is None
+            monkeypatch.setattr(disk, "DEFAULT_WRITE_PATIENCE", 0.2)
+            entries = kv_pb2.KeyValueServicePutManyRequest(entries=[{"key": "many", "value": {"text": "1"}}])
+            for call in (
+                put(channel, "no deadline", None),
+                put(channel, "late", DEADLINE, common_pb2.DURABILITY_MEMORY),
+                kv_pb2_grpc.KeyValueServiceStub(channel).PutMany(iter([entries])),
+            ):
+                assert await call.code() is grpc.StatusCode.UNAVAILABLE
+                assert (await call.trailing_metadata())["gossip-reason"] == "DISK_FAILED"
+            await a.kv.put("embedded", "1", durability="memory")
+        await asyncio.gather(waiting, patient)
+        await put(channel, "after", None)
+        await agree(a, b)
+
+
+async def test_a_large_commit_gets_more_time(tmp_path, monkeypatch):
+    monkeypatch.setattr(disk, "COMMIT_TIMEOUT_PER_CHANGE", 0.001)
+    async with two_nodes(tmp_path) as (a, _, _):
+        await a.kv.put("saved", "1")
+        with broken_disk(a, "hung"):
+            await a.kv.put_many({f"k{number}": "1" for number in range(1000)}, durability="memory")
+            await until(lambda: a.storage.operation and a.storage.operation.changes >= 1000)
+            await asyncio.sleep(0.5)
+            assert not a.running.disk.problem
+            await until(lambda: a.running.disk.problem)
