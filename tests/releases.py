@@ -8,7 +8,14 @@ from pathlib import Path
 
 ROOT = Path(__file__).parent.parent
 
-RELEASES = {"0.1.0": "04830c5", "0.2.0": "1b110cb", "0.3.0": "9c2b013", "0.4.0": "450e0f4f", "0.5.0": "6b658961"}
+RELEASES = {
+    "0.1.0": "04830c5",
+    "0.2.0": "1b110cb",
+    "0.3.0": "9c2b013",
+    "0.4.0": "450e0f4f",
+    "0.5.0": "6b658961",
+    "0.6.0": "c67ae316",
+}
 """The commit of each release, oldest first. Programs written against any of them must work today."""
 
 FIRST, *_, LAST = RELEASES.values()
