@@ -81,6 +81,7 @@ class HandlerCommand:
         self._notify_supervisor = notify_supervisor
         self._environ = command_environment()
         self._running: set[CommandRun] = set()
+        self._is_stopping = False
 
     def report_ready(self, message: str) -> None:
         """Tell the user and the supervisor that nothing is missed from now on."""
@@ -98,12 +99,14 @@ class HandlerCommand:
         )
         self._running.add(run)
         try:
+            if self._is_stopping:  # a responder's thread can get here after `stop_running`
+                run.terminate()
             return run.check_result(self._arguments[0], seconds)
         except (SystemExit, KeyboardInterrupt):
             self._report_interruption()
             raise
         finally:
-            if max_output and not run.code.done():
+            if max_output and run.is_alive():
                 run.join()  # a daemon may have inherited the pipe, and must keep counting as a running handler
             self._running.discard(run)
 
@@ -122,6 +125,7 @@ class HandlerCommand:
 
     def stop_running(self) -> None:
         """Stop the running commands, because nothing would enforce their timeouts after this process exits."""
+        self._is_stopping = True
         if runs := self._running.copy():
             self._report_interruption()
             stop_commands(runs)

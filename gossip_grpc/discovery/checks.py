@@ -198,6 +198,7 @@ def command_probe(arguments: Sequence[str]) -> Callable[[], Awaitable[None]]:
         if last is not None and last.is_running():
             raise CheckFailed(f"{arguments[0]} from an earlier check is still running")
         last = CommandRun(arguments, environ=command_environment())
+        last.start()
         try:
             code = await asyncio.wrap_future(last.code)
         except OSError as error:

@@ -43,6 +43,8 @@ class CommandError(Exception):
 class CommandRun(threading.Thread):
     """One run of a command. It uses a thread, because a hung disk can block both spawning and waiting indefinitely.
 
+    The run begins with `start` or `check_result`, so that its owner can stop it from the first moment.
+
     Args:
         is_silent: whether to discard output that is not captured.
         environ: the environment; None inherits that of this process.
@@ -72,19 +74,25 @@ class CommandRun(threading.Thread):
         self._output_target = subprocess.PIPE if max_output else subprocess.DEVNULL if is_silent else None
         self._output = b""
         self._process: subprocess.Popen[bytes] | None = None
-        self._is_killed = self._is_terminated = False
-        self.start()
+        self._has_begun = self._is_killed = self._is_terminated = False
+        self._termination = threading.Lock()  # taken for good by the thread that sends SIGTERM
 
     def run(self) -> None:
         """The thread's body."""
+        self._has_begun = True  # first, so that either a stop sees the run or the run sees the stop
+        if self._is_killed or self._is_terminated:
+            self.code.set_exception(OSError(errno.ECANCELED, "it was stopped before its start"))
+            return
         try:
             stdin = subprocess.PIPE if self._input else subprocess.DEVNULL
             process = children.start_in_group(
                 self._arguments, stdin=stdin, stdout=self._output_target, env=self._environ
             )
             self._process = process
-            if self._is_killed or self._is_terminated:
+            if self._is_killed:
                 self.kill()
+            elif self._is_terminated:
+                self.terminate()
             if len(self._input) > MIN_PIPE_BYTES:
                 # unsupervised: it ends with the command
                 threading.Thread(target=self._write_input, args=[process.stdin], daemon=True).start()
@@ -104,13 +112,15 @@ class CommandRun(threading.Thread):
             pipe.write(self._input)
 
     def check_result(self, name: str, seconds: float) -> str | bytes:
-        """Wait for the command, and return its captured output, as text if it is UTF-8. `name` appears in errors.
+        """Run the command, and return its captured output, as text if it is UTF-8. `name` appears in errors.
 
         Raises:
             CommandError: the command has failed, or was stopped after `seconds` (see `stop_commands`).
         """
         end = time.monotonic() + seconds
         try:
+            if self.ident is None:
+                self.start()
             while not self.code.done():
                 if (left := end - time.monotonic()) <= 0:
                     raise CommandError(f"{name} did not exit within {round(seconds, 2):g} s, and was killed")
@@ -133,8 +143,8 @@ class CommandRun(threading.Thread):
 
     def terminate(self) -> None:
         """Ask the command and its children to exit. Only once, because a second signal would abort their cleanup."""
-        was_terminated, self._is_terminated = self._is_terminated, True
-        if self._process is not None and not was_terminated:
+        self._is_terminated = True
+        if self._process is not None and self._termination.acquire(blocking=False):
             children.terminate_group(self._process)
 
     def kill(self) -> None:
@@ -145,9 +155,11 @@ class CommandRun(threading.Thread):
 
     def is_running(self) -> bool:
         """Return whether the command is still running. After `terminate` or `kill`, surviving children count too."""
-        if self.code.done() and self._process is not None and (self._is_killed or self._is_terminated):
+        if not (self._is_killed or self._is_terminated):
+            return not self.code.done()
+        if self.code.done() and self._process is not None:
             return children.is_group_running(self._process)
-        return not self.code.done()
+        return self._has_begun and not self.code.done()
 
 
 def stop_commands(runs: Collection[CommandRun]) -> None:

@@ -41,20 +41,23 @@ async def read_until(stream: asyncio.StreamReader, text: str) -> str:
     return (await asyncio.wait_for(stream.readuntil(text.encode()), DEADLINE)).decode()
 
 
-def test_a_command_has_bounded_time_and_output() -> None:
+async def test_a_command_has_bounded_time_and_output(tmp_path: Path) -> None:
     data = b"\xff" * 300_000
     assert CommandRun(["cat"], stdin=data, max_output=len(data)).check_result("cat", DEADLINE) == data
     with pytest.raises(CommandError, match="more than 9 bytes, and exited with code 0"):
         CommandRun(["cat"], stdin=data, max_output=9).check_result("cat", DEADLINE)
-    run = CommandRun(["sh", "-c", "sleep 999 & wait"], stdin=data, max_output=9)
+    run = CommandRun(["sh", "-c", f"sleep 999 & touch {tmp_path}/started; wait"], stdin=data, max_output=9)
+    run.start()
+    await until((tmp_path / "started").exists)
     with pytest.raises(CommandError, match="was killed"):
-        run.check_result("sh", 0.1)
+        run.check_result("sh", 0)
     assert run.code.result(DEADLINE) == -signal.SIGTERM  # the pipe has closed, so the child is gone too
 
 
 async def test_a_command_that_ignores_sigterm_is_killed(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(commands, "STOP_GRACE", 0.1)
     run = CommandRun(["sh", "-c", f"trap '' TERM; touch {tmp_path}/started; sleep 999"])
+    run.start()
     await until((tmp_path / "started").exists)
     with pytest.raises(CommandError, match="was killed"):
         run.check_result("sh", 0)
