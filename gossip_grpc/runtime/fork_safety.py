@@ -119,6 +119,16 @@ def has_green_threads() -> bool:
     return has_gevent() or _has_eventlet()
 
 
+def can_wait_in_grpc() -> bool:
+    """Whether a thread that the application did not ask for may wait for a stream.
+
+    A stream may block green threads. uWSGI's master forks without hooks. With gRPC's own fork support, each fork waits
+    for that thread.
+    """
+    uwsgi = sys.modules.get("uwsgi")
+    return not (has_green_threads() or is_fork_support_on()) and (uwsgi is None or uwsgi.worker_id() != 0)
+
+
 def _has_eventlet() -> bool:
     patcher = sys.modules.get("eventlet.patcher")
     return patcher is not None and patcher.is_monkey_patched("thread")
@@ -166,6 +176,11 @@ def release_grpc() -> None:
     if _is_fork_support_off() and _forks.anchor is not None and not _forks.lacks_threads:
         _forks.anchor.close()
         _forks.is_grpc_running, _forks.released_at = False, time.monotonic()
+
+
+def is_fork_support_on() -> bool:
+    """Whether the application has asked gRPC to stop its own threads at each fork."""
+    return os.environ.get("GRPC_ENABLE_FORK_SUPPORT", "").lower() in ("1", "t", "true", "y", "yes")
 
 
 def _is_fork_support_off() -> bool:

@@ -227,6 +227,37 @@ async def test_without_fork_support_a_child_works_once_the_parent_has_closed_its
     assert printed.splitlines() == ["names the variable", "works"] * 5
 
 
+WITH_FORK_SUPPORT = """
+import os, threading, time
+from gossip_grpc import Client
+from gossip_grpc.client.transport import forks
+
+forks.FORK_WAIT_TIMEOUT = 600
+client, entered, order = Client(os.environ["NODE"], timeout=600), threading.Event(), []
+for _ in range(12):  # long enough for the client to follow its node
+    client.counter.get("n"), time.sleep(0.5)
+print("streams", sum("channel_spin" in thread.name for thread in threading.enumerate()), flush=True)
+
+def call():
+    with forks.guard_call():
+        entered.set(), time.sleep(0.5), order.append("call")
+
+threading.Thread(target=call).start()
+entered.wait()
+if not os.fork():
+    with Client(os.environ["NODE"], timeout=600) as own:
+        own.counter.get("n")
+    print("fork after", *order, flush=True)
+    os._exit(0)
+os.wait()
+"""
+
+
+async def test_with_fork_support_no_thread_of_a_client_is_inside_grpc_at_a_fork(node: Node) -> None:
+    printed = await output(node, "-c", WITH_FORK_SUPPORT, GRPC_ENABLE_FORK_SUPPORT="1")
+    assert printed.splitlines() == ["streams 0", "fork after call"]
+
+
 def test_a_grpc_thread_that_one_listing_omits_is_still_found(monkeypatch):
     listings = iter([{"1": "python"}, {"1": "python", "9": "grpc_shutdown"}])
     monkeypatch.setattr(fork_safety, "list_threads", lambda: next(listings))

@@ -21,7 +21,7 @@ from weakref import WeakSet
 import grpc
 
 from gossip_grpc.client.calls import CancelToken
-from gossip_grpc.runtime.fork_safety import has_green_threads
+from gossip_grpc.runtime.fork_safety import has_green_threads, is_fork_support_on
 from gossip_grpc.runtime.green_threads import create_queue
 from gossip_grpc.runtime.process import Process, current_process, on_fork
 
@@ -77,11 +77,12 @@ def _wait_for_forks(caller: tuple[Process, int]) -> None:
 def _pause_calls() -> None:
     """Before a fork, wait for open calls, hold back new ones, and park the threads of all blocking channels."""
     channels = [channel for pool in list(_pools) for channel in pool.list_channels()]
-    # If that variable is set, gRPC either stops its threads itself or allows no calls in the child.
-    if channels and not has_green_threads() and "GRPC_ENABLE_FORK_SUPPORT" not in os.environ:
-        ready = CancelToken()
+    # With fork support, gRPC parks its threads itself, but skips that during any call, such as the monitor's health
+    # check. With fork support off, it allows no calls in the child.
+    if channels and not has_green_threads() and (is_fork_support_on() or "GRPC_ENABLE_FORK_SUPPORT" not in os.environ):
+        ready, parked = CancelToken(), () if is_fork_support_on() else channels
         # Use another thread: a signal handler may raise at any line in this one, and would leave gRPC's locks held.
-        Thread(target=_hold_calls, args=(get_ident(), channels, ready), name="gossip-grpc fork", daemon=True).start()
+        Thread(target=_hold_calls, args=(get_ident(), parked, ready), name="gossip-grpc fork", daemon=True).start()
         ready.wait(2 * FORK_WAIT_TIMEOUT)
 
 

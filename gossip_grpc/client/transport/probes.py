@@ -7,7 +7,6 @@ a node up to 0.5.0, with a rejected token, and in a process that must not have a
 from __future__ import annotations
 
 import math
-import sys
 import time
 from collections.abc import Callable, Collection
 from contextlib import suppress
@@ -30,7 +29,7 @@ from gossip_grpc.client.transport.retries import ENDS_CALLS, FailureClass
 from gossip_grpc.common.responses import CLUSTER, is_empty
 from gossip_grpc.gen.gossip.v1.cluster_pb2 import ClusterServiceWatchNodeRequest
 from gossip_grpc.gen.gossip.v1.cluster_pb2_grpc import ClusterServiceStub
-from gossip_grpc.runtime.fork_safety import has_green_threads
+from gossip_grpc.runtime.fork_safety import can_wait_in_grpc
 from gossip_grpc.runtime.green_threads import create_queue
 
 FIRST_RESPONSE_TIMEOUT = 10.0
@@ -118,7 +117,7 @@ class NodeProbes:
 
     def _start_probe(self, connection: Connection) -> _Probe:
         probe = self._probes[connection] = _Probe(time.monotonic() + add_jitter(self._interval, 0.25))
-        if connection.node.has_watch_method and _can_wait_in_grpc():
+        if connection.node.has_watch_method and can_wait_in_grpc():
             self._watch_node(connection, probe)
         else:
             probe.ended.cancel()
@@ -190,9 +189,3 @@ def check_health(pool: ConnectionPool, connection: Connection) -> bool:
 
 def _is_rejection(failure: Failure) -> bool:
     return failure.effect is FailureClass.ELSEWHERE or failure.effect in ENDS_CALLS
-
-
-def _can_wait_in_grpc() -> bool:
-    """False with green threads, which a stream may block, and in uWSGI's master, which forks without hooks."""
-    uwsgi = sys.modules.get("uwsgi")
-    return not has_green_threads() and (uwsgi is None or uwsgi.worker_id() != 0)
