@@ -33,7 +33,7 @@ from gossip_grpc.errors import (
 from gossip_grpc.gen.gossip.v1 import cluster_pb2, common_pb2
 from gossip_grpc.peers.last_writes import save_last_writes
 from gossip_grpc.runtime.process import EXIT_TIMEOUT, call_at_exit, current_process
-from gossip_grpc.runtime.tasks import prepare_loop_for_exit
+from gossip_grpc.runtime.tasks import run_at_exit
 from gossip_grpc.server.session_waits import DEFAULT_WAIT_TIMEOUT
 from gossip_grpc.server.transport.listeners import Servicers
 from gossip_grpc.server.transport.statuses import STATUS
@@ -102,8 +102,8 @@ class Node(BareNode, AsyncCluster):
             if loop.is_running() and loop is not _find_running_loop():
                 # unsupervised: the exit waits for it
                 is_saved = asyncio.run_coroutine_threadsafe(self._flush(0.9 * seconds), loop).result(seconds)
-            elif _find_running_loop() is None and prepare_loop_for_exit(loop):
-                is_saved = loop.run_until_complete(self._flush(seconds))
+            elif _find_running_loop() is None and not loop.is_closed():
+                is_saved = run_at_exit(loop, partial(self._flush, seconds))
         self._report_flush(is_saved=is_saved)
 
     async def _flush(self, seconds: float) -> bool:

@@ -32,7 +32,7 @@ from gossip_grpc.integrations._socketio_backlog import MessageBacklog, OutgoingM
 from gossip_grpc.runtime.fork_safety import has_green_threads, use_threads
 from gossip_grpc.runtime.green_threads import call_in_thread_pool, enable_gevent
 from gossip_grpc.runtime.process import EXIT_TIMEOUT, ProcessLocal, call_at_exit
-from gossip_grpc.runtime.tasks import prepare_loop_for_exit
+from gossip_grpc.runtime.tasks import run_at_exit
 
 try:
     from socketio import PubSubManager
@@ -400,8 +400,8 @@ class AsyncGossipManager(AsyncPubSubManager):
 
     def _flush_at_exit(self, seconds: float) -> None:
         if (sender := self._sender) is not None and not (loop := sender.get_loop()).is_running():
-            if prepare_loop_for_exit(loop):
-                loop.run_until_complete(asyncio.wait([sender], timeout=seconds))
+            if not loop.is_closed():
+                run_at_exit(loop, lambda: asyncio.wait([sender], timeout=seconds))
             seconds = 0
         self._events.flush_at_exit(seconds)
 

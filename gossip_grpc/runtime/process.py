@@ -54,7 +54,7 @@ class Process:
         is_ancestor: whether the running process is a fork of this one. Reading it saves the system call of
             `is_current`, but after a fork without hooks it stays False until some code calls `current_process`.
         is_exiting: whether the buffers are being flushed for the exit, or have been.
-        is_exiting_immediately: whether that exit is by `os._exit`, so that no task of the application may run.
+        is_exiting_immediately: whether that exit is by `os._exit`, so that no task may be cancelled.
     """
 
     def __init__(self) -> None:

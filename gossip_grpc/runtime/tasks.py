@@ -13,7 +13,6 @@ from collections.abc import Callable, Coroutine
 from contextlib import suppress
 from functools import partial
 from pathlib import Path
-from types import CoroutineType
 from typing import Any, TypeVar
 
 from gossip_grpc.runtime.logs import LogRateLimiter, get_logger
@@ -166,29 +165,24 @@ def run_in_daemon_thread(name: str, work: Callable[[], T]) -> asyncio.Future[T]:
     return future
 
 
-def prepare_loop_for_exit(loop: asyncio.AbstractEventLoop) -> bool:
-    """Cancel the tasks of a stopped loop, as `asyncio.run` does, and return whether a flush may run that loop.
+def run_at_exit(loop: asyncio.AbstractEventLoop, flush: Callable[[], Coroutine[Any, Any, T]]) -> T:
+    """Run a flush in a stopped loop that is not closed, whatever the application's tasks do meanwhile.
 
-    `os._exit` must not run a loop that has tasks of the application, because even a cancelled task runs its cleanup.
+    A normal exit first cancels those tasks, as `asyncio.run` does. `os._exit` must not, because a cancelled task runs
+    its cleanup. So there a task that is due takes its next steps.
     """
-    tasks = asyncio.all_tasks(loop)
-    if loop.is_closed() or (current_process().is_exiting_immediately and any(map(_has_application_code, tasks))):
-        return False
-    for task in tasks:
-        if not task.cancelling():
-            task.cancel()
-    return True
-
-
-def _has_application_code(task: asyncio.Task[Any]) -> bool:
-    """Whether a task is, or awaits, a coroutine from outside this package, gRPC and the standard library."""
-    coroutine: object = task.get_coro()
-    while isinstance(coroutine, CoroutineType) and coroutine.cr_frame is not None:
-        package = coroutine.cr_frame.f_globals.get("__name__", "").partition(".")[0]
-        if package not in ("gossip_grpc", "grpc", "asyncio", "contextlib"):
-            return True
-        coroutine = coroutine.cr_await
-    return False
+    if not current_process().is_exiting_immediately:
+        for abandoned in asyncio.all_tasks(loop):
+            if not abandoned.cancelling():
+                abandoned.cancel()
+    task = loop.create_task(flush())
+    ended: list[object] = []  # unlike `task.done()`, it leaves no `stop` pending for a later run of the loop
+    task.add_done_callback(ended.append)
+    task.add_done_callback(lambda _: loop.stop())
+    while not ended:
+        with suppress(SystemExit):  # from one of those tasks, which may also stop the loop
+            loop.run_forever()
+    return task.result()
 
 
 def is_cancelled() -> bool:

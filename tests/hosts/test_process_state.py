@@ -71,10 +71,9 @@ pickle.loads(pickle.dumps(os._exit))(7)
 """) == (7, [])
 
 
-@pytest.mark.parametrize("has_task", [False, True])
-async def test_an_immediate_exit_flushes_a_stopped_loop_unless_that_would_run_an_application_task(node, has_task):
+async def test_an_immediate_exit_flushes_a_stopped_loop_without_cancelling_or_obeying_its_tasks(node):
     program = f"""
-import asyncio, os
+import asyncio, os, sys
 from gossip_grpc import Config, Node
 node = Node(Config(node_id="job", peer_listen="127.0.0.1:0", client_listen="127.0.0.1:0", join=({node.peer_address!r},),
                    bootstrap_window={DEADLINE}))
@@ -89,11 +88,12 @@ async def job():
     for _ in range(100):
         await node.counter.add("n")
 loop = asyncio.new_event_loop()
-task = {has_task} and loop.create_task(background())
+task = loop.create_task(background())
 loop.run_until_complete(job())
+loop.call_soon(loop.stop), loop.call_soon(loop.call_soon, sys.exit, 3)
 os._exit(0)
 """
     printed = await output(node, "-c", program)
     assert "cleanup" not in printed
-    assert ("may be lost" in printed) == has_task
-    assert has_task or await node.counter.get("n") == 100
+    assert "may be lost" not in printed
+    assert await node.counter.get("n") == 100
