@@ -11,7 +11,7 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from gossip_grpc.core.broadcast import MAX_RECENT_RECORDS
+from gossip_grpc.core import broadcast
 from gossip_grpc.core.engine import Engine, EngineSettings
 from gossip_grpc.core.members.membership import Peer
 from gossip_grpc.core.messages import Call, PullRequest, PushRequest, Round
@@ -197,8 +197,9 @@ def test_a_value_for_an_empty_slot_that_a_superseded_deletion_guards_is_not_show
 # Memory
 
 
-def test_overwrites_use_bounded_memory() -> None:
+def test_overwrites_use_bounded_memory(monkeypatch) -> None:
     """5,000 overwrites of 100 keys at one of two nodes that sync periodically."""
+    monkeypatch.setattr(broadcast, "MAX_RECENT_RECORDS", 50)  # the shipped bound is above this test's writes
     here, there = filled_keys(), protocol("b")
     for number in range(5_000):
         here.engine.writes.put(f"k{number % 100}", f"{number}", 0.0)
@@ -219,8 +220,8 @@ def test_overwrites_use_bounded_memory() -> None:
         assert len(logs) <= 2 * 100 + 64 + 1
         assert not superseded.records
         assert not superseded.logs
-        assert len(node.engine.broadcast._fresh.waiting) <= MAX_RECENT_RECORDS  # noqa: SLF001  likewise
-        assert len(node.engine.broadcast._recent) <= MAX_RECENT_RECORDS  # noqa: SLF001  likewise
+        assert len(node.engine.broadcast._fresh.waiting) <= 50  # noqa: SLF001  likewise
+        assert len(node.engine.broadcast._recent) <= 50  # noqa: SLF001  likewise
         assert sum(len(store.coverage.ranges_above(origin)) for origin in store.coverage.origins()) == 0
 
 
