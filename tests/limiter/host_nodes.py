@@ -7,8 +7,8 @@ from gossip_grpc.limiter.host_node import catch_up, node
 
 
 def run_nodes_in_threads(monkeypatch):
-    def run(config, directory, stopping):
-        runner = node.HostNode(config, directory, holder.get_holder(config).table, stopping.is_set)
+    def run(config, directory, stopping, sweep):
+        runner = node.HostNode(config, directory, holder.get_holder(config).table, stopping.is_set, sweep)
         threading.Thread(target=lambda: (stopping.wait(), runner.interrupt()), daemon=True).start()
         runner.run()
 

@@ -81,12 +81,12 @@ def observer(seed):
 def start_program(seed, tmp_path):
     with ExitStack() as stack:
 
-        def start(steps, before=""):
+        def start(steps, before="", name="a"):
             program = f"""{before}
 import os, sys
 from gossip_grpc.integrations.limits import EmbeddedGossipStorage
 uri = "gossip+embedded://{seed}?timeout={DEADLINE}&bootstrap_window={DEADLINE}"
-storage = EmbeddedGossipStorage(uri, data_dir={str(tmp_path / "a")!r})
+storage = EmbeddedGossipStorage(uri, data_dir=(data_dir := {str(tmp_path / name)!r}))
 def hit(): return storage.incr("k", {YEAR})
 {steps}"""
             pipes = {"stdin": subprocess.PIPE, "stdout": subprocess.PIPE}
@@ -223,7 +223,7 @@ def test_the_log_and_the_failure_of_the_node_process_reach_the_holder(seed, tmp_
     (tmp_path / "key").write_text("no key")
     config = build_config(seed, {"cluster_key_file": str(tmp_path / "key")})
     with pytest.raises(ChildProcessError, match="key"):
-        node_process.run_node_process(config, tmp_path, threading.Event())
+        node_process.run_node_process(config, tmp_path, threading.Event(), lambda: None)
     assert "discarding the saved state" in caplog.text
 
 
@@ -269,7 +269,40 @@ async def test_the_node_frees_windows_that_have_ended(open_host):
     await eventually(lambda: host.backend.list_lengths() == {THREE.length})
 
 
+@pytest.mark.long
+def test_a_frozen_clock_keeps_its_windows_and_finds_the_node_running(start_program):
+    before = "import time; time.time, time.time_ns = lambda: now / 10**9, lambda: now; now = 10**18"
+    steps = """
+import glob, sqlite3
+storage.incr("ended", 1)
+now += 3 * 10**9
+storage.incr("k", 60), storage.check()
+table = sqlite3.connect(*glob.glob(f"{data_dir}/*/table/hits-*.db"))
+while table.execute("SELECT 1 FROM hits WHERE length = 1000").fetchall():
+    time.sleep(0.05)
+time.sleep(0.2)  # for the rest of that sweep
+print(storage.incr("k", 60), storage.problem)
+"""
+    assert start_program(steps, before).communicate(timeout=DEADLINE)[0] == "2 None\n"
+
+
 # Several hosts
+
+
+@pytest.mark.long
+async def test_clones_of_a_host_keep_its_counts_and_form_a_cluster(start_program, tmp_path):
+    assert start_program("storage.incr('built', 10**7), storage.check()").wait(DEADLINE) == 0
+    steps = "hit()\nwhile input():\n    print(storage.get('k'), storage.get('built') > 0)"
+    clones = []
+    for name in "bc":
+        shutil.copytree(tmp_path / "a", tmp_path / name)
+        clones.append(start_program(steps, f"import socket; socket.gethostname = lambda: {name!r}", name))
+
+    def read(clone):
+        print("read", file=clone.stdin, flush=True)
+        return clone.stdout.readline()
+
+    await eventually(lambda: list(map(read, clones)) == ["2 True\n"] * 2)
 
 
 def test_the_first_call_of_a_new_host_gets_the_hits_that_other_hosts_have_not_sent(open_host, monkeypatch):

@@ -1,8 +1,10 @@
 """Chooses the directory of a host's table and node, which belongs to one user, host name and cluster.
 
 Each new container has a new host name, and would leave another directory in a shared volume. So in a `data_dir`, a new
-host takes over a directory of its cluster that no process uses, with its counts and its node. The directory has a
-*marker* for that, which is named after the cluster, and on which every worker holds a shared lock.
+host takes over a directory of its cluster that no process uses, with its counts. The directory has a *marker* for
+that, which is named after the cluster, and on which every worker holds a shared lock.
+
+The new host does not take the node's ID, because the directory may be a copy that other clones of an image have too.
 """
 
 from __future__ import annotations
@@ -72,5 +74,7 @@ class HostDirectory:
                 for lock in locks:
                     stack.callback(lock.release)
                 if is_own_directory(other) and all(lock.try_acquire() for lock in locks):
+                    for node_id in other.glob("*/node-id"):  # a slot without its ID discards its data
+                        node_id.unlink()
                     other.rename(target)
                     return

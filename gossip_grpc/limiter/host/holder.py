@@ -14,6 +14,7 @@ import time
 from _thread import RLock
 from collections.abc import Callable
 from contextlib import suppress
+from functools import partial
 from typing import Any
 from weakref import WeakKeyDictionary
 
@@ -39,6 +40,9 @@ STOP_TIMEOUT = 10.0
 
 NODE_POLL_INTERVAL = 0.02
 """Seconds between two reads of the node's report."""
+
+SWEEP_PAUSE = 0.002
+"""Seconds for which the holder leaves the table to the hits between two batches of expired rows."""
 
 _log = logging.getLogger("gossip_grpc.integrations.limits")
 
@@ -148,7 +152,13 @@ class NodeHolder:
     def _hold_node(self, stopping: threading.Event) -> None:
         # This also creates the table before the node's database, which would look like an earlier release's.
         if self.table.database.run(SUPERVISION_INTERVAL, table.has_unsent_changes) or not stopping.is_set():
-            run_node_process(self.config, self._directory.prepare(), stopping)
+            run_node_process(self.config, self._directory.prepare(), stopping, partial(self._drop_expired, stopping))
+
+    def _drop_expired(self, stopping: threading.Event) -> None:
+        with suppress(GossipError):  # the node asks again
+            while self.table.database.run(NODE_POLL_INTERVAL, self.table.drop_expired):
+                if stopping.wait(SWEEP_PAUSE) or not self._process.is_current():
+                    return
 
     def _log_failure(self, error: Exception) -> None:
         if str(error) != self._last_error:

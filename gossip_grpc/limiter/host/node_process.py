@@ -5,6 +5,9 @@ every worker of the host.
 
 The child reads its settings from standard input, and stops at any further input or when the holder ends. It writes its
 log to standard output, one JSON array in each line, so that the records reach the application's handlers.
+
+The holder deletes the expired windows, whenever the child asks for that. Only the holder has the clock by which the
+hits were counted, if a test has frozen it. Each deletion is one statement, so it never waits for the GIL with the lock.
 """
 
 from __future__ import annotations
@@ -16,6 +19,7 @@ import pickle
 import subprocess
 import sys
 import threading
+from collections.abc import Callable
 from contextlib import suppress
 from io import DEFAULT_BUFFER_SIZE, FileIO
 from pathlib import Path
@@ -33,14 +37,17 @@ CHILD_POLL_INTERVAL = 1.0
 FAILURE_LOGGER = "gossip_grpc.host_node_failure"
 """The logger of the child's last record, which says why it has failed."""
 
+SWEEP_LOGGER = "gossip_grpc.host_node_sweep"
+"""The logger of the records with which the child asks for a sweep. It asks only while it trusts the host's clock."""
 
-def run_node_process(config: Config, directory: Path, stopping: threading.Event) -> None:
+
+def run_node_process(config: Config, directory: Path, stopping: threading.Event, sweep: Callable[[], None]) -> None:
     """Return when the node has stopped, because of `stopping` or in order to restart.
 
     Raises:
         OSError: the process cannot start, or has failed.
     """
-    holder, failure = current_process(), ""
+    holder, signals = current_process(), dict[str, str]()
     environment = os.environ | {"PYTHONPATH": os.pathsep.join(map(str, sys.path))}
     pipe = subprocess.PIPE
     child: Any = start_in_group(_build_command(), stdin=pipe, stdout=pipe, env=environment, bufsize=0)
@@ -52,10 +59,12 @@ def run_node_process(config: Config, directory: Path, stopping: threading.Event)
             while child.poll() is None and not stopping.wait(CHILD_POLL_INTERVAL):
                 if not holder.is_current():  # a greenlet survives a fork
                     return
-                failure = _forward_log(child.stdout.fileno()) or failure
+                signals |= _forward_log(child.stdout.fileno())
+                if signals.pop(SWEEP_LOGGER, None) is not None:
+                    sweep()
             child.stdin.write(b"\n")  # a forked process may keep the pipe open
         code = child.wait()
-        failure = _forward_log(child.stdout.fileno()) or failure
+        failure = (signals | _forward_log(child.stdout.fileno())).get(FAILURE_LOGGER)
     if code or failure:  # the code is 0 if the application has reaped the child
         raise ChildProcessError(failure or f"its process ended with code {code}; see the standard error output")
 
@@ -69,17 +78,17 @@ def _build_command() -> list[str]:
     return [str(python), "-P", "-m", NODE_PROGRAM]
 
 
-def _forward_log(pipe: int) -> str:
-    """Log the child's records so far. Returns the cause of its failure, if that is among them."""
-    failure, output = "", b""
+def _forward_log(pipe: int) -> dict[str, str]:
+    """Log the child's records so far. Returns the messages that are meant for the holder, by their loggers."""
+    signals, output = {}, b""
     with suppress(OSError), FileIO(pipe, closefd=False) as file:  # eventlet's `os.read` would wait for more
         while part := file.read(DEFAULT_BUFFER_SIZE):
             output += part
     for line in output.splitlines():
         with suppress(ValueError, TypeError):  # a full pipe may cut a line short
             name, level, message = json.loads(line)
-            if name == FAILURE_LOGGER:
-                failure = message
+            if name in (FAILURE_LOGGER, SWEEP_LOGGER):
+                signals[name] = message
             else:
                 logging.getLogger(name).log(level, "%s", message)
-    return failure
+    return signals

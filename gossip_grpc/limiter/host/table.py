@@ -48,6 +48,8 @@ _ADD = """INSERT INTO hits VALUES (?1, ?2, ?3, ?4, ?4, 0, ?5, 0) ON CONFLICT (le
 SET total = min(total + ?4, 0x7fffffffffffffff), unsent = min(unsent + ?4, 0x7fffffffffffffff), quota = ?5
 WHERE observe(total, unsent) IS NULL"""
 
+_REAL_TIME = "(julianday('now') - 2440587.5) * 86400"
+
 
 class HitRow(NamedTuple):
     """One key in one window.
@@ -79,6 +81,7 @@ class NodeReport(NamedTuple):
     Attributes:
         port: the UDP port on loopback at which any datagram wakes it; 0 unless it has filled the table.
         node_ids: the IDs under which this table's hits were replicated, separated by spaces.
+        reported_at: Unix time. `read_report` converts it to this process's clock, which a test may have frozen.
         is_importing: whether stored windows that are older than the table have yet to be copied into it.
     """
 
@@ -236,7 +239,8 @@ class HitTable:
 
     def update_report(self, db: Connection, changes: dict[str, Any]) -> None:
         with self.use_reserve(db), write_transaction(db):
-            report = read_report(db)._replace(**changes, reported_at=time.time())
+            [(now,)] = db.execute(f"SELECT {_REAL_TIME}")
+            report = read_report(db)._replace(**changes, reported_at=now)
             db.execute(
                 "UPDATE node SET (port, has_peers, problem, reported_at, node_ids, is_importing) = (?, ?, ?, ?, ?, ?)",
                 report,
@@ -284,10 +288,12 @@ def write_rows(db: Connection, rows: Iterable[tuple[RowId, HitRow]]) -> None:
 
 
 def read_report(db: Connection) -> NodeReport:
-    rows = _select(db, (int, int, str, float, str, int), "SELECT * FROM node")
+    query = f"SELECT *, {_REAL_TIME} FROM node"  # noqa: S608  a constant
+    rows = _select(db, (int, int, str, float, str, int, float), query)
     if not rows:
         raise CorruptTableError("the node's row is missing")
-    return NodeReport(*rows[0])
+    report, now = NodeReport(*rows[0][:-1]), rows[0][-1]
+    return report._replace(reported_at=report.reported_at - now + time.time())
 
 
 def list_windows(db: Connection) -> list[tuple[int, int]]:

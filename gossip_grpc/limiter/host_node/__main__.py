@@ -12,7 +12,7 @@ import threading
 from contextlib import suppress
 
 from gossip_grpc.errors import ConfigError, GossipError
-from gossip_grpc.limiter.host.node_process import FAILURE_LOGGER
+from gossip_grpc.limiter.host.node_process import FAILURE_LOGGER, SWEEP_LOGGER
 from gossip_grpc.limiter.host.table import HitTable
 from gossip_grpc.limiter.host_node.node import HostNode
 from gossip_grpc.platforms.children import unblock_pipe
@@ -24,8 +24,12 @@ class _HolderLog(logging.Handler):
     """Passes records to the holder, and drops them while the holder does not read."""
 
     def emit(self, record: logging.LogRecord) -> None:
-        with suppress(OSError):
-            os.write(_STDOUT, f"{json.dumps([record.name, record.levelno, self.format(record)])}\n".encode())
+        _send_record(record.name, record.levelno, self.format(record))
+
+
+def _send_record(logger: str, level: int = logging.NOTSET, message: str = "") -> None:
+    with suppress(OSError):
+        os.write(_STDOUT, f"{json.dumps([logger, level, message])}\n".encode())
 
 
 def _is_relevant(record: logging.LogRecord) -> bool:
@@ -48,7 +52,9 @@ def main() -> int:
     config, directory, level = pickle.load(pipe)  # noqa: S301  from the parent
     _configure_log(level)
     hits = HitTable(lambda: directory, config.max_records)
-    node = HostNode(config, directory, hits, lambda: stopping.is_set() or os.getppid() != holder)
+    node = HostNode(
+        config, directory, hits, lambda: stopping.is_set() or os.getppid() != holder, lambda: _send_record(SWEEP_LOGGER)
+    )
 
     def wait_for_input() -> None:
         pipe.read(1)

@@ -44,9 +44,16 @@ _log = logging.getLogger("gossip_grpc.integrations.limits")
 class HostNode:
     """One run of a host's node."""
 
-    def __init__(self, config: Config, directory: Path, hits: HitTable, is_stopping: Callable[[], bool]) -> None:
+    def __init__(
+        self,
+        config: Config,
+        directory: Path,
+        hits: HitTable,
+        is_stopping: Callable[[], bool],
+        request_sweep: Callable[[], object],
+    ) -> None:
         self._config, self._table, self._is_stopping = config, hits, is_stopping
-        self._directory = directory
+        self._directory, self._request_sweep = directory, request_sweep
         self._lock = DirectoryLock(self._directory)
         self._loop: asyncio.AbstractEventLoop | None = None
         self._interrupted = asyncio.Event()
@@ -76,7 +83,7 @@ class HostNode:
         try:
             await self._absorb_slots(node)
             if await self._wait_ready(node):
-                replicator = TableReplicator(node, self._table, self._lock.is_intact)
+                replicator = TableReplicator(node, self._table, self._lock.is_intact, self._request_sweep)
                 async with asyncio.TaskGroup() as tasks, answer_batch_queries(node, replicator):
                     # unsupervised: the holder logs a failure, and restarts the node
                     tasks.create_task(replicator.run())

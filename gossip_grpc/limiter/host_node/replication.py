@@ -52,7 +52,9 @@ _KEY_NOTICE, _PREFIX_NOTICE = "\x01=", "\x01*"
 class TableReplicator(asyncio.DatagramProtocol):
     """Keeps one table and one ready node in step."""
 
-    def __init__(self, node: BareNode, hits: HitTable, owns_table: Callable[[], bool]) -> None:
+    def __init__(
+        self, node: BareNode, hits: HitTable, owns_table: Callable[[], bool], request_sweep: Callable[[], object]
+    ) -> None:
         self._node, self._table = node, hits
         self._windows, self._writes = node.engine.store.windows, node.engine.writes
         self._woken = asyncio.Event()
@@ -63,7 +65,7 @@ class TableReplicator(asyncio.DatagramProtocol):
         self._sent_version: object = None
         self._problem = ""
         self._needs_reload = True
-        self._owns_table = owns_table
+        self._owns_table, self._request_sweep = owns_table, request_sweep
         self._is_caught_up = False
         self._batch_waiters: list[asyncio.Event] = []
         self._is_writing = self._is_stopping = self._is_called = self._is_batch_due = False
@@ -149,8 +151,7 @@ class TableReplicator(asyncio.DatagramProtocol):
         has_peers = is_requested or engine.sync_state.reachable > 1 or bool(engine.view.broadcast.links)
         with suppress(ProtocolError):
             self._writes.check_clock()
-            while await self._query(self._table.drop_expired):  # noqa: ASYNC110  a pause, not a wait
-                await asyncio.sleep(EXCHANGE_PAUSE)
+            self._request_sweep()
         is_table_new = report.node_ids.split() != self._node_ids
         if self._needs_reload or is_table_new:
             await self._reload(report.node_ids.split())
