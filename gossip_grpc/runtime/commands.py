@@ -80,7 +80,7 @@ class CommandRun(threading.Thread):
     def run(self) -> None:
         """The thread's body."""
         self._has_begun = True  # first, so that either a stop sees the run or the run sees the stop
-        if self._is_stopped():
+        if self._must_stop():
             self.code.set_exception(OSError(errno.ECANCELED, "it was stopped before its start"))
             return
         try:
@@ -153,12 +153,12 @@ class CommandRun(threading.Thread):
         if self._process is not None:
             children.kill_group(self._process)
 
-    def _is_stopped(self) -> bool:
+    def _must_stop(self) -> bool:
         return self._is_killed or self._is_terminated
 
     def is_running(self) -> bool:
         """Return whether the command is still running. After `terminate` or `kill`, surviving children count too."""
-        if not self._is_stopped():
+        if not self._must_stop():
             return not self.code.done()
         if self.code.done() and self._process is not None:
             return children.is_group_running(self._process)
