@@ -5,8 +5,7 @@ The simulator, the randomized tests and the tests with real nodes each list thei
 
 from __future__ import annotations
 
-import re
-from collections.abc import Callable, Iterable, Iterator
+from collections.abc import Iterable, Iterator
 from contextlib import ExitStack, contextmanager
 from typing import Any
 
@@ -20,18 +19,6 @@ def apply_patches(patches: Iterable[Patch]) -> ExitStack:
         for patch in patches:
             stack.enter_context(patch_attribute(*patch))
         return stack.pop_all()
-
-
-def is_fault_found(patches: Iterable[Patch], run: Callable[[int], object], seeds: Iterable[int], finding: str) -> bool:
-    """Whether the patches make `run` fail for some seed, with an assertion that matches the pattern `finding`."""
-    with apply_patches(patches):
-        for seed in seeds:
-            try:
-                run(seed)
-            except AssertionError as error:
-                if re.search(finding, str(error)):  # a fault may break another check with an earlier seed
-                    return True
-    return False
 
 
 @contextmanager

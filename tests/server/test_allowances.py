@@ -10,12 +10,12 @@ from gossip_grpc.common.rate_limit import RateLimit
 from gossip_grpc.core.model.limits import Limits
 from gossip_grpc.errors import LocalError
 from gossip_grpc.gen.gossip.v1 import counter_pb2 as pb
-from gossip_grpc.lab.planting import is_fault_found
 from gossip_grpc.limiter.node import ledger as ledger_module
 from gossip_grpc.limiter.node.ledger import Ledger
 from gossip_grpc.server import allowances
 from gossip_grpc.server.servicers.limiters import LimiterCalls
 from tests.core.test_short_lived import start
+from tests.planting import is_fault_found
 
 HOUR_MS = 3_600_000
 

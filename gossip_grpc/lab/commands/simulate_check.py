@@ -50,6 +50,7 @@ class _SeedRange(click.ParamType):  # type: ignore[type-arg]  # not generic befo
     show_default=True,
     help="Inclusive range of seeds. Each seed generates one schedule.",
 )
+@click.option("--sites", is_flag=True, help="Generate clusters that span sites, over slow, missing and one-way paths.")
 @click.option("--jobs", type=click.IntRange(1, 1024), help="Number of processes.  [default: one per CPU core]")
 @click.option(
     "--scenario",
@@ -71,6 +72,7 @@ class _SeedRange(click.ParamType):  # type: ignore[type-arg]  # not generic befo
 def check(
     settings: SharedOptions,
     seeds: range,
+    sites: bool,
     jobs: int | None,
     scenario: str | None,
     no_shrink: bool,
@@ -102,12 +104,14 @@ def check(
         fail(f"unknown fault {plant!r}; see `--plant list`", code=EXIT_USAGE)
     if scenario is not None and is_option_given("seeds"):
         fail("--seeds and --scenario cannot be combined; use --seed with --scenario", code=EXIT_USAGE)
+    if scenario is not None and sites:
+        fail("--sites and --scenario cannot be combined; a scenario has its own `site` lines", code=EXIT_USAGE)
     if scenario is None and is_option_given("seed"):
         fail("--seed requires --scenario; use --seeds to select random schedules", code=EXIT_USAGE)
     if scenario is not None:
         _check_scenario(settings, scenario, seed, plant)
     else:
-        _check_seeds(settings, seeds, jobs, plant, shrinking=not no_shrink)
+        _check_seeds(settings, seeds, jobs, plant, shrinking=not no_shrink, has_sites=sites)
 
 
 def _check_scenario(settings: SharedOptions, scenario: str, seed: int, plant: str | None) -> None:
@@ -130,7 +134,7 @@ def _check_scenario(settings: SharedOptions, scenario: str, seed: int, plant: st
 
 
 def _check_seeds(
-    settings: SharedOptions, seeds: range, jobs: int | None, plant: str | None, *, shrinking: bool
+    settings: SharedOptions, seeds: range, jobs: int | None, plant: str | None, *, shrinking: bool, has_sites: bool
 ) -> None:
     from gossip_grpc.lab.sim.check import run_seeds  # noqa: PLC0415
 
@@ -139,7 +143,10 @@ def _check_seeds(
     failures: list[CheckedSchedule] = []
     jobs = jobs or os.cpu_count() or 1
     try:
-        with progress_bar(len(seeds), "Checking") as on_progress, closing(run_seeds(seeds, jobs, plant)) as batches:
+        with (
+            progress_bar(len(seeds), "Checking") as on_progress,
+            closing(run_seeds(seeds, jobs, plant, has_sites=has_sites)) as batches,
+        ):
             for batch in batches:
                 done += batch.seeds
                 cpu += batch.cpu_seconds

@@ -74,7 +74,7 @@ class Simulation(World):
             prefix, count, *size = action.args
             for number in range(1, count + 1):
                 key = f"{prefix}{number}"
-                self.write(name, "put", key, Random(key).randbytes(size[0]).hex()[: size[0]] if size else str(number))
+                self.write(name, "put", key, Random(key).randbytes(size[0]) if size else str(number))
         else:
             self.write(name, action.verb, *action.args)
 
@@ -228,11 +228,25 @@ class Simulation(World):
             pause = engine.leave(host.monotonic_time(self.now), is_final=how == "leave" and host.backup is None)
             self.pump(host)
         if pause is None:
-            host.life.may_have_left_unnoticed = not self.network.plain
+            host.life.may_have_left_unnoticed = not self.network.plain and not self._is_leave_known(host)
             self._stop_host(host, how)
             host.left = True
         else:
             self.events.at(self.now + pause, self._continue_leave, host, engine, how)
+
+    def _is_leave_known(self, host: SimulatedHost) -> bool:
+        """Whether every running peer has the host's leave record, or can get it from a peer that has."""
+        record = host.store.members().get(host.name)
+        peers = [peer for peer in self.live_hosts(host.cluster) if peer is not host]
+        informed = [peer.name for peer in peers if peer.store.members().get(host.name) == record]
+        for name in informed:
+            reached = (
+                peer.name
+                for peer in peers
+                if not self.network.is_cut(name, peer.name) and not self.network.is_cut(peer.name, name)
+            )
+            informed.extend([other for other in reached if other not in informed])
+        return len(informed) == len(peers)
 
     def _on_rot(self, action: Action) -> None:
         host = self._running_host(action.nodes[0])

@@ -18,15 +18,16 @@ from google.protobuf.message import DecodeError
 
 from gossip_grpc.core.engine import Engine
 from gossip_grpc.core.messages import PushRequest, Rejecter
+from gossip_grpc.core.model.timeouts import LAN_TIMEOUTS
 from gossip_grpc.errors import ProtocolError, Reason, RemoteError
 from gossip_grpc.gen.gossip.v1 import peer_pb2
 from gossip_grpc.lab.sim.carrier import SimulatedTransport
 from gossip_grpc.lab.sim.host import CONNECTION_COST, INPUT_COST, NO_DEADLINE, SimulatedHost
 from gossip_grpc.lab.sim.stats import KIND_COMPARE, KIND_FETCH, KIND_PROBE, KINDS, kind_of
 from gossip_grpc.lab.sim.trace import describe_message
-from gossip_grpc.peers.protocol import ACK_TIMEOUT, FETCH_TIMEOUT, FOREIGN_REASONS, Exchange, ProbeExchange
+from gossip_grpc.peers.protocol import FETCH_TIMEOUT, FOREIGN_REASONS, Exchange, ProbeExchange
 
-BLACKHOLE_TIMEOUT = ACK_TIMEOUT
+BLACKHOLE_TIMEOUT = LAN_TIMEOUTS.ack
 """Seconds for which calls keep using a blackholed connection."""
 
 CHANNEL_TTL = 30.0

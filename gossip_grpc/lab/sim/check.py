@@ -8,6 +8,7 @@ from collections.abc import Callable, Generator, Iterable, Iterator, Sequence
 from concurrent.futures import FIRST_COMPLETED, Future, ProcessPoolExecutor, wait
 from contextlib import AbstractContextManager, contextmanager, nullcontext
 from dataclasses import dataclass
+from functools import partial
 from multiprocessing import active_children, get_context, parent_process
 from threading import Thread
 from time import process_time
@@ -18,6 +19,7 @@ from gossip_grpc.lab.sim.checkers import check_end, check_invariants
 from gossip_grpc.lab.sim.generate import generate
 from gossip_grpc.lab.sim.monitor import WorldMonitor
 from gossip_grpc.lab.sim.schedule import Schedule, format_action, parse
+from gossip_grpc.lab.sim.sites.generate import generate_sites
 from gossip_grpc.platforms.signals import block_interrupts
 
 _BATCH_SIZE = 25
@@ -142,9 +144,9 @@ def _run_to_the_end(world: Simulation, schedule: Schedule) -> None:
         world.run_until(min(world.now + _AGREE_POLL_INTERVAL, schedule.end))
 
 
-def run_seed(seed: int) -> CheckedSchedule:
-    """Run the schedule of a seed."""
-    return run(generate(seed), seed)
+def run_seed(seed: int, *, has_sites: bool = False) -> CheckedSchedule:
+    """Run the schedule of a seed, or its schedule with sites."""
+    return run(generate_sites(seed) if has_sites else generate(seed), seed)
 
 
 def with_plant(name: str | None) -> AbstractContextManager[None]:
@@ -172,11 +174,11 @@ class BatchResult:
     folded: int = 0
 
 
-def run_batch(seeds: Sequence[int], plant: str | None = None) -> BatchResult:
+def run_batch(seeds: Sequence[int], plant: str | None = None, *, has_sites: bool = False) -> BatchResult:
     """Run some seeds in this process, with a planted fault if one is named."""
     start = process_time()
     with with_plant(plant):
-        outcomes = [run_seed(seed) for seed in seeds]
+        outcomes = [run_seed(seed, has_sites=has_sites) for seed in seeds]
     return BatchResult(
         len(outcomes),
         tuple(outcome for outcome in outcomes if outcome.has_failed),
@@ -188,20 +190,23 @@ def run_batch(seeds: Sequence[int], plant: str | None = None) -> BatchResult:
     )
 
 
-def run_seeds(seeds: range, jobs: int | None = None, plant: str | None = None) -> Generator[BatchResult, None, None]:
+def run_seeds(
+    seeds: range, jobs: int | None = None, plant: str | None = None, *, has_sites: bool = False
+) -> Generator[BatchResult, None, None]:
     """Run seeds in a process pool (by default one process per core), and yield the result of each batch.
 
     Closing or interrupting the iterator terminates the workers immediately.
     """
     batches = [seeds[start : start + _BATCH_SIZE] for start in range(0, len(seeds), _BATCH_SIZE)]
     jobs = min(jobs or os.cpu_count() or 1, len(batches))
+    run_one = partial(run_batch, plant=plant, has_sites=has_sites)
     if jobs <= 1:
-        yield from (run_batch(batch, plant) for batch in batches)
+        yield from map(run_one, batches)
         return
     others = set(active_children())
     with ProcessPoolExecutor(jobs, mp_context=get_context("spawn"), initializer=_exit_with_parent) as pool:
         try:
-            yield from _run_batches(pool, batches, jobs, plant)
+            yield from _run_batches(pool, batches, jobs, run_one)
         except BaseException:
             for process in set(active_children()) - others:
                 process.terminate()
@@ -209,7 +214,7 @@ def run_seeds(seeds: range, jobs: int | None = None, plant: str | None = None) -
 
 
 def _run_batches(
-    pool: ProcessPoolExecutor, batches: Iterable[range], jobs: int, plant: str | None
+    pool: ProcessPoolExecutor, batches: Iterable[range], jobs: int, run_one: Callable[[range], BatchResult]
 ) -> Iterator[BatchResult]:
     """Keep only two batches per worker submitted, so that the pool can stop quickly."""
     rest = iter(batches)
@@ -217,7 +222,7 @@ def _run_batches(
     while True:
         while len(pending) < 2 * jobs and (batch := next(rest, None)) is not None:
             with block_interrupts():  # this may start a worker, which Ctrl-C would end with a traceback
-                pending.add(pool.submit(run_batch, batch, plant))
+                pending.add(pool.submit(run_one, batch))
         if not pending:
             return
         done, pending = wait(pending, return_when=FIRST_COMPLETED)

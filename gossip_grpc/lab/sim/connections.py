@@ -17,6 +17,7 @@ from math import inf
 from gossip_grpc.core.engine import Engine
 from gossip_grpc.core.messages import HOST_PROBE_ATTEMPTS, Heartbeat, HostProbe, Message, Records
 from gossip_grpc.core.model.records import UnreachableReason
+from gossip_grpc.core.model.timeouts import LAN_TIMEOUTS
 from gossip_grpc.errors import RemoteError
 from gossip_grpc.gen.gossip.v1 import peer_pb2
 from gossip_grpc.lab.sim.carrier import SimulatedTransport
@@ -24,7 +25,6 @@ from gossip_grpc.lab.sim.host import CONNECTION_COST, SimulatedHost
 from gossip_grpc.lab.sim.stats import KIND_HEARTBEAT, KIND_RUMOR, KINDS
 from gossip_grpc.lab.sim.trace import describe_frame
 from gossip_grpc.peers.links import Link, WriteFrames
-from gossip_grpc.peers.protocol import ACCEPTED_ACK_TIMEOUT, ACK_TIMEOUT, PING_INTERVAL
 from gossip_grpc.wire import links as wire
 
 CONNECT_TIMEOUT = 0.5
@@ -173,7 +173,7 @@ class SimulatedConnections(SimulatedTransport):
         for frame in waiting:
             self._count_frame(frame)
             self._on_frame(connection, target, frame[1])
-        self.events.at(self.events.now + PING_INTERVAL, self._send_keepalive, connection)
+        self.events.at(self.events.now + LAN_TIMEOUTS.ping_interval, self._send_keepalive, connection)
 
     def _close_connection(self, connection: SimulatedConnection, host: SimulatedHost, error: str = "") -> None:
         """Close a host's end of a connection. The other end notices only if the path works."""
@@ -255,7 +255,7 @@ class SimulatedConnections(SimulatedTransport):
     def _stall_connection(self, connection: SimulatedConnection, sender: SimulatedHost) -> list[Frame]:
         """Start the sender's timer, and queue frames until the path works again. Returns the queue."""
         if connection.is_accepted:
-            timeout = ACK_TIMEOUT if sender is connection.hosts[0] else ACCEPTED_ACK_TIMEOUT
+            timeout = LAN_TIMEOUTS.ack if sender is connection.hosts[0] else LAN_TIMEOUTS.accepted_ack
             connection.timeouts.setdefault(sender.name, self.events.now + timeout)
         if connection.waiting is None:
             connection.waiting = []
@@ -289,9 +289,9 @@ class SimulatedConnections(SimulatedTransport):
     def _send_keepalive(self, connection: SimulatedConnection) -> None:
         """Ping from both ends. gRPC restarts this timer whenever it receives data."""
         if any(link in self._of for link in connection.links.values()):
-            due = max(connection.arrivals.values()) + PING_INTERVAL
+            due = max(connection.arrivals.values()) + LAN_TIMEOUTS.ping_interval
             if due <= self.events.now:
-                due = self.events.now + PING_INTERVAL
+                due = self.events.now + LAN_TIMEOUTS.ping_interval
                 if not self._is_path_open(connection):
                     for host in connection.hosts:
                         self._stall_connection(connection, host)

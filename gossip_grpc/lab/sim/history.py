@@ -163,7 +163,7 @@ class ProcessRun:
         end: virtual seconds; None while it runs.
         ended: `crash`, `crash disk` (its state was kept), `leave` or `leave disk`; empty while it runs.
         restored: whether it started from a backup.
-        may_have_left_unnoticed: whether it left during a network fault, so that peers may take it for crashed.
+        may_have_left_unnoticed: whether a network fault kept its leave from a peer, which may take it for crashed.
     """
 
     __slots__ = (

@@ -16,6 +16,8 @@
 | `majority`  | at most one side of a partition has a majority; see majority.py                               |
 | `resilience`| a healthy cluster ends in sync, and has a majority or says what to do; see resilience.py      |
 | `heals`     | checksum repair only happens for known causes; see heals.py                                   |
+
+sites/checks.py has further checks for clusters with sites.
 """
 
 from __future__ import annotations
@@ -41,6 +43,7 @@ from gossip_grpc.lab.sim.host import SimulatedHost
 from gossip_grpc.lab.sim.later_wins import LaterWinsCheck
 from gossip_grpc.lab.sim.majority import MajorityCheck
 from gossip_grpc.lab.sim.resilience import ResilienceCheck
+from gossip_grpc.lab.sim.sites.checks import SiteChecks
 
 MAX_CLOCK_RATE = 2
 """Maximum speed of a monotonic clock relative to virtual time. It shortens the bootstrap window by this factor."""
@@ -92,6 +95,8 @@ class WorldMonitor:
         self._joins: dict[str, _JoinState] = {}
         self._ready: dict[str, Engine] = {}
         MajorityCheck(world)
+        if world.sites:
+            SiteChecks(world, world.sites)
         for spec in world.schedule.clusters:
             ResilienceCheck(world, spec)
         world.after_call.append(self._after_call)

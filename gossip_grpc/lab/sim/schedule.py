@@ -24,11 +24,11 @@ from typing import Any, NamedTuple, NoReturn, TypeVar
 
 from gossip_grpc.core.engine import EngineSettings
 from gossip_grpc.core.members.peer_selection import SelectorKind
+from gossip_grpc.core.model.timeouts import LAN_TIMEOUTS, WAN_TIMEOUTS
 from gossip_grpc.core.replica.digests import Strategy
 from gossip_grpc.lab.sim import spelling
 from gossip_grpc.lab.sim.links import LinkQuality
 from gossip_grpc.lab.sim.sites.network import PathSpec, SiteSpec
-from gossip_grpc.peers.protocol import CALL_TIMEOUT
 
 NON_VOTER = "non-voter"
 """The last argument of a `join` whose node asks for no vote."""
@@ -121,7 +121,7 @@ class ClusterSpec:
         retire: the fewest origins that are retired together.
         cpu: each node's share of a core; 0 for no limit. Inputs queue when a node has used it up.
         cores: the cores that all nodes share, as on one test machine; 0 if each node has its own.
-        profile: in a scenario, it also sets the defaults of `interval`, `heartbeat` and `pause`.
+        profile: in a scenario, it also sets the defaults of `interval`, `heartbeat`, `pause` and `timeout`.
     """
 
     nodes: int
@@ -136,7 +136,7 @@ class ClusterSpec:
     gather: float = _DEFAULTS.rumor_interval
     retention: float = _DEFAULTS.tombstone_retention
     bootstrap: float = _DEFAULTS.bootstrap_window
-    timeout: float = CALL_TIMEOUT
+    timeout: float = LAN_TIMEOUTS.call
     syncs: int = _DEFAULTS.limits.max_inbound_syncs
     chunk: int = _DEFAULTS.limits.chunk_bytes
     zones: int = 1
@@ -153,7 +153,8 @@ class ClusterSpec:
 
 def _default_spec(nodes: int, name: str, profile: Profile) -> ClusterSpec:
     interval, heartbeat, pause = PROFILE_DEFAULTS[profile]
-    return ClusterSpec(nodes, name, interval=interval, heartbeat=heartbeat, pause=pause)
+    timeout = (WAN_TIMEOUTS if profile is Profile.WAN else LAN_TIMEOUTS).call
+    return ClusterSpec(nodes, name, interval=interval, heartbeat=heartbeat, pause=pause, timeout=timeout)
 
 
 class Action(NamedTuple):
@@ -271,6 +272,7 @@ _LINK_OPTIONS = {
     "bandwidth": _OptionCodec(spelling.read_bandwidth, spelling.write_bandwidth),
     "tcp": _OptionCodec(spelling.read_switch, spelling.write_switch),
 }
+_SITE_LISTS = {"in": "inbound", "out": "outbound", "via": "seeds"}
 _PATH_OPTIONS = {name: _LINK_OPTIONS[name] for name in ("latency", "loss", "bandwidth")}
 
 
@@ -386,8 +388,8 @@ class _ScenarioParser:
             self._fail(word, "expected a new site name of lowercase letters")
         nodes = self._take_nodes()
         is_private = self.accept_keyword("private")
-        seeds = self._take_nodes() if self.accept_keyword("via") else ()
-        self._sites[word.text] = SiteSpec(word.text, nodes, is_private, seeds)
+        lists = [self._take_nodes() if self.accept_keyword(keyword) else () for keyword in _SITE_LISTS]
+        self._sites[word.text] = SiteSpec(word.text, nodes, is_private, *lists)
 
     def _take_nodes(self) -> tuple[str, ...]:
         nodes = [self.take_node()]
@@ -816,8 +818,8 @@ def format(schedule: Schedule) -> str:  # noqa: A001 - the counterpart of parse
     if changed:
         lines.append(" ".join(["network", *changed]))
     for site in schedule.sites:
-        seeds = ["via", *site.seeds] if site.seeds else []
-        lines.append(" ".join(["site", site.name, *site.nodes, *["private"] * site.is_private, *seeds]))
+        lists = [" ".join([word, *nodes]) for word, name in _SITE_LISTS.items() if (nodes := getattr(site, name))]
+        lines.append(" ".join(["site", site.name, *site.nodes, *["private"] * site.is_private, *lists]))
     for here, there, is_one_way, quality in schedule.paths:
         options = _format_options(quality, LinkQuality(), _PATH_OPTIONS)
         lines.append(" ".join(["path", here, *[">"] * is_one_way, there, *options]))

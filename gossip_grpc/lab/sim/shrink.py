@@ -14,7 +14,7 @@ from gossip_grpc.lab.sim.check import run
 MAX_RUNS = 2_000
 """Maximum number of runs. When it is reached, the shortest schedule so far is the result."""
 
-_HEADER_PREFIXES = ("cluster ", "network ")
+_HEADER_PREFIXES = ("cluster ", "network ", "path ")
 
 
 def shrink(text: str, seed: int, kinds: set[str], progress: Callable[[int, int], None] | None = None) -> str:
@@ -96,6 +96,7 @@ class _Shrinker:
 
 _REPAIRS = {
     r"heal$": r"(cut|link) ",
+    r"up (\w+ \w+)$": r"down {0}$",
     r"resume (\w+)$": r"pause {0}$",
     r"(?:restart|restore) (\w+)( unmarked)?$": r"crash {0}( disk)?$",
     r"slow (\w+) 0ms$": r"slow {0} (?!0ms)",
@@ -107,7 +108,7 @@ _REPAIRS = {
 def _is_required(line: str, before: list[str], after: list[str]) -> bool:
     """Whether a line must be kept, given the lines before and after it."""
     if not line.startswith("at "):
-        return line.startswith(("cluster ", "end "))
+        return line.startswith(("cluster ", "site ", "path ", "end "))
     verb = _action_of(line)
     if verb.startswith("agree "):
         return True
@@ -131,7 +132,7 @@ def _simpler_variants(line: str) -> Iterator[str]:
         count = int(found.group(1))
         for smaller in range(2, count):
             yield line[: found.start(1)] + str(smaller) + line[found.end(1) :]
-    settings = [word for word in line.split() if "=" in word]
+    settings = [word for word in line.split() if "=" in word and not word.startswith("profile=")]
     for setting in settings:
         rest = line.replace(f" {setting}", "", 1)
         if "=" in rest or line.startswith("cluster "):

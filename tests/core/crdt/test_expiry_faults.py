@@ -16,9 +16,10 @@ from gossip_grpc.core.replica.garbage import GarbageCollector
 from gossip_grpc.core.replica.slots import SlotTable
 from gossip_grpc.core.replica.store import Store
 from gossip_grpc.core.writing import writes
-from gossip_grpc.lab.planting import Patch, is_fault_found
+from gossip_grpc.lab.planting import Patch
 from tests.core.crdt.expiry_world import ExpiryWorld
 from tests.core.crdt.test_schedules import run_schedule
+from tests.planting import is_fault_found
 
 Plant = Callable[[], list[Patch]]
 

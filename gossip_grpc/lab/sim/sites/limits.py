@@ -18,6 +18,7 @@ class TransportLimits(NamedTuple):
         ping_timeout: for the response to a ping, which waits behind the connection's data.
         window: what the other end may send before this end has read it.
         queue: the capacity of a link's send queue.
+        ping_interval: the silence after which this end pings.
     """
 
     connect_timeout: float
@@ -26,6 +27,7 @@ class TransportLimits(NamedTuple):
     ping_timeout: float
     window: int
     queue: int
+    ping_interval: float = 10.0
 
 
 def find_limits(host: SimulatedHost, *, is_link: bool, is_dialler: bool, is_far: bool) -> TransportLimits:  # noqa: ARG001

@@ -11,18 +11,22 @@ from gossip_grpc.lab.sim.links import LinkQuality, SimulatedNetwork
 
 
 class SiteSpec(NamedTuple):
-    """One site: `site NAME NODE ... [private] [via NODE ...]`.
+    """One site: `site NAME NODE ... [private] [in NODE ...] [out NODE ...] [via NODE ...]`.
 
     Attributes:
         name: the zone of its nodes.
         nodes: its nodes, including those that join later.
         is_private: whether it is behind NAT. All such sites use the same addresses, which no other site can dial.
+        inbound: if any, only these nodes accept connections from other sites.
+        outbound: if any, only these nodes can dial other sites.
         seeds: the seeds of its nodes; by default two nodes of the site itself and of each site that it can dial.
     """
 
     name: str
     nodes: tuple[str, ...]
     is_private: bool = False
+    inbound: tuple[str, ...] = ()
+    outbound: tuple[str, ...] = ()
     seeds: tuple[str, ...] = ()
 
 
@@ -80,7 +84,10 @@ class SiteNetwork(SimulatedNetwork):
     def can_dial(self, source: str, target: str) -> bool:
         """Whether one node can open a connection to another while nothing has failed."""
         path = self.find_path(source, target)
-        return path.can_dial if path else not self.is_far(source, target)
+        if path is None:
+            return not self.is_far(source, target)
+        here, there = self.site_of[source], self.site_of[target]
+        return path.can_dial and source in (here.outbound or here.nodes) and target in (there.inbound or there.nodes)
 
     def is_cut(self, source: str, target: str) -> bool:
         """Whether a partition, or a missing or failed path, blocks packets from source to target."""
@@ -113,8 +120,8 @@ class SiteNetwork(SimulatedNetwork):
 
     def list_seeds(self, node: str) -> list[str]:
         """The nodes through which a node joins."""
-        dialled = (site for site in self.sites.values() if self.can_dial(node, site.nodes[0]))
-        return list(self.site_of[node].seeds or (seed for site in dialled for seed in site.nodes[:2]))
+        dialable = ([seed for seed in site.nodes if self.can_dial(node, seed)] for site in self.sites.values())
+        return list(self.site_of[node].seeds or (seed for seeds in dialable for seed in seeds[:2]))
 
     def _update_fast_path(self) -> None:
         self.plain = False

@@ -17,7 +17,6 @@ from gossip_grpc.lab.sim.events import EventQueue
 from gossip_grpc.lab.sim.host import SimulatedHost
 from gossip_grpc.lab.sim.sites.limits import TransportLimits, find_limits
 from gossip_grpc.lab.sim.sites.network import SiteNetwork
-from gossip_grpc.peers.protocol import PING_INTERVAL
 
 PACKET_BYTES, PACKET_HEADER_BYTES = 1448, 52
 """The payload of a full packet, and the headers of IP and TCP."""
@@ -162,7 +161,7 @@ class SimulatedTcp:
             return
         for end in (socket, socket.other):
             end.is_ready = True
-            self._input_at(self._events.now + PING_INTERVAL, end, self._send_ping, end)
+            self._input_at(self._events.now + end.limits.ping_interval, end, self._send_ping, end)
         on_ready()
 
     def close(self, socket: Socket) -> None:
@@ -286,11 +285,11 @@ class SimulatedTcp:
     # Keepalive
 
     def _send_ping(self, socket: Socket) -> None:
-        """Ping if nothing has arrived for `PING_INTERVAL`."""
+        """Ping if nothing has arrived for the ping interval."""
         now, limits = self._events.now, socket.limits
-        due = socket.received_at + PING_INTERVAL
+        due = socket.received_at + limits.ping_interval
         if due <= now:
-            due = now + PING_INTERVAL
+            due = now + limits.ping_interval
             if socket.has_calls:
                 pong = partial(self.send, socket.other, 0, KIND_TRANSPORT, partial(self._on_pong, socket))
                 self.send(socket, 0, KIND_TRANSPORT, pong)

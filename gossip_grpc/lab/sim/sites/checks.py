@@ -1,0 +1,228 @@
+"""Checks of a cluster with sites. They compare each node's view with the paths that really work.
+
+Two running nodes are *linked* if one can dial the other and packets pass both ways. A *side* is a set of nodes that
+links connect. The cluster is *calm* when no fault has begun or ended for `SETTLE_SECONDS`.
+
+| check       | invariant                                                                                         |
+| ----------- | ------------------------------------------------------------------------------------------------- |
+| `deaths`    | no node is declared dead while it is on one side with all running nodes                           |
+| `detection` | a crash or a hang in a calm cluster is detected everywhere within the documented time             |
+| `views`     | when calm, a node sees exactly the nodes of its side as alive                                     |
+| `majority`  | when calm, at most one side has a majority, and a cluster that is whole has it and is in sync     |
+| `voters`    | when calm and whole, all nodes have the same voters: the nodes that may vote                      |
+| `delivery`  | a small write reaches its side in seconds, even during a bulk load or while a node hangs          |
+| `copies`    | a bulk load enters each site about once, and a join at a site that has the data fetches it there  |
+"""
+
+from __future__ import annotations
+
+from collections.abc import Iterator
+from math import inf
+
+from gossip_grpc.core.members.membership import MemberChange, MemberState
+from gossip_grpc.core.model.records import Dot
+from gossip_grpc.lab.sim.host import SimulatedHost
+from gossip_grpc.lab.sim.schedule import CLIENT_VERBS, Action
+from gossip_grpc.lab.sim.sites.network import SiteNetwork
+from gossip_grpc.lab.sim.world import World
+
+SETTLE_SECONDS = 40.0
+"""Seconds after a fault or a repair within which all views must be right again."""
+
+KILL_SECONDS, HOST_SECONDS, HANG_SECONDS, LONE_WITNESS_SECONDS = 1.0, 4.5, 9.0, 6.0
+"""The detection times of the profile `wan` in docs/faults.md. The last is added if no second node can confirm."""
+
+DELIVERY_SECONDS = 5.0
+"""Seconds in which a small write must arrive, in addition to the delays of the paths."""
+
+MAX_LOAD_COPIES, MAX_INTERRUPTED_COPIES, MAX_JOIN_COPIES = 1.3, 1.5, 0.1
+"""The most bytes between sites for each byte of data: in a load, in one whose paths fail, and in a join."""
+
+MIN_BULK_BYTES = 400_000
+"""Less data does not outweigh the other traffic, so its copies are not checked."""
+
+_DATA_KINDS = ("rumor", "fetch", "send")
+_PATH_VERBS = ("down", "up", "nat-reset")
+_MARGIN = 1e-6  # orders a look at the world before or after the actions of one moment
+
+
+class SiteChecks:
+    """Checks a world that has sites, from its start."""
+
+    def __init__(self, world: World, network: SiteNetwork) -> None:
+        self._world = world
+        self._network = network
+        self._faults = [one for one in world.schedule.actions if one.verb not in (*CLIENT_VERBS, "agree", "check")]
+        self._sides = self._find_sides()
+        self._reunited_at: dict[str, float] = dict.fromkeys(world.hosts, -inf)  # infinite while a node is apart
+        self._reported: set[str] = set()
+        self._loaded_bytes = 0
+        # News may cross every path, and a handshake or a retransmission takes further round trips.
+        self._slack = 1 + sum(6 * path.quality.latency.high + bool(path.quality.loss) for path in world.schedule.paths)
+        world.after_change.append(self._on_member_change)
+        for time in sorted({0.0, *(fault.time for fault in self._faults)}):
+            world.at(time + _MARGIN, self._update_sides)
+            world.at(time + SETTLE_SECONDS, self._check_calm)
+        for action in world.schedule.actions:
+            world.events.at(action.time + 2 * _MARGIN, self._after_action, action)
+
+    def _report(self, check: str, problem: str) -> None:
+        if check not in self._reported:  # the first one has the cause
+            self._reported.add(check)
+            self._world.record_failure(f"{check}: {problem}")
+
+    # The truth
+
+    def _is_linked(self, one: str, other: str) -> bool:
+        network = self._network
+        is_dialable = network.can_dial(one, other) or network.can_dial(other, one)
+        return is_dialable and not network.is_cut(one, other) and not network.is_cut(other, one)
+
+    def _find_sides(self) -> list[list[str]]:
+        rest, sides = [host.name for host in self._world.live_hosts() if not host.paused], []
+        while rest:
+            sides.append(side := [rest.pop(0)])
+            for name in side:
+                side.extend(other for other in rest if self._is_linked(name, other))
+                rest = [other for other in rest if other not in side]
+        return sides
+
+    def _update_sides(self) -> None:
+        self._sides = self._find_sides()
+        for name in self._world.hosts:
+            is_apart = len(self._sides) != 1 or name not in self._sides[0]
+            self._reunited_at[name] = inf if is_apart else min(self._reunited_at.get(name, inf), self._world.now)
+
+    def _list_faults(self, since: float) -> list[Action]:
+        return [fault for fault in self._faults if since < fault.time <= self._world.now]
+
+    def _after_action(self, action: Action) -> None:
+        world, events = self._world, self._world.events
+        if action.verb == "leave":  # it ends a few seconds after the action
+            for second in range(1, 5):
+                world.at(world.now + second, self._update_sides)
+        if action.verb == "fill" and action.args[2:]:
+            size = action.args[1] * action.args[2]
+            self._loaded_bytes += size
+            if size >= MIN_BULK_BYTES and action.time >= SETTLE_SECONDS:
+                self._poll_copies(action, size, self._count_data_bytes(), is_finished=False)
+        elif action.time < SETTLE_SECONDS or len(self._sides) != 1:
+            return
+        elif action.verb in ("crash", "pause"):
+            events.at(action.time + self._detection_limit(action) + self._slack, self._check_detection, action)
+        elif action.verb == "put" and world.history.writes and (dots := world.history.writes[-1].dots):
+            events.at(action.time + DELIVERY_SECONDS + self._slack, self._check_delivery, action, dots[-1])
+        elif action.verb == "join" and self._has_data_nearby(action.nodes[0]):
+            self._poll_copies(action, self._loaded_bytes, self._count_data_bytes(), is_finished=False)
+
+    # Failure detection
+
+    def _on_member_change(self, host: SimulatedHost, change: MemberChange) -> None:
+        if change.after is not MemberState.DEAD or change.before is MemberState.DEAD:
+            return
+        member, record = self._world.hosts[change.node_id], host.store.members().get(change.node_id)
+        is_current = member.up and record is not None and record.origin == member.store.origin
+        if is_current and self._world.now > self._reunited_at.get(member.name, inf) + SETTLE_SECONDS:
+            self._report("deaths", f"{host.name} declares {member.name} dead, which is running: {change.cause}")
+
+    def _detection_limit(self, action: Action) -> float:
+        name, network = action.nodes[0], self._network
+        witnesses = [
+            other for other in self._sides[0] if network.can_dial(other, name) or network.can_dial(name, other)
+        ]
+        callers = [other for other in witnesses if network.can_dial(other, name)]
+        # Only a node that can dial the host can tell a crash from a hang.
+        if action.verb == "pause" or len(callers) < 2:
+            return HANG_SECONDS + LONE_WITNESS_SECONDS * (len(witnesses) < 2)
+        return HOST_SECONDS if network.cuts else KILL_SECONDS
+
+    def _check_detection(self, action: Action) -> None:
+        name = action.nodes[0]
+        if any(
+            one.time != action.time or one.nodes not in ((), (name,))
+            for one in self._list_faults(action.time - SETTLE_SECONDS)
+        ):
+            return
+        late = [other for other in self._sides[0] if self._status_at(other, name) not in (MemberState.DEAD, None)]
+        if late and name not in self._sides[0]:
+            seconds = self._world.now - action.time
+            self._report("detection", f"{seconds:.1f} s after `{action.verb} {name}`, it is not dead for {late}")
+
+    def _status_at(self, observer: str, name: str) -> MemberState | None:
+        host = self._world.hosts[observer]
+        return host.protocol.engine.membership.status(name) if name in host.store.members() else None
+
+    # Views and voters
+
+    def _check_calm(self) -> None:
+        if not self._list_faults(self._world.now - SETTLE_SECONDS + _MARGIN):
+            for check, problem in self._find_calm_problems():
+                self._report(check, problem)
+
+    def _find_calm_problems(self) -> Iterator[tuple[str, str]]:
+        hosts = self._world.hosts
+        engines = {name: hosts[name].protocol.engine for side in self._sides for name in side}
+        for side in self._sides:
+            for name in side:
+                alive = [other for other in hosts if self._status_at(name, other) is MemberState.ALIVE]
+                # Nodes that restart during a partition may have no seed in common.
+                if not set(alive) <= set(side) or (len(self._sides) == 1 and len(alive) < len(side)):
+                    yield "views", f"{name} sees {alive} alive, and is connected to {sorted(side)}"
+        # A side on which every node has lost its state knows nothing of the voters.
+        informed = [side for side in self._sides if any(hosts[name].life.start == 0 for name in side)]
+        claims = [side for side in informed if any(engines[name].sync_state.has_majority for name in side)]
+        if len(claims) > 1 and self._faults and self._faults[0].time >= SETTLE_SECONDS:
+            yield "majority", f"the sides {claims} each have a majority"
+        if len(self._sides) != 1 or any(name not in engines and not host.left for name, host in hosts.items()):
+            return
+        voting = sorted(name for name in engines if hosts[name].is_voter)
+        for name, engine in engines.items():
+            if not engine.sync_state.has_majority or (self._world.has_converged() and not engine.sync_state.is_in_sync):
+                yield "majority", f"all nodes are connected, and {name} {engine.sync_state.problem or 'has no quorum'}"
+            voters = [[origin.node_id for origin in one.origins] for one in engine.quorum.voters]
+            if [[one for one in names if not hosts[one].left] for names in voters] != [voting]:
+                yield "voters", f"{name} has the voters {voters}, and {voting} are running"
+        if len({engine.quorum.voters for engine in engines.values()}) > 1:
+            ballots = {name: [one.ballot for one in engine.quorum.voters] for name, engine in engines.items()}
+            yield "voters", f"the nodes have different voters, with the ballots {ballots}"
+
+    # Data
+
+    def _check_delivery(self, action: Action, dot: Dot) -> None:
+        faults = self._list_faults(action.time - SETTLE_SECONDS)
+        if len(faults) > 1 or any(fault.verb not in ("pause", "crash", "nat-reset") for fault in faults):
+            return
+        if len(self._sides) == 1 and dot.origin.node_id in self._sides[0]:
+            late = [name for name in self._sides[0] if not self._world.hosts[name].store.coverage.covers(*dot)]
+            if late:
+                seconds = self._world.now - action.time
+                self._report("delivery", f"{late} lack a write of {dot.origin.node_id} after {seconds:.1f} s")
+
+    def _has_data_nearby(self, name: str) -> bool:
+        others = [host for host in self._world.live_hosts() if host.name != name]
+        has_neighbour = any(not self._network.is_far(name, host.name) for host in others)
+        return self._loaded_bytes >= MIN_BULK_BYTES and has_neighbour and not any(host.lacks for host in others)
+
+    def _count_data_bytes(self) -> int:
+        return sum(size for (_, _, kind), size in self._network.traffic.items() if kind in _DATA_KINDS)
+
+    def _poll_copies(self, action: Action, size: int, before: int, *, is_finished: bool) -> None:
+        """Wait until all nodes have the data, and a little longer for duplicates that are still on the way."""
+        world = self._world
+        if not is_finished:
+            is_finished = world.has_converged()
+            world.at(
+                world.now + (5 if is_finished else 1),
+                lambda: self._poll_copies(action, size, before, is_finished=is_finished),
+            )
+            return
+        others = [one for one in world.schedule.actions if action.time < one.time <= world.now and one.verb == "fill"]
+        faults = self._list_faults(action.time)
+        if others or any(fault.verb not in _PATH_VERBS for fault in faults):
+            return
+        copies = (self._count_data_bytes() - before) / size / max(len(self._network.sites) - 1, 1)
+        limit = MAX_JOIN_COPIES if action.verb == "join" else MAX_INTERRUPTED_COPIES if faults else MAX_LOAD_COPIES
+        if copies > limit:
+            self._report(
+                "copies", f"the {action.verb} at {action.time:g} s took {copies:.2f} copies; the limit is {limit}"
+            )

@@ -1,0 +1,115 @@
+"""The model of sites behaves as real networks do, and its checks detect a protocol that ignores sites."""
+
+import pytest
+
+from gossip_grpc.config.node_settings import PROFILES
+from gossip_grpc.lab.sim.actions import Simulation
+from gossip_grpc.lab.sim.check import run
+from gossip_grpc.lab.sim.schedule import PROFILE_DEFAULTS, ScheduleError, format, parse  # noqa: A004
+from gossip_grpc.lab.sim.sites.generate import generate_sites
+
+UNAWARE = "interval=2s pause=8s"
+"""The profile `lan` with the timing of `wan`: a node that knows nothing of sites, as in 0.6.0."""
+
+PAIR = "site a n1\nsite b n2\n"
+THREE = "site a n1 n2\nsite b n3 n4{0}\nsite c n5 n6{0}\n"
+HUB = THREE.format("") + "path a b latency=40ms\npath a c latency=40ms\n"
+NAT = THREE.format(" private") + "path a b latency=40ms\npath a c latency=40ms\n"
+MESH = HUB + "path b c latency=40ms\n"
+
+
+def simulate(text, seconds):
+    world = Simulation(parse(text), 1)
+    world.run_until(seconds)
+    return world
+
+
+def test_the_profiles_are_those_of_a_node():
+    assert {name: tuple(settings.values()) for name, settings in PROFILES.items()} == PROFILE_DEFAULTS
+
+
+def test_generated_schedules_survive_formatting_and_are_connected():
+    for seed in range(100):
+        schedule = parse(generate_sites(seed))
+        assert parse(format(schedule)) == schedule
+        network, side = Simulation(schedule, seed).sites, ["n1"]
+        for name in side:
+            linked = (one for one in network.site_of if network.can_dial(name, one) or network.can_dial(one, name))
+            side += [one for one in linked if one not in side]
+        assert sorted(side) == sorted(network.site_of)
+
+
+@pytest.mark.parametrize(
+    ("lines", "error"),
+    [
+        ("site a n1", "each node in exactly one `site` line"),
+        ("site a n1 n2\nsite b n2", "each node in exactly one `site` line"),
+        (PAIR + "path a c", "expected a site that is declared above"),
+        (PAIR + "path a b\npath b > a", "no path yet"),
+        (PAIR + "path a b reorder=1%", "expected one of latency"),
+    ],
+)
+def test_an_invalid_topology_is_rejected(lines, error):
+    with pytest.raises(ScheduleError, match=error):
+        parse(f"cluster 2\n{lines}")
+
+
+@pytest.mark.parametrize(("latency", "members"), [("300ms", 2), ("350ms", 1)])
+def test_a_handshake_takes_three_round_trips_of_the_connect_timeout(latency, members):
+    world = simulate(f"cluster 2 start=cold\n{PAIR}path a b latency={latency}", 20)
+    assert len(world.hosts["n1"].store.members()) == members
+
+
+def test_a_private_address_leads_to_the_own_site_and_a_firewall_admits_only_its_nodes():
+    world = simulate(f"cluster 6\n{NAT}".replace("n1 n2", "n1 n2 in n1"), 0)
+    hosts = world.hosts
+    assert world.tcp.find_host(hosts["n3"], hosts["n6"].address) is hosts["n4"]
+    assert world.tcp.find_host(hosts["n1"], hosts["n6"].address) is None
+    assert world.tcp.find_host(hosts["n3"], hosts["n1"].address) is hosts["n1"]
+    assert world.tcp.find_host(hosts["n3"], hosts["n2"].address) is None
+
+
+def test_data_takes_the_time_of_the_bandwidth_and_is_counted_with_headers():
+    world = simulate(f"cluster 2 interval=1h\n{PAIR}path a b bandwidth=200000\nat 5s n1 fill k 10 10000", 8)
+    assert 0.5 < max(write.agreed_at - write.time for write in world.stats.spreads) < 0.7
+    assert 103_000 < world.sites.traffic["a", "b", "rumor"] < 110_000
+
+
+@pytest.mark.parametrize(
+    ("fault", "earliest", "latest"),
+    [("down a b\nat 5500ms up a b", 0.5, 1.0), ("nat-reset b", 0.5, 8.0), ("down a b\nat 15s up a b", 10.0, 15.0)],
+)
+def test_a_write_waits_for_a_retransmission_or_a_new_connection(fault, earliest, latest):
+    write = simulate(f"cluster 2\n{PAIR}path a b\nat 5s {fault}\nat 5s n1 put k v", 25).stats.spreads[-1]
+    assert earliest <= write.agreed_at - write.time <= latest
+
+
+@pytest.mark.long
+@pytest.mark.parametrize(
+    ("checks", "lines"),
+    [
+        ({"views", "majority"}, f"cluster 2 {UNAWARE} start=cold\n{PAIR}path a b latency=350ms\nat 41s check"),
+        ({"deaths"}, f"cluster 6 {UNAWARE}\n{NAT}at 41s check"),
+        ({"voters"}, f"cluster 6 {UNAWARE} start=cold\n{NAT}at 41s check"),
+        ({"copies"}, f"cluster 6 {UNAWARE}\n{MESH}at 41s n1 fill k 60 10000\nat 55s check"),
+        (
+            {"delivery"},
+            f"cluster 2 {UNAWARE}\n{PAIR}path a b bandwidth=125000\nat 41s n1 fill k 200 10000\nat 42s n1 put k v",
+        ),
+        ({"detection"}, f"cluster 6 interval=2s pause=16s\n{MESH}at 41s pause n3\nat 55s resume n3"),
+    ],
+    ids=lambda value: "-".join(sorted(value)) if isinstance(value, set) else "",
+)
+def test_each_check_fails_for_nodes_that_ignore_sites_or_detect_late(checks, lines):
+    assert run(lines, 1).kinds >= checks
+
+
+def test_the_checks_pass_on_good_paths():
+    faults = "at 41s crash n3 disk\nat 42s n1 put k v\nat 50s restart n3\nat 91s check\nend 100s"
+    assert run(f"cluster 6 profile=wan\n{MESH}{faults}", 1).violations == ()
+
+
+@pytest.mark.parametrize(("cut", "is_unnoticed"), [("n1 | n2", False), ("n1 | n2 n3", True), ("n1 n2 | n3", True)])
+def test_a_leave_counts_as_a_crash_only_if_a_peer_cannot_hear_of_it(cut, is_unnoticed):
+    life = simulate(f"cluster 3\nat 1s cut {cut}\nat 1s leave n1", 6).hosts["n1"].life
+    assert (life.ended, life.may_have_left_unnoticed) == ("leave", is_unnoticed)
