@@ -33,9 +33,9 @@ KEY_VALUE = "/gossip.v1.KeyValueService/"
 
 
 @pytest.fixture(autouse=True)
-def endless_slices(monkeypatch: pytest.MonkeyPatch) -> None:
+def instant_steps(monkeypatch: pytest.MonkeyPatch) -> None:
     """On a busy machine, the fair queue would split the batches that these tests count."""
-    monkeypatch.setattr(fair_queue, "SLICE", 60.0)
+    monkeypatch.setattr(fair_queue, "perf_counter", lambda: 0.0)
 
 
 class Servicer:

@@ -22,6 +22,9 @@ from typing import Any, TypeVar
 SLICE = 0.003
 """Seconds of queued steps in one iteration. Steps of clients without a backlog get as much again."""
 
+LONE_SLICE, LONE_AFTER = 0.015, 0.25
+"""The slice once only one client has run for this many seconds. Its writes then share fewer, larger commits."""
+
 PAUSE_SHARE = 1 / 8
 """A slice that overruns is followed by a pause of this share of its length, in which other calls can complete."""
 
@@ -73,7 +76,9 @@ class FairQueue:
         self.has_new_calls = False
         self._loop = asyncio.get_running_loop()
         self._numbers = count()
-        self._step_begun = 0.0
+        self._slice = SLICE
+        self._last_client = self.root
+        self._step_begun = self._client_changed_at = 0.0
         self._spent_directly = self._spent_queued = 0.0  # counted apart, so that neither kind starves the other
         self._is_scheduled = False
         self._pauses = 0
@@ -81,7 +86,7 @@ class FairQueue:
     @property
     def should_yield(self) -> bool:
         """Whether the running step has used a whole slice."""
-        return perf_counter() - self._step_begun >= SLICE
+        return perf_counter() - self._step_begun >= self._slice
 
     @types.coroutine
     def run(self, lane: Flow, work: Coroutine[Any, Any, T], *, is_stream: bool = False) -> Generator[Any, None, T]:
@@ -118,7 +123,7 @@ class FairQueue:
     def _admit_directly(self, client: Flow) -> bool:
         """Let a step skip the queue if there is time for it, and its client is not ahead of the others."""
         root = self.root
-        if client.waiting or self._spent_directly >= SLICE or client.used > root.clock + SLICE:
+        if client.waiting or self._spent_directly >= self._slice or client.used > root.clock + self._slice:
             return False
         if client.used < root.clock:
             client.used = root.clock
@@ -130,6 +135,9 @@ class FairQueue:
         client, seconds = lane.parent, perf_counter() - self._step_begun
         if not 0 <= seconds <= MAX_CHARGE:  # an application's tests may set the clock
             seconds = MAX_CHARGE if seconds > 0 else 0.0
+        if client is not self._last_client:
+            self._last_client, self._client_changed_at = client, self._step_begun
+        self._slice = LONE_SLICE if self._step_begun - self._client_changed_at > LONE_AFTER else SLICE
         client.seconds += seconds
         client.used += seconds
         if was_queued:
@@ -150,7 +158,7 @@ class FairQueue:
                 self._enqueue(lane, number, turn)
                 self._schedule_slice()
                 yield from turn
-                if self._spent_queued < SLICE:  # otherwise the steps before this one took longer than estimated
+                if self._spent_queued < self._slice:  # otherwise the steps before this one took longer than estimated
                     return
         finally:
             lane.parent.waiting -= 1
@@ -169,7 +177,7 @@ class FairQueue:
 
     def _start_slice(self) -> None:
         spent = max(self._spent_directly, self._spent_queued)
-        pause = spent * PAUSE_SHARE if spent > 2 * SLICE else 0.0
+        pause = spent * PAUSE_SHARE if spent > 2 * self._slice else 0.0
         if self.has_new_calls and self.root.backlog:
             pause = max(pause, ACCEPT_PAUSE)
         self._spent_directly = self._spent_queued = 0.0
@@ -180,7 +188,7 @@ class FairQueue:
             self._loop.call_later(pause, self._start_slice)
             return
         self._pauses, self._is_scheduled, planned = 0, False, 0.0
-        while self.root.backlog and planned < SLICE:
+        while self.root.backlog and planned < self._slice:
             planned += self._wake_step(self.root)
         if planned:
             self._schedule_slice()  # runs right after the woken steps

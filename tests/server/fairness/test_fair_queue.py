@@ -62,6 +62,24 @@ async def test_an_iteration_runs_two_slices_at_most_however_many_clients_call(be
         assert len(bench.steps) - before <= 8
 
 
+async def test_a_lone_client_gets_longer_slices_until_another_one_calls(bench):
+    async def count_largest_slice():
+        counts = []
+        for _ in range(20):
+            before = len(bench.steps)
+            await asyncio.sleep(0)
+            counts.append(len(bench.steps) - before)
+        return max(counts)
+
+    lane = Flow(bench.add_client())
+    for _ in range(2000):
+        bench.start(lane, "bulk", SLICE / 2)
+    await bench.measure_shares(2 * fair_queue.LONE_AFTER)
+    assert await count_largest_slice() >= 9
+    await bench.start(Flow(bench.add_client()), "other", 0)
+    assert await count_largest_slice() <= 3
+
+
 async def test_clients_get_equal_time_regardless_of_their_steps_calls_and_connections(bench):
     heavy, many, serial = (bench.add_client() for _ in range(3))
     lane = Flow(heavy)
