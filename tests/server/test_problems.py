@@ -28,6 +28,7 @@ async def node() -> Any:
 
 def told(node: Node, *lateness: float, clocks: Mapping[str, float] = MappingProxyType({})) -> list[str]:
     for seconds in lateness:
+        node.engine.record_loop_lag(seconds, node.running.driver.now())
         node.running.vitals.record_loop_lag(seconds)
     node.running.vitals.note_clocks(clocks)
     return list(list_problems(node.running))

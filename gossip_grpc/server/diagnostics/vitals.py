@@ -6,7 +6,6 @@ import asyncio
 import math
 import random
 import time
-from collections import deque
 from collections.abc import Callable, Mapping
 
 from gossip_grpc.core.model.records import Record
@@ -16,11 +15,11 @@ from gossip_grpc.runtime.logs import get_logger
 LAG_SAMPLE_INTERVAL = 2.0
 """Mean seconds between samples of event loop lag."""
 
-LAG_THRESHOLD = 0.1
-"""A sample counts as late if its lag exceeds this many seconds."""
+SLOW_SAMPLES = 4
+"""A node is reported as slow once its engine was overloaded at this many more samples than not, and until the reverse.
 
-LAG_WINDOW_SIZE, SLOW_ENTER_SAMPLES, SLOW_EXIT_SAMPLES = 15, 5, 1
-"""The window of samples, and the late ones at which a node becomes slow and recovers. A single pause does not count."""
+The engine's own verdict changes within seconds, which would fill the log.
+"""
 
 CLOCK_TOLERANCE = 1.0
 """Seconds of skew above which a clock counts as wrong. NTP keeps clocks within a fraction of this."""
@@ -54,7 +53,7 @@ class Vitals:
         driver: the driver of the node's engine.
 
     Attributes:
-        slow_by: the mean lag in seconds while the node is slow; otherwise 0.
+        slow_by: the lag in seconds while the node is slow; otherwise 0.
         clocks: for each neighbour, a lower bound on the seconds by which its clock is ahead (negative: behind).
         on_loop_lag: callbacks that receive each lag sample, in seconds.
         on_round_trip: callbacks that receive the round-trip time of each ping, in seconds.
@@ -66,7 +65,7 @@ class Vitals:
         self.on_loop_lag: list[Callable[[float], None]] = []
         self.on_round_trip: list[Callable[[float], None]] = []
         self._driver = driver
-        self._lag_samples: deque[float] = deque(maxlen=LAG_WINDOW_SIZE)
+        self._overloaded_samples = 0
         self._log = get_logger(node_id=driver.background.node_id)
 
     async def watch_loop_lag(self) -> None:
@@ -117,12 +116,12 @@ class Vitals:
         return {name: ahead for name, ahead in self.clocks.items() if name in names}
 
     def record_loop_lag(self, seconds: float) -> None:
-        """Record a lag sample, and log when the node becomes slow or recovers."""
-        self._lag_samples.append(seconds)
-        late = sum(each > LAG_THRESHOLD for each in self._lag_samples)
-        was_slow = self.slow_by > 0
-        is_slow = late > SLOW_EXIT_SAMPLES if was_slow else late >= SLOW_ENTER_SAMPLES
-        self.slow_by = sum(self._lag_samples) / len(self._lag_samples) if is_slow else 0.0
+        """Pass on a lag sample, and log when the node becomes slow or recovers."""
+        lag, was_slow = self._driver.engine.view.loop_lag, self.slow_by > 0
+        count = self._overloaded_samples + (1 if lag.is_overloaded else -1)
+        self._overloaded_samples = count = min(max(count, 0), SLOW_SAMPLES)
+        is_slow = count > 0 if was_slow else count == SLOW_SAMPLES
+        self.slow_by = (lag.seconds if lag.is_overloaded else self.slow_by) if is_slow else 0.0
         if is_slow and not was_slow:
             self._log.warning("this node is slow: it has too little CPU time", late=round(self.slow_by, 3))
         elif was_slow and not is_slow:
