@@ -32,6 +32,10 @@ def list_threads() -> dict[str, str]:
     return threads
 
 
+work_clock = time.perf_counter if sys.platform == "win32" else time.thread_time
+"""Times short pieces of work in seconds: the thread's CPU time, except on Windows, where that ticks every 16 ms."""
+
+
 def thread_busy_seconds() -> float:
     """Return the CPU time of this thread. On Linux, that includes the time for which it has waited for a CPU."""
     try:

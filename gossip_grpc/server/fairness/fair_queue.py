@@ -5,7 +5,7 @@ and so do heartbeats, timers and commits. Each iteration therefore runs only a `
 The client that has used the least time goes first, and within a client the *lane* that has: a lane holds the calls of
 one method on one connection. This is start-time fair queuing (Goyal, Vin and Cheng, 1996) on two levels.
 
-Steps are timed with `perf_counter`, because `thread_time` is a system call, and ticks only every 16 ms on Windows.
+Steps are timed in CPU time. Otherwise a node that is short of CPU would cut its batches small, and so need even more.
 This module does not depend on gRPC.
 """
 
@@ -16,8 +16,9 @@ import types
 from collections.abc import Coroutine, Generator
 from heapq import heappop, heappush
 from itertools import count
-from time import perf_counter
 from typing import Any, TypeVar
+
+from gossip_grpc.platforms.process_data import work_clock
 
 SLICE = 0.003
 """Seconds of queued steps in one iteration. Steps of clients without a backlog get as much again."""
@@ -86,7 +87,7 @@ class FairQueue:
     @property
     def should_yield(self) -> bool:
         """Whether the running step has used a whole slice."""
-        return perf_counter() - self._step_begun >= self._slice
+        return work_clock() - self._step_begun >= self._slice
 
     @types.coroutine
     def run(self, lane: Flow, work: Coroutine[Any, Any, T], *, is_stream: bool = False) -> Generator[Any, None, T]:
@@ -103,7 +104,7 @@ class FairQueue:
                     yield from self._wait_for_turn(lane, next(self._numbers) if is_stream else number)
                 except BaseException as interruption:  # noqa: BLE001  `work` raises it
                     error = interruption
-            self._step_begun = perf_counter()
+            self._step_begun = work_clock()
             try:
                 awaited = work.send(None) if error is None else work.throw(error)
             except StopIteration as end:
@@ -132,9 +133,7 @@ class FairQueue:
         return True
 
     def _charge_step(self, lane: Flow, was_queued: bool) -> None:
-        client, seconds = lane.parent, perf_counter() - self._step_begun
-        if not 0 <= seconds <= MAX_CHARGE:  # an application's tests may set the clock
-            seconds = MAX_CHARGE if seconds > 0 else 0.0
+        client, seconds = lane.parent, min(max(work_clock() - self._step_begun, 0.0), MAX_CHARGE)
         if client is not self._last_client:
             self._last_client, self._client_changed_at = client, self._step_begun
         self._slice = LONE_SLICE if self._step_begun - self._client_changed_at > LONE_AFTER else SLICE

@@ -46,7 +46,7 @@ class Bench:
 @pytest.fixture
 async def bench(monkeypatch):
     bench = Bench()
-    monkeypatch.setattr(fair_queue, "perf_counter", lambda: bench.now)
+    monkeypatch.setattr(fair_queue, "work_clock", lambda: bench.now)
     yield bench
     for task in bench.tasks:
         task.cancel()
