@@ -1,7 +1,6 @@
 """Combines a watcher's responses into one message, because a message costs far more CPU than a response in it.
 
-A lone change is sent immediately. If many clients watch the same prefix, each then pauses for several times as long as
-the fan-out takes. Otherwise a burst of writes would keep the node busy with tiny batches, and slow the writer.
+A lone change is sent immediately. If many clients watch the same prefix, each then pauses (`fan_out_pause`).
 """
 
 from __future__ import annotations
@@ -10,13 +9,15 @@ import asyncio
 from collections.abc import Callable, Iterable
 from typing import Any
 
+from gossip_grpc.watch.wakeups import fan_out_pause
+
 MAX_BATCH_MESSAGE_BYTES = 1 << 20
 """The responses of a larger batch are sent one by one, since the last may be as large as a client accepts."""
 
 MAX_SHARED_BATCHES, MAX_SHARED_BATCH_BYTES = 8, 64 << 10
 
-UNPACED_WATCHERS, PAUSE_PER_WATCHER, MAX_PAUSE = 32, 0.001, 0.4
-"""The watchers of a prefix that need no pause, the seconds for each further one, and the longest pause."""
+MAX_BATCH_PAUSE = 0.4
+"""The longest pause between two batches, in seconds."""
 
 
 class BatchCache:
@@ -58,8 +59,8 @@ class ResponseBatcher:
         """Return the messages for some responses. A watcher that has no backlog after them starts a pause."""
         batch = list(responses)
         if batch and is_caught_up:
-            pause = max((self._count_watchers() - UNPACED_WATCHERS) * PAUSE_PER_WATCHER, self._min_pause)
-            self._paused_until = asyncio.get_running_loop().time() + min(pause, MAX_PAUSE)
+            pause = fan_out_pause(self._count_watchers(), self._min_pause, MAX_BATCH_PAUSE)
+            self._paused_until = asyncio.get_running_loop().time() + pause
         return self._cache.get_or_build(batch) if len(batch) > 1 else batch
 
     def take_pause(self, now: float) -> float:

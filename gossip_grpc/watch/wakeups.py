@@ -1,4 +1,4 @@
-"""Wakes many watchers without stalling the event loop."""
+"""Wakes many watchers without stalling the event loop, and paces repeated fan-outs."""
 
 from __future__ import annotations
 
@@ -6,7 +6,22 @@ import asyncio
 from collections import deque
 
 MAX_WAKEUPS_PER_STEP = 16
-"""Watchers that are woken in one iteration of the event loop. They take about 1 ms together."""
+"""Watchers that are woken in one iteration of the event loop. They take about 1 ms together.
+
+The fair queue cannot do this: it does not see embedded watchers, and each woken watcher would first have to queue.
+"""
+
+UNPACED_WATCHERS, PAUSE_PER_WATCHER = 32, 0.001
+"""The watchers that need no pause after a fan-out, and the seconds for each further one."""
+
+
+def fan_out_pause(watchers: int, shortest: float, longest: float) -> float:
+    """Return the seconds for which further changes are collected after one has been sent to many watchers.
+
+    That is several times as long as the fan-out takes. Otherwise a burst of writes would keep the node busy with tiny
+    messages, and slow the writer.
+    """
+    return min(max((watchers - UNPACED_WATCHERS) * PAUSE_PER_WATCHER, shortest), longest)
 
 
 class PrefixWaits:

@@ -24,11 +24,10 @@ from gossip_grpc.gen.gossip.v1.discovery_pb2 import (
     Instance,
 )
 from gossip_grpc.server.running_node import RunningNode
-from gossip_grpc.watch.wakeups import Wakeups
+from gossip_grpc.watch.wakeups import Wakeups, fan_out_pause
 
 MIN_PAUSE, MAX_PAUSE = 0.05, 0.75
-PAUSE_PER_INSTANCE, PAUSE_PER_WATCHER = 0.0005, 0.0007
-"""Seconds between two updates of a list. All watchers of the node count, because many lists may change at once."""
+"""Seconds between two updates of a list."""
 
 MOVE_DELAY_PER_WATCHER, MAX_MOVE_DELAY = 0.003, 5.0
 """Seconds for which a changed `node_id` is held back, for each watcher of the whole node and at most."""
@@ -148,8 +147,9 @@ class _SharedList:
                         await log.waits.wait(RegisterUpdate, self._prefix)
             self._announced = self._version
             self.wakeups.wake_all()
-            cost = len(self._version.instances) * PAUSE_PER_INSTANCE + self._node.watchers.count * PAUSE_PER_WATCHER
-            await asyncio.sleep(min(MIN_PAUSE + cost, MAX_PAUSE))
+            # All watchers of the node count, because many lists may change at once. An instance costs half as much.
+            cost = self._node.watchers.count + len(self._version.instances) // 2
+            await asyncio.sleep(fan_out_pause(cost, MIN_PAUSE, MAX_PAUSE))
 
 
 class ServiceWatches:

@@ -80,3 +80,14 @@ async def test_a_busy_event_loop_is_saturation_only_with_many_watchers(monkeypat
         await asyncio.gather(*(call.read() for call in calls))
         await until(lambda: monitor.take_sample() or monitor.problems)
         assert "Add nodes" in monitor.problems["cpu"]
+
+
+async def test_heartbeats_become_rarer_with_many_clients_and_announce_that(monkeypatch, node):
+    monkeypatch.setattr(heartbeats, "MIN_HEARTBEAT_INTERVAL", 0.01)
+    monkeypatch.setattr(heartbeats, "HEARTBEATS_PER_SECOND", 1)
+    async with connect(node) as stubs:
+        calls = [watch_node(stubs) for _ in range(4)]
+        await asyncio.gather(*(call.read() for call in calls))
+        longest = heartbeats.MAX_HEARTBEAT_INTERVAL + heartbeats.MAX_TOLERATED_DELAY
+        response = await read_until(calls[0], lambda response: response.timeout.ToMilliseconds() == 1000 * longest)
+        assert response.clients == 4
