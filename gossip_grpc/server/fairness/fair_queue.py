@@ -24,7 +24,9 @@ SLICE = 0.003
 """Seconds of queued steps in one iteration. Steps of clients without a backlog get as much again."""
 
 LONE_SLICE, LONE_AFTER = 0.015, 0.25
-"""The slice once only one client has run for this many seconds. Its writes then share fewer, larger commits."""
+"""The slice of a client if no other one has made a call in this many seconds of work. Its writes then share fewer,
+larger commits. Streams do not count as calls, because each of their messages needs only one iteration.
+"""
 
 PAUSE_SHARE = 1 / 8
 """A slice that overruns is followed by a pause of this share of its length, in which other calls can complete."""
@@ -78,8 +80,8 @@ class FairQueue:
         self._loop = asyncio.get_running_loop()
         self._numbers = count()
         self._slice = SLICE
-        self._last_client = self.root
-        self._step_begun = self._client_changed_at = 0.0
+        self._last_caller = self.root
+        self._step_begun = self._called_at = self._other_called_at = 0.0
         self._spent_directly = self._spent_queued = 0.0  # counted apart, so that neither kind starves the other
         self._is_scheduled = False
         self._pauses = 0
@@ -111,7 +113,7 @@ class FairQueue:
                 return end.value  # type: ignore[no-any-return]
             finally:
                 error = None  # its traceback refers to this frame
-                self._charge_step(lane, is_queued)
+                self._charge_step(lane, was_queued=is_queued, is_stream=is_stream)
             try:
                 yield awaited
             except GeneratorExit:
@@ -132,11 +134,12 @@ class FairQueue:
             root.clock = client.used  # time that no other client wanted is not held against this one
         return True
 
-    def _charge_step(self, lane: Flow, was_queued: bool) -> None:
+    def _charge_step(self, lane: Flow, *, was_queued: bool, is_stream: bool) -> None:
         client, seconds = lane.parent, min(max(work_clock() - self._step_begun, 0.0), MAX_CHARGE)
-        if client is not self._last_client:
-            self._last_client, self._client_changed_at = client, self._step_begun
-        self._slice = LONE_SLICE if self._step_begun - self._client_changed_at > LONE_AFTER else SLICE
+        contended_at = self._other_called_at if client is self._last_caller else self._called_at
+        self._slice = LONE_SLICE if self._step_begun - contended_at > LONE_AFTER else SLICE
+        if not is_stream:
+            self._last_caller, self._called_at, self._other_called_at = client, self._step_begun, contended_at
         client.seconds += seconds
         client.used += seconds
         if was_queued:

@@ -150,6 +150,7 @@ async def test_the_saturation_warning_names_the_busiest_client_once_others_are_a
     assert "shop@pod-7" not in node.running.metrics()
 
 
+@pytest.mark.long
 async def test_the_command_and_top_show_the_clients_of_the_whole_cluster():
     async with cluster(2) as (a, b):
         await call(b, named("shop@pod-7"))

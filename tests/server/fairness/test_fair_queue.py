@@ -72,11 +72,14 @@ async def test_a_lone_client_gets_longer_slices_until_another_one_calls(bench):
         return max(counts)
 
     lane = Flow(bench.add_client())
-    for _ in range(2000):
+    for _ in range(1200):
         bench.start(lane, "bulk", SLICE / 2)
     await bench.measure_shares(2 * fair_queue.LONE_AFTER)
     assert await count_largest_slice() >= 9
+    await bench.start(Flow(bench.add_client()), "heartbeat", 0, is_stream=True)
+    assert await count_largest_slice() >= 9
     await bench.start(Flow(bench.add_client()), "other", 0)
+    await bench.measure_shares(fair_queue.LONE_SLICE)
     assert await count_largest_slice() <= 3
 
 
