@@ -19,7 +19,7 @@ from gossip_grpc.errors import RemoteError, UnreadableDigestError
 from gossip_grpc.gen.gossip.v1 import common_pb2, peer_pb2
 from gossip_grpc.wire.common import decode_origin, encode_origin, malformed_error
 from gossip_grpc.wire.links import MAX_DOTS, decode_dots, encode_dots
-from gossip_grpc.wire.records import batch_records, decode_records, split_by_slot
+from gossip_grpc.wire.records import ChunkBytes, batch_records, decode_records, split_by_slot
 
 MAX_MESSAGE_BYTES = 4 << 20
 """The largest message sent or accepted."""
@@ -29,6 +29,9 @@ MAX_ORIGINS_PER_CHUNK = 1_000
 
 _SELECTED_RECORDS = 4_000
 """The records that `Delta.select_needed` examines in one step."""
+
+_JOIN_VALUES_PER_RECORD = 16
+"""The plain values that count as one record in a chunk for an empty node, which has no clients to delay."""
 
 MAX_RANGES = 20_000
 """The most ranges in a digest. Beyond that it understates its coverage and omits the context, which causes resends."""
@@ -218,7 +221,7 @@ def _read_ranges(parts: Iterable[common_pb2.SequenceRange], last: int, path: str
     return tuple(ranges)
 
 
-def encode_delta(delta: Delta, chunk_bytes: int) -> Iterator[peer_pb2.Delta]:
+def encode_delta(delta: Delta, chunk_bytes: ChunkBytes) -> Iterator[peer_pb2.Delta]:
     """Encode a complete delta in chunks of about `chunk_bytes`. There is at least one, and the first has the header."""
     base, snapshot = delta.base, delta.snapshot
     # Origins for which the snapshot equals the base can be omitted: the receiver fills them in from its digest.
@@ -257,15 +260,16 @@ def encode_delta(delta: Delta, chunk_bytes: int) -> Iterator[peer_pb2.Delta]:
     yield last
 
 
-def _encode_chunks(delta: Delta, chunk_bytes: int) -> Iterator[peer_pb2.Delta]:
+def _encode_chunks(delta: Delta, chunk_bytes: ChunkBytes) -> Iterator[peer_pb2.Delta]:
     """Encode a delta's current records, and then its superseded ones."""
+    values_per_record = _JOIN_VALUES_PER_RECORD if delta.base.coverage.is_empty else 1
     for begin in range(0, len(delta.records), _SELECTED_RECORDS):
         records = delta.records[begin : begin + _SELECTED_RECORDS]
         if delta.select_needed is not None:
             records = delta.select_needed(records)
         if not records:
             yield peer_pb2.Delta()  # the sender serves other calls only between chunks
-        for chunk, batch in batch_records(records, chunk_bytes):
+        for chunk, batch in batch_records(records, chunk_bytes, values_per_record):
             _add_times(chunk, batch, delta)
             yield chunk
     for layer in split_by_slot(delta.superseded):

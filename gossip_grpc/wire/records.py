@@ -77,6 +77,9 @@ RECORD_OVERHEAD = 48
 COLUMN_OVERHEAD = 28
 """An upper bound on a plain value's bytes in columns, besides key and content."""
 
+ChunkBytes: TypeAlias = int | Callable[[], int]
+"""The bytes at which a chunk is full, or a function that returns them for the next chunk."""
+
 _REGISTER = Kind.REGISTER  # avoids a slow enum lookup; see core/model/records.py
 
 _SUPERSEDED_LISTS = ("columns", "registers", "set_elements", "leases")
@@ -88,13 +91,19 @@ def encode_records(records: Iterable[Record], chunk_bytes: int) -> Iterator[peer
     return (chunk for chunk, _ in batch_records(records, chunk_bytes))
 
 
-def batch_records(records: Iterable[Record], chunk_bytes: int) -> Iterator[tuple[peer_pb2.Delta, list[Record]]]:
-    """Like `encode_records`, but also yield each chunk's records that are not plain values."""
-    chunk = _ChunkBuilder()
+def batch_records(
+    records: Iterable[Record], chunk_bytes: ChunkBytes, values_per_record: int = 1
+) -> Iterator[tuple[peer_pb2.Delta, list[Record]]]:
+    """Like `encode_records`, but also yield each chunk's records that are not plain values.
+
+    `values_per_record` plain values count as one record towards `MAX_CHUNK_RECORDS`.
+    """
+    next_size = chunk_bytes if callable(chunk_bytes) else lambda: chunk_bytes
+    chunk, max_bytes = _ChunkBuilder(values_per_record), next_size()
     for record in records:
-        if chunk.add(record) >= chunk_bytes or chunk.count >= MAX_CHUNK_RECORDS:
+        if chunk.add(record) >= max_bytes or chunk.count >= MAX_CHUNK_RECORDS:
             yield chunk.build(), chunk.listed
-            chunk = _ChunkBuilder()
+            chunk, max_bytes = _ChunkBuilder(values_per_record), next_size()
     if chunk.count:
         yield chunk.build(), chunk.listed
 
@@ -150,10 +159,11 @@ def decode_records(message: peer_pb2.Delta, path: str) -> list[Record]:
 class _ChunkBuilder:
     """Builds one chunk: its origin table and its records. Do not add records after `build`."""
 
-    __slots__ = ("_data", "_message", "_table", "_texts", "count", "listed", "size")
+    __slots__ = ("_data", "_message", "_table", "_texts", "_value_weight", "count", "listed", "size")
 
-    def __init__(self) -> None:
-        self.count = 0  # weighted by the time to merge
+    def __init__(self, values_per_record: int = 1) -> None:
+        self.count = 0.0  # weighted by the time to merge
+        self._value_weight = 1 / values_per_record
         self.listed: list[Record] = []  # the records that are not in columns
         self._message = peer_pb2.Delta()
         self.size = 0  # estimated, in bytes
@@ -165,13 +175,13 @@ class _ChunkBuilder:
         """Add a record; returns the chunk's size so far, estimated in bytes."""
         key, content = record.slot, record.content
         if type(content) is str:
-            self.count += 1
+            self.count += self._value_weight
             self._texts.append(record)
             is_ascii = key.isascii() and content.isascii()
             self.size += (len(key) + len(content) if is_ascii else _size_of(key) + _size_of(content)) + COLUMN_OVERHEAD
             return self.size
         if type(content) is bytes:
-            self.count += 1
+            self.count += self._value_weight
             self._data.append(record)
             self.size += _size_of(key) + len(content) + COLUMN_OVERHEAD
             return self.size
