@@ -23,8 +23,8 @@ from gossip_grpc.core.replica.slots import SlotTable
 MAX_UNPACED_GAPS = 1_000
 """The gaps in a coverage up to which every change is exported immediately."""
 
-EXPORT_DELAY_PER_GAP, MAX_EXPORT_DELAY = 1e-5, 3.0
-"""Seconds between exports for each further gap, which is 20 times the cost of storing it, and the cap on the total."""
+EXPORT_DELAY_PER_GAP = 1e-5
+"""Seconds between exports for each further gap, which is 20 times the cost of storing it."""
 
 _new_tuple = tuple.__new__  # twice as fast as the constructor of a named tuple
 
@@ -50,8 +50,8 @@ class StoreState(Protocol):
 class ExportPacer:
     """Spaces out the exports of a joining node.
 
-    Each export lists all gaps in the coverage, and those accumulate until a delta ends. An export after each chunk
-    would therefore take quadratic time.
+    Each export lists all gaps in the coverage, and those accumulate until a delta ends. Exports at any fixed
+    interval would therefore take quadratic time, so the interval grows with the gaps.
     """
 
     def __init__(self, store: StoreState) -> None:
@@ -63,7 +63,7 @@ class ExportPacer:
         """Return whether an export is due, and if so begin the wait for the next. Only data from peers can wait."""
         store = self._store
         own_state = (store.origin, store.coverage.sequence(store.origin), store.voters)
-        delay = min((store.coverage.gap_count - MAX_UNPACED_GAPS) * EXPORT_DELAY_PER_GAP, MAX_EXPORT_DELAY)
+        delay = (store.coverage.gap_count - MAX_UNPACED_GAPS) * EXPORT_DELAY_PER_GAP
         if own_state == self._exported and now < self._exported_at + delay:
             return False
         self._exported, self._exported_at = own_state, now

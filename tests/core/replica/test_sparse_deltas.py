@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from types import SimpleNamespace
 from unittest.mock import patch
 
 from hypothesis import example, given
@@ -10,7 +11,7 @@ from hypothesis import strategies as st
 from gossip_grpc.core.model import version_vector
 from gossip_grpc.core.model.records import Kind, Origin, Record
 from gossip_grpc.core.model.version_vector import Coverage
-from gossip_grpc.core.replica.disk_export import MAX_EXPORT_DELAY, MAX_UNPACED_GAPS, ExportPacer
+from gossip_grpc.core.replica.disk_export import MAX_UNPACED_GAPS, ExportPacer
 from gossip_grpc.core.replica.store import Store
 
 HERE, WRITER = Origin("here", 1), Origin("writer", 1)
@@ -59,9 +60,21 @@ def test_only_data_from_peers_waits_for_the_disk_and_only_while_there_are_many_g
     pacer = ExportPacer(store)
     assert [pacer.try_export(0.0), pacer.try_export(0.0)] == [True, True]
     store.merge(map(value, range(2, 3 * MAX_UNPACED_GAPS, 2)), 0.0)
-    now = MAX_EXPORT_DELAY
+    now = 1.0
     assert [pacer.try_export(0.0), pacer.try_export(now), pacer.try_export(now)] == [False, True, False]
     store.write(Kind.REGISTER, "own", "v", now)
     assert [pacer.try_export(now), pacer.try_export(now)] == [True, False]
     store.coverage.add_range(WRITER, 1, 3 * MAX_UNPACED_GAPS)
     assert pacer.try_export(now)
+
+
+def test_the_gaps_that_a_join_writes_to_disk_grow_in_proportion_to_its_records() -> None:
+    def count_exported_gaps(records: int) -> int:
+        coverage = SimpleNamespace(gap_count=0, sequence=lambda _: 0)
+        pacer, total = ExportPacer(SimpleNamespace(origin=HERE, coverage=coverage, voters=())), 0
+        for merged in range(0, records, 250):
+            coverage.gap_count = merged
+            total += merged * pacer.try_export(merged * 50e-6)
+        return total
+
+    assert count_exported_gaps(2_000_000) < 12 * count_exported_gaps(200_000)
