@@ -8,13 +8,13 @@ from __future__ import annotations
 
 import sqlite3
 from collections import defaultdict
-from collections.abc import Callable, Iterable, Mapping, Sequence
+from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from functools import lru_cache, partial
 from itertools import chain, islice
 from typing import Any
 
 from gossip_grpc.core.model.changes import Area, StoredRecord
-from gossip_grpc.core.model.records import PLAIN_TYPES, Kind, Origin, Record
+from gossip_grpc.core.model.records import PLAIN_TYPES, Kind, Lease, Origin, Record
 from gossip_grpc.storage import schema
 from gossip_grpc.storage.schema import ClockOffsets, OriginTable, Row
 
@@ -35,6 +35,17 @@ _IS_PLAIN_VALUE = (
     "AND sequence > 0 AND clock > 0"  # numbers that need no `schema.unpack`
 )
 _SELECT_PLAIN_VALUES = f"SELECT key, sequence, clock, value FROM records WHERE origin = ? AND {_IS_PLAIN_VALUE}"  # noqa: S608  constants
+_IS_EXPIRING_VALUE = (
+    f"kind = {Kind.REGISTER:d} AND area = {schema.IN_SLOT} AND sequence > 0 AND clock > 0 AND ephemeral IS 0 "
+    "AND since IS NULL AND aging_since IS NULL AND expires_at IS NOT NULL AND lifetime IS NOT NULL "
+    "AND timer_end IS NOT NULL AND window_length IS NULL"
+)
+_SELECT_EXPIRING_VALUES = (
+    "SELECT key, sequence, clock, value, expires_at, lifetime, timer_end FROM records "  # noqa: S608  constants
+    f"WHERE origin = ? AND {_IS_EXPIRING_VALUE}"
+)
+
+_new_tuple = tuple.__new__  # twice as fast as the constructor of a named tuple
 
 
 def read_all(
@@ -47,12 +58,27 @@ def read_all(
     """
     register = Kind.REGISTER
     values: list[Record] = []
+    stored: list[StoredRecord] = []
     (origin_id,) = connection.execute("SELECT min(origin) FROM records").fetchone()
     while origin_id is not None:
         origin, rows = origins.origin_of(origin_id), connection.execute(_SELECT_PLAIN_VALUES, (origin_id,))
         values += (Record(register, key, origin, sequence, clock, value) for key, sequence, clock, value in rows)
+        stored += _decode_expiring_values(origin, connection.execute(_SELECT_EXPIRING_VALUES, (origin_id,)), offsets)
         (origin_id,) = connection.execute("SELECT min(origin) FROM records WHERE origin > ?", (origin_id,)).fetchone()
-    return values, list(schema.read_records(connection, origins, offsets, f"WHERE NOT ({_IS_PLAIN_VALUE})"))
+    stored += schema.read_records(
+        connection, origins, offsets, f"WHERE NOT ({_IS_PLAIN_VALUE} OR {_IS_EXPIRING_VALUE})"
+    )
+    return values, stored
+
+
+def _decode_expiring_values(origin: Origin, rows: Iterable[Row], offsets: ClockOffsets) -> Iterator[StoredRecord]:
+    """Like `schema.decode_row`, for the columns of `_SELECT_EXPIRING_VALUES`."""
+    register, in_slot, running = Kind.REGISTER, Area.SLOT, offsets.running
+    lifetimes: dict[int, int] = {}  # most keys share a few, and each integer takes 32 bytes
+    for key, sequence, clock, value, expires_at, lifetime, timer_end in rows:
+        lease = _new_tuple(Lease, (value, expires_at, False, lifetimes.setdefault(lifetime, lifetime)))
+        record = Record(register, key, origin, sequence, clock, lease)
+        yield _new_tuple(StoredRecord, (record, in_slot, None, timer_end - running))
 
 
 def insert_records(

@@ -223,6 +223,34 @@ async def test_a_store_is_restored_completely(tmp_path: Path) -> None:
         assert two.store.write(Kind.REGISTER, "w", "1", 5).sequence == store.coverage.sequence(store.origin) + 1
 
 
+@pytest.mark.parametrize("downtime", [0.0, 25.0, -25.0])
+async def test_keys_with_a_ttl_expire_after_a_restart_as_they_would_have(tmp_path: Path, downtime: float) -> None:
+    def observe(store: Store, now: float) -> tuple[object, ...]:
+        store.now = now
+        while store.expire(now):
+            pass
+        return list(store.registers.keys.after()), store.live_count, store.usage.by_type(), store.leases.deadline()
+
+    async with followed(tmp_path / "d") as one:
+        before = one.store
+        before.wall_offset = OFFSET
+        for number in range(300):
+            ttl = 10_000 * (1 + number * 7 % 5)
+            content = Lease("é" * number if number % 2 else b"v", int(1000 * OFFSET) + ttl, False, ttl)
+            before.write(Kind.REGISTER, f"k{number * 11 % 300}", content if number % 9 else "plain", 0)
+        await one.save()
+    storage = Storage(tmp_path / "d", "c", "a")
+    origin, clock, kept, known, *_, values = storage.open(1, OFFSET + downtime, 0.0)
+    await storage.close()
+    after = Store.load(origin, clock, kept, known, 0.0, OFFSET + downtime, values)
+    assert after.delta(Digest()).records == before.delta(Digest()).records
+    before.wall_offset = OFFSET + downtime
+    assert observe(after, 0.0) == observe(before, 0.0)
+    before.wall_offset = after.wall_offset = OFFSET  # a corrected clock shows the keys again
+    for now in (1.0, 10.0, 35.0, 50.0):
+        assert observe(after, now) == observe(before, now)
+
+
 @given(st.data())
 def test_many_changes_add_up_to_the_store(data: st.DataObject) -> None:
     """However the changes are batched, the disk matches the store."""

@@ -135,6 +135,21 @@ class Leases:
             self._end_grace(record, now)
         return state is _SHOWN
 
+    def add_expiring(self, records: list[Record], now: float) -> list[str]:
+        """Like `add_lease`, for many keys that have a timer and are not node-bound. Returns the visible keys."""
+        wall_offset, visible = self.wall_offset, []
+        for record in records:
+            key, end = record.slot, record.content.expires_at
+            if end / 1000 - wall_offset <= now:
+                self._states[key] = _OVERDUE
+                self._latest_expiry = max(self._latest_expiry, end)
+            else:
+                self._states[key] = _SHOWN
+                self._number += 1
+                heappush(self._expiry_heap, (end, self._number, key))
+                visible.append(key)
+        return visible
+
     def remove_lease(self, record: Record) -> bool:
         """Remove a lease that has left its slot. Returns whether it was visible."""
         slot, node_id = record.slot, record.origin.node_id

@@ -126,6 +126,11 @@ class LWWRegisters:
         self._records.update(values)
         self.keys.update(values)
 
+    def insert_expiring(self, records: list[Record], now: float) -> None:
+        """Insert values with a TTL for keys that have no record yet; see `Leases.add_expiring`."""
+        self._records.update({record.slot: record for record in records})
+        self.keys.update(self._leases.add_expiring(records, now))
+
     def _if_visible(self, record: Record | None) -> Record | None:
         """Return the record if clients can see it, else None."""
         if record is None or record.content is None:

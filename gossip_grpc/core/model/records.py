@@ -462,9 +462,8 @@ def value_bytes_of(kind: Kind, slot: Any, content: Any) -> int:
     return len(value) if type(value) is bytes or value.isascii() else 4 * len(value)
 
 
-def bytes_of_values(records: Iterable[Record]) -> int:
-    """Return the sum of `value_bytes_of` for plain register values, without the cost of a call for each."""
-    values = [record.content for record in records]
+def bytes_of_values(values: Iterable[Value]) -> int:
+    """Return the sum of `value_bytes_of` for the values of registers, without the cost of a call for each."""
     return sum([len(value) if type(value) is bytes or value.isascii() else 4 * len(value) for value in values])
 
 

@@ -10,7 +10,7 @@ while its node is down.
 
 from __future__ import annotations
 
-from collections.abc import Iterator
+from collections.abc import Iterable, Iterator
 from math import inf
 from typing import Any, Generic, TypeVar
 
@@ -40,6 +40,11 @@ class TimeQueue(Generic[T]):
         self._entries.add((time, item))
         if self._first is not None and time < self._first:
             self._first = time
+
+    def add_all(self, entries: Iterable[tuple[float, T]]) -> None:
+        """Add many items that are not in the queue, each after its time."""
+        self._entries.update(entries)
+        self._first = None
 
     def remove(self, time: float, item: T) -> None:
         """Remove an item that was added with this time."""
@@ -74,6 +79,12 @@ class Timers:
         if dot not in self._running:
             self._running[dot] = (end, record)
             self._queue.add(end, dot)
+
+    def start_all(self, records: list[Record], ends: list[float]) -> None:
+        """Start the timers of records that have none yet."""
+        dots = [record.dot for record in records]
+        self._running.update(zip(dots, zip(ends, records, strict=True), strict=True))
+        self._queue.add_all(zip(ends, dots, strict=True))
 
     def cancel(self, record: Record) -> None:
         """Stop a record's timer, if it has one."""

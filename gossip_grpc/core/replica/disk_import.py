@@ -5,9 +5,11 @@ Rows may come in any order. Records depend on each other, so they are inserted i
 
 from __future__ import annotations
 
+from collections import defaultdict
 from collections.abc import Callable, Iterable, Mapping
 from itertools import groupby
 from operator import attrgetter
+from typing import cast
 
 from gossip_grpc.core.crdt.counter.share_batches import (
     is_window_share,
@@ -15,7 +17,8 @@ from gossip_grpc.core.crdt.counter.share_batches import (
 from gossip_grpc.core.crdt.leases import lease_of
 from gossip_grpc.core.crdt.lww_register import is_plain
 from gossip_grpc.core.model.changes import Area, OriginState, StoredRecord
-from gossip_grpc.core.model.records import Dot, Kind, Origin, Record
+from gossip_grpc.core.model.limits import RESERVED_PREFIX
+from gossip_grpc.core.model.records import Dot, Kind, Lease, Origin, Record
 from gossip_grpc.core.model.tombstones import SupersededRecords
 from gossip_grpc.core.model.version_vector import Coverage
 
@@ -31,6 +34,18 @@ def restore_coverage(origins: Mapping[Origin, OriginState]) -> Coverage:
         {origin: state.sequence for origin, state in origins.items() if state.sequence},
         {origin: list(state.above) for origin, state in origins.items() if state.above},
         {origin: list(state.lost) for origin, state in origins.items() if state.lost},
+    )
+
+
+def _is_expiring_value(record: Record) -> bool:
+    """Whether a record is an application's key whose state depends only on its TTL, and not on any member."""
+    lease = record.content
+    return (
+        type(lease) is Lease
+        and lease.lifetime > 0
+        and lease.expires_at > 0
+        and not lease.node_bound
+        and not record.slot.startswith(RESERVED_PREFIX)
     )
 
 
@@ -52,14 +67,19 @@ class DiskImport:
         self.time_left: dict[Dot, float] = {}
         self._now = now
         self._plain_values = {origin: list(records) for origin, records in groupby(plain_values, attrgetter("origin"))}
+        self._expiring_values: dict[Origin, list[StoredRecord]] = defaultdict(list)
         self._leases: list[StoredRecord] = []
         self._others: list[StoredRecord] = []
         self._retention_starts: list[tuple[Record, float]] = []
         self.replaced_shares: list[Record] = []
         shares: dict[object, Record] = {}
+        in_slot = Area.SLOT
         for entry in stored:
             record, area, since, timer_end = entry
             if timer_end is not None:
+                if area is in_slot and since is None and _is_expiring_value(record):
+                    self._expiring_values[record.origin].append(entry)
+                    continue
                 self.time_left[record.dot] = timer_end - now
             if since is not None:
                 self._retention_starts.append((record, since))
@@ -82,6 +102,7 @@ class DiskImport:
         *,
         insert: Callable[[Record], None],
         insert_bulk: Callable[[Origin, dict[str, Record]], object],
+        insert_expiring: Callable[[list[Record], list[float]], None],
         insert_ended_lease: Callable[[Record], None],
     ) -> list[Record]:
         """Insert all records into an empty store. Returns the leases that have ended since they were stored.
@@ -90,6 +111,7 @@ class DiskImport:
             superseded: the store's superseded records and tombstones.
             insert: puts a record into its slot.
             insert_bulk: puts one origin's plain values, in sequence order, into their slots.
+            insert_expiring: does the same for values with a TTL, given the ends of their timers.
             insert_ended_lease: puts a lease into its slot as ended, whatever the wall clock says.
         """
         tombstones = superseded.tombstones
@@ -104,6 +126,9 @@ class DiskImport:
             records.sort(key=_sequence)
             for first in range(0, len(records), LOAD_BATCH_SIZE):
                 insert_bulk(origin, {record.slot: record for record in records[first : first + LOAD_BATCH_SIZE]})
+        for entries in self._expiring_values.values():
+            entries.sort(key=attrgetter("record.sequence"))
+            insert_expiring([entry[0] for entry in entries], cast("list[float]", [entry[3] for entry in entries]))
         for record, _, since, _ in self._leases:  # after the member records, which node-bound leases depend on
             if since is not None and record.kind is Kind.REGISTER and not lease_of(record).lifetime:
                 # It has no timer, so if the wall clock is behind, only the disk knows that it ended.

@@ -2,7 +2,7 @@
 
 1. **Validate.** inbound.py checks a whole chunk before any of it is merged.
 2. **Merge.** `Merger.merge` skips the dots that are already covered, and `Merger.apply_record` keeps the record with
-   the higher rank (`wins` in crdt/records.py). A local write enters here.
+   the higher rank (`wins` in model/records.py). A local write enters here.
 3. **Index.** `SlotTable.replace` puts the winner into its slot, and updates the origin log and the fingerprint.
 4. **Notify.** The index of the data type derives the new value, and appends it to the change log for watchers.
 """

@@ -34,6 +34,7 @@ from gossip_grpc.core.model.records import (
     Record,
     ShareBatch,
     Window,
+    bytes_of_values,
     fingerprint,
     fingerprint_of_registers,
     lifetime_of,
@@ -195,10 +196,20 @@ class SlotTable:
         records = list(values.values())
         self.logs.extend(records)
         self._live += len(records)
-        self.usage.count_plain_values(records)
+        self.usage.count_keys(len(records), bytes_of_values([record.content for record in records]))
         self._fingerprint += fingerprint_of_registers(origin, records)
         self.changes.extend(records)
         return records
+
+    def insert_expiring(self, records: list[Record], timer_ends: list[float]) -> None:
+        """Like `insert_bulk`, for stored values that have a TTL and are not bound to a node."""
+        now = self._now()
+        self.registers.insert_expiring(records, now)
+        self.logs.extend(records)
+        self._live += len(records)
+        self.usage.count_keys(len(records), bytes_of_values([record.content.value for record in records]))
+        limits = [now + record.content.lifetime / 1000 for record in records]
+        self.timers.start_all(records, list(map(min, timer_ends, limits)))
 
     def insert_ended_lease(self, record: Record) -> None:
         """Insert a stored lease as ended, whatever the wall clock says."""

@@ -428,6 +428,7 @@ class Store:
             store._superseded,
             insert=lambda record: store._slots.replace(None, record, record, now),
             insert_bulk=store._slots.insert_bulk,
+            insert_expiring=store._slots.insert_expiring,
             insert_ended_lease=store._slots.insert_ended_lease,
         )
         for share in disk.window_shares:

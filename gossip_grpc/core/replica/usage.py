@@ -13,7 +13,6 @@ from gossip_grpc.core.model.records import (
     Kind,
     Record,
     Window,
-    bytes_of_values,
     value_bytes_of,
 )
 
@@ -89,10 +88,10 @@ class Usage:
         totals.value_bytes += size
         self.value_bytes += size
 
-    def count_plain_values(self, records: list[Record]) -> None:
-        """Count many new keys without a TTL, faster than `count`."""
-        size, totals = bytes_of_values(records), self._totals[DataType.KEYS]
-        totals.records += len(records)
+    def count_keys(self, count: int, size: int) -> None:
+        """Count many new keys whose values take `size` bytes in all, faster than `count`."""
+        totals = self._totals[DataType.KEYS]
+        totals.records += count
         totals.value_bytes += size
         self.value_bytes += size
 
