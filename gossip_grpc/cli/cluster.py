@@ -26,7 +26,7 @@ _FIXED_LIMITS = {
     "max_key_bytes": "bytes per key (fixed)",
     "max_element_bytes": "bytes per set element (fixed)",
     "max_event_bytes": "bytes per event",
-    "chunk_bytes": "bytes per sync chunk (fixed)",
+    "chunk_bytes": "most bytes per sync chunk (fixed)",
 }
 """Labels of the limits that are no longer settings of their own. JSON and the API keep the former names."""
 

@@ -10,7 +10,7 @@ V = TypeVar("V")
 REMOVED_SETTINGS: Mapping[str, str] = {
     "channelz": "`ss -tnp` on the node's machine lists its connections",
     "check_invariants": "only the simulator checks invariants",
-    "chunk_bytes": "it is always 1 MiB",
+    "chunk_bytes": "nodes size chunks by the measured throughput",
     "exchange_timeout": "nodes choose their deadlines automatically",
     "fanout": "writes are replicated over links that nodes choose automatically",
     "indirect_probes": "it is always 3",
