@@ -38,6 +38,7 @@ from gossip_grpc.config.rules import (
 from gossip_grpc.core.members.peer_selection import SelectorKind
 from gossip_grpc.core.members.phi_accrual import DetectorSettings
 from gossip_grpc.core.model.limits import Limits, is_name
+from gossip_grpc.core.model.timeouts import LAN_TIMEOUTS, WAN_TIMEOUTS, PeerTimeouts
 from gossip_grpc.core.replica.digests import Strategy
 from gossip_grpc.errors import ConfigError
 
@@ -576,6 +577,11 @@ class Config:
             acceptable_outage=self.acceptable_outage,
             reap_after=self.reap_after,
         )
+
+    @property
+    def peer_timeouts(self) -> PeerTimeouts:
+        """The timeouts of connections to peers."""
+        return WAN_TIMEOUTS if self.profile == "wan" else LAN_TIMEOUTS
 
     def peer_address(self, port: int) -> str:
         """Return the HOST:PORT to advertise to peers, given the port that the peer listener has bound."""

@@ -17,18 +17,22 @@ each prune a different link of the same cycle, which disconnects the tree.
 A *far* link leads to another zone. While a tree is forming, copies on far links are delayed by a random time. The first
 copy to cross spreads through its zone before the others are sent, so a write enters each zone about once.
 
+A link to another *site* is in no such tree, except for membership records. The site map (members/sites.py) decides
+which bridges carry a writer's records, and which carry only their dots.
+
 Anti-entropy (scheduler.py) repairs any losses. This module identifies links by the neighbour's node id, and does no IO.
 """
 
 from __future__ import annotations
 
 import random
-from collections import deque
+from collections import Counter, deque
 from collections.abc import Callable, Collection, Iterable, Iterator, Sequence, Sized
 from dataclasses import dataclass, field
 from heapq import heappop, heappush
 from itertools import islice
 
+from gossip_grpc.core.members.sites import BRIDGE_WINDOW_BYTES, RECORD_OVERHEAD_BYTES, SiteMap
 from gossip_grpc.core.messages import Graft, Have, Message, Prune, Records, Send
 from gossip_grpc.core.model.announcements import MAX_DEFERRED_DOTS, AnnouncementTimer
 from gossip_grpc.core.model.loop_lag import LoopLagDetector
@@ -78,6 +82,9 @@ MAX_CROSS_ZONE_DELAY = 0.05
 
 TREE_FORMATION_PERIOD = 1.0
 """Seconds for which a new tree counts as forming."""
+
+BRIDGE_GRAFT_DELAY = 0.5
+"""Minimum seconds before a record is requested from another site, where a needless copy is expensive."""
 
 INITIAL_GRAFT_TIMEOUT = 0.2
 """Seconds to wait for an announced record, until delays have been measured."""
@@ -148,10 +155,17 @@ class _MissingRecord:
 
 @dataclass(slots=True)
 class _BroadcastTree:
-    """The local part of one writer's tree: when it was created, and the neighbours that get only announcements."""
+    """The local part of one writer's tree.
+
+    Attributes:
+        since: when it was created.
+        lazy: the neighbours that get only announcements.
+        pushed_at: when a record last arrived, other than over a standby bridge.
+    """
 
     since: float
     lazy: set[str] = field(default_factory=set)
+    pushed_at: float = float("-inf")
 
 
 class GraftTimeout:
@@ -187,6 +201,7 @@ class Broadcast:
 
     Attributes:
         links: for each linked neighbour, whether it is in another zone.
+        sites: the current site map, if there is one.
         now: the time of the last input. Messages that are due by then are sent after that input.
     """
 
@@ -200,6 +215,7 @@ class Broadcast:
         members: Sized = (),
     ) -> None:
         self.links: dict[str, bool] = {}
+        self.sites: SiteMap | None = None
         self.now = float("-inf")
         self.graft_timeout = GraftTimeout()
         self._covers = covers
@@ -317,6 +333,7 @@ class Broadcast:
         writers = {recent.dot.origin.node_id for recent in recents}
         can_wait = len(self._unannounced.waiting) < MAX_DEFERRED_DOTS and is_broadcast
         can_wait = can_wait and all(recent.record.kind not in SYSTEM_KINDS for recent in recents)
+        can_wait = can_wait and not (self.sites and self.sites.standby_partners)  # they never ask for a deferred batch
         self._announcements.record_writes(writers, now, can_wait=can_wait, backoff=self._backoff())
 
     # Messages from neighbours
@@ -324,7 +341,10 @@ class Broadcast:
     def on_records(self, name: str, fresh: Sequence[Record], repeated: Iterable[Record], now: float) -> None:
         """Handle an eager push: forward the `fresh` records, and prune the link for the writers of `repeated` ones."""
         for writer in {record.origin.node_id for record in fresh}:
-            self._get_tree(writer, now).lazy.discard(name)
+            tree = self._get_tree(writer, now)
+            tree.lazy.discard(name)
+            if self.sites is None or name not in self.sites.standby_partners:
+                tree.pushed_at = now
         if any(record.kind not in SYSTEM_KINDS for record in fresh):
             self._has_urgent = True
         elif fresh and not self._fresh.waiting:
@@ -449,15 +469,18 @@ class Broadcast:
     def _push_eagerly(self, bundles: dict[str, list[Record]], now: float) -> None:
         self._next_push = now + self._interval
         fresh, self._held_count, self._has_urgent = self._fresh.take(), 0, False
-        writer, eager, is_forming = "", self.links, False
+        writer, eager, eager_for_data, is_forming = "", self.links, self.links, False
         for recent in fresh:
             if recent.record.origin.node_id != writer:
                 writer = recent.record.origin.node_id
                 tree = self._get_tree(writer, now)
                 is_forming = now - tree.since < TREE_FORMATION_PERIOD
                 eager = {name: is_far for name, is_far in self.links.items() if name not in tree.lazy}
-            floods = recent.record.kind in SYSTEM_KINDS and (self._lag.seconds or _reports_silence(recent.record))
-            for name, is_far in (self.links if floods else eager).items():
+                eager_for_data = eager if self.sites is None else self._route_over_bridges(self.sites, eager, writer)
+            targets = eager_for_data
+            if recent.record.kind in SYSTEM_KINDS:
+                targets = self.links if self._lag.seconds or _reports_silence(recent.record) else eager
+            for name, is_far in targets.items():
                 if name in recent.known:
                     continue
                 recent.known[name] = not (is_far and is_forming)
@@ -470,6 +493,12 @@ class Broadcast:
                     self._delayed_count += 1
                     heappush(self._delayed, (due, self._delayed_count, name, recent))
         self._announce_later(fresh, now, is_broadcast=True)
+
+    def _route_over_bridges(self, sites: SiteMap, eager: dict[str, bool], writer: str) -> dict[str, bool]:
+        """Replace the eager links to other sites with the primary bridges that lead away from the writer."""
+        local = {name: is_far for name, is_far in eager.items() if not sites.is_remote(name)}
+        partners = (name for name in self.links if name in sites.gateway_partners)
+        return local | {name: False for name in partners if sites.is_downstream(sites.site_of(name), writer)}
 
     def _send_delayed_copy(self, bundles: dict[str, list[Record]], now: float) -> None:
         """Send the earliest delayed copy, unless the link has become lazy because the neighbour already has it."""
@@ -486,6 +515,8 @@ class Broadcast:
 
     def _announce_to(self, name: str, recents: Iterable[_RecentRecord]) -> None:
         unaware = [recent for recent in recents if name not in recent.known]
+        if self.sites is not None and self.sites.is_remote(name):
+            unaware = _select_for_bridge(self.sites, name, unaware)
         for recent in unaware:
             recent.known[name] = False
         if unaware:
@@ -502,10 +533,15 @@ class Broadcast:
             holder = next((name for name in missing.holders if name in self.links), None)
             if holder is None or self._covers(*dot):
                 continue  # already merged, or left to anti-entropy
-            missing.holders.remove(holder)
-            missing.asked.append(holder)
+            is_remote = self.sites is not None and self.sites.is_remote(holder)
+            if is_remote and self._get_tree(dot.origin.node_id, now).pushed_at > missing.announced_at:
+                continue  # the primary bridge is slow, but works
             missing.due = now + self.graft_timeout.seconds + self._backoff()
             self._missing[dot] = missing
+            if is_remote and now < missing.announced_at + BRIDGE_GRAFT_DELAY:
+                continue
+            missing.holders.remove(holder)
+            missing.asked.append(holder)
             grafts.setdefault(holder, []).append(dot)
             self._make_eager(dot.origin.node_id, holder)
         for name, dots in grafts.items():
@@ -513,6 +549,20 @@ class Broadcast:
 
     def _queue_message(self, name: str, message: Message) -> None:
         self._sends.append(Send(name, message))
+
+
+def _select_for_bridge(sites: SiteMap, name: str, recents: list[_RecentRecord]) -> list[_RecentRecord]:
+    """The records to announce to another site. Bulk writes are left out, because the gateways transfer those."""
+    sizes: Counter[str] = Counter()
+    for recent in recents:
+        sizes[recent.dot.origin.node_id] += RECORD_OVERHEAD_BYTES + recent.size
+    is_selected, site = name in sites.gateway_partners or name in sites.standby_partners, sites.site_of(name)
+    writers = {one for one, size in sizes.items() if size <= BRIDGE_WINDOW_BYTES and sites.is_downstream(site, one)}
+    return [
+        recent
+        for recent in recents
+        if recent.record.kind in SYSTEM_KINDS or (is_selected and recent.dot.origin.node_id in writers)
+    ]
 
 
 def _reports_silence(record: Record) -> bool:

@@ -10,6 +10,7 @@ driver reads `Engine.deadline`.
 | `Call` | makes one RPC to a peer, and reports the result with the same object |
 | `HostProbe` | opens TCP connections to a peer until one is accepted or refused, and reports the result |
 | `Neighbours` | keeps a link to each of these peers, and closes the other links that it opened |
+| `Redial` | opens a new link to a neighbour, which replaces the old one once it is open |
 | `Send` | sends a one-way message on a link |
 | `Notice` | logs an event for the operator |
 | `MemberChange` | notifies watchers that a member has changed |
@@ -35,8 +36,10 @@ from gossip_grpc.core.replica.digests import Delta, Digest
 
 __all__ = [
     "HOST_PROBE_ATTEMPTS",
+    "MAX_ROUTE_LENGTH",
     "NEXT",
     "Call",
+    "Checkpoint",
     "Effect",
     "GossipStats",
     "Graft",
@@ -45,9 +48,11 @@ __all__ = [
     "HostProbe",
     "LinkEnd",
     "Message",
+    "MissingWrites",
     "Neighbours",
     "Notice",
     "Outbox",
+    "PathProbe",
     "ProbeReply",
     "ProbeRequest",
     "Prune",
@@ -56,12 +61,16 @@ __all__ = [
     "PushReply",
     "PushRequest",
     "Records",
+    "Redial",
     "Rejecter",
+    "RelayedProbe",
     "Renewed",
     "Round",
     "Send",
+    "SiteMessage",
     "Stage",
     "StepDown",
+    "SyncOffer",
 ]
 
 
@@ -78,6 +87,7 @@ class PullRequest:
         repair: request all records, including those that the caller has seen.
         about: origins that the peer must list in its digest. A large digest otherwise lists only the recently changed
             origins, and hashes the rest.
+        joining_zone: the zone of a caller that is joining.
     """
 
     digest_hash: int | None = None
@@ -85,6 +95,7 @@ class PullRequest:
     repair: bool = False
     wants_voters: bool = False
     about: Collection[Origin] = ()
+    joining_zone: str | None = None
 
 
 @dataclass(slots=True)
@@ -111,6 +122,7 @@ class PullReply:
         voters: the responder's voters, if the caller wants them. They supersede `missing` and `replaced`.
         baseline: with the voters, the members that have taken their place for the sync status (cluster_size.py).
         members: the responder's members, if the caller was away, and so may know others that are long gone.
+        site_members: live members at the site of a joining caller, if that is not the responder's site.
     """
 
     agreed: bool = False
@@ -127,6 +139,7 @@ class PullReply:
     members: Sequence[str] = ()
     voters: Voters = ()
     baseline: VoterSet | None = None
+    site_members: Sequence[Peer] = ()
 
 
 @dataclass(slots=True)
@@ -164,16 +177,22 @@ class ProbeRequest:
     is_fresh_commit: bool = False
 
 
+class PathProbe(ProbeRequest):
+    """A probe that tests whether this node can dial a member of another site. A failure says nothing of the member."""
+
+
 @dataclass(slots=True)
 class ProbeReply:
     """Whether the target responded. A direct response also says for how long the target has been in sync.
 
-    That duration decides which of two processes with the same node id keeps it (identity.py).
+    That duration decides which of two processes with the same node id keeps it (identity.py). A response that has
+    been relayed over links has the target's wall clock instead.
     """
 
     reached: bool
     in_sync_seconds: float | None = None
     voters: Voters = ()
+    unix_time: float = 0.0
 
 
 @dataclass(slots=True)
@@ -204,6 +223,10 @@ class Round:
         has_unverified: whether the peer knows some members only from its disk.
         begun: when the round started.
         timeout: seconds that the peer may take for each later message, if its first response was slow.
+        key: its key among the active rounds.
+        is_demanded: whether a session or a leave waits for the round, so that it may transfer data with any peer.
+        is_one_way: whether the round was started for one direction of a bridge, or to pass its data on.
+        crosses_sites: whether the peer is at another site, and the rules for that apply (sync/site_rules.py).
     """
 
     peer: Peer
@@ -215,6 +238,10 @@ class Round:
     has_unverified: bool = False
     begun: float = 0.0
     timeout: float | None = None
+    key: str = ""
+    is_demanded: bool = False
+    is_one_way: bool = False
+    crosses_sites: bool = False
 
 
 @dataclass(slots=True, eq=False)
@@ -304,7 +331,44 @@ class Heartbeat:
     digest_hash: int
 
 
-Message = Records | Have | Graft | Prune | Heartbeat
+@dataclass(frozen=True, slots=True)
+class Checkpoint:
+    """A position in the records of a bridge, which the receiver returns as an acknowledgement."""
+
+    position: int
+    is_acknowledgement: bool = False
+
+
+@dataclass(frozen=True, slots=True)
+class SyncOffer:
+    """The sender has writes that the link will not carry, so the receiver should start a round."""
+
+
+MAX_ROUTE_LENGTH = 32
+"""The most links that a relayed probe passes."""
+
+
+@dataclass(frozen=True, slots=True)
+class RelayedProbe:
+    """A probe or its response, on its way over links. `route` has the caller, and then the nodes that relayed it."""
+
+    id: int
+    route: tuple[str, ...]
+    content: ProbeRequest | ProbeReply
+
+
+@dataclass(frozen=True, slots=True)
+class MissingWrites:
+    """A sample of the writes that a member of another site holds, and that the sender lacks."""
+
+    holder: Origin
+    dots: list[Dot]
+
+
+SiteMessage = Checkpoint | SyncOffer | RelayedProbe | MissingWrites
+"""The messages that only clusters with several sites send."""
+
+Message = Records | Have | Graft | Prune | Heartbeat | SiteMessage
 """The messages that are sent on links."""
 
 
@@ -331,6 +395,13 @@ class Neighbours:
 
 
 @dataclass(slots=True)
+class Redial:
+    """The link to this neighbour may be dead. Open another, and keep the old one until then."""
+
+    node_id: str
+
+
+@dataclass(slots=True)
 class Send:
     """Send a message to a neighbour. It is dropped if there is no link, or if the link's queue is full.
 
@@ -341,7 +412,7 @@ class Send:
     message: Message
 
 
-Effect = Call | HostProbe | Neighbours | Send | Notice | MemberChange | StepDown | Renewed
+Effect = Call | HostProbe | Neighbours | Redial | Send | Notice | MemberChange | StepDown | Renewed
 
 
 class Outbox:

@@ -24,7 +24,8 @@ from gossip_grpc.discovery import checks, instances
 from gossip_grpc.discovery.checks import CheckPlan, CheckRateLimiter, CheckState
 from gossip_grpc.errors import LimitError, LocalError, NotReadyError, ProtocolError, Reason
 from gossip_grpc.gen.gossip.v1 import discovery_pb2
-from gossip_grpc.peers.driver import Driver, ping
+from gossip_grpc.peers.driver import Driver
+from gossip_grpc.peers.pings import ping
 from gossip_grpc.peers.routes import external_addresses, is_address_gone, look_up
 from gossip_grpc.runtime.logs import get_logger
 from gossip_grpc.runtime.tasks import TaskSupervisor

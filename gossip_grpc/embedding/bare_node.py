@@ -463,7 +463,10 @@ class BareNode:
             zone=config.zone,
             tags=dict(config.tags),
             version=announced_version(
-                __version__, hybrid_clock=config.clock == "hybrid", is_voter=config.voter == "on"
+                __version__,
+                hybrid_clock=config.clock == "hybrid",
+                is_voter=config.voter == "on",
+                is_wan=config.profile == "wan",
             ),
         )
 
@@ -482,6 +485,7 @@ class BareNode:
             has_seeds=bool(config.join) or others,
             bootstrap_alone=config.bootstrap_alone,
             check_invariants=False,  # too slow for production; the simulator checks them
+            timeouts=config.peer_timeouts,
             limits=self.limits,
             detector=config.detector,
         )

@@ -14,7 +14,7 @@ import time
 from collections import deque
 from collections.abc import Callable, Mapping, Sequence
 from functools import partial
-from typing import NamedTuple, TypeVar
+from typing import TypeVar
 
 import grpc
 import grpc.aio
@@ -26,15 +26,18 @@ from gossip_grpc.core.liveness.sync_state import SyncState
 from gossip_grpc.core.members.membership import MemberChange, MemberState, Peer
 from gossip_grpc.core.messages import (
     Call,
+    Checkpoint,
     Heartbeat,
     HostProbe,
     Notice,
+    PathProbe,
     ProbeRequest,
     PullRequest,
     PushReply,
     PushRequest,
     Records,
     Rejecter,
+    RelayedProbe,
     Renewed,
 )
 from gossip_grpc.core.model.records import Kind, Record
@@ -43,7 +46,7 @@ from gossip_grpc.errors import ProtocolError, Reason
 from gossip_grpc.peers.channels import DETAILS_KEY, PROBE, PUSH, Channels, is_from_foreign_server
 from gossip_grpc.peers.host_probes import probe_host
 from gossip_grpc.peers.links import Close, Dial, MessageRejected, WriteFrames
-from gossip_grpc.peers.protocol import CALL_TIMEOUT, FOREIGN_REASONS, Exchange, Output, PeerProtocol, ProbeExchange
+from gossip_grpc.peers.protocol import FOREIGN_REASONS, Exchange, Output, PeerProtocol, ProbeExchange
 from gossip_grpc.peers.routes import accepts_tls, look_up_address
 from gossip_grpc.peers.stamps import Spans, Stamps
 from gossip_grpc.peers.streams import LinkStreams
@@ -156,7 +159,9 @@ class Driver:
         self._stopped = False
         self._is_dispatch_pending = False
         self._call_finished = asyncio.Event()
-        self._channels = Channels(engine.stats, background, certificates, engine.view.loop_lag)
+        self._channels = Channels(
+            engine.stats, background, certificates, engine.view.loop_lag, engine.settings.timeouts
+        )
         self.stamps = Stamps(engine.store.coverage.covers, spans)
         self.protocol = PeerProtocol(engine, cluster=cluster, stamps=self.stamps.for_records)
         self.streams = LinkStreams(self.protocol, self.step, self.log_peer_error, background, certificates, self.stamps)
@@ -367,6 +372,8 @@ class Driver:
             self.background.run("calling peers", partial(self._run_host_probe, effect), ends=True)
         elif isinstance(effect, Dial):
             self.streams.dial(effect.link)
+            if effect.link.is_bridge and effect.link.peer is not None:  # whatever broke the link has broken these too
+                self._channels.discard(effect.link.peer.address)
         elif isinstance(effect, Close):
             self.streams.close(effect.link)
         elif isinstance(effect, MessageRejected):
@@ -446,7 +453,8 @@ class Driver:
     def _send_on_link(self, effect: WriteFrames) -> None:
         """Send a message on a link. If it could reveal unsaved local writes, queue it until they are on disk."""
         storage, message = self._storage, effect.message
-        if storage is None or (storage.is_own_saved and not self._unsaved) or isinstance(message, Heartbeat | None):
+        is_about_link = isinstance(message, Heartbeat | Checkpoint | RelayedProbe | None)
+        if storage is None or (storage.is_own_saved and not self._unsaved) or is_about_link:
             self.streams.write(effect)
             return
         name = self.engine.store.origin.node_id
@@ -560,8 +568,11 @@ class Driver:
             if isinstance(call.request, PushRequest):  # a pull reveals none of this node's writes
                 self._submit_to_disk()  # include writes of the current loop iteration
                 await self._storage.wait_own_saved(max_wait=None)
-        address, timeout = call.peer.address, call.timeout or CALL_TIMEOUT + self.engine.view.loop_lag.call_delay
+        address = call.peer.address
+        if isinstance(call.request, PathProbe):
+            self._channels.discard(address)  # gRPC fails calls at once for a while after a failed attempt
         while (request := exchange.next_request()) is not None:
+            timeout = exchange.timeout_of(request)
             if not isinstance(call.request, PullRequest):
                 method = PUSH if isinstance(call.request, PushRequest) else PROBE
                 exchange.on_response(await self._channels.call_unary(method, address, request, timeout), self.now())
@@ -656,35 +667,3 @@ class Driver:
 
     def _log_notice(self, notice: Notice) -> None:
         getattr(self._log, notice.level)(notice.event, **notice.facts)
-
-
-PING_TIMEOUT = 2.0
-"""Seconds within which a member must respond to a ping."""
-
-
-class PingResult(NamedTuple):
-    """The result of pinging a member.
-
-    Attributes:
-        seconds: the round-trip time.
-        clock_ahead: the seconds by which the member's clock is ahead of ours, accurate to half the round-trip time.
-    """
-
-    seconds: float
-    clock_ahead: float
-
-
-async def ping(driver: Driver, record: Record) -> PingResult | None:
-    """Ping the member with this record. Returns None if it does not respond, or rejects the call."""
-    probe = ProbeRequest(record.origin)
-    call = Call(
-        Peer(member_of(record).peer_address, record.origin.node_id),
-        probe,
-        timeout=PING_TIMEOUT + driver.engine.view.loop_lag.call_delay,
-    )
-    started_at = time.perf_counter()  # the loop's clock does not advance within one iteration
-    exchange = ProbeExchange(driver.protocol, call, probe, relayed=True)
-    if not await driver.run_probe(exchange):
-        return None
-    seconds = time.perf_counter() - started_at
-    return PingResult(seconds, exchange.clock and exchange.clock - (time.time() - seconds / 2))

@@ -22,7 +22,7 @@ MAX_NEW_SEEDS = 32
 """The most seeds in one call, and the most addresses that are tried for each."""
 
 CONTACT_TIMEOUT = 2.5
-"""Seconds within which a seed must respond."""
+"""Seconds within which a seed must respond, unless the profile tolerates a longer silence."""
 
 SYNC_WAIT, SYNC_POLL_INTERVAL = 2.0, 0.05
 """Seconds for which a call waits until the seeds are in the member list, and between its checks."""
@@ -65,7 +65,8 @@ def _is_alive(driver: Driver, node_id: str) -> bool:
 async def _contact_seed(driver: Driver, address: str) -> cluster_pb2.SeedContact:
     own = driver.engine.store.origin
     try:
-        raw = await driver.call_peer(PROBE, address, peer_pb2.ProbeRequest(target_node_id=own.node_id), CONTACT_TIMEOUT)
+        timeout = max(CONTACT_TIMEOUT, driver.engine.settings.timeouts.ack)
+        raw = await driver.call_peer(PROBE, address, peer_pb2.ProbeRequest(target_node_id=own.node_id), timeout)
         origin, _ = driver.step(lambda _: driver.protocol.check_sender(peer_pb2.ProbeResponse.FromString(raw).sender))
     except grpc.aio.AioRpcError as failure:
         error = summarize_call_error(failure.details() or failure.code().name)

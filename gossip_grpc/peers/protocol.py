@@ -18,12 +18,12 @@ clock, and both carry the same bytes. After every input, including a client's wr
 
 from __future__ import annotations
 
-from collections.abc import Callable, Collection, Generator, Iterable, Sequence
+from collections.abc import Callable, Collection, Generator, Iterable, Iterator, Sequence
 from typing import cast
 
 from gossip_grpc.core.engine import Engine
 from gossip_grpc.core.liveness.quorum import MAX_MISSING_MEMBERS
-from gossip_grpc.core.members.membership import MemberChange
+from gossip_grpc.core.members.membership import MemberChange, Peer
 from gossip_grpc.core.messages import (
     Call,
     HostProbe,
@@ -37,6 +37,7 @@ from gossip_grpc.core.messages import (
     PushReply,
     PushRequest,
     Records,
+    Redial,
     Rejecter,
     Renewed,
     Send,
@@ -45,6 +46,7 @@ from gossip_grpc.core.messages import (
 from gossip_grpc.core.model.limits import FairQuota, is_name
 from gossip_grpc.core.model.records import Origin, Record, UnreachableReason
 from gossip_grpc.core.replica.digests import Delta, Digest
+from gossip_grpc.core.sync.responder import MAX_SITE_MEMBERS
 from gossip_grpc.errors import LimitError, ProtocolError, Reason, RemoteError
 from gossip_grpc.gen.gossip.v1 import peer_pb2
 from gossip_grpc.peers.failures import classify_connection_error
@@ -60,20 +62,11 @@ _MAX_WHOLE_DIGEST_FLAGS = 1_000
 FOREIGN_REASONS = (Reason.FOREIGN_CLUSTER, Reason.INCOMPATIBLE_PROTOCOL)
 """Rejections by a node of another cluster or protocol version. They mean that the intended peer did not respond."""
 
-CALL_TIMEOUT = 5.0
-"""Seconds that a peer may take to respond, or to send the next message of a streamed response."""
+MAX_UNCHECKED_PUSH_BYTES = 4 << 10
+"""The largest first chunk of a push to another site. The receiver may reject the push when it sees the header."""
 
 FETCH_TIMEOUT = 600.0
 """Seconds that a whole fetch may take. An interrupted fetch resumes where it stopped."""
-
-ACK_TIMEOUT = 2.0
-"""Seconds without an acknowledgement after which a connection is closed, along with its calls or its link."""
-
-ACCEPTED_ACK_TIMEOUT = 5.0
-"""The same for the end that has accepted the connection."""
-
-PING_INTERVAL = 10.0
-"""Seconds between keepalive pings on a connection."""
 
 
 class Exchange:
@@ -94,6 +87,14 @@ class Exchange:
         """Return the next request, or None if there are no more. Send it after the previous one was answered."""
         body = next(self._bodies, None)
         return None if body is None else self._protocol.sender_prefix + body
+
+    def timeout_of(self, request: bytes) -> float:
+        """Seconds that the peer may take to respond to a request, or to send the next message of its response."""
+        engine, call = self._protocol.engine, self.call
+        timeouts, lag = engine.settings.timeouts, engine.view.loop_lag.call_delay
+        if isinstance(self, FetchExchange):
+            return max(call.timeout or 0.0, timeouts.message + lag)
+        return (call.timeout or timeouts.call + lag) + len(request) / timeouts.min_push_rate
 
     def on_response(self, raw: bytes, now: float) -> None:  # noqa: ARG002  a fetch needs it
         """Handle a response message. Chunks of a fetch are merged immediately; other responses wait for `finish`."""
@@ -187,14 +188,7 @@ class ProbeExchange(Exchange):
     """
 
     def __init__(self, protocol: PeerProtocol, call: Call, request: ProbeRequest, *, relayed: bool = False) -> None:
-        body = peer_pb2.ProbeRequest(
-            target_node_id=request.target.node_id,
-            target_generation=request.target.generation,
-            relay=request.relay,
-            voters=encode_voters(request.voters),
-            fresh_commit=request.is_fresh_commit,
-        )
-        super().__init__(protocol, call, [body.SerializeToString()])
+        super().__init__(protocol, call, [wire.encode_probe(request).SerializeToString()])
         self.reached = False
         self.clock = 0.0
         self._relayed = relayed
@@ -286,6 +280,8 @@ class PeerProtocol:
                 self.links.send(effect.node_id, effect.message)
             elif isinstance(effect, Neighbours):
                 self.links.set_neighbours(effect.peers, now)
+            elif isinstance(effect, Redial):
+                self.links.redial(effect.node_id, now)
             elif isinstance(effect, Call):
                 outputs.append(self.begin_call(effect))
             else:
@@ -338,7 +334,8 @@ class PeerProtocol:
         request = call.request
         if isinstance(request, PushRequest):
             whole = request.digest_hash is not None and self._take_whole_flag(call)
-            return PushExchange(self, call, self._push_bodies(request, whole=whole))
+            crosses_sites = call.round is not None and call.round.crosses_sites
+            return PushExchange(self, call, self._push_bodies(request, whole=whole, crosses_sites=crosses_sites))
         if isinstance(request, ProbeRequest):
             return ProbeExchange(self, call, request)
         if request.digest is None:
@@ -348,6 +345,7 @@ class PeerProtocol:
                 digest_hash=request.digest_hash,
                 whole=self._take_whole_flag(call),
                 about=about,
+                joining_zone=None if self.engine.ready else self.engine.view.lifecycle.member.zone,
             )
             return _CompareExchange(self, call, [body.SerializeToString()])
         return FetchExchange(self, call, request.digest, repair=request.repair)
@@ -397,7 +395,9 @@ class PeerProtocol:
         self._needs_whole_digest.remove(call.peer.address)
         return True
 
-    def _push_bodies(self, request: PushRequest, *, whole: bool = False) -> Iterable[bytes]:
+    def _push_bodies(
+        self, request: PushRequest, *, whole: bool = False, crosses_sites: bool = False
+    ) -> Iterable[bytes]:
         """Yield the encoded requests of a push, without their sender. `whole` requests a whole digest in response."""
         chunk_bytes = self.engine.settings.limits.chunk_bytes
         transfer, joining = 0, not self.engine.ready  # as of the delta's creation, not of its last chunk
@@ -405,6 +405,7 @@ class PeerProtocol:
         if request.delta is not None:
             transfer = self._transfers = self._transfers + 1
             parts = digests.encode_delta(request.delta, chunk_bytes)
+            parts = _split_header(parts) if crosses_sites else parts
         else:
             # A message must not contain a slot twice.
             records = [
@@ -434,6 +435,8 @@ class PeerProtocol:
         )
         reply.has_unverified = response.has_unverified_members
         reply.members = response.member_ids
+        site_members = sorted(response.site_members.items())[:MAX_SITE_MEMBERS]
+        reply.site_members = [Peer(address, name) for name, address in site_members if is_name(name) and ":" in address]
         reply.voters = decode_voters(response.voters)
         reply.baseline = decode_voters([response.baseline])[0] if response.HasField("baseline") else None
         replaced = response.replaced_members.items()
@@ -513,20 +516,15 @@ class PeerProtocol:
             ProtocolError: the request is rejected.
         """
         origin, address = self.check_caller(request.sender)
-        target = wire.decode_target(request)
-        result = self.engine.on_probe(
-            origin,
-            address,
-            ProbeRequest(target, request.relay, decode_voters(request.voters), request.fresh_commit),
-            now,
-        )
+        probe = wire.decode_probe(request)
+        result = self.engine.on_probe(origin, address, probe, now)
         if isinstance(result, ProbeReply):
             response = self.probe_response(reached=result.reached)
             response.voters.extend(encode_voters(result.voters))
             if result.reached:
                 response.in_sync_seconds = self.engine.view.lifecycle.seniority(self.engine.store.now)
             return response
-        return ProbeExchange(self, result, ProbeRequest(target), relayed=True)
+        return ProbeExchange(self, result, ProbeRequest(probe.target), relayed=True)
 
     def relayed_probe_response(self, exchange: ProbeExchange, now: float) -> peer_pb2.ProbeResponse:
         """Build the response to an indirect probe. The target also counts as reached if its heartbeats arrive here."""
@@ -559,7 +557,9 @@ class PeerProtocol:
         engine = self.engine
         if digest is not None and self.serving.used >= self.serving.capacity:
             raise self._sync_limit_error()
-        reply = engine.on_pull(sender, address, PullRequest(digest_hash, digest, request.repair, request.wants_voters))
+        pull = PullRequest(digest_hash, digest, request.repair, request.wants_voters)
+        pull.joining_zone = request.joining_zone if request.HasField("joining_zone") else None
+        reply = engine.on_pull(sender, address, pull)
         reply.unix_time = now + engine.store.wall_offset  # the store's own time is stale after a stall or a quiet spell
         engine.stats.pulls_received += 1
         about = [common.decode_origin(origin, f"about[{index}]") for index, origin in enumerate(request.about)]
@@ -585,6 +585,7 @@ class PeerProtocol:
                 unix_microseconds=max(round(reply.unix_time * 1e6), 0),
                 replaced_members=reply.replaced,
                 member_ids=reply.members,
+                site_members={str(peer.node_id): peer.address for peer in reply.site_members},
                 voters=encode_voters(reply.voters),
                 baseline=None if reply.baseline is None else encode_voter_set(reply.baseline),
             )
@@ -602,6 +603,16 @@ class PeerProtocol:
 
     def _sync_limit_error(self) -> LimitError:
         return LimitError(f"{self.serving.used} syncs are being served; try again later", reason=Reason.SYNC_LIMIT)
+
+
+def _split_header(chunks: Iterator[peer_pb2.Delta]) -> Iterator[peer_pb2.Delta]:
+    """Give the header a chunk of its own, unless the first chunk is small."""
+    first = next(chunks)
+    if first.ByteSize() > MAX_UNCHECKED_PUSH_BYTES:
+        yield peer_pb2.Delta(header=first.header)
+        first.ClearField("header")
+    yield first
+    yield from chunks
 
 
 def check_size(size: int) -> None:

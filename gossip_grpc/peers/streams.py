@@ -46,9 +46,6 @@ MAX_BATCH_BYTES = 1 << 20
 READ_TIME_SLICE = 0.01
 """Seconds spent on the frames of one message before yielding to other tasks."""
 
-HELLO_TIMEOUT = 5.0
-"""Seconds that a peer has to send its hello."""
-
 BATCH_DELAY = 0.25
 """Seconds for which an overloaded host collects frames before sending them as one message."""
 
@@ -218,12 +215,13 @@ class LinkStreams:
         if link not in self._queues:
             return  # an earlier attempt failed, and the protocol will dial a new link
         certificates = self._certificates.current if self._certificates else None
-        options = channels.dial_options(self.loop_lag)
+        timeouts = self._protocol.engine.settings.timeouts.for_link(is_bridge=link.is_bridge)
+        options = channels.dial_options(timeouts, self.loop_lag)
         async with tls.connect_async(address, options, certificates) as channel:
             dial = cast("grpc.aio.StreamStreamMultiCallable[bytes, bytes]", channel.stream_stream(_LINK))
             call = dial(self._count_sent_bytes(self._queues[link]))
             # unsupervised: it only cancels
-            hello_timer = asyncio.get_running_loop().call_later(HELLO_TIMEOUT + self.loop_lag.call_delay, call.cancel)
+            hello_timer = asyncio.get_running_loop().call_later(timeouts.hello + self.loop_lag.call_delay, call.cancel)
             failure = ""
             try:
                 async with reading(call) as responses:

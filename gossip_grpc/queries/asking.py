@@ -7,6 +7,7 @@ from collections import deque
 from collections.abc import AsyncGenerator, Collection, Iterator
 from contextlib import contextmanager
 from functools import partial
+from itertools import filterfalse
 
 import grpc.aio
 from google.protobuf.message import DecodeError
@@ -47,6 +48,8 @@ POLL_INTERVAL = 0.25
 
 FORWARD_TIMEOUT = 5.0
 """Seconds that a member has to accept a forwarded answer."""
+
+NO_PATH_ERROR = "no open link leads to the member's site, and this site cannot dial it; retry when the sites reconnect"
 
 
 class NodeQueries:
@@ -124,12 +127,16 @@ class AskedQuery:
         self._deadline = query.start_by_seconds
         self._pending = dict.fromkeys(addressed, "the member has not responded")  # with the error for a timeout
         self._sent: set[str] = set()
+        self._membership = node.driver.engine.view.membership
         self._calls: dict[str, asyncio.Task[None]] = {}
         self._unread: deque[QueryAnswer] = deque()
         self._has_answers = asyncio.Event()
 
-    async def collect_answers(self, relays: Collection[str]) -> AsyncGenerator[list[QueryAnswer], None]:
-        """Send the query, which only the members in `relays` may see, and yield the answers as they arrive."""
+    async def collect_answers(self, *, is_private: bool) -> AsyncGenerator[list[QueryAnswer], None]:
+        """Send the query, and yield the answers as they arrive.
+
+        Other members relay a query that `is_private` only to members of other sites that this node cannot call.
+        """
         node = self._node
         node.relay.own_queries[self._query.id] = self._on_report
         # A task, so that a slow caller delays neither the direct calls nor the deadline.
@@ -138,8 +145,9 @@ class AskedQuery:
         try:
             self._report_deaths()
             set_time_left(self._query, self._deadline)
-            self._sent = node.relay.send_query(self._query, self._pending, relays)
-            self._call_members(self._pending.keys() - self._sent)
+            is_direct = is_private and all(map(self._membership.may_have_path, self._pending))
+            self._sent = node.relay.send_query(self._query, self._pending, self._pending if is_direct else None)
+            self._call_or_fail(self._pending.keys() - self._sent)
             while self._pending or self._unread:
                 if self._unread:
                     yield self._take_batch()
@@ -169,7 +177,11 @@ class AskedQuery:
             while (left := deadline - seconds_since_boot()) > 0:
                 await asyncio.sleep(min(left + 0.001, POLL_INTERVAL))
                 self._report_deaths()
-            self._call_members(self._pending)
+            uncalled = [name for name in self._pending.keys() - self._sent if self._membership.is_remote(name)]
+            if uncalled and deadline == relay_deadline:  # only some members of their site accept calls
+                set_time_left(self._query, self._deadline)
+                self._sent |= self._node.relay.send_query(self._query, uncalled, None)
+            self._call_members(list(filter(self._membership.may_have_path, self._pending)))
         for name, error in list(self._pending.items()):
             self._add_answer(QueryAnswer(node_id=name, status=query_pb2.ANSWER_STATUS_TIMED_OUT, error=error))
 
@@ -183,7 +195,13 @@ class AskedQuery:
     def _on_report(self, report: peer_pb2.QueryReport) -> None:
         for answer in report.answers:
             self._add_answer(answer)
-        self._call_members(report.call_directly)
+        self._call_or_fail(report.call_directly)
+
+    def _call_or_fail(self, names: Collection[str]) -> None:
+        """Call the members that no link has reached. Fail at once for those at a site that this site cannot dial."""
+        for name in filterfalse(self._membership.may_have_path, list(names)):
+            self._add_answer(QueryAnswer(node_id=name, status=query_pb2.ANSWER_STATUS_FAILED, error=NO_PATH_ERROR))
+        self._call_members(names)
 
     def _add_answer(self, answer: QueryAnswer) -> None:
         if self._pending.pop(answer.node_id, None) is None:

@@ -12,6 +12,7 @@ from collections import defaultdict
 from collections.abc import Callable, Collection, Iterable, Iterator
 from dataclasses import dataclass, field
 from functools import partial
+from math import inf
 
 from gossip_grpc.common.queries import RemoteClock
 from gossip_grpc.errors import RemoteError
@@ -23,7 +24,7 @@ from gossip_grpc.platforms.clocks import seconds_since_boot
 from gossip_grpc.queries.responders import LocalResponders, check_peer_query, timeout_of
 
 MAX_RELAYED_ANSWER_BYTES = 4 << 10
-"""Larger answers are fetched directly, so that they do not delay gossip."""
+"""Larger answers are fetched directly, so that they do not delay gossip, unless they are for another site."""
 
 MERGE_DELAY, MAX_MERGED_BYTES = 0.05, 32 << 10
 """For how many seconds, and up to which size, a relay holds answers while it waits for the rest of its subtree."""
@@ -63,9 +64,14 @@ class QueryRelay:
         driver.streams.on_query_frame = self._on_frame
         driver.background.run("running queries", self._send_clocks)
 
-    def send_query(self, query: Query, addressed: Collection[str], relays: Iterable[str]) -> set[str]:
-        """Send this node's query along the shortest paths through `relays`. Returns the members that it was sent to."""
-        rings = self._driver.engine.view.membership.monitors
+    def send_query(self, query: Query, addressed: Collection[str], relays: Iterable[str] | None) -> set[str]:
+        """Send this node's query along the shortest paths through `relays`, or with None through any members.
+
+        Returns the members that it was sent to.
+        """
+        membership = self._driver.engine.view.membership
+        rings = membership.monitors
+        relays = filter(membership.is_reachable, membership.peers()) if relays is None else relays
         usable = {name for name in relays if name in rings} - {query.asked_by}
         neighbours: defaultdict[str, list[str]] = defaultdict(list)
         for name in usable:
@@ -123,13 +129,15 @@ class QueryRelay:
         expiry = self._loop.call_later(timeout_of(query), self._relayed.pop, query.id)
         self._relayed[query.id] = _RelayedQuery(parent, len(members), expiry)
         unreached = self._forward_query(query, route.children)
-        if route.is_addressed and not self._responders.run_query(query, partial(self._report_answer, query.id)):
+        is_remote = self._driver.engine.view.membership.is_remote(query.asked_by)
+        report = partial(self._report_answer, query.id, inf if is_remote else MAX_RELAYED_ANSWER_BYTES)
+        if route.is_addressed and not self._responders.run_query(query, report):
             unreached.append(route.node_id)
         if unreached:
             self._merge_report(QueryReport(query_id=query.id, call_directly=unreached))
 
-    def _report_answer(self, query_id: str, answer: QueryAnswer) -> None:
-        if answer.ByteSize() > MAX_RELAYED_ANSWER_BYTES:
+    def _report_answer(self, query_id: str, max_bytes: float, answer: QueryAnswer) -> None:
+        if answer.ByteSize() > max_bytes:
             self._merge_report(QueryReport(query_id=query_id, call_directly=[answer.node_id]))
         else:
             self._merge_report(QueryReport(query_id=query_id, answers=[answer]))

@@ -9,13 +9,31 @@ from __future__ import annotations
 from collections.abc import Callable, Collection, Iterable, Iterator
 from typing import Literal, NamedTuple
 
-from gossip_grpc.core.messages import Graft, Have, Heartbeat, LinkEnd, Message, Prune, Records
+from gossip_grpc.core.liveness.backlog import MAX_SAMPLE_DOTS
+from gossip_grpc.core.messages import (
+    MAX_ROUTE_LENGTH,
+    Checkpoint,
+    Graft,
+    Have,
+    Heartbeat,
+    LinkEnd,
+    Message,
+    MissingWrites,
+    ProbeReply,
+    ProbeRequest,
+    Prune,
+    Records,
+    RelayedProbe,
+    SiteMessage,
+    SyncOffer,
+)
 from gossip_grpc.core.model.limits import is_name
 from gossip_grpc.core.model.records import Dot, Origin
 from gossip_grpc.errors import Reason, RemoteError
 from gossip_grpc.gen.gossip.v1 import peer_pb2
 from gossip_grpc.wire.common import decode_origin, encode_origin, malformed_error
 from gossip_grpc.wire.records import decode_records, encode_records, split_by_slot
+from gossip_grpc.wire.voters import decode_voters, encode_voters
 
 PROTOCOL_VERSION = 7
 """The newest version of the peer protocol. docs/protocol.md says how to add the next one."""
@@ -67,6 +85,22 @@ def decode_target(request: peer_pb2.ProbeRequest) -> Origin:
     if not is_name(name):
         raise malformed_error("target_node_id", "1 to 128 characters of A-Za-z0-9._-", name[:60])
     return Origin(name, request.target_generation)
+
+
+def encode_probe(request: ProbeRequest) -> peer_pb2.ProbeRequest:
+    """Encode a probe, without its sender."""
+    return peer_pb2.ProbeRequest(
+        target_node_id=request.target.node_id,
+        target_generation=request.target.generation,
+        relay=request.relay,
+        voters=encode_voters(request.voters),
+        fresh_commit=request.is_fresh_commit,
+    )
+
+
+def decode_probe(request: peer_pb2.ProbeRequest) -> ProbeRequest:
+    """Validate and decode a probe."""
+    return ProbeRequest(decode_target(request), request.relay, decode_voters(request.voters), request.fresh_commit)
 
 
 def check_cluster(sender: peer_pb2.Sender, cluster: str, supported: Versions = SUPPORTED_VERSIONS) -> None:
@@ -164,7 +198,51 @@ def decode_frame(frame: peer_pb2.LinkFrame) -> Frame | None:
         return Have(decode_dots(frame.have, "have"))
     if kind == "graft":
         return Graft(decode_dots(frame.graft, "graft"))
-    return Prune(decode_dots(frame.prune, "prune")) if kind == "prune" else None
+    return Prune(decode_dots(frame.prune, "prune")) if kind == "prune" else _decode_site_frame(frame, kind)
+
+
+def _decode_site_frame(frame: peer_pb2.LinkFrame, kind: str | None) -> SiteMessage | None:
+    if kind == "checkpoint":
+        return Checkpoint(frame.checkpoint.position, frame.checkpoint.is_acknowledgement)
+    if kind == "relayed_probe":
+        return _decode_relayed_probe(frame.relayed_probe)
+    if kind == "backlog":
+        dots = decode_dots(frame.backlog.dots, "backlog.dots")[:MAX_SAMPLE_DOTS]
+        return MissingWrites(decode_origin(frame.backlog.holder, "backlog.holder"), dots)
+    return SyncOffer() if kind == "sync_offer" else None
+
+
+def _decode_relayed_probe(message: peer_pb2.LinkRelayedProbe) -> RelayedProbe:
+    route, is_request = tuple(message.route), message.HasField("request")
+    if not is_request <= len(route) <= MAX_ROUTE_LENGTH or not all(map(is_name, route)):
+        raise malformed_error("relayed_probe.route", f"{is_request:d} to {MAX_ROUTE_LENGTH} node IDs", repr(route)[:60])
+    if is_request:
+        return RelayedProbe(message.id, route, decode_probe(message.request))
+    response = message.response
+    reply = ProbeReply(response.reached, None, decode_voters(response.voters), response.unix_microseconds / 1e6)
+    return RelayedProbe(message.id, route, reply)
+
+
+def _encode_site_frame(message: SiteMessage) -> peer_pb2.LinkFrame:
+    if isinstance(message, Checkpoint):
+        checkpoint = peer_pb2.LinkCheckpoint(position=message.position, is_acknowledgement=message.is_acknowledgement)
+        return peer_pb2.LinkFrame(checkpoint=checkpoint)
+    if isinstance(message, MissingWrites):
+        backlog = peer_pb2.LinkBacklog(holder=encode_origin(message.holder), dots=encode_dots(message.dots))
+        return peer_pb2.LinkFrame(backlog=backlog)
+    if isinstance(message, SyncOffer):
+        return peer_pb2.LinkFrame(sync_offer=peer_pb2.LinkSyncOffer())
+    relayed, content = peer_pb2.LinkRelayedProbe(id=message.id, route=message.route), message.content
+    if isinstance(content, ProbeRequest):
+        relayed.request.CopyFrom(encode_probe(content))
+    else:
+        microseconds = min(max(round(content.unix_time * 1e6), 0), 2**63)
+        relayed.response.CopyFrom(
+            peer_pb2.ProbeResponse(
+                reached=content.reached, voters=encode_voters(content.voters), unix_microseconds=microseconds
+            )
+        )
+    return peer_pb2.LinkFrame(relayed_probe=relayed)
 
 
 def decode_frames(
@@ -220,6 +298,8 @@ def _build_frames(message: Message, chunk_bytes: int) -> Iterator[peer_pb2.LinkF
                 incarnation=message.incarnation, beat=message.beat, digest_hash=message.digest_hash
             )
         )
+    elif isinstance(message, SiteMessage):
+        yield _encode_site_frame(message)
     else:
         dots = list(message.dots)
         for start in range(0, max(len(dots), 1), MAX_DOTS):

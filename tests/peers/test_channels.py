@@ -18,18 +18,13 @@ from gossip_grpc import AsyncClient, Config, Node
 from gossip_grpc.client import KeyValueEventKind
 from gossip_grpc.client.transport import connections as client_connections
 from gossip_grpc.core.messages import GossipStats
+from gossip_grpc.core.model.timeouts import PeerTimeouts
 from gossip_grpc.peers import channels
 from gossip_grpc.peers.channels import PUSH, Channels
 from gossip_grpc.runtime.tasks import TaskSupervisor
 from tests.ports import closed_port
 
-
-@pytest.fixture(autouse=True)
-def short_timeouts(monkeypatch: pytest.MonkeyPatch) -> None:
-    # The ping timeout is longer than a busy machine needs to respond.
-    times = {"grpc.keepalive_time_ms": 200, "grpc.http2.ping_timeout_ms": 2_000}
-    quick = tuple((name, times.get(name, value)) for name, value in channels.OPTIONS)
-    monkeypatch.setattr(channels, "OPTIONS", quick)
+SHORT_TIMEOUTS = PeerTimeouts(ping_interval=0.2, sender_ping_interval=0.2)
 
 
 async def test_calls_on_a_dead_connection_fail_long_before_their_deadline_and_new_ones_work() -> None:
@@ -153,7 +148,7 @@ def is_closed(channel: channels._Channel) -> bool:
 
 @asynccontextmanager
 async def opened() -> AsyncIterator[Channels]:
-    made = Channels(GossipStats(), TaskSupervisor("test"))
+    made = Channels(GossipStats(), TaskSupervisor("test"), timeouts=SHORT_TIMEOUTS)
     try:
         async with asyncio.timeout(180):
             yield made

@@ -17,13 +17,14 @@ import pytest
 from gossip_grpc import Node
 from gossip_grpc.core.members.membership import Peer
 from gossip_grpc.core.messages import Effect, GossipStats, Have, Heartbeat, LinkEnd, Message, Prune, Records
-from gossip_grpc.core.model.limits import Limits
 from gossip_grpc.core.model.loop_lag import LoopLagDetector
 from gossip_grpc.core.model.records import Dot, Origin
+from gossip_grpc.core.model.timeouts import PeerTimeouts
 from gossip_grpc.core.replica.store import Store
+from gossip_grpc.core.settings import EngineSettings
 from gossip_grpc.errors import Reason, RemoteError
 from gossip_grpc.gen.gossip.v1 import peer_pb2
-from gossip_grpc.peers import channels, streams
+from gossip_grpc.peers import streams
 from gossip_grpc.peers.driver import Driver
 from gossip_grpc.peers.links import WriteFrames
 from gossip_grpc.peers.streams import SendQueue
@@ -50,11 +51,11 @@ class Neighbour:
         self.stats = GossipStats()
         self.loop_lag = LoopLagDetector()
         self.view, self.record_loop_lag = self, self.loop_lag.record_lag
-        self.settings = SimpleNamespace(limits=Limits(), detector=SimpleNamespace(heartbeat_interval=1.0))
+        self.settings = EngineSettings()
         self.failure_detection = SimpleNamespace(next_heartbeat=0.0)
         self.set_wall_offset = lambda _: None
         self.store = Store(Origin(name, 1))
-        self.membership = SimpleNamespace(own_address="", unreached_seeds=list)
+        self.membership = SimpleNamespace(own_address="", unreached_seeds=list, is_remote=lambda _: False)
         self.ready = True
         self.sync_state = None
         self.cluster = cluster
@@ -200,8 +201,7 @@ async def test_a_broken_connection_ends_the_link_without_a_bye_and_is_redialled(
 
 @pytest.mark.long
 async def test_a_link_on_a_black_holed_path_is_replaced(monkeypatch: pytest.MonkeyPatch) -> None:
-    often = [(name, 500 if name == "grpc.keepalive_time_ms" else value) for name, value in channels.OPTIONS]
-    monkeypatch.setattr(channels, "OPTIONS", often)
+    monkeypatch.setattr("gossip_grpc.core.model.timeouts.LAN_TIMEOUTS", PeerTimeouts(ping_interval=0.5))
     async with neighbours("a", "b") as (a, b), relayed(int(b.address.rpartition(":")[2])) as relay:
         a.want_at((relay.address, "b"))
         await a.until(a.linked)

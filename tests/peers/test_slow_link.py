@@ -6,7 +6,7 @@ import asyncio
 from contextlib import closing, suppress
 
 from gossip_grpc import Node
-from gossip_grpc.peers.protocol import ACK_TIMEOUT
+from gossip_grpc.core.model.timeouts import LAN_TIMEOUTS
 from tests.nodes import config
 
 BYTES_PER_SECOND = 300_000
@@ -21,7 +21,7 @@ async def forward_slowly(reader: asyncio.StreamReader, writer: asyncio.StreamWri
 
 
 async def test_a_join_through_a_slow_proxy_fetches_each_record_once() -> None:
-    keys = int(2.5 * ACK_TIMEOUT * BYTES_PER_SECOND / len(VALUE))
+    keys = int(2.5 * LAN_TIMEOUTS.ack * BYTES_PER_SECOND / len(VALUE))
     async with asyncio.timeout(120), Node(config("a", strategy="pull")) as seed:  # a push would bypass the proxy
         await seed.kv.put_many({f"k{number}": VALUE for number in range(keys)})
 

@@ -8,7 +8,7 @@ can be lost in the same way, so the node is also behind if heartbeats keep diffe
 from __future__ import annotations
 
 from collections import deque
-from collections.abc import Iterator
+from collections.abc import Container, Iterator
 from itertools import islice
 from typing import NamedTuple
 
@@ -41,13 +41,30 @@ class Backlog:
         self._mismatch_since = NEVER
         self._unexplained: Origin | None = None  # a peer whose heartbeats have differed for too long
 
-    def record_digest(self, peer: Origin, theirs: Coverage, now: float) -> None:
-        """Sample the writes that only the peer's version vector has."""
+    def record_digest(self, peer: Origin, theirs: Coverage, now: float) -> list[Dot]:
+        """Sample the writes that only the peer's version vector has. Returns the sample, if it is new."""
+        dots = list(islice(self._find_lacking_dots(theirs), MAX_SAMPLE_DOTS))
+        return dots if self.record_sample(peer, dots, now) else []
+
+    def record_sample(self, peer: Origin, dots: list[Dot], now: float) -> bool:
+        """Keep a sample of a peer's writes, unless it is known or they have all arrived. Returns whether it is kept."""
         if len(self._samples) == MAX_SAMPLES:
             self._samples = deque(filter(self._is_pending, self._samples))
-        dots = list(islice(self._find_lacking_dots(theirs), MAX_SAMPLE_DOTS))
-        if dots and len(self._samples) < MAX_SAMPLES:
+        is_new = self._lacks_any(dots) and all((one.peer, one.dots) != (peer, dots) for one in self._samples)
+        if is_kept := is_new and len(self._samples) < MAX_SAMPLES:
             self._samples.append(_Sample(now + BACKLOG_TIMEOUT, peer, dots))
+        return is_kept
+
+    def count_missing_writes(self, holders: Container[str]) -> int:
+        """A lower bound of the writes that these members are known to have, and that this node lacks."""
+        last = dict(sorted(dot for sample in self._samples if sample.peer.node_id in holders for dot in sample.dots))
+        coverage, count = self._store.coverage, 0
+        for origin, sequence in last.items():
+            above = sum(
+                min(end, sequence) - start + 1 for start, end in coverage.ranges_above(origin) if start <= sequence
+            )
+            count += max(sequence - coverage.sequence(origin) - above, 0)
+        return count
 
     def record_sync(self, peer: str) -> None:
         """This node has everything that a peer has now. That peer may have lost sampled writes in a crash."""
@@ -81,7 +98,10 @@ class Backlog:
                     yield Dot(origin, sequence)
 
     def _is_pending(self, sample: _Sample) -> bool:
-        return self._is_alive(sample.peer) and not all(self._store.coverage.covers(*dot) for dot in sample.dots)
+        return self._is_alive(sample.peer) and self._lacks_any(sample.dots)
+
+    def _lacks_any(self, dots: list[Dot]) -> bool:
+        return not all(self._store.coverage.covers(*dot) for dot in dots)
 
     def _is_alive(self, peer: Origin) -> bool:
         """The writes of a member that is gone, or beyond a partition, are no backlog."""

@@ -141,8 +141,9 @@ class FailureDetection:
             self._report_alive(sender, now, beat)
 
     def on_link_traffic(self, sender: Origin, now: float) -> None:
-        """Note a broadcast. While this node is behind, the sender's heartbeat may be queued after it."""
-        if self._lag.seconds and self.detector.has_open_link(sender.node_id):
+        """Note a broadcast. While this node is behind, or on a bridge, the sender's heartbeat may wait after it."""
+        may_be_queued = self._lag.seconds or self._membership.is_remote(sender.node_id)
+        if may_be_queued and self.detector.has_open_link(sender.node_id):
             self._report_alive(sender, now)
 
     def _report_alive(self, origin: Origin, now: float, heartbeat: tuple[int, int] | None = None) -> None:
@@ -283,13 +284,21 @@ class FailureDetection:
         if changes:
             members = self._store.members()
             names = [] if stage.leaving else self._membership.monitored_members()
-            monitors = self._membership.monitors
+            turns = self._membership.monitors.count_heartbeat_turns
             self.detector.set_monitored(
-                {name: (members[name].origin, len(monitors.monitors_of(name))) for name in names if name != own}, now
+                {name: (members[name].origin, turns(name, own)) for name in names if name != own}, now
             )
             if stage is Stage.READY:
                 self._probe_after_accusations(changes, now)
+                self._probe_cut_off_members(now)
         return changes
+
+    def _probe_cut_off_members(self, now: float) -> None:
+        """No heartbeat can come from a site that has lost its bridges, so do not wait for one."""
+        if (sites := self._membership.sites) is not None:
+            for name, peer in self.detector.peers.items():
+                if peer.phase is Phase.LISTENING and sites.site_of(name) not in sites.connected:
+                    self.prober.probe_member(name, now, is_urgent=True)
 
     def _probe_after_accusations(self, changes: list[MemberChange], now: float) -> None:
         """Look for members that have failed together with newly accused ones, without waiting for their heartbeats."""
@@ -311,8 +320,8 @@ class FailureDetection:
         self._next_heartbeat = max(self._next_heartbeat + settings.heartbeat_interval, now)
         if self._stable_digest[0] != digest_hash:
             self._stable_digest = (digest_hash, now)
-        monitors = self._membership.monitors.monitors_of(self._store.origin.node_id)
-        if stage.leaving or not monitors or self._membership.has_moved():
+        rings, name = self._membership.monitors, self._store.origin.node_id
+        if stage.leaving or len(rings) == (name in rings) or self._membership.has_moved():
             return
         # Based on the wall clock, so that the numbers keep increasing after a restart from disk.
         self._heartbeat_number = max(self._heartbeat_number + 1, int((now + self._store.wall_offset) * 1000))
@@ -324,11 +333,11 @@ class FailureDetection:
         slot = (now + self._store.wall_offset) / settings.heartbeat_interval
         if not -0.1 < slot - self._monitor_index < 1.1:  # timer jitter must not skip a monitor
             self._monitor_index = int(slot)
-        if not self._has_stalled:  # after a stall, all monitors are waiting
-            monitors = [monitors[self._monitor_index % len(monitors)]]
+        # After a stall, all monitors are waiting.
+        monitors = rings.select_heartbeat_targets(name, None if self._has_stalled else self._monitor_index)
         self._has_stalled = False
         self._stats.heartbeats_sent += len(monitors)
-        self._outbox.add(*(Send(name, message) for name in monitors))
+        self._outbox.add(*(Send(monitor, message) for monitor in monitors))
 
     def _probe_timeout(self) -> float:
         return max(self._settings.relay_timeout, self.health.score)

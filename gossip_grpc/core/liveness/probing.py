@@ -14,6 +14,9 @@ Otherwise the evidence decides how long it lasts:
 A stall began before the first unanswered probe, so one that lasts at most `acceptable_pause` ends in time.
 With `acceptable_outage`, the probes continue for at least `outage_timeout`, whatever the evidence.
 
+Across sites, a *relayed probe* over links replaces the indirect ones, and is the only probe of a member that this node
+cannot dial. Such a member counts as a silent host once its link has closed, and as stalled until then.
+
 Hosts often fail together, along with each other's monitors. So a node that sees a sign of failure also *scouts*: it
 sends only host probes, which need no TLS handshake, to the members that it monitors or is about to take over.
 """
@@ -49,6 +52,10 @@ MIN_RESPONSE_TIME = 0.15
 
 OUTAGE_RETRY_DELAY = 0.25
 """Seconds between direct probes during an `acceptable_outage`."""
+
+
+class DetourProbe(ProbeRequest):
+    """An indirect probe that is relayed over links (sites/probe_relay.py), instead of being sent to a helper."""
 
 
 class MemberProber:
@@ -91,6 +98,8 @@ class MemberProber:
             self._schedule_calls(inquiry, now if is_urgent else now + self._overload_delay())
         elif is_urgent:
             inquiry.direct.due = now
+        if not self._membership.can_dial(name) and not self._detector.has_open_link(name):
+            inquiry.reason = UnreachableReason.NO_ANSWER
         self._send_due_calls(inquiry, now)
 
     def probe_failing_member(self, name: str, now: float) -> None:
@@ -105,7 +114,7 @@ class MemberProber:
         """Probe the hosts of these members, unless that has just been done."""
         self._scouted = {name: until for name, until in self._scouted.items() if until > now}
         for name in names:
-            is_known = name in self.inquiries or name in self._scouted
+            is_known = name in self.inquiries or name in self._scouted or not self._membership.can_dial(name)
             if not is_known and self._membership.node_id not in self._membership.accusations(name):
                 self._scouted[name] = now + self._settings.host_timeout
                 self._start_inquiry(name, now)
@@ -116,7 +125,10 @@ class MemberProber:
         inquiry = self.inquiries[name] = Inquiry(
             self._members[name].origin, now, self._detector.heartbeat_due(name), now + self._settings.outage_timeout
         )
-        self._probe_host(inquiry)
+        if self._membership.can_dial(name):
+            self._probe_host(inquiry)
+        else:
+            inquiry.host.state = HostState.RESPONDED  # nothing can be learned about the host
         return inquiry
 
     def end_inquiry(self, name: str) -> None:
@@ -201,7 +213,9 @@ class MemberProber:
         inquiry.direct.end = start + pauses * self._settings.acceptable_pause + response_time
 
     def _send_due_calls(self, inquiry: Inquiry, now: float) -> None:
-        if now >= inquiry.direct.due:
+        if now >= inquiry.direct.due and not self._membership.can_dial(inquiry.target.node_id):
+            inquiry.direct.due = inf
+        elif now >= inquiry.direct.due:
             inquiry.direct.due = inf
             peer = self._membership.peer(inquiry.target.node_id)
             timeout = max(inquiry.direct.end - now, inquiry.outage_end - now, MIN_RESPONSE_TIME)
@@ -219,15 +233,19 @@ class MemberProber:
         self._set_phase(name, Phase.ASKING)
         request = ProbeRequest(inquiry.target, relay=True)
         # Twice the timeout, because a helper waits for the target before it responds.
-        calls = [
-            Call(self._membership.peer(helper), request, timeout=2 * timeout)
-            for helper in self._select_helpers(inquiry)
-        ]
+        helpers = [] if self._membership.is_remote(name) else self._select_helpers(inquiry)
+        calls = [Call(self._membership.peer(helper), request, timeout=2 * timeout) for helper in helpers]
+        wait = min(timeout, settings.acceptable_pause) if calls else 0.0
+        if self._membership.sites is not None and not helpers:
+            # A relayed probe has no negative response, so it delays a conclusive failure only briefly.
+            calls.append(
+                Call(self._membership.peer(name), DetourProbe(inquiry.target), timeout=settings.acceptable_pause)
+            )
+            wait = settings.probe_timeout if self._membership.can_dial(name) else settings.host_timeout
+            inquiry.indirect.due = now + 2 * settings.probe_timeout
         inquiry.indirect.calls = calls
         inquiry.indirect.first_sent_at = min(inquiry.indirect.first_sent_at, now)
-        inquiry.indirect.end = min(
-            inquiry.indirect.end, now + min(timeout, settings.acceptable_pause) if calls else now
-        )
+        inquiry.indirect.end = min(inquiry.indirect.end, now + wait)
         self._outbox.add(*calls)
 
     def _select_helpers(self, inquiry: Inquiry) -> list[str]:
@@ -239,13 +257,15 @@ class MemberProber:
             membership.node_id,
             *(one.target.node_id for one in others if one.host.state is HostState.SILENT or one.reason),
         }
-        peers = membership.unaccused_peers()
+        sites = membership.sites
+        peers = membership.unaccused_peers() if sites is None else sites.list_live_members(sites.own_site)
         candidates = [
             *(() if inquiry.state is InquiryState.SCOUTING else membership.monitors.monitors_of(name)),
             *(str(call.peer.node_id) for one in others for call in one.indirect.calls),
             *(sample_peers(peers, count, self._rng, avoid=avoid) if peers else ()),
         ]
-        return [one for one in dict.fromkeys(candidates) if one not in avoid and one in membership.monitors][:count]
+        usable = (one for one in dict.fromkeys(candidates) if one not in avoid and not membership.is_remote(one))
+        return [one for one in usable if one in membership.monitors][:count]
 
     def _set_phase(self, name: str, phase: Phase) -> None:
         inquiry = self.inquiries.get(name)
@@ -300,7 +320,7 @@ class MemberProber:
         settle the question, so the member is not accused before those have had their time.
         """
         inquiry, timeout = self.inquiries.get(name), self._settings.relay_timeout
-        if inquiry is None or call not in inquiry.indirect.calls:
+        if inquiry is None or call not in inquiry.indirect.calls or isinstance(call.request, DetourProbe):
             return False
         is_stale = timeout <= now - inquiry.indirect.first_sent_at < 2 * timeout
         if is_stale:

@@ -28,13 +28,13 @@ from __future__ import annotations
 
 from collections.abc import Collection, Iterable
 from collections.abc import Set as AbstractSet
-from itertools import chain
+from itertools import chain, filterfalse
 
 from gossip_grpc.core.crdt.members import accusation_of, member_of
 from gossip_grpc.core.members.contacts import MAX_UNKNOWN_NODES, Contacts, Peer
 from gossip_grpc.core.members.peer_list import PeerList
-from gossip_grpc.core.members.rings import MonitorRings
 from gossip_grpc.core.members.seeds import Seeds
+from gossip_grpc.core.members.sites import SiteMap, SiteRings, build_site_map
 from gossip_grpc.core.members.status import (
     ALIVE_CAUSE,
     NEVER,
@@ -50,6 +50,7 @@ from gossip_grpc.core.members.status import (
 )
 from gossip_grpc.core.model.changes import ChangeReader
 from gossip_grpc.core.model.records import SYSTEM_KINDS, Accusation, Kind, Member, Origin, Record, UnreachableReason
+from gossip_grpc.core.replica.compatibility import has_wan_profile
 from gossip_grpc.core.replica.store import Store
 
 __all__ = ["ACCUSER_QUORUM", "UNVERIFIED_CAUSE", "VERIFIED_CAUSE", "MemberChange", "MemberState", "Membership", "Peer"]
@@ -65,10 +66,23 @@ ACCUSER_QUORUM = 2
 
 
 class Membership:
-    """The member list and peers of the node that writes to `store` as `store.origin`."""
+    """The member list and peers of the node that writes to `store` as `store.origin`.
 
-    def __init__(self, store: Store, address: str, suspicion_timeout: float = 3.0) -> None:
-        self.monitors = MonitorRings()
+    Args:
+        member: the node's zone and profile, which place it on the site map until it has a member record.
+
+    Attributes:
+        sites: the site map, as of the last `refresh`. None unless the cluster has several sites.
+    """
+
+    def __init__(
+        self, store: Store, address: str, suspicion_timeout: float = 3.0, member: Member | None = None
+    ) -> None:
+        self.monitors = SiteRings()
+        self.sites: SiteMap | None = None
+        self._initial_member = member or Member(0, address)
+        self._wan_members: set[str] = set()
+        self._aliases: dict[str, str] = {}
         self._store = store
         self._name = store.origin.node_id
         self._records = store.members()
@@ -144,6 +158,8 @@ class Membership:
             if called is not None and origin == self._store.origin:
                 self._seeds.own_aliases.add(called)
             return
+        if called is not None and self.is_remote(name) and called in self._seeds.addresses:
+            self._seeds.responders[called] = name
         if self._unverified:
             self.mark_verified(origin)
         self._contacts.record_contact(origin, address)
@@ -156,8 +172,28 @@ class Membership:
         """False once `UNREACHABLE_AFTER_FAILURES` calls in a row have failed, until the node is heard from again."""
         return node_id not in self._unreachable
 
+    def is_remote(self, node_id: str) -> bool:
+        """Whether a member is at another site."""
+        return self.sites is not None and self.sites.is_remote(node_id)
+
+    def can_dial(self, node_id: str) -> bool:
+        """False for a member of another site, unless this node has a bridge to it."""
+        return self.sites is None or self.sites.can_dial(self._name, node_id)
+
+    def may_have_path(self, node_id: str) -> bool:
+        """False for a member of a site to which no member of this site dials a bridge."""
+        return self.sites is None or self.sites.site_of(node_id) in self.sites.dialled_sites
+
+    def set_alias(self, node_id: str, address: str | None) -> None:
+        """Dial a member of another site at an address that it does not advertise, or with None stop doing so."""
+        if self._aliases.get(node_id) != address:
+            self._aliases.pop(node_id) if address is None else self._aliases.update({node_id: address})
+            self._dirty.add(node_id)
+
     def address(self, node_id: str) -> str | None:
-        """A node's address from its member record, or from a direct contact with a newer generation."""
+        """A node's alias, or its address from its member record or from a direct contact with a newer generation."""
+        if node_id in self._aliases and self.is_remote(node_id):
+            return self._aliases[node_id]
         if (address := self._contacts.newer_address(node_id)) is not None:
             return address
         record = self._records.get(node_id)
@@ -171,8 +207,8 @@ class Membership:
         return self._current_peers().all_peers()
 
     def reachable_peers(self) -> tuple[str, ...]:
-        """The reachable subset of `peers`. Returns the same tuple object until the list changes."""
-        return self._current_peers().reachable_peers(self._unreachable)
+        """The `peers` that this node can dial, and that respond. The same tuple object until the list changes."""
+        return self._current_peers().reachable_peers(self._unreachable, None if self.sites is None else self.can_dial)
 
     def unaccused_peers(self) -> tuple[str, ...]:
         """The subset of `peers` that is on the monitor rings."""
@@ -180,10 +216,10 @@ class Membership:
         return self._current_peers().peers_except([name for name in candidates if name not in self.monitors])
 
     def unreachable_peers(self) -> list[str]:
-        """The candidates for a reconnection attempt: dead members, and `peers` whose recent calls failed."""
+        """The candidates for a reconnection attempt at this site: dead members, and `peers` whose calls failed."""
         dead = [name for name in self._accused if self.status(name) is MemberState.DEAD]
         peers = self._current_peers()
-        return sorted({*dead, *(name for name in self._unreachable if name in peers)})
+        return sorted(filterfalse(self.is_remote, {*dead, *(name for name in self._unreachable if name in peers)}))
 
     def unreachable_nodes(self) -> AbstractSet[str]:
         """All nodes whose recent calls failed, including those that are not peers. Do not modify the result."""
@@ -193,10 +229,12 @@ class Membership:
         """The peers that this node opens links to. Other nodes may open further links to it.
 
         They are its monitors and, if there are several zones, one peer in its own zone, so that a write can spread
-        within each zone.
+        within each zone. Of other sites, they are the ends of its bridges.
         """
         near = self._current_peers().next_in_zone()
-        names = dict.fromkeys(self.monitors.monitors_of(self.node_id))
+        names = dict.fromkeys(filterfalse(self.is_remote, self.monitors.monitors_of(self.node_id)))
+        if self.sites is not None and (own := self.own_member()) is not None:
+            names |= dict.fromkeys(filter(self.sites.is_present, own.bridges))
         if near is not None and near in self.monitors:
             names[near] = None
         return tuple(map(self.peer, names))
@@ -230,6 +268,10 @@ class Membership:
         """The seeds that are not the address of a reachable peer."""
         seed_peers = self._current_peers().seed_peers
         reached = {address for name, address in seed_peers.items() if name not in self._unreachable}
+        if self.sites is not None:
+            reached.update(seed for seed, name in self._seeds.responders.items() if self.sites.is_live(name))
+            # The members that the disk remembers at other sites are left to sites/bridge_finder.py.
+            reached.update(filterfalse(self._seeds.is_configured, self.sites.remote_addresses))
         return [seed for seed in self.seeds() if seed not in reached]
 
     def poll_changes(self) -> set[str]:
@@ -412,6 +454,7 @@ class Membership:
             if record is None:
                 self._remove_member(name, changes)
                 continue
+            (self._wan_members.add if has_wan_profile(member_of(record)) else self._wan_members.discard)(name)
             accused = name != self._name and self._admit_accusations(name, now, is_behind=is_behind)
             if name in self._accused and not accused:
                 self._infos[name].cleared_at = now
@@ -421,6 +464,8 @@ class Membership:
             (self.monitors.add if on_the_rings else self.monitors.remove)(name)
             if not on_the_rings or self._unverified.get(name) is not record:
                 self._unverified.pop(name, None)
+        if changed and (self._wan_members or self.sites is not None or has_wan_profile(self._initial_member)):
+            self._rebuild_site_map()
         # A second pass, because a status depends on the updated rings and on which accusers are accused themselves.
         for name in sorted((changed & members.keys()) | self._suspects):
             self._update_status(name, members[name], now, wall_offset, changes)
@@ -434,6 +479,14 @@ class Membership:
             change.node_id for change in changes if MemberState.DEAD in (change.before, change.after)
         )
         return changes
+
+    def _rebuild_site_map(self) -> None:
+        records = self._records
+        if self.own_member() is None:  # as the youngest member, it displaces no gateway
+            origin = Origin(self._name, 2**64)
+            records = {**records, self._name: Record(Kind.MEMBER, self._name, origin, 0, 0, self._initial_member)}
+        self.sites = self.monitors.sites = build_site_map(self._name, records, self.monitors)
+        self._invalidate_reachable()
 
     def _admit_accusations(self, name: str, now: float, *, is_behind: bool) -> bool:
         """Whether a member counts as accused. Defers accusations whose authors all are, or just were, accused too.
@@ -565,6 +618,8 @@ class Membership:
         self._gone.discard(name)
         self._left.discard(name)
         self._unverified.pop(name, None)
+        self._wan_members.discard(name)
+        self._aliases.pop(name, None)
         self._contacts.remove_node(name)
         changes.append(MemberChange(name, info.status, None, False, "removed from the member list"))
 

@@ -7,7 +7,7 @@ are peers; this module only indexes them.
 from __future__ import annotations
 
 from bisect import bisect_left, bisect_right
-from collections.abc import Collection, Iterable
+from collections.abc import Callable, Collection, Iterable
 from typing import TypeVar
 
 from gossip_grpc.core.members.rings import ring_key
@@ -60,10 +60,13 @@ class PeerList:
             self._all = tuple(self._names)
         return self._all
 
-    def reachable_peers(self, unreachable: Collection[str]) -> tuple[str, ...]:
+    def reachable_peers(
+        self, unreachable: Collection[str], can_dial: Callable[[str], bool] | None = None
+    ) -> tuple[str, ...]:
         """The peers that are not `unreachable`. Cached until the list changes or `invalidate_reachable` is called."""
         if self._reachable is None:
-            self._reachable = self.peers_except(unreachable)
+            peers = self.peers_except(unreachable)
+            self._reachable = peers if can_dial is None else tuple(filter(can_dial, peers))
         return self._reachable
 
     def peers_except(self, excluded: Collection[str]) -> tuple[str, ...]:

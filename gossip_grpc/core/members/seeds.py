@@ -11,11 +11,13 @@ class Seeds:
     Attributes:
         addresses: all seeds, including those that point to this node.
         own_aliases: the addresses at which this node has reached itself.
+        responders: the member of another site that has last responded at each seed, which may be a forwarded port.
     """
 
     def __init__(self) -> None:
         self.addresses: tuple[str, ...] = ()
         self.own_aliases: set[str] = set()
+        self.responders: dict[str, str] = {}
         self._configured: tuple[str, ...] | None = None  # None while a name is unresolved
 
     def replace_addresses(self, addresses: Iterable[str], remembered: Iterable[str], *, unresolved: bool) -> bool:
@@ -32,7 +34,12 @@ class Seeds:
         configured = tuple(addresses)
         self._configured = None if unresolved else configured
         before, self.addresses = self.addresses, tuple(dict.fromkeys([*configured, *remembered]))
+        self.responders = {seed: name for seed, name in self.responders.items() if seed in self.addresses}
         return self.addresses != before
+
+    def is_configured(self, address: str) -> bool:
+        """Whether a seed may come from the configuration, rather than from the disk."""
+        return self._configured is None or address in self._configured
 
     @property
     def is_resolved(self) -> bool:

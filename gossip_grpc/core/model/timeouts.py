@@ -1,8 +1,13 @@
-"""The timeouts of connections between nodes, by profile. Drivers apply them to their transport."""
+"""The timeouts of connections between nodes, by profile. Drivers apply them to their transport.
+
+Across sites, only silence ends a connection. A ping waits behind the data of its sender, so there the end that sends
+bulk data hardly ever pings, and relies on the acknowledgements of TCP instead.
+"""
 
 from __future__ import annotations
 
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
+from math import inf
 
 
 @dataclass(frozen=True, slots=True)
@@ -11,26 +16,53 @@ class PeerTimeouts:
 
     Attributes:
         connect: for a handshake, including TLS. On Linux, `ack` ends an attempt to a silent host sooner.
-        ack: the dialling end closes a connection whose data is unacknowledged for this long.
-        ping_interval: silence after which the dialling end pings, while it has a call open.
-        accepted_ack: like `ack`, for the end that has accepted the connection.
-        accepted_ping_interval: like `ping_interval`, for that end.
+        ack: the dialling end closes a connection if its data is unacknowledged, or nothing follows a ping, this long.
+        ping: for the response to a ping, while other data arrives.
+        ping_interval: the silence after which the dialling end pings, while it has a call open.
+        accepted_ack: like `ack` and `ping`, for the end that has accepted the connection.
+        sender_ping_interval: like `ping_interval`, for that end and for pushes.
         call: for the response to a small request.
-        message: for one message of a transfer, which may hold a large value.
+        message: for one message of a fetch, which may hold a large value.
+        min_push_rate: the bytes a second for which a push gets further time. Its response may have been lost.
     """
 
     connect: float = 2.0
     ack: float = 2.0
+    ping: float = 2.0
     ping_interval: float = 10.0
     accepted_ack: float = 5.0
-    accepted_ping_interval: float = 10.0
+    sender_ping_interval: float = 10.0
     call: float = 5.0
     message: float = 5.0
+    min_push_rate: float = inf
+
+    @property
+    def hello(self) -> float:
+        """For the first frame of a link, from when it is dialled."""
+        return self.connect + 3.0
+
+    @property
+    def for_pushes(self) -> PeerTimeouts:
+        """The timeouts of the connection that carries pushes."""
+        return replace(self, ping_interval=self.sender_ping_interval)
+
+    def for_link(self, *, is_bridge: bool) -> PeerTimeouts:
+        """The timeouts of a link. Only a bridge is redialled when it falls silent; others must break soon instead."""
+        if is_bridge:
+            return replace(WAN_TIMEOUTS, ping_interval=LAN_TIMEOUTS.ping_interval)
+        return replace(LAN_TIMEOUTS, connect=self.connect)
 
 
 LAN_TIMEOUTS = PeerTimeouts()
 
 WAN_TIMEOUTS = PeerTimeouts(
-    connect=20.0, ack=6.0, ping_interval=3.0, accepted_ack=60.0, accepted_ping_interval=300.0, call=20.0, message=300.0
+    connect=20.0,
+    ack=6.0,
+    ping=60.0,
+    ping_interval=3.0,
+    accepted_ack=60.0,
+    sender_ping_interval=300.0,
+    call=20.0,
+    message=300.0,
+    min_push_rate=4_000.0,
 )
-"""Only silence ends a connection soon. A sender's ping waits behind its data, so the sending end hardly ever pings."""

@@ -81,7 +81,7 @@ class Handover:
         """Build a delta for a peer that has all of this node's data, but does not know that.
 
         Digest hashes rarely agree in a busy cluster. Without the delta's causal context, the peer would keep this
-        node's last writes and its origin forever (replica/tombstones.py).
+        node's last writes and its origin forever (model/tombstones.py).
         """
         theirs, record = reply.digest, self._record
         if peer not in self.acks or theirs is None or theirs.context.get(record.origin, 0) >= record.sequence:

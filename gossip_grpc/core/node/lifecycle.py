@@ -250,6 +250,11 @@ class Lifecycle:
         if self.stage.ready and self._membership.own_member() is not None:
             self.announce_member(self.member, now, at_least=at_least)
 
+    def set_bridges(self, names: tuple[str, ...], now: float) -> None:
+        """Replace the bridges in the member record, and announce them if this node has joined."""
+        self.member = self.member._replace(bridges=names)
+        self.announce_again(now)
+
     def on_reaped_by_peers(self, peers: Iterable[str], now: float) -> None:
         """Rejoin after a peer has reaped this node, which was away for longer than `reap_after`.
 

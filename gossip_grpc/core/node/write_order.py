@@ -1,4 +1,4 @@
-"""Decides whether this node stamps its writes with wall time, or with a purely logical clock (crdt/lamport.py).
+"""Decides whether this node stamps its writes with wall time, or with a purely logical clock (model/lamport.py).
 
 Wall time is used unless one of these holds:
 

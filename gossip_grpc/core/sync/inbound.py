@@ -20,18 +20,29 @@ from itertools import islice
 from typing import cast
 
 from gossip_grpc.core.broadcast import Broadcast
-from gossip_grpc.core.messages import Call, GossipStats, Outbox, PullRequest, Stage
-from gossip_grpc.core.model.records import SYSTEM_KINDS, CounterKey, Dot, Kind, Origin, Record, is_fold_share
+from gossip_grpc.core.members.sites import BRIDGE_WINDOW_BYTES
+from gossip_grpc.core.messages import Call, GossipStats, Outbox, PullRequest, Round, Stage
+from gossip_grpc.core.model.records import (
+    SYSTEM_KINDS,
+    CounterKey,
+    Dot,
+    Kind,
+    Origin,
+    Record,
+    is_fold_share,
+    value_bytes_of,
+)
 from gossip_grpc.core.model.version_vector import Coverage
 from gossip_grpc.core.node.identity import check_writers
 from gossip_grpc.core.node.lifecycle import Lifecycle
 from gossip_grpc.core.replica.digests import Chunk, Delta, Digest
 from gossip_grpc.core.replica.garbage import CLEANUP_BATCH_SIZE
 from gossip_grpc.core.replica.store import Store
+from gossip_grpc.core.sync.site_rules import is_in_flight
 from gossip_grpc.errors import LimitError, Reason, RemoteError
 
 TRANSFER_TIMEOUT = 30.0
-"""Seconds without a chunk after which a transfer is aborted."""
+"""Seconds without a chunk after which a transfer is aborted, unless the profile allows a message more time."""
 
 MAX_ANNOUNCED_DELTA = 200
 """Size in records of the largest delta whose new records are all announced to neighbours."""
@@ -42,7 +53,7 @@ MAX_LOGGED_KEY_LENGTH = 200
 
 
 def check_records(store: Store, records: list[Record]) -> None:
-    """Validate the Lamport clocks (see crdt/lamport.py) and origins of received records.
+    """Validate the Lamport clocks (see model/lamport.py) and origins of received records.
 
     A record must not claim to be a write that this generation has not made yet, or a later local write would reuse its
     dot.
@@ -252,6 +263,11 @@ class Inbound:
 
     Args:
         max_transfers: maximum number of concurrent pushed deltas.
+        message_timeout: seconds that one chunk may take.
+
+    Attributes:
+        pulls: the rounds that are pulling, each with the writes of its peer.
+        bulk_sender: set to the sender when a delta brings records that are not announced. The engine resets it.
     """
 
     def __init__(
@@ -263,7 +279,11 @@ class Inbound:
         stats: GossipStats,
         *,
         max_transfers: int,
+        message_timeout: float = 0.0,
     ) -> None:
+        self.pulls: dict[Round, Coverage] = {}
+        self.bulk_sender: str | None = None
+        self._transfer_timeout = max(TRANSFER_TIMEOUT, message_timeout)
         self._store = store
         self._lifecycle = lifecycle
         self._broadcast = broadcast
@@ -282,6 +302,28 @@ class Inbound:
         full delta, its fingerprint does not match its version vector.
         """
         return bool(self._finishing) or (bool(self._fetches) and not self._lifecycle.is_synced)
+
+    def is_in_flight(self, name: str, theirs: Coverage) -> bool:
+        """Whether a pull, or the push of another peer, is bringing some of the writes that a peer could send."""
+        pushes = (
+            transfer.inbound.header.snapshot.coverage
+            for (sender, _), transfer in self._transfers.items()
+            if sender.node_id != name and self._store.now - transfer.last_chunk_at <= TRANSFER_TIMEOUT
+        )
+        return is_in_flight(self._store.coverage, theirs, [*self.pulls.values(), *pushes])
+
+    def check_remote_push(self, name: str, header: Delta) -> None:
+        """Reject a push from another site, if its records would cross a second bridge.
+
+        Raises:
+            RemoteError: another transfer is bringing some of them.
+        """
+        if self.is_in_flight(name, header.snapshot.coverage):
+            raise RemoteError(
+                "this node is already receiving these writes; compare digests again",
+                reason=Reason.BROKEN_TRANSFER,
+                field="transfer",
+            )
 
     def check_fetch(self) -> None:
         """Reject a fetch while records are being dropped. The peer would see those writes, but not their deletions.
@@ -370,9 +412,9 @@ class Inbound:
         return fresh
 
     def expire_transfers(self, now: float) -> None:
-        """Abort the transfers that have been idle for `TRANSFER_TIMEOUT`."""
+        """Abort the transfers that have been idle for too long."""
         for key, transfer in list(self._transfers.items()):
-            if now - transfer.last_chunk_at > TRANSFER_TIMEOUT:
+            if now - transfer.last_chunk_at > self._transfer_timeout:
                 del self._transfers[key]
 
     def _make_room(self, sender: Origin, transfer: int, now: float) -> None:
@@ -454,7 +496,10 @@ class Inbound:
         Of a delta above `MAX_ANNOUNCED_DELTA`, only membership records are announced, which keeps joins fast. The
         caller skips a node's first sync and superseded records.
         """
-        if inbound.merged + inbound.ignored > MAX_ANNOUNCED_DELTA:
+        is_large = inbound.merged + inbound.ignored > MAX_ANNOUNCED_DELTA
+        if is_large or sum(value_bytes_of(one.kind, one.slot, one.content) for one in fresh) > BRIDGE_WINDOW_BYTES // 2:
+            self.bulk_sender = sender
+        if is_large:
             fresh = [record for record in fresh if record.kind in SYSTEM_KINDS]
         fresh = [record for record in fresh if not is_fold_share(record)]
         if fresh:
@@ -490,6 +535,8 @@ class Inbound:
 
     def _commit_delta(self, inbound: InboundDelta, name: str) -> None:
         inbound.complete()
+        if inbound.merged > MAX_ANNOUNCED_DELTA:
+            self.bulk_sender = name
         if inbound.header.repair:
             self._drop_orphaned_resets()
             self._stats.repairs[inbound.damage_kind] += 1

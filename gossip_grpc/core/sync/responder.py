@@ -2,8 +2,9 @@
 
 from __future__ import annotations
 
+from gossip_grpc.core.crdt.members import member_of
 from gossip_grpc.core.liveness.cluster_size import ClusterSize
-from gossip_grpc.core.members.membership import Membership
+from gossip_grpc.core.members.membership import Membership, Peer
 from gossip_grpc.core.messages import (
     PullReply,
     PullRequest,
@@ -14,6 +15,9 @@ from gossip_grpc.core.node.lifecycle import Lifecycle
 from gossip_grpc.core.replica.store import Store
 from gossip_grpc.core.sync.inbound import Inbound
 from gossip_grpc.core.sync.scheduler import Scheduler
+
+MAX_SITE_MEMBERS = 3
+"""The members of its own site that are named to a joining node."""
 
 
 class RoundResponder:
@@ -51,6 +55,8 @@ class RoundResponder:
         self._size.describe_in_reply(reply, with_voters=request.wants_voters)
         may_have_old_disk = request.wants_voters and sender is not None and sender.generation > 0
         reply.members = tuple(self._store.members()) if forgotten or may_have_old_disk else ()
+        if request.joining_zone is not None:
+            reply.site_members = self._list_site_members(request.joining_zone, sender)
         reply.waits = reply.joins and self._lifecycle.joining.expects_cluster
         if sender is not None and self._inbound.is_busy:
             return reply
@@ -61,6 +67,15 @@ class RoundResponder:
             self._scheduler.record_agreement(sender, self._store.coverage)
         reply.agreed = True
         return reply
+
+    def _list_site_members(self, zone: str, caller: Origin | None) -> list[Peer]:
+        """The members from which a joining node can fetch the data without crossing to this site."""
+        sites, records = self._membership.sites, self._store.members()
+        if sites is None or caller is None or sites.site_of_zone(zone) == sites.own_site:
+            return []
+        names = [name for name in sites.list_live_members(sites.site_of_zone(zone)) if name != caller.node_id]
+        local = [name for name in names if member_of(records[name]).zone == zone]
+        return [Peer(member_of(records[name]).peer_address, name) for name in local[:MAX_SITE_MEMBERS]]
 
     def build_push_reply(self, sender: Origin, fresh: list[Record], digest_hash: int | None) -> PushReply:
         """Acknowledge a push, and compare digests if the sender included its hash."""

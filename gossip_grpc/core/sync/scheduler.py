@@ -17,6 +17,8 @@ repairs whatever the broadcast of new writes (broadcast.py) has missed. One roun
 The `pull` strategy omits step 5, and `push` omits step 4. If the version vectors are equal but the checksums differ, a
 replica is corrupt, and both sides exchange all records (a *repair*).
 
+Between sites, only gateways transfer data (site_rules.py), in rounds that sites/site_sync.py starts.
+
 **The Lamport-clock merge.** Each node has one Lamport clock. A local write increments it, and stamps the record with
 the result. For each received record of a write that it has not seen, a node
 
@@ -64,6 +66,7 @@ from gossip_grpc.core.replica.session import Session
 from gossip_grpc.core.replica.store import Store
 from gossip_grpc.core.sync.inbound import Inbound
 from gossip_grpc.core.sync.pacing import SLOW_RESPONSE_THRESHOLD, QuietPeriod, RoundBackoff, SeedRotation
+from gossip_grpc.core.sync.site_rules import SiteRules
 
 ROUND_JITTER = 0.2
 """Each interval between rounds varies randomly by up to this fraction, so that nodes do not synchronize."""
@@ -72,7 +75,7 @@ BOOTSTRAP_INTERVAL = 0.25
 """Seconds between rounds while the node is joining."""
 
 FULL_DIGEST_PERIOD = 10
-"""While tombstones wait to become causally stable (replica/tombstones.py), one round in this many requests the peer's
+"""While tombstones wait to become causally stable (model/tombstones.py), one round in this many requests the peer's
 digest even if the hashes are equal.
 """
 
@@ -162,7 +165,7 @@ class Scheduler:
 
     Attributes:
         timer: decides when a round is due.
-        active_rounds: the rounds in progress, by peer address.
+        active_rounds: the rounds in progress, by peer address. A one-way push has a key of its own.
         last_success: the time and peer of the last successful round.
     """
 
@@ -205,7 +208,7 @@ class Scheduler:
         self._quiet = QuietPeriod(store.origin.node_id)
         self._unanswered_rounds = 0  # since the last response
         self._recent_peers: dict[str, None] = {}  # an ordered set, most recent last
-        self._pulling_round: Round | None = None
+        self._site_rules = SiteRules(membership)
         self._lost_transfers = 0  # consecutive
         self._cached_digest: tuple[int, Digest] | None = None
         self._session_fetch_times: dict[str, float] = {}  # by peer
@@ -246,7 +249,11 @@ class Scheduler:
                 and self._recent_backoff.try_start(now, in_flight=0, peers=len(reachable))
             ):
                 self.start_round(self._membership.peer(self._rng.choice(recent)), now)
-        if (name := self._lifecycle.lease_recovery.next_peer_to_ask()) is not None and name in reachable:
+        recovery = self._lifecycle.lease_recovery
+        if (name := recovery.next_peer_to_ask()) is not None and self._membership.is_remote(name):
+            # It may be impossible to ask, so assume that the peer has purged everything.
+            recovery.record_report(name, self._store.coverage.sequence(self._store.origin), is_final=True)
+        elif name is not None and name in reachable:
             self.start_round(self._membership.peer(name), now)
         self._retry_unreachable(len(reachable), now)
         if not self._lifecycle.stage.ready:
@@ -331,12 +338,24 @@ class Scheduler:
         if peer.address in self.active_rounds or self._inbound.is_busy:
             return
         both_ways = fetch or not self._lifecycle.stage.ready
-        strategy = Strategy.PUSH_PULL if both_ways else self._strategy
-        current = Round(peer, strategy.fetches, strategy.sends, self.digest().coverage, begun=now)
-        self.active_rounds[peer.address] = current
+        current = self._open_round(peer, peer.address, Strategy.PUSH_PULL if both_ways else self._strategy, now)
+        current.is_demanded = fetch
+
+    def start_one_way_round(self, peer: Peer, strategy: Strategy, now: float) -> bool:
+        """Start a round that only pulls, or only pushes. Returns False if it must wait for another transfer."""
+        key = peer.address if strategy.fetches else f"push to {peer.address}"
+        if key in self.active_rounds or self._inbound.is_busy or (strategy.fetches and self._is_pulling_locally()):
+            return False
+        self._open_round(peer, key, strategy, now).is_one_way = True
+        return True
+
+    def _open_round(self, peer: Peer, key: str, strategy: Strategy, now: float) -> Round:
+        current = Round(peer, strategy.fetches, strategy.sends, self.digest().coverage, begun=now, key=key)
+        self.active_rounds[key] = current
         self._rounds_started += 1
         self._stats.rounds += 1
         self._outbox.add(Call(peer, self._build_digest_request(strategy), current, MAX_RESPONSE_TIMEOUT))
+        return current
 
     def _build_digest_request(self, strategy: Strategy) -> PullRequest | PushRequest:
         if self._store.unsettled_origins and self._rounds_started % FULL_DIGEST_PERIOD == 1:
@@ -373,22 +392,26 @@ class Scheduler:
             self._store.learn_context(theirs.context)
             self._report_synced(current, sender.node_id, now)
             recovery.record_report(sender.node_id, reply.purged_up_to, is_final=not reply.forgotten)
-        if difference.diverged and self._pulling_round is None:
-            self._report_divergence(sender.node_id, ours, theirs)
-        self._continue_round(current, self._plan_transfer(current, theirs, difference), now)
+        self._continue_round(current, self._plan_transfer(current, sender.node_id, theirs, difference), now)
 
     def _record_responder(self, current: Round, sender: Origin, reply: PullReply | PushReply, now: float) -> None:
         """Record the peer's response time, whether it is joining, and whether it has reaped this node."""
         self._unanswered_rounds = 0
         self._remember_peer(sender.node_id)
         latency = now - current.begun
-        self._failure_detection.health.record_delay(sender.node_id, latency, now)
-        self._backoff.record_latency(latency, now)
+        if not self._membership.is_remote(sender.node_id):  # a slow link is no sign of overload
+            self._failure_detection.health.record_delay(sender.node_id, latency, now)
+            self._backoff.record_latency(latency, now)
         if latency > SLOW_RESPONSE_THRESHOLD:
             current.timeout = min(TIMEOUT_MULTIPLIER * latency, MAX_RESPONSE_TIMEOUT)
         current.joins = reply.joins or not sender.generation
         if not current.joins:
             self._lifecycle.joining.record_ready_peer()
+        if self._lifecycle.stage.ready:
+            self._site_rules.restrict_round(current, sender.node_id)
+        else:
+            for peer in self._site_rules.redirect_join(current, reply, now):
+                self.start_round(peer, now)
         if reply.forgotten:
             self._lifecycle.on_reaped_by_peers([sender.node_id], now)
             # The peer no longer monitors this node, so it may not pull the new member record for a long time.
@@ -412,16 +435,28 @@ class Scheduler:
         if theirs.sequence(store.origin) >= store.coverage.sequence(store.origin):
             self.replicated_at = store.now
 
-    def _plan_transfer(self, current: Round, theirs: Digest, difference: Comparison) -> Call | None:
+    def _plan_transfer(self, current: Round, name: str, theirs: Digest, difference: Comparison) -> Call | None:
         """Return a pull if this node lacks writes or needs a repair, else a push if the peer lacks writes, else None.
 
-        Only one round pulls at a time, because two peers would send the same records.
+        Only one round pulls at a time, because two peers would send the same records. A pull from another site may be
+        slow, so it runs beside the others unless it would repeat their records.
         """
         current.theirs = theirs
-        if self._pulling_round is None and (difference.diverged or (difference.we_lack and current.fetches)):
-            self._pulling_round = current
+        if current.crosses_sites:
+            may_pull = current.fetches and not self._inbound.is_in_flight(name, theirs.coverage)
+            # Writes since the start of the round are still on the bridge. A joining peer waits even for an empty delta.
+            must_push = current.joins or not theirs.coverage.includes(current.sent)
+        else:
+            may_pull, must_push = not self._is_pulling_locally(), difference.they_lack
+        if may_pull and (difference.diverged or (difference.we_lack and current.fetches)):
+            if difference.diverged:
+                self._report_divergence(name, self.digest(), theirs)
+            self._inbound.pulls[current] = theirs.coverage
             return Call(current.peer, PullRequest(digest=self.digest(), repair=difference.diverged), current)
-        return self._build_push(current, theirs) if difference.they_lack and current.sends else None
+        return self._build_push(current, theirs) if must_push and current.sends else None
+
+    def _is_pulling_locally(self) -> bool:
+        return not all(one.crosses_sites for one in self._inbound.pulls)
 
     def _report_divergence(self, node_id: str, ours: Digest, theirs: Digest) -> None:
         self._stats.backstop_heals += 1
@@ -469,7 +504,7 @@ class Scheduler:
 
         If the checksums still differ after a repair, push all records, even with the `pull` strategy.
         """
-        self._pulling_round = None
+        self._inbound.pulls.pop(current, None)
         self._lost_transfers = 0
         # A peer that has restarted since the digest exchange may be empty, and then this node has not synced.
         if current.theirs is not None and current.theirs.run == header.snapshot.run:
@@ -521,9 +556,8 @@ class Scheduler:
 
     def _release_round(self, current: Round) -> None:
         """Allow another round with this peer, and another pull."""
-        if self._pulling_round is current:
-            self._pulling_round = None
-        self.active_rounds.pop(current.peer.address, None)
+        self._inbound.pulls.pop(current, None)
+        self.active_rounds.pop(current.key, None)
 
     # Extra rounds for read-your-writes sessions
 
@@ -533,7 +567,8 @@ class Scheduler:
         if self._lifecycle.stage.leaving:
             return
         name = (missing.dots or missing.complete)[0].origin.node_id
-        if name == self._store.origin.node_id or membership.address(name) is None or not membership.is_reachable(name):
+        is_callable = membership.address(name) is not None and membership.is_reachable(name)
+        if name == self._store.origin.node_id or not is_callable or membership.is_remote(name):
             peers = membership.reachable_peers()
             if not peers:
                 return
@@ -541,7 +576,7 @@ class Scheduler:
             name = peers[self._session_fallbacks % len(peers)]
         if now - self._session_fetch_times.get(name, -SESSION_FETCH_INTERVAL) >= SESSION_FETCH_INTERVAL:
             self._session_fetch_times[name] = now
-            self.start_round(membership.peer(name), now, fetch=True)
+            self.start_round(membership.peer(name), now, fetch=not membership.is_remote(name))  # only gateways do
 
     def clear_session_fetches(self) -> None:
         """Reset the rate limit of `fetch_for_session` once no session is waiting."""

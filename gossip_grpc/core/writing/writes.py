@@ -55,7 +55,7 @@ class PutEntry(NamedTuple):
 _Draft: TypeAlias = tuple[Kind, Hashable, object, bool]
 """A planned write: its kind, slot and content, and whether it adds a record. A plain tuple is the cheapest to build."""
 
-_REGISTER, _SHARE = Kind.REGISTER, Kind.COUNTER_SHARE  # an enum lookup is slow: see crdt/records.py
+_REGISTER, _SHARE = Kind.REGISTER, Kind.COUNTER_SHARE  # an enum lookup is slow: see model/records.py
 
 
 class Writes:

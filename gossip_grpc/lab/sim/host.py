@@ -12,13 +12,14 @@ from gossip_grpc.core.engine import Engine, EngineSettings
 from gossip_grpc.core.members.phi_accrual import DetectorSettings
 from gossip_grpc.core.model.limits import Limits
 from gossip_grpc.core.model.records import Dot, Member, Origin
+from gossip_grpc.core.model.timeouts import LAN_TIMEOUTS, WAN_TIMEOUTS, PeerTimeouts
 from gossip_grpc.core.replica.compatibility import announced_version
 from gossip_grpc.core.replica.invariants import Invariants
 from gossip_grpc.core.replica.store import Store
 from gossip_grpc.lab.sim.disk import SimulatedDisk
 from gossip_grpc.lab.sim.events import EventQueue
 from gossip_grpc.lab.sim.history import ProcessRun
-from gossip_grpc.lab.sim.schedule import ClockKind, ClusterSpec
+from gossip_grpc.lab.sim.schedule import ClockKind, ClusterSpec, Profile
 from gossip_grpc.peers.protocol import PeerProtocol
 from gossip_grpc.version import __version__
 
@@ -250,9 +251,22 @@ class SimulatedHost:
         """The member record that the node announces."""
         client = f"{self.address.rpartition(':')[0]}:7947"
         version = announced_version(
-            __version__, hybrid_clock=self.spec.clock is ClockKind.HYBRID, is_voter=self.is_voter
+            __version__,
+            hybrid_clock=self.spec.clock is ClockKind.HYBRID,
+            is_voter=self.is_voter,
+            is_wan=self.spec.profile is Profile.WAN,
         )
         return Member(0, self.address, client, self.zone, {}, version)
+
+    @property
+    def timeouts(self) -> PeerTimeouts:
+        """The timeouts of the node's profile."""
+        return WAN_TIMEOUTS if self.spec.profile is Profile.WAN else LAN_TIMEOUTS
+
+    @property
+    def knows_sites(self) -> bool:
+        """Whether the node is running, and has a site map."""
+        return self.engine is not None and self.engine.membership.sites is not None
 
     def new_origin(self, now: float) -> Origin:
         """The id and generation for a process that starts without earlier state."""
@@ -291,6 +305,7 @@ class SimulatedHost:
             min_retired_origins=spec.retire,
             check_invariants=False,  # the world checks them itself, and continues after a violation
             has_seeds=not ready and any(seed != self.address for seed in seeds),
+            timeouts=self.timeouts,
             detector=DetectorSettings(
                 heartbeat_interval=spec.heartbeat,
                 phi_threshold=spec.threshold,

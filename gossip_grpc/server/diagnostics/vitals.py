@@ -9,7 +9,8 @@ import time
 from collections.abc import Callable, Mapping
 
 from gossip_grpc.core.model.records import Record
-from gossip_grpc.peers.driver import Driver, ping
+from gossip_grpc.peers.driver import Driver
+from gossip_grpc.peers.pings import ping
 from gossip_grpc.runtime.logs import get_logger
 
 LAG_SAMPLE_INTERVAL = 2.0

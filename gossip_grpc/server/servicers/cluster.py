@@ -22,8 +22,8 @@ from gossip_grpc.gen.gossip.v1 import (
     cluster_pb2_grpc,
     common_pb2,
 )
-from gossip_grpc.peers.driver import PING_TIMEOUT, ping
 from gossip_grpc.peers.new_seeds import MAX_NEW_SEEDS, join_seeds
+from gossip_grpc.peers.pings import ping, ping_timeout
 from gossip_grpc.platforms.process_data import resident_bytes
 from gossip_grpc.server.diagnostics import diagnosis
 from gossip_grpc.server.diagnostics.health import count_members, health_of
@@ -230,9 +230,11 @@ class ClusterServicer(cluster_pb2_grpc.ClusterServiceServicer):
         address = member_of(record).peer_address
         echo = await ping(self._node.driver, record)
         if echo is None:
+            engine = self._node.engine
+            route = f"at {address}" if engine.view.membership.can_dial(name) else "over the links between the sites"
             raise LocalError(
-                f"{name} did not respond to a probe at {address} within {PING_TIMEOUT:g} s, or rejected it; check that "
-                "it is running and reachable from this node",
+                f"{name} did not respond to a probe {route} within {ping_timeout(engine):g} s, or rejected it; check "
+                "that it is running and reachable from this node",
                 reason=Reason.MEMBER_UNREACHABLE,
             )
         return cluster_pb2.ClusterServicePingResponse(

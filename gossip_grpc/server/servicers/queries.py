@@ -43,10 +43,9 @@ class QueryServicer(query_pb2_grpc.QueryServiceServicer):
             # Sent before the query, because clients retry some errors of a stream that has had no response.
             sync = common.encode_sync_state(node.sync_state, node.driver.now())
             yield query_pb2.QueryServiceAskResponse(node_ids=addressed, skipped_node_ids=skipped, sync=sync)
-            relays = (
-                addressed if request.node_ids or len(addressed) == 1 else node.engine.view.membership.reachable_peers()
-            )
-            async with aclosing(AskedQuery(node.queries, query, addressed).collect_answers(relays)) as batches:
+            asked = AskedQuery(node.queries, query, addressed)
+            is_private = bool(request.node_ids) or len(addressed) == 1
+            async with aclosing(asked.collect_answers(is_private=is_private)) as batches:
                 async for answers in batches:
                     yield query_pb2.QueryServiceAskResponse(answers=answers)
 

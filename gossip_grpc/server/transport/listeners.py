@@ -19,6 +19,7 @@ from grpc_health.v1 import health_pb2
 from grpc_reflection.v1alpha import reflection, reflection_pb2
 
 from gossip_grpc.config import Config, addresses
+from gossip_grpc.core.model.timeouts import LAN_TIMEOUTS, PeerTimeouts
 from gossip_grpc.discovery.registry import Registry
 from gossip_grpc.errors import NotNowError, ProtocolError, Reason, RemoteError
 from gossip_grpc.gen.gossip.v1 import (
@@ -33,7 +34,7 @@ from gossip_grpc.gen.gossip.v1 import (
     set_pb2,
 )
 from gossip_grpc.peers.channels import FIXED_WINDOW, MAX_RECEIVE_BYTES
-from gossip_grpc.peers.protocol import ACCEPTED_ACK_TIMEOUT, FETCH_TIMEOUT
+from gossip_grpc.peers.protocol import FETCH_TIMEOUT
 from gossip_grpc.platforms.unix_sockets import open_unix_socket
 from gossip_grpc.runtime.fork_safety import use_grpc
 from gossip_grpc.security import ReloadingCredentials, tls
@@ -90,9 +91,6 @@ This is half of the one second in docs/operations.md, because pings arrive uneve
 
 KEEPALIVE_TIME, KEEPALIVE_TIMEOUT = 20.0, 10.0
 """Idle seconds after which the node pings a client, and seconds within which the client must respond."""
-
-PEER_KEEPALIVE_TIME, PEER_KEEPALIVE_TIMEOUT = 10.0, ACCEPTED_ACK_TIMEOUT
-"""The same keepalive times for peers."""
 
 HANDSHAKE_TIMEOUT = 10.0
 """Seconds within which a new connection must complete its handshake, including TLS."""
@@ -177,7 +175,9 @@ class Servers:
         config, certificates = self._config, self._certificates
         return (
             self._bind_listener(
-                "peer_listen", peer_options(secured=certificates.peers is not None), certificates.peers
+                "peer_listen",
+                peer_options(config.peer_timeouts, secured=certificates.peers is not None),
+                certificates.peers,
             ),
             self._bind_listener(
                 "client_listen",
@@ -200,7 +200,8 @@ class Servers:
         peer_methods = self.peer_methods = self._peer_methods(node)
         self._pipeline.clients = clients = node.clients
         client_methods = self.client_methods = self._client_methods(servicers, node.guard, traced)
-        handlers = Handlers(peer_methods, node_of, stats=node.engine.stats, patience=STALLED_STREAM_TIMEOUT)
+        patience = max(STALLED_STREAM_TIMEOUT, self._config.peer_timeouts.message)
+        handlers = Handlers(peer_methods, node_of, stats=node.engine.stats, patience=patience)
         for_peers.add_generic_rpc_handlers((handlers,))
         for_clients.add_generic_rpc_handlers(
             (Handlers(client_methods, patience=STALLED_STREAM_TIMEOUT, cluster=self._config.cluster, clients=clients),)
@@ -381,16 +382,16 @@ class StandardServices:
         server.add_generic_rpc_handlers((Handlers(self.methods, host_of, clients=clients),))
 
 
-def peer_options(*, secured: bool = False) -> list[tuple[str, int]]:
+def peer_options(timeouts: PeerTimeouts = LAN_TIMEOUTS, *, secured: bool = False) -> list[tuple[str, int]]:
     """Return the gRPC options of the peer listener. Calls have deadlines, and links close after a missed ping."""
     options = [
         *_COMMON_OPTIONS,
         *FIXED_WINDOW,
-        ("grpc.server_handshake_timeout_ms", _to_milliseconds(HANDSHAKE_TIMEOUT)),
+        ("grpc.server_handshake_timeout_ms", _to_milliseconds(max(HANDSHAKE_TIMEOUT, timeouts.connect))),
         ("grpc.max_receive_message_length", MAX_RECEIVE_BYTES),
-        ("grpc.keepalive_time_ms", _to_milliseconds(PEER_KEEPALIVE_TIME)),
-        ("grpc.keepalive_timeout_ms", _to_milliseconds(PEER_KEEPALIVE_TIMEOUT)),
-        ("grpc.http2.ping_timeout_ms", _to_milliseconds(PEER_KEEPALIVE_TIMEOUT)),
+        ("grpc.keepalive_time_ms", _to_milliseconds(timeouts.sender_ping_interval)),
+        ("grpc.keepalive_timeout_ms", _to_milliseconds(timeouts.accepted_ack)),
+        ("grpc.http2.ping_timeout_ms", _to_milliseconds(timeouts.accepted_ack)),
         ("grpc.http2.max_pings_without_data", 0),
     ]
     if secured:

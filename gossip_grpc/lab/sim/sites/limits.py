@@ -5,7 +5,7 @@ from __future__ import annotations
 from typing import NamedTuple
 
 from gossip_grpc.lab.sim.host import SimulatedHost
-from gossip_grpc.peers import channels, protocol, streams
+from gossip_grpc.peers import channels, streams
 
 
 class TransportLimits(NamedTuple):
@@ -30,14 +30,15 @@ class TransportLimits(NamedTuple):
     ping_interval: float = 10.0
 
 
-def find_limits(host: SimulatedHost, *, is_link: bool, is_dialler: bool, is_far: bool) -> TransportLimits:  # noqa: ARG001
+def find_limits(host: SimulatedHost, *, is_link: bool, is_dialler: bool, is_far: bool) -> TransportLimits:
     """The limits of a running host's end of a connection, which carries a link or calls, within a zone or not."""
-    ack_timeout = protocol.ACK_TIMEOUT if is_dialler else protocol.ACCEPTED_ACK_TIMEOUT
+    timeouts = host.timeouts.for_link(is_bridge=is_far and host.knows_sites) if is_link else host.timeouts
     return TransportLimits(
-        connect_timeout=channels.CONNECT_TIMEOUT,
-        hello_timeout=streams.HELLO_TIMEOUT,
-        ack_timeout=ack_timeout,
-        ping_timeout=ack_timeout,
+        connect_timeout=timeouts.connect,
+        hello_timeout=timeouts.hello,
+        ack_timeout=timeouts.ack if is_dialler else host.timeouts.accepted_ack,
+        ping_timeout=timeouts.ping if is_dialler else host.timeouts.accepted_ack,
+        ping_interval=timeouts.ping_interval if is_dialler else host.timeouts.sender_ping_interval,
         window=dict(channels.FIXED_WINDOW)["grpc.http2.lookahead_bytes"],
         queue=streams.MAX_QUEUED_BYTES,
     )
