@@ -53,6 +53,7 @@ from gossip_grpc.peers.failures import classify_connection_error
 from gossip_grpc.peers.links import Close, Dial, Links, MessageRejected, WriteFrames
 from gossip_grpc.wire import common, digests
 from gossip_grpc.wire import links as wire
+from gossip_grpc.wire.chunk_sizes import MIN_CHUNK_BYTES, STREAM_WINDOW_BYTES, encode_transfer
 from gossip_grpc.wire.records import encode_records, split_by_slot
 from gossip_grpc.wire.voters import decode_voters, encode_voter_set, encode_voters
 
@@ -220,6 +221,7 @@ class PeerProtocol:
     Args:
         cluster: the cluster name, sent with every message and required of every message.
         stamps: returns the stamps to send along with records on links.
+        clock: returns the monotonic time, to measure transfers. The default is the time of the engine's last input.
 
     Attributes:
         links: the links to neighbours. The driver passes incoming frames to this object.
@@ -228,6 +230,7 @@ class PeerProtocol:
     """
 
     __slots__ = (
+        "_clock",
         "_needs_whole_digest",
         "_stamps",
         "_transfers",
@@ -245,10 +248,12 @@ class PeerProtocol:
         *,
         cluster: str,
         stamps: StampsOf | None = None,
+        clock: Callable[[], float] | None = None,
     ) -> None:
         self.engine = engine
         self.cluster = cluster
         self._stamps = stamps
+        self._clock = clock or (lambda: engine.store.now)
         self._transfers = 0
         self._needs_whole_digest: set[str] = set()
         """Addresses where one side could not decode the other's last digest. The next digest must list all origins."""
@@ -404,13 +409,12 @@ class PeerProtocol:
         has_unverified = bool(self.engine.view.membership.unverified_members())
         if request.delta is not None:
             transfer = self._transfers = self._transfers + 1
-            parts = digests.encode_delta(request.delta, chunk_bytes)
+            parts = encode_transfer(request.delta, self._clock, chunk_bytes)
             parts = _split_header(parts) if crosses_sites else parts
         else:
             # A message must not contain a slot twice.
-            records = [
-                delta for layer in split_by_slot(request.records) for delta in encode_records(layer, chunk_bytes)
-            ]
+            size = min(chunk_bytes, MIN_CHUNK_BYTES)
+            records = [delta for layer in split_by_slot(request.records) for delta in encode_records(layer, size)]
             parts = iter(records or [peer_pb2.Delta()])
         for number, delta in enumerate(parts):
             yield peer_pb2.PushRequest(
@@ -595,7 +599,8 @@ class PeerProtocol:
             raise self._sync_limit_error()
         try:
             sender: peer_pb2.Sender | None = self.sender
-            for delta in digests.encode_delta(reply.delta, self.engine.settings.limits.chunk_bytes):
+            max_bytes = self.engine.settings.limits.chunk_bytes
+            for delta in encode_transfer(reply.delta, self._clock, max_bytes, STREAM_WINDOW_BYTES):
                 yield peer_pb2.PullResponse(sender=sender, delta=delta)
                 sender = None
         finally:
