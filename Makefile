@@ -51,8 +51,8 @@ MKDOCS := NO_MKDOCS_2_WARNING=1 $(BIN)/mkdocs
   setup test test-core format lint demo use-case site-serve clean \
   proto surface docs manifests theory transcript pictures \
   mypy-linux mypy-win32 mypy-darwin buf-lint proto-check docs-check site wheel-check test-long coverage test-all clients package test-deploy \
-  test-chart test-images test-old-programs test-alert-rules test-epidemics \
-  field soak fuzz attack test-kubernetes test-releases test-upgrade test-outages test-alerts test-connect test-windows test-macos bench \
+  test-chart test-images test-old-programs test-alert-rules test-epidemics due-checks \
+  field soak fuzz attack test-kubernetes test-releases test-upgrade test-fleet test-outages test-alerts test-connect test-windows test-macos bench \
   release-check freeze build image deb
 
 help:
@@ -159,7 +159,10 @@ coverage: $(VENV)/test.stamp ## Check the two coverage gates, after `make test C
 wheel-check: .tools/build.stamp ## Build the wheel, install it, and use it
 	@.ci/wheel
 
-##@ Release checks that .ci/run adds when their inputs have changed
+##@ Release checks that .ci/run adds until they have passed on their present inputs
+
+due-checks: ## Run those that are due, and record each pass in .ci/passed; commit that, and CI skips them
+	@for target in $$($(PYTHON) .ci/plan); do $(PYTHON) .ci/plan $$target; done
 
 clients: $(VENV)/test.stamp ## Build the example services, and run them against a cluster whose nodes fail (needs root)
 	@$(BIN)/pytest tests/stock_clients/programs.py $(ARGS)
@@ -176,7 +179,7 @@ test-images: ## Test the container image and the Debian package (needs root)
 test-deploy: test-chart test-images ## Run both
 
 test-old-programs: $(VENV)/dev.stamp ## Run the documented programs and the clients of earlier releases against this code
-	@$(PYTEST) -m 'release and not soak' tests/release_check/test_documented_programs.py tests/surface $(ARGS)
+	@$(PYTEST) -m 'release and not soak' tests/release_check tests/surface $(ARGS)
 
 test-alert-rules: $(VENV)/dev.stamp ## Play modelled faults against the alert rules (needs promtool)
 	@$(PYTEST) -m release tests/deploy/test_alerts.py $(ARGS)
@@ -211,6 +214,9 @@ test-releases: $(VENV)/dev.stamp .tools/grpcurl-$(GRPCURL_VERSION).stamp ## Run 
 test-upgrade: $(VENV)/dev.stamp ## Roll a cluster from the commit FROM (default: the last release) to this one and back, under load
 	@$(BIN)/python -m tests.deploy.upgrade $(FROM)
 
+test-fleet: $(VENV)/dev.stamp ## Fail nodes under 1,000 clients, which must lose no instance (needs Go and a quiet machine)
+	@$(BIN)/python -m tests.release_check.fleet $(ARGS)
+
 test-outages: $(VENV)/dev.stamp .tools/traefik-$(TRAEFIK_VERSION).stamp ## Run every recipe and integration against failing nodes (needs root)
 	@$(BIN)/python -m tests.outages $(ARGS)
 
@@ -232,9 +238,10 @@ bench: $(VENV)/dev.stamp .tools/buf-$(BUF_VERSION).stamp .tools/bin/uv ## Run th
 
 ##@ Releases
 
+release-check: export CI := true
 release-check: ## Run every check that a release must pass (needs root)
 	CI_ALL=1 .ci/run
-	@$(MAKE) --no-print-directory test-releases test-upgrade test-kubernetes test-windows test-macos
+	@$(MAKE) --no-print-directory test-releases test-upgrade test-fleet test-kubernetes test-windows test-macos
 	@$(WITH_TOOLS) $(PYTEST) -m soak
 
 freeze: .tools/buf-$(BUF_VERSION).stamp ## Freeze the current schema: later versions must be compatible with it

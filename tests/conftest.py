@@ -81,6 +81,8 @@ def pytest_addoption(parser: pytest.Parser) -> None:
 
 
 def pytest_configure(config: pytest.Config) -> None:
+    if IN_CI and sys.platform == "linux":  # other systems skip the tests of Linux
+        config.pluginmanager.import_plugin("tests.ci.no_skips")
     if config.getoption("--slow-gossip"):
         slow_gossip.slow_down()
         NodeProcess.module = slow_gossip.__name__
