@@ -32,6 +32,8 @@ def install_current_package(release: Path) -> None:
     shutil.rmtree(release / "gossip_grpc")
     shutil.copytree(ROOT / "gossip_grpc", release / "gossip_grpc")
     shutil.copy(ROOT / "tests/ports.py", release / "tests")
+    for helper in release.glob("tests/limiter/host_nodes.py"):  # it replaces an internal function
+        shutil.copy(ROOT / "tests/limiter/host_nodes.py", helper)
     for path in release.glob("tests/*.py"):  # the tests themselves may import private modules
         text = path.read_text().replace("gossip_grpc.server.servers", "gossip_grpc.server.transport.listeners")
         text = text.replace("gossip_grpc.client.limiter.limiter", "gossip_grpc.limiter.node.backends")

@@ -1,4 +1,7 @@
-"""Text replacements that let tests of a release run despite changes that the compatibility policy allows."""
+"""Text replacements that let tests of a release run despite changes that the compatibility policy allows.
+
+None may put a new result in the place of an expected one. List such a test in suites.py, with its reason.
+"""
 
 REWORDED_MESSAGES = {
     "a peer refused, or answered what it must not": "a peer refused the call, or sent an invalid response",
@@ -41,12 +44,6 @@ RENAMED_INTERNALS = {
     "client.limiter.limiter.EXIT_TIMEOUT": "limiter.node.backends.EXIT_TIMEOUT",
     "import breaker, monitor": "import breaker, node_choice as monitor",
     'monitor, "SYNC_CHECK_INTERVAL"': 'monitor, "CHECK_INTERVAL"',
-    # The fake proxy and the fake node would take the client's own WatchNode call for a call of the test.
-    "if kind == 0 and flags & 1:": "if kind == 0 and flags & 1 and payload[5:] != bytes([8, 1]):",
-    "streams = method.server_streaming": (
-        "if method.name == 'WatchNode': continue\n            streams = method.server_streaming"
-    ),
-    "[200, 200, 100, 2, 1]": "[200, 200, 102, 1]",  # small sets share a snapshot chunk, which a watcher cannot see
     "definitions.LOOK_SECONDS": "definitions.FILE_POLL_INTERVAL",
     "definitions.READ_SECONDS": "definitions.FILE_READ_TIMEOUT",
     "registry.RETRY_SECONDS": "registry.WRITE_RETRY_INTERVAL",
@@ -67,6 +64,17 @@ RENAMED_INTERNALS = {
 }
 """Internals with which tests of public behaviour set up their case, for example by shortening an interval."""
 
+ADDED_METHODS = {
+    # A fake node serves the methods of today's stubs. Like a real node of its release, it must reject later ones.
+    "streams = method.server_streaming": (
+        "if not any(f'rpc {method.name}(' in path.read_text() for path in __import__('pathlib').Path('proto')"
+        ".rglob('*.proto')): continue\n            streams = method.server_streaming"
+    ),
+    # A scripted proxy gives its next answer to any call, so the client's WatchNode call would use up one of them.
+    "if kind == 0 and flags & 1:": "if kind == 0 and flags & 1 and payload[5:] != bytes([8, 1]):",
+}
+"""For fakes only. In `make test-upgrade`, today's client meets real nodes of the last release."""
+
 TIMING = {
     # On a busy machine, the instance could expire before the test has seen it.
     'ttl=1)\n        await a.renew("web", 8081': 'ttl=10)\n        await a.renew("web", 8081',
@@ -78,4 +86,4 @@ TIMING = {
     '"list")\n    assert (done.code, done.err) == (3': '"list", "--timeout=5")\n    assert (done.code, done.err) == (3',
 }
 
-REPLACEMENTS = REWORDED_MESSAGES | ADDED_SETTINGS | INTERNAL_RECORDS | RENAMED_INTERNALS | TIMING
+REPLACEMENTS = REWORDED_MESSAGES | ADDED_SETTINGS | INTERNAL_RECORDS | RENAMED_INTERNALS | ADDED_METHODS | TIMING

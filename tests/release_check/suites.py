@@ -25,6 +25,8 @@ _SINCE_0_4 = """
     web/test_calls web/test_http web/test_json_errors
 """
 
+_SINCE_0_5 = f"{_SINCE_0_4} embedding/test_endings integrations/test_client_addresses queries/test_queries"
+
 PUBLIC_TESTS = {
     "0.1.0": """
         test_bulk test_cli test_cli_bulk test_cli_disk test_cli_health test_cli_service test_client test_config
@@ -39,9 +41,8 @@ PUBLIC_TESTS = {
         integrations/test_xds_server test_direct_calls web/test_json_errors
     """,
     "0.4.0": _SINCE_0_4,
-    "0.5.0": f"""{_SINCE_0_4}
-        embedding/test_endings integrations/test_client_addresses queries/test_queries
-    """,
+    "0.5.0": _SINCE_0_5,
+    "0.6.0": f"{_SINCE_0_5} client/test_member_transitions client/test_subclasses limiter/test_contract",
 }
 
 REWORDED_RELEASES = ("0.1.0", "0.2.0")
@@ -111,6 +112,11 @@ CHANGED_BEHAVIOUR = (
 """Released changes that correct no wrong result. Undoing one would break programs of later releases. Add none."""
 
 OUTSIDE_THE_POLICY = (
+    Difference(
+        "0.5.0",
+        "The test counts the entries of internal snapshot chunks, which small sets now share",
+        "a_snapshot_chunk_is_bounded_in_entries a_piece_of_the_snapshot_is_small",
+    ),
     Difference(
         "0.5.0",
         "The test patches the clock of cli/template.py, but runtime/commands.py now enforces the timeout",
