@@ -61,8 +61,26 @@ def replace_small_file(path: Path, text: str) -> None:
     temporary.replace(path)
 
 
-class DirectoryLock:
-    """A lock that ends with its process, and that a forked child does not keep."""
+class LockDescriptor:
+    """The file descriptor behind a lock, which a forked child does not keep."""
+
+    def adopt(self, descriptor: int) -> int:
+        """Own a descriptor until `release`, and return it."""
+        _open_locks[self] = current_process(), descriptor
+        return descriptor
+
+    def is_kept_by_child(self) -> bool:
+        """Whether a process that has just been forked keeps the lock."""
+        return False
+
+    def release(self) -> None:
+        """Release the lock, if it is held."""
+        if entry := _open_locks.pop(self, None):
+            os.close(entry[1])
+
+
+class DirectoryLock(LockDescriptor):
+    """A lock on a directory, which ends with its process."""
 
     def __init__(self, path: Path) -> None:
         self._path = path
@@ -70,7 +88,7 @@ class DirectoryLock:
 
     def try_acquire(self, *, shared: bool = False) -> bool:
         """Take the lock, unless it has another holder. Shared locks do not exclude each other."""
-        _, descriptor = _open_locks[self] = current_process(), open_directory_lock(self._path)
+        descriptor = self.adopt(open_directory_lock(self._path))
         is_held = False
         try:
             if try_lock(descriptor, shared=shared):
@@ -86,17 +104,8 @@ class DirectoryLock:
             return self._path.stat().st_ino == self._inode
         return False
 
-    def is_kept_by_child(self) -> bool:
-        """Whether a process that has just been forked keeps the lock."""
-        return False
 
-    def release(self) -> None:
-        """Release the lock, if it is held."""
-        if entry := _open_locks.pop(self, None):
-            os.close(entry[1])
-
-
-_open_locks: dict[DirectoryLock, tuple[Process, int]] = {}  # the owner and the descriptor
+_open_locks: dict[LockDescriptor, tuple[Process, int]] = {}  # the owner and the descriptor
 
 
 def _close_inherited_locks() -> None:

@@ -19,8 +19,8 @@ from weakref import WeakSet
 from gossip_grpc.errors import ConfigError, NotNowError
 from gossip_grpc.platforms.files import SQLITE_VFS_WITHOUT_LOCKS, is_mounted_read_only, sqlite_uri, sync_path
 from gossip_grpc.platforms.locks import open_lock_file, try_lock
+from gossip_grpc.runtime.directories import LockDescriptor
 from gossip_grpc.runtime.logs import get_logger
-from gossip_grpc.runtime.process import on_fork
 from gossip_grpc.storage import schema
 from gossip_grpc.storage.schema import Head
 
@@ -50,15 +50,6 @@ _MAX_REWRITTEN_BYTES = 256 << 20
 _locked: WeakSet[Directory] = WeakSet()
 
 
-def _after_fork() -> None:
-    """Close the child's copies of the locks. Otherwise they would outlive the parent for as long as the child runs."""
-    for directory in list(_locked):
-        directory.close_lock()
-
-
-on_fork(after_in_child=_after_fork)
-
-
 def is_used_by_parent(path: Path) -> bool:
     """Whether a node had this directory locked when this process was forked."""
     return any(directory.path.resolve() == path.resolve() for directory in _locked)
@@ -71,7 +62,7 @@ class Directory:
         self.path = Path(path)
         self.database = self.path / DATABASE
         self.log = wal_path(self.database)
-        self._lock = -1
+        self._lock = LockDescriptor()
         self._inodes: dict[Path, tuple[int, int]] = {}
 
     def lock(self) -> None:
@@ -82,21 +73,21 @@ class Directory:
         """
         try:
             create_directory(self.path)
-            self._lock = open_lock_file(self.path / LOCK)
+            descriptor = self._lock.adopt(open_lock_file(self.path / LOCK))
         except OSError as error:
             raise _unusable_error(self.path, error) from error
         try:
-            is_locked = try_lock(self._lock)
+            is_locked = try_lock(descriptor)
         except OSError as error:
             self.unlock()
             raise ConfigError(f"data_dir: {self.path} cannot be locked: {error.strerror}") from error
         try:
-            content = os.read(self._lock, 32)
+            content = os.read(descriptor, 32)
             owner = content.decode().strip() if _LOCK_OWNER.fullmatch(content) else ""
             if is_locked and (owner or not content):  # never overwrite a user's file; the lock works anyway
-                os.ftruncate(self._lock, 0)
-                os.lseek(self._lock, 0, os.SEEK_SET)
-                os.write(self._lock, f"pid {os.getpid()}\n".encode())
+                os.ftruncate(descriptor, 0)
+                os.lseek(descriptor, 0, os.SEEK_SET)
+                os.write(descriptor, f"pid {os.getpid()}\n".encode())
         except OSError as error:  # for example a full disk
             self.unlock()
             raise _unusable_error(self.path, error) from error
@@ -110,12 +101,7 @@ class Directory:
 
     def unlock(self) -> None:
         _locked.discard(self)
-        self.close_lock()
-
-    def close_lock(self) -> None:
-        if self._lock >= 0:
-            os.close(self._lock)
-            self._lock = -1
+        self._lock.release()
 
     def open(self, cluster: str, node_id: str, generation: int) -> sqlite3.Connection:
         """Open the database, creating it or migrating it to the current format if needed.
