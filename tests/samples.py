@@ -28,6 +28,7 @@ from gossip_grpc.core.model.records import (
     Window,
     WindowSums,
 )
+from gossip_grpc.core.model.version_vector import Coverage
 
 A, B, C, D = (Origin(name, 1) for name in "abcd")
 
@@ -298,3 +299,16 @@ def accusations(
 def new_engine(**settings: Any) -> Engine:
     """An engine for node a at time 0, without peers."""
     return Engine(A, Member(0, "a:1"), EngineSettings(**settings), random.Random(1), 0.0)
+
+
+def cover_dots(dots) -> Coverage:
+    """A coverage of exactly these dots."""
+    coverage = Coverage()
+    for origin, sequence in dots:
+        coverage.add(origin, sequence)
+    return coverage
+
+
+def count_guards(store) -> int:
+    """The superseded writes that a store retains until they are settled."""
+    return sum(not record.deletes for record in store._superseded)  # noqa: SLF001  only memory shows them

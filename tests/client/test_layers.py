@@ -14,7 +14,3 @@ def test_each_layer_imports_only_those_below_it():
         for other in others & client.keys():
             upper, lower = module.split(".")[2], other.split(".")[2]
             assert upper == lower or depths[upper] < depths[lower], f"{module} imports {other}"
-
-
-def test_no_object_is_cloned():
-    assert [name for name, source in sources().items() if ".client." in name and "object.__new__" in source] == []

@@ -17,14 +17,14 @@ from gossip_grpc.core.model.version_vector import Coverage
 from gossip_grpc.core.replica.session import Session
 from gossip_grpc.core.replica.store import Store
 from gossip_grpc.errors import LocalError, Reason
-from tests.samples import A, B, C
+from tests.samples import A, B, C, cover_dots
 
 origins = st.sampled_from([A, B, C])
 dots = st.builds(Dot, origins, st.integers(1, 8))
 tokens = st.builds(
     Session, st.integers(0, 9), st.lists(dots, max_size=12).map(tuple), st.lists(dots, max_size=4).map(tuple)
 )
-coverages = st.lists(dots, max_size=24).map(Coverage.from_dots)
+coverages = st.lists(dots, max_size=24).map(cover_dots)
 PLENTY = 100
 
 

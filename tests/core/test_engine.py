@@ -50,7 +50,7 @@ from gossip_grpc.wire.digests import decode_delta
 from gossip_grpc.wire.records import encode_records
 from tests.core.crdt.shadow import Shadow
 from tests.core.virtual import SILENT, VirtualCluster
-from tests.samples import A, B, C, member, new_engine, register
+from tests.samples import A, B, C, count_guards, cover_dots, member, new_engine, register
 
 ROOT = Path(__file__).parents[2]
 
@@ -294,7 +294,7 @@ def test_superseded_records_of_a_delta_are_not_announced() -> None:
     engine.on_link_up(C, "c:1", 2.0)
     engine.effects()
     lost = register("k", "old", Origin("d", 1), 2)
-    delta = Delta(Digest(), Digest(Coverage.from_dots([lost.dot])))
+    delta = Delta(Digest(), Digest(cover_dots([lost.dot])))
     chunk = Chunk(delta, records=[lost], superseded=True, complete=True)
     engine.on_push_chunk(B, "b:1", chunk, 3.0, transfer=1, number=0)
     engine.tick(4.0)
@@ -1080,7 +1080,7 @@ def test_superseded_chunks_of_a_pushed_delta_are_kept_aside() -> None:
     push_chunk(engine, HEADER, 0, PARTS[0])
     push_chunk(engine, None, 1, PARTS[1], superseded=True, complete=True)
     assert engine.store.registers.get("k6") is None
-    assert engine.store.guard_count == 1
+    assert count_guards(engine.store) == 1
 
 
 def test_the_last_chunk_compares_digests_on_request() -> None:
@@ -1112,7 +1112,7 @@ def test_a_broken_transfer_is_aborted() -> None:
         push_chunk(engine, None, 2, PARTS[2])
     with pytest.raises(RemoteError):
         push_chunk(engine, None, 1, PARTS[1], complete=True)
-    assert engine.store.coverage == Coverage.from_dots([*engine.store.coverage.dots()])
+    assert engine.store.coverage == cover_dots([*engine.store.coverage.dots()])
     assert not engine.store.coverage.covers(C, 9)
 
 

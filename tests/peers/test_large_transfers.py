@@ -23,6 +23,7 @@ from gossip_grpc.gen.gossip.v1 import peer_pb2
 from gossip_grpc.peers.protocol import PeerProtocol
 from gossip_grpc.wire.digests import decode_delta, encode_delta
 from tests import samples
+from tests.samples import count_guards
 
 RECORDS = 3_000
 CUTS = 100
@@ -170,10 +171,10 @@ def test_a_bulk_merge_equals_merging_one_by_one(sent: list[list[Record]], on_dis
         if on_disk:
             assert quick.take_changes() == slow.take_changes()
     assert quick.fingerprint == slow.fingerprint
-    assert (quick.live_count, quick.tombstone_count, quick.guard_count) == (
+    assert (quick.live_count, quick.tombstone_count, count_guards(quick)) == (
         slow.live_count,
         slow.tombstone_count,
-        slow.guard_count,
+        count_guards(slow),
     )
     assert list(quick.records()) == list(slow.records())
     lacking = Store(Origin("other", 1)).digest()
@@ -211,7 +212,7 @@ def test_overwrites_use_bounded_memory(monkeypatch) -> None:
     for node in (here, there):
         store = node.engine.store
         assert store.live_count == 100
-        assert store.guard_count == 0
+        assert count_guards(store) == 0
         assert len(list(store.records())) == 102, "the members too"
         everything = store.delta(Digest())
         assert (len(everything.records), everything.superseded) == (102, [])

@@ -83,14 +83,6 @@ class Coverage:
         self._dirty: set[Origin] = set()  # origins whose hash is missing from the sum
         self._checksums: dict[Origin, int] = {}  # a cache; see `MAX_HASHED_RANGES`
 
-    @classmethod
-    def from_dots(cls, dots: Iterable[Dot | tuple[Origin, int]]) -> Coverage:
-        """Build a coverage of exactly these dots."""
-        coverage = cls()
-        for origin, sequence in dots:
-            coverage.add(origin, sequence)
-        return coverage
-
     def copy(self) -> Coverage:
         """An independent copy."""
         copy = Coverage(dict(self._vector), _copy_ranges(self._above), _copy_ranges(self._lost))

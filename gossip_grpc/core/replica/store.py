@@ -199,11 +199,6 @@ class Store:
     # Causal state
 
     @property
-    def guard_count(self) -> int:
-        """Number of superseded writes that are retained until they are settled."""
-        return sum(not record.deletes for record in self._superseded)
-
-    @property
     def context(self) -> dict[Origin, int]:
         """The causal context: origin -> highest sequence that is settled here (see tombstones.py)."""
         own = self.coverage.sequence(self.origin)

@@ -15,6 +15,7 @@ from gossip_grpc.core.model.version_vector import Coverage
 from gossip_grpc.core.replica.digests import Digest
 from gossip_grpc.core.replica.disk_export import expand_share_changes
 from gossip_grpc.core.replica.store import Store
+from tests.samples import count_guards
 
 
 class Shadow:
@@ -91,7 +92,7 @@ def same(one: Store, other: Store) -> None:
     assert other.context == one.context
     assert other.fingerprint == one.fingerprint
     assert other.live_count == one.live_count
-    assert (other.tombstone_count, other.guard_count) == (one.tombstone_count, one.guard_count)
+    assert (other.tombstone_count, count_guards(other)) == (one.tombstone_count, count_guards(one))
     assert other.digest() == one.digest()
     assert other.digest().hash() == one.digest().hash()
     assert _as_set(other.records()) == _as_set(one.records())

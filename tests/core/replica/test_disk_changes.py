@@ -17,7 +17,7 @@ from tests import samples
 from tests.core.crdt.shadow import Shadow, same
 from tests.core.crdt.world import RETENTION, World
 from tests.core.replica.test_store import DAY, aging, pull, put
-from tests.samples import A, B, C, D, lease, register, share
+from tests.samples import A, B, C, D, count_guards, lease, register, share
 
 few_keys = st.sampled_from(["k", "l"])
 anything = st.one_of(
@@ -247,10 +247,10 @@ def test_a_record_restored_by_a_repair_is_persisted_in_its_slot(others: list[Rec
     shadow = Shadow(store)
     store.merge([*others, register("x", "v", B, 1, clock=2)], 0.0)
     store.complete_delta(Delta(Digest(), Digest(Coverage({B: 1}), floor={B: 1}), full=True), Coverage())
-    assert store.guard_count == 1 + len(others), "not settled"
+    assert count_guards(store) == 1 + len(others), "not settled"
     shadow.check(store, 0.0)
     store.merge([register("x", "v", B, 1, clock=2)], 1.0, repair=True)
-    assert store.guard_count == len(others)
+    assert count_guards(store) == len(others)
     loaded = shadow.check(store, 1.0)
     assert loaded.registers.get("x") is not None
 
@@ -312,7 +312,7 @@ def test_loading_accepts_rows_in_any_order_and_keeps_tombstone_ages() -> None:
         StoredRecord(register("x", "v", D, 1), Area.SUPERSEDED),
     ]
     store = Store.load(A, 9, kept, {B: OriginState(3, (), 0, 3)}, 8.0, 0.0)
-    assert (store.clock.time, store.live_count, store.tombstone_count, store.guard_count) == (9, 1, 3, 1)
+    assert (store.clock.time, store.live_count, store.tombstone_count, count_guards(store)) == (9, 1, 3, 1)
     assert {record.slot: since for record, since in aging(store).values()} == {"x": -DAY, "z": 5, "y": 7}
     assert store.purge(8.0, DAY) == 1
     assert store.floor == {B: 1}

@@ -11,7 +11,7 @@ from gossip_grpc.core.replica.digests import Delta, Digest
 from gossip_grpc.core.replica.store import Store
 from gossip_grpc.core.sync.inbound import MAX_LOGGED_KEY_LENGTH, InboundDelta, check_records
 from gossip_grpc.errors import Reason, RemoteError
-from tests.samples import A, B, C, D, register
+from tests.samples import A, B, C, D, cover_dots, register
 
 
 def sender_of(count: int) -> Store:
@@ -27,7 +27,7 @@ def test_an_interrupted_delta_covers_the_received_records_and_resumes_with_the_r
     sender, here = sender_of(4), Store(A)
     delta = sender.delta(here.digest())
     InboundDelta(here, delta).merge(delta.records[:2], 0.0)
-    assert here.coverage == Coverage.from_dots(record.dot for record in delta.records[:2])
+    assert here.coverage == cover_dots(record.dot for record in delta.records[:2])
     rest = sender.delta(here.digest())
     assert rest.records == delta.records[2:]
     inbound = InboundDelta(here, rest)

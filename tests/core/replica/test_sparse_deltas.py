@@ -13,6 +13,7 @@ from gossip_grpc.core.model.records import Kind, Origin, Record
 from gossip_grpc.core.model.version_vector import Coverage
 from gossip_grpc.core.replica.disk_export import MAX_UNPACED_GAPS, ExportPacer
 from gossip_grpc.core.replica.store import Store
+from tests.samples import cover_dots
 
 HERE, WRITER = Origin("here", 1), Origin("writer", 1)
 
@@ -22,7 +23,7 @@ def value(sequence: int) -> Record:
 
 
 def coverage_of(sequences: set[int]) -> Coverage:
-    return Coverage.from_dots((WRITER, sequence) for sequence in sequences)
+    return cover_dots((WRITER, sequence) for sequence in sequences)
 
 
 @given(st.lists(st.tuples(st.sampled_from(["values", "dots", "range"]), st.sets(st.integers(1, 40), min_size=1))))

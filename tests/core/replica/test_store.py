@@ -24,7 +24,7 @@ from gossip_grpc.lab.sim.checkers.counter_bounds import classify_deleted
 from gossip_grpc.lab.sim.checkers.counters import counter_surplus
 from tests import samples
 from tests.core.crdt.shadow import Shadow
-from tests.samples import A, B, C, D, addition, lease, member, register, reset, share
+from tests.samples import A, B, C, D, addition, count_guards, cover_dots, lease, member, register, reset, share
 
 DAY = 86_400.0
 
@@ -330,7 +330,7 @@ def test_stale_duplicate_and_reordered_records_change_nothing() -> None:
 def test_a_merged_record_covers_its_own_dot_only() -> None:
     store = Store(A)
     store.merge([register("x", "3", B, 3)], 0.0)
-    assert store.coverage == Coverage.from_dots([(B, 3)])
+    assert store.coverage == cover_dots([(B, 3)])
 
 
 def test_a_covered_record_is_ignored_even_where_it_would_win() -> None:
@@ -513,7 +513,7 @@ def test_a_delta_holds_what_the_digest_lacks_and_nothing_else() -> None:
     for number in range(6):
         put(store, f"k{number}", "v")
     store.merge([member(C, 1), register("x", "v", C, 2)], 0.0)
-    digest = Digest(Coverage.from_dots([(B, 1), (B, 2), (B, 4), (C, 1)]))
+    digest = Digest(cover_dots([(B, 1), (B, 2), (B, 4), (C, 1)]))
     delta = store.delta(digest)
     assert [str(record.dot) for record in delta.records] == ["b/1:3", "b/1:5", "b/1:6", "c/1:2"]
     assert (delta.full, delta.repair, delta.base) == (False, False, digest)
@@ -564,7 +564,7 @@ def test_a_log_holds_the_added_and_not_removed_records_in_order(seed: int, monke
         assert [one.sequence for one in logs.between(B, first, last)] == expected
         dots = {one.dot for one in held}
         if len(dots) == len(held):
-            assert logs.droppable_dots(100) == Coverage.from_dots(dots)
+            assert logs.droppable_dots(100) == cover_dots(dots)
         assert len(logs) == len(held)
 
 
@@ -663,7 +663,7 @@ def test_a_peer_below_the_floor_gets_the_held_dots_and_drops_deleted_records() -
 
     assert delta.full
     assert delta.records == []
-    assert delta.held == Coverage.from_dots([(A, 2)])
+    assert delta.held == cover_dots([(A, 2)])
     assert value(away, "x") is None
     assert away.get(Kind.REGISTER, "x") is None
     assert value(away, "mine") == "unseen"
@@ -715,7 +715,7 @@ def test_the_held_dots_of_a_full_delta_form_a_valid_coverage() -> None:
     store.merge([register(f"a{i}", "1", A, i) for i in (1, 2, 5, 6, 9)], 0.0)
     store.merge([register(f"b{i}", "1", B, i) for i in (3, 4)], 0.0)
     store.merge([register("c", "1", C, 1), register("c", "2", C, 2)], 0.0)
-    held = Coverage.from_dots([*((A, i) for i in (1, 2, 5, 6, 9)), (B, 3), (B, 4), (C, 2)])
+    held = cover_dots([*((A, i) for i in (1, 2, 5, 6, 9)), (B, 3), (B, 4), (C, 2)])
     store.floor[A] = 3
     assert store.delta(Digest()).held == held
 
@@ -823,7 +823,7 @@ def test_a_key_written_by_many_generations_costs_no_more_than_others(monkeypatch
     store.learn_context({lives[-2]: 1})  # the highest-ranked retained record is no longer needed
     store.merge([register("x", "old", B, 1, clock=1)], 0.0)
     assert value(store, "x") == "v"
-    assert store.guard_count == len(lives) - 1
+    assert count_guards(store) == len(lives) - 1
 
 
 def test_a_superseded_write_is_kept_only_until_it_is_settled() -> None:
@@ -831,7 +831,7 @@ def test_a_superseded_write_is_kept_only_until_it_is_settled() -> None:
         store = Store(A)
         store.learn_context(context)
         store.merge([old, new], 0.0)
-        return store.guard_count
+        return count_guards(store)
 
     old, new = register("x", "1", B, 1, clock=1), register("x", "2", C, 1, clock=2)
     assert superseded(old, new, {}) == 1
@@ -857,11 +857,11 @@ def test_superseded_writes_are_dropped_once_settled_whatever_their_arrival_order
     store = Store(A)
     for origin, clock in ((B, 1), (C, 5)):  # in any order, each of b's superseded by one of c's
         store.merge([register(f"k{n}", "v", origin, n, clock=clock) for n in range(500, 1, -1)], 0.0)
-    assert store.guard_count == 499
+    assert count_guards(store) == 499
     assert len(store.delta(Digest()).superseded) == 499
     store.learn_context({B: 100})
     assert store.delta(Digest()).superseded[0].sequence == 101
-    assert store.guard_count == 400
+    assert count_guards(store) == 400
 
 
 def test_a_superseded_record_guards_only_its_own_slot() -> None:
@@ -907,7 +907,7 @@ def test_deltas_carry_superseded_records_to_peers_that_lack_them() -> None:
     delta = pull(peer, store)
     assert (delta.superseded, [record.content for record in delta.records]) == ([lost], ["2"])
     assert value(peer, "x") == "2"
-    assert peer.guard_count == 1
+    assert count_guards(peer) == 1
     assert store.delta(peer.digest()).superseded == []
 
 

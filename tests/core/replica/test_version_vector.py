@@ -13,6 +13,7 @@ from xxhash import xxh3_64_intdigest
 from gossip_grpc.core.model import version_vector as module
 from gossip_grpc.core.model.records import Dot, Origin
 from gossip_grpc.core.model.version_vector import MAX_LOST_RANGES, Coverage, merge_ranges
+from tests.samples import cover_dots
 
 A, B, C = Origin("a", 1), Origin("a", 2), Origin("b", 1)
 ORIGINS = [A, B, C]
@@ -98,7 +99,7 @@ def test_merge_is_the_union(one: list[Span], other: list[Span]) -> None:
     before = second.copy()
     first.merge(second)
     assert set(first.dots()) == dots | more
-    assert first == Coverage.from_dots(dots | more)
+    assert first == cover_dots(dots | more)
     assert second == before
 
 
@@ -115,8 +116,8 @@ def test_equality_and_hash_depend_on_the_dots_not_on_their_history(one: list[Spa
     (first, dots), (second, more) = build(one), build(other)
     assert (first == second) == (dots == more)
     assert (first.hash() == second.hash()) == (dots == more)
-    assert Coverage.from_dots(sorted(dots, reverse=True)) == first
-    assert Coverage.from_dots(sorted(dots, reverse=True)).hash() == first.hash()
+    assert cover_dots(sorted(dots, reverse=True)) == first
+    assert cover_dots(sorted(dots, reverse=True)).hash() == first.hash()
 
 
 class Step(NamedTuple):
@@ -168,21 +169,21 @@ def test_a_copy_is_independent(history: list[Span], origin: Origin, sequence: in
 
 
 def test_filling_a_gap_folds_the_next_range_into_the_sequence() -> None:
-    coverage = Coverage.from_dots([(A, 1), (A, 3), (A, 4), (A, 7)])
+    coverage = cover_dots([(A, 1), (A, 3), (A, 4), (A, 7)])
     assert (coverage.sequence(A), coverage.ranges_above(A)) == (1, [(3, 4), (7, 7)])
     assert coverage.add(A, 2)
     assert (coverage.sequence(A), coverage.ranges_above(A)) == (4, [(7, 7)])
 
 
 def test_a_merged_sequence_absorbs_the_ranges_that_it_reaches() -> None:
-    coverage = Coverage.from_dots([(A, 3), (A, 6)])
+    coverage = cover_dots([(A, 3), (A, 6)])
     coverage.merge(Coverage({A: 2}))
     assert (coverage.sequence(A), coverage.ranges_above(A)) == (3, [(6, 6)])
 
 
 def test_a_sequence_is_included_by_a_range_only_if_it_starts_at_one() -> None:
-    assert not Coverage.from_dots([(A, 2), (A, 3)]).includes(Coverage({A: 3}))
-    assert Coverage({A: 3}).includes(Coverage.from_dots([(A, 2), (A, 3)]))
+    assert not cover_dots([(A, 2), (A, 3)]).includes(Coverage({A: 3}))
+    assert Coverage({A: 3}).includes(cover_dots([(A, 2), (A, 3)]))
 
 
 def test_an_unknown_origin_has_no_covered_dots() -> None:
@@ -205,15 +206,15 @@ def test_rehashing_costs_only_the_changed_origins(monkeypatch: pytest.MonkeyPatc
 
 def test_hash_is_the_same_on_every_machine() -> None:
     assert f"{Coverage().hash():016x}" == "0000000000000000"
-    assert f"{Coverage.from_dots([(A, 1), (A, 3), (C, 2)]).hash():016x}" == "523f1c809b1e6351"
+    assert f"{cover_dots([(A, 1), (A, 3), (C, 2)]).hash():016x}" == "523f1c809b1e6351"
 
 
 def test_the_hash_distinguishes_node_ids_that_run_into_the_generation() -> None:
-    assert Coverage.from_dots([(Origin("a", 11), 1)]).hash() != Coverage.from_dots([(Origin("a1", 1), 1)]).hash()
+    assert cover_dots([(Origin("a", 11), 1)]).hash() != cover_dots([(Origin("a1", 1), 1)]).hash()
 
 
 def test_repr_is_readable() -> None:
-    assert repr(Coverage.from_dots([(C, 1), (A, 1), (A, 3)])) == "Coverage(a/1: 1 [(3, 3)], b/1: 1 )"
+    assert repr(cover_dots([(C, 1), (A, 1), (A, 3)])) == "Coverage(a/1: 1 [(3, 3)], b/1: 1 )"
 
 
 def test_is_not_hashable_and_equals_no_other_type() -> None:
@@ -294,7 +295,7 @@ def test_origins_can_be_compared_and_replaced(one: list[Span], other: list[Span]
         if (first.sequence(origin), first.ranges_above(origin), first.lost_ranges(origin))
         != (second.sequence(origin), second.ranges_above(origin), second.lost_ranges(origin))
     }
-    part = Coverage.from_dots(dot for dot in second.dots() if dot.origin in some)
+    part = cover_dots(dot for dot in second.dots() if dot.origin in some)
     before, mixed = first.copy(), first.copy_replacing(part, some)
     assert mixed.differing_origins(first) == different & some
     assert mixed.differing_origins(second) == different - some
@@ -303,7 +304,7 @@ def test_origins_can_be_compared_and_replaced(one: list[Span], other: list[Span]
 
 
 def test_the_hash_is_correct_after_merging_very_many_origins() -> None:
-    few, many = (Coverage.from_dots((Origin(f"n{number}", 1), 1) for number in range(count)) for count in (3, 2_000))
+    few, many = (cover_dots((Origin(f"n{number}", 1), 1) for number in range(count)) for count in (3, 2_000))
     assert few.hash() != many.hash()
     assert len(few.merge(many)) == 1_997
     assert few.hash() == many.hash()
