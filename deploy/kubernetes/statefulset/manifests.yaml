@@ -8,7 +8,7 @@ metadata:
   labels:
     app.kubernetes.io/name: gossip-grpc
     app.kubernetes.io/instance: gossip-grpc
-    app.kubernetes.io/version: "0.6.0"
+    app.kubernetes.io/version: "0.7.0"
 spec:
   podSelector:
     matchLabels:
@@ -36,7 +36,7 @@ metadata:
   labels:
     app.kubernetes.io/name: gossip-grpc
     app.kubernetes.io/instance: gossip-grpc
-    app.kubernetes.io/version: "0.6.0"
+    app.kubernetes.io/version: "0.7.0"
 spec:
   maxUnavailable: 1
   # A pod that is not ready serves nobody: it shall not keep a machine from being drained.
@@ -55,7 +55,7 @@ metadata:
   labels:
     app.kubernetes.io/name: gossip-grpc
     app.kubernetes.io/instance: gossip-grpc
-    app.kubernetes.io/version: "0.6.0"
+    app.kubernetes.io/version: "0.7.0"
 data:
   # Empty pods wait for DNS, instead of each serving as a cluster of one.
   GOSSIP_BOOTSTRAP_ALONE: if-resolved
@@ -69,7 +69,7 @@ metadata:
   labels:
     app.kubernetes.io/name: gossip-grpc
     app.kubernetes.io/instance: gossip-grpc
-    app.kubernetes.io/version: "0.6.0"
+    app.kubernetes.io/version: "0.7.0"
 spec:
   clusterIP: None
   publishNotReadyAddresses: true
@@ -87,7 +87,7 @@ metadata:
   labels:
     app.kubernetes.io/name: gossip-grpc
     app.kubernetes.io/instance: gossip-grpc
-    app.kubernetes.io/version: "0.6.0"
+    app.kubernetes.io/version: "0.7.0"
 spec:
   type: ClusterIP
   selector:
@@ -104,7 +104,7 @@ metadata:
   labels:
     app.kubernetes.io/name: gossip-grpc
     app.kubernetes.io/instance: gossip-grpc
-    app.kubernetes.io/version: "0.6.0"
+    app.kubernetes.io/version: "0.7.0"
 spec:
   selector:
     matchLabels:
@@ -155,7 +155,7 @@ spec:
               app.kubernetes.io/instance: gossip-grpc
       containers:
         - name: node
-          image: localhost/gossip-grpc:0.6.0
+          image: localhost/gossip-grpc:0.7.0
           imagePullPolicy: IfNotPresent
           args: [node]
           # A node rejects a GOSSIP_ variable that it does not know, but ignores such a default. So any image starts.
