@@ -1,4 +1,4 @@
-"""`gossip-grpc kv load` and `kv dump`: bulk import and export of keys as JSON lines."""
+"""`gossip-grpc kv load` and `kv dump`: bulk import and export of keys as JSON lines, and import from a backup."""
 
 from __future__ import annotations
 
@@ -10,18 +10,21 @@ import time
 from array import array
 from base64 import b64decode
 from collections.abc import Callable, Iterator
-from typing import IO, TYPE_CHECKING, Any
+from contextlib import ExitStack
+from typing import IO, TYPE_CHECKING, Any, NamedTuple
 
 import click
 
-from gossip_grpc.cli import several, show
+from gossip_grpc.cli import several, show, watching
 from gossip_grpc.cli.base import EXIT_USAGE, Command, SharedOptions, fail, node_options, warn
+from gossip_grpc.cli.foreign_formats import ConsulImportDetector, describe_foreign_format
 from gossip_grpc.cli.progress import ProgressLine
 from gossip_grpc.common import input_files, parsing
 from gossip_grpc.errors import ConfigError, GossipError, InvalidArgumentError
 
 if TYPE_CHECKING:
-    from gossip_grpc.client import Item
+    from gossip_grpc.cli.backup_keys import BackupReader
+    from gossip_grpc.client import Client, Item, Written
 
 _FIELDS = {"key", "value", "ttl", "expires_at", "node_bound"}
 _IGNORED_FIELDS = {"clock", "dot"}
@@ -41,60 +44,158 @@ _MAX_ENTRY_LINES = 100
 
 _TRUNCATED_MESSAGE = "an entry or the array is not closed, so the file may be truncated"
 
+_SQLITE_MAGIC = b"SQLite format 3\x00"
+_SNIFFED_BYTES = 4096
+
+_EXPIRY_TOLERANCE = 1.0
+"""Seconds by which two expiry times may differ and count as equal, since a load turns them into TTLs."""
+
 
 @click.command(cls=Command)
 @click.argument("file", type=click.File("rb"))
+@click.option("--prefix", metavar="TEXT", help="Load only the keys with this prefix. A backup requires this option.")
+@click.option("--dry-run", is_flag=True, help="List the keys that would change, and write nothing.")
 @click.option("--skip", type=click.IntRange(0), default=0, metavar="N", help="Skip the first N entries.")
 @node_options()
 @click.pass_obj
-def load(settings: SharedOptions, file: IO[bytes], skip: int) -> None:
-    """Import keys from JSON lines in FILE, or `-` for standard input.
+def load(settings: SharedOptions, file: IO[bytes], prefix: str | None, dry_run: bool, skip: int) -> None:
+    """Import keys from JSON lines or a backup in FILE, or `-` for standard input.
 
     Each line is an object with a key and a value: text, or {"base64": "..."} for bytes. Optional fields are ttl (such
     as 30s) or expires_at (a date such as 2027-01-31T00:00:00Z, or Unix time in seconds), and node_bound (see `kv put`).
     Objects may span several lines or be in an array, so the JSON output of `kv get`, `kv list` and `consul kv export`
     is accepted too.
 
+    A file from `gossip-grpc backup` undoes a wrong delete or overwrite. Its keys keep their expiry times. Expired and
+    node-bound keys are skipped, and keys that the backup lacks stay as they are.
+
     Entries are written in order, in atomic batches of up to 1,000. The command stops at the first error and reports how
-    many entries were written. Use --skip to resume from there.
+    many entries were written. Use --skip to resume JSON lines from there.
 
     Examples:
       gossip-grpc kv load entries.jsonl
+      gossip-grpc kv load monday.db --prefix flags/ --dry-run
       gossip-grpc kv dump --address 10.0.0.7:7947 | gossip-grpc kv load -
       consul kv export | gossip-grpc kv load -
     """
-
-    def describe_progress(written: int | str) -> str:
-        done = int(written)
-        return f"{_format_entry_count(done)} written" + (f"; resume with --skip {skip + done}" if skip + done else "")
-
-    with settings.client() as client, ProgressLine("read", _file_size(file)) as progress:
-        lines = _EntryReader(file, progress, skip)
-        try:
-            written = client.kv.put_many(lines.items())
-        except InvalidArgumentError as error:
-            place = _ENTRY_INDEX.search(str(error))
-            if place is None:
-                raise
-            about = _ENTRY_INDEX.sub("", str(error), count=1)
-            number = lines.line_numbers[int(place[1])]
-            fail(f"line {number}: {about}; {describe_progress(error.metadata['written'])}", code=EXIT_USAGE)
-        except GossipError as error:
-            if int(error.metadata.get("written", 0)):
-                error.args = (f"{error}; {describe_progress(error.metadata['written'])}",)
-            raise
-        except KeyboardInterrupt:
-            click.echo(
-                f"Interrupted: up to {_format_entry_count(len(lines.line_numbers))} written; load the whole file again",
-                err=True,
-            )
-            raise
-    if lines.error is not None:
-        fail(f"{lines.error}; {describe_progress(written.count)}", code=EXIT_USAGE)
-    if settings.json:
-        show.as_json({"written": written.count, "clock": written.session.clock})
+    start = _peek(file)
+    with ExitStack() as stack:
+        client = stack.enter_context(settings.client())
+        reader: _EntryReader | BackupReader
+        if start.startswith(_SQLITE_MAGIC):
+            reader = _open_backup(stack, file, prefix, skip)
+        else:
+            progress = stack.enter_context(ProgressLine("read", _file_size(file)))
+            reader = _EntryReader(file, progress, skip, prefix or "", start)
+        items = several.warn_if_pattern(prefix, reader.items()) if prefix else reader.items()
+        result = _compare(client, items) if dry_run else _write(client, items, reader, skip)
+    for warning in reader.warnings:
+        warn(warning)
+    if isinstance(result, _Changes):
+        if reader.error is not None:
+            fail(reader.error, code=EXIT_USAGE)
+        _print_changes(result, as_json=settings.json)
+    elif reader.error is not None:
+        fail(f"{reader.error}; {_describe_progress(reader, result.count, skip)}", code=EXIT_USAGE)
+    elif settings.json:
+        show.as_json({"written": result.count, "clock": result.session.clock})
     else:
-        click.echo(f"{_format_entry_count(written.count)} written")
+        click.echo(f"{_format_entry_count(result.count)} written")
+
+
+def _peek(file: IO[bytes]) -> bytes:
+    """Return the first bytes of a file or a pipe, without consuming them."""
+    if hasattr(file, "peek"):
+        return bytes(file.peek(_SNIFFED_BYTES))
+    start = file.read(_SNIFFED_BYTES)
+    file.seek(-len(start), os.SEEK_CUR)
+    return start
+
+
+def _open_backup(stack: ExitStack, file: IO[bytes], prefix: str | None, skip: int) -> BackupReader:
+    from gossip_grpc.cli.backup_keys import open_backup  # noqa: PLC0415 - heavy; see base.py
+
+    if prefix is None:
+        raise click.UsageError("FILE is a backup. Select its keys with --prefix TEXT, or all with --prefix ''.")
+    if skip:  # keys expire meanwhile, so a position would not be stable
+        raise click.UsageError("--skip does not apply to a backup. Load the whole prefix again.")
+    try:
+        return stack.enter_context(open_backup(file, prefix))
+    except ConfigError as error:
+        fail(str(error), code=EXIT_USAGE)
+
+
+def _describe_progress(reader: _EntryReader | BackupReader, written: int, skip: int) -> str:
+    can_resume = skip + written and isinstance(reader, _EntryReader)
+    return f"{_format_entry_count(written)} written" + (f"; resume with --skip {skip + written}" if can_resume else "")
+
+
+def _write(client: Client, items: Iterator[Item], reader: _EntryReader | BackupReader, skip: int) -> Written:
+    """Write the entries of a reader. An error says how many were written."""
+    try:
+        return client.kv.put_many(items)
+    except GossipError as error:
+        written = int(error.metadata.get("written", 0))
+        progress = _describe_progress(reader, written, skip)
+        if isinstance(error, InvalidArgumentError) and (place := _ENTRY_INDEX.search(str(error))):
+            about = _ENTRY_INDEX.sub("", str(error), count=1)
+            fail(f"{reader.locate(int(place[1]))}: {about}; {progress}", code=EXIT_USAGE)
+        if written:
+            error.args = (f"{error}; {progress}",)
+        raise
+    except KeyboardInterrupt:
+        click.echo(
+            f"Interrupted: up to {_format_entry_count(len(reader))} written; load the whole file again", err=True
+        )
+        raise
+
+
+class _Changes(NamedTuple):
+    """The effect that a load would have.
+
+    Attributes:
+        changed: for each key that would change, the kind of change, and the values as text.
+        unchanged: the number of keys that the node has already.
+    """
+
+    changed: dict[str, tuple[str, str]]
+    unchanged: int
+
+
+def _compare(client: Client, items: Iterator[Item]) -> _Changes:
+    """Compare the entries with the node's. Of several entries for one key, the last one counts."""
+    loaded = {item.key: (item, time.time() + item.ttl if isinstance(item.ttl, float) else 0.0) for item in items}
+    changed = {key: ("create", watching.format_value(item.value)) for key, (item, _) in loaded.items()}
+    # A token may be limited to the prefix of its own keys.
+    prefix = os.path.commonprefix(list(loaded))  # noqa: RUF071 - keys are not paths
+    for entry in client.kv.list(prefix, 10_000) if loaded else ():
+        if entry.key not in loaded:
+            continue
+        item, expires_at = loaded[entry.key]
+        if entry.value != item.value:
+            changed[entry.key] = (
+                "overwrite",
+                f"{watching.format_value(entry.value)} -> {watching.format_value(item.value)}",
+            )
+        elif entry.node_bound != item.node_bound or abs((entry.expires_at or 0) - expires_at) > _EXPIRY_TOLERANCE:
+            changed[entry.key] = ("expiry", watching.format_value(item.value))
+        else:
+            del changed[entry.key]
+    return _Changes(changed, len(loaded) - len(changed))
+
+
+def _print_changes(changes: _Changes, *, as_json: bool) -> None:
+    if as_json:
+        listed = [{"key": key, "change": change} for key, (change, _) in changes.changed.items()]
+        show.as_json({"changes": listed, "unchanged": changes.unchanged})
+        return
+    if changes.changed:
+        rows = ((change, show.format_cell(key), values) for key, (change, values) in changes.changed.items())
+        show.print_table(["change", "key", "value"], rows, cut=True)
+    click.echo(
+        f"{show.format_count(len(changes.changed), 'key')} would change, and {changes.unchanged:,} would not; "
+        "nothing was written"
+    )
 
 
 @click.command(cls=Command)
@@ -128,12 +229,18 @@ def _json_line(document: object) -> str:
 class _EntryReader:
     """Reads the entries of a file, and stops at the first invalid one.
 
+    Args:
+        skip: the number of entries with the prefix to pass over.
+        start: the file's first bytes, to name its format if that is not ours.
+
     Attributes:
         line_numbers: the line number of each entry.
         error: the problem that stopped the reader, if any.
     """
 
-    def __init__(self, file: IO[bytes], progress: ProgressLine, skip: int = 0) -> None:
+    def __init__(
+        self, file: IO[bytes], progress: ProgressLine, skip: int = 0, prefix: str = "", start: bytes = b""
+    ) -> None:
         self.line_numbers = array("L")
         self.error: str | None = None
         self._file = file
@@ -141,18 +248,41 @@ class _EntryReader:
         self._skip = skip
         self._line = self._read = 0
         self._warned: set[str] = set()
+        self._prefix = prefix
+        self._start = start
+        self._consul = ConsulImportDetector()
+
+    def __len__(self) -> int:
+        return len(self.line_numbers)
+
+    def locate(self, index: int) -> str:
+        """Name an entry for an error message."""
+        return f"line {self.line_numbers[index]}"
+
+    @property
+    def warnings(self) -> list[str]:
+        return [warning] if (warning := self._consul.warning) else []
 
     def items(self) -> Iterator[Item]:
+        yield from self._iter_items()
+        if self.error is not None and not self.line_numbers:
+            self.error = describe_foreign_format(self._start) or self.error
+
+    def _iter_items(self) -> Iterator[Item]:
         objects = self._iter_objects()
         while True:
             try:
                 found = next(objects, None)
                 if found is None:
                     return
+                key = found[0].get("key") if isinstance(found[0], dict) else None
+                if isinstance(key, str) and not key.startswith(self._prefix):
+                    continue
                 if self._skip:
                     self._skip -= 1
                     continue
                 item = _parse_item(found[0], self._warn_once)
+                self._consul.observe(found[0])
             except json.JSONDecodeError as error:
                 number = self._line - error.doc.count("\n") + error.lineno - 1
                 character = input_files.describe_character(error.doc, error.pos)
@@ -177,7 +307,7 @@ class _EntryReader:
             self._warned.add(field)
             warn(f"line {self._line}: {field} {message}")
 
-    def _iter_objects(self) -> Iterator[tuple[object]]:
+    def _iter_objects(self) -> Iterator[tuple[Any]]:
         """Yield each JSON object, whether alone or in an array, regardless of line breaks."""
         decoder = json.JSONDecoder(parse_int=parsing.json_integer)
         lines = self._iter_lines()

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import sys
-from collections.abc import Iterator
+from collections.abc import Iterator, Sequence
 from datetime import datetime
 from functools import partial
 from typing import IO, TYPE_CHECKING, Any
@@ -14,9 +14,13 @@ from gossip_grpc.cli import bulk, several, show, watching
 from gossip_grpc.cli.base import DURATION, CommandGroup, SharedOptions, durability_option, node_options, session_option
 from gossip_grpc.cli.long_running import long_running
 from gossip_grpc.common import input_files
+from gossip_grpc.errors import GossipError, Reason
 
 if TYPE_CHECKING:
     from gossip_grpc.client import Client, Entry, KeyValueEvent, Session
+
+MAX_DELETE_BATCH = 1_000
+"""The most keys that DeleteMany accepts."""
 
 
 def session_as_json(session: Session, client: Client) -> dict[str, Any]:
@@ -161,15 +165,32 @@ def delete(
     """
     with settings.client() as client:
         chosen = several.select_keys(keys, prefix, yes, partial(_list_deletable, client), verb="delete")
-        found = several.apply_to_keys(
-            chosen, lambda key: client.kv.delete(key, durability=durability).found, done="deleted"
-        )
+        if prefix is not None:
+            work = partial(_delete_batch, client, durability)
+            found = several.apply_to_batches(chosen, MAX_DELETE_BATCH, work, done="deleted")
+        else:
+            found = several.apply_to_keys(
+                chosen, lambda key: client.kv.delete(key, durability=durability).found, done="deleted"
+            )
     if settings.json:
         show.as_json({"deleted": found, "session": str(client.session)})
     elif len(chosen) == 1:
         click.echo("deleted" if found else "nothing to delete")
     else:
         click.echo(f"{show.format_count(len(found), 'key')} deleted")
+
+
+def _delete_batch(client: Client, durability: str | None, keys: Sequence[str]) -> list[str]:
+    """Delete keys, and return those that had a value. A node of 0.6.0 or older needs a call for each."""
+    from gossip_grpc.client.methods import unary_method  # noqa: PLC0415 - imports gRPC
+    from gossip_grpc.client.operations.kv import delete_entries  # noqa: PLC0415 - imports gRPC
+
+    try:
+        return unary_method(delete_entries)(client, keys, durability=durability)[0]
+    except GossipError as error:
+        if error.reason != Reason.NOT_IMPLEMENTED:
+            raise
+    return [key for key in keys if client.kv.delete(key, durability=durability).found]
 
 
 def _list_deletable(client: Client, prefix: str) -> Iterator[Entry]:

@@ -73,15 +73,20 @@ def apply_to_keys(keys: Sequence[str], work: Callable[[str], bool], *, done: str
         work: changes one key, and returns whether anything changed.
         done: the action in the past tense for error messages, such as "deleted".
     """
+    return apply_to_batches(keys, 1, lambda batch: batch if work(batch[0]) else (), done=done)
+
+
+def apply_to_batches(
+    keys: Sequence[str], size: int, work: Callable[[Sequence[str]], Iterable[str]], *, done: str
+) -> list[str]:
+    """Like `apply_to_keys`, but `work` changes up to `size` keys at once, and returns those that it affected."""
     found: list[str] = []
-    for key in keys:
+    for start in range(0, len(keys), size):
         try:
-            if work(key):
-                found.append(key)
+            found += work(keys[start : start + size])
         except GossipError as error:
             if found:
-                error.args = (
-                    f"{error} (at {show.format_cell(key)!r}; {show.format_count(len(found), 'key')} {done} before)",
-                )
+                place = show.format_cell(keys[start])
+                error.args = (f"{error} (at {place!r}; {show.format_count(len(found), 'key')} {done} before)",)
             raise
     return found

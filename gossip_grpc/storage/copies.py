@@ -99,7 +99,7 @@ def _temporary_file(directory: Path | None) -> Iterator[Path]:
         raise LocalError(problem, reason=Reason.DISK_FAILED) from error
 
 
-def _check_backup(backup: Path, name: str) -> Head:
+def check_backup(backup: Path, name: str) -> Head:
     """Like `files.check_database`, but errors give advice for a backup instead of a node's own database."""
     try:
         return files.check_database(backup, name)
@@ -133,7 +133,7 @@ def restore(backup: Path, directory: Path, node_id: str | None = None, cluster: 
     Raises:
         ConfigError: the backup is damaged, or the directory is not empty or not writable. Nothing was changed.
     """
-    original = _check_backup(backup, "FILE")
+    original = check_backup(backup, "FILE")
     head = original._replace(node_id=node_id or original.node_id, cluster=cluster or original.cluster, restored=True)
     try:
         if directory.is_dir() and any(directory.iterdir()):
@@ -191,7 +191,7 @@ def inspect(path: Path) -> DatabaseSummary:
         ConfigError: there is no database, or it cannot be read.
     """
     database = database_of(path)
-    (files.check_database if path.is_dir() else _check_backup)(database, "DATA-DIR")
+    (files.check_database if path.is_dir() else check_backup)(database, "DATA-DIR")
     with contextlib.closing(files.connect_to_read(database)) as connection:
         version = schema.version_of(connection)
     with _open_snapshot(database) as connection:

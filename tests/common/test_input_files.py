@@ -108,6 +108,7 @@ ELSEWHERE = {
     "cli/kv.py": "a value, likewise",
     "cli/query.py": "a payload, likewise",
     "cli/disk.py": "the backup that it writes",
+    "cli/backup_keys.py": "its copy of a backup",
     "cli/bulk.py": "entries, read by `input_files.read_lines`",
     "cli/template.py": "what it has written itself",
     "client/streaming/mirror_cache.py": "the cache file that it has written itself",

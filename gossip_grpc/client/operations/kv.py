@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Sequence
 from datetime import timedelta
+from itertools import compress
 from types import EllipsisType
 from typing import Any, overload
 
@@ -127,6 +128,19 @@ def delete_entry(
         lambda _, deletion: deletion.session,
         timeout=timeout,
         idempotent=checked.check_flag("idempotent", idempotent),
+    )
+
+
+def delete_entries(keys: Sequence[str], *, durability: str | None = None) -> ClientCall[tuple[list[str], Session]]:
+    """Deletes up to 1,000 keys in one call. Returns the keys that had a value, and the session of the deletes."""
+    return unary_call(
+        lambda stubs: stubs.kv.DeleteMany,
+        kv_pb2.KeyValueServiceDeleteManyRequest(
+            entries=[kv_pb2.DeleteManyEntry(key=key) for key in keys], durability=checked.encode_durability(durability)
+        ),
+        lambda response: (list(compress(keys, response.found)), Session.from_message(response.session)),
+        lambda _, result: result[1],
+        timeout=None,
     )
 
 

@@ -36,6 +36,9 @@ from gossip_grpc.watch.views import LAST_RESERVED, EventView, KeyValueView, SetV
 from gossip_grpc.wire import common
 from gossip_grpc.wire.common import decode_ttl, encode_timestamp
 
+_MAX_DELETE_BATCH = 1_000
+"""The most entries in DeleteMany, which deletes them without suspending."""
+
 _ENTRIES_PER_STEP = 1_000
 """Number of entries that are validated before yielding to other tasks."""
 
@@ -90,18 +93,39 @@ class KeyValueServicer(kv_pb2_grpc.KeyValueServiceServicer):
     async def Delete(
         self, request: kv_pb2.KeyValueServiceDeleteRequest, context: Any
     ) -> kv_pb2.KeyValueServiceDeleteResponse:
-        engine = self._node.engine
-
         def delete(now: float) -> tuple[kv_pb2.KeyValueServiceDeleteResponse, list[Dot]]:
             self._check_client_key(request.key)
-            stored = engine.store.get(Kind.REGISTER, request.key)
-            has_expired = stored is not None and engine.store.leases.has_expired(stored, now)
-            record = engine.writes.delete(request.key, now)
-            return kv_pb2.KeyValueServiceDeleteResponse(found=record is not None and not has_expired), [
-                record.dot
-            ] if record else []
+            dots: list[Dot] = []
+            return kv_pb2.KeyValueServiceDeleteResponse(found=self._delete_key(request.key, now, dots)), dots
 
         return await self._node.write(request, context, delete)
+
+    async def DeleteMany(
+        self, request: kv_pb2.KeyValueServiceDeleteManyRequest, context: Any
+    ) -> kv_pb2.KeyValueServiceDeleteManyResponse:
+        def delete(now: float) -> tuple[kv_pb2.KeyValueServiceDeleteManyResponse, list[Dot]]:
+            if not 1 <= (count := len(request.entries)) <= _MAX_DELETE_BATCH:
+                raise LocalError(f"entries has {count} items; give 1 to {_MAX_DELETE_BATCH}", field="entries")
+            keys = [entry.key for entry in request.entries]
+            for index, key in enumerate(keys):
+                self._check_client_key(key, f"entries[{index}].key")
+            dots: list[Dot] = []
+            found = [self._delete_key(key, now, dots) for key in keys]
+            return kv_pb2.KeyValueServiceDeleteManyResponse(found=found), dots[-1:]
+
+        response = await self._node.write(request, context, delete)
+        _cover_earlier_writes(response.session)
+        return response
+
+    def _delete_key(self, key: str, now: float, dots: list[Dot]) -> bool:
+        """Delete a key, and add the dot of that write, if any, to `dots`. Returns whether the key had a value."""
+        engine = self._node.engine
+        stored = engine.store.get(Kind.REGISTER, key)
+        has_expired = stored is not None and engine.store.leases.has_expired(stored, now)
+        if (record := engine.writes.delete(key, now)) is None:
+            return False
+        dots.append(record.dot)
+        return not has_expired
 
     async def List(
         self, request: kv_pb2.KeyValueServiceListRequest, context: Any
@@ -159,9 +183,7 @@ class KeyValueServicer(kv_pb2_grpc.KeyValueServiceServicer):
             raise
         clock = node.engine.store.clock.time if last else node.empty_token_clock
         session = common.encode_session([record.dot for record in last], clock)
-        # One `complete` entry is enough: it stands for all of this node's writes up to the last one.
-        session.complete.extend(session.dots)
-        del session.dots[:]
+        _cover_earlier_writes(session)
         return kv_pb2.KeyValueServicePutManyResponse(session=session, written=written, durability=durability)
 
     def Watch(
@@ -169,9 +191,15 @@ class KeyValueServicer(kv_pb2_grpc.KeyValueServiceServicer):
     ) -> AsyncIterator[kv_pb2.KeyValueServiceWatchResponse]:
         return self._node.watch(KeyValueView, request, context)
 
-    def _check_client_key(self, key: str) -> None:
+    def _check_client_key(self, key: str, field: str = "key") -> None:
         """Reject a key that no client can have written, such as that of a service instance."""
-        self._node.limits.check_key(key, held=not key.startswith(instances.PREFIX))
+        self._node.limits.check_key(key, field, held=not key.startswith(instances.PREFIX))
+
+
+def _cover_earlier_writes(session: common_pb2.Session) -> None:
+    """Let the dot of a batch's last write stand for all of this node's writes up to it, which keeps the token small."""
+    session.complete.extend(session.dots)
+    del session.dots[:]
 
 
 async def _count_durable(

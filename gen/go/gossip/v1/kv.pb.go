@@ -938,6 +938,180 @@ func (x *KeyValueServicePutManyResponse) GetWritten() uint64 {
 	return 0
 }
 
+// One entry of DeleteMany.
+type DeleteManyEntry struct {
+	state protoimpl.MessageState `protogen:"open.v1"`
+	// The key: UTF-8, 1 to 512 bytes.
+	Key           string `protobuf:"bytes,1,opt,name=key,proto3" json:"key,omitempty"`
+	unknownFields protoimpl.UnknownFields
+	sizeCache     protoimpl.SizeCache
+}
+
+func (x *DeleteManyEntry) Reset() {
+	*x = DeleteManyEntry{}
+	mi := &file_gossip_v1_kv_proto_msgTypes[12]
+	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+	ms.StoreMessageInfo(mi)
+}
+
+func (x *DeleteManyEntry) String() string {
+	return protoimpl.X.MessageStringOf(x)
+}
+
+func (*DeleteManyEntry) ProtoMessage() {}
+
+func (x *DeleteManyEntry) ProtoReflect() protoreflect.Message {
+	mi := &file_gossip_v1_kv_proto_msgTypes[12]
+	if x != nil {
+		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+		if ms.LoadMessageInfo() == nil {
+			ms.StoreMessageInfo(mi)
+		}
+		return ms
+	}
+	return mi.MessageOf(x)
+}
+
+// Deprecated: Use DeleteManyEntry.ProtoReflect.Descriptor instead.
+func (*DeleteManyEntry) Descriptor() ([]byte, []int) {
+	return file_gossip_v1_kv_proto_rawDescGZIP(), []int{12}
+}
+
+func (x *DeleteManyEntry) GetKey() string {
+	if x != nil {
+		return x.Key
+	}
+	return ""
+}
+
+// Request of DeleteMany.
+type KeyValueServiceDeleteManyRequest struct {
+	state protoimpl.MessageState `protogen:"open.v1"`
+	// The entries to delete: 1 to 1,000.
+	Entries []*DeleteManyEntry `protobuf:"bytes,1,rep,name=entries,proto3" json:"entries,omitempty"`
+	// As in Delete.
+	Session *Session `protobuf:"bytes,2,opt,name=session,proto3" json:"session,omitempty"`
+	// The durability that the deletes must have before the node responds. Default: the highest that the node offers.
+	Durability    Durability `protobuf:"varint,3,opt,name=durability,proto3,enum=gossip.v1.Durability" json:"durability,omitempty"`
+	unknownFields protoimpl.UnknownFields
+	sizeCache     protoimpl.SizeCache
+}
+
+func (x *KeyValueServiceDeleteManyRequest) Reset() {
+	*x = KeyValueServiceDeleteManyRequest{}
+	mi := &file_gossip_v1_kv_proto_msgTypes[13]
+	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+	ms.StoreMessageInfo(mi)
+}
+
+func (x *KeyValueServiceDeleteManyRequest) String() string {
+	return protoimpl.X.MessageStringOf(x)
+}
+
+func (*KeyValueServiceDeleteManyRequest) ProtoMessage() {}
+
+func (x *KeyValueServiceDeleteManyRequest) ProtoReflect() protoreflect.Message {
+	mi := &file_gossip_v1_kv_proto_msgTypes[13]
+	if x != nil {
+		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+		if ms.LoadMessageInfo() == nil {
+			ms.StoreMessageInfo(mi)
+		}
+		return ms
+	}
+	return mi.MessageOf(x)
+}
+
+// Deprecated: Use KeyValueServiceDeleteManyRequest.ProtoReflect.Descriptor instead.
+func (*KeyValueServiceDeleteManyRequest) Descriptor() ([]byte, []int) {
+	return file_gossip_v1_kv_proto_rawDescGZIP(), []int{13}
+}
+
+func (x *KeyValueServiceDeleteManyRequest) GetEntries() []*DeleteManyEntry {
+	if x != nil {
+		return x.Entries
+	}
+	return nil
+}
+
+func (x *KeyValueServiceDeleteManyRequest) GetSession() *Session {
+	if x != nil {
+		return x.Session
+	}
+	return nil
+}
+
+func (x *KeyValueServiceDeleteManyRequest) GetDurability() Durability {
+	if x != nil {
+		return x.Durability
+	}
+	return Durability_DURABILITY_UNSPECIFIED
+}
+
+// Response of DeleteMany.
+type KeyValueServiceDeleteManyResponse struct {
+	state protoimpl.MessageState `protogen:"open.v1"`
+	// Session token of all these deletes. Covers no write if there was nothing to delete.
+	Session *Session `protobuf:"bytes,1,opt,name=session,proto3" json:"session,omitempty"`
+	// The durability of the write, which is at least the requested one.
+	Durability Durability `protobuf:"varint,2,opt,name=durability,proto3,enum=gossip.v1.Durability" json:"durability,omitempty"`
+	// For each entry in order, whether the node held a value for its key, including a hidden one.
+	Found         []bool `protobuf:"varint,3,rep,packed,name=found,proto3" json:"found,omitempty"`
+	unknownFields protoimpl.UnknownFields
+	sizeCache     protoimpl.SizeCache
+}
+
+func (x *KeyValueServiceDeleteManyResponse) Reset() {
+	*x = KeyValueServiceDeleteManyResponse{}
+	mi := &file_gossip_v1_kv_proto_msgTypes[14]
+	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+	ms.StoreMessageInfo(mi)
+}
+
+func (x *KeyValueServiceDeleteManyResponse) String() string {
+	return protoimpl.X.MessageStringOf(x)
+}
+
+func (*KeyValueServiceDeleteManyResponse) ProtoMessage() {}
+
+func (x *KeyValueServiceDeleteManyResponse) ProtoReflect() protoreflect.Message {
+	mi := &file_gossip_v1_kv_proto_msgTypes[14]
+	if x != nil {
+		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+		if ms.LoadMessageInfo() == nil {
+			ms.StoreMessageInfo(mi)
+		}
+		return ms
+	}
+	return mi.MessageOf(x)
+}
+
+// Deprecated: Use KeyValueServiceDeleteManyResponse.ProtoReflect.Descriptor instead.
+func (*KeyValueServiceDeleteManyResponse) Descriptor() ([]byte, []int) {
+	return file_gossip_v1_kv_proto_rawDescGZIP(), []int{14}
+}
+
+func (x *KeyValueServiceDeleteManyResponse) GetSession() *Session {
+	if x != nil {
+		return x.Session
+	}
+	return nil
+}
+
+func (x *KeyValueServiceDeleteManyResponse) GetDurability() Durability {
+	if x != nil {
+		return x.Durability
+	}
+	return Durability_DURABILITY_UNSPECIFIED
+}
+
+func (x *KeyValueServiceDeleteManyResponse) GetFound() []bool {
+	if x != nil {
+		return x.Found
+	}
+	return nil
+}
+
 // Request of Watch.
 type KeyValueServiceWatchRequest struct {
 	state protoimpl.MessageState `protogen:"open.v1"`
@@ -963,7 +1137,7 @@ type KeyValueServiceWatchRequest struct {
 
 func (x *KeyValueServiceWatchRequest) Reset() {
 	*x = KeyValueServiceWatchRequest{}
-	mi := &file_gossip_v1_kv_proto_msgTypes[12]
+	mi := &file_gossip_v1_kv_proto_msgTypes[15]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -975,7 +1149,7 @@ func (x *KeyValueServiceWatchRequest) String() string {
 func (*KeyValueServiceWatchRequest) ProtoMessage() {}
 
 func (x *KeyValueServiceWatchRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_gossip_v1_kv_proto_msgTypes[12]
+	mi := &file_gossip_v1_kv_proto_msgTypes[15]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -988,7 +1162,7 @@ func (x *KeyValueServiceWatchRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use KeyValueServiceWatchRequest.ProtoReflect.Descriptor instead.
 func (*KeyValueServiceWatchRequest) Descriptor() ([]byte, []int) {
-	return file_gossip_v1_kv_proto_rawDescGZIP(), []int{12}
+	return file_gossip_v1_kv_proto_rawDescGZIP(), []int{15}
 }
 
 func (x *KeyValueServiceWatchRequest) GetPrefix() string {
@@ -1067,7 +1241,7 @@ type KeyValueServiceWatchResponse struct {
 
 func (x *KeyValueServiceWatchResponse) Reset() {
 	*x = KeyValueServiceWatchResponse{}
-	mi := &file_gossip_v1_kv_proto_msgTypes[13]
+	mi := &file_gossip_v1_kv_proto_msgTypes[16]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1079,7 +1253,7 @@ func (x *KeyValueServiceWatchResponse) String() string {
 func (*KeyValueServiceWatchResponse) ProtoMessage() {}
 
 func (x *KeyValueServiceWatchResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_gossip_v1_kv_proto_msgTypes[13]
+	mi := &file_gossip_v1_kv_proto_msgTypes[16]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1092,7 +1266,7 @@ func (x *KeyValueServiceWatchResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use KeyValueServiceWatchResponse.ProtoReflect.Descriptor instead.
 func (*KeyValueServiceWatchResponse) Descriptor() ([]byte, []int) {
-	return file_gossip_v1_kv_proto_rawDescGZIP(), []int{13}
+	return file_gossip_v1_kv_proto_rawDescGZIP(), []int{16}
 }
 
 func (x *KeyValueServiceWatchResponse) GetKind() KeyValueEventKind {
@@ -1256,7 +1430,21 @@ const file_gossip_v1_kv_proto_rawDesc = "" +
 	"\n" +
 	"durability\x18\x02 \x01(\x0e2\x15.gossip.v1.DurabilityR\n" +
 	"durability\x12\x18\n" +
-	"\awritten\x18\x03 \x01(\x04R\awritten\"\x8c\x02\n" +
+	"\awritten\x18\x03 \x01(\x04R\awritten\"#\n" +
+	"\x0fDeleteManyEntry\x12\x10\n" +
+	"\x03key\x18\x01 \x01(\tR\x03key\"\xbd\x01\n" +
+	" KeyValueServiceDeleteManyRequest\x124\n" +
+	"\aentries\x18\x01 \x03(\v2\x1a.gossip.v1.DeleteManyEntryR\aentries\x12,\n" +
+	"\asession\x18\x02 \x01(\v2\x12.gossip.v1.SessionR\asession\x125\n" +
+	"\n" +
+	"durability\x18\x03 \x01(\x0e2\x15.gossip.v1.DurabilityR\n" +
+	"durability\"\x9e\x01\n" +
+	"!KeyValueServiceDeleteManyResponse\x12,\n" +
+	"\asession\x18\x01 \x01(\v2\x12.gossip.v1.SessionR\asession\x125\n" +
+	"\n" +
+	"durability\x18\x02 \x01(\x0e2\x15.gossip.v1.DurabilityR\n" +
+	"durability\x12\x14\n" +
+	"\x05found\x18\x03 \x03(\bR\x05found\"\x8c\x02\n" +
 	"\x1bKeyValueServiceWatchRequest\x12\x16\n" +
 	"\x06prefix\x18\x01 \x01(\tR\x06prefix\x12!\n" +
 	"\fresume_token\x18\x02 \x01(\tR\vresumeToken\x12,\n" +
@@ -1289,7 +1477,7 @@ const file_gossip_v1_kv_proto_rawDesc = "" +
 	"\x1aKEY_VALUE_EVENT_KIND_SHOWN\x10\x06\x12 \n" +
 	"\x1cKEY_VALUE_EVENT_KIND_EXPIRED\x10\a\x12 \n" +
 	"\x1cKEY_VALUE_EVENT_KIND_DELETED\x10\b\x12\x1d\n" +
-	"\x19KEY_VALUE_EVENT_KIND_SYNC\x10\x1e2\xeb\x04\n" +
+	"\x19KEY_VALUE_EVENT_KIND_SYNC\x10\x1e2\xe0\x05\n" +
 	"\x0fKeyValueService\x12\\\n" +
 	"\x03Get\x12$.gossip.v1.KeyValueServiceGetRequest\x1a%.gossip.v1.KeyValueServiceGetResponse\"\b\xf2\xe6&\x04\b\x03\x10\x01\x12^\n" +
 	"\x03Put\x12$.gossip.v1.KeyValueServicePutRequest\x1a%.gossip.v1.KeyValueServicePutResponse\"\n" +
@@ -1297,7 +1485,10 @@ const file_gossip_v1_kv_proto_rawDesc = "" +
 	"\x06Delete\x12'.gossip.v1.KeyValueServiceDeleteRequest\x1a(.gossip.v1.KeyValueServiceDeleteResponse\"\b\xf2\xe6&\x04\b\x05\x10\x04\x12_\n" +
 	"\x04List\x12%.gossip.v1.KeyValueServiceListRequest\x1a&.gossip.v1.KeyValueServiceListResponse\"\b\xf2\xe6&\x04\b\x04\x10\x01\x12l\n" +
 	"\aPutMany\x12(.gossip.v1.KeyValueServicePutManyRequest\x1a).gossip.v1.KeyValueServicePutManyResponse\"\n" +
-	"\xf2\xe6&\x06\b\x06\x10\x04\x18\x01(\x01\x12d\n" +
+	"\xf2\xe6&\x06\b\x06\x10\x04\x18\x01(\x01\x12s\n" +
+	"\n" +
+	"DeleteMany\x12+.gossip.v1.KeyValueServiceDeleteManyRequest\x1a,.gossip.v1.KeyValueServiceDeleteManyResponse\"\n" +
+	"\xf2\xe6&\x06\b\x06\x10\x04\x18\x01\x12d\n" +
 	"\x05Watch\x12&.gossip.v1.KeyValueServiceWatchRequest\x1a'.gossip.v1.KeyValueServiceWatchResponse\"\b\xf2\xe6&\x04\b\x04\x10\x010\x01BZ\n" +
 	"\fio.gossip.v1P\x01Z<github.com/gossip-grpc/gossip-grpc/gen/go/gossip/v1;gossipv1\xaa\x02\tGossip.V1b\x06proto3"
 
@@ -1314,83 +1505,93 @@ func file_gossip_v1_kv_proto_rawDescGZIP() []byte {
 }
 
 var file_gossip_v1_kv_proto_enumTypes = make([]protoimpl.EnumInfo, 1)
-var file_gossip_v1_kv_proto_msgTypes = make([]protoimpl.MessageInfo, 14)
+var file_gossip_v1_kv_proto_msgTypes = make([]protoimpl.MessageInfo, 17)
 var file_gossip_v1_kv_proto_goTypes = []any{
-	(KeyValueEventKind)(0),                 // 0: gossip.v1.KeyValueEventKind
-	(*Entry)(nil),                          // 1: gossip.v1.Entry
-	(*KeyValueServiceGetRequest)(nil),      // 2: gossip.v1.KeyValueServiceGetRequest
-	(*KeyValueServiceGetResponse)(nil),     // 3: gossip.v1.KeyValueServiceGetResponse
-	(*KeyValueServicePutRequest)(nil),      // 4: gossip.v1.KeyValueServicePutRequest
-	(*KeyValueServicePutResponse)(nil),     // 5: gossip.v1.KeyValueServicePutResponse
-	(*KeyValueServiceDeleteRequest)(nil),   // 6: gossip.v1.KeyValueServiceDeleteRequest
-	(*KeyValueServiceDeleteResponse)(nil),  // 7: gossip.v1.KeyValueServiceDeleteResponse
-	(*KeyValueServiceListRequest)(nil),     // 8: gossip.v1.KeyValueServiceListRequest
-	(*KeyValueServiceListResponse)(nil),    // 9: gossip.v1.KeyValueServiceListResponse
-	(*PutManyEntry)(nil),                   // 10: gossip.v1.PutManyEntry
-	(*KeyValueServicePutManyRequest)(nil),  // 11: gossip.v1.KeyValueServicePutManyRequest
-	(*KeyValueServicePutManyResponse)(nil), // 12: gossip.v1.KeyValueServicePutManyResponse
-	(*KeyValueServiceWatchRequest)(nil),    // 13: gossip.v1.KeyValueServiceWatchRequest
-	(*KeyValueServiceWatchResponse)(nil),   // 14: gossip.v1.KeyValueServiceWatchResponse
-	(*Value)(nil),                          // 15: gossip.v1.Value
-	(*Dot)(nil),                            // 16: gossip.v1.Dot
-	(*timestamppb.Timestamp)(nil),          // 17: google.protobuf.Timestamp
-	(*Session)(nil),                        // 18: gossip.v1.Session
-	(Durability)(0),                        // 19: gossip.v1.Durability
-	(*durationpb.Duration)(nil),            // 20: google.protobuf.Duration
-	(*SyncState)(nil),                      // 21: gossip.v1.SyncState
+	(KeyValueEventKind)(0),                    // 0: gossip.v1.KeyValueEventKind
+	(*Entry)(nil),                             // 1: gossip.v1.Entry
+	(*KeyValueServiceGetRequest)(nil),         // 2: gossip.v1.KeyValueServiceGetRequest
+	(*KeyValueServiceGetResponse)(nil),        // 3: gossip.v1.KeyValueServiceGetResponse
+	(*KeyValueServicePutRequest)(nil),         // 4: gossip.v1.KeyValueServicePutRequest
+	(*KeyValueServicePutResponse)(nil),        // 5: gossip.v1.KeyValueServicePutResponse
+	(*KeyValueServiceDeleteRequest)(nil),      // 6: gossip.v1.KeyValueServiceDeleteRequest
+	(*KeyValueServiceDeleteResponse)(nil),     // 7: gossip.v1.KeyValueServiceDeleteResponse
+	(*KeyValueServiceListRequest)(nil),        // 8: gossip.v1.KeyValueServiceListRequest
+	(*KeyValueServiceListResponse)(nil),       // 9: gossip.v1.KeyValueServiceListResponse
+	(*PutManyEntry)(nil),                      // 10: gossip.v1.PutManyEntry
+	(*KeyValueServicePutManyRequest)(nil),     // 11: gossip.v1.KeyValueServicePutManyRequest
+	(*KeyValueServicePutManyResponse)(nil),    // 12: gossip.v1.KeyValueServicePutManyResponse
+	(*DeleteManyEntry)(nil),                   // 13: gossip.v1.DeleteManyEntry
+	(*KeyValueServiceDeleteManyRequest)(nil),  // 14: gossip.v1.KeyValueServiceDeleteManyRequest
+	(*KeyValueServiceDeleteManyResponse)(nil), // 15: gossip.v1.KeyValueServiceDeleteManyResponse
+	(*KeyValueServiceWatchRequest)(nil),       // 16: gossip.v1.KeyValueServiceWatchRequest
+	(*KeyValueServiceWatchResponse)(nil),      // 17: gossip.v1.KeyValueServiceWatchResponse
+	(*Value)(nil),                             // 18: gossip.v1.Value
+	(*Dot)(nil),                               // 19: gossip.v1.Dot
+	(*timestamppb.Timestamp)(nil),             // 20: google.protobuf.Timestamp
+	(*Session)(nil),                           // 21: gossip.v1.Session
+	(Durability)(0),                           // 22: gossip.v1.Durability
+	(*durationpb.Duration)(nil),               // 23: google.protobuf.Duration
+	(*SyncState)(nil),                         // 24: gossip.v1.SyncState
 }
 var file_gossip_v1_kv_proto_depIdxs = []int32{
-	15, // 0: gossip.v1.Entry.value:type_name -> gossip.v1.Value
-	16, // 1: gossip.v1.Entry.dot:type_name -> gossip.v1.Dot
-	17, // 2: gossip.v1.Entry.expire_time:type_name -> google.protobuf.Timestamp
-	18, // 3: gossip.v1.KeyValueServiceGetRequest.session:type_name -> gossip.v1.Session
+	18, // 0: gossip.v1.Entry.value:type_name -> gossip.v1.Value
+	19, // 1: gossip.v1.Entry.dot:type_name -> gossip.v1.Dot
+	20, // 2: gossip.v1.Entry.expire_time:type_name -> google.protobuf.Timestamp
+	21, // 3: gossip.v1.KeyValueServiceGetRequest.session:type_name -> gossip.v1.Session
 	1,  // 4: gossip.v1.KeyValueServiceGetResponse.entry:type_name -> gossip.v1.Entry
-	18, // 5: gossip.v1.KeyValueServiceGetResponse.session:type_name -> gossip.v1.Session
-	15, // 6: gossip.v1.KeyValueServicePutRequest.value:type_name -> gossip.v1.Value
-	18, // 7: gossip.v1.KeyValueServicePutRequest.session:type_name -> gossip.v1.Session
-	19, // 8: gossip.v1.KeyValueServicePutRequest.durability:type_name -> gossip.v1.Durability
-	20, // 9: gossip.v1.KeyValueServicePutRequest.ttl:type_name -> google.protobuf.Duration
-	18, // 10: gossip.v1.KeyValueServicePutResponse.session:type_name -> gossip.v1.Session
-	19, // 11: gossip.v1.KeyValueServicePutResponse.durability:type_name -> gossip.v1.Durability
-	17, // 12: gossip.v1.KeyValueServicePutResponse.expire_time:type_name -> google.protobuf.Timestamp
-	18, // 13: gossip.v1.KeyValueServiceDeleteRequest.session:type_name -> gossip.v1.Session
-	19, // 14: gossip.v1.KeyValueServiceDeleteRequest.durability:type_name -> gossip.v1.Durability
-	18, // 15: gossip.v1.KeyValueServiceDeleteResponse.session:type_name -> gossip.v1.Session
-	19, // 16: gossip.v1.KeyValueServiceDeleteResponse.durability:type_name -> gossip.v1.Durability
-	18, // 17: gossip.v1.KeyValueServiceListRequest.session:type_name -> gossip.v1.Session
+	21, // 5: gossip.v1.KeyValueServiceGetResponse.session:type_name -> gossip.v1.Session
+	18, // 6: gossip.v1.KeyValueServicePutRequest.value:type_name -> gossip.v1.Value
+	21, // 7: gossip.v1.KeyValueServicePutRequest.session:type_name -> gossip.v1.Session
+	22, // 8: gossip.v1.KeyValueServicePutRequest.durability:type_name -> gossip.v1.Durability
+	23, // 9: gossip.v1.KeyValueServicePutRequest.ttl:type_name -> google.protobuf.Duration
+	21, // 10: gossip.v1.KeyValueServicePutResponse.session:type_name -> gossip.v1.Session
+	22, // 11: gossip.v1.KeyValueServicePutResponse.durability:type_name -> gossip.v1.Durability
+	20, // 12: gossip.v1.KeyValueServicePutResponse.expire_time:type_name -> google.protobuf.Timestamp
+	21, // 13: gossip.v1.KeyValueServiceDeleteRequest.session:type_name -> gossip.v1.Session
+	22, // 14: gossip.v1.KeyValueServiceDeleteRequest.durability:type_name -> gossip.v1.Durability
+	21, // 15: gossip.v1.KeyValueServiceDeleteResponse.session:type_name -> gossip.v1.Session
+	22, // 16: gossip.v1.KeyValueServiceDeleteResponse.durability:type_name -> gossip.v1.Durability
+	21, // 17: gossip.v1.KeyValueServiceListRequest.session:type_name -> gossip.v1.Session
 	1,  // 18: gossip.v1.KeyValueServiceListResponse.entries:type_name -> gossip.v1.Entry
-	15, // 19: gossip.v1.PutManyEntry.value:type_name -> gossip.v1.Value
-	20, // 20: gossip.v1.PutManyEntry.ttl:type_name -> google.protobuf.Duration
+	18, // 19: gossip.v1.PutManyEntry.value:type_name -> gossip.v1.Value
+	23, // 20: gossip.v1.PutManyEntry.ttl:type_name -> google.protobuf.Duration
 	10, // 21: gossip.v1.KeyValueServicePutManyRequest.entries:type_name -> gossip.v1.PutManyEntry
-	18, // 22: gossip.v1.KeyValueServicePutManyRequest.session:type_name -> gossip.v1.Session
-	19, // 23: gossip.v1.KeyValueServicePutManyRequest.durability:type_name -> gossip.v1.Durability
-	18, // 24: gossip.v1.KeyValueServicePutManyResponse.session:type_name -> gossip.v1.Session
-	19, // 25: gossip.v1.KeyValueServicePutManyResponse.durability:type_name -> gossip.v1.Durability
-	18, // 26: gossip.v1.KeyValueServiceWatchRequest.session:type_name -> gossip.v1.Session
-	0,  // 27: gossip.v1.KeyValueServiceWatchResponse.kind:type_name -> gossip.v1.KeyValueEventKind
-	1,  // 28: gossip.v1.KeyValueServiceWatchResponse.entry:type_name -> gossip.v1.Entry
-	15, // 29: gossip.v1.KeyValueServiceWatchResponse.old_value:type_name -> gossip.v1.Value
-	16, // 30: gossip.v1.KeyValueServiceWatchResponse.dot:type_name -> gossip.v1.Dot
-	17, // 31: gossip.v1.KeyValueServiceWatchResponse.observe_time:type_name -> google.protobuf.Timestamp
-	21, // 32: gossip.v1.KeyValueServiceWatchResponse.sync:type_name -> gossip.v1.SyncState
-	14, // 33: gossip.v1.KeyValueServiceWatchResponse.batch:type_name -> gossip.v1.KeyValueServiceWatchResponse
-	2,  // 34: gossip.v1.KeyValueService.Get:input_type -> gossip.v1.KeyValueServiceGetRequest
-	4,  // 35: gossip.v1.KeyValueService.Put:input_type -> gossip.v1.KeyValueServicePutRequest
-	6,  // 36: gossip.v1.KeyValueService.Delete:input_type -> gossip.v1.KeyValueServiceDeleteRequest
-	8,  // 37: gossip.v1.KeyValueService.List:input_type -> gossip.v1.KeyValueServiceListRequest
-	11, // 38: gossip.v1.KeyValueService.PutMany:input_type -> gossip.v1.KeyValueServicePutManyRequest
-	13, // 39: gossip.v1.KeyValueService.Watch:input_type -> gossip.v1.KeyValueServiceWatchRequest
-	3,  // 40: gossip.v1.KeyValueService.Get:output_type -> gossip.v1.KeyValueServiceGetResponse
-	5,  // 41: gossip.v1.KeyValueService.Put:output_type -> gossip.v1.KeyValueServicePutResponse
-	7,  // 42: gossip.v1.KeyValueService.Delete:output_type -> gossip.v1.KeyValueServiceDeleteResponse
-	9,  // 43: gossip.v1.KeyValueService.List:output_type -> gossip.v1.KeyValueServiceListResponse
-	12, // 44: gossip.v1.KeyValueService.PutMany:output_type -> gossip.v1.KeyValueServicePutManyResponse
-	14, // 45: gossip.v1.KeyValueService.Watch:output_type -> gossip.v1.KeyValueServiceWatchResponse
-	40, // [40:46] is the sub-list for method output_type
-	34, // [34:40] is the sub-list for method input_type
-	34, // [34:34] is the sub-list for extension type_name
-	34, // [34:34] is the sub-list for extension extendee
-	0,  // [0:34] is the sub-list for field type_name
+	21, // 22: gossip.v1.KeyValueServicePutManyRequest.session:type_name -> gossip.v1.Session
+	22, // 23: gossip.v1.KeyValueServicePutManyRequest.durability:type_name -> gossip.v1.Durability
+	21, // 24: gossip.v1.KeyValueServicePutManyResponse.session:type_name -> gossip.v1.Session
+	22, // 25: gossip.v1.KeyValueServicePutManyResponse.durability:type_name -> gossip.v1.Durability
+	13, // 26: gossip.v1.KeyValueServiceDeleteManyRequest.entries:type_name -> gossip.v1.DeleteManyEntry
+	21, // 27: gossip.v1.KeyValueServiceDeleteManyRequest.session:type_name -> gossip.v1.Session
+	22, // 28: gossip.v1.KeyValueServiceDeleteManyRequest.durability:type_name -> gossip.v1.Durability
+	21, // 29: gossip.v1.KeyValueServiceDeleteManyResponse.session:type_name -> gossip.v1.Session
+	22, // 30: gossip.v1.KeyValueServiceDeleteManyResponse.durability:type_name -> gossip.v1.Durability
+	21, // 31: gossip.v1.KeyValueServiceWatchRequest.session:type_name -> gossip.v1.Session
+	0,  // 32: gossip.v1.KeyValueServiceWatchResponse.kind:type_name -> gossip.v1.KeyValueEventKind
+	1,  // 33: gossip.v1.KeyValueServiceWatchResponse.entry:type_name -> gossip.v1.Entry
+	18, // 34: gossip.v1.KeyValueServiceWatchResponse.old_value:type_name -> gossip.v1.Value
+	19, // 35: gossip.v1.KeyValueServiceWatchResponse.dot:type_name -> gossip.v1.Dot
+	20, // 36: gossip.v1.KeyValueServiceWatchResponse.observe_time:type_name -> google.protobuf.Timestamp
+	24, // 37: gossip.v1.KeyValueServiceWatchResponse.sync:type_name -> gossip.v1.SyncState
+	17, // 38: gossip.v1.KeyValueServiceWatchResponse.batch:type_name -> gossip.v1.KeyValueServiceWatchResponse
+	2,  // 39: gossip.v1.KeyValueService.Get:input_type -> gossip.v1.KeyValueServiceGetRequest
+	4,  // 40: gossip.v1.KeyValueService.Put:input_type -> gossip.v1.KeyValueServicePutRequest
+	6,  // 41: gossip.v1.KeyValueService.Delete:input_type -> gossip.v1.KeyValueServiceDeleteRequest
+	8,  // 42: gossip.v1.KeyValueService.List:input_type -> gossip.v1.KeyValueServiceListRequest
+	11, // 43: gossip.v1.KeyValueService.PutMany:input_type -> gossip.v1.KeyValueServicePutManyRequest
+	14, // 44: gossip.v1.KeyValueService.DeleteMany:input_type -> gossip.v1.KeyValueServiceDeleteManyRequest
+	16, // 45: gossip.v1.KeyValueService.Watch:input_type -> gossip.v1.KeyValueServiceWatchRequest
+	3,  // 46: gossip.v1.KeyValueService.Get:output_type -> gossip.v1.KeyValueServiceGetResponse
+	5,  // 47: gossip.v1.KeyValueService.Put:output_type -> gossip.v1.KeyValueServicePutResponse
+	7,  // 48: gossip.v1.KeyValueService.Delete:output_type -> gossip.v1.KeyValueServiceDeleteResponse
+	9,  // 49: gossip.v1.KeyValueService.List:output_type -> gossip.v1.KeyValueServiceListResponse
+	12, // 50: gossip.v1.KeyValueService.PutMany:output_type -> gossip.v1.KeyValueServicePutManyResponse
+	15, // 51: gossip.v1.KeyValueService.DeleteMany:output_type -> gossip.v1.KeyValueServiceDeleteManyResponse
+	17, // 52: gossip.v1.KeyValueService.Watch:output_type -> gossip.v1.KeyValueServiceWatchResponse
+	46, // [46:53] is the sub-list for method output_type
+	39, // [39:46] is the sub-list for method input_type
+	39, // [39:39] is the sub-list for extension type_name
+	39, // [39:39] is the sub-list for extension extendee
+	0,  // [0:39] is the sub-list for field type_name
 }
 
 func init() { file_gossip_v1_kv_proto_init() }
@@ -1405,7 +1606,7 @@ func file_gossip_v1_kv_proto_init() {
 			GoPackagePath: reflect.TypeOf(x{}).PkgPath(),
 			RawDescriptor: unsafe.Slice(unsafe.StringData(file_gossip_v1_kv_proto_rawDesc), len(file_gossip_v1_kv_proto_rawDesc)),
 			NumEnums:      1,
-			NumMessages:   14,
+			NumMessages:   17,
 			NumExtensions: 0,
 			NumServices:   1,
 		},

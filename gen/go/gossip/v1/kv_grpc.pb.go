@@ -19,12 +19,13 @@ import (
 const _ = grpc.SupportPackageIsVersion9
 
 const (
-	KeyValueService_Get_FullMethodName     = "/gossip.v1.KeyValueService/Get"
-	KeyValueService_Put_FullMethodName     = "/gossip.v1.KeyValueService/Put"
-	KeyValueService_Delete_FullMethodName  = "/gossip.v1.KeyValueService/Delete"
-	KeyValueService_List_FullMethodName    = "/gossip.v1.KeyValueService/List"
-	KeyValueService_PutMany_FullMethodName = "/gossip.v1.KeyValueService/PutMany"
-	KeyValueService_Watch_FullMethodName   = "/gossip.v1.KeyValueService/Watch"
+	KeyValueService_Get_FullMethodName        = "/gossip.v1.KeyValueService/Get"
+	KeyValueService_Put_FullMethodName        = "/gossip.v1.KeyValueService/Put"
+	KeyValueService_Delete_FullMethodName     = "/gossip.v1.KeyValueService/Delete"
+	KeyValueService_List_FullMethodName       = "/gossip.v1.KeyValueService/List"
+	KeyValueService_PutMany_FullMethodName    = "/gossip.v1.KeyValueService/PutMany"
+	KeyValueService_DeleteMany_FullMethodName = "/gossip.v1.KeyValueService/DeleteMany"
+	KeyValueService_Watch_FullMethodName      = "/gossip.v1.KeyValueService/Watch"
 )
 
 // KeyValueServiceClient is the client API for KeyValueService service.
@@ -56,6 +57,9 @@ type KeyValueServiceClient interface {
 	// Writes many keys. Each message is an all-or-nothing batch, and batches are written in order. If a batch is
 	// rejected, earlier batches stay written, and `written` in the ErrorInfo metadata counts their entries.
 	PutMany(ctx context.Context, opts ...grpc.CallOption) (grpc.ClientStreamingClient[KeyValueServicePutManyRequest, KeyValueServicePutManyResponse], error)
+	// Deletes up to 1,000 keys, each as Delete does, with one write to the disk. An invalid key fails the call before
+	// anything is deleted. Nodes up to 0.6.0 return UNIMPLEMENTED.
+	DeleteMany(ctx context.Context, in *KeyValueServiceDeleteManyRequest, opts ...grpc.CallOption) (*KeyValueServiceDeleteManyResponse, error)
 	// Streams a snapshot of a key prefix, then CURRENT, then every change on this node. Changes come in the order in
 	// which this node applied them, without loss or duplicates. With a resume token, the stream has the missed changes
 	// instead of a snapshot, or else RESET and a snapshot.
@@ -130,6 +134,16 @@ func (c *keyValueServiceClient) PutMany(ctx context.Context, opts ...grpc.CallOp
 // This type alias is provided for backwards compatibility with existing code that references the prior non-generic stream type by name.
 type KeyValueService_PutManyClient = grpc.ClientStreamingClient[KeyValueServicePutManyRequest, KeyValueServicePutManyResponse]
 
+func (c *keyValueServiceClient) DeleteMany(ctx context.Context, in *KeyValueServiceDeleteManyRequest, opts ...grpc.CallOption) (*KeyValueServiceDeleteManyResponse, error) {
+	cOpts := append([]grpc.CallOption{grpc.StaticMethod()}, opts...)
+	out := new(KeyValueServiceDeleteManyResponse)
+	err := c.cc.Invoke(ctx, KeyValueService_DeleteMany_FullMethodName, in, out, cOpts...)
+	if err != nil {
+		return nil, err
+	}
+	return out, nil
+}
+
 func (c *keyValueServiceClient) Watch(ctx context.Context, in *KeyValueServiceWatchRequest, opts ...grpc.CallOption) (grpc.ServerStreamingClient[KeyValueServiceWatchResponse], error) {
 	cOpts := append([]grpc.CallOption{grpc.StaticMethod()}, opts...)
 	stream, err := c.cc.NewStream(ctx, &KeyValueService_ServiceDesc.Streams[1], KeyValueService_Watch_FullMethodName, cOpts...)
@@ -178,6 +192,9 @@ type KeyValueServiceServer interface {
 	// Writes many keys. Each message is an all-or-nothing batch, and batches are written in order. If a batch is
 	// rejected, earlier batches stay written, and `written` in the ErrorInfo metadata counts their entries.
 	PutMany(grpc.ClientStreamingServer[KeyValueServicePutManyRequest, KeyValueServicePutManyResponse]) error
+	// Deletes up to 1,000 keys, each as Delete does, with one write to the disk. An invalid key fails the call before
+	// anything is deleted. Nodes up to 0.6.0 return UNIMPLEMENTED.
+	DeleteMany(context.Context, *KeyValueServiceDeleteManyRequest) (*KeyValueServiceDeleteManyResponse, error)
 	// Streams a snapshot of a key prefix, then CURRENT, then every change on this node. Changes come in the order in
 	// which this node applied them, without loss or duplicates. With a resume token, the stream has the missed changes
 	// instead of a snapshot, or else RESET and a snapshot.
@@ -213,6 +230,9 @@ func (UnimplementedKeyValueServiceServer) List(context.Context, *KeyValueService
 }
 func (UnimplementedKeyValueServiceServer) PutMany(grpc.ClientStreamingServer[KeyValueServicePutManyRequest, KeyValueServicePutManyResponse]) error {
 	return status.Error(codes.Unimplemented, "method PutMany not implemented")
+}
+func (UnimplementedKeyValueServiceServer) DeleteMany(context.Context, *KeyValueServiceDeleteManyRequest) (*KeyValueServiceDeleteManyResponse, error) {
+	return nil, status.Error(codes.Unimplemented, "method DeleteMany not implemented")
 }
 func (UnimplementedKeyValueServiceServer) Watch(*KeyValueServiceWatchRequest, grpc.ServerStreamingServer[KeyValueServiceWatchResponse]) error {
 	return status.Error(codes.Unimplemented, "method Watch not implemented")
@@ -317,6 +337,24 @@ func _KeyValueService_PutMany_Handler(srv interface{}, stream grpc.ServerStream)
 // This type alias is provided for backwards compatibility with existing code that references the prior non-generic stream type by name.
 type KeyValueService_PutManyServer = grpc.ClientStreamingServer[KeyValueServicePutManyRequest, KeyValueServicePutManyResponse]
 
+func _KeyValueService_DeleteMany_Handler(srv interface{}, ctx context.Context, dec func(interface{}) error, interceptor grpc.UnaryServerInterceptor) (interface{}, error) {
+	in := new(KeyValueServiceDeleteManyRequest)
+	if err := dec(in); err != nil {
+		return nil, err
+	}
+	if interceptor == nil {
+		return srv.(KeyValueServiceServer).DeleteMany(ctx, in)
+	}
+	info := &grpc.UnaryServerInfo{
+		Server:     srv,
+		FullMethod: KeyValueService_DeleteMany_FullMethodName,
+	}
+	handler := func(ctx context.Context, req interface{}) (interface{}, error) {
+		return srv.(KeyValueServiceServer).DeleteMany(ctx, req.(*KeyValueServiceDeleteManyRequest))
+	}
+	return interceptor(ctx, in, info, handler)
+}
+
 func _KeyValueService_Watch_Handler(srv interface{}, stream grpc.ServerStream) error {
 	m := new(KeyValueServiceWatchRequest)
 	if err := stream.RecvMsg(m); err != nil {
@@ -350,6 +388,10 @@ var KeyValueService_ServiceDesc = grpc.ServiceDesc{
 		{
 			MethodName: "List",
 			Handler:    _KeyValueService_List_Handler,
+		},
+		{
+			MethodName: "DeleteMany",
+			Handler:    _KeyValueService_DeleteMany_Handler,
 		},
 	},
 	Streams: []grpc.StreamDesc{

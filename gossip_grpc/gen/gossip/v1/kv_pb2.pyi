@@ -489,6 +489,86 @@ class KeyValueServicePutManyResponse(google.protobuf.message.Message):
 global___KeyValueServicePutManyResponse = KeyValueServicePutManyResponse
 
 @typing.final
+class DeleteManyEntry(google.protobuf.message.Message):
+    """One entry of DeleteMany."""
+
+    DESCRIPTOR: google.protobuf.descriptor.Descriptor
+
+    KEY_FIELD_NUMBER: builtins.int
+    key: builtins.str
+    """The key: UTF-8, 1 to 512 bytes."""
+    def __init__(
+        self,
+        *,
+        key: builtins.str = ...,
+    ) -> None: ...
+    def ClearField(self, field_name: typing.Literal["key", b"key"]) -> None: ...
+
+global___DeleteManyEntry = DeleteManyEntry
+
+@typing.final
+class KeyValueServiceDeleteManyRequest(google.protobuf.message.Message):
+    """Request of DeleteMany."""
+
+    DESCRIPTOR: google.protobuf.descriptor.Descriptor
+
+    ENTRIES_FIELD_NUMBER: builtins.int
+    SESSION_FIELD_NUMBER: builtins.int
+    DURABILITY_FIELD_NUMBER: builtins.int
+    durability: gossip_grpc.gen.gossip.v1.common_pb2.Durability.ValueType
+    """The durability that the deletes must have before the node responds. Default: the highest that the node offers."""
+    @property
+    def entries(self) -> google.protobuf.internal.containers.RepeatedCompositeFieldContainer[global___DeleteManyEntry]:
+        """The entries to delete: 1 to 1,000."""
+
+    @property
+    def session(self) -> gossip_grpc.gen.gossip.v1.common_pb2.Session:
+        """As in Delete."""
+
+    def __init__(
+        self,
+        *,
+        entries: collections.abc.Iterable[global___DeleteManyEntry] | None = ...,
+        session: gossip_grpc.gen.gossip.v1.common_pb2.Session | None = ...,
+        durability: gossip_grpc.gen.gossip.v1.common_pb2.Durability.ValueType = ...,
+    ) -> None: ...
+    def HasField(self, field_name: typing.Literal["session", b"session"]) -> builtins.bool: ...
+    def ClearField(self, field_name: typing.Literal["durability", b"durability", "entries", b"entries", "session", b"session"]) -> None: ...
+
+global___KeyValueServiceDeleteManyRequest = KeyValueServiceDeleteManyRequest
+
+@typing.final
+class KeyValueServiceDeleteManyResponse(google.protobuf.message.Message):
+    """Response of DeleteMany."""
+
+    DESCRIPTOR: google.protobuf.descriptor.Descriptor
+
+    SESSION_FIELD_NUMBER: builtins.int
+    DURABILITY_FIELD_NUMBER: builtins.int
+    FOUND_FIELD_NUMBER: builtins.int
+    durability: gossip_grpc.gen.gossip.v1.common_pb2.Durability.ValueType
+    """The durability of the write, which is at least the requested one."""
+    @property
+    def session(self) -> gossip_grpc.gen.gossip.v1.common_pb2.Session:
+        """Session token of all these deletes. Covers no write if there was nothing to delete."""
+
+    @property
+    def found(self) -> google.protobuf.internal.containers.RepeatedScalarFieldContainer[builtins.bool]:
+        """For each entry in order, whether the node held a value for its key, including a hidden one."""
+
+    def __init__(
+        self,
+        *,
+        session: gossip_grpc.gen.gossip.v1.common_pb2.Session | None = ...,
+        durability: gossip_grpc.gen.gossip.v1.common_pb2.Durability.ValueType = ...,
+        found: collections.abc.Iterable[builtins.bool] | None = ...,
+    ) -> None: ...
+    def HasField(self, field_name: typing.Literal["session", b"session"]) -> builtins.bool: ...
+    def ClearField(self, field_name: typing.Literal["durability", b"durability", "found", b"found", "session", b"session"]) -> None: ...
+
+global___KeyValueServiceDeleteManyResponse = KeyValueServiceDeleteManyResponse
+
+@typing.final
 class KeyValueServiceWatchRequest(google.protobuf.message.Message):
     """Request of Watch."""
 

@@ -64,6 +64,11 @@ class KeyValueServiceStub(object):
                 request_serializer=gossip_dot_v1_dot_kv__pb2.KeyValueServicePutManyRequest.SerializeToString,
                 response_deserializer=gossip_dot_v1_dot_kv__pb2.KeyValueServicePutManyResponse.FromString,
                 _registered_method=True)
+        self.DeleteMany = channel.unary_unary(
+                '/gossip.v1.KeyValueService/DeleteMany',
+                request_serializer=gossip_dot_v1_dot_kv__pb2.KeyValueServiceDeleteManyRequest.SerializeToString,
+                response_deserializer=gossip_dot_v1_dot_kv__pb2.KeyValueServiceDeleteManyResponse.FromString,
+                _registered_method=True)
         self.Watch = channel.unary_stream(
                 '/gossip.v1.KeyValueService/Watch',
                 request_serializer=gossip_dot_v1_dot_kv__pb2.KeyValueServiceWatchRequest.SerializeToString,
@@ -123,6 +128,14 @@ class KeyValueServiceServicer(object):
         context.set_details('Method not implemented!')
         raise NotImplementedError('Method not implemented!')
 
+    def DeleteMany(self, request, context):
+        """Deletes up to 1,000 keys, each as Delete does, with one write to the disk. An invalid key fails the call before
+        anything is deleted. Nodes up to 0.6.0 return UNIMPLEMENTED.
+        """
+        context.set_code(grpc.StatusCode.UNIMPLEMENTED)
+        context.set_details('Method not implemented!')
+        raise NotImplementedError('Method not implemented!')
+
     def Watch(self, request, context):
         """Streams a snapshot of a key prefix, then CURRENT, then every change on this node. Changes come in the order in
         which this node applied them, without loss or duplicates. With a resume token, the stream has the missed changes
@@ -166,6 +179,11 @@ def add_KeyValueServiceServicer_to_server(servicer, server):
                     servicer.PutMany,
                     request_deserializer=gossip_dot_v1_dot_kv__pb2.KeyValueServicePutManyRequest.FromString,
                     response_serializer=gossip_dot_v1_dot_kv__pb2.KeyValueServicePutManyResponse.SerializeToString,
+            ),
+            'DeleteMany': grpc.unary_unary_rpc_method_handler(
+                    servicer.DeleteMany,
+                    request_deserializer=gossip_dot_v1_dot_kv__pb2.KeyValueServiceDeleteManyRequest.FromString,
+                    response_serializer=gossip_dot_v1_dot_kv__pb2.KeyValueServiceDeleteManyResponse.SerializeToString,
             ),
             'Watch': grpc.unary_stream_rpc_method_handler(
                     servicer.Watch,
@@ -313,6 +331,33 @@ class KeyValueService(object):
             '/gossip.v1.KeyValueService/PutMany',
             gossip_dot_v1_dot_kv__pb2.KeyValueServicePutManyRequest.SerializeToString,
             gossip_dot_v1_dot_kv__pb2.KeyValueServicePutManyResponse.FromString,
+            options,
+            channel_credentials,
+            insecure,
+            call_credentials,
+            compression,
+            wait_for_ready,
+            timeout,
+            metadata,
+            _registered_method=True)
+
+    @staticmethod
+    def DeleteMany(request,
+            target,
+            options=(),
+            channel_credentials=None,
+            call_credentials=None,
+            insecure=False,
+            compression=None,
+            wait_for_ready=None,
+            timeout=None,
+            metadata=None):
+        return grpc.experimental.unary_unary(
+            request,
+            target,
+            '/gossip.v1.KeyValueService/DeleteMany',
+            gossip_dot_v1_dot_kv__pb2.KeyValueServiceDeleteManyRequest.SerializeToString,
+            gossip_dot_v1_dot_kv__pb2.KeyValueServiceDeleteManyResponse.FromString,
             options,
             channel_credentials,
             insecure,

@@ -70,6 +70,14 @@ class KeyValueServiceStub:
     rejected, earlier batches stay written, and `written` in the ErrorInfo metadata counts their entries.
     """
 
+    DeleteMany: grpc.UnaryUnaryMultiCallable[
+        gossip_grpc.gen.gossip.v1.kv_pb2.KeyValueServiceDeleteManyRequest,
+        gossip_grpc.gen.gossip.v1.kv_pb2.KeyValueServiceDeleteManyResponse,
+    ]
+    """Deletes up to 1,000 keys, each as Delete does, with one write to the disk. An invalid key fails the call before
+    anything is deleted. Nodes up to 0.6.0 return UNIMPLEMENTED.
+    """
+
     Watch: grpc.UnaryStreamMultiCallable[
         gossip_grpc.gen.gossip.v1.kv_pb2.KeyValueServiceWatchRequest,
         gossip_grpc.gen.gossip.v1.kv_pb2.KeyValueServiceWatchResponse,
@@ -136,6 +144,14 @@ class KeyValueServiceAsyncStub:
     ]
     """Writes many keys. Each message is an all-or-nothing batch, and batches are written in order. If a batch is
     rejected, earlier batches stay written, and `written` in the ErrorInfo metadata counts their entries.
+    """
+
+    DeleteMany: grpc.aio.UnaryUnaryMultiCallable[
+        gossip_grpc.gen.gossip.v1.kv_pb2.KeyValueServiceDeleteManyRequest,
+        gossip_grpc.gen.gossip.v1.kv_pb2.KeyValueServiceDeleteManyResponse,
+    ]
+    """Deletes up to 1,000 keys, each as Delete does, with one write to the disk. An invalid key fails the call before
+    anything is deleted. Nodes up to 0.6.0 return UNIMPLEMENTED.
     """
 
     Watch: grpc.aio.UnaryStreamMultiCallable[
@@ -214,6 +230,16 @@ class KeyValueServiceServicer(metaclass=abc.ABCMeta):
     ) -> typing.Union[gossip_grpc.gen.gossip.v1.kv_pb2.KeyValueServicePutManyResponse, collections.abc.Awaitable[gossip_grpc.gen.gossip.v1.kv_pb2.KeyValueServicePutManyResponse]]:
         """Writes many keys. Each message is an all-or-nothing batch, and batches are written in order. If a batch is
         rejected, earlier batches stay written, and `written` in the ErrorInfo metadata counts their entries.
+        """
+
+    @abc.abstractmethod
+    def DeleteMany(
+        self,
+        request: gossip_grpc.gen.gossip.v1.kv_pb2.KeyValueServiceDeleteManyRequest,
+        context: _ServicerContext,
+    ) -> typing.Union[gossip_grpc.gen.gossip.v1.kv_pb2.KeyValueServiceDeleteManyResponse, collections.abc.Awaitable[gossip_grpc.gen.gossip.v1.kv_pb2.KeyValueServiceDeleteManyResponse]]:
+        """Deletes up to 1,000 keys, each as Delete does, with one write to the disk. An invalid key fails the call before
+        anything is deleted. Nodes up to 0.6.0 return UNIMPLEMENTED.
         """
 
     @abc.abstractmethod

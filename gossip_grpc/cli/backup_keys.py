@@ -1,0 +1,94 @@
+"""Reads the keys of a backup, for `kv load`."""
+
+from __future__ import annotations
+
+import shutil
+import tempfile
+import time
+from collections import Counter
+from collections.abc import Iterator
+from contextlib import contextmanager
+from pathlib import Path
+from typing import IO
+
+from gossip_grpc.cli import show
+from gossip_grpc.client import Item
+from gossip_grpc.core.model.changes import Area
+from gossip_grpc.core.model.limits import RESERVED_PREFIX
+from gossip_grpc.core.model.records import Kind, Lease, Record
+from gossip_grpc.errors import ConfigError
+from gossip_grpc.storage import copies
+
+
+class BackupReader:
+    """Yields the keys with a prefix that a backup would show now, each with the rest of its TTL.
+
+    Attributes:
+        error: the problem that stopped the reader, if any.
+    """
+
+    def __init__(self, path: Path, prefix: str) -> None:
+        self.error: str | None = None
+        self._path = path
+        self._prefix = prefix
+        self._keys: list[str] = []
+        self._skipped: Counter[str] = Counter()
+
+    def __len__(self) -> int:
+        return len(self._keys)
+
+    def locate(self, index: int) -> str:
+        """Name an entry for an error message."""
+        return f"key {self._keys[index]!r}"
+
+    @property
+    def warnings(self) -> list[str]:
+        return [f"skipped {show.format_count(count, 'key')} {why}" for why, count in self._skipped.items()]
+
+    def items(self) -> Iterator[Item]:
+        try:
+            for stored in copies.read_stored_records(self._path, self._prefix):
+                is_key = stored.record.kind is Kind.REGISTER and stored.area is Area.SLOT
+                if is_key and (item := self._convert(stored.record)) is not None:
+                    self._keys.append(item.key)
+                    yield item
+        except ConfigError as error:
+            self.error = str(error)
+
+    def _convert(self, record: Record) -> Item | None:
+        key, content = str(record.slot), record.content
+        if content is None or key.startswith(RESERVED_PREFIX):  # deleted, or a service instance
+            return None
+        if not isinstance(content, Lease):
+            return Item(key, content)
+        ttl = content.expires_at / 1000 - time.time() if content.expires_at else None
+        if ttl is not None and ttl <= 0:
+            self._skipped["whose TTL has ended"] += 1
+        elif content.node_bound:  # a write would bind it to the wrong node
+            self._skipped["bound to a node, which only its application can write again"] += 1
+        else:
+            return Item(key, content.value, ttl)
+        return None
+
+
+@contextmanager
+def open_backup(file: IO[bytes], prefix: str) -> Iterator[BackupReader]:
+    """Check a backup, and return its reader. SQLite needs a file, so a pipe is copied to a temporary one.
+
+    Raises:
+        ConfigError: the backup is damaged, or there is no room for the copy.
+    """
+    path = Path(str(getattr(file, "name", "")))
+    if path.is_file():
+        copies.check_backup(path, "FILE")
+        yield BackupReader(path, prefix)
+        return
+    with tempfile.TemporaryDirectory() as folder:
+        path = Path(folder, "standard input")
+        try:
+            with path.open("wb") as copy:
+                shutil.copyfileobj(file, copy)
+        except OSError as error:
+            raise ConfigError(f"the backup cannot be copied to {folder}: {error.strerror}; pass it as a file") from None
+        copies.check_backup(path, "FILE")
+        yield BackupReader(path, prefix)

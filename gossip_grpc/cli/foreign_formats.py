@@ -1,0 +1,89 @@
+"""Recognizes exports of other tools that `kv load` does not read, and says how to convert them."""
+
+from __future__ import annotations
+
+import json
+import re
+from base64 import b64decode
+from codecs import BOM_UTF16_BE, BOM_UTF16_LE
+
+_GZIP_MAGIC = b"\x1f\x8b"
+
+# With `flags`, an entry counts as Consul's: its base64 value becomes text, or bytes if it is not UTF-8.
+_FROM_ETCD = "jq '.kvs[] | {key: (.key | @base64d), flags: 0, value}' FILE"
+_FROM_CONSUL_API = "jq '.[] | {key: .Key, flags: 0, value: .Value}' FILE"
+_FROM_CONSUL_IMPORT = "jq '.[] + {flags: 0}' FILE"
+_FROM_MAP = "jq 'to_entries[] | .value |= (strings // tojson)' FILE"
+_FROM_ASSIGNMENTS = """jq -R 'capture("^(export +)?(?<key>[^#= ]+) *= *(?<value>[^\\r]*)")' FILE"""
+_FROM_CSV = "python3 -c 'import csv, json, sys; print(json.dumps([*csv.DictReader(sys.stdin)]))' < FILE"
+
+
+def _describe_pipe(converter: str) -> str:
+    return f"`{converter} | gossip-grpc kv load -`"
+
+
+def describe_foreign_format(start: bytes) -> str | None:
+    """Name the format of a file from its first bytes, and say how to load it. None if the format is unknown."""
+    text = start.decode("utf-16" if start.startswith((BOM_UTF16_LE, BOM_UTF16_BE)) else "utf-8-sig", "ignore")
+    text = re.sub(r"\A(\s*#.*\n)*\s*", "", text)
+    fields = _read_field_names(text)
+    if start.startswith(_GZIP_MAGIC):
+        name, converter = "compressed with gzip", "gunzip -c FILE"
+    elif "header" in fields and '"cluster_id"' in text:
+        name, converter = "the JSON output of etcdctl", _FROM_ETCD
+    elif {"Key", "ModifyIndex"} <= fields:
+        name, converter = "a response of Consul's HTTP API", _FROM_CONSUL_API
+    elif text.startswith("{") and fields and not {"key", "value"} & {field.lower() for field in fields}:
+        name, converter = "a JSON map of keys to values", _FROM_MAP
+    elif re.match(r"(export +)?[\w./-]+ *=", text):
+        name, converter = "a list of KEY=VALUE lines", _FROM_ASSIGNMENTS
+    elif re.match(r'"?key"?,"?value\b', text):
+        name, converter = "CSV", _FROM_CSV
+    elif re.match(r"---\s|[\w./-]+:\s", text):
+        return f"the file looks like YAML; convert it to a JSON map, and load that with {_describe_pipe(_FROM_MAP)}"
+    else:
+        return None
+    return f"the file is {name}, which `kv load` does not read; convert it with {_describe_pipe(converter)}"
+
+
+def _read_field_names(text: str) -> set[str]:
+    """Return the fields of the first JSON object, or all names of fields if the text ends within that object."""
+    try:
+        found, _ = json.JSONDecoder().raw_decode(text)
+    except (ValueError, RecursionError):
+        found = None
+    return set(found if isinstance(found, dict) else re.findall(r'"([^"\n]*)"\s*:', text))
+
+
+class ConsulImportDetector:
+    """Detects a file for `consul kv import` that omits `flags`. Only its base64 values tell it from our own format."""
+
+    def __init__(self) -> None:
+        self._is_possible = True
+        self._text_majority = 0
+
+    def observe(self, entry: dict[str, object]) -> None:
+        """Take a valid entry into account."""
+        value = entry.get("value")
+        if not self._is_possible or value == "":
+            return
+        if entry.keys() != {"key", "value"} or not isinstance(value, str):
+            self._is_possible = False
+            return
+        try:
+            is_text = "".join(b64decode(value, validate=True).decode().split()).isprintable()
+        except UnicodeDecodeError:
+            is_text = False
+        except ValueError:
+            self._is_possible = is_text = False
+        self._text_majority += 1 if is_text else -1
+
+    @property
+    def warning(self) -> str | None:
+        """The warning if all values are base64, and most of them decode to text."""
+        if not self._is_possible or self._text_majority <= 0:
+            return None
+        return (
+            "all values look like base64, as in a file for `consul kv import`, but they are taken as text. To decode "
+            f"them, load the file with {_describe_pipe(_FROM_CONSUL_IMPORT)}"
+        )

@@ -1,0 +1,178 @@
+"""`kv delete --prefix` deletes in batches, and `kv load` undoes that from a backup or names a foreign format."""
+
+from __future__ import annotations
+
+import asyncio
+import gzip
+import json
+import re
+import shutil
+import subprocess
+from base64 import b64encode
+
+import pytest
+from click.testing import CliRunner
+
+from gossip_grpc import AsyncClient, InvalidArgumentError, Node
+from gossip_grpc.cli.root import root
+from gossip_grpc.client.methods import async_unary_method
+from gossip_grpc.client.operations.kv import delete_entries
+from gossip_grpc.errors import LocalError, Reason
+from gossip_grpc.server.servicers import data
+from tests.cli.test_bulk import command, load
+from tests.nodes import config
+
+
+async def read_all(node):
+    return {entry.key: entry.value async for entry in node.kv.list()}
+
+
+async def back_up(node, folder):
+    path = str(folder / "monday.db")
+    done = await asyncio.to_thread(CliRunner().invoke, root, ["backup", path, "--address", node.client_address])
+    assert done.exit_code == 0, done.output
+    return path
+
+
+@pytest.mark.parametrize(("is_old", "count", "batches"), [(False, 1_500, [1_000, 500]), (True, 3, [3])])
+async def test_a_prefix_is_deleted_in_batches_unless_the_node_is_too_old(monkeypatch, is_old, count, batches):
+    sizes, delete_many = [], data.KeyValueServicer.DeleteMany
+
+    async def record(self, request, context):
+        sizes.append(len(request.entries))
+        if is_old:
+            raise LocalError("unknown method", reason=Reason.NOT_IMPLEMENTED)
+        return await delete_many(self, request, context)
+
+    monkeypatch.setattr(data.KeyValueServicer, "DeleteMany", record)
+    async with Node(config()) as node:
+        await node.kv.put_many({"y": "v", **{f"x/{number}": "v" for number in range(count)}})
+        done = await command(node, "delete", "--prefix", "x/", "--yes")
+        assert (done.stdout, sizes) == (f"{count:,} keys deleted\n", batches)
+        assert await read_all(node) == {"y": "v"}
+
+
+async def test_a_batch_of_deletes_is_checked_first_and_has_one_session_entry(node):
+    await node.kv.put_many({"a": "v", "b": "v"})
+    delete = async_unary_method(delete_entries)
+    async with AsyncClient(node.client_address) as client:
+        for keys, field in ((["a", ""], r"entries\[1\].key"), (["a"] * 1_001, "entries has"), ([], "entries has")):
+            with pytest.raises(InvalidArgumentError, match=field):
+                await delete(client, keys)
+        found, session = await delete(client, ["a", "missing", "b", "a"])
+    assert found == ["a", "b"]
+    assert ([dot.sequence for dot in session.complete], len(session.dots)) == ([node.engine.store.next_sequence - 1], 0)
+
+
+@pytest.mark.parametrize("has_disk", [False, True])
+async def test_a_backup_restores_a_prefix_with_its_bytes_and_ttls(tmp_path, has_disk):
+    async with Node(config(**({"data_dir": str(tmp_path / "data")} if has_disk else {}))) as node:
+        await node.kv.put_many({"x/text": "stale", "x/bytes": b"\xff", "x/same": "s", "x/gone": "g", "y": "old"})
+        await node.kv.put("x/text", "t")
+        await node.kv.delete("x/gone")
+        await node.kv.put("x/ttl", b"v", ttl=3_600)
+        await node.kv.put("x/ended", "v", ttl=0.001)
+        await node.kv.put("x/bound", "v", node_bound=True)
+        await node.counter.add("x/counter", 1)
+        await node.renew("api", 80)
+        expires_at = (await node.kv.get("x/ttl")).expires_at
+        backup = await back_up(node, tmp_path)
+        for key in ("x/bytes", "x/bound"):
+            await node.kv.delete(key)
+        await node.kv.put_many({"x/text": "wrong", "x/ttl": b"v", "x/new": "n", "y": "new"})
+        damaged = await read_all(node)
+
+        preview = await command(node, "load", backup, "--prefix", "x/", "--dry-run")
+        assert [line.split() for line in preview.stdout.splitlines()[1:-1]] == [
+            ["create", "x/bytes", "base64:/w=="],
+            ["overwrite", "x/text", '"wrong"', "->", '"t"'],
+            ["expiry", "x/ttl", "base64:dg=="],
+        ]
+        assert preview.stdout.endswith("3 keys would change, and 1 would not; nothing was written\n")
+        assert await read_all(node) == damaged
+
+        done = await command(node, "load", backup, "--prefix", "x/")
+        assert done.stdout == "4 entries written\n"
+        assert "skipped 1 key bound to a node" in done.stderr
+        assert await read_all(node) == {**damaged, "x/bytes": b"\xff", "x/text": "t"}
+        assert (await node.kv.get("x/ttl")).expires_at == pytest.approx(expires_at, abs=30)
+
+        piped = await command(node, "load", "-", "--prefix", "", given=(tmp_path / "monday.db").read_bytes())
+        assert (piped.stdout, (await node.kv.get("y")).value) == ("5 entries written\n", "old")
+
+
+async def test_a_backup_needs_a_prefix_and_must_be_intact(node, tmp_path):
+    await node.kv.put("a", "old")
+    await back_up(node, tmp_path)
+    await node.kv.put("a", "new")
+    whole = (tmp_path / "monday.db").read_bytes()
+    for options, given, complaint in (
+        ([], whole, "--prefix"),
+        (["--prefix", "a", "--skip", "1"], whole, "--skip"),
+        (["--prefix", "a"], whole[:5_000], "is damaged"),
+        (["--prefix", "a"], gzip.compress(whole), "gunzip"),
+    ):
+        done = await command(node, "load", "-", *options, given=given)
+        assert (done.exit_code, complaint in done.stderr) == (2, True), done.stderr
+    assert await read_all(node) == {"a": "new"}
+
+
+async def test_prefix_and_dry_run_apply_to_json_lines_too(node):
+    given = "".join(json.dumps({"key": key, "value": "v"}) for key in ("y", "x/1", "x/2")).encode()
+    preview = await command(node, "load", "-", "--prefix", "x/", "--dry-run", "--output", "json", given=given)
+    changes = [{"key": key, "change": "create"} for key in ("x/1", "x/2")]
+    assert json.loads(preview.stdout) == {"changes": changes, "unchanged": 0}
+    await command(node, "load", "-", "--prefix", "x/", "--skip", "1", given=given)
+    assert await read_all(node) == {"x/2": "v"}
+
+
+def encode(text):
+    return b64encode(text.encode()).decode()
+
+
+VALUES = {"app/name": "shop", "app/port": "80"}
+ETCD = {
+    "header": {"cluster_id": 1, "revision": 3},
+    "kvs": [{"key": encode(key), "version": 1, "value": encode(value)} for key, value in VALUES.items()],
+    "count": 2,
+}
+FOREIGN = {
+    "etcdctl": json.dumps(ETCD),
+    "Consul's HTTP API": json.dumps([{"Key": k, "Value": encode(v), "ModifyIndex": 1} for k, v in VALUES.items()]),
+    "consul kv import": json.dumps([{"key": key, "value": encode(value)} for key, value in VALUES.items()]),
+    "JSON map": '{"app/name": "shop", "app/port": 80}',
+    "KEY=VALUE": "# the shop\r\nexport app/name=shop\r\napp/port = 80\r\n",
+    "CSV": "key,value\napp/name,shop\napp/port,80\n",
+}
+
+
+@pytest.mark.parametrize("name", FOREIGN)
+async def test_a_foreign_format_is_named_with_a_converter_that_works(node, tmp_path, name):
+    refused = await load(node, FOREIGN[name])
+    assert (refused.exit_code, name in refused.stderr) == (0 if "import" in name else 2, True), refused.stderr
+    [converter] = re.findall(r"`([^`]*) \| gossip-grpc kv load -`", refused.stderr)
+    if not shutil.which("jq"):
+        pytest.skip("jq is missing")
+    (tmp_path / "FILE").write_bytes(FOREIGN[name].encode())
+    converted = await asyncio.to_thread(subprocess.check_output, ["sh", "-c", converter], cwd=tmp_path, timeout=60)
+    assert (await load(node, converted)).stderr == ""
+    assert await read_all(node) == VALUES
+
+
+@pytest.mark.parametrize(
+    ("text", "complaint"),
+    [
+        (json.dumps({f"key{number}": "v" for number in range(999)}, indent=1).encode("utf-16"), "a JSON map"),
+        ("app:\n  name: shop\n", "YAML"),
+        ('{"kye": "a", "value": "b"}', "line 1: there is no 'kye'"),
+        ('{"key": "a", "value": "b"}\n{"a": "b"}', "line 2: there is no 'a'"),
+    ],
+    ids=["long map", "YAML", "typo", "later line"],
+)
+async def test_only_a_foreign_file_is_called_foreign(node, text, complaint):
+    assert complaint in (await load(node, text)).stderr
+
+
+@pytest.mark.parametrize("values", [["true", "8080", "test"], [encode("token"), "not base64"], [""]])
+async def test_ordinary_values_are_not_taken_for_base64(node, values):
+    assert (await load(node, *(json.dumps({"key": "a", "value": value}) for value in values))).stderr == ""
