@@ -2,11 +2,14 @@
 
 from __future__ import annotations
 
+from urllib.parse import urlencode
+
 import pytest
 
 from gossip_grpc import Node
 from tests.nodes import config
 from tests.ports import closed_port
+from tests.web.test_http import ask
 
 pytestmark = pytest.mark.long
 
@@ -71,3 +74,16 @@ async def test_members_are_grouped_by_zone_and_found_by_a_substring(page):
         await page.get_by_text("1 of 3 members", exact=True).wait_for()
         await page.get_by_role("link", name="web-db-3").click()
         await page.get_by_role("heading", name="web-db-3").wait_for()
+
+
+async def test_clients_are_listed_with_their_names_as_text(page, node):
+    name = "<img src=x onerror=alert(1)>" + "x" * 70
+    await page.goto(f"http://{node.http_address}/#clients")
+    await page.get_by_role("rowheader", name="web UI").wait_for()
+    headers = {"content-type": "application/json", "gossip-client": urlencode({"name": name, "library": "L" * 100})}
+    await ask(node.http_address, "/gossip.v1.KeyValueService/List", method="POST", body=b"{}", headers=headers)
+    await page.get_by_role("rowheader", name=name).wait_for()
+    assert await page.locator("tbody img").count() == 0
+    assert await page.locator(".scroll").evaluate("box => box.scrollWidth <= box.clientWidth")
+    await page.get_by_label("Search by name").fill("onerror")
+    await page.get_by_text("1 of 2 clients").wait_for()

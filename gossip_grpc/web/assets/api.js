@@ -15,7 +15,7 @@ export class CallError extends Error {
 export const setToken = (token) => sessionStorage.setItem(TOKEN, token);
 
 function post(path, request, signal) {
-  const headers = { "content-type": "application/json" };
+  const headers = { "content-type": "application/json", "gossip-client": "name=web+UI" };
   const token = sessionStorage.getItem(TOKEN);
   if (token) headers.authorization = `Bearer ${token}`;
   return fetch(path, { method: "POST", headers, body: JSON.stringify(request), signal });

@@ -1,6 +1,7 @@
 // The entry point of the web UI: switches between views, and polls the node. A hidden tab sends no requests.
 
 import { ask, follow, setToken } from "./api.js";
+import { Clients } from "./clients.js";
 import { Cluster } from "./cluster.js";
 import { Counters, Keys, Sets } from "./data.js";
 import { dialog } from "./dialog.js";
@@ -20,6 +21,7 @@ const VIEWS = {
   cluster: ({ member }) => { cluster.showMember(member ?? null); return cluster; },
   members: () => new Members(cluster),
   services: ({ service }) => new (service ? Instances : Services)(catalog),
+  clients: () => new Clients(),
   keys: () => new Keys(),
   counters: () => new Counters(),
   sets: () => new Sets(),
@@ -73,7 +75,8 @@ async function pollOverview(signal) {
       const { coverageHash, records, membersAlive } = found.status;
       const now = `${coverageHash} ${records} ${membersAlive}`;
       if (now !== seen) catalog.refresh();
-      if (now !== seen || view.isPolled) view.refresh?.();
+      if (view.poll) view.poll();
+      else if (now !== seen) view.refresh?.();
       seen = now;
       find("trouble").hidden = true;
     } catch (error) {

@@ -11,7 +11,7 @@ export class Members extends Table {
   constructor(cluster) {
     super("member", COLUMNS, "Search by member, zone, status, address or tag");
     this.cluster = cluster;
-    this.isPolled = true;
+    this.poll = () => this.refresh();
   }
 
   async read() {
