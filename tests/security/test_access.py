@@ -131,7 +131,7 @@ OPEN = {"/grpc.health.v1.Health/Check", "/grpc.health.v1.Health/List", "/grpc.he
 CHANGES = re.compile(
     r"/(Put|PutMany|Delete|DeleteMany|Compact|Add\w*|Limit|LimitBatch|ReportHits|WatchRecalls|Reset\w*|Remove|Publish|Hold|Register|Deregister|Ask|Respond|Answer)$"
 )
-ADMIN = re.compile(r"/(SetTags|ForgetMember|Join|Leave|Backup|Diagnose)$")
+ADMIN = re.compile(r"/(SetTags|ListClients|ForgetMember|Join|Leave|Backup|Diagnose)$")
 
 
 def lowest_role(method: str) -> Role | None:
