@@ -16,6 +16,8 @@ from collections.abc import Callable, Iterator, Sequence
 from contextlib import contextmanager, suppress
 from pathlib import Path
 
+from bench import processes
+
 _FIRST_PORT = 18_000
 """Above the fixed ports of go-fleet/."""
 
@@ -103,4 +105,6 @@ def run_worker(command: Sequence[str]) -> Iterator[subprocess.Popen[str]]:
             yield worker
         finally:
             watch.cancel()
-            worker.kill()
+            for pid in processes.with_children([worker.pid]):  # a host table's node would outlive its directory
+                with suppress(ProcessLookupError):
+                    os.kill(pid, signal.SIGKILL)
