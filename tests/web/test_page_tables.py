@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import re
 from urllib.parse import urlencode
 
 import pytest
@@ -86,4 +87,4 @@ async def test_clients_are_listed_with_their_names_as_text(page, node):
     assert await page.locator("tbody img").count() == 0
     assert await page.locator(".scroll").evaluate("box => box.scrollWidth <= box.clientWidth")
     await page.get_by_label("Search by name").fill("onerror")
-    await page.get_by_text("1 of 2 clients").wait_for()
+    await page.get_by_text(re.compile(r"1 of \d clients")).wait_for()

@@ -5,6 +5,7 @@ import { duration, h, plural } from "./dom.js";
 import { contains, paced, Table } from "./table.js";
 
 const COLUMNS = ["Client", "Address", "Library", "Credential", "Time share", "Calls a second", "Rejections", "Streams", "Idle"];
+const MAX_IDLE = 2000; // milliseconds; the list matters most while the node is slow
 
 const round = (number, digits) => number.toLocaleString("en", { maximumFractionDigits: digits });
 
@@ -21,7 +22,7 @@ export class Clients extends Table {
       if (!this.listing || this.isDenied || !this.element.isConnected || document.hidden) return;
       this.listing = call("Cluster", "ListClients");
       await this.refresh();
-    });
+    }, MAX_IDLE);
   }
 
   // Runs again after the user has entered a token.

@@ -8,12 +8,12 @@ export const PAGE = 100;
 const MAX_PAGE_SIZE = 10000;
 const COUNTED_PAGE_SIZE = 1000;
 const MAX_COUNTED_PAGES = 10;
-const IDLE_RATIO = 50;
-const MAX_IDLE = 20000; // milliseconds
+const IDLE_RATIO = 20;
+const MAX_IDLE = 15000; // milliseconds
 
 // Makes a function that requests `work`. Requests are merged, and each run is followed by a pause in proportion to its
 // duration, so that a costly listing takes a small share of the node's time however often the data changes.
-export function paced(work) {
+export function paced(work, maxIdle = MAX_IDLE) {
   let isRequested = false;
   let isBusy = false;
   return async () => {
@@ -24,7 +24,7 @@ export function paced(work) {
       isRequested = false;
       const begun = performance.now();
       await work().catch(() => {}); // the page's poll reports a node that fails, and the next change retries
-      await new Promise((resolve) => setTimeout(resolve, Math.min(IDLE_RATIO * (performance.now() - begun), MAX_IDLE)));
+      await new Promise((resolve) => setTimeout(resolve, Math.min(IDLE_RATIO * (performance.now() - begun), maxIdle)));
     }
     isBusy = false;
   };
