@@ -206,6 +206,7 @@ class JsonCalls:
         self._methods = methods
         self._clients = clients or ClientTable()
         self._admission = AdmissionControl()
+        self._decoding = asyncio.Lock()
 
     async def serve_in_turns(self, exchange: HttpExchange, route: http.Handler) -> None:
         """Serve any request in its client's turns of the fair queue."""
@@ -268,6 +269,13 @@ class JsonCalls:
         else:
             await _reject_unsupported(exchange)
 
+    async def _decode(self, exchange: HttpExchange, form: _WireFormat, method: RpcMethod, raw: bytes) -> Any:
+        """Decode a request. One thread at a time does so, since each takes the GIL away from the fair queue."""
+        if not form.is_json or len(raw) < THREAD_DECODE_MIN_BYTES:
+            return await form.decode(exchange, method, raw)
+        async with self._decoding:
+            return await form.decode(exchange, method, raw)
+
     async def _serve_unary(
         self, exchange: HttpExchange, form: _WireFormat, method: RpcMethod, caller: HttpCaller
     ) -> None:
@@ -276,7 +284,7 @@ class JsonCalls:
         try:
             async with _enforce_deadline(caller):
                 with await self._admission.acquire_permit(client, name) as turn:
-                    request = await form.decode(exchange, method, await turn.read_request(read_body(exchange)))
+                    request = await self._decode(exchange, form, method, await turn.read_request(read_body(exchange)))
                     _check_waiting(caller)
                     body = form.encode(await self._methods.handle_unary(method.name, request, caller))
                     answering = self._admission.track_response(client, len(body), MAX_UNREAD_LARGE_RESPONSES, name)
@@ -293,7 +301,7 @@ class JsonCalls:
         try:
             longest = keepalive_interval_of(caller) or KEEPALIVE_INTERVAL
             with await self._admission.acquire_permit(client_of(caller), self._clients.find_client(caller)) as turn:
-                request = await form.decode(exchange, method, await turn.read_request(read_body(exchange)))
+                request = await self._decode(exchange, form, method, await turn.read_request(read_body(exchange)))
         except ProtocolError as error:
             await send_error(exchange, error)
             return
@@ -417,7 +425,7 @@ class JsonCalls:
                     )
                 data = bytes(buffer[5 : 5 + size])
                 del buffer[: 5 + size]
-                yield await form.decode(exchange, method, data)
+                yield await self._decode(exchange, form, method, data)
         if buffer:
             raise LocalError(f"the request ends within a message, after {len(buffer):,} of its bytes")
 

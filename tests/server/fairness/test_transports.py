@@ -4,6 +4,7 @@
 
 import asyncio
 import json
+import threading
 from contextlib import asynccontextmanager
 
 import grpc
@@ -141,6 +142,26 @@ async def test_an_http_call_whose_caller_has_given_up_is_dropped(node, monkeypat
     assert b" 504 " in await reader.readline()
     assert await node.kv.get("k", default=None) is None
     writer.close()
+
+
+async def test_one_thread_at_a_time_decodes_large_json(node, monkeypatch):
+    release, begun, decode = threading.Event(), [], calls.from_json
+
+    def decode_slowly(*arguments, **options):
+        begun.append(release.is_set())
+        release.wait(DEADLINE)
+        return decode(*arguments, **options)
+
+    monkeypatch.setattr(calls, "from_json", decode_slowly)
+    monkeypatch.setattr(calls, "THREAD_DECODE_MIN_BYTES", 1)
+    connections = [await send_http(node, KV + "Put", PUT_JSON) for _ in range(3)]
+    await until(lambda: begun and find(node, "noisy").calls == 3)
+    await ask(node.http_address, "/livez")  # time for further threads to begin
+    release.set()
+    for reader, writer in connections:
+        assert b" 200 " in await reader.readline()
+        writer.close()
+    assert begun == [False, True, True]
 
 
 async def test_a_grpc_call_whose_caller_has_given_up_is_dropped(node, channel, monkeypatch):
