@@ -78,7 +78,10 @@ class Handlers(grpc.GenericRpcHandler):
     async def _serve_call(
         self, method: RpcMethod, context: Any, handle: Callable[[RpcMethod, Any, Call | None], Coroutine[Any, Any, T]]
     ) -> T | ProtocolError:
-        """Admit a call, and handle it in its client's turns."""
+        """Admit a call, and handle it.
+
+        Its request is read outside the fair queue. A queued call would keep its permit, for which others may wait.
+        """
         if self._clients is None:
             return self._admit_call(method, context, None) or await handle(method, context, None)
         self._clients.queue.has_new_calls = True
@@ -87,7 +90,7 @@ class Handlers(grpc.GenericRpcHandler):
             if (rejection := self._admit_call(method, context, call.admit)) is not None:
                 await call.delay_rejection(context)
                 return rejection
-            return await call.run(handle(method, context, call), is_stream=not method.is_unary)
+            return await handle(method, context, call)
 
     def _admit_call(self, method: RpcMethod, context: Any, reserve: Callable[[], None] | None) -> ProtocolError | None:
         try:
@@ -114,17 +117,18 @@ class Handlers(grpc.GenericRpcHandler):
         """
         try:
             async with self._read_request(method, context, call) as request:
-                response = await self._methods.handle_unary(method.name, request, context)
-                data: bytes = response.SerializeToString()
-                if len(data) > SMALL_MESSAGE_BYTES:
-                    _on_call_done(
-                        self._admission.track_response(
-                            self._identify_client(context), len(data), MAX_UNREAD_LARGE_RESPONSES, call and call.client
-                        ).release
-                    )
+                work = self._build_response(method, request, context, call)
+                data = await (work if call is None else call.run(work, is_stream=method.client_streaming))
         except ProtocolError as error:
             return _strip_traceback(error)
         self._stats.bytes_sent += len(data)
+        return data
+
+    async def _build_response(self, method: RpcMethod, request: Any, context: Any, call: Call | None) -> bytes:
+        data: bytes = (await self._methods.handle_unary(method.name, request, context)).SerializeToString()
+        if len(data) > SMALL_MESSAGE_BYTES:
+            client, name = self._identify_client(context), call and call.client
+            _on_call_done(self._admission.track_response(client, len(data), MAX_UNREAD_LARGE_RESPONSES, name).release)
         return data
 
     def _stream_behavior(self, method: RpcMethod) -> Callable[[Any, Any], Awaitable[None]]:
@@ -137,11 +141,20 @@ class Handlers(grpc.GenericRpcHandler):
 
     async def _handle_stream(self, method: RpcMethod, context: Any, call: Call | None) -> ProtocolError | None:
         """Send a call's responses. Returns the error that ended the stream, if any."""
+        try:
+            async with self._read_request(method, context, call) as request:
+                work = self._send_responses(method, request, context, call)
+                return await (work if call is None else call.run(work, is_stream=True))
+        except ProtocolError as error:
+            return _strip_traceback(error)
+
+    async def _send_responses(
+        self, method: RpcMethod, request: Any, context: Any, call: Call | None
+    ) -> ProtocolError | None:
         client, deadlines, response = self._identify_client(context), self._write_deadlines, None
         timeout = asyncio.timeout(None)
         try:
             async with (
-                self._read_request(method, context, call) as request,
                 contextlib.aclosing(self._methods.handle_stream(method.name, request, context)) as responses,
                 _response_writer(context, method.response, self._cluster) as write,
                 timeout,
@@ -162,8 +175,6 @@ class Handlers(grpc.GenericRpcHandler):
             if not timeout.expired():
                 raise
             return slow_consumer_error(response, deadlines.seconds or 0.0)
-        except ProtocolError as error:
-            return _strip_traceback(error)
         finally:
             deadlines.finish_write(timeout)
         return None

@@ -94,6 +94,16 @@ async def test_a_grpc_call_waits_for_its_own_clients_turn_only(node, channel, mo
     await call
 
 
+async def test_queued_calls_hold_no_permits_that_another_connection_of_the_client_needs(node, channel, monkeypatch):
+    put = PUT.SerializeToString()
+    await list_keys(channel, NOISY)
+    async with stalled(node, noisy := find(node, "noisy"), monkeypatch):
+        flood = [channel.unary_unary(KV + "Put")(put, metadata=NOISY) for _ in range(2 * MAX_PERMITS)]
+        await until(lambda: noisy.flow.waiting == len(flood))
+        assert noisy.open_bytes == len(flood) * (clients.CALL_BYTES + len(put))  # so all have been read
+    await asyncio.gather(*flood)
+
+
 @pytest.mark.parametrize("path", [KV + "List", "/sd/prometheus", "/metrics"])
 async def test_an_http_request_waits_for_its_turn_unless_it_is_a_probe(node, monkeypatch, path):
     def call(metadata):
