@@ -45,7 +45,7 @@ from gossip_grpc.wire import common
 PAGE_BYTES = 1 << 20
 """Maximum bytes of a page, unless a single item is larger."""
 
-LIST_BATCH_SIZE = 200
+LIST_BATCH_SIZE = 100
 """Items that a listing reads before it yields to other tasks."""
 
 K = TypeVar("K")

@@ -31,11 +31,21 @@ larger commits. Streams do not count as calls, because each of their messages ne
 PAUSE_SHARE = 1 / 8
 """A slice that overruns is followed by a pause of this share of its length, in which other calls can complete."""
 
-ACCEPT_PAUSE, MAX_PAUSES = 0.001, 8
-"""Seconds by which a slice is put off while gRPC delivers new calls, and how often in a row.
+ACCEPT_PAUSE, MAX_PAUSES = 0.001, 16
+"""Seconds by which a slice is put off after a new call, and again while several arrive in each pause, up to a limit.
 
 gRPC delivers one call every few iterations, in order of arrival. Without some empty iterations, a call would wait for
 several slices for each call that arrived before it.
+"""
+
+PAUSE_ITERATIONS = 8
+"""Iterations that follow the timer of a pause, which a process that is short of CPU may spend without running."""
+
+MAX_DIRECT_WORK = 0.001
+"""Seconds that a call may use, and by which a client may be ahead of the others, before its steps have to queue.
+
+They queue even on an idle node. Otherwise gRPC would deliver a flood only as fast as the node serves it, and the flood
+would wait in gRPC, where no other client can overtake it.
 """
 
 MIN_STEP = 0.000_03
@@ -71,12 +81,12 @@ class FairQueue:
 
     Attributes:
         root: the parent of the clients' flows.
-        has_new_calls: set it when gRPC has delivered a call.
+        new_calls: increment it when gRPC has delivered a call.
     """
 
     def __init__(self) -> None:
         self.root = Flow(None)
-        self.has_new_calls = False
+        self.new_calls = 0
         self._loop = asyncio.get_running_loop()
         self._numbers = count()
         self._slice = SLICE
@@ -98,10 +108,10 @@ class FairQueue:
         A call keeps its place in the lane, so that old calls finish before their deadlines. A stream goes to the back
         after each step, because it could otherwise starve the later ones.
         """
-        client, number = lane.parent, next(self._numbers)
+        client, number, spent = lane.parent, next(self._numbers), 0.0
         error: BaseException | None = None
         while True:
-            if is_queued := error is None and not self._admit_directly(client):
+            if is_queued := error is None and (spent > MAX_DIRECT_WORK or not self._admit_directly(client)):
                 try:
                     yield from self._wait_for_turn(lane, next(self._numbers) if is_stream else number)
                 except BaseException as interruption:  # noqa: BLE001  `work` raises it
@@ -113,7 +123,8 @@ class FairQueue:
                 return end.value  # type: ignore[no-any-return]
             finally:
                 error = None  # its traceback refers to this frame
-                self._charge_step(lane, was_queued=is_queued, is_stream=is_stream)
+                seconds = self._charge_step(lane, was_queued=is_queued, is_stream=is_stream)
+                spent += 0.0 if is_stream else seconds
             try:
                 yield awaited
             except GeneratorExit:
@@ -126,7 +137,7 @@ class FairQueue:
     def _admit_directly(self, client: Flow) -> bool:
         """Let a step skip the queue if there is time for it, and its client is not ahead of the others."""
         root = self.root
-        if client.waiting or self._spent_directly >= self._slice or client.used > root.clock + self._slice:
+        if client.waiting or self._spent_directly >= self._slice or client.used > root.clock + MAX_DIRECT_WORK:
             return False
         if client.used < root.clock:
             client.used = root.clock
@@ -134,7 +145,7 @@ class FairQueue:
             root.clock = client.used  # time that no other client wanted is not held against this one
         return True
 
-    def _charge_step(self, lane: Flow, *, was_queued: bool, is_stream: bool) -> None:
+    def _charge_step(self, lane: Flow, *, was_queued: bool, is_stream: bool) -> float:
         client, seconds = lane.parent, min(max(work_clock() - self._step_begun, 0.0), MAX_CHARGE)
         contended_at = self._other_called_at if client is self._last_caller else self._called_at
         self._slice = LONE_SLICE if self._step_begun - contended_at > LONE_AFTER else SLICE
@@ -151,6 +162,7 @@ class FairQueue:
         # A nearly idle node is spared the extra iteration after each step.
         if was_queued or self._spent_directly >= SLICE / 2:
             self._schedule_slice()
+        return seconds
 
     def _wait_for_turn(self, lane: Flow, number: int) -> Generator[Any, None, None]:
         lane.parent.waiting += 1
@@ -180,20 +192,27 @@ class FairQueue:
     def _start_slice(self) -> None:
         spent = max(self._spent_directly, self._spent_queued)
         pause = spent * PAUSE_SHARE if spent > 2 * self._slice else 0.0
-        if self.has_new_calls and self.root.backlog:
+        if self.root.backlog and self.new_calls >= (2 if self._pauses else 1):
             pause = max(pause, ACCEPT_PAUSE)
         self._spent_directly = self._spent_queued = 0.0
-        self.has_new_calls = False
+        self.new_calls = 0
         if pause and self._pauses < MAX_PAUSES:
             self._pauses += 1
             # unsupervised: it only resolves futures
-            self._loop.call_later(pause, self._start_slice)
+            self._loop.call_later(pause, self._finish_pause, PAUSE_ITERATIONS)
             return
         self._pauses, self._is_scheduled, planned = 0, False, 0.0
         while self.root.backlog and planned < self._slice:
             planned += self._wake_step(self.root)
         if planned:
             self._schedule_slice()  # runs right after the woken steps
+
+    def _finish_pause(self, iterations: int) -> None:
+        if iterations:
+            # unsupervised: it only resolves futures
+            self._loop.call_soon(self._finish_pause, iterations - 1)
+        else:
+            self._start_slice()
 
     def _wake_step(self, flow: Flow) -> float:
         """Wake the next step below a flow, and return its estimated seconds."""

@@ -84,7 +84,7 @@ class Handlers(grpc.GenericRpcHandler):
         """
         if self._clients is None:
             return self._admit_call(method, context, None) or await handle(method, context, None)
-        self._clients.queue.has_new_calls = True
+        self._clients.queue.new_calls += 1
         with self._clients.open_call(context, method.name) as call:
             call.client.calls += 1
             if (rejection := self._admit_call(method, context, call.admit)) is not None:

@@ -14,7 +14,7 @@ class Bench:
 
     def __init__(self):
         self.now, self.steps, self.tasks = 0.0, [], []
-        self.queue = FairQueue()
+        self.queue, self.loop = FairQueue(), asyncio.get_running_loop()
 
     def add_client(self):
         return Flow(self.queue.root)
@@ -149,33 +149,37 @@ async def test_a_frozen_process_or_a_set_clock_is_not_held_against_a_client(benc
     assert 0 <= client.used <= MAX_CHARGE
 
 
-@pytest.mark.parametrize(
-    ("seconds", "has_new_calls", "pauses"), [(SLICE, False, 0), (SLICE, True, 3), (4 * SLICE, False, 5)]
-)
-async def test_the_queue_pauses_only_for_new_calls_and_after_long_steps(
-    bench, monkeypatch, seconds, has_new_calls, pauses
-):
-    loop, timers = asyncio.get_running_loop(), []
-    monkeypatch.setattr(loop, "call_later", lambda delay, callback: timers.append(delay) or loop.call_soon(callback))
-    lane, seen = Flow(bench.add_client()), 0
-    calls = [bench.start(lane, number, seconds) for number in range(5)]
-    start_slice = bench.queue._start_slice  # noqa: SLF001  new calls arrive between two slices
+@pytest.fixture
+def timers(monkeypatch, bench):
+    """Records the queue's timers, and fires each at once, as they seem to in a process that is short of CPU."""
+    loop, delays = bench.loop, []
+    monkeypatch.setattr(loop, "call_later", lambda delay, *call: delays.append(delay) or loop.call_soon(*call))
+    return delays
 
-    def deliver_calls():
-        nonlocal seen
-        bench.queue.has_new_calls, seen = has_new_calls and seen != len(bench.steps), len(bench.steps)
-        start_slice()
 
-    monkeypatch.setattr(bench.queue, "_start_slice", deliver_calls)
-    await asyncio.gather(*calls)
-    await asyncio.sleep(0)
+@pytest.mark.parametrize(("seconds", "pauses"), [(SLICE, 0), (4 * SLICE, 5)])
+async def test_the_queue_pauses_only_after_long_steps(bench, timers, seconds, pauses):
+    lane = Flow(bench.add_client())
+    await asyncio.gather(*(bench.start(lane, number, seconds) for number in range(5)))
     assert len(timers) == pauses
+
+
+@pytest.mark.usefixtures("timers")
+@pytest.mark.parametrize(("seconds", "steps"), [(0.01, 1), (0.002, 5), (0.0008, 12)])
+async def test_a_flood_that_grpc_delivers_call_by_call_is_taken_in_long_before_it_is_served(bench, seconds, steps):
+    lane = Flow(bench.add_client())
+    for _ in range(200):
+        bench.queue.new_calls += 1
+        bench.start(lane, "flood", seconds, steps=steps)
+        for _ in range(3):
+            await asyncio.sleep(0)
+    assert len(bench.steps) < 20 * steps
 
 
 async def test_endless_new_calls_do_not_starve_the_queue(bench):
     lane = Flow(bench.add_client())
     calls = [bench.start(lane, number, SLICE) for number in range(3)]
     while not calls[-1].done():
-        bench.queue.has_new_calls = True
+        bench.queue.new_calls += 1
         await asyncio.sleep(0)
     assert len(bench.steps) == 3
