@@ -24,7 +24,7 @@ SLICE = 0.003
 """Seconds of queued steps in one iteration. Steps of clients without a backlog get as much again."""
 
 LONE_SLICE, LONE_AFTER = 0.015, 0.25
-"""The slice of a client if no other one has made a call in this many seconds of work. Its writes then share fewer,
+"""The slice of a lane if no other one has had a call in this many seconds of work. Its writes then share fewer,
 larger commits. Streams do not count as calls, because each of their messages needs only one iteration.
 """
 
@@ -147,10 +147,10 @@ class FairQueue:
 
     def _charge_step(self, lane: Flow, *, was_queued: bool, is_stream: bool) -> float:
         client, seconds = lane.parent, min(max(work_clock() - self._step_begun, 0.0), MAX_CHARGE)
-        contended_at = self._other_called_at if client is self._last_caller else self._called_at
+        contended_at = self._other_called_at if lane is self._last_caller else self._called_at
         self._slice = LONE_SLICE if self._step_begun - contended_at > LONE_AFTER else SLICE
         if not is_stream:
-            self._last_caller, self._called_at, self._other_called_at = client, self._step_begun, contended_at
+            self._last_caller, self._called_at, self._other_called_at = lane, self._step_begun, contended_at
         client.seconds += seconds
         client.used += seconds
         if was_queued:
