@@ -17,7 +17,7 @@ from gossip_grpc.cli.show import format_count
 from gossip_grpc.errors import GossipError, UnavailableError
 
 if TYPE_CHECKING:
-    from gossip_grpc.client import Status, StorageStatus, WorkFailures
+    from gossip_grpc.client import Status, StorageStatus, WorkFailures, ZoneStatus
 
 _FIXED_LIMITS = {
     "max_inbound_syncs": "concurrent syncs (fixed)",
@@ -55,6 +55,10 @@ def status(settings: SharedOptions) -> None:
         click.echo("\nNeeds attention:")
         for problem in found.problems:
             click.echo(f"- {show.format_cell(problem)}")
+    if found.zones:
+        click.echo()
+        numbers = ["round trip", "MB sent", "MB received", "missing writes"]
+        show.print_table(["zone", "reached", "gateway", *numbers], map(_format_zone, found.zones), right=numbers)
     if found.limits:
         click.echo()
         rows = (
@@ -173,7 +177,16 @@ def _as_json(status: Status) -> dict[str, Any]:
         "storage": asdict(status.storage),
         "sync": show.sync_as_json(status.sync),
         "failures": {work: asdict(failed) for work, failed in status.failures.items()},
+        "zones": list(map(asdict, status.zones)),
     }
+
+
+def _format_zone(zone: ZoneStatus) -> list[str]:
+    route = "directly" if zone.via is None else f"via {zone.via or '(none)'}"
+    names = [zone.zone or "(none)", route if zone.is_reached else "no", zone.gateway]
+    round_trip = "" if zone.round_trip_seconds is None else f"{1000 * zone.round_trip_seconds:,.0f} ms"
+    megabytes = (f"{count / 1e6:,.1f}" for count in (zone.bytes_sent, zone.bytes_received))
+    return [*map(show.format_cell, names), round_trip, *megabytes, f"{zone.missing_writes:,}"]
 
 
 def _format_status(status: Status) -> dict[str, str]:

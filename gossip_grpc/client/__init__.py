@@ -71,6 +71,7 @@ from gossip_grpc.client.results import (
     Value,
     WorkFailures,
     Written,
+    ZoneStatus,
 )
 from gossip_grpc.client.streaming.mirrors import AsyncMirror, Mirror
 from gossip_grpc.client.streaming.readers import AsyncResultStream, ResultStream
@@ -166,4 +167,5 @@ __all__ = [
     "Value",
     "WorkFailures",
     "Written",
+    "ZoneStatus",
 ]

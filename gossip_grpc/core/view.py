@@ -18,6 +18,7 @@ from gossip_grpc.core.members.phi_accrual import DetectorSettings, MonitoredPeer
 from gossip_grpc.core.members.status import MemberInfo
 from gossip_grpc.core.model.records import Member, Origin, Record
 from gossip_grpc.core.node.lifecycle import FormerRun
+from gossip_grpc.core.sites.report import SiteStatus
 from gossip_grpc.errors import NotReadyError
 
 
@@ -145,6 +146,13 @@ class SchedulerView(Protocol):
     def last_success(self) -> tuple[float, str] | None: ...
 
 
+class SitesView(Protocol):
+    """The other sites. Drivers count their traffic here."""
+
+    def describe_sites(self) -> list[SiteStatus]: ...
+    def record_traffic(self, name: str, *, sent: int = 0, received: int = 0) -> None: ...
+
+
 class LoopLagView(Protocol):
     """Whether the node is short of CPU."""
 
@@ -169,3 +177,4 @@ class EngineView:
     broadcast: BroadcastView
     scheduler: SchedulerView
     loop_lag: LoopLagView
+    sites: SitesView

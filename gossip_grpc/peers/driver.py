@@ -571,14 +571,20 @@ class Driver:
         address = call.peer.address
         if isinstance(call.request, PathProbe):
             self._channels.discard(address)  # gRPC fails calls at once for a while after a failed attempt
+        count_traffic = partial(self.engine.view.sites.record_traffic, call.peer.node_id or "")
         while (request := exchange.next_request()) is not None:
             timeout = exchange.timeout_of(request)
             if not isinstance(call.request, PullRequest):
                 method = PUSH if isinstance(call.request, PushRequest) else PROBE
-                exchange.on_response(await self._channels.call_unary(method, address, request, timeout), self.now())
+                raw = await self._channels.call_unary(method, address, request, timeout)
+                count_traffic(sent=len(request), received=len(raw))
+                exchange.on_response(raw, self.now())
                 continue
             async with contextlib.aclosing(self._channels.pull(address, request, timeout)) as responses:
+                unsent = len(request)  # a call that gets no response may never have left this host
                 async for raw in responses:
+                    count_traffic(sent=unsent, received=len(raw))
+                    unsent = 0
                     self.step(partial(exchange.on_response, raw))  # each chunk is merged immediately
                     if exchange.done:
                         break

@@ -35,11 +35,11 @@ def ping_timeout(engine: Engine) -> float:
 async def ping(driver: Driver, record: Record) -> PingResult | None:
     """Ping the member with this record. Returns None if it does not respond, or rejects the call.
 
-    A member of another site is pinged over links, unless this node has a bridge to it.
+    A member of another site is pinged over links, which need no handshake and carry no bulk data.
     """
     engine = driver.engine
     timeout = ping_timeout(engine) + engine.view.loop_lag.call_delay
-    read_clock = _call_member if engine.view.membership.can_dial(record.origin.node_id) else _relay_to_member
+    read_clock = _relay_to_member if engine.view.membership.is_remote(record.origin.node_id) else _call_member
     started_at = time.perf_counter()  # the loop's clock does not advance within one iteration
     if (clock := await read_clock(driver, record, timeout)) is None:
         return None
@@ -49,7 +49,7 @@ async def ping(driver: Driver, record: Record) -> PingResult | None:
 
 async def _call_member(driver: Driver, record: Record, seconds: float) -> float | None:
     probe, name = ProbeRequest(record.origin), record.origin.node_id
-    address = driver.engine.view.membership.address(name) or member_of(record).peer_address
+    address = member_of(record).peer_address
     exchange = ProbeExchange(driver.protocol, Call(Peer(address, name), probe, timeout=seconds), probe, relayed=True)
     return exchange.clock if await driver.run_probe(exchange) else None
 

@@ -182,9 +182,14 @@ class LinkStreams:
         if message is not None:
             kind = type(message).__name__.lower()
             self.sent[kind] += len(frames)
-            self.sent_bytes[kind] += sum(map(len, frames))
+            self.sent_bytes[kind] += (size := sum(map(len, frames)))
+            self._count_site_traffic(write.link, sent=size)
         if write.link in self._queues:
             self._queues[write.link].send(frames, first=isinstance(message, Heartbeat))
+
+    def _count_site_traffic(self, link: Link, *, sent: int = 0, received: int = 0) -> None:
+        if link.origin is not None:
+            self._protocol.engine.view.sites.record_traffic(link.origin.node_id, sent=sent, received=received)
 
     def write_query(self, link: Link, frame: bytes) -> bool:
         """Queue a query frame and return True, unless the link has ended or gossip needs the rest of its queue."""
@@ -193,6 +198,7 @@ class LinkStreams:
             return False
         self.sent["query"] += 1
         self.sent_bytes["query"] += len(frame)
+        self._count_site_traffic(link, sent=len(frame))
         queue.send([frame])
         return True
 
@@ -228,6 +234,7 @@ class LinkStreams:
                     async for raw in responses:
                         hello_timer.cancel()
                         self._stats.bytes_received += len(raw)
+                        self._count_site_traffic(link, received=len(raw))
                         await self._receive_frames(link, peer_pb2.LinkResponse.FromString(raw).frames)
                         if link.is_closed:
                             break
@@ -274,7 +281,10 @@ class LinkStreams:
 
     async def _read_inbound(self, link: Link, queue: SendQueue, requests: AsyncIterator[peer_pb2.LinkRequest]) -> None:
         try:
+            membership = self._protocol.engine.view.membership
             async for request in requests:
+                if link.origin is not None and membership.is_remote(link.origin.node_id):  # the size takes time
+                    self._count_site_traffic(link, received=request.ByteSize())
                 await self._receive_frames(link, request.frames)
         finally:
             queue.stop()

@@ -158,6 +158,7 @@ class _NodeCollector:
         yield from self._identity_metrics()
         yield from self._sync_metrics()
         yield from self._member_metrics()
+        yield from self._zone_metrics()
         yield from self._instance_metrics()
         yield from self._gossip_metrics()
         yield from self._store_metrics()
@@ -243,6 +244,27 @@ class _NodeCollector:
         yield _gauge("gossip_orders_by_time", text, int(order.is_by_time))
         text = "How far the Lamport clock is ahead of the wall clock, usually because a node's clock was ahead."
         yield _gauge("gossip_lamport_clock_ahead_seconds", text, order.clock_lead)
+
+    def _zone_metrics(self) -> Iterator[Metric]:
+        sites = self._node.engine.view.sites.describe_sites()
+        sites = sorted(sites, key=lambda site: (site.is_reached, not site.missing_writes))[:MAX_LABELLED_SERIES]
+        text = "1 if bridges lead to another site. `via` is the first zone on the way, unless the bridge is direct."
+        reached = GaugeMetricFamily("gossip_zone_reached", text, labels=["zone", "via"])
+        for site in sites:
+            reached.add_metric([site.zone, site.via or ""], int(site.is_reached))
+        yield reached
+        trips = [(site.zone, site.round_trip) for site in sites if site.round_trip is not None]
+        yield _gauge(
+            "gossip_zone_round_trip_seconds", "Round-trip time of this node's bridge to a site.", trips, "zone"
+        )
+        sent = [(site.zone, site.bytes_sent) for site in sites]
+        yield _counter("gossip_zone_sent_bytes", "Bytes of this node's messages to another site.", sent, "zone")
+        received = [(site.zone, site.bytes_received) for site in sites]
+        yield _counter("gossip_zone_received_bytes", "Bytes of messages from another site.", received, "zone")
+        missing = [(site.zone, site.missing_writes) for site in sites]
+        yield _gauge(
+            "gossip_zone_missing_writes", "Known writes of another site that this node lacks.", missing, "zone"
+        )
 
     def _instance_metrics(self) -> Iterator[Metric]:
         yield _gauge("gossip_instances", "Service instances registered at this node.", len(self._registry))

@@ -10,6 +10,7 @@ from gossip_grpc.core.members.membership import ACCUSER_QUORUM, MemberState
 from gossip_grpc.core.model.limits import is_name
 from gossip_grpc.core.model.records import Accusation, Record
 from gossip_grpc.core.replica.compatibility import release_of
+from gossip_grpc.core.sites.report import SiteStatus
 from gossip_grpc.errors import LocalError, NotFoundError, Reason
 from gossip_grpc.gen.gossip.v1 import cluster_pb2
 from gossip_grpc.wire.common import encode_duration, encode_timestamp
@@ -45,6 +46,12 @@ def encode_member(engine: Engine, record: Record, now: float) -> cluster_pb2.Mem
         status_age=encode_duration(round(now - info.since, 3) if info else 0.0),
         cause="the connected node" if name == membership.node_id else info.cause if info else "",
     )
+
+
+def encode_site(site: SiteStatus) -> cluster_pb2.ZoneStatus:
+    """Encode the state of another site."""
+    round_trip = None if site.round_trip is None else encode_duration(round(site.round_trip, 4))
+    return cluster_pb2.ZoneStatus(**site._asdict() | {"round_trip": round_trip})
 
 
 def find_member(engine: Engine, name: str) -> Record:

@@ -52,6 +52,7 @@ class Neighbour:
         self.loop_lag = LoopLagDetector()
         self.view, self.record_loop_lag = self, self.loop_lag.record_lag
         self.settings = EngineSettings()
+        self.sites = SimpleNamespace(record_traffic=lambda *_, **__: None)
         self.failure_detection = SimpleNamespace(next_heartbeat=0.0)
         self.set_wall_offset = lambda _: None
         self.store = Store(Origin(name, 1))

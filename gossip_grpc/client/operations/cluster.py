@@ -38,6 +38,7 @@ from gossip_grpc.client.results import (
     Status,
     StorageStatus,
     WorkFailures,
+    ZoneStatus,
 )
 from gossip_grpc.gen.gossip.v1 import cluster_pb2, common_pb2
 
@@ -386,7 +387,13 @@ def _read_status(response: cluster_pb2.ClusterServiceGetStatusResponse) -> Statu
         },
         problems=tuple(response.problems),
         sync=read_sync(response),
+        zones=tuple(map(_read_zone, response.zones)),
     )
+
+
+def _read_zone(zone: cluster_pb2.ZoneStatus) -> ZoneStatus:
+    via = zone.via if zone.HasField("via") else None
+    return _read_dataclass(ZoneStatus, zone, via=via, round_trip_seconds=read_time(zone, "round_trip"))
 
 
 def _status_numbers(given: Iterable[object]) -> list[cluster_pb2.MemberStatus.ValueType]:

@@ -46,7 +46,15 @@ from gossip_grpc.client.results.members import (
 from gossip_grpc.client.results.queries import Answer, AnswerStatus, Query, QueryResult
 from gossip_grpc.client.results.services import Check, Instance, InstanceHealth, InstanceList
 from gossip_grpc.client.results.session import Dot, Origin, Session
-from gossip_grpc.client.results.status import DataUsage, GossipCounters, LimitUse, Status, StorageStatus, WorkFailures
+from gossip_grpc.client.results.status import (
+    DataUsage,
+    GossipCounters,
+    LimitUse,
+    Status,
+    StorageStatus,
+    WorkFailures,
+    ZoneStatus,
+)
 from gossip_grpc.client.results.sync import SyncState, SyncStatus
 
 __all__ = [
@@ -102,5 +110,6 @@ __all__ = [
     "Value",
     "WorkFailures",
     "Written",
+    "ZoneStatus",
     "accept_old_names",
 ]

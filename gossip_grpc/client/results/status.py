@@ -111,6 +111,28 @@ class WorkFailures:
 
 
 @dataclass(frozen=True, slots=True)
+class ZoneStatus:
+    """The state of another site of the cluster, as one node sees it."""
+
+    zone: str
+    """The site's zone. Empty for the site of all zones without the profile `wan`."""
+    is_reached: bool
+    """Whether bridges between live members lead to the site."""
+    via: str | None
+    """The first zone on the way to the site. None if a bridge leads directly there, or if the site is not reached."""
+    gateway: str
+    """The member of the node's own site that exchanges data in that direction. Empty if there is no bridge."""
+    round_trip_seconds: float | None
+    """The round-trip time of the node's own bridge to the site. None if it has none: ask the gateway."""
+    bytes_sent: int
+    """The bytes of the messages that the node has sent to the site since it started, without TCP and TLS overhead."""
+    bytes_received: int
+    """The same for the messages that it has received."""
+    missing_writes: int
+    """A lower bound of the writes that the site is known to have, and that the node lacks."""
+
+
+@dataclass(frozen=True, slots=True)
 class Status:
     """The result of `status`: the state of the connected node."""
 
@@ -195,3 +217,5 @@ class Status:
     """The unreachable members that count against the majority or the sync status. Empty from nodes up to 0.5.0."""
     majority_problem: str | None = None
     """Why `has_turn(majority=True)` is False at this node, or empty. None from nodes up to 0.5.0."""
+    zones: tuple[ZoneStatus, ...] = ()
+    """The other sites, sorted by zone. Empty unless the cluster has several."""

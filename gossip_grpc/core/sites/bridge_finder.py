@@ -17,6 +17,7 @@ from functools import partial
 from math import inf
 
 from gossip_grpc.core.crdt.members import member_of
+from gossip_grpc.core.liveness.probing import DetourProbe
 from gossip_grpc.core.members.membership import Membership, Peer
 from gossip_grpc.core.members.sites import SiteMap
 from gossip_grpc.core.messages import Call, Outbox, PathProbe, ProbeReply, ProbeRequest, Stage
@@ -117,7 +118,7 @@ class BridgeFinder:
         sites = self._membership.sites
         if sites is not None and name in self._listed and name not in self._rechecks and sites.is_live(name):
             self._rechecks[name] = inf
-            self._relay.send_probe(ProbeRequest(self._records[name].origin), partial(self._on_relayed, name), now)
+            self._relay.send_probe(DetourProbe(self._records[name].origin), partial(self._on_relayed, name), now)
 
     def _on_relayed(self, name: str, reply: ProbeReply | None, now: float) -> None:
         if self._rechecks.pop(name, None) is not None and reply is not None:

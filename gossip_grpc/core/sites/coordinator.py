@@ -26,6 +26,7 @@ from gossip_grpc.core.replica.store import Store
 from gossip_grpc.core.sites.bridge_finder import BridgeFinder
 from gossip_grpc.core.sites.bridge_links import BridgeLinks
 from gossip_grpc.core.sites.probe_relay import ProbeRelay
+from gossip_grpc.core.sites.report import SiteReport
 from gossip_grpc.core.sites.site_sync import SiteSync
 from gossip_grpc.core.sync.scheduler import Scheduler
 
@@ -63,6 +64,7 @@ class SiteCoordinator:
         self.relay = relay
         self.finder = BridgeFinder(store, membership, lifecycle, relay, outbox)
         self.bridges = BridgeLinks(outbox)
+        self.report = SiteReport(membership, self.bridges, backlog)
         self._sync = SiteSync(membership, scheduler, links, outbox)
         self._membership = membership
         self._lifecycle = lifecycle
@@ -84,6 +86,7 @@ class SiteCoordinator:
             self.finder.on_map_change(now)
             if sites is not None:
                 self._sync.on_map_change(sites, now)
+                self.report.drop_past_sites(sites)
 
     def deadline(self) -> float:
         """The time at which `tick` must be called next."""

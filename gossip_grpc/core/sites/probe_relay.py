@@ -12,6 +12,7 @@ from collections.abc import Callable, Collection
 from math import inf
 from typing import NamedTuple
 
+from gossip_grpc.core.liveness.probing import DetourProbe
 from gossip_grpc.core.members.membership import Membership
 from gossip_grpc.core.messages import MAX_ROUTE_LENGTH, Outbox, ProbeReply, ProbeRequest, RelayedProbe, Send
 
@@ -60,11 +61,17 @@ class ProbeRelay:
         self._seen: dict[int, None] = {}  # an ordered set, oldest first
 
     def send_probe(self, request: ProbeRequest, on_result: OnResult, now: float, timeout: float | None = None) -> None:
-        """Probe `request.target`. `on_result` is called exactly once."""
+        """Probe `request.target`. `on_result` is called exactly once.
+
+        A neighbour gets the request only on its link, unless it is a `DetourProbe`, which doubts that link.
+        """
         number = self._rng.getrandbits(63)
         pending = self._pending[number] = _PendingProbe(now + (timeout or self._timeout), on_result)
         self.deadline = min(self.deadline, pending.deadline)
-        self._on_request(number, (), request)
+        if request.target.node_id in self._links and not isinstance(request, DetourProbe):
+            self._outbox.add(Send(request.target.node_id, RelayedProbe(number, (self._membership.node_id,), request)))
+        else:
+            self._on_request(number, (), request)
 
     def on_message(self, message: RelayedProbe, now: float) -> None:
         """Respond to a request, accept a response, or forward either."""

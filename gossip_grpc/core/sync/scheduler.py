@@ -426,6 +426,8 @@ class Scheduler:
         """
         self._remember_peer(peer.node_id)
         self._record_replication(coverage)
+        if not self._membership.can_dial(peer.node_id):  # a lone hub of sites behind NAT starts no rounds of its own
+            self.last_success = self._store.now, peer.node_id
         sequence = coverage.sequence(peer)
         if sequence:
             self._store.learn_context({peer: sequence})

@@ -76,6 +76,7 @@ class ClusterServicer(cluster_pb2_grpc.ClusterServiceServicer):
             problems=list_problems(node, is_admin=bool(node.saturation.culprits) and node.guard.is_admin(context)),
             sync=node.encode_sync_state(),
             voters=[origin.node_id for origin in engine.view.quorum.list_remaining_voters()],
+            zones=map(members.encode_site, engine.view.sites.describe_sites()),
             absent_members=engine.list_absent_members(),
             majority_problem=describe_majority_problem(engine),
             clock=store.clock.time,
@@ -231,7 +232,7 @@ class ClusterServicer(cluster_pb2_grpc.ClusterServiceServicer):
         echo = await ping(self._node.driver, record)
         if echo is None:
             engine = self._node.engine
-            route = f"at {address}" if engine.view.membership.can_dial(name) else "over the links between the sites"
+            route = "over the links between the sites" if engine.view.membership.is_remote(name) else f"at {address}"
             raise LocalError(
                 f"{name} did not respond to a probe {route} within {ping_timeout(engine):g} s, or rejected it; check "
                 "that it is running and reachable from this node",

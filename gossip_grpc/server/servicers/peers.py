@@ -9,6 +9,8 @@ from collections.abc import AsyncIterator
 from functools import partial
 from typing import Any, cast
 
+from google.protobuf.message import Message
+
 from gossip_grpc.gen.gossip.v1 import peer_pb2, peer_pb2_grpc
 from gossip_grpc.peers.driver import Driver
 from gossip_grpc.peers.protocol import ProbeExchange
@@ -30,6 +32,7 @@ class PeerServicer(peer_pb2_grpc.PeerServiceServicer):
         driver = self._driver
         driver.check_disk_backlog()
         response = driver.step(partial(driver.protocol.handle_push, request))
+        self._count_site_traffic(request.sender, request, response)
         if response.HasField("digest"):
             await driver.wait_own_writes_durable()
         return response
@@ -38,10 +41,20 @@ class PeerServicer(peer_pb2_grpc.PeerServiceServicer):
         driver = self._driver
         responses = driver.step(lambda now: driver.protocol.handle_pull(request, now))
         await driver.wait_own_writes_durable()
+        self._count_site_traffic(request.sender, received=request)
         with contextlib.closing(responses):
             for response in responses:
+                self._count_site_traffic(request.sender, sent=response)
                 yield response
                 await asyncio.sleep(0)  # let other tasks run between chunks
+
+    def _count_site_traffic(
+        self, caller: peer_pb2.Sender, received: Message | None = None, sent: Message | None = None
+    ) -> None:
+        view = self._driver.engine.view
+        if view.membership.is_remote(caller.node_id):  # the size of a large message takes time
+            sizes = [0 if message is None else message.ByteSize() for message in (received, sent)]
+            view.sites.record_traffic(caller.node_id, received=sizes[0], sent=sizes[1])
 
     async def Probe(self, request: peer_pb2.ProbeRequest, context: Any) -> peer_pb2.ProbeResponse:
         driver = self._driver

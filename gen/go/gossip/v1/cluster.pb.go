@@ -1281,6 +1281,8 @@ type ClusterServiceGetStatusResponse struct {
 	Memory map[string]uint64 `protobuf:"bytes,50,rep,name=memory,proto3" json:"memory,omitempty" protobuf_key:"bytes,1,opt,name=key" protobuf_val:"varint,2,opt,name=value"`
 	// The resident set size of the node's process in bytes. 0 if it is unknown.
 	ResidentBytes uint64 `protobuf:"varint,51,opt,name=resident_bytes,json=residentBytes,proto3" json:"resident_bytes,omitempty"`
+	// The other sites, sorted by zone. Empty unless the cluster has several: see docs/sites.md. Since release 0.7.0.
+	Zones         []*ZoneStatus `protobuf:"bytes,70,rep,name=zones,proto3" json:"zones,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -1588,6 +1590,122 @@ func (x *ClusterServiceGetStatusResponse) GetResidentBytes() uint64 {
 	return 0
 }
 
+func (x *ClusterServiceGetStatusResponse) GetZones() []*ZoneStatus {
+	if x != nil {
+		return x.Zones
+	}
+	return nil
+}
+
+// The state of another site, as one node sees it.
+type ZoneStatus struct {
+	state protoimpl.MessageState `protogen:"open.v1"`
+	// The site's zone. Empty for the site of all zones without the profile `wan`.
+	Zone string `protobuf:"bytes,1,opt,name=zone,proto3" json:"zone,omitempty"`
+	// Whether bridges between live members lead to the site.
+	IsReached bool `protobuf:"varint,2,opt,name=is_reached,json=isReached,proto3" json:"is_reached,omitempty"`
+	// The first zone on the way to the site. Absent if a bridge leads directly there, or if the site is not reached.
+	Via *string `protobuf:"bytes,3,opt,name=via,proto3,oneof" json:"via,omitempty"`
+	// The member of this node's site that exchanges data in that direction. Empty if there is no bridge.
+	Gateway string `protobuf:"bytes,4,opt,name=gateway,proto3" json:"gateway,omitempty"`
+	// The round-trip time of this node's own bridge to the site. Absent if it has none: ask the gateway.
+	RoundTrip *durationpb.Duration `protobuf:"bytes,5,opt,name=round_trip,json=roundTrip,proto3" json:"round_trip,omitempty"`
+	// The bytes of the messages that this node has sent to the site since it started, without TCP and TLS overhead.
+	BytesSent uint64 `protobuf:"varint,6,opt,name=bytes_sent,json=bytesSent,proto3" json:"bytes_sent,omitempty"`
+	// The same for the messages that it has received.
+	BytesReceived uint64 `protobuf:"varint,7,opt,name=bytes_received,json=bytesReceived,proto3" json:"bytes_received,omitempty"`
+	// A lower bound of the writes that the site is known to have, and that this node lacks.
+	MissingWrites uint64 `protobuf:"varint,8,opt,name=missing_writes,json=missingWrites,proto3" json:"missing_writes,omitempty"`
+	unknownFields protoimpl.UnknownFields
+	sizeCache     protoimpl.SizeCache
+}
+
+func (x *ZoneStatus) Reset() {
+	*x = ZoneStatus{}
+	mi := &file_gossip_v1_cluster_proto_msgTypes[11]
+	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+	ms.StoreMessageInfo(mi)
+}
+
+func (x *ZoneStatus) String() string {
+	return protoimpl.X.MessageStringOf(x)
+}
+
+func (*ZoneStatus) ProtoMessage() {}
+
+func (x *ZoneStatus) ProtoReflect() protoreflect.Message {
+	mi := &file_gossip_v1_cluster_proto_msgTypes[11]
+	if x != nil {
+		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+		if ms.LoadMessageInfo() == nil {
+			ms.StoreMessageInfo(mi)
+		}
+		return ms
+	}
+	return mi.MessageOf(x)
+}
+
+// Deprecated: Use ZoneStatus.ProtoReflect.Descriptor instead.
+func (*ZoneStatus) Descriptor() ([]byte, []int) {
+	return file_gossip_v1_cluster_proto_rawDescGZIP(), []int{11}
+}
+
+func (x *ZoneStatus) GetZone() string {
+	if x != nil {
+		return x.Zone
+	}
+	return ""
+}
+
+func (x *ZoneStatus) GetIsReached() bool {
+	if x != nil {
+		return x.IsReached
+	}
+	return false
+}
+
+func (x *ZoneStatus) GetVia() string {
+	if x != nil && x.Via != nil {
+		return *x.Via
+	}
+	return ""
+}
+
+func (x *ZoneStatus) GetGateway() string {
+	if x != nil {
+		return x.Gateway
+	}
+	return ""
+}
+
+func (x *ZoneStatus) GetRoundTrip() *durationpb.Duration {
+	if x != nil {
+		return x.RoundTrip
+	}
+	return nil
+}
+
+func (x *ZoneStatus) GetBytesSent() uint64 {
+	if x != nil {
+		return x.BytesSent
+	}
+	return 0
+}
+
+func (x *ZoneStatus) GetBytesReceived() uint64 {
+	if x != nil {
+		return x.BytesReceived
+	}
+	return 0
+}
+
+func (x *ZoneStatus) GetMissingWrites() uint64 {
+	if x != nil {
+		return x.MissingWrites
+	}
+	return 0
+}
+
 // A node's usage for one data type.
 type DataUsage struct {
 	state protoimpl.MessageState `protogen:"open.v1"`
@@ -1603,7 +1721,7 @@ type DataUsage struct {
 
 func (x *DataUsage) Reset() {
 	*x = DataUsage{}
-	mi := &file_gossip_v1_cluster_proto_msgTypes[11]
+	mi := &file_gossip_v1_cluster_proto_msgTypes[12]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1615,7 +1733,7 @@ func (x *DataUsage) String() string {
 func (*DataUsage) ProtoMessage() {}
 
 func (x *DataUsage) ProtoReflect() protoreflect.Message {
-	mi := &file_gossip_v1_cluster_proto_msgTypes[11]
+	mi := &file_gossip_v1_cluster_proto_msgTypes[12]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1628,7 +1746,7 @@ func (x *DataUsage) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use DataUsage.ProtoReflect.Descriptor instead.
 func (*DataUsage) Descriptor() ([]byte, []int) {
-	return file_gossip_v1_cluster_proto_rawDescGZIP(), []int{11}
+	return file_gossip_v1_cluster_proto_rawDescGZIP(), []int{12}
 }
 
 func (x *DataUsage) GetDataType() string {
@@ -1671,7 +1789,7 @@ type ClusterServiceListMembersRequest struct {
 
 func (x *ClusterServiceListMembersRequest) Reset() {
 	*x = ClusterServiceListMembersRequest{}
-	mi := &file_gossip_v1_cluster_proto_msgTypes[12]
+	mi := &file_gossip_v1_cluster_proto_msgTypes[13]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1683,7 +1801,7 @@ func (x *ClusterServiceListMembersRequest) String() string {
 func (*ClusterServiceListMembersRequest) ProtoMessage() {}
 
 func (x *ClusterServiceListMembersRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_gossip_v1_cluster_proto_msgTypes[12]
+	mi := &file_gossip_v1_cluster_proto_msgTypes[13]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1696,7 +1814,7 @@ func (x *ClusterServiceListMembersRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ClusterServiceListMembersRequest.ProtoReflect.Descriptor instead.
 func (*ClusterServiceListMembersRequest) Descriptor() ([]byte, []int) {
-	return file_gossip_v1_cluster_proto_rawDescGZIP(), []int{12}
+	return file_gossip_v1_cluster_proto_rawDescGZIP(), []int{13}
 }
 
 func (x *ClusterServiceListMembersRequest) GetStatuses() []MemberStatus {
@@ -1747,7 +1865,7 @@ type ClusterServiceListMembersResponse struct {
 
 func (x *ClusterServiceListMembersResponse) Reset() {
 	*x = ClusterServiceListMembersResponse{}
-	mi := &file_gossip_v1_cluster_proto_msgTypes[13]
+	mi := &file_gossip_v1_cluster_proto_msgTypes[14]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1759,7 +1877,7 @@ func (x *ClusterServiceListMembersResponse) String() string {
 func (*ClusterServiceListMembersResponse) ProtoMessage() {}
 
 func (x *ClusterServiceListMembersResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_gossip_v1_cluster_proto_msgTypes[13]
+	mi := &file_gossip_v1_cluster_proto_msgTypes[14]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1772,7 +1890,7 @@ func (x *ClusterServiceListMembersResponse) ProtoReflect() protoreflect.Message 
 
 // Deprecated: Use ClusterServiceListMembersResponse.ProtoReflect.Descriptor instead.
 func (*ClusterServiceListMembersResponse) Descriptor() ([]byte, []int) {
-	return file_gossip_v1_cluster_proto_rawDescGZIP(), []int{13}
+	return file_gossip_v1_cluster_proto_rawDescGZIP(), []int{14}
 }
 
 func (x *ClusterServiceListMembersResponse) GetMembers() []*Member {
@@ -1800,7 +1918,7 @@ type ClusterServiceExplainMemberRequest struct {
 
 func (x *ClusterServiceExplainMemberRequest) Reset() {
 	*x = ClusterServiceExplainMemberRequest{}
-	mi := &file_gossip_v1_cluster_proto_msgTypes[14]
+	mi := &file_gossip_v1_cluster_proto_msgTypes[15]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1812,7 +1930,7 @@ func (x *ClusterServiceExplainMemberRequest) String() string {
 func (*ClusterServiceExplainMemberRequest) ProtoMessage() {}
 
 func (x *ClusterServiceExplainMemberRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_gossip_v1_cluster_proto_msgTypes[14]
+	mi := &file_gossip_v1_cluster_proto_msgTypes[15]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1825,7 +1943,7 @@ func (x *ClusterServiceExplainMemberRequest) ProtoReflect() protoreflect.Message
 
 // Deprecated: Use ClusterServiceExplainMemberRequest.ProtoReflect.Descriptor instead.
 func (*ClusterServiceExplainMemberRequest) Descriptor() ([]byte, []int) {
-	return file_gossip_v1_cluster_proto_rawDescGZIP(), []int{14}
+	return file_gossip_v1_cluster_proto_rawDescGZIP(), []int{15}
 }
 
 func (x *ClusterServiceExplainMemberRequest) GetNodeId() string {
@@ -1854,7 +1972,7 @@ type ClusterServiceExplainMemberResponse struct {
 
 func (x *ClusterServiceExplainMemberResponse) Reset() {
 	*x = ClusterServiceExplainMemberResponse{}
-	mi := &file_gossip_v1_cluster_proto_msgTypes[15]
+	mi := &file_gossip_v1_cluster_proto_msgTypes[16]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1866,7 +1984,7 @@ func (x *ClusterServiceExplainMemberResponse) String() string {
 func (*ClusterServiceExplainMemberResponse) ProtoMessage() {}
 
 func (x *ClusterServiceExplainMemberResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_gossip_v1_cluster_proto_msgTypes[15]
+	mi := &file_gossip_v1_cluster_proto_msgTypes[16]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1879,7 +1997,7 @@ func (x *ClusterServiceExplainMemberResponse) ProtoReflect() protoreflect.Messag
 
 // Deprecated: Use ClusterServiceExplainMemberResponse.ProtoReflect.Descriptor instead.
 func (*ClusterServiceExplainMemberResponse) Descriptor() ([]byte, []int) {
-	return file_gossip_v1_cluster_proto_rawDescGZIP(), []int{15}
+	return file_gossip_v1_cluster_proto_rawDescGZIP(), []int{16}
 }
 
 func (x *ClusterServiceExplainMemberResponse) GetMember() *Member {
@@ -1931,7 +2049,7 @@ type ClusterServiceWatchMembersRequest struct {
 
 func (x *ClusterServiceWatchMembersRequest) Reset() {
 	*x = ClusterServiceWatchMembersRequest{}
-	mi := &file_gossip_v1_cluster_proto_msgTypes[16]
+	mi := &file_gossip_v1_cluster_proto_msgTypes[17]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1943,7 +2061,7 @@ func (x *ClusterServiceWatchMembersRequest) String() string {
 func (*ClusterServiceWatchMembersRequest) ProtoMessage() {}
 
 func (x *ClusterServiceWatchMembersRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_gossip_v1_cluster_proto_msgTypes[16]
+	mi := &file_gossip_v1_cluster_proto_msgTypes[17]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1956,7 +2074,7 @@ func (x *ClusterServiceWatchMembersRequest) ProtoReflect() protoreflect.Message 
 
 // Deprecated: Use ClusterServiceWatchMembersRequest.ProtoReflect.Descriptor instead.
 func (*ClusterServiceWatchMembersRequest) Descriptor() ([]byte, []int) {
-	return file_gossip_v1_cluster_proto_rawDescGZIP(), []int{16}
+	return file_gossip_v1_cluster_proto_rawDescGZIP(), []int{17}
 }
 
 func (x *ClusterServiceWatchMembersRequest) GetResumeToken() string {
@@ -1994,7 +2112,7 @@ type ClusterServiceWatchMembersResponse struct {
 
 func (x *ClusterServiceWatchMembersResponse) Reset() {
 	*x = ClusterServiceWatchMembersResponse{}
-	mi := &file_gossip_v1_cluster_proto_msgTypes[17]
+	mi := &file_gossip_v1_cluster_proto_msgTypes[18]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2006,7 +2124,7 @@ func (x *ClusterServiceWatchMembersResponse) String() string {
 func (*ClusterServiceWatchMembersResponse) ProtoMessage() {}
 
 func (x *ClusterServiceWatchMembersResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_gossip_v1_cluster_proto_msgTypes[17]
+	mi := &file_gossip_v1_cluster_proto_msgTypes[18]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2019,7 +2137,7 @@ func (x *ClusterServiceWatchMembersResponse) ProtoReflect() protoreflect.Message
 
 // Deprecated: Use ClusterServiceWatchMembersResponse.ProtoReflect.Descriptor instead.
 func (*ClusterServiceWatchMembersResponse) Descriptor() ([]byte, []int) {
-	return file_gossip_v1_cluster_proto_rawDescGZIP(), []int{17}
+	return file_gossip_v1_cluster_proto_rawDescGZIP(), []int{18}
 }
 
 func (x *ClusterServiceWatchMembersResponse) GetKind() MemberEventKind {
@@ -2075,7 +2193,7 @@ type ClusterServiceSetTagsRequest struct {
 
 func (x *ClusterServiceSetTagsRequest) Reset() {
 	*x = ClusterServiceSetTagsRequest{}
-	mi := &file_gossip_v1_cluster_proto_msgTypes[18]
+	mi := &file_gossip_v1_cluster_proto_msgTypes[19]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2087,7 +2205,7 @@ func (x *ClusterServiceSetTagsRequest) String() string {
 func (*ClusterServiceSetTagsRequest) ProtoMessage() {}
 
 func (x *ClusterServiceSetTagsRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_gossip_v1_cluster_proto_msgTypes[18]
+	mi := &file_gossip_v1_cluster_proto_msgTypes[19]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2100,7 +2218,7 @@ func (x *ClusterServiceSetTagsRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ClusterServiceSetTagsRequest.ProtoReflect.Descriptor instead.
 func (*ClusterServiceSetTagsRequest) Descriptor() ([]byte, []int) {
-	return file_gossip_v1_cluster_proto_rawDescGZIP(), []int{18}
+	return file_gossip_v1_cluster_proto_rawDescGZIP(), []int{19}
 }
 
 func (x *ClusterServiceSetTagsRequest) GetTags() map[string]string {
@@ -2119,7 +2237,7 @@ type ClusterServiceSetTagsResponse struct {
 
 func (x *ClusterServiceSetTagsResponse) Reset() {
 	*x = ClusterServiceSetTagsResponse{}
-	mi := &file_gossip_v1_cluster_proto_msgTypes[19]
+	mi := &file_gossip_v1_cluster_proto_msgTypes[20]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2131,7 +2249,7 @@ func (x *ClusterServiceSetTagsResponse) String() string {
 func (*ClusterServiceSetTagsResponse) ProtoMessage() {}
 
 func (x *ClusterServiceSetTagsResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_gossip_v1_cluster_proto_msgTypes[19]
+	mi := &file_gossip_v1_cluster_proto_msgTypes[20]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2144,7 +2262,7 @@ func (x *ClusterServiceSetTagsResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ClusterServiceSetTagsResponse.ProtoReflect.Descriptor instead.
 func (*ClusterServiceSetTagsResponse) Descriptor() ([]byte, []int) {
-	return file_gossip_v1_cluster_proto_rawDescGZIP(), []int{19}
+	return file_gossip_v1_cluster_proto_rawDescGZIP(), []int{20}
 }
 
 // Request of ForgetMember.
@@ -2158,7 +2276,7 @@ type ClusterServiceForgetMemberRequest struct {
 
 func (x *ClusterServiceForgetMemberRequest) Reset() {
 	*x = ClusterServiceForgetMemberRequest{}
-	mi := &file_gossip_v1_cluster_proto_msgTypes[20]
+	mi := &file_gossip_v1_cluster_proto_msgTypes[21]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2170,7 +2288,7 @@ func (x *ClusterServiceForgetMemberRequest) String() string {
 func (*ClusterServiceForgetMemberRequest) ProtoMessage() {}
 
 func (x *ClusterServiceForgetMemberRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_gossip_v1_cluster_proto_msgTypes[20]
+	mi := &file_gossip_v1_cluster_proto_msgTypes[21]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2183,7 +2301,7 @@ func (x *ClusterServiceForgetMemberRequest) ProtoReflect() protoreflect.Message 
 
 // Deprecated: Use ClusterServiceForgetMemberRequest.ProtoReflect.Descriptor instead.
 func (*ClusterServiceForgetMemberRequest) Descriptor() ([]byte, []int) {
-	return file_gossip_v1_cluster_proto_rawDescGZIP(), []int{20}
+	return file_gossip_v1_cluster_proto_rawDescGZIP(), []int{21}
 }
 
 func (x *ClusterServiceForgetMemberRequest) GetNodeId() string {
@@ -2202,7 +2320,7 @@ type ClusterServiceForgetMemberResponse struct {
 
 func (x *ClusterServiceForgetMemberResponse) Reset() {
 	*x = ClusterServiceForgetMemberResponse{}
-	mi := &file_gossip_v1_cluster_proto_msgTypes[21]
+	mi := &file_gossip_v1_cluster_proto_msgTypes[22]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2214,7 +2332,7 @@ func (x *ClusterServiceForgetMemberResponse) String() string {
 func (*ClusterServiceForgetMemberResponse) ProtoMessage() {}
 
 func (x *ClusterServiceForgetMemberResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_gossip_v1_cluster_proto_msgTypes[21]
+	mi := &file_gossip_v1_cluster_proto_msgTypes[22]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2227,7 +2345,7 @@ func (x *ClusterServiceForgetMemberResponse) ProtoReflect() protoreflect.Message
 
 // Deprecated: Use ClusterServiceForgetMemberResponse.ProtoReflect.Descriptor instead.
 func (*ClusterServiceForgetMemberResponse) Descriptor() ([]byte, []int) {
-	return file_gossip_v1_cluster_proto_rawDescGZIP(), []int{21}
+	return file_gossip_v1_cluster_proto_rawDescGZIP(), []int{22}
 }
 
 // Request of Ping.
@@ -2241,7 +2359,7 @@ type ClusterServicePingRequest struct {
 
 func (x *ClusterServicePingRequest) Reset() {
 	*x = ClusterServicePingRequest{}
-	mi := &file_gossip_v1_cluster_proto_msgTypes[22]
+	mi := &file_gossip_v1_cluster_proto_msgTypes[23]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2253,7 +2371,7 @@ func (x *ClusterServicePingRequest) String() string {
 func (*ClusterServicePingRequest) ProtoMessage() {}
 
 func (x *ClusterServicePingRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_gossip_v1_cluster_proto_msgTypes[22]
+	mi := &file_gossip_v1_cluster_proto_msgTypes[23]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2266,7 +2384,7 @@ func (x *ClusterServicePingRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ClusterServicePingRequest.ProtoReflect.Descriptor instead.
 func (*ClusterServicePingRequest) Descriptor() ([]byte, []int) {
-	return file_gossip_v1_cluster_proto_rawDescGZIP(), []int{22}
+	return file_gossip_v1_cluster_proto_rawDescGZIP(), []int{23}
 }
 
 func (x *ClusterServicePingRequest) GetNodeId() string {
@@ -2292,7 +2410,7 @@ type ClusterServicePingResponse struct {
 
 func (x *ClusterServicePingResponse) Reset() {
 	*x = ClusterServicePingResponse{}
-	mi := &file_gossip_v1_cluster_proto_msgTypes[23]
+	mi := &file_gossip_v1_cluster_proto_msgTypes[24]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2304,7 +2422,7 @@ func (x *ClusterServicePingResponse) String() string {
 func (*ClusterServicePingResponse) ProtoMessage() {}
 
 func (x *ClusterServicePingResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_gossip_v1_cluster_proto_msgTypes[23]
+	mi := &file_gossip_v1_cluster_proto_msgTypes[24]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2317,7 +2435,7 @@ func (x *ClusterServicePingResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ClusterServicePingResponse.ProtoReflect.Descriptor instead.
 func (*ClusterServicePingResponse) Descriptor() ([]byte, []int) {
-	return file_gossip_v1_cluster_proto_rawDescGZIP(), []int{23}
+	return file_gossip_v1_cluster_proto_rawDescGZIP(), []int{24}
 }
 
 func (x *ClusterServicePingResponse) GetRoundTrip() *durationpb.Duration {
@@ -2350,7 +2468,7 @@ type ClusterServiceLeaveRequest struct {
 
 func (x *ClusterServiceLeaveRequest) Reset() {
 	*x = ClusterServiceLeaveRequest{}
-	mi := &file_gossip_v1_cluster_proto_msgTypes[24]
+	mi := &file_gossip_v1_cluster_proto_msgTypes[25]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2362,7 +2480,7 @@ func (x *ClusterServiceLeaveRequest) String() string {
 func (*ClusterServiceLeaveRequest) ProtoMessage() {}
 
 func (x *ClusterServiceLeaveRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_gossip_v1_cluster_proto_msgTypes[24]
+	mi := &file_gossip_v1_cluster_proto_msgTypes[25]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2375,7 +2493,7 @@ func (x *ClusterServiceLeaveRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ClusterServiceLeaveRequest.ProtoReflect.Descriptor instead.
 func (*ClusterServiceLeaveRequest) Descriptor() ([]byte, []int) {
-	return file_gossip_v1_cluster_proto_rawDescGZIP(), []int{24}
+	return file_gossip_v1_cluster_proto_rawDescGZIP(), []int{25}
 }
 
 // Response of Leave.
@@ -2389,7 +2507,7 @@ type ClusterServiceLeaveResponse struct {
 
 func (x *ClusterServiceLeaveResponse) Reset() {
 	*x = ClusterServiceLeaveResponse{}
-	mi := &file_gossip_v1_cluster_proto_msgTypes[25]
+	mi := &file_gossip_v1_cluster_proto_msgTypes[26]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2401,7 +2519,7 @@ func (x *ClusterServiceLeaveResponse) String() string {
 func (*ClusterServiceLeaveResponse) ProtoMessage() {}
 
 func (x *ClusterServiceLeaveResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_gossip_v1_cluster_proto_msgTypes[25]
+	mi := &file_gossip_v1_cluster_proto_msgTypes[26]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2414,7 +2532,7 @@ func (x *ClusterServiceLeaveResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ClusterServiceLeaveResponse.ProtoReflect.Descriptor instead.
 func (*ClusterServiceLeaveResponse) Descriptor() ([]byte, []int) {
-	return file_gossip_v1_cluster_proto_rawDescGZIP(), []int{25}
+	return file_gossip_v1_cluster_proto_rawDescGZIP(), []int{26}
 }
 
 func (x *ClusterServiceLeaveResponse) GetPeers() uint32 {
@@ -2433,7 +2551,7 @@ type ClusterServiceBackupRequest struct {
 
 func (x *ClusterServiceBackupRequest) Reset() {
 	*x = ClusterServiceBackupRequest{}
-	mi := &file_gossip_v1_cluster_proto_msgTypes[26]
+	mi := &file_gossip_v1_cluster_proto_msgTypes[27]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2445,7 +2563,7 @@ func (x *ClusterServiceBackupRequest) String() string {
 func (*ClusterServiceBackupRequest) ProtoMessage() {}
 
 func (x *ClusterServiceBackupRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_gossip_v1_cluster_proto_msgTypes[26]
+	mi := &file_gossip_v1_cluster_proto_msgTypes[27]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2458,7 +2576,7 @@ func (x *ClusterServiceBackupRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ClusterServiceBackupRequest.ProtoReflect.Descriptor instead.
 func (*ClusterServiceBackupRequest) Descriptor() ([]byte, []int) {
-	return file_gossip_v1_cluster_proto_rawDescGZIP(), []int{26}
+	return file_gossip_v1_cluster_proto_rawDescGZIP(), []int{27}
 }
 
 // Response of Backup: one chunk of the file, in order.
@@ -2474,7 +2592,7 @@ type ClusterServiceBackupResponse struct {
 
 func (x *ClusterServiceBackupResponse) Reset() {
 	*x = ClusterServiceBackupResponse{}
-	mi := &file_gossip_v1_cluster_proto_msgTypes[27]
+	mi := &file_gossip_v1_cluster_proto_msgTypes[28]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2486,7 +2604,7 @@ func (x *ClusterServiceBackupResponse) String() string {
 func (*ClusterServiceBackupResponse) ProtoMessage() {}
 
 func (x *ClusterServiceBackupResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_gossip_v1_cluster_proto_msgTypes[27]
+	mi := &file_gossip_v1_cluster_proto_msgTypes[28]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2499,7 +2617,7 @@ func (x *ClusterServiceBackupResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ClusterServiceBackupResponse.ProtoReflect.Descriptor instead.
 func (*ClusterServiceBackupResponse) Descriptor() ([]byte, []int) {
-	return file_gossip_v1_cluster_proto_rawDescGZIP(), []int{27}
+	return file_gossip_v1_cluster_proto_rawDescGZIP(), []int{28}
 }
 
 func (x *ClusterServiceBackupResponse) GetData() []byte {
@@ -2525,7 +2643,7 @@ type ClusterServiceDiagnoseRequest struct {
 
 func (x *ClusterServiceDiagnoseRequest) Reset() {
 	*x = ClusterServiceDiagnoseRequest{}
-	mi := &file_gossip_v1_cluster_proto_msgTypes[28]
+	mi := &file_gossip_v1_cluster_proto_msgTypes[29]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2537,7 +2655,7 @@ func (x *ClusterServiceDiagnoseRequest) String() string {
 func (*ClusterServiceDiagnoseRequest) ProtoMessage() {}
 
 func (x *ClusterServiceDiagnoseRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_gossip_v1_cluster_proto_msgTypes[28]
+	mi := &file_gossip_v1_cluster_proto_msgTypes[29]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2550,7 +2668,7 @@ func (x *ClusterServiceDiagnoseRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ClusterServiceDiagnoseRequest.ProtoReflect.Descriptor instead.
 func (*ClusterServiceDiagnoseRequest) Descriptor() ([]byte, []int) {
-	return file_gossip_v1_cluster_proto_rawDescGZIP(), []int{28}
+	return file_gossip_v1_cluster_proto_rawDescGZIP(), []int{29}
 }
 
 // Response of Diagnose: one file.
@@ -2566,7 +2684,7 @@ type ClusterServiceDiagnoseResponse struct {
 
 func (x *ClusterServiceDiagnoseResponse) Reset() {
 	*x = ClusterServiceDiagnoseResponse{}
-	mi := &file_gossip_v1_cluster_proto_msgTypes[29]
+	mi := &file_gossip_v1_cluster_proto_msgTypes[30]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2578,7 +2696,7 @@ func (x *ClusterServiceDiagnoseResponse) String() string {
 func (*ClusterServiceDiagnoseResponse) ProtoMessage() {}
 
 func (x *ClusterServiceDiagnoseResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_gossip_v1_cluster_proto_msgTypes[29]
+	mi := &file_gossip_v1_cluster_proto_msgTypes[30]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2591,7 +2709,7 @@ func (x *ClusterServiceDiagnoseResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ClusterServiceDiagnoseResponse.ProtoReflect.Descriptor instead.
 func (*ClusterServiceDiagnoseResponse) Descriptor() ([]byte, []int) {
-	return file_gossip_v1_cluster_proto_rawDescGZIP(), []int{29}
+	return file_gossip_v1_cluster_proto_rawDescGZIP(), []int{30}
 }
 
 func (x *ClusterServiceDiagnoseResponse) GetName() string {
@@ -2619,7 +2737,7 @@ type ClusterServiceJoinRequest struct {
 
 func (x *ClusterServiceJoinRequest) Reset() {
 	*x = ClusterServiceJoinRequest{}
-	mi := &file_gossip_v1_cluster_proto_msgTypes[30]
+	mi := &file_gossip_v1_cluster_proto_msgTypes[31]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2631,7 +2749,7 @@ func (x *ClusterServiceJoinRequest) String() string {
 func (*ClusterServiceJoinRequest) ProtoMessage() {}
 
 func (x *ClusterServiceJoinRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_gossip_v1_cluster_proto_msgTypes[30]
+	mi := &file_gossip_v1_cluster_proto_msgTypes[31]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2644,7 +2762,7 @@ func (x *ClusterServiceJoinRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ClusterServiceJoinRequest.ProtoReflect.Descriptor instead.
 func (*ClusterServiceJoinRequest) Descriptor() ([]byte, []int) {
-	return file_gossip_v1_cluster_proto_rawDescGZIP(), []int{30}
+	return file_gossip_v1_cluster_proto_rawDescGZIP(), []int{31}
 }
 
 func (x *ClusterServiceJoinRequest) GetAddresses() []string {
@@ -2665,7 +2783,7 @@ type ClusterServiceJoinResponse struct {
 
 func (x *ClusterServiceJoinResponse) Reset() {
 	*x = ClusterServiceJoinResponse{}
-	mi := &file_gossip_v1_cluster_proto_msgTypes[31]
+	mi := &file_gossip_v1_cluster_proto_msgTypes[32]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2677,7 +2795,7 @@ func (x *ClusterServiceJoinResponse) String() string {
 func (*ClusterServiceJoinResponse) ProtoMessage() {}
 
 func (x *ClusterServiceJoinResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_gossip_v1_cluster_proto_msgTypes[31]
+	mi := &file_gossip_v1_cluster_proto_msgTypes[32]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2690,7 +2808,7 @@ func (x *ClusterServiceJoinResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ClusterServiceJoinResponse.ProtoReflect.Descriptor instead.
 func (*ClusterServiceJoinResponse) Descriptor() ([]byte, []int) {
-	return file_gossip_v1_cluster_proto_rawDescGZIP(), []int{31}
+	return file_gossip_v1_cluster_proto_rawDescGZIP(), []int{32}
 }
 
 func (x *ClusterServiceJoinResponse) GetSeeds() []*SeedContact {
@@ -2715,7 +2833,7 @@ type SeedContact struct {
 
 func (x *SeedContact) Reset() {
 	*x = SeedContact{}
-	mi := &file_gossip_v1_cluster_proto_msgTypes[32]
+	mi := &file_gossip_v1_cluster_proto_msgTypes[33]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2727,7 +2845,7 @@ func (x *SeedContact) String() string {
 func (*SeedContact) ProtoMessage() {}
 
 func (x *SeedContact) ProtoReflect() protoreflect.Message {
-	mi := &file_gossip_v1_cluster_proto_msgTypes[32]
+	mi := &file_gossip_v1_cluster_proto_msgTypes[33]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2740,7 +2858,7 @@ func (x *SeedContact) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use SeedContact.ProtoReflect.Descriptor instead.
 func (*SeedContact) Descriptor() ([]byte, []int) {
-	return file_gossip_v1_cluster_proto_rawDescGZIP(), []int{32}
+	return file_gossip_v1_cluster_proto_rawDescGZIP(), []int{33}
 }
 
 func (x *SeedContact) GetAddress() string {
@@ -2775,7 +2893,7 @@ type ClusterServiceWatchNodeRequest struct {
 
 func (x *ClusterServiceWatchNodeRequest) Reset() {
 	*x = ClusterServiceWatchNodeRequest{}
-	mi := &file_gossip_v1_cluster_proto_msgTypes[33]
+	mi := &file_gossip_v1_cluster_proto_msgTypes[34]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2787,7 +2905,7 @@ func (x *ClusterServiceWatchNodeRequest) String() string {
 func (*ClusterServiceWatchNodeRequest) ProtoMessage() {}
 
 func (x *ClusterServiceWatchNodeRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_gossip_v1_cluster_proto_msgTypes[33]
+	mi := &file_gossip_v1_cluster_proto_msgTypes[34]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2800,7 +2918,7 @@ func (x *ClusterServiceWatchNodeRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ClusterServiceWatchNodeRequest.ProtoReflect.Descriptor instead.
 func (*ClusterServiceWatchNodeRequest) Descriptor() ([]byte, []int) {
-	return file_gossip_v1_cluster_proto_rawDescGZIP(), []int{33}
+	return file_gossip_v1_cluster_proto_rawDescGZIP(), []int{34}
 }
 
 func (x *ClusterServiceWatchNodeRequest) GetCanRebalance() bool {
@@ -2841,7 +2959,7 @@ type ClusterServiceWatchNodeResponse struct {
 
 func (x *ClusterServiceWatchNodeResponse) Reset() {
 	*x = ClusterServiceWatchNodeResponse{}
-	mi := &file_gossip_v1_cluster_proto_msgTypes[34]
+	mi := &file_gossip_v1_cluster_proto_msgTypes[35]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2853,7 +2971,7 @@ func (x *ClusterServiceWatchNodeResponse) String() string {
 func (*ClusterServiceWatchNodeResponse) ProtoMessage() {}
 
 func (x *ClusterServiceWatchNodeResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_gossip_v1_cluster_proto_msgTypes[34]
+	mi := &file_gossip_v1_cluster_proto_msgTypes[35]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2866,7 +2984,7 @@ func (x *ClusterServiceWatchNodeResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ClusterServiceWatchNodeResponse.ProtoReflect.Descriptor instead.
 func (*ClusterServiceWatchNodeResponse) Descriptor() ([]byte, []int) {
-	return file_gossip_v1_cluster_proto_rawDescGZIP(), []int{34}
+	return file_gossip_v1_cluster_proto_rawDescGZIP(), []int{35}
 }
 
 func (x *ClusterServiceWatchNodeResponse) GetNodeId() string {
@@ -2943,7 +3061,7 @@ type ClusterServiceListClientsRequest struct {
 
 func (x *ClusterServiceListClientsRequest) Reset() {
 	*x = ClusterServiceListClientsRequest{}
-	mi := &file_gossip_v1_cluster_proto_msgTypes[35]
+	mi := &file_gossip_v1_cluster_proto_msgTypes[36]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2955,7 +3073,7 @@ func (x *ClusterServiceListClientsRequest) String() string {
 func (*ClusterServiceListClientsRequest) ProtoMessage() {}
 
 func (x *ClusterServiceListClientsRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_gossip_v1_cluster_proto_msgTypes[35]
+	mi := &file_gossip_v1_cluster_proto_msgTypes[36]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2968,7 +3086,7 @@ func (x *ClusterServiceListClientsRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ClusterServiceListClientsRequest.ProtoReflect.Descriptor instead.
 func (*ClusterServiceListClientsRequest) Descriptor() ([]byte, []int) {
-	return file_gossip_v1_cluster_proto_rawDescGZIP(), []int{35}
+	return file_gossip_v1_cluster_proto_rawDescGZIP(), []int{36}
 }
 
 func (x *ClusterServiceListClientsRequest) GetLimit() uint32 {
@@ -2993,7 +3111,7 @@ type ClusterServiceListClientsResponse struct {
 
 func (x *ClusterServiceListClientsResponse) Reset() {
 	*x = ClusterServiceListClientsResponse{}
-	mi := &file_gossip_v1_cluster_proto_msgTypes[36]
+	mi := &file_gossip_v1_cluster_proto_msgTypes[37]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -3005,7 +3123,7 @@ func (x *ClusterServiceListClientsResponse) String() string {
 func (*ClusterServiceListClientsResponse) ProtoMessage() {}
 
 func (x *ClusterServiceListClientsResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_gossip_v1_cluster_proto_msgTypes[36]
+	mi := &file_gossip_v1_cluster_proto_msgTypes[37]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -3018,7 +3136,7 @@ func (x *ClusterServiceListClientsResponse) ProtoReflect() protoreflect.Message 
 
 // Deprecated: Use ClusterServiceListClientsResponse.ProtoReflect.Descriptor instead.
 func (*ClusterServiceListClientsResponse) Descriptor() ([]byte, []int) {
-	return file_gossip_v1_cluster_proto_rawDescGZIP(), []int{36}
+	return file_gossip_v1_cluster_proto_rawDescGZIP(), []int{37}
 }
 
 func (x *ClusterServiceListClientsResponse) GetNodeId() string {
@@ -3080,7 +3198,7 @@ type ClientInfo struct {
 
 func (x *ClientInfo) Reset() {
 	*x = ClientInfo{}
-	mi := &file_gossip_v1_cluster_proto_msgTypes[37]
+	mi := &file_gossip_v1_cluster_proto_msgTypes[38]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -3092,7 +3210,7 @@ func (x *ClientInfo) String() string {
 func (*ClientInfo) ProtoMessage() {}
 
 func (x *ClientInfo) ProtoReflect() protoreflect.Message {
-	mi := &file_gossip_v1_cluster_proto_msgTypes[37]
+	mi := &file_gossip_v1_cluster_proto_msgTypes[38]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -3105,7 +3223,7 @@ func (x *ClientInfo) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ClientInfo.ProtoReflect.Descriptor instead.
 func (*ClientInfo) Descriptor() ([]byte, []int) {
-	return file_gossip_v1_cluster_proto_rawDescGZIP(), []int{37}
+	return file_gossip_v1_cluster_proto_rawDescGZIP(), []int{38}
 }
 
 func (x *ClientInfo) GetName() string {
@@ -3306,7 +3424,7 @@ const file_gossip_v1_cluster_proto_rawDesc = "" +
 	"\x06origin\x18\x01 \x01(\v2\x11.gossip.v1.OriginR\x06origin\x12\x1a\n" +
 	"\bsequence\x18\x02 \x01(\x04R\bsequence\x12.\n" +
 	"\x05above\x18\x03 \x03(\v2\x18.gossip.v1.SequenceRangeR\x05above\" \n" +
-	"\x1eClusterServiceGetStatusRequest\"\x81\r\n" +
+	"\x1eClusterServiceGetStatusRequest\"\xae\r\n" +
 	"\x1fClusterServiceGetStatusResponse\x12\x17\n" +
 	"\anode_id\x18\x01 \x01(\tR\x06nodeId\x12\x1e\n" +
 	"\n" +
@@ -3351,11 +3469,26 @@ const file_gossip_v1_cluster_proto_rawDesc = "" +
 	"\x0eabsent_members\x18= \x03(\tR\rabsentMembers\x12.\n" +
 	"\x10majority_problem\x18> \x01(\tH\x00R\x0fmajorityProblem\x88\x01\x01\x12N\n" +
 	"\x06memory\x182 \x03(\v26.gossip.v1.ClusterServiceGetStatusResponse.MemoryEntryR\x06memory\x12%\n" +
-	"\x0eresident_bytes\x183 \x01(\x04R\rresidentBytes\x1a9\n" +
+	"\x0eresident_bytes\x183 \x01(\x04R\rresidentBytes\x12+\n" +
+	"\x05zones\x18F \x03(\v2\x15.gossip.v1.ZoneStatusR\x05zones\x1a9\n" +
 	"\vMemoryEntry\x12\x10\n" +
 	"\x03key\x18\x01 \x01(\tR\x03key\x12\x14\n" +
 	"\x05value\x18\x02 \x01(\x04R\x05value:\x028\x01B\x13\n" +
-	"\x11_majority_problem\"e\n" +
+	"\x11_majority_problem\"\x9f\x02\n" +
+	"\n" +
+	"ZoneStatus\x12\x12\n" +
+	"\x04zone\x18\x01 \x01(\tR\x04zone\x12\x1d\n" +
+	"\n" +
+	"is_reached\x18\x02 \x01(\bR\tisReached\x12\x15\n" +
+	"\x03via\x18\x03 \x01(\tH\x00R\x03via\x88\x01\x01\x12\x18\n" +
+	"\agateway\x18\x04 \x01(\tR\agateway\x128\n" +
+	"\n" +
+	"round_trip\x18\x05 \x01(\v2\x19.google.protobuf.DurationR\troundTrip\x12\x1d\n" +
+	"\n" +
+	"bytes_sent\x18\x06 \x01(\x04R\tbytesSent\x12%\n" +
+	"\x0ebytes_received\x18\a \x01(\x04R\rbytesReceived\x12%\n" +
+	"\x0emissing_writes\x18\b \x01(\x04R\rmissingWritesB\x06\n" +
+	"\x04_via\"e\n" +
 	"\tDataUsage\x12\x1b\n" +
 	"\tdata_type\x18\x01 \x01(\tR\bdataType\x12\x18\n" +
 	"\arecords\x18\x02 \x01(\x04R\arecords\x12!\n" +
@@ -3524,7 +3657,7 @@ func file_gossip_v1_cluster_proto_rawDescGZIP() []byte {
 }
 
 var file_gossip_v1_cluster_proto_enumTypes = make([]protoimpl.EnumInfo, 3)
-var file_gossip_v1_cluster_proto_msgTypes = make([]protoimpl.MessageInfo, 43)
+var file_gossip_v1_cluster_proto_msgTypes = make([]protoimpl.MessageInfo, 44)
 var file_gossip_v1_cluster_proto_goTypes = []any{
 	(MemberStatus)(0),                           // 0: gossip.v1.MemberStatus
 	(MonitorPhase)(0),                           // 1: gossip.v1.MonitorPhase
@@ -3540,123 +3673,126 @@ var file_gossip_v1_cluster_proto_goTypes = []any{
 	(*OriginCoverage)(nil),                      // 11: gossip.v1.OriginCoverage
 	(*ClusterServiceGetStatusRequest)(nil),      // 12: gossip.v1.ClusterServiceGetStatusRequest
 	(*ClusterServiceGetStatusResponse)(nil),     // 13: gossip.v1.ClusterServiceGetStatusResponse
-	(*DataUsage)(nil),                           // 14: gossip.v1.DataUsage
-	(*ClusterServiceListMembersRequest)(nil),    // 15: gossip.v1.ClusterServiceListMembersRequest
-	(*ClusterServiceListMembersResponse)(nil),   // 16: gossip.v1.ClusterServiceListMembersResponse
-	(*ClusterServiceExplainMemberRequest)(nil),  // 17: gossip.v1.ClusterServiceExplainMemberRequest
-	(*ClusterServiceExplainMemberResponse)(nil), // 18: gossip.v1.ClusterServiceExplainMemberResponse
-	(*ClusterServiceWatchMembersRequest)(nil),   // 19: gossip.v1.ClusterServiceWatchMembersRequest
-	(*ClusterServiceWatchMembersResponse)(nil),  // 20: gossip.v1.ClusterServiceWatchMembersResponse
-	(*ClusterServiceSetTagsRequest)(nil),        // 21: gossip.v1.ClusterServiceSetTagsRequest
-	(*ClusterServiceSetTagsResponse)(nil),       // 22: gossip.v1.ClusterServiceSetTagsResponse
-	(*ClusterServiceForgetMemberRequest)(nil),   // 23: gossip.v1.ClusterServiceForgetMemberRequest
-	(*ClusterServiceForgetMemberResponse)(nil),  // 24: gossip.v1.ClusterServiceForgetMemberResponse
-	(*ClusterServicePingRequest)(nil),           // 25: gossip.v1.ClusterServicePingRequest
-	(*ClusterServicePingResponse)(nil),          // 26: gossip.v1.ClusterServicePingResponse
-	(*ClusterServiceLeaveRequest)(nil),          // 27: gossip.v1.ClusterServiceLeaveRequest
-	(*ClusterServiceLeaveResponse)(nil),         // 28: gossip.v1.ClusterServiceLeaveResponse
-	(*ClusterServiceBackupRequest)(nil),         // 29: gossip.v1.ClusterServiceBackupRequest
-	(*ClusterServiceBackupResponse)(nil),        // 30: gossip.v1.ClusterServiceBackupResponse
-	(*ClusterServiceDiagnoseRequest)(nil),       // 31: gossip.v1.ClusterServiceDiagnoseRequest
-	(*ClusterServiceDiagnoseResponse)(nil),      // 32: gossip.v1.ClusterServiceDiagnoseResponse
-	(*ClusterServiceJoinRequest)(nil),           // 33: gossip.v1.ClusterServiceJoinRequest
-	(*ClusterServiceJoinResponse)(nil),          // 34: gossip.v1.ClusterServiceJoinResponse
-	(*SeedContact)(nil),                         // 35: gossip.v1.SeedContact
-	(*ClusterServiceWatchNodeRequest)(nil),      // 36: gossip.v1.ClusterServiceWatchNodeRequest
-	(*ClusterServiceWatchNodeResponse)(nil),     // 37: gossip.v1.ClusterServiceWatchNodeResponse
-	(*ClusterServiceListClientsRequest)(nil),    // 38: gossip.v1.ClusterServiceListClientsRequest
-	(*ClusterServiceListClientsResponse)(nil),   // 39: gossip.v1.ClusterServiceListClientsResponse
-	(*ClientInfo)(nil),                          // 40: gossip.v1.ClientInfo
-	nil,                                         // 41: gossip.v1.Member.TagsEntry
-	nil,                                         // 42: gossip.v1.GossipCounters.RepairsEntry
-	nil,                                         // 43: gossip.v1.ClusterServiceGetStatusResponse.MemoryEntry
-	nil,                                         // 44: gossip.v1.ClusterServiceListMembersRequest.TagsEntry
-	nil,                                         // 45: gossip.v1.ClusterServiceSetTagsRequest.TagsEntry
-	(*durationpb.Duration)(nil),                 // 46: google.protobuf.Duration
-	(*timestamppb.Timestamp)(nil),               // 47: google.protobuf.Timestamp
-	(Durability)(0),                             // 48: gossip.v1.Durability
-	(*Origin)(nil),                              // 49: gossip.v1.Origin
-	(*SequenceRange)(nil),                       // 50: gossip.v1.SequenceRange
-	(*SyncState)(nil),                           // 51: gossip.v1.SyncState
-	(SyncStatus)(0),                             // 52: gossip.v1.SyncStatus
+	(*ZoneStatus)(nil),                          // 14: gossip.v1.ZoneStatus
+	(*DataUsage)(nil),                           // 15: gossip.v1.DataUsage
+	(*ClusterServiceListMembersRequest)(nil),    // 16: gossip.v1.ClusterServiceListMembersRequest
+	(*ClusterServiceListMembersResponse)(nil),   // 17: gossip.v1.ClusterServiceListMembersResponse
+	(*ClusterServiceExplainMemberRequest)(nil),  // 18: gossip.v1.ClusterServiceExplainMemberRequest
+	(*ClusterServiceExplainMemberResponse)(nil), // 19: gossip.v1.ClusterServiceExplainMemberResponse
+	(*ClusterServiceWatchMembersRequest)(nil),   // 20: gossip.v1.ClusterServiceWatchMembersRequest
+	(*ClusterServiceWatchMembersResponse)(nil),  // 21: gossip.v1.ClusterServiceWatchMembersResponse
+	(*ClusterServiceSetTagsRequest)(nil),        // 22: gossip.v1.ClusterServiceSetTagsRequest
+	(*ClusterServiceSetTagsResponse)(nil),       // 23: gossip.v1.ClusterServiceSetTagsResponse
+	(*ClusterServiceForgetMemberRequest)(nil),   // 24: gossip.v1.ClusterServiceForgetMemberRequest
+	(*ClusterServiceForgetMemberResponse)(nil),  // 25: gossip.v1.ClusterServiceForgetMemberResponse
+	(*ClusterServicePingRequest)(nil),           // 26: gossip.v1.ClusterServicePingRequest
+	(*ClusterServicePingResponse)(nil),          // 27: gossip.v1.ClusterServicePingResponse
+	(*ClusterServiceLeaveRequest)(nil),          // 28: gossip.v1.ClusterServiceLeaveRequest
+	(*ClusterServiceLeaveResponse)(nil),         // 29: gossip.v1.ClusterServiceLeaveResponse
+	(*ClusterServiceBackupRequest)(nil),         // 30: gossip.v1.ClusterServiceBackupRequest
+	(*ClusterServiceBackupResponse)(nil),        // 31: gossip.v1.ClusterServiceBackupResponse
+	(*ClusterServiceDiagnoseRequest)(nil),       // 32: gossip.v1.ClusterServiceDiagnoseRequest
+	(*ClusterServiceDiagnoseResponse)(nil),      // 33: gossip.v1.ClusterServiceDiagnoseResponse
+	(*ClusterServiceJoinRequest)(nil),           // 34: gossip.v1.ClusterServiceJoinRequest
+	(*ClusterServiceJoinResponse)(nil),          // 35: gossip.v1.ClusterServiceJoinResponse
+	(*SeedContact)(nil),                         // 36: gossip.v1.SeedContact
+	(*ClusterServiceWatchNodeRequest)(nil),      // 37: gossip.v1.ClusterServiceWatchNodeRequest
+	(*ClusterServiceWatchNodeResponse)(nil),     // 38: gossip.v1.ClusterServiceWatchNodeResponse
+	(*ClusterServiceListClientsRequest)(nil),    // 39: gossip.v1.ClusterServiceListClientsRequest
+	(*ClusterServiceListClientsResponse)(nil),   // 40: gossip.v1.ClusterServiceListClientsResponse
+	(*ClientInfo)(nil),                          // 41: gossip.v1.ClientInfo
+	nil,                                         // 42: gossip.v1.Member.TagsEntry
+	nil,                                         // 43: gossip.v1.GossipCounters.RepairsEntry
+	nil,                                         // 44: gossip.v1.ClusterServiceGetStatusResponse.MemoryEntry
+	nil,                                         // 45: gossip.v1.ClusterServiceListMembersRequest.TagsEntry
+	nil,                                         // 46: gossip.v1.ClusterServiceSetTagsRequest.TagsEntry
+	(*durationpb.Duration)(nil),                 // 47: google.protobuf.Duration
+	(*timestamppb.Timestamp)(nil),               // 48: google.protobuf.Timestamp
+	(Durability)(0),                             // 49: gossip.v1.Durability
+	(*Origin)(nil),                              // 50: gossip.v1.Origin
+	(*SequenceRange)(nil),                       // 51: gossip.v1.SequenceRange
+	(*SyncState)(nil),                           // 52: gossip.v1.SyncState
+	(SyncStatus)(0),                             // 53: gossip.v1.SyncStatus
 }
 var file_gossip_v1_cluster_proto_depIdxs = []int32{
-	41, // 0: gossip.v1.Member.tags:type_name -> gossip.v1.Member.TagsEntry
+	42, // 0: gossip.v1.Member.tags:type_name -> gossip.v1.Member.TagsEntry
 	0,  // 1: gossip.v1.Member.status:type_name -> gossip.v1.MemberStatus
-	46, // 2: gossip.v1.Member.status_age:type_name -> google.protobuf.Duration
-	46, // 3: gossip.v1.MonitorView.heartbeat_interval:type_name -> google.protobuf.Duration
-	46, // 4: gossip.v1.MonitorView.heartbeat_deviation:type_name -> google.protobuf.Duration
-	46, // 5: gossip.v1.MonitorView.heartbeat_age:type_name -> google.protobuf.Duration
+	47, // 2: gossip.v1.Member.status_age:type_name -> google.protobuf.Duration
+	47, // 3: gossip.v1.MonitorView.heartbeat_interval:type_name -> google.protobuf.Duration
+	47, // 4: gossip.v1.MonitorView.heartbeat_deviation:type_name -> google.protobuf.Duration
+	47, // 5: gossip.v1.MonitorView.heartbeat_age:type_name -> google.protobuf.Duration
 	1,  // 6: gossip.v1.MonitorView.phase:type_name -> gossip.v1.MonitorPhase
 	4,  // 7: gossip.v1.Monitor.view:type_name -> gossip.v1.MonitorView
-	47, // 8: gossip.v1.MemberAccusation.accuse_time:type_name -> google.protobuf.Timestamp
-	46, // 9: gossip.v1.MemberAccusation.age:type_name -> google.protobuf.Duration
-	42, // 10: gossip.v1.GossipCounters.repairs:type_name -> gossip.v1.GossipCounters.RepairsEntry
-	48, // 11: gossip.v1.StorageStatus.default_durability:type_name -> gossip.v1.Durability
-	46, // 12: gossip.v1.WorkFailures.age:type_name -> google.protobuf.Duration
-	49, // 13: gossip.v1.OriginCoverage.origin:type_name -> gossip.v1.Origin
-	50, // 14: gossip.v1.OriginCoverage.above:type_name -> gossip.v1.SequenceRange
-	46, // 15: gossip.v1.ClusterServiceGetStatusResponse.uptime:type_name -> google.protobuf.Duration
+	48, // 8: gossip.v1.MemberAccusation.accuse_time:type_name -> google.protobuf.Timestamp
+	47, // 9: gossip.v1.MemberAccusation.age:type_name -> google.protobuf.Duration
+	43, // 10: gossip.v1.GossipCounters.repairs:type_name -> gossip.v1.GossipCounters.RepairsEntry
+	49, // 11: gossip.v1.StorageStatus.default_durability:type_name -> gossip.v1.Durability
+	47, // 12: gossip.v1.WorkFailures.age:type_name -> google.protobuf.Duration
+	50, // 13: gossip.v1.OriginCoverage.origin:type_name -> gossip.v1.Origin
+	51, // 14: gossip.v1.OriginCoverage.above:type_name -> gossip.v1.SequenceRange
+	47, // 15: gossip.v1.ClusterServiceGetStatusResponse.uptime:type_name -> google.protobuf.Duration
 	11, // 16: gossip.v1.ClusterServiceGetStatusResponse.coverage:type_name -> gossip.v1.OriginCoverage
-	46, // 17: gossip.v1.ClusterServiceGetStatusResponse.last_round_age:type_name -> google.protobuf.Duration
+	47, // 17: gossip.v1.ClusterServiceGetStatusResponse.last_round_age:type_name -> google.protobuf.Duration
 	7,  // 18: gossip.v1.ClusterServiceGetStatusResponse.gossip:type_name -> gossip.v1.GossipCounters
 	8,  // 19: gossip.v1.ClusterServiceGetStatusResponse.limits:type_name -> gossip.v1.LimitUse
 	9,  // 20: gossip.v1.ClusterServiceGetStatusResponse.storage:type_name -> gossip.v1.StorageStatus
-	47, // 21: gossip.v1.ClusterServiceGetStatusResponse.certificate_expire_time:type_name -> google.protobuf.Timestamp
+	48, // 21: gossip.v1.ClusterServiceGetStatusResponse.certificate_expire_time:type_name -> google.protobuf.Timestamp
 	10, // 22: gossip.v1.ClusterServiceGetStatusResponse.failures:type_name -> gossip.v1.WorkFailures
-	51, // 23: gossip.v1.ClusterServiceGetStatusResponse.sync:type_name -> gossip.v1.SyncState
-	14, // 24: gossip.v1.ClusterServiceGetStatusResponse.usage:type_name -> gossip.v1.DataUsage
-	43, // 25: gossip.v1.ClusterServiceGetStatusResponse.memory:type_name -> gossip.v1.ClusterServiceGetStatusResponse.MemoryEntry
-	0,  // 26: gossip.v1.ClusterServiceListMembersRequest.statuses:type_name -> gossip.v1.MemberStatus
-	44, // 27: gossip.v1.ClusterServiceListMembersRequest.tags:type_name -> gossip.v1.ClusterServiceListMembersRequest.TagsEntry
-	3,  // 28: gossip.v1.ClusterServiceListMembersResponse.members:type_name -> gossip.v1.Member
-	3,  // 29: gossip.v1.ClusterServiceExplainMemberResponse.member:type_name -> gossip.v1.Member
-	5,  // 30: gossip.v1.ClusterServiceExplainMemberResponse.monitors:type_name -> gossip.v1.Monitor
-	6,  // 31: gossip.v1.ClusterServiceExplainMemberResponse.accusations:type_name -> gossip.v1.MemberAccusation
-	2,  // 32: gossip.v1.ClusterServiceWatchMembersResponse.kind:type_name -> gossip.v1.MemberEventKind
-	3,  // 33: gossip.v1.ClusterServiceWatchMembersResponse.member:type_name -> gossip.v1.Member
-	47, // 34: gossip.v1.ClusterServiceWatchMembersResponse.observe_time:type_name -> google.protobuf.Timestamp
-	51, // 35: gossip.v1.ClusterServiceWatchMembersResponse.sync:type_name -> gossip.v1.SyncState
-	45, // 36: gossip.v1.ClusterServiceSetTagsRequest.tags:type_name -> gossip.v1.ClusterServiceSetTagsRequest.TagsEntry
-	46, // 37: gossip.v1.ClusterServicePingResponse.round_trip:type_name -> google.protobuf.Duration
-	46, // 38: gossip.v1.ClusterServicePingResponse.clock_ahead:type_name -> google.protobuf.Duration
-	35, // 39: gossip.v1.ClusterServiceJoinResponse.seeds:type_name -> gossip.v1.SeedContact
-	52, // 40: gossip.v1.ClusterServiceWatchNodeResponse.sync_status:type_name -> gossip.v1.SyncStatus
-	46, // 41: gossip.v1.ClusterServiceWatchNodeResponse.timeout:type_name -> google.protobuf.Duration
-	40, // 42: gossip.v1.ClusterServiceListClientsResponse.clients:type_name -> gossip.v1.ClientInfo
-	46, // 43: gossip.v1.ClientInfo.age:type_name -> google.protobuf.Duration
-	46, // 44: gossip.v1.ClientInfo.idle:type_name -> google.protobuf.Duration
-	12, // 45: gossip.v1.ClusterService.GetStatus:input_type -> gossip.v1.ClusterServiceGetStatusRequest
-	15, // 46: gossip.v1.ClusterService.ListMembers:input_type -> gossip.v1.ClusterServiceListMembersRequest
-	17, // 47: gossip.v1.ClusterService.ExplainMember:input_type -> gossip.v1.ClusterServiceExplainMemberRequest
-	19, // 48: gossip.v1.ClusterService.WatchMembers:input_type -> gossip.v1.ClusterServiceWatchMembersRequest
-	36, // 49: gossip.v1.ClusterService.WatchNode:input_type -> gossip.v1.ClusterServiceWatchNodeRequest
-	38, // 50: gossip.v1.ClusterService.ListClients:input_type -> gossip.v1.ClusterServiceListClientsRequest
-	21, // 51: gossip.v1.ClusterService.SetTags:input_type -> gossip.v1.ClusterServiceSetTagsRequest
-	23, // 52: gossip.v1.ClusterService.ForgetMember:input_type -> gossip.v1.ClusterServiceForgetMemberRequest
-	25, // 53: gossip.v1.ClusterService.Ping:input_type -> gossip.v1.ClusterServicePingRequest
-	33, // 54: gossip.v1.ClusterService.Join:input_type -> gossip.v1.ClusterServiceJoinRequest
-	27, // 55: gossip.v1.ClusterService.Leave:input_type -> gossip.v1.ClusterServiceLeaveRequest
-	29, // 56: gossip.v1.ClusterService.Backup:input_type -> gossip.v1.ClusterServiceBackupRequest
-	31, // 57: gossip.v1.ClusterService.Diagnose:input_type -> gossip.v1.ClusterServiceDiagnoseRequest
-	13, // 58: gossip.v1.ClusterService.GetStatus:output_type -> gossip.v1.ClusterServiceGetStatusResponse
-	16, // 59: gossip.v1.ClusterService.ListMembers:output_type -> gossip.v1.ClusterServiceListMembersResponse
-	18, // 60: gossip.v1.ClusterService.ExplainMember:output_type -> gossip.v1.ClusterServiceExplainMemberResponse
-	20, // 61: gossip.v1.ClusterService.WatchMembers:output_type -> gossip.v1.ClusterServiceWatchMembersResponse
-	37, // 62: gossip.v1.ClusterService.WatchNode:output_type -> gossip.v1.ClusterServiceWatchNodeResponse
-	39, // 63: gossip.v1.ClusterService.ListClients:output_type -> gossip.v1.ClusterServiceListClientsResponse
-	22, // 64: gossip.v1.ClusterService.SetTags:output_type -> gossip.v1.ClusterServiceSetTagsResponse
-	24, // 65: gossip.v1.ClusterService.ForgetMember:output_type -> gossip.v1.ClusterServiceForgetMemberResponse
-	26, // 66: gossip.v1.ClusterService.Ping:output_type -> gossip.v1.ClusterServicePingResponse
-	34, // 67: gossip.v1.ClusterService.Join:output_type -> gossip.v1.ClusterServiceJoinResponse
-	28, // 68: gossip.v1.ClusterService.Leave:output_type -> gossip.v1.ClusterServiceLeaveResponse
-	30, // 69: gossip.v1.ClusterService.Backup:output_type -> gossip.v1.ClusterServiceBackupResponse
-	32, // 70: gossip.v1.ClusterService.Diagnose:output_type -> gossip.v1.ClusterServiceDiagnoseResponse
-	58, // [58:71] is the sub-list for method output_type
-	45, // [45:58] is the sub-list for method input_type
-	45, // [45:45] is the sub-list for extension type_name
-	45, // [45:45] is the sub-list for extension extendee
-	0,  // [0:45] is the sub-list for field type_name
+	52, // 23: gossip.v1.ClusterServiceGetStatusResponse.sync:type_name -> gossip.v1.SyncState
+	15, // 24: gossip.v1.ClusterServiceGetStatusResponse.usage:type_name -> gossip.v1.DataUsage
+	44, // 25: gossip.v1.ClusterServiceGetStatusResponse.memory:type_name -> gossip.v1.ClusterServiceGetStatusResponse.MemoryEntry
+	14, // 26: gossip.v1.ClusterServiceGetStatusResponse.zones:type_name -> gossip.v1.ZoneStatus
+	47, // 27: gossip.v1.ZoneStatus.round_trip:type_name -> google.protobuf.Duration
+	0,  // 28: gossip.v1.ClusterServiceListMembersRequest.statuses:type_name -> gossip.v1.MemberStatus
+	45, // 29: gossip.v1.ClusterServiceListMembersRequest.tags:type_name -> gossip.v1.ClusterServiceListMembersRequest.TagsEntry
+	3,  // 30: gossip.v1.ClusterServiceListMembersResponse.members:type_name -> gossip.v1.Member
+	3,  // 31: gossip.v1.ClusterServiceExplainMemberResponse.member:type_name -> gossip.v1.Member
+	5,  // 32: gossip.v1.ClusterServiceExplainMemberResponse.monitors:type_name -> gossip.v1.Monitor
+	6,  // 33: gossip.v1.ClusterServiceExplainMemberResponse.accusations:type_name -> gossip.v1.MemberAccusation
+	2,  // 34: gossip.v1.ClusterServiceWatchMembersResponse.kind:type_name -> gossip.v1.MemberEventKind
+	3,  // 35: gossip.v1.ClusterServiceWatchMembersResponse.member:type_name -> gossip.v1.Member
+	48, // 36: gossip.v1.ClusterServiceWatchMembersResponse.observe_time:type_name -> google.protobuf.Timestamp
+	52, // 37: gossip.v1.ClusterServiceWatchMembersResponse.sync:type_name -> gossip.v1.SyncState
+	46, // 38: gossip.v1.ClusterServiceSetTagsRequest.tags:type_name -> gossip.v1.ClusterServiceSetTagsRequest.TagsEntry
+	47, // 39: gossip.v1.ClusterServicePingResponse.round_trip:type_name -> google.protobuf.Duration
+	47, // 40: gossip.v1.ClusterServicePingResponse.clock_ahead:type_name -> google.protobuf.Duration
+	36, // 41: gossip.v1.ClusterServiceJoinResponse.seeds:type_name -> gossip.v1.SeedContact
+	53, // 42: gossip.v1.ClusterServiceWatchNodeResponse.sync_status:type_name -> gossip.v1.SyncStatus
+	47, // 43: gossip.v1.ClusterServiceWatchNodeResponse.timeout:type_name -> google.protobuf.Duration
+	41, // 44: gossip.v1.ClusterServiceListClientsResponse.clients:type_name -> gossip.v1.ClientInfo
+	47, // 45: gossip.v1.ClientInfo.age:type_name -> google.protobuf.Duration
+	47, // 46: gossip.v1.ClientInfo.idle:type_name -> google.protobuf.Duration
+	12, // 47: gossip.v1.ClusterService.GetStatus:input_type -> gossip.v1.ClusterServiceGetStatusRequest
+	16, // 48: gossip.v1.ClusterService.ListMembers:input_type -> gossip.v1.ClusterServiceListMembersRequest
+	18, // 49: gossip.v1.ClusterService.ExplainMember:input_type -> gossip.v1.ClusterServiceExplainMemberRequest
+	20, // 50: gossip.v1.ClusterService.WatchMembers:input_type -> gossip.v1.ClusterServiceWatchMembersRequest
+	37, // 51: gossip.v1.ClusterService.WatchNode:input_type -> gossip.v1.ClusterServiceWatchNodeRequest
+	39, // 52: gossip.v1.ClusterService.ListClients:input_type -> gossip.v1.ClusterServiceListClientsRequest
+	22, // 53: gossip.v1.ClusterService.SetTags:input_type -> gossip.v1.ClusterServiceSetTagsRequest
+	24, // 54: gossip.v1.ClusterService.ForgetMember:input_type -> gossip.v1.ClusterServiceForgetMemberRequest
+	26, // 55: gossip.v1.ClusterService.Ping:input_type -> gossip.v1.ClusterServicePingRequest
+	34, // 56: gossip.v1.ClusterService.Join:input_type -> gossip.v1.ClusterServiceJoinRequest
+	28, // 57: gossip.v1.ClusterService.Leave:input_type -> gossip.v1.ClusterServiceLeaveRequest
+	30, // 58: gossip.v1.ClusterService.Backup:input_type -> gossip.v1.ClusterServiceBackupRequest
+	32, // 59: gossip.v1.ClusterService.Diagnose:input_type -> gossip.v1.ClusterServiceDiagnoseRequest
+	13, // 60: gossip.v1.ClusterService.GetStatus:output_type -> gossip.v1.ClusterServiceGetStatusResponse
+	17, // 61: gossip.v1.ClusterService.ListMembers:output_type -> gossip.v1.ClusterServiceListMembersResponse
+	19, // 62: gossip.v1.ClusterService.ExplainMember:output_type -> gossip.v1.ClusterServiceExplainMemberResponse
+	21, // 63: gossip.v1.ClusterService.WatchMembers:output_type -> gossip.v1.ClusterServiceWatchMembersResponse
+	38, // 64: gossip.v1.ClusterService.WatchNode:output_type -> gossip.v1.ClusterServiceWatchNodeResponse
+	40, // 65: gossip.v1.ClusterService.ListClients:output_type -> gossip.v1.ClusterServiceListClientsResponse
+	23, // 66: gossip.v1.ClusterService.SetTags:output_type -> gossip.v1.ClusterServiceSetTagsResponse
+	25, // 67: gossip.v1.ClusterService.ForgetMember:output_type -> gossip.v1.ClusterServiceForgetMemberResponse
+	27, // 68: gossip.v1.ClusterService.Ping:output_type -> gossip.v1.ClusterServicePingResponse
+	35, // 69: gossip.v1.ClusterService.Join:output_type -> gossip.v1.ClusterServiceJoinResponse
+	29, // 70: gossip.v1.ClusterService.Leave:output_type -> gossip.v1.ClusterServiceLeaveResponse
+	31, // 71: gossip.v1.ClusterService.Backup:output_type -> gossip.v1.ClusterServiceBackupResponse
+	33, // 72: gossip.v1.ClusterService.Diagnose:output_type -> gossip.v1.ClusterServiceDiagnoseResponse
+	60, // [60:73] is the sub-list for method output_type
+	47, // [47:60] is the sub-list for method input_type
+	47, // [47:47] is the sub-list for extension type_name
+	47, // [47:47] is the sub-list for extension extendee
+	0,  // [0:47] is the sub-list for field type_name
 }
 
 func init() { file_gossip_v1_cluster_proto_init() }
@@ -3668,14 +3804,15 @@ func file_gossip_v1_cluster_proto_init() {
 	file_gossip_v1_cluster_proto_msgTypes[0].OneofWrappers = []any{}
 	file_gossip_v1_cluster_proto_msgTypes[5].OneofWrappers = []any{}
 	file_gossip_v1_cluster_proto_msgTypes[10].OneofWrappers = []any{}
-	file_gossip_v1_cluster_proto_msgTypes[12].OneofWrappers = []any{}
+	file_gossip_v1_cluster_proto_msgTypes[11].OneofWrappers = []any{}
+	file_gossip_v1_cluster_proto_msgTypes[13].OneofWrappers = []any{}
 	type x struct{}
 	out := protoimpl.TypeBuilder{
 		File: protoimpl.DescBuilder{
 			GoPackagePath: reflect.TypeOf(x{}).PkgPath(),
 			RawDescriptor: unsafe.Slice(unsafe.StringData(file_gossip_v1_cluster_proto_rawDesc), len(file_gossip_v1_cluster_proto_rawDesc)),
 			NumEnums:      3,
-			NumMessages:   43,
+			NumMessages:   44,
 			NumExtensions: 0,
 			NumServices:   1,
 		},

@@ -686,6 +686,7 @@ class ClusterServiceGetStatusResponse(google.protobuf.message.Message):
     MAJORITY_PROBLEM_FIELD_NUMBER: builtins.int
     MEMORY_FIELD_NUMBER: builtins.int
     RESIDENT_BYTES_FIELD_NUMBER: builtins.int
+    ZONES_FIELD_NUMBER: builtins.int
     node_id: builtins.str
     """The node's stable ID."""
     generation: builtins.int
@@ -806,6 +807,10 @@ class ClusterServiceGetStatusResponse(google.protobuf.message.Message):
         `disk`. More may follow. `data` is the sum of `usage`. Empty from release 0.3.0 and older ones.
         """
 
+    @property
+    def zones(self) -> google.protobuf.internal.containers.RepeatedCompositeFieldContainer[global___ZoneStatus]:
+        """The other sites, sorted by zone. Empty unless the cluster has several: see docs/sites.md. Since release 0.7.0."""
+
     def __init__(
         self,
         *,
@@ -848,12 +853,63 @@ class ClusterServiceGetStatusResponse(google.protobuf.message.Message):
         majority_problem: builtins.str | None = ...,
         memory: collections.abc.Mapping[builtins.str, builtins.int] | None = ...,
         resident_bytes: builtins.int = ...,
+        zones: collections.abc.Iterable[global___ZoneStatus] | None = ...,
     ) -> None: ...
     def HasField(self, field_name: typing.Literal["_majority_problem", b"_majority_problem", "certificate_expire_time", b"certificate_expire_time", "gossip", b"gossip", "last_round_age", b"last_round_age", "majority_problem", b"majority_problem", "storage", b"storage", "sync", b"sync", "uptime", b"uptime"]) -> builtins.bool: ...
-    def ClearField(self, field_name: typing.Literal["_majority_problem", b"_majority_problem", "absent_members", b"absent_members", "certificate_expire_time", b"certificate_expire_time", "client_address", b"client_address", "clock", b"clock", "cluster", b"cluster", "coverage", b"coverage", "coverage_hash", b"coverage_hash", "coverage_omitted", b"coverage_omitted", "failures", b"failures", "fingerprint", b"fingerprint", "generation", b"generation", "gossip", b"gossip", "last_round_age", b"last_round_age", "last_round_peer", b"last_round_peer", "limits", b"limits", "majority_problem", b"majority_problem", "members", b"members", "members_alive", b"members_alive", "memory", b"memory", "node_id", b"node_id", "not_ready_reason", b"not_ready_reason", "oldest_protocol", b"oldest_protocol", "orders_by_time", b"orders_by_time", "origins", b"origins", "peer_address", b"peer_address", "problems", b"problems", "ready", b"ready", "records", b"records", "resident_bytes", b"resident_bytes", "selector", b"selector", "storage", b"storage", "strategy", b"strategy", "sync", b"sync", "tombstones", b"tombstones", "tombstones_blocked", b"tombstones_blocked", "uptime", b"uptime", "usage", b"usage", "version", b"version", "voters", b"voters"]) -> None: ...
+    def ClearField(self, field_name: typing.Literal["_majority_problem", b"_majority_problem", "absent_members", b"absent_members", "certificate_expire_time", b"certificate_expire_time", "client_address", b"client_address", "clock", b"clock", "cluster", b"cluster", "coverage", b"coverage", "coverage_hash", b"coverage_hash", "coverage_omitted", b"coverage_omitted", "failures", b"failures", "fingerprint", b"fingerprint", "generation", b"generation", "gossip", b"gossip", "last_round_age", b"last_round_age", "last_round_peer", b"last_round_peer", "limits", b"limits", "majority_problem", b"majority_problem", "members", b"members", "members_alive", b"members_alive", "memory", b"memory", "node_id", b"node_id", "not_ready_reason", b"not_ready_reason", "oldest_protocol", b"oldest_protocol", "orders_by_time", b"orders_by_time", "origins", b"origins", "peer_address", b"peer_address", "problems", b"problems", "ready", b"ready", "records", b"records", "resident_bytes", b"resident_bytes", "selector", b"selector", "storage", b"storage", "strategy", b"strategy", "sync", b"sync", "tombstones", b"tombstones", "tombstones_blocked", b"tombstones_blocked", "uptime", b"uptime", "usage", b"usage", "version", b"version", "voters", b"voters", "zones", b"zones"]) -> None: ...
     def WhichOneof(self, oneof_group: typing.Literal["_majority_problem", b"_majority_problem"]) -> typing.Literal["majority_problem"] | None: ...
 
 global___ClusterServiceGetStatusResponse = ClusterServiceGetStatusResponse
+
+@typing.final
+class ZoneStatus(google.protobuf.message.Message):
+    """The state of another site, as one node sees it."""
+
+    DESCRIPTOR: google.protobuf.descriptor.Descriptor
+
+    ZONE_FIELD_NUMBER: builtins.int
+    IS_REACHED_FIELD_NUMBER: builtins.int
+    VIA_FIELD_NUMBER: builtins.int
+    GATEWAY_FIELD_NUMBER: builtins.int
+    ROUND_TRIP_FIELD_NUMBER: builtins.int
+    BYTES_SENT_FIELD_NUMBER: builtins.int
+    BYTES_RECEIVED_FIELD_NUMBER: builtins.int
+    MISSING_WRITES_FIELD_NUMBER: builtins.int
+    zone: builtins.str
+    """The site's zone. Empty for the site of all zones without the profile `wan`."""
+    is_reached: builtins.bool
+    """Whether bridges between live members lead to the site."""
+    via: builtins.str
+    """The first zone on the way to the site. Absent if a bridge leads directly there, or if the site is not reached."""
+    gateway: builtins.str
+    """The member of this node's site that exchanges data in that direction. Empty if there is no bridge."""
+    bytes_sent: builtins.int
+    """The bytes of the messages that this node has sent to the site since it started, without TCP and TLS overhead."""
+    bytes_received: builtins.int
+    """The same for the messages that it has received."""
+    missing_writes: builtins.int
+    """A lower bound of the writes that the site is known to have, and that this node lacks."""
+    @property
+    def round_trip(self) -> google.protobuf.duration_pb2.Duration:
+        """The round-trip time of this node's own bridge to the site. Absent if it has none: ask the gateway."""
+
+    def __init__(
+        self,
+        *,
+        zone: builtins.str = ...,
+        is_reached: builtins.bool = ...,
+        via: builtins.str | None = ...,
+        gateway: builtins.str = ...,
+        round_trip: google.protobuf.duration_pb2.Duration | None = ...,
+        bytes_sent: builtins.int = ...,
+        bytes_received: builtins.int = ...,
+        missing_writes: builtins.int = ...,
+    ) -> None: ...
+    def HasField(self, field_name: typing.Literal["_via", b"_via", "round_trip", b"round_trip", "via", b"via"]) -> builtins.bool: ...
+    def ClearField(self, field_name: typing.Literal["_via", b"_via", "bytes_received", b"bytes_received", "bytes_sent", b"bytes_sent", "gateway", b"gateway", "is_reached", b"is_reached", "missing_writes", b"missing_writes", "round_trip", b"round_trip", "via", b"via", "zone", b"zone"]) -> None: ...
+    def WhichOneof(self, oneof_group: typing.Literal["_via", b"_via"]) -> typing.Literal["via"] | None: ...
+
+global___ZoneStatus = ZoneStatus
 
 @typing.final
 class DataUsage(google.protobuf.message.Message):

@@ -2105,7 +2105,7 @@ class QueryReport(google.protobuf.message.Message):
     """The query's ID."""
     @property
     def answers(self) -> google.protobuf.internal.containers.RepeatedCompositeFieldContainer[gossip_grpc.gen.gossip.v1.query_pb2.QueryAnswer]:
-        """Answers of up to 4 KiB each."""
+        """Answers of up to 4 KiB each, or of any permitted size for an asking node at another site."""
 
     @property
     def call_directly(self) -> google.protobuf.internal.containers.RepeatedScalarFieldContainer[builtins.str]:
