@@ -50,6 +50,7 @@ nav:
           - Faults: faults.md
       - Operate:
           - Kubernetes: kubernetes.md
+          - Several sites: sites.md
           - Running a node: operations.md
           - Security: security.md
           - Reverse proxies: proxies.md

@@ -214,8 +214,8 @@ class Config:
             allowed="empty, or up to 128 printable characters",
         ),
         help="The node's location, such as a rack or a data centre.",
-        trade_off="Each write crosses into each other zone about once. Zones that are too small cause more cross-zone "
-        "traffic. Zones that are too large hide slow links.",
+        trade_off="With the profile wan, each zone is a site: its nodes must reach each other, and data enters it once. "
+        "With lan, a zone only steers the broadcast of new writes.",
         flag="--zone",
         default="none",
     )
@@ -396,7 +396,7 @@ class Config:
     profile: Profile = _setting(  # noqa: RUF009 - it makes the field
         "lan",
         rule=Choice(words=tuple(PROFILES)),
-        help="Timing defaults for a type of network: lan for a data centre, wan for the internet, local for one "
+        help="Timing defaults for a type of network: lan for a data centre, wan for several sites, local for one "
         "machine. Explicit settings override the profile.",
         trade_off="With local on a network, or lan across the internet, normal delays look like failures. With wan, a "
         "hung process is detected later.",

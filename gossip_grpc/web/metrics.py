@@ -246,7 +246,8 @@ class _NodeCollector:
         yield _gauge("gossip_lamport_clock_ahead_seconds", text, order.clock_lead)
 
     def _zone_metrics(self) -> Iterator[Metric]:
-        sites = self._node.engine.view.sites.describe_sites()
+        if not (sites := self._node.engine.view.sites.describe_sites()):
+            return
         sites = sorted(sites, key=lambda site: (site.is_reached, not site.missing_writes))[:MAX_LABELLED_SERIES]
         text = "1 if bridges lead to another site. `via` is the first zone on the way, unless the bridge is direct."
         reached = GaugeMetricFamily("gossip_zone_reached", text, labels=["zone", "via"])

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Iterable
+from typing import Any
 
 from gossip_grpc.core.crdt.members import accusation_of, member_of
 from gossip_grpc.core.engine import Engine
@@ -51,7 +52,8 @@ def encode_member(engine: Engine, record: Record, now: float) -> cluster_pb2.Mem
 def encode_site(site: SiteStatus) -> cluster_pb2.ZoneStatus:
     """Encode the state of another site."""
     round_trip = None if site.round_trip is None else encode_duration(round(site.round_trip, 4))
-    return cluster_pb2.ZoneStatus(**site._asdict() | {"round_trip": round_trip})
+    fields: dict[str, Any] = site._asdict() | {"round_trip": round_trip}
+    return cluster_pb2.ZoneStatus(**fields)
 
 
 def find_member(engine: Engine, name: str) -> Record:

@@ -221,7 +221,7 @@ def metrics() -> Rows:
 
 
 def _scrape() -> str:
-    """Scrape a node that exports every metric: it has a disk and a certificate, and has completed a round."""
+    """Scrape a node that exports every metric: it has a disk, a certificate and another site, and has run a round."""
     with TemporaryDirectory() as folder:
         key = Path(folder) / "cluster.key"
         key.touch(0o600)
@@ -233,6 +233,8 @@ def _scrape() -> str:
                 Config(
                     node_id=name,
                     join=seeds,
+                    profile="wan",
+                    zone=name,
                     peer_listen=free,
                     client_listen=free,
                     http_listen=free,
@@ -246,7 +248,7 @@ def _scrape() -> str:
                 with closing(HTTPConnection(second.http_address, timeout=60)) as connection:
                     connection.request("GET", "/metrics")
                     text = connection.getresponse().read().decode()
-                if "gossip_last_round_age_seconds" in text:
+                if "gossip_last_round_age_seconds" in text and "gossip_zone_reached" in text:
                     return text
                 time.sleep(0.1)
     raise ValueError("two nodes had no round within a minute")

@@ -24,6 +24,7 @@ from prometheus_client.parser import text_string_to_metric_families
 from gossip_grpc import BlockingNode, Config
 from gossip_grpc.cli.base import INTERRUPTED
 from gossip_grpc.cli.root import root
+from gossip_grpc.core.sites.report import SiteStatus
 from gossip_grpc.server.diagnostics import vitals
 
 WAIT_TIMEOUT = 180.0
@@ -172,6 +173,7 @@ def _cluster(folder: Path, key: Path) -> Iterator[BlockingNode]:
         inner = node._node  # noqa: SLF001  nothing is broken here, and some metrics appear only then
         inner.engine.stats.repairs["missing"] = 0
         inner.background.rejected_files["a file"] = "it would have a mistake"
+        inner.engine.sites.report.describe_sites = lambda: [SiteStatus("There", True, "Hub", "A", 0.1, 1, 1, 1)]
         with run("B", join=(node.peer_address,)) as other, _crashed("C", node, key):
             writing = threading.Thread(target=_write, args=(other, done))
             writing.start()

@@ -6,7 +6,20 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from gossip_grpc.core.messages import Graft, Have, Heartbeat, Message, Prune, Records
+from gossip_grpc.core.messages import (
+    Checkpoint,
+    Graft,
+    Have,
+    Heartbeat,
+    Message,
+    MissingWrites,
+    ProbeReply,
+    ProbeRequest,
+    Prune,
+    Records,
+    RelayedProbe,
+    SyncOffer,
+)
 from gossip_grpc.core.model.records import Dot, Origin
 from gossip_grpc.errors import RemoteError
 from gossip_grpc.gen.gossip.v1 import common_pb2, peer_pb2
@@ -20,6 +33,12 @@ MESSAGES = st.one_of(
     st.builds(Have, DOTS),
     st.builds(Graft, DOTS),
     st.builds(Prune, DOTS),
+    st.builds(Checkpoint, NUMBERS, st.booleans()),
+    st.just(SyncOffer()),
+    st.just(MissingWrites(A, [Dot(B, 1)])),
+    st.builds(
+        RelayedProbe, NUMBERS, st.just(("a", "b")), st.sampled_from([ProbeRequest(A), ProbeReply(True, unix_time=1.5)])
+    ),
 )
 
 
@@ -34,6 +53,12 @@ def over_the_wire(message: Message) -> list[links.Frame | None]:
 @given(MESSAGES)
 def test_a_message_survives_a_round_trip(message: Message) -> None:
     assert over_the_wire(message) == [message]
+
+
+@pytest.mark.parametrize("route", [(), ("not a name",), ("a",) * 33])
+def test_a_relayed_probe_needs_a_valid_route(route: tuple[str, ...]) -> None:
+    with pytest.raises(RemoteError, match=r"relayed_probe\.route"):
+        over_the_wire(RelayedProbe(1, route, ProbeRequest(A)))
 
 
 def test_records_survive_a_round_trip_and_no_frame_has_a_slot_twice() -> None:

@@ -20,7 +20,7 @@ from gossip_grpc.core.crdt.members import member_of
 from gossip_grpc.core.liveness.probing import DetourProbe
 from gossip_grpc.core.members.membership import Membership, Peer
 from gossip_grpc.core.members.sites import SiteMap
-from gossip_grpc.core.messages import Call, Outbox, PathProbe, ProbeReply, ProbeRequest, Stage
+from gossip_grpc.core.messages import Call, Outbox, PathProbe, ProbeReply, Stage
 from gossip_grpc.core.node.lifecycle import Lifecycle
 from gossip_grpc.core.replica.store import Store
 from gossip_grpc.core.sites.probe_relay import ProbeRelay

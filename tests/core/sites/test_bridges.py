@@ -72,7 +72,9 @@ def test_a_bridge_is_replaced_before_it_times_out_when_a_nat_loses_its_table():
 
 
 def test_a_site_that_restarts_offline_redials_the_bridges_on_its_disk():
-    text = BRANCHES + "at 20s down a b\nat 21s crash n3 disk\nat 22s restart n3 via n4\nat 60s up a b\nat 60s n1 put k v"
+    text = (
+        BRANCHES + "at 20s down a b\nat 21s crash n3 disk\nat 22s restart n3 via n4\nat 60s up a b\nat 60s n1 put k v"
+    )
     world = SiteWorld(4, text)
     world.advance(59)
     assert world.bridges()["n3"] == ("n1", "n2")

@@ -12,7 +12,14 @@ WAN, LAN = announced_version("0.7.0", is_wan=True), announced_version("0.7.0")
 def build(own, *members, accused=()):
     """Each member is (name, version, bridges...). Its zone is the first letter of its name."""
     records = {
-        name: Record(Kind.MEMBER, name, Origin(name, age), 1, 1, Member(1, f"{name}:1", "", name[0], {}, version, bridges=tuple(bridges)))
+        name: Record(
+            Kind.MEMBER,
+            name,
+            Origin(name, age),
+            1,
+            1,
+            Member(1, f"{name}:1", "", name[0], {}, version, bridges=tuple(bridges)),
+        )
         for age, (name, version, *bridges) in enumerate(members, 1)
     }
     return build_site_map(own, records, records.keys() - set(accused))

@@ -54,7 +54,9 @@ def test_a_flag_overtakes_a_bulk_load_on_a_thin_link_and_no_node_there_claims_to
 
 
 def test_a_branch_uploads_while_it_downloads():
-    world = SiteWorld(2, f"site a n1\nsite b n2 private\npath b > a {THIN}\nat 20s n1 fill down/ 300 10KB\nat 22s n2 fill up/ 20 10KB")
+    world = SiteWorld(
+        2, f"site a n1\nsite b n2 private\npath b > a {THIN}\nat 20s n1 fill down/ 300 10KB\nat 22s n2 fill up/ 20 10KB"
+    )
     world.advance(32)
     assert "n1" in world.holders("up/20")
     assert "n2" not in world.holders("down/300")
@@ -83,7 +85,9 @@ def test_a_new_member_fetches_from_its_own_site_although_its_seed_is_elsewhere()
 
 
 def test_a_new_member_fetches_from_another_site_if_its_own_does_not_respond():
-    world = SiteWorld(2, f"site a n1 via n1\nsite b n2 n3\npath a b {GOOD}\nat 9s n1 put k v\nat 20s pause n2\nat 20s join n3 via n1")
+    world = SiteWorld(
+        2, f"site a n1 via n1\nsite b n2 n3\npath a b {GOOD}\nat 9s n1 put k v\nat 20s pause n2\nat 20s join n3 via n1"
+    )
     world.advance(25)
     assert "n3" in world.holders("k")
 

@@ -1,0 +1,75 @@
+"""Real nodes at three sites. None can be dialled at its advertised address, but the hub has a forwarded port."""
+
+import asyncio
+import json
+from contextlib import AsyncExitStack
+from dataclasses import replace
+from urllib.request import urlopen
+
+import pytest
+from click.testing import CliRunner
+
+from gossip_grpc import AsyncClient, Node
+from gossip_grpc.cli.root import root
+from gossip_grpc.common.queries import MAX_PAYLOAD_BYTES
+from gossip_grpc.queries.asking import NO_PATH_ERROR
+from tests.nodes import agree, config, until
+from tests.ports import closed_port, free_ports
+from tests.processes import DEADLINE
+from tests.queries.test_queries import respond_everywhere
+
+
+@pytest.fixture
+async def sites():
+    (forwarded,) = free_ports(1)
+    async with AsyncExitStack() as stack:
+        nodes = []
+        for name in ("hub", "left", "right"):
+            settings = config(name, profile="wan", zone=name, advertise=closed_port())
+            settings = (
+                replace(settings, peer_listen=forwarded) if name == "hub" else replace(settings, join=(forwarded,))
+            )
+            nodes.append(await stack.enter_async_context(Node(settings)))
+            await nodes[-1].wait_ready()
+        await until(lambda: all(len(node.engine.view.quorum.list_remaining_voters()) == 3 for node in nodes))
+        await agree(*nodes)
+        yield nodes
+
+
+async def test_branches_without_a_path_exchange_writes_pings_and_queries(sites, monkeypatch):
+    _, left, right = sites
+    await left.kv.put("catalogue", bytes(500_000))
+    await agree(*sites)
+    async with AsyncExitStack() as stack:
+        runs = await respond_everywhere(stack, sites)
+        client = await stack.enter_async_context(AsyncClient(left.client_address, timeout=DEADLINE))
+        assert (await client.ping("right")).milliseconds > 0
+        payload = bytes(MAX_PAYLOAD_BYTES)
+        assert [
+            answer.payload for answer in await left.query.ask("echo", payload, nodes=["right"], timeout=DEADLINE)
+        ] == [payload]
+        assert runs == {"right": 1}
+        assert len(list(await right.query.ask("echo", "hello", timeout=DEADLINE))) == runs.total() - 1 == 3
+        monkeypatch.setattr(left.driver.streams, "write_query", lambda *_: False)
+        assert [answer.error for answer in await left.query.ask("echo", nodes=["right"], timeout=DEADLINE)] == [
+            NO_PATH_ERROR
+        ]
+
+
+async def test_an_operator_sees_the_route_and_the_traffic_of_each_site(sites):
+    hub, left, _ = sites
+    await hub.kv.put("catalogue", bytes(500_000))
+    await agree(*sites)
+    await until(lambda: left.engine.view.sites.describe_sites()[0].round_trip)
+
+    def run_status(node, *arguments):
+        return CliRunner().invoke(root, ["status", "--address", node.client_address, *arguments]).stdout
+
+    direct, relayed = json.loads(await asyncio.to_thread(run_status, left, "--output", "json"))["zones"]
+    assert (direct["zone"], direct["via"], direct["gateway"], relayed["via"]) == ("hub", None, "left", "hub")
+    assert direct["round_trip_seconds"] > 0
+    assert 500_000 < direct["bytes_received"] < 650_000
+    assert "via hub" in await asyncio.to_thread(run_status, left)
+    metrics = await asyncio.to_thread(lambda: urlopen(f"http://{hub.http_address}/metrics").read().decode())
+    assert 'gossip_zone_reached{via="",zone="left"} 1.0' in metrics
+    assert float(metrics.split('gossip_zone_sent_bytes_total{zone="left"} ')[1].split()[0]) > 500_000
