@@ -214,7 +214,7 @@ class Config:
             allowed="empty, or up to 128 printable characters",
         ),
         help="The node's location, such as a rack or a data centre.",
-        trade_off="With the profile wan, each zone is a site: its nodes must reach each other, and data enters it once. "
+        trade_off="With the profile wan, each zone is a site: its nodes must reach each other, and data enters once. "
         "With lan, a zone only steers the broadcast of new writes.",
         flag="--zone",
         default="none",

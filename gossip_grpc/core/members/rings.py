@@ -50,7 +50,7 @@ class MonitorRings:
         self._members: dict[str, None] = {}  # a fifth of the size of a set with 5,000 members
         self._rings: list[list[tuple[int, str]]] = [[] for _ in range(RING_COUNT)]
 
-    def __contains__(self, name: str) -> bool:
+    def __contains__(self, name: object) -> bool:
         return name in self._members
 
     def __len__(self) -> int:

@@ -96,8 +96,10 @@ def test_a_branch_finds_a_hub_that_has_left_and_returned():
     assert world.holders("k") == {"n1", "n3", "n4"}
 
 
-def test_the_halves_of_a_split_site_stay_connected_through_another_site():
-    world = SiteWorld(4, OFFICE + f"path b > a {GOOD}\nat 20s cut n3 | n4\nat 40s n3 put x v\nat 40s n4 put y v")
+@pytest.mark.parametrize(("one", "other"), [("n1", "n2"), ("n3", "n4")])
+def test_the_halves_of_a_split_site_stay_connected_through_another_site(one, other):
+    faults = f"at 20s cut {one} | {other}\nat 40s {one} put x v\nat 40s {other} put y v"
+    world = SiteWorld(4, OFFICE + f"path b > a {GOOD}\n" + faults)
     world.advance(60)
     assert len(world.holders("x")) == len(world.holders("y")) == 4
     assert not world.deaths

@@ -1,14 +1,25 @@
-"""The window of a bridge, and the bounds of relayed probes."""
+"""The window of a bridge, the bounds of relayed probes, and rounds that bypass the gateways."""
 
 import random
 from types import SimpleNamespace
 
+from gossip_grpc.core.members.membership import Peer
 from gossip_grpc.core.members.sites import BRIDGE_WINDOW_BYTES
-from gossip_grpc.core.messages import MAX_ROUTE_LENGTH, Checkpoint, Outbox, ProbeRequest, RelayedProbe
+from gossip_grpc.core.messages import (
+    MAX_ROUTE_LENGTH,
+    Checkpoint,
+    Outbox,
+    ProbeReply,
+    ProbeRequest,
+    RelayedProbe,
+    SyncOffer,
+)
 from gossip_grpc.core.model.records import Kind, Origin, Record
 from gossip_grpc.core.sites import probe_relay
 from gossip_grpc.core.sites.bridge_links import BridgeLinks
 from gossip_grpc.core.sites.probe_relay import ProbeRelay
+from gossip_grpc.core.sites.site_sync import SiteSync
+from tests.core.virtual import VirtualCluster
 
 PROBE = ProbeRequest(Origin("target", 1))
 
@@ -43,3 +54,37 @@ def test_a_relay_forwards_a_request_once_within_a_bounded_route_and_memory(monke
     for number in range(3, 7):
         forward(number)
     assert [forward(6), forward(1)] == [[], ["next"]]
+
+
+def test_a_response_after_the_timeout_is_ignored():
+    outbox, results = Outbox(), []
+    relay = ProbeRelay(SimpleNamespace(node_id="caller"), ["target"], outbox, random.Random(1), respond=None, timeout=1)
+    relay.send_probe(PROBE, lambda reply, _: results.append(reply), 0.0)
+    (sent,) = outbox.take()
+    relay.tick(relay.deadline)
+    relay.on_message(RelayedProbe(sent.message.id, (), ProbeReply(reached=True)), 2.0)
+    assert results == [None]
+
+
+def test_a_member_bypasses_the_gateways_only_for_a_site_that_keeps_responding_while_it_is_cut_off():
+    rounds = []
+    scheduler = SimpleNamespace(start_round=lambda _, now, **__: rounds.append(now))
+    sync, sites = SiteSync(None, scheduler, (), Outbox()), SimpleNamespace(site_of=lambda _: "b", connected={"a"})
+    for now in (0, 10, 100, 110, 120):
+        sync.record_response(sites, Peer("b1:1", "b1"), now)
+    assert rounds == [120]
+
+
+def test_offers_start_no_round_once_the_cluster_has_no_sites():
+    cluster = VirtualCluster()
+    engine, other = cluster.grow(2)
+    cluster.pass_time(5)
+    cluster.silence()
+    rounds = engine.stats.rounds
+    engine.on_message(other.store.origin, "n1:1", SyncOffer(), cluster.now)
+    outbox = Outbox()
+    sync = SiteSync(engine.membership, engine.scheduler, ["n1"], outbox)
+    sync.offer_sync(["n1"], cluster.now)
+    sync.tick(None, sync.deadline)
+    cluster.pass_time(1)
+    assert (engine.stats.rounds, outbox.take()) == (rounds, [])
