@@ -52,6 +52,7 @@ class Flight:
         arrival: arrival time of the latest response message. Messages of a stream stay in order.
         done: whether the call has succeeded or failed.
         route: in a cluster with sites, the channel and the socket on which the response returns.
+        timeout: the seconds for the current request; 0 for the scenario's `timeout`.
     """
 
     host: SimulatedHost
@@ -64,6 +65,7 @@ class Flight:
     arrival: float = 0.0
     done: bool = False
     route: Any = None
+    timeout: float = 0.0
 
     @property
     def is_push(self) -> bool:
@@ -77,7 +79,7 @@ class Flight:
 
     def reset_deadline(self, now: float) -> None:
         """Restart the timeout for the next message."""
-        self.deadline = min(now + (self.exchange.call.timeout or self.host.spec.timeout), self.limit)
+        self.deadline = min(now + (self.timeout or self.exchange.call.timeout or self.host.spec.timeout), self.limit)
 
 
 @dataclass

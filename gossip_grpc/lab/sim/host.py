@@ -263,11 +263,6 @@ class SimulatedHost:
         """The timeouts of the node's profile."""
         return WAN_TIMEOUTS if self.spec.profile is Profile.WAN else LAN_TIMEOUTS
 
-    @property
-    def knows_sites(self) -> bool:
-        """Whether the node is running, and has a site map."""
-        return self.engine is not None and self.engine.membership.sites is not None
-
     def new_origin(self, now: float) -> Origin:
         """The id and generation for a process that starts without earlier state."""
         return Origin(self.name, int(self.wall_time(now) * 1000))

@@ -112,7 +112,7 @@ class World:
 
             self.tcp = tcp.SimulatedTcp(self.events, self.sites, self.hosts)
             self.exchanges = calls.SiteCalls(*parts, tcp=self.tcp)
-            self.connections = links.SiteLinks(*parts, self.tcp)
+            self.connections = links.SiteLinks(*parts, self.tcp, self.exchanges)
         self._ended = [0, 0, 0]  # rounds of exited processes: started, agreed, failed
         for spec in schedule.clusters:
             self._build_cluster(spec)

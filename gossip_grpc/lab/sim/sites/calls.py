@@ -7,6 +7,10 @@ from dataclasses import dataclass, field
 from functools import partial
 
 from gossip_grpc.core.engine import Engine
+from gossip_grpc.core.members.membership import MemberState
+from gossip_grpc.core.messages import PathProbe
+from gossip_grpc.core.model.timeouts import PeerTimeouts
+from gossip_grpc.errors import ProtocolError
 from gossip_grpc.lab.sim.calls import Flight, Responses, SimulatedCalls
 from gossip_grpc.lab.sim.host import SimulatedHost
 from gossip_grpc.lab.sim.sites.tcp import SimulatedTcp, Socket
@@ -33,6 +37,8 @@ class _Channel:
     host: SimulatedHost
     engine: Engine
     address: str
+    timeouts: PeerTimeouts
+    is_discarded: bool = False
     socket: Socket | None = None
     error: str = ""
     dialled_at: float = 0.0
@@ -47,17 +53,28 @@ class SiteCalls(SimulatedCalls):
     """The calls of all hosts."""
 
     tcp: SimulatedTcp = field(kw_only=True)
-    _channels: dict[tuple[Engine, str], _Channel] = field(default_factory=dict)
+    _channels: dict[tuple[Engine, str, PeerTimeouts], _Channel] = field(default_factory=dict)
 
     def blackhole_host(self, host: SimulatedHost) -> None:
         """Do nothing: `SiteLinks` blackholes all sockets of the host."""
+
+    def _fail_call(self, flight: Flight, error: ProtocolError | str, *, answered: bool = False) -> None:
+        super()._fail_call(flight, error, answered=answered)
+        peer = flight.exchange.call.peer
+        if flight.engine.membership.status(peer.node_id or "") is MemberState.DEAD:
+            self.discard_channels(flight.host, peer.address)
 
     def _send_request(self, flight: Flight) -> bool:
         raw = self._take_request(flight)
         if raw is None:
             return False
+        call, timeouts = flight.exchange.call, flight.host.timeouts
+        flight.timeout = flight.exchange.timeout_of(raw)
+        flight.reset_deadline(self.events.now)
         self.events.at(flight.deadline, self._check_deadline, flight)
-        key = flight.engine, flight.exchange.call.peer.address
+        if isinstance(call.request, PathProbe):
+            self.discard_channels(flight.host, call.peer.address)
+        key = flight.engine, call.peer.address, timeouts.for_pushes if flight.is_push else timeouts
         channel = self._channels.get(key)
         if channel is None:
             channel = self._channels[key] = _Channel(flight.host, *key)
@@ -76,11 +93,17 @@ class SiteCalls(SimulatedCalls):
 
     # Channels
 
+    def discard_channels(self, host: SimulatedHost, address: str) -> None:
+        """Let the next calls to an address open new channels. The old ones close when their calls have ended."""
+        for timeouts in (host.timeouts, host.timeouts.for_pushes):
+            if channel := self._channels.pop((host.protocol.engine, address, timeouts), None):
+                channel.is_discarded = True
+
     def _dial_channel(self, channel: _Channel) -> None:
-        if channel.host.engine is channel.engine and self._channels.get((channel.engine, channel.address)) is channel:
+        if channel.host.engine is channel.engine and not channel.is_discarded:
             channel.dialled_at = self.events.now
             on_ready = partial(self._write_requests, channel)
-            channel.socket = self.tcp.connect(channel.host, channel.address, on_ready, is_link=False)
+            channel.socket = self.tcp.connect(channel.host, channel.address, channel.timeouts, on_ready)
             channel.socket.on_close = partial(self._on_closed, channel, channel.socket)
 
     def _write_requests(self, channel: _Channel, socket: Socket) -> None:
@@ -107,12 +130,14 @@ class SiteCalls(SimulatedCalls):
     def _close_if_idle(self, channel: _Channel) -> None:
         socket, has_calls = channel.socket, any(not flight.is_over for flight in channel.flights)
         timeout = DISCONNECTED_IDLE_TIMEOUT if channel.error else IDLE_TIMEOUT
-        if has_calls or self.events.now - channel.used_at <= timeout:
+        if has_calls or (self.events.now - channel.used_at <= timeout and not channel.is_discarded):
             self.events.at(self.events.now + DISCONNECTED_IDLE_TIMEOUT, self._close_if_idle, channel)
             if socket is not None:
                 socket.has_calls = has_calls
             return
-        del self._channels[channel.engine, channel.address]
+        if not channel.is_discarded:
+            channel.is_discarded = True
+            del self._channels[channel.engine, channel.address, channel.timeouts]
         if socket is not None:
             self.tcp.close(socket)
 

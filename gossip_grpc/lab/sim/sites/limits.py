@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from typing import NamedTuple
 
-from gossip_grpc.lab.sim.host import SimulatedHost
+from gossip_grpc.core.model.timeouts import PeerTimeouts
 from gossip_grpc.peers import channels, streams
 
 
@@ -27,18 +27,27 @@ class TransportLimits(NamedTuple):
     ping_timeout: float
     window: int
     queue: int
-    ping_interval: float = 10.0
+    ping_interval: float
 
 
-def find_limits(host: SimulatedHost, *, is_link: bool, is_dialler: bool, is_far: bool) -> TransportLimits:
-    """The limits of a running host's end of a connection, which carries a link or calls, within a zone or not."""
-    timeouts = host.timeouts.for_link(is_bridge=is_far and host.knows_sites) if is_link else host.timeouts
+def dialling_limits(timeouts: PeerTimeouts) -> TransportLimits:
+    """The limits of the end that dials, as in peers/channels.py."""
+    window = dict(channels.FIXED_WINDOW)["grpc.http2.lookahead_bytes"]
     return TransportLimits(
-        connect_timeout=timeouts.connect,
-        hello_timeout=timeouts.hello,
-        ack_timeout=timeouts.ack if is_dialler else host.timeouts.accepted_ack,
-        ping_timeout=timeouts.ping if is_dialler else host.timeouts.accepted_ack,
-        ping_interval=timeouts.ping_interval if is_dialler else host.timeouts.sender_ping_interval,
-        window=dict(channels.FIXED_WINDOW)["grpc.http2.lookahead_bytes"],
-        queue=streams.MAX_QUEUED_BYTES,
+        timeouts.connect,
+        timeouts.hello,
+        timeouts.ack,
+        timeouts.ping,
+        window,
+        streams.MAX_QUEUED_BYTES,
+        timeouts.ping_interval,
+    )
+
+
+def accepting_limits(timeouts: PeerTimeouts) -> TransportLimits:
+    """The limits of the end that accepts, as in server/transport/listeners.py."""
+    return dialling_limits(timeouts)._replace(
+        ack_timeout=timeouts.accepted_ack,
+        ping_timeout=timeouts.accepted_ack,
+        ping_interval=timeouts.sender_ping_interval,
     )

@@ -13,9 +13,10 @@ from dataclasses import dataclass, field
 from functools import partial
 from math import ceil
 
+from gossip_grpc.core.model.timeouts import PeerTimeouts
 from gossip_grpc.lab.sim.events import EventQueue
 from gossip_grpc.lab.sim.host import SimulatedHost
-from gossip_grpc.lab.sim.sites.limits import TransportLimits, find_limits
+from gossip_grpc.lab.sim.sites.limits import TransportLimits, accepting_limits, dialling_limits
 from gossip_grpc.lab.sim.sites.network import SiteNetwork
 
 PACKET_BYTES, PACKET_HEADER_BYTES = 1448, 52
@@ -109,13 +110,11 @@ class SimulatedTcp:
     # Opening and closing
 
     def connect(
-        self, host: SimulatedHost, address: str, on_ready: Callable[[Socket], object], *, is_link: bool
+        self, host: SimulatedHost, address: str, timeouts: PeerTimeouts, on_ready: Callable[[Socket], object]
     ) -> Socket:
         """Dial an address. Either `on_ready` or the socket's `on_close` reports the outcome."""
         target = self.find_host(host, address)
-        is_far = target is None or self._network.is_far(host.name, target.name)
-        limits_of = partial(find_limits, is_link=is_link, is_far=is_far)
-        socket = Socket(host, limits_of(host, is_dialler=True))
+        socket = Socket(host, dialling_limits(timeouts))
         self._sockets[socket] = None
         now, limits = self._events.now, socket.limits
         self.expect(socket, now + limits.connect_timeout, lambda: socket.is_ready)
@@ -125,7 +124,7 @@ class SimulatedTcp:
             if not target.up:
                 self.fail(socket, REFUSED_ERROR)
                 return
-            socket.peer = Socket(target, limits_of(target, is_dialler=False), peer=socket)
+            socket.peer = Socket(target, accepting_limits(target.timeouts), peer=socket)
             self._sockets[socket.peer] = None
             self._continue_handshake(socket, 0, partial(on_ready, socket))
 
