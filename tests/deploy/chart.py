@@ -170,6 +170,15 @@ def test_tags_arrive_as_they_were_written(tags: dict[str, str]) -> None:
     assert node_settings.load(flags={}, environ={"GOSSIP_TAGS": text}, file=None).config.tags == tags
 
 
+def test_a_branch_has_one_zone_and_further_seeds() -> None:
+    values = {"zone": "lyon", "seeds": ["head.example:7946", "[fd00::1]:7946"]}
+    found = list(filter(None, yaml.safe_load_all(helm("template", "shop", str(CHART), values=values))))
+    given = environment(next(pods(found))["containers"][0])
+    environ = {name: given[name] for name in ("GOSSIP_ZONE", "GOSSIP_JOIN")}
+    config = node_settings.load(flags={}, environ=environ, file=None).config
+    assert (config.zone, config.join) == ("lyon", ("shop-gossip-grpc-peers:7946", *values["seeds"]))
+
+
 def test_switches_arrive_as_they_were_written() -> None:
     values = yaml.safe_load("settings: {tracing: on, tags: {canary: yes}}")
     assert values["settings"]["tracing"] is True  # as Helm reads it

@@ -21,6 +21,11 @@ image:
 # It is kept in the volumes: a node does not start on those of another cluster.
 cluster: ""
 
+# The zone of all nodes, if the release is one site of a larger cluster. Default: the zone of each node's machine.
+zone: ""
+# Nodes at other sites, as HOST:PORT. The nodes of the release find each other without this.
+seeds: []
+
 # Settings of the nodes by their names in docs/configuration.md, for example:
 #   settings: {log_level: warning, tags: {team: shop}}
 settings:

@@ -66,11 +66,15 @@ spec:
           valueFrom: {fieldRef: {fieldPath: {{ ternary "spec.nodeName" "metadata.name" $daemon }}}}
         # The label is there since Kubernetes 1.35; before, the zone is empty.
         - name: GOSSIP_ZONE
+          {{- if .Values.zone }}
+          value: {{ .Values.zone | quote }}
+          {{- else }}
           valueFrom: {fieldRef: {fieldPath: "metadata.labels['topology.kubernetes.io/zone']"}}
+          {{- end }}
         - name: GOSSIP_CLUSTER
           value: {{ .Values.cluster | default (printf "$(POD_NAMESPACE).%s" (include "gossip-grpc.name" .)) | quote }}
         - name: GOSSIP_JOIN
-          value: {{ include "gossip-grpc.name" . }}-peers:7946
+          value: {{ include "gossip-grpc.name" . }}-peers:7946{{ range .Values.seeds }},{{ . }}{{ end }}
         - name: GOSSIP_PEER_LISTEN
           value: "[::]:7946"
         - name: GOSSIP_CLIENT_LISTEN
