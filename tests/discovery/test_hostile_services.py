@@ -20,8 +20,9 @@ from tests.cli.test_template import rendered
 from tests.discovery.test_dns import ask as ask_dns
 from tests.discovery.test_dns import data, query
 from tests.nodes import config
+from tests.web.conftest import browser
 from tests.web.test_http import ask
-from tests.web.test_page import MILLISECONDS, browser
+from tests.web.test_page import MILLISECONDS
 
 __all__ = ["browser"]  # a fixture
 
@@ -103,5 +104,8 @@ async def test_the_web_ui_shows_malicious_values_as_text(node: Node, browser: An
     await page.goto(f"http://{node.http_address}/")
     await page.get_by_role("link", name="Services").click()
     await page.get_by_text(EVIL).wait_for()
+    assert await page.locator("img[src=x]").count() == 0
+    await page.get_by_role("link", name="web", exact=True).click()
+    await page.get_by_role("row", name="unhealthy").get_by_text(EVIL).wait_for()
     assert await page.get_by_role("row").count() == 3  # the header, and two instances
     assert (await page.locator("img[src=x]").count(), dialogs) == (0, [])

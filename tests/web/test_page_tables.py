@@ -9,8 +9,11 @@ import pytest
 
 from gossip_grpc import Node
 from tests.nodes import config
+from tests.peers.test_sites import sites
 from tests.ports import closed_port
 from tests.web.test_http import ask
+
+__all__ = ["sites"]
 
 pytestmark = pytest.mark.long
 
@@ -88,3 +91,13 @@ async def test_clients_are_listed_with_their_names_as_text(page, node):
     assert await page.locator(".scroll").evaluate("box => box.scrollWidth <= box.clientWidth")
     await page.get_by_label("Search by name").fill("onerror")
     await page.get_by_text(re.compile(r"1 of \d clients")).wait_for()
+
+
+async def test_each_other_site_has_its_path_and_traffic(page, sites):
+    hub, left, _ = sites
+    await page.goto(f"http://{left.http_address}/#members")
+    direct = r"hub 1 of 1 alive.*reached directly.*gateway left · \d+ .?s round trip · [1-9].*B sent.* 0 writes missing"
+    await page.locator(".group").filter(has_text=re.compile(direct)).wait_for()
+    await page.locator(".group").filter(has_text=re.compile("right.*reached through hub")).wait_for()
+    await hub.stop()
+    await page.locator(".group").filter(has_text=re.compile("right.*not reached")).wait_for()

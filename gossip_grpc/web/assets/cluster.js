@@ -2,7 +2,7 @@
 
 import { ask, call } from "./api.js";
 import { confirm } from "./dialog.js";
-import { clock, duration, h, plural, reconcile, show } from "./dom.js";
+import { clock, duration, h, plural, reconcile, show, size } from "./dom.js";
 import { Ring } from "./ring.js";
 import { setOptions } from "./route.js";
 import { Trends } from "./trends.js";
@@ -94,16 +94,16 @@ export class Cluster {
 
   // The data types that fill the node, the largest first.
   showUsage(usage) {
-    const size = (bytes) => (bytes < 1e6 ? `${Math.ceil(bytes / 1e3)} kB` : `${(bytes / 1e6).toFixed(1)} MB`);
     const used = usage.filter(({ records }) => records).sort((a, b) => b.memoryBytes - a.memoryBytes);
     show(this.usage, "Memory by data type: ", used.map(({ dataType, records, memoryBytes = 0 }, index) => [
-      index > 0 && ", ", h("strong", {}, dataType), ` ${size(Number(memoryBytes))} (${plural(Number(records), "record")})`,
+      index > 0 && ", ", h("strong", {}, dataType), ` ${size(memoryBytes)} (${plural(Number(records), "record")})`,
     ]));
   }
 
   // Applies a response of /overview.
   overview({ status, monitors, trends }) {
     this.self = status.nodeId;
+    this.sites = status.zones ?? [];
     const started = Date.now() - seconds(status.uptime) * 1000;
     if (!this.started || Math.abs(started - this.started) > JOIN_PERIOD) {
       this.started = started;

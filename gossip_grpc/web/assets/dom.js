@@ -55,6 +55,11 @@ export function plural(count, noun) {
   return `${Number(count).toLocaleString("en")} ${noun}${Number(count) === 1 ? "" : "s"}`;
 }
 
+export function size(bytes) {
+  if (bytes < 1e6) return `${Math.ceil(bytes / 1e3)} kB`;
+  return bytes < 1e9 ? `${(bytes / 1e6).toFixed(1)} MB` : `${(bytes / 1e9).toFixed(1)} GB`;
+}
+
 // Formats seconds: 12 s, 5 min, 3 h, 2 days.
 export function duration(seconds) {
   if (seconds === 0) return "0 s";

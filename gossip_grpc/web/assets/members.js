@@ -1,11 +1,25 @@
-// The members as a table, grouped by zone.
+// The members as a table, grouped by zone. A zone that is another site has the state of the path to it.
 
-import { compareNames, h, plural } from "./dom.js";
+import { compareNames, duration, h, plural, size } from "./dom.js";
 import { linkTo } from "./route.js";
 import { contains, Table } from "./table.js";
 
 const COLUMNS = ["Member", "Status", "Peer address", "Version", "Tags"];
 const STATUSES = ["dead", "suspect", "alive", "left"]; // in the order of the rows
+
+const LOCAL_ZONES = "the zones without the profile wan"; // together they are the site without a name
+
+function describeSite({ isReached, via, gateway, roundTrip, bytesSent = 0, bytesReceived = 0, missingWrites = 0 }) {
+  const path = via === undefined ? "reached directly" : `reached through ${via || LOCAL_ZONES}`;
+  const facts = [
+    gateway && `gateway ${gateway}`,
+    roundTrip && `${duration(Number.parseFloat(roundTrip))} round trip`,
+    `${size(bytesSent)} sent, ${size(bytesReceived)} received`,
+    `${plural(missingWrites, "write")} missing`,
+  ];
+  const tone = isReached ? (via === undefined ? "alive" : "suspect") : "dead";
+  return [h("span", { class: `badge ${tone}` }, isReached ? path : "not reached"), h("small", {}, facts.filter(Boolean).join(" · "))];
+}
 
 export class Members extends Table {
   constructor(cluster) {
@@ -15,7 +29,7 @@ export class Members extends Table {
   }
 
   async read() {
-    const { members, self } = this.cluster;
+    const { members, self, sites = [] } = this.cluster;
     const ownZone = members.get(self)?.zone ?? "";
     const all = [...members.values()].map(({ nodeId, status, cause, zone = "", peerAddress, version, tags = {} }) => ({
       key: nodeId, status, cause, zone, peerAddress, version, isSelf: nodeId === self, tags: Object.entries(tags).map((tag) => tag.join("=")),
@@ -25,11 +39,14 @@ export class Members extends Table {
       STATUSES.indexOf(a.status) - STATUSES.indexOf(b.status) || compareNames(a.key, b.key));
     const zones = Map.groupBy(all.filter(({ status }) => status !== "left"), ({ zone }) => zone);
     const hasZones = all.some(({ zone }) => zone);
+    const stateOf = (name) => sites.find(({ zone }) => zone === name);
     const items = [...Map.groupBy(found, ({ zone }) => zone)].flatMap(([zone, listed]) => {
       const present = zones.get(zone) ?? [];
-      const heading = { key: `zone ${zone}`, heading: zone || "No zone", isOwn: zone === ownZone, total: present.length, alive: present.filter(({ status }) => status === "alive").length };
+      const heading = { key: `zone ${zone}`, heading: zone || "No zone", isOwn: zone === ownZone, site: stateOf(zone), total: present.length, alive: present.filter(({ status }) => status === "alive").length };
       return [...(hasZones ? [heading] : []), ...listed.slice(0, this.size)];
     });
+    const unnamed = sites.find(({ zone }) => !zone);
+    if (unnamed && !this.query) items.push({ key: "unnamed site", heading: `All of ${LOCAL_ZONES}`, site: unnamed });
     const shown = items.filter(({ heading }) => !heading).length;
     return { items, hasMore: shown < found.length, summary: `${this.query ? `${found.length} of ` : ""}${plural(all.length, "member")}` };
   }
@@ -38,12 +55,13 @@ export class Members extends Table {
     return item.heading ? this.zoneRow(item) : this.memberRow(item);
   }
 
-  zoneRow({ heading, isOwn, alive, total }) {
+  zoneRow({ heading, isOwn, alive, total, site }) {
     return h("tr", { class: "group" }, h(
       "th",
       { colspan: COLUMNS.length, scope: "rowgroup" },
       h("strong", {}, heading),
-      ` ${alive} of ${total} alive`,
+      total > 0 && ` ${alive} of ${total} alive`,
+      site && describeSite(site),
       isOwn && h("small", {}, " this node's zone"),
     ));
   }
