@@ -12,7 +12,7 @@ import pytest
 
 from gossip_grpc import Node
 from gossip_grpc.core.members.membership import MemberState
-from gossip_grpc.peers.driver import PingResult
+from gossip_grpc.peers.pings import PingResult
 from gossip_grpc.server.diagnostics import problems as module
 from gossip_grpc.server.diagnostics import vitals
 from gossip_grpc.server.diagnostics.problems import list_problems

@@ -15,7 +15,8 @@ A stall began before the first unanswered probe, so one that lasts at most `acce
 With `acceptable_outage`, the probes continue for at least `outage_timeout`, whatever the evidence.
 
 Across sites, a *relayed probe* over links replaces the indirect ones, and is the only probe of a member that this node
-cannot dial. Such a member counts as a silent host once its link has closed, and as stalled until then.
+cannot dial. Such a member counts as a silent host once its link has closed, and as stalled until then. It is not
+accused before the first bridges have had time to connect.
 
 Hosts often fail together, along with each other's monitors. So a node that sees a sign of failure also *scouts*: it
 sends only host probes, which need no TLS handshake, to the members that it monitors or is about to take over.
@@ -36,6 +37,7 @@ from gossip_grpc.core.members.phi_accrual import MAX_EXCUSED_SILENCE, Phase, Phi
 from gossip_grpc.core.members.reachability import ReachabilityTracker
 from gossip_grpc.core.messages import Call, HostProbe, Outbox, ProbeRequest
 from gossip_grpc.core.model.records import UnreachableReason
+from gossip_grpc.core.model.timeouts import WAN_TIMEOUTS
 from gossip_grpc.core.replica.store import Store
 
 MAX_INQUIRIES = 32
@@ -129,6 +131,7 @@ class MemberProber:
             self._probe_host(inquiry)
         else:
             inquiry.host.state = HostState.RESPONDED  # nothing can be learned about the host
+            inquiry.outage_end = max(inquiry.outage_end, self._membership.sites_since + WAN_TIMEOUTS.connect)
         return inquiry
 
     def end_inquiry(self, name: str) -> None:

@@ -73,6 +73,7 @@ class Membership:
 
     Attributes:
         sites: the site map, as of the last `refresh`. None unless the cluster has several sites.
+        sites_since: when the map appeared, for example at the end of an upgrade.
     """
 
     def __init__(
@@ -80,6 +81,7 @@ class Membership:
     ) -> None:
         self.monitors = SiteRings()
         self.sites: SiteMap | None = None
+        self.sites_since = NEVER
         self._initial_member = member or Member(0, address)
         self._wan_members: set[str] = set()
         self._aliases: dict[str, str] = {}
@@ -465,7 +467,7 @@ class Membership:
             if not on_the_rings or self._unverified.get(name) is not record:
                 self._unverified.pop(name, None)
         if changed and (self._wan_members or self.sites is not None or has_wan_profile(self._initial_member)):
-            self._rebuild_site_map()
+            self._rebuild_site_map(now)
         # A second pass, because a status depends on the updated rings and on which accusers are accused themselves.
         for name in sorted((changed & members.keys()) | self._suspects):
             self._update_status(name, members[name], now, wall_offset, changes)
@@ -480,12 +482,13 @@ class Membership:
         )
         return changes
 
-    def _rebuild_site_map(self) -> None:
+    def _rebuild_site_map(self, now: float) -> None:
         records = self._records
         if self.own_member() is None:  # as the youngest member, it displaces no gateway
             origin = Origin(self._name, 2**64)
             records = {**records, self._name: Record(Kind.MEMBER, self._name, origin, 0, 0, self._initial_member)}
         self.sites = self.monitors.sites = build_site_map(self._name, records, self.monitors)
+        self.sites_since = NEVER if self.sites is None else min(self.sites_since, now)
         self._invalidate_reachable()
 
     def _admit_accusations(self, name: str, now: float, *, is_behind: bool) -> bool:

@@ -23,6 +23,12 @@ def test_a_site_uses_two_bridges_without_a_common_member_and_drops_the_others():
     assert len({end for bridge in bridges for end in bridge}) == 4
 
 
+def test_members_that_know_each_other_before_their_first_bridge_wait_for_its_handshakes():
+    world = SiteWorld(4, OFFICE + "path b > a latency=350ms", start="formed")
+    world.advance(25)
+    assert not world.deaths
+
+
 def test_one_member_of_each_site_is_enough_to_connect_them():
     world = SiteWorld(4, f"site a n1 n2 in n2\nsite b n3 n4 private out n4\npath b > a {GOOD}\nat 30s n3 put k v")
     world.advance(31)
@@ -52,8 +58,8 @@ def test_all_members_of_a_site_that_is_cut_off_are_declared_dead_and_return_with
 
 @pytest.mark.parametrize(("fault", "seconds"), [("crash", 4), ("pause", 12)])
 def test_a_lone_member_that_nobody_can_dial_is_declared_dead(fault, seconds):
-    world = SiteWorld(4, BRANCHES + f"at 20s {fault} n3")
-    world.advance(20 + seconds)
+    world = SiteWorld(4, BRANCHES + f"at 35s {fault} n3")
+    world.advance(35 + seconds)
     assert world.dead_at("n4") == {"n3"}
 
 

@@ -53,6 +53,15 @@ def test_a_flag_overtakes_a_bulk_load_on_a_thin_link_and_no_node_there_claims_to
     assert world.report("n3")["a"].missing_writes == 0
 
 
+def test_a_branch_uploads_while_it_downloads():
+    world = SiteWorld(
+        2, f"site a n1\nsite b n2 private\npath b > a {THIN}\nat 20s n1 fill down/ 300 10KB\nat 22s n2 fill up/ 20 10KB"
+    )
+    world.advance(32)
+    assert "n1" in world.holders("up/20")
+    assert "n2" not in world.holders("down/300")
+
+
 @pytest.mark.parametrize("hung", ["n1", "n2", "n3", "n4"])
 def test_a_write_passes_a_hung_member(hung):
     writer = "n2" if hung == "n1" else "n1"

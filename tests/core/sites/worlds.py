@@ -19,8 +19,8 @@ BRANCHES = f"site a n1 n2\nsite b n3 private\nsite c n4 private\npath b > a {GOO
 class SiteWorld(Simulation):
     """Runs a scenario with the profile `wan`, and records the deaths as (time, observer, member)."""
 
-    def __init__(self, nodes, text, options=""):
-        super().__init__(parse(f"cluster {nodes} profile=wan start=cold {options}\n{text}\nend 1h"), 1)
+    def __init__(self, nodes, text, options="", start="cold"):
+        super().__init__(parse(f"cluster {nodes} profile=wan start={start} {options}\n{text}\nend 1h"), 1)
         self.deaths = []
         self.after_change.append(self._record_death)
 
