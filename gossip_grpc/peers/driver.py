@@ -163,7 +163,7 @@ class Driver:
             engine.stats, background, certificates, engine.view.loop_lag, engine.settings.timeouts
         )
         self.stamps = Stamps(engine.store.coverage.covers, spans)
-        self.protocol = PeerProtocol(engine, cluster=cluster, stamps=self.stamps.for_records)
+        self.protocol = PeerProtocol(engine, cluster=cluster, stamps=self.stamps.for_records, clock=self.now)
         self.streams = LinkStreams(self.protocol, self.step, self.log_peer_error, background, certificates, self.stamps)
         self._urgent = None if storage is None else UrgentWrites(storage, self._push_urgent)
         self._unsaved: deque[tuple[int, WriteFrames]] = deque()  # each with the ticket that it waits for
