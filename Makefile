@@ -50,7 +50,7 @@ MKDOCS := NO_MKDOCS_2_WARNING=1 $(BIN)/mkdocs
 .PHONY: help \
   setup test test-core format lint demo use-case site-serve clean \
   proto surface docs manifests theory transcript pictures \
-  mypy-linux mypy-win32 mypy-darwin buf-lint proto-check docs-check site wheel-check test-long coverage test-all clients package test-deploy \
+  lint-style lint-types mypy-linux mypy-win32 mypy-darwin buf-lint proto-check docs-check site wheel-check test-long coverage test-all clients package test-deploy \
   test-chart test-images test-old-programs test-alert-rules test-epidemics due-checks \
   field soak fuzz attack test-kubernetes test-releases test-upgrade test-fleet test-outages test-alerts test-connect test-windows test-macos bench \
   release-check freeze build image deb
@@ -73,11 +73,15 @@ format: $(VENV)/dev.stamp ## Format the code and fix lint errors
 	$(BIN)/ruff check --fix .
 	$(BIN)/ruff format .
 
-lint: $(VENV)/dev.stamp buf-lint ## Check style, types, the schema and the subjects of commits
+lint: lint-style lint-types ## Check style, types, the schema and the subjects of commits
+
+lint-style: $(VENV)/dev.stamp buf-lint
 	$(BIN)/ruff check .
 	$(BIN)/ruff format --check .
-	@$(MAKE) --no-print-directory --jobs 3 --output-sync mypy-linux mypy-win32 mypy-darwin
 	@.ci/subjects
+
+lint-types: $(VENV)/dev.stamp
+	@$(MAKE) --no-print-directory --jobs 3 --output-sync mypy-linux mypy-win32 mypy-darwin
 
 mypy-linux:
 	$(BIN)/mypy --platform linux
@@ -141,6 +145,7 @@ docs-check: $(VENV)/dev.stamp ## Check that the tables of docs/ are up to date
 site: $(VENV)/dev.stamp ## Build the documentation as a site into build/site
 	@$(MKDOCS) build
 
+test-long: WORKERS = 6 # they wait more than the quick tests
 test-long: $(VENV)/dev.stamp .tools/buf-$(BUF_VERSION).stamp .tools/grpcurl-$(GRPCURL_VERSION).stamp .tools/traefik-$(TRAEFIK_VERSION).stamp .tools/connect/node_modules ## Run the tests that `make test` leaves out
 	@$(WITH_TOOLS) $(PYTEST) -m 'long and not soak and not release' --junitxml=build/junit-long.xml $(ARGS) \
 	  || { status=$$?; [[ $$status == 5 && -n "$(ARGS)" ]] || exit $$status; } # 5: ARGS select no long test
