@@ -236,7 +236,7 @@ forks.FORK_WAIT_TIMEOUT = 600
 client, entered, order = Client(os.environ["NODE"], timeout=600), threading.Event(), []
 for _ in range(12):  # long enough for the client to follow its node
     client.counter.get("n"), time.sleep(0.5)
-print("streams", sum("channel_spin" in thread.name for thread in threading.enumerate()), flush=True)
+print(sorted(thread.name for thread in threading.enumerate()), flush=True)
 
 def call():
     with forks.guard_call():
@@ -255,7 +255,7 @@ os.wait()
 
 async def test_with_fork_support_no_thread_of_a_client_is_inside_grpc_at_a_fork(node: Node) -> None:
     printed = await output(node, "-c", WITH_FORK_SUPPORT, GRPC_ENABLE_FORK_SUPPORT="1")
-    assert printed.splitlines() == ["streams 0", "fork after call"]
+    assert printed.splitlines() == ["['MainThread', 'gossip-grpc monitor']", "fork after call"]
 
 
 def test_a_grpc_thread_that_one_listing_omits_is_still_found(monkeypatch):

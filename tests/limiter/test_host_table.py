@@ -217,7 +217,8 @@ def test_a_hit_on_an_event_loop_never_waits_for_the_lock(no_node, open_host, tmp
         assert other.execute("SELECT key FROM urgent").fetchall() == [("k",)]
 
 
-def test_the_log_and_the_failure_of_the_node_process_reach_the_holder(seed, tmp_path, caplog):
+def test_the_log_and_the_failure_of_the_node_process_reach_the_holder(seed, tmp_path, caplog, monkeypatch):
+    monkeypatch.setattr(node_process, "NODE_PROGRAM", "gossip_grpc.integrations.host")  # as a holder of 0.6.0 does
     (tmp_path / "0/data").mkdir(parents=True)
     (tmp_path / "0/data/state.db").touch()
     (tmp_path / "key").write_text("no key")

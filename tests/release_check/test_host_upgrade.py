@@ -1,4 +1,4 @@
-"""Workers of release 0.5.0 and of this code use one host table, and their hosts share limits."""
+"""Workers of a release and of this code use one host table, and their hosts share limits."""
 
 import subprocess
 import sys
@@ -22,9 +22,10 @@ while sys.stdin.readline():
 
 @pytest.mark.long
 @pytest.mark.skipif(not (ROOT / ".git").exists(), reason="a source archive has no files of releases")
-def test_old_and_new_workers_count_together_whichever_created_the_table(tmp_path):
+@pytest.mark.parametrize("version", [pytest.param("0.5.0", marks=pytest.mark.release), "0.6.0"])
+def test_old_and_new_workers_count_together_whichever_created_the_table(tmp_path, version):
     release, seed = tmp_path, closed_port()
-    unpack(RELEASES["0.5.0"], release, "gossip_grpc")
+    unpack(RELEASES[version], release, "gossip_grpc")
 
     def start(tree, host):
         uri = f"gossip+embedded://{seed}?timeout={DEADLINE}&data_dir={tmp_path / host}"
