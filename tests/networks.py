@@ -48,7 +48,7 @@ from gossip_grpc import ClusterKeyFile
 from gossip_grpc.client import AsyncClient, GossipError
 from gossip_grpc.client.results import MemberStatus
 from tests.processes import NodeProcess
-from tests.switch import Switch
+from tests.switch import Line, Switch
 
 WAIT_TIMEOUT = 180.0
 """Timeout in seconds for every wait. It is generous, and never a measure of speed."""
@@ -285,6 +285,17 @@ class Network:
         for host in {source, target} - self._delayed:
             self._attach(host, self._switch)
         _batch(source.namespace, f"route replace {target.address} dev {self._tun} src {source.address}")
+
+    def route(self, source: Host, lines: Mapping[Host, Line], congestion: str = "") -> None:
+        """Send a host's packets to other hosts over lines. `congestion` names TCP's algorithm, such as cubic."""
+        if self._switch is None:
+            self._switch = Switch()
+        for host in {source, *lines} - self._delayed:
+            self._attach(host, self._switch)
+        for target, line in lines.items():
+            self._switch.route(source.address, target.address, line)
+        options = f"dev {self._tun} src {source.address}" + (f" congctl {congestion}" if congestion else "")
+        _batch(source.namespace, *(f"route replace {target.address} {options}" for target in lines))
 
     def under_way(self) -> int:
         """How many delayed packets have been sent and have not arrived."""

@@ -1,4 +1,4 @@
-"""A user-space switch: reads packets from TUN devices, and forwards each after the delay of its path.
+"""A user-space switch: reads packets from TUN devices, and forwards each as its path and its line allow.
 
 It is a thread rather than a process, so it and its devices end with the tests even if they are killed, and it needs no
 protocol. It rarely contends for the GIL, because the tests mostly wait and only delayed packets pass through it.
@@ -15,7 +15,7 @@ import socket
 import struct
 import threading
 import time
-from dataclasses import dataclass
+from dataclasses import dataclass, field
 from pathlib import Path
 
 TUN = Path("/dev/net/tun")
@@ -23,6 +23,50 @@ _SET_DEVICE, _TUN_WITHOUT_HEADER = 0x400454CA, 0x1001  # TUNSETIFF; IFF_TUN | IF
 
 _READ_BATCH = 64
 """Packets to read from one device before serving the others."""
+
+
+_TCP, _SYN, _ACK = 6, 0x02, 0x10
+
+
+@dataclass(slots=True)
+class Line:
+    """One direction between two sites, which all their hosts share. Its attributes may be changed at any time.
+
+    Attributes:
+        seconds: the delay of a packet.
+        bandwidth: bytes per second.
+        queue: the most seconds that a packet waits for the line. Later packets are dropped.
+        loss: the share of packets that are dropped at random; 1 while the line is down.
+        can_dial: whether connections may be opened in this direction. A NAT allows only one direction.
+        connections: the table of the NAT or firewall, shared with the opposite line. Other TCP packets are dropped.
+        carried: the bytes that the line has carried, with IP headers.
+    """
+
+    seconds: float = 0.04
+    bandwidth: float = 12_500_000
+    queue: float = 0.25
+    loss: float = 0.0
+    can_dial: bool = True
+    connections: set[frozenset[bytes]] = field(default_factory=set)
+    carried: int = 0
+    free_at: float = 0.0
+
+    def send(self, packet: memoryview, now: float) -> float | None:
+        """The arrival time of an IPv4 packet; None if it is dropped."""
+        if random.random() < self.loss or self.free_at - now > self.queue or not self._is_admitted(packet):
+            return None
+        self.carried += len(packet)
+        self.free_at = max(self.free_at, now) + len(packet) / self.bandwidth
+        return self.free_at + self.seconds
+
+    def _is_admitted(self, packet: memoryview) -> bool:
+        if packet[9] != _TCP:
+            return True
+        tcp = packet[4 * (packet[0] & 0x0F) :]
+        connection = frozenset((b"".join((packet[12:16], tcp[:2])), b"".join((packet[16:20], tcp[2:4]))))
+        if self.can_dial and tcp[13] & (_SYN | _ACK) == _SYN:
+            self.connections.add(connection)
+        return connection in self.connections
 
 
 @dataclass(slots=True)
@@ -33,11 +77,13 @@ class _Path:
         seconds: the delay of a packet.
         jitter: the maximum extra delay in seconds.
         last: arrival time of the latest packet, which keeps packets in order.
+        line: the line that the packets cross first, if the hosts are at different sites.
     """
 
     seconds: float = 0.0
     jitter: float = 0.0
     last: float = 0.0
+    line: Line | None = None
 
 
 class Switch:
@@ -92,6 +138,11 @@ class Switch:
         with self._lock:
             self._paths[socket.inet_aton(source), socket.inet_aton(target)] = _Path(seconds, jitter)
 
+    def route(self, source: str, target: str, line: Line) -> None:
+        """Send future packets over a line."""
+        with self._lock:
+            self._paths[socket.inet_aton(source), socket.inet_aton(target)] = _Path(line=line)
+
     def under_way(self) -> int:
         """The number of packets in flight."""
         with self._lock:
@@ -134,5 +185,7 @@ class Switch:
             target = packet[16:20]  # of an IPv4 header
             if packet[0] >> 4 == 4 and target in self._devices:
                 path = self._paths.setdefault((source, target), _Path())
-                path.last = max(path.last, now + path.seconds + path.jitter * random.random())
-                heapq.heappush(self._due, (path.last, next(self._order), target, packet))
+                sent_at = now if path.line is None else path.line.send(memoryview(packet), now)
+                if sent_at is not None:
+                    path.last = max(path.last, sent_at + path.seconds + path.jitter * random.random())
+                    heapq.heappush(self._due, (path.last, next(self._order), target, packet))
