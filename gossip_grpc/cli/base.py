@@ -23,6 +23,7 @@ import click
 from click.core import ParameterSource
 
 from gossip_grpc.common import parsing
+from gossip_grpc.common.instance_lists import zone_from_environment
 from gossip_grpc.errors import (
     ConfigError,
     DeadlineError,
@@ -208,7 +209,7 @@ class SharedOptions:
         from gossip_grpc.runtime.fork_safety import use_system_resolver  # noqa: PLC0415 - see the module docstring
 
         use_system_resolver()
-        arguments: dict[str, Any] = {}
+        arguments: dict[str, Any] = {"zone": zone_from_environment()}
         if self.address is not None:
             arguments |= {"address": self.address, "shuffle": False}
         if self.timeout is not None:

@@ -7,8 +7,10 @@ import signal
 import subprocess
 import threading
 import time
+from collections import Counter
 from dataclasses import asdict
-from typing import TYPE_CHECKING, Any, NoReturn
+from itertools import groupby
+from typing import TYPE_CHECKING, Any, NamedTuple, NoReturn
 
 import click
 
@@ -46,8 +48,8 @@ _COLORS = show.STYLES | {"gone": "red"}
 def service() -> None:
     """Register and discover service instances.
 
-    An instance is a process that listens on an address and port. It registers at one node, which replicates it to all
-    others.
+    An instance is a process that listens on an address and port. It registers at any node, which replicates it to all
+    others. GOSSIP_ZONE states the zone of the instances that a command registers, and the zone that it finds first.
     """
 
 
@@ -125,7 +127,7 @@ def register(
 @node_options()
 @click.pass_obj
 def deregister(settings: SharedOptions, name: str, port: int, host: str) -> None:
-    """Remove an instance that is registered at the connected node.
+    """Remove an instance, at whichever nodes it is registered.
 
     Examples:
       gossip-grpc service deregister backup 9000
@@ -133,9 +135,55 @@ def deregister(settings: SharedOptions, name: str, port: int, host: str) -> None
     with settings.client() as client:
         if not client.deregister(name, port, address=host):
             fail(
-                f"{name} at port {port} is not registered at this node; `gossip-grpc service list` shows where it is",
+                f"{name} at port {port} is not registered at that address; `gossip-grpc service list` shows the "
+                "addresses, and --host selects one",
                 code=EXIT_NOT_FOUND,
             )
+
+
+@service.command()
+@node_options()
+@session_option()
+@click.pass_obj
+def overview(settings: SharedOptions) -> None:
+    """Show one row for each service, with the unhealthy services first.
+
+    Examples:
+      gossip-grpc service overview
+      gossip-grpc service overview --output json | jq -r '.[] | select(.healthy == 0).service'
+    """
+    with settings.client() as client:
+        by_name = groupby(client.instances(), key=lambda instance: instance.service)
+        found = [_summarize_service(name, list(instances)) for name, instances in by_name]
+    found.sort(key=lambda one: (one.healthy > 0, -one.unhealthy, one.service))
+    if settings.json:
+        show.as_json_array(one._asdict() for one in found)
+    else:
+        show.print_table(("service", "health", "instances", "cause"), map(_summary_row, found), cut=True)
+
+
+class _ServiceSummary(NamedTuple):
+    """The instances of a service, counted by health. `cause` describes the first unhealthy one."""
+
+    service: str
+    instances: int
+    healthy: int
+    unhealthy: int
+    draining: int
+    cause: str
+
+
+def _summarize_service(name: str, found: list[Instance]) -> _ServiceSummary:
+    counts = Counter(str(instance.health) for instance in found)
+    cause = next((f"{instance}: {instance.cause}" for instance in found if instance.health == "unhealthy"), "")
+    return _ServiceSummary(name, len(found), counts["healthy"], counts["unhealthy"], counts["draining"], cause)
+
+
+def _summary_row(summary: _ServiceSummary) -> tuple[str, ...]:
+    health = "unhealthy" if summary.unhealthy else "healthy" if summary.healthy else "draining"
+    draining = f", {summary.draining} draining" if summary.draining else ""
+    counts = f"{summary.healthy} of {summary.instances} healthy{draining}"
+    return summary.service, health, counts, show.format_cell(summary.cause)
 
 
 @service.command(name="list")

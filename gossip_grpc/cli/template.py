@@ -1,8 +1,10 @@
 """`gossip-grpc template`: renders a file from services, members and keys, and keeps it current.
 
 Rendering reveals which sources the template reads. A thread then watches each source for as long as it is read, and any
-change renders the file again. While no node is reachable, the sources keep their last values and the file is unchanged.
-The file is also kept while the node has never synced with its cluster, because the node's data may be incomplete.
+change renders the file again. A source has one current state, however many changes arrive during a rendering.
+
+While no node is reachable, the sources keep their last values and the file is unchanged. The file is also kept while
+the node has never synced with its cluster, because the node's data may be incomplete.
 """
 
 from __future__ import annotations
@@ -41,8 +43,8 @@ from gossip_grpc.platforms.signals import HANGUP_SIGNALS, has_terminal, interrup
 from gossip_grpc.runtime.commands import CommandError, CommandRun
 
 if TYPE_CHECKING:
-    from gossip_grpc.client import Client, Instance, Member, SyncState
-    from gossip_grpc.client.calls import CancelToken
+    from gossip_grpc.client import Client, Instance, InstanceList, Member, SyncState
+    from gossip_grpc.client.calls import CancelToken, Stream
 
 COMMAND_TIMEOUT = 300.0
 """Seconds that a command may run. By default systemd allows a service 180 s to restart."""
@@ -234,12 +236,28 @@ class _TemplateSource(NamedTuple):
     name: str
 
 
-class _SourceChange(NamedTuple):
-    """A value or an error from a source's watch. Without a watch, it only wakes the main thread."""
+class _SourceWatch:
+    """The latest state of one source. The source's thread sets it, and the main thread takes it.
 
-    source: _TemplateSource
-    watch: CancelToken | None
-    value: Any
+    Attributes:
+        state: the source's data, which its thread may keep modifying, and the node's sync state.
+        error: the failure that has followed that state.
+        taken: the data as the main thread last took it.
+    """
+
+    def __init__(self, ending: CancelToken, wake: Callable[[], None]) -> None:
+        self.ending = ending
+        self.state: tuple[Any, SyncState | None] | None = None
+        self.error: GossipError | None = None
+        self.has_news = False
+        self.taken: Any = None
+        self._wake = wake
+
+    def publish(self, state: tuple[Any, SyncState | None] | None, error: GossipError | None = None) -> None:
+        self.state, self.error = state, error
+        if not self.has_news:
+            self.has_news = True
+            self._wake()
 
 
 _ALL_SERVICES = _TemplateSource("service", "")
@@ -301,12 +319,12 @@ class TemplateSources:
         self._client = client
         self._known: dict[_TemplateSource, Any] = {}
         self._used: set[_TemplateSource] = set()  # by the current rendering
-        self._watches: dict[_TemplateSource, CancelToken] = {}
+        self._watches: dict[_TemplateSource, _SourceWatch] = {}
         self._outlasts_outages = retries_start  # and always after the first rendering
         self._sync: dict[_TemplateSource, SyncState] = {}  # per source; older nodes send none
         self._problem = ""
         self._is_disconnected = False
-        self._changes: SimpleQueue[_SourceChange] = SimpleQueue()
+        self._wakeups: SimpleQueue[None] = SimpleQueue()
 
     @property
     def never_synced_problem(self) -> str:
@@ -348,37 +366,37 @@ class TemplateSources:
         used, self._used = self._used, set()
         missing = used - self._watches.keys()
         for source in missing:
-            watch = self._watches[source] = CancelToken()
+            watch = self._watches[source] = _SourceWatch(CancelToken(), self.wake)
             threading.Thread(target=self._watch_source, args=(source, watch), daemon=True).start()
         while not missing <= self._known.keys():
-            self._apply_change(*self._next_change())
+            self._wait_for_news(retry=False)
+            self._take_news()
         if not missing:  # a rendering that lacked data may have skipped sources that the next one reads
             self._outlasts_outages = True
             for source in self._watches.keys() - used:
-                self._watches.pop(source).cancel()
+                self._watches.pop(source).ending.cancel()
                 del self._known[source]
                 self._sync.pop(source, None)
         return bool(missing)
 
     def wait(self, seconds: float, *, retry: bool) -> None:
         """Wait for a change, then collect further changes for `seconds`. With `retry`, give up after a second."""
-        try:
-            self._apply_change(*(self._changes.get(timeout=RETRY_INTERVAL) if retry else self._next_change()))
-        except Empty:
-            return
-        time.sleep(seconds)
-        with suppress(Empty):
-            while True:
-                self._apply_change(*self._changes.get_nowait())
+        if self._wait_for_news(retry=retry):
+            time.sleep(seconds)
+            self._take_news()
 
     def wake(self) -> None:
         """Interrupt `wait`. Safe to call from a signal handler."""
-        self._changes.put(_SourceChange(_TemplateSource("", ""), None, None))
+        self._wakeups.put(None)
 
-    def _next_change(self) -> _SourceChange:
-        while True:
+    def _wait_for_news(self, *, retry: bool) -> bool:
+        while not any(_has_expired(watch.taken) for watch in self._watches.values()):
             with suppress(Empty):
-                return self._changes.get(timeout=1)  # wakes up to handle a signal that another thread received
+                self._wakeups.get(timeout=RETRY_INTERVAL)  # also handles a signal that another thread received
+                return True
+            if retry:
+                return False
+        return True
 
     def _get_value(self, kind: str, name: str) -> Any:
         source = _TemplateSource(kind, name)
@@ -390,20 +408,26 @@ class TemplateSources:
         shorter = (prefix[:length] for length in range(len(prefix)))
         return self._get_value("keys", next((one for one in shorter if ("keys", one) in self._used), prefix)) or {}
 
-    def _apply_change(self, source: _TemplateSource, watch: CancelToken | None, value: Any) -> None:
-        if watch is None or watch.is_set:
-            return
-        if isinstance(value, GossipError):
-            is_outage = self._outlasts_outages and isinstance(value, UnavailableError | DeadlineError)
+    def _take_news(self) -> None:
+        while not self._wakeups.empty():
+            self._wakeups.get()
+        for source, watch in self._watches.items():
+            if watch.has_news or _has_expired(watch.taken):
+                watch.has_news = False
+                self._take_state(source, watch)
+
+    def _take_state(self, source: _TemplateSource, watch: _SourceWatch) -> None:
+        state, error = watch.state, watch.error
+        if state is not None:
+            watch.taken, self._known[source] = _SNAPSHOTS[source.kind](state[0])
+            self._record_sync(source, state[1])
+        if error is not None:
+            is_outage = self._outlasts_outages and isinstance(error, UnavailableError | DeadlineError)
             if source not in self._known and not is_outage:
-                raise value
+                raise error
             if not self._is_disconnected:
-                warn(f"{value}; keeping the current file")
-            self._is_disconnected = True
-        else:
-            self._known[source], sync = value
-            self._is_disconnected = False
-            self._record_sync(source, sync)
+                warn(f"{error}; keeping the current file")
+        self._is_disconnected = error is not None
 
     def _record_sync(self, source: _TemplateSource, sync: SyncState | None) -> None:
         if sync is None:
@@ -416,22 +440,25 @@ class TemplateSources:
             warn(f"the node {problem}; the file shows only what this node knows")
         self._problem = problem
 
-    def _watch_source(self, source: _TemplateSource, watch: CancelToken) -> None:
+    def _watch_source(self, source: _TemplateSource, watch: _SourceWatch) -> None:
         from gossip_grpc.client.transport.backoff import add_jitter  # noqa: PLC0415 - imports gRPC
 
-        while not watch.is_set:
+        ending, follow = watch.ending, _WATCHES[source.kind]
+        stream = None
+        while not ending.is_set:
             try:
+                stream = stream or _describe_watch(source)  # reused, because a service watch remembers its instances
                 if (status := self._client.status()).ready:  # until then, its data may be incomplete
                     had_majority = False
-                    for value in _WATCHES[source.kind](self._client, source.name, status.node_id, watch):
-                        self._changes.put(_SourceChange(source, watch, value))
-                        has_majority = value[1] is None or value[1].has_majority
+                    for state in follow(self._client, stream, source.name, status.node_id, ending):
+                        watch.publish(state)
+                        has_majority = state[1] is None or state[1].has_majority
                         if had_majority and not has_majority:
-                            watch.wait(_find_failover_delay(self._client, status.node_id))
+                            ending.wait(_find_failover_delay(self._client, status.node_id))
                         had_majority = has_majority
             except GossipError as error:
-                self._changes.put(_SourceChange(source, watch, error))
-            watch.wait(add_jitter(RETRY_INTERVAL))
+                watch.publish(watch.state, error)
+            ending.wait(add_jitter(RETRY_INTERVAL))
 
 
 def _find_failover_delay(client: Client, node_id: str) -> float:
@@ -454,31 +481,33 @@ def _dials_other_node(client: Client, node_id: str) -> bool:
     return False
 
 
-# Each watch yields values with the node's sync state. It stops when the connected node leaves, because that node's own
-# data would then appear to be deleted.
+def _describe_watch(source: _TemplateSource) -> Stream[Any]:
+    from gossip_grpc.client.operations import cluster, discovery, kv  # noqa: PLC0415 - imports gRPC
+
+    if source.kind == "members":
+        return cluster.watch_members(reconnect=0, report_sync=True).allow_move()
+    watch = discovery.watch_service if source.kind == "service" else kv.watch_entries
+    return watch(source.name, reconnect=0, report_sync=True).allow_move()
+
+
+# Each watch yields its data with the node's sync state. It stops when the connected node leaves, because that node's
+# own data would then appear to be deleted.
 
 
 def _watch_service(
-    client: Client, name: str, _: str, ending: CancelToken
-) -> Iterator[tuple[dict[str, list[Instance]], SyncState | None]]:
-    from gossip_grpc.client.operations.discovery import watch_service  # noqa: PLC0415 - imports gRPC
-
-    for found in client.stream(watch_service(name, reconnect=0, report_sync=True).allow_move(), ending=ending):
+    client: Client, stream: Stream[InstanceList], name: str, _: str, ending: CancelToken
+) -> Iterator[tuple[InstanceList, SyncState | None]]:
+    for found in client.stream(stream, ending=ending):
         complete_instances(client, found, name)
-        by_name: dict[str, list[Instance]] = {}
-        for instance in sorted(found, key=lambda instance: (instance.service, instance.address, instance.port)):
-            by_name.setdefault(instance.service, []).append(instance)
-        yield by_name, found.sync
+        yield found, found.sync
 
 
 def _watch_members(
-    client: Client, _: str, node_id: str, ending: CancelToken
-) -> Iterator[tuple[list[Member], SyncState | None]]:
-    from gossip_grpc.client.operations.cluster import watch_members  # noqa: PLC0415 - imports gRPC
-
+    client: Client, stream: Stream[Any], _: str, node_id: str, ending: CancelToken
+) -> Iterator[tuple[dict[str, Member], SyncState | None]]:
     known: dict[str, Member] = {}
     is_current, sync = False, None
-    for event in client.stream(watch_members(reconnect=0, report_sync=True).allow_move(), ending=ending):
+    for event in client.stream(stream, ending=ending):
         sync = event.sync or sync
         if event.kind == "reset":
             known, is_current = {}, False
@@ -486,23 +515,22 @@ def _watch_members(
             is_current = True
         elif event.member is not None:
             name = event.member.node_id
-            known.pop(name, None)
             if event.kind != "forgotten" and event.member.status in ("alive", "suspect"):
                 known[name] = event.member
             elif name == node_id:
                 return
+            else:
+                known.pop(name, None)
         if is_current:
-            yield [known[name] for name in sorted(known)], sync
+            yield known, sync
 
 
 def _watch_keys(
-    client: Client, prefix: str, node_id: str, ending: CancelToken
+    client: Client, stream: Stream[Any], _: str, node_id: str, ending: CancelToken
 ) -> Iterator[tuple[dict[str, str | bytes], SyncState | None]]:
-    from gossip_grpc.client.operations.kv import watch_entries  # noqa: PLC0415 - imports gRPC
-
     known: dict[str, str | bytes] = {}
     is_current, sync = False, None
-    for event in client.stream(watch_entries(prefix, reconnect=0, report_sync=True).allow_move(), ending=ending):
+    for event in client.stream(stream, ending=ending):
         sync = event.sync or sync
         if event.kind == "reset":
             known, is_current = {}, False
@@ -510,15 +538,38 @@ def _watch_keys(
             is_current = True
         elif event.kind == "hidden" and event.dot is not None and event.dot.origin.node_id == node_id:
             return
+        elif event.entry is not None:
+            known[event.key] = event.entry.value
         elif event.kind != "sync":
             known.pop(event.key, None)
-            if event.entry is not None:
-                known[event.key] = event.entry.value
         if is_current:
-            yield {key: known[key] for key in sorted(known)}, sync
+            yield known, sync
 
 
-_WATCHES: dict[str, Callable[[Client, str, str, CancelToken], Iterator[Any]]] = {
+def _has_expired(taken: Any) -> bool:
+    from gossip_grpc.client.operations.instance_lists import seconds_until_expiry  # noqa: PLC0415 - imports gRPC
+
+    return not seconds_until_expiry(taken)
+
+
+def _group_instances(found: InstanceList) -> tuple[InstanceList, dict[str, list[Instance]]]:
+    from gossip_grpc.client.operations.instance_lists import current_list  # noqa: PLC0415 - imports gRPC
+
+    found = current_list(found)
+    by_name: dict[str, list[Instance]] = {}
+    for instance in sorted(found, key=lambda instance: (instance.service, instance.address, instance.port)):
+        by_name.setdefault(instance.service, []).append(instance)
+    return found, by_name
+
+
+_SNAPSHOTS: dict[str, Callable[[Any], tuple[Any, Any]]] = {
+    "service": _group_instances,
+    "members": lambda known: (None, [member for _, member in sorted(known.copy().items())]),
+    "keys": lambda known: (None, dict(sorted(known.copy().items()))),
+}
+"""Each takes a watch's data, and returns the part that can expire and a sorted copy. `dict.copy` is atomic."""
+
+_WATCHES: dict[str, Callable[[Client, Stream[Any], str, str, CancelToken], Iterator[Any]]] = {
     "service": _watch_service,
     "members": _watch_members,
     "keys": _watch_keys,

@@ -16,6 +16,7 @@ import click
 from gossip_grpc.cli import show
 from gossip_grpc.cli.base import EXIT_USAGE, Command, SharedOptions, fail, node_options
 from gossip_grpc.cli.long_running import system_service
+from gossip_grpc.common.instance_lists import zone_from_environment
 from gossip_grpc.config import addresses
 from gossip_grpc.errors import ConfigError
 from gossip_grpc.platforms.signals import TERMINATE_SIGNALS, add_loop_handler
@@ -55,7 +56,7 @@ def _parse_listen(_: click.Context, __: click.Parameter, text: str) -> addresses
 )
 @click.option("--insecure", is_flag=True, help="Allow plaintext on an address that other machines can reach.")
 @click.option("--print-bootstrap", is_flag=True, help="Print a client's bootstrap file and exit.")
-@click.option("--zone", default="", help="With --print-bootstrap: the client prefers instances in this zone.")
+@click.option("--zone", default="", help="With --print-bootstrap: the client prefers this zone.  [env: GOSSIP_ZONE]")
 @node_options()
 @click.pass_obj
 def xds(
@@ -83,6 +84,7 @@ def xds(
     if bool(xds_tls_cert) != bool(xds_tls_key):
         raise click.UsageError("--xds-tls-cert and --xds-tls-key must be given together.")
     if print_bootstrap:
+        zone = zone or zone_from_environment()
         show.as_json(_build_bootstrap(listen, zone, ca=xds_tls_ca, cert=xds_tls_cert, key=xds_tls_key))
         return
     if zone:

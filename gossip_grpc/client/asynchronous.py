@@ -14,6 +14,7 @@ from gossip_grpc.client.calls import ClientCall, Stream
 from gossip_grpc.client.dispatch.asynchronous import AsyncDispatcher
 from gossip_grpc.client.groups import AsyncCluster
 from gossip_grpc.client.limiter import LimiterTransport
+from gossip_grpc.client.operations.discovery import state_zone
 
 T = TypeVar("T")
 
@@ -34,10 +35,13 @@ class AsyncClient(BaseClient[grpc.aio.Channel, AsyncDispatcher], AsyncCluster):
 
     async def run(self, call: ClientCall[T], /) -> T:
         """Execute one unary operation of `operations/`, with retries and failover. Used by the public methods."""
+        if self._gossip_zone:
+            state_zone(call.request, self._gossip_zone)
         return await self._gossip_dispatcher.run_call(call, call.timeout or self.timeout)
 
     async def stream(self, stream: Stream[T], /) -> AsyncGenerator[T, None]:
         """Execute one streaming operation of `operations/`, until the generator is closed."""
+        state_zone(stream.request, self._gossip_zone)
         async with aclosing(self._gossip_dispatcher.run_stream(stream, self.timeout)) as events:
             async for event in events:
                 yield event

@@ -9,7 +9,7 @@ from typing import Any, Generic, Self, TypeVar
 
 import grpc
 
-from gossip_grpc.client.arguments import check_flag, check_timeout, invalid_argument
+from gossip_grpc.client.arguments import check_flag, check_text, check_timeout, invalid_argument
 from gossip_grpc.client.dispatch.base import BaseDispatcher
 from gossip_grpc.client.groups import AsyncCluster
 from gossip_grpc.client.membership import Among
@@ -25,6 +25,7 @@ from gossip_grpc.client.transport.environment import client_arguments
 from gossip_grpc.client.transport.failover import Targets
 from gossip_grpc.client.transport.node_choice import NodePreferences
 from gossip_grpc.client.transport.srv_targets import SrvTargets
+from gossip_grpc.common.instance_lists import zone_from_environment
 from gossip_grpc.common.srv_names import is_srv_name
 from gossip_grpc.security import Source
 
@@ -55,8 +56,10 @@ class BaseClient(Generic[C, D]):
         tracing: bool = False,
         fail_fast: bool = False,
         prefer_in_sync: bool | None = None,
+        zone: str = "",
     ) -> None:
         super().__init__()
+        self._gossip_zone = check_text("zone", zone)
         self._gossip_options: dict[str, Any] = {
             "sessions": sessions,
             "shuffle": shuffle,
@@ -108,8 +111,8 @@ class BaseClient(Generic[C, D]):
         """Create a client from the environment variables that the command line uses.
 
         These are `GOSSIP_ADDRESS` (one address, or several in order of preference), `GOSSIP_CLUSTER_KEY_FILE`,
-        `GOSSIP_TLS_CA`, `GOSSIP_TLS_CERT`, `GOSSIP_TLS_KEY`, `GOSSIP_TLS_NAME`, `GOSSIP_TOKEN_FILE` and `GOSSIP_TOKEN`.
-        An empty variable counts as unset.
+        `GOSSIP_TLS_CA`, `GOSSIP_TLS_CERT`, `GOSSIP_TLS_KEY`, `GOSSIP_TLS_NAME`, `GOSSIP_TOKEN_FILE`, `GOSSIP_TOKEN` and
+        `GOSSIP_ZONE`. An empty variable counts as unset.
 
         Args:
             **options: constructor arguments, which override the variables.
@@ -117,15 +120,17 @@ class BaseClient(Generic[C, D]):
         Raises:
             ConfigError: a variable is malformed, or names an unusable file.
         """
-        return cls(**client_arguments() | options)
+        client = cls(**client_arguments() | options)
+        if "zone" not in options:  # not an argument, because a subclass may have a constructor without it
+            client._gossip_zone = client._gossip_zone or zone_from_environment()
+        return client
 
     def __reduce__(self) -> tuple[Any, ...]:
         """Pickle the arguments and the session. The copy opens its own connections."""
         if self._user_channel is not None:
             raise TypeError("a client created with channel= cannot be pickled; create it with an address instead")
-        return partial(type(self), **self._gossip_options, timeout=self.timeout, session=self.session), (
-            self.addresses,
-        )
+        create = partial(type(self), **self._gossip_options, timeout=self.timeout, session=self.session)
+        return create, (self.addresses,), {"_gossip_zone": self._gossip_zone}
 
     @property
     def address(self) -> str:

@@ -12,6 +12,7 @@ from gossip_grpc.client.calls import CancelToken, ClientCall, Stream
 from gossip_grpc.client.dispatch.blocking import BlockingDispatcher
 from gossip_grpc.client.groups import Cluster
 from gossip_grpc.client.limiter import LimiterTransport
+from gossip_grpc.client.operations.discovery import state_zone
 from gossip_grpc.client.transport.connections import DEFAULT_ADDRESS
 
 T = TypeVar("T")
@@ -52,6 +53,8 @@ class Client(BaseClient[grpc.Channel, BlockingDispatcher], Cluster):
         prefer_in_sync: whether to move calls, streams and registrations away from a node that is unresponsive or
             partitioned, if the client can reach one that is in sync. By default it moves only if that node has the
             writes of its session. With True it moves regardless, and may then raise `SessionLostError`.
+        zone: the zone in which this process runs. The instances that it registers are listed in that zone, and its
+            lookups return that zone first. By default the zone of the connected node applies.
 
     Raises:
         InvalidArgumentError: an argument is invalid.
@@ -62,10 +65,13 @@ class Client(BaseClient[grpc.Channel, BlockingDispatcher], Cluster):
 
     def run(self, call: ClientCall[T], /) -> T:
         """Execute one unary operation of `operations/`, with retries and failover. Used by the public methods."""
+        if self._gossip_zone:
+            state_zone(call.request, self._gossip_zone)
         return self._gossip_dispatcher.run_call(call, call.timeout or self.timeout)
 
     def stream(self, stream: Stream[T], /, *, ending: CancelToken | None = None) -> Generator[T, None, None]:
         """Execute one streaming operation of `operations/`, until the generator is closed or `ending` cancels it."""
+        state_zone(stream.request, self._gossip_zone)
         yield from self._gossip_dispatcher.run_stream(stream, self.timeout, ending or CancelToken())
 
     def _open_limiter_transport(self, timeout: float) -> LimiterTransport:

@@ -209,6 +209,8 @@ class Stream(Generic[T]):
         is_pinned: whether the stream stays at a healthy node when the client moves, because a move may lose messages.
         is_busy: says whether a move should wait, because the caller still needs the current call.
         on_open: receives, for each call, a function that interrupts it with a cause, so that the stream reconnects.
+        on_interrupted: called when a call has failed or is moved, before any response of the next one.
+        has_instance_lists: whether the items are lists of instances, of which a reader gets only the current one.
     """
 
     method: Callable[[Stubs], Callable[..., Any]]
@@ -227,6 +229,8 @@ class Stream(Generic[T]):
     is_pinned: bool = False
     is_busy: Callable[[], bool] | None = None
     on_open: Callable[[Callable[[str], None]], None] | None = None
+    on_interrupted: Callable[[], None] | None = None
+    has_instance_lists: bool = False
 
     @property
     def can_move(self) -> bool:

@@ -13,7 +13,7 @@ from xxhash import xxh3_64_intdigest
 
 from gossip_grpc.client import arguments as checked
 from gossip_grpc.client.logs import log_visibly
-from gossip_grpc.client.operations.discovery import TruncatedInstanceList
+from gossip_grpc.client.operations.instance_lists import TruncatedInstanceList
 from gossip_grpc.client.results import (
     Instance,
     InstanceHealth,

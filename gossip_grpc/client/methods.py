@@ -11,6 +11,7 @@ from typing import Any, Concatenate, ParamSpec, TypeVar, cast
 from gossip_grpc.client.calls import CancelToken, ClientCall, Listing, Stream
 from gossip_grpc.client.runners import AsyncCallRunner, AsyncStreamRunner, CallRunner, StreamRunner
 from gossip_grpc.client.streaming.readers import AsyncResultStream, ResultStream
+from gossip_grpc.client.streaming.service_watches import AsyncServiceWatch, ServiceWatch
 from gossip_grpc.errors import KeyNotFoundError
 
 P = ParamSpec("P")
@@ -117,10 +118,9 @@ def stream_method(operation: Callable[P, Stream[T]]) -> Callable[Concatenate[Str
 
     @_copy_signature(operation)
     def method(self: StreamRunner, /, *args: P.args, **kwargs: P.kwargs) -> ResultStream[T]:
-        ending = CancelToken()
-        return ResultStream(
-            iter_batches(self.stream(_build_call(method, operation, args, kwargs), ending=ending), _as_list), ending
-        )
+        stream, ending = _build_call(method, operation, args, kwargs), CancelToken()
+        reader: Any = ServiceWatch if stream.has_instance_lists else ResultStream
+        return cast("ResultStream[T]", reader(iter_batches(self.stream(stream, ending=ending), _as_list), ending))
 
     return method
 
@@ -131,9 +131,9 @@ def async_stream_method(
 
     @_copy_signature(operation)
     def method(self: AsyncStreamRunner, /, *args: P.args, **kwargs: P.kwargs) -> AsyncResultStream[T]:
-        return AsyncResultStream(
-            iter_batches_async(self.stream(_build_call(method, operation, args, kwargs)), _as_list)
-        )
+        stream = _build_call(method, operation, args, kwargs)
+        reader: Any = AsyncServiceWatch if stream.has_instance_lists else AsyncResultStream
+        return cast("AsyncResultStream[T]", reader(iter_batches_async(self.stream(stream), _as_list)))
 
     return method
 

@@ -22,6 +22,7 @@ import grpc.aio
 from google.protobuf.duration_pb2 import Duration
 from grpc_health.v1 import health_pb2, health_pb2_grpc
 
+from gossip_grpc.common.instance_lists import UNCHECKED
 from gossip_grpc.config import addresses
 from gossip_grpc.config.rules import Time
 from gossip_grpc.discovery.instances import MAX_CAUSE_LENGTH
@@ -51,8 +52,6 @@ changing number, and each update is a write that replicates to all nodes.
 
 INTERVAL_RULE = Time(low=0.1, high=3_600)
 TIMEOUT_RULE = Time(low=0.01, high=60)
-
-UNCHECKED = "not checked yet"
 
 _PORTS = {"http": 80, "https": 443}
 _NAME = re.compile(r"(?=.{1,253}$)([a-z0-9_-]{1,63}\.)*(?![0-9]+$)[a-z0-9_-]{1,63}")

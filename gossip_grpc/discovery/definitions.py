@@ -17,7 +17,8 @@ from gossip_grpc.config import addresses
 from gossip_grpc.config.rules import Number, Rule
 from gossip_grpc.discovery import checks, instances
 from gossip_grpc.discovery.checks import CheckPlan
-from gossip_grpc.discovery.registry import MAX_INSTANCES, InstanceClaim, LocalInstance, Registry
+from gossip_grpc.discovery.local_instance import InstanceClaim, LocalInstance
+from gossip_grpc.discovery.registry import MAX_INSTANCES, Registry
 from gossip_grpc.errors import ConfigError, LocalError, ProtocolError
 from gossip_grpc.gen.gossip.v1 import discovery_pb2
 from gossip_grpc.runtime.logs import get_logger
@@ -29,7 +30,7 @@ FILE_POLL_INTERVAL = 1.0
 FILE_READ_TIMEOUT = 10.0
 """Seconds after which a slow read of the file is reported."""
 
-_KEYS = {"name", "port", "address", "tags", "check"}
+_KEYS = {"name", "port", "address", "tags", "check", "zone"}
 _PORT = Number(kind=int, low=0, high=65535)
 _CHECK_NUMBERS: dict[str, Rule] = {
     "interval": checks.INTERVAL_RULE,
@@ -198,6 +199,7 @@ def _parse_service(given: Mapping[str, Any], address: str) -> InstanceClaim:
         port=instances.check_port(port),
         tags=instances.check_tags(tags),
         health=instances.HEALTHY,
+        zone=instances.check_zone(str(given.get("zone", ""))),
     )
     check = given.get("check")
     if check is None:

@@ -7,6 +7,7 @@ All names are under the domain `dns_domain`:
 | `web.service.gossip` | A, AAAA and SRV of the healthy instances of web |
 | `v2.web.service.gossip` | the same for instances with the tag v2. Tags may contain dots |
 | `_web._tcp.service.gossip` | the same in the form of RFC 2782; `_v2` instead of `_tcp` selects a tag |
+| `web.service.east.zone.gossip` | any of these for a caller in the zone east, whose instances come first |
 | `n1.node.gossip` | A or AAAA of the member n1, unless it is dead |
 | `node.gossip` | the same for all such members |
 | `0a000007.addr.gossip` | A or AAAA of the address encoded in the name; the target of SRV records |
@@ -18,7 +19,8 @@ NXDOMAIN also denies every name below the queried one, and strict resolvers then
 children exists, even without records.
 
 A node that has never synced with its cluster serves the records that it has. Where it has none, it responds with
-SERVFAIL, so that resolvers try another server and proxies keep their last result.
+SERVFAIL, so that resolvers try another server and proxies keep their last result. For services, that also holds while
+instances may be registering again (`completeness.py`).
 """
 
 from __future__ import annotations
@@ -28,7 +30,7 @@ import time
 from collections.abc import Callable, Iterable, Iterator
 from functools import partial
 from ipaddress import ip_address
-from itertools import islice
+from itertools import chain, islice
 from typing import Any
 
 from dnslib import AAAA, CLASS, EDNS0, OPCODE, QTYPE, RCODE, RR, SOA, SRV, A, DNSError, DNSHeader, DNSRecord
@@ -38,6 +40,7 @@ from gossip_grpc.core.crdt.members import member_of
 from gossip_grpc.core.engine import Engine
 from gossip_grpc.core.members.membership import MemberState
 from gossip_grpc.discovery import instances
+from gossip_grpc.discovery.completeness import is_awaiting_instances
 from gossip_grpc.errors import LocalError
 from gossip_grpc.gen.gossip.v1 import discovery_pb2
 
@@ -80,7 +83,7 @@ class NoSuchNameError(Exception):
 
 
 class NotSyncedError(Exception):
-    """The node has no record for a name, but has not synced with its cluster (SERVFAIL)."""
+    """The node has no record for a name, but cannot tell that none exists (SERVFAIL)."""
 
 
 class DnsZone:
@@ -96,12 +99,12 @@ class DnsZone:
     def __init__(self, engine: Engine, zone: str, domain: str) -> None:
         self.hosts: dict[str, list[str]] = {}
         self._engine = engine
-        self._zone = zone
         self._domain = domain.removesuffix(".")
-        self._cache: dict[str, tuple[float, list[discovery_pb2.Instance], list[discovery_pb2.Instance]]] = {}
-        """For each large service: the expiry time, its instances in this zone, and those in other zones."""
+        self._cache: dict[str, tuple[float, dict[str, list[discovery_pb2.Instance]]]] = {}
+        """For each large service: the expiry time, and its instances by zone."""
         self._subdomains: dict[str, Callable[[list[str]], Iterable[LazyRecord]]] = {
-            "service": self._service_records,
+            "service": partial(self._service_records, zone=zone.lower()),
+            "zone": self._zone_records,
             "node": self._node_records,
             "addr": _address_records,
         }
@@ -181,7 +184,14 @@ class DnsZone:
             raise NoSuchNameError
         return place(labels[:-1])
 
-    def _service_records(self, labels: list[str]) -> Iterable[LazyRecord]:
+    def _zone_records(self, labels: list[str]) -> Iterable[LazyRecord]:
+        """Return the records of NAME.service.ZONE. Both the name and the zone may contain dots."""
+        if "service" not in labels[:-1]:
+            return []  # it has children
+        end = len(labels) - 2 - labels[-2::-1].index("service")
+        return self._service_records(labels[:end], ".".join(labels[end + 1 :]))
+
+    def _service_records(self, labels: list[str], zone: str) -> Iterable[LazyRecord]:
         if not labels:
             return []
         *tags, name = labels
@@ -195,50 +205,54 @@ class DnsZone:
         except LocalError:
             raise NoSuchNameError from None
         if next(instances.iter_instances(store, name), None) is None:
-            self._require_synced()
+            self._require_all_instances()
             raise NoSuchNameError
         wanted = ".".join(tags)
         # DNS names are case-insensitive, so tags are compared in lower case.
         found = [
             instance
-            for instance in self._healthy_instances(name)
+            for instance in self._healthy_instances(name, zone)
             if not wanted or wanted in {tag.lower() for tag in instance.tags}
         ]
         if not found:
-            self._require_synced()
-        return self._instance_records(found)
+            self._require_all_instances()
+        return self._instance_records(found, zone)
+
+    def _require_all_instances(self) -> None:
+        """Raise NotSyncedError unless the node can tell that an instance does not exist."""
+        self._require_synced()
+        if is_awaiting_instances(self._engine):
+            raise NotSyncedError
 
     def _require_synced(self) -> None:
         """Raise NotSyncedError unless the node can tell that a record does not exist."""
         if not self._engine.sync_state.has_synced:
             raise NotSyncedError
 
-    def _healthy_instances(self, name: str) -> list[discovery_pb2.Instance]:
-        """Return the healthy instances of a service, this zone first, rotated randomly to spread the load."""
-        until, near, far = self._cache.get(name, (0.0, [], []))
+    def _healthy_instances(self, name: str, zone: str) -> list[discovery_pb2.Instance]:
+        """Return the healthy instances of a service, one zone first, rotated randomly to spread the load."""
+        until, by_zone = self._cache.get(name, (0.0, {}))
         if until <= time.monotonic():
-            salt = random.getrandbits(32)
-            found = instances.select_instances(self._engine.store, name, (), distance=self._zone_distance, salt=salt)
-            near = [instance for instance in found if instance.zone == self._zone]
-            far = found[len(near) :]
+            salt, by_zone = random.getrandbits(32), {}
+            found = instances.select_instances(self._engine.store, name, (), distance=lambda _: 0, salt=salt)
+            for instance in found:
+                by_zone.setdefault(instance.zone.lower(), []).append(instance)
             if len(found) >= CACHE_MIN_INSTANCES:
                 now = time.monotonic()
                 self._cache = {service: entry for service, entry in self._cache.items() if entry[0] > now}
-                self._cache[name] = now + CACHE_TTL, near, far
-        return _rotate_randomly(near) + _rotate_randomly(far)
+                self._cache[name] = now + CACHE_TTL, by_zone
+        far = list(chain.from_iterable(listed for other, listed in by_zone.items() if other != zone))
+        return _rotate_randomly(by_zone.get(zone, [])) + _rotate_randomly(far)
 
-    def _zone_distance(self, zone: str) -> int:
-        return int(zone != self._zone)
-
-    def _instance_records(self, found: list[discovery_pb2.Instance]) -> Iterator[LazyRecord]:
+    def _instance_records(self, found: list[discovery_pb2.Instance], zone: str) -> Iterator[LazyRecord]:
         for address in dict.fromkeys(instance.address for instance in found):
             yield _record_type(address), 0, partial(_address_data, address)
         for instance in found:
-            yield QTYPE.SRV, 0, partial(self._srv_data, instance)
+            yield QTYPE.SRV, 0, partial(self._srv_data, instance, zone)
 
-    def _srv_data(self, instance: discovery_pb2.Instance) -> Any:
+    def _srv_data(self, instance: discovery_pb2.Instance, zone: str) -> Any:
         label = ip_address(instance.address).packed.hex()
-        return SRV(self._zone_distance(instance.zone), 1, instance.port, f"{label}.addr.{self._domain}")
+        return SRV(int(instance.zone.lower() != zone), 1, instance.port, f"{label}.addr.{self._domain}")
 
     def _live_members(self) -> Iterator[tuple[str, str]]:
         """Yield the lower-case name and the host of each member that is neither dead nor left."""

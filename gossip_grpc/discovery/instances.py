@@ -1,9 +1,8 @@
 """Encodes service instances as records in the store, and reads them back.
 
 An instance is a node-bound register, written by the node where it is registered. It is therefore hidden everywhere once
-that node is dead, and removed once the node has left. Its key contains the service, address, port and node, so no two
-nodes write the same key. While an instance moves to another node, both may briefly have it, and the newest registration
-wins.
+that node is dead, and removed once the node has left. Its key contains the service, address, port and node, so an
+instance has one record for each node at which it is registered, and `merge.py` decides between them.
 
 The store keeps its keys sorted, so a lookup reads only the keys of one service and needs no separate index.
 """
@@ -25,6 +24,7 @@ from gossip_grpc.core.crdt.members import member_of
 from gossip_grpc.core.model.limits import RESERVED_PREFIX
 from gossip_grpc.core.model.records import Record
 from gossip_grpc.core.replica.store import Store
+from gossip_grpc.discovery.merge import TTL_HOLDER, NodeRecord, merge_records
 from gossip_grpc.errors import LocalError
 from gossip_grpc.gen.gossip.v1 import discovery_pb2
 
@@ -37,6 +37,8 @@ MAX_RESPONSE_BYTES = 2 << 20
 
 MAX_TAGS = 32
 
+MAX_ZONE_LENGTH = 128
+
 DECODE_CACHE_MIN_SIZE, DECODE_CACHE_TTL = 10_000, 300.0
 """The decode cache never evicts below this size, and keeps unused entries for at least this many seconds."""
 
@@ -47,6 +49,8 @@ _HEALTHS = (HEALTHY, UNHEALTHY, DRAINING)
 
 MAX_CAUSE_LENGTH = 500
 """Characters in the reason why an instance is unhealthy."""
+
+_STORED_FIELDS = [field.name for field in discovery_pb2.Instance.DESCRIPTOR.fields if field.name.startswith("stored_")]
 
 _AFTER_NODES = "~"
 """Sorts after every node ID."""
@@ -107,6 +111,15 @@ def check_port(port: int, field: str = "port") -> int:
     return port
 
 
+def check_zone(zone: str, field: str = "zone") -> str:
+    """Return a zone, or raise LocalError unless a node could have it."""
+    if len(zone) > MAX_ZONE_LENGTH or not zone.isprintable():
+        raise LocalError(
+            f"{field} is {zone[:80]!r}; expected up to {MAX_ZONE_LENGTH} printable characters", field=field
+        )
+    return zone
+
+
 def prefix_of(service: str) -> str:
     """Return the key prefix of a service, or of all services if the name is empty."""
     return f"{PREFIX}{service}/" if service else PREFIX
@@ -116,16 +129,9 @@ def key_of(instance: discovery_pb2.Instance, node_id: str) -> str:
     return f"{prefix_of(instance.service)}{instance.address}/{instance.port}/{node_id}"
 
 
-def encode_instance(
-    instance: discovery_pb2.Instance,
-    check: discovery_pb2.Check | None = None,
-    *,
-    is_local: bool = False,
-    is_checked: bool = False,
-) -> bytes:
-    """Serialize an instance deterministically, with the private fields that only `stored_instance` returns."""
-    parts = instance, discovery_pb2.Instance(stored_check=check, stored_is_local=is_local, stored_is_checked=is_checked)
-    return b"".join(part.SerializeToString(deterministic=True) for part in parts)
+def encode_instance(instance: discovery_pb2.Instance) -> bytes:
+    """Serialize an instance deterministically, so that an unchanged one is not written again."""
+    return instance.SerializeToString(deterministic=True)
 
 
 def stored_instance(record: Record) -> discovery_pb2.Instance:
@@ -133,23 +139,43 @@ def stored_instance(record: Record) -> discovery_pb2.Instance:
     return discovery_pb2.Instance.FromString(cast("bytes", lease_of(record).value))
 
 
-def is_remote(store: Store, record: Record) -> bool:
-    """Whether a record is a valid instance that does not run on its node's machine."""
-    return instance_of(store, record) is not None and not stored_instance(record).stored_is_local
+def can_fail_over(store: Store, record: Record) -> bool:
+    """Whether a record is a valid instance whose holders may outlive its node."""
+    if instance_of(store, record) is None:
+        return False
+    stored = stored_instance(record)
+    return not (stored.stored_is_local or stored.stored_is_in_process)
+
+
+def describe_records(store: Store, records: Iterable[Record]) -> list[NodeRecord]:
+    """Return the valid ones of an instance's records, in the form that `merge.py` takes."""
+    return [
+        NodeRecord(
+            record,
+            holders=_holders_of(stored := stored_instance(record)),
+            is_draining=stored.health == DRAINING,
+            is_checked=stored.stored_is_checked,
+            is_attended=not stored.stored_is_unattended and record.origin.node_id not in store.leases.down,
+        )
+        for record in records
+        if instance_of(store, record) is not None
+    ]
+
+
+def _holders_of(stored: discovery_pb2.Instance) -> frozenset[int]:
+    """Nodes up to 0.6.0 list no holders, but a TTL shows one."""
+    return frozenset(stored.stored_holders or ([TTL_HOLDER] if stored.HasField("ttl") else []))
+
+
+def find_visible_records(store: Store, key: str) -> list[NodeRecord]:
+    """Return the visible records that all nodes have of the instance with this key."""
+    return describe_records(store, _get_records(store, store.registers.keys.after(f"{_without_node(key)}/")))
 
 
 def instance_at(store: Store, key: str) -> discovery_pb2.Instance | None:
     """Return the visible instance under a key, or None. The result is shared and must not be modified."""
     record = store.registers.get(key)
     return None if record is None else instance_of(store, record)
-
-
-def find_at_other_node(store: Store, key: str) -> discovery_pb2.Instance | None:
-    """Return the same instance as registered at another node, or None. The result must not be modified."""
-    others = (
-        instance_at(store, other) for other in store.registers.keys.after(f"{_without_node(key)}/") if other != key
-    )
-    return next((instance for instance in others if instance is not None), None)
 
 
 def instance_of(store: Store, record: Record) -> discovery_pb2.Instance | None:
@@ -191,6 +217,7 @@ def _decode_instance(key: str, value: str | bytes, node_id: str, zone: str) -> d
         instance = discovery_pb2.Instance.FromString(value)
         check_service(instance.service)
         check_port(instance.port)
+        check_zone(instance.zone)
         if instance.tags != check_tags(instance.tags) or instance.address != check_address(instance.address):
             return None
         if (
@@ -203,9 +230,9 @@ def _decode_instance(key: str, value: str | bytes, node_id: str, zone: str) -> d
         return None
     if key != key_of(instance, node_id):
         return None
-    for name in ("stored_check", "stored_is_local", "stored_is_checked"):
-        instance.ClearField(name)
-    instance.node_id, instance.zone = node_id, zone
+    for name in _STORED_FIELDS:
+        instance.ClearField(name)  # type: ignore[arg-type]  # the names come from the schema
+    instance.node_id, instance.zone = node_id, instance.zone or zone
     return instance
 
 
@@ -214,9 +241,9 @@ def iter_instances(
 ) -> Iterator[tuple[str, discovery_pb2.Instance]]:
     """Yield the instances of a service, or of all services, in key order after the cursor `last`.
 
-    Each instance appears once, from its newest record, with the cursor that follows it. Instances must not be modified.
+    Each instance appears once, with the cursor that follows it. Instances must not be modified.
     """
-    return _iter_newest(store, prefix_of(service), last)
+    return _iter_merged(store, prefix_of(service), last)
 
 
 def name_of(key: str) -> str:
@@ -226,19 +253,20 @@ def name_of(key: str) -> str:
 
 def find_by_name(store: Store, name: str) -> discovery_pb2.Instance | None:
     """Return the instance with a name from `name_of`, or None. The result must not be modified."""
-    return dict(_iter_newest(store, name.removesuffix(_AFTER_NODES), None)).get(name)
+    return dict(_iter_merged(store, name.removesuffix(_AFTER_NODES), None)).get(name)
 
 
-def _iter_newest(store: Store, prefix: str, last: str | None) -> Iterator[tuple[str, discovery_pb2.Instance]]:
+def _iter_merged(store: Store, prefix: str, last: str | None) -> Iterator[tuple[str, discovery_pb2.Instance]]:
     for name, keys in groupby(store.registers.keys.after(prefix, last), key=_without_node):
-        records = [record for key in keys if (record := store.registers.get(key)) is not None]
-        if len(records) > 1:
-            records.sort(key=lambda record: record.clock, reverse=True)
-        for record in records:
-            instance = instance_of(store, record)
-            if instance is not None:
-                yield f"{name}/{_AFTER_NODES}", instance
-                break
+        records = _get_records(store, keys)
+        if len(records) > 1 and (valid := describe_records(store, records)):
+            records = [merge_records(valid).record]
+        if records and (instance := instance_of(store, records[0])) is not None:
+            yield f"{name}/{_AFTER_NODES}", instance
+
+
+def _get_records(store: Store, keys: Iterable[str]) -> list[Record]:
+    return [record for key in keys if (record := store.registers.get(key)) is not None]
 
 
 def _without_node(key: str) -> str:

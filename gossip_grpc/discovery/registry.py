@@ -1,7 +1,13 @@
 """The lifecycle of the service instances that are registered at this node.
 
-An instance stays registered while it has a holder: an open call, a TTL or the services file. Holders and health checks
-are local state. The store is written only when an instance is added, changed or removed.
+An instance stays registered while it has a holder: an open call, a TTL or the services file. Timers and health checks
+are local state. The store is written only when an instance or its holders change.
+
+Only this node writes an instance under its keys (`instances.py`), but other nodes remove it in two ways:
+
+- A deregistration overwrites the record with `DEREGISTERED`, and this node then ends all claims.
+- A node that the holders have moved to deletes the leftover (`merge.py`) when they release the instance there, because
+  this node may be down. If a holder's call is still open here, this node writes the record again.
 """
 
 from __future__ import annotations
@@ -9,38 +15,45 @@ from __future__ import annotations
 import asyncio
 import math
 import random
-from collections.abc import Callable, Iterable, Iterator
+from collections.abc import Callable, Collection, Iterable, Iterator
 from contextlib import suppress
 from functools import partial
-from typing import NamedTuple, cast
 
+from gossip_grpc.common.instance_lists import REREGISTRATION_PERIOD, UNCONFIRMED
 from gossip_grpc.config import addresses
+from gossip_grpc.core.crdt.failover_grace import key_at_node
 from gossip_grpc.core.crdt.leases import lease_of
 from gossip_grpc.core.crdt.members import member_of
 from gossip_grpc.core.members.membership import MemberState
-from gossip_grpc.core.model.records import Record
+from gossip_grpc.core.model.lamport import TICKS_PER_SECOND
+from gossip_grpc.core.model.records import Kind, Record
 from gossip_grpc.core.node.lifecycle import FormerRun
-from gossip_grpc.discovery import checks, instances
-from gossip_grpc.discovery.checks import CheckPlan, CheckRateLimiter, CheckState
+from gossip_grpc.discovery import checks, instances, merge
+from gossip_grpc.discovery.checks import CheckRateLimiter, CheckState
+from gossip_grpc.discovery.local_instance import RECONNECT_CLAIM, TTL_CLAIM, InstanceClaim, LocalInstance
 from gossip_grpc.errors import LimitError, LocalError, NotReadyError, ProtocolError, Reason
 from gossip_grpc.gen.gossip.v1 import discovery_pb2
 from gossip_grpc.peers.driver import Driver
 from gossip_grpc.peers.pings import ping
 from gossip_grpc.peers.routes import external_addresses, is_address_gone, look_up
 from gossip_grpc.runtime.logs import get_logger
-from gossip_grpc.runtime.tasks import TaskSupervisor
 
 MAX_INSTANCES = 10_000
 """Instances that may be registered at one node."""
 
-RECONNECT_GRACE_PERIOD = 10.0
+RECONNECT_GRACE_PERIOD = REREGISTRATION_PERIOD
 """Seconds that clients have to register again after their node restarts from its disk, or sends them away."""
 
-MOVE_CHECK_INTERVAL = 0.5
-"""Seconds between checks whether the client of a restored instance has registered it at another node."""
-
 MOVE_OVERLAP = 2.0
-"""Seconds for which both records then exist, so that no third node sees the removal before the new registration."""
+"""Seconds for which a node still keeps an instance whose client has reconnected to another node, so that no third node
+sees the removal before the new registration."""
+
+REWRITE_TIMEOUT = 1.0
+"""Seconds for which an instance stays after this node has deleted its leftover at a live node. The client may have
+abandoned its move, and that node then writes its record again."""
+
+DEREGISTERED, DEREGISTERED_TTL = "deregistered", 600_000
+"""The value that deregisters an instance at another node, and the milliseconds for which that node can find it."""
 
 UNSAVED_TICKS = 2**20
 """Clock ticks (about a second of a hybrid clock) that a node with instances skips if it cannot sync after a crash.
@@ -57,136 +70,6 @@ ZONE_DISTANCE_RETENTION = 86_400.0
 ZONE_DISTANCE_TTL, PINGS_PER_ZONE = 300.0, 3
 """Seconds for which a zone's distance is cached, and the number of pings whose minimum determines it."""
 
-UNCONFIRMED = "not registered again since its node restarted"
-"""Why an instance without a check is unhealthy if its node was down for longer than the registration lasts."""
-
-_TTL_HOLDER, _RECONNECT_HOLDER = "time to live", "reconnect"
-"""Holders that are not calls: an instance's TTL, and the grace period in which its client reconnects."""
-
-
-class InstanceClaim(NamedTuple):
-    """One holder's definition of an instance.
-
-    Attributes:
-        instance: the instance to register. Its health field only says whether it is draining.
-        check: the health check; None for no check.
-        check_spec: the check as the holder specified it, compared to detect a changed check.
-        caller: the ID of the client process, if known.
-    """
-
-    instance: discovery_pb2.Instance
-    check: CheckPlan | None
-    check_spec: object
-    caller: str = ""
-
-
-class LocalInstance:
-    """One instance that is registered at this node.
-
-    Attributes:
-        instance: the merged definition of all holders.
-        claims: the claim of each holder, oldest first. The instance is deregistered with the last one.
-        first_caller: the non-draining client that has held the instance longest with a call; empty if there is none.
-        changed: set and replaced when the instance or `first_caller` changes, or the instance is deregistered.
-        has_moved: whether it was deregistered because this machine lost its address.
-        is_failing: whether it was last logged as unhealthy.
-        is_local: whether its address belonged to this machine when it was registered.
-        is_checked: whether it has a check, or had one before the node restarted.
-    """
-
-    def __init__(self, key: str, instance: discovery_pb2.Instance, verdict: CheckState | None = None) -> None:
-        self.key = key
-        self.instance = instance
-        self.claims: dict[object, InstanceClaim] = {}
-        self.first_caller = ""
-        self.changed = asyncio.Event()
-        self.is_deregistered = self.has_moved = self.is_failing = self.is_checked = False
-        self.is_local = not is_address_gone(instance.address)
-        self._check_state = verdict or CheckState()
-        self._checking: tuple[object, asyncio.Task[None]] | None = None
-        self._expiry: asyncio.TimerHandle | None = None
-
-    def current_instance(self) -> discovery_pb2.Instance:
-        """Return the instance to replicate, with its current health."""
-        current = discovery_pb2.Instance()
-        current.CopyFrom(self.instance)
-        if current.health != instances.DRAINING:
-            current.health = instances.HEALTHY if self._check_state.healthy else instances.UNHEALTHY
-            current.cause = self._check_state.cause
-        return current
-
-    def merge_claims(self, changed: Callable[[], None], limiter: CheckRateLimiter, background: TaskSupervisor) -> None:
-        """Adopt the newest claim that is not draining, or the newest claim if all are draining."""
-        ranked = sorted(self.claims.values(), key=lambda claim: claim.instance.health != instances.DRAINING)
-        before, self.instance = self.instance, ranked[-1].instance
-        if before.health == instances.DRAINING != self.instance.health:
-            self._reset_check()
-        check = next((claim for claim in reversed(ranked) if claim.check is not None), ranked[-1])
-        self._set_check(check.check, check.check_spec, changed, limiter, background)
-        calls = (claim for holder, claim in self.claims.items() if holder not in (_TTL_HOLDER, _RECONNECT_HOLDER))
-        first = next((claim.caller for claim in calls if claim.instance.health != instances.DRAINING), "")
-        if first != self.first_caller:
-            self.first_caller = first
-            self.notify_waiters()
-
-    def _set_check(
-        self,
-        check: CheckPlan | None,
-        name: object,
-        changed: Callable[[], None],
-        limiter: CheckRateLimiter,
-        background: TaskSupervisor,
-    ) -> None:
-        """Start, replace or stop the health check. An unchanged check keeps running."""
-        if check is not None and self._checking is not None and self._checking[0] == name:
-            return
-        self._stop_checking()
-        self.is_checked = check is not None
-        if check is None:
-            self._check_state = CheckState(healthy=True, cause="")
-            return
-        before = self._check_state
-        self._check_state = CheckState(check.failures, check.successes, healthy=before.healthy, cause=before.cause)
-        service = self.instance.service
-        failed = partial(background.report_failure, "checking services", service=service)
-        checking = partial(checks.run_checks, check, self._check_state, changed, limiter, failed)
-        self._checking = (name, background.run("checking services", checking, service=service))
-
-    def _reset_check(self) -> None:
-        """Discard the check results, because they describe a drained process that a new one has replaced."""
-        self._stop_checking()
-        self._check_state = CheckState()
-
-    def _stop_checking(self) -> None:
-        if self._checking is not None:
-            self._checking[1].cancel()
-            self._checking = None
-
-    def set_expiry(self, seconds: float, expired: Callable[[], None]) -> None:
-        """Call `expired` after `seconds`, replacing any earlier timer."""
-
-        def end() -> None:
-            self._expiry = None
-            expired()
-
-        if self._expiry is not None:
-            self._expiry.cancel()
-        # unsupervised: `Registry._write_with_retry` never raises
-        self._expiry = asyncio.get_running_loop().call_later(seconds, end)
-
-    def notify_waiters(self) -> None:
-        """Wake the tasks that wait on `changed`."""
-        changed, self.changed = self.changed, asyncio.Event()
-        changed.set()
-
-    def close(self) -> None:
-        self.is_deregistered = True
-        self._stop_checking()
-        if self._expiry is not None:
-            self._expiry.cancel()
-            self._expiry = None
-        self.notify_waiters()
-
 
 class Registry:
     """All instances that are registered at one node.
@@ -201,10 +84,13 @@ class Registry:
     def __init__(self, driver: Driver, zone: str, failover_grace: float = 0.0) -> None:
         self.distances = ZoneDistances(driver, zone)
         store = driver.engine.store
-        store.leases.grace.minimum_of = lambda record: failover_grace if instances.is_remote(store, record) else 0.0
+        store.leases.grace.minimum_of = lambda record: failover_grace if instances.can_fail_over(store, record) else 0.0
+        store.leases.grace.takes_over = self._takes_over
+        store.leases.on_instance_change = self._on_record_change
         self._driver = driver
         self._engine = driver.engine
         self._instances: dict[str, LocalInstance] = {}
+        self._changed_elsewhere: set[LocalInstance] = set()
         self._may_reuse_clocks = False  # from a crash until the first write of an instance
         self._retries: dict[str, asyncio.TimerHandle] = {}
         self._limiter = CheckRateLimiter()
@@ -245,8 +131,8 @@ class Registry:
     def _restore_instance(self, record: Record, former: FormerRun | None) -> None:
         store, key = self._engine.store, record.slot
         instance = instances.instance_of(store, record)
-        # If its client has moved to another node, a write here would be newer and hide that registration.
-        if instance is None or self._is_at_live_node(key):
+        # If its holders have moved to another node, a write here would be newer and hide that registration.
+        if instance is None or self._has_moved(record):
             self._write_with_retry(key)
             return
         stored = instances.stored_instance(record)
@@ -260,42 +146,95 @@ class Registry:
         verdict = CheckState(healthy=instance.health == instances.HEALTHY, cause=instance.cause)
         if former is not None and verdict.healthy and (is_checked or former.downtime > seconds):
             verdict = CheckState() if is_checked else CheckState(cause=UNCONFIRMED)
-        held = self._instances[key] = LocalInstance(key, _without_derived_fields(instance), verdict)
-        held.is_checked = is_checked
-        holder = _TTL_HOLDER if instance.ttl.seconds else _RECONNECT_HOLDER
+        definition = _without_derived_fields(instance, stored.zone)
+        held = LocalInstance(key, definition, verdict, is_local=not is_address_gone(instance.address))
+        self._instances[key] = held
+        holder = TTL_CLAIM if instance.ttl.seconds else RECONNECT_CLAIM
+        held.is_checked, held.is_unattended = is_checked, holder == RECONNECT_CLAIM
+        holder_ids = [merge.TTL_HOLDER] if holder == TTL_CLAIM else stored.stored_holders or [merge.UNNAMED_HOLDER]
         check = None
         try:
             check = asked and checks.decode_check(asked, instance.address, instance.port, is_local=True)
         except LocalError as error:  # a later version may have stored what this one cannot do
             self._driver.background.report_failure("checking services", error, service=instance.service)
-        held.claims[holder] = InstanceClaim(held.instance, check, asked)
-        if holder == _TTL_HOLDER:
-            held.set_expiry(seconds, partial(self.release, held, holder))
-        else:
-            self._keep_until_moved(held, self._driver.now() + seconds)
+        held.claims[holder] = InstanceClaim(
+            definition, check, asked, holder_ids=frozenset(holder_ids), is_in_process=stored.stored_is_in_process
+        )
+        held.set_expiry(holder, seconds, partial(self.release, held, holder))
         if check is not None:
             self._merge_claims(held)
         if former is not None:
             self._write_with_retry(key)
 
-    def _keep_until_moved(self, held: LocalInstance, deadline: float) -> None:
-        """Keep a restored instance until its client has registered it anywhere, but at most until the deadline.
-
-        A leftover would count as a registration when the client's new node restarts, and would then expire.
-        """
-        left = deadline - self._driver.now()
-        if left <= 0 or self._is_at_live_node(held.key):
-            held.set_expiry(min(left, MOVE_OVERLAP), partial(self.release, held, _RECONNECT_HOLDER))
-        elif _RECONNECT_HOLDER in held.claims:
-            held.set_expiry(min(left, MOVE_CHECK_INTERVAL), partial(self._keep_until_moved, held, deadline))
-
-    def _is_at_live_node(self, key: str) -> bool:
-        """Whether another node holds an instance, and not merely in the grace period after that node's loss."""
+    def _has_moved(self, restored: Record) -> bool:
+        """Whether the holders of a record from the previous run have registered the instance at another node."""
         store = self._engine.store
-        other = instances.find_at_other_node(store, key)
-        return other is not None and other.node_id not in store.leases.down
+        (own,) = instances.describe_records(store, [restored])
+        others = [
+            one for one in instances.find_visible_records(store, restored.slot) if one.record.slot != restored.slot
+        ]
+        has_ttl = instances.stored_instance(restored).HasField("ttl")
+        return merge.is_leftover(own._replace(is_attended=has_ttl), others)
 
-    def register(self, claim: InstanceClaim, holder: object = _TTL_HOLDER, ttl: float = 0.0) -> LocalInstance:
+    def _takes_over(self, new: Record, lost: Record) -> bool:
+        pair = instances.describe_records(self._engine.store, [new, lost])
+        return len(pair) < 2 or merge.takes_over(*pair)
+
+    def _on_record_change(self, key: str) -> None:
+        """Note a change of any node's record. The store is in the middle of a merge, so the reaction comes later."""
+        if not self._instances:
+            return
+        if (held := self._instances.get(key_at_node(key, self._engine.store.origin.node_id))) is not None:
+            if not self._changed_elsewhere:
+                # unsupervised: `_follow_other_nodes` reports its errors
+                asyncio.get_running_loop().call_soon(self._follow_other_nodes)
+            self._changed_elsewhere.add(held)
+
+    def _follow_other_nodes(self) -> None:
+        while self._changed_elsewhere:
+            held = self._changed_elsewhere.pop()
+            try:
+                if not held.is_deregistered:
+                    self._follow_removal(held)
+                    self._yield_moved_claims(held)
+            except Exception as error:  # noqa: BLE001  the other instances must still follow
+                self._driver.background.report_failure("registering services", error, key=held.key)
+
+    def _follow_removal(self, held: LocalInstance) -> None:
+        """Act on another node's write to an instance's key; see the module docstring."""
+        store = self._engine.store
+        stored = store.get(Kind.REGISTER, held.key)
+        if stored is None or stored.origin.node_id == store.origin.node_id:
+            return
+        if stored.is_lease and lease_of(stored).value == DEREGISTERED:
+            self.deregister(held.key)
+            return
+        if held.claimed_clock < stored.clock:  # a later renewal was not replicated, so the other node cannot know it
+            self.release(held, TTL_CLAIM)
+            self.release(held, RECONNECT_CLAIM)
+        self._write_with_retry(held.key)
+
+    def _yield_moved_claims(self, held: LocalInstance) -> None:
+        """Let the claims without a call expire soon if another node has taken them over."""
+        own, records = self._find_records(held.key)
+        if own is None or held.is_deregistered:
+            return
+        others = [one for one in records if one.is_attended and (held.is_unattended or one.version > own.version)]
+        moved: dict[object, float] = {}
+        if any(merge.TTL_HOLDER in one.holders for one in others):
+            moved[TTL_CLAIM] = RECONNECT_GRACE_PERIOD
+        if any(merge.takes_over(one, own) for one in others):
+            moved[RECONNECT_CLAIM] = MOVE_OVERLAP
+        for holder in moved.keys() & held.claims.keys():
+            held.is_yielding = True
+            held.set_expiry(holder, moved[holder], partial(self.release, held, holder), may_extend=False)
+
+    def _find_records(self, key: str) -> tuple[merge.NodeRecord | None, list[merge.NodeRecord]]:
+        """Return this node's visible record of an instance, and those of all nodes."""
+        records = instances.find_visible_records(self._engine.store, key)
+        return next((one for one in records if one.record.slot == key), None), records
+
+    def register(self, claim: InstanceClaim, holder: object = TTL_CLAIM, ttl: float = 0.0) -> LocalInstance:
         """Add or replace a holder's claim on an instance. Without a `ttl`, the holder must call `release`.
 
         Raises:
@@ -309,13 +248,16 @@ class Registry:
             if len(self._instances) >= MAX_INSTANCES:
                 raise LimitError(f"{MAX_INSTANCES:,} instances are registered at this node; register at another one")
             # An instance that moves here keeps its health, so that it stays in lookups until its first check.
-            elsewhere = instances.find_at_other_node(self._engine.store, key)
+            elsewhere = instances.find_by_name(self._engine.store, instances.name_of(key))
             is_healthy = elsewhere is not None and elsewhere.health == instances.HEALTHY
-            held = self._instances[key] = LocalInstance(
-                key, claim.instance, CheckState(healthy=True, cause="") if is_healthy else None
-            )
+            verdict = CheckState(healthy=True, cause="") if is_healthy else None
+            is_local = not is_address_gone(claim.instance.address)
+            held = self._instances[key] = LocalInstance(key, claim.instance, verdict, is_local=is_local)
+        held.is_unattended = held.is_yielding = False
+        store = self._engine.store
+        held.claimed_clock = max(store.clock.time, int(store.unix_time * TICKS_PER_SECOND) * store.clock.uses_wall_time)
         before = held.claims.copy()
-        held.claims.pop(_RECONNECT_HOLDER, None)
+        held.claims.pop(RECONNECT_CLAIM, None)
         held.claims[holder] = claim
         if claim.caller and claim.instance.health == instances.DRAINING:  # a client drains through a separate call
             for other, earlier in held.claims.items():
@@ -323,7 +265,7 @@ class Registry:
                     held.claims[other] = earlier._replace(instance=claim.instance)
         self._merge_claims(held)
         try:
-            self._write_instance(key, is_urgent=bool(before))
+            self._write_instance(key, is_urgent=bool(before), is_forced=self._is_claimed_elsewhere(key, claim))
         except Exception:
             held.claims = before
             if before:
@@ -333,27 +275,95 @@ class Registry:
                 held.close()
             raise
         if ttl:
-            held.set_expiry(ttl, partial(self.release, held, holder))
+            held.set_expiry(holder, ttl, partial(self.release, held, holder))
         return held
+
+    def _is_claimed_elsewhere(self, key: str, claim: InstanceClaim) -> bool:
+        """Whether a holder returns from another node, so that even an unchanged record must become the newest."""
+        own, records = self._find_records(key)
+        return own is not None and any(
+            one.version > own.version and (not one.holders or one.holders & claim.holder_ids) for one in records
+        )
 
     def await_reconnect(self, held: LocalInstance, claim: InstanceClaim) -> None:
         """Keep an instance registered while its last holder reconnects."""
         if len(held.claims) == 1 and not held.is_deregistered:
-            held.claims[_RECONNECT_HOLDER] = claim._replace(instance=held.instance)
-            held.set_expiry(RECONNECT_GRACE_PERIOD, partial(self.release, held, _RECONNECT_HOLDER))
+            held.claims[RECONNECT_CLAIM] = claim._replace(instance=held.instance)
+            held.set_expiry(RECONNECT_CLAIM, RECONNECT_GRACE_PERIOD, partial(self.release, held, RECONNECT_CLAIM))
 
     def release(self, held: LocalInstance, holder: object) -> None:
         """Remove a holder's claim. The remaining claims then apply; without any, the instance is deregistered."""
-        if held.claims.pop(holder, None) is None or held.is_deregistered:
+        if (claim := held.claims.pop(holder, None)) is None or held.is_deregistered:
             return
+        with suppress(ProtocolError):  # a leftover that remains still ends with its node's grace period
+            is_serving_call = holder not in (TTL_CLAIM, RECONNECT_CLAIM) and claim.instance.health != instances.DRAINING
+            if self._delete_leftovers(held.key) and is_serving_call and RECONNECT_CLAIM not in held.claims:
+                held.claims[RECONNECT_CLAIM] = claim
+                held.set_expiry(RECONNECT_CLAIM, REWRITE_TIMEOUT, partial(self.release, held, RECONNECT_CLAIM))
         if held.claims:
+            held.is_yielding = False
             self._merge_claims(held)
             self._write_with_retry(held.key)
         else:
             self.deregister(held.key)
 
+    def _delete_leftovers(self, key: str) -> bool:
+        """Delete the records that this node's record hides, which would otherwise revive the instance after it.
+
+        Returns whether one of them belongs to a live node.
+        """
+        store = self._engine.store
+        found = store.leases.find_instance_records(key)
+        if len(found) < 2:
+            return False
+        records = instances.describe_records(store, found)
+        if not self._engine.sync_state.has_majority:  # the nodes that seem down may be serving their holders
+            records = [one._replace(is_attended=True) for one in records]
+        own = next((one for one in records if one.record.slot == key), None)
+        # A record without holders is from a version that would not write it again.
+        older = [one for one in records if own is not None and one.holders and one.version < own.version]
+        leftovers = [one.record for one in older if merge.is_leftover(one, records)]
+        for record in leftovers:
+            self._driver.write_urgent(partial(self._engine.writes.delete, record.slot))
+        return any(record.origin.node_id not in store.leases.down for record in leftovers)
+
+    def deregister_everywhere(self, key: str, caller: str, seen_nodes: Collection[str]) -> list[Record]:
+        """Deregister an instance at all nodes, and return the writes; none if it was not registered.
+
+        Args:
+            key: the instance's key at this node.
+            caller: the caller's connection.
+            seen_nodes: the nodes whose writes the caller has seen.
+
+        Raises:
+            ProtocolError: the node cannot write now.
+        """
+        store, put = self._engine.store, self._engine.writes.put
+        own, records = self._find_records(key)
+        others = [
+            one for one in instances.describe_records(store, store.leases.find_instance_records(key)) if one != own
+        ]
+        # A program with a client for each node moves an instance by renewing it at the new one, and then deregistering
+        # it at the old one. That is the only way at nodes up to 0.6.0.
+        timed = self._instances[key].claims.get(TTL_CLAIM) if key in self._instances else None
+        ends_move = (
+            own is not None
+            and timed is not None
+            and timed.caller == caller
+            and own.holders == {merge.TTL_HOLDER}
+            and merge.is_leftover(own, records)
+            and not any(one.record.origin.node_id in seen_nodes for one in others if one.version > own.version)
+        )
+        written = [
+            self._driver.write_urgent(partial(put, one.record.slot, DEREGISTERED, ttl=DEREGISTERED_TTL))
+            for one in ([] if ends_move else others)
+        ]
+        if self.deregister(key) and (removed := store.get(Kind.REGISTER, key)) is not None:
+            written.append(removed)
+        return written
+
     def deregister(self, key: str) -> bool:
-        """Deregister an instance regardless of its holders, and return whether it was registered."""
+        """Deregister an instance at this node regardless of its holders, and return whether it was registered."""
         held = self._instances.pop(key, None)
         if held is None:
             return False
@@ -388,7 +398,8 @@ class Registry:
         elif found.health == instances.HEALTHY and held.is_failing:
             self._log.info("a service is healthy again", **facts)
         held.is_failing = found.health == instances.UNHEALTHY
-        self._write_with_retry(held.key)
+        if not held.is_yielding or len(held.claims) > 1:  # a write would make the leftover the newest record
+            self._write_with_retry(held.key)
 
     def _write_with_retry(self, key: str) -> None:
         """Write an instance's state, and schedule a retry on failure. Never raises, so timers may call it."""
@@ -407,7 +418,7 @@ class Registry:
                 WRITE_RETRY_INTERVAL, self._write_with_retry, key
             )
 
-    def _write_instance(self, key: str, *, is_urgent: bool = True) -> None:
+    def _write_instance(self, key: str, *, is_urgent: bool = True, is_forced: bool = False) -> None:
         """Write or delete an instance's record, unless the store already matches.
 
         Every write but that of a new instance is urgent, so a failing disk rejects only new instances.
@@ -421,24 +432,20 @@ class Registry:
             if record is not None or key in self._engine.store.leases.dropped:
                 write(partial(self._engine.writes.delete, key))
             return
-        timed = held.claims.get(_TTL_HOLDER)  # no client resends this check after a restart
-        asked = cast("discovery_pb2.Check | None", timed and timed.check_spec)
-        value = instances.encode_instance(
-            held.current_instance(), asked, is_local=held.is_local, is_checked=held.is_checked
-        )
+        value = held.encode_record()
         # A record of an earlier generation disappears with that generation, so it must be rewritten.
         is_own = record is not None and record.is_lease and record.origin == self._engine.store.origin
-        if record is None or not is_own or lease_of(record).value != value:
+        if is_forced or record is None or not is_own or lease_of(record).value != value:
             write(lambda now: self._engine.writes.put(key, value, now, node_bound=True))
             held.notify_waiters()
 
 
-def _without_derived_fields(instance: discovery_pb2.Instance) -> discovery_pb2.Instance:
+def _without_derived_fields(instance: discovery_pb2.Instance, stated_zone: str) -> discovery_pb2.Instance:
     """Copy an instance without the fields that are added when it is read."""
     found = discovery_pb2.Instance()
     found.CopyFrom(instance)
     found.ClearField("node_id")
-    found.ClearField("zone")
+    found.zone = stated_zone
     return found
 
 
@@ -478,6 +485,10 @@ class ZoneDistances:
     def __call__(self, zone: str) -> float:
         """Return a zone's distance: 0 for the local zone, plus one step per doubling of the round-trip time."""
         return 0 if zone == self._zone else self._steps.get(zone, math.inf)
+
+    def seen_from(self, own_zone: str) -> Callable[[str], float]:
+        """Return the distances for a caller in a zone. The node's own distances rank the other zones."""
+        return (lambda zone: -1 if zone == own_zone else self(zone)) if own_zone else self
 
     def measure_missing(self, found: Iterable[discovery_pb2.Instance]) -> None:
         """Measure the unknown or expired distances of these instances' zones, in the background."""

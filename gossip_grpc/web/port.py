@@ -100,7 +100,7 @@ class HttpPort:
         self._api_routes = {
             OVERVIEW: Overview(node, methods).handle_request,
             COMPARISON: ClusterComparison(node, methods).handle_request,
-            TARGETS: ScrapeTargets(methods).handle_request,
+            TARGETS: ScrapeTargets(node.engine, methods).handle_request,
         }
 
     async def close(self) -> None:

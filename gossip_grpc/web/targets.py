@@ -9,7 +9,9 @@ from urllib.parse import parse_qsl
 
 from gossip_grpc.common import parsing
 from gossip_grpc.config import addresses
+from gossip_grpc.core.engine import Engine
 from gossip_grpc.core.model.limits import MAX_PAGE
+from gossip_grpc.discovery.completeness import is_awaiting_instances, is_awaiting_members
 from gossip_grpc.errors import LocalError, NotReadyError, ProtocolError
 from gossip_grpc.gen.gossip.v1 import discovery_pb2
 from gossip_grpc.server.methods import MethodTable
@@ -29,7 +31,8 @@ class ScrapeTargets:
         methods: the client API, which enforces that the caller may read the services.
     """
 
-    def __init__(self, methods: MethodTable) -> None:
+    def __init__(self, engine: Engine, methods: MethodTable) -> None:
+        self._engine = engine
         self._methods = methods
 
     async def handle_request(self, exchange: HttpExchange) -> None:
@@ -38,7 +41,10 @@ class ScrapeTargets:
             filters = _parse_query(exchange)
             for service in filters["service"] or [""]:
                 instances = self._iter_instances(service, HttpCaller(exchange))
-                found += [_scrape_target(one) async for one in instances if set(filters["tag"]) <= set(one.tags)]
+                targets = [_scrape_target(one) async for one in instances if set(filters["tag"]) <= set(one.tags)]
+                if is_awaiting_members(self._engine) if targets else is_awaiting_instances(self._engine):
+                    raise NotReadyError("the node has only just synced, so instances may still be registering again")
+                found += targets
         except ProtocolError as error:
             await send_error(exchange, error)
             return

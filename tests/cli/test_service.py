@@ -227,3 +227,17 @@ async def test_a_watch_shows_each_change_on_a_line(node: Node) -> None:
             assert (await plain.stdout.readline()).decode().split()[1:] == ["draining", "web", "10.0.0.7:80", "v2"]
             await node.deregister("web", 80, address="10.0.0.7")
             assert (await plain.stdout.readline()).decode().split()[1] == "gone"
+
+
+async def test_the_overview_has_one_row_for_each_service_with_the_unhealthy_ones_first(node):
+    for name in ("api", "web"):
+        await node.renew(name, 2)
+    await node.renew("api", 3, draining=True)
+    for name in ("web", "zero"):
+        await node.renew(name, 1, check="tcp://")
+    rows = [line.split(None, 2) for line in (await command(node, "overview")).stdout.splitlines()[1:]]
+    assert [row[:2] for row in rows] == [["zero", "unhealthy"], ["web", "unhealthy"], ["api", "healthy"]]
+    assert rows[1][2].split()[:5] == ["1", "of", "2", "healthy", "127.0.0.1:1:"]
+    assert rows[2][2].startswith("1 of 2 healthy, 1 draining")
+    last = json.loads((await command(node, "overview", "--output", "json")).stdout)[-1]
+    assert last == {"service": "api", "instances": 2, "healthy": 1, "unhealthy": 0, "draining": 1, "cause": ""}

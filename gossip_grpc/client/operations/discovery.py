@@ -4,10 +4,7 @@ from __future__ import annotations
 
 import logging
 import math
-import secrets
 from collections.abc import Iterable, Mapping
-
-from xxhash import xxh3_64_intdigest
 
 from gossip_grpc.client import arguments as checked
 from gossip_grpc.client.calls import (
@@ -20,53 +17,14 @@ from gossip_grpc.client.calls import (
     unary_call,
 )
 from gossip_grpc.client.operations.fields import enum_reader, read_sync, read_time
+from gossip_grpc.client.operations.instance_lists import ListAssembler, TruncatedInstanceList
 from gossip_grpc.client.results import Check, Instance, InstanceHealth, InstanceList, Session
 from gossip_grpc.gen.gossip.v1 import discovery_pb2
 
 _read_health = enum_reader(discovery_pb2.InstanceHealth, InstanceHealth)
 
-
-class TruncatedInstanceList(InstanceList):
-    """Some of a service's instances, because not all of them fit into a response. An absent one may still exist."""
-
-
-class PendingInstanceList(InstanceList):
-    """Stands for a list whose last part has not arrived. The caller of a watch never receives it."""
-
-
-class _ListAssembler:
-    """Builds complete lists from the parts and the deltas that a watch sends."""
-
-    def __init__(self) -> None:
-        self._earlier: list[Instance] = []
-        self._listed: dict[tuple[str, str, int], Instance] = {}
-        self._seed = secrets.randbits(64)  # each watch has its own stable order, which spreads the load
-
-    def read_part(self, response: discovery_pb2.DiscoveryServiceWatchResponse) -> InstanceList:
-        del self._earlier[response.offset :]  # a new connection starts over
-        for removed in response.removed:
-            self._listed.pop(_identify(removed), None)
-        if response.has_more:
-            self._earlier += map(_read_instance, response.instances)
-            return PendingInstanceList()
-        found = _read_instances(response)
-        found[:0], self._earlier = self._earlier, []
-        received = {_identify(instance): instance for instance in found}
-        if response.is_delta:
-            self._listed |= received
-            found[:] = self._listed.values()
-        else:
-            self._listed = received
-        if ranks := dict(response.zone_ranks):
-            found.sort(key=lambda instance: (ranks.get(instance.zone, math.inf), self._draw_lot(instance)))
-        return found
-
-    def _draw_lot(self, instance: Instance) -> int:
-        return xxh3_64_intdigest(f"{instance.address}:{instance.port}".encode(), self._seed)
-
-
-def _identify(instance: Instance | discovery_pb2.Instance) -> tuple[str, str, int]:
-    return instance.service, instance.address, instance.port
+_REGISTRATIONS = discovery_pb2.DiscoveryServiceHoldRequest, discovery_pb2.DiscoveryServiceRegisterRequest
+_LOOKUPS = discovery_pb2.DiscoveryServiceResolveRequest, discovery_pb2.DiscoveryServiceWatchRequest
 
 
 def resolve_service(
@@ -107,8 +65,9 @@ def watch_service(
 ) -> Stream[InstanceList]:
     """Watch a service: iterate over the current result of `resolve`, and then over every changed result.
 
-    Each item is the complete list, which replaces the previous one. If the connection is lost, the watch resumes
-    automatically, at another node if necessary.
+    Each item is the complete list, which replaces the previous one, so a slow reader skips outdated lists. If the
+    connection is lost, the watch resumes automatically, at another node if necessary. Instances that it then no longer
+    finds stay until that node has been in sync for 10 seconds, because they may be registering again.
 
     Args:
         service: the service name; empty for all services.
@@ -120,18 +79,21 @@ def watch_service(
     Raises:
         UnavailableError: the watch could not resume within `reconnect` seconds.
     """
+    lists = ListAssembler(_read_instances, report_sync=checked.check_flag("report_sync", report_sync))
     return Stream(
         lambda stubs: stubs.discovery.Watch,
         discovery_pb2.DiscoveryServiceWatchRequest(
             service=checked.check_text("service", service),
             tags=_check_tags(tags),
             include_unhealthy=checked.check_flag("include_unhealthy", include_unhealthy),
-            report_sync=checked.check_flag("report_sync", report_sync),
+            report_sync=True,
             allow_parts=True,
         ),
-        _ListAssembler().read_part,
+        lists.read_part,
         reconnect=checked.check_reconnect(reconnect),
         is_endless=True,
+        on_interrupted=lists.on_interrupted,
+        has_instance_lists=True,
     )
 
 
@@ -166,7 +128,7 @@ def renew_instance(
     """Register a service instance with a TTL, or renew its TTL, and return the instance.
 
     This suits processes that run only periodically. Long-running ones should use `register`, which removes the instance
-    as soon as they exit. Send renewals to the same node.
+    as soon as they exit. Renewals may go to any node.
 
     Args:
         service: the service name.
@@ -193,7 +155,7 @@ def renew_instance(
 def deregister_instance(
     service: str, port: int, *, address: str = "", timeout: float | None = None
 ) -> ClientCall[bool]:
-    """Remove an instance that is registered at the connected node, and return whether it existed.
+    """Remove an instance, at whichever nodes it is registered, and return whether it existed.
 
     Args:
         service: the service name.
@@ -251,6 +213,14 @@ def build_registration(
     return message
 
 
+def state_zone(request: object, zone: str) -> None:
+    """Add a client's zone to a request that registers or looks up instances. Other requests are left alone."""
+    if isinstance(request, _REGISTRATIONS):
+        request.registration.zone = zone
+    elif isinstance(request, _LOOKUPS):
+        request.zone = zone
+
+
 def _read_instance(instance: discovery_pb2.Instance) -> Instance:
     return Instance(
         service=instance.service,
@@ -268,11 +238,12 @@ def _read_instance(instance: discovery_pb2.Instance) -> Instance:
 def _read_instances(
     response: discovery_pb2.DiscoveryServiceResolveResponse | discovery_pb2.DiscoveryServiceWatchResponse,
 ) -> InstanceList:
-    if response.omitted:
+    is_truncated = response.omitted and not getattr(response, "has_more", False)
+    if is_truncated:
         logging.getLogger("gossip_grpc.client").warning(
             "%d instances did not fit into the response; filter by service or tag, or use instances()", response.omitted
         )
-    found = (TruncatedInstanceList if response.omitted else InstanceList)(map(_read_instance, response.instances))
+    found = (TruncatedInstanceList if is_truncated else InstanceList)(map(_read_instance, response.instances))
     found.sync = read_sync(response)
     return found
 

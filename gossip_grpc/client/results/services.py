@@ -42,7 +42,7 @@ class Instance:
     node_id: str
     """The node at which the instance is registered."""
     zone: str
-    """The zone of that node. May be empty."""
+    """The zone that the instance has stated, or else the zone of that node. May be empty."""
 
     def __str__(self) -> str:
         host = f"[{self.address}]" if ":" in self.address else self.address

@@ -1,20 +1,21 @@
 """gRPC channels that balance calls across the healthy instances of a service, as they come and go.
 
-gRPC's name resolution cannot be extended from Python. So a service channel wraps an ordinary channel to the current
-instances, and replaces that channel after each change. Calls in progress stay on the old one.
+A service channel watches its service, and `balancer.py` picks an instance for each call.
 """
 
 from __future__ import annotations
 
 import asyncio
-import json
+import math
 import threading
+import time
 from abc import abstractmethod
 from collections.abc import Callable
 from concurrent.futures import wait
 from contextlib import suppress
 from dataclasses import replace
 from typing import Any, Self
+from weakref import WeakKeyDictionary
 
 import grpc
 import grpc.aio
@@ -22,9 +23,11 @@ import grpc.aio
 from gossip_grpc.client import arguments as checked
 from gossip_grpc.client.calls import Stream
 from gossip_grpc.client.operations.discovery import watch_service
-from gossip_grpc.client.results import Instance, InstanceList
+from gossip_grpc.client.operations.instance_lists import current_list
+from gossip_grpc.client.results import Instance, InstanceList, SyncStatus
 from gossip_grpc.client.runners import AsyncStreamRunner, StreamRunner
 from gossip_grpc.client.streaming.background_stream import AsyncBackgroundStream, BackgroundStream, BaseBackgroundStream
+from gossip_grpc.client.streaming.balancer import Balancer, Subchannel
 from gossip_grpc.client.transport.connections import ClosedError
 from gossip_grpc.errors import DeadlineError, InvalidArgumentError, UnavailableError
 from gossip_grpc.runtime.fork_safety import use_threads
@@ -33,7 +36,13 @@ from gossip_grpc.security import tls
 VALIDATION_TIMEOUT = 1.0
 """Seconds that a new blocking channel waits for a node to accept or reject the service's name."""
 
-_ROUND_ROBIN_POLICY = ("grpc.service_config", json.dumps({"loadBalancingConfig": [{"round_robin": {}}]}))
+CONNECT_WAIT_TIMEOUT = 1.0
+"""Seconds for which a caller waits for any instance to connect, before it settles for one that is still connecting."""
+
+CONNECT_POLL_INTERVAL, STATE_POLL_INTERVAL = 0.002, 0.05
+"""Seconds between checks of the connections: for such a caller, and for an observer of the channel's connectivity."""
+
+_READY, _CONNECTING = grpc.ChannelConnectivity.READY, grpc.ChannelConnectivity.CONNECTING
 
 
 class _BaseServiceWatcher(BaseBackgroundStream[InstanceList]):
@@ -100,28 +109,55 @@ class _BaseChannel:
     ) -> None:
         if not checked.check_text("service", service):
             raise checked.invalid_argument("service", "is empty; give the name of the service to call")
-        self.target = ""
-        """The gRPC target of the current instances."""
         self._service = service
         self._credentials = credentials
-        self._options = (*options, _ROUND_ROBIN_POLICY)
+        self._options = tuple(options)
         self._timeout = timeout
-        self._current_channel: Any = None
-        self._has_synced = False
+        self._balancer = Balancer(self._connect)
+        self._instances = InstanceList()
+        self._update_lock = threading.RLock()
+        self._is_closed = False
+
+    @property
+    def target(self) -> str:
+        """The addresses of the current instances, in the form of a gRPC target; empty if there are none."""
+        self._expire_instances()
+        near = _nearest_zone(self._instances)
+        return f"{'ipv6' if ':' in near[0].address else 'ipv4'}:{','.join(sorted(map(str, near)))}" if near else ""
 
     def _update_instances(self, instances: InstanceList) -> None:
-        """Send new calls to these instances.
+        """Send new calls to the nearest of these instances."""
+        with self._update_lock:
+            # A node that is out of sync may have lost sight of instances that this process still reaches.
+            is_trusted = instances.sync is None or instances.sync.status is SyncStatus.IN_SYNC
+            if not self._is_closed and (instances or (is_trusted and self._balancer.subchannels)):
+                self._balancer.set_addresses(map(str, _nearest_zone(instances)))
+                self._instances = instances
+                self._wake_waiters()
 
-        If there are none, keep the old ones, so that calls report why they fail.
-        """
-        has_synced = instances.sync is None or instances.sync.has_synced
-        target = target_of(instances)
-        if not target or (self._has_synced and not has_synced):  # an unsynced node may know only some instances
-            return
-        self._has_synced = has_synced
-        if target != self.target:
-            self._current_channel, self.target = self._connect(target), target
-        self._wake_waiters()
+    def _expire_instances(self) -> None:
+        if current_list(self._instances) is not self._instances:
+            with self._update_lock:
+                self._update_instances(current_list(self._instances))
+
+    def _require_instances(self) -> None:
+        """Bring the balancer up to date, or raise the reason why there has not been any instance yet."""
+        if not self._balancer.subchannels:
+            raise self._no_instance_error()
+        self._expire_instances()
+
+    def _read_state(self) -> grpc.ChannelConnectivity:
+        with self._update_lock:
+            if self._is_closed:
+                return grpc.ChannelConnectivity.SHUTDOWN
+            self._expire_instances()
+            return self._balancer.read_state()
+
+    def _stop_updates(self) -> list[Any]:
+        """Return the channels to close."""
+        with self._update_lock:
+            self._is_closed = True
+            return [subchannel.channel for subchannel in self._balancer.subchannels]
 
     def _no_instance_error(self) -> Exception:
         """Return the error that explains why there is no instance to call."""
@@ -140,8 +176,8 @@ class _BaseChannel:
         """Create the underlying blocking or asyncio channel."""
 
     @abstractmethod
-    def current(self) -> Any:
-        """Return the underlying channel to the current instances."""
+    def _pick_instance(self, options: dict[str, Any]) -> Subchannel:
+        """Return the instance for a call with these options. Time spent waiting is taken off their `timeout`."""
 
     def unary_unary(self, *args: Any, **options: Any) -> Any:
         """Return a callable for a unary method."""
@@ -178,35 +214,67 @@ class ServiceChannel(_BaseChannel, grpc.Channel):
         super().__init__(service, credentials, options, timeout)
         use_threads("a channel to a service")
         self._found = threading.Event()
+        self._subscriptions: list[tuple[Callable[[grpc.ChannelConnectivity], None], threading.Event]] = []
         self._watcher: _ServiceWatcher = _ServiceWatcher(client, service, self)
         self._watcher.connect()
 
     def current(self) -> grpc.Channel:
-        """Return the underlying channel to the current instances.
+        """Wait for the first instance, and return this channel.
 
         Raises:
             UnavailableError: the service has had no healthy instance yet, or no node is reachable.
             GossipError: the node has rejected the lookup.
         """
         self._found.wait(self._timeout)
-        if self._current_channel is None:
-            raise self._no_instance_error()
-        channel: grpc.Channel = self._current_channel
-        return channel
+        self._require_instances()
+        return self
 
-    def subscribe(self, callback: Callable[[grpc.ChannelConnectivity], None], try_to_connect: bool = False) -> None:
-        """Subscribe to the connectivity of the channel to the current instances."""
-        self.current().subscribe(callback, try_to_connect)
+    def _pick_instance(self, options: dict[str, Any]) -> Subchannel:
+        self.current()
+        subchannel, state = self._balancer.pick()
+        if state is _READY:
+            return subchannel
+        # A call stays with its instance, so it would fail there even if another one connected a moment later.
+        started, timeout, is_patient = time.monotonic(), options.get("timeout"), options.get("wait_for_ready")
+        max_wait = min(math.inf if timeout is None else timeout, math.inf if is_patient else CONNECT_WAIT_TIMEOUT)
+        while (state is _CONNECTING or (is_patient and state is not _READY)) and time.monotonic() < started + max_wait:
+            time.sleep(CONNECT_POLL_INTERVAL if state is _CONNECTING else STATE_POLL_INTERVAL)
+            self._expire_instances()
+            subchannel, state = self._balancer.pick()
+        if timeout is not None:
+            options["timeout"] = max(timeout - (time.monotonic() - started), 0)
+        return subchannel
+
+    def subscribe(
+        self,
+        callback: Callable[[grpc.ChannelConnectivity], None],
+        try_to_connect: bool = False,  # noqa: ARG002  a service channel always connects
+    ) -> None:
+        """Subscribe to the connectivity of the channel, which is READY while any instance is connected."""
+        self.current()
+        cancelled = threading.Event()
+        self._subscriptions.append((callback, cancelled))
+
+        def report_states() -> None:
+            reported = None
+            while not cancelled.is_set() and (state := self._read_state()) is not grpc.ChannelConnectivity.SHUTDOWN:
+                if state is not reported:
+                    callback(reported := state)
+                cancelled.wait(STATE_POLL_INTERVAL)
+
+        threading.Thread(target=report_states, name=f"gossip-grpc: state of {self._service}", daemon=True).start()
 
     def unsubscribe(self, callback: Callable[[grpc.ChannelConnectivity], None]) -> None:
         """Remove a callback that `subscribe` has added."""
-        self.current().unsubscribe(callback)
+        if subscription := next((one for one in self._subscriptions if one[0] == callback), None):
+            self._subscriptions.remove(subscription)
+            subscription[1].set()
 
     def close(self) -> None:
         """Cancel the calls in progress, and stop watching the service."""
         self._watcher.close()
-        if self._current_channel is not None:
-            self._current_channel.close()
+        for channel in self._stop_updates():
+            channel.close()
 
     def _wake_waiters(self) -> None:
         self._found.set()
@@ -241,34 +309,40 @@ class AsyncServiceChannel(_BaseChannel, grpc.aio.Channel):
         self._watcher: _AsyncServiceWatcher = _AsyncServiceWatcher(client, service, self)
 
     def current(self) -> grpc.aio.Channel:
-        """Return the underlying channel to the current instances.
+        """Return this channel, if it has had an instance.
 
         Raises:
             UnavailableError: the service has had no healthy instance yet, or no node is reachable.
             GossipError: the node has rejected the lookup.
         """
-        if self._current_channel is None:
-            raise self._no_instance_error()
-        channel: grpc.aio.Channel = self._current_channel
-        return channel
+        self._require_instances()
+        return self
 
-    def get_state(self, try_to_connect: bool = False) -> grpc.ChannelConnectivity:
-        """Return the connectivity of the channel to the current instances."""
-        return self.current().get_state(try_to_connect)
+    def _pick_instance(self, options: dict[str, Any]) -> Subchannel:  # noqa: ARG002  an asyncio stub cannot wait
+        self._require_instances()
+        return self._balancer.pick()[0]
+
+    def get_state(self, try_to_connect: bool = False) -> grpc.ChannelConnectivity:  # noqa: ARG002  it always connects
+        """Return the connectivity of the channel, which is READY while any instance is connected."""
+        self._require_instances()
+        return self._read_state()
 
     async def wait_for_state_change(self, last_observed_state: grpc.ChannelConnectivity) -> None:
         """Wait until the connectivity differs from `last_observed_state`."""
-        await self.current().wait_for_state_change(last_observed_state)
+        while self.get_state() is last_observed_state:  # noqa: ASYNC110  the set of connections changes meanwhile
+            await asyncio.sleep(CONNECT_POLL_INTERVAL if last_observed_state is _CONNECTING else STATE_POLL_INTERVAL)
 
     async def channel_ready(self) -> None:
         """Wait until the channel is connected to an instance."""
-        await self.current().channel_ready()
+        while (state := self.get_state()) is not _READY:
+            if state is grpc.ChannelConnectivity.SHUTDOWN:
+                raise grpc.aio.UsageError("Channel is closed.")
+            await self.wait_for_state_change(state)
 
     async def close(self, grace: float | None = None) -> None:
         """Cancel the calls in progress after `grace` seconds, and stop watching the service."""
         await self._watcher.close()
-        if self._current_channel is not None:
-            await self._current_channel.close(grace)
+        await asyncio.gather(*(channel.close(grace) for channel in self._stop_updates()))
 
     def _wake_waiters(self) -> None:
         self._found.set()
@@ -283,6 +357,9 @@ class AsyncServiceChannel(_BaseChannel, grpc.aio.Channel):
                 async with asyncio.timeout(self._timeout):
                     await self._found.wait()
             self.current()
+            with suppress(TimeoutError):  # so that the first calls avoid the instances that are down
+                async with asyncio.timeout(CONNECT_WAIT_TIMEOUT):
+                    await self.wait_for_state_change(_CONNECTING)
         except BaseException:
             await self.close()
             raise
@@ -293,39 +370,29 @@ class AsyncServiceChannel(_BaseChannel, grpc.aio.Channel):
 
 
 class _ServiceMethod:
-    """A stub method that looks up the current underlying channel on each call."""
+    """A stub method that picks an instance for each call."""
 
     def __init__(self, channel: _BaseChannel, kind: str, args: tuple[Any, ...], options: dict[str, Any]) -> None:
         self._channel = channel
         self._spec = (kind, args, options)
-        self._cached: tuple[Any, Any] = (None, None)
+        self._methods: WeakKeyDictionary[Subchannel, Any] = WeakKeyDictionary()
 
     def __call__(self, *args: Any, **options: Any) -> Any:
-        return self._current_method()(*args, **options)
+        return self._pick_method(options)(*args, **options)
 
     def with_call(self, *args: Any, **options: Any) -> Any:
-        return self._current_method().with_call(*args, **options)
+        return self._pick_method(options).with_call(*args, **options)
 
     def future(self, *args: Any, **options: Any) -> Any:
-        return self._current_method().future(*args, **options)
+        return self._pick_method(options).future(*args, **options)
 
-    def _current_method(self) -> Any:
-        channel, (made_for, method) = self._channel.current(), self._cached
-        if made_for is not channel:
+    def _pick_method(self, call_options: dict[str, Any]) -> Any:
+        subchannel = self._channel._pick_instance(call_options)  # noqa: SLF001  internal to this module
+        if (method := self._methods.get(subchannel)) is None:
             kind, args, options = self._spec
-            method = getattr(channel, kind)(*args, **options)
-            self._cached = (channel, method)
+            method = self._methods[subchannel] = getattr(subchannel.channel, kind)(*args, **options)
         return method
 
 
-def target_of(instances: list[Instance]) -> str:
-    """Return the gRPC target of the nearest instances; empty if there are none. A target has one address family."""
-    if not instances:
-        return ""
-    first = instances[0]
-    near = [
-        str(instance)
-        for instance in instances
-        if instance.zone == first.zone and (":" in instance.address) == (":" in first.address)
-    ]
-    return f"{'ipv6' if ':' in first.address else 'ipv4'}:{','.join(sorted(near))}"
+def _nearest_zone(instances: list[Instance]) -> list[Instance]:
+    return [instance for instance in instances if instance.zone == instances[0].zone]

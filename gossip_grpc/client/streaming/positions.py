@@ -17,8 +17,8 @@ from typing import Any, Generic, TypeVar, cast
 from google.protobuf.message import Message
 
 from gossip_grpc.client.calls import Stream
-from gossip_grpc.client.operations.discovery import PendingInstanceList
 from gossip_grpc.client.operations.events import PositionReport
+from gossip_grpc.client.operations.instance_lists import SkippedInstanceList
 from gossip_grpc.client.results import Dot, Event, Origin, SubscriptionEvent
 from gossip_grpc.errors import GossipError, Reason
 from gossip_grpc.gen.gossip.v1 import common_pb2, event_pb2
@@ -70,7 +70,7 @@ class StreamPosition(Generic[T]):
     def on_event(self, event: T) -> bool:
         """Update the position from a message. Return whether the caller should receive the message."""
         if self._stream.reset is None:
-            return not isinstance(event, PendingInstanceList)
+            return not isinstance(event, SkippedInstanceList)
         message: Any = event
         if message.token:
             self.token, self._without_token = message.token, False

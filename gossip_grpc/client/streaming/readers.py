@@ -46,6 +46,7 @@ class _ReadBuffer(Generic[T]):
         waiters: one function for each waiting reader, which wakes it.
         is_requested: whether a reader has asked for an item. It stays set after a timeout, so that polling works.
         is_finished: whether the source has ended, with `error` if it failed.
+        batches: the number of batches received.
     """
 
     def __init__(self, *, is_listing: bool) -> None:
@@ -54,8 +55,15 @@ class _ReadBuffer(Generic[T]):
         self.error: Exception | None = None
         self.is_listing = is_listing
         self.is_requested = self.is_live = self.is_finished = self.is_closed = False
+        self.batches = 0
+
+    def keep_only_latest(self) -> None:
+        """Let each item replace the previous one. From the first read on, the worker then follows the source."""
+        self.items = deque(maxlen=1)
 
     def needs_items(self) -> bool:
+        if self.items.maxlen and self.batches:
+            return not (self.is_finished or self.is_closed)
         limit = 1 if self.is_listing else MAX_READ_AHEAD
         is_wanted = self.is_requested or bool(self.waiters)
         return is_wanted and len(self.items) < limit and not (self.is_finished or self.is_closed)
@@ -67,8 +75,10 @@ class _ReadBuffer(Generic[T]):
         return self.is_live or self.is_finished or self.is_closed
 
     def add(self, batch: Iterable[T]) -> None:
-        self.items.extend(batch)
-        last: Any = self.items[-1] if self.items else None
+        self.batches += 1
+        added = list(batch)
+        self.items.extend(added)
+        last: Any = added[-1] if added else None
         # A node that is still syncing sends SYNC before it starts the stream.
         self.is_live = self.is_live or getattr(last, "kind", "") != "sync" or bool(last.token)
         self.is_requested = False

@@ -184,6 +184,7 @@ class ResumableStream(Generic[T]):
             GossipError: the stream has failed permanently. Its metadata has the `resume_token`, if one is known.
         """
         self._known_sync = None
+        self._report_interruption()
         if failure.error.reason == Reason.SESSION_LOST and len(self._lost) < MAX_LOST_RESTARTS:
             self._lost.append(failure.error.metadata.get("lost", ""))
             if self.is_reconnecting:
@@ -229,10 +230,15 @@ class ResumableStream(Generic[T]):
         An endless stream resumes instead, because its node has stopped or a proxy has closed it.
         """
         if not (self._stream.is_endless and self._stream.reconnect):
+            self._report_interruption()
             return True
         problem = "the stream was closed"
         self.on_failure(target, Failure(UnavailableError(f"{target.address}: {problem}"), FailureClass.LATER, problem))
         return False
+
+    def _report_interruption(self) -> None:
+        if self._stream.on_interrupted is not None:
+            self._stream.on_interrupted()
 
     def _start_reconnecting(self, seconds: float) -> None:
         """Retry for this many seconds, after every failure except `ENDS_STREAMS`."""

@@ -35,10 +35,12 @@ class FailoverGrace:
 
     Attributes:
         minimum_of: returns the minimum grace of an instance's record in seconds. The core cannot decode instances.
+        takes_over: whether a new registration of an instance ends the grace of its record at a lost node.
     """
 
     def __init__(self) -> None:
         self.minimum_of: Callable[[Record], float] = lambda _: 0.0
+        self.takes_over: Callable[[Record, Record], bool] = lambda _new, _lost: True
         self._periods: dict[str, _GracePeriod] = {}  # by node ID
 
     def covers(self, record: Record) -> bool:
@@ -67,11 +69,13 @@ class FailoverGrace:
             period.minimum_ends.setdefault(instance.slot, now + self.minimum_of(instance))
             period.deadline = min(period.deadline, now + _shared_period(len(period.minimum_ends)))
 
-    def on_registered(self, key: str, now: float) -> list[str]:
+    def on_registered(self, instance: Record, find_record: Callable[[str], Record | None], now: float) -> list[str]:
         """End the grace of an instance that a live node has written. Returns the instance's keys at lost nodes."""
         ended = []
         for node_id, period in self._periods.items():
-            if period.minimum_ends.pop(old_key := key_at_node(key, node_id), None) is not None:
+            old_key = key_at_node(instance.slot, node_id)
+            if old_key in period.minimum_ends and self.takes_over(instance, find_record(old_key) or instance):
+                del period.minimum_ends[old_key]
                 period.deadline = max(period.deadline, now + _shared_period(len(period.minimum_ends)))
                 ended.append(old_key)
         return ended

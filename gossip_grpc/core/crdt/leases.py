@@ -76,6 +76,7 @@ class Leases:
         wall_offset: Unix time minus monotonic time, in seconds.
         down: the IDs of members that are DEAD or have left.
         grace: the grace periods of service instances.
+        on_instance_change: called with the key of an instance's lease that enters or leaves its slot. Must not write.
         expired: the total number of leases that have expired or been abandoned.
         ended_count: the number of ENDED leases that are still in their slots.
         returned: origins that rejoined after being reaped -> their GC floor at that time. Their node-bound values up to
@@ -96,6 +97,7 @@ class Leases:
         self.wall_offset = 0.0
         self.down: set[str] = set()
         self.grace = FailoverGrace()
+        self.on_instance_change: Callable[[str], None] = lambda _: None
         self.expired = 0
         self.ended_count = 0
         self.returned: dict[Origin, int] = {}
@@ -133,6 +135,7 @@ class Leases:
                 self._schedule_expiry(record)
         if state is _SHOWN and is_instance(slot) and record.origin.node_id not in self.down:
             self._end_grace(record, now)
+            self.on_instance_change(slot)
         return state is _SHOWN
 
     def add_expiring(self, records: list[Record], now: float) -> list[str]:
@@ -163,6 +166,8 @@ class Leases:
             scheduled = {entry[2]: entry for entry in self._expiry_heap if self._is_scheduled(entry)}
             self._expiry_heap = list(scheduled.values())
             heapify(self._expiry_heap)
+        if is_instance(slot):
+            self.on_instance_change(slot)
         return state is _SHOWN
 
     def is_shown(self, record: Record) -> bool:
@@ -205,6 +210,11 @@ class Leases:
             and record.sequence <= last
             and (lease_of(record).lifetime or not is_over(record, now, self.wall_offset, origin))
         ]
+
+    def find_instance_records(self, key: str) -> list[Record]:
+        """Return the records that all nodes have of the instance with this key, including hidden ones."""
+        found = (bound.get(key_at_node(key, node_id)) for node_id, bound in self._bound.items())
+        return [record for record in found if record is not None]
 
     # State transitions
 
@@ -262,12 +272,14 @@ class Leases:
 
     def _has_moved(self, instance: Record) -> bool:
         """Whether an instance has a newer, visible registration at another node."""
-        others = (bound.get(key_at_node(instance.slot, node_id)) for node_id, bound in self._bound.items())
-        return any(other is not None and other.clock > instance.clock and self.is_shown(other) for other in others)
+        return any(
+            other.clock > instance.clock and self.is_shown(other) and self.grace.takes_over(other, instance)
+            for other in self.find_instance_records(instance.slot)
+        )
 
     def _end_grace(self, instance: Record, now: float) -> None:
         """Hide the records at lost nodes that a new registration replaces."""
-        for key in self.grace.on_registered(instance.slot, now):
+        for key in self.grace.on_registered(instance, self._slots[Kind.REGISTER].get, now):
             if key != instance.slot and key in self._states:
                 self._refresh_lease(self._record_at(key), now)
 

@@ -27,11 +27,12 @@ from gossip_grpc.client import (
 from gossip_grpc.client.membership import is_truncated
 from gossip_grpc.client.operations.discovery import watch_service
 from gossip_grpc.client.transport.backoff import add_jitter
+from gossip_grpc.common.instance_lists import REREGISTRATION_PERIOD, UNCHECKED, UNCONFIRMED
 
 WATCH_RETRY_INTERVAL = 1.0
 """Maximum seconds between attempts to reopen the watch."""
 
-RECOVERY_GRACE_PERIOD = 10.0
+RECOVERY_GRACE_PERIOD = REREGISTRATION_PERIOD
 """Seconds for which missing endpoints are still served after an outage, so that instances can register again."""
 
 PARTITION_DETECTION_WINDOW = 30.0
@@ -42,7 +43,7 @@ _log = logging.getLogger(__package__)
 
 
 class ServiceEndpoint(NamedTuple):
-    """The address of a healthy instance, and the zone of its node."""
+    """The address of a healthy instance, and its zone."""
 
     zone: str
     address: str
@@ -166,7 +167,7 @@ class EndpointCatalog:
             key = instance.service, instance.address, instance.port
             if instance.health is InstanceHealth.HEALTHY:
                 served[key] = instance
-            else:
+            elif not (self._is_holding and instance.cause in (UNCHECKED, UNCONFIRMED)):  # a restart is no verdict
                 self._fallback.pop(key, None)
         if self._is_holding:
             served = {key: instance for key, (instance, _) in self._fallback.items()} | served

@@ -42,6 +42,7 @@ class _Selection(NamedTuple):
     service: str
     tags: frozenset[str]
     include_unhealthy: bool
+    zone: str
 
 
 class _Delta(NamedTuple):
@@ -182,7 +183,7 @@ class ServiceWatches:
 
     @contextlib.contextmanager
     def _join_list(self, request: DiscoveryServiceWatchRequest, client: str) -> Iterator[_SharedList]:
-        selection = _Selection(request.service, frozenset(request.tags), request.include_unhealthy)
+        selection = _Selection(request.service, frozenset(request.tags), request.include_unhealthy, request.zone)
         with self._node.keys.track_watcher(client, RegisterUpdate, instances.prefix_of(request.service)):
             self._node.keys.refresh(if_store_changed=True)
             if (shared := self._lists.get(selection)) is None:
@@ -200,7 +201,7 @@ class ServiceWatches:
     ) -> Iterator[DiscoveryServiceWatchResponse]:
         """Yield the responses that take a watcher from the list that it has to the current one."""
         if sent is not None:
-            delta = self._find_delta(sent, version)
+            delta = self._find_delta(sent, version, request.zone)
             has_sync_news = request.report_sync and version.sync_status is not sent.sync_status
             if not (delta.has_changes or has_sync_news):
                 return
@@ -208,14 +209,15 @@ class ServiceWatches:
                 yield delta.response
                 return
         if request.allow_deltas:
-            found, ranks = list(version.instances.values()), self._rank_zones(version)
+            found, ranks = list(version.instances.values()), self._rank_zones(version, request.zone)
         else:
-            found, ranks = instances.sort_nearest_first(version.instances.items(), self._distances, salt), {}
+            distance = self._distances.seen_from(request.zone)
+            found, ranks = instances.sort_nearest_first(version.instances.items(), distance, salt), {}
             self._distances.measure_missing(found)
         common = DiscoveryServiceWatchResponse(sync=self._node.encode_sync_state(), zone_ranks=ranks)
         yield from _encode_parts(found, common, allow_parts=request.allow_parts or request.allow_deltas)
 
-    def _find_delta(self, old: _ListVersion, new: _ListVersion) -> _Delta:
+    def _find_delta(self, old: _ListVersion, new: _ListVersion, own_zone: str) -> _Delta:
         if (delta := new.deltas.get(old.number)) is None:
             if len(new.deltas) >= MAX_CACHED_DELTAS:
                 new.deltas.clear()
@@ -223,18 +225,19 @@ class ServiceWatches:
                 is_delta=True,
                 instances=[one for name, one in new.instances.items() if not _is_same(old.instances.get(name), one)],
                 removed=[one for name, one in old.instances.items() if name not in new.instances],
-                zone_ranks=self._rank_zones(new),
+                zone_ranks=self._rank_zones(new, own_zone),
                 sync=self._node.encode_sync_state(),
             )
             has_changes = bool(response.instances or response.removed)
             delta = new.deltas[old.number] = _Delta(response, has_changes, response.ByteSize())
         return delta
 
-    def _rank_zones(self, version: _ListVersion) -> dict[str, int]:
+    def _rank_zones(self, version: _ListVersion, own_zone: str) -> dict[str, int]:
         by_zone = {instance.zone: instance for instance in version.instances.values()}
         self._distances.measure_missing(by_zone.values())
-        distances = sorted({self._distances(zone) for zone in by_zone})
-        return {zone: distances.index(self._distances(zone)) for zone in by_zone}
+        distance = self._distances.seen_from(own_zone)
+        distances = sorted(set(map(distance, by_zone)))
+        return {zone: distances.index(distance(zone)) for zone in by_zone}
 
 
 def _encode_parts(

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+import math
 import random
 from collections.abc import AsyncIterator, Iterator
 from contextlib import aclosing, suppress
@@ -10,10 +11,10 @@ from ipaddress import ip_address
 from typing import Any
 
 from gossip_grpc.core.messages import Stage
-from gossip_grpc.core.model.records import Kind
-from gossip_grpc.discovery import checks, instances
-from gossip_grpc.discovery.registry import InstanceClaim, LocalInstance, Registry, own_address
-from gossip_grpc.errors import LocalError, NotReadyError, Reason
+from gossip_grpc.discovery import checks, instances, merge
+from gossip_grpc.discovery.local_instance import InstanceClaim, LocalInstance
+from gossip_grpc.discovery.registry import Registry, own_address
+from gossip_grpc.errors import LocalError, NotReadyError, ProtocolError, Reason
 from gossip_grpc.gen.gossip.v1 import common_pb2, discovery_pb2, discovery_pb2_grpc
 from gossip_grpc.peers.urgent import DISK_WAIT_TIMEOUT
 from gossip_grpc.server.access import callers
@@ -25,6 +26,13 @@ from gossip_grpc.wire.common import encode_duration
 
 DEFAULT_TTL = 30.0
 """The TTL of a registration in seconds, if the client gives none."""
+
+SESSION_WAIT_TIMEOUT = 0.5
+"""Seconds that a renewal or a deregistration waits for its client's earlier writes at other nodes."""
+
+
+def _connection_of(context: Any) -> str:
+    return "" if context is None else str(context.peer())
 
 
 class DiscoveryServicer(discovery_pb2_grpc.DiscoveryServiceServicer):
@@ -68,6 +76,7 @@ class DiscoveryServicer(discovery_pb2_grpc.DiscoveryServiceServicer):
     ) -> discovery_pb2.DiscoveryServiceRegisterResponse:
         ttl = checks.decode_seconds(request, "ttl", DEFAULT_TTL, 1, 86_400)
         claim = await self._parse_claim(request.registration, context, ttl)
+        await self._catch_up_briefly(request, context)
         is_new = not self._registry.has_instance(claim.instance)
         if is_new:
             self._node.disk.check_write(context, waits_for_disk=True)
@@ -87,18 +96,19 @@ class DiscoveryServicer(discovery_pb2_grpc.DiscoveryServiceServicer):
         service, port = instances.check_service(request.service), instances.check_port(request.port)
         address, _ = await self._instance_address(request.address, context)
         instance = discovery_pb2.Instance(service=service, address=address, port=port)
-        store = self._node.engine.store
-        key = instances.key_of(instance, store.origin.node_id)
-        found = self._registry.deregister(key)
-        removed = store.get(Kind.REGISTER, key)
-        session = common.encode_session([removed.dot], removed.clock) if found and removed else common_pb2.Session()
-        return discovery_pb2.DiscoveryServiceDeregisterResponse(found=found, session=session)
+        await self._catch_up_briefly(request, context)
+        key = instances.key_of(instance, self._node.engine.store.origin.node_id)
+        seen_nodes = {dot.origin.node_id for dot in request.session.dots}
+        written = self._registry.deregister_everywhere(key, _connection_of(context), seen_nodes)
+        session = common.encode_session([written[-1].dot], written[-1].clock) if written else common_pb2.Session()
+        return discovery_pb2.DiscoveryServiceDeregisterResponse(found=bool(written), session=session)
 
     async def Resolve(
         self, request: discovery_pb2.DiscoveryServiceResolveRequest, context: Any
     ) -> discovery_pb2.DiscoveryServiceResolveResponse:
         instances.check_service(request.service)
         instances.check_tags(request.tags)
+        instances.check_zone(request.zone)
         await self._wait_until_readable(request, context)
         found = self._select_instances(request)
         fitting = instances.truncate_to_response(found)
@@ -112,6 +122,7 @@ class DiscoveryServicer(discovery_pb2_grpc.DiscoveryServiceServicer):
         if request.service:
             instances.check_service(request.service)
         instances.check_tags(request.tags)
+        instances.check_zone(request.zone)
         await self._wait_until_readable(request, context)
         async with aclosing(self._watches.watch_service(request, client_of(context))) as responses:
             async for response in responses:
@@ -133,6 +144,14 @@ class DiscoveryServicer(discovery_pb2_grpc.DiscoveryServiceServicer):
             instances=found, next_page_token=token, sync=self._node.encode_sync_state()
         )
 
+    async def _catch_up_briefly(self, request: Any, context: Any) -> None:
+        """Wait for the request's session, but never fail for it: registering must work during a partition."""
+        if request.HasField("session"):
+            session = common.decode_session(request.session)
+            left = None if context is None else context.time_remaining()
+            with suppress(ProtocolError):
+                await self._node.sessions.wait(session, min(SESSION_WAIT_TIMEOUT, (left or math.inf) / 2))
+
     async def _wait_until_readable(self, request: Any, context: Any) -> None:
         """Wait for the request's session.
 
@@ -152,7 +171,7 @@ class DiscoveryServicer(discovery_pb2_grpc.DiscoveryServiceServicer):
             self._node.engine.store,
             request.service,
             request.tags,
-            distance=self._distances,
+            distance=self._distances.seen_from(request.zone),
             salt=random.getrandbits(32),
             include_unhealthy=request.include_unhealthy,
         )
@@ -185,9 +204,14 @@ class DiscoveryServicer(discovery_pb2_grpc.DiscoveryServiceServicer):
             tags=tags,
             health=instances.DRAINING if registration.draining else instances.HEALTHY,
             ttl=encode_duration(ttl) if ttl else None,
+            zone=instances.check_zone(registration.zone, "registration.zone"),
         )
-        caller = registration.holder[:64] or (context.peer() if context is not None else "")
-        return InstanceClaim(instance, check, check and registration.check, caller)
+        caller = registration.holder[:64] or _connection_of(context)
+        holder_ids = {merge.TTL_HOLDER} if ttl else set()
+        if not ttl or (registration.draining and registration.holder):  # a renewal can drain its holder's call
+            holder_ids.add(merge.identify_holder(registration.holder[:64]))
+        spec = check and registration.check
+        return InstanceClaim(instance, check, spec, caller, frozenset(holder_ids), is_in_process=context is None)
 
     def _replicated_instance(self, held: LocalInstance) -> tuple[discovery_pb2.Instance, common_pb2.Session | None]:
         """Return an instance as it is replicated, and the session token of its last write."""

@@ -96,9 +96,9 @@ type Instance struct {
 	Cause string `protobuf:"bytes,6,opt,name=cause,proto3" json:"cause,omitempty"`
 	// The TTL that its client requested. Absent if the instance is bound to a Hold call.
 	Ttl *durationpb.Duration `protobuf:"bytes,7,opt,name=ttl,proto3" json:"ttl,omitempty"`
-	// The node where it is registered.
+	// The node where it is registered. Of several nodes, the one whose registration applies.
 	NodeId string `protobuf:"bytes,8,opt,name=node_id,json=nodeId,proto3" json:"node_id,omitempty"`
-	// The zone of that node. May be empty.
+	// The zone that its registration states, or else the zone of that node. May be empty.
 	Zone string `protobuf:"bytes,9,opt,name=zone,proto3" json:"zone,omitempty"`
 	// Only in stored records, never in a response: the health check of an instance with a TTL, for the node's next start.
 	StoredCheck *Check `protobuf:"bytes,10,opt,name=stored_check,json=storedCheck,proto3" json:"stored_check,omitempty"`
@@ -108,8 +108,14 @@ type Instance struct {
 	// Only in stored records, never in a response: the instance has a health check. After a restart of the node it is
 	// unhealthy until a check succeeds.
 	StoredIsChecked bool `protobuf:"varint,31,opt,name=stored_is_checked,json=storedIsChecked,proto3" json:"stored_is_checked,omitempty"`
-	unknownFields   protoimpl.UnknownFields
-	sizeCache       protoimpl.SizeCache
+	// Only in stored records: IDs of the holders that are not draining, or of all holders if none is left. At most 64.
+	StoredHolders []uint64 `protobuf:"fixed64,32,rep,packed,name=stored_holders,json=storedHolders,proto3" json:"stored_holders,omitempty"`
+	// Only in stored records: the node has restarted, and no holder has registered the instance again.
+	StoredIsUnattended bool `protobuf:"varint,33,opt,name=stored_is_unattended,json=storedIsUnattended,proto3" json:"stored_is_unattended,omitempty"`
+	// Only in stored records: all holders are part of the node's process, so none can fail over to another node.
+	StoredIsInProcess bool `protobuf:"varint,34,opt,name=stored_is_in_process,json=storedIsInProcess,proto3" json:"stored_is_in_process,omitempty"`
+	unknownFields     protoimpl.UnknownFields
+	sizeCache         protoimpl.SizeCache
 }
 
 func (x *Instance) Reset() {
@@ -226,6 +232,27 @@ func (x *Instance) GetStoredIsChecked() bool {
 	return false
 }
 
+func (x *Instance) GetStoredHolders() []uint64 {
+	if x != nil {
+		return x.StoredHolders
+	}
+	return nil
+}
+
+func (x *Instance) GetStoredIsUnattended() bool {
+	if x != nil {
+		return x.StoredIsUnattended
+	}
+	return false
+}
+
+func (x *Instance) GetStoredIsInProcess() bool {
+	if x != nil {
+		return x.StoredIsInProcess
+	}
+	return false
+}
+
 // A health check that a node runs against an instance.
 type Check struct {
 	state protoimpl.MessageState `protogen:"open.v1"`
@@ -333,8 +360,12 @@ type Registration struct {
 	Draining bool `protobuf:"varint,6,opt,name=draining,proto3" json:"draining,omitempty"`
 	// The caller's route to the node, if `address` is empty. The node uses it to avoid advertising a proxy's address.
 	Route *Route `protobuf:"bytes,7,opt,name=route,proto3" json:"route,omitempty"`
-	// Identifies the registering process, in at most 64 characters. Default: its connection.
-	Holder        string `protobuf:"bytes,8,opt,name=holder,proto3" json:"holder,omitempty"`
+	// Identifies the registering process, in at most 64 characters. Default: its connection. Set it if the process can move
+	// between nodes, or its call at the old node keeps the instance from draining.
+	Holder string `protobuf:"bytes,8,opt,name=holder,proto3" json:"holder,omitempty"`
+	// The zone in which the instance runs, in at most 128 printable characters. Default: the node's zone. Nodes up to 0.6.0
+	// ignore it.
+	Zone          string `protobuf:"bytes,9,opt,name=zone,proto3" json:"zone,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -421,6 +452,13 @@ func (x *Registration) GetRoute() *Route {
 func (x *Registration) GetHolder() string {
 	if x != nil {
 		return x.Holder
+	}
+	return ""
+}
+
+func (x *Registration) GetZone() string {
+	if x != nil {
+		return x.Zone
 	}
 	return ""
 }
@@ -597,7 +635,9 @@ type DiscoveryServiceRegisterRequest struct {
 	// The instance.
 	Registration *Registration `protobuf:"bytes,1,opt,name=registration,proto3" json:"registration,omitempty"`
 	// The TTL of the registration, from 1 s to 1 day. Default: 30 s.
-	Ttl           *durationpb.Duration `protobuf:"bytes,2,opt,name=ttl,proto3" json:"ttl,omitempty"`
+	Ttl *durationpb.Duration `protobuf:"bytes,2,opt,name=ttl,proto3" json:"ttl,omitempty"`
+	// The node waits up to 0.5 s for the writes that this session has seen, and then continues without them.
+	Session       *Session `protobuf:"bytes,3,opt,name=session,proto3" json:"session,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -642,6 +682,13 @@ func (x *DiscoveryServiceRegisterRequest) GetRegistration() *Registration {
 func (x *DiscoveryServiceRegisterRequest) GetTtl() *durationpb.Duration {
 	if x != nil {
 		return x.Ttl
+	}
+	return nil
+}
+
+func (x *DiscoveryServiceRegisterRequest) GetSession() *Session {
+	if x != nil {
+		return x.Session
 	}
 	return nil
 }
@@ -709,7 +756,9 @@ type DiscoveryServiceDeregisterRequest struct {
 	// As it was registered, or as returned in the registration's response.
 	Address string `protobuf:"bytes,2,opt,name=address,proto3" json:"address,omitempty"`
 	// As it was registered.
-	Port          uint32 `protobuf:"varint,3,opt,name=port,proto3" json:"port,omitempty"`
+	Port uint32 `protobuf:"varint,3,opt,name=port,proto3" json:"port,omitempty"`
+	// As in Register.
+	Session       *Session `protobuf:"bytes,4,opt,name=session,proto3" json:"session,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -765,10 +814,17 @@ func (x *DiscoveryServiceDeregisterRequest) GetPort() uint32 {
 	return 0
 }
 
+func (x *DiscoveryServiceDeregisterRequest) GetSession() *Session {
+	if x != nil {
+		return x.Session
+	}
+	return nil
+}
+
 // Response of Deregister.
 type DiscoveryServiceDeregisterResponse struct {
 	state protoimpl.MessageState `protogen:"open.v1"`
-	// Whether the instance was registered at this node.
+	// Whether the instance was registered.
 	Found bool `protobuf:"varint,1,opt,name=found,proto3" json:"found,omitempty"`
 	// Session token of the removal. Has no dots if there was nothing to remove.
 	Session       *Session `protobuf:"bytes,2,opt,name=session,proto3" json:"session,omitempty"`
@@ -830,7 +886,9 @@ type DiscoveryServiceResolveRequest struct {
 	// Whether to return unhealthy and draining instances too. Default: false.
 	IncludeUnhealthy bool `protobuf:"varint,3,opt,name=include_unhealthy,json=includeUnhealthy,proto3" json:"include_unhealthy,omitempty"`
 	// The response reflects at least the writes that this session has seen, as in KeyValueService.Get. Absent: no wait.
-	Session       *Session `protobuf:"bytes,4,opt,name=session,proto3" json:"session,omitempty"`
+	Session *Session `protobuf:"bytes,4,opt,name=session,proto3" json:"session,omitempty"`
+	// The caller's zone, whose instances come first. Default: the node's zone. Nodes up to 0.6.0 ignore it.
+	Zone          string `protobuf:"bytes,5,opt,name=zone,proto3" json:"zone,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -891,6 +949,13 @@ func (x *DiscoveryServiceResolveRequest) GetSession() *Session {
 		return x.Session
 	}
 	return nil
+}
+
+func (x *DiscoveryServiceResolveRequest) GetZone() string {
+	if x != nil {
+		return x.Zone
+	}
+	return ""
 }
 
 // Response of Resolve.
@@ -971,6 +1036,8 @@ type DiscoveryServiceWatchRequest struct {
 	// Whether to send a list that does not fit in one response as several consecutive responses. Default: false, which
 	// truncates the list. Nodes up to 0.3.0 always truncate it.
 	AllowParts bool `protobuf:"varint,5,opt,name=allow_parts,json=allowParts,proto3" json:"allow_parts,omitempty"`
+	// The caller's zone, as in Resolve.
+	Zone string `protobuf:"bytes,6,opt,name=zone,proto3" json:"zone,omitempty"`
 	// Whether to send the list again whenever the node's sync status changes. Default: false.
 	ReportSync bool `protobuf:"varint,30,opt,name=report_sync,json=reportSync,proto3" json:"report_sync,omitempty"`
 	// Whether the node may send only the changes of the list; see `is_delta`. It implies `allow_parts`. Default: false.
@@ -1043,6 +1110,13 @@ func (x *DiscoveryServiceWatchRequest) GetAllowParts() bool {
 		return x.AllowParts
 	}
 	return false
+}
+
+func (x *DiscoveryServiceWatchRequest) GetZone() string {
+	if x != nil {
+		return x.Zone
+	}
+	return ""
 }
 
 func (x *DiscoveryServiceWatchRequest) GetReportSync() bool {
@@ -1321,7 +1395,7 @@ var File_gossip_v1_discovery_proto protoreflect.FileDescriptor
 
 const file_gossip_v1_discovery_proto_rawDesc = "" +
 	"\n" +
-	"\x19gossip/v1/discovery.proto\x12\tgossip.v1\x1a\x1egoogle/protobuf/duration.proto\x1a\x16gossip/v1/common.proto\"\x92\x03\n" +
+	"\x19gossip/v1/discovery.proto\x12\tgossip.v1\x1a\x1egoogle/protobuf/duration.proto\x1a\x16gossip/v1/common.proto\"\x9c\x04\n" +
 	"\bInstance\x12\x18\n" +
 	"\aservice\x18\x01 \x01(\tR\aservice\x12\x18\n" +
 	"\aaddress\x18\x02 \x01(\tR\aaddress\x12\x12\n" +
@@ -1335,13 +1409,16 @@ const file_gossip_v1_discovery_proto_rawDesc = "" +
 	"\fstored_check\x18\n" +
 	" \x01(\v2\x10.gossip.v1.CheckR\vstoredCheck\x12&\n" +
 	"\x0fstored_is_local\x18\x1e \x01(\bR\rstoredIsLocal\x12*\n" +
-	"\x11stored_is_checked\x18\x1f \x01(\bR\x0fstoredIsChecked\"\xc5\x01\n" +
+	"\x11stored_is_checked\x18\x1f \x01(\bR\x0fstoredIsChecked\x12%\n" +
+	"\x0estored_holders\x18  \x03(\x06R\rstoredHolders\x120\n" +
+	"\x14stored_is_unattended\x18! \x01(\bR\x12storedIsUnattended\x12/\n" +
+	"\x14stored_is_in_process\x18\" \x01(\bR\x11storedIsInProcess\"\xc5\x01\n" +
 	"\x05Check\x12\x16\n" +
 	"\x06target\x18\x01 \x01(\tR\x06target\x125\n" +
 	"\binterval\x18\x02 \x01(\v2\x19.google.protobuf.DurationR\binterval\x123\n" +
 	"\atimeout\x18\x03 \x01(\v2\x19.google.protobuf.DurationR\atimeout\x12\x1a\n" +
 	"\bfailures\x18\x04 \x01(\rR\bfailures\x12\x1c\n" +
-	"\tsuccesses\x18\x05 \x01(\rR\tsuccesses\"\xee\x01\n" +
+	"\tsuccesses\x18\x05 \x01(\rR\tsuccesses\"\x82\x02\n" +
 	"\fRegistration\x12\x18\n" +
 	"\aservice\x18\x01 \x01(\tR\aservice\x12\x18\n" +
 	"\aaddress\x18\x02 \x01(\tR\aaddress\x12\x12\n" +
@@ -1350,7 +1427,8 @@ const file_gossip_v1_discovery_proto_rawDesc = "" +
 	"\x05check\x18\x05 \x01(\v2\x10.gossip.v1.CheckR\x05check\x12\x1a\n" +
 	"\bdraining\x18\x06 \x01(\bR\bdraining\x12&\n" +
 	"\x05route\x18\a \x01(\v2\x10.gossip.v1.RouteR\x05route\x12\x16\n" +
-	"\x06holder\x18\b \x01(\tR\x06holder\";\n" +
+	"\x06holder\x18\b \x01(\tR\x06holder\x12\x12\n" +
+	"\x04zone\x18\t \x01(\tR\x04zone\";\n" +
 	"\x05Route\x12\x18\n" +
 	"\asources\x18\x01 \x03(\tR\asources\x12\x18\n" +
 	"\atargets\x18\x02 \x03(\tR\atargets\"Z\n" +
@@ -1359,36 +1437,40 @@ const file_gossip_v1_discovery_proto_rawDesc = "" +
 	"\x1cDiscoveryServiceHoldResponse\x12/\n" +
 	"\binstance\x18\x01 \x01(\v2\x13.gossip.v1.InstanceR\binstance\x12,\n" +
 	"\asession\x18\x02 \x01(\v2\x12.gossip.v1.SessionR\asession\x12\x18\n" +
-	"\astandby\x18\x03 \x01(\bR\astandby\"\x8b\x01\n" +
+	"\astandby\x18\x03 \x01(\bR\astandby\"\xb9\x01\n" +
 	"\x1fDiscoveryServiceRegisterRequest\x12;\n" +
 	"\fregistration\x18\x01 \x01(\v2\x17.gossip.v1.RegistrationR\fregistration\x12+\n" +
-	"\x03ttl\x18\x02 \x01(\v2\x19.google.protobuf.DurationR\x03ttl\"\x81\x01\n" +
+	"\x03ttl\x18\x02 \x01(\v2\x19.google.protobuf.DurationR\x03ttl\x12,\n" +
+	"\asession\x18\x03 \x01(\v2\x12.gossip.v1.SessionR\asession\"\x81\x01\n" +
 	" DiscoveryServiceRegisterResponse\x12/\n" +
 	"\binstance\x18\x01 \x01(\v2\x13.gossip.v1.InstanceR\binstance\x12,\n" +
-	"\asession\x18\x02 \x01(\v2\x12.gossip.v1.SessionR\asession\"k\n" +
+	"\asession\x18\x02 \x01(\v2\x12.gossip.v1.SessionR\asession\"\x99\x01\n" +
 	"!DiscoveryServiceDeregisterRequest\x12\x18\n" +
 	"\aservice\x18\x01 \x01(\tR\aservice\x12\x18\n" +
 	"\aaddress\x18\x02 \x01(\tR\aaddress\x12\x12\n" +
-	"\x04port\x18\x03 \x01(\rR\x04port\"h\n" +
+	"\x04port\x18\x03 \x01(\rR\x04port\x12,\n" +
+	"\asession\x18\x04 \x01(\v2\x12.gossip.v1.SessionR\asession\"h\n" +
 	"\"DiscoveryServiceDeregisterResponse\x12\x14\n" +
 	"\x05found\x18\x01 \x01(\bR\x05found\x12,\n" +
-	"\asession\x18\x02 \x01(\v2\x12.gossip.v1.SessionR\asession\"\xa9\x01\n" +
+	"\asession\x18\x02 \x01(\v2\x12.gossip.v1.SessionR\asession\"\xbd\x01\n" +
 	"\x1eDiscoveryServiceResolveRequest\x12\x18\n" +
 	"\aservice\x18\x01 \x01(\tR\aservice\x12\x12\n" +
 	"\x04tags\x18\x02 \x03(\tR\x04tags\x12+\n" +
 	"\x11include_unhealthy\x18\x03 \x01(\bR\x10includeUnhealthy\x12,\n" +
-	"\asession\x18\x04 \x01(\v2\x12.gossip.v1.SessionR\asession\"\x98\x01\n" +
+	"\asession\x18\x04 \x01(\v2\x12.gossip.v1.SessionR\asession\x12\x12\n" +
+	"\x04zone\x18\x05 \x01(\tR\x04zone\"\x98\x01\n" +
 	"\x1fDiscoveryServiceResolveResponse\x121\n" +
 	"\tinstances\x18\x01 \x03(\v2\x13.gossip.v1.InstanceR\tinstances\x12\x18\n" +
 	"\aomitted\x18\x02 \x01(\rR\aomitted\x12(\n" +
-	"\x04sync\x18\x1e \x01(\v2\x14.gossip.v1.SyncStateR\x04sync\"\x8c\x02\n" +
+	"\x04sync\x18\x1e \x01(\v2\x14.gossip.v1.SyncStateR\x04sync\"\xa0\x02\n" +
 	"\x1cDiscoveryServiceWatchRequest\x12\x18\n" +
 	"\aservice\x18\x01 \x01(\tR\aservice\x12\x12\n" +
 	"\x04tags\x18\x02 \x03(\tR\x04tags\x12+\n" +
 	"\x11include_unhealthy\x18\x03 \x01(\bR\x10includeUnhealthy\x12,\n" +
 	"\asession\x18\x04 \x01(\v2\x12.gossip.v1.SessionR\asession\x12\x1f\n" +
 	"\vallow_parts\x18\x05 \x01(\bR\n" +
-	"allowParts\x12\x1f\n" +
+	"allowParts\x12\x12\n" +
+	"\x04zone\x18\x06 \x01(\tR\x04zone\x12\x1f\n" +
 	"\vreport_sync\x18\x1e \x01(\bR\n" +
 	"reportSync\x12!\n" +
 	"\fallow_deltas\x18( \x01(\bR\vallowDeltas\"\xc7\x03\n" +
@@ -1484,37 +1566,39 @@ var file_gossip_v1_discovery_proto_depIdxs = []int32{
 	19, // 9: gossip.v1.DiscoveryServiceHoldResponse.session:type_name -> gossip.v1.Session
 	3,  // 10: gossip.v1.DiscoveryServiceRegisterRequest.registration:type_name -> gossip.v1.Registration
 	18, // 11: gossip.v1.DiscoveryServiceRegisterRequest.ttl:type_name -> google.protobuf.Duration
-	1,  // 12: gossip.v1.DiscoveryServiceRegisterResponse.instance:type_name -> gossip.v1.Instance
-	19, // 13: gossip.v1.DiscoveryServiceRegisterResponse.session:type_name -> gossip.v1.Session
-	19, // 14: gossip.v1.DiscoveryServiceDeregisterResponse.session:type_name -> gossip.v1.Session
-	19, // 15: gossip.v1.DiscoveryServiceResolveRequest.session:type_name -> gossip.v1.Session
-	1,  // 16: gossip.v1.DiscoveryServiceResolveResponse.instances:type_name -> gossip.v1.Instance
-	20, // 17: gossip.v1.DiscoveryServiceResolveResponse.sync:type_name -> gossip.v1.SyncState
-	19, // 18: gossip.v1.DiscoveryServiceWatchRequest.session:type_name -> gossip.v1.Session
-	1,  // 19: gossip.v1.DiscoveryServiceWatchResponse.instances:type_name -> gossip.v1.Instance
-	20, // 20: gossip.v1.DiscoveryServiceWatchResponse.sync:type_name -> gossip.v1.SyncState
-	1,  // 21: gossip.v1.DiscoveryServiceWatchResponse.removed:type_name -> gossip.v1.Instance
-	17, // 22: gossip.v1.DiscoveryServiceWatchResponse.zone_ranks:type_name -> gossip.v1.DiscoveryServiceWatchResponse.ZoneRanksEntry
-	19, // 23: gossip.v1.DiscoveryServiceListRequest.session:type_name -> gossip.v1.Session
-	1,  // 24: gossip.v1.DiscoveryServiceListResponse.instances:type_name -> gossip.v1.Instance
-	20, // 25: gossip.v1.DiscoveryServiceListResponse.sync:type_name -> gossip.v1.SyncState
-	5,  // 26: gossip.v1.DiscoveryService.Hold:input_type -> gossip.v1.DiscoveryServiceHoldRequest
-	7,  // 27: gossip.v1.DiscoveryService.Register:input_type -> gossip.v1.DiscoveryServiceRegisterRequest
-	9,  // 28: gossip.v1.DiscoveryService.Deregister:input_type -> gossip.v1.DiscoveryServiceDeregisterRequest
-	11, // 29: gossip.v1.DiscoveryService.Resolve:input_type -> gossip.v1.DiscoveryServiceResolveRequest
-	13, // 30: gossip.v1.DiscoveryService.Watch:input_type -> gossip.v1.DiscoveryServiceWatchRequest
-	15, // 31: gossip.v1.DiscoveryService.List:input_type -> gossip.v1.DiscoveryServiceListRequest
-	6,  // 32: gossip.v1.DiscoveryService.Hold:output_type -> gossip.v1.DiscoveryServiceHoldResponse
-	8,  // 33: gossip.v1.DiscoveryService.Register:output_type -> gossip.v1.DiscoveryServiceRegisterResponse
-	10, // 34: gossip.v1.DiscoveryService.Deregister:output_type -> gossip.v1.DiscoveryServiceDeregisterResponse
-	12, // 35: gossip.v1.DiscoveryService.Resolve:output_type -> gossip.v1.DiscoveryServiceResolveResponse
-	14, // 36: gossip.v1.DiscoveryService.Watch:output_type -> gossip.v1.DiscoveryServiceWatchResponse
-	16, // 37: gossip.v1.DiscoveryService.List:output_type -> gossip.v1.DiscoveryServiceListResponse
-	32, // [32:38] is the sub-list for method output_type
-	26, // [26:32] is the sub-list for method input_type
-	26, // [26:26] is the sub-list for extension type_name
-	26, // [26:26] is the sub-list for extension extendee
-	0,  // [0:26] is the sub-list for field type_name
+	19, // 12: gossip.v1.DiscoveryServiceRegisterRequest.session:type_name -> gossip.v1.Session
+	1,  // 13: gossip.v1.DiscoveryServiceRegisterResponse.instance:type_name -> gossip.v1.Instance
+	19, // 14: gossip.v1.DiscoveryServiceRegisterResponse.session:type_name -> gossip.v1.Session
+	19, // 15: gossip.v1.DiscoveryServiceDeregisterRequest.session:type_name -> gossip.v1.Session
+	19, // 16: gossip.v1.DiscoveryServiceDeregisterResponse.session:type_name -> gossip.v1.Session
+	19, // 17: gossip.v1.DiscoveryServiceResolveRequest.session:type_name -> gossip.v1.Session
+	1,  // 18: gossip.v1.DiscoveryServiceResolveResponse.instances:type_name -> gossip.v1.Instance
+	20, // 19: gossip.v1.DiscoveryServiceResolveResponse.sync:type_name -> gossip.v1.SyncState
+	19, // 20: gossip.v1.DiscoveryServiceWatchRequest.session:type_name -> gossip.v1.Session
+	1,  // 21: gossip.v1.DiscoveryServiceWatchResponse.instances:type_name -> gossip.v1.Instance
+	20, // 22: gossip.v1.DiscoveryServiceWatchResponse.sync:type_name -> gossip.v1.SyncState
+	1,  // 23: gossip.v1.DiscoveryServiceWatchResponse.removed:type_name -> gossip.v1.Instance
+	17, // 24: gossip.v1.DiscoveryServiceWatchResponse.zone_ranks:type_name -> gossip.v1.DiscoveryServiceWatchResponse.ZoneRanksEntry
+	19, // 25: gossip.v1.DiscoveryServiceListRequest.session:type_name -> gossip.v1.Session
+	1,  // 26: gossip.v1.DiscoveryServiceListResponse.instances:type_name -> gossip.v1.Instance
+	20, // 27: gossip.v1.DiscoveryServiceListResponse.sync:type_name -> gossip.v1.SyncState
+	5,  // 28: gossip.v1.DiscoveryService.Hold:input_type -> gossip.v1.DiscoveryServiceHoldRequest
+	7,  // 29: gossip.v1.DiscoveryService.Register:input_type -> gossip.v1.DiscoveryServiceRegisterRequest
+	9,  // 30: gossip.v1.DiscoveryService.Deregister:input_type -> gossip.v1.DiscoveryServiceDeregisterRequest
+	11, // 31: gossip.v1.DiscoveryService.Resolve:input_type -> gossip.v1.DiscoveryServiceResolveRequest
+	13, // 32: gossip.v1.DiscoveryService.Watch:input_type -> gossip.v1.DiscoveryServiceWatchRequest
+	15, // 33: gossip.v1.DiscoveryService.List:input_type -> gossip.v1.DiscoveryServiceListRequest
+	6,  // 34: gossip.v1.DiscoveryService.Hold:output_type -> gossip.v1.DiscoveryServiceHoldResponse
+	8,  // 35: gossip.v1.DiscoveryService.Register:output_type -> gossip.v1.DiscoveryServiceRegisterResponse
+	10, // 36: gossip.v1.DiscoveryService.Deregister:output_type -> gossip.v1.DiscoveryServiceDeregisterResponse
+	12, // 37: gossip.v1.DiscoveryService.Resolve:output_type -> gossip.v1.DiscoveryServiceResolveResponse
+	14, // 38: gossip.v1.DiscoveryService.Watch:output_type -> gossip.v1.DiscoveryServiceWatchResponse
+	16, // 39: gossip.v1.DiscoveryService.List:output_type -> gossip.v1.DiscoveryServiceListResponse
+	34, // [34:40] is the sub-list for method output_type
+	28, // [28:34] is the sub-list for method input_type
+	28, // [28:28] is the sub-list for extension type_name
+	28, // [28:28] is the sub-list for extension extendee
+	0,  // [0:28] is the sub-list for field type_name
 }
 
 func init() { file_gossip_v1_discovery_proto_init() }

@@ -35,7 +35,8 @@ const (
 // node, and replicates to all nodes within milliseconds. It disappears from lookups when its client disconnects, when
 // its TTL expires, or when its node is DEAD or LEFT.
 //
-// Only changes to an instance's tags or health are replicated. Renewals and health checks stay local to its node.
+// Service, address and port identify an instance. Its registrations at all nodes are merged, so draining, renewing and
+// deregistering work at any node. Only changes are replicated: health checks, and renewals at the same node, stay local.
 type DiscoveryServiceClient interface {
 	// Registers an instance for as long as this call is open. The node responds immediately with the instance, and again
 	// whenever its health changes. The instance is removed when the connection closes, including when the client is
@@ -44,14 +45,16 @@ type DiscoveryServiceClient interface {
 	// The call ends when any client deregisters the instance, or with UNAVAILABLE when the node stops; then fail over to
 	// another node. A node accepts 10,000 instances, and rejects more with RESOURCE_EXHAUSTED, reason RECORD_LIMIT.
 	Hold(ctx context.Context, in *DiscoveryServiceHoldRequest, opts ...grpc.CallOption) (grpc.ServerStreamingClient[DiscoveryServiceHoldResponse], error)
-	// Registers an instance with a TTL. To renew it, call again on the same node; a renewal causes no replication
-	// traffic.
+	// Registers an instance with a TTL. To renew it, call again. A renewal at another node moves the registration there.
 	Register(ctx context.Context, in *DiscoveryServiceRegisterRequest, opts ...grpc.CallOption) (*DiscoveryServiceRegisterResponse, error)
-	// Removes an instance that is registered on this node, regardless of how it was registered.
+	// Removes an instance, regardless of how and at which nodes it was registered. Nodes up to 0.6.0 remove only their own.
+	//
+	// For 10 s after a renewal has moved an instance away from this node, the connection that made the old
+	// registration removes only that one, unless its session includes the renewal.
 	Deregister(ctx context.Context, in *DiscoveryServiceDeregisterRequest, opts ...grpc.CallOption) (*DiscoveryServiceDeregisterResponse, error)
-	// Returns the healthy instances of a service, nearest first. Instances in the node's zone come first, then other
-	// zones by round-trip time, once the node has measured it. Equally near instances are shuffled on each call, so
-	// callers that take the first one spread their load evenly. An empty result is not an error.
+	// Returns the healthy instances of a service, nearest first. Instances in the caller's zone come first, then those in
+	// the node's, then other zones by round-trip time, once the node has measured it. Equally near instances are shuffled on
+	// each call, so callers that take the first one spread their load evenly. An empty result is not an error.
 	Resolve(ctx context.Context, in *DiscoveryServiceResolveRequest, opts ...grpc.CallOption) (*DiscoveryServiceResolveResponse, error)
 	// Streams the result of Resolve, initially and after every change. Each response replaces the previous one. The order
 	// is kept as stable as possible during a call.
@@ -157,7 +160,8 @@ func (c *discoveryServiceClient) List(ctx context.Context, in *DiscoveryServiceL
 // node, and replicates to all nodes within milliseconds. It disappears from lookups when its client disconnects, when
 // its TTL expires, or when its node is DEAD or LEFT.
 //
-// Only changes to an instance's tags or health are replicated. Renewals and health checks stay local to its node.
+// Service, address and port identify an instance. Its registrations at all nodes are merged, so draining, renewing and
+// deregistering work at any node. Only changes are replicated: health checks, and renewals at the same node, stay local.
 type DiscoveryServiceServer interface {
 	// Registers an instance for as long as this call is open. The node responds immediately with the instance, and again
 	// whenever its health changes. The instance is removed when the connection closes, including when the client is
@@ -166,14 +170,16 @@ type DiscoveryServiceServer interface {
 	// The call ends when any client deregisters the instance, or with UNAVAILABLE when the node stops; then fail over to
 	// another node. A node accepts 10,000 instances, and rejects more with RESOURCE_EXHAUSTED, reason RECORD_LIMIT.
 	Hold(*DiscoveryServiceHoldRequest, grpc.ServerStreamingServer[DiscoveryServiceHoldResponse]) error
-	// Registers an instance with a TTL. To renew it, call again on the same node; a renewal causes no replication
-	// traffic.
+	// Registers an instance with a TTL. To renew it, call again. A renewal at another node moves the registration there.
 	Register(context.Context, *DiscoveryServiceRegisterRequest) (*DiscoveryServiceRegisterResponse, error)
-	// Removes an instance that is registered on this node, regardless of how it was registered.
+	// Removes an instance, regardless of how and at which nodes it was registered. Nodes up to 0.6.0 remove only their own.
+	//
+	// For 10 s after a renewal has moved an instance away from this node, the connection that made the old
+	// registration removes only that one, unless its session includes the renewal.
 	Deregister(context.Context, *DiscoveryServiceDeregisterRequest) (*DiscoveryServiceDeregisterResponse, error)
-	// Returns the healthy instances of a service, nearest first. Instances in the node's zone come first, then other
-	// zones by round-trip time, once the node has measured it. Equally near instances are shuffled on each call, so
-	// callers that take the first one spread their load evenly. An empty result is not an error.
+	// Returns the healthy instances of a service, nearest first. Instances in the caller's zone come first, then those in
+	// the node's, then other zones by round-trip time, once the node has measured it. Equally near instances are shuffled on
+	// each call, so callers that take the first one spread their load evenly. An empty result is not an error.
 	Resolve(context.Context, *DiscoveryServiceResolveRequest) (*DiscoveryServiceResolveResponse, error)
 	// Streams the result of Resolve, initially and after every change. Each response replaces the previous one. The order
 	// is kept as stable as possible during a call.

@@ -67,6 +67,9 @@ class Instance(google.protobuf.message.Message):
     STORED_CHECK_FIELD_NUMBER: builtins.int
     STORED_IS_LOCAL_FIELD_NUMBER: builtins.int
     STORED_IS_CHECKED_FIELD_NUMBER: builtins.int
+    STORED_HOLDERS_FIELD_NUMBER: builtins.int
+    STORED_IS_UNATTENDED_FIELD_NUMBER: builtins.int
+    STORED_IS_IN_PROCESS_FIELD_NUMBER: builtins.int
     service: builtins.str
     """The service."""
     address: builtins.str
@@ -78,9 +81,9 @@ class Instance(google.protobuf.message.Message):
     cause: builtins.str
     """A human-readable cause if the instance is unhealthy; otherwise empty."""
     node_id: builtins.str
-    """The node where it is registered."""
+    """The node where it is registered. Of several nodes, the one whose registration applies."""
     zone: builtins.str
-    """The zone of that node. May be empty."""
+    """The zone that its registration states, or else the zone of that node. May be empty."""
     stored_is_local: builtins.bool
     """Only in stored records, never in a response: the address belonged to the node's own machine at registration. After a
     restart the node drops such an instance if the machine no longer has the address.
@@ -89,6 +92,10 @@ class Instance(google.protobuf.message.Message):
     """Only in stored records, never in a response: the instance has a health check. After a restart of the node it is
     unhealthy until a check succeeds.
     """
+    stored_is_unattended: builtins.bool
+    """Only in stored records: the node has restarted, and no holder has registered the instance again."""
+    stored_is_in_process: builtins.bool
+    """Only in stored records: all holders are part of the node's process, so none can fail over to another node."""
     @property
     def tags(self) -> google.protobuf.internal.containers.RepeatedScalarFieldContainer[builtins.str]:
         """The instance's tags, in the order in which they were given."""
@@ -100,6 +107,10 @@ class Instance(google.protobuf.message.Message):
     @property
     def stored_check(self) -> global___Check:
         """Only in stored records, never in a response: the health check of an instance with a TTL, for the node's next start."""
+
+    @property
+    def stored_holders(self) -> google.protobuf.internal.containers.RepeatedScalarFieldContainer[builtins.int]:
+        """Only in stored records: IDs of the holders that are not draining, or of all holders if none is left. At most 64."""
 
     def __init__(
         self,
@@ -116,9 +127,12 @@ class Instance(google.protobuf.message.Message):
         stored_check: global___Check | None = ...,
         stored_is_local: builtins.bool = ...,
         stored_is_checked: builtins.bool = ...,
+        stored_holders: collections.abc.Iterable[builtins.int] | None = ...,
+        stored_is_unattended: builtins.bool = ...,
+        stored_is_in_process: builtins.bool = ...,
     ) -> None: ...
     def HasField(self, field_name: typing.Literal["stored_check", b"stored_check", "ttl", b"ttl"]) -> builtins.bool: ...
-    def ClearField(self, field_name: typing.Literal["address", b"address", "cause", b"cause", "health", b"health", "node_id", b"node_id", "port", b"port", "service", b"service", "stored_check", b"stored_check", "stored_is_checked", b"stored_is_checked", "stored_is_local", b"stored_is_local", "tags", b"tags", "ttl", b"ttl", "zone", b"zone"]) -> None: ...
+    def ClearField(self, field_name: typing.Literal["address", b"address", "cause", b"cause", "health", b"health", "node_id", b"node_id", "port", b"port", "service", b"service", "stored_check", b"stored_check", "stored_holders", b"stored_holders", "stored_is_checked", b"stored_is_checked", "stored_is_in_process", b"stored_is_in_process", "stored_is_local", b"stored_is_local", "stored_is_unattended", b"stored_is_unattended", "tags", b"tags", "ttl", b"ttl", "zone", b"zone"]) -> None: ...
 
 global___Instance = Instance
 
@@ -182,6 +196,7 @@ class Registration(google.protobuf.message.Message):
     DRAINING_FIELD_NUMBER: builtins.int
     ROUTE_FIELD_NUMBER: builtins.int
     HOLDER_FIELD_NUMBER: builtins.int
+    ZONE_FIELD_NUMBER: builtins.int
     service: builtins.str
     """The service: 1 to 63 characters of `a-z`, `0-9` and `-`, neither first nor last a `-`."""
     address: builtins.str
@@ -195,7 +210,13 @@ class Registration(google.protobuf.message.Message):
     same `holder` or on the same connection. An instance with several holders drains once all of them have set this.
     """
     holder: builtins.str
-    """Identifies the registering process, in at most 64 characters. Default: its connection."""
+    """Identifies the registering process, in at most 64 characters. Default: its connection. Set it if the process can move
+    between nodes, or its call at the old node keeps the instance from draining.
+    """
+    zone: builtins.str
+    """The zone in which the instance runs, in at most 128 printable characters. Default: the node's zone. Nodes up to 0.6.0
+    ignore it.
+    """
     @property
     def tags(self) -> google.protobuf.internal.containers.RepeatedScalarFieldContainer[builtins.str]:
         """At most 32 tags, each of 1 to 128 characters of `A-Za-z0-9._:/@+=-`, not starting with `-`. A tag `NAME=VALUE`
@@ -221,9 +242,10 @@ class Registration(google.protobuf.message.Message):
         draining: builtins.bool = ...,
         route: global___Route | None = ...,
         holder: builtins.str = ...,
+        zone: builtins.str = ...,
     ) -> None: ...
     def HasField(self, field_name: typing.Literal["check", b"check", "route", b"route"]) -> builtins.bool: ...
-    def ClearField(self, field_name: typing.Literal["address", b"address", "check", b"check", "draining", b"draining", "holder", b"holder", "port", b"port", "route", b"route", "service", b"service", "tags", b"tags"]) -> None: ...
+    def ClearField(self, field_name: typing.Literal["address", b"address", "check", b"check", "draining", b"draining", "holder", b"holder", "port", b"port", "route", b"route", "service", b"service", "tags", b"tags", "zone", b"zone"]) -> None: ...
 
 global___Registration = Registration
 
@@ -315,6 +337,7 @@ class DiscoveryServiceRegisterRequest(google.protobuf.message.Message):
 
     REGISTRATION_FIELD_NUMBER: builtins.int
     TTL_FIELD_NUMBER: builtins.int
+    SESSION_FIELD_NUMBER: builtins.int
     @property
     def registration(self) -> global___Registration:
         """The instance."""
@@ -323,14 +346,19 @@ class DiscoveryServiceRegisterRequest(google.protobuf.message.Message):
     def ttl(self) -> google.protobuf.duration_pb2.Duration:
         """The TTL of the registration, from 1 s to 1 day. Default: 30 s."""
 
+    @property
+    def session(self) -> gossip_grpc.gen.gossip.v1.common_pb2.Session:
+        """The node waits up to 0.5 s for the writes that this session has seen, and then continues without them."""
+
     def __init__(
         self,
         *,
         registration: global___Registration | None = ...,
         ttl: google.protobuf.duration_pb2.Duration | None = ...,
+        session: gossip_grpc.gen.gossip.v1.common_pb2.Session | None = ...,
     ) -> None: ...
-    def HasField(self, field_name: typing.Literal["registration", b"registration", "ttl", b"ttl"]) -> builtins.bool: ...
-    def ClearField(self, field_name: typing.Literal["registration", b"registration", "ttl", b"ttl"]) -> None: ...
+    def HasField(self, field_name: typing.Literal["registration", b"registration", "session", b"session", "ttl", b"ttl"]) -> builtins.bool: ...
+    def ClearField(self, field_name: typing.Literal["registration", b"registration", "session", b"session", "ttl", b"ttl"]) -> None: ...
 
 global___DiscoveryServiceRegisterRequest = DiscoveryServiceRegisterRequest
 
@@ -370,20 +398,27 @@ class DiscoveryServiceDeregisterRequest(google.protobuf.message.Message):
     SERVICE_FIELD_NUMBER: builtins.int
     ADDRESS_FIELD_NUMBER: builtins.int
     PORT_FIELD_NUMBER: builtins.int
+    SESSION_FIELD_NUMBER: builtins.int
     service: builtins.str
     """As it was registered."""
     address: builtins.str
     """As it was registered, or as returned in the registration's response."""
     port: builtins.int
     """As it was registered."""
+    @property
+    def session(self) -> gossip_grpc.gen.gossip.v1.common_pb2.Session:
+        """As in Register."""
+
     def __init__(
         self,
         *,
         service: builtins.str = ...,
         address: builtins.str = ...,
         port: builtins.int = ...,
+        session: gossip_grpc.gen.gossip.v1.common_pb2.Session | None = ...,
     ) -> None: ...
-    def ClearField(self, field_name: typing.Literal["address", b"address", "port", b"port", "service", b"service"]) -> None: ...
+    def HasField(self, field_name: typing.Literal["session", b"session"]) -> builtins.bool: ...
+    def ClearField(self, field_name: typing.Literal["address", b"address", "port", b"port", "service", b"service", "session", b"session"]) -> None: ...
 
 global___DiscoveryServiceDeregisterRequest = DiscoveryServiceDeregisterRequest
 
@@ -396,7 +431,7 @@ class DiscoveryServiceDeregisterResponse(google.protobuf.message.Message):
     FOUND_FIELD_NUMBER: builtins.int
     SESSION_FIELD_NUMBER: builtins.int
     found: builtins.bool
-    """Whether the instance was registered at this node."""
+    """Whether the instance was registered."""
     @property
     def session(self) -> gossip_grpc.gen.gossip.v1.common_pb2.Session:
         """Session token of the removal. Has no dots if there was nothing to remove."""
@@ -422,10 +457,13 @@ class DiscoveryServiceResolveRequest(google.protobuf.message.Message):
     TAGS_FIELD_NUMBER: builtins.int
     INCLUDE_UNHEALTHY_FIELD_NUMBER: builtins.int
     SESSION_FIELD_NUMBER: builtins.int
+    ZONE_FIELD_NUMBER: builtins.int
     service: builtins.str
     """The service."""
     include_unhealthy: builtins.bool
     """Whether to return unhealthy and draining instances too. Default: false."""
+    zone: builtins.str
+    """The caller's zone, whose instances come first. Default: the node's zone. Nodes up to 0.6.0 ignore it."""
     @property
     def tags(self) -> google.protobuf.internal.containers.RepeatedScalarFieldContainer[builtins.str]:
         """Only instances with all of these tags."""
@@ -441,9 +479,10 @@ class DiscoveryServiceResolveRequest(google.protobuf.message.Message):
         tags: collections.abc.Iterable[builtins.str] | None = ...,
         include_unhealthy: builtins.bool = ...,
         session: gossip_grpc.gen.gossip.v1.common_pb2.Session | None = ...,
+        zone: builtins.str = ...,
     ) -> None: ...
     def HasField(self, field_name: typing.Literal["session", b"session"]) -> builtins.bool: ...
-    def ClearField(self, field_name: typing.Literal["include_unhealthy", b"include_unhealthy", "service", b"service", "session", b"session", "tags", b"tags"]) -> None: ...
+    def ClearField(self, field_name: typing.Literal["include_unhealthy", b"include_unhealthy", "service", b"service", "session", b"session", "tags", b"tags", "zone", b"zone"]) -> None: ...
 
 global___DiscoveryServiceResolveRequest = DiscoveryServiceResolveRequest
 
@@ -489,6 +528,7 @@ class DiscoveryServiceWatchRequest(google.protobuf.message.Message):
     INCLUDE_UNHEALTHY_FIELD_NUMBER: builtins.int
     SESSION_FIELD_NUMBER: builtins.int
     ALLOW_PARTS_FIELD_NUMBER: builtins.int
+    ZONE_FIELD_NUMBER: builtins.int
     REPORT_SYNC_FIELD_NUMBER: builtins.int
     ALLOW_DELTAS_FIELD_NUMBER: builtins.int
     service: builtins.str
@@ -499,6 +539,8 @@ class DiscoveryServiceWatchRequest(google.protobuf.message.Message):
     """Whether to send a list that does not fit in one response as several consecutive responses. Default: false, which
     truncates the list. Nodes up to 0.3.0 always truncate it.
     """
+    zone: builtins.str
+    """The caller's zone, as in Resolve."""
     report_sync: builtins.bool
     """Whether to send the list again whenever the node's sync status changes. Default: false."""
     allow_deltas: builtins.bool
@@ -521,11 +563,12 @@ class DiscoveryServiceWatchRequest(google.protobuf.message.Message):
         include_unhealthy: builtins.bool = ...,
         session: gossip_grpc.gen.gossip.v1.common_pb2.Session | None = ...,
         allow_parts: builtins.bool = ...,
+        zone: builtins.str = ...,
         report_sync: builtins.bool = ...,
         allow_deltas: builtins.bool = ...,
     ) -> None: ...
     def HasField(self, field_name: typing.Literal["session", b"session"]) -> builtins.bool: ...
-    def ClearField(self, field_name: typing.Literal["allow_deltas", b"allow_deltas", "allow_parts", b"allow_parts", "include_unhealthy", b"include_unhealthy", "report_sync", b"report_sync", "service", b"service", "session", b"session", "tags", b"tags"]) -> None: ...
+    def ClearField(self, field_name: typing.Literal["allow_deltas", b"allow_deltas", "allow_parts", b"allow_parts", "include_unhealthy", b"include_unhealthy", "report_sync", b"report_sync", "service", b"service", "session", b"session", "tags", b"tags", "zone", b"zone"]) -> None: ...
 
 global___DiscoveryServiceWatchRequest = DiscoveryServiceWatchRequest
 

@@ -30,7 +30,8 @@ class DiscoveryServiceStub(object):
     node, and replicates to all nodes within milliseconds. It disappears from lookups when its client disconnects, when
     its TTL expires, or when its node is DEAD or LEFT.
 
-    Only changes to an instance's tags or health are replicated. Renewals and health checks stay local to its node.
+    Service, address and port identify an instance. Its registrations at all nodes are merged, so draining, renewing and
+    deregistering work at any node. Only changes are replicated: health checks, and renewals at the same node, stay local.
     """
 
     def __init__(self, channel):
@@ -76,7 +77,8 @@ class DiscoveryServiceServicer(object):
     node, and replicates to all nodes within milliseconds. It disappears from lookups when its client disconnects, when
     its TTL expires, or when its node is DEAD or LEFT.
 
-    Only changes to an instance's tags or health are replicated. Renewals and health checks stay local to its node.
+    Service, address and port identify an instance. Its registrations at all nodes are merged, so draining, renewing and
+    deregistering work at any node. Only changes are replicated: health checks, and renewals at the same node, stay local.
     """
 
     def Hold(self, request, context):
@@ -92,24 +94,26 @@ class DiscoveryServiceServicer(object):
         raise NotImplementedError('Method not implemented!')
 
     def Register(self, request, context):
-        """Registers an instance with a TTL. To renew it, call again on the same node; a renewal causes no replication
-        traffic.
+        """Registers an instance with a TTL. To renew it, call again. A renewal at another node moves the registration there.
         """
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
         context.set_details('Method not implemented!')
         raise NotImplementedError('Method not implemented!')
 
     def Deregister(self, request, context):
-        """Removes an instance that is registered on this node, regardless of how it was registered.
+        """Removes an instance, regardless of how and at which nodes it was registered. Nodes up to 0.6.0 remove only their own.
+
+        For 10 s after a renewal has moved an instance away from this node, the connection that made the old
+        registration removes only that one, unless its session includes the renewal.
         """
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
         context.set_details('Method not implemented!')
         raise NotImplementedError('Method not implemented!')
 
     def Resolve(self, request, context):
-        """Returns the healthy instances of a service, nearest first. Instances in the node's zone come first, then other
-        zones by round-trip time, once the node has measured it. Equally near instances are shuffled on each call, so
-        callers that take the first one spread their load evenly. An empty result is not an error.
+        """Returns the healthy instances of a service, nearest first. Instances in the caller's zone come first, then those in
+        the node's, then other zones by round-trip time, once the node has measured it. Equally near instances are shuffled on
+        each call, so callers that take the first one spread their load evenly. An empty result is not an error.
         """
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
         context.set_details('Method not implemented!')
@@ -179,7 +183,8 @@ class DiscoveryService(object):
     node, and replicates to all nodes within milliseconds. It disappears from lookups when its client disconnects, when
     its TTL expires, or when its node is DEAD or LEFT.
 
-    Only changes to an instance's tags or health are replicated. Renewals and health checks stay local to its node.
+    Service, address and port identify an instance. Its registrations at all nodes are merged, so draining, renewing and
+    deregistering work at any node. Only changes are replicated: health checks, and renewals at the same node, stay local.
     """
 
     @staticmethod

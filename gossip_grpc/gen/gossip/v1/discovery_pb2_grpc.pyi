@@ -22,7 +22,8 @@ class DiscoveryServiceStub:
     node, and replicates to all nodes within milliseconds. It disappears from lookups when its client disconnects, when
     its TTL expires, or when its node is DEAD or LEFT.
 
-    Only changes to an instance's tags or health are replicated. Renewals and health checks stay local to its node.
+    Service, address and port identify an instance. Its registrations at all nodes are merged, so draining, renewing and
+    deregistering work at any node. Only changes are replicated: health checks, and renewals at the same node, stay local.
     """
 
     def __init__(self, channel: typing.Union[grpc.Channel, grpc.aio.Channel]) -> None: ...
@@ -42,23 +43,25 @@ class DiscoveryServiceStub:
         gossip_grpc.gen.gossip.v1.discovery_pb2.DiscoveryServiceRegisterRequest,
         gossip_grpc.gen.gossip.v1.discovery_pb2.DiscoveryServiceRegisterResponse,
     ]
-    """Registers an instance with a TTL. To renew it, call again on the same node; a renewal causes no replication
-    traffic.
-    """
+    """Registers an instance with a TTL. To renew it, call again. A renewal at another node moves the registration there."""
 
     Deregister: grpc.UnaryUnaryMultiCallable[
         gossip_grpc.gen.gossip.v1.discovery_pb2.DiscoveryServiceDeregisterRequest,
         gossip_grpc.gen.gossip.v1.discovery_pb2.DiscoveryServiceDeregisterResponse,
     ]
-    """Removes an instance that is registered on this node, regardless of how it was registered."""
+    """Removes an instance, regardless of how and at which nodes it was registered. Nodes up to 0.6.0 remove only their own.
+
+    For 10 s after a renewal has moved an instance away from this node, the connection that made the old
+    registration removes only that one, unless its session includes the renewal.
+    """
 
     Resolve: grpc.UnaryUnaryMultiCallable[
         gossip_grpc.gen.gossip.v1.discovery_pb2.DiscoveryServiceResolveRequest,
         gossip_grpc.gen.gossip.v1.discovery_pb2.DiscoveryServiceResolveResponse,
     ]
-    """Returns the healthy instances of a service, nearest first. Instances in the node's zone come first, then other
-    zones by round-trip time, once the node has measured it. Equally near instances are shuffled on each call, so
-    callers that take the first one spread their load evenly. An empty result is not an error.
+    """Returns the healthy instances of a service, nearest first. Instances in the caller's zone come first, then those in
+    the node's, then other zones by round-trip time, once the node has measured it. Equally near instances are shuffled on
+    each call, so callers that take the first one spread their load evenly. An empty result is not an error.
     """
 
     Watch: grpc.UnaryStreamMultiCallable[
@@ -83,7 +86,8 @@ class DiscoveryServiceAsyncStub:
     node, and replicates to all nodes within milliseconds. It disappears from lookups when its client disconnects, when
     its TTL expires, or when its node is DEAD or LEFT.
 
-    Only changes to an instance's tags or health are replicated. Renewals and health checks stay local to its node.
+    Service, address and port identify an instance. Its registrations at all nodes are merged, so draining, renewing and
+    deregistering work at any node. Only changes are replicated: health checks, and renewals at the same node, stay local.
     """
 
     Hold: grpc.aio.UnaryStreamMultiCallable[
@@ -102,23 +106,25 @@ class DiscoveryServiceAsyncStub:
         gossip_grpc.gen.gossip.v1.discovery_pb2.DiscoveryServiceRegisterRequest,
         gossip_grpc.gen.gossip.v1.discovery_pb2.DiscoveryServiceRegisterResponse,
     ]
-    """Registers an instance with a TTL. To renew it, call again on the same node; a renewal causes no replication
-    traffic.
-    """
+    """Registers an instance with a TTL. To renew it, call again. A renewal at another node moves the registration there."""
 
     Deregister: grpc.aio.UnaryUnaryMultiCallable[
         gossip_grpc.gen.gossip.v1.discovery_pb2.DiscoveryServiceDeregisterRequest,
         gossip_grpc.gen.gossip.v1.discovery_pb2.DiscoveryServiceDeregisterResponse,
     ]
-    """Removes an instance that is registered on this node, regardless of how it was registered."""
+    """Removes an instance, regardless of how and at which nodes it was registered. Nodes up to 0.6.0 remove only their own.
+
+    For 10 s after a renewal has moved an instance away from this node, the connection that made the old
+    registration removes only that one, unless its session includes the renewal.
+    """
 
     Resolve: grpc.aio.UnaryUnaryMultiCallable[
         gossip_grpc.gen.gossip.v1.discovery_pb2.DiscoveryServiceResolveRequest,
         gossip_grpc.gen.gossip.v1.discovery_pb2.DiscoveryServiceResolveResponse,
     ]
-    """Returns the healthy instances of a service, nearest first. Instances in the node's zone come first, then other
-    zones by round-trip time, once the node has measured it. Equally near instances are shuffled on each call, so
-    callers that take the first one spread their load evenly. An empty result is not an error.
+    """Returns the healthy instances of a service, nearest first. Instances in the caller's zone come first, then those in
+    the node's, then other zones by round-trip time, once the node has measured it. Equally near instances are shuffled on
+    each call, so callers that take the first one spread their load evenly. An empty result is not an error.
     """
 
     Watch: grpc.aio.UnaryStreamMultiCallable[
@@ -143,7 +149,8 @@ class DiscoveryServiceServicer(metaclass=abc.ABCMeta):
     node, and replicates to all nodes within milliseconds. It disappears from lookups when its client disconnects, when
     its TTL expires, or when its node is DEAD or LEFT.
 
-    Only changes to an instance's tags or health are replicated. Renewals and health checks stay local to its node.
+    Service, address and port identify an instance. Its registrations at all nodes are merged, so draining, renewing and
+    deregistering work at any node. Only changes are replicated: health checks, and renewals at the same node, stay local.
     """
 
     @abc.abstractmethod
@@ -166,9 +173,7 @@ class DiscoveryServiceServicer(metaclass=abc.ABCMeta):
         request: gossip_grpc.gen.gossip.v1.discovery_pb2.DiscoveryServiceRegisterRequest,
         context: _ServicerContext,
     ) -> typing.Union[gossip_grpc.gen.gossip.v1.discovery_pb2.DiscoveryServiceRegisterResponse, collections.abc.Awaitable[gossip_grpc.gen.gossip.v1.discovery_pb2.DiscoveryServiceRegisterResponse]]:
-        """Registers an instance with a TTL. To renew it, call again on the same node; a renewal causes no replication
-        traffic.
-        """
+        """Registers an instance with a TTL. To renew it, call again. A renewal at another node moves the registration there."""
 
     @abc.abstractmethod
     def Deregister(
@@ -176,7 +181,11 @@ class DiscoveryServiceServicer(metaclass=abc.ABCMeta):
         request: gossip_grpc.gen.gossip.v1.discovery_pb2.DiscoveryServiceDeregisterRequest,
         context: _ServicerContext,
     ) -> typing.Union[gossip_grpc.gen.gossip.v1.discovery_pb2.DiscoveryServiceDeregisterResponse, collections.abc.Awaitable[gossip_grpc.gen.gossip.v1.discovery_pb2.DiscoveryServiceDeregisterResponse]]:
-        """Removes an instance that is registered on this node, regardless of how it was registered."""
+        """Removes an instance, regardless of how and at which nodes it was registered. Nodes up to 0.6.0 remove only their own.
+
+        For 10 s after a renewal has moved an instance away from this node, the connection that made the old
+        registration removes only that one, unless its session includes the renewal.
+        """
 
     @abc.abstractmethod
     def Resolve(
@@ -184,9 +193,9 @@ class DiscoveryServiceServicer(metaclass=abc.ABCMeta):
         request: gossip_grpc.gen.gossip.v1.discovery_pb2.DiscoveryServiceResolveRequest,
         context: _ServicerContext,
     ) -> typing.Union[gossip_grpc.gen.gossip.v1.discovery_pb2.DiscoveryServiceResolveResponse, collections.abc.Awaitable[gossip_grpc.gen.gossip.v1.discovery_pb2.DiscoveryServiceResolveResponse]]:
-        """Returns the healthy instances of a service, nearest first. Instances in the node's zone come first, then other
-        zones by round-trip time, once the node has measured it. Equally near instances are shuffled on each call, so
-        callers that take the first one spread their load evenly. An empty result is not an error.
+        """Returns the healthy instances of a service, nearest first. Instances in the caller's zone come first, then those in
+        the node's, then other zones by round-trip time, once the node has measured it. Equally near instances are shuffled on
+        each call, so callers that take the first one spread their load evenly. An empty result is not an error.
         """
 
     @abc.abstractmethod

@@ -1,0 +1,152 @@
+"""Builds the lists of a service watch from its parts and deltas, and keeps running instances through a restart.
+
+After all nodes have restarted, they sync with each other before the instances have registered again. A node without a
+disk cannot tell that from a first start, but a watcher can. So instances that a reconnected watch no longer finds stay
+in its lists until the node has been in sync for `REREGISTRATION_PERIOD`. Everything that the node reports applies
+immediately. `go/gossip/instance_list.go` has the same rule.
+"""
+
+from __future__ import annotations
+
+import math
+import secrets
+import time
+from collections.abc import Callable, Iterable
+from typing import TypeAlias
+
+from xxhash import xxh3_64_intdigest
+
+from gossip_grpc.client.results import Instance, InstanceList, SyncState, SyncStatus
+from gossip_grpc.common import instance_lists
+from gossip_grpc.gen.gossip.v1 import discovery_pb2
+
+_Instances: TypeAlias = dict[tuple[str, str, int], Instance]
+
+
+class TruncatedInstanceList(InstanceList):
+    """Some of a service's instances, because not all of them fit into a response. An absent one may still exist."""
+
+
+class SkippedInstanceList(InstanceList):
+    """Stands for a response that completes no new list. The caller of a watch never receives it."""
+
+
+class ProvisionalInstanceList(InstanceList):
+    """A list that includes instances that the node has not listed since the watch reconnected.
+
+    Attributes:
+        successor: the list without those instances.
+        expires_at: the monotonic time from which `successor` applies, unless the node sends another list first.
+    """
+
+    successor: InstanceList
+    expires_at = math.inf
+
+
+def seconds_until_expiry(found: object) -> float:
+    """Return for how long a list of a watch stays valid without a response from the node."""
+    return max(found.expires_at - time.monotonic(), 0) if isinstance(found, ProvisionalInstanceList) else math.inf
+
+
+def current_list(found: InstanceList) -> InstanceList:
+    """Return a list of a watch, or its successor if the list has expired."""
+    return found.successor if isinstance(found, ProvisionalInstanceList) and not seconds_until_expiry(found) else found
+
+
+class ListAssembler:
+    """The state of one service watch, across all its connections.
+
+    Args:
+        read_instances: decodes the instances and the sync state of a response.
+        report_sync: whether the caller wants a list when only the sync status has changed.
+    """
+
+    def __init__(
+        self,
+        read_instances: Callable[[discovery_pb2.DiscoveryServiceWatchResponse], InstanceList],
+        *,
+        report_sync: bool,
+    ) -> None:
+        self._read_instances = read_instances
+        self._report_sync = report_sync
+        self._parts: list[Instance] = []
+        self._listed: _Instances = {}
+        self._missing: _Instances = {}
+        self._last = InstanceList()
+        self._nearest_zone = ""
+        self._is_new_connection = True
+        self._seed = secrets.randbits(64)  # each watch has its own stable order, which spreads the load
+
+    def on_interrupted(self) -> None:
+        """Stop the expiry of the missing instances, because they cannot register again while the nodes are down."""
+        self._drop_expired()
+        self._is_new_connection = True
+        if self._missing and isinstance(self._last, ProvisionalInstanceList):
+            self._last.expires_at = math.inf
+
+    def read_part(self, response: discovery_pb2.DiscoveryServiceWatchResponse) -> InstanceList:
+        """Apply a response, and return the resulting list."""
+        found = self._read_instances(response)
+        del self._parts[response.offset :]  # a new connection starts over
+        self._parts += found
+        if response.has_more:
+            return SkippedInstanceList()
+        received, self._parts = {_identify(instance): instance for instance in self._parts}, []
+        self._drop_expired()
+        has_news = self._report_sync or self._is_new_connection or bool(self._missing)
+        if self._is_new_connection:
+            self._missing |= self._listed
+        self._is_new_connection = False
+        has_news |= self._update_listed(response, received)
+        if not (wait := _seconds_to_wait(found)):
+            self._missing.clear()
+        if not has_news:
+            return SkippedInstanceList()
+        ranks = dict(response.zone_ranks)
+        found[:] = self._sort_nearest_first(self._listed.values(), ranks)
+        self._last = self._add_missing(found, ranks, wait) if self._missing else found
+        self._nearest_zone = self._last[0].zone if self._last else ""
+        return self._last
+
+    def _update_listed(self, response: discovery_pb2.DiscoveryServiceWatchResponse, received: _Instances) -> bool:
+        """Apply a whole list or a delta, and return whether it has changed anything."""
+        for key in received:
+            self._missing.pop(key, None)
+        if not response.is_delta:
+            before, self._listed = self._listed, received
+            return before != received or response.omitted > 0
+        for removed in response.removed:
+            self._listed.pop(_identify(removed), None)
+        self._listed |= received
+        return bool(received or response.removed)
+
+    def _drop_expired(self) -> None:
+        if not seconds_until_expiry(self._last):
+            self._missing.clear()
+
+    def _add_missing(self, found: InstanceList, ranks: dict[str, int], wait: float) -> InstanceList:
+        # A zone without a rank has no listed instance. It keeps its place if it was the nearest one.
+        nearest = {self._nearest_zone: -1}
+        both = ProvisionalInstanceList(self._sort_nearest_first([*found, *self._missing.values()], nearest | ranks))
+        both.sync, both.successor, both.expires_at = found.sync, found, time.monotonic() + wait
+        return both
+
+    def _sort_nearest_first(self, instances: Iterable[Instance], ranks: dict[str, int]) -> list[Instance]:
+        if not ranks:  # the node has sorted the list
+            return list(instances)
+        return sorted(instances, key=lambda instance: (ranks.get(instance.zone, math.inf), self._draw_lot(instance)))
+
+    def _draw_lot(self, instance: Instance) -> int:
+        return xxh3_64_intdigest(f"{instance.address}:{instance.port}".encode(), self._seed)
+
+
+def _seconds_to_wait(found: InstanceList) -> float:
+    """Return for how long the instances that a node's list lacks may still register again."""
+    sync: SyncState | None = found.sync
+    if sync is None or isinstance(found, TruncatedInstanceList):  # from a node of 0.3.0 or earlier
+        return 0.0
+    return max(instance_lists.REREGISTRATION_PERIOD - sync.age, 0) if sync.status is SyncStatus.IN_SYNC else math.inf
+
+
+def _identify(instance: Instance | discovery_pb2.Instance) -> tuple[str, str, int]:
+    return instance.service, instance.address, instance.port

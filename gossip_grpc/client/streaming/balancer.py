@@ -1,0 +1,108 @@
+"""Round-robin over one gRPC channel for each instance, because Python has no API for resolvers or balancers.
+
+A channel's target is its instance's address, so TLS verifies that address, and a change of the list leaves the other
+connections alone. The channel of a removed instance is dropped and not closed, which lets its calls finish.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Iterable
+from typing import Any
+
+from grpc import ChannelConnectivity
+
+_STATES = {state.value[0]: state for state in ChannelConnectivity}
+
+_NO_ADDRESSES = "ipv4:"
+"""A target whose calls fail with UNAVAILABLE."""
+
+_CONNECTING = (ChannelConnectivity.IDLE, ChannelConnectivity.CONNECTING)
+
+
+class Subchannel:
+    """The blocking or asyncio channel to one instance. It starts to connect immediately."""
+
+    def __init__(self, channel: Any) -> None:
+        self.channel = channel
+        self.poll_state = _find_state_reader(channel)
+        """Returns the connectivity, and reconnects an idle channel."""
+        self.poll_state()
+
+
+def _find_state_reader(channel: Any) -> Callable[[], ChannelConnectivity]:
+    if hasattr(channel, "get_state"):
+        return lambda: channel.get_state(True)
+    # A blocking channel has only `subscribe`, which costs a polling thread. Interceptors add layers of `_channel`.
+    inner = channel
+    while (inner := getattr(inner, "_channel", None)) is not None:
+        if (check := getattr(inner, "check_connectivity_state", None)) is not None:
+            return lambda: _STATES[check(True)]
+    return _StateSubscription(channel).read_state
+
+
+class _StateSubscription:
+    """Follows a channel's connectivity through the public API, until this object is dropped."""
+
+    def __init__(self, channel: Any) -> None:
+        self._channel = channel
+        self._states = states = [ChannelConnectivity.IDLE]
+        self._on_state = lambda state: states.__setitem__(0, state)
+        channel.subscribe(self._on_state, try_to_connect=True)
+
+    def read_state(self) -> ChannelConnectivity:
+        if self._states[0] is ChannelConnectivity.IDLE:
+            self._channel.unsubscribe(self._on_state)
+            self._channel.subscribe(self._on_state, try_to_connect=True)
+        return self._states[0]
+
+    def __del__(self) -> None:
+        self._channel.unsubscribe(self._on_state)
+
+
+class Balancer:
+    """Picks an instance for each call. Threads may pick while one thread sets the addresses.
+
+    Args:
+        connect: creates the channel to a gRPC target.
+
+    Attributes:
+        subchannels: empty until the addresses are first set.
+    """
+
+    def __init__(self, connect: Callable[[str], Any]) -> None:
+        self.subchannels: list[Subchannel] = []
+        self._connect = connect
+        self._by_target: dict[str, Subchannel] = {}
+        self._turn = 0
+
+    def set_addresses(self, addresses: Iterable[str]) -> None:
+        """Send new calls to these HOST:PORT addresses. Without any, calls fail."""
+        targets = [f"{'ipv6' if address.startswith('[') else 'ipv4'}:{address}" for address in addresses]
+        self._by_target = {
+            target: self._by_target.get(target) or Subchannel(self._connect(target))
+            for target in targets or [_NO_ADDRESSES]
+        }
+        self.subchannels = list(self._by_target.values())
+
+    def pick(self) -> tuple[Subchannel, ChannelConnectivity]:
+        """Return the next connected instance; failing that, one that is connecting, or any. Also return its state."""
+        subchannels, start = self.subchannels, self._turn
+        self._turn += 1
+        best = subchannels[start % len(subchannels)], ChannelConnectivity.TRANSIENT_FAILURE
+        for skipped in range(len(subchannels)):
+            subchannel = subchannels[(start + skipped) % len(subchannels)]
+            if (state := subchannel.poll_state()) is ChannelConnectivity.READY:
+                self._turn += skipped  # otherwise this instance would also get the turns of the skipped ones
+                return subchannel, state
+            if state in _CONNECTING and best[1] is ChannelConnectivity.TRANSIENT_FAILURE:
+                best = subchannel, ChannelConnectivity.CONNECTING
+        return best
+
+    def read_state(self) -> ChannelConnectivity:
+        """Return the best state of any instance."""
+        states = {subchannel.poll_state() for subchannel in self.subchannels}
+        if ChannelConnectivity.READY in states:
+            return ChannelConnectivity.READY
+        return (
+            ChannelConnectivity.TRANSIENT_FAILURE if states.isdisjoint(_CONNECTING) else ChannelConnectivity.CONNECTING
+        )

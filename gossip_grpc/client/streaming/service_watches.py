@@ -1,0 +1,91 @@
+"""The streams of `watch_service`. A list is a state, so a slow reader gets the current one and skips the rest."""
+
+from __future__ import annotations
+
+import asyncio
+import math
+import time
+from collections.abc import AsyncGenerator, Generator, Iterable
+
+from gossip_grpc.client import arguments as checked
+from gossip_grpc.client.calls import CancelToken
+from gossip_grpc.client.operations.instance_lists import current_list, seconds_until_expiry
+from gossip_grpc.client.results import InstanceList
+from gossip_grpc.client.streaming.readers import AsyncResultStream, ResultStream
+
+CATCH_UP_PAUSE, MAX_CATCH_UP_PAUSES = 0.02, 25
+"""A reader that has blocked its event loop leaves responses in gRPC's buffers. So its next read first lets them in,
+until none has arrived for this many seconds."""
+
+
+class _Read:
+    """The waits of one read, which also ends when the reader's last list expires."""
+
+    def __init__(self, last: InstanceList, timeout: float | None) -> None:
+        self._last = last
+        self._deadline = time.monotonic() + (math.inf if timeout is None else checked.check_seconds("timeout", timeout))
+
+    def time_left(self) -> float:
+        return max(self._deadline - time.monotonic(), 0)
+
+    def next_wait(self) -> float | None:
+        seconds = min(self.time_left(), seconds_until_expiry(self._last))
+        return None if seconds == math.inf else seconds
+
+    def on_timeout(self, error: TimeoutError) -> InstanceList | None:
+        """Return the successor of an expired list, or None to wait again."""
+        if (found := current_list(self._last)) is not self._last:
+            return found
+        if not self.time_left():
+            raise error
+        return None
+
+
+class ServiceWatch(ResultStream[InstanceList]):
+    """Yields the current instances of a service whenever they differ from those that the reader has."""
+
+    def __init__(self, source: Generator[Iterable[InstanceList], None, None], ending: CancelToken) -> None:
+        super().__init__(source, ending)
+        self._buffer.keep_only_latest()
+        self._last = InstanceList()
+
+    def read(self, timeout: float | None = None) -> InstanceList:
+        """Return the next list; see `ResultStream.read`."""
+        read, found = _Read(self._last, timeout), None
+        while found is None:
+            try:
+                found = super().read(read.next_wait())
+            except TimeoutError as error:
+                found = read.on_timeout(error)
+        self._last = current_list(found)
+        return self._last
+
+
+class AsyncServiceWatch(AsyncResultStream[InstanceList]):
+    """The asyncio form of `ServiceWatch`."""
+
+    def __init__(self, source: AsyncGenerator[Iterable[InstanceList], None]) -> None:
+        super().__init__(source)
+        self._buffer.keep_only_latest()
+        self._last = InstanceList()
+        self._returned_at = math.inf
+
+    async def read(self, timeout: float | None = None) -> InstanceList:  # noqa: ASYNC109  as in the base class
+        """Return the next list; see `AsyncResultStream.read`."""
+        read, found = _Read(self._last, timeout), None
+        if time.monotonic() - self._returned_at > CATCH_UP_PAUSE:
+            await self._catch_up(read)
+        while found is None:
+            try:
+                found = await super().read(read.next_wait())
+            except TimeoutError as error:
+                found = read.on_timeout(error)
+        self._last, self._returned_at = current_list(found), time.monotonic()
+        return self._last
+
+    async def _catch_up(self, read: _Read) -> None:
+        for _ in range(MAX_CATCH_UP_PAUSES):
+            before = self._buffer.batches
+            await asyncio.sleep(min(CATCH_UP_PAUSE, read.time_left()))
+            if self._buffer.batches == before:
+                return

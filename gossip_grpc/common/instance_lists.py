@@ -1,0 +1,20 @@
+"""Conventions about service instances that nodes, clients and commands share."""
+
+import os
+
+from gossip_grpc.common.parsing import unquote
+
+REREGISTRATION_PERIOD = 10.0
+"""Seconds that running instances have to register again, from when a node is in sync. Until then, an instance that the
+node does not list may still run."""
+
+UNCHECKED = "not checked yet"
+"""Why an instance with a check is unhealthy before its first check."""
+
+UNCONFIRMED = "not registered again since its node restarted"
+"""Why an instance without a check is unhealthy if its node was down for longer than the registration lasts."""
+
+
+def zone_from_environment() -> str:
+    """Return the zone in which this process runs; empty if it is unknown."""
+    return unquote(os.environ.get("GOSSIP_ZONE", ""))

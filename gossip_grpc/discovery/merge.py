@@ -1,0 +1,84 @@
+"""Merges the records that several nodes have of one instance. It knows neither the store nor the time.
+
+The workers of one server may register at different nodes, and a worker that moves is briefly at two. So a record lists
+its *holders*, the processes for which it stands. A record is a *leftover* if other records speak for its holders:
+
+| the record | is a leftover |
+| --- | --- |
+| has holders | once all of them are in newer records |
+| has none, because a node of 0.6.0 or earlier wrote it | once there is a newer record |
+| is *unattended*: its node is down, or has restarted and awaits the holders | once an attended record takes over |
+
+Of the other records, one that is not draining wins, as among the holders at one node.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Collection
+from typing import NamedTuple
+
+from xxhash import xxh3_64_intdigest
+
+from gossip_grpc.core.model.records import Record
+
+UNNAMED_HOLDER = 0
+"""Stands for holders that cannot be recognized at another node, such as a connection or a services file."""
+
+TTL_HOLDER = 1
+"""All renewals of an instance are one holder, wherever they arrive."""
+
+MAX_LISTED_HOLDERS = 64
+"""Holders in one record. Further ones count as unnamed."""
+
+
+class NodeRecord(NamedTuple):
+    """One node's record of an instance, with the properties that the merge needs."""
+
+    record: Record
+    holders: frozenset[int]
+    is_draining: bool
+    is_checked: bool
+    is_attended: bool
+
+    @property
+    def version(self) -> tuple[int, str]:
+        """The record's place in the order of writes, which is the same at all nodes."""
+        return self.record.clock, self.record.origin.node_id
+
+
+def identify_holder(name: str) -> int:
+    """Return the ID under which records list a `Registration.holder`."""
+    return xxh3_64_intdigest(name.encode()) if name else UNNAMED_HOLDER
+
+
+def list_holders(holders: Collection[int]) -> list[int]:
+    """Return the holders to store in a record."""
+    ordered = sorted(holders)
+    return ordered if len(ordered) <= MAX_LISTED_HOLDERS else [UNNAMED_HOLDER, *ordered[1:MAX_LISTED_HOLDERS]]
+
+
+def merge_records(records: Collection[NodeRecord]) -> NodeRecord:
+    """Return the record that defines an instance. Its health comes from a check, if any holder has one."""
+    return max(
+        (one for one in records if not is_leftover(one, records)),
+        key=lambda one: (not one.is_draining, one.is_attended, one.is_checked, one.version),
+    )
+
+
+def is_leftover(one: NodeRecord, records: Collection[NodeRecord]) -> bool:
+    """Whether other records speak for all holders of a record. That is never true of all records."""
+    if not one.is_attended and any(other.is_attended and takes_over(other, one) for other in records):
+        return True
+    rivals = (other for other in records if other.is_attended or not one.is_attended)
+    newer = [other for other in rivals if other.version > one.version]
+    named = {holder for other in newer for holder in other.holders} - {UNNAMED_HOLDER}
+    return bool(newer) and one.holders <= named
+
+
+def takes_over(new: NodeRecord, lost: NodeRecord) -> bool:
+    """Whether a record replaces an unattended one, whose holders may have stopped or may still be failing over.
+
+    The only record that does not is that of other workers that drain, because it would hide a server that still runs.
+    """
+    is_of_others = bool(new.holders and lost.holders - {UNNAMED_HOLDER}) and new.holders.isdisjoint(lost.holders)
+    return not (new.is_draining and is_of_others)

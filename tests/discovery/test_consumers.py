@@ -1,0 +1,195 @@
+"""Consumers get the current list, and lose no running instance while it registers again after a restart."""
+
+import asyncio
+import json
+import time
+import tracemalloc
+from types import SimpleNamespace
+
+import pytest
+from dnslib import RCODE
+
+from gossip_grpc import AsyncClient, BlockingNode, Client, Node, UnavailableError
+from gossip_grpc.cli.template import TemplateSources
+from gossip_grpc.client.operations import instance_lists as assembly
+from gossip_grpc.client.operations.discovery import watch_service
+from gossip_grpc.common import instance_lists
+from gossip_grpc.gen.gossip.v1 import common_pb2, discovery_pb2
+from gossip_grpc.integrations.xds.catalog import EndpointCatalog
+from tests.discovery.test_dns import ask as ask_dns
+from tests.discovery.test_dns import query
+from tests.nodes import config, until, wait_until
+from tests.ports import free_ports
+from tests.processes import DEADLINE
+from tests.web.test_http import ask as ask_http
+
+
+def ports(found):
+    return sorted(one.port for one in found)
+
+
+def respond(watch, *listed, age=0, status=common_pb2.SYNC_STATUS_IN_SYNC, removed=(), is_delta=False):
+    response = discovery_pb2.DiscoveryServiceWatchResponse(
+        instances=[{"port": port} for port in listed],
+        removed=[{"port": port} for port in removed],
+        is_delta=is_delta,
+        sync={"status": status, "age": {"seconds": age}},
+    )
+    return watch.read(response)
+
+
+def test_missing_instances_stay_until_the_node_has_been_in_sync_for_ten_seconds(monkeypatch):
+    clock = SimpleNamespace(monotonic=lambda: 0)
+    monkeypatch.setattr(assembly, "time", clock)
+    watch = watch_service()
+    assert ports(respond(watch, 1, 2, 3, 9)) == [1, 2, 3, 9]
+    assert ports(respond(watch, 1, 2, 3)) == [1, 2, 3]
+    watch.on_interrupted()
+    assert ports(respond(watch, 4, age=60, status=common_pb2.SYNC_STATUS_GAVE_UP)) == [1, 2, 3, 4]
+    assert ports(respond(watch, 1, is_delta=True)) == [1, 2, 3, 4]
+    before_second_restart = respond(watch, removed=[1], is_delta=True, age=4)
+    assert (ports(before_second_restart), assembly.seconds_until_expiry(before_second_restart)) == ([2, 3, 4], 6)
+    watch.on_interrupted()
+    clock.monotonic = lambda: 100
+    assert ports(assembly.current_list(before_second_restart)) == [2, 3, 4]
+    last = respond(watch, 2)
+    clock.monotonic = lambda: 110
+    assert (ports(last), ports(assembly.current_list(last))) == ([2, 3, 4], [2])
+    assert isinstance(respond(watch, is_delta=True), assembly.SkippedInstanceList)
+    watch.on_interrupted()
+    assert ports(respond(watch, age=10)) == []
+
+
+async def test_watches_templates_and_channels_keep_their_instances_through_a_restart(monkeypatch):
+    monkeypatch.setattr(instance_lists, "REREGISTRATION_PERIOD", 3600)
+    [address] = free_ports(1)
+    node = Node(config(client_listen=address))
+    async with AsyncClient(address, sessions=False) as client:
+        with Client(address, sessions=False) as blocking:
+            async with node:
+                await node.renew("web", 1), await node.renew("web", 2)
+                watch, blocking_watch = client.watch_service("web"), blocking.watch_service("web")
+                sources, channel = TemplateSources(blocking), await asyncio.to_thread(blocking.channel, "web")
+                sources.service("web")
+                await asyncio.gather(watch.read(), asyncio.to_thread(next, blocking_watch))
+                await asyncio.gather(asyncio.to_thread(sources.update_watches), until(lambda: channel.target))
+
+            async def expect(*wanted):
+                """All consumers reach a list, and none passes one without instance 1."""
+
+                def follow():
+                    while ports(found := blocking_watch.read(DEADLINE)) != list(wanted):
+                        assert 1 in ports(found)
+                    while ports(sources.service("web")) != list(wanted):
+                        assert 1 in ports(sources.service("web"))
+                        sources.wait(0, retry=True)
+                    wait_until(lambda: channel.target == "ipv4:" + ",".join(f"127.0.0.1:{one}" for one in wanted))
+
+                await asyncio.wait_for(asyncio.to_thread(follow), DEADLINE)
+                while ports(found := await watch.read(DEADLINE)) != list(wanted):
+                    assert 1 in ports(found)
+
+            async with node:
+                await node.renew("web", 3, ttl=3600)
+                await expect(1, 2, 3)
+                age = (await node.status()).sync.age
+                monkeypatch.setattr(instance_lists, "REREGISTRATION_PERIOD", age + 1)
+                await node.renew("web", 1, ttl=3600)
+                await expect(1, 3)
+                for close in (channel.close, blocking_watch.close, sources.update_watches, sources.update_watches):
+                    await asyncio.to_thread(close)
+                await watch.aclose()
+
+
+async def test_xds_keeps_an_endpoint_that_awaits_its_first_check_after_a_restart(node):
+    catalog = EndpointCatalog(lambda: None)
+    watch = watch_service()
+    catalog.apply_report(watch.read(discovery_pb2.DiscoveryServiceWatchResponse(instances=[{"health": 1}])))
+    catalog.on_disconnect()
+    for cause, count in ((instance_lists.UNCHECKED, 1), (instance_lists.UNCONFIRMED, 1), ("connection refused", 0)):
+        response = discovery_pb2.DiscoveryServiceWatchResponse(instances=[{"health": 2, "cause": cause}])
+        catalog.apply_report(watch.read(response))
+        assert len(catalog.endpoints_of("")) == count
+
+
+async def test_dns_and_prometheus_deny_no_service_while_instances_may_register_again(monkeypatch):
+    monkeypatch.setattr(instance_lists, "REREGISTRATION_PERIOD", 3600)
+
+    async def answers(node, service):
+        records = await ask_dns(node, query(f"{service}.service.gossip"))
+        return records.header.rcode, (await ask_http(node.http_address, f"/sd/prometheus?service={service}")).status
+
+    async with Node(config(dns_listen="127.0.0.1:0")) as first, Node(config("b", first, dns_listen="127.0.0.1:0")) as b:
+        await b.wait_ready()
+        await b.renew("web", 1)
+        assert await answers(first, "other") == (RCODE.NXDOMAIN, 200)
+        assert [await answers(b, "web"), await answers(b, "other")] == [(RCODE.NOERROR, 200), (RCODE.SERVFAIL, 503)]
+        monkeypatch.setattr(instance_lists, "REREGISTRATION_PERIOD", 0)
+        assert await answers(b, "other") == (RCODE.NXDOMAIN, 200)
+
+
+async def test_a_restarted_node_gives_prometheus_no_partial_list_while_members_are_down(monkeypatch, tmp_path):
+    monkeypatch.setattr(instance_lists, "REREGISTRATION_PERIOD", 3600)
+    a = Node(config(data_dir=str(tmp_path), bootstrap_window=0.1))
+    async with a, Node(config("b", a, data_dir=str(tmp_path / "b"))) as b:
+        await b.wait_ready()
+        await a.renew("web", 1, ttl=3600)
+    async with a:
+        await a.wait_ready()
+        assert (await ask_http(a.http_address, "/sd/prometheus")).status == 503
+        monkeypatch.setattr(instance_lists, "REREGISTRATION_PERIOD", 0)
+        assert len(json.loads((await ask_http(a.http_address, "/sd/prometheus")).text)) == 1
+
+
+def deploy(node, count=8):
+    """Add instances one by one, each in a response of its own."""
+    with node.watch_service("web") as watch:
+        for port in range(1, count + 1):
+            node.renew("web", port)
+            while len(watch.read(DEADLINE)) < port:
+                pass
+
+
+def test_a_slow_watcher_gets_the_current_list_and_then_the_error():
+    with BlockingNode(config()) as node, Client(node.client_address) as client:
+        watch = client.watch_service("web", reconnect=0)
+        assert watch.read(DEADLINE) == []
+        deploy(node)
+        node.stop()
+        wait_until(lambda: watch._buffer.is_finished)  # noqa: SLF001  a read would take the list
+        assert len(watch.read()) == 8
+        with pytest.raises(UnavailableError):
+            watch.read()
+
+
+async def test_a_watcher_that_blocks_its_event_loop_skips_outdated_lists(monkeypatch):
+    monkeypatch.setattr("gossip_grpc.client.streaming.service_watches.CATCH_UP_PAUSE", 0.2)
+    with BlockingNode(config()) as node:
+        async with AsyncClient(node.client_address) as client, client.watch_service("web") as watch:
+            assert await watch.read(DEADLINE) == []
+            deploy(node)
+            time.sleep(0.2)  # noqa: ASYNC251  blocking the loop is the point
+            outdated = 0
+            while len(await watch.read(DEADLINE)) < 8:
+                outdated += 1
+            assert outdated <= 2
+
+
+def test_a_busy_template_keeps_one_copy_of_its_keys():
+    with BlockingNode(config()) as node, Client(node.client_address) as client:
+        node.kv.put_many({f"k{number}": "" for number in range(2000)})
+        sources = TemplateSources(client)
+        sources.keys()
+        sources.update_watches()
+        [watch] = sources._watches.values()  # noqa: SLF001  `wait` would take the changes
+        tracemalloc.start()
+        try:
+            node.kv.put_many({f"k{number}": "new" for number in range(500)})
+            wait_until(lambda: watch.state[0]["k499"] == "new")
+            grown = tracemalloc.get_traced_memory()[0]
+        finally:
+            tracemalloc.stop()
+        assert grown < 5 << 20  # a copy for each change takes 25 MiB
+        sources.wait(0, retry=True)
+        assert list(sources.keys().values()).count("new") == 500
+        watch.ending.cancel()

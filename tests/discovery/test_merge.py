@@ -1,0 +1,186 @@
+"""An instance that is registered at several nodes drains, renews and deregisters as it does at one."""
+
+import asyncio
+import itertools
+from contextlib import AsyncExitStack, aclosing
+
+import pytest
+
+from gossip_grpc import AsyncClient, Node
+from gossip_grpc.core.model.records import Kind, Origin, Record
+from gossip_grpc.discovery import instances, merge, registry
+from gossip_grpc.gen.gossip.v1 import discovery_pb2
+from tests.callers import Caller
+from tests.nodes import agree, cluster, config, read_into, servicers, until
+
+REMOTE = "192.0.2.7"
+
+
+def listed(*nodes):
+    """The health of the only instance, if all nodes agree on it."""
+    found = {tuple(one.health for _, one in instances.iter_instances(node.engine.store)) for node in nodes}
+    return (
+        {(): "gone", (instances.HEALTHY,): "healthy", (instances.DRAINING,): "draining"}.get(found.pop())
+        if len(found) == 1
+        else None
+    )
+
+
+async def hold(node, holder, **fields):
+    """Open a Hold call as a stock client would. Closing the result ends it."""
+    registration = discovery_pb2.Registration(service="web", address=REMOTE, port=80, holder=holder, **fields)
+    call = servicers(node).discovery.Hold(
+        discovery_pb2.DiscoveryServiceHoldRequest(registration=registration), Caller()
+    )
+    await anext(call)
+    return call
+
+
+def test_every_combination_of_records_has_a_winner_that_does_not_depend_on_their_order():
+    holders = [frozenset(each) for each in ((), (merge.UNNAMED_HOLDER,), (5,), (5, 6))]
+    kinds = list(itertools.product(holders, (False, True), (False,), (False, True)))
+    for chosen in itertools.product(kinds, repeat=3):
+        records = [
+            merge.NodeRecord(Record(Kind.REGISTER, "", Origin(f"n{clock}", 1), 1, clock, b""), *kind)
+            for clock, kind in enumerate(chosen)
+        ]
+        assert merge.merge_records(records) == merge.merge_records(records[::-1])
+
+
+def test_a_record_lists_a_bounded_number_of_holders():
+    found = merge.list_holders(range(2, 1000))
+    assert (len(found), merge.UNNAMED_HOLDER in found) == (merge.MAX_LISTED_HOLDERS, True)
+
+
+@pytest.mark.parametrize("names", [("one", "two"), ("", "")])
+async def test_an_instance_drains_when_its_workers_at_all_nodes_do(names):
+    async with cluster(2) as (a, b), aclosing(await hold(a, names[0])) as serving:
+        await agree(a, b)
+        async with aclosing(await hold(b, names[1], draining=True)):
+            await agree(a, b)
+            assert listed(a, b) == "healthy"
+            await serving.aclose()
+            await until(lambda: listed(a, b) == "draining")
+
+
+async def test_the_leftover_of_a_move_neither_masks_a_drain_nor_revives_the_instance(monkeypatch):
+    async with cluster(2) as (a, b), aclosing(await hold(a, "worker")):
+        monkeypatch.setattr(a.registry, "_follow_removal", lambda _: None)  # as if it hung
+        await agree(a, b)
+        async with aclosing(await hold(b, "worker", draining=True)):
+            await agree(a, b)
+            assert listed(a, b) == "draining"
+        await agree(a, b)
+        assert listed(a, b) == "gone"
+
+
+async def test_an_abandoned_move_leaves_no_gap(monkeypatch):
+    monkeypatch.setattr(registry, "REWRITE_TIMEOUT", 3600)
+    monkeypatch.setattr(registry, "MOVE_OVERLAP", 0.05)
+    async with cluster(2) as (a, b), aclosing(await hold(a, "worker")):
+        await agree(a, b)
+        await (await hold(b, "worker")).aclose()
+        assert listed(b) == "healthy"
+        await until(lambda: not len(b.registry))
+        await agree(a, b)
+        assert [one.node_id for one in await b.resolve("web")] == ["n0"]
+
+
+async def test_a_failing_check_counts_although_a_newer_worker_has_none():
+    async with cluster(2) as (a, b), a.register("web", 1, check="tcp://"):
+        await agree(a, b)
+        async with b.register("web", 1):
+            await agree(a, b)
+            assert await b.resolve("web") == []
+
+
+async def test_a_renewal_at_any_node_replaces_the_previous_one(monkeypatch):
+    async with cluster(2) as (a, b):
+        for node, draining in ((a, False), (b, True), (a, False), (b, True)):
+            await node.renew("web", 80, ttl=3600, draining=draining)
+            await agree(a, b)
+            assert listed(a, b) == ("draining" if draining else "healthy")
+        await b.renew("web", 80, ttl=1)
+        await until(lambda: not len(b.registry))
+        await agree(a, b)
+        assert listed(a, b) == "gone"
+        monkeypatch.setattr(registry, "RECONNECT_GRACE_PERIOD", 0.01)
+        for node in (a, b):
+            await node.renew("web", 80, ttl=3600)
+            await agree(a, b)
+        await until(lambda: not len(a.registry))
+
+
+async def test_deregistering_at_any_node_ends_the_registrations_at_all():
+    async with cluster(3) as (a, b, c), a.register("web", 80) as held:
+        await b.renew("web", 80, ttl=3600)
+        await agree(a, b, c)
+        assert await c.deregister("web", 80)
+        assert listed(c) == "gone"
+        await until(lambda: held.problem == "the instance was deregistered" and not len(b.registry))
+        assert not await c.deregister("web", 80)
+        await b.renew("web", 80, ttl=3600)
+        await until(lambda: listed(a, b, c) == "healthy")
+
+
+async def test_only_the_client_of_the_old_node_can_end_a_move_by_deregistering():
+    async with cluster(2) as (a, b), AsyncClient(a.client_address) as at_a, AsyncClient(b.client_address) as at_b:
+        for port in (1, 2, 3):
+            await at_a.renew("web", port, ttl=3600)
+            await agree(a, b)
+            await at_b.renew("web", port, ttl=3600)
+        await agree(a, b)
+        assert await at_a.deregister("web", 1)
+        assert await a.deregister("web", 3)
+        at_a.adopt(at_b.session)
+        assert await at_a.deregister("web", 2)
+        assert [one.port for one in await a.resolve("web")] == [1]
+
+
+async def test_a_client_deregisters_its_own_write_at_another_node_immediately():
+    async with cluster(2) as (a, b), AsyncClient(b.client_address) as at_b, AsyncClient(a.client_address) as at_a:
+        for port in range(1, 11):
+            await at_a.renew("web", port)
+            at_b.adopt(at_a.session)
+            assert await at_b.deregister("web", port)
+
+
+@pytest.mark.parametrize("ending", ["release", "deregister"])
+async def test_a_returning_node_does_not_revive_a_stopped_instance(tmp_path, ending):
+    async with Node(config("b")) as b, AsyncExitStack() as stack:
+        a = Node(config("a", b, data_dir=str(tmp_path)))
+        async with a:
+            await a.wait_ready()
+            await stack.enter_async_context(aclosing(await hold(a, "worker")))
+            await agree(a, b)
+        await until(lambda: "a" in b.engine.store.leases.down)
+        if ending == "release":
+            await (await hold(b, "restarted worker")).aclose()
+        else:
+            assert await b.deregister("web", 80, address=REMOTE)
+        lists = []
+        watch = asyncio.create_task(read_into(lists, b.watch_service("web")))
+        async with a:
+            await agree(a, b)
+            assert (listed(a, b), any(lists)) == ("gone", False)
+        watch.cancel()
+
+
+async def test_a_draining_worker_does_not_hide_one_that_is_failing_over():
+    async with cluster(2) as (a, b), aclosing(await hold(a, "failing over")):
+        await agree(a, b)
+        async with aclosing(await hold(b, "recycled", draining=True)):
+            await a.stop()
+            await until(lambda: "n0" in b.engine.store.leases.down)
+            assert listed(b) == "healthy"
+            async with aclosing(await hold(b, "failing over", draining=True)):
+                assert listed(b) == "draining"
+
+
+async def test_an_instance_in_its_nodes_process_gets_no_failover_grace():
+    async with cluster(2, failover_grace=3600) as (a, b), aclosing(await hold(a, "remote")):
+        await a.renew("embedded", 80, address=REMOTE, ttl=3600)
+        await agree(a, b)
+        await a.stop()
+        await until(lambda: listed(b) == "healthy")
+        assert await b.resolve("web")
