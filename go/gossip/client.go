@@ -35,6 +35,9 @@ type Config struct {
 	TLS *tls.Config
 	// Token is the bearer token for nodes with an access file.
 	Token string
+	// Zone is where this process runs. Its instances are listed in that zone, and its lookups return that zone first. By
+	// default the zone of the connected node applies.
+	Zone string
 	// RegisterWait is how long Register waits for a node before it continues in the background. The default is 2 seconds.
 	RegisterWait time.Duration
 	// Logger receives failovers and outages. The default is slog.Default().
@@ -70,13 +73,13 @@ type Client struct {
 }
 
 // Connect creates a client from the environment: GOSSIP_TLS_CA, GOSSIP_TLS_CERT, GOSSIP_TLS_KEY, GOSSIP_TLS_NAME,
-// GOSSIP_TOKEN and, if no addresses are given, GOSSIP_ADDRESS (default 127.0.0.1:7947).
+// GOSSIP_ZONE, GOSSIP_TOKEN and, if no addresses are given, GOSSIP_ADDRESS (default 127.0.0.1:7947).
 func Connect(addresses ...string) (*Client, error) {
 	if len(addresses) == 0 {
 		listed := cmp.Or(os.Getenv("GOSSIP_ADDRESS"), "127.0.0.1:"+defaultPort)
 		addresses = strings.FieldsFunc(listed, func(r rune) bool { return strings.ContainsRune(",; \t\n", r) })
 	}
-	config := Config{Addresses: addresses, Token: os.Getenv("GOSSIP_TOKEN")}
+	config := Config{Addresses: addresses, Zone: os.Getenv("GOSSIP_ZONE"), Token: os.Getenv("GOSSIP_TOKEN")}
 	if path := os.Getenv("GOSSIP_TLS_CA"); path != "" {
 		pem, err := os.ReadFile(path)
 		if err != nil {
@@ -148,7 +151,7 @@ func (c *Client) start(ctx context.Context, sources []addressSource) {
 	c.Set = gossipv1.NewSetServiceClient(conn)
 	c.Event = gossipv1.NewEventServiceClient(conn)
 	c.Cluster = gossipv1.NewClusterServiceClient(conn)
-	c.Discovery = gossipv1.NewDiscoveryServiceClient(conn)
+	c.Discovery = zonedDiscovery{gossipv1.NewDiscoveryServiceClient(conn), c.config.Zone}
 	c.Query = gossipv1.NewQueryServiceClient(conn)
 	c.ctx, c.cancel = context.WithCancelCause(ctx)
 	c.current.Store(c.newLink(""))

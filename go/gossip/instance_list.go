@@ -3,12 +3,19 @@ package gossip
 import (
 	"cmp"
 	"hash/maphash"
+	"maps"
+	"math"
 	"slices"
+	"sync"
+	"time"
 
 	"google.golang.org/protobuf/proto"
 
 	gossipv1 "github.com/gossip-grpc/gossip-grpc/gen/go/gossip/v1"
 )
+
+// reregistrationPeriod is how long running instances have to register again, from when a node is in sync.
+const reregistrationPeriod = 10 * time.Second
 
 type instanceKey struct {
 	service, address string
@@ -19,44 +26,129 @@ func keyOf(instance *gossipv1.Instance) instanceKey {
 	return instanceKey{instance.Service, instance.Address, instance.Port}
 }
 
-type listedInstance struct {
-	*gossipv1.Instance
-	lot uint64 // orders equally near instances, differently for each watch
+type instanceSet map[instanceKey]*gossipv1.Instance
+
+// instanceList is the current state of a service watch. One goroutine applies responses, and another takes lists.
+//
+// After all nodes have restarted, they sync before the instances have registered again. So instances that a reconnected
+// watch no longer finds stay until the node has been in sync for reregistrationPeriod.
+type instanceList struct {
+	changed chan struct{}
+	seed    maphash.Seed // orders equally near instances, differently for each watch
+
+	mutex       sync.Mutex
+	parts       []*gossipv1.Instance
+	listed      instanceSet
+	missing     instanceSet
+	expiry      *time.Timer // of the missing instances
+	ranks       map[string]int
+	isConnected bool
 }
 
-// instanceList assembles a service's instances from parts and deltas.
-type instanceList struct {
-	seed      maphash.Seed
-	instances []listedInstance
+func newInstanceList() *instanceList {
+	return &instanceList{changed: make(chan struct{}, 1), seed: maphash.MakeSeed(), missing: instanceSet{}, ranks: map[string]int{}}
+}
+
+// onInterrupted stops the expiry, because the missing instances cannot register again while the nodes are down.
+func (l *instanceList) onInterrupted() {
+	l.mutex.Lock()
+	defer l.mutex.Unlock()
+	l.isConnected = false
+	l.stopExpiry()
 }
 
 func (l *instanceList) apply(response *gossipv1.DiscoveryServiceWatchResponse) {
-	if response.IsDelta {
-		outdated := map[instanceKey]bool{}
-		for _, instance := range slices.Concat(response.Instances, response.Removed) {
-			outdated[keyOf(instance)] = true
+	l.mutex.Lock()
+	defer l.mutex.Unlock()
+	if response.Offset == 0 {
+		l.parts = nil
+	}
+	if l.parts = append(l.parts, response.Instances...); response.HasMore {
+		return
+	}
+	if !l.isConnected {
+		maps.Copy(l.missing, l.listed)
+	}
+	if !response.IsDelta {
+		l.listed = instanceSet{}
+	}
+	for _, instance := range response.Removed {
+		delete(l.listed, keyOf(instance))
+	}
+	for _, instance := range l.parts {
+		l.listed[keyOf(instance)] = instance
+		delete(l.missing, keyOf(instance))
+	}
+	l.scheduleExpiry(response.Sync)
+	l.rankZones(response)
+	l.parts, l.isConnected = nil, true
+	notify(l.changed)
+}
+
+func (l *instanceList) scheduleExpiry(state *gossipv1.SyncState) {
+	l.stopExpiry()
+	wait := reregistrationPeriod - state.GetAge().AsDuration()
+	if len(l.missing) == 0 || state != nil && state.Status != gossipv1.SyncStatus_SYNC_STATUS_IN_SYNC {
+		return
+	}
+	if state == nil || wait <= 0 {
+		clear(l.missing)
+		return
+	}
+	var expiry *time.Timer
+	expiry = time.AfterFunc(wait, func() {
+		l.mutex.Lock()
+		defer l.mutex.Unlock()
+		if l.expiry == expiry {
+			clear(l.missing)
+			notify(l.changed)
 		}
-		l.instances = slices.DeleteFunc(l.instances, func(each listedInstance) bool { return outdated[keyOf(each.Instance)] })
-	} else if response.Offset == 0 {
-		l.instances = nil
-	}
-	for _, instance := range response.Instances {
-		l.instances = append(l.instances, listedInstance{instance, maphash.Comparable(l.seed, keyOf(instance))})
-	}
-	if ranks := response.ZoneRanks; len(ranks) > 0 { // otherwise the node has sorted the list
-		slices.SortFunc(l.instances, func(a, b listedInstance) int {
-			if a.Zone == b.Zone {
-				return cmp.Compare(a.lot, b.lot)
-			}
-			return cmp.Or(cmp.Compare(ranks[a.Zone], ranks[b.Zone]), cmp.Compare(a.lot, b.lot))
-		})
+	})
+	l.expiry = expiry
+}
+
+func (l *instanceList) stopExpiry() {
+	if l.expiry != nil {
+		l.expiry.Stop()
+		l.expiry = nil
 	}
 }
 
-// snapshot returns a deep copy, because the application may modify it.
-func (l *instanceList) snapshot() (instances []*gossipv1.Instance) {
-	for _, each := range l.instances {
-		instances = append(instances, proto.CloneOf(each.Instance))
+// rankZones adopts the node's ranks. A zone whose instances are all missing keeps its place if it was the nearest.
+func (l *instanceList) rankZones(response *gossipv1.DiscoveryServiceWatchResponse) {
+	ranks := map[string]int{}
+	for _, instance := range l.missing {
+		if ranks[instance.Zone] = math.MaxInt; l.ranks[instance.Zone] <= 0 {
+			ranks[instance.Zone] = -1
+		}
 	}
+	for zone, rank := range response.ZoneRanks {
+		ranks[zone] = int(rank)
+	}
+	if len(response.ZoneRanks) == 0 { // a node up to 0.5.0 sorts the list instead
+		for index, instance := range slices.Backward(l.parts) {
+			ranks[instance.Zone] = index
+		}
+	}
+	l.ranks = ranks
+}
+
+// snapshot returns the instances, nearest first. They are copies, because the application may modify them.
+func (l *instanceList) snapshot() (instances []*gossipv1.Instance) {
+	l.mutex.Lock()
+	select {
+	case <-l.changed: // this list has that change
+	default:
+	}
+	instances, ranks := slices.AppendSeq(slices.Collect(maps.Values(l.listed)), maps.Values(l.missing)), l.ranks
+	l.mutex.Unlock()
+	lots := make(map[*gossipv1.Instance]uint64, len(instances))
+	for index, instance := range instances {
+		instances[index] = proto.CloneOf(instance)
+		lots[instances[index]] = maphash.Comparable(l.seed, keyOf(instance))
+	}
+	slices.SortFunc(instances, func(a, b *gossipv1.Instance) int {
+		return cmp.Or(cmp.Compare(ranks[a.Zone], ranks[b.Zone]), cmp.Compare(lots[a], lots[b]))
+	})
 	return instances
 }

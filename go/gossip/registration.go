@@ -35,6 +35,7 @@ func (c *Client) Register(ctx context.Context, registration *Registration) error
 	}
 	request := &gossipv1.DiscoveryServiceHoldRequest{Registration: proto.CloneOf(registration)}
 	request.Registration.Holder = cmp.Or(registration.Holder, c.holder)
+	request.Registration.Zone = cmp.Or(registration.Zone, c.config.Zone)
 	name := "registration of " + registration.Service
 
 	ctx, cancel := context.WithCancel(ctx)

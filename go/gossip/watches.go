@@ -2,7 +2,6 @@ package gossip
 
 import (
 	"context"
-	"hash/maphash"
 	"iter"
 
 	gossipv1 "github.com/gossip-grpc/gossip-grpc/gen/go/gossip/v1"
@@ -47,41 +46,47 @@ func (c *Client) WatchPrefix(ctx context.Context, prefix string) iter.Seq2[*goss
 	}
 }
 
-// WatchService yields the healthy instances of a service that have all the tags, initially and after every change. It
-// ends like WatchPrefix.
+// WatchService yields the healthy instances of a service that have all the tags, nearest first, initially and after every
+// change. A slow caller skips outdated lists. Instances that the watch no longer finds after a reconnect stay until the
+// node has been in sync for 10 seconds, because they may be registering again. It ends like WatchPrefix.
 func (c *Client) WatchService(ctx context.Context, service string, tags ...string) iter.Seq2[[]*gossipv1.Instance, error] {
 	return func(yield func([]*gossipv1.Instance, error) bool) {
-		hasSyncedList := false
-		request := &gossipv1.DiscoveryServiceWatchRequest{Service: service, Tags: tags, ReportSync: true, AllowParts: true, AllowDeltas: true}
-		instances := instanceList{seed: maphash.MakeSeed()}
-		err := c.keepStreaming(ctx, "watch of "+service, request, func(ctx context.Context, l *link, onResponse func()) error {
-			ctx, cancel := bind(ctx, l.inUse)
-			defer cancel()
-			for list, err := range responses(gossipv1.NewDiscoveryServiceClient(l.conn).Watch(ctx, request)) {
-				if err != nil {
-					return err
-				}
-				onResponse()
-				if list.Unchanged { // a keepalive
-					continue
-				}
-				instances.apply(list)
-				// A node that has restarted alone knows too few instances, so the previous list is better.
-				hasSynced := list.Sync == nil || list.Sync.HasSynced
-				if list.HasMore || hasSyncedList && !hasSynced {
-					continue
-				}
-				hasSyncedList = hasSynced
-				if !yield(instances.snapshot(), nil) {
-					break
-				}
+		ctx, cancel := context.WithCancel(ctx)
+		defer cancel()
+		request := &gossipv1.DiscoveryServiceWatchRequest{Service: service, Tags: tags, Zone: c.config.Zone, ReportSync: true, AllowParts: true, AllowDeltas: true}
+		instances := newInstanceList()
+		var err error
+		go func() {
+			defer close(instances.changed)
+			err = c.followService(ctx, request, instances)
+		}()
+		for range instances.changed {
+			if ctx.Err() != nil || !yield(instances.snapshot(), nil) {
+				return
 			}
-			return nil
-		})
+		}
 		if err != nil && ctx.Err() == nil {
 			yield(nil, err)
 		}
 	}
+}
+
+func (c *Client) followService(ctx context.Context, request *gossipv1.DiscoveryServiceWatchRequest, instances *instanceList) error {
+	return c.keepStreaming(ctx, "watch of "+request.Service, request, func(ctx context.Context, l *link, onResponse func()) error {
+		ctx, cancel := bind(ctx, l.inUse)
+		defer cancel()
+		defer instances.onInterrupted()
+		for response, err := range responses(gossipv1.NewDiscoveryServiceClient(l.conn).Watch(ctx, request)) {
+			if err != nil {
+				return err
+			}
+			onResponse()
+			if !response.Unchanged { // a keepalive
+				instances.apply(response)
+			}
+		}
+		return nil
+	})
 }
 
 // unbatch replaces each batch with its responses.
