@@ -59,6 +59,11 @@ class Difference(NamedTuple):
 
 CORRECTED_RESULTS = (
     Difference(
+        "0.6.0",
+        "DNS denied a service right after the node's first sync, while its instances could still be registering again",
+        "dns_and_prometheus_discovery_report_no_absence",
+    ),
+    Difference(
         "0.5.0",
         "The first call of a new host ignored the hits of other hosts, instead of waiting for them",
         "no_request_waits_for_an_embedded_node",

@@ -167,7 +167,8 @@ async def test_status_health_and_metrics_name_the_problem_while_the_node_stays_r
         assert "gossip_out_of_sync_seconds 0.0\n" in (await get(node, "/metrics"))[1]
 
 
-async def test_dns_and_prometheus_discovery_report_no_absence_before_the_first_sync() -> None:
+async def test_dns_and_prometheus_discovery_report_no_absence_before_the_first_sync(monkeypatch) -> None:
+    monkeypatch.setattr("gossip_grpc.common.instance_lists.REREGISTRATION_PERIOD", 0)
     async with without_seed(bootstrap_window=0.1) as (node, seed):
         await node.wait_ready()
         await node.renew("local", 80)
