@@ -45,7 +45,7 @@ from gossip_grpc.discovery.checks import UNCHECKED, CheckState
 from gossip_grpc.errors import LocalError, NotReadyError
 from gossip_grpc.gen.gossip.v1 import discovery_pb2
 from gossip_grpc.gen.gossip.v1.discovery_pb2_grpc import DiscoveryServiceStub
-from gossip_grpc.peers.driver import PingResult
+from gossip_grpc.peers.pings import PingResult
 from tests.callers import Caller
 from tests.discovery.test_dns import ask as ask_dns
 from tests.discovery.test_dns import query
