@@ -3,8 +3,8 @@
 Rendering reveals which sources the template reads. A thread then watches each source for as long as it is read, and any
 change renders the file again. A source has one current state, however many changes arrive during a rendering.
 
-While no node is reachable, the sources keep their last values and the file is unchanged. The file is also kept while
-the node has never synced with its cluster, because the node's data may be incomplete.
+While no node is reachable, the sources keep their last values and the file is unchanged. A node that has
+never synced may have incomplete data. It can add to the data behind the file, but cannot replace that data.
 """
 
 from __future__ import annotations
@@ -19,6 +19,7 @@ import time
 from collections.abc import Callable, Iterator
 from contextlib import suppress
 from copy import copy
+from functools import partial
 from itertools import chain
 from pathlib import Path
 from queue import Empty, SimpleQueue
@@ -45,6 +46,7 @@ from gossip_grpc.runtime.commands import CommandError, CommandRun
 if TYPE_CHECKING:
     from gossip_grpc.client import Client, Instance, InstanceList, Member, SyncState
     from gossip_grpc.client.calls import CancelToken, Stream
+    from gossip_grpc.client.streaming.mirror_contents import Replica
 
 COMMAND_TIMEOUT = 300.0
 """Seconds that a command may run. By default systemd allows a service 180 s to restart."""
@@ -84,8 +86,9 @@ def template(
     keys("prefix/"). OUT is replaced atomically, and only if its content changes. Commands run without a shell, with a
     timeout of 5 minutes. SIGHUP reloads IN.
 
-    A node that started alone because no seed responded does not know the cluster's data. Until it has synced, an
-    existing OUT is not replaced, and with --once that is a failure.
+    A node that started alone because no seed responded does not know the cluster's data. Until it has synced, OUT only
+    gains new writes and instances. If OUT differs from that node's data at the start, it is not replaced, and with
+    --once that is a failure.
 
     Examples:
       gossip-grpc template web.j2 web.conf --exec "nginx -s reload"
@@ -93,7 +96,7 @@ def template(
     """
     interrupt_on_terminate()  # so that temporary files are removed
     with system_service(notifies=not once) as report_ready, settings.client() as client:
-        sources = TemplateSources(client, retries_start=retries_start)
+        sources = TemplateSources(client, retries_start=retries_start, allow_unsynced=allow_unsynced)
         hangups = _install_sighup_handler(sources)
         try:
             render = _compile_template(source, sources)
@@ -116,6 +119,7 @@ def template(
                 text, problem = "", f"{source}: {error}"
             if sources.update_watches():
                 continue  # the template read sources that were not loaded yet
+            sources.adopt_as_baseline(None if once or problem else partial(file.has_content, text))
             if sources.never_synced_problem and not allow_unsynced and target.exists():
                 problem = (
                     f"{target} is not replaced, because the node "
@@ -171,6 +175,13 @@ class OutputFile:
         self._path = path
         self._check = check
         self._command = command
+
+    def has_content(self, text: str) -> bool:
+        """Whether the file is readable and has this content, or does not exist and is about to get it."""
+        try:
+            return not self._path.exists() or self._path.read_bytes() == text.encode()
+        except OSError:
+            return False
 
     def write(self, text: str) -> None:
         """Replace the file if its content differs.
@@ -243,17 +254,28 @@ class _SourceWatch:
         state: the source's data, which its thread may keep modifying, and the node's sync state.
         error: the failure that has followed that state.
         taken: the data as the main thread last took it.
+        has_baseline: whether the data comes from a synced node, or is known to match the file.
+        replica: for keys, the replica that holds the data.
     """
 
-    def __init__(self, ending: CancelToken, wake: Callable[[], None]) -> None:
+    def __init__(self, ending: CancelToken, wake: Callable[[], None], *, allow_unsynced: bool) -> None:
         self.ending = ending
+        self.allow_unsynced = allow_unsynced
+        self.has_baseline = False
+        self.replica: Replica | None = None
         self.state: tuple[Any, SyncState | None] | None = None
         self.error: GossipError | None = None
         self.has_news = False
         self.taken: Any = None
         self._wake = wake
 
+    def keeps_baseline(self, sync: SyncState | None) -> bool:
+        """Whether the data of a node in this state must not replace the current data."""
+        return self.has_baseline and not (sync is None or sync.has_synced or self.allow_unsynced)
+
     def publish(self, state: tuple[Any, SyncState | None] | None, error: GossipError | None = None) -> None:
+        if state is not None and (state[1] is None or state[1].has_synced):
+            self.has_baseline = True
         self.state, self.error = state, error
         if not self.has_news:
             self.has_news = True
@@ -315,21 +337,32 @@ def _json_default(value: object) -> None:
 class TemplateSources:
     """The functions that a template may call, and their cached data. A source is watched while it is in use."""
 
-    def __init__(self, client: Client, *, retries_start: bool = False) -> None:
+    def __init__(self, client: Client, *, retries_start: bool = False, allow_unsynced: bool = False) -> None:
+        self._allow_unsynced = allow_unsynced
         self._client = client
         self._known: dict[_TemplateSource, Any] = {}
         self._used: set[_TemplateSource] = set()  # by the current rendering
         self._watches: dict[_TemplateSource, _SourceWatch] = {}
         self._outlasts_outages = retries_start  # and always after the first rendering
         self._sync: dict[_TemplateSource, SyncState] = {}  # per source; older nodes send none
+        self._baselines: set[_TemplateSource] = set()  # whose data in `_known` has one
         self._problem = ""
         self._is_disconnected = False
         self._wakeups: SimpleQueue[None] = SimpleQueue()
 
     @property
     def never_synced_problem(self) -> str:
-        """The sync problem of a node that reported a source without ever having synced; empty if there is none."""
-        return next((sync.problem for sync in self._sync.values() if not sync.has_synced), "")
+        """The sync problem of a node that has never synced, if a source has data only from such nodes; or empty."""
+        return next((self._sync[source].problem for source in self._sync if source not in self._baselines), "")
+
+    def adopt_as_baseline(self, matches_file: Callable[[], bool] | None) -> None:
+        """Build on the data of a node that has never synced if it matches the file, which then has nothing to lose."""
+        if not (self.never_synced_problem and matches_file and matches_file()):
+            return
+        for source, watch in self._watches.items():
+            watch.has_baseline = True
+            self._baselines.add(source)
+            self._record_sync(source, self._sync.get(source))
 
     def service(self, name: str, *tags: str) -> list[Instance]:
         """The healthy instances of a service with all these tags, in order of address and port."""
@@ -366,7 +399,7 @@ class TemplateSources:
         used, self._used = self._used, set()
         missing = used - self._watches.keys()
         for source in missing:
-            watch = self._watches[source] = _SourceWatch(CancelToken(), self.wake)
+            watch = self._watches[source] = _SourceWatch(CancelToken(), self.wake, allow_unsynced=self._allow_unsynced)
             threading.Thread(target=self._watch_source, args=(source, watch), daemon=True).start()
         while not missing <= self._known.keys():
             self._wait_for_news(retry=False)
@@ -377,6 +410,7 @@ class TemplateSources:
                 self._watches.pop(source).ending.cancel()
                 del self._known[source]
                 self._sync.pop(source, None)
+                self._baselines.discard(source)
         return bool(missing)
 
     def wait(self, seconds: float, *, retry: bool) -> None:
@@ -420,6 +454,8 @@ class TemplateSources:
         state, error = watch.state, watch.error
         if state is not None:
             watch.taken, self._known[source] = _SNAPSHOTS[source.kind](state[0])
+            if state[1] is None or state[1].has_synced:
+                self._baselines.add(source)
             self._record_sync(source, state[1])
         if error is not None:
             is_outage = self._outlasts_outages and isinstance(error, UnavailableError | DeadlineError)
@@ -435,9 +471,12 @@ class TemplateSources:
             return
         self._sync[source] = sync
         # An isolated node still updates the file: its peers may really be down, and must then leave the file.
-        problem = next((one.problem for one in self._sync.values() if one.has_synced and not one.has_majority), "")
-        if problem and not self._problem:
-            warn(f"the node {problem}; the file shows only what this node knows")
+        stale = (one for name, one in self._sync.items() if name in self._baselines and not one.has_majority)
+        worst = next(stale, None)
+        problem = "" if worst is None else worst.problem
+        if worst is not None and problem and not self._problem:
+            shown = "what this node knows" if worst.has_synced else "its earlier data, and what is new at this node"
+            warn(f"the node {problem}; the file shows only {shown}")
         self._problem = problem
 
     def _watch_source(self, source: _TemplateSource, watch: _SourceWatch) -> None:
@@ -450,7 +489,7 @@ class TemplateSources:
                 stream = stream or _describe_watch(source)  # reused, because a service watch remembers its instances
                 if (status := self._client.status()).ready:  # until then, its data may be incomplete
                     had_majority = False
-                    for state in follow(self._client, stream, source.name, status.node_id, ending):
+                    for state in follow(self._client, stream, source.name, status.node_id, watch):
                         watch.publish(state)
                         has_majority = state[1] is None or state[1].has_majority
                         if had_majority and not has_majority:
@@ -495,19 +534,22 @@ def _describe_watch(source: _TemplateSource) -> Stream[Any]:
 
 
 def _watch_service(
-    client: Client, stream: Stream[InstanceList], name: str, _: str, ending: CancelToken
+    client: Client, stream: Stream[InstanceList], name: str, _: str, watch: _SourceWatch
 ) -> Iterator[tuple[InstanceList, SyncState | None]]:
-    for found in client.stream(stream, ending=ending):
+    from gossip_grpc.client.operations.instance_lists import ProvisionalInstanceList  # noqa: PLC0415 - imports gRPC
+
+    for found in client.stream(stream, ending=watch.ending):
         complete_instances(client, found, name)
-        yield found, found.sync
+        is_replaced = watch.allow_unsynced and found.sync is not None and not found.sync.has_synced
+        yield found.successor if is_replaced and isinstance(found, ProvisionalInstanceList) else found, found.sync
 
 
 def _watch_members(
-    client: Client, stream: Stream[Any], _: str, node_id: str, ending: CancelToken
+    client: Client, stream: Stream[Any], _: str, node_id: str, watch: _SourceWatch
 ) -> Iterator[tuple[dict[str, Member], SyncState | None]]:
     known: dict[str, Member] = {}
     is_current, sync = False, None
-    for event in client.stream(stream, ending=ending):
+    for event in client.stream(stream, ending=watch.ending):
         sync = event.sync or sync
         if event.kind == "reset":
             known, is_current = {}, False
@@ -522,28 +564,31 @@ def _watch_members(
             else:
                 known.pop(name, None)
         if is_current:
-            yield known, sync
+            yield watch.state[0] if watch.state and watch.keeps_baseline(sync) else known, sync
 
 
 def _watch_keys(
-    client: Client, stream: Stream[Any], _: str, node_id: str, ending: CancelToken
+    client: Client, stream: Stream[Any], _: str, node_id: str, watch: _SourceWatch
 ) -> Iterator[tuple[dict[str, str | bytes], SyncState | None]]:
-    known: dict[str, str | bytes] = {}
-    is_current, sync = False, None
-    for event in client.stream(stream, ending=ending):
+    from gossip_grpc.client.streaming.mirror_contents import Replica  # noqa: PLC0415 - imports gRPC
+
+    known, sync = Replica(), None
+    for event in client.stream(stream, ending=watch.ending):
         sync = event.sync or sync
         if event.kind == "reset":
-            known, is_current = {}, False
+            known = Replica()
         elif event.kind == "current":
-            is_current = True
+            known.is_complete = True
         elif event.kind == "hidden" and event.dot is not None and event.dot.origin.node_id == node_id:
             return
-        elif event.entry is not None:
-            known[event.key] = event.entry.value
         elif event.kind != "sync":
-            known.pop(event.key, None)
-        if is_current:
-            yield known, sync
+            known.apply(event)
+        if known.is_complete:
+            if watch.replica is None or watch.replica is known or not watch.keeps_baseline(sync):
+                watch.replica = known
+            else:
+                watch.replica.adopt_new_writes(known, [event.key] if event.key else None)
+            yield watch.replica.values, sync
 
 
 def _has_expired(taken: Any) -> bool:
@@ -569,7 +614,7 @@ _SNAPSHOTS: dict[str, Callable[[Any], tuple[Any, Any]]] = {
 }
 """Each takes a watch's data, and returns the part that can expire and a sorted copy. `dict.copy` is atomic."""
 
-_WATCHES: dict[str, Callable[[Client, Stream[Any], str, str, CancelToken], Iterator[Any]]] = {
+_WATCHES: dict[str, Callable[[Client, Stream[Any], str, str, _SourceWatch], Iterator[Any]]] = {
     "service": _watch_service,
     "members": _watch_members,
     "keys": _watch_keys,

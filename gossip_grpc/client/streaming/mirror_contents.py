@@ -60,22 +60,62 @@ def writes_of(request: object, response: Any) -> Iterator[AcknowledgedWrite]:
 
 
 class Replica:
-    """The keys as one node has sent them: a snapshot and the changes since."""
+    """The keys as one node has sent them: a snapshot and the changes since.
+
+    Attributes:
+        is_complete: whether the whole snapshot has arrived.
+    """
 
     def __init__(self) -> None:
         self.values: dict[str, Value] = {}
         self.started_at = time.monotonic()
+        self.is_complete = False
+        self._clock = 0  # the highest one applied
+        self._synced_clock: int | None = None
         self._versions: dict[str, KeyVersion] = {}
         self._deletions: OrderedDict[str, KeyVersion] = OrderedDict()
 
     def apply(self, event: KeyValueEvent) -> bool:
         """Apply an event. Returns whether the key's value has changed."""
-        key, version = event.key, KeyVersion(event.dot, event.clock)
+        value = None if event.entry is None else event.entry.value
+        return self._set_value(event.key, value, KeyVersion(event.dot, event.clock))
+
+    def adopt_new_writes(self, unsynced: Replica, keys: Iterable[str] | None = None) -> list[str]:
+        """Copy the writes that a node has made or received since this replica was last in sync.
+
+        A node that has never synced may have no data or an old disk, so nothing else is dropped or rolled back. But its
+        site may be offline, and must see its own writes.
+
+        Args:
+            unsynced: the complete replica of such a node.
+            keys: the keys that have changed there; None for all.
+
+        Returns:
+            The keys whose values have changed.
+        """
+        if (
+            self._synced_clock is None
+        ):  # values from a cache file have no clocks, so only later changes are surely newer
+            self._synced_clock = unsynced._clock if self.values and not self._versions else self._clock
+        changed = []
+        for key in [*unsynced._versions, *unsynced._deletions] if keys is None else keys:
+            version, held = unsynced._version_of(key), self._version_of(key)
+            if version is None or version.clock <= self._synced_clock or (held and version.clock < held.clock):
+                continue
+            if self._set_value(key, unsynced.values.get(key), version):
+                changed.append(key)
+        return changed
+
+    def _version_of(self, key: str) -> KeyVersion | None:
+        return self._versions.get(key) or self._deletions.get(key)
+
+    def _set_value(self, key: str, value: Value | None, version: KeyVersion) -> bool:
         before = self.values.get(key)
+        self._clock = max(self._clock, version.clock)
         self._deletions.pop(key, None)
-        if event.entry is not None:
-            self.values[key], self._versions[key] = event.entry.value, version
-            return before != event.entry.value
+        if value is not None:
+            self.values[key], self._versions[key] = value, version
+            return before != value
         self.values.pop(key, None)
         self._versions.pop(key, None)
         self._deletions[key] = version
@@ -87,7 +127,7 @@ class Replica:
         """Whether this write, or a later one of its key, has been applied."""
         if write.dot is None and write.key not in self.values:
             return write.value is None
-        version = self._versions.get(write.key) or self._deletions.get(write.key)
+        version = self._version_of(write.key)
         if version is None:
             return False
         if write.dot and version.dot and version.dot.origin == write.dot.origin:
@@ -131,9 +171,20 @@ class MirrorContents:
         """Apply an event to the replica. Returns whether the key's value has changed there."""
         with self._lock:
             has_changed = self.replica.apply(event)
-            if (write := self._overlay.get(event.key)) is not None and self.replica.has_write(write):
-                del self._overlay[event.key]
+            self._drop_delivered_write(event.key)
             return has_changed
+
+    def adopt_new_writes(self, unsynced: Replica, keys: list[str] | None = None) -> list[str]:
+        """Apply `Replica.adopt_new_writes` to the replica."""
+        with self._lock:
+            changed = self.replica.adopt_new_writes(unsynced, keys)
+            for key in list(self._overlay) if keys is None else keys:
+                self._drop_delivered_write(key)
+            return changed
+
+    def _drop_delivered_write(self, key: str) -> None:
+        if (write := self._overlay.get(key)) is not None and self.replica.has_write(write):
+            del self._overlay[key]
 
     def replace_replica(self, replica: Replica) -> None:
         """Show a new snapshot. It was requested with the session, so it reflects the writes from before its start."""

@@ -136,6 +136,8 @@ class _BaseMirror(BaseBackgroundStream[KeyValueEvent], Mapping[str, Value]):
             return self._apply_sync_state(event)
         elif self._incoming is not None:
             self._incoming.apply(event)
+            if self._incoming.is_complete:
+                self._show_new_writes(self._incoming, [event.key])
         elif self._contents.apply(event):
             self._changes.append((event.key, None if event.entry is None else event.entry.value))
             self._save_contents()
@@ -148,6 +150,9 @@ class _BaseMirror(BaseBackgroundStream[KeyValueEvent], Mapping[str, Value]):
         # Show an unsynced node's snapshot only if the mirror has never had one from a synced node.
         if is_complete and self._incoming is not None and (has_synced or not self._has_synced):
             self._show_snapshot(self._incoming)
+        elif is_complete and self._incoming is not None:
+            self._incoming.is_complete = True
+            self._show_new_writes(self._incoming)
         if sync is not None and sync.status is not SyncStatus.IN_SYNC:
             self._waiting.on_stale(f"the node {sync.problem}", sync.age if self._incoming is None else 0.0)
         elif is_complete:
@@ -163,6 +168,11 @@ class _BaseMirror(BaseBackgroundStream[KeyValueEvent], Mapping[str, Value]):
         if self._has_contents:
             self._changes += [(key, after.get(key)) for key in before | after if before.get(key) != after.get(key)]
         self._incoming, self._has_contents = None, True
+
+    def _show_new_writes(self, unsynced: Replica, keys: list[str] | None = None) -> None:
+        if changed := self._contents.adopt_new_writes(unsynced, keys):
+            self._changes += [(key, unsynced.values.get(key)) for key in changed]
+            self._save_contents()
 
     def _show_writes(self, writes: Iterable[AcknowledgedWrite]) -> None:
         if self._process.is_current():  # after a fork, the first read loads a snapshot with these writes
