@@ -66,6 +66,7 @@ event subscribe: * | event
 service register: web 8080 --host 10.0.0.7 --tag v2 --ttl 1h
 service register: ill 1 --host 127.0.0.1 --check tcp:// --ttl 1h
 service list:
+service overview:
 service resolve: web
 service watch: | web
 xds --print-bootstrap: --zone east --xds-tls-ca ca.crt --xds-tls-cert client.crt --xds-tls-key client.key
