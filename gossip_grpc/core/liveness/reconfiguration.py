@@ -12,6 +12,7 @@ from __future__ import annotations
 
 from collections import deque
 from collections.abc import Iterable
+from itertools import filterfalse
 from typing import cast
 
 from gossip_grpc.core.crdt.members import member_of
@@ -79,6 +80,7 @@ class Reconfiguration:
         self._waiting_since = NEVER
         self._is_vetting = False  # calling the new members, or in a dispute the voters, before a proposal
         self._retry_delay = 0.0
+        self._has_asked_sites = False
         self._size_since = 0.0
         self._earlier_sizes: deque[tuple[float, int]] = deque(maxlen=int(EARLY_JOIN_WINDOW / MIN_STABLE_SECONDS) + 1)
 
@@ -95,6 +97,12 @@ class Reconfiguration:
         if self._calls or not self._voters:
             return  # the last response, or the first voter, schedules another check
         self._fresh_commit = ()
+        if not self._has_asked_sites and (partners := self._list_bridge_partners()):
+            # A hub that can dial no other site starts no rounds, whose responses would have named the voters.
+            self._has_asked_sites = True
+            self._queue_calls(partners[:MAX_CALLS_IN_FLIGHT])
+            self._advance(now)
+            return
         wanted = self._select_voters(self._members, now)
         proposals = self._voters[1:]
         if not proposals and not self._guard.disputed and wanted == self._quorum.committed:
@@ -218,6 +226,11 @@ class Reconfiguration:
 
     def _queue_calls(self, names: list[str]) -> None:
         self._queue = deque((self._members[name].origin, self._membership.peer(name)) for name in names)
+
+    def _list_bridge_partners(self) -> list[str]:
+        sites = self._membership.sites
+        partners = [] if sites is None else sites.list_partners(self._membership.node_id)
+        return list(filterfalse(self._membership.can_dial, partners))
 
     def _list_alive_peers(self) -> list[str]:
         own, status = self._membership.node_id, self._membership.status

@@ -29,6 +29,9 @@ ROUND_INTERVAL = 0.25
 BUSY_COMPARISON_INTERVAL = 10.0
 """Seconds between rounds with a gateway whose heartbeats differ while writes keep arriving, as they normally do."""
 
+NEW_GATEWAY_DELAY = 2.0
+"""Seconds before a newly selected bridge transfers data. The selection wavers while a returning site refutes."""
+
 STUCK_SITE_DELAY = 15.0
 """Seconds for which a site responds and stays cut off, before a node stops waiting for the listed bridges."""
 
@@ -52,15 +55,19 @@ class SiteSync:
         self._next_batch = -inf
         self._pulls: set[str] = set()  # neighbours that may have writes for this node
         self._offers: set[str] = set()  # neighbours that may lack writes of this node
-        self._partners: set[str] = set()  # the other gateways, as of the last map
+        self._partners: dict[str, float] = {}  # the other gateways, each with the time from which it is used
         self._compared_at: dict[str, float] = {}  # by site
         self._cut_off_responses: dict[str, tuple[float, float]] = {}  # by site: the first and the last of a series
 
     def on_map_change(self, sites: SiteMap, now: float) -> None:
         """Sync with new gateways, because writes may have been lost while the old ones were replaced."""
-        for name in sites.gateway_partners - self._partners:
+        for name in sites.gateway_partners - self._partners.keys():
+            self._partners[name] = now + NEW_GATEWAY_DELAY
             self._sync_with(sites, name, now)
-        self._partners = sites.gateway_partners
+        for name in self._partners.keys() - sites.gateway_partners:
+            del self._partners[name]
+            self._pulls.discard(name)
+            self._offers.discard(name)
         self._compared_at = {site: at for site, at in self._compared_at.items() if site in sites.members}
         cut_off = sites.members.keys() - sites.connected
         self._cut_off_responses = {site: times for site, times in self._cut_off_responses.items() if site in cut_off}
@@ -141,6 +148,7 @@ class SiteSync:
                 self._start_round(name, Strategy.PUSH, self._offers, now)
 
     def _start_round(self, name: str, strategy: Strategy, retries: set[str], now: float) -> None:
-        if not self._scheduler.start_one_way_round(self._membership.peer(name), strategy, now):
+        peer = self._membership.peer(name)
+        if now < self._partners.get(name, now) or not self._scheduler.start_one_way_round(peer, strategy, now):
             retries.add(name)
             self._schedule_batch(now)

@@ -96,6 +96,12 @@ def test_sites_reconnect_although_all_gateways_of_one_were_lost_while_it_was_off
     assert "n3" in world.bridges()["n4"]
 
 
+def test_a_hub_that_restarts_empty_learns_the_voters_from_its_branches():
+    world = SiteWorld(3, THREE + f"path b > a {GOOD}\npath c > a {GOOD}\nat 30s crash n1\nat 35s restart n1 via n1")
+    world.advance(50)
+    assert len({host.engine.quorum.voters for host in world.live_hosts()}) == 1
+
+
 def test_a_branch_finds_a_hub_that_has_left_and_returned():
     world = SiteWorld(4, BRANCHES + "at 20s leave n1 disk\nat 21s leave n2 disk\nat 40s restart n1\nat 70s n3 put k v")
     world.advance(71)
