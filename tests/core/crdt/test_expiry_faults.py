@@ -79,6 +79,10 @@ def removal_misses_hidden_elements() -> list[Patch]:
     return [(ORSets, "stored_additions", ORSets.additions)]
 
 
+FIRST_SEEDS = {no_new_epoch: 19, counters_are_purged_unsettled: 16, purges_raise_no_floor: 36}
+"""Seeds that have exposed the rarer faults. They only save time: the search continues with all others."""
+
+
 @pytest.mark.no_cover
 @pytest.mark.parametrize(
     ("plant", "finding"),
@@ -95,4 +99,5 @@ def removal_misses_hidden_elements() -> list[Patch]:
     ],
 )
 def test_a_planted_fault_is_found(plant: Plant, finding: str) -> None:
-    assert is_fault_found(plant(), lambda seed: run_schedule(seed, ExpiryWorld), range(400), finding)
+    seeds = sorted(range(400), key=lambda seed: seed != FIRST_SEEDS.get(plant))
+    assert is_fault_found(plant(), lambda seed: run_schedule(seed, ExpiryWorld), seeds, finding)
