@@ -33,7 +33,6 @@ type target struct {
 	priority uint16
 	weight   uint16
 	lot      float64
-	delay    time.Duration // the previous target's head start, if it needs a longer one
 }
 
 // addressSource is one configured address. Only the monitor's goroutine uses it.

@@ -32,12 +32,31 @@ const (
 // isRejection reports whether a node has not executed a call that another node may accept.
 func isRejection(err error) bool {
 	reason := Reason(err)
-	for _, detail := range status.Convert(err).Details() {
-		if _, ok := detail.(*errdetails.RetryInfo); ok && reason != "" {
-			return reason != "SLOW_WATCHER" // only the same node can resume that watch
-		}
+	if _, ok := retryDelay(err); ok && reason != "" {
+		return reason != "SLOW_WATCHER" // only the same node can resume that watch
 	}
 	return reason == "FOREIGN_CLUSTER"
+}
+
+// retryDelay returns the time after which a node may accept a request that it has rejected.
+func retryDelay(err error) (delay time.Duration, ok bool) {
+	for _, detail := range status.Convert(err).Details() {
+		if info, ok := detail.(*errdetails.RetryInfo); ok {
+			return min(info.RetryDelay.AsDuration(), time.Hour), true
+		}
+	}
+	return 0, false
+}
+
+// leavesNodeState reports whether a request creates state that belongs to its node, and that later calls expect there.
+func leavesNodeState(request any) bool {
+	switch request := request.(type) {
+	case *gossipv1.DiscoveryServiceRegisterRequest, *gossipv1.ClusterServiceSetTagsRequest:
+		return true
+	case interface{ GetNodeBound() bool }:
+		return request.GetNodeBound()
+	}
+	return false
 }
 
 // isPermanent reports whether gRPC, a proxy or another server has refused a request that it would refuse again.
@@ -89,12 +108,18 @@ func (c failoverConn) Invoke(ctx context.Context, method string, request, respon
 	if rule == gossipv1.Retry_RETRY_NODE_LOCAL && c.hasSeveralNodes() {
 		return status.Errorf(codes.InvalidArgument, "gossip: %s acts on one node; create a client with only its address", method)
 	}
-	canRepeat := rule == gossipv1.Retry_RETRY_READ_ONLY || rule == gossipv1.Retry_RETRY_IDEMPOTENT ||
-		slices.Contains(options, grpc.CallOption(repeatable{}))
+	isLimiter := slices.Contains(options, grpc.CallOption(repeatable{}))
+	canRepeat := rule == gossipv1.Retry_RETRY_READ_ONLY || rule == gossipv1.Retry_RETRY_IDEMPOTENT || isLimiter
 	if rule == gossipv1.Retry_RETRY_WITH_REQUEST_ID && !canRepeat {
 		request, canRepeat = withRequestID(ctx, request.(proto.Message)), true
 	}
+	if leavesNodeState(request) {
+		c.hasNodeState.Store(true)
+	}
 	for failures := 1; ; failures++ {
+		if err := c.throttle.admit(ctx, !isLimiter); err != nil {
+			return err
+		}
 		l, err := c.awaitLink(ctx)
 		if err != nil {
 			return err
@@ -108,7 +133,7 @@ func (c failoverConn) Invoke(ctx context.Context, method string, request, respon
 		err = l.conn.Invoke(attempt, method, request, response, append(slices.Clip(options), grpc.Peer(&reached))...)
 		l.calls.Add(-1)
 		cancel()
-		if err == nil {
+		if c.throttle.recordResult(err); err == nil {
 			return nil
 		}
 		isRejected := c.reportFailure(l, err)
@@ -116,7 +141,7 @@ func (c failoverConn) Invoke(ctx context.Context, method string, request, respon
 		if !canRetry {
 			return err
 		}
-		if !l.awaitRetry(ctx, backoffAfter(failures)) {
+		if delay, _ := retryDelay(err); !l.awaitRetry(ctx, max(backoffAfter(failures), delay)) {
 			if errors.Is(ctx.Err(), context.Canceled) {
 				return status.FromContextError(ctx.Err()).Err()
 			}
@@ -126,6 +151,9 @@ func (c failoverConn) Invoke(ctx context.Context, method string, request, respon
 }
 
 func (c failoverConn) NewStream(ctx context.Context, desc *grpc.StreamDesc, method string, options ...grpc.CallOption) (grpc.ClientStream, error) {
+	if err := c.throttle.admit(ctx, false); err != nil {
+		return nil, err
+	}
 	l, err := c.awaitLink(ctx)
 	if err != nil {
 		return nil, err
@@ -144,7 +172,9 @@ func (c failoverConn) NewStream(ctx context.Context, desc *grpc.StreamDesc, meth
 func (c *Client) reportFailure(l *link, err error) bool {
 	reason := Reason(err)
 	isRejected := isRejection(err)
-	if isRejected {
+	if reason == queueLimit { // the node is healthy, and a move would only take the flood to another one
+		c.throttle.pause(err)
+	} else if isRejected {
 		l.reportRejection(err)
 	} else if reason == "" {
 		c.requestCheck()
@@ -153,8 +183,11 @@ func (c *Client) reportFailure(l *link, err error) bool {
 }
 
 func (l *link) reportRejection(err error) {
-	l.rejection.Store(&err)
-	notify(l.changed)
+	l.updateState(func(s *nodeState) {
+		if s.Rejection, s.rejection = "call", err; Reason(err) == "WATCH_LIMIT" {
+			s.Rejection = "watch"
+		}
+	})
 }
 
 func retryRule(method string) gossipv1.Retry {

@@ -10,18 +10,23 @@ import (
 	"context"
 	"crypto/rand"
 	"crypto/tls"
-	"crypto/x509"
 	"errors"
 	"fmt"
 	"log/slog"
+	"net/url"
 	"os"
+	"path/filepath"
+	"runtime/debug"
 	"strings"
 	"sync"
 	"sync/atomic"
 	"time"
 
 	gossipv1 "github.com/gossip-grpc/gossip-grpc/gen/go/gossip/v1"
+	"github.com/gossip-grpc/gossip-grpc/go/gossip/internal/choice"
 )
+
+const modulePath = "github.com/gossip-grpc/gossip-grpc"
 
 // ErrClosed is returned by a client or limiter that was closed.
 var ErrClosed = errors.New("gossip: the client or limiter is closed")
@@ -42,6 +47,8 @@ type Config struct {
 	RegisterWait time.Duration
 	// Logger receives failovers and outages. The default is slog.Default().
 	Logger *slog.Logger
+	// Name identifies the client in `gossip-grpc clients`. The default is PROGRAM@HOST.
+	Name string
 }
 
 // Client is a connection to a cluster. It is safe for concurrent use, so create one per process.
@@ -66,47 +73,46 @@ type Client struct {
 	current       atomic.Pointer[link]
 	clusterName   *atomic.Pointer[string]
 	problem       atomic.Pointer[error] // why the last search has found no node
-	streams       atomic.Int64          // the open watches, responders and registrations
-	limiters      sync.Map              // the open limiters, as keys
+	changed       chan struct{}         // wakes the monitor
+	credentials   *credentialSource
+	introduction  string // the client's name and library, for the nodes' list of clients
+	throttle      throttle
+	hasNodeState  atomic.Bool // whether the client has left state at its node, so that it makes no optional move
+	streams       sync.Map    // the open watches, responders and registrations, as keys
+	limiters      sync.Map    // the open limiters, as keys
 	isForLimiters bool
 	limiterClient func() *Client
 }
 
 // Connect creates a client from the environment: GOSSIP_TLS_CA, GOSSIP_TLS_CERT, GOSSIP_TLS_KEY, GOSSIP_TLS_NAME,
-// GOSSIP_ZONE, GOSSIP_TOKEN and, if no addresses are given, GOSSIP_ADDRESS (default 127.0.0.1:7947).
+// GOSSIP_ZONE, GOSSIP_TOKEN or GOSSIP_TOKEN_FILE and, if no addresses are given, GOSSIP_ADDRESS (default 127.0.0.1:7947).
+// If a file changes, the client moves to a new connection within seconds, without interrupting its registrations.
 func Connect(addresses ...string) (*Client, error) {
 	if len(addresses) == 0 {
 		listed := cmp.Or(os.Getenv("GOSSIP_ADDRESS"), "127.0.0.1:"+defaultPort)
 		addresses = strings.FieldsFunc(listed, func(r rune) bool { return strings.ContainsRune(",; \t\n", r) })
 	}
 	config := Config{Addresses: addresses, Zone: os.Getenv("GOSSIP_ZONE"), Token: os.Getenv("GOSSIP_TOKEN")}
-	if path := os.Getenv("GOSSIP_TLS_CA"); path != "" {
-		pem, err := os.ReadFile(path)
-		if err != nil {
-			return nil, fmt.Errorf("gossip: GOSSIP_TLS_CA: %w", err)
-		}
-		config.TLS = &tls.Config{RootCAs: x509.NewCertPool(), ServerName: cmp.Or(os.Getenv("GOSSIP_TLS_NAME"), "gossip-grpc")}
-		if !config.TLS.RootCAs.AppendCertsFromPEM(pem) {
-			return nil, fmt.Errorf("gossip: GOSSIP_TLS_CA: %s has no certificate; create one with `gossip-grpc key ca`", path)
-		}
-		if cert, key := os.Getenv("GOSSIP_TLS_CERT"), os.Getenv("GOSSIP_TLS_KEY"); cert != "" && key != "" {
-			// Read for each connection, so that a renewed certificate needs no restart.
-			config.TLS.GetClientCertificate = func(*tls.CertificateRequestInfo) (*tls.Certificate, error) {
-				pair, err := tls.LoadX509KeyPair(cert, key)
-				if err != nil {
-					return nil, fmt.Errorf("gossip: GOSSIP_TLS_CERT and GOSSIP_TLS_KEY: %w", err)
-				}
-				return &pair, nil
-			}
+	files := &credentialSource{caFile: os.Getenv("GOSSIP_TLS_CA")}
+	if config.Token == "" {
+		files.tokenFile = os.Getenv("GOSSIP_TOKEN_FILE")
+	}
+	if files.caFile != "" {
+		files.certFile, files.keyFile = os.Getenv("GOSSIP_TLS_CERT"), os.Getenv("GOSSIP_TLS_KEY")
+		var err error
+		if config.TLS, err = files.loadTLS(); err != nil {
+			return nil, err
 		}
 	} else if os.Getenv("GOSSIP_CLUSTER_KEY_FILE") != "" {
 		return nil, errors.New("gossip: this client cannot use GOSSIP_CLUSTER_KEY_FILE; set GOSSIP_TLS_CA, and either GOSSIP_TOKEN or GOSSIP_TLS_CERT and GOSSIP_TLS_KEY")
 	}
-	return New(config)
+	return newClient(config, files)
 }
 
 // New creates a client. It connects in the background, so it succeeds even if no node is running.
-func New(config Config) (*Client, error) {
+func New(config Config) (*Client, error) { return newClient(config, new(credentialSource)) }
+
+func newClient(config Config, credentials *credentialSource) (*Client, error) {
 	if len(config.Addresses) == 0 {
 		return nil, errors.New("gossip: give the address of at least one node")
 	}
@@ -122,13 +128,14 @@ func New(config Config) (*Client, error) {
 		}
 		sources = append(sources, *source)
 	}
-	c := &Client{config: config, clusterName: new(atomic.Pointer[string])}
+	credentials.current = &credentialSet{tls: config.TLS, token: config.Token}
+	c := &Client{config: config, credentials: credentials, clusterName: new(atomic.Pointer[string])}
 	// Limiters choose their node by other rules, and their moves must not disturb the watches and calls of this client.
 	c.limiterClient = sync.OnceValue(func() *Client {
 		if !c.hasSeveralNodes() {
 			return c
 		}
-		own := &Client{config: config, clusterName: c.clusterName, isForLimiters: true}
+		own := &Client{config: config, credentials: credentials, clusterName: c.clusterName, isForLimiters: true}
 		own.start(c.ctx, sources)
 		c.background.Go(own.background.Wait)
 		return own
@@ -137,11 +144,29 @@ func New(config Config) (*Client, error) {
 	return c, nil
 }
 
+// introduce returns the metadata with a client's name, and the library and its version.
+func introduce(name string) string {
+	if name == "" {
+		program, _ := os.Executable()
+		host, _ := os.Hostname()
+		name = filepath.Base(program) + "@" + host
+	}
+	version := "devel"
+	if build, ok := debug.ReadBuildInfo(); ok {
+		for _, module := range append(build.Deps, &build.Main) {
+			if module.Path == modulePath && strings.HasPrefix(module.Version, "v") {
+				version = module.Version[1:]
+			}
+		}
+	}
+	return url.Values{"name": {fmt.Sprintf("%.100s", name)}, "library": {"gossip-grpc-go/" + version}}.Encode()
+}
+
 func (c *Client) hasSeveralNodes() bool { return len(c.sources) > 1 || c.sources[0].srvName != "" }
 
 // start creates the stubs, and runs the monitor until ctx ends or the client is closed.
 func (c *Client) start(ctx context.Context, sources []addressSource) {
-	c.holder = rand.Text()
+	c.holder, c.introduction, c.changed = rand.Text(), introduce(c.config.Name), make(chan struct{}, 1)
 	for _, source := range sources {
 		c.sources = append(c.sources, &source)
 	}
@@ -154,7 +179,9 @@ func (c *Client) start(ctx context.Context, sources []addressSource) {
 	c.Discovery = zonedDiscovery{gossipv1.NewDiscoveryServiceClient(conn), c.config.Zone}
 	c.Query = gossipv1.NewQueryServiceClient(conn)
 	c.ctx, c.cancel = context.WithCancelCause(ctx)
-	c.current.Store(c.newLink(""))
+	none := c.newLink("")
+	none.updateState(func(s *nodeState) { s.DialledAt, s.FailedAt = -choice.Never, clock() })
+	c.current.Store(none)
 	c.background.Go((&monitor{Client: c}).run)
 }
 

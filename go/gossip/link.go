@@ -5,6 +5,7 @@ import (
 	"errors"
 	"net"
 	"strings"
+	"sync"
 	"sync/atomic"
 	"time"
 
@@ -15,6 +16,8 @@ import (
 	"google.golang.org/grpc/credentials/insecure"
 	"google.golang.org/grpc/keepalive"
 	"google.golang.org/grpc/status"
+
+	"github.com/gossip-grpc/gossip-grpc/go/gossip/internal/choice"
 )
 
 const (
@@ -24,14 +27,14 @@ const (
 	// With fixed flow control windows, gRPC does not answer each message with a ping, which the node would have to handle.
 	streamWindowBytes, connectionWindowBytes = 1 << 20, 4 << 20
 
-	clusterKey = "gossip-cluster"
+	clusterKey, clientKey = "gossip-cluster", "gossip-client"
 )
 
 // link is the connection to one node. Another link to the same address may lead to another node.
 type link struct {
-	address  string
-	openedAt time.Time
-	conn     *grpc.ClientConn // nil until the client has found its first node
+	address     string
+	credentials *credentialSet
+	conn        *grpc.ClientConn // nil until the client has found its first node
 
 	inUse   context.Context // ends when the link is replaced, or the client is closed
 	retire  context.CancelFunc
@@ -40,37 +43,36 @@ type link struct {
 
 	isAccepted    atomic.Bool // whether the node's kernel has accepted the connection
 	state         atomic.Pointer[nodeState]
+	stateLock     sync.Mutex    // for writers
 	changed       chan struct{} // wakes the monitor
 	checkRequests chan struct{} // for a node that must be polled
 	stopFollowing context.CancelFunc
-	rejection     atomic.Pointer[error] // an error that calls for another node, even if this one is healthy
 
 	calls, holds, responders atomic.Int64 // what still needs the connection after it is replaced
 }
 
 func (c *Client) newLink(address string) *link {
-	l := &link{address: address, openedAt: time.Now(), changed: make(chan struct{}, 1), checkRequests: make(chan struct{}, 1), stopFollowing: func() {}}
+	l := &link{address: address, credentials: c.credentials.reload(), changed: c.changed, checkRequests: make(chan struct{}, 1), stopFollowing: func() {}}
 	l.trusted, l.abandon = context.WithCancel(c.ctx)
 	l.inUse, l.retire = context.WithCancel(l.trusted)
-	l.state.Store(&nodeState{})
+	l.state.Store(&nodeState{NodeState: choice.NewNodeState(address, clock(), firstHeartbeatTimeout.Seconds())})
 	return l
 }
 
 // openLink starts to connect, and to follow the node's state.
-func (c *Client) openLink(address string, canRebalance bool) (*link, error) {
-	transport := insecure.NewCredentials()
-	if c.config.TLS != nil {
-		transport = credentials.NewTLS(c.config.TLS)
+func (c *Client) openLink(address string) *link {
+	l, transport := c.newLink(address), insecure.NewCredentials()
+	if l.credentials.tls != nil {
+		transport = credentials.NewTLS(l.credentials.tls)
 	}
 	target := address
 	if !strings.HasPrefix(address, "unix:") {
 		target = "passthrough:///" + strings.ReplaceAll(address, "%", "%25")
 	}
-	l := c.newLink(address)
 	conn, err := grpc.NewClient(target,
 		grpc.WithContextDialer(l.dial),
 		grpc.WithTransportCredentials(transport),
-		grpc.WithPerRPCCredentials(callMetadata{c}),
+		grpc.WithPerRPCCredentials(callMetadata{c, l.credentials.token}),
 		grpc.WithNoProxy(),
 		grpc.WithDefaultCallOptions(grpc.MaxCallRecvMsgSize(16<<20)),
 		grpc.WithStaticStreamWindowSize(streamWindowBytes),
@@ -82,13 +84,14 @@ func (c *Client) openLink(address string, canRebalance bool) (*link, error) {
 		}),
 	)
 	if err != nil {
-		l.close()
-		return nil, err
+		l.recordFailure(err)
+		return l
 	}
+	canRebalance := len(c.listEqualTargets()) > 0
 	following, stop := context.WithCancel(l.trusted)
 	l.conn, l.stopFollowing = conn, stop
 	c.background.Go(func() { c.followNode(following, l, canRebalance) })
-	return l, nil
+	return l
 }
 
 // dial gives up on an unreachable host much sooner than gRPC gives up on the handshake with a busy node.
@@ -104,14 +107,6 @@ func (l *link) dial(ctx context.Context, _ string) (net.Conn, error) {
 }
 
 func (l *link) isTo(t target) bool { return l.address == t.address }
-
-func (l *link) awaitChange(timeout time.Duration) {
-	select {
-	case <-l.inUse.Done():
-	case <-l.changed:
-	case <-time.After(timeout):
-	}
-}
 
 func (l *link) close() {
 	l.abandon()
@@ -134,7 +129,7 @@ func (c *Client) replaceLink(old, next *link, isPlanned bool) {
 	c.background.Go(func() {
 		defer old.close()
 		for wait := drainPeriod; sleep(c.ctx, wait); wait = time.Second {
-			if old.responders.Load() > 0 && old.state.Load().problem() != nil {
+			if old.responders.Load() > 0 && choice.FindFault(&old.state.Load().NodeState, clock(), 0) != choice.None {
 				old.abandon()
 			}
 			if old.holds.Load()+old.responders.Load() == 0 && (!isPlanned || old.calls.Load() == 0) {
@@ -178,13 +173,16 @@ func notify(wakeups chan<- struct{}) {
 	}
 }
 
-// callMetadata adds the token and the cluster name to every call.
-type callMetadata struct{ client *Client }
+// callMetadata adds the token, and the names of the client and its cluster, to every call.
+type callMetadata struct {
+	client *Client
+	token  string
+}
 
 func (m callMetadata) GetRequestMetadata(context.Context, ...string) (map[string]string, error) {
-	pairs := map[string]string{}
-	if token := m.client.config.Token; token != "" {
-		pairs["authorization"] = "Bearer " + token
+	pairs := map[string]string{clientKey: m.client.introduction}
+	if m.token != "" {
+		pairs["authorization"] = "Bearer " + m.token
 	}
 	if name := m.client.clusterName.Load(); name != nil {
 		pairs[clusterKey] = *name

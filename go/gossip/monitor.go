@@ -2,148 +2,195 @@ package gossip
 
 import (
 	"errors"
+	"fmt"
 	"math/rand/v2"
 	"slices"
 	"time"
+
+	"github.com/gossip-grpc/gossip-grpc/go/gossip/internal/choice"
 )
 
 const (
-	// All clients of a node search at the same time, and a search may connect to that node again. So the backoff between
-	// searches grows with their number, and doubles up to maxSearchDoublings times.
-	searchBackoffPerClient = 5 * time.Millisecond
-	maxSearchDoublings     = 3
-
-	overloadBackoff         = 10 * time.Second
-	redialDelay, maxRedials = 750 * time.Millisecond, 8
-
-	returnInterval = 3 * time.Second // between the limiters' checks of earlier addresses
-	rebalanceRatio = 0.9
+	checkInterval  = 2 * time.Second // between checks of the credential files
+	lookupInterval = 3.0             // seconds between the limiters' SRV lookups, which may reveal an earlier address
 )
 
-// monitor decides which node a client uses.
+// monitor describes a client's situation to the policy in package choice, and dials and moves as the policy says.
 type monitor struct {
 	*Client
-	failures  int           // consecutive searches that have found no better node
-	overloads int           // the same for searches that have timed out at a node
-	backoff   time.Duration // before the next search, while the client has no node
-	notBefore time.Time     // of the next search, while the current node responds
-	isWarned  bool
-	returnAt  time.Time
-	recovered string // an earlier address that was in sync at the limiters' last check
+	search        choice.Search
+	candidates    []*link
+	targets       []target
+	lookupErr     error
+	lookedUpAt    choice.Seconds
+	isLookupFresh bool // whether the monitor has not waited since the lookup
+	isWarned      bool
 }
 
 // run keeps the client at a healthy node until it is closed.
 func (m *monitor) run() {
-	defer func() { m.current.Load().close() }()
+	defer func() { m.closeCandidates(); m.current.Load().close() }()
+	m.search = choice.NewSearch(choice.None)
+	m.lookUpTargets()
 	for m.ctx.Err() == nil {
 		l := m.current.Load()
-		state := l.state.Load()
-		problem := state.problem()
-		if problem == nil {
-			m.logRecovery()
+		if l.conn != nil && l.credentials != m.credentials.reload() && !l.state.Load().IsExpiring {
+			l.updateState(func(s *nodeState) { s.IsExpiring = true })
 		}
-		if problem != nil && problem != errPartitioned {
-			if !m.failOver(l, problem, isAnyNode) {
-				sleep(m.ctx, initialBackoff) // rejected calls wake the monitor too
-				l.awaitChange(m.backoff - initialBackoff)
+		if m.isForLimiters && len(m.candidates) == 0 && clock() > m.lookedUpAt+lookupInterval {
+			m.lookUpTargets()
+		}
+		if wait := m.takeAction(l); wait > 0 {
+			m.isLookupFresh = false
+			select {
+			case <-m.ctx.Done():
+			case <-m.changed:
+			case <-time.After(time.Duration(min(wait, checkInterval.Seconds()) * float64(time.Second))):
 			}
-			continue
 		}
-		if time.Now().After(m.notBefore) {
-			m.lookForBetterNode(l, state)
-		}
-		if state.GetShouldReconnect() && l.inUse.Err() == nil {
-			m.moveAsPlanned(l, []target{{address: l.address}}, func(s *nodeState) bool { return s.isInSync() || !state.isInSync() })
-		}
-		wait := time.Until(state.validUntil)
-		if left := time.Until(m.notBefore); left > 0 {
-			wait = min(wait, left)
-		}
-		l.awaitChange(wait)
 	}
 }
 
-// lookForBetterNode leaves a node that still serves, if there is a reason to.
-func (m *monitor) lookForBetterNode(l *link, state *nodeState) {
-	switch rejection := l.rejection.Swap(nil); {
-	case state.problem() == errPartitioned && rejection == nil:
-		m.failOver(l, errPartitioned, (*nodeState).isInSync)
-	case rejection != nil:
-		m.failOver(l, *rejection, func(s *nodeState) bool {
-			hasRoom := s.FreeWatchSlots > 2*state.FreeWatchSlots && int64(s.FreeWatchSlots) >= m.streams.Load()-l.holds.Load()
-			isPolled := s.NodeId == ""
-			return isPolled || s.NodeId != state.NodeId && (hasRoom || Reason(*rejection) != "WATCH_LIMIT")
-		})
-	case state.ShouldRebalance:
-		_, _ = m.listTargets() // after a failed lookup, the previous addresses are good enough
-		targets := m.listEqualTargets()
-		m.moveAsPlanned(l, targets[:min(len(targets), 1)], func(s *nodeState) bool {
-			return s.isInSync() && s.Clients > 0 && float64(s.Clients) < rebalanceRatio*float64(state.Clients)
-		})
-	case m.isForLimiters:
-		m.returnToEarlierNode(l)
+// takeAction asks the policy, and does as it says. It returns how long to wait before the next action.
+func (m *monitor) takeAction(l *link) choice.Seconds {
+	situation, now := m.describeSituation(l), clock()
+	cause, action := choice.ChooseAction(situation, now)
+	if choice.FindFault(&situation.Node, now, 0) == choice.None {
+		m.logRecovery()
+	}
+	// Rejections come one at a time, so their backoff has to outlast the pauses between them.
+	if cause != m.search.Cause && (cause != choice.None || m.search.Cause != choice.Rejected) {
+		if cause != choice.Failed || m.search.Cause != choice.Rejected { // a stopping node does both, within moments
+			m.closeCandidates()
+		}
+		m.search = choice.NewSearch(cause)
+		return 0
+	}
+	switch action := action.(type) {
+	case choice.Wait:
+		return max(choice.Seconds(action)-now, 0.001)
+	case choice.Dial:
+		if len(m.candidates) == 0 && !m.isLookupFresh {
+			m.lookUpTargets()
+		} else {
+			m.candidates = append(m.candidates, m.openLink(string(action)))
+		}
+	case choice.Move:
+		m.move(l, m.candidates[action])
+	case choice.GiveUp:
+		if m.giveUp(l); len(m.targets) == 0 {
+			m.lookUpTargets()
+		}
+	}
+	return 0
+}
+
+func (m *monitor) describeSituation(l *link) choice.Situation {
+	m.search.Candidates = nil
+	for _, candidate := range m.candidates {
+		m.search.Candidates = append(m.search.Candidates, candidate.describeCandidate())
+	}
+	s := choice.Situation{
+		Node: l.state.Load().NodeState, Search: m.search, Priorities: map[string]int{},
+		HasState: m.hasNodeState.Load() || l.responders.Load() > 0, UsesTLS: m.config.TLS != nil,
+	}
+	for stream := range m.streams.Range {
+		if !stream.(*openStream).isRegistration() {
+			s.Watches++
+		}
+	}
+	for _, t := range m.targets {
+		if s.Priorities[t.address] = int(t.priority); !l.isTo(t) {
+			s.Others = append(s.Others, t.address)
+		}
+	}
+	if m.isForLimiters {
+		if s.Earlier = s.Others; slices.ContainsFunc(m.targets, l.isTo) {
+			s.Earlier = s.Others[:slices.IndexFunc(m.targets, l.isTo)]
+		}
+	}
+	if equal := m.listEqualTargets(); len(equal) > 0 {
+		s.Equal = equal[0].address
+	}
+	return s
+}
+
+// lookUpTargets resolves the SRV names. After a failed lookup, the previous addresses stay.
+func (m *monitor) lookUpTargets() {
+	m.targets, m.lookupErr = nil, nil
+	for _, source := range m.sources {
+		m.lookupErr = errors.Join(m.lookupErr, source.refresh(m.ctx, !m.isForLimiters))
+		m.targets = append(m.targets, source.targets...)
+	}
+	m.lookedUpAt, m.isLookupFresh = clock(), true
+}
+
+// listEqualTargets returns the addresses among which the client has no preference. A single address counts, because it
+// may be a load balancer.
+func (c *Client) listEqualTargets() []target {
+	if len(c.sources) > 1 || c.isForLimiters {
+		return nil
+	}
+	all := c.sources[0].targets
+	best := slices.DeleteFunc(slices.Clone(all), func(t target) bool { return t.priority != all[0].priority })
+	if slices.ContainsFunc(best, func(t target) bool { return t.weight != best[0].weight }) {
+		return nil
+	}
+	return best
+}
+
+func (m *monitor) closeCandidates() {
+	for _, candidate := range m.candidates {
+		candidate.close()
+	}
+	m.candidates = nil
+}
+
+func (m *monitor) move(old, next *link) {
+	cause, state, nextState := m.search.Cause, old.state.Load(), next.state.Load()
+	isRenewal := !cause.IsOutage() && nextState.IsSameNode(&state.NodeState)
+	isPlanned := isRenewal || cause == choice.Expiring || cause == choice.Rebalance || cause == choice.Return
+	if isPlanned && !isRenewal {
+		if err := m.tryStreams(next, cause == choice.Rebalance); err != nil {
+			m.config.Logger.Info("gossip: staying, because the other node has rejected a stream", "address", next.address, "error", err)
+			m.giveUp(old)
+			return
+		}
+	}
+	m.candidates = slices.DeleteFunc(m.candidates, func(l *link) bool { return l == next })
+	m.closeCandidates()
+	m.search = choice.NewSearch(choice.None)
+	m.replaceLink(old, next, isPlanned)
+	switch {
+	case cause == choice.Return:
+		m.config.Logger.Info("gossip: the limiters return to an earlier address", "from", old.address, "to", next.address)
+	case isPlanned || old.conn == nil:
+	case next.address == old.address:
+		m.config.Logger.Info("gossip: reconnected", "address", next.address, "node", nextState.Report.NodeID, "error", state.problem())
+	default:
+		m.config.Logger.Warn("gossip: failing over", "from", old.address, "to", next.address, "error", state.problem())
 	}
 }
 
-// failOver replaces a link that has a problem, and returns false if it finds no suitable node.
-func (m *monitor) failOver(old *link, cause error, isSuitable func(*nodeState) bool) bool {
-	targets, lookupErr := m.listTargets()
-	// The current address comes last, because a new connection may lead to another node behind it.
-	if i := slices.IndexFunc(targets, old.isTo); i >= 0 {
-		targets = append(slices.Delete(targets, i, i+1), target{address: old.address})
+func (m *monitor) giveUp(l *link) {
+	state := l.state.Load()
+	problems := []error{errors.New("found no node to use"), m.lookupErr}
+	if l.conn != nil {
+		problems = append(problems, state.problem())
 	}
-	// A load balancer may choose a hung node, so a connection that does not respond is not the only one to try.
-	if len(targets) == 1 && m.overloads == 0 && old.state.Load().problem() != errPartitioned {
-		delays := []time.Duration{connectTimeout}
-		if old.conn != nil && cause == errSilent {
-			delays = slices.Repeat([]time.Duration{redialDelay}, maxRedials)
+	for _, candidate := range m.candidates {
+		problem := candidate.state.Load().problem()
+		if problem == nil {
+			problem = errors.New("the node is no better than the current one")
 		}
-		for _, delay := range delays {
-			targets = append(targets, target{address: targets[0].address, delay: delay})
-		}
+		problems = append(problems, fmt.Errorf("%s: %w", candidate.address, problem))
 	}
-	if m.overloads > 0 {
-		for i := range targets {
-			targets[i].delay = connectTimeout
-		}
-	}
-	next, err := m.findNode(targets, isSuitable)
-	state := old.state.Load()
-	if err != nil {
-		if old.conn != nil {
-			err = errors.Join(cause, err)
-		}
-		m.recordFailedSearch(state, errors.Join(err, lookupErr))
-		return false
-	}
-	m.failures, m.overloads, m.notBefore = 0, 0, time.Now().Add(initialBackoff)
-	if (cause == errSilent || cause == errPartitioned) && state.problem() == nil { // the node has recovered meanwhile
-		next.close()
-		return true
-	}
-	m.replaceLink(old, next, false)
-	m.logRecovery()
-	if next.address == old.address {
-		m.config.Logger.Info("gossip: reconnected", "address", next.address, "node", next.state.Load().GetNodeId(), "error", cause)
-	} else if old.conn != nil {
-		m.config.Logger.Warn("gossip: failing over", "from", old.address, "to", next.address, "error", cause)
-	}
-	return true
-}
-
-func (m *monitor) recordFailedSearch(state *nodeState, err error) {
-	crowd := time.Duration(state.GetClients()) * searchBackoffPerClient << min(m.failures, maxSearchDoublings)
-	m.failures++
-	m.backoff = backoffAfter(m.failures)
-	if errors.Is(err, errOverloaded) { // prompt retries of thousands of clients would all time out again
-		m.backoff += rand.N(overloadBackoff << min(m.overloads, 1))
-		m.overloads++
-	} else {
-		m.overloads = 0
-	}
-	m.notBefore = time.Now().Add(m.backoff + rand.N(2*crowd+1))
+	err := errors.Join(problems...)
 	m.problem.Store(&err)
-	if !m.isWarned && state.problem() != nil && m.ctx.Err() == nil {
+	m.closeCandidates()
+	m.search.GiveUp(clock(), rand.Float64())
+	l.updateState(func(s *nodeState) { s.ShouldRebalance, s.Rejection, s.rejection = false, "", nil })
+	if !m.isWarned && choice.FindFault(&state.NodeState, clock(), 0) != choice.None && m.ctx.Err() == nil {
 		m.isWarned = true
 		m.config.Logger.Warn("gossip: no healthy node is available", "error", err)
 	}
@@ -151,37 +198,7 @@ func (m *monitor) recordFailedSearch(state *nodeState, err error) {
 
 func (m *monitor) logRecovery() {
 	if m.isWarned {
-		m.isWarned, m.failures = false, 0
+		m.isWarned = false
 		m.config.Logger.Info("gossip: a healthy node is available again", "address", m.Address())
 	}
-}
-
-func (m *monitor) moveAsPlanned(old *link, targets []target, isSuitable func(*nodeState) bool) {
-	if next, err := m.findNode(targets, isSuitable); err == nil {
-		m.replaceLink(old, next, true)
-	}
-}
-
-// returnToEarlierNode moves to an earlier address whose node was in sync at two consecutive checks. All limiters thus meet
-// at one node again, where their limit is exact.
-func (m *monitor) returnToEarlierNode(old *link) {
-	if time.Now().Before(m.returnAt) {
-		return
-	}
-	targets, _ := m.listTargets() // after a failed lookup, the previous addresses are good enough
-	if i := slices.IndexFunc(targets, old.isTo); i >= 0 {
-		targets = targets[:i]
-	}
-	switch next, err := m.findNode(targets, (*nodeState).isInSync); {
-	case err != nil:
-		m.recovered = ""
-	case next.address != m.recovered:
-		m.recovered = next.address
-		next.close()
-	default:
-		m.config.Logger.Info("gossip: the limiters return to an earlier address", "from", old.address, "to", next.address)
-		m.recovered = ""
-		m.replaceLink(old, next, true)
-	}
-	m.returnAt = time.Now().Add(returnInterval)
 }

@@ -5,15 +5,21 @@ import (
 	"errors"
 	"iter"
 	"math/rand/v2"
+	"strings"
 	"time"
 
 	"google.golang.org/grpc"
 	"google.golang.org/grpc/metadata"
 	"google.golang.org/protobuf/proto"
+	"google.golang.org/protobuf/types/known/emptypb"
+
+	gossipv1 "github.com/gossip-grpc/gossip-grpc/gen/go/gossip/v1"
 )
 
 // watchLimitBackoff is long because watches are long-lived, so a full node stays full.
 const watchLimitBackoff = 2500 * time.Millisecond
+
+const trialTimeout, maxTrialWatches = 5 * time.Second, 8
 
 // keepStreaming calls run with the link in use until run returns nil, ctx ends, or a node rejects the first request.
 // A stream that has worked once survives rejections, because a node's access file may be out of date.
@@ -22,10 +28,14 @@ func (c *Client) keepStreaming(ctx context.Context, name string, request proto.M
 		return err
 	}
 	ctx = metadata.AppendToOutgoingContext(ctx, "gossip-max-silence", "20") // proxies close idle streams
-	c.streams.Add(1)
-	defer c.streams.Add(-1)
+	stream := &openStream{ctx, proto.Clone(request)}
+	c.streams.Store(stream, nil)
+	defer c.streams.Delete(stream)
 	failures, hasWorked := 0, false
 	for {
+		if err := c.throttle.admit(ctx, false); err != nil {
+			return err
+		}
 		l, err := c.awaitLink(ctx)
 		if err != nil {
 			return err
@@ -45,13 +55,69 @@ func (c *Client) keepStreaming(ctx context.Context, name string, request proto.M
 		if failures++; failures == 3 || failures == 1 && Reason(err) == "WATCH_LIMIT" { // a failover takes one or two attempts
 			c.config.Logger.Warn("gossip: the "+name+" is interrupted; retrying", "error", err)
 		}
-		backoff := backoffAfter(failures)
+		delay, _ := retryDelay(err)
+		backoff := max(backoffAfter(failures), delay)
 		if Reason(err) == "WATCH_LIMIT" {
 			backoff = watchLimitBackoff + rand.N(time.Duration(min(failures, 5))*watchLimitBackoff)
 		}
 		if !l.awaitRetry(ctx, backoff) {
 			return err
 		}
+	}
+}
+
+// tryStreams opens the client's streams at another node too, and returns an error unless that node accepts them all. A
+// planned move is made only afterwards, so that it does no harm.
+func (c *Client) tryStreams(l *link, withWatches bool) error {
+	var watches, registrations []*openStream
+	for key := range c.streams.Range {
+		if stream := key.(*openStream); stream.isRegistration() {
+			registrations = append(registrations, stream)
+		} else if withWatches && len(watches) < maxTrialWatches {
+			watches = append(watches, stream)
+		}
+	}
+	for _, streams := range [][]*openStream{watches, registrations} { // the trial of a watch changes nothing
+		verdicts, timeout := make(chan error, len(streams)), time.After(trialTimeout)
+		for _, stream := range streams {
+			go stream.try(l, verdicts)
+		}
+		for range streams {
+			select {
+			case err := <-verdicts:
+				if err != nil {
+					return err
+				}
+			case <-timeout:
+				return errors.New("the node has not accepted a stream in time")
+			}
+		}
+	}
+	return nil
+}
+
+// openStream is a watch, a responder or a registration.
+type openStream struct {
+	ctx     context.Context
+	request proto.Message
+}
+
+func (s *openStream) isRegistration() bool {
+	_, isHold := s.request.(*gossipv1.DiscoveryServiceHoldRequest)
+	return isHold
+}
+
+func (s *openStream) try(l *link, verdicts chan<- error) {
+	ctx, cancel := bind(s.ctx, l.trusted)
+	defer cancel()
+	service, method, _ := strings.Cut(strings.TrimSuffix(string(proto.MessageName(s.request)), "Request"), "Service")
+	call, err := l.conn.NewStream(ctx, &grpc.StreamDesc{ServerStreams: true}, "/"+service+"Service/"+method)
+	if err == nil {
+		_ = call.SendMsg(s.request) // RecvMsg returns the error
+		err = call.RecvMsg(new(emptypb.Empty))
+	}
+	if verdicts <- err; err == nil && s.isRegistration() {
+		sleep(ctx, drainPeriod) // until the registration has its own call at this node
 	}
 }
 
