@@ -15,6 +15,7 @@ from gossip_grpc.client.groups import AsyncCluster
 from gossip_grpc.client.membership import Among
 from gossip_grpc.client.results import Session
 from gossip_grpc.client.sessions import SessionState
+from gossip_grpc.client.transport.chooser import NodePreferences
 from gossip_grpc.client.transport.connections import (
     DEFAULT_ADDRESS,
     DEFAULT_TIMEOUT,
@@ -23,7 +24,6 @@ from gossip_grpc.client.transport.connections import (
 from gossip_grpc.client.transport.connector import Connector
 from gossip_grpc.client.transport.environment import client_arguments
 from gossip_grpc.client.transport.failover import Targets
-from gossip_grpc.client.transport.node_choice import NodePreferences
 from gossip_grpc.client.transport.srv_targets import SrvTargets
 from gossip_grpc.common.instance_lists import zone_from_environment
 from gossip_grpc.common.srv_names import is_srv_name
@@ -57,6 +57,7 @@ class BaseClient(Generic[C, D]):
         fail_fast: bool = False,
         prefer_in_sync: bool | None = None,
         zone: str = "",
+        client_name: str = "",
     ) -> None:
         super().__init__()
         self._gossip_zone = check_text("zone", zone)
@@ -70,6 +71,8 @@ class BaseClient(Generic[C, D]):
             "fail_fast": fail_fast,
             "prefer_in_sync": prefer_in_sync,
         }
+        if client_name:  # a copy of an older subclass would not accept the argument
+            self._gossip_options["client_name"] = client_name
         self._session = SessionState(session, on=sessions)
         self.addresses = check_addresses(address)
         """All configured node addresses, in the order given."""
@@ -88,7 +91,9 @@ class BaseClient(Generic[C, D]):
             prefer_in_sync = check_flag("prefer_in_sync", prefer_in_sync)
         self._user_channel: C | None = channel
         self._gossip_dispatcher = self._gossip_dispatcher_type(
-            Connector(self._session, channel=channel, security=security, token=token, tracing=tracing),
+            Connector(
+                self._session, channel=channel, security=security, token=token, tracing=tracing, client_name=client_name
+            ),
             self._targets,
             self.__choose_preferences(prefer_in_sync, shuffle=shuffle) if retries and channel is None else None,
             retries=retries,
@@ -179,6 +184,9 @@ class BaseClient(Generic[C, D]):
 
     def _default_timeout(self) -> float:
         return self.timeout
+
+    def _stay_with_node(self) -> None:
+        self._gossip_dispatcher.connector.has_node_state = True
 
     def _is_candidate(self, among: Among) -> bool:
         return len(self._targets) == 1 if isinstance(among, Mapping) else among is not None

@@ -43,7 +43,7 @@ class Client(BaseClient[grpc.Channel, BlockingDispatcher], Cluster):
         shuffle: whether to start with a random address instead of the first, and to rebalance between addresses.
         retries: whether to retry failed calls where that is safe.
         security: `ClusterKeyFile("cluster.key")` or `CertificateFiles(...)`; None for nodes without TLS. Changed files
-            are reloaded for new connections.
+            are reloaded, and open streams then move to a new connection.
         token: the bearer token for nodes with an access file: the text that `gossip-grpc token new` prints, or the
             `Path` of a file that contains it and is reloaded when it changes. Not needed with a cluster key.
         tracing: whether to record calls as OpenTelemetry spans and propagate the trace context. Requires the `otel`
@@ -55,6 +55,7 @@ class Client(BaseClient[grpc.Channel, BlockingDispatcher], Cluster):
             writes of its session. With True it moves regardless, and may then raise `SessionLostError`.
         zone: the zone in which this process runs. The instances that it registers are listed in that zone, and its
             lookups return that zone first. By default the zone of the connected node applies.
+        client_name: the name under which `gossip-grpc clients` lists this client; by default PROGRAM@HOST.
 
     Raises:
         InvalidArgumentError: an argument is invalid.

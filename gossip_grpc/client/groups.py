@@ -368,6 +368,9 @@ def _is_name_free(owner: object, name: str) -> bool:
 class _BaseCluster(MethodGroup):
     """Hooks for the behaviour that differs between nodes and clients. The defaults are those of a node."""
 
+    def _stay_with_node(self) -> None:
+        """Make no optional move to another node, because a candidate may lose its turn during one."""
+
     def _is_candidate(self, among: Among) -> bool:  # noqa: ARG002
         """Whether `among` identifies this process as one of the candidates of `has_turn`."""
         return True
@@ -462,6 +465,7 @@ class Cluster(_BaseCluster, Runner):
             UnavailableError: the node is not ready.
         """
         check_turn(job, among, majority, names_candidates=self._is_candidate(among))
+        self._stay_with_node()
         if not may_take_turns(status := self.status(), majority=majority):
             return False
         if among is None or isinstance(among, Mapping):
@@ -580,6 +584,7 @@ class AsyncCluster(_BaseCluster, AsyncRunner):
             UnavailableError: the node is not ready.
         """
         check_turn(job, among, majority, names_candidates=self._is_candidate(among))
+        self._stay_with_node()
         if not may_take_turns(status := await self.status(), majority=majority):
             return False
         if among is None or isinstance(among, Mapping):

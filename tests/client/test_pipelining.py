@@ -329,3 +329,26 @@ async def test_pipelined_and_unary_calls_have_the_same_results_and_errors(node: 
             await callers.put()
         assert await outcomes() == alone
         assert InvalidArgumentError.__name__ in alone[-1]
+
+
+async def test_a_busy_client_sends_no_unary_calls_when_the_node_closes_its_stream(monkeypatch: Any) -> None:
+    async def close_later(node: FakeNode, requests: AsyncIterator[Frame]) -> AsyncIterator[Answers]:
+        yield Answers()
+        async for frame in requests:
+            answers = node.answers(frame)
+            answers.closing = is_closing
+            yield answers
+
+    is_closing = False
+    async with fake_node(close_later) as node, Callers(AsyncClient, node.address) as callers:
+        await callers.open_stream(node)
+        await callers.put(50)
+        monkeypatch.setattr(client_pipeline, "STREAM_OPEN_WAIT", 0.0)  # as at a node that is slow to accept a stream
+        is_closing, alone, streams = True, node.alone, node.streams
+
+        async def keep_putting() -> None:
+            while node.streams < streams + 3:
+                await callers.put(1)
+
+        await asyncio.gather(*(keep_putting() for _ in range(50)))
+        assert node.alone == alone

@@ -4,7 +4,9 @@ from __future__ import annotations
 
 import asyncio
 import gc
+import signal
 import threading
+import time
 from collections.abc import AsyncIterator
 from contextlib import AsyncExitStack
 from typing import Any
@@ -13,11 +15,12 @@ import pytest
 
 from gossip_grpc import AsyncClient, Client, ClusterKeyFile, DeadlineError, Node, UnavailableError
 from gossip_grpc.cli.template import _find_failover_delay
-from gossip_grpc.client.transport import failover, node_choice, pool, probes, stream_moves
+from gossip_grpc.client.transport import chooser, failover, node_choice, pool, probes, stream_moves
 from gossip_grpc.client.transport.backoff import Backoff
 from gossip_grpc.errors import LocalError, Reason
 from gossip_grpc.security.cluster_key import new_key
 from gossip_grpc.server.fleet import heartbeats
+from tests import processes
 from tests.client.balancer import balance
 from tests.client.facade import Facade
 from tests.nodes import agree, cluster, config, read_into, until
@@ -127,6 +130,71 @@ async def test_a_search_continues_after_the_connection_to_the_hung_node_has_fail
         for relay in to_hung:
             relay.cancel()
         await until(lambda: "(n0, unresponsive) to" in caplog.text)
+
+
+async def test_a_client_leaves_a_node_whose_disk_has_a_problem(kind, monkeypatch) -> None:
+    encode_state = heartbeats.ClientHeartbeats._encode_state  # noqa: SLF001
+
+    def add_problem(self: Any) -> Any:
+        state = encode_state(self)
+        state.disk_problem = "" if state.node_id == "n2" else "the disk is full"
+        return state
+
+    monkeypatch.setattr(heartbeats.ClientHeartbeats, "_encode_state", add_problem)
+    async with (
+        cluster(3) as nodes,
+        balance(*nodes) as service,
+        client_of(kind, service.address) as client,
+        await client.register("web", 80, address="127.0.0.1") as me,
+    ):
+        await until(lambda: me.raw.instance.node_id != "n0")
+        assert me.raw.instance.node_id == (await client.status()).node_id == "n2"
+
+
+async def test_a_busy_event_loop_is_not_taken_for_a_silent_node(monkeypatch) -> None:
+    monkeypatch.setattr(heartbeats, "MAX_TOLERATED_DELAY", 0.1)
+    monkeypatch.setattr(node_choice, "CHECK_INTERVAL", DEADLINE)
+    monkeypatch.setattr(chooser, "LAG_FACTOR", 1e12)  # any turn of the loop counts as slow
+    async with (
+        Node(config()) as node,
+        balance(node) as service,
+        client_of(AsyncClient, service.address) as client,
+        await client.kv.mirror(),
+    ):
+        await until(lambda: count_clients(node))
+        await client.status()
+        dispatcher = client.raw._gossip_dispatcher  # noqa: SLF001
+        state = dispatcher.list_pools()[0].find_connection(dispatcher.targets.current).node
+        service.frozen, connections = {node}, service.connections
+        await until(lambda: state.is_silent(time.monotonic()))
+        dispatcher.monitors.get().wake_up()
+        await asyncio.sleep(0.3)
+        assert service.connections == connections
+
+
+@pytest.mark.long
+async def test_with_the_shipped_constants_clients_leave_a_hung_node_and_lose_no_instance(monkeypatch) -> None:
+    monkeypatch.undo()
+    async with processes.cluster(3) as nodes, balance(nodes[0]) as service, AsyncExitStack() as stack:
+        observer, lists = await stack.enter_async_context(AsyncClient(nodes[2].client_address)), []
+        mirrors, registrations = [], []
+        for port, kind in enumerate([Client, AsyncClient] * 2, 1):
+            client = await stack.enter_async_context(client_of(kind, service.address))
+            mirrors.append(await stack.enter_async_context(await client.kv.mirror()))
+            registration = await client.register("web", port, address="127.0.0.1")
+            registrations.append(await stack.enter_async_context(registration))
+        reading = asyncio.create_task(read_into(lists, observer.watch_service("web")))
+        stack.callback(reading.cancel)
+        await until(lambda: lists and len(lists[-1]) == 4)
+        del lists[:-1]
+        service.nodes, connections = nodes, service.connections  # the address still leads to the hung node too
+        nodes[0].process.send_signal(signal.SIGSTOP)
+        stack.callback(nodes[0].process.send_signal, signal.SIGCONT)
+        await observer.kv.put("flag", "on", timeout=DEADLINE)
+        await until(lambda: all(mirror.contents() == {"flag": "on"} for mirror in mirrors))
+        await until(lambda: all(one.raw.instance.node_id != "n0" for one in registrations))
+        assert {len(instances) for instances in lists} == {4}
+        assert service.connections - connections <= 4 * 4
 
 
 async def test_a_client_without_a_monitor_redials_after_a_timeout(kind) -> None:
@@ -266,8 +334,7 @@ async def test_calls_outlast_slow_handshakes_and_leave_no_write_in_doubt(kind, m
 
 async def test_a_call_that_times_out_keeps_a_watched_connection(kind, monkeypatch) -> None:
     monkeypatch.setattr(heartbeats, "MAX_TOLERATED_DELAY", 0.1)
-    monkeypatch.setattr(node_choice, "MAX_DIALS", 0)  # the monitor finds no other node
-    monkeypatch.setattr(node_choice, "_redial_delay", lambda _: DEADLINE)
+    monkeypatch.setattr(node_choice, "MIN_BACKOFF", DEADLINE)  # the monitor does not search
     async with (
         Node(config()) as node,
         balance(node) as service,

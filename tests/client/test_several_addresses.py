@@ -28,7 +28,7 @@ from gossip_grpc.client import (
 )
 from gossip_grpc.client.operations import counters, kv
 from gossip_grpc.client.transport.failover import Targets
-from gossip_grpc.gen.gossip.v1 import common_pb2, counter_pb2, event_pb2, kv_pb2
+from gossip_grpc.gen.gossip.v1 import common_pb2, counter_pb2, discovery_pb2, event_pb2, kv_pb2
 from tests.client.fake_node import FakeNode, Fault, serving
 from tests.nodes import wait_until
 from tests.ports import closed_port
@@ -399,6 +399,20 @@ def test_a_watch_interrupted_during_its_snapshot_restarts_with_reset(two: list[F
         f"{two[0].address} was lost (Socket closed) before the snapshot was complete: the stream starts over"
     )
     assert told.tokens == ["", ""]
+
+
+def test_watches_ask_for_batches_and_deltas() -> None:
+    with serving() as node, client_of(node) as client:
+        node.answers[WATCH] = [marked("CURRENT", "t")]
+        node.answers[discovery_pb2.DiscoveryServiceWatchRequest] = [
+            discovery_pb2.DiscoveryServiceWatchResponse(offset=1)
+        ]
+        for watch in (client.kv.watch(), client.watch_service("web")):
+            with closing(watch):
+                next(watch)
+    requests = {type(request): request for request in node.requests}
+    assert requests[WATCH].allow_batches
+    assert requests[discovery_pb2.DiscoveryServiceWatchRequest].allow_deltas
 
 
 def test_a_watcher_that_is_too_slow_for_the_snapshot_gets_an_error(two: list[FakeNode]) -> None:

@@ -16,14 +16,15 @@ from gossip_grpc.client.calls import ClientCall, RequestStream, Stream
 from gossip_grpc.client.results import Session
 from gossip_grpc.client.streaming.streams import ResumableStream
 from gossip_grpc.client.transport import connections
+from gossip_grpc.client.transport.chooser import NodePreferences
 from gossip_grpc.client.transport.connector import Connector
 from gossip_grpc.client.transport.failover import Attempts, NextStep, Target, Targets
 from gossip_grpc.client.transport.failures import Failure, failure_of
 from gossip_grpc.client.transport.monitor import NodeMonitor
-from gossip_grpc.client.transport.node_choice import NodePreferences, is_overload, should_redial
-from gossip_grpc.client.transport.node_state import read_health
 from gossip_grpc.client.transport.pipeline import PipelineRpcError
 from gossip_grpc.client.transport.pool import Connection, ConnectionPool, OpenStream
+from gossip_grpc.client.transport.probes import read_health
+from gossip_grpc.client.transport.retries import leaves_node_state
 from gossip_grpc.common.request_ids import format_request_id
 from gossip_grpc.errors import GossipError, InvalidArgumentError, Reason, ResourceExhaustedError
 from gossip_grpc.gen.gossip.v1 import event_pb2
@@ -76,6 +77,8 @@ class BaseDispatcher(ABC):
     def _new_attempts(self, call: ClientCall[Any], timeout: float, monitor: NodeMonitor) -> Attempts:
         self.connector.check_open()
         request: Any = call.message
+        if leaves_node_state(request):
+            self.connector.has_node_state = True
         if call.needs_request_id:
             is_event = isinstance(request, event_pb2.EventServicePublishRequest)  # subscribers see its ID
             request.request_id = str(uuid4()) if is_event else format_request_id(uuid4().hex, timeout)
@@ -118,7 +121,7 @@ class BaseDispatcher(ABC):
         try:
             if opened.stream.on_open is not None:
                 opened.stream.on_open(opened.move_away)
-            if opened.stream.can_move and not opened.connection.node.is_in_sync:
+            if opened.stream.can_move and not opened.connection.node.is_healthy(time.monotonic()):
                 self.monitors.get().wake_up()
             yield
         finally:
@@ -153,7 +156,7 @@ class BaseDispatcher(ABC):
                 self._session.add_token(Session.parse(token))
         if failure.error.reason == Reason.FOREIGN_CLUSTER:
             self.connector.cluster.log_foreign_node(connection.target.address, failure.error)
-        return replace(failure, is_overload=is_overload(connection, failure, timeout))
+        return replace(failure, is_overload=connection.is_overloaded(failure, timeout))
 
     def _classify_call_error(self, failed: Any, connection: Connection, timeout: float) -> Failure:
         """Classify a failed call. Lost writes leave the session only here, because a call reports them."""
@@ -184,7 +187,7 @@ class BaseDispatcher(ABC):
             return  # the monitor has already found another node, so this must not open the circuit breaker
         if failure.is_slow_handshake:
             pool.on_slow_handshake(connection)
-        elif len(self.targets) == 1 and self.connector.user_channel is None and should_redial(connection, failure):
+        elif len(self.targets) == 1 and self.connector.user_channel is None and connection.should_redial(failure):
             pool.discard_connection(connection)
         try:
             attempts.on_failure(connection.target, failure)

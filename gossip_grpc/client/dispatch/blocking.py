@@ -20,8 +20,8 @@ from gossip_grpc.client.transport.connector import diagnose_failure
 from gossip_grpc.client.transport.failover import NextStep
 from gossip_grpc.client.transport.failures import Failure
 from gossip_grpc.client.transport.monitor import NodeMonitor
-from gossip_grpc.client.transport.node_state import HEALTH_REQUEST, read_health_error
 from gossip_grpc.client.transport.pool import Connection, OpenStream
+from gossip_grpc.client.transport.probes import HEALTH_REQUEST, read_health_error
 from gossip_grpc.errors import GossipError
 from gossip_grpc.runtime.fork_safety import use_threads
 from gossip_grpc.runtime.process import ProcessLocal, current_process, keep_inherited
@@ -126,7 +126,7 @@ class BlockingDispatcher(BaseDispatcher):
                 yield event
                 if not process.is_current():
                     raise GossipError("this stream belongs to the parent process; open a new one after the fork")
-            if connection.node.has_watch_method and resumable.update_pacing(read_seconds):
+            if not connection.is_polled and resumable.update_pacing(read_seconds):
                 return False
 
     def _prepare_attempt(

@@ -63,7 +63,7 @@ class ResumableStream(Generic[T]):
         self._position = StreamPosition(stream)
         self._waiting = stream.waiting or StreamHealth(_method_name(stream.request))
         self.is_reconnecting = False
-        self._attempts = Attempts(targets, stream.request, timeout=timeout, retries=retries)
+        self._attempts = Attempts(targets, stream.request, timeout=timeout, retries=retries, is_stream=True)
         self._has_received = False  # on the current connection
         self._connected_at = 0.0
         self._restarts = 0

@@ -5,17 +5,22 @@ from __future__ import annotations
 import logging
 import re
 import socket
+import sys
 from collections.abc import Callable, Iterable
 from contextlib import suppress
+from functools import partial
+from pathlib import PurePath
 from threading import Thread
 from typing import Any
 
 from gossip_grpc.client.arguments import invalid_argument
 from gossip_grpc.common import parsing
+from gossip_grpc.common.client_names import CLIENT, format_client
 from gossip_grpc.common.responses import CLUSTER, MAX_SILENCE
 from gossip_grpc.common.srv_names import is_srv_name, parse_srv_name
 from gossip_grpc.errors import GossipError
 from gossip_grpc.gen.gossip.v1 import discovery_pb2
+from gossip_grpc.version import __version__
 
 DEFAULT_ADDRESS = "127.0.0.1:7947"
 DEFAULT_TIMEOUT = 5.0
@@ -100,17 +105,20 @@ class MetadataChannel:
 
     Args:
         token: the bearer token; empty for none.
+        introduction: the metadata with the client's name, if any.
     """
 
-    def __init__(self, channel: Any, token: str, cluster: PinnedCluster) -> None:
+    def __init__(
+        self, channel: Any, token: str, cluster: PinnedCluster, introduction: tuple[tuple[str, str], ...]
+    ) -> None:
         self._channel = channel
         self._cluster = cluster
-        self._token = (("authorization", f"Bearer {token}"),) if token else ()
+        self._labels = (*introduction, ("authorization", f"Bearer {token}")) if token else introduction
 
     def __getattr__(self, kind: str) -> Callable[..., Any]:
         """Wrap the method factories, such as `unary_unary`."""
         make = getattr(self._channel, kind)
-        metadata = (*self._token, (MAX_SILENCE, STREAM_KEEPALIVE_SECONDS)) if kind == "unary_stream" else self._token
+        metadata = (*self._labels, (MAX_SILENCE, STREAM_KEEPALIVE_SECONDS)) if kind == "unary_stream" else self._labels
 
         def method(*args: Any, **named: Any) -> Callable[..., Any]:
             # GRPC crashes if it registers a method on a channel that was just closed
@@ -124,6 +132,23 @@ class MetadataChannel:
             return call
 
         return method
+
+
+def introduce_client(name: str) -> tuple[str, str]:
+    """Return the metadata with a client's name, library and version. The name defaults to PROGRAM@HOST."""
+    if not name:
+        script = PurePath(next(iter(getattr(sys, "argv", ())), ""))
+        program = script.parent.name if script.name == "__main__.py" else script.name
+        name = f"{'python' if program[:1] in ('', '-') else program}@{socket.gethostname()}"
+    return CLIENT, format_client(name, f"gossip-grpc-python/{__version__}")
+
+
+def add_metadata(method: Any, metadata: tuple[tuple[str, str], ...]) -> Any:
+    """Return a unary method that sends metadata. Unlike `MetadataChannel`, this keeps `with_call`."""
+    labelled: Any = partial(method, metadata=metadata)
+    if hasattr(method, "with_call"):
+        labelled.with_call = partial(method.with_call, metadata=metadata)
+    return labelled
 
 
 def needs_route(request: Any) -> bool:

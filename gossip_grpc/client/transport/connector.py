@@ -8,7 +8,7 @@ from contextlib import suppress
 from dataclasses import replace
 from typing import Any, NamedTuple
 
-from gossip_grpc.client.arguments import invalid_argument
+from gossip_grpc.client.arguments import check_text, invalid_argument
 from gossip_grpc.client.calls import CancelToken
 from gossip_grpc.client.sessions import SessionState
 from gossip_grpc.client.transport import connections
@@ -20,8 +20,8 @@ from gossip_grpc.errors import ConfigError
 from gossip_grpc.security import Credentials, ReloadingCredentials, ReloadingValue, Source, TokenFile
 from gossip_grpc.security.sources import check_token
 
-CREDENTIALS_POLL_INTERVAL = 5.0
-"""Seconds between checks for a changed cluster key, certificate or token file."""
+CREDENTIALS_POLL_INTERVAL = 2.0
+"""Seconds between checks for a changed key, certificate or token file. Each routine check of the monitor makes one."""
 
 
 class DialSettings(NamedTuple):
@@ -31,12 +31,21 @@ class DialSettings(NamedTuple):
     credentials: Credentials | None
     resolved: str
 
+    def has_identity(self, other: DialSettings) -> bool:
+        """Whether both prove the same identity, so that a node revokes both or neither."""
+        mine, theirs = self.credentials, other.credentials
+        if mine is not None and theirs is not None and mine.tokens:  # a cluster key issues a new certificate daily
+            return (self.token, mine.tokens[:1]) == (other.token, theirs.tokens[:1])
+        return (self.token, mine) == (other.token, theirs)
+
 
 class Connector:
     """A client's credentials, session and cluster name. `Client` documents the arguments.
 
     Attributes:
         user_channel: the application's own channel, which is used instead of dialling, and is never closed.
+        has_node_state: whether the client has left state at its node, so that it makes no optional move.
+        introduction: the metadata with the client's name.
         closed: set when the client is closed.
     """
 
@@ -48,6 +57,7 @@ class Connector:
         security: Source | None,
         token: str | os.PathLike[str],
         tracing: bool,
+        client_name: str,
     ) -> None:
         if isinstance(security, str | os.PathLike):
             raise invalid_argument("security", "must be ClusterKeyFile(path) or CertificateFiles(...), not a path")
@@ -60,7 +70,11 @@ class Connector:
         self.session = session
         self.user_channel = channel
         self.tracing = tracing
+        # The application's own channel may be a wrapper that accepts no metadata.
+        is_named = bool(check_text("client_name", client_name)) or channel is None
+        self.introduction = (connections.introduce_client(client_name),) if is_named else ()
         self.cluster = PinnedCluster()
+        self.has_node_state = False
         self.closed = CancelToken()
         self._certificates = None if security is None else ReloadingCredentials(security)
         self._token_file = None if isinstance(token, str) else ReloadingValue(TokenFile(os.fspath(token)))
@@ -71,6 +85,11 @@ class Connector:
         """Raise ClosedError if the client is closed."""
         if self.closed.is_set:
             raise closed_error() from cause
+
+    @property
+    def can_reload(self) -> bool:
+        """Whether the credentials come from files, and so may change."""
+        return self.user_channel is None and (self._certificates is not None or self._token_file is not None)
 
     def reload_credentials(self) -> None:
         """Reload changed certificates and tokens, if a check is due. Invalid files are ignored."""
@@ -106,8 +125,8 @@ def diagnose_failure(target: Target, failure: Failure, seconds: float) -> Failur
     if failure.was_closed:
         if time.monotonic() > target.probed_at + PROBE_TIMEOUT:  # probe once if many calls fail together
             target.probed_at = time.monotonic()
-            target.is_full = connections.is_full(target.address)
-        if target.is_full:
+            target.closes_connections = connections.is_full(target.address)
+        if target.closes_connections:
             return replace(failure, error=unreachable_failure(target.address, FULL).error, problem=FULL)
         return failure
     resolved = connections.look_up(target.address, min(seconds, PROBE_TIMEOUT))

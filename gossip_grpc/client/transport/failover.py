@@ -20,6 +20,7 @@ import math
 import random
 import time
 from collections.abc import Callable, Iterable, Sequence
+from copy import copy
 from dataclasses import dataclass, replace
 from itertools import takewhile
 from typing import NamedTuple
@@ -38,6 +39,7 @@ from gossip_grpc.client.transport.retries import (
     is_node_local,
     is_write,
 )
+from gossip_grpc.client.transport.throttle import Throttle
 from gossip_grpc.errors import Attempt, GossipError, Reason
 
 AVOID_BACKOFF = Backoff(1.0, 30.0, jitter=0.25)
@@ -73,7 +75,7 @@ _MAX_PROBLEM_LENGTH = 300
 
 @dataclass(slots=True, eq=False)
 class Target:
-    """One address, and the client's knowledge of the node there.
+    """One address, and the history of the attempts there. The node's own state belongs to a connection.
 
     Attributes:
         address: the address as configured.
@@ -81,8 +83,8 @@ class Target:
         known: whether the node has ever responded.
         avoided_until: when the client stops avoiding the address, on the clock of `Targets`.
         resolved: its IP addresses as a gRPC target, if only the system resolver knows the name; otherwise empty.
-        is_full: whether the node was at its connection limit at `probed_at`, on the monotonic clock.
-        is_partitioned: whether the node is partitioned while another one is in sync. It is the last resort.
+        closes_connections: whether the address closed new connections unread at `probed_at`, on the monotonic clock.
+        is_last_resort: whether the client has left the address for a fault that its node still has.
         slow_handshakes: the handshakes that have timed out since the node last responded.
         rank: the priority and the weight of its SRV record; empty if the address is configured.
         is_removed: whether its SRV record is gone, so that its connection can be closed.
@@ -94,9 +96,9 @@ class Target:
     failures: int = 0
     avoided_until: float = -math.inf
     resolved: str = ""
-    is_full: bool = False
+    closes_connections: bool = False
     probed_at: float = -math.inf
-    is_partitioned: bool = False
+    is_last_resort: bool = False
     slow_handshakes: int = 0
     rank: tuple[int, ...] = ()
     is_removed: bool = False
@@ -111,6 +113,7 @@ class Targets:
 
     Attributes:
         lookup_problem: why the last lookup of SRV names has failed; empty while one is running.
+        throttle: holds back calls after rejections that concern the client, and not an address.
     """
 
     def __init__(
@@ -124,6 +127,7 @@ class Targets:
         self.lookup_problem = ""
         self._last_slot = -math.inf
         self.clock = clock
+        self.throttle = Throttle(clock)
 
     def __len__(self) -> int:
         return len(self._targets)
@@ -134,9 +138,9 @@ class Targets:
         return self._current
 
     def in_preferred_order(self) -> list[Target]:
-        """Return all addresses, starting with the current one. Nodes that are partitioned come last."""
+        """Return all addresses, starting with the current one. The last resorts come last."""
         targets, current = self._targets, self._current  # an SRV lookup may replace both
-        return sorted(targets, key=lambda target: (target.is_partitioned, target is not current))
+        return sorted(targets, key=lambda target: (target.is_last_resort, target is not current))
 
     def before_current(self) -> list[Target]:
         """Return the addresses that a new client would try before the current one."""
@@ -145,10 +149,8 @@ class Targets:
     def pick_equal_address(self) -> Target | None:
         """Return a random address to rebalance to. The only address may itself lead to another node."""
         current, now = self._current, self.clock()
-        if len(self) == 1:
-            return current
-        others = [one for one in self._targets if one is not current and one.avoided_until <= now]
-        equal = [one for one in others if one.rank == current.rank]
+        others = [one for one in self._targets if one is not current] or [current]
+        equal = [one for one in others if one.rank == current.rank and one.avoided_until <= now]
         return self._random.choice(equal) if equal else None
 
     def move_to(self, target: Target) -> None:
@@ -164,7 +166,7 @@ class Targets:
         target.trusted = target.known = True
         target.failures = 0
         target.avoided_until = float("-inf")
-        if not target.is_partitioned and (self.current.avoided_until > self.clock() or not self.current.trusted):
+        if not target.is_last_resort and (self.current.avoided_until > self.clock() or not self.current.trusted):
             self._current = target
 
     def report_failure(self, target: Target, min_period: float = 0.0) -> None:
@@ -215,6 +217,7 @@ class Attempts:
         breaker: the circuit breaker, if the call must fail fast.
         waits_for_restart: whether to back off until the deadline before opening the breaker, if a node has served
             since the breaker last opened.
+        is_stream: whether this is a stream, which never fails because of another call's rejection.
 
     Raises:
         InvalidArgumentError: the call targets one specific node, but the client has several addresses.
@@ -231,7 +234,10 @@ class Attempts:
         idempotent: bool = False,
         breaker: CircuitBreaker | None = None,
         waits_for_restart: bool = False,
+        is_stream: bool = False,
     ) -> None:
+        self._is_stream = is_stream or patient
+        self._seen_refusals = math.inf  # when the call began to wait for the throttle
         self._breaker = breaker
         self._may_back_off = breaker is None or (waits_for_restart and breaker.has_served)
         self._targets = targets
@@ -263,13 +269,13 @@ class Attempts:
             if wait := self._breaker.admit_call():
                 return NextStep(None, wait)
         now = self._targets.clock()
+        if (cause := self._targets.throttle.cause) is not None and (wait := self._await_turn(cause, now)):
+            return NextStep(None, wait)
         if self._started_at is None:
             self._started_at = now
             current = self._targets.current
-            if len(self._targets) == 1:
-                return _step_at_only_address(current, self._timeout)
-            if current.trusted and not self.can_retry():
-                return NextStep(current, self._timeout)
+            if len(self._targets) == 1 or (current.trusted and not self.can_retry()):
+                return _step_without_alternative(current, self._timeout)
         elapsed = now - self._started_at
         left = self._timeout - elapsed
         # Never true if the timeout is infinite.
@@ -291,10 +297,25 @@ class Attempts:
         others = len(fresh) - 1 if fresh else len(ready) - 1
         share = left / 2 if others > 0 and self.can_retry() and self._retries else left
         if len(self._targets) == 1:
-            return _step_at_only_address(target, share)
+            return _step_without_alternative(target, share)
         if target.trusted:
             return NextStep(target, share)
         return NextStep(target, share, min(PROBE_TIMEOUT, left / (others + 2)), must_serve=not self._rounds)
+
+    def _await_turn(self, cause: Failure, now: float) -> float:
+        """Return the seconds for which the throttle holds this call back, or raise the rejection behind it."""
+        throttle = self._targets.throttle
+        if not (wait := throttle.take_turn(needs_probe=not self._is_stream)):
+            return 0.0
+        if self._started_at is None:
+            self._started_at = now
+        left = self._timeout * (1 - MIN_ATTEMPT_SHARE) - (now - self._started_at)
+        if left <= 0 or not self._may_back_off or throttle.refusals > self._seen_refusals:
+            if not self._failures:
+                self._failures.append((self._targets.current, replace(cause, error=copy(cause.error))))
+            raise self.final_error()
+        self._seen_refusals = math.inf if self._is_stream else throttle.refusals
+        return min(wait, left)
 
     def _wait_for_lookup(self, left: float) -> NextStep:
         """Return a short backoff while the client has only unresolved SRV names, or raise if the lookup has failed."""
@@ -314,9 +335,12 @@ class Attempts:
         if self._patient:  # bound the history, since a stream may retry for days
             del self._failures[: -2 * len(self._targets)]
         failure_class = failure.effect
+        self._targets.throttle.on_failure(failure)
         if failure_class in (ENDS_STREAMS if self._patient else ENDS_CALLS):
-            self.on_success(target)
+            self._record_response(target)
             raise self.final_error()
+        if failure.error.reason == Reason.QUEUE_LIMIT and self._retries:
+            return  # the throttle delays the retry. Another address would only get the same flood
         if not failure.is_overload:
             self._targets.report_failure(target, failure.retry_after or 0.0)
         if not self._retries or (failure_class is FailureClass.UNKNOWN and not self.can_retry()):
@@ -335,6 +359,10 @@ class Attempts:
         return max(self._timeout - passed, 0.001)
 
     def on_success(self, target: Target) -> None:
+        self._targets.throttle.on_success()
+        self._record_response(target)
+
+    def _record_response(self, target: Target) -> None:
         self._targets.report_success(target)
         if self._breaker is not None:
             self._breaker.on_call_served()
@@ -388,7 +416,7 @@ class Attempts:
         return max(backoff.delay(self._rounds), min(self._retry_not_before.get(node, now) for node in usable) - now)
 
 
-def _step_at_only_address(target: Target, timeout: float) -> NextStep:
+def _step_without_alternative(target: Target, timeout: float) -> NextStep:
     return NextStep(target, timeout, min(timeout, SLOW_PROBE_TIMEOUT) if target.slow_handshakes else 0.0)
 
 

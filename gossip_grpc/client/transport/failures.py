@@ -107,6 +107,11 @@ class Failure:
     is_slow_handshake: bool = False
     is_overload: bool = False
 
+    @property
+    def is_timeout(self) -> bool:
+        """Whether the deadline has passed without any response."""
+        return isinstance(self.error, DeadlineError) and self.error.reason is None
+
 
 def failure_of(call: grpc.Call, *, address: str, timeout: float) -> Failure:
     """Classify a failed blocking or asyncio call; their errors have the same methods.

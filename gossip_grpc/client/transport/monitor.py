@@ -1,4 +1,4 @@
-"""The background thread of a client. It runs node_choice.py, and closes the circuit breaker once a node serves.
+"""The background thread of a client. It runs chooser.py, and closes the circuit breaker once a node serves.
 
 The monitor uses the connections of the application's calls, because another connection to the same address may lead to
 another node. Where that is impossible, such as between two short event loops, it uses a pool of its own.
@@ -22,9 +22,9 @@ from gossip_grpc.client.transport import node_choice
 from gossip_grpc.client.transport.backoff import add_jitter
 from gossip_grpc.client.transport.blocking_pool import BlockingPool
 from gossip_grpc.client.transport.breaker import CircuitBreaker
+from gossip_grpc.client.transport.chooser import NodeChooser, NodePreferences
 from gossip_grpc.client.transport.connector import Connector
 from gossip_grpc.client.transport.failover import Target, Targets
-from gossip_grpc.client.transport.node_choice import NodeChooser, NodePreferences
 from gossip_grpc.client.transport.pool import ConnectionPool, PoolUnavailableError
 from gossip_grpc.client.transport.probes import check_health
 from gossip_grpc.client.transport.session_moves import CallGate
@@ -83,8 +83,11 @@ class NodeMonitor:
         self._start(0.0)
 
     def _has_work(self) -> bool:
-        is_open = not self._connector.closed.is_set and self._list_pools() is not None
-        return is_open and (self._preferences is not None or self.breaker.problem is not None)
+        if self._connector.closed.is_set or (list_pools := self._list_pools()) is None:
+            return False
+        if self._preferences is not None or self.breaker.problem is not None:
+            return True
+        return self._connector.can_reload and any(pool.movable_streams() for pool in list_pools())
 
     def _start(self, delay: float) -> None:
         if self._has_work() and self._running.acquire(blocking=False):
@@ -119,17 +122,17 @@ class NodeMonitor:
         self._connector.reload_credentials()
         if self.breaker.problem is not None:
             return self._look_for_serving_node(pools)
-        return 0.0 if self._preferences is None else self._choose_nodes(pools, self._preferences)
+        return self._choose_nodes(pools)
 
-    def _choose_nodes(self, pools: Sequence[ConnectionPool], preferences: NodePreferences) -> float:
+    def _choose_nodes(self, pools: Sequence[ConnectionPool]) -> float:
         monitored = [pool for pool in pools if pool.can_be_monitored() and (pool in self._choosers or _will_last(pool))]
-        if not monitored and len(self._targets) > 1:
+        if not monitored and self._preferences is not None and len(self._targets) > 1:
             monitored = [self._get_own_pool()]
         self._release_pools(keep=monitored)
         delay = node_choice.CHECK_INTERVAL
         for pool in monitored:
             if pool not in self._choosers:
-                self._choosers[pool] = NodeChooser(pool, self._targets, self.gate, preferences, self.wake_up)
+                self._choosers[pool] = NodeChooser(pool, self._targets, self.gate, self._preferences, self.wake_up)
             with suppress(PoolUnavailableError):
                 delay = min(delay, self._choosers[pool].check_nodes())
         return delay

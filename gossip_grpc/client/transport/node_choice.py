@@ -1,411 +1,303 @@
-"""The policy that decides when a client leaves a node although no call has failed, and where it goes.
+"""The policy by which a client chooses its node: a function of the nodes' states and the time.
 
-| if | the client moves to |
-| --- | --- |
-| a node in use is silent or partitioned | a node that is in sync, and has the writes of its session |
-| a limiter is not at its first address | an earlier one that is in sync, because a limit is exact only at one node |
-| the connection is about to expire | a new connection, to the same node if possible |
-| the node asks the client to rebalance | another node that has fewer clients |
+A client stays with its node until there is a cause to leave. It then searches: it dials candidates one after the other,
+and moves to the first one that is good. If none is, it takes a fallback, or else gives up and backs off.
 
-The client leaves a node only after a better one has responded. The candidates are its other addresses or, if it has
-only one, new connections to that address. failover.py has the order of the addresses, and handles failed calls.
+| cause, by priority | a good candidate | a fallback |
+| --- | --- | --- |
+| silent, or failed | is sound, and has room for the watches | serves |
+| partitioned, or has a disk problem | is another node, healthy and with room | |
+| has rejected a request | is another node, sound and with room | |
+| the connection is expiring | is the same node | is another node, healthy and with room |
+| asks to rebalance | is another node, healthy, with room and with fewer clients | |
+| a limiter has an earlier address | has been healthy for a while, and has room | |
+
+The candidates are the other addresses, and then the client's own address as often as needed: behind a proxy, each
+connection may reach another node. So a single address is a list whose entries are found by dialling.
+
+This module does no IO and reads no clock; chooser.py carries out the actions. go/gossip/internal/choice has the same
+policy, and both are tested with the cases in its testdata/choice.json.
 """
 
 from __future__ import annotations
 
 import math
-import time
-from collections.abc import Callable, Iterator
-from dataclasses import dataclass
-from functools import partial
+from collections.abc import Mapping, Sequence
+from dataclasses import dataclass, field
+from enum import Enum, StrEnum, auto
+from typing import NamedTuple
 
-from gossip_grpc.client.logs import client_log
-from gossip_grpc.client.transport.backoff import Backoff, add_jitter
-from gossip_grpc.client.transport.failover import PROBE_TIMEOUT, Target, Targets
-from gossip_grpc.client.transport.failures import Failure
-from gossip_grpc.client.transport.pool import Connection, ConnectionPool
-from gossip_grpc.client.transport.probes import NodeProbes
-from gossip_grpc.client.transport.retries import FailureClass
-from gossip_grpc.client.transport.session_moves import CallGate, SessionHandover, has_session
-from gossip_grpc.client.transport.stream_moves import StreamMoves
-from gossip_grpc.errors import DeadlineError, Reason
+from gossip_grpc.client.transport.node_state import NodeState
+from gossip_grpc.common.partitions import PARTITION_CONFIRMATION as PARTITION_CONFIRMATION  # noqa: PLC0414  re-export
 
 CHECK_INTERVAL = 4.0
-"""Maximum seconds between two checks of a client's nodes, and between two searches among its addresses."""
+"""Seconds between a client's routine checks, and the longest basic backoff while its node still serves."""
 
-PARTITION_CONFIRMATION = 1.5
-"""Seconds for which a node must have been partitioned before a client leaves it, so that the client does not flap."""
+MIN_BACKOFF, MAX_OUTAGE_BACKOFF = 0.1, 1.0
+"""Seconds between searches, which double up to the second value while the client's node is down."""
+
+BACKOFF_PER_CLIENT, MAX_CROWD_DOUBLINGS = 0.01, 3
+"""All clients of a node search at the same time, so the backoff also grows with their number."""
+
+OVERLOAD_BACKOFF = 10.0
+"""The most seconds added after a search has timed out at a node: prompt retries of a fleet would all time out again."""
+
+UNREACHABLE_TIMEOUT = 3.25
+"""Seconds within which a dial to an unreachable host fails. A later failure indicates an overload."""
+
+DIAL_STAGGER, BUSY_STAGGER, REDIAL_STAGGER = 0.5, 1.5, 3.0
+"""A pending candidate's head start over the next, as in RFC 8305: normally, if it is only busy, and at one address."""
 
 MAX_DIALS = 6
-"""Connections that a search opens to a single address. A repeated search opens one, in case it is one node."""
+"""The dials with which a client looks for one particular node behind an address."""
 
-DIAL_STAGGER = Backoff(0.5, 4.0, jitter=0.0)
-"""The wait before a search tries one more candidate. It doubles with each pending one, since all may be overloaded."""
-
-SEARCH_TIMEOUT, SEARCH_DOUBLINGS = 8.0, 2
-"""Seconds for which a search waits for its candidates, and the doublings of their connect timeout that allow this.
-
-All clients of a hung node search at the same time, so their handshakes are slow.
-"""
-
-LAG_FACTOR = 10
-"""The turns of a busy event loop that a response may need. A shorter silence says nothing about the node."""
-
-MAX_REDIAL_INTERVAL = 30.0
-"""Maximum seconds between searches at one address. Every client of an isolated node repeats them."""
+THOROUGH_SEARCHES = 2
+"""The searches that dial the client's own address repeatedly. Later ones dial it once, in case it is only one node."""
 
 REBALANCE_RATIO = 0.9
 """A client rebalances only to a node that has less than this fraction of its own node's clients."""
 
-URGENT_MOVE_TIMEOUT, PLANNED_MOVE_TIMEOUT = 2.0, 30.0
-"""Seconds for which a busy stream may delay its move: from a failing node, and from a healthy one."""
 
-MOVE_POLL_INTERVAL = 0.05
-"""Seconds between checks while streams are moving."""
+class Cause(StrEnum):
+    """Why a client looks for another connection."""
+
+    NONE = auto()
+    SILENT = auto()
+    FAILED = auto()
+    PARTITIONED = auto()
+    DISK = auto()
+    REJECTED = auto()
+    EXPIRING = auto()
+    REBALANCE = auto()
+    RETURN = auto()
+
+    @property
+    def is_outage(self) -> bool:
+        """Whether the node does not serve at all."""
+        return self in (Cause.SILENT, Cause.FAILED)
+
+
+_DIALS = {Cause.SILENT: 9, Cause.FAILED: 2, Cause.PARTITIONED: 3, Cause.DISK: 3, Cause.REJECTED: 2}
+"""The dials of a thorough search. A proxy keeps choosing a hung node, but not one that refuses connections."""
+
+
+@dataclass(slots=True)
+class Search:
+    """The search for one cause, and the history of those that have failed before it.
+
+    Attributes:
+        candidates: the connections that this search has dialled, in order.
+        failures: the consecutive searches that have failed.
+        overloads: the consecutive ones in which a candidate has timed out.
+        ended_at: when the last one failed.
+        jitter: a random number from 0 to 1, which spreads the backoffs of clients.
+    """
+
+    cause: Cause = Cause.NONE
+    candidates: list[NodeState] = field(default_factory=list)
+    failures: int = 0
+    overloads: int = 0
+    ended_at: float = -math.inf
+    jitter: float = 0.0
+
+    def give_up(self, now: float, jitter: float) -> None:
+        """Record that no candidate was suitable."""
+        has_timed_out = any(
+            one.heard_at < one.dialled_at and min(one.failed_at, now) - one.dialled_at > UNREACHABLE_TIMEOUT
+            for one in self.candidates
+        )
+        self.overloads = self.overloads + 1 if has_timed_out else 0
+        self.failures += 1
+        self.candidates, self.ended_at, self.jitter = [], now, jitter
 
 
 @dataclass(frozen=True, slots=True)
-class NodePreferences:
-    """A client's options for the choice of its node.
+class Situation:
+    """Everything that the choice depends on, apart from the time.
 
     Attributes:
-        prefer_in_sync: as in `Client`.
-        returns_to_first: whether to keep calls and streams at the first address that is in sync.
-        can_rebalance: whether several nodes may suit the client equally well.
+        node: the node that gets the client's calls.
+        others: the client's other addresses, in order of preference.
+        earlier: for a limiter, the addresses that it prefers to its own, because a limit is exact only at one node.
+        equal: an address to rebalance to, which may be the client's own; empty if the client does not rebalance.
+        priorities: the SRV priority of each address that has one.
+        watches: the watch slots that the client needs.
+        has_state: whether the client has state that a move would leave behind, such as a node-bound value.
+        uses_tls: whether a connection costs the node a TLS handshake.
+        lag: seconds by which this process itself may delay a report.
     """
 
-    prefer_in_sync: bool | None
-    returns_to_first: bool = False
-    can_rebalance: bool = False
+    node: NodeState
+    search: Search
+    others: Sequence[str] = ()
+    earlier: Sequence[str] = ()
+    equal: str = ""
+    priorities: Mapping[str, int] = field(default_factory=dict)
+    watches: int = 0
+    has_state: bool = False
+    uses_tls: bool = False
+    lag: float = 0.0
 
 
-class NodeChooser:
-    """Applies the policy to the connections of one pool, in the monitor's thread.
+class Dial(NamedTuple):
+    """Open a connection, and add it to the search's candidates."""
 
-    Args:
-        wake_up: makes the monitor call `check_nodes` again.
-    """
+    address: str
 
-    def __init__(
-        self,
-        pool: ConnectionPool,
-        targets: Targets,
-        gate: CallGate,
-        preferences: NodePreferences,
-        wake_up: Callable[[], object],
-    ) -> None:
-        self._pool = pool
-        self._targets = targets
-        self._gate = gate
-        self._preferences = preferences
-        self._probes = NodeProbes(pool, CHECK_INTERVAL, wake_up, can_rebalance=preferences.can_rebalance)
-        self._moves = StreamMoves(pool)
-        self._search_at = self._renew_at = self._return_at = -math.inf
-        self._failed_searches = self._failed_renewals = 0
-        self._spare: Connection | None = None  # to a better node that lacks writes of the session
-        self._recovered: Target | None = None  # an earlier address that was in sync at the last check
 
-    def check_nodes(self) -> float:
-        """Move calls and streams if necessary, and return the seconds until the next check."""
-        if self._targets.current not in self._targets.in_preferred_order():  # an SRV name has no address yet
-            return CHECK_INTERVAL
-        self._follow_nodes()
-        current = self._connect(self._targets.current)
-        self._regroup_streams(current)
-        self._forgive_addresses(current)
-        self._leave_failing_nodes(current)
-        if self._preferences.returns_to_first:
-            self._return_to_earlier_address(current)
-        if current.node.is_expiring and self._is_current(current):
-            self._renew_connection(current)
-        if current.node.should_rebalance and self._is_current(current):
-            self._rebalance(current)
-        self._follow_nodes()
-        self._moves.advance_moves(self._connect(self._targets.current))
-        self._pool.close_unused()
-        return self._time_to_next_check()
+class Move(NamedTuple):
+    """Move to the candidate with this index."""
 
-    def stop(self) -> None:
-        """End the probes."""
-        self._probes.follow_only(())
-        self._withdraw_handover()
+    candidate: int
 
-    # The connections in use
 
-    def _connect(self, target: Target) -> Connection:
-        return self._pool.find_connection(target) or self._pool.invoke(partial(self._pool.get_connection, target))
+class Wait(NamedTuple):
+    """Ask again at this time, or when a state changes."""
 
-    def _dial(self, target: Target, doublings: int = 0) -> Connection:
-        return self._pool.invoke(partial(self._pool.open_connection, target, doublings))
+    until: float
 
-    def _is_current(self, connection: Connection) -> bool:
-        return connection is self._pool.find_connection(self._targets.current)
 
-    def _connections_in_use(self) -> set[Connection]:
-        with_streams = {one.connection for one in self._pool.movable_streams() if not self._moves.is_moving(one)}
-        return {self._connect(self._targets.current)} | with_streams
+class GiveUp(NamedTuple):
+    """Close the candidates, and call `Search.give_up`."""
 
-    def _follow_nodes(self) -> None:
-        avoided = {self._connect(target) for target in self._targets.in_preferred_order() if target.is_partitioned}
-        self._probes.follow_only(self._connections_in_use() | avoided)
 
-    def _regroup_streams(self, current: Connection) -> None:
-        """Follow a node over one connection only, and keep a limiter's recalls at the node that gets its reports."""
-        for one in self._pool.movable_streams():
-            if one.connection is current or one.connection in self._moves.leaving:
-                continue
-            if one.connection.node.is_same_node(current.node):
-                one.connection = current
-            elif self._preferences.returns_to_first and current.node.is_in_sync:
-                self._moves.leave_connection(one.connection, "the calls have moved", URGENT_MOVE_TIMEOUT)
+Action = Dial | Move | Wait | GiveUp
 
-    def _forgive_addresses(self, current: Connection) -> None:
-        """Stop treating an address as the last resort once its node has recovered, or the current one is no better."""
-        for target in self._targets.in_preferred_order():
-            if target.is_partitioned and (self._connect(target).node.is_in_sync or not current.node.is_in_sync):
-                target.is_partitioned = False
 
-    def _time_to_next_check(self) -> float:
-        if self._moves.leaving:
-            return MOVE_POLL_INTERVAL
-        now, due = time.monotonic(), [self._search_at, self._return_at]
-        for connection in self._connections_in_use():
-            due += [connection.node.silent_at, connection.node.partitioned_at + PARTITION_CONFIRMATION]
-        return min([CHECK_INTERVAL, *(moment - now for moment in due if moment > now)])
+class _Grade(Enum):
+    UNSUITABLE = auto()
+    FALLBACK = auto()
+    GOOD = auto()
 
-    # Silent and partitioned nodes
 
-    def _leave_failing_nodes(self, current: Connection) -> None:
-        failing = [one for one in self._connections_in_use() if _is_failing(one)]
-        if not failing or self._preferences.prefer_in_sync is False:
-            self._search_at, self._failed_searches, self._spare = -math.inf, 0, None
-            self._withdraw_handover()
-            return
-        if current in failing:
-            if time.monotonic() < self._search_at or not self._replace_failing_node(current):
-                return
-            self._withdraw_handover()
-        elif not current.node.is_in_sync:
-            return
-        for connection in failing:
-            cause = "the node is " + ("unresponsive" if connection.node.is_silent else "partitioned from its cluster")
-            self._moves.leave_connection(connection, cause, URGENT_MOVE_TIMEOUT)
+def choose_action(situation: Situation, now: float) -> tuple[Cause, Action]:
+    """Return the cause to leave the node, and the next action. For a new cause, the caller starts a new `Search`."""
+    cause = _find_cause(situation, now)
+    alarm = next_alarm(situation.node, now, situation.lag)
+    if cause is Cause.NONE:
+        return cause, Wait(alarm)
+    search = situation.search if situation.search.cause is cause else Search(cause)
+    action = _continue_search(situation, search, now)
+    return cause, Wait(min(action.until, alarm)) if isinstance(action, Wait) else action
 
-    def _replace_failing_node(self, current: Connection) -> bool:
-        """Search for a better node, and move the calls there. Returns whether they have moved."""
-        if current.node.is_silent and (due := current.node.silent_at + self._measure_lag()) > time.monotonic():
-            self._search_at = due
-            return False
-        better = self._find_alternative(current)
-        was_staying, self._spare = self._spare is not None, better
-        if better is None and len(self._targets) == 1:
-            delay = _redial_delay(self._failed_searches)
-            self._failed_searches += 1
-        else:
-            delay = add_jitter(CHECK_INTERVAL, 0.25)
-        self._search_at = time.monotonic() + delay
-        if better is None:
-            self._withdraw_handover()
-            return False
-        if not current.node.node_id:  # without heartbeats
-            self._probes.refresh_state(current)  # a slow node may have responded during the search
-        if not _is_failing(current) or not self._is_current(current):
-            return False
-        if self._move_with_session(current, better):
-            return True
-        if not was_staying:
-            client_log.warning(
-                "staying with %s, because the other nodes may lack writes of this client's session; "
-                "prefer_in_sync=True would give those up",
-                _describe(current),
-            )
+
+def find_fault(node: NodeState, now: float, lag: float = 0.0) -> Cause:
+    """Return the fault for which any client should leave a node, or NONE."""
+    if node.is_silent(now - lag):
+        return Cause.SILENT
+    if not node.is_silent(now) and not node.is_serving(now) and (node.failed_at <= now or node.heard_at > -math.inf):
+        return Cause.FAILED
+    if now >= node.partitioned_at + PARTITION_CONFIRMATION:
+        return Cause.PARTITIONED
+    return Cause.DISK if node.report.has_disk_problem else Cause.NONE
+
+
+def next_alarm(node: NodeState, now: float, lag: float = 0.0) -> float:
+    """Return when a node will have another fault, unless it sends a report."""
+    moments = node.silent_at + lag, node.partitioned_at + PARTITION_CONFIRMATION
+    return min((moment for moment in moments if moment > now), default=math.inf)
+
+
+def _find_cause(situation: Situation, now: float) -> Cause:
+    node = situation.node
+    if (fault := find_fault(node, now, situation.lag)) is not Cause.NONE:
+        return fault
+    if node.rejection:
+        return Cause.REJECTED
+    if node.is_expiring:
+        return Cause.EXPIRING
+    if node.should_rebalance and situation.equal and not situation.has_state and node.is_healthy(now):
+        return Cause.REBALANCE
+    return Cause.RETURN if situation.earlier else Cause.NONE
+
+
+def _continue_search(situation: Situation, search: Search, now: float) -> Action:
+    candidates = search.candidates
+    if not candidates and now < (start := _find_start(situation.node, search)):
+        return Wait(start)
+    grades = [_grade_candidate(one, situation, search, now) for one in candidates]
+    if _Grade.GOOD in grades:
+        return Move(grades.index(_Grade.GOOD))
+    address = next(iter(_list_addresses(situation, search)[len(candidates) :]), "")
+    pending = [one for one in candidates if one.is_pending(now)]
+    due = [one.silent_at for one in pending]
+    if search.cause is Cause.RETURN:
+        confirmations = (one.in_sync_at + CHECK_INTERVAL for one in candidates if one.is_healthy(now))
+        due += [moment for moment in confirmations if moment > now]
+    if pending and now < (turn := _find_next_turn(pending, address, situation, search)):
+        return Wait(min(turn, *due))
+    if address:
+        return Dial(address)
+    if _Grade.FALLBACK in grades:
+        return Move(grades.index(_Grade.FALLBACK))
+    return Wait(min(due)) if due else GiveUp()
+
+
+def _find_start(node: NodeState, search: Search) -> float:
+    """Return when the next search may begin."""
+    if not search.failures:
+        return node.dialled_at + MIN_BACKOFF  # every node may reject this client
+    limit = MAX_OUTAGE_BACKOFF if search.cause.is_outage else CHECK_INTERVAL
+    backoff = min(MIN_BACKOFF * 2.0 ** min(search.failures, 16), limit) * (1 + search.jitter) / 2
+    if search.cause is Cause.RETURN:  # it dials only other nodes than the crowded one, and limits are inexact meanwhile
+        return search.ended_at + backoff
+    spread = OVERLOAD_BACKOFF * min(search.overloads, 2)
+    if not search.cause.is_outage:
+        spread += BACKOFF_PER_CLIENT * node.report.clients * 2.0 ** min(search.failures - 1, MAX_CROWD_DOUBLINGS)
+    return search.ended_at + backoff + spread * search.jitter
+
+
+def _list_addresses(situation: Situation, search: Search) -> Sequence[str]:
+    """Return the addresses that a search dials, in order."""
+    own = situation.node.address
+    if search.cause is Cause.REBALANCE:
+        return [situation.equal]
+    if search.cause is Cause.RETURN:
+        return situation.earlier
+    addresses = [own] if search.cause is Cause.EXPIRING else [*situation.others, *filter(None, [own])]
+    if search.overloads or search.failures >= THOROUGH_SEARCHES:
+        return addresses
+    return addresses + addresses[-1:] * (_DIALS.get(search.cause, MAX_DIALS) - len(addresses))
+
+
+def _find_next_turn(pending: list[NodeState], address: str, situation: Situation, search: Search) -> float:
+    """Return until when the pending candidates are ahead of the next address, or of a fallback."""
+    is_redial = any(one.address == address for one in pending)
+    priorities = situation.priorities
+    is_backup = priorities.get(address, 0) > priorities.get(pending[-1].address, 0)
+    # A needless TLS handshake costs a node more than all watches of a client.
+    is_busy = any(one.is_connected for one in pending) or (situation.uses_tls and len(pending) > 1)
+    if search.overloads or (is_redial and search.cause is not Cause.SILENT):
+        stagger = REDIAL_STAGGER
+    else:
+        stagger = BUSY_STAGGER if is_busy or is_backup else DIAL_STAGGER
+    return pending[-1].dialled_at + stagger + situation.lag
+
+
+def _grade_candidate(candidate: NodeState, situation: Situation, search: Search, now: float) -> _Grade:
+    if not candidate.is_serving(now):
+        return _Grade.UNSUITABLE
+    is_usable = candidate.is_sound and candidate.report.free_watch_slots >= situation.watches
+    if search.cause.is_outage:
+        return _Grade.GOOD if is_usable else _Grade.FALLBACK
+    if candidate.is_same_node(situation.node):
+        renewal = _Grade.GOOD if search.cause is Cause.EXPIRING else _Grade.FALLBACK
+        return renewal if situation.node.is_expiring else _Grade.UNSUITABLE
+    if not (is_usable and _is_better(candidate, situation, search, now)):
+        return _Grade.UNSUITABLE
+    return _Grade.FALLBACK if search.cause is Cause.EXPIRING else _Grade.GOOD
+
+
+def _is_better(candidate: NodeState, situation: Situation, search: Search, now: float) -> bool:
+    """Whether another node, which is sound and has room, removes the cause of a search."""
+    here, there = situation.node.report, candidate.report
+    if search.cause is Cause.REJECTED:  # a node that rejects a watch despite free slots has a quota for each client
+        has_more_slots = not there.node_id or there.free_watch_slots > 2 * here.free_watch_slots
+        return has_more_slots or situation.node.rejection != "watch"
+    if not candidate.is_healthy(now):
         return False
-
-    def _measure_lag(self) -> float:
-        """Return the seconds by which this process itself may delay a response; 0 if they are negligible."""
-        started = time.monotonic()
-        lag = LAG_FACTOR * (self._pool.invoke(time.monotonic) - started)
-        return min(lag, CHECK_INTERVAL) if lag > DIAL_STAGGER.initial else 0.0
-
-    def _find_alternative(self, current: Connection) -> Connection | None:
-        """Return the first suitable candidate. A slow one is put off, since it may be the silent node once more."""
-        candidates: list[Connection] = []
-        last_dial_at = time.monotonic() + SEARCH_TIMEOUT / 2
-        is_single = len(self._targets) == 1
-        for candidate in self._list_candidates(current):
-            stagger = DIAL_STAGGER.delay(sum(map(self._probes.is_pending, candidates)) if is_single else 0)
-            candidates.append(candidate)
-            self._probes.refresh_state(candidate, 0.0)
-            stagger += self._measure_lag()
-            if found := self._await_alternative(candidates, current, time.monotonic() + stagger):
-                return found
-            if is_single and time.monotonic() >= last_dial_at:
-                break
-        # The connections to other addresses stay open, so the next search can continue with them.
-        timeout = SEARCH_TIMEOUT if is_single else PROBE_TIMEOUT
-        return self._await_alternative(candidates, current, time.monotonic() + timeout)
-
-    def _await_alternative(
-        self, candidates: list[Connection], current: Connection, deadline: float
-    ) -> Connection | None:
-        """Wait until a candidate is suitable, all have responded, or the current node has recovered."""
-        while True:
-            pending = [one for one in candidates if self._probes.is_pending(one)]
-            found = next((one for one in candidates if self._is_alternative(one, current)), None)
-            if found or not pending or not _is_failing(current) or time.monotonic() >= deadline:
-                return found
-            self._probes.await_result(max(deadline - time.monotonic(), 0))
-
-    def _list_candidates(self, current: Connection) -> Iterator[Connection]:
-        if len(self._targets) > 1:
-            yield from (self._connect(one) for one in self._targets.in_preferred_order() if one is not current.target)
-            return
-        if self._spare is not None:
-            yield self._spare
-        for _ in range(1 if self._failed_searches else MAX_DIALS):
-            if _is_failing(current) and self._is_current(current):
-                yield self._dial(current.target, SEARCH_DOUBLINGS)
-
-    def _probe_alternative(self, candidate: Connection, current: Connection) -> bool:
-        self._probes.refresh_state(candidate)
-        return self._is_alternative(candidate, current)
-
-    def _is_alternative(self, candidate: Connection, current: Connection) -> bool:
-        """Whether a probed connection leads to another node that is in sync and has room."""
-        node = candidate.node
-        has_room = not (node.is_full and self._pool.streams)
-        return node.is_in_sync and has_room and not node.is_same_node(current.node)
-
-    def _move_with_session(self, old: Connection, new: Connection) -> bool:
-        """Send further calls to another node, unless that would break the session. Returns whether they have moved."""
-        state, move_calls = self._pool.connector.session, partial(self._fail_over, old, new)
-        if self._preferences.prefer_in_sync or not state.is_enabled:
-            move_calls()
-            return True
-        if (there := self._probes.fetch_status(new)) is None:
-            return False
-        if old.node.is_silent:  # its calls will not end, so the move cannot wait for them
-            origins = {dot.origin for dot in state.session.dots if dot.origin.node_id == old.node.node_id}
-            if can_move := has_session(there, state.session, {*origins, *there.coverage}):
-                move_calls()
-            return can_move
-        if (here := self._probes.fetch_status(old)) is None:
-            return False
-        if has_session(there, state.session, here.coverage):
-            return self._gate.move_between_calls(lambda: has_session(there, state.session, here.coverage), move_calls)
-        puts = state.trailing_puts
-        if puts is not None and puts.before is not None and has_session(there, puts.before, here.coverage):
-            self._gate.handover = SessionHandover(puts, self._pool, new, move_calls)
-        return False
-
-    def _fail_over(self, old: Connection, new: Connection) -> None:
-        client_log.warning("moving from %s to %s", _describe(old), _describe(new))
-        self._move_calls(new)
-        if old.target is new.target:
-            return
-        if old.node.is_silent:
-            self._targets.report_failure(old.target)
-        else:
-            old.target.is_partitioned = True
-
-    def _withdraw_handover(self) -> None:
-        if (handover := self._gate.handover) is not None and handover.pool is self._pool:
-            self._gate.handover = None
-
-    def _move_calls(self, new: Connection) -> None:
-        self._pool.adopt_connection(new)
-        self._targets.move_to(new.target)
-
-    # Moves between healthy nodes
-
-    def _return_to_earlier_address(self, current: Connection) -> None:
-        if time.monotonic() < self._return_at or not self._is_current(current):
-            return
-        self._return_at = time.monotonic() + add_jitter(CHECK_INTERVAL, 0.25)
-        now = self._targets.clock()
-        earlier = (self._connect(one) for one in self._targets.before_current() if one.avoided_until <= now)
-        first = next((one for one in earlier if self._probe_alternative(one, current)), None)
-        if first is not None and first.target is self._recovered:
-            self._move_everything(current, first, "an earlier address is in sync again")
-        self._recovered = None if first is None else first.target
-
-    def _renew_connection(self, current: Connection) -> None:
-        """Reconnect before gRPC does, which could send calls to another node than the streams without notice."""
-        if not current.may_be_redialled or time.monotonic() < self._renew_at:
-            return
-        other = None
-        for _ in range(MAX_DIALS):
-            candidate = self._dial(current.target, SEARCH_DOUBLINGS if self._failed_renewals else 0)
-            self._probes.refresh_state(candidate, SEARCH_TIMEOUT if self._failed_renewals else None)
-            if candidate.node.heard_at == -math.inf:
-                break  # more handshakes would add to an overload
-            if candidate.node.is_same_node(current.node):
-                self._failed_renewals = 0
-                self._pool.adopt_connection(candidate)  # the streams continue on the old connection
-                self._regroup_streams(candidate)
-                return
-            if self._is_alternative(candidate, current):
-                other = candidate
-        if other is not None and current.node.is_in_sync:
-            self._failed_renewals = 0
-            self._move_everything(current, other, "the connection has reached max_connection_age")
-        else:
-            self._renew_at = time.monotonic() + _redial_delay(self._failed_renewals)
-            self._failed_renewals += 1
-
-    def _rebalance(self, current: Connection) -> None:
-        current.node.should_rebalance = False
-        if any(one.stream.is_pinned for one in self._pool.movable_streams()):
-            return  # both nodes would have this client
-        if not current.node.is_in_sync or (target := self._targets.pick_equal_address()) is None:
-            return
-        candidate = self._dial(target)
-        if (
-            self._probe_alternative(candidate, current)
-            and candidate.node.node_id  # a node up to 0.5.0 does not report its clients
-            and candidate.node.clients < REBALANCE_RATIO * current.node.clients
-        ):
-            self._move_everything(current, candidate, "another node has fewer clients")
-
-    def _move_everything(self, old: Connection, new: Connection, cause: str) -> None:
-        client_log.info("moving from %s to %s, because %s", _describe(old), _describe(new), cause)
-        self._move_calls(new)
-        # A node up to 0.5.0 reports no ID, and would not forward a responder's answers to the old node.
-        self._moves.leave_connection(old, cause, PLANNED_MOVE_TIMEOUT, is_planned=bool(new.node.node_id))
-
-
-def is_overload(connection: Connection, failure: Failure, timeout: float) -> bool:
-    """Whether an attempt has failed at a node that is full or slow, but works. Other calls then stay with that node."""
-    if _is_timeout(failure):
-        return connection.node.heard_at > time.monotonic() - timeout and not connection.node.is_silent
-    return failure.error.reason == Reason.WATCH_LIMIT
-
-
-def should_redial(connection: Connection, failure: Failure) -> bool:
-    """Whether a failed attempt at the only address is worth a new connection, which may lead to another node."""
-    if not connection.may_be_redialled:
-        return False
-    if _is_timeout(failure):
-        # The monitor replaces a watched connection, and only once another node has responded.
-        return connection.has_outlasted_backoff and not (connection.node.is_watched or failure.is_overload)
-    is_rejected_by_node = failure.error.reason not in (None, Reason.NOT_IMPLEMENTED)
-    return is_rejected_by_node and failure.effect in (FailureClass.LATER, FailureClass.ELSEWHERE)
-
-
-def _redial_delay(failures: int) -> float:
-    return Backoff(CHECK_INTERVAL, MAX_REDIAL_INTERVAL).delay(failures)
-
-
-def _is_timeout(failure: Failure) -> bool:
-    return isinstance(failure.error, DeadlineError) and failure.error.reason is None
-
-
-def _is_failing(connection: Connection) -> bool:
-    node = connection.node
-    return node.is_silent or time.monotonic() >= node.partitioned_at + PARTITION_CONFIRMATION
-
-
-def _describe(connection: Connection) -> str:
-    node = connection.node
-    facts = ", ".join(filter(None, (node.node_id, "unresponsive" if node.is_silent else node.sync)))
-    return f"{connection.target.address} ({facts})"
+    if search.cause is Cause.EXPIRING:
+        return not situation.has_state or search.failures > 0
+    if search.cause is Cause.REBALANCE:  # a node up to 0.5.0 reports neither its ID nor its clients
+        return bool(there.node_id) and there.clients < REBALANCE_RATIO * here.clients
+    return search.cause is not Cause.RETURN or now >= candidate.in_sync_at + CHECK_INTERVAL

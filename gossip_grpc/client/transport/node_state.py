@@ -1,135 +1,135 @@
-"""A client's knowledge of the node at the other end of one connection. No IO: probes.py feeds it."""
+"""A client's knowledge of the node at the other end of one connection.
+
+This module does no IO and reads no clock: probes.py feeds it, and node_choice.py decides by it.
+"""
 
 from __future__ import annotations
 
 import math
-import time
-from dataclasses import dataclass, replace
-from typing import Any
+from dataclasses import dataclass
+from typing import NamedTuple
 
-import grpc
-from grpc_health.v1 import health_pb2
+from gossip_grpc.common.partitions import PARTITIONED_STATUSES
 
-from gossip_grpc.client.operations.fields import read_seconds, read_sync_status
-from gossip_grpc.client.results import SyncStatus
-from gossip_grpc.client.transport.failures import NOT_SERVING, Failure, failure_of, unreachable_failure
-from gossip_grpc.client.transport.retries import FailureClass
-from gossip_grpc.gen.gossip.v1.cluster_pb2 import ClusterServiceWatchNodeResponse
+MAX_PATIENCE = 15.0
+"""The most seconds that a client adds to its node's timeout. The sum is below the default failover grace."""
 
-HEALTH_REQUEST = health_pb2.HealthCheckRequest()
 
-MAX_PATIENCE, PATIENCE_DECAY = 8.0, 0.9
-"""The most seconds that a client adds to its node's timeout, and the share of them that remains after a heartbeat."""
+class Report(NamedTuple):
+    """A heartbeat of WatchNode, which documents the fields, or the part of one that a health check reveals."""
 
-_PARTITIONED = (SyncStatus.ISOLATED, SyncStatus.MINORITY, SyncStatus.GAVE_UP)
+    is_ready: bool
+    sync: str = ""
+    node_id: str = ""
+    timeout: float = math.inf
+    has_disk_problem: bool = False
+    clients: int = 0
+    free_watch_slots: float = math.inf
+    should_reconnect: bool = False
+    should_rebalance: bool = False
+
+
+_NO_REPORT = Report(is_ready=False)
 
 
 @dataclass(slots=True)
 class NodeState:
-    """The last report of a node. All times are on the monotonic clock.
+    """The reports of one node, and their times in seconds.
 
     Attributes:
-        node_id: empty if unknown, which it stays if the reports come from health checks.
-        sync: the node's `SyncStatus`; empty if it is unknown, or the node does not serve.
-        clients: the number of the node's clients.
-        is_full: whether the node would reject another watch.
-        is_expiring: whether the connection is about to reach the node's `max_connection_age`.
-        should_rebalance: whether the node has asked this client to try another one.
-        has_watch_method: False once the node has rejected WatchNode, as releases up to 0.5.0 do.
+        address: the address that the connection has dialled.
+        report: the last report.
+        dialled_at: when the client asked for reports.
         heard_at: when the last report arrived.
-        silent_at: from when the node counts as unresponsive.
-        patience: seconds added to the timeout after a late heartbeat, so that an overload causes few searches.
+        due_at: when the next report is due.
+        patience: seconds added to that, so that an overloaded node or client causes few searches.
+        failed_at: when the connection failed.
         partitioned_at: since when the node has been reporting that it is partitioned.
+        in_sync_at: since when it has been reporting that it is in sync.
+        rejection: "call" if the node has rejected a request that another node may accept, and "watch" if it had no
+            slot. Only the Go client sets this, because a Python call goes on to the next address by itself.
+        is_connected: whether the node may already be working on a connection that has no report yet.
+        is_expiring: whether the connection must be replaced soon.
+        is_unauthenticated: whether the node rejects the client's credentials.
+        should_rebalance: whether the node has asked this client to try another one.
     """
 
-    node_id: str = ""
-    sync: str = ""
-    clients: int = 0
-    is_full: bool = False
-    is_expiring: bool = False
-    should_rebalance: bool = False
-    has_watch_method: bool = True
+    address: str
+    report: Report = _NO_REPORT
+    dialled_at: float = -math.inf
     heard_at: float = -math.inf
-    silent_at: float = math.inf
+    due_at: float = math.inf
     patience: float = 0.0
+    failed_at: float = math.inf
     partitioned_at: float = math.inf
+    in_sync_at: float = math.inf
+    rejection: str = ""
+    is_connected: bool = False
+    is_expiring: bool = False
+    is_unauthenticated: bool = False
+    should_rebalance: bool = False
 
     @property
-    def is_silent(self) -> bool:
-        """Whether a report is overdue, although the connection has not failed."""
-        return time.monotonic() >= self.silent_at
+    def silent_at(self) -> float:
+        """From when the node counts as unresponsive; never, if its connection has failed before that."""
+        silent_at = self.due_at + self.patience
+        return math.inf if self.failed_at < silent_at else silent_at
 
     @property
-    def has_missed_heartbeat(self) -> bool:
+    def is_sound(self) -> bool:
+        """Whether the node would serve this client's writes, and is connected to its cluster."""
+        return self.partitioned_at == math.inf and not (self.report.has_disk_problem or self.is_unauthenticated)
+
+    def is_silent(self, now: float) -> bool:
+        """Whether a report is overdue."""
+        return now >= self.silent_at
+
+    def has_missed_heartbeat(self, now: float) -> bool:
         """Whether the node is silent after having sent heartbeats."""
-        return bool(self.node_id) and self.is_silent
+        return bool(self.report.node_id) and self.is_silent(now)
 
-    @property
-    def is_watched(self) -> bool:
-        """Whether the node has sent heartbeats, or the first one is not yet overdue."""
-        return bool(self.node_id) or time.monotonic() < self.silent_at < math.inf
+    def is_watched(self, now: float) -> bool:
+        """Whether the node sends heartbeats or has stopped to, or the first one is not yet overdue."""
+        return self.silent_at < math.inf and (bool(self.report.node_id) or now < self.silent_at)
 
-    @property
-    def is_partitioned(self) -> bool:
-        """Whether the node is isolated, in a minority, or without its seeds."""
-        return self.sync in _PARTITIONED
+    def is_pending(self, now: float) -> bool:
+        """Whether the first report may still arrive."""
+        return self.heard_at < self.dialled_at and self.failed_at == math.inf and not self.is_silent(now)
 
-    @property
-    def is_in_sync(self) -> bool:
-        """Whether the node responds, serves, and is in sync with its cluster."""
-        return self.sync == SyncStatus.IN_SYNC and not self.is_silent
+    def is_serving(self, now: float) -> bool:
+        """Whether the node responds, and serves at least reads."""
+        is_ready = self.report.is_ready or self.report.has_disk_problem
+        return is_ready and self.failed_at == math.inf and not self.is_silent(now)
+
+    def is_healthy(self, now: float) -> bool:
+        """Whether the node serves, is sound, and is in sync with its cluster."""
+        return self.is_serving(now) and self.is_sound and self.in_sync_at < math.inf
 
     def is_same_node(self, other: NodeState) -> bool:
         """Whether two connections are known to lead to one node."""
-        return bool(self.node_id) and self.node_id == other.node_id
+        return bool(self.report.node_id) and self.report.node_id == other.report.node_id
 
-    def on_heartbeat(self, response: ClusterServiceWatchNodeResponse) -> bool:
-        """Record a response of WatchNode. Returns whether it may change the choice of the node."""
-        before = self.sync, self.is_expiring, self.should_rebalance
-        if self.has_missed_heartbeat:
-            self.patience = min(2 * (time.monotonic() - self.heard_at), MAX_PATIENCE)
-        self.patience *= PATIENCE_DECAY
-        self.node_id = response.node_id
-        self.clients = response.clients
-        self.is_full = response.free_watch_slots == 0
-        self.is_expiring |= response.should_reconnect
-        self.should_rebalance |= response.should_rebalance
-        sync = read_sync_status(response.sync_status) if response.is_ready else ""
-        self.on_report(sync, timeout=read_seconds(response.timeout) + self.patience)
-        return before != (self.sync, self.is_expiring, self.should_rebalance)
+    def on_dial(self, now: float, timeout: float) -> None:
+        """Expect a first report within `timeout` seconds. A silent node stays silent, so that its search continues."""
+        self.is_expiring = self.should_rebalance = self.is_unauthenticated = False
+        if not self.has_missed_heartbeat(now):
+            self.report, self.due_at, self.patience = _NO_REPORT, now + timeout, 0.0
+            self.partitioned_at = self.in_sync_at = math.inf
+        self.dialled_at, self.heard_at, self.failed_at = now, -math.inf, math.inf
 
-    def on_report(self, sync: str, *, timeout: float = math.inf) -> None:
-        """Record the node's sync status. Another report is due within `timeout` seconds."""
-        now = self.heard_at = time.monotonic()
-        self.silent_at = now + timeout
-        self.sync = sync
-        self.partitioned_at = min(self.partitioned_at, now) if self.is_partitioned else math.inf
+    def on_report(self, now: float, report: Report) -> None:
+        """Record a report. A slow start or a late heartbeat shows an overload, to which a search would only add."""
+        delay = now - (self.dialled_at if self.heard_at < self.dialled_at else self.due_at)
+        self.patience = min(max(self.patience / 2, 2 * delay), MAX_PATIENCE) if report.node_id else 0.0
+        self.report, self.heard_at, self.due_at, self.failed_at = report, now, now + report.timeout, math.inf
+        self.partitioned_at = min(self.partitioned_at, now) if report.sync in PARTITIONED_STATUSES else math.inf
+        self.in_sync_at = min(self.in_sync_at, now) if report.is_ready and report.sync == "in_sync" else math.inf
+        self.is_expiring |= report.should_reconnect
+        self.should_rebalance |= report.should_rebalance
 
-    def on_disconnect(self) -> None:
-        """Forget the node, because gRPC may reconnect to another one."""
-        self.node_id = self.sync = ""
-        self.is_full = self.is_expiring = self.should_rebalance = False
-        self.has_watch_method = True
-        self.silent_at = self.partitioned_at = math.inf
-
-
-def read_health(address: str, response: Any) -> Failure | None:
-    """Return the failure that the response to a health check stands for; None if the node serves."""
-    if response.status == health_pb2.HealthCheckResponse.NOT_SERVING:
-        return unreachable_failure(address, NOT_SERVING)
-    return None
-
-
-def read_health_error(address: str, error: Any, timeout: float) -> Failure | None:
-    """Interpret a failed health check. A rejection counts as a response, since a proxy may lack that service."""
-    if error.code() is grpc.StatusCode.DEADLINE_EXCEEDED:
-        return unreachable_failure(address, f"no connection within {timeout:.3g} s")
-    failure = failure_of(error, address=address, timeout=timeout)
-    if failure.effect is FailureClass.ELSEWHERE:
-        return None
-    return replace(
-        unreachable_failure(address, failure.problem),
-        retry_after=0.0 if failure.is_slow_handshake else None,
-        was_closed=failure.was_closed,
-        is_slow_handshake=failure.is_slow_handshake,
-    )
+    def on_failure(self, now: float) -> None:
+        """Record a failed connection. Unless the node is silent, forget it: gRPC may reconnect to another one."""
+        if not self.has_missed_heartbeat(now):
+            self.report, self.due_at = _NO_REPORT, math.inf
+            self.partitioned_at = self.in_sync_at = math.inf
+        self.failed_at = now

@@ -60,6 +60,9 @@ MAX_STREAM_BYTES = 1_000_000
 CALL_OVERHEAD_BYTES = 50
 """Upper bound on the bytes that a call adds to its request and method name."""
 
+BUSY_CALL_COUNT = 8
+"""Concurrent calls that make a stream busy. As unary RPCs, they would queue ahead of other clients' calls in gRPC."""
+
 STREAM_OPEN_TIMEOUT = 5.0
 """Seconds within which the node must send its first response on a stream."""
 
@@ -118,6 +121,7 @@ class CallQueue(Generic[W]):
         self._cancelled: list[int] = []
         self._waiters: dict[int, W] = {}
         self._bytes_left = MAX_STREAM_BYTES
+        self._was_crowded = False
         self.is_established = False
         """Whether the node has responded on the stream. Nothing is sent until then."""
         self.is_draining = False
@@ -134,6 +138,8 @@ class CallQueue(Generic[W]):
         call_id = next(self._ids)
         self._waiters[call_id] = waiter
         self._queue.append((call_id, method, request, timeout))
+        if len(self._waiters) >= BUSY_CALL_COUNT:
+            self._was_crowded = True
         return call_id
 
     def cancel(self, call_id: int) -> bool:
@@ -175,7 +181,7 @@ class CallQueue(Generic[W]):
     @property
     def is_busy(self) -> bool:
         """Whether the stream has carried enough traffic to be worth replacing immediately."""
-        return self._bytes_left < MAX_STREAM_BYTES // 2
+        return (self._was_crowded and self.is_established) or self._bytes_left < MAX_STREAM_BYTES // 2
 
     def take_unsent(self) -> list[W]:
         """Remove the queued calls of a draining stream, and return their waiters."""

@@ -23,8 +23,11 @@ from gossip_grpc.client.transport.backoff import Backoff
 from gossip_grpc.client.transport.connections import MetadataChannel
 from gossip_grpc.client.transport.connector import Connector, DialSettings
 from gossip_grpc.client.transport.failover import Attempts, Target
+from gossip_grpc.client.transport.failures import Failure
 from gossip_grpc.client.transport.node_state import NodeState
 from gossip_grpc.client.transport.open_channels import ChannelHandle, OpenChannels
+from gossip_grpc.client.transport.retries import FailureClass
+from gossip_grpc.errors import Reason
 from gossip_grpc.runtime.fork_safety import use_grpc
 from gossip_grpc.security import Credentials, tls
 
@@ -45,7 +48,7 @@ OnEnd: TypeAlias = Callable[[Any], object]
 """Receives gRPC's error, or None if the stream has ended without one."""
 
 
-@dataclass(eq=False, slots=True)
+@dataclass(eq=False, slots=True, weakref_slot=True)
 class Connection:
     """One gRPC channel to an address. It stays open for as long as the pool or a call refers to this object.
 
@@ -53,6 +56,7 @@ class Connection:
         stubs: for the application's calls, which are pipelined and traced.
         plain_channel: for the monitor's calls. It only adds the token and the cluster name.
         calls: the unary calls in flight.
+        is_polled: whether the node has rejected WatchNode, as releases up to 0.5.0 do.
         is_aborted: whether the monitor has closed the channel, so that its calls are retried at another node.
     """
 
@@ -63,9 +67,10 @@ class Connection:
     stubs: Stubs
     plain_channel: Any
     connect_timeout: float
-    node: NodeState = field(default_factory=NodeState)
+    node: NodeState
     calls: set[Attempts] = field(default_factory=set)
     opened_at: float = field(default_factory=time.monotonic)
+    is_polled: bool = False
     is_aborted: bool = False
 
     @property
@@ -73,10 +78,23 @@ class Connection:
         """Whether the channel has had its time to connect. This also limits a client's rate of TLS handshakes."""
         return time.monotonic() >= self.opened_at + REDIAL_MARGIN * self.connect_timeout
 
-    @property
-    def has_outlasted_backoff(self) -> bool:
-        """Whether the channel is older than a period that doubles with the consecutive failures of its address."""
-        return time.monotonic() >= self.opened_at + CONNECT_TIMEOUTS.delay(self.target.failures)
+    def is_overloaded(self, failure: Failure, timeout: float) -> bool:
+        """Whether an attempt has failed at a node that is full or slow, but works. Other calls then stay with it."""
+        if not failure.is_timeout:
+            return failure.error.reason in (Reason.WATCH_LIMIT, Reason.QUEUE_LIMIT)
+        node, now = self.node, time.monotonic()
+        return node.heard_at > now - timeout and not (node.is_silent(now) or node.report.has_disk_problem)
+
+    def should_redial(self, failure: Failure) -> bool:
+        """Whether a failed attempt at the only address is worth a new connection, which may lead to another node."""
+        if not self.may_be_redialled:
+            return False
+        if failure.is_timeout:  # the monitor replaces a watched connection, and only once another node has responded
+            now = time.monotonic()
+            is_due = now >= self.opened_at + CONNECT_TIMEOUTS.delay(self.target.failures)
+            return is_due and not (self.node.is_watched(now) or failure.is_overload)
+        is_rejected_by_node = failure.error.reason not in (None, Reason.NOT_IMPLEMENTED, Reason.QUEUE_LIMIT)
+        return is_rejected_by_node and failure.effect in (FailureClass.LATER, FailureClass.ELSEWHERE)
 
 
 @dataclass(eq=False, slots=True)
@@ -166,9 +184,14 @@ class ConnectionPool(ABC):
             from gossip_grpc.runtime.tracing import TracedChannel  # noqa: PLC0415  optional dependency
 
             traced = TracedChannel(handle.channel, target.address)
-        pipeline = self._create_pipeline(MetadataChannel(traced, settings.token, connector.cluster))
-        plain = MetadataChannel(handle.channel, settings.token, connector.cluster)
-        return Connection(target, settings, handle, pipeline, Stubs(pipeline, handle.channel), plain, connect_timeout)
+        pipeline = self._create_pipeline(
+            MetadataChannel(traced, settings.token, connector.cluster, connector.introduction)
+        )
+        plain = MetadataChannel(handle.channel, settings.token, connector.cluster, connector.introduction)
+        stubs = Stubs(pipeline, handle.channel)
+        if connector.introduction:
+            stubs.check_health = connections.add_metadata(stubs.check_health, connector.introduction)
+        return Connection(target, settings, handle, pipeline, stubs, plain, connect_timeout, NodeState(target.address))
 
     # Any thread
 
@@ -191,7 +214,7 @@ class ConnectionPool(ABC):
 
     def on_slow_handshake(self, connection: Connection) -> None:
         """Replace a connection by one that waits longer for its node."""
-        if connection.node.has_missed_heartbeat:
+        if connection.node.has_missed_heartbeat(time.monotonic()):
             return  # the monitor is already dialling
         if self._connections.get(connection.target) is connection and self.connector.user_channel is None:
             connection.target.slow_handshakes += 1
@@ -213,6 +236,12 @@ class ConnectionPool(ABC):
     def movable_streams(self) -> list[OpenStream]:
         """Return the streams that can continue at another node."""
         return [one for one in self.streams.copy() if one.stream.can_move and not one.move_cause]
+
+    def relabel_streams(self, old: Connection, new: Connection) -> None:
+        """Take the state of the streams' node from another connection to the same node."""
+        for one in self.movable_streams():
+            if one.connection is old:
+                one.connection = new
 
     # The monitor's thread
 

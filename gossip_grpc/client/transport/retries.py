@@ -13,6 +13,7 @@ error reports that the write may have taken effect.
 from __future__ import annotations
 
 from enum import Enum
+from typing import Any
 
 import grpc
 from google.protobuf.message import Message
@@ -37,6 +38,11 @@ RULES: dict[type[Message], int] = {
     for method in service.methods
 }
 """The `Retry` rule of each method, by request type."""
+
+_CAN_BE_NODE_BOUND = frozenset(kind for kind in RULES if "node_bound" in kind.DESCRIPTOR.fields_by_name)
+_LEAVES_NODE_STATE = frozenset(
+    {discovery_pb2.DiscoveryServiceRegisterRequest, cluster_pb2.ClusterServiceSetTagsRequest}
+)
 
 
 class FailureClass(Enum):
@@ -121,6 +127,12 @@ def is_write(request: Message) -> bool:
 def is_node_local(request: Message) -> bool:
     """Whether a call acts on the connected node itself, so that it must not fail over."""
     return RULES[type(request)] == common_pb2.RETRY_NODE_LOCAL
+
+
+def leaves_node_state(request: Any) -> bool:
+    """Whether a call creates state that belongs to the connected node, and that later calls expect to find there."""
+    kind = type(request)
+    return kind in _LEAVES_NODE_STATE or (kind in _CAN_BE_NODE_BOUND and request.node_bound)
 
 
 def is_idempotent(request: Message) -> bool:

@@ -12,15 +12,12 @@ from collections import OrderedDict
 from functools import partial
 from typing import NamedTuple
 
+from gossip_grpc.common.partitions import PARTITION_CONFIRMATION, PARTITIONED_STATUSES
 from gossip_grpc.common.responses import PREFER_IN_SYNC
-from gossip_grpc.core.liveness.sync_state import SyncStatus
 from gossip_grpc.errors import NotReadyError, Reason
 from gossip_grpc.peers.driver import Driver
 from gossip_grpc.server.methods import Caller, RpcMethod
 from gossip_grpc.server.stream_checks import StreamCheck
-
-PARTITION_CONFIRMATION = 1.5
-"""Seconds for which a node must be out of sync before it sends clients away."""
 
 REFUSAL_PERIOD = 3.0
 """Seconds in which a client's new streams are refused, so that it tries several connections."""
@@ -33,7 +30,6 @@ REFUSED_RETENTION, SERVED_RETENTION = 12.0, 300.0
 
 MAX_REMEMBERED_CLIENTS = 20_000
 
-_PARTITIONED = frozenset({SyncStatus.ISOLATED, SyncStatus.MINORITY, SyncStatus.GAVE_UP})
 _LASTING_METHODS = ("/Watch", "/WatchMembers", "/WatchNode", "/Subscribe", "/Hold", "/Respond")
 
 
@@ -85,7 +81,9 @@ class SyncPreference:
 
     def _is_partitioned(self) -> bool:
         state = self._driver.engine.sync_state
-        return state.status in _PARTITIONED and self._driver.now() - state.since >= PARTITION_CONFIRMATION
+        return (
+            state.status.lower() in PARTITIONED_STATUSES and self._driver.now() - state.since >= PARTITION_CONFIRMATION
+        )
 
     def _out_of_sync_error(self) -> NotReadyError:
         return NotReadyError(
