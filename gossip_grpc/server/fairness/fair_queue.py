@@ -21,7 +21,10 @@ from typing import Any, TypeVar
 from gossip_grpc.platforms.process_data import work_clock
 
 SLICE = 0.003
-"""Seconds of queued steps in one iteration. Steps of clients without a backlog get as much again."""
+"""Seconds of queued steps in one iteration.
+
+Steps of clients without a backlog get twice as much, so that an ordinary fan-out avoids the cost of queueing.
+"""
 
 LONE_SLICE, LONE_AFTER = 0.015, 0.25
 """The slice of a lane if no other one has had a call in this many seconds of work. Its writes then share fewer,
@@ -137,7 +140,7 @@ class FairQueue:
     def _admit_directly(self, client: Flow) -> bool:
         """Let a step skip the queue if there is time for it, and its client is not ahead of the others."""
         root = self.root
-        if client.waiting or self._spent_directly >= self._slice or client.used > root.clock + MAX_DIRECT_WORK:
+        if client.waiting or self._spent_directly >= 2 * self._slice or client.used > root.clock + MAX_DIRECT_WORK:
             return False
         if client.used < root.clock:
             client.used = root.clock
@@ -190,7 +193,7 @@ class FairQueue:
             self._loop.call_soon(self._start_slice)
 
     def _start_slice(self) -> None:
-        spent = max(self._spent_directly, self._spent_queued)
+        spent = max(self._spent_directly / 2, self._spent_queued)
         pause = spent * PAUSE_SHARE if spent > 2 * self._slice else 0.0
         if self.root.backlog and self.new_calls >= (2 if self._pauses else 1):
             pause = max(pause, ACCEPT_PAUSE)

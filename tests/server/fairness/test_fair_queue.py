@@ -53,13 +53,13 @@ async def bench(monkeypatch):
     await asyncio.gather(*bench.tasks, return_exceptions=True)
 
 
-async def test_an_iteration_runs_two_slices_at_most_however_many_clients_call(bench):
+async def test_an_iteration_runs_three_slices_at_most_however_many_clients_call(bench):
     for number in range(300):
         bench.start(Flow(bench.add_client()), number, SLICE / 3)
     while len(bench.steps) < 300:
         before = len(bench.steps)
         await asyncio.sleep(0)
-        assert len(bench.steps) - before <= 8
+        assert len(bench.steps) - before <= 11
 
 
 async def test_a_lone_client_gets_longer_slices_until_another_one_calls(bench):
@@ -157,7 +157,7 @@ def timers(monkeypatch, bench):
     return delays
 
 
-@pytest.mark.parametrize(("seconds", "pauses"), [(SLICE, 0), (4 * SLICE, 5)])
+@pytest.mark.parametrize(("seconds", "pauses"), [(SLICE, 0), (5 * SLICE, 5)])
 async def test_the_queue_pauses_only_after_long_steps(bench, timers, seconds, pauses):
     lane = Flow(bench.add_client())
     await asyncio.gather(*(bench.start(lane, number, seconds) for number in range(5)))
