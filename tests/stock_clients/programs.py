@@ -10,10 +10,10 @@ import sys
 
 import pytest
 
-from gossip_grpc import testing
+from gossip_grpc import Node, testing
 from gossip_grpc.security.cluster_key import new_key
 from tests.networks import CLIENT_PORT, Cluster, eventually
-from tests.nodes import read_into, until
+from tests.nodes import config, read_into, until
 from tests.processes import DEADLINE
 from tests.stock_clients.service_address import ServiceAddress
 from tests.stock_clients.shops import BUILD_TIMEOUT, EXAMPLES, build_example, visit_shop
@@ -189,3 +189,29 @@ async def test_shops_replace_aging_connections_and_work_when_no_node_is_in_sync(
         await asyncio.gather(nodes.kill("aging"), nodes.kill("c"))
         await deployment.wait_for_connections(2)
     await deployment.wait_for_visits("b")
+
+
+@pytest.mark.parametrize("language", SHOPS)
+async def test_a_shop_with_a_token_has_its_flags_when_it_registers_and_fails_fast_in_an_outage(language, cluster_key):
+    directory, access = build_example(language), cluster_key.with_name("access.toml")
+    command = [sys.executable, "-m", "gossip_grpc", "token", "new", "--role", "write", "--name", "shop"]
+    token = await asyncio.to_thread(subprocess.check_output, [*command, "--access-file", access], text=True)
+    cluster_key.with_name("client.key").unlink()
+    host = f"127.0.91.{list(SHOPS).index(language) + 1}"
+    env = {"TLS_DIR": str(cluster_key.parent), "GOSSIP_TOKEN": token.strip(), "GOSSIP_ZONE": "east", "POD_IP": host}
+    async with contextlib.AsyncExitStack() as stack:
+        node = await stack.enter_async_context(Node(config(cluster_key_file=str(cluster_key), access_file=str(access))))
+        await node.kv.put_many({f"flags/{number}": "" for number in range(2000)} | {"flags/banner": "sale"})
+        env["GOSSIP_ADDRESS"] = node.client_address
+        shop = await asyncio.create_subprocess_exec(*SHOPS[language].split(), cwd=directory, env=os.environ | env)
+        stack.push_async_callback(shop.wait)
+        stack.callback(shop.kill)
+        async with node.watch_service("shop") as watch:
+            while not (found := await watch.read(DEADLINE)):
+                pass
+        assert (found[0].zone, (await asyncio.to_thread(visit_shop, host))[0]) == ("east", "sale")
+        await wait_for(lambda: asyncio.to_thread(visit_shop, host), ("sale", {host}))
+        await node.stop()
+        async with asyncio.timeout(45):  # a visit that kept retrying would take 60 s
+            with pytest.raises(OSError, match=host):
+                await asyncio.to_thread(visit_shop, host)
