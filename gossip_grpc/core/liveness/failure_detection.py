@@ -166,12 +166,13 @@ class FailureDetection:
         address = self._membership.address(target.node_id)
         if not request.relay or address is None:
             return ProbeReply(reached=False)
-        if stage is Stage.READY:
-            self._join_inquiry(target, now)
+        self.join_inquiry(target, stage, now)
         return Call(Peer(address, target.node_id), ProbeRequest(target), timeout=self._probe_timeout())
 
-    def _join_inquiry(self, target: Origin, now: float) -> None:
+    def join_inquiry(self, target: Origin, stage: Stage, now: float) -> None:
         """Another node misses a member. A death needs two accusers, so a monitor starts its own inquiry at once."""
+        if stage is not Stage.READY:
+            return
         self.check_local_pause(now)
         if self._lag.is_overloaded:  # each late heartbeat would multiply into a dozen calls
             return

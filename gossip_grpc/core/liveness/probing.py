@@ -174,8 +174,8 @@ class MemberProber:
 
     def _silent_at(self, inquiry: Inquiry) -> float:
         """When a host counts as silent. While this node is behind, the response may be waiting unread."""
-        if inquiry.host.state is not HostState.AWAITED:
-            return inf
+        if inquiry.host.state is not HostState.AWAITED or self._membership.is_remote(inquiry.target.node_id):
+            return inf  # another site may simply be far away
         return inquiry.started_at + max(self._settings.probe_timeout, self._health.lag.call_delay / 2)
 
     def _take_over_silent_hosts(self, now: float) -> None:
@@ -242,7 +242,11 @@ class MemberProber:
         if self._membership.sites is not None and not helpers:
             # A relayed probe has no negative response, so it delays a conclusive failure only briefly.
             calls.append(
-                Call(self._membership.peer(name), DetourProbe(inquiry.target), timeout=settings.acceptable_pause)
+                Call(
+                    self._membership.peer(name),
+                    DetourProbe(inquiry.target, relay=True),
+                    timeout=settings.acceptable_pause,
+                )
             )
             wait = settings.probe_timeout if self._membership.can_dial(name) else settings.host_timeout
             inquiry.indirect.due = now + 2 * settings.probe_timeout

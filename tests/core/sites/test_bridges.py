@@ -69,6 +69,20 @@ def test_a_killed_member_of_another_site_is_declared_dead_within_a_second():
     assert world.dead_at("n1") == {"n3"}
 
 
+def test_a_hung_member_is_not_given_more_time_for_being_far_away():
+    world = SiteWorld(3, "site a n1 n2\nsite b n3\npath a b latency=350ms\nat 60s pause n3")
+    world.advance(72)
+    assert world.dead_at("n1") == {"n3"}
+
+
+def test_a_relayed_probe_starts_the_inquiry_of_the_second_monitor():
+    world = SiteWorld(4, BRANCHES + "at 60s pause n3")
+    world.advance(75)
+    times = [accusation.content.at for accusation in world.engine("n1").membership.accusations("n3").values()]
+    assert len(times) == 2
+    assert max(times) - min(times) < 0.3
+
+
 def test_a_bridge_is_replaced_before_it_times_out_when_a_nat_loses_its_table():
     world = SiteWorld(4, BRANCHES + "at 20s nat-reset b\nat 20s n1 put k v")
     world.advance(24.5)

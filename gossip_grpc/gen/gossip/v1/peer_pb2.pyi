@@ -1889,7 +1889,7 @@ class LinkRelayedProbe(google.protobuf.message.Message):
 
     @property
     def request(self) -> global___ProbeRequest:
-        """The request. `relay` is ignored."""
+        """The request. With `relay`, the monitors of the target that it passes start their own probes."""
 
     @property
     def response(self) -> global___ProbeResponse:
