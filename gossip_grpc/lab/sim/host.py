@@ -71,6 +71,7 @@ class SimulatedHost:
         version: the store's version after the last input.
         waiting: inputs that arrived while it was paused.
         busy: when a slow node will have handled its queued inputs.
+        clock: lets the protocol measure its transfers. Only sites model their duration.
         cores: when each of its cluster's shared cores will be free.
         random: the random source for the messages that it sends.
     """
@@ -84,6 +85,7 @@ class SimulatedHost:
         "adjusted",
         "backup",
         "busy",
+        "clock",
         "cores",
         "disk",
         "engine",
@@ -132,6 +134,7 @@ class SimulatedHost:
         self.slow = self.input_seconds
         self.hindered = self.slow > 0
         self.busy = 0.0
+        self.clock: Callable[[], float] | None = None
         self.cores: list[float] = []
         self.lacks: dict[Dot, None] = {}
         self.timer = NO_DEADLINE
@@ -327,7 +330,7 @@ class SimulatedHost:
         self.invariants = Invariants(engine.store)
         self.set_wall_clock(now)
         self.store = engine.store
-        self.protocol = PeerProtocol(engine, cluster=self.cluster)
+        self.protocol = PeerProtocol(engine, cluster=self.cluster, clock=self.clock)
         self.life = ProcessRun(self.name, engine.store, now, from_disk=from_disk, restored=restored)
         self.restores += restored
         self.up = True

@@ -194,6 +194,7 @@ class World:
         host = SimulatedHost(name, number, spec, self._address_of(spec, name), seeds, self.seed)
         if self.sites:
             host.zone = self.sites.site_of[name].name
+            host.clock = lambda: host.monotonic_time(self.now)
         return self._register_host(host)
 
     def _register_host(self, host: SimulatedHost) -> SimulatedHost:

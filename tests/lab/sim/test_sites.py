@@ -4,7 +4,7 @@ import pytest
 
 from gossip_grpc.config.node_settings import PROFILES
 from gossip_grpc.lab.sim.actions import Simulation
-from gossip_grpc.lab.sim.check import run
+from gossip_grpc.lab.sim.check import run, run_seed
 from gossip_grpc.lab.sim.schedule import PROFILE_DEFAULTS, ScheduleError, format, parse  # noqa: A004
 from gossip_grpc.lab.sim.sites.generate import generate_sites
 
@@ -102,6 +102,35 @@ def test_a_write_waits_for_a_retransmission_or_a_new_connection(fault, earliest,
 )
 def test_each_check_fails_for_nodes_that_ignore_sites_or_detect_late(checks, lines):
     assert run(lines, 1).kinds >= checks
+
+
+@pytest.mark.long
+@pytest.mark.parametrize("seed", range(5))  # one for each topology
+def test_random_sites_pass_all_checks(seed):
+    assert run_seed(seed, has_sites=True).violations == ()
+
+
+WAVERING_GATEWAY = """
+cluster 6 profile=wan
+site a n1 n2 out n1
+site b n3 n4 n5 out n3
+site c n6 in n6
+path a b latency=40ms bandwidth=125000
+path a c latency=5ms bandwidth=12500000
+path b c latency=20ms bandwidth=125000 loss=2%
+at 41s down a b
+at 41s down b c
+at 41500ms n6 fill load1/ 60 10000
+at 66s up a b
+at 66s up b c
+at 95s check
+end 100s
+"""
+
+
+@pytest.mark.long
+def test_a_site_that_returns_over_two_paths_fetches_its_data_once():
+    assert run(WAVERING_GATEWAY, 1010).violations == ()
 
 
 def test_the_checks_pass_on_good_paths():
