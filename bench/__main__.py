@@ -28,6 +28,7 @@ from bench import (
     sites,
     size,
     stores,
+    wan,
     write_budget,
 )
 from bench.peers import load
@@ -61,6 +62,7 @@ BENCHMARKS: dict[str, Benchmark] = {
         *hits.BENCHMARKS,
         *sites.BENCHMARKS,
         *failures.BENCHMARKS,
+        *wan.BENCHMARKS,
     )
 }
 

@@ -24,6 +24,14 @@ CHARTS = {
             "half of the hosts silent, s": "half silent",
         },
     ),
+    "wan-regions": (
+        "One cluster in three regions (lower is better)",
+        {
+            "a write is everywhere, ms": "a write is everywhere (ms)",
+            "idle traffic, kB/s": "idle traffic (kB/s)",
+            "steady writes, copies": "copies of a write",
+        },
+    ),
     "peers": (
         "20 nodes on one machine (lower is better)",
         {
