@@ -1,8 +1,10 @@
 """Per-process state and the wrapped `os._exit`, which one module owns."""
 
+import asyncio
 import re
 import subprocess
 import sys
+from contextlib import aclosing
 
 import pytest
 
@@ -97,3 +99,27 @@ os._exit(0)
     assert "cleanup" not in printed
     assert "may be lost" not in printed
     assert await node.counter.get("n") == 100
+
+
+@pytest.mark.long
+async def test_an_immediate_exit_sends_the_socketio_backlog_of_a_stopped_loop(node):
+    program = f"""
+import asyncio, os, socketio
+from gossip_grpc import UnavailableError
+from gossip_grpc.integrations.socketio import AsyncGossipManager
+from gossip_grpc.runtime import process
+process.EXIT_TIMEOUT = {DEADLINE}
+manager, loop = AsyncGossipManager(os.environ["NODE"], timeout={DEADLINE}), asyncio.new_event_loop()
+async def fail_once(call):
+    del manager._send
+    raise UnavailableError("down")
+manager._send, idle = fail_once, loop.create_task(asyncio.sleep(3600))
+async def application():
+    await idle
+task = loop.create_task(application())
+loop.run_until_complete(socketio.AsyncServer(async_mode="asgi", client_manager=manager).emit("news", 1))
+os._exit(0)
+"""
+    await output(node, "-c", program)
+    async with asyncio.timeout(DEADLINE), aclosing(node.event.subscribe("socketio/*", retained=True)) as messages:
+        assert await anext(one.event.json()["data"] async for one in messages if one.event) == [1]
