@@ -82,7 +82,7 @@ class Membership:
         self.monitors = SiteRings()
         self.sites: SiteMap | None = None
         self.sites_since = NEVER
-        self._initial_member = member or Member(0, address)
+        self._local_member = member or Member(0, address)
         self._wan_members: set[str] = set()
         self._aliases: dict[str, str] = {}
         self._store = store
@@ -235,8 +235,8 @@ class Membership:
         """
         near = self._current_peers().next_in_zone()
         names = dict.fromkeys(filterfalse(self.is_remote, self.monitors.monitors_of(self.node_id)))
-        if self.sites is not None and (own := self.own_member()) is not None:
-            names |= dict.fromkeys(filter(self.sites.is_present, own.bridges))
+        if self.sites is not None:
+            names |= dict.fromkeys(filter(self.sites.is_present, self._local_member.bridges))
         if near is not None and near in self.monitors:
             names[near] = None
         return tuple(map(self.peer, names))
@@ -266,12 +266,14 @@ class Membership:
         """Whether a configured seed is, or may turn out to be, another node."""
         return self._seeds.expects_peers(self.own_address)
 
-    def unreached_seeds(self) -> list[str]:
-        """The seeds that are not the address of a reachable peer."""
+    def unreached_seeds(self, *, is_joining: bool = False) -> list[str]:
+        """The seeds that are not the address of a reachable peer. A joining node has no bridges to rely on yet."""
         seed_peers = self._current_peers().seed_peers
         reached = {address for name, address in seed_peers.items() if name not in self._unreachable}
         if self.sites is not None:
             reached.update(seed for seed, name in self._seeds.responders.items() if self.sites.is_live(name))
+            if is_joining:
+                reached -= self.sites.remote_addresses | self._seeds.responders.keys()
             # The members that the disk remembers at other sites are left to sites/bridge_finder.py.
             reached.update(filterfalse(self._seeds.is_configured, self.sites.remote_addresses))
         return [seed for seed in self.seeds() if seed not in reached]
@@ -466,7 +468,7 @@ class Membership:
             (self.monitors.add if on_the_rings else self.monitors.remove)(name)
             if not on_the_rings or self._unverified.get(name) is not record:
                 self._unverified.pop(name, None)
-        if changed and (self._wan_members or self.sites is not None or has_wan_profile(self._initial_member)):
+        if changed and (self._wan_members or self.sites is not None or has_wan_profile(self._local_member)):
             self._rebuild_site_map(now)
         # A second pass, because a status depends on the updated rings and on which accusers are accused themselves.
         for name in sorted((changed & members.keys()) | self._suspects):
@@ -484,9 +486,11 @@ class Membership:
 
     def _rebuild_site_map(self, now: float) -> None:
         records = self._records
-        if self.own_member() is None:  # as the youngest member, it displaces no gateway
+        if (own := self.own_member()) is not None:
+            self._local_member = own
+        else:  # it is joining, or a rival has taken its id. As the youngest member, it displaces no gateway.
             origin = Origin(self._name, 2**64)
-            records = {**records, self._name: Record(Kind.MEMBER, self._name, origin, 0, 0, self._initial_member)}
+            records = {**records, self._name: Record(Kind.MEMBER, self._name, origin, 0, 0, self._local_member)}
         self.sites = self.monitors.sites = build_site_map(self._name, records, self.monitors)
         self.sites_since = NEVER if self.sites is None else min(self.sites_since, now)
         self._invalidate_reachable()

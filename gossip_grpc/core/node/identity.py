@@ -16,6 +16,8 @@ generation owns the node id, because its member record wins the merge. Correctne
    probes in the same way. If the rival is gone, this node takes a generation above the rival's. If both are running,
    the one that has been in sync with the cluster for longer keeps the id (`wins_id_conflict`), and the other stops.
    `Seniority` adjusts that time for a node that has only just obtained the id.
+5. A rival at a site that cannot be dialled may even have this node's private address. Its monitors decide: it is
+   running unless they accuse it within `CONFLICT_TIMEOUT`.
 """
 
 from __future__ import annotations
@@ -90,7 +92,17 @@ class NodeIdConflicts:
         if record is None or record.origin in self._ended:
             return None
         member = member_of(record)
-        return None if member.left or member.peer_address == self._membership.own_address else record
+        is_here = member.peer_address == self._membership.own_address and not self.is_out_of_reach(record)
+        return None if member.left or is_here else record
+
+    def is_out_of_reach(self, record: Record) -> bool:
+        """Whether another generation of this node's id runs at a site that this node's site does not dial."""
+        sites, is_rival = self._membership.sites, record.origin != self._store.origin
+        return is_rival and sites is not None and sites.site_of_zone(member_of(record).zone) not in sites.dialled_sites
+
+    def probed_seconds(self, record: Record, now: float) -> float:
+        """For how long a rival has been probed."""
+        return now - self._first_probe_at if self._target == record.origin else 0.0
 
     def may_have_clone(self) -> bool:
         """Whether this node's generation ran at another address, and was presumed gone without proof."""
@@ -143,18 +155,22 @@ class NodeIdConflicts:
         if self._is_confirmed and all(cast("ProbeRequest", other.request).relay for other in self._pending_probes):
             self._pending_probes.clear()
             return True
-        self._is_vacant |= refused and not is_relayed
+        record = self._store.members().get(self._store.origin.node_id)
+        is_out_of_reach = record is not None and self.is_out_of_reach(record)
+        self._is_vacant |= refused and not is_relayed and not is_out_of_reach
         if self._pending_probes or self._is_rumored:  # firewalls also refuse connections, so wait for the helpers
             return None
         accused = self._membership.accusations(self._store.origin.node_id)
         if not (self._is_vacant or accused or now - self._first_probe_at >= CONFLICT_TIMEOUT):
             return None
+        if is_out_of_reach and not accused:
+            return True
         self._ended[cast("Origin", self._target)] = self._is_vacant
         return False
 
-    def overrule_rival(self) -> None:
-        """Record that the probed rival is running, but has lost the id to this node."""
-        self._ended[cast("Origin", self._target)] = False
+    def overrule_rival(self, origin: Origin) -> None:
+        """Record that a rival may be running, but has lost the id to this node."""
+        self._ended[origin] = False
 
 
 class Seniority:

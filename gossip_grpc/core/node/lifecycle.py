@@ -313,7 +313,13 @@ class Lifecycle:
 
     def defend_node_id(self, now: float) -> None:
         """If a higher generation has taken this node's id, probe it, and reclaim the id once that rival is gone."""
-        if self.stage is not Stage.READY or self._id_conflicts.current_holder() is None or self._probe_rival(now):
+        conflicts = self._id_conflicts
+        if self.stage is not Stage.READY or (holder := conflicts.current_holder()) is None:
+            return
+        # No probe can tell the seniority of such a rival, and this node would lose its own while it waits.
+        if conflicts.is_out_of_reach(holder) and self._wins_against(holder, None, now):
+            conflicts.overrule_rival(holder.origin)
+        if self._probe_rival(now):
             return
         self._id_reclaims += 1
         if self._id_reclaims > MAX_ID_RECLAIMS:  # the rival never responds, but keeps taking higher generations
@@ -354,11 +360,17 @@ class Lifecycle:
             return
         if is_running:
             theirs = None if reply is None else reply.in_sync_seconds
-            if not wins_id_conflict(self.seniority(now), theirs, self._settings.isolation_timeout):
+            if not self._wins_against(self._store.members().get(self._store.origin.node_id), theirs, now):
                 self._step_down()
                 return
-            self._id_conflicts.overrule_rival()
+            self._id_conflicts.overrule_rival(cast("ProbeRequest", call.request).target)
         self.retry_conflict_probes(now)
+
+    def _wins_against(self, rival: Record | None, their_seniority: float | None, now: float) -> bool:
+        seniority = self.seniority(now)
+        if rival is not None and self._id_conflicts.is_out_of_reach(rival):  # the wait for its monitors does not count
+            seniority -= self._id_conflicts.probed_seconds(rival, now)
+        return wins_id_conflict(seniority, their_seniority, self._settings.isolation_timeout)
 
     def detect_rollback(self, theirs: Coverage, now: float, *, compared: bool = False) -> None:
         """Start a new generation if a peer has seen more writes of this node than the node knows of.

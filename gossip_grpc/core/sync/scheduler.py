@@ -271,7 +271,7 @@ class Scheduler:
 
     def _call_seeds(self, now: float) -> None:
         joining = self._lifecycle.joining
-        seeds = list(dict.fromkeys(self._membership.unreached_seeds() + joining.pending_seeds()))
+        seeds = list(dict.fromkeys(self._membership.unreached_seeds(is_joining=True) + joining.pending_seeds()))
         for seed in self._seed_rotation.select_seeds(seeds, now, busy=set(self.active_rounds)):
             self.start_round(Peer(seed), now)
         if self._seed_rotation.has_untried:

@@ -92,6 +92,14 @@ def test_a_new_member_fetches_from_another_site_if_its_own_does_not_respond():
     assert "n3" in world.holders("k")
 
 
+def test_a_join_over_a_failing_link_resumes_and_ends_before_the_node_is_ready():
+    text = f"site a n1 via n1\nsite b n2 private\npath b > a {THIN}\nat 1s n1 {LOAD}\nat 20s join n2\n"
+    world = SiteWorld(1, text + "at 23s nat-reset b", "bootstrap=15s")
+    while not (world.now > 21 and world.engine("n2").ready):
+        world.advance(world.now + 0.5)
+    assert "n2" in world.holders("load/100")
+
+
 def test_a_session_follows_its_client_between_branches_without_a_path():
     world = SiteWorld(4, BRANCHES + "at 20s n3 as shop put k v\nat 20001ms n4 as shop get k")
     world.advance(25)
