@@ -24,6 +24,7 @@ from gossip_grpc.security.cluster_key import Authority, new_key, parse_keys
 from gossip_grpc.version import __version__
 from tests import releases
 from tests.deploy.alerts import Prometheus
+from tests.kubernetes.branch import check_branch
 from tests.kubernetes.commands import (
     CHART,
     IMAGE,
@@ -526,7 +527,13 @@ def check_modes() -> None:
         in_each_pod()
 
 
-PARTS = {"installs": check_installs, "lifecycle": check_lifecycle, "modes": check_modes, "clients": check_one_address}
+PARTS = {
+    "installs": check_installs,
+    "lifecycle": check_lifecycle,
+    "modes": check_modes,
+    "clients": check_one_address,
+    "branch": check_branch,
+}
 
 if __name__ == "__main__":
     kubectl("label", "namespace", "default", "pod-security.kubernetes.io/enforce=restricted")
