@@ -269,6 +269,10 @@ class Membership:
     def unreached_seeds(self, *, is_joining: bool = False) -> list[str]:
         """The seeds that are not the address of a reachable peer. A joining node has no bridges to rely on yet."""
         seed_peers = self._current_peers().seed_peers
+        if has_wan_profile(
+            self._local_member
+        ):  # a seed may be unable to call back, so keep on until its record is here
+            seed_peers = {name: address for name, address in seed_peers.items() if name in self._records}
         reached = {address for name, address in seed_peers.items() if name not in self._unreachable}
         if self.sites is not None:
             reached.update(seed for seed, name in self._seeds.responders.items() if self.sites.is_live(name))

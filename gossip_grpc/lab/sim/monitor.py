@@ -43,6 +43,7 @@ from gossip_grpc.lab.sim.host import SimulatedHost
 from gossip_grpc.lab.sim.later_wins import LaterWinsCheck
 from gossip_grpc.lab.sim.majority import MajorityCheck
 from gossip_grpc.lab.sim.resilience import ResilienceCheck
+from gossip_grpc.lab.sim.schedule import Profile
 from gossip_grpc.lab.sim.sites.checks import SiteChecks
 
 MAX_CLOCK_RATE = 2
@@ -230,7 +231,8 @@ class WorldMonitor:
                 continue
             # another joining node has written nothing yet either
             alone = host.store.coverage.origins() <= {host.store.origin} and not host.has_peers
-            if alone and write.time < host.life.start + host.spec.bootstrap / MAX_CLOCK_RATE:
+            is_first = host.spec.profile is Profile.WAN and set(host.seeds) <= {host.address}  # a hub without seeds
+            if alone and not is_first and write.time < host.life.start + host.spec.bootstrap / MAX_CLOCK_RATE:
                 self._violations.append(f"readiness: {write} was taken by a node that had met nobody yet")
         self._seen = len(writes)
 

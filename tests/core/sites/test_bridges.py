@@ -3,6 +3,7 @@
 import pytest
 
 from gossip_grpc.core.members.membership import Peer
+from gossip_grpc.core.model.records import Origin
 from tests.core.sites.worlds import BRANCHES, GOOD, MESH, OFFICE, THREE, SiteWorld
 
 
@@ -114,6 +115,15 @@ def test_a_hub_that_restarts_empty_learns_the_voters_from_its_branches():
     world = SiteWorld(3, THREE + f"path b > a {GOOD}\npath c > a {GOOD}\nat 30s crash n1\nat 35s restart n1 via n1")
     world.advance(50)
     assert len({host.engine.quorum.voters for host in world.live_hosts()}) == 1
+
+
+def test_a_seed_that_cannot_call_back_is_retried_until_its_member_record_has_arrived():
+    world = SiteWorld(1, "site a n1")
+    world.advance(1)
+    membership = world.engine("n1").membership
+    membership.set_seeds(["hub:1"])
+    membership.record_contact(Origin("hub", 1), "hub:1", called="hub:1")
+    assert membership.unreached_seeds() == ["hub:1"]
 
 
 def test_a_branch_finds_a_hub_that_has_left_and_returned():
