@@ -17,6 +17,9 @@ import (
 // reregistrationPeriod is how long running instances have to register again, from when a node is in sync.
 const reregistrationPeriod = 10 * time.Second
 
+// restartCauses say that an instance is unhealthy only because its node has restarted.
+var restartCauses = []string{"not checked yet", "not registered again since its node restarted"}
+
 type instanceKey struct {
 	service, address string
 	port             uint32
@@ -36,13 +39,14 @@ type instanceList struct {
 	changed chan struct{}
 	seed    maphash.Seed // orders equally near instances, differently for each watch
 
-	mutex       sync.Mutex
-	parts       []*gossipv1.Instance
-	listed      instanceSet
-	missing     instanceSet
-	expiry      *time.Timer // of the missing instances
-	ranks       map[string]int
-	isConnected bool
+	mutex          sync.Mutex
+	parts          []*gossipv1.Instance
+	listed         instanceSet
+	missing        instanceSet
+	expiry         *time.Timer // of the missing instances
+	ranks          map[string]int
+	isConnected    bool
+	hasReconnected bool
 }
 
 func newInstanceList() *instanceList {
@@ -68,11 +72,16 @@ func (l *instanceList) apply(response *gossipv1.DiscoveryServiceWatchResponse) {
 	}
 	if !l.isConnected {
 		maps.Copy(l.missing, l.listed)
+		l.hasReconnected = len(l.missing) > 0
 	}
 	if !response.IsDelta {
 		l.listed = instanceSet{}
 	}
 	for _, instance := range response.Removed {
+		// A restarted node lists a peer's instances from its disk, until that peer is back and doubts them.
+		if listed := l.listed[keyOf(instance)]; listed != nil && l.hasReconnected && slices.Contains(restartCauses, instance.Cause) {
+			l.missing[keyOf(instance)] = listed
+		}
 		delete(l.listed, keyOf(instance))
 	}
 	for _, instance := range l.parts {

@@ -60,6 +60,18 @@ def test_missing_instances_stay_until_the_node_has_been_in_sync_for_ten_seconds(
     assert ports(respond(watch, age=10)) == []
 
 
+def test_an_instance_that_only_a_restart_has_made_unhealthy_stays_after_a_reconnect():
+    watch = watch_service()
+    respond(watch, 1, 2)
+    watch.on_interrupted()
+    delta = discovery_pb2.DiscoveryServiceWatchResponse(
+        is_delta=True,
+        removed=[{"port": 1, "cause": instance_lists.UNCONFIRMED}, {"port": 2}],
+        sync={"status": common_pb2.SYNC_STATUS_IN_SYNC},
+    )
+    assert (ports(respond(watch, 1, 2)), ports(watch.read(delta))) == ([1, 2], [1])
+
+
 async def test_watches_templates_and_channels_keep_their_instances_through_a_restart(monkeypatch):
     monkeypatch.setattr(instance_lists, "REREGISTRATION_PERIOD", 3600)
     [address] = free_ports(1)

@@ -22,6 +22,8 @@ from gossip_grpc.gen.gossip.v1 import discovery_pb2
 
 _Instances: TypeAlias = dict[tuple[str, str, int], Instance]
 
+_RESTART_CAUSES = instance_lists.UNCHECKED, instance_lists.UNCONFIRMED
+
 
 class TruncatedInstanceList(InstanceList):
     """Some of a service's instances, because not all of them fit into a response. An absent one may still exist."""
@@ -72,6 +74,7 @@ class ListAssembler:
         self._parts: list[Instance] = []
         self._listed: _Instances = {}
         self._missing: _Instances = {}
+        self._has_reconnected = False
         self._last = InstanceList()
         self._nearest_zone = ""
         self._is_new_connection = True
@@ -96,10 +99,12 @@ class ListAssembler:
         has_news = self._report_sync or self._is_new_connection or bool(self._missing)
         if self._is_new_connection:
             self._missing |= self._listed
+            self._has_reconnected = bool(self._missing)
         self._is_new_connection = False
         has_news |= self._update_listed(response, received)
         if not (wait := _seconds_to_wait(found)):
             self._missing.clear()
+            self._has_reconnected = False
         if not has_news:
             return SkippedInstanceList()
         ranks = dict(response.zone_ranks)
@@ -116,7 +121,10 @@ class ListAssembler:
             before, self._listed = self._listed, received
             return before != received or response.omitted > 0
         for removed in response.removed:
-            self._listed.pop(_identify(removed), None)
+            listed = self._listed.pop(_identify(removed), None)
+            # A restarted node lists a peer's instances from its disk, until that peer is back and doubts them.
+            if listed and self._has_reconnected and removed.cause in _RESTART_CAUSES:
+                self._missing[_identify(removed)] = listed
         self._listed |= received
         return bool(received or response.removed)
 

@@ -13,6 +13,7 @@ from collections.abc import AsyncGenerator, Iterator
 from dataclasses import dataclass, field
 from typing import NamedTuple
 
+from gossip_grpc.common.instance_lists import UNCHECKED, UNCONFIRMED
 from gossip_grpc.core.liveness.sync_state import SyncStatus
 from gossip_grpc.core.model.changes import RegisterUpdate
 from gossip_grpc.discovery import instances
@@ -224,13 +225,20 @@ class ServiceWatches:
             response = DiscoveryServiceWatchResponse(
                 is_delta=True,
                 instances=[one for name, one in new.instances.items() if not _is_same(old.instances.get(name), one)],
-                removed=[one for name, one in old.instances.items() if name not in new.instances],
+                removed=[
+                    self._as_removed(name, one) for name, one in old.instances.items() if name not in new.instances
+                ],
                 zone_ranks=self._rank_zones(new, own_zone),
                 sync=self._node.encode_sync_state(),
             )
             has_changes = bool(response.instances or response.removed)
             delta = new.deltas[old.number] = _Delta(response, has_changes, response.ByteSize())
         return delta
+
+    def _as_removed(self, name: str, listed: Instance) -> Instance:
+        """Return an instance that has left a list, with its cause if only a restart has made it unhealthy."""
+        current = instances.find_by_name(self._node.engine.store, name)
+        return current if current is not None and current.cause in (UNCHECKED, UNCONFIRMED) else listed
 
     def _rank_zones(self, version: _ListVersion, own_zone: str) -> dict[str, int]:
         by_zone = {instance.zone: instance for instance in version.instances.values()}
