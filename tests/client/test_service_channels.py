@@ -117,6 +117,15 @@ def test_a_removed_instance_finishes_its_calls_and_gets_no_more(shop):
             assert int(shop.add()) == int(waiting.result().split()[0])
 
 
+def test_futures_and_response_streams_return_before_an_instance_is_ready(shop):
+    shop.node.register("shop", int(closed_port().rpartition(":")[2]), address="127.0.0.1")
+    with shop.client.channel("shop") as channel:
+        for start in (channel.unary_unary("/Shop/Who").future, channel.unary_stream("/Shop/Who")):
+            call = start(b"", timeout=DEADLINE, wait_for_ready=True)
+            assert call.time_remaining() > 1
+            assert call.cancel()
+
+
 def test_an_isolated_node_does_not_empty_a_channel(shop):
     shop.add()
     with shop.client.channel("shop") as channel:

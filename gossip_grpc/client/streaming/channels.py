@@ -176,7 +176,7 @@ class _BaseChannel:
         """Create the underlying blocking or asyncio channel."""
 
     @abstractmethod
-    def _pick_instance(self, options: dict[str, Any]) -> Subchannel:
+    def _pick_instance(self, options: dict[str, Any], can_block: bool) -> Subchannel:
         """Return the instance for a call with these options. Time spent waiting is taken off their `timeout`."""
 
     def unary_unary(self, *args: Any, **options: Any) -> Any:
@@ -229,13 +229,14 @@ class ServiceChannel(_BaseChannel, grpc.Channel):
         self._require_instances()
         return self
 
-    def _pick_instance(self, options: dict[str, Any]) -> Subchannel:
+    def _pick_instance(self, options: dict[str, Any], can_block: bool) -> Subchannel:
         self.current()
         subchannel, state = self._balancer.pick()
         if state is _READY:
             return subchannel
         # A call stays with its instance, so it would fail there even if another one connected a moment later.
-        started, timeout, is_patient = time.monotonic(), options.get("timeout"), options.get("wait_for_ready")
+        started, timeout = time.monotonic(), options.get("timeout")
+        is_patient = can_block and options.get("wait_for_ready")
         max_wait = min(math.inf if timeout is None else timeout, math.inf if is_patient else CONNECT_WAIT_TIMEOUT)
         while (state is _CONNECTING or (is_patient and state is not _READY)) and time.monotonic() < started + max_wait:
             time.sleep(CONNECT_POLL_INTERVAL if state is _CONNECTING else STATE_POLL_INTERVAL)
@@ -318,7 +319,7 @@ class AsyncServiceChannel(_BaseChannel, grpc.aio.Channel):
         self._require_instances()
         return self
 
-    def _pick_instance(self, options: dict[str, Any]) -> Subchannel:  # noqa: ARG002  an asyncio stub cannot wait
+    def _pick_instance(self, options: dict[str, Any], can_block: bool) -> Subchannel:  # noqa: ARG002  cannot wait
         self._require_instances()
         return self._balancer.pick()[0]
 
@@ -378,16 +379,16 @@ class _ServiceMethod:
         self._methods: WeakKeyDictionary[Subchannel, Any] = WeakKeyDictionary()
 
     def __call__(self, *args: Any, **options: Any) -> Any:
-        return self._pick_method(options)(*args, **options)
+        return self._pick_method(options, can_block=self._spec[0].endswith("_unary"))(*args, **options)
 
     def with_call(self, *args: Any, **options: Any) -> Any:
-        return self._pick_method(options).with_call(*args, **options)
+        return self._pick_method(options, can_block=True).with_call(*args, **options)
 
     def future(self, *args: Any, **options: Any) -> Any:
-        return self._pick_method(options).future(*args, **options)
+        return self._pick_method(options, can_block=False).future(*args, **options)
 
-    def _pick_method(self, call_options: dict[str, Any]) -> Any:
-        subchannel = self._channel._pick_instance(call_options)  # noqa: SLF001  internal to this module
+    def _pick_method(self, call_options: dict[str, Any], *, can_block: bool) -> Any:
+        subchannel = self._channel._pick_instance(call_options, can_block)  # noqa: SLF001  internal to this module
         if (method := self._methods.get(subchannel)) is None:
             kind, args, options = self._spec
             method = self._methods[subchannel] = getattr(subchannel.channel, kind)(*args, **options)

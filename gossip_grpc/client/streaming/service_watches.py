@@ -23,20 +23,23 @@ class _Read:
 
     def __init__(self, last: InstanceList, timeout: float | None) -> None:
         self._last = last
+        self._is_last_wait = False
         self._deadline = time.monotonic() + (math.inf if timeout is None else checked.check_seconds("timeout", timeout))
 
     def time_left(self) -> float:
         return max(self._deadline - time.monotonic(), 0)
 
     def next_wait(self) -> float | None:
-        seconds = min(self.time_left(), seconds_until_expiry(self._last))
+        time_left, until_expiry = self.time_left(), seconds_until_expiry(self._last)
+        self._is_last_wait = time_left <= until_expiry  # decided here, because a test may have frozen the clock
+        seconds = min(time_left, until_expiry)
         return None if seconds == math.inf else seconds
 
     def on_timeout(self, error: TimeoutError) -> InstanceList | None:
         """Return the successor of an expired list, or None to wait again."""
         if (found := current_list(self._last)) is not self._last:
             return found
-        if not self.time_left():
+        if self._is_last_wait:
             raise error
         return None
 
@@ -74,6 +77,7 @@ class AsyncServiceWatch(AsyncResultStream[InstanceList]):
         """Return the next list; see `AsyncResultStream.read`."""
         read, found = _Read(self._last, timeout), None
         if time.monotonic() - self._returned_at > CATCH_UP_PAUSE:
+            self._returned_at = math.inf  # only once, or a reader that cancels each read early would never get a list
             await self._catch_up(read)
         while found is None:
             try:
