@@ -49,7 +49,7 @@ class LocalInstance:
         is_local: whether its address belonged to this machine when it was registered.
         is_checked: whether it has a check, or had one before the node restarted.
         is_unattended: whether it was restored from the disk, and no holder has registered it since.
-        is_yielding: whether another node has taken over a claim, which therefore expires soon.
+        is_yielding: whether another node has taken over a claim.
         claimed_clock: the value of the node's clock at the last registration or renewal.
     """
 

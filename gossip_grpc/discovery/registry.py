@@ -215,14 +215,16 @@ class Registry:
         self._write_with_retry(held.key)
 
     def _yield_moved_claims(self, held: LocalInstance) -> None:
-        """Let the claims without a call expire soon if another node has taken them over."""
+        """Shorten the claims without a call if another node has taken them over."""
         own, records = self._find_records(held.key)
         if own is None or held.is_deregistered:
             return
         others = [one for one in records if one.is_attended and (held.is_unattended or one.version > own.version)]
         moved: dict[object, float] = {}
-        if any(merge.TTL_HOLDER in one.holders for one in others):
-            moved[TTL_CLAIM] = RECONNECT_GRACE_PERIOD
+        if renewed := [one.record for one in others if merge.TTL_HOLDER in one.holders]:
+            # The claim lasts as long as the newer one, because a client may renew at two nodes for redundancy.
+            ttls = (instances.stored_instance(record).ttl.ToTimedelta().total_seconds() for record in renewed)
+            moved[TTL_CLAIM] = max(RECONNECT_GRACE_PERIOD, *ttls)
         if any(merge.takes_over(one, own) for one in others):
             moved[RECONNECT_CLAIM] = MOVE_OVERLAP
         for holder in moved.keys() & held.claims.keys():
@@ -357,6 +359,7 @@ class Registry:
         written = [
             self._driver.write_urgent(partial(put, one.record.slot, DEREGISTERED, ttl=DEREGISTERED_TTL))
             for one in ([] if ends_move else others)
+            if one.holders  # a node up to 0.6.0 would neither tell its holders nor write the record again
         ]
         if self.deregister(key) and (removed := store.get(Kind.REGISTER, key)) is not None:
             written.append(removed)
@@ -398,7 +401,9 @@ class Registry:
         elif found.health == instances.HEALTHY and held.is_failing:
             self._log.info("a service is healthy again", **facts)
         held.is_failing = found.health == instances.UNHEALTHY
-        if not held.is_yielding or len(held.claims) > 1:  # a write would make the leftover the newest record
+        own, records = self._find_records(held.key)
+        is_leftover = held.is_yielding and own is not None and merge.is_leftover(own, records)
+        if not is_leftover or len(held.claims) > 1:  # a write would make the leftover the newest record
             self._write_with_retry(held.key)
 
     def _write_with_retry(self, key: str) -> None:

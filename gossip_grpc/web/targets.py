@@ -41,10 +41,9 @@ class ScrapeTargets:
             filters = _parse_query(exchange)
             for service in filters["service"] or [""]:
                 instances = self._iter_instances(service, HttpCaller(exchange))
-                targets = [_scrape_target(one) async for one in instances if set(filters["tag"]) <= set(one.tags)]
-                if is_awaiting_members(self._engine) if targets else is_awaiting_instances(self._engine):
-                    raise NotReadyError("the node has only just synced, so instances may still be registering again")
-                found += targets
+                found += [_scrape_target(one) async for one in instances if set(filters["tag"]) <= set(one.tags)]
+            if is_awaiting_members(self._engine) if found else is_awaiting_instances(self._engine):
+                raise NotReadyError("the node has only just synced, so instances may still be registering again")
         except ProtocolError as error:
             await send_error(exchange, error)
             return

@@ -1,6 +1,7 @@
 """Consumers get the current list, and lose no running instance while it registers again after a restart."""
 
 import asyncio
+import contextlib
 import json
 import time
 import tracemalloc
@@ -13,6 +14,7 @@ from gossip_grpc import AsyncClient, BlockingNode, Client, Node, UnavailableErro
 from gossip_grpc.cli.template import TemplateSources
 from gossip_grpc.client.operations import instance_lists as assembly
 from gossip_grpc.client.operations.discovery import watch_service
+from gossip_grpc.client.streaming.service_watches import CATCH_UP_PAUSE
 from gossip_grpc.common import instance_lists
 from gossip_grpc.gen.gossip.v1 import common_pb2, discovery_pb2
 from gossip_grpc.integrations.xds.catalog import EndpointCatalog
@@ -136,6 +138,7 @@ async def test_dns_and_prometheus_deny_no_service_while_instances_may_register_a
         await b.renew("web", 1)
         assert await answers(first, "other") == (RCODE.NXDOMAIN, 200)
         assert [await answers(b, "web"), await answers(b, "other")] == [(RCODE.NOERROR, 200), (RCODE.SERVFAIL, 503)]
+        assert (await ask_http(b.http_address, "/sd/prometheus?service=web,other")).status == 200
         monkeypatch.setattr(instance_lists, "REREGISTRATION_PERIOD", 0)
         assert await answers(b, "other") == (RCODE.NXDOMAIN, 200)
 
@@ -205,3 +208,26 @@ def test_a_busy_template_keeps_one_copy_of_its_keys():
         sources.wait(0, retry=True)
         assert list(sources.keys().values()).count("new") == 500
         watch.ending.cancel()
+
+
+async def test_a_reader_that_cancels_each_read_early_gets_a_change(node):
+    async with AsyncClient(node.client_address) as client:
+        watch = client.watch_service("web")
+        assert ports(await anext(watch)) == []
+        await client.renew("web", 1, address="127.0.0.1", ttl=100)
+        found = None
+        async with asyncio.timeout(DEADLINE):
+            while not found:
+                await asyncio.sleep(2 * CATCH_UP_PAUSE)
+                with contextlib.suppress(TimeoutError):
+                    found = await asyncio.wait_for(anext(watch), CATCH_UP_PAUSE / 2)
+        assert ports(found) == [1]
+
+
+def test_a_read_times_out_under_a_frozen_clock(monkeypatch):
+    with BlockingNode(config()) as node, Client(node.client_address) as client:
+        watch = client.watch_service("web")
+        next(watch)
+        monkeypatch.setattr("gossip_grpc.client.streaming.service_watches.time", SimpleNamespace(monotonic=lambda: 0))
+        with pytest.raises(TimeoutError):
+            watch.read(timeout=0.05)

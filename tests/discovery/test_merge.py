@@ -105,10 +105,33 @@ async def test_a_renewal_at_any_node_replaces_the_previous_one(monkeypatch):
         await agree(a, b)
         assert listed(a, b) == "gone"
         monkeypatch.setattr(registry, "RECONNECT_GRACE_PERIOD", 0.01)
+        await a.renew("web", 80, ttl=3600)
+        await agree(a, b)
+        await b.renew("web", 80, ttl=2)
+        await agree(a, b)
+        await b.stop()
+        await until(lambda: not len(a.registry))
+
+
+async def test_an_instance_that_is_renewed_at_two_nodes_outlives_the_second(monkeypatch):
+    monkeypatch.setattr(registry, "RECONNECT_GRACE_PERIOD", 0.01)
+    async with cluster(2) as (a, b):
         for node in (a, b):
             await node.renew("web", 80, ttl=3600)
             await agree(a, b)
-        await until(lambda: not len(a.registry))
+        await b.stop()
+        await until(lambda: a.engine.store.leases.down)
+        await asyncio.sleep(0.1)
+        assert (len(a.registry), listed(a)) == (1, "healthy")
+
+
+async def test_deregistering_spares_an_open_registration_at_a_node_of_0_6(monkeypatch):
+    async with cluster(2) as (a, old):
+        monkeypatch.setattr(merge, "list_holders", lambda _: [])
+        async with aclosing(await hold(old, "worker")):
+            await agree(a, old)
+            assert not await a.deregister("web", 80, address=REMOTE)
+            assert listed(a, old) == "healthy"
 
 
 async def test_deregistering_at_any_node_ends_the_registrations_at_all():
