@@ -209,7 +209,7 @@ class SharedOptions:
         from gossip_grpc.runtime.fork_safety import use_system_resolver  # noqa: PLC0415 - see the module docstring
 
         use_system_resolver()
-        arguments: dict[str, Any] = {"zone": zone_from_environment()}
+        arguments: dict[str, Any] = {"zone": zone} if (zone := zone_from_environment()) else {}
         if self.address is not None:
             arguments |= {"address": self.address, "shuffle": False}
         if self.timeout is not None:

@@ -150,7 +150,7 @@ def overview(settings: SharedOptions) -> None:
 
     Examples:
       gossip-grpc service overview
-      gossip-grpc service overview --output json | jq -r '.[] | select(.healthy == 0).service'
+      gossip-grpc service overview --output json
     """
     with settings.client() as client:
         by_name = groupby(client.instances(), key=lambda instance: instance.service)
