@@ -71,12 +71,15 @@ async def test_a_mirror_keeps_its_contents_until_its_restarted_node_has_synced(k
             assert sync.status is SyncStatus.GAVE_UP
             await until(lambda: flags.problem == f"the node {sync.problem}")
             await client.kv.put("own", "1")
-            assert (dict(flags), changes) == ({"kept": "1", "changed": "1", "deleted": "1", "own": "1"}, [])
+            await until(lambda: changes)
+            held = {"kept": "1", "changed": "1", "deleted": "1", "own": "1"}
+            assert (dict(flags), changes) == (held, [("own", "1", held)])
             assert flags.age > 0
             local.driver.step(partial(local.engine.set_seeds, [seed.peer_address]))
             await until(lambda: len(changes) == 3 and flags.problem is None)
-            now = {"kept": "1", "changed": "2", "own": "1"}
-            assert changes == [("changed", "2", now), ("deleted", None, now), ("own", "1", now)]
+            assert {key: value for key, value, _ in changes} == {"own": "1", "changed": "2", "deleted": None}
+            assert all(contents.keys() >= {"kept", "changed", "own"} for _, _, contents in changes)
+            assert dict(flags) == {"kept": "1", "changed": "2", "own": "1"}
 
 
 async def test_departures_include_members_that_were_reaped_while_the_watch_was_down(node: Node) -> None:

@@ -66,7 +66,7 @@ def test_many_digests_do_not_displace_the_oldest_missing_write():
     cluster = Cluster("cluster 2")
     backlog, peer = cluster.engine("n1").sync.backlog, cluster.hosts["n2"].store
     ahead = peer.coverage.copy()
-    ahead.add(peer.origin, 100)
     for number in range(2 * MAX_SAMPLES):
+        ahead.add(peer.origin, 100 + number)
         backlog.record_digest(peer.origin, ahead, number / 100)
     assert backlog.find_overdue_peer(BACKLOG_TIMEOUT) == "n2"
