@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import os
 import random
-import select
 import signal
 import socket
 import subprocess
@@ -49,7 +48,7 @@ def exit_on_sigterm() -> None:
 
 
 class ExitWatch:
-    """Prints the output of a process that exits before `cancel`, and ends the benchmark with SIGTERM.
+    """Prints the output of a child process that exits before `cancel`, and ends the benchmark with SIGTERM.
 
     Otherwise the benchmark would wait for a timeout, or publish the figures of a smaller cluster.
     """
@@ -57,22 +56,15 @@ class ExitWatch:
     def __init__(self, name: str, pid: int, read_output: Callable[[], str] = str) -> None:
         self._name, self._read_output = name, read_output
         self._is_cancelled = False
-        try:
-            descriptor = os.pidfd_open(pid)
-        except ProcessLookupError:
-            descriptor = None
-        threading.Thread(target=self._wait, args=[descriptor], daemon=True).start()
+        threading.Thread(target=self._wait, args=[pid], daemon=True).start()
 
     def cancel(self) -> None:
         """Call this before you stop the process."""
         self._is_cancelled = True
 
-    def _wait(self, descriptor: int | None) -> None:
-        if descriptor is not None:
-            poll = select.poll()
-            poll.register(descriptor, select.POLLIN)
-            poll.poll()
-            os.close(descriptor)
+    def _wait(self, pid: int) -> None:
+        with suppress(ChildProcessError):  # its owner has already reaped it
+            os.waitid(os.P_PID, pid, os.WEXITED | os.WNOWAIT)
         if self._is_cancelled or not _first_exit.acquire(blocking=False):  # a second signal would interrupt the cleanup
             return
         print(f"{self._name} has exited, which ends the benchmark", file=sys.stderr, flush=True)
