@@ -106,6 +106,7 @@ async def test_the_web_ui_shows_malicious_values_as_text(node: Node, browser: An
     await page.get_by_text(EVIL).wait_for()
     assert await page.locator("img[src=x]").count() == 0
     await page.get_by_role("link", name="web", exact=True).click()
+    await page.get_by_role("row").nth(2).wait_for()  # the overview has only two rows
     await page.get_by_role("row", name="unhealthy").get_by_text(EVIL).wait_for()
     assert await page.get_by_role("row").count() == 3  # the header, and two instances
     assert (await page.locator("img[src=x]").count(), dialogs) == (0, [])
