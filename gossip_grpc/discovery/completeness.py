@@ -13,9 +13,9 @@ def is_awaiting_instances(engine: Engine) -> bool:
 
     A node with neither seeds nor stored state starts a new cluster, as far as it can tell.
     """
-    may_have_restarted = engine.settings.has_seeds or engine.view.lifecycle.former_run is not None
-    age = asyncio.get_running_loop().time() - engine.sync_state.since
-    return may_have_restarted and age < instance_lists.REREGISTRATION_PERIOD
+    if not engine.settings.has_seeds and engine.view.lifecycle.former_run is None:
+        return False
+    return asyncio.get_running_loop().time() - engine.sync_state.since < instance_lists.REREGISTRATION_PERIOD
 
 
 def is_awaiting_members(engine: Engine) -> bool:

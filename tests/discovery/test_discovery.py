@@ -463,7 +463,7 @@ async def test_the_newest_registration_wins_if_two_nodes_have_an_instance() -> N
         await a.renew("web", 8080, tags=["newest"])
         await seen(b, "web", lambda found: [instance.tags for instance in found] == [("newest",)])
         await a.deregister("web", 8080)
-        await seen(b, "web", lambda found: [instance.tags for instance in found] == [("new",)])
+        await seen(b, "web", lambda found: not found)
 
 
 async def test_a_listing_continues_across_pages(node: Node) -> None:

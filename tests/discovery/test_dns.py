@@ -12,7 +12,7 @@ from typing import Any
 
 import pytest
 from dnslib import EDNS0, OPCODE, QTYPE, RCODE, DNSHeader, DNSLabel, DNSQuestion, DNSRecord
-from hypothesis import assume, given
+from hypothesis import assume, example, given
 from hypothesis import strategies as st
 
 from gossip_grpc import Config, ConfigError, Node
@@ -247,6 +247,7 @@ LABELS = ["web", "WEB", "v2", "_web", "_tcp", "service", "node", "addr", "a", "0
     st.lists(st.sampled_from(LABELS), max_size=4), st.sampled_from(["", "gossip", "example"]), st.integers(0, 65_535),
     st.integers(0, 65_535), st.booleans(),
 )  # fmt: skip
+@example(["v2", "web", "service"], "gossip", QTYPE.A, 512, False)
 def test_every_response_matches_its_query(labels: list[str], top: str, kind: int, size: int, tcp: bool) -> None:
     engine = Engine(A, Member(1, "127.0.0.1:1"), EngineSettings(), random.Random(1), 0.0)
     for number in range(60):
