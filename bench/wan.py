@@ -45,6 +45,7 @@ TIMEOUT = 180.0
 """Seconds after which a wait ends. The result is then this value."""
 
 SETTLE_SECONDS = 15.0
+"""Time for gateways and failure detectors to settle. Idle traffic and deaths are counted over such periods too."""
 
 Row = tuple[str, str, float, float | None]
 """What was measured, its unit, its value and its goal."""
@@ -136,13 +137,13 @@ async def _measure_idle(offices: Offices) -> float:
 async def _measure_steady(offices: Offices, store: Store, flags: Flags) -> AsyncIterator[Row]:
     seconds = [await flags.time_write(node) for node in NODES * 4][len(NODES) :]  # the first writes build the trees
     yield "a write is everywhere", "ms", 1000 * statistics.median(seconds), 150
-    await asyncio.sleep(5)
+    await asyncio.sleep(5)  # the traffic of those writes is not idle traffic
     yield "idle traffic", "kB/s", await _measure_idle(offices), None
     before = offices.count_bytes()
     for number in range(90):
         await store.put(NODES[number % len(NODES)], f"steady/{number}", random.randbytes(10_000))
-        await asyncio.sleep(0.1)
-    await asyncio.sleep(2)
+        await asyncio.sleep(0.1)  # ten writes a second
+    await asyncio.sleep(2)  # the last write is still on its way
     yield "steady writes", "copies", (offices.count_bytes() - before) / 900_000 / 2, 1.3
 
 
@@ -225,7 +226,7 @@ async def _run_thin(ours: GossipStore) -> AsyncIterator[Row]:
     flags = await ours.start()
     before, begun = ours.offices.count_bytes("c"), time.monotonic()
     await ours.load(3)
-    await asyncio.sleep(2)
+    await asyncio.sleep(2)  # the flag must meet a full link
     flag = asyncio.ensure_future(flags.time_write("a1"))
     await ours.wait_for_keys(3000)
     yield "3 MB over 1 Mbit/s with 1 % loss", "s", time.monotonic() - begun, 40
@@ -238,11 +239,11 @@ async def _run_flaky(ours: GossipStore) -> AsyncIterator[Row]:
     offices.set_lines("ac", "bc", bandwidth=2 * MEGABIT)
     await ours.start()
     offices.set_lines("ac", "bc", loss=1)
-    await asyncio.sleep(10)
+    await asyncio.sleep(10)  # the load must find the link down
     await ours.load(4)
     before, windows, is_done = offices.count_bytes("c"), 0, False
     while not is_done and windows < 10:
-        await asyncio.sleep(15)
+        await asyncio.sleep(15)  # the link is up for 10 s in each 25 s
         offices.set_lines("ac", "bc", loss=0)
         await asyncio.sleep(10)
         offices.set_lines("ac", "bc", loss=1)

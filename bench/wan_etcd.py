@@ -66,7 +66,7 @@ class EtcdStore:
                     if time.monotonic() > deadline:
                         raise
                     connection.close()
-                    await asyncio.sleep(1)
+                    await asyncio.sleep(1)  # before the retry
 
 
 @asynccontextmanager

@@ -88,6 +88,7 @@ func (l *link) describeCandidate() choice.NodeState {
 // followNode keeps a link's state current until the connection fails.
 func (c *Client) followNode(ctx context.Context, l *link, canRebalance bool) {
 	err := c.receiveHeartbeats(ctx, l, canRebalance)
+	// A node with a full queue is alive, so retry after the delay that it asks for.
 	for delay, _ := retryDelay(err); Reason(err) == queueLimit && sleep(ctx, max(delay, initialBackoff)); {
 		err = c.receiveHeartbeats(ctx, l, canRebalance)
 	}
@@ -145,7 +146,7 @@ func (c *Client) pollHealth(ctx context.Context, l *link) error {
 			Timeout:        (interval + checkTimeout).Seconds(),
 			FreeWatchSlots: math.Inf(1),
 		})
-		sleep(ctx, minCheckInterval)
+		sleep(ctx, minCheckInterval) // limits the rate of requested checks
 		select {
 		case <-ctx.Done():
 		case <-l.checkRequests:
