@@ -239,7 +239,7 @@ def _find_start(node: NodeState, search: Search) -> float:
         return node.dialled_at + MIN_BACKOFF  # every node may reject this client
     limit = MAX_OUTAGE_BACKOFF if search.cause.is_outage else CHECK_INTERVAL
     backoff = min(MIN_BACKOFF * 2.0 ** min(search.failures, 16), limit) * (1 + search.jitter) / 2
-    if search.cause is Cause.RETURN:  # it dials only other nodes than the crowded one, and limits are inexact meanwhile
+    if search.cause is Cause.RETURN:  # it never dials the overloaded node, and limits are inexact meanwhile
         return search.ended_at + backoff
     spread = OVERLOAD_BACKOFF * min(search.overloads, 2)
     if not search.cause.is_outage:

@@ -47,7 +47,7 @@ class NodeState:
         partitioned_at: since when the node has been reporting that it is partitioned.
         in_sync_at: since when it has been reporting that it is in sync.
         rejection: "call" if the node has rejected a request that another node may accept, and "watch" if it had no
-            slot. Only the Go client sets this, because a Python call goes on to the next address by itself.
+            slot. Only the Go client sets this, because a Python call fails over to the next address by itself.
         is_connected: whether the node may already be working on a connection that has no report yet.
         is_expiring: whether the connection must be replaced soon.
         is_unauthenticated: whether the node rejects the client's credentials.

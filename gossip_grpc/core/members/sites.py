@@ -185,7 +185,7 @@ class SiteMap:
     def is_downstream(self, site: str, writer: str) -> bool:
         """Whether a site gets a writer's records from the local site."""
         parents = self._find_parents(self.site_of(writer))
-        # A site that seems cut off may have just returned, and the refutations of its members may be on their way.
+        # A site that seems partitioned may have just returned, and its members' refutations may be on their way.
         return site != self.site_of(writer) and parents.get(site, self.own_site) == self.own_site
 
     def find_next_site(self, site: str) -> str:

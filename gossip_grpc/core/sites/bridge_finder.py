@@ -2,7 +2,7 @@
 
 | this node              | when                                                                                     |
 | ---------------------- | ---------------------------------------------------------------------------------------- |
-| probes a remote member | a bridge to that member would be selected, or its site is cut off; with backoff          |
+| probes a remote member | a bridge to that member would be selected, or its site is partitioned; with backoff      |
 | lists the member       | a call has had a response, and the bridge would be selected                              |
 | unlists the member     | the bridge has not been selected for `UNSELECTED_BRIDGE_TTL`, or the member has left     |
 | unlists the member     | the member responds to a relayed probe, and then not to a direct one: the path is broken |
@@ -26,7 +26,7 @@ from gossip_grpc.core.replica.store import Store
 from gossip_grpc.core.sites.probe_relay import ProbeRelay
 
 MIN_PROBE_BACKOFF, MAX_PROBE_BACKOFF = 10.0, 600.0
-"""Seconds between probes of one member. The backoff doubles, but stays at its minimum while the site is cut off."""
+"""Seconds between probes of one member. The backoff doubles, but stays at its minimum during a partition."""
 
 MAX_PATH_PROBES = 8
 """Path probes in flight. Each site gets at most one."""

@@ -9,7 +9,7 @@ are separate rounds, so that a branch office uploads its sales while it download
 | its window has overflowed (bridge_links.py)             | the other gateway                          |
 | its heartbeats keep showing another digest              | the other gateway                          |
 | a node merges a delta that is too large to be announced | each neighbour that would have got the IDs |
-| a site responds, but stays cut off                      | the member that responds                   |
+| a site responds, but stays partitioned                  | the member that responds                   |
 """
 
 from __future__ import annotations
@@ -33,7 +33,7 @@ NEW_GATEWAY_DELAY = 2.0
 """Seconds before a newly selected bridge transfers data. The selection wavers while a returning site refutes."""
 
 STUCK_SITE_DELAY = 15.0
-"""Seconds for which a site responds and stays cut off, before a node stops waiting for the listed bridges."""
+"""Seconds for which a site responds and stays partitioned, before a node stops waiting for the listed bridges."""
 
 
 class SiteSync:
@@ -106,7 +106,7 @@ class SiteSync:
         self._schedule_batch(now)
 
     def record_response(self, sites: SiteMap, peer: Peer, now: float) -> None:
-        """A remote member has responded. If its site stays cut off, the gateways of both sites may be gone."""
+        """A remote member has responded. If its site stays partitioned, the gateways of both sites may be gone."""
         site = sites.site_of(str(peer.node_id))
         if site in sites.connected:
             return
