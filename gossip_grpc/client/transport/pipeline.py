@@ -121,7 +121,7 @@ class CallQueue(Generic[W]):
         self._cancelled: list[int] = []
         self._waiters: dict[int, W] = {}
         self._bytes_left = MAX_STREAM_BYTES
-        self._was_full = False
+        self._had_many_calls = False
         self.is_established = False
         """Whether the node has responded on the stream. Nothing is sent until then."""
         self.is_draining = False
@@ -139,7 +139,7 @@ class CallQueue(Generic[W]):
         self._waiters[call_id] = waiter
         self._queue.append((call_id, method, request, timeout))
         if len(self._waiters) >= BUSY_CALL_COUNT:
-            self._was_full = True
+            self._had_many_calls = True
         return call_id
 
     def cancel(self, call_id: int) -> bool:
@@ -181,7 +181,7 @@ class CallQueue(Generic[W]):
     @property
     def is_busy(self) -> bool:
         """Whether the stream has carried enough traffic to be worth replacing immediately."""
-        return (self._was_full and self.is_established) or self._bytes_left < MAX_STREAM_BYTES // 2
+        return (self._had_many_calls and self.is_established) or self._bytes_left < MAX_STREAM_BYTES // 2
 
     def take_unsent(self) -> list[W]:
         """Remove the queued calls of a draining stream, and return their waiters."""
