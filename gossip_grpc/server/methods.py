@@ -9,7 +9,7 @@ from __future__ import annotations
 
 import contextlib
 from collections import Counter
-from collections.abc import AsyncGenerator, AsyncIterator, Callable, Iterable, Iterator, Mapping, Sequence
+from collections.abc import AsyncGenerator, AsyncIterator, Awaitable, Callable, Iterable, Iterator, Mapping, Sequence
 from dataclasses import dataclass, replace
 from typing import Any, Protocol, TypeAlias
 
@@ -48,6 +48,19 @@ class Caller(Protocol):
 
     def auth_context(self) -> Mapping[str, Iterable[bytes]]:
         """The caller's TLS properties under gRPC's names; empty without TLS."""
+
+
+class BatchedCaller:
+    """A caller whose transport can hold a response back, so that many writes wait for the disk in a single task.
+
+    Attributes:
+        wait_durable: a handler may set this instead of awaiting it. The transport must then await it before it sends
+            the response, and send its error instead if it raises one.
+    """
+
+    __slots__ = ("wait_durable",)
+
+    wait_durable: Callable[[], Awaitable[None]] | None
 
 
 Request: TypeAlias = bytes | Message
@@ -225,7 +238,7 @@ class MethodTable:
                 reserve()
         except ProtocolError as error:
             self.calls[method.name] += 1
-            raise self._record_failure(error, caller) from error
+            raise self.record_failure(error, caller) from error
 
     async def handle_unary(self, name: str, request: Request | AsyncIterator[Request], caller: Caller) -> Any:
         """Handle a call that has a single response.
@@ -243,7 +256,7 @@ class MethodTable:
         try:
             return await method.handler(self._decode_input(method, request, caller), caller)
         except Exception as error:
-            raise self._record_failure(error, caller) from error
+            raise self.record_failure(error, caller) from error
 
     async def handle_stream(
         self, name: str, request: Request | AsyncIterator[Request], caller: Caller
@@ -261,7 +274,7 @@ class MethodTable:
                 async for response in responses:
                     yield response
         except Exception as error:
-            raise self._record_failure(error, caller) from error
+            raise self.record_failure(error, caller) from error
 
     def _decode_input(self, method: RpcMethod, request: Any, caller: Caller) -> Any:
         """Return the handler's argument: a checked message, or an iterator of checked messages."""
@@ -294,7 +307,7 @@ class MethodTable:
             self._authorize(method, message, caller)
         return message
 
-    def _record_failure(self, error: Exception, caller: Caller) -> ProtocolError:
+    def record_failure(self, error: Exception, caller: Caller) -> ProtocolError:
         """Count a failure, and return the error for the caller.
 
         An unexpected exception is logged and becomes INTERNAL.

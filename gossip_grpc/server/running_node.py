@@ -34,7 +34,7 @@ from gossip_grpc.server.fairness.clients import ClientTable
 from gossip_grpc.server.fleet.heartbeats import ClientHeartbeats
 from gossip_grpc.server.fleet.saturation import SaturationMonitor
 from gossip_grpc.server.fleet.sync_preference import SyncPreference
-from gossip_grpc.server.methods import client_of
+from gossip_grpc.server.methods import BatchedCaller, client_of
 from gossip_grpc.server.session_waits import SessionWaits
 from gossip_grpc.storage.copies import write_snapshot
 from gossip_grpc.storage.writer import Storage
@@ -158,7 +158,10 @@ class RunningNode:
         if on_disk:
             response.durability = durability  # type: ignore[attr-defined]
         if durability == common_pb2.DURABILITY_DISK:
-            await self.wait_durable(durability)
+            if isinstance(context, BatchedCaller) and self.config.tracing == "off":  # a span must include the commit
+                context.wait_durable = self.wait_durable
+            else:
+                await self.wait_durable()
         return response
 
     @property
@@ -190,7 +193,7 @@ class RunningNode:
             field="durability",
         )
 
-    async def wait_durable(self, durability: common_pb2.Durability.ValueType) -> None:
+    async def wait_durable(self, durability: common_pb2.Durability.ValueType = common_pb2.DURABILITY_DISK) -> None:
         """Wait until all writes so far have the given durability.
 
         Raises:

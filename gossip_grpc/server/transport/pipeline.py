@@ -1,8 +1,9 @@
 """Serves pipelined calls: many unary calls on one stream.
 
 A single task handles the calls of a message in order, so their writes share one commit, one push and one response
-message. If a call blocks, the remaining calls get their own tasks, so it delays none of them. A client that reads
-slowly delays only itself, because the node stops reading its calls while too many are open.
+message. Their responses wait for that commit together. If a call blocks for another reason, the remaining calls get
+their own tasks, so it delays none of them. A client that reads slowly delays only itself, because the node stops
+reading its calls while too many are open.
 
 The calls have their own lane in the fair queue. The stream is read and written ahead of them, so that deadlines start
 on time and cancellations arrive before the work is done.
@@ -12,14 +13,14 @@ from __future__ import annotations
 
 import asyncio
 from collections import deque
-from collections.abc import AsyncIterator, Iterable, Mapping, Sequence
+from collections.abc import AsyncIterator, Awaitable, Callable, Iterable, Mapping, Sequence
 from math import inf
 from typing import Any
 
 from gossip_grpc.errors import LimitError, LocalError, ProtocolError
 from gossip_grpc.gen.gossip.v1 import pipeline_pb2, pipeline_pb2_grpc
 from gossip_grpc.server.fairness.clients import ClientTable
-from gossip_grpc.server.methods import Caller, MethodTable
+from gossip_grpc.server.methods import BatchedCaller, Caller, MethodTable
 from gossip_grpc.server.transport.statuses import status_of
 
 MAX_OPEN_CALLS = 1_000
@@ -101,17 +102,19 @@ class PipelineServicer(pipeline_pb2_grpc.PipelineServiceServicer):
             stream.close()
 
 
-class _PipelinedCall:
+class _PipelinedCall(BatchedCaller):
     """One open call. As a `Caller`, it is the stream's caller with the call's own deadline."""
 
-    __slots__ = ("_caller", "_loop", "deadline", "method", "name", "request", "task")
+    __slots__ = ("_caller", "_loop", "deadline", "is_queued", "method", "name", "request", "task")
 
     def __init__(self, caller: Caller, loop: asyncio.AbstractEventLoop, message: pipeline_pb2.PipelinedCall) -> None:
         self.name, self.method, self.request = message.id, message.method, message.request
         self._caller = caller
         self._loop = loop
         self.deadline = loop.time() + (message.timeout_ms / 1000 or inf)
-        self.task: asyncio.Task[None] | None = None
+        self.is_queued = True
+        self.task: asyncio.Task[None] | None = None  # while its handler runs
+        self.wait_durable = None
 
     def peer(self) -> str:
         return self._caller.peer()
@@ -138,8 +141,8 @@ class _ServerPipeline:
         self._loop = asyncio.get_running_loop()
         self._open: dict[int, _PipelinedCall] = {}
         self._queued: deque[_PipelinedCall] = deque()  # open calls that have not started
-        # Whether recent calls blocked, as on a disk. The next ones then start together, to share a commit.
-        self._calls_block = True
+        self._uncommitted: list[tuple[_PipelinedCall, bytes]] = []  # with their responses, until a task waits for them
+        self._calls_block = False  # whether recent calls blocked, so that the next ones start together
         self._answers: list[tuple[int, bytes, bool]] = []  # call id, response or status, and whether it succeeded
         self._answer_bytes = 0
         self._request_bytes = 0  # bytes of the requests of open calls
@@ -273,9 +276,9 @@ class _ServerPipeline:
     def _cancel_call(self, name: int) -> None:
         if (call := self._open.pop(name, None)) is not None:
             self._request_bytes -= len(call.request)
-            if call.task is None:
+            if call.is_queued:
                 self._queued.remove(call)
-            else:
+            elif call.task is not None:
                 call.task.cancel()
             self._changed.set()
             self._capacity_freed.set()
@@ -293,7 +296,7 @@ class _ServerPipeline:
         task = asyncio.current_task()
         while self._queued:
             call = self._queued.popleft()
-            call.task = task
+            call.task, call.is_queued = task, False
             await self._handle_call(call)
             if self._queued and self._queue.should_yield:
                 self._start_workers()
@@ -309,10 +312,37 @@ class _ServerPipeline:
                     f"{call.method} is a streaming method and cannot be pipelined; call it directly",
                     field="calls.method",
                 )
-            response = await self._methods.handle_unary(call.method, call.request, call)
-            data, succeeded = response.SerializeToString(), True
+            data = (await self._methods.handle_unary(call.method, call.request, call)).SerializeToString()
         except ProtocolError as error:
-            data, succeeded = status_of(error).SerializeToString(), False
+            self._finish_call(call, status_of(error).SerializeToString(), succeeded=False)
+            return
+        if call.wait_durable is None:
+            self._finish_call(call, data)
+            return
+        if not self._uncommitted:
+            # unsupervised: it turns every failure into responses
+            self._loop.create_task(self._finish_after_commit(call.wait_durable))
+        call.task = None
+        self._uncommitted.append((call, data))
+
+    async def _finish_after_commit(self, wait_durable: Callable[[], Awaitable[None]]) -> None:
+        """Wait for the disk on behalf of all calls that have written since the last such task started."""
+        calls, self._uncommitted = self._uncommitted, []
+        failure = None
+        try:
+            await wait_durable()
+        except Exception as error:  # noqa: BLE001  the callers get it
+            failure = error
+        for call, data in calls:
+            if self._open.get(call.name) is not call:  # the caller has given up
+                continue
+            if failure is None:
+                self._finish_call(call, data)
+            else:
+                status = status_of(self._methods.record_failure(failure, call))
+                self._finish_call(call, status.SerializeToString(), succeeded=False)
+
+    def _finish_call(self, call: _PipelinedCall, data: bytes, *, succeeded: bool = True) -> None:
         del self._open[call.name]
         self._request_bytes -= len(call.request)
         self._answers.append((call.name, data, succeeded))
