@@ -5,8 +5,12 @@ from __future__ import annotations
 import mmap
 import sys
 import time
+from collections.abc import Callable
 from contextlib import suppress
 from pathlib import Path
+
+CPU_TIME_TTL = 0.0005
+"""Seconds for which a work clock reuses a reading of the CPU time, and so its largest error."""
 
 HAS_THREAD_NAMES = sys.platform == "linux"
 
@@ -32,8 +36,24 @@ def list_threads() -> dict[str, str]:
     return threads
 
 
-work_clock = time.perf_counter if sys.platform == "win32" else time.thread_time
-"""Times short pieces of work in seconds: the thread's CPU time, except on Windows, where that ticks every 16 ms."""
+def create_work_clock() -> Callable[[], float]:
+    """Return a clock that times one thread's work in CPU seconds, except on Windows, where those tick every 16 ms.
+
+    Reading the CPU time is a system call, which costs as much as a small piece of work. So the clock follows the wall
+    clock for `CPU_TIME_TTL` after each reading.
+    """
+    if sys.platform == "win32":
+        return time.perf_counter
+    offset = expires_at = 0.0
+
+    def read_clock() -> float:
+        nonlocal offset, expires_at
+        now = time.perf_counter()
+        if not expires_at - CPU_TIME_TTL <= now < expires_at:
+            offset, expires_at = time.thread_time() - now, now + CPU_TIME_TTL
+        return now + offset
+
+    return read_clock
 
 
 def thread_busy_seconds() -> float:

@@ -6,6 +6,7 @@ import os
 import socket
 import subprocess
 import sys
+import time
 from pathlib import Path
 
 import psutil
@@ -14,7 +15,7 @@ import pytest
 from gossip_grpc.platforms import children, locks
 from gossip_grpc.platforms.file_limit import is_short_of_files, raise_file_limit
 from gossip_grpc.platforms.interfaces import list_addresses
-from gossip_grpc.platforms.process_data import resident_bytes
+from gossip_grpc.platforms.process_data import create_work_clock, resident_bytes
 from gossip_grpc.runtime.sockets import listening_socket
 from tests.nodes import wait_until
 from tests.processes import DEADLINE
@@ -72,3 +73,18 @@ def test_the_interfaces_include_loopback() -> None:
 def test_the_process_knows_its_memory_and_its_files() -> None:
     assert resident_bytes() == pytest.approx(psutil.Process().memory_info().rss, rel=0.2)
     assert not is_short_of_files(raise_file_limit())
+
+
+@pytest.mark.skipif(sys.platform == "win32", reason="the clock is the wall clock there")
+def test_the_work_clock_omits_waits_and_seldom_asks_the_kernel(monkeypatch: pytest.MonkeyPatch) -> None:
+    wall, cpu, readings = 100.0, 1.0, []
+    with monkeypatch.context() as patch:
+        patch.setattr(time, "perf_counter", lambda: wall)
+        patch.setattr(time, "thread_time", lambda: readings.append(cpu) or cpu)
+        clock = create_work_clock()
+        times = []
+        for work, wait in [(0, 0), (0.0001, 0), (0.0001, 0), (0.0001, 5)]:
+            wall, cpu = wall + work + wait, cpu + work
+            times.append(clock())
+    assert times == pytest.approx([1.0, 1.0001, 1.0002, 1.0003])
+    assert len(readings) == 2

@@ -35,7 +35,7 @@ KEY_VALUE = "/gossip.v1.KeyValueService/"
 @pytest.fixture(autouse=True)
 def instant_steps(monkeypatch: pytest.MonkeyPatch) -> None:
     """On a busy machine, the fair queue would split the batches that these tests count."""
-    monkeypatch.setattr(fair_queue, "work_clock", lambda: 0.0)
+    monkeypatch.setattr(fair_queue, "create_work_clock", lambda: lambda: 0.0)
 
 
 class Servicer:

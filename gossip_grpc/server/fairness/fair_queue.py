@@ -13,12 +13,13 @@ from __future__ import annotations
 
 import asyncio
 import types
+from collections import defaultdict
 from collections.abc import Coroutine, Generator
 from heapq import heappop, heappush
 from itertools import count
 from typing import Any, TypeVar
 
-from gossip_grpc.platforms.process_data import work_clock
+from gossip_grpc.platforms.process_data import create_work_clock
 
 SLICE = 0.003
 """Seconds of queued steps in one iteration.
@@ -41,8 +42,10 @@ gRPC delivers one call every few iterations, in order of arrival. Without some e
 several slices for each call that arrived before it.
 """
 
-PAUSE_ITERATIONS = 8
-"""Iterations that follow the timer of a pause, which a process that is short of CPU may spend without running."""
+FREE_ITERATIONS = 8
+"""Iterations without queued steps after each slice or pause. An empty iteration costs microseconds, and a small call
+needs dozens, so it would otherwise wait for as many slices.
+"""
 
 MAX_DIRECT_WORK = 0.001
 """Seconds that a call may use, and by which a client may be ahead of the others, before its steps have to queue.
@@ -91,6 +94,7 @@ class FairQueue:
         self.root = Flow(None)
         self.new_calls = 0
         self._loop = asyncio.get_running_loop()
+        self._clock = create_work_clock()
         self._numbers = count()
         self._slice = SLICE
         self._last_caller = self.root
@@ -102,7 +106,7 @@ class FairQueue:
     @property
     def should_yield(self) -> bool:
         """Whether the running step has used a whole slice."""
-        return work_clock() - self._step_begun >= self._slice
+        return self._clock() - self._step_begun >= self._slice
 
     @types.coroutine
     def run(self, lane: Flow, work: Coroutine[Any, Any, T], *, is_stream: bool = False) -> Generator[Any, None, T]:
@@ -119,14 +123,16 @@ class FairQueue:
                     yield from self._wait_for_turn(lane, next(self._numbers) if is_stream else number)
                 except BaseException as interruption:  # noqa: BLE001  `work` raises it
                     error = interruption
-            self._step_begun = work_clock()
+            self._step_begun = self._clock()
+            if is_queued or not is_stream:  # a lone client's own streams must not shorten its slice
+                self._select_slice(lane, is_stream=is_stream)
             try:
                 awaited = work.send(None) if error is None else work.throw(error)
             except StopIteration as end:
                 return end.value  # type: ignore[no-any-return]
             finally:
                 error = None  # its traceback refers to this frame
-                seconds = self._charge_step(lane, was_queued=is_queued, is_stream=is_stream)
+                seconds = self._charge_step(lane, was_queued=is_queued)
                 spent += 0.0 if is_stream else seconds
             try:
                 yield awaited
@@ -148,12 +154,14 @@ class FairQueue:
             root.clock = client.used  # time that no other client wanted is not held against this one
         return True
 
-    def _charge_step(self, lane: Flow, *, was_queued: bool, is_stream: bool) -> float:
-        client, seconds = lane.parent, min(max(work_clock() - self._step_begun, 0.0), MAX_CHARGE)
+    def _select_slice(self, lane: Flow, *, is_stream: bool) -> None:
         contended_at = self._other_called_at if lane is self._last_caller else self._called_at
         self._slice = LONE_SLICE if self._step_begun - contended_at > LONE_AFTER else SLICE
         if not is_stream:
             self._last_caller, self._called_at, self._other_called_at = lane, self._step_begun, contended_at
+
+    def _charge_step(self, lane: Flow, *, was_queued: bool) -> float:
+        client, seconds = lane.parent, min(max(self._clock() - self._step_begun, 0.0), MAX_CHARGE)
         client.seconds += seconds
         client.used += seconds
         if was_queued:
@@ -202,31 +210,35 @@ class FairQueue:
         if pause and self._pauses < MAX_PAUSES:
             self._pauses += 1
             # unsupervised: it only resolves futures
-            self._loop.call_later(pause, self._finish_pause, PAUSE_ITERATIONS)
+            self._loop.call_later(pause, self._await_slice, FREE_ITERATIONS)
             return
-        self._pauses, self._is_scheduled, planned = 0, False, 0.0
-        while self.root.backlog and planned < self._slice:
-            planned += self._wake_step(self.root)
-        if planned:
-            self._schedule_slice()  # runs right after the woken steps
+        self._pauses, self._is_scheduled = 0, False
+        planned: defaultdict[Flow, float] = defaultdict(float)
+        while self.root.backlog and planned[self.root] < self._slice:
+            self._wake_step(self.root, planned)
+        if planned[self.root]:
+            self._is_scheduled = True
+            self._await_slice(FREE_ITERATIONS)
 
-    def _finish_pause(self, iterations: int) -> None:
+    def _await_slice(self, iterations: int) -> None:
         if iterations:
             # unsupervised: it only resolves futures
-            self._loop.call_soon(self._finish_pause, iterations - 1)
+            self._loop.call_soon(self._await_slice, iterations - 1)
         else:
             self._start_slice()
 
-    def _wake_step(self, flow: Flow) -> float:
-        """Wake the next step below a flow, and return its estimated seconds."""
+    def _wake_step(self, flow: Flow, planned: defaultdict[Flow, float]) -> float:
+        """Wake the next step below a flow. Returns its estimated seconds, and adds them to `planned` for each flow."""
         start, _, child = heappop(flow.backlog)
         if type(child) is not Flow:
             if child.done():  # the caller has given up
                 return 0.0
             child.set_result(None)
-            return flow.estimate
-        flow.clock = max(flow.clock, start)
-        estimate = self._wake_step(child)
-        if child.backlog:
-            heappush(flow.backlog, (max(start, child.used) + estimate, next(self._numbers), child))
+            estimate = flow.estimate
+        else:
+            flow.clock = max(flow.clock, start)
+            estimate = self._wake_step(child, planned)
+            if child.backlog:
+                heappush(flow.backlog, (child.used + planned[child], next(self._numbers), child))
+        planned[flow] += estimate
         return estimate

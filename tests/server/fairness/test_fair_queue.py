@@ -45,8 +45,8 @@ class Bench:
 
 @pytest.fixture
 async def bench(monkeypatch):
+    monkeypatch.setattr(fair_queue, "create_work_clock", lambda: lambda: bench.now)
     bench = Bench()
-    monkeypatch.setattr(fair_queue, "work_clock", lambda: bench.now)
     yield bench
     for task in bench.tasks:
         task.cancel()
@@ -91,8 +91,9 @@ async def test_clients_get_equal_time_regardless_of_their_steps_calls_and_connec
     for _ in range(100):
         bench.start(Flow(many), "many", SLICE / 10, steps=1000)
     bench.start(Flow(serial), "serial", 2 * SLICE, steps=1000)
-    shares = await bench.measure_shares(300 * SLICE)
-    assert shares == pytest.approx(dict.fromkeys(("heavy", "many", "serial"), 1 / 3), abs=0.08)
+    for _ in range(3):
+        shares = await bench.measure_shares(300 * SLICE)
+        assert shares == pytest.approx(dict.fromkeys(("heavy", "many", "serial"), 1 / 3), abs=0.02)
 
 
 async def test_the_lanes_of_one_client_get_equal_time(bench):
@@ -120,6 +121,29 @@ async def test_a_light_client_waits_for_a_few_steps_of_a_flood(bench):
     before = len(bench.steps)
     await bench.start(Flow(bench.add_client()), "light", SLICE / 100, steps=3)
     assert len(bench.steps) - before < 10
+
+
+async def test_a_call_that_needs_many_iterations_waits_for_few_slices(bench):
+    lane = Flow(bench.add_client())
+    for _ in range(100):
+        bench.start(lane, "flood", SLICE)
+    await bench.measure_shares(10 * SLICE)
+    before = len(bench.steps)
+    for _ in range(30):  # about as many as gRPC needs for a unary call
+        await asyncio.sleep(0)
+    assert 0 < len(bench.steps) - before <= 5
+
+
+async def test_the_stream_that_reads_a_lone_clients_calls_does_not_shorten_their_slice(bench):
+    async def should_yield():
+        bench.now += 2 * SLICE
+        return bench.queue.should_yield
+
+    client = bench.add_client()
+    calls, reading = Flow(client), Flow(client)
+    await bench.start(calls, "calls", SLICE, steps=100)
+    await bench.start(reading, "reading", 0, is_stream=True)
+    assert not await bench.queue.run(calls, should_yield())
 
 
 @pytest.mark.parametrize("is_stream", [False, True])
@@ -161,6 +185,8 @@ def timers(monkeypatch, bench):
 async def test_the_queue_pauses_only_after_long_steps(bench, timers, seconds, pauses):
     lane = Flow(bench.add_client())
     await asyncio.gather(*(bench.start(lane, number, seconds) for number in range(5)))
+    for _ in range(fair_queue.FREE_ITERATIONS):  # the last pause follows them
+        await asyncio.sleep(0)
     assert len(timers) == pauses
 
 

@@ -55,8 +55,8 @@ def headers(metadata):
 @asynccontextmanager
 async def stalled(node, client, monkeypatch):
     """Put a client far ahead of the others, and start no slice until the end of the block."""
-    monkeypatch.setattr(fair_queue, "work_clock", lambda: 0.0)
     queue = node.running.clients.queue
+    monkeypatch.setattr(queue, "_clock", lambda: 0.0)
     await until(lambda: not queue._is_scheduled)
     queue._is_scheduled = True
     client.flow.used += 1
@@ -207,7 +207,7 @@ async def test_pipelined_calls_take_turns_and_expire_while_they_wait(node, chann
 
 async def test_a_pipeline_worker_gives_way_when_its_slice_is_used(node, channel, monkeypatch):
     pipeline, seen = await open_pipeline(channel, NOISY), set()
-    monkeypatch.setattr(fair_queue, "work_clock", lambda: node.engine.store.live_count * fair_queue.SLICE)
+    monkeypatch.setattr(node.running.clients.queue, "_clock", lambda: node.engine.store.live_count * fair_queue.SLICE)
     puts = [kv_pb2.KeyValueServicePutRequest(key=f"k{number}", value={"text": "v"}) for number in range(20)]
     frame = [{"id": n, "method": KV + "Put", "request": put.SerializeToString()} for n, put in enumerate(puts)]
     before = node.engine.store.live_count
