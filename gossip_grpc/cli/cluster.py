@@ -90,10 +90,10 @@ def status(settings: SharedOptions) -> None:
 def health(settings: SharedOptions) -> None:
     """Check whether a node is ready: exit code 0 if it is, 3 if not.
 
-    On its client port, a node is ready from its first sync until shutdown, except while its disk fails and another
-    member accepts writes. The peer port always reports ready, so there the command shows only that the node responds.
+    On its client port, a node is ready from its first sync until shutdown. The peer port always reports ready, so
+    there the command shows only that the node responds.
 
-    A node that is out of sync or has lost its majority stays ready. The output then names the problem.
+    A node that is out of sync, has lost its majority or has a failing disk stays ready. The output names the problem.
 
     Examples:
       gossip-grpc health
@@ -124,8 +124,10 @@ def health(settings: SharedOptions) -> None:
     status = health_pb2.HealthCheckResponse.ServingStatus.Name(answer.status)
     metadata = dict(call.trailing_metadata() or ())
     disk_problem = str(metadata.get("gossip-disk-problem", ""))
-    if answer.status != health_pb2.HealthCheckResponse.SERVING:
-        why = f": it {disk_problem}" if disk_problem else _fetch_not_ready_reason(settings, address, timeout)
+    # A failing disk takes the node out of load balancers. But liveness probes run this command too, and a restart would
+    # lose the writes that are only in memory.
+    if answer.status != health_pb2.HealthCheckResponse.SERVING and not disk_problem:
+        why = _fetch_not_ready_reason(settings, address, timeout)
         raise UnavailableError(f"the node at {address} responds, but is not ready ({status}){why}", reason="NOT_READY")
     sync_status, problem = metadata.get("gossip-sync-status"), metadata.get("gossip-sync-problem", "")
     majority_problem = metadata.get("gossip-majority-problem", "")

@@ -4,16 +4,27 @@ from __future__ import annotations
 
 import asyncio
 import sqlite3
+import subprocess
+import sys
 import threading
 from contextlib import asynccontextmanager, contextmanager
 from unittest.mock import patch
 
 import grpc.aio
 import pytest
+from google.rpc.status_pb2 import Status
 from grpc_health.v1 import health_pb2, health_pb2_grpc
 
 from gossip_grpc import Node
-from gossip_grpc.gen.gossip.v1 import cluster_pb2, cluster_pb2_grpc, common_pb2, kv_pb2, kv_pb2_grpc
+from gossip_grpc.gen.gossip.v1 import (
+    cluster_pb2,
+    cluster_pb2_grpc,
+    common_pb2,
+    kv_pb2,
+    kv_pb2_grpc,
+    pipeline_pb2,
+    pipeline_pb2_grpc,
+)
 from gossip_grpc.server.diagnostics import disk
 from tests.nodes import agree, config, until
 from tests.processes import DEADLINE
@@ -83,6 +94,9 @@ async def test_a_node_leaves_its_load_balancer_only_while_another_member_can_wri
             assert [(await ask(a.http_address, path)).status for path in paths] == [503, 200, 200]
             assert "gossip_disk_failing 1" in (await ask(a.http_address, "/metrics")).text
             assert (await a.status()).storage.error
+            command = [sys.executable, "-m", "gossip_grpc", "health", "--address", a.client_address]
+            probe = await asyncio.to_thread(subprocess.run, command, capture_output=True, text=True, check=False)
+            assert (probe.returncode, probe.stdout) == (0, "ready, but the node cannot write to its disk\n")
             with broken_disk(b, fault):
                 await b.kv.put("b", "1", durability="memory")
                 assert (await health.read()).status == SERVING
@@ -130,3 +144,45 @@ async def test_a_large_commit_gets_more_time(tmp_path, monkeypatch):
             await asyncio.sleep(0.5)
             assert not a.running.disk.problem
             await until(lambda: a.running.disk.problem)
+
+
+def pipelined_puts(*ids):
+    requests = [kv_pb2.KeyValueServicePutRequest(key=f"k{number}", value={"text": "1"}) for number in ids]
+    calls = [
+        {"id": number, "method": "/gossip.v1.KeyValueService/Put", "request": request.SerializeToString()}
+        for number, request in zip(ids, requests, strict=True)
+    ]
+    return pipeline_pb2.PipelineServiceCallRequest(calls=calls)
+
+
+async def read_answers(stream, count):
+    answers = []
+    while len(answers) < count:
+        answers += (await stream.read()).answers
+    return answers
+
+
+async def test_pipelined_writes_wait_for_the_disk_without_a_task_each(tmp_path):
+    async with two_nodes(tmp_path) as (a, _, channel):
+        stream = pipeline_pb2_grpc.PipelineServiceStub(channel).Call()
+        await stream.read()
+        tasks = len(asyncio.all_tasks())
+        with broken_disk(a, "hung"):
+            await stream.write(pipelined_puts(*range(1, 201)))
+            await until(lambda: a.engine.store.registers.get("k200"))
+            read = {"id": 300, "method": "/gossip.v1.KeyValueService/List"}
+            await stream.write(pipeline_pb2.PipelineServiceCallRequest(cancelled_ids=[1], calls=[read]))
+            assert [answer.id for answer in await read_answers(stream, 1)] == [300]
+            assert len(asyncio.all_tasks()) < tasks + 100
+        answers = await read_answers(stream, 199)
+        assert {answer.id for answer in answers if not answer.HasField("status")} == set(range(2, 201))
+
+
+async def test_pipelined_writes_fail_if_their_commit_does(tmp_path):
+    async with two_nodes(tmp_path) as (a, _, channel):
+        stream = pipeline_pb2_grpc.PipelineServiceStub(channel).Call()
+        await stream.read()
+        with broken_disk(a, "full"):
+            await stream.write(pipelined_puts(1, 2, 3))
+            messages = [Status.FromString(answer.status).message for answer in await read_answers(stream, 3)]
+        assert all("disk is full" in message for message in messages), messages

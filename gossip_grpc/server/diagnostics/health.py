@@ -109,8 +109,8 @@ class HealthServicer:
             metadata |= {"gossip-sync-status": state.status.lower(), "gossip-sync-problem": state.problem}
             if problem := describe_lost_majority(node.engine):
                 metadata["gossip-majority-problem"] = problem
-            if node.disk.problem:  # the cause may name a path
-                metadata["gossip-disk-problem"] = DISK_PROBLEM
+            if node.disk.problem and node.engine.ready and not self._has_ended:
+                metadata["gossip-disk-problem"] = DISK_PROBLEM  # the cause may name a path
         context.set_trailing_metadata(tuple(metadata.items()))
         if request.service not in self._services:
             raise NotFoundError(f"there is no service {request.service[:200]!r} here; omit it to check the whole node")
