@@ -2,6 +2,7 @@
 
 import asyncio
 import datetime
+import json
 import threading
 from collections import Counter
 from concurrent.futures import ThreadPoolExecutor
@@ -28,8 +29,10 @@ def shop(monkeypatch):
     monkeypatch.setattr("gossip_grpc.client.streaming.channels.CONNECT_WAIT_TIMEOUT", DEADLINE)
     servers, entered, release = [], threading.Event(), threading.Event()
 
-    def add(credentials=None):
+    def add(credentials=None, *, port=0, is_failing=False):
         def answer(request, context):
+            if is_failing:
+                context.abort(grpc.StatusCode.UNAVAILABLE, "overloaded")
             if request:
                 entered.set()
                 release.wait(DEADLINE)
@@ -37,7 +40,7 @@ def shop(monkeypatch):
 
         handlers = grpc.method_handlers_generic_handler("Shop", {"Who": grpc.unary_unary_rpc_method_handler(answer)})
         servers.append(server := grpc.server(ThreadPoolExecutor(2), [handlers]))
-        listen = "127.0.0.1:0"
+        listen = f"127.0.0.1:{port}"
         port = server.add_secure_port(listen, credentials) if credentials else server.add_insecure_port(listen)
         server.start()
         node.renew("shop", port, ttl=3600)
@@ -161,3 +164,31 @@ def test_a_channel_works_with_a_thousand_instances(shop):
         shop.node.renew("shop", int(closed_port().split(":")[1]), address=f"127.1.{number // 250}.{number % 250 + 1}")
     with shop.client.channel("shop") as channel:
         call_until(channel, 1)
+
+
+def test_a_retry_policy_retries_at_another_instance(shop):
+    good, _ = shop.add(), shop.add(is_failing=True)
+    backoff = {"initialBackoff": "0.01s", "maxBackoff": "0.01s", "backoffMultiplier": 1}
+    policy = {"maxAttempts": 2, "retryableStatusCodes": ["UNAVAILABLE"], **backoff}
+    service_config = {
+        "loadBalancingConfig": [{"round_robin": {}}],
+        "methodConfig": [{"name": [{}], "retryPolicy": policy}],
+    }
+    with shop.client.channel("shop", options=[("grpc.service_config", json.dumps(service_config))]) as channel:
+        who = channel.unary_unary("/Shop/Who")
+        wait_until(lambda: not who.future(b"").exception())
+        assert {int(who(b"").split()[0]) for _ in range(20)} == {good}
+
+
+async def test_calls_that_cannot_block_wait_for_the_first_instance_that_starts(shop):
+    ports = [int(closed_port().split(":")[1]) for _ in range(2)]
+    for port in ports:
+        shop.node.renew("shop", port, ttl=3600)
+    async with AsyncClient(shop.node.client_address) as client, client.channel("shop") as channel:
+        with shop.client.channel("shop") as blocking:
+            options = {"wait_for_ready": True, "timeout": DEADLINE}
+            calls = [channel.unary_unary("/Shop/Who")(b"", **options) for _ in range(4)]
+            futures = [blocking.unary_unary("/Shop/Who").future(b"", **options) for _ in range(4)]
+            shop.add(port=ports[0])
+            responses = [*await asyncio.gather(*calls), *(future.result() for future in futures)]
+    assert {int(response.split()[0]) for response in responses} == {ports[0]}

@@ -2,14 +2,20 @@
 
 A channel's target is its instance's address, so TLS verifies that address, and a change of the list leaves the other
 connections alone. The channel of a removed instance is dropped and not closed, which lets its calls finish.
+
+A call on such a channel stays with its instance. The calls that must not, because gRPC retries them or they wait for
+any instance, use a *pool*: one channel to all instances, which gRPC balances itself.
 """
 
 from __future__ import annotations
 
+import json
 from collections.abc import Callable, Iterable
 from typing import Any
 
 from grpc import ChannelConnectivity
+
+from gossip_grpc.security.tls import Options
 
 _STATES = {state.value[0]: state for state in ChannelConnectivity}
 
@@ -18,9 +24,13 @@ _NO_ADDRESSES = "ipv4:"
 
 _CONNECTING = (ChannelConnectivity.IDLE, ChannelConnectivity.CONNECTING)
 
+_SERVICE_CONFIG, _AUTHORITY = "grpc.service_config", "grpc.default_authority"
+
+_ROUND_ROBIN = (_SERVICE_CONFIG, json.dumps({"loadBalancingConfig": [{"round_robin": {}}]}))
+
 
 class Subchannel:
-    """The blocking or asyncio channel to one instance. It starts to connect immediately."""
+    """The blocking or asyncio channel to one instance, or a pool. It starts to connect immediately."""
 
     def __init__(self, channel: Any) -> None:
         self.channel = channel
@@ -63,13 +73,23 @@ class Balancer:
     """Picks an instance for each call. Threads may pick while one thread sets the addresses.
 
     Args:
-        connect: creates the channel to a gRPC target.
+        connect: creates the channel to a gRPC target, with options.
+        options: the application's options for all channels.
+        has_tls: whether the channels verify their servers.
 
     Attributes:
         subchannels: empty until the addresses are first set.
     """
 
-    def __init__(self, connect: Callable[[str], Any]) -> None:
+    def __init__(self, connect: Callable[[str, Options], Any], options: Options, *, has_tls: bool) -> None:
+        names = {name for name, _ in options}
+        has_server_name = not names.isdisjoint((_AUTHORITY, "grpc.ssl_target_name_override"))
+        self._options = options
+        self._has_server_name = has_server_name
+        self._can_pool = has_server_name or not has_tls  # a pool verifies one name for all instances
+        self._is_pooled = self._can_pool and _SERVICE_CONFIG in names
+        self._addresses: list[str] = []
+        self._pool: tuple[list[str], Subchannel] | None = None
         self.subchannels: list[Subchannel] = []
         self._connect = connect
         self._by_target: dict[str, Subchannel] = {}
@@ -77,12 +97,35 @@ class Balancer:
 
     def set_addresses(self, addresses: Iterable[str]) -> None:
         """Send new calls to these HOST:PORT addresses. Without any, calls fail."""
-        targets = [f"{'ipv6' if address.startswith('[') else 'ipv4'}:{address}" for address in addresses]
+        self._addresses = list(addresses)
+        if self._pool is not None and self._pool[0] != sorted(self._addresses):
+            self._pool = None
+        if self._is_pooled and (pool := self.open_pool()) is not None:
+            self.subchannels = [pool]
+            return
         self._by_target = {
-            target: self._by_target.get(target) or Subchannel(self._connect(target))
-            for target in targets or [_NO_ADDRESSES]
+            target: self._by_target.get(target) or Subchannel(self._connect(target, self._options))
+            for target in [f"{_scheme_of(address)}:{address}" for address in self._addresses] or [_NO_ADDRESSES]
         }
         self.subchannels = list(self._by_target.values())
+
+    def open_pool(self) -> Subchannel | None:
+        """Return the pool of the instances that have the first one's address family; None if there can be no pool."""
+        addresses, pool = self._addresses, self._pool
+        if not (addresses and self._can_pool):
+            return None
+        if pool is None:
+            scheme = _scheme_of(addresses[0])
+            target = f"{scheme}:{','.join(address for address in addresses if _scheme_of(address) == scheme)}"
+            # The default authority is the whole list, which may exceed a server's limit on metadata.
+            authority = () if self._has_server_name else ((_AUTHORITY, addresses[0]),)
+            channel = self._connect(target, (*self._options, *authority, _ROUND_ROBIN))
+            pool = self._pool = sorted(addresses), Subchannel(channel)
+        return pool[1]
+
+    def list_channels(self) -> list[Any]:
+        """Return the channels that get new calls."""
+        return [subchannel.channel for subchannel in {*self.subchannels, *(self._pool[1:] if self._pool else ())}]
 
     def pick(self) -> tuple[Subchannel, ChannelConnectivity]:
         """Return the next connected instance; failing that, one that is connecting, or any. Also return its state."""
@@ -106,3 +149,7 @@ class Balancer:
         return (
             ChannelConnectivity.TRANSIENT_FAILURE if states.isdisjoint(_CONNECTING) else ChannelConnectivity.CONNECTING
         )
+
+
+def _scheme_of(address: str) -> str:
+    return "ipv6" if address.startswith("[") else "ipv4"

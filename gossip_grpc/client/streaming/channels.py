@@ -111,9 +111,8 @@ class _BaseChannel:
             raise checked.invalid_argument("service", "is empty; give the name of the service to call")
         self._service = service
         self._credentials = credentials
-        self._options = tuple(options)
         self._timeout = timeout
-        self._balancer = Balancer(self._connect)
+        self._balancer = Balancer(self._connect, tuple(options), has_tls=credentials is not None)
         self._instances = InstanceList()
         self._update_lock = threading.RLock()
         self._is_closed = False
@@ -153,11 +152,16 @@ class _BaseChannel:
             self._expire_instances()
             return self._balancer.read_state()
 
+    def _open_pool(self) -> Subchannel | None:
+        """Return the channel on which a call can wait for any instance, without blocking its caller."""
+        with self._update_lock:
+            return None if self._is_closed else self._balancer.open_pool()
+
     def _stop_updates(self) -> list[Any]:
         """Return the channels to close."""
         with self._update_lock:
             self._is_closed = True
-            return [subchannel.channel for subchannel in self._balancer.subchannels]
+            return self._balancer.list_channels()
 
     def _no_instance_error(self) -> Exception:
         """Return the error that explains why there is no instance to call."""
@@ -172,7 +176,7 @@ class _BaseChannel:
         """Wake the callers that are waiting for the first instance."""
 
     @abstractmethod
-    def _connect(self, target: str) -> Any:
+    def _connect(self, target: str, options: tls.Options) -> Any:
         """Create the underlying blocking or asyncio channel."""
 
     @abstractmethod
@@ -234,6 +238,8 @@ class ServiceChannel(_BaseChannel, grpc.Channel):
         subchannel, state = self._balancer.pick()
         if state is _READY:
             return subchannel
+        if options.get("wait_for_ready") and not can_block and (pool := self._open_pool()):
+            return pool
         # A call stays with its instance, so it would fail there even if another one connected a moment later.
         started, timeout = time.monotonic(), options.get("timeout")
         is_patient = can_block and options.get("wait_for_ready")
@@ -280,8 +286,8 @@ class ServiceChannel(_BaseChannel, grpc.Channel):
     def _wake_waiters(self) -> None:
         self._found.set()
 
-    def _connect(self, target: str) -> grpc.Channel:
-        return tls.connect(target, self._options, self._credentials, is_ours=False)
+    def _connect(self, target: str, options: tls.Options) -> grpc.Channel:
+        return tls.connect(target, options, self._credentials, is_ours=False)
 
     def __enter__(self) -> Self:
         return self
@@ -321,7 +327,9 @@ class AsyncServiceChannel(_BaseChannel, grpc.aio.Channel):
 
     def _pick_instance(self, options: dict[str, Any], can_block: bool) -> Subchannel:  # noqa: ARG002  cannot wait
         self._require_instances()
-        return self._balancer.pick()[0]
+        subchannel, state = self._balancer.pick()
+        pool = self._open_pool() if state is not _READY and options.get("wait_for_ready") else None
+        return pool or subchannel
 
     def get_state(self, try_to_connect: bool = False) -> grpc.ChannelConnectivity:  # noqa: ARG002  it always connects
         """Return the connectivity of the channel, which is READY while any instance is connected."""
@@ -348,8 +356,8 @@ class AsyncServiceChannel(_BaseChannel, grpc.aio.Channel):
     def _wake_waiters(self) -> None:
         self._found.set()
 
-    def _connect(self, target: str) -> grpc.aio.Channel:
-        return tls.connect_async(target, self._options, self._credentials, is_ours=False)
+    def _connect(self, target: str, options: tls.Options) -> grpc.aio.Channel:
+        return tls.connect_async(target, options, self._credentials, is_ours=False)
 
     async def __aenter__(self) -> Self:
         self._watcher.connect()
