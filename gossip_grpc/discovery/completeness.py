@@ -13,9 +13,18 @@ def is_awaiting_instances(engine: Engine) -> bool:
 
     A node with neither seeds nor stored state starts a new cluster, as far as it can tell.
     """
-    if not engine.settings.has_seeds and engine.view.lifecycle.former_run is None:
+    if asyncio.get_running_loop().time() - engine.sync_state.since >= instance_lists.REREGISTRATION_PERIOD:
         return False
-    return asyncio.get_running_loop().time() - engine.sync_state.since < instance_lists.REREGISTRATION_PERIOD
+    if engine.view.lifecycle.former_run is not None:
+        return True  # its peers may have restarted too, and a disk keeps a node's generation
+    return engine.settings.has_seeds and not _has_established_peer(engine)
+
+
+def _has_established_peer(engine: Engine) -> bool:
+    """Whether a live member has been running for long enough to know all instances. A generation is a start time."""
+    started_before = 1000 * (engine.store.unix_time - instance_lists.REREGISTRATION_PERIOD)
+    members = engine.store.members()
+    return any(members[name].origin.generation < started_before for name in engine.view.membership.reachable_peers())
 
 
 def is_awaiting_members(engine: Engine) -> bool:

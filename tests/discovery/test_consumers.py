@@ -143,6 +143,18 @@ async def test_dns_and_prometheus_deny_no_service_while_instances_may_register_a
         assert await answers(b, "other") == (RCODE.NXDOMAIN, 200)
 
 
+async def test_a_node_that_joins_an_established_cluster_denies_a_service_at_once(monkeypatch):
+    monkeypatch.setattr(instance_lists, "REREGISTRATION_PERIOD", 3600)
+    now = time.time_ns
+    monkeypatch.setattr(time, "time_ns", lambda: now() - 7200 * 10**9)
+    async with Node(config()) as first:
+        await first.wait_ready()
+        monkeypatch.setattr(time, "time_ns", now)
+        async with Node(config("b", first, dns_listen="127.0.0.1:0")) as b:
+            await b.wait_ready()
+            assert (await ask_dns(b, query("other.service.gossip"))).header.rcode == RCODE.NXDOMAIN
+
+
 async def test_a_restarted_node_gives_prometheus_no_partial_list_while_members_are_down(monkeypatch, tmp_path):
     monkeypatch.setattr(instance_lists, "REREGISTRATION_PERIOD", 3600)
     a = Node(config(data_dir=str(tmp_path), bootstrap_window=0.1))
