@@ -13,9 +13,7 @@ Only this node writes an instance under its keys (`instances.py`), but other nod
 from __future__ import annotations
 
 import asyncio
-import math
-import random
-from collections.abc import Callable, Collection, Iterable, Iterator
+from collections.abc import Collection, Iterator
 from contextlib import suppress
 from functools import partial
 
@@ -23,19 +21,17 @@ from gossip_grpc.common.instance_lists import REREGISTRATION_PERIOD, UNCONFIRMED
 from gossip_grpc.config import addresses
 from gossip_grpc.core.crdt.failover_grace import key_at_node
 from gossip_grpc.core.crdt.leases import lease_of
-from gossip_grpc.core.crdt.members import member_of
-from gossip_grpc.core.members.membership import MemberState
 from gossip_grpc.core.model.lamport import TICKS_PER_SECOND
 from gossip_grpc.core.model.records import Kind, Record
 from gossip_grpc.core.node.lifecycle import FormerRun
 from gossip_grpc.discovery import checks, instances, merge
 from gossip_grpc.discovery.checks import CheckRateLimiter, CheckState
 from gossip_grpc.discovery.local_instance import RECONNECT_CLAIM, TTL_CLAIM, InstanceClaim, LocalInstance
+from gossip_grpc.discovery.zone_distances import ZoneDistances
 from gossip_grpc.errors import LimitError, LocalError, NotReadyError, ProtocolError, Reason
 from gossip_grpc.gen.gossip.v1 import discovery_pb2
 from gossip_grpc.peers.driver import Driver
-from gossip_grpc.peers.pings import ping
-from gossip_grpc.peers.routes import external_addresses, is_address_gone, look_up
+from gossip_grpc.peers.routes import is_address_gone
 from gossip_grpc.runtime.logs import get_logger
 
 MAX_INSTANCES = 10_000
@@ -63,12 +59,6 @@ Peers may hold versions of the instances that a failing disk never stored, and t
 
 WRITE_RETRY_INTERVAL = 1.0
 """Seconds before a failed write is retried."""
-
-ZONE_DISTANCE_RETENTION = 86_400.0
-"""Seconds after which the expired distance of a zone is forgotten, if no lookup has needed it."""
-
-ZONE_DISTANCE_TTL, PINGS_PER_ZONE = 300.0, 3
-"""Seconds for which a zone's distance is cached, and the number of pings whose minimum determines it."""
 
 
 class Registry:
@@ -452,75 +442,3 @@ def _without_derived_fields(instance: discovery_pb2.Instance, stated_zone: str) 
     found.ClearField("node_id")
     found.zone = stated_zone
     return found
-
-
-async def own_address(peer_address: str, field: str) -> str:
-    """Return the node's IP address, as the default for instances on its machine.
-
-    Args:
-        peer_address: the node's advertised address.
-        field: the name of the empty request field, for error messages.
-
-    Raises:
-        LocalError: the node's host name cannot be resolved.
-    """
-    host = addresses.parse(peer_address).host
-    try:
-        with suppress(LocalError):
-            return instances.check_address(host, field)
-        return instances.check_address(external_addresses(host, await look_up(host, 1))[0], field)
-    except (OSError, LocalError):
-        raise LocalError(
-            f"{field} is empty, and the node's host {host} has no usable IP address. Specify one", field=field
-        ) from None
-
-
-class ZoneDistances:
-    """The distance to other zones, measured as the round-trip time to one of their members.
-
-    A distance is measured only when a lookup finds instances in several other zones. That lookup does not wait for it.
-    """
-
-    def __init__(self, driver: Driver, zone: str) -> None:
-        self._driver = driver
-        self._zone = zone
-        self._steps: dict[str, int] = {}
-        self._until: dict[str, float] = {}
-
-    def __call__(self, zone: str) -> float:
-        """Return a zone's distance: 0 for the local zone, plus one step per doubling of the round-trip time."""
-        return 0 if zone == self._zone else self._steps.get(zone, math.inf)
-
-    def seen_from(self, own_zone: str) -> Callable[[str], float]:
-        """Return the distances for a caller in a zone. The node's own distances rank the other zones."""
-        return (lambda zone: -1 if zone == own_zone else self(zone)) if own_zone else self
-
-    def measure_missing(self, found: Iterable[discovery_pb2.Instance]) -> None:
-        """Measure the unknown or expired distances of these instances' zones, in the background."""
-        zones = {instance.zone for instance in found} - {self._zone}
-        now = self._driver.now()
-        if len(zones) < 2:
-            return  # there is nothing to rank
-        for unused in [
-            zone for zone in self._until.keys() - zones if self._until[zone] + ZONE_DISTANCE_RETENTION <= now
-        ]:
-            del self._until[unused]
-            self._steps.pop(unused, None)
-        for zone in zones:
-            if self._until.get(zone, 0.0) <= now:
-                self._until[zone] = now + ZONE_DISTANCE_TTL
-                measuring = partial(self._measure_zone, zone)
-                self._driver.background.run("measuring distances to zones", measuring, ends=True, zone=zone)
-
-    async def _measure_zone(self, zone: str) -> None:
-        engine = self._driver.engine
-        members = [
-            record
-            for name, record in engine.store.members().items()
-            if member_of(record).zone == zone and engine.view.membership.status(name) is MemberState.ALIVE
-        ]
-        if members:
-            one = random.choice(members)  # noqa: S311 - not security-sensitive
-            trips = [echo.seconds for _ in range(PINGS_PER_ZONE) if (echo := await ping(self._driver, one)) is not None]
-            if trips:
-                self._steps[zone] = 1 + round(math.log2(1 + 1000 * min(trips)))

@@ -27,7 +27,8 @@ from gossip_grpc.core.members.membership import UNVERIFIED_CAUSE, VERIFIED_CAUSE
 from gossip_grpc.core.model.records import Member, Origin
 from gossip_grpc.core.replica.compatibility import announced_version
 from gossip_grpc.core.replica.store import Store
-from gossip_grpc.discovery.registry import Registry, own_address
+from gossip_grpc.discovery.default_address import own_address
+from gossip_grpc.discovery.registry import Registry
 from gossip_grpc.errors import (
     ConfigError,
     NotNowError,

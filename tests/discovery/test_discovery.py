@@ -316,7 +316,7 @@ async def test_other_zones_come_in_order_of_their_round_trips(monkeypatch: pytes
         pinged.append(record.origin.node_id)
         return PingResult(trips[record.origin.node_id], 0.0)
 
-    monkeypatch.setattr("gossip_grpc.discovery.registry.ping", ping)
+    monkeypatch.setattr("gossip_grpc.discovery.zone_distances.ping", ping)
     async with (
         Node(config("a", zone="a")) as a,
         Node(config("b", zone="b", join=(a.peer_address,))) as b,
@@ -1063,7 +1063,7 @@ async def test_a_node_whose_name_cannot_be_looked_up_yet_registers_its_services_
             raise OSError("not yet")
         return found
 
-    monkeypatch.setattr("gossip_grpc.discovery.registry.look_up", look_up)
+    monkeypatch.setattr("gossip_grpc.discovery.default_address.look_up", look_up)
     monkeypatch.setattr("gossip_grpc.discovery.definitions.FILE_POLL_INTERVAL", 0.01)
     path = definitions_at(tmp_path / "services.toml", DB)
     async with Node(config("a", services_file=path, advertise="pod.example:7946")) as node:

@@ -17,7 +17,7 @@ from gossip_grpc.common.instance_lists import UNCHECKED, UNCONFIRMED
 from gossip_grpc.core.liveness.sync_state import SyncStatus
 from gossip_grpc.core.model.changes import RegisterUpdate
 from gossip_grpc.discovery import instances
-from gossip_grpc.discovery.registry import ZoneDistances
+from gossip_grpc.discovery.zone_distances import ZoneDistances
 from gossip_grpc.errors import NotReadyError, Reason
 from gossip_grpc.gen.gossip.v1.discovery_pb2 import (
     DiscoveryServiceWatchRequest,

@@ -12,8 +12,9 @@ from typing import Any
 
 from gossip_grpc.core.messages import Stage
 from gossip_grpc.discovery import checks, instances, merge
+from gossip_grpc.discovery.default_address import own_address
 from gossip_grpc.discovery.local_instance import InstanceClaim, LocalInstance
-from gossip_grpc.discovery.registry import Registry, own_address
+from gossip_grpc.discovery.registry import Registry
 from gossip_grpc.errors import LocalError, NotReadyError, ProtocolError, Reason
 from gossip_grpc.gen.gossip.v1 import common_pb2, discovery_pb2, discovery_pb2_grpc
 from gossip_grpc.peers.urgent import DISK_WAIT_TIMEOUT
