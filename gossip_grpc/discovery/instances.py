@@ -4,6 +4,10 @@ An instance is a node-bound register, written by the node where it is registered
 that node is dead, and removed once the node has left. Its key contains the service, address, port and node, so an
 instance has one record for each node at which it is registered, and `merge.py` decides between them.
 
+The same address can name different machines: a private one at two branches behind NAT, or a loopback address on two
+hosts. Such records are *foreign* to each other. A node never removes a foreign record, and lists one only if it has no
+other.
+
 The store keeps its keys sorted, so a lookup reads only the keys of one service and needs no separate index.
 """
 
@@ -19,6 +23,7 @@ from typing import cast
 from google.protobuf.message import DecodeError
 from xxhash import xxh3_64_intdigest
 
+from gossip_grpc.config.addresses import Address
 from gossip_grpc.core.crdt.leases import lease_of
 from gossip_grpc.core.crdt.members import member_of
 from gossip_grpc.core.model.limits import RESERVED_PREFIX
@@ -148,7 +153,23 @@ def can_fail_over(store: Store, record: Record) -> bool:
 
 
 def describe_records(store: Store, records: Iterable[Record]) -> list[NodeRecord]:
-    """Return the valid ones of an instance's records, in the form that `merge.py` takes."""
+    """Return the valid ones of an instance's records that are not foreign, in the form that `merge.py` takes."""
+    return _describe_valid_records(store, (record for record in records if not is_foreign(store, record)))
+
+
+def is_foreign(store: Store, record: Record) -> bool:
+    """Whether the address in another node's record may name a different machine there than at this node."""
+    names = record.origin.node_id, store.origin.node_id
+    if names[0] == names[1] or (instance := instance_of(store, record)) is None:
+        return False
+    address, members = ip_address(instance.address), store.members()
+    if address.is_loopback:
+        hosts = [member_of(members[name]).peer_address.rpartition(":")[0] for name in names if name in members]
+        return len({"" if Address(host.strip("[]"), 0).is_loopback else host for host in hosts}) > 1
+    return not (store.leases.shares_network(names[0]) or address.is_global)
+
+
+def _describe_valid_records(store: Store, records: Iterable[Record]) -> list[NodeRecord]:
     return [
         NodeRecord(
             record,
@@ -259,7 +280,7 @@ def find_by_name(store: Store, name: str) -> discovery_pb2.Instance | None:
 def _iter_merged(store: Store, prefix: str, last: str | None) -> Iterator[tuple[str, discovery_pb2.Instance]]:
     for name, keys in groupby(store.registers.keys.after(prefix, last), key=_without_node):
         records = _get_records(store, keys)
-        if len(records) > 1 and (valid := describe_records(store, records)):
+        if len(records) > 1 and (valid := describe_records(store, records) or _describe_valid_records(store, records)):
             records = [merge_records(valid).record]
         if records and (instance := instance_of(store, records[0])) is not None:
             yield f"{name}/{_AFTER_NODES}", instance

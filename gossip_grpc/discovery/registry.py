@@ -77,6 +77,7 @@ class Registry:
         store.leases.grace.minimum_of = lambda record: failover_grace if instances.can_fail_over(store, record) else 0.0
         store.leases.grace.takes_over = self._takes_over
         store.leases.on_instance_change = self._on_record_change
+        store.leases.shares_network = driver.engine.view.membership.shares_network
         self._driver = driver
         self._engine = driver.engine
         self._instances: dict[str, LocalInstance] = {}
@@ -167,7 +168,10 @@ class Registry:
         return merge.is_leftover(own._replace(is_attended=has_ttl), others)
 
     def _takes_over(self, new: Record, lost: Record) -> bool:
-        pair = instances.describe_records(self._engine.store, [new, lost])
+        store = self._engine.store
+        if instances.is_foreign(store, new) != instances.is_foreign(store, lost):
+            return False
+        pair = instances.describe_records(store, [new, lost])
         return len(pair) < 2 or merge.takes_over(*pair)
 
     def _on_record_change(self, key: str) -> None:

@@ -207,3 +207,17 @@ async def test_an_instance_in_its_nodes_process_gets_no_failover_grace():
         await a.stop()
         await until(lambda: listed(b) == "healthy")
         assert await b.resolve("web")
+
+
+async def test_a_loopback_address_is_another_instance_on_each_host():
+    async with Node(config("a")) as a:
+        await a.wait_ready()
+        async with Node(config("b", a, advertise="other-host.invalid:7946")) as b:
+            await b.wait_ready()
+            for node in (a, b):
+                await node.renew("agent", 80, address="127.0.0.1", ttl=3600)
+            await agree(a, b)
+            assert [(await node.resolve("agent"))[0].node_id for node in (a, b)] == ["a", "b"]
+            await b.deregister("agent", 80, address="127.0.0.1")
+            await agree(a, b)
+            assert [instance.node_id for instance in await a.resolve("agent")] == ["a"]

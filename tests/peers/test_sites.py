@@ -12,6 +12,7 @@ from click.testing import CliRunner
 from gossip_grpc import AsyncClient, Node
 from gossip_grpc.cli.root import root
 from gossip_grpc.common.queries import MAX_PAYLOAD_BYTES
+from gossip_grpc.discovery import instances
 from gossip_grpc.queries.asking import NO_PATH_ERROR
 from tests.nodes import agree, config, until
 from tests.ports import closed_port, free_ports
@@ -73,3 +74,27 @@ async def test_an_operator_sees_the_route_and_the_traffic_of_each_site(sites):
     metrics = await asyncio.to_thread(lambda: urlopen(f"http://{hub.http_address}/metrics").read().decode())
     assert 'gossip_zone_reached{via="",zone="left"} 1.0' in metrics
     assert float(metrics.split('gossip_zone_sent_bytes_total{zone="left"} ')[1].split()[0]) > 500_000
+
+
+async def test_branches_keep_their_instances_at_the_same_private_address_apart(sites):
+    async def find_zones(node):
+        await agree(*sites)
+        return [instance.zone for instance in await node.resolve("printer")]
+
+    hub, left, right = sites
+    printer = {"service": "printer", "port": 631, "address": "192.168.1.10"}
+    for branch in (left, right):
+        await branch.renew(**printer, ttl=3600)
+        await agree(*sites)
+    assert [await find_zones(node) for node in sites] == [["right"], ["left"], ["right"]]
+    await right.deregister(**printer)
+    await right.deregister(**printer)
+    assert [await find_zones(node) for node in (hub, left)] == [["left"], ["left"]]
+
+
+async def test_a_public_address_is_one_instance_at_all_sites(sites):
+    _, left, right = sites
+    await left.renew("web", 443, address="8.8.8.8", ttl=3600)  # it has no check, so nothing dials it
+    await agree(*sites)
+    await right.deregister("web", 443, address="8.8.8.8")
+    await until(lambda: not list(instances.iter_instances(left.engine.store)))

@@ -77,6 +77,7 @@ class Leases:
         down: the IDs of members that are DEAD or have left.
         grace: the grace periods of service instances.
         on_instance_change: called with the key of an instance's lease that enters or leaves its slot. Must not write.
+        shares_network: whether the private addresses in a node's instances mean the same as at this node.
         expired: the total number of leases that have expired or been abandoned.
         ended_count: the number of ENDED leases that are still in their slots.
         returned: origins that rejoined after being reaped -> their GC floor at that time. Their node-bound values up to
@@ -98,6 +99,7 @@ class Leases:
         self.down: set[str] = set()
         self.grace = FailoverGrace()
         self.on_instance_change: Callable[[str], None] = lambda _: None
+        self.shares_network: Callable[[str], bool] = lambda _: True
         self.expired = 0
         self.ended_count = 0
         self.returned: dict[Origin, int] = {}

@@ -186,6 +186,10 @@ class Membership:
         """False for a member of a site to which no member of this site dials a bridge."""
         return self.sites is None or self.sites.site_of(node_id) in self.sites.dialled_sites
 
+    def shares_network(self, node_id: str) -> bool:
+        """Whether a private address means the same machine to a member as to this node."""
+        return self.sites is None or self.sites.site_of(node_id) in self.sites.routed_sites
+
     def set_alias(self, node_id: str, address: str | None) -> None:
         """Dial a member of another site at an address that it does not advertise, or with None stop doing so."""
         if self._aliases.get(node_id) != address:

@@ -69,6 +69,7 @@ class SiteMap:
         members: the members of each site that have not left, in the order in which they become gateways.
         remote_addresses: the advertised addresses of the members of other sites.
         dialled_sites: `own_site`, and the sites to which its members dial bridges.
+        routed_sites: those of them that also dial `own_site`. The others may reuse its private addresses.
         gateway_partners: the other ends of the primary bridges of `own`.
         standby_partners: the other ends of its standby bridges.
         connected: the sites that bridges between unaccused members connect to `own_site`, including itself.
@@ -98,6 +99,8 @@ class SiteMap:
         }
         local = (other for name, other in self._dialled if not self.is_remote(name))
         self.dialled_sites = {self.own_site, *map(self.site_of, local)}
+        callers = (name for name, other in self._dialled if not self.is_remote(other))
+        self.routed_sites = self.dialled_sites & {self.own_site, *map(self.site_of, callers)}
         self._bridges: dict[frozenset[str], set[Bridge]] = defaultdict(set)
         self._partners: dict[str, list[str]] = defaultdict(list)  # only the unaccused ones
         self._adjacent: dict[str, set[str]] = defaultdict(set)  # by any bridge, whatever the status of its ends
