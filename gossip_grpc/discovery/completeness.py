@@ -13,11 +13,12 @@ def is_awaiting_instances(engine: Engine) -> bool:
 
     A node with neither seeds nor stored state starts a new cluster, as far as it can tell.
     """
-    if asyncio.get_running_loop().time() - engine.sync_state.since >= instance_lists.REREGISTRATION_PERIOD:
+    has_restarted = engine.view.lifecycle.former_run is not None
+    if not (has_restarted or engine.settings.has_seeds):
         return False
-    if engine.view.lifecycle.former_run is not None:
-        return True  # its peers may have restarted too, and a disk keeps a node's generation
-    return engine.settings.has_seeds and not _has_established_peer(engine)
+    is_recent = asyncio.get_running_loop().time() - engine.sync_state.since < instance_lists.REREGISTRATION_PERIOD
+    # The peers of a restarted node may have restarted too, and a disk keeps a node's generation.
+    return is_recent and (has_restarted or not _has_established_peer(engine))
 
 
 def _has_established_peer(engine: Engine) -> bool:

@@ -22,9 +22,12 @@ from typing import Any, TypeVar
 from gossip_grpc.platforms.process_data import create_work_clock
 
 SLICE = 0.003
-"""Seconds of queued steps in one iteration.
+"""Seconds of queued steps in one iteration. The steps of clients without a backlog get twice as much."""
 
-Steps of clients without a backlog get twice as much, so that an ordinary fan-out avoids the cost of queueing.
+LIGHT_SLICE = 4 * SLICE
+"""Seconds for the streams whose last two steps, a message and the end of its write, were below `MAX_DIRECT_WORK`.
+
+They skip the queue even if their client has a backlog, because queueing would add a third to the cost of a fan-out.
 """
 
 LONE_SLICE, LONE_AFTER = 0.015, 0.25
@@ -117,8 +120,10 @@ class FairQueue:
         """
         client, number, spent = lane.parent, next(self._numbers), 0.0
         error: BaseException | None = None
+        light_steps = 0  # consecutive ones
         while True:
-            if is_queued := error is None and (spent > MAX_DIRECT_WORK or not self._admit_directly(client)):
+            is_light = is_stream and light_steps >= 2 and self._spent_directly < LIGHT_SLICE
+            if is_queued := not (error or is_light or (spent <= MAX_DIRECT_WORK and self._admit_directly(client))):
                 try:
                     yield from self._wait_for_turn(lane, next(self._numbers) if is_stream else number)
                 except BaseException as interruption:  # noqa: BLE001  `work` raises it
@@ -134,6 +139,7 @@ class FairQueue:
                 error = None  # its traceback refers to this frame
                 seconds = self._charge_step(lane, was_queued=is_queued)
                 spent += 0.0 if is_stream else seconds
+                light_steps = light_steps + 1 if seconds < MAX_DIRECT_WORK else 0
             try:
                 yield awaited
             except GeneratorExit:

@@ -154,6 +154,17 @@ async def test_old_calls_finish_first_but_streams_take_turns(bench, is_stream):
     assert (len({name for name, _ in bench.steps}) == 50) == is_stream
 
 
+@pytest.mark.parametrize(("seconds", "skips_queue"), [(SLICE / 10, True), (SLICE / 2, False)])
+async def test_only_streams_with_small_messages_overtake_the_backlog_of_their_client(bench, seconds, skips_queue):
+    client = bench.add_client()
+    stream = bench.start(Flow(client), "stream", seconds, steps=20, is_stream=True)
+    lane = Flow(client)
+    for _ in range(100):
+        bench.start(lane, "flood", SLICE)
+    await stream
+    assert (sum(name == "flood" for name, _ in bench.steps) < 8) == skips_queue
+
+
 async def test_a_cancelled_call_is_dropped_without_a_turn(bench):
     client = bench.add_client()
     lane = Flow(client)
