@@ -240,7 +240,6 @@ class MemberProber:
         calls = [Call(self._membership.peer(helper), request, timeout=2 * timeout) for helper in helpers]
         wait = min(timeout, settings.acceptable_pause) if calls else 0.0
         if self._membership.sites is not None and not helpers:
-            # A relayed probe has no negative response, so it delays a conclusive failure only briefly.
             calls.append(
                 Call(
                     self._membership.peer(name),
@@ -248,7 +247,14 @@ class MemberProber:
                     timeout=settings.acceptable_pause,
                 )
             )
-            wait = settings.probe_timeout if self._membership.can_dial(name) else settings.host_timeout
+            # A relayed probe has no negative response, so it delays a conclusive failure only briefly. Silence may be a
+            # broken path, and the detour may cross a satellite link.
+            is_conclusive = inquiry.reason not in (None, UnreachableReason.NO_ANSWER)
+            wait = (
+                settings.probe_timeout
+                if is_conclusive or not self._membership.is_remote(name)
+                else settings.host_timeout
+            )
             inquiry.indirect.due = now + 2 * settings.probe_timeout
         inquiry.indirect.calls = calls
         inquiry.indirect.first_sent_at = min(inquiry.indirect.first_sent_at, now)
@@ -349,6 +355,9 @@ class MemberProber:
             inquiry.reason = reason
             if inquiry.indirect.first_sent_at == inf:
                 inquiry.indirect.due = now
+            elif self._membership.is_remote(name):
+                brief_end = inquiry.indirect.first_sent_at + self._settings.probe_timeout
+                inquiry.indirect.end = min(inquiry.indirect.end, brief_end)
         elif inquiry.host.state is not HostState.SILENT:
             # gRPC fails calls at once while it reconnects. Retry soon, and then more often towards the end.
             delay = (inquiry.direct.end - now) / 2 if inquiry.direct.has_retried else 0.0

@@ -229,6 +229,7 @@ class Simulation(World):
             self.pump(host)
         if pause is None:
             host.life.may_have_left_unnoticed = not self.network.plain and not self._is_leave_known(host)
+            host.life.has_left_before_joining = host.name not in host.store.members()
             self._stop_host(host, how)
             host.left = True
         else:

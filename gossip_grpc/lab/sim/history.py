@@ -163,6 +163,7 @@ class ProcessRun:
         end: virtual seconds; None while it runs.
         ended: `crash`, `crash disk` (its state was kept), `leave` or `leave disk`; empty while it runs.
         restored: whether it started from a backup.
+        has_left_before_joining: whether it had no member record in which to announce its leave.
         may_have_left_unnoticed: whether a network fault kept its leave from a peer, which may take it for crashed.
     """
 
@@ -172,6 +173,7 @@ class ProcessRun:
         "end",
         "ended",
         "from_disk",
+        "has_left_before_joining",
         "may_have_left_unnoticed",
         "node",
         "restored",
@@ -187,7 +189,7 @@ class ProcessRun:
         self.restored = restored
         self.end: float | None = None
         self.ended = ""
-        self.may_have_left_unnoticed = False
+        self.may_have_left_unnoticed = self.has_left_before_joining = False
 
     @property
     def origin(self) -> Origin:

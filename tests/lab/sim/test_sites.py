@@ -142,3 +142,14 @@ def test_the_checks_pass_on_good_paths():
 def test_a_leave_counts_as_a_crash_only_if_a_peer_cannot_hear_of_it(cut, is_unnoticed):
     life = simulate(f"cluster 3\nat 1s cut {cut}\nat 1s leave n1", 6).hosts["n1"].life
     assert (life.ended, life.may_have_left_unnoticed) == ("leave", is_unnoticed)
+
+
+def test_a_site_stays_alive_if_its_only_remaining_route_is_a_satellite_link():
+    paths = "path a b latency=350ms\npath a c latency=75ms\npath b c latency=20ms\n"
+    text = f"cluster 4 profile=wan\nsite a n1\nsite b n2\nsite c n3 n4\n{paths}at 41s down a c\nat 65s check\nend 66s"
+    assert run(text, 1).violations == ()
+
+
+@pytest.mark.long
+def test_any_frame_on_a_bridge_shows_that_a_silent_neighbour_is_not_a_local_outage():
+    assert run_seed(200252, has_sites=True).violations == ()

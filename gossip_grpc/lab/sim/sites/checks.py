@@ -20,7 +20,8 @@ from collections.abc import Iterator
 from math import inf
 
 from gossip_grpc.core.members.membership import MemberChange, MemberState
-from gossip_grpc.core.model.records import Dot
+from gossip_grpc.core.model.records import Dot, Kind
+from gossip_grpc.core.replica.store import Store
 from gossip_grpc.lab.sim.host import SimulatedHost
 from gossip_grpc.lab.sim.schedule import CLIENT_VERBS, Action
 from gossip_grpc.lab.sim.sites.network import SiteNetwork
@@ -60,6 +61,7 @@ class SiteChecks:
         self._reunited_at: dict[str, float] = dict.fromkeys(world.hosts, -inf)  # infinite while a node is apart
         self._reported: set[str] = set()
         self._loaded_bytes = 0
+        self._is_measuring_load = False  # loads that overlap count as one
         # News may cross every path, and a handshake or a retransmission takes further round trips.
         self._slack = 1 + sum(6 * path.quality.latency.high + bool(path.quality.loss) for path in world.schedule.paths)
         world.after_change.append(self._on_member_change)
@@ -107,14 +109,16 @@ class SiteChecks:
         if action.verb == "fill" and action.args[2:]:
             size = action.args[1] * action.args[2]
             self._loaded_bytes += size
-            if size >= MIN_BULK_BYTES and action.time >= SETTLE_SECONDS:
+            if size >= MIN_BULK_BYTES and action.time >= SETTLE_SECONDS and not self._is_measuring_load:
+                self._is_measuring_load = True
                 self._poll_copies(action, size, self._count_data_bytes(), is_finished=False)
         elif action.time < SETTLE_SECONDS or len(self._sides) != 1:
             return
         elif action.verb in ("crash", "pause"):
             events.at(action.time + self._detection_limit(action) + self._slack, self._check_detection, action)
         elif action.verb == "put" and world.history.writes and (dots := world.history.writes[-1].dots):
-            events.at(action.time + DELIVERY_SECONDS + self._slack, self._check_delivery, action, dots[-1])
+            clock = world.hosts[action.nodes[0]].store.clock.time
+            events.at(action.time + DELIVERY_SECONDS + self._slack, self._check_delivery, action, dots[-1], clock)
         elif action.verb == "join" and self._has_data_nearby(action.nodes[0]):
             self._poll_copies(action, self._loaded_bytes, self._count_data_bytes(), is_finished=False)
 
@@ -178,7 +182,8 @@ class SiteChecks:
         claims = [side for side in informed if any(engines[name].sync_state.has_majority for name in side)]
         if len(claims) > 1 and self._faults and self._faults[0].time >= SETTLE_SECONDS:
             yield "majority", f"the sides {claims} each have a majority"
-        if len(self._sides) != 1 or any(name not in engines and not host.left for name, host in hosts.items()):
+        absent = [host for name, host in hosts.items() if name not in engines]
+        if len(self._sides) != 1 or any(not host.left or host.life.has_left_before_joining for host in absent):
             return
         voting = sorted(name for name in engines if hosts[name].is_voter)
         for name, engine in engines.items():
@@ -193,12 +198,17 @@ class SiteChecks:
 
     # Data
 
-    def _check_delivery(self, action: Action, dot: Dot) -> None:
+    def _check_delivery(self, action: Action, dot: Dot, clock: int) -> None:
+        def has_write(store: Store) -> bool:
+            """A later write of the key stands for this one, which is then not broadcast again."""
+            record = store.get(Kind.REGISTER, action.args[0])
+            return store.coverage.covers(*dot) or (record is not None and record.clock > clock)
+
         faults = self._list_faults(action.time - SETTLE_SECONDS)
         if len(faults) > 1 or any(fault.verb not in ("pause", "crash", "nat-reset") for fault in faults):
             return
         if len(self._sides) == 1 and dot.origin.node_id in self._sides[0]:
-            late = [name for name in self._sides[0] if not self._world.hosts[name].store.coverage.covers(*dot)]
+            late = [name for name in self._sides[0] if not has_write(self._world.hosts[name].store)]
             if late:
                 seconds = self._world.now - action.time
                 self._report("delivery", f"{late} lack a write of {dot.origin.node_id} after {seconds:.1f} s")
@@ -222,8 +232,13 @@ class SiteChecks:
             )
             return
         others = [one for one in world.schedule.actions if action.time < one.time <= world.now and one.verb == "fill"]
+        if action.verb == "fill" and others and not world.has_converged():
+            self._poll_copies(action, size, before, is_finished=False)
+            return
+        self._is_measuring_load &= action.verb != "fill"
+        size += sum(one.args[1] * one.args[2] for one in others if one.args[2:])
         faults = self._list_faults(action.time)
-        if others or any(fault.verb not in _PATH_VERBS for fault in faults):
+        if (others and action.verb == "join") or any(fault.verb not in _PATH_VERBS for fault in faults):
             return
         copies = (self._count_data_bytes() - before) / size / max(len(self._network.sites) - 1, 1)
         limit = MAX_JOIN_COPIES if action.verb == "join" else MAX_INTERRUPTED_COPIES if faults else MAX_LOAD_COPIES
