@@ -17,6 +17,7 @@ from collections import defaultdict
 from collections.abc import Coroutine, Generator
 from heapq import heappop, heappush
 from itertools import count
+from time import perf_counter
 from typing import Any, TypeVar
 
 from gossip_grpc.platforms.process_data import create_work_clock
@@ -24,8 +25,8 @@ from gossip_grpc.platforms.process_data import create_work_clock
 SLICE = 0.003
 """Seconds of queued steps in one iteration. The steps of clients without a backlog get twice as much."""
 
-LIGHT_SLICE = 4 * SLICE
-"""Seconds for the streams whose last two steps, a message and the end of its write, were below `MAX_DIRECT_WORK`.
+LIGHT_SHARE, LIGHT_SLICE = 0.005, 4 * SLICE
+"""A stream that uses less than this share of the time is *light*, and light streams get this many seconds besides.
 
 They skip the queue even if their client has a backlog, because queueing would add a third to the cost of a fan-out.
 """
@@ -102,7 +103,8 @@ class FairQueue:
         self._slice = SLICE
         self._last_caller = self.root
         self._step_begun = self._called_at = self._other_called_at = 0.0
-        self._spent_directly = self._spent_queued = 0.0  # counted apart, so that neither kind starves the other
+        # Counted apart, so that no kind starves another.
+        self._spent_lightly = self._spent_directly = self._spent_queued = 0.0
         self._is_scheduled = False
         self._pauses = 0
 
@@ -118,17 +120,21 @@ class FairQueue:
         A call keeps its place in the lane, so that old calls finish before their deadlines. A stream goes to the back
         after each step, because it could otherwise starve the later ones.
         """
-        client, number, spent = lane.parent, next(self._numbers), 0.0
+        client, number, loop = lane.parent, next(self._numbers), self._loop
+        spent = MAX_DIRECT_WORK if is_stream else 0.0  # a stream's share of its idle time is taken off
+        idle_since = loop.time()
         error: BaseException | None = None
-        light_steps = 0  # consecutive ones
         while True:
-            is_light = is_stream and light_steps >= 2 and self._spent_directly < LIGHT_SLICE
-            if is_queued := not (error or is_light or (spent <= MAX_DIRECT_WORK and self._admit_directly(client))):
+            if is_stream:
+                spent = max(min(spent, SLICE) - (loop.time() - idle_since) * LIGHT_SHARE, 0.0)
+            is_light = is_stream and spent < MAX_DIRECT_WORK / 2 and self._spent_lightly < LIGHT_SLICE
+            is_small = is_stream or spent <= MAX_DIRECT_WORK
+            if is_queued := error is None and not (is_light or (is_small and self._admit_directly(client))):
                 try:
                     yield from self._wait_for_turn(lane, next(self._numbers) if is_stream else number)
                 except BaseException as interruption:  # noqa: BLE001  `work` raises it
                     error = interruption
-            self._step_begun = self._clock()
+            self._step_begun = perf_counter() if is_light else self._clock()
             if is_queued or not is_stream:  # a lone client's own streams must not shorten its slice
                 self._select_slice(lane, is_stream=is_stream)
             try:
@@ -137,9 +143,8 @@ class FairQueue:
                 return end.value  # type: ignore[no-any-return]
             finally:
                 error = None  # its traceback refers to this frame
-                seconds = self._charge_step(lane, was_queued=is_queued)
-                spent += 0.0 if is_stream else seconds
-                light_steps = light_steps + 1 if seconds < MAX_DIRECT_WORK else 0
+                spent += self._charge_light_step(client) if is_light else self._charge_step(lane, was_queued=is_queued)
+            idle_since = loop.time()
             try:
                 yield awaited
             except GeneratorExit:
@@ -165,6 +170,16 @@ class FairQueue:
         self._slice = LONE_SLICE if self._step_begun - contended_at > LONE_AFTER else SLICE
         if not is_stream:
             self._last_caller, self._called_at, self._other_called_at = lane, self._step_begun, contended_at
+
+    def _charge_light_step(self, client: Flow) -> float:
+        """Use the wall clock, because even a rare reading of the CPU time would add a tenth to a fan-out."""
+        if not 0.0 <= (seconds := perf_counter() - self._step_begun) < SLICE:
+            seconds = SLICE
+        client.seconds += seconds
+        self._spent_lightly += seconds
+        if self._spent_lightly >= LIGHT_SLICE / 4:
+            self._schedule_slice()
+        return seconds
 
     def _charge_step(self, lane: Flow, *, was_queued: bool) -> float:
         client, seconds = lane.parent, min(max(self._clock() - self._step_begun, 0.0), MAX_CHARGE)
@@ -211,7 +226,7 @@ class FairQueue:
         pause = spent * PAUSE_SHARE if spent > 2 * self._slice else 0.0
         if self.root.backlog and self.new_calls >= (2 if self._pauses else 1):
             pause = max(pause, ACCEPT_PAUSE)
-        self._spent_directly = self._spent_queued = 0.0
+        self._spent_lightly = self._spent_directly = self._spent_queued = 0.0
         self.new_calls = 0
         if pause and self._pauses < MAX_PAUSES:
             self._pauses += 1

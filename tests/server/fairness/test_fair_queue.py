@@ -1,12 +1,16 @@
 """The fair queue, with a clock that only the steps of these tests advance."""
 
 import asyncio
+import itertools
 from collections import Counter
+from types import SimpleNamespace
 
 import pytest
 
 from gossip_grpc.server.fairness import fair_queue
 from gossip_grpc.server.fairness.fair_queue import MAX_CHARGE, SLICE, FairQueue, Flow
+
+LOOP_METHODS = ("call_soon", "call_later", "create_future", "is_closed")
 
 
 class Bench:
@@ -154,15 +158,25 @@ async def test_old_calls_finish_first_but_streams_take_turns(bench, is_stream):
     assert (len({name for name, _ in bench.steps}) == 50) == is_stream
 
 
-@pytest.mark.parametrize(("seconds", "skips_queue"), [(SLICE / 10, True), (SLICE / 2, False)])
-async def test_only_streams_with_small_messages_overtake_the_backlog_of_their_client(bench, seconds, skips_queue):
+@pytest.mark.parametrize(("idle_seconds", "skips_queue"), [(1, True), (0.001, False)])
+async def test_only_a_mostly_idle_stream_overtakes_the_backlog_of_its_client(
+    bench, monkeypatch, idle_seconds, skips_queue
+):
+    async def send_messages():
+        for _ in range(20):
+            bench.now += SLICE / 10
+            await asyncio.sleep(0)
+
+    # Each step reads the clock before and after, so the stream is idle for one increment between steps.
+    times = itertools.count(step=idle_seconds)
+    loop = SimpleNamespace(time=times.__next__, **{name: getattr(bench.loop, name) for name in LOOP_METHODS})
+    monkeypatch.setattr(bench.queue, "_loop", loop)
     client = bench.add_client()
-    stream = bench.start(Flow(client), "stream", seconds, steps=20, is_stream=True)
     lane = Flow(client)
     for _ in range(100):
         bench.start(lane, "flood", SLICE)
-    await stream
-    assert (sum(name == "flood" for name, _ in bench.steps) < 8) == skips_queue
+    await bench.queue.run(Flow(client), send_messages(), is_stream=True)
+    assert (len(bench.steps) < 8) == skips_queue
 
 
 async def test_a_cancelled_call_is_dropped_without_a_turn(bench):
