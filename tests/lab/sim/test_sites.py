@@ -153,3 +153,12 @@ def test_a_site_stays_alive_if_its_only_remaining_route_is_a_satellite_link():
 @pytest.mark.long
 def test_any_frame_on_a_bridge_shows_that_a_silent_neighbour_is_not_a_local_outage():
     assert run_seed(200252, has_sites=True).violations == ()
+
+
+def test_a_redialled_bridge_replaces_a_dead_link_that_the_other_end_has_dialled():
+    text = (
+        f"cluster 2 profile=wan start=cold\n{PAIR}path a b latency=40ms\nat 41650ms nat-reset a\nat 41750ms n2 put k v"
+    )
+    world = Simulation(parse(text), 5)
+    world.run_until(50)
+    assert world.stats.spreads[-1].agreed_at - world.stats.spreads[-1].time < 3

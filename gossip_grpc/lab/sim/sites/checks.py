@@ -22,6 +22,7 @@ from math import inf
 from gossip_grpc.core.members.membership import MemberChange, MemberState
 from gossip_grpc.core.model.records import Dot, Kind
 from gossip_grpc.core.replica.store import Store
+from gossip_grpc.core.sites.coordinator import REDIAL_ROUND_TRIPS
 from gossip_grpc.lab.sim.host import SimulatedHost
 from gossip_grpc.lab.sim.schedule import CLIENT_VERBS, Action
 from gossip_grpc.lab.sim.sites.network import SiteNetwork
@@ -118,7 +119,10 @@ class SiteChecks:
             events.at(action.time + self._detection_limit(action) + self._slack, self._check_detection, action)
         elif action.verb == "put" and world.history.writes and (dots := world.history.writes[-1].dots):
             clock = world.hosts[action.nodes[0]].store.clock.time
-            events.at(action.time + DELIVERY_SECONDS + self._slack, self._check_delivery, action, dots[-1], clock)
+            limit = DELIVERY_SECONDS + self._slack
+            if any(fault.verb == "nat-reset" for fault in self._list_faults(action.time - DELIVERY_SECONDS)):
+                limit += REDIAL_ROUND_TRIPS * 2 * max(path.quality.latency.high for path in world.schedule.paths)
+            events.at(action.time + limit, self._check_delivery, action, dots[-1], clock)
         elif action.verb == "join" and self._has_data_nearby(action.nodes[0]):
             self._poll_copies(action, self._loaded_bytes, self._count_data_bytes(), is_finished=False)
 
