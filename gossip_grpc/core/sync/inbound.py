@@ -441,6 +441,8 @@ class Inbound:
             raise RemoteError("delta.header.repair does not match the request", field="delta.header.repair")
         self._lifecycle.detect_rollback(header.snapshot.coverage, now)
         self._fetches[call] = InboundDelta(self._store, header)
+        # The peer may have got more writes since the digests were compared.
+        self.pulls[cast("Round", call.round)] = header.snapshot.coverage
 
     def merge_fetched_chunk(self, call: Call, chunk: Chunk, now: float) -> None:
         """Merge one chunk of a fetched delta.

@@ -162,3 +162,9 @@ def test_a_redialled_bridge_replaces_a_dead_link_that_the_other_end_has_dialled(
     world = Simulation(parse(text), 5)
     world.run_until(50)
     assert world.stats.spreads[-1].agreed_at - world.stats.spreads[-1].time < 3
+
+
+def test_a_pull_that_brings_more_than_the_compared_digest_is_not_repeated_over_another_path():
+    thin = "path a c latency=75ms bandwidth=125000\npath b c latency=110ms bandwidth=125000\n"
+    loads = "at 41s n1 fill k 40 10000\nat 41200ms n1 fill l 200 10000\nat 80s check\nend 81s"
+    assert run(f"cluster 3 profile=wan\n{PAIR}site c n3\npath a b latency=20ms\n{thin}{loads}", 1).violations == ()
