@@ -136,7 +136,7 @@ def deregister(settings: SharedOptions, name: str, port: int, host: str) -> None
         if not client.deregister(name, port, address=host):
             fail(
                 f"{name} at port {port} is not registered at that address; `gossip-grpc service list` shows the "
-                "addresses, and --host selects one",
+                "addresses, and --host selects one. Deregister a private address at its own site",
                 code=EXIT_NOT_FOUND,
             )
 

@@ -457,9 +457,8 @@ class Driver:
         if storage is None or (storage.is_own_saved and not self._unsaved) or is_about_link:
             self.streams.write(effect)
             return
-        name = self.engine.store.origin.node_id
-        if isinstance(message, Records) and all(record.origin.node_id != name for record in message.records):
-            self.streams.write(effect)  # writes of other nodes do not depend on this disk
+        if isinstance(message, Records) and all(map(self._may_reveal, message.records)):
+            self.streams.write(effect)
         elif (
             len(self._unsaved) < MAX_UNSAVED_MESSAGES and self._unsaved_bytes < MAX_UNSAVED_BYTES
         ):  # else left to anti-entropy
@@ -471,6 +470,24 @@ class Driver:
             self._unsaved_bytes += sum(map(len, effect.frames))
             self._has_unsaved.set()
 
+    def _may_reveal(self, record: Record) -> bool:
+        """Whether a record is on this node's disk, or is another node's and so does not depend on that disk."""
+        is_own = record.origin.node_id == self.engine.store.origin.node_id
+        return not is_own or (self._storage is not None and self._storage.has_saved(record))
+
+    def send_saved_records(self) -> None:
+        """Send the saved records that share a waiting message with unsaved ones, because the disk is failing.
+
+        Their writers have had a response, and now need them at another node.
+        """
+        for _, effect in list(self._unsaved):
+            self._send_saved_part(effect)
+
+    def _send_saved_part(self, effect: WriteFrames) -> None:
+        message, peer = effect.message, effect.link.origin
+        if isinstance(message, Records) and peer and (saved := list(filter(self._may_reveal, message.records))):
+            self.step(lambda _: self.protocol.links.send(peer.node_id, Records(saved)))
+
     async def _send_when_durable(self, storage: Storage) -> None:
         while True:
             await self._has_unsaved.wait()
@@ -478,8 +495,8 @@ class Driver:
             try:
                 await storage.wait_saved(ticket, flush=False)
                 self.streams.write(effect)
-            except ProtocolError:
-                pass  # the disk is failing, and peers must not see writes that it lacks
+            except ProtocolError:  # the disk is failing, and peers must not see writes that it lacks
+                self._send_saved_part(effect)
             finally:
                 self._unsaved.popleft()
                 self._unsaved_bytes -= sum(map(len, effect.frames))

@@ -30,6 +30,7 @@ from gossip_grpc.server.access.rights import AccessGuard, AuditLog
 from gossip_grpc.server.diagnostics.disk import DiskMonitor
 from gossip_grpc.server.diagnostics.memory import MemoryAccount
 from gossip_grpc.server.diagnostics.vitals import Vitals
+from gossip_grpc.server.fairness.bulk_writes import BULK_REQUEST_BYTES, BulkWriteGate
 from gossip_grpc.server.fairness.clients import ClientTable
 from gossip_grpc.server.fleet.heartbeats import ClientHeartbeats
 from gossip_grpc.server.fleet.saturation import SaturationMonitor
@@ -106,6 +107,8 @@ class RunningNode:
         self.memory = MemoryAccount(driver, storage, watchers)
         self.queries = NodeQueries(driver)
         self.disk = DiskMonitor(driver, storage)
+        self.disk.on_change.append(driver.send_saved_records)
+        self.bulk_writes = BulkWriteGate(driver, storage)
         self.heartbeats = ClientHeartbeats(driver, self.disk, watchers, config.max_connection_age)
         self.sync_preference = SyncPreference(driver)
         self.guard = AccessGuard(certificates.access, certificates.clients, AuditLog(config.node_id))
@@ -151,6 +154,8 @@ class RunningNode:
         await self.sessions.wait_for_session(request, context)
         durability = self.resolve_durability(request.durability) if on_disk else common_pb2.DURABILITY_MEMORY
         self.disk.check_write(context, waits_for_disk=durability == common_pb2.DURABILITY_DISK)
+        if durability == common_pb2.DURABILITY_DISK and context is not None and request.ByteSize() > BULK_REQUEST_BYTES:
+            await self.bulk_writes.wait_for_turn()
         response, dots = self.driver.write(verb)
         self.driver.stamps.on_local_write(dots)
         clock = self.engine.store.clock.time if dots else self.empty_token_clock

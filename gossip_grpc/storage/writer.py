@@ -211,7 +211,7 @@ class Storage:
         self._pending = Commit()  # _wake guards this and the next two attributes
         self._writing = 0
         self._closing = False
-        self._ticket = self._own_ticket = self._saved_ticket = 0
+        self._ticket = self._own_ticket = self._saved_ticket = self._saved_sequence = 0
         self._waiters: list[tuple[int, asyncio.Future[None]]] = []
         self._failed_at = 0.0
         self._bucket_full_at = 0.0
@@ -388,6 +388,10 @@ class Storage:
         """The highest ticket that is on disk."""
         return self._saved_ticket
 
+    def has_saved(self, own: Record) -> bool:
+        """Whether a commit of this run has included one of this node's writes."""
+        return own.origin == self._reserve[0] and own.sequence <= self._saved_sequence
+
     @property
     def is_own_saved(self) -> bool:
         """Whether all of this node's own writes are on disk, so that peers may see them."""
@@ -478,9 +482,9 @@ class Storage:
 
     # Callbacks from the writer thread, run on the event loop
 
-    def _on_commit(self, ticket: int, reserve: tuple[Origin, int]) -> None:
+    def _on_commit(self, ticket: int, sequence: int, reserve: tuple[Origin, int]) -> None:
         self.commits += 1
-        self._saved_ticket = ticket
+        self._saved_ticket, self._saved_sequence = ticket, sequence
         self._reserve = reserve
         self._on_recovery()
         waiters, self._waiters = self._waiters, []
@@ -544,7 +548,7 @@ class Storage:
                         self._writing = 0  # before any waiter is notified
                     head = self._head
                     reserve = (Origin(head.node_id, head.generation), head.sequence_reserve)
-                    self._call_on_loop(self._on_commit, batch.ticket, reserve)
+                    self._call_on_loop(self._on_commit, batch.ticket, batch.sequence, reserve)
                 elif failing:
                     self._call_on_loop(self._on_recovery)
                 failing = False

@@ -16,6 +16,7 @@ from google.rpc.status_pb2 import Status
 from grpc_health.v1 import health_pb2, health_pb2_grpc
 
 from gossip_grpc import Node
+from gossip_grpc.core.messages import Records
 from gossip_grpc.gen.gossip.v1 import (
     cluster_pb2,
     cluster_pb2_grpc,
@@ -186,3 +187,41 @@ async def test_pipelined_writes_fail_if_their_commit_does(tmp_path):
             await stream.write(pipelined_puts(1, 2, 3))
             messages = [Status.FromString(answer.status).message for answer in await read_answers(stream, 3)]
         assert all("disk is full" in message for message in messages), messages
+
+
+@pytest.mark.parametrize("fault", ["full", "hung"])
+async def test_a_saved_write_is_sent_although_it_shares_its_message_with_an_unsaved_one(tmp_path, fault):
+    def list_sent_keys():
+        messages = [call.args[0].message for call in write.call_args_list]
+        return {record.slot for message in messages if isinstance(message, Records) for record in message.records}
+
+    async with two_nodes(tmp_path) as (a, b, _):
+        await a.kv.put("saved", "1")
+        await agree(a, b)
+        await until(lambda: "b" in a.driver.protocol.links.open)
+        with broken_disk(a, fault), patch.object(a.driver.streams, "write", wraps=a.driver.streams.write) as write:
+            await a.kv.put("unsaved", "1", durability="memory")
+            await a.driver.wait_submitted()
+            records = [a.engine.store.registers.get(key) for key in ("saved", "unsaved")]
+            a.driver.step(lambda _: a.driver.protocol.links.send("b", Records(records)))
+            await until(lambda: "saved" in list_sent_keys())
+            assert "unsaved" not in list_sent_keys()
+
+
+@pytest.mark.parametrize("method", ["Put", "PutMany"])
+async def test_bulk_writes_do_not_pile_up_in_the_commit_for_which_a_small_write_waits(tmp_path, monkeypatch, method):
+    def write_bulk(key):
+        entry, stub = {"key": key, "value": {"data": bytes(100_000)}}, kv_pb2_grpc.KeyValueServiceStub(channel)
+        if method == "Put":
+            return stub.Put(kv_pb2.KeyValueServicePutRequest(**entry))
+        return stub.PutMany(iter([kv_pb2.KeyValueServicePutManyRequest(entries=[entry])]))
+
+    monkeypatch.setattr(disk, "COMMIT_TIMEOUT", DEADLINE)
+    async with two_nodes(tmp_path) as (a, _, channel):
+        with broken_disk(a, "hung"):
+            calls = [write_bulk(f"bulk{number}") for number in range(8)]
+            await until(lambda: sum(client.calls for client in a.running.clients.list_busiest()) == 8)
+            calls.append(put(channel, "small", DEADLINE))
+            await until(lambda: a.engine.store.registers.get("small"))
+            assert sum(a.engine.store.registers.get(f"bulk{number}") is not None for number in range(8)) <= 3
+        await asyncio.gather(*calls)

@@ -174,6 +174,8 @@ class KeyValueServicer(kv_pb2_grpc.KeyValueServiceServicer):
                     durability
                 )  # Wait for the previous batch, which the disk has been writing while this one was read.
                 durable = written
+                if durability == common_pb2.DURABILITY_DISK and context is not None:
+                    await node.bulk_writes.wait_for_turn()
                 last = node.driver.step(partial(node.engine.writes.put_many, entries))[-1:]
                 written += len(entries)
                 await asyncio.sleep(0)
