@@ -170,7 +170,11 @@ async def test_a_rejected_request_leaves_nothing_in_memory() -> None:
             gc.enable()
 
 
-async def test_a_client_that_reads_no_responses_is_throttled_and_delays_no_other_client() -> None:
+@pytest.mark.parametrize("is_queued", [False, True])
+async def test_a_client_that_reads_no_responses_is_throttled_and_delays_no_other_client(monkeypatch, is_queued) -> None:
+    if is_queued:  # each step waits for many iterations, as on a busy node
+        monkeypatch.setattr("gossip_grpc.server.fairness.fair_queue.MAX_DIRECT_WORK", -1)
+        monkeypatch.setattr("gossip_grpc.server.fairness.fair_queue.ACCEPT_PAUSE", 0.02)
     request = kv_pb2.KeyValueServiceGetRequest(key="large").SerializeToString()
     small_window = [("grpc.http2.bdp_probe", 0), ("grpc.http2.lookahead_bytes", 65_536)]
     async with Node(config()) as node, grpc.aio.insecure_channel(node.client_address, small_window) as channel:
@@ -185,5 +189,6 @@ async def test_a_client_that_reads_no_responses_is_throttled_and_delays_no_other
         await until(lambda: answered() >= MAX_PERMITS)
         async with AsyncClient(node.client_address, token="another") as other:  # noqa: S106
             assert (await other.kv.get("large")).value == bytes(1 << 20)
+        await until(lambda: not any(client.flow.waiting for client in node.running.clients.list_busiest()))
         assert answered() < 1.5 * MAX_PERMITS  # the flow-control window may buffer a response or two
         assert all(len(answer) > 1 << 20 for answer in await asyncio.gather(*(call.read() for call in calls)))

@@ -125,6 +125,9 @@ class Handlers(grpc.GenericRpcHandler):
         return data
 
     async def _build_response(self, method: RpcMethod, request: Any, context: Any, call: Call | None) -> bytes:
+        if call is not None and not method.client_streaming and len(request) <= SMALL_MESSAGE_BYTES:
+            # The request has given up its permit, and unread responses may have taken all while it was queued.
+            (await self._admission.acquire_permit(self._identify_client(context), call.client)).release()
         data: bytes = (await self._methods.handle_unary(method.name, request, context)).SerializeToString()
         if len(data) > SMALL_MESSAGE_BYTES:
             client, name = self._identify_client(context), call and call.client
