@@ -26,7 +26,6 @@ from gossip_grpc.daemon.supervisor import Supervisor
 from gossip_grpc.embedding.bare_node import BareNode, run_loop
 from gossip_grpc.errors import ConfigError, NotNowError, NotReadyError, ProtocolError, UnavailableError
 from gossip_grpc.platforms.file_limit import current_file_limit, is_short_of_files, raise_file_limit
-from gossip_grpc.platforms.scheduling import use_batch_scheduling
 from gossip_grpc.platforms.signals import STOP_SIGNALS, USER_SIGNALS, has_terminal
 from gossip_grpc.runtime import logs
 from gossip_grpc.runtime.tasks import TaskSupervisor
@@ -311,7 +310,6 @@ def run(loaded: Loaded, load: Callable[[], Loaded], signals: Signals) -> Exit:
 
     _log_config_warnings(loaded)
     raise_file_limit()
-    use_batch_scheduling()
 
     async def main() -> Exit:
         return await Process(loaded, load, signals).run()

@@ -25,7 +25,6 @@ from gossip_grpc.daemon.process import LIVE, Exit
 from gossip_grpc.daemon.start import read_flags
 from gossip_grpc.daemon.supervisor import Supervisor
 from gossip_grpc.errors import GossipError
-from gossip_grpc.platforms import scheduling
 from gossip_grpc.platforms.file_limit import MIN_FREE_FILES, is_short_of_files
 from tests.nodes import config
 from tests.ports import free_ports
@@ -357,24 +356,3 @@ def test_a_process_detects_that_it_is_out_of_file_descriptors() -> None:
     finally:
         for one in taken:
             os.close(one)
-
-
-@pytest.mark.skipif(sys.platform != "linux", reason="only Linux has the policy")
-async def test_a_node_runs_as_a_batch_job() -> None:
-    [address] = free_ports(1)
-    async with spawned(*node(address), env=os.environ | {"KUBERNETES_SERVICE_HOST": "192.0.2.1"}) as process:
-        await answers(address)
-        assert os.sched_getscheduler(process.pid) == os.SCHED_BATCH
-
-
-@pytest.mark.skipif(sys.platform != "linux", reason="only Linux has the policy")
-@pytest.mark.parametrize(("seccomp", "policy", "calls"), [(0, "OTHER", 1), (2, "OTHER", 0), (0, "IDLE", 0)])
-def test_a_chosen_policy_is_kept_and_a_system_call_filter_is_not_risked(tmp_path, monkeypatch, seccomp, policy, calls):
-    (status := tmp_path / "status").write_text(f"Name:\tpython\nSeccomp:\t{seccomp}\n")
-    made = []
-    monkeypatch.delenv("KUBERNETES_SERVICE_HOST", raising=False)
-    monkeypatch.setattr(scheduling, "PROCESS_STATUS", status)
-    monkeypatch.setattr(os, "sched_getscheduler", lambda _: getattr(os, f"SCHED_{policy}"))
-    monkeypatch.setattr(os, "sched_setscheduler", lambda *arguments: made.append(arguments))
-    scheduling.use_batch_scheduling()
-    assert len(made) == calls
