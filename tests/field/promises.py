@@ -340,8 +340,11 @@ def staleness(history: History) -> Iterator[str]:
     times = [at for at, _ in history.samples]
     majorities = [_majority_beats(history, mirrors) for _, mirrors in history.samples]
     for (at, mirrors), current in zip(history.samples, majorities, strict=True):
-        stalls = {stall // STALL for stall in history.stalls if at - STALENESS <= stall <= at}
-        earlier = bisect_right(times, at - STALENESS - STALL * len(stalls))
+        # The guarantee assumes enough CPU, so each stall extends the window, including those in the extension.
+        since = at - STALENESS
+        for stall in sorted({stall // STALL for stall in history.stalls if stall <= at}, reverse=True):
+            since -= STALL * ((stall + 1) * STALL > since)
+        earlier = bisect_right(times, since)
         # A beat that the majority has lost since, as in a blackout, is no longer due.
         due = {key: min(beat, current[key]) for key, beat in majorities[earlier - 1].items()} if earlier else {}
         for node, mirror in mirrors.items():
