@@ -179,6 +179,22 @@ async def test_pipelined_writes_wait_for_the_disk_without_a_task_each(tmp_path):
         assert {answer.id for answer in answers if not answer.HasField("status")} == set(range(2, 201))
 
 
+async def test_cancelled_pipelined_writes_leave_no_task_behind_while_the_disk_hangs(tmp_path):
+    def count_waiting_tasks():
+        return sum(task.get_coro().__name__ == "_finish_after_commit" for task in asyncio.all_tasks())
+
+    async with two_nodes(tmp_path) as (a, _, channel):
+        stream = pipeline_pb2_grpc.PipelineServiceStub(channel).Call()
+        await stream.read()
+        with broken_disk(a, "hung"):
+            await stream.write(pipelined_puts(1, 2))
+            await until(lambda: a.engine.store.registers.get("k2") and count_waiting_tasks())
+            await stream.write(pipeline_pb2.PipelineServiceCallRequest(cancelled_ids=[1, 2]))
+            await until(lambda: not count_waiting_tasks())
+        await stream.write(pipelined_puts(3))
+        assert [answer.id for answer in await read_answers(stream, 1)] == [3]
+
+
 async def test_pipelined_writes_fail_if_their_commit_does(tmp_path):
     async with two_nodes(tmp_path) as (a, _, channel):
         stream = pipeline_pb2_grpc.PipelineServiceStub(channel).Call()

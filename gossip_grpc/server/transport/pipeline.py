@@ -15,7 +15,7 @@ import asyncio
 from collections import deque
 from collections.abc import AsyncIterator, Awaitable, Callable, Iterable, Mapping, Sequence
 from math import inf
-from typing import Any
+from typing import Any, NamedTuple
 
 from gossip_grpc.errors import LimitError, LocalError, ProtocolError
 from gossip_grpc.gen.gossip.v1 import pipeline_pb2, pipeline_pb2_grpc
@@ -105,7 +105,7 @@ class PipelineServicer(pipeline_pb2_grpc.PipelineServiceServicer):
 class _PipelinedCall(BatchedCaller):
     """One open call. As a `Caller`, it is the stream's caller with the call's own deadline."""
 
-    __slots__ = ("_caller", "_loop", "deadline", "is_queued", "method", "name", "request", "task")
+    __slots__ = ("_caller", "_loop", "commit", "deadline", "is_queued", "method", "name", "request", "task")
 
     def __init__(self, caller: Caller, loop: asyncio.AbstractEventLoop, message: pipeline_pb2.PipelinedCall) -> None:
         self.name, self.method, self.request = message.id, message.method, message.request
@@ -114,6 +114,7 @@ class _PipelinedCall(BatchedCaller):
         self.deadline = loop.time() + (message.timeout_ms / 1000 or inf)
         self.is_queued = True
         self.task: asyncio.Task[None] | None = None  # while its handler runs
+        self.commit: _SharedCommit | None = None  # after its handler, while its response waits for the disk
         self.wait_durable = None
 
     def peer(self) -> str:
@@ -129,6 +130,13 @@ class _PipelinedCall(BatchedCaller):
         return self._caller.auth_context()
 
 
+class _SharedCommit(NamedTuple):
+    """The task that waits for one commit, and the responses that it then sends, by call id."""
+
+    task: asyncio.Task[None]
+    responses: dict[int, bytes]
+
+
 class _ServerPipeline:
     """The open calls and unsent responses of one stream."""
 
@@ -141,7 +149,7 @@ class _ServerPipeline:
         self._loop = asyncio.get_running_loop()
         self._open: dict[int, _PipelinedCall] = {}
         self._queued: deque[_PipelinedCall] = deque()  # open calls that have not started
-        self._uncommitted: list[tuple[_PipelinedCall, bytes]] = []  # with their responses, until a task waits for them
+        self._next_commit: _SharedCommit | None = None  # until its task starts
         self._calls_block = False  # whether recent calls blocked, so that the next ones start together
         self._answers: list[tuple[int, bytes, bool]] = []  # call id, response or status, and whether it succeeded
         self._answer_bytes = 0
@@ -278,6 +286,10 @@ class _ServerPipeline:
             self._request_bytes -= len(call.request)
             if call.is_queued:
                 self._queued.remove(call)
+            elif call.commit is not None:  # a hung disk must not keep what the caller has given up
+                del call.commit.responses[name]
+                if not call.commit.responses:
+                    call.commit.task.cancel()
             elif call.task is not None:
                 call.task.cancel()
             self._changed.set()
@@ -319,23 +331,26 @@ class _ServerPipeline:
         if call.wait_durable is None:
             self._finish_call(call, data)
             return
-        if not self._uncommitted:
+        if self._next_commit is None or not self._next_commit.responses:
+            responses: dict[int, bytes] = {}
             # unsupervised: it turns every failure into responses
-            self._loop.create_task(self._finish_after_commit(call.wait_durable))
-        call.task = None
-        self._uncommitted.append((call, data))
+            task = self._loop.create_task(self._finish_after_commit(call.wait_durable, responses))
+            self._next_commit = _SharedCommit(task, responses)
+        call.task, call.commit = None, self._next_commit
+        call.commit.responses[call.name] = data
 
-    async def _finish_after_commit(self, wait_durable: Callable[[], Awaitable[None]]) -> None:
-        """Wait for the disk on behalf of all calls that have written since the last such task started."""
-        calls, self._uncommitted = self._uncommitted, []
+    async def _finish_after_commit(
+        self, wait_durable: Callable[[], Awaitable[None]], responses: dict[int, bytes]
+    ) -> None:
+        """Wait for the disk on behalf of the calls that have written before this task starts."""
+        self._next_commit = None
         failure = None
         try:
             await wait_durable()
-        except Exception as error:  # noqa: BLE001  the callers get it
+        except Exception as error:  # noqa: BLE001  each caller gets it as a status, and a bug is also logged
             failure = error
-        for call, data in calls:
-            if self._open.get(call.name) is not call:  # the caller has given up
-                continue
+        for name, data in responses.items():
+            call = self._open[name]
             if failure is None:
                 self._finish_call(call, data)
             else:
