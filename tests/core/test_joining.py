@@ -100,7 +100,7 @@ async def test_a_real_node_is_ready_once_it_holds_what_its_seed_held(monkeypatch
     async def slow(self: PeerServicer, request: peer_pb2.PullRequest, context: Any) -> AsyncIterator[Any]:
         async for response in pull(self, request, context):
             yield response
-            await asyncio.sleep(window / 3)
+            await asyncio.sleep(window / 3)  # a slow link, with pauses shorter than the window
 
     monkeypatch.setattr(PeerServicer, "Pull", slow)
     async with Node(config()) as a, asyncio.timeout(DEADLINE):

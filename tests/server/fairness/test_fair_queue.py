@@ -165,7 +165,7 @@ async def test_only_a_mostly_idle_stream_overtakes_the_backlog_of_its_client(
     async def send_messages():
         for _ in range(20):
             bench.now += SLICE / 10
-            await asyncio.sleep(0)
+            await asyncio.sleep(0)  # ends the step
 
     # Each step reads the clock before and after, so the stream is idle for one increment between steps.
     times = itertools.count(step=idle_seconds)
