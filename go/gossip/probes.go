@@ -80,8 +80,9 @@ func (l *link) recordFailure(err error) {
 
 func (l *link) describeCandidate() choice.NodeState {
 	state := l.state.Load().NodeState
+	state.HasHandshake = l.conn != nil && l.conn.GetState() == connectivity.Ready
 	// Without TLS, the handshake is too cheap to be the reason for a delay.
-	state.IsConnected = l.conn != nil && l.conn.GetState() == connectivity.Ready || l.credentials.tls != nil && l.isAccepted.Load()
+	state.IsConnected = state.HasHandshake || l.credentials.tls != nil && l.isAccepted.Load()
 	return state
 }
 

@@ -16,6 +16,7 @@ class Balancer:
         nodes: the nodes that get new connections.
         frozen: the nodes whose traffic is dropped, as if they hung.
         delay: seconds before a new connection is passed on.
+        is_open: new connections wait while this is clear.
         connections: the number of connections so far.
         open_connections: the tasks of those that are still open.
     """
@@ -25,6 +26,8 @@ class Balancer:
         self.frozen: set[Node] = set()
         self.address = ""
         self.delay = 0.0
+        self.is_open = asyncio.Event()
+        self.is_open.set()
         self.connections = 0
         self.open_connections: set[asyncio.Task[None]] = set()
 
@@ -37,6 +40,7 @@ class Balancer:
 
     async def _relay(self, node: Node, reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
         await asyncio.sleep(self.delay)
+        await self.is_open.wait()
         with suppress(OSError):
             from_node, to_node = await asyncio.open_connection(*node.client_address.split(":"))
             with closing(to_node):

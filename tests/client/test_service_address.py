@@ -7,6 +7,7 @@ import gc
 import signal
 import threading
 import time
+import weakref
 from collections.abc import AsyncIterator
 from contextlib import AsyncExitStack
 from typing import Any
@@ -15,7 +16,7 @@ import pytest
 
 from gossip_grpc import AsyncClient, Client, ClusterKeyFile, DeadlineError, Node, UnavailableError
 from gossip_grpc.cli.template import _find_failover_delay
-from gossip_grpc.client.transport import chooser, failover, node_choice, pool, probes, stream_moves
+from gossip_grpc.client.transport import chooser, failover, loop_pool, node_choice, pool, probes, stream_moves
 from gossip_grpc.client.transport.backoff import Backoff
 from gossip_grpc.errors import LocalError, Reason
 from gossip_grpc.security.cluster_key import new_key
@@ -130,6 +131,100 @@ async def test_a_search_continues_after_the_connection_to_the_hung_node_has_fail
         for relay in to_hung:
             relay.cancel()
         await until(lambda: "(n0, unresponsive) to" in caplog.text)
+
+
+async def test_a_search_closes_its_failed_candidates(kind, monkeypatch) -> None:
+    monkeypatch.setattr(heartbeats, "MAX_TOLERATED_DELAY", 0.3)
+    monkeypatch.setattr(node_choice, "DIAL_STAGGER", DEADLINE)
+    monkeypatch.setattr(chooser, "SEARCH_DOUBLINGS", 0)
+    candidates, open_connection = [], pool.ConnectionPool.open_connection
+
+    def open_candidate(self: Any, target: Any, *_: object) -> Any:
+        connection = open_connection(self, target, 16 if candidates else 0)  # only the first one times out
+        candidates.append(weakref.ref(connection.handle))
+        return connection
+
+    async with (
+        Node(config()) as hung,
+        balance(hung) as service,
+        client_of(kind, service.address) as client,
+        await client.kv.mirror(),
+    ):
+        await until(lambda: count_clients(hung))
+        await client.status()
+        monkeypatch.setattr(pool.ConnectionPool, "open_connection", open_candidate)
+        service.frozen = {hung}
+        await until(lambda: len(candidates) > 1 and candidates[0]() is None)
+        assert len(candidates) == 2
+
+
+async def test_the_connection_to_a_hung_node_backs_off_while_the_search_continues(kind, monkeypatch, caplog) -> None:
+    monkeypatch.setattr(heartbeats, "MAX_TOLERATED_DELAY", 0.3)
+    monkeypatch.setattr(chooser, "SEARCH_DOUBLINGS", 16)
+    monkeypatch.setattr(loop_pool, "IDLE_TIMEOUT", 0.0)  # the retrying stream alone must keep the monitor at work
+    async with (
+        cluster(2) as (hung, other),
+        balance(hung) as service,
+        client_of(kind, service.address) as client,
+        await client.kv.mirror(),
+    ):
+        await until(lambda: count_clients(hung))
+        await client.status()
+        to_hung, target = set(service.open_connections), client.raw._gossip_dispatcher.targets.current  # noqa: SLF001
+        service.frozen, service.nodes = {hung}, [other]
+        service.is_open.clear()
+        await until(lambda: service.open_connections - to_hung)
+        for relay in to_hung:
+            relay.cancel()
+        await until(lambda: target.slow_handshakes)
+        service.is_open.set()
+        await until(lambda: "(n0, unresponsive) to" in caplog.text)
+
+
+async def test_a_search_knows_that_a_slow_candidate_is_established(kind, monkeypatch) -> None:
+    monkeypatch.setattr(heartbeats, "MAX_TOLERATED_DELAY", 0.3)
+    searches, choose_action = [], node_choice.choose_action
+
+    def record_search(situation: Any, now: float) -> Any:
+        searches.append([one.has_handshake for one in situation.search.candidates])
+        return choose_action(situation, now)
+
+    async def never_answer(*_: object, **__: object) -> AsyncIterator[None]:
+        yield await asyncio.Future()
+
+    monkeypatch.setattr(node_choice, "choose_action", record_search)
+    async with (
+        Node(config("hung")) as hung,
+        balance(hung) as service,
+        client_of(kind, service.address) as client,
+        await client.kv.mirror(),
+    ):
+        await until(lambda: count_clients(hung))
+        await client.status()
+        monkeypatch.setattr(heartbeats.ClientHeartbeats, "watch_node", never_answer)
+        async with Node(config("slow")) as slow:
+            service.frozen, service.nodes = {hung}, [hung, slow]
+            await until(lambda: any({*search} == {False, True} for search in searches))
+
+
+async def test_the_monitor_sleeps_while_a_registration_overlaps(kind, monkeypatch) -> None:
+    monkeypatch.setattr(heartbeats, "MAX_TOLERATED_DELAY", 0.3)
+    monkeypatch.setattr(node_choice, "CHECK_INTERVAL", DEADLINE)
+    monkeypatch.setattr(stream_moves, "MOVE_POLL_INTERVAL", 0.001)
+    monkeypatch.setattr(stream_moves, "MAX_OVERLAP", 2 * DEADLINE)
+    checks, advance_moves = [], stream_moves.StreamMoves.advance_moves
+    monkeypatch.setattr(stream_moves.StreamMoves, "advance_moves", lambda *a: checks.append(1) or advance_moves(*a))
+    async with (
+        cluster(2) as (hung, other),
+        balance(hung) as service,
+        client_of(kind, service.address) as client,
+        await client.register("web", 80, address="127.0.0.1") as me,
+    ):
+        await until(lambda: count_clients(hung))
+        await client.status()
+        service.frozen, service.nodes = {hung}, [other]
+        await until(lambda: me.raw.instance.node_id == "n1")
+    assert 0 < len(checks) < 100
 
 
 async def test_a_client_leaves_a_node_whose_disk_has_a_problem(kind, monkeypatch) -> None:

@@ -104,7 +104,7 @@ class AsyncDispatcher(BaseDispatcher):
     async def run_stream(self, stream: Stream[T], seconds_to_connect: float) -> AsyncGenerator[T, None]:
         """Execute a stream, and resume it until the generator is closed."""
         pool, cluster = await self._get_pool(), self.connector.cluster
-        with self._track_stream(stream, seconds_to_connect) as resumable, ExitStack() as permit:
+        with self._track_stream(stream, seconds_to_connect) as resumable, pool.count_stream(), ExitStack() as permit:
             while True:
                 step = await _take_next_step(pool, resumable, permit)
                 request = resumable.next_request()

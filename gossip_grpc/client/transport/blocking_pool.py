@@ -17,7 +17,7 @@ from gossip_grpc.client.transport import forks
 from gossip_grpc.client.transport.connections import ClosedError
 from gossip_grpc.client.transport.connector import Connector
 from gossip_grpc.client.transport.pipeline import GRPC_CHANNEL_MODULE, Pipeline
-from gossip_grpc.client.transport.pool import ConnectionPool, OnEnd, OnResponse
+from gossip_grpc.client.transport.pool import Connection, ConnectionPool, OnEnd, OnResponse
 from gossip_grpc.runtime.fork_safety import release_grpc
 from gossip_grpc.runtime.green_threads import call_in_native_thread, is_grpc_blocking
 from gossip_grpc.runtime.process import current_process
@@ -70,6 +70,13 @@ class BlockingPool(ConnectionPool):
     def can_be_monitored(self) -> bool:
         """False if the checks need a native thread, because a green lock that two threads contend for deadlocks."""
         return not is_grpc_blocking()
+
+    def is_established(self, connection: Connection) -> bool:
+        """Read the state from the inner channel, because the public `subscribe` would start a thread."""
+        with suppress(AttributeError, ValueError), forks.guard_call():  # a wrapped or a closed channel
+            read_state = connection.handle.channel._channel.check_connectivity_state  # noqa: SLF001
+            return bool(self.enter_grpc(read_state, False) == grpc.ChannelConnectivity.READY.value[0])
+        return False
 
     def invoke(self, function: Callable[[], T]) -> T:
         """Call the function directly, since any thread may open a blocking channel."""

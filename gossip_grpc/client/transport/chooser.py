@@ -13,6 +13,7 @@ from gossip_grpc.client.transport import node_choice
 from gossip_grpc.client.transport.backoff import add_jitter
 from gossip_grpc.client.transport.failover import Target, Targets
 from gossip_grpc.client.transport.node_choice import Cause, Dial, Move, Search, Situation, Wait
+from gossip_grpc.client.transport.node_state import NodeState
 from gossip_grpc.client.transport.pool import Connection, ConnectionPool
 from gossip_grpc.client.transport.probes import NodeProbes, fetch_status
 from gossip_grpc.client.transport.session_moves import CallGate, SessionHandover, has_session
@@ -23,9 +24,6 @@ SEARCH_DOUBLINGS = 2
 
 LAG_FACTOR = 10
 """The turns of a busy event loop that a response may need. A shorter silence says nothing about the node."""
-
-MOVE_POLL_INTERVAL = 0.05
-"""Seconds between checks while streams are moving."""
 
 _EXPLANATIONS = {
     Cause.SILENT: "the node is unresponsive",
@@ -77,10 +75,10 @@ class NodeChooser:
         self._preferences = preferences
         can_rebalance = preferences is not None and preferences.can_rebalance
         self._probes = NodeProbes(pool, node_choice.CHECK_INTERVAL, wake_up, can_rebalance=can_rebalance)
-        self._moves = StreamMoves(pool)
+        self._moves = StreamMoves(pool, wake_up)
         self._search = Search()
-        self._origin: Connection | None = None  # the connection that the search would replace
-        self._candidates: list[Connection] = []
+        self._origin: NodeState | None = None  # the node that the search would replace
+        self._candidates: dict[int, Connection] = {}  # by their index in the search, unless they have failed
         self._is_staying = False  # for the session's sake
 
     def check_nodes(self) -> float:
@@ -96,8 +94,7 @@ class NodeChooser:
             until = min(self._take_action(current, preferences), self._gather_streams(current, preferences))
             self._follow_nodes()
         if self._moves.leaving:
-            self._moves.advance_moves(self._connect(self._targets.current))
-            until = min(until, time.monotonic() + MOVE_POLL_INTERVAL)
+            until = min(until, self._moves.advance_moves(self._connect(self._targets.current)))
         self._pool.close_unused()
         return min(max(until - time.monotonic(), 0.0), node_choice.CHECK_INTERVAL)
 
@@ -110,13 +107,13 @@ class NodeChooser:
 
     def _take_action(self, current: Connection, preferences: NodePreferences) -> float:
         """Ask the policy, and do as it says. Returns when to ask again."""
-        if current is not self._origin:
-            self._start_search(current, Cause.NONE)
+        if current.node is not self._origin:
+            self._start_search(current.node, Cause.NONE)
         cause, action = node_choice.choose_action(self._describe_situation(current, preferences), time.monotonic())
         if cause is Cause.FAILED:
             cause, action = Cause.NONE, Wait(math.inf)
         if cause is not self._search.cause:
-            self._start_search(current, cause)
+            self._start_search(current.node, cause)
         if isinstance(action, Wait):
             return action.until
         if isinstance(action, Dial):
@@ -136,6 +133,8 @@ class NodeChooser:
             report = node.report._replace(has_disk_problem=False)
             node = replace(node, report=report, due_at=math.inf, partitioned_at=math.inf)
         earlier = self._targets.before_current() if preferences.returns_to_first else []
+        for candidate in self._candidates.values():
+            candidate.node.is_connected = candidate.node.has_handshake = self._pool.is_established(candidate)
         equal = self._targets.pick_equal_address() if node.should_rebalance else None
         return Situation(
             node,
@@ -147,7 +146,7 @@ class NodeChooser:
             watches=sum(one.stream.on_overlap is None for one in streams),
             has_state=self._pool.connector.has_node_state or any(one.stream.is_pinned for one in streams),
             uses_tls=current.settings.credentials is not None,
-            lag=self._measure_lag() if node.is_silent(time.monotonic()) or self._candidates else 0.0,
+            lag=self._measure_lag() if node.is_silent(time.monotonic()) or self._search.candidates else 0.0,
         )
 
     def _measure_lag(self) -> float:
@@ -156,13 +155,13 @@ class NodeChooser:
         lag = LAG_FACTOR * (self._pool.invoke(time.monotonic) - started)
         return min(lag, node_choice.CHECK_INTERVAL) if lag > node_choice.DIAL_STAGGER else 0.0
 
-    def _start_search(self, origin: Connection | None, cause: Cause) -> None:
-        self._origin, self._search, self._candidates, self._is_staying = origin, Search(cause), [], False
+    def _start_search(self, origin: NodeState | None, cause: Cause) -> None:
+        self._origin, self._search, self._candidates, self._is_staying = origin, Search(cause), {}, False
         self._withdraw_handover()
 
     def _give_up(self, current: Connection, ended_at: float) -> None:
         self._search.give_up(time.monotonic(), add_jitter(1.0, 1.0))
-        self._search.ended_at, self._candidates = ended_at, []
+        self._search.ended_at, self._candidates = ended_at, {}
         current.node.should_rebalance = False
 
     def _dial_candidate(self, current: Connection, address: str) -> None:
@@ -172,7 +171,7 @@ class NodeChooser:
         else:  # calls may need the same connection, and it stays open for the next search
             candidate = self._connect(target)
         self._probes.refresh_state(candidate)
-        self._candidates.append(candidate)
+        self._candidates[len(self._search.candidates)] = candidate
         self._search.candidates.append(candidate.node)
 
     # The connections in use
@@ -185,9 +184,10 @@ class NodeChooser:
 
     def _follow_nodes(self) -> None:
         targets = [self._targets.current, *(one for one in self._targets.in_preferred_order() if one.is_last_resort)]
-        candidates = {one for one in self._candidates if one.node.failed_at == math.inf}
-        followed = {*map(self._connect, targets), *self._list_stream_connections(), *candidates}
-        self._probes.follow_only(followed, is_searching=bool(self._candidates))
+        # gRPC redials a failed channel until it is closed.
+        self._candidates = {index: one for index, one in self._candidates.items() if one.node.failed_at == math.inf}
+        followed = {*map(self._connect, targets), *self._list_stream_connections(), *self._candidates.values()}
+        self._probes.follow_only(followed, is_searching=bool(self._search.candidates))
 
     def _forgive_addresses(self, current: Connection) -> None:
         """Stop treating an address as the last resort once its node has recovered, or the current one is no better."""

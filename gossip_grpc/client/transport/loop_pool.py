@@ -4,8 +4,8 @@ from __future__ import annotations
 
 import asyncio
 import time
-from collections.abc import Callable, Coroutine
-from contextlib import suppress
+from collections.abc import Callable, Coroutine, Iterator
+from contextlib import contextmanager, suppress
 from functools import partial
 from queue import Empty, SimpleQueue
 from typing import Any, TypeVar
@@ -16,7 +16,7 @@ from gossip_grpc.client.calls import CancelToken
 from gossip_grpc.client.transport.connector import Connector
 from gossip_grpc.client.transport.failures import Failure
 from gossip_grpc.client.transport.pipeline import AsyncPipeline
-from gossip_grpc.client.transport.pool import ConnectionPool, OnEnd, OnResponse, PoolUnavailableError
+from gossip_grpc.client.transport.pool import Connection, ConnectionPool, OnEnd, OnResponse, PoolUnavailableError
 from gossip_grpc.common.responses import reading
 from gossip_grpc.runtime.green_threads import create_queue
 from gossip_grpc.security import Credentials, tls
@@ -39,6 +39,7 @@ class LoopPool(ConnectionPool):
     Attributes:
         health_checks: the running checks that calls are waiting for.
         resuming: limits the streams that resume concurrently.
+        stream_count: the application's streams, including those that are between two calls.
     """
 
     def __init__(self, connector: Connector) -> None:
@@ -46,6 +47,7 @@ class LoopPool(ConnectionPool):
         self.loop = asyncio.get_running_loop()
         self.health_checks: dict[object, asyncio.Task[Failure | None]] = {}
         self.resuming = asyncio.Semaphore(MAX_RESUMING_STREAMS)
+        self.stream_count = 0
         self._tasks: set[asyncio.Task[Any]] = set()
 
     async def close(self) -> None:
@@ -61,13 +63,26 @@ class LoopPool(ConnectionPool):
             for channel in self._channels:
                 self._close_channel(channel)
 
+    @contextmanager
+    def count_stream(self) -> Iterator[None]:
+        """Keep the monitor at work while a stream exists, even if its retries take long."""
+        self.stream_count += 1
+        try:
+            yield
+        finally:
+            self.stream_count -= 1
+
     def bind_to_loop(self, function: Callable[[], object]) -> Callable[[], None]:
         """Return a function that schedules `function` in the pool's loop, from any thread."""
         return partial(self._schedule, function)
 
     def can_be_monitored(self) -> bool:
         """Whether the loop is running, and is using the client."""
-        return self.loop.is_running() and (bool(self.streams) or time.monotonic() < self.used_at + IDLE_TIMEOUT)
+        return self.loop.is_running() and (bool(self.stream_count) or time.monotonic() < self.used_at + IDLE_TIMEOUT)
+
+    def is_established(self, connection: Connection) -> bool:
+        """Read the channel's state, which gRPC allows in any thread."""
+        return connection.handle.channel.get_state() is grpc.ChannelConnectivity.READY
 
     def invoke(self, function: Callable[[], T]) -> T:
         """Call the function in the loop."""

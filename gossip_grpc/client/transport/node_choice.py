@@ -200,7 +200,8 @@ def next_alarm(node: NodeState, now: float, lag: float = 0.0) -> float:
 
 def _find_cause(situation: Situation, now: float) -> Cause:
     node = situation.node
-    if (fault := find_fault(node, now, situation.lag)) is not Cause.NONE:
+    lag = 0.0 if situation.search.cause is Cause.SILENT else situation.lag  # a lag must not end a running search
+    if (fault := find_fault(node, now, lag)) is not Cause.NONE:
         return fault
     if node.rejection:
         return Cause.REJECTED
@@ -266,11 +267,14 @@ def _find_next_turn(pending: list[NodeState], address: str, situation: Situation
     priorities = situation.priorities
     is_backup = priorities.get(address, 0) > priorities.get(pending[-1].address, 0)
     # A needless TLS handshake costs a node more than all watches of a client.
-    is_busy = any(one.is_connected for one in pending) or (situation.uses_tls and len(pending) > 1)
+    is_costly = situation.uses_tls and (is_redial or len(pending) > 1)
+    is_busy = is_costly or any(one.is_connected for one in pending)
     if search.overloads or (is_redial and search.cause is not Cause.SILENT):
         stagger = REDIAL_STAGGER
     else:
         stagger = BUSY_STAGGER if is_busy or is_backup else DIAL_STAGGER
+    if any(one.has_handshake for one in pending):  # its node is working through a crowd, which more dials would stall
+        stagger += min(BACKOFF_PER_CLIENT * (situation.node.report.clients or math.inf), REDIAL_STAGGER)
     return pending[-1].dialled_at + stagger + situation.lag
 
 

@@ -49,6 +49,7 @@ class NodeState:
         rejection: "call" if the node has rejected a request that another node may accept, and "watch" if it had no
             slot. Only the Go client sets this, because a Python call fails over to the next address by itself.
         is_connected: whether the node may already be working on a connection that has no report yet.
+        has_handshake: whether that connection is established, which shows that the node's process is running.
         is_expiring: whether the connection must be replaced soon.
         is_unauthenticated: whether the node rejects the client's credentials.
         should_rebalance: whether the node has asked this client to try another one.
@@ -65,6 +66,7 @@ class NodeState:
     in_sync_at: float = math.inf
     rejection: str = ""
     is_connected: bool = False
+    has_handshake: bool = False
     is_expiring: bool = False
     is_unauthenticated: bool = False
     should_rebalance: bool = False

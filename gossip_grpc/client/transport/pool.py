@@ -15,6 +15,7 @@ import time
 from abc import ABC, abstractmethod
 from collections.abc import Callable
 from dataclasses import dataclass, field
+from functools import partial
 from typing import Any, TypeAlias, TypeVar
 
 from gossip_grpc.client.calls import CancelToken, Stream, Stubs
@@ -214,11 +215,21 @@ class ConnectionPool(ABC):
 
     def on_slow_handshake(self, connection: Connection) -> None:
         """Replace a connection by one that waits longer for its node."""
+        if self._connections.get(connection.target) is not connection or self.connector.user_channel is not None:
+            return
         if connection.node.has_missed_heartbeat(time.monotonic()):
-            return  # the monitor is already dialling
-        if self._connections.get(connection.target) is connection and self.connector.user_channel is None:
+            self._schedule(partial(self._replace_silent_connection, connection))
+        else:
             connection.target.slow_handshakes += 1
             self.discard_connection(connection)
+
+    def _replace_silent_connection(self, old: Connection) -> None:
+        """The successor inherits the node's state, so that the monitor's search continues."""
+        if self._connections.get(old.target) is old and not self.connector.closed.is_set:
+            old.target.slow_handshakes += 1
+            new = self.open_connection(old.target)
+            new.node = old.node
+            self.adopt_connection(new)
 
     def abort_connection(self, connection: Connection) -> None:
         """Close a discarded connection now, which fails its calls."""
@@ -248,6 +259,10 @@ class ConnectionPool(ABC):
     @abstractmethod
     def can_be_monitored(self) -> bool:
         """Whether the monitor may use this pool's connections now."""
+
+    @abstractmethod
+    def is_established(self, connection: Connection) -> bool:
+        """Whether a connection has completed its handshake. This neither blocks nor dials."""
 
     @abstractmethod
     def invoke(self, function: Callable[[], T]) -> T:

@@ -10,6 +10,7 @@ A planned move must be harmless, so it first tries the streams at the new node, 
 
 from __future__ import annotations
 
+import math
 import time
 from collections.abc import Callable
 from copy import deepcopy
@@ -40,6 +41,9 @@ URGENT_MOVE_TIMEOUT, PLANNED_MOVE_TIMEOUT = 2.0, 30.0
 TRIAL_TIMEOUT, MAX_TRIAL_WATCHES = 5.0, 8
 """Seconds within which a node must accept the streams of a planned move, and the most watches that are tried."""
 
+MOVE_POLL_INTERVAL = 0.05
+"""Seconds between checks whether a stream is still busy."""
+
 RENEWAL_RETRY_INTERVAL = 2.0
 """Seconds after which new credentials are tried again. A node may reload its files later than the client."""
 
@@ -65,13 +69,17 @@ class StreamMove:
 class StreamMoves:
     """The unfinished moves of one pool.
 
+    Args:
+        wake_up: makes the monitor call `advance_moves` again.
+
     Attributes:
         leaving: the connections that still have streams to move.
     """
 
-    def __init__(self, pool: ConnectionPool) -> None:
+    def __init__(self, pool: ConnectionPool, wake_up: Callable[[], object]) -> None:
         self.leaving: dict[Connection, StreamMove] = {}
         self._pool = pool
+        self._wake_up = wake_up
         self._renew_at = 0.0
 
     def leave_connection(self, connection: Connection, cause: str) -> None:
@@ -138,8 +146,9 @@ class StreamMoves:
         move = self.leaving.get(one.connection)
         return move is not None and not (move.keeps_pinned and one.stream.is_pinned)
 
-    def advance_moves(self, destination: Connection) -> None:
-        """Cancel the streams that are ready to move."""
+    def advance_moves(self, destination: Connection) -> float:
+        """Cancel the streams that are ready to move, and return when to look again."""
+        until = math.inf
         for connection, move in self.leaving.copy().items():
             streams = [
                 one for one in self._pool.movable_streams() if one.connection is connection and self.is_moving(one)
@@ -153,6 +162,8 @@ class StreamMoves:
                     self._open_duplicate(destination, destination.node.report.node_id, move, one, lambda _: None)
                 if _is_ready(one, move):
                     one.move_away(move.cause)
+                until = min(until, max(move.overlap_ends.get(one, -math.inf), time.monotonic() + MOVE_POLL_INTERVAL))
+        return until
 
     def _try_streams(
         self, streams: list[OpenStream], open_trial: Callable[[OpenStream, Callable[[bool], None]], CancelToken | None]
@@ -193,10 +204,12 @@ class StreamMoves:
             now = time.monotonic()  # a node that is slow to respond is also slow to replicate
             move.overlap_ends[one] = min(move.overlap_ends[one], now + move.overlap_period + (now - started))
             report(True)
+            self._wake_up()
 
         def on_end(_: object) -> Connection:
             move.overlap_ends[one] = min(move.overlap_ends[one], move.deadline)
             report(False)
+            self._wake_up()
             return destination  # this reference keeps the connection open even if the pool replaces it
 
         if one.stream.on_overlap is not None:

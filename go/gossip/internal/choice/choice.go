@@ -6,6 +6,7 @@
 package choice
 
 import (
+	"cmp"
 	"math"
 	"slices"
 )
@@ -142,7 +143,11 @@ func FindFault(n *NodeState, now, lag Seconds) Cause {
 }
 
 func (s *Situation) findCause(now Seconds) Cause {
-	switch fault := FindFault(&s.Node, now, s.Lag); {
+	lag := s.Lag
+	if s.Search.Cause == Silent {
+		lag = 0
+	}
+	switch fault := FindFault(&s.Node, now, lag); {
 	case fault != None:
 		return fault
 	case s.Node.Rejection != "":
@@ -234,11 +239,15 @@ func (s *Situation) listAddresses() (addresses []string) {
 func (s *Situation) findNextTurn(pending []NodeState, address string) Seconds {
 	last, stagger := pending[len(pending)-1], dialStagger
 	isRedial := slices.ContainsFunc(pending, func(n NodeState) bool { return n.Address == address })
-	isBusy := slices.ContainsFunc(pending, func(n NodeState) bool { return n.IsConnected }) || s.UsesTLS && len(pending) > 1
+	isBusy := slices.ContainsFunc(pending, func(n NodeState) bool { return n.IsConnected }) || s.UsesTLS && (isRedial || len(pending) > 1)
 	if s.Search.Overloads > 0 || isRedial && s.Search.Cause != Silent {
 		stagger = redialStagger
 	} else if isBusy || s.Priorities[address] > s.Priorities[last.Address] {
 		stagger = busyStagger
+	}
+	if slices.ContainsFunc(pending, func(n NodeState) bool { return n.HasHandshake }) {
+		crowd := cmp.Or(float64(s.Node.Report.Clients), math.Inf(1))
+		stagger += min(backoffPerClient*crowd, redialStagger)
 	}
 	return last.DialledAt + stagger + s.Lag
 }

@@ -38,6 +38,7 @@ type NodeState struct {
 	Rejection     string // "call" for a request that another node may accept, or "watch" if the node had no slot
 
 	IsConnected       bool // whether the node may already be working on a connection that has no report yet
+	HasHandshake      bool // whether that connection is established
 	IsExpiring        bool // whether the connection must be replaced soon
 	IsUnauthenticated bool
 	ShouldRebalance   bool
