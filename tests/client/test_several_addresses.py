@@ -435,10 +435,9 @@ def test_without_reconnect_a_watch_raises_its_error_with_the_resume_token(two: l
 
 def test_a_watch_retries_for_as_long_as_reconnect_allows() -> None:
     with serving() as node:
-        node.answers[WATCH] = [marked("CURRENT", "t1"), STOPPING]
+        node.answers[WATCH] = lambda request: [*([] if request.resume_token else [marked("CURRENT", "t1")]), STOPPING]
         with client_of(node) as client, closing(client.kv.watch(reconnect=0.5)) as events:
             next(events)
-            node.answers[WATCH] = [STOPPING]
             with pytest.raises(UnavailableError) as caught:
                 next(events)
     assert caught.value.metadata["resume_token"] == "t1"
