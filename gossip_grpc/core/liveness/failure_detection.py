@@ -278,6 +278,7 @@ class FailureDetection:
             is_cleared = was_suspected and (change.updated or change.after is MemberState.ALIVE)
             if is_cleared or change.updated or change.after in (*GONE_STATES, None):
                 self.prober.end_inquiry(change.node_id)
+            self.prober.limit_detour(change.node_id)
             if is_cleared:
                 self.detector.peers.pop(change.node_id, None)  # earlier evidence is obsolete, so restart monitoring
         if stage.leaving:

@@ -247,19 +247,26 @@ class MemberProber:
                     timeout=settings.acceptable_pause,
                 )
             )
-            # A relayed probe has no negative response, so it delays a conclusive failure only briefly. Silence may be a
-            # broken path, and the detour may cross a satellite link.
-            is_conclusive = inquiry.reason not in (None, UnreachableReason.NO_ANSWER)
-            wait = (
-                settings.probe_timeout
-                if is_conclusive or not self._membership.is_remote(name)
-                else settings.host_timeout
-            )
+            wait = settings.host_timeout if self._membership.is_remote(name) else settings.probe_timeout
             inquiry.indirect.due = now + 2 * settings.probe_timeout
         inquiry.indirect.calls = calls
         inquiry.indirect.first_sent_at = min(inquiry.indirect.first_sent_at, now)
         inquiry.indirect.end = min(inquiry.indirect.end, now + wait)
+        self.limit_detour(name)
         self._outbox.add(*calls)
+
+    def limit_detour(self, name: str) -> None:
+        """Wait only briefly for a relayed probe, which has no negative response, if a broken path is ruled out.
+
+        Otherwise the detour gets the time to cross a satellite link.
+        """
+        inquiry, sites = self.inquiries.get(name), self._membership.sites
+        if inquiry is None or sites is None or not sites.is_remote(name):
+            return
+        is_accused_at_home = sites.site_of(name) in map(sites.site_of, self._membership.accusations(name))
+        if is_accused_at_home or inquiry.reason not in (None, UnreachableReason.NO_ANSWER):
+            brief_end = inquiry.indirect.first_sent_at + self._settings.probe_timeout
+            inquiry.indirect.end = min(inquiry.indirect.end, brief_end)
 
     def _select_helpers(self, inquiry: Inquiry) -> list[str]:
         """The member's other monitors, then the helpers of other inquiries, which are connected already, then any."""
@@ -355,9 +362,7 @@ class MemberProber:
             inquiry.reason = reason
             if inquiry.indirect.first_sent_at == inf:
                 inquiry.indirect.due = now
-            elif self._membership.is_remote(name):
-                brief_end = inquiry.indirect.first_sent_at + self._settings.probe_timeout
-                inquiry.indirect.end = min(inquiry.indirect.end, brief_end)
+            self.limit_detour(name)
         elif inquiry.host.state is not HostState.SILENT:
             # gRPC fails calls at once while it reconnects. Retry soon, and then more often towards the end.
             delay = (inquiry.direct.end - now) / 2 if inquiry.direct.has_retried else 0.0

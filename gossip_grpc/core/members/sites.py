@@ -179,7 +179,10 @@ class SiteMap:
             accused, shared = sum(name not in self._live for name in bridge), sum(name in taken for name in bridge)
             return accused, shared, sum(map(self._seniority.__getitem__, bridge)), bridge
 
-        primary = min(bridges, key=rank)
+        # If each site has one open port, the oldest bridge shares an end with all others, and one crash could cut both.
+        working = [bridge for bridge in bridges if self._live.issuperset(bridge)]
+        with_standby = [bridge for bridge in working if any(map(set(bridge).isdisjoint, working))]
+        primary = min(with_standby or bridges, key=rank)
         others = (bridge for bridge in bridges if bridge != primary)
         return SelectedBridges(primary, min(others, key=lambda bridge: rank(bridge, primary), default=primary))
 

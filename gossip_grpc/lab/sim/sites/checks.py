@@ -147,7 +147,11 @@ class SiteChecks:
             return UNDIALABLE_HANG_SECONDS + LONE_WITNESS_SECONDS * (len(witnesses) < 2)
         if action.verb == "pause" or len(callers) < 2:
             return HANG_SECONDS + LONE_WITNESS_SECONDS * (len(witnesses) < 2)
-        return HOST_SECONDS if network.cuts else KILL_SECONDS
+        if not network.cuts:
+            return KILL_SECONDS
+        # At a small site, the second monitor is the other end of a bridge, which may be unable to dial.
+        is_small_site = sum(not network.is_far(other, name) for other in callers) < 2
+        return HANG_SECONDS if is_small_site and len(callers) < len(witnesses) else HOST_SECONDS
 
     def _check_detection(self, action: Action) -> None:
         name = action.nodes[0]
