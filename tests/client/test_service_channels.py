@@ -3,6 +3,7 @@
 import asyncio
 import datetime
 import json
+import socket
 import threading
 from collections import Counter
 from concurrent.futures import ThreadPoolExecutor
@@ -127,6 +128,25 @@ def test_futures_and_response_streams_return_before_an_instance_is_ready(shop):
             call = start(b"", timeout=DEADLINE, wait_for_ready=True)
             assert call.time_remaining() > 1
             assert call.cancel()
+
+
+def test_a_call_is_not_bound_to_an_instance_that_is_still_connecting(shop):
+    with socket.create_server(("127.0.0.1", 0)) as hung:
+        port = int(closed_port().split(":")[1])
+        for one in (port, hung.getsockname()[1]):
+            shop.node.renew("shop", one, ttl=3600)
+        with shop.client.channel("shop", options=[("grpc.min_reconnect_backoff_ms", 600_000)]) as channel:
+            calls = [channel.unary_unary("/Shop/Who").future(b"", DEADLINE) for _ in range(4)]
+            shop.add(port=port)
+            assert {int(call.result().split()[0]) for call in calls} == {port}
+
+
+@pytest.mark.parametrize("count", [1, 2])
+def test_a_positional_timeout_ends_the_wait_for_an_instance(shop, count):
+    for _ in range(count):
+        shop.node.renew("shop", int(closed_port().split(":")[1]), ttl=3600)
+    with shop.client.channel("shop", make_certificate()[1]) as channel, pytest.raises(grpc.RpcError, match="DEADLINE"):
+        channel.unary_unary("/Shop/Who")(b"", 0.1, wait_for_ready=True)
 
 
 def test_an_isolated_node_does_not_empty_a_channel(shop):

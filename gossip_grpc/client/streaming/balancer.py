@@ -3,8 +3,8 @@
 A channel's target is its instance's address, so TLS verifies that address, and a change of the list leaves the other
 connections alone. The channel of a removed instance is dropped and not closed, which lets its calls finish.
 
-A call on such a channel stays with its instance. The calls that must not, because gRPC retries them or they wait for
-any instance, use a *pool*: one channel to all instances, which gRPC balances itself.
+A call on such a channel stays with its instance. The calls that must not, because gRPC retries them or no instance
+is connected, use a *pool*: one channel to all instances, which gRPC balances itself.
 """
 
 from __future__ import annotations
@@ -112,6 +112,8 @@ class Balancer:
     def open_pool(self) -> Subchannel | None:
         """Return the pool of the instances that have the first one's address family; None if there can be no pool."""
         addresses, pool = self._addresses, self._pool
+        if len(addresses) == 1 and self.subchannels and not self._is_pooled:
+            return self.subchannels[0]
         if not (addresses and self._can_pool):
             return None
         if pool is None:
@@ -135,6 +137,8 @@ class Balancer:
         for skipped in range(len(subchannels)):
             subchannel = subchannels[(start + skipped) % len(subchannels)]
             if (state := subchannel.poll_state()) is ChannelConnectivity.READY:
+                if not self._is_pooled:
+                    self._pool = None  # its connections end with its calls
                 self._turn += skipped  # otherwise this instance would also get the turns of the skipped ones
                 return subchannel, state
             if state in _CONNECTING and best[1] is ChannelConnectivity.TRANSIENT_FAILURE:

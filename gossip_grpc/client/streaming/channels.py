@@ -42,6 +42,8 @@ CONNECT_WAIT_TIMEOUT = 1.0
 CONNECT_POLL_INTERVAL, STATE_POLL_INTERVAL = 0.002, 0.05
 """Seconds between checks of the connections: for such a caller, and for an observer of the channel's connectivity."""
 
+_CALL_OPTIONS = "timeout", "metadata", "credentials", "wait_for_ready", "compression"
+
 _READY, _CONNECTING = grpc.ChannelConnectivity.READY, grpc.ChannelConnectivity.CONNECTING
 
 
@@ -238,7 +240,7 @@ class ServiceChannel(_BaseChannel, grpc.Channel):
         subchannel, state = self._balancer.pick()
         if state is _READY:
             return subchannel
-        if options.get("wait_for_ready") and not can_block and (pool := self._open_pool()):
+        if pool := self._open_pool():
             return pool
         # A call stays with its instance, so it would fail there even if another one connected a moment later.
         started, timeout = time.monotonic(), options.get("timeout")
@@ -328,7 +330,7 @@ class AsyncServiceChannel(_BaseChannel, grpc.aio.Channel):
     def _pick_instance(self, options: dict[str, Any], can_block: bool) -> Subchannel:  # noqa: ARG002  cannot wait
         self._require_instances()
         subchannel, state = self._balancer.pick()
-        pool = self._open_pool() if state is not _READY and options.get("wait_for_ready") else None
+        pool = self._open_pool() if state is not _READY else None
         return pool or subchannel
 
     def get_state(self, try_to_connect: bool = False) -> grpc.ChannelConnectivity:  # noqa: ARG002  it always connects
@@ -387,15 +389,17 @@ class _ServiceMethod:
         self._methods: WeakKeyDictionary[Subchannel, Any] = WeakKeyDictionary()
 
     def __call__(self, *args: Any, **options: Any) -> Any:
-        return self._pick_method(options, can_block=self._spec[0].endswith("_unary"))(*args, **options)
+        return self._pick_method(args, options, can_block=self._spec[0].endswith("_unary"))(*args[:1], **options)
 
     def with_call(self, *args: Any, **options: Any) -> Any:
-        return self._pick_method(options, can_block=True).with_call(*args, **options)
+        return self._pick_method(args, options, can_block=True).with_call(*args[:1], **options)
 
     def future(self, *args: Any, **options: Any) -> Any:
-        return self._pick_method(options, can_block=False).future(*args, **options)
+        return self._pick_method(args, options, can_block=False).future(*args[:1], **options)
 
-    def _pick_method(self, call_options: dict[str, Any], *, can_block: bool) -> Any:
+    def _pick_method(self, call_args: tuple[Any, ...], call_options: dict[str, Any], *, can_block: bool) -> Any:
+        """Also adds the arguments that follow the request to the options."""
+        call_options.update(zip(_CALL_OPTIONS, call_args[1:], strict=False))
         subchannel = self._channel._pick_instance(call_options, can_block)  # noqa: SLF001  internal to this module
         if (method := self._methods.get(subchannel)) is None:
             kind, args, options = self._spec
