@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import os
-from collections.abc import Mapping, Sequence
+from collections.abc import Callable, Mapping, Sequence
 from functools import partial
 from typing import Any, Generic, Self, TypeVar
 
@@ -135,7 +135,10 @@ class BaseClient(Generic[C, D]):
         if self._user_channel is not None:
             raise TypeError("a client created with channel= cannot be pickled; create it with an address instead")
         create = partial(type(self), **self._gossip_options, timeout=self.timeout, session=self.session)
-        return create, (self.addresses,), {"_gossip_zone": self._gossip_zone}
+        return (
+            partial(_create_in_zone, create, self._gossip_zone) if self._gossip_zone else create,
+            (self.addresses,),
+        )
 
     @property
     def address(self) -> str:
@@ -197,3 +200,10 @@ def _check_default_timeout(timeout: object) -> float:
     if seconds is None:
         raise invalid_argument("timeout", "must be a number of seconds above 0, not None")
     return seconds
+
+
+def _create_in_zone(create: Callable[..., Any], zone: str, *args: Any) -> Any:
+    """Unpickle a client. A subclass may have its own pickled state, and a constructor without `zone`."""
+    client = create(*args)
+    client._gossip_zone = zone  # noqa: SLF001  internal to this module
+    return client

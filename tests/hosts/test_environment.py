@@ -67,6 +67,19 @@ async def test_a_client_goes_to_another_process_with_its_session_and_a_node_says
             pickle.dumps(made)
 
 
+class LabelledClient(Client):
+    def __reduce__(self):
+        create, arguments = super().__reduce__()
+        return create, arguments, {"label": "shop"}
+
+
+def test_a_subclass_extends_the_pickled_state_and_keeps_its_zone(monkeypatch) -> None:
+    monkeypatch.setenv("GOSSIP_ZONE", "east")
+    monkeypatch.setattr(sys, "argv", [None])  # as tests of command lines do
+    copy = pickle.loads(pickle.dumps(LabelledClient.from_env()))  # noqa: S301
+    assert (copy.label, copy._gossip_zone) == ("shop", "east")  # noqa: SLF001
+
+
 def test_the_pyinstaller_hook_includes_the_web_ui_files() -> None:
     [hooks] = [one for one in entry_points(group="pyinstaller40") if one.module.startswith("gossip_grpc")]
     folder, _ = hooks.load()()

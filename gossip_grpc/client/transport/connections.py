@@ -137,7 +137,7 @@ class MetadataChannel:
 def introduce_client(name: str) -> tuple[str, str]:
     """Return the metadata with a client's name, library and version. The name defaults to PROGRAM@HOST."""
     if not name:
-        script = PurePath(next(iter(getattr(sys, "argv", ())), ""))
+        script = PurePath(str(next(iter(getattr(sys, "argv", None) or ()), None) or ""))
         program = script.parent.name if script.name == "__main__.py" else script.name
         name = f"{'python' if program[:1] in ('', '-') else program}@{socket.gethostname()}"
     return CLIENT, format_client(name, f"gossip-grpc-python/{__version__}")
