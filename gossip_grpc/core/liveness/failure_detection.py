@@ -170,7 +170,11 @@ class FailureDetection:
         return Call(Peer(address, target.node_id), ProbeRequest(target), timeout=self._probe_timeout())
 
     def join_inquiry(self, target: Origin, stage: Stage, now: float) -> None:
-        """Another node misses a member. A death needs two accusers, so a monitor starts its own inquiry at once."""
+        """Another node misses a member. A death needs two accusers, so a monitor starts its own inquiry at once.
+
+        That inquiry asks the other monitors too. Over slow links they would restart each other's for ever, so a monitor
+        joins at most once in each `acceptable_pause`.
+        """
         if stage is not Stage.READY:
             return
         self.check_local_pause(now)
@@ -178,6 +182,9 @@ class FailureDetection:
             return
         peer = self.detector.peers.get(target.node_id)
         if peer is not None and peer.origin == target and peer.phase is Phase.LISTENING:
+            if now < peer.joined_inquiry_at + self._settings.acceptable_pause:
+                return
+            peer.joined_inquiry_at = now
             self.prober.probe_member(target.node_id, now, is_urgent=True)
         self.prober.scout_members(self.detector.peers, now)
 

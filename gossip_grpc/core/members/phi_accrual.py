@@ -22,7 +22,7 @@ from collections import deque
 from collections.abc import Mapping
 from dataclasses import dataclass
 from enum import Enum
-from math import erfc, log, log1p, sqrt
+from math import erfc, inf, log, log1p, sqrt
 
 from gossip_grpc.core.members.rings import RING_COUNT
 from gossip_grpc.core.model.records import Origin
@@ -221,6 +221,7 @@ class MonitoredPeer:
         agrees: whether the last heartbeat matched the local digest hash when it arrived.
         phase: how far the check of the member has progressed.
         is_linked: False after the member's link has ended, until its next heartbeat.
+        joined_inquiry_at: when this node last probed the member because another node missed it.
     """
 
     __slots__ = (
@@ -228,6 +229,7 @@ class MonitoredPeer:
         "heartbeat_count",
         "intervals",
         "is_linked",
+        "joined_inquiry_at",
         "last_alive",
         "last_heartbeat_at",
         "last_heartbeat_id",
@@ -246,6 +248,7 @@ class MonitoredPeer:
         self.agrees = False
         self.phase = Phase.LISTENING
         self.is_linked = True
+        self.joined_inquiry_at = -inf
 
 
 class PhiAccrualDetector:

@@ -8,7 +8,7 @@ from typing import Any, NamedTuple
 
 from google.protobuf.message import DecodeError
 
-from gossip_grpc.core.messages import Graft, Have, Heartbeat, LinkEnd, Prune, Records
+from gossip_grpc.core.messages import Graft, Have, Heartbeat, LinkEnd, Prune, Records, SiteMessage
 from gossip_grpc.core.model.records import Deletion, Kind, Lease, Record, value_of
 from gossip_grpc.core.replica.digests import Digest
 from gossip_grpc.errors import ProtocolError
@@ -88,6 +88,8 @@ def describe_frame(raw: bytes) -> str:
             words.append(_join_names(names, len(message.records)))
         elif isinstance(message, Heartbeat):
             words.append(f"incarnation {message.incarnation}, hash {message.digest_hash:016x}")
+        elif isinstance(message, SiteMessage):
+            words.append(type(message).__name__)
         elif message is not None:
             words.append("bye" if message is LinkEnd.BYE else "hello")
     return ", ".join(words)

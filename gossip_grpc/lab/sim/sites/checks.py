@@ -12,6 +12,7 @@ links connect. The cluster is *calm* when no fault has begun or ended for `SETTL
 | `voters`    | when calm and whole, all nodes have the same voters: the nodes that may vote                      |
 | `delivery`  | a small write reaches its side in seconds, even during a bulk load or while a node hangs          |
 | `copies`    | a bulk load enters each site about once, and a join at a site that has the data fetches it there  |
+| `idle`      | when calm and without writes, a path carries little but heartbeats                                |
 """
 
 from __future__ import annotations
@@ -46,6 +47,9 @@ MAX_LOAD_COPIES, MAX_INTERRUPTED_COPIES, MAX_JOIN_COPIES = 1.3, 1.5, 0.1
 MIN_BULK_BYTES = 400_000
 """Less data does not outweigh the other traffic, so its copies are not checked."""
 
+MAX_IDLE_RATE, IDLE_SECONDS = 2_500, 15.0
+"""The most bytes a second on an average idle path, over this time."""
+
 _DATA_KINDS = ("rumor", "fetch", "send")
 _PATH_VERBS = ("down", "up", "nat-reset")
 _MARGIN = 1e-6  # orders a look at the world before or after the actions of one moment
@@ -69,6 +73,7 @@ class SiteChecks:
         for time in sorted({0.0, *(fault.time for fault in self._faults)}):
             world.at(time + _MARGIN, self._update_sides)
             world.at(time + SETTLE_SECONDS, self._check_calm)
+            world.at(time + SETTLE_SECONDS - IDLE_SECONDS, self._start_idle_period)
         for action in world.schedule.actions:
             world.events.at(action.time + 2 * _MARGIN, self._after_action, action)
 
@@ -220,6 +225,19 @@ class SiteChecks:
             if late:
                 seconds = self._world.now - action.time
                 self._report("delivery", f"{late} lack a write of {dot.origin.node_id} after {seconds:.1f} s")
+
+    def _start_idle_period(self) -> None:
+        world = self._world
+        if world.has_converged():
+            world.events.at(world.now + IDLE_SECONDS, self._check_idle_traffic, self._network.traffic.total())
+
+    def _check_idle_traffic(self, before: int) -> None:
+        world = self._world
+        start = world.now - IDLE_SECONDS
+        is_idle = not any(start <= action.time < world.now for action in world.schedule.actions)
+        rate = (self._network.traffic.total() - before) / IDLE_SECONDS / max(len(world.schedule.paths), 1)
+        if is_idle and not self._list_faults(world.now - SETTLE_SECONDS + _MARGIN) and rate > MAX_IDLE_RATE:
+            self._report("idle", f"each path carries {rate:.0f} bytes a second; the limit is {MAX_IDLE_RATE}")
 
     def _has_data_nearby(self, name: str) -> bool:
         others = [host for host in self._world.live_hosts() if host.name != name]
