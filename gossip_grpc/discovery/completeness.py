@@ -16,6 +16,8 @@ def is_awaiting_instances(engine: Engine) -> bool:
     has_restarted = engine.view.lifecycle.former_run is not None
     if not (has_restarted or engine.settings.has_seeds):
         return False
+    if engine.sync_state.has_synced and not engine.sync_state.is_in_sync:  # it has lost members, and awaits nothing
+        return False
     is_recent = asyncio.get_running_loop().time() - engine.sync_state.since < instance_lists.REREGISTRATION_PERIOD
     # The peers of a restarted node may have restarted too, and a disk keeps a node's generation.
     return is_recent and (has_restarted or not _has_established_peer(engine))
@@ -29,6 +31,7 @@ def _has_established_peer(engine: Engine) -> bool:
 
 
 def is_awaiting_members(engine: Engine) -> bool:
-    """Whether the node knows that it has just restarted, and that other nodes are not back with their instances."""
+    """Whether the node has just restarted, and most other nodes are not back with their instances."""
     has_restarted = engine.view.lifecycle.former_run is not None
-    return has_restarted and bool(engine.store.leases.down) and is_awaiting_instances(engine)
+    are_most_down = len(engine.store.leases.down) > len(engine.view.membership.reachable_peers())
+    return has_restarted and are_most_down and is_awaiting_instances(engine)

@@ -5,6 +5,7 @@ import contextlib
 import json
 import time
 import tracemalloc
+from dataclasses import replace
 from types import SimpleNamespace
 
 import pytest
@@ -16,6 +17,8 @@ from gossip_grpc.client.operations import instance_lists as assembly
 from gossip_grpc.client.operations.discovery import watch_service
 from gossip_grpc.client.streaming.service_watches import CATCH_UP_PAUSE
 from gossip_grpc.common import instance_lists
+from gossip_grpc.core.liveness.sync_state import SyncStatus
+from gossip_grpc.discovery.completeness import is_awaiting_instances
 from gossip_grpc.gen.gossip.v1 import common_pb2, discovery_pb2
 from gossip_grpc.integrations.xds.catalog import EndpointCatalog
 from tests.discovery.test_dns import ask as ask_dns
@@ -166,6 +169,22 @@ async def test_a_restarted_node_gives_prometheus_no_partial_list_while_members_a
         assert (await ask_http(a.http_address, "/sd/prometheus")).status == 503
         monkeypatch.setattr(instance_lists, "REREGISTRATION_PERIOD", 0)
         assert len(json.loads((await ask_http(a.http_address, "/sd/prometheus")).text)) == 1
+
+
+async def test_a_restarted_node_answers_while_a_minority_is_down_and_after_it_is_isolated(monkeypatch, tmp_path):
+    monkeypatch.setattr(instance_lists, "REREGISTRATION_PERIOD", 3600)
+    async with Node(config("b")) as b:
+        a = Node(config("a", b, data_dir=str(tmp_path), dns_listen="127.0.0.1:0"))
+        async with a, Node(config("c", b)) as c:
+            await asyncio.gather(a.wait_ready(), c.wait_ready())
+            await b.renew("web", 1, ttl=3600)
+        async with a:
+            await until(lambda: a.engine.sync_state.is_in_sync and a.engine.store.leases.down == {"c"})
+            assert (await ask_http(a.http_address, "/sd/prometheus")).status == 200
+            assert is_awaiting_instances(a.engine)
+            isolated = replace(a.engine.sync_state, status=SyncStatus.ISOLATED)
+            monkeypatch.setattr(type(a.engine), "sync_state", isolated)
+            assert not is_awaiting_instances(a.engine)
 
 
 def deploy(node, count=8):
