@@ -46,8 +46,8 @@ from gossip_grpc.wire import common
 PAGE_BYTES = 1 << 20
 """Maximum bytes of a page, unless a single item is larger."""
 
-LIST_BATCH_SIZE = 100
-"""Items that a listing reads before it yields to other tasks."""
+LIST_BATCH_SIZE = 500
+"""Items that a listing reads before it yields to other tasks. Programs rely on such a page being a snapshot."""
 
 K = TypeVar("K")
 M = TypeVar("M", bound=Message)

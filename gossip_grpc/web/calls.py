@@ -89,7 +89,7 @@ class HttpCaller:
         """Whether the deadline has passed, or the client has left, while the call was queued."""
         now, received_at = time.monotonic(), self._exchange.received_at
         is_late = self._end is not None and received_at < self._end < now
-        return is_late or (now - received_at > ABANDONED_AFTER and self._exchange.is_closed_by_client)
+        return is_late or (now - self._exchange.body_read_at > ABANDONED_AFTER and self._exchange.is_closed_by_client)
 
     def invocation_metadata(self) -> Iterable[tuple[str, str | bytes]]:
         return tuple(self._exchange.headers.items())

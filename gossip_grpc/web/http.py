@@ -80,7 +80,7 @@ class HttpExchange:
 
     def __init__(self, connection: _HttpConnection, request: h11.Request) -> None:
         self._connection = connection
-        self.received_at = time.monotonic()
+        self.received_at = self.body_read_at = time.monotonic()
         target = request.target.decode("ascii", errors="replace")
         self.method = request.method.decode("ascii")
         self.headers: dict[str, str] = {}
@@ -111,6 +111,7 @@ class HttpExchange:
 
     async def iter_body(self) -> AsyncIterator[bytes]:
         while isinstance(event := await self._connection.receive_event(READ_TIMEOUT), h11.Data):
+            self.body_read_at = time.monotonic()
             yield bytes(event.data)
 
     async def respond(self, status: int, body: bytes = b"", headers: Headers = ()) -> None:

@@ -239,7 +239,9 @@ class HttpPort:
 
     async def _handle_readyz(self, exchange: HttpExchange) -> None:
         health = self._health()
-        if health.ready and health.drain_reason and "exclude=disk" not in exchange.query.split("&"):
+        if health.ready and self._calls is None:
+            await respond_text(exchange, 503, "the node is opening its HTTP API")
+        elif health.ready and health.drain_reason and "exclude=disk" not in exchange.query.split("&"):
             await respond_text(exchange, 503, f"the node {health.drain_reason}, and another member accepts writes")
         else:
             await respond_text(exchange, 200 if health.ready else 503, f"the node {health.description}")

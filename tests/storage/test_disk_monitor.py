@@ -112,7 +112,7 @@ async def test_a_hung_disk_rejects_only_the_writes_that_would_not_wait_for_it(tm
     async with two_nodes(tmp_path) as (a, b, channel):
         with broken_disk(a, "hung"):
             waiting = put(channel, "waiting", DEADLINE)
-            await until(lambda: a.running.disk.problem)
+            await until(lambda: a.running.disk.should_drain)
             patient = put(channel, "patient", DEADLINE)
             await put(channel, "memory", DEADLINE, common_pb2.DURABILITY_MEMORY)
             await until(lambda: a.engine.store.registers.get("patient"))
@@ -133,6 +133,17 @@ async def test_a_hung_disk_rejects_only_the_writes_that_would_not_wait_for_it(tm
         await asyncio.gather(waiting, patient)
         await put(channel, "after", None)
         await agree(a, b)
+
+
+async def test_a_hung_disk_rejects_no_write_without_another_member(tmp_path, monkeypatch):
+    monkeypatch.setattr(disk, "DEFAULT_WRITE_PATIENCE", 0.0)
+    async with Node(config(data_dir=str(tmp_path))) as node, grpc.aio.insecure_channel(node.client_address) as channel:
+        await put(channel, "first", DEADLINE)
+        with broken_disk(node, "hung"):
+            waiting = put(channel, "waiting", DEADLINE)
+            await until(lambda: node.running.disk.problem)
+            assert await put(channel, "memory", None, common_pb2.DURABILITY_MEMORY).code() is grpc.StatusCode.OK
+        await waiting
 
 
 async def test_a_large_commit_gets_more_time(tmp_path, monkeypatch):

@@ -5,7 +5,7 @@ commit early, because clients with another node lose nothing by moving. It rejec
 taken longer than that caller is prepared to wait.
 
 All nodes store the same data, so their disks may fill up together, and they can still serve reads. A node therefore
-leaves its load balancer only while it knows a member that accepts writes.
+leaves its load balancer, or rejects a write for slowness, only while it knows a member that accepts writes.
 """
 
 from __future__ import annotations
@@ -76,7 +76,7 @@ class DiskMonitor:
         Raises:
             LocalError: the client should use another node. An embedding application has none, and is never rejected.
         """
-        if caller is None or not self._is_overdue():
+        if caller is None or not (self._writable_peers and self._is_overdue()):
             return
         patience = caller.time_remaining() if waits_for_disk else None
         if self._stalled_seconds >= (DEFAULT_WRITE_PATIENCE if patience is None else patience):

@@ -6,6 +6,7 @@ import asyncio
 import json
 import threading
 from contextlib import asynccontextmanager
+from types import SimpleNamespace
 
 import grpc
 import pytest
@@ -21,7 +22,7 @@ from gossip_grpc.server.access.admission import (
 )
 from gossip_grpc.server.fairness import clients, fair_queue
 from gossip_grpc.server.transport.statuses import reason_of
-from gossip_grpc.web import calls
+from gossip_grpc.web import calls, http
 from tests.nodes import config, until
 from tests.processes import DEADLINE
 from tests.server.test_errors import told_by
@@ -152,6 +153,36 @@ async def test_an_http_call_whose_caller_has_given_up_is_dropped(node, monkeypat
     assert b" 504 " in await reader.readline()
     assert await node.kv.get("k", default=None) is None
     writer.close()
+
+
+async def test_a_slow_upload_does_not_count_as_time_in_the_queue(node, monkeypatch):
+    clock = [0.0]
+    for module in (calls, http):
+        monkeypatch.setattr(module, "time", SimpleNamespace(monotonic=lambda: clock[0]))
+    monkeypatch.setattr(http.HttpExchange, "is_closed_by_client", True)
+    reader, writer = await asyncio.open_connection(*node.http_address.split(":"))
+    head = f"POST {KV}Put HTTP/1.1\r\nhost: a\r\nexpect: 100-continue\r\ncontent-type: application/json\r\n"
+    writer.write(f"{head}content-length: {len(PUT_JSON)}\r\n\r\n".encode())
+    assert b" 100 " in await reader.readuntil(b"\r\n\r\n")
+    clock[0] += 2 * calls.ABANDONED_AFTER
+    writer.write(PUT_JSON)
+    assert b" 200 " in await reader.readline()
+    writer.close()
+
+
+async def test_a_page_of_500_keys_shows_no_half_of_a_batch(node):
+    keys = [f"flags/{number}" for number in range(499)]
+    await node.kv.put_many(dict.fromkeys(keys, "0"))
+
+    async def replace_flags():
+        for version in range(1, 20):
+            await node.kv.put_many(dict.fromkeys(keys, str(version)))
+
+    writing = asyncio.create_task(replace_flags())
+    while not writing.done():
+        assert len({entry.value async for entry in node.kv.list("flags/")}) == 1
+        await asyncio.sleep(0)
+    await writing
 
 
 async def test_one_thread_at_a_time_decodes_large_json(node, monkeypatch):
