@@ -47,8 +47,8 @@ MAX_LOAD_COPIES, MAX_INTERRUPTED_COPIES, MAX_JOIN_COPIES = 1.3, 1.5, 0.1
 MIN_BULK_BYTES = 400_000
 """Less data does not outweigh the other traffic, so its copies are not checked."""
 
-MAX_IDLE_RATE, IDLE_SECONDS = 2_500, 15.0
-"""The most bytes a second on an average idle path, over this time."""
+MAX_IDLE_RATE, IDLE_SECONDS = 4_000, 15.0
+"""The most bytes a second on an average idle path, over this time. Surplus bridges may be closed meanwhile."""
 
 _DATA_KINDS = ("rumor", "fetch", "send")
 _PATH_VERBS = ("down", "up", "nat-reset")
