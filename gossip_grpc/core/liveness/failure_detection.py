@@ -141,7 +141,7 @@ class FailureDetection:
             self._report_alive(sender, now, beat)
 
     def on_link_traffic(self, sender: Origin, now: float) -> None:
-        """Note a broadcast. While this node is behind, or on a bridge, the sender's heartbeat may wait after it."""
+        """Note a frame. While this node is behind, or on a bridge, the sender's heartbeat may wait after it."""
         may_be_queued = self._lag.seconds or self._membership.is_remote(sender.node_id)
         if may_be_queued and self.detector.has_open_link(sender.node_id):
             self._report_alive(sender, now)

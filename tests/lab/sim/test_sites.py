@@ -167,6 +167,10 @@ def test_a_monitor_that_cannot_dial_confirms_a_crash_without_waiting_for_a_detou
     assert run_seed(1100151, has_sites=True).violations == ()
 
 
+def test_the_first_frames_of_a_redialled_satellite_link_clear_its_member():
+    assert run_seed(2050348, has_sites=True).violations == ()
+
+
 def test_a_redialled_bridge_replaces_a_dead_link_that_the_other_end_has_dialled():
     text = (
         f"cluster 2 profile=wan start=cold\n{PAIR}path a b latency=40ms\nat 41650ms nat-reset a\nat 41750ms n2 put k v"

@@ -134,7 +134,7 @@ class SiteChecks:
     # Failure detection
 
     def _on_member_change(self, host: SimulatedHost, change: MemberChange) -> None:
-        if change.after is not MemberState.DEAD or change.before is MemberState.DEAD:
+        if change.after is not MemberState.DEAD or change.before in (MemberState.DEAD, None):  # None: from a disk
             return
         member, record = self._world.hosts[change.node_id], host.store.members().get(change.node_id)
         is_current = member.up and record is not None and record.origin == member.store.origin
