@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+import math
 import time
 from typing import NamedTuple
 
@@ -32,13 +33,13 @@ def ping_timeout(engine: Engine) -> float:
     return engine.settings.timeouts.ack
 
 
-async def ping(driver: Driver, record: Record) -> PingResult | None:
+async def ping(driver: Driver, record: Record, max_seconds: float = math.inf) -> PingResult | None:
     """Ping the member with this record. Returns None if it does not respond, or rejects the call.
 
     A member of another site is pinged over links, which need no handshake and carry no bulk data.
     """
     engine = driver.engine
-    timeout = ping_timeout(engine) + engine.view.loop_lag.call_delay
+    timeout = min(ping_timeout(engine) + engine.view.loop_lag.call_delay, max_seconds)
     read_clock = _relay_to_member if engine.view.membership.is_remote(record.origin.node_id) else _call_member
     started_at = time.perf_counter()  # the loop's clock does not advance within one iteration
     if (clock := await read_clock(driver, record, timeout)) is None:

@@ -9,11 +9,12 @@ from urllib.request import urlopen
 import pytest
 from click.testing import CliRunner
 
-from gossip_grpc import AsyncClient, Node
+from gossip_grpc import AsyncClient, GossipError, Node
 from gossip_grpc.cli.root import root
 from gossip_grpc.common.queries import MAX_PAYLOAD_BYTES
 from gossip_grpc.discovery import instances
 from gossip_grpc.queries.asking import NO_PATH_ERROR
+from gossip_grpc.server.diagnostics.majority import describe_lost_majority
 from tests.nodes import agree, config, until
 from tests.ports import closed_port, free_ports
 from tests.processes import DEADLINE
@@ -55,6 +56,17 @@ async def test_branches_without_a_path_exchange_writes_pings_and_queries(sites, 
         assert [answer.error for answer in await left.query.ask("echo", nodes=["right"], timeout=DEADLINE)] == [
             NO_PATH_ERROR
         ]
+
+
+async def test_a_failed_ping_and_a_lost_majority_point_to_the_other_site(sites, monkeypatch):
+    _, left, _ = sites
+    monkeypatch.setattr(left.engine.sites.relay, "_on_request", lambda *_: None)
+    async with AsyncClient(left.client_address) as client:
+        with pytest.raises(GossipError, match="right did not respond to a probe over the links"):
+            await client.ping("right")
+    monkeypatch.setattr(type(left.engine), "sync_state", replace(left.engine.sync_state, has_quorum=False))
+    monkeypatch.setattr(left.engine.view.quorum, "list_absent_voters", lambda: ["hub", "right"])
+    assert "(hub, right) at other sites; check them" in describe_lost_majority(left.engine)
 
 
 async def test_an_operator_sees_the_route_and_the_traffic_of_each_site(sites):

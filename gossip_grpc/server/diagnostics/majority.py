@@ -23,6 +23,8 @@ def describe_lost_majority(engine: Engine) -> str:
     if not absent:
         return "has no majority, because no running member is a voter; start a node with voter = on"
     names = ", ".join(absent[:MAX_NAMED_VOTERS]) + ", ..." * (len(absent) > MAX_NAMED_VOTERS)
+    if all(map(engine.view.membership.is_remote, absent)):
+        return f"has no majority without the absent voters ({names}) at other sites; check them, and the links to them"
     return (
         f"has no majority without the absent voters ({names}); restart them, or if they are permanently gone, run "
         "`gossip-grpc members forget --absent`"

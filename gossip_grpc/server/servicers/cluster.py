@@ -5,6 +5,7 @@ from __future__ import annotations
 import asyncio
 import contextlib
 import json
+import math
 import os
 from collections.abc import AsyncIterator, Iterator, Mapping
 from functools import partial
@@ -229,12 +230,17 @@ class ClusterServicer(cluster_pb2_grpc.ClusterServiceServicer):
         name = request.node_id
         record = members.find_member(self._node.engine, name)
         address = member_of(record).peer_address
-        echo = await ping(self._node.driver, record)
+        engine = self._node.engine
+        is_remote = engine.view.membership.is_remote(name)
+        # Between sites, the timeout exceeds that of most clients, which would then blame this node.
+        left = context.time_remaining() if is_remote and context is not None else None
+        max_seconds = math.inf if left is None else 0.8 * left
+        echo = await ping(self._node.driver, record, max_seconds)
         if echo is None:
-            engine = self._node.engine
-            route = "over the links between the sites" if engine.view.membership.is_remote(name) else f"at {address}"
+            route = "over the links between the sites" if is_remote else f"at {address}"
+            seconds = min(ping_timeout(engine), max_seconds)
             raise LocalError(
-                f"{name} did not respond to a probe {route} within {ping_timeout(engine):g} s, or rejected it; check "
+                f"{name} did not respond to a probe {route} within {seconds:.2g} s, or rejected it; check "
                 "that it is running and reachable from this node",
                 reason=Reason.MEMBER_UNREACHABLE,
             )
