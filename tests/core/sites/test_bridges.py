@@ -53,7 +53,9 @@ def test_all_members_of_a_site_that_is_cut_off_are_declared_dead_and_return_with
     world.advance(40 + seconds + 6)  # the one bridge has one witness, which waits for a refutation
     assert world.dead_at("n1") == {"n3", "n4", "n5"}
     assert not world.report("n1")["b"].is_reached
-    world.advance(80)
+    world.advance(75)
+    assert set(world.statuses().values()) <= {"IN_SYNC", "CATCHING_UP"}
+    world.advance(86)  # a gateway that is back before the majority is distrusted for the isolation timeout of 11 s
     assert set(world.statuses().values()) == {"IN_SYNC"}
 
 
