@@ -18,6 +18,8 @@ from gossip_grpc import AsyncClient, Client, ClusterKeyFile, DeadlineError, Node
 from gossip_grpc.cli.template import _find_failover_delay
 from gossip_grpc.client.transport import chooser, failover, loop_pool, node_choice, pool, probes, stream_moves
 from gossip_grpc.client.transport.backoff import Backoff
+from gossip_grpc.client.transport.blocking_pool import BlockingPool
+from gossip_grpc.client.transport.node_state import Report
 from gossip_grpc.errors import LocalError, Reason
 from gossip_grpc.security.cluster_key import new_key
 from gossip_grpc.server.fleet import heartbeats
@@ -158,6 +160,21 @@ async def test_a_search_closes_its_failed_candidates(kind, monkeypatch) -> None:
         assert len(candidates) == 2
 
 
+def test_a_dropped_candidate_that_recovers_is_not_chosen() -> None:
+    with Client([closed_port(), closed_port()]) as client:
+        dispatcher = client._gossip_dispatcher  # noqa: SLF001  the race is too narrow to cause from outside
+        connections, targets = BlockingPool(dispatcher.connector), dispatcher.targets
+        choosing = chooser.NodeChooser(connections, targets, dispatcher.monitors.get().gate, None, lambda: None)
+        shared = connections.get_connection(targets.in_preferred_order()[1])
+        search = choosing._search  # noqa: SLF001  as above
+        choosing._candidates[0], search.candidates = shared, [shared.node]  # noqa: SLF001  as above
+        shared.node.on_failure(1.0)
+        choosing._drop_failed_candidates()  # noqa: SLF001  as above
+        shared.node.on_report(2.0, Report(is_ready=True))
+        connections.close()
+    assert not search.candidates[0].is_serving(2.0)
+
+
 async def test_the_connection_to_a_hung_node_backs_off_while_the_search_continues(kind, monkeypatch, caplog) -> None:
     monkeypatch.setattr(heartbeats, "MAX_TOLERATED_DELAY", 0.3)
     monkeypatch.setattr(chooser, "SEARCH_DOUBLINGS", 16)
@@ -170,7 +187,7 @@ async def test_the_connection_to_a_hung_node_backs_off_while_the_search_continue
     ):
         await until(lambda: count_clients(hung))
         await client.status()
-        to_hung, target = set(service.open_connections), client.raw._gossip_dispatcher.targets.current  # noqa: SLF001
+        to_hung, target = set(service.open_connections), client.raw._gossip_dispatcher.targets.current  # noqa: SLF001  not public
         service.frozen, service.nodes = {hung}, [other]
         service.is_open.clear()
         await until(lambda: service.open_connections - to_hung)
@@ -209,9 +226,18 @@ async def test_a_search_knows_that_a_slow_candidate_is_established(kind, monkeyp
 
 async def test_the_monitor_sleeps_while_a_registration_overlaps(kind, monkeypatch) -> None:
     monkeypatch.setattr(heartbeats, "MAX_TOLERATED_DELAY", 0.3)
-    monkeypatch.setattr(node_choice, "CHECK_INTERVAL", DEADLINE)
+    monkeypatch.setattr(node_choice, "CHECK_INTERVAL", 2 * DEADLINE)
     monkeypatch.setattr(stream_moves, "MOVE_POLL_INTERVAL", 0.001)
     monkeypatch.setattr(stream_moves, "MAX_OVERLAP", 2 * DEADLINE)
+    read_in_background = {one: one.read_in_background for one in (BlockingPool, loop_pool.LoopPool)}
+
+    def delay_duplicate(self: Any, method: Any, request: Any, *rest: Any) -> None:
+        """The response must arrive while the monitor sleeps, so that only a wakeup can end the move."""
+        delay = 0.3 if "Hold" in type(request).__name__ else 0.0
+        threading.Timer(delay, read_in_background[type(self)], (self, method, request, *rest)).start()
+
+    for one in read_in_background:
+        monkeypatch.setattr(one, "read_in_background", delay_duplicate)
     checks, advance_moves = [], stream_moves.StreamMoves.advance_moves
     monkeypatch.setattr(stream_moves.StreamMoves, "advance_moves", lambda *a: checks.append(1) or advance_moves(*a))
     async with (
@@ -223,6 +249,8 @@ async def test_the_monitor_sleeps_while_a_registration_overlaps(kind, monkeypatc
         await until(lambda: count_clients(hung))
         await client.status()
         service.frozen, service.nodes = {hung}, [other]
+        monkeypatch.setattr(heartbeats, "MAX_TOLERATED_DELAY", 2 * DEADLINE)  # or each due heartbeat wakes the monitor
+        monkeypatch.setattr(heartbeats, "MIN_TOLERATED_DELAY", 2 * DEADLINE)
         await until(lambda: me.raw.instance.node_id == "n1")
     assert 0 < len(checks) < 100
 

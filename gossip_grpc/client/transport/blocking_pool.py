@@ -74,7 +74,7 @@ class BlockingPool(ConnectionPool):
     def is_established(self, connection: Connection) -> bool:
         """Read the state from the inner channel, because the public `subscribe` would start a thread."""
         with suppress(AttributeError, ValueError), forks.guard_call():  # a wrapped or a closed channel
-            read_state = connection.handle.channel._channel.check_connectivity_state  # noqa: SLF001
+            read_state = connection.handle.channel._channel.check_connectivity_state  # noqa: SLF001  see above
             return bool(self.enter_grpc(read_state, False) == grpc.ChannelConnectivity.READY.value[0])
         return False
 

@@ -184,10 +184,17 @@ class NodeChooser:
 
     def _follow_nodes(self) -> None:
         targets = [self._targets.current, *(one for one in self._targets.in_preferred_order() if one.is_last_resort)]
-        # gRPC redials a failed channel until it is closed.
-        self._candidates = {index: one for index, one in self._candidates.items() if one.node.failed_at == math.inf}
+        self._drop_failed_candidates()
         followed = {*map(self._connect, targets), *self._list_stream_connections(), *self._candidates.values()}
         self._probes.follow_only(followed, is_searching=bool(self._search.candidates))
+
+    def _drop_failed_candidates(self) -> None:
+        """Let their channels close, because gRPC would keep redialling them."""
+        for index, candidate in list(self._candidates.items()):
+            if (state := replace(candidate.node)).failed_at < math.inf:
+                # A copy, because a connection that the pool shares may recover, but the search cannot move to it.
+                self._search.candidates[index] = state
+                del self._candidates[index]
 
     def _forgive_addresses(self, current: Connection) -> None:
         """Stop treating an address as the last resort once its node has recovered, or the current one is no better."""
