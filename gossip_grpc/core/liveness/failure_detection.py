@@ -172,7 +172,7 @@ class FailureDetection:
     def join_inquiry(self, target: Origin, stage: Stage, now: float) -> None:
         """Another node misses a member. A death needs two accusers, so a monitor starts its own inquiry at once.
 
-        That inquiry asks the other monitors too. Over slow links they would restart each other's for ever, so a monitor
+        That inquiry asks the other monitors too. Over slow links they would restart each other's forever, so a monitor
         joins at most once in each `acceptable_pause`.
         """
         if stage is not Stage.READY:

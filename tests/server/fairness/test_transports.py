@@ -181,7 +181,7 @@ async def test_a_page_of_500_keys_shows_no_half_of_a_batch(node):
     writing = asyncio.create_task(replace_flags())
     while not writing.done():
         assert len({entry.value async for entry in node.kv.list("flags/")}) == 1
-        await asyncio.sleep(0)
+        await asyncio.sleep(0)  # lets the writer run, because a single page need not yield
     await writing
 
 
