@@ -16,7 +16,7 @@ from dataclasses import dataclass, field
 
 import pytest
 
-from gossip_grpc import AsyncClient, GossipError
+from gossip_grpc import AsyncClient, GossipError, Session
 from tests.ports import free_ports
 from tests.processes import DEADLINE, NodeProcess
 
@@ -57,6 +57,7 @@ class Server:
 
     port: int
     workers: list = field(default_factory=list)
+    last_renewal: Session | None = None
     started: float = math.inf
     stopping: float = math.inf
     stopped: float = math.inf
@@ -102,12 +103,13 @@ class Workload:
     def running(self):
         return [one for one in self.servers if one.stopping == math.inf]
 
-    def connect(self):
-        return AsyncClient(self.for_servers.address, sessions=False, timeout=DEADLINE)
+    def connect(self, *, sessions=False):
+        return AsyncClient(self.for_servers.address, sessions=sessions, timeout=DEADLINE)
 
     async def renew(self, server):
-        async with self.connect() as client:
+        async with self.connect(sessions=True) as client:
             await client.renew("web", server.port, address=REMOTE, ttl=3600)
+            server.last_renewal = client.session
 
     async def add_worker(self, server):
         client = self.connect()
@@ -131,8 +133,11 @@ class Workload:
         if server.workers:
             await asyncio.gather(*(self.stop_worker(worker, 0.2) for worker in server.workers))
         else:
-            async with self.connect() as client:
-                await client.deregister("web", server.port, address=REMOTE)
+            async with self.connect(sessions=True) as client:
+                # A node removes only the renewals that have reached it. A lookup waits longer for them than a removal.
+                client.adopt(server.last_renewal)
+                await client.resolve("web")
+                assert await client.deregister("web", server.port, address=REMOTE)
         server.stopped = time.monotonic()
 
     async def refresh_server(self, server):
