@@ -141,6 +141,15 @@ def test_a_call_is_not_bound_to_an_instance_that_is_still_connecting(shop):
             assert {int(call.result().split()[0]) for call in calls} == {port}
 
 
+def test_the_pool_is_dropped_once_an_instance_is_connected(shop):
+    instances = balancer.Balancer(grpc.insecure_channel, (), has_tls=False)
+    instances.set_addresses(f"127.0.0.1:{shop.add()}" for _ in range(2))
+    with instances.open_pool().channel as pool:
+        assert pool in instances.list_channels()
+        wait_until(lambda: instances.pick()[1] is grpc.ChannelConnectivity.READY)
+        assert pool not in instances.list_channels()
+
+
 @pytest.mark.parametrize("count", [1, 2])
 def test_a_positional_timeout_ends_the_wait_for_an_instance(shop, count):
     for _ in range(count):

@@ -21,6 +21,7 @@ import pytest
 from gossip_grpc import ConfigError, Node
 from gossip_grpc.storage.writer import Storage
 from gossip_grpc.web import http as web_http
+from gossip_grpc.web.port import HttpPort
 from tests.conftest import IN_CI
 from tests.nodes import config, until
 from tests.ports import closed_port
@@ -125,6 +126,14 @@ async def test_a_node_that_reads_its_disk_is_alive_but_not_started(
         await starting
     assert (await ask(node.http_address, "/readyz")).text == "the node is ready\n"
     await node.stop()
+
+
+async def test_a_node_is_not_ready_before_its_http_api_is_open(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(HttpPort, "open", lambda *_: None)
+    async with Node(config()) as node:
+        await node.wait_ready()
+        answer = await ask(node.http_address, "/readyz")
+    assert (answer.status, answer.text) == (503, "the node is opening its HTTP API\n")
 
 
 async def test_a_node_that_is_told_to_stop_is_not_ready_any_more(node: Node) -> None:
