@@ -43,6 +43,8 @@ class BackupReader:
 
     @property
     def warnings(self) -> list[str]:
+        if not (self._keys or self._skipped or self.error):
+            return [f"the backup has no key that begins with {self._prefix!r}"]
         return [f"skipped {show.format_count(count, 'key')} {why}" for why, count in self._skipped.items()]
 
     def items(self) -> Iterator[Item]:

@@ -6,6 +6,7 @@ import binascii
 import json
 import os
 import re
+import shlex
 import time
 from array import array
 from base64 import b64decode
@@ -86,7 +87,8 @@ def load(settings: SharedOptions, file: IO[bytes], prefix: str | None, dry_run: 
             reader = _open_backup(stack, file, prefix, skip)
         else:
             progress = stack.enter_context(ProgressLine("read", _file_size(file)))
-            reader = _EntryReader(file, progress, skip, prefix or "", start)
+            load_command = _format_load_command(settings, prefix, dry_run=dry_run)
+            reader = _EntryReader(file, progress, skip, prefix or "", start, load_command=load_command)
         items = several.warn_if_pattern(prefix, reader.items()) if prefix else reader.items()
         result = _compare(client, items) if dry_run else _write(client, items, reader, skip)
     for warning in reader.warnings:
@@ -101,6 +103,18 @@ def load(settings: SharedOptions, file: IO[bytes], prefix: str | None, dry_run: 
         show.as_json({"written": result.count, "clock": result.session.clock})
     else:
         click.echo(f"{_format_entry_count(result.count)} written")
+
+
+def _format_load_command(settings: SharedOptions, prefix: str | None, *, dry_run: bool) -> str:
+    """Return this command for standard input, with the options that decide which keys are written, and where."""
+    words = ["gossip-grpc", "kv", "load", "-"]
+    if prefix is not None:
+        words += ["--prefix", prefix]
+    if dry_run:
+        words.append("--dry-run")
+    if settings.address and "address" in settings.given:
+        words += ["--address", ",".join(settings.address)]
+    return shlex.join(words)
 
 
 def _peek(file: IO[bytes]) -> bytes:
@@ -154,7 +168,7 @@ class _Changes(NamedTuple):
     """The effect that a load would have.
 
     Attributes:
-        changed: for each key that would change, the kind of change, and the values as text.
+        changed: for each key that would change, the kind of change, and the values or expiry times as text.
         unchanged: the number of keys that the node has already.
     """
 
@@ -172,16 +186,22 @@ def _compare(client: Client, items: Iterator[Item]) -> _Changes:
         if entry.key not in loaded:
             continue
         item, expires_at = loaded[entry.key]
+        details = []
+        if entry.node_bound != item.node_bound or abs((entry.expires_at or 0) - expires_at) > _EXPIRY_TOLERANCE:
+            old_expiry = _format_expiry(entry.expires_at, is_node_bound=entry.node_bound)
+            details.append(f"expires {old_expiry} -> {_format_expiry(expires_at, is_node_bound=item.node_bound)}")
         if entry.value != item.value:
-            changed[entry.key] = (
-                "overwrite",
-                f"{watching.format_value(entry.value)} -> {watching.format_value(item.value)}",
-            )
-        elif entry.node_bound != item.node_bound or abs((entry.expires_at or 0) - expires_at) > _EXPIRY_TOLERANCE:
-            changed[entry.key] = ("expiry", watching.format_value(item.value))
+            details.insert(0, f"{watching.format_value(entry.value)} -> {watching.format_value(item.value)}")
+        if details:
+            changed[entry.key] = ("expiry" if entry.value == item.value else "overwrite", "; ".join(details))
         else:
             del changed[entry.key]
     return _Changes(changed, len(loaded) - len(changed))
+
+
+def _format_expiry(expires_at: float | None, *, is_node_bound: bool) -> str:
+    causes = [f"in {show.format_duration(max(0.0, expires_at - time.time()))}"] if expires_at else []
+    return " or ".join([*causes, "with its node"] if is_node_bound else causes) or "never"
 
 
 def _print_changes(changes: _Changes, *, as_json: bool) -> None:
@@ -232,6 +252,7 @@ class _EntryReader:
     Args:
         skip: the number of entries with the prefix to pass over.
         start: the file's first bytes, to name its format if that is not ours.
+        load_command: the command to suggest for such a file, once it is converted.
 
     Attributes:
         line_numbers: the line number of each entry.
@@ -239,7 +260,7 @@ class _EntryReader:
     """
 
     def __init__(
-        self, file: IO[bytes], progress: ProgressLine, skip: int = 0, prefix: str = "", start: bytes = b""
+        self, file: IO[bytes], progress: ProgressLine, skip: int, prefix: str, start: bytes, *, load_command: str
     ) -> None:
         self.line_numbers = array("L")
         self.error: str | None = None
@@ -250,7 +271,8 @@ class _EntryReader:
         self._warned: set[str] = set()
         self._prefix = prefix
         self._start = start
-        self._consul = ConsulImportDetector()
+        self._load_command = load_command
+        self._consul = ConsulImportDetector(load_command)
 
     def __len__(self) -> int:
         return len(self.line_numbers)
@@ -266,7 +288,7 @@ class _EntryReader:
     def items(self) -> Iterator[Item]:
         yield from self._iter_items()
         if self.error is not None and not self.line_numbers:
-            self.error = describe_foreign_format(self._start) or self.error
+            self.error = describe_foreign_format(self._start, self._load_command) or self.error
 
     def _iter_items(self) -> Iterator[Item]:
         objects = self._iter_objects()

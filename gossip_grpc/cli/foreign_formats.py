@@ -12,18 +12,18 @@ _GZIP_MAGIC = b"\x1f\x8b"
 # With `flags`, an entry counts as Consul's: its base64 value becomes text, or bytes if it is not UTF-8.
 _FROM_ETCD = "jq '.kvs[] | {key: (.key | @base64d), flags: 0, value}' FILE"
 _FROM_CONSUL_API = "jq '.[] | {key: .Key, flags: 0, value: .Value}' FILE"
-_FROM_CONSUL_IMPORT = "jq '.[] + {flags: 0}' FILE"
+_FROM_CONSUL_IMPORT = "jq '(arrays[] // objects) + {flags: 0}' FILE"
 _FROM_MAP = "jq 'to_entries[] | .value |= (strings // tojson)' FILE"
 _FROM_ASSIGNMENTS = """jq -R 'capture("^(export +)?(?<key>[^#= ]+) *= *(?<value>[^\\r]*)")' FILE"""
 _FROM_CSV = "python3 -c 'import csv, json, sys; print(json.dumps([*csv.DictReader(sys.stdin)]))' < FILE"
 
 
-def _describe_pipe(converter: str) -> str:
-    return f"`{converter} | gossip-grpc kv load -`"
+def describe_foreign_format(start: bytes, load_command: str) -> str | None:
+    """Name the format of a file from its first bytes, and say how to load it. None if the format is unknown.
 
-
-def describe_foreign_format(start: bytes) -> str | None:
-    """Name the format of a file from its first bytes, and say how to load it. None if the format is unknown."""
+    Args:
+        load_command: the command that loads the converted file from standard input.
+    """
     text = start.decode("utf-16" if start.startswith((BOM_UTF16_LE, BOM_UTF16_BE)) else "utf-8-sig", "ignore")
     text = re.sub(r"\A(\s*#.*\n)*\s*", "", text)
     fields = _read_field_names(text)
@@ -31,7 +31,7 @@ def describe_foreign_format(start: bytes) -> str | None:
         name, converter = "compressed with gzip", "gunzip -c FILE"
     elif "header" in fields and '"cluster_id"' in text:
         name, converter = "the JSON output of etcdctl", _FROM_ETCD
-    elif {"Key", "ModifyIndex"} <= fields:
+    elif {"Key", "Flags"} <= fields or {"Key", "ModifyIndex"} <= fields:
         name, converter = "a response of Consul's HTTP API", _FROM_CONSUL_API
     elif text.startswith("{") and fields and not {"key", "value"} & {field.lower() for field in fields}:
         name, converter = "a JSON map of keys to values", _FROM_MAP
@@ -40,10 +40,10 @@ def describe_foreign_format(start: bytes) -> str | None:
     elif re.match(r'"?key"?,"?value\b', text):
         name, converter = "CSV", _FROM_CSV
     elif re.match(r"---\s|[\w./-]+:\s", text):
-        return f"the file looks like YAML; convert it to a JSON map, and load that with {_describe_pipe(_FROM_MAP)}"
+        return f"the file looks like YAML; convert it to a JSON map, and load that with `{_FROM_MAP} | {load_command}`"
     else:
         return None
-    return f"the file is {name}, which `kv load` does not read; convert it with {_describe_pipe(converter)}"
+    return f"the file is {name}, which `kv load` does not read; convert it with `{converter} | {load_command}`"
 
 
 def _read_field_names(text: str) -> set[str]:
@@ -58,7 +58,8 @@ def _read_field_names(text: str) -> set[str]:
 class ConsulImportDetector:
     """Detects a file for `consul kv import` that omits `flags`. Only its base64 values tell it from our own format."""
 
-    def __init__(self) -> None:
+    def __init__(self, load_command: str) -> None:
+        self._load_command = load_command
         self._is_possible = True
         self._text_majority = 0
 
@@ -85,5 +86,5 @@ class ConsulImportDetector:
             return None
         return (
             "all values look like base64, as in a file for `consul kv import`, but they are taken as text. To decode "
-            f"them, load the file with {_describe_pipe(_FROM_CONSUL_IMPORT)}"
+            f"them, load the file with `{_FROM_CONSUL_IMPORT} | {self._load_command}`"
         )

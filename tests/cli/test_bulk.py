@@ -223,7 +223,10 @@ def test_progress_is_shown_on_a_terminal(monkeypatch: pytest.MonkeyPatch) -> Non
     monkeypatch.setattr(progress, "REDRAW_INTERVAL", 0)
     given = b'{"key": "a", "value": "v"}\n' * 2
     with redirect_stderr(Terminal()) as shown, progress.ProgressLine("read", len(given)) as line:
-        assert [item.key for item in _EntryReader(io.BytesIO(given), line).items()] == ["a", "a"]
+        assert [item.key for item in _EntryReader(io.BytesIO(given), line, 0, "", b"", load_command="").items()] == [
+            "a",
+            "a",
+        ]
     first, second, end = shown.getvalue().split("\033[K")[:3]
     assert first.startswith("\r1 entry, 50% of 54 bytes read, ")
     assert second.startswith("\r2 entries, 100% of 54 bytes read, ")

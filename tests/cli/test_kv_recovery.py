@@ -9,6 +9,7 @@ import re
 import shutil
 import subprocess
 from base64 import b64encode
+from unittest.mock import ANY
 
 import pytest
 from click.testing import CliRunner
@@ -83,14 +84,15 @@ async def test_a_backup_restores_a_prefix_with_its_bytes_and_ttls(tmp_path, has_
         damaged = await read_all(node)
 
         preview = await command(node, "load", backup, "--prefix", "x/", "--dry-run")
-        assert [line.split() for line in preview.stdout.splitlines()[1:-1]] == [
+        assert [line.split()[:7] for line in preview.stdout.splitlines()[1:-1]] == [
             ["create", "x/bytes", "base64:/w=="],
             ["overwrite", "x/text", '"wrong"', "->", '"t"'],
-            ["expiry", "x/ttl", "base64:dg=="],
+            ["expiry", "x/ttl", "expires", "never", "->", "in", ANY],
         ]
         assert preview.stdout.endswith("3 keys would change, and 1 would not; nothing was written\n")
         assert await read_all(node) == damaged
 
+        assert "has no key that begins with 'z/'" in (await command(node, "load", backup, "--prefix", "z/")).stderr
         done = await command(node, "load", backup, "--prefix", "x/")
         assert done.stdout == "4 entries written\n"
         assert "skipped 1 key bound to a node" in done.stderr
@@ -140,6 +142,7 @@ FOREIGN = {
     "etcdctl": json.dumps(ETCD),
     "Consul's HTTP API": json.dumps([{"Key": k, "Value": encode(v), "ModifyIndex": 1} for k, v in VALUES.items()]),
     "consul kv import": json.dumps([{"key": key, "value": encode(value)} for key, value in VALUES.items()]),
+    "kv import": "\n".join(json.dumps({"key": key, "value": encode(value)}) for key, value in VALUES.items()),
     "JSON map": '{"app/name": "shop", "app/port": 80}',
     "KEY=VALUE": "# the shop\r\nexport app/name=shop\r\napp/port = 80\r\n",
     "CSV": "key,value\napp/name,shop\napp/port,80\n",
@@ -150,13 +153,19 @@ FOREIGN = {
 async def test_a_foreign_format_is_named_with_a_converter_that_works(node, tmp_path, name):
     refused = await load(node, FOREIGN[name])
     assert (refused.exit_code, name in refused.stderr) == (0 if "import" in name else 2, True), refused.stderr
-    [converter] = re.findall(r"`([^`]*) \| gossip-grpc kv load -`", refused.stderr)
+    [converter] = re.findall(r"`([^`]*) \| gossip-grpc kv load -[^`]*`", refused.stderr)
     if not shutil.which("jq"):
         pytest.skip("jq is missing")
     (tmp_path / "FILE").write_bytes(FOREIGN[name].encode())
     converted = await asyncio.to_thread(subprocess.check_output, ["sh", "-c", converter], cwd=tmp_path, timeout=60)
     assert (await load(node, converted)).stderr == ""
     assert await read_all(node) == VALUES
+
+
+@pytest.mark.parametrize("name", ["JSON map", "kv import"])
+async def test_a_suggested_command_keeps_the_prefix_the_dry_run_and_the_address(node, name):
+    done = await command(node, "load", "-", "--prefix", "app/", "--dry-run", given=FOREIGN[name].encode())
+    assert f"| gossip-grpc kv load - --prefix app/ --dry-run --address {node.client_address}`" in done.stderr
 
 
 @pytest.mark.parametrize(

@@ -60,6 +60,11 @@ class Difference(NamedTuple):
 CORRECTED_RESULTS = (
     Difference(
         "0.6.0",
+        "A deregistered instance stayed in lookups if another node had an earlier renewal",
+        "of_two_nodes_that_know_an_instance the_newest_registration_wins_if_two_nodes",
+    ),
+    Difference(
+        "0.6.0",
         "DNS denied a service right after the node's first sync, while its instances could still be registering again",
         "dns_and_prometheus_discovery_report_no_absence",
     ),
