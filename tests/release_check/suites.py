@@ -60,6 +60,11 @@ class Difference(NamedTuple):
 CORRECTED_RESULTS = (
     Difference(
         "0.6.0",
+        "A mirror's callback missed the new writes of a node that had restarted without its cluster",
+        "a_mirror_keeps_its_contents_until_its_restarted_node",
+    ),
+    Difference(
+        "0.6.0",
         "A deregistered instance stayed in lookups if another node had an earlier renewal",
         "of_two_nodes_that_know_an_instance the_newest_registration_wins_if_two_nodes",
     ),
