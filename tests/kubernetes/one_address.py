@@ -190,6 +190,20 @@ def isolate(pod):
     wait_until(lambda: all(ask(node, "members").count("alive") == 3 for node in pods()))
 
 
+def wait_for_planned_move():
+    """Wait until the stock client has changed its node, so that its next move comes after a partition is detected.
+
+    A move into or out of an undetected partition hides the instance from one side, as docs/clients.md says.
+    """
+
+    def count_moves():
+        return kubectl("logs", "typescript", "--container=shop").count("reconnecting: age")
+
+    before = count_moves()
+    wait_until(lambda: count_moves() > before)
+    time.sleep(5)  # the example's pause and overlap, which it does not log
+
+
 def check_limiters():
     """Limiters with the manual's addresses all call the first node."""
     [variable] = yaml.safe_load(shown("limiter.yaml"))["env"]
@@ -203,8 +217,8 @@ def check_limiters():
 
 
 def run_phases(traffic):
-    # A query runs at most once, so it stays unanswered while its responder is between two nodes. Nodes of 0.5.0 also
-    # have no grace period for registrations.
+    # A query runs at most once, so it stays unanswered while its responder is between two nodes. Nodes of 0.6.0 can
+    # also lose an instance that moves.
     with traffic.phase("an upgrade from the last release", "failed"):
         helm("upgrade", "gossip-grpc", "--reset-then-reuse-values")
         wait_for_rollout()
@@ -217,6 +231,7 @@ def run_phases(traffic):
             wait_for_rollout()
     with traffic.phase("the node of each service is isolated", "failed", "missing"):
         for language in COMMANDS:
+            wait_for_planned_move()
             with isolate(traffic.find_node(language)):
                 time.sleep(ISOLATION_SECONDS)
                 traffic.wait_for_flag()
