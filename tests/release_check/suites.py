@@ -127,6 +127,7 @@ CHANGED_BEHAVIOUR = (
 """Released changes that correct no wrong result. Undoing one would break programs of later releases. Add none."""
 
 OUTSIDE_THE_POLICY = (
+    Difference("0.6.0", "The test compares the old chart with the new package's version", "the_chart_knows"),
     Difference(
         "0.5.0",
         "The test counts the entries of internal snapshot chunks, which small sets now share",
@@ -150,8 +151,7 @@ OUTSIDE_THE_POLICY = (
     Difference(
         "0.5.0",
         "The test expects that no setting or method is ever added",
-        """the_table_of_bad_values the_documentation_names_every_setting the_chart_knows
-        both_clients_have_the_same""",
+        "the_table_of_bad_values the_documentation_names_every_setting both_clients_have_the_same",
     ),
     Difference(
         "0.2.0",
