@@ -7,6 +7,7 @@ import socket
 import threading
 from collections import Counter
 from concurrent.futures import ThreadPoolExecutor
+from contextlib import suppress
 from ipaddress import ip_address
 from types import SimpleNamespace
 
@@ -93,6 +94,13 @@ def test_calls_are_spread_evenly_over_the_reachable_instances(shop, monkeypatch,
     if not has_private_api:
         subscribe = balancer._StateSubscription  # noqa: SLF001  the fallback for another version of gRPC
         monkeypatch.setattr(balancer, "_find_state_reader", lambda one: subscribe(one).read_state)
+        poll = grpc._channel._poll_connectivity  # noqa: SLF001  gRPC's thread raises if a close follows a subscription
+
+        def poll_until_closed(*arguments):
+            with suppress(ValueError):
+                poll(*arguments)
+
+        monkeypatch.setattr("grpc._channel._poll_connectivity", poll_until_closed)
     for _ in range(3):
         shop.add()
         shop.node.renew("shop", int(closed_port().split(":")[1]))
