@@ -51,7 +51,7 @@ MKDOCS := NO_MKDOCS_2_WARNING=1 $(BIN)/mkdocs
   setup test test-core format lint demo use-case site-serve clean \
   proto surface docs manifests theory transcript pictures \
   lint-style lint-types mypy-linux mypy-win32 mypy-darwin buf-lint proto-check docs-check site wheel-check test-long coverage test-all clients package test-deploy \
-  test-chart test-images test-old-programs test-alert-rules test-epidemics due-checks \
+  test-chart test-images test-old-programs test-alert-rules test-simulations test-epidemics due-checks \
   field soak fuzz attack test-kubernetes test-releases test-upgrade test-fleet test-outages test-alerts test-connect test-windows test-macos bench \
   release-check freeze build image deb
 
@@ -146,13 +146,13 @@ site: $(VENV)/dev.stamp ## Build the documentation as a site into build/site
 	@$(MKDOCS) build
 
 test-long: WORKERS = 6 # they wait more than the quick tests
-test-long: $(VENV)/dev.stamp .tools/buf-$(BUF_VERSION).stamp .tools/grpcurl-$(GRPCURL_VERSION).stamp .tools/traefik-$(TRAEFIK_VERSION).stamp .tools/connect/node_modules ## Run the tests that `make test` leaves out
+test-long: $(VENV)/dev.stamp .tools/buf-$(BUF_VERSION).stamp .tools/grpcurl-$(GRPCURL_VERSION).stamp .tools/traefik-$(TRAEFIK_VERSION).stamp .tools/connect/node_modules ## Run the long tests, except the simulations
 	@$(WITH_TOOLS) $(PYTEST) -m 'long and not soak and not release' --junitxml=build/junit-long.xml $(ARGS) \
 	  || { status=$$?; [[ $$status == 5 && -n "$(ARGS)" ]] || exit $$status; } # 5: ARGS select no long test
 
 test-all: ## Run all tests, and the two coverage gates
 	@$(MAKE) --no-print-directory test COVERAGE=1
-	@$(MAKE) --no-print-directory test-long
+	@$(MAKE) --no-print-directory test-long test-simulations
 	@$(MAKE) --no-print-directory coverage
 
 coverage: $(VENV)/test.stamp ## Check the two coverage gates, after `make test COVERAGE=1`
@@ -188,6 +188,9 @@ test-old-programs: $(VENV)/dev.stamp ## Run the documented programs and the clie
 
 test-alert-rules: $(VENV)/dev.stamp ## Play modelled faults against the alert rules (needs promtool)
 	@$(PYTEST) -m release tests/deploy/test_alerts.py $(ARGS)
+
+test-simulations: $(VENV)/dev.stamp ## Run the long tests of the core and the simulator
+	@$(PYTEST) -m 'release and not soak' tests/core tests/lab/sim tests/lab/commands $(ARGS)
 
 test-epidemics: $(VENV)/dev.stamp ## Check the epidemic models at large sizes, and their plots
 	@$(PYTEST) -m release tests/lab/epidemics $(ARGS)

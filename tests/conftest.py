@@ -48,6 +48,10 @@ TOOL_FIXTURES = {"grpcurl", "stub_generator"}
 """A test with one of these fixtures is a long one, so that `make test` needs no tools."""
 
 
+SIMULATIONS = ("tests/core/", "tests/lab/sim/", "tests/lab/commands/", "tests/lab/epidemics/")
+"""The long tests of these folders are deterministic, so CI repeats them only if their inputs have changed."""
+
+
 def skip_or_fail(reason: str) -> NoReturn:
     """Skip a test whose prerequisite is missing on a developer's machine. CI must have all of them, so fail there."""
     if IN_CI:
@@ -93,6 +97,8 @@ def pytest_collection_modifyitems(items: list[pytest.Item]) -> None:
     for item in items:
         if not TOOL_FIXTURES.isdisjoint(item.fixturenames):
             item.add_marker(pytest.mark.long)
+        if item.nodeid.startswith(SIMULATIONS) and item.get_closest_marker("long"):
+            item.add_marker(pytest.mark.release)
     # Run long tests first, so that no worker is left with one at the end.
     items.sort(key=lambda item: item.get_closest_marker("long") is None)
 

@@ -18,6 +18,7 @@ EVERYTHING = [
     "test-images",
     "test-old-programs",
     "test-alert-rules",
+    "test-simulations",
     "test-epidemics",
 ]
 

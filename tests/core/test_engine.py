@@ -142,6 +142,7 @@ def test_round_intervals_are_jittered() -> None:
     assert max(deadlines) - min(deadlines) > 0.1
 
 
+@pytest.mark.long
 def test_a_random_seed_gives_the_same_run_in_every_process() -> None:
     script = """
 from tests.core.virtual import SILENT, VirtualCluster
@@ -520,6 +521,7 @@ def test_a_node_that_was_away_for_longer_than_the_retention_gets_a_full_sync() -
     assert notice.facts["peer"] in ("n0", "n1")
 
 
+@pytest.mark.long
 def test_members_that_were_unreachable_are_tried_again_without_any_seed() -> None:
     cluster = grown(6)
     for engine in cluster.engines.values():

@@ -113,6 +113,7 @@ def test_a_crashed_node_is_suspect_and_then_dead_everywhere_within_seconds(seed:
     assert world.ever(DEAD) == {"n7"}
 
 
+@pytest.mark.long
 @pytest.mark.parametrize("seed", range(3))
 @pytest.mark.no_cover
 def test_an_unresponsive_host_is_declared_dead_despite_packet_loss(seed: int) -> None:
@@ -135,6 +136,7 @@ def test_the_simultaneous_crash_of_half_the_nodes_is_detected() -> None:
         assert world.views(f"n{number}") == {DEAD if number % 2 else ALIVE}
 
 
+@pytest.mark.long
 @pytest.mark.parametrize("crashed_monitors", [2, 3])
 def test_a_member_that_crashes_with_its_monitors_is_dead_within_a_second(crashed_monitors: int) -> None:
     monitors = run("cluster 30", 0.0).of("n1").membership.monitors.monitors_of("n7")
@@ -215,6 +217,7 @@ def test_a_newcomer_shows_a_suspects_node_bound_value_once_it_is_alive() -> None
 # False positives
 
 
+@pytest.mark.long
 @pytest.mark.no_cover
 def test_loss_and_latency_cause_no_false_deaths() -> None:
     world = run("cluster 15\nnetwork loss=10% latency=20ms..100ms", 300.0)
@@ -232,6 +235,7 @@ def declared_dead(world: Watched, *, but: str = "") -> set[str]:
     return {one.member for one in world.seen if one.after is DEAD and one.at != but}
 
 
+@pytest.mark.long
 @pytest.mark.parametrize("seed", range(3))
 @pytest.mark.no_cover
 def test_a_monitor_without_inbound_traffic_causes_no_false_deaths(seed: int) -> None:
@@ -307,6 +311,7 @@ def test_the_simulator_uses_the_nodes_detector_defaults(pause: int) -> None:
 # Recovery
 
 
+@pytest.mark.long
 def test_both_sides_of_a_partition_declare_the_other_dead_and_converge_after_it() -> None:
     text = "cluster 10\nat 5s cut n1 n2 n3 n4 n5 | n6 n7 n8 n9 n10\nat 60s heal"
     world = run(text, 59.9)
@@ -328,6 +333,7 @@ def test_a_partition_heals_after_both_sides_have_reaped_each_other() -> None:
     assert max(incarnations) <= 5, "once is enough"
 
 
+@pytest.mark.long
 @pytest.mark.parametrize("seed", range(3))
 def test_node_bound_values_purged_during_a_partition_converge(seed: int) -> None:
     cut, heal = "at 5s cut n1 n2 | n3 n4\n", "at 60s heal\n"
@@ -343,6 +349,7 @@ def test_node_bound_values_purged_during_a_partition_converge(seed: int) -> None
     assert world.of("n1").store.coverage.sequence(world.of("n1").store.origin) == written, "once is enough"
 
 
+@pytest.mark.long
 @pytest.mark.parametrize("seed", range(4))
 def test_two_nodes_partitioned_together_return_without_false_deaths(seed: int) -> None:
     world = run("cluster 8\nat 5s cut n1 n2 | n3 n4 n5 n6 n7 n8\nat 40s heal", 39.9, seed)
@@ -382,6 +389,7 @@ def test_clusters_whose_nodes_swap_addresses_never_meet() -> None:
         assert all(name.startswith(host.cluster) for name in host.store.members())
 
 
+@pytest.mark.long
 @pytest.mark.no_cover
 def test_two_thousand_members_fit_in_messages_of_less_than_four_mebibytes() -> None:
     """Checks message sizes with long names. To save time, convergence is tested with fewer members."""
@@ -417,6 +425,7 @@ def test_a_dead_member_is_reaped_and_not_learned_again_from_a_slow_node() -> Non
     assert not [host for host in world.live_hosts() if host.store.accusations("n3")]
 
 
+@pytest.mark.long
 @pytest.mark.parametrize(("member", "end"), [("n5", "crash"), ("n3", "leave")], ids=["monitored by it", "by others"])
 def test_a_resumed_node_detects_the_death_of_an_already_reaped_member(member: str, end: str) -> None:
     away = "at 5s pause n1\nat 5s cut n1 | n2 n3 n4 n5 n6"

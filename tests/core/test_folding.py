@@ -72,6 +72,7 @@ def time_of(step):
     return {"named": 3.0, "written": written, "replicated": written + 3, "committed": world.now}[step]
 
 
+@pytest.mark.long
 @pytest.mark.no_cover
 @pytest.mark.parametrize("step", ["named", "written", "replicated", "committed"])
 @pytest.mark.parametrize(
@@ -91,6 +92,7 @@ def test_shares_are_freed_and_count_once_whatever_happens_to_their_heir(fate, ba
     assert (read_values(world), count_records(world), monitor.take_violations()) == ({3}, {1}, [])
 
 
+@pytest.mark.long
 @pytest.mark.no_cover
 @pytest.mark.parametrize("clock", ["hybrid", "logical"])
 def test_records_stay_level_although_some_member_is_always_dead(clock, monkeypatch):

@@ -47,6 +47,7 @@ def test_a_connected_node_raises_no_false_alarm(trouble: tuple[str, ...], seed: 
     assert all(seen == ["IN_SYNC"] for seen in cluster.seen.values())
 
 
+@pytest.mark.long
 @pytest.mark.parametrize(("size", "delay"), [(3, 0.1), (3, 5), (8, 5)], ids=["at once", "later", "8 nodes"])
 def test_routine_replacement_keeps_the_majority(size: int, delay: float) -> None:
     numbers = range(size, 2 * size + 2)
@@ -57,6 +58,7 @@ def test_routine_replacement_keeps_the_majority(size: int, delay: float) -> None
     assert [cluster.state(host.name).members for host in cluster.live_hosts()] == [size] * size
 
 
+@pytest.mark.long
 @pytest.mark.parametrize("joins_at", [2, 9.9, 11, 17, 19, 40])
 @pytest.mark.parametrize("seed", range(2))
 def test_a_minority_does_not_become_a_majority_by_replacing_the_other_side(joins_at: float, seed: int) -> None:
@@ -84,6 +86,7 @@ def replace_hung_members(*hung: int) -> list[str]:
     return ["cluster 3", *lines, *(f"at 70s resume n{n}" for n in hung)]
 
 
+@pytest.mark.long
 @pytest.mark.parametrize(
     ("hung", "cut_at", "side", "rest"),
     [

@@ -95,6 +95,7 @@ async def test_a_restart_with_a_clock_far_ahead_shortens_no_timer_and_no_retenti
         assert await read_one_of_each(node) == ("v", 5, ["again"], {"ada"}, (2, 6))
 
 
+@pytest.mark.long
 async def test_a_node_with_a_wrong_clock_says_so_and_clients_fail_over(stack: contextlib.AsyncExitStack) -> None:
     wrong = await start(stack, "wrong", env=WRONG_CLOCK)
     right = [await start(stack, name, "--join", wrong.peer_address) for name in "ab"]

@@ -104,6 +104,7 @@ async def has_left(address: str, node_id: str) -> None:
             await asyncio.sleep(0.02)
 
 
+@pytest.mark.long
 @pytest.mark.parametrize(("program", "ending"), [(PROGRAMS[0], signal.SIGTERM), (PROGRAMS[1], signal.SIGINT)])
 async def test_a_program_works_with_others_and_leaves_in_order(program: str, ending: signal.Signals) -> None:
     peers, clients = free_ports(2), free_ports(2)

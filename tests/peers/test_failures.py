@@ -61,6 +61,7 @@ asyncio.run(main(tuple(sys.argv[1:])))
 """
 
 
+@pytest.mark.long
 @pytest.mark.skipif(not shutil.which("localedef"), reason="needs localedef")
 def test_a_closed_port_is_recognized_in_a_german_locale(tmp_path: Path) -> None:
     build = ["localedef", "-i", "de_DE", "-f", "UTF-8", str(tmp_path / "de_DE.UTF-8")]

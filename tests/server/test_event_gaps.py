@@ -45,6 +45,7 @@ async def test_an_event_that_expired_before_it_replicated_causes_a_reset_and_cou
         assert "gossip_event_gaps_total 1.0" in (await get(node, "/metrics"))[1]
 
 
+@pytest.mark.long
 async def test_a_crashed_publisher_that_returns_without_its_state_is_a_logged_gap() -> None:
     node = await NodeProcess.start("--node-id", "a")
     join = ("--join", (await node.wait_for_log("node started"))["peer_address"])

@@ -82,6 +82,7 @@ async def test_a_gracefully_stopped_node_resumes_where_it_was(tmp_path: Path) ->
         assert second.dots == (Dot(first.dots[0].origin, first.dots[0].sequence + 3),)
 
 
+@pytest.mark.long
 @pytest.mark.parametrize("marked", [True, False], ids=["by the command", "by copying files"])
 async def test_a_restored_node_starts_a_new_generation_and_loses_no_data_of_its_peers(
     tmp_path: Path, marked: bool

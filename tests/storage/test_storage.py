@@ -80,6 +80,7 @@ INSERT_ROW = f"INSERT INTO records VALUES ({', '.join('?' * len(schema.RECORD_CO
 any_stored = st.builds(StoredRecord, any_record, st.sampled_from(Area), st.none(), st.none())
 
 
+@pytest.mark.long
 @given(st.lists(any_stored, unique_by=lambda one: one.record.dot))
 def test_records_that_are_written_together_have_the_same_rows_as_single_ones(stored: list[StoredRecord]) -> None:
     offsets = schema.ClockOffsets()

@@ -49,6 +49,7 @@ async def test_an_error_names_the_field_and_its_form(
     assert error["details"][1]["debug"]["fieldViolations"][0]["field"] == field
 
 
+@pytest.mark.long
 @pytest.mark.parametrize("item", [b'{"text":"a"}', b"[]"])
 def test_a_huge_list_is_rejected_before_it_is_parsed(item: bytes) -> None:
     raw = b'{"key": "a", "elements": [' + b",".join([item] * 800_000) + b"]}"

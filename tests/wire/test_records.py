@@ -204,6 +204,7 @@ def test_an_empty_value_and_a_deletion_are_not_the_same() -> None:
     assert over_the_wire(message).records == sent
 
 
+@pytest.mark.long
 @given(
     st.lists(records, max_size=12, unique_by=slot),
     st.lists(st.one_of(registers, leases, set_elements), max_size=6),

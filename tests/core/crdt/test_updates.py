@@ -82,6 +82,7 @@ def test_updates_report_every_visible_change_and_nothing_else(changes: list[str]
         watcher.follow()
 
 
+@pytest.mark.long
 @pytest.mark.no_cover
 def test_a_watcher_of_any_schedule_sees_what_its_store_holds() -> None:
     for seed in range(100):

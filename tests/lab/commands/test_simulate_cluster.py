@@ -252,6 +252,7 @@ def test_a_plot_is_drawn(small: str, tmp_path: Path) -> None:
         assert (tmp_path / name).read_bytes().startswith(start)
 
 
+@pytest.mark.long
 @pytest.mark.parametrize("title", ["All is lost.", "All is lost: nobody knows why.", "All is lost"])
 def test_a_plot_has_the_title_of_the_scenario_without_its_full_stop(title: str, tmp_path: Path) -> None:
     path = tmp_path / "a.svg"

@@ -124,6 +124,7 @@ def test_a_mean_has_as_many_digits_as_its_error_allows() -> None:
 # --- plots ---
 
 
+@pytest.mark.long
 @pytest.mark.parametrize(
     ("words", "says"),
     [

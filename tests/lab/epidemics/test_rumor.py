@@ -36,6 +36,7 @@ def run(mode: Strategy, *, feedback: bool, counter: bool, k: int, nodes: int = 1
 # --- the paper's tables ---
 
 
+@pytest.mark.long
 @pytest.mark.parametrize("k", TABLE_1)
 def test_push_with_feedback_and_counter_gives_table_1(k: int) -> None:
     outcome = run(PUSH, feedback=True, counter=True, k=k)
@@ -45,6 +46,7 @@ def test_push_with_feedback_and_counter_gives_table_1(k: int) -> None:
     assert agrees(outcome.t_last, t_last)
 
 
+@pytest.mark.long
 @pytest.mark.parametrize("k", TABLE_2)
 def test_blind_push_with_a_coin_gives_table_2(k: int) -> None:
     outcome = run(PUSH, feedback=False, counter=False, k=k, runs=5000 if k == 1 else 1000)
@@ -80,6 +82,7 @@ def test_the_residue_of_push_is_e_to_the_minus_traffic_for_every_rule(feedback: 
         assert outcome.residue.mean() == pytest.approx(theory.residue_of_traffic(outcome.traffic.mean()), rel=0.05)
 
 
+@pytest.mark.long
 @pytest.mark.parametrize(("fanout", "published"), [(3, 0.0595), (4, 0.0198), (6, 0.0025), (8, 0.00034)])
 def test_the_residue_of_infect_and_die_matches_its_formula(fanout: int, published: float) -> None:
     outcome = run(PUSH, feedback=False, counter=True, k=fanout, nodes=20_000, runs=50)

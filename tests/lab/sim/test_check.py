@@ -326,6 +326,7 @@ def test_a_run_is_the_same_each_time() -> None:
     assert [run_seed(seed) for seed in range(5)] == [run_seed(seed) for seed in range(5)]
 
 
+@pytest.mark.long
 @pytest.mark.no_cover
 def test_a_process_pool_finds_the_same_failures_as_one_process(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(check, "_BATCH_SIZE", 1)
@@ -338,6 +339,7 @@ def test_a_process_pool_finds_the_same_failures_as_one_process(monkeypatch: pyte
     assert found == [outcome.seed for outcome in one.failures] != []
 
 
+@pytest.mark.long
 def test_workers_ignore_sigint_and_stop_when_the_iterator_is_closed(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
@@ -463,6 +465,7 @@ end 45s
 """Two writes of one key at one time, amidst much else."""
 
 
+@pytest.mark.long
 @pytest.mark.no_cover
 def test_a_failing_schedule_is_shrunk_to_a_minimal_one() -> None:
     runs: list[tuple[int, int]] = []

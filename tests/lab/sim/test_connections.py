@@ -15,6 +15,7 @@ HEALS_SOON = {
 }
 
 
+@pytest.mark.long
 @pytest.mark.no_cover
 @pytest.mark.parametrize("trouble", HEALS_SOON)
 def test_nodes_agree_soon_after_new_connections_can_work(trouble: str) -> None:

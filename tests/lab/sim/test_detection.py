@@ -60,6 +60,7 @@ def test_all_know_of_a_crash_in_time(loss: float, usual: float, most: float) -> 
     assert (outcome.false_suspicions, outcome.false_deaths) == (0, 0)
 
 
+@pytest.mark.long
 @pytest.mark.no_cover
 def test_suspicion_comes_before_death() -> None:
     outcome = lossy_crashes()
@@ -143,6 +144,7 @@ def test_nodes_that_start_together_on_a_busy_machine_raise_no_suspicion(slow: st
         assert set(host.engine.membership.peers()) == {*names} - {host.name}
 
 
+@pytest.mark.long
 @pytest.mark.no_cover
 def test_stalls_within_the_acceptable_pause_cause_no_false_positive() -> None:
     setting = DetectionSetup(
@@ -168,6 +170,7 @@ def test_a_long_stall_counts_as_a_false_positive() -> None:
 # Load
 
 
+@pytest.mark.long
 @pytest.mark.no_cover
 def test_idle_traffic_per_node_is_independent_of_cluster_size() -> None:
     # Each node of a small cluster begins with extra rounds, so that cluster is averaged over a longer time.

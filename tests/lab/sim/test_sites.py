@@ -155,6 +155,7 @@ def test_any_frame_on_a_bridge_shows_that_a_silent_neighbour_is_not_a_local_outa
     assert run_seed(200252, has_sites=True).violations == ()
 
 
+@pytest.mark.long
 def test_monitors_across_slow_links_stop_asking_each_other_about_a_live_member():
     assert run_seed(1100129, has_sites=True).violations == ()
 

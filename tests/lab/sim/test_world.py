@@ -165,6 +165,7 @@ def traced_elsewhere(hash_seed: str) -> str:
     return done.stdout
 
 
+@pytest.mark.long
 @pytest.mark.no_cover
 def test_the_same_schedule_and_seed_make_the_same_trace_in_every_process() -> None:
     first = traced_elsewhere("1")
