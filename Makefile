@@ -249,7 +249,8 @@ bench: $(VENV)/dev.stamp .tools/buf-$(BUF_VERSION).stamp .tools/bin/uv ## Run th
 release-check: export CI := true
 release-check: ## Run every check that a release must pass (needs root)
 	CI_ALL=1 .ci/run
-	@$(MAKE) --no-print-directory test-releases test-upgrade test-fleet test-kubernetes test-windows test-macos
+	@$(MAKE) --no-print-directory --jobs 2 --output-sync test-kubernetes test-releases # the first mostly waits
+	@$(MAKE) --no-print-directory test-upgrade test-fleet test-windows test-macos
 	@$(WITH_TOOLS) $(PYTEST) -m soak
 
 freeze: .tools/buf-$(BUF_VERSION).stamp ## Freeze the current schema: later versions must be compatible with it

@@ -51,9 +51,12 @@ def run_churn(seed):
     return cluster
 
 
-@pytest.mark.parametrize(
-    "seeds", [range(10), pytest.param(range(10, 1000), marks=[pytest.mark.long, pytest.mark.soak])], ids=["few", "many"]
-)
+MORE_SEEDS = [
+    pytest.param(range(first, first + 99), marks=[pytest.mark.long, pytest.mark.soak]) for first in range(10, 1000, 99)
+]
+
+
+@pytest.mark.parametrize("seeds", [range(10), *MORE_SEEDS], ids=lambda seeds: f"{seeds[0]}..{seeds[-1]}")
 def test_churn_around_a_partition_leaves_one_majority_at_most_and_all_regain_it(seeds):
     for seed in seeds:
         cluster = run_churn(seed)

@@ -75,7 +75,8 @@ async def test_a_long_partition_breaks_staleness_and_gaps_only_if_faults_are_pla
 ) -> None:
     short_event_retention = 3
     partition = [[Fault("split", ("n1", "n2"), 1.0, 2 * STALENESS + 2)]]
-    report = await run(short_event_retention, schedule=partition, plant=",".join(planted), tell=print)
+    # Without `strict`, a loaded machine would excuse the planted faults.
+    report = await run(short_event_retention, schedule=partition, plant=",".join(planted), strict=planted, tell=print)
     assert set(report.broken) == set(planted)
 
 

@@ -55,7 +55,9 @@ def package(request, tmp_path_factory):
     """The folder with the package to test, which for a release is named after its commit."""
     if request.param == "current":
         return ROOT
-    unpack(LAST, folder := tmp_path_factory.mktemp(LAST, numbered=False), "gossip_grpc")
+    # A worker that steals tests from another one can set this fixture up twice.
+    (folder := tmp_path_factory.mktemp("release") / LAST).mkdir()
+    unpack(LAST, folder, "gossip_grpc")
     return folder
 
 
