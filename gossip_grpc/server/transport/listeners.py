@@ -104,6 +104,9 @@ MAX_CALLS = 1_000
 MAX_QUEUED_CALLS = 20_000
 """New calls of clients that may wait for the event loop. gRPC's default of 1,000 cancels calls when a fleet starts."""
 
+MAX_QUEUED_SECONDS = 600
+"""How long such a call may wait. gRPC's default cancels it after 30 s, even if its deadline is later."""
+
 _COMMON_OPTIONS = (
     # Otherwise two processes could share a port, and each would get some of the calls.
     ("grpc.so_reuseport", 0),
@@ -409,6 +412,7 @@ def client_options(config: Config) -> list[tuple[str, int]]:
         ("grpc.max_receive_message_length", CLIENT_RECEIVE_BYTES),
         ("grpc.server.max_pending_requests", MAX_QUEUED_CALLS),
         ("grpc.server.max_pending_requests_hard_limit", MAX_QUEUED_CALLS),
+        ("grpc.server_max_unrequested_time_in_server", MAX_QUEUED_SECONDS),
         # Bound the data that gRPC buffers before the node reads it. By default that grows to megabytes on a fast link.
         ("grpc.http2.bdp_probe", 0),
         ("grpc.http2.lookahead_bytes", MAX_UNREAD_BYTES),

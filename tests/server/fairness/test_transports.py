@@ -5,6 +5,7 @@
 import asyncio
 import json
 import threading
+import time
 from contextlib import asynccontextmanager
 from types import SimpleNamespace
 
@@ -312,6 +313,7 @@ async def test_thousands_of_new_calls_wait_for_a_busy_event_loop(node):
         await asyncio.to_thread(method, b"")
     # The node's event loop stands still while this one starts the calls.
     flood = [method.future(b"", timeout=DEADLINE) for _ in range(900) for method in methods]
+    time.sleep(31)  # noqa: ASYNC251  by default, gRPC cancels the calls that have waited for 30 s
     codes = await asyncio.to_thread(lambda: {call.code() for call in flood})
     for channel in channels:
         channel.close()
