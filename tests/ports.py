@@ -2,10 +2,12 @@
 
 from __future__ import annotations
 
+import asyncio
 import itertools
 import os
 import random
 import socket
+from contextlib import suppress
 
 _PORTS = range(10_000, 32_000)
 """Below the ephemeral range, which the kernel uses for port 0 and for outbound connections."""
@@ -35,3 +37,13 @@ def _is_free(port: int) -> bool:
         except OSError:
             return False
     return True
+
+
+async def stop_listening(server: asyncio.Server) -> None:
+    """Close a server whose clients may be connecting. `close` alone leaks a connection that was just accepted."""
+    with suppress(NotImplementedError):  # on Windows
+        for listener in server.sockets:
+            asyncio.get_running_loop().remove_reader(listener)
+    for _ in range(4):  # the steps of asyncio from an accepted socket to its handler
+        await asyncio.sleep(0)
+    server.close()

@@ -7,6 +7,7 @@ from collections.abc import AsyncIterator
 from contextlib import asynccontextmanager, closing, suppress
 
 from gossip_grpc import Node
+from tests.ports import stop_listening
 
 
 class Balancer:
@@ -61,7 +62,7 @@ async def balance(*nodes: Node) -> AsyncIterator[Balancer]:
     try:
         yield balancer
     finally:
-        server.close()
+        await stop_listening(server)
         for task in balancer.open_connections:
             task.cancel()
         await asyncio.gather(*balancer.open_connections, return_exceptions=True)

@@ -54,6 +54,7 @@ SHORT = [
         Fault("pause", ("n2",), 0.0, 8.0),
         Fault("slow", ("n3",), 0.0, 8.0, 0.15),
     ],
+    [],  # on a slow machine, all calls of the other acts may have met a fault, which leaves a guarantee untried
 ]
 
 

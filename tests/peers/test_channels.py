@@ -22,7 +22,7 @@ from gossip_grpc.core.model.timeouts import PeerTimeouts
 from gossip_grpc.peers import channels
 from gossip_grpc.peers.channels import PUSH, Channels
 from gossip_grpc.runtime.tasks import TaskSupervisor
-from tests.ports import closed_port
+from tests.ports import closed_port, stop_listening
 
 SHORT_TIMEOUTS = PeerTimeouts(ping_interval=0.2, sender_ping_interval=0.2)
 
@@ -245,5 +245,5 @@ async def relayed(port: int) -> AsyncIterator[Relay]:
     try:
         yield relay
     finally:
-        listener.close()
+        await stop_listening(listener)
         await relay.close()

@@ -20,6 +20,7 @@ from grpc_health.v1 import health_pb2, health_pb2_grpc
 from gossip_grpc.client import AsyncClient, KeyValueEventKind
 from gossip_grpc.embedding.node import Node
 from gossip_grpc.server.transport import listeners
+from tests.client.balancer import balance
 from tests.embedding.test_node import output
 from tests.nodes import config, until
 from tests.ports import closed_port
@@ -184,60 +185,12 @@ async def test_both_listeners_allow_a_ping_per_second_with_or_without_an_open_ca
     await asyncio.gather(*(ping(address, method) for address in addresses for method in ("Check", "Watch")))
 
 
-class Relay:
-    """A TCP relay between clients and a node. Once cut, it drops all traffic without closing the connections."""
-
-    def __init__(self, address: str) -> None:
-        self._host, _, port = address.rpartition(":")
-        self._port = int(port)
-        self._whole = asyncio.Event()
-        self._whole.set()
-        self._tasks: set[asyncio.Task[None]] = set()
-        self.address = ""
-        self.connections = 0
-
-    @classmethod
-    @asynccontextmanager
-    async def to(cls, address: str) -> AsyncIterator[Relay]:
-        relay = cls(address)
-        server = await asyncio.start_server(relay._connect, "127.0.0.1", 0)
-        relay.address = f"127.0.0.1:{server.sockets[0].getsockname()[1]}"
-        try:
-            yield relay
-        finally:
-            server.close()
-            for task in relay._tasks:
-                task.cancel()
-            await asyncio.gather(*relay._tasks, return_exceptions=True)
-
-    def cut(self) -> None:
-        self._whole.clear()
-
-    async def _connect(self, reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
-        self.connections += 1
-        there, back = await asyncio.open_connection(self._host, self._port)
-        for source, target in ((reader, back), (there, writer)):
-            task = asyncio.create_task(self._carry(source, target))
-            self._tasks.add(task)
-
-    async def _carry(self, source: asyncio.StreamReader, target: asyncio.StreamWriter) -> None:
-        try:
-            while data := await source.read(1 << 16):
-                await self._whole.wait()
-                target.write(data)
-            await self._whole.wait()
-        except ConnectionError:
-            pass
-        finally:
-            target.close()
-
-
 async def test_a_partitioned_watcher_releases_its_slot(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(listeners, "KEEPALIVE_TIME", 0.2)
     monkeypatch.setattr(listeners, "KEEPALIVE_TIMEOUT", 0.2)
     async with (
         Node(config(max_watchers=1)) as node,
-        Relay.to(node.client_address) as relay,
+        balance(node) as relay,
         AsyncClient(relay.address) as lost,
         AsyncClient(node.client_address) as client,
         aclosing(lost.kv.watch()) as events,
@@ -245,7 +198,7 @@ async def test_a_partitioned_watcher_releases_its_slot(monkeypatch: pytest.Monke
     ):
         await anext(events)
         assert node.watchers.count == 1
-        relay.cut()
+        relay.frozen.add(node)
         await until(lambda: node.watchers.count == 0)
         await anext(others)
 
@@ -257,7 +210,7 @@ async def test_a_partitioned_watcher_releases_its_slot(monkeypatch: pytest.Monke
 async def test_calls_succeed_while_connections_are_renewed_at_their_maximum_age() -> None:
     async with (
         Node(config(max_connection_age=0.3)) as node,
-        Relay.to(node.client_address) as relay,
+        balance(node) as relay,
         AsyncClient(relay.address, timeout=DEADLINE) as client,
         asyncio.timeout(DEADLINE),
     ):
@@ -276,7 +229,7 @@ async def test_without_a_maximum_age_a_connection_stays_open() -> None:
 async def test_a_watch_outlives_the_age_of_its_connection() -> None:
     async with (
         Node(config(max_connection_age=0.2)) as node,
-        Relay.to(node.client_address) as relay,
+        balance(node) as relay,
         AsyncClient(relay.address) as client,
         aclosing(client.kv.watch()) as events,
         asyncio.timeout(DEADLINE),
