@@ -425,7 +425,6 @@ def test_a_dead_member_is_reaped_and_not_learned_again_from_a_slow_node() -> Non
     assert not [host for host in world.live_hosts() if host.store.accusations("n3")]
 
 
-@pytest.mark.long
 @pytest.mark.parametrize(("member", "end"), [("n5", "crash"), ("n3", "leave")], ids=["monitored by it", "by others"])
 def test_a_resumed_node_detects_the_death_of_an_already_reaped_member(member: str, end: str) -> None:
     away = "at 5s pause n1\nat 5s cut n1 | n2 n3 n4 n5 n6"

@@ -86,7 +86,6 @@ def replace_hung_members(*hung: int) -> list[str]:
     return ["cluster 3", *lines, *(f"at 70s resume n{n}" for n in hung)]
 
 
-@pytest.mark.long
 @pytest.mark.parametrize(
     ("hung", "cut_at", "side", "rest"),
     [
