@@ -191,12 +191,12 @@ async def test_a_partitioned_watcher_releases_its_slot(monkeypatch: pytest.Monke
     async with (
         Node(config(max_watchers=1)) as node,
         balance(node) as relay,
-        AsyncClient(relay.address) as lost,
+        grpc.aio.insecure_channel(relay.address) as lost,  # our own client would notice the silence, and disconnect
         AsyncClient(node.client_address) as client,
-        aclosing(lost.kv.watch()) as events,
         aclosing(client.kv.watch()) as others,
     ):
-        await anext(events)
+        events = lost.unary_stream("/gossip.v1.KeyValueService/Watch")(b"")
+        await events.read()
         assert node.watchers.count == 1
         relay.frozen.add(node)
         await until(lambda: node.watchers.count == 0)
