@@ -179,7 +179,7 @@ class _Changes(NamedTuple):
 def _compare(client: Client, items: Iterator[Item]) -> _Changes:
     """Compare the entries with the node's. Of several entries for one key, the last one counts."""
     loaded = {item.key: (item, time.time() + item.ttl if isinstance(item.ttl, float) else 0.0) for item in items}
-    changed = {key: ("create", watching.format_value(item.value)) for key, (item, _) in loaded.items()}
+    changed = {key: ("create", _format_new_entry(item, expires_at)) for key, (item, expires_at) in loaded.items()}
     # A token may be limited to the prefix of its own keys.
     prefix = os.path.commonprefix(list(loaded))  # noqa: RUF071 - keys are not paths
     for entry in client.kv.list(prefix, 10_000) if loaded else ():
@@ -197,6 +197,13 @@ def _compare(client: Client, items: Iterator[Item]) -> _Changes:
         else:
             del changed[entry.key]
     return _Changes(changed, len(loaded) - len(changed))
+
+
+def _format_new_entry(item: Item, expires_at: float) -> str:
+    value = watching.format_value(item.value)
+    if expires_at or item.node_bound:
+        return f"{value}; expires {_format_expiry(expires_at, is_node_bound=item.node_bound)}"
+    return value
 
 
 def _format_expiry(expires_at: float | None, *, is_node_bound: bool) -> str:

@@ -27,10 +27,12 @@ def describe_foreign_format(start: bytes, load_command: str) -> str | None:
     text = start.decode("utf-16" if start.startswith((BOM_UTF16_LE, BOM_UTF16_BE)) else "utf-8-sig", "ignore")
     text = re.sub(r"\A(\s*#.*\n)*\s*", "", text)
     fields = _read_field_names(text)
+    caveat = ""
     if start.startswith(_GZIP_MAGIC):
         name, converter = "compressed with gzip", "gunzip -c FILE"
     elif "header" in fields and '"cluster_id"' in text:
         name, converter = "the JSON output of etcdctl", _FROM_ETCD
+        caveat = ". That output has no expiry times, so a key with a lease gets no TTL"
     elif {"Key", "Flags"} <= fields or {"Key", "ModifyIndex"} <= fields:
         name, converter = "a response of Consul's HTTP API", _FROM_CONSUL_API
     elif text.startswith("{") and fields and not {"key", "value"} & {field.lower() for field in fields}:
@@ -43,7 +45,7 @@ def describe_foreign_format(start: bytes, load_command: str) -> str | None:
         return f"the file looks like YAML; convert it to a JSON map, and load that with `{_FROM_MAP} | {load_command}`"
     else:
         return None
-    return f"the file is {name}, which `kv load` does not read; convert it with `{converter} | {load_command}`"
+    return f"the file is {name}, which `kv load` does not read; convert it with `{converter} | {load_command}`{caveat}"
 
 
 def _read_field_names(text: str) -> set[str]:

@@ -141,6 +141,7 @@ ETCD = {
 FOREIGN = {
     "etcdctl": json.dumps(ETCD),
     "Consul's HTTP API": json.dumps([{"Key": k, "Value": encode(v), "ModifyIndex": 1} for k, v in VALUES.items()]),
+    "HTTP API": json.dumps([{"Key": k, "Flags": 0, "Value": encode(v)} for k, v in VALUES.items()]),
     "consul kv import": json.dumps([{"key": key, "value": encode(value)} for key, value in VALUES.items()]),
     "kv import": "\n".join(json.dumps({"key": key, "value": encode(value)}) for key, value in VALUES.items()),
     "JSON map": '{"app/name": "shop", "app/port": 80}',
@@ -160,6 +161,17 @@ async def test_a_foreign_format_is_named_with_a_converter_that_works(node, tmp_p
     converted = await asyncio.to_thread(subprocess.check_output, ["sh", "-c", converter], cwd=tmp_path, timeout=60)
     assert (await load(node, converted)).stderr == ""
     assert await read_all(node) == VALUES
+
+
+async def test_the_conversion_from_etcd_says_that_it_drops_leases(node):
+    assert "a key with a lease gets no TTL" in (await load(node, FOREIGN["etcdctl"])).stderr
+
+
+async def test_a_dry_run_shows_when_a_new_key_would_expire(node):
+    given = b'{"key": "a", "value": "v", "ttl": "1h"} {"key": "b", "value": "v", "node_bound": true}'
+    _, with_ttl, node_bound, _ = (await command(node, "load", "-", "--dry-run", given=given)).stdout.splitlines()
+    assert '"v"; expires in ' in with_ttl
+    assert node_bound.endswith('"v"; expires with its node')
 
 
 @pytest.mark.parametrize("name", ["JSON map", "kv import"])
