@@ -229,3 +229,14 @@ async def test_calls_that_cannot_block_wait_for_the_first_instance_that_starts(s
             shop.add(port=ports[0])
             responses = [*await asyncio.gather(*calls), *(future.result() for future in futures)]
     assert {int(response.split()[0]) for response in responses} == {ports[0]}
+
+
+def test_close_cancels_a_call_on_a_dropped_channel(shop):
+    port = shop.add()
+    with shop.client.channel("shop") as channel:
+        running = channel.unary_unary("/Shop/Who").future(b"slow")
+        assert shop.entered.wait(DEADLINE)
+        shop.node.deregister("shop", port)
+        wait_until(lambda: not channel.target)
+    shop.release.set()
+    assert running.code() is grpc.StatusCode.CANCELLED

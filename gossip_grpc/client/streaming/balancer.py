@@ -12,6 +12,7 @@ from __future__ import annotations
 import json
 from collections.abc import Callable, Iterable
 from typing import Any
+from weakref import WeakSet
 
 from grpc import ChannelConnectivity
 
@@ -93,7 +94,12 @@ class Balancer:
         self.subchannels: list[Subchannel] = []
         self._connect = connect
         self._by_target: dict[str, Subchannel] = {}
+        self._opened: WeakSet[Subchannel] = WeakSet()
         self._turn = 0
+
+    def _open(self, target: str, options: Options) -> Subchannel:
+        self._opened.add(subchannel := Subchannel(self._connect(target, options)))
+        return subchannel
 
     def set_addresses(self, addresses: Iterable[str]) -> None:
         """Send new calls to these HOST:PORT addresses. Without any, calls fail."""
@@ -104,7 +110,7 @@ class Balancer:
             self.subchannels = [pool]
             return
         self._by_target = {
-            target: self._by_target.get(target) or Subchannel(self._connect(target, self._options))
+            target: self._by_target.get(target) or self._open(target, self._options)
             for target in [f"{_scheme_of(address)}:{address}" for address in self._addresses] or [_NO_ADDRESSES]
         }
         self.subchannels = list(self._by_target.values())
@@ -121,13 +127,12 @@ class Balancer:
             target = f"{scheme}:{','.join(address for address in addresses if _scheme_of(address) == scheme)}"
             # The default authority is the whole list, which may exceed a server's limit on metadata.
             authority = () if self._has_server_name else ((_AUTHORITY, addresses[0]),)
-            channel = self._connect(target, (*self._options, *authority, _ROUND_ROBIN))
-            pool = self._pool = sorted(addresses), Subchannel(channel)
+            pool = self._pool = sorted(addresses), self._open(target, (*self._options, *authority, _ROUND_ROBIN))
         return pool[1]
 
     def list_channels(self) -> list[Any]:
-        """Return the channels that get new calls."""
-        return [subchannel.channel for subchannel in {*self.subchannels, *(self._pool[1:] if self._pool else ())}]
+        """Return the channels that get new calls, or that a call still refers to."""
+        return [subchannel.channel for subchannel in self._opened]
 
     def pick(self) -> tuple[Subchannel, ChannelConnectivity]:
         """Return the next connected instance; failing that, one that is connecting, or any. Also return its state."""

@@ -389,22 +389,25 @@ class _ServiceMethod:
         self._methods: WeakKeyDictionary[Subchannel, Any] = WeakKeyDictionary()
 
     def __call__(self, *args: Any, **options: Any) -> Any:
-        return self._pick_method(args, options, can_block=self._spec[0].endswith("_unary"))(*args[:1], **options)
+        return self._invoke("__call__", args, options, can_block=self._spec[0].endswith("_unary"))
 
     def with_call(self, *args: Any, **options: Any) -> Any:
-        return self._pick_method(args, options, can_block=True).with_call(*args[:1], **options)
+        return self._invoke("with_call", args, options, can_block=True)
 
     def future(self, *args: Any, **options: Any) -> Any:
-        return self._pick_method(args, options, can_block=False).future(*args[:1], **options)
+        return self._invoke("future", args, options, can_block=False)
 
-    def _pick_method(self, call_args: tuple[Any, ...], call_options: dict[str, Any], *, can_block: bool) -> Any:
-        """Also adds the arguments that follow the request to the options."""
+    def _invoke(self, form: str, call_args: tuple[Any, ...], call_options: dict[str, Any], *, can_block: bool) -> Any:
         call_options.update(zip(_CALL_OPTIONS, call_args[1:], strict=False))
         subchannel = self._channel._pick_instance(call_options, can_block)  # noqa: SLF001  internal to this module
         if (method := self._methods.get(subchannel)) is None:
             kind, args, options = self._spec
             method = self._methods[subchannel] = getattr(subchannel.channel, kind)(*args, **options)
-        return method
+        result = getattr(method, form)(*call_args[:1], **call_options)
+        if not can_block or isinstance(self._channel, AsyncServiceChannel):  # the call is still running
+            with suppress(AttributeError):  # an interceptor may return a generator
+                result._gossip_subchannel = subchannel  # noqa: SLF001  so that `close` finds a dropped channel
+        return result
 
 
 def _nearest_zone(instances: list[Instance]) -> list[Instance]:
