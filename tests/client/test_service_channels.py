@@ -240,3 +240,17 @@ def test_close_cancels_a_call_on_a_dropped_channel(shop):
         wait_until(lambda: not channel.target)
     shop.release.set()
     assert running.code() is grpc.StatusCode.CANCELLED
+
+
+async def test_calls_that_cannot_block_wait_for_the_restart_of_the_last_instance(shop):
+    shop.node.renew("shop", port := int(closed_port().split(":")[1]), ttl=3600)
+    async with AsyncClient(shop.node.client_address) as client, client.channel("shop") as channel:
+        with shop.client.channel("shop") as blocking:
+            blocking.current()
+            await client.deregister("shop", port)
+            await until(lambda: not (channel.target or blocking.target))
+            call = channel.unary_unary("/Shop/Who")(b"", wait_for_ready=True, timeout=DEADLINE)
+            future = blocking.unary_unary("/Shop/Who").future(b"", wait_for_ready=True, timeout=DEADLINE)
+            shop.add(port=port)
+            assert await call
+            assert future.result()

@@ -90,6 +90,7 @@ class Balancer:
         self._can_pool = has_server_name or not has_tls  # a pool verifies one name for all instances
         self._is_pooled = self._can_pool and _SERVICE_CONFIG in names
         self._addresses: list[str] = []
+        self._last_addresses: list[str] = []
         self._pool: tuple[list[str], Subchannel] | None = None
         self.subchannels: list[Subchannel] = []
         self._connect = connect
@@ -104,6 +105,7 @@ class Balancer:
     def set_addresses(self, addresses: Iterable[str]) -> None:
         """Send new calls to these HOST:PORT addresses. Without any, calls fail."""
         self._addresses = list(addresses)
+        self._last_addresses = self._addresses or self._last_addresses
         if self._pool is not None and self._pool[0] != sorted(self._addresses):
             self._pool = None
         if self._is_pooled and (pool := self.open_pool()) is not None:
@@ -115,12 +117,17 @@ class Balancer:
         }
         self.subchannels = list(self._by_target.values())
 
-    def open_pool(self) -> Subchannel | None:
-        """Return the pool of the instances that have the first one's address family; None if there can be no pool."""
+    def open_pool(self, *, is_patient: bool = False) -> Subchannel | None:
+        """Return the pool of the instances that have the first one's address family; None if there can be no pool.
+
+        If no instance is left, a patient call gets the last ones, because they may be restarting.
+        """
         addresses, pool = self._addresses, self._pool
         if len(addresses) == 1 and self.subchannels and not self._is_pooled:
             return self.subchannels[0]
-        if not (addresses and self._can_pool):
+        if is_patient and not addresses:
+            addresses = self._last_addresses if self._can_pool else self._last_addresses[:1]
+        elif not (addresses and self._can_pool):
             return None
         if pool is None:
             scheme = _scheme_of(addresses[0])

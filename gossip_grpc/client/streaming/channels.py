@@ -154,10 +154,10 @@ class _BaseChannel:
             self._expire_instances()
             return self._balancer.read_state()
 
-    def _open_pool(self) -> Subchannel | None:
+    def _open_pool(self, *, is_patient: bool) -> Subchannel | None:
         """Return the channel on which a call can wait for any instance, without blocking its caller."""
         with self._update_lock:
-            return None if self._is_closed else self._balancer.open_pool()
+            return None if self._is_closed else self._balancer.open_pool(is_patient=is_patient)
 
     def _stop_updates(self) -> list[Any]:
         """Return the channels to close."""
@@ -240,7 +240,7 @@ class ServiceChannel(_BaseChannel, grpc.Channel):
         subchannel, state = self._balancer.pick()
         if state is _READY:
             return subchannel
-        if pool := self._open_pool():
+        if pool := self._open_pool(is_patient=not can_block and bool(options.get("wait_for_ready"))):
             return pool
         # A call stays with its instance, so it would fail there even if another one connected a moment later.
         started, timeout = time.monotonic(), options.get("timeout")
@@ -330,7 +330,7 @@ class AsyncServiceChannel(_BaseChannel, grpc.aio.Channel):
     def _pick_instance(self, options: dict[str, Any], can_block: bool) -> Subchannel:  # noqa: ARG002  cannot wait
         self._require_instances()
         subchannel, state = self._balancer.pick()
-        pool = self._open_pool() if state is not _READY else None
+        pool = self._open_pool(is_patient=bool(options.get("wait_for_ready"))) if state is not _READY else None
         return pool or subchannel
 
     def get_state(self, try_to_connect: bool = False) -> grpc.ChannelConnectivity:  # noqa: ARG002  it always connects
