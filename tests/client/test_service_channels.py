@@ -5,6 +5,7 @@ import datetime
 import json
 import socket
 import threading
+import time
 from collections import Counter
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import suppress
@@ -254,3 +255,24 @@ async def test_calls_that_cannot_block_wait_for_the_restart_of_the_last_instance
             shop.add(port=port)
             assert await call
             assert future.result()
+
+
+async def test_asyncio_channels_and_watches_work_under_a_frozen_clock(shop, monkeypatch):
+    shop.add()
+    async with AsyncClient(shop.node.client_address) as client, client.watch_service("shop") as watch:
+        await anext(watch)
+        shop.add()
+        await asyncio.sleep(0.05)  # a read after CATCH_UP_PAUSE first catches up
+        loop, now = asyncio.get_running_loop(), time.monotonic()
+        watchdog = threading.Timer(DEADLINE, loop.call_soon_threadsafe, [asyncio.current_task().cancel])
+        watchdog.start()
+        with monkeypatch.context() as frozen:
+            frozen.setattr(loop, "time", lambda: now)
+            frozen.setattr(time, "perf_counter", lambda: now)
+            try:
+                assert len(await anext(watch)) == 2
+                for _ in range(10):
+                    async with client.channel("shop") as channel:
+                        await channel.channel_ready()
+            finally:
+                watchdog.cancel()

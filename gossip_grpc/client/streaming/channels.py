@@ -28,6 +28,7 @@ from gossip_grpc.client.results import Instance, InstanceList, SyncStatus
 from gossip_grpc.client.runners import AsyncStreamRunner, StreamRunner
 from gossip_grpc.client.streaming.background_stream import AsyncBackgroundStream, BackgroundStream, BaseBackgroundStream
 from gossip_grpc.client.streaming.balancer import Balancer, Subchannel
+from gossip_grpc.client.streaming.service_watches import pause
 from gossip_grpc.client.transport.connections import ClosedError
 from gossip_grpc.errors import DeadlineError, InvalidArgumentError, UnavailableError
 from gossip_grpc.runtime.fork_safety import use_threads
@@ -340,8 +341,8 @@ class AsyncServiceChannel(_BaseChannel, grpc.aio.Channel):
 
     async def wait_for_state_change(self, last_observed_state: grpc.ChannelConnectivity) -> None:
         """Wait until the connectivity differs from `last_observed_state`."""
-        while self.get_state() is last_observed_state:  # noqa: ASYNC110  the set of connections changes meanwhile
-            await asyncio.sleep(CONNECT_POLL_INTERVAL if last_observed_state is _CONNECTING else STATE_POLL_INTERVAL)
+        while self.get_state() is last_observed_state:  # the set of connections changes meanwhile
+            await pause(CONNECT_POLL_INTERVAL if last_observed_state is _CONNECTING else STATE_POLL_INTERVAL)
 
     async def channel_ready(self) -> None:
         """Wait until the channel is connected to an instance."""

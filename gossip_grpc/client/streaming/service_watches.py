@@ -18,6 +18,14 @@ CATCH_UP_PAUSE, MAX_CATCH_UP_PAUSES = 0.02, 25
 until none has arrived for this many seconds."""
 
 
+async def pause(seconds: float) -> None:
+    """Sleep, unless a test has frozen the clocks, so that no timer of the event loop would fire."""
+    before = time.perf_counter()
+    await asyncio.sleep(0)
+    if time.perf_counter() != before:
+        await asyncio.sleep(seconds)
+
+
 class _Read:
     """The waits of one read, which also ends when the reader's last list expires."""
 
@@ -90,6 +98,6 @@ class AsyncServiceWatch(AsyncResultStream[InstanceList]):
     async def _catch_up(self, read: _Read) -> None:
         for _ in range(MAX_CATCH_UP_PAUSES):
             before = self._buffer.batches
-            await asyncio.sleep(min(CATCH_UP_PAUSE, read.time_left()))
+            await pause(min(CATCH_UP_PAUSE, read.time_left()))
             if self._buffer.batches == before:
                 return
