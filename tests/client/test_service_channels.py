@@ -276,3 +276,17 @@ async def test_asyncio_channels_and_watches_work_under_a_frozen_clock(shop, monk
                         await channel.channel_ready()
             finally:
                 watchdog.cancel()
+
+
+def test_a_subscription_survives_an_error_of_its_callback(shop):
+    port, states = shop.add(), []
+
+    def fail(state):
+        states.append(state)
+        raise ValueError(state)
+
+    with shop.client.channel("shop") as channel:
+        channel.subscribe(fail)
+        wait_until(lambda: states)
+        shop.node.deregister("shop", port)
+        wait_until(lambda: grpc.ChannelConnectivity.TRANSIENT_FAILURE in states)

@@ -6,6 +6,7 @@ A service channel watches its service, and `balancer.py` picks an instance for e
 from __future__ import annotations
 
 import asyncio
+import logging
 import math
 import threading
 import time
@@ -269,7 +270,10 @@ class ServiceChannel(_BaseChannel, grpc.Channel):
             reported = None
             while not cancelled.is_set() and (state := self._read_state()) is not grpc.ChannelConnectivity.SHUTDOWN:
                 if state is not reported:
-                    callback(reported := state)
+                    try:
+                        callback(reported := state)
+                    except Exception:
+                        logging.getLogger("gossip_grpc.client").exception("a connectivity callback has failed")
                 cancelled.wait(STATE_POLL_INTERVAL)
 
         threading.Thread(target=report_states, name=f"gossip-grpc: state of {self._service}", daemon=True).start()
