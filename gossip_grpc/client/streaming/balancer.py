@@ -98,7 +98,7 @@ class Balancer:
         self._opened: WeakSet[Subchannel] = WeakSet()
         self._turn = 0
 
-    def _open(self, target: str, options: Options) -> Subchannel:
+    def _open_subchannel(self, target: str, options: Options) -> Subchannel:
         self._opened.add(subchannel := Subchannel(self._connect(target, options)))
         return subchannel
 
@@ -112,20 +112,20 @@ class Balancer:
             self.subchannels = [pool]
             return
         self._by_target = {
-            target: self._by_target.get(target) or self._open(target, self._options)
+            target: self._by_target.get(target) or self._open_subchannel(target, self._options)
             for target in [f"{_scheme_of(address)}:{address}" for address in self._addresses] or [_NO_ADDRESSES]
         }
         self.subchannels = list(self._by_target.values())
 
-    def open_pool(self, *, is_patient: bool = False) -> Subchannel | None:
+    def open_pool(self, *, wait_for_ready: bool = False) -> Subchannel | None:
         """Return the pool of the instances that have the first one's address family; None if there can be no pool.
 
-        If no instance is left, a patient call gets the last ones, because they may be restarting.
+        If no instance is left, a call with `wait_for_ready` gets the last ones, because they may be restarting.
         """
         addresses, pool = self._addresses, self._pool
         if len(addresses) == 1 and self.subchannels and not self._is_pooled:
             return self.subchannels[0]
-        if is_patient and not addresses:
+        if wait_for_ready and not addresses:
             addresses = self._last_addresses if self._can_pool else self._last_addresses[:1]
         elif not (addresses and self._can_pool):
             return None
@@ -134,7 +134,8 @@ class Balancer:
             target = f"{scheme}:{','.join(address for address in addresses if _scheme_of(address) == scheme)}"
             # The default authority is the whole list, which may exceed a server's limit on metadata.
             authority = () if self._has_server_name else ((_AUTHORITY, addresses[0]),)
-            pool = self._pool = sorted(addresses), self._open(target, (*self._options, *authority, _ROUND_ROBIN))
+            subchannel = self._open_subchannel(target, (*self._options, *authority, _ROUND_ROBIN))
+            pool = self._pool = sorted(addresses), subchannel
         return pool[1]
 
     def list_channels(self) -> list[Any]:

@@ -6,7 +6,6 @@ A service channel watches its service, and `balancer.py` picks an instance for e
 from __future__ import annotations
 
 import asyncio
-import logging
 import math
 import threading
 import time
@@ -23,13 +22,14 @@ import grpc.aio
 
 from gossip_grpc.client import arguments as checked
 from gossip_grpc.client.calls import Stream
+from gossip_grpc.client.logs import client_log
 from gossip_grpc.client.operations.discovery import watch_service
 from gossip_grpc.client.operations.instance_lists import current_list
 from gossip_grpc.client.results import Instance, InstanceList, SyncStatus
 from gossip_grpc.client.runners import AsyncStreamRunner, StreamRunner
 from gossip_grpc.client.streaming.background_stream import AsyncBackgroundStream, BackgroundStream, BaseBackgroundStream
 from gossip_grpc.client.streaming.balancer import Balancer, Subchannel
-from gossip_grpc.client.streaming.service_watches import pause
+from gossip_grpc.client.streaming.frozen_clocks import sleep_unless_frozen
 from gossip_grpc.client.transport.connections import ClosedError
 from gossip_grpc.errors import DeadlineError, InvalidArgumentError, UnavailableError
 from gossip_grpc.runtime.fork_safety import use_threads
@@ -156,10 +156,10 @@ class _BaseChannel:
             self._expire_instances()
             return self._balancer.read_state()
 
-    def _open_pool(self, *, is_patient: bool) -> Subchannel | None:
+    def _open_pool(self, *, wait_for_ready: bool) -> Subchannel | None:
         """Return the channel on which a call can wait for any instance, without blocking its caller."""
         with self._update_lock:
-            return None if self._is_closed else self._balancer.open_pool(is_patient=is_patient)
+            return None if self._is_closed else self._balancer.open_pool(wait_for_ready=wait_for_ready)
 
     def _stop_updates(self) -> list[Any]:
         """Return the channels to close."""
@@ -242,7 +242,7 @@ class ServiceChannel(_BaseChannel, grpc.Channel):
         subchannel, state = self._balancer.pick()
         if state is _READY:
             return subchannel
-        if pool := self._open_pool(is_patient=not can_block and bool(options.get("wait_for_ready"))):
+        if pool := self._open_pool(wait_for_ready=not can_block and bool(options.get("wait_for_ready"))):
             return pool
         # A call stays with its instance, so it would fail there even if another one connected a moment later.
         started, timeout = time.monotonic(), options.get("timeout")
@@ -272,8 +272,8 @@ class ServiceChannel(_BaseChannel, grpc.Channel):
                 if state is not reported:
                     try:
                         callback(reported := state)
-                    except Exception:
-                        logging.getLogger("gossip_grpc.client").exception("a connectivity callback has failed")
+                    except Exception:  # noqa: BLE001  as on a gRPC channel, later states are still reported
+                        client_log.exception("a connectivity callback has failed")
                 cancelled.wait(STATE_POLL_INTERVAL)
 
         threading.Thread(target=report_states, name=f"gossip-grpc: state of {self._service}", daemon=True).start()
@@ -335,7 +335,7 @@ class AsyncServiceChannel(_BaseChannel, grpc.aio.Channel):
     def _pick_instance(self, options: dict[str, Any], can_block: bool) -> Subchannel:  # noqa: ARG002  cannot wait
         self._require_instances()
         subchannel, state = self._balancer.pick()
-        pool = self._open_pool(is_patient=bool(options.get("wait_for_ready"))) if state is not _READY else None
+        pool = self._open_pool(wait_for_ready=bool(options.get("wait_for_ready"))) if state is not _READY else None
         return pool or subchannel
 
     def get_state(self, try_to_connect: bool = False) -> grpc.ChannelConnectivity:  # noqa: ARG002  it always connects
@@ -345,8 +345,9 @@ class AsyncServiceChannel(_BaseChannel, grpc.aio.Channel):
 
     async def wait_for_state_change(self, last_observed_state: grpc.ChannelConnectivity) -> None:
         """Wait until the connectivity differs from `last_observed_state`."""
-        while self.get_state() is last_observed_state:  # the set of connections changes meanwhile
-            await pause(CONNECT_POLL_INTERVAL if last_observed_state is _CONNECTING else STATE_POLL_INTERVAL)
+        interval = CONNECT_POLL_INTERVAL if last_observed_state is _CONNECTING else STATE_POLL_INTERVAL
+        while self.get_state() is last_observed_state:  # polled, because the set of connections changes meanwhile
+            await sleep_unless_frozen(interval)
 
     async def channel_ready(self) -> None:
         """Wait until the channel is connected to an instance."""

@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import asyncio
 import math
 import time
 from collections.abc import AsyncGenerator, Generator, Iterable
@@ -11,19 +10,12 @@ from gossip_grpc.client import arguments as checked
 from gossip_grpc.client.calls import CancelToken
 from gossip_grpc.client.operations.instance_lists import current_list, seconds_until_expiry
 from gossip_grpc.client.results import InstanceList
+from gossip_grpc.client.streaming.frozen_clocks import sleep_unless_frozen
 from gossip_grpc.client.streaming.readers import AsyncResultStream, ResultStream
 
 CATCH_UP_PAUSE, MAX_CATCH_UP_PAUSES = 0.02, 25
 """A reader that has blocked its event loop leaves responses in gRPC's buffers. So its next read first lets them in,
 until none has arrived for this many seconds."""
-
-
-async def pause(seconds: float) -> None:
-    """Sleep, unless a test has frozen the clocks, so that no timer of the event loop would fire."""
-    before = time.perf_counter()
-    await asyncio.sleep(0)
-    if time.perf_counter() != before:
-        await asyncio.sleep(seconds)
 
 
 class _Read:
@@ -98,6 +90,6 @@ class AsyncServiceWatch(AsyncResultStream[InstanceList]):
     async def _catch_up(self, read: _Read) -> None:
         for _ in range(MAX_CATCH_UP_PAUSES):
             before = self._buffer.batches
-            await pause(min(CATCH_UP_PAUSE, read.time_left()))
+            await sleep_unless_frozen(min(CATCH_UP_PAUSE, read.time_left()))
             if self._buffer.batches == before:
                 return
