@@ -17,7 +17,7 @@ generation owns the node id, because its member record wins the merge. Correctne
    the one that has been in sync with the cluster for longer keeps the id (`wins_id_conflict`), and the other stops.
    `Seniority` adjusts that time for a node that has only just obtained the id.
 5. A rival at a site that cannot be dialled may even have this node's private address. Its monitors decide: it is
-   running unless they accuse it within `CONFLICT_TIMEOUT`.
+   running unless they accuse it within `CONFLICT_TIMEOUT`. A starting node adds the time that they tolerate.
 """
 
 from __future__ import annotations
@@ -62,9 +62,11 @@ class NodeIdConflicts:
     Args:
         membership: the member list. A generation at this node's own address is a previous run, not a rival.
         heartbeat_memory: seconds after a member's last heartbeat during which a monitor may still report it as reached.
+        outage_timeout: further seconds for which a monitor does not accuse a silent member.
     """
 
-    def __init__(self, store: Store, membership: Membership, heartbeat_memory: float) -> None:
+    def __init__(self, store: Store, membership: Membership, heartbeat_memory: float, outage_timeout: float) -> None:
+        self._accusation_timeout = CONFLICT_TIMEOUT + heartbeat_memory + outage_timeout
         self._heartbeat_memory = heartbeat_memory
         self._store = store
         self._membership = membership
@@ -164,7 +166,8 @@ class NodeIdConflicts:
         if not (self._is_vacant or accused or now - self._first_probe_at >= CONFLICT_TIMEOUT):
             return None
         if is_out_of_reach and not accused:
-            return True
+            is_waiting = not self._store.origin.generation and now - self._first_probe_at < self._accusation_timeout
+            return None if is_waiting else True
         self._ended[cast("Origin", self._target)] = self._is_vacant
         return False
 

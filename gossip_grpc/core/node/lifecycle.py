@@ -129,7 +129,7 @@ class Lifecycle:
         self._neighbours: tuple[Peer, ...] = ()
         self._ready_reason = ("", "info")  # reason and log level, kept while an id conflict delays readiness
         # Node id conflicts
-        self._id_conflicts = NodeIdConflicts(store, membership, settings.isolation_timeout)
+        self._id_conflicts = NodeIdConflicts(store, membership, settings.isolation_timeout, settings.outage_timeout)
         self._logged_conflicts: set[int] = set()
         self._id_reclaims = 0
         self._seniority = Seniority()

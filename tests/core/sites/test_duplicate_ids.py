@@ -4,20 +4,24 @@ import pytest
 
 from gossip_grpc.core.model.records import Origin
 from gossip_grpc.lab.sim.host import SimulatedHost
-from tests.core.sites.worlds import GOOD, SiteWorld
+from tests.core.sites.worlds import GOOD, MESH, THREE, SiteWorld
 
 SITES = f"site a n1 via n1\nsite b n2 n3 n4 private\nsite c n5 private\npath b > a {GOOD}\npath c > a {GOOD}\n"
 
 
-def run_with_duplicate(monkeypatch, original, actions):
-    """Node n5 starts with the ID of `original`. Returns the hosts that are running at the end."""
+def duplicate_id(monkeypatch, original, copy):
     new_origin = SimulatedHost.new_origin
 
     def duplicate_origin(host, now):
         origin = new_origin(host, now)
-        return Origin(original, origin.generation) if host.name == "n5" else origin
+        return Origin(original, origin.generation) if host.name == copy else origin
 
     monkeypatch.setattr(SimulatedHost, "new_origin", duplicate_origin)
+
+
+def run_with_duplicate(monkeypatch, original, actions):
+    """Node n5 starts with the ID of `original`. Returns the hosts that are running at the end."""
+    duplicate_id(monkeypatch, original, "n5")
     world = SiteWorld(4, SITES + actions)
     world.run_until(120)
     return {host.name for host in world.live_hosts()}
@@ -40,3 +44,27 @@ def test_a_node_that_has_moved_to_another_branch_keeps_its_id(monkeypatch):
         "n4",
         "n5",
     }
+
+
+@pytest.mark.parametrize(
+    ("options", "fault", "survivor"),
+    [
+        ("outage=60s", "at 40s crash n2", "n3"),
+        ("heartbeat=10s pause=30s", "at 40s pause n2", "n3"),
+        ("outage=60s", "", "n2"),
+    ],
+    ids=["killed", "hung", "running"],
+)
+def test_a_replacement_at_another_site_waits_for_patient_monitors(monkeypatch, options, fault, survivor):
+    duplicate_id(monkeypatch, "n2", "n3")
+    world = SiteWorld(2, f"{MESH}{fault}\nat 40s join n3", options)
+    world.run_until(150)
+    assert survivor in {host.name for host in world.live_hosts() if host.engine.ready}
+    assert ("n3" in {host.name for host in world.live_hosts()}) == (survivor == "n3")
+
+
+def test_a_duplicate_stops_if_only_other_sites_can_dial_the_original(monkeypatch):
+    duplicate_id(monkeypatch, "n2", "n3")
+    world = SiteWorld(2, f"{THREE}path a b {GOOD}\npath a c {GOOD}\nat 40s join n3")
+    world.run_until(150)
+    assert {host.name for host in world.live_hosts()} == {"n1", "n2"}
