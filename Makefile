@@ -52,8 +52,8 @@ MKDOCS := NO_MKDOCS_2_WARNING=1 $(BIN)/mkdocs
   proto surface docs manifests theory transcript pictures \
   lint-style lint-types mypy-linux mypy-win32 mypy-darwin buf-lint proto-check docs-check site wheel-check test-long coverage test-all clients package test-deploy \
   test-chart test-images test-old-programs test-alert-rules test-simulations test-epidemics due-checks \
-  field soak fuzz attack test-kubernetes test-releases test-upgrade test-fleet test-outages test-alerts test-connect test-windows test-macos bench \
-  release-check freeze build image deb
+  field test-soak soak fuzz attack test-kubernetes test-releases test-upgrade test-fleet test-outages test-alerts test-connect test-windows test-macos bench \
+  release-check overlapping-checks freeze build image deb
 
 help:
 	@awk -F ':.*## ' '/^##@/ {print "\n" substr($$0, 5)} /^[a-z-]+:.*## / {printf "  make %-18s %s\n", $$1, $$2}' Makefile
@@ -200,8 +200,10 @@ test-epidemics: $(VENV)/dev.stamp ## Check the epidemic models at large sizes, a
 field: $(VENV)/dev.stamp ## Test every guarantee on real nodes under faults, for SECONDS (default 60), by SEED
 	@GRPC_VERBOSITY=NONE $(BIN)/python -m tests.field --seconds $(SECONDS) --seed $(SEED)
 
-soak: $(VENV)/dev.stamp ## Test a million keys, run SEEDS (default 100,000) store schedules, and simulate as many clusters
-	$(PYTEST) -m soak
+test-soak: $(VENV)/dev.stamp ## Run the tests that take minutes of CPU time, such as those with a million keys
+	@$(WITH_TOOLS) $(PYTEST) -m soak $(ARGS)
+
+soak: test-soak ## Run those, SEEDS (default 100,000) store schedules, and as many simulated clusters
 	$(PYTEST) --override-ini faulthandler_timeout=0 --seeds $(SEEDS) tests/core/crdt/test_schedules.py \
 	  tests/core/replica/test_disk_changes.py::test_a_disk_that_follows_holds_the_store_at_any_moment
 	$(BIN)/gossip-grpc simulate check --seeds $(SEEDS)
@@ -249,9 +251,11 @@ bench: $(VENV)/dev.stamp .tools/buf-$(BUF_VERSION).stamp .tools/bin/uv ## Run th
 release-check: export CI := true
 release-check: ## Run every check that a release must pass (needs root)
 	CI_ALL=1 .ci/run
-	@$(MAKE) --no-print-directory --jobs 2 --output-sync test-kubernetes test-releases # the first mostly waits
-	@$(MAKE) --no-print-directory test-upgrade test-fleet test-windows test-macos
-	@$(WITH_TOOLS) $(PYTEST) -m soak
+	@$(MAKE) --no-print-directory --keep-going test-fleet test-upgrade overlapping-checks
+
+# Two at a time, because most of these wait a lot or use one core.
+overlapping-checks:
+	@$(MAKE) --no-print-directory --jobs 2 --output-sync test-kubernetes test-releases test-windows test-macos test-soak
 
 freeze: .tools/buf-$(BUF_VERSION).stamp ## Freeze the current schema: later versions must be compatible with it
 	@$(WITH_TOOLS) .ci/buf-lint
