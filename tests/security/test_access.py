@@ -446,9 +446,9 @@ async def test_a_watch_resumes_once_its_token_is_valid_again(
     async with serving(access_file=str(file)) as node, AsyncClient(node.client_address, token=token) as client:
         watch = client.kv.watch()
         assert (await anext(watch)).kind is KeyValueEventKind.CURRENT
-        token.write_text(TOKENS[Role.WRITE])
         await taken_over(node, file, of_role(Role.WRITE))
         await node.kv.put("k", "v")
+        token.write_text(TOKENS[Role.WRITE])  # any earlier, the client could reopen its watch before the put
         assert [(await anext(watch)).kind for _ in range(2)] == [KeyValueEventKind.PUT, KeyValueEventKind.CURRENT]
         await taken_over(node, file, of_role(Role.ADMIN))
         await node.kv.put("k", "w")
