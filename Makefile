@@ -250,8 +250,8 @@ bench: $(VENV)/dev.stamp .tools/buf-$(BUF_VERSION).stamp .tools/bin/uv ## Run th
 
 release-check: export CI := true
 release-check: ## Run every check that a release must pass (needs root)
-	CI_ALL=1 .ci/run
-	@$(MAKE) --no-print-directory --keep-going test-fleet test-upgrade overlapping-checks
+	@status=0; CI_ALL=1 .ci/run || status=$$?; \
+	  $(MAKE) --no-print-directory --keep-going test-fleet test-upgrade overlapping-checks; exit $$status
 
 # Two at a time, because most of these wait a lot or use one core.
 overlapping-checks:
