@@ -51,7 +51,7 @@ MKDOCS := NO_MKDOCS_2_WARNING=1 $(BIN)/mkdocs
   setup test test-core format lint demo use-case site-serve clean \
   proto surface docs manifests theory transcript pictures \
   lint-style lint-types mypy-linux mypy-win32 mypy-darwin buf-lint proto-check docs-check site wheel-check test-long coverage test-all clients package test-deploy \
-  test-chart test-images test-old-programs test-alert-rules test-simulations test-epidemics due-checks \
+  test-chart test-images test-old-programs test-alert-rules test-simulations test-epidemics test-xds due-checks \
   field test-soak soak fuzz attack test-kubernetes test-releases test-upgrade test-fleet test-outages test-alerts test-connect test-windows test-macos bench \
   release-check overlapping-checks freeze build image deb
 
@@ -146,13 +146,13 @@ site: $(VENV)/dev.stamp ## Build the documentation as a site into build/site
 	@$(MKDOCS) build
 
 test-long: WORKERS = 6 # they wait more than the quick tests
-test-long: $(VENV)/dev.stamp .tools/buf-$(BUF_VERSION).stamp .tools/grpcurl-$(GRPCURL_VERSION).stamp .tools/traefik-$(TRAEFIK_VERSION).stamp .tools/connect/node_modules ## Run the long tests, except the simulations
+test-long: $(VENV)/dev.stamp .tools/buf-$(BUF_VERSION).stamp .tools/grpcurl-$(GRPCURL_VERSION).stamp .tools/traefik-$(TRAEFIK_VERSION).stamp .tools/connect/node_modules ## Run the long tests, except those of the release checks
 	@$(WITH_TOOLS) $(PYTEST) -m 'long and not soak and not release' --junitxml=build/junit-long.xml $(ARGS) \
 	  || { status=$$?; [[ $$status == 5 && -n "$(ARGS)" ]] || exit $$status; } # 5: ARGS select no long test
 
 test-all: ## Run all tests, and the two coverage gates
 	@$(MAKE) --no-print-directory test COVERAGE=1
-	@$(MAKE) --no-print-directory test-long test-simulations
+	@$(MAKE) --no-print-directory test-long test-simulations test-xds
 	@$(MAKE) --no-print-directory coverage
 
 coverage: $(VENV)/test.stamp ## Check the two coverage gates, after `make test COVERAGE=1`
@@ -194,6 +194,9 @@ test-simulations: $(VENV)/dev.stamp ## Run the long tests of the core and the si
 
 test-epidemics: $(VENV)/dev.stamp ## Check the epidemic models at large sizes, and their plots
 	@$(PYTEST) -m release tests/lab/epidemics $(ARGS)
+
+test-xds: $(VENV)/dev.stamp ## Test the xDS server with Go and Java clients, and at scale
+	@$(BIN)/pytest -m 'release and not soak' tests/integrations/test_xds_*.py $(ARGS)
 
 ##@ Long tests
 

@@ -20,6 +20,7 @@ EVERYTHING = [
     "test-alert-rules",
     "test-simulations",
     "test-epidemics",
+    "test-xds",
 ]
 
 

@@ -138,6 +138,7 @@ def client_commands(tmp_path: Path) -> list[tuple[str, ...]]:
 
 
 @pytest.mark.long
+@pytest.mark.release
 async def test_python_go_and_java_clients_follow_a_service_through_failures(
     client_commands: list[tuple[str, ...]], tmp_path: Path
 ) -> None:
