@@ -180,7 +180,7 @@ async def test_departures_omit_members_that_departed_earlier(ask: Asked) -> None
             await other.wait_ready()
 
     await come_and_go("earlier")
-    await asyncio.sleep(0.01)  # timestamps have millisecond resolution
+    await asyncio.sleep(0.5)  # a departure seems later by the latency of the first snapshot
     gone = await ask(lambda one: one.departures())
     await come_and_go("later")
     async with asyncio.timeout(DEADLINE):

@@ -47,6 +47,7 @@ RENAMED_INTERNALS = {
     "definitions.LOOK_SECONDS": "definitions.FILE_POLL_INTERVAL",
     "definitions.READ_SECONDS": "definitions.FILE_READ_TIMEOUT",
     "registry.RETRY_SECONDS": "registry.WRITE_RETRY_INTERVAL",
+    "_EntryReader(io.BytesIO(given), line)": "_EntryReader(io.BytesIO(given), line, 0, '', b'', load_command='')",
     "instances.instances(": "instances.iter_instances(",
     "engine._next_round": "engine.scheduler.timer.deadline",
     "._next_beat": "._next_heartbeat",
@@ -78,6 +79,12 @@ ADDED_METHODS = {
 TIMING = {
     # On a busy machine, the instance could expire before the test has seen it.
     'ttl=1)\n        await a.renew("web", 8081': 'ttl=10)\n        await a.renew("web", 8081',
+    # It could also miss a short drain, or send its signal before the command knows that it is registered.
+    '"300ms", "--", "sh", "-c", program) as process:\n        await until': (
+        '"3s", "--", "sh", "-c", program) as process:\n        await process.stdout.readline(); await until'
+    ),
+    # A departure seems later by the latency of the first snapshot.
+    'come_and_go("earlier")\n    await asyncio.sleep(0.01)': 'come_and_go("earlier")\n    await asyncio.sleep(1)',
     # A joining node can have the same digest before it is a member.
     "await agree(seed, worker, local)": "await worker.wait_ready(); await agree(seed, worker, local)",
     # gRPC may lose a connection that arrives during a fork (docs/python.md).
