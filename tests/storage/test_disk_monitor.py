@@ -248,7 +248,8 @@ async def test_bulk_writes_do_not_pile_up_in_the_commit_for_which_a_small_write_
         with broken_disk(a, "hung"):
             calls = [write_bulk(f"bulk{number}") for number in range(8)]
             await until(lambda: sum(client.calls for client in a.running.clients.list_busiest()) == 8)
-            calls.append(put(channel, "small", DEADLINE))
-            await until(lambda: a.engine.store.registers.get("small"))
+            for key in (f"small{number}" for number in range(20)):  # a single one can overtake all bulk writes
+                calls.append(put(channel, key, DEADLINE))
+                await until(lambda key=key: a.engine.store.registers.get(key))
             assert sum(a.engine.store.registers.get(f"bulk{number}") is not None for number in range(8)) <= 3
         await asyncio.gather(*calls)
