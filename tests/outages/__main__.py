@@ -1,4 +1,4 @@
-"""Runs the recipes and integrations against failing nodes, and prints a table that docs/testing.md explains.
+"""Runs the recipes and integrations against failing nodes, and prints a table that README.md explains.
 
 Usage, as root: python -m tests.outages [FAULT...] [--only TEXT...] [--groups N]
 
