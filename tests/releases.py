@@ -15,6 +15,7 @@ RELEASES = {
     "0.4.0": "450e0f4f",
     "0.5.0": "6b658961",
     "0.6.0": "c67ae316",
+    "0.7.0": "e72467ea",
 }
 """The commit of each release, oldest first. Programs written against any of them must work today."""
 

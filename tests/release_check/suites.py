@@ -27,6 +27,12 @@ _SINCE_0_4 = """
 
 _SINCE_0_5 = f"{_SINCE_0_4} embedding/test_endings integrations/test_client_addresses queries/test_queries"
 
+_SINCE_0_6 = f"{_SINCE_0_5} client/test_member_transitions client/test_subclasses limiter/test_contract"
+
+_MOVED_IN_0_7 = _SINCE_0_6.replace("client/test_limiter", "limiter/test_limiter").replace(
+    " test_srv", " runtime/test_srv"
+)
+
 PUBLIC_TESTS = {
     "0.1.0": """
         test_bulk test_cli test_cli_bulk test_cli_disk test_cli_health test_cli_service test_client test_config
@@ -42,7 +48,8 @@ PUBLIC_TESTS = {
     """,
     "0.4.0": _SINCE_0_4,
     "0.5.0": _SINCE_0_5,
-    "0.6.0": f"{_SINCE_0_5} client/test_member_transitions client/test_subclasses limiter/test_contract",
+    "0.6.0": _SINCE_0_6,
+    "0.7.0": f"{_MOVED_IN_0_7} cli/test_kv_recovery client/test_offline_restart discovery/test_zones",
 }
 
 REWORDED_RELEASES = ("0.1.0", "0.2.0")
@@ -127,7 +134,7 @@ CHANGED_BEHAVIOUR = (
 """Released changes that correct no wrong result. Undoing one would break programs of later releases. Add none."""
 
 OUTSIDE_THE_POLICY = (
-    Difference("0.6.0", "The test compares the old chart with the new package's version", "the_chart_knows"),
+    Difference("0.7.0", "The test compares the old chart with the new package's version", "the_chart_knows"),
     Difference(
         "0.5.0",
         "The test counts the entries of internal snapshot chunks, which small sets now share",
