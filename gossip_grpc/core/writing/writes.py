@@ -7,12 +7,13 @@ none.
 from __future__ import annotations
 
 from collections.abc import Callable, Container, Hashable, Mapping, Sequence
-from typing import NamedTuple, TypeAlias
+from typing import Any, NamedTuple, TypeAlias
 
 from gossip_grpc.common.rate_limit import RateLimit, RateLimitDecision, check_rate_limit
 from gossip_grpc.core.broadcast import Broadcast
 from gossip_grpc.core.crdt.counter.idempotency import receipt_of
 from gossip_grpc.core.crdt.members import member_of
+from gossip_grpc.core.model.atomic_batches import fits_atomic_batch
 from gossip_grpc.core.model.limits import EVENT_RESERVE, INT64_MAX, INT64_MIN, MAX_CLOCK_SKEW, SERVICE_RESERVE
 from gossip_grpc.core.model.records import (
     Actor,
@@ -52,7 +53,7 @@ class PutEntry(NamedTuple):
     node_bound: bool = False
 
 
-_Draft: TypeAlias = tuple[Kind, Hashable, object, bool]
+_Draft: TypeAlias = tuple[Kind, Hashable, Any, bool]
 """A planned write: its kind, slot and content, and whether it adds a record. A plain tuple is the cheapest to build."""
 
 _REGISTER, _SHARE = Kind.REGISTER, Kind.COUNTER_SHARE  # an enum lookup is slow: see model/records.py
@@ -146,14 +147,35 @@ class Writes:
         return self._apply_drafts([self._draft_put(key, value, ttl, node_bound, now, ())], now)[0]
 
     def put_many(self, entries: Sequence[PutEntry], now: float) -> list[Record]:
-        """Write registers in order, either all of them or none."""
+        """Write registers in order, either all of them or none; see `apply_batch`."""
+        return self.apply_batch(entries, (), now)
+
+    def apply_batch(self, puts: Sequence[PutEntry], deletes: Sequence[str], now: float) -> list[Record]:
+        """Write registers and then delete keys, either all of them or none.
+
+        Within the limits of model/atomic_batches.py, the writes also become visible together at other nodes.
+
+        Returns:
+            A record for each put, followed by a tombstone for each distinct deleted key that had a value.
+        """
         self.check_writable()
         seen: set[str] = set()
         drafts = []
-        for key, value, ttl, node_bound in entries:
+        for key, value, ttl, node_bound in puts:
             drafts.append(self._draft_put(key, value, ttl, node_bound, now, seen))
             seen.add(key)
-        return self._apply_drafts(drafts, now)
+        drafts += [
+            (_REGISTER, key, None, False) for key in dict.fromkeys(deletes) if key in seen or self._has_value(key)
+        ]
+        is_atomic = fits_atomic_batch([draft[2] for draft in drafts])
+        if is_atomic:
+            # The clock cannot order two writes of one key, so both get the last content. Clients expect a dot for each.
+            last = {slot: content for _, slot, content, _ in drafts}
+            drafts = [(kind, slot, last[slot], is_new) for kind, slot, _, is_new in drafts]
+        records = self._apply_drafts(drafts, now, shares_clock=is_atomic)
+        for key in deletes:
+            self._store.leases.dropped.pop(key, None)
+        return records
 
     def _draft_put(
         self, key: str, value: Value, ttl: int, node_bound: bool, now: float, seen: Container[str]
@@ -168,10 +190,11 @@ class Writes:
         """Delete a register, even a hidden one, since it may reappear. Returns None if there was nothing to delete."""
         self.check_writable()
         self._store.leases.dropped.pop(key, None)
-        stored = self._store.get(Kind.REGISTER, key)
-        if stored is None or stored.is_tombstone or stored.is_released:
-            return None
-        return self._apply_drafts([(_REGISTER, key, None, False)], now)[0]
+        return self._apply_drafts([(_REGISTER, key, None, False)], now)[0] if self._has_value(key) else None
+
+    def _has_value(self, key: str) -> bool:
+        stored = self._store.get(_REGISTER, key)
+        return not (stored is None or stored.is_tombstone or stored.is_released)
 
     def current_window(self, key: str, length: int, now: float) -> Window:
         """Return the window of `length` milliseconds that contains this node's wall-clock time.
@@ -388,13 +411,14 @@ class Writes:
         self._last_event = (own, record.sequence)
         return record
 
-    def _apply_drafts(self, drafts: Sequence[_Draft], now: float) -> list[Record]:
-        """Write all drafts or none, and broadcast them in one push."""
+    def _apply_drafts(self, drafts: Sequence[_Draft], now: float, *, shares_clock: bool = False) -> list[Record]:
+        """Write all drafts or none, and broadcast them in one push. With `shares_clock`, they form an atomic batch."""
         if not drafts:
             return []
         self._check_capacity(drafts)
         write = self._store.write
-        records = [write(kind, slot, content, now) for kind, slot, content, _ in drafts]
+        clock = self._store.clock.tick(now + self._store.wall_offset) if shares_clock else 0
+        records = [write(kind, slot, content, now, clock=clock) for kind, slot, content, _ in drafts]
         self._broadcast.push_records(records, None, now)
         return records
 
