@@ -14,7 +14,7 @@ import (
 	gossipv1 "github.com/gossip-grpc/gossip-grpc/gen/go/gossip/v1"
 )
 
-// reregistrationPeriod is how long running instances have to register again, from when a node is in sync.
+// reregistrationPeriod is how long running instances have to register again after a restart.
 const reregistrationPeriod = 10 * time.Second
 
 // restartCauses say that an instance is unhealthy only because its node has restarted.
@@ -34,7 +34,8 @@ type instanceSet map[instanceKey]*gossipv1.Instance
 // instanceList is the current state of a service watch. One goroutine applies responses, and another takes lists.
 //
 // After all nodes have restarted, they sync before the instances have registered again. So instances that a reconnected
-// watch no longer finds stay until the node has been in sync for reregistrationPeriod.
+// watch no longer finds stay for reregistrationPeriod, counted from the reconnect, or from when the node came in sync if
+// that was earlier.
 type instanceList struct {
 	changed chan struct{}
 	seed    maphash.Seed // orders equally near instances, differently for each watch
@@ -44,6 +45,7 @@ type instanceList struct {
 	listed         instanceSet
 	missing        instanceSet
 	expiry         *time.Timer // of the missing instances
+	periodStart    time.Time
 	ranks          map[string]int
 	isConnected    bool
 	hasReconnected bool
@@ -71,6 +73,10 @@ func (l *instanceList) apply(response *gossipv1.DiscoveryServiceWatchResponse) {
 		return
 	}
 	if !l.isConnected {
+		// A running period restarts only if the node may have restarted, or a flapping connection would prolong it.
+		if len(l.missing) == 0 || response.Sync.GetAge().AsDuration() <= time.Since(l.periodStart) {
+			l.periodStart = time.Now()
+		}
 		maps.Copy(l.missing, l.listed)
 		l.hasReconnected = len(l.missing) > 0
 	}
@@ -96,11 +102,11 @@ func (l *instanceList) apply(response *gossipv1.DiscoveryServiceWatchResponse) {
 
 func (l *instanceList) scheduleExpiry(state *gossipv1.SyncState) {
 	l.stopExpiry()
-	wait := reregistrationPeriod - state.GetAge().AsDuration()
-	if len(l.missing) == 0 || state != nil && state.Status != gossipv1.SyncStatus_SYNC_STATUS_IN_SYNC {
-		return
+	wait := reregistrationPeriod - time.Since(l.periodStart)
+	if state.GetStatus() == gossipv1.SyncStatus_SYNC_STATUS_IN_SYNC {
+		wait = min(wait, reregistrationPeriod-state.Age.AsDuration())
 	}
-	if state == nil || wait <= 0 {
+	if len(l.missing) == 0 || state == nil || wait <= 0 {
 		clear(l.missing)
 		return
 	}

@@ -5,7 +5,7 @@ import os
 from gossip_grpc.common.parsing import unquote
 
 REREGISTRATION_PERIOD = 10.0
-"""Seconds that running instances have to register again, from when a node is in sync. Until then, an instance that the
+"""Seconds that running instances have to register again after a restart of the nodes. Until then, an instance that a
 node does not list may still run."""
 
 UNCHECKED = "not checked yet"

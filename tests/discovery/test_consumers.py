@@ -14,7 +14,7 @@ from dnslib import RCODE
 from gossip_grpc import AsyncClient, BlockingNode, Client, Node, UnavailableError
 from gossip_grpc.cli.template import TemplateSources
 from gossip_grpc.client.operations import instance_lists as assembly
-from gossip_grpc.client.operations.discovery import watch_service
+from gossip_grpc.client.operations.discovery import watch_service, watch_service_conservatively
 from gossip_grpc.client.streaming.service_watches import CATCH_UP_PAUSE
 from gossip_grpc.common import instance_lists
 from gossip_grpc.core.liveness.sync_state import SyncStatus
@@ -38,12 +38,12 @@ def respond(watch, *listed, age=0, status=common_pb2.SYNC_STATUS_IN_SYNC, remove
         instances=[{"port": port} for port in listed],
         removed=[{"port": port} for port in removed],
         is_delta=is_delta,
-        sync={"status": status, "age": {"seconds": age}},
+        sync={"status": status, "age": {"seconds": age}, "has_synced": status != common_pb2.SYNC_STATUS_GAVE_UP},
     )
     return watch.read(response)
 
 
-def test_missing_instances_stay_until_the_node_has_been_in_sync_for_ten_seconds(monkeypatch):
+def test_missing_instances_stay_for_ten_seconds_after_each_restart(monkeypatch):
     clock = SimpleNamespace(monotonic=lambda: 0)
     monkeypatch.setattr(assembly, "time", clock)
     watch = watch_service()
@@ -63,6 +63,46 @@ def test_missing_instances_stay_until_the_node_has_been_in_sync_for_ten_seconds(
     assert isinstance(respond(watch, is_delta=True), assembly.SkippedInstanceList)
     watch.on_interrupted()
     assert ports(respond(watch, age=10)) == []
+
+
+@pytest.mark.parametrize(
+    ("status", "ages", "stays"),
+    [
+        pytest.param(common_pb2.SYNC_STATUS_IN_SYNC, [3], 7, id="in sync"),
+        pytest.param(common_pb2.SYNC_STATUS_ISOLATED, [3600], 10, id="isolated"),
+        pytest.param(common_pb2.SYNC_STATUS_MINORITY, [15], 10, id="minority"),
+        pytest.param(common_pb2.SYNC_STATUS_GAVE_UP, [10], 10, id="started alone"),
+        pytest.param(common_pb2.SYNC_STATUS_ISOLATED, [60, 64, 68], 2, id="flapping connection"),
+        pytest.param(common_pb2.SYNC_STATUS_GAVE_UP, [1, 1], 10, id="second restart"),
+    ],
+)
+def test_a_missing_instance_expires_in_every_sync_state(monkeypatch, status, ages, stays):
+    """The watch reconnects every 4 s, to a node whose sync state has the next of `ages`."""
+    clock = SimpleNamespace(monotonic=lambda: now)
+    monkeypatch.setattr(assembly, "time", clock)
+    now, watch = 0, watch_service()
+    respond(watch, 1, 2)
+    for age in ages:
+        now += 4
+        watch.on_interrupted()
+        found = respond(watch, 2, status=status, age=age)
+    assert (ports(found), assembly.seconds_until_expiry(found)) == ([1, 2], stays)
+    now += 1
+    found = respond(watch, 3, is_delta=True, status=status, age=ages[-1] + 1)
+    now += stays - 1
+    assert ports(assembly.current_list(found)) == [2, 3]
+
+
+def test_a_conservative_watch_starts_its_period_when_the_node_has_synced(monkeypatch):
+    monkeypatch.setattr(assembly, "time", SimpleNamespace(monotonic=lambda: now))
+    now, watch = 0, watch_service_conservatively("web", reconnect=0, report_sync=True)
+    respond(watch, 1)
+    watch.on_interrupted()
+    found = respond(watch, status=common_pb2.SYNC_STATUS_GAVE_UP)
+    now = 3600
+    assert ports(assembly.current_list(found)) == [1]
+    found = respond(watch, is_delta=True, status=common_pb2.SYNC_STATUS_MINORITY, age=3600)
+    assert (ports(found), assembly.seconds_until_expiry(found)) == ([1], 10)
 
 
 def test_an_instance_that_only_a_restart_has_made_unhealthy_stays_after_a_reconnect():

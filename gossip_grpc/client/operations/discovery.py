@@ -67,7 +67,7 @@ def watch_service(
 
     Each item is the complete list, which replaces the previous one, so a slow reader skips outdated lists. If the
     connection is lost, the watch resumes automatically, at another node if necessary. Instances that it then no longer
-    finds stay until that node has been in sync for 10 seconds, because they may be registering again.
+    finds stay for up to 10 seconds, because they may be registering again.
 
     Args:
         service: the service name; empty for all services.
@@ -80,6 +80,18 @@ def watch_service(
         UnavailableError: the watch could not resume within `reconnect` seconds.
     """
     lists = ListAssembler(_read_instances, report_sync=checked.check_flag("report_sync", report_sync))
+    return _build_watch(lists, service, tags, include_unhealthy=include_unhealthy, reconnect=reconnect)
+
+
+def watch_service_conservatively(service: str, *, reconnect: float, report_sync: bool) -> Stream[InstanceList]:
+    """Like `watch_service`, but keep missing instances for as long as the node has not synced since its start."""
+    lists = ListAssembler(_read_instances, report_sync=report_sync, waits_for_sync=True)
+    return _build_watch(lists, service, (), include_unhealthy=False, reconnect=reconnect)
+
+
+def _build_watch(
+    lists: ListAssembler, service: str, tags: Iterable[str], *, include_unhealthy: bool, reconnect: float
+) -> Stream[InstanceList]:
     return Stream(
         lambda stubs: stubs.discovery.Watch,
         discovery_pb2.DiscoveryServiceWatchRequest(

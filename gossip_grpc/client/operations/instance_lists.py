@@ -2,8 +2,8 @@
 
 After all nodes have restarted, they sync with each other before the instances have registered again. A node without a
 disk cannot tell that from a first start, but a watcher can. So instances that a reconnected watch no longer finds stay
-in its lists until the node has been in sync for `REREGISTRATION_PERIOD`. Everything that the node reports applies
-immediately. `go/gossip/instance_list.go` has the same rule.
+in its lists for `REREGISTRATION_PERIOD`, counted from the reconnect, or from when the node came in sync if that was
+earlier. Everything that the node reports applies immediately. `go/gossip/instance_list.go` has the same rule.
 """
 
 from __future__ import annotations
@@ -61,6 +61,7 @@ class ListAssembler:
     Args:
         read_instances: decodes the instances and the sync state of a response.
         report_sync: whether the caller wants a list when only the sync status has changed.
+        waits_for_sync: whether the period starts only once the node has synced, however long that takes.
     """
 
     def __init__(
@@ -68,13 +69,16 @@ class ListAssembler:
         read_instances: Callable[[discovery_pb2.DiscoveryServiceWatchResponse], InstanceList],
         *,
         report_sync: bool,
+        waits_for_sync: bool = False,
     ) -> None:
         self._read_instances = read_instances
         self._report_sync = report_sync
+        self._waits_for_sync = waits_for_sync
         self._parts: list[Instance] = []
         self._listed: _Instances = {}
         self._missing: _Instances = {}
         self._has_reconnected = False
+        self._period_start = -math.inf
         self._last = InstanceList()
         self._nearest_zone = ""
         self._is_new_connection = True
@@ -97,12 +101,13 @@ class ListAssembler:
         received, self._parts = {_identify(instance): instance for instance in self._parts}, []
         self._drop_expired()
         has_news = self._report_sync or self._is_new_connection or bool(self._missing)
+        wait = self._update_period(found)
         if self._is_new_connection:
             self._missing |= self._listed
             self._has_reconnected = bool(self._missing)
         self._is_new_connection = False
         has_news |= self._update_listed(response, received)
-        if not (wait := _seconds_to_wait(found)):
+        if not wait:
             self._missing.clear()
             self._has_reconnected = False
         if not has_news:
@@ -112,6 +117,22 @@ class ListAssembler:
         self._last = self._add_missing(found, ranks, wait) if self._missing else found
         self._nearest_zone = self._last[0].zone if self._last else ""
         return self._last
+
+    def _update_period(self, found: InstanceList) -> float:
+        """Return for how long the instances that a node's list lacks may still register again."""
+        sync: SyncState | None = found.sync
+        if sync is None or isinstance(found, TruncatedInstanceList):  # from a node of 0.3.0 or earlier
+            return 0.0
+        now = time.monotonic()
+        if self._waits_for_sync and not sync.has_synced:
+            self._period_start = math.inf
+            return math.inf
+        elapsed = now - self._period_start
+        # A running period restarts only if the node may have restarted, or a flapping connection would prolong it.
+        if elapsed < 0 or (self._is_new_connection and (not self._missing or sync.age <= elapsed)):
+            self._period_start, elapsed = now, 0.0
+        in_sync_seconds = sync.age if sync.status is SyncStatus.IN_SYNC else 0.0
+        return max(instance_lists.REREGISTRATION_PERIOD - max(elapsed, in_sync_seconds), 0)
 
     def _update_listed(self, response: discovery_pb2.DiscoveryServiceWatchResponse, received: _Instances) -> bool:
         """Apply a whole list or a delta, and return whether it has changed anything."""
@@ -146,14 +167,6 @@ class ListAssembler:
 
     def _draw_lot(self, instance: Instance) -> int:
         return xxh3_64_intdigest(f"{instance.address}:{instance.port}".encode(), self._seed)
-
-
-def _seconds_to_wait(found: InstanceList) -> float:
-    """Return for how long the instances that a node's list lacks may still register again."""
-    sync: SyncState | None = found.sync
-    if sync is None or isinstance(found, TruncatedInstanceList):  # from a node of 0.3.0 or earlier
-        return 0.0
-    return max(instance_lists.REREGISTRATION_PERIOD - sync.age, 0) if sync.status is SyncStatus.IN_SYNC else math.inf
 
 
 def _identify(instance: Instance | discovery_pb2.Instance) -> tuple[str, str, int]:

@@ -1,0 +1,44 @@
+package gossip
+
+import (
+	"testing"
+	"testing/synctest"
+	"time"
+
+	"google.golang.org/protobuf/types/known/durationpb"
+
+	gossipv1 "github.com/gossip-grpc/gossip-grpc/gen/go/gossip/v1"
+)
+
+func TestMissingInstanceExpiresInEverySyncState(t *testing.T) {
+	const inSync, isolated, gaveUp = gossipv1.SyncStatus_SYNC_STATUS_IN_SYNC, gossipv1.SyncStatus_SYNC_STATUS_ISOLATED, gossipv1.SyncStatus_SYNC_STATUS_GAVE_UP
+	for name, c := range map[string]struct {
+		status gossipv1.SyncStatus
+		ages   []time.Duration // of the node's state at each reconnect, in seconds; the reconnects are 4 s apart
+		stays  time.Duration   // after the last reconnect, in seconds
+	}{
+		"in sync":             {inSync, []time.Duration{3}, 7},
+		"isolated":            {isolated, []time.Duration{3600}, 10},
+		"started alone":       {gaveUp, []time.Duration{10}, 10},
+		"flapping connection": {isolated, []time.Duration{60, 64, 68}, 2},
+		"second restart":      {gaveUp, []time.Duration{1, 1}, 10},
+	} {
+		t.Run(name, func(t *testing.T) {
+			synctest.Test(t, func(t *testing.T) {
+				list := newInstanceList()
+				list.apply(&gossipv1.DiscoveryServiceWatchResponse{Instances: []*gossipv1.Instance{{Port: 1}}})
+				for _, age := range c.ages {
+					time.Sleep(4 * time.Second)
+					list.onInterrupted()
+					list.apply(&gossipv1.DiscoveryServiceWatchResponse{Sync: &gossipv1.SyncState{Status: c.status, Age: durationpb.New(age * time.Second)}})
+				}
+				time.Sleep(c.stays*time.Second - time.Millisecond)
+				before := len(list.snapshot())
+				time.Sleep(2 * time.Millisecond)
+				if after := len(list.snapshot()); before != 1 || after != 0 {
+					t.Errorf("the list has %d instances just before the expiry, and %d after it", before, after)
+				}
+			})
+		})
+	}
+}
