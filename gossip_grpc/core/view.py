@@ -154,6 +154,14 @@ class SitesView(Protocol):
     def record_traffic(self, name: str, *, sent: int = 0, received: int = 0) -> None: ...
 
 
+class UptimeView(Protocol):
+    """For how long the cluster has been up. Drivers record here what the responses to their probes say."""
+
+    @property
+    def cluster_up_since(self) -> float: ...
+    def record_cluster_uptime(self, seconds: float, now: float) -> None: ...
+
+
 class LoopLagView(Protocol):
     """Whether the node is short of CPU."""
 
@@ -179,3 +187,4 @@ class EngineView:
     scheduler: SchedulerView
     loop_lag: LoopLagView
     sites: SitesView
+    uptime: UptimeView

@@ -26,6 +26,7 @@ from gossip_grpc.core.model.records import Kind, Record
 from gossip_grpc.core.node.lifecycle import FormerRun
 from gossip_grpc.discovery import checks, instances, merge
 from gossip_grpc.discovery.checks import CheckRateLimiter, CheckState
+from gossip_grpc.discovery.completeness import learn_cluster_uptime
 from gossip_grpc.discovery.local_instance import RECONNECT_CLAIM, TTL_CLAIM, InstanceClaim, LocalInstance
 from gossip_grpc.discovery.zone_distances import ZoneDistances
 from gossip_grpc.errors import LimitError, LocalError, NotReadyError, ProtocolError, Reason
@@ -87,6 +88,7 @@ class Registry:
         self._limiter = CheckRateLimiter()
         self._log = get_logger(node_id=self._engine.store.origin.node_id)
         self.is_closed = False
+        learn_cluster_uptime(driver)
 
     def __len__(self) -> int:
         return len(self._instances)

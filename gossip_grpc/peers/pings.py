@@ -40,7 +40,7 @@ async def ping(driver: Driver, record: Record, max_seconds: float = math.inf) ->
     """
     engine = driver.engine
     timeout = min(ping_timeout(engine) + engine.view.loop_lag.call_delay, max_seconds)
-    read_clock = _relay_to_member if engine.view.membership.is_remote(record.origin.node_id) else _call_member
+    read_clock = _relay_to_member if engine.view.membership.is_remote(record.origin.node_id) else probe_directly
     started_at = time.perf_counter()  # the loop's clock does not advance within one iteration
     if (clock := await read_clock(driver, record, timeout)) is None:
         return None
@@ -48,7 +48,8 @@ async def ping(driver: Driver, record: Record, max_seconds: float = math.inf) ->
     return PingResult(seconds, clock and clock - (time.time() - seconds / 2))
 
 
-async def _call_member(driver: Driver, record: Record, seconds: float) -> float | None:
+async def probe_directly(driver: Driver, record: Record, seconds: float) -> float | None:
+    """Probe a member with a call of its own. Returns its wall clock, or None if it does not respond."""
     probe, name = ProbeRequest(record.origin), record.origin.node_id
     address = member_of(record).peer_address
     exchange = ProbeExchange(driver.protocol, Call(Peer(address, name), probe, timeout=seconds), probe, relayed=True)

@@ -200,6 +200,9 @@ class ProbeExchange(Exchange):
         origin, address = self._protocol.check_sender(response.sender)
         self.reached = response.reached
         self.clock = response.unix_microseconds / 1e6
+        # Older versions report only for how long they have been in sync themselves.
+        uptime = response.cluster_uptime_seconds or response.in_sync_seconds
+        self._protocol.engine.view.uptime.record_cluster_uptime(uptime, now)
         if not self._relayed:
             reply = ProbeReply(self.reached, response.in_sync_seconds if response.HasField("in_sync_seconds") else None)
             reply.voters = decode_voters(response.voters)
@@ -527,6 +530,7 @@ class PeerProtocol:
             response.voters.extend(encode_voters(result.voters))
             if result.reached:
                 response.in_sync_seconds = self.engine.view.lifecycle.seniority(self.engine.store.now)
+            response.cluster_uptime_seconds = max(now - self.engine.view.uptime.cluster_up_since, 0)
             return response
         return ProbeExchange(self, result, ProbeRequest(probe.target), relayed=True)
 

@@ -53,6 +53,13 @@ def start_alone(seeds: list[str], *, remembered: tuple[str, ...] = (), unresolve
     return engine.sync_state
 
 
+def test_the_uptime_of_the_cluster_is_the_longest_that_the_node_knows_of() -> None:
+    sync = Engine(Origin("a", 1), Member(0, "a:1"), EngineSettings(), random.Random(1), 3.0).sync
+    for seconds, since in ((0.0, 3.0), (-9.0, 3.0), (float("nan"), 3.0), (1.0, 3.0), (60.0, -55.0), (30.0, -55.0)):
+        sync.record_cluster_uptime(seconds, 5.0)
+        assert sync.cluster_up_since == since
+
+
 def test_a_node_without_seeds_is_in_sync() -> None:
     state = Engine(Origin("a", 1), Member(0, "a:1"), EngineSettings(), random.Random(1), 3.0).sync_state
     assert (state.is_in_sync, state.has_synced, state.has_majority, state.is_isolated) == (True, True, True, False)

@@ -3,6 +3,7 @@
 import asyncio
 import contextlib
 import json
+import math
 import time
 import tracemalloc
 from dataclasses import replace
@@ -23,7 +24,7 @@ from gossip_grpc.gen.gossip.v1 import common_pb2, discovery_pb2
 from gossip_grpc.integrations.xds.catalog import EndpointCatalog
 from tests.discovery.test_dns import ask as ask_dns
 from tests.discovery.test_dns import query
-from tests.nodes import config, until, wait_until
+from tests.nodes import agree, config, until, wait_until
 from tests.ports import free_ports
 from tests.processes import DEADLINE
 from tests.web.test_http import ask as ask_http
@@ -196,6 +197,36 @@ async def test_a_node_that_joins_an_established_cluster_denies_a_service_at_once
         async with Node(config("b", first, dns_listen="127.0.0.1:0")) as b:
             await b.wait_ready()
             assert (await ask_dns(b, query("other.service.gossip"))).header.rcode == RCODE.NXDOMAIN
+
+
+@pytest.mark.parametrize("is_peer_old", [False, True])
+async def test_a_rolling_restart_of_an_established_cluster_gives_no_servfail(monkeypatch, tmp_path, is_peer_old):
+    monkeypatch.setattr(instance_lists, "REREGISTRATION_PERIOD", 3600)
+    a_address, b_address = free_ports(2)
+    settings = {"join": (a_address, b_address), "dns_listen": "127.0.0.1:0", "bootstrap_window": 0.1}
+    a = Node(config("a", peer_listen=a_address, data_dir=str(tmp_path / "a"), **settings))
+    b = Node(config("b", peer_listen=b_address, data_dir=str(tmp_path / "b"), **settings))
+
+    async def restart(node):
+        await node.stop()
+        await node.start()
+        await until(lambda: node.engine.sync_state.is_in_sync and not is_awaiting_instances(node.engine))
+        assert (await ask_dns(node, query("other.service.gossip"))).header.rcode == RCODE.NXDOMAIN
+
+    async with a, b:
+        await agree(a, b)
+        if is_peer_old:  # 0.7.0 reports only for how long it has been in sync itself
+            monkeypatch.setattr(a.engine.lifecycle, "seniority", lambda _: 7200)
+            unknown = SimpleNamespace(cluster_up_since=math.inf, record_cluster_uptime=lambda *_: None)
+            a.engine.view = replace(a.engine.view, uptime=unknown)
+        else:
+            a.engine.sync.record_cluster_uptime(7200, a.driver.now())
+        await restart(b)
+        await restart(a)
+    async with a, b:
+        await until(lambda: a.engine.sync_state.is_in_sync and b.engine.sync_state.is_in_sync)
+        await agree(a, b)
+        assert (await ask_dns(a, query("other.service.gossip"))).header.rcode == RCODE.SERVFAIL
 
 
 async def test_a_restarted_node_gives_prometheus_no_partial_list_while_members_are_down(monkeypatch, tmp_path):

@@ -127,6 +127,7 @@ class SyncTracker:
     Attributes:
         state: the current state; the same object until something in it changes.
         last_contact: when the latest message from a member arrived.
+        cluster_up_since: when this process first came in sync, or an earlier time from a peer; infinite until then.
     """
 
     def __init__(
@@ -155,6 +156,7 @@ class SyncTracker:
         self._no_majority_at = float("-inf")
         self._synced_peer: str | None = None  # since the last `update`
         self.last_contact = now
+        self.cluster_up_since = float("inf")
         self._has_new_contact = False
         self._is_isolated = False
 
@@ -172,6 +174,11 @@ class SyncTracker:
         self._has_synced = True
         self._synced_peer = peer
         self.backlog.record_sync(peer)
+
+    def record_cluster_uptime(self, seconds: float, now: float) -> None:
+        """A peer reports that the cluster has been up for this long, so it was not restarted as a whole since then."""
+        if seconds > 0:
+            self.cluster_up_since = min(self.cluster_up_since, now - seconds)
 
     def in_sync_seconds(self, now: float) -> float:
         """For how long the node has been in sync without interruption; 0 if it is not.
@@ -219,6 +226,8 @@ class SyncTracker:
         if status is not old.status or details != (old.reachable, old.members, old.has_quorum, old.overdue_peer):
             since = now if (status is SyncStatus.IN_SYNC) != old.is_in_sync else old.since
             self.state = SyncState(status, since, *details)
+            if status is SyncStatus.IN_SYNC:
+                self.cluster_up_since = min(self.cluster_up_since, now)
             if status in _NO_MAJORITY:
                 lost = self._store.members() if status is SyncStatus.ISOLATED else self._membership.unreached_members()
                 self._lost_members = {*lost, *size.missing} - {self._store.origin.node_id}

@@ -1556,6 +1556,8 @@ class ProbeResponse(google.protobuf.message.Message):
     IN_SYNC_SECONDS_FIELD_NUMBER: builtins.int
     VOTERS_FIELD_NUMBER: builtins.int
     ACCEPTS_WRITES_FIELD_NUMBER: builtins.int
+    HAS_DISK_FIELD_NUMBER: builtins.int
+    CLUSTER_UPTIME_SECONDS_FIELD_NUMBER: builtins.int
     reached: builtins.bool
     """Whether the receiver is the target, or got a response from the target."""
     unix_microseconds: builtins.int
@@ -1566,7 +1568,15 @@ class ProbeResponse(google.protobuf.message.Message):
     reports a negative value, and one that has just taken over its id with a majority adds 10^9.
     """
     accepts_writes: builtins.bool
-    """Whether the responder is ready, and its disk works if it has one. False from version 0.6.0 and older."""
+    """Whether the responder is ready, and has a disk that works. False from version 0.6.0 and older. Version 0.7.0 also sets
+    it without a disk.
+    """
+    has_disk: builtins.bool
+    """Whether the responder has a data directory. False from version 0.7.0 and older."""
+    cluster_uptime_seconds: builtins.float
+    """Seconds for which the cluster has been up, as far as the responder knows: since the responder, or a member that it
+    has probed, first came in sync. 0 if it knows of no such time. Absent from version 0.7.0 and older.
+    """
     @property
     def sender(self) -> global___Sender:
         """The responding node."""
@@ -1584,9 +1594,14 @@ class ProbeResponse(google.protobuf.message.Message):
         in_sync_seconds: builtins.float | None = ...,
         voters: collections.abc.Iterable[global___VoterSet] | None = ...,
         accepts_writes: builtins.bool = ...,
+        has_disk: builtins.bool = ...,
+        cluster_uptime_seconds: builtins.float | None = ...,
     ) -> None: ...
-    def HasField(self, field_name: typing.Literal["_in_sync_seconds", b"_in_sync_seconds", "in_sync_seconds", b"in_sync_seconds", "sender", b"sender"]) -> builtins.bool: ...
-    def ClearField(self, field_name: typing.Literal["_in_sync_seconds", b"_in_sync_seconds", "accepts_writes", b"accepts_writes", "in_sync_seconds", b"in_sync_seconds", "reached", b"reached", "sender", b"sender", "unix_microseconds", b"unix_microseconds", "voters", b"voters"]) -> None: ...
+    def HasField(self, field_name: typing.Literal["_cluster_uptime_seconds", b"_cluster_uptime_seconds", "_in_sync_seconds", b"_in_sync_seconds", "cluster_uptime_seconds", b"cluster_uptime_seconds", "in_sync_seconds", b"in_sync_seconds", "sender", b"sender"]) -> builtins.bool: ...
+    def ClearField(self, field_name: typing.Literal["_cluster_uptime_seconds", b"_cluster_uptime_seconds", "_in_sync_seconds", b"_in_sync_seconds", "accepts_writes", b"accepts_writes", "cluster_uptime_seconds", b"cluster_uptime_seconds", "has_disk", b"has_disk", "in_sync_seconds", b"in_sync_seconds", "reached", b"reached", "sender", b"sender", "unix_microseconds", b"unix_microseconds", "voters", b"voters"]) -> None: ...
+    @typing.overload
+    def WhichOneof(self, oneof_group: typing.Literal["_cluster_uptime_seconds", b"_cluster_uptime_seconds"]) -> typing.Literal["cluster_uptime_seconds"] | None: ...
+    @typing.overload
     def WhichOneof(self, oneof_group: typing.Literal["_in_sync_seconds", b"_in_sync_seconds"]) -> typing.Literal["in_sync_seconds"] | None: ...
 
 global___ProbeResponse = ProbeResponse
