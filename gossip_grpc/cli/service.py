@@ -10,7 +10,7 @@ import time
 from collections import Counter
 from dataclasses import asdict
 from itertools import groupby
-from typing import TYPE_CHECKING, Any, NamedTuple, NoReturn
+from typing import TYPE_CHECKING, Any, Literal, NamedTuple, NoReturn
 
 import click
 
@@ -25,6 +25,7 @@ from gossip_grpc.cli.base import (
     node_options,
     session_option,
     split_list_option,
+    warn,
 )
 from gossip_grpc.cli.instance_lists import complete_instances
 from gossip_grpc.cli.long_running import long_running, system_service
@@ -124,21 +125,48 @@ def register(
 @click.argument("name")
 @click.argument("port", type=click.IntRange(1, 65_535))
 @click.option("--host", default="", metavar="IP", help="Where the instance listens.  [default: this machine]")
+@click.option(
+    "--scope",
+    type=click.Choice(["node", "all"]),
+    help="Remove the registrations at one node, or at all nodes. With `all`, exit with code 4 if the instance stays "
+    "listed.",
+)
+@click.option("--node-id", default="", metavar="NAME", help="With --scope node, that node.  [default: the called node]")
 @node_options()
 @click.pass_obj
-def deregister(settings: SharedOptions, name: str, port: int, host: str) -> None:
-    """Remove an instance, at whichever nodes it is registered.
+def deregister(
+    settings: SharedOptions, name: str, port: int, *, host: str, scope: Literal["node", "all"] | None, node_id: str
+) -> None:
+    """Remove an instance, by default at whichever nodes it is registered.
+
+    If the instance stays listed, the command says at which nodes.
 
     Examples:
       gossip-grpc service deregister backup 9000
+      gossip-grpc service deregister db 5432 --host 10.0.0.100 --scope node
     """
+    if node_id and scope != "node":
+        raise click.UsageError("--node-id requires --scope node")
     with settings.client() as client:
-        if not client.deregister(name, port, address=host):
-            fail(
-                f"{name} at port {port} is not registered at that address; `gossip-grpc service list` shows the "
-                "addresses, and --host selects one. Deregister a private address at its own site",
-                code=EXIT_NOT_FOUND,
-            )
+        if scope is None:
+            found = bool(client.deregister(name, port, address=host))
+        else:
+            result = client.deregister(name, port, address=host, scope=scope, node_id=node_id)
+            found = result.found
+            if result.listed_at:
+                message = (
+                    f"{name} at port {port} stays listed, because it is registered at {', '.join(result.listed_at)}"
+                )
+                if scope == "all":
+                    fail(f"{message}; deregister it there")
+                warn(message)
+    if not found:
+        place = f" at {node_id or 'this node'}" if scope == "node" else ""
+        fail(
+            f"{name} at port {port} is not registered at that address{place}; `gossip-grpc service list` shows the "
+            "addresses, and --host selects one. Deregister a private address at its own site",
+            code=EXIT_NOT_FOUND,
+        )
 
 
 @service.command()

@@ -193,6 +193,12 @@ def find_visible_records(store: Store, key: str) -> list[NodeRecord]:
     return describe_records(store, _get_records(store, store.registers.keys.after(f"{_without_node(key)}/")))
 
 
+def find_listing_nodes(store: Store, key: str) -> list[str]:
+    """Return the nodes that have a visible record of the instance with this key, including foreign records."""
+    records = _get_records(store, store.registers.keys.after(f"{_without_node(key)}/"))
+    return [record.origin.node_id for record in records if instance_of(store, record) is not None]
+
+
 def instance_at(store: Store, key: str) -> discovery_pb2.Instance | None:
     """Return the visible instance under a key, or None. The result is shared and must not be modified."""
     record = store.registers.get(key)

@@ -203,7 +203,7 @@ class Registry:
         if stored is None or stored.origin.node_id == store.origin.node_id:
             return
         if stored.is_lease and lease_of(stored).value == DEREGISTERED:
-            self.deregister(held.key)
+            self._remove_instance(held.key)
             return
         if held.claimed_clock < stored.clock:  # a later renewal was not replicated, so the other node cannot know it
             self.release(held, TTL_CLAIM)
@@ -303,7 +303,7 @@ class Registry:
             self._merge_claims(held)
             self._write_with_retry(held.key)
         else:
-            self.deregister(held.key)
+            self._remove_instance(held.key)
 
     def _delete_leftovers(self, key: str) -> bool:
         """Delete the records that this node's record hides, which would otherwise revive the instance after it.
@@ -325,43 +325,47 @@ class Registry:
             self._driver.write_urgent(partial(self._engine.writes.delete, record.slot))
         return any(record.origin.node_id not in store.leases.down for record in leftovers)
 
-    def deregister_everywhere(self, key: str, caller: str, seen_nodes: Collection[str]) -> list[Record]:
-        """Deregister an instance at all nodes, and return the writes; none if it was not registered.
+    def ends_move(self, key: str, caller: str, seen_nodes: Collection[str]) -> bool:
+        """Guess whether a deregistration without a scope is meant for this node alone.
+
+        A program with a client for each node moves an instance by renewing it at the new one, and then deregistering it
+        at the old one. That is the only way at nodes up to 0.6.0.
 
         Args:
             key: the instance's key at this node.
             caller: the caller's connection.
             seen_nodes: the nodes whose writes the caller has seen.
+        """
+        own, records = self._find_records(key)
+        timed = self._instances[key].claims.get(TTL_CLAIM) if key in self._instances else None
+        if own is None or timed is None or timed.caller != caller or own.holders != {merge.TTL_HOLDER}:
+            return False
+        newer = (one for one in self._find_stored_records(key) if one.version > own.version)
+        return merge.is_leftover(own, records) and not any(one.record.origin.node_id in seen_nodes for one in newer)
+
+    def _find_stored_records(self, key: str) -> list[merge.NodeRecord]:
+        store = self._engine.store
+        return instances.describe_records(store, store.leases.find_instance_records(key))
+
+    def deregister(self, key: str, node_id: str | None) -> list[Record]:
+        """Deregister an instance at one node, or at all if `node_id` is None, and return the writes.
 
         Raises:
             ProtocolError: the node cannot write now.
         """
         store, put = self._engine.store, self._engine.writes.put
-        own, records = self._find_records(key)
-        others = [
-            one for one in instances.describe_records(store, store.leases.find_instance_records(key)) if one != own
-        ]
-        # A program with a client for each node moves an instance by renewing it at the new one, and then deregistering
-        # it at the old one. That is the only way at nodes up to 0.6.0.
-        timed = self._instances[key].claims.get(TTL_CLAIM) if key in self._instances else None
-        ends_move = (
-            own is not None
-            and timed is not None
-            and timed.caller == caller
-            and own.holders == {merge.TTL_HOLDER}
-            and merge.is_leftover(own, records)
-            and not any(one.record.origin.node_id in seen_nodes for one in others if one.version > own.version)
-        )
         written = [
             self._driver.write_urgent(partial(put, one.record.slot, DEREGISTERED, ttl=DEREGISTERED_TTL))
-            for one in ([] if ends_move else others)
-            if one.holders  # a node up to 0.6.0 would neither tell its holders nor write the record again
+            for one in self._find_stored_records(key)
+            # A record without holders is from a node up to 0.6.0, which would neither tell them nor write it again.
+            if one.record.slot != key and one.holders and node_id in (None, one.record.origin.node_id)
         ]
-        if self.deregister(key) and (removed := store.get(Kind.REGISTER, key)) is not None:
+        is_meant = node_id in (None, store.origin.node_id)
+        if is_meant and self._remove_instance(key) and (removed := store.get(Kind.REGISTER, key)) is not None:
             written.append(removed)
         return written
 
-    def deregister(self, key: str) -> bool:
+    def _remove_instance(self, key: str) -> bool:
         """Deregister an instance at this node regardless of its holders, and return whether it was registered."""
         held = self._instances.pop(key, None)
         if held is None:
@@ -374,7 +378,7 @@ class Registry:
         """Deregister the instances at an address that this machine has lost, so that their clients register again."""
         for held in [one for one in self._instances.values() if one.instance.address == address]:
             held.has_moved = True
-            self.deregister(held.key)
+            self._remove_instance(held.key)
 
     def close(self) -> None:
         """Drop all instances so that clients fail over. Other nodes hide them shortly after this node has left."""

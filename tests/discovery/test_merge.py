@@ -2,16 +2,20 @@
 
 import asyncio
 import itertools
+import re
 from contextlib import AsyncExitStack, aclosing
 
 import pytest
+from click.testing import CliRunner
 
-from gossip_grpc import AsyncClient, Node
+from gossip_grpc import AsyncClient, Node, testing
+from gossip_grpc.cli.root import root
 from gossip_grpc.core.model.records import Kind, Origin, Record
 from gossip_grpc.discovery import instances, merge, registry
+from gossip_grpc.errors import InvalidArgumentError, LocalError
 from gossip_grpc.gen.gossip.v1 import discovery_pb2
 from tests.callers import Caller
-from tests.nodes import agree, cluster, config, read_into, servicers, until
+from tests.nodes import agree, cluster, config, read_into, servicers, until, wait_until
 
 REMOTE = "192.0.2.7"
 
@@ -131,6 +135,7 @@ async def test_deregistering_spares_an_open_registration_at_a_node_of_0_6(monkey
         async with aclosing(await hold(old, "worker")):
             await agree(a, old)
             assert not await a.deregister("web", 80, address=REMOTE)
+            assert (await a.deregister("web", 80, address=REMOTE, scope="all")).listed_at == ("n1",)
             assert listed(a, old) == "healthy"
 
 
@@ -146,18 +151,67 @@ async def test_deregistering_at_any_node_ends_the_registrations_at_all():
         await until(lambda: listed(a, b, c) == "healthy")
 
 
-async def test_only_the_client_of_the_old_node_can_end_a_move_by_deregistering():
+async def test_only_the_client_of_the_old_node_can_end_a_move_by_deregistering(caplog):
     async with cluster(2) as (a, b), AsyncClient(a.client_address) as at_a, AsyncClient(b.client_address) as at_b:
         for port in (1, 2, 3):
             await at_a.renew("web", port, ttl=3600)
             await agree(a, b)
             await at_b.renew("web", port, ttl=3600)
         await agree(a, b)
-        assert await at_a.deregister("web", 1)
+        assert await at_a.deregister("web", 1) is True
         assert await a.deregister("web", 3)
         at_a.adopt(at_b.session)
         assert await at_a.deregister("web", 2)
         assert [one.port for one in await a.resolve("web")] == [1]
+        assert re.findall("web at port (.) stays listed, because it is still registered at n1", caplog.text) == ["1"]
+
+
+@pytest.mark.parametrize(
+    ("scope", "node_id", "found", "left"),
+    [
+        ("all", "", True, ()),
+        ("node", "", True, ("n1",)),
+        ("node", "n0", True, ("n1",)),
+        ("node", "n1", True, ("n0",)),
+        ("node", "n9", False, ("n0", "n1")),
+    ],
+)
+async def test_a_stated_scope_is_never_guessed(scope, node_id, found, left):
+    async with cluster(2) as (a, b), AsyncClient(a.client_address) as at_a:
+        await at_a.renew("web", 80, ttl=3600)
+        await agree(a, b)
+        await b.renew("web", 80, ttl=3600)
+        await agree(a, b)
+        result = await at_a.deregister("web", 80, scope=scope, node_id=node_id)
+        assert (bool(result), result.listed_at) == (found, left)
+        await until(lambda: tuple(node.config.node_id for node in (a, b) if len(node.registry)) == left)
+
+
+async def test_an_invalid_scope_is_rejected(node):
+    for arguments, field in (({"scope": "here"}, "scope"), ({"node_id": "a"}, "node_id")):
+        with pytest.raises(InvalidArgumentError, match=field):
+            await node.deregister("web", 80, **arguments)
+    for fields, field in (({}, "scope"), ({"scope": discovery_pb2.DEREGISTER_SCOPE_ALL, "node_id": "a"}, "node_id")):
+        request = discovery_pb2.DiscoveryServiceDeregisterScopedRequest(service="web", port=80, **fields)
+        with pytest.raises(LocalError, match=f"^{field}"):
+            await servicers(node).discovery.DeregisterScoped(request, Caller())
+
+
+def test_the_command_says_where_an_instance_stays_listed():
+    with testing.cluster(2) as (a, b):
+
+        def deregister(*options):
+            words = ["--address", a.client_address, "service", "deregister", "web", "80", "--host", REMOTE, *options]
+            result = CliRunner().invoke(root, words)
+            return result.exit_code, f"registered at {b.config.node_id}" in result.stderr
+
+        for node in (a, b):
+            renewed = node.renew("web", 80, address=REMOTE, ttl=3600)
+            wait_until(lambda: a.resolve("web") == b.resolve("web") == [renewed])  # noqa: B023  called at once
+        assert deregister("--node-id", "x") == (2, False)
+        assert deregister("--scope", "node") == (0, True)
+        assert deregister("--scope", "node") == (1, True)
+        assert deregister("--scope", "all") == (0, False)
 
 
 async def test_a_client_deregisters_its_own_write_at_another_node_immediately():

@@ -5,6 +5,8 @@ from __future__ import annotations
 import logging
 import math
 from collections.abc import Iterable, Mapping
+from functools import partial
+from typing import Literal, Protocol, TypeAlias, TypeVar, overload
 
 from gossip_grpc.client import arguments as checked
 from gossip_grpc.client.calls import (
@@ -16,10 +18,19 @@ from gossip_grpc.client.calls import (
     paged_call,
     unary_call,
 )
+from gossip_grpc.client.logs import log_visibly
 from gossip_grpc.client.operations.fields import enum_reader, read_sync, read_time
 from gossip_grpc.client.operations.instance_lists import ListAssembler, TruncatedInstanceList
 from gossip_grpc.client.results import Check, Instance, InstanceHealth, InstanceList, Session
+from gossip_grpc.client.results.services import Deregistration
 from gossip_grpc.gen.gossip.v1 import discovery_pb2
+
+DeregisterScope: TypeAlias = Literal["node", "all"]
+
+_Unscoped_co = TypeVar("_Unscoped_co", covariant=True)
+_Scoped_co = TypeVar("_Scoped_co", covariant=True)
+
+_SCOPES = {"node": discovery_pb2.DEREGISTER_SCOPE_NODE, "all": discovery_pb2.DEREGISTER_SCOPE_ALL}
 
 _read_health = enum_reader(discovery_pb2.InstanceHealth, InstanceHealth)
 
@@ -165,27 +176,93 @@ def renew_instance(
 
 
 def deregister_instance(
-    service: str, port: int, *, address: str = "", timeout: float | None = None
-) -> ClientCall[bool]:
-    """Remove an instance, at whichever nodes it is registered, and return whether it existed.
+    service: str,
+    port: int,
+    *,
+    address: str = "",
+    scope: DeregisterScope | None = None,
+    node_id: str = "",
+    timeout: float | None = None,
+) -> ClientCall[bool | Deregistration]:
+    """Remove an instance, at all nodes or at one.
+
+    Without `scope`, the instance is removed at all nodes, unless this client seems to finish a move: it has renewed the
+    instance at its node, and another client has since renewed it elsewhere. Then only the old registration is removed.
 
     Args:
         service: the service name.
         port: the instance's port.
         address: the instance's IP address, with the same default as in `register`.
+        scope: `"all"` for the registrations at all nodes, or `"node"` for those at one node.
+        node_id: with `scope="node"`, that node. The default is the node that receives the call, so set it if the client
+            can reach several nodes.
         timeout: the deadline in seconds; None for the client's default.
+
+    Returns:
+        With `scope`, a `Deregistration`, whose `listed_at` says whether the instance stays listed. Without `scope`,
+        whether a registration was removed; if the instance stays listed, the client logs a warning.
+
+    Raises:
+        GossipError: `scope` is given, and the node runs 0.7.0 or earlier. Nothing was removed.
     """
+    service, address = checked.check_text("service", service), checked.check_text("address", address)
+    port = _check_port(port)
+    if scope is not None and (not isinstance(scope, str) or scope not in _SCOPES):
+        raise checked.invalid_argument("scope", f"must be 'node' or 'all', not {scope!r}")
+    if checked.check_text("node_id", node_id) and scope != "node":
+        raise checked.invalid_argument("node_id", "requires scope='node'")
+    if scope is None:
+        return unary_call(
+            lambda stubs: stubs.discovery.Deregister,
+            discovery_pb2.DiscoveryServiceDeregisterRequest(service=service, address=address, port=port),
+            partial(_read_unscoped_deregistration, service, port),
+            lambda response, _: Session.from_message(response.session),
+            timeout=timeout,
+        )
     return unary_call(
-        lambda stubs: stubs.discovery.Deregister,
-        discovery_pb2.DiscoveryServiceDeregisterRequest(
-            service=checked.check_text("service", service),
-            address=checked.check_text("address", address),
-            port=_check_port(port),
+        lambda stubs: stubs.discovery.DeregisterScoped,
+        discovery_pb2.DiscoveryServiceDeregisterScopedRequest(
+            service=service, address=address, port=port, scope=_SCOPES[scope], node_id=node_id
         ),
-        lambda response: response.found,
+        lambda response: Deregistration(response.found, tuple(response.listed_at)),
         lambda response, _: Session.from_message(response.session),
         timeout=timeout,
     )
+
+
+def _read_unscoped_deregistration(
+    service: str, port: int, response: discovery_pb2.DiscoveryServiceDeregisterResponse
+) -> bool:
+    if response.listed_at:
+        log_visibly(
+            logging.WARNING,
+            "%s at port %d stays listed, because it is still registered at %s; deregister it there, or state the scope",
+            service,
+            port,
+            ", ".join(response.listed_at),
+        )
+    return response.found
+
+
+class DeregisterMethod(Protocol[_Unscoped_co, _Scoped_co]):
+    """The type of the method `deregister`, whose result depends on `scope`."""
+
+    @overload
+    def __call__(
+        self, service: str, port: int, *, address: str = "", scope: None = None, timeout: float | None = None
+    ) -> _Unscoped_co: ...
+
+    @overload
+    def __call__(
+        self,
+        service: str,
+        port: int,
+        *,
+        address: str = "",
+        scope: DeregisterScope,
+        node_id: str = "",
+        timeout: float | None = None,
+    ) -> _Scoped_co: ...
 
 
 def hold_instance(request: discovery_pb2.Registration, waiting: StreamHealth) -> Stream[tuple[Instance, Session, bool]]:

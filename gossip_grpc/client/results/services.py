@@ -57,6 +57,19 @@ class InstanceList(list[Instance]):
 
 
 @dataclass(frozen=True, slots=True)
+class Deregistration:
+    """The result of `deregister` with a `scope`. It is true if a registration was removed."""
+
+    found: bool
+    """Whether a registration was removed."""
+    listed_at: tuple[str, ...]
+    """The nodes whose registrations keep the instance listed, as far as the node knows. Empty if it is gone."""
+
+    def __bool__(self) -> bool:
+        return self.found
+
+
+@dataclass(frozen=True, slots=True)
 class Check:
     """A health check that the node runs against a service instance. A value of 0 selects the node's default."""
 

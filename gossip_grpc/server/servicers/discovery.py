@@ -94,15 +94,38 @@ class DiscoveryServicer(discovery_pb2_grpc.DiscoveryServiceServicer):
     async def Deregister(
         self, request: discovery_pb2.DiscoveryServiceDeregisterRequest, context: Any
     ) -> discovery_pb2.DiscoveryServiceDeregisterResponse:
+        key = await self._parse_deregistration(request, context)
+        seen_nodes = {dot.origin.node_id for dot in request.session.dots}
+        ends_move = self._registry.ends_move(key, _connection_of(context), seen_nodes)
+        node_id = self._node.engine.store.origin.node_id if ends_move else None
+        return discovery_pb2.DiscoveryServiceDeregisterResponse(**self._deregister_instance(key, node_id))
+
+    async def DeregisterScoped(
+        self, request: discovery_pb2.DiscoveryServiceDeregisterScopedRequest, context: Any
+    ) -> discovery_pb2.DiscoveryServiceDeregisterScopedResponse:
+        is_of_node = request.scope == discovery_pb2.DEREGISTER_SCOPE_NODE
+        if not is_of_node and request.scope != discovery_pb2.DEREGISTER_SCOPE_ALL:
+            raise LocalError("scope must be DEREGISTER_SCOPE_NODE or DEREGISTER_SCOPE_ALL", field="scope")
+        if request.node_id and not is_of_node:
+            raise LocalError("node_id requires the scope DEREGISTER_SCOPE_NODE", field="node_id")
+        key = await self._parse_deregistration(request, context)
+        node_id = (request.node_id or self._node.engine.store.origin.node_id) if is_of_node else None
+        return discovery_pb2.DiscoveryServiceDeregisterScopedResponse(**self._deregister_instance(key, node_id))
+
+    async def _parse_deregistration(self, request: Any, context: Any) -> str:
+        """Return the instance's key at this node, once the node has the caller's earlier registrations."""
         service, port = instances.check_service(request.service), instances.check_port(request.port)
         address, _ = await self._instance_address(request.address, context)
         instance = discovery_pb2.Instance(service=service, address=address, port=port)
         await self._catch_up_briefly(request, context)
-        key = instances.key_of(instance, self._node.engine.store.origin.node_id)
-        seen_nodes = {dot.origin.node_id for dot in request.session.dots}
-        written = self._registry.deregister_everywhere(key, _connection_of(context), seen_nodes)
+        return instances.key_of(instance, self._node.engine.store.origin.node_id)
+
+    def _deregister_instance(self, key: str, node_id: str | None) -> dict[str, Any]:
+        """Deregister an instance at one node, or at all if `node_id` is None. Returns the fields of the response."""
+        written = self._registry.deregister(key, node_id)
         session = common.encode_session([written[-1].dot], written[-1].clock) if written else common_pb2.Session()
-        return discovery_pb2.DiscoveryServiceDeregisterResponse(found=bool(written), session=session)
+        listed_at = instances.find_listing_nodes(self._node.engine.store, key)
+        return {"found": bool(written), "session": session, "listed_at": listed_at}
 
     async def Resolve(
         self, request: discovery_pb2.DiscoveryServiceResolveRequest, context: Any

@@ -79,6 +79,59 @@ func (InstanceHealth) EnumDescriptor() ([]byte, []int) {
 	return file_gossip_v1_discovery_proto_rawDescGZIP(), []int{0}
 }
 
+// The registrations of an instance that DeregisterScoped removes.
+type DeregisterScope int32
+
+const (
+	// Rejected with INVALID_ARGUMENT.
+	DeregisterScope_DEREGISTER_SCOPE_UNSPECIFIED DeregisterScope = 0
+	// Those at one node.
+	DeregisterScope_DEREGISTER_SCOPE_NODE DeregisterScope = 1
+	// Those at all nodes.
+	DeregisterScope_DEREGISTER_SCOPE_ALL DeregisterScope = 2
+)
+
+// Enum value maps for DeregisterScope.
+var (
+	DeregisterScope_name = map[int32]string{
+		0: "DEREGISTER_SCOPE_UNSPECIFIED",
+		1: "DEREGISTER_SCOPE_NODE",
+		2: "DEREGISTER_SCOPE_ALL",
+	}
+	DeregisterScope_value = map[string]int32{
+		"DEREGISTER_SCOPE_UNSPECIFIED": 0,
+		"DEREGISTER_SCOPE_NODE":        1,
+		"DEREGISTER_SCOPE_ALL":         2,
+	}
+)
+
+func (x DeregisterScope) Enum() *DeregisterScope {
+	p := new(DeregisterScope)
+	*p = x
+	return p
+}
+
+func (x DeregisterScope) String() string {
+	return protoimpl.X.EnumStringOf(x.Descriptor(), protoreflect.EnumNumber(x))
+}
+
+func (DeregisterScope) Descriptor() protoreflect.EnumDescriptor {
+	return file_gossip_v1_discovery_proto_enumTypes[1].Descriptor()
+}
+
+func (DeregisterScope) Type() protoreflect.EnumType {
+	return &file_gossip_v1_discovery_proto_enumTypes[1]
+}
+
+func (x DeregisterScope) Number() protoreflect.EnumNumber {
+	return protoreflect.EnumNumber(x)
+}
+
+// Deprecated: Use DeregisterScope.Descriptor instead.
+func (DeregisterScope) EnumDescriptor() ([]byte, []int) {
+	return file_gossip_v1_discovery_proto_rawDescGZIP(), []int{1}
+}
+
 // One instance of a service: a process that listens on an address and port.
 type Instance struct {
 	state protoimpl.MessageState `protogen:"open.v1"`
@@ -827,7 +880,9 @@ type DiscoveryServiceDeregisterResponse struct {
 	// Whether the instance was registered.
 	Found bool `protobuf:"varint,1,opt,name=found,proto3" json:"found,omitempty"`
 	// Session token of the removal. Has no dots if there was nothing to remove.
-	Session       *Session `protobuf:"bytes,2,opt,name=session,proto3" json:"session,omitempty"`
+	Session *Session `protobuf:"bytes,2,opt,name=session,proto3" json:"session,omitempty"`
+	// As in DeregisterScoped. Nodes up to 0.7.0 leave it empty.
+	ListedAt      []string `protobuf:"bytes,3,rep,name=listed_at,json=listedAt,proto3" json:"listed_at,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -876,6 +931,171 @@ func (x *DiscoveryServiceDeregisterResponse) GetSession() *Session {
 	return nil
 }
 
+func (x *DiscoveryServiceDeregisterResponse) GetListedAt() []string {
+	if x != nil {
+		return x.ListedAt
+	}
+	return nil
+}
+
+// Request of DeregisterScoped.
+type DiscoveryServiceDeregisterScopedRequest struct {
+	state protoimpl.MessageState `protogen:"open.v1"`
+	// As it was registered.
+	Service string `protobuf:"bytes,1,opt,name=service,proto3" json:"service,omitempty"`
+	// As it was registered, or as returned in the registration's response.
+	Address string `protobuf:"bytes,2,opt,name=address,proto3" json:"address,omitempty"`
+	// As it was registered.
+	Port uint32 `protobuf:"varint,3,opt,name=port,proto3" json:"port,omitempty"`
+	// As in Register.
+	Session *Session `protobuf:"bytes,4,opt,name=session,proto3" json:"session,omitempty"`
+	// The registrations to remove. Required.
+	Scope DeregisterScope `protobuf:"varint,5,opt,name=scope,proto3,enum=gossip.v1.DeregisterScope" json:"scope,omitempty"`
+	// Only with DEREGISTER_SCOPE_NODE: the node whose registration is removed. Default: the node that receives the call.
+	// Set it if the call can reach several nodes, as through a load balancer.
+	NodeId        string `protobuf:"bytes,6,opt,name=node_id,json=nodeId,proto3" json:"node_id,omitempty"`
+	unknownFields protoimpl.UnknownFields
+	sizeCache     protoimpl.SizeCache
+}
+
+func (x *DiscoveryServiceDeregisterScopedRequest) Reset() {
+	*x = DiscoveryServiceDeregisterScopedRequest{}
+	mi := &file_gossip_v1_discovery_proto_msgTypes[10]
+	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+	ms.StoreMessageInfo(mi)
+}
+
+func (x *DiscoveryServiceDeregisterScopedRequest) String() string {
+	return protoimpl.X.MessageStringOf(x)
+}
+
+func (*DiscoveryServiceDeregisterScopedRequest) ProtoMessage() {}
+
+func (x *DiscoveryServiceDeregisterScopedRequest) ProtoReflect() protoreflect.Message {
+	mi := &file_gossip_v1_discovery_proto_msgTypes[10]
+	if x != nil {
+		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+		if ms.LoadMessageInfo() == nil {
+			ms.StoreMessageInfo(mi)
+		}
+		return ms
+	}
+	return mi.MessageOf(x)
+}
+
+// Deprecated: Use DiscoveryServiceDeregisterScopedRequest.ProtoReflect.Descriptor instead.
+func (*DiscoveryServiceDeregisterScopedRequest) Descriptor() ([]byte, []int) {
+	return file_gossip_v1_discovery_proto_rawDescGZIP(), []int{10}
+}
+
+func (x *DiscoveryServiceDeregisterScopedRequest) GetService() string {
+	if x != nil {
+		return x.Service
+	}
+	return ""
+}
+
+func (x *DiscoveryServiceDeregisterScopedRequest) GetAddress() string {
+	if x != nil {
+		return x.Address
+	}
+	return ""
+}
+
+func (x *DiscoveryServiceDeregisterScopedRequest) GetPort() uint32 {
+	if x != nil {
+		return x.Port
+	}
+	return 0
+}
+
+func (x *DiscoveryServiceDeregisterScopedRequest) GetSession() *Session {
+	if x != nil {
+		return x.Session
+	}
+	return nil
+}
+
+func (x *DiscoveryServiceDeregisterScopedRequest) GetScope() DeregisterScope {
+	if x != nil {
+		return x.Scope
+	}
+	return DeregisterScope_DEREGISTER_SCOPE_UNSPECIFIED
+}
+
+func (x *DiscoveryServiceDeregisterScopedRequest) GetNodeId() string {
+	if x != nil {
+		return x.NodeId
+	}
+	return ""
+}
+
+// Response of DeregisterScoped.
+type DiscoveryServiceDeregisterScopedResponse struct {
+	state protoimpl.MessageState `protogen:"open.v1"`
+	// Whether a registration was removed.
+	Found bool `protobuf:"varint,1,opt,name=found,proto3" json:"found,omitempty"`
+	// Session token of the removal. Has no dots if there was nothing to remove.
+	Session *Session `protobuf:"bytes,2,opt,name=session,proto3" json:"session,omitempty"`
+	// The nodes whose registrations keep the instance listed, in any health, as far as the responding node knows. Empty if
+	// the instance is gone. Even DEREGISTER_SCOPE_ALL spares the same private address at another site, the same loopback
+	// address on another host, and open Hold calls at nodes up to 0.6.0.
+	ListedAt      []string `protobuf:"bytes,3,rep,name=listed_at,json=listedAt,proto3" json:"listed_at,omitempty"`
+	unknownFields protoimpl.UnknownFields
+	sizeCache     protoimpl.SizeCache
+}
+
+func (x *DiscoveryServiceDeregisterScopedResponse) Reset() {
+	*x = DiscoveryServiceDeregisterScopedResponse{}
+	mi := &file_gossip_v1_discovery_proto_msgTypes[11]
+	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+	ms.StoreMessageInfo(mi)
+}
+
+func (x *DiscoveryServiceDeregisterScopedResponse) String() string {
+	return protoimpl.X.MessageStringOf(x)
+}
+
+func (*DiscoveryServiceDeregisterScopedResponse) ProtoMessage() {}
+
+func (x *DiscoveryServiceDeregisterScopedResponse) ProtoReflect() protoreflect.Message {
+	mi := &file_gossip_v1_discovery_proto_msgTypes[11]
+	if x != nil {
+		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+		if ms.LoadMessageInfo() == nil {
+			ms.StoreMessageInfo(mi)
+		}
+		return ms
+	}
+	return mi.MessageOf(x)
+}
+
+// Deprecated: Use DiscoveryServiceDeregisterScopedResponse.ProtoReflect.Descriptor instead.
+func (*DiscoveryServiceDeregisterScopedResponse) Descriptor() ([]byte, []int) {
+	return file_gossip_v1_discovery_proto_rawDescGZIP(), []int{11}
+}
+
+func (x *DiscoveryServiceDeregisterScopedResponse) GetFound() bool {
+	if x != nil {
+		return x.Found
+	}
+	return false
+}
+
+func (x *DiscoveryServiceDeregisterScopedResponse) GetSession() *Session {
+	if x != nil {
+		return x.Session
+	}
+	return nil
+}
+
+func (x *DiscoveryServiceDeregisterScopedResponse) GetListedAt() []string {
+	if x != nil {
+		return x.ListedAt
+	}
+	return nil
+}
+
 // Request of Resolve.
 type DiscoveryServiceResolveRequest struct {
 	state protoimpl.MessageState `protogen:"open.v1"`
@@ -895,7 +1115,7 @@ type DiscoveryServiceResolveRequest struct {
 
 func (x *DiscoveryServiceResolveRequest) Reset() {
 	*x = DiscoveryServiceResolveRequest{}
-	mi := &file_gossip_v1_discovery_proto_msgTypes[10]
+	mi := &file_gossip_v1_discovery_proto_msgTypes[12]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -907,7 +1127,7 @@ func (x *DiscoveryServiceResolveRequest) String() string {
 func (*DiscoveryServiceResolveRequest) ProtoMessage() {}
 
 func (x *DiscoveryServiceResolveRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_gossip_v1_discovery_proto_msgTypes[10]
+	mi := &file_gossip_v1_discovery_proto_msgTypes[12]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -920,7 +1140,7 @@ func (x *DiscoveryServiceResolveRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use DiscoveryServiceResolveRequest.ProtoReflect.Descriptor instead.
 func (*DiscoveryServiceResolveRequest) Descriptor() ([]byte, []int) {
-	return file_gossip_v1_discovery_proto_rawDescGZIP(), []int{10}
+	return file_gossip_v1_discovery_proto_rawDescGZIP(), []int{12}
 }
 
 func (x *DiscoveryServiceResolveRequest) GetService() string {
@@ -973,7 +1193,7 @@ type DiscoveryServiceResolveResponse struct {
 
 func (x *DiscoveryServiceResolveResponse) Reset() {
 	*x = DiscoveryServiceResolveResponse{}
-	mi := &file_gossip_v1_discovery_proto_msgTypes[11]
+	mi := &file_gossip_v1_discovery_proto_msgTypes[13]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -985,7 +1205,7 @@ func (x *DiscoveryServiceResolveResponse) String() string {
 func (*DiscoveryServiceResolveResponse) ProtoMessage() {}
 
 func (x *DiscoveryServiceResolveResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_gossip_v1_discovery_proto_msgTypes[11]
+	mi := &file_gossip_v1_discovery_proto_msgTypes[13]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -998,7 +1218,7 @@ func (x *DiscoveryServiceResolveResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use DiscoveryServiceResolveResponse.ProtoReflect.Descriptor instead.
 func (*DiscoveryServiceResolveResponse) Descriptor() ([]byte, []int) {
-	return file_gossip_v1_discovery_proto_rawDescGZIP(), []int{11}
+	return file_gossip_v1_discovery_proto_rawDescGZIP(), []int{13}
 }
 
 func (x *DiscoveryServiceResolveResponse) GetInstances() []*Instance {
@@ -1049,7 +1269,7 @@ type DiscoveryServiceWatchRequest struct {
 
 func (x *DiscoveryServiceWatchRequest) Reset() {
 	*x = DiscoveryServiceWatchRequest{}
-	mi := &file_gossip_v1_discovery_proto_msgTypes[12]
+	mi := &file_gossip_v1_discovery_proto_msgTypes[14]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1061,7 +1281,7 @@ func (x *DiscoveryServiceWatchRequest) String() string {
 func (*DiscoveryServiceWatchRequest) ProtoMessage() {}
 
 func (x *DiscoveryServiceWatchRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_gossip_v1_discovery_proto_msgTypes[12]
+	mi := &file_gossip_v1_discovery_proto_msgTypes[14]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1074,7 +1294,7 @@ func (x *DiscoveryServiceWatchRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use DiscoveryServiceWatchRequest.ProtoReflect.Descriptor instead.
 func (*DiscoveryServiceWatchRequest) Descriptor() ([]byte, []int) {
-	return file_gossip_v1_discovery_proto_rawDescGZIP(), []int{12}
+	return file_gossip_v1_discovery_proto_rawDescGZIP(), []int{14}
 }
 
 func (x *DiscoveryServiceWatchRequest) GetService() string {
@@ -1163,7 +1383,7 @@ type DiscoveryServiceWatchResponse struct {
 
 func (x *DiscoveryServiceWatchResponse) Reset() {
 	*x = DiscoveryServiceWatchResponse{}
-	mi := &file_gossip_v1_discovery_proto_msgTypes[13]
+	mi := &file_gossip_v1_discovery_proto_msgTypes[15]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1175,7 +1395,7 @@ func (x *DiscoveryServiceWatchResponse) String() string {
 func (*DiscoveryServiceWatchResponse) ProtoMessage() {}
 
 func (x *DiscoveryServiceWatchResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_gossip_v1_discovery_proto_msgTypes[13]
+	mi := &file_gossip_v1_discovery_proto_msgTypes[15]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1188,7 +1408,7 @@ func (x *DiscoveryServiceWatchResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use DiscoveryServiceWatchResponse.ProtoReflect.Descriptor instead.
 func (*DiscoveryServiceWatchResponse) Descriptor() ([]byte, []int) {
-	return file_gossip_v1_discovery_proto_rawDescGZIP(), []int{13}
+	return file_gossip_v1_discovery_proto_rawDescGZIP(), []int{15}
 }
 
 func (x *DiscoveryServiceWatchResponse) GetInstances() []*Instance {
@@ -1271,7 +1491,7 @@ type DiscoveryServiceListRequest struct {
 
 func (x *DiscoveryServiceListRequest) Reset() {
 	*x = DiscoveryServiceListRequest{}
-	mi := &file_gossip_v1_discovery_proto_msgTypes[14]
+	mi := &file_gossip_v1_discovery_proto_msgTypes[16]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1283,7 +1503,7 @@ func (x *DiscoveryServiceListRequest) String() string {
 func (*DiscoveryServiceListRequest) ProtoMessage() {}
 
 func (x *DiscoveryServiceListRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_gossip_v1_discovery_proto_msgTypes[14]
+	mi := &file_gossip_v1_discovery_proto_msgTypes[16]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1296,7 +1516,7 @@ func (x *DiscoveryServiceListRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use DiscoveryServiceListRequest.ProtoReflect.Descriptor instead.
 func (*DiscoveryServiceListRequest) Descriptor() ([]byte, []int) {
-	return file_gossip_v1_discovery_proto_rawDescGZIP(), []int{14}
+	return file_gossip_v1_discovery_proto_rawDescGZIP(), []int{16}
 }
 
 func (x *DiscoveryServiceListRequest) GetService() string {
@@ -1342,7 +1562,7 @@ type DiscoveryServiceListResponse struct {
 
 func (x *DiscoveryServiceListResponse) Reset() {
 	*x = DiscoveryServiceListResponse{}
-	mi := &file_gossip_v1_discovery_proto_msgTypes[15]
+	mi := &file_gossip_v1_discovery_proto_msgTypes[17]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1354,7 +1574,7 @@ func (x *DiscoveryServiceListResponse) String() string {
 func (*DiscoveryServiceListResponse) ProtoMessage() {}
 
 func (x *DiscoveryServiceListResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_gossip_v1_discovery_proto_msgTypes[15]
+	mi := &file_gossip_v1_discovery_proto_msgTypes[17]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1367,7 +1587,7 @@ func (x *DiscoveryServiceListResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use DiscoveryServiceListResponse.ProtoReflect.Descriptor instead.
 func (*DiscoveryServiceListResponse) Descriptor() ([]byte, []int) {
-	return file_gossip_v1_discovery_proto_rawDescGZIP(), []int{15}
+	return file_gossip_v1_discovery_proto_rawDescGZIP(), []int{17}
 }
 
 func (x *DiscoveryServiceListResponse) GetInstances() []*Instance {
@@ -1449,10 +1669,22 @@ const file_gossip_v1_discovery_proto_rawDesc = "" +
 	"\aservice\x18\x01 \x01(\tR\aservice\x12\x18\n" +
 	"\aaddress\x18\x02 \x01(\tR\aaddress\x12\x12\n" +
 	"\x04port\x18\x03 \x01(\rR\x04port\x12,\n" +
-	"\asession\x18\x04 \x01(\v2\x12.gossip.v1.SessionR\asession\"h\n" +
+	"\asession\x18\x04 \x01(\v2\x12.gossip.v1.SessionR\asession\"\x85\x01\n" +
 	"\"DiscoveryServiceDeregisterResponse\x12\x14\n" +
 	"\x05found\x18\x01 \x01(\bR\x05found\x12,\n" +
-	"\asession\x18\x02 \x01(\v2\x12.gossip.v1.SessionR\asession\"\xbd\x01\n" +
+	"\asession\x18\x02 \x01(\v2\x12.gossip.v1.SessionR\asession\x12\x1b\n" +
+	"\tlisted_at\x18\x03 \x03(\tR\blistedAt\"\xea\x01\n" +
+	"'DiscoveryServiceDeregisterScopedRequest\x12\x18\n" +
+	"\aservice\x18\x01 \x01(\tR\aservice\x12\x18\n" +
+	"\aaddress\x18\x02 \x01(\tR\aaddress\x12\x12\n" +
+	"\x04port\x18\x03 \x01(\rR\x04port\x12,\n" +
+	"\asession\x18\x04 \x01(\v2\x12.gossip.v1.SessionR\asession\x120\n" +
+	"\x05scope\x18\x05 \x01(\x0e2\x1a.gossip.v1.DeregisterScopeR\x05scope\x12\x17\n" +
+	"\anode_id\x18\x06 \x01(\tR\x06nodeId\"\x8b\x01\n" +
+	"(DiscoveryServiceDeregisterScopedResponse\x12\x14\n" +
+	"\x05found\x18\x01 \x01(\bR\x05found\x12,\n" +
+	"\asession\x18\x02 \x01(\v2\x12.gossip.v1.SessionR\asession\x12\x1b\n" +
+	"\tlisted_at\x18\x03 \x03(\tR\blistedAt\"\xbd\x01\n" +
 	"\x1eDiscoveryServiceResolveRequest\x12\x18\n" +
 	"\aservice\x18\x01 \x01(\tR\aservice\x12\x12\n" +
 	"\x04tags\x18\x02 \x03(\tR\x04tags\x12+\n" +
@@ -1502,12 +1734,17 @@ const file_gossip_v1_discovery_proto_rawDesc = "" +
 	"\x1bINSTANCE_HEALTH_UNSPECIFIED\x10\x00\x12\x1b\n" +
 	"\x17INSTANCE_HEALTH_HEALTHY\x10\x01\x12\x1d\n" +
 	"\x19INSTANCE_HEALTH_UNHEALTHY\x10\x02\x12\x1c\n" +
-	"\x18INSTANCE_HEALTH_DRAINING\x10\x032\x92\x05\n" +
+	"\x18INSTANCE_HEALTH_DRAINING\x10\x03*h\n" +
+	"\x0fDeregisterScope\x12 \n" +
+	"\x1cDEREGISTER_SCOPE_UNSPECIFIED\x10\x00\x12\x19\n" +
+	"\x15DEREGISTER_SCOPE_NODE\x10\x01\x12\x18\n" +
+	"\x14DEREGISTER_SCOPE_ALL\x10\x022\x9a\x06\n" +
 	"\x10DiscoveryService\x12c\n" +
 	"\x04Hold\x12&.gossip.v1.DiscoveryServiceHoldRequest\x1a'.gossip.v1.DiscoveryServiceHoldResponse\"\b\xf2\xe6&\x04\b\t\x10\x020\x01\x12m\n" +
 	"\bRegister\x12*.gossip.v1.DiscoveryServiceRegisterRequest\x1a+.gossip.v1.DiscoveryServiceRegisterResponse\"\b\xf2\xe6&\x04\b\t\x10\x02\x12s\n" +
 	"\n" +
-	"Deregister\x12,.gossip.v1.DiscoveryServiceDeregisterRequest\x1a-.gossip.v1.DiscoveryServiceDeregisterResponse\"\b\xf2\xe6&\x04\b\t\x10\x02\x12j\n" +
+	"Deregister\x12,.gossip.v1.DiscoveryServiceDeregisterRequest\x1a-.gossip.v1.DiscoveryServiceDeregisterResponse\"\b\xf2\xe6&\x04\b\t\x10\x02\x12\x85\x01\n" +
+	"\x10DeregisterScoped\x122.gossip.v1.DiscoveryServiceDeregisterScopedRequest\x1a3.gossip.v1.DiscoveryServiceDeregisterScopedResponse\"\b\xf2\xe6&\x04\b\t\x10\x02\x12j\n" +
 	"\aResolve\x12).gossip.v1.DiscoveryServiceResolveRequest\x1a*.gossip.v1.DiscoveryServiceResolveResponse\"\b\xf2\xe6&\x04\b\n" +
 	"\x10\x01\x12f\n" +
 	"\x05Watch\x12'.gossip.v1.DiscoveryServiceWatchRequest\x1a(.gossip.v1.DiscoveryServiceWatchResponse\"\b\xf2\xe6&\x04\b\n" +
@@ -1528,77 +1765,85 @@ func file_gossip_v1_discovery_proto_rawDescGZIP() []byte {
 	return file_gossip_v1_discovery_proto_rawDescData
 }
 
-var file_gossip_v1_discovery_proto_enumTypes = make([]protoimpl.EnumInfo, 1)
-var file_gossip_v1_discovery_proto_msgTypes = make([]protoimpl.MessageInfo, 17)
+var file_gossip_v1_discovery_proto_enumTypes = make([]protoimpl.EnumInfo, 2)
+var file_gossip_v1_discovery_proto_msgTypes = make([]protoimpl.MessageInfo, 19)
 var file_gossip_v1_discovery_proto_goTypes = []any{
-	(InstanceHealth)(0),                        // 0: gossip.v1.InstanceHealth
-	(*Instance)(nil),                           // 1: gossip.v1.Instance
-	(*Check)(nil),                              // 2: gossip.v1.Check
-	(*Registration)(nil),                       // 3: gossip.v1.Registration
-	(*Route)(nil),                              // 4: gossip.v1.Route
-	(*DiscoveryServiceHoldRequest)(nil),        // 5: gossip.v1.DiscoveryServiceHoldRequest
-	(*DiscoveryServiceHoldResponse)(nil),       // 6: gossip.v1.DiscoveryServiceHoldResponse
-	(*DiscoveryServiceRegisterRequest)(nil),    // 7: gossip.v1.DiscoveryServiceRegisterRequest
-	(*DiscoveryServiceRegisterResponse)(nil),   // 8: gossip.v1.DiscoveryServiceRegisterResponse
-	(*DiscoveryServiceDeregisterRequest)(nil),  // 9: gossip.v1.DiscoveryServiceDeregisterRequest
-	(*DiscoveryServiceDeregisterResponse)(nil), // 10: gossip.v1.DiscoveryServiceDeregisterResponse
-	(*DiscoveryServiceResolveRequest)(nil),     // 11: gossip.v1.DiscoveryServiceResolveRequest
-	(*DiscoveryServiceResolveResponse)(nil),    // 12: gossip.v1.DiscoveryServiceResolveResponse
-	(*DiscoveryServiceWatchRequest)(nil),       // 13: gossip.v1.DiscoveryServiceWatchRequest
-	(*DiscoveryServiceWatchResponse)(nil),      // 14: gossip.v1.DiscoveryServiceWatchResponse
-	(*DiscoveryServiceListRequest)(nil),        // 15: gossip.v1.DiscoveryServiceListRequest
-	(*DiscoveryServiceListResponse)(nil),       // 16: gossip.v1.DiscoveryServiceListResponse
-	nil,                                        // 17: gossip.v1.DiscoveryServiceWatchResponse.ZoneRanksEntry
-	(*durationpb.Duration)(nil),                // 18: google.protobuf.Duration
-	(*Session)(nil),                            // 19: gossip.v1.Session
-	(*SyncState)(nil),                          // 20: gossip.v1.SyncState
+	(InstanceHealth)(0),                              // 0: gossip.v1.InstanceHealth
+	(DeregisterScope)(0),                             // 1: gossip.v1.DeregisterScope
+	(*Instance)(nil),                                 // 2: gossip.v1.Instance
+	(*Check)(nil),                                    // 3: gossip.v1.Check
+	(*Registration)(nil),                             // 4: gossip.v1.Registration
+	(*Route)(nil),                                    // 5: gossip.v1.Route
+	(*DiscoveryServiceHoldRequest)(nil),              // 6: gossip.v1.DiscoveryServiceHoldRequest
+	(*DiscoveryServiceHoldResponse)(nil),             // 7: gossip.v1.DiscoveryServiceHoldResponse
+	(*DiscoveryServiceRegisterRequest)(nil),          // 8: gossip.v1.DiscoveryServiceRegisterRequest
+	(*DiscoveryServiceRegisterResponse)(nil),         // 9: gossip.v1.DiscoveryServiceRegisterResponse
+	(*DiscoveryServiceDeregisterRequest)(nil),        // 10: gossip.v1.DiscoveryServiceDeregisterRequest
+	(*DiscoveryServiceDeregisterResponse)(nil),       // 11: gossip.v1.DiscoveryServiceDeregisterResponse
+	(*DiscoveryServiceDeregisterScopedRequest)(nil),  // 12: gossip.v1.DiscoveryServiceDeregisterScopedRequest
+	(*DiscoveryServiceDeregisterScopedResponse)(nil), // 13: gossip.v1.DiscoveryServiceDeregisterScopedResponse
+	(*DiscoveryServiceResolveRequest)(nil),           // 14: gossip.v1.DiscoveryServiceResolveRequest
+	(*DiscoveryServiceResolveResponse)(nil),          // 15: gossip.v1.DiscoveryServiceResolveResponse
+	(*DiscoveryServiceWatchRequest)(nil),             // 16: gossip.v1.DiscoveryServiceWatchRequest
+	(*DiscoveryServiceWatchResponse)(nil),            // 17: gossip.v1.DiscoveryServiceWatchResponse
+	(*DiscoveryServiceListRequest)(nil),              // 18: gossip.v1.DiscoveryServiceListRequest
+	(*DiscoveryServiceListResponse)(nil),             // 19: gossip.v1.DiscoveryServiceListResponse
+	nil,                                              // 20: gossip.v1.DiscoveryServiceWatchResponse.ZoneRanksEntry
+	(*durationpb.Duration)(nil),                      // 21: google.protobuf.Duration
+	(*Session)(nil),                                  // 22: gossip.v1.Session
+	(*SyncState)(nil),                                // 23: gossip.v1.SyncState
 }
 var file_gossip_v1_discovery_proto_depIdxs = []int32{
 	0,  // 0: gossip.v1.Instance.health:type_name -> gossip.v1.InstanceHealth
-	18, // 1: gossip.v1.Instance.ttl:type_name -> google.protobuf.Duration
-	2,  // 2: gossip.v1.Instance.stored_check:type_name -> gossip.v1.Check
-	18, // 3: gossip.v1.Check.interval:type_name -> google.protobuf.Duration
-	18, // 4: gossip.v1.Check.timeout:type_name -> google.protobuf.Duration
-	2,  // 5: gossip.v1.Registration.check:type_name -> gossip.v1.Check
-	4,  // 6: gossip.v1.Registration.route:type_name -> gossip.v1.Route
-	3,  // 7: gossip.v1.DiscoveryServiceHoldRequest.registration:type_name -> gossip.v1.Registration
-	1,  // 8: gossip.v1.DiscoveryServiceHoldResponse.instance:type_name -> gossip.v1.Instance
-	19, // 9: gossip.v1.DiscoveryServiceHoldResponse.session:type_name -> gossip.v1.Session
-	3,  // 10: gossip.v1.DiscoveryServiceRegisterRequest.registration:type_name -> gossip.v1.Registration
-	18, // 11: gossip.v1.DiscoveryServiceRegisterRequest.ttl:type_name -> google.protobuf.Duration
-	19, // 12: gossip.v1.DiscoveryServiceRegisterRequest.session:type_name -> gossip.v1.Session
-	1,  // 13: gossip.v1.DiscoveryServiceRegisterResponse.instance:type_name -> gossip.v1.Instance
-	19, // 14: gossip.v1.DiscoveryServiceRegisterResponse.session:type_name -> gossip.v1.Session
-	19, // 15: gossip.v1.DiscoveryServiceDeregisterRequest.session:type_name -> gossip.v1.Session
-	19, // 16: gossip.v1.DiscoveryServiceDeregisterResponse.session:type_name -> gossip.v1.Session
-	19, // 17: gossip.v1.DiscoveryServiceResolveRequest.session:type_name -> gossip.v1.Session
-	1,  // 18: gossip.v1.DiscoveryServiceResolveResponse.instances:type_name -> gossip.v1.Instance
-	20, // 19: gossip.v1.DiscoveryServiceResolveResponse.sync:type_name -> gossip.v1.SyncState
-	19, // 20: gossip.v1.DiscoveryServiceWatchRequest.session:type_name -> gossip.v1.Session
-	1,  // 21: gossip.v1.DiscoveryServiceWatchResponse.instances:type_name -> gossip.v1.Instance
-	20, // 22: gossip.v1.DiscoveryServiceWatchResponse.sync:type_name -> gossip.v1.SyncState
-	1,  // 23: gossip.v1.DiscoveryServiceWatchResponse.removed:type_name -> gossip.v1.Instance
-	17, // 24: gossip.v1.DiscoveryServiceWatchResponse.zone_ranks:type_name -> gossip.v1.DiscoveryServiceWatchResponse.ZoneRanksEntry
-	19, // 25: gossip.v1.DiscoveryServiceListRequest.session:type_name -> gossip.v1.Session
-	1,  // 26: gossip.v1.DiscoveryServiceListResponse.instances:type_name -> gossip.v1.Instance
-	20, // 27: gossip.v1.DiscoveryServiceListResponse.sync:type_name -> gossip.v1.SyncState
-	5,  // 28: gossip.v1.DiscoveryService.Hold:input_type -> gossip.v1.DiscoveryServiceHoldRequest
-	7,  // 29: gossip.v1.DiscoveryService.Register:input_type -> gossip.v1.DiscoveryServiceRegisterRequest
-	9,  // 30: gossip.v1.DiscoveryService.Deregister:input_type -> gossip.v1.DiscoveryServiceDeregisterRequest
-	11, // 31: gossip.v1.DiscoveryService.Resolve:input_type -> gossip.v1.DiscoveryServiceResolveRequest
-	13, // 32: gossip.v1.DiscoveryService.Watch:input_type -> gossip.v1.DiscoveryServiceWatchRequest
-	15, // 33: gossip.v1.DiscoveryService.List:input_type -> gossip.v1.DiscoveryServiceListRequest
-	6,  // 34: gossip.v1.DiscoveryService.Hold:output_type -> gossip.v1.DiscoveryServiceHoldResponse
-	8,  // 35: gossip.v1.DiscoveryService.Register:output_type -> gossip.v1.DiscoveryServiceRegisterResponse
-	10, // 36: gossip.v1.DiscoveryService.Deregister:output_type -> gossip.v1.DiscoveryServiceDeregisterResponse
-	12, // 37: gossip.v1.DiscoveryService.Resolve:output_type -> gossip.v1.DiscoveryServiceResolveResponse
-	14, // 38: gossip.v1.DiscoveryService.Watch:output_type -> gossip.v1.DiscoveryServiceWatchResponse
-	16, // 39: gossip.v1.DiscoveryService.List:output_type -> gossip.v1.DiscoveryServiceListResponse
-	34, // [34:40] is the sub-list for method output_type
-	28, // [28:34] is the sub-list for method input_type
-	28, // [28:28] is the sub-list for extension type_name
-	28, // [28:28] is the sub-list for extension extendee
-	0,  // [0:28] is the sub-list for field type_name
+	21, // 1: gossip.v1.Instance.ttl:type_name -> google.protobuf.Duration
+	3,  // 2: gossip.v1.Instance.stored_check:type_name -> gossip.v1.Check
+	21, // 3: gossip.v1.Check.interval:type_name -> google.protobuf.Duration
+	21, // 4: gossip.v1.Check.timeout:type_name -> google.protobuf.Duration
+	3,  // 5: gossip.v1.Registration.check:type_name -> gossip.v1.Check
+	5,  // 6: gossip.v1.Registration.route:type_name -> gossip.v1.Route
+	4,  // 7: gossip.v1.DiscoveryServiceHoldRequest.registration:type_name -> gossip.v1.Registration
+	2,  // 8: gossip.v1.DiscoveryServiceHoldResponse.instance:type_name -> gossip.v1.Instance
+	22, // 9: gossip.v1.DiscoveryServiceHoldResponse.session:type_name -> gossip.v1.Session
+	4,  // 10: gossip.v1.DiscoveryServiceRegisterRequest.registration:type_name -> gossip.v1.Registration
+	21, // 11: gossip.v1.DiscoveryServiceRegisterRequest.ttl:type_name -> google.protobuf.Duration
+	22, // 12: gossip.v1.DiscoveryServiceRegisterRequest.session:type_name -> gossip.v1.Session
+	2,  // 13: gossip.v1.DiscoveryServiceRegisterResponse.instance:type_name -> gossip.v1.Instance
+	22, // 14: gossip.v1.DiscoveryServiceRegisterResponse.session:type_name -> gossip.v1.Session
+	22, // 15: gossip.v1.DiscoveryServiceDeregisterRequest.session:type_name -> gossip.v1.Session
+	22, // 16: gossip.v1.DiscoveryServiceDeregisterResponse.session:type_name -> gossip.v1.Session
+	22, // 17: gossip.v1.DiscoveryServiceDeregisterScopedRequest.session:type_name -> gossip.v1.Session
+	1,  // 18: gossip.v1.DiscoveryServiceDeregisterScopedRequest.scope:type_name -> gossip.v1.DeregisterScope
+	22, // 19: gossip.v1.DiscoveryServiceDeregisterScopedResponse.session:type_name -> gossip.v1.Session
+	22, // 20: gossip.v1.DiscoveryServiceResolveRequest.session:type_name -> gossip.v1.Session
+	2,  // 21: gossip.v1.DiscoveryServiceResolveResponse.instances:type_name -> gossip.v1.Instance
+	23, // 22: gossip.v1.DiscoveryServiceResolveResponse.sync:type_name -> gossip.v1.SyncState
+	22, // 23: gossip.v1.DiscoveryServiceWatchRequest.session:type_name -> gossip.v1.Session
+	2,  // 24: gossip.v1.DiscoveryServiceWatchResponse.instances:type_name -> gossip.v1.Instance
+	23, // 25: gossip.v1.DiscoveryServiceWatchResponse.sync:type_name -> gossip.v1.SyncState
+	2,  // 26: gossip.v1.DiscoveryServiceWatchResponse.removed:type_name -> gossip.v1.Instance
+	20, // 27: gossip.v1.DiscoveryServiceWatchResponse.zone_ranks:type_name -> gossip.v1.DiscoveryServiceWatchResponse.ZoneRanksEntry
+	22, // 28: gossip.v1.DiscoveryServiceListRequest.session:type_name -> gossip.v1.Session
+	2,  // 29: gossip.v1.DiscoveryServiceListResponse.instances:type_name -> gossip.v1.Instance
+	23, // 30: gossip.v1.DiscoveryServiceListResponse.sync:type_name -> gossip.v1.SyncState
+	6,  // 31: gossip.v1.DiscoveryService.Hold:input_type -> gossip.v1.DiscoveryServiceHoldRequest
+	8,  // 32: gossip.v1.DiscoveryService.Register:input_type -> gossip.v1.DiscoveryServiceRegisterRequest
+	10, // 33: gossip.v1.DiscoveryService.Deregister:input_type -> gossip.v1.DiscoveryServiceDeregisterRequest
+	12, // 34: gossip.v1.DiscoveryService.DeregisterScoped:input_type -> gossip.v1.DiscoveryServiceDeregisterScopedRequest
+	14, // 35: gossip.v1.DiscoveryService.Resolve:input_type -> gossip.v1.DiscoveryServiceResolveRequest
+	16, // 36: gossip.v1.DiscoveryService.Watch:input_type -> gossip.v1.DiscoveryServiceWatchRequest
+	18, // 37: gossip.v1.DiscoveryService.List:input_type -> gossip.v1.DiscoveryServiceListRequest
+	7,  // 38: gossip.v1.DiscoveryService.Hold:output_type -> gossip.v1.DiscoveryServiceHoldResponse
+	9,  // 39: gossip.v1.DiscoveryService.Register:output_type -> gossip.v1.DiscoveryServiceRegisterResponse
+	11, // 40: gossip.v1.DiscoveryService.Deregister:output_type -> gossip.v1.DiscoveryServiceDeregisterResponse
+	13, // 41: gossip.v1.DiscoveryService.DeregisterScoped:output_type -> gossip.v1.DiscoveryServiceDeregisterScopedResponse
+	15, // 42: gossip.v1.DiscoveryService.Resolve:output_type -> gossip.v1.DiscoveryServiceResolveResponse
+	17, // 43: gossip.v1.DiscoveryService.Watch:output_type -> gossip.v1.DiscoveryServiceWatchResponse
+	19, // 44: gossip.v1.DiscoveryService.List:output_type -> gossip.v1.DiscoveryServiceListResponse
+	38, // [38:45] is the sub-list for method output_type
+	31, // [31:38] is the sub-list for method input_type
+	31, // [31:31] is the sub-list for extension type_name
+	31, // [31:31] is the sub-list for extension extendee
+	0,  // [0:31] is the sub-list for field type_name
 }
 
 func init() { file_gossip_v1_discovery_proto_init() }
@@ -1612,8 +1857,8 @@ func file_gossip_v1_discovery_proto_init() {
 		File: protoimpl.DescBuilder{
 			GoPackagePath: reflect.TypeOf(x{}).PkgPath(),
 			RawDescriptor: unsafe.Slice(unsafe.StringData(file_gossip_v1_discovery_proto_rawDesc), len(file_gossip_v1_discovery_proto_rawDesc)),
-			NumEnums:      1,
-			NumMessages:   17,
+			NumEnums:      2,
+			NumMessages:   19,
 			NumExtensions: 0,
 			NumServices:   1,
 		},

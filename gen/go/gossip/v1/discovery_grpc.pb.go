@@ -19,12 +19,13 @@ import (
 const _ = grpc.SupportPackageIsVersion9
 
 const (
-	DiscoveryService_Hold_FullMethodName       = "/gossip.v1.DiscoveryService/Hold"
-	DiscoveryService_Register_FullMethodName   = "/gossip.v1.DiscoveryService/Register"
-	DiscoveryService_Deregister_FullMethodName = "/gossip.v1.DiscoveryService/Deregister"
-	DiscoveryService_Resolve_FullMethodName    = "/gossip.v1.DiscoveryService/Resolve"
-	DiscoveryService_Watch_FullMethodName      = "/gossip.v1.DiscoveryService/Watch"
-	DiscoveryService_List_FullMethodName       = "/gossip.v1.DiscoveryService/List"
+	DiscoveryService_Hold_FullMethodName             = "/gossip.v1.DiscoveryService/Hold"
+	DiscoveryService_Register_FullMethodName         = "/gossip.v1.DiscoveryService/Register"
+	DiscoveryService_Deregister_FullMethodName       = "/gossip.v1.DiscoveryService/Deregister"
+	DiscoveryService_DeregisterScoped_FullMethodName = "/gossip.v1.DiscoveryService/DeregisterScoped"
+	DiscoveryService_Resolve_FullMethodName          = "/gossip.v1.DiscoveryService/Resolve"
+	DiscoveryService_Watch_FullMethodName            = "/gossip.v1.DiscoveryService/Watch"
+	DiscoveryService_List_FullMethodName             = "/gossip.v1.DiscoveryService/List"
 )
 
 // DiscoveryServiceClient is the client API for DiscoveryService service.
@@ -49,9 +50,13 @@ type DiscoveryServiceClient interface {
 	Register(ctx context.Context, in *DiscoveryServiceRegisterRequest, opts ...grpc.CallOption) (*DiscoveryServiceRegisterResponse, error)
 	// Removes an instance, regardless of how and at which nodes it was registered. Nodes up to 0.6.0 remove only their own.
 	//
-	// For 10 s after a renewal has moved an instance away from this node, the connection that made the old
-	// registration removes only that one, unless its session includes the renewal.
+	// There is one exception, for programs that move an instance by renewing it at a new node and then deregistering it at
+	// the old one: while the old registration lasts, the connection that made it removes only that one, unless its session
+	// includes the renewal. Check `listed_at` in the response, or call DeregisterScoped, which makes no such guess.
 	Deregister(ctx context.Context, in *DiscoveryServiceDeregisterRequest, opts ...grpc.CallOption) (*DiscoveryServiceDeregisterResponse, error)
+	// Removes an instance at one node or at all nodes, as the caller states. Nodes up to 0.7.0 respond with UNIMPLEMENTED
+	// and remove nothing. It is a method of its own because they would ignore a new field of Deregister.
+	DeregisterScoped(ctx context.Context, in *DiscoveryServiceDeregisterScopedRequest, opts ...grpc.CallOption) (*DiscoveryServiceDeregisterScopedResponse, error)
 	// Returns the healthy instances of a service, nearest first. Instances in the caller's zone come first, then those in
 	// the node's, then other zones by round-trip time, once the node has measured it. Equally near instances are shuffled on
 	// each call, so callers that take the first one spread their load evenly. An empty result is not an error.
@@ -107,6 +112,16 @@ func (c *discoveryServiceClient) Deregister(ctx context.Context, in *DiscoverySe
 	cOpts := append([]grpc.CallOption{grpc.StaticMethod()}, opts...)
 	out := new(DiscoveryServiceDeregisterResponse)
 	err := c.cc.Invoke(ctx, DiscoveryService_Deregister_FullMethodName, in, out, cOpts...)
+	if err != nil {
+		return nil, err
+	}
+	return out, nil
+}
+
+func (c *discoveryServiceClient) DeregisterScoped(ctx context.Context, in *DiscoveryServiceDeregisterScopedRequest, opts ...grpc.CallOption) (*DiscoveryServiceDeregisterScopedResponse, error) {
+	cOpts := append([]grpc.CallOption{grpc.StaticMethod()}, opts...)
+	out := new(DiscoveryServiceDeregisterScopedResponse)
+	err := c.cc.Invoke(ctx, DiscoveryService_DeregisterScoped_FullMethodName, in, out, cOpts...)
 	if err != nil {
 		return nil, err
 	}
@@ -174,9 +189,13 @@ type DiscoveryServiceServer interface {
 	Register(context.Context, *DiscoveryServiceRegisterRequest) (*DiscoveryServiceRegisterResponse, error)
 	// Removes an instance, regardless of how and at which nodes it was registered. Nodes up to 0.6.0 remove only their own.
 	//
-	// For 10 s after a renewal has moved an instance away from this node, the connection that made the old
-	// registration removes only that one, unless its session includes the renewal.
+	// There is one exception, for programs that move an instance by renewing it at a new node and then deregistering it at
+	// the old one: while the old registration lasts, the connection that made it removes only that one, unless its session
+	// includes the renewal. Check `listed_at` in the response, or call DeregisterScoped, which makes no such guess.
 	Deregister(context.Context, *DiscoveryServiceDeregisterRequest) (*DiscoveryServiceDeregisterResponse, error)
+	// Removes an instance at one node or at all nodes, as the caller states. Nodes up to 0.7.0 respond with UNIMPLEMENTED
+	// and remove nothing. It is a method of its own because they would ignore a new field of Deregister.
+	DeregisterScoped(context.Context, *DiscoveryServiceDeregisterScopedRequest) (*DiscoveryServiceDeregisterScopedResponse, error)
 	// Returns the healthy instances of a service, nearest first. Instances in the caller's zone come first, then those in
 	// the node's, then other zones by round-trip time, once the node has measured it. Equally near instances are shuffled on
 	// each call, so callers that take the first one spread their load evenly. An empty result is not an error.
@@ -207,6 +226,9 @@ func (UnimplementedDiscoveryServiceServer) Register(context.Context, *DiscoveryS
 }
 func (UnimplementedDiscoveryServiceServer) Deregister(context.Context, *DiscoveryServiceDeregisterRequest) (*DiscoveryServiceDeregisterResponse, error) {
 	return nil, status.Error(codes.Unimplemented, "method Deregister not implemented")
+}
+func (UnimplementedDiscoveryServiceServer) DeregisterScoped(context.Context, *DiscoveryServiceDeregisterScopedRequest) (*DiscoveryServiceDeregisterScopedResponse, error) {
+	return nil, status.Error(codes.Unimplemented, "method DeregisterScoped not implemented")
 }
 func (UnimplementedDiscoveryServiceServer) Resolve(context.Context, *DiscoveryServiceResolveRequest) (*DiscoveryServiceResolveResponse, error) {
 	return nil, status.Error(codes.Unimplemented, "method Resolve not implemented")
@@ -285,6 +307,24 @@ func _DiscoveryService_Deregister_Handler(srv interface{}, ctx context.Context, 
 	return interceptor(ctx, in, info, handler)
 }
 
+func _DiscoveryService_DeregisterScoped_Handler(srv interface{}, ctx context.Context, dec func(interface{}) error, interceptor grpc.UnaryServerInterceptor) (interface{}, error) {
+	in := new(DiscoveryServiceDeregisterScopedRequest)
+	if err := dec(in); err != nil {
+		return nil, err
+	}
+	if interceptor == nil {
+		return srv.(DiscoveryServiceServer).DeregisterScoped(ctx, in)
+	}
+	info := &grpc.UnaryServerInfo{
+		Server:     srv,
+		FullMethod: DiscoveryService_DeregisterScoped_FullMethodName,
+	}
+	handler := func(ctx context.Context, req interface{}) (interface{}, error) {
+		return srv.(DiscoveryServiceServer).DeregisterScoped(ctx, req.(*DiscoveryServiceDeregisterScopedRequest))
+	}
+	return interceptor(ctx, in, info, handler)
+}
+
 func _DiscoveryService_Resolve_Handler(srv interface{}, ctx context.Context, dec func(interface{}) error, interceptor grpc.UnaryServerInterceptor) (interface{}, error) {
 	in := new(DiscoveryServiceResolveRequest)
 	if err := dec(in); err != nil {
@@ -346,6 +386,10 @@ var DiscoveryService_ServiceDesc = grpc.ServiceDesc{
 		{
 			MethodName: "Deregister",
 			Handler:    _DiscoveryService_Deregister_Handler,
+		},
+		{
+			MethodName: "DeregisterScoped",
+			Handler:    _DiscoveryService_DeregisterScoped_Handler,
 		},
 		{
 			MethodName: "Resolve",

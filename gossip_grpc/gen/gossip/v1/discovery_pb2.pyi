@@ -49,6 +49,30 @@ INSTANCE_HEALTH_DRAINING: InstanceHealth.ValueType  # 3
 """The instance is finishing its requests in flight, and accepts no new ones."""
 global___InstanceHealth = InstanceHealth
 
+class _DeregisterScope:
+    ValueType = typing.NewType("ValueType", builtins.int)
+    V: typing_extensions.TypeAlias = ValueType
+
+class _DeregisterScopeEnumTypeWrapper(google.protobuf.internal.enum_type_wrapper._EnumTypeWrapper[_DeregisterScope.ValueType], builtins.type):
+    DESCRIPTOR: google.protobuf.descriptor.EnumDescriptor
+    DEREGISTER_SCOPE_UNSPECIFIED: _DeregisterScope.ValueType  # 0
+    """Rejected with INVALID_ARGUMENT."""
+    DEREGISTER_SCOPE_NODE: _DeregisterScope.ValueType  # 1
+    """Those at one node."""
+    DEREGISTER_SCOPE_ALL: _DeregisterScope.ValueType  # 2
+    """Those at all nodes."""
+
+class DeregisterScope(_DeregisterScope, metaclass=_DeregisterScopeEnumTypeWrapper):
+    """The registrations of an instance that DeregisterScoped removes."""
+
+DEREGISTER_SCOPE_UNSPECIFIED: DeregisterScope.ValueType  # 0
+"""Rejected with INVALID_ARGUMENT."""
+DEREGISTER_SCOPE_NODE: DeregisterScope.ValueType  # 1
+"""Those at one node."""
+DEREGISTER_SCOPE_ALL: DeregisterScope.ValueType  # 2
+"""Those at all nodes."""
+global___DeregisterScope = DeregisterScope
+
 @typing.final
 class Instance(google.protobuf.message.Message):
     """One instance of a service: a process that listens on an address and port."""
@@ -430,22 +454,105 @@ class DiscoveryServiceDeregisterResponse(google.protobuf.message.Message):
 
     FOUND_FIELD_NUMBER: builtins.int
     SESSION_FIELD_NUMBER: builtins.int
+    LISTED_AT_FIELD_NUMBER: builtins.int
     found: builtins.bool
     """Whether the instance was registered."""
     @property
     def session(self) -> gossip_grpc.gen.gossip.v1.common_pb2.Session:
         """Session token of the removal. Has no dots if there was nothing to remove."""
 
+    @property
+    def listed_at(self) -> google.protobuf.internal.containers.RepeatedScalarFieldContainer[builtins.str]:
+        """As in DeregisterScoped. Nodes up to 0.7.0 leave it empty."""
+
     def __init__(
         self,
         *,
         found: builtins.bool = ...,
         session: gossip_grpc.gen.gossip.v1.common_pb2.Session | None = ...,
+        listed_at: collections.abc.Iterable[builtins.str] | None = ...,
     ) -> None: ...
     def HasField(self, field_name: typing.Literal["session", b"session"]) -> builtins.bool: ...
-    def ClearField(self, field_name: typing.Literal["found", b"found", "session", b"session"]) -> None: ...
+    def ClearField(self, field_name: typing.Literal["found", b"found", "listed_at", b"listed_at", "session", b"session"]) -> None: ...
 
 global___DiscoveryServiceDeregisterResponse = DiscoveryServiceDeregisterResponse
+
+@typing.final
+class DiscoveryServiceDeregisterScopedRequest(google.protobuf.message.Message):
+    """Request of DeregisterScoped."""
+
+    DESCRIPTOR: google.protobuf.descriptor.Descriptor
+
+    SERVICE_FIELD_NUMBER: builtins.int
+    ADDRESS_FIELD_NUMBER: builtins.int
+    PORT_FIELD_NUMBER: builtins.int
+    SESSION_FIELD_NUMBER: builtins.int
+    SCOPE_FIELD_NUMBER: builtins.int
+    NODE_ID_FIELD_NUMBER: builtins.int
+    service: builtins.str
+    """As it was registered."""
+    address: builtins.str
+    """As it was registered, or as returned in the registration's response."""
+    port: builtins.int
+    """As it was registered."""
+    scope: global___DeregisterScope.ValueType
+    """The registrations to remove. Required."""
+    node_id: builtins.str
+    """Only with DEREGISTER_SCOPE_NODE: the node whose registration is removed. Default: the node that receives the call.
+    Set it if the call can reach several nodes, as through a load balancer.
+    """
+    @property
+    def session(self) -> gossip_grpc.gen.gossip.v1.common_pb2.Session:
+        """As in Register."""
+
+    def __init__(
+        self,
+        *,
+        service: builtins.str = ...,
+        address: builtins.str = ...,
+        port: builtins.int = ...,
+        session: gossip_grpc.gen.gossip.v1.common_pb2.Session | None = ...,
+        scope: global___DeregisterScope.ValueType = ...,
+        node_id: builtins.str = ...,
+    ) -> None: ...
+    def HasField(self, field_name: typing.Literal["session", b"session"]) -> builtins.bool: ...
+    def ClearField(self, field_name: typing.Literal["address", b"address", "node_id", b"node_id", "port", b"port", "scope", b"scope", "service", b"service", "session", b"session"]) -> None: ...
+
+global___DiscoveryServiceDeregisterScopedRequest = DiscoveryServiceDeregisterScopedRequest
+
+@typing.final
+class DiscoveryServiceDeregisterScopedResponse(google.protobuf.message.Message):
+    """Response of DeregisterScoped."""
+
+    DESCRIPTOR: google.protobuf.descriptor.Descriptor
+
+    FOUND_FIELD_NUMBER: builtins.int
+    SESSION_FIELD_NUMBER: builtins.int
+    LISTED_AT_FIELD_NUMBER: builtins.int
+    found: builtins.bool
+    """Whether a registration was removed."""
+    @property
+    def session(self) -> gossip_grpc.gen.gossip.v1.common_pb2.Session:
+        """Session token of the removal. Has no dots if there was nothing to remove."""
+
+    @property
+    def listed_at(self) -> google.protobuf.internal.containers.RepeatedScalarFieldContainer[builtins.str]:
+        """The nodes whose registrations keep the instance listed, in any health, as far as the responding node knows. Empty if
+        the instance is gone. Even DEREGISTER_SCOPE_ALL spares the same private address at another site, the same loopback
+        address on another host, and open Hold calls at nodes up to 0.6.0.
+        """
+
+    def __init__(
+        self,
+        *,
+        found: builtins.bool = ...,
+        session: gossip_grpc.gen.gossip.v1.common_pb2.Session | None = ...,
+        listed_at: collections.abc.Iterable[builtins.str] | None = ...,
+    ) -> None: ...
+    def HasField(self, field_name: typing.Literal["session", b"session"]) -> builtins.bool: ...
+    def ClearField(self, field_name: typing.Literal["found", b"found", "listed_at", b"listed_at", "session", b"session"]) -> None: ...
+
+global___DiscoveryServiceDeregisterScopedResponse = DiscoveryServiceDeregisterScopedResponse
 
 @typing.final
 class DiscoveryServiceResolveRequest(google.protobuf.message.Message):

@@ -55,6 +55,11 @@ class DiscoveryServiceStub(object):
                 request_serializer=gossip_dot_v1_dot_discovery__pb2.DiscoveryServiceDeregisterRequest.SerializeToString,
                 response_deserializer=gossip_dot_v1_dot_discovery__pb2.DiscoveryServiceDeregisterResponse.FromString,
                 _registered_method=True)
+        self.DeregisterScoped = channel.unary_unary(
+                '/gossip.v1.DiscoveryService/DeregisterScoped',
+                request_serializer=gossip_dot_v1_dot_discovery__pb2.DiscoveryServiceDeregisterScopedRequest.SerializeToString,
+                response_deserializer=gossip_dot_v1_dot_discovery__pb2.DiscoveryServiceDeregisterScopedResponse.FromString,
+                _registered_method=True)
         self.Resolve = channel.unary_unary(
                 '/gossip.v1.DiscoveryService/Resolve',
                 request_serializer=gossip_dot_v1_dot_discovery__pb2.DiscoveryServiceResolveRequest.SerializeToString,
@@ -103,8 +108,17 @@ class DiscoveryServiceServicer(object):
     def Deregister(self, request, context):
         """Removes an instance, regardless of how and at which nodes it was registered. Nodes up to 0.6.0 remove only their own.
 
-        For 10 s after a renewal has moved an instance away from this node, the connection that made the old
-        registration removes only that one, unless its session includes the renewal.
+        There is one exception, for programs that move an instance by renewing it at a new node and then deregistering it at
+        the old one: while the old registration lasts, the connection that made it removes only that one, unless its session
+        includes the renewal. Check `listed_at` in the response, or call DeregisterScoped, which makes no such guess.
+        """
+        context.set_code(grpc.StatusCode.UNIMPLEMENTED)
+        context.set_details('Method not implemented!')
+        raise NotImplementedError('Method not implemented!')
+
+    def DeregisterScoped(self, request, context):
+        """Removes an instance at one node or at all nodes, as the caller states. Nodes up to 0.7.0 respond with UNIMPLEMENTED
+        and remove nothing. It is a method of its own because they would ignore a new field of Deregister.
         """
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
         context.set_details('Method not implemented!')
@@ -154,6 +168,11 @@ def add_DiscoveryServiceServicer_to_server(servicer, server):
                     servicer.Deregister,
                     request_deserializer=gossip_dot_v1_dot_discovery__pb2.DiscoveryServiceDeregisterRequest.FromString,
                     response_serializer=gossip_dot_v1_dot_discovery__pb2.DiscoveryServiceDeregisterResponse.SerializeToString,
+            ),
+            'DeregisterScoped': grpc.unary_unary_rpc_method_handler(
+                    servicer.DeregisterScoped,
+                    request_deserializer=gossip_dot_v1_dot_discovery__pb2.DiscoveryServiceDeregisterScopedRequest.FromString,
+                    response_serializer=gossip_dot_v1_dot_discovery__pb2.DiscoveryServiceDeregisterScopedResponse.SerializeToString,
             ),
             'Resolve': grpc.unary_unary_rpc_method_handler(
                     servicer.Resolve,
@@ -258,6 +277,33 @@ class DiscoveryService(object):
             '/gossip.v1.DiscoveryService/Deregister',
             gossip_dot_v1_dot_discovery__pb2.DiscoveryServiceDeregisterRequest.SerializeToString,
             gossip_dot_v1_dot_discovery__pb2.DiscoveryServiceDeregisterResponse.FromString,
+            options,
+            channel_credentials,
+            insecure,
+            call_credentials,
+            compression,
+            wait_for_ready,
+            timeout,
+            metadata,
+            _registered_method=True)
+
+    @staticmethod
+    def DeregisterScoped(request,
+            target,
+            options=(),
+            channel_credentials=None,
+            call_credentials=None,
+            insecure=False,
+            compression=None,
+            wait_for_ready=None,
+            timeout=None,
+            metadata=None):
+        return grpc.experimental.unary_unary(
+            request,
+            target,
+            '/gossip.v1.DiscoveryService/DeregisterScoped',
+            gossip_dot_v1_dot_discovery__pb2.DiscoveryServiceDeregisterScopedRequest.SerializeToString,
+            gossip_dot_v1_dot_discovery__pb2.DiscoveryServiceDeregisterScopedResponse.FromString,
             options,
             channel_credentials,
             insecure,

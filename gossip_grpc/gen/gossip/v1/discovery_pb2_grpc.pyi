@@ -51,8 +51,17 @@ class DiscoveryServiceStub:
     ]
     """Removes an instance, regardless of how and at which nodes it was registered. Nodes up to 0.6.0 remove only their own.
 
-    For 10 s after a renewal has moved an instance away from this node, the connection that made the old
-    registration removes only that one, unless its session includes the renewal.
+    There is one exception, for programs that move an instance by renewing it at a new node and then deregistering it at
+    the old one: while the old registration lasts, the connection that made it removes only that one, unless its session
+    includes the renewal. Check `listed_at` in the response, or call DeregisterScoped, which makes no such guess.
+    """
+
+    DeregisterScoped: grpc.UnaryUnaryMultiCallable[
+        gossip_grpc.gen.gossip.v1.discovery_pb2.DiscoveryServiceDeregisterScopedRequest,
+        gossip_grpc.gen.gossip.v1.discovery_pb2.DiscoveryServiceDeregisterScopedResponse,
+    ]
+    """Removes an instance at one node or at all nodes, as the caller states. Nodes up to 0.7.0 respond with UNIMPLEMENTED
+    and remove nothing. It is a method of its own because they would ignore a new field of Deregister.
     """
 
     Resolve: grpc.UnaryUnaryMultiCallable[
@@ -114,8 +123,17 @@ class DiscoveryServiceAsyncStub:
     ]
     """Removes an instance, regardless of how and at which nodes it was registered. Nodes up to 0.6.0 remove only their own.
 
-    For 10 s after a renewal has moved an instance away from this node, the connection that made the old
-    registration removes only that one, unless its session includes the renewal.
+    There is one exception, for programs that move an instance by renewing it at a new node and then deregistering it at
+    the old one: while the old registration lasts, the connection that made it removes only that one, unless its session
+    includes the renewal. Check `listed_at` in the response, or call DeregisterScoped, which makes no such guess.
+    """
+
+    DeregisterScoped: grpc.aio.UnaryUnaryMultiCallable[
+        gossip_grpc.gen.gossip.v1.discovery_pb2.DiscoveryServiceDeregisterScopedRequest,
+        gossip_grpc.gen.gossip.v1.discovery_pb2.DiscoveryServiceDeregisterScopedResponse,
+    ]
+    """Removes an instance at one node or at all nodes, as the caller states. Nodes up to 0.7.0 respond with UNIMPLEMENTED
+    and remove nothing. It is a method of its own because they would ignore a new field of Deregister.
     """
 
     Resolve: grpc.aio.UnaryUnaryMultiCallable[
@@ -183,8 +201,19 @@ class DiscoveryServiceServicer(metaclass=abc.ABCMeta):
     ) -> typing.Union[gossip_grpc.gen.gossip.v1.discovery_pb2.DiscoveryServiceDeregisterResponse, collections.abc.Awaitable[gossip_grpc.gen.gossip.v1.discovery_pb2.DiscoveryServiceDeregisterResponse]]:
         """Removes an instance, regardless of how and at which nodes it was registered. Nodes up to 0.6.0 remove only their own.
 
-        For 10 s after a renewal has moved an instance away from this node, the connection that made the old
-        registration removes only that one, unless its session includes the renewal.
+        There is one exception, for programs that move an instance by renewing it at a new node and then deregistering it at
+        the old one: while the old registration lasts, the connection that made it removes only that one, unless its session
+        includes the renewal. Check `listed_at` in the response, or call DeregisterScoped, which makes no such guess.
+        """
+
+    @abc.abstractmethod
+    def DeregisterScoped(
+        self,
+        request: gossip_grpc.gen.gossip.v1.discovery_pb2.DiscoveryServiceDeregisterScopedRequest,
+        context: _ServicerContext,
+    ) -> typing.Union[gossip_grpc.gen.gossip.v1.discovery_pb2.DiscoveryServiceDeregisterScopedResponse, collections.abc.Awaitable[gossip_grpc.gen.gossip.v1.discovery_pb2.DiscoveryServiceDeregisterScopedResponse]]:
+        """Removes an instance at one node or at all nodes, as the caller states. Nodes up to 0.7.0 respond with UNIMPLEMENTED
+        and remove nothing. It is a method of its own because they would ignore a new field of Deregister.
         """
 
     @abc.abstractmethod
