@@ -57,6 +57,7 @@ type Config struct {
 // seconds. Streams of the stubs do not resume; use Register, WatchPrefix and WatchService for that.
 type Client struct {
 	KV        gossipv1.KeyValueServiceClient
+	History   gossipv1.HistoryServiceClient
 	Counter   gossipv1.CounterServiceClient
 	Set       gossipv1.SetServiceClient
 	Event     gossipv1.EventServiceClient
@@ -172,6 +173,7 @@ func (c *Client) start(ctx context.Context, sources []addressSource) {
 	}
 	conn := failoverConn{c}
 	c.KV = gossipv1.NewKeyValueServiceClient(conn)
+	c.History = gossipv1.NewHistoryServiceClient(conn)
 	c.Counter = gossipv1.NewCounterServiceClient(conn)
 	c.Set = gossipv1.NewSetServiceClient(conn)
 	c.Event = gossipv1.NewEventServiceClient(conn)

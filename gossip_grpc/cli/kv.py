@@ -10,7 +10,7 @@ from typing import IO, TYPE_CHECKING, Any
 
 import click
 
-from gossip_grpc.cli import bulk, several, show, watching
+from gossip_grpc.cli import bulk, history, several, show, watching
 from gossip_grpc.cli.base import DURATION, CommandGroup, SharedOptions, durability_option, node_options, session_option
 from gossip_grpc.cli.long_running import long_running
 from gossip_grpc.common import input_files
@@ -294,6 +294,8 @@ def _format_time(unix_time: float, *, with_zone: bool) -> str:
 
 kv.add_command(bulk.load)
 kv.add_command(bulk.dump)
+kv.add_command(history.history)
+kv.add_command(history.restore)
 
 
 def _as_json(entry: Entry) -> dict[str, Any]:

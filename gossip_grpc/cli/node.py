@@ -31,7 +31,17 @@ from gossip_grpc.cli.base import (
 from gossip_grpc.config import load
 from gossip_grpc.config.node_settings import PROFILES, SETTINGS, Loaded, defaults
 from gossip_grpc.config.retired import REMOVED_FLAGS, removal_warning
-from gossip_grpc.config.rules import AddressList, AddressText, Choice, FilePath, Number, SettingRule, Tags, Time
+from gossip_grpc.config.rules import (
+    AddressList,
+    AddressText,
+    Choice,
+    FilePath,
+    Number,
+    PrefixList,
+    SettingRule,
+    Tags,
+    Time,
+)
 from gossip_grpc.daemon.start import (
     is_repeatable,
     is_switch,
@@ -111,6 +121,8 @@ def _metavar_for(rule: object) -> str | None:
             return "ADDRESS"
         case AddressText() | AddressList():
             return "HOST:PORT"
+        case PrefixList():
+            return "PREFIX"
         case Tags():
             return "NAME=VALUE"
         case FilePath():

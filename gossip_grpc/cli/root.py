@@ -57,7 +57,8 @@ HELP_SECTIONS = {
     sections=HELP_SECTIONS,
     context_settings={"help_option_names": ["-h", "--help"], "max_content_width": 100},
     epilog="Exit codes: 0 success, 1 not found, 2 usage error, 3 the node is unreachable, not ready or too slow, "
-    "4 any other failure, 5 `counter limit` rejected the hit, 6 `query ask` did not succeed on all members.",
+    "4 any other failure, 5 `counter limit` rejected the hit, 6 "
+    "`query ask` or `kv history` did not succeed on all members.",
 )
 @click.version_option(__version__, prog_name=PROGRAM, message="%(prog)s %(version)s")
 @node_options()

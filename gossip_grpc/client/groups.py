@@ -36,6 +36,7 @@ from gossip_grpc.client.methods import (
     unary_method,
 )
 from gossip_grpc.client.operations import cluster, counters, discovery, events, kv, sets
+from gossip_grpc.client.operations import history as history_calls
 from gossip_grpc.client.queries import AsyncQueries, Queries
 from gossip_grpc.client.results import (
     Check,
@@ -88,6 +89,9 @@ class KeyValue(_BlockingGroup):
     delete = unary_method(kv.delete_entry)
     list = listing_method(kv.list_entries)
     watch = stream_method(kv.watch_entries)
+    history = collecting_method(history_calls.get_history, history_calls.join_pages)
+    displaced = collecting_method(history_calls.list_displaced, history_calls.join_pages)
+    restore = unary_method(history_calls.restore_version)
 
     def __init__(self, client: Runner) -> None:
         super().__init__(client)
@@ -236,6 +240,9 @@ class AsyncKeyValue(_AsyncGroup):
     delete = async_unary_method(kv.delete_entry)
     list = async_listing_method(kv.list_entries)
     watch = async_stream_method(kv.watch_entries)
+    history = async_collecting_method(history_calls.get_history, history_calls.join_pages)
+    displaced = async_collecting_method(history_calls.list_displaced, history_calls.join_pages)
+    restore = async_unary_method(history_calls.restore_version)
 
     def __init__(self, client: AsyncRunner) -> None:
         super().__init__(client)

@@ -27,6 +27,7 @@ from gossip_grpc.config.rules import (
     DirectoryPath,
     FilePath,
     Number,
+    PrefixList,
     SettingRule,
     Tags,
     TextRule,
@@ -484,6 +485,29 @@ class Config:
         rule=Choice(words=get_args(Switch)),
         help="Free the origins and counter shares of past members. The first retirement ends rollback to 0.3.0.",
         trade_off="With off on every node, rollback stays possible, but memory and joins grow with each past member.",
+    )
+    history_prefixes: tuple[str, ...] = _setting(
+        (),
+        rule=PrefixList(),
+        help="The keys whose replaced and deleted values the node keeps in a local journal.",
+        trade_off="A deleted secret stays readable in the journal. Without a journal, a write that loses a conflict is "
+        "gone.",
+        flag="--history-prefixes",
+        default="none",
+    )
+    history_max_bytes: int = _setting(
+        64 << 20,
+        rule=Number(kind=int, low=1 << 20, high=1 << 36, unit="bytes"),
+        help="The size of the journal, beyond which its oldest values are removed. A node without a data directory "
+        "keeps the journal in memory.",
+        trade_off="Too low: a burst of writes pushes out older values. Too high: the journal fills the disk or the "
+        "memory.",
+    )
+    history_retention: float = _setting(
+        30 * 86400.0,
+        rule=Time(low=1, high=315_360_000),
+        help="How long the journal keeps a value after it was replaced or deleted.",
+        trade_off="Too low: a value is gone before anybody misses it. Too high: deleted secrets stay for that long.",
     )
     log_format: LogFormat = _setting(  # noqa: RUF009 - it makes the field
         "auto",

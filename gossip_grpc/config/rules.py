@@ -258,6 +258,28 @@ class AddressList:
 
 
 @dataclass(frozen=True)
+class PrefixList:
+    """A list of key prefixes, in which `*` stands for all keys."""
+
+    allowed: str = "a list of key prefixes such as users/, or * for all keys"
+
+    def check(self, value: object) -> object:
+        """Accept a list, or one text with comma-separated prefixes. Reject patterns, which would match nothing."""
+        if not isinstance(value, str | list | tuple):
+            raise ValueError(f"its type is {type(value).__name__}")
+        texts = [value] if isinstance(value, str) else value
+        prefixes = [parsing.unquote(part) for text in texts for part in re.split(r"[,\n]", _require_string(text))]
+        if not isinstance(value, str) and "" in value:
+            raise ValueError("a prefix is empty")
+        for prefix in prefixes:
+            if not prefix.isprintable():
+                raise ValueError(f"{format_value(prefix)} is not printable text")
+            if prefix != "*" and ("*" in prefix or prefix.startswith("[")):
+                raise ValueError(f"{format_value(prefix)} is a pattern or a list, and not a prefix")
+        return tuple(dict.fromkeys(filter(None, prefixes)))
+
+
+@dataclass(frozen=True)
 class Tags:
     """Node tags: a mapping of names to values."""
 

@@ -17,7 +17,7 @@ from typing import Any, get_args
 from gossip_grpc.common import input_files, parsing
 from gossip_grpc.config import load
 from gossip_grpc.config.node_settings import SETTINGS, Switch, defaults
-from gossip_grpc.config.rules import AddressList, Choice, Tags, expand_home
+from gossip_grpc.config.rules import AddressList, Choice, PrefixList, Tags, expand_home
 from gossip_grpc.daemon.signals import capture_signals
 from gossip_grpc.errors import ConfigError
 
@@ -38,7 +38,7 @@ def takes_value(name: str) -> bool:
 
 def is_repeatable(name: str) -> bool:
     """Whether a setting's flag can be repeated to build a list."""
-    return isinstance(SETTINGS[name].rule, AddressList | Tags)
+    return isinstance(SETTINGS[name].rule, AddressList | PrefixList | Tags)
 
 
 def read_flags(args: Sequence[str]) -> tuple[dict[str, Any], bool]:

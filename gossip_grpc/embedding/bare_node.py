@@ -120,6 +120,7 @@ class BareNode:
         self._is_advertise_guessed = False
         self._guessed_from: object = None
         self.storage = None
+        self._stored_sequence = 0  # of the last own write on the disk
         self._http: HttpPort | None = None
 
     async def start(self) -> None:
@@ -214,8 +215,8 @@ class BareNode:
         self._exit_stack.callback(self.key_log.close)
         self._exit_stack.callback(self.member_events.log.close)  # watch streams never finish on their own
         self._exit_stack.callback(self.sessions.close)
+        self._servicers = self._create_servicers()
         self._exit_stack.push_async_callback(self._gossip_driver.stop)
-        self._servicers = Servicers(self._gossip_running, self.registry)
         await _run_uninterrupted(
             self._servers.start(self._gossip_running, self._servicers, spans.wrap_handler if spans else None)
         )
@@ -243,6 +244,13 @@ class BareNode:
                 certificates.watch_files, self._gossip_driver.renew_connections, self._gossip_background.rejected_files
             )
             self._gossip_background.run("following security files", following)
+
+    def _create_servicers(self) -> Servicers:
+        """Create the servicers, and start the history before any peer or client can write."""
+        servicers = Servicers(self._gossip_running, self.registry)
+        self._exit_stack.push_async_callback(servicers.recorder.close)
+        servicers.recorder.start(self._stored_sequence)
+        return servicers
 
     def _start_gossip(self) -> None:
         self._exit_stack.callback(self._gossip_running.queries.close)
@@ -437,6 +445,7 @@ class BareNode:
         store.reserved_sequence, store.needs_protocol_6 = reserved, needs_protocol_6
         store.events.gaps.restore_horizon(storage.event_horizon)
         store.voters = storage.voters
+        self._stored_sequence = store.coverage.sequence(origin)
         kept.clear()
         plain_values.clear()
         return new, store

@@ -148,6 +148,9 @@ EXAMPLES: dict[str, tuple[str, object]] = {
     "max_watchers": ("0", 0),
     "failover_grace": ("0s", 0.0),
     "max_connection_age": ("600", 600.0),
+    "history_prefixes": ("users/, my flags/", ("users/", "my flags/")),
+    "history_max_bytes": ("2MiB", 2 << 20),
+    "history_retention": ("7d", 604800.0),
 }
 
 
@@ -211,8 +214,8 @@ def test_only_settings_with_a_flag_can_be_given_as_one() -> None:
     flags = {name for name, setting in SETTINGS.items() if setting.flag}
     assert " ".join(sorted(flags)) == (
         "access_file advertise advertise_client client_listen client_tls client_tls_ca client_tls_cert client_tls_key "
-        "cluster cluster_key_file data_dir dns_listen gossip_interval http_listen insecure join log_format "
-        "log_level "
+        "cluster cluster_key_file data_dir dns_listen gossip_interval history_prefixes http_listen insecure "
+        "join log_format log_level "
         "node_id peer_listen peer_tls_ca peer_tls_cert peer_tls_key peer_tls_name profile selector services_file "
         "strategy tags voter zone"
     )
@@ -294,6 +297,9 @@ BAD_TEXT: list[tuple[str, str, str]] = [
     ("tags", "k=v,k=w", "'k' is given twice"),
     ("tags", "k=\udcff", "not printable"),
     ("tags", '{"k": ', "it is not a valid JSON object"),
+    ("history_prefixes", "users/*", "'users/*' is a pattern or a list, and not a prefix"),
+    ("history_max_bytes", "1KiB", "an integer from 1048576 to"),
+    ("history_retention", "0", "a number from 1 to"),
     ("max_watchers", "-1", "an integer from 0 to 100000"),
     ("failover_grace", "-1", "a number from 0 to 3600 seconds"),
     ("max_watchers", "100001", "an integer from 0 to 100000"),

@@ -29,7 +29,7 @@ from gossip_grpc.core.model.records import Origin
 from gossip_grpc.core.writing.writes import Writes
 from gossip_grpc.embedding.node import Node
 from gossip_grpc.errors import Reason
-from gossip_grpc.gen.gossip.v1 import cluster_pb2, common_pb2, counter_pb2, kv_pb2, peer_pb2, query_pb2
+from gossip_grpc.gen.gossip.v1 import cluster_pb2, common_pb2, counter_pb2, history_pb2, kv_pb2, peer_pb2, query_pb2
 from gossip_grpc.queries.asking import MAX_ASKED_QUERIES
 from gossip_grpc.security import ClusterKeyFile, tls
 from gossip_grpc.server import session_waits
@@ -237,6 +237,11 @@ async def _(bench: Bench) -> Told:
 @provokes(Reason.NO_DISK, field="durability")
 async def _(bench: Bench) -> Told:
     return await bench.fail(PUT, put(durability=common_pb2.DURABILITY_DISK))
+
+
+@provokes(Reason.NO_HISTORY)
+async def _(bench: Bench) -> Told:
+    return await bench.fail("gossip.v1.HistoryService/Get", history_pb2.HistoryServiceGetRequest(key="k"))
 
 
 @provokes(Reason.MEMBER_NOT_FOUND)

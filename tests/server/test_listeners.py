@@ -31,6 +31,7 @@ SERVICES = {
     "gossip.v1.CounterService",
     "gossip.v1.DiscoveryService",
     "gossip.v1.EventService",
+    "gossip.v1.HistoryService",
     "gossip.v1.KeyValueService",
     "gossip.v1.PipelineService",
     "gossip.v1.QueryService",
@@ -47,7 +48,7 @@ async def test_grpcurl_lists_and_describes_all_services_of_both_listeners(grpcur
     try:
         for address, services, message in (
             (node.client_address, SERVICES | TOOLS, "gossip.v1.KeyValueServicePutRequest"),
-            (node.peer_address, {"gossip.v1.PeerService"} | TOOLS, "gossip.v1.Digest"),
+            (node.peer_address, {"gossip.v1.PeerService", "gossip.v1.PeerHistoryService"} | TOOLS, "gossip.v1.Digest"),
         ):
             assert set((await output(grpcurl, "-plaintext", address, "list")).split()) == services
             for service in services:

@@ -30,6 +30,7 @@ from gossip_grpc.client.results.events import (
     SubscriptionEvent,
     SubscriptionEventKind,
 )
+from gossip_grpc.client.results.history import Author, History, HistoryGap, HistorySource, Version, VersionState
 from gossip_grpc.client.results.members import (
     Explanation,
     Member,
@@ -60,6 +61,7 @@ from gossip_grpc.client.results.sync import SyncState, SyncStatus
 __all__ = [
     "Answer",
     "AnswerStatus",
+    "Author",
     "Check",
     "ClientInfo",
     "ClientList",
@@ -74,6 +76,9 @@ __all__ = [
     "Event",
     "Explanation",
     "GossipCounters",
+    "History",
+    "HistoryGap",
+    "HistorySource",
     "Instance",
     "InstanceHealth",
     "InstanceList",
@@ -108,6 +113,8 @@ __all__ = [
     "SyncState",
     "SyncStatus",
     "Value",
+    "Version",
+    "VersionState",
     "WorkFailures",
     "Written",
     "ZoneStatus",

@@ -26,6 +26,7 @@ from gossip_grpc.gen.gossip.v1 import (
     counter_pb2,
     discovery_pb2,
     event_pb2,
+    history_pb2,
     kv_pb2,
     query_pb2,
     set_pb2,
@@ -33,7 +34,7 @@ from gossip_grpc.gen.gossip.v1 import (
 
 RULES: dict[type[Message], int] = {
     GetMessageClass(method.input_type): method.GetOptions().Extensions[common_pb2.rule].retry
-    for schema in (cluster_pb2, counter_pb2, discovery_pb2, event_pb2, kv_pb2, query_pb2, set_pb2)
+    for schema in (cluster_pb2, counter_pb2, discovery_pb2, event_pb2, history_pb2, kv_pb2, query_pb2, set_pb2)
     for service in schema.DESCRIPTOR.services_by_name.values()
     for method in service.methods
 }

@@ -37,10 +37,14 @@ class LWWRegisters:
 
     Attributes:
         keys: the keys that are visible to clients, sorted.
+        on_replaced: if set, is called with the old and the new write whenever a key's record changes, except for new
+            keys that are merged in bulk. The new one is None if no known write has caused the change. A write that
+            arrives after its successor counts as replaced by the key's current one.
     """
 
     def __init__(self, records: dict[str, Record], leases: Leases, changes: ChangeLog) -> None:
         self.keys = SortedKeys()
+        self.on_replaced: Callable[[Record | None, Record | None], None] | None = None
         self._records = records
         self._leases = leases
         self._changes = changes
@@ -67,6 +71,8 @@ class LWWRegisters:
             self.keys.add(key)
         elif was_visible and not is_visible:
             self.keys.discard(key)
+        if self.on_replaced is not None:
+            self.on_replaced(old, None if cause is old else cause)
         if self._changes.is_watched:
             before, after = old if was_visible else None, new if is_visible else None
             if not _is_same(before, after):
@@ -74,8 +80,15 @@ class LWWRegisters:
 
     def on_overwrite(self, old: Record, new: Record) -> None:
         """Notify watchers that a plain value has replaced an older plain value."""
+        if self.on_replaced is not None:
+            self.on_replaced(old, new)
         if self._changes.is_watched:
             self._changes.add(RegisterUpdate(new.slot, old, new, new, UpdateCause.WRITTEN))
+
+    def on_late_write(self, late: Record, current: Record | None) -> None:
+        """Report a write that was superseded before it arrived, and so never enters its slot."""
+        if self.on_replaced is not None:
+            self.on_replaced(late, current)
 
     def on_visibility(self, record: Record, cause: UpdateCause) -> None:
         """Update the visible keys and notify watchers when a lease is hidden or shown again without a new write."""

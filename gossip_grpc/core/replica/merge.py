@@ -115,8 +115,9 @@ class Merger:
                 old = self._slots.by_kind[record.kind].get(record.slot)
                 if old is not None and wins(record, old):
                     self._slots.evict(old, record)
+                    self._discard(record, None)
                 else:
-                    self._count_discarded(record, old)
+                    self._discard(record, old)
                 self._slots.superseded.keep_if_needed(record, old, now)
                 self._slots.changes.add(record.origin)
                 fresh.append(record)
@@ -171,13 +172,13 @@ class Merger:
         if record.deletes and not self._register_deletion(record, old, now):
             return False
         if guarded and superseded.records and superseded.supersedes(record):
-            self._count_discarded(record, old)
+            self._discard(record, old)
             superseded.keep_if_needed(record, None, now)
             return False
         if old is not None:
             if not wins(record, old):
                 if guarded:
-                    self._count_discarded(record, old)
+                    self._discard(record, old)
                 superseded.keep_if_needed(record, old, now)
                 return False
             superseded.keep_if_needed(old, record, now)
@@ -193,6 +194,9 @@ class Merger:
             return True  # `Leases` decides when it becomes a tombstone
         return tombstones.keep(record, now) is record  # False if it is already in its slot, or two writes share a dot
 
-    def _count_discarded(self, loser: Record, winner: Record | None) -> None:
+    def _discard(self, loser: Record, winner: Record | None) -> None:
+        """Account for a new record that does not enter its slot."""
+        if loser.kind is Kind.REGISTER:
+            self._slots.registers.on_late_write(loser, winner)
         if winner is not None and is_lost_update(loser, winner, self._store.origin):
             self._store.discarded_writes += 1

@@ -27,6 +27,7 @@ from gossip_grpc.gen.gossip.v1 import (
     counter_pb2,
     discovery_pb2,
     event_pb2,
+    history_pb2,
     kv_pb2,
     pipeline_pb2,
     query_pb2,
@@ -182,6 +183,7 @@ def checks_in(schema: ModuleType, data: Data | None = None) -> dict[str, Permiss
 
 PERMISSION_CHECKS: dict[str, PermissionCheck] = {
     **checks_in(kv_pb2, Data.KV),
+    **checks_in(history_pb2, Data.KV),
     **checks_in(counter_pb2, Data.COUNTER),
     **checks_in(set_pb2, Data.SET),
     **checks_in(event_pb2),

@@ -30,6 +30,7 @@ from gossip_grpc.gen.gossip.v1 import (
 )
 from gossip_grpc.peers.protocol import check_size
 from gossip_grpc.runtime.logs import get_logger
+from gossip_grpc.server.history.recorder import HistoryRecorder
 from gossip_grpc.server.methods import client_of
 from gossip_grpc.server.running_node import RunningNode, fill_page
 from gossip_grpc.watch.views import LAST_RESERVED, EventView, KeyValueView, SetView
@@ -46,8 +47,9 @@ _ENTRIES_PER_STEP = 1_000
 class KeyValueServicer(kv_pb2_grpc.KeyValueServiceServicer):
     """Serves KeyValueService."""
 
-    def __init__(self, node: RunningNode) -> None:
+    def __init__(self, node: RunningNode, history: HistoryRecorder) -> None:
         self._node = node
+        self._history = history
 
     async def Get(self, request: kv_pb2.KeyValueServiceGetRequest, context: Any) -> kv_pb2.KeyValueServiceGetResponse:
         await self._node.sessions.wait_for_session(request, context)
@@ -79,7 +81,7 @@ class KeyValueServicer(kv_pb2_grpc.KeyValueServiceServicer):
                 response.expire_time.CopyFrom(encode_timestamp(lease.expires_at))
             return response, [record.dot]
 
-        return await self._node.write(request, context, put)
+        return await self._node.write(request, context, self._history.attribute_writes(put, context))
 
     def apply_put(self, request: kv_pb2.KeyValueServicePutRequest, now: float) -> Record:
         """Validate and apply a put. Call it inside `Driver.write`."""
@@ -98,7 +100,7 @@ class KeyValueServicer(kv_pb2_grpc.KeyValueServiceServicer):
             dots: list[Dot] = []
             return kv_pb2.KeyValueServiceDeleteResponse(found=self._delete_key(request.key, now, dots)), dots
 
-        return await self._node.write(request, context, delete)
+        return await self._node.write(request, context, self._history.attribute_writes(delete, context))
 
     async def DeleteMany(
         self, request: kv_pb2.KeyValueServiceDeleteManyRequest, context: Any
@@ -113,7 +115,7 @@ class KeyValueServicer(kv_pb2_grpc.KeyValueServiceServicer):
             found = [self._delete_key(key, now, dots) for key in keys]
             return kv_pb2.KeyValueServiceDeleteManyResponse(found=found), dots[-1:]
 
-        response = await self._node.write(request, context, delete)
+        response = await self._node.write(request, context, self._history.attribute_writes(delete, context))
         _cover_earlier_writes(response.session)
         return response
 
@@ -176,7 +178,8 @@ class KeyValueServicer(kv_pb2_grpc.KeyValueServiceServicer):
                 durable = written
                 if durability == common_pb2.DURABILITY_DISK and context is not None:
                     await node.bulk_writes.wait_for_turn()
-                last = node.driver.step(partial(node.engine.writes.put_many, entries))[-1:]
+                put_batch = self._history.attribute_writes(partial(node.engine.writes.put_many, entries), context)
+                last = node.driver.step(put_batch)[-1:]
                 written += len(entries)
                 await asyncio.sleep(0)
             await node.wait_durable(durability)

@@ -27,7 +27,9 @@ from gossip_grpc.gen.gossip.v1 import (
     counter_pb2,
     discovery_pb2,
     event_pb2,
+    history_pb2,
     kv_pb2,
+    peer_history_pb2,
     peer_pb2,
     pipeline_pb2,
     query_pb2,
@@ -42,12 +44,14 @@ from gossip_grpc.server.access.certificates import Certificates
 from gossip_grpc.server.access.rights import AccessGuard
 from gossip_grpc.server.diagnostics.health import HealthServicer
 from gossip_grpc.server.fairness.clients import ClientTable
+from gossip_grpc.server.history.recorder import HistoryRecorder
 from gossip_grpc.server.methods import Caller, MethodTable, Traced, host_of
 from gossip_grpc.server.running_node import RunningNode
 from gossip_grpc.server.servicers.cluster import ClusterServicer
 from gossip_grpc.server.servicers.counters import CounterServicer
 from gossip_grpc.server.servicers.data import EventServicer, KeyValueServicer, SetServicer
 from gossip_grpc.server.servicers.discovery import DiscoveryServicer
+from gossip_grpc.server.servicers.history import HistoryServicer, PeerHistoryServicer
 from gossip_grpc.server.servicers.peers import PeerServicer, node_of, peer_admission, peer_authorization
 from gossip_grpc.server.servicers.queries import QueryServicer
 from gossip_grpc.server.transport.handlers import Handlers, UnknownMethodHandler
@@ -57,6 +61,7 @@ CLIENT_SERVICES = tuple(
     module.DESCRIPTOR.services_by_name[name]
     for module, name in (
         (kv_pb2, "KeyValueService"),
+        (history_pb2, "HistoryService"),
         (counter_pb2, "CounterService"),
         (set_pb2, "SetService"),
         (event_pb2, "EventService"),
@@ -67,6 +72,7 @@ CLIENT_SERVICES = tuple(
     )
 )
 PEER_SERVICE = peer_pb2.DESCRIPTOR.services_by_name["PeerService"]
+PEER_HISTORY_SERVICE = peer_history_pb2.DESCRIPTOR.services_by_name["PeerHistoryService"]
 HEALTH = health_pb2.DESCRIPTOR.services_by_name["Health"]
 REFLECTION = reflection_pb2.DESCRIPTOR.services_by_name["ServerReflection"]
 
@@ -138,7 +144,9 @@ class Servicers:
     """The servicers of the client services, under the same attribute names as the client's stubs."""
 
     def __init__(self, node: RunningNode, registry: Registry) -> None:
-        self.kv = KeyValueServicer(node)
+        self.recorder = HistoryRecorder(node)
+        self.kv = KeyValueServicer(node, self.recorder)
+        self.history = HistoryServicer(node, self.recorder)
         self.counter = CounterServicer(node)
         self.set = SetServicer(node)
         self.event = EventServicer(node)
@@ -200,7 +208,7 @@ class Servers:
         """
         self._node = node
         for_clients, for_peers = self._open
-        peer_methods = self.peer_methods = self._peer_methods(node)
+        peer_methods = self.peer_methods = self._peer_methods(node, servicers.recorder)
         self._pipeline.clients = clients = node.clients
         client_methods = self.client_methods = self._client_methods(servicers, node.guard, traced)
         patience = max(STALLED_STREAM_TIMEOUT, self._config.peer_timeouts.message)
@@ -210,7 +218,7 @@ class Servers:
             (Handlers(client_methods, patience=STALLED_STREAM_TIMEOUT, cluster=self._config.cluster, clients=clients),)
         )
         self.standard_services = [
-            StandardServices(for_peers, (PEER_SERVICE,), self._config.cluster),
+            StandardServices(for_peers, (PEER_SERVICE, PEER_HISTORY_SERVICE), self._config.cluster),
             StandardServices(for_clients, CLIENT_SERVICES, self._config.cluster, guard=node.guard, clients=clients),
         ]
         for_peers.add_generic_rpc_handlers((UnknownMethodHandler(peer_methods),))
@@ -273,6 +281,7 @@ class Servers:
         )
         implementations = (
             servicers.kv,
+            servicers.history,
             servicers.counter,
             servicers.set,
             servicers.event,
@@ -295,10 +304,13 @@ class Servers:
         )
         return methods
 
-    def _peer_methods(self, node: RunningNode) -> MethodTable:
+    def _peer_methods(self, node: RunningNode, recorder: HistoryRecorder) -> MethodTable:
         certificates = self._certificates.peers
         return MethodTable(
-            {PEER_SERVICE: PeerServicer(node.driver, node.queries, node.disk)},
+            {
+                PEER_SERVICE: PeerServicer(node.driver, node.queries, node.disk),
+                PEER_HISTORY_SERVICE: PeerHistoryServicer(node, recorder),
+            },
             listener=f"this port is for peers, and clients call {node.client_address}",
             limits="send smaller chunks",
             refused=self._on_peer_rejected,

@@ -47,6 +47,7 @@ STATUS: dict[Reason, grpc.StatusCode] = {
     Reason.CLOCK_POISON: grpc.StatusCode.INVALID_ARGUMENT,
     Reason.BROKEN_TRANSFER: grpc.StatusCode.ABORTED,
     Reason.NO_DISK: grpc.StatusCode.FAILED_PRECONDITION,
+    Reason.NO_HISTORY: grpc.StatusCode.FAILED_PRECONDITION,
     Reason.DISK_FAILED: grpc.StatusCode.UNAVAILABLE,
     # Not UNAVAILABLE, which invites a retry: the write has been applied in memory.
     Reason.NOT_ON_DISK: grpc.StatusCode.FAILED_PRECONDITION,

@@ -3,6 +3,7 @@
 import { call, nodeTime } from "./api.js";
 import { confirm, dialog, input } from "./dialog.js";
 import { duration, h, plural } from "./dom.js";
+import { openHistory, writeTime } from "./history.js";
 import { setOptions } from "./route.js";
 import { PAGE, PrefixTable } from "./table.js";
 
@@ -13,8 +14,6 @@ const text = (value) => {
   if (value?.data === undefined) return value?.text ?? "";
   return `${plural(atob(value.data).length, "byte")}: ${value.data}`;
 };
-// A hybrid clock is Unix time in microseconds. A smaller clock only counts writes.
-const writeTime = (clock) => (clock >= 1e15 && clock < 2 ** 53 ? new Date(clock / 1000).toLocaleString("sv-SE") : "");
 const short = (value) => (value.length > LONG ? `${value.slice(0, LONG)}…` : value);
 const seconds = (properties) => input({ type: "number", min: 0.001, step: "any", ...properties });
 const secondsLeft = (entry) => (entry?.expireTime ? Math.max((Date.parse(entry.expireTime) - nodeTime()) / 1000, MIN_TTL) : null);
@@ -54,6 +53,11 @@ function restoreLineEndings(edited, original = "") {
 export class Keys extends PrefixTable {
   constructor() {
     super("key", ["Key", "Value", "Written by", "Written at", "Expires"]);
+    this.search.after(this.historyButton("History"), this.historyButton("Displaced writes", { isDisplaced: true }));
+  }
+
+  historyButton(label, { key, isDisplaced } = {}) {
+    return h("button", { type: "button", onclick: () => openHistory(key ?? this.query, (made) => this.write(made), isDisplaced) }, label);
   }
 
   // Each refresh reads all pages again, so large values must not make it read hundreds of megabytes.
@@ -104,6 +108,7 @@ export class Keys extends PrefixTable {
       { name: "ttl", label: `TTL in seconds${shownTtl && " (unchanged, it keeps the expiry time)"}`, input: seconds({ value: shownTtl, placeholder: "never" }) },
       { name: "nodeBound", label: "Hide it while this node is down", input: input({ type: "checkbox", checked: Boolean(entry?.nodeBound) }) },
     ], [{ name: "Save", work: save }, ...(entry ? [{ name: "Delete", work: remove }] : [])]);
+    if (entry) value.form.querySelector(".danger").before(this.historyButton("History", entry));
     (entry ? value : key).focus();
   }
 }

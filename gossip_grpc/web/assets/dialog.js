@@ -4,7 +4,7 @@ import { h } from "./dom.js";
 
 export const input = (properties = {}) => h("input", { autocomplete: "off", spellcheck: "false", ...properties });
 
-function open(element) {
+export function open(element) {
   element.addEventListener("close", () => element.remove());
   document.body.append(element);
   element.showModal();

@@ -1,0 +1,137 @@
+"""Operations on the history of keys."""
+
+from __future__ import annotations
+
+import math
+from collections.abc import Iterable
+from dataclasses import replace
+
+from google.protobuf.timestamp_pb2 import Timestamp
+
+from gossip_grpc.client import arguments as checked
+from gossip_grpc.client.calls import ClientCall, Listing, paged_call
+from gossip_grpc.client.operations import kv
+from gossip_grpc.client.operations.fields import enum_reader, read_dot, read_seconds, read_time, read_value
+from gossip_grpc.client.results import Author, History, HistoryGap, HistorySource, Session, Version, VersionState
+from gossip_grpc.gen.gossip.v1 import history_pb2
+
+_MAX_UNIX_SECONDS = 253_402_300_799
+"""The end of the year 9999, and of a protobuf timestamp's range."""
+
+_read_state = enum_reader(history_pb2.VersionState, VersionState)
+
+
+def get_history(
+    key: str, *, node_id: str = "", all_nodes: bool = False, timeout: float | None = None
+) -> Listing[History]:
+    """Returns the versions of a key as a `History`, newest first, including the current one and deletes.
+
+    Each node has its own journal, for the prefixes in its `history_prefixes`. This reads that of the connected node, or
+    of the member `node_id`. `all_nodes` merges those of all members, which also gives the client of each write.
+
+    A node that cannot be read is no error: check `is_complete` and `sources` of the result. If no selected node keeps a
+    history of the key, GossipError is raised with the reason `NO_HISTORY`.
+    """
+    key, node_id = checked.check_text("key", key), checked.check_text("node_id", node_id)
+    all_nodes = checked.check_flag("all_nodes", all_nodes)
+    return paged_call(
+        lambda stubs: stubs.history.Get,
+        lambda token: history_pb2.HistoryServiceGetRequest(
+            key=key, node_id=node_id, all_nodes=all_nodes, page_token=token
+        ),
+        _read_page,
+        timeout=timeout,
+    )
+
+
+def list_displaced(
+    prefix: str = "",
+    *,
+    values: bool = True,
+    since: float | None = None,
+    node_id: str = "",
+    all_nodes: bool = False,
+    timeout: float | None = None,
+) -> Listing[History]:
+    """Returns a node's own writes that another node has replaced or deleted, as a `History` in key order.
+
+    These are the writes that lost in a partition, and also those that were overwritten deliberately. `since` selects
+    the writes that were displaced from that Unix time on. `values=False` omits the values. `node_id`, `all_nodes` and
+    the errors are as in `history`.
+    """
+    prefix, node_id = checked.check_text("prefix", prefix), checked.check_text("node_id", node_id)
+    all_nodes, values = checked.check_flag("all_nodes", all_nodes), checked.check_flag("values", values)
+    since_time = None
+    if since is not None:
+        if not isinstance(since, int | float) or not 0 <= since <= _MAX_UNIX_SECONDS:
+            raise checked.invalid_argument("since", f"must be a Unix time in seconds, not {since!r}")
+        fraction, seconds = math.modf(since)
+        since_time = Timestamp(seconds=int(seconds), nanos=int(fraction * 1e9))
+    return paged_call(
+        lambda stubs: stubs.history.ListDisplaced,
+        lambda token: history_pb2.HistoryServiceListDisplacedRequest(
+            prefix=prefix,
+            node_id=node_id,
+            all_nodes=all_nodes,
+            page_token=token,
+            with_values=values,
+            since_time=since_time,
+        ),
+        _read_page,
+        timeout=timeout,
+    )
+
+
+def restore_version(
+    version: Version, *, durability: str | None = None, timeout: float | None = None
+) -> ClientCall[Session]:
+    """Writes a version from a history again: puts its value, without a TTL, or repeats its delete.
+
+    This is an ordinary write, so the value that it replaces enters the history in turn.
+    """
+    if not isinstance(version, Version):
+        raise checked.invalid_argument("version", f"must be a Version from a history, not {type(version).__name__}")
+    if version.value is not None:
+        return kv.put_entry(version.key, version.value, durability=durability, timeout=timeout)
+    if not version.is_delete:
+        raise checked.invalid_argument("version", "has no value; list it with values=True")
+    delete = kv.delete_entry(version.key, durability=durability, timeout=timeout)
+    return replace(delete, read=lambda response: delete.read(response).session, token=lambda _, session: session)  # type: ignore[return-value, arg-type]  # these two fields determine the type
+
+
+def join_pages(pages: Iterable[History]) -> History:
+    """Joins the pages of a history. A node that had a problem with any page keeps it."""
+    versions: list[Version] = []
+    sources: dict[str, HistorySource] = {}
+    for page in pages:
+        versions += page.versions
+        for source in page.sources:
+            if not sources.setdefault(source.node_id, source).problem:
+                sources[source.node_id] = source
+    return History(tuple(versions), tuple(sources[name] for name in sorted(sources)))
+
+
+def _read_page(
+    response: history_pb2.HistoryServiceGetResponse | history_pb2.HistoryServiceListDisplacedResponse,
+) -> list[History]:
+    return [History(tuple(map(_read_version, response.versions)), tuple(map(_read_source, response.sources)))]
+
+
+def _read_version(version: history_pb2.Version) -> Version:
+    author = version.author
+    return Version(
+        key=version.key,
+        value=read_value(version.value) if version.HasField("value") else None,
+        is_delete=version.is_delete,
+        dot=read_dot(version.dot),
+        clock=version.clock,
+        author=Author(author.credential, author.name, author.host) if version.HasField("author") else None,
+        state=_read_state(version.state),
+        replaced_by=read_dot(version.replaced_by) if version.HasField("replaced_by") else None,
+        ended_at=read_time(version, "end_time"),
+    )
+
+
+def _read_source(source: history_pb2.HistorySource) -> HistorySource:
+    gaps = (HistoryGap(read_seconds(gap.start_time), read_seconds(gap.end_time), gap.cause) for gap in source.gaps)
+    return HistorySource(source.node_id, source.problem, source.is_off, read_time(source, "start_time"), tuple(gaps))

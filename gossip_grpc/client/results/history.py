@@ -1,0 +1,130 @@
+"""The results of reading the history of keys."""
+
+from __future__ import annotations
+
+import json
+from collections.abc import Iterator
+from dataclasses import dataclass
+from enum import StrEnum
+from typing import Any
+
+from gossip_grpc.client.results.data import Value
+from gossip_grpc.client.results.session import Dot
+from gossip_grpc.common.session_tokens import WALL_TIME_CLOCKS
+
+
+class VersionState(StrEnum):
+    """Whether a version is current, or how it ended."""
+
+    CURRENT = "current"
+    """The node has received no later write of the key."""
+    REPLACED = "replaced"
+    """A put has replaced it."""
+    DELETED = "deleted"
+    """A delete has replaced it."""
+    EXPIRED = "expired"
+    """Its TTL has run out, or the node that it was bound to is gone. For a delete: its tombstone was purged."""
+    UNKNOWN = "unknown"
+    """A state that a newer node has sent."""
+
+
+@dataclass(frozen=True, slots=True)
+class Author:
+    """The client that made a write. Each field may be empty."""
+
+    credential: str
+    """Its name in the access file or in its certificate, or `cluster key`."""
+    name: str
+    """The name that the client has given itself, which is not verified."""
+    host: str
+    """The host from which it called."""
+
+
+@dataclass(frozen=True, slots=True)
+class Version:
+    """One write of a key: a put or a delete."""
+
+    key: str
+    """The key."""
+    value: Value | None
+    """The value. None for a delete, and if values were not requested."""
+    is_delete: bool
+    """Whether the write is a delete."""
+    dot: Dot
+    """The ID of the write."""
+    clock: int
+    """The Lamport clock of the write."""
+    author: Author | None
+    """The client that made the write. Only the node that accepted the write knows it."""
+    state: VersionState
+    """Whether the version is current, or how it ended."""
+    replaced_by: Dot | None
+    """The write that replaced it. None if there is none, or if it was a delete whose tombstone has been purged."""
+    ended_at: float | None
+    """When a node saw the version end, in Unix seconds. None while it is current."""
+
+    @property
+    def node_id(self) -> str:
+        """The node that accepted the write."""
+        return self.dot.origin.node_id
+
+    @property
+    def written_at(self) -> float | None:
+        """When the write was made, in Unix seconds by the cluster's hybrid clock. None if `clock` is not a time."""
+        return self.clock / 1e6 if self.clock in WALL_TIME_CLOCKS else None
+
+    def json(self) -> Any:
+        """Parse the value as JSON; None if there is no value. Raises ValueError if it is not valid JSON."""
+        return None if self.value is None else json.loads(self.value)
+
+
+@dataclass(frozen=True, slots=True)
+class HistoryGap:
+    """A period in which a journal may have missed versions."""
+
+    started_at: float
+    """Its start, in Unix seconds."""
+    ended_at: float
+    """Its end, in Unix seconds."""
+    cause: str
+    """The cause, as readable text."""
+
+
+@dataclass(frozen=True, slots=True)
+class HistorySource:
+    """A node whose journal was selected."""
+
+    node_id: str
+    """The node's ID."""
+    problem: str
+    """Why the result lacks some or all of this node's versions, as a phrase that follows its ID. Empty if none."""
+    is_off: bool
+    """Whether the problem is that the node keeps no history of these keys."""
+    started_at: float | None
+    """The journal has the versions that ended since this Unix time, apart from `gaps`. None if there is a problem."""
+    gaps: tuple[HistoryGap, ...]
+    """The gaps since then, oldest first."""
+
+
+@dataclass(frozen=True, slots=True)
+class History:
+    """Versions of keys, and the nodes that they come from. Iterate over it, or index it, to get the versions."""
+
+    versions: tuple[Version, ...]
+    """The versions in key order, and newest first for each key."""
+    sources: tuple[HistorySource, ...]
+    """The selected nodes, in the order of their IDs."""
+
+    @property
+    def is_complete(self) -> bool:
+        """Whether every selected node has a journal of these keys that was read, and that has no gap."""
+        return not any(source.problem or source.gaps for source in self.sources)
+
+    def __iter__(self) -> Iterator[Version]:
+        return iter(self.versions)
+
+    def __len__(self) -> int:
+        return len(self.versions)
+
+    def __getitem__(self, index: int) -> Version:
+        return self.versions[index]

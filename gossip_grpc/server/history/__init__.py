@@ -1,0 +1,1 @@
+"""The history of keys: records replaced versions in the node's journal, and reads them."""

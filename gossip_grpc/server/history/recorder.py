@@ -1,0 +1,198 @@
+"""Connects a node's store to its journal, and reads that journal as versions.
+
+A write gets its row when it leaves its slot, or arrives after its successor. So a key's history is its current record
+and its rows. The author is known only while the write is made, and is added to the journal then, which costs no memory
+for a live key.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import time
+from collections.abc import Callable
+from contextlib import suppress
+from pathlib import Path
+from typing import TypeVar
+
+from gossip_grpc.core.model.limits import RESERVED_PREFIX
+from gossip_grpc.core.model.records import Kind, Record, value_of
+from gossip_grpc.gen.gossip.v1 import history_pb2
+from gossip_grpc.gen.gossip.v1.history_pb2 import Author, HistorySource, Version
+from gossip_grpc.gen.gossip.v1.peer_history_pb2 import PeerHistoryServiceReadRequest, PeerHistoryServiceReadResponse
+from gossip_grpc.runtime.logs import get_logger
+from gossip_grpc.server.history.versions import (
+    encode_version,
+    has_expired,
+    is_displaced,
+    position_of,
+    rank_of,
+    state_after,
+    trim_page,
+)
+from gossip_grpc.server.methods import Caller
+from gossip_grpc.server.running_node import PAGE_BYTES, RunningNode
+from gossip_grpc.storage.journal import JOURNAL_FILE, Journal, JournalError, Page, Row, Selection
+from gossip_grpc.wire.common import encode_timestamp, encode_value
+
+READ_TIMEOUT = 3.0
+"""Seconds after which a read gives up on a hung journal. It is below the clients' default timeout."""
+
+CLOSE_TIMEOUT = 2.0
+"""Seconds for which a stopping node waits for its journal."""
+
+T = TypeVar("T")
+
+
+class HistoryRecorder:
+    """The history of one node. Without `history_prefixes`, it has no journal and no hook in the store."""
+
+    def __init__(self, node: RunningNode) -> None:
+        self._node = node
+        self._store = node.engine.store
+        self._node_id = node.config.node_id
+        self._prefixes = tuple("" if prefix == "*" else prefix for prefix in node.config.history_prefixes)
+        self._journal: Journal | None = None
+        self._author: bytes | None = None
+
+    def start(self, stored_sequence: int) -> None:
+        """Start recording. `stored_sequence` is that of the node's last write in the data that it has loaded."""
+        config = self._node.config
+        path = Path(config.data_dir, JOURNAL_FILE) if config.data_dir else None
+        if not self._prefixes:
+            if path is not None and path.exists():
+                get_logger(node_id=self._node_id).warning(
+                    "history is off, but its file still has old values; delete the file", path=str(path)
+                )
+            return
+        self._journal = Journal(
+            path,
+            max_bytes=config.history_max_bytes,
+            retention=config.history_retention,
+            position=self._describe_position(stored_sequence),
+            node_id=self._node_id,
+        )
+        self._store.registers.on_replaced = self._record_change
+
+    async def close(self) -> None:
+        """Stop recording, and save what is queued unless the journal hangs."""
+        if (journal := self._journal) is None:
+            return
+        self._journal = self._store.registers.on_replaced = None
+        closed = journal.close(self._describe_position(self._store.coverage.sequence(self._store.origin)))
+        with suppress(TimeoutError):
+            await asyncio.wait_for(asyncio.wrap_future(closed), CLOSE_TIMEOUT)
+
+    def _describe_position(self, sequence: int) -> str:
+        """Every run of a node makes a write, so a run without the journal changes the position."""
+        return repr((sequence, sorted(self._prefixes)))
+
+    # Recording
+
+    def identify_author(self, caller: Caller) -> Author:
+        """Describe a client for the history."""
+        identity = self._node.clients.find_client(caller).identity
+        return Author(credential=identity.credential.name, name=identity.name, host=identity.host)
+
+    def attribute_writes(self, work: Callable[[float], T], client: Caller | Author | None) -> Callable[[float], T]:
+        """Wrap an input to the engine, so that the history names a client as the author of the keys that it writes."""
+        if self._journal is None or client is None:
+            return work
+        author = client if isinstance(client, Author) else self.identify_author(client)
+
+        def attributed(now: float) -> T:
+            self._author = author.SerializeToString()
+            try:
+                return work(now)
+            finally:
+                self._author = None
+
+        return attributed
+
+    def _record_change(self, old: Record | None, new: Record | None) -> None:
+        record, journal = new or old, self._journal
+        if journal is None or record is None or not self._is_kept(record.slot):
+            return
+        now = time.time()
+        if old is not None and not old.is_released:
+            unix_time = self._store.unix_time
+            state = state_after(old, new, unix_time)
+            successor = None if state == history_pb2.VERSION_STATE_EXPIRED else new
+            version = encode_version(old, state, successor).SerializeToString()
+            value = None if (content := value_of(old)) is None else encode_value(content).SerializeToString()
+            displaced = is_displaced(old, new, self._node_id, unix_time)
+            journal.append(Row(old.slot, _rank(old), now, displaced, None, version, value))
+        if new is not None and self._author:
+            journal.append(Row(new.slot, _rank(new), now, author=self._author))
+
+    def _is_kept(self, key: str) -> bool:
+        return key.startswith(self._prefixes) and not key.startswith(RESERVED_PREFIX)
+
+    # Reading
+
+    async def read_page(self, request: PeerHistoryServiceReadRequest) -> PeerHistoryServiceReadResponse:
+        """Read one page of this node's history. A problem is reported in the response's source."""
+        response = PeerHistoryServiceReadResponse(source=HistorySource(node_id=self._node_id))
+        key, source = request.key, response.source
+        has_kept_keys = request.only_displaced and any(prefix.startswith(key) for prefix in self._prefixes)
+        if not (has_kept_keys or self._is_kept(key)):
+            source.is_off = True
+            source.problem = f"keeps no history of {key!r}" if self._prefixes else "keeps no history"
+            return response
+        # Read before the journal, so that a version which ends in between is in one of the two.
+        current = None if request.only_displaced else self._store.get(Kind.REGISTER, key)
+        after = request.after_key, request.after_rank
+        if current is not None and (current.is_released or (key, _rank(current)) <= after):
+            current = None
+        filters = request.only_displaced, request.with_values, request.since_seconds
+        live_rank = b"" if current is None else _rank(current)
+        try:
+            page = await self._read_journal(Selection(key, *filters, after, live_rank, request.limit, PAGE_BYTES))
+        except JournalError as error:
+            source.problem = f"cannot read its journal: {error}"
+            return response
+        versions = [_decode_row(row) for row in page.rows]
+        if current is not None and all(row.rank != live_rank for row in page.rows):
+            versions = sorted([*versions, self._encode_current(current, page.live_author)], key=position_of)
+        # A version that sorts after the journal's page belongs to a later one.
+        end = (page.rows[-1].key, page.rows[-1].rank) if page.has_more else None
+        response.versions.extend(each for each in versions if end is None or position_of(each) <= end)
+        response.has_more = page.has_more
+        trim_page(response, request.limit)
+        source.start_time.CopyFrom(encode_timestamp(int(page.start * 1000)))
+        for gap in page.gaps:
+            start_time, end_time = encode_timestamp(int(gap.start * 1000)), encode_timestamp(int(gap.end * 1000) + 1)
+            source.gaps.add(start_time=start_time, end_time=end_time, cause=gap.cause)
+        return response
+
+    async def _read_journal(self, selection: Selection) -> Page:
+        if self._journal is None:
+            raise JournalError("the node has stopped")
+        try:
+            return await asyncio.wait_for(asyncio.wrap_future(self._journal.read(selection)), READ_TIMEOUT)
+        except TimeoutError:
+            raise JournalError(f"it has not responded within {READ_TIMEOUT:g} s") from None
+
+    def _encode_current(self, record: Record, author: bytes | None) -> Version:
+        is_over = has_expired(record, time.time())
+        version = encode_version(
+            record, history_pb2.VERSION_STATE_EXPIRED if is_over else history_pb2.VERSION_STATE_CURRENT
+        )
+        if (value := value_of(record)) is not None:
+            version.value.CopyFrom(encode_value(value))
+        if author:
+            version.author.ParseFromString(author)
+        return version
+
+
+def _rank(record: Record) -> bytes:
+    return rank_of(record.clock, *record.origin, record.sequence)
+
+
+def _decode_row(row: Row) -> Version:
+    version = Version.FromString(row.version or b"")
+    version.end_time.CopyFrom(encode_timestamp(int(row.recorded_at * 1000)))
+    if row.value is not None:
+        version.value.ParseFromString(row.value)
+    if row.author:
+        version.author.ParseFromString(row.author)
+    return version

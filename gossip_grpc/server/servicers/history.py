@@ -1,0 +1,189 @@
+"""The HistoryService: selects journals, reads a page from each, and merges the pages.
+
+All journals list versions in one order, so a page token is a position in that order, and is valid at any node.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import json
+from typing import Any
+
+import grpc.aio
+from google.protobuf.message import DecodeError
+
+from gossip_grpc.core.members.membership import MemberState
+from gossip_grpc.errors import LocalError, Reason, RemoteError
+from gossip_grpc.gen.gossip.v1 import history_pb2, history_pb2_grpc, peer_history_pb2_grpc
+from gossip_grpc.gen.gossip.v1.history_pb2 import HistorySource, Version
+from gossip_grpc.gen.gossip.v1.peer_history_pb2 import PeerHistoryServiceReadRequest as ReadRequest
+from gossip_grpc.gen.gossip.v1.peer_history_pb2 import PeerHistoryServiceReadResponse as Page
+from gossip_grpc.peers.channels import READ_HISTORY
+from gossip_grpc.peers.failures import summarize_call_error
+from gossip_grpc.server.history.recorder import READ_TIMEOUT, HistoryRecorder
+from gossip_grpc.server.history.versions import position_of, trim_page
+from gossip_grpc.server.running_node import RunningNode
+from gossip_grpc.wire import common, members
+
+GATHER_TIMEOUT = READ_TIMEOUT + 0.5
+"""Seconds within which all selected members must have returned their pages."""
+
+MAX_CONCURRENT_READS = 32
+"""The members that one call reads at a time, which bounds the memory of their pages."""
+
+
+class HistoryServicer(history_pb2_grpc.HistoryServiceServicer):
+    """Serves HistoryService."""
+
+    def __init__(self, node: RunningNode, recorder: HistoryRecorder) -> None:
+        self._node = node
+        self._recorder = recorder
+
+    async def Get(
+        self, request: history_pb2.HistoryServiceGetRequest, context: Any
+    ) -> history_pb2.HistoryServiceGetResponse:
+        self._node.limits.check_key(request.key)
+        selection = ReadRequest(key=request.key, with_values=True)
+        versions, sources, token = await self._list_versions(request, context, selection)
+        return history_pb2.HistoryServiceGetResponse(versions=versions, sources=sources, next_page_token=token)
+
+    async def ListDisplaced(
+        self, request: history_pb2.HistoryServiceListDisplacedRequest, context: Any
+    ) -> history_pb2.HistoryServiceListDisplacedResponse:
+        self._node.limits.check_prefix(request.prefix)
+        since = request.since_time.seconds + request.since_time.nanos / 1e9
+        selection = ReadRequest(
+            key=request.prefix, only_displaced=True, with_values=request.with_values, since_seconds=since
+        )
+        versions, sources, token = await self._list_versions(request, context, selection)
+        return history_pb2.HistoryServiceListDisplacedResponse(
+            versions=versions, sources=sources, next_page_token=token
+        )
+
+    async def _list_versions(
+        self, request: Any, context: Any, selection: ReadRequest
+    ) -> tuple[list[Version], list[HistorySource], str]:
+        """Return one page of the selected journals, their states, and the token of the next page."""
+        if request.all_nodes and request.node_id:
+            raise LocalError("node_id and all_nodes exclude each other; give one of them", field="node_id")
+        selection.limit = self._node.limits.page_size(request.page_size)
+        scope = f"history {selection.only_displaced} {request.all_nodes} {request.node_id} {selection.key}"
+        node_id = request.node_id or self._node.config.node_id
+        if (token := common.decode_page_token(scope, request.page_token)) is not None:
+            node_id = _apply_token(token, selection)
+        await self._node.sessions.wait_for_session(request, context)
+        page, sources = await self._gather_pages(
+            self._select_members(None if request.all_nodes else node_id), selection
+        )
+        if all(source.is_off for source in sources):
+            subject = "no member keeps a history of this" if len(sources) > 1 else f"{node_id} {sources[0].problem}"
+            raise LocalError(
+                f"{subject}; add the prefix to the setting history_prefixes (--history-prefixes), and restart the node",
+                reason=Reason.NO_HISTORY,
+            )
+        if not (page.has_more and page.versions):
+            return list(page.versions), sources, ""
+        key, rank = position_of(page.versions[-1])
+        following = common.encode_page_token(scope, json.dumps([node_id, key, rank.hex()]).encode())
+        return list(page.versions), sources, following
+
+    def _select_members(self, node_id: str | None) -> list[str]:
+        """Return the named member, or all that have not left."""
+        engine, own = self._node.engine, self._node.config.node_id
+        if node_id is None:
+            status = engine.view.membership.status
+            return sorted({own, *(name for name in engine.store.members() if status(name) is not MemberState.LEFT)})
+        if node_id != own:
+            members.find_member(engine, node_id)
+        return [node_id]
+
+    async def _gather_pages(self, names: list[str], selection: ReadRequest) -> tuple[Page, list[HistorySource]]:
+        merged, turns = Page(), asyncio.Semaphore(MAX_CONCURRENT_READS)
+        deadline = self._node.driver.now() + GATHER_TIMEOUT
+
+        async def add_page(name: str) -> HistorySource:
+            nonlocal merged
+            async with turns:
+                page = await self._read_member(name, selection, deadline)
+            merged = _merge_pages(merged, page, selection.limit)
+            # A copy, because a part of a message keeps the whole message in memory.
+            return HistorySource.FromString(page.source.SerializeToString())
+
+        sources = await asyncio.gather(*map(add_page, names))
+        return merged, sources
+
+    async def _read_member(self, name: str, selection: ReadRequest, deadline: float) -> Page:
+        """Read a page of one member. A failure is reported in the page's source."""
+        if name == self._node.config.node_id:
+            return await self._recorder.read_page(selection)
+        driver, membership = self._node.driver, self._node.engine.view.membership
+        source, address = HistorySource(node_id=name), membership.address(name)
+        if address is None or membership.status(name) in (MemberState.DEAD, MemberState.LEFT):
+            source.problem = "has left" if membership.status(name) is MemberState.LEFT else "is dead, or cut off"
+        elif not membership.may_have_path(name):
+            source.problem = "is at a site that this site cannot dial; ask a node of that site"
+        else:
+            request = ReadRequest(target_node_id=name)
+            request.MergeFrom(selection)
+            try:
+                timeout = max(deadline - driver.now(), 0.001)
+                return Page.FromString(await driver.call_peer(READ_HISTORY, address, request, timeout))
+            except grpc.aio.AioRpcError as error:
+                source.is_off = error.code() is grpc.StatusCode.UNIMPLEMENTED
+                cause = summarize_call_error(error.details() or error.code().name)
+                source.problem = "runs a release without history" if source.is_off else f"is unreachable: {cause}"
+            except DecodeError:
+                source.problem = "has sent a malformed response"
+        return Page(source=source)
+
+
+class PeerHistoryServicer(peer_history_pb2_grpc.PeerHistoryServiceServicer):
+    """Serves this node's journal to its peers."""
+
+    def __init__(self, node: RunningNode, recorder: HistoryRecorder) -> None:
+        self._node = node
+        self._recorder = recorder
+
+    async def Read(self, request: ReadRequest, context: Any) -> Page:
+        driver, own = self._node.driver, self._node.config.node_id
+        driver.step(lambda _: driver.protocol.check_caller(request.sender))
+        if request.target_node_id != own:
+            raise RemoteError(f"this address now belongs to {own}", field="target_node_id")
+        request.limit = self._node.limits.page_size(request.limit)
+        return await self._recorder.read_page(request)
+
+
+def _apply_token(token: bytes, selection: ReadRequest) -> str:
+    """Start a selection after a token's position, and return the node whose journal the listing began with."""
+    try:
+        node_id, selection.after_key, rank = json.loads(token)
+        selection.after_rank = bytes.fromhex(rank)
+    except (ValueError, TypeError, RecursionError):
+        raise LocalError("page_token does not belong to this listing", field="page_token") from None
+    return str(node_id)
+
+
+def _merge_pages(first: Page, second: Page, limit: int) -> Page:
+    """Merge two pages that start at the same position. The result ends where the first unfinished one ends."""
+    ends = [position_of(page.versions[-1]) for page in (first, second) if page.has_more and page.versions]
+    end = min(ends, default=None)
+    versions: dict[tuple[str, bytes], Version] = {}
+    for version in (*first.versions, *second.versions):
+        position = position_of(version)
+        if end is None or position <= end:
+            known = versions.setdefault(position, version)
+            if known is not version:
+                versions[position] = _merge_versions(known, version)
+    merged = Page(versions=[versions[position] for position in sorted(versions)], has_more=end is not None)
+    trim_page(merged, limit)
+    return merged
+
+
+def _merge_versions(one: Version, other: Version) -> Version:
+    """Combine what two nodes know of a write: the first report of its end, and its author."""
+    first, second = sorted(
+        (one, other), key=lambda each: (not each.HasField("end_time"), each.end_time.ToNanoseconds())
+    )
+    if second.HasField("author"):
+        first.author.CopyFrom(second.author)
+    return first

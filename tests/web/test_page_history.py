@@ -1,0 +1,34 @@
+"""The web UI shows the history of a key and the displaced writes, and restores a value."""
+
+from __future__ import annotations
+
+import pytest
+
+from gossip_grpc import Node
+from tests.nodes import agree, config
+from tests.web.test_page_edits import answer, click, open_dialog
+
+pytestmark = pytest.mark.long
+
+
+async def test_a_lost_write_is_found_through_another_node_and_restored(page):
+    kept = {"history_prefixes": "users/"}
+    async with Node(config("branch", **kept)) as branch, Node(config("office", **kept)) as office:
+        await branch.kv.put("users/7", "<b>lost</b>")
+        await office.kv.put_many({"users/7": "won", "flag": "on"})
+        await branch.join(office.peer_address)
+        await agree(branch, office)
+
+        await open_dialog(page, office, "keys", "Displaced writes")
+        await page.get_by_text("From branch, office, recorded since").wait_for()
+        await click(page, "users/7")
+        history = page.get_by_role("dialog", name="History")
+        await history.get_by_role("row").filter(has_text="<b>lost</b>").get_by_role("button", name="Restore").click()
+        await answer(page, "users/7", "Restore")
+        await history.get_by_role("row").filter(has_text="current").filter(has_text="web UI").wait_for()
+        assert (await office.kv.get("users/7")).value == "<b>lost</b>"
+
+        await page.reload()
+        await page.get_by_role("button", name="flag").click()
+        await click(page, "History")
+        await page.get_by_role("alert").filter(has_text="history_prefixes").wait_for()
