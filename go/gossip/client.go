@@ -87,25 +87,12 @@ type Client struct {
 
 // Connect creates a client from the environment: GOSSIP_TLS_CA, GOSSIP_TLS_CERT, GOSSIP_TLS_KEY, GOSSIP_TLS_NAME,
 // GOSSIP_ZONE, GOSSIP_TOKEN or GOSSIP_TOKEN_FILE and, if no addresses are given, GOSSIP_ADDRESS (default 127.0.0.1:7947).
+// As in Python, a variable may have quotes and spaces around its value, and an empty one counts as unset.
 // If a file changes, the client moves to a new connection within seconds, without interrupting its registrations.
 func Connect(addresses ...string) (*Client, error) {
-	if len(addresses) == 0 {
-		listed := cmp.Or(os.Getenv("GOSSIP_ADDRESS"), "127.0.0.1:"+defaultPort)
-		addresses = strings.FieldsFunc(listed, func(r rune) bool { return strings.ContainsRune(",; \t\n", r) })
-	}
-	config := Config{Addresses: addresses, Zone: os.Getenv("GOSSIP_ZONE"), Token: os.Getenv("GOSSIP_TOKEN")}
-	files := &credentialSource{caFile: os.Getenv("GOSSIP_TLS_CA")}
-	if config.Token == "" {
-		files.tokenFile = os.Getenv("GOSSIP_TOKEN_FILE")
-	}
-	if files.caFile != "" {
-		files.certFile, files.keyFile = os.Getenv("GOSSIP_TLS_CERT"), os.Getenv("GOSSIP_TLS_KEY")
-		var err error
-		if config.TLS, err = files.loadTLS(); err != nil {
-			return nil, err
-		}
-	} else if os.Getenv("GOSSIP_CLUSTER_KEY_FILE") != "" {
-		return nil, errors.New("gossip: this client cannot use GOSSIP_CLUSTER_KEY_FILE; set GOSSIP_TLS_CA, and either GOSSIP_TOKEN or GOSSIP_TLS_CERT and GOSSIP_TLS_KEY")
+	config, files, err := readEnvironment(addresses)
+	if err != nil {
+		return nil, err
 	}
 	return newClient(config, files)
 }

@@ -29,13 +29,16 @@ type credentialSource struct {
 
 // loadTLS returns the TLS settings for the source's files.
 func (s *credentialSource) loadTLS() (*tls.Config, error) {
-	pem, err := os.ReadFile(s.caFile)
-	if err != nil {
-		return nil, fmt.Errorf("gossip: GOSSIP_TLS_CA: %w", err)
-	}
-	config := &tls.Config{RootCAs: x509.NewCertPool(), ServerName: cmp.Or(os.Getenv("GOSSIP_TLS_NAME"), "gossip-grpc")}
-	if !config.RootCAs.AppendCertsFromPEM(pem) {
-		return nil, fmt.Errorf("gossip: GOSSIP_TLS_CA: %s has no certificate; create one with `gossip-grpc key ca`", s.caFile)
+	config := &tls.Config{ServerName: readVariable("TLS_NAME")} // trusts the system's authorities
+	if s.caFile != "" {
+		pem, err := os.ReadFile(s.caFile)
+		if err != nil {
+			return nil, fmt.Errorf("gossip: GOSSIP_TLS_CA: %w", err)
+		}
+		config.RootCAs, config.ServerName = x509.NewCertPool(), cmp.Or(config.ServerName, "gossip-grpc")
+		if !config.RootCAs.AppendCertsFromPEM(pem) {
+			return nil, fmt.Errorf("gossip: GOSSIP_TLS_CA: %s has no certificate; create one with `gossip-grpc key ca`", s.caFile)
+		}
 	}
 	if s.certFile != "" && s.keyFile != "" {
 		config.GetClientCertificate = func(*tls.CertificateRequestInfo) (*tls.Certificate, error) {
