@@ -27,7 +27,7 @@ from gossip_grpc.common import parsing
 from gossip_grpc.common.responses import REASON, empty
 from gossip_grpc.errors import LimitError, LocalError, ProtocolError, Reason
 from gossip_grpc.server.access.admission import MAX_UNREAD_LARGE_RESPONSES, AdmissionControl
-from gossip_grpc.server.fairness.clients import ClientTable
+from gossip_grpc.server.fairness.clients import CALL_BYTES, ClientTable
 from gossip_grpc.server.methods import MAX_DATA_REQUEST_BYTES, MethodTable, RpcMethod, client_of, slow_consumer_error
 from gossip_grpc.server.transport.handlers import KeepaliveTimer, keepalive_interval_of
 from gossip_grpc.server.transport.statuses import RETRY_SECONDS, reason_of, status_of
@@ -217,10 +217,11 @@ class JsonCalls:
         with self._clients.open_call(HttpCaller(exchange), exchange.path) as call:
             call.client.calls += 1
             try:
-                call.admit()
+                call.check_capacity()
             except LimitError as error:
                 await self.reject(exchange, error)
             else:
+                await call.reserve_bytes(CALL_BYTES)
                 await call.run(serve())
 
     async def reject(self, exchange: HttpExchange, error: ProtocolError, *, is_counted: bool = False) -> None:

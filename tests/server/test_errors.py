@@ -33,7 +33,7 @@ from gossip_grpc.gen.gossip.v1 import cluster_pb2, common_pb2, counter_pb2, hist
 from gossip_grpc.queries.asking import MAX_ASKED_QUERIES
 from gossip_grpc.security import ClusterKeyFile, tls
 from gossip_grpc.server import session_waits
-from gossip_grpc.server.fairness.clients import MAX_QUEUED_BYTES
+from gossip_grpc.server.fairness.clients import MAX_QUEUED_BYTES, MAX_WAITING_CALLS
 from gossip_grpc.server.transport.statuses import MESSAGE_BYTES, RETRY_SECONDS, STATUS
 from gossip_grpc.storage import writer
 from gossip_grpc.watch.views import MAX_MEMBER_LOG_ENTRIES
@@ -313,7 +313,7 @@ async def _(bench: Bench) -> Told:
 
 @provokes(Reason.QUEUE_LIMIT)
 async def _(bench: Bench) -> Told:
-    with patch.object(bench.node.running.clients, "open_bytes", MAX_QUEUED_BYTES):
+    with patch.multiple(bench.node.running.clients, open_bytes=MAX_QUEUED_BYTES, waiting_calls=MAX_WAITING_CALLS):
         return await bench.fail("gossip.v1.ClusterService/GetStatus", b"")
 
 

@@ -3,13 +3,16 @@
 A client is a host, a credential and a name, however many connections it has. So the processes of one service share one
 turn, and clients behind a multiplexing proxy are told apart by their names. gRPC reports no connection events, so a
 client is forgotten a minute after its last call. This module does not depend on gRPC.
+
+If a client has too much open, this project's libraries get QUEUE_LIMIT, because they then keep their calls to
+themselves for a while. Any other library would pass the error on to its application, so its calls wait unread instead.
 """
 
 from __future__ import annotations
 
 import asyncio
 import time
-from collections import Counter
+from collections import Counter, deque
 from collections.abc import Awaitable, Coroutine
 from dataclasses import dataclass
 from typing import Any, NamedTuple, Self, TypeVar
@@ -23,7 +26,7 @@ from gossip_grpc.server.fairness.fair_queue import FairQueue, Flow
 from gossip_grpc.server.methods import Caller
 
 MAX_QUEUED_BYTES = 256 << 20
-"""A call is rejected if the open calls of its lane, of its client and of the node add up to this many bytes.
+"""A call finds no room if the open calls of its lane, of its client and of the node add up to this many bytes.
 
 One lane can therefore fill a third, and one client half, and there is always room for a client that has little open
 (dynamic thresholds: Choudhury and Hahne, 1998). A single connection with its 1,000 calls stays below the limit.
@@ -31,6 +34,12 @@ One lane can therefore fill a third, and one client half, and there is always ro
 
 CALL_BYTES = 16 << 10
 """Approximate memory of an open gRPC or HTTP call, without its request."""
+
+MAX_WAITING_CALLS = 12_000
+"""A call is rejected if this many wait for room, counting those of its own client twice.
+
+Waiting is not free: HTTP/2 lets a client send 64 KiB of each call before the node reads any of it.
+"""
 
 MAX_CLIENTS, MAX_CONNECTIONS = 10_000, 20_000
 """Entries of the table. Further clients share one entry, and older connections are identified again."""
@@ -52,6 +61,7 @@ _REJECTIONS = frozenset(
         *(reason for reason in Reason if reason.endswith("_LIMIT")),
     }
 )
+_LIBRARIES_THAT_BACK_OFF = ("gossip-grpc-python/", "gossip-grpc-go/")
 _IDENTIFYING_METADATA = frozenset({"authorization", CLIENT, "user-agent", "x-forwarded-for"})
 
 T = TypeVar("T")
@@ -86,6 +96,7 @@ class Client:
         address: the address of its newest connection.
         calls: its calls so far, including rejected ones.
         streams: its open response streams.
+        can_back_off: whether its library retries after QUEUE_LIMIT.
     """
 
     def __init__(self, identity: Identity, flow: Flow, now: float) -> None:
@@ -93,7 +104,8 @@ class Client:
         self.flow = flow
         self.address = ""
         self.first_seen = self.last_seen = now
-        self.calls = self.rejections = self.streams = self.open_bytes = self.held_rejections = 0
+        self.can_back_off = identity.library.startswith(_LIBRARIES_THAT_BACK_OFF)
+        self.calls = self.rejections = self.streams = self.open_bytes = self.held_rejections = self.waiting_calls = 0
         self.lanes: dict[tuple[str, str], Lane] = {}  # by peer and method, while they have an open call
         self._older = self._newer = _Totals(now, 0, 0.0)
 
@@ -110,9 +122,10 @@ class Client:
 class Lane:
     """The open calls of one method on one connection."""
 
-    __slots__ = ("calls", "flow", "open_bytes")
+    __slots__ = ("calls", "client", "flow", "open_bytes")
 
     def __init__(self, client: Client) -> None:
+        self.client = client
         self.flow = Flow(client.flow)
         self.calls = self.open_bytes = 0
 
@@ -124,6 +137,12 @@ class _Connection:
     last_seen: float = 0.0
 
 
+class _Waiter(NamedTuple):
+    call: Call
+    size: int
+    admitted: asyncio.Future[None]
+
+
 class ClientTable:
     """The clients of one node, on all of its ports.
 
@@ -131,12 +150,15 @@ class ClientTable:
         guard: identifies credentials; None if there are none.
 
     Attributes:
-        open_bytes: the memory of all open calls.
+        open_bytes: the memory of all open calls, except those that wait for room.
+        waiting_calls: the number of the latter.
     """
 
     def __init__(self, guard: AccessGuard | None = None) -> None:
         self.queue = FairQueue()
-        self.open_bytes = 0
+        self.open_bytes = self.waiting_calls = 0
+        self._waiters: dict[Lane, dict[_Waiter, None]] = {}  # both in the order of their turns
+        self._is_admission_scheduled = False
         self._guard = guard or AccessGuard(None, None, AuditLog(""))
         self._clients: dict[Identity, Client] = {}
         self._connections: dict[int, _Connection] = {}  # by a hash, because metadata can be large and secret
@@ -146,6 +168,53 @@ class ClientTable:
         """Return the place of a call in the queue. Use it as a context manager."""
         connection = self._identify(caller)
         return Call(self, connection.client, (connection.peer, method))
+
+    def has_room(self, lane: Lane) -> bool:
+        """Whether a new call of a lane may start now."""
+        return lane not in self._waiters and self._is_below_limit(lane)
+
+    async def wait_for_room(self, lane: Lane, call: Call, size: int) -> None:
+        """Wait until the lane's earlier calls have started and there is room, and then count `size` for the call."""
+        waiter = _Waiter(call, size, asyncio.get_running_loop().create_future())
+        self._waiters.setdefault(lane, {})[waiter] = None
+        self.waiting_calls += 1
+        lane.client.waiting_calls += 1
+        try:
+            await waiter.admitted
+        finally:
+            self.waiting_calls -= 1
+            lane.client.waiting_calls -= 1
+            self._remove_waiter(lane, waiter)
+
+    def on_bytes_released(self) -> None:
+        """Admit waiting calls soon. A commit ends many calls at once, which need only one pass over the lanes."""
+        if self._waiters and not self._is_admission_scheduled:
+            self._is_admission_scheduled = True
+            # unsupervised: it only completes futures
+            asyncio.get_running_loop().call_soon(self._admit_waiters)
+
+    def _admit_waiters(self) -> None:
+        self._is_admission_scheduled = False
+        lanes = deque(self._waiters)
+        while lanes:
+            if self._is_below_limit(lane := lanes.popleft()):
+                waiter = next(iter(self._waiters[lane]))
+                self._remove_waiter(lane, waiter)
+                if not waiter.admitted.done():  # or its caller has given up
+                    waiter.call.add_bytes(waiter.size)
+                    waiter.admitted.set_result(None)
+                if lane in self._waiters:
+                    self._waiters[lane] = self._waiters.pop(lane)
+                    lanes.append(lane)
+
+    def _remove_waiter(self, lane: Lane, waiter: _Waiter) -> None:
+        if (waiters := self._waiters.get(lane)) is not None:
+            waiters.pop(waiter, None)
+            if not waiters:
+                del self._waiters[lane]
+
+    def _is_below_limit(self, lane: Lane) -> bool:
+        return lane.open_bytes + lane.client.open_bytes + self.open_bytes < MAX_QUEUED_BYTES
 
     def find_client(self, caller: Caller) -> Client:
         """Return a caller's entry, and add it if it is new."""
@@ -227,18 +296,22 @@ class Call:
         self._is_stream = False
 
     def check_capacity(self) -> None:
-        """Raise LimitError if the client has too much work queued for another call in this lane."""
-        if self._lane.open_bytes + self.client.open_bytes + self._table.open_bytes >= MAX_QUEUED_BYTES:
+        """Raise LimitError if this lane has no room for another call, and the call cannot wait for room either."""
+        client, table = self.client, self._table
+        can_wait = not client.can_back_off and client.waiting_calls + table.waiting_calls < MAX_WAITING_CALLS
+        if not (can_wait or table.has_room(self._lane)):
             raise LimitError(
                 f"this client has {self.client.open_bytes >> 20} MiB of calls queued at the node; nothing was done; "
                 "make fewer concurrent calls, and retry in a second",
                 reason=Reason.QUEUE_LIMIT,
             )
 
-    def admit(self) -> None:
-        """Count the call's own memory. Raises LimitError if there is no room for it."""
-        self.check_capacity()
-        self.add_bytes(CALL_BYTES)
+    async def reserve_bytes(self, size: int) -> None:
+        """Wait until there is room, and count `size` bytes for the call. Call `check_capacity` first."""
+        if self.client.can_back_off or self._table.has_room(self._lane):
+            self.add_bytes(size)
+        else:
+            await self._table.wait_for_room(self._lane, self, size)
 
     def add_bytes(self, size: int) -> None:
         """Count memory that the call holds, or release it with a negative size."""
@@ -246,6 +319,8 @@ class Call:
         self._lane.open_bytes += size
         self.client.open_bytes += size
         self._table.open_bytes += size
+        if size < 0:
+            self._table.on_bytes_released()
 
     def set_bytes(self, size: int) -> None:
         """Count this much memory for the call, instead of its earlier amount."""

@@ -19,7 +19,7 @@ from gossip_grpc.common.responses import CLUSTER, MAX_SILENCE, REASON, empty
 from gossip_grpc.core.messages import GossipStats
 from gossip_grpc.errors import LocalError, ProtocolError
 from gossip_grpc.server.access.admission import MAX_UNREAD_LARGE_RESPONSES, SMALL_MESSAGE_BYTES, AdmissionControl
-from gossip_grpc.server.fairness.clients import Call, ClientTable
+from gossip_grpc.server.fairness.clients import CALL_BYTES, Call, ClientTable
 from gossip_grpc.server.methods import Caller, MethodTable, RpcMethod, client_of, slow_consumer_error
 from gossip_grpc.server.transport.statuses import STATUS, status_of
 
@@ -87,9 +87,11 @@ class Handlers(grpc.GenericRpcHandler):
         self._clients.queue.new_calls += 1
         with self._clients.open_call(context, method.name) as call:
             call.client.calls += 1
-            if (rejection := self._admit_call(method, context, call.admit)) is not None:
+            if (rejection := self._admit_call(method, context, call.check_capacity)) is not None:
                 await call.delay_rejection(context)
                 return rejection
+            # Waiting calls start in bulk, and must not take the room of other clients once their requests are read.
+            await call.reserve_bytes(CALL_BYTES + (0 if call.client.can_back_off else SMALL_MESSAGE_BYTES))
             return await handle(method, context, call)
 
     def _admit_call(self, method: RpcMethod, context: Any, reserve: Callable[[], None] | None) -> ProtocolError | None:
@@ -194,7 +196,7 @@ class Handlers(grpc.GenericRpcHandler):
             request = await turn.read_request(context.read()) or b""  # grpc.aio.EOF if the caller sent none
             self._stats.bytes_received += len(request)
             if call is not None:
-                call.add_bytes(min(len(request), SMALL_MESSAGE_BYTES))  # the permits bound larger ones
+                call.set_bytes(CALL_BYTES + min(len(request), SMALL_MESSAGE_BYTES))  # the permits bound larger ones
             yield request
 
     async def _read_requests(self, context: Any) -> AsyncIterator[bytes]:

@@ -24,6 +24,7 @@ from gossip_grpc.server.access.admission import (
 from gossip_grpc.server.fairness import clients, fair_queue
 from gossip_grpc.server.transport.statuses import reason_of
 from gossip_grpc.web import calls, http
+from tests.callers import Caller
 from tests.nodes import config, until
 from tests.processes import DEADLINE
 from tests.server.test_errors import told_by
@@ -32,7 +33,8 @@ from tests.web.test_http import ask
 KV = "/gossip.v1.KeyValueService/"
 PUT = kv_pb2.KeyValueServicePutRequest(key="k", value={"text": "v"})
 PUT_JSON = json.dumps({"key": "k", "value": {"text": "v"}}).encode()
-NOISY, GOOD = ((("gossip-client", f"name={name}"),) for name in ("noisy", "good"))
+NOISY, GOOD = ((("gossip-client", f"name={name}&library=gossip-grpc-go/1"),) for name in ("noisy", "good"))
+STOCK = (("gossip-client", "name=stock"),)
 
 
 @pytest.fixture
@@ -124,7 +126,9 @@ async def test_an_http_request_waits_for_its_turn_unless_it_is_a_probe(node, mon
 
 async def send_http(node, path, body, extra=""):
     reader, writer = await asyncio.open_connection(*node.http_address.split(":"))
-    head = f"POST {path} HTTP/1.1\r\nhost: a\r\ngossip-client: name=noisy\r\ncontent-type: application/json\r\n{extra}"
+    head = (
+        f"POST {path} HTTP/1.1\r\nhost: a\r\ngossip-client: {NOISY[0][1]}\r\ncontent-type: application/json\r\n{extra}"
+    )
     writer.write(f"{head}content-length: {len(body)}\r\n\r\n".encode() + body)
     return reader, writer
 
@@ -275,6 +279,59 @@ async def test_a_full_queue_rejects_pipelined_and_http_calls(node, channel, monk
     answer = await ask(node.http_address, KV + "Put", method="POST", body=PUT_JSON, headers=headers(NOISY))
     assert (answer.status, answer.headers["retry-after"]) == (429, "1")
     assert await node.kv.get("k", default=None) is None
+
+
+async def test_calls_of_a_stock_client_wait_for_room_up_to_a_bound_and_delay_no_other_client(
+    node, channel, monkeypatch
+):
+    monkeypatch.setattr(clients, "MAX_QUEUED_BYTES", 30 * clients.CALL_BYTES)
+    monkeypatch.setattr(clients, "MAX_WAITING_CALLS", 40)
+    await list_keys(channel, STOCK)
+    async with stalled(node, stock := find(node, "stock"), monkeypatch):
+        flood = []
+        for _ in range(30):  # one at a time, so that each request is read before the next call arrives
+            flood.append(list_keys(channel, STOCK))
+            await until(lambda: stock.calls > len(flood) and stock.open_bytes <= 11 * clients.CALL_BYTES)
+            if stock.waiting_calls == 20:
+                break
+        rejected = list_keys(channel, STOCK)
+        assert (await rejected.trailing_metadata())["gossip-reason"] == "QUEUE_LIMIT"
+        flood.pop().cancel()
+        await until(lambda: stock.waiting_calls == 19)
+        await list_keys(channel, GOOD)
+    await asyncio.gather(*flood)
+    await until(lambda: node.running.clients.open_bytes == node.running.clients.waiting_calls == 0)
+
+
+async def test_waiting_calls_start_only_as_far_as_their_requests_fit(node, channel, monkeypatch):
+    table = node.running.clients
+    monkeypatch.setattr(clients, "MAX_QUEUED_BYTES", limit := 3 << 20)
+    request = kv_pb2.KeyValueServicePutRequest(key="k", value={"text": "v" * 60_000}).SerializeToString()
+    await list_keys(channel, STOCK)
+    async with stalled(node, find(node, "stock"), monkeypatch):
+        with table.open_call(Caller(), "filler") as filler:
+            filler.add_bytes(limit)
+            flood = [channel.unary_unary(KV + "Put")(request, metadata=STOCK, timeout=DEADLINE) for _ in range(50)]
+            await until(lambda: table.waiting_calls == 50)
+        await until(lambda: table.waiting_calls < 50)
+        await list_keys(channel, GOOD)
+        peak = table.open_bytes
+    await asyncio.gather(*flood)
+    assert peak < limit / 2
+
+
+async def test_pipelined_and_http_calls_of_a_stock_client_wait_for_room(node, channel):
+    table, pipeline = node.running.clients, await open_pipeline(channel, STOCK)
+    with table.open_call(Caller(), "filler") as filler:
+        filler.add_bytes(clients.MAX_QUEUED_BYTES)
+        await pipeline.write(pipelined_puts(1))
+        posting = asyncio.create_task(
+            ask(node.http_address, KV + "Put", method="POST", body=PUT_JSON, headers=headers(STOCK))
+        )
+        await until(lambda: table.waiting_calls == 2)
+        assert await node.kv.get("k", default=None) is None
+    [answer] = pipeline_pb2.PipelineServiceCallResponse.FromString(await pipeline.read()).answers
+    assert (answer.HasField("status"), (await posting).status) == (False, 200)
 
 
 async def test_concurrent_rejections_are_held_back_but_not_beyond_their_deadlines(tmp_path, monkeypatch):
