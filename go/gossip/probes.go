@@ -145,6 +145,7 @@ func (c *Client) pollHealth(ctx context.Context, l *link) error {
 			IsReady:        health.Status == grpc_health_v1.HealthCheckResponse_SERVING,
 			Sync:           strings.Join(trailer["gossip-sync-status"], ""),
 			Timeout:        (interval + checkTimeout).Seconds(),
+			HasDiskProblem: len(trailer["gossip-disk-problem"]) > 0,
 			FreeWatchSlots: math.Inf(1),
 		})
 		sleep(ctx, minCheckInterval) // limits the rate of requested checks

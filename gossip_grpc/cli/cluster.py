@@ -124,8 +124,8 @@ def health(settings: SharedOptions) -> None:
     status = health_pb2.HealthCheckResponse.ServingStatus.Name(answer.status)
     metadata = dict(call.trailing_metadata() or ())
     disk_problem = str(metadata.get("gossip-disk-problem", ""))
-    # A failing disk takes the node out of load balancers. But liveness probes run this command too, and a restart would
-    # lose the writes that are only in memory.
+    # With a failing disk, a node of 0.7.0 reports NOT_SERVING. But liveness probes run this command too, and a restart
+    # would lose the writes that are only in memory.
     if answer.status != health_pb2.HealthCheckResponse.SERVING and not disk_problem:
         why = _fetch_not_ready_reason(settings, address, timeout)
         raise UnavailableError(f"the node at {address} responds, but is not ready ({status}){why}", reason="NOT_READY")
@@ -134,7 +134,8 @@ def health(settings: SharedOptions) -> None:
     if settings.json:
         sync = {"sync": {"status": sync_status, "problem": problem}} if sync_status else {}
         majority = {"majority_problem": majority_problem} if majority_problem else {}
-        click.echo(json.dumps({"status": "SERVING", **sync, **majority}))
+        disk = {"disk_problem": disk_problem} if disk_problem else {}
+        click.echo(json.dumps({"status": "SERVING", **sync, **majority, **disk}))
     else:
         problem = ", and ".join(filter(None, (problem, majority_problem, disk_problem)))
         click.echo(f"ready, but the node {problem}" if problem else "ready")

@@ -3,19 +3,22 @@
 from __future__ import annotations
 
 import asyncio
+import json
 import sqlite3
-import subprocess
-import sys
 import threading
 from contextlib import asynccontextmanager, contextmanager
-from unittest.mock import patch
+from unittest.mock import Mock, patch
 
 import grpc.aio
 import pytest
+from click.testing import CliRunner
 from google.rpc.status_pb2 import Status
 from grpc_health.v1 import health_pb2, health_pb2_grpc
 
-from gossip_grpc import Node
+from gossip_grpc import AsyncClient, DeadlineError, GossipError, Node, UnavailableError
+from gossip_grpc.cli.root import root
+from gossip_grpc.client.transport import breaker
+from gossip_grpc.client.transport.backoff import Backoff
 from gossip_grpc.core.messages import Records
 from gossip_grpc.gen.gossip.v1 import (
     cluster_pb2,
@@ -28,10 +31,12 @@ from gossip_grpc.gen.gossip.v1 import (
 )
 from gossip_grpc.server.diagnostics import disk
 from tests.nodes import agree, config, until
+from tests.ports import closed_port
 from tests.processes import DEADLINE
 from tests.web.test_http import ask
 
 SERVING, NOT_SERVING = health_pb2.HealthCheckResponse.SERVING, health_pb2.HealthCheckResponse.NOT_SERVING
+WATCH_NODE = cluster_pb2.ClusterServiceWatchNodeRequest()
 
 
 @pytest.fixture(autouse=True)
@@ -74,6 +79,22 @@ def put(channel, key, timeout, durability=common_pb2.DURABILITY_DISK):
     return kv_pb2_grpc.KeyValueServiceStub(channel).Put(request, timeout=timeout)
 
 
+async def run_health(node, *options):
+    result = await asyncio.to_thread(CliRunner().invoke, root, ["health", "--address", node.client_address, *options])
+    assert result.exit_code == 0, result.output
+    return result.stdout
+
+
+@asynccontextmanager
+async def draining_node(tmp_path):
+    async with two_nodes(tmp_path) as (a, b, channel):
+        await a.kv.put("flag", "on")
+        with broken_disk(a, "hung"):
+            await a.kv.put("unsaved", "1", durability="memory")
+            await until(lambda: a.running.disk.should_drain)
+            yield a, b, channel
+
+
 async def next_state(stream, *, is_ready, has_problem):
     while True:
         state = await stream.read()
@@ -84,20 +105,21 @@ async def next_state(stream, *, is_ready, has_problem):
 @pytest.mark.parametrize("fault", ["full", "hung"])
 async def test_a_node_leaves_its_load_balancer_only_while_another_member_can_write(tmp_path, fault):
     async with two_nodes(tmp_path) as (a, b, channel):
-        states = cluster_pb2_grpc.ClusterServiceStub(channel).WatchNode(cluster_pb2.ClusterServiceWatchNodeRequest())
+        states = cluster_pb2_grpc.ClusterServiceStub(channel).WatchNode(WATCH_NODE)
         health = health_pb2_grpc.HealthStub(channel).Watch(health_pb2.HealthCheckRequest())
         assert (await health.read()).status == SERVING
         with broken_disk(a, fault):
             await a.kv.put("a", "1", durability="memory")
-            await next_state(states, is_ready=False, has_problem=True)
+            await next_state(states, is_ready=True, has_problem=True)
             assert (await health.read()).status == NOT_SERVING
+            state = await cluster_pb2_grpc.ClusterServiceStub(channel).WatchNode(WATCH_NODE).read()
+            assert state.is_ready  # or Go clients of 0.6.0 would not read
             paths = ("/readyz", "/readyz?exclude=disk", "/livez")
             assert [(await ask(a.http_address, path)).status for path in paths] == [503, 200, 200]
             assert "gossip_disk_failing 1" in (await ask(a.http_address, "/metrics")).text
             assert (await a.status()).storage.error
-            command = [sys.executable, "-m", "gossip_grpc", "health", "--address", a.client_address]
-            probe = await asyncio.to_thread(subprocess.run, command, capture_output=True, text=True, check=False)
-            assert (probe.returncode, probe.stdout) == (0, "ready, but the node cannot write to its disk\n")
+            assert await run_health(a) == "ready, but the node cannot write to its disk\n"
+            assert json.loads(await run_health(a, "--output", "json"))["disk_problem"] == "cannot write to its disk"
             with broken_disk(b, fault):
                 await b.kv.put("b", "1", durability="memory")
                 assert (await health.read()).status == SERVING
@@ -106,6 +128,68 @@ async def test_a_node_leaves_its_load_balancer_only_while_another_member_can_wri
             assert (await health.read()).status == NOT_SERVING
         assert (await health.read()).status == SERVING
         await next_state(states, is_ready=True, has_problem=False)
+
+
+@pytest.mark.parametrize("kind", ["without a disk", "without a vote", "for local clients", "at another site"])
+async def test_a_node_stays_in_its_load_balancer_if_the_writable_member_is_not_behind_it(tmp_path, kind):
+    settings = {
+        "without a disk": {"data_dir": ""},
+        "without a vote": {"voter": "off"},
+        "for local clients": {"client_listen": f"unix:{tmp_path}/s"},
+        "at another site": {"profile": "wan", "zone": "branch"},
+    }[kind]
+    own = {"profile": "wan", "zone": "office"} if "zone" in settings else {}
+    async with (
+        Node(config("a", data_dir=str(tmp_path / "a"), **own)) as a,
+        Node(config("b", a, **{"data_dir": str(tmp_path / "b")} | settings)) as b,
+    ):
+        await agree(a, b)
+        monitor = a.running.disk
+        search = patch.object(monitor, "_find_writable_peers", wraps=monitor._find_writable_peers)  # noqa: SLF001
+        with broken_disk(a, "full"), search as searches:
+            with pytest.raises(GossipError, match="disk is full"):
+                await a.kv.put("a", "1")
+            await until(lambda: searches.call_count > 1)
+            assert (await ask(a.http_address, "/readyz")).status == 200
+
+
+async def test_a_draining_node_fails_the_health_checks_of_load_balancers_but_not_those_of_clients(tmp_path):
+    async with draining_node(tmp_path) as (a, _, channel):
+        check = health_pb2_grpc.HealthStub(channel).Check
+        assert (await check(health_pb2.HealthCheckRequest())).status == SERVING  # the call of a Python client of 0.6.0
+        assert (await check(health_pb2.HealthCheckRequest(service="gossip.v1.KeyValueService"))).status == NOT_SERVING
+        servicer = a._servers.standard_services[1].health  # noqa: SLF001  Python cannot omit its user agent
+        for header, expected in (("user-agent", NOT_SERVING), ("gossip-client", SERVING)):
+            caller = Mock(**{"invocation_metadata.return_value": [(header, "kube-probe/1.34")]})
+            assert (await servicer.Check(health_pb2.HealthCheckRequest(), caller)).status == expected
+
+
+@pytest.mark.parametrize("node_release", ["current", "0.7.0"])
+async def test_writes_that_time_out_at_a_hung_disk_stop_no_reads_of_a_fail_fast_client(
+    tmp_path, monkeypatch, node_release
+):
+    monkeypatch.setattr(breaker, "REOPEN_BACKOFF", Backoff(3600, 3600))
+    if node_release == "0.7.0":
+        monkeypatch.setattr("gossip_grpc.server.diagnostics.health._may_be_client_library", lambda _: False)
+    monkeypatch.setattr(disk.DiskMonitor, "check_write", lambda *_, **__: None)  # as early in a stall
+    async with draining_node(tmp_path) as (a, _, _), AsyncClient(a.client_address, fail_fast=True) as client:
+        await client.kv.get("flag", timeout=DEADLINE)
+        for _ in range(2):
+            await until(lambda: client.problem is None)
+            with pytest.raises(DeadlineError):
+                await client.kv.put("key", "1", timeout=0.1)
+        with pytest.raises(UnavailableError, match="was not sent"):
+            await client.kv.put("key", "1")
+        assert (await client.kv.get("flag", timeout=DEADLINE)).value == "on"
+
+
+async def test_a_new_client_reads_at_a_hung_disk_and_writes_at_its_next_address(tmp_path):
+    async with draining_node(tmp_path) as (a, b, _):
+        async with AsyncClient([a.client_address, closed_port()], shuffle=False, fail_fast=True) as reader:
+            assert (await reader.kv.get("flag", timeout=DEADLINE)).value == "on"
+        async with AsyncClient([a.client_address, b.client_address], shuffle=False) as writer:
+            await writer.kv.put("key", "1", timeout=DEADLINE)
+        assert b.engine.store.registers.get("key").origin.node_id == "b"
 
 
 async def test_a_hung_disk_rejects_only_the_writes_that_would_not_wait_for_it(tmp_path, monkeypatch):

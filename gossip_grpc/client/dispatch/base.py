@@ -141,7 +141,10 @@ class BaseDispatcher(ABC):
         return result
 
     def _read_health(self, target: Target, step: NextStep, response: Any, trailers: Any) -> Failure | None:
-        failure = read_health(target.address, response) if step.must_serve else None
+        metadata = dict(tuple(trailers or ()))
+        failure = (
+            read_health(target.address, response, metadata, needs_disk=step.needs_disk) if step.must_serve else None
+        )
         if failure is None:
             self.connector.cluster.pin_from_metadata(trailers)
         return failure

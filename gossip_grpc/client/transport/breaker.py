@@ -3,6 +3,9 @@
 The breaker opens when a call has found no node, and closes when a health check finds one. Unlike the half-open state of
 the classic pattern, a health check costs no request of the application its timeout.
 
+A node whose disk hangs passes the health check, and only its writes time out. So if a write opens the breaker again,
+reads are still sent, until one of them fails too.
+
 Threads share the breaker without a lock, as they share the client. At worst, one more call is sent or rejected.
 """
 
@@ -50,6 +53,11 @@ class CircuitBreaker:
         self._clock = clock
         self._opened_at = self._trial_at = -math.inf
         self._openings = 0  # since the last successful call
+        self._admits_reads = False
+
+    def is_open(self, *, for_write: bool) -> bool:
+        """Whether a call has to pass `admit_call`."""
+        return self.problem is not None and (for_write or not self._admits_reads)
 
     def admit_call(self) -> float:
         """Return 0 if a call may be sent, or the seconds after which it should ask again.
@@ -69,10 +77,12 @@ class CircuitBreaker:
             f"the call was not sent, because no node has responded for {now - self._opened_at:.1f} s: {problem}"
         )
 
-    def on_call_failed(self, error: GossipError) -> None:
+    def on_call_failed(self, error: GossipError, *, is_write: bool = False) -> None:
         """Open the breaker, because a call has found no node."""
         if self.problem is not None:
+            self._admits_reads &= is_write
             return
+        self._admits_reads = is_write and self._openings > 0
         now = self._opened_at = self._clock()
         # A node may pass its health checks although its calls time out.
         period = REOPEN_BACKOFF.delay(self._openings - 1) if self._openings else 0.0
@@ -93,6 +103,7 @@ class CircuitBreaker:
     def on_probe_failed(self) -> None:
         """Record that the probes are running, so that no call has to be a trial."""
         self._trial_at = self._clock() + PROBE_OVERDUE_TIMEOUT
+        self._admits_reads = False
 
     def close(self) -> None:
         """Let calls through again."""

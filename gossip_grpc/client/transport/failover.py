@@ -196,12 +196,14 @@ class NextStep(NamedTuple):
         timeout: the duration of the backoff, or the timeout of the attempt, in seconds.
         probe: the timeout of a health check before the attempt; 0 for no check.
         must_serve: whether the health check must report SERVING. Otherwise any response is enough.
+        needs_disk: whether a node that must serve is skipped if its disk fails, because another one may take the write.
     """
 
     target: Target | None
     timeout: float
     probe: float = 0.0
     must_serve: bool = False
+    needs_disk: bool = False
 
 
 class Attempts:
@@ -263,7 +265,7 @@ class Attempts:
         Raises:
             GossipError: no attempt is left. The error lists the failed ones.
         """
-        if self._breaker is not None and self._breaker.problem is not None:
+        if self._breaker is not None and self._breaker.is_open(for_write=is_write(self._request)):
             if self._failures:
                 raise self.final_error()
             if wait := self._breaker.admit_call():
@@ -300,7 +302,8 @@ class Attempts:
             return _step_without_alternative(target, share)
         if target.trusted:
             return NextStep(target, share)
-        return NextStep(target, share, min(PROBE_TIMEOUT, left / (others + 2)), must_serve=not self._rounds)
+        probe, needs_disk = min(PROBE_TIMEOUT, left / (others + 2)), others > 0 and is_write(self._request)
+        return NextStep(target, share, probe, must_serve=not self._rounds, needs_disk=needs_disk)
 
     def _await_turn(self, cause: Failure, now: float) -> float:
         """Return the seconds for which the throttle holds this call back, or raise the rejection behind it."""
@@ -383,7 +386,7 @@ class Attempts:
         elif effect and last.effect is FailureClass.UNKNOWN and "taken effect" not in str(error):
             error.args = (f"{error}{effect}",)
         if self._breaker is not None and all(_is_outage(failure) for _, failure in self._failures):
-            self._breaker.on_call_failed(error)
+            self._breaker.on_call_failed(error, is_write=is_write(self._request))
         return error
 
     def main_failure(self) -> Failure:

@@ -8,7 +8,7 @@ from __future__ import annotations
 
 import math
 import time
-from collections.abc import Callable, Collection
+from collections.abc import Callable, Collection, Mapping
 from dataclasses import dataclass, field, replace
 from typing import Any
 from weakref import ref
@@ -34,6 +34,8 @@ from gossip_grpc.gen.gossip.v1.cluster_pb2_grpc import ClusterServiceStub
 from gossip_grpc.runtime.fork_safety import can_wait_in_grpc
 
 HEALTH_REQUEST = health_pb2.HealthCheckRequest()
+
+_DISK_PROBLEM = "gossip-disk-problem"
 
 FIRST_RESPONSE_TIMEOUT = 10.0
 """Seconds before a node that has not answered WatchNode counts as silent. New calls queue while a fleet connects."""
@@ -161,15 +163,23 @@ def check_health(pool: ConnectionPool, connection: Connection) -> bool:
         return False
     metadata = dict(trailers)
     is_foreign = any(metadata.get(CLUSTER, name) != name for _, name in connector.cluster.metadata)
-    is_ready = not is_foreign and read_health(target.address, response) is None
+    is_ready = not is_foreign and read_health(target.address, response, metadata) is None
     if is_ready:
         connector.cluster.pin_from_metadata(trailers)
-    node.on_report(time.monotonic(), Report(is_ready, metadata.get("gossip-sync-status", "")))
+    sync = metadata.get("gossip-sync-status", "")
+    node.on_report(time.monotonic(), Report(is_ready, sync, has_disk_problem=_DISK_PROBLEM in metadata))
     return is_ready
 
 
-def read_health(address: str, response: Any) -> Failure | None:
-    """Return the failure that the response to a health check stands for; None if the node serves."""
+def read_health(
+    address: str, response: Any, trailers: Mapping[str, Any], *, needs_disk: bool = False
+) -> Failure | None:
+    """Return the failure that the response to a health check stands for; None if the node serves.
+
+    A node whose disk fails serves reads, although 0.7.0 reports NOT_SERVING then.
+    """
+    if _DISK_PROBLEM in trailers:
+        return unreachable_failure(address, f"the node {trailers[_DISK_PROBLEM]}") if needs_disk else None
     if response.status == health_pb2.HealthCheckResponse.NOT_SERVING:
         return unreachable_failure(address, NOT_SERVING)
     return None

@@ -5,7 +5,8 @@ commit early, because clients with another node lose nothing by moving. It rejec
 taken longer than that caller is prepared to wait.
 
 All nodes store the same data, so their disks may fill up together, and they can still serve reads. A node therefore
-leaves its load balancer, or rejects a write for slowness, only while it knows a member that accepts writes.
+leaves its load balancer, or rejects a write for slowness, only while a substitute accepts writes: a member that can be
+behind the same address. Workers and the nodes of other sites are not, although they may well accept writes.
 """
 
 from __future__ import annotations
@@ -17,6 +18,8 @@ from collections.abc import Callable
 import grpc.aio
 from google.protobuf.message import DecodeError
 
+from gossip_grpc.core.crdt.members import member_of
+from gossip_grpc.core.replica.compatibility import is_non_voter
 from gossip_grpc.errors import LocalError, Reason
 from gossip_grpc.gen.gossip.v1 import peer_pb2
 from gossip_grpc.peers.channels import PROBE
@@ -59,6 +62,11 @@ class DiskMonitor:
             driver.background.run("watching the disk", self._watch_disk)
 
     @property
+    def has_disk(self) -> bool:
+        """Whether the node has a data directory."""
+        return self._storage is not None
+
+    @property
     def problem(self) -> str:
         """Why the node cannot store writes; empty if it can."""
         if self._storage is not None and self._storage.error:
@@ -67,7 +75,7 @@ class DiskMonitor:
 
     @property
     def should_drain(self) -> bool:
-        """Whether load balancers should avoid this node, because another member can store the writes that it cannot."""
+        """Whether load balancers should avoid this node, because a substitute can store the writes that it cannot."""
         return bool(self._writable_peers and self.problem)
 
     def check_write(self, caller: Caller | None, *, waits_for_disk: bool) -> None:
@@ -121,12 +129,21 @@ class DiskMonitor:
                 listener()
 
     async def _find_writable_peers(self) -> list[str]:
-        """Return some members that accept writes. Those that did at the last check are asked again."""
-        reachable = self._driver.engine.view.membership.reachable_peers()
-        sampled = random.sample(reachable, min(len(reachable), PROBED_PEERS))
+        """Return some substitutes that accept writes. Those that did at the last check are asked again."""
+        substitutes = list(filter(self._is_substitute, self._driver.engine.view.membership.reachable_peers()))
+        sampled = random.sample(substitutes, min(len(substitutes), PROBED_PEERS))
         names = list(dict.fromkeys([*self._writable_peers, *sampled]))[:PROBED_PEERS]
         results = await asyncio.gather(*map(self._accepts_writes, names))
         return [name for name, accepts_writes in zip(names, results, strict=True) if accepts_writes]
+
+    def _is_substitute(self, name: str) -> bool:
+        """Whether a member has this node's site and role, and both serve the clients of other machines."""
+        membership = self._driver.engine.view.membership
+        own, info = membership.own_member(), membership.member_info(name)
+        if own is None or info is None or membership.is_remote(name):
+            return False
+        other = member_of(info.record)
+        return is_non_voter(other) == is_non_voter(own) and bool(own.client_address and other.client_address)
 
     async def _accepts_writes(self, name: str) -> bool:
         if (address := self._driver.engine.view.membership.address(name)) is None:

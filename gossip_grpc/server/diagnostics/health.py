@@ -8,6 +8,7 @@ from typing import Any, NamedTuple
 
 from grpc_health.v1 import health_pb2
 
+from gossip_grpc.common.client_names import CLIENT
 from gossip_grpc.common.responses import CLUSTER
 from gossip_grpc.core.engine import Engine
 from gossip_grpc.core.members.membership import MemberState
@@ -15,7 +16,7 @@ from gossip_grpc.core.messages import Stage
 from gossip_grpc.core.model.limits import FairQuota
 from gossip_grpc.errors import LimitError, NotFoundError, Reason
 from gossip_grpc.server.diagnostics.majority import describe_lost_majority
-from gossip_grpc.server.methods import host_of
+from gossip_grpc.server.methods import Caller, host_of
 from gossip_grpc.server.running_node import RunningNode
 
 MAX_WATCHERS = 10_000
@@ -68,6 +69,15 @@ def count_members(engine: Engine) -> tuple[int, int]:
     return len(states) - states.count(MemberState.LEFT), states.count(MemberState.ALIVE)
 
 
+def _may_be_client_library(caller: Caller) -> bool:
+    """Whether a health check may come from this project's clients, which would stop reading from a node that fails it.
+
+    Python clients up to 0.6.0 send only gRPC's user agent. Load balancers and the kubelet send their own.
+    """
+    metadata = dict(caller.invocation_metadata() or ())
+    return CLIENT in metadata or "grpc-python" in str(metadata.get("user-agent", ""))
+
+
 class HealthServicer:
     """Serves grpc.health.v1. It replaces the servicer of grpcio-health-checking, which does not limit watchers.
 
@@ -103,7 +113,7 @@ class HealthServicer:
         self._has_ended = True
 
     async def Check(self, request: health_pb2.HealthCheckRequest, context: Any) -> health_pb2.HealthCheckResponse:
-        metadata = {CLUSTER: self._cluster}
+        metadata, status = {CLUSTER: self._cluster}, self._status
         if (node := self.node) is not None:  # a probe needs no token, so it cannot call GetStatus
             state = node.sync_state
             metadata |= {"gossip-sync-status": state.status.lower(), "gossip-sync-problem": state.problem}
@@ -111,10 +121,12 @@ class HealthServicer:
                 metadata["gossip-majority-problem"] = problem
             if node.disk.problem and node.engine.ready and not self._has_ended:
                 metadata["gossip-disk-problem"] = DISK_PROBLEM  # the cause may name a path
+                if not request.service and _may_be_client_library(context):
+                    status = health_pb2.HealthCheckResponse.SERVING
         context.set_trailing_metadata(tuple(metadata.items()))
         if request.service not in self._services:
             raise NotFoundError(f"there is no service {request.service[:200]!r} here; omit it to check the whole node")
-        return health_pb2.HealthCheckResponse(status=self._status)
+        return health_pb2.HealthCheckResponse(status=status)
 
     async def List(self, _: object, __: object) -> Any:
         """Return the health of all services. Older versions of grpcio-health-checking lack this method."""

@@ -141,7 +141,7 @@ class ClientHeartbeats:
         tolerated = min(max(len(self) / HEARTBEATS_PER_SECOND, MIN_TOLERATED_DELAY), MAX_TOLERATED_DELAY)
         return ClusterServiceWatchNodeResponse(
             node_id=engine.store.origin.node_id,
-            is_ready=engine.ready and not engine.leaving and not self._disk.should_drain,
+            is_ready=engine.ready and not engine.leaving,
             disk_problem=self._disk.problem,
             sync_status=encode_sync_state(engine.sync_state, self._driver.now()).status,
             timeout=encode_duration(self._interval + tolerated),

@@ -63,8 +63,8 @@ class PeerServicer(peer_pb2_grpc.PeerServiceServicer):
             await driver.run_probe(found)
             found = driver.protocol.relayed_probe_response(found, driver.now())
         found.unix_microseconds = time.time_ns() // 1000
-        has_disk_problem = self._disk is not None and bool(self._disk.problem)
-        found.accepts_writes = driver.engine.ready and not driver.engine.leaving and not has_disk_problem
+        if self._disk is not None and self._disk.has_disk:
+            found.accepts_writes = driver.engine.ready and not driver.engine.leaving and not self._disk.problem
         return found
 
     async def Query(self, request: peer_pb2.QueryRequest, context: Any) -> peer_pb2.QueryResponse:

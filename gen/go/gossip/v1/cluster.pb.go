@@ -2950,8 +2950,8 @@ type ClusterServiceWatchNodeResponse struct {
 	// of this node's, move there and end this call. The node asks more clients while they do move.
 	ShouldRebalance bool `protobuf:"varint,8,opt,name=should_rebalance,json=shouldRebalance,proto3" json:"should_rebalance,omitempty"`
 	// Why the node cannot store writes: its disk is full or failing, or a commit is overdue. Empty if the disk works. Prefer
-	// any other node, but stay if there is none, because reads, watches and renewals still work. Meanwhile `is_ready` is
-	// false only while another member can store writes. Always empty from version 0.6.0.
+	// any other node, but stay if there is none, because reads, watches and renewals still work. `is_ready` stays true, except
+	// in version 0.7.0. Always empty from version 0.6.0.
 	DiskProblem   string `protobuf:"bytes,9,opt,name=disk_problem,json=diskProblem,proto3" json:"disk_problem,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache

@@ -1491,8 +1491,8 @@ class ClusterServiceWatchNodeResponse(google.protobuf.message.Message):
     """
     disk_problem: builtins.str
     """Why the node cannot store writes: its disk is full or failing, or a commit is overdue. Empty if the disk works. Prefer
-    any other node, but stay if there is none, because reads, watches and renewals still work. Meanwhile `is_ready` is
-    false only while another member can store writes. Always empty from version 0.6.0.
+    any other node, but stay if there is none, because reads, watches and renewals still work. `is_ready` stays true, except
+    in version 0.7.0. Always empty from version 0.6.0.
     """
     @property
     def timeout(self) -> google.protobuf.duration_pb2.Duration:
