@@ -66,6 +66,16 @@ class Difference(NamedTuple):
 
 CORRECTED_RESULTS = (
     Difference(
+        "0.7.0",
+        "`kv load` wrote an expired entry over a key that had been renewed since",
+        "an_expired_entry_is_still_expired_after_it_is_loaded load_warns_once_about_expiry_times_in_the_past",
+    ),
+    Difference(
+        "0.7.0",
+        "The conversion that `kv load` printed for KEY=VALUE lines garbled values",
+        "a_foreign_format_is_named_with_a_converter_that_works?KEY=VALUE",
+    ),
+    Difference(
         "0.6.0",
         "A mirror's callback missed the new writes of a node that had restarted without its cluster",
         "a_mirror_keeps_its_contents_until_its_restarted_node",
