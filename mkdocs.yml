@@ -30,6 +30,7 @@ nav:
       - Guides:
           - Membership: membership.md
           - Counters, TTLs and sessions: data.md
+          - Records that people edit: records.md
           - History of keys: history.md
           - Service discovery: discovery.md
           - Load balancing: load-balancing.md

@@ -11,6 +11,7 @@ from typing import TYPE_CHECKING, Any
 
 from gossip_grpc._moved import MovedModuleImporter
 from gossip_grpc.errors import (
+    ConditionFailedError,
     ConfigError,
     DeadlineError,
     GossipError,
@@ -38,6 +39,7 @@ __all__ = [
     "CertificateFiles",
     "Client",
     "ClusterKeyFile",
+    "ConditionFailedError",
     "Config",
     "ConfigError",
     "DeadlineError",

@@ -16,6 +16,7 @@ from typing import NamedTuple
 __all__ = [
     "Attempt",
     "BehindError",
+    "ConditionFailedError",
     "ConfigError",
     "DeadlineError",
     "GossipError",
@@ -49,6 +50,9 @@ class Reason(StrEnum):
     MEMBER_ALIVE = "MEMBER_ALIVE"
     MEMBER_UNREACHABLE = "MEMBER_UNREACHABLE"
     JOIN_FAILED = "JOIN_FAILED"
+    CONDITION_FAILED = "CONDITION_FAILED"
+    OUTCOME_UNKNOWN = "OUTCOME_UNKNOWN"
+    COPIES_MISSING = "COPIES_MISSING"
     COUNTER_OVERFLOW = "COUNTER_OVERFLOW"
     RECORD_LIMIT = "RECORD_LIMIT"
     SYNC_LIMIT = "SYNC_LIMIT"
@@ -222,6 +226,10 @@ class MemberNotFoundError(GossipError):
     """The connected node knows no member with that node id."""
 
 
+class ConditionFailedError(GossipError):
+    """A condition of a write does not hold, and nothing was written. `metadata["key"]` names its key."""
+
+
 class UnavailableError(GossipError):
     """No node could serve the call: each was unreachable, stopping or not ready yet. Retry later."""
 
@@ -240,6 +248,9 @@ class DeadlineError(GossipError):
     With reason `SESSION_BEHIND` the node did respond, and the call had no effect: the node has not yet received all
     writes of the client's session. `metadata["missing"]` lists them as `node/generation:sequence`, or as
     `node/generation:1-sequence` for a range.
+
+    With reason `COPIES_MISSING` too few members have confirmed the writes, which stay in effect. `metadata["copies"]`
+    lists those that have.
     """
 
 

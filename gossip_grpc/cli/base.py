@@ -25,6 +25,7 @@ from click.core import ParameterSource
 from gossip_grpc.common import parsing
 from gossip_grpc.common.instance_lists import zone_from_environment
 from gossip_grpc.errors import (
+    ConditionFailedError,
     ConfigError,
     DeadlineError,
     GossipError,
@@ -43,7 +44,7 @@ if TYPE_CHECKING:
 PROGRAM = "gossip-grpc"
 
 EXIT_NOT_FOUND, EXIT_USAGE, EXIT_UNAVAILABLE, EXIT_FAILURE, EXIT_RATE_LIMITED = 1, 2, 3, 4, 5
-EXIT_INCOMPLETE = 6
+EXIT_INCOMPLETE, EXIT_CONDITION_FAILED = 6, 7
 INTERRUPTED, _EXIT_BROKEN_PIPE = 128 + 2, 128 + 13
 """The exit codes that shells report for a process killed by SIGINT and by SIGPIPE."""
 
@@ -53,6 +54,7 @@ _EXIT_CODES: dict[type[GossipError], int] = {
     InvalidArgumentError: EXIT_USAGE,
     UnavailableError: EXIT_UNAVAILABLE,
     DeadlineError: EXIT_UNAVAILABLE,
+    ConditionFailedError: EXIT_CONDITION_FAILED,
 }
 _ADVICE: dict[type[GossipError], str] = {
     UnavailableError: " start one with `gossip-grpc node`, or pass another --address",
@@ -365,8 +367,8 @@ class Command(click.Command):
                     continue
                 if with_value[arg].flag_value == "on" and (not rest or rest[0].startswith("-")):
                     options.append("on")  # a boolean flag whose value is optional
-                elif rest:
-                    options.append(rest.popleft())
+                elif len(rest) >= with_value[arg].nargs:
+                    options += [rest.popleft() for _ in range(with_value[arg].nargs)]
                 else:
                     return super().parse_args(ctx, options)  # which reports the error
             else:

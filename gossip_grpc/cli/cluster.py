@@ -1,4 +1,4 @@
-"""`gossip-grpc status`, `health` and `leave`: commands about a single node."""
+"""`gossip-grpc status` and `health`: commands about a single node."""
 
 from __future__ import annotations
 
@@ -51,10 +51,6 @@ def status(settings: SharedOptions) -> None:
         show.as_json(_as_json(found))
         return
     show.print_pairs({name: show.format_cell(text) for name, text in _format_status(found).items()})
-    if found.problems:
-        click.echo("\nNeeds attention:")
-        for problem in found.problems:
-            click.echo(f"- {show.format_cell(problem)}")
     if found.zones:
         click.echo()
         numbers = ["round trip", "MB sent", "MB received", "missing writes"]
@@ -82,6 +78,10 @@ def status(settings: SharedOptions) -> None:
             for origin, sequence in found.coverage.items()
         )
         show.print_table(["covered origin", "up to", "and"], rows, right=["up to"])
+    if found.problems:  # last, because the rest does not fit on a terminal
+        click.echo("\nNeeds attention:")
+        for problem in found.problems:
+            click.echo(f"- {show.format_cell(problem)}")
 
 
 @click.command(cls=Command)
@@ -149,23 +149,6 @@ def _fetch_not_ready_reason(settings: SharedOptions, address: str, timeout: floa
     return ""
 
 
-@click.command(cls=Command)
-@node_options()
-@click.pass_obj
-def leave(settings: SharedOptions) -> None:
-    """Make the node leave its cluster gracefully and shut down.
-
-    Examples:
-      gossip-grpc leave --address 10.0.0.7:7947
-    """
-    with settings.client() as client:
-        peers = client.leave()
-    if settings.json:
-        show.as_json({"peers": peers})
-    else:
-        click.echo(f"the node has left its cluster and is shutting down; it notified {format_count(peers, 'peer')}")
-
-
 def _as_json(status: Status) -> dict[str, Any]:
     return {
         # asdict would also convert the origins, which are dictionary keys here
@@ -181,6 +164,8 @@ def _as_json(status: Status) -> dict[str, Any]:
         "sync": show.sync_as_json(status.sync),
         "failures": {work: asdict(failed) for work, failed in status.failures.items()},
         "zones": list(map(asdict, status.zones)),
+        "only_at_node": status.only_at_node and asdict(status.only_at_node),
+        "only_at_site": status.only_at_site and asdict(status.only_at_site),
     }
 
 
@@ -189,7 +174,18 @@ def _format_zone(zone: ZoneStatus) -> list[str]:
     names = [zone.zone or "(none)", route if zone.is_reached else "no", zone.gateway]
     round_trip = "" if zone.round_trip_seconds is None else f"{1000 * zone.round_trip_seconds:,.0f} ms"
     megabytes = (f"{count / 1e6:,.1f}" for count in (zone.bytes_sent, zone.bytes_received))
-    return [*map(show.format_cell, names), round_trip, *megabytes, f"{zone.missing_writes:,}"]
+    missing = f"{zone.missing_writes:,}" if zone.is_reached else "unknown"
+    return [*map(show.format_cell, names), round_trip, *megabytes, missing]
+
+
+def _format_unconfirmed(status: Status) -> dict[str, str]:
+    places = {"only at node": status.only_at_node, "only at site": status.only_at_site}
+    return {
+        place: format_count(writes.count, "write")
+        + ("" if writes.age_seconds is None else f", the oldest for {show.format_duration(writes.age_seconds)}")
+        for place, writes in places.items()
+        if writes is not None
+    }
 
 
 def _format_status(status: Status) -> dict[str, str]:
@@ -203,6 +199,8 @@ def _format_status(status: Status) -> dict[str, str]:
         "ready": "yes" if status.ready else f"no, it rejects writes: it {_not_ready_reason(status)}",
         **({"sync": show.format_sync(status.sync)} if status.sync else {}),
         **({"voters": _format_voters(status)} if status.voters else {}),
+        **_format_unconfirmed(status),
+        **({"deciding member": status.deciding_member} if status.deciding_member else {}),
         **({"failures": _format_failures(status.failures)} if status.failures else {}),
         "version": status.version,
         "uptime": show.format_duration(status.uptime_seconds),

@@ -9,8 +9,9 @@ import click
 from gossip_grpc.cli import show, watching
 from gossip_grpc.cli.base import CommandGroup, SharedOptions, node_options, request_id_option, session_option
 from gossip_grpc.cli.handlers import handle_events
-from gossip_grpc.cli.kv import read_content, session_as_json
+from gossip_grpc.cli.kv import session_as_json
 from gossip_grpc.cli.long_running import long_running
+from gossip_grpc.cli.values import read_content
 
 if TYPE_CHECKING:
     from gossip_grpc.client import SubscriptionEvent

@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import sys
 from collections.abc import Iterator, Sequence
 from datetime import datetime
 from functools import partial
@@ -10,10 +9,10 @@ from typing import IO, TYPE_CHECKING, Any
 
 import click
 
-from gossip_grpc.cli import bulk, history, several, show, watching
+from gossip_grpc.cli import bulk, conditional, history, several, show, watching
 from gossip_grpc.cli.base import DURATION, CommandGroup, SharedOptions, durability_option, node_options, session_option
 from gossip_grpc.cli.long_running import long_running
-from gossip_grpc.common import input_files
+from gossip_grpc.cli.values import read_content
 from gossip_grpc.errors import GossipError, Reason
 
 if TYPE_CHECKING:
@@ -26,20 +25,6 @@ MAX_DELETE_BATCH = 1_000
 def session_as_json(session: Session, client: Client) -> dict[str, Any]:
     """Return the JSON fields of a write: its clock, its dots and the session token."""
     return {"clock": session.clock, "dots": list(map(show.dot_as_json, session.dots)), "session": str(client.session)}
-
-
-def read_content(given: str | None, file: IO[bytes] | None, name: str) -> str | bytes:
-    """Read the data to send from a file, from the argument called `name`, or from stdin if that argument is `-`."""
-    if (given is None) == (file is None):
-        raise click.UsageError(f"Give either {name} or --file PATH.")
-    if file is not None:
-        return input_files.read_bytes(file, name)
-    if given != "-":
-        return str(given)
-    try:
-        return input_files.read_bytes(sys.stdin.buffer, name).decode()
-    except UnicodeDecodeError as error:
-        raise click.UsageError("Standard input is not UTF-8; write it as bytes with `--file -`.") from error
 
 
 @click.group(cls=CommandGroup)
@@ -87,6 +72,7 @@ def get(settings: SharedOptions, key: str, details: bool) -> None:
                 "value": show.format_cell(entry.value),
                 "written by": entry.dot.origin.node_id,
                 "written at": "unknown, the clock is logical" if at is None else _format_time(at, with_zone=True),
+                "write ID": str(entry.dot),
                 "clock": str(entry.clock),
                 "expires": _format_expiry(entry, with_zone=True) or "never",
             }
@@ -292,6 +278,9 @@ def _format_time(unix_time: float, *, with_zone: bool) -> str:
     return f"{local:%Y-%m-%d %H:%M:%S}" + (f" {local:%z}" if with_zone else "")
 
 
+kv.add_command(conditional.create)
+kv.add_command(conditional.apply)
+kv.add_command(conditional.edit)
 kv.add_command(bulk.load)
 kv.add_command(bulk.dump)
 kv.add_command(history.history)

@@ -19,7 +19,7 @@ from gossip_grpc.cli.handlers import (
     retry_option,
     tag_option,
 )
-from gossip_grpc.cli.kv import read_content
+from gossip_grpc.cli.values import read_content
 from gossip_grpc.common.parsing import escape_controls, split_list
 from gossip_grpc.common.queries import MAX_PAYLOAD_BYTES
 

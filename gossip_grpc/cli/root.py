@@ -26,7 +26,11 @@ COMMANDS = {
     "status": ("gossip_grpc.cli.cluster:status", "Show the state of the node."),
     "clients": ("gossip_grpc.cli.clients:clients", "List the clients of a node, the busiest first."),
     "health": ("gossip_grpc.cli.cluster:health", "Check whether a node is ready: exit code 0 if it is, 3 if not."),
-    "leave": ("gossip_grpc.cli.cluster:leave", "Make the node leave its cluster gracefully and shut down."),
+    "leave": ("gossip_grpc.cli.copies:leave", "Make the node leave its cluster gracefully and shut down."),
+    "wait-for-copies": (
+        "gossip_grpc.cli.copies:wait_for_copies",
+        "Wait until other members have confirmed the node's writes.",
+    ),
     "backup": ("gossip_grpc.cli.disk:backup", "Write a consistent snapshot of a node's data to FILE."),
     "restore": ("gossip_grpc.cli.disk:restore", "Create a data directory from a backup."),
     "inspect": ("gossip_grpc.cli.disk:inspect", "Show the contents of a data directory or a backup."),
@@ -43,7 +47,7 @@ COMMANDS = {
 HELP_SECTIONS = {
     "Node commands": ("node", "config", "status", "clients", "health", "debug", "leave"),
     "Cluster commands": ("members", "query", "ring", "top"),
-    "Data commands": ("kv", "counter", "set", "event"),
+    "Data commands": ("kv", "counter", "set", "event", "wait-for-copies"),
     "Service discovery commands": ("service", "template", "xds"),
     "Backup commands": ("backup", "restore", "inspect"),
     "Security commands": ("key", "token"),
@@ -58,7 +62,7 @@ HELP_SECTIONS = {
     context_settings={"help_option_names": ["-h", "--help"], "max_content_width": 100},
     epilog="Exit codes: 0 success, 1 not found, 2 usage error, 3 the node is unreachable, not ready or too slow, "
     "4 any other failure, 5 `counter limit` rejected the hit, 6 "
-    "`query ask` or `kv history` did not succeed on all members.",
+    "`query ask` or `kv history` did not succeed on all members, 7 the condition of a write has failed.",
 )
 @click.version_option(__version__, prog_name=PROGRAM, message="%(prog)s %(version)s")
 @node_options()

@@ -3,7 +3,10 @@
 from __future__ import annotations
 
 import asyncio
-from collections.abc import AsyncIterable, Iterable, Mapping, Sequence
+import time
+from collections.abc import AsyncIterable, Awaitable, Callable, Iterable, Mapping, Sequence
+from datetime import timedelta
+from inspect import isawaitable
 from typing import Any, TypeVar
 
 import grpc
@@ -35,11 +38,12 @@ from gossip_grpc.client.methods import (
     stream_method,
     unary_method,
 )
-from gossip_grpc.client.operations import cluster, counters, discovery, events, kv, sets
+from gossip_grpc.client.operations import cluster, conditional, copies, counters, discovery, events, kv, sets
 from gossip_grpc.client.operations import history as history_calls
 from gossip_grpc.client.queries import AsyncQueries, Queries
 from gossip_grpc.client.results import (
     Check,
+    Entry,
     Item,
     Json,
     Member,
@@ -53,6 +57,7 @@ from gossip_grpc.client.streaming.mirrors import AsyncMirror, CachePath, Mirror,
 from gossip_grpc.client.streaming.readers import AsyncResultStream, ResultStream
 from gossip_grpc.client.streaming.registrations import AsyncRegistration, Registration
 from gossip_grpc.client.transport.connections import DEFAULT_TIMEOUT, ClosedError
+from gossip_grpc.client.updates import DEFAULT_RETRY_SECONDS, Update
 from gossip_grpc.client.upload import MAX_BATCH_ENTRIES, MAX_CALL_BATCHES, Entries, Upload, entries_of
 from gossip_grpc.common.rate_limit import DEFAULT_LIMITER_TIMEOUT
 from gossip_grpc.errors import GossipError
@@ -87,6 +92,8 @@ class KeyValue(_BlockingGroup):
     get = unary_method(kv.get_entry)
     put = unary_method(kv.put_entry)
     delete = unary_method(kv.delete_entry)
+    apply = unary_method(conditional.apply_changes)
+    create = unary_method(conditional.create_entry)
     list = listing_method(kv.list_entries)
     watch = stream_method(kv.watch_entries)
     history = collecting_method(history_calls.get_history, history_calls.join_pages)
@@ -135,6 +142,48 @@ class KeyValue(_BlockingGroup):
             GossipError: the initial snapshot could not be loaded, and neither `wait` nor `cache_file` is given.
         """
         return Mirror(self, prefix, on_change, wait=wait, cache_file=cache_file)
+
+    def update(
+        self,
+        key: str,
+        function: Callable[[Any], Value | Json],
+        *,
+        default: object = None,
+        ttl: float | timedelta | None = None,
+        durability: str | None = None,
+        retry_for: float = DEFAULT_RETRY_SECONDS,
+        timeout: float | None = None,
+    ) -> Entry:
+        """Change a key with a function of its value, without overwriting a concurrent `update` or `apply`.
+
+        If another client changes the key in between, the function is called again with the new value, so it should have
+        no side effects. This is no lock, and has the limits of `apply`: between sites, during a partition and against
+        `put`, the later write wins.
+
+        Args:
+            key: the key.
+            function: takes the value as `str` or `bytes`, and returns the new one.
+            default: what the function gets if the key has no value.
+            ttl: the TTL of the new value, as in `put`. None means no expiry.
+            durability: `"memory"` or `"disk"`, as in `put`.
+            retry_for: seconds for which conflicts are retried.
+            timeout: the deadline in seconds of each call to the node.
+
+        Returns:
+            The entry that was written.
+
+        Raises:
+            ConditionFailedError: every attempt met a conflict, and the update had no effect.
+            GossipError: a call has failed. If `may_have_taken_effect` is set, the update was applied once or not at
+                all, so read the key before you try again.
+        """
+        update = Update(key, function, ttl=ttl, durability=durability, retry_for=retry_for, timeout=timeout)
+        entry = self.get(key, default=None, timeout=timeout)
+        while True:
+            is_written, entry = self.run(update.build_call(entry, function(default if entry is None else entry.value)))
+            if is_written and entry is not None:
+                return update.complete_entry(entry)
+            time.sleep(update.on_conflict())
 
     def put_many(self, entries: Entries, *, durability: str | None = None, timeout: float | None = None) -> Written:
         """Write many keys in order. This is much faster than calling `put` for each.
@@ -238,6 +287,8 @@ class AsyncKeyValue(_AsyncGroup):
     get = async_unary_method(kv.get_entry)
     put = async_unary_method(kv.put_entry)
     delete = async_unary_method(kv.delete_entry)
+    apply = async_unary_method(conditional.apply_changes)
+    create = async_unary_method(conditional.create_entry)
     list = async_listing_method(kv.list_entries)
     watch = async_stream_method(kv.watch_entries)
     history = async_collecting_method(history_calls.get_history, history_calls.join_pages)
@@ -285,6 +336,49 @@ class AsyncKeyValue(_AsyncGroup):
             InvalidArgumentError: `on_change` is not a function of two arguments.
         """
         return AsyncMirror(self, prefix, on_change, wait=wait, cache_file=cache_file)
+
+    async def update(
+        self,
+        key: str,
+        function: Callable[[Any], Value | Json | Awaitable[Value | Json]],
+        *,
+        default: object = None,
+        ttl: float | timedelta | None = None,
+        durability: str | None = None,
+        retry_for: float = DEFAULT_RETRY_SECONDS,
+        timeout: float | None = None,  # noqa: ASYNC109 - a gRPC deadline, which is sent to the node
+    ) -> Entry:
+        """Change a key with a function of its value, without overwriting a concurrent `update` or `apply`.
+
+        If another client changes the key in between, the function is called again with the new value, so it should have
+        no side effects. This is no lock, and has the limits of `apply`: between sites, during a partition and against
+        `put`, the later write wins.
+
+        Args:
+            key: the key.
+            function: takes the value as `str` or `bytes`, and returns the new one. It may be `async`.
+            default: what the function gets if the key has no value.
+            ttl: the TTL of the new value, as in `put`. None means no expiry.
+            durability: `"memory"` or `"disk"`, as in `put`.
+            retry_for: seconds for which conflicts are retried.
+            timeout: the deadline in seconds of each call to the node.
+
+        Returns:
+            The entry that was written.
+
+        Raises:
+            ConditionFailedError: every attempt met a conflict, and the update had no effect.
+            GossipError: a call has failed. If `may_have_taken_effect` is set, the update was applied once or not at
+                all, so read the key before you try again.
+        """
+        update = Update(key, function, ttl=ttl, durability=durability, retry_for=retry_for, timeout=timeout)
+        entry = await self.get(key, default=None, timeout=timeout)
+        while True:
+            value = function(default if entry is None else entry.value)
+            is_written, entry = await self.run(update.build_call(entry, await value if isawaitable(value) else value))
+            if is_written and entry is not None:
+                return update.complete_entry(entry)
+            await asyncio.sleep(update.on_conflict())
 
     async def put_many(
         self,
@@ -403,7 +497,8 @@ class Cluster(_BaseCluster, Runner):
     forget = unary_method(cluster.forget_member)
     ping = unary_method(cluster.ping_member)
     join = unary_method(cluster.join_seeds)
-    leave = unary_method(cluster.leave)
+    leave = unary_method(copies.leave)
+    wait_for_copies = unary_method(copies.wait_for_copies)
     watch = stream_method(cluster.watch_members)
     backup = stream_method(cluster.backup)
     diagnose = stream_method(cluster.diagnose)
@@ -525,7 +620,8 @@ class AsyncCluster(_BaseCluster, AsyncRunner):
     set_tags = async_unary_method(cluster.set_tags)
     forget = async_unary_method(cluster.forget_member)
     join = async_unary_method(cluster.join_seeds)
-    leave = async_unary_method(cluster.leave)
+    leave = async_unary_method(copies.leave)
+    wait_for_copies = async_unary_method(copies.wait_for_copies)
     ping = async_unary_method(cluster.ping_member)
     watch = async_stream_method(cluster.watch_members)
     backup = async_stream_method(cluster.backup)

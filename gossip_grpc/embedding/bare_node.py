@@ -117,6 +117,7 @@ class BareNode:
         self._start_task: asyncio.Task[None] | None = None
         self._stop_task: asyncio.Task[None] | None = None
         self.failure: str | None = None
+        self._has_warned_of_writes = False
         self._is_advertise_guessed = False
         self._guessed_from: object = None
         self.storage = None
@@ -342,18 +343,22 @@ class BareNode:
             return
         self._servers.end_serving()
         peers = await self._announce_leave() if self.failure is None else 0
-        store = self.engine.store
-        if (
-            not peers
-            and self.failure is None
-            and self.storage is not None
-            and store.live_count
-            and len(store.members()) > 1
-        ):
-            self._log.warning("no peer has confirmed this node's last writes; keep its data, and start it again")
+        self._warn_of_unconfirmed_writes()
         await self._exit_stack.aclose()
         self._gossip_running.stopped_at = self._gossip_driver.now()
         self._log.info("node stopped", told=peers)
+
+    def _warn_of_unconfirmed_writes(self, *, has_lost_hits: bool = False) -> None:
+        """Log the writes that no other member has. The count leaves out the hits of rate limits."""
+        writes = self._gossip_running.unconfirmed.count_left_behind()
+        if self._has_warned_of_writes or not (writes or has_lost_hits):
+            return
+        self._has_warned_of_writes = True
+        if self.storage is None or has_lost_hits:
+            self._log.warning("this node's last writes may be lost, because no peer has confirmed them", writes=writes)
+        else:
+            event = "no peer has confirmed this node's last writes; keep its data, and start it again"
+            self._log.warning(event, writes=writes)
 
     async def _close_storage(self) -> None:
         if self.storage is not None:

@@ -54,6 +54,9 @@ MAX_BUFFER_DELAY = 0.5
 
 _MEMORY = common_pb2.DURABILITY_MEMORY
 
+_READS_WITH_PEERS = (cluster_pb2.ClusterServicePingRequest, cluster_pb2.ClusterServiceWaitForCopiesRequest)
+"""Requests that are read-only, but that a stopped node cannot serve."""
+
 
 class Node(BareNode, AsyncCluster):
     """A cluster node embedded in an asyncio application: `async with Node(Config(...)) as node: ...`.
@@ -117,8 +120,8 @@ class Node(BareNode, AsyncCluster):
         """Warn of a loss, unless the node has neither a disk nor a peer, so that its data was meant to end with it."""
         write_age = time.monotonic() - max(self._written_at, self._buffered.used_at + MAX_BUFFER_DELAY)
         is_recent = write_age < self._gossip_driver.now() - self.engine.view.scheduler.replicated_at
-        if is_recent and not is_saved and (self.storage or self.engine.sync_state.members > 1):
-            self._log.warning("this node's last writes may be lost, because no peer has confirmed them")
+        is_expected = bool(self.storage or self.engine.sync_state.members > 1)
+        self._warn_of_unconfirmed_writes(has_lost_hits=is_recent and not is_saved and is_expected)
         self._written_at = self._buffered.used_at = -inf
 
     def _describe_stop(self) -> str | None:
@@ -167,9 +170,9 @@ class Node(BareNode, AsyncCluster):
         return result
 
     async def _call_servicer(self, call: ClientCall[T]) -> T:
-        # A ping is read-only, but needs the node's connections.
-        is_read = not (is_write(call.message) or isinstance(call.message, cluster_pb2.ClusterServicePingRequest))
-        servicers = self._servicers_for_read() if is_read else self._require_servicers()
+        is_read = not is_write(call.message)
+        needs_peers = not is_read or isinstance(call.message, _READS_WITH_PEERS)
+        servicers = self._require_servicers() if needs_peers else self._servicers_for_read()
         if not is_read:
             self._written_at = time.monotonic()
         self._gossip_running.flush_hits()
@@ -182,7 +185,9 @@ class Node(BareNode, AsyncCluster):
         except TimeoutError as error:
             if not deadline.expired():
                 raise
-            raise DeadlineError(f"this node took more than {call.timeout:g} s") from error
+            late = DeadlineError(f"this node took more than {call.timeout:g} s")
+            late.may_have_taken_effect = not is_read
+            raise late from error
         return call.read(response)
 
     def _find_direct_write(self, call: ClientCall[Any]) -> DirectWrite | None:
@@ -277,4 +282,6 @@ def _find_running_loop() -> asyncio.AbstractEventLoop | None:
 def _to_client_error(error: ProtocolError) -> GossipError:
     """Convert a server-side error into the exception that a remote client would raise."""
     fields = {error.field: str(error)} if error.field else {}
-    return error_for(STATUS[error.reason], str(error), reason=error.reason, fields=fields, metadata=error.metadata)
+    converted = error_for(STATUS[error.reason], str(error), reason=error.reason, fields=fields, metadata=error.metadata)
+    converted.may_have_taken_effect = error.reason in (Reason.OUTCOME_UNKNOWN, Reason.NOT_ON_DISK)
+    return converted

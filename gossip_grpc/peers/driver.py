@@ -212,6 +212,11 @@ class Driver:
         self._channels.replace_all()
         self.step(lambda _: self.protocol.links.reconnect_all())
 
+    def redirect_peers(self, addresses: Mapping[str, str]) -> None:
+        """Dial other addresses in place of these, on new connections. Tests partition a cluster this way."""
+        self._channels.redirects = addresses
+        self.renew_connections()
+
     def set_addresses(self, peer_address: str, client_address: str) -> None:
         """Change the addresses that this node advertises."""
         self.step(partial(self.engine.set_addresses, peer_address, client_address))
@@ -371,7 +376,7 @@ class Driver:
         elif isinstance(effect, HostProbe):
             self.background.run("calling peers", partial(self._run_host_probe, effect), ends=True)
         elif isinstance(effect, Dial):
-            self.streams.dial(effect.link)
+            self.streams.dial(effect.link, self._channels.redirects)
             if effect.link.is_bridge and effect.link.peer is not None:  # whatever broke the link has broken these too
                 self._channels.discard(effect.link.peer.address)
         elif isinstance(effect, Close):
@@ -630,6 +635,10 @@ class Driver:
         """Make a unary call that the engine has not requested. The sender is added. Raises AioRpcError if it fails."""
         raw = self.protocol.sender_prefix + request.SerializeToString()
         return await self._channels.call_unary(method, address, raw, seconds)
+
+    async def try_connect(self, address: str, seconds: float) -> bool:
+        """Return whether a connection for `call_peer` exists, or opens within some seconds."""
+        return await self._channels.try_connect(address, seconds)
 
     def add_seed(self, node_id: str, address: str) -> None:
         """Use a node as an additional seed, until it is reaped or newer ones displace it."""

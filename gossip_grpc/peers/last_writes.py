@@ -49,12 +49,15 @@ async def _update_any_peer(driver: Driver, peers: list[Peer]) -> bool:
 
 
 async def _update_peer(driver: Driver, peer: Peer) -> bool:
-    store = driver.engine.store
+    store, sent = driver.engine.store, driver.engine.digest()[0].coverage
     reply = await driver.run_push(peer, PushRequest(digest_hash=driver.engine.digest_hash()))
     if reply is None or reply.forgotten or reply.joins:
         return False
     if (theirs := reply.digest) is None:
+        if reply.agreed:
+            driver.engine.confirmations.record_coverage(peer.node_id or "", sent)
         return reply.agreed
+    driver.engine.confirmations.record_coverage(peer.node_id or "", theirs.coverage)
     if theirs.coverage.includes(store.coverage, [store.origin]):
         return True
     return await driver.run_push(peer, PushRequest(delta=store.delta(theirs))) is not None

@@ -12,7 +12,7 @@ import asyncio
 import contextlib
 import time
 from collections import Counter, deque
-from collections.abc import AsyncGenerator, AsyncIterator, Callable, Iterable, Iterator
+from collections.abc import AsyncGenerator, AsyncIterator, Callable, Iterable, Iterator, Mapping
 from functools import partial
 from itertools import chain
 from typing import TYPE_CHECKING, Any, cast
@@ -167,11 +167,11 @@ class LinkStreams:
         """The bytes in the send queues of all links."""
         return sum(queue.size for queue in self._queues.values())
 
-    def dial(self, link: Link) -> None:
-        """Open a link to `link.peer`."""
+    def dial(self, link: Link, redirects: Mapping[str, str]) -> None:
+        """Open a link to `link.peer`, or to the address that replaces that of the peer."""
         assert link.peer is not None  # noqa: S101  an outbound link always has a peer
         self._queues[link] = SendQueue(self.loop_lag)
-        dialling = partial(self._run_outbound, link, link.peer.address)
+        dialling = partial(self._run_outbound, link, redirects.get(link.peer.address, link.peer.address))
         task = self._background.run("linking to neighbours", dialling, ends=True, peer=link.peer.node_id)
         self._dial_tasks.add(task)
         task.add_done_callback(self._dial_tasks.discard)

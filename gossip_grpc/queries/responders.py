@@ -89,9 +89,14 @@ class _ResponderStream:
 
 
 class LocalResponders:
-    """The responders of one node, and the queries that they have received."""
+    """The responders of one node, and the queries that they have received.
+
+    Attributes:
+        built_in: the node's own responders, by query name. They are idempotent, so their queries are not remembered.
+    """
 
     def __init__(self, node_id: str) -> None:
+        self.built_in: dict[str, Callable[[Query, OnAnswer], None]] = {}
         self._node_id = node_id
         self._loop = asyncio.get_running_loop()
         self._started_at = seconds_since_boot()
@@ -107,6 +112,9 @@ class LocalResponders:
         now = seconds_since_boot()
         if query.id in self._seen or not now < query.start_by_seconds:
             return False
+        if (respond := self.built_in.get(query.name)) is not None:
+            respond(query, on_answer)
+            return True
         if len(self._seen) >= MAX_REMEMBERED_QUERIES:
             error = f"the member has {MAX_REMEMBERED_QUERIES:,} unexpired queries; ask less often or lower the timeout"
             on_answer(self._build_failure(query_pb2.ANSWER_STATUS_BUSY, error))

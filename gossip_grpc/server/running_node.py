@@ -27,6 +27,9 @@ from gossip_grpc.peers.driver import Driver
 from gossip_grpc.queries.asking import NodeQueries
 from gossip_grpc.server.access.certificates import Certificates
 from gossip_grpc.server.access.rights import AccessGuard, AuditLog
+from gossip_grpc.server.copies.requests import CopyRequests
+from gossip_grpc.server.copies.unconfirmed import UnconfirmedWrites
+from gossip_grpc.server.copies.waits import CopyWaits
 from gossip_grpc.server.diagnostics.disk import DiskMonitor
 from gossip_grpc.server.diagnostics.memory import MemoryAccount
 from gossip_grpc.server.diagnostics.vitals import Vitals
@@ -106,6 +109,9 @@ class RunningNode:
         self.peer_address = self.client_address = ""
         self.memory = MemoryAccount(driver, storage, watchers)
         self.queries = NodeQueries(driver)
+        copy_requests = CopyRequests(driver, storage, sessions, self.queries)
+        self.copies = CopyWaits(driver, storage, copy_requests)
+        self.unconfirmed = UnconfirmedWrites(driver, storage, copy_requests)
         self.disk = DiskMonitor(driver, storage)
         self.disk.on_change.append(driver.send_saved_records)
         self.bulk_writes = BulkWriteGate(driver, storage)

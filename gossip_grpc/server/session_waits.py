@@ -117,6 +117,10 @@ class SessionWaits:
             await self._wait_for_writes(session, max_wait, "")
         self._store.clock.witness_session(session.clock, self._store.unix_time)
 
+    def find_timeout(self, context: Any) -> float:
+        """Return the seconds for which a call may wait for other nodes, so that its error arrives in time."""
+        return _wait_timeout(context)
+
     def close(self) -> None:
         """Fail all waiting calls, because the node is stopping."""
         self._closed = True

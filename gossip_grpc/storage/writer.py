@@ -40,6 +40,7 @@ from gossip_grpc.core.node.identity import generation_after
 from gossip_grpc.errors import LimitError, LocalError, NotNowError, Reason
 from gossip_grpc.runtime.logs import get_logger
 from gossip_grpc.storage import copies, files, record_rows, schema
+from gossip_grpc.storage.confirmations import read_confirmations, write_confirmations
 from gossip_grpc.storage.files import Directory
 from gossip_grpc.storage.schema import ClockOffsets, Head, OriginTable
 from gossip_grpc.storage.share_rows import ShareRows, count_rows
@@ -204,6 +205,8 @@ class Storage:
         self._loop: asyncio.AbstractEventLoop
         self.voters: Voters = ()
         """The voters on the disk."""
+        self.confirmations = self._saved_confirmations = ""
+        """The text of confirmations.py. A new one starts no commit, and is saved with the next."""
         self.event_horizon = ""
         """See `Head`: from the last graceful shutdown, and from `close` on for the next start."""
         self._thread: threading.Thread | None = None
@@ -249,6 +252,7 @@ class Storage:
         try:
             head = schema.read_head(connection)
             self.voters = read_voters(connection, head)
+            self.confirmations = self._saved_confirmations = read_confirmations(connection)
             origins = OriginTable(connection)
             states = origins.read()
             self._running_offset = head.running_milliseconds / 1000 - now
@@ -572,7 +576,7 @@ class Storage:
 
     def _commit_batch(self, batch: Commit, *, closing: bool) -> None:
         head = self._next_head(batch, closing=closing)
-        connection, origins = self._connection, self._origins
+        connection, origins, confirmations = self._connection, self._origins, self.confirmations
         connection.execute("BEGIN IMMEDIATE")
         try:
             for origin, state in batch.origins.items():
@@ -586,6 +590,8 @@ class Storage:
             schema.write_head(connection, head)
             if batch.voters and batch.voters != self.voters:
                 write_voters(connection, batch.voters)
+            if confirmations != self._saved_confirmations:
+                write_confirmations(connection, confirmations)
             connection.execute("COMMIT")
         except BaseException:
             with contextlib.suppress(sqlite3.Error):  # SQLite may have rolled back already
@@ -594,6 +600,7 @@ class Storage:
             raise
         origins.end_transaction(committed=True)
         self._share_rows.on_commit(batch.shares)
+        self._saved_confirmations = confirmations
         self._head, self.voters = head, batch.voters or self.voters
 
     def _next_head(self, batch: Commit, *, closing: bool) -> Head:

@@ -159,6 +159,7 @@ class _NodeCollector:
         yield from self._sync_metrics()
         yield from self._member_metrics()
         yield from self._zone_metrics()
+        yield from self._unconfirmed_metrics()
         yield from self._instance_metrics()
         yield from self._gossip_metrics()
         yield from self._store_metrics()
@@ -244,6 +245,16 @@ class _NodeCollector:
         yield _gauge("gossip_orders_by_time", text, int(order.is_by_time))
         text = "How far the Lamport clock is ahead of the wall clock, usually because a node's clock was ahead."
         yield _gauge("gossip_lamport_clock_ahead_seconds", text, order.clock_lead)
+
+    def _unconfirmed_metrics(self) -> Iterator[Metric]:
+        unconfirmed = self._node.unconfirmed
+        places = {"node": unconfirmed.count_only_at_node(), "site": unconfirmed.count_only_at_site()}
+        found = {place: one for place, one in places.items() if one is not None}
+        text = "Writes that are known to exist only at this node, or only at its site."
+        yield _gauge("gossip_unconfirmed_writes", text, [(place, one.writes) for place, one in found.items()], "scope")
+        text = "How long the oldest of those writes has been waiting; 0 without any."
+        ages = [(place, one.age) for place, one in found.items()]
+        yield _gauge("gossip_unconfirmed_age_seconds", text, ages, "scope")
 
     def _zone_metrics(self) -> Iterator[Metric]:
         if not (sites := self._node.engine.view.sites.describe_sites()):

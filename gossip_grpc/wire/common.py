@@ -96,6 +96,11 @@ def encode_read_session(records: Sequence[Record]) -> common_pb2.Session | None:
     if not records:
         return None
     session = Session(max(record.clock for record in records)).merge(Session(dots=tuple(r.dot for r in records)))
+    return encode_whole_session(session)
+
+
+def encode_whole_session(session: Session) -> common_pb2.Session:
+    """The inverse of `decode_session`."""
     return common_pb2.Session(
         clock=session.clock, dots=map(_encode_dot, session.dots), complete=map(_encode_dot, session.complete)
     )
@@ -143,7 +148,12 @@ def decode_last(messages: Sequence[common_pb2.Dot], path: str) -> dict[Origin, i
 
 def encode_token(record: Record) -> str:
     """Encode the session token for reading one record as base64url, the text form that clients also use."""
-    return base64.urlsafe_b64encode(encode_session([record.dot], record.clock).SerializeToString()).decode().rstrip("=")
+    return format_token(encode_session([record.dot], record.clock))
+
+
+def format_token(session: common_pb2.Session) -> str:
+    """Encode a session token as base64url."""
+    return base64.urlsafe_b64encode(session.SerializeToString()).decode().rstrip("=")
 
 
 def decode_session(message: common_pb2.Session) -> Session:

@@ -184,6 +184,15 @@ WEEK: dict[str, Event] = {
         at(2, lambda _: {"gossip_disk_failing": 1, "gossip_last_round_age_seconds": 900}),
         {"GossipDiskFailing": (150, "n2 (10.0.0.2:7948) cannot write to its disk, and refuses writes")},
     ),
+    "a branch keeps its writes": Event(
+        at(2, lambda second: {'gossip_unconfirmed_age_seconds{scope="site"}': min(second, 400)}),
+        {
+            "GossipWritesUnconfirmed": (
+                450,
+                "n2 (10.0.0.2:7948) has had writes that exist only at this site for 6m 40s",
+            )
+        },
+    ),
     "commits are slow": Event(
         at(2, lambda second: {"gossip_disk_commit_seconds_sum": (BEGIN + second) * 0.01 + second}),
         {"GossipDiskSlow": (600, "the disk of n2 (10.0.0.2:7948) takes 1.01s for a commit")},

@@ -129,9 +129,9 @@ async def methods_of(address: str, token: str) -> list[str]:
 OPEN = {"/grpc.health.v1.Health/Check", "/grpc.health.v1.Health/List", "/grpc.health.v1.Health/Watch"}
 """What needs no token."""
 CHANGES = re.compile(
-    r"/(Put|PutMany|Delete|DeleteMany|Compact|Add\w*|Limit|LimitBatch|ReportHits|WatchRecalls|Reset\w*|Remove|Publish|Hold|Register|Deregister\w*|Ask|Respond|Answer)$"
+    r"/(Put|PutMany|Apply|Delete|DeleteMany|Compact|Add\w*|Limit|LimitBatch|ReportHits|WatchRecalls|Reset\w*|Remove|Publish|Hold|Register|Deregister\w*|Ask|Respond|Answer)$"
 )
-ADMIN = re.compile(r"/(SetTags|ListClients|ForgetMember|Join|Leave|Backup|Diagnose)$")
+ADMIN = re.compile(r"/(SetTags|ListClients|ForgetMember|Join|Leave|LeaveAfterHandover|Backup|Diagnose)$")
 
 
 def lowest_role(method: str) -> Role | None:

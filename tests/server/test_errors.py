@@ -46,10 +46,14 @@ from tests.samples import member
 GET = "gossip.v1.KeyValueService/Get"
 PUT = "gossip.v1.KeyValueService/Put"
 PUT_MANY = "gossip.v1.KeyValueService/PutMany"
+APPLY = "gossip.v1.KeyValueService/Apply"
 PUSH = "gossip.v1.PeerService/Push"
 WATCH = "gossip.v1.ClusterService/WatchMembers"
 
 SOMETHING = common_pb2.Value(text="x")
+CREATE = kv_pb2.KeyValueServiceApplyRequest(
+    conditions=[{"key": "k", "absent": True}], puts=[{"key": "k", "value": SOMETHING}]
+)
 EVIL = [common_pb2.Origin(node_id="evil", generation=1)]
 
 
@@ -301,6 +305,29 @@ async def _(bench: Bench) -> Told:
 async def _(bench: Bench) -> Told:
     request = cluster_pb2.ClusterServiceJoinRequest(addresses=[bench.node.client_address])
     return await bench.fail("gossip.v1.ClusterService/Join", request)
+
+
+@provokes(Reason.CONDITION_FAILED, metadata={"key": "k", "session": ANY})
+async def _(bench: Bench) -> Told:
+    await bench.node.kv.put("k", "taken")
+    return await bench.fail(APPLY, CREATE)
+
+
+@provokes(Reason.OUTCOME_UNKNOWN)
+async def _(bench: Bench) -> Told:
+    async def break_off(*_: object) -> None:
+        raise grpc.aio.AioRpcError(grpc.StatusCode.UNAVAILABLE, grpc.aio.Metadata(), grpc.aio.Metadata(), "closed")
+
+    node = bench.node
+    bench.monkeypatch.setattr(node.engine.deciding_order, "select_member", lambda: "other")
+    bench.monkeypatch.setattr(node.engine.membership, "address", lambda _: node.peer_address)
+    bench.monkeypatch.setattr(node.driver, "call_peer", break_off)
+    return await bench.fail(APPLY, CREATE)
+
+
+@provokes(Reason.COPIES_MISSING, metadata={"node_id": "a", "copies": "", "copy_count": "0"})
+async def _(bench: Bench) -> Told:
+    return await bench.fail("gossip.v1.ClusterService/WaitForCopies", cluster_pb2.ClusterServiceWaitForCopiesRequest())
 
 
 @provokes(Reason.QUERY_LIMIT)

@@ -43,6 +43,9 @@ query ask: version --node A
 members tags: Team=shop
 kv put: greeting hello --ttl 1h
 kv load: {entries}
+kv create: login ann
+kv apply: --if-absent nothing --put login bob
+wait-for-copies: --timeout 3m
 kv get: greeting
 kv list:
 kv dump:

@@ -37,7 +37,7 @@ def test_the_json_of_every_command_is_listed() -> None:
     able = set(re.findall(printing, facts, re.MULTILINE))
     groups = {name for name in able if any(other.startswith(f"{name} ") for other in able)}
     silent = {name for name in able - groups if f"\njson {name} " not in facts}
-    assert silent == {"service deregister", "template", "query respond", "event handle", "members handle"}, (
+    assert silent == {"kv edit", "service deregister", "template", "query respond", "event handle", "members handle"}, (
         "add the others to tests/surface/shown.py"
     )
 

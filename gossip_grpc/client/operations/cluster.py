@@ -37,6 +37,7 @@ from gossip_grpc.client.results import (
     SeedContact,
     Status,
     StorageStatus,
+    UnconfirmedWrites,
     WorkFailures,
     ZoneStatus,
 )
@@ -238,26 +239,6 @@ def join_seeds(*addresses: str, timeout: float | None = None) -> ClientCall[list
     )
 
 
-def leave(*, timeout: float | None = None) -> ClientCall[int]:
-    """Make the connected node leave its cluster gracefully and stop. The client must have only that node's address.
-
-    Args:
-        timeout: the deadline in seconds; None for the client's default.
-
-    Returns:
-        The number of peers that know of the departure.
-
-    Raises:
-        InvalidArgumentError: the client has several addresses.
-    """
-    return unary_call(
-        lambda stubs: stubs.cluster.Leave,
-        cluster_pb2.ClusterServiceLeaveRequest(),
-        lambda response: response.peers,
-        timeout=timeout,
-    )
-
-
 def backup() -> Stream[bytes]:
     """Stream a point-in-time backup of the connected node's data, as chunks of bytes.
 
@@ -388,7 +369,13 @@ def _read_status(response: cluster_pb2.ClusterServiceGetStatusResponse) -> Statu
         problems=tuple(response.problems),
         sync=read_sync(response),
         zones=tuple(map(_read_zone, response.zones)),
+        only_at_node=_read_unconfirmed(response.only_at_node) if response.HasField("only_at_node") else None,
+        only_at_site=_read_unconfirmed(response.only_at_site) if response.HasField("only_at_site") else None,
     )
+
+
+def _read_unconfirmed(writes: cluster_pb2.UnconfirmedWrites) -> UnconfirmedWrites:
+    return UnconfirmedWrites(writes.count, read_time(writes, "age"))
 
 
 def _read_zone(zone: cluster_pb2.ZoneStatus) -> ZoneStatus:

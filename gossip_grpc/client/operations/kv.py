@@ -153,7 +153,7 @@ def list_entries(prefix: str = "", page_size: int = 0, *, timeout: float | None 
     return paged_call(
         lambda stubs: stubs.kv.List,
         lambda token: kv_pb2.KeyValueServiceListRequest(prefix=prefix, page_size=page_size, page_token=token),
-        lambda response: map(_read_entry, response.entries),
+        lambda response: map(read_entry, response.entries),
         lambda _, entries: _session_of_entries(entries),
         timeout=timeout,
     )
@@ -164,7 +164,7 @@ def list_hidden_entries(prefix: str) -> Listing[Entry]:
     return paged_call(
         lambda stubs: stubs.kv.List,
         lambda token: kv_pb2.KeyValueServiceListRequest(prefix=prefix, page_token=token, only_hidden=True),
-        lambda response: map(_read_entry, response.entries),
+        lambda response: map(read_entry, response.entries),
         timeout=None,
     )
 
@@ -204,7 +204,8 @@ def _session_of_entries(entries: Sequence[Entry]) -> Session:
     return Session(clock, (), tuple(last.values()))
 
 
-def _read_entry(entry: kv_pb2.Entry) -> Entry:
+def read_entry(entry: kv_pb2.Entry) -> Entry:
+    """Decodes an entry."""
     return Entry(
         entry.key,
         read_value(entry.value),
@@ -219,7 +220,7 @@ def _read_kv_event(response: kv_pb2.KeyValueServiceWatchResponse) -> KeyValueEve
     return KeyValueEvent(
         kind=_read_kv_kind(response.kind),
         key=response.key,
-        entry=_read_entry(response.entry) if response.HasField("entry") else None,
+        entry=read_entry(response.entry) if response.HasField("entry") else None,
         old_value=read_value(response.old_value) if response.HasField("old_value") else None,
         dot=read_dot(response.dot) if response.HasField("dot") else None,
         clock=response.clock,
@@ -240,7 +241,7 @@ def _reset_entries(cause: str) -> KeyValueEvent:
 
 def read_get_response(response: kv_pb2.KeyValueServiceGetResponse) -> Entry:
     """Decodes the result of `kv.get`."""
-    return _read_entry(response.entry)
+    return read_entry(response.entry)
 
 
 def read_put_response(response: kv_pb2.KeyValueServicePutResponse) -> Session:

@@ -6,6 +6,8 @@ Unix time in seconds. Applications import these types from `gossip_grpc.client`.
 
 from gossip_grpc.client.results.clients import ClientInfo, ClientList
 from gossip_grpc.client.results.data import (
+    Applied,
+    Copy,
     Counter,
     Deletion,
     Durability,
@@ -53,6 +55,7 @@ from gossip_grpc.client.results.status import (
     LimitUse,
     Status,
     StorageStatus,
+    UnconfirmedWrites,
     WorkFailures,
     ZoneStatus,
 )
@@ -61,10 +64,12 @@ from gossip_grpc.client.results.sync import SyncState, SyncStatus
 __all__ = [
     "Answer",
     "AnswerStatus",
+    "Applied",
     "Author",
     "Check",
     "ClientInfo",
     "ClientList",
+    "Copy",
     "Counter",
     "CounterEvent",
     "CounterEventKind",
@@ -112,6 +117,7 @@ __all__ = [
     "SubscriptionEventKind",
     "SyncState",
     "SyncStatus",
+    "UnconfirmedWrites",
     "Value",
     "Version",
     "VersionState",

@@ -106,6 +106,16 @@ class Written:
 
 
 @dataclass(frozen=True, slots=True)
+class Applied:
+    """The result of `apply` and `create`."""
+
+    dots: Mapping[str, Dot]
+    """The ID of each write by key, for a later condition. A deleted key that had no value is left out."""
+    session: Session
+    """A session token that covers all the writes."""
+
+
+@dataclass(frozen=True, slots=True)
 class Deletion:
     """The result of a delete. It is truthy if the key existed."""
 
@@ -145,3 +155,15 @@ class Durability(StrEnum):
     """The write is in the node's memory, and is being replicated to its peers."""
     DISK = "disk"
     """The write is on the node's disk."""
+
+
+@dataclass(frozen=True, slots=True)
+class Copy:
+    """A member that has confirmed that it holds some writes."""
+
+    node_id: str
+    """The member."""
+    zone: str
+    """Its zone. Empty if it has none."""
+    durability: Durability
+    """Whether the writes are on its disk, or so far only in its memory."""

@@ -133,6 +133,16 @@ class ZoneStatus:
 
 
 @dataclass(frozen=True, slots=True)
+class UnconfirmedWrites:
+    """Writes that would be lost with a node or a site. Confirmations lag by a few seconds."""
+
+    count: int
+    """How many there are. A key or a counter that was changed several times counts once."""
+    age_seconds: float | None
+    """How long the oldest has been waiting. None if there are none."""
+
+
+@dataclass(frozen=True, slots=True)
 class Status:
     """The result of `status`: the state of the connected node."""
 
@@ -219,3 +229,9 @@ class Status:
     """Why `has_turn(majority=True)` is False at this node, or empty. None from nodes up to 0.5.0."""
     zones: tuple[ZoneStatus, ...] = ()
     """The other sites, sorted by zone. Empty unless the cluster has several."""
+    only_at_node: UnconfirmedWrites | None = None
+    """The node's writes that no other member is known to have. None if it runs alone, and from nodes up to 0.7.0."""
+    only_at_site: UnconfirmedWrites | None = None
+    """The writes of the node's site that no other site is known to have. None unless the cluster has several sites."""
+    deciding_member: str = ""
+    """The member of the node's site that checks the conditions of writes. Empty from nodes up to 0.7.0."""

@@ -13,7 +13,7 @@ from collections.abc import Iterable, Iterator
 from typing import Any, NamedTuple
 
 from gossip_grpc.client.calls import RequestStream
-from gossip_grpc.client.operations.fields import read_value
+from gossip_grpc.client.operations.fields import read_dot, read_value
 from gossip_grpc.client.results import Dot, KeyValueEvent, Session, Value
 from gossip_grpc.gen.gossip.v1 import kv_pb2
 
@@ -45,6 +45,9 @@ class AcknowledgedWrite(NamedTuple):
 def writes_of(request: object, response: Any) -> Iterator[AcknowledgedWrite]:
     """The writes of an acknowledged call. An upload must have one batch, since only then are its dots consecutive."""
     changes: list[tuple[str, Value | None]]
+    if isinstance(request, kv_pb2.KeyValueServiceApplyRequest):
+        yield from _writes_of_apply(request, response)
+        return
     if isinstance(request, kv_pb2.KeyValueServicePutRequest):
         changes = [(request.key, read_value(request.value))]
     elif isinstance(request, kv_pb2.KeyValueServiceDeleteRequest):
@@ -54,9 +57,20 @@ def writes_of(request: object, response: Any) -> Iterator[AcknowledgedWrite]:
     else:
         return
     session, now = Session.from_message(response.session), time.monotonic()
-    last = next(iter(session.dots + session.complete), None)
+    is_earlier_write = isinstance(request, kv_pb2.KeyValueServiceDeleteRequest) and not response.found
+    last = None if is_earlier_write else next(iter(session.dots + session.complete), None)
     for offset, (key, value) in enumerate(changes, 1 - len(changes)):
         yield AcknowledgedWrite(key, value, last and Dot(last.origin, last.sequence + offset), session.clock, now)
+
+
+def _writes_of_apply(request: kv_pb2.KeyValueServiceApplyRequest, response: Any) -> Iterator[AcknowledgedWrite]:
+    if response.HasField("conflict"):
+        return
+    changes = {put.key: read_value(put.value) for put in request.puts} | dict.fromkeys(request.deletes)
+    now = time.monotonic()
+    for key, value in changes.items():
+        dot = read_dot(response.dots[key]) if key in response.dots else None
+        yield AcknowledgedWrite(key, value, dot, response.session.clock, now)
 
 
 class Replica:

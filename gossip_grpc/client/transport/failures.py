@@ -21,6 +21,7 @@ from grpc_status import rpc_status
 from gossip_grpc.client.transport.retries import FailureClass, classify_code, classify_reason
 from gossip_grpc.common.responses import DOMAIN
 from gossip_grpc.errors import (
+    ConditionFailedError,
     DeadlineError,
     GossipError,
     InvalidArgumentError,
@@ -194,6 +195,8 @@ def error_for(
     kind = _ERRORS.get(code, GossipError)
     if code is grpc.StatusCode.NOT_FOUND:
         kind = _NOT_FOUND.get(reason or "", GossipError)
+    elif reason == Reason.CONDITION_FAILED:
+        kind = ConditionFailedError
     return kind(message, reason=reason, fields=fields, metadata=metadata)
 
 

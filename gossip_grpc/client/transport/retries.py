@@ -86,6 +86,7 @@ _CLASS_BY_REASON: dict[str, FailureClass] = {
     # The stream can resume with its token (see streams.py). A restart would end in the same way.
     Reason.SLOW_WATCHER: FailureClass.REFUSED,
     Reason.NOT_ON_DISK: FailureClass.STANDS,
+    Reason.OUTCOME_UNKNOWN: FailureClass.STANDS,
     Reason.INTERNAL: FailureClass.STANDS,
 }
 """The class of each reason that a node gives. Other reasons are REFUSED, unless the node sends a retry delay."""

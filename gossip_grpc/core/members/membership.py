@@ -174,6 +174,11 @@ class Membership:
         """False once `UNREACHABLE_AFTER_FAILURES` calls in a row have failed, until the node is heard from again."""
         return node_id not in self._unreachable
 
+    @property
+    def has_sites(self) -> bool:
+        """Whether the cluster has several sites."""
+        return self.sites is not None
+
     def is_remote(self, node_id: str) -> bool:
         """Whether a member is at another site."""
         return self.sites is not None and self.sites.is_remote(node_id)

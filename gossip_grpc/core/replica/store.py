@@ -188,9 +188,9 @@ class Store:
         by_kind = (slots.values() for slots in self._slots.by_kind.values())
         return chain(*by_kind, batches if batched else expand_batches(batches))
 
-    def records_by(self, origin: Origin) -> list[Record]:
-        """Return an origin's current records, except for membership records and the shares of windows."""
-        return self._logs.between(origin, 0, self.coverage.highest_sequence(origin))
+    def records_by(self, origin: Origin, after: int = 0) -> list[Record]:
+        """Return an origin's current records after a sequence, except for membership and the shares of windows."""
+        return self._logs.between(origin, after, self.coverage.highest_sequence(origin))
 
     def voids(self) -> Iterable[Record]:
         """Return the voids of all counters."""

@@ -64,6 +64,7 @@ from gossip_grpc.core.node.lifecycle import Lifecycle
 from gossip_grpc.core.replica.digests import Chunk, Comparison, Delta, Digest, Strategy, compare_digests, hash_digest
 from gossip_grpc.core.replica.session import Session
 from gossip_grpc.core.replica.store import Store
+from gossip_grpc.core.sync.confirmations import Confirmations
 from gossip_grpc.core.sync.inbound import Inbound
 from gossip_grpc.core.sync.pacing import SLOW_RESPONSE_THRESHOLD, QuietPeriod, RoundBackoff, SeedRotation
 from gossip_grpc.core.sync.site_rules import SiteRules
@@ -166,6 +167,7 @@ class Scheduler:
     Attributes:
         timer: decides when a round is due.
         active_rounds: the rounds in progress, by peer address. A one-way push has a key of its own.
+        confirmations: the writes that the digests of peers have shown to exist elsewhere.
         last_success: the time and peer of the last successful round.
     """
 
@@ -189,6 +191,7 @@ class Scheduler:
         self.active_rounds: dict[str, Round] = {}
         self.replicated_at = float("-inf")
         """When a peer was last seen to have all of this node's own writes."""
+        self.confirmations = Confirmations(store, membership)
         self.last_success: tuple[float, str] | None = None
         self._store = store
         self._membership = membership
@@ -385,7 +388,7 @@ class Scheduler:
             self._finish_round(current, sender.node_id, now)
             return
         self._lifecycle.detect_rollback(theirs.coverage, now, compared=True)
-        self._record_replication(theirs.coverage)
+        self._record_replication(sender.node_id, theirs.coverage)
         ours = self.digest()
         difference = compare_digests(ours, theirs)
         if not difference.we_lack:
@@ -425,15 +428,16 @@ class Scheduler:
         seen more before it made them.
         """
         self._remember_peer(peer.node_id)
-        self._record_replication(coverage)
+        self._record_replication(peer.node_id, coverage)
         if not self._membership.can_dial(peer.node_id):  # a lone hub of sites behind NAT starts no rounds of its own
             self.last_success = self._store.now, peer.node_id
         sequence = coverage.sequence(peer)
         if sequence:
             self._store.learn_context({peer: sequence})
 
-    def _record_replication(self, theirs: Coverage) -> None:
+    def _record_replication(self, name: str, theirs: Coverage) -> None:
         store = self._store
+        self.confirmations.record_coverage(name, theirs)
         if theirs.sequence(store.origin) >= store.coverage.sequence(store.origin):
             self.replicated_at = store.now
 

@@ -19,6 +19,7 @@ from typing import Any, NamedTuple
 
 from gossip_grpc.common.client_names import printable
 from gossip_grpc.config.rules import format_value
+from gossip_grpc.core.model.atomic_batches import MAX_ATOMIC_KEYS
 from gossip_grpc.core.model.limits import MAX_BATCH, MAX_TOPICS
 from gossip_grpc.errors import LocalError, NotReadyError, Reason
 from gossip_grpc.gen.gossip.v1 import (
@@ -97,6 +98,20 @@ def _require_write_entries(data: Data, rights: Rights, request: Any) -> None:
             _check_key(allowed, entry.key, f"entries[{index}].key", "write")
 
 
+def _require_check_and_write(data: Data, rights: Rights, request: Any) -> None:
+    reads, writes = rights.reads.get(data, ()), rights.writes.get(data, ())
+    if not writes:
+        _check_key(writes, "", "puts", "write")
+    for field in ("conditions", "puts", "deletes"):
+        _check_count(getattr(request, field), MAX_ATOMIC_KEYS, field)
+    for index, condition in enumerate(request.conditions):
+        _check_key(reads, condition.key, f"conditions[{index}].key", "read")
+    for index, put in enumerate(request.puts):
+        _check_key(writes, put.key, f"puts[{index}].key", "write")
+    for index, key in enumerate(request.deletes):
+        _check_key(writes, key, f"deletes[{index}]", "write")
+
+
 def _require_publish(rights: Rights, request: Any) -> None:
     _check_key(rights.writes.get(Data.EVENT, ()), request.topic, "topic", "publish")
 
@@ -172,6 +187,7 @@ def checks_in(schema: ModuleType, data: Data | None = None) -> dict[str, Permiss
         checks[common_pb2.RIGHT_READ_PREFIX] = _require_list(data)
         checks[common_pb2.RIGHT_WRITE_KEY] = _require_write(data)
         checks[common_pb2.RIGHT_WRITE_ENTRIES] = partial(_require_write_entries, data)
+        checks[common_pb2.RIGHT_CHECK_AND_WRITE] = partial(_require_check_and_write, data)
         checks[common_pb2.RIGHT_READ_WRITE_PREFIX] = partial(_require_read_write_prefix, data)
     return {
         f"/{service.full_name}/{method.name}": checks[right]

@@ -17,6 +17,9 @@ CERTIFICATE_WARNING_SECONDS = 3 * 86_400
 MAX_ROUND_AGE = 60.0
 """Seconds without a successful anti-entropy round that count as a problem. Rounds are normally far more frequent."""
 
+MAX_UNCONFIRMED_AGE = 60.0
+"""Seconds after which unconfirmed writes count as a problem at a node that is in sync. At any other they always do."""
+
 MAX_NAMED_MEMBERS = 5
 """Maximum members named in one sentence."""
 
@@ -36,6 +39,7 @@ def list_problems(node: RunningNode, *, is_admin: bool = False) -> Iterator[str]
         yield f"Jobs that need a majority do not run: this node {problem}."
     if node.disk.problem:
         yield f"The disk is failing, and new writes are rejected: {node.disk.problem}."
+    yield from _unconfirmed_problems(node)
     yield from _task_problems(node)
     yield from _certificate_problems(node)
     for file in sorted(
@@ -67,6 +71,20 @@ def list_problems(node: RunningNode, *, is_admin: bool = False) -> Iterator[str]
 
 def _join_names(names: list[str]) -> str:
     return ", ".join(names[:MAX_NAMED_MEMBERS]) + ", ..." * (len(names) > MAX_NAMED_MEMBERS)
+
+
+def _unconfirmed_problems(node: RunningNode) -> Iterator[str]:
+    max_age = MAX_UNCONFIRMED_AGE if node.sync_state.is_in_sync else 0.0
+    if not node.engine.ready or node.driver.now() - node.started < max_age:
+        return  # the node has yet to learn what its peers hold
+    at_node, at_site = node.unconfirmed.count_only_at_node(), node.unconfirmed.count_only_at_site()
+    is_same = at_node is not None and at_site is not None and at_node.writes == at_site.writes
+    places = {"node": at_node} if is_same else {"node": at_node, "site": at_site}
+    for place, found in places.items():
+        if found is not None and found.writes and found.age >= max_age:
+            writes = "1 write exists" if found.writes == 1 else f"{found.writes:,} writes exist"
+            since = time.strftime("%Y-%m-%d %H:%M:%S UTC", time.gmtime(time.time() - found.age))
+            yield f"{writes} only at this {place}, since {since}. Losing the {place} would lose that data."
 
 
 def _write_order_problems(node: RunningNode) -> Iterator[str]:

@@ -16,6 +16,7 @@ from gossip_grpc.config.rules import AddressList, Tags
 from gossip_grpc.core.crdt.members import member_of
 from gossip_grpc.core.engine import Engine
 from gossip_grpc.core.members.membership import MemberState
+from gossip_grpc.core.model.limits import MAX_NAME_LENGTH
 from gossip_grpc.core.model.records import Record
 from gossip_grpc.errors import LocalError, Reason
 from gossip_grpc.gen.gossip.v1 import (
@@ -26,6 +27,8 @@ from gossip_grpc.gen.gossip.v1 import (
 from gossip_grpc.peers.new_seeds import MAX_NEW_SEEDS, join_seeds
 from gossip_grpc.peers.pings import ping, ping_timeout
 from gossip_grpc.platforms.process_data import resident_bytes
+from gossip_grpc.server.copies.unconfirmed import encode_unconfirmed
+from gossip_grpc.server.copies.waits import MAX_COPIES, WantedCopies
 from gossip_grpc.server.diagnostics import diagnosis
 from gossip_grpc.server.diagnostics.health import count_members, health_of
 from gossip_grpc.server.diagnostics.majority import describe_majority_problem
@@ -37,6 +40,12 @@ from gossip_grpc.storage.schema import DISK_FORMAT
 from gossip_grpc.version import __version__
 from gossip_grpc.wire import common, digests, members
 from gossip_grpc.wire.common import encode_duration, encode_timestamp
+
+DEFAULT_HANDOVER_TIMEOUT = 600.0
+"""Seconds for which LeaveAfterHandover waits, unless the request has a timeout."""
+
+MAX_WAIT_MILLISECONDS = 30 * 86_400_000
+"""The longest timeout of a wait for copies."""
 
 
 class ClusterServicer(cluster_pb2_grpc.ClusterServiceServicer):
@@ -78,6 +87,9 @@ class ClusterServicer(cluster_pb2_grpc.ClusterServiceServicer):
             sync=node.encode_sync_state(),
             voters=[origin.node_id for origin in engine.view.quorum.list_remaining_voters()],
             zones=map(members.encode_site, engine.view.sites.describe_sites()),
+            only_at_node=encode_unconfirmed(node.unconfirmed.count_only_at_node()),
+            only_at_site=encode_unconfirmed(node.unconfirmed.count_only_at_site()),
+            deciding_member=engine.deciding_order.select_member() if engine.ready else "",
             absent_members=engine.list_absent_members(),
             majority_problem=describe_majority_problem(engine),
             clock=store.clock.time,
@@ -263,9 +275,53 @@ class ClusterServicer(cluster_pb2_grpc.ClusterServiceServicer):
     async def Leave(
         self, request: cluster_pb2.ClusterServiceLeaveRequest, context: Any
     ) -> cluster_pb2.ClusterServiceLeaveResponse:
-        peers = await self._node.leave()
-        self._node.request_stop("asked to leave by a client")
-        return cluster_pb2.ClusterServiceLeaveResponse(peers=peers)
+        peers = await self._leave_and_stop()
+        unconfirmed = self._node.unconfirmed.count_left_behind()
+        return cluster_pb2.ClusterServiceLeaveResponse(peers=peers, unconfirmed_writes=unconfirmed)
+
+    async def LeaveAfterHandover(
+        self, request: cluster_pb2.ClusterServiceLeaveAfterHandoverRequest, context: Any
+    ) -> cluster_pb2.ClusterServiceLeaveAfterHandoverResponse:
+        deadline = self._find_wait_deadline(request, context, DEFAULT_HANDOVER_TIMEOUT)
+        self._node.sessions.check_joined()
+        copies = await self._node.copies.hand_over(deadline, client_of(context))
+        return cluster_pb2.ClusterServiceLeaveAfterHandoverResponse(peers=await self._leave_and_stop(), copies=copies)
+
+    async def _leave_and_stop(self) -> int:
+        try:
+            return await self._node.leave()
+        finally:  # a node that has begun to leave cannot resume, even if its caller gives up
+            self._node.request_stop("asked to leave by a client")
+
+    async def WaitForCopies(
+        self, request: cluster_pb2.ClusterServiceWaitForCopiesRequest, context: Any
+    ) -> cluster_pb2.ClusterServiceWaitForCopiesResponse:
+        node = self._node
+        deadline = self._find_wait_deadline(request, context, self._node.sessions.find_timeout(context))
+        if request.nodes > MAX_COPIES:
+            raise LocalError(f"nodes is {request.nodes}; at most {MAX_COPIES} are allowed", field="nodes")
+        if request.durability not in common_pb2.Durability.values():
+            raise LocalError(f"durability is {request.durability}; give MEMORY (1) or DISK (2)", field="durability")
+        if len(request.zone) > MAX_NAME_LENGTH:
+            raise LocalError(f"zone must have at most {MAX_NAME_LENGTH} characters", field="zone")
+        node.sessions.check_joined()
+        if request.HasField("session"):
+            writes = common.decode_session(request.session)
+            await node.sessions.wait(writes, deadline - node.driver.now())
+        else:
+            writes = node.copies.list_all_writes()
+        wanted = WantedCopies(request.nodes or 1, request.other_site, request.zone, request.durability)
+        copies = await node.copies.wait(writes, wanted, deadline, client_of(context))
+        return cluster_pb2.ClusterServiceWaitForCopiesResponse(copies=copies)
+
+    def _find_wait_deadline(self, request: Any, context: Any, default: float) -> float:
+        """Return when a wait must end: after the request's `timeout`, or shortly before the call's deadline."""
+        seconds = default
+        if request.HasField("timeout"):
+            seconds = common.decode_milliseconds(request.timeout, "timeout", 1, MAX_WAIT_MILLISECONDS) / 1000
+        if context is not None and context.time_remaining() is not None:
+            seconds = min(seconds, self._node.sessions.find_timeout(context))
+        return self._node.driver.now() + seconds
 
 
 def _discard_backup(copying: asyncio.Task[Path]) -> None:

@@ -11,7 +11,7 @@ from typing import Any
 
 from gossip_grpc.common.rate_limit import MAX_WINDOW, RateLimit, RateLimitDecision, is_near_limit
 from gossip_grpc.core.model.limits import MAX_TTL
-from gossip_grpc.core.model.records import CounterKey, Dot, Window
+from gossip_grpc.core.model.records import CounterKey, Dot, Kind, Window
 from gossip_grpc.core.writing.hit_buffer import FLUSH_INTERVAL, MAX_BUFFERED_KEYS
 from gossip_grpc.errors import LimitError, LocalError
 from gossip_grpc.gen.gossip.v1 import common_pb2, counter_pb2_grpc
@@ -87,17 +87,23 @@ class CounterServicer(counter_pb2_grpc.CounterServiceServicer):
     async def Reset(self, request: pb.CounterServiceResetRequest, context: Any) -> pb.CounterServiceResetResponse:
         def reset(now: float) -> tuple[pb.CounterServiceResetResponse, list[Dot]]:
             self._node.limits.check_key(request.key, held=True)
-            return pb.CounterServiceResetResponse(), [record.dot for record in self._writes.reset(request.key, now)]
+            self._writes.reset(request.key, now)
+            return pb.CounterServiceResetResponse(), self._list_resets(request.key)
 
         return await self._node.write(request, context, reset)
 
     async def Delete(self, request: pb.CounterServiceDeleteRequest, context: Any) -> pb.CounterServiceDeleteResponse:
         def delete(now: float) -> tuple[pb.CounterServiceDeleteResponse, list[Dot]]:
             self._node.limits.check_key(request.key, held=True)
-            dots = [record.dot for record in self._writes.delete_counter(request.key, now)]
-            return pb.CounterServiceDeleteResponse(found=bool(dots)), dots
+            found = bool(self._writes.delete_counter(request.key, now))
+            return pb.CounterServiceDeleteResponse(found=found), self._list_resets(request.key)
 
         return await self._node.write(request, context, delete)
+
+    def _list_resets(self, key: CounterKey) -> list[Dot]:
+        """Return the resets of a counter, old or new, because a repeated reset must be in the session too."""
+        resets = (self._store.get(Kind.COUNTER_RESET, (key, actor)) for actor in self._store.counters.actors(key))
+        return [record.dot for record in resets if record is not None]
 
     async def Compact(self, request: pb.CounterServiceCompactRequest, context: Any) -> pb.CounterServiceCompactResponse:
         def compact(now: float) -> tuple[pb.CounterServiceCompactResponse, list[Dot]]:
@@ -228,8 +234,11 @@ class CounterServicer(counter_pb2_grpc.CounterServiceServicer):
         def reset(now: float) -> tuple[pb.CounterServiceResetWindowResponse, list[Dot]]:
             window = self._find_window(request, request.key, now)
             # The previous window too, since a sliding limit counts it.
-            records = self._writes.reset(window.earlier(), now) + self._writes.reset(window, now)
-            return pb.CounterServiceResetWindowResponse(), [record.dot for record in records]
+            self._writes.reset(window.earlier(), now)
+            self._writes.reset(window, now)
+            return pb.CounterServiceResetWindowResponse(), self._list_resets(window.earlier()) + self._list_resets(
+                window
+            )
 
         self._node.limits.check_key(request.key, held=True)
         if not request.skip_reports:

@@ -10,8 +10,10 @@ import asyncio
 import contextlib
 from collections.abc import AsyncIterator, Iterator
 from functools import partial
+from itertools import islice
 from typing import Any
 
+from gossip_grpc.common.session_tokens import MAX_ENTRIES
 from gossip_grpc.core.crdt.events import event_of
 from gossip_grpc.core.crdt.or_set import SortKey, element_from_sort_key
 from gossip_grpc.core.model.limits import MAX_BATCH, MAX_ELEMENTS, MAX_TOPICS
@@ -30,6 +32,7 @@ from gossip_grpc.gen.gossip.v1 import (
 )
 from gossip_grpc.peers.protocol import check_size
 from gossip_grpc.runtime.logs import get_logger
+from gossip_grpc.server.conditional_writes import ConditionalWrites
 from gossip_grpc.server.history.recorder import HistoryRecorder
 from gossip_grpc.server.methods import client_of
 from gossip_grpc.server.running_node import RunningNode, fill_page
@@ -39,6 +42,9 @@ from gossip_grpc.wire.common import decode_ttl, encode_timestamp
 
 _MAX_DELETE_BATCH = 1_000
 """The most entries in DeleteMany, which deletes them without suspending."""
+
+_MAX_REMOVAL_LOOKUPS = 20_000
+"""The most slots in which Remove looks for earlier removals. Each writer of an element has its own."""
 
 _ENTRIES_PER_STEP = 1_000
 """Number of entries that are validated before yielding to other tasks."""
@@ -50,6 +56,7 @@ class KeyValueServicer(kv_pb2_grpc.KeyValueServiceServicer):
     def __init__(self, node: RunningNode, history: HistoryRecorder) -> None:
         self._node = node
         self._history = history
+        self.conditional_writes = ConditionalWrites(node, history)
 
     async def Get(self, request: kv_pb2.KeyValueServiceGetRequest, context: Any) -> kv_pb2.KeyValueServiceGetResponse:
         await self._node.sessions.wait_for_session(request, context)
@@ -97,8 +104,8 @@ class KeyValueServicer(kv_pb2_grpc.KeyValueServiceServicer):
     ) -> kv_pb2.KeyValueServiceDeleteResponse:
         def delete(now: float) -> tuple[kv_pb2.KeyValueServiceDeleteResponse, list[Dot]]:
             self._check_client_key(request.key)
-            dots: list[Dot] = []
-            return kv_pb2.KeyValueServiceDeleteResponse(found=self._delete_key(request.key, now, dots)), dots
+            (found,), dots = self._delete_keys([request.key], now)
+            return kv_pb2.KeyValueServiceDeleteResponse(found=found), dots
 
         return await self._node.write(request, context, self._history.attribute_writes(delete, context))
 
@@ -111,23 +118,28 @@ class KeyValueServicer(kv_pb2_grpc.KeyValueServiceServicer):
             keys = [entry.key for entry in request.entries]
             for index, key in enumerate(keys):
                 self._check_client_key(key, f"entries[{index}].key")
-            dots: list[Dot] = []
-            found = [self._delete_key(key, now, dots) for key in keys]
-            return kv_pb2.KeyValueServiceDeleteManyResponse(found=found), dots[-1:]
+            found, dots = self._delete_keys(keys, now)
+            last = {dot.origin: dot for dot in sorted(dots)}
+            return kv_pb2.KeyValueServiceDeleteManyResponse(found=found), list(last.values())
 
         response = await self._node.write(request, context, self._history.attribute_writes(delete, context))
         _cover_earlier_writes(response.session)
         return response
 
-    def _delete_key(self, key: str, now: float, dots: list[Dot]) -> bool:
-        """Delete a key, and add the dot of that write, if any, to `dots`. Returns whether the key had a value."""
-        engine = self._node.engine
-        stored = engine.store.get(Kind.REGISTER, key)
-        has_expired = stored is not None and engine.store.leases.has_expired(stored, now)
-        if (record := engine.writes.delete(key, now)) is None:
-            return False
-        dots.append(record.dot)
-        return not has_expired
+    def _delete_keys(self, keys: list[str], now: float) -> tuple[list[bool], list[Dot]]:
+        """Delete keys. Returns whether each had a value, and the dots of their tombstones, old or new."""
+        store = self._node.engine.store
+        stored = {key: record for key in keys if (record := store.get(Kind.REGISTER, key)) is not None}
+        has_value = {key for key, record in stored.items() if not store.leases.has_expired(record, now)}
+        deleted = {record.slot: record for record in self._node.engine.writes.apply_batch((), keys, now)}
+        first_index = {key: index for index, key in reversed(list(enumerate(keys)))}
+        found = [key in deleted and key in has_value and first_index[key] == index for index, key in enumerate(keys)]
+        return found, [deleted.get(key, record).dot for key, record in stored.items()]
+
+    async def Apply(
+        self, request: kv_pb2.KeyValueServiceApplyRequest, context: Any
+    ) -> kv_pb2.KeyValueServiceApplyResponse:
+        return await self.conditional_writes.apply(request, context)
 
     async def List(
         self, request: kv_pb2.KeyValueServiceListRequest, context: Any
@@ -316,10 +328,21 @@ class SetServicer(set_pb2_grpc.SetServiceServicer):
             store = engine.store
             stored = (store.sets.stored_additions(request.key, element) for element in elements)
             removed = sum(any(not store.leases.has_expired(one, now) for one in additions) for additions in stored)
+            earlier = self._find_removals(request.key, elements)
             records = engine.writes.set_remove(request.key, elements, now)
-            return set_pb2.SetServiceRemoveResponse(removed=removed), [record.dot for record in records]
+            dots = [record.dot for record in records]
+            return set_pb2.SetServiceRemoveResponse(removed=removed), earlier[: max(MAX_ENTRIES - len(dots), 0)] + dots
 
         return await self._node.write(request, context, remove)
+
+    def _find_removals(self, key: str, elements: list[Value]) -> list[Dot]:
+        """Return the earlier removals of the elements that are gone already, so that the session covers them too."""
+        store = self._node.engine.store
+        if not (gone := [element for element in elements if not store.sets.stored_additions(key, element)]):
+            return []
+        origins = sorted(store.coverage.recent_origins(), key=lambda origin: -origin.generation)
+        slots = islice(((key, element, origin) for origin in origins for element in gone), _MAX_REMOVAL_LOOKUPS)
+        return [record.dot for slot in slots if (record := store.get(Kind.SET_ELEMENT, slot)) is not None]
 
     async def List(self, request: set_pb2.SetServiceListRequest, context: Any) -> set_pb2.SetServiceListResponse:
         await self._node.sessions.wait_for_session(request, context)

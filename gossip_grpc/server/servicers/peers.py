@@ -16,14 +16,22 @@ from gossip_grpc.peers.driver import Driver
 from gossip_grpc.peers.protocol import ProbeExchange
 from gossip_grpc.queries.asking import NodeQueries
 from gossip_grpc.security import ReloadingCredentials, tls
+from gossip_grpc.server.conditional_writes import ConditionalWrites
 from gossip_grpc.server.diagnostics.disk import DiskMonitor
 from gossip_grpc.server.methods import Admit, Authorize, Caller, RpcMethod
 
 
 class PeerServicer(peer_pb2_grpc.PeerServiceServicer):
-    """Serves the pushes, pulls, probes, queries and links of peers."""
+    """Serves the pushes, pulls, probes, queries, conditional writes and links of peers."""
 
-    def __init__(self, driver: Driver, queries: NodeQueries, disk: DiskMonitor | None = None) -> None:
+    def __init__(
+        self,
+        driver: Driver,
+        queries: NodeQueries,
+        disk: DiskMonitor | None = None,
+        conditional_writes: ConditionalWrites | None = None,
+    ) -> None:
+        self._conditional_writes = conditional_writes
         self._disk = disk
         self._queries = queries
         self._driver = driver
@@ -70,6 +78,9 @@ class PeerServicer(peer_pb2_grpc.PeerServiceServicer):
 
     async def Query(self, request: peer_pb2.QueryRequest, context: Any) -> peer_pb2.QueryResponse:
         return await self._queries.handle_call(request)
+
+    async def Decide(self, request: peer_pb2.DecideRequest, context: Any) -> peer_pb2.DecideResponse:
+        return await cast("ConditionalWrites", self._conditional_writes).decide_for_peer(request, context)
 
     async def Link(
         self, requests: AsyncIterator[peer_pb2.LinkRequest], context: Any

@@ -208,7 +208,7 @@ class Servers:
         """
         self._node = node
         for_clients, for_peers = self._open
-        peer_methods = self.peer_methods = self._peer_methods(node, servicers.recorder)
+        peer_methods = self.peer_methods = self._peer_methods(node, servicers)
         self._pipeline.clients = clients = node.clients
         client_methods = self.client_methods = self._client_methods(servicers, node.guard, traced)
         patience = max(STALLED_STREAM_TIMEOUT, self._config.peer_timeouts.message)
@@ -304,12 +304,12 @@ class Servers:
         )
         return methods
 
-    def _peer_methods(self, node: RunningNode, recorder: HistoryRecorder) -> MethodTable:
+    def _peer_methods(self, node: RunningNode, servicers: Servicers) -> MethodTable:
         certificates = self._certificates.peers
         return MethodTable(
             {
-                PEER_SERVICE: PeerServicer(node.driver, node.queries, node.disk),
-                PEER_HISTORY_SERVICE: PeerHistoryServicer(node, recorder),
+                PEER_SERVICE: PeerServicer(node.driver, node.queries, node.disk, servicers.kv.conditional_writes),
+                PEER_HISTORY_SERVICE: PeerHistoryServicer(node, servicers.recorder),
             },
             listener=f"this port is for peers, and clients call {node.client_address}",
             limits="send smaller chunks",

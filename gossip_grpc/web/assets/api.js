@@ -6,9 +6,10 @@ const TOKEN = "gossip-grpc token";
 let clockOffset = 0;
 
 export class CallError extends Error {
-  constructor(code, message) {
+  constructor(code, message, reason = "") {
     super(message);
     this.code = code;
+    this.reason = reason;
   }
 }
 
@@ -24,8 +25,8 @@ function post(path, request, signal) {
 async function failure(response) {
   const text = await response.text();
   try {
-    const { code, message } = JSON.parse(text);
-    return new CallError(code, message);
+    const { code, message, details = [] } = JSON.parse(text);
+    return new CallError(code, message, details.find(({ type }) => type === "google.rpc.ErrorInfo")?.debug.reason);
   } catch {
     return new CallError(response.status === 401 ? "unauthenticated" : "unknown", text.trim() || response.statusText);
   }

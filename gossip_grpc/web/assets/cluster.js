@@ -104,6 +104,7 @@ export class Cluster {
   overview({ status, monitors, trends }) {
     this.self = status.nodeId;
     this.sites = status.zones ?? [];
+    this.onlyAtSite = status.onlyAtSite;
     const started = Date.now() - seconds(status.uptime) * 1000;
     if (!this.started || Math.abs(started - this.started) > JOIN_PERIOD) {
       this.started = started;

@@ -30,17 +30,34 @@ async function readEntry(key) {
 
 const hasSameValue = (a, b) => JSON.stringify(a?.value) === JSON.stringify(b?.value);
 
-// There is no compare-and-set, so this reads the key until it has a value that the user has seen. Returns `{ current }`,
-// or null if the user cancels.
-async function confirmChanges(key, seen, verb) {
+// Changes a key only while it has a value that the user has seen, and otherwise asks. `change` receives the key's current
+// entry, and returns a put, or null to delete the key. Returns false if the user cancels.
+async function changeKey(key, seen, verb, change) {
   for (;;) {
     const current = await readEntry(key);
-    if (hasSameValue(current, seen)) return { current };
-    const details = current
-      ? [`Its value, written by ${current.dot.origin.nodeId}, is now:`, h("pre", {}, text(current.value))]
-      : ["It was deleted, or it has expired."];
-    if (!(await confirm(`“${key}” ${seen ? "has changed since you opened it" : "already exists"}`, verb, ...details))) return null;
-    seen = current;
+    if (!hasSameValue(current, seen)) {
+      const details = current
+        ? [`Its value, written by ${current.dot.origin.nodeId}, is now:`, h("pre", {}, text(current.value))]
+        : ["It was deleted, or it has expired."];
+      if (!(await confirm(`“${key}” ${seen ? "has changed since you opened it" : "already exists"}`, verb, ...details))) return false;
+      seen = current;
+    } else if (await tryChange(key, current, change(current))) {
+      return true;
+    }
+  }
+}
+
+// Returns false if the key no longer has the entry `current`.
+async function tryChange(key, current, put) {
+  const writeUnchecked = () => call("KeyValue", put ? "Put" : "Delete", { key, ...put });
+  if (put?.nodeBound) return writeUnchecked(); // only this node can bind a value to itself
+  const conditions = [current ? { key, dot: current.dot } : { key, absent: true }];
+  try {
+    return await call("KeyValue", "Apply", { conditions, ...(put ? { puts: [{ key, value: put.value, ttl: put.ttl }] } : { deletes: [key] }) });
+  } catch (error) {
+    if (error.reason === "CONDITION_FAILED") return false;
+    if (error.reason === "UPGRADE_INCOMPLETE") return writeUnchecked();
+    throw error;
   }
 }
 
@@ -83,25 +100,18 @@ export class Keys extends PrefixTable {
     const bytes = entry?.value.data !== undefined;
     const value = h("textarea", { rows: 6, spellcheck: "false" }, bytes ? entry.value.data : text(entry?.value));
     const shownTtl = entry?.expireTime ? String(Math.ceil(secondsLeft(entry))) : "";
-    const save = async (given) => {
-      const name = entry?.key ?? given.key;
-      const found = await confirmChanges(name, entry, "Overwrite");
-      if (!found) return false;
+    const save = (given) => this.write(changeKey(entry?.key ?? given.key, entry, "Overwrite", (current) => {
       // A field that the user has not changed keeps the key's current state, which its writer may have renewed.
-      const kept = entry && found.current;
+      const kept = entry && current;
       const ttl = kept && given.ttl === shownTtl ? secondsLeft(kept) : Number(given.ttl);
-      return this.write(call("KeyValue", "Put", {
-        key: name,
+      return {
         value: bytes ? { data: given.value } : { text: restoreLineEndings(given.value, entry?.value.text) },
         nodeBound: kept && given.nodeBound === Boolean(entry.nodeBound) ? kept.nodeBound : given.nodeBound,
         ...(ttl && { ttl: `${ttl.toFixed(3)}s` }),
-      }));
-    };
-    const remove = async () => {
-      if (!(await confirm(`Delete the key “${entry.key}”?`, "Delete", NO_UNDO))) return false;
-      if (!(await confirmChanges(entry.key, entry, "Delete anyway"))) return false;
-      return this.write(call("KeyValue", "Delete", { key: entry.key }));
-    };
+      };
+    }));
+    const remove = async () =>
+      (await confirm(`Delete the key “${entry.key}”?`, "Delete", NO_UNDO)) && this.write(changeKey(entry.key, entry, "Delete anyway", () => null));
     dialog(entry ? "Edit a key" : "New key", [
       { name: "key", label: "Key", input: key },
       { name: "value", label: bytes ? "Value (bytes, as base64)" : "Value", input: value },

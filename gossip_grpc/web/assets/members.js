@@ -15,11 +15,14 @@ function describeSite({ isReached, via, gateway, roundTrip, bytesSent = 0, bytes
     gateway && `gateway ${gateway}`,
     roundTrip && `${duration(Number.parseFloat(roundTrip))} round trip`,
     `${size(bytesSent)} sent, ${size(bytesReceived)} received`,
-    `${plural(missingWrites, "write")} missing`,
+    isReached ? `${plural(missingWrites, "write")} missing` : "its latest writes are unknown",
   ];
   const tone = isReached ? (via === undefined ? "alive" : "suspect") : "dead";
   return [h("span", { class: `badge ${tone}` }, isReached ? path : "not reached"), h("small", {}, facts.filter(Boolean).join(" · "))];
 }
+
+const describeUnconfirmed = ({ count, age } = {}) =>
+  (count ? ` · ${plural(count, "write")} only at this site, the oldest for ${duration(Number.parseFloat(age))}` : "");
 
 export class Members extends Table {
   constructor(cluster) {
@@ -29,7 +32,7 @@ export class Members extends Table {
   }
 
   async read() {
-    const { members, self, sites = [] } = this.cluster;
+    const { members, self, sites = [], onlyAtSite } = this.cluster;
     const ownZone = members.get(self)?.zone ?? "";
     const all = [...members.values()].map(({ nodeId, status, cause, zone = "", peerAddress, version, tags = {} }) => ({
       key: nodeId, status, cause, zone, peerAddress, version, isSelf: nodeId === self, tags: Object.entries(tags).map((tag) => tag.join("=")),
@@ -42,7 +45,7 @@ export class Members extends Table {
     const stateOf = (name) => sites.find(({ zone }) => zone === name);
     const items = [...Map.groupBy(found, ({ zone }) => zone)].flatMap(([zone, listed]) => {
       const present = zones.get(zone) ?? [];
-      const heading = { key: `zone ${zone}`, heading: zone || "No zone", isOwn: zone === ownZone, site: stateOf(zone), total: present.length, alive: present.filter(({ status }) => status === "alive").length };
+      const heading = { key: `zone ${zone}`, heading: zone || "No zone", isOwn: zone === ownZone, onlyAtSite, site: stateOf(zone), total: present.length, alive: present.filter(({ status }) => status === "alive").length };
       return [...(hasZones ? [heading] : []), ...listed.slice(0, this.size)];
     });
     const unnamed = sites.find(({ zone }) => !zone);
@@ -55,14 +58,14 @@ export class Members extends Table {
     return item.heading ? this.zoneRow(item) : this.memberRow(item);
   }
 
-  zoneRow({ heading, isOwn, alive, total, site }) {
+  zoneRow({ heading, isOwn, onlyAtSite, alive, total, site }) {
     return h("tr", { class: "group" }, h(
       "th",
       { colspan: COLUMNS.length, scope: "rowgroup" },
       h("strong", {}, heading),
       total > 0 && ` ${alive} of ${total} alive`,
       site && describeSite(site),
-      isOwn && h("small", {}, " this node's zone"),
+      isOwn && h("small", {}, ` this node's zone${describeUnconfirmed(onlyAtSite)}`),
     ));
   }
 

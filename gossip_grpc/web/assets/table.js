@@ -110,9 +110,10 @@ export class PrefixTable extends Table {
 
   // Refreshes after the user's own write, whose effect on the total must show at once.
   async write(pending) {
-    await pending;
+    const result = await pending;
     this.forgetTotal();
     this.refresh();
+    return result;
   }
 
   // The API has no count, so the total needs a listing of its own.

@@ -150,6 +150,15 @@ groups:
             {{ $labels.setting }} is {{ $value }} at {{ $labels.node_id }} ({{ $labels.instance }}), and not what most nodes
             of {{ $labels.cluster }} have
           runbook_url: https://github.com/gossip-grpc/gossip-grpc/blob/main/docs/alerts.md#gossipsettingsdiffer
+      - alert: GossipWritesUnconfirmed
+        expr: gossip_unconfirmed_age_seconds * on (job, instance) group_left (node_id) gossip_node_info > 300
+        for: 1m
+        labels: {severity: warning}
+        annotations:
+          summary: >-
+            {{ $labels.node_id }} ({{ $labels.instance }}) has had writes that exist only at this {{ $labels.scope }} for
+            {{ $value | humanizeDuration }}
+          runbook_url: https://github.com/gossip-grpc/gossip-grpc/blob/main/docs/alerts.md#gossipwritesunconfirmed
       - alert: GossipDiskFailing
         expr: gossip_disk_failing * on (job, instance) group_left (node_id) gossip_node_info == 1
         for: 1m

@@ -1282,9 +1282,17 @@ type ClusterServiceGetStatusResponse struct {
 	// The resident set size of the node's process in bytes. 0 if it is unknown.
 	ResidentBytes uint64 `protobuf:"varint,51,opt,name=resident_bytes,json=residentBytes,proto3" json:"resident_bytes,omitempty"`
 	// The other sites, sorted by zone. Empty unless the cluster has several: see docs/sites.md. Since release 0.7.0.
-	Zones         []*ZoneStatus `protobuf:"bytes,70,rep,name=zones,proto3" json:"zones,omitempty"`
-	unknownFields protoimpl.UnknownFields
-	sizeCache     protoimpl.SizeCache
+	Zones []*ZoneStatus `protobuf:"bytes,70,rep,name=zones,proto3" json:"zones,omitempty"`
+	// The writes of this node that no other member is known to have. Absent if the node is meant to run alone, and from
+	// release 0.7.0 and older ones.
+	OnlyAtNode *UnconfirmedWrites `protobuf:"bytes,80,opt,name=only_at_node,json=onlyAtNode,proto3" json:"only_at_node,omitempty"`
+	// The writes of this node's site that no other site is known to have. Absent unless the cluster has several sites.
+	OnlyAtSite *UnconfirmedWrites `protobuf:"bytes,81,opt,name=only_at_site,json=onlyAtSite,proto3" json:"only_at_site,omitempty"`
+	// The member of this node's site that checks the conditions of KeyValueService.Apply. Empty while the node joins, and
+	// from release 0.7.0 and older ones.
+	DecidingMember string `protobuf:"bytes,82,opt,name=deciding_member,json=decidingMember,proto3" json:"deciding_member,omitempty"`
+	unknownFields  protoimpl.UnknownFields
+	sizeCache      protoimpl.SizeCache
 }
 
 func (x *ClusterServiceGetStatusResponse) Reset() {
@@ -1597,6 +1605,83 @@ func (x *ClusterServiceGetStatusResponse) GetZones() []*ZoneStatus {
 	return nil
 }
 
+func (x *ClusterServiceGetStatusResponse) GetOnlyAtNode() *UnconfirmedWrites {
+	if x != nil {
+		return x.OnlyAtNode
+	}
+	return nil
+}
+
+func (x *ClusterServiceGetStatusResponse) GetOnlyAtSite() *UnconfirmedWrites {
+	if x != nil {
+		return x.OnlyAtSite
+	}
+	return nil
+}
+
+func (x *ClusterServiceGetStatusResponse) GetDecidingMember() string {
+	if x != nil {
+		return x.DecidingMember
+	}
+	return ""
+}
+
+// Writes that would be lost with a node or a site. Confirmations lag by a few seconds, so a busy node always has some.
+type UnconfirmedWrites struct {
+	state protoimpl.MessageState `protogen:"open.v1"`
+	// How many there are. A key or a counter that was changed several times counts once. Service instances, node-bound
+	// values and rate limits do not count.
+	Count uint64 `protobuf:"varint,1,opt,name=count,proto3" json:"count,omitempty"`
+	// How long the oldest has been waiting. Absent if there are none.
+	Age           *durationpb.Duration `protobuf:"bytes,2,opt,name=age,proto3" json:"age,omitempty"`
+	unknownFields protoimpl.UnknownFields
+	sizeCache     protoimpl.SizeCache
+}
+
+func (x *UnconfirmedWrites) Reset() {
+	*x = UnconfirmedWrites{}
+	mi := &file_gossip_v1_cluster_proto_msgTypes[11]
+	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+	ms.StoreMessageInfo(mi)
+}
+
+func (x *UnconfirmedWrites) String() string {
+	return protoimpl.X.MessageStringOf(x)
+}
+
+func (*UnconfirmedWrites) ProtoMessage() {}
+
+func (x *UnconfirmedWrites) ProtoReflect() protoreflect.Message {
+	mi := &file_gossip_v1_cluster_proto_msgTypes[11]
+	if x != nil {
+		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+		if ms.LoadMessageInfo() == nil {
+			ms.StoreMessageInfo(mi)
+		}
+		return ms
+	}
+	return mi.MessageOf(x)
+}
+
+// Deprecated: Use UnconfirmedWrites.ProtoReflect.Descriptor instead.
+func (*UnconfirmedWrites) Descriptor() ([]byte, []int) {
+	return file_gossip_v1_cluster_proto_rawDescGZIP(), []int{11}
+}
+
+func (x *UnconfirmedWrites) GetCount() uint64 {
+	if x != nil {
+		return x.Count
+	}
+	return 0
+}
+
+func (x *UnconfirmedWrites) GetAge() *durationpb.Duration {
+	if x != nil {
+		return x.Age
+	}
+	return nil
+}
+
 // The state of another site, as one node sees it.
 type ZoneStatus struct {
 	state protoimpl.MessageState `protogen:"open.v1"`
@@ -1622,7 +1707,7 @@ type ZoneStatus struct {
 
 func (x *ZoneStatus) Reset() {
 	*x = ZoneStatus{}
-	mi := &file_gossip_v1_cluster_proto_msgTypes[11]
+	mi := &file_gossip_v1_cluster_proto_msgTypes[12]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1634,7 +1719,7 @@ func (x *ZoneStatus) String() string {
 func (*ZoneStatus) ProtoMessage() {}
 
 func (x *ZoneStatus) ProtoReflect() protoreflect.Message {
-	mi := &file_gossip_v1_cluster_proto_msgTypes[11]
+	mi := &file_gossip_v1_cluster_proto_msgTypes[12]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1647,7 +1732,7 @@ func (x *ZoneStatus) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ZoneStatus.ProtoReflect.Descriptor instead.
 func (*ZoneStatus) Descriptor() ([]byte, []int) {
-	return file_gossip_v1_cluster_proto_rawDescGZIP(), []int{11}
+	return file_gossip_v1_cluster_proto_rawDescGZIP(), []int{12}
 }
 
 func (x *ZoneStatus) GetZone() string {
@@ -1721,7 +1806,7 @@ type DataUsage struct {
 
 func (x *DataUsage) Reset() {
 	*x = DataUsage{}
-	mi := &file_gossip_v1_cluster_proto_msgTypes[12]
+	mi := &file_gossip_v1_cluster_proto_msgTypes[13]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1733,7 +1818,7 @@ func (x *DataUsage) String() string {
 func (*DataUsage) ProtoMessage() {}
 
 func (x *DataUsage) ProtoReflect() protoreflect.Message {
-	mi := &file_gossip_v1_cluster_proto_msgTypes[12]
+	mi := &file_gossip_v1_cluster_proto_msgTypes[13]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1746,7 +1831,7 @@ func (x *DataUsage) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use DataUsage.ProtoReflect.Descriptor instead.
 func (*DataUsage) Descriptor() ([]byte, []int) {
-	return file_gossip_v1_cluster_proto_rawDescGZIP(), []int{12}
+	return file_gossip_v1_cluster_proto_rawDescGZIP(), []int{13}
 }
 
 func (x *DataUsage) GetDataType() string {
@@ -1789,7 +1874,7 @@ type ClusterServiceListMembersRequest struct {
 
 func (x *ClusterServiceListMembersRequest) Reset() {
 	*x = ClusterServiceListMembersRequest{}
-	mi := &file_gossip_v1_cluster_proto_msgTypes[13]
+	mi := &file_gossip_v1_cluster_proto_msgTypes[14]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1801,7 +1886,7 @@ func (x *ClusterServiceListMembersRequest) String() string {
 func (*ClusterServiceListMembersRequest) ProtoMessage() {}
 
 func (x *ClusterServiceListMembersRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_gossip_v1_cluster_proto_msgTypes[13]
+	mi := &file_gossip_v1_cluster_proto_msgTypes[14]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1814,7 +1899,7 @@ func (x *ClusterServiceListMembersRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ClusterServiceListMembersRequest.ProtoReflect.Descriptor instead.
 func (*ClusterServiceListMembersRequest) Descriptor() ([]byte, []int) {
-	return file_gossip_v1_cluster_proto_rawDescGZIP(), []int{13}
+	return file_gossip_v1_cluster_proto_rawDescGZIP(), []int{14}
 }
 
 func (x *ClusterServiceListMembersRequest) GetStatuses() []MemberStatus {
@@ -1865,7 +1950,7 @@ type ClusterServiceListMembersResponse struct {
 
 func (x *ClusterServiceListMembersResponse) Reset() {
 	*x = ClusterServiceListMembersResponse{}
-	mi := &file_gossip_v1_cluster_proto_msgTypes[14]
+	mi := &file_gossip_v1_cluster_proto_msgTypes[15]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1877,7 +1962,7 @@ func (x *ClusterServiceListMembersResponse) String() string {
 func (*ClusterServiceListMembersResponse) ProtoMessage() {}
 
 func (x *ClusterServiceListMembersResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_gossip_v1_cluster_proto_msgTypes[14]
+	mi := &file_gossip_v1_cluster_proto_msgTypes[15]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1890,7 +1975,7 @@ func (x *ClusterServiceListMembersResponse) ProtoReflect() protoreflect.Message 
 
 // Deprecated: Use ClusterServiceListMembersResponse.ProtoReflect.Descriptor instead.
 func (*ClusterServiceListMembersResponse) Descriptor() ([]byte, []int) {
-	return file_gossip_v1_cluster_proto_rawDescGZIP(), []int{14}
+	return file_gossip_v1_cluster_proto_rawDescGZIP(), []int{15}
 }
 
 func (x *ClusterServiceListMembersResponse) GetMembers() []*Member {
@@ -1918,7 +2003,7 @@ type ClusterServiceExplainMemberRequest struct {
 
 func (x *ClusterServiceExplainMemberRequest) Reset() {
 	*x = ClusterServiceExplainMemberRequest{}
-	mi := &file_gossip_v1_cluster_proto_msgTypes[15]
+	mi := &file_gossip_v1_cluster_proto_msgTypes[16]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1930,7 +2015,7 @@ func (x *ClusterServiceExplainMemberRequest) String() string {
 func (*ClusterServiceExplainMemberRequest) ProtoMessage() {}
 
 func (x *ClusterServiceExplainMemberRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_gossip_v1_cluster_proto_msgTypes[15]
+	mi := &file_gossip_v1_cluster_proto_msgTypes[16]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1943,7 +2028,7 @@ func (x *ClusterServiceExplainMemberRequest) ProtoReflect() protoreflect.Message
 
 // Deprecated: Use ClusterServiceExplainMemberRequest.ProtoReflect.Descriptor instead.
 func (*ClusterServiceExplainMemberRequest) Descriptor() ([]byte, []int) {
-	return file_gossip_v1_cluster_proto_rawDescGZIP(), []int{15}
+	return file_gossip_v1_cluster_proto_rawDescGZIP(), []int{16}
 }
 
 func (x *ClusterServiceExplainMemberRequest) GetNodeId() string {
@@ -1972,7 +2057,7 @@ type ClusterServiceExplainMemberResponse struct {
 
 func (x *ClusterServiceExplainMemberResponse) Reset() {
 	*x = ClusterServiceExplainMemberResponse{}
-	mi := &file_gossip_v1_cluster_proto_msgTypes[16]
+	mi := &file_gossip_v1_cluster_proto_msgTypes[17]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1984,7 +2069,7 @@ func (x *ClusterServiceExplainMemberResponse) String() string {
 func (*ClusterServiceExplainMemberResponse) ProtoMessage() {}
 
 func (x *ClusterServiceExplainMemberResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_gossip_v1_cluster_proto_msgTypes[16]
+	mi := &file_gossip_v1_cluster_proto_msgTypes[17]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1997,7 +2082,7 @@ func (x *ClusterServiceExplainMemberResponse) ProtoReflect() protoreflect.Messag
 
 // Deprecated: Use ClusterServiceExplainMemberResponse.ProtoReflect.Descriptor instead.
 func (*ClusterServiceExplainMemberResponse) Descriptor() ([]byte, []int) {
-	return file_gossip_v1_cluster_proto_rawDescGZIP(), []int{16}
+	return file_gossip_v1_cluster_proto_rawDescGZIP(), []int{17}
 }
 
 func (x *ClusterServiceExplainMemberResponse) GetMember() *Member {
@@ -2049,7 +2134,7 @@ type ClusterServiceWatchMembersRequest struct {
 
 func (x *ClusterServiceWatchMembersRequest) Reset() {
 	*x = ClusterServiceWatchMembersRequest{}
-	mi := &file_gossip_v1_cluster_proto_msgTypes[17]
+	mi := &file_gossip_v1_cluster_proto_msgTypes[18]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2061,7 +2146,7 @@ func (x *ClusterServiceWatchMembersRequest) String() string {
 func (*ClusterServiceWatchMembersRequest) ProtoMessage() {}
 
 func (x *ClusterServiceWatchMembersRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_gossip_v1_cluster_proto_msgTypes[17]
+	mi := &file_gossip_v1_cluster_proto_msgTypes[18]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2074,7 +2159,7 @@ func (x *ClusterServiceWatchMembersRequest) ProtoReflect() protoreflect.Message 
 
 // Deprecated: Use ClusterServiceWatchMembersRequest.ProtoReflect.Descriptor instead.
 func (*ClusterServiceWatchMembersRequest) Descriptor() ([]byte, []int) {
-	return file_gossip_v1_cluster_proto_rawDescGZIP(), []int{17}
+	return file_gossip_v1_cluster_proto_rawDescGZIP(), []int{18}
 }
 
 func (x *ClusterServiceWatchMembersRequest) GetResumeToken() string {
@@ -2112,7 +2197,7 @@ type ClusterServiceWatchMembersResponse struct {
 
 func (x *ClusterServiceWatchMembersResponse) Reset() {
 	*x = ClusterServiceWatchMembersResponse{}
-	mi := &file_gossip_v1_cluster_proto_msgTypes[18]
+	mi := &file_gossip_v1_cluster_proto_msgTypes[19]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2124,7 +2209,7 @@ func (x *ClusterServiceWatchMembersResponse) String() string {
 func (*ClusterServiceWatchMembersResponse) ProtoMessage() {}
 
 func (x *ClusterServiceWatchMembersResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_gossip_v1_cluster_proto_msgTypes[18]
+	mi := &file_gossip_v1_cluster_proto_msgTypes[19]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2137,7 +2222,7 @@ func (x *ClusterServiceWatchMembersResponse) ProtoReflect() protoreflect.Message
 
 // Deprecated: Use ClusterServiceWatchMembersResponse.ProtoReflect.Descriptor instead.
 func (*ClusterServiceWatchMembersResponse) Descriptor() ([]byte, []int) {
-	return file_gossip_v1_cluster_proto_rawDescGZIP(), []int{18}
+	return file_gossip_v1_cluster_proto_rawDescGZIP(), []int{19}
 }
 
 func (x *ClusterServiceWatchMembersResponse) GetKind() MemberEventKind {
@@ -2193,7 +2278,7 @@ type ClusterServiceSetTagsRequest struct {
 
 func (x *ClusterServiceSetTagsRequest) Reset() {
 	*x = ClusterServiceSetTagsRequest{}
-	mi := &file_gossip_v1_cluster_proto_msgTypes[19]
+	mi := &file_gossip_v1_cluster_proto_msgTypes[20]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2205,7 +2290,7 @@ func (x *ClusterServiceSetTagsRequest) String() string {
 func (*ClusterServiceSetTagsRequest) ProtoMessage() {}
 
 func (x *ClusterServiceSetTagsRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_gossip_v1_cluster_proto_msgTypes[19]
+	mi := &file_gossip_v1_cluster_proto_msgTypes[20]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2218,7 +2303,7 @@ func (x *ClusterServiceSetTagsRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ClusterServiceSetTagsRequest.ProtoReflect.Descriptor instead.
 func (*ClusterServiceSetTagsRequest) Descriptor() ([]byte, []int) {
-	return file_gossip_v1_cluster_proto_rawDescGZIP(), []int{19}
+	return file_gossip_v1_cluster_proto_rawDescGZIP(), []int{20}
 }
 
 func (x *ClusterServiceSetTagsRequest) GetTags() map[string]string {
@@ -2237,7 +2322,7 @@ type ClusterServiceSetTagsResponse struct {
 
 func (x *ClusterServiceSetTagsResponse) Reset() {
 	*x = ClusterServiceSetTagsResponse{}
-	mi := &file_gossip_v1_cluster_proto_msgTypes[20]
+	mi := &file_gossip_v1_cluster_proto_msgTypes[21]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2249,7 +2334,7 @@ func (x *ClusterServiceSetTagsResponse) String() string {
 func (*ClusterServiceSetTagsResponse) ProtoMessage() {}
 
 func (x *ClusterServiceSetTagsResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_gossip_v1_cluster_proto_msgTypes[20]
+	mi := &file_gossip_v1_cluster_proto_msgTypes[21]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2262,7 +2347,7 @@ func (x *ClusterServiceSetTagsResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ClusterServiceSetTagsResponse.ProtoReflect.Descriptor instead.
 func (*ClusterServiceSetTagsResponse) Descriptor() ([]byte, []int) {
-	return file_gossip_v1_cluster_proto_rawDescGZIP(), []int{20}
+	return file_gossip_v1_cluster_proto_rawDescGZIP(), []int{21}
 }
 
 // Request of ForgetMember.
@@ -2276,7 +2361,7 @@ type ClusterServiceForgetMemberRequest struct {
 
 func (x *ClusterServiceForgetMemberRequest) Reset() {
 	*x = ClusterServiceForgetMemberRequest{}
-	mi := &file_gossip_v1_cluster_proto_msgTypes[21]
+	mi := &file_gossip_v1_cluster_proto_msgTypes[22]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2288,7 +2373,7 @@ func (x *ClusterServiceForgetMemberRequest) String() string {
 func (*ClusterServiceForgetMemberRequest) ProtoMessage() {}
 
 func (x *ClusterServiceForgetMemberRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_gossip_v1_cluster_proto_msgTypes[21]
+	mi := &file_gossip_v1_cluster_proto_msgTypes[22]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2301,7 +2386,7 @@ func (x *ClusterServiceForgetMemberRequest) ProtoReflect() protoreflect.Message 
 
 // Deprecated: Use ClusterServiceForgetMemberRequest.ProtoReflect.Descriptor instead.
 func (*ClusterServiceForgetMemberRequest) Descriptor() ([]byte, []int) {
-	return file_gossip_v1_cluster_proto_rawDescGZIP(), []int{21}
+	return file_gossip_v1_cluster_proto_rawDescGZIP(), []int{22}
 }
 
 func (x *ClusterServiceForgetMemberRequest) GetNodeId() string {
@@ -2320,7 +2405,7 @@ type ClusterServiceForgetMemberResponse struct {
 
 func (x *ClusterServiceForgetMemberResponse) Reset() {
 	*x = ClusterServiceForgetMemberResponse{}
-	mi := &file_gossip_v1_cluster_proto_msgTypes[22]
+	mi := &file_gossip_v1_cluster_proto_msgTypes[23]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2332,7 +2417,7 @@ func (x *ClusterServiceForgetMemberResponse) String() string {
 func (*ClusterServiceForgetMemberResponse) ProtoMessage() {}
 
 func (x *ClusterServiceForgetMemberResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_gossip_v1_cluster_proto_msgTypes[22]
+	mi := &file_gossip_v1_cluster_proto_msgTypes[23]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2345,7 +2430,7 @@ func (x *ClusterServiceForgetMemberResponse) ProtoReflect() protoreflect.Message
 
 // Deprecated: Use ClusterServiceForgetMemberResponse.ProtoReflect.Descriptor instead.
 func (*ClusterServiceForgetMemberResponse) Descriptor() ([]byte, []int) {
-	return file_gossip_v1_cluster_proto_rawDescGZIP(), []int{22}
+	return file_gossip_v1_cluster_proto_rawDescGZIP(), []int{23}
 }
 
 // Request of Ping.
@@ -2359,7 +2444,7 @@ type ClusterServicePingRequest struct {
 
 func (x *ClusterServicePingRequest) Reset() {
 	*x = ClusterServicePingRequest{}
-	mi := &file_gossip_v1_cluster_proto_msgTypes[23]
+	mi := &file_gossip_v1_cluster_proto_msgTypes[24]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2371,7 +2456,7 @@ func (x *ClusterServicePingRequest) String() string {
 func (*ClusterServicePingRequest) ProtoMessage() {}
 
 func (x *ClusterServicePingRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_gossip_v1_cluster_proto_msgTypes[23]
+	mi := &file_gossip_v1_cluster_proto_msgTypes[24]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2384,7 +2469,7 @@ func (x *ClusterServicePingRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ClusterServicePingRequest.ProtoReflect.Descriptor instead.
 func (*ClusterServicePingRequest) Descriptor() ([]byte, []int) {
-	return file_gossip_v1_cluster_proto_rawDescGZIP(), []int{23}
+	return file_gossip_v1_cluster_proto_rawDescGZIP(), []int{24}
 }
 
 func (x *ClusterServicePingRequest) GetNodeId() string {
@@ -2410,7 +2495,7 @@ type ClusterServicePingResponse struct {
 
 func (x *ClusterServicePingResponse) Reset() {
 	*x = ClusterServicePingResponse{}
-	mi := &file_gossip_v1_cluster_proto_msgTypes[24]
+	mi := &file_gossip_v1_cluster_proto_msgTypes[25]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2422,7 +2507,7 @@ func (x *ClusterServicePingResponse) String() string {
 func (*ClusterServicePingResponse) ProtoMessage() {}
 
 func (x *ClusterServicePingResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_gossip_v1_cluster_proto_msgTypes[24]
+	mi := &file_gossip_v1_cluster_proto_msgTypes[25]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2435,7 +2520,7 @@ func (x *ClusterServicePingResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ClusterServicePingResponse.ProtoReflect.Descriptor instead.
 func (*ClusterServicePingResponse) Descriptor() ([]byte, []int) {
-	return file_gossip_v1_cluster_proto_rawDescGZIP(), []int{24}
+	return file_gossip_v1_cluster_proto_rawDescGZIP(), []int{25}
 }
 
 func (x *ClusterServicePingResponse) GetRoundTrip() *durationpb.Duration {
@@ -2468,7 +2553,7 @@ type ClusterServiceLeaveRequest struct {
 
 func (x *ClusterServiceLeaveRequest) Reset() {
 	*x = ClusterServiceLeaveRequest{}
-	mi := &file_gossip_v1_cluster_proto_msgTypes[25]
+	mi := &file_gossip_v1_cluster_proto_msgTypes[26]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2480,7 +2565,7 @@ func (x *ClusterServiceLeaveRequest) String() string {
 func (*ClusterServiceLeaveRequest) ProtoMessage() {}
 
 func (x *ClusterServiceLeaveRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_gossip_v1_cluster_proto_msgTypes[25]
+	mi := &file_gossip_v1_cluster_proto_msgTypes[26]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2493,21 +2578,24 @@ func (x *ClusterServiceLeaveRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ClusterServiceLeaveRequest.ProtoReflect.Descriptor instead.
 func (*ClusterServiceLeaveRequest) Descriptor() ([]byte, []int) {
-	return file_gossip_v1_cluster_proto_rawDescGZIP(), []int{25}
+	return file_gossip_v1_cluster_proto_rawDescGZIP(), []int{26}
 }
 
 // Response of Leave.
 type ClusterServiceLeaveResponse struct {
 	state protoimpl.MessageState `protogen:"open.v1"`
 	// How many peers have acknowledged that the node has left.
-	Peers         uint32 `protobuf:"varint,1,opt,name=peers,proto3" json:"peers,omitempty"`
-	unknownFields protoimpl.UnknownFields
-	sizeCache     protoimpl.SizeCache
+	Peers uint32 `protobuf:"varint,1,opt,name=peers,proto3" json:"peers,omitempty"`
+	// The writes that the node has left behind, because no other member has confirmed them in time. They return to the
+	// cluster only if the node has a disk, and starts again. 0 from release 0.7.0 and older ones.
+	UnconfirmedWrites uint64 `protobuf:"varint,2,opt,name=unconfirmed_writes,json=unconfirmedWrites,proto3" json:"unconfirmed_writes,omitempty"`
+	unknownFields     protoimpl.UnknownFields
+	sizeCache         protoimpl.SizeCache
 }
 
 func (x *ClusterServiceLeaveResponse) Reset() {
 	*x = ClusterServiceLeaveResponse{}
-	mi := &file_gossip_v1_cluster_proto_msgTypes[26]
+	mi := &file_gossip_v1_cluster_proto_msgTypes[27]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2519,7 +2607,7 @@ func (x *ClusterServiceLeaveResponse) String() string {
 func (*ClusterServiceLeaveResponse) ProtoMessage() {}
 
 func (x *ClusterServiceLeaveResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_gossip_v1_cluster_proto_msgTypes[26]
+	mi := &file_gossip_v1_cluster_proto_msgTypes[27]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2532,7 +2620,7 @@ func (x *ClusterServiceLeaveResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ClusterServiceLeaveResponse.ProtoReflect.Descriptor instead.
 func (*ClusterServiceLeaveResponse) Descriptor() ([]byte, []int) {
-	return file_gossip_v1_cluster_proto_rawDescGZIP(), []int{26}
+	return file_gossip_v1_cluster_proto_rawDescGZIP(), []int{27}
 }
 
 func (x *ClusterServiceLeaveResponse) GetPeers() uint32 {
@@ -2540,6 +2628,317 @@ func (x *ClusterServiceLeaveResponse) GetPeers() uint32 {
 		return x.Peers
 	}
 	return 0
+}
+
+func (x *ClusterServiceLeaveResponse) GetUnconfirmedWrites() uint64 {
+	if x != nil {
+		return x.UnconfirmedWrites
+	}
+	return 0
+}
+
+// A member that holds the writes that a call has waited for.
+type Copy struct {
+	state protoimpl.MessageState `protogen:"open.v1"`
+	// The member.
+	NodeId string `protobuf:"bytes,1,opt,name=node_id,json=nodeId,proto3" json:"node_id,omitempty"`
+	// Its zone. Empty if it has none.
+	Zone string `protobuf:"bytes,2,opt,name=zone,proto3" json:"zone,omitempty"`
+	// Whether the writes are on its disk, or so far only in its memory. Events are never on a disk.
+	Durability    Durability `protobuf:"varint,3,opt,name=durability,proto3,enum=gossip.v1.Durability" json:"durability,omitempty"`
+	unknownFields protoimpl.UnknownFields
+	sizeCache     protoimpl.SizeCache
+}
+
+func (x *Copy) Reset() {
+	*x = Copy{}
+	mi := &file_gossip_v1_cluster_proto_msgTypes[28]
+	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+	ms.StoreMessageInfo(mi)
+}
+
+func (x *Copy) String() string {
+	return protoimpl.X.MessageStringOf(x)
+}
+
+func (*Copy) ProtoMessage() {}
+
+func (x *Copy) ProtoReflect() protoreflect.Message {
+	mi := &file_gossip_v1_cluster_proto_msgTypes[28]
+	if x != nil {
+		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+		if ms.LoadMessageInfo() == nil {
+			ms.StoreMessageInfo(mi)
+		}
+		return ms
+	}
+	return mi.MessageOf(x)
+}
+
+// Deprecated: Use Copy.ProtoReflect.Descriptor instead.
+func (*Copy) Descriptor() ([]byte, []int) {
+	return file_gossip_v1_cluster_proto_rawDescGZIP(), []int{28}
+}
+
+func (x *Copy) GetNodeId() string {
+	if x != nil {
+		return x.NodeId
+	}
+	return ""
+}
+
+func (x *Copy) GetZone() string {
+	if x != nil {
+		return x.Zone
+	}
+	return ""
+}
+
+func (x *Copy) GetDurability() Durability {
+	if x != nil {
+		return x.Durability
+	}
+	return Durability_DURABILITY_UNSPECIFIED
+}
+
+// Request of LeaveAfterHandover.
+type ClusterServiceLeaveAfterHandoverRequest struct {
+	state protoimpl.MessageState `protogen:"open.v1"`
+	// How long to wait, from 1 ms to 30 days. An earlier deadline of the call shortens it. Absent: 10 minutes.
+	Timeout       *durationpb.Duration `protobuf:"bytes,1,opt,name=timeout,proto3" json:"timeout,omitempty"`
+	unknownFields protoimpl.UnknownFields
+	sizeCache     protoimpl.SizeCache
+}
+
+func (x *ClusterServiceLeaveAfterHandoverRequest) Reset() {
+	*x = ClusterServiceLeaveAfterHandoverRequest{}
+	mi := &file_gossip_v1_cluster_proto_msgTypes[29]
+	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+	ms.StoreMessageInfo(mi)
+}
+
+func (x *ClusterServiceLeaveAfterHandoverRequest) String() string {
+	return protoimpl.X.MessageStringOf(x)
+}
+
+func (*ClusterServiceLeaveAfterHandoverRequest) ProtoMessage() {}
+
+func (x *ClusterServiceLeaveAfterHandoverRequest) ProtoReflect() protoreflect.Message {
+	mi := &file_gossip_v1_cluster_proto_msgTypes[29]
+	if x != nil {
+		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+		if ms.LoadMessageInfo() == nil {
+			ms.StoreMessageInfo(mi)
+		}
+		return ms
+	}
+	return mi.MessageOf(x)
+}
+
+// Deprecated: Use ClusterServiceLeaveAfterHandoverRequest.ProtoReflect.Descriptor instead.
+func (*ClusterServiceLeaveAfterHandoverRequest) Descriptor() ([]byte, []int) {
+	return file_gossip_v1_cluster_proto_rawDescGZIP(), []int{29}
+}
+
+func (x *ClusterServiceLeaveAfterHandoverRequest) GetTimeout() *durationpb.Duration {
+	if x != nil {
+		return x.Timeout
+	}
+	return nil
+}
+
+// Response of LeaveAfterHandover.
+type ClusterServiceLeaveAfterHandoverResponse struct {
+	state protoimpl.MessageState `protogen:"open.v1"`
+	// How many peers have acknowledged that the node has left.
+	Peers uint32 `protobuf:"varint,1,opt,name=peers,proto3" json:"peers,omitempty"`
+	// The members that have confirmed all data of the node. At least one.
+	Copies        []*Copy `protobuf:"bytes,2,rep,name=copies,proto3" json:"copies,omitempty"`
+	unknownFields protoimpl.UnknownFields
+	sizeCache     protoimpl.SizeCache
+}
+
+func (x *ClusterServiceLeaveAfterHandoverResponse) Reset() {
+	*x = ClusterServiceLeaveAfterHandoverResponse{}
+	mi := &file_gossip_v1_cluster_proto_msgTypes[30]
+	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+	ms.StoreMessageInfo(mi)
+}
+
+func (x *ClusterServiceLeaveAfterHandoverResponse) String() string {
+	return protoimpl.X.MessageStringOf(x)
+}
+
+func (*ClusterServiceLeaveAfterHandoverResponse) ProtoMessage() {}
+
+func (x *ClusterServiceLeaveAfterHandoverResponse) ProtoReflect() protoreflect.Message {
+	mi := &file_gossip_v1_cluster_proto_msgTypes[30]
+	if x != nil {
+		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+		if ms.LoadMessageInfo() == nil {
+			ms.StoreMessageInfo(mi)
+		}
+		return ms
+	}
+	return mi.MessageOf(x)
+}
+
+// Deprecated: Use ClusterServiceLeaveAfterHandoverResponse.ProtoReflect.Descriptor instead.
+func (*ClusterServiceLeaveAfterHandoverResponse) Descriptor() ([]byte, []int) {
+	return file_gossip_v1_cluster_proto_rawDescGZIP(), []int{30}
+}
+
+func (x *ClusterServiceLeaveAfterHandoverResponse) GetPeers() uint32 {
+	if x != nil {
+		return x.Peers
+	}
+	return 0
+}
+
+func (x *ClusterServiceLeaveAfterHandoverResponse) GetCopies() []*Copy {
+	if x != nil {
+		return x.Copies
+	}
+	return nil
+}
+
+// Request of WaitForCopies.
+type ClusterServiceWaitForCopiesRequest struct {
+	state protoimpl.MessageState `protogen:"open.v1"`
+	// The writes to wait for. Absent: all writes that the connected node has.
+	Session *Session `protobuf:"bytes,1,opt,name=session,proto3" json:"session,omitempty"`
+	// How many members besides the connected node must hold the writes, at most 100. Default: 1.
+	Nodes uint32 `protobuf:"varint,2,opt,name=nodes,proto3" json:"nodes,omitempty"`
+	// Whether only members of other sites count. Default: false.
+	OtherSite bool `protobuf:"varint,3,opt,name=other_site,json=otherSite,proto3" json:"other_site,omitempty"`
+	// Only members in this zone count. Empty: those of any zone.
+	Zone string `protobuf:"bytes,4,opt,name=zone,proto3" json:"zone,omitempty"`
+	// Where a copy must be. With DISK, members without a data directory do not count. Default: on the disk of a member
+	// that has one, and otherwise in its memory.
+	Durability Durability `protobuf:"varint,5,opt,name=durability,proto3,enum=gossip.v1.Durability" json:"durability,omitempty"`
+	// How long to wait, from 1 ms to 30 days. An earlier deadline of the call shortens it. Absent: until shortly before
+	// the deadline, or 5 s without one.
+	Timeout       *durationpb.Duration `protobuf:"bytes,6,opt,name=timeout,proto3" json:"timeout,omitempty"`
+	unknownFields protoimpl.UnknownFields
+	sizeCache     protoimpl.SizeCache
+}
+
+func (x *ClusterServiceWaitForCopiesRequest) Reset() {
+	*x = ClusterServiceWaitForCopiesRequest{}
+	mi := &file_gossip_v1_cluster_proto_msgTypes[31]
+	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+	ms.StoreMessageInfo(mi)
+}
+
+func (x *ClusterServiceWaitForCopiesRequest) String() string {
+	return protoimpl.X.MessageStringOf(x)
+}
+
+func (*ClusterServiceWaitForCopiesRequest) ProtoMessage() {}
+
+func (x *ClusterServiceWaitForCopiesRequest) ProtoReflect() protoreflect.Message {
+	mi := &file_gossip_v1_cluster_proto_msgTypes[31]
+	if x != nil {
+		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+		if ms.LoadMessageInfo() == nil {
+			ms.StoreMessageInfo(mi)
+		}
+		return ms
+	}
+	return mi.MessageOf(x)
+}
+
+// Deprecated: Use ClusterServiceWaitForCopiesRequest.ProtoReflect.Descriptor instead.
+func (*ClusterServiceWaitForCopiesRequest) Descriptor() ([]byte, []int) {
+	return file_gossip_v1_cluster_proto_rawDescGZIP(), []int{31}
+}
+
+func (x *ClusterServiceWaitForCopiesRequest) GetSession() *Session {
+	if x != nil {
+		return x.Session
+	}
+	return nil
+}
+
+func (x *ClusterServiceWaitForCopiesRequest) GetNodes() uint32 {
+	if x != nil {
+		return x.Nodes
+	}
+	return 0
+}
+
+func (x *ClusterServiceWaitForCopiesRequest) GetOtherSite() bool {
+	if x != nil {
+		return x.OtherSite
+	}
+	return false
+}
+
+func (x *ClusterServiceWaitForCopiesRequest) GetZone() string {
+	if x != nil {
+		return x.Zone
+	}
+	return ""
+}
+
+func (x *ClusterServiceWaitForCopiesRequest) GetDurability() Durability {
+	if x != nil {
+		return x.Durability
+	}
+	return Durability_DURABILITY_UNSPECIFIED
+}
+
+func (x *ClusterServiceWaitForCopiesRequest) GetTimeout() *durationpb.Duration {
+	if x != nil {
+		return x.Timeout
+	}
+	return nil
+}
+
+// Response of WaitForCopies.
+type ClusterServiceWaitForCopiesResponse struct {
+	state protoimpl.MessageState `protogen:"open.v1"`
+	// The members that have confirmed the writes, ordered by node ID. Others may have them too.
+	Copies        []*Copy `protobuf:"bytes,1,rep,name=copies,proto3" json:"copies,omitempty"`
+	unknownFields protoimpl.UnknownFields
+	sizeCache     protoimpl.SizeCache
+}
+
+func (x *ClusterServiceWaitForCopiesResponse) Reset() {
+	*x = ClusterServiceWaitForCopiesResponse{}
+	mi := &file_gossip_v1_cluster_proto_msgTypes[32]
+	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+	ms.StoreMessageInfo(mi)
+}
+
+func (x *ClusterServiceWaitForCopiesResponse) String() string {
+	return protoimpl.X.MessageStringOf(x)
+}
+
+func (*ClusterServiceWaitForCopiesResponse) ProtoMessage() {}
+
+func (x *ClusterServiceWaitForCopiesResponse) ProtoReflect() protoreflect.Message {
+	mi := &file_gossip_v1_cluster_proto_msgTypes[32]
+	if x != nil {
+		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+		if ms.LoadMessageInfo() == nil {
+			ms.StoreMessageInfo(mi)
+		}
+		return ms
+	}
+	return mi.MessageOf(x)
+}
+
+// Deprecated: Use ClusterServiceWaitForCopiesResponse.ProtoReflect.Descriptor instead.
+func (*ClusterServiceWaitForCopiesResponse) Descriptor() ([]byte, []int) {
+	return file_gossip_v1_cluster_proto_rawDescGZIP(), []int{32}
+}
+
+func (x *ClusterServiceWaitForCopiesResponse) GetCopies() []*Copy {
+	if x != nil {
+		return x.Copies
+	}
+	return nil
 }
 
 // Request of Backup.
@@ -2551,7 +2950,7 @@ type ClusterServiceBackupRequest struct {
 
 func (x *ClusterServiceBackupRequest) Reset() {
 	*x = ClusterServiceBackupRequest{}
-	mi := &file_gossip_v1_cluster_proto_msgTypes[27]
+	mi := &file_gossip_v1_cluster_proto_msgTypes[33]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2563,7 +2962,7 @@ func (x *ClusterServiceBackupRequest) String() string {
 func (*ClusterServiceBackupRequest) ProtoMessage() {}
 
 func (x *ClusterServiceBackupRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_gossip_v1_cluster_proto_msgTypes[27]
+	mi := &file_gossip_v1_cluster_proto_msgTypes[33]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2576,7 +2975,7 @@ func (x *ClusterServiceBackupRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ClusterServiceBackupRequest.ProtoReflect.Descriptor instead.
 func (*ClusterServiceBackupRequest) Descriptor() ([]byte, []int) {
-	return file_gossip_v1_cluster_proto_rawDescGZIP(), []int{27}
+	return file_gossip_v1_cluster_proto_rawDescGZIP(), []int{33}
 }
 
 // Response of Backup: one chunk of the file, in order.
@@ -2592,7 +2991,7 @@ type ClusterServiceBackupResponse struct {
 
 func (x *ClusterServiceBackupResponse) Reset() {
 	*x = ClusterServiceBackupResponse{}
-	mi := &file_gossip_v1_cluster_proto_msgTypes[28]
+	mi := &file_gossip_v1_cluster_proto_msgTypes[34]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2604,7 +3003,7 @@ func (x *ClusterServiceBackupResponse) String() string {
 func (*ClusterServiceBackupResponse) ProtoMessage() {}
 
 func (x *ClusterServiceBackupResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_gossip_v1_cluster_proto_msgTypes[28]
+	mi := &file_gossip_v1_cluster_proto_msgTypes[34]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2617,7 +3016,7 @@ func (x *ClusterServiceBackupResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ClusterServiceBackupResponse.ProtoReflect.Descriptor instead.
 func (*ClusterServiceBackupResponse) Descriptor() ([]byte, []int) {
-	return file_gossip_v1_cluster_proto_rawDescGZIP(), []int{28}
+	return file_gossip_v1_cluster_proto_rawDescGZIP(), []int{34}
 }
 
 func (x *ClusterServiceBackupResponse) GetData() []byte {
@@ -2643,7 +3042,7 @@ type ClusterServiceDiagnoseRequest struct {
 
 func (x *ClusterServiceDiagnoseRequest) Reset() {
 	*x = ClusterServiceDiagnoseRequest{}
-	mi := &file_gossip_v1_cluster_proto_msgTypes[29]
+	mi := &file_gossip_v1_cluster_proto_msgTypes[35]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2655,7 +3054,7 @@ func (x *ClusterServiceDiagnoseRequest) String() string {
 func (*ClusterServiceDiagnoseRequest) ProtoMessage() {}
 
 func (x *ClusterServiceDiagnoseRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_gossip_v1_cluster_proto_msgTypes[29]
+	mi := &file_gossip_v1_cluster_proto_msgTypes[35]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2668,7 +3067,7 @@ func (x *ClusterServiceDiagnoseRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ClusterServiceDiagnoseRequest.ProtoReflect.Descriptor instead.
 func (*ClusterServiceDiagnoseRequest) Descriptor() ([]byte, []int) {
-	return file_gossip_v1_cluster_proto_rawDescGZIP(), []int{29}
+	return file_gossip_v1_cluster_proto_rawDescGZIP(), []int{35}
 }
 
 // Response of Diagnose: one file.
@@ -2684,7 +3083,7 @@ type ClusterServiceDiagnoseResponse struct {
 
 func (x *ClusterServiceDiagnoseResponse) Reset() {
 	*x = ClusterServiceDiagnoseResponse{}
-	mi := &file_gossip_v1_cluster_proto_msgTypes[30]
+	mi := &file_gossip_v1_cluster_proto_msgTypes[36]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2696,7 +3095,7 @@ func (x *ClusterServiceDiagnoseResponse) String() string {
 func (*ClusterServiceDiagnoseResponse) ProtoMessage() {}
 
 func (x *ClusterServiceDiagnoseResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_gossip_v1_cluster_proto_msgTypes[30]
+	mi := &file_gossip_v1_cluster_proto_msgTypes[36]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2709,7 +3108,7 @@ func (x *ClusterServiceDiagnoseResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ClusterServiceDiagnoseResponse.ProtoReflect.Descriptor instead.
 func (*ClusterServiceDiagnoseResponse) Descriptor() ([]byte, []int) {
-	return file_gossip_v1_cluster_proto_rawDescGZIP(), []int{30}
+	return file_gossip_v1_cluster_proto_rawDescGZIP(), []int{36}
 }
 
 func (x *ClusterServiceDiagnoseResponse) GetName() string {
@@ -2737,7 +3136,7 @@ type ClusterServiceJoinRequest struct {
 
 func (x *ClusterServiceJoinRequest) Reset() {
 	*x = ClusterServiceJoinRequest{}
-	mi := &file_gossip_v1_cluster_proto_msgTypes[31]
+	mi := &file_gossip_v1_cluster_proto_msgTypes[37]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2749,7 +3148,7 @@ func (x *ClusterServiceJoinRequest) String() string {
 func (*ClusterServiceJoinRequest) ProtoMessage() {}
 
 func (x *ClusterServiceJoinRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_gossip_v1_cluster_proto_msgTypes[31]
+	mi := &file_gossip_v1_cluster_proto_msgTypes[37]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2762,7 +3161,7 @@ func (x *ClusterServiceJoinRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ClusterServiceJoinRequest.ProtoReflect.Descriptor instead.
 func (*ClusterServiceJoinRequest) Descriptor() ([]byte, []int) {
-	return file_gossip_v1_cluster_proto_rawDescGZIP(), []int{31}
+	return file_gossip_v1_cluster_proto_rawDescGZIP(), []int{37}
 }
 
 func (x *ClusterServiceJoinRequest) GetAddresses() []string {
@@ -2783,7 +3182,7 @@ type ClusterServiceJoinResponse struct {
 
 func (x *ClusterServiceJoinResponse) Reset() {
 	*x = ClusterServiceJoinResponse{}
-	mi := &file_gossip_v1_cluster_proto_msgTypes[32]
+	mi := &file_gossip_v1_cluster_proto_msgTypes[38]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2795,7 +3194,7 @@ func (x *ClusterServiceJoinResponse) String() string {
 func (*ClusterServiceJoinResponse) ProtoMessage() {}
 
 func (x *ClusterServiceJoinResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_gossip_v1_cluster_proto_msgTypes[32]
+	mi := &file_gossip_v1_cluster_proto_msgTypes[38]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2808,7 +3207,7 @@ func (x *ClusterServiceJoinResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ClusterServiceJoinResponse.ProtoReflect.Descriptor instead.
 func (*ClusterServiceJoinResponse) Descriptor() ([]byte, []int) {
-	return file_gossip_v1_cluster_proto_rawDescGZIP(), []int{32}
+	return file_gossip_v1_cluster_proto_rawDescGZIP(), []int{38}
 }
 
 func (x *ClusterServiceJoinResponse) GetSeeds() []*SeedContact {
@@ -2833,7 +3232,7 @@ type SeedContact struct {
 
 func (x *SeedContact) Reset() {
 	*x = SeedContact{}
-	mi := &file_gossip_v1_cluster_proto_msgTypes[33]
+	mi := &file_gossip_v1_cluster_proto_msgTypes[39]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2845,7 +3244,7 @@ func (x *SeedContact) String() string {
 func (*SeedContact) ProtoMessage() {}
 
 func (x *SeedContact) ProtoReflect() protoreflect.Message {
-	mi := &file_gossip_v1_cluster_proto_msgTypes[33]
+	mi := &file_gossip_v1_cluster_proto_msgTypes[39]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2858,7 +3257,7 @@ func (x *SeedContact) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use SeedContact.ProtoReflect.Descriptor instead.
 func (*SeedContact) Descriptor() ([]byte, []int) {
-	return file_gossip_v1_cluster_proto_rawDescGZIP(), []int{33}
+	return file_gossip_v1_cluster_proto_rawDescGZIP(), []int{39}
 }
 
 func (x *SeedContact) GetAddress() string {
@@ -2893,7 +3292,7 @@ type ClusterServiceWatchNodeRequest struct {
 
 func (x *ClusterServiceWatchNodeRequest) Reset() {
 	*x = ClusterServiceWatchNodeRequest{}
-	mi := &file_gossip_v1_cluster_proto_msgTypes[34]
+	mi := &file_gossip_v1_cluster_proto_msgTypes[40]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2905,7 +3304,7 @@ func (x *ClusterServiceWatchNodeRequest) String() string {
 func (*ClusterServiceWatchNodeRequest) ProtoMessage() {}
 
 func (x *ClusterServiceWatchNodeRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_gossip_v1_cluster_proto_msgTypes[34]
+	mi := &file_gossip_v1_cluster_proto_msgTypes[40]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2918,7 +3317,7 @@ func (x *ClusterServiceWatchNodeRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ClusterServiceWatchNodeRequest.ProtoReflect.Descriptor instead.
 func (*ClusterServiceWatchNodeRequest) Descriptor() ([]byte, []int) {
-	return file_gossip_v1_cluster_proto_rawDescGZIP(), []int{34}
+	return file_gossip_v1_cluster_proto_rawDescGZIP(), []int{40}
 }
 
 func (x *ClusterServiceWatchNodeRequest) GetCanRebalance() bool {
@@ -2959,7 +3358,7 @@ type ClusterServiceWatchNodeResponse struct {
 
 func (x *ClusterServiceWatchNodeResponse) Reset() {
 	*x = ClusterServiceWatchNodeResponse{}
-	mi := &file_gossip_v1_cluster_proto_msgTypes[35]
+	mi := &file_gossip_v1_cluster_proto_msgTypes[41]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2971,7 +3370,7 @@ func (x *ClusterServiceWatchNodeResponse) String() string {
 func (*ClusterServiceWatchNodeResponse) ProtoMessage() {}
 
 func (x *ClusterServiceWatchNodeResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_gossip_v1_cluster_proto_msgTypes[35]
+	mi := &file_gossip_v1_cluster_proto_msgTypes[41]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2984,7 +3383,7 @@ func (x *ClusterServiceWatchNodeResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ClusterServiceWatchNodeResponse.ProtoReflect.Descriptor instead.
 func (*ClusterServiceWatchNodeResponse) Descriptor() ([]byte, []int) {
-	return file_gossip_v1_cluster_proto_rawDescGZIP(), []int{35}
+	return file_gossip_v1_cluster_proto_rawDescGZIP(), []int{41}
 }
 
 func (x *ClusterServiceWatchNodeResponse) GetNodeId() string {
@@ -3061,7 +3460,7 @@ type ClusterServiceListClientsRequest struct {
 
 func (x *ClusterServiceListClientsRequest) Reset() {
 	*x = ClusterServiceListClientsRequest{}
-	mi := &file_gossip_v1_cluster_proto_msgTypes[36]
+	mi := &file_gossip_v1_cluster_proto_msgTypes[42]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -3073,7 +3472,7 @@ func (x *ClusterServiceListClientsRequest) String() string {
 func (*ClusterServiceListClientsRequest) ProtoMessage() {}
 
 func (x *ClusterServiceListClientsRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_gossip_v1_cluster_proto_msgTypes[36]
+	mi := &file_gossip_v1_cluster_proto_msgTypes[42]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -3086,7 +3485,7 @@ func (x *ClusterServiceListClientsRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ClusterServiceListClientsRequest.ProtoReflect.Descriptor instead.
 func (*ClusterServiceListClientsRequest) Descriptor() ([]byte, []int) {
-	return file_gossip_v1_cluster_proto_rawDescGZIP(), []int{36}
+	return file_gossip_v1_cluster_proto_rawDescGZIP(), []int{42}
 }
 
 func (x *ClusterServiceListClientsRequest) GetLimit() uint32 {
@@ -3111,7 +3510,7 @@ type ClusterServiceListClientsResponse struct {
 
 func (x *ClusterServiceListClientsResponse) Reset() {
 	*x = ClusterServiceListClientsResponse{}
-	mi := &file_gossip_v1_cluster_proto_msgTypes[37]
+	mi := &file_gossip_v1_cluster_proto_msgTypes[43]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -3123,7 +3522,7 @@ func (x *ClusterServiceListClientsResponse) String() string {
 func (*ClusterServiceListClientsResponse) ProtoMessage() {}
 
 func (x *ClusterServiceListClientsResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_gossip_v1_cluster_proto_msgTypes[37]
+	mi := &file_gossip_v1_cluster_proto_msgTypes[43]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -3136,7 +3535,7 @@ func (x *ClusterServiceListClientsResponse) ProtoReflect() protoreflect.Message 
 
 // Deprecated: Use ClusterServiceListClientsResponse.ProtoReflect.Descriptor instead.
 func (*ClusterServiceListClientsResponse) Descriptor() ([]byte, []int) {
-	return file_gossip_v1_cluster_proto_rawDescGZIP(), []int{37}
+	return file_gossip_v1_cluster_proto_rawDescGZIP(), []int{43}
 }
 
 func (x *ClusterServiceListClientsResponse) GetNodeId() string {
@@ -3198,7 +3597,7 @@ type ClientInfo struct {
 
 func (x *ClientInfo) Reset() {
 	*x = ClientInfo{}
-	mi := &file_gossip_v1_cluster_proto_msgTypes[38]
+	mi := &file_gossip_v1_cluster_proto_msgTypes[44]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -3210,7 +3609,7 @@ func (x *ClientInfo) String() string {
 func (*ClientInfo) ProtoMessage() {}
 
 func (x *ClientInfo) ProtoReflect() protoreflect.Message {
-	mi := &file_gossip_v1_cluster_proto_msgTypes[38]
+	mi := &file_gossip_v1_cluster_proto_msgTypes[44]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -3223,7 +3622,7 @@ func (x *ClientInfo) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ClientInfo.ProtoReflect.Descriptor instead.
 func (*ClientInfo) Descriptor() ([]byte, []int) {
-	return file_gossip_v1_cluster_proto_rawDescGZIP(), []int{38}
+	return file_gossip_v1_cluster_proto_rawDescGZIP(), []int{44}
 }
 
 func (x *ClientInfo) GetName() string {
@@ -3424,7 +3823,7 @@ const file_gossip_v1_cluster_proto_rawDesc = "" +
 	"\x06origin\x18\x01 \x01(\v2\x11.gossip.v1.OriginR\x06origin\x12\x1a\n" +
 	"\bsequence\x18\x02 \x01(\x04R\bsequence\x12.\n" +
 	"\x05above\x18\x03 \x03(\v2\x18.gossip.v1.SequenceRangeR\x05above\" \n" +
-	"\x1eClusterServiceGetStatusRequest\"\xae\r\n" +
+	"\x1eClusterServiceGetStatusRequest\"\xd7\x0e\n" +
 	"\x1fClusterServiceGetStatusResponse\x12\x17\n" +
 	"\anode_id\x18\x01 \x01(\tR\x06nodeId\x12\x1e\n" +
 	"\n" +
@@ -3470,11 +3869,19 @@ const file_gossip_v1_cluster_proto_rawDesc = "" +
 	"\x10majority_problem\x18> \x01(\tH\x00R\x0fmajorityProblem\x88\x01\x01\x12N\n" +
 	"\x06memory\x182 \x03(\v26.gossip.v1.ClusterServiceGetStatusResponse.MemoryEntryR\x06memory\x12%\n" +
 	"\x0eresident_bytes\x183 \x01(\x04R\rresidentBytes\x12+\n" +
-	"\x05zones\x18F \x03(\v2\x15.gossip.v1.ZoneStatusR\x05zones\x1a9\n" +
+	"\x05zones\x18F \x03(\v2\x15.gossip.v1.ZoneStatusR\x05zones\x12>\n" +
+	"\fonly_at_node\x18P \x01(\v2\x1c.gossip.v1.UnconfirmedWritesR\n" +
+	"onlyAtNode\x12>\n" +
+	"\fonly_at_site\x18Q \x01(\v2\x1c.gossip.v1.UnconfirmedWritesR\n" +
+	"onlyAtSite\x12'\n" +
+	"\x0fdeciding_member\x18R \x01(\tR\x0edecidingMember\x1a9\n" +
 	"\vMemoryEntry\x12\x10\n" +
 	"\x03key\x18\x01 \x01(\tR\x03key\x12\x14\n" +
 	"\x05value\x18\x02 \x01(\x04R\x05value:\x028\x01B\x13\n" +
-	"\x11_majority_problem\"\x9f\x02\n" +
+	"\x11_majority_problem\"V\n" +
+	"\x11UnconfirmedWrites\x12\x14\n" +
+	"\x05count\x18\x01 \x01(\x04R\x05count\x12+\n" +
+	"\x03age\x18\x02 \x01(\v2\x19.google.protobuf.DurationR\x03age\"\x9f\x02\n" +
 	"\n" +
 	"ZoneStatus\x12\x12\n" +
 	"\x04zone\x18\x01 \x01(\tR\x04zone\x12\x1d\n" +
@@ -3543,9 +3950,33 @@ const file_gossip_v1_cluster_proto_rawDesc = "" +
 	"\aaddress\x18\x02 \x01(\tR\aaddress\x12:\n" +
 	"\vclock_ahead\x18\x03 \x01(\v2\x19.google.protobuf.DurationR\n" +
 	"clockAhead\"\x1c\n" +
-	"\x1aClusterServiceLeaveRequest\"3\n" +
+	"\x1aClusterServiceLeaveRequest\"b\n" +
 	"\x1bClusterServiceLeaveResponse\x12\x14\n" +
-	"\x05peers\x18\x01 \x01(\rR\x05peers\"\x1d\n" +
+	"\x05peers\x18\x01 \x01(\rR\x05peers\x12-\n" +
+	"\x12unconfirmed_writes\x18\x02 \x01(\x04R\x11unconfirmedWrites\"j\n" +
+	"\x04Copy\x12\x17\n" +
+	"\anode_id\x18\x01 \x01(\tR\x06nodeId\x12\x12\n" +
+	"\x04zone\x18\x02 \x01(\tR\x04zone\x125\n" +
+	"\n" +
+	"durability\x18\x03 \x01(\x0e2\x15.gossip.v1.DurabilityR\n" +
+	"durability\"^\n" +
+	"'ClusterServiceLeaveAfterHandoverRequest\x123\n" +
+	"\atimeout\x18\x01 \x01(\v2\x19.google.protobuf.DurationR\atimeout\"i\n" +
+	"(ClusterServiceLeaveAfterHandoverResponse\x12\x14\n" +
+	"\x05peers\x18\x01 \x01(\rR\x05peers\x12'\n" +
+	"\x06copies\x18\x02 \x03(\v2\x0f.gossip.v1.CopyR\x06copies\"\x87\x02\n" +
+	"\"ClusterServiceWaitForCopiesRequest\x12,\n" +
+	"\asession\x18\x01 \x01(\v2\x12.gossip.v1.SessionR\asession\x12\x14\n" +
+	"\x05nodes\x18\x02 \x01(\rR\x05nodes\x12\x1d\n" +
+	"\n" +
+	"other_site\x18\x03 \x01(\bR\totherSite\x12\x12\n" +
+	"\x04zone\x18\x04 \x01(\tR\x04zone\x125\n" +
+	"\n" +
+	"durability\x18\x05 \x01(\x0e2\x15.gossip.v1.DurabilityR\n" +
+	"durability\x123\n" +
+	"\atimeout\x18\x06 \x01(\v2\x19.google.protobuf.DurationR\atimeout\"N\n" +
+	"#ClusterServiceWaitForCopiesResponse\x12'\n" +
+	"\x06copies\x18\x01 \x03(\v2\x0f.gossip.v1.CopyR\x06copies\"\x1d\n" +
 	"\x1bClusterServiceBackupRequest\"S\n" +
 	"\x1cClusterServiceBackupResponse\x12\x12\n" +
 	"\x04data\x18\x01 \x01(\fR\x04data\x12\x1f\n" +
@@ -3627,7 +4058,7 @@ const file_gossip_v1_cluster_proto_rawDesc = "" +
 	"\x16MEMBER_EVENT_KIND_DEAD\x10\a\x12\x1a\n" +
 	"\x16MEMBER_EVENT_KIND_LEFT\x10\b\x12\x1f\n" +
 	"\x1bMEMBER_EVENT_KIND_FORGOTTEN\x10\t\x12\x1a\n" +
-	"\x16MEMBER_EVENT_KIND_SYNC\x10\x1e2\x9c\v\n" +
+	"\x16MEMBER_EVENT_KIND_SYNC\x10\x1e2\xa0\r\n" +
 	"\x0eClusterService\x12l\n" +
 	"\tGetStatus\x12).gossip.v1.ClusterServiceGetStatusRequest\x1a*.gossip.v1.ClusterServiceGetStatusResponse\"\b\xf2\xe6&\x04\b\x01\x10\x01\x12r\n" +
 	"\vListMembers\x12+.gossip.v1.ClusterServiceListMembersRequest\x1a,.gossip.v1.ClusterServiceListMembersResponse\"\b\xf2\xe6&\x04\b\x01\x10\x01\x12x\n" +
@@ -3639,7 +4070,9 @@ const file_gossip_v1_cluster_proto_rawDesc = "" +
 	"\fForgetMember\x12,.gossip.v1.ClusterServiceForgetMemberRequest\x1a-.gossip.v1.ClusterServiceForgetMemberResponse\"\b\xf2\xe6&\x04\b\x02\x10\x04\x12]\n" +
 	"\x04Ping\x12$.gossip.v1.ClusterServicePingRequest\x1a%.gossip.v1.ClusterServicePingResponse\"\b\xf2\xe6&\x04\b\x01\x10\x01\x12]\n" +
 	"\x04Join\x12$.gossip.v1.ClusterServiceJoinRequest\x1a%.gossip.v1.ClusterServiceJoinResponse\"\b\xf2\xe6&\x04\b\x02\x10\x05\x12`\n" +
-	"\x05Leave\x12%.gossip.v1.ClusterServiceLeaveRequest\x1a&.gossip.v1.ClusterServiceLeaveResponse\"\b\xf2\xe6&\x04\b\x02\x10\x05\x12e\n" +
+	"\x05Leave\x12%.gossip.v1.ClusterServiceLeaveRequest\x1a&.gossip.v1.ClusterServiceLeaveResponse\"\b\xf2\xe6&\x04\b\x02\x10\x05\x12\x87\x01\n" +
+	"\x12LeaveAfterHandover\x122.gossip.v1.ClusterServiceLeaveAfterHandoverRequest\x1a3.gossip.v1.ClusterServiceLeaveAfterHandoverResponse\"\b\xf2\xe6&\x04\b\x02\x10\x05\x12x\n" +
+	"\rWaitForCopies\x12-.gossip.v1.ClusterServiceWaitForCopiesRequest\x1a..gossip.v1.ClusterServiceWaitForCopiesResponse\"\b\xf2\xe6&\x04\b\x01\x10\x01\x12e\n" +
 	"\x06Backup\x12&.gossip.v1.ClusterServiceBackupRequest\x1a'.gossip.v1.ClusterServiceBackupResponse\"\b\xf2\xe6&\x04\b\x02\x10\x010\x01\x12k\n" +
 	"\bDiagnose\x12(.gossip.v1.ClusterServiceDiagnoseRequest\x1a).gossip.v1.ClusterServiceDiagnoseResponse\"\b\xf2\xe6&\x04\b\x02\x10\x010\x01BZ\n" +
 	"\fio.gossip.v1P\x01Z<github.com/gossip-grpc/gossip-grpc/gen/go/gossip/v1;gossipv1\xaa\x02\tGossip.V1b\x06proto3"
@@ -3657,142 +4090,163 @@ func file_gossip_v1_cluster_proto_rawDescGZIP() []byte {
 }
 
 var file_gossip_v1_cluster_proto_enumTypes = make([]protoimpl.EnumInfo, 3)
-var file_gossip_v1_cluster_proto_msgTypes = make([]protoimpl.MessageInfo, 44)
+var file_gossip_v1_cluster_proto_msgTypes = make([]protoimpl.MessageInfo, 50)
 var file_gossip_v1_cluster_proto_goTypes = []any{
-	(MemberStatus)(0),                           // 0: gossip.v1.MemberStatus
-	(MonitorPhase)(0),                           // 1: gossip.v1.MonitorPhase
-	(MemberEventKind)(0),                        // 2: gossip.v1.MemberEventKind
-	(*Member)(nil),                              // 3: gossip.v1.Member
-	(*MonitorView)(nil),                         // 4: gossip.v1.MonitorView
-	(*Monitor)(nil),                             // 5: gossip.v1.Monitor
-	(*MemberAccusation)(nil),                    // 6: gossip.v1.MemberAccusation
-	(*GossipCounters)(nil),                      // 7: gossip.v1.GossipCounters
-	(*LimitUse)(nil),                            // 8: gossip.v1.LimitUse
-	(*StorageStatus)(nil),                       // 9: gossip.v1.StorageStatus
-	(*WorkFailures)(nil),                        // 10: gossip.v1.WorkFailures
-	(*OriginCoverage)(nil),                      // 11: gossip.v1.OriginCoverage
-	(*ClusterServiceGetStatusRequest)(nil),      // 12: gossip.v1.ClusterServiceGetStatusRequest
-	(*ClusterServiceGetStatusResponse)(nil),     // 13: gossip.v1.ClusterServiceGetStatusResponse
-	(*ZoneStatus)(nil),                          // 14: gossip.v1.ZoneStatus
-	(*DataUsage)(nil),                           // 15: gossip.v1.DataUsage
-	(*ClusterServiceListMembersRequest)(nil),    // 16: gossip.v1.ClusterServiceListMembersRequest
-	(*ClusterServiceListMembersResponse)(nil),   // 17: gossip.v1.ClusterServiceListMembersResponse
-	(*ClusterServiceExplainMemberRequest)(nil),  // 18: gossip.v1.ClusterServiceExplainMemberRequest
-	(*ClusterServiceExplainMemberResponse)(nil), // 19: gossip.v1.ClusterServiceExplainMemberResponse
-	(*ClusterServiceWatchMembersRequest)(nil),   // 20: gossip.v1.ClusterServiceWatchMembersRequest
-	(*ClusterServiceWatchMembersResponse)(nil),  // 21: gossip.v1.ClusterServiceWatchMembersResponse
-	(*ClusterServiceSetTagsRequest)(nil),        // 22: gossip.v1.ClusterServiceSetTagsRequest
-	(*ClusterServiceSetTagsResponse)(nil),       // 23: gossip.v1.ClusterServiceSetTagsResponse
-	(*ClusterServiceForgetMemberRequest)(nil),   // 24: gossip.v1.ClusterServiceForgetMemberRequest
-	(*ClusterServiceForgetMemberResponse)(nil),  // 25: gossip.v1.ClusterServiceForgetMemberResponse
-	(*ClusterServicePingRequest)(nil),           // 26: gossip.v1.ClusterServicePingRequest
-	(*ClusterServicePingResponse)(nil),          // 27: gossip.v1.ClusterServicePingResponse
-	(*ClusterServiceLeaveRequest)(nil),          // 28: gossip.v1.ClusterServiceLeaveRequest
-	(*ClusterServiceLeaveResponse)(nil),         // 29: gossip.v1.ClusterServiceLeaveResponse
-	(*ClusterServiceBackupRequest)(nil),         // 30: gossip.v1.ClusterServiceBackupRequest
-	(*ClusterServiceBackupResponse)(nil),        // 31: gossip.v1.ClusterServiceBackupResponse
-	(*ClusterServiceDiagnoseRequest)(nil),       // 32: gossip.v1.ClusterServiceDiagnoseRequest
-	(*ClusterServiceDiagnoseResponse)(nil),      // 33: gossip.v1.ClusterServiceDiagnoseResponse
-	(*ClusterServiceJoinRequest)(nil),           // 34: gossip.v1.ClusterServiceJoinRequest
-	(*ClusterServiceJoinResponse)(nil),          // 35: gossip.v1.ClusterServiceJoinResponse
-	(*SeedContact)(nil),                         // 36: gossip.v1.SeedContact
-	(*ClusterServiceWatchNodeRequest)(nil),      // 37: gossip.v1.ClusterServiceWatchNodeRequest
-	(*ClusterServiceWatchNodeResponse)(nil),     // 38: gossip.v1.ClusterServiceWatchNodeResponse
-	(*ClusterServiceListClientsRequest)(nil),    // 39: gossip.v1.ClusterServiceListClientsRequest
-	(*ClusterServiceListClientsResponse)(nil),   // 40: gossip.v1.ClusterServiceListClientsResponse
-	(*ClientInfo)(nil),                          // 41: gossip.v1.ClientInfo
-	nil,                                         // 42: gossip.v1.Member.TagsEntry
-	nil,                                         // 43: gossip.v1.GossipCounters.RepairsEntry
-	nil,                                         // 44: gossip.v1.ClusterServiceGetStatusResponse.MemoryEntry
-	nil,                                         // 45: gossip.v1.ClusterServiceListMembersRequest.TagsEntry
-	nil,                                         // 46: gossip.v1.ClusterServiceSetTagsRequest.TagsEntry
-	(*durationpb.Duration)(nil),                 // 47: google.protobuf.Duration
-	(*timestamppb.Timestamp)(nil),               // 48: google.protobuf.Timestamp
-	(Durability)(0),                             // 49: gossip.v1.Durability
-	(*Origin)(nil),                              // 50: gossip.v1.Origin
-	(*SequenceRange)(nil),                       // 51: gossip.v1.SequenceRange
-	(*SyncState)(nil),                           // 52: gossip.v1.SyncState
-	(SyncStatus)(0),                             // 53: gossip.v1.SyncStatus
+	(MemberStatus)(0),                                // 0: gossip.v1.MemberStatus
+	(MonitorPhase)(0),                                // 1: gossip.v1.MonitorPhase
+	(MemberEventKind)(0),                             // 2: gossip.v1.MemberEventKind
+	(*Member)(nil),                                   // 3: gossip.v1.Member
+	(*MonitorView)(nil),                              // 4: gossip.v1.MonitorView
+	(*Monitor)(nil),                                  // 5: gossip.v1.Monitor
+	(*MemberAccusation)(nil),                         // 6: gossip.v1.MemberAccusation
+	(*GossipCounters)(nil),                           // 7: gossip.v1.GossipCounters
+	(*LimitUse)(nil),                                 // 8: gossip.v1.LimitUse
+	(*StorageStatus)(nil),                            // 9: gossip.v1.StorageStatus
+	(*WorkFailures)(nil),                             // 10: gossip.v1.WorkFailures
+	(*OriginCoverage)(nil),                           // 11: gossip.v1.OriginCoverage
+	(*ClusterServiceGetStatusRequest)(nil),           // 12: gossip.v1.ClusterServiceGetStatusRequest
+	(*ClusterServiceGetStatusResponse)(nil),          // 13: gossip.v1.ClusterServiceGetStatusResponse
+	(*UnconfirmedWrites)(nil),                        // 14: gossip.v1.UnconfirmedWrites
+	(*ZoneStatus)(nil),                               // 15: gossip.v1.ZoneStatus
+	(*DataUsage)(nil),                                // 16: gossip.v1.DataUsage
+	(*ClusterServiceListMembersRequest)(nil),         // 17: gossip.v1.ClusterServiceListMembersRequest
+	(*ClusterServiceListMembersResponse)(nil),        // 18: gossip.v1.ClusterServiceListMembersResponse
+	(*ClusterServiceExplainMemberRequest)(nil),       // 19: gossip.v1.ClusterServiceExplainMemberRequest
+	(*ClusterServiceExplainMemberResponse)(nil),      // 20: gossip.v1.ClusterServiceExplainMemberResponse
+	(*ClusterServiceWatchMembersRequest)(nil),        // 21: gossip.v1.ClusterServiceWatchMembersRequest
+	(*ClusterServiceWatchMembersResponse)(nil),       // 22: gossip.v1.ClusterServiceWatchMembersResponse
+	(*ClusterServiceSetTagsRequest)(nil),             // 23: gossip.v1.ClusterServiceSetTagsRequest
+	(*ClusterServiceSetTagsResponse)(nil),            // 24: gossip.v1.ClusterServiceSetTagsResponse
+	(*ClusterServiceForgetMemberRequest)(nil),        // 25: gossip.v1.ClusterServiceForgetMemberRequest
+	(*ClusterServiceForgetMemberResponse)(nil),       // 26: gossip.v1.ClusterServiceForgetMemberResponse
+	(*ClusterServicePingRequest)(nil),                // 27: gossip.v1.ClusterServicePingRequest
+	(*ClusterServicePingResponse)(nil),               // 28: gossip.v1.ClusterServicePingResponse
+	(*ClusterServiceLeaveRequest)(nil),               // 29: gossip.v1.ClusterServiceLeaveRequest
+	(*ClusterServiceLeaveResponse)(nil),              // 30: gossip.v1.ClusterServiceLeaveResponse
+	(*Copy)(nil),                                     // 31: gossip.v1.Copy
+	(*ClusterServiceLeaveAfterHandoverRequest)(nil),  // 32: gossip.v1.ClusterServiceLeaveAfterHandoverRequest
+	(*ClusterServiceLeaveAfterHandoverResponse)(nil), // 33: gossip.v1.ClusterServiceLeaveAfterHandoverResponse
+	(*ClusterServiceWaitForCopiesRequest)(nil),       // 34: gossip.v1.ClusterServiceWaitForCopiesRequest
+	(*ClusterServiceWaitForCopiesResponse)(nil),      // 35: gossip.v1.ClusterServiceWaitForCopiesResponse
+	(*ClusterServiceBackupRequest)(nil),              // 36: gossip.v1.ClusterServiceBackupRequest
+	(*ClusterServiceBackupResponse)(nil),             // 37: gossip.v1.ClusterServiceBackupResponse
+	(*ClusterServiceDiagnoseRequest)(nil),            // 38: gossip.v1.ClusterServiceDiagnoseRequest
+	(*ClusterServiceDiagnoseResponse)(nil),           // 39: gossip.v1.ClusterServiceDiagnoseResponse
+	(*ClusterServiceJoinRequest)(nil),                // 40: gossip.v1.ClusterServiceJoinRequest
+	(*ClusterServiceJoinResponse)(nil),               // 41: gossip.v1.ClusterServiceJoinResponse
+	(*SeedContact)(nil),                              // 42: gossip.v1.SeedContact
+	(*ClusterServiceWatchNodeRequest)(nil),           // 43: gossip.v1.ClusterServiceWatchNodeRequest
+	(*ClusterServiceWatchNodeResponse)(nil),          // 44: gossip.v1.ClusterServiceWatchNodeResponse
+	(*ClusterServiceListClientsRequest)(nil),         // 45: gossip.v1.ClusterServiceListClientsRequest
+	(*ClusterServiceListClientsResponse)(nil),        // 46: gossip.v1.ClusterServiceListClientsResponse
+	(*ClientInfo)(nil),                               // 47: gossip.v1.ClientInfo
+	nil,                                              // 48: gossip.v1.Member.TagsEntry
+	nil,                                              // 49: gossip.v1.GossipCounters.RepairsEntry
+	nil,                                              // 50: gossip.v1.ClusterServiceGetStatusResponse.MemoryEntry
+	nil,                                              // 51: gossip.v1.ClusterServiceListMembersRequest.TagsEntry
+	nil,                                              // 52: gossip.v1.ClusterServiceSetTagsRequest.TagsEntry
+	(*durationpb.Duration)(nil),                      // 53: google.protobuf.Duration
+	(*timestamppb.Timestamp)(nil),                    // 54: google.protobuf.Timestamp
+	(Durability)(0),                                  // 55: gossip.v1.Durability
+	(*Origin)(nil),                                   // 56: gossip.v1.Origin
+	(*SequenceRange)(nil),                            // 57: gossip.v1.SequenceRange
+	(*SyncState)(nil),                                // 58: gossip.v1.SyncState
+	(*Session)(nil),                                  // 59: gossip.v1.Session
+	(SyncStatus)(0),                                  // 60: gossip.v1.SyncStatus
 }
 var file_gossip_v1_cluster_proto_depIdxs = []int32{
-	42, // 0: gossip.v1.Member.tags:type_name -> gossip.v1.Member.TagsEntry
+	48, // 0: gossip.v1.Member.tags:type_name -> gossip.v1.Member.TagsEntry
 	0,  // 1: gossip.v1.Member.status:type_name -> gossip.v1.MemberStatus
-	47, // 2: gossip.v1.Member.status_age:type_name -> google.protobuf.Duration
-	47, // 3: gossip.v1.MonitorView.heartbeat_interval:type_name -> google.protobuf.Duration
-	47, // 4: gossip.v1.MonitorView.heartbeat_deviation:type_name -> google.protobuf.Duration
-	47, // 5: gossip.v1.MonitorView.heartbeat_age:type_name -> google.protobuf.Duration
+	53, // 2: gossip.v1.Member.status_age:type_name -> google.protobuf.Duration
+	53, // 3: gossip.v1.MonitorView.heartbeat_interval:type_name -> google.protobuf.Duration
+	53, // 4: gossip.v1.MonitorView.heartbeat_deviation:type_name -> google.protobuf.Duration
+	53, // 5: gossip.v1.MonitorView.heartbeat_age:type_name -> google.protobuf.Duration
 	1,  // 6: gossip.v1.MonitorView.phase:type_name -> gossip.v1.MonitorPhase
 	4,  // 7: gossip.v1.Monitor.view:type_name -> gossip.v1.MonitorView
-	48, // 8: gossip.v1.MemberAccusation.accuse_time:type_name -> google.protobuf.Timestamp
-	47, // 9: gossip.v1.MemberAccusation.age:type_name -> google.protobuf.Duration
-	43, // 10: gossip.v1.GossipCounters.repairs:type_name -> gossip.v1.GossipCounters.RepairsEntry
-	49, // 11: gossip.v1.StorageStatus.default_durability:type_name -> gossip.v1.Durability
-	47, // 12: gossip.v1.WorkFailures.age:type_name -> google.protobuf.Duration
-	50, // 13: gossip.v1.OriginCoverage.origin:type_name -> gossip.v1.Origin
-	51, // 14: gossip.v1.OriginCoverage.above:type_name -> gossip.v1.SequenceRange
-	47, // 15: gossip.v1.ClusterServiceGetStatusResponse.uptime:type_name -> google.protobuf.Duration
+	54, // 8: gossip.v1.MemberAccusation.accuse_time:type_name -> google.protobuf.Timestamp
+	53, // 9: gossip.v1.MemberAccusation.age:type_name -> google.protobuf.Duration
+	49, // 10: gossip.v1.GossipCounters.repairs:type_name -> gossip.v1.GossipCounters.RepairsEntry
+	55, // 11: gossip.v1.StorageStatus.default_durability:type_name -> gossip.v1.Durability
+	53, // 12: gossip.v1.WorkFailures.age:type_name -> google.protobuf.Duration
+	56, // 13: gossip.v1.OriginCoverage.origin:type_name -> gossip.v1.Origin
+	57, // 14: gossip.v1.OriginCoverage.above:type_name -> gossip.v1.SequenceRange
+	53, // 15: gossip.v1.ClusterServiceGetStatusResponse.uptime:type_name -> google.protobuf.Duration
 	11, // 16: gossip.v1.ClusterServiceGetStatusResponse.coverage:type_name -> gossip.v1.OriginCoverage
-	47, // 17: gossip.v1.ClusterServiceGetStatusResponse.last_round_age:type_name -> google.protobuf.Duration
+	53, // 17: gossip.v1.ClusterServiceGetStatusResponse.last_round_age:type_name -> google.protobuf.Duration
 	7,  // 18: gossip.v1.ClusterServiceGetStatusResponse.gossip:type_name -> gossip.v1.GossipCounters
 	8,  // 19: gossip.v1.ClusterServiceGetStatusResponse.limits:type_name -> gossip.v1.LimitUse
 	9,  // 20: gossip.v1.ClusterServiceGetStatusResponse.storage:type_name -> gossip.v1.StorageStatus
-	48, // 21: gossip.v1.ClusterServiceGetStatusResponse.certificate_expire_time:type_name -> google.protobuf.Timestamp
+	54, // 21: gossip.v1.ClusterServiceGetStatusResponse.certificate_expire_time:type_name -> google.protobuf.Timestamp
 	10, // 22: gossip.v1.ClusterServiceGetStatusResponse.failures:type_name -> gossip.v1.WorkFailures
-	52, // 23: gossip.v1.ClusterServiceGetStatusResponse.sync:type_name -> gossip.v1.SyncState
-	15, // 24: gossip.v1.ClusterServiceGetStatusResponse.usage:type_name -> gossip.v1.DataUsage
-	44, // 25: gossip.v1.ClusterServiceGetStatusResponse.memory:type_name -> gossip.v1.ClusterServiceGetStatusResponse.MemoryEntry
-	14, // 26: gossip.v1.ClusterServiceGetStatusResponse.zones:type_name -> gossip.v1.ZoneStatus
-	47, // 27: gossip.v1.ZoneStatus.round_trip:type_name -> google.protobuf.Duration
-	0,  // 28: gossip.v1.ClusterServiceListMembersRequest.statuses:type_name -> gossip.v1.MemberStatus
-	45, // 29: gossip.v1.ClusterServiceListMembersRequest.tags:type_name -> gossip.v1.ClusterServiceListMembersRequest.TagsEntry
-	3,  // 30: gossip.v1.ClusterServiceListMembersResponse.members:type_name -> gossip.v1.Member
-	3,  // 31: gossip.v1.ClusterServiceExplainMemberResponse.member:type_name -> gossip.v1.Member
-	5,  // 32: gossip.v1.ClusterServiceExplainMemberResponse.monitors:type_name -> gossip.v1.Monitor
-	6,  // 33: gossip.v1.ClusterServiceExplainMemberResponse.accusations:type_name -> gossip.v1.MemberAccusation
-	2,  // 34: gossip.v1.ClusterServiceWatchMembersResponse.kind:type_name -> gossip.v1.MemberEventKind
-	3,  // 35: gossip.v1.ClusterServiceWatchMembersResponse.member:type_name -> gossip.v1.Member
-	48, // 36: gossip.v1.ClusterServiceWatchMembersResponse.observe_time:type_name -> google.protobuf.Timestamp
-	52, // 37: gossip.v1.ClusterServiceWatchMembersResponse.sync:type_name -> gossip.v1.SyncState
-	46, // 38: gossip.v1.ClusterServiceSetTagsRequest.tags:type_name -> gossip.v1.ClusterServiceSetTagsRequest.TagsEntry
-	47, // 39: gossip.v1.ClusterServicePingResponse.round_trip:type_name -> google.protobuf.Duration
-	47, // 40: gossip.v1.ClusterServicePingResponse.clock_ahead:type_name -> google.protobuf.Duration
-	36, // 41: gossip.v1.ClusterServiceJoinResponse.seeds:type_name -> gossip.v1.SeedContact
-	53, // 42: gossip.v1.ClusterServiceWatchNodeResponse.sync_status:type_name -> gossip.v1.SyncStatus
-	47, // 43: gossip.v1.ClusterServiceWatchNodeResponse.timeout:type_name -> google.protobuf.Duration
-	41, // 44: gossip.v1.ClusterServiceListClientsResponse.clients:type_name -> gossip.v1.ClientInfo
-	47, // 45: gossip.v1.ClientInfo.age:type_name -> google.protobuf.Duration
-	47, // 46: gossip.v1.ClientInfo.idle:type_name -> google.protobuf.Duration
-	12, // 47: gossip.v1.ClusterService.GetStatus:input_type -> gossip.v1.ClusterServiceGetStatusRequest
-	16, // 48: gossip.v1.ClusterService.ListMembers:input_type -> gossip.v1.ClusterServiceListMembersRequest
-	18, // 49: gossip.v1.ClusterService.ExplainMember:input_type -> gossip.v1.ClusterServiceExplainMemberRequest
-	20, // 50: gossip.v1.ClusterService.WatchMembers:input_type -> gossip.v1.ClusterServiceWatchMembersRequest
-	37, // 51: gossip.v1.ClusterService.WatchNode:input_type -> gossip.v1.ClusterServiceWatchNodeRequest
-	39, // 52: gossip.v1.ClusterService.ListClients:input_type -> gossip.v1.ClusterServiceListClientsRequest
-	22, // 53: gossip.v1.ClusterService.SetTags:input_type -> gossip.v1.ClusterServiceSetTagsRequest
-	24, // 54: gossip.v1.ClusterService.ForgetMember:input_type -> gossip.v1.ClusterServiceForgetMemberRequest
-	26, // 55: gossip.v1.ClusterService.Ping:input_type -> gossip.v1.ClusterServicePingRequest
-	34, // 56: gossip.v1.ClusterService.Join:input_type -> gossip.v1.ClusterServiceJoinRequest
-	28, // 57: gossip.v1.ClusterService.Leave:input_type -> gossip.v1.ClusterServiceLeaveRequest
-	30, // 58: gossip.v1.ClusterService.Backup:input_type -> gossip.v1.ClusterServiceBackupRequest
-	32, // 59: gossip.v1.ClusterService.Diagnose:input_type -> gossip.v1.ClusterServiceDiagnoseRequest
-	13, // 60: gossip.v1.ClusterService.GetStatus:output_type -> gossip.v1.ClusterServiceGetStatusResponse
-	17, // 61: gossip.v1.ClusterService.ListMembers:output_type -> gossip.v1.ClusterServiceListMembersResponse
-	19, // 62: gossip.v1.ClusterService.ExplainMember:output_type -> gossip.v1.ClusterServiceExplainMemberResponse
-	21, // 63: gossip.v1.ClusterService.WatchMembers:output_type -> gossip.v1.ClusterServiceWatchMembersResponse
-	38, // 64: gossip.v1.ClusterService.WatchNode:output_type -> gossip.v1.ClusterServiceWatchNodeResponse
-	40, // 65: gossip.v1.ClusterService.ListClients:output_type -> gossip.v1.ClusterServiceListClientsResponse
-	23, // 66: gossip.v1.ClusterService.SetTags:output_type -> gossip.v1.ClusterServiceSetTagsResponse
-	25, // 67: gossip.v1.ClusterService.ForgetMember:output_type -> gossip.v1.ClusterServiceForgetMemberResponse
-	27, // 68: gossip.v1.ClusterService.Ping:output_type -> gossip.v1.ClusterServicePingResponse
-	35, // 69: gossip.v1.ClusterService.Join:output_type -> gossip.v1.ClusterServiceJoinResponse
-	29, // 70: gossip.v1.ClusterService.Leave:output_type -> gossip.v1.ClusterServiceLeaveResponse
-	31, // 71: gossip.v1.ClusterService.Backup:output_type -> gossip.v1.ClusterServiceBackupResponse
-	33, // 72: gossip.v1.ClusterService.Diagnose:output_type -> gossip.v1.ClusterServiceDiagnoseResponse
-	60, // [60:73] is the sub-list for method output_type
-	47, // [47:60] is the sub-list for method input_type
-	47, // [47:47] is the sub-list for extension type_name
-	47, // [47:47] is the sub-list for extension extendee
-	0,  // [0:47] is the sub-list for field type_name
+	58, // 23: gossip.v1.ClusterServiceGetStatusResponse.sync:type_name -> gossip.v1.SyncState
+	16, // 24: gossip.v1.ClusterServiceGetStatusResponse.usage:type_name -> gossip.v1.DataUsage
+	50, // 25: gossip.v1.ClusterServiceGetStatusResponse.memory:type_name -> gossip.v1.ClusterServiceGetStatusResponse.MemoryEntry
+	15, // 26: gossip.v1.ClusterServiceGetStatusResponse.zones:type_name -> gossip.v1.ZoneStatus
+	14, // 27: gossip.v1.ClusterServiceGetStatusResponse.only_at_node:type_name -> gossip.v1.UnconfirmedWrites
+	14, // 28: gossip.v1.ClusterServiceGetStatusResponse.only_at_site:type_name -> gossip.v1.UnconfirmedWrites
+	53, // 29: gossip.v1.UnconfirmedWrites.age:type_name -> google.protobuf.Duration
+	53, // 30: gossip.v1.ZoneStatus.round_trip:type_name -> google.protobuf.Duration
+	0,  // 31: gossip.v1.ClusterServiceListMembersRequest.statuses:type_name -> gossip.v1.MemberStatus
+	51, // 32: gossip.v1.ClusterServiceListMembersRequest.tags:type_name -> gossip.v1.ClusterServiceListMembersRequest.TagsEntry
+	3,  // 33: gossip.v1.ClusterServiceListMembersResponse.members:type_name -> gossip.v1.Member
+	3,  // 34: gossip.v1.ClusterServiceExplainMemberResponse.member:type_name -> gossip.v1.Member
+	5,  // 35: gossip.v1.ClusterServiceExplainMemberResponse.monitors:type_name -> gossip.v1.Monitor
+	6,  // 36: gossip.v1.ClusterServiceExplainMemberResponse.accusations:type_name -> gossip.v1.MemberAccusation
+	2,  // 37: gossip.v1.ClusterServiceWatchMembersResponse.kind:type_name -> gossip.v1.MemberEventKind
+	3,  // 38: gossip.v1.ClusterServiceWatchMembersResponse.member:type_name -> gossip.v1.Member
+	54, // 39: gossip.v1.ClusterServiceWatchMembersResponse.observe_time:type_name -> google.protobuf.Timestamp
+	58, // 40: gossip.v1.ClusterServiceWatchMembersResponse.sync:type_name -> gossip.v1.SyncState
+	52, // 41: gossip.v1.ClusterServiceSetTagsRequest.tags:type_name -> gossip.v1.ClusterServiceSetTagsRequest.TagsEntry
+	53, // 42: gossip.v1.ClusterServicePingResponse.round_trip:type_name -> google.protobuf.Duration
+	53, // 43: gossip.v1.ClusterServicePingResponse.clock_ahead:type_name -> google.protobuf.Duration
+	55, // 44: gossip.v1.Copy.durability:type_name -> gossip.v1.Durability
+	53, // 45: gossip.v1.ClusterServiceLeaveAfterHandoverRequest.timeout:type_name -> google.protobuf.Duration
+	31, // 46: gossip.v1.ClusterServiceLeaveAfterHandoverResponse.copies:type_name -> gossip.v1.Copy
+	59, // 47: gossip.v1.ClusterServiceWaitForCopiesRequest.session:type_name -> gossip.v1.Session
+	55, // 48: gossip.v1.ClusterServiceWaitForCopiesRequest.durability:type_name -> gossip.v1.Durability
+	53, // 49: gossip.v1.ClusterServiceWaitForCopiesRequest.timeout:type_name -> google.protobuf.Duration
+	31, // 50: gossip.v1.ClusterServiceWaitForCopiesResponse.copies:type_name -> gossip.v1.Copy
+	42, // 51: gossip.v1.ClusterServiceJoinResponse.seeds:type_name -> gossip.v1.SeedContact
+	60, // 52: gossip.v1.ClusterServiceWatchNodeResponse.sync_status:type_name -> gossip.v1.SyncStatus
+	53, // 53: gossip.v1.ClusterServiceWatchNodeResponse.timeout:type_name -> google.protobuf.Duration
+	47, // 54: gossip.v1.ClusterServiceListClientsResponse.clients:type_name -> gossip.v1.ClientInfo
+	53, // 55: gossip.v1.ClientInfo.age:type_name -> google.protobuf.Duration
+	53, // 56: gossip.v1.ClientInfo.idle:type_name -> google.protobuf.Duration
+	12, // 57: gossip.v1.ClusterService.GetStatus:input_type -> gossip.v1.ClusterServiceGetStatusRequest
+	17, // 58: gossip.v1.ClusterService.ListMembers:input_type -> gossip.v1.ClusterServiceListMembersRequest
+	19, // 59: gossip.v1.ClusterService.ExplainMember:input_type -> gossip.v1.ClusterServiceExplainMemberRequest
+	21, // 60: gossip.v1.ClusterService.WatchMembers:input_type -> gossip.v1.ClusterServiceWatchMembersRequest
+	43, // 61: gossip.v1.ClusterService.WatchNode:input_type -> gossip.v1.ClusterServiceWatchNodeRequest
+	45, // 62: gossip.v1.ClusterService.ListClients:input_type -> gossip.v1.ClusterServiceListClientsRequest
+	23, // 63: gossip.v1.ClusterService.SetTags:input_type -> gossip.v1.ClusterServiceSetTagsRequest
+	25, // 64: gossip.v1.ClusterService.ForgetMember:input_type -> gossip.v1.ClusterServiceForgetMemberRequest
+	27, // 65: gossip.v1.ClusterService.Ping:input_type -> gossip.v1.ClusterServicePingRequest
+	40, // 66: gossip.v1.ClusterService.Join:input_type -> gossip.v1.ClusterServiceJoinRequest
+	29, // 67: gossip.v1.ClusterService.Leave:input_type -> gossip.v1.ClusterServiceLeaveRequest
+	32, // 68: gossip.v1.ClusterService.LeaveAfterHandover:input_type -> gossip.v1.ClusterServiceLeaveAfterHandoverRequest
+	34, // 69: gossip.v1.ClusterService.WaitForCopies:input_type -> gossip.v1.ClusterServiceWaitForCopiesRequest
+	36, // 70: gossip.v1.ClusterService.Backup:input_type -> gossip.v1.ClusterServiceBackupRequest
+	38, // 71: gossip.v1.ClusterService.Diagnose:input_type -> gossip.v1.ClusterServiceDiagnoseRequest
+	13, // 72: gossip.v1.ClusterService.GetStatus:output_type -> gossip.v1.ClusterServiceGetStatusResponse
+	18, // 73: gossip.v1.ClusterService.ListMembers:output_type -> gossip.v1.ClusterServiceListMembersResponse
+	20, // 74: gossip.v1.ClusterService.ExplainMember:output_type -> gossip.v1.ClusterServiceExplainMemberResponse
+	22, // 75: gossip.v1.ClusterService.WatchMembers:output_type -> gossip.v1.ClusterServiceWatchMembersResponse
+	44, // 76: gossip.v1.ClusterService.WatchNode:output_type -> gossip.v1.ClusterServiceWatchNodeResponse
+	46, // 77: gossip.v1.ClusterService.ListClients:output_type -> gossip.v1.ClusterServiceListClientsResponse
+	24, // 78: gossip.v1.ClusterService.SetTags:output_type -> gossip.v1.ClusterServiceSetTagsResponse
+	26, // 79: gossip.v1.ClusterService.ForgetMember:output_type -> gossip.v1.ClusterServiceForgetMemberResponse
+	28, // 80: gossip.v1.ClusterService.Ping:output_type -> gossip.v1.ClusterServicePingResponse
+	41, // 81: gossip.v1.ClusterService.Join:output_type -> gossip.v1.ClusterServiceJoinResponse
+	30, // 82: gossip.v1.ClusterService.Leave:output_type -> gossip.v1.ClusterServiceLeaveResponse
+	33, // 83: gossip.v1.ClusterService.LeaveAfterHandover:output_type -> gossip.v1.ClusterServiceLeaveAfterHandoverResponse
+	35, // 84: gossip.v1.ClusterService.WaitForCopies:output_type -> gossip.v1.ClusterServiceWaitForCopiesResponse
+	37, // 85: gossip.v1.ClusterService.Backup:output_type -> gossip.v1.ClusterServiceBackupResponse
+	39, // 86: gossip.v1.ClusterService.Diagnose:output_type -> gossip.v1.ClusterServiceDiagnoseResponse
+	72, // [72:87] is the sub-list for method output_type
+	57, // [57:72] is the sub-list for method input_type
+	57, // [57:57] is the sub-list for extension type_name
+	57, // [57:57] is the sub-list for extension extendee
+	0,  // [0:57] is the sub-list for field type_name
 }
 
 func init() { file_gossip_v1_cluster_proto_init() }
@@ -3804,15 +4258,15 @@ func file_gossip_v1_cluster_proto_init() {
 	file_gossip_v1_cluster_proto_msgTypes[0].OneofWrappers = []any{}
 	file_gossip_v1_cluster_proto_msgTypes[5].OneofWrappers = []any{}
 	file_gossip_v1_cluster_proto_msgTypes[10].OneofWrappers = []any{}
-	file_gossip_v1_cluster_proto_msgTypes[11].OneofWrappers = []any{}
-	file_gossip_v1_cluster_proto_msgTypes[13].OneofWrappers = []any{}
+	file_gossip_v1_cluster_proto_msgTypes[12].OneofWrappers = []any{}
+	file_gossip_v1_cluster_proto_msgTypes[14].OneofWrappers = []any{}
 	type x struct{}
 	out := protoimpl.TypeBuilder{
 		File: protoimpl.DescBuilder{
 			GoPackagePath: reflect.TypeOf(x{}).PkgPath(),
 			RawDescriptor: unsafe.Slice(unsafe.StringData(file_gossip_v1_cluster_proto_rawDesc), len(file_gossip_v1_cluster_proto_rawDesc)),
 			NumEnums:      3,
-			NumMessages:   44,
+			NumMessages:   50,
 			NumExtensions: 0,
 			NumServices:   1,
 		},

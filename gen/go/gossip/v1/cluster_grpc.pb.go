@@ -19,19 +19,21 @@ import (
 const _ = grpc.SupportPackageIsVersion9
 
 const (
-	ClusterService_GetStatus_FullMethodName     = "/gossip.v1.ClusterService/GetStatus"
-	ClusterService_ListMembers_FullMethodName   = "/gossip.v1.ClusterService/ListMembers"
-	ClusterService_ExplainMember_FullMethodName = "/gossip.v1.ClusterService/ExplainMember"
-	ClusterService_WatchMembers_FullMethodName  = "/gossip.v1.ClusterService/WatchMembers"
-	ClusterService_WatchNode_FullMethodName     = "/gossip.v1.ClusterService/WatchNode"
-	ClusterService_ListClients_FullMethodName   = "/gossip.v1.ClusterService/ListClients"
-	ClusterService_SetTags_FullMethodName       = "/gossip.v1.ClusterService/SetTags"
-	ClusterService_ForgetMember_FullMethodName  = "/gossip.v1.ClusterService/ForgetMember"
-	ClusterService_Ping_FullMethodName          = "/gossip.v1.ClusterService/Ping"
-	ClusterService_Join_FullMethodName          = "/gossip.v1.ClusterService/Join"
-	ClusterService_Leave_FullMethodName         = "/gossip.v1.ClusterService/Leave"
-	ClusterService_Backup_FullMethodName        = "/gossip.v1.ClusterService/Backup"
-	ClusterService_Diagnose_FullMethodName      = "/gossip.v1.ClusterService/Diagnose"
+	ClusterService_GetStatus_FullMethodName          = "/gossip.v1.ClusterService/GetStatus"
+	ClusterService_ListMembers_FullMethodName        = "/gossip.v1.ClusterService/ListMembers"
+	ClusterService_ExplainMember_FullMethodName      = "/gossip.v1.ClusterService/ExplainMember"
+	ClusterService_WatchMembers_FullMethodName       = "/gossip.v1.ClusterService/WatchMembers"
+	ClusterService_WatchNode_FullMethodName          = "/gossip.v1.ClusterService/WatchNode"
+	ClusterService_ListClients_FullMethodName        = "/gossip.v1.ClusterService/ListClients"
+	ClusterService_SetTags_FullMethodName            = "/gossip.v1.ClusterService/SetTags"
+	ClusterService_ForgetMember_FullMethodName       = "/gossip.v1.ClusterService/ForgetMember"
+	ClusterService_Ping_FullMethodName               = "/gossip.v1.ClusterService/Ping"
+	ClusterService_Join_FullMethodName               = "/gossip.v1.ClusterService/Join"
+	ClusterService_Leave_FullMethodName              = "/gossip.v1.ClusterService/Leave"
+	ClusterService_LeaveAfterHandover_FullMethodName = "/gossip.v1.ClusterService/LeaveAfterHandover"
+	ClusterService_WaitForCopies_FullMethodName      = "/gossip.v1.ClusterService/WaitForCopies"
+	ClusterService_Backup_FullMethodName             = "/gossip.v1.ClusterService/Backup"
+	ClusterService_Diagnose_FullMethodName           = "/gossip.v1.ClusterService/Diagnose"
 )
 
 // ClusterServiceClient is the client API for ClusterService service.
@@ -74,6 +76,16 @@ type ClusterServiceClient interface {
 	// Makes this node leave the cluster gracefully. It notifies its peers, responds once some have acknowledged, and
 	// exits.
 	Leave(ctx context.Context, in *ClusterServiceLeaveRequest, opts ...grpc.CallOption) (*ClusterServiceLeaveResponse, error)
+	// Like Leave, but first waits until another member has confirmed all data of this node: on its disk, if this node has
+	// a disk. The node rejects writes during the last part of the wait. After DEADLINE_EXCEEDED, reason COPIES_MISSING,
+	// or a cancellation, the node stays a member and accepts writes. Nodes up to 0.7.0 return UNIMPLEMENTED.
+	LeaveAfterHandover(ctx context.Context, in *ClusterServiceLeaveAfterHandoverRequest, opts ...grpc.CallOption) (*ClusterServiceLeaveAfterHandoverResponse, error)
+	// Waits until other members have confirmed that they hold a session's writes, like WAIT in Redis. A confirmed write
+	// survives the loss of this node, but can still lose a conflict against a concurrent write.
+	//
+	// A timeout undoes nothing. It gives DEADLINE_EXCEEDED, reason COPIES_MISSING, and `copies` in the ErrorInfo metadata
+	// names the members that have confirmed. Nodes up to 0.7.0 return UNIMPLEMENTED, and confirm no copy.
+	WaitForCopies(ctx context.Context, in *ClusterServiceWaitForCopiesRequest, opts ...grpc.CallOption) (*ClusterServiceWaitForCopiesResponse, error)
 	// Streams a consistent snapshot of this node's state, as a file for `gossip-grpc restore`. The node keeps serving
 	// meanwhile.
 	Backup(ctx context.Context, in *ClusterServiceBackupRequest, opts ...grpc.CallOption) (grpc.ServerStreamingClient[ClusterServiceBackupResponse], error)
@@ -219,6 +231,26 @@ func (c *clusterServiceClient) Leave(ctx context.Context, in *ClusterServiceLeav
 	return out, nil
 }
 
+func (c *clusterServiceClient) LeaveAfterHandover(ctx context.Context, in *ClusterServiceLeaveAfterHandoverRequest, opts ...grpc.CallOption) (*ClusterServiceLeaveAfterHandoverResponse, error) {
+	cOpts := append([]grpc.CallOption{grpc.StaticMethod()}, opts...)
+	out := new(ClusterServiceLeaveAfterHandoverResponse)
+	err := c.cc.Invoke(ctx, ClusterService_LeaveAfterHandover_FullMethodName, in, out, cOpts...)
+	if err != nil {
+		return nil, err
+	}
+	return out, nil
+}
+
+func (c *clusterServiceClient) WaitForCopies(ctx context.Context, in *ClusterServiceWaitForCopiesRequest, opts ...grpc.CallOption) (*ClusterServiceWaitForCopiesResponse, error) {
+	cOpts := append([]grpc.CallOption{grpc.StaticMethod()}, opts...)
+	out := new(ClusterServiceWaitForCopiesResponse)
+	err := c.cc.Invoke(ctx, ClusterService_WaitForCopies_FullMethodName, in, out, cOpts...)
+	if err != nil {
+		return nil, err
+	}
+	return out, nil
+}
+
 func (c *clusterServiceClient) Backup(ctx context.Context, in *ClusterServiceBackupRequest, opts ...grpc.CallOption) (grpc.ServerStreamingClient[ClusterServiceBackupResponse], error) {
 	cOpts := append([]grpc.CallOption{grpc.StaticMethod()}, opts...)
 	stream, err := c.cc.NewStream(ctx, &ClusterService_ServiceDesc.Streams[2], ClusterService_Backup_FullMethodName, cOpts...)
@@ -297,6 +329,16 @@ type ClusterServiceServer interface {
 	// Makes this node leave the cluster gracefully. It notifies its peers, responds once some have acknowledged, and
 	// exits.
 	Leave(context.Context, *ClusterServiceLeaveRequest) (*ClusterServiceLeaveResponse, error)
+	// Like Leave, but first waits until another member has confirmed all data of this node: on its disk, if this node has
+	// a disk. The node rejects writes during the last part of the wait. After DEADLINE_EXCEEDED, reason COPIES_MISSING,
+	// or a cancellation, the node stays a member and accepts writes. Nodes up to 0.7.0 return UNIMPLEMENTED.
+	LeaveAfterHandover(context.Context, *ClusterServiceLeaveAfterHandoverRequest) (*ClusterServiceLeaveAfterHandoverResponse, error)
+	// Waits until other members have confirmed that they hold a session's writes, like WAIT in Redis. A confirmed write
+	// survives the loss of this node, but can still lose a conflict against a concurrent write.
+	//
+	// A timeout undoes nothing. It gives DEADLINE_EXCEEDED, reason COPIES_MISSING, and `copies` in the ErrorInfo metadata
+	// names the members that have confirmed. Nodes up to 0.7.0 return UNIMPLEMENTED, and confirm no copy.
+	WaitForCopies(context.Context, *ClusterServiceWaitForCopiesRequest) (*ClusterServiceWaitForCopiesResponse, error)
 	// Streams a consistent snapshot of this node's state, as a file for `gossip-grpc restore`. The node keeps serving
 	// meanwhile.
 	Backup(*ClusterServiceBackupRequest, grpc.ServerStreamingServer[ClusterServiceBackupResponse]) error
@@ -346,6 +388,12 @@ func (UnimplementedClusterServiceServer) Join(context.Context, *ClusterServiceJo
 }
 func (UnimplementedClusterServiceServer) Leave(context.Context, *ClusterServiceLeaveRequest) (*ClusterServiceLeaveResponse, error) {
 	return nil, status.Error(codes.Unimplemented, "method Leave not implemented")
+}
+func (UnimplementedClusterServiceServer) LeaveAfterHandover(context.Context, *ClusterServiceLeaveAfterHandoverRequest) (*ClusterServiceLeaveAfterHandoverResponse, error) {
+	return nil, status.Error(codes.Unimplemented, "method LeaveAfterHandover not implemented")
+}
+func (UnimplementedClusterServiceServer) WaitForCopies(context.Context, *ClusterServiceWaitForCopiesRequest) (*ClusterServiceWaitForCopiesResponse, error) {
+	return nil, status.Error(codes.Unimplemented, "method WaitForCopies not implemented")
 }
 func (UnimplementedClusterServiceServer) Backup(*ClusterServiceBackupRequest, grpc.ServerStreamingServer[ClusterServiceBackupResponse]) error {
 	return status.Error(codes.Unimplemented, "method Backup not implemented")
@@ -558,6 +606,42 @@ func _ClusterService_Leave_Handler(srv interface{}, ctx context.Context, dec fun
 	return interceptor(ctx, in, info, handler)
 }
 
+func _ClusterService_LeaveAfterHandover_Handler(srv interface{}, ctx context.Context, dec func(interface{}) error, interceptor grpc.UnaryServerInterceptor) (interface{}, error) {
+	in := new(ClusterServiceLeaveAfterHandoverRequest)
+	if err := dec(in); err != nil {
+		return nil, err
+	}
+	if interceptor == nil {
+		return srv.(ClusterServiceServer).LeaveAfterHandover(ctx, in)
+	}
+	info := &grpc.UnaryServerInfo{
+		Server:     srv,
+		FullMethod: ClusterService_LeaveAfterHandover_FullMethodName,
+	}
+	handler := func(ctx context.Context, req interface{}) (interface{}, error) {
+		return srv.(ClusterServiceServer).LeaveAfterHandover(ctx, req.(*ClusterServiceLeaveAfterHandoverRequest))
+	}
+	return interceptor(ctx, in, info, handler)
+}
+
+func _ClusterService_WaitForCopies_Handler(srv interface{}, ctx context.Context, dec func(interface{}) error, interceptor grpc.UnaryServerInterceptor) (interface{}, error) {
+	in := new(ClusterServiceWaitForCopiesRequest)
+	if err := dec(in); err != nil {
+		return nil, err
+	}
+	if interceptor == nil {
+		return srv.(ClusterServiceServer).WaitForCopies(ctx, in)
+	}
+	info := &grpc.UnaryServerInfo{
+		Server:     srv,
+		FullMethod: ClusterService_WaitForCopies_FullMethodName,
+	}
+	handler := func(ctx context.Context, req interface{}) (interface{}, error) {
+		return srv.(ClusterServiceServer).WaitForCopies(ctx, req.(*ClusterServiceWaitForCopiesRequest))
+	}
+	return interceptor(ctx, in, info, handler)
+}
+
 func _ClusterService_Backup_Handler(srv interface{}, stream grpc.ServerStream) error {
 	m := new(ClusterServiceBackupRequest)
 	if err := stream.RecvMsg(m); err != nil {
@@ -622,6 +706,14 @@ var ClusterService_ServiceDesc = grpc.ServiceDesc{
 		{
 			MethodName: "Leave",
 			Handler:    _ClusterService_Leave_Handler,
+		},
+		{
+			MethodName: "LeaveAfterHandover",
+			Handler:    _ClusterService_LeaveAfterHandover_Handler,
+		},
+		{
+			MethodName: "WaitForCopies",
+			Handler:    _ClusterService_WaitForCopies_Handler,
 		},
 	},
 	Streams: []grpc.StreamDesc{

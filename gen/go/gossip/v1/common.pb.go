@@ -187,6 +187,8 @@ const (
 	Right_RIGHT_ASK Right = 12
 	// Permission to respond to the query `name`.
 	Right_RIGHT_RESPOND Right = 13
+	// Read access to the keys of all `conditions`, and write access to those of all `puts` and `deletes`.
+	Right_RIGHT_CHECK_AND_WRITE Right = 20
 )
 
 // Enum value maps for Right.
@@ -206,6 +208,7 @@ var (
 		11: "RIGHT_READ_WRITE_PREFIX",
 		12: "RIGHT_ASK",
 		13: "RIGHT_RESPOND",
+		20: "RIGHT_CHECK_AND_WRITE",
 	}
 	Right_value = map[string]int32{
 		"RIGHT_UNSPECIFIED":       0,
@@ -222,6 +225,7 @@ var (
 		"RIGHT_READ_WRITE_PREFIX": 11,
 		"RIGHT_ASK":               12,
 		"RIGHT_RESPOND":           13,
+		"RIGHT_CHECK_AND_WRITE":   20,
 	}
 )
 
@@ -888,7 +892,7 @@ const file_gossip_v1_common_proto_rawDesc = "" +
 	"\x14SYNC_STATUS_MINORITY\x10\x04\x12\x1b\n" +
 	"\x17SYNC_STATUS_CATCHING_UP\x10\x05\x12\x17\n" +
 	"\x13SYNC_STATUS_IN_SYNC\x10\x06\x12\x17\n" +
-	"\x13SYNC_STATUS_STOPPED\x10\a*\xaf\x02\n" +
+	"\x13SYNC_STATUS_STOPPED\x10\a*\xca\x02\n" +
 	"\x05Right\x12\x15\n" +
 	"\x11RIGHT_UNSPECIFIED\x10\x00\x12\x17\n" +
 	"\x13RIGHT_AUTHENTICATED\x10\x01\x12\x0f\n" +
@@ -904,7 +908,8 @@ const file_gossip_v1_common_proto_rawDesc = "" +
 	"\x12\x1b\n" +
 	"\x17RIGHT_READ_WRITE_PREFIX\x10\v\x12\r\n" +
 	"\tRIGHT_ASK\x10\f\x12\x11\n" +
-	"\rRIGHT_RESPOND\x10\r*\x8b\x01\n" +
+	"\rRIGHT_RESPOND\x10\r\x12\x19\n" +
+	"\x15RIGHT_CHECK_AND_WRITE\x10\x14*\x8b\x01\n" +
 	"\x05Retry\x12\x15\n" +
 	"\x11RETRY_UNSPECIFIED\x10\x00\x12\x13\n" +
 	"\x0fRETRY_READ_ONLY\x10\x01\x12\x14\n" +

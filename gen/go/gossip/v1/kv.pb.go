@@ -536,7 +536,8 @@ func (x *KeyValueServiceDeleteRequest) GetDurability() Durability {
 // Response of Delete.
 type KeyValueServiceDeleteResponse struct {
 	state protoimpl.MessageState `protogen:"open.v1"`
-	// Session token of this delete. Has no dots if there was nothing to delete.
+	// Session token of this delete, or of the earlier delete if the key was deleted already. Has no dots if the node
+	// knows nothing of the key.
 	Session *Session `protobuf:"bytes,1,opt,name=session,proto3" json:"session,omitempty"`
 	// The durability of the write, which is at least the requested one.
 	Durability Durability `protobuf:"varint,2,opt,name=durability,proto3,enum=gossip.v1.Durability" json:"durability,omitempty"`
@@ -1051,7 +1052,7 @@ func (x *KeyValueServiceDeleteManyRequest) GetDurability() Durability {
 // Response of DeleteMany.
 type KeyValueServiceDeleteManyResponse struct {
 	state protoimpl.MessageState `protogen:"open.v1"`
-	// Session token of all these deletes. Covers no write if there was nothing to delete.
+	// Session token of all these deletes, and of the earlier deletes of keys that were deleted already.
 	Session *Session `protobuf:"bytes,1,opt,name=session,proto3" json:"session,omitempty"`
 	// The durability of the write, which is at least the requested one.
 	Durability Durability `protobuf:"varint,2,opt,name=durability,proto3,enum=gossip.v1.Durability" json:"durability,omitempty"`
@@ -1112,6 +1113,388 @@ func (x *KeyValueServiceDeleteManyResponse) GetFound() []bool {
 	return nil
 }
 
+// A condition of Apply.
+type Condition struct {
+	state protoimpl.MessageState `protogen:"open.v1"`
+	// The key: UTF-8, 1 to 512 bytes.
+	Key string `protobuf:"bytes,1,opt,name=key,proto3" json:"key,omitempty"`
+	// What the key must be like. Exactly one is set.
+	//
+	// Types that are valid to be assigned to Expected:
+	//
+	//	*Condition_Dot
+	//	*Condition_Absent
+	Expected      isCondition_Expected `protobuf_oneof:"expected"`
+	unknownFields protoimpl.UnknownFields
+	sizeCache     protoimpl.SizeCache
+}
+
+func (x *Condition) Reset() {
+	*x = Condition{}
+	mi := &file_gossip_v1_kv_proto_msgTypes[15]
+	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+	ms.StoreMessageInfo(mi)
+}
+
+func (x *Condition) String() string {
+	return protoimpl.X.MessageStringOf(x)
+}
+
+func (*Condition) ProtoMessage() {}
+
+func (x *Condition) ProtoReflect() protoreflect.Message {
+	mi := &file_gossip_v1_kv_proto_msgTypes[15]
+	if x != nil {
+		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+		if ms.LoadMessageInfo() == nil {
+			ms.StoreMessageInfo(mi)
+		}
+		return ms
+	}
+	return mi.MessageOf(x)
+}
+
+// Deprecated: Use Condition.ProtoReflect.Descriptor instead.
+func (*Condition) Descriptor() ([]byte, []int) {
+	return file_gossip_v1_kv_proto_rawDescGZIP(), []int{15}
+}
+
+func (x *Condition) GetKey() string {
+	if x != nil {
+		return x.Key
+	}
+	return ""
+}
+
+func (x *Condition) GetExpected() isCondition_Expected {
+	if x != nil {
+		return x.Expected
+	}
+	return nil
+}
+
+func (x *Condition) GetDot() *Dot {
+	if x != nil {
+		if x, ok := x.Expected.(*Condition_Dot); ok {
+			return x.Dot
+		}
+	}
+	return nil
+}
+
+func (x *Condition) GetAbsent() bool {
+	if x != nil {
+		if x, ok := x.Expected.(*Condition_Absent); ok {
+			return x.Absent
+		}
+	}
+	return false
+}
+
+type isCondition_Expected interface {
+	isCondition_Expected()
+}
+
+type Condition_Dot struct {
+	// The key's value comes from this write: the `dot` of the Entry that the caller has read.
+	Dot *Dot `protobuf:"bytes,2,opt,name=dot,proto3,oneof"`
+}
+
+type Condition_Absent struct {
+	// The key has no value, so that Get would fail. Must be true.
+	Absent bool `protobuf:"varint,3,opt,name=absent,proto3,oneof"`
+}
+
+func (*Condition_Dot) isCondition_Expected() {}
+
+func (*Condition_Absent) isCondition_Expected() {}
+
+// One put of Apply.
+type ApplyPut struct {
+	state protoimpl.MessageState `protogen:"open.v1"`
+	// The key: UTF-8, 1 to 512 bytes.
+	Key string `protobuf:"bytes,1,opt,name=key,proto3" json:"key,omitempty"`
+	// The value. Required, with one of its kinds set. At most 1 MiB (the node's `max_value_bytes`).
+	Value *Value `protobuf:"bytes,2,opt,name=value,proto3" json:"value,omitempty"`
+	// The TTL, as in Put. Absent: no expiry.
+	Ttl           *durationpb.Duration `protobuf:"bytes,3,opt,name=ttl,proto3" json:"ttl,omitempty"`
+	unknownFields protoimpl.UnknownFields
+	sizeCache     protoimpl.SizeCache
+}
+
+func (x *ApplyPut) Reset() {
+	*x = ApplyPut{}
+	mi := &file_gossip_v1_kv_proto_msgTypes[16]
+	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+	ms.StoreMessageInfo(mi)
+}
+
+func (x *ApplyPut) String() string {
+	return protoimpl.X.MessageStringOf(x)
+}
+
+func (*ApplyPut) ProtoMessage() {}
+
+func (x *ApplyPut) ProtoReflect() protoreflect.Message {
+	mi := &file_gossip_v1_kv_proto_msgTypes[16]
+	if x != nil {
+		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+		if ms.LoadMessageInfo() == nil {
+			ms.StoreMessageInfo(mi)
+		}
+		return ms
+	}
+	return mi.MessageOf(x)
+}
+
+// Deprecated: Use ApplyPut.ProtoReflect.Descriptor instead.
+func (*ApplyPut) Descriptor() ([]byte, []int) {
+	return file_gossip_v1_kv_proto_rawDescGZIP(), []int{16}
+}
+
+func (x *ApplyPut) GetKey() string {
+	if x != nil {
+		return x.Key
+	}
+	return ""
+}
+
+func (x *ApplyPut) GetValue() *Value {
+	if x != nil {
+		return x.Value
+	}
+	return nil
+}
+
+func (x *ApplyPut) GetTtl() *durationpb.Duration {
+	if x != nil {
+		return x.Ttl
+	}
+	return nil
+}
+
+// Request of Apply. It needs 1 to 100 puts and deletes, each of another key. If there are several, their values may
+// have 256 KiB in all.
+type KeyValueServiceApplyRequest struct {
+	state protoimpl.MessageState `protogen:"open.v1"`
+	// The conditions, which must all hold. At most 100. They may name keys that the call does not change.
+	Conditions []*Condition `protobuf:"bytes,1,rep,name=conditions,proto3" json:"conditions,omitempty"`
+	// The keys to write.
+	Puts []*ApplyPut `protobuf:"bytes,2,rep,name=puts,proto3" json:"puts,omitempty"`
+	// The keys to delete. A key without a value is no error.
+	Deletes []string `protobuf:"bytes,3,rep,name=deletes,proto3" json:"deletes,omitempty"`
+	// The conditions see all writes that this session has seen. The node first waits for them, as in a read. Absent: no
+	// wait.
+	Session *Session `protobuf:"bytes,4,opt,name=session,proto3" json:"session,omitempty"`
+	// As in Put. DISK means the disk of the deciding member, or that of the connected node if that member has none.
+	Durability Durability `protobuf:"varint,5,opt,name=durability,proto3,enum=gossip.v1.Durability" json:"durability,omitempty"`
+	// Whether a failed condition gives a response with `conflict` instead of an error, which saves a Get before the next
+	// attempt. Default: false.
+	ReturnConflict bool `protobuf:"varint,6,opt,name=return_conflict,json=returnConflict,proto3" json:"return_conflict,omitempty"`
+	unknownFields  protoimpl.UnknownFields
+	sizeCache      protoimpl.SizeCache
+}
+
+func (x *KeyValueServiceApplyRequest) Reset() {
+	*x = KeyValueServiceApplyRequest{}
+	mi := &file_gossip_v1_kv_proto_msgTypes[17]
+	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+	ms.StoreMessageInfo(mi)
+}
+
+func (x *KeyValueServiceApplyRequest) String() string {
+	return protoimpl.X.MessageStringOf(x)
+}
+
+func (*KeyValueServiceApplyRequest) ProtoMessage() {}
+
+func (x *KeyValueServiceApplyRequest) ProtoReflect() protoreflect.Message {
+	mi := &file_gossip_v1_kv_proto_msgTypes[17]
+	if x != nil {
+		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+		if ms.LoadMessageInfo() == nil {
+			ms.StoreMessageInfo(mi)
+		}
+		return ms
+	}
+	return mi.MessageOf(x)
+}
+
+// Deprecated: Use KeyValueServiceApplyRequest.ProtoReflect.Descriptor instead.
+func (*KeyValueServiceApplyRequest) Descriptor() ([]byte, []int) {
+	return file_gossip_v1_kv_proto_rawDescGZIP(), []int{17}
+}
+
+func (x *KeyValueServiceApplyRequest) GetConditions() []*Condition {
+	if x != nil {
+		return x.Conditions
+	}
+	return nil
+}
+
+func (x *KeyValueServiceApplyRequest) GetPuts() []*ApplyPut {
+	if x != nil {
+		return x.Puts
+	}
+	return nil
+}
+
+func (x *KeyValueServiceApplyRequest) GetDeletes() []string {
+	if x != nil {
+		return x.Deletes
+	}
+	return nil
+}
+
+func (x *KeyValueServiceApplyRequest) GetSession() *Session {
+	if x != nil {
+		return x.Session
+	}
+	return nil
+}
+
+func (x *KeyValueServiceApplyRequest) GetDurability() Durability {
+	if x != nil {
+		return x.Durability
+	}
+	return Durability_DURABILITY_UNSPECIFIED
+}
+
+func (x *KeyValueServiceApplyRequest) GetReturnConflict() bool {
+	if x != nil {
+		return x.ReturnConflict
+	}
+	return false
+}
+
+// A condition that does not hold.
+type Conflict struct {
+	state protoimpl.MessageState `protogen:"open.v1"`
+	// The condition's key.
+	Key string `protobuf:"bytes,1,opt,name=key,proto3" json:"key,omitempty"`
+	// The key's entry at the deciding member. Absent if the key has no value.
+	Entry         *Entry `protobuf:"bytes,2,opt,name=entry,proto3" json:"entry,omitempty"`
+	unknownFields protoimpl.UnknownFields
+	sizeCache     protoimpl.SizeCache
+}
+
+func (x *Conflict) Reset() {
+	*x = Conflict{}
+	mi := &file_gossip_v1_kv_proto_msgTypes[18]
+	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+	ms.StoreMessageInfo(mi)
+}
+
+func (x *Conflict) String() string {
+	return protoimpl.X.MessageStringOf(x)
+}
+
+func (*Conflict) ProtoMessage() {}
+
+func (x *Conflict) ProtoReflect() protoreflect.Message {
+	mi := &file_gossip_v1_kv_proto_msgTypes[18]
+	if x != nil {
+		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+		if ms.LoadMessageInfo() == nil {
+			ms.StoreMessageInfo(mi)
+		}
+		return ms
+	}
+	return mi.MessageOf(x)
+}
+
+// Deprecated: Use Conflict.ProtoReflect.Descriptor instead.
+func (*Conflict) Descriptor() ([]byte, []int) {
+	return file_gossip_v1_kv_proto_rawDescGZIP(), []int{18}
+}
+
+func (x *Conflict) GetKey() string {
+	if x != nil {
+		return x.Key
+	}
+	return ""
+}
+
+func (x *Conflict) GetEntry() *Entry {
+	if x != nil {
+		return x.Entry
+	}
+	return nil
+}
+
+// Response of Apply.
+type KeyValueServiceApplyResponse struct {
+	state protoimpl.MessageState `protogen:"open.v1"`
+	// Session token of these writes or, with `conflict`, of the last write of that key.
+	Session *Session `protobuf:"bytes,1,opt,name=session,proto3" json:"session,omitempty"`
+	// The durability of the writes, which is at least the requested one. Unspecified with `conflict`.
+	Durability Durability `protobuf:"varint,2,opt,name=durability,proto3,enum=gossip.v1.Durability" json:"durability,omitempty"`
+	// The ID of each write, by key, for a later condition. A deleted key that had no value is left out.
+	Dots map[string]*Dot `protobuf:"bytes,3,rep,name=dots,proto3" json:"dots,omitempty" protobuf_key:"bytes,1,opt,name=key" protobuf_val:"bytes,2,opt,name=value"`
+	// With `return_conflict`: the first condition that has failed. If it is present, nothing was written.
+	Conflict      *Conflict `protobuf:"bytes,4,opt,name=conflict,proto3" json:"conflict,omitempty"`
+	unknownFields protoimpl.UnknownFields
+	sizeCache     protoimpl.SizeCache
+}
+
+func (x *KeyValueServiceApplyResponse) Reset() {
+	*x = KeyValueServiceApplyResponse{}
+	mi := &file_gossip_v1_kv_proto_msgTypes[19]
+	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+	ms.StoreMessageInfo(mi)
+}
+
+func (x *KeyValueServiceApplyResponse) String() string {
+	return protoimpl.X.MessageStringOf(x)
+}
+
+func (*KeyValueServiceApplyResponse) ProtoMessage() {}
+
+func (x *KeyValueServiceApplyResponse) ProtoReflect() protoreflect.Message {
+	mi := &file_gossip_v1_kv_proto_msgTypes[19]
+	if x != nil {
+		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+		if ms.LoadMessageInfo() == nil {
+			ms.StoreMessageInfo(mi)
+		}
+		return ms
+	}
+	return mi.MessageOf(x)
+}
+
+// Deprecated: Use KeyValueServiceApplyResponse.ProtoReflect.Descriptor instead.
+func (*KeyValueServiceApplyResponse) Descriptor() ([]byte, []int) {
+	return file_gossip_v1_kv_proto_rawDescGZIP(), []int{19}
+}
+
+func (x *KeyValueServiceApplyResponse) GetSession() *Session {
+	if x != nil {
+		return x.Session
+	}
+	return nil
+}
+
+func (x *KeyValueServiceApplyResponse) GetDurability() Durability {
+	if x != nil {
+		return x.Durability
+	}
+	return Durability_DURABILITY_UNSPECIFIED
+}
+
+func (x *KeyValueServiceApplyResponse) GetDots() map[string]*Dot {
+	if x != nil {
+		return x.Dots
+	}
+	return nil
+}
+
+func (x *KeyValueServiceApplyResponse) GetConflict() *Conflict {
+	if x != nil {
+		return x.Conflict
+	}
+	return nil
+}
+
 // Request of Watch.
 type KeyValueServiceWatchRequest struct {
 	state protoimpl.MessageState `protogen:"open.v1"`
@@ -1137,7 +1520,7 @@ type KeyValueServiceWatchRequest struct {
 
 func (x *KeyValueServiceWatchRequest) Reset() {
 	*x = KeyValueServiceWatchRequest{}
-	mi := &file_gossip_v1_kv_proto_msgTypes[15]
+	mi := &file_gossip_v1_kv_proto_msgTypes[20]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1149,7 +1532,7 @@ func (x *KeyValueServiceWatchRequest) String() string {
 func (*KeyValueServiceWatchRequest) ProtoMessage() {}
 
 func (x *KeyValueServiceWatchRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_gossip_v1_kv_proto_msgTypes[15]
+	mi := &file_gossip_v1_kv_proto_msgTypes[20]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1162,7 +1545,7 @@ func (x *KeyValueServiceWatchRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use KeyValueServiceWatchRequest.ProtoReflect.Descriptor instead.
 func (*KeyValueServiceWatchRequest) Descriptor() ([]byte, []int) {
-	return file_gossip_v1_kv_proto_rawDescGZIP(), []int{15}
+	return file_gossip_v1_kv_proto_rawDescGZIP(), []int{20}
 }
 
 func (x *KeyValueServiceWatchRequest) GetPrefix() string {
@@ -1241,7 +1624,7 @@ type KeyValueServiceWatchResponse struct {
 
 func (x *KeyValueServiceWatchResponse) Reset() {
 	*x = KeyValueServiceWatchResponse{}
-	mi := &file_gossip_v1_kv_proto_msgTypes[16]
+	mi := &file_gossip_v1_kv_proto_msgTypes[21]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1253,7 +1636,7 @@ func (x *KeyValueServiceWatchResponse) String() string {
 func (*KeyValueServiceWatchResponse) ProtoMessage() {}
 
 func (x *KeyValueServiceWatchResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_gossip_v1_kv_proto_msgTypes[16]
+	mi := &file_gossip_v1_kv_proto_msgTypes[21]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1266,7 +1649,7 @@ func (x *KeyValueServiceWatchResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use KeyValueServiceWatchResponse.ProtoReflect.Descriptor instead.
 func (*KeyValueServiceWatchResponse) Descriptor() ([]byte, []int) {
-	return file_gossip_v1_kv_proto_rawDescGZIP(), []int{16}
+	return file_gossip_v1_kv_proto_rawDescGZIP(), []int{21}
 }
 
 func (x *KeyValueServiceWatchResponse) GetKind() KeyValueEventKind {
@@ -1444,7 +1827,41 @@ const file_gossip_v1_kv_proto_rawDesc = "" +
 	"\n" +
 	"durability\x18\x02 \x01(\x0e2\x15.gossip.v1.DurabilityR\n" +
 	"durability\x12\x14\n" +
-	"\x05found\x18\x03 \x03(\bR\x05found\"\x8c\x02\n" +
+	"\x05found\x18\x03 \x03(\bR\x05found\"g\n" +
+	"\tCondition\x12\x10\n" +
+	"\x03key\x18\x01 \x01(\tR\x03key\x12\"\n" +
+	"\x03dot\x18\x02 \x01(\v2\x0e.gossip.v1.DotH\x00R\x03dot\x12\x18\n" +
+	"\x06absent\x18\x03 \x01(\bH\x00R\x06absentB\n" +
+	"\n" +
+	"\bexpected\"q\n" +
+	"\bApplyPut\x12\x10\n" +
+	"\x03key\x18\x01 \x01(\tR\x03key\x12&\n" +
+	"\x05value\x18\x02 \x01(\v2\x10.gossip.v1.ValueR\x05value\x12+\n" +
+	"\x03ttl\x18\x03 \x01(\v2\x19.google.protobuf.DurationR\x03ttl\"\xa4\x02\n" +
+	"\x1bKeyValueServiceApplyRequest\x124\n" +
+	"\n" +
+	"conditions\x18\x01 \x03(\v2\x14.gossip.v1.ConditionR\n" +
+	"conditions\x12'\n" +
+	"\x04puts\x18\x02 \x03(\v2\x13.gossip.v1.ApplyPutR\x04puts\x12\x18\n" +
+	"\adeletes\x18\x03 \x03(\tR\adeletes\x12,\n" +
+	"\asession\x18\x04 \x01(\v2\x12.gossip.v1.SessionR\asession\x125\n" +
+	"\n" +
+	"durability\x18\x05 \x01(\x0e2\x15.gossip.v1.DurabilityR\n" +
+	"durability\x12'\n" +
+	"\x0freturn_conflict\x18\x06 \x01(\bR\x0ereturnConflict\"D\n" +
+	"\bConflict\x12\x10\n" +
+	"\x03key\x18\x01 \x01(\tR\x03key\x12&\n" +
+	"\x05entry\x18\x02 \x01(\v2\x10.gossip.v1.EntryR\x05entry\"\xc4\x02\n" +
+	"\x1cKeyValueServiceApplyResponse\x12,\n" +
+	"\asession\x18\x01 \x01(\v2\x12.gossip.v1.SessionR\asession\x125\n" +
+	"\n" +
+	"durability\x18\x02 \x01(\x0e2\x15.gossip.v1.DurabilityR\n" +
+	"durability\x12E\n" +
+	"\x04dots\x18\x03 \x03(\v21.gossip.v1.KeyValueServiceApplyResponse.DotsEntryR\x04dots\x12/\n" +
+	"\bconflict\x18\x04 \x01(\v2\x13.gossip.v1.ConflictR\bconflict\x1aG\n" +
+	"\tDotsEntry\x12\x10\n" +
+	"\x03key\x18\x01 \x01(\tR\x03key\x12$\n" +
+	"\x05value\x18\x02 \x01(\v2\x0e.gossip.v1.DotR\x05value:\x028\x01\"\x8c\x02\n" +
 	"\x1bKeyValueServiceWatchRequest\x12\x16\n" +
 	"\x06prefix\x18\x01 \x01(\tR\x06prefix\x12!\n" +
 	"\fresume_token\x18\x02 \x01(\tR\vresumeToken\x12,\n" +
@@ -1477,7 +1894,7 @@ const file_gossip_v1_kv_proto_rawDesc = "" +
 	"\x1aKEY_VALUE_EVENT_KIND_SHOWN\x10\x06\x12 \n" +
 	"\x1cKEY_VALUE_EVENT_KIND_EXPIRED\x10\a\x12 \n" +
 	"\x1cKEY_VALUE_EVENT_KIND_DELETED\x10\b\x12\x1d\n" +
-	"\x19KEY_VALUE_EVENT_KIND_SYNC\x10\x1e2\xe0\x05\n" +
+	"\x19KEY_VALUE_EVENT_KIND_SYNC\x10\x1e2\xc6\x06\n" +
 	"\x0fKeyValueService\x12\\\n" +
 	"\x03Get\x12$.gossip.v1.KeyValueServiceGetRequest\x1a%.gossip.v1.KeyValueServiceGetResponse\"\b\xf2\xe6&\x04\b\x03\x10\x01\x12^\n" +
 	"\x03Put\x12$.gossip.v1.KeyValueServicePutRequest\x1a%.gossip.v1.KeyValueServicePutResponse\"\n" +
@@ -1489,6 +1906,8 @@ const file_gossip_v1_kv_proto_rawDesc = "" +
 	"\n" +
 	"DeleteMany\x12+.gossip.v1.KeyValueServiceDeleteManyRequest\x1a,.gossip.v1.KeyValueServiceDeleteManyResponse\"\n" +
 	"\xf2\xe6&\x06\b\x06\x10\x04\x18\x01\x12d\n" +
+	"\x05Apply\x12&.gossip.v1.KeyValueServiceApplyRequest\x1a'.gossip.v1.KeyValueServiceApplyResponse\"\n" +
+	"\xf2\xe6&\x06\b\x14\x10\x04\x18\x01\x12d\n" +
 	"\x05Watch\x12&.gossip.v1.KeyValueServiceWatchRequest\x1a'.gossip.v1.KeyValueServiceWatchResponse\"\b\xf2\xe6&\x04\b\x04\x10\x010\x01BZ\n" +
 	"\fio.gossip.v1P\x01Z<github.com/gossip-grpc/gossip-grpc/gen/go/gossip/v1;gossipv1\xaa\x02\tGossip.V1b\x06proto3"
 
@@ -1505,7 +1924,7 @@ func file_gossip_v1_kv_proto_rawDescGZIP() []byte {
 }
 
 var file_gossip_v1_kv_proto_enumTypes = make([]protoimpl.EnumInfo, 1)
-var file_gossip_v1_kv_proto_msgTypes = make([]protoimpl.MessageInfo, 17)
+var file_gossip_v1_kv_proto_msgTypes = make([]protoimpl.MessageInfo, 23)
 var file_gossip_v1_kv_proto_goTypes = []any{
 	(KeyValueEventKind)(0),                    // 0: gossip.v1.KeyValueEventKind
 	(*Entry)(nil),                             // 1: gossip.v1.Entry
@@ -1523,75 +1942,96 @@ var file_gossip_v1_kv_proto_goTypes = []any{
 	(*DeleteManyEntry)(nil),                   // 13: gossip.v1.DeleteManyEntry
 	(*KeyValueServiceDeleteManyRequest)(nil),  // 14: gossip.v1.KeyValueServiceDeleteManyRequest
 	(*KeyValueServiceDeleteManyResponse)(nil), // 15: gossip.v1.KeyValueServiceDeleteManyResponse
-	(*KeyValueServiceWatchRequest)(nil),       // 16: gossip.v1.KeyValueServiceWatchRequest
-	(*KeyValueServiceWatchResponse)(nil),      // 17: gossip.v1.KeyValueServiceWatchResponse
-	(*Value)(nil),                             // 18: gossip.v1.Value
-	(*Dot)(nil),                               // 19: gossip.v1.Dot
-	(*timestamppb.Timestamp)(nil),             // 20: google.protobuf.Timestamp
-	(*Session)(nil),                           // 21: gossip.v1.Session
-	(Durability)(0),                           // 22: gossip.v1.Durability
-	(*durationpb.Duration)(nil),               // 23: google.protobuf.Duration
-	(*SyncState)(nil),                         // 24: gossip.v1.SyncState
+	(*Condition)(nil),                         // 16: gossip.v1.Condition
+	(*ApplyPut)(nil),                          // 17: gossip.v1.ApplyPut
+	(*KeyValueServiceApplyRequest)(nil),       // 18: gossip.v1.KeyValueServiceApplyRequest
+	(*Conflict)(nil),                          // 19: gossip.v1.Conflict
+	(*KeyValueServiceApplyResponse)(nil),      // 20: gossip.v1.KeyValueServiceApplyResponse
+	(*KeyValueServiceWatchRequest)(nil),       // 21: gossip.v1.KeyValueServiceWatchRequest
+	(*KeyValueServiceWatchResponse)(nil),      // 22: gossip.v1.KeyValueServiceWatchResponse
+	nil,                                       // 23: gossip.v1.KeyValueServiceApplyResponse.DotsEntry
+	(*Value)(nil),                             // 24: gossip.v1.Value
+	(*Dot)(nil),                               // 25: gossip.v1.Dot
+	(*timestamppb.Timestamp)(nil),             // 26: google.protobuf.Timestamp
+	(*Session)(nil),                           // 27: gossip.v1.Session
+	(Durability)(0),                           // 28: gossip.v1.Durability
+	(*durationpb.Duration)(nil),               // 29: google.protobuf.Duration
+	(*SyncState)(nil),                         // 30: gossip.v1.SyncState
 }
 var file_gossip_v1_kv_proto_depIdxs = []int32{
-	18, // 0: gossip.v1.Entry.value:type_name -> gossip.v1.Value
-	19, // 1: gossip.v1.Entry.dot:type_name -> gossip.v1.Dot
-	20, // 2: gossip.v1.Entry.expire_time:type_name -> google.protobuf.Timestamp
-	21, // 3: gossip.v1.KeyValueServiceGetRequest.session:type_name -> gossip.v1.Session
+	24, // 0: gossip.v1.Entry.value:type_name -> gossip.v1.Value
+	25, // 1: gossip.v1.Entry.dot:type_name -> gossip.v1.Dot
+	26, // 2: gossip.v1.Entry.expire_time:type_name -> google.protobuf.Timestamp
+	27, // 3: gossip.v1.KeyValueServiceGetRequest.session:type_name -> gossip.v1.Session
 	1,  // 4: gossip.v1.KeyValueServiceGetResponse.entry:type_name -> gossip.v1.Entry
-	21, // 5: gossip.v1.KeyValueServiceGetResponse.session:type_name -> gossip.v1.Session
-	18, // 6: gossip.v1.KeyValueServicePutRequest.value:type_name -> gossip.v1.Value
-	21, // 7: gossip.v1.KeyValueServicePutRequest.session:type_name -> gossip.v1.Session
-	22, // 8: gossip.v1.KeyValueServicePutRequest.durability:type_name -> gossip.v1.Durability
-	23, // 9: gossip.v1.KeyValueServicePutRequest.ttl:type_name -> google.protobuf.Duration
-	21, // 10: gossip.v1.KeyValueServicePutResponse.session:type_name -> gossip.v1.Session
-	22, // 11: gossip.v1.KeyValueServicePutResponse.durability:type_name -> gossip.v1.Durability
-	20, // 12: gossip.v1.KeyValueServicePutResponse.expire_time:type_name -> google.protobuf.Timestamp
-	21, // 13: gossip.v1.KeyValueServiceDeleteRequest.session:type_name -> gossip.v1.Session
-	22, // 14: gossip.v1.KeyValueServiceDeleteRequest.durability:type_name -> gossip.v1.Durability
-	21, // 15: gossip.v1.KeyValueServiceDeleteResponse.session:type_name -> gossip.v1.Session
-	22, // 16: gossip.v1.KeyValueServiceDeleteResponse.durability:type_name -> gossip.v1.Durability
-	21, // 17: gossip.v1.KeyValueServiceListRequest.session:type_name -> gossip.v1.Session
+	27, // 5: gossip.v1.KeyValueServiceGetResponse.session:type_name -> gossip.v1.Session
+	24, // 6: gossip.v1.KeyValueServicePutRequest.value:type_name -> gossip.v1.Value
+	27, // 7: gossip.v1.KeyValueServicePutRequest.session:type_name -> gossip.v1.Session
+	28, // 8: gossip.v1.KeyValueServicePutRequest.durability:type_name -> gossip.v1.Durability
+	29, // 9: gossip.v1.KeyValueServicePutRequest.ttl:type_name -> google.protobuf.Duration
+	27, // 10: gossip.v1.KeyValueServicePutResponse.session:type_name -> gossip.v1.Session
+	28, // 11: gossip.v1.KeyValueServicePutResponse.durability:type_name -> gossip.v1.Durability
+	26, // 12: gossip.v1.KeyValueServicePutResponse.expire_time:type_name -> google.protobuf.Timestamp
+	27, // 13: gossip.v1.KeyValueServiceDeleteRequest.session:type_name -> gossip.v1.Session
+	28, // 14: gossip.v1.KeyValueServiceDeleteRequest.durability:type_name -> gossip.v1.Durability
+	27, // 15: gossip.v1.KeyValueServiceDeleteResponse.session:type_name -> gossip.v1.Session
+	28, // 16: gossip.v1.KeyValueServiceDeleteResponse.durability:type_name -> gossip.v1.Durability
+	27, // 17: gossip.v1.KeyValueServiceListRequest.session:type_name -> gossip.v1.Session
 	1,  // 18: gossip.v1.KeyValueServiceListResponse.entries:type_name -> gossip.v1.Entry
-	18, // 19: gossip.v1.PutManyEntry.value:type_name -> gossip.v1.Value
-	23, // 20: gossip.v1.PutManyEntry.ttl:type_name -> google.protobuf.Duration
+	24, // 19: gossip.v1.PutManyEntry.value:type_name -> gossip.v1.Value
+	29, // 20: gossip.v1.PutManyEntry.ttl:type_name -> google.protobuf.Duration
 	10, // 21: gossip.v1.KeyValueServicePutManyRequest.entries:type_name -> gossip.v1.PutManyEntry
-	21, // 22: gossip.v1.KeyValueServicePutManyRequest.session:type_name -> gossip.v1.Session
-	22, // 23: gossip.v1.KeyValueServicePutManyRequest.durability:type_name -> gossip.v1.Durability
-	21, // 24: gossip.v1.KeyValueServicePutManyResponse.session:type_name -> gossip.v1.Session
-	22, // 25: gossip.v1.KeyValueServicePutManyResponse.durability:type_name -> gossip.v1.Durability
+	27, // 22: gossip.v1.KeyValueServicePutManyRequest.session:type_name -> gossip.v1.Session
+	28, // 23: gossip.v1.KeyValueServicePutManyRequest.durability:type_name -> gossip.v1.Durability
+	27, // 24: gossip.v1.KeyValueServicePutManyResponse.session:type_name -> gossip.v1.Session
+	28, // 25: gossip.v1.KeyValueServicePutManyResponse.durability:type_name -> gossip.v1.Durability
 	13, // 26: gossip.v1.KeyValueServiceDeleteManyRequest.entries:type_name -> gossip.v1.DeleteManyEntry
-	21, // 27: gossip.v1.KeyValueServiceDeleteManyRequest.session:type_name -> gossip.v1.Session
-	22, // 28: gossip.v1.KeyValueServiceDeleteManyRequest.durability:type_name -> gossip.v1.Durability
-	21, // 29: gossip.v1.KeyValueServiceDeleteManyResponse.session:type_name -> gossip.v1.Session
-	22, // 30: gossip.v1.KeyValueServiceDeleteManyResponse.durability:type_name -> gossip.v1.Durability
-	21, // 31: gossip.v1.KeyValueServiceWatchRequest.session:type_name -> gossip.v1.Session
-	0,  // 32: gossip.v1.KeyValueServiceWatchResponse.kind:type_name -> gossip.v1.KeyValueEventKind
-	1,  // 33: gossip.v1.KeyValueServiceWatchResponse.entry:type_name -> gossip.v1.Entry
-	18, // 34: gossip.v1.KeyValueServiceWatchResponse.old_value:type_name -> gossip.v1.Value
-	19, // 35: gossip.v1.KeyValueServiceWatchResponse.dot:type_name -> gossip.v1.Dot
-	20, // 36: gossip.v1.KeyValueServiceWatchResponse.observe_time:type_name -> google.protobuf.Timestamp
-	24, // 37: gossip.v1.KeyValueServiceWatchResponse.sync:type_name -> gossip.v1.SyncState
-	17, // 38: gossip.v1.KeyValueServiceWatchResponse.batch:type_name -> gossip.v1.KeyValueServiceWatchResponse
-	2,  // 39: gossip.v1.KeyValueService.Get:input_type -> gossip.v1.KeyValueServiceGetRequest
-	4,  // 40: gossip.v1.KeyValueService.Put:input_type -> gossip.v1.KeyValueServicePutRequest
-	6,  // 41: gossip.v1.KeyValueService.Delete:input_type -> gossip.v1.KeyValueServiceDeleteRequest
-	8,  // 42: gossip.v1.KeyValueService.List:input_type -> gossip.v1.KeyValueServiceListRequest
-	11, // 43: gossip.v1.KeyValueService.PutMany:input_type -> gossip.v1.KeyValueServicePutManyRequest
-	14, // 44: gossip.v1.KeyValueService.DeleteMany:input_type -> gossip.v1.KeyValueServiceDeleteManyRequest
-	16, // 45: gossip.v1.KeyValueService.Watch:input_type -> gossip.v1.KeyValueServiceWatchRequest
-	3,  // 46: gossip.v1.KeyValueService.Get:output_type -> gossip.v1.KeyValueServiceGetResponse
-	5,  // 47: gossip.v1.KeyValueService.Put:output_type -> gossip.v1.KeyValueServicePutResponse
-	7,  // 48: gossip.v1.KeyValueService.Delete:output_type -> gossip.v1.KeyValueServiceDeleteResponse
-	9,  // 49: gossip.v1.KeyValueService.List:output_type -> gossip.v1.KeyValueServiceListResponse
-	12, // 50: gossip.v1.KeyValueService.PutMany:output_type -> gossip.v1.KeyValueServicePutManyResponse
-	15, // 51: gossip.v1.KeyValueService.DeleteMany:output_type -> gossip.v1.KeyValueServiceDeleteManyResponse
-	17, // 52: gossip.v1.KeyValueService.Watch:output_type -> gossip.v1.KeyValueServiceWatchResponse
-	46, // [46:53] is the sub-list for method output_type
-	39, // [39:46] is the sub-list for method input_type
-	39, // [39:39] is the sub-list for extension type_name
-	39, // [39:39] is the sub-list for extension extendee
-	0,  // [0:39] is the sub-list for field type_name
+	27, // 27: gossip.v1.KeyValueServiceDeleteManyRequest.session:type_name -> gossip.v1.Session
+	28, // 28: gossip.v1.KeyValueServiceDeleteManyRequest.durability:type_name -> gossip.v1.Durability
+	27, // 29: gossip.v1.KeyValueServiceDeleteManyResponse.session:type_name -> gossip.v1.Session
+	28, // 30: gossip.v1.KeyValueServiceDeleteManyResponse.durability:type_name -> gossip.v1.Durability
+	25, // 31: gossip.v1.Condition.dot:type_name -> gossip.v1.Dot
+	24, // 32: gossip.v1.ApplyPut.value:type_name -> gossip.v1.Value
+	29, // 33: gossip.v1.ApplyPut.ttl:type_name -> google.protobuf.Duration
+	16, // 34: gossip.v1.KeyValueServiceApplyRequest.conditions:type_name -> gossip.v1.Condition
+	17, // 35: gossip.v1.KeyValueServiceApplyRequest.puts:type_name -> gossip.v1.ApplyPut
+	27, // 36: gossip.v1.KeyValueServiceApplyRequest.session:type_name -> gossip.v1.Session
+	28, // 37: gossip.v1.KeyValueServiceApplyRequest.durability:type_name -> gossip.v1.Durability
+	1,  // 38: gossip.v1.Conflict.entry:type_name -> gossip.v1.Entry
+	27, // 39: gossip.v1.KeyValueServiceApplyResponse.session:type_name -> gossip.v1.Session
+	28, // 40: gossip.v1.KeyValueServiceApplyResponse.durability:type_name -> gossip.v1.Durability
+	23, // 41: gossip.v1.KeyValueServiceApplyResponse.dots:type_name -> gossip.v1.KeyValueServiceApplyResponse.DotsEntry
+	19, // 42: gossip.v1.KeyValueServiceApplyResponse.conflict:type_name -> gossip.v1.Conflict
+	27, // 43: gossip.v1.KeyValueServiceWatchRequest.session:type_name -> gossip.v1.Session
+	0,  // 44: gossip.v1.KeyValueServiceWatchResponse.kind:type_name -> gossip.v1.KeyValueEventKind
+	1,  // 45: gossip.v1.KeyValueServiceWatchResponse.entry:type_name -> gossip.v1.Entry
+	24, // 46: gossip.v1.KeyValueServiceWatchResponse.old_value:type_name -> gossip.v1.Value
+	25, // 47: gossip.v1.KeyValueServiceWatchResponse.dot:type_name -> gossip.v1.Dot
+	26, // 48: gossip.v1.KeyValueServiceWatchResponse.observe_time:type_name -> google.protobuf.Timestamp
+	30, // 49: gossip.v1.KeyValueServiceWatchResponse.sync:type_name -> gossip.v1.SyncState
+	22, // 50: gossip.v1.KeyValueServiceWatchResponse.batch:type_name -> gossip.v1.KeyValueServiceWatchResponse
+	25, // 51: gossip.v1.KeyValueServiceApplyResponse.DotsEntry.value:type_name -> gossip.v1.Dot
+	2,  // 52: gossip.v1.KeyValueService.Get:input_type -> gossip.v1.KeyValueServiceGetRequest
+	4,  // 53: gossip.v1.KeyValueService.Put:input_type -> gossip.v1.KeyValueServicePutRequest
+	6,  // 54: gossip.v1.KeyValueService.Delete:input_type -> gossip.v1.KeyValueServiceDeleteRequest
+	8,  // 55: gossip.v1.KeyValueService.List:input_type -> gossip.v1.KeyValueServiceListRequest
+	11, // 56: gossip.v1.KeyValueService.PutMany:input_type -> gossip.v1.KeyValueServicePutManyRequest
+	14, // 57: gossip.v1.KeyValueService.DeleteMany:input_type -> gossip.v1.KeyValueServiceDeleteManyRequest
+	18, // 58: gossip.v1.KeyValueService.Apply:input_type -> gossip.v1.KeyValueServiceApplyRequest
+	21, // 59: gossip.v1.KeyValueService.Watch:input_type -> gossip.v1.KeyValueServiceWatchRequest
+	3,  // 60: gossip.v1.KeyValueService.Get:output_type -> gossip.v1.KeyValueServiceGetResponse
+	5,  // 61: gossip.v1.KeyValueService.Put:output_type -> gossip.v1.KeyValueServicePutResponse
+	7,  // 62: gossip.v1.KeyValueService.Delete:output_type -> gossip.v1.KeyValueServiceDeleteResponse
+	9,  // 63: gossip.v1.KeyValueService.List:output_type -> gossip.v1.KeyValueServiceListResponse
+	12, // 64: gossip.v1.KeyValueService.PutMany:output_type -> gossip.v1.KeyValueServicePutManyResponse
+	15, // 65: gossip.v1.KeyValueService.DeleteMany:output_type -> gossip.v1.KeyValueServiceDeleteManyResponse
+	20, // 66: gossip.v1.KeyValueService.Apply:output_type -> gossip.v1.KeyValueServiceApplyResponse
+	22, // 67: gossip.v1.KeyValueService.Watch:output_type -> gossip.v1.KeyValueServiceWatchResponse
+	60, // [60:68] is the sub-list for method output_type
+	52, // [52:60] is the sub-list for method input_type
+	52, // [52:52] is the sub-list for extension type_name
+	52, // [52:52] is the sub-list for extension extendee
+	0,  // [0:52] is the sub-list for field type_name
 }
 
 func init() { file_gossip_v1_kv_proto_init() }
@@ -1600,13 +2040,17 @@ func file_gossip_v1_kv_proto_init() {
 		return
 	}
 	file_gossip_v1_common_proto_init()
+	file_gossip_v1_kv_proto_msgTypes[15].OneofWrappers = []any{
+		(*Condition_Dot)(nil),
+		(*Condition_Absent)(nil),
+	}
 	type x struct{}
 	out := protoimpl.TypeBuilder{
 		File: protoimpl.DescBuilder{
 			GoPackagePath: reflect.TypeOf(x{}).PkgPath(),
 			RawDescriptor: unsafe.Slice(unsafe.StringData(file_gossip_v1_kv_proto_rawDesc), len(file_gossip_v1_kv_proto_rawDesc)),
 			NumEnums:      1,
-			NumMessages:   17,
+			NumMessages:   23,
 			NumExtensions: 0,
 			NumServices:   1,
 		},

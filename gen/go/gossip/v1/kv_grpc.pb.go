@@ -25,6 +25,7 @@ const (
 	KeyValueService_List_FullMethodName       = "/gossip.v1.KeyValueService/List"
 	KeyValueService_PutMany_FullMethodName    = "/gossip.v1.KeyValueService/PutMany"
 	KeyValueService_DeleteMany_FullMethodName = "/gossip.v1.KeyValueService/DeleteMany"
+	KeyValueService_Apply_FullMethodName      = "/gossip.v1.KeyValueService/Apply"
 	KeyValueService_Watch_FullMethodName      = "/gossip.v1.KeyValueService/Watch"
 )
 
@@ -43,9 +44,8 @@ type KeyValueServiceClient interface {
 	Get(ctx context.Context, in *KeyValueServiceGetRequest, opts ...grpc.CallOption) (*KeyValueServiceGetResponse, error)
 	// Writes one key. UNAVAILABLE (reason NOT_READY) until the node has synced once with its cluster.
 	//
-	// There is no compare-and-set. Nodes accept writes without coordination, even during a partition, so no node can rule
-	// out a concurrent write. For values with many writers, use counters and sets, which merge. For locks and leader
-	// election, use a store with consensus.
+	// Put is unconditional, so it replaces a write that the caller has not seen. To change a value that other clients
+	// change too, use Apply, or counters and sets, which merge.
 	Put(ctx context.Context, in *KeyValueServicePutRequest, opts ...grpc.CallOption) (*KeyValueServicePutResponse, error)
 	// Deletes one key on all nodes. Deleting a key that the node does not have succeeds and changes nothing. Like Put,
 	// Delete is unconditional.
@@ -60,6 +60,19 @@ type KeyValueServiceClient interface {
 	// Deletes up to 1,000 keys, each as Delete does, with one write to the disk. An invalid key fails the call before
 	// anything is deleted. Nodes up to 0.6.0 return UNIMPLEMENTED.
 	DeleteMany(ctx context.Context, in *KeyValueServiceDeleteManyRequest, opts ...grpc.CallOption) (*KeyValueServiceDeleteManyResponse, error)
+	// Checks conditions, and then applies puts and deletes together, or nothing (compare-and-set). A failed condition
+	// gives ABORTED, reason CONDITION_FAILED, with `key` and the `session` of that key's last write in the ErrorInfo
+	// metadata.
+	//
+	// The node forwards the call to the deciding member of its own site, so the conditional writers of one site do not
+	// overwrite each other while the nodes agree on that member. THIS IS NO LOCK: two calls can both succeed at different
+	// sites, during a partition, or when the deciding member crashes, and Put ignores conditions. The later write then
+	// wins. For locks and leader election, use a store with consensus.
+	//
+	// After UNKNOWN, reason OUTCOME_UNKNOWN, the changes may have been applied, so read the keys before trying again.
+	// UNAVAILABLE, reason MEMBER_UNREACHABLE, means that no deciding member got the call. Nodes up to 0.7.0 return
+	// UNIMPLEMENTED, and the reason is UPGRADE_INCOMPLETE while such a node is the deciding member.
+	Apply(ctx context.Context, in *KeyValueServiceApplyRequest, opts ...grpc.CallOption) (*KeyValueServiceApplyResponse, error)
 	// Streams a snapshot of a key prefix, then CURRENT, then every change on this node. Changes come in the order in
 	// which this node applied them, without loss or duplicates. With a resume token, the stream has the missed changes
 	// instead of a snapshot, or else RESET and a snapshot.
@@ -144,6 +157,16 @@ func (c *keyValueServiceClient) DeleteMany(ctx context.Context, in *KeyValueServ
 	return out, nil
 }
 
+func (c *keyValueServiceClient) Apply(ctx context.Context, in *KeyValueServiceApplyRequest, opts ...grpc.CallOption) (*KeyValueServiceApplyResponse, error) {
+	cOpts := append([]grpc.CallOption{grpc.StaticMethod()}, opts...)
+	out := new(KeyValueServiceApplyResponse)
+	err := c.cc.Invoke(ctx, KeyValueService_Apply_FullMethodName, in, out, cOpts...)
+	if err != nil {
+		return nil, err
+	}
+	return out, nil
+}
+
 func (c *keyValueServiceClient) Watch(ctx context.Context, in *KeyValueServiceWatchRequest, opts ...grpc.CallOption) (grpc.ServerStreamingClient[KeyValueServiceWatchResponse], error) {
 	cOpts := append([]grpc.CallOption{grpc.StaticMethod()}, opts...)
 	stream, err := c.cc.NewStream(ctx, &KeyValueService_ServiceDesc.Streams[1], KeyValueService_Watch_FullMethodName, cOpts...)
@@ -178,9 +201,8 @@ type KeyValueServiceServer interface {
 	Get(context.Context, *KeyValueServiceGetRequest) (*KeyValueServiceGetResponse, error)
 	// Writes one key. UNAVAILABLE (reason NOT_READY) until the node has synced once with its cluster.
 	//
-	// There is no compare-and-set. Nodes accept writes without coordination, even during a partition, so no node can rule
-	// out a concurrent write. For values with many writers, use counters and sets, which merge. For locks and leader
-	// election, use a store with consensus.
+	// Put is unconditional, so it replaces a write that the caller has not seen. To change a value that other clients
+	// change too, use Apply, or counters and sets, which merge.
 	Put(context.Context, *KeyValueServicePutRequest) (*KeyValueServicePutResponse, error)
 	// Deletes one key on all nodes. Deleting a key that the node does not have succeeds and changes nothing. Like Put,
 	// Delete is unconditional.
@@ -195,6 +217,19 @@ type KeyValueServiceServer interface {
 	// Deletes up to 1,000 keys, each as Delete does, with one write to the disk. An invalid key fails the call before
 	// anything is deleted. Nodes up to 0.6.0 return UNIMPLEMENTED.
 	DeleteMany(context.Context, *KeyValueServiceDeleteManyRequest) (*KeyValueServiceDeleteManyResponse, error)
+	// Checks conditions, and then applies puts and deletes together, or nothing (compare-and-set). A failed condition
+	// gives ABORTED, reason CONDITION_FAILED, with `key` and the `session` of that key's last write in the ErrorInfo
+	// metadata.
+	//
+	// The node forwards the call to the deciding member of its own site, so the conditional writers of one site do not
+	// overwrite each other while the nodes agree on that member. THIS IS NO LOCK: two calls can both succeed at different
+	// sites, during a partition, or when the deciding member crashes, and Put ignores conditions. The later write then
+	// wins. For locks and leader election, use a store with consensus.
+	//
+	// After UNKNOWN, reason OUTCOME_UNKNOWN, the changes may have been applied, so read the keys before trying again.
+	// UNAVAILABLE, reason MEMBER_UNREACHABLE, means that no deciding member got the call. Nodes up to 0.7.0 return
+	// UNIMPLEMENTED, and the reason is UPGRADE_INCOMPLETE while such a node is the deciding member.
+	Apply(context.Context, *KeyValueServiceApplyRequest) (*KeyValueServiceApplyResponse, error)
 	// Streams a snapshot of a key prefix, then CURRENT, then every change on this node. Changes come in the order in
 	// which this node applied them, without loss or duplicates. With a resume token, the stream has the missed changes
 	// instead of a snapshot, or else RESET and a snapshot.
@@ -233,6 +268,9 @@ func (UnimplementedKeyValueServiceServer) PutMany(grpc.ClientStreamingServer[Key
 }
 func (UnimplementedKeyValueServiceServer) DeleteMany(context.Context, *KeyValueServiceDeleteManyRequest) (*KeyValueServiceDeleteManyResponse, error) {
 	return nil, status.Error(codes.Unimplemented, "method DeleteMany not implemented")
+}
+func (UnimplementedKeyValueServiceServer) Apply(context.Context, *KeyValueServiceApplyRequest) (*KeyValueServiceApplyResponse, error) {
+	return nil, status.Error(codes.Unimplemented, "method Apply not implemented")
 }
 func (UnimplementedKeyValueServiceServer) Watch(*KeyValueServiceWatchRequest, grpc.ServerStreamingServer[KeyValueServiceWatchResponse]) error {
 	return status.Error(codes.Unimplemented, "method Watch not implemented")
@@ -355,6 +393,24 @@ func _KeyValueService_DeleteMany_Handler(srv interface{}, ctx context.Context, d
 	return interceptor(ctx, in, info, handler)
 }
 
+func _KeyValueService_Apply_Handler(srv interface{}, ctx context.Context, dec func(interface{}) error, interceptor grpc.UnaryServerInterceptor) (interface{}, error) {
+	in := new(KeyValueServiceApplyRequest)
+	if err := dec(in); err != nil {
+		return nil, err
+	}
+	if interceptor == nil {
+		return srv.(KeyValueServiceServer).Apply(ctx, in)
+	}
+	info := &grpc.UnaryServerInfo{
+		Server:     srv,
+		FullMethod: KeyValueService_Apply_FullMethodName,
+	}
+	handler := func(ctx context.Context, req interface{}) (interface{}, error) {
+		return srv.(KeyValueServiceServer).Apply(ctx, req.(*KeyValueServiceApplyRequest))
+	}
+	return interceptor(ctx, in, info, handler)
+}
+
 func _KeyValueService_Watch_Handler(srv interface{}, stream grpc.ServerStream) error {
 	m := new(KeyValueServiceWatchRequest)
 	if err := stream.RecvMsg(m); err != nil {
@@ -392,6 +448,10 @@ var KeyValueService_ServiceDesc = grpc.ServiceDesc{
 		{
 			MethodName: "DeleteMany",
 			Handler:    _KeyValueService_DeleteMany_Handler,
+		},
+		{
+			MethodName: "Apply",
+			Handler:    _KeyValueService_Apply_Handler,
 		},
 	},
 	Streams: []grpc.StreamDesc{

@@ -687,6 +687,9 @@ class ClusterServiceGetStatusResponse(google.protobuf.message.Message):
     MEMORY_FIELD_NUMBER: builtins.int
     RESIDENT_BYTES_FIELD_NUMBER: builtins.int
     ZONES_FIELD_NUMBER: builtins.int
+    ONLY_AT_NODE_FIELD_NUMBER: builtins.int
+    ONLY_AT_SITE_FIELD_NUMBER: builtins.int
+    DECIDING_MEMBER_FIELD_NUMBER: builtins.int
     node_id: builtins.str
     """The node's stable ID."""
     generation: builtins.int
@@ -747,6 +750,10 @@ class ClusterServiceGetStatusResponse(google.protobuf.message.Message):
     """
     resident_bytes: builtins.int
     """The resident set size of the node's process in bytes. 0 if it is unknown."""
+    deciding_member: builtins.str
+    """The member of this node's site that checks the conditions of KeyValueService.Apply. Empty while the node joins, and
+    from release 0.7.0 and older ones.
+    """
     @property
     def uptime(self) -> google.protobuf.duration_pb2.Duration:
         """Time since the node started."""
@@ -811,6 +818,16 @@ class ClusterServiceGetStatusResponse(google.protobuf.message.Message):
     def zones(self) -> google.protobuf.internal.containers.RepeatedCompositeFieldContainer[global___ZoneStatus]:
         """The other sites, sorted by zone. Empty unless the cluster has several: see docs/sites.md. Since release 0.7.0."""
 
+    @property
+    def only_at_node(self) -> global___UnconfirmedWrites:
+        """The writes of this node that no other member is known to have. Absent if the node is meant to run alone, and from
+        release 0.7.0 and older ones.
+        """
+
+    @property
+    def only_at_site(self) -> global___UnconfirmedWrites:
+        """The writes of this node's site that no other site is known to have. Absent unless the cluster has several sites."""
+
     def __init__(
         self,
         *,
@@ -854,12 +871,42 @@ class ClusterServiceGetStatusResponse(google.protobuf.message.Message):
         memory: collections.abc.Mapping[builtins.str, builtins.int] | None = ...,
         resident_bytes: builtins.int = ...,
         zones: collections.abc.Iterable[global___ZoneStatus] | None = ...,
+        only_at_node: global___UnconfirmedWrites | None = ...,
+        only_at_site: global___UnconfirmedWrites | None = ...,
+        deciding_member: builtins.str = ...,
     ) -> None: ...
-    def HasField(self, field_name: typing.Literal["_majority_problem", b"_majority_problem", "certificate_expire_time", b"certificate_expire_time", "gossip", b"gossip", "last_round_age", b"last_round_age", "majority_problem", b"majority_problem", "storage", b"storage", "sync", b"sync", "uptime", b"uptime"]) -> builtins.bool: ...
-    def ClearField(self, field_name: typing.Literal["_majority_problem", b"_majority_problem", "absent_members", b"absent_members", "certificate_expire_time", b"certificate_expire_time", "client_address", b"client_address", "clock", b"clock", "cluster", b"cluster", "coverage", b"coverage", "coverage_hash", b"coverage_hash", "coverage_omitted", b"coverage_omitted", "failures", b"failures", "fingerprint", b"fingerprint", "generation", b"generation", "gossip", b"gossip", "last_round_age", b"last_round_age", "last_round_peer", b"last_round_peer", "limits", b"limits", "majority_problem", b"majority_problem", "members", b"members", "members_alive", b"members_alive", "memory", b"memory", "node_id", b"node_id", "not_ready_reason", b"not_ready_reason", "oldest_protocol", b"oldest_protocol", "orders_by_time", b"orders_by_time", "origins", b"origins", "peer_address", b"peer_address", "problems", b"problems", "ready", b"ready", "records", b"records", "resident_bytes", b"resident_bytes", "selector", b"selector", "storage", b"storage", "strategy", b"strategy", "sync", b"sync", "tombstones", b"tombstones", "tombstones_blocked", b"tombstones_blocked", "uptime", b"uptime", "usage", b"usage", "version", b"version", "voters", b"voters", "zones", b"zones"]) -> None: ...
+    def HasField(self, field_name: typing.Literal["_majority_problem", b"_majority_problem", "certificate_expire_time", b"certificate_expire_time", "gossip", b"gossip", "last_round_age", b"last_round_age", "majority_problem", b"majority_problem", "only_at_node", b"only_at_node", "only_at_site", b"only_at_site", "storage", b"storage", "sync", b"sync", "uptime", b"uptime"]) -> builtins.bool: ...
+    def ClearField(self, field_name: typing.Literal["_majority_problem", b"_majority_problem", "absent_members", b"absent_members", "certificate_expire_time", b"certificate_expire_time", "client_address", b"client_address", "clock", b"clock", "cluster", b"cluster", "coverage", b"coverage", "coverage_hash", b"coverage_hash", "coverage_omitted", b"coverage_omitted", "deciding_member", b"deciding_member", "failures", b"failures", "fingerprint", b"fingerprint", "generation", b"generation", "gossip", b"gossip", "last_round_age", b"last_round_age", "last_round_peer", b"last_round_peer", "limits", b"limits", "majority_problem", b"majority_problem", "members", b"members", "members_alive", b"members_alive", "memory", b"memory", "node_id", b"node_id", "not_ready_reason", b"not_ready_reason", "oldest_protocol", b"oldest_protocol", "only_at_node", b"only_at_node", "only_at_site", b"only_at_site", "orders_by_time", b"orders_by_time", "origins", b"origins", "peer_address", b"peer_address", "problems", b"problems", "ready", b"ready", "records", b"records", "resident_bytes", b"resident_bytes", "selector", b"selector", "storage", b"storage", "strategy", b"strategy", "sync", b"sync", "tombstones", b"tombstones", "tombstones_blocked", b"tombstones_blocked", "uptime", b"uptime", "usage", b"usage", "version", b"version", "voters", b"voters", "zones", b"zones"]) -> None: ...
     def WhichOneof(self, oneof_group: typing.Literal["_majority_problem", b"_majority_problem"]) -> typing.Literal["majority_problem"] | None: ...
 
 global___ClusterServiceGetStatusResponse = ClusterServiceGetStatusResponse
+
+@typing.final
+class UnconfirmedWrites(google.protobuf.message.Message):
+    """Writes that would be lost with a node or a site. Confirmations lag by a few seconds, so a busy node always has some."""
+
+    DESCRIPTOR: google.protobuf.descriptor.Descriptor
+
+    COUNT_FIELD_NUMBER: builtins.int
+    AGE_FIELD_NUMBER: builtins.int
+    count: builtins.int
+    """How many there are. A key or a counter that was changed several times counts once. Service instances, node-bound
+    values and rate limits do not count.
+    """
+    @property
+    def age(self) -> google.protobuf.duration_pb2.Duration:
+        """How long the oldest has been waiting. Absent if there are none."""
+
+    def __init__(
+        self,
+        *,
+        count: builtins.int = ...,
+        age: google.protobuf.duration_pb2.Duration | None = ...,
+    ) -> None: ...
+    def HasField(self, field_name: typing.Literal["age", b"age"]) -> builtins.bool: ...
+    def ClearField(self, field_name: typing.Literal["age", b"age", "count", b"count"]) -> None: ...
+
+global___UnconfirmedWrites = UnconfirmedWrites
 
 @typing.final
 class ZoneStatus(google.protobuf.message.Message):
@@ -1293,16 +1340,160 @@ class ClusterServiceLeaveResponse(google.protobuf.message.Message):
     DESCRIPTOR: google.protobuf.descriptor.Descriptor
 
     PEERS_FIELD_NUMBER: builtins.int
+    UNCONFIRMED_WRITES_FIELD_NUMBER: builtins.int
     peers: builtins.int
     """How many peers have acknowledged that the node has left."""
+    unconfirmed_writes: builtins.int
+    """The writes that the node has left behind, because no other member has confirmed them in time. They return to the
+    cluster only if the node has a disk, and starts again. 0 from release 0.7.0 and older ones.
+    """
     def __init__(
         self,
         *,
         peers: builtins.int = ...,
+        unconfirmed_writes: builtins.int = ...,
     ) -> None: ...
-    def ClearField(self, field_name: typing.Literal["peers", b"peers"]) -> None: ...
+    def ClearField(self, field_name: typing.Literal["peers", b"peers", "unconfirmed_writes", b"unconfirmed_writes"]) -> None: ...
 
 global___ClusterServiceLeaveResponse = ClusterServiceLeaveResponse
+
+@typing.final
+class Copy(google.protobuf.message.Message):
+    """A member that holds the writes that a call has waited for."""
+
+    DESCRIPTOR: google.protobuf.descriptor.Descriptor
+
+    NODE_ID_FIELD_NUMBER: builtins.int
+    ZONE_FIELD_NUMBER: builtins.int
+    DURABILITY_FIELD_NUMBER: builtins.int
+    node_id: builtins.str
+    """The member."""
+    zone: builtins.str
+    """Its zone. Empty if it has none."""
+    durability: gossip_grpc.gen.gossip.v1.common_pb2.Durability.ValueType
+    """Whether the writes are on its disk, or so far only in its memory. Events are never on a disk."""
+    def __init__(
+        self,
+        *,
+        node_id: builtins.str = ...,
+        zone: builtins.str = ...,
+        durability: gossip_grpc.gen.gossip.v1.common_pb2.Durability.ValueType = ...,
+    ) -> None: ...
+    def ClearField(self, field_name: typing.Literal["durability", b"durability", "node_id", b"node_id", "zone", b"zone"]) -> None: ...
+
+global___Copy = Copy
+
+@typing.final
+class ClusterServiceLeaveAfterHandoverRequest(google.protobuf.message.Message):
+    """Request of LeaveAfterHandover."""
+
+    DESCRIPTOR: google.protobuf.descriptor.Descriptor
+
+    TIMEOUT_FIELD_NUMBER: builtins.int
+    @property
+    def timeout(self) -> google.protobuf.duration_pb2.Duration:
+        """How long to wait, from 1 ms to 30 days. An earlier deadline of the call shortens it. Absent: 10 minutes."""
+
+    def __init__(
+        self,
+        *,
+        timeout: google.protobuf.duration_pb2.Duration | None = ...,
+    ) -> None: ...
+    def HasField(self, field_name: typing.Literal["timeout", b"timeout"]) -> builtins.bool: ...
+    def ClearField(self, field_name: typing.Literal["timeout", b"timeout"]) -> None: ...
+
+global___ClusterServiceLeaveAfterHandoverRequest = ClusterServiceLeaveAfterHandoverRequest
+
+@typing.final
+class ClusterServiceLeaveAfterHandoverResponse(google.protobuf.message.Message):
+    """Response of LeaveAfterHandover."""
+
+    DESCRIPTOR: google.protobuf.descriptor.Descriptor
+
+    PEERS_FIELD_NUMBER: builtins.int
+    COPIES_FIELD_NUMBER: builtins.int
+    peers: builtins.int
+    """How many peers have acknowledged that the node has left."""
+    @property
+    def copies(self) -> google.protobuf.internal.containers.RepeatedCompositeFieldContainer[global___Copy]:
+        """The members that have confirmed all data of the node. At least one."""
+
+    def __init__(
+        self,
+        *,
+        peers: builtins.int = ...,
+        copies: collections.abc.Iterable[global___Copy] | None = ...,
+    ) -> None: ...
+    def ClearField(self, field_name: typing.Literal["copies", b"copies", "peers", b"peers"]) -> None: ...
+
+global___ClusterServiceLeaveAfterHandoverResponse = ClusterServiceLeaveAfterHandoverResponse
+
+@typing.final
+class ClusterServiceWaitForCopiesRequest(google.protobuf.message.Message):
+    """Request of WaitForCopies."""
+
+    DESCRIPTOR: google.protobuf.descriptor.Descriptor
+
+    SESSION_FIELD_NUMBER: builtins.int
+    NODES_FIELD_NUMBER: builtins.int
+    OTHER_SITE_FIELD_NUMBER: builtins.int
+    ZONE_FIELD_NUMBER: builtins.int
+    DURABILITY_FIELD_NUMBER: builtins.int
+    TIMEOUT_FIELD_NUMBER: builtins.int
+    nodes: builtins.int
+    """How many members besides the connected node must hold the writes, at most 100. Default: 1."""
+    other_site: builtins.bool
+    """Whether only members of other sites count. Default: false."""
+    zone: builtins.str
+    """Only members in this zone count. Empty: those of any zone."""
+    durability: gossip_grpc.gen.gossip.v1.common_pb2.Durability.ValueType
+    """Where a copy must be. With DISK, members without a data directory do not count. Default: on the disk of a member
+    that has one, and otherwise in its memory.
+    """
+    @property
+    def session(self) -> gossip_grpc.gen.gossip.v1.common_pb2.Session:
+        """The writes to wait for. Absent: all writes that the connected node has."""
+
+    @property
+    def timeout(self) -> google.protobuf.duration_pb2.Duration:
+        """How long to wait, from 1 ms to 30 days. An earlier deadline of the call shortens it. Absent: until shortly before
+        the deadline, or 5 s without one.
+        """
+
+    def __init__(
+        self,
+        *,
+        session: gossip_grpc.gen.gossip.v1.common_pb2.Session | None = ...,
+        nodes: builtins.int = ...,
+        other_site: builtins.bool = ...,
+        zone: builtins.str = ...,
+        durability: gossip_grpc.gen.gossip.v1.common_pb2.Durability.ValueType = ...,
+        timeout: google.protobuf.duration_pb2.Duration | None = ...,
+    ) -> None: ...
+    def HasField(self, field_name: typing.Literal["session", b"session", "timeout", b"timeout"]) -> builtins.bool: ...
+    def ClearField(self, field_name: typing.Literal["durability", b"durability", "nodes", b"nodes", "other_site", b"other_site", "session", b"session", "timeout", b"timeout", "zone", b"zone"]) -> None: ...
+
+global___ClusterServiceWaitForCopiesRequest = ClusterServiceWaitForCopiesRequest
+
+@typing.final
+class ClusterServiceWaitForCopiesResponse(google.protobuf.message.Message):
+    """Response of WaitForCopies."""
+
+    DESCRIPTOR: google.protobuf.descriptor.Descriptor
+
+    COPIES_FIELD_NUMBER: builtins.int
+    @property
+    def copies(self) -> google.protobuf.internal.containers.RepeatedCompositeFieldContainer[global___Copy]:
+        """The members that have confirmed the writes, ordered by node ID. Others may have them too."""
+
+    def __init__(
+        self,
+        *,
+        copies: collections.abc.Iterable[global___Copy] | None = ...,
+    ) -> None: ...
+    def ClearField(self, field_name: typing.Literal["copies", b"copies"]) -> None: ...
+
+global___ClusterServiceWaitForCopiesResponse = ClusterServiceWaitForCopiesResponse
 
 @typing.final
 class ClusterServiceBackupRequest(google.protobuf.message.Message):

@@ -90,6 +90,16 @@ class ClusterServiceStub(object):
                 request_serializer=gossip_dot_v1_dot_cluster__pb2.ClusterServiceLeaveRequest.SerializeToString,
                 response_deserializer=gossip_dot_v1_dot_cluster__pb2.ClusterServiceLeaveResponse.FromString,
                 _registered_method=True)
+        self.LeaveAfterHandover = channel.unary_unary(
+                '/gossip.v1.ClusterService/LeaveAfterHandover',
+                request_serializer=gossip_dot_v1_dot_cluster__pb2.ClusterServiceLeaveAfterHandoverRequest.SerializeToString,
+                response_deserializer=gossip_dot_v1_dot_cluster__pb2.ClusterServiceLeaveAfterHandoverResponse.FromString,
+                _registered_method=True)
+        self.WaitForCopies = channel.unary_unary(
+                '/gossip.v1.ClusterService/WaitForCopies',
+                request_serializer=gossip_dot_v1_dot_cluster__pb2.ClusterServiceWaitForCopiesRequest.SerializeToString,
+                response_deserializer=gossip_dot_v1_dot_cluster__pb2.ClusterServiceWaitForCopiesResponse.FromString,
+                _registered_method=True)
         self.Backup = channel.unary_stream(
                 '/gossip.v1.ClusterService/Backup',
                 request_serializer=gossip_dot_v1_dot_cluster__pb2.ClusterServiceBackupRequest.SerializeToString,
@@ -195,6 +205,26 @@ class ClusterServiceServicer(object):
         context.set_details('Method not implemented!')
         raise NotImplementedError('Method not implemented!')
 
+    def LeaveAfterHandover(self, request, context):
+        """Like Leave, but first waits until another member has confirmed all data of this node: on its disk, if this node has
+        a disk. The node rejects writes during the last part of the wait. After DEADLINE_EXCEEDED, reason COPIES_MISSING,
+        or a cancellation, the node stays a member and accepts writes. Nodes up to 0.7.0 return UNIMPLEMENTED.
+        """
+        context.set_code(grpc.StatusCode.UNIMPLEMENTED)
+        context.set_details('Method not implemented!')
+        raise NotImplementedError('Method not implemented!')
+
+    def WaitForCopies(self, request, context):
+        """Waits until other members have confirmed that they hold a session's writes, like WAIT in Redis. A confirmed write
+        survives the loss of this node, but can still lose a conflict against a concurrent write.
+
+        A timeout undoes nothing. It gives DEADLINE_EXCEEDED, reason COPIES_MISSING, and `copies` in the ErrorInfo metadata
+        names the members that have confirmed. Nodes up to 0.7.0 return UNIMPLEMENTED, and confirm no copy.
+        """
+        context.set_code(grpc.StatusCode.UNIMPLEMENTED)
+        context.set_details('Method not implemented!')
+        raise NotImplementedError('Method not implemented!')
+
     def Backup(self, request, context):
         """Streams a consistent snapshot of this node's state, as a file for `gossip-grpc restore`. The node keeps serving
         meanwhile.
@@ -269,6 +299,16 @@ def add_ClusterServiceServicer_to_server(servicer, server):
                     servicer.Leave,
                     request_deserializer=gossip_dot_v1_dot_cluster__pb2.ClusterServiceLeaveRequest.FromString,
                     response_serializer=gossip_dot_v1_dot_cluster__pb2.ClusterServiceLeaveResponse.SerializeToString,
+            ),
+            'LeaveAfterHandover': grpc.unary_unary_rpc_method_handler(
+                    servicer.LeaveAfterHandover,
+                    request_deserializer=gossip_dot_v1_dot_cluster__pb2.ClusterServiceLeaveAfterHandoverRequest.FromString,
+                    response_serializer=gossip_dot_v1_dot_cluster__pb2.ClusterServiceLeaveAfterHandoverResponse.SerializeToString,
+            ),
+            'WaitForCopies': grpc.unary_unary_rpc_method_handler(
+                    servicer.WaitForCopies,
+                    request_deserializer=gossip_dot_v1_dot_cluster__pb2.ClusterServiceWaitForCopiesRequest.FromString,
+                    response_serializer=gossip_dot_v1_dot_cluster__pb2.ClusterServiceWaitForCopiesResponse.SerializeToString,
             ),
             'Backup': grpc.unary_stream_rpc_method_handler(
                     servicer.Backup,
@@ -579,6 +619,60 @@ class ClusterService(object):
             '/gossip.v1.ClusterService/Leave',
             gossip_dot_v1_dot_cluster__pb2.ClusterServiceLeaveRequest.SerializeToString,
             gossip_dot_v1_dot_cluster__pb2.ClusterServiceLeaveResponse.FromString,
+            options,
+            channel_credentials,
+            insecure,
+            call_credentials,
+            compression,
+            wait_for_ready,
+            timeout,
+            metadata,
+            _registered_method=True)
+
+    @staticmethod
+    def LeaveAfterHandover(request,
+            target,
+            options=(),
+            channel_credentials=None,
+            call_credentials=None,
+            insecure=False,
+            compression=None,
+            wait_for_ready=None,
+            timeout=None,
+            metadata=None):
+        return grpc.experimental.unary_unary(
+            request,
+            target,
+            '/gossip.v1.ClusterService/LeaveAfterHandover',
+            gossip_dot_v1_dot_cluster__pb2.ClusterServiceLeaveAfterHandoverRequest.SerializeToString,
+            gossip_dot_v1_dot_cluster__pb2.ClusterServiceLeaveAfterHandoverResponse.FromString,
+            options,
+            channel_credentials,
+            insecure,
+            call_credentials,
+            compression,
+            wait_for_ready,
+            timeout,
+            metadata,
+            _registered_method=True)
+
+    @staticmethod
+    def WaitForCopies(request,
+            target,
+            options=(),
+            channel_credentials=None,
+            call_credentials=None,
+            insecure=False,
+            compression=None,
+            wait_for_ready=None,
+            timeout=None,
+            metadata=None):
+        return grpc.experimental.unary_unary(
+            request,
+            target,
+            '/gossip.v1.ClusterService/WaitForCopies',
+            gossip_dot_v1_dot_cluster__pb2.ClusterServiceWaitForCopiesRequest.SerializeToString,
+            gossip_dot_v1_dot_cluster__pb2.ClusterServiceWaitForCopiesResponse.FromString,
             options,
             channel_credentials,
             insecure,

@@ -108,6 +108,26 @@ class ClusterServiceStub:
     exits.
     """
 
+    LeaveAfterHandover: grpc.UnaryUnaryMultiCallable[
+        gossip_grpc.gen.gossip.v1.cluster_pb2.ClusterServiceLeaveAfterHandoverRequest,
+        gossip_grpc.gen.gossip.v1.cluster_pb2.ClusterServiceLeaveAfterHandoverResponse,
+    ]
+    """Like Leave, but first waits until another member has confirmed all data of this node: on its disk, if this node has
+    a disk. The node rejects writes during the last part of the wait. After DEADLINE_EXCEEDED, reason COPIES_MISSING,
+    or a cancellation, the node stays a member and accepts writes. Nodes up to 0.7.0 return UNIMPLEMENTED.
+    """
+
+    WaitForCopies: grpc.UnaryUnaryMultiCallable[
+        gossip_grpc.gen.gossip.v1.cluster_pb2.ClusterServiceWaitForCopiesRequest,
+        gossip_grpc.gen.gossip.v1.cluster_pb2.ClusterServiceWaitForCopiesResponse,
+    ]
+    """Waits until other members have confirmed that they hold a session's writes, like WAIT in Redis. A confirmed write
+    survives the loss of this node, but can still lose a conflict against a concurrent write.
+
+    A timeout undoes nothing. It gives DEADLINE_EXCEEDED, reason COPIES_MISSING, and `copies` in the ErrorInfo metadata
+    names the members that have confirmed. Nodes up to 0.7.0 return UNIMPLEMENTED, and confirm no copy.
+    """
+
     Backup: grpc.UnaryStreamMultiCallable[
         gossip_grpc.gen.gossip.v1.cluster_pb2.ClusterServiceBackupRequest,
         gossip_grpc.gen.gossip.v1.cluster_pb2.ClusterServiceBackupResponse,
@@ -213,6 +233,26 @@ class ClusterServiceAsyncStub:
     ]
     """Makes this node leave the cluster gracefully. It notifies its peers, responds once some have acknowledged, and
     exits.
+    """
+
+    LeaveAfterHandover: grpc.aio.UnaryUnaryMultiCallable[
+        gossip_grpc.gen.gossip.v1.cluster_pb2.ClusterServiceLeaveAfterHandoverRequest,
+        gossip_grpc.gen.gossip.v1.cluster_pb2.ClusterServiceLeaveAfterHandoverResponse,
+    ]
+    """Like Leave, but first waits until another member has confirmed all data of this node: on its disk, if this node has
+    a disk. The node rejects writes during the last part of the wait. After DEADLINE_EXCEEDED, reason COPIES_MISSING,
+    or a cancellation, the node stays a member and accepts writes. Nodes up to 0.7.0 return UNIMPLEMENTED.
+    """
+
+    WaitForCopies: grpc.aio.UnaryUnaryMultiCallable[
+        gossip_grpc.gen.gossip.v1.cluster_pb2.ClusterServiceWaitForCopiesRequest,
+        gossip_grpc.gen.gossip.v1.cluster_pb2.ClusterServiceWaitForCopiesResponse,
+    ]
+    """Waits until other members have confirmed that they hold a session's writes, like WAIT in Redis. A confirmed write
+    survives the loss of this node, but can still lose a conflict against a concurrent write.
+
+    A timeout undoes nothing. It gives DEADLINE_EXCEEDED, reason COPIES_MISSING, and `copies` in the ErrorInfo metadata
+    names the members that have confirmed. Nodes up to 0.7.0 return UNIMPLEMENTED, and confirm no copy.
     """
 
     Backup: grpc.aio.UnaryStreamMultiCallable[
@@ -342,6 +382,30 @@ class ClusterServiceServicer(metaclass=abc.ABCMeta):
     ) -> typing.Union[gossip_grpc.gen.gossip.v1.cluster_pb2.ClusterServiceLeaveResponse, collections.abc.Awaitable[gossip_grpc.gen.gossip.v1.cluster_pb2.ClusterServiceLeaveResponse]]:
         """Makes this node leave the cluster gracefully. It notifies its peers, responds once some have acknowledged, and
         exits.
+        """
+
+    @abc.abstractmethod
+    def LeaveAfterHandover(
+        self,
+        request: gossip_grpc.gen.gossip.v1.cluster_pb2.ClusterServiceLeaveAfterHandoverRequest,
+        context: _ServicerContext,
+    ) -> typing.Union[gossip_grpc.gen.gossip.v1.cluster_pb2.ClusterServiceLeaveAfterHandoverResponse, collections.abc.Awaitable[gossip_grpc.gen.gossip.v1.cluster_pb2.ClusterServiceLeaveAfterHandoverResponse]]:
+        """Like Leave, but first waits until another member has confirmed all data of this node: on its disk, if this node has
+        a disk. The node rejects writes during the last part of the wait. After DEADLINE_EXCEEDED, reason COPIES_MISSING,
+        or a cancellation, the node stays a member and accepts writes. Nodes up to 0.7.0 return UNIMPLEMENTED.
+        """
+
+    @abc.abstractmethod
+    def WaitForCopies(
+        self,
+        request: gossip_grpc.gen.gossip.v1.cluster_pb2.ClusterServiceWaitForCopiesRequest,
+        context: _ServicerContext,
+    ) -> typing.Union[gossip_grpc.gen.gossip.v1.cluster_pb2.ClusterServiceWaitForCopiesResponse, collections.abc.Awaitable[gossip_grpc.gen.gossip.v1.cluster_pb2.ClusterServiceWaitForCopiesResponse]]:
+        """Waits until other members have confirmed that they hold a session's writes, like WAIT in Redis. A confirmed write
+        survives the loss of this node, but can still lose a conflict against a concurrent write.
+
+        A timeout undoes nothing. It gives DEADLINE_EXCEEDED, reason COPIES_MISSING, and `copies` in the ErrorInfo metadata
+        names the members that have confirmed. Nodes up to 0.7.0 return UNIMPLEMENTED, and confirm no copy.
         """
 
     @abc.abstractmethod

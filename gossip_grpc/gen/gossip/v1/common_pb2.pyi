@@ -140,6 +140,8 @@ class _RightEnumTypeWrapper(google.protobuf.internal.enum_type_wrapper._EnumType
     """Permission to ask the query `name`."""
     RIGHT_RESPOND: _Right.ValueType  # 13
     """Permission to respond to the query `name`."""
+    RIGHT_CHECK_AND_WRITE: _Right.ValueType  # 20
+    """Read access to the keys of all `conditions`, and write access to those of all `puts` and `deletes`."""
 
 class Right(_Right, metaclass=_RightEnumTypeWrapper):
     """The permission that a method requires. A node's access file grants roles and prefixes to clients."""
@@ -172,6 +174,8 @@ RIGHT_ASK: Right.ValueType  # 12
 """Permission to ask the query `name`."""
 RIGHT_RESPOND: Right.ValueType  # 13
 """Permission to respond to the query `name`."""
+RIGHT_CHECK_AND_WRITE: Right.ValueType  # 20
+"""Read access to the keys of all `conditions`, and write access to those of all `puts` and `deletes`."""
 global___Right = Right
 
 class _Retry:

@@ -312,7 +312,9 @@ class KeyValueServiceDeleteResponse(google.protobuf.message.Message):
     """Whether the node held a value for the key, including a hidden one."""
     @property
     def session(self) -> gossip_grpc.gen.gossip.v1.common_pb2.Session:
-        """Session token of this delete. Has no dots if there was nothing to delete."""
+        """Session token of this delete, or of the earlier delete if the key was deleted already. Has no dots if the node
+        knows nothing of the key.
+        """
 
     def __init__(
         self,
@@ -550,7 +552,7 @@ class KeyValueServiceDeleteManyResponse(google.protobuf.message.Message):
     """The durability of the write, which is at least the requested one."""
     @property
     def session(self) -> gossip_grpc.gen.gossip.v1.common_pb2.Session:
-        """Session token of all these deletes. Covers no write if there was nothing to delete."""
+        """Session token of all these deletes, and of the earlier deletes of keys that were deleted already."""
 
     @property
     def found(self) -> google.protobuf.internal.containers.RepeatedScalarFieldContainer[builtins.bool]:
@@ -567,6 +569,200 @@ class KeyValueServiceDeleteManyResponse(google.protobuf.message.Message):
     def ClearField(self, field_name: typing.Literal["durability", b"durability", "found", b"found", "session", b"session"]) -> None: ...
 
 global___KeyValueServiceDeleteManyResponse = KeyValueServiceDeleteManyResponse
+
+@typing.final
+class Condition(google.protobuf.message.Message):
+    """A condition of Apply."""
+
+    DESCRIPTOR: google.protobuf.descriptor.Descriptor
+
+    KEY_FIELD_NUMBER: builtins.int
+    DOT_FIELD_NUMBER: builtins.int
+    ABSENT_FIELD_NUMBER: builtins.int
+    key: builtins.str
+    """The key: UTF-8, 1 to 512 bytes."""
+    absent: builtins.bool
+    """The key has no value, so that Get would fail. Must be true."""
+    @property
+    def dot(self) -> gossip_grpc.gen.gossip.v1.common_pb2.Dot:
+        """The key's value comes from this write: the `dot` of the Entry that the caller has read."""
+
+    def __init__(
+        self,
+        *,
+        key: builtins.str = ...,
+        dot: gossip_grpc.gen.gossip.v1.common_pb2.Dot | None = ...,
+        absent: builtins.bool = ...,
+    ) -> None: ...
+    def HasField(self, field_name: typing.Literal["absent", b"absent", "dot", b"dot", "expected", b"expected"]) -> builtins.bool: ...
+    def ClearField(self, field_name: typing.Literal["absent", b"absent", "dot", b"dot", "expected", b"expected", "key", b"key"]) -> None: ...
+    def WhichOneof(self, oneof_group: typing.Literal["expected", b"expected"]) -> typing.Literal["dot", "absent"] | None: ...
+
+global___Condition = Condition
+
+@typing.final
+class ApplyPut(google.protobuf.message.Message):
+    """One put of Apply."""
+
+    DESCRIPTOR: google.protobuf.descriptor.Descriptor
+
+    KEY_FIELD_NUMBER: builtins.int
+    VALUE_FIELD_NUMBER: builtins.int
+    TTL_FIELD_NUMBER: builtins.int
+    key: builtins.str
+    """The key: UTF-8, 1 to 512 bytes."""
+    @property
+    def value(self) -> gossip_grpc.gen.gossip.v1.common_pb2.Value:
+        """The value. Required, with one of its kinds set. At most 1 MiB (the node's `max_value_bytes`)."""
+
+    @property
+    def ttl(self) -> google.protobuf.duration_pb2.Duration:
+        """The TTL, as in Put. Absent: no expiry."""
+
+    def __init__(
+        self,
+        *,
+        key: builtins.str = ...,
+        value: gossip_grpc.gen.gossip.v1.common_pb2.Value | None = ...,
+        ttl: google.protobuf.duration_pb2.Duration | None = ...,
+    ) -> None: ...
+    def HasField(self, field_name: typing.Literal["ttl", b"ttl", "value", b"value"]) -> builtins.bool: ...
+    def ClearField(self, field_name: typing.Literal["key", b"key", "ttl", b"ttl", "value", b"value"]) -> None: ...
+
+global___ApplyPut = ApplyPut
+
+@typing.final
+class KeyValueServiceApplyRequest(google.protobuf.message.Message):
+    """Request of Apply. It needs 1 to 100 puts and deletes, each of another key. If there are several, their values may
+    have 256 KiB in all.
+    """
+
+    DESCRIPTOR: google.protobuf.descriptor.Descriptor
+
+    CONDITIONS_FIELD_NUMBER: builtins.int
+    PUTS_FIELD_NUMBER: builtins.int
+    DELETES_FIELD_NUMBER: builtins.int
+    SESSION_FIELD_NUMBER: builtins.int
+    DURABILITY_FIELD_NUMBER: builtins.int
+    RETURN_CONFLICT_FIELD_NUMBER: builtins.int
+    durability: gossip_grpc.gen.gossip.v1.common_pb2.Durability.ValueType
+    """As in Put. DISK means the disk of the deciding member, or that of the connected node if that member has none."""
+    return_conflict: builtins.bool
+    """Whether a failed condition gives a response with `conflict` instead of an error, which saves a Get before the next
+    attempt. Default: false.
+    """
+    @property
+    def conditions(self) -> google.protobuf.internal.containers.RepeatedCompositeFieldContainer[global___Condition]:
+        """The conditions, which must all hold. At most 100. They may name keys that the call does not change."""
+
+    @property
+    def puts(self) -> google.protobuf.internal.containers.RepeatedCompositeFieldContainer[global___ApplyPut]:
+        """The keys to write."""
+
+    @property
+    def deletes(self) -> google.protobuf.internal.containers.RepeatedScalarFieldContainer[builtins.str]:
+        """The keys to delete. A key without a value is no error."""
+
+    @property
+    def session(self) -> gossip_grpc.gen.gossip.v1.common_pb2.Session:
+        """The conditions see all writes that this session has seen. The node first waits for them, as in a read. Absent: no
+        wait.
+        """
+
+    def __init__(
+        self,
+        *,
+        conditions: collections.abc.Iterable[global___Condition] | None = ...,
+        puts: collections.abc.Iterable[global___ApplyPut] | None = ...,
+        deletes: collections.abc.Iterable[builtins.str] | None = ...,
+        session: gossip_grpc.gen.gossip.v1.common_pb2.Session | None = ...,
+        durability: gossip_grpc.gen.gossip.v1.common_pb2.Durability.ValueType = ...,
+        return_conflict: builtins.bool = ...,
+    ) -> None: ...
+    def HasField(self, field_name: typing.Literal["session", b"session"]) -> builtins.bool: ...
+    def ClearField(self, field_name: typing.Literal["conditions", b"conditions", "deletes", b"deletes", "durability", b"durability", "puts", b"puts", "return_conflict", b"return_conflict", "session", b"session"]) -> None: ...
+
+global___KeyValueServiceApplyRequest = KeyValueServiceApplyRequest
+
+@typing.final
+class Conflict(google.protobuf.message.Message):
+    """A condition that does not hold."""
+
+    DESCRIPTOR: google.protobuf.descriptor.Descriptor
+
+    KEY_FIELD_NUMBER: builtins.int
+    ENTRY_FIELD_NUMBER: builtins.int
+    key: builtins.str
+    """The condition's key."""
+    @property
+    def entry(self) -> global___Entry:
+        """The key's entry at the deciding member. Absent if the key has no value."""
+
+    def __init__(
+        self,
+        *,
+        key: builtins.str = ...,
+        entry: global___Entry | None = ...,
+    ) -> None: ...
+    def HasField(self, field_name: typing.Literal["entry", b"entry"]) -> builtins.bool: ...
+    def ClearField(self, field_name: typing.Literal["entry", b"entry", "key", b"key"]) -> None: ...
+
+global___Conflict = Conflict
+
+@typing.final
+class KeyValueServiceApplyResponse(google.protobuf.message.Message):
+    """Response of Apply."""
+
+    DESCRIPTOR: google.protobuf.descriptor.Descriptor
+
+    @typing.final
+    class DotsEntry(google.protobuf.message.Message):
+        DESCRIPTOR: google.protobuf.descriptor.Descriptor
+
+        KEY_FIELD_NUMBER: builtins.int
+        VALUE_FIELD_NUMBER: builtins.int
+        key: builtins.str
+        @property
+        def value(self) -> gossip_grpc.gen.gossip.v1.common_pb2.Dot: ...
+        def __init__(
+            self,
+            *,
+            key: builtins.str = ...,
+            value: gossip_grpc.gen.gossip.v1.common_pb2.Dot | None = ...,
+        ) -> None: ...
+        def HasField(self, field_name: typing.Literal["value", b"value"]) -> builtins.bool: ...
+        def ClearField(self, field_name: typing.Literal["key", b"key", "value", b"value"]) -> None: ...
+
+    SESSION_FIELD_NUMBER: builtins.int
+    DURABILITY_FIELD_NUMBER: builtins.int
+    DOTS_FIELD_NUMBER: builtins.int
+    CONFLICT_FIELD_NUMBER: builtins.int
+    durability: gossip_grpc.gen.gossip.v1.common_pb2.Durability.ValueType
+    """The durability of the writes, which is at least the requested one. Unspecified with `conflict`."""
+    @property
+    def session(self) -> gossip_grpc.gen.gossip.v1.common_pb2.Session:
+        """Session token of these writes or, with `conflict`, of the last write of that key."""
+
+    @property
+    def dots(self) -> google.protobuf.internal.containers.MessageMap[builtins.str, gossip_grpc.gen.gossip.v1.common_pb2.Dot]:
+        """The ID of each write, by key, for a later condition. A deleted key that had no value is left out."""
+
+    @property
+    def conflict(self) -> global___Conflict:
+        """With `return_conflict`: the first condition that has failed. If it is present, nothing was written."""
+
+    def __init__(
+        self,
+        *,
+        session: gossip_grpc.gen.gossip.v1.common_pb2.Session | None = ...,
+        durability: gossip_grpc.gen.gossip.v1.common_pb2.Durability.ValueType = ...,
+        dots: collections.abc.Mapping[builtins.str, gossip_grpc.gen.gossip.v1.common_pb2.Dot] | None = ...,
+        conflict: global___Conflict | None = ...,
+    ) -> None: ...
+    def HasField(self, field_name: typing.Literal["conflict", b"conflict", "session", b"session"]) -> builtins.bool: ...
+    def ClearField(self, field_name: typing.Literal["conflict", b"conflict", "dots", b"dots", "durability", b"durability", "session", b"session"]) -> None: ...
+
+global___KeyValueServiceApplyResponse = KeyValueServiceApplyResponse
 
 @typing.final
 class KeyValueServiceWatchRequest(google.protobuf.message.Message):

@@ -69,6 +69,11 @@ class KeyValueServiceStub(object):
                 request_serializer=gossip_dot_v1_dot_kv__pb2.KeyValueServiceDeleteManyRequest.SerializeToString,
                 response_deserializer=gossip_dot_v1_dot_kv__pb2.KeyValueServiceDeleteManyResponse.FromString,
                 _registered_method=True)
+        self.Apply = channel.unary_unary(
+                '/gossip.v1.KeyValueService/Apply',
+                request_serializer=gossip_dot_v1_dot_kv__pb2.KeyValueServiceApplyRequest.SerializeToString,
+                response_deserializer=gossip_dot_v1_dot_kv__pb2.KeyValueServiceApplyResponse.FromString,
+                _registered_method=True)
         self.Watch = channel.unary_stream(
                 '/gossip.v1.KeyValueService/Watch',
                 request_serializer=gossip_dot_v1_dot_kv__pb2.KeyValueServiceWatchRequest.SerializeToString,
@@ -95,9 +100,8 @@ class KeyValueServiceServicer(object):
     def Put(self, request, context):
         """Writes one key. UNAVAILABLE (reason NOT_READY) until the node has synced once with its cluster.
 
-        There is no compare-and-set. Nodes accept writes without coordination, even during a partition, so no node can rule
-        out a concurrent write. For values with many writers, use counters and sets, which merge. For locks and leader
-        election, use a store with consensus.
+        Put is unconditional, so it replaces a write that the caller has not seen. To change a value that other clients
+        change too, use Apply, or counters and sets, which merge.
         """
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
         context.set_details('Method not implemented!')
@@ -131,6 +135,24 @@ class KeyValueServiceServicer(object):
     def DeleteMany(self, request, context):
         """Deletes up to 1,000 keys, each as Delete does, with one write to the disk. An invalid key fails the call before
         anything is deleted. Nodes up to 0.6.0 return UNIMPLEMENTED.
+        """
+        context.set_code(grpc.StatusCode.UNIMPLEMENTED)
+        context.set_details('Method not implemented!')
+        raise NotImplementedError('Method not implemented!')
+
+    def Apply(self, request, context):
+        """Checks conditions, and then applies puts and deletes together, or nothing (compare-and-set). A failed condition
+        gives ABORTED, reason CONDITION_FAILED, with `key` and the `session` of that key's last write in the ErrorInfo
+        metadata.
+
+        The node forwards the call to the deciding member of its own site, so the conditional writers of one site do not
+        overwrite each other while the nodes agree on that member. THIS IS NO LOCK: two calls can both succeed at different
+        sites, during a partition, or when the deciding member crashes, and Put ignores conditions. The later write then
+        wins. For locks and leader election, use a store with consensus.
+
+        After UNKNOWN, reason OUTCOME_UNKNOWN, the changes may have been applied, so read the keys before trying again.
+        UNAVAILABLE, reason MEMBER_UNREACHABLE, means that no deciding member got the call. Nodes up to 0.7.0 return
+        UNIMPLEMENTED, and the reason is UPGRADE_INCOMPLETE while such a node is the deciding member.
         """
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
         context.set_details('Method not implemented!')
@@ -184,6 +206,11 @@ def add_KeyValueServiceServicer_to_server(servicer, server):
                     servicer.DeleteMany,
                     request_deserializer=gossip_dot_v1_dot_kv__pb2.KeyValueServiceDeleteManyRequest.FromString,
                     response_serializer=gossip_dot_v1_dot_kv__pb2.KeyValueServiceDeleteManyResponse.SerializeToString,
+            ),
+            'Apply': grpc.unary_unary_rpc_method_handler(
+                    servicer.Apply,
+                    request_deserializer=gossip_dot_v1_dot_kv__pb2.KeyValueServiceApplyRequest.FromString,
+                    response_serializer=gossip_dot_v1_dot_kv__pb2.KeyValueServiceApplyResponse.SerializeToString,
             ),
             'Watch': grpc.unary_stream_rpc_method_handler(
                     servicer.Watch,
@@ -358,6 +385,33 @@ class KeyValueService(object):
             '/gossip.v1.KeyValueService/DeleteMany',
             gossip_dot_v1_dot_kv__pb2.KeyValueServiceDeleteManyRequest.SerializeToString,
             gossip_dot_v1_dot_kv__pb2.KeyValueServiceDeleteManyResponse.FromString,
+            options,
+            channel_credentials,
+            insecure,
+            call_credentials,
+            compression,
+            wait_for_ready,
+            timeout,
+            metadata,
+            _registered_method=True)
+
+    @staticmethod
+    def Apply(request,
+            target,
+            options=(),
+            channel_credentials=None,
+            call_credentials=None,
+            insecure=False,
+            compression=None,
+            wait_for_ready=None,
+            timeout=None,
+            metadata=None):
+        return grpc.experimental.unary_unary(
+            request,
+            target,
+            '/gossip.v1.KeyValueService/Apply',
+            gossip_dot_v1_dot_kv__pb2.KeyValueServiceApplyRequest.SerializeToString,
+            gossip_dot_v1_dot_kv__pb2.KeyValueServiceApplyResponse.FromString,
             options,
             channel_credentials,
             insecure,

@@ -40,9 +40,8 @@ class KeyValueServiceStub:
     ]
     """Writes one key. UNAVAILABLE (reason NOT_READY) until the node has synced once with its cluster.
 
-    There is no compare-and-set. Nodes accept writes without coordination, even during a partition, so no node can rule
-    out a concurrent write. For values with many writers, use counters and sets, which merge. For locks and leader
-    election, use a store with consensus.
+    Put is unconditional, so it replaces a write that the caller has not seen. To change a value that other clients
+    change too, use Apply, or counters and sets, which merge.
     """
 
     Delete: grpc.UnaryUnaryMultiCallable[
@@ -76,6 +75,24 @@ class KeyValueServiceStub:
     ]
     """Deletes up to 1,000 keys, each as Delete does, with one write to the disk. An invalid key fails the call before
     anything is deleted. Nodes up to 0.6.0 return UNIMPLEMENTED.
+    """
+
+    Apply: grpc.UnaryUnaryMultiCallable[
+        gossip_grpc.gen.gossip.v1.kv_pb2.KeyValueServiceApplyRequest,
+        gossip_grpc.gen.gossip.v1.kv_pb2.KeyValueServiceApplyResponse,
+    ]
+    """Checks conditions, and then applies puts and deletes together, or nothing (compare-and-set). A failed condition
+    gives ABORTED, reason CONDITION_FAILED, with `key` and the `session` of that key's last write in the ErrorInfo
+    metadata.
+
+    The node forwards the call to the deciding member of its own site, so the conditional writers of one site do not
+    overwrite each other while the nodes agree on that member. THIS IS NO LOCK: two calls can both succeed at different
+    sites, during a partition, or when the deciding member crashes, and Put ignores conditions. The later write then
+    wins. For locks and leader election, use a store with consensus.
+
+    After UNKNOWN, reason OUTCOME_UNKNOWN, the changes may have been applied, so read the keys before trying again.
+    UNAVAILABLE, reason MEMBER_UNREACHABLE, means that no deciding member got the call. Nodes up to 0.7.0 return
+    UNIMPLEMENTED, and the reason is UPGRADE_INCOMPLETE while such a node is the deciding member.
     """
 
     Watch: grpc.UnaryStreamMultiCallable[
@@ -116,9 +133,8 @@ class KeyValueServiceAsyncStub:
     ]
     """Writes one key. UNAVAILABLE (reason NOT_READY) until the node has synced once with its cluster.
 
-    There is no compare-and-set. Nodes accept writes without coordination, even during a partition, so no node can rule
-    out a concurrent write. For values with many writers, use counters and sets, which merge. For locks and leader
-    election, use a store with consensus.
+    Put is unconditional, so it replaces a write that the caller has not seen. To change a value that other clients
+    change too, use Apply, or counters and sets, which merge.
     """
 
     Delete: grpc.aio.UnaryUnaryMultiCallable[
@@ -152,6 +168,24 @@ class KeyValueServiceAsyncStub:
     ]
     """Deletes up to 1,000 keys, each as Delete does, with one write to the disk. An invalid key fails the call before
     anything is deleted. Nodes up to 0.6.0 return UNIMPLEMENTED.
+    """
+
+    Apply: grpc.aio.UnaryUnaryMultiCallable[
+        gossip_grpc.gen.gossip.v1.kv_pb2.KeyValueServiceApplyRequest,
+        gossip_grpc.gen.gossip.v1.kv_pb2.KeyValueServiceApplyResponse,
+    ]
+    """Checks conditions, and then applies puts and deletes together, or nothing (compare-and-set). A failed condition
+    gives ABORTED, reason CONDITION_FAILED, with `key` and the `session` of that key's last write in the ErrorInfo
+    metadata.
+
+    The node forwards the call to the deciding member of its own site, so the conditional writers of one site do not
+    overwrite each other while the nodes agree on that member. THIS IS NO LOCK: two calls can both succeed at different
+    sites, during a partition, or when the deciding member crashes, and Put ignores conditions. The later write then
+    wins. For locks and leader election, use a store with consensus.
+
+    After UNKNOWN, reason OUTCOME_UNKNOWN, the changes may have been applied, so read the keys before trying again.
+    UNAVAILABLE, reason MEMBER_UNREACHABLE, means that no deciding member got the call. Nodes up to 0.7.0 return
+    UNIMPLEMENTED, and the reason is UPGRADE_INCOMPLETE while such a node is the deciding member.
     """
 
     Watch: grpc.aio.UnaryStreamMultiCallable[
@@ -196,9 +230,8 @@ class KeyValueServiceServicer(metaclass=abc.ABCMeta):
     ) -> typing.Union[gossip_grpc.gen.gossip.v1.kv_pb2.KeyValueServicePutResponse, collections.abc.Awaitable[gossip_grpc.gen.gossip.v1.kv_pb2.KeyValueServicePutResponse]]:
         """Writes one key. UNAVAILABLE (reason NOT_READY) until the node has synced once with its cluster.
 
-        There is no compare-and-set. Nodes accept writes without coordination, even during a partition, so no node can rule
-        out a concurrent write. For values with many writers, use counters and sets, which merge. For locks and leader
-        election, use a store with consensus.
+        Put is unconditional, so it replaces a write that the caller has not seen. To change a value that other clients
+        change too, use Apply, or counters and sets, which merge.
         """
 
     @abc.abstractmethod
@@ -240,6 +273,26 @@ class KeyValueServiceServicer(metaclass=abc.ABCMeta):
     ) -> typing.Union[gossip_grpc.gen.gossip.v1.kv_pb2.KeyValueServiceDeleteManyResponse, collections.abc.Awaitable[gossip_grpc.gen.gossip.v1.kv_pb2.KeyValueServiceDeleteManyResponse]]:
         """Deletes up to 1,000 keys, each as Delete does, with one write to the disk. An invalid key fails the call before
         anything is deleted. Nodes up to 0.6.0 return UNIMPLEMENTED.
+        """
+
+    @abc.abstractmethod
+    def Apply(
+        self,
+        request: gossip_grpc.gen.gossip.v1.kv_pb2.KeyValueServiceApplyRequest,
+        context: _ServicerContext,
+    ) -> typing.Union[gossip_grpc.gen.gossip.v1.kv_pb2.KeyValueServiceApplyResponse, collections.abc.Awaitable[gossip_grpc.gen.gossip.v1.kv_pb2.KeyValueServiceApplyResponse]]:
+        """Checks conditions, and then applies puts and deletes together, or nothing (compare-and-set). A failed condition
+        gives ABORTED, reason CONDITION_FAILED, with `key` and the `session` of that key's last write in the ErrorInfo
+        metadata.
+
+        The node forwards the call to the deciding member of its own site, so the conditional writers of one site do not
+        overwrite each other while the nodes agree on that member. THIS IS NO LOCK: two calls can both succeed at different
+        sites, during a partition, or when the deciding member crashes, and Put ignores conditions. The later write then
+        wins. For locks and leader election, use a store with consensus.
+
+        After UNKNOWN, reason OUTCOME_UNKNOWN, the changes may have been applied, so read the keys before trying again.
+        UNAVAILABLE, reason MEMBER_UNREACHABLE, means that no deciding member got the call. Nodes up to 0.7.0 return
+        UNIMPLEMENTED, and the reason is UPGRADE_INCOMPLETE while such a node is the deciding member.
         """
 
     @abc.abstractmethod

@@ -10,6 +10,8 @@ import google.protobuf.internal.containers
 import google.protobuf.internal.enum_type_wrapper
 import google.protobuf.message
 import gossip_grpc.gen.gossip.v1.common_pb2
+import gossip_grpc.gen.gossip.v1.history_pb2
+import gossip_grpc.gen.gossip.v1.kv_pb2
 import gossip_grpc.gen.gossip.v1.query_pb2
 import sys
 import typing
@@ -2217,3 +2219,57 @@ class QueryResponse(google.protobuf.message.Message):
     def ClearField(self, field_name: typing.Literal["accepted", b"accepted", "answer", b"answer", "clock_seconds", b"clock_seconds", "run", b"run"]) -> None: ...
 
 global___QueryResponse = QueryResponse
+
+@typing.final
+class DecideRequest(google.protobuf.message.Message):
+    """Request of Decide."""
+
+    DESCRIPTOR: google.protobuf.descriptor.Descriptor
+
+    SENDER_FIELD_NUMBER: builtins.int
+    REQUEST_FIELD_NUMBER: builtins.int
+    AUTHOR_FIELD_NUMBER: builtins.int
+    @property
+    def sender(self) -> global___Sender:
+        """The node that the client has called."""
+
+    @property
+    def request(self) -> gossip_grpc.gen.gossip.v1.kv_pb2.KeyValueServiceApplyRequest:
+        """The client's request. Its session also has the sender's last writes of the keys in the conditions."""
+
+    @property
+    def author(self) -> gossip_grpc.gen.gossip.v1.history_pb2.Author:
+        """The client, for the history. Absent if it is unknown."""
+
+    def __init__(
+        self,
+        *,
+        sender: global___Sender | None = ...,
+        request: gossip_grpc.gen.gossip.v1.kv_pb2.KeyValueServiceApplyRequest | None = ...,
+        author: gossip_grpc.gen.gossip.v1.history_pb2.Author | None = ...,
+    ) -> None: ...
+    def HasField(self, field_name: typing.Literal["author", b"author", "request", b"request", "sender", b"sender"]) -> builtins.bool: ...
+    def ClearField(self, field_name: typing.Literal["author", b"author", "request", b"request", "sender", b"sender"]) -> None: ...
+
+global___DecideRequest = DecideRequest
+
+@typing.final
+class DecideResponse(google.protobuf.message.Message):
+    """Response of Decide."""
+
+    DESCRIPTOR: google.protobuf.descriptor.Descriptor
+
+    RESPONSE_FIELD_NUMBER: builtins.int
+    @property
+    def response(self) -> gossip_grpc.gen.gossip.v1.kv_pb2.KeyValueServiceApplyResponse:
+        """The outcome. A failed condition is always a `conflict`."""
+
+    def __init__(
+        self,
+        *,
+        response: gossip_grpc.gen.gossip.v1.kv_pb2.KeyValueServiceApplyResponse | None = ...,
+    ) -> None: ...
+    def HasField(self, field_name: typing.Literal["response", b"response"]) -> builtins.bool: ...
+    def ClearField(self, field_name: typing.Literal["response", b"response"]) -> None: ...
+
+global___DecideResponse = DecideResponse

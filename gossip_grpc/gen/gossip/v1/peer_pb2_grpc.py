@@ -61,6 +61,11 @@ class PeerServiceStub(object):
                 request_serializer=gossip_dot_v1_dot_peer__pb2.QueryRequest.SerializeToString,
                 response_deserializer=gossip_dot_v1_dot_peer__pb2.QueryResponse.FromString,
                 _registered_method=True)
+        self.Decide = channel.unary_unary(
+                '/gossip.v1.PeerService/Decide',
+                request_serializer=gossip_dot_v1_dot_peer__pb2.DecideRequest.SerializeToString,
+                response_deserializer=gossip_dot_v1_dot_peer__pb2.DecideResponse.FromString,
+                _registered_method=True)
         self.Link = channel.stream_stream(
                 '/gossip.v1.PeerService/Link',
                 request_serializer=gossip_dot_v1_dot_peer__pb2.LinkRequest.SerializeToString,
@@ -108,6 +113,14 @@ class PeerServiceServicer(object):
         context.set_details('Method not implemented!')
         raise NotImplementedError('Method not implemented!')
 
+    def Decide(self, request, context):
+        """Passes a client's conditional write to the deciding member of the caller's site. Any other member rejects it with
+        the reason NOT_READY. Since release 0.8.0.
+        """
+        context.set_code(grpc.StatusCode.UNIMPLEMENTED)
+        context.set_details('Method not implemented!')
+        raise NotImplementedError('Method not implemented!')
+
     def Link(self, request_iterator, context):
         """Opens a long-lived link between two neighbours, on which both send one-way frames. Each side's first frame is
         `hello`. Nodes ignore unknown frames, so later versions can add some.
@@ -138,6 +151,11 @@ def add_PeerServiceServicer_to_server(servicer, server):
                     servicer.Query,
                     request_deserializer=gossip_dot_v1_dot_peer__pb2.QueryRequest.FromString,
                     response_serializer=gossip_dot_v1_dot_peer__pb2.QueryResponse.SerializeToString,
+            ),
+            'Decide': grpc.unary_unary_rpc_method_handler(
+                    servicer.Decide,
+                    request_deserializer=gossip_dot_v1_dot_peer__pb2.DecideRequest.FromString,
+                    response_serializer=gossip_dot_v1_dot_peer__pb2.DecideResponse.SerializeToString,
             ),
             'Link': grpc.stream_stream_rpc_method_handler(
                     servicer.Link,
@@ -260,6 +278,33 @@ class PeerService(object):
             '/gossip.v1.PeerService/Query',
             gossip_dot_v1_dot_peer__pb2.QueryRequest.SerializeToString,
             gossip_dot_v1_dot_peer__pb2.QueryResponse.FromString,
+            options,
+            channel_credentials,
+            insecure,
+            call_credentials,
+            compression,
+            wait_for_ready,
+            timeout,
+            metadata,
+            _registered_method=True)
+
+    @staticmethod
+    def Decide(request,
+            target,
+            options=(),
+            channel_credentials=None,
+            call_credentials=None,
+            insecure=False,
+            compression=None,
+            wait_for_ready=None,
+            timeout=None,
+            metadata=None):
+        return grpc.experimental.unary_unary(
+            request,
+            target,
+            '/gossip.v1.PeerService/Decide',
+            gossip_dot_v1_dot_peer__pb2.DecideRequest.SerializeToString,
+            gossip_dot_v1_dot_peer__pb2.DecideResponse.FromString,
             options,
             channel_credentials,
             insecure,

@@ -55,6 +55,14 @@ class PeerServiceStub:
     ]
     """Runs a query on the receiver, unless it has arrived before, and returns the answer. Since release 0.5.0."""
 
+    Decide: grpc.UnaryUnaryMultiCallable[
+        gossip_grpc.gen.gossip.v1.peer_pb2.DecideRequest,
+        gossip_grpc.gen.gossip.v1.peer_pb2.DecideResponse,
+    ]
+    """Passes a client's conditional write to the deciding member of the caller's site. Any other member rejects it with
+    the reason NOT_READY. Since release 0.8.0.
+    """
+
     Link: grpc.StreamStreamMultiCallable[
         gossip_grpc.gen.gossip.v1.peer_pb2.LinkRequest,
         gossip_grpc.gen.gossip.v1.peer_pb2.LinkResponse,
@@ -99,6 +107,14 @@ class PeerServiceAsyncStub:
         gossip_grpc.gen.gossip.v1.peer_pb2.QueryResponse,
     ]
     """Runs a query on the receiver, unless it has arrived before, and returns the answer. Since release 0.5.0."""
+
+    Decide: grpc.aio.UnaryUnaryMultiCallable[
+        gossip_grpc.gen.gossip.v1.peer_pb2.DecideRequest,
+        gossip_grpc.gen.gossip.v1.peer_pb2.DecideResponse,
+    ]
+    """Passes a client's conditional write to the deciding member of the caller's site. Any other member rejects it with
+    the reason NOT_READY. Since release 0.8.0.
+    """
 
     Link: grpc.aio.StreamStreamMultiCallable[
         gossip_grpc.gen.gossip.v1.peer_pb2.LinkRequest,
@@ -152,6 +168,16 @@ class PeerServiceServicer(metaclass=abc.ABCMeta):
         context: _ServicerContext,
     ) -> typing.Union[gossip_grpc.gen.gossip.v1.peer_pb2.QueryResponse, collections.abc.Awaitable[gossip_grpc.gen.gossip.v1.peer_pb2.QueryResponse]]:
         """Runs a query on the receiver, unless it has arrived before, and returns the answer. Since release 0.5.0."""
+
+    @abc.abstractmethod
+    def Decide(
+        self,
+        request: gossip_grpc.gen.gossip.v1.peer_pb2.DecideRequest,
+        context: _ServicerContext,
+    ) -> typing.Union[gossip_grpc.gen.gossip.v1.peer_pb2.DecideResponse, collections.abc.Awaitable[gossip_grpc.gen.gossip.v1.peer_pb2.DecideResponse]]:
+        """Passes a client's conditional write to the deciding member of the caller's site. Any other member rejects it with
+        the reason NOT_READY. Since release 0.8.0.
+        """
 
     @abc.abstractmethod
     def Link(

@@ -1,0 +1,91 @@
+"""`gossip-grpc wait-for-copies` and `leave`: commands that wait until other members hold a node's writes."""
+
+from __future__ import annotations
+
+import sys
+from dataclasses import asdict
+from typing import TYPE_CHECKING
+
+import click
+
+from gossip_grpc.cli import show
+from gossip_grpc.cli.base import CaseInsensitiveChoice, Command, SharedOptions, node_options, session_option
+from gossip_grpc.cli.show import format_count
+
+if TYPE_CHECKING:
+    from gossip_grpc.client import Copy
+
+
+@click.command("wait-for-copies", cls=Command)
+@click.option("--nodes", type=click.IntRange(1, 100), default=1, show_default=True, help="How many other members.")
+@click.option("--other-site", is_flag=True, help="Count only members of other sites.")
+@click.option("--zone", default="", metavar="ZONE", help="Count only members in this zone.")
+@click.option(
+    "--durability",
+    type=CaseInsensitiveChoice(["memory", "disk"]),
+    help="Count a copy in a member's memory, or only on its disk.  [default: disk, if the member has one]",
+)
+@node_options()
+@session_option()
+@click.pass_obj
+def wait_for_copies(settings: SharedOptions, nodes: int, other_site: bool, zone: str, durability: str | None) -> None:
+    """Wait until other members have confirmed the node's writes.
+
+    The command waits for everything that the node holds, or with --session for the writes of that session. After
+    --timeout the exit code is 3. Nothing is undone, and the message says which copies exist.
+
+    Examples:
+      gossip-grpc wait-for-copies --nodes 2
+      gossip-grpc wait-for-copies --zone office --durability disk --timeout 10m
+    """
+    from gossip_grpc.client.operations.copies import DEFAULT_COPY_TIMEOUT  # noqa: PLC0415 - imports gRPC
+
+    seconds = settings.timeout or DEFAULT_COPY_TIMEOUT
+    with settings.client() as client:
+        copies = client.wait_for_copies(nodes, other_site=other_site, zone=zone, durability=durability, timeout=seconds)
+    if settings.json:
+        show.as_json({"copies": list(map(asdict, copies))})
+    else:
+        rows = ((copy.node_id, show.format_cell(copy.zone), str(copy.durability)) for copy in copies)
+        show.print_table(["member", "zone", "copy"], rows)
+
+
+@click.command(cls=Command)
+@click.option("--wait", is_flag=True, help="Leave only after another member has confirmed all data of the node.")
+@node_options()
+@click.pass_obj
+def leave(settings: SharedOptions, wait: bool) -> None:
+    """Make the node leave its cluster gracefully and shut down.
+
+    The node hands over its data for at most 3 seconds, and the command warns if writes remain that no other member has.
+
+    Use --wait before you delete a node's disk. The node then keeps running until another member has all its data: on
+    that member's disk, if the node has a disk. After --timeout, by default 10m, the exit code is 3, and the node stays.
+
+    Examples:
+      gossip-grpc leave --address 10.0.0.7:7947
+      gossip-grpc leave --wait --timeout 1h
+    """
+    from gossip_grpc.client.methods import unary_method  # noqa: PLC0415 - imports gRPC
+    from gossip_grpc.client.operations.copies import leave_with_details  # noqa: PLC0415 - imports gRPC
+
+    if wait and sys.stderr.isatty():
+        click.echo("waiting for another member to confirm the node's data; Ctrl-C keeps the node running", err=True)
+    with settings.client() as client:
+        peers, unconfirmed, copies = unary_method(leave_with_details)(client, wait=wait, timeout=settings.timeout)
+    if settings.json:
+        show.as_json({"peers": peers, "unconfirmed_writes": unconfirmed, "copies": list(map(asdict, copies))})
+    else:
+        click.echo(f"the node has left its cluster and is shutting down; it notified {format_count(peers, 'peer')}")
+        if copies:
+            click.echo(f"all its data is at {', '.join(map(_format_copy, copies))}")
+    if unconfirmed:
+        click.echo(
+            f"Warning: the node has left with {format_count(unconfirmed, 'write')} that no other member has confirmed. "
+            "If it has a data directory, keep that, start the node again, and use `leave --wait`.",
+            err=True,
+        )
+
+
+def _format_copy(copy: Copy) -> str:
+    return f"{copy.node_id} ({'on disk' if copy.durability == 'disk' else 'in memory only'})"

@@ -1,0 +1,132 @@
+"""Conditional changes of keys."""
+
+from __future__ import annotations
+
+import re
+from collections.abc import Iterable, Mapping
+from datetime import timedelta
+from typing import TypeAlias
+
+from gossip_grpc.client import arguments as checked
+from gossip_grpc.client.calls import ClientCall, unary_call
+from gossip_grpc.client.operations.fields import read_dot, read_session, read_value
+from gossip_grpc.client.operations.kv import read_entry
+from gossip_grpc.client.results import Applied, Dot, Entry, Item, Json, Origin, Session, Value
+from gossip_grpc.gen.gossip.v1 import common_pb2, kv_pb2
+
+Expected: TypeAlias = Entry | Dot | str | None
+"""The write that a key must have: an entry, or its `dot`, or that as text. None if the key must be absent."""
+
+_DOT = re.compile(r"([^/]+)/([0-9]{1,19}):([0-9]{1,19})", re.ASCII)
+
+
+def apply_changes(
+    *,
+    conditions: Mapping[str, Expected] | None = None,
+    put: Mapping[str, Value | Json] | Iterable[tuple[str, Value | Json] | Item] = (),
+    delete: Iterable[str] = (),
+    durability: str | None = None,
+    timeout: float | None = None,
+) -> ClientCall[Applied]:
+    """Check conditions, and then write and delete up to 100 keys together (compare-and-set).
+
+    One deciding member checks the conditions of a whole site, so its conditional writers do not overwrite each other.
+    This is no lock: two calls can both succeed at different sites, during a partition, or when that member crashes, and
+    `put` ignores conditions. The later write then wins.
+
+    Args:
+        conditions: for each key, the entry that you have read, or its `dot`. None means that the key must be absent.
+        put: a mapping, or an iterable of `(key, value)` pairs or `Item`s. Several values may have 256 KiB in all.
+        delete: the keys to delete.
+        durability: `"memory"` or `"disk"`, as in `put`.
+        timeout: the deadline in seconds; None for the client's default.
+
+    Raises:
+        ConditionFailedError: a condition does not hold, and nothing was changed.
+        GossipError: the call has failed. If `may_have_taken_effect` is set, read the keys before you try again.
+    """
+    if not isinstance(conditions, Mapping | None):
+        raise checked.invalid_argument("conditions", f"must be a mapping, not {type(conditions).__name__}")
+    _check_collection("put", put, "a mapping or a list of pairs")
+    _check_collection("delete", delete, "a list of keys")
+    request = kv_pb2.KeyValueServiceApplyRequest(
+        conditions=[_encode_condition(key, expected) for key, expected in (conditions or {}).items()],
+        puts=map(_encode_put, put.items() if isinstance(put, Mapping) else put),
+        deletes=[checked.check_text("delete", key) for key in delete],
+        durability=checked.encode_durability(durability),
+    )
+    return unary_call(lambda stubs: stubs.kv.Apply, request, _read_applied, read_session, timeout=timeout)
+
+
+def create_entry(
+    key: str,
+    value: Value | Json,
+    *,
+    ttl: float | timedelta | None = None,
+    durability: str | None = None,
+    timeout: float | None = None,
+) -> ClientCall[Applied]:
+    """Write a key only if it has no value. The other arguments are those of `put`.
+
+    This is no lock: it has the limits of `apply`, so two sites can both create the key, and the later write wins.
+
+    Raises:
+        ConditionFailedError: the key has a value, which was not changed.
+    """
+    key = checked.check_text("key", key)
+    item = Item(key, read_value(checked.encode_content("value", value)), ttl)
+    return apply_changes(conditions={key: None}, put=[item], durability=durability, timeout=timeout)
+
+
+def replace_entry(
+    item: Item, expected: Entry | None, *, durability: str | None, timeout: float | None
+) -> ClientCall[tuple[bool, Entry | None]]:
+    """One attempt of `update`. Returns whether the item was written, and the key's entry after the call."""
+
+    def read(response: kv_pb2.KeyValueServiceApplyResponse) -> tuple[bool, Entry | None]:
+        if response.HasField("conflict"):
+            return False, read_entry(response.conflict.entry) if response.conflict.HasField("entry") else None
+        return True, Entry(item.key, item.value, read_dot(response.dots[item.key]), response.session.clock)
+
+    request = kv_pb2.KeyValueServiceApplyRequest(
+        conditions=[_encode_condition(item.key, expected)],
+        puts=[_encode_put(item)],
+        durability=checked.encode_durability(durability),
+        return_conflict=True,
+    )
+    return unary_call(lambda stubs: stubs.kv.Apply, request, read, read_session, timeout=timeout)
+
+
+def _check_collection(field: str, given: object, expected: str) -> None:
+    if isinstance(given, str | bytes) or not isinstance(given, Iterable):
+        raise checked.invalid_argument(field, f"must be {expected}, not {type(given).__name__}")
+
+
+def _encode_condition(key: str, expected: Expected) -> kv_pb2.Condition:
+    key = checked.check_text("conditions", key)
+    dot = expected.dot if isinstance(expected, Entry) else expected
+    if isinstance(dot, str) and (found := _DOT.fullmatch(dot)):
+        dot = Dot(Origin(found[1], int(found[2])), int(found[3]))
+    if not isinstance(dot, Dot | None):
+        problem = f"must be an Entry, its dot (such as n1/1798737600000:42), or None for an absent key, not {dot!r:.60}"
+        raise checked.invalid_argument(f"conditions[{key!r}]", problem)
+    if dot is None or not dot.sequence:  # `get` returns its default with the sequence 0
+        return kv_pb2.Condition(key=key, absent=True)
+    origin = common_pb2.Origin(node_id=dot.origin.node_id, generation=dot.origin.generation)
+    return kv_pb2.Condition(key=key, dot=common_pb2.Dot(origin=origin, sequence=dot.sequence))
+
+
+def _encode_put(item: object) -> kv_pb2.ApplyPut:
+    if not isinstance(item, tuple | list) or not (isinstance(item, Item) or len(item) == 2):
+        raise checked.invalid_argument("put", f"must have (key, value) pairs or Items, not {item!r:.60}")
+    if isinstance(item, Item) and item.node_bound:
+        raise checked.invalid_argument("put", "cannot have node-bound values, because another node may write them")
+    key = checked.check_text("put", item[0])
+    ttl = checked.encode_expiry("ttl", item.ttl) if isinstance(item, Item) else None
+    return kv_pb2.ApplyPut(key=key, value=checked.encode_content(f"put[{key!r}]", item[1]), ttl=ttl)
+
+
+def _read_applied(response: kv_pb2.KeyValueServiceApplyResponse) -> Applied:
+    return Applied(
+        {key: read_dot(dot) for key, dot in sorted(response.dots.items())}, Session.from_message(response.session)
+    )

@@ -1,0 +1,46 @@
+"""Chooses the member of a site that checks the conditions of its conditional writes.
+
+The *deciding member* is the one whose member record is the oldest by Lamport clock, among those that are neither dead
+nor have left. Every node derives it from the member list, and the role passes on without any message of its own:
+
+- A member that joins or restarts writes its record after its first sync, so it is last in line, and displaces nobody.
+- A running member loses the role only by writing a new record, as when it leaves. It stops deciding in the same step.
+- That record follows all writes that the member has decided. So its successor has them all, once its version vector has
+  no gap below the record.
+
+A member that is declared dead hands nothing over, and each side of a partition chooses its own. Conditions are
+therefore no lock.
+"""
+
+from __future__ import annotations
+
+from gossip_grpc.core.crdt.members import member_of
+from gossip_grpc.core.members.membership import Membership, MemberState
+from gossip_grpc.core.model.records import Dot, Record
+from gossip_grpc.core.replica.store import Store
+
+
+class DecidingOrder:
+    """The order in which the members of the local site take the role."""
+
+    def __init__(self, store: Store, membership: Membership) -> None:
+        self._store = store
+        self._membership = membership
+
+    def select_member(self) -> str:
+        """Return the node ID of the deciding member; empty if the site has no live member."""
+        present = (record for record in self._list_site_records() if not member_of(record).left)
+        return min(((record.clock, record.origin.node_id) for record in present), default=(0, ""))[1]
+
+    def list_pending_handovers(self) -> list[Dot]:
+        """Return the IDs of the member records that have arrived before some earlier writes of their members."""
+        covered = self._store.coverage.sequence
+        return [record.dot for record in self._list_site_records() if covered(record.origin) < record.sequence]
+
+    def _list_site_records(self) -> list[Record]:
+        membership = self._membership
+        return [
+            record
+            for name, record in self._store.members().items()
+            if not membership.is_remote(name) and membership.status(name) is not MemberState.DEAD
+        ]

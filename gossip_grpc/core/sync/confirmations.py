@@ -1,0 +1,128 @@
+"""Tracks which writes are known to exist beyond this node and its site, and finds those that are not.
+
+The evidence is what anti-entropy sees anyway: the digests of peers, and heartbeats with an equal hash. So a write costs
+nothing here, and the state is one sequence for each origin. Evidence arrives late, so the result errs on the side of
+too many unconfirmed writes.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Iterable
+from typing import NamedTuple
+
+from gossip_grpc.common.session_tokens import WALL_TIME_CLOCKS
+from gossip_grpc.core.crdt.leases import lease_of
+from gossip_grpc.core.members.membership import Membership, MemberState
+from gossip_grpc.core.model.lamport import TICKS_PER_SECOND
+from gossip_grpc.core.model.limits import RESERVED_PREFIX
+from gossip_grpc.core.model.records import Dot, Kind, Origin, Record
+from gossip_grpc.core.model.version_vector import MAX_RECENT_ORIGINS, Coverage
+from gossip_grpc.core.replica.store import Store
+
+MAX_EXAMINED_RECORDS = 20_000
+"""Further unconfirmed records of an origin all count as client writes, so that a backlog does not stall a node."""
+
+
+class Unconfirmed(NamedTuple):
+    """The number of unconfirmed writes, and the seconds for which the oldest has been waiting."""
+
+    writes: int = 0
+    age: float = 0.0
+
+
+class ConfirmedSequences:
+    """How far the writes of each origin are known to exist in another place.
+
+    Attributes:
+        sequences: the highest confirmed sequence by origin, the most recently confirmed last.
+    """
+
+    def __init__(self, store: Store) -> None:
+        self.sequences: dict[Origin, int] = {}
+        self._store = store
+        self._oldest: tuple[Dot, float] | None = None  # an unconfirmed write, and when it was made
+
+    def confirm(self, ends: Iterable[tuple[Origin, int]]) -> None:
+        """Record that the writes of these origins are confirmed up to these sequences."""
+        sequences = self.sequences
+        for origin, sequence in ends:
+            sequences[origin] = max(sequences.pop(origin, 0), sequence)
+        while len(sequences) > MAX_RECENT_ORIGINS:
+            del sequences[next(iter(sequences))]
+
+    def count_unconfirmed(self, origins: Iterable[Origin], now: float) -> Unconfirmed:
+        """Count the client writes of some origins that are not confirmed. An overwritten write does not count."""
+        count, firsts = 0, []
+        for origin in origins:
+            records = self._store.records_by(origin, self.sequences.get(origin, 0))
+            written = list(filter(_is_client_write, records[:MAX_EXAMINED_RECORDS]))
+            count += len(written) + max(len(records) - MAX_EXAMINED_RECORDS, 0)
+            firsts += [(record.dot, self._estimate_write_time(record, now)) for record in written[:1]]
+        # A busy counter keeps replacing its record, whose time would then never grow old.
+        if count and (oldest := self._oldest) and oldest[0].sequence > self.sequences.get(oldest[0].origin, 0):
+            firsts.append(oldest)
+        self._oldest = min(firsts, key=lambda first: first[1], default=None)
+        return Unconfirmed(count, 0.0 if self._oldest is None else now - self._oldest[1])
+
+    def _estimate_write_time(self, record: Record, now: float) -> float:
+        if record.clock not in WALL_TIME_CLOCKS:
+            return now
+        return min(record.clock / TICKS_PER_SECOND - self._store.wall_offset, now)
+
+
+class Confirmations:
+    """The confirmations of one node.
+
+    Attributes:
+        by_other_node: for this node's own writes.
+        by_other_site: for all writes. Only the ends of bridges see the evidence, and tell their site on request.
+    """
+
+    def __init__(self, store: Store, membership: Membership) -> None:
+        self.by_other_node = ConfirmedSequences(store)
+        self.by_other_site = ConfirmedSequences(store)
+        self._store = store
+        self._membership = membership
+        self._agreed_version = -1
+
+    def record_coverage(self, name: str, theirs: Coverage) -> None:
+        """Record that a member has the writes of a version vector."""
+        store = self._store
+        if name == store.origin.node_id or self._membership.status(name) is MemberState.LEFT:
+            return
+        self.by_other_node.confirm([(store.origin, theirs.sequence(store.origin))])
+        is_agreement = theirs is store.coverage
+        # The hub of many idle sites gets hundreds of equal heartbeats a second.
+        if not self._membership.is_remote(name) or (is_agreement and self._agreed_version == store.version):
+            return
+        if is_agreement:
+            self._agreed_version = store.version
+        self.by_other_site.confirm(_find_confirmed_end(store.coverage, theirs, one) for one in self.list_site_origins())
+
+    def list_site_origins(self) -> list[Origin]:
+        """The recent writers that are not known to be at another site."""
+        return sorted(
+            one for one in self._store.coverage.recent_origins() if not self._membership.is_remote(one.node_id)
+        )
+
+    def count_only_at_node(self, now: float) -> Unconfirmed:
+        """Count this node's writes that no other member has confirmed."""
+        return self.by_other_node.count_unconfirmed([self._store.origin], now)
+
+    def count_only_at_site(self, now: float) -> Unconfirmed:
+        """Count the writes of this node's site that no other site has confirmed."""
+        return self.by_other_site.count_unconfirmed(self.list_site_origins(), now)
+
+
+def _find_confirmed_end(ours: Coverage, theirs: Coverage, origin: Origin) -> Dot:
+    """A writer that has crashed may leave a gap for ever, which must not keep its later writes unconfirmed."""
+    return Dot(origin, ours.highest_sequence(origin) if theirs.includes(ours, [origin]) else theirs.sequence(origin))
+
+
+def _is_client_write(record: Record) -> bool:
+    """Whether a client would miss a record. Node-bound values are meant to end with their node."""
+    if record.kind in (Kind.COUNTER_RECEIPT, Kind.COUNTER_VOID) or record.window is not None:
+        return False
+    if record.is_lease and lease_of(record).node_bound:
+        return False
+    return not (record.kind is Kind.REGISTER and record.slot.startswith(RESERVED_PREFIX))

@@ -1,0 +1,222 @@
+"""Confirmed copies on real nodes: waiting for them, reporting the writes without any, and leaving."""
+
+import asyncio
+import logging
+from dataclasses import replace
+
+import pytest
+
+from gossip_grpc import AsyncClient, DeadlineError, GossipError, Node, UnavailableError
+from gossip_grpc.client import Copy, Session
+from gossip_grpc.core.node import leaving
+from gossip_grpc.server.copies import requests, unconfirmed
+from tests.nodes import agree, cluster, config, failing_disks, until
+from tests.ports import closed_port
+from tests.processes import DEADLINE
+
+
+async def cut_off(node, *others):
+    dead_end = closed_port()
+    node.driver.redirect_peers({other.peer_address: dead_end for other in others})
+    for other in others:
+        other.driver.redirect_peers({node.peer_address: dead_end})
+    names = {other.config.node_id for other in others}
+    await until(lambda: names.isdisjoint(node.driver.protocol.links.open))
+    await until(lambda: not any(one.engine.scheduler.active_rounds for one in (node, *others)))
+
+
+def heal(*nodes):
+    for node in nodes:
+        node.driver.redirect_peers({})
+
+
+@pytest.fixture(autouse=True)
+def _short_handover(monkeypatch):
+    monkeypatch.setattr(leaving, "LEAVE_TIMEOUT", 1.0)
+
+
+async def test_a_copy_is_on_the_disk_of_a_member_that_has_one(tmp_path):
+    async with (
+        Node(config("a")) as a,
+        Node(config("disk", a, data_dir=str(tmp_path), zone="east")) as disk,
+        Node(config("memory", a)) as memory,
+        AsyncClient(a.client_address) as client,
+    ):
+        await agree(a, disk, memory)
+        await client.kv.put("sale", "1")
+        both = [Copy("disk", "east", "disk"), Copy("memory", "", "memory")]
+        assert await client.wait_for_copies(2, timeout=DEADLINE) == both
+        assert disk.storage.saved_ticket == disk.storage.ticket
+        assert (await memory.kv.get("sale")).value == "1"
+        assert both[0] in await client.wait_for_copies(zone="east", timeout=DEADLINE)
+        with pytest.raises(DeadlineError, match="needs 2 other members with a disk") as caught:
+            await client.wait_for_copies(2, durability="disk", timeout=1)
+        assert (caught.value.reason, caught.value.metadata["copies"]) == ("COPIES_MISSING", "disk,memory")
+        with failing_disks():
+            await client.kv.put("sale", "2")
+            with pytest.raises(DeadlineError):
+                await client.wait_for_copies(zone="east", timeout=0.5)
+            found = await client.wait_for_copies(zone="east", durability="memory", timeout=DEADLINE)
+            assert Copy("disk", "east", "memory") in found
+
+
+async def test_a_wait_times_out_in_a_partition_and_succeeds_after_it():
+    async with cluster(2) as (a, b), AsyncClient(a.client_address) as client:
+        await agree(a, b)
+        await cut_off(a, b)
+        await client.kv.put("sale", "1")
+        with pytest.raises(DeadlineError, match="known to be at only n0") as caught:
+            await client.wait_for_copies(timeout=0.2)
+        assert not caught.value.may_have_taken_effect
+        assert (await client.kv.get("sale")).value == "1"
+        waiting = asyncio.create_task(a.wait_for_copies(timeout=DEADLINE))
+        heal(a, b)
+        assert [copy.node_id for copy in await waiting] == ["n1"]
+        assert (await b.kv.get("sale")).value == "1"
+
+
+async def test_a_member_that_lacks_one_part_of_a_large_session_does_not_confirm(monkeypatch):
+    monkeypatch.setattr(requests, "MAX_QUERY_DOTS", 2)
+    async with cluster(2) as (a, b):
+        await agree(a, b)
+        first = await a.kv.put("a", "1")
+        await a.wait_for_copies(session=first, timeout=DEADLINE)
+        monkeypatch.setattr(b.engine.store.coverage.__class__, "has_lost", lambda self, _, sequence: (
+            self is b.engine.store.coverage and sequence > first.dots[0].sequence
+        ))  # fmt: skip
+        second = await a.kv.put("b", "2")
+        with pytest.raises(DeadlineError):
+            await a.wait_for_copies(session=Session(second.clock, first.dots + second.dots), timeout=0.3)
+
+
+async def test_status_counts_the_writes_of_an_isolated_node_even_after_a_restart(tmp_path, caplog):
+    settings = {"data_dir": str(tmp_path), "bootstrap_window": 0.2}
+    async with Node(config("office")) as office:
+        async with Node(config("shop", office, **settings)) as shop:
+            await shop.wait_ready()
+            await shop.kv.put_many({f"old/{number}": "" for number in range(20)})
+            await until(lambda: not shop.running.unconfirmed.count_only_at_node().writes)
+            await cut_off(shop, office)
+            await shop.kv.put_many({f"new/{number}": "" for number in range(5)})
+            await until(lambda: not shop.engine.sync_state.is_in_sync)
+            status = await shop.status()
+            assert (status.only_at_node.count, status.only_at_site) == (5, None)
+            assert any(problem.startswith("5 writes exist only at this node, since 20") for problem in status.problems)
+            assert 'gossip_unconfirmed_writes{scope="node"} 5.0' in shop.running.metrics()
+        assert "keep its data, and start it again" in caplog.text
+    async with Node(replace(shop.config, join=(closed_port(),))) as shop:
+        assert (await shop.status()).only_at_node.count == 5
+
+
+async def test_a_single_node_reports_nothing_and_stops_quietly(caplog):
+    async with Node(config()) as node:
+        await node.kv.put("key", "value")
+        assert (await node.status()).only_at_node is None
+    assert not [record for record in caplog.records if record.levelno >= logging.WARNING]
+
+
+async def test_leave_reports_the_writes_that_it_leaves_behind(caplog):
+    async with cluster(2) as (a, b), AsyncClient(b.client_address) as client:
+        await agree(a, b)
+        await cut_off(a, b)
+        await client.kv.put("sale", "1")
+        await client.leave(timeout=DEADLINE)
+    assert "has left with 1 writes that no other member has confirmed" in caplog.text
+    assert caplog.text.count("last writes may be lost") == 1
+
+
+async def test_leave_with_wait_keeps_the_node_running_until_the_handover(caplog):
+    async with cluster(2) as (a, b), AsyncClient(b.client_address) as client:
+        await agree(a, b)
+        await cut_off(a, b)
+        await client.kv.put("sale/1", "")
+        with pytest.raises(DeadlineError):
+            await client.leave(wait=True, timeout=0.2)
+        leave = asyncio.create_task(client.leave(wait=True, timeout=DEADLINE))
+        await client.kv.put("sale/2", "")
+        heal(a, b)
+        await leave
+        assert [entry.key async for entry in a.kv.list()] == ["sale/1", "sale/2"]
+    assert "no peer has confirmed" not in caplog.text
+
+
+async def test_no_write_is_acknowledged_after_the_last_confirmation_of_a_handover(monkeypatch):
+    async with cluster(2) as (a, b):
+        await agree(a, b)
+        ask, outcomes = requests.CopyRequests.ask_for_copy, []
+
+        async def ask_and_write(self, *arguments, **options):
+            durability = await ask(self, *arguments, **options)
+            outcomes.extend(await asyncio.gather(b.kv.put(f"late/{len(outcomes)}", ""), return_exceptions=True))
+            return durability
+
+        monkeypatch.setattr(requests.CopyRequests, "ask_for_copy", ask_and_write)
+        await b.leave(wait=True, timeout=DEADLINE)
+        assert isinstance(outcomes[0], Session)
+        assert isinstance(outcomes[-1], UnavailableError)
+
+
+async def test_two_nodes_that_leave_together_do_not_rely_on_each_other():
+    async with cluster(2) as nodes:
+        await nodes[0].kv.put("sale", "1")
+        await agree(*nodes)
+        results = await asyncio.gather(*(node.leave(wait=True, timeout=1) for node in nodes), return_exceptions=True)
+        assert any(isinstance(result, GossipError) for result in results)
+        assert not all(node.engine.leaving for node in nodes)
+
+
+async def test_a_node_with_a_disk_is_not_handed_over_to_memory(tmp_path):
+    async with Node(config("worker")) as worker, Node(config("server", worker, data_dir=str(tmp_path))) as server:
+        await agree(worker, server)
+        with pytest.raises(DeadlineError, match="1 other member with a disk"):
+            await server.leave(wait=True, timeout=0.3)
+
+
+@pytest.mark.long
+async def test_every_node_of_a_site_knows_what_other_sites_lack(monkeypatch):
+    monkeypatch.setattr(unconfirmed, "REFRESH_INTERVAL", 0.2)
+    async with (
+        Node(config("office", profile="wan", zone="office")) as office,
+        Node(config("b1", office, profile="wan", zone="branch")) as b1,
+        Node(config("b2", b1, profile="wan", zone="branch")) as b2,
+        Node(config("b3", b1, profile="wan", zone="branch")) as b3,
+    ):
+        branch = (b1, b2, b3)
+
+        def count():
+            return [getattr(node.running.unconfirmed.count_only_at_site(), "writes", None) for node in branch]
+
+        await agree(office, *branch)
+        await b3.kv.put("sale/1", "")
+        assert Copy("office", "office", "memory") in await b3.wait_for_copies(other_site=True, timeout=DEADLINE)
+        await until(lambda: count() == [0, 0, 0])
+        await cut_off(office, *branch)
+        await b3.kv.put("sale/2", "")
+        await b2.kv.put("sale/3", "")
+        with pytest.raises(DeadlineError) as caught:
+            await b3.wait_for_copies(other_site=True, timeout=3)
+        assert caught.value.metadata["copies"] == "b1,b2"
+        await until(lambda: count() == [2, 2, 2])
+        heal(office, *branch)
+        await until(lambda: count() == [0, 0, 0])
+
+
+async def test_a_repeated_delete_is_in_the_session():
+    async with Node(config()) as node:
+        await node.kv.put("key", "value")
+        await node.set.add("set", "element")
+        await node.counter.add("reset")
+        await node.counter.add("deleted")
+        for delete in (
+            lambda client: client.kv.delete("key"),
+            lambda client: client.kv.apply(delete=["key"]),
+            lambda client: client.set.remove("set", "element"),
+            lambda client: client.counter.reset("reset"),
+            lambda client: client.counter.delete("deleted"),
+        ):
+            sessions = []
+            for _ in range(2):
+                async with AsyncClient(node.client_address) as client:
+                    await delete(client)
+                    sessions.append(client.session.dots + client.session.complete)
+            assert sessions[0] == sessions[1] != ()
