@@ -44,7 +44,7 @@ def _read_schema() -> dict[str, bytes]:
     if not root.is_dir():  # a checkout has the schema next to the package
         root = _PACKAGE.parent / "proto"
     paths = [*sorted(root.glob("gossip/v1/*.proto")), root / "service_config.json"]
-    return {path.relative_to(root).as_posix(): path.read_bytes() for path in paths if path.name != "peer.proto"}
+    return {path.relative_to(root).as_posix(): path.read_bytes() for path in paths if not path.name.startswith("peer")}
 
 
 def _print_archive(files: dict[str, bytes]) -> None:

@@ -5,6 +5,7 @@ inputs:
     # What nodes say to each other is no concern of clients.
     exclude_paths:
       - ../../../proto/gossip/v1/peer.proto
+      - ../../../proto/gossip/v1/peer_history.proto
 plugins:
   - local: [go, tool, protoc-gen-go]
     out: gen
