@@ -18,7 +18,8 @@ from gossip_grpc.config.rules import Number, Rule
 from gossip_grpc.discovery import checks, instances
 from gossip_grpc.discovery.checks import CheckPlan
 from gossip_grpc.discovery.local_instance import InstanceClaim, LocalInstance
-from gossip_grpc.discovery.registry import MAX_INSTANCES, Registry
+from gossip_grpc.discovery.registrations import MAX_INSTANCES
+from gossip_grpc.discovery.registry import Registry
 from gossip_grpc.errors import ConfigError, LocalError, ProtocolError
 from gossip_grpc.gen.gossip.v1 import discovery_pb2
 from gossip_grpc.runtime.logs import get_logger

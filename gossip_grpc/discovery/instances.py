@@ -29,6 +29,7 @@ from gossip_grpc.core.crdt.members import member_of
 from gossip_grpc.core.model.limits import RESERVED_PREFIX
 from gossip_grpc.core.model.records import Record
 from gossip_grpc.core.replica.store import Store
+from gossip_grpc.discovery import merge
 from gossip_grpc.discovery.merge import TTL_HOLDER, NodeRecord, merge_records
 from gossip_grpc.errors import LocalError
 from gossip_grpc.gen.gossip.v1 import discovery_pb2
@@ -167,6 +168,14 @@ def is_foreign(store: Store, record: Record) -> bool:
         hosts = [member_of(members[name]).peer_address.rpartition(":")[0] for name in names if name in members]
         return len({"" if Address(host.strip("[]"), 0).is_loopback else host for host in hosts}) > 1
     return not (store.leases.shares_network(names[0]) or address.is_global)
+
+
+def takes_over(store: Store, new: Record, lost: Record) -> bool:
+    """Whether a new record of an instance ends the grace period of its record at a lost node."""
+    if is_foreign(store, new) != is_foreign(store, lost):
+        return False
+    pair = describe_records(store, [new, lost])
+    return len(pair) < 2 or merge.takes_over(*pair)
 
 
 def _describe_valid_records(store: Store, records: Iterable[Record]) -> list[NodeRecord]:

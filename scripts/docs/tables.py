@@ -33,7 +33,7 @@ from gossip_grpc.config.retired import REMOVED_SETTINGS
 from gossip_grpc.config.rules import Choice, Number, Time
 from gossip_grpc.core.model import limits as fixed
 from gossip_grpc.daemon.process import Exit
-from gossip_grpc.discovery import instances, registry
+from gossip_grpc.discovery import instances, registrations
 from gossip_grpc.server import methods, session_waits
 from gossip_grpc.server.transport import listeners
 from gossip_grpc.server.transport.statuses import RETRY_SECONDS, STATUS
@@ -175,7 +175,7 @@ def limits() -> Rows:
         "a `request_id`": _size(fixed.MAX_REQUEST_ID_BYTES),
         "the name of a node or a cluster": f"{fixed.MAX_NAME_LENGTH} of `A-Za-z0-9._-`",
         "all tags of a node": _size(usual.max_tags_bytes),
-        "instances of services at a node": registry.MAX_INSTANCES,
+        "instances of services at a node": registrations.MAX_INSTANCES,
         "instances in a response": instances.MAX_RESPONSE_INSTANCES,
         "registrations and watches of a Python client": MAX_STREAMS,
         "tags of an instance": instances.MAX_TAGS,

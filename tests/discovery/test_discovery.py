@@ -475,7 +475,7 @@ async def test_a_listing_continues_across_pages(node: Node) -> None:
 
 @pytest.mark.parametrize("error", [NotReadyError("not now"), ZeroDivisionError()], ids=repr)
 async def test_a_failed_write_is_retried(monkeypatch: pytest.MonkeyPatch, error: Exception) -> None:
-    monkeypatch.setattr("gossip_grpc.discovery.registry.WRITE_RETRY_INTERVAL", 0.01)
+    monkeypatch.setattr("gossip_grpc.discovery.registrations.WRITE_RETRY_INTERVAL", 0.01)
     async with Node(config("a")) as node:
         await node.wait_ready()
         await node.renew("web", 8080)
@@ -495,7 +495,7 @@ async def test_a_failed_write_is_retried(monkeypatch: pytest.MonkeyPatch, error:
 
 
 async def test_a_node_takes_no_more_instances_than_its_limit(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr("gossip_grpc.discovery.registry.MAX_INSTANCES", 2)
+    monkeypatch.setattr("gossip_grpc.discovery.registrations.MAX_INSTANCES", 2)
     async with Node(config("a")) as node:
         await node.wait_ready()
         await node.renew("web", 8001)

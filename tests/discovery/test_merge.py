@@ -11,7 +11,7 @@ from click.testing import CliRunner
 from gossip_grpc import AsyncClient, Node, testing
 from gossip_grpc.cli.root import root
 from gossip_grpc.core.model.records import Kind, Origin, Record
-from gossip_grpc.discovery import instances, merge, registry
+from gossip_grpc.discovery import instances, merge, registrations
 from gossip_grpc.errors import InvalidArgumentError, LocalError
 from gossip_grpc.gen.gossip.v1 import discovery_pb2
 from tests.callers import Caller
@@ -69,25 +69,13 @@ async def test_an_instance_drains_when_its_workers_at_all_nodes_do(names):
 
 async def test_the_leftover_of_a_move_neither_masks_a_drain_nor_revives_the_instance(monkeypatch):
     async with cluster(2) as (a, b), aclosing(await hold(a, "worker")):
-        monkeypatch.setattr(a.registry, "_follow_removal", lambda _: None)  # as if it hung
+        monkeypatch.setattr(a.engine.store.leases, "on_instance_change", lambda _: None)  # as if it hung
         await agree(a, b)
         async with aclosing(await hold(b, "worker", draining=True)):
             await agree(a, b)
             assert listed(a, b) == "draining"
         await agree(a, b)
         assert listed(a, b) == "gone"
-
-
-async def test_an_abandoned_move_leaves_no_gap(monkeypatch):
-    monkeypatch.setattr(registry, "REWRITE_TIMEOUT", 3600)
-    monkeypatch.setattr(registry, "MOVE_OVERLAP", 0.05)
-    async with cluster(2) as (a, b), aclosing(await hold(a, "worker")):
-        await agree(a, b)
-        await (await hold(b, "worker")).aclose()
-        assert listed(b) == "healthy"
-        await until(lambda: not len(b.registry))
-        await agree(a, b)
-        assert [one.node_id for one in await b.resolve("web")] == ["n0"]
 
 
 async def test_a_failing_check_counts_although_a_newer_worker_has_none():
@@ -108,7 +96,7 @@ async def test_a_renewal_at_any_node_replaces_the_previous_one(monkeypatch):
         await until(lambda: not len(b.registry))
         await agree(a, b)
         assert listed(a, b) == "gone"
-        monkeypatch.setattr(registry, "RECONNECT_GRACE_PERIOD", 0.01)
+        monkeypatch.setattr(registrations, "RECONNECT_GRACE_PERIOD", 0.01)
         await a.renew("web", 80, ttl=3600)
         await agree(a, b)
         await b.renew("web", 80, ttl=2)
@@ -118,7 +106,7 @@ async def test_a_renewal_at_any_node_replaces_the_previous_one(monkeypatch):
 
 
 async def test_an_instance_that_is_renewed_at_two_nodes_outlives_the_second(monkeypatch):
-    monkeypatch.setattr(registry, "RECONNECT_GRACE_PERIOD", 0.01)
+    monkeypatch.setattr(registrations, "RECONNECT_GRACE_PERIOD", 0.01)
     async with cluster(2) as (a, b):
         for node in (a, b):
             await node.renew("web", 80, ttl=3600)

@@ -10,6 +10,7 @@ from pathlib import Path
 import pytest
 
 from gossip_grpc import Node, UnavailableError, testing
+from gossip_grpc.common.instance_lists import UNCONFIRMED
 from gossip_grpc.discovery import checks, instances, registry
 from gossip_grpc.storage import copies
 from tests.nodes import agree, config, until
@@ -51,7 +52,7 @@ async def test_an_instance_whose_ttl_ran_out_while_its_node_was_down_waits_for_a
     unix_time = time.time
     monkeypatch.setattr(time, "time", lambda: unix_time() + 120)
     async with node:
-        assert await listed(node) == {"long": ("healthy", ""), "short": ("unhealthy", registry.UNCONFIRMED)}
+        assert await listed(node) == {"long": ("healthy", ""), "short": ("unhealthy", UNCONFIRMED)}
         await node.renew("short", 1, ttl=60)
         assert (await listed(node))["short"] == ("healthy", "")
 

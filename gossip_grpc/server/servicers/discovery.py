@@ -13,7 +13,7 @@ from typing import Any
 from gossip_grpc.core.messages import Stage
 from gossip_grpc.discovery import checks, instances, merge
 from gossip_grpc.discovery.default_address import own_address
-from gossip_grpc.discovery.local_instance import InstanceClaim, LocalInstance
+from gossip_grpc.discovery.local_instance import InstanceClaim, LocalInstance, Phase
 from gossip_grpc.discovery.registry import Registry
 from gossip_grpc.errors import LocalError, NotReadyError, ProtocolError, Reason
 from gossip_grpc.gen.gossip.v1 import common_pb2, discovery_pb2, discovery_pb2_grpc
@@ -54,7 +54,7 @@ class DiscoveryServicer(discovery_pb2_grpc.DiscoveryServiceServicer):
         try:
             last_sent = None
             while not held.is_deregistered:
-                changed = held.changed
+                changed = self._registry.next_change(held)
                 instance, session = self._replicated_instance(held)
                 standby = held.first_caller not in ("", claim.caller)
                 response = discovery_pb2.DiscoveryServiceHoldResponse(
@@ -69,7 +69,7 @@ class DiscoveryServicer(discovery_pb2_grpc.DiscoveryServiceServicer):
             self._registry.release(held, holder)
         if self._registry.is_closed:
             raise NotReadyError("the node is stopping; register at another one", reason=Reason.STOPPING)
-        if held.has_moved:
+        if held.phase is Phase.ADDRESS_LOST:
             raise NotReadyError(f"this machine no longer has the address {held.instance.address}; register again")
 
     async def Register(

@@ -140,7 +140,7 @@ async def test_only_an_instance_on_another_machine_outlives_its_node(grace, surv
 
 @pytest.mark.long
 async def test_a_restarted_node_keeps_a_remote_instance_until_its_client_has_moved(node, tmp_path, monkeypatch):
-    monkeypatch.setattr("gossip_grpc.discovery.registry.RECONNECT_GRACE_PERIOD", 0)
+    monkeypatch.setattr("gossip_grpc.discovery.registrations.RECONNECT_GRACE_PERIOD", 0)
     settings = config("b", node, data_dir=str(tmp_path), failover_grace=3600)
     hold = discovery_pb2.DiscoveryServiceHoldRequest(registration={"service": "web", "address": "192.0.2.1", "port": 1})
     async with Node(settings) as first, connect(first) as there:

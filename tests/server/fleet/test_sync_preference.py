@@ -6,7 +6,7 @@ import grpc
 import pytest
 
 from gossip_grpc import Node
-from gossip_grpc.discovery import registry
+from gossip_grpc.discovery import registrations
 from gossip_grpc.gen.gossip.v1 import discovery_pb2, kv_pb2
 from gossip_grpc.server.fleet import sync_preference
 from tests.nodes import config, until
@@ -60,6 +60,6 @@ async def test_an_instance_stays_registered_for_a_while_when_its_client_is_sent_
         monkeypatch.setattr(sync_preference, name, 0.5)
     assert await read_reason(await reopen_until_served(stubs.discovery.Hold, HOLD)) == "OUT_OF_SYNC"
     assert len(await node.resolve("web")) == 1
-    monkeypatch.setattr(registry, "RECONNECT_GRACE_PERIOD", 0.1)
+    monkeypatch.setattr(registrations, "RECONNECT_GRACE_PERIOD", 0.1)
     (await reopen_until_served(stubs.discovery.Hold, HOLD)).cancel()
     await until(lambda: not len(node.registry))
