@@ -420,6 +420,24 @@ async def test_clients_spread_to_a_new_node_unless_they_prefer_an_address(kind, 
         assert ordered.raw.address == old.client_address
 
 
+async def test_a_client_with_a_watch_does_not_leave_an_isolated_node_for_a_full_one() -> None:
+    async with isolated_node() as alone, Node(config("full", max_watchers=1)) as full, Node(config("free")) as free:
+        await alone.wait_ready()
+        async with (
+            full.kv.mirror(),
+            balance(alone) as service,
+            client_of(AsyncClient, service.address, sessions=False) as client,
+            await client.kv.mirror(),
+        ):
+            await until(lambda: count_clients(alone))
+            service.nodes, after_a_search = [full], service.connections + 2 * node_choice.MAX_DIALS
+            await until(lambda: service.connections > after_a_search or not count_clients(alone))
+            assert (await client.status()).node_id == "alone"
+            service.nodes = [free]
+            await until(lambda: not count_clients(alone))
+            assert (await client.status()).node_id == "free"
+
+
 async def test_a_full_node_keeps_the_calls_of_a_client_whose_stream_it_rejects(kind) -> None:
     async with (
         cluster(2, max_watchers=1) as nodes,

@@ -117,6 +117,20 @@ async def test_neither_earlier_use_nor_idleness_counts_in_a_contest(bench):
     assert (await bench.measure_shares(100 * SLICE))["old"] == pytest.approx(0.5, abs=0.1)
 
 
+@pytest.mark.parametrize("is_same_client", [False, True])
+async def test_a_lane_that_was_idle_during_a_contest_earns_no_credit(bench, is_same_client):
+    client = bench.add_client()
+    busy, idle = Flow(client), Flow(client if is_same_client else bench.add_client())
+    for _ in range(10):
+        bench.start(busy, "busy", SLICE, steps=100)
+    await bench.measure_shares(200 * SLICE)
+    for _ in range(10):  # these use up the time for steps that skip the queue
+        bench.start(Flow(bench.add_client()), "burst", SLICE)
+    for _ in range(10):
+        bench.start(idle, "idle", SLICE, steps=100)
+    assert (await bench.measure_shares(100 * SLICE))["idle"] == pytest.approx(0.45, abs=0.1)
+
+
 async def test_a_light_client_waits_for_a_few_steps_of_a_flood(bench):
     lane = Flow(bench.add_client())
     for _ in range(500):
