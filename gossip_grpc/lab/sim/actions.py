@@ -16,7 +16,16 @@ from gossip_grpc.core.node.identity import generation_after
 from gossip_grpc.core.node.leaving import LEAVE_RETRY_INTERVAL
 from gossip_grpc.lab.sim import checkers
 from gossip_grpc.lab.sim.host import SimulatedHost
-from gossip_grpc.lab.sim.schedule import ANY, CLIENT_VERBS, NON_VOTER, Action, RepeatedAction, Schedule, format_action
+from gossip_grpc.lab.sim.schedule import (
+    ANY,
+    CLIENT_VERBS,
+    NON_VOTER,
+    SERVICE_VERBS,
+    Action,
+    RepeatedAction,
+    Schedule,
+    format_action,
+)
 from gossip_grpc.lab.sim.sessions import SessionClients
 from gossip_grpc.lab.sim.trace import TraceRecorder
 from gossip_grpc.lab.sim.world import World
@@ -50,6 +59,8 @@ class Simulation(World):
             self.trace.add_event(self.now, "action", what=format_action(action))
         if action.verb in CLIENT_VERBS:
             self._run_client_action(action)
+        elif self.services is not None and action.verb in SERVICE_VERBS:
+            self.services.apply(action)
         else:
             self._actions[action.verb](self, action)
 

@@ -47,6 +47,8 @@ from gossip_grpc.core.sync import inbound as inbound_module
 from gossip_grpc.core.sync import scheduler as rounds_module
 from gossip_grpc.core.sync.inbound import Inbound, InboundDelta
 from gossip_grpc.core.writing.writes import Writes
+from gossip_grpc.discovery import instances as instances_module
+from gossip_grpc.discovery.deadlines import Deadlines
 from gossip_grpc.lab.planting import Patch, apply_patches, patch_attribute
 from gossip_grpc.lab.sim import calls as calls_module
 from gossip_grpc.lab.sim.host import SimulatedHost
@@ -782,6 +784,19 @@ def uncommitted_fold_counts() -> list[Patch]:
     return [(DuplicateGroup, "surplus", lambda self: self.amount * (self.live - (self.live and not self.cancelled)))]
 
 
+# The service registry
+
+
+def claims_never_expire() -> list[Patch]:
+    """The registry's timed claims outlive their deadlines."""
+    return [(Deadlines, "set", lambda self, name, time: None)]
+
+
+def draining_worker_wins() -> list[Patch]:
+    """The newest record defines an instance, so one draining worker hides the others."""
+    return [(instances_module, "merge_records", lambda records: max(records, key=lambda one: one.version))]
+
+
 FAULTS: dict[str, Callable[[], list[Patch]]] = {
     plant.__name__.replace("_", "-"): plant
     for plant in (
@@ -857,6 +872,8 @@ FAULTS: dict[str, Callable[[], list[Patch]]] = {
         folded_share_kept,
         fold_merged_before_the_drop,
         uncommitted_fold_counts,
+        claims_never_expire,
+        draining_worker_wins,
     )
 }
 """The faults by name."""

@@ -13,6 +13,7 @@ from collections.abc import Callable
 
 from gossip_grpc.core.node.leaving import LEAVE_TIMEOUT
 from gossip_grpc.lab.sim.checkers.members import MEMBERSHIP_GRACE
+from gossip_grpc.lab.sim.checkers.services import SERVICE_GRACE
 from gossip_grpc.lab.sim.churn import CHURN_PERIOD, generate_churn
 from gossip_grpc.lab.sim.folds import FOLDING_SEEDS, generate_folding
 from gossip_grpc.lab.sim.turnover import TURNOVER_SEED, generate_turnover
@@ -22,6 +23,11 @@ ELEMENTS = ("x", "y")
 VERBS = ("put", "put", "delete", "own", "own-delete", "add", "add", "reset", "set-add", "set-remove")
 
 EXPIRING_VERBS = ("window-add", "limit", "counter-delete", "set-lease")
+
+SERVICE_SEED = 2
+"""The last digit of the seeds whose schedules also register services."""
+
+SERVICES, WORKERS = ("web", "api", "db"), ("w1", "w2")
 
 WINDOW_SECONDS = 5
 """Length of a counter window."""
@@ -106,12 +112,50 @@ class _ScheduleGenerator:
             self.faults += [self.skew_by_a_day] * 2
         # For the order of writes: logical clocks, or wall clocks that are slightly off and are stepped.
         self.clocks = random.Random(f"clocks {seed}")
+        # For the service registry, whose checks need failure detection.
+        self.services = random.Random(f"services {seed}")
+        self.has_services = seed % 10 == SERVICE_SEED and not self.long
+        self.calls: list[str] = []
         self.seed = seed
 
     def generate_text(self) -> str:
         """Generate the schedule."""
         rng = self.rng
+        latency, settings = self.choose_settings()
+        troubles = [("loss", [5, 20, 40]), ("duplicate", [5, 30]), ("reorder", [5, 30])]
+        trouble = [f"{name}={rng.choice(shares)}%" for name, shares in troubles if rng.random() < 0.3]
+        if trouble:  # for all links, until the repair
+            for node in self.nodes:
+                self.add_line(f"link {node} {' '.join(trouble)}")
+        head = [
+            f"# Random schedule {self.seed}.",
+            f"cluster {len(self.nodes)} {' '.join(settings)}",
+            f"network latency={latency}{' tcp=on' if self.tcp else ''}",
+        ]
+        self.now = 12.0 if "start=cold" in settings else 1.0
+        for _ in range(rng.randint(20, 70)):
+            self.now += rng.choice([0.0, 0.001, 0.02, 0.3, 1.0])
+            if rng.random() < 0.3:
+                rng.choice(self.faults)()
+            else:
+                self.add_writes()
+            while self.expiring_verbs and self.expiry.random() < 0.4:
+                self.add_expiring_write()
+            while self.has_services and self.services.random() < 0.3:
+                self.add_service_action()
+            if rng.random() < 0.05:
+                self.add_line("check")
+        self.add_clock_steps()
+        self.repair_all()
+        lines = [f"at {_format_duration(time)} {line}" for time, line in sorted(self.lines, key=lambda entry: entry[0])]
+        return "\n".join([*head, *lines, f"end {_format_duration(self.now)}"]) + "\n"
+
+    def choose_settings(self) -> tuple[str, list[str]]:
+        """Choose the latency of the network, and the options of the cluster."""
+        rng = self.rng
         latency = rng.choice(["1ms", "1ms..5ms", "1ms..200ms", "20ms..50ms", "100ms..900ms"])
+        if self.has_services and latency == "100ms..900ms":
+            latency = "1ms..200ms"
         # A pushed delta takes a round trip for each chunk. Tiny chunks with slow links would take longer than the
         # deadline.
         chunk = rng.choice([32, 64, 200, 4096]) if latency != "100ms..900ms" else 4096
@@ -128,38 +172,16 @@ class _ScheduleGenerator:
         if latency == "100ms..900ms" or (rng.random() < 0.7 and not self.reap_after):
             # The failure detector's defaults do not suit such networks, and heartbeats are slow to simulate.
             settings.append("heartbeat=1h")
+        if self.has_services:
+            settings = [setting for setting in settings if setting not in ("heartbeat=1h", "links=off")]
         if self.long:
             settings += [f"interval={LONG_SCHEDULE_FACTOR:g}s", "timeout=2s"]
             settings = [*(setting for setting in settings if setting != "heartbeat=1h"), "heartbeat=1h"]
         if rng.random() < 0.3:
             settings.append("start=cold")
-        troubles = [("loss", [5, 20, 40]), ("duplicate", [5, 30]), ("reorder", [5, 30])]
-        trouble = [f"{name}={rng.choice(shares)}%" for name, shares in troubles if rng.random() < 0.3]
-        if trouble:  # for all links, until the repair
-            for node in self.nodes:
-                self.add_line(f"link {node} {' '.join(trouble)}")
         if self.clocks.random() < 0.3:
             settings.append("clock=logical")
-        head = [
-            f"# Random schedule {self.seed}.",
-            f"cluster {len(self.nodes)} {' '.join(settings)}",
-            f"network latency={latency}{' tcp=on' if self.tcp else ''}",
-        ]
-        self.now = 12.0 if "start=cold" in settings else 1.0
-        for _ in range(rng.randint(20, 70)):
-            self.now += rng.choice([0.0, 0.001, 0.02, 0.3, 1.0])
-            if rng.random() < 0.3:
-                rng.choice(self.faults)()
-            else:
-                self.add_writes()
-            while self.expiring_verbs and self.expiry.random() < 0.4:
-                self.add_expiring_write()
-            if rng.random() < 0.05:
-                self.add_line("check")
-        self.add_clock_steps()
-        self.repair_all()
-        lines = [f"at {_format_duration(time)} {line}" for time, line in sorted(self.lines, key=lambda entry: entry[0])]
-        return "\n".join([*head, *lines, f"end {_format_duration(self.now)}"]) + "\n"
+        return latency, settings
 
     def add_line(self, line: str, after: float = 0.0) -> None:
         self.lines.append((self.now + after, line))
@@ -203,6 +225,24 @@ class _ScheduleGenerator:
                 else f"window-add hits {rng.choice([1, 10])} {WINDOW_SECONDS}s"
             )
         self.add_line(f"{rng.choice(self.nodes)} {line}".rstrip())
+
+    def add_service_action(self) -> None:
+        """A worker registers, drains, moves or stops, or a client renews or deregisters an instance."""
+        rng = self.services
+        node, service = rng.choice(self.nodes), rng.choice(SERVICES)
+        verb = rng.choices(["hold", "release", "renew", "deregister", "unhealthy"], [6, 8, 3, 1, 1])[0]
+        if verb == "hold":
+            self.calls.append(f"{node} {service} {rng.choice(WORKERS)}")
+            line = f"hold {self.calls[-1]} {rng.choice(['', '', 'draining'])}"
+        elif verb == "release" and self.calls:
+            line = f"release {self.calls.pop(rng.randrange(len(self.calls)))} {rng.choice(['', '', 'sent-away'])}"
+        elif verb == "deregister":
+            line = f"deregister {node} {service} {rng.choice(['', '', 'node'])}"
+        elif verb == "unhealthy":
+            line = f"unhealthy {node} {service}"
+        else:
+            line = f"renew {node} {service} {rng.choice([2, 15, 15, 3600])}s"
+        self.add_line(line.rstrip())
 
     def add_client_call(self, node: str, what: str) -> None:
         """Add a write. If it has a session, it may be followed by reads at random nodes."""
@@ -377,8 +417,8 @@ class _ScheduleGenerator:
         agree = AGREE_TIMEOUT * LONG_SCHEDULE_FACTOR if self.long else AGREE_TIMEOUT
         self.add_line(f"agree {agree:g}s")
         self.now += agree
-        if self.reap_after:
-            self.now += self.reap_after + MEMBERSHIP_GRACE
+        if self.reap_after or self.has_services:
+            self.now += self.reap_after + max(MEMBERSHIP_GRACE, self.has_services * SERVICE_GRACE)
             self.add_line("check")
         if self.retention < 3600 and self.rng.random() < 0.2:
             self.now += 2.5 * self.retention + 60 * (LONG_SCHEDULE_FACTOR if self.long else 1)

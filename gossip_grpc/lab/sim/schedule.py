@@ -52,6 +52,9 @@ CLIENT_VERBS = (
 )
 """The operations that clients can call on a node."""
 
+SERVICE_VERBS = ("hold", "release", "renew", "deregister", "unhealthy")
+"""The actions of the service registry."""
+
 MAX_NODES = 100_000
 
 _NODE = re.compile(r"([A-Za-z]+)([1-9]\d*)\Z")
@@ -186,6 +189,10 @@ class Action(NamedTuple):
     | nat-reset                   | ()               | (site,)                                          |
     | heal, check                 | ()               | ()                                               |
     | link                        | (node,) or two   | (one way: a bool, ((attribute of LinkQuality, value), ...)) |
+    | hold, release               | (node,)          | (service, worker, drains or was sent away: a bool) |
+    | renew                       | (node,)          | (service, seconds of the TTL)                    |
+    | deregister                  | (node,)          | (service, only at that node: a bool)             |
+    | unhealthy                   | (node,)          | (service,)                                       |
     | agree                       | ()               | (seconds,)                                       |
     """
 
@@ -729,6 +736,26 @@ def _read_rot(parser: _ScenarioParser) -> _Read:
     return (parser.take_node(),), (parser.take_text("a key"),)
 
 
+def _service_codec(*names: str, flag: str = "") -> _ActionCodec:
+    """The codec of `NODE SERVICE`, followed by further names and an optional flag."""
+
+    def read(parser: _ScenarioParser) -> _Read:
+        node, words = (
+            parser.take_node(),
+            [parser.take_value(what, spelling.read_label) for what in ("a service", *names)],
+        )
+        return (node,), (*words, parser.accept_keyword(flag)) if flag else tuple(words)
+
+    return _ActionCodec(
+        read, lambda action: (*action.nodes, *(flag if one is True else one for one in action.args if one))
+    )
+
+
+def _read_renew(parser: _ScenarioParser) -> _Read:
+    node, service = parser.take_node(), parser.take_value("a service", spelling.read_label)
+    return (node,), (service, parser.take_value("a TTL", lambda word: spelling.read_duration(word, 1.0)))
+
+
 def _write_nodes(action: Action) -> Iterable[str]:
     return action.nodes
 
@@ -773,6 +800,13 @@ _VERBS = {
     "leave": _ActionCodec(_read_leave, lambda action: (*action.nodes, "disk") if action.args else action.nodes),
     "rot": _ActionCodec(_read_rot, _write_valued(spelling.quote_word)),
     "swap": _ActionCodec(_read_swap, _write_nodes),
+    "hold": _service_codec("a worker", flag="draining"),
+    "release": _service_codec("a worker", flag="sent-away"),
+    "renew": _ActionCodec(
+        _read_renew, lambda action: (*action.nodes, action.args[0], spelling.write_duration(action.args[1]))
+    ),
+    "deregister": _service_codec(flag="node"),
+    "unhealthy": _service_codec(),
     "agree": _ActionCodec(_read_agree, _write_valued(spelling.write_duration)),
     "check": _ActionCodec(_read_nothing, _write_nodes),
 }

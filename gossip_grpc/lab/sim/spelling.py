@@ -51,6 +51,13 @@ def read_share(word: str, name: str = "a share") -> float:
     return float(share)
 
 
+def read_label(word: str) -> str:
+    """Parse the name of a service or a worker."""
+    if not re.fullmatch(r"[a-z][a-z0-9]{0,19}", word):
+        raise TokenError("expected a name of lowercase letters and digits, such as web")
+    return word
+
+
 def read_switch(word: str) -> bool:
     """Parse `on` or `off`."""
     if word not in ("on", "off"):

@@ -26,10 +26,12 @@ from gossip_grpc.lab.sim.history import ACKNOWLEDGED, DOWN, PAUSED, ClientHistor
 from gossip_grpc.lab.sim.host import NO_DEADLINE, SimulatedHost, address_of
 from gossip_grpc.lab.sim.links import SimulatedNetwork
 from gossip_grpc.lab.sim.schedule import (
+    SERVICE_VERBS,
     ClusterSpec,
     Schedule,
     StartMode,
 )
+from gossip_grpc.lab.sim.services import SimulatedServices
 from gossip_grpc.lab.sim.sites.network import SiteNetwork
 from gossip_grpc.lab.sim.stats import SimulationStats
 from gossip_grpc.lab.sim.trace import TraceRecorder
@@ -61,6 +63,7 @@ class World:
     Attributes:
         now: virtual seconds since the start.
         sites: the network, if the schedule has sites; otherwise None.
+        services: the registries, if the schedule registers services; otherwise None.
         hosts: all nodes by name, including those that are down.
         history: the client operations.
         stats: traffic and convergence statistics.
@@ -116,6 +119,8 @@ class World:
         self._ended = [0, 0, 0]  # rounds of exited processes: started, agreed, failed
         for spec in schedule.clusters:
             self._build_cluster(spec)
+        has_services = any(action.verb in SERVICE_VERBS for action in schedule.actions)
+        self.services = SimulatedServices(self) if has_services else None
         self._sample_at(1)
 
     @property

@@ -32,6 +32,7 @@ The final checks run once every fault is repaired and the cluster has converged:
 | `oblivion`    | if no node is missing, tombstones are purged after their retention                                |
 | `freed`       | expired values and windows no longer take memory                                                  |
 | `members`     | running nodes see each other alive, have reaped the rest, and are in sync if none is missing      |
+| `services`    | all nodes list exactly the instances with an open call or a TTL that were not deregistered        |
 
 monitor.py checks the invariants that span time. Violations named `invariants` come from the core's own checks
 (core/replica/invariants.py), and name the first inconsistent record.
@@ -59,6 +60,7 @@ from gossip_grpc.lab.sim.checkers.replication import (
     check_messages,
     check_reflection,
 )
+from gossip_grpc.lab.sim.checkers.services import check_services
 from gossip_grpc.lab.sim.checkers.truth import GroundTruth
 from gossip_grpc.lab.sim.checkers.values import check_ghosts, check_leases, check_owners, check_sets
 from gossip_grpc.lab.sim.world import World
@@ -95,6 +97,7 @@ _AT_THE_END: dict[str, Check] = {
         check_oblivion,
         check_freed,
         check_members,
+        check_services,
     )
 }
 

@@ -14,6 +14,7 @@ from gossip_grpc.core.model.records import (
 from gossip_grpc.core.model.tombstones import Tombstones
 from gossip_grpc.core.replica.store import Store
 from gossip_grpc.lab.sim.checkers.records import format_record
+from gossip_grpc.lab.sim.checkers.services import longest_service_timer
 from gossip_grpc.lab.sim.checkers.truth import GroundTruth, quiet_seconds
 from gossip_grpc.lab.sim.world import World
 
@@ -65,7 +66,7 @@ def check_oblivion(world: World, truth: GroundTruth) -> Iterator[str]:
         host.up or host.left for host in world.hosts.values()
     ):
         return  # the last writes of a node that lost its state never become causally stable
-    quiet = quiet_seconds(world, truth) - _longest_timer(truth)
+    quiet = quiet_seconds(world, truth) - _longest_timer(world, truth)
     # A leaving node tells only a few peers that its last writes are settled, and none if it is partitioned.
     has_left = any(life.ended.startswith("leave") for life in truth.lives)
     for host in truth.hosts:
@@ -84,7 +85,7 @@ def _count_blocked(store: Store) -> int:
 
 def check_freed(world: World, truth: GroundTruth) -> Iterator[str]:
     """Expired values and windows no longer take memory, even if a node is missing."""
-    quiet = quiet_seconds(world, truth) - _longest_timer(truth)
+    quiet = quiet_seconds(world, truth) - _longest_timer(world, truth)
     for host in truth.hosts:
         if quiet > host.spec.retention / truth.slowest_rate + OBLIVION_GRACE * host.spec.interval:
             kept = [record for record in host.store.records() if lifetime_of(record)]
@@ -92,10 +93,10 @@ def check_freed(world: World, truth: GroundTruth) -> Iterator[str]:
                 yield f"{host.name} keeps {len(kept)} expired records and {len(host.store.windows)} windows"
 
 
-def _longest_timer(truth: GroundTruth) -> float:
+def _longest_timer(world: World, truth: GroundTruth) -> float:
     """The longest TTL timer in virtual seconds. A timer starts on arrival, which may be as late as the repair."""
     lifetimes = (lifetime_of(record) for write in truth.writes for record in write.records)
-    return max(lifetimes, default=0.0) / truth.slowest_rate
+    return max([longest_service_timer(world), *lifetimes]) / truth.slowest_rate
 
 
 def visible_data(store: Store) -> dict[str, object]:

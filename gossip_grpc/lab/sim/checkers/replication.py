@@ -21,6 +21,7 @@ from gossip_grpc.core.model.records import (
     lifetime_of,
 )
 from gossip_grpc.core.replica.digests import Digest
+from gossip_grpc.discovery import instances
 from gossip_grpc.lab.sim.checkers.counter_bounds import (
     classify_deleted,
 )
@@ -76,6 +77,7 @@ def check_invention(_world: World, truth: GroundTruth) -> Iterator[str]:
                 record.kind in _DERIVED_KINDS
                 or is_fold_share(record)
                 or (record.kind is Kind.REGISTER and slot.startswith((PRELOAD_PREFIX, ARCHIVE_PREFIX, HEIR_PREFIX)))
+                or (record.kind is Kind.REGISTER and slot.startswith(instances.PREFIX))  # see services.py
             ):
                 continue
             known = written.get(record.dot)

@@ -1,0 +1,194 @@
+"""Runs the registry's state machine at each simulated node, and plays the clients that register services.
+
+A service has one instance, on a machine without a node. A worker's call ends with its node's process.
+"""
+
+from __future__ import annotations
+
+import math
+from collections.abc import Callable
+from contextlib import suppress
+from typing import NamedTuple, Protocol, TypeVar
+
+from gossip_grpc.core.engine import Engine
+from gossip_grpc.discovery import instances, merge
+from gossip_grpc.discovery.local_instance import TTL_CLAIM, Health, InstanceClaim, LocalInstance
+from gossip_grpc.discovery.registrations import Registrations
+from gossip_grpc.errors import ProtocolError
+from gossip_grpc.gen.gossip.v1.discovery_pb2 import Check, Instance
+from gossip_grpc.lab.sim.events import EventQueue
+from gossip_grpc.lab.sim.host import SimulatedHost
+from gossip_grpc.lab.sim.schedule import Action
+
+FAILOVER_GRACE = 30.0
+"""The default of `Config.failover_grace`."""
+
+_ADDRESS, _PORT = "192.0.2.1", 80
+
+_T = TypeVar("_T")
+
+
+class _World(Protocol):
+    """The part of `world.World` that the registries use."""
+
+    events: EventQueue
+    hosts: dict[str, SimulatedHost]
+    after_input: list[Callable[[SimulatedHost], object]]
+
+    @property
+    def now(self) -> float: ...
+    def pump(self, host: SimulatedHost) -> None: ...
+    def has_converged(self) -> bool: ...
+    def record_failure(self, problem: str) -> None: ...
+
+
+class HoldCall(NamedTuple):
+    """A worker's call at a node. `held` says whether the node has ended it."""
+
+    held: LocalInstance
+    claim: InstanceClaim
+
+
+class ServiceEvent(NamedTuple):
+    """An action that a node has accepted.
+
+    Attributes:
+        registry: that of the node's process.
+        had_converged: whether all nodes were running and had the same records just before.
+    """
+
+    time: float
+    action: Action
+    registry: SimulatedRegistry
+    had_converged: bool
+
+
+class SimulatedRegistry:
+    """The registry of one process run, and its `RegistryDriver`.
+
+    Attributes:
+        calls: the calls that their workers have not closed, by service and worker.
+    """
+
+    def __init__(self, world: _World, host: SimulatedHost, engine: Engine) -> None:
+        self.host = host
+        self.engine = engine
+        self.state = Registrations(engine, self, FAILOVER_GRACE)
+        self.calls: dict[tuple[str, str], HoldCall] = {}
+        self._world = world
+        self._is_restored = False
+        self._timer = math.inf
+
+    @property
+    def is_serving(self) -> bool:
+        """Whether the process runs, and responds to clients."""
+        return self.host.engine is self.engine and self._is_restored and not (self.host.paused or self.state.is_closed)
+
+    def _now(self) -> float:
+        return self.host.monotonic_time(self._world.now)
+
+    def after_input(self) -> None:
+        """Follow the node's stage, and set the timer."""
+        if self.engine.leaving:
+            self.state.close()
+        elif self.engine.ready and not self._is_restored:
+            self._is_restored = True
+            self.state.restore(self._now())
+            self._world.pump(self.host)
+        self.state.take_changes()
+        due = max(self.host.to_virtual_time(self.state.deadline()), self._world.now)
+        if due < self._timer:
+            self._timer = due
+            self._world.events.at(due, self._on_timer, due)
+
+    def _on_timer(self, due: float) -> None:
+        if self.host.engine is self.engine and self._timer == due:
+            self.host.handle_input(self._world.events, self._tick)
+
+    def _tick(self) -> None:
+        self._timer, deadline = math.inf, self.state.deadline()
+        if self.host.to_virtual_time(deadline) <= self._world.now:
+            self.state.tick(max(self._now(), deadline))
+        self._world.pump(self.host)
+
+    def apply(self, action: Action) -> None:
+        """Execute a client's action, as `server/servicers/discovery.py` does.
+
+        Raises:
+            ProtocolError: the node rejects the action.
+        """
+        service, *args = action.args
+        instance, now = Instance(service=service, address=_ADDRESS, port=_PORT, health=instances.HEALTHY), self._now()
+        key = instances.key_of(instance, self.host.name)
+        if action.verb == "hold":
+            worker, is_draining = args
+            instance.health = instances.DRAINING if is_draining else instances.HEALTHY
+            claim = _build_claim(instance, worker, merge.identify_holder(worker))
+            self.calls[service, worker] = HoldCall(self.state.register(claim, (worker,), now), claim)
+        elif action.verb == "release" and (call := self.calls.pop((service, args[0]), None)) is not None:
+            if args[1]:
+                self.state.await_reconnect(call.held, call.claim, now)
+            self.state.release(call.held, (args[0],), now)
+        elif action.verb == "renew":
+            instance.ttl.FromMilliseconds(round(1000 * args[0]))
+            self.state.register(_build_claim(instance, "", merge.TTL_HOLDER), TTL_CLAIM, now, args[0])
+        elif action.verb == "deregister":
+            self.state.deregister(key, self.host.name if args[0] else None, now)
+        elif action.verb == "unhealthy" and (held := self.state.instances.get(key)) is not None:
+            self.state.on_health(held, Health(cause="connection refused"), now)
+
+    def apply_write(self, work: Callable[[float], _T], *, is_urgent: bool) -> _T:  # noqa: ARG002  disks never fail here
+        """Write to the engine."""
+        return work(self._now())
+
+    def has_address(self, address: str) -> bool:  # noqa: ARG002  the interface
+        """No instance runs on a node's machine."""
+        return False
+
+    def plan_check(self, stored: Check, instance: Instance) -> None:
+        """No instance has a check. The action `unhealthy` stands for its verdict."""
+
+    def request_tick(self) -> None:
+        """Nothing to do, because `after_input` follows every input."""
+
+    def report_failure(self, error: Exception, key: str) -> None:
+        """Fail the simulation."""
+        self._world.record_failure(f"crash: {type(error).__name__}: {error}, for {key}")
+
+
+def _build_claim(instance: Instance, caller: str, holder_id: int) -> InstanceClaim:
+    return InstanceClaim(instance, None, None, caller, frozenset([holder_id]), is_in_process=False)
+
+
+class SimulatedServices:
+    """The registries of a world, and the history of their clients.
+
+    Attributes:
+        registries: that of each node's current or last process, by the node's name.
+        events: in order of time.
+    """
+
+    def __init__(self, world: _World) -> None:
+        self.registries: dict[str, SimulatedRegistry] = {}
+        self.events: list[ServiceEvent] = []
+        self._world = world
+        world.after_input.append(self._after_input)
+        for host in world.hosts.values():
+            self._after_input(host)
+
+    def _after_input(self, host: SimulatedHost) -> None:
+        if host.engine is not None:
+            if host.name not in self.registries or self.registries[host.name].engine is not host.engine:
+                self.registries[host.name] = SimulatedRegistry(self._world, host, host.engine)
+            self.registries[host.name].after_input()
+
+    def apply(self, action: Action) -> None:
+        """Execute a client's action, unless its node does not serve."""
+        world, registry = self._world, self.registries.get(action.nodes[0])
+        if registry is None or not registry.is_serving:
+            return
+        had_converged = all(host.up for host in world.hosts.values()) and world.has_converged()
+        with suppress(ProtocolError):
+            registry.apply(action)
+            self.events.append(ServiceEvent(world.now, action, registry, had_converged))
+        world.pump(registry.host)
