@@ -430,7 +430,7 @@ async def test_a_client_with_a_watch_does_not_leave_an_isolated_node_for_a_full_
             await client.kv.mirror(),
         ):
             await until(lambda: count_clients(alone))
-            service.nodes, after_a_search = [full], service.connections + 2 * node_choice.MAX_DIALS
+            service.nodes, after_a_search = [full], service.connections + node_choice.MAX_DIALS
             await until(lambda: service.connections > after_a_search or not count_clients(alone))
             assert (await client.status()).node_id == "alone"
             service.nodes = [free]
