@@ -4,10 +4,10 @@ from __future__ import annotations
 
 import asyncio
 import time
-from collections.abc import AsyncIterable, Awaitable, Callable, Iterable, Mapping, Sequence
+from collections.abc import AsyncIterable, Awaitable, Callable, Coroutine, Iterable, Mapping, Sequence
 from datetime import timedelta
 from inspect import isawaitable
-from typing import Any, TypeVar
+from typing import Any, TypeVar, cast
 
 import grpc
 
@@ -43,6 +43,7 @@ from gossip_grpc.client.operations import history as history_calls
 from gossip_grpc.client.queries import AsyncQueries, Queries
 from gossip_grpc.client.results import (
     Check,
+    Deregistration,
     Entry,
     Item,
     Json,
@@ -506,7 +507,7 @@ class Cluster(_BaseCluster, Runner):
     watch_service = stream_method(discovery.watch_service)
     instances = listing_method(discovery.list_instances)
     renew = unary_method(discovery.renew_instance)
-    deregister = unary_method(discovery.deregister_instance)
+    deregister = cast("discovery.DeregisterMethod[bool, Deregistration]", unary_method(discovery.deregister_instance))
 
     def __init__(self) -> None:
         self.kv = KeyValue(self)
@@ -630,7 +631,10 @@ class AsyncCluster(_BaseCluster, AsyncRunner):
     watch_service = async_stream_method(discovery.watch_service)
     instances = async_listing_method(discovery.list_instances)
     renew = async_unary_method(discovery.renew_instance)
-    deregister = async_unary_method(discovery.deregister_instance)
+    deregister = cast(
+        "discovery.DeregisterMethod[Coroutine[Any, Any, bool], Coroutine[Any, Any, Deregistration]]",
+        async_unary_method(discovery.deregister_instance),
+    )
 
     def __init__(self) -> None:
         self.kv = AsyncKeyValue(self)

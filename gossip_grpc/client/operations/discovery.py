@@ -21,8 +21,7 @@ from gossip_grpc.client.calls import (
 from gossip_grpc.client.logs import log_visibly
 from gossip_grpc.client.operations.fields import enum_reader, read_sync, read_time
 from gossip_grpc.client.operations.instance_lists import ListAssembler, TruncatedInstanceList
-from gossip_grpc.client.results import Check, Instance, InstanceHealth, InstanceList, Session
-from gossip_grpc.client.results.services import Deregistration
+from gossip_grpc.client.results import Check, Deregistration, Instance, InstanceHealth, InstanceList, Session
 from gossip_grpc.gen.gossip.v1 import discovery_pb2
 
 DeregisterScope: TypeAlias = Literal["node", "all"]

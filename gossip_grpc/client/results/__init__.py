@@ -47,7 +47,7 @@ from gossip_grpc.client.results.members import (
     SeedContact,
 )
 from gossip_grpc.client.results.queries import Answer, AnswerStatus, Query, QueryResult
-from gossip_grpc.client.results.services import Check, Instance, InstanceHealth, InstanceList
+from gossip_grpc.client.results.services import Check, Deregistration, Instance, InstanceHealth, InstanceList
 from gossip_grpc.client.results.session import Dot, Origin, Session
 from gossip_grpc.client.results.status import (
     DataUsage,
@@ -75,6 +75,7 @@ __all__ = [
     "CounterEventKind",
     "DataUsage",
     "Deletion",
+    "Deregistration",
     "Dot",
     "Durability",
     "Entry",
