@@ -1,6 +1,7 @@
 # Development tasks. They need Python 3.11, and Go or micromamba to install grpcurl (long tests) and buf (lint).
 #
 # PYTHON=python3.12 make test   selects the Python for .venv
+# make test TIER="fast slow"    selects tiers of tests; see docs/testing.md
 # make test ARGS="-x"           passes arguments to pytest
 # make use-case NAME=nginx      runs one of examples/use-cases
 # make test WORKERS=0           runs the tests in one process; the default exceeds the cores, because many tests wait
@@ -16,7 +17,12 @@ PYTHON ?= python3
 GO ?= go
 ARGS ?=
 COVERAGE ?=
-WORKERS ?= 4
+TIER = fast
+# Each worker first imports all tests, which only a longer run repays. The long tests wait most.
+WORKERS ?= $(or $(WORKERS_$(TIER)),4)
+WORKERS_fast = 3
+WORKERS_long = 6
+WORKERS_xds = 0
 NODES ?= 5
 SEEDS ?= 0..99999
 SECONDS ?= 60
@@ -43,17 +49,17 @@ BIN := $(VENV)/bin
 TOOLS := $(CURDIR)/.tools/bin
 WITH_TOOLS := PATH="$(TOOLS):$$PATH"
 HELM := .tools/helm-$(HELM_VERSION).stamp
+TEST_TOOLS := .tools/buf-$(BUF_VERSION).stamp .tools/grpcurl-$(GRPCURL_VERSION).stamp .tools/traefik-$(TRAEFIK_VERSION).stamp .tools/connect/node_modules
 PYTEST = $(BIN)/pytest --numprocesses $(WORKERS) --dist worksteal --durations 10
 # Silences the theme's notice about MkDocs 2.
 MKDOCS := NO_MKDOCS_2_WARNING=1 $(BIN)/mkdocs
 
 .PHONY: help \
-  setup test test-core format lint demo use-case site-serve clean \
+  setup test coverage format lint lint-style lint-types mypy-linux mypy-win32 mypy-darwin demo use-case site site-serve clean \
   proto surface docs manifests theory transcript pictures \
-  lint-style lint-types mypy-linux mypy-win32 mypy-darwin buf-lint proto-check docs-check site wheel-check test-long coverage test-all clients package test-deploy \
-  test-chart test-images test-old-programs test-alert-rules test-simulations test-epidemics test-xds due-checks \
-  field test-soak soak fuzz attack test-kubernetes test-releases test-upgrade test-fleet test-outages test-alerts test-connect test-windows test-macos bench \
-  release-check overlapping-checks freeze build image deb
+  clients package test-chart test-images test-fleet test-upgrade test-kubernetes test-releases test-windows test-macos \
+  field soak fuzz attack test-outages test-alerts test-connect bench \
+  release-check freeze build image deb
 
 help:
 	@awk -F ':.*## ' '/^##@/ {print "\n" substr($$0, 5)} /^[a-z-]+:.*## / {printf "  make %-18s %s\n", $$1, $$2}' Makefile
@@ -62,12 +68,15 @@ help:
 
 setup: $(VENV)/dev.stamp ## Create .venv with the development dependencies
 
-test: $(VENV)/test.stamp ## Run the tests, except the long ones
-	@$(if $(COVERAGE),$(BIN)/coverage erase)
-	@$(WITH_TOOLS) $(PYTEST) -m 'not long' $(if $(COVERAGE),--cov --cov-report=) --junitxml=build/junit-quick.xml $(ARGS)
+test: $(if $(filter-out fast slow,$(TIER)),$(VENV)/dev.stamp $(TEST_TOOLS),$(VENV)/compiled.stamp) ## Run the fast tests, or another TIER
+	@$(WITH_TOOLS) $(PYTEST) $(TIER:%=--tier %) --junitxml=build/junit-$(lastword $(TIER)).xml \
+	  $(if $(COVERAGE),--cov --cov-report= $(if $(filter fast,$(TIER)),,--cov-append)) $(ARGS)
 
-test-core: $(VENV)/test-core.stamp ## Run the quick tests of the core alone, in a small environment
-	@$(PYTEST) -m 'not long' tests/core $(ARGS)
+coverage: $(VENV)/test.stamp ## Check the two coverage gates, after `make test TIER="fast slow" COVERAGE=1`
+	@echo "Coverage of gossip_grpc/core: every line and every branch"
+	@$(BIN)/coverage report --include='gossip_grpc/core/**' --fail-under=100
+	@echo "Coverage of the package: 90 % of lines and branches"
+	@$(BIN)/coverage report --fail-under=90
 
 format: $(VENV)/dev.stamp ## Format the code and fix lint errors
 	$(BIN)/ruff check --fix .
@@ -75,7 +84,8 @@ format: $(VENV)/dev.stamp ## Format the code and fix lint errors
 
 lint: lint-style lint-types ## Check style, types, the schema and the subjects of commits
 
-lint-style: $(VENV)/dev.stamp buf-lint
+lint-style: $(VENV)/dev.stamp .tools/buf-$(BUF_VERSION).stamp
+	@$(WITH_TOOLS) .ci/buf-lint
 	$(BIN)/ruff check .
 	$(BIN)/ruff format --check .
 	@.ci/subjects
@@ -94,6 +104,9 @@ demo: $(VENV)/run.stamp ## Run a cluster of NODES (default 5) nodes on this mach
 
 use-case: $(VENV)/run.stamp ## Run an example with the real programs: NAME=nginx, or another from examples/use-cases
 	@$(BIN)/python examples/use-cases/$(NAME)/run_$(NAME).py $(ARGS)
+
+site: $(VENV)/dev.stamp ## Build the documentation as a site into build/site
+	@$(MKDOCS) build
 
 site-serve: $(VENV)/dev.stamp ## Serve the site on http://127.0.0.1:8000 while you write
 	@$(MKDOCS) serve
@@ -130,44 +143,7 @@ pictures: $(VENV)/dev.stamp ## Regenerate the pictures of the terminal, the web 
 	$(BIN)/python -m scripts.docs.screenshot
 	$(BIN)/python -m bench.ring docs/images/ring.svg
 
-##@ What .ci/run also checks
-
-buf-lint: .tools/buf-$(BUF_VERSION).stamp ## Check the schema: style, and compatibility with its last version
-	@$(WITH_TOOLS) .ci/buf-lint
-
-proto-check: $(VENV)/python.stamp .tools/buf-$(BUF_VERSION).stamp ## Check that the committed stubs are up to date
-	$(BIN)/python proto/generate.py --check
-	@$(WITH_TOOLS) proto/generate-go --check
-
-docs-check: $(VENV)/dev.stamp ## Check that the tables of docs/ are up to date
-	$(BIN)/python -m scripts.docs.generate --check
-
-site: $(VENV)/dev.stamp ## Build the documentation as a site into build/site
-	@$(MKDOCS) build
-
-test-long: WORKERS = 6 # they wait more than the quick tests
-test-long: $(VENV)/dev.stamp .tools/buf-$(BUF_VERSION).stamp .tools/grpcurl-$(GRPCURL_VERSION).stamp .tools/traefik-$(TRAEFIK_VERSION).stamp .tools/connect/node_modules ## Run the long tests, except those of the release checks
-	@$(WITH_TOOLS) $(PYTEST) -m 'long and not soak and not release' --junitxml=build/junit-long.xml $(ARGS) \
-	  || { status=$$?; [[ $$status == 5 && -n "$(ARGS)" ]] || exit $$status; } # 5: ARGS select no long test
-
-test-all: ## Run all tests, and the two coverage gates
-	@$(MAKE) --no-print-directory test COVERAGE=1
-	@$(MAKE) --no-print-directory test-long test-simulations test-xds
-	@$(MAKE) --no-print-directory coverage
-
-coverage: $(VENV)/test.stamp ## Check the two coverage gates, after `make test COVERAGE=1`
-	@echo "Coverage of gossip_grpc/core: every line and every branch"
-	@$(BIN)/coverage report --include='gossip_grpc/core/**' --fail-under=100
-	@echo "Coverage of the package: 90 % of lines and branches"
-	@$(BIN)/coverage report --fail-under=90
-
-wheel-check: .tools/build.stamp ## Build the wheel, install it, and use it
-	@.ci/wheel
-
-##@ Release checks that .ci/run adds until they have passed on their present inputs
-
-due-checks: ## Run those that are due, and record each pass in .ci/passed; commit that, and CI skips them
-	@for target in $$($(PYTHON) .ci/plan); do $(PYTHON) .ci/plan $$target; done
+##@ Parts of the release check
 
 clients: $(VENV)/test.stamp ## Build the example services, and run them against a cluster whose nodes fail (needs root)
 	@$(BIN)/pytest tests/stock_clients/programs.py $(ARGS)
@@ -181,32 +157,32 @@ test-chart: $(VENV)/dev.stamp $(HELM) .tools/kustomize-$(KUSTOMIZE_VERSION).stam
 test-images: ## Test the container image and the Debian package (needs root)
 	@tests/deploy/run $(ARGS)
 
-test-deploy: test-chart test-images ## Run both
+test-fleet: $(VENV)/dev.stamp ## Fail nodes under 1,000 clients, which must lose no instance (needs Go and a quiet machine)
+	@$(BIN)/python -m tests.release_check.fleet $(ARGS)
 
-test-old-programs: $(VENV)/dev.stamp ## Run the documented programs and the clients of earlier releases against this code
-	@$(PYTEST) -m 'release and not soak' tests/release_check tests/surface $(ARGS)
+test-upgrade: $(VENV)/dev.stamp ## Roll a cluster from the commit FROM (default: the last release) to this one and back, under load
+	@$(BIN)/python -m tests.deploy.upgrade $(FROM)
 
-test-alert-rules: $(VENV)/dev.stamp ## Play modelled faults against the alert rules (needs promtool)
-	@$(PYTEST) -m release tests/deploy/test_alerts.py $(ARGS)
+test-kubernetes: $(VENV)/dev.stamp $(HELM) .tools/kubernetes-$(KUBERNETES_VERSION).stamp ## Run the chart on a real Kubernetes (needs root; see tests/kubernetes)
+	@$(WITH_TOOLS) tests/kubernetes/run $(ARGS)
 
-test-simulations: $(VENV)/dev.stamp ## Run the long tests of the core and the simulator
-	@$(PYTEST) -m 'release and not soak' tests/core tests/lab/sim tests/lab/commands $(ARGS)
+test-releases: $(VENV)/dev.stamp .tools/grpcurl-$(GRPCURL_VERSION).stamp ## Run the public-API tests and use cases of each release, or of RELEASE, against this code (needs root)
+	@$(BIN)/pytest -q -rfEx tests/release_check/test_programs.py
+	@$(WITH_TOOLS) $(BIN)/python -m tests.release_check $(RELEASE) --numprocesses $(WORKERS) --dist worksteal $(ARGS)
 
-test-epidemics: $(VENV)/dev.stamp ## Check the epidemic models at large sizes, and their plots
-	@$(PYTEST) -m release tests/lab/epidemics $(ARGS)
+test-windows: $(VENV)/dev.stamp .tools/bin/uv ## Run the README and the portable tests on a Windows Python under Wine (needs micromamba)
+	@tests/platforms/install-windows
+	@$(BIN)/python -m tests.platforms windows $(ARGS)
 
-test-xds: $(VENV)/dev.stamp ## Test the xDS server with Go and Java clients, and at scale
-	@$(BIN)/pytest -m 'release and not soak' tests/integrations/test_xds_*.py $(ARGS)
+test-macos: $(VENV)/dev.stamp ## Run the same tests on Linux, without the calls that macOS lacks
+	@$(BIN)/python -m tests.platforms macos $(ARGS)
 
-##@ Long tests
+##@ Tests and measurements on demand
 
 field: $(VENV)/dev.stamp ## Test every guarantee on real nodes under faults, for SECONDS (default 60), by SEED
 	@GRPC_VERBOSITY=NONE $(BIN)/python -m tests.field --seconds $(SECONDS) --seed $(SEED)
 
-test-soak: $(VENV)/dev.stamp ## Run the tests that take minutes of CPU time, such as those with a million keys
-	@$(WITH_TOOLS) $(PYTEST) -m soak $(ARGS)
-
-soak: test-soak ## Run those, SEEDS (default 100,000) store schedules, and as many simulated clusters
+soak: $(VENV)/dev.stamp ## Run SEEDS (default 100,000) store schedules, and as many simulated clusters
 	$(PYTEST) --override-ini faulthandler_timeout=0 --seeds $(SEEDS) tests/core/crdt/test_schedules.py \
 	  tests/core/replica/test_disk_changes.py::test_a_disk_that_follows_holds_the_store_at_any_moment
 	$(BIN)/gossip-grpc simulate check --seeds $(SEEDS)
@@ -217,19 +193,6 @@ fuzz: $(VENV)/dev.stamp ## Send MESSAGES (default 1,000,000) mutated messages to
 attack: $(VENV)/dev.stamp ## Attack a cluster as an outsider, as a client and as a malicious member; ONLY names attacks
 	@$(BIN)/python -m tests.security.attacks $(ONLY:%=--only "%")
 
-test-kubernetes: $(VENV)/dev.stamp $(HELM) .tools/kubernetes-$(KUBERNETES_VERSION).stamp ## Run the chart on a real Kubernetes (needs root; see tests/kubernetes)
-	@$(WITH_TOOLS) tests/kubernetes/run $(ARGS)
-
-test-releases: $(VENV)/dev.stamp .tools/grpcurl-$(GRPCURL_VERSION).stamp ## Run the public-API tests and use cases of each release, or of RELEASE, against this code (needs root)
-	@$(BIN)/pytest -q -rfEx tests/release_check/test_programs.py
-	@$(WITH_TOOLS) $(BIN)/python -m tests.release_check $(RELEASE) --numprocesses $(WORKERS) --dist worksteal $(ARGS)
-
-test-upgrade: $(VENV)/dev.stamp ## Roll a cluster from the commit FROM (default: the last release) to this one and back, under load
-	@$(BIN)/python -m tests.deploy.upgrade $(FROM)
-
-test-fleet: $(VENV)/dev.stamp ## Fail nodes under 1,000 clients, which must lose no instance (needs Go and a quiet machine)
-	@$(BIN)/python -m tests.release_check.fleet $(ARGS)
-
 test-outages: $(VENV)/dev.stamp .tools/traefik-$(TRAEFIK_VERSION).stamp ## Run every recipe and integration against failing nodes (needs root)
 	@$(BIN)/python -m tests.outages $(ARGS)
 
@@ -239,26 +202,13 @@ test-alerts: $(VENV)/dev.stamp ## Break nodes, and see each alert fire and clear
 test-connect: $(VENV)/dev.stamp ## Run the official suite of the Connect protocol (needs Go)
 	@$(BIN)/python -m tests.web.connect.conformance
 
-test-windows: $(VENV)/dev.stamp .tools/bin/uv ## Run the README and the portable tests on a Windows Python under Wine (needs micromamba)
-	@tests/platforms/install-windows
-	@$(BIN)/python -m tests.platforms windows $(ARGS)
-
-test-macos: $(VENV)/dev.stamp ## Run the same tests on Linux, without the calls that macOS lacks
-	@$(BIN)/python -m tests.platforms macos $(ARGS)
-
 bench: $(VENV)/dev.stamp .tools/buf-$(BUF_VERSION).stamp .tools/bin/uv ## Run the benchmarks
 	$(BIN)/python -m bench $(ARGS)
 
 ##@ Releases
 
-release-check: export CI := true
-release-check: ## Run every check that a release must pass (needs root)
-	@status=0; CI_ALL=1 .ci/run || status=$$?; \
-	  $(MAKE) --no-print-directory --keep-going test-fleet test-upgrade overlapping-checks; exit $$status
-
-# Two at a time, because most of these wait a lot or use one core.
-overlapping-checks:
-	@$(MAKE) --no-print-directory --jobs 2 --output-sync test-kubernetes test-releases test-windows test-macos test-soak
+release-check: ## Run every check that a release must pass, or resume that; ARGS name single checks (needs root)
+	@$(PYTHON) .ci/release $(ARGS)
 
 freeze: .tools/buf-$(BUF_VERSION).stamp ## Freeze the current schema: later versions must be compatible with it
 	@$(WITH_TOOLS) .ci/buf-lint
@@ -292,13 +242,19 @@ $(VENV)/run.stamp: $(VENV)/python.stamp pyproject.toml
 	@scripts/environment $(VENV) --editable .
 	@touch $@
 
-$(VENV)/test.stamp $(VENV)/test-core.stamp: $(VENV)/%.stamp: $(VENV)/python.stamp pyproject.toml
-	@scripts/environment $(VENV) --editable '.[$*]'
+$(VENV)/test.stamp: $(VENV)/python.stamp pyproject.toml
+	@scripts/environment $(VENV) --editable '.[test]'
 	@touch $(VENV)/run.stamp $@
 
 $(VENV)/dev.stamp: $(VENV)/python.stamp pyproject.toml
 	@scripts/environment $(VENV) --editable '.[dev,docs]'
-	@touch $(VENV)/run.stamp $(VENV)/test.stamp $(VENV)/test-core.stamp $@
+	@touch $(VENV)/run.stamp $(VENV)/test.stamp $@
+
+# Compiles the tests and what they import, or each worker of the first run would do so. That run reports any errors.
+$(VENV)/compiled.stamp: $(VENV)/test.stamp
+	@echo "Compiling the tests"
+	@$(BIN)/pytest --collect-only >/dev/null || true
+	@touch $@
 
 # Separate, pinned environments for building and for testing the package.
 .tools/build.stamp .tools/package.stamp: .tools/%.stamp: .ci/%-requirements.txt $(VENV)/python.stamp

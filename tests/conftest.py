@@ -18,7 +18,7 @@ from hypothesis import settings
 
 from gossip_grpc.embedding.node import Node
 from gossip_grpc.platforms.signals import CONTROL_SIGNALS
-from tests import networks, nodes, slow_gossip
+from tests import networks, nodes, slow_gossip, tiers
 from tests.processes import AS_FIRST, NodeProcess
 
 # No deadline, because a busy machine is not a bug. CI uses the same examples in every run, so that only a change can
@@ -43,13 +43,6 @@ for number in (signal.SIGINT, *CONTROL_SIGNALS):
 
 SCHEDULES_PER_TEST = 100
 """Random schedules per test, so that the workers can share the load."""
-
-TOOL_FIXTURES = {"grpcurl", "stub_generator"}
-"""A test with one of these fixtures is a long one, so that `make test` needs no tools."""
-
-
-SIMULATIONS = ("tests/core/", "tests/lab/sim/", "tests/lab/commands/", "tests/lab/epidemics/")
-"""The long tests of these folders are deterministic, so CI repeats them only if their inputs have changed."""
 
 
 def skip_or_fail(reason: str) -> NoReturn:
@@ -81,6 +74,7 @@ def pytest_addoption(parser: pytest.Parser) -> None:
         action="store_true",
         help="save the current output of tests/core/scenarios/ as the expected output",
     )
+    group.addoption("--tier", action="append", choices=tiers.TIERS, help="run only this tier; may be repeated")
     group.addoption("--slow-gossip", action="store_true", help="find the tests that do not wait for other nodes")
 
 
@@ -92,13 +86,21 @@ def pytest_configure(config: pytest.Config) -> None:
         NodeProcess.module = slow_gossip.__name__
 
 
+def pytest_ignore_collect(collection_path: Path, config: pytest.Config) -> bool | None:
+    chosen = config.getoption("--tier")
+    if chosen and not tiers.may_have_tests(collection_path.relative_to(config.rootpath).as_posix(), chosen):
+        return True
+    return None
+
+
 @pytest.hookimpl(tryfirst=True)  # before `-m` selects tests
-def pytest_collection_modifyitems(items: list[pytest.Item]) -> None:
+def pytest_collection_modifyitems(config: pytest.Config, items: list[pytest.Item]) -> None:
     for item in items:
-        if not TOOL_FIXTURES.isdisjoint(item.fixturenames):
+        if not tiers.TOOL_FIXTURES.isdisjoint(item.fixturenames):
             item.add_marker(pytest.mark.long)
-        if item.nodeid.startswith(SIMULATIONS) and item.get_closest_marker("long"):
-            item.add_marker(pytest.mark.release)
+    if chosen := config.getoption("--tier"):
+        config.hook.pytest_deselected(items=[item for item in items if tiers.find_tier(item) not in chosen])
+        items[:] = [item for item in items if tiers.find_tier(item) in chosen]
     # Run long tests first, so that no worker is left with one at the end.
     items.sort(key=lambda item: item.get_closest_marker("long") is None)
 

@@ -1,6 +1,6 @@
 """The committed stubs are what the pinned generator makes of the schema.
 
-Runs the generator as `make proto-check` does; it installs itself into .cache on its first run.
+Runs the generator with `--check`; it installs itself into .cache on its first run.
 """
 
 import shutil

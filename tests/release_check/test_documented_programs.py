@@ -60,8 +60,7 @@ DOCUMENTED_PROGRAMS = {
 MISSING_TESTS = {("0.1.0", "test_recipes"), ("0.2.0", "test_recipes")}
 
 
-@pytest.mark.long
-@pytest.mark.release
+@pytest.mark.long(tier="old-programs")
 @pytest.mark.parametrize(
     ("commit", "tests"),
     [
@@ -79,15 +78,17 @@ def test_programs_and_commands_of_its_pages_work(release: Path, tests: str) -> N
 @pytest.mark.long
 @pytest.mark.parametrize(
     "commit",
-    [pytest.param(commit, marks=() if commit == LAST else pytest.mark.release) for commit in RELEASES.values()],
+    [
+        pytest.param(commit, marks=() if commit == LAST else pytest.mark.long(tier="old-programs"))
+        for commit in RELEASES.values()
+    ],
 )
 def test_its_client_library_works_with_todays_nodes(release: Path) -> None:
     (release / "gossip_grpc" / "__main__.py").write_text(TODAYS_NODE.format(root=str(ROOT)))
     passes(release, "test_readme", "not types")
 
 
-@pytest.mark.long
-@pytest.mark.release
+@pytest.mark.long(tier="old-programs")
 @pytest.mark.parametrize("commit", [FIRST])
 def test_its_client_library_goes_on_when_one_of_todays_nodes_ends(release: Path) -> None:
     (release / "gossip_grpc" / "__main__.py").write_text(TODAYS_NODE.format(root=str(ROOT)))

@@ -59,7 +59,6 @@ def test_blind_push_with_a_coin_gives_table_2(k: int) -> None:
 
 @pytest.mark.parametrize("k", TABLE_3)
 @pytest.mark.long
-@pytest.mark.release
 def test_pull_with_feedback_and_counter_gives_table_3(k: int) -> None:
     outcome = run(PULL, feedback=True, counter=True, k=k)
     s, m, t_last, t_ave = TABLE_3[k]
@@ -75,7 +74,6 @@ def test_pull_with_feedback_and_counter_gives_table_3(k: int) -> None:
 @pytest.mark.parametrize("feedback", [True, False])
 @pytest.mark.parametrize("counter", [True, False])
 @pytest.mark.long
-@pytest.mark.release
 def test_the_residue_of_push_is_e_to_the_minus_traffic_for_every_rule(feedback: bool, counter: bool) -> None:
     for k in (2, 3, 4):
         outcome = run(PUSH, feedback=feedback, counter=counter, k=k, nodes=5000, runs=100)

@@ -48,7 +48,7 @@ LOSSY = {PUSH: (1.0, 2.3), PULL: (1.2, 2.1), PUSH_PULL: (1.2, 2.1)}
     [
         (10**3, 400),
         (10**4, 60),
-        *(pytest.param(10**n, 10 ** (6 - n), marks=[pytest.mark.long, pytest.mark.release]) for n in (5, 6)),
+        *(pytest.param(10**n, 10 ** (6 - n), marks=pytest.mark.long) for n in (5, 6)),
     ],
 )
 @pytest.mark.parametrize("loss", [0.0, 0.25])

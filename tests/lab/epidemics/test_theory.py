@@ -144,7 +144,6 @@ def test_a_plot_of_the_page_is_small_and_has_no_date(name: str) -> None:
 
 
 @pytest.mark.long
-@pytest.mark.release
 @pytest.mark.parametrize("name", ["spread/zones.svg", "rumors/course.svg", "spread/interval.svg"])
 def test_documented_plots_and_outputs_match_their_commands(name: str, tmp_path: Path) -> None:
     """Those that take no time; `make theory ARGS=--check` compares all."""
@@ -167,7 +166,6 @@ def test_the_documented_cost_of_a_tenfold_cluster_matches_the_table() -> None:
 
 
 @pytest.mark.long
-@pytest.mark.release
 def test_the_table_of_the_paper_names_the_command_that_makes_its_first_line(tmp_path: Path) -> None:
     before, _, after = TEXT.partition("<!-- table: paper -->\n\n")
     printed = simulations.run(re.findall(r"`(gossip-grpc simulate [^`]*)`", before)[-1], tmp_path)
