@@ -20,6 +20,8 @@ copy to cross spreads through its zone before the others are sent, so a write en
 A link to another *site* is in no such tree, except for membership records. The site map (members/sites.py) decides
 which bridges carry a writer's records, and which carry only their dots.
 
+An atomic batch (model/atomic_batches.py) travels like one record, and is announced by its last dot.
+
 Anti-entropy (scheduler.py) repairs any losses. This module identifies links by the neighbour's node id, and does no IO.
 """
 
@@ -35,6 +37,7 @@ from itertools import islice
 from gossip_grpc.core.members.sites import BRIDGE_WINDOW_BYTES, RECORD_OVERHEAD_BYTES, SiteMap
 from gossip_grpc.core.messages import Graft, Have, Message, Prune, Records, Send
 from gossip_grpc.core.model.announcements import MAX_DEFERRED_DOTS, AnnouncementTimer
+from gossip_grpc.core.model.atomic_batches import group_by_batch
 from gossip_grpc.core.model.loop_lag import LoopLagDetector
 from gossip_grpc.core.model.records import (
     SYSTEM_KINDS,
@@ -101,15 +104,17 @@ class _RecentRecord:
     """A record that this node has broadcast recently.
 
     Attributes:
-        record: the record.
+        record: the record, or the last record of an atomic batch.
+        earlier: the other records of that batch.
         dot: its write ID.
-        size: its size in bytes.
+        size: the bytes of its value, plus the memory of the earlier records.
         is_pushed: whether it arrived by eager push from a neighbour.
         known: the neighbours that have it or will get it. The value is True if this node has sent it to them.
         announced_at: when it was first announced, if it had to be grafted.
     """
 
     record: Record
+    earlier: Sequence[Record]
     dot: Dot
     size: int
     is_pushed: bool
@@ -307,9 +312,11 @@ class Broadcast:
     ) -> list[_RecentRecord]:
         self.now = now
         kept = []
-        for record in records:
+        for earlier, record in group_by_batch(records):
             dot, size = record.dot, value_bytes_of(record.kind, record.slot, record.content)
-            recent = _RecentRecord(record, dot, size, is_pushed, {record.origin.node_id: False})
+            for one in earlier:
+                size += _BYTES_PER_RECENT_RECORD + value_bytes_of(one.kind, one.slot, one.content)
+            recent = _RecentRecord(record, earlier, dot, size, is_pushed, {record.origin.node_id: False})
             if source is not None:
                 recent.known[source] = False
             missing = self._missing.pop(dot, None) if self._missing else None
@@ -400,14 +407,14 @@ class Broadcast:
             return
         if not dots:
             self._reset_to_eager(name)
-        found = []
+        found: list[Record] = []
         for dot in dots:
             recent = self._recent.get(dot)
             if recent is not None:
                 self._make_eager(recent.record.origin.node_id, name)
                 if not recent.known.get(name):  # send it only once, so repeated grafts cannot amplify traffic
                     recent.known[name] = True
-                    found.append(recent.record)
+                    found += (*recent.earlier, recent.record)
         if found:
             self._queue_message(name, Records(found))
 
@@ -477,7 +484,7 @@ class Broadcast:
                 is_forming = now - tree.since < TREE_FORMATION_PERIOD
                 eager = {name: is_far for name, is_far in self.links.items() if name not in tree.lazy}
                 eager_for_data = eager if self.sites is None else self._route_over_bridges(self.sites, eager, writer)
-            targets = eager_for_data
+            targets, records = eager_for_data, (*recent.earlier, recent.record)
             if recent.record.kind in SYSTEM_KINDS:
                 targets = self.links if self._lag.seconds or _reports_silence(recent.record) else eager
             for name, is_far in targets.items():
@@ -485,7 +492,7 @@ class Broadcast:
                     continue
                 recent.known[name] = not (is_far and is_forming)
                 if recent.known[name]:
-                    bundles.setdefault(name, []).append(recent.record)
+                    bundles.setdefault(name, []).extend(records)
                 else:
                     # The fourth root skews delays towards the maximum, so that few copies closely follow the first
                     # (Nonnenmacher and Biersack).
@@ -505,7 +512,7 @@ class Broadcast:
         _, _, name, recent = heappop(self._delayed)
         if name in self.links and name not in self._get_tree(recent.record.origin.node_id, now).lazy:
             recent.known[name] = True
-            bundles.setdefault(name, []).append(recent.record)
+            bundles.setdefault(name, []).extend((*recent.earlier, recent.record))
 
     def _send_announcements(self) -> None:
         unannounced = self._unannounced.take()
@@ -555,7 +562,10 @@ def _select_for_bridge(sites: SiteMap, name: str, recents: list[_RecentRecord]) 
     """The records to announce to another site. Bulk writes are left out, because the gateways transfer those."""
     sizes: Counter[str] = Counter()
     for recent in recents:
-        sizes[recent.dot.origin.node_id] += RECORD_OVERHEAD_BYTES + recent.size
+        for record in (*recent.earlier, recent.record):
+            sizes[record.origin.node_id] += RECORD_OVERHEAD_BYTES + value_bytes_of(
+                record.kind, record.slot, record.content
+            )
     is_selected, site = name in sites.gateway_partners or name in sites.standby_partners, sites.site_of(name)
     writers = {one for one, size in sizes.items() if size <= BRIDGE_WINDOW_BYTES and sites.is_downstream(site, one)}
     return [

@@ -11,6 +11,7 @@ from collections.abc import Iterable, Iterator
 from functools import lru_cache
 from typing import Any
 
+from gossip_grpc.core.model.atomic_batches import find_batch_end
 from gossip_grpc.core.model.limits import is_name
 from gossip_grpc.core.model.records import Dot, Origin, Record
 from gossip_grpc.core.model.version_vector import Coverage, Ranges
@@ -263,8 +264,10 @@ def encode_delta(delta: Delta, chunk_bytes: ChunkBytes) -> Iterator[peer_pb2.Del
 def _encode_chunks(delta: Delta, chunk_bytes: ChunkBytes) -> Iterator[peer_pb2.Delta]:
     """Encode a delta's current records, and then its superseded ones."""
     values_per_record = _JOIN_VALUES_PER_RECORD if delta.base.coverage.is_empty else 1
-    for begin in range(0, len(delta.records), _SELECTED_RECORDS):
-        records = delta.records[begin : begin + _SELECTED_RECORDS]
+    end = 0
+    while (begin := end) < len(delta.records):
+        end = find_batch_end(delta.records, begin + _SELECTED_RECORDS - 1)
+        records = delta.records[begin:end]
         if delta.select_needed is not None:
             records = delta.select_needed(records)
         if not records:

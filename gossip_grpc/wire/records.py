@@ -9,8 +9,8 @@ see `_WRITERS` and `_READERS`.
 
 from __future__ import annotations
 
-from collections.abc import Callable, Hashable, Iterable, Iterator, Sequence
-from itertools import groupby
+from collections.abc import Callable, Hashable, Iterator, Sequence
+from itertools import chain, groupby
 from operator import attrgetter, lt
 from typing import Any, TypeAlias
 
@@ -22,6 +22,7 @@ from gossip_grpc.core.crdt.counter.share_batches import (
 from gossip_grpc.core.crdt.events import event_of
 from gossip_grpc.core.crdt.leases import lease_of
 from gossip_grpc.core.members.phi_accrual import MAX_PHI
+from gossip_grpc.core.model.atomic_batches import find_batch_end, group_by_batch
 from gossip_grpc.core.model.limits import (
     MAX_REQUEST_ID_BYTES,
     MAX_TTL,
@@ -86,39 +87,50 @@ _SUPERSEDED_LISTS = ("columns", "registers", "set_elements", "leases")
 """The lists allowed in a chunk of superseded records. Other kinds are not retained once superseded."""
 
 
-def encode_records(records: Iterable[Record], chunk_bytes: int) -> Iterator[peer_pb2.Delta]:
-    """Encode records, in order, as chunks of about `chunk_bytes`. A record is never split."""
+def encode_records(records: Sequence[Record], chunk_bytes: int) -> Iterator[peer_pb2.Delta]:
+    """Encode records, in order, as chunks of about `chunk_bytes`. A record or an atomic batch is never split."""
     return (chunk for chunk, _ in batch_records(records, chunk_bytes))
 
 
 def batch_records(
-    records: Iterable[Record], chunk_bytes: ChunkBytes, values_per_record: int = 1
+    records: Sequence[Record], chunk_bytes: ChunkBytes, values_per_record: int = 1
 ) -> Iterator[tuple[peer_pb2.Delta, list[Record]]]:
     """Like `encode_records`, but also yield each chunk's records that are not plain values.
 
     `values_per_record` plain values count as one record towards `MAX_CHUNK_RECORDS`.
     """
     next_size = chunk_bytes if callable(chunk_bytes) else lambda: chunk_bytes
-    chunk, max_bytes = _ChunkBuilder(values_per_record), next_size()
-    for record in records:
-        if chunk.add(record) >= max_bytes or chunk.count >= MAX_CHUNK_RECORDS:
-            yield chunk.build(), chunk.listed
-            chunk, max_bytes = _ChunkBuilder(values_per_record), next_size()
-    if chunk.count:
+    begin = 0
+    while begin < len(records):
+        chunk, max_bytes = _ChunkBuilder(values_per_record), next_size()
+        for last in range(begin, len(records)):
+            if chunk.add(records[last]) >= max_bytes or chunk.count >= MAX_CHUNK_RECORDS:
+                break
+        begin = find_batch_end(records, last)
+        for record in records[last + 1 : begin]:
+            chunk.add(record)
         yield chunk.build(), chunk.listed
 
 
-def split_by_slot(records: Iterable[Record]) -> list[list[Record]]:
-    """Split records, in order, into as few lists as possible with at most one record per slot each."""
+def split_by_slot(records: Sequence[Record]) -> list[list[Record]]:
+    """Split records, in order, into few lists with at most one record per slot each.
+
+    An atomic batch stays in one list, and no later record gets into an earlier list.
+    """
     result: list[list[Record]] = []
     depth: dict[tuple[Kind, Hashable], int] = {}
-    for record in records:
-        slot = (record.kind, record.slot)
-        layer = depth.get(slot, 0)
-        depth[slot] = layer + 1
-        if layer == len(result):
-            result.append([])
-        result[layer].append(record)
+    floor = 0
+    for earlier, last in group_by_batch(records):
+        batch = (*earlier, last)
+        if earlier:
+            floor = max(floor, *[depth.get((record.kind, record.slot), 0) for record in batch])
+        for record in batch:
+            slot = (record.kind, record.slot)
+            layer = max(depth.get(slot, 0), floor)
+            depth[slot] = layer + 1
+            if layer == len(result):
+                result.append([])
+            result[layer].append(record)
     return result
 
 
@@ -133,6 +145,7 @@ def decode_records(message: peer_pb2.Delta, path: str) -> list[Record]:
     origins = [decode_origin(origin, f"{path}.origins[{i}]") for i, origin in enumerate(message.origins)]
     records: list[Record] = []
     keys: set[Hashable] = set()  # register keys, which can occur in three lists
+    registers: list[list[Record]] = []
     for name, (kind, read) in _READERS.items():
         if name not in lists:
             continue
@@ -150,10 +163,22 @@ def decode_records(message: peer_pb2.Delta, path: str) -> list[Record]:
                 if not keys.isdisjoint(slots):
                     raise malformed_error(list_path, "keys that no other list of registers has", "a key of two of them")
                 keys |= slots
+                registers.append(decoded)
             records += decoded
+    if len(registers) > 1:
+        _join_batches(records, registers)
     if "counter_voids" in lists:
         records.sort(key=is_fold_share)
     return records
+
+
+def _join_batches(records: list[Record], registers: list[list[Record]]) -> None:
+    """Restore the order of the registers if an atomic batch spans several of their lists, as a rename does."""
+    clocks = [{record.clock for record in part} for part in registers]
+    if len(set.union(*clocks)) < sum(map(len, clocks)):
+        in_order = sorted(chain(*registers), key=attrgetter("origin", "sequence"))
+        first = next(index for index, record in enumerate(records) if record.kind is _REGISTER)
+        records[first:] = [*in_order, *[record for record in records[first:] if record.kind is not _REGISTER]]
 
 
 class _ChunkBuilder:

@@ -10,9 +10,9 @@ in one message, and each receiver merges a message in one step.
 
 from __future__ import annotations
 
-from collections.abc import Collection
+from collections.abc import Collection, Iterator, Sequence
 
-from gossip_grpc.core.model.records import Lease, Value
+from gossip_grpc.core.model.records import Kind, Lease, Record, Value
 
 MAX_ATOMIC_KEYS = 100
 """The most writes in an atomic batch. Larger batches are replicated like single writes."""
@@ -24,6 +24,36 @@ MAX_ATOMIC_BYTES = 256 << 10
 def fits_atomic_batch(contents: Collection[Value | Lease | None]) -> bool:
     """Whether writes of keys with these contents are few and small enough to be replicated as a whole."""
     return len(contents) <= MAX_ATOMIC_KEYS and sum(map(_encoded_size, contents)) <= MAX_ATOMIC_BYTES
+
+
+def is_same_batch(one: Record, other: Record) -> bool:
+    """Whether two records were written by one atomic batch."""
+    return one.clock == other.clock and one.origin == other.origin and one.kind is other.kind is Kind.REGISTER
+
+
+def find_batch_end(records: Sequence[Record], index: int) -> int:
+    """Return the first position after `index` at which a list may be split without tearing a batch.
+
+    The records of a batch must be adjacent. A faulty peer may give any records one clock, so the limits are checked.
+    """
+    end, limit = index + 1, min(index + MAX_ATOMIC_KEYS, len(records))
+    while end < limit and is_same_batch(records[index], records[end]):
+        end += 1
+    return end if end == index + 1 or fits_atomic_batch([one.content for one in records[index:end]]) else index + 1
+
+
+def group_by_batch(records: Sequence[Record]) -> Iterator[tuple[Sequence[Record], Record]]:
+    """Yield the earlier records and the last record of each batch. Any other record is a batch of one."""
+    index, last = 0, len(records) - 1
+    while index <= last:
+        record = records[index]
+        if index == last or record.clock != records[index + 1].clock:  # spares single writes two calls
+            yield (), record
+            index += 1
+        else:
+            end = find_batch_end(records, index)
+            yield records[index : end - 1], records[end - 1]
+            index = end
 
 
 def _encoded_size(content: Value | Lease | None) -> int:

@@ -419,7 +419,9 @@ class Writes:
         write = self._store.write
         clock = self._store.clock.tick(now + self._store.wall_offset) if shares_clock else 0
         records = [write(kind, slot, content, now, clock=clock) for kind, slot, content, _ in drafts]
-        self._broadcast.push_records(records, None, now)
+        # A message has each key once. If the batch repeats a key, anti-entropy covers the dots that it has replaced.
+        sent = _omit_replaced(records) if shares_clock else records
+        self._broadcast.push_records(sent, None, now)
         return records
 
     def _check_capacity(self, drafts: Sequence[_Draft]) -> None:
@@ -452,6 +454,12 @@ class Writes:
             return Lease(value, 0, node_bound)
         self.check_clock()
         return Lease(value, self._store.unix_milliseconds(now) + ttl, node_bound, ttl)
+
+
+def _omit_replaced(records: list[Record]) -> list[Record]:
+    """Return the last record of each slot, in order."""
+    last = {record.slot: record for record in records}
+    return [record for record in records if last[record.slot] is record]
 
 
 def _draft_removal(record: Record) -> _Draft:
