@@ -10,6 +10,9 @@ import (
 // WatchPrefix yields a SNAPSHOT event for each key with a prefix, then CURRENT, and then every change. After a failover
 // it yields RESET: discard all entries, because a new snapshot follows.
 //
+// Every change of an atomic batch except the last has BatchContinues set. To never show a part of a batch, collect
+// events until one has it unset, and apply them together. RESET discards the collected events too.
+//
 // The sequence ends with ctx, or after an error that a retry cannot fix. It waits out any outage.
 func (c *Client) WatchPrefix(ctx context.Context, prefix string) iter.Seq2[*gossipv1.KeyValueServiceWatchResponse, error] {
 	const reset = gossipv1.KeyValueEventKind_KEY_VALUE_EVENT_KIND_RESET

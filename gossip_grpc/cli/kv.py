@@ -225,7 +225,7 @@ def watch(settings: SharedOptions, prefix: str, resume: str) -> None:
     """Print the entries that begin with PREFIX, or all, and then every change, until Ctrl-C.
 
     Each event is one line: the key, the old value if any, the new value, and the origin and Lamport clock of the write.
-    On a terminal, long values are truncated.
+    On a terminal, long values are truncated. All changes of an atomic batch except the last say "batch continues".
 
     In JSON, each line is an object with a token. `--resume TOKEN` continues after that event, with the same PREFIX. If
     the node no longer has the later events, it sends all entries again.
@@ -262,6 +262,7 @@ def _event_fields(event: KeyValueEvent) -> dict[str, object]:
         "entry": None if event.entry is None else _as_json(event.entry),
         "old_value": None if event.old_value is None else show.value_as_json(event.old_value),
         "old_value_omitted": event.old_value_omitted,
+        **({"batch_continues": True} if event.batch_continues else {}),
     }
 
 

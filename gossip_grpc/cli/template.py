@@ -16,6 +16,7 @@ import shlex
 import signal
 import threading
 import time
+from collections import deque
 from collections.abc import Callable, Iterator
 from contextlib import suppress
 from copy import copy
@@ -44,7 +45,7 @@ from gossip_grpc.platforms.signals import HANGUP_SIGNALS, has_terminal, interrup
 from gossip_grpc.runtime.commands import CommandError, CommandRun
 
 if TYPE_CHECKING:
-    from gossip_grpc.client import Client, Instance, InstanceList, Member, SyncState
+    from gossip_grpc.client import Client, Instance, InstanceList, KeyValueEvent, Member, Origin, SyncState
     from gossip_grpc.client.calls import CancelToken, Stream
     from gossip_grpc.client.streaming.mirror_contents import Replica
 
@@ -56,6 +57,15 @@ RETRY_INTERVAL = 1.0
 
 REREGISTRATION_DELAY = 1.5
 """Seconds in which the clients that have left a partitioned node register their instances elsewhere."""
+
+BATCH_SKEW = 0.1
+"""Seconds within which the watches of several prefixes are expected to deliver their parts of one atomic batch."""
+
+MAX_BATCH_WAIT = 5.0
+"""Seconds after which the file is written although a flood of batches has never left those watches in step."""
+
+MAX_TRACKED_BATCHES = 10_000
+"""The most batches that a watch remembers between two renderings."""
 
 
 @click.command(cls=GossipCommand)
@@ -83,8 +93,8 @@ def template(
     """Render a template, and update the file when the cluster changes.
 
     IN is a Jinja template that may call service("web"), services(), members(), key("name", "default") and
-    keys("prefix/"). OUT is replaced atomically, and only if its content changes. Commands run without a shell, with a
-    timeout of 5 minutes. SIGHUP reloads IN.
+    keys("prefix/"). OUT is replaced atomically, and only if its content changes. The keys of an atomic batch change
+    together. Commands run without a shell, with a timeout of 5 minutes. SIGHUP reloads IN.
 
     A node that started alone because no seed responded does not know the cluster's data. Until it has synced, OUT only
     gains new writes and instances. If OUT differs from that node's data at the start, it is not replaced, and with
@@ -117,14 +127,12 @@ def template(
                 text = render()
             except Exception as error:  # noqa: BLE001 - a template may raise anything
                 text, problem = "", f"{source}: {error}"
-            if sources.update_watches():
-                continue  # the template read sources that were not loaded yet
+            if sources.update_watches() or sources.complete_batches():
+                continue  # the template read sources that were not loaded yet, or a part of a batch
             sources.adopt_as_baseline(None if once or problem else partial(file.has_content, text))
-            if sources.never_synced_problem and not allow_unsynced and target.exists():
-                problem = (
-                    f"{target} is not replaced, because the node "
-                    f"{sources.never_synced_problem}; --allow-unsynced overrides this"
-                )
+            if unsynced := sources.never_synced_problem:
+                warns = not (problem or last_reported)
+                problem = _check_unsynced_target(target, unsynced, allow=allow_unsynced, warns=warns) or problem
             try:
                 if not problem:
                     file.write(text)
@@ -139,6 +147,16 @@ def template(
             if once:
                 return
             sources.wait(wait, retry=retry)
+
+
+def _check_unsynced_target(target: Path, sync_problem: str, *, allow: bool, warns: bool) -> str:
+    """Return why the data of a node that never synced must not be written; empty if it may be."""
+    if target.exists():
+        reason = f"{target} is not replaced, because the node {sync_problem}; --allow-unsynced overrides this"
+        return "" if allow else reason
+    if warns:
+        warn(f"the node {sync_problem}, so the result may lack the cluster's data")
+    return ""
 
 
 def _install_sighup_handler(sources: TemplateSources) -> list[int]:
@@ -256,6 +274,8 @@ class _SourceWatch:
         taken: the data as the main thread last took it.
         has_baseline: whether the data comes from a synced node, or is known to match the file.
         replica: for keys, the replica that holds the data.
+        new_batches: for keys, the origin and clock of the writes that the main thread has not taken yet.
+        lock: held while keys are changed or copied, so that a copy has only whole batches.
     """
 
     def __init__(self, ending: CancelToken, wake: Callable[[], None], *, allow_unsynced: bool) -> None:
@@ -263,6 +283,8 @@ class _SourceWatch:
         self.allow_unsynced = allow_unsynced
         self.has_baseline = False
         self.replica: Replica | None = None
+        self.new_batches: deque[tuple[Origin, int]] = deque(maxlen=MAX_TRACKED_BATCHES)
+        self.lock = threading.Lock()
         self.state: tuple[Any, SyncState | None] | None = None
         self.error: GossipError | None = None
         self.has_news = False
@@ -346,6 +368,7 @@ class TemplateSources:
         self._outlasts_outages = retries_start  # and always after the first rendering
         self._sync: dict[_TemplateSource, SyncState] = {}  # per source; older nodes send none
         self._baselines: set[_TemplateSource] = set()  # whose data in `_known` has one
+        self._taken_batches: set[tuple[Origin, int]] = set()  # since the last rendering
         self._problem = ""
         self._is_disconnected = False
         self._wakeups: SimpleQueue[None] = SimpleQueue()
@@ -447,13 +470,33 @@ class TemplateSources:
             self._wakeups.get()
         for source, watch in self._watches.items():
             if watch.has_news or _has_expired(watch.taken):
-                watch.has_news = False
                 self._take_state(source, watch)
 
+    def complete_batches(self) -> bool:
+        """Wait for the parts of the taken batches that other watches still deliver. Return whether there were any."""
+        watches = {source: watch for source, watch in self._watches.items() if source.kind == "keys"}
+        was_torn, deadline = False, time.monotonic() + MAX_BATCH_WAIT
+        while len(watches) > 1 and self._taken_batches and time.monotonic() < deadline:
+            time.sleep(BATCH_SKEW)
+            if all(self._taken_batches.isdisjoint(watch.new_batches.copy()) for watch in watches.values()):
+                break
+            was_torn = True
+            self._taken_batches.clear()
+            for source, watch in watches.items():
+                if watch.new_batches:
+                    self._take_state(source, watch)
+        self._taken_batches.clear()
+        return was_torn
+
     def _take_state(self, source: _TemplateSource, watch: _SourceWatch) -> None:
-        state, error = watch.state, watch.error
+        with watch.lock:
+            watch.has_news = False
+            state, error = watch.state, watch.error
+            if state is not None:
+                watch.taken, self._known[source] = _SNAPSHOTS[source.kind](state[0])
+                self._taken_batches.update(watch.new_batches)
+                watch.new_batches.clear()
         if state is not None:
-            watch.taken, self._known[source] = _SNAPSHOTS[source.kind](state[0])
             if state[1] is None or state[1].has_synced:
                 self._baselines.add(source)
             self._record_sync(source, state[1])
@@ -525,7 +568,7 @@ def _describe_watch(source: _TemplateSource) -> Stream[Any]:
 
     if source.kind == "members":
         return cluster.watch_members(reconnect=0, report_sync=True).allow_move()
-    watch = discovery.watch_service if source.kind == "service" else kv.watch_entries
+    watch = discovery.watch_service_conservatively if source.kind == "service" else kv.watch_entries
     return watch(source.name, reconnect=0, report_sync=True).allow_move()
 
 
@@ -570,25 +613,32 @@ def _watch_members(
 def _watch_keys(
     client: Client, stream: Stream[Any], _: str, node_id: str, watch: _SourceWatch
 ) -> Iterator[tuple[dict[str, str | bytes], SyncState | None]]:
-    from gossip_grpc.client.streaming.mirror_contents import Replica  # noqa: PLC0415 - imports gRPC
+    from gossip_grpc.client.streaming.mirror_contents import BatchCollector, Replica  # noqa: PLC0415 - imports gRPC
 
-    known, sync = Replica(), None
+    known, collector, sync = Replica(), BatchCollector(), None
     for event in client.stream(stream, ending=watch.ending):
         sync = event.sync or sync
+        batch: list[KeyValueEvent] = []
         if event.kind == "reset":
-            known = Replica()
+            known, collector = Replica(), BatchCollector()
         elif event.kind == "current":
             known.is_complete = True
         elif event.kind == "hidden" and event.dot is not None and event.dot.origin.node_id == node_id:
             return
-        elif event.kind != "sync":
-            known.apply(event)
-        if known.is_complete:
+        elif event.kind != "sync" and not (batch := collector.add_event(event)):
+            continue
+        with watch.lock:
+            for change in batch:
+                known.apply(change)
+                if change.dot is not None:
+                    watch.new_batches.append((change.dot.origin, change.clock))
+            if not known.is_complete:
+                continue
             if watch.replica is None or watch.replica is known or not watch.keeps_baseline(sync):
                 watch.replica = known
             else:
-                watch.replica.adopt_new_writes(known, [event.key] if event.key else None)
-            yield watch.replica.values, sync
+                watch.replica.adopt_new_writes(known, [change.key for change in batch] or None)
+        yield watch.replica.values, sync
 
 
 def _has_expired(taken: Any) -> bool:
@@ -629,7 +679,9 @@ def _compile_template(path: Path, sources: TemplateSources) -> Callable[[], str]
         if not file.is_file():
             return None
         changed = file.stat().st_mtime
-        return input_files.read_text(file), str(file), lambda: file.is_file() and file.stat().st_mtime == changed
+        if not (text := input_files.read_text(file)).strip() and name == path.name:
+            warn(f"{path} is empty, so the output is empty too")
+        return text, str(file), lambda: file.is_file() and file.stat().st_mtime == changed
 
     environment = Environment(  # noqa: S701 - the output is not HTML
         loader=FunctionLoader(load),
@@ -646,6 +698,9 @@ def _compile_template(path: Path, sources: TemplateSources) -> Callable[[], str]
     try:
         return environment.get_template(path.name).render
     except TemplateSyntaxError as error:
-        raise TemplateError(f"{path}, line {error.lineno}: {error.message}") from None
+        raise TemplateError(
+            f"{path}, line {error.lineno}: {error.message}. Templates use Jinja syntax, "
+            "so a Go template of consul-template must be rewritten"
+        ) from None
     except OSError:
         raise TemplateError(f"{path} is not a readable file") from None

@@ -94,7 +94,8 @@ def print_events(
 def _format_line(event: _WatchEvent, about: str) -> str:
     word = click.style(f"{event.kind:8}", fg=_COLORS.get(event.kind))
     by = "" if event.dot is None else click.style(f"  ({event.dot.origin}, clock {event.clock})", dim=True)
-    return f"{format_time(event.happened_at)}  {word}  {event.cause or about}{by}"
+    more = click.style("  batch continues", dim=True) if getattr(event, "batch_continues", False) else ""
+    return f"{format_time(event.happened_at)}  {word}  {event.cause or about}{by}{more}"
 
 
 def format_time(at: float | None) -> str:

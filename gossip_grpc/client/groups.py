@@ -54,7 +54,7 @@ from gossip_grpc.client.results import (
 )
 from gossip_grpc.client.runners import AsyncRunner, Runner
 from gossip_grpc.client.streaming.channels import AsyncServiceChannel, ServiceChannel
-from gossip_grpc.client.streaming.mirrors import AsyncMirror, CachePath, Mirror, OnChange, OpenMirrors
+from gossip_grpc.client.streaming.mirrors import AsyncMirror, CachePath, Mirror, OnBatch, OnChange, OpenMirrors
 from gossip_grpc.client.streaming.readers import AsyncResultStream, ResultStream
 from gossip_grpc.client.streaming.registrations import AsyncRegistration, Registration
 from gossip_grpc.client.transport.connections import DEFAULT_TIMEOUT, ClosedError
@@ -122,6 +122,7 @@ class KeyValue(_BlockingGroup):
         *,
         wait: float | None = None,
         cache_file: CachePath = None,
+        on_batch: OnBatch | None = None,
     ) -> Mirror:
         """Return a local, read-only mapping of the keys with a prefix, which a background watch keeps current.
 
@@ -137,12 +138,14 @@ class KeyValue(_BlockingGroup):
                 The mirror is then empty and has a `problem`, until a node responds. With None, that is an error.
             cache_file: a file in which the mirror keeps its last contents, and from which it starts if no node is
                 reachable. It implies `wait=1`. A damaged file is ignored with a warning.
+            on_batch: like `on_change`, but called once as `on_batch(changes)` for all keys that have changed together:
+                by an atomic batch, a single write or a new snapshot. `changes` maps each key to its value or None.
 
         Raises:
-            InvalidArgumentError: `on_change` is not a plain function of two arguments.
+            InvalidArgumentError: a callback is not a plain function, or has the wrong number of arguments.
             GossipError: the initial snapshot could not be loaded, and neither `wait` nor `cache_file` is given.
         """
-        return Mirror(self, prefix, on_change, wait=wait, cache_file=cache_file)
+        return Mirror(self, prefix, on_change, wait=wait, cache_file=cache_file, on_batch=on_batch)
 
     def update(
         self,
@@ -191,6 +194,9 @@ class KeyValue(_BlockingGroup):
 
         Entries are consumed lazily, so they may exceed memory or arrive slowly. They are sent in batches of up to
         1,000, and each batch is applied entirely or not at all. A call that a node may have received is not retried.
+
+        Up to 100 entries with 256 KiB of values are an atomic batch, which also becomes visible as a whole at every
+        other node. Larger batches arrive there in parts.
 
         Args:
             entries: a mapping, or an iterable of `(key, value)` pairs or `Item`s.
@@ -317,6 +323,7 @@ class AsyncKeyValue(_AsyncGroup):
         *,
         wait: float | None = None,
         cache_file: CachePath = None,
+        on_batch: OnBatch | None = None,
     ) -> AsyncMirror:
         """Return a local, read-only mapping of the keys with a prefix, which is kept current inside `async with`.
 
@@ -332,11 +339,13 @@ class AsyncKeyValue(_AsyncGroup):
                 The mirror is then empty and has a `problem`, until a node responds. With None, that is an error.
             cache_file: a file in which the mirror keeps its last contents, and from which it starts if no node is
                 reachable. It implies `wait=1`. A damaged file is ignored with a warning.
+            on_batch: like `on_change`, but called once as `on_batch(changes)` for all keys that have changed together:
+                by an atomic batch, a single write or a new snapshot. `changes` maps each key to its value or None.
 
         Raises:
-            InvalidArgumentError: `on_change` is not a function of two arguments.
+            InvalidArgumentError: a callback is not a function, or has the wrong number of arguments.
         """
-        return AsyncMirror(self, prefix, on_change, wait=wait, cache_file=cache_file)
+        return AsyncMirror(self, prefix, on_change, wait=wait, cache_file=cache_file, on_batch=on_batch)
 
     async def update(
         self,
@@ -392,6 +401,9 @@ class AsyncKeyValue(_AsyncGroup):
 
         Entries are consumed lazily, so they may exceed memory or arrive slowly. They are sent in batches of up to
         1,000, and each batch is applied entirely or not at all. A call that a node may have received is not retried.
+
+        Up to 100 entries with 256 KiB of values are an atomic batch, which also becomes visible as a whole at every
+        other node. Larger batches arrive there in parts.
 
         Args:
             entries: a mapping, or an iterable or async iterable of `(key, value)` pairs or `Item`s.

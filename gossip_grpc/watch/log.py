@@ -33,6 +33,7 @@ from xxhash import xxh3_64_intdigest
 from gossip_grpc.core.crdt.events import event_of
 from gossip_grpc.core.engine import Engine
 from gossip_grpc.core.liveness.sync_state import SyncStatus
+from gossip_grpc.core.model.atomic_batches import MAX_ATOMIC_KEYS, is_same_batch
 from gossip_grpc.core.model.changes import CounterUpdate, EventUpdate, RegisterUpdate, Update
 from gossip_grpc.core.model.limits import UINT64_MAX, FairQuota
 from gossip_grpc.core.model.records import Record, value_of
@@ -80,7 +81,7 @@ MAX_SHARED_RESPONSES, MAX_SHARED_ENTRY_BYTES = 256, 4 << 10
 
 _MAX_BATCH_ENTRIES = 100
 _MAX_BATCH_BYTES = 64 << 10
-"""Limits of one batch read from the log. A stalled watcher keeps its batch in memory."""
+"""Limits of one read from the log, unless it would end within an atomic batch. A stalled watcher keeps it in memory."""
 
 _TOKEN = re.compile(r"([^/]+)/([0-9]{1,20})/([0-9]{1,20})/([0-9a-f]{16})", re.ASCII)
 
@@ -238,6 +239,11 @@ class WatchLog(Generic[T]):
             if found and size > _MAX_BATCH_BYTES:
                 break
             found.append(entry)
+        # A view finds the end of an atomic batch in one read, and no marker may come between its changes.
+        for following in range(number + len(found) + 1, min(number + len(found) + MAX_ATOMIC_KEYS, self.number) + 1):
+            if not continues_batch(found[-1].item, self._entries[following].item):
+                break
+            found.append(self._entries[following])
         return found
 
     def keys_after(self, number: int, prefix: str) -> Iterator[str]:
@@ -689,6 +695,16 @@ class KeyLog:
                 self._prefixes.expire_idle(math.inf)
                 self.log.clear()
                 self._prefixes.invalidate_tokens(self.log.number)
+
+
+def continues_batch(item: object, following: object) -> bool:
+    """Whether two log items are changes of one atomic batch."""
+    return (
+        type(item) is RegisterUpdate
+        and type(following) is RegisterUpdate
+        and item.cause is following.cause
+        and is_same_batch(item.record, following.record)
+    )
 
 
 def _update_size(update: Update) -> int:

@@ -8,7 +8,7 @@ from __future__ import annotations
 import asyncio
 from collections.abc import AsyncGenerator, Callable, Iterable, Iterator, Mapping, Sequence
 from functools import lru_cache
-from itertools import chain, islice, starmap
+from itertools import chain, islice, starmap, zip_longest
 from os.path import commonprefix
 from typing import Any, Generic, NamedTuple, TypeVar, cast
 
@@ -31,6 +31,7 @@ from gossip_grpc.watch.log import (
     Watchers,
     WatchLog,
     WatchView,
+    continues_batch,
     event_size,
     follow_log,
 )
@@ -128,13 +129,17 @@ class _PrefixView(_Markers[R], Generic[U, P, R]):
         self, entries: list[LogEntry[Update]], token: Callable[[int], str], cache: ResponseCache
     ) -> Iterable[R]:
         """Return the responses for the matching changes that the snapshot has already passed."""
+        found = self._select_entries(entries)
+        return (cache.get_or_build(entry, token(entry.number), self._build_response) for entry in found)
+
+    def _select_entries(self, entries: list[LogEntry[Update]]) -> list[Any]:
         kind, prefix, reached = self.kind, self.prefix, self._reached
         found: list[Any] = [
             entry for entry in entries if type(entry.item) is kind and entry.item.key.startswith(prefix)
         ]
         if reached is not None:
             found = [entry for entry in found if self._position_of(entry.item) <= reached]
-        return (cache.get_or_build(entry, token(entry.number), self._build_response) for entry in found)
+        return found
 
     def _build_response(self, entry: LogEntry[Any], token: str) -> R:
         response: Any = self._encode_update(entry.item, token)
@@ -168,7 +173,16 @@ class KeyValueView(_PrefixView[RegisterUpdate, str, kv_pb2.KeyValueServiceWatchR
         self, entries: list[LogEntry[Update]], token: Callable[[int], str], cache: ResponseCache
     ) -> Iterable[Any]:
         """Return the responses for changes of clients' keys, without the reserved ones."""
-        return super().change_responses([entry for entry in entries if entry.item.key > LAST_RESERVED], token, cache)
+        found = self._select_entries([entry for entry in entries if entry.item.key > LAST_RESERVED])
+        for entry, following in zip_longest(found, found[1:]):
+            is_open = following is not None and continues_batch(entry.item, following.item)
+            build = self._build_open_response if is_open else self._build_response
+            yield cache.get_or_build(entry, token(entry.number), build)
+
+    def _build_open_response(self, entry: LogEntry[Any], token: str) -> kv_pb2.KeyValueServiceWatchResponse:
+        response = self._build_response(entry, token)
+        response.batch_continues = True
+        return response
 
     def _position_of(self, update: RegisterUpdate) -> str:
         return update.key

@@ -147,7 +147,7 @@ def delete_entries(keys: Sequence[str], *, durability: str | None = None) -> Cli
 def list_entries(prefix: str = "", page_size: int = 0, *, timeout: float | None = None) -> Listing[Entry]:
     """Iterates over the entries whose keys have the prefix, in key order, page by page.
 
-    The pages are not a snapshot: concurrent writes may or may not appear.
+    Each page is a snapshot, but concurrent writes may or may not appear in the following pages.
     """
     prefix, page_size = checked.check_text("prefix", prefix), checked.check_page_size(page_size)
     return paged_call(
@@ -177,6 +177,8 @@ def watch_entries(
     Pass the token of the last received event to resume after it. If the node no longer has the later events, it sends
     RESET and then all entries again. After a lost connection, the stream reconnects for up to `reconnect` seconds. With
     `report_sync`, a SYNC event reports each change of the node's sync status.
+
+    All changes of an atomic batch except the last have `batch_continues` set.
     """
     return resumable_stream(
         lambda stubs: stubs.kv.Watch,
@@ -229,6 +231,7 @@ def _read_kv_event(response: kv_pb2.KeyValueServiceWatchResponse) -> KeyValueEve
         happened_at=read_time(response, "observe_time"),
         sync=read_sync(response),
         old_value_omitted=response.old_value_omitted,
+        batch_continues=response.batch_continues,
     )
 
 

@@ -63,6 +63,8 @@ class KeyValueEvent:
     """Whether `old_value` was omitted because the message would have been too large."""
     sync: SyncState | None = None
     """In CURRENT and SYNC: the node's sync state. None from nodes before 0.3.0."""
+    batch_continues: bool = False
+    """Whether the next change belongs to the same atomic batch. False in a batch's last change, and in a single one."""
 
 
 class CounterEventKind(StrEnum):

@@ -1,7 +1,9 @@
 """The contents of a mirror: the state from its watch, overlaid with its own client's writes. No IO.
 
 A write is acknowledged before or after the watch delivers it. Until the watch has delivered that write or a later one
-of the same key, reads return the written value. So a write never waits for a mirror, and a read never waits at all.
+of the same key, reads return the written value. So neither a write nor a read waits for the network.
+
+The changes of an atomic batch are collected until the last one has arrived, and then applied in one step.
 """
 
 from __future__ import annotations
@@ -10,12 +12,14 @@ import threading
 import time
 from collections import OrderedDict
 from collections.abc import Iterable, Iterator
+from contextlib import contextmanager
 from typing import Any, NamedTuple
 
 from gossip_grpc.client.calls import RequestStream
 from gossip_grpc.client.operations.fields import read_dot, read_value
 from gossip_grpc.client.results import Dot, KeyValueEvent, Session, Value
 from gossip_grpc.gen.gossip.v1 import kv_pb2
+from gossip_grpc.runtime.process import ProcessLocal
 
 OVERLAY_TIMEOUT = 30.0
 """Seconds for which a healthy mirror shows a write that its watch does not deliver. That happens if the watch is at
@@ -71,6 +75,21 @@ def _writes_of_apply(request: kv_pb2.KeyValueServiceApplyRequest, response: Any)
     for key, value in changes.items():
         dot = read_dot(response.dots[key]) if key in response.dots else None
         yield AcknowledgedWrite(key, value, dot, response.session.clock, now)
+
+
+class BatchCollector:
+    """Holds back the changes of an atomic batch until its end. A RESET or a new watch needs a new collector."""
+
+    def __init__(self) -> None:
+        self._events: list[KeyValueEvent] = []
+
+    def add_event(self, event: KeyValueEvent) -> list[KeyValueEvent]:
+        """Return the whole batch if this event ends it, and otherwise an empty list."""
+        self._events.append(event)
+        if event.batch_continues:
+            return []
+        batch, self._events = self._events, []
+        return batch
 
 
 class Replica:
@@ -151,26 +170,36 @@ class Replica:
 
 
 class MirrorContents:
-    """A replica, and the acknowledged writes that it does not include yet. Any thread may read it without a lock."""
+    """A replica, and the acknowledged writes that it does not include yet. Any thread may read it."""
 
     def __init__(self) -> None:
         self.replica = Replica()
         self._overlay: OrderedDict[str, AcknowledgedWrite] = OrderedDict()  # oldest first
-        self.reset_lock()
+        self._lock = ProcessLocal(threading.RLock)  # reentrant, because a signal handler may write
+        self._is_changing = False
 
-    def reset_lock(self) -> None:
-        """Call this after a fork. The lock is reentrant because a signal handler may write."""
-        self._lock = threading.RLock()
+    @contextmanager
+    def _changing(self) -> Iterator[None]:
+        """Hide the steps of a change from other threads."""
+        with self._lock.get():
+            was_changing, self._is_changing = self._is_changing, True
+            try:
+                yield
+            finally:
+                self._is_changing = was_changing
 
     def get(self, key: str) -> Value | None:
         """The value of a key; None if it has none."""
+        if self._is_changing:  # otherwise no earlier read can have seen a part of a batch, so the lock can be spared
+            with self._lock.get():
+                pass
         write = self._overlay.get(key)
         return self.replica.values.get(key) if write is None else write.value
 
     def copy(self) -> dict[str, Value]:
         """All keys with their values."""
-        overlay = self._overlay.copy()  # first, because a write leaves the overlay only after it is in the replica
-        values = self.replica.values.copy()
+        with self._lock.get():
+            overlay, values = self._overlay.copy(), self.replica.values.copy()
         for key, write in overlay.items():
             if write.value is None:
                 values.pop(key, None)
@@ -178,19 +207,28 @@ class MirrorContents:
                 values[key] = write.value
         return values
 
-    def __len__(self) -> int:
-        return len(self.copy() if self._overlay else self.replica.values)
+    def copy_replica(self) -> dict[str, Value]:
+        """All keys with their values, without the writes that the watch has not delivered."""
+        with self._lock.get():
+            return self.replica.values.copy()
 
-    def apply(self, event: KeyValueEvent) -> bool:
-        """Apply an event to the replica. Returns whether the key's value has changed there."""
-        with self._lock:
-            has_changed = self.replica.apply(event)
-            self._drop_delivered_write(event.key)
-            return has_changed
+    def __len__(self) -> int:
+        with self._lock.get():
+            return len(self.copy() if self._overlay else self.replica.values)
+
+    def apply_batch(self, events: Iterable[KeyValueEvent]) -> list[str]:
+        """Apply events to the replica. Returns the keys whose values have changed there."""
+        changed = []
+        with self._changing():
+            for event in events:
+                if self.replica.apply(event):
+                    changed.append(event.key)
+                self._drop_delivered_write(event.key)
+        return changed
 
     def adopt_new_writes(self, unsynced: Replica, keys: list[str] | None = None) -> list[str]:
         """Apply `Replica.adopt_new_writes` to the replica."""
-        with self._lock:
+        with self._changing():
             changed = self.replica.adopt_new_writes(unsynced, keys)
             for key in list(self._overlay) if keys is None else keys:
                 self._drop_delivered_write(key)
@@ -202,7 +240,7 @@ class MirrorContents:
 
     def replace_replica(self, replica: Replica) -> None:
         """Show a new snapshot. It was requested with the session, so it reflects the writes from before its start."""
-        with self._lock:
+        with self._changing():
             self.replica = replica
             self._overlay = OrderedDict(
                 (key, write)
@@ -212,7 +250,7 @@ class MirrorContents:
 
     def add_writes(self, writes: Iterable[AcknowledgedWrite]) -> None:
         """Show writes until the replica includes them."""
-        with self._lock:
+        with self._changing():
             for write in writes:
                 earlier = self._overlay.get(write.key)
                 if earlier is not None and earlier.clock > write.clock:
@@ -227,7 +265,7 @@ class MirrorContents:
         """Stop showing writes that the watch should long have delivered."""
         if not self._overlay:
             return
-        with self._lock:
+        with self._changing():
             limit = time.monotonic() - OVERLAY_TIMEOUT
             while (oldest := next(iter(self._overlay.values()), None)) and oldest.acknowledged_at < limit:
                 del self._overlay[oldest.key]

@@ -11,6 +11,7 @@ import time
 from collections.abc import Callable, ItemsView, Iterable, Iterator, Mapping, ValuesView
 from concurrent import futures
 from dataclasses import replace
+from functools import partial
 from typing import Any, TypeAlias, TypeVar
 
 from gossip_grpc.client.arguments import invalid_argument
@@ -26,12 +27,21 @@ from gossip_grpc.client.streaming.background_stream import (
     BaseBackgroundStream,
 )
 from gossip_grpc.client.streaming.mirror_cache import MirrorCache
-from gossip_grpc.client.streaming.mirror_contents import AcknowledgedWrite, MirrorContents, Replica, writes_of
+from gossip_grpc.client.streaming.mirror_contents import (
+    AcknowledgedWrite,
+    BatchCollector,
+    MirrorContents,
+    Replica,
+    writes_of,
+)
 from gossip_grpc.runtime.green_threads import enable_gevent
 from gossip_grpc.runtime.process import Process, current_process, on_fork
 
 OnChange: TypeAlias = Callable[[str, Value | None], object]
 """A callback that receives a key and its new value, or None if the key was removed."""
+
+OnBatch: TypeAlias = Callable[[dict[str, Value | None]], object]
+"""A callback that receives all keys that have changed together, with their new values as in `OnChange`."""
 
 FORK_SNAPSHOT_TIMEOUT = 5.0
 """Seconds for which the first read in a forked process waits for a new snapshot."""
@@ -70,15 +80,17 @@ class OpenMirrors(set["_BaseMirror"]):
 class _BaseMirror(BaseBackgroundStream[KeyValueEvent], Mapping[str, Value]):
     """The mapping behind `Mirror` and `AsyncMirror`. Reads are thread-safe."""
 
-    def _init_watch(self, client: object, prefix: str, on_change: OnChange | None) -> str:
+    def _init_watch(self, client: object, prefix: str, on_change: OnChange | None, on_batch: OnBatch | None) -> str:
         """Set up the watch and the empty contents. Return a description for log messages."""
         self._watch = watch_entries(prefix, report_sync=True)
         self._prefix = prefix
-        self._on_change = _checked_callback(on_change)
+        self._on_change = _checked_callback("on_change", on_change, 2, "two arguments: the key and its new value")
+        self._on_batch = _checked_callback("on_batch", on_batch, 1, "one argument: a dict of the changed keys")
         self._open: OpenMirrors = getattr(getattr(client, "kv", client), "_mirrors", OpenMirrors())
         self._contents = MirrorContents()
         self._incoming: Replica | None = None  # a snapshot that is incomplete, or whose node has not synced
-        self._changes: list[tuple[str, Value | None]] = []  # for `on_change`
+        self._collector = BatchCollector()
+        self._changes: dict[str, Value | None] = {}  # for the callbacks
         self._has_contents = self._has_synced = False
         self._cache: MirrorCache | None = None
         self._process = current_process()
@@ -88,15 +100,12 @@ class _BaseMirror(BaseBackgroundStream[KeyValueEvent], Mapping[str, Value]):
         self._allow_offline_start(CACHED_START_WAIT if wait is None and cache_file is not None else wait)
         if cache_file is None:
             return
-        self._cache = MirrorCache(cache_file, self._prefix, self._copy_replica, self._read_age)
+        self._cache = MirrorCache(cache_file, self._prefix, self._contents.copy_replica, self._read_age)
         if (saved := self._cache.load()) is not None:
             self._contents.replica.values, age = saved
             self._has_synced = True  # only a synced node's contents are saved
             self._waiting.problem = self._waiting.problem or CONNECTING
             self._waiting.since = time.monotonic() - age
-
-    def _copy_replica(self) -> dict[str, Value]:
-        return self._contents.replica.values.copy()
 
     def _save_contents(self) -> None:
         if self._cache is not None and self._has_synced and not self._is_closed:
@@ -120,7 +129,7 @@ class _BaseMirror(BaseBackgroundStream[KeyValueEvent], Mapping[str, Value]):
 
     def _new_stream(self) -> Stream[KeyValueEvent]:
         self._open.add(self)
-        self._incoming = Replica()
+        self._incoming, self._collector = Replica(), BatchCollector()
         return replace(self._watch, waiting=self._waiting)
 
     def _on_stopped(self) -> None:
@@ -130,18 +139,22 @@ class _BaseMirror(BaseBackgroundStream[KeyValueEvent], Mapping[str, Value]):
 
     def _apply_event(self, event: KeyValueEvent) -> bool:
         if event.kind is KeyValueEventKind.RESET:
-            self._incoming = Replica()
+            self._incoming, self._collector = Replica(), BatchCollector()
             self._waiting.problem = self._waiting.problem or "a new snapshot is loading"
         elif event.kind in (KeyValueEventKind.CURRENT, KeyValueEventKind.SYNC):
             return self._apply_sync_state(event)
-        elif self._incoming is not None:
-            self._incoming.apply(event)
-            if self._incoming.is_complete:
-                self._show_new_writes(self._incoming, [event.key])
-        elif self._contents.apply(event):
-            self._changes.append((event.key, None if event.entry is None else event.entry.value))
-            self._save_contents()
+        elif batch := self._collector.add_event(event):
+            self._apply_batch(batch)
         return False
+
+    def _apply_batch(self, events: list[KeyValueEvent]) -> None:
+        if self._incoming is None:
+            self._report_changes(self._contents.apply_batch(events))
+            return
+        for event in events:
+            self._incoming.apply(event)
+        if self._incoming.is_complete:
+            self._show_new_writes(self._incoming, [event.key for event in events])
 
     def _apply_sync_state(self, event: KeyValueEvent) -> bool:
         sync = event.sync
@@ -166,13 +179,27 @@ class _BaseMirror(BaseBackgroundStream[KeyValueEvent], Mapping[str, Value]):
         before, after = self._contents.replica.values, replica.values
         self._contents.replace_replica(replica)
         if self._has_contents:
-            self._changes += [(key, after.get(key)) for key in before | after if before.get(key) != after.get(key)]
+            self._changes |= {key: after.get(key) for key in before | after if before.get(key) != after.get(key)}
         self._incoming, self._has_contents = None, True
 
     def _show_new_writes(self, unsynced: Replica, keys: list[str] | None = None) -> None:
-        if changed := self._contents.adopt_new_writes(unsynced, keys):
-            self._changes += [(key, unsynced.values.get(key)) for key in changed]
+        self._report_changes(self._contents.adopt_new_writes(unsynced, keys))
+
+    def _report_changes(self, keys: list[str]) -> None:
+        if keys:
+            self._changes |= {key: self._contents.replica.values.get(key) for key in keys}
             self._save_contents()
+
+    def _take_callbacks(self) -> Iterator[tuple[str, str, Callable[[], object]]]:
+        """Yield each due call after its callback's name and its subject, until the mirror is closed."""
+        changes, self._changes = self._changes, {}
+        if self._on_change is not None:
+            for key, value in changes.items():
+                if self._is_closed:
+                    return
+                yield "on_change", key, partial(self._on_change, key, value)
+        if self._on_batch is not None and changes and not self._is_closed:
+            yield "on_batch", f"the batch of {next(iter(changes))}", partial(self._on_batch, changes)
 
     def _show_writes(self, writes: Iterable[AcknowledgedWrite]) -> None:
         if self._process.is_current():  # after a fork, the first read loads a snapshot with these writes
@@ -223,6 +250,7 @@ class AsyncMirror(_BaseMirror, AsyncBackgroundStream[KeyValueEvent]):
             future that it returns is not awaited. Its exceptions are logged, and do not stop the mirror.
         wait: seconds to wait for the initial snapshot before starting without it; None to raise an error instead.
         cache_file: a file for the last contents.
+        on_batch: like `on_change`, but called once with a dict of all keys that have changed together.
     """
 
     def __init__(
@@ -233,8 +261,9 @@ class AsyncMirror(_BaseMirror, AsyncBackgroundStream[KeyValueEvent]):
         *,
         wait: float | None = None,
         cache_file: CachePath = None,
+        on_batch: OnBatch | None = None,
     ) -> None:
-        super().__init__(client, self._init_watch(client, prefix, on_change))
+        super().__init__(client, self._init_watch(client, prefix, on_change, on_batch))
         self._init_offline_start(wait, cache_file)
 
     async def start(self) -> None:
@@ -253,18 +282,15 @@ class AsyncMirror(_BaseMirror, AsyncBackgroundStream[KeyValueEvent]):
             await asyncio.to_thread(self._cache.flush)
 
     async def _notify_application(self) -> None:
-        changes, self._changes = self._changes, []
-        for key, value in changes:
-            if self._is_closed:
-                return
+        for name, subject, call in self._take_callbacks():
             try:
-                result = None if self._on_change is None else self._on_change(key, value)
+                result = call()
                 if inspect.isawaitable(result) and not asyncio.isfuture(result):  # a task or future runs on its own
                     await result
             except (Exception, asyncio.CancelledError):  # an application error must not stop the mirror
                 if (task := asyncio.current_task()) is not None and task.cancelling():
                     raise
-                _report_callback_error(f"on_change failed for {key}")
+                _report_callback_error(f"{name} failed for {subject}")
 
 
 class Mirror(_BaseMirror, BackgroundStream[KeyValueEvent]):
@@ -280,6 +306,7 @@ class Mirror(_BaseMirror, BackgroundStream[KeyValueEvent]):
             mirror.
         wait: seconds to wait for the initial snapshot before starting without it; None to raise an error instead.
         cache_file: a file for the last contents.
+        on_batch: like `on_change`, but called once with a dict of all keys that have changed together.
 
     Raises:
         GossipError: the initial snapshot could not be loaded, and the mirror has neither `wait` nor `cache_file`.
@@ -293,10 +320,12 @@ class Mirror(_BaseMirror, BackgroundStream[KeyValueEvent]):
         *,
         wait: float | None = None,
         cache_file: CachePath = None,
+        on_batch: OnBatch | None = None,
     ) -> None:
-        super().__init__(client, self._init_watch(client, prefix, on_change))
-        if _is_defined_as(on_change, inspect.iscoroutinefunction):
-            raise invalid_argument("on_change", _NEEDS_LOOP)
+        super().__init__(client, self._init_watch(client, prefix, on_change, on_batch))
+        for name, callback in (("on_change", on_change), ("on_batch", on_batch)):
+            if _is_defined_as(callback, inspect.iscoroutinefunction):
+                raise invalid_argument(name, _NEEDS_LOOP)
         self._created_at = time.monotonic()  # a lower bound for the time of a fork that ran no hooks
         self._init_offline_start(wait, cache_file)
         self._start_first()
@@ -309,21 +338,17 @@ class Mirror(_BaseMirror, BackgroundStream[KeyValueEvent]):
             self._cache.flush()
 
     def _notify_application(self) -> None:
-        changes, self._changes = self._changes, []
-        for key, value in changes:
-            if self._is_closed:
-                return
+        for name, subject, call in self._take_callbacks():
             try:
-                if self._on_change is not None and inspect.iscoroutine(result := self._on_change(key, value)):
+                if inspect.iscoroutine(result := call()):
                     result.close()
-                    _report_callback_error(f"on_change {_NEEDS_LOOP}")
+                    _report_callback_error(f"{name} {_NEEDS_LOOP}")
             except (Exception, SystemExit):  # noqa: BLE001  as above; `sys.exit` would end only this thread
-                _report_callback_error(f"on_change failed for {key}")
+                _report_callback_error(f"{name} failed for {subject}")
 
     def _current_contents(self) -> MirrorContents:
         if not self._process.is_current():  # a forked process has the mapping, but not the thread
             forked_at = max(_forked_at.get(self._process, 0.0), self._created_at)
-            self._contents.reset_lock()
             self._process = current_process()
             if self._worker:
                 self._waiting.since = self._waiting.since or forked_at
@@ -342,19 +367,19 @@ def _report_callback_error(message: str) -> None:
     log_visibly(logging.ERROR, "%s", message, error=sys.exception())
 
 
-def _checked_callback(given: OnChange | None) -> OnChange | None:
+def _checked_callback(name: str, given: T | None, count: int, arguments: str) -> T | None:
     if given is None:
         return None
     if not callable(given):
-        raise invalid_argument("on_change", f"must be a function, not {type(given).__name__}")
+        raise invalid_argument(name, f"must be a function, not {type(given).__name__}")
     if _is_defined_as(given, inspect.isgeneratorfunction) or _is_defined_as(given, inspect.isasyncgenfunction):
-        raise invalid_argument("on_change", "is a generator function, whose body would never run; remove its `yield`")
+        raise invalid_argument(name, "is a generator function, whose body would never run; remove its `yield`")
     try:
-        inspect.signature(given, follow_wrapped=False).bind("key", None)
+        inspect.signature(given, follow_wrapped=False).bind(*[None] * count)
     except ValueError:  # some builtins have no signature
         pass
     except TypeError:
-        raise invalid_argument("on_change", "must accept two arguments: the key and its new value") from None
+        raise invalid_argument(name, f"must accept {arguments}") from None
     return given
 
 

@@ -33,6 +33,7 @@ from gossip_grpc.gen.gossip.v1 import (
 from gossip_grpc.peers.protocol import check_size
 from gossip_grpc.runtime.logs import get_logger
 from gossip_grpc.server.conditional_writes import ConditionalWrites
+from gossip_grpc.server.entry_pages import EntryPage
 from gossip_grpc.server.history.recorder import HistoryRecorder
 from gossip_grpc.server.methods import client_of
 from gossip_grpc.server.running_node import RunningNode, fill_page
@@ -147,19 +148,13 @@ class KeyValueServicer(kv_pb2_grpc.KeyValueServiceServicer):
         await self._node.sessions.wait_for_session(request, context)
         store = self._node.engine.store
 
-        def entries(prefix: str, last: str | None) -> Iterator[tuple[str, kv_pb2.Entry]]:
-            now = self._node.driver.now()
-            for key in store.registers.keys.after(prefix, last or LAST_RESERVED):
-                record = store.registers.read(key, now)
-                if record is not None:
-                    yield key, common.encode_entry(record)
-
         def hidden_entries(prefix: str, last: str | None) -> Iterator[tuple[str, kv_pb2.Entry]]:
             hidden = {record.slot: record for record in store.leases.hidden_registers(self._node.driver.now())}
             for key in sorted(key for key in hidden if key.startswith(prefix) and key > (last or LAST_RESERVED)):
                 yield key, common.encode_entry(hidden[key])
 
-        items, token = await self._node.list_page("kv", request, hidden_entries if request.only_hidden else entries)
+        entries = hidden_entries if request.only_hidden else EntryPage(self._node, request.page_size).read_entries
+        items, token = await self._node.list_page("kv", request, entries)
         return kv_pb2.KeyValueServiceListResponse(entries=items, next_page_token=token)
 
     async def PutMany(

@@ -1614,6 +1614,10 @@ type KeyValueServiceWatchResponse struct {
 	Cause string `protobuf:"bytes,9,opt,name=cause,proto3" json:"cause,omitempty"`
 	// When the node observed the change, by its clock, in whole milliseconds. Absent in RESET, SNAPSHOT and CURRENT.
 	ObserveTime *timestamppb.Timestamp `protobuf:"bytes,10,opt,name=observe_time,json=observeTime,proto3" json:"observe_time,omitempty"`
+	// Whether the next change in this watch belongs to the same atomic batch. To never see a part of a batch, collect
+	// changes until one has this unset, and apply them together. Keep the collected changes when resuming, and discard
+	// them on RESET. Nodes up to 0.7.0 never set this.
+	BatchContinues bool `protobuf:"varint,11,opt,name=batch_continues,json=batchContinues,proto3" json:"batch_continues,omitempty"`
 	// In CURRENT and SYNC: the node's sync state.
 	Sync *SyncState `protobuf:"bytes,30,opt,name=sync,proto3" json:"sync,omitempty"`
 	// With `allow_batches`: consecutive responses, none of which is a batch. If there are any, ignore all other fields.
@@ -1720,6 +1724,13 @@ func (x *KeyValueServiceWatchResponse) GetObserveTime() *timestamppb.Timestamp {
 		return x.ObserveTime
 	}
 	return nil
+}
+
+func (x *KeyValueServiceWatchResponse) GetBatchContinues() bool {
+	if x != nil {
+		return x.BatchContinues
+	}
+	return false
 }
 
 func (x *KeyValueServiceWatchResponse) GetSync() *SyncState {
@@ -1869,7 +1880,7 @@ const file_gossip_v1_kv_proto_rawDesc = "" +
 	"\vreport_sync\x18\x1e \x01(\bR\n" +
 	"reportSync\x12#\n" +
 	"\rallow_batches\x18( \x01(\bR\fallowBatches\x12>\n" +
-	"\x1bbatch_interval_milliseconds\x18) \x01(\rR\x19batchIntervalMilliseconds\"\xfe\x03\n" +
+	"\x1bbatch_interval_milliseconds\x18) \x01(\rR\x19batchIntervalMilliseconds\"\xa7\x04\n" +
 	"\x1cKeyValueServiceWatchResponse\x120\n" +
 	"\x04kind\x18\x01 \x01(\x0e2\x1c.gossip.v1.KeyValueEventKindR\x04kind\x12\x10\n" +
 	"\x03key\x18\x02 \x01(\tR\x03key\x12&\n" +
@@ -1881,7 +1892,8 @@ const file_gossip_v1_kv_proto_rawDesc = "" +
 	"\fresume_token\x18\b \x01(\tR\vresumeToken\x12\x14\n" +
 	"\x05cause\x18\t \x01(\tR\x05cause\x12=\n" +
 	"\fobserve_time\x18\n" +
-	" \x01(\v2\x1a.google.protobuf.TimestampR\vobserveTime\x12(\n" +
+	" \x01(\v2\x1a.google.protobuf.TimestampR\vobserveTime\x12'\n" +
+	"\x0fbatch_continues\x18\v \x01(\bR\x0ebatchContinues\x12(\n" +
 	"\x04sync\x18\x1e \x01(\v2\x14.gossip.v1.SyncStateR\x04sync\x12=\n" +
 	"\x05batch\x18( \x03(\v2'.gossip.v1.KeyValueServiceWatchResponseR\x05batch*\xe0\x02\n" +
 	"\x11KeyValueEventKind\x12$\n" +

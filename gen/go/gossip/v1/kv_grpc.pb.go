@@ -38,6 +38,10 @@ const (
 //
 // Reads are local to the connected node. Writes are acknowledged once that node has stored them (see
 // `Durability`), and replicate to the other nodes within milliseconds.
+//
+// A batch of up to 100 keys and 256 KiB of values is atomic: it becomes visible as a whole at every node. Its writes
+// have the same clock. If one of its keys is overwritten before the batch has reached a node, that node may show the
+// other keys before or after the newer value. Nodes up to 0.7.0 replicate each key by itself.
 type KeyValueServiceClient interface {
 	// Reads one key. NOT_FOUND (reason KEY_NOT_FOUND) if the node has no value for it. If the key was deleted, `session`
 	// in the ErrorInfo metadata is the delete's session token, as base64url.
@@ -52,13 +56,14 @@ type KeyValueServiceClient interface {
 	Delete(ctx context.Context, in *KeyValueServiceDeleteRequest, opts ...grpc.CallOption) (*KeyValueServiceDeleteResponse, error)
 	// Lists entries in key order, a page at a time. A key that exists throughout the listing is returned exactly once,
 	// regardless of concurrent writes. A key that is created or deleted meanwhile may or may not be returned. A page
-	// token is valid on any node.
+	// token is valid on any node. Each page is a snapshot, so an atomic batch cannot change it halfway.
 	List(ctx context.Context, in *KeyValueServiceListRequest, opts ...grpc.CallOption) (*KeyValueServiceListResponse, error)
 	// Writes many keys. Each message is an all-or-nothing batch, and batches are written in order. If a batch is
-	// rejected, earlier batches stay written, and `written` in the ErrorInfo metadata counts their entries.
+	// rejected, earlier batches stay written, and `written` in the ErrorInfo metadata counts their entries. Only a
+	// batch of up to 100 keys and 256 KiB of values is atomic at the other nodes too.
 	PutMany(ctx context.Context, opts ...grpc.CallOption) (grpc.ClientStreamingClient[KeyValueServicePutManyRequest, KeyValueServicePutManyResponse], error)
 	// Deletes up to 1,000 keys, each as Delete does, with one write to the disk. An invalid key fails the call before
-	// anything is deleted. Nodes up to 0.6.0 return UNIMPLEMENTED.
+	// anything is deleted. Up to 100 keys are an atomic batch. Nodes up to 0.6.0 return UNIMPLEMENTED.
 	DeleteMany(ctx context.Context, in *KeyValueServiceDeleteManyRequest, opts ...grpc.CallOption) (*KeyValueServiceDeleteManyResponse, error)
 	// Checks conditions, and then applies puts and deletes together, or nothing (compare-and-set). A failed condition
 	// gives ABORTED, reason CONDITION_FAILED, with `key` and the `session` of that key's last write in the ErrorInfo
@@ -195,6 +200,10 @@ type KeyValueService_WatchClient = grpc.ServerStreamingClient[KeyValueServiceWat
 //
 // Reads are local to the connected node. Writes are acknowledged once that node has stored them (see
 // `Durability`), and replicate to the other nodes within milliseconds.
+//
+// A batch of up to 100 keys and 256 KiB of values is atomic: it becomes visible as a whole at every node. Its writes
+// have the same clock. If one of its keys is overwritten before the batch has reached a node, that node may show the
+// other keys before or after the newer value. Nodes up to 0.7.0 replicate each key by itself.
 type KeyValueServiceServer interface {
 	// Reads one key. NOT_FOUND (reason KEY_NOT_FOUND) if the node has no value for it. If the key was deleted, `session`
 	// in the ErrorInfo metadata is the delete's session token, as base64url.
@@ -209,13 +218,14 @@ type KeyValueServiceServer interface {
 	Delete(context.Context, *KeyValueServiceDeleteRequest) (*KeyValueServiceDeleteResponse, error)
 	// Lists entries in key order, a page at a time. A key that exists throughout the listing is returned exactly once,
 	// regardless of concurrent writes. A key that is created or deleted meanwhile may or may not be returned. A page
-	// token is valid on any node.
+	// token is valid on any node. Each page is a snapshot, so an atomic batch cannot change it halfway.
 	List(context.Context, *KeyValueServiceListRequest) (*KeyValueServiceListResponse, error)
 	// Writes many keys. Each message is an all-or-nothing batch, and batches are written in order. If a batch is
-	// rejected, earlier batches stay written, and `written` in the ErrorInfo metadata counts their entries.
+	// rejected, earlier batches stay written, and `written` in the ErrorInfo metadata counts their entries. Only a
+	// batch of up to 100 keys and 256 KiB of values is atomic at the other nodes too.
 	PutMany(grpc.ClientStreamingServer[KeyValueServicePutManyRequest, KeyValueServicePutManyResponse]) error
 	// Deletes up to 1,000 keys, each as Delete does, with one write to the disk. An invalid key fails the call before
-	// anything is deleted. Nodes up to 0.6.0 return UNIMPLEMENTED.
+	// anything is deleted. Up to 100 keys are an atomic batch. Nodes up to 0.6.0 return UNIMPLEMENTED.
 	DeleteMany(context.Context, *KeyValueServiceDeleteManyRequest) (*KeyValueServiceDeleteManyResponse, error)
 	// Checks conditions, and then applies puts and deletes together, or nothing (compare-and-set). A failed condition
 	// gives ABORTED, reason CONDITION_FAILED, with `key` and the `session` of that key's last write in the ErrorInfo

@@ -829,6 +829,7 @@ class KeyValueServiceWatchResponse(google.protobuf.message.Message):
     RESUME_TOKEN_FIELD_NUMBER: builtins.int
     CAUSE_FIELD_NUMBER: builtins.int
     OBSERVE_TIME_FIELD_NUMBER: builtins.int
+    BATCH_CONTINUES_FIELD_NUMBER: builtins.int
     SYNC_FIELD_NUMBER: builtins.int
     BATCH_FIELD_NUMBER: builtins.int
     kind: global___KeyValueEventKind.ValueType
@@ -843,6 +844,11 @@ class KeyValueServiceWatchResponse(google.protobuf.message.Message):
     """The token that resumes the watch after this event. Empty before CURRENT."""
     cause: builtins.str
     """In RESET and CURRENT: a human-readable cause."""
+    batch_continues: builtins.bool
+    """Whether the next change in this watch belongs to the same atomic batch. To never see a part of a batch, collect
+    changes until one has this unset, and apply them together. Keep the collected changes when resuming, and discard
+    them on RESET. Nodes up to 0.7.0 never set this.
+    """
     @property
     def entry(self) -> global___Entry:
         """The entry after the event. Absent if it no longer exists, and in RESET and CURRENT."""
@@ -882,10 +888,11 @@ class KeyValueServiceWatchResponse(google.protobuf.message.Message):
         resume_token: builtins.str = ...,
         cause: builtins.str = ...,
         observe_time: google.protobuf.timestamp_pb2.Timestamp | None = ...,
+        batch_continues: builtins.bool = ...,
         sync: gossip_grpc.gen.gossip.v1.common_pb2.SyncState | None = ...,
         batch: collections.abc.Iterable[global___KeyValueServiceWatchResponse] | None = ...,
     ) -> None: ...
     def HasField(self, field_name: typing.Literal["dot", b"dot", "entry", b"entry", "observe_time", b"observe_time", "old_value", b"old_value", "sync", b"sync"]) -> builtins.bool: ...
-    def ClearField(self, field_name: typing.Literal["batch", b"batch", "cause", b"cause", "clock", b"clock", "dot", b"dot", "entry", b"entry", "key", b"key", "kind", b"kind", "observe_time", b"observe_time", "old_value", b"old_value", "old_value_omitted", b"old_value_omitted", "resume_token", b"resume_token", "sync", b"sync"]) -> None: ...
+    def ClearField(self, field_name: typing.Literal["batch", b"batch", "batch_continues", b"batch_continues", "cause", b"cause", "clock", b"clock", "dot", b"dot", "entry", b"entry", "key", b"key", "kind", b"kind", "observe_time", b"observe_time", "old_value", b"old_value", "old_value_omitted", b"old_value_omitted", "resume_token", b"resume_token", "sync", b"sync"]) -> None: ...
 
 global___KeyValueServiceWatchResponse = KeyValueServiceWatchResponse

@@ -31,6 +31,10 @@ class KeyValueServiceStub(object):
 
     Reads are local to the connected node. Writes are acknowledged once that node has stored them (see
     `Durability`), and replicate to the other nodes within milliseconds.
+
+    A batch of up to 100 keys and 256 KiB of values is atomic: it becomes visible as a whole at every node. Its writes
+    have the same clock. If one of its keys is overwritten before the batch has reached a node, that node may show the
+    other keys before or after the newer value. Nodes up to 0.7.0 replicate each key by itself.
     """
 
     def __init__(self, channel):
@@ -87,6 +91,10 @@ class KeyValueServiceServicer(object):
 
     Reads are local to the connected node. Writes are acknowledged once that node has stored them (see
     `Durability`), and replicate to the other nodes within milliseconds.
+
+    A batch of up to 100 keys and 256 KiB of values is atomic: it becomes visible as a whole at every node. Its writes
+    have the same clock. If one of its keys is overwritten before the batch has reached a node, that node may show the
+    other keys before or after the newer value. Nodes up to 0.7.0 replicate each key by itself.
     """
 
     def Get(self, request, context):
@@ -118,7 +126,7 @@ class KeyValueServiceServicer(object):
     def List(self, request, context):
         """Lists entries in key order, a page at a time. A key that exists throughout the listing is returned exactly once,
         regardless of concurrent writes. A key that is created or deleted meanwhile may or may not be returned. A page
-        token is valid on any node.
+        token is valid on any node. Each page is a snapshot, so an atomic batch cannot change it halfway.
         """
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
         context.set_details('Method not implemented!')
@@ -126,7 +134,8 @@ class KeyValueServiceServicer(object):
 
     def PutMany(self, request_iterator, context):
         """Writes many keys. Each message is an all-or-nothing batch, and batches are written in order. If a batch is
-        rejected, earlier batches stay written, and `written` in the ErrorInfo metadata counts their entries.
+        rejected, earlier batches stay written, and `written` in the ErrorInfo metadata counts their entries. Only a
+        batch of up to 100 keys and 256 KiB of values is atomic at the other nodes too.
         """
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
         context.set_details('Method not implemented!')
@@ -134,7 +143,7 @@ class KeyValueServiceServicer(object):
 
     def DeleteMany(self, request, context):
         """Deletes up to 1,000 keys, each as Delete does, with one write to the disk. An invalid key fails the call before
-        anything is deleted. Nodes up to 0.6.0 return UNIMPLEMENTED.
+        anything is deleted. Up to 100 keys are an atomic batch. Nodes up to 0.6.0 return UNIMPLEMENTED.
         """
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
         context.set_details('Method not implemented!')
@@ -231,6 +240,10 @@ class KeyValueService(object):
 
     Reads are local to the connected node. Writes are acknowledged once that node has stored them (see
     `Durability`), and replicate to the other nodes within milliseconds.
+
+    A batch of up to 100 keys and 256 KiB of values is atomic: it becomes visible as a whole at every node. Its writes
+    have the same clock. If one of its keys is overwritten before the batch has reached a node, that node may show the
+    other keys before or after the newer value. Nodes up to 0.7.0 replicate each key by itself.
     """
 
     @staticmethod

@@ -23,6 +23,10 @@ class KeyValueServiceStub:
 
     Reads are local to the connected node. Writes are acknowledged once that node has stored them (see
     `Durability`), and replicate to the other nodes within milliseconds.
+
+    A batch of up to 100 keys and 256 KiB of values is atomic: it becomes visible as a whole at every node. Its writes
+    have the same clock. If one of its keys is overwritten before the batch has reached a node, that node may show the
+    other keys before or after the newer value. Nodes up to 0.7.0 replicate each key by itself.
     """
 
     def __init__(self, channel: typing.Union[grpc.Channel, grpc.aio.Channel]) -> None: ...
@@ -58,7 +62,7 @@ class KeyValueServiceStub:
     ]
     """Lists entries in key order, a page at a time. A key that exists throughout the listing is returned exactly once,
     regardless of concurrent writes. A key that is created or deleted meanwhile may or may not be returned. A page
-    token is valid on any node.
+    token is valid on any node. Each page is a snapshot, so an atomic batch cannot change it halfway.
     """
 
     PutMany: grpc.StreamUnaryMultiCallable[
@@ -66,7 +70,8 @@ class KeyValueServiceStub:
         gossip_grpc.gen.gossip.v1.kv_pb2.KeyValueServicePutManyResponse,
     ]
     """Writes many keys. Each message is an all-or-nothing batch, and batches are written in order. If a batch is
-    rejected, earlier batches stay written, and `written` in the ErrorInfo metadata counts their entries.
+    rejected, earlier batches stay written, and `written` in the ErrorInfo metadata counts their entries. Only a
+    batch of up to 100 keys and 256 KiB of values is atomic at the other nodes too.
     """
 
     DeleteMany: grpc.UnaryUnaryMultiCallable[
@@ -74,7 +79,7 @@ class KeyValueServiceStub:
         gossip_grpc.gen.gossip.v1.kv_pb2.KeyValueServiceDeleteManyResponse,
     ]
     """Deletes up to 1,000 keys, each as Delete does, with one write to the disk. An invalid key fails the call before
-    anything is deleted. Nodes up to 0.6.0 return UNIMPLEMENTED.
+    anything is deleted. Up to 100 keys are an atomic batch. Nodes up to 0.6.0 return UNIMPLEMENTED.
     """
 
     Apply: grpc.UnaryUnaryMultiCallable[
@@ -117,6 +122,10 @@ class KeyValueServiceAsyncStub:
 
     Reads are local to the connected node. Writes are acknowledged once that node has stored them (see
     `Durability`), and replicate to the other nodes within milliseconds.
+
+    A batch of up to 100 keys and 256 KiB of values is atomic: it becomes visible as a whole at every node. Its writes
+    have the same clock. If one of its keys is overwritten before the batch has reached a node, that node may show the
+    other keys before or after the newer value. Nodes up to 0.7.0 replicate each key by itself.
     """
 
     Get: grpc.aio.UnaryUnaryMultiCallable[
@@ -151,7 +160,7 @@ class KeyValueServiceAsyncStub:
     ]
     """Lists entries in key order, a page at a time. A key that exists throughout the listing is returned exactly once,
     regardless of concurrent writes. A key that is created or deleted meanwhile may or may not be returned. A page
-    token is valid on any node.
+    token is valid on any node. Each page is a snapshot, so an atomic batch cannot change it halfway.
     """
 
     PutMany: grpc.aio.StreamUnaryMultiCallable[
@@ -159,7 +168,8 @@ class KeyValueServiceAsyncStub:
         gossip_grpc.gen.gossip.v1.kv_pb2.KeyValueServicePutManyResponse,
     ]
     """Writes many keys. Each message is an all-or-nothing batch, and batches are written in order. If a batch is
-    rejected, earlier batches stay written, and `written` in the ErrorInfo metadata counts their entries.
+    rejected, earlier batches stay written, and `written` in the ErrorInfo metadata counts their entries. Only a
+    batch of up to 100 keys and 256 KiB of values is atomic at the other nodes too.
     """
 
     DeleteMany: grpc.aio.UnaryUnaryMultiCallable[
@@ -167,7 +177,7 @@ class KeyValueServiceAsyncStub:
         gossip_grpc.gen.gossip.v1.kv_pb2.KeyValueServiceDeleteManyResponse,
     ]
     """Deletes up to 1,000 keys, each as Delete does, with one write to the disk. An invalid key fails the call before
-    anything is deleted. Nodes up to 0.6.0 return UNIMPLEMENTED.
+    anything is deleted. Up to 100 keys are an atomic batch. Nodes up to 0.6.0 return UNIMPLEMENTED.
     """
 
     Apply: grpc.aio.UnaryUnaryMultiCallable[
@@ -210,6 +220,10 @@ class KeyValueServiceServicer(metaclass=abc.ABCMeta):
 
     Reads are local to the connected node. Writes are acknowledged once that node has stored them (see
     `Durability`), and replicate to the other nodes within milliseconds.
+
+    A batch of up to 100 keys and 256 KiB of values is atomic: it becomes visible as a whole at every node. Its writes
+    have the same clock. If one of its keys is overwritten before the batch has reached a node, that node may show the
+    other keys before or after the newer value. Nodes up to 0.7.0 replicate each key by itself.
     """
 
     @abc.abstractmethod
@@ -252,7 +266,7 @@ class KeyValueServiceServicer(metaclass=abc.ABCMeta):
     ) -> typing.Union[gossip_grpc.gen.gossip.v1.kv_pb2.KeyValueServiceListResponse, collections.abc.Awaitable[gossip_grpc.gen.gossip.v1.kv_pb2.KeyValueServiceListResponse]]:
         """Lists entries in key order, a page at a time. A key that exists throughout the listing is returned exactly once,
         regardless of concurrent writes. A key that is created or deleted meanwhile may or may not be returned. A page
-        token is valid on any node.
+        token is valid on any node. Each page is a snapshot, so an atomic batch cannot change it halfway.
         """
 
     @abc.abstractmethod
@@ -262,7 +276,8 @@ class KeyValueServiceServicer(metaclass=abc.ABCMeta):
         context: _ServicerContext,
     ) -> typing.Union[gossip_grpc.gen.gossip.v1.kv_pb2.KeyValueServicePutManyResponse, collections.abc.Awaitable[gossip_grpc.gen.gossip.v1.kv_pb2.KeyValueServicePutManyResponse]]:
         """Writes many keys. Each message is an all-or-nothing batch, and batches are written in order. If a batch is
-        rejected, earlier batches stay written, and `written` in the ErrorInfo metadata counts their entries.
+        rejected, earlier batches stay written, and `written` in the ErrorInfo metadata counts their entries. Only a
+        batch of up to 100 keys and 256 KiB of values is atomic at the other nodes too.
         """
 
     @abc.abstractmethod
@@ -272,7 +287,7 @@ class KeyValueServiceServicer(metaclass=abc.ABCMeta):
         context: _ServicerContext,
     ) -> typing.Union[gossip_grpc.gen.gossip.v1.kv_pb2.KeyValueServiceDeleteManyResponse, collections.abc.Awaitable[gossip_grpc.gen.gossip.v1.kv_pb2.KeyValueServiceDeleteManyResponse]]:
         """Deletes up to 1,000 keys, each as Delete does, with one write to the disk. An invalid key fails the call before
-        anything is deleted. Nodes up to 0.6.0 return UNIMPLEMENTED.
+        anything is deleted. Up to 100 keys are an atomic batch. Nodes up to 0.6.0 return UNIMPLEMENTED.
         """
 
     @abc.abstractmethod
