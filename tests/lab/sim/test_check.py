@@ -120,6 +120,8 @@ FIRST_SEED = {
     "session-not-waited-for": 2,
     "trees-cut-off": 1,
     "retired-records-kept": 5,
+    "claims-never-expire": 2,
+    "draining-worker-wins": 62,
 }
 """A seed that is known to expose a fault. It is only tried first, so a stale entry costs time but fails no test."""
 
@@ -140,6 +142,8 @@ REQUIRED_CHECKER = {
     "set-element-outlives-its-ttl": "sets",
     "wall-clock-removes-values": "reflection",
     "windows-never-freed": "freed",
+    "claims-never-expire": "services",
+    "draining-worker-wins": "services",
     "lease-fingerprinted": "heals",
     "purged-unsettled": "ghosts",
     "folded-without-voids": "folds",
