@@ -10,6 +10,7 @@ import shlex
 import time
 from array import array
 from base64 import b64decode
+from bisect import bisect_right
 from collections.abc import Callable, Iterator
 from contextlib import ExitStack
 from typing import IO, TYPE_CHECKING, Any, NamedTuple
@@ -28,11 +29,8 @@ if TYPE_CHECKING:
     from gossip_grpc.client import Client, Item, Written
 
 _FIELDS = {"key", "value", "ttl", "expires_at", "node_bound"}
-_IGNORED_FIELDS = {"clock", "dot"}
+_IGNORED_FIELDS = {"clock", "dot", "written_by", "written_at"}
 """The fields of `kv get` and `kv list` that `kv load` ignores, so that it reads their output too."""
-
-_MIN_TTL_SECONDS = 0.001
-"""The TTL given to an entry that has already expired."""
 
 _CONSUL_FIELDS = {"key", "flags", "value", "namespace", "partition"}
 """The fields of `consul kv export`, whose values are base64. Only this format has `flags`."""
@@ -65,7 +63,7 @@ def load(settings: SharedOptions, file: IO[bytes], prefix: str | None, dry_run: 
     Each line is an object with a key and a value: text, or {"base64": "..."} for bytes. Optional fields are ttl (such
     as 30s) or expires_at (a date such as 2027-01-31T00:00:00Z, or Unix time in seconds), and node_bound (see `kv put`).
     Objects may span several lines or be in an array, so the JSON output of `kv get`, `kv list` and `consul kv export`
-    is accepted too.
+    is accepted too. An entry whose expires_at has passed is skipped, so an old dump removes no key.
 
     A file from `gossip-grpc backup` undoes a wrong delete or overwrite. Its keys keep their expiry times. Expired and
     node-bound keys are skipped, and keys that the backup lacks stay as they are.
@@ -140,8 +138,8 @@ def _open_backup(stack: ExitStack, file: IO[bytes], prefix: str | None, skip: in
 
 
 def _describe_progress(reader: _EntryReader | BackupReader, written: int, skip: int) -> str:
-    can_resume = skip + written and isinstance(reader, _EntryReader)
-    return f"{_format_entry_count(written)} written" + (f"; resume with --skip {skip + written}" if can_resume else "")
+    done = skip + reader.count_entries_through(written) if isinstance(reader, _EntryReader) else 0
+    return f"{_format_entry_count(written)} written" + (f"; resume with --skip {done}" if done else "")
 
 
 def _write(client: Client, items: Iterator[Item], reader: _EntryReader | BackupReader, skip: int) -> Written:
@@ -276,6 +274,8 @@ class _EntryReader:
         self._skip = skip
         self._line = self._read = 0
         self._warned: set[str] = set()
+        self._expired_positions = array("L")  # for each expired entry, the number of items before it
+        self._node_bound_count = 0
         self._prefix = prefix
         self._start = start
         self._load_command = load_command
@@ -288,13 +288,25 @@ class _EntryReader:
         """Name an entry for an error message."""
         return f"line {self.line_numbers[index]}"
 
+    def count_entries_through(self, items: int) -> int:
+        """Return how many entries are done once this many items are written. `--skip` counts expired entries too."""
+        return items + bisect_right(self._expired_positions, items)
+
     @property
     def warnings(self) -> list[str]:
-        return [warning] if (warning := self._consul.warning) else []
+        found = [warning] if (warning := self._consul.warning) else []
+        if self._expired_positions:
+            found.append(f"skipped {show.format_count(len(self._expired_positions), 'key')} whose TTL has ended")
+        if self._node_bound_count:
+            found.append(
+                f"the file has {show.format_count(self._node_bound_count, 'node-bound key')}. A load binds such a key "
+                "to the connected node instead of its original one, so it disappears when the connected node stops"
+            )
+        return found
 
     def items(self) -> Iterator[Item]:
         yield from self._iter_items()
-        if self.error is not None and not self.line_numbers:
+        if self.error is not None and not (self.line_numbers or self._expired_positions):
             self.error = describe_foreign_format(self._start, self._load_command) or self.error
 
     def _iter_items(self) -> Iterator[Item]:
@@ -326,6 +338,10 @@ class _EntryReader:
             except ConfigError as error:
                 self.error = str(error)
                 return
+            if item is None:
+                self._expired_positions.append(len(self.line_numbers))
+                continue
+            self._node_bound_count += item.node_bound
             self.line_numbers.append(self._line)
             self._progress.show(self._read, _format_entry_count(len(self.line_numbers)))
             yield item
@@ -387,8 +403,11 @@ def _file_size(file: IO[bytes]) -> int:
         return 0
 
 
-def _parse_item(found: object, warn: Callable[[str, str], None] = lambda *_: None) -> Item:
-    """Convert a JSON object to an entry. `warn` receives a field name and the reason why its value is suspicious.
+def _parse_item(found: object, warn: Callable[[str, str], None] = lambda *_: None) -> Item | None:
+    """Convert a JSON object to an entry; None if it has expired, because writing it would remove a renewed key.
+
+    Args:
+        warn: receives a field name and the reason why its value is suspicious.
 
     Raises:
         ValueError: the entry is invalid.
@@ -415,6 +434,7 @@ def _parse_item(found: object, warn: Callable[[str, str], None] = lambda *_: Non
     ttl = _parse_seconds("ttl", found.get("ttl") or 0, parsing.parse_duration, parsing.DURATION_SYNTAX)
     if isinstance(found.get("ttl"), str):
         warn("ttl", parsing.duration_warning(found["ttl"]))
+    value = _parse_value(found.get("value"))
     if found.get("expires_at") is not None:
         if ttl:
             raise ValueError("ttl and expires_at cannot be used together")
@@ -425,9 +445,9 @@ def _parse_item(found: object, warn: Callable[[str, str], None] = lambda *_: Non
             f"{parsing.TIMESTAMP_SYNTAX}; use ttl for a relative time",
         )
         if at < parsing.MIN_LIKELY_TIMESTAMP:
-            warn("expires_at", f"is {at:g}, a Unix time in the past, so the key expires immediately. Did you mean ttl?")
-        ttl = max(at - time.time(), _MIN_TTL_SECONDS)
-    return Item(key, _parse_value(found.get("value")), ttl or None, bound)
+            warn("expires_at", f"is {at:g}, a Unix time in the past, so the entry is skipped. Did you mean ttl?")
+        return Item(key, value, left, bound) if (left := at - time.time()) > 0 else None
+    return Item(key, value, ttl or None, bound)
 
 
 def _parse_seconds(name: str, given: Any, read: Callable[[str], float], allowed: str) -> float:

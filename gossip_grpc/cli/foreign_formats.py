@@ -14,8 +14,10 @@ _FROM_ETCD = "jq '.kvs[] | {key: (.key | @base64d), flags: 0, value}' FILE"
 _FROM_CONSUL_API = "jq '.[] | {key: .Key, flags: 0, value: .Value}' FILE"
 _FROM_CONSUL_IMPORT = "jq '(arrays[] // objects) + {flags: 0}' FILE"
 _FROM_MAP = "jq 'to_entries[] | .value |= (strings // tojson)' FILE"
-_FROM_ASSIGNMENTS = """jq -R 'capture("^(export +)?(?<key>[^#= ]+) *= *(?<value>[^\\r]*)")' FILE"""
-_FROM_CSV = "python3 -c 'import csv, json, sys; print(json.dumps([*csv.DictReader(sys.stdin)]))' < FILE"
+_FROM_CSV = (
+    "python3 -c 'import csv, json; "
+    """print(json.dumps([*csv.DictReader(open(0, encoding="{encoding}", newline=""))]))' < FILE"""
+)
 
 
 def describe_foreign_format(start: bytes, load_command: str) -> str | None:
@@ -24,8 +26,8 @@ def describe_foreign_format(start: bytes, load_command: str) -> str | None:
     Args:
         load_command: the command that loads the converted file from standard input.
     """
-    text = start.decode("utf-16" if start.startswith((BOM_UTF16_LE, BOM_UTF16_BE)) else "utf-8-sig", "ignore")
-    text = re.sub(r"\A(\s*#.*\n)*\s*", "", text)
+    encoding = "utf-16" if start.startswith((BOM_UTF16_LE, BOM_UTF16_BE)) else "utf-8-sig"
+    text = re.sub(r"\A(\s*#.*\n)*\s*", "", start.decode(encoding, "ignore"))
     fields = _read_field_names(text)
     caveat = ""
     if start.startswith(_GZIP_MAGIC):
@@ -38,9 +40,13 @@ def describe_foreign_format(start: bytes, load_command: str) -> str | None:
     elif text.startswith("{") and fields and not {"key", "value"} & {field.lower() for field in fields}:
         name, converter = "a JSON map of keys to values", _FROM_MAP
     elif re.match(r"(export +)?[\w./-]+ *=", text):
-        name, converter = "a list of KEY=VALUE lines", _FROM_ASSIGNMENTS
+        # No converter, because the shell, Docker, dotenv and Java each have their own rules for quotes and comments.
+        return (
+            "the file is a list of KEY=VALUE lines, which `kv load` does not read. Parse it with the library that your "
+            'application uses, and write each value as a line such as {"key": "MODE", "value": "live"}'
+        )
     elif re.match(r'"?key"?,"?value\b', text):
-        name, converter = "CSV", _FROM_CSV
+        name, converter = "CSV", _FROM_CSV.format(encoding=encoding)
     elif re.match(r"---\s|[\w./-]+:\s", text):
         return f"the file looks like YAML; convert it to a JSON map, and load that with `{_FROM_MAP} | {load_command}`"
     else:

@@ -113,6 +113,8 @@ def parse_toml(path: str, text: str) -> dict[str, Any]:
     except RecursionError:
         raise ConfigError(f"{path}: is nested too deeply for a table of settings; {_ADVICE}") from None
     except ValueError as error:  # includes TOMLDecodeError, and the error for too many digits
+        if re.match(r'\s*(\[\s*)?\{\s*"', text):  # such as Consul's service definitions
+            raise ConfigError(f"{path}: is JSON, but must be TOML; {_ADVICE}") from None
         problem, position = _split_position(str(error), text)
         is_escape = "\\" in problem or "hex value" in problem
         advice = "put a path with backslashes in single quotes" if is_escape else _ADVICE

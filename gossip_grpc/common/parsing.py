@@ -198,8 +198,9 @@ def unknown_name_message(name: str, known: Iterable[str]) -> str:
     """Return an error clause for an unknown name, with the closest known name or else all of them."""
     known = sorted(known)
     near = nearest_name(name, known)
-    advice = f"the nearest is {near!r}" if near else f"expected one of {', '.join(known)}"
-    return f"there is no {name[:80]!r}; {advice}"
+    if near:
+        return f"there is no {name[:80]!r}; the nearest is {near!r}"
+    return f"unknown name {name[:80]!r}; expected one of {', '.join(known)}"
 
 
 def escape_controls(text: str) -> str:

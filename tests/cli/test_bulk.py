@@ -156,12 +156,34 @@ async def test_dump_and_load_keep_the_expiry(node: Node) -> None:
     assert after[1][1] is None
 
 
-async def test_an_expired_entry_is_still_expired_after_it_is_loaded(node: Node) -> None:
-    line = json.dumps({"key": "a", "value": "v", "expires_at": time.time() - 1})
-    assert (await load(node, line)).stdout == "1 entry written\n"
-    record = node.engine.store.get(Kind.REGISTER, "a")
-    assert record is not None
-    assert 0 < record.content.expires_at <= (node.driver.now() + node.engine.store.wall_offset) * 1000 + 10
+async def test_an_expired_entry_leaves_a_renewed_key_alone(node: Node) -> None:
+    await node.kv.put("renewed", "new", ttl=600)
+    lines = [json.dumps({"key": key, "value": "old", "expires_at": time.time() - 1}) for key in ("renewed", "ended")]
+    loaded = await load(node, *lines)
+    assert (loaded.stdout, loaded.stderr) == ("0 entries written\n", "Warning: skipped 2 keys whose TTL has ended\n")
+    assert (await node.kv.get("renewed")).value == "new"
+    assert node.engine.store.get(Kind.REGISTER, "ended") is None
+
+
+async def test_the_position_to_resume_from_counts_expired_entries(node: Node) -> None:
+    expired = json.dumps({"key": "ended", "value": "v", "expires_at": time.time() - 1})
+    loaded = await load(node, expired, '{"key": "a", "value": "v"}', expired, "3")
+    assert loaded.stderr.endswith("1 entry written; resume with --skip 3\n")
+
+
+async def test_load_says_that_it_binds_node_bound_keys_to_its_own_node(node: Node) -> None:
+    assert (
+        "the file has 1 node-bound key." in (await load(node, '{"key": "a", "value": "v", "node_bound": true}')).stderr
+    )
+
+
+@pytest.mark.parametrize("reader", [("get", "a"), ("list",)], ids=" ".join)
+async def test_load_reads_the_json_of_the_other_commands(node: Node, reader: tuple[str, ...]) -> None:
+    await node.kv.put("a", b"\xff", ttl=600)
+    printed = await command(node, *reader, "--output", "json")
+    await node.kv.delete("a")
+    assert (await load(node, printed.stdout)).stdout == "1 entry written\n"
+    assert (await node.kv.get("a")).value == b"\xff"
 
 
 async def test_load_prints_the_number_of_entries_as_json(node: Node) -> None:

@@ -145,8 +145,8 @@ FOREIGN = {
     "consul kv import": json.dumps([{"key": key, "value": encode(value)} for key, value in VALUES.items()]),
     "kv import": "\n".join(json.dumps({"key": key, "value": encode(value)}) for key, value in VALUES.items()),
     "JSON map": '{"app/name": "shop", "app/port": 80}',
-    "KEY=VALUE": "# the shop\r\nexport app/name=shop\r\napp/port = 80\r\n",
     "CSV": "key,value\napp/name,shop\napp/port,80\n",
+    "is CSV": "\ufeffkey,value\r\napp/name,shop\r\napp/port,80\r\n",
 }
 
 
@@ -161,6 +161,11 @@ async def test_a_foreign_format_is_named_with_a_converter_that_works(node, tmp_p
     converted = await asyncio.to_thread(subprocess.check_output, ["sh", "-c", converter], cwd=tmp_path, timeout=60)
     assert (await load(node, converted)).stderr == ""
     assert await read_all(node) == VALUES
+
+
+async def test_an_env_file_is_named_without_a_converter_that_would_garble_it(node):
+    refused = await load(node, '# the shop\nexport SENDER="shop@example.com" # quoted\n')
+    assert (refused.exit_code, "KEY=VALUE" in refused.stderr, "|" in refused.stderr) == (2, True, False)
 
 
 async def test_the_conversion_from_etcd_says_that_it_drops_leases(node):
@@ -186,7 +191,7 @@ async def test_a_suggested_command_keeps_the_prefix_the_dry_run_and_the_address(
         (json.dumps({f"key{number}": "v" for number in range(999)}, indent=1).encode("utf-16"), "a JSON map"),
         ("app:\n  name: shop\n", "YAML"),
         ('{"kye": "a", "value": "b"}', "line 1: there is no 'kye'"),
-        ('{"key": "a", "value": "b"}\n{"a": "b"}', "line 2: there is no 'a'"),
+        ('{"key": "a", "value": "b"}\n{"a": "b"}', "line 2: unknown name 'a'"),
     ],
     ids=["long map", "YAML", "typo", "later line"],
 )
