@@ -8,16 +8,19 @@ import time
 from collections import Counter
 from collections.abc import Iterator
 from contextlib import contextmanager
+from functools import partial
 from pathlib import Path
 from typing import IO
 
 from gossip_grpc.cli import show
+from gossip_grpc.cli.termination import on_termination
 from gossip_grpc.client import Item
 from gossip_grpc.core.model.changes import Area
 from gossip_grpc.core.model.limits import RESERVED_PREFIX
 from gossip_grpc.core.model.records import Kind, Lease, Record
 from gossip_grpc.errors import ConfigError
 from gossip_grpc.storage import copies
+from gossip_grpc.storage.backup_files import check_backup
 
 
 class BackupReader:
@@ -82,15 +85,15 @@ def open_backup(file: IO[bytes], prefix: str) -> Iterator[BackupReader]:
     """
     path = Path(str(getattr(file, "name", "")))
     if path.is_file():
-        copies.check_backup(path, "FILE")
+        check_backup(path, "FILE")
         yield BackupReader(path, prefix)
         return
-    with tempfile.TemporaryDirectory() as folder:
+    with tempfile.TemporaryDirectory() as folder, on_termination(partial(shutil.rmtree, folder)):
         path = Path(folder, "standard input")
         try:
             with path.open("wb") as copy:
                 shutil.copyfileobj(file, copy)
         except OSError as error:
             raise ConfigError(f"the backup cannot be copied to {folder}: {error.strerror}; pass it as a file") from None
-        copies.check_backup(path, "FILE")
+        check_backup(path, "FILE")
         yield BackupReader(path, prefix)

@@ -139,6 +139,11 @@ def warn(message: str) -> None:
     click.echo(f"Warning: {parsing.escape_controls(message)}", err=True)
 
 
+def warn_about_sync(problem: str) -> None:
+    """Warn that the node has not synced with its cluster since it started."""
+    warn(f"the node {problem}, so the result may lack the cluster's data")
+
+
 def is_stdout_target(file: Path) -> bool:
     """Return whether an output FILE is `-`. Exit if stdout is a terminal, because the output is binary."""
     if file != Path("-"):
@@ -195,11 +200,13 @@ class SharedOptions:
         """Create a client that tries the given addresses in order."""
         import logging  # noqa: PLC0415 - see the module docstring
 
-        from gossip_grpc.client import Client  # noqa: PLC0415 - as above
+        from gossip_grpc.cli.command_client import CommandClient  # noqa: PLC0415 - as above
 
         logging.basicConfig(format="%(message)s")  # shows why a registration or a watch is waiting
         logging.getLogger("gossip_grpc.client").setLevel(logging.INFO)
-        return Client(**self._client_arguments())
+        client = CommandClient(**self._client_arguments())
+        client.on_unsynced = warn_about_sync
+        return client
 
     def async_client(self) -> AsyncClient:
         from gossip_grpc.client import AsyncClient  # noqa: PLC0415 - see the module docstring

@@ -9,7 +9,7 @@ from typing import TYPE_CHECKING
 import click
 
 from gossip_grpc.cli import show
-from gossip_grpc.cli.base import EXIT_UNAVAILABLE, Command, SharedOptions, fail, node_options, warn
+from gossip_grpc.cli.base import EXIT_UNAVAILABLE, Command, SharedOptions, fail, node_options, warn, warn_about_sync
 from gossip_grpc.errors import GossipError
 
 if TYPE_CHECKING:
@@ -79,6 +79,8 @@ async def _fetch_lists(settings: SharedOptions, limit: int, *, every: bool) -> t
     async with settings.async_client() as client:
         lists = [await client.clients(limit=limit)]
         members = await client.members(statuses=("alive", "suspect")) if every else []
+        if every and (sync := (await client.status()).sync) is not None and not sync.has_synced:
+            warn_about_sync(sync.problem)
     errors: list[str] = []
     slots = asyncio.Semaphore(MAX_CONCURRENT_NODES)
 

@@ -3,21 +3,26 @@
 from __future__ import annotations
 
 import os
+import secrets
 import sys
-import tempfile
+from contextlib import AbstractContextManager
+from functools import partial
 from pathlib import Path
 from typing import IO, TYPE_CHECKING, Any
 
 import click
 
 from gossip_grpc.cli import show
+from gossip_grpc.cli.backup_source import connect_to_source
 from gossip_grpc.cli.base import EXIT_USAGE, Command, SharedOptions, fail, is_stdout_target, node_options, output_option
 from gossip_grpc.cli.progress import ProgressLine
+from gossip_grpc.cli.termination import on_termination
 from gossip_grpc.config.rules import expand_home
 from gossip_grpc.errors import ConfigError
 from gossip_grpc.platforms.files import sync_descriptor
 
 if TYPE_CHECKING:
+    from gossip_grpc.client import Client
     from gossip_grpc.core.model.changes import StoredRecord
     from gossip_grpc.storage.copies import DatabaseSummary
 
@@ -25,27 +30,38 @@ if TYPE_CHECKING:
 @click.command(cls=Command)
 @click.argument("file", type=click.Path(dir_okay=False, path_type=Path))
 @click.option("--force", is_flag=True, help="Replace FILE if it exists.")
+@click.option(
+    "--allow-unsynced",
+    is_flag=True,
+    help="With --force or -, accept a node that has never synced with its cluster, and so has only its own writes.",
+)
 @node_options()
 @click.pass_obj
-def backup(settings: SharedOptions, file: Path, *, force: bool) -> None:
+def backup(settings: SharedOptions, file: Path, *, force: bool, allow_unsynced: bool) -> None:
     """Write a consistent snapshot of a node's data to FILE.
 
     The node keeps serving meanwhile. FILE appears only once it is complete; - is standard output. Use `restore` to
     create a data directory from it.
+
+    Of several addresses, the command prefers a node that is in sync, and otherwise prints a warning. It exits with 3
+    rather than replace a backup with that of a node that has never synced.
 
     Examples:
       gossip-grpc backup monday.db
       gossip-grpc backup monday.db --force --address 10.0.0.7:7947
       gossip-grpc backup - | gzip > monday.db.gz
     """
-    if is_stdout_target(file):
-        _receive_backup(settings, sys.stdout.buffer)
+    is_piped = is_stdout_target(file)
+    # With --force, a new FILE counts too, because a script may then move it over the last backup.
+    source = connect_to_source(settings, may_replace=force or is_piped, allow_unsynced=allow_unsynced)
+    if is_piped:
+        _receive_backup(source, sys.stdout.buffer)
         return
     try:
         _check_target(file, force=force)
         target = Path(os.path.realpath(file)) if file.is_symlink() else file  # a rename would replace the link itself
         _check_target(target, force=force)
-        size = _download_backup(settings, target, force=force)
+        size = _download_backup(source, target, force=force)
     except OSError as error:
         fail(f"{file} cannot be written: {(error.strerror or str(error)).lower()}")
     if settings.json:
@@ -67,30 +83,31 @@ def _check_target(file: Path, *, force: bool) -> None:
         )
 
 
-def _download_backup(settings: SharedOptions, file: Path, *, force: bool) -> int:
+def _download_backup(source: AbstractContextManager[Client], file: Path, *, force: bool) -> int:
     """Write a backup to a file, which appears when it is complete. Returns its size in bytes."""
     from gossip_grpc.storage.files import sync_parent  # noqa: PLC0415 - for this command only
 
-    # The same directory, so that the rename is atomic.
-    descriptor, name = tempfile.mkstemp(dir=file.absolute().parent, prefix=f".{file.name}.")
-    try:
-        with os.fdopen(descriptor, "wb") as new:
-            size = _receive_backup(settings, new)
-            sync_descriptor(descriptor)
-        _check_target(file, force=force)  # the file may have appeared during a long download
-        Path(name).replace(file)
-    finally:
-        Path(name).unlink(missing_ok=True)
+    unfinished = file.with_name(f".{file.name}.{secrets.token_hex(4)}")  # beside it, so that the rename is atomic
+    discard = partial(unfinished.unlink, missing_ok=True)
+    with on_termination(discard):
+        try:
+            with open(unfinished, "xb", opener=partial(os.open, mode=0o600)) as new:
+                size = _receive_backup(source, new)
+                sync_descriptor(new.fileno())
+            _check_target(file, force=force)  # the file may have appeared during a long download
+            unfinished.replace(file)
+        finally:
+            discard()
     sync_parent(file)
     return size
 
 
-def _receive_backup(settings: SharedOptions, target: IO[bytes]) -> int:
+def _receive_backup(source: AbstractContextManager[Client], target: IO[bytes]) -> int:
     """Stream a backup from the node into `target`, and return its size in bytes."""
     from gossip_grpc.client.operations.cluster import backup_with_size  # noqa: PLC0415 - imports gRPC
 
     size = 0
-    with settings.client() as client, ProgressLine("received") as progress:
+    with source as client, ProgressLine("received") as progress:
         for data, progress.total in client.stream(backup_with_size()):
             size += target.write(data)
             progress.show(size)
@@ -107,14 +124,14 @@ def _expand_home(_: click.Context, __: click.Parameter, path: Path) -> Path:
 
 
 @click.command(cls=Command)
-@click.argument("file", type=click.Path(dir_okay=False, path_type=Path))
+@click.argument("file", type=click.Path(dir_okay=False, allow_dash=True, path_type=Path))
 @click.option(
     "--data-dir",
     required=True,
     type=click.Path(path_type=Path),
     callback=_expand_home,
     metavar="DIR",
-    help="The new data directory. It must be empty or not exist.",
+    help="The new data directory. It must not hold a database.",
 )
 @click.option("--node-id", metavar="TEXT", help="ID of the node that will use it.  [default: the ID in the backup]")
 @click.option(
@@ -128,12 +145,14 @@ def _expand_home(_: click.Context, __: click.Parameter, path: Path) -> Path:
 def restore(settings: SharedOptions, file: Path, data_dir: Path, node_id: str | None, cluster: str | None) -> None:
     """Create a data directory from a backup.
 
-    The node starts a new generation, and fetches the writes since the backup from its peers.
+    FILE may be compressed with gzip; - is standard input. An interrupted restore can be run again. The node starts a
+    new generation, and fetches the writes since the backup from its peers.
 
     Examples:
       gossip-grpc restore monday.db --data-dir /var/lib/gossip
       gossip-grpc node --node-id a --data-dir /var/lib/gossip
       gossip-grpc restore monday.db --data-dir test --cluster test --node-id a
+      ssh vault cat monday.db.gz | gossip-grpc restore - --data-dir data
     """
     from gossip_grpc.core.model.limits import is_name  # noqa: PLC0415 - for this command only
     from gossip_grpc.storage import copies  # noqa: PLC0415
@@ -143,8 +162,11 @@ def restore(settings: SharedOptions, file: Path, data_dir: Path, node_id: str | 
             fail(
                 f"{flag} is {name!r}; expected 1 to 128 characters of A-Z, a-z, 0-9, '.', '_' and '-'", code=EXIT_USAGE
             )
+    is_piped = file == Path("-")
+    if is_piped and (sys.stdin is None or sys.stdin.isatty()):
+        fail("standard input is not a backup. Redirect it with | or <, or name a file", code=EXIT_USAGE)
     try:
-        head = copies.restore(file, data_dir, node_id, cluster)
+        head = copies.restore(sys.stdin.buffer if is_piped else file, data_dir, node_id, cluster, on_termination)
     except ConfigError as error:
         fail(str(error), code=EXIT_USAGE)
     if settings.json:

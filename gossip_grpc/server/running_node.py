@@ -21,7 +21,7 @@ from gossip_grpc.core.liveness.sync_state import SyncState
 from gossip_grpc.core.model.changes import Update
 from gossip_grpc.core.model.records import Dot
 from gossip_grpc.core.replica.store import Store
-from gossip_grpc.errors import LocalError, Reason
+from gossip_grpc.errors import LocalError, NotReadyError, Reason
 from gossip_grpc.gen.gossip.v1 import common_pb2
 from gossip_grpc.peers.driver import Driver
 from gossip_grpc.queries.asking import NodeQueries
@@ -106,6 +106,7 @@ class RunningNode:
         self.request_stop = request_stop
         self.started = driver.now()
         self.stopped_at: float | None = None
+        self._backup_lock = asyncio.Lock()
         self.peer_address = self.client_address = ""
         self.memory = MemoryAccount(driver, storage, watchers)
         self.queries = NodeQueries(driver)
@@ -250,13 +251,22 @@ class RunningNode:
                 yield response
 
     async def write_backup(self) -> Path:
-        """Write all of the node's data to a temporary file, and return its path. The caller must delete it."""
+        """Write all of the node's data to a temporary file, and return its path. The caller must delete it.
+
+        Raises:
+            NotReadyError: the node has none of its cluster's data yet, so its backup would look like an empty cluster.
+            LocalError: the file cannot be written.
+        """
+        self.sessions.check_joined()
         self.flush_hits()
-        if self.storage is not None and not self.disk.problem:  # a failing disk lags behind memory
-            return await self.storage.backup()
-        store = self.engine.store
-        changes, wall_offset = store.snapshot(), store.wall_offset
-        return await asyncio.to_thread(lambda: write_snapshot(self.config.cluster, changes(), wall_offset))
+        store, sync = self.engine.store, self.engine.sync_state
+        if not (sync.has_synced or store.live_count or len(store.members()) > 1):
+            raise NotReadyError(f"the node {sync.problem}, so it has no data to back up; ask another node")
+        async with self._backup_lock:  # each copy must see how much space the previous one has left
+            if self.storage is not None and not self.disk.problem:  # a failing disk lags behind memory
+                return await self.storage.backup()
+            changes, wall_offset = store.snapshot(), store.wall_offset
+            return await asyncio.to_thread(lambda: write_snapshot(self.config.cluster, changes(), wall_offset))
 
 
 async def fill_page(

@@ -1,21 +1,33 @@
-"""Backs up a running node, restores a backup into an empty directory, and shows the contents of either."""
+"""Backs up a running node, restores a backup into a data directory, and shows the contents of either."""
 
 from __future__ import annotations
 
 import contextlib
 import os
+import shutil
 import sqlite3
 import tempfile
-from collections.abc import Iterator
+from collections.abc import Callable, Iterator
+from functools import partial
 from pathlib import Path
-from typing import NamedTuple
+from typing import IO, NamedTuple
 
 from gossip_grpc.core.model.changes import DiskChanges, OriginState, StoredRecord
 from gossip_grpc.core.model.records import Kind, Origin
 from gossip_grpc.errors import ConfigError, LocalError, Reason
 from gossip_grpc.storage import files, schema
+from gossip_grpc.storage.backup_files import check_backup, copy_with_log, open_backup, unpack_stream
 from gossip_grpc.storage.record_rows import insert_records
+from gossip_grpc.storage.restore_marker import claim_directory
 from gossip_grpc.storage.schema import ClockOffsets, Head, OriginTable
+
+_TMPDIR_ADVICE = (
+    "; without room in a data directory, the node writes the copy to a temporary file: set the node's TMPDIR to a "
+    "writable directory with enough space for all its data"
+)
+
+_WRITE_RESERVE_BYTES = 128 << 20
+"""The space that a copy should leave in a data directory for the writes during a backup."""
 
 
 class DatabaseSummary(NamedTuple):
@@ -41,13 +53,13 @@ class DatabaseSummary(NamedTuple):
 
 
 def copy_database(source: Path) -> Path:
-    """Take a consistent copy of a database that is in use. Returns the path of the copy, in the same directory.
+    """Take a consistent copy of a database that is in use. Returns the path of the copy.
 
     Raises:
         LocalError: the copy cannot be written.
     """
     with (
-        _temporary_file(source.parent) as target,
+        _temporary_file(_choose_copy_directory(source)) as target,
         contextlib.closing(sqlite3.connect(source, isolation_level=None, timeout=10)) as original,
         contextlib.closing(sqlite3.connect(target, isolation_level=None)) as copy,
     ):
@@ -78,10 +90,22 @@ def write_snapshot(cluster: str, changes: DiskChanges, wall_offset: float) -> Pa
         return target
 
 
-_NO_DIRECTORY = (
-    "; a node without a data directory writes the copy to a temporary file: set the node's TMPDIR to a writable "
-    "directory with enough space for all its data"
-)
+def _choose_copy_directory(database: Path) -> Path | None:
+    """Return the database's own directory, or None for the temporary one if the copy would crowd out the node's writes.
+
+    The temporary directory comes second because it may be in memory, or missing in a container.
+    """
+    try:
+        size = sum(path.stat().st_size for path in (database, files.wal_path(database)) if path.exists())
+        free = shutil.disk_usage(database.parent).free
+    except OSError:  # the copy fails too, and reports the cause
+        return database.parent
+    if free >= size + _WRITE_RESERVE_BYTES:
+        return database.parent
+    with contextlib.suppress(OSError):
+        if shutil.disk_usage(tempfile.gettempdir()).free > max(free, size):
+            return None
+    return database.parent if free >= size else None
 
 
 @contextlib.contextmanager
@@ -95,19 +119,8 @@ def _temporary_file(directory: Path | None) -> Iterator[Path]:
             path.unlink()
             raise
     except (OSError, sqlite3.Error) as error:
-        problem = f"the copy cannot be made: {files.describe_error(error)}{'' if directory else _NO_DIRECTORY}"
+        problem = f"the copy cannot be made: {files.describe_error(error)}{'' if directory else _TMPDIR_ADVICE}"
         raise LocalError(problem, reason=Reason.DISK_FAILED) from error
-
-
-def check_backup(backup: Path, name: str) -> Head:
-    """Like `files.check_database`, but errors give advice for a backup instead of a node's own database."""
-    try:
-        return files.check_database(backup, name)
-    except ConfigError as error:
-        problem, has_advice, _ = str(error).partition("; it was left unchanged")
-        if has_advice:
-            error.args = (f"{problem}; copy the backup again, or use another one",)
-        raise
 
 
 def check_directory(directory: Path, cluster: str, node_id: str) -> None:
@@ -118,40 +131,59 @@ def check_directory(directory: Path, cluster: str, node_id: str) -> None:
     Raises:
         ConfigError: the node would reject the database.
     """
+    files.check_restore_finished(directory)
     database = directory / files.DATABASE
     if os.access(database, os.R_OK):
         files.check_database(database, "data_dir", cluster=cluster, node_id=node_id)
 
 
-def restore(backup: Path, directory: Path, node_id: str | None = None, cluster: str | None = None) -> Head:
-    """Restore a backup into an empty or new directory. A node that starts there begins a new generation.
+def restore(
+    backup: Path | IO[bytes],
+    directory: Path,
+    node_id: str | None = None,
+    cluster: str | None = None,
+    on_termination: Callable[[Callable[[], None]], contextlib.AbstractContextManager[object]] = contextlib.nullcontext,
+) -> Head:
+    """Restore a backup into a directory without a database. A node that starts there begins a new generation.
 
     Args:
+        backup: a file or a pipe, which may be compressed with gzip.
         node_id: the ID of the node that will use the directory; None keeps the backup's.
         cluster: the name of its cluster; None keeps the backup's. For another cluster, the members are removed.
+        on_termination: returns a context in which a fatal signal calls the given function, which deletes partial files.
 
     Raises:
-        ConfigError: the backup is damaged, or the directory is not empty or not writable. Nothing was changed.
+        ConfigError: the backup is damaged, or the directory has a database or is not writable. Nothing was changed.
     """
-    original = check_backup(backup, "FILE")
-    head = original._replace(node_id=node_id or original.node_id, cluster=cluster or original.cluster, restored=True)
+    label = str(backup) if isinstance(backup, Path) else "standard input"
     try:
-        if directory.is_dir() and any(directory.iterdir()):
-            raise ConfigError(f"data_dir: {directory} is not empty, and was left unchanged; choose a new directory")
-        files.create_directory(directory)
         with (
-            files.new_database(directory / files.DATABASE) as connection,
-            contextlib.closing(files.connect_to_read(backup)) as source,
+            open_backup(backup) as source,
+            claim_directory(directory),
+            on_termination(partial(files.delete_temporaries, directory)),
+            files.new_file(directory / files.DATABASE) as new,
         ):
-            source.backup(connection)  # includes the write-ahead log: the backup may be a copy of a killed node's files
-            files.set_journal_mode(connection, "delete")
-            connection.execute("BEGIN IMMEDIATE")
-            if head.cluster != original.cluster:
-                schema.forget_members(connection)
-            schema.write_head(connection, head)
-            connection.execute("COMMIT")
+            if isinstance(source, Path):
+                copy_with_log(source, new)
+            else:
+                unpack_stream(source, new, label)
+            return _assign_owner(new, node_id, cluster)
     except (OSError, sqlite3.Error) as error:
         raise ConfigError(f"data_dir: {files.describe_path_error(directory, error)}") from error
+
+
+def _assign_owner(database: Path, node_id: str | None, cluster: str | None) -> Head:
+    with contextlib.closing(sqlite3.connect(database, isolation_level=None)) as connection:
+        files.set_journal_mode(connection, "delete")
+        connection.execute("BEGIN IMMEDIATE")
+        original = schema.read_head(connection)
+        head = original._replace(
+            node_id=node_id or original.node_id, cluster=cluster or original.cluster, restored=True
+        )
+        if head.cluster != original.cluster:
+            schema.forget_members(connection)
+        schema.write_head(connection, head)
+        connection.execute("COMMIT")
     return head
 
 

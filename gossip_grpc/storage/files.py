@@ -26,6 +26,8 @@ from gossip_grpc.storage.schema import Head
 
 DATABASE = "state.db"
 LOCK = "lock"
+RESTORE_MARKER = "restore-unfinished"
+"""A file that exists from the start of a restore until its database is in place."""
 
 _TEMPORARY = re.compile(r"\.gossip-grpc-[0-9a-f]{16}\.tmp(-journal|-wal|-shm)?")
 """The names from `create_temporary`, and SQLite's files next to them. A node deletes no other file."""
@@ -113,9 +115,9 @@ class Directory:
             ConfigError: the file is not this node's database, or is damaged, or the disk is failing.
         """
         try:
-            for path in self.path.iterdir():
-                if _TEMPORARY.fullmatch(path.name):
-                    path.unlink()
+            check_restore_finished(self.path)
+            (self.path / RESTORE_MARKER).unlink(missing_ok=True)
+            delete_temporaries(self.path)
             if not self.database.exists():
                 if self.database.is_symlink():
                     raise ConfigError(
@@ -180,18 +182,24 @@ class Directory:
 
 
 @contextlib.contextmanager
-def new_database(path: Path) -> Iterator[sqlite3.Connection]:
-    """Create a database atomically: it appears at `path` only when it is complete."""
+def new_file(path: Path) -> Iterator[Path]:
+    """Yield a temporary file, which replaces `path` atomically and durably at the end of the block."""
     new = create_temporary(path.parent)
     try:
-        with contextlib.closing(sqlite3.connect(new, isolation_level=None)) as connection:
-            connection.execute(f"PRAGMA page_size = {PAGE_BYTES}")
-            yield connection
+        yield new
         sync_path(new)
         new.replace(path)
         sync_path(path.parent)
     finally:
         new.unlink(missing_ok=True)
+
+
+@contextlib.contextmanager
+def new_database(path: Path) -> Iterator[sqlite3.Connection]:
+    """Create a database atomically: it appears at `path` only when it is complete."""
+    with new_file(path) as new, contextlib.closing(sqlite3.connect(new, isolation_level=None)) as connection:
+        connection.execute(f"PRAGMA page_size = {PAGE_BYTES}")
+        yield connection
 
 
 def _shrink_pages(path: Path) -> None:
@@ -221,6 +229,27 @@ def create_temporary(directory: Path) -> Path:
     path = directory / f".gossip-grpc-{secrets.token_hex(8)}.tmp"
     path.touch(mode=0o600, exist_ok=False)
     return path
+
+
+def delete_temporaries(directory: Path) -> None:
+    """Delete the files from `create_temporary`, which an interrupted backup or restore has left."""
+    for path in directory.iterdir():
+        if _TEMPORARY.fullmatch(path.name):
+            path.unlink()
+
+
+def check_restore_finished(directory: Path) -> None:
+    """Reject a directory whose restore has not finished, because a node would serve it as an empty cluster.
+
+    Raises:
+        NotNowError: a restore is running, or was interrupted.
+    """
+    marker = directory / RESTORE_MARKER
+    if os.path.lexists(marker) and not os.path.lexists(directory / DATABASE):
+        raise NotNowError(
+            f"data_dir: a restore into {directory} has not finished. Wait for it, or run `gossip-grpc restore` again. "
+            f"To start without the backup's data, delete {marker}"
+        )
 
 
 def create_directory(path: Path) -> None:

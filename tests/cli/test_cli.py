@@ -1124,7 +1124,7 @@ def test_without_any_address_the_local_node_is_asked(cli: Cli, monkeypatch: pyte
         asked.append(chosen)
         raise KeyboardInterrupt
 
-    monkeypatch.setattr("gossip_grpc.client.Client", client)
+    monkeypatch.setattr("gossip_grpc.cli.command_client.CommandClient", client)
     assert cli("status").code == 130
     assert asked == [{}]
 

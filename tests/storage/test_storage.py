@@ -827,6 +827,18 @@ async def test_a_backup_is_a_consistent_snapshot_of_a_running_node(tmp_path: Pat
         assert three.contents.origin == Origin("a", 50)  # one new generation is enough
 
 
+async def test_a_backup_that_does_not_fit_beside_the_database_goes_to_the_temporary_directory(small_disk: Path) -> None:
+    async with Node(config(data_dir=str(small_disk))) as node:
+        await node.kv.put("large", bytes(900_000))
+        copy = await node.running.write_backup()
+        try:
+            assert copies.inspect(copy).counts[Kind.REGISTER] == 1
+            await node.kv.put("during", bytes(50_000))
+        finally:
+            copy.unlink()
+    assert copy.parent != small_disk
+
+
 async def test_a_restored_node_never_takes_an_older_generation(tmp_path: Path) -> None:
     async with followed(tmp_path / "d", generation=1000) as one:
         (await one.storage.backup()).rename(tmp_path / "b")
@@ -835,7 +847,7 @@ async def test_a_restored_node_never_takes_an_older_generation(tmp_path: Path) -
         assert two.contents.origin > Origin("other", 1000)
 
 
-def test_restore_requires_an_intact_backup_and_an_empty_directory(directory: Path, tmp_path: Path) -> None:
+def test_restore_requires_an_intact_backup_and_a_directory_without_a_database(directory: Path, tmp_path: Path) -> None:
     good = tmp_path / "good"
     shutil.copyfile(directory / files.DATABASE, good)
     with pytest.raises(ConfigError, match="is not empty, and was left unchanged"):

@@ -162,6 +162,8 @@ class ClusterServicer(cluster_pb2_grpc.ClusterServiceServicer):
         try:
             with path.open("rb") as file:
                 total = os.fstat(file.fileno()).st_size
+                with contextlib.suppress(OSError):  # Windows deletes no open file
+                    path.unlink()  # so that a node that is killed during the transfer leaves no copy behind
                 while data := await asyncio.to_thread(file.read, PAGE_BYTES):
                     yield cluster_pb2.ClusterServiceBackupResponse(data=data, total_bytes=total)
         finally:

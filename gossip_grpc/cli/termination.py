@@ -1,0 +1,26 @@
+"""Deletes a command's unfinished files when a signal ends the process, which skips all `finally` blocks."""
+
+from __future__ import annotations
+
+import signal
+from collections.abc import Callable, Iterator
+from contextlib import ExitStack, contextmanager, suppress
+
+from gossip_grpc.cli.long_running import handle_signal
+from gossip_grpc.platforms.signals import HANGUP_SIGNALS, TERMINATE_SIGNALS
+
+
+@contextmanager
+def on_termination(clean_up: Callable[[], object]) -> Iterator[None]:
+    """Call `clean_up` if SIGTERM or SIGHUP arrives within the block. The process still dies of that signal."""
+
+    def terminate(number: int) -> None:
+        with suppress(OSError):
+            clean_up()
+        signal.signal(number, signal.SIG_DFL)
+        signal.raise_signal(number)
+
+    with ExitStack() as stack:
+        for number in (*TERMINATE_SIGNALS, *HANGUP_SIGNALS):
+            handle_signal(stack, number, terminate)
+        yield

@@ -1,0 +1,108 @@
+"""`restore` takes what an operator has on the day of a loss, and an interrupted command leaves no trap behind."""
+
+from __future__ import annotations
+
+import asyncio
+import gzip
+import lzma
+import os
+import signal
+import socket
+import subprocess
+import sys
+import threading
+from pathlib import Path
+
+import pytest
+from click.testing import CliRunner, Result
+
+from gossip_grpc import Node
+from gossip_grpc.cli.root import root
+from gossip_grpc.core.model.records import Kind
+from gossip_grpc.errors import ConfigError
+from gossip_grpc.storage import copies
+from tests.nodes import config, wait_until
+from tests.processes import DEADLINE
+
+CLI = (sys.executable, "-m", "gossip_grpc")
+
+
+@pytest.fixture(scope="module")
+def backup() -> bytes:
+    async def take() -> bytes:
+        async with Node(config()) as node:
+            await node.kv.put("flag", "on")
+            return b"".join([data async for data in node.backup()])
+
+    return asyncio.run(take())
+
+
+def restore(file: object, directory: Path, given: bytes = b"") -> Result:
+    return CliRunner().invoke(root, ["restore", str(file), "--data-dir", str(directory)], input=given)
+
+
+def names(directory: Path) -> set[str]:
+    return {path.name for path in directory.iterdir()}
+
+
+@pytest.mark.parametrize("pack", [bytes, gzip.compress], ids=["plain", "gzip"])
+@pytest.mark.parametrize("source", ["file", "standard input", "named pipe"])
+def test_a_new_volume_is_filled_from_a_file_or_a_pipe(backup: bytes, tmp_path: Path, pack, source: str) -> None:
+    file, volume = tmp_path / "monday", tmp_path / "volume"
+    (volume / "lost+found").mkdir(parents=True)
+    if source == "named pipe":
+        os.mkfifo(file)
+        threading.Thread(target=file.write_bytes, args=[pack(backup)], daemon=True).start()
+    else:
+        file.write_bytes(pack(backup))
+    done = restore("-", volume, pack(backup)) if source == "standard input" else restore(file, volume)
+    assert (done.exit_code, names(volume)) == (0, {"lost+found", "state.db"}), done.output
+    found = copies.inspect(volume)
+    assert (found.counts[Kind.REGISTER], found.head.restored) == (1, True)
+
+
+@pytest.mark.parametrize(
+    ("spoil", "complaint"),
+    [
+        (lambda data: gzip.compress(data)[:-20], "standard input is damaged (gzip"),
+        (lambda data: data[:-1], "standard input is damaged"),
+        (lambda _: b"", "truncated after 0 bytes"),
+        (lzma.compress, "unpack it with `xz -d`"),
+    ],
+    ids=["truncated gzip", "last byte", "empty", "xz"],
+)
+def test_an_unusable_stream_changes_nothing(backup: bytes, tmp_path: Path, spoil, complaint: str) -> None:
+    done = restore("-", tmp_path / "a" / "b", spoil(backup))
+    assert (done.exit_code, complaint in done.stderr, names(tmp_path)) == (2, True, set()), done.output
+
+
+def test_a_write_ahead_log_counts_as_a_database(backup: bytes, tmp_path: Path) -> None:
+    (tmp_path / "state.db-wal").write_text("acknowledged writes")
+    assert (restore("-", tmp_path, backup).exit_code, names(tmp_path)) == (2, {"state.db-wal"})
+
+
+@pytest.mark.parametrize("ending", [signal.SIGTERM, signal.SIGKILL])
+def test_an_interrupted_restore_starts_no_node_and_can_be_repeated(backup: bytes, tmp_path: Path, ending: int) -> None:
+    async def start_node() -> None:
+        async with Node(config(data_dir=str(tmp_path))):
+            pass
+
+    with subprocess.Popen([*CLI, "restore", "-", "--data-dir", tmp_path], stdin=subprocess.PIPE) as first:
+        wait_until(lambda: list(tmp_path.glob(".*.tmp")))
+        assert "another restore" in restore("-", tmp_path, backup).stderr
+        first.send_signal(ending)
+        assert first.wait(DEADLINE) == -ending
+    assert bool(list(tmp_path.glob(".*.tmp"))) == (ending == signal.SIGKILL)
+    with pytest.raises(ConfigError, match=r"a restore into .* has not finished"):
+        asyncio.run(start_node())
+    assert (restore("-", tmp_path, backup).exit_code, names(tmp_path)) == (0, {"lock", "state.db"})
+
+
+def test_a_terminated_backup_leaves_no_partial_file(tmp_path: Path) -> None:
+    with socket.create_server(("127.0.0.1", 0)) as silent:
+        address = f"127.0.0.1:{silent.getsockname()[1]}"
+        with subprocess.Popen([*CLI, "backup", tmp_path / "b.db", "--address", address, "--timeout=5m"]) as process:
+            wait_until(lambda: names(tmp_path))
+            process.terminate()
+            assert process.wait(DEADLINE) == -signal.SIGTERM
+    assert names(tmp_path) == set()

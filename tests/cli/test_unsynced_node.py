@@ -1,0 +1,99 @@
+"""No command presents a node that has never synced as its cluster, and an offline site can still take backups."""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import AsyncIterator
+from pathlib import Path
+from typing import Any
+
+import pytest
+from click.testing import CliRunner, Result
+
+from gossip_grpc import AsyncClient, Node, UnavailableError
+from gossip_grpc.cli.root import root
+from gossip_grpc.storage import copies
+from tests.nodes import agree, config
+from tests.ports import closed_port
+
+PROBLEM = "has not synced with its cluster"
+
+
+def without_seeds(**settings: Any) -> Node:
+    """A node that gives up on its only seed."""
+    return Node(config("b", **{"join": (closed_port(),), "bootstrap_window": 0.1, **settings}))
+
+
+@pytest.fixture
+async def alone() -> AsyncIterator[Node]:
+    async with without_seeds() as node:
+        await node.wait_ready()
+        yield node
+
+
+@pytest.fixture
+def nightly(tmp_path: Path) -> Path:
+    (tmp_path / "nightly.db").write_text("good")
+    return tmp_path / "nightly.db"
+
+
+async def run(*args: object, at: list[Node]) -> Result:
+    env = {"GOSSIP_ADDRESS": ",".join(node.client_address for node in at)}
+    return await asyncio.to_thread(CliRunner().invoke, root, list(map(str, args)), env=env)
+
+
+def keys_of(backup: Path) -> list[object]:
+    return [stored.record.slot for stored in copies.read_stored_records(backup, "flag")]
+
+
+def is_untouched(nightly: Path) -> bool:
+    return nightly.read_bytes() == b"good" and list(nightly.parent.glob(".*")) == []
+
+
+async def test_each_command_warns_once(alone: Node) -> None:
+    commands = (
+        "kv get k, kv list, kv dump, kv delete --prefix k, counter get k, counter list, set get k, set list, "
+        "service resolve web, service list, members, members explain x, ring shares, clients --all, status, health, "
+        "top --count 1 --output json"
+    )
+    for command in commands.split(", "):
+        output = (await run(*command.split(), at=[alone])).output
+        assert (PROBLEM in output, output.count("Warning:") <= 1) == (True, True), f"{command}: {output}"
+
+
+async def test_the_backup_of_an_empty_node_is_refused(alone: Node, nightly: Path) -> None:
+    refused = await run("backup", nightly, "--force", "--allow-unsynced", at=[alone])
+    assert (refused.exit_code, PROBLEM in refused.stderr, is_untouched(nightly)) == (3, True, True)
+    async with AsyncClient(alone.client_address, retries=False) as client:
+        with pytest.raises(UnavailableError, match="no data to back up"):
+            await anext(client.backup())
+
+
+async def test_a_nodes_own_writes_replace_a_backup_only_on_request(alone: Node, nightly: Path) -> None:
+    await alone.kv.put("flag/local", "on")
+    new = nightly.with_name("new.db")
+    for target in ([nightly, "--force"], [new, "--force"], ["-"]):
+        refused = await run("backup", *target, at=[alone])
+        assert (refused.exit_code, refused.stdout, is_untouched(nightly)) == (3, "", True)
+    for target, *flags in ([new], [nightly, "--force", "--allow-unsynced"]):
+        assert "only this node's own writes" in (await run("backup", target, *flags, at=[alone])).stderr
+        assert keys_of(target) == ["flag/local"]
+
+
+async def test_a_backup_comes_from_the_address_that_is_in_sync(alone: Node, nightly: Path) -> None:
+    await alone.kv.put("flag/local", "on")
+    async with Node(config()) as good:
+        await good.kv.put("flag/sale", "on")
+        done = await run("backup", nightly, "--force", at=[alone, good])
+    assert (done.stderr, keys_of(nightly)) == ("", ["flag/sale"])
+
+
+async def test_a_site_that_restarts_offline_is_backed_up_with_a_warning(nightly: Path, tmp_path: Path) -> None:
+    disk = str(tmp_path / "b")
+    async with Node(config()) as head, Node(config("b", head, data_dir=disk)) as branch:
+        await head.kv.put("flag/sale", "on")
+        await agree(head, branch)
+    async with without_seeds(data_dir=disk) as branch:
+        await branch.wait_ready()
+        done = await run("backup", nightly, "--force", at=[branch])
+    assert ("may lack recent writes" in done.stderr, keys_of(nightly)) == (True, ["flag/sale"])
