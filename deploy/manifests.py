@@ -114,8 +114,6 @@ def sidecar(plain: str) -> dict[str, Any]:
             *({"name": k, **v} for k, v in own.items()),
         ],
         "ports": [{"name": "peers", "containerPort": 7946}],
-        # The chart's limit has room for a thousand clients, which a sidecar does not need.
-        "resources": {**node["resources"], "limits": {"memory": "1Gi"}},
         # The pod's other containers start once the node has synced with its cluster.
         "startupProbe": {**node["startupProbe"], "exec": {"command": [*asking]}},
         # Rarely: the command takes a third of a second of CPU time.
@@ -127,10 +125,14 @@ def sidecar(plain: str) -> dict[str, Any]:
         },
         # Whatever the pod's own rules, files of secrets belong to the group root.
         "securityContext": {**node["securityContext"], "runAsGroup": 0},
-        "volumeMounts": [{"name": "gossip-key", "mountPath": "/security", "readOnly": True}],
+        "volumeMounts": [
+            {"name": "gossip-key", "mountPath": "/security", "readOnly": True},
+            {"name": "gossip-tmp", "mountPath": "/tmp"},  # noqa: S108  the pod's own
+        ],
     }
     del node["startupProbe"]["httpGet"], node["readinessProbe"], node["lifecycle"], node["envFrom"]
     key = {"name": "gossip-key", "secret": {"secretName": "gossip-sidecar-key", "defaultMode": 0o440}}
+    temporary = {"name": "gossip-tmp", "emptyDir": {}}
     return {
         "apiVersion": "apps/v1",
         "kind": "Deployment",
@@ -138,7 +140,7 @@ def sidecar(plain: str) -> dict[str, Any]:
         "spec": {
             "template": {
                 "metadata": {"labels": {"gossip-sidecar": "node"}},
-                "spec": {"enableServiceLinks": False, "initContainers": [node], "volumes": [key]},
+                "spec": {"enableServiceLinks": False, "initContainers": [node], "volumes": [key, temporary]},
             }
         },
     }

@@ -283,6 +283,44 @@ def test_an_upgrade_may_reuse_the_values_of_a_release(tmp_path: Path, commit: st
     assert defaults == reused
 
 
+def test_an_upgrade_from_the_last_release_changes_no_immutable_field(tmp_path: Path) -> None:
+    chart = CHART.relative_to(ROOT)
+    releases.unpack(releases.LAST, tmp_path, str(chart))
+
+    def immutable_fields(path: Path) -> list[Any]:
+        made = yaml.safe_load_all(helm("template", "shop", str(path), values={"persistence": {"storageClass": "fast"}}))
+        [spec] = [each["spec"] for each in made if each and each["kind"] == "StatefulSet"]
+        return [spec[name] for name in ("selector", "serviceName", "podManagementPolicy", "volumeClaimTemplates")]
+
+    assert immutable_fields(CHART) == immutable_fields(tmp_path / chart)
+
+
+@pytest.mark.parametrize("is_given", [False, True])
+def test_a_pod_has_one_writable_temporary_directory_for_backups(is_given: bool) -> None:
+    mount = {"name": "mine", "mountPath": "/tmp"}  # noqa: S108
+    own = {"extraVolumes": [{"name": "mine", "emptyDir": {}}], "extraVolumeMounts": [mount]}
+    pod = next(pods(render(own if is_given else {})))
+    [name] = [each["name"] for each in pod["containers"][0]["volumeMounts"] if each["mountPath"] == mount["mountPath"]]
+    assert {"name": name, "emptyDir": {}} in pod["volumes"]
+    assert (name == "mine") == is_given
+
+
+def test_a_setting_may_be_a_list() -> None:
+    origins = ["https://a.example", "https://b.example"]
+    variables = render_variables({"settings": {"http_origins": origins}})
+    assert node_settings.load(flags={}, environ=variables, file=None).config.http_origins == ",".join(origins)
+
+
+def test_a_dash_means_no_storage_class() -> None:
+    [nodes] = [each for each in render({"persistence": {"storageClass": "-"}}) if each["kind"] == "StatefulSet"]
+    assert nodes["spec"]["volumeClaimTemplates"][0]["spec"]["storageClassName"] == ""
+
+
+def test_the_certificate_has_the_pod_names_that_rate_limiters_dial() -> None:
+    [certificate] = [each for each in render(VALUES["certificates of cert-manager"]) if each["kind"] == "Certificate"]
+    assert {f"shop-gossip-grpc-{n}.shop-gossip-grpc-peers" for n in range(3)} <= set(certificate["spec"]["dnsNames"])
+
+
 def test_openshift_may_choose_user_and_group() -> None:
     made = helm("template", "shop", str(CHART), "--api-versions", "security.openshift.io/v1", values={})
     for pod in pods(list(filter(None, yaml.safe_load_all(made)))):

@@ -336,6 +336,9 @@ def from_backup(total: str) -> None:
     helm("install", "staging", "--set=replicas=1")
     assert ask("staging-gossip-grpc-0", "counter", "get", "load") == total
     assert set(members("staging-gossip-grpc-0")) == {"staging-gossip-grpc-0"}
+    helm("upgrade", "staging", "--reset-then-reuse-values", "--set=replicas=3")
+    for number in (1, 2):  # ready only once they have the restored data
+        assert ask(f"staging-gossip-grpc-{number}", "counter", "get", "load") == total
     assert "NEW key" not in helm("upgrade", "staging", "--reset-then-reuse-values", "--dry-run=server")
     kubectl("delete", "secret", "staging-gossip-grpc-key")
     assert "NEW key" in helm("upgrade", "staging", "--reset-then-reuse-values", "--dry-run=server")

@@ -17,7 +17,8 @@ image:
   pullPolicy: IfNotPresent
   pullSecrets: []
 
-# The cluster's name. Nodes of other names are refused. Default: NAMESPACE.RELEASE.
+# The cluster's name. Nodes of other names are refused. Default: NAMESPACE.NAME, where NAME is the StatefulSet's or
+# DaemonSet's, such as default.staging-gossip-grpc for the release staging.
 # It is kept in the volumes: a node does not start on those of another cluster.
 cluster: ""
 
@@ -29,7 +30,7 @@ seeds: []
 # Settings of the nodes by their names in docs/configuration.md, for example:
 #   settings: {log_level: warning, tags: {team: shop}}
 settings:
-  # A node refuses new keys before it needs more than the memory of `resources`.
+  # With keys of up to 100 bytes, a node refuses new data before it needs more than the memory of `resources`.
   max_records: 1000000
 
 # Nodes and clients speak TLS. docs/kubernetes.md says what clients need.
@@ -48,14 +49,14 @@ persistence:
   # Only of a StatefulSet. Without, a node keeps its state as long as its pod exists.
   enabled: true
   size: 1Gi
-  # Default: the cluster's default class.
+  # Default: the cluster's default class. "-" means no class, for volumes that you create yourself.
   storageClass: ""
 
 # The limit fits max_records and 1,000 clients per node; see docs/kubernetes.md#resources.
 # There is no CPU limit on purpose: a throttled node looks dead to others.
 resources:
   requests: {cpu: 100m, memory: 256Mi}
-  limits: {memory: 1536Mi}
+  limits: {memory: 2560Mi}
 
 service:
   type: ClusterIP

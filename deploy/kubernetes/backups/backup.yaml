@@ -1,4 +1,5 @@
 # Keeps a backup of each day of the week. Set your image; change the container `keep` to keep them elsewhere.
+# If the Service leads to a pod that has never synced, `backup` fails and is retried, and `keep` replaces nothing.
 apiVersion: v1
 kind: PersistentVolumeClaim
 metadata: {name: gossip-backups}

@@ -1,4 +1,10 @@
-# Fills the first volume of the release `staging`, in the namespace `default`. Apply it before `helm install`.
+# Fills the first volume of the release `staging`, in the namespace `default`.
+# Start that pod alone, because empty pods would form a cluster and serve no data while it reads its database:
+#
+#   kubectl apply -f restore.yaml
+#   kubectl wait job/gossip-restore --for=condition=complete --timeout=10m
+#   helm install staging deploy/helm/gossip-grpc --wait --timeout 10m --set replicas=1 --values values.yaml
+#   helm upgrade staging deploy/helm/gossip-grpc --wait --timeout 10m --reset-then-reuse-values --set replicas=3
 apiVersion: v1
 kind: PersistentVolumeClaim
 metadata: {name: data-staging-gossip-grpc-0, labels: {app.kubernetes.io/instance: staging}}

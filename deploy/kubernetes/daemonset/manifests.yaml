@@ -186,7 +186,7 @@ spec:
               sleep: {seconds: 5}
           resources:
             limits:
-              memory: 1536Mi
+              memory: 2560Mi
             requests:
               cpu: 100m
               memory: 256Mi
@@ -197,8 +197,12 @@ spec:
               drop: [ALL]
           volumeMounts:
             - {name: data, mountPath: /data}
+            # For the copy that a backup needs, if the data volume is too full or has failed.
+            - {name: gossip-tmp, mountPath: /tmp}
             - {name: security, mountPath: /security, readOnly: true}
       volumes:
+        - name: gossip-tmp
+          emptyDir: {}
         - name: data
           emptyDir: {}
         - name: security

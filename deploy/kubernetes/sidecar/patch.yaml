@@ -76,7 +76,7 @@ spec:
           failureThreshold: 2
         resources:
           limits:
-            memory: 1Gi
+            memory: 2560Mi
           requests:
             cpu: 100m
             memory: 256Mi
@@ -91,9 +91,13 @@ spec:
         - name: gossip-key
           mountPath: /security
           readOnly: true
+        - name: gossip-tmp
+          mountPath: /tmp
         restartPolicy: Always
       volumes:
       - name: gossip-key
         secret:
           secretName: gossip-sidecar-key
           defaultMode: 288
+      - name: gossip-tmp
+        emptyDir: {}

@@ -220,7 +220,7 @@ spec:
               sleep: {seconds: 5}
           resources:
             limits:
-              memory: 1536Mi
+              memory: 2560Mi
             requests:
               cpu: 100m
               memory: 256Mi
@@ -231,8 +231,12 @@ spec:
               drop: [ALL]
           volumeMounts:
             - {name: data, mountPath: /data}
+            # For the copy that a backup needs, if the data volume is too full or has failed.
+            - {name: gossip-tmp, mountPath: /tmp}
             - {name: security, mountPath: /security, readOnly: true}
       volumes:
+        - name: gossip-tmp
+          emptyDir: {}
         - name: security
           projected:
             defaultMode: 0440

@@ -2,6 +2,8 @@
 {{- define "gossip-grpc.pod" -}}
 {{- $daemon := eq .Values.kind "DaemonSet" }}
 {{- $secrets := or .Values.security.enabled .Values.security.accessSecret }}
+{{- $hasOwnTmp := false }}
+{{- range .Values.extraVolumeMounts }}{{ if eq (clean .mountPath) "/tmp" }}{{ $hasOwnTmp = true }}{{ end }}{{ end }}
 {{- if .Values.security.issuer }}
 {{- if or $daemon (not .Values.security.accessSecret) }}
 {{- fail "security.issuer is for a StatefulSet with security.accessSecret; set kind and accessSecret, or leave out issuer" }}
@@ -103,6 +105,8 @@ spec:
           {{- else }}
           value: {{ join "," $pairs | quote }}
           {{- end }}
+          {{- else if kindIs "slice" $value }}
+          value: {{ join "," $value | quote }}
           {{- else if kindIs "bool" $value }}{{- /* YAML reads `on` as true. */}}
           value: {{ ternary "on" "off" $value | quote }}
           {{- else }}
@@ -153,13 +157,21 @@ spec:
       securityContext: {{- include "gossip-grpc.containerSecurity" . | nindent 8 }}
       volumeMounts:
         - {name: data, mountPath: /data}
+        {{- if not $hasOwnTmp }}
+        # For the copy that a backup needs, if the data volume is too full or has failed.
+        - {name: gossip-tmp, mountPath: /tmp}
+        {{- end }}
         {{- if $secrets }}
         - {name: security, mountPath: /security, readOnly: true}
         {{- end }}
         {{- with .Values.extraVolumeMounts }}{{ toYaml . | nindent 8 }}{{ end }}
   {{- $unkept := or $daemon (not .Values.persistence.enabled) }}
-  {{- if or $unkept $secrets .Values.extraVolumes }}
+  {{- if or $unkept $secrets .Values.extraVolumes (not $hasOwnTmp) }}
   volumes:
+    {{- if not $hasOwnTmp }}
+    - name: gossip-tmp
+      emptyDir: {}
+    {{- end }}
     {{- if $unkept }}
     - name: data
       emptyDir: {}

@@ -16,6 +16,10 @@ spec:
     - {{ include "gossip-grpc.name" . }}.{{ .Release.Namespace }}.svc
     {{- range $number := until (int (add .Values.replicas 10)) }}
     - {{ include "gossip-grpc.name" $ }}-{{ $number }}.{{ include "gossip-grpc.certificateName" $ }}
+    {{- /* Rate limiters dial single pods. */}}
+    {{- $pod := printf "%[1]s-%[2]d.%[1]s-peers" (include "gossip-grpc.name" $) $number }}
+    - {{ $pod }}
+    - {{ $pod }}.{{ $.Release.Namespace }}.svc
     {{- end }}
 {{- else if and .Values.security.enabled (not .Values.security.keySecret) }}
 {{- $name := include "gossip-grpc.keySecret" . }}
