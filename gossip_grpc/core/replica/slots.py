@@ -81,7 +81,6 @@ class SlotTable:
         self.windows = ShareTables(changes)
         self.windows.listeners.append(self._on_window_shares)
         self.window_records = WindowRecords(self.windows)
-        self.usage = Usage(self.windows)
         self._now = now
         self._live = 0  # includes ended leases and deleted counters
         self._fingerprint = 0  # includes deleted counters
@@ -99,6 +98,7 @@ class SlotTable:
         self.counters = PNCounters(self.get, coverage.covers, tombstones, changes, origin.node_id, self.windows)
         self.receipts = self.counters.receipts
         self.sets = ORSets(self.by_kind[Kind.SET_ELEMENT], self.leases, changes)
+        self.usage = Usage(origin.node_id, self.windows, self.sets.keys)
         self.events = EventBuffer(coverage, changes)
         self.members = MemberIndex(self.leases)
         self._indexes: dict[Kind, RecordIndex] = {
@@ -196,7 +196,7 @@ class SlotTable:
         records = list(values.values())
         self.logs.extend(records)
         self._live += len(records)
-        self.usage.count_keys(len(records), bytes_of_values([record.content for record in records]))
+        self.usage.count_keys(records, bytes_of_values([record.content for record in records]))
         self._fingerprint += fingerprint_of_registers(origin, records)
         self.changes.extend(records)
         return records
@@ -207,7 +207,7 @@ class SlotTable:
         self.registers.insert_expiring(records, now)
         self.logs.extend(records)
         self._live += len(records)
-        self.usage.count_keys(len(records), bytes_of_values([record.content.value for record in records]))
+        self.usage.count_keys(records, bytes_of_values([record.content.value for record in records]), has_ttl=True)
         limits = [now + record.content.lifetime / 1000 for record in records]
         self.timers.start_all(records, list(map(min, timer_ends, limits)))
 

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from collections.abc import Sized
 from enum import StrEnum
 from typing import NamedTuple
 
@@ -9,6 +10,7 @@ from gossip_grpc.core.crdt.counter.share_tables import ShareTables
 from gossip_grpc.core.model.limits import RESERVED_PREFIX
 from gossip_grpc.core.model.records import (
     PLAIN_TYPES,
+    RELEASED,
     SYSTEM_KINDS,
     Kind,
     Record,
@@ -34,6 +36,7 @@ class DataType(StrEnum):
 
 
 _KEYS, _COUNTERS = DataType.KEYS, DataType.COUNTERS  # an enum lookup is slow: see records.py
+_SERVICES, _RECEIPTS = DataType.SERVICES, DataType.RECEIPTS
 
 _TYPE_OF_KIND = {
     Kind.REGISTER: DataType.KEYS,
@@ -46,12 +49,32 @@ _TYPE_OF_KIND = {
     **dict.fromkeys(SYSTEM_KINDS, DataType.MEMBERS),
 }
 
-_RECORD_OVERHEAD = dict.fromkeys(DataType, BYTES_PER_RECORD) | {
-    DataType.COUNTERS: 900,
+# Bytes of resident memory, measured with CPython 3.11. Records that came in one batch share some objects, and those
+# from a disk do not, so each figure lies between the two.
+_RECORD_OVERHEAD = {
+    DataType.KEYS: 360,
+    DataType.COUNTERS: 830,
     DataType.WINDOWS: 1_400,
-    DataType.RECEIPTS: 700,
+    DataType.SETS: 520,
+    DataType.EVENTS: 680,
+    DataType.SERVICES: 600,
+    DataType.RECEIPTS: 790,
+    DataType.MEMBERS: 512,
 }
-"""Approximate bytes of memory that a record takes with a short key and its indexes, without its value."""
+"""A record with its indexes, without the characters of its key and its value."""
+
+_SET_BYTES = 290
+"""The index of one set, apart from its elements."""
+_TTL_BYTES = {Kind.REGISTER: 640, Kind.SET_ELEMENT: 560}
+"""A lease with its timer, and its entries in the expiry queues."""
+_NODE_BOUND_BYTES = 230
+"""A lease without a TTL, and its entry in the index by node."""
+_TOMBSTONE_BYTES = 360
+"""A tombstone's entries in the queue for garbage collection."""
+_WINDOW_RECEIPT_BYTES = 900
+"""What a receipt needs to expire with its window."""
+_LOCAL_INSTANCE_BYTES = 5_300
+"""The registry's state and tasks for a service instance that is registered at this node."""
 
 
 class TypeUsage(NamedTuple):
@@ -62,36 +85,64 @@ class TypeUsage(NamedTuple):
 
 
 class _TypeTotals:
-    __slots__ = ("records", "value_bytes")
+    __slots__ = ("extra_bytes", "records", "value_bytes")
 
     def __init__(self) -> None:
         self.records = self.value_bytes = 0
+        self.extra_bytes = 0  # keys, timers and tombstones, which `max_records` does not weigh
 
 
 class Usage:
     """The totals of one store.
 
+    Args:
+        node_id: the ID of the store's node.
+        set_keys: the keys of the sets that have elements.
+
     Attributes:
         value_bytes: bytes of all values that the store holds.
     """
 
-    def __init__(self, windows: ShareTables) -> None:
+    def __init__(self, node_id: str, windows: ShareTables, set_keys: Sized) -> None:
         self.value_bytes = 0
+        self._node_id = node_id
         self._windows = windows
+        self._set_keys = set_keys
         self._totals = {data_type: _TypeTotals() for data_type in DataType}
 
     def count(self, record: Record, sign: int) -> None:
         """Count a record that the store has added (`sign` 1) or removed (-1)."""
         size = sign * value_bytes_of(record.kind, record.slot, record.content)
-        totals = self._totals[data_type_of(record.kind, record.slot, record.content)]
+        data_type = data_type_of(record.kind, record.slot, record.content)
+        totals = self._totals[data_type]
+        is_plain = type(record.content) in PLAIN_TYPES
+        totals.extra_bytes += sign * (len(record.slot) if is_plain else self._extra_bytes_of(record, data_type))
         totals.records += sign
         totals.value_bytes += size
         self.value_bytes += size
 
-    def count_keys(self, count: int, size: int) -> None:
+    def _extra_bytes_of(self, record: Record, data_type: DataType) -> int:
+        key = record.slot
+        while isinstance(key, tuple):  # a slot and a window both begin with the key
+            key = key[0]
+        size = len(key) if type(key) is str else 0
+        lease = record.lease
+        if record.is_tombstone or lease == RELEASED:
+            return size + _TOMBSTONE_BYTES
+        if lease is not None:
+            size += _TTL_BYTES[record.kind] if lease.expires_at else _NODE_BOUND_BYTES
+        if data_type is _SERVICES and record.origin.node_id == self._node_id:
+            size += _LOCAL_INSTANCE_BYTES
+        elif data_type is _RECEIPTS and record.window is not None:
+            size += _WINDOW_RECEIPT_BYTES
+        return size
+
+    def count_keys(self, records: list[Record], size: int, *, has_ttl: bool = False) -> None:
         """Count many new keys whose values take `size` bytes in all, faster than `count`."""
         totals = self._totals[DataType.KEYS]
-        totals.records += count
+        totals.records += len(records)
+        totals.extra_bytes += sum([len(record.slot) for record in records])
+        totals.extra_bytes += len(records) * _TTL_BYTES[Kind.REGISTER] if has_ttl else 0
         totals.value_bytes += size
         self.value_bytes += size
 
@@ -110,11 +161,15 @@ class Usage:
     def by_type(self) -> dict[DataType, TypeUsage]:
         """The usage of every data type."""
         usage = {
-            data_type: TypeUsage(totals.records, totals.records * _RECORD_OVERHEAD[data_type] + totals.value_bytes)
+            data_type: TypeUsage(
+                totals.records, totals.records * _RECORD_OVERHEAD[data_type] + totals.extra_bytes + totals.value_bytes
+            )
             for data_type, totals in self._totals.items()
         }
         records, size = usage[DataType.WINDOWS]
         usage[DataType.WINDOWS] = TypeUsage(records + self._windows.share_count, size + self._windows.memory_bytes)
+        records, size = usage[DataType.SETS]
+        usage[DataType.SETS] = TypeUsage(records, size + len(self._set_keys) * _SET_BYTES)
         return usage
 
 

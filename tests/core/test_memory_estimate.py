@@ -1,0 +1,72 @@
+"""The store's estimate of its memory follows what each data type allocates."""
+
+from __future__ import annotations
+
+import gc
+import tracemalloc
+from collections.abc import Callable
+
+import pytest
+
+from gossip_grpc.core.engine import Engine
+from gossip_grpc.core.model.limits import RESERVED_PREFIX
+from gossip_grpc.core.model.records import Kind, Lease, Window
+from gossip_grpc.core.replica.usage import DataType
+from tests.core.test_short_lived import DAY, UNIX, run_until, start, sync
+from tests.samples import B
+
+COUNT = 1_000
+DAY_MS = int(DAY * 1000)
+
+WRITES: dict[str, Callable[[Engine, str], object]] = {
+    "keys": lambda engine, key: engine.writes.put(key, key * 4, 0.0),
+    "long keys": lambda engine, key: engine.writes.put(key * 10, "", 0.0),
+    "keys with a TTL": lambda engine, key: engine.writes.put(key, key, 0.0, ttl=DAY_MS),
+    "node-bound keys": lambda engine, key: engine.writes.put(key, key, 0.0, node_bound=True),
+    "deleted keys": lambda engine, key: (engine.writes.put(key, "", 0.0), engine.writes.delete(key, 0.0)),
+    "small sets": lambda engine, key: engine.writes.set_add(key, [key], 0.0),
+    "sets with a TTL": lambda engine, key: engine.writes.set_add(key, [key], 0.0, ttl=DAY_MS),
+    "counters": lambda engine, key: engine.writes.add(key, 1, 0.0),
+}
+
+
+def estimate(engine: Engine, *types: DataType) -> int:
+    usage = engine.store.usage.by_type()
+    return sum(usage[data_type].memory_bytes for data_type in types or set(DataType) - {DataType.MEMBERS})
+
+
+@pytest.mark.no_cover
+@pytest.mark.parametrize("shape", WRITES)
+def test_the_estimate_covers_what_a_replica_allocates(shape: str) -> None:
+    writer, replica = start(), start(B)
+    for number in range(COUNT):
+        WRITES[shape](writer, f"{number:044}")
+    gc.collect()
+    tracemalloc.start()
+    try:
+        sync(replica.store, writer.store, 0.0)
+        replica.tick(0.0)
+        replica.effects()
+        gc.collect()
+        allocated, _ = tracemalloc.get_traced_memory()
+    finally:
+        tracemalloc.stop()
+    # The estimate is of resident memory, which also has the allocator's padding and the gaps left by a sync.
+    assert allocated <= estimate(replica) <= 1.7 * allocated
+
+
+def test_an_instance_costs_more_at_the_node_that_runs_its_registration() -> None:
+    owner, replica = start(), start(B)
+    owner.store.write(Kind.REGISTER, f"{RESERVED_PREFIX}web", Lease("v", 0, True), 0.0)
+    sync(replica.store, owner.store, 0.0)
+    assert estimate(owner, DataType.SERVICES) > 3 * estimate(replica, DataType.SERVICES) > 0
+
+
+def test_the_estimate_returns_to_zero_when_the_data_has_expired() -> None:
+    engine = start()
+    engine.writes.put("key", "v", 0.0, ttl=1_000)
+    engine.writes.set_add("set", ["element"], 0.0, ttl=1_000)
+    engine.writes.add(Window("hits", 1_000, int(UNIX)), 1, 0.0, request_id="first")
+    assert estimate(engine, DataType.RECEIPTS) > 1_500
+    run_until(engine, 120.0)
+    assert estimate(engine) == 0
