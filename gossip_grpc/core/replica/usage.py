@@ -55,7 +55,7 @@ _RECORD_OVERHEAD = {
     DataType.KEYS: 360,
     DataType.COUNTERS: 830,
     DataType.WINDOWS: 1_400,
-    DataType.SETS: 520,
+    DataType.SETS: 540,
     DataType.EVENTS: 680,
     DataType.SERVICES: 600,
     DataType.RECEIPTS: 790,
@@ -63,9 +63,9 @@ _RECORD_OVERHEAD = {
 }
 """A record with its indexes, without the characters of its key and its value."""
 
-_SET_BYTES = 290
+_SET_BYTES = 270
 """The index of one set, apart from its elements."""
-_TTL_BYTES = {Kind.REGISTER: 640, Kind.SET_ELEMENT: 560}
+_TTL_BYTES = {Kind.REGISTER: 640, Kind.SET_ELEMENT: 600}
 """A lease with its timer, and its entries in the expiry queues."""
 _NODE_BOUND_BYTES = 230
 """A lease without a TTL, and its entry in the index by node."""
