@@ -56,7 +56,7 @@ _RECORD_OVERHEAD = {
     DataType.COUNTERS: 830,
     DataType.WINDOWS: 1_400,
     DataType.SETS: 540,
-    DataType.EVENTS: 680,
+    DataType.EVENTS: 760,
     DataType.SERVICES: 600,
     DataType.RECEIPTS: 790,
     DataType.MEMBERS: 512,
@@ -71,7 +71,7 @@ _NODE_BOUND_BYTES = 230
 """A lease without a TTL, and its entry in the index by node."""
 _TOMBSTONE_BYTES = 360
 """A tombstone's entries in the queue for garbage collection."""
-_WINDOW_RECEIPT_BYTES = 900
+_WINDOW_RECEIPT_BYTES = 1_000
 """What a receipt needs to expire with its window."""
 _LOCAL_INSTANCE_BYTES = 5_300
 """The registry's state and tasks for a service instance that is registered at this node."""
