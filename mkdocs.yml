@@ -15,6 +15,7 @@ watch:
   - CONTRIBUTING.md
   - examples/clients/README.md
   - examples/recipes
+  - examples/records
   - examples/use-cases
   - gossip_grpc
   - proto

@@ -230,7 +230,10 @@ async def test_conditions_need_read_access_and_changes_need_write_access(tmp_pat
 
 
 async def test_the_history_of_the_deciding_member_names_the_client_of_a_forwarded_write():
-    async with cluster(2, history_prefixes="*") as nodes, AsyncClient(nodes[1].client_address, name="desk") as client:
+    async with (
+        cluster(2, history_prefixes="*") as nodes,
+        AsyncClient(nodes[1].client_address, client_name="desk") as client,
+    ):
         await agree(*nodes)
         await client.kv.create("login", "ann")
         (version,) = await nodes[0].kv.history("login")
