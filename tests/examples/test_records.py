@@ -7,7 +7,7 @@ import subprocess
 import sys
 from contextlib import AsyncExitStack, ExitStack
 from pathlib import Path
-from types import SimpleNamespace
+from typing import NamedTuple
 
 import pytest
 
@@ -18,6 +18,10 @@ from tests.networks import CLIENT_PORT, WAIT_TIMEOUT, Cluster, eventually
 
 EXAMPLE = Path(__file__).parents[2] / "examples" / "records"
 OFFICE, BRANCH = ("office-1", "office-2"), ("branch-1", "branch-2")
+
+
+class Backend(NamedTuple):
+    client_address: str
 
 
 @pytest.mark.long
@@ -63,7 +67,7 @@ async def test_two_offices_keep_every_edit_and_the_branch_retires(network, tmp_p
         await nodes.wait_converged()
         clients = []
         for site in (OFFICE, BRANCH):
-            targets = (SimpleNamespace(client_address=addresses[name]) for name in site)
+            targets = (Backend(addresses[name]) for name in site)
             service = await stack.enter_async_context(balance(*targets))
             clients += [Client(service.address, timeout=30) for _ in range(2)]
         at_nodes = [Client(address, timeout=WAIT_TIMEOUT) for address in addresses.values()]

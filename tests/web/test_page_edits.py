@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import re
 import time
 
 import pytest
@@ -119,3 +120,17 @@ async def test_a_value_that_the_user_has_not_seen_is_replaced_only_after_a_warni
     await click(page, "Save")
     await answer(page, "already exists", "Cancel")
     assert (await node.kv.get("flag")).value == "mine"
+
+
+async def test_a_write_just_before_the_save_is_not_replaced_without_a_warning(page, node):
+    async def write_first(route):
+        await node.kv.put("flag", "theirs")
+        await route.continue_()
+
+    await node.kv.put("flag", "old")
+    await open_dialog(page, node, "keys", "flag")
+    await page.route(re.compile("KeyValueService/(Apply|Put)"), write_first, times=1)
+    await page.get_by_label("Value").fill("mine")
+    await click(page, "Save")
+    await page.get_by_role("alertdialog").get_by_text("theirs").wait_for()
+    assert (await node.kv.get("flag")).value == "theirs"
