@@ -43,3 +43,21 @@ async def test_a_finalizer_may_call_from_each_starting_thread_of_a_first_or_repl
     result = await asyncio.to_thread(subprocess.run, command, capture_output=True, text=True, timeout=DEADLINE)
     assert "Exception" not in result.stderr
     assert int(result.stdout) == await node.counter.get("calls")
+
+
+OUTLIVES_THE_MODULES = """
+import os, sys
+from gossip_grpc import Client
+
+with Client(sys.argv[1], timeout=180) as client:
+    os.closed, os.open_stream = client.watch().wait_live(), client.watch().wait_live()
+    os.closed.close()
+os.modules = list(sys.modules.values())  # Python clears the globals of the modules that survive, and of `os` late
+"""
+
+
+@pytest.mark.long
+async def test_streams_in_global_variables_end_silently_at_exit(node: Node) -> None:
+    command = [sys.executable, "-c", OUTLIVES_THE_MODULES, node.client_address]
+    result = await asyncio.to_thread(subprocess.run, command, capture_output=True, text=True, timeout=DEADLINE)
+    assert (result.returncode, result.stderr) == (0, "")

@@ -8,6 +8,7 @@ only for the buffer. The worker does not refer to the stream object, so dropping
 from __future__ import annotations
 
 import asyncio
+import sys
 import threading
 import time
 from collections import deque
@@ -286,8 +287,9 @@ class ResultStream(Generator[T, None, None]):
     def __exit__(self, *_: object) -> None:
         self.close()
 
-    def __del__(self) -> None:
-        self._buffer.close(wait=False)
+    def __del__(self, _is_finalizing: Callable[[], bool] = sys.is_finalizing) -> None:
+        if not _is_finalizing():  # by then, Python may have cleared the globals of any module
+            self._buffer.close(wait=False)
 
 
 class _TaskBuffer(_ReadBuffer[T]):
@@ -448,8 +450,9 @@ class AsyncResultStream(AsyncGenerator[T, None]):
     async def __aexit__(self, *_: object) -> None:
         await self.aclose()
 
-    def __del__(self) -> None:
-        self._buffer.abandon()
+    def __del__(self, _is_finalizing: Callable[[], bool] = sys.is_finalizing) -> None:
+        if not _is_finalizing():  # as in `ResultStream`
+            self._buffer.abandon()
 
 
 def _deadline_after(timeout: float | None) -> float | None:
