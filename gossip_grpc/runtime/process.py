@@ -9,9 +9,10 @@
 All three notice a fork that ran none of Python's hooks, as under uWSGI.
 
 **Exits.** `call_at_exit` flushes a buffer after the last non-daemon thread has ended. Forked jobs of multiprocessing,
-socketserver and RQ end normally by `os._exit`, for which Python has no hook, so that function is wrapped.
+socketserver and RQ end normally by `os._exit`, for which Python has no hook, so a process wraps that function
+when it first has a buffer.
 
-This module must not import gRPC. docs/python.md lists everything that the package changes in its process.
+This module must not import gRPC. docs/client-reference.md lists all changes that the package makes to its process.
 """
 
 from __future__ import annotations
@@ -31,6 +32,7 @@ from typing import Any, Generic, NoReturn, TypeVar
 from weakref import WeakMethod, WeakSet
 
 from gossip_grpc.platforms.forks import register_fork_hooks
+from gossip_grpc.runtime.exit_calls import may_run_job_inside_exit
 
 T = TypeVar("T")
 
@@ -213,6 +215,11 @@ def _wrap_immediate_exit() -> None:
     vars(os)["_exit"] = flush_and_exit
 
 
+def _wrap_exit_before_job() -> None:
+    if may_run_job_inside_exit():
+        _wrap_immediate_exit()
+
+
 def _start_watchdog(exit_now: Callable[[int], object], status: int) -> bool:
     """End the process after the timeout, because a flush may wait forever for a lock, such as a log handler's."""
     sleep = find_unpatched("time", "sleep")
@@ -238,6 +245,5 @@ def find_unpatched(module: str, name: str) -> Any:
 
 
 register_fork_hooks(before=current_process, after_in_child=current_process)
-# In `os._exit(run_job())`, Python looks the function up before the job has a buffer.
-on_fork(after_in_child=_wrap_immediate_exit)
+on_fork(after_in_child=_wrap_exit_before_job)
 atexit.register(_flush_buffers)

@@ -123,3 +123,30 @@ os._exit(0)
     await output(node, "-c", program)
     async with asyncio.timeout(DEADLINE), aclosing(node.event.subscribe("socketio/*", retained=True)) as messages:
         assert await anext(one.event.json()["data"] async for one in messages if one.event) == [1]
+
+
+def test_a_forked_child_replaces_the_immediate_exit_only_once_it_has_a_buffer():
+    assert run("""
+class Buffer:
+    def flush(self, seconds): print("flushed")
+original, buffer = os._exit, Buffer()
+if not os.fork():
+    print(os._exit is original)
+    process.call_at_exit(buffer.flush)
+    os._exit(0)
+os.wait()
+print(os._exit is original)
+""") == (0, ["True", "flushed", "True"])
+
+
+@pytest.mark.parametrize("child", ["os._exit(job())", "def child(): os._exit(int(not not job()))\n    child()"])
+def test_a_forked_job_that_runs_inside_the_call_of_the_immediate_exit_is_flushed(child):
+    assert run(f"""
+class Buffer:
+    def flush(self, seconds): print("flushed")
+buffer = Buffer()
+def job(): return process.call_at_exit(buffer.flush) or 0
+if not os.fork():
+    {child}
+os.wait()
+""") == (0, ["flushed"])
