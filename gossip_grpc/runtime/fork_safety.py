@@ -20,7 +20,8 @@ import grpc
 
 from gossip_grpc.errors import GossipError
 from gossip_grpc.platforms.process_data import HAS_THREAD_NAMES, list_threads
-from gossip_grpc.runtime.process import current_process, on_fork
+from gossip_grpc.runtime.poll_cost import PollWarning
+from gossip_grpc.runtime.process import ProcessLocal, current_process, on_fork
 from gossip_grpc.security import tls
 
 SHUTDOWN_TIMEOUT = 2.0
@@ -28,6 +29,8 @@ SHUTDOWN_TIMEOUT = 2.0
 
 _GRPC_THREADS = ("grpc_", "event_engine", "lifeguard")
 """Name prefixes of gRPC's native threads."""
+
+_POLL_STRATEGY = "GRPC_POLL_STRATEGY"
 
 _MAX_THREAD_LISTINGS = 10
 """Bounds the search for gRPC's threads in an application that starts and ends threads all the time."""
@@ -38,6 +41,7 @@ class _ForkState:
 
     def __init__(self) -> None:
         self.anchor: grpc.Channel | None = None
+        self.has_selected_poll = False
         self.has_asyncio = False
         self.is_inherited = False
         self.is_grpc_running = False
@@ -74,6 +78,7 @@ class _ForkState:
 
 
 _forks = _ForkState()
+_poll_warning = ProcessLocal(PollWarning)
 
 
 def use_asyncio(feature: str) -> None:
@@ -153,7 +158,9 @@ def _is_no_stray_wakeup(record: logging.LogRecord) -> bool:
 def use_grpc() -> None:
     """Initialize gRPC for safe forks. Call this before creating a channel or a server.
 
-    With epoll, gRPC crashes some forked children (grpcio 1.86). So this selects poll, unless GRPC_POLL_STRATEGY is set.
+    gRPC's fork support restarts its poller in every child, even in one that only runs another program. With epoll,
+    that crashes some children (grpc/grpc#43055, grpcio 1.86). Nobody knows yet whether the process will fork, so this
+    selects poll, unless the fork support is off, GRPC_POLL_STRATEGY is set, or the application has started gRPC.
 
     Raises:
         GossipError: gRPC would hang in this process.
@@ -165,7 +172,13 @@ def use_grpc() -> None:
             "GRPC_ENABLE_FORK_SUPPORT is off; unset that variable, close all clients before the fork, or use `spawn`"
         )
     _forks.is_grpc_running = True
-    _init_grpc("GRPC_POLL_STRATEGY", "poll")
+    if _forks.anchor is None:
+        strategy = "all" if _is_fork_support_off() else "poll"
+        is_free_choice = HAS_THREAD_NAMES and _POLL_STRATEGY not in os.environ and not _has_grpc_threads()
+        _forks.has_selected_poll |= is_free_choice and strategy == "poll"  # only Linux has epoll, and thread names
+        _init_grpc(_POLL_STRATEGY, strategy)
+    if _forks.has_selected_poll and can_wait_in_grpc():
+        _poll_warning.get().start()
 
 
 def release_grpc() -> None:
