@@ -12,6 +12,7 @@ from pathlib import Path
 import grpc.aio
 
 import gossip_grpc
+from gossip_grpc.client.streaming.balancing.subchannels import _find_core_channel
 from gossip_grpc.security.tls import find_unpatched_factories
 from tests.processes import DEADLINE
 
@@ -38,6 +39,8 @@ def test_the_private_names_still_exist() -> None:
     assert import_module("grpc._cython.cygrpc").ExecuteBatchError  # runtime/logs.py filters it by name
     assert hasattr(import_module("grpc._observability"), "_plugin_lock")  # replaced under eventlet
     assert hasattr(threading, "_register_atexit")
+    with grpc.insecure_channel("unix:/") as channel:
+        assert _find_core_channel(channel) is not None
 
 
 def test_a_node_and_its_client_work_after_grpcio_has_renamed_them() -> None:

@@ -14,6 +14,9 @@ UNCHECKED = "not checked yet"
 UNCONFIRMED = "not registered again since its node restarted"
 """Why an instance without a check is unhealthy if its node was down for longer than the registration lasts."""
 
+WITHDRAWN = "withdrawn"
+"""The cause of an instance that has left a watch's list for a reason of its own, and not because its node is down."""
+
 
 def zone_from_environment() -> str:
     """Return the zone in which this process runs; empty if it is unknown."""

@@ -2,7 +2,6 @@
 
 import asyncio
 import datetime
-import json
 import socket
 import threading
 import time
@@ -20,22 +19,19 @@ from cryptography.hazmat.primitives.asymmetric import ec
 
 from gossip_grpc import AsyncClient, BlockingNode, Client
 from gossip_grpc.client import InstanceList, SyncState, SyncStatus
-from gossip_grpc.client.streaming import balancer
-from tests.nodes import config, until, wait_until
+from gossip_grpc.client.streaming.balancing import balancer, subchannels
+from tests.nodes import config, threads, until, wait_until
 from tests.ports import closed_port
 from tests.processes import DEADLINE
 
 
 @pytest.fixture
-def shop(monkeypatch):
+def shop():
     """A node, and `add`, which starts and registers an instance that responds with its port and the caller's."""
-    monkeypatch.setattr("gossip_grpc.client.streaming.channels.CONNECT_WAIT_TIMEOUT", DEADLINE)
     servers, entered, release = [], threading.Event(), threading.Event()
 
-    def add(credentials=None, *, port=0, is_failing=False):
+    def add(credentials=None, *, port=0, at=None):
         def answer(request, context):
-            if is_failing:
-                context.abort(grpc.StatusCode.UNAVAILABLE, "overloaded")
             if request:
                 entered.set()
                 release.wait(DEADLINE)
@@ -46,7 +42,7 @@ def shop(monkeypatch):
         listen = f"127.0.0.1:{port}"
         port = server.add_secure_port(listen, credentials) if credentials else server.add_insecure_port(listen)
         server.start()
-        node.renew("shop", port, ttl=3600)
+        (at or node).renew("shop", port, ttl=3600)
         return port
 
     with BlockingNode(config()) as node, Client(node.client_address, timeout=DEADLINE) as client:
@@ -93,8 +89,7 @@ def test_tls_verifies_each_instance_and_a_change_keeps_the_other_connections(sho
 @pytest.mark.parametrize("has_private_api", [True, False])
 def test_calls_are_spread_evenly_over_the_reachable_instances(shop, monkeypatch, has_private_api):
     if not has_private_api:
-        subscribe = balancer._StateSubscription  # noqa: SLF001  the fallback for another version of gRPC
-        monkeypatch.setattr(balancer, "_find_state_reader", lambda one: subscribe(one).read_state)
+        monkeypatch.setattr(subchannels, "_find_core_channel", lambda _: None)  # as with another version of gRPC
         poll = grpc._channel._poll_connectivity  # noqa: SLF001  gRPC's thread raises if a close follows a subscription
 
         def poll_until_closed(*arguments):
@@ -150,15 +145,6 @@ def test_a_call_is_not_bound_to_an_instance_that_is_still_connecting(shop):
             assert {int(call.result().split()[0]) for call in calls} == {port}
 
 
-def test_the_pool_is_dropped_once_an_instance_is_connected(shop):
-    instances = balancer.Balancer(grpc.insecure_channel, (), has_tls=False)
-    instances.set_addresses(f"127.0.0.1:{shop.add()}" for _ in range(2))
-    with instances.open_pool().channel as pool:
-        assert pool in instances.list_channels()
-        wait_until(lambda: instances.pick()[1] is grpc.ChannelConnectivity.READY)
-        assert pool not in instances.list_channels()
-
-
 @pytest.mark.parametrize("count", [1, 2])
 def test_a_positional_timeout_ends_the_wait_for_an_instance(shop, count):
     for _ in range(count):
@@ -204,20 +190,6 @@ def test_a_channel_works_with_a_thousand_instances(shop):
         call_until(channel, 1)
 
 
-def test_a_retry_policy_retries_at_another_instance(shop):
-    good, _ = shop.add(), shop.add(is_failing=True)
-    backoff = {"initialBackoff": "0.01s", "maxBackoff": "0.01s", "backoffMultiplier": 1}
-    policy = {"maxAttempts": 2, "retryableStatusCodes": ["UNAVAILABLE"], **backoff}
-    service_config = {
-        "loadBalancingConfig": [{"round_robin": {}}],
-        "methodConfig": [{"name": [{}], "retryPolicy": policy}],
-    }
-    with shop.client.channel("shop", options=[("grpc.service_config", json.dumps(service_config))]) as channel:
-        who = channel.unary_unary("/Shop/Who")
-        wait_until(lambda: not who.future(b"").exception())
-        assert {int(who(b"").split()[0]) for _ in range(20)} == {good}
-
-
 async def test_calls_that_cannot_block_wait_for_the_first_instance_that_starts(shop):
     ports = [int(closed_port().split(":")[1]) for _ in range(2)]
     for port in ports:
@@ -241,20 +213,6 @@ def test_close_cancels_a_call_on_a_dropped_channel(shop):
         wait_until(lambda: not channel.target)
     shop.release.set()
     assert running.code() is grpc.StatusCode.CANCELLED
-
-
-async def test_calls_that_cannot_block_wait_for_the_restart_of_the_last_instance(shop):
-    shop.node.renew("shop", port := int(closed_port().split(":")[1]), ttl=3600)
-    async with AsyncClient(shop.node.client_address) as client, client.channel("shop") as channel:
-        with shop.client.channel("shop") as blocking:
-            blocking.current()
-            await client.deregister("shop", port)
-            await until(lambda: not (channel.target or blocking.target))
-            call = channel.unary_unary("/Shop/Who")(b"", wait_for_ready=True, timeout=DEADLINE)
-            future = blocking.unary_unary("/Shop/Who").future(b"", wait_for_ready=True, timeout=DEADLINE)
-            shop.add(port=port)
-            assert await call
-            assert future.result()
 
 
 async def test_asyncio_channels_and_watches_work_under_a_frozen_clock(shop, monkeypatch):
@@ -290,3 +248,69 @@ def test_a_subscription_survives_an_error_of_its_callback(shop):
         wait_until(lambda: states)
         shop.node.deregister("shop", port)
         wait_until(lambda: grpc.ChannelConnectivity.TRANSIENT_FAILURE in states)
+
+
+def test_an_instance_stays_a_last_resort_for_a_while_after_its_node_has_left(shop, monkeypatch):
+    with BlockingNode(config("b", shop.node)) as other, shop.client.channel("shop") as channel:
+        other.wait_ready()
+        port = shop.add(at=other)
+        call_until(channel, 1)
+        monkeypatch.setattr(balancer, "STANDBY_PERIOD", DEADLINE)
+        other.stop()
+        wait_until(lambda: not channel.target)
+        who = channel.unary_unary("/Shop/Who")
+        assert int(who(b"").split()[0]) == port
+
+        listed = shop.add()
+        wait_until(lambda: int(who(b"").split()[0]) == listed)
+        assert {int(who(b"").split()[0]) for _ in range(4)} == {listed}
+        shop.node.deregister("shop", listed)
+        wait_until(lambda: not channel.target)
+        assert int(who(b"").split()[0]) == port
+
+        monkeypatch.setattr(balancer, "time", SimpleNamespace(monotonic=lambda: time.monotonic() + DEADLINE))
+        with pytest.raises(grpc.RpcError, match="there is no healthy instance of shop"):
+            who(b"")
+
+
+def test_an_instance_whose_ttl_has_ended_is_no_last_resort(shop):
+    port = shop.add()
+    with shop.client.channel("shop") as channel:
+        call_until(channel, 1)
+        shop.node.renew("shop", port, ttl=1)
+        wait_until(lambda: not channel.target)
+        assert channel.unary_unary("/Shop/Who").future(b"").code() is grpc.StatusCode.UNAVAILABLE
+
+
+def test_a_channel_has_threads_only_while_a_call_waits(shop):
+    port = int(closed_port().split(":")[1])
+    shop.node.renew("shop", port, ttl=3600)
+    with shop.client.channel("shop", options=[("grpc.max_reconnect_backoff_ms", 100)]) as channel:
+        calls = [channel.unary_unary("/Shop/Who").future(b"", wait_for_ready=True) for _ in range(50)]
+        wait_until(lambda: threads("gossip-grpc: connectivity of shop"))
+        assert len(threads("gossip-grpc: calls of shop")) == 1
+        shop.add(port=port)
+        assert all(call.result(DEADLINE) for call in calls)
+        wait_until(lambda: not threads("gossip-grpc: connectivity of shop") | threads("gossip-grpc: calls of shop"))
+
+
+def test_a_waiting_call_finds_an_instance_that_no_thread_watches(shop, monkeypatch):
+    monkeypatch.setattr("gossip_grpc.client.streaming.balancing.blocking_waits.MAX_WATCH_THREADS", 0)
+    shop.add()
+    with shop.client.channel("shop") as channel:
+        assert channel.unary_unary("/Shop/Who").future(b"").result(DEADLINE)
+
+
+def test_closing_does_not_hang_while_the_clock_is_set_ahead(shop, monkeypatch):
+    shop.node.renew("shop", int(closed_port().split(":")[1]), ttl=3600)
+    watching = threading.Event()
+    clock = SimpleNamespace(time=lambda: watching.set() or time.time() + 5)
+    monkeypatch.setattr("gossip_grpc.client.streaming.balancing.blocking_waits.CLOSE_TIMEOUT", 0.01)
+    with shop.client.channel("shop") as channel:
+        call = channel.unary_unary("/Shop/Who")
+        assert call.future(b"").exception(DEADLINE)
+        monkeypatch.setattr(subchannels, "time", clock)
+        waiting = call.future(b"", wait_for_ready=True)
+        assert watching.wait(DEADLINE)
+    assert threads("gossip-grpc: connectivity of shop")
+    assert waiting.code() is grpc.StatusCode.CANCELLED

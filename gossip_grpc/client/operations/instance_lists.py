@@ -55,6 +55,11 @@ def current_list(found: InstanceList) -> InstanceList:
     return found.successor if isinstance(found, ProvisionalInstanceList) and not seconds_until_expiry(found) else found
 
 
+def withdrawn_instances(found: InstanceList) -> list[Instance]:
+    """Return the instances that have left a watch with this list, and not merely with their node."""
+    return list(vars(found).get("_withdrawn", ()))
+
+
 class ListAssembler:
     """The state of one service watch, across all its connections.
 
@@ -106,6 +111,8 @@ class ListAssembler:
             self._missing |= self._listed
             self._has_reconnected = bool(self._missing)
         self._is_new_connection = False
+        withdrawn_keys = (_identify(one) for one in response.removed if one.cause == instance_lists.WITHDRAWN)
+        withdrawn = [self._listed[key] for key in withdrawn_keys if key in self._listed]
         has_news |= self._update_listed(response, received)
         if not wait:
             self._missing.clear()
@@ -115,6 +122,7 @@ class ListAssembler:
         ranks = dict(response.zone_ranks)
         found[:] = self._sort_nearest_first(self._listed.values(), ranks)
         self._last = self._add_missing(found, ranks, wait) if self._missing else found
+        vars(self._last)["_withdrawn"] = withdrawn
         self._nearest_zone = self._last[0].zone if self._last else ""
         return self._last
 

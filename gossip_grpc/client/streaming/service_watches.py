@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import asyncio
 import math
 import time
 from collections.abc import AsyncGenerator, Generator, Iterable
@@ -10,7 +11,6 @@ from gossip_grpc.client import arguments as checked
 from gossip_grpc.client.calls import CancelToken
 from gossip_grpc.client.operations.instance_lists import current_list, seconds_until_expiry
 from gossip_grpc.client.results import InstanceList
-from gossip_grpc.client.streaming.frozen_clocks import sleep_unless_frozen
 from gossip_grpc.client.streaming.readers import AsyncResultStream, ResultStream
 
 CATCH_UP_PAUSE, MAX_CATCH_UP_PAUSES = 0.02, 25
@@ -89,7 +89,9 @@ class AsyncServiceWatch(AsyncResultStream[InstanceList]):
 
     async def _catch_up(self, read: _Read) -> None:
         for _ in range(MAX_CATCH_UP_PAUSES):
-            before = self._buffer.batches
-            await sleep_unless_frozen(min(CATCH_UP_PAUSE, read.time_left()))
+            before, started = self._buffer.batches, time.perf_counter()
+            await asyncio.sleep(0)
+            if time.perf_counter() != started:  # no timer would fire if the application's test has frozen the clocks
+                await asyncio.sleep(min(CATCH_UP_PAUSE, read.time_left()))
             if self._buffer.batches == before:
                 return

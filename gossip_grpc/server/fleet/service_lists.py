@@ -13,9 +13,10 @@ from collections.abc import AsyncGenerator, Iterator
 from dataclasses import dataclass, field
 from typing import NamedTuple
 
-from gossip_grpc.common.instance_lists import UNCHECKED, UNCONFIRMED
+from gossip_grpc.common.instance_lists import UNCHECKED, UNCONFIRMED, WITHDRAWN
 from gossip_grpc.core.liveness.sync_state import SyncStatus
 from gossip_grpc.core.model.changes import RegisterUpdate
+from gossip_grpc.core.model.records import Kind
 from gossip_grpc.discovery import instances
 from gossip_grpc.discovery.zone_distances import ZoneDistances
 from gossip_grpc.errors import NotReadyError, Reason
@@ -236,9 +237,25 @@ class ServiceWatches:
         return delta
 
     def _as_removed(self, name: str, listed: Instance) -> Instance:
-        """Return an instance that has left a list, with its cause if only a restart has made it unhealthy."""
+        """Return an instance that has left a list. Its cause tells a withdrawal from the effects of a restart."""
         current = instances.find_by_name(self._node.engine.store, name)
-        return current if current is not None and current.cause in (UNCHECKED, UNCONFIRMED) else listed
+        if current is not None and current.cause in (UNCHECKED, UNCONFIRMED):
+            return current
+        if current is None and self._has_vanished_with_node(listed):
+            return listed
+        withdrawn = Instance()
+        withdrawn.CopyFrom(listed)
+        withdrawn.cause = WITHDRAWN
+        return withdrawn
+
+    def _has_vanished_with_node(self, listed: Instance) -> bool:
+        """Whether an instance is gone although nobody has deleted it, and its node is down or has restarted."""
+        store = self._node.engine.store
+        record = store.get(Kind.REGISTER, instances.key_of(listed, listed.node_id))
+        if record is not None and not record.is_lease:
+            return False
+        member = store.members().get(listed.node_id)
+        return record is None or member is None or member.origin != record.origin or listed.node_id in store.leases.down
 
     def _rank_zones(self, version: _ListVersion, own_zone: str) -> dict[str, int]:
         by_zone = {instance.zone: instance for instance in version.instances.values()}

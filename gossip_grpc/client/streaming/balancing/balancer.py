@@ -1,0 +1,156 @@
+"""Keeps a subchannel for each instance of the nearest zone, and picks the next connected one.
+
+An instance also leaves the list while its node restarts, although it keeps running. So unless the node says that it was
+withdrawn, it stays on *standby* for a while, and gets the calls for which no listed instance is connected.
+
+The subchannel of a removed instance is dropped and not closed, which lets its calls finish.
+"""
+
+from __future__ import annotations
+
+import math
+import threading
+import time
+from collections.abc import Callable
+from typing import Generic, TypeVar
+from weakref import WeakSet
+
+from grpc import ChannelConnectivity
+
+from gossip_grpc.client.operations.instance_lists import current_list, seconds_until_expiry, withdrawn_instances
+from gossip_grpc.client.results import Instance, InstanceList, SyncStatus
+from gossip_grpc.client.streaming.balancing.service_config import ServiceConfig
+from gossip_grpc.client.streaming.balancing.subchannels import Subchannel
+from gossip_grpc.runtime.process import ProcessLocal
+
+STANDBY_PERIOD = 15.0
+"""Seconds for which an instance that has vanished with its node may still be called. Its address may then be reused."""
+
+_READY, _CONNECTING = ChannelConnectivity.READY, ChannelConnectivity.CONNECTING
+
+S_co = TypeVar("S_co", bound=Subchannel, covariant=True)
+
+
+class Balancer(Generic[S_co]):
+    """The subchannels of a service. Threads may pick while another one updates the instances.
+
+    Args:
+        connect: creates the subchannel to a HOST:PORT address.
+        on_change: called with the lock, after the subchannels have changed or the balancer has closed.
+
+    Attributes:
+        has_had_instances: whether any list so far had an instance.
+    """
+
+    def __init__(
+        self, service: str, config: ServiceConfig, connect: Callable[[str], S_co], on_change: Callable[[], None]
+    ) -> None:
+        self.service = service
+        self.config = config
+        self.lock = ProcessLocal(threading.RLock)
+        self.has_had_instances = False
+        self.is_closed = False
+        self._connect = connect
+        self._on_change = on_change
+        self._instances = InstanceList()
+        self._listed: list[S_co] = []
+        self._standby: dict[S_co, float] = {}  # with the monotonic time of expiry; replaced, but never modified
+        self._opened: WeakSet[S_co] = WeakSet()
+        self._turn = 0
+
+    def update(self, instances: InstanceList) -> None:
+        """Send new calls to the nearest instances of a list from the service's watch."""
+        with self.lock.get():
+            self._expire()
+            self._replace(instances, standby_period=STANDBY_PERIOD)
+
+    def _expire(self) -> None:
+        if self.seconds_until_expiry() > 0:
+            return
+        with self.lock.get():
+            self._replace(current_list(self._instances), standby_period=0)
+
+    def _replace(self, instances: InstanceList, *, standby_period: float) -> None:
+        if self.is_closed:
+            return
+        withdrawn = set(map(str, withdrawn_instances(instances)))
+        if not instances and instances.sync is not None and instances.sync.status is not SyncStatus.IN_SYNC:
+            # A node that is out of sync may have lost sight of instances that this process still reaches.
+            instances = InstanceList(one for one in self._instances if str(one) not in withdrawn)
+        now = time.monotonic()
+        previous = self._standby | dict.fromkeys(self._listed, now + standby_period)
+        reusable = {subchannel.address: subchannel for subchannel in previous}
+        accounted_for = withdrawn.union(map(str, instances))
+        listed = [reusable.get(address) or self._open(address) for address in map(str, _nearest_zone(instances))]
+        self._standby = {one: end for one, end in previous.items() if end > now and one.address not in accounted_for}
+        self._listed, self._instances = listed, instances
+        self.has_had_instances |= bool(listed)
+        self._on_change()
+
+    def _open(self, address: str) -> S_co:
+        self._opened.add(subchannel := self._connect(address))
+        subchannel.read_state()  # starts to connect
+        return subchannel
+
+    def seconds_until_expiry(self) -> float:
+        """Return the time until the subchannels change without an update. The next use applies that change."""
+        standby = min(self._standby.values()) - time.monotonic() if self._standby else math.inf
+        return min(seconds_until_expiry(self._instances), standby)
+
+    def list_instances(self) -> list[Instance]:
+        """Return the listed instances that get calls."""
+        self._expire()
+        return _nearest_zone(self._instances)
+
+    def list_subchannels(self) -> list[S_co]:
+        """Return the subchannels that may get new calls."""
+        return [*self._listed, *self._standby]
+
+    def pick(self, avoided: Subchannel | None = None) -> tuple[S_co | None, ChannelConnectivity]:
+        """Return the state of the whole channel, after the next connected subchannel or else any listed one.
+
+        Args:
+            avoided: the subchannel of a call's failed attempt, which is picked only if no other one is connected.
+        """
+        start = self._turn
+        self._turn += not self.config.is_sticky
+        subchannel, state, skipped = self._search(start, avoided)
+        self._turn += skipped  # otherwise this instance would also get the turns of the skipped ones
+        return subchannel, state
+
+    def read_state(self) -> ChannelConnectivity:
+        """Return READY if any instance is connected, or else CONNECTING if any has not failed to connect yet."""
+        return self._search(self._turn, None)[1]
+
+    def _search(self, start: int, avoided: Subchannel | None) -> tuple[S_co | None, ChannelConnectivity, int]:
+        self._expire()
+        if self.is_closed:
+            return None, ChannelConnectivity.SHUTDOWN, 0
+        listed, standby = self._listed, self._standby
+        last_resort, best_state = None, ChannelConnectivity.TRANSIENT_FAILURE
+        for skipped in range(len(listed)):
+            subchannel = listed[(start + skipped) % len(listed)]
+            if (state := subchannel.read_state()) is _READY:
+                if subchannel is not avoided or self.config.is_sticky:
+                    return subchannel, _READY, skipped
+                last_resort = subchannel
+            elif state in (ChannelConnectivity.IDLE, _CONNECTING):
+                best_state = _CONNECTING
+        if last_resort is not None:
+            return last_resort, _READY, 0
+        if connected := [subchannel for subchannel in standby if subchannel.read_state() is _READY]:
+            return connected[start % len(connected)], _READY, 0
+        return (listed[start % len(listed)] if listed else None), best_state, 0
+
+    def close(self) -> list[S_co]:
+        """Stop picking. Return the subchannels to close, including dropped ones that still have calls."""
+        with self.lock.get():
+            opened = list(self._opened)
+            self.is_closed = True
+            self._listed, self._standby = [], {}
+            self._on_change()
+            return opened
+
+
+def _nearest_zone(instances: list[Instance]) -> list[Instance]:
+    return [instance for instance in instances if instance.zone == instances[0].zone]

@@ -1,0 +1,108 @@
+"""The gRPC channel to one instance, and its connectivity."""
+
+from __future__ import annotations
+
+import threading
+import time
+from typing import Any
+from urllib.parse import unquote
+
+from grpc import ChannelConnectivity, StatusCode
+
+from gossip_grpc.client.transport.forks import guard_call
+
+WATCH_PERIOD = 0.1
+"""Seconds for which a thread waits inside gRPC. That wait cannot be cancelled, and delays a `close` or a fork."""
+
+_STATES = {state.value[0]: state for state in ChannelConnectivity}
+
+_NOT_CONNECTED = "connections to all backends failing", "failed to connect to all addresses"
+"""How gRPC's message begins if a call has found no connection, with round_robin and with pick_first."""
+
+
+class Subchannel:
+    """The asyncio channel to an instance, and the base of the blocking one."""
+
+    def __init__(self, address: str, channel: Any) -> None:
+        self.address = address
+        self.channel = channel
+
+    def read_state(self) -> ChannelConnectivity:
+        """Return the connectivity, and connect an idle channel."""
+        state: ChannelConnectivity = self.channel.get_state(True)
+        return state
+
+    def is_unsent(self, code: StatusCode, details: str) -> bool:
+        """Whether a call with this status has failed for lack of a connection, so that the instance cannot have it.
+
+        gRPC says so only in its message. A server may pass on that message from a call of its own, but then the
+        message names another address, and the server is still connected.
+        """
+        return (
+            code is StatusCode.UNAVAILABLE
+            and details.startswith(_NOT_CONNECTED)
+            and f":{self.address}:" in unquote(details)
+            and self.read_state() is not ChannelConnectivity.READY
+        )
+
+
+class BlockingSubchannel(Subchannel):
+    """The blocking channel to an instance. It needs a thread only while somebody waits for its connectivity."""
+
+    def __init__(self, address: str, channel: Any) -> None:
+        super().__init__(address, channel)
+        self._connectivity = _find_core_channel(channel) or _Subscription(channel)
+
+    def read_state(self) -> ChannelConnectivity:
+        """Return the connectivity, and connect an idle channel."""
+        try:
+            return _STATES[self._connectivity.check_connectivity_state(True)]
+        except ValueError:
+            return ChannelConnectivity.SHUTDOWN
+
+    def wait_for_change(self, state: ChannelConnectivity) -> None:
+        """Wait until the connectivity differs from `state`, but at most for `WATCH_PERIOD`."""
+        try:
+            with guard_call():
+                self._connectivity.watch_connectivity_state(state.value[0], time.time() + WATCH_PERIOD)
+        except ValueError:  # the channel is closed
+            return
+
+
+def _find_core_channel(channel: Any) -> Any:
+    """Return gRPC's private object that has the connectivity, or None. Interceptors add layers of `_channel`."""
+    while (channel := getattr(channel, "_channel", None)) is not None:
+        if hasattr(channel, "check_connectivity_state") and hasattr(channel, "watch_connectivity_state"):
+            break
+    return channel
+
+
+class _Subscription:
+    """Provides the methods of that private object through the public API, which costs a permanent thread."""
+
+    def __init__(self, channel: Any) -> None:
+        self._channel = channel
+        self._states = states = [ChannelConnectivity.IDLE]
+        self._changed = changed = threading.Condition()
+
+        def on_state(state: ChannelConnectivity) -> None:  # without `self`, so that `__del__` can run
+            with changed:
+                states[0] = state
+                changed.notify_all()
+
+        self._on_state = on_state
+        channel.subscribe(on_state, try_to_connect=True)
+
+    def check_connectivity_state(self, try_to_connect: bool) -> Any:
+        if self._states[0] is ChannelConnectivity.IDLE:
+            self._channel.unsubscribe(self._on_state)
+            self._channel.subscribe(self._on_state, try_to_connect=try_to_connect)
+        return self._states[0].value[0]
+
+    def watch_connectivity_state(self, state: int, _deadline: float) -> None:
+        with self._changed:
+            if self._states[0] is _STATES[state]:
+                self._changed.wait(WATCH_PERIOD)
+
+    def __del__(self) -> None:
+        self._channel.unsubscribe(self._on_state)

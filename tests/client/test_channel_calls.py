@@ -1,0 +1,404 @@
+"""Each form of call on a `client.channel` is bound to an instance only when it is sent, and acts like gRPC's own."""
+
+import asyncio
+import gc
+import itertools
+import json
+import queue
+import threading
+from collections import Counter
+from concurrent.futures import ThreadPoolExecutor
+from contextlib import asynccontextmanager
+from types import SimpleNamespace
+
+import grpc
+import pytest
+from grpc import StatusCode
+
+from gossip_grpc import AsyncClient, BlockingNode, Client
+from gossip_grpc.client.streaming.balancing.balancer import Balancer
+from tests.nodes import config, until
+from tests.ports import closed_port
+from tests.processes import DEADLINE
+
+BLOCKING_FORMS = ["unary", "with_call", "future", "unary_stream", "stream_unary", "stream_future", "stream_stream"]
+ASYNC_FORMS = ["aio unary", "aio unary_stream", "aio stream_unary", "aio stream_stream", "aio write", "aio read_write"]
+
+every_form = pytest.mark.parametrize("form", BLOCKING_FORMS + ASYNC_FORMS)
+
+UNREACHABLE = "failed to connect to all addresses; last error: UNKNOWN: ipv4:10.0.0.1:80: Connection refused"
+
+
+class Instance:
+    """A server that responds with its port and the joined requests, after running `before` with the context."""
+
+    def __init__(self, before):
+        self.calls, self._before = 0, before
+        handlers = {
+            "UU": grpc.unary_unary_rpc_method_handler(self.respond),
+            "US": grpc.unary_stream_rpc_method_handler(lambda *call: iter([self.respond(*call)])),
+            "SU": grpc.stream_unary_rpc_method_handler(self.respond),
+            "SS": grpc.stream_stream_rpc_method_handler(lambda *call: iter([self.respond(*call)])),
+            "Echo": grpc.stream_stream_rpc_method_handler(self.echo),
+        }
+        self.server = grpc.server(ThreadPoolExecutor(4), [grpc.method_handlers_generic_handler("Shop", handlers)])
+        self.port = self.server.add_insecure_port("127.0.0.1:0")
+        self.server.start()
+
+    def respond(self, requests, context):
+        request = requests if isinstance(requests, bytes) else b"".join(requests)
+        self.calls += 1
+        self._before(context)
+        return b"%d %b" % (self.port, request)
+
+    def echo(self, requests, context):
+        self.calls += 1
+        for request in requests:
+            self._before(context)
+            yield request
+
+
+@pytest.fixture(scope="module")
+def node():
+    with BlockingNode(config()) as node, Client(node.client_address, timeout=DEADLINE) as client:
+        yield SimpleNamespace(address=node.client_address, client=client)
+
+
+@pytest.fixture
+def shop(node):
+    instances, client = [], node.client
+
+    def add(before=lambda _: None):
+        instances.append(instance := Instance(before))
+        client.renew("shop", instance.port, ttl=3600)
+        return instance
+
+    def add_unreachable():
+        client.renew("shop", port := int(closed_port().split(":")[1]), ttl=3600)
+        return port
+
+    @asynccontextmanager
+    async def connect(form, service_config=None, options=()):
+        options = [*options, ("grpc.service_config", json.dumps(service_config))] if service_config else options
+        if form.startswith("aio"):
+            async with (
+                AsyncClient(node.address, timeout=DEADLINE) as own,
+                own.channel("shop", None, options) as channel,
+            ):
+                yield channel
+        else:
+            with client.channel("shop", None, options) as channel:
+                yield channel.current()
+
+    yield SimpleNamespace(client=client, add=add, add_unreachable=add_unreachable, connect=connect)
+    for listed in client.resolve("shop"):
+        client.deregister("shop", listed.port)
+    for instance in instances:
+        instance.server.stop(None).wait()
+
+
+def call_blocking(channel, form, requests, options):
+    unary, upload = channel.unary_unary("/Shop/UU"), channel.stream_unary("/Shop/SU")
+    joined, stream = b"".join(requests), iter(requests)
+    return {
+        "unary": lambda: unary(joined, **options),
+        "with_call": lambda: unary.with_call(request=joined, **options)[0],
+        "future": lambda: unary.future(joined, **options).result(),
+        "unary_stream": lambda: b"".join(channel.unary_stream("/Shop/US")(joined, **options)),
+        "stream_unary": lambda: upload(stream, **options),
+        "stream_future": lambda: upload.future(request_iterator=stream, **options).result(),
+        "stream_stream": lambda: b"".join(channel.stream_stream("/Shop/SS")(stream, **options)),
+    }[form]()
+
+
+async def call(channel, form, requests=(b"a", b"b", b"c"), **options):
+    """Make a call, check that all requests have arrived once, and return the port of the instance."""
+    options.setdefault("timeout", DEADLINE)
+    if form in BLOCKING_FORMS:
+        response = await asyncio.to_thread(call_blocking, channel, form, requests, options)
+    elif form == "aio unary":
+        response = await channel.unary_unary("/Shop/UU")(b"".join(requests), **options)
+    elif form == "aio unary_stream":
+        response = b"".join([one async for one in channel.unary_stream("/Shop/US")(b"".join(requests), **options)])
+    elif form == "aio stream_unary":
+        response = await channel.stream_unary("/Shop/SU")(iter(requests), **options)
+    elif form == "aio stream_stream":
+        response = b"".join([one async for one in channel.stream_stream("/Shop/SS")(iter(requests), **options)])
+    else:
+        method = channel.stream_unary("/Shop/SU") if form == "aio write" else channel.stream_stream("/Shop/SS")
+        running = method(**options)
+        for request in requests:
+            await running.write(request)
+        await running.done_writing()
+        response = await (running if form == "aio write" else running.read())
+    port, echoed = response.split(b" ")
+    assert echoed == b"".join(requests)
+    return int(port)
+
+
+async def code_of(running):
+    with pytest.raises(grpc.RpcError) as raised:
+        await running
+    return raised.value.code()
+
+
+async def until_connected(channel, count):
+    subchannels = channel._balancer.list_subchannels  # noqa: SLF001  no public API has each instance's state
+    await until(lambda: sum(one.read_state() is grpc.ChannelConnectivity.READY for one in subchannels()) == count)
+
+
+def retry_config(**policy):
+    backoff = {"initialBackoff": "0.001s", "maxBackoff": "0.001s", "backoffMultiplier": 1}
+    policy = {"maxAttempts": 2, "retryableStatusCodes": ["UNAVAILABLE"], **backoff, **policy}
+    return {"methodConfig": [{"name": [{"service": "Shop"}], "retryPolicy": policy}]}
+
+
+def overloaded(context):
+    context.abort(StatusCode.UNAVAILABLE, "overloaded")
+
+
+def lose_next_connection(monkeypatch, port):
+    """Make the next pick return an instance as connected, whose connection is gone by the time of sending."""
+    pick = Balancer.pick
+
+    def pick_lost(balancer, _avoided):
+        monkeypatch.setattr(Balancer, "pick", pick)
+        lost = next(one for one in balancer.list_subchannels() if one.address.endswith(f":{port}"))
+        return lost, grpc.ChannelConnectivity.READY
+
+    monkeypatch.setattr(Balancer, "pick", pick_lost)
+
+
+@every_form
+async def test_a_call_that_loses_its_connection_unsent_goes_to_another_instance(shop, form, monkeypatch):
+    instance, lost = shop.add(), shop.add_unreachable()
+    async with shop.connect(form) as channel:
+        for requests in ([b"a", b"b"], [b"x" * 300_000, b"y"]):
+            lose_next_connection(monkeypatch, lost)
+            assert await call(channel, form, requests) == instance.port
+    assert instance.calls == 2
+
+
+@every_form
+async def test_wait_for_ready_reaches_a_replacement_and_other_calls_fail_meanwhile(shop, form):
+    old = shop.add_unreachable()
+    async with shop.connect(form) as channel:
+        waiting = asyncio.create_task(call(channel, form, wait_for_ready=True))
+        assert await code_of(call(channel, form)) is StatusCode.UNAVAILABLE
+        shop.client.deregister("shop", old)
+        await until(lambda: not channel.target)
+        assert await code_of(call(channel, form)) is StatusCode.UNAVAILABLE
+        assert await code_of(call(channel, form, wait_for_ready=True, timeout=0.02)) is StatusCode.DEADLINE_EXCEEDED
+        assert shop.add().port == await waiting
+
+
+@every_form
+async def test_a_retry_policy_keeps_the_balancing_and_retries_at_another_instance(shop, form):
+    good, failing = {shop.add().port, shop.add().port}, shop.add(overloaded)
+    async with shop.connect(form, retry_config()) as channel:
+        await until_connected(channel, 3)
+        assert {await call(channel, form) for _ in range(6)} == good
+    assert failing.calls
+
+
+@pytest.mark.parametrize("form", ["unary", "future", "aio unary"])
+async def test_a_sent_call_is_not_repeated_even_if_the_server_reports_a_failed_connection(shop, form):
+    instances = [shop.add(lambda context: context.abort(StatusCode.UNAVAILABLE, UNREACHABLE)) for _ in range(2)]
+    async with shop.connect(form) as channel:
+        assert await code_of(call(channel, form)) is StatusCode.UNAVAILABLE
+    assert sum(instance.calls for instance in instances) == 1
+
+
+def push_back(milliseconds):
+    def respond(context):
+        context.set_trailing_metadata([("grpc-retry-pushback-ms", milliseconds)])
+        overloaded(context)
+
+    return respond
+
+
+def send_headers(context):
+    context.send_initial_metadata([("started", "yes")])
+    overloaded(context)
+
+
+@pytest.mark.parametrize("form", ["stream_future", "aio stream_unary"])
+@pytest.mark.parametrize(
+    ("respond", "service_config", "options", "size", "attempts"),
+    [
+        (overloaded, retry_config(maxAttempts=9), (), 1, 5),
+        (overloaded, retry_config(retryableStatusCodes=["ABORTED"]), (), 1, 1),
+        (overloaded, retry_config(), [("grpc.enable_retries", 0)], 1, 1),
+        (overloaded, retry_config(), (), 300_000, 1),
+        (overloaded, retry_config(maxAttempts=5) | {"retryThrottling": {"maxTokens": 4, "tokenRatio": 1}}, (), 1, 2),
+        (push_back("-1"), retry_config(), (), 1, 1),
+        (push_back("1"), retry_config(initialBackoff="9999s", maxBackoff="9999s"), (), 1, 2),
+        (send_headers, retry_config(), (), 1, 1),
+    ],
+    ids=["limit", "other code", "disabled", "large stream", "throttled", "forbidden", "pushback", "headers"],
+)
+async def test_retries_end_where_those_of_grpc_do(shop, form, respond, service_config, options, size, attempts):
+    instance = shop.add(respond)
+    async with shop.connect(form, service_config, options) as channel:
+        assert await code_of(call(channel, form, [b"x" * size, b"y"])) is StatusCode.UNAVAILABLE
+    assert instance.calls == attempts
+
+
+async def test_a_stream_is_retried_while_its_iterator_waits_but_not_after_a_response(shop):
+    failing = iter([True, False, False, True] * 2)
+    instance = shop.add(lambda context: next(failing) and overloaded(context))
+    async with shop.connect("blocking", retry_config(maxAttempts=5)) as channel:
+        requests = queue.SimpleQueue()
+        responses = channel.stream_stream("/Shop/Echo")(iter(requests.get, None), timeout=DEADLINE)
+        for request in b"1", b"2":
+            requests.put(request)
+            assert next(responses) == request
+        requests.put(b"3")
+        with pytest.raises(grpc.RpcError, match="overloaded"):
+            next(responses)
+        requests.put(None)
+    async with shop.connect("aio", retry_config(maxAttempts=5)) as channel:
+        running = channel.stream_stream("/Shop/Echo")(timeout=DEADLINE)
+        for request in b"1", b"2":
+            await running.write(request)
+            assert await running.read() == request
+        await running.write(b"3")
+        assert await code_of(running.read()) is StatusCode.UNAVAILABLE
+        with pytest.raises(asyncio.InvalidStateError):
+            await running.write(b"4")
+    assert instance.calls == 4
+
+
+@pytest.mark.parametrize("code", [StatusCode.UNAVAILABLE, StatusCode.CANCELLED])
+async def test_an_asyncio_stream_that_the_server_ends_during_a_write_has_the_status_of_the_server(shop, code):
+    shop.add(lambda context: context.abort(code, "early"))
+    async with shop.connect("aio") as channel:
+        calls = [channel.stream_stream("/Shop/Echo")(itertools.repeat(b"x")) for _ in range(30)]
+        assert {await code_of(running.read()) for running in calls} == {code}
+
+
+async def test_a_service_config_sets_the_defaults_for_waiting_and_the_timeout(shop):
+    shop.add_unreachable()
+    methods = [
+        {"name": [{"service": "Shop", "method": "UU"}], "waitForReady": True, "timeout": "0.05s"},
+        {"name": [{"service": "Shop", "method": "SU"}], "waitForReady": True},
+    ]
+    async with shop.connect("unary", {"methodConfig": methods}) as channel:
+        assert await code_of(call(channel, "unary_stream")) is StatusCode.UNAVAILABLE
+        assert await code_of(call(channel, "unary")) is StatusCode.DEADLINE_EXCEEDED
+        assert await code_of(call(channel, "stream_unary", wait_for_ready=False)) is StatusCode.UNAVAILABLE
+
+
+@pytest.mark.parametrize(("policy", "counts"), [("pick_first", [6]), ("weighted_round_robin", [3, 3])])
+async def test_pick_first_keeps_to_one_instance_and_other_policies_warn(shop, caplog, policy, counts):
+    shop.add(), shop.add()
+    async with shop.connect("unary", {"loadBalancingConfig": [{policy: {}}]}) as channel:
+        await until_connected(channel, 2)
+        assert list(Counter([await call(channel, "unary") for _ in range(6)]).values()) == counts
+    assert (f"instead of the policy {policy}" in caplog.text) == (policy != "pick_first")
+
+
+async def test_an_invalid_service_config_fails_even_calls_that_would_wait(shop):
+    shop.add()
+    async with shop.connect("unary", options=[("grpc.service_config", "{")]) as channel:
+        assert await code_of(call(channel, "unary", wait_for_ready=True)) is StatusCode.INVALID_ARGUMENT
+
+
+async def test_a_waiting_future_keeps_its_request_and_can_be_cancelled_or_closed(shop):
+    shop.add_unreachable()
+    async with shop.connect("future") as channel:
+        method, request = channel.unary_unary("/Shop/UU", request_serializer=bytes), bytearray(b"first")
+        kept, cancelled = (method.future(request, wait_for_ready=True) for _ in range(2))
+        invalid = method.future(request, metadata=[("key", 1)], wait_for_ready=True)
+        request[:] = b"reused"
+        cancelled.add_done_callback((ended := []).append)
+        with pytest.raises(grpc.FutureTimeoutError):
+            kept.result(0.01)
+        assert (cancelled.cancel(), cancelled.cancel(), cancelled.cancelled(), ended) == (
+            True,
+            False,
+            True,
+            [cancelled],
+        )
+        with pytest.raises(grpc.FutureCancelledError):
+            cancelled.result()
+        instance = shop.add()
+        assert (kept.result(DEADLINE).split()[1], kept.code(), instance.calls) == (b"first", StatusCode.OK, 1)
+        assert invalid.exception(DEADLINE).code() is StatusCode.INTERNAL
+        shop.client.deregister("shop", instance.port)
+        await until(lambda: str(instance.port) not in channel.target)
+        waiting = method.future(request, wait_for_ready=True)
+        blocked = asyncio.create_task(code_of(call(channel, "unary", wait_for_ready=True)))
+        await until(lambda: channel._waits.get()._waiting_threads == 2)  # noqa: SLF001  the caller and the dispatcher
+    assert (waiting.code(), await blocked) == (StatusCode.CANCELLED, StatusCode.CANCELLED)
+    with pytest.raises(ValueError, match="closed channel"):
+        method(request)
+
+
+async def test_closing_an_asyncio_channel_gives_waiting_calls_their_grace(shop):
+    shop.add_unreachable()
+    async with shop.connect("aio") as channel:
+        method = channel.unary_unary("/Shop/UU")
+        abandoned, waiting = method(b"", wait_for_ready=True), method(b"", wait_for_ready=True)
+        with pytest.raises(TimeoutError):
+            await asyncio.wait_for(abandoned, 0.01)
+        closing = asyncio.create_task(channel.close(DEADLINE))
+        instance = shop.add()
+        await closing
+        assert (bool(await waiting), abandoned.cancelled(), instance.calls) == (True, True, 1)
+        with pytest.raises(grpc.aio.UsageError):
+            method(b"")
+
+
+@pytest.mark.parametrize("form", ["unary_stream", "aio unary_stream"])
+async def test_a_stream_has_its_metadata_and_dropping_it_cancels_it(shop, form):
+    ended = threading.Event()
+
+    def hold(context):
+        context.add_callback(ended.set)
+        context.send_initial_metadata([("started", "yes")])
+        ended.wait(DEADLINE)
+
+    shop.add(hold)
+    async with shop.connect(form) as channel:
+        running = channel.unary_stream("/Shop/US")(b"")
+        metadata = await running.initial_metadata() if form.startswith("aio") else running.initial_metadata()
+        assert (list(metadata), running.done(), running.time_remaining()) == ([("started", "yes")], False, None)
+        del running
+        gc.collect(0)
+        await until(ended.is_set)
+
+
+class Recorder(grpc.UnaryUnaryClientInterceptor, grpc.StreamStreamClientInterceptor):
+    def __init__(self):
+        self.methods = []
+
+    def intercept_unary_unary(self, continuation, details, request):
+        self.methods.append(details.method)
+        return continuation(details, request)
+
+    intercept_stream_stream = intercept_unary_unary
+
+
+async def test_an_interceptor_around_the_channel_sees_each_call_once(shop, monkeypatch):
+    instance, lost, recorder = shop.add(), shop.add_unreachable(), Recorder()
+    async with shop.connect("blocking") as channel:
+        for form in "unary", "future", "stream_stream":
+            lose_next_connection(monkeypatch, lost)
+            assert await call(grpc.intercept_channel(channel, recorder), form) == instance.port
+    assert recorder.methods == ["/Shop/UU", "/Shop/UU", "/Shop/SS"]
+
+
+@every_form
+async def test_calls_move_to_another_instance_under_opentelemetry(shop, form, monkeypatch):
+    instrumentation = pytest.importorskip("opentelemetry.instrumentation.grpc")
+    is_async = form.startswith("aio")
+    instrumentor = (instrumentation.GrpcAioInstrumentorClient if is_async else instrumentation.GrpcInstrumentorClient)()
+    instance, lost = shop.add(), shop.add_unreachable()
+    instrumentor.instrument()
+    try:
+        async with shop.connect(form) as channel:
+            lose_next_connection(monkeypatch, lost)
+            assert await call(channel, form) == instance.port
+    finally:
+        instrumentor.uninstrument()
