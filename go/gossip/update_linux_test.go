@@ -1,0 +1,59 @@
+package gossip_test
+
+import (
+	"errors"
+	"strconv"
+	"sync"
+	"testing"
+
+	gossipv1 "github.com/gossip-grpc/gossip-grpc/gen/go/gossip/v1"
+	"github.com/gossip-grpc/gossip-grpc/go/gossip"
+)
+
+func addOne(entry *gossipv1.Entry) (*gossipv1.Value, error) {
+	count := 0
+	if entry != nil {
+		count = must(strconv.Atoi(entry.Value.GetText()))
+	}
+	return &gossipv1.Value{Kind: &gossipv1.Value_Text{Text: strconv.Itoa(count + 1)}}, nil
+}
+
+func TestUpdatesAtTwoNodesLoseNothing(t *testing.T) {
+	t.Parallel()
+	nodes, _ := startCluster(t, 2)
+	clients := []*gossip.Client{connect(t, nodes[0].Address), connect(t, nodes[1].Address)}
+	var writers sync.WaitGroup
+	for _, client := range clients {
+		writers.Add(1)
+		go func() {
+			defer writers.Done()
+			for range 20 {
+				if _, err := client.Update(bounded(t), "stock", addOne); err != nil {
+					t.Error(err)
+				}
+			}
+		}()
+	}
+	writers.Wait()
+	last := must(clients[0].Update(bounded(t), "stock", addOne))
+	copies := must(clients[0].Cluster.WaitForCopies(bounded(t), &gossipv1.ClusterServiceWaitForCopiesRequest{Session: last.Session}))
+	if len(copies.Copies) != 1 {
+		t.Fatal(copies)
+	}
+	if got := must(clients[1].KV.Get(bounded(t), &gossipv1.KeyValueServiceGetRequest{Key: "stock"})).Entry.Value.GetText(); got != "41" {
+		t.Fatalf("41 updates gave %s", got)
+	}
+}
+
+func TestUpdateWritesNothingIfItsFunctionFails(t *testing.T) {
+	t.Parallel()
+	client := connect(t, startNode(t, "n0").Address)
+	soldOut := errors.New("sold out")
+	_, err := client.Update(bounded(t), "stock", func(*gossipv1.Entry) (*gossipv1.Value, error) { return nil, soldOut })
+	if !errors.Is(err, soldOut) {
+		t.Fatal(err)
+	}
+	if _, err := client.KV.Get(bounded(t), &gossipv1.KeyValueServiceGetRequest{Key: "stock"}); gossip.Reason(err) != "KEY_NOT_FOUND" {
+		t.Fatal(err)
+	}
+}
