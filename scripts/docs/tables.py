@@ -31,10 +31,12 @@ from gossip_grpc.config.node_settings import (
 )
 from gossip_grpc.config.retired import REMOVED_SETTINGS
 from gossip_grpc.config.rules import Choice, Number, Time
+from gossip_grpc.core.model import atomic_batches
 from gossip_grpc.core.model import limits as fixed
 from gossip_grpc.daemon.process import Exit
 from gossip_grpc.discovery import instances, registrations
 from gossip_grpc.server import methods, session_waits
+from gossip_grpc.server.copies import waits as copy_waits
 from gossip_grpc.server.transport import listeners
 from gossip_grpc.server.transport.statuses import RETRY_SECONDS, STATUS
 from gossip_grpc.web import http
@@ -183,11 +185,13 @@ def limits() -> Rows:
             f"{_size(methods.MAX_DATA_REQUEST_BYTES)} with data, {_size(methods.MAX_QUERY_REQUEST_BYTES)} without"
         ),
         "entries in a batch of `PutMany`": fixed.MAX_BATCH,
+        "an atomic batch": f"{atomic_batches.MAX_ATOMIC_KEYS} keys, and {_size(atomic_batches.MAX_ATOMIC_BYTES)}",
         "elements in a call": fixed.MAX_ELEMENTS,
         "topics of a subscription": fixed.MAX_TOPICS,
         "items in a page": f"{fixed.MAX_PAGE:,}; {fixed.DEFAULT_PAGE:,} by default",
         "dots in a session": session_tokens.MAX_ENTRIES,
         "calls that wait for their sessions": session_waits.MAX_WAITING_CALLS,
+        "calls that wait for copies": copy_waits.MAX_WAITING_CALLS,
         "connections": f"{listeners.MAX_CONNECTIONS:,} to a gRPC port, {http.MAX_CONNECTIONS:,} to the HTTP port",
         "a file of settings, services or permissions": _size(input_files.MAX_FILE_BYTES),
     }
