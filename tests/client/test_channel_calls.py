@@ -201,6 +201,18 @@ async def test_a_retry_policy_keeps_the_balancing_and_retries_at_another_instanc
     assert failing.calls
 
 
+async def test_a_retry_avoids_the_failed_instance_even_if_that_is_next_in_turn(shop):
+    def use_a_turn_and_fail(context):
+        channel.unary_unary("/Shop/UU")(b"", timeout=DEADLINE)
+        overloaded(context)
+
+    good, failing = shop.add(), shop.add(use_a_turn_and_fail)
+    async with shop.connect("unary", retry_config()) as channel:
+        await until_connected(channel, 2)
+        assert [await call(channel, "unary") for _ in range(2)] == [good.port] * 2
+    assert failing.calls
+
+
 @pytest.mark.parametrize("form", ["unary", "future", "aio unary"])
 async def test_a_sent_call_is_not_repeated_even_if_the_server_reports_a_failed_connection(shop, form):
     instances = [shop.add(lambda context: context.abort(StatusCode.UNAVAILABLE, UNREACHABLE)) for _ in range(2)]
