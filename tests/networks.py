@@ -89,7 +89,8 @@ class CommandError(Exception):
 class Host:
     """One host of a network: a namespace with an address. Made by `Network.add`."""
 
-    def __init__(self, namespace: str, address: str) -> None:
+    def __init__(self, namespace: str, address: str, *, has_cpu_share: bool = False) -> None:
+        self._prefix = ("setsid",) if has_cpu_share else ()
         self.namespace = namespace
         self.address = address
         self.lost: dict[str, float] = {}
@@ -104,7 +105,7 @@ class Host:
 
     def command(self) -> tuple[str, ...]:
         """The prefix that runs a command on this host."""
-        return ("ip", "netns", "exec", self.namespace)
+        return (*self._prefix, "ip", "netns", "exec", self.namespace)
 
     async def link_local(self) -> str:
         """The host's IPv6 link-local address without its zone. Waits for duplicate address detection to finish."""
@@ -139,6 +140,12 @@ class Host:
         chain = f"chain heard {{ type filter hook input priority 0; {' '.join(drops)} }}\n"
         self.filter(f"table inet forgotten {{ {chain} }}")
 
+    def reject_clients(self, *, is_rejecting: bool = True) -> None:
+        """Reset all connections to the client port, including those from this host, or stop doing so."""
+        rule = f"tcp dport {CLIENT_PORT} reject with tcp reset;" if is_rejecting else ""
+        chain = f"chain heard {{ type filter hook input priority 0; {rule} }}\n"
+        self.filter(f"table inet clients {{ }}\ndelete table inet clients\ntable inet clients {{ {chain} }}")
+
     def filter(self, rules: str) -> None:
         """Load nftables rules."""
         _run("ip", "netns", "exec", self.namespace, "nft", "-f", "-", text=rules)
@@ -156,9 +163,15 @@ class Host:
 
 
 class Network:
-    """Hosts on one bridge: `with Network() as network: ...`."""
+    """Hosts on one bridge: `with Network() as network: ...`.
 
-    def __init__(self) -> None:
+    Args:
+        has_cpu_shares: start each command of a host in a new session. Linux divides the CPU equally among sessions, so
+            a busy host then delays the others less, as if they were separate machines.
+    """
+
+    def __init__(self, *, has_cpu_shares: bool = False) -> None:
+        self._has_cpu_shares = has_cpu_shares
         self.hosts: list[Host] = []
         self._prefix = f"gossip-{os.getpid()}-"
         self._hub = f"{self._prefix}hub"
@@ -200,7 +213,7 @@ class Network:
         """Add a host. It uses the hub as its name server (see `NameServer`)."""
         self._made += 1
         number = 10 + self._made
-        host = Host(f"{self._prefix}h{number}", str(self._net[number]))
+        host = Host(f"{self._prefix}h{number}", str(self._net[number]), has_cpu_share=self._has_cpu_shares)
         resolver = _RESOLVERS / host.namespace / "resolv.conf"
         resolver.parent.mkdir(parents=True)
         resolver.write_text(f"nameserver {self.hub_address}\noptions timeout:1 attempts:1\n")

@@ -13,4 +13,16 @@ the nodes must converge, and each guarantee is checked. The seed determines the 
 | `history.py` | the recorded history |
 | `promises.py` | checks a history, without access to the nodes |
 | `run.py` | runs the acts |
+
+`python -m tests.field.compare` plays fixed acts on two releases, beside an application, and reports what got worse.
+
+| file | purpose |
+| --- | --- |
+| `deployments.py`, `events.py` | the scenarios |
+| `application/` | the application, which runs with the client libraries of a release |
+| `builds.py` | unpacks and compiles a release |
+| `machines.py` | starts the application, and collects its samples |
+| `side.py` | runs the scenarios of one release in one deployment, and stores `observations.py` |
+| `regressions.py` | decides what got worse |
+| `compare.py` | runs both sides, and prints the verdicts |
 """

@@ -160,6 +160,7 @@ async def restart(world: World, fault: Fault) -> None:
     (node,) = fault.nodes
     world.trouble(fault.nodes, "killed")
     await world.stop(node)
+    await asyncio.sleep(fault.length)
     await world.start(node)
     world.well(fault.nodes, "killed")
 
@@ -262,6 +263,17 @@ async def slow(world: World, fault: Fault) -> None:
         await asyncio.sleep(fault.length if seconds else 0.0)
 
 
+async def disconnect(world: World, fault: Fault) -> None:
+    """Reset the connections between nodes and their clients, and refuse new ones."""
+    world.trouble(fault.nodes, "disconnected")
+    for node in fault.nodes:
+        world.hosts[node].reject_clients()
+    await asyncio.sleep(fault.length)
+    for node in fault.nodes:
+        world.hosts[node].reject_clients(is_rejecting=False)
+    world.well(fault.nodes, "disconnected")
+
+
 async def silence(world: World, fault: Fault) -> None:
     """Blackhole the existing connections. New connections work, so no node has to be declared dead."""
     (node,) = fault.nodes
@@ -292,6 +304,7 @@ KINDS: dict[str, Callable[[World, Fault], Awaitable[None]]] = {
         lose,
         slow,
         silence,
+        disconnect,
     )
 }
 

@@ -23,6 +23,9 @@ WINDOW = 10
 LIMIT = 3
 """Hits that a rate limit admits."""
 
+BATCH_KEYS = 10
+"""The keys of the batch that is rewritten all the time."""
+
 
 class Outcome(Enum):
     """The result of a write, as its client saw it."""
@@ -136,6 +139,38 @@ class TimedCall:
 
 
 @dataclass(eq=False, kw_only=True, slots=True)
+class Update(Change):
+    """A conditional update that appends a unique word to a key. Each site has its own key."""
+
+    key: str
+    word: str
+
+
+@dataclass(slots=True)
+class ConfirmedWrite:
+    """A put of a new key, of which the node `holder` has confirmed a copy.
+
+    Attributes:
+        was_missing: whether a read at the holder, right after the confirmation, found nothing.
+    """
+
+    key: str
+    holder: str
+    is_on_disk: bool
+    begun: float
+    ended: float
+    was_missing: bool = False
+
+
+@dataclass(frozen=True, slots=True)
+class BatchView:
+    """The version of each key of the batch, as one reader saw them together."""
+
+    reader: str
+    versions: tuple[int, ...]
+
+
+@dataclass(eq=False, kw_only=True, slots=True)
 class Element(Change):
     """An element that one client added to a set.
 
@@ -226,7 +261,10 @@ class Subscription:
 
 @dataclass(frozen=True, slots=True)
 class Probe:
-    """A write and a read at one node, without a session; `error` is empty if both succeeded."""
+    """A write and a read at one node, without a session; `error` is empty if both succeeded.
+
+    `node` is empty for a client that has all addresses.
+    """
 
     node: str
     begun: float
@@ -277,7 +315,11 @@ class Loss:
 class Content:
     """The data of one node at the end of an act.
 
-    Converged nodes may differ in leases, which expire by each node's clock.
+    Converged nodes may differ in leases, which expire by each node's clock, and in their journals.
+
+    Attributes:
+        records: the keys of updates and of confirmed writes.
+        journal: the values in the node's history of this act's registers.
     """
 
     registers: dict[str, str] = field(default_factory=dict)
@@ -286,6 +328,8 @@ class Content:
     leases: set[str] = field(default_factory=set, compare=False)
     windows: dict[tuple[str, int], int] = field(default_factory=dict, compare=False)
     deleted_counters: dict[str, int] = field(default_factory=dict, compare=False)
+    records: dict[str, str] = field(default_factory=dict, compare=False)
+    journal: set[str] = field(default_factory=set, compare=False)
 
     def copy(self) -> Content:
         """As it is now."""
@@ -307,6 +351,10 @@ class History:
     def __init__(self, nodes: Iterable[str]) -> None:  # noqa: PLR0915  one attribute for each kind of observation
         self.nodes = tuple(nodes)
         self.begun = now()
+        self.has_faults = True
+        """False if the act has only routine operations, such as a rolling restart."""
+        self.spread = SPREAD
+        """Seconds for a write to reach all nodes, which is longer on thin links."""
         self.writes: defaultdict[str, list[Write]] = defaultdict(list)
         """By key."""
         self.reads: list[Read] = []
@@ -315,6 +363,9 @@ class History:
         self.bursts: list[Burst] = []
         self.deleted_counters: list[DeletedCounter] = []
         self.timed_calls: list[TimedCall] = []
+        self.updates: list[Update] = []
+        self.confirmed_writes: list[ConfirmedWrite] = []
+        self.batch_views: list[BatchView] = []
         self.elements: list[Element] = []
         self.leases: list[Lease] = []
         self.instances: list[Instance] = []
@@ -379,12 +430,12 @@ class History:
         """Whether an acknowledged write must have survived on some node, given the kills since."""
         if change.outcome is not Outcome.DONE:
             return False
-        if not self._is_forgotten(change.node, change.begun, change.ended, durable=change.durable):
+        if not self.is_forgotten(change.node, change.begun, change.ended, durable=change.durable):
             return True
         held = list(change.sights)
-        if self.is_calm(change.ended, change.ended + SPREAD):
-            held += [(node, change.ended + SPREAD) for node in self.nodes]
-        return any(not self._is_forgotten(node, at, at) for node, at in held)
+        if self.is_calm(change.ended, change.ended + self.spread):
+            held += [(node, change.ended + self.spread) for node in self.nodes]
+        return any(not self.is_forgotten(node, at, at) for node, at in held)
 
     def is_heard(self, event: Publication) -> bool:
         """Whether all subscribers must receive an event, because no node was killed after it."""
@@ -399,7 +450,7 @@ class History:
 
     def is_orphan(self, change: Change) -> bool:
         """Whether the node that acknowledged a write may have lost it."""
-        return self.was_killed(change) and self._is_forgotten(
+        return self.was_killed(change) and self.is_forgotten(
             change.node, change.begun, change.ended, durable=change.durable
         )
 
@@ -410,7 +461,7 @@ class History:
             for trouble in self.troubles
         )
 
-    def _is_forgotten(self, node: str, begun: float, ended: float, *, durable: bool = False) -> bool:
+    def is_forgotten(self, node: str, begun: float, ended: float, *, durable: bool = False) -> bool:
         """Whether a node may have lost a change from the interval. A response may arrive after the kill."""
         return any(
             loss.node == node and begun <= loss.at and ended >= (loss.saved if durable else min(loss.since, loss.saved))

@@ -17,6 +17,7 @@ LOADED = 20.0
 
 RIGHTS: dict[str, tuple[Role, dict[str, list[str]]]] = {
     "workloads": (Role.WRITE, {}),
+    "application": (Role.WRITE, {}),
     "guest": (Role.READ, {"prefixes": ["keys/"]}),
 }
 
@@ -42,6 +43,11 @@ class Keys:
         """Create a client with a token."""
         trusted = CertificateFiles(ca=str(self._folder / "ca.crt"), name="gossip-grpc")
         return AsyncClient(address, **{"security": trusted, "token": self._folder / who, **options})
+
+    def client_variables(self, who: str) -> dict[str, str]:
+        """The environment of a client program. Its token is valid until the next rotation."""
+        ca = str(self._folder / "ca.crt")
+        return {"GOSSIP_TLS_CA": ca, "GOSSIP_TLS_NAME": "gossip-grpc", "GOSSIP_TOKEN": self.token(who)}
 
     def token(self, who: str) -> str:
         """The current token of a client."""

@@ -11,7 +11,7 @@ from collections.abc import Callable, Iterator, Mapping
 from itertools import pairwise, permutations
 from statistics import median_low
 
-from tests.field.history import LIMIT, SPREAD, Addition, Content, History, MirrorSample, Outcome, Write
+from tests.field.history import BATCH_KEYS, LIMIT, Addition, Content, History, MirrorSample, Outcome, Write
 
 Promise = Callable[[History], Iterator[str]]
 
@@ -142,6 +142,48 @@ def errors(history: History) -> Iterator[str]:
             yield f"{_name(addition)} did nothing, by its error, and counts" if counted else ""
 
 
+# --- records that people edit ---
+
+
+def conditions(history: History) -> Iterator[str]:
+    """No conditional update is applied twice, and without a fault none is lost at its site."""
+    last_death = max((one.at for one in history.sightings if one.status == "dead"), default=float("-inf"))
+    for update in history.updates:
+        count = history.content.records.get(update.key, "").split().count(update.word)
+        name, since = f"the update {update.word} of {update.key} at {update.node}", update.begun - RECOVERY
+        is_safe = last_death < since and (not history.has_faults or history.is_calm(since, float("inf")))
+        if count > (update.outcome is not Outcome.NOTHING):
+            yield f"{name} {update.outcome.value}, and was applied {count} times"
+        elif update.outcome is Outcome.DONE and is_safe:
+            yield "" if count else f"{name} was acknowledged, and is lost"
+        else:
+            yield ""
+
+
+def copies(history: History) -> Iterator[str]:
+    """A node that has confirmed a copy has the write, which then survives the loss of its first node."""
+    for write in history.confirmed_writes:
+        if not history.is_forgotten(write.holder, write.begun, write.ended, durable=write.is_on_disk):
+            confirmed = f"{write.holder} confirmed {write.key}"
+            yield f"{confirmed}, and did not have it" if write.was_missing else ""
+            yield "" if write.key in history.content.records else f"{confirmed}, which is lost"
+
+
+def batches(history: History) -> Iterator[str]:
+    """A small batch becomes visible as a whole at every node."""
+    for view in history.batch_views:
+        is_whole = view.versions == view.versions[:1] * BATCH_KEYS
+        yield "" if is_whole else f"{view.reader} showed the versions {view.versions} together"
+
+
+def journals(history: History) -> Iterator[str]:
+    """A node's history has every value that the node has acknowledged, unless it has crashed or lost its disk."""
+    for write in _done(history):
+        crashes = (loss for loss in history.losses if loss.node == write.node and min(loss.since, loss.saved) < loss.at)
+        if write.value is not None and not any(loss.at >= write.begun for loss in crashes):
+            yield "" if write.value in history.contents[write.node].journal else f"{write}, is not in its history"
+
+
 # --- counters and sets ---
 
 
@@ -261,16 +303,16 @@ def services(history: History) -> Iterator[str]:
     for listing in history.listings:
         asked, since = f"{listing.node}, asked by {listing.way},", listing.begun - RECOVERY
         at_the_end = 0.0 < history.looked_at <= listing.begun
-        excused = history.is_troubled(listing.node, listing.begun - SPREAD, listing.ended)
+        excused = history.is_troubled(listing.node, listing.begun - history.spread, listing.ended)
         excused |= history.is_stalled(since, listing.ended)
         for one in history.instances:
             there, calm = one.port in listing.ports, not excused
-            if one.ended + SPREAD < listing.begun and listing.ended < one.gone:
+            if one.ended + history.spread < listing.begun and listing.ended < one.gone:
                 calm &= at_the_end or history.is_calm(max(one.begun, since), listing.ended, but="killed")
                 if one.ttl:  # no client moves such an instance when its node is killed
                     calm &= one.outcome is Outcome.DONE and not history.is_troubled(one.node, one.begun, listing.ended)
                 yield f"{asked} did not show {one}" if calm and not there else ""
-            elif one.gone + SPREAD < listing.begun:
+            elif one.gone + history.spread < listing.begun:
                 calm &= history.is_calm(max(one.gone, since), listing.ended)
                 late = listing.begun - one.gone
                 yield f"{asked} showed {one} {late:.1f} s after its end" if calm and there else ""
@@ -297,13 +339,16 @@ def availability(history: History) -> Iterator[str]:
     """Every running node serves reads and writes, even without reachable peers."""
     yield from history.ended
     for probe in history.probes:
-        if not history.is_troubled(probe.node, probe.begun - RETRY, probe.ended, here=True):
+        if not probe.node:  # a client with all addresses fails over from a node that stops gracefully
+            if not history.has_faults:
+                yield f"a client with all addresses failed: {probe.error}" if probe.error else ""
+        elif not history.is_troubled(probe.node, probe.begun - RETRY, probe.ended, here=True):
             failed = probe.error and not history.is_stalled(probe.begun, probe.ended)
             yield f"{probe.node} failed: {probe.error}" if failed else ""
 
 
 def healthy(history: History) -> Iterator[str]:
-    """No healthy node declares another healthy node dead."""
+    """No healthy node declares another healthy node dead. A node that leaves gracefully is healthy."""
     deaths = defaultdict(list)
     for one in history.sightings:
         if one.status == "dead":
@@ -312,7 +357,9 @@ def healthy(history: History) -> Iterator[str]:
         wrong = [
             at
             for at in deaths[observer, member]
-            if not any(history.is_troubled(node, at - RECOVERY, at) for node in (observer, member))
+            if not (
+                history.has_faults and any(history.is_troubled(node, at - RECOVERY, at) for node in (observer, member))
+            )
             and not history.is_stalled(at - RECOVERY, at)
         ]
         yield f"{observer} called {member} dead" if wrong else ""
@@ -355,8 +402,11 @@ def staleness(history: History) -> Iterator[str]:
 
 
 def gaps(history: History) -> Iterator[str]:
-    """Every event is delivered, or a gap is reported."""
+    """Every event is delivered, or a gap is reported. A cluster without faults reports none."""
     for name, subscription in history.subscriptions.items():
+        gap = subscription.last_gap
+        if not history.has_faults and gap > history.begun and history.is_calm(gap - RECOVERY, gap):
+            yield f"a gap was reported to {name} after {gap - history.begun:.1f} s, without any fault"
         for event in history.beats:
             if event.outcome is Outcome.DONE and event.begun > subscription.since:
                 is_fine = event.payload in subscription.payloads or subscription.last_gap >= event.begun
@@ -407,6 +457,10 @@ PROMISES: tuple[Promise, ...] = (
     sessions,
     names,
     errors,
+    conditions,
+    copies,
+    batches,
+    journals,
     counters,
     sets,
     expiry,

@@ -9,6 +9,7 @@ from collections.abc import Awaitable, Callable, Collection, Iterable
 from contextlib import suppress
 from copy import copy
 from dataclasses import dataclass, field
+from functools import partial
 from itertools import islice
 from pathlib import Path
 
@@ -16,7 +17,7 @@ from gossip_grpc.client import AsyncClient
 from gossip_grpc.client.results import MemberStatus
 from tests.field.faults import Fault, acts, carry_out
 from tests.field.history import Content, History, now
-from tests.field.promises import AGREEMENT, PROMISES, RECOVERY, STALENESS, gaps
+from tests.field.promises import AGREEMENT, PROMISES, RECOVERY, STALENESS, Promise, gaps
 from tests.field.short_lived import read_windows
 from tests.field.workloads import Workloads, workloads
 from tests.field.world import World, world
@@ -65,7 +66,9 @@ class Report:
     broken: dict[str, list[str]] = field(default_factory=dict)
     agreed: list[float] = field(default_factory=list)
 
-    def judge(self, history: History, strict: Collection[str] = ()) -> list[str]:
+    def judge(
+        self, history: History, strict: Collection[str] = (), promises: Iterable[Promise] = PROMISES
+    ) -> list[str]:
         """Check an act, and return the first violations of each guarantee. CPU stalls do not excuse `strict` ones."""
         without_stalls = copy(history)
         without_stalls.stalls = []
@@ -73,7 +76,7 @@ class Report:
         if history.agreed_after is not None:
             self.agreed.append(history.agreed_after)
         found = []
-        for promise in PROMISES:
+        for promise in promises:
             name = promise.__name__
             verdicts = list(promise(without_stalls if name in strict else history))
             self.tried[name] += len(verdicts)
@@ -92,7 +95,7 @@ def _waited(pid: int) -> int:
         return 0
 
 
-async def _notice_stalls(world: World) -> None:
+async def notice_stalls(world: World) -> None:
     """Record each time that a node is starved of CPU."""
     waited: dict[int, int] = {}
     while True:
@@ -104,24 +107,25 @@ async def _notice_stalls(world: World) -> None:
             waited[node.process.pid] = total
 
 
-async def play(world: World, clients: Workloads, number: int, faults: list[Fault]) -> History:
-    """Run one act: clients work during the faults; then the faults are healed, and all data is read."""
+async def play(
+    world: World, clients: Workloads, number: int, script: Callable[[], Awaitable[None]], *, has_faults: bool
+) -> History:
+    """Run one act: clients work while a script injects and heals faults, and then all data is read."""
     former = world.history
     world.act = number
     world.history = history = History(world.names)
+    history.has_faults, history.spread = has_faults, world.deployment.spread
     history.former = former.content
     history.stalls = [stall for stall in former.stalls if stall > now() - 2 * STALENESS] or former.stalls[-1:]
     history.samples = [sample for sample in former.samples if sample[0] > now() - 2 * STALENESS]
     history.keeps_events = "GOSSIP_EVENT_RETENTION" not in world.settings
     history.troubles += [trouble for trouble in former.troubles if trouble.ended > now() - 2 * RECOVERY]
     over = asyncio.Event()
-    working = asyncio.create_task(clients.work(over))
-    try:
-        await carry_out(world, faults)
+    async with asyncio.TaskGroup() as tasks:
+        tasks.create_task(clients.work(over))
+        await script()
         await asyncio.sleep(WORK_AFTER_FAULTS)
-    finally:
         over.set()
-        await working
     await world.revive()
     mended = now()
 
@@ -136,7 +140,8 @@ async def play(world: World, clients: Workloads, number: int, faults: list[Fault
         world.keys.client(at, timeout=MAX_DEADLINE_EXTENSIONS * WATCH_CATCH_UP_TIMEOUT, sessions=False)
         for at in world.addresses.values()
     ]
-    contents = await asyncio.gather(*(read(client, number, history.begun) for client in clients_of_all))
+    journaled = list(history.writes) if world.keeps_history else []
+    contents = await asyncio.gather(*(read(client, number, history.begun, journaled) for client in clients_of_all))
     history.contents = dict(zip(world.names, contents, strict=True))
     await clients.resolver.ask_all()
     due = {event.payload for event in history.publications if history.is_heard(event)}
@@ -174,12 +179,16 @@ async def _in_time(history: History, do: Callable[[], Awaitable[None]], seconds:
     return False
 
 
-async def read(client: AsyncClient, act: int, begun: float) -> Content:
-    """Read all data of a node at the end of an act that started at `begun`."""
+async def read(client: AsyncClient, act: int, begun: float, journaled: Iterable[str]) -> Content:
+    """Read all data of a node, and the history of some keys, at the end of an act that started at `begun`."""
     content = Content()
     async with client:
         async for entry in client.kv.list("keys/"):
             content.registers[entry.key] = str(entry.value)
+        for key in journaled:
+            content.journal |= {str(version.value) for version in await client.kv.history(key)}
+        for prefix in (f"ledger/{act}/", "copied/"):
+            content.records |= {entry.key: str(entry.value) async for entry in client.kv.list(prefix)}
         content.leases = {entry.key async for entry in client.kv.list("lease/")}
         content.leases |= set(map(str, await client.set.get(f"presence/{act}")))
         content.windows = await read_windows(client, act, begun)
@@ -213,10 +222,10 @@ async def run(
     with Network() as network:
         async with world(network, settings) as nodes, workloads(nodes, seed) as clients:
             tell(f"5 nodes agree after {time.monotonic() - begun:.1f} s {settings or ''}".rstrip())
-            aside = [asyncio.create_task(_notice_stalls(nodes)), asyncio.create_task(nodes.keys.replace())]
+            aside = [asyncio.create_task(notice_stalls(nodes)), asyncio.create_task(nodes.keys.replace())]
             for number, faults in enumerate(islice(schedule or acts(seed, nodes.names), first - 1, None), first):
                 started = now()
-                history = await play(nodes, clients, number, faults)
+                history = await play(nodes, clients, number, partial(carry_out, nodes, faults), has_faults=True)
                 problems = report.judge(history, strict)
                 agreed = "never" if history.agreed_after is None else f"after {history.agreed_after:.1f} s"
                 tell(f"act {number}: {'; '.join(map(str, faults))}; {now() - started:.0f} s, all agreed {agreed}")

@@ -46,7 +46,8 @@ class ShortLivedWorker:
         self._count += 1
         name = f"{self._world.act}/{self._count}"
         for action in (self._add_to_window, self._exceed_limit, self._delete_counter):
-            await action(name, self._rng.sample(self._world.names, 3))
+            nodes = self._rng.sample(self._world.names, min(3, len(self._world.names)))
+            await action(name, (2 * nodes)[:3])
         for node in [*self._world.wrong, self._rng.choice(self._world.names)]:
             await self._probe_clock(node)
         await asyncio.sleep(0.1)

@@ -9,11 +9,15 @@ from typing import Any
 
 import pytest
 
+from tests.field.builds import Build
 from tests.field.faults import KINDS, Fault, acts
 from tests.field.history import (
+    BATCH_KEYS,
     Addition,
+    BatchView,
     Burst,
     Change,
+    ConfirmedWrite,
     Content,
     Death,
     DeletedCounter,
@@ -33,6 +37,7 @@ from tests.field.history import (
     TimedCall,
     Told,
     Trouble,
+    Update,
     WindowIncrement,
     Write,
 )
@@ -143,6 +148,12 @@ def honest() -> History:
         Instance(port=port, ttl=0.0, gone=gone, **done(101.0)) for port, gone in ((1, 103.0), (2, 300.0))
     ]
     history.listings = [Listing("b", "dns", 130.0, 130.1, frozenset({2}))]
+    history.updates = [Update(key="ledger", word=word, **done(at)) for word, at in (("early", 109.0), ("late", 150.0))]
+    history.confirmed_writes = [
+        ConfirmedWrite("copied", "a", True, 109.0, 109.1),
+        ConfirmedWrite("volatile", "c", False, 109.0, 109.1),
+    ]
+    history.batch_views = [BatchView("b", ()), BatchView("b", (1,) * BATCH_KEYS)]
     history.trespasses = [""]
     history.publications = [Publication(payload=text, **done(at)) for text, at in (("x", 120.0), ("y", 121.0))]
     history.told = {"walter": [Told("x", "a", 1, 120.1), Told("y", "a", 2, 121.1)]}
@@ -164,6 +175,8 @@ def honest() -> History:
         history.contents[node] = Content(
             registers, {"m": 7, "n": 17}, {"t": {"e"}, "s": {"in"}}, {"long"}, {("w", 7): 1}, {"d": 4}
         )
+        history.contents[node].records = {"ledger": "late", "copied": "x"}
+    history.contents["b"].journal = {"3"}
     history.mirrors = {"walter": history.content.copy()}
     history.watched = 1
     return history
@@ -175,6 +188,16 @@ def everywhere(change: Callable[[Content], object]) -> Callable[[History], None]
     def lie(history: History) -> None:
         for content in history.contents.values():
             change(content)
+
+    return lie
+
+
+def routine(change: Callable[[History], object]) -> Callable[[History], None]:
+    """Pretend that the nodes were restarted gracefully, and falsify something."""
+
+    def lie(history: History) -> None:
+        history.has_faults, history.begun = False, 100.0
+        change(history)
 
     return lie
 
@@ -203,6 +226,23 @@ LIES: list[tuple[str, str, Callable[[History], object]]] = [
     ("names", "two writes have one name", lambda history: setattr(history.writes["kept"][0], "dot", "a:102.0")),
     ("errors", "a refused write shows", everywhere(lambda content: content.registers.update(refused="6"))),
     ("errors", "a refused addition counts", lambda history: setattr(history.additions[0], "outcome", Outcome.NOTHING)),
+    ("conditions", "an update is lost", everywhere(lambda content: content.records.update(ledger="early"))),
+    (
+        "conditions",
+        "an update is applied twice",
+        everywhere(lambda content: content.records.update(ledger="early early late")),
+    ),
+    (
+        "conditions",
+        "a rejected update is applied",
+        lambda history: setattr(history.updates[1], "outcome", Outcome.NOTHING),
+    ),
+    ("conditions", "a rolling restart loses an update", routine(lambda history: history.sightings.clear())),
+    ("copies", "a confirmed write is lost", everywhere(lambda content: content.records.pop("copied"))),
+    ("copies", "a node confirms too early", lambda history: setattr(history.confirmed_writes[0], "was_missing", True)),
+    ("batches", "two batches are mixed", lambda history: history.batch_views.append(BatchView("b", (2,) + (1,) * 9))),
+    ("batches", "a batch lacks a key", lambda history: history.batch_views.append(BatchView("b", (1,) * 9))),
+    ("journals", "a deleted value is forgotten", lambda history: history.contents["b"].journal.clear()),
     ("counters", "an addition counts twice", everywhere(lambda content: content.counters.update(n=18))),
     ("counters", "an addition is lost", everywhere(lambda content: content.counters.update(n=16))),
     ("counters", "an old counter has changed", everywhere(lambda content: content.counters.update(m=8))),
@@ -240,6 +280,17 @@ LIES: list[tuple[str, str, Callable[[History], object]]] = [
     ("agreement", "one shows something else", lambda history: history.contents["b"].registers.clear()),
     ("availability", "a node refuses", lambda history: history.probes.append(Probe("b", 101.0, 102.0, "no"))),
     ("availability", "a node ends by itself", lambda history: history.ended.append("b ended")),
+    (
+        "availability",
+        "a call fails in a rolling restart",
+        routine(lambda history: history.probes.append(Probe("", 110.2, 110.3, "no"))),
+    ),
+    ("healthy", "a node is dead in a rolling restart", routine(lambda history: None)),
+    (
+        "gaps",
+        "a gap without a fault",
+        routine(lambda history: setattr(history.subscriptions["walter"], "last_gap", 150.0)),
+    ),
     ("healthy", "a healthy node is dead", lambda history: history.sightings.append(Sighting("b", "a", "dead", 190.0))),
     ("crashes", "a killed node stays alive", lambda history: history.deaths.append(Death("c", None))),
     ("watches", "a watcher missed a change", lambda history: history.mirrors["walter"].registers.clear()),
@@ -299,7 +350,7 @@ def test_a_seed_makes_one_schedule_and_ten_acts_have_every_fault() -> None:
     first, again = acts(3, nodes), acts(3, nodes)
     ten = [next(first) for _ in range(10)]
     assert ten == [next(again) for _ in range(10)]
-    assert {fault.kind for act in ten for fault in act} == set(KINDS)
+    assert {fault.kind for act in ten for fault in act} == set(KINDS) - {"disconnect"}  # only an event has it
     assert ten != [next(other) for other in [acts(4, nodes)] for _ in range(10)]
 
 
@@ -314,5 +365,4 @@ def test_the_manual_lists_each_guarantee_with_its_tests(promise: Promise) -> Non
 
 
 def test_the_manual_lists_no_untested_guarantee() -> None:
-    page = (ROOT / "docs" / "guarantees.md").read_text()
-    assert sorted(re.findall(r"^\*\*.*\*\* \(`(\w+)`\)", page, re.MULTILINE)) == sorted(NAMES)
+    assert Build(ROOT).guarantees == set(NAMES)

@@ -8,7 +8,7 @@ import math
 from collections import defaultdict
 from collections.abc import AsyncIterator, Awaitable, Callable
 from contextlib import asynccontextmanager, suppress
-from random import Random
+from random import Random, uniform
 from typing import Any
 
 from dnslib import RCODE, DNSRecord
@@ -47,6 +47,7 @@ from tests.field.history import (
     Write,
     now,
 )
+from tests.field.records import BatchWatcher, RecordWorker
 from tests.field.short_lived import ShortLivedWorker
 from tests.field.world import DNS_PORT, HTTP_PORT, World
 
@@ -55,6 +56,9 @@ PAUSE = 0.02
 
 SINGLE_NODE_TIMEOUT, FAILOVER_TIMEOUT = 2.0, 5.0
 """Call timeouts in seconds, for clients with one address and with all addresses."""
+
+ROUTINE_TIMEOUT = 60.0
+"""Seconds for a call that must not fail, however busy the machine is."""
 
 DIGITS = 31
 """The number of increments that can be told apart in one counter's value."""
@@ -465,6 +469,45 @@ class Prober:
             await client.close()
 
 
+class FailoverProber:
+    """Continuously increments, writes and reads back, through a client with all addresses and a session."""
+
+    def __init__(self, world: World) -> None:
+        self._world = world
+        # A session cannot move across a thin link without long waits, so the client stays at the first site there.
+        first, *_ = nodes = world.deployment.nodes
+        near = [node for node in nodes if node.zone == first.zone or not world.deployment.bandwidth]
+        self._client = world.keys.client([world.addresses[node.name] for node in near], timeout=ROUTINE_TIMEOUT)
+        self._count = 0
+
+    def begin(self) -> None:
+        """A new session, because an earlier fault may have lost writes of the old one."""
+        self._client.session = Session()
+
+    async def step(self) -> None:
+        if self._world.history.has_faults:
+            return  # any call may fail
+        await self._probe()
+        while any(trouble.ended > now() - 3 for trouble in self._world.history.troubles):  # until the last restart
+            await asyncio.sleep(0.1)
+            await self._probe()
+
+    async def _probe(self) -> None:
+        self._count += 1
+        begun, error, value = now(), "", str(self._count)
+        try:
+            await self._client.counter.add("probe/any", 1)
+            await self._client.kv.put("probe/any", value)
+            if (found := (await self._client.kv.get("probe/any")).value) != value:
+                error = f"it wrote {value}, and read {found}"
+        except GossipError as failure:
+            error = str(failure)
+        self._world.history.probes.append(Probe("", begun, now(), error))
+
+    async def close(self) -> None:
+        await self._client.close()
+
+
 class Watcher:
     """Watches all data through a client with all addresses, and keeps a copy from the events."""
 
@@ -582,13 +625,16 @@ class Workloads:
     Args:
         world: the cluster.
         seed: the seed of the clients' random choices.
+        pause: seconds between two calls of one client.
     """
 
-    def __init__(self, world: World, seed: int) -> None:
+    def __init__(self, world: World, seed: int, pause: float) -> None:
+        self._pause = pause
         rng = Random(f"people of {seed}")
         self.watchers = [Watcher(world, name) for name in ("walter", "wanda")]
         self.observers = [Observer(world, address) for address in world.places]
         self.consumers = [Consumer(world, addresses) for addresses in (*([at] for at in world.places), world.places)]
+        self.batch_watchers = [BatchWatcher(world, address) for address in world.places]
         self.resolver = ServiceResolver(world, Random(rng.random()))
         self._world = world
         self._workers: list[Any] = [
@@ -601,6 +647,8 @@ class Workloads:
             *(BeatWriter(world, node) for node in world.names),
             ShortLivedWorker(world, Random(rng.random())),
             MirrorSampler(world, self.consumers),
+            FailoverProber(world),
+            RecordWorker(world, Random(rng.random())),
         ]
         self._working = asyncio.Event()
 
@@ -611,7 +659,10 @@ class Workloads:
             worker.begin()
             while not until.is_set():
                 await worker.step()
-                await asyncio.sleep(PAUSE)
+                # Most clients make several calls in a step, and these make one.
+                pause = max(PAUSE, self._pause / 3) if isinstance(worker, SessionClient) else self._pause
+                with suppress(TimeoutError):
+                    await asyncio.wait_for(until.wait(), pause * uniform(0.5, 1.5))
 
         async with asyncio.TaskGroup() as tasks:
             for worker in self._workers:
@@ -619,17 +670,18 @@ class Workloads:
 
     async def close(self) -> None:
         """Close all clients."""
-        for one in [*self._workers, *self.watchers, *self.observers, *self.consumers]:
+        for one in [*self._workers, *self.watchers, *self.observers, *self.consumers, *self.batch_watchers]:
             await one.close()
 
 
 @asynccontextmanager
-async def workloads(world: World, seed: int) -> AsyncIterator[Workloads]:
+async def workloads(world: World, seed: int, pause: float = PAUSE) -> AsyncIterator[Workloads]:
     """Create the clients of a run. The watches run for the whole time."""
-    made = Workloads(world, seed)
+    made = Workloads(world, seed, pause)
     streams = [stream for one in made.watchers for stream in (one.keys, one.counters, one.sets, one.events)]
     streams += [one.members for one in made.observers]
     streams += [stream for one in made.consumers for stream in (one.follow_keys, one.follow_events)]
+    streams += [one.follow for one in made.batch_watchers]
     begun = [asyncio.Event() for _ in streams]
     tasks = [asyncio.create_task(stream(event)) for stream, event in zip(streams, begun, strict=True)]
     for task in tasks:

@@ -15,15 +15,21 @@ from contextlib import asynccontextmanager, suppress
 from pathlib import Path
 
 from tests import networks
+from tests.field.builds import Build
+from tests.field.deployments import FIVE_NODES, Deployment, NodeSpec
 from tests.field.history import UNSAVED, History, Loss, Trouble, now
 from tests.field.keys import Keys
 from tests.networks import CLIENT_PORT, Network
+from tests.sites.offices import connect_sites
 
 DISKS = Path(tempfile.gettempdir())
 DISK_BYTES = 256 * 2**20
 """More than a node needs: its log may grow to 64 MiB."""
 
 HTTP_PORT, DNS_PORT = 7948, 7953
+
+DATABASE_PORT = 5432
+"""The port of a database on another machine, which the services file of the first node registers."""
 
 BLOCK = 1024
 """Bytes that the smallest file takes."""
@@ -81,11 +87,13 @@ class Disk:
 
 
 class World:
-    """Nodes n0, n1, ...; the last has no disk. Their faults are recorded in the history of the current act.
+    """The nodes of a deployment. Their faults are recorded in the history of the current act.
 
     Attributes:
         hosts: the host of each node.
-        spare: an unused host, to which a node can move.
+        spare: an unused host, to which a node can move, if the deployment has one.
+        places: the client addresses of all hosts, including the spare one.
+        build: the release with which nodes start from now on; None is this checkout.
         keys: the cluster's credentials.
         settings: the environment variables of all nodes.
         act: the number of the current act.
@@ -96,16 +104,18 @@ class World:
         clocks: for each ready node, the seconds by which its clock is ahead, and when it became ready.
     """
 
-    def __init__(self, network: Network, count: int, settings: Mapping[str, str]) -> None:
-        self.names = tuple(f"n{number}" for number in range(count))
+    def __init__(self, network: Network, deployment: Deployment, settings: Mapping[str, str], build: Build | None):
+        self.deployment = deployment
+        self.build = build
+        self.names = tuple(node.name for node in deployment.nodes)
         self.hosts = {name: network.add() for name in self.names}
-        self.spare = network.add()
+        self.spare = network.add() if deployment.has_spare_host else None
+        self.places = [f"{host.address}:{CLIENT_PORT}" for host in network.hosts]
         self.network = network
         self.keys = Keys()
         self.disks: dict[str, Disk] = {}
-        self.nodes = networks.Cluster(
-            network, [host.peer_address for host in list(self.hosts.values())[:3]], self.keys.cluster_key
-        )
+        seeds = [self.hosts[name].peer_address for name in self.names[: deployment.seeds]]
+        self.nodes = networks.Cluster(network, seeds, self.keys.cluster_key)
         self.settings = settings
         self.act = 0
         self.history = History(self.names)
@@ -120,9 +130,9 @@ class World:
         return {name: f"{host.address}:{CLIENT_PORT}" for name, host in self.hosts.items()}
 
     @property
-    def places(self) -> list[str]:
-        """The client addresses of all hosts, including the spare one."""
-        return [f"{host.address}:{CLIENT_PORT}" for host in self.network.hosts]
+    def keeps_history(self) -> bool:
+        """Whether the current release has a history of keys."""
+        return self.build is None or "journals" in self.build.guarantees
 
     def node_at(self, address: str) -> str:
         """The node at an address; empty if there is none."""
@@ -134,31 +144,48 @@ class World:
 
     async def begin(self) -> None:
         """Start all nodes, and wait until they agree."""
-        for name in self.names[:-1]:
-            self.disks[name] = Disk(name)
+        if self.deployment.bandwidth:
+            for (_, target), line in connect_sites(self.network, self.hosts).items():
+                line.bandwidth, line.can_dial = self.deployment.bandwidth, target == self.deployment.nodes[0].zone
+        for node in self.deployment.nodes:
+            if node.has_disk:
+                self.disks[node.name] = Disk(node.name)
         await asyncio.gather(*(self.start(name) for name in self.names))
         assert not self.history.ended, self.history.ended
         await self.nodes.wait_converged()
 
     async def start(self, name: str, *, ahead: float = 0.0) -> None:
         """Start a node with its wall clock `ahead` seconds ahead, and wait until it accepts writes."""
-        env = dict(self.settings)
+        env = dict(self.settings) | (self.build.env if self.build else {})
+        if self.keeps_history:
+            env["GOSSIP_HISTORY_PREFIXES"] = "keys/"
         if ahead:
             env |= {"PYTHONPATH": env.get("PYTHONPATH", str(WRONG_CLOCK)), "FIELD_CLOCK_AHEAD": str(ahead)}
         self.wrong.discard(name)
         self.clocks.pop(name, None)
         if ahead:
             self.wrong.add(name)
-        host = self.hosts[name]
-        flags = [f"--access-file={self.keys.access}", f"--http-listen={host.address}:{HTTP_PORT}"]
-        flags += [f"--dns-listen={host.address}:{DNS_PORT}"]
-        flags += [f"--data-dir={self.disks[name].data}"] if self.has_disk(name) else []
+        flags = self._make_flags(self.deployment.nodes[self.names.index(name)])
         try:
-            process = await self.nodes.start(name, host, *flags, env=env)
+            process = await self.nodes.start(name, self.hosts[name], *flags, env=env)
             await process.wait_for_log("ready")
             self.clocks[name] = ahead, now()
         except AssertionError as error:  # it has ended
             self.history.ended.append(f"{name} did not start: {str(error)[-500:]}")
+
+    def _make_flags(self, node: NodeSpec) -> list[str]:
+        address = self.hosts[node.name].address
+        flags = [f"--access-file={self.keys.access}", f"--http-listen={address}:{HTTP_PORT}"]
+        flags += [f"--dns-listen={address}:{DNS_PORT}"]
+        flags += [f"--data-dir={self.disks[node.name].data}"] if node.has_disk else []
+        flags += ["--profile=wan", f"--zone={node.zone}"] if node.zone else []
+        flags += [] if node.is_voter else ["--voter=off"]
+        if self.deployment.machines and node.name == self.names[0]:
+            services = Path(self.keys.access).with_name("services.toml")
+            database = f'name = "database"\naddress = "{self.network.hub_address}"\nport = {DATABASE_PORT}'
+            services.write_text(f"[[service]]\n{database}\n")
+            flags += [f"--services-file={services}"]
+        return flags
 
     async def revive(self) -> None:
         """Restart the nodes that exited unexpectedly."""
@@ -181,8 +208,10 @@ class World:
     async def stop(self, name: str) -> None:
         """SIGTERM a node, and wait until it has ended."""
         self.signal(name, signal.SIGTERM)
-        if name in self.nodes.processes:
+        if (node := self.nodes.processes.get(name)) is not None:
             await self.nodes.wait_until_ended(name)
+            if node.process.returncode and not self.history.has_faults:
+                self.history.ended.append(f"{name} ended with code {node.process.returncode} after SIGTERM")
         self.history.losses.append(Loss(name, now(), now(), self._saved(name)))
 
     async def is_dead(self, name: str, patience: float) -> bool:
@@ -204,6 +233,7 @@ class World:
 
     def move(self, name: str) -> None:
         """A node that does not run will start on the spare host, with its disk."""
+        assert self.spare is not None
         self.hosts[name], self.spare = self.spare, self.hosts[name]
 
     async def restore(self, name: str, backup: Path) -> None:
@@ -251,10 +281,12 @@ class World:
 
 
 @asynccontextmanager
-async def world(network: Network, settings: Mapping[str, str], count: int = 5) -> AsyncIterator[World]:
+async def world(
+    network: Network, settings: Mapping[str, str], deployment: Deployment = FIVE_NODES, build: Build | None = None
+) -> AsyncIterator[World]:
     """Start a cluster, wait for convergence, and clean up afterwards."""
     remove_leftovers()
-    made = World(network, count, settings)
+    made = World(network, deployment, settings, build)
     try:
         await made.begin()
         yield made

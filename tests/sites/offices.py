@@ -14,8 +14,20 @@ from itertools import combinations
 from pathlib import Path
 
 from gossip_grpc.security.cluster_key import new_key
-from tests.networks import Cluster, Network
+from tests.networks import Cluster, Host, Network
 from tests.switch import Line
+
+
+def connect_sites(network: Network, hosts: Mapping[str, Host], congestion: str = "") -> dict[str, Line]:
+    """Route the packets between sites over lines, and return the lines. A host's name starts with its site's letter."""
+    lines: dict[str, Line] = {}
+    for one, other in combinations(dict.fromkeys(name[0] for name in hosts), 2):
+        line = lines[one + other] = Line()
+        lines[other + one] = Line(connections=line.connections)
+    for name, host in hosts.items():
+        routes = {far: lines[name[0] + other[0]] for other, far in hosts.items() if other[0] != name[0]}
+        network.route(host, routes, congestion)
+    return lines
 
 
 class Offices:
@@ -29,13 +41,7 @@ class Offices:
     def __init__(self, network: Network, names: Iterable[str], folder: Path, congestion: str) -> None:
         self.folder = folder
         self.hosts = {name: network.add() for name in names}
-        self.lines: dict[str, Line] = {}
-        for one, other in combinations(dict.fromkeys(name[0] for name in self.hosts), 2):
-            line = self.lines[one + other] = Line()
-            self.lines[other + one] = Line(connections=line.connections)
-        for name, host in self.hosts.items():
-            lines = {far: self.lines[name[0] + other[0]] for other, far in self.hosts.items() if other[0] != name[0]}
-            network.route(host, lines, congestion)
+        self.lines = connect_sites(network, self.hosts, congestion)
         key = folder / "cluster.key"
         key.touch(mode=0o600)
         key.write_text(new_key())
