@@ -57,7 +57,7 @@ MKDOCS := NO_MKDOCS_2_WARNING=1 $(BIN)/mkdocs
 .PHONY: help \
   setup test coverage format lint lint-style lint-types mypy-linux mypy-win32 mypy-darwin demo use-case site site-serve clean \
   proto surface docs manifests theory transcript pictures \
-  clients package test-chart test-images test-fleet test-upgrade test-kubernetes test-releases test-windows test-macos \
+  clients package test-chart test-images test-fleet compare test-kubernetes test-releases test-windows test-macos \
   field soak fuzz attack test-outages test-alerts test-connect bench \
   release-check freeze build image deb
 
@@ -160,8 +160,8 @@ test-images: ## Test the container image and the Debian package (needs root)
 test-fleet: $(VENV)/dev.stamp ## Fail nodes under 1,000 clients, which must lose no instance (needs Go and a quiet machine)
 	@$(BIN)/python -m tests.release_check.fleet $(ARGS)
 
-test-upgrade: $(VENV)/dev.stamp ## Roll a cluster from the commit FROM (default: the last release) to this one and back, under load
-	@$(BIN)/python -m tests.deploy.upgrade $(FROM)
+compare: $(VENV)/dev.stamp ## Run one application in every deployment, on FROM (default: the last release) and on this tree (needs root)
+	@$(BIN)/python -m tests.field.compare $(FROM) $(ARGS)
 
 test-kubernetes: $(VENV)/dev.stamp $(HELM) .tools/kubernetes-$(KUBERNETES_VERSION).stamp ## Run the chart on a real Kubernetes (needs root; see tests/kubernetes)
 	@$(WITH_TOOLS) tests/kubernetes/run $(ARGS)

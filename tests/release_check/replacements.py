@@ -79,7 +79,7 @@ ADDED_METHODS = {
     # A scripted proxy gives its next answer to any call, so the client's WatchNode call would use up one of them.
     "if kind == 0 and flags & 1:": "if kind == 0 and flags & 1 and payload[5:] != bytes([8, 1]):",
 }
-"""For fakes only. In `make test-upgrade`, today's client meets real nodes of the last release."""
+"""For fakes only. In `make compare`, today's client meets real nodes of the last release."""
 
 TIMING = {
     # On a busy machine, the instance could expire before the test has seen it.
