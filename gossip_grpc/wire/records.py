@@ -117,6 +117,8 @@ def split_by_slot(records: Sequence[Record]) -> list[list[Record]]:
 
     An atomic batch stays in one list, and no later record gets into an earlier list.
     """
+    if len({record.slot for record in records}) == len(records):  # most messages
+        return [list(records)] if records else []
     result: list[list[Record]] = []
     depth: dict[tuple[Kind, Hashable], int] = {}
     floor = 0
