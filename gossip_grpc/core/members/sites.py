@@ -30,7 +30,7 @@ from gossip_grpc.core.model.records import Record
 from gossip_grpc.core.replica.compatibility import has_wan_profile, supports_sites
 
 BRIDGE_WINDOW_BYTES = 64 << 10
-"""The unacknowledged bytes of records on a bridge. Anti-entropy carries larger batches (sites/bridge_links.py)."""
+"""The unacknowledged bytes of records on a slow bridge. Anti-entropy carries the rest (sites/bridge_links.py)."""
 
 RECORD_OVERHEAD_BYTES = 50
 """The estimated size of a record without its value."""

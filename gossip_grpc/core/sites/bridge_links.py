@@ -1,7 +1,10 @@
 """Flow control for the links between sites, and their round-trip times.
 
-A bridge is one ordered stream, so a new write waits for all records before it. Only `BRIDGE_WINDOW_BYTES` of them
-may be unacknowledged. The rest is left to anti-entropy, whose transfers use another connection.
+A bridge is one ordered stream, so a new write waits for all records before it. Only a window of them may be
+unacknowledged: as much as the link has been seen to deliver with a short delay. The rest is left to anti-entropy, whose
+transfers use another connection, and later writes overtake it.
+
+An idle bridge accepts twice its window. Otherwise a larger write could never show that the link is fast enough for it.
 """
 
 from __future__ import annotations
@@ -20,6 +23,15 @@ SMALL_BATCH_BYTES = 2 << 10
 CHECKPOINT_BYTES = BRIDGE_WINDOW_BYTES // 4
 """Bytes of records after which the sender asks for an acknowledgement."""
 
+MAX_WINDOW_BYTES = 768 << 10
+"""The largest window, with which an idle bridge accepts a value of 1 MiB. The smallest is `BRIDGE_WINDOW_BYTES`."""
+
+MAX_QUEUE_DELAY = 0.5
+"""Seconds for which a full window may delay a later write or a heartbeat."""
+
+MAX_WINDOW_GROWTH = 4
+"""The window is at most this multiple of a measured transfer, because a shaper lets a short burst pass."""
+
 ROUND_TRIP_TTL = 60.0
 """Seconds after which the round-trip time of an idle bridge is measured again."""
 
@@ -31,7 +43,10 @@ class BridgeLink:
     Attributes:
         heard_at: when the last frame arrived.
         checkpoint: the position of the last checkpoint, which was sent at `checkpoint_at`.
+        in_flight: the bytes that were unacknowledged when that checkpoint was sent.
         round_trip: seconds; 0 until it has been measured.
+        min_round_trip: the shortest one, which includes no queueing.
+        window: the bytes that may be unacknowledged.
     """
 
     heard_at: float
@@ -39,7 +54,26 @@ class BridgeLink:
     acknowledged: int = 0
     checkpoint: int = 0
     checkpoint_at: float = -inf
+    in_flight: int = 0
     round_trip: float = 0.0
+    min_round_trip: float = inf
+    window: float = BRIDGE_WINDOW_BYTES
+
+    def has_room(self, size: int) -> bool:
+        """Whether a writer's batch of this size may be sent."""
+        backlog = self.sent - self.acknowledged
+        is_idle = backlog < CHECKPOINT_BYTES  # for fewer bytes, no acknowledgement is requested
+        return backlog + size <= self.window * (2 if is_idle or size <= SMALL_BATCH_BYTES else 1)
+
+    def record_round_trip(self, seconds: float) -> None:
+        """Adjust the window to the time that the bytes before the last checkpoint took."""
+        self.round_trip, self.min_round_trip = seconds, min(seconds, self.min_round_trip)
+        allowed = self.min_round_trip + MAX_QUEUE_DELAY
+        if seconds > allowed:
+            self.window = max(min(self.in_flight * allowed / seconds, self.window), BRIDGE_WINDOW_BYTES)
+        else:  # the link may carry more than it was given, so the window does not shrink
+            growth = allowed / max(seconds, allowed / MAX_WINDOW_GROWTH)
+            self.window = min(max(self.in_flight * growth, self.window), MAX_WINDOW_BYTES)
 
 
 class BridgeLinks:
@@ -68,7 +102,7 @@ class BridgeLinks:
         elif link is not None and link.acknowledged <= message.position <= link.checkpoint:
             link.acknowledged = message.position
             if message.position == link.checkpoint:
-                link.round_trip = now - link.checkpoint_at
+                link.record_round_trip(now - link.checkpoint_at)
 
     def send_records(self, name: str, records: Sequence[Record], now: float) -> bool:
         """Send the batches of those writers that fit into the window, and all membership records.
@@ -83,7 +117,7 @@ class BridgeLinks:
                 sizes[record.origin.node_id] = sizes.get(record.origin.node_id, 0) + size
         skipped = set()
         for writer, size in sorted(sizes.items(), key=lambda item: item[1]):
-            if link.sent - link.acknowledged + size <= BRIDGE_WINDOW_BYTES * (2 if size <= SMALL_BATCH_BYTES else 1):
+            if link.has_room(size):
                 link.sent += size
             else:
                 skipped.add(writer)
@@ -94,5 +128,5 @@ class BridgeLinks:
         return not skipped
 
     def _send_checkpoint(self, name: str, link: BridgeLink, now: float) -> None:
-        link.checkpoint, link.checkpoint_at = link.sent, now
+        link.checkpoint, link.checkpoint_at, link.in_flight = link.sent, now, link.sent - link.acknowledged
         self._outbox.add(Send(name, Checkpoint(link.sent)))

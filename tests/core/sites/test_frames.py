@@ -41,6 +41,24 @@ def test_the_window_holds_back_one_writer_and_opens_only_for_a_checkpoint_that_w
     assert links.send_records("b", [value("bulk", BRIDGE_WINDOW_BYTES // 2)], 0.3)
 
 
+def test_the_window_follows_the_measured_throughput():
+    links, now = BridgeLinks(Outbox()), 0.0
+
+    def transfer(size, bytes_per_second):
+        nonlocal now
+        is_sent = links.send_records("b", [value("writer", size)], now)
+        now += 0.08 + is_sent * size / bytes_per_second
+        links.on_checkpoint("b", Checkpoint(links.open["b"].checkpoint, is_acknowledgement=True), now)
+        return is_sent
+
+    links.record_frame("b", now)
+    links.on_checkpoint("b", Checkpoint(0, is_acknowledgement=True), now := 0.08)
+    assert [transfer(size, 125_000) for size in (100_000, 100_000, 200_000)] == [True, True, False]
+    sizes = (100_000, 20_000, 600_000, 1 << 20, 2 << 20)
+    assert [transfer(size, 12_500_000) for size in sizes] == [True, True, True, True, False]
+    assert [transfer(size, 125_000) for size in (600_000, 200_000, 100_000)] == [True, False, True]
+
+
 def test_a_relay_forwards_a_request_once_within_a_bounded_route_and_memory(monkeypatch):
     monkeypatch.setattr(probe_relay, "MAX_SEEN_PROBES", 4)
     outbox, membership = Outbox(), SimpleNamespace(node_id="relay", sites=None)
