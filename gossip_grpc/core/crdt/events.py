@@ -3,7 +3,8 @@
 Each event is a record with its own slot, so a store accepts it once, by whichever path it arrives. The events of one
 origin are delivered in publish order. Each names its predecessor (`Event.previous`), and waits until the predecessor
 has been delivered, or is covered without a record because it expired elsewhere. A predecessor may have been lost with
-its publisher, so an event waits at most `REORDER_TIMEOUT`.
+its publisher, so an event waits at most `REORDER_TIMEOUT`. It waits longer only while its publisher is alive at another
+site, because the predecessor may then be queued behind a bulk load.
 
 Events with the same topic and `request_id` are retries of one publish call, and a store delivers only the first. It
 retains the duplicates undelivered, for peers that have not received the first.
@@ -15,7 +16,7 @@ so none is delivered twice. event_gaps.py detects the events that a store has mi
 from __future__ import annotations
 
 from collections import deque
-from collections.abc import Iterable, Iterator
+from collections.abc import Callable, Iterable, Iterator
 from heapq import heappop, heappush
 
 from gossip_grpc.core.crdt.event_gaps import EventGaps
@@ -32,6 +33,12 @@ MAX_RETAINED_BYTES = 256 << 20
 REORDER_TIMEOUT = 5.0
 """Seconds that an event waits for its predecessor, which may no longer exist on any node."""
 
+MAX_REMOTE_WAIT, MAX_WAITING_BYTES = 300.0, 64 << 20
+"""Limits of the longer wait for a publisher at another site: seconds, and the memory of all waiting events."""
+
+_BYTES_PER_WAITING_EVENT = 1_000
+"""Approximate memory of a waiting event, without its payload."""
+
 
 class EventBuffer:
     """The events that one store retains: delivered ones in delivery order, and those waiting for a predecessor.
@@ -41,10 +48,12 @@ class EventBuffer:
 
     Attributes:
         gaps: the events that the store may have missed, or no longer holds.
+        is_live_remote: tells whether a publisher is alive at another site.
     """
 
     def __init__(self, coverage: Coverage, changes: ChangeLog) -> None:
         self.gaps = EventGaps(coverage)
+        self.is_live_remote: Callable[[Origin], bool] | None = None
         self._coverage = coverage
         self._changes = changes
         self._number = 0
@@ -54,7 +63,7 @@ class EventBuffer:
         self._awaited: dict[Origin, list[int]] = {}  # min-heaps of awaited sequences; may have stale entries
         self._arrivals: deque[tuple[float, Origin, int, Record]] = deque()  # waiting events by arrival; may be stale
         self._size = 0
-        self._delivered_bytes = self._duplicate_bytes = 0
+        self._delivered_bytes = self._duplicate_bytes = self._waiting_bytes = 0
         self._requests: dict[tuple[str, str], Record] = {}  # delivered events by topic and request_id
         self._duplicate_queue: deque[tuple[float, Record]] = deque()  # with the time each would have been delivered
         self._duplicates: dict[tuple[str, str], list[Record]] = {}  # the same records, by topic and request_id
@@ -73,6 +82,7 @@ class EventBuffer:
             self._deliver_chain(new, now)
             return
         self._waiting.setdefault(origin, {})[previous] = (now, new)
+        self._waiting_bytes += _BYTES_PER_WAITING_EVENT + _payload_bytes(new)
         heappush(self._awaited.setdefault(origin, []), previous)
         self._arrivals.append((now, origin, previous, new))
 
@@ -80,15 +90,26 @@ class EventBuffer:
         """Deliver the waiting events that have timed out, or whose predecessors no longer need to be awaited."""
         while self.deadline() <= now:
             _, origin, previous, record = self._arrivals.popleft()
-            del self._waiting[origin][previous]
-            if self._last_delivered.get(origin, 0) < previous and not self._coverage.covers(origin, previous):
-                cause = f"an event of {origin.node_id} did not arrive within {REORDER_TIMEOUT:g} s of its successor"
-                self.gaps.record_gap(origin, previous, cause)
-            self._deliver_chain(record, now)
+            if self._may_keep_waiting(origin, now - self._waiting[origin][previous][0]):
+                self._arrivals.append((now, origin, previous, record))
+                continue
+            while (first := self._first_awaited(origin)) is not None and first <= previous:  # earlier events go first
+                if self._last_delivered.get(origin, 0) < first and not self._coverage.covers(origin, first):
+                    cause = f"an event of {origin.node_id} did not arrive within {REORDER_TIMEOUT:g} s of its successor"
+                    self.gaps.record_gap(origin, first, cause)
+                self._deliver_chain(self._stop_waiting(origin, first), now)
         for origin in sorted(self._waiting):
             while (first := self._first_awaited(origin)) is not None and self._is_deliverable(origin, first):
-                _, record = self._waiting[origin].pop(first)
-                self._deliver_chain(record, now)
+                self._deliver_chain(self._stop_waiting(origin, first), now)
+
+    def _may_keep_waiting(self, origin: Origin, waited: float) -> bool:
+        is_within_limits = waited < MAX_REMOTE_WAIT and self._waiting_bytes <= MAX_WAITING_BYTES
+        return is_within_limits and self.is_live_remote is not None and self.is_live_remote(origin)
+
+    def _stop_waiting(self, origin: Origin, previous: int) -> Record:
+        _, record = self._waiting[origin].pop(previous)
+        self._waiting_bytes -= _BYTES_PER_WAITING_EVENT + _payload_bytes(record)
+        return record
 
     def deadline(self) -> float:
         """Return the latest time at which to call `deliver_due`; infinite if no event is waiting."""
@@ -194,8 +215,8 @@ class EventBuffer:
         """Deliver an event and the chain of successors that waited for it, skipping duplicates."""
         waiting = self._waiting.get(record.origin, {})
         chain = [record]
-        while (successor := waiting.pop(chain[-1].sequence, None)) is not None:
-            chain.append(successor[1])
+        while chain[-1].sequence in waiting:
+            chain.append(self._stop_waiting(record.origin, chain[-1].sequence))
         for event in chain:
             request = _request_key(event)
             if request in self._requests:

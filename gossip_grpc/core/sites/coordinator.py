@@ -7,7 +7,7 @@ from math import inf
 from typing import cast
 
 from gossip_grpc.core.liveness.backlog import Backlog
-from gossip_grpc.core.members.membership import Membership, Peer
+from gossip_grpc.core.members.membership import Membership, MemberState, Peer
 from gossip_grpc.core.members.sites import SiteMap
 from gossip_grpc.core.messages import (
     Checkpoint,
@@ -39,6 +39,8 @@ only a handshake.
 
 MIN_REDIAL_INTERVAL = 10.0
 """Seconds between such redials of one bridge."""
+
+_LIVE_STATES = (MemberState.ALIVE, MemberState.SUSPECT)
 
 
 class SiteCoordinator:
@@ -74,6 +76,12 @@ class SiteCoordinator:
         self._heartbeat_interval = heartbeat_interval
         self._sites: SiteMap | None = None
         self._next_silence_check = inf
+        store.events.is_live_remote = self._is_live_remote
+
+    def _is_live_remote(self, origin: Origin) -> bool:
+        info = self._membership.member_info(origin.node_id)
+        is_live = info is not None and info.record.origin == origin and info.status in _LIVE_STATES
+        return is_live and self._membership.is_remote(origin.node_id)
 
     # Time
 

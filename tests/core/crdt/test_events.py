@@ -116,6 +116,33 @@ def test_an_event_waits_for_a_lost_predecessor_for_a_bounded_time() -> None:
     assert store.events.deadline() == float("inf")
 
 
+def test_waiting_events_that_arrived_out_of_order_time_out_in_order() -> None:
+    store = watched_store()
+    store.merge([event(6, 5)], 10.0)
+    store.merge([event(5, 4)], 11.0)
+    store.events.deliver_due(10.0 + REORDER_TIMEOUT)
+    assert delivered(store) == [5, 6]
+
+
+@pytest.mark.parametrize("limit", ["publisher", "time", "memory"])
+def test_the_wait_for_a_live_publisher_at_another_site_is_longer_but_bounded(
+    limit: str, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(events, "MAX_WAITING_BYTES", 2_500)
+    store, live = watched_store(), {A}
+    store.events.is_live_remote = live.__contains__
+    store.merge([event(2, 1), event(1)], 0.0)  # frees its memory again
+    store.merge([event(5, 4), event(6, 5)], 0.0)
+    store.events.deliver_due(100.0)
+    assert (delivered(store), store.events.gaps.count) == ([1, 2], 0)
+    if limit == "publisher":
+        live.clear()
+    elif limit == "memory":
+        store.merge([event(7, 6)], 100.0)
+    store.events.deliver_due(events.MAX_REMOTE_WAIT if limit == "time" else 100.0 + REORDER_TIMEOUT)
+    assert (delivered(store)[:2], store.events.gaps.count) == ([5, 6], 1)
+
+
 def test_an_expired_event_is_never_delivered_again() -> None:
     store, late = watched_store(), Store(C)
     late.merge([event(1)], 0.0)

@@ -6,6 +6,8 @@ from tests.core.sites.worlds import BRANCHES, GOOD, MESH, OFFICE, THIN, THREE, S
 
 LOAD = "fill load/ 100 10KB"
 LOAD_BYTES = 1_024_000
+SIZES = ((20, 100), (22, 300))
+"""When a large value is written, and its kilobytes. The second fits only into a window that the first has widened."""
 
 
 def test_a_write_crosses_one_bridge_into_each_site():
@@ -51,6 +53,33 @@ def test_a_flag_overtakes_a_bulk_load_on_a_thin_link_and_no_node_there_claims_to
     world.advance(45)
     assert set(world.statuses().values()) == {"IN_SYNC"}
     assert world.report("n3")["a"].missing_writes == 0
+
+
+def test_a_small_write_does_not_overtake_a_large_one_on_an_idle_bridge():
+    writes = "".join(f"at {at}s n1 fill large{at}/ 1 {size}KB\nat {at}.01s n1 put flag{at} on\n" for at, size in SIZES)
+    world, overtaken = SiteWorld(4, OFFICE + f"path b > a {GOOD}\n{writes}"), set()
+
+    def check(host):
+        holds = host.store.registers.get
+        overtaken.update(at for at, _ in SIZES if holds(f"flag{at}") and not holds(f"large{at}/1"))
+
+    world.after_input.append(check)
+    world.advance(25)
+    assert world.has_converged()
+    assert not overtaken
+
+
+def test_events_stay_in_order_while_one_of_them_waits_behind_a_bulk_load():
+    world = SiteWorld(2, f"site a n1\nsite b n2\npath a b {THIN}\nat 20s n1 fill load/ 200 10KB")
+    publisher = world.hosts["n1"]
+    for number, size in enumerate((200_000, 1, 1)):
+        world.advance(21 + number)
+        publisher.engine.writes.publish("topic", bytes(size), "", publisher.monotonic_time(world.now))
+        world.pump(publisher)
+    world.advance(50)
+    events = world.engine("n2").store.events
+    assert [len(events.get_delivered(number).content.payload) for number in events.retained_numbers] == [200_000, 1, 1]
+    assert events.gaps.count == 0
 
 
 def test_a_branch_uploads_while_it_downloads():
