@@ -73,7 +73,7 @@ _TOMBSTONE_BYTES = 360
 """A tombstone's entries in the queue for garbage collection."""
 _WINDOW_RECEIPT_BYTES = 1_000
 """What a receipt needs to expire with its window."""
-_LOCAL_INSTANCE_BYTES = 5_300
+_LOCAL_INSTANCE_BYTES = 4_500
 """The registry's state and tasks for a service instance that is registered at this node."""
 
 
