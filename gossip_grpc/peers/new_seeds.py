@@ -28,12 +28,15 @@ SYNC_WAIT, SYNC_POLL_INTERVAL = 2.0, 0.05
 """Seconds for which a call waits until the seeds are in the member list, and between its checks."""
 
 
-async def join_seeds(driver: Driver, config: Config, seeds: list[str]) -> list[cluster_pb2.SeedContact]:
-    """Contact all addresses of the seeds, and start to gossip with those that accept this node.
+async def join_seeds(
+    driver: Driver, config: Config, seeds: list[str], max_seconds: float
+) -> list[cluster_pb2.SeedContact]:
+    """Contact all addresses of the seeds, and start to gossip with those that accept this node within `max_seconds`.
 
     Raises:
         LocalError: no seed has accepted this node.
     """
+    deadline = driver.now() + max_seconds
     # unsupervised: awaited here
     resolved = dict(zip(seeds, await asyncio.gather(*map(look_up_or_empty, seeds)), strict=True))
     if not config.advertise and addresses.parse(config.peer_listen).is_loopback:
@@ -42,8 +45,9 @@ async def join_seeds(driver: Driver, config: Config, seeds: list[str]) -> list[c
         except ConfigError as error:
             raise LocalError(str(error), field="addresses") from None
     found = dict.fromkeys(address for some in resolved.values() for address in some[:MAX_NEW_SEEDS])
+    timeout = min(max(CONTACT_TIMEOUT, driver.engine.settings.timeouts.ack), deadline - driver.now())
     # unsupervised: awaited here
-    contacts = await asyncio.gather(*(_contact_seed(driver, address) for address in found))
+    contacts = await asyncio.gather(*(_contact_seed(driver, address, timeout) for address in found))
     unresolved = [seed for seed in seeds if not resolved[seed]]
     contacts += [cluster_pb2.SeedContact(address=seed, error="the name cannot be resolved") for seed in unresolved]
     joined = {contact.node_id for contact in contacts if not contact.error} - {config.node_id}
@@ -51,7 +55,7 @@ async def join_seeds(driver: Driver, config: Config, seeds: list[str]) -> list[c
     if problems and not joined:
         raise LocalError(f"no seed has accepted this node: {problems}", reason=Reason.JOIN_FAILED)
     with suppress(TimeoutError):  # a large sync continues in the background
-        async with asyncio.timeout(SYNC_WAIT):
+        async with asyncio.timeout(min(SYNC_WAIT, deadline - driver.now())):
             while not all(_is_alive(driver, name) for name in joined):
                 await driver.wait_for_call(SYNC_POLL_INTERVAL)
     return contacts
@@ -62,11 +66,10 @@ def _is_alive(driver: Driver, node_id: str) -> bool:
     return info is not None and info.status is MemberState.ALIVE
 
 
-async def _contact_seed(driver: Driver, address: str) -> cluster_pb2.SeedContact:
+async def _contact_seed(driver: Driver, address: str, seconds: float) -> cluster_pb2.SeedContact:
     own = driver.engine.store.origin
     try:
-        timeout = max(CONTACT_TIMEOUT, driver.engine.settings.timeouts.ack)
-        raw = await driver.call_peer(PROBE, address, peer_pb2.ProbeRequest(target_node_id=own.node_id), timeout)
+        raw = await driver.call_peer(PROBE, address, peer_pb2.ProbeRequest(target_node_id=own.node_id), seconds)
         origin, _ = driver.step(lambda _: driver.protocol.check_sender(peer_pb2.ProbeResponse.FromString(raw).sender))
     except grpc.aio.AioRpcError as failure:
         error = summarize_call_error(failure.details() or failure.code().name)

@@ -7,7 +7,6 @@ from collections import deque
 from collections.abc import AsyncGenerator, Collection, Iterator
 from contextlib import contextmanager
 from functools import partial
-from itertools import filterfalse
 
 import grpc.aio
 from google.protobuf.message import DecodeError
@@ -147,7 +146,7 @@ class AskedQuery:
             set_time_left(self._query, self._deadline)
             is_direct = is_private and all(map(self._membership.may_have_path, self._pending))
             self._sent = node.relay.send_query(self._query, self._pending, self._pending if is_direct else None)
-            self._call_or_fail(self._pending.keys() - self._sent)
+            self._call_members(self._pending.keys() - self._sent)
             while self._pending or self._unread:
                 if self._unread:
                     yield self._take_batch()
@@ -195,13 +194,7 @@ class AskedQuery:
     def _on_report(self, report: peer_pb2.QueryReport) -> None:
         for answer in report.answers:
             self._add_answer(answer)
-        self._call_or_fail(report.call_directly)
-
-    def _call_or_fail(self, names: Collection[str]) -> None:
-        """Call the members that no link has reached. Fail at once for those at a site that this site cannot dial."""
-        for name in filterfalse(self._membership.may_have_path, list(names)):
-            self._add_answer(QueryAnswer(node_id=name, status=query_pb2.ANSWER_STATUS_FAILED, error=NO_PATH_ERROR))
-        self._call_members(names)
+        self._call_members(report.call_directly)
 
     def _add_answer(self, answer: QueryAnswer) -> None:
         if self._pending.pop(answer.node_id, None) is None:
@@ -228,6 +221,10 @@ class AskedQuery:
                 if failure.code() is grpc.StatusCode.UNIMPLEMENTED:
                     error = "the member cannot answer queries; upgrade it to 0.5.0 or later"
                     self._add_answer(QueryAnswer(node_id=name, status=query_pb2.ANSWER_STATUS_UNSUPPORTED, error=error))
+                elif not self._membership.may_have_path(name):
+                    # Only the attempt can show this, because a node that has just joined has no bridges yet.
+                    status = query_pb2.ANSWER_STATUS_FAILED
+                    self._add_answer(QueryAnswer(node_id=name, status=status, error=NO_PATH_ERROR))
                 elif failure.code() is not grpc.StatusCode.DEADLINE_EXCEEDED:
                     cause = summarize_call_error(failure.details() or failure.code().name)
                     self._record_progress(name, f"the member is unreachable: {cause}")

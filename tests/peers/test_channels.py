@@ -8,6 +8,7 @@ import gc
 import traceback
 from collections.abc import AsyncIterator, Awaitable, Callable, Iterator
 from contextlib import asynccontextmanager
+from dataclasses import replace
 from typing import Any
 
 import grpc
@@ -18,10 +19,11 @@ from gossip_grpc import AsyncClient, Config, Node
 from gossip_grpc.client import KeyValueEventKind
 from gossip_grpc.client.transport import connections as client_connections
 from gossip_grpc.core.messages import GossipStats
-from gossip_grpc.core.model.timeouts import PeerTimeouts
+from gossip_grpc.core.model.timeouts import WAN_TIMEOUTS, PeerTimeouts
 from gossip_grpc.peers import channels
 from gossip_grpc.peers.channels import PUSH, Channels
 from gossip_grpc.runtime.tasks import TaskSupervisor
+from tests.nodes import until
 from tests.ports import closed_port, stop_listening
 
 SHORT_TIMEOUTS = PeerTimeouts(ping_interval=0.2, sender_ping_interval=0.2)
@@ -48,6 +50,19 @@ async def test_a_stream_on_a_dead_connection_fails_too() -> None:
         with pytest.raises(grpc.aio.AioRpcError) as caught:
             await anext(messages)
         assert caught.value.code() is grpc.StatusCode.UNAVAILABLE
+
+
+async def test_a_silent_pull_between_sites_lasts_until_its_peer_hangs(monkeypatch) -> None:
+    monkeypatch.setattr(channels, "MAX_UNCHECKED_SILENCE", 0.05)
+    async with peer() as (relay, _), opened(replace(WAN_TIMEOUTS, connect=1.5)) as made:
+        messages = made.pull(relay.address, b"", WAN_TIMEOUTS.message)
+        assert await anext(messages) == b"first"
+        waiting = asyncio.ensure_future(anext(messages))
+        await until(lambda: relay.connected > 3)
+        assert not waiting.done()
+        relay.hang()
+        with pytest.raises(TimeoutError, match="accepts no new connection"):
+            await waiting
 
 
 async def test_a_slow_call_is_not_aborted() -> None:
@@ -147,8 +162,8 @@ def is_closed(channel: channels._Channel) -> bool:
 
 
 @asynccontextmanager
-async def opened() -> AsyncIterator[Channels]:
-    made = Channels(GossipStats(), TaskSupervisor("test"), timeouts=SHORT_TIMEOUTS)
+async def opened(timeouts: PeerTimeouts = SHORT_TIMEOUTS) -> AsyncIterator[Channels]:
+    made = Channels(GossipStats(), TaskSupervisor("test"), timeouts=timeouts)
     try:
         async with asyncio.timeout(180):
             yield made
@@ -168,6 +183,10 @@ class Relay:
 
     def forget_connections(self) -> None:
         self._silent |= set(range(self.connected + 1))
+
+    def hang(self) -> None:
+        """Accept connections, and acknowledge their data, as the kernel of a hung process does."""
+        self._silent |= set(range(self.connected + 100))
 
     async def serve(self, reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
         self.connected += 1

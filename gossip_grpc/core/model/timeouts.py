@@ -16,8 +16,8 @@ class PeerTimeouts:
 
     Attributes:
         connect: for a handshake, including TLS. On Linux, `ack` ends an attempt to a silent host sooner.
-        ack: the dialling end closes a connection if its data is unacknowledged, or nothing follows a ping, this long.
-        ping: for the response to a ping, while other data arrives.
+        ack: the dialling end closes a connection if its data is unacknowledged for this long.
+        ping: for the response to a ping.
         ping_interval: the silence after which the dialling end pings, while it has a call open.
         accepted_ack: like `ack` and `ping`, for the end that has accepted the connection.
         sender_ping_interval: like `ping_interval`, for that end and for pushes.

@@ -246,9 +246,7 @@ class ClusterServicer(cluster_pb2_grpc.ClusterServiceServicer):
         address = member_of(record).peer_address
         engine = self._node.engine
         is_remote = engine.view.membership.is_remote(name)
-        # Between sites, the timeout exceeds that of most clients, which would then blame this node.
-        left = context.time_remaining() if is_remote and context is not None else None
-        max_seconds = math.inf if left is None else 0.8 * left
+        max_seconds = _time_for_peers(context)
         echo = await ping(self._node.driver, record, max_seconds)
         if echo is None:
             route = "over the links between the sites" if is_remote else f"at {address}"
@@ -271,7 +269,7 @@ class ClusterServicer(cluster_pb2_grpc.ClusterServiceServicer):
             raise LocalError(f"addresses: {error}; expected {AddressList().allowed}", field="addresses") from None
         if not seeds or max(len(seeds), len(request.addresses)) > MAX_NEW_SEEDS:
             raise LocalError(f"addresses must have 1 to {MAX_NEW_SEEDS} seeds", field="addresses")
-        contacts = await join_seeds(self._node.driver, self._node.config, seeds)
+        contacts = await join_seeds(self._node.driver, self._node.config, seeds, _time_for_peers(context))
         return cluster_pb2.ClusterServiceJoinResponse(seeds=contacts)
 
     async def Leave(
@@ -377,6 +375,12 @@ class _MemberFilter:
             and self._zone in (None, member.zone)
             and all(member.tags.get(name) == text for name, text in self._tags.items())
         )
+
+
+def _time_for_peers(context: Any) -> float:
+    """Seconds for which a call may wait for peers. A client whose deadline passes would blame this node instead."""
+    left = None if context is None else context.time_remaining()
+    return math.inf if left is None else 0.8 * float(left)
 
 
 def _check_tags(tags: Mapping[str, str], limit: int) -> dict[str, str]:
