@@ -317,6 +317,16 @@ def test_a_message_with_an_impossible_generation_locks_no_node_out() -> None:
     assert engine.store.coverage.sequence(giant) == 0
 
 
+def test_a_node_that_first_started_in_1970_accepts_its_peers_once_its_clock_is_set() -> None:
+    engine, unix_time = running(), 1_800_000_000
+    peer = Origin("b", 1000 * unix_time)
+    with pytest.raises(RemoteError):
+        engine.on_push(peer, "b:1", [member(peer)], None, 1.0)
+    engine.set_wall_offset(unix_time)
+    engine.on_push(peer, "b:1", [member(peer)], None, 2.0)
+    assert engine.store.members()["b"].origin == peer
+
+
 def test_a_generation_is_unix_time_or_above_all_known_generations() -> None:
     store, rng = Store(Origin("a", 0)), random.Random(1)
     assert next_generation(store, 50, rng) == 50

@@ -22,6 +22,7 @@ from gossip_grpc.core.messages import (
 from gossip_grpc.core.model.records import Kind, Member, UnreachableReason
 from gossip_grpc.core.node.identity import CONFLICT_TIMEOUT
 from gossip_grpc.core.node.lifecycle import UNSAVED_INCARNATIONS
+from gossip_grpc.core.replica.compatibility import announced_version
 from gossip_grpc.core.replica.store import Store
 from tests.core.test_identity import NEWER, answer, later, questions
 from tests.core.test_sync_state import Cluster
@@ -117,6 +118,33 @@ def test_a_failed_handshake_is_a_veto_only_at_the_address_of_a_member(address: s
     assert (engine.lifecycle.joining.rejection is not None) is has_veto
     engine.tick(10.0)
     assert not engine.ready, "in neither case does it begin alone"
+
+
+BRANCH = announced_version("0.8.0", is_voter=False, is_wan=True)
+
+
+@pytest.mark.parametrize(
+    ("version", "zone", "has_disk", "starts"),
+    [
+        (BRANCH, "shop", True, True),
+        (BRANCH, "office", True, False),
+        (BRANCH, "shop", False, False),
+        (announced_version("0.8.0", is_wan=True), "shop", True, False),
+        (announced_version("0.8.0", is_voter=False), "shop", True, False),
+    ],
+)
+def test_only_a_branch_with_a_disk_starts_while_another_site_rejects_it(version, zone, has_disk, starts) -> None:
+    own, store = Member(1, "a:1", zone=zone, version=version), Store(A)
+    if has_disk:
+        store.write(Kind.MEMBER, "a", own, 0.0)
+    store.merge([member(B, address="b:1", zone="office")], 0.0)
+    engine = Engine(A, own, EngineSettings(has_seeds=True), random.Random(1), 0.0, store)
+    engine.set_seeds(["b:1"], 0.0)
+    for second in range(30):
+        engine.on_rejection("b:1", "another key", Rejecter.UNKNOWN)
+        engine.tick(float(second))
+    assert engine.ready is starts
+    assert not engine.sync_state.is_in_sync
 
 
 def test_only_the_first_rejection_by_its_own_cluster_is_logged_and_no_foreign_one() -> None:

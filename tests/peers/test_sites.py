@@ -2,6 +2,7 @@
 
 import asyncio
 import json
+import socket
 from contextlib import AsyncExitStack
 from dataclasses import replace
 from urllib.request import urlopen
@@ -12,9 +13,11 @@ from click.testing import CliRunner
 from gossip_grpc import AsyncClient, GossipError, Node
 from gossip_grpc.cli.root import root
 from gossip_grpc.common.queries import MAX_PAYLOAD_BYTES
+from gossip_grpc.core.members.membership import MemberState
 from gossip_grpc.discovery import instances
 from gossip_grpc.queries.asking import NO_PATH_ERROR
 from gossip_grpc.server.diagnostics.majority import describe_lost_majority
+from gossip_grpc.server.diagnostics.problems import list_problems
 from tests.nodes import agree, config, until
 from tests.ports import closed_port, free_ports
 from tests.processes import DEADLINE
@@ -69,6 +72,27 @@ async def test_a_failed_ping_and_a_lost_majority_point_to_the_other_site(sites, 
     assert "(hub, right) at other sites; check them" in describe_lost_majority(left.engine)
 
 
+@pytest.mark.long
+async def test_a_lost_site_needs_attention_and_so_does_the_end_of_a_retention():
+    async with AsyncExitStack() as stack:
+        office = await stack.enter_async_context(Node(config("hub", profile="wan", zone="office", reap_after=3600)))
+        shop = Node(config("till", profile="wan", zone="shop", voter="off", join=(office.peer_address,)))
+        await (await stack.enter_async_context(shop)).wait_ready()
+        await until(lambda: [site.is_reached for site in office.engine.view.sites.describe_sites()] == [True])
+        assert not [problem for problem in list_problems(office.running) if "shop" in problem]
+        office.driver.redirect_peers({shop.peer_address: closed_port()})
+        shop.driver.redirect_peers({office.peer_address: closed_port()})
+        await until(lambda: office.engine.membership.status("till") is MemberState.DEAD)
+        assert [problem for problem in list_problems(office.running) if "shop" in problem] == [
+            "1 site is unreachable: shop."
+        ]
+        office.engine.membership.member_info("till").gone_at -= 1801
+        assert "The absence of shop has lasted over half of" in " ".join(list_problems(office.running))
+        await until(lambda: describe_lost_majority(shop.engine))
+        shop.driver.step(lambda _: shop.engine.failure_detection.reaper.drop_member("hub"))
+        assert "(hub) at other sites; check them" in describe_lost_majority(shop.engine)
+
+
 async def test_an_operator_sees_the_route_and_the_traffic_of_each_site(sites):
     hub, left, _ = sites
     await hub.kv.put("catalogue", bytes(500_000))
@@ -110,3 +134,31 @@ async def test_a_public_address_is_one_instance_at_all_sites(sites):
     await agree(*sites)
     await right.deregister("web", 443, address="8.8.8.8")
     await until(lambda: not list(instances.iter_instances(left.engine.store)))
+
+
+async def test_a_query_calls_a_reachable_site_to_which_no_bridge_is_open_yet(monkeypatch):
+    async with AsyncExitStack() as stack:
+        office = await stack.enter_async_context(Node(config("office", profile="wan", zone="office")))
+        job = Node(config("job", profile="wan", zone="jobs", join=(office.peer_address,)))
+        await stack.enter_async_context(job)
+        await job.wait_ready()
+        await respond_everywhere(stack, [office])
+        monkeypatch.setattr(job.driver.streams, "write_query", lambda *_: False)
+        monkeypatch.setattr(job.engine.membership, "may_have_path", lambda _: False)
+        answers = await job.query.ask("echo", "hello", nodes=["office"], timeout=DEADLINE)
+        assert [answer.status for answer in answers] == ["ok"]
+
+
+@pytest.mark.long
+async def test_a_join_and_a_ping_report_a_hung_peer_within_the_deadline_of_their_caller():
+    async with AsyncExitStack() as stack:
+        node = await stack.enter_async_context(Node(config("a", profile="wan")))
+        hung = "{}:{}".format(*stack.enter_context(socket.create_server(("127.0.0.1", 0))).getsockname())
+        (seed,) = free_ports(1)
+        await stack.enter_async_context(Node(replace(config("b", profile="wan", advertise=hung), peer_listen=seed)))
+        client = await stack.enter_async_context(AsyncClient(node.client_address))
+        joined, failed = await client.join(seed, hung)
+        assert (joined.node_id, failed.address, bool(failed.error)) == ("b", hung, True)
+        await until(lambda: "b" in node.engine.store.members())
+        with pytest.raises(GossipError, match="b did not respond to a probe"):
+            await client.ping("b")

@@ -243,12 +243,14 @@ def check_generations(store: Store, origins: Iterable[Origin]) -> None:
     """Reject impossible generations, which the real owner of the node id would then have to exceed.
 
     Raises:
-        RemoteError: a generation is more than `MAX_GENERATION_LEAD` ahead of the local one. A node that has not joined
-            yet accepts any.
+        RemoteError: a generation is more than `MAX_GENERATION_LEAD` ahead of both the local one and the wall clock. A
+            node that has not joined yet accepts any.
     """
     own = store.origin.generation
+    # A machine that first started without a clock has a generation from 1970, and keeps it once its clock is set.
+    limit = max(own, store.unix_time * 1000) + MAX_GENERATION_LEAD
     for origin in origins:
-        if own and origin.generation > own + MAX_GENERATION_LEAD:
+        if own and origin.generation > limit:
             raise RemoteError(
                 f"the generation of {origin} is more than 2^40 ahead of this node's ({own}); the whole message was "
                 "rejected",

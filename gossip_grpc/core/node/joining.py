@@ -19,6 +19,7 @@ class JoinTracker:
     | no node for `bootstrap_window` | then, as a cluster of one, if `bootstrap_alone` allows it |
     | its own cluster, with a rejection | once a ready node accepts it, or after `bootstrap_window` without a response |
     | a foreign server, such as a node of another cluster | as if nothing were listening at that address |
+    | another site, with a rejection | likewise, if this node is a branch that has restarted from its disk |
 
     So nodes that their cluster rejects never bootstrap a new one, alone or together. Otherwise a rolling upgrade could
     move the nodes into an empty cluster, a few at a time.

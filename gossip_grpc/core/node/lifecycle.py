@@ -35,6 +35,7 @@ from gossip_grpc.core.node.identity import NodeIdConflicts, Seniority, next_gene
 from gossip_grpc.core.node.joining import JoinTracker
 from gossip_grpc.core.node.lease_recovery import LeaseRecovery
 from gossip_grpc.core.node.write_order import WriteOrder
+from gossip_grpc.core.replica.compatibility import is_branch
 from gossip_grpc.core.replica.store import Store
 from gossip_grpc.errors import NotReadyError
 
@@ -198,6 +199,15 @@ class Lifecycle:
         """Whether this node knows its cluster from its disk, and no member that has not left has this address."""
         members = map(member_of, self._store.members().values())
         return self._is_restored and all(member.left or member.peer_address != address for member in members)
+
+    def may_start_without(self, address: str) -> bool:
+        """Whether this is a branch with its data on disk, and the address is not that of a member of its own site.
+
+        A branch starts while it is offline, so a rejection by another site must not stop it either.
+        """
+        own, members = self.member, map(member_of, self._store.members().values())
+        is_local = any(member.zone == own.zone and member.peer_address == address for member in members)
+        return self.former_run is not None and is_branch(own) and not is_local
 
     def not_ready_error(self) -> NotReadyError:
         """The error for a client request that needs a node which has synced."""

@@ -52,6 +52,11 @@ def has_wan_profile(member: Member) -> bool:
     return _WAN_MARK in member.version
 
 
+def is_branch(member: Member) -> bool:
+    """Whether a member is a non-voter at a site of its own, which is expected to be offline at times."""
+    return has_wan_profile(member) and is_non_voter(member)
+
+
 def supports_sites(member: Member) -> bool:
     """Whether a member derives its monitors and links from the sites, once all members can."""
     return has_wan_profile(member) or not member.version.startswith(_RELEASES_WITHOUT_SITES)

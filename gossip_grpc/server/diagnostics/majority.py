@@ -6,6 +6,7 @@ import asyncio
 
 from gossip_grpc.core.engine import Engine
 from gossip_grpc.core.liveness.sync_state import SyncState
+from gossip_grpc.core.replica.compatibility import is_branch
 from gossip_grpc.runtime.logs import get_logger
 
 WARNING_DELAY = 3.0
@@ -23,7 +24,9 @@ def describe_lost_majority(engine: Engine) -> str:
     if not absent:
         return "has no majority, because no running member is a voter; start a node with voter = on"
     names = ", ".join(absent[:MAX_NAMED_VOTERS]) + ", ..." * (len(absent) > MAX_NAMED_VOTERS)
-    if all(map(engine.view.membership.is_remote, absent)):
+    own = engine.view.membership.own_member()
+    # After a long outage, a branch has reaped the voters, and no longer knows their site.
+    if (own is not None and is_branch(own)) or all(map(engine.view.membership.is_remote, absent)):
         return f"has no majority without the absent voters ({names}) at other sites; check them, and the links to them"
     return (
         f"has no majority without the absent voters ({names}); restart them, or if they are permanently gone, run "

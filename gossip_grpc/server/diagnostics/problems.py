@@ -5,6 +5,7 @@ from __future__ import annotations
 import time
 from collections.abc import Iterator
 
+from gossip_grpc.core.crdt.members import member_of
 from gossip_grpc.core.members.membership import MemberState
 from gossip_grpc.core.model.limits import MAX_CLOCK_SKEW, NEARLY_FULL_RATIO
 from gossip_grpc.server.diagnostics.health import health_of
@@ -40,6 +41,7 @@ def list_problems(node: RunningNode, *, is_admin: bool = False) -> Iterator[str]
     if node.disk.problem:
         yield f"The disk is failing, and new writes are rejected: {node.disk.problem}."
     yield from _unconfirmed_problems(node)
+    yield from _site_problems(node)
     yield from _task_problems(node)
     yield from _certificate_problems(node)
     for file in sorted(
@@ -85,6 +87,28 @@ def _unconfirmed_problems(node: RunningNode) -> Iterator[str]:
             writes = "1 write exists" if found.writes == 1 else f"{found.writes:,} writes exist"
             since = time.strftime("%Y-%m-%d %H:%M:%S UTC", time.gmtime(time.time() - found.age))
             yield f"{writes} only at this {place}, since {since}. Losing the {place} would lose that data."
+
+
+def _site_problems(node: RunningNode) -> Iterator[str]:
+    engine = node.engine
+    offline = [site.zone for site in engine.view.sites.describe_sites() if not site.is_reached]
+    if not offline or not engine.ready:
+        return
+    subject = "1 site is" if len(offline) == 1 else f"{len(offline)} sites are"
+    yield f"{subject} unreachable: {_join_names([zone or '(no zone)' for zone in offline])}."
+    warn_before = node.driver.now() - min(node.config.tombstone_retention, node.config.reap_after) / 2
+    overdue = set()
+    for name, record in engine.store.members().items():
+        info, zone = engine.view.membership.member_info(name), member_of(record).zone
+        died_at = info.gone_at if info is not None and info.status is MemberState.DEAD else None
+        if zone in offline and died_at is not None and died_at < warn_before:
+            overdue.add(zone)
+    if overdue:
+        yield (
+            f"The absence of {_join_names(sorted(overdue))} has lasted over half of tombstone_retention or reap_after. "
+            "Beyond those, a delete can lose against an older put, and the site is no longer listed. Restore the link, "
+            "or raise both settings on all nodes."
+        )
 
 
 def _write_order_problems(node: RunningNode) -> Iterator[str]:
