@@ -416,7 +416,7 @@ FOREIGN = [
         GossipError,
         (
             "node.test:7947 does not implement this method (Method not found!); is it the client address of a "
-            "gossip-grpc node? If so, upgrade that node"
+            "gossip-grpc node?"
         ),
     ),
     (

@@ -10,7 +10,6 @@ REWORDED_MESSAGES = {
     "line 2: there is no 'a'": "line 2: unknown name 'a'",
     "false ended with 1": "false exited with code 1",
     "has refused this client": "has rejected this client",
-    'gossip-grpc node?"': 'gossip-grpc node? If so, upgrade that node"',
     "is not TOML": "is not valid TOML",
     "is no regular file": "is not a regular file",
     "services of the file were deregistered": "re-registered services of the file",

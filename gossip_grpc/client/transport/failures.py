@@ -273,10 +273,7 @@ def _error_message(code: grpc.StatusCode, details: str, address: str, timeout: f
     if (code, details) == _NOT_STARTED:
         return f"{address} stopped before starting the call, or has too many calls queued; the call had no effect"
     if code is grpc.StatusCode.UNIMPLEMENTED:
-        return (
-            f"{address} does not implement this method ({details}); is it the client address of a gossip-grpc node? "
-            "If so, upgrade that node"
-        )
+        return f"{address} does not implement this method ({details}); is it the client address of a gossip-grpc node?"
     if _TOO_LARGE in details:
         return f"the message is too large for {address} ({details}); it far exceeds the size limit for values"
     if code is grpc.StatusCode.RESOURCE_EXHAUSTED:
