@@ -17,6 +17,9 @@ import (
 // reregistrationPeriod is how long running instances have to register again after a restart.
 const reregistrationPeriod = 10 * time.Second
 
+// maxSyncExtension is the most that a node adds to a running period by coming in sync, so that no period reaches 15 s.
+const maxSyncExtension = 4 * time.Second
+
 // restartCauses say that an instance is unhealthy only because its node has restarted.
 var restartCauses = []string{"not checked yet", "not registered again since its node restarted"}
 
@@ -34,8 +37,8 @@ type instanceSet map[instanceKey]*gossipv1.Instance
 // instanceList is the current state of a service watch. One goroutine applies responses, and another takes lists.
 //
 // After all nodes have restarted, they sync before the instances have registered again. So instances that a reconnected
-// watch no longer finds stay for reregistrationPeriod, counted from the reconnect, or from when the node came in sync if
-// that was earlier.
+// watch no longer finds stay for reregistrationPeriod, counted from when the node came in sync, or from the reconnect
+// while it is not.
 type instanceList struct {
 	changed chan struct{}
 	seed    maphash.Seed // orders equally near instances, differently for each watch
@@ -104,7 +107,7 @@ func (l *instanceList) scheduleExpiry(state *gossipv1.SyncState) {
 	l.stopExpiry()
 	wait := reregistrationPeriod - time.Since(l.periodStart)
 	if state.GetStatus() == gossipv1.SyncStatus_SYNC_STATUS_IN_SYNC {
-		wait = min(wait, reregistrationPeriod-state.Age.AsDuration())
+		wait = min(wait+maxSyncExtension, reregistrationPeriod-state.Age.AsDuration())
 	}
 	if len(l.missing) == 0 || state == nil || wait <= 0 {
 		clear(l.missing)

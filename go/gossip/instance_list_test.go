@@ -42,3 +42,20 @@ func TestMissingInstanceExpiresInEverySyncState(t *testing.T) {
 		})
 	}
 }
+
+func TestLateSyncExtendsThePeriodToAtMost14Seconds(t *testing.T) {
+	synctest.Test(t, func(t *testing.T) {
+		list := newInstanceList()
+		list.apply(&gossipv1.DiscoveryServiceWatchResponse{Instances: []*gossipv1.Instance{{Port: 1}}})
+		list.onInterrupted()
+		list.apply(&gossipv1.DiscoveryServiceWatchResponse{Sync: &gossipv1.SyncState{Status: gossipv1.SyncStatus_SYNC_STATUS_MINORITY}})
+		time.Sleep(9 * time.Second)
+		list.apply(&gossipv1.DiscoveryServiceWatchResponse{IsDelta: true, Sync: &gossipv1.SyncState{Status: gossipv1.SyncStatus_SYNC_STATUS_IN_SYNC}})
+		time.Sleep(5*time.Second - time.Millisecond)
+		before := len(list.snapshot())
+		time.Sleep(2 * time.Millisecond)
+		if after := len(list.snapshot()); before != 1 || after != 0 {
+			t.Errorf("the list has %d instances just before 14 s, and %d after them", before, after)
+		}
+	})
+}

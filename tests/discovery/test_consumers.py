@@ -13,9 +13,9 @@ import pytest
 from dnslib import RCODE
 
 from gossip_grpc import AsyncClient, BlockingNode, Client, Node, UnavailableError
-from gossip_grpc.cli.template import TemplateSources
+from gossip_grpc.cli.template import TemplateSources, _describe_watch, _TemplateSource
 from gossip_grpc.client.operations import instance_lists as assembly
-from gossip_grpc.client.operations.discovery import watch_service, watch_service_conservatively
+from gossip_grpc.client.operations.discovery import watch_service
 from gossip_grpc.client.streaming.service_watches import CATCH_UP_PAUSE
 from gossip_grpc.common import instance_lists
 from gossip_grpc.core.liveness.sync_state import SyncStatus
@@ -94,9 +94,20 @@ def test_a_missing_instance_expires_in_every_sync_state(monkeypatch, status, age
     assert ports(assembly.current_list(found)) == [2, 3]
 
 
-def test_a_conservative_watch_starts_its_period_when_the_node_has_synced(monkeypatch):
+@pytest.mark.parametrize(("in_sync_at", "expires_at"), [(2, 12), (9, 14)])
+def test_a_late_sync_extends_the_period_to_at_most_14_seconds(monkeypatch, in_sync_at, expires_at):
     monkeypatch.setattr(assembly, "time", SimpleNamespace(monotonic=lambda: now))
-    now, watch = 0, watch_service_conservatively("web", reconnect=0, report_sync=True)
+    now, watch = 0, watch_service()
+    respond(watch, 1)
+    watch.on_interrupted()
+    respond(watch, status=common_pb2.SYNC_STATUS_MINORITY)
+    now = in_sync_at
+    assert now + assembly.seconds_until_expiry(respond(watch, is_delta=True)) == expires_at
+
+
+def test_the_watch_of_a_template_starts_its_period_when_the_node_has_synced(monkeypatch):
+    monkeypatch.setattr(assembly, "time", SimpleNamespace(monotonic=lambda: now))
+    now, watch = 0, _describe_watch(_TemplateSource("service", "web"))
     respond(watch, 1)
     watch.on_interrupted()
     found = respond(watch, status=common_pb2.SYNC_STATUS_GAVE_UP)

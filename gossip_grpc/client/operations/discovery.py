@@ -77,7 +77,7 @@ def watch_service(
 
     Each item is the complete list, which replaces the previous one, so a slow reader skips outdated lists. If the
     connection is lost, the watch resumes automatically, at another node if necessary. Instances that it then no longer
-    finds stay for up to 10 seconds, because they may be registering again.
+    finds stay for about 10 seconds, and less than 15, because they may be registering again.
 
     Args:
         service: the service name; empty for all services.

@@ -2,8 +2,8 @@
 
 After all nodes have restarted, they sync with each other before the instances have registered again. A node without a
 disk cannot tell that from a first start, but a watcher can. So instances that a reconnected watch no longer finds stay
-in its lists for `REREGISTRATION_PERIOD`, counted from the reconnect, or from when the node came in sync if that was
-earlier. Everything that the node reports applies immediately. `go/gossip/instance_list.go` has the same rule.
+in its lists for `REREGISTRATION_PERIOD`, counted from when the node came in sync, or from the reconnect while it is
+not. Everything that the node reports applies immediately. `go/gossip/instance_list.go` has the same rule.
 """
 
 from __future__ import annotations
@@ -21,6 +21,9 @@ from gossip_grpc.common import instance_lists
 from gossip_grpc.gen.gossip.v1 import discovery_pb2
 
 _Instances: TypeAlias = dict[tuple[str, str, int], Instance]
+
+MAX_SYNC_EXTENSION = 4.0
+"""Seconds that a node adds to a running period at most by coming in sync, so that no period reaches 15 s."""
 
 _RESTART_CAUSES = instance_lists.UNCHECKED, instance_lists.UNCONFIRMED
 
@@ -139,8 +142,9 @@ class ListAssembler:
         # A running period restarts only if the node may have restarted, or a flapping connection would prolong it.
         if elapsed < 0 or (self._is_new_connection and (not self._missing or sync.age <= elapsed)):
             self._period_start, elapsed = now, 0.0
-        in_sync_seconds = sync.age if sync.status is SyncStatus.IN_SYNC else 0.0
-        return max(instance_lists.REREGISTRATION_PERIOD - max(elapsed, in_sync_seconds), 0)
+        if sync.status is SyncStatus.IN_SYNC:
+            elapsed = max(sync.age, elapsed - MAX_SYNC_EXTENSION)
+        return max(instance_lists.REREGISTRATION_PERIOD - elapsed, 0)
 
     def _update_listed(self, response: discovery_pb2.DiscoveryServiceWatchResponse, received: _Instances) -> bool:
         """Apply a whole list or a delta, and return whether it has changed anything."""
