@@ -31,6 +31,8 @@ class GeneratedMethods(griffe.Extension):
 
 
 def _build_method(attribute: griffe.Attribute, call: Any) -> griffe.Function:
+    if call.function.canonical_path == "typing.cast":  # it only adds overloads for type checkers
+        call = call.arguments[1]
     operation_name, *container = call.arguments
     wrapper = attribute.modules_collection[call.function.canonical_path]
     operation = attribute.modules_collection[operation_name.canonical_path]
