@@ -312,7 +312,7 @@ class Broadcast:
     ) -> list[_RecentRecord]:
         self.now = now
         kept = []
-        for earlier, record in group_by_batch(records):
+        for earlier, record in [((), records[0])] if len(records) == 1 else group_by_batch(records):
             dot, size = record.dot, value_bytes_of(record.kind, record.slot, record.content)
             for one in earlier:
                 size += _BYTES_PER_RECENT_RECORD + value_bytes_of(one.kind, one.slot, one.content)

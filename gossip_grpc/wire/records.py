@@ -106,6 +106,9 @@ def batch_records(
         for last in range(begin, len(records)):
             if chunk.add(records[last]) >= max_bytes or chunk.count >= MAX_CHUNK_RECORDS:
                 break
+        else:
+            yield chunk.build(), chunk.listed
+            return
         begin = find_batch_end(records, last)
         for record in records[last + 1 : begin]:
             chunk.add(record)
@@ -117,7 +120,7 @@ def split_by_slot(records: Sequence[Record]) -> list[list[Record]]:
 
     An atomic batch stays in one list, and no later record gets into an earlier list.
     """
-    if len({record.slot for record in records}) == len(records):  # most messages
+    if len(records) == 1 or len({record.slot for record in records}) == len(records):  # most messages
         return [list(records)] if records else []
     result: list[list[Record]] = []
     depth: dict[tuple[Kind, Hashable], int] = {}
