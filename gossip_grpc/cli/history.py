@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import hashlib
+import sys
 import time
 from dataclasses import asdict
 from datetime import datetime
@@ -188,13 +189,14 @@ def _print_displaced(found: History, *, with_values: bool) -> None:
     def cells(version: Version) -> list[str]:
         writer = "" if version.replaced_by is None else version.replaced_by.origin.node_id
         ending = f"deleted at {writer}" if version.state == "deleted" and writer else writer or "deleted"
-        row = [show.format_cell(version.key), _short_id(version), _format_time(version.written_at)]
-        row += [version.node_id] * has_node + [ending]
+        row = [show.format_cell(version.key), _short_id(version)]
+        row += [_format_time(version.written_at)] * has_time + [version.node_id] * has_node + [ending]
         return row + [_format_content(version)] * with_values
 
     has_node = len(found.sources) > 1
-    columns = ["key", "version", "written", *["node"] * has_node, "displaced by", *["value"] * with_values]
-    show.print_table(columns, map(cells, found), cut=with_values)
+    has_time = not (with_values and sys.stdout.isatty())  # 80 columns would leave no room for the value
+    columns = ["key", "version", *["written"] * has_time, *["node"] * has_node, "displaced by"]
+    show.print_table(columns + ["value"] * with_values, map(cells, found), cut=with_values)
 
 
 def _print_value(version: Version, *, as_json: bool) -> None:

@@ -50,6 +50,7 @@ from gossip_grpc.runtime.tasks import TaskSupervisor
 from gossip_grpc.server.access.certificates import Certificates
 from gossip_grpc.server.diagnostics.health import DISK_PROBLEM, STARTING, STOPPING, Health, health_of
 from gossip_grpc.server.diagnostics.majority import MajorityLog
+from gossip_grpc.server.history.lost_writes import LostWriteLog
 from gossip_grpc.server.running_node import RunningNode
 from gossip_grpc.server.session_waits import SessionWaits
 from gossip_grpc.server.transport.listeners import Servers, Servicers
@@ -103,6 +104,7 @@ class BareNode:
         self._gossip_running: RunningNode
         self.registry: Registry
         self._servers: Servers
+        self._lost_writes: LostWriteLog
         self._gossip_background = TaskSupervisor(config.node_id)
         self._log = get_logger(node_id=config.node_id)
         self._reset_state()
@@ -248,6 +250,7 @@ class BareNode:
 
     def _create_servicers(self) -> Servicers:
         """Create the servicers, and start the history before any peer or client can write."""
+        self._lost_writes = LostWriteLog(self._gossip_driver)
         servicers = Servicers(self._gossip_running, self.registry)
         self._exit_stack.push_async_callback(servicers.recorder.close)
         servicers.recorder.start(self._stored_sequence)
@@ -512,6 +515,7 @@ class BareNode:
 
     def _on_member_change(self, change: MemberChange) -> None:
         self.member_events.add(change, self._gossip_driver.now())
+        self._lost_writes.on_member_change(change)
         own = change.node_id == self.config.node_id
         standing = self.engine.view.membership.member_info(change.node_id)
         is_past = standing is not None and standing.gone_at is not None and standing.gone_at < self.started

@@ -48,6 +48,12 @@ class LWWRegisters:
         self._records = records
         self._leases = leases
         self._changes = changes
+        self._watched_node_id = ""
+        self._on_watched_write: Callable[[Record, Record | None], None]
+
+    def watch_writer(self, node_id: str, on_replaced: Callable[[Record, Record | None], None]) -> None:
+        """Like `on_replaced`, but only for the writes of one node, and without any cost in `on_overwrite`."""
+        self._watched_node_id, self._on_watched_write = node_id, on_replaced
 
     def get(self, key: str) -> Record | None:
         """Return the record of a key, or None if it is absent, deleted, expired or bound to a node that is down."""
@@ -73,6 +79,8 @@ class LWWRegisters:
             self.keys.discard(key)
         if self.on_replaced is not None:
             self.on_replaced(old, None if cause is old else cause)
+        if old is not None and old.origin.node_id == self._watched_node_id:
+            self._on_watched_write(old, None if cause is old else cause)
         if self._changes.is_watched:
             before, after = old if was_visible else None, new if is_visible else None
             if not _is_same(before, after):

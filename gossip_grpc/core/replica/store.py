@@ -74,6 +74,7 @@ class Store:
         newest_purged_at: the arrival time of the newest tombstone purged here, or by the sender of a full delta.
         run: a random ID that distinguishes this store from those of the node's other runs; 0 if not needed.
         discarded_writes: the received writes of keys that lost to a concurrent local write.
+        on_peer_coverage: is called with the name and the version vector of a peer, before records are exchanged.
         garbage: expires and purges records.
         deltas: builds and commits deltas.
         retirement: moves the origins of past members to the archive.
@@ -93,6 +94,7 @@ class Store:
         self.newest_purged_at = float("-inf")
         self.run = 0
         self.discarded_writes = 0
+        self.on_peer_coverage: Callable[[str, Coverage], None] = lambda _name, _theirs: None
         self._slots = slots = SlotTable(origin, self.coverage, self.floor, lambda: self.now)
         self._merger = Merger(self, slots)
         self.garbage = GarbageCollector(self, slots)

@@ -49,6 +49,7 @@ class RoundResponder:
         if request.digest is not None:
             if sender is not None:
                 self._inbound.check_fetch()
+                self._store.on_peer_coverage(sender.node_id, request.digest.coverage)
             return PullReply(delta=self._store.delta(request.digest, repair=request.repair))
         reply = PullReply(forgotten=forgotten, purged_up_to=purged_up_to, joins=not self._lifecycle.stage.ready)
         reply.has_unverified = bool(self._membership.unverified_members())

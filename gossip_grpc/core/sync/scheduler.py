@@ -438,6 +438,7 @@ class Scheduler:
     def _record_replication(self, name: str, theirs: Coverage) -> None:
         store = self._store
         self.confirmations.record_coverage(name, theirs)
+        store.on_peer_coverage(name, theirs)
         if theirs.sequence(store.origin) >= store.coverage.sequence(store.origin):
             self.replicated_at = store.now
 

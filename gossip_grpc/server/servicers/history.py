@@ -78,7 +78,8 @@ class HistoryServicer(history_pb2_grpc.HistoryServiceServicer):
         if all(source.is_off for source in sources):
             subject = "no member keeps a history of this" if len(sources) > 1 else f"{node_id} {sources[0].problem}"
             raise LocalError(
-                f"{subject}; add the prefix to the setting history_prefixes (--history-prefixes), and restart the node",
+                f"{subject}; start the nodes with this release and with the prefix in history_prefixes "
+                "(--history-prefixes)",
                 reason=Reason.NO_HISTORY,
             )
         if not (page.has_more and page.versions):
@@ -131,7 +132,9 @@ class HistoryServicer(history_pb2_grpc.HistoryServiceServicer):
             except grpc.aio.AioRpcError as error:
                 source.is_off = error.code() is grpc.StatusCode.UNIMPLEMENTED
                 cause = summarize_call_error(error.details() or error.code().name)
-                source.problem = "runs a release without history" if source.is_off else f"is unreachable: {cause}"
+                source.problem = (
+                    "runs 0.7.0 or older, which keeps no history" if source.is_off else f"is unreachable: {cause}"
+                )
             except DecodeError:
                 source.problem = "has sent a malformed response"
         return Page(source=source)

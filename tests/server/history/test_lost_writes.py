@@ -1,0 +1,57 @@
+"""Without a journal, a node logs its writes that lost in a partition, but not those that were simply overwritten."""
+
+from __future__ import annotations
+
+import re
+
+import pytest
+
+from gossip_grpc import Node
+from gossip_grpc.server.history import lost_writes
+from gossip_grpc.testing import cluster, partition
+from tests.nodes import agree, config, until
+
+
+def logged_losses(caplog):
+    return sorted(re.findall(r"has lost to a concurrent write node_id=(\S+) key=(\S+)", caplog.text))
+
+
+@pytest.mark.parametrize("active", ["branch", "office"])
+async def test_the_digest_of_the_other_side_shows_which_writes_have_lost(caplog, active):
+    def create_node(name):
+        return Node(config(name, clock="logical", gossip_interval=0.05 if name == active else 3600))
+
+    async with create_node("branch") as branch, create_node("office") as office:
+        await branch.kv.put_many({"lost": "branch", "deleted": "branch", "same": "x", "kept": "branch"})
+        for _ in range(10):
+            await office.kv.put_many({"lost": "office", "deleted": "office", "same": "x"})
+        await office.kv.delete("deleted")
+        await (branch.join(office.peer_address) if active == "branch" else office.join(branch.peer_address))
+        await agree(branch, office)
+        await branch.reach(await office.kv.put("kept", "deliberately"))
+    assert logged_losses(caplog) == [("branch", "deleted"), ("branch", "lost")]
+
+
+async def test_the_log_is_limited_and_counts_the_rest(caplog, monkeypatch):
+    monkeypatch.setattr(lost_writes, "SUMMARY_DELAY", 0.01)
+    async with Node(config("branch")) as branch, Node(config("office")) as office:
+        for node in branch, office:
+            await node.kv.put_many({f"k{number}": node.config.node_id for number in range(150)})
+        await branch.join(office.peer_address)
+        await until(lambda: sum(map(int, re.findall(r"more writes of this node .* count=(\d+)", caplog.text))) == 50)
+    assert len(logged_losses(caplog)) == 100
+
+
+@pytest.mark.long
+def test_each_node_of_a_side_logs_its_own_losses_and_no_deliberate_overwrite(caplog, monkeypatch):
+    # As at a node behind a gateway, which sees no digest of the other side.
+    monkeypatch.setattr(lost_writes, "MAX_DIVERGED_DIGESTS", 0)
+    with cluster(3) as (n1, n2, n3):
+        n3.reach(n1.kv.put("before", "n1"))
+        n3.kv.put("before", "n3")
+        with partition([n1, n2], [n3]):
+            n1.kv.put_many({"one": "n1", "after": "n1"})
+            n2.kv.put("two", "n2")
+            n3.kv.put_many({"one": "n3", "two": "n3"})
+        n1.reach(n3.kv.put("after", "n3"))
+    assert logged_losses(caplog) == [("n1", "one"), ("n2", "two")]
