@@ -106,7 +106,8 @@ class HistoryServicer(history_pb2_grpc.HistoryServiceServicer):
             nonlocal merged
             async with turns:
                 page = await self._read_member(name, selection, deadline)
-            merged = _merge_pages(merged, page, selection.limit)
+            if page.versions:
+                merged = _merge_pages(merged, page, selection.limit) if merged.versions else page
             # A copy, because a part of a message keeps the whole message in memory.
             return HistorySource.FromString(page.source.SerializeToString())
 
@@ -167,8 +168,8 @@ def _apply_token(token: bytes, selection: ReadRequest) -> str:
 
 
 def _merge_pages(first: Page, second: Page, limit: int) -> Page:
-    """Merge two pages that start at the same position. The result ends where the first unfinished one ends."""
-    ends = [position_of(page.versions[-1]) for page in (first, second) if page.has_more and page.versions]
+    """Merge two non-empty pages with the same start. The result ends where the first unfinished one ends."""
+    ends = [position_of(page.versions[-1]) for page in (first, second) if page.has_more]
     end = min(ends, default=None)
     versions: dict[tuple[str, bytes], Version] = {}
     for version in (*first.versions, *second.versions):

@@ -169,6 +169,14 @@ async def test_the_journals_of_all_nodes_are_merged_and_a_listing_continues_at_a
         assert await read_pages([b, a, c]) == "542"
 
 
+async def test_a_losing_write_that_arrives_late_is_kept_at_the_winners_node_too():
+    async with Node(config("branch")) as branch, Node(config("office", **KEPT)) as office:
+        await branch.kv.put("users/7", "lost")
+        await office.kv.put("users/7", "won")
+        office.driver.step(lambda now: office.engine.store.merge(branch.engine.store.records(), now))
+        assert summary(await office.kv.history("users/7")) == [("won", "current"), ("lost", "replaced")]
+
+
 async def test_a_member_that_cannot_be_read_is_named():
     async with cluster(2, **KEPT) as (staying, leaving):
         await staying.kv.put("users/7", "one")
