@@ -9,7 +9,7 @@ import pytest
 from gossip_grpc import Node
 from gossip_grpc.server.history import lost_writes
 from gossip_grpc.testing import cluster, partition
-from tests.nodes import agree, config, until
+from tests.nodes import agree, config, until, wait_until
 
 
 def logged_losses(caplog):
@@ -47,11 +47,13 @@ def test_each_node_of_a_side_logs_its_own_losses_and_no_deliberate_overwrite(cap
     # As at a node behind a gateway, which sees no digest of the other side.
     monkeypatch.setattr(lost_writes, "MAX_DIVERGED_DIGESTS", 0)
     with cluster(3) as (n1, n2, n3):
-        n3.reach(n1.kv.put("before", "n1"))
-        n3.kv.put("before", "n3")
-        with partition([n1, n2], [n3]):
-            n1.kv.put_many({"one": "n1", "after": "n1"})
-            n2.kv.put("two", "n2")
-            n3.kv.put_many({"one": "n3", "two": "n3"})
-        n1.reach(n3.kv.put("after", "n3"))
+        n1.kv.put("before", "n1")
+        scheduler = n1._node.engine.view.scheduler  # noqa: SLF001  no call tells when a digest has shown the write
+        earlier = scheduler.replicated_at
+        wait_until(lambda: scheduler.replicated_at > earlier)
+        with partition([n1], [n2, n3]):
+            n2.kv.put_many({"two": "n2", "after": "n2"})
+            n1.kv.put_many({"one": "n1", "two": "n1"})
+            n3.kv.put_many({"one": "n3", "before": "n3"})
+        n2.reach(n1.kv.put("after", "n1"))
     assert logged_losses(caplog) == [("n1", "one"), ("n2", "two")]
