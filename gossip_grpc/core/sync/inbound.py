@@ -395,6 +395,7 @@ class Inbound:
         if chunk.header is not None and number == 0:
             self._make_room(sender, transfer, now)
             self._lifecycle.detect_rollback(chunk.header.snapshot.coverage, now)
+            self._store.on_peer_coverage(sender.node_id, chunk.header.snapshot.coverage)
             current = _InboundTransfer(InboundDelta(self._store, chunk.header), 0, now)
         if current is None or current.next_chunk != number:
             raise RemoteError(

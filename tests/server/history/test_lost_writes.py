@@ -16,10 +16,11 @@ def logged_losses(caplog):
     return sorted(re.findall(r"has lost to a concurrent write node_id=(\S+) key=(\S+)", caplog.text))
 
 
-@pytest.mark.parametrize("active", ["branch", "office"])
-async def test_the_digest_of_the_other_side_shows_which_writes_have_lost(caplog, active):
+@pytest.mark.parametrize(("active", "strategy"), [("branch", "push-pull"), ("office", "push-pull"), ("office", "push")])
+async def test_the_digest_of_the_other_side_shows_which_writes_have_lost(caplog, active, strategy):
     def create_node(name):
-        return Node(config(name, clock="logical", gossip_interval=0.05 if name == active else 3600))
+        interval = 0.05 if name == active else 3600
+        return Node(config(name, clock="logical", strategy=strategy, gossip_interval=interval))
 
     async with create_node("branch") as branch, create_node("office") as office:
         await branch.kv.put_many({"lost": "branch", "deleted": "branch", "same": "x", "kept": "branch"})
@@ -27,8 +28,10 @@ async def test_the_digest_of_the_other_side_shows_which_writes_have_lost(caplog,
             await office.kv.put_many({"lost": "office", "deleted": "office", "same": "x"})
         await office.kv.delete("deleted")
         await (branch.join(office.peer_address) if active == "branch" else office.join(branch.peer_address))
-        await agree(branch, office)
-        await branch.reach(await office.kv.put("kept", "deliberately"))
+        await until(lambda: len(logged_losses(caplog)) == 2)
+        if strategy == "push-pull":  # a passive branch never pushes
+            await agree(branch, office)
+            await branch.reach(await office.kv.put("kept", "deliberately"))
     assert logged_losses(caplog) == [("branch", "deleted"), ("branch", "lost")]
 
 
