@@ -82,6 +82,8 @@ nav:
   - Internals:
       - Architecture: architecture.md
       - Gossip protocol: protocol.md
+      - Source layout: source.md
+      - Memory bounds: memory.md
       - How fast gossip spreads: learn/spread.md
       - Rumors and trees: learn/rumors.md
       - Simulation: simulation.md
@@ -89,6 +91,7 @@ nav:
   - Project:
       - Changelog: changelog.md
       - Contributing: contributing.md
+      - Conventions: conventions.md
       - Testing: testing.md
       - Releasing: releasing.md
       - Dependencies: dependencies.md

@@ -1,4 +1,4 @@
-"""Imports between modules match the table in CONTRIBUTING.md, and the core does no IO. Both are checked with ast."""
+"""Imports between modules match the table in docs/source.md, and the core does no IO. Both are checked with ast."""
 
 from __future__ import annotations
 
@@ -12,7 +12,7 @@ import gossip_grpc
 
 PACKAGE = Path(gossip_grpc.__file__).parent
 CORE = PACKAGE / "core"
-TABLE = PACKAGE.parent / "CONTRIBUTING.md"
+TABLE = PACKAGE.parent / "docs/source.md"
 
 SHARED = [PACKAGE / f"common/{name}.py" for name in ("rate_limit", "request_ids", "session_tokens")]
 """Pure as the core is: clients use it too."""

@@ -1,4 +1,4 @@
-"""The client's modules are the layers that CONTRIBUTING.md lists."""
+"""The client's modules are the layers that docs/source.md lists."""
 
 from tests.test_imports import TABLE, imports, named, sources
 
