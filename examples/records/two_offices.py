@@ -89,6 +89,7 @@ def main(stack: ExitStack, folder: Path) -> int:
     missing = find_missing_writes(writes, at_nodes)
     print(f"Of {len(writes)} acknowledged writes, {len(missing)} are neither in the final state nor in a history.")
 
+    branch.wait_for_copies(other_site=True, timeout=60)  # a conflict shows only once the sites have synced
     displaced = branch.kv.displaced()  # a journal ends with its disk, so a real operator saves this
     print(f"{len(displaced)} writes of the branch were replaced by the office.")
     Directory(branch).create_user("last-customer")

@@ -19,6 +19,7 @@ const (
 
 // Update changes a key with a function of its entry, which is nil if the key has no value. If another client changes the
 // key in between, the function is called again, until ctx ends. An error of the function ends the update unwritten.
+// The key keeps its expiry time.
 //
 // The conditional writers of one site do not overwrite each other. This is no lock: between sites, during a partition,
 // when the deciding member crashes, and against Put, two writes can succeed, and the later one wins.
@@ -42,7 +43,7 @@ func (c *Client) Update(ctx context.Context, key string, change func(*gossipv1.E
 		}
 		response, err := c.KV.Apply(ctx, &gossipv1.KeyValueServiceApplyRequest{
 			Conditions:     []*gossipv1.Condition{condition},
-			Puts:           []*gossipv1.ApplyPut{{Key: key, Value: value}},
+			Puts:           []*gossipv1.ApplyPut{{Key: key, Value: value, KeepExpiry: true}},
 			ReturnConflict: true,
 		})
 		if err != nil || response.Conflict == nil {

@@ -136,8 +136,8 @@ def edit(settings: SharedOptions, key: str, durability: str | None) -> None:
             )
             try:
                 applied = client.kv.apply(conditions={key: entry}, put=[Item(key, value, ttl)], durability=durability)
-            except GossipError as error:
-                error.args = (f"{error}. Your version is in {path}",)
+            except GossipError:
+                click.echo(f"Your version is in {path}", err=True)
                 raise
             _report_writes(settings, client, applied)
         shutil.rmtree(folder)

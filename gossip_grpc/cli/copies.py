@@ -61,6 +61,7 @@ def leave(settings: SharedOptions, wait: bool) -> None:
 
     Use --wait before you delete a node's disk. The node then keeps running until another member has all its data: on
     that member's disk, if the node has a disk. After --timeout, by default 10m, the exit code is 3, and the node stays.
+    The node's history is not handed over, so first run `wait-for-copies`, and then save `kv history --displaced`.
 
     Examples:
       gossip-grpc leave --address 10.0.0.7:7947
@@ -81,8 +82,8 @@ def leave(settings: SharedOptions, wait: bool) -> None:
             click.echo(f"all its data is at {', '.join(map(_format_copy, copies))}")
     if unconfirmed:
         click.echo(
-            f"Warning: the node has left with {format_count(unconfirmed, 'write')} that no other member has confirmed. "
-            "If it has a data directory, keep that, start the node again, and use `leave --wait`.",
+            f"Warning: the node has left with {format_count(unconfirmed, 'write')} that no running member has "
+            "confirmed. If it has a data directory, keep that, start the node again, and use `leave --wait`.",
             err=True,
         )
 

@@ -49,7 +49,7 @@ def backup(settings: SharedOptions, file: Path, *, force: bool, allow_unsynced: 
     Examples:
       gossip-grpc backup monday.db
       gossip-grpc backup monday.db --force --address 10.0.0.7:7947
-      gossip-grpc backup - | gzip > monday.db.gz
+      gossip-grpc backup - | gzip > "$(date +%F).db.gz"
     """
     is_piped = is_stdout_target(file)
     # With --force, a new FILE counts too, because a script may then move it over the last backup.

@@ -166,9 +166,10 @@ class KeyValue(_BlockingGroup):
 
         Args:
             key: the key.
-            function: takes the value as `str` or `bytes`, and returns the new one.
-            default: what the function gets if the key has no value.
-            ttl: the TTL of the new value, as in `put`. None means no expiry.
+            function: takes the value, and returns the new one.
+            default: what the function gets if the key has no value. If it is a list, a dict or a number, the function
+                gets stored values parsed as JSON, and otherwise as `str` or `bytes`.
+            ttl: the TTL of the new value, as in `put`. None keeps the key's expiry time, if it has one.
             durability: `"memory"` or `"disk"`, as in `put`.
             retry_for: seconds for which conflicts are retried.
             timeout: the deadline in seconds of each call to the node.
@@ -181,10 +182,12 @@ class KeyValue(_BlockingGroup):
             GossipError: a call has failed. If `may_have_taken_effect` is set, the update was applied once or not at
                 all, so read the key before you try again.
         """
-        update = Update(key, function, ttl=ttl, durability=durability, retry_for=retry_for, timeout=timeout)
+        update = Update(
+            key, function, default=default, ttl=ttl, durability=durability, retry_for=retry_for, timeout=timeout
+        )
         entry = self.get(key, default=None, timeout=timeout)
         while True:
-            is_written, entry = self.run(update.build_call(entry, function(default if entry is None else entry.value)))
+            is_written, entry = self.run(update.build_call(entry, function(update.read_value(entry))))
             if is_written and entry is not None:
                 return update.complete_entry(entry)
             time.sleep(update.on_conflict())
@@ -366,9 +369,10 @@ class AsyncKeyValue(_AsyncGroup):
 
         Args:
             key: the key.
-            function: takes the value as `str` or `bytes`, and returns the new one. It may be `async`.
-            default: what the function gets if the key has no value.
-            ttl: the TTL of the new value, as in `put`. None means no expiry.
+            function: takes the value, and returns the new one. It may be `async`.
+            default: what the function gets if the key has no value. If it is a list, a dict or a number, the function
+                gets stored values parsed as JSON, and otherwise as `str` or `bytes`.
+            ttl: the TTL of the new value, as in `put`. None keeps the key's expiry time, if it has one.
             durability: `"memory"` or `"disk"`, as in `put`.
             retry_for: seconds for which conflicts are retried.
             timeout: the deadline in seconds of each call to the node.
@@ -381,10 +385,12 @@ class AsyncKeyValue(_AsyncGroup):
             GossipError: a call has failed. If `may_have_taken_effect` is set, the update was applied once or not at
                 all, so read the key before you try again.
         """
-        update = Update(key, function, ttl=ttl, durability=durability, retry_for=retry_for, timeout=timeout)
+        update = Update(
+            key, function, default=default, ttl=ttl, durability=durability, retry_for=retry_for, timeout=timeout
+        )
         entry = await self.get(key, default=None, timeout=timeout)
         while True:
-            value = function(default if entry is None else entry.value)
+            value = function(update.read_value(entry))
             is_written, entry = await self.run(update.build_call(entry, await value if isawaitable(value) else value))
             if is_written and entry is not None:
                 return update.complete_entry(entry)

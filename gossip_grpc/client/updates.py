@@ -5,6 +5,7 @@ from __future__ import annotations
 import random
 import time
 from collections.abc import Callable
+from copy import deepcopy
 from dataclasses import replace
 from datetime import timedelta
 from typing import Any
@@ -36,6 +37,7 @@ class Update:
         key: str,
         function: Callable[[Any], object],
         *,
+        default: object,
         ttl: float | timedelta | None,
         durability: str | None,
         retry_for: float,
@@ -45,11 +47,22 @@ class Update:
             raise checked.invalid_argument("function", f"must be callable, not {type(function).__name__}")
         checked.encode_durability(durability)
         self._key = key
+        self._default = default
         self._ttl = ttl
         self._durability = durability
         self._timeout = timeout
         self._deadline = time.monotonic() + checked.check_seconds("retry_for", retry_for)
         self._conflicts = 0
+
+    def read_value(self, entry: Entry | None) -> Any:
+        """Return the function's argument, which has the type of the default on every call."""
+        if isinstance(self._default, str | bytes | None):
+            return self._default if entry is None else entry.value
+        try:
+            return deepcopy(self._default) if entry is None else entry.json()
+        except ValueError as error:
+            problem = f"is a {type(self._default).__name__}, but the value of {self._key!r} is not JSON: {error}"
+            raise checked.invalid_argument("default", problem) from None
 
     def build_call(self, read: Entry | None, value: object) -> ClientCall[tuple[bool, Entry | None]]:
         """Return the call that writes the function's result, unless the entry has changed since it was read."""

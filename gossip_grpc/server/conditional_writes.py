@@ -15,6 +15,7 @@ from typing import Any, NamedTuple, TypeAlias
 import grpc.aio
 from google.protobuf.message import DecodeError
 
+from gossip_grpc.core.crdt.leases import lease_of
 from gossip_grpc.core.model.atomic_batches import MAX_ATOMIC_BYTES, MAX_ATOMIC_KEYS, fits_atomic_batch
 from gossip_grpc.core.model.limits import RESERVED_PREFIX, Limits
 from gossip_grpc.core.model.records import Dot, Kind, Origin, Record
@@ -59,6 +60,7 @@ class _Change(NamedTuple):
     conditions: list[tuple[str, Dot | None]]
     puts: list[PutEntry]
     deletes: list[str]
+    keeps_expiry: set[str]
 
 
 class _ConflictError(Exception):
@@ -177,10 +179,19 @@ class ConditionalWrites:
                 session = common.encode_read_session(self._find_last_writes([key]))
                 raise _ConflictError(_Response(session=session, conflict=kv_pb2.Conflict(key=key, entry=entry)))
         earlier = self._find_last_writes(change.deletes)
-        records = node.engine.writes.apply_batch(change.puts, change.deletes, now)
+        puts = [self._keep_expiry(put, now) if put.key in change.keeps_expiry else put for put in change.puts]
+        records = node.engine.writes.apply_batch(puts, change.deletes, now)
         dots = {str(record.slot): common.encode_dot(record) for record in records}
         written = [*(record for record in earlier if record.slot not in dots), *records]
         return _Response(dots=dots), [record.dot for record in written]
+
+    def _keep_expiry(self, put: PutEntry, now: float) -> PutEntry:
+        record = self._store.registers.read(put.key, now)
+        if record is None or not record.is_lease:
+            return put
+        if (lease := lease_of(record)).node_bound:
+            raise LocalError(f"{put.key!r} is node-bound, so only a put at its node can change it", field="puts")
+        return put._replace(ttl=max(lease.expires_at - self._store.unix_milliseconds(now), 1))
 
     def _find_last_writes(self, keys: list[str]) -> list[Record]:
         """Return the records of the keys that have one, including tombstones."""
@@ -251,7 +262,7 @@ def _decode_change(request: _Request, limits: Limits) -> _Change:
         raise LocalError(f"puts and deletes have {count} items; give 1 to {MAX_ATOMIC_KEYS} in all", field="puts")
     if (count := len(request.conditions)) > MAX_ATOMIC_KEYS:
         raise LocalError(f"conditions has {count} items; at most {MAX_ATOMIC_KEYS} are allowed", field="conditions")
-    change = _Change([], [], list(request.deletes))
+    change = _Change([], [], list(request.deletes), set())
     for index, condition in enumerate(request.conditions):
         path = f"conditions[{index}]"
         limits.check_key(condition.key, f"{path}.key", held=not condition.key.startswith(RESERVED_PREFIX))
@@ -266,6 +277,8 @@ def _decode_change(request: _Request, limits: Limits) -> _Change:
         value = common.decode_value(put.value, f"{path}.value")
         limits.check_value(value, f"{path}.value")
         change.puts.append(PutEntry(put.key, value, common.decode_ttl(put, f"{path}.ttl")))
+        if put.keep_expiry and not put.HasField("ttl"):
+            change.keeps_expiry.add(put.key)
         _check_distinct(paths, put.key, f"{path}.key")
     for index, key in enumerate(change.deletes):
         limits.check_key(key, f"deletes[{index}]", held=not key.startswith(RESERVED_PREFIX))

@@ -26,6 +26,7 @@ from google.rpc.status_pb2 import Status
 from gossip_grpc.common import parsing
 from gossip_grpc.common.responses import REASON, empty
 from gossip_grpc.errors import LimitError, LocalError, ProtocolError, Reason
+from gossip_grpc.gen.gossip.v1 import kv_pb2
 from gossip_grpc.server.access.admission import MAX_UNREAD_LARGE_RESPONSES, AdmissionControl
 from gossip_grpc.server.fairness.clients import CALL_BYTES, ClientTable
 from gossip_grpc.server.methods import MAX_DATA_REQUEST_BYTES, MethodTable, RpcMethod, client_of, slow_consumer_error
@@ -124,6 +125,8 @@ class _WireFormat:
             request = await asyncio.to_thread(self._from_json, method, raw, ignored)
         else:
             request = self._from_json(method, raw, ignored)
+        if ignored and method.request is kv_pb2.KeyValueServiceApplyRequest:  # the field may be meant as a condition
+            raise LocalError(f"Apply has no field {min(ignored)!r}, and ignores none; see docs/api.md")
         if ignored:
             exchange.add_warning(f"unknown fields were ignored: {', '.join(sorted(ignored))}")
         return request

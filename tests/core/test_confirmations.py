@@ -152,3 +152,17 @@ def test_a_handover_is_pending_until_the_writes_before_the_new_record_have_arriv
     assert site.order.list_pending_handovers() == [Dot(TILL, 3)]
     site.merge(register("stock", "7", TILL, 2))
     assert site.order.list_pending_handovers() == []
+
+
+def test_all_data_is_only_at_the_node_once_every_other_member_has_left(site, monkeypatch):
+    alone = Store(SHOP)
+    assert Confirmations(alone, Membership(alone, "shop:1")).count_after_last_departure(0.0) is None
+    site.merge(register("theirs", "1", TILL, 2), register("deleted", None, TILL, 3))
+    site.put("ours")
+    site.confirmations.record_coverage("till", site.store.coverage)
+    for origin in (TILL, SPARE, OFFICE):
+        assert site.confirmations.count_after_last_departure(5.0) is None
+        site.merge(member(origin, 20, incarnation=2, left=True))
+    assert site.confirmations.count_after_last_departure(5.0) == (2, 5.0)
+    monkeypatch.setattr(confirmations, "MAX_EXAMINED_RECORDS", 0)
+    assert site.confirmations.count_after_last_departure(5.0).writes >= 2

@@ -90,6 +90,7 @@ async def test_a_lost_site_needs_attention_and_so_does_the_end_of_a_retention():
         assert "The absence of shop has lasted over half of" in " ".join(list_problems(office.running))
         await until(lambda: describe_lost_majority(shop.engine))
         shop.driver.step(lambda _: shop.engine.failure_detection.reaper.drop_member("hub"))
+        await until(lambda: not shop.engine.membership.has_sites)
         assert "(hub) at other sites; check them" in describe_lost_majority(shop.engine)
 
 

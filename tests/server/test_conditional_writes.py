@@ -41,6 +41,33 @@ async def test_writers_at_different_nodes_lose_no_update(nodes):
     assert (await nodes[1].kv.get("n")).value == "75"
 
 
+async def test_update_parses_json_if_its_default_is_no_text(nodes):
+    def add_card(cards):
+        cards.append(f"K-{len(cards)}")
+        return cards
+
+    empty = []
+    for node in nodes[:2]:
+        await node.kv.update("cards", add_card, default=empty)
+    assert ((await nodes[1].kv.get("cards")).json(), empty) == (["K-0", "K-1"], [])
+    await nodes[1].kv.put("cards", "no JSON")
+    with pytest.raises(InvalidArgumentError, match="is not JSON"):
+        await nodes[1].kv.update("cards", add_card, default=[])
+
+
+async def test_update_keeps_an_expiry_time_and_rejects_a_node_bound_key(nodes):
+    node = nodes[1]
+    await node.kv.put("session", "a", ttl=600)
+    expires_at = (await node.kv.get("session")).expires_at
+    assert (await node.kv.update("session", str.upper)).expires_at == expires_at
+    assert (await node.kv.get("session")).expires_at == pytest.approx(expires_at, abs=0.01)
+    await node.kv.update("session", str.lower, ttl=6000)
+    assert (await node.kv.get("session")).expires_at > expires_at + 5000
+    await node.kv.put("presence", "a", node_bound=True)
+    with pytest.raises(InvalidArgumentError, match="node-bound"):
+        await node.kv.update("presence", str.upper)
+
+
 async def test_only_one_node_creates_a_key(nodes):
     results = await asyncio.gather(*(node.kv.create("login", "taken") for node in nodes), return_exceptions=True)
     failures = [result for result in results if isinstance(result, ConditionFailedError)]
@@ -202,7 +229,7 @@ async def test_invalid_changes_are_rejected_before_anything_is_written():
             "the same key": {"put": {"a": "1"}, "delete": ["a"]},
             "would not receive as a whole": {"put": {"a": bytes(200_000), "b": bytes(200_000)}},
             "must be a list of keys": {"delete": "abc"},
-            "must be an Entry": {"conditions": {"a": "old value"}, "put": {"a": "1"}},
+            "must be a write ID": {"conditions": {"a": "old value"}, "put": {"a": "1"}},
             "node-bound": {"put": [Item("a", "1", node_bound=True)]},
             r"deletes\[0\]": {"put": {"a": "1"}, "delete": ["\0service"]},
         }.items():

@@ -9,6 +9,7 @@ import pytest
 from gossip_grpc import AsyncClient, DeadlineError, GossipError, Node, UnavailableError
 from gossip_grpc.client import Copy, Session
 from gossip_grpc.core.node import leaving
+from gossip_grpc.core.sites import bridge_finder
 from gossip_grpc.server.copies import requests, unconfirmed
 from tests.nodes import agree, cluster, config, failing_disks, until
 from tests.ports import closed_port
@@ -125,6 +126,15 @@ async def test_leave_reports_the_writes_that_it_leaves_behind(caplog):
     assert caplog.text.count("last writes may be lost") == 1
 
 
+async def test_the_last_member_reports_that_it_holds_the_only_copy(caplog):
+    async with cluster(2) as (a, b), AsyncClient(a.client_address) as client:
+        await b.kv.put_many({"sale/1": "", "sale/2": ""})
+        await b.leave(wait=True, timeout=DEADLINE)
+        await until(lambda: a.running.unconfirmed.count_only_at_node().writes == 2)
+        await client.leave(timeout=DEADLINE)
+    assert "has left with 2 writes" in caplog.text
+
+
 async def test_leave_with_wait_keeps_the_node_running_until_the_handover(caplog):
     async with cluster(2) as (a, b), AsyncClient(b.client_address) as client:
         await agree(a, b)
@@ -175,6 +185,7 @@ async def test_a_node_with_a_disk_is_not_handed_over_to_memory(tmp_path):
 @pytest.mark.long
 async def test_every_node_of_a_site_knows_what_other_sites_lack(monkeypatch):
     monkeypatch.setattr(unconfirmed, "REFRESH_INTERVAL", 0.2)
+    monkeypatch.setattr(bridge_finder, "UNSELECTED_BRIDGE_TTL", 1.0)
     async with (
         Node(config("office", profile="wan", zone="office")) as office,
         Node(config("b1", office, profile="wan", zone="branch")) as b1,
@@ -187,6 +198,10 @@ async def test_every_node_of_a_site_knows_what_other_sites_lack(monkeypatch):
             return [getattr(node.running.unconfirmed.count_only_at_site(), "writes", None) for node in branch]
 
         await agree(office, *branch)
+        # Without a link to the office, this node depends on what the gateway tells it.
+        await until(
+            lambda: not b3.engine.membership.can_dial("office") and "office" not in b3.driver.protocol.links.open
+        )
         await b3.kv.put("sale/1", "")
         assert Copy("office", "office", "memory") in await b3.wait_for_copies(other_site=True, timeout=DEADLINE)
         await until(lambda: count() == [0, 0, 0])

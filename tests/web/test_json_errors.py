@@ -77,3 +77,9 @@ async def test_an_extra_field_is_ignored_with_a_warning_unless_it_resembles_a_mi
     assert response.headers["gossip-warning"] == "unknown fields were ignored: comment, %C3%A9%0D%0A"
     for name in ("TTL", "expires_at"):
         assert "the nearest is 'ttl'" in (await call(node, f"{KV}/Put", request | {name: "5s"})).text
+
+
+async def test_apply_rejects_an_unknown_field_that_may_be_meant_as_a_condition(node: Node) -> None:
+    response = await call(node, f"{KV}/Apply", {"if": [{"key": "a"}], "puts": [{"key": "a", "value": {"text": "b"}}]})
+    assert (response.status, "no field 'if'" in response.text) == (400, True)
+    assert await node.kv.get("a", default=None) is None

@@ -81,16 +81,22 @@ def create_entry(
 def replace_entry(
     item: Item, expected: Entry | None, *, durability: str | None, timeout: float | None
 ) -> ClientCall[tuple[bool, Entry | None]]:
-    """One attempt of `update`. Returns whether the item was written, and the key's entry after the call."""
+    """Write an item if the key has the expected entry. Without a TTL of its own, it keeps that entry's expiry time.
+
+    Returns whether the item was written, and the key's entry after the call.
+    """
+    put = _encode_put(item)
+    put.keep_expiry = True
+    expires_at = None if expected is None else expected.expires_at
 
     def read(response: kv_pb2.KeyValueServiceApplyResponse) -> tuple[bool, Entry | None]:
         if response.HasField("conflict"):
             return False, read_entry(response.conflict.entry) if response.conflict.HasField("entry") else None
-        return True, Entry(item.key, item.value, read_dot(response.dots[item.key]), response.session.clock)
+        return True, Entry(item.key, item.value, read_dot(response.dots[item.key]), response.session.clock, expires_at)
 
     request = kv_pb2.KeyValueServiceApplyRequest(
         conditions=[_encode_condition(item.key, expected)],
-        puts=[_encode_put(item)],
+        puts=[put],
         durability=checked.encode_durability(durability),
         return_conflict=True,
     )
@@ -108,7 +114,8 @@ def _encode_condition(key: str, expected: Expected) -> kv_pb2.Condition:
     if isinstance(dot, str) and (found := _DOT.fullmatch(dot)):
         dot = Dot(Origin(found[1], int(found[2])), int(found[3]))
     if not isinstance(dot, Dot | None):
-        problem = f"must be an Entry, its dot (such as n1/1798737600000:42), or None for an absent key, not {dot!r:.60}"
+        choices = "a write ID" if isinstance(dot, str) else "an Entry, None for an absent key, or a write ID"
+        problem = f"must be {choices} such as n1/1798737600000:42, not {dot!r:.60}"
         raise checked.invalid_argument(f"conditions[{key!r}]", problem)
     if dot is None or not dot.sequence:  # `get` returns its default with the sequence 0
         return kv_pb2.Condition(key=key, absent=True)

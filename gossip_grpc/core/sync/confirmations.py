@@ -8,6 +8,7 @@ too many unconfirmed writes.
 from __future__ import annotations
 
 from collections.abc import Iterable
+from itertools import islice
 from typing import NamedTuple
 
 from gossip_grpc.common.session_tokens import WALL_TIME_CLOCKS
@@ -15,7 +16,7 @@ from gossip_grpc.core.crdt.leases import lease_of
 from gossip_grpc.core.members.membership import Membership, MemberState
 from gossip_grpc.core.model.lamport import TICKS_PER_SECOND
 from gossip_grpc.core.model.limits import RESERVED_PREFIX
-from gossip_grpc.core.model.records import Dot, Kind, Origin, Record
+from gossip_grpc.core.model.records import SYSTEM_KINDS, Dot, Kind, Origin, Record
 from gossip_grpc.core.model.version_vector import MAX_RECENT_ORIGINS, Coverage
 from gossip_grpc.core.replica.store import Store
 
@@ -108,6 +109,22 @@ class Confirmations:
     def count_only_at_node(self, now: float) -> Unconfirmed:
         """Count this node's writes that no other member has confirmed."""
         return self.by_other_node.count_unconfirmed([self._store.origin], now)
+
+    def count_after_last_departure(self, now: float) -> Unconfirmed | None:
+        """Count all data if every other member has left, because their copies may be gone. Otherwise return None."""
+        store, departures = self._store, []
+        for name in store.members().keys() - {store.origin.node_id}:
+            info = self._membership.member_info(name)
+            if info is None or info.status is not MemberState.LEFT:
+                return None
+            departures.append(info.since)
+        if not departures:
+            return None
+        examined = [
+            record for record in islice(store.records(batched=True), MAX_EXAMINED_RECORDS) if not record.is_tombstone
+        ]
+        count = sum(record.kind not in SYSTEM_KINDS and _is_client_write(record) for record in examined)
+        return Unconfirmed(count + max(store.live_count - MAX_EXAMINED_RECORDS, 0), now - max(departures))
 
     def count_only_at_site(self, now: float) -> Unconfirmed:
         """Count the writes of this node's site that no other site has confirmed."""

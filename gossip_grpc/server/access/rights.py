@@ -100,8 +100,6 @@ def _require_write_entries(data: Data, rights: Rights, request: Any) -> None:
 
 def _require_check_and_write(data: Data, rights: Rights, request: Any) -> None:
     reads, writes = rights.reads.get(data, ()), rights.writes.get(data, ())
-    if not writes:
-        _check_key(writes, "", "puts", "write")
     for field in ("conditions", "puts", "deletes"):
         _check_count(getattr(request, field), MAX_ATOMIC_KEYS, field)
     for index, condition in enumerate(request.conditions):
@@ -110,6 +108,8 @@ def _require_check_and_write(data: Data, rights: Rights, request: Any) -> None:
         _check_key(writes, put.key, f"puts[{index}].key", "write")
     for index, key in enumerate(request.deletes):
         _check_key(writes, key, f"deletes[{index}]", "write")
+    if not writes:
+        raise _permission_error("the caller may not write any key", "puts")
 
 
 def _require_publish(rights: Rights, request: Any) -> None:

@@ -42,6 +42,9 @@ class UnconfirmedWrites:
 
     def count_only_at_node(self) -> Unconfirmed | None:
         """Count the writes that no other member has. None if the node is meant to run alone."""
+        return self._confirmations.count_after_last_departure(self._driver.now()) or self._count_own_writes()
+
+    def _count_own_writes(self) -> Unconfirmed | None:
         return None if runs_alone(self._engine) else self._confirmations.count_only_at_node(self._driver.now())
 
     def count_only_at_site(self) -> Unconfirmed | None:
@@ -54,15 +57,20 @@ class UnconfirmedWrites:
         return self._confirmations.count_only_at_site(self._driver.now())
 
     def count_left_behind(self) -> int:
-        """Count the writes that the cluster loses if this node never returns. Call it when the node has left."""
+        """Count the writes that no other member has ever confirmed. Call it when the node has left."""
         engine, membership = self._engine, self._engine.view.membership
         for name in engine.leave_acks:
             self._confirmations.record_coverage(name, engine.store.coverage)
         self._save_confirmations()
-        counts = [self.count_only_at_node()]
+        counts = [self._count_own_writes()]
         if all(map(membership.is_remote, engine.leave_acks or membership.peers())):  # the last node of its site
             counts.append(self.count_only_at_site())
         return max((found.writes for found in counts if found is not None), default=0)
+
+    def count_lost_at_stop(self) -> int:
+        """Like `count_left_behind`, but the last member of a cluster loses all data, unless it has a disk."""
+        last_copy = self._confirmations.count_after_last_departure(self._driver.now())
+        return max(self.count_left_behind(), last_copy.writes if last_copy and self._storage is None else 0)
 
     async def _refresh_loop(self) -> None:
         checked_version = -1
@@ -71,7 +79,7 @@ class UnconfirmedWrites:
             if checked_version == (version := self._engine.store.version) or not self._engine.ready:
                 continue
             # Counting also notes the oldest write, before a later one replaces its record.
-            at_node, at_site = self.count_only_at_node() or Unconfirmed(), self.count_only_at_site() or Unconfirmed()
+            at_node, at_site = self._count_own_writes() or Unconfirmed(), self.count_only_at_site() or Unconfirmed()
             if at_site.writes and (name := self._select_informant(at_site.age)):
                 coverage = self._engine.store.coverage
                 ends = [Dot(one, coverage.highest_sequence(one)) for one in self._confirmations.list_site_origins()]

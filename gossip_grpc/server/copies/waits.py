@@ -204,7 +204,7 @@ class _Wait:
         cause = f", and {candidates} can be reached" if candidates < self._wanted.nodes else ""
         return LocalError(
             f"the writes are not confirmed: the call needs {self._wanted.describe()}{cause}. They are known to "
-            f"be at {holders}. Nothing was undone, and replication continues, so you can wait again",
+            f"be at {holders}. Nothing was undone, and the node keeps running and replicating, so you can wait again",
             reason=Reason.COPIES_MISSING,
             metadata={"node_id": own, "copies": ",".join(names), "copy_count": str(len(self._copies))},
         )

@@ -276,7 +276,7 @@ class ClusterServicer(cluster_pb2_grpc.ClusterServiceServicer):
         self, request: cluster_pb2.ClusterServiceLeaveRequest, context: Any
     ) -> cluster_pb2.ClusterServiceLeaveResponse:
         peers = await self._leave_and_stop()
-        unconfirmed = self._node.unconfirmed.count_left_behind()
+        unconfirmed = self._node.unconfirmed.count_lost_at_stop()
         return cluster_pb2.ClusterServiceLeaveResponse(peers=peers, unconfirmed_writes=unconfirmed)
 
     async def LeaveAfterHandover(

@@ -1216,8 +1216,11 @@ type ApplyPut struct {
 	Key string `protobuf:"bytes,1,opt,name=key,proto3" json:"key,omitempty"`
 	// The value. Required, with one of its kinds set. At most 1 MiB (the node's `max_value_bytes`).
 	Value *Value `protobuf:"bytes,2,opt,name=value,proto3" json:"value,omitempty"`
-	// The TTL, as in Put. Absent: no expiry.
-	Ttl           *durationpb.Duration `protobuf:"bytes,3,opt,name=ttl,proto3" json:"ttl,omitempty"`
+	// The TTL, as in Put. Absent: no expiry, unless `keep_expiry` is set.
+	Ttl *durationpb.Duration `protobuf:"bytes,3,opt,name=ttl,proto3" json:"ttl,omitempty"`
+	// Without `ttl`, the new value expires when the key's present value would. The call fails with INVALID_ARGUMENT if that
+	// value is node-bound, because another node may write the new one.
+	KeepExpiry    bool `protobuf:"varint,4,opt,name=keep_expiry,json=keepExpiry,proto3" json:"keep_expiry,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -1271,6 +1274,13 @@ func (x *ApplyPut) GetTtl() *durationpb.Duration {
 		return x.Ttl
 	}
 	return nil
+}
+
+func (x *ApplyPut) GetKeepExpiry() bool {
+	if x != nil {
+		return x.KeepExpiry
+	}
+	return false
 }
 
 // Request of Apply. It needs 1 to 100 puts and deletes, each of another key. If there are several, their values may
@@ -1844,11 +1854,13 @@ const file_gossip_v1_kv_proto_rawDesc = "" +
 	"\x03dot\x18\x02 \x01(\v2\x0e.gossip.v1.DotH\x00R\x03dot\x12\x18\n" +
 	"\x06absent\x18\x03 \x01(\bH\x00R\x06absentB\n" +
 	"\n" +
-	"\bexpected\"q\n" +
+	"\bexpected\"\x92\x01\n" +
 	"\bApplyPut\x12\x10\n" +
 	"\x03key\x18\x01 \x01(\tR\x03key\x12&\n" +
 	"\x05value\x18\x02 \x01(\v2\x10.gossip.v1.ValueR\x05value\x12+\n" +
-	"\x03ttl\x18\x03 \x01(\v2\x19.google.protobuf.DurationR\x03ttl\"\xa4\x02\n" +
+	"\x03ttl\x18\x03 \x01(\v2\x19.google.protobuf.DurationR\x03ttl\x12\x1f\n" +
+	"\vkeep_expiry\x18\x04 \x01(\bR\n" +
+	"keepExpiry\"\xa4\x02\n" +
 	"\x1bKeyValueServiceApplyRequest\x124\n" +
 	"\n" +
 	"conditions\x18\x01 \x03(\v2\x14.gossip.v1.ConditionR\n" +

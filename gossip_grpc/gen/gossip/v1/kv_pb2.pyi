@@ -609,15 +609,20 @@ class ApplyPut(google.protobuf.message.Message):
     KEY_FIELD_NUMBER: builtins.int
     VALUE_FIELD_NUMBER: builtins.int
     TTL_FIELD_NUMBER: builtins.int
+    KEEP_EXPIRY_FIELD_NUMBER: builtins.int
     key: builtins.str
     """The key: UTF-8, 1 to 512 bytes."""
+    keep_expiry: builtins.bool
+    """Without `ttl`, the new value expires when the key's present value would. The call fails with INVALID_ARGUMENT if that
+    value is node-bound, because another node may write the new one.
+    """
     @property
     def value(self) -> gossip_grpc.gen.gossip.v1.common_pb2.Value:
         """The value. Required, with one of its kinds set. At most 1 MiB (the node's `max_value_bytes`)."""
 
     @property
     def ttl(self) -> google.protobuf.duration_pb2.Duration:
-        """The TTL, as in Put. Absent: no expiry."""
+        """The TTL, as in Put. Absent: no expiry, unless `keep_expiry` is set."""
 
     def __init__(
         self,
@@ -625,9 +630,10 @@ class ApplyPut(google.protobuf.message.Message):
         key: builtins.str = ...,
         value: gossip_grpc.gen.gossip.v1.common_pb2.Value | None = ...,
         ttl: google.protobuf.duration_pb2.Duration | None = ...,
+        keep_expiry: builtins.bool = ...,
     ) -> None: ...
     def HasField(self, field_name: typing.Literal["ttl", b"ttl", "value", b"value"]) -> builtins.bool: ...
-    def ClearField(self, field_name: typing.Literal["key", b"key", "ttl", b"ttl", "value", b"value"]) -> None: ...
+    def ClearField(self, field_name: typing.Literal["keep_expiry", b"keep_expiry", "key", b"key", "ttl", b"ttl", "value", b"value"]) -> None: ...
 
 global___ApplyPut = ApplyPut
 
