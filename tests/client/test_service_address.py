@@ -160,6 +160,20 @@ async def test_a_search_closes_its_failed_candidates(kind, monkeypatch) -> None:
         assert len(candidates) == 2
 
 
+async def test_an_asyncio_watch_resumes_if_the_monitor_closes_its_connection() -> None:
+    async with Node(config()) as node, AsyncClient(node.client_address) as client, client.kv.watch() as watch:
+        await anext(watch)
+        [connections] = client._gossip_dispatcher.list_pools()  # noqa: SLF001  the race is too narrow to cause
+        [connection] = {stream.connection for stream in connections.streams}
+        connections.discard_connection(connection)
+        connections.abort_connection(connection)
+        await until(lambda: connection not in {stream.connection for stream in connections.streams})
+        await node.kv.put("key", "value")
+        async with asyncio.timeout(DEADLINE):
+            while (await anext(watch)).entry is None:
+                pass
+
+
 def test_a_dropped_candidate_that_recovers_is_not_chosen() -> None:
     with Client([closed_port(), closed_port()]) as client:
         dispatcher = client._gossip_dispatcher  # noqa: SLF001  the race is too narrow to cause from outside

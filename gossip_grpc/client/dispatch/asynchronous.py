@@ -126,9 +126,10 @@ class AsyncDispatcher(BaseDispatcher):
                         return
                 except asyncio.CancelledError:
                     self._check_cancelled()
-                    if not opened.move_cause or _is_task_cancelled():
+                    cause = opened.move_cause or ("the node has stopped responding" if connection.is_aborted else "")
+                    if not cause or _is_task_cancelled():
                         raise
-                    resumable.on_move(connection.target, opened.move_cause)
+                    resumable.on_move(connection.target, cause)
                 except grpc.RpcError as error:
                     failure = self._classify_error(error, connection, stream.timeout or seconds_to_connect)
                     await self._on_failure(pool, connection, resumable, failure, error)
