@@ -88,7 +88,7 @@ def apply(
 
     Examples:
       gossip-grpc kv apply --if stock/7 n1/1798737600000:42 --put stock/7 11
-      gossip-grpc kv apply --if-absent logins/anna --put logins/anna 7f3a --delete logins/ann
+      gossip-grpc kv apply --if-absent bo --put bo 7f3a --delete bob
     """
     if not (puts or deletes):
         raise click.UsageError("Give at least one --put or --delete.")

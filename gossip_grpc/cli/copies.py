@@ -75,7 +75,8 @@ def leave(settings: SharedOptions, wait: bool) -> None:
     with settings.client() as client:
         peers, unconfirmed, copies = unary_method(leave_with_details)(client, wait=wait, timeout=settings.timeout)
     if settings.json:
-        show.as_json({"peers": peers, "unconfirmed_writes": unconfirmed, "copies": list(map(asdict, copies))})
+        details = {"unconfirmed_writes": unconfirmed, "copies": list(map(asdict, copies))}
+        show.as_json({"peers": peers} | {name: value for name, value in details.items() if value})
     else:
         click.echo(f"the node has left its cluster and is shutting down; it notified {format_count(peers, 'peer')}")
         if copies:

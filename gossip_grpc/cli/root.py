@@ -45,9 +45,9 @@ COMMANDS = {
 }
 
 HELP_SECTIONS = {
-    "Node commands": ("node", "config", "status", "clients", "health", "debug", "leave"),
+    "Node commands": ("node", "config", "status", "clients", "health", "debug", "wait-for-copies", "leave"),
     "Cluster commands": ("members", "query", "ring", "top"),
-    "Data commands": ("kv", "counter", "set", "event", "wait-for-copies"),
+    "Data commands": ("kv", "counter", "set", "event"),
     "Service discovery commands": ("service", "template", "xds"),
     "Backup commands": ("backup", "restore", "inspect"),
     "Security commands": ("key", "token"),

@@ -19,7 +19,16 @@ from google.rpc import code_pb2, error_details_pb2, status_pb2
 from grpc_health.v1 import health_pb2
 from grpc_status import rpc_status
 
-from gossip_grpc.gen.gossip.v1 import cluster_pb2, counter_pb2, discovery_pb2, event_pb2, kv_pb2, query_pb2, set_pb2
+from gossip_grpc.gen.gossip.v1 import (
+    cluster_pb2,
+    counter_pb2,
+    discovery_pb2,
+    event_pb2,
+    history_pb2,
+    kv_pb2,
+    query_pb2,
+    set_pb2,
+)
 
 SERVICES = [
     *kv_pb2.DESCRIPTOR.services_by_name.values(),
@@ -29,6 +38,7 @@ SERVICES = [
     *cluster_pb2.DESCRIPTOR.services_by_name.values(),
     *query_pb2.DESCRIPTOR.services_by_name.values(),
     *discovery_pb2.DESCRIPTOR.services_by_name.values(),
+    *history_pb2.DESCRIPTOR.services_by_name.values(),
 ]
 
 

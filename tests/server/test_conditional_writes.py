@@ -171,7 +171,7 @@ async def test_a_write_that_a_member_without_a_disk_decides_is_on_the_disk_of_th
         await agree(worker, server)
         applied = await server.kv.create("login", "ann", durability="disk")
         assert applied.dots["login"].origin.node_id == "worker"
-        assert server.storage.saved_ticket == server.storage.ticket
+        assert any(b"login" in file.read_bytes() for file in tmp_path.glob("state.db-wal"))
 
 
 @pytest.mark.long

@@ -51,6 +51,8 @@ kv list:
 kv dump:
 kv watch: | put
 kv delete: greeting
+kv history: greeting
+kv restore: greeting
 counter add: hits
 counter get: hits
 counter list:
@@ -172,7 +174,8 @@ def _cluster(folder: Path, key: Path) -> Iterator[BlockingNode]:
 
     done = threading.Event()
     disk = str(folder / "data")
-    with run("A", data_dir=disk, zone="Here", tags={"Team": "web"}, http_listen=here, dns_listen=here) as node:
+    ports = {"http_listen": here, "dns_listen": here}
+    with run("A", data_dir=disk, zone="Here", tags={"Team": "web"}, history_prefixes="greeting", **ports) as node:
         node.wait_ready()
         inner = node._node  # noqa: SLF001  nothing is broken here, and some metrics appear only then
         inner.engine.stats.repairs["missing"] = 0
