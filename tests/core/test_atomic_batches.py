@@ -23,7 +23,7 @@ from gossip_grpc.wire.digests import decode_delta, encode_delta
 from gossip_grpc.wire.links import decode_frame, encode_message
 from tests.core.sites.worlds import GOOD, THIN
 from tests.core.test_broadcast import Node
-from tests.core.test_engine import connected, ready_engine, take_messages
+from tests.core.test_engine import connected, ready_engine
 from tests.core.virtual import VirtualCluster
 from tests.samples import A, register
 
@@ -90,10 +90,11 @@ def test_of_two_concurrent_batches_one_wins_all_common_keys() -> None:
     assert len({value for engine in engines for value in values_in(engine.store).values()}) == 1
 
 
-def test_a_batch_that_repeats_a_key_is_broadcast_with_each_key_once() -> None:
+def test_a_batch_that_repeats_a_key_keeps_each_write_in_order() -> None:
     engine = connected()
     records = engine.writes.put_many([PutEntry("a", "1"), PutEntry("b", "1"), PutEntry("a", "2")], 5.0)
-    assert take_messages(engine)["b"] == [Records(records[1:])]
+    assert [record.content for record in records] == ["1", "1", "2"]
+    assert records[0].clock < records[1].clock < records[2].clock
 
 
 # Messages

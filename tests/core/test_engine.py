@@ -1176,10 +1176,10 @@ def test_a_round_expires_idle_transfers() -> None:
 def test_a_batch_is_written_in_order_and_pushed_immediately() -> None:
     engine = connected()
     engine.store.wall_offset = 1000.0
-    entries = [PutEntry("a", "1"), PutEntry("b", b"2", ttl=500), PutEntry("c", "3", node_bound=True)]
+    entries = [PutEntry("a", "1"), PutEntry("b", b"2", ttl=500), PutEntry("a", "3", node_bound=True)]
     records = engine.writes.put_many(entries, 5.0)
     assert [record.content for record in records] == ["1", Lease(b"2", 1_005_500, False, 500), Lease("3", 0, True)]
-    assert engine.store.registers.get("c") is records[2]
+    assert engine.store.registers.get("a") is records[2]
     assert take_messages(engine) == {"b": [Records(records)], "c": [Records(records)]}
 
 

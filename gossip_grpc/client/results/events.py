@@ -8,6 +8,7 @@ from enum import StrEnum
 from typing import Any
 
 from gossip_grpc.client.results.data import Counter, Entry, Value
+from gossip_grpc.client.results.pickles import accept_older_pickles
 from gossip_grpc.client.results.session import Dot
 from gossip_grpc.client.results.sync import SyncState
 
@@ -37,6 +38,7 @@ class KeyValueEventKind(StrEnum):
     """The node's sync status has changed. Sent only with `report_sync=True`."""
 
 
+@accept_older_pickles
 @dataclass(frozen=True, slots=True)
 class KeyValueEvent:
     """An event of `kv.watch`, as the connected node observed it."""

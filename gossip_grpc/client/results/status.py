@@ -6,6 +6,7 @@ from collections.abc import Mapping
 from dataclasses import dataclass, field
 
 from gossip_grpc.client.results.data import Durability
+from gossip_grpc.client.results.pickles import accept_older_pickles
 from gossip_grpc.client.results.session import Origin
 from gossip_grpc.client.results.sync import SyncState
 
@@ -142,6 +143,7 @@ class UnconfirmedWrites:
     """How long the oldest has been waiting. None if there are none."""
 
 
+@accept_older_pickles
 @dataclass(frozen=True, slots=True)
 class Status:
     """The result of `status`: the state of the connected node."""

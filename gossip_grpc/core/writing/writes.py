@@ -153,7 +153,7 @@ class Writes:
     def apply_batch(self, puts: Sequence[PutEntry], deletes: Sequence[str], now: float) -> list[Record]:
         """Write registers and then delete keys, either all of them or none.
 
-        Within the limits of model/atomic_batches.py, the writes also become visible together at other nodes.
+        Within the limits of model/atomic_batches.py, writes of distinct keys become visible together at other nodes.
 
         Returns:
             A record for each put, followed by a tombstone for each distinct deleted key that had a value.
@@ -167,11 +167,8 @@ class Writes:
         drafts += [
             (_REGISTER, key, None, False) for key in dict.fromkeys(deletes) if key in seen or self._has_value(key)
         ]
-        is_atomic = fits_atomic_batch([draft[2] for draft in drafts])
-        if is_atomic:
-            # The clock cannot order two writes of one key, so both get the last content. Clients expect a dot for each.
-            last = {slot: content for _, slot, content, _ in drafts}
-            drafts = [(kind, slot, last[slot], is_new) for kind, slot, _, is_new in drafts]
+        is_distinct = len({draft[1] for draft in drafts}) == len(drafts)  # one clock cannot order two writes of a key
+        is_atomic = is_distinct and fits_atomic_batch([draft[2] for draft in drafts])
         records = self._apply_drafts(drafts, now, shares_clock=is_atomic)
         for key in deletes:
             self._store.leases.dropped.pop(key, None)
@@ -419,9 +416,7 @@ class Writes:
         write = self._store.write
         clock = self._store.clock.tick(now + self._store.wall_offset) if shares_clock else 0
         records = [write(kind, slot, content, now, clock=clock) for kind, slot, content, _ in drafts]
-        # A message has each key once. If the batch repeats a key, anti-entropy covers the dots that it has replaced.
-        sent = _omit_replaced(records) if shares_clock else records
-        self._broadcast.push_records(sent, None, now)
+        self._broadcast.push_records(records, None, now)
         return records
 
     def _check_capacity(self, drafts: Sequence[_Draft]) -> None:
@@ -454,12 +449,6 @@ class Writes:
             return Lease(value, 0, node_bound)
         self.check_clock()
         return Lease(value, self._store.unix_milliseconds(now) + ttl, node_bound, ttl)
-
-
-def _omit_replaced(records: list[Record]) -> list[Record]:
-    """Return the last record of each slot, in order."""
-    last = {record.slot: record for record in records}
-    return [record for record in records if last[record.slot] is record]
 
 
 def _draft_removal(record: Record) -> _Draft:
