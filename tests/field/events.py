@@ -69,8 +69,8 @@ async def roll_back(world: World, application: Application) -> None:
 
 
 async def deploy(_world: World, application: Application) -> None:
-    """Short jobs run, as for a migration. Then all instances are replaced at peak traffic."""
-    for _ in range(3):
+    """Short jobs run, as for a migration. Then all instances are replaced under traffic."""
+    for _ in range(4):
         await application.machines[0].run("job")
     await application.run("deploy")
 
@@ -92,7 +92,17 @@ async def hang_disk(world: World, _application: Application) -> None:
 
 async def fill_disks(world: World, _application: Application) -> None:
     """All disks fill up at once, since they hold the same data."""
+    import resource  # noqa: PLC0415  the tests on Windows import this module
+
+    # A node can overwrite its log for a random time on a full disk. A limit on the offset of writes prevents that.
+    pids = [world.nodes.processes[name].process.pid for name in world.disks]
+    world.trouble(world.disks, "limited")
+    for pid in pids:
+        resource.prlimit(pid, resource.RLIMIT_FSIZE, (1, resource.RLIM_INFINITY))
     await faults.carry_out(world, [Fault("fill", (name,), 0.0, STALL) for name in world.disks])
+    for pid in pids:
+        resource.prlimit(pid, resource.RLIMIT_FSIZE, (resource.RLIM_INFINITY, resource.RLIM_INFINITY))
+    world.well(world.disks, "limited")
 
 
 async def go_offline(world: World, application: Application) -> None:

@@ -164,7 +164,7 @@ class Application:
         folder = self._folder / f"machine-{number}"
         folder.mkdir()
         embedded = {"peer_listen": f"{host.address}:0", "client_listen": f"{host.address}:0", "voter": "off"}
-        embedded |= {"join": world.nodes.seeds, "cluster_key_file": world.keys.cluster_key}
+        embedded |= {"join": world.nodes.seeds[:1], "cluster_key_file": world.keys.cluster_key}
         embedded |= {"profile": "wan"} if world.deployment.nodes[0].zone else {}
         settings = Settings(
             number=number,

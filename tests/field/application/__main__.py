@@ -24,7 +24,8 @@ async def main(settings: Settings) -> None:
     async with AsyncExitStack() as stack, asyncio.TaskGroup() as tasks:
         recorder, client = Recorder(tasks), AsyncClient.from_env()
         data, operations = Data(settings, recorder, client), Operations(settings, recorder, client)
-        instances, callers = Instances(settings, recorder), Callers(recorder, client)
+        callers = Callers(recorder, client)
+        instances = Instances(settings, recorder, callers.send_burst)
         lookups = Lookups(settings, recorder, client)
 
         async def start() -> None:
@@ -36,11 +37,9 @@ async def main(settings: Settings) -> None:
             await callers.start(stack)
 
         async def deploy() -> None:
-            traffic = tasks.create_task(callers.send_peak_traffic())
+            await instances.recreate_billing()
             for _ in range(REPLACEMENTS):
                 await instances.replace_shop()
-            traffic.cancel()
-            await instances.recreate_billing()
 
         commands = {
             "start": start,

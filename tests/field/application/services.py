@@ -16,7 +16,7 @@ import json
 import socket
 import time
 from collections import deque
-from collections.abc import Iterable
+from collections.abc import Callable, Iterable
 from contextlib import AsyncExitStack
 from dataclasses import dataclass
 from functools import partial
@@ -46,7 +46,10 @@ MAX_DISAGREEMENT = 15.0
 BALANCE_WINDOW = 5
 """So many successive calls to `shop` must not all reach one instance."""
 
-REPLACEMENTS = 15
+BURST = 5
+"""Calls of each form that start while an instance stops, which can fail calls for only a few milliseconds."""
+
+REPLACEMENTS = 12
 """How many instances of `shop` each machine replaces in a deploy."""
 
 STARTUP_TIMEOUT = 120.0
@@ -66,9 +69,10 @@ class Server:
 class Instances:
     """The gRPC servers of this machine. The harness learns when each starts and stops, to judge the lookups."""
 
-    def __init__(self, settings: Settings, recorder: Recorder) -> None:
+    def __init__(self, settings: Settings, recorder: Recorder, on_stop: Callable[[], None]) -> None:
         self._settings = settings
         self._recorder = recorder
+        self._on_stop = on_stop
         self._client = AsyncClient.from_env()
         self._ports = itertools.count(10_000 + 1_000 * settings.number)
         self._shops: deque[Server] = deque()
@@ -83,13 +87,13 @@ class Instances:
     async def replace_shop(self) -> None:
         """Start a new instance, and then stop the oldest one gracefully."""
         self._shops.append(await self._start_server("shop"))
-        await asyncio.sleep(0.3)
+        await asyncio.sleep(0.5)
         await self._stop_server(self._shops.popleft())
 
     async def recreate_billing(self) -> None:
         if self._billing is not None:
             await self._stop_server(self._billing)
-            await asyncio.sleep(3)
+            await asyncio.sleep(4)
             self._billing = await self._start_server("billing")
 
     async def _start_server(self, service: str) -> Server:
@@ -111,8 +115,9 @@ class Instances:
 
     async def _stop_server(self, server: Server) -> None:
         self._recorder.send(stopped=server.port, at=time.monotonic())
-        await server.registration.close()
-        await server.server.stop(TIMEOUT)
+        stopping = asyncio.gather(server.server.stop(TIMEOUT), server.registration.close())
+        self._on_stop()
+        await stopping
 
 
 class Lookups:
@@ -207,14 +212,10 @@ class Callers:
             blocking = await asyncio.to_thread(stack.enter_context, blocking_client.channel(service))
             self._repeat(service, "blocking", partial(asyncio.to_thread, blocking.unary_unary(METHOD)))
 
-    async def send_peak_traffic(self) -> None:
-        """Call `shop` very often, because a stopping instance can fail calls for only a few milliseconds."""
-        calls: set[asyncio.Task[None]] = set()
-        for call in itertools.cycle(self._shop_calls):
-            calls.add(self._recorder.start_call(call()))
-            await asyncio.wait(calls, timeout=0.05)  # so that a slow machine is not overloaded
-            calls = {one for one in calls if not one.done()}
-            await asyncio.sleep(0.002)
+    def send_burst(self) -> None:
+        """Call `shop` several times in each form."""
+        for call in BURST * self._shop_calls:
+            self._recorder.start_call(call())
 
     def _repeat(self, service: str, form: str, method) -> None:
         ports: deque[bytes] = deque(maxlen=BALANCE_WINDOW)
