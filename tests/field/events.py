@@ -87,7 +87,7 @@ async def hang(world: World, _application: Application) -> None:
 
 async def hang_disk(world: World, _application: Application) -> None:
     """A node's disk hangs."""
-    await _fail_in_turn(world, "freeze", STALL)
+    await _fail_in_turn(world, "freeze", STALL + 5.0)  # a node reports the disk only after 5 s
 
 
 async def fill_disks(world: World, _application: Application) -> None:

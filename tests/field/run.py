@@ -163,6 +163,8 @@ async def play(
     await _in_time(history, follow, WATCH_CATCH_UP_TIMEOUT)
     for one in clients.watchers:
         history.mirrors[one.name] = one.known.copy()
+    history.misfits += [f"a stream has ended: {task}" for task in clients.ended_streams]
+    clients.ended_streams.clear()
     return history
 
 

@@ -629,6 +629,8 @@ class Workloads:
     """
 
     def __init__(self, world: World, seed: int, pause: float) -> None:
+        self.ended_streams: list[asyncio.Task[None]] = []
+        """The watches and subscriptions that have ended by themselves, which none may."""
         self._pause = pause
         rng = Random(f"people of {seed}")
         self.watchers = [Watcher(world, name) for name in ("walter", "wanda")]
@@ -685,7 +687,7 @@ async def workloads(world: World, seed: int, pause: float = PAUSE) -> AsyncItera
     begun = [asyncio.Event() for _ in streams]
     tasks = [asyncio.create_task(stream(event)) for stream, event in zip(streams, begun, strict=True)]
     for task in tasks:
-        task.add_done_callback(lambda ended: world.history.misfits.append(f"a stream has ended: {ended}"))
+        task.add_done_callback(made.ended_streams.append)
     try:
         # A stream that has started resumes by itself after any fault.
         await asyncio.gather(*(event.wait() for event in begun))
@@ -693,7 +695,5 @@ async def workloads(world: World, seed: int, pause: float = PAUSE) -> AsyncItera
     finally:
         for task in tasks:
             task.cancel()
-        ended = await asyncio.gather(*tasks, return_exceptions=True)
+        await asyncio.gather(*tasks, return_exceptions=True)
         await made.close()
-    failed = [one for one in ended if not isinstance(one, asyncio.CancelledError)]
-    assert not failed, f"streams have ended: {failed}"

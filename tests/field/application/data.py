@@ -86,7 +86,7 @@ class Data:
         """The blocking client of an application that must stay up without the cluster."""
         client = Client.from_env(fail_fast=True, timeout=1.0, sessions=False)
         self._recorder.repeat_call(1.0, "fail_fast get", lambda: asyncio.to_thread(client.kv.get, FLAG))
-        self._recorder.repeat_call(2.0, "fail_fast add", lambda: asyncio.to_thread(client.counter.add, "app/hits"))
+        self._recorder.repeat_call(1.0, "fail_fast add", lambda: asyncio.to_thread(client.counter.add, "app/hits"))
 
     def _start_stock_stub(self) -> None:
         """A generated stub with the exported service config, as in a language without a client library."""
