@@ -193,7 +193,7 @@ def main() -> int:
     parser.add_argument("--output", type=Path, default=ROOT / "build/field", help="the folder for the observations")
     parser.add_argument("--reuse", choices=("before", "both"), help="keep these sides' runs, and add only missing ones")
     parser.add_argument("--runs", type=int, default=RUNS, help="of a scenario with a regression (default %(default)s)")
-    parser.add_argument("--jobs", type=int, default=2, help="deployments at once; each needs a core (default 2)")
+    parser.add_argument("--jobs", type=int, default=1, help="deployments at once; each needs over a core (default 1)")
     options = parser.parse_args()
     if min(options.runs, options.jobs) < 1:
         parser.error("--runs and --jobs must be at least 1")
