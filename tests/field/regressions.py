@@ -51,7 +51,7 @@ class Regression:
 
     def __str__(self) -> str:
         before, after = (", ".join(map(str, counts)) for counts in (self.before, self.after))
-        example = f" ({self.example})" if self.example else ""
+        example = f" ({' '.join(self.example.split())})" if self.example else ""
         return f"{self.activity} at {self.machine}: {self.problem} {before} -> {after} of {self.samples}{example}"
 
 
