@@ -4,16 +4,20 @@ import asyncio
 import logging
 from dataclasses import replace
 
+import grpc.aio
 import pytest
 
 from gossip_grpc import AsyncClient, DeadlineError, GossipError, Node, UnavailableError
 from gossip_grpc.client import Copy, Session
+from gossip_grpc.core.model.records import Origin
 from gossip_grpc.core.node import leaving
 from gossip_grpc.core.sites import bridge_finder
+from gossip_grpc.gen.gossip.v1 import kv_pb2, kv_pb2_grpc
 from gossip_grpc.server.copies import requests, unconfirmed
 from tests.nodes import agree, cluster, config, failing_disks, until
 from tests.ports import closed_port
 from tests.processes import DEADLINE
+from tests.samples import register
 
 
 async def cut_off(node, *others):
@@ -235,3 +239,16 @@ async def test_a_repeated_delete_is_in_the_session():
                     await delete(client)
                     sessions.append(client.session.dots + client.session.complete)
             assert sessions[0] == sessions[1] != ()
+
+
+async def test_a_repeated_delete_of_many_keys_demands_no_write_that_its_node_lacks():
+    async with Node(config()) as node, AsyncClient(node.client_address) as client:
+        crashed = Origin("crashed", 1)
+        tombstones = [register("before", None, crashed, 1), register("after", None, crashed, 3)]
+        node.driver.step(lambda now: node.engine.store.merge(tombstones, now))
+        async with grpc.aio.insecure_channel(node.client_address) as channel:
+            request = kv_pb2.KeyValueServiceDeleteManyRequest(entries=[{"key": "before"}, {"key": "after"}])
+            session = (await kv_pb2_grpc.KeyValueServiceStub(channel).DeleteMany(request)).session
+        assert [[dot.sequence for dot in dots] for dots in (session.complete, session.dots)] == [[1], [3]]
+        client.adopt(Session.from_message(session))
+        assert await client.kv.get("after", default=None) is None

@@ -7,7 +7,7 @@ import json
 import sqlite3
 import threading
 from contextlib import asynccontextmanager, contextmanager
-from unittest.mock import DEFAULT, Mock, patch
+from unittest.mock import Mock, patch
 
 import grpc.aio
 import pytest
@@ -26,7 +26,6 @@ from gossip_grpc.gen.gossip.v1 import (
     common_pb2,
     kv_pb2,
     kv_pb2_grpc,
-    peer_pb2,
     pipeline_pb2,
     pipeline_pb2_grpc,
 )
@@ -153,17 +152,6 @@ async def test_a_node_stays_in_its_load_balancer_if_the_writable_member_is_not_b
                 await a.kv.put("a", "1")
             await until(lambda: searches.call_count > 1)
             assert (await ask(a.http_address, "/readyz")).status == 200
-
-
-async def test_a_member_of_0_7_0_is_no_substitute_because_it_may_have_no_disk(tmp_path):
-    async with draining_node(tmp_path) as (a, _, _):
-        response = peer_pb2.ProbeResponse(accepts_writes=True).SerializeToString()
-        with (
-            patch.object(disk, "PROBE", "old probe"),
-            patch.object(a.driver, "call_peer", wraps=a.driver.call_peer) as call,
-        ):
-            call.side_effect = lambda method, *_, **__: response if method == "old probe" else DEFAULT
-            await until(lambda: not a.running.disk.should_drain)
 
 
 async def test_a_draining_node_fails_the_health_checks_of_load_balancers_but_not_those_of_clients(tmp_path):

@@ -152,7 +152,6 @@ class DiskMonitor:
             raw = await self._driver.call_peer(
                 PROBE, address, peer_pb2.ProbeRequest(target_node_id=name), PEER_PROBE_TIMEOUT
             )
-            response = peer_pb2.ProbeResponse.FromString(raw)
+            return peer_pb2.ProbeResponse.FromString(raw).accepts_writes
         except (grpc.aio.AioRpcError, DecodeError):
             return False
-        return response.accepts_writes and response.has_disk  # a worker of 0.7.0 accepts writes without a disk

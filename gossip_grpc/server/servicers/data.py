@@ -17,7 +17,7 @@ from gossip_grpc.common.session_tokens import MAX_ENTRIES
 from gossip_grpc.core.crdt.events import event_of
 from gossip_grpc.core.crdt.or_set import SortKey, element_from_sort_key
 from gossip_grpc.core.model.limits import MAX_BATCH, MAX_ELEMENTS, MAX_TOPICS
-from gossip_grpc.core.model.records import Dot, Kind, Lease, Record, Value
+from gossip_grpc.core.model.records import Dot, Kind, Lease, Origin, Record, Value
 from gossip_grpc.core.writing.writes import PutEntry
 from gossip_grpc.discovery import instances
 from gossip_grpc.errors import LocalError, NotFoundError, ProtocolError
@@ -120,11 +120,20 @@ class KeyValueServicer(kv_pb2_grpc.KeyValueServiceServicer):
             for index, key in enumerate(keys):
                 self._check_client_key(key, f"entries[{index}].key")
             found, dots = self._delete_keys(keys, now)
-            last = {dot.origin: dot for dot in sorted(dots)}
-            return kv_pb2.KeyValueServiceDeleteManyResponse(found=found), list(last.values())
+            store = self._node.engine.store
+            for dot in sorted(dots):
+                # An old tombstone can stand for its writer's earlier writes only if this node has all of those.
+                if dot.origin == store.origin or dot.sequence <= store.coverage.sequence(dot.origin):
+                    ends[dot.origin] = dot
+                else:
+                    above_gaps.append(dot)
+            return kv_pb2.KeyValueServiceDeleteManyResponse(found=found), list(ends.values())
 
+        ends: dict[Origin, Dot] = {}
+        above_gaps: list[Dot] = []
         response = await self._node.write(request, context, self._history.attribute_writes(delete, context))
         _cover_earlier_writes(response.session)
+        common.fill_session(response.session, above_gaps, response.session.clock)
         return response
 
     def _delete_keys(self, keys: list[str], now: float) -> tuple[list[bool], list[Dot]]:

@@ -72,7 +72,6 @@ class PeerServicer(peer_pb2_grpc.PeerServiceServicer):
             found = driver.protocol.relayed_probe_response(found, driver.now())
         found.unix_microseconds = time.time_ns() // 1000
         if self._disk is not None and self._disk.has_disk:
-            found.has_disk = True
             found.accepts_writes = driver.engine.ready and not driver.engine.leaving and not self._disk.problem
         return found
 

@@ -1558,7 +1558,6 @@ class ProbeResponse(google.protobuf.message.Message):
     IN_SYNC_SECONDS_FIELD_NUMBER: builtins.int
     VOTERS_FIELD_NUMBER: builtins.int
     ACCEPTS_WRITES_FIELD_NUMBER: builtins.int
-    HAS_DISK_FIELD_NUMBER: builtins.int
     CLUSTER_UPTIME_SECONDS_FIELD_NUMBER: builtins.int
     reached: builtins.bool
     """Whether the receiver is the target, or got a response from the target."""
@@ -1573,8 +1572,6 @@ class ProbeResponse(google.protobuf.message.Message):
     """Whether the responder is ready, and has a disk that works. False from version 0.6.0 and older. Version 0.7.0 also sets
     it without a disk.
     """
-    has_disk: builtins.bool
-    """Whether the responder has a data directory. False from version 0.7.0 and older."""
     cluster_uptime_seconds: builtins.float
     """Seconds for which the cluster has been up, as far as the responder knows: since the responder, or a member that it
     has probed, first came in sync. 0 if it knows of no such time. Absent from version 0.7.0 and older.
@@ -1596,11 +1593,10 @@ class ProbeResponse(google.protobuf.message.Message):
         in_sync_seconds: builtins.float | None = ...,
         voters: collections.abc.Iterable[global___VoterSet] | None = ...,
         accepts_writes: builtins.bool = ...,
-        has_disk: builtins.bool = ...,
         cluster_uptime_seconds: builtins.float | None = ...,
     ) -> None: ...
     def HasField(self, field_name: typing.Literal["_cluster_uptime_seconds", b"_cluster_uptime_seconds", "_in_sync_seconds", b"_in_sync_seconds", "cluster_uptime_seconds", b"cluster_uptime_seconds", "in_sync_seconds", b"in_sync_seconds", "sender", b"sender"]) -> builtins.bool: ...
-    def ClearField(self, field_name: typing.Literal["_cluster_uptime_seconds", b"_cluster_uptime_seconds", "_in_sync_seconds", b"_in_sync_seconds", "accepts_writes", b"accepts_writes", "cluster_uptime_seconds", b"cluster_uptime_seconds", "has_disk", b"has_disk", "in_sync_seconds", b"in_sync_seconds", "reached", b"reached", "sender", b"sender", "unix_microseconds", b"unix_microseconds", "voters", b"voters"]) -> None: ...
+    def ClearField(self, field_name: typing.Literal["_cluster_uptime_seconds", b"_cluster_uptime_seconds", "_in_sync_seconds", b"_in_sync_seconds", "accepts_writes", b"accepts_writes", "cluster_uptime_seconds", b"cluster_uptime_seconds", "in_sync_seconds", b"in_sync_seconds", "reached", b"reached", "sender", b"sender", "unix_microseconds", b"unix_microseconds", "voters", b"voters"]) -> None: ...
     @typing.overload
     def WhichOneof(self, oneof_group: typing.Literal["_cluster_uptime_seconds", b"_cluster_uptime_seconds"]) -> typing.Literal["cluster_uptime_seconds"] | None: ...
     @typing.overload
