@@ -9,8 +9,7 @@
 All three notice a fork that ran none of Python's hooks, as under uWSGI.
 
 **Exits.** `call_at_exit` flushes a buffer after the last non-daemon thread has ended. Forked jobs of multiprocessing,
-socketserver and RQ end normally by `os._exit`, for which Python has no hook, so a process wraps that function
-when it first has a buffer.
+socketserver and RQ end normally by `os._exit`, for which Python has no hook, so that function is wrapped.
 
 This module must not import gRPC. docs/client-reference.md lists all changes that the package makes to its process.
 """
@@ -32,7 +31,6 @@ from typing import Any, Generic, NoReturn, TypeVar
 from weakref import WeakMethod, WeakSet
 
 from gossip_grpc.platforms.forks import register_fork_hooks
-from gossip_grpc.runtime.exit_calls import may_run_job_inside_exit
 
 T = TypeVar("T")
 
@@ -215,11 +213,6 @@ def _wrap_immediate_exit() -> None:
     vars(os)["_exit"] = flush_and_exit
 
 
-def _wrap_exit_before_job() -> None:
-    if may_run_job_inside_exit():
-        _wrap_immediate_exit()
-
-
 def _start_watchdog(exit_now: Callable[[int], object], status: int) -> bool:
     """End the process after the timeout, because a flush may wait forever for a lock, such as a log handler's."""
     sleep = find_unpatched("time", "sleep")
@@ -245,5 +238,6 @@ def find_unpatched(module: str, name: str) -> Any:
 
 
 register_fork_hooks(before=current_process, after_in_child=current_process)
-on_fork(after_in_child=_wrap_exit_before_job)
+# In `os._exit(run_job())`, Python looks the function up before the job has a buffer.
+on_fork(after_in_child=_wrap_immediate_exit)
 atexit.register(_flush_buffers)

@@ -125,28 +125,34 @@ os._exit(0)
         assert await anext(one.event.json()["data"] async for one in messages if one.event) == [1]
 
 
-def test_a_forked_child_replaces_the_immediate_exit_only_once_it_has_a_buffer():
-    assert run("""
-class Buffer:
-    def flush(self, seconds): print("flushed")
-original, buffer = os._exit, Buffer()
-if not os.fork():
-    print(os._exit is original)
-    process.call_at_exit(buffer.flush)
-    os._exit(0)
-os.wait()
-print(os._exit is original)
-""") == (0, ["True", "flushed", "True"])
-
-
-@pytest.mark.parametrize("child", ["os._exit(job())", "def child(): os._exit(int(not not job()))\n    child()"])
-def test_a_forked_job_that_runs_inside_the_call_of_the_immediate_exit_is_flushed(child):
-    assert run(f"""
+def test_a_forked_job_that_runs_inside_the_immediate_exit_of_another_module_is_flushed(tmp_path):
+    (tmp_path / "job.py").write_text("""
+import os
+from gossip_grpc.runtime import process
 class Buffer:
     def flush(self, seconds): print("flushed")
 buffer = Buffer()
-def job(): return process.call_at_exit(buffer.flush) or 0
+def run_job(): return process.call_at_exit(buffer.flush) or 7
+def main(): os._exit(run_job())
+""")
+    assert run(f"""
+import sys
+sys.path.append({str(tmp_path)!r})
+import job
 if not os.fork():
-    {child}
-os.wait()
-""") == (0, ["flushed"])
+    job.main()
+print(os.waitstatus_to_exitcode(os.wait()[1]))
+""") == (0, ["flushed", "7"])
+
+
+def test_only_a_child_wraps_the_immediate_exit_without_a_buffer_and_then_exits_at_once():
+    assert run("""
+import inspect, sys
+def report_call(frame, event, _):
+    if event == "call" and frame.f_code.co_name in ("_start_watchdog", "_flush_buffers"): print("delayed")
+if not os.fork():
+    print(inspect.isbuiltin(os._exit))
+    sys.setprofile(report_call)
+    os._exit(7)
+print(os.waitstatus_to_exitcode(os.wait()[1]), inspect.isbuiltin(os._exit))
+""") == (0, ["False", "7 True"])
