@@ -6,7 +6,6 @@ import itertools
 import json
 import queue
 import threading
-from collections import Counter
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import asynccontextmanager
 from types import SimpleNamespace
@@ -27,6 +26,8 @@ ASYNC_FORMS = ["aio unary", "aio unary_stream", "aio stream_unary", "aio stream_
 every_form = pytest.mark.parametrize("form", BLOCKING_FORMS + ASYNC_FORMS)
 
 UNREACHABLE = "failed to connect to all addresses; last error: UNKNOWN: ipv4:10.0.0.1:80: Connection refused"
+
+RING_HASH = {"ring_hash_experimental": {"requestHashHeader": "key"}}
 
 
 class Instance:
@@ -151,6 +152,10 @@ def retry_config(**policy):
     backoff = {"initialBackoff": "0.001s", "maxBackoff": "0.001s", "backoffMultiplier": 1}
     policy = {"maxAttempts": 2, "retryableStatusCodes": ["UNAVAILABLE"], **backoff, **policy}
     return {"methodConfig": [{"name": [{"service": "Shop"}], "retryPolicy": policy}]}
+
+
+def balanced_by(*policies):
+    return {"loadBalancingConfig": policies}
 
 
 def overloaded(context):
@@ -301,13 +306,107 @@ async def test_a_service_config_sets_the_defaults_for_waiting_and_the_timeout(sh
         assert await code_of(call(channel, "stream_unary", wait_for_ready=False)) is StatusCode.UNAVAILABLE
 
 
-@pytest.mark.parametrize(("policy", "counts"), [("pick_first", [6]), ("weighted_round_robin", [3, 3])])
-async def test_pick_first_keeps_to_one_instance_and_other_policies_warn(shop, caplog, policy, counts):
+async def test_pick_first_keeps_to_one_instance(shop):
     shop.add(), shop.add()
-    async with shop.connect("unary", {"loadBalancingConfig": [{policy: {}}]}) as channel:
+    async with shop.connect("unary", balanced_by({"pick_first": {}})) as channel:
         await until_connected(channel, 2)
-        assert list(Counter([await call(channel, "unary") for _ in range(6)]).values()) == counts
-    assert (f"instead of the policy {policy}" in caplog.text) == (policy != "pick_first")
+        assert len({await call(channel, "unary") for _ in range(6)}) == 1
+
+
+@pytest.mark.parametrize("form", ["unary", "aio unary"])
+async def test_outlier_detection_ejects_a_failing_instance(shop, form):
+    good, failing = shop.add(), shop.add(overloaded)
+    detection = {
+        "interval": "0.1s",
+        "baseEjectionTime": "3600s",
+        "failurePercentageEjection": {"minimumHosts": 2, "requestVolume": 1},
+        "childPolicy": [{"round_robin": {}}],
+    }
+    policies = balanced_by({"outlier_detection_experimental": detection}, {"round_robin": {}})
+    async with shop.connect(form, policies) as channel, asyncio.timeout(DEADLINE):
+        successes = 0
+        while successes < 20 or not failing.calls:
+            try:
+                assert await call(channel, form) == good.port
+                successes += 1
+            except grpc.RpcError:
+                successes = 0
+
+
+@pytest.mark.parametrize("form", ["unary", "future", "aio unary"])
+async def test_ring_hash_keeps_a_key_at_one_instance_until_that_is_deregistered(shop, form):
+    ports = {shop.add().port for _ in range(2)}
+
+    async def find_owner(key):
+        return await call(channel, form, metadata=[("key", str(key))], wait_for_ready=True)
+
+    async with shop.connect(form, balanced_by(RING_HASH)) as channel:
+        await until(lambda: "," in channel.target)
+        assert len({await find_owner(0) for _ in range(6)}) == 1
+        assert {await find_owner(key) for key in range(30)} == ports
+        shop.client.deregister("shop", ports.pop())
+        await until(lambda: "," not in channel.target)
+        assert {await find_owner(key) for key in range(10)} == ports
+
+
+@pytest.mark.parametrize("policy", [{"weighted_round_robin": {}}, RING_HASH], ids=["weights", "ring hash"])
+@pytest.mark.parametrize("form", ["future", "aio unary"])
+async def test_an_unsent_call_waits_for_a_new_instance_under_a_policy_of_grpc(shop, form, policy, monkeypatch):
+    shop.add_unreachable(), shop.add_unreachable()
+    async with shop.connect(form, balanced_by(policy)) as channel:
+        lose_next_connection(monkeypatch, channel.target.rpartition(":")[2])
+        waiting = asyncio.create_task(call(channel, form, wait_for_ready=True))
+        assert await code_of(call(channel, form, wait_for_ready=True, timeout=0.2)) is StatusCode.DEADLINE_EXCEEDED
+        assert shop.add().port == await waiting
+
+
+def record_attempts(seen, *messages):
+    """Return a handler that records each attempt's number and its metadata `own` or peer, and fails the first ones."""
+
+    def respond(context):
+        metadata = dict(context.invocation_metadata())
+        seen.append((metadata.get("grpc-previous-rpc-attempts"), metadata.get("own", context.peer())))
+        if len(seen) <= len(messages):
+            context.abort(StatusCode.UNAVAILABLE, messages[len(seen) - 1])
+
+    return respond
+
+
+@pytest.mark.parametrize("form", ["unary", "stream_stream", "aio unary", "aio write"])
+async def test_a_retry_tells_the_server_the_number_of_previous_attempts(shop, form):
+    shop.add(record_attempts(seen := [], "overloaded", "overloaded"))
+    async with shop.connect(form, retry_config(maxAttempts=3)) as channel:
+        await call(channel, form, metadata=[("own", "kept")])
+    assert seen == [(None, "kept"), ("1", "kept"), ("2", "kept")]
+
+
+async def test_under_a_policy_of_grpc_a_retry_uses_the_same_channel_and_has_its_number(shop):
+    shop.add(record_attempts(seen := [], *["overloaded"] * 4))
+    # With a backoff of a millisecond, gRPC's own retries can hang on a loaded machine (grpcio 1.86).
+    retries = retry_config(initialBackoff="0.5s", maxBackoff="0.5s")
+    async with shop.connect("unary", retries | balanced_by({"weighted_round_robin": {}})) as channel:
+        assert await code_of(call(channel, "unary")) is StatusCode.UNAVAILABLE
+    assert [number for number, _ in seen] == [None, "1"]
+    assert len({peer for _, peer in seen}) == 1
+
+
+async def test_a_retry_that_is_refused_with_goaway_is_resent_only_once(shop):
+    refused = "Stream removed (GOAWAY received; Error code: 0; Debug Text: Server shutdown)"
+    shop.add(record_attempts(seen := [], *[refused] * 4))
+    async with shop.connect("unary", retry_config()) as channel:
+        assert await code_of(call(channel, "unary")) is StatusCode.UNAVAILABLE
+    assert [number for number, _ in seen] == [None, "1", None]
+
+
+async def test_a_retry_that_loses_its_connection_unsent_does_not_count_as_an_attempt(shop, monkeypatch):
+    def fail_once(context):
+        if instance.calls == 1:
+            lose_next_connection(monkeypatch, lost)
+            overloaded(context)
+
+    instance, lost = shop.add(fail_once), shop.add_unreachable()
+    async with shop.connect("unary", retry_config()) as channel:
+        assert await call(channel, "unary") == instance.port
 
 
 async def test_an_invalid_service_config_fails_even_calls_that_would_wait(shop):

@@ -2,6 +2,7 @@
 
 import asyncio
 import datetime
+import json
 import socket
 import threading
 import time
@@ -74,6 +75,20 @@ def make_certificate():
         serialization.Encoding.PEM, serialization.PrivateFormat.PKCS8, serialization.NoEncryption()
     )
     return grpc.ssl_server_credentials([(private, pem)]), grpc.ssl_channel_credentials(pem)
+
+
+@pytest.mark.parametrize(("name", "count"), [(None, 2), ("127.0.0.1", 1)], ids=["without a name", "with a name"])
+def test_a_policy_of_grpc_spans_tls_instances_only_if_they_share_a_name(shop, name, count):
+    served, trusted = make_certificate()
+    shop.add(served), shop.add(served)
+    policy = {"loadBalancingConfig": [{"ring_hash_experimental": {"requestHashHeader": "key"}}]}
+    options = [
+        ("grpc.service_config", json.dumps(policy)),
+        *([("grpc.ssl_target_name_override", name)] if name else []),
+    ]
+    with shop.client.channel("shop", trusted, options) as channel:
+        who = channel.unary_unary("/Shop/Who")
+        assert len({who(b"", timeout=DEADLINE, metadata=[("key", "a")]).split()[0] for _ in range(20)}) == count
 
 
 def test_tls_verifies_each_instance_and_a_change_keeps_the_other_connections(shop):
@@ -182,11 +197,13 @@ async def test_an_asyncio_channel_balances_over_tls_and_drops_removed_instances(
 
 
 @pytest.mark.long
-def test_a_channel_works_with_a_thousand_instances(shop):
+@pytest.mark.parametrize("policy", ["round_robin", "weighted_round_robin"])
+def test_a_channel_works_with_a_thousand_instances(shop, policy):
     shop.add()
     for number in range(999):
         shop.node.renew("shop", int(closed_port().split(":")[1]), address=f"127.1.{number // 250}.{number % 250 + 1}")
-    with shop.client.channel("shop") as channel:
+    options = [("grpc.service_config", json.dumps({"loadBalancingConfig": [{policy: {}}]}))]
+    with shop.client.channel("shop", None, options) as channel:
         call_until(channel, 1)
 
 

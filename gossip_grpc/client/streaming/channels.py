@@ -109,8 +109,8 @@ class _BaseChannel:
         self._service = service
         self._credentials = credentials
         self._timeout = timeout
-        self._config = ServiceConfig(tuple(options))
-        self._balancer: Balancer[Any] = Balancer(service, self._config, self._connect, self._on_subchannels_changed)
+        config = ServiceConfig(tuple(options), has_tls=credentials is not None)
+        self._balancer: Balancer[Any] = Balancer(service, config, self._connect, self._on_subchannels_changed)
 
     @property
     def target(self) -> str:
@@ -146,8 +146,8 @@ class _BaseChannel:
         """Wake the calls and observers that are waiting for the channel's state to change."""
 
     @abstractmethod
-    def _connect(self, address: str) -> Subchannel:
-        """Create the blocking or asyncio channel to an instance."""
+    def _connect(self, address: str, options: tls.Options) -> Subchannel:
+        """Create the blocking or asyncio channel to an instance or a pool."""
 
     @abstractmethod
     def _make_callable(self, method: Method) -> Any:
@@ -259,8 +259,8 @@ class ServiceChannel(_BaseChannel, grpc.Channel):
     def _on_subchannels_changed(self) -> None:
         self._waits.get().notify()
 
-    def _connect(self, address: str) -> Subchannel:
-        channel = tls.connect(_target_of(address), self._config.subchannel_options, self._credentials, is_ours=False)
+    def _connect(self, address: str, options: tls.Options) -> Subchannel:
+        channel = tls.connect(_target_of(address), options, self._credentials, is_ours=False)
         return BlockingSubchannel(address, channel)
 
     def __enter__(self) -> Self:
@@ -341,8 +341,7 @@ class AsyncServiceChannel(_BaseChannel, grpc.aio.Channel):
     def _on_subchannels_changed(self) -> None:
         self._waits.on_subchannels_changed()
 
-    def _connect(self, address: str) -> Subchannel:
-        options = self._config.subchannel_options
+    def _connect(self, address: str, options: tls.Options) -> Subchannel:
         return Subchannel(address, tls.connect_async(_target_of(address), options, self._credentials, is_ours=False))
 
     async def __aenter__(self) -> Self:

@@ -7,6 +7,9 @@ the other connections alone. A call is a series of *attempts*, each an ordinary 
 2. If that connection ends before the attempt is sent, the call starts over.
 3. If the attempt fails after it was sent, the application's retry policy decides whether the call starts over.
 
+A policy that only gRPC implements, such as `weighted_round_robin`, must see all instances. They then share one
+subchannel, a *pool*, in which gRPC picks the instance and applies the retry policy.
+
 `attempts.py` makes these decisions for all call forms. `blocking_calls.py` and `async_calls.py` only wait, and present
 the attempts to the application as one call.
 """

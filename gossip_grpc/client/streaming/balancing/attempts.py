@@ -44,6 +44,8 @@ CANCELLED = Status(StatusCode.CANCELLED, "Locally cancelled by application!")
 CHANNEL_CLOSED = Status(StatusCode.CANCELLED, "Channel closed!")
 _DEADLINE_EXCEEDED = Status(StatusCode.DEADLINE_EXCEEDED, "Deadline Exceeded")
 
+_CALLABLE_STATES = ChannelConnectivity.READY, ChannelConnectivity.IDLE
+
 
 class Method:
     """A method of a service, with the arguments of `grpc.Channel.unary_unary` or its equivalent `kind`."""
@@ -103,7 +105,8 @@ class Attempts:
         metadata = tuple(metadata) if isinstance(metadata, list) else metadata  # the caller may reuse the list
         self._options = {"metadata": metadata, "credentials": credentials, "compression": compression}
         self._subchannel: Subchannel | None = None
-        self._was_connected = False
+        self._retry_subchannel: Subchannel | None = None
+        self._was_connected = self._should_number_attempt = False
         self._failures = self._backoffs = 0
         self._retry_at = -math.inf
 
@@ -123,7 +126,7 @@ class Attempts:
         subchannel, state = self._balancer.pick(self._subchannel)
         if state is ChannelConnectivity.SHUTDOWN:
             return CHANNEL_CLOSED
-        self._was_connected = state is ChannelConnectivity.READY
+        self._was_connected = state in _CALLABLE_STATES
         if state is ChannelConnectivity.CONNECTING or (self._waits_for_ready and not self._was_connected):
             return Wait(state, self._deadline)
         if subchannel is not None:  # if no instance is connected, the attempt fails with gRPC's account of the cause
@@ -135,9 +138,14 @@ class Attempts:
     def start(self, subchannel: Subchannel, form: str = "__call__") -> Any:
         """Make an attempt with this method of gRPC's callable. It fails instead of waiting for a broken connection."""
         self._subchannel = subchannel  # also keeps a dropped subchannel open
+        self._retry_subchannel, options = None, self._options
+        if self._should_number_attempt and self._was_connected:
+            subchannel = self._retry_subchannel = self._balancer.open_retry_subchannel(subchannel)
+            number = "grpc-previous-rpc-attempts", str(self._failures)
+            options = options | {"metadata": (*(options["metadata"] or ()), number)}
         request, serializer = self.requests.open_feed()
         send = getattr(self._method.bind(subchannel, serializer), form)
-        return send(request, timeout=self.time_remaining(), **self._options)
+        return send(request, timeout=self.time_remaining(), **options)
 
     def may_retry(self, code: StatusCode) -> bool:
         """Whether `on_failure` must examine an attempt with this code."""
@@ -145,8 +153,14 @@ class Attempts:
 
     def on_failure(self, code: StatusCode, details: str | None, headers: Metadata, trailers: Metadata) -> bool:
         """Return whether the call gets another attempt."""
-        if self._subchannel is not None and self._subchannel.is_unsent(code, details or ""):
-            has_prospects = self._was_connected or self._balancer.read_state() is ChannelConnectivity.READY
+        details = details or ""
+        if self._retry_subchannel is not None:
+            was_refused = code is StatusCode.UNAVAILABLE and "GOAWAY received" in details and not headers
+            if was_refused or self._retry_subchannel.is_unsent(code, details):
+                self._should_number_attempt = False  # on an ordinary subchannel, gRPC resends a refused call itself
+                return self.requests.rewind()
+        elif self._subchannel is not None and self._subchannel.is_unsent(code, details):
+            has_prospects = self._was_connected or self._balancer.read_state() in _CALLABLE_STATES
             if has_prospects:
                 return self.requests.rewind()
         pushback = next((value for key, value in trailers or () if key == "grpc-retry-pushback-ms"), None)
@@ -154,7 +168,7 @@ class Attempts:
 
     def on_end(self, code: StatusCode | None) -> None:
         """Release the call's subchannel and requests, because the application may keep a finished call."""
-        self._subchannel = None
+        self._subchannel = self._retry_subchannel = None
         self.requests.commit()
         if code is StatusCode.OK and (throttle := self._balancer.config.throttle) is not None:
             throttle.on_success()
@@ -173,5 +187,5 @@ class Attempts:
             delay, self._backoffs = int(pushback_ms) / 1000, 0
         else:  # the server forbids a retry
             return False
-        self._retry_at = time.monotonic() + delay
+        self._retry_at, self._should_number_attempt = time.monotonic() + delay, True
         return True

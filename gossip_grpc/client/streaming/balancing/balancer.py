@@ -22,6 +22,7 @@ from gossip_grpc.client.results import Instance, InstanceList, SyncStatus
 from gossip_grpc.client.streaming.balancing.service_config import ServiceConfig
 from gossip_grpc.client.streaming.balancing.subchannels import Subchannel
 from gossip_grpc.runtime.process import ProcessLocal
+from gossip_grpc.security.tls import Options
 
 STANDBY_PERIOD = 15.0
 """Seconds for which an instance that has vanished with its node may still be called. Its address may then be reused."""
@@ -35,7 +36,7 @@ class Balancer(Generic[S_co]):
     """The subchannels of a service. Threads may pick while another one updates the instances.
 
     Args:
-        connect: creates the subchannel to a HOST:PORT address.
+        connect: creates the subchannel to an address, with gRPC's options.
         on_change: called with the lock, after the subchannels have changed or the balancer has closed.
 
     Attributes:
@@ -43,7 +44,11 @@ class Balancer(Generic[S_co]):
     """
 
     def __init__(
-        self, service: str, config: ServiceConfig, connect: Callable[[str], S_co], on_change: Callable[[], None]
+        self,
+        service: str,
+        config: ServiceConfig,
+        connect: Callable[[str, Options], S_co],
+        on_change: Callable[[], None],
     ) -> None:
         self.service = service
         self.config = config
@@ -81,16 +86,36 @@ class Balancer(Generic[S_co]):
         previous = self._standby | dict.fromkeys(self._listed, now + standby_period)
         reusable = {subchannel.address: subchannel for subchannel in previous}
         accounted_for = withdrawn.union(map(str, instances))
-        listed = [reusable.get(address) or self._open(address) for address in map(str, _nearest_zone(instances))]
-        self._standby = {one: end for one, end in previous.items() if end > now and one.address not in accounted_for}
+        listed = [reusable.get(address) or self._open(address) for address in self._list_addresses(instances)]
+        self._standby = {
+            one: end for one, end in previous.items() if end > now and accounted_for.isdisjoint(one.address.split(","))
+        }
         self._listed, self._instances = listed, instances
         self.has_had_instances |= bool(listed)
         self._on_change()
 
-    def _open(self, address: str) -> S_co:
-        self._opened.add(subchannel := self._connect(address))
+    def _list_addresses(self, instances: InstanceList) -> list[str]:
+        """Return the address of each subchannel for these instances."""
+        addresses = list(map(str, _nearest_zone(instances)))
+        if not (addresses and self.config.is_pooled):
+            return addresses
+        is_ipv6 = addresses[0].startswith("[")  # a gRPC target has one address family
+        return [",".join(sorted(address for address in addresses if address.startswith("[") == is_ipv6))]
+
+    def _open(self, address: str, overrides: Options = ()) -> S_co:
+        self._opened.add(subchannel := self._connect(address, (*overrides, *self.config.list_options(address))))
         subchannel.read_state()  # starts to connect
         return subchannel
+
+    def open_retry_subchannel(self, subchannel: Subchannel) -> Subchannel:
+        """Return a channel to the same instance without gRPC's retry filter, which removes a retry's attempt number.
+
+        First attempts need that filter, because it resends the calls that a server has refused with GOAWAY.
+        """
+        with self.lock.get():
+            if subchannel.retry_subchannel is None and not self.is_closed:
+                subchannel.retry_subchannel = self._open(subchannel.address, (("grpc.enable_retries", 0),))
+            return subchannel.retry_subchannel or subchannel
 
     def seconds_until_expiry(self) -> float:
         """Return the time until the subchannels change without an update. The next use applies that change."""
@@ -119,7 +144,10 @@ class Balancer(Generic[S_co]):
         return subchannel, state
 
     def read_state(self) -> ChannelConnectivity:
-        """Return READY if any instance is connected, or else CONNECTING if any has not failed to connect yet."""
+        """Return READY if any instance is connected, or else CONNECTING if any has not failed to connect yet.
+
+        IDLE means that the next call will connect, because a policy such as ring hash does not connect earlier.
+        """
         return self._search(self._turn, None)[1]
 
     def _search(self, start: int, avoided: Subchannel | None) -> tuple[S_co | None, ChannelConnectivity, int]:
@@ -130,14 +158,15 @@ class Balancer(Generic[S_co]):
         last_resort, best_state = None, ChannelConnectivity.TRANSIENT_FAILURE
         for skipped in range(len(listed)):
             subchannel = listed[(start + skipped) % len(listed)]
-            if (state := subchannel.read_state()) is _READY:
+            state = subchannel.read_state()
+            if state is _READY or (state is ChannelConnectivity.IDLE and self.config.has_grpc_policy):
                 if subchannel is not avoided or self.config.is_sticky:
-                    return subchannel, _READY, skipped
-                last_resort = subchannel
+                    return subchannel, state, skipped
+                last_resort = subchannel, state, 0
             elif state in (ChannelConnectivity.IDLE, _CONNECTING):
                 best_state = _CONNECTING
         if last_resort is not None:
-            return last_resort, _READY, 0
+            return last_resort
         if connected := [subchannel for subchannel in standby if subchannel.read_state() is _READY]:
             return connected[start % len(connected)], _READY, 0
         return (listed[start % len(listed)] if listed else None), best_state, 0

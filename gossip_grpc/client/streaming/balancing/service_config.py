@@ -1,12 +1,12 @@
 """The parts of a gRPC service config that span instances: retries (gRFC A6), waiting, and the choice of the instance.
 
-gRPC would apply them to one subchannel, and so retry at the instance that has just failed. It gets the rest.
+gRPC would apply them to one subchannel, and so retry at the instance that has just failed. It gets the rest,
+and also the retry policy if the subchannel is a pool of all instances.
 """
 
 from __future__ import annotations
 
 import json
-import logging
 import math
 import random
 from dataclasses import dataclass, field
@@ -14,7 +14,6 @@ from typing import Any
 
 import grpc
 
-from gossip_grpc.client.logs import log_visibly
 from gossip_grpc.security.tls import Options
 
 MAX_ATTEMPTS = 5
@@ -23,7 +22,7 @@ MAX_ATTEMPTS = 5
 DEFAULT_RETRY_BUFFER_BYTES = 256 * 1024
 """gRPC's default for the size of the streamed requests that a call keeps for another attempt."""
 
-_SERVICE_CONFIG, _POLICY_NAME = "grpc.service_config", "grpc.lb_policy_name"
+_SERVICE_CONFIG, _POLICY_NAME, _AUTHORITY = "grpc.service_config", "grpc.lb_policy_name", "grpc.default_authority"
 
 _CODES = {key: code for code in grpc.StatusCode for key in (code.name, code.value[0])}
 
@@ -74,19 +73,19 @@ class ServiceConfig:
     """The application's channel options, divided between the balancer and the subchannels.
 
     Attributes:
-        subchannel_options: the options for gRPC.
         is_valid: False if the service config cannot be read. gRPC then gets it, and fails calls with an explanation.
-        is_sticky: whether the application has asked for `pick_first`, which keeps to one instance.
     """
 
-    def __init__(self, options: Options) -> None:
+    def __init__(self, options: Options, *, has_tls: bool) -> None:
         values = dict(reversed(options))  # of two options with one name, gRPC uses the first
         self.retry_buffer_bytes = int(values.get("grpc.per_rpc_retry_buffer_size", DEFAULT_RETRY_BUFFER_BYTES))
         self.throttle: RetryThrottle | None = None
         self.is_valid = True
         self._has_retries = bool(values.get("grpc.enable_retries", True))
         self._methods: dict[tuple[str, str], MethodConfig] = {}
-        self._policy_names = [str(values.get(_POLICY_NAME, "round_robin"))]
+        self._policy_name = str(values.get(_POLICY_NAME, "round_robin"))
+        self._has_server_name = _AUTHORITY in values or "grpc.ssl_target_name_override" in values
+        self._can_pool = self._has_server_name or not has_tls  # a pool verifies one name for all instances
         if _SERVICE_CONFIG in values:
             try:
                 options = ((_SERVICE_CONFIG, self._extract(values[_SERVICE_CONFIG])), *options)
@@ -94,13 +93,29 @@ class ServiceConfig:
                 self.is_valid = False
                 self._methods.clear()
         # With round_robin, a subchannel reconnects by itself and obeys `healthCheckConfig`.
-        self.subchannel_options: Options = (*options, (_POLICY_NAME, "round_robin"))
-        known = [name for name in self._policy_names if name in ("round_robin", "pick_first")]
-        self.is_sticky = known[:1] == ["pick_first"]
-        if not known:
-            log_visibly(
-                logging.WARNING, "a service channel uses round_robin instead of the policy %s", self._policy_names[0]
-            )
+        self._options: Options = (*options, (_POLICY_NAME, "round_robin"))
+
+    @property
+    def is_sticky(self) -> bool:
+        """Whether the application has asked for `pick_first`, which keeps to one instance."""
+        return self._policy_name == "pick_first"
+
+    @property
+    def has_grpc_policy(self) -> bool:
+        """Whether the application has asked for a balancing policy that only gRPC implements."""
+        return self._policy_name not in ("round_robin", "pick_first")
+
+    @property
+    def is_pooled(self) -> bool:
+        """Whether all instances share one subchannel, so that gRPC can apply such a policy."""
+        return self.has_grpc_policy and self._can_pool
+
+    def list_options(self, address: str) -> Options:
+        """Return gRPC's options for the subchannel to an address, or to a pool's comma-separated addresses."""
+        if self.is_pooled and not self._has_server_name:
+            # The default authority is the whole list, which may exceed a server's limit on metadata.
+            return (*self._options, (_AUTHORITY, address.partition(",")[0]))
+        return self._options
 
     def find_method(self, path: str | bytes) -> MethodConfig:
         """Return the config of a method such as `/shop.Shop/Buy`, or else of its service, or else the default."""
@@ -111,8 +126,12 @@ class ServiceConfig:
     def _extract(self, text: str | bytes) -> str:
         """Read a service config, and return it without the parts that gRPC must not apply as well."""
         config = json.loads(text)
+        if names := [name for policy in config.get("loadBalancingConfig") or () for name in policy]:
+            self._policy_name = names[0]
+        elif name := config.get("loadBalancingPolicy"):
+            self._policy_name = name.lower()
         for entry in config.get("methodConfig") or ():
-            policy = entry.pop("retryPolicy", None)
+            policy = None if self.is_pooled else entry.pop("retryPolicy", None)
             method = MethodConfig(
                 _parse_duration(entry.get("timeout") or "0s") or math.inf,
                 bool(entry.pop("waitForReady", False)),
@@ -122,10 +141,6 @@ class ServiceConfig:
                 self._methods[name.get("service") or "", name.get("method") or ""] = method
         if throttling := config.get("retryThrottling"):
             self.throttle = RetryThrottle(float(throttling["maxTokens"]), float(throttling["tokenRatio"]))
-        if names := [name for policy in config.get("loadBalancingConfig") or () for name in policy]:
-            self._policy_names = names
-        elif name := config.get("loadBalancingPolicy"):
-            self._policy_names = [name.lower()]
         return json.dumps(config)
 
 

@@ -16,16 +16,26 @@ WATCH_PERIOD = 0.1
 
 _STATES = {state.value[0]: state for state in ChannelConnectivity}
 
-_NOT_CONNECTED = "connections to all backends failing", "failed to connect to all addresses"
-"""How gRPC's message begins if a call has found no connection, with round_robin and with pick_first."""
+_NOT_CONNECTED = (
+    "connections to all backends failing",
+    "failed to connect to all addresses",
+    "ring hash cannot find a connected endpoint",
+)
+"""How gRPC's message begins if a call has found no connection, depending on the balancing policy."""
 
 
 class Subchannel:
-    """The asyncio channel to an instance, and the base of the blocking one."""
+    """The asyncio channel to an instance or a pool, and the base of the blocking one.
+
+    Attributes:
+        address: HOST:PORT, or several of them with commas for a pool.
+        retry_subchannel: a second channel to the instance, once `Balancer.open_retry_subchannel` has opened it.
+    """
 
     def __init__(self, address: str, channel: Any) -> None:
         self.address = address
         self.channel = channel
+        self.retry_subchannel: Subchannel | None = None
 
     def read_state(self) -> ChannelConnectivity:
         """Return the connectivity, and connect an idle channel."""
@@ -41,7 +51,7 @@ class Subchannel:
         return (
             code is StatusCode.UNAVAILABLE
             and details.startswith(_NOT_CONNECTED)
-            and f":{self.address}:" in unquote(details)
+            and any(f":{address}:" in unquote(details) for address in self.address.split(","))
             and self.read_state() is not ChannelConnectivity.READY
         )
 
