@@ -37,7 +37,7 @@ def start_nodes(stack: ExitStack, folder: Path) -> list[BlockingNode]:
             profile="wan",
             zone=name.partition("-")[0],
             data_dir=str(folder / name),
-            history_prefixes="*",
+            history_prefixes=("*",),
             peer_listen="127.0.0.1:0",
             client_listen="127.0.0.1:0",
             join=tuple(node.peer_address for node in nodes),

@@ -108,7 +108,7 @@ def _check_collection(field: str, given: object, expected: str) -> None:
         raise checked.invalid_argument(field, f"must be {expected}, not {type(given).__name__}")
 
 
-def _encode_condition(key: str, expected: Expected) -> kv_pb2.Condition:
+def _encode_condition(key: str, expected: object) -> kv_pb2.Condition:
     key = checked.check_text("conditions", key)
     dot = expected.dot if isinstance(expected, Entry) else expected
     if isinstance(dot, str) and (found := _DOT.fullmatch(dot)):

@@ -206,7 +206,7 @@ def deregister_instance(
     """
     service, address = checked.check_text("service", service), checked.check_text("address", address)
     port = _check_port(port)
-    if scope is not None and (not isinstance(scope, str) or scope not in _SCOPES):
+    if scope is not None and scope not in tuple(_SCOPES):
         raise checked.invalid_argument("scope", f"must be 'node' or 'all', not {scope!r}")
     if checked.check_text("node_id", node_id) and scope != "node":
         raise checked.invalid_argument("node_id", "requires scope='node'")

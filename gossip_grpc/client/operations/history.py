@@ -63,7 +63,8 @@ def list_displaced(
     all_nodes, values = checked.check_flag("all_nodes", all_nodes), checked.check_flag("values", values)
     since_time = None
     if since is not None:
-        if not isinstance(since, int | float) or not 0 <= since <= _MAX_UNIX_SECONDS:
+        checked.check_seconds("since", since)
+        if since > _MAX_UNIX_SECONDS:
             raise checked.invalid_argument("since", f"must be a Unix time in seconds, not {since!r}")
         fraction, seconds = math.modf(since)
         since_time = Timestamp(seconds=int(seconds), nanos=int(fraction * 1e9))
