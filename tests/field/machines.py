@@ -5,6 +5,7 @@ from __future__ import annotations
 import asyncio
 import json
 import os
+import signal
 import sys
 import tempfile
 from collections.abc import AsyncIterator, Iterable
@@ -82,7 +83,7 @@ class Machine:
 
     async def close(self) -> None:
         with suppress(ProcessLookupError):
-            self._process.kill()
+            os.killpg(self._process.pid, signal.SIGKILL)  # with its children, since it has a session of its own
         await self._process.wait()
         await self._reader
 
@@ -198,8 +199,8 @@ class Application:
 
 @asynccontextmanager
 async def run_application(world: World, build: Build, earlier: Build) -> AsyncIterator[Application]:
-    """Start the application, paused. Its child processes end with the network."""
-    with tempfile.TemporaryDirectory(prefix="gossip-application-") as folder:
+    """Start the application, paused. The network must have CPU shares."""
+    with tempfile.TemporaryDirectory(prefix="gossip-application-", ignore_cleanup_errors=True) as folder:
         application = Application(world, build, earlier, Path(folder))
         try:
             await application.start()

@@ -20,7 +20,7 @@ TEMPLATE = """\
 
 
 class Programs:
-    """Runs the child processes, which end with the machine's network namespace."""
+    """Runs the child processes, which end with the application's process group."""
 
     def __init__(self, settings: Settings, recorder: Recorder, lookups: Lookups) -> None:
         self._settings = settings
