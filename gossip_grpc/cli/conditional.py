@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import os
-import shlex
 import shutil
 import subprocess
 import tempfile
@@ -17,6 +16,7 @@ from gossip_grpc.cli import show
 from gossip_grpc.cli.base import DURATION, Command, SharedOptions, durability_option, node_options, session_option
 from gossip_grpc.cli.values import read_content
 from gossip_grpc.errors import GossipError
+from gossip_grpc.platforms.children import DEFAULT_EDITOR, quote_argument
 
 if TYPE_CHECKING:
     from gossip_grpc.client import Applied, Client, Entry
@@ -153,8 +153,8 @@ def _edit_value(path: Path, entry: Entry | None) -> str | bytes:
     """Let the user edit a value in a file, and return the result, of the same type."""
     before = "" if entry is None else entry.value
     path.write_bytes(before.encode() if isinstance(before, str) else before)
-    editor = os.environ.get("VISUAL") or os.environ.get("EDITOR") or ("notepad" if os.name == "nt" else "vi")
-    quoted = f'"{path}"' if os.name == "nt" else shlex.quote(str(path))
+    editor = os.environ.get("VISUAL") or os.environ.get("EDITOR") or DEFAULT_EDITOR
+    quoted = quote_argument(str(path))
     # The variable is a command line, such as `code --wait`, as it is for git.
     if code := subprocess.run(f"{editor} {quoted}", shell=True, check=False).returncode:  # noqa: S602
         raise click.UsageError(f"The editor {editor!r} has exited with {code}, so nothing was written. Check $EDITOR.")

@@ -16,6 +16,8 @@ from typing import Any
 
 from gossip_grpc.platforms.signals import variables_for
 
+DEFAULT_EDITOR = "notepad" if sys.platform == "win32" else "vi"
+
 
 def unblock_pipe(descriptor: int) -> None:
     """Make a pipe's reads or writes non-blocking. A read of an empty pipe then raises an OSError."""

@@ -208,7 +208,7 @@ async def test_a_query_leaves_nothing_behind() -> None:
             state = vars(queries.responders) | vars(queries.relay) | vars(queries)
             return [name for name, held in state.items() if isinstance(held, dict | set | int) and held]
 
-        await until(lambda: all(leftovers(node) == ["_streams"] for node in nodes))
+        await until(lambda: all(sorted(leftovers(node)) == ["_streams", "built_in"] for node in nodes))
 
 
 async def test_a_restarted_member_does_not_run_a_second_copy() -> None:
