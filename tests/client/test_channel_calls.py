@@ -15,6 +15,7 @@ import pytest
 from grpc import StatusCode
 
 from gossip_grpc import AsyncClient, BlockingNode, Client
+from gossip_grpc.client.streaming import channels
 from gossip_grpc.client.streaming.balancing.balancer import Balancer
 from tests.nodes import config, until
 from tests.ports import closed_port
@@ -407,6 +408,42 @@ async def test_a_retry_that_loses_its_connection_unsent_does_not_count_as_an_att
     instance, lost = shop.add(fail_once), shop.add_unreachable()
     async with shop.connect("unary", retry_config()) as channel:
         assert await call(channel, "unary") == instance.port
+
+
+@pytest.mark.parametrize("form", ["unary", "future", *ASYNC_FORMS[:4]])
+async def test_invalid_metadata_raises_as_on_a_plain_channel(shop, form):
+    async def find_error(channel):
+        (error,) = await asyncio.gather(call(channel, form, metadata=[("X-Request-ID", "x")]), return_exceptions=True)
+        assert isinstance(error, Exception)
+        return error.code() if isinstance(error, grpc.RpcError) else type(error)
+
+    address, is_async = f"127.0.0.1:{shop.add().port}", form.startswith("aio")
+    plain = (grpc.aio if is_async else grpc).insecure_channel(address)
+    async with shop.connect(form) as channel, asyncio.timeout(DEADLINE):
+        await until_connected(channel, 1)
+        assert await find_error(channel) == await find_error(plain)
+    await plain.close() if is_async else plain.close()
+
+
+async def test_an_asyncio_request_of_the_wrong_type_raises_and_leaves_a_stream_usable(shop):
+    shop.add()
+    async with shop.connect("aio") as channel, asyncio.timeout(DEADLINE):
+        with pytest.raises(TypeError):
+            await (unary := channel.unary_unary("/Shop/UU")("text"))
+        assert await unary.code() is StatusCode.CANCELLED
+        upload = channel.stream_unary("/Shop/SU")()
+        with pytest.raises(TypeError):
+            await upload.write("text")
+        await upload.write(b"bytes")
+        await upload.done_writing()
+        assert (await upload).endswith(b" bytes")
+
+
+async def test_an_asyncio_channel_is_connected_on_entry(shop, monkeypatch):
+    monkeypatch.setattr(channels, "CONNECT_WAIT_TIMEOUT", DEADLINE)
+    shop.add()
+    async with shop.connect("aio") as channel:
+        assert channel.get_state() is grpc.ChannelConnectivity.READY
 
 
 async def test_an_invalid_service_config_fails_even_calls_that_would_wait(shop):

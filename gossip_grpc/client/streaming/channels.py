@@ -41,6 +41,9 @@ from gossip_grpc.security import tls
 VALIDATION_TIMEOUT = 1.0
 """Seconds that a new blocking channel waits for a node to accept or reject the service's name."""
 
+CONNECT_WAIT_TIMEOUT = 1.0
+"""Seconds for which entering an asyncio channel waits for a connection to an instance."""
+
 
 class _BaseServiceWatcher(BaseBackgroundStream[InstanceList]):
     """Watches a service on behalf of its channel.
@@ -274,7 +277,7 @@ class AsyncServiceChannel(_BaseChannel, grpc.aio.Channel):
     """A `grpc.aio.Channel` to the healthy instances of a service. Create it with `client.channel()`.
 
     Use it inside `async with`, which waits up to the client's timeout for the first instance, and raises
-    `UnavailableError` if there is none. Keep the client open.
+    `UnavailableError` if there is none. It then waits up to a second for a connection. Keep the client open.
     """
 
     def __init__(
@@ -352,6 +355,9 @@ class AsyncServiceChannel(_BaseChannel, grpc.aio.Channel):
                 async with asyncio.timeout(self._timeout):
                     await self._found.wait()
             self.current()
+            with suppress(TimeoutError):
+                async with asyncio.timeout(CONNECT_WAIT_TIMEOUT):
+                    await self.wait_for_state_change(grpc.ChannelConnectivity.CONNECTING)
         except BaseException:
             await self.close()
             raise

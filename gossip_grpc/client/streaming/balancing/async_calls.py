@@ -7,7 +7,7 @@ import math
 import sys
 import time
 from collections import deque
-from collections.abc import AsyncIterable, AsyncIterator, Callable, Generator, Iterable
+from collections.abc import AsyncIterable, AsyncIterator, Awaitable, Callable, Generator, Iterable
 from contextlib import suppress
 from functools import partial
 from typing import Any
@@ -142,14 +142,19 @@ class _Progress:
                 else:
                     if step is not None:
                         self._start_attempt(step)
+                    if isinstance(self.attempt, Awaitable):  # after an error in sending, no status ever arrives
+                        with suppress(grpc.RpcError):
+                            await self.attempt
                     code = await self.attempt.code()
                     if not (self.attempts.may_retry(code) and await self._should_retry(code)):
                         break
                     self.attempt = None
                 step = self.attempts.next_step()
         except Exception as error:  # noqa: BLE001  from invalid arguments, or from an interceptor
-            if self.attempt is None:  # otherwise the attempt raises the error again
+            if self.attempt is None:
                 step = Status(grpc.StatusCode.INTERNAL, f"cannot send: {error!r}")
+            else:
+                self.attempt.cancel()  # gives the attempt a status; awaiting it still raises the error
         self._finish(step if isinstance(step, Status) else None, code)
 
     async def _should_retry(self, code: grpc.StatusCode) -> bool:
@@ -371,6 +376,7 @@ class _StreamResponse(_Call):
 class _StreamRequest(_Call):
     def __init__(self, method: Method, waits: AsyncWaits, request: Any, options: dict[str, Any]) -> None:
         self._writes = _Writes() if request is None else None
+        self._has_serializer = method.serializer is not None
         super().__init__(method, waits, request, options)
         if self._writes is not None:
             self._progress.callbacks.append(self._writes.close)
@@ -397,6 +403,8 @@ class _StreamRequest(_Call):
         writes = self._require_writes()
         if writes.is_closed:
             raise asyncio.InvalidStateError("RPC already finished." if self.done() else "RPC is half closed.")
+        if not (self._has_serializer or isinstance(request, bytes | None)):  # later, gRPC would cancel the call
+            raise TypeError(f"a method without a request serializer takes bytes, not {type(request).__name__}")
         if not await self._cancel_with_caller(writes.write(request, self.done)):
             await self._progress.raise_for_status()
 
