@@ -17,6 +17,9 @@ UNCONFIRMED = "not registered again since its node restarted"
 WITHDRAWN = "withdrawn"
 """The cause of an instance that has left a watch's list for a reason of its own, and not because its node is down."""
 
+VANISHED = "vanished with its node"
+"""The cause of an instance that has left a watch's list only because its node is down or has restarted."""
+
 
 def zone_from_environment() -> str:
     """Return the zone in which this process runs; empty if it is unknown."""

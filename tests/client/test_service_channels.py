@@ -290,6 +290,16 @@ def test_an_instance_stays_a_last_resort_for_a_while_after_its_node_has_left(sho
             who(b"")
 
 
+def test_an_instance_that_an_older_node_removes_without_a_cause_is_no_last_resort(shop, monkeypatch):
+    monkeypatch.setattr("gossip_grpc.server.fleet.service_lists.WITHDRAWN", "")
+    port = shop.add()
+    with shop.client.channel("shop") as channel:
+        call_until(channel, 1)
+        shop.node.deregister("shop", port)
+        wait_until(lambda: not channel.target)
+        assert channel.unary_unary("/Shop/Who").future(b"").code() is grpc.StatusCode.UNAVAILABLE
+
+
 def test_an_instance_whose_ttl_has_ended_is_no_last_resort(shop):
     port = shop.add()
     with shop.client.channel("shop") as channel:

@@ -60,7 +60,13 @@ def current_list(found: InstanceList) -> InstanceList:
 
 def withdrawn_instances(found: InstanceList) -> list[Instance]:
     """Return the instances that have left a watch with this list, and not merely with their node."""
-    return list(vars(found).get("_withdrawn", ()))
+    return [instance for instance, cause in vars(found).get("_removed", ()) if cause == instance_lists.WITHDRAWN]
+
+
+def vanished_instances(found: InstanceList) -> list[Instance]:
+    """Return the instances that have left a watch with this list only because their node is down or has restarted."""
+    causes = instance_lists.VANISHED, *_RESTART_CAUSES
+    return [instance for instance, cause in vars(found).get("_removed", ()) if cause in causes]
 
 
 class ListAssembler:
@@ -114,8 +120,7 @@ class ListAssembler:
             self._missing |= self._listed
             self._has_reconnected = bool(self._missing)
         self._is_new_connection = False
-        withdrawn_keys = (_identify(one) for one in response.removed if one.cause == instance_lists.WITHDRAWN)
-        withdrawn = [self._listed[key] for key in withdrawn_keys if key in self._listed]
+        removed = [(listed, one.cause) for one in response.removed if (listed := self._listed.get(_identify(one)))]
         has_news |= self._update_listed(response, received)
         if not wait:
             self._missing.clear()
@@ -125,7 +130,7 @@ class ListAssembler:
         ranks = dict(response.zone_ranks)
         found[:] = self._sort_nearest_first(self._listed.values(), ranks)
         self._last = self._add_missing(found, ranks, wait) if self._missing else found
-        vars(self._last)["_withdrawn"] = withdrawn
+        vars(self._last)["_removed"] = removed
         self._nearest_zone = self._last[0].zone if self._last else ""
         return self._last
 

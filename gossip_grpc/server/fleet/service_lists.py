@@ -13,7 +13,7 @@ from collections.abc import AsyncGenerator, Iterator
 from dataclasses import dataclass, field
 from typing import NamedTuple
 
-from gossip_grpc.common.instance_lists import UNCHECKED, UNCONFIRMED, WITHDRAWN
+from gossip_grpc.common.instance_lists import UNCHECKED, UNCONFIRMED, VANISHED, WITHDRAWN
 from gossip_grpc.core.liveness.sync_state import SyncStatus
 from gossip_grpc.core.model.changes import RegisterUpdate
 from gossip_grpc.core.model.records import Kind
@@ -241,12 +241,10 @@ class ServiceWatches:
         current = instances.find_by_name(self._node.engine.store, name)
         if current is not None and current.cause in (UNCHECKED, UNCONFIRMED):
             return current
-        if current is None and self._has_vanished_with_node(listed):
-            return listed
-        withdrawn = Instance()
-        withdrawn.CopyFrom(listed)
-        withdrawn.cause = WITHDRAWN
-        return withdrawn
+        removed = Instance()
+        removed.CopyFrom(listed)
+        removed.cause = VANISHED if current is None and self._has_vanished_with_node(listed) else WITHDRAWN
+        return removed
 
     def _has_vanished_with_node(self, listed: Instance) -> bool:
         """Whether an instance is gone although nobody has deleted it, and its node is down or has restarted."""

@@ -1373,7 +1373,7 @@ type DiscoveryServiceWatchResponse struct {
 	// changed instances. Service, address and port identify an instance. The first response is never a delta.
 	IsDelta bool `protobuf:"varint,40,opt,name=is_delta,json=isDelta,proto3" json:"is_delta,omitempty"`
 	// In a delta: the instances that have left the list. Since 0.8.0, `cause` is "withdrawn" if an instance was
-	// deregistered, has expired, is draining or has failed its check. Any other one may have vanished only with its node.
+	// deregistered, has expired, is draining or has failed its check. It is "vanished with its node" if that is down.
 	Removed []*Instance `protobuf:"bytes,41,rep,name=removed,proto3" json:"removed,omitempty"`
 	// With `allow_deltas`: the rank of each zone in the list, where 0 is the nearest. If there are ranks, the instances are
 	// unordered. Sort them by rank, and equally near ones in a random order of your own.

@@ -1,7 +1,7 @@
 """Keeps a subchannel for each instance of the nearest zone, and picks the next connected one.
 
-An instance also leaves the list while its node restarts, although it keeps running. So unless the node says that it was
-withdrawn, it stays on *standby* for a while, and gets the calls for which no listed instance is connected.
+An instance also leaves the list while its node restarts, although it keeps running. If the watch reports that cause,
+the instance stays on *standby* for a while, and gets the calls for which no listed instance is connected.
 
 The subchannel of a removed instance is dropped and not closed, which lets its calls finish.
 """
@@ -17,7 +17,12 @@ from weakref import WeakSet
 
 from grpc import ChannelConnectivity
 
-from gossip_grpc.client.operations.instance_lists import current_list, seconds_until_expiry, withdrawn_instances
+from gossip_grpc.client.operations.instance_lists import (
+    current_list,
+    seconds_until_expiry,
+    vanished_instances,
+    withdrawn_instances,
+)
 from gossip_grpc.client.results import Instance, InstanceList, SyncStatus
 from gossip_grpc.client.streaming.balancing.service_config import ServiceConfig
 from gossip_grpc.client.streaming.balancing.subchannels import Subchannel
@@ -60,6 +65,7 @@ class Balancer(Generic[S_co]):
         self._instances = InstanceList()
         self._listed: list[S_co] = []
         self._standby: dict[S_co, float] = {}  # with the monotonic time of expiry; replaced, but never modified
+        self._vanished: set[str] = set()  # still listed, because the node that reported them is out of sync
         self._opened: WeakSet[S_co] = WeakSet()
         self._turn = 0
 
@@ -67,23 +73,26 @@ class Balancer(Generic[S_co]):
         """Send new calls to the nearest instances of a list from the service's watch."""
         with self.lock.get():
             self._expire()
-            self._replace(instances, standby_period=STANDBY_PERIOD)
+            self._replace(instances)
 
     def _expire(self) -> None:
         if self.seconds_until_expiry() > 0:
             return
         with self.lock.get():
-            self._replace(current_list(self._instances), standby_period=0)
+            self._replace(current_list(self._instances))
 
-    def _replace(self, instances: InstanceList, *, standby_period: float) -> None:
+    def _replace(self, instances: InstanceList) -> None:
         if self.is_closed:
             return
         withdrawn = set(map(str, withdrawn_instances(instances)))
+        vanished = self._vanished.union(map(str, vanished_instances(instances)))
         if not instances and instances.sync is not None and instances.sync.status is not SyncStatus.IN_SYNC:
             # A node that is out of sync may have lost sight of instances that this process still reaches.
             instances = InstanceList(one for one in self._instances if str(one) not in withdrawn)
         now = time.monotonic()
-        previous = self._standby | dict.fromkeys(self._listed, now + standby_period)
+        previous = self._standby | {
+            one: now + STANDBY_PERIOD if vanished.issuperset(one.address.split(",")) else now for one in self._listed
+        }
         reusable = {subchannel.address: subchannel for subchannel in previous}
         accounted_for = withdrawn.union(map(str, instances))
         listed = [reusable.get(address) or self._open(address) for address in self._list_addresses(instances)]
@@ -91,6 +100,7 @@ class Balancer(Generic[S_co]):
             one: end for one, end in previous.items() if end > now and accounted_for.isdisjoint(one.address.split(","))
         }
         self._listed, self._instances = listed, instances
+        self._vanished = vanished.intersection(map(str, instances))
         self.has_had_instances |= bool(listed)
         self._on_change()
 

@@ -735,7 +735,7 @@ class DiscoveryServiceWatchResponse(google.protobuf.message.Message):
     @property
     def removed(self) -> google.protobuf.internal.containers.RepeatedCompositeFieldContainer[global___Instance]:
         """In a delta: the instances that have left the list. Since 0.8.0, `cause` is "withdrawn" if an instance was
-        deregistered, has expired, is draining or has failed its check. Any other one may have vanished only with its node.
+        deregistered, has expired, is draining or has failed its check. It is "vanished with its node" if that is down.
         """
 
     @property
