@@ -132,7 +132,7 @@ class Confirmations:
 
 
 def _find_confirmed_end(ours: Coverage, theirs: Coverage, origin: Origin) -> Dot:
-    """A writer that has crashed may leave a gap for ever, which must not keep its later writes unconfirmed."""
+    """A writer that has crashed may leave a permanent gap, which must not keep its later writes unconfirmed."""
     return Dot(origin, ours.highest_sequence(origin) if theirs.includes(ours, [origin]) else theirs.sequence(origin))
 
 
