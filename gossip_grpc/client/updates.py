@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import json
 import random
 import time
 from collections.abc import Callable
@@ -68,6 +69,8 @@ class Update:
         """Return the call that writes the function's result, unless the entry has changed since it was read."""
         if value is None:  # a forgotten `return` must not delete the key
             raise checked.invalid_argument("function", "must return the new value; to delete a key, use `apply`")
+        if isinstance(value, int | float) and not isinstance(self._default, str | bytes | None):
+            value = json.dumps(value)
         item = Item(self._key, read_value(checked.encode_content("the result of function", value)), self._ttl)
         return replace_entry(item, read, durability=self._durability, timeout=self._timeout)
 

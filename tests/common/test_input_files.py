@@ -106,6 +106,7 @@ ELSEWHERE = {
     "cli/proto.py": "the package's own schema",
     "cli/event.py": "a payload, which is sent as it is",
     "cli/kv.py": "a value, likewise",
+    "cli/conditional.py": "a value, likewise, and the file that it gives to an editor",
     "cli/query.py": "a payload, likewise",
     "cli/disk.py": "the backup that it writes",
     "cli/backup_keys.py": "its copy of a backup",
@@ -125,6 +126,8 @@ ELSEWHERE = {
     "server/servicers/cluster.py": "a copy of the database",
     "storage/files.py": "the database",
     "storage/writer.py": "likewise",
+    "storage/backup_files.py": "a backup",
+    "storage/journal.py": "the journal of the history",
     "web/page.py": "the page of the package",
 }
 """What modules read that people have not written."""

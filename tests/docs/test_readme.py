@@ -69,7 +69,8 @@ async def test_the_python_programs_run_and_print_what_they_say(tmp_path: Path, m
         ["greeting hello"],
         ["deploys/web v1.2.3"],
     ]
-    assert data == [["3"], ["1", "0"], ["['ann', 'bot']"]]
+    batch = "{'config/host': 'db2.internal', 'config/port': '5433'}"
+    assert data == [["3"], ["1", "0"], [batch], ["['ann', 'bot']"]]
     assert rate_limits == [["True 1", "True 0", "False 0"]]
     assert pubsub == [["{'user/2': 'Bob'}"]]
 

@@ -50,6 +50,7 @@ async def test_update_parses_json_if_its_default_is_no_text(nodes):
     for node in nodes[:2]:
         await node.kv.update("cards", add_card, default=empty)
     assert ((await nodes[1].kv.get("cards")).json(), empty) == (["K-0", "K-1"], [])
+    assert [(await nodes[1].kv.update("n", lambda n: n + 1, default=0)).value for _ in range(2)] == ["1", "2"]
     await nodes[1].kv.put("cards", "no JSON")
     with pytest.raises(InvalidArgumentError, match="is not JSON"):
         await nodes[1].kv.update("cards", add_card, default=[])

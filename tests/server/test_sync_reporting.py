@@ -206,7 +206,8 @@ async def test_a_template_writes_unsynced_data_only_to_a_new_file_or_on_request(
     out = tmp_path / "out"
     async with without_seed(bootstrap_window=0.1) as (node, _):
         await node.wait_ready()
-        assert await rendered(node, f"first{WEB}", out) == (0, "")
+        code, errors = await rendered(node, f"first{WEB}", out)
+        assert (code, "may lack the cluster's data" in errors) == (0, True)
         code, errors = await rendered(node, f"second{WEB}", out)
         assert (code, "--allow-unsynced" in errors, out.read_text()) == (4, True, "first")
         assert await rendered(node, f"second{WEB}", out, "--allow-unsynced") == (0, "")

@@ -108,7 +108,7 @@ class LostWriteLog:
             return
         self._unlogged += 1
         if self._unlogged == 1:
-            self._driver.background.run("logging lost writes", self._log_summary, ends=True)
+            self._driver.background.run("housekeeping", self._log_summary, ends=True)
 
     def _had_diverged(self, old: Record, new: Record | None) -> bool:
         """Whether a peer had the winner without the loser. A delete whose tombstone is purged has no known dot."""
