@@ -614,17 +614,21 @@ class Membership:
             return MemberState.SUSPECT if name in self._unverified else MemberState.ALIVE
         if was_dead or sum(accuser not in self._accused for accuser in accusers) >= ACCUSER_QUORUM:
             return MemberState.DEAD
-        dies = self._is_dead_after_timeout(name, len(accusers)) and now >= suspected_at + self._suspicion_timeout
+        dies = self._is_dead_after_timeout(name, accusers) and now >= suspected_at + self._suspicion_timeout
         return MemberState.DEAD if dies else MemberState.SUSPECT
 
-    def _is_dead_after_timeout(self, name: str, accusers: int) -> bool:
+    def _is_dead_after_timeout(self, name: str, accusers: Collection[str]) -> bool:
         """Whether a suspect is declared dead when `suspicion_timeout` expires."""
-        return accusers >= ACCUSER_QUORUM or len(self.monitors.monitors_of(name)) < ACCUSER_QUORUM
+        if len(accusers) >= ACCUSER_QUORUM:
+            return True
+        # Dead members are not probed. So a sole monitor first adds its own accusation, which a returning member needs.
+        monitors = self.monitors.monitors_of(name)
+        return len(monitors) < ACCUSER_QUORUM and (self._name in accusers or self._name not in monitors)
 
     def _suspicion_deadline(self, name: str) -> float:
         """When a suspicion times out. Infinite if a timeout would change nothing."""
         due = self._infos[name].suspected_at + self._suspicion_timeout
-        has_effect = self._is_dead_after_timeout(name, len(self.accusations(name)))
+        has_effect = self._is_dead_after_timeout(name, self.accusations(name))
         return due if has_effect else NEVER
 
     def _remove_member(self, name: str, changes: list[MemberChange]) -> None:

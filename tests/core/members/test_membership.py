@@ -503,6 +503,8 @@ def test_suspects_stay_monitored_and_dead_members_do_not() -> None:
     learn(membership, accusation(B, C))
     assert membership.monitored_members() == ["b"]
     membership.refresh(3.0)
+    assert membership.monitored_members() == ["b"], "a member that returns would wait for this node's accusation"
+    learn(membership, accusation(B, A), now=4.0)
     assert (membership.status("b"), membership.monitored_members()) == (MemberState.DEAD, [])
 
 
@@ -723,7 +725,7 @@ def test_the_dead_stay_dead_when_another_monitor_joins() -> None:
 
 def test_an_accused_later_incarnation_restarts_the_suspicion_timer() -> None:
     membership = small(accusation(B, A), now=10.0)
-    assert learn(membership, member(B, 2, incarnation=2), accusation(B, C, 3, incarnation=2), now=12.0) == [
+    assert learn(membership, member(B, 2, incarnation=2), accusation(B, A, 3, incarnation=2), now=12.0) == [
         MemberChange("b", MemberState.SUSPECT, MemberState.SUSPECT, True, "updated its member record")
     ]
     assert membership.deadline() == 15.0
