@@ -179,6 +179,7 @@ def calls(node: BlockingNode) -> Results:
         if (started := time.time()) and run("kv", "put", "key", "value", "--ttl", ttl):
             yield f"kv put --ttl {ttl}", stored(started)
     for fields in ENTRIES:
+        node.kv.delete("key")  # an expired entry is skipped, and would leave the key of the previous case
         line = json.dumps({"key": "key", "value": "value"} | fields)
         if (started := time.time()) and run("kv", "load", "-", stdin=line):
             yield f"kv load {fields}", stored(started)
