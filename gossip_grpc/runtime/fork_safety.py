@@ -175,8 +175,11 @@ def use_grpc() -> None:
     if _forks.anchor is None:
         strategy = "all" if _is_fork_support_off() else "poll"
         is_free_choice = HAS_THREAD_NAMES and _POLL_STRATEGY not in os.environ and not _has_grpc_threads()
-        _forks.has_selected_poll |= is_free_choice and strategy == "poll"  # only Linux has epoll, and thread names
+        threads = list_threads().keys()  # only Linux has epoll, and thread names
         _init_grpc(_POLL_STRATEGY, strategy)
+        # If the application has only just started gRPC, its threads have no names yet, but this call starts no more.
+        has_started_grpc = not list_threads().keys() <= threads
+        _forks.has_selected_poll |= is_free_choice and has_started_grpc and strategy == "poll"
     if _forks.has_selected_poll and can_wait_in_grpc():
         _poll_warning.get().start()
 
