@@ -71,14 +71,14 @@ def main(stack: ExitStack, folder: Path) -> int:
     with ExitStack() as working:
         admins = start_admins(working, office, office, branch, branch)
         for index in (0, 1):
-            time.sleep(2)
+            time.sleep(2)  # the admins edit meanwhile
             nodes[index] = restart_node(stack, nodes[index])
     writes = report_changes("While the office restarts", admins)
 
     with partition(nodes[:2], nodes[2:]):
         with ExitStack() as working:
             admins = start_admins(working, office, office, branch, branch)
-            time.sleep(4)
+            time.sleep(4)  # long enough for both sites to edit the same fields
         writes |= report_changes("While the branch is offline", admins)
         print("The branch reports:", next(problem for problem in branch.status().problems if "only at" in problem))
         try:

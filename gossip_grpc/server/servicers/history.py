@@ -121,7 +121,7 @@ class HistoryServicer(history_pb2_grpc.HistoryServiceServicer):
         driver, membership = self._node.driver, self._node.engine.view.membership
         source, address = HistorySource(node_id=name), membership.address(name)
         if address is None or membership.status(name) in (MemberState.DEAD, MemberState.LEFT):
-            source.problem = "has left" if membership.status(name) is MemberState.LEFT else "is dead, or cut off"
+            source.problem = "has left" if membership.status(name) is MemberState.LEFT else "is dead or partitioned"
         elif not membership.may_have_path(name):
             source.problem = "is at a site that this site cannot dial; ask a node of that site"
         else:

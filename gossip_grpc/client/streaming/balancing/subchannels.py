@@ -45,7 +45,7 @@ class Subchannel:
     def is_unsent(self, code: StatusCode, details: str) -> bool:
         """Whether a call with this status has failed for lack of a connection, so that the instance cannot have it.
 
-        gRPC says so only in its message. A server may pass on that message from a call of its own, but then the
+        gRPC reports that only in its message. A server may pass on that message from a call of its own, but then the
         message names another address, and the server is still connected.
         """
         return (
@@ -57,7 +57,7 @@ class Subchannel:
 
 
 class BlockingSubchannel(Subchannel):
-    """The blocking channel to an instance. It needs a thread only while somebody waits for its connectivity."""
+    """The blocking channel to an instance. It needs a thread only while a caller waits for its connectivity."""
 
     def __init__(self, address: str, channel: Any) -> None:
         super().__init__(address, channel)
