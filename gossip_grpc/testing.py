@@ -94,10 +94,14 @@ def partition(*sides: Collection[BlockingNode]) -> Iterator[None]:
     """
     nodes = [node for side in sides for node in side]
     names = sorted(node.config.node_id for node in nodes)
-    if len(sides) < 2 or not all(sides) or names != _list_live_members(nodes[0]):
-        raise ValueError("give two or more lists of nodes, which name each running node of the cluster once")
-    others = {node: [other for other in nodes if other not in side] for side in sides for node in side}
+    usage = "give two or more lists of nodes, which name each running node of the cluster once"
+    if len(sides) < 2 or not all(sides) or len(set(names)) < len(names):
+        raise ValueError(usage)
+    # A node that has just started or stopped is not yet so in every member list.
     _wait_until(lambda: _have_converged(nodes), "the nodes have not converged")
+    if names != _list_live_members(nodes[0]):
+        raise ValueError(usage)
+    others = {node: [other for other in nodes if other not in side] for side in sides for node in side}
     with socket.socket() as dead_end:
         dead_end.bind(("127.0.0.1", 0))  # refuses connections, and no server can take the port
         try:
