@@ -101,3 +101,23 @@ async def test_each_other_site_has_its_path_and_traffic(page, sites):
     await page.locator(".group").filter(has_text=re.compile("right.*reached through hub")).wait_for()
     await hub.stop()
     await page.locator(".group").filter(has_text=re.compile("right.*not reached")).wait_for()
+
+
+async def test_the_total_appears_although_the_network_has_dropped_its_first_request(page, node):
+    await node.kv.put_many({f"user/{number:04}": "v" for number in range(150)} | {"other": "v"})
+    await page.goto(f"http://{node.http_address}/#keys")
+    await page.get_by_text("100 of 151 keys").wait_for()
+    await page.get_by_text("1 of 1 members alive").wait_for()  # the first poll refreshes the table too
+    dropped = []
+
+    async def drop_first_count(route):
+        if not dropped and route.request.post_data_json["pageSize"] > 100:
+            dropped.append(route)
+            await route.abort()
+        else:
+            await route.continue_()
+
+    await page.route("**/gossip.v1.KeyValueService/List", drop_first_count)
+    await page.get_by_label("Keys that begin with").fill("user/")
+    await page.get_by_text("100 of 150 keys").wait_for()
+    assert dropped

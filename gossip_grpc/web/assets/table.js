@@ -10,6 +10,7 @@ const COUNTED_PAGE_SIZE = 1000;
 const MAX_COUNTED_PAGES = 10;
 const IDLE_RATIO = 20;
 const MAX_IDLE = 15000; // milliseconds
+const RETRY_DELAY = 200; // milliseconds, which count as work and so lengthen the pause
 
 // Makes a function that requests `work`. Requests are merged, and each run is followed by a pause in proportion to its
 // duration, so that a costly listing takes a small share of the node's time however often the data changes.
@@ -23,7 +24,11 @@ export function paced(work, maxIdle = MAX_IDLE) {
     while (isRequested) {
       isRequested = false;
       const begun = performance.now();
-      await work().catch(() => {}); // the page's poll reports a node that fails, and the next change retries
+      await work().catch(async (error) => {
+        if (error.code) return; // the page's poll reports a node that rejects calls, and the next change retries
+        isRequested = true; // the network has failed, and no change may follow
+        await new Promise((resolve) => setTimeout(resolve, RETRY_DELAY));
+      });
       await new Promise((resolve) => setTimeout(resolve, Math.min(IDLE_RATIO * (performance.now() - begun), maxIdle)));
     }
     isBusy = false;
