@@ -38,13 +38,16 @@ EXTRA_TIERS = {
 DETERMINISTIC_TIERS = ("simulations", "epidemics")
 """These have all long tests of their folders, because an unrelated change cannot break them."""
 
-TIERS = ("fast", "slow", "long", *EXTRA_TIERS, "soak")
+TIERS = ("fast", "slow", "long", "browser", *EXTRA_TIERS, "soak")
 
 
 def find_tier(item: pytest.Item) -> str:
     """Return the tier of a test."""
     if item.get_closest_marker("soak"):
         return "soak"
+    # Chromium aborts its requests when the host's addresses change, so it must not run beside tests/networks.py.
+    if "browser" in item.fixturenames:
+        return "browser"
     if not (marks := list(item.iter_markers("long"))):
         return "slow" if item.nodeid.partition("[")[0] in _read_slow_tests() else "fast"
     possible = [tier for tier, folders in EXTRA_TIERS.items() if item.nodeid.startswith(folders)]

@@ -118,18 +118,19 @@ def test_every_pattern_of_the_plan_matches_a_file_and_every_tier_is_run():
     assert targets <= set(re.findall(r"^([\w-]+):", (ROOT / "Makefile").read_text(), re.MULTILINE))
 
 
-def test_ci_runs_three_tiers_the_gates_and_the_checks_of_the_diff(repository):
+def test_ci_runs_four_tiers_the_gates_and_the_checks_of_the_diff(repository):
     repository.commit("deploy/helm/gossip-grpc/files/alerts.yaml")
     done = repository.run("run", CI="true")
     assert done.returncode == 0, done.stdout + done.stderr
     tests = [call for call in done.calls if call.startswith(("make test", "make coverage"))]
-    assert tests[:4] == [
+    assert tests[:5] == [
         "make test COVERAGE=1",
         "make test TIER=slow COVERAGE=1",
         "make coverage",
         "make test TIER=long",
+        "make test TIER=browser",
     ]
-    assert set(tests[4:]) == {"make test-chart", "make test TIER=alert-rules"}
+    assert set(tests[5:]) == {"make test-chart", "make test TIER=alert-rules"}
     assert {"make lint-style", "make lint-types", "wheel "} <= set(done.calls)
 
 
@@ -152,6 +153,7 @@ def test_ci_leaves_out_the_checks_for_which_no_time_is_left(repository):
         "make test TIER=slow COVERAGE=1",
         "make coverage",
         "make test TIER=long",
+        "make test TIER=browser",
         "make test-chart",
     ],
 )

@@ -9,11 +9,11 @@ from tests import tiers
 LONG, XDS, SOAK = pytest.mark.long.mark, pytest.mark.long(tier="xds").mark, pytest.mark.soak.mark
 
 
-def find_tier(name, *marks):
+def find_tier(name, *marks, fixtures=()):
     def iter_markers(wanted):
         return (mark for mark in marks if mark.name == wanted)
 
-    item = SimpleNamespace(nodeid=name, iter_markers=iter_markers)
+    item = SimpleNamespace(nodeid=name, iter_markers=iter_markers, fixturenames=fixtures)
     item.get_closest_marker = lambda wanted: next(iter_markers(wanted), None)
     return tiers.find_tier(item)
 
@@ -21,6 +21,7 @@ def find_tier(name, *marks):
 def test_a_new_test_gets_its_tier_from_its_marks_and_its_folder():
     assert find_tier("tests/new/test_a.py::test_a") == "fast"
     assert find_tier("tests/new/test_a.py::test_a", LONG) == "long"
+    assert find_tier("tests/new/test_a.py::test_a", LONG, fixtures=["page", "browser"]) == "browser"
     assert find_tier("tests/core/test_a.py::test_a", LONG) == "simulations"
     assert find_tier("tests/core/test_a.py::test_a", LONG, SOAK) == "soak"
     assert find_tier("tests/integrations/test_a.py::test_a", LONG) == "long"
