@@ -77,7 +77,14 @@ nav:
           - Exit codes: exit-codes.md
           - Metrics: metrics.md
           - Log events: log-events.md
-          - Benchmarks: benchmarks.md
+          - Benchmarks:
+              - Overview: benchmarks.md
+              - Calls and writes: benchmarks/calls.md
+              - Many clients: benchmarks/clients.md
+              - Memory, disk and large data: benchmarks/data.md
+              - Membership: benchmarks/membership.md
+              - Several sites: benchmarks/sites.md
+              - Rate limits: benchmarks/rate-limits.md
           - Glossary: glossary.md
   - Internals:
       - Architecture: architecture.md

@@ -12,21 +12,14 @@ from bench import (
     children,
     disk_writes,
     failures,
-    fanout,
     fleet,
-    go_limiter,
-    hits,
-    large_cluster,
     latency,
     machine,
     memory,
     peers,
-    queries,
     report,
     ring,
-    short_lived,
     sites,
-    size,
     stores,
     wan,
     write_budget,
@@ -38,31 +31,27 @@ from gossip_grpc import __version__
 MIN_PUBLISHED_RUNS = 3
 
 BENCHMARKS: dict[str, Benchmark] = {
-    module.BENCHMARK.name: module.BENCHMARK
-    for module in (
-        ring,
-        memory,
-        size,
-        peers,
-        load,
-        queries,
-        stores,
-        go_limiter,
-        latency,
-        fanout,
-        write_budget,
-        disk_writes,
-        large_cluster,
-    )
-} | {
     benchmark.name: benchmark
     for benchmark in (
+        # Calls and writes
+        latency.BENCHMARK,
+        stores.BENCHMARK,
+        write_budget.BENCHMARK,
+        # Many clients
         *fleet.BENCHMARKS,
-        *short_lived.BENCHMARKS,
-        *hits.BENCHMARKS,
-        *sites.BENCHMARKS,
+        # Memory, disk and large data
+        memory.BENCHMARK,
+        disk_writes.BENCHMARK,
+        # Membership
+        peers.BENCHMARK,
         *failures.BENCHMARKS,
+        load.BENCHMARK,
+        # Several sites
         *wan.BENCHMARKS,
+        # Rate limits
+        *sites.BENCHMARKS,
+        # Sharding, which has no table
+        ring.BENCHMARK,
     )
 }
 
@@ -75,7 +64,7 @@ def main() -> int:
     parser.add_argument(
         "--json", type=Path, default=Path("build/bench.json"), metavar="FILE", help="(default %(default)s)"
     )
-    parser.add_argument("--page", type=Path, metavar="FILE", help="also update the tables of this page")
+    parser.add_argument("--publish", action="store_true", help="also update the tables in docs/benchmarks/")
     parser.add_argument(
         "--release", default=__version__, help="the release that those tables name (default %(default)s)"
     )
@@ -83,8 +72,8 @@ def main() -> int:
     options = parser.parse_args()
     if options.runs < 1:
         parser.error("--runs must be at least 1")
-    if options.page and options.runs < MIN_PUBLISHED_RUNS:
-        parser.error(f"--page needs at least {MIN_PUBLISHED_RUNS} runs")
+    if options.publish and options.runs < MIN_PUBLISHED_RUNS:
+        parser.error(f"--publish needs at least {MIN_PUBLISHED_RUNS} runs")
     if options.list:
         for benchmark in BENCHMARKS.values():
             print(f"{benchmark.name:<13} {benchmark.summary}")
@@ -95,8 +84,8 @@ def main() -> int:
     for name in options.only or BENCHMARKS:
         print(f"{name}: {BENCHMARKS[name].summary} ...", file=sys.stderr, flush=True)
         found[name] = BENCHMARKS[name].run(options.runs)
-        if options.page:
-            report.fill(options.page, name, found[name], options.release)
+        if options.publish and (page := report.find_page(name)):
+            report.fill(page, name, found[name], options.release)
     report.show(found, facts)
     results = {name: [line.as_json() for line in lines] for name, lines in found.items()}
     options.json.parent.mkdir(parents=True, exist_ok=True)

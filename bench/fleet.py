@@ -12,7 +12,9 @@ from bench.peers import programs
 from bench.results import Benchmark, Measurement, repeated
 
 SYSTEMS = ("gossip-grpc", "etcd")
-FLEET_SIZES = (100, 1000, 2000)
+FLEET_SIZES = (100, 2000)
+"""The sizes besides the 1,000 pods of the benchmark `fleet`."""
+
 SCALED_FIGURES = ("idle CPU, % of a core", "memory, MB", "50 flags reach all, s", "CPU of a deploy, s")
 
 SERVICE_PODS = int(os.environ.get("GOSSIP_BENCH_PODS", "500"))
@@ -66,6 +68,6 @@ def _compare_sizes() -> list[Measurement]:
 
 BENCHMARKS = (
     Benchmark("fleet", "1,000 clients of three servers, compared with etcd", repeated(_compare_systems)),
-    Benchmark("fleet-sizes", "the same from 100 to 2,000 clients", repeated(_compare_sizes)),
+    Benchmark("fleet-sizes", "the same with 100 and 2,000 clients", repeated(_compare_sizes)),
     Benchmark("fleet-service", "Python and Go clients with TLS behind one address", repeated(_compare_languages)),
 )

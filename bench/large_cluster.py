@@ -1,9 +1,8 @@
-"""Large clusters: the CPU cost of one membership change, and simulations of real engines in virtual time.
+"""Simulates a large cluster of real engines in virtual time: `python -m bench.large_cluster 5000 --crash 0.002`.
 
-`python -m bench.large_cluster 5000 --crash 0.002` simulates another size. All engines run in one process and each holds
-the whole member list, so time and memory grow with the square of the size. The default run of 1,000 members takes
-1 GB and about eight minutes of CPU time, mostly for the mass crash. With 5,000 members and `--crash 0.002`, it takes
-12 GB and 25 minutes.
+All engines run in one process and each holds the whole member list, so time and memory grow with the square of the
+size. 1,000 members take 1 GB and about eight minutes of CPU time, mostly for the crash of a tenth. With 5,000 members
+and `--crash 0.002`, it takes 12 GB and 25 minutes.
 """
 
 from __future__ import annotations
@@ -11,66 +10,22 @@ from __future__ import annotations
 import argparse
 import gc
 import random
-import time
 from collections.abc import Callable, Iterator
 
-from bench.results import Benchmark, Measurement, at_most, number
-from gossip_grpc.core.engine import Engine, EngineSettings
+from bench.results import number
 from gossip_grpc.core.members.membership import MemberChange, MemberState
-from gossip_grpc.core.model.records import Accusation, Kind, Member, Origin, Record
-from gossip_grpc.core.replica.store import Store
 from gossip_grpc.lab.sim.actions import Simulation
 from gossip_grpc.lab.sim.host import SimulatedHost
 from gossip_grpc.lab.sim.links import DEFAULT_LATENCY, LinkQuality
 from gossip_grpc.lab.sim.schedule import Action, ClusterSpec, Schedule
 
 ZONES = 3
-CHANGES = 200
-"""Joins, and suspicions, that are timed in each run."""
 
 WARM_UP, IDLE, GIVE_UP = 4.0, 6.0, 60.0
 """Virtual seconds until all links are open, for which idle traffic is counted, and after which a wait fails."""
 
 STEP = 0.01
 """Virtual seconds between checks of a condition, and so the resolution of simulated times."""
-
-
-def _member_record(index: int) -> Record:
-    name = f"n{index}"
-    member = Member(1, f"{name}:7946", zone=f"z{index % ZONES}")
-    return Store(Origin(name, 1)).write(Kind.MEMBER, name, member, 0.0)
-
-
-def _cpu_milliseconds(engine: Engine, records: list[Record]) -> float:
-    """Mean CPU time to merge one record and act on it, including the peer list that the next round needs."""
-    start = time.process_time()
-    for record in records:
-        engine.on_push(Origin("n1", 1), "n1:7946", [record], None, 0.0)
-        engine.effects()
-        engine.membership.reachable_peers()
-    return 1000 * (time.process_time() - start) / len(records)
-
-
-def change_costs(members: int) -> tuple[float, float]:
-    """CPU milliseconds of one join, and of one suspicion and its confirmation each, at a node of a cluster."""
-    settings = EngineSettings(check_invariants=False)
-    engine = Engine(Origin("n0", 1), Member(0, "n0:7946", zone="z0"), settings, random.Random(0), 0.0)
-    _cpu_milliseconds(engine, [_member_record(1)])
-    engine.on_push(Origin("n1", 1), "n1:7946", [_member_record(index) for index in range(2, members)], None, 0.0)
-    engine.membership.reachable_peers()
-    joins = [_member_record(members + index) for index in range(CHANGES)]
-    accusers = [Store(record.origin) for record in joins[:2]]
-    for store in accusers:
-        store.merge(joins[:2], 0.0)
-    accusations = [
-        store.write(Kind.ACCUSATION, (f"n{index + 2}", store.origin.node_id), Accusation(1, 1, 0.0, 8.0), 0.0)
-        for index in range(CHANGES // 2)
-        for store in accusers
-    ]
-    costs = _cpu_milliseconds(engine, joins), _cpu_milliseconds(engine, accusations)
-    if len(engine.membership.peers()) != members - 1 + CHANGES - CHANGES // 2:
-        raise RuntimeError("the engine has ignored some of the timed records")
-    return costs
 
 
 class LargeCluster(Simulation):
@@ -134,22 +89,6 @@ def simulate(nodes: int, crash: float, seed: int) -> Iterator[tuple[str, str, fl
     yield "false deaths", "", len(world.deaths.keys() - set(victims))
     gc.unfreeze()
 
-
-def run(runs: int) -> list[Measurement]:
-    lines = []
-    for members in (1_000, 5_000):
-        joins, suspicions = zip(*(change_costs(members) for _ in range(runs)), strict=True)
-        lines += [
-            Measurement(f"CPU time of one join, {members:,} members in zones", "ms", joins, at_most(1)),
-            Measurement(f"CPU time of one suspicion, {members:,} members in zones", "ms", suspicions, at_most(1)),
-        ]
-    for what, unit, value in simulate(1_000, 0.1, seed=1):  # deterministic, so one run is enough
-        target = at_most(3) if "crash" in what else at_most(0) if "false" in what else None
-        lines.append(Measurement(f"1,000 simulated members, {what}", unit, [value], target))
-    return lines
-
-
-BENCHMARK = Benchmark("large-cluster", "membership changes and mass crashes with thousands of members", run)
 
 if __name__ == "__main__":
     parser = argparse.ArgumentParser(prog="python -m bench.large_cluster", description=__doc__)

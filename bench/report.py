@@ -1,4 +1,4 @@
-"""Formats results as tables: with rich on a terminal, as plain columns elsewhere, and for docs/benchmarks.md."""
+"""Formats results as tables: with rich on a terminal, as plain columns elsewhere, and for docs/benchmarks/."""
 
 from __future__ import annotations
 
@@ -12,6 +12,8 @@ from rich.console import Console
 from rich.table import Table
 
 from bench.results import Measurement, number
+
+PAGES = Path(__file__).parents[1] / "docs" / "benchmarks"
 
 _HEAD = ("benchmark", "median", "spread", "target", "met", "")
 
@@ -41,6 +43,12 @@ def _row(name: str, line: Measurement) -> tuple[str, ...]:
         {True: "yes", False: "no", None: ""}[line.met],
         line.note,
     )
+
+
+def find_page(name: str) -> Path | None:
+    """The page that has a benchmark's table, or None if the benchmark has no table."""
+    mark = f"<!-- bench: {name} -->"
+    return next((page for page in PAGES.glob("*.md") if mark in page.read_text(encoding="utf-8")), None)
 
 
 def fill(page: Path, name: str, lines: Sequence[Measurement], release: str) -> None:

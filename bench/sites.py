@@ -27,8 +27,8 @@ START_SECONDS, IDLE_SECONDS = 6, 6
 SETTLE_SECONDS = 2.5
 """The CPU time of this long after the last hit counts too, since replication is deferred."""
 
-CURVE_SECONDS = {10: 20, 100: 10, 1_000: 4, 10_000: 4, 50_000: 4}
-"""The duration of each rate."""
+CURVE_SECONDS = {10: 20, 1_000: 4, 10_000: 4, 50_000: 4}
+"""The duration of each rate. The benchmark `site` measures 100 requests a second."""
 
 CPU_GOALS = {"one host": at_most(0.5), "three hosts": at_most(1), "three daemons": at_most(4)}
 
@@ -72,7 +72,7 @@ class Site:
 _Measure = Callable[[str, Site], list[Measurement]]
 
 
-def create_cluster_key(directory: str) -> Path:
+def _create_cluster_key(directory: str) -> Path:
     path = Path(directory, "cluster.key")
     path.touch(mode=0o600)
     path.write_bytes(subprocess.check_output([sys.executable, "-m", "gossip_grpc", "key", "new"]))
@@ -96,7 +96,7 @@ def _run_redis_and_hosts(measure: _Measure) -> list[Measurement]:
         found += _run_site(
             measure, "one host", [f"gossip+embedded://127.0.0.1:{find_free_port()}?data_dir={directory}"]
         )
-        uri = f"gossip+embedded://127.0.0.1:{find_free_port()}?cluster_key_file={create_cluster_key(directory)}"
+        uri = f"gossip+embedded://127.0.0.1:{find_free_port()}?cluster_key_file={_create_cluster_key(directory)}"
         return found + _run_site(measure, "three hosts", [f"{uri}&data_dir={directory}/{host}" for host in "abc"])
 
 

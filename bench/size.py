@@ -19,14 +19,12 @@ from functools import partial
 from typing import Any
 from unittest import mock
 
-from bench.results import Benchmark, Measurement, at_most, repeated
 from gossip_grpc import Config, Node
 from gossip_grpc.core.model.records import Kind, Origin, Record
 from gossip_grpc.daemon.process import keep_pauses_short
 from gossip_grpc.gen.gossip.v1.set_pb2 import SetServiceGetRequest
 from gossip_grpc.server.servicers.data import SetServicer
 
-SIZES = (100_000, 1_000_000)
 STEP = 500
 """Records that the benchmark writes per event-loop iteration."""
 
@@ -183,20 +181,6 @@ def in_a_process(count: int, *parts: str) -> dict[str, tuple[float, float]]:
     done = subprocess.run([sys.executable, "-m", "bench.size", str(count), *parts], stdout=subprocess.PIPE, check=True)
     return {name: (used, longest) for name, (used, longest) in json.loads(done.stdout).items()}
 
-
-def run() -> list[Measurement]:
-    return [
-        line
-        for count in SIZES
-        for name, (used, longest) in in_a_process(count).items()
-        for line in (
-            Measurement(name, "ms", [used * 1000], who=f"{count:,}: CPU time"),
-            Measurement(name, "ms", [longest * 1000], at_most(50), who=f"{count:,}: longest stall"),
-        )
-    ]
-
-
-BENCHMARK = Benchmark("size", "operations with 100,000 and with 1,000,000 keys", repeated(run))
 
 if __name__ == "__main__":
     keep_pauses_short()  # as the daemon does

@@ -54,12 +54,6 @@ def writes() -> str:
     return str(_go() / "writes")
 
 
-def limiter() -> str:
-    """The path of the Go program that sends rate limit hits."""
-    _run(_tool("go"), "build", "-o", BUILD / "limiter", cwd=HERE.parent / "go-limiter")
-    return str(BUILD / "limiter")
-
-
 def fleet() -> str:
     """The path of the Go program that runs a fleet of clients."""
     _run(_tool("go"), "build", "-o", BUILD / "fleet", cwd=HERE.parent / "go-fleet")

@@ -1,4 +1,4 @@
-"""Draws the README's charts from the tables of docs/benchmarks.md."""
+"""Draws the README's charts from the tables of docs/benchmarks/."""
 
 from __future__ import annotations
 
@@ -45,7 +45,7 @@ CHARTS = {
 
 def read_table(name: str) -> dict[str, list[str]]:
     """The rows of a benchmark's table by their first cell. The header's key is empty."""
-    text = (DOCS / "benchmarks.md").read_text(encoding="utf-8")
+    text = "".join(page.read_text(encoding="utf-8") for page in (DOCS / "benchmarks").glob("*.md"))
     lines = text.partition(f"<!-- bench: {name} -->\n")[2].partition("<!-- end -->")[0].splitlines()
     rows = [[cell.strip() for cell in line.split("|")[1:-1]] for line in lines]
     rows[0][0] = ""  # the release
@@ -53,6 +53,12 @@ def read_table(name: str) -> dict[str, list[str]]:
         row[0]: [cell for column, cell in zip(rows[0], row, strict=True) if column not in OMITTED_COLUMNS]
         for row in rows
     }
+
+
+def read_cell(name: str, row: str, column: str) -> str:
+    """One figure of a benchmark's table, as text."""
+    table = read_table(name)
+    return table[row][table[""].index(column)]
 
 
 def draw_chart(name: str, path: Path) -> None:
@@ -75,6 +81,8 @@ def draw_hit_cost(path: Path) -> None:
     """Draw the CPU time of a hit over the request rate. A line ends at the highest rate that its system reached."""
     table = read_table("site-rates")
     rows = {_parse_number(label.split()[0]): cells for label, cells in table.items() if label[:1].isdigit()}
+    rows[100] = [read_cell("site", "CPU time per hit, µs", column) for column in table[""]]
+    rows = dict(sorted(rows.items()))
     figure = Figure(figsize=(8, 3.2), layout="constrained")
     axes = figure.subplots()
     for column, (name, colour) in enumerate(zip(table[""], ("#999999", "#0072b2", "#009e73"), strict=True)):
@@ -103,8 +111,9 @@ def draw_fleet(path: Path) -> None:
     figure.suptitle("Three servers and a fleet of pods, on two cores (lower is better)", fontsize=11)
     for axes, name in zip(figure.subplots(1, len(names), squeeze=False).flat, names, strict=True):
         for system, colour in (("gossip-grpc", "#0072b2"), ("etcd", "#999999")):
-            values = [_parse_number(cell or "nan") for cell in table[f"{system}: {name}"]]
-            axes.plot(pods, values, "o-", color=colour, label=system)
+            cells = dict(zip(pods, table[f"{system}: {name}"], strict=True)) | {1000: read_cell("fleet", name, system)}
+            values = [_parse_number(cells[count] or "nan") for count in sorted(cells)]
+            axes.plot(sorted(cells), values, "o-", color=colour, label=system)
         axes.set_title(name, fontsize=10, loc="left")
         axes.set(xlabel="pods", xlim=(0, None), ylim=(0, None))
         axes.spines[["top", "right"]].set_visible(False)

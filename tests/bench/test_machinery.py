@@ -55,8 +55,13 @@ def test_a_table_is_replaced_with_its_release_unless_a_system_is_missing(tmp_pat
     assert page.read_text().splitlines()[1] == "| release 0.2.0 | a | b |"
 
 
-def test_every_table_of_the_page_names_its_release():
-    lines = (ROOT / "docs" / "benchmarks.md").read_text().splitlines()
+def test_a_table_is_found_on_the_page_of_its_topic():
+    assert report.find_page("site") == report.PAGES / "rate-limits.md"
+    assert report.find_page("no-such-table") is None
+
+
+def test_every_published_table_names_its_release():
+    lines = [line for page in report.PAGES.glob("*.md") for line in page.read_text().splitlines()]
     heads = [line for line, below in itertools.pairwise(lines) if below.startswith("| ---")]
     assert heads
     assert [head for head in heads if not head.startswith("| release 0.")] == []
