@@ -47,7 +47,7 @@ def shop():
         return port
 
     with BlockingNode(config()) as node, Client(node.client_address, timeout=DEADLINE) as client:
-        yield SimpleNamespace(node=node, client=client, add=add, entered=entered, release=release)
+        yield SimpleNamespace(node=node, client=client, add=add, servers=servers, entered=entered, release=release)
     for server in servers:
         server.stop(None).wait()
 
@@ -288,6 +288,38 @@ def test_an_instance_stays_a_last_resort_for_a_while_after_its_node_has_left(sho
         monkeypatch.setattr(balancer, "time", SimpleNamespace(monotonic=lambda: time.monotonic() + DEADLINE))
         with pytest.raises(grpc.RpcError, match="there is no healthy instance of shop"):
             who(b"")
+
+
+def test_wait_for_ready_uses_the_connection_to_an_instance_without_a_node_until_that_connection_ends(shop, monkeypatch):
+    monkeypatch.setattr(balancer, "STANDBY_PERIOD", 0)
+    with BlockingNode(config("b", shop.node)) as other, shop.client.channel("shop") as channel:
+        other.wait_ready()
+        port = shop.add(at=other)
+        call_until(channel, 1)
+        other.stop()
+        wait_until(lambda: not channel.target)
+        who = channel.unary_unary("/Shop/Who")
+        assert who.future(b"").code() is grpc.StatusCode.UNAVAILABLE
+        assert int(who(b"", wait_for_ready=True, timeout=DEADLINE).split()[0]) == port
+
+        shop.servers[0].stop(None).wait()
+        wait_until(
+            lambda: who.future(b"", wait_for_ready=True, timeout=0.1).code() is grpc.StatusCode.DEADLINE_EXCEEDED
+        )
+        shop.add(port=port, at=SimpleNamespace(renew=lambda *_, **__: None))  # another program has the address
+        waiting = who.future(b"", wait_for_ready=True, timeout=DEADLINE)
+        replacement = shop.add()
+        assert int(waiting.result().split()[0]) == replacement
+
+
+def test_wait_for_ready_does_not_call_a_deregistered_instance(shop):
+    port = shop.add()
+    with shop.client.channel("shop") as channel:
+        call_until(channel, 1)
+        shop.node.deregister("shop", port)
+        wait_until(lambda: not channel.target)
+        call = channel.unary_unary("/Shop/Who").future(b"", wait_for_ready=True, timeout=0.2)
+        assert call.code() is grpc.StatusCode.DEADLINE_EXCEEDED
 
 
 def test_an_instance_that_an_older_node_removes_without_a_cause_is_no_last_resort(shop, monkeypatch):

@@ -126,6 +126,8 @@ class Attempts:
         subchannel, state = self._balancer.pick(self._subchannel)
         if state is ChannelConnectivity.SHUTDOWN:
             return CHANNEL_CLOSED
+        if subchannel is None and self._waits_for_ready and (subchannel := self._balancer.pick_unlisted()):
+            state = ChannelConnectivity.READY
         self._was_connected = state in _CALLABLE_STATES
         if state is ChannelConnectivity.CONNECTING or (self._waits_for_ready and not self._was_connected):
             return Wait(state, self._deadline)

@@ -1,7 +1,8 @@
 """Keeps a subchannel for each instance of the nearest zone, and picks the next connected one.
 
 An instance also leaves the list while its node restarts, although it keeps running. If the watch reports that cause,
-the instance stays on *standby* for a while, and gets the calls for which no listed instance is connected.
+the instance stays on *standby* for a while, and gets the calls for which no listed instance is connected. After that,
+only a call that would otherwise wait may use the connection, and only until that connection ends.
 
 The subchannel of a removed instance is dropped and not closed, which lets its calls finish.
 """
@@ -65,6 +66,7 @@ class Balancer(Generic[S_co]):
         self._instances = InstanceList()
         self._listed: list[S_co] = []
         self._standby: dict[S_co, float] = {}  # with the monotonic time of expiry; replaced, but never modified
+        self._unlisted: list[S_co] = []  # neither withdrawn nor on standby, and kept only while nothing is listed
         self._vanished: set[str] = set()  # still listed, because the node that reported them is out of sync
         self._opened: WeakSet[S_co] = WeakSet()
         self._turn = 0
@@ -96,9 +98,9 @@ class Balancer(Generic[S_co]):
         reusable = {subchannel.address: subchannel for subchannel in previous}
         accounted_for = withdrawn.union(map(str, instances))
         listed = [reusable.get(address) or self._open(address) for address in self._list_addresses(instances)]
-        self._standby = {
-            one: end for one, end in previous.items() if end > now and accounted_for.isdisjoint(one.address.split(","))
-        }
+        missing = [one for one in (*previous, *self._unlisted) if accounted_for.isdisjoint(one.address.split(","))]
+        self._standby = {one: previous[one] for one in missing if previous.get(one, now) > now}
+        self._unlisted = [] if listed else [one for one in missing if one not in self._standby]
         self._listed, self._instances = listed, instances
         self._vanished = vanished.intersection(map(str, instances))
         self.has_had_instances |= bool(listed)
@@ -153,6 +155,15 @@ class Balancer(Generic[S_co]):
         self._turn += skipped  # otherwise this instance would also get the turns of the skipped ones
         return subchannel, state
 
+    def pick_unlisted(self) -> S_co | None:
+        """Return the open connection to an instance that is no longer listed, although nobody has withdrawn it.
+
+        A new connection could reach another program that has taken over the address, so a closed one is dropped.
+        """
+        with self.lock.get():
+            self._unlisted = [one for one in self._unlisted if one.read_state() is _READY]
+            return self._unlisted[self._turn % len(self._unlisted)] if self._unlisted else None
+
     def read_state(self) -> ChannelConnectivity:
         """Return READY if any instance is connected, or else CONNECTING if any has not failed to connect yet.
 
@@ -186,7 +197,7 @@ class Balancer(Generic[S_co]):
         with self.lock.get():
             opened = list(self._opened)
             self.is_closed = True
-            self._listed, self._standby = [], {}
+            self._listed, self._standby, self._unlisted = [], {}, []
             self._on_change()
             return opened
 
