@@ -15,6 +15,7 @@ from itertools import product
 from pathlib import Path
 
 from tests import networks
+from tests.field.accepted import find_acceptance
 from tests.field.builds import TREE, Build, build
 from tests.field.deployments import DEPLOYMENTS
 from tests.field.events import EVENTS
@@ -26,6 +27,9 @@ SIDES = ("before", "after")
 
 RUNS = 3
 """How often a scenario runs while a regression remains in it."""
+
+TIME_LIMIT = 29 * 60.0
+"""Seconds after which the repetitions stop. Differences that remain then count as regressions."""
 
 Scenario = tuple[str, str]
 """A deployment and an event."""
@@ -39,6 +43,7 @@ class Comparison:
         releases: a version, a commit or `TREE`, by side.
         jobs: how many deployments run at once.
         tell: prints the progress.
+        time_limit: seconds after which no scenario is repeated.
     """
 
     releases: dict[str, str]
@@ -47,6 +52,7 @@ class Comparison:
     runs: int = RUNS
     jobs: int = 1
     tell: Callable[[str], object] = print
+    time_limit: float = TIME_LIMIT
 
     def clear(self, reused: Collection[str] = ()) -> None:
         """Delete the stored observations, except those of the reused sides."""
@@ -64,15 +70,24 @@ class Comparison:
         with tempfile.TemporaryDirectory(prefix="gossip-builds-") as folder:
             builds: dict[str, Build] = {}
             building, slots = asyncio.Lock(), asyncio.Semaphore(self.jobs)
+            deadline = asyncio.get_running_loop().time() + self.time_limit
+
+            async def observe_run(deployment: str, number: int) -> None:
+                if due := self.find_due_events(deployment, number):
+                    async with building:
+                        for side in self.releases.keys() - builds.keys():
+                            builds[side] = await asyncio.to_thread(build, self.releases[side], Path(folder, side))
+                    async with slots:
+                        await self._run_sides(builds, deployment, number, due)
 
             async def observe_deployment(deployment: str) -> None:
-                for number in range(1, self.runs + 1):
-                    if due := self.find_due_events(deployment, number):
-                        async with building:
-                            for side in self.releases.keys() - builds.keys():
-                                builds[side] = await asyncio.to_thread(build, self.releases[side], Path(folder, side))
-                        async with slots:
-                            await self._run_sides(builds, deployment, number, due)
+                await observe_run(deployment, 1)
+                try:
+                    async with asyncio.timeout_at(deadline):
+                        for number in range(2, self.runs + 1):
+                            await observe_run(deployment, number)
+                except TimeoutError:
+                    self.tell(f"The time limit has ended the repetitions of {deployment}. Continue with --reuse both.")
 
             async with asyncio.TaskGroup() as tasks:
                 for deployment in dict(self.scenarios):
@@ -84,8 +99,13 @@ class Comparison:
         return [Observations.load(path) for path in paths if path.exists()]
 
     def find_regressions(self, scenario: Scenario, runs: int) -> list[Regression]:
-        """What is worse in all of the first runs of a scenario."""
-        return list(find_regressions(*(self.load(side, scenario, runs) for side in SIDES)))
+        """What is worse in all of the first runs of a scenario, and not intended."""
+        return [found for found, reason in self._find_differences(scenario, runs) if reason is None]
+
+    def _find_differences(self, scenario: Scenario, runs: int) -> list[tuple[Regression, str | None]]:
+        """What is worse in all of the first runs of a scenario, with the reason if that is intended."""
+        differences = find_regressions(*(self.load(side, scenario, runs) for side in SIDES))
+        return [(found, find_acceptance(self.releases["before"], scenario[1], found)) for found in differences]
 
     def report(self) -> bool:
         """Print both verdicts, and return whether the later release passes."""
@@ -105,6 +125,13 @@ class Comparison:
         violations = {side: _describe_violations(runs[side]) for side in SIDES}
         self._print_section(f"Violations of guarantees in {before}, for reference", violations["before"])
         self._print_section(f"Violations of guarantees in {after}", violations["after"])
+        intended = [
+            f"{'/'.join(one)}: {found}: {reason}"
+            for one in self.scenarios
+            for found, reason in self._find_differences(one, self.runs)
+            if reason is not None
+        ]
+        self._print_section("Intended changes", intended)
         self._print_section(f"Worse in {after} than in {before} (the counts of each run)", worse)
         checks = sum(sum(run.checks.values()) for run in runs["after"])
         starved = sum(run.starved for run in runs["after"]) / len(runs["after"])

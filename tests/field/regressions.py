@@ -16,6 +16,9 @@ from tests.field.observations import Observations
 FACTOR, MARGIN = 2, 3
 """A problem is worse if its count is at least `FACTOR` times the earlier one, plus `MARGIN`."""
 
+SLOW_MARGIN = 6
+"""The margin for slow calls, of which one stall of the test machine causes several in every activity."""
+
 SLOW = 1.0
 """Seconds after which a successful call is slow."""
 
@@ -84,7 +87,7 @@ def _is_worse(subject: Subject, old: Counter[Subject], new: Counter[Subject]) ->
     count = new[subject]
     if problem not in ERRORS:  # a slow or stale result is no worse than the failure that it replaces
         count -= max(0, old[machine, activity, "failed"] - new[machine, activity, "failed"])
-    return count >= FACTOR * old[subject] + MARGIN
+    return count >= FACTOR * old[subject] + (SLOW_MARGIN if problem == "slow" else MARGIN)
 
 
 def find_idle_activities(before: Sequence[Observations], after: Sequence[Observations]) -> list[str]:

@@ -52,7 +52,8 @@ def observe(machine: str = "a", **problems: int) -> Observations:
     ("before", "after", "worse"),
     [
         pytest.param([{}], [{"stale": 3}], ["stale"], id="a new problem"),
-        pytest.param([{}], [{"slow": 3}], ["slow"], id="slow calls"),
+        pytest.param([{}], [{"slow": 6}], ["slow"], id="slow calls"),
+        pytest.param([{}], [{"slow": 5}], [], id="one stall"),
         pytest.param([{}], [{"failed": 2}], [], id="too rare"),
         pytest.param([{"failed": 5}], [{"failed": 12}], [], id="a somewhat longer outage"),
         pytest.param([{"failed": 5}], [{"failed": 13}], ["failed"], id="a much longer outage"),
@@ -123,6 +124,26 @@ def test_only_a_scenario_with_a_regression_is_repeated(tmp_path: Path) -> None:
     assert store(tmp_path, [observe()], [observe()], []).find_due_events("pair", 2) == {}
     due = store(tmp_path, [observe()] * 2, [observe(stale=5)], []).find_due_events("pair", 2)
     assert due == {"after": ["kill"]}
+
+
+async def test_a_difference_fails_if_no_time_is_left_to_repeat_it(tmp_path: Path, monkeypatch) -> None:
+    monkeypatch.setattr("tests.field.compare.build", lambda *_: None)
+    printed: list[str] = []
+    comparison = store(tmp_path, [observe()], [observe(stale=5)], printed)
+    comparison.time_limit = 0
+    await comparison.observe()
+    assert "time limit" in printed[0]
+    assert not comparison.report()
+
+
+@pytest.mark.parametrize(("release", "passes"), [("0.7.0", True), ("0.8.0", False)])
+def test_an_intended_change_passes_only_against_its_release(tmp_path: Path, release: str, passes: bool) -> None:
+    printed: list[str] = []
+    missing = Observations(*SCENARIO, [Sample("a", "watch of shop", 0.0, 0.0, "missing")] * 5)
+    comparison = store(tmp_path, [Observations(*SCENARIO)], [missing], printed)
+    comparison.releases["before"] = release
+    assert comparison.report() == passes
+    assert any("watch of shop at a: missing 0 -> 5" in line for line in printed)
 
 
 def test_a_difference_that_does_not_repeat_passes_but_is_kept(tmp_path: Path) -> None:

@@ -1,0 +1,50 @@
+"""Differences from an earlier release that are intended. docs/upgrades.md describes each to users."""
+
+from __future__ import annotations
+
+import re
+from dataclasses import dataclass
+
+from tests.field.regressions import Regression
+
+
+@dataclass(frozen=True, slots=True)
+class AcceptedChange:
+    """A problem that may be more frequent than in one release, during some events.
+
+    Attributes:
+        activities: a regular expression for the whole name.
+    """
+
+    release: str
+    events: tuple[str, ...]
+    activities: str
+    problem: str
+    reason: str
+
+
+ACCEPTED_CHANGES = (
+    AcceptedChange(
+        "0.7.0",
+        ("kill", "offline"),
+        r"(watch|Go watch|template) of (shop|billing|database|mailer)",
+        "missing",
+        "a watch now agrees with `resolve`, which does not list the instances of unreachable nodes",
+    ),
+    AcceptedChange(
+        "0.7.0",
+        ("offline",),
+        r"channel to billing, (plain|blocking)",
+        "timed out",
+        "a channel keeps its last instance for 15 s, in case only the instance's node is down",
+    ),
+)
+
+
+def find_acceptance(release: str, event: str, regression: Regression) -> str | None:
+    """Return the reason why a regression since this release is intended, or None."""
+    for change in ACCEPTED_CHANGES:
+        is_same_problem = change.problem == regression.problem and re.fullmatch(change.activities, regression.activity)
+        if change.release == release and event in change.events and is_same_problem:
+            return change.reason
+    return None
