@@ -29,10 +29,14 @@ _WAN_MARK = "+wan"
 
 _RELEASES_WITHOUT_SITES = ("0.0.", "0.1.", "0.2.", "0.3.", "0.4.", "0.5.", "0.6.")
 
+_AFTER_0_7 = "0.7.0" + _PROTOCOL_7_MARK + _PROTOCOL_7_MARK
+"""The start of the version of later code that still has the number 0.7.0. Older nodes would display a new mark."""
+
 
 def announced_version(release: str, *, hybrid_clock: bool = False, is_voter: bool = True, is_wan: bool = False) -> str:
     """The version that a node of this release puts into its member record."""
     role = ("" if is_voter else _NON_VOTER_MARK) + (_WAN_MARK if is_wan else "")
+    release = _AFTER_0_7 if release == "0.7.0" else release
     return release + role + (_HYBRID_CLOCK_MARK if hybrid_clock else _PROTOCOL_7_MARK) + _PROTOCOL_6_SUFFIX
 
 
@@ -60,6 +64,11 @@ def is_branch(member: Member) -> bool:
 def supports_sites(member: Member) -> bool:
     """Whether a member derives its monitors and links from the sites, once all members can."""
     return has_wan_profile(member) or not member.version.startswith(_RELEASES_WITHOUT_SITES)
+
+
+def is_newer_than_0_7(member: Member) -> bool:
+    """Whether a member has the rules for branches that came after 0.7.0, which all members must apply alike."""
+    return member.version.startswith(_AFTER_0_7) or not member.version.startswith((*_RELEASES_WITHOUT_SITES, "0.7."))
 
 
 def promotes_non_voters(member: Member) -> bool:
