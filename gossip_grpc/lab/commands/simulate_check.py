@@ -137,10 +137,12 @@ def _check_seeds(
     settings: SharedOptions, seeds: range, jobs: int | None, plant: str | None, *, shrinking: bool, has_sites: bool
 ) -> None:
     from gossip_grpc.lab.sim.check import run_seeds  # noqa: PLC0415
+    from gossip_grpc.lab.sim.sites.checks import CheckCounts  # noqa: PLC0415
 
     start = monotonic()
     done, cpu, virtual, messages, writes, folded = 0, 0.0, 0.0, 0, 0, 0
     failures: list[CheckedSchedule] = []
+    site_checks = CheckCounts()
     jobs = jobs or os.cpu_count() or 1
     try:
         with (
@@ -154,6 +156,7 @@ def _check_seeds(
                 messages += batch.messages
                 writes += batch.writes
                 folded += batch.folded
+                site_checks += batch.site_checks
                 failures += batch.failures
                 on_progress(done)
     except KeyboardInterrupt:
@@ -174,6 +177,7 @@ def _check_seeds(
             "messages": messages,
             "writes": writes,
             "schedules_with_folding": folded,
+            "site_checks": {"due": dict(site_checks.due), "skipped": dict(site_checks.skipped)},
             "seconds": round(elapsed, 3),
             "cpu_seconds": round(cpu, 3),
             "jobs": jobs,
@@ -184,6 +188,8 @@ def _check_seeds(
             f"{done:,} schedules: {writes:,} writes, {messages:,} messages, {virtual / 3600:,.1f} h of virtual time "
             f"in {elapsed:,.1f} s ({cpu / max(done, 1) * 1000:.0f} ms of CPU time each); {folded:,} with folding"
         )
+        if site_checks.due:
+            click.echo(f"Checks skipped because faults overlapped: {site_checks.describe_skipped()}")
         if shortest is None:
             click.echo("No violations found.")
         else:

@@ -14,12 +14,14 @@ from gossip_grpc.core.model.changes import ChangeReader
 from gossip_grpc.core.model.records import Kind
 from gossip_grpc.core.node.identity import generation_after
 from gossip_grpc.core.node.leaving import LEAVE_RETRY_INTERVAL
+from gossip_grpc.core.writing.writes import PutEntry
 from gossip_grpc.lab.sim import checkers
 from gossip_grpc.lab.sim.host import SimulatedHost
 from gossip_grpc.lab.sim.schedule import (
     ANY,
     CLIENT_VERBS,
     NON_VOTER,
+    SERIES_VERBS,
     SERVICE_VERBS,
     Action,
     RepeatedAction,
@@ -81,13 +83,22 @@ class Simulation(World):
             name = host.name
         if action.session:
             self._clients.start_call(action.session, name, action.verb, action.args)
-        elif action.verb == "fill":
-            prefix, count, *size = action.args
-            for number in range(1, count + 1):
-                key = f"{prefix}{number}"
-                self.write(name, "put", key, Random(key).randbytes(size[0]) if size else str(number))
+        elif action.verb in SERIES_VERBS:
+            self._write_series(name, action)
         else:
             self.write(name, action.verb, *action.args)
+
+    def _write_series(self, name: str, action: Action) -> None:
+        prefix, count, *size = action.args
+        entries = [
+            PutEntry(f"{prefix}{number}", Random(f"{prefix}{number}").randbytes(size[0]) if size else str(number))
+            for number in range(1, count + 1)
+        ]
+        if action.verb == "batch":
+            self.write_batch(name, entries)
+            return
+        for key, value, *_ in entries:
+            self.write(name, *(("put", key) if action.verb == "fill" else ("publish", prefix)), value)
 
     def _pick_writable_host(self, action: Action) -> SimulatedHost | None:
         """A running host that accepts writes, chosen deterministically from the seed and the action."""
@@ -222,7 +233,7 @@ class Simulation(World):
             return
         host = self._create_host(spec, int(name.removeprefix(cluster)))
         host.seeds = [self.hosts[seed].address for seed in action.args if seed in self.hosts] or host.seeds
-        host.is_voter = NON_VOTER not in action.args
+        host.is_voter &= NON_VOTER not in action.args
         self._start_host(host)
 
     def _on_leave(self, action: Action) -> None:

@@ -7,7 +7,7 @@ import os
 from collections.abc import Callable, Generator, Iterable, Iterator, Sequence
 from concurrent.futures import FIRST_COMPLETED, Future, ProcessPoolExecutor, wait
 from contextlib import AbstractContextManager, contextmanager, nullcontext
-from dataclasses import dataclass
+from dataclasses import dataclass, field
 from functools import partial
 from multiprocessing import active_children, get_context, parent_process
 from threading import Thread
@@ -19,6 +19,7 @@ from gossip_grpc.lab.sim.checkers import check_end, check_invariants
 from gossip_grpc.lab.sim.generate import generate
 from gossip_grpc.lab.sim.monitor import WorldMonitor
 from gossip_grpc.lab.sim.schedule import Schedule, format_action, parse
+from gossip_grpc.lab.sim.sites.checks import CheckCounts
 from gossip_grpc.lab.sim.sites.generate import generate_sites
 from gossip_grpc.platforms.signals import block_interrupts
 
@@ -45,6 +46,7 @@ class CheckedSchedule:
         messages: the number of messages sent.
         writes: the number of acknowledged writes.
         has_folded: whether a fold of counter shares was committed.
+        site_checks: how many of the checks for sites have run, and how many were skipped.
     """
 
     seed: int
@@ -54,6 +56,7 @@ class CheckedSchedule:
     messages: int = 0
     writes: int = 0
     has_folded: bool = False
+    site_checks: CheckCounts = field(default_factory=CheckCounts)
 
     @property
     def has_failed(self) -> bool:
@@ -89,6 +92,7 @@ def run(text: str, seed: int) -> CheckedSchedule:
         world.stats.messages,
         sum(write.is_acknowledged for write in world.history.writes),
         monitor.has_folded,
+        monitor.site_checks,
     )
 
 
@@ -163,6 +167,7 @@ class BatchResult:
         failures: the schedules that failed.
         cpu_seconds: CPU time of the process that ran the batch.
         folded: the number of schedules in which a fold was committed.
+        site_checks: the sum of those of the schedules.
     """
 
     seeds: int
@@ -172,6 +177,7 @@ class BatchResult:
     writes: int
     cpu_seconds: float
     folded: int = 0
+    site_checks: CheckCounts = field(default_factory=CheckCounts)
 
 
 def run_batch(seeds: Sequence[int], plant: str | None = None, *, has_sites: bool = False) -> BatchResult:
@@ -187,6 +193,7 @@ def run_batch(seeds: Sequence[int], plant: str | None = None, *, has_sites: bool
         sum(outcome.writes for outcome in outcomes),
         process_time() - start,
         sum(outcome.has_folded for outcome in outcomes),
+        sum((outcome.site_checks for outcome in outcomes), CheckCounts()),
     )
 
 

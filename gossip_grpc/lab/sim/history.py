@@ -19,7 +19,9 @@ DOWN = "down"
 PAUSED = "paused"
 
 SlotKey = tuple[str, ...]
-"""The target of a write: ("register", key), ("counter", key), ("window", key) or ("set", key, element)."""
+"""The target of a write: ("register", key), ("counter", key), ("window", key), ("event", topic) or
+("set", key, element).
+"""
 
 _KINDS = {
     "put": "register",
@@ -30,6 +32,7 @@ _KINDS = {
     "counter-delete": "counter",
     "window-add": "window",
     "limit": "window",
+    "publish": "event",
 }
 
 

@@ -17,7 +17,7 @@
 | `resilience`| a healthy cluster ends in sync, and has a majority or says what to do; see resilience.py      |
 | `heals`     | checksum repair only happens for known causes; see heals.py                                   |
 
-sites/checks.py has further checks for clusters with sites.
+ordering.py checks batches and events, and sites/checks.py has further checks for clusters with sites.
 """
 
 from __future__ import annotations
@@ -42,9 +42,10 @@ from gossip_grpc.lab.sim.history import SessionResponse
 from gossip_grpc.lab.sim.host import SimulatedHost
 from gossip_grpc.lab.sim.later_wins import LaterWinsCheck
 from gossip_grpc.lab.sim.majority import MajorityCheck
+from gossip_grpc.lab.sim.ordering import OrderingCheck
 from gossip_grpc.lab.sim.resilience import ResilienceCheck
 from gossip_grpc.lab.sim.schedule import Profile
-from gossip_grpc.lab.sim.sites.checks import SiteChecks
+from gossip_grpc.lab.sim.sites.checks import CheckCounts, SiteChecks
 
 MAX_CLOCK_RATE = 2
 """Maximum speed of a monotonic clock relative to virtual time. It shortens the bootstrap window by this factor."""
@@ -74,6 +75,7 @@ class WorldMonitor:
 
     Attributes:
         has_folded: whether any node has committed a fold.
+        site_checks: how many of the checks for sites have run, and how many were skipped.
     """
 
     def __init__(self, world: Simulation) -> None:
@@ -96,8 +98,8 @@ class WorldMonitor:
         self._joins: dict[str, _JoinState] = {}
         self._ready: dict[str, Engine] = {}
         MajorityCheck(world)
-        if world.sites:
-            SiteChecks(world, world.sites)
+        OrderingCheck(world)
+        self.site_checks = SiteChecks(world, world.sites).counts if world.sites else CheckCounts()
         for spec in world.schedule.clusters:
             ResilienceCheck(world, spec)
         world.after_call.append(self._after_call)

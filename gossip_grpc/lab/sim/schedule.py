@@ -31,7 +31,7 @@ from gossip_grpc.lab.sim.links import LinkQuality
 from gossip_grpc.lab.sim.sites.network import PathSpec, SiteSpec
 
 NON_VOTER = "non-voter"
-"""The last argument of a `join` whose node asks for no vote."""
+"""The last argument of a `join` whose node asks for no vote, and the option of a `site` whose nodes ask for none."""
 
 ANY = "any"
 """In place of a node name: a live node, chosen by the seed."""
@@ -44,6 +44,8 @@ CLIENT_VERBS = (
     "set-add",
     "set-remove",
     "fill",
+    "batch",
+    "publish",
     "get",
     "counter-delete",
     "window-add",
@@ -51,6 +53,9 @@ CLIENT_VERBS = (
     "set-lease",
 )
 """The operations that clients can call on a node."""
+
+SERIES_VERBS = ("fill", "batch", "publish")
+"""The client operations that take a count and a size, and write that many keys or events."""
 
 SERVICE_VERBS = ("hold", "release", "renew", "deregister", "unhealthy")
 """The actions of the service registry."""
@@ -173,6 +178,7 @@ class Action(NamedTuple):
     | window-add, limit           | (node or `any`,) | (key, amount or limit, seconds of the window)    |
     | set-lease                   | (node or `any`,) | (key, element), or the same and a lease as in put |
     | fill                        | (node or `any`,) | (prefix, count), or (prefix, count, bytes of a value) |
+    | batch, publish              | (node or `any`,) | as for fill; the prefix of publish is the topic  |
     | get                         | (node or `any`,) | (key,); of a session                             |
     | crash                       | (node,)          | (keeps its disk,): a bool                        |
     | leave                       | (node,)          | (True,) if it keeps its disk, else ()            |
@@ -395,8 +401,9 @@ class _ScenarioParser:
             self._fail(word, "expected a new site name of lowercase letters")
         nodes = self._take_nodes()
         is_private = self.accept_keyword("private")
+        is_branch = self.accept_keyword(NON_VOTER)
         lists = [self._take_nodes() if self.accept_keyword(keyword) else () for keyword in _SITE_LISTS]
-        self._sites[word.text] = SiteSpec(word.text, nodes, is_private, *lists)
+        self._sites[word.text] = SiteSpec(word.text, nodes, is_private, is_branch, *lists)
 
     def _take_nodes(self) -> tuple[str, ...]:
         nodes = [self.take_node()]
@@ -453,8 +460,8 @@ class _ScenarioParser:
             self._fail(verb, f"expected one of {', '.join(CLIENT_VERBS)}")
         if verb.text == "get" and not session:
             self._fail(verb, "`get` requires a session: NODE as s1 get KEY")
-        if verb.text == "fill" and session:
-            self._fail(verb, "`fill` cannot use a session, which makes one call at a time")
+        if verb.text in SERIES_VERBS and session:
+            self._fail(verb, f"`{verb.text}` cannot use a session, which makes one call at a time")
         return Action(time, verb.text, (word.text,), self._parse_client_args(verb.text), session)
 
     def _parse_session(self) -> str:
@@ -476,7 +483,7 @@ class _ScenarioParser:
                 self._convert_token(self._take_token("an amount"), spelling.read_amount),
                 *self._parse_request_id(),
             )
-        if verb == "fill":
+        if verb in SERIES_VERBS:
             count = self.take_value("a number of keys", spelling.number_reader(1, 1_000_000))
             return (key, count, self.take_value("a size", spelling.read_size)) if self._peek() else (key, count)
         if verb in ("set-add", "set-remove"):
@@ -853,7 +860,11 @@ def format(schedule: Schedule) -> str:  # noqa: A001 - the counterpart of parse
         lines.append(" ".join(["network", *changed]))
     for site in schedule.sites:
         lists = [" ".join([word, *nodes]) for word, name in _SITE_LISTS.items() if (nodes := getattr(site, name))]
-        lines.append(" ".join(["site", site.name, *site.nodes, *["private"] * site.is_private, *lists]))
+        lines.append(
+            " ".join(
+                ["site", site.name, *site.nodes, *["private"] * site.is_private, *[NON_VOTER] * site.is_branch, *lists]
+            )
+        )
     for here, there, is_one_way, quality in schedule.paths:
         options = _format_options(quality, LinkQuality(), _PATH_OPTIONS)
         lines.append(" ".join(["path", here, *[">"] * is_one_way, there, *options]))

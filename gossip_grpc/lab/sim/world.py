@@ -17,6 +17,7 @@ from gossip_grpc.core.messages import HostProbe, Notice, StepDown
 from gossip_grpc.core.model.records import Kind, Record
 from gossip_grpc.core.replica.store import Store
 from gossip_grpc.core.sync.scheduler import DIVERGED_EVENT
+from gossip_grpc.core.writing.writes import PutEntry
 from gossip_grpc.errors import ProtocolError
 from gossip_grpc.lab.sim.calls import SimulatedCalls
 from gossip_grpc.lab.sim.connections import SimulatedConnections
@@ -198,7 +199,8 @@ class World:
         seeds = [self._address_of(spec, seed) for seed in (self.sites.list_seeds(name) if self.sites else first)]
         host = SimulatedHost(name, number, spec, self._address_of(spec, name), seeds, self.seed)
         if self.sites:
-            host.zone = self.sites.site_of[name].name
+            site = self.sites.site_of[name]
+            host.zone, host.is_voter = site.name, not site.is_branch
             host.clock = lambda: host.monotonic_time(self.now)
         return self._register_host(host)
 
@@ -339,6 +341,24 @@ class World:
             self.pump(host)
         return write
 
+    def write_batch(self, name: str, entries: list[PutEntry]) -> None:
+        """Put several keys with one call at a node now. The history lists a `put` for each key."""
+        host = self._running_host(name)
+        if host is None or host.paused:
+            return
+        writer = host.store.origin, host.store.coverage
+        writes = [self.history.begin_write(self.now, name, "put", entry[:2], writer) for entry in entries]
+        try:
+            records = self._engine_of(host).writes.put_many(entries, host.monotonic_time(self.now))
+        except ProtocolError as error:
+            for write in writes:
+                self.history.finish_write(write, str(error.reason))
+            return
+        for write, record in zip(writes, records, strict=True):
+            self.history.finish_write(write, ACKNOWLEDGED, [record])
+        self.stats.on_write(host, records[-1].dot, self.live_hosts(host.cluster), self.now)
+        self.pump(host)
+
     def _apply_write(self, host: SimulatedHost, write: ClientWrite) -> None:
         engine = self._engine_of(host)
         try:
@@ -412,6 +432,8 @@ def _write_records(engine: Engine, verb: str, args: tuple[Any, ...], now: float)
         limits.check_value(args[1])
         ttl, node_bound = args[2:] or (0.0, False)
         return [engine.writes.put(args[0], args[1], now, ttl=round(ttl * 1000), node_bound=node_bound)]
+    if verb == "publish":
+        return [engine.writes.publish(args[0], args[1], "", now)]
     if verb in ("reset", "counter-delete"):
         return (engine.writes.reset if verb == "reset" else engine.writes.delete_counter)(args[0], now)
     if verb == "delete":

@@ -1,8 +1,12 @@
 """The model of sites behaves as real networks do, and its checks detect a protocol that ignores sites."""
 
+from pathlib import Path
+
 import pytest
 
 from gossip_grpc.config.node_settings import PROFILES
+from gossip_grpc.core.crdt.events import EventBuffer
+from gossip_grpc.core.writing import writes
 from gossip_grpc.lab.sim.actions import Simulation
 from gossip_grpc.lab.sim.check import run, run_seed
 from gossip_grpc.lab.sim.schedule import PROFILE_DEFAULTS, ScheduleError, format, parse  # noqa: A004
@@ -24,6 +28,11 @@ def simulate(text, seconds):
     return world
 
 
+def replay_seed(seed):
+    """Run the schedule that an earlier generator made for a seed."""
+    return run((Path(__file__).parent / "site_schedules" / f"{seed}.txt").read_text(), seed)
+
+
 def test_the_profiles_are_those_of_a_node():
     assert {name: tuple(settings.values()) for name, settings in PROFILES.items()} == PROFILE_DEFAULTS
 
@@ -37,6 +46,36 @@ def test_generated_schedules_survive_formatting_and_are_connected():
             linked = (one for one in network.site_of if network.can_dial(name, one) or network.can_dial(one, name))
             side += [one for one in linked if one not in side]
         assert sorted(side) == sorted(network.site_of)
+
+
+def test_generated_schedules_have_up_to_30_sites_with_branches_batches_and_events():
+    schedules = [parse(generate_sites(seed)) for seed in range(15, 500, 16)]
+    assert max(len(schedule.sites) for schedule in schedules) == 30
+    assert all(site.is_branch for schedule in schedules for site in schedule.sites[1:])
+    assert {"batch", "publish"} <= {action.verb for schedule in schedules for action in schedule.actions}
+
+
+SERIES = f"""cluster 2 profile=wan\n{PAIR}path a b bandwidth=125000
+at 5s n1 batch config/ 8 25000\nat 10s n1 publish news 4 50000\nat 10.1s n1 publish news 1\nat 14s check\nend 15s"""
+
+
+def test_batches_stay_whole_and_events_in_order_on_a_thin_link():
+    assert run(SERIES, 1).violations == ()
+
+
+@pytest.mark.parametrize(
+    ("check", "owner", "name", "result"),
+    [("batches", writes, "fits_atomic_batch", False), ("events", EventBuffer, "_is_deliverable", True)],
+)
+def test_a_torn_batch_and_an_event_that_overtakes_are_found(monkeypatch, check, owner, name, result):
+    monkeypatch.setattr(owner, name, lambda *_: result)
+    assert check in run(SERIES, 1).kinds
+
+
+def test_checks_that_overlapping_faults_disturb_are_counted():
+    faults = "at 41s n1 put k v\nat 50s down a b\nat 51s up a b\nat 52s n1 put k w\nat 60s check\nend 61s"
+    counts = run(f"cluster 2 profile=wan\n{PAIR}path a b\n{faults}", 1).site_checks
+    assert (counts + counts).describe_skipped() == "calm 0 of 2, delivery 2 of 4, idle 0 of 2"
 
 
 @pytest.mark.parametrize(
@@ -152,24 +191,24 @@ def test_a_site_stays_alive_if_its_only_remaining_route_is_a_satellite_link():
 
 @pytest.mark.long
 def test_any_frame_on_a_bridge_shows_that_a_silent_neighbour_is_not_a_local_outage():
-    assert run_seed(200252, has_sites=True).violations == ()
+    assert replay_seed(200252).violations == ()
 
 
 @pytest.mark.long
 def test_monitors_across_slow_links_stop_asking_each_other_about_a_live_member():
-    assert run_seed(1100129, has_sites=True).violations == ()
+    assert replay_seed(1100129).violations == ()
 
 
 def test_a_site_stays_connected_if_its_only_open_port_crashes():
-    assert run_seed(1100161, has_sites=True).violations == ()
+    assert replay_seed(1100161).violations == ()
 
 
 def test_a_monitor_that_cannot_dial_confirms_a_crash_without_waiting_for_a_detour():
-    assert run_seed(1100151, has_sites=True).violations == ()
+    assert replay_seed(1100151).violations == ()
 
 
 def test_the_first_frames_of_a_redialled_satellite_link_clear_its_member():
-    assert run_seed(2050348, has_sites=True).violations == ()
+    assert replay_seed(2050348).violations == ()
 
 
 def test_a_redialled_bridge_replaces_a_dead_link_that_the_other_end_has_dialled():

@@ -46,6 +46,8 @@ def check_reflection(world: World, truth: GroundTruth) -> Iterator[str]:
     """
     has_recovered = world.has_converged() and quiet_seconds(world, truth) > LEASE_RECOVERY_GRACE
     for (kind, slot), records in truth.intact_slots():
+        if kind is Kind.EVENT:  # nodes drop events after their delivery, which ordering.py checks
+            continue
         for host in truth.hosts:
             store = host.store
             covered = [record for record in records if truth.covers(host, record)]

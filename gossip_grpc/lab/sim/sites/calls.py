@@ -60,8 +60,8 @@ class SiteCalls(SimulatedCalls):
 
     def _fail_call(self, flight: Flight, error: ProtocolError | str, *, answered: bool = False) -> None:
         super()._fail_call(flight, error, answered=answered)
-        peer = flight.exchange.call.peer
-        if flight.engine.membership.status(peer.node_id or "") is MemberState.DEAD:
+        peer, request = flight.exchange.call.peer, flight.exchange.call.request
+        if flight.engine.membership.status(peer.node_id or "") is MemberState.DEAD or isinstance(request, PathProbe):
             self.discard_channels(flight.host, peer.address)
 
     def _send_request(self, flight: Flight) -> bool:

@@ -13,11 +13,16 @@ links connect. The cluster is *calm* when no fault has begun or ended for `SETTL
 | `delivery`  | a small write reaches its side in seconds, even during a bulk load or while a node hangs          |
 | `copies`    | a bulk load enters each site about once, and a join at a site that has the data fetches it there  |
 | `idle`      | when calm and without writes, a path carries little but heartbeats                                |
+
+A check that another fault disturbs is skipped, and counted in `CheckCounts`. There `calm` stands for `views`,
+`majority` and `voters`.
 """
 
 from __future__ import annotations
 
+from collections import Counter
 from collections.abc import Iterator
+from dataclasses import dataclass, field
 from math import inf
 
 from gossip_grpc.core.members.membership import MemberChange, MemberState
@@ -25,7 +30,7 @@ from gossip_grpc.core.model.records import Dot, Kind
 from gossip_grpc.core.replica.store import Store
 from gossip_grpc.core.sites.coordinator import REDIAL_ROUND_TRIPS
 from gossip_grpc.lab.sim.host import SimulatedHost
-from gossip_grpc.lab.sim.schedule import CLIENT_VERBS, Action
+from gossip_grpc.lab.sim.schedule import CLIENT_VERBS, SERIES_VERBS, Action
 from gossip_grpc.lab.sim.sites.network import SiteNetwork
 from gossip_grpc.lab.sim.world import World
 
@@ -50,15 +55,44 @@ MIN_BULK_BYTES = 400_000
 MAX_IDLE_RATE, IDLE_SECONDS = 4_000, 15.0
 """The most bytes a second on an average idle path, over this time. Surplus bridges may be closed meanwhile."""
 
+MAX_SLACK_PATHS = 10
+"""The slowest paths whose delays extend the time limits. The many branches of a hub do not add up."""
+
+RESTART_SECONDS = 10.0
+"""A load this soon after a restart counts as interrupted: each seed pushes one chunk before the node can reject it."""
+
 _DATA_KINDS = ("rumor", "fetch", "send")
 _PATH_VERBS = ("down", "up", "nat-reset")
+_CHECKS_OF_VERBS = {"crash": "detection", "pause": "detection", "put": "delivery"}
 _MARGIN = 1e-6  # orders a look at the world before or after the actions of one moment
+
+
+@dataclass(frozen=True, slots=True)
+class CheckCounts:
+    """How often each check was due, and how often it was then skipped because faults overlapped."""
+
+    due: Counter[str] = field(default_factory=Counter)
+    skipped: Counter[str] = field(default_factory=Counter)
+
+    def __add__(self, other: CheckCounts) -> CheckCounts:
+        return CheckCounts(self.due + other.due, self.skipped + other.skipped)
+
+    def admit_check(self, check: str, *, is_disturbed: bool) -> bool:
+        """Count a check that is due, and return whether it runs."""
+        self.due[check] += 1
+        self.skipped[check] += is_disturbed
+        return not is_disturbed
+
+    def describe_skipped(self) -> str:
+        """The counts as text, such as `copies 2 of 31, delivery 9 of 70`."""
+        return ", ".join(f"{check} {self.skipped[check]:,} of {due:,}" for check, due in sorted(self.due.items()))
 
 
 class SiteChecks:
     """Checks a world that has sites, from its start."""
 
     def __init__(self, world: World, network: SiteNetwork) -> None:
+        self.counts = CheckCounts()
         self._world = world
         self._network = network
         self._faults = [one for one in world.schedule.actions if one.verb not in (*CLIENT_VERBS, "agree", "check")]
@@ -68,7 +102,8 @@ class SiteChecks:
         self._loaded_bytes = 0
         self._is_measuring_load = False  # loads that overlap count as one
         # News may cross every path, and a handshake or a retransmission takes further round trips.
-        self._slack = 1 + sum(6 * path.quality.latency.high + bool(path.quality.loss) for path in world.schedule.paths)
+        delays = sorted(6 * path.quality.latency.high + bool(path.quality.loss) for path in world.schedule.paths)
+        self._slack = 1 + sum(delays[-MAX_SLACK_PATHS:])
         world.after_change.append(self._on_member_change)
         for time in sorted({0.0, *(fault.time for fault in self._faults)}):
             world.at(time + _MARGIN, self._update_sides)
@@ -112,14 +147,18 @@ class SiteChecks:
         if action.verb == "leave":  # it ends a few seconds after the action
             for second in range(1, 5):
                 world.at(world.now + second, self._update_sides)
-        if action.verb == "fill" and action.args[2:]:
+        if action.verb in SERIES_VERBS and action.args[2:]:
             size = action.args[1] * action.args[2]
             self._loaded_bytes += size
-            if size >= MIN_BULK_BYTES and action.time >= SETTLE_SECONDS and not self._is_measuring_load:
+            is_load = action.verb == "fill" and size >= MIN_BULK_BYTES
+            if is_load and action.time >= SETTLE_SECONDS and not self._is_measuring_load:
                 self._is_measuring_load = True
                 self._poll_copies(action, size, self._count_data_bytes(), is_finished=False)
-        elif action.time < SETTLE_SECONDS or len(self._sides) != 1:
+        elif action.time < SETTLE_SECONDS:
             return
+        elif len(self._sides) != 1:
+            if check := _CHECKS_OF_VERBS.get(action.verb):
+                self.counts.admit_check(check, is_disturbed=True)
         elif action.verb in ("crash", "pause"):
             events.at(action.time + self._detection_limit(action) + self._slack, self._check_detection, action)
         elif action.verb == "put" and world.history.writes and (dots := world.history.writes[-1].dots):
@@ -160,10 +199,9 @@ class SiteChecks:
 
     def _check_detection(self, action: Action) -> None:
         name = action.nodes[0]
-        if any(
-            one.time != action.time or one.nodes not in ((), (name,))
-            for one in self._list_faults(action.time - SETTLE_SECONDS)
-        ):
+        faults = self._list_faults(action.time - SETTLE_SECONDS)
+        is_disturbed = any(one.time != action.time or one.nodes not in ((), (name,)) for one in faults)
+        if not self.counts.admit_check("detection", is_disturbed=is_disturbed):
             return
         late = [other for other in self._sides[0] if self._status_at(other, name) not in (MemberState.DEAD, None)]
         if late and name not in self._sides[0]:
@@ -177,7 +215,8 @@ class SiteChecks:
     # Views and voters
 
     def _check_calm(self) -> None:
-        if not self._list_faults(self._world.now - SETTLE_SECONDS + _MARGIN):
+        faults = self._list_faults(self._world.now - SETTLE_SECONDS + _MARGIN)
+        if self.counts.admit_check("calm", is_disturbed=bool(faults)):
             for check, problem in self._find_calm_problems():
                 self._report(check, problem)
 
@@ -205,9 +244,10 @@ class SiteChecks:
             voters = [[origin.node_id for origin in one.origins] for one in engine.quorum.voters]
             if [[one for one in names if not hosts[one].left] for names in voters] != [voting]:
                 yield "voters", f"{name} has the voters {voters}, and {voting} are running"
-        if len({engine.quorum.voters for engine in engines.values()}) > 1:
-            ballots = {name: [one.ballot for one in engine.quorum.voters] for name, engine in engines.items()}
-            yield "voters", f"the nodes have different voters, with the ballots {ballots}"
+        # A vote belongs to a node ID, so sets that differ only in ballots or generations have the same majorities.
+        committed = {name: tuple(sorted(engine.quorum.committed)) for name, engine in engines.items()}
+        if len(set(committed.values())) > 1:
+            yield "voters", f"the nodes have different voters: {committed}"
 
     # Data
 
@@ -218,7 +258,8 @@ class SiteChecks:
             return store.coverage.covers(*dot) or (record is not None and record.clock > clock)
 
         faults = self._list_faults(action.time - SETTLE_SECONDS)
-        if len(faults) > 1 or any(fault.verb not in ("pause", "crash", "nat-reset") for fault in faults):
+        is_disturbed = len(faults) > 1 or any(fault.verb not in ("pause", "crash", "nat-reset") for fault in faults)
+        if not self.counts.admit_check("delivery", is_disturbed=is_disturbed):
             return
         if len(self._sides) == 1 and dot.origin.node_id in self._sides[0]:
             late = [name for name in self._sides[0] if not has_write(self._world.hosts[name].store)]
@@ -236,7 +277,8 @@ class SiteChecks:
         start = world.now - IDLE_SECONDS
         is_idle = not any(start <= action.time < world.now for action in world.schedule.actions)
         rate = (self._network.traffic.total() - before) / IDLE_SECONDS / max(len(world.schedule.paths), 1)
-        if is_idle and not self._list_faults(world.now - SETTLE_SECONDS + _MARGIN) and rate > MAX_IDLE_RATE:
+        is_disturbed = not is_idle or bool(self._list_faults(world.now - SETTLE_SECONDS + _MARGIN))
+        if self.counts.admit_check("idle", is_disturbed=is_disturbed) and rate > MAX_IDLE_RATE:
             self._report("idle", f"each path carries {rate:.0f} bytes a second; the limit is {MAX_IDLE_RATE}")
 
     def _has_data_nearby(self, name: str) -> bool:
@@ -257,15 +299,18 @@ class SiteChecks:
                 lambda: self._poll_copies(action, size, before, is_finished=is_finished),
             )
             return
-        others = [one for one in world.schedule.actions if action.time < one.time <= world.now and one.verb == "fill"]
+        later = (one for one in world.schedule.actions if action.time < one.time <= world.now)
+        others = [one for one in later if one.verb in SERIES_VERBS]
         if action.verb == "fill" and others and not world.has_converged():
             self._poll_copies(action, size, before, is_finished=False)
             return
         self._is_measuring_load &= action.verb != "fill"
         size += sum(one.args[1] * one.args[2] for one in others if one.args[2:])
         faults = self._list_faults(action.time)
-        if (others and action.verb == "join") or any(fault.verb not in _PATH_VERBS for fault in faults):
+        is_disturbed = bool(others and action.verb == "join") or any(fault.verb not in _PATH_VERBS for fault in faults)
+        if not self.counts.admit_check("copies", is_disturbed=is_disturbed):
             return
+        faults += [fault for fault in self._list_faults(action.time - RESTART_SECONDS) if fault.verb == "restart"]
         copies = (self._count_data_bytes() - before) / size / max(len(self._network.sites) - 1, 1)
         limit = MAX_JOIN_COPIES if action.verb == "join" else MAX_INTERRUPTED_COPIES if faults else MAX_LOAD_COPIES
         if copies > limit:

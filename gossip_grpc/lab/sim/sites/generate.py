@@ -5,10 +5,17 @@ from __future__ import annotations
 import random
 from collections.abc import Callable
 from itertools import combinations, pairwise
+from string import ascii_lowercase
 
 from gossip_grpc.lab.sim.sites.checks import SETTLE_SECONDS
 
 TOPOLOGIES = ("mesh", "hub", "chain", "dial-out", "random")
+
+BRANCHES_PERIOD = 16
+"""One seed in this many has the topology `branches`: a head office, and many non-voters that can only dial out."""
+
+BRANCH_COUNTS = (5, 6, 8, 10, 14, 29)
+"""The branches of such a schedule. Its CPU time grows with the square of their number."""
 
 CALM_SECONDS = SETTLE_SECONDS + 1
 """The pause after which the checks of a calm cluster apply."""
@@ -19,17 +26,23 @@ LOAD_BYTES = 600_000
 BANDWIDTHS = (125_000, 250_000, 1_250_000, 12_500_000)
 """Bytes per second: 1, 2, 10 and 100 Mbit/s."""
 
+_SITE_NAMES = (*ascii_lowercase, *(f"z{letter}" for letter in ascii_lowercase))
+
 
 class _SiteScheduleGenerator:
     def __init__(self, seed: int) -> None:
         self.rng = rng = random.Random(f"sites {seed}")
-        self.topology = TOPOLOGIES[seed % len(TOPOLOGIES)]
+        has_branches = seed % BRANCHES_PERIOD == BRANCHES_PERIOD - 1
+        self.topology = "branches" if has_branches else TOPOLOGIES[seed % len(TOPOLOGIES)]
         self.lines: list[tuple[float, str]] = []
         self.now = CALM_SECONDS
         self.nodes: list[str] = []
         self.sites: dict[str, list[str]] = {}
-        for site in "abcde"[: rng.choice([2, 3, 3, 3, 4, 5])]:
-            count = rng.choice([1, 1, 2, 2, 3])
+        if has_branches:
+            sizes = [3, *rng.choices([1, 2], [9, 1], k=rng.choice(BRANCH_COUNTS))]
+        else:
+            sizes = rng.choices([1, 1, 2, 2, 3], k=rng.choice([2, 3, 3, 3, 4, 5]))
+        for site, count in zip(_SITE_NAMES, sizes, strict=False):
             self.sites[site] = [f"n{len(self.nodes) + number}" for number in range(1, count + 1)]
             self.nodes += self.sites[site]
         self.node_count = len(self.nodes)
@@ -43,7 +56,7 @@ class _SiteScheduleGenerator:
         if self.topology == "chain":
             return [(one, False, other) for one, other in pairwise(names)]
         if self.topology != "random":
-            return [(branch, self.topology == "dial-out", names[0]) for branch in names[1:]]
+            return [(branch, self.topology != "hub", names[0]) for branch in names[1:]]
         tree = {(rng.choice(names[:index]), names[index]) for index in range(1, len(names))}
         pairs = [rng.sample(pair, 2) for pair in combinations(names, 2) if pair in tree or rng.random() < 0.3]
         return [(one, rng.random() < 0.5, other) for one, other in pairs]
@@ -59,7 +72,7 @@ class _SiteScheduleGenerator:
         episodes: list[Callable[[], None]] = [
             *(self.add_crash, self.add_crash, self.add_host_failure, self.add_hang, self.add_leave, self.add_join),
             *(self.add_path_failure, self.add_path_failure, self.add_outage, self.add_flapping, self.add_nat_reset),
-            *(self.add_load, self.add_load),
+            *(self.add_load, self.add_load, self.add_series),
         ]
         for episode in rng.choices(episodes, k=rng.choice([1, 2, 2, 3])):
             self.add_write(-0.5)
@@ -73,9 +86,11 @@ class _SiteScheduleGenerator:
         return "\n".join([*head, *sites, *paths, *lines, f"end {self.now + 61:.0f}s", ""])
 
     def choose_site_option(self, site: str) -> str:
-        """NAT if nobody dials the site, or a firewall that lets a single node through."""
+        """NAT if nobody dials the site, no vote, or a firewall that lets a single node through."""
         is_dialled = any(site == other or (site == one and not is_one_way) for one, is_one_way, other in self.paths)
         option = " private" if not is_dialled and self.rng.random() < 0.6 else ""
+        if site != "a" and (self.topology == "branches" or self.rng.random() < 0.25):
+            option += " non-voter"
         return option + self.rng.choice(["", "", "", "", "", "", " in {0}", " out {0}", " in {0} out {0}"]).format(
             self.sites[site][0]
         )
@@ -94,12 +109,22 @@ class _SiteScheduleGenerator:
         put = f"put {key} v{len(self.lines)}"
         self.add_line(f"{node} {self.rng.choice([put, put, put, f'delete {key}', f'add {key} 1'])}", after)
 
+    def add_series(self, after: float = 0.0) -> None:
+        """A batch, and some events of one publisher. The large ones exceed the window of a bridge."""
+        rng = self.rng
+        self.add_line(f"{rng.choice(self.nodes)} batch config/ 8 {rng.choice([10, 10, 2000, 25000])}", after)
+        publisher = rng.choice(self.nodes)
+        for delay in (0.0, 0.1):
+            self.add_line(f"{publisher} publish news 3 {rng.choice([10, 10, 10, 50000])}", after + delay)
+
     def add_fault(self, faults: list[str], repairs: list[str], seconds: float = 0.0) -> None:
         """Add faults, writes while they last, and the repairs."""
         for fault in faults:
             self.add_line(fault)
         self.add_write(0.2)
         self.add_write(0.7)
+        if self.rng.random() < 0.5:
+            self.add_series(self.rng.choice([-0.3, 0.4]))
         self.now += seconds or self.rng.choice([1, 5, 25, 25, CALM_SECONDS])
         for repair in repairs:
             self.add_line(repair)
@@ -159,6 +184,8 @@ class _SiteScheduleGenerator:
     def add_load(self, after: float = 0.0) -> None:
         self.add_line(f"{self.rng.choice(self.nodes)} fill load{len(self.lines)}/ 60 {LOAD_BYTES // 60}", after)
         self.add_write(after + 1)
+        if self.rng.random() < 0.5:
+            self.add_series(after + 0.5)
 
 
 def generate_sites(seed: int) -> str:

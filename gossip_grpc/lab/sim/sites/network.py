@@ -11,12 +11,13 @@ from gossip_grpc.lab.sim.links import LinkQuality, SimulatedNetwork
 
 
 class SiteSpec(NamedTuple):
-    """One site: `site NAME NODE ... [private] [in NODE ...] [out NODE ...] [via NODE ...]`.
+    """One site: `site NAME NODE ... [private] [non-voter] [in NODE ...] [out NODE ...] [via NODE ...]`.
 
     Attributes:
         name: the zone of its nodes.
         nodes: its nodes, including those that join later.
         is_private: whether it is behind NAT. All such sites use the same addresses, which no other site can dial.
+        is_branch: whether its nodes ask for no vote.
         inbound: if any, only these nodes accept connections from other sites.
         outbound: if any, only these nodes can dial other sites.
         seeds: the seeds of its nodes; by default two nodes of the site itself and of each site that it can dial.
@@ -25,6 +26,7 @@ class SiteSpec(NamedTuple):
     name: str
     nodes: tuple[str, ...]
     is_private: bool = False
+    is_branch: bool = False
     inbound: tuple[str, ...] = ()
     outbound: tuple[str, ...] = ()
     seeds: tuple[str, ...] = ()
