@@ -41,9 +41,11 @@ from gossip_grpc.core.messages import (
     Renewed,
 )
 from gossip_grpc.core.model.records import Kind, Record
+from gossip_grpc.core.replica.compatibility import is_branch
 from gossip_grpc.core.replica.disk_export import ExportPacer
 from gossip_grpc.errors import ProtocolError, Reason
 from gossip_grpc.peers.channels import DETAILS_KEY, PROBE, PUSH, Channels, is_from_foreign_server
+from gossip_grpc.peers.handshakes import HandshakeBackoff
 from gossip_grpc.peers.host_probes import probe_host
 from gossip_grpc.peers.links import Close, Dial, MessageRejected, WriteFrames
 from gossip_grpc.peers.protocol import FOREIGN_REASONS, Exchange, Output, PeerProtocol, ProbeExchange
@@ -159,12 +161,15 @@ class Driver:
         self._stopped = False
         self._is_dispatch_pending = False
         self._call_finished = asyncio.Event()
+        handshakes = HandshakeBackoff(self._is_metered)
         self._channels = Channels(
-            engine.stats, background, certificates, engine.view.loop_lag, engine.settings.timeouts
+            engine.stats, background, certificates, engine.view.loop_lag, engine.settings.timeouts, handshakes
         )
         self.stamps = Stamps(engine.store.coverage.covers, spans)
         self.protocol = PeerProtocol(engine, cluster=cluster, stamps=self.stamps.for_records, clock=self.now)
-        self.streams = LinkStreams(self.protocol, self.step, self.log_peer_error, background, certificates, self.stamps)
+        self.streams = LinkStreams(
+            self.protocol, self.step, self.log_peer_error, background, certificates, self.stamps, handshakes
+        )
         self._urgent = None if storage is None else UrgentWrites(storage, self._push_urgent)
         self._unsaved: deque[tuple[int, WriteFrames]] = deque()  # each with the ticket that it waits for
         self._unsaved_bytes = 0
@@ -568,8 +573,15 @@ class Driver:
             )
             self._call_guarded(self.step, report_failure)  # guarded, so that a failure here does not rerun the call
         self._call_finished.set()
-        if error and self.engine.view.membership.status(call.peer.node_id or "") is MemberState.DEAD:
+        is_dead = self.engine.view.membership.status(call.peer.node_id or "") is MemberState.DEAD
+        if error and (is_dead or isinstance(call.request, PathProbe)):
             self._channels.discard(call.peer.address)  # or gRPC would keep redialling it
+
+    def _is_metered(self, address: str) -> bool:
+        """Whether this node is a branch with TLS, and no member of its zone has the address."""
+        own, members = self.engine.view.lifecycle.member, map(member_of, self.engine.store.members().values())
+        is_local = any((member.zone, member.peer_address) == (own.zone, address) for member in members)
+        return self._certificates is not None and is_branch(own) and not is_local
 
     async def _is_tls_mismatch(self, address: str) -> bool:
         """Whether a TLS mismatch is the reason why the connection failed.

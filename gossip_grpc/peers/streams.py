@@ -27,6 +27,7 @@ from gossip_grpc.core.view import LoopLagView
 from gossip_grpc.errors import ProtocolError
 from gossip_grpc.gen.gossip.v1 import peer_pb2
 from gossip_grpc.peers import channels
+from gossip_grpc.peers.handshakes import HandshakeBackoff
 from gossip_grpc.peers.links import Link, WriteFrames
 from gossip_grpc.peers.protocol import PeerProtocol
 from gossip_grpc.peers.stamps import Stamps
@@ -129,6 +130,7 @@ class LinkStreams:
         log_peer_error: logs an invalid message from a peer.
         certificates: the TLS credentials for dialling; None for plaintext.
         stamps: receives the stamps that arrive with records.
+        handshakes: the backoff that links share with calls.
 
     Attributes:
         loop_lag: tells when frames must be batched.
@@ -146,7 +148,9 @@ class LinkStreams:
         background: TaskSupervisor,
         certificates: ReloadingCredentials | None,
         stamps: Stamps,
+        handshakes: HandshakeBackoff | None = None,
     ) -> None:
+        self._handshakes = handshakes or HandshakeBackoff()
         self._protocol = protocol
         self._stats = protocol.engine.stats
         self._step = step
@@ -220,6 +224,10 @@ class LinkStreams:
         """Open a link, and read from it until it ends."""
         if link not in self._queues:
             return  # an earlier attempt failed, and the protocol will dial a new link
+        loop = asyncio.get_running_loop()
+        if failure := self._handshakes.check_attempt(address, loop.time()):
+            self._end_link(link, failure)
+            return
         certificates = self._certificates.current if self._certificates else None
         timeouts = self._protocol.engine.settings.timeouts.for_link(is_bridge=link.is_bridge)
         options = channels.dial_options(timeouts, self.loop_lag)
@@ -227,12 +235,12 @@ class LinkStreams:
             dial = cast("grpc.aio.StreamStreamMultiCallable[bytes, bytes]", channel.stream_stream(_LINK))
             call = dial(self._count_sent_bytes(self._queues[link]))
             # unsupervised: it only cancels
-            hello_timer = asyncio.get_running_loop().call_later(timeouts.hello + self.loop_lag.call_delay, call.cancel)
-            failure = ""
+            hello_timer = loop.call_later(timeouts.hello + self.loop_lag.call_delay, call.cancel)
             try:
                 async with reading(call) as responses:
                     async for raw in responses:
                         hello_timer.cancel()
+                        self._handshakes.clear_address(address)
                         self._stats.bytes_received += len(raw)
                         self._count_site_traffic(link, received=len(raw))
                         await self._receive_frames(link, peer_pb2.LinkResponse.FromString(raw).frames)
@@ -240,6 +248,7 @@ class LinkStreams:
                             break
             except grpc.aio.AioRpcError as error:
                 failure = f"{error.code().name}: {error.details()}"
+                self._handshakes.record_failure(address, error.details() or "", loop.time())
             except asyncio.CancelledError:
                 if is_cancelled():
                     raise

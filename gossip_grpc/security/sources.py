@@ -206,6 +206,11 @@ class ReloadingValue(Generic[T]):
         self._loaded = time.time()
         self.current = source.load()
 
+    @property
+    def modified_at(self) -> float:
+        """The Unix time at which the newest of the loaded files was written."""
+        return max((mtime_ns for state in self._state for mtime_ns in state[2:3]), default=0) / 1e9
+
     def refresh(self) -> bool:
         """Reload if the files have changed or renewal is due, and return whether that happened.
 

@@ -10,6 +10,7 @@ from gossip_grpc.core.members.membership import MemberState
 from gossip_grpc.core.model.limits import MAX_CLOCK_SKEW, NEARLY_FULL_RATIO
 from gossip_grpc.server.diagnostics.health import health_of
 from gossip_grpc.server.diagnostics.majority import describe_lost_majority
+from gossip_grpc.server.diagnostics.missed_rotation import list_sites_with_old_key
 from gossip_grpc.server.running_node import RunningNode
 
 CERTIFICATE_WARNING_SECONDS = 3 * 86_400
@@ -140,6 +141,11 @@ def _task_problems(node: RunningNode) -> Iterator[str]:
 
 
 def _certificate_problems(node: RunningNode) -> Iterator[str]:
+    if zones := list_sites_with_old_key(node):
+        yield (
+            f"The cluster key file has changed since the last contact with {_join_names(zones)}. A site that has "
+            "missed a key rotation is rejected in the TLS handshake. Check that it has the current key file."
+        )
     for listener, expires in node.certificates.expiry_times().items():
         left = expires - time.time()
         if left < 0:
