@@ -8,6 +8,9 @@
 | unlists the member     | the member responds to a relayed probe, and then not to a direct one: the path is broken |
 
 A bridge to a site that is merely offline stays listed, and is redialled until the site returns.
+
+Branches can seldom dial each other, and a chain has hundreds. So a branch probes each member of another branch once,
+and then retries only one of them in each `BRANCH_RETRY_INTERVAL`.
 """
 
 from __future__ import annotations
@@ -27,6 +30,9 @@ from gossip_grpc.core.sites.probe_relay import ProbeRelay
 
 MIN_PROBE_BACKOFF, MAX_PROBE_BACKOFF = 10.0, 600.0
 """Seconds between probes of one member. The backoff doubles, but stays at its minimum during a partition."""
+
+BRANCH_RETRY_INTERVAL = 60.0
+"""Seconds between two repeated probes from one branch to all the branches that it has no bridge to."""
 
 MAX_PATH_PROBES = 8
 """Path probes in flight. Each site gets at most one."""
@@ -77,6 +83,7 @@ class BridgeFinder:
         self._early_responders: dict[str, str] = {}  # the address at which each has responded
         self._candidates: dict[str, float] = {}  # the members worth probing, each with the time of this node's turn
         self._attempts: dict[str, _Attempt] = {}
+        self._next_branch_retry = -inf
         self._probes: dict[Call, str] = {}  # with the site of each
         self._unselected_since: dict[str, float] = {}
         self._rechecks: dict[str, float] = {}  # when the direct probe is due; infinite while a probe is in flight
@@ -184,12 +191,17 @@ class BridgeFinder:
         def order(name: str) -> tuple[bool, float]:
             return not sites.find_bridges(sites.site_of(name)), self._attempts.get(name, _Attempt()).at
 
+        unlikely_sites = sites.branch_sites - sites.dialled_sites if sites.own_site in sites.branch_sites else set()
         for name in sorted(self._candidates, key=order):
             site, attempt = sites.site_of(name), self._attempts.get(name, _Attempt())
             if len(self._probes) >= MAX_PATH_PROBES or site in self._probes.values():
                 continue
             backoff = attempt.backoff if site in sites.connected else MIN_PROBE_BACKOFF
-            if self._is_due(max(self._candidates[name], attempt.at + backoff), now):
+            is_paced = site in unlikely_sites and name in self._attempts
+            turn = max(self._candidates[name], self._next_branch_retry if is_paced else -inf)
+            if self._is_due(max(turn, attempt.at + backoff), now):
+                if is_paced:  # the members of a site share its link
+                    self._next_branch_retry = now + BRANCH_RETRY_INTERVAL * len(sites.members[sites.own_site])
                 self._attempts[name] = _Attempt(now, min(max(2 * backoff, MIN_PROBE_BACKOFF), MAX_PROBE_BACKOFF))
                 # An alias may be a load balancer, so a bridge that uses one moves to the advertised address if it can.
                 peer = (

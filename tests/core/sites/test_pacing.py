@@ -38,6 +38,19 @@ def test_probes_of_a_path_that_never_works_back_off(monkeypatch):
     assert [round(later - earlier) for earlier, later in pairwise(probes)][-2:] == [80, 160]
 
 
+@pytest.mark.parametrize("fault", ["", "at 20s crash n3\nat 20s crash n4"], ids=["online", "offline"])
+def test_a_branch_tries_each_other_branch_once_and_then_one_a_minute(monkeypatch, fault):
+    branches = "".join(
+        f"site {site} n{number} non-voter\npath {site} > a {GOOD}\n" for number, site in enumerate("bcde", 2)
+    )
+    world = SiteWorld(5, "site a n1\n" + branches + fault)
+    probes = record_effects(monkeypatch, world, "n2", lambda one: is_path_probe(one) and one.peer.node_id != "n1")
+    world.advance(5)
+    assert len(probes) == 3
+    world.advance(100)
+    assert [round(later - earlier) for earlier, later in pairwise(probes[3:])] == [60]
+
+
 def test_the_younger_members_of_a_site_leave_the_first_probes_to_the_older_ones(monkeypatch):
     world = SiteWorld(4, f"site a n1 n2 n3 n4\nsite b n5\npath b > a {GOOD}\nat 10s join n5 via n1")
     world.advance(9)
