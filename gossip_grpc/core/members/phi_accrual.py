@@ -259,6 +259,7 @@ class PhiAccrualDetector:
         self.peers: dict[str, MonitoredPeer] = {}
         self._margin = _deviations_at_threshold(settings.phi_threshold)
         self._deadline: float | None = None  # cached, because it is read after every input and rarely changes
+        self._probe_times: dict[str, float] = {}  # so that a heartbeat at a hub recomputes one time, and not hundreds
 
     def set_monitored(self, monitored: Mapping[str, tuple[Origin, int]], now: float) -> None:
         """Monitor exactly these members.
@@ -290,7 +291,6 @@ class PhiAccrualDetector:
         peer = self.peers.get(origin.node_id)
         if peer is None or peer.origin != origin or (heartbeat is not None and heartbeat <= peer.last_heartbeat_id):
             return False
-        self._deadline = None
         phase, peer.phase = peer.phase, Phase.LISTENING
         peer.last_alive = peer.silent_since = now
         peer.is_linked |= heartbeat is not None  # heartbeats arrive on links
@@ -304,6 +304,9 @@ class PhiAccrualDetector:
                     peer.intervals.add(gap)
             peer.last_heartbeat_at = now
             peer.heartbeat_count += 1
+        if self._deadline is not None:
+            self._probe_times[origin.node_id] = self._probe_time(peer)
+            self._deadline = min(self._probe_times.values())
         return phase is Phase.ACCUSING
 
     def on_link_lost(self, origin: Origin) -> bool:
@@ -351,7 +354,8 @@ class PhiAccrualDetector:
     def deadline(self) -> float:
         """The earliest time at which a member that is not being probed yet is overdue."""
         if self._deadline is None:
-            self._deadline = min((self._probe_time(peer) for peer in self.peers.values()), default=float("inf"))
+            self._probe_times = {name: self._probe_time(peer) for name, peer in self.peers.items()}
+            self._deadline = min(self._probe_times.values(), default=inf)
         return self._deadline
 
     def take_overdue(self, now: float, excused: float = 0.0) -> list[str]:

@@ -9,13 +9,12 @@ An idle bridge accepts twice its window. Otherwise a larger write could never sh
 
 from __future__ import annotations
 
-from collections.abc import Sequence
 from dataclasses import dataclass
 from math import inf
 
 from gossip_grpc.core.members.sites import BRIDGE_WINDOW_BYTES, RECORD_OVERHEAD_BYTES
 from gossip_grpc.core.messages import Checkpoint, Outbox, Records, Send
-from gossip_grpc.core.model.records import SYSTEM_KINDS, Record, value_bytes_of
+from gossip_grpc.core.model.records import SYSTEM_KINDS, value_bytes_of
 
 SMALL_BATCH_BYTES = 2 << 10
 """A writer's batch up to this size may use a second window, so that a flag overtakes a bulk load."""
@@ -86,6 +85,7 @@ class BridgeLinks:
     def __init__(self, outbox: Outbox) -> None:
         self.open: dict[str, BridgeLink] = {}
         self._outbox = outbox
+        self._measured: tuple[Records | None, list[tuple[str, int]]] = None, []  # a hub sends one message to all
 
     def record_frame(self, name: str, now: float) -> None:
         """A frame has arrived on a bridge."""
@@ -104,25 +104,26 @@ class BridgeLinks:
             if message.position == link.checkpoint:
                 link.record_round_trip(now - link.checkpoint_at)
 
-    def send_records(self, name: str, records: Sequence[Record], now: float) -> bool:
+    def send_records(self, name: str, message: Records, now: float) -> bool:
         """Send the batches of those writers that fit into the window, and all membership records.
 
         Returns whether all records were sent.
         """
         link = self.open.setdefault(name, BridgeLink(now))
-        sizes: dict[str, int] = {}
-        for record in records:
-            if record.kind not in SYSTEM_KINDS:
-                size = RECORD_OVERHEAD_BYTES + value_bytes_of(record.kind, record.slot, record.content)
-                sizes[record.origin.node_id] = sizes.get(record.origin.node_id, 0) + size
+        if self._measured[0] is not message:
+            self._measured = message, _measure_batches(message)
         skipped = set()
-        for writer, size in sorted(sizes.items(), key=lambda item: item[1]):
+        for writer, size in self._measured[1]:
             if link.has_room(size):
                 link.sent += size
             else:
                 skipped.add(writer)
-        if admitted := [one for one in records if one.kind in SYSTEM_KINDS or one.origin.node_id not in skipped]:
-            self._outbox.add(Send(name, Records(admitted)))
+        if skipped:  # otherwise all bridges get the same object, which is encoded once
+            message = Records(
+                [one for one in message.records if one.kind in SYSTEM_KINDS or one.origin.node_id not in skipped]
+            )
+        if message.records:
+            self._outbox.add(Send(name, message))
         if link.sent - link.checkpoint >= CHECKPOINT_BYTES:
             self._send_checkpoint(name, link, now)
         return not skipped
@@ -130,3 +131,13 @@ class BridgeLinks:
     def _send_checkpoint(self, name: str, link: BridgeLink, now: float) -> None:
         link.checkpoint, link.checkpoint_at, link.in_flight = link.sent, now, link.sent - link.acknowledged
         self._outbox.add(Send(name, Checkpoint(link.sent)))
+
+
+def _measure_batches(message: Records) -> list[tuple[str, int]]:
+    """The estimated bytes of each writer's records, the fewest first. Membership records do not count."""
+    sizes: dict[str, int] = {}
+    for record in message.records:
+        if record.kind not in SYSTEM_KINDS:
+            size = RECORD_OVERHEAD_BYTES + value_bytes_of(record.kind, record.slot, record.content)
+            sizes[record.origin.node_id] = sizes.get(record.origin.node_id, 0) + size
+    return sorted(sizes.items(), key=lambda item: item[1])

@@ -156,7 +156,7 @@ class SiteCoordinator:
         sites = cast("SiteMap", self._membership.sites)
         if not (isinstance(effect, Send) and isinstance(effect.message, Records) and sites.is_remote(effect.node_id)):
             self._outbox.add(effect)
-        elif not self.bridges.send_records(effect.node_id, effect.message.records, now):
+        elif not self.bridges.send_records(effect.node_id, effect.message, now):
             self._sync.offer_sync({effect.node_id} & sites.gateway_partners, now)
 
     # Anti-entropy

@@ -11,6 +11,7 @@ from gossip_grpc.core.messages import (
     Outbox,
     ProbeReply,
     ProbeRequest,
+    Records,
     RelayedProbe,
     SyncOffer,
 )
@@ -31,14 +32,14 @@ def value(writer, size):
 def test_the_window_holds_back_one_writer_and_opens_only_for_a_checkpoint_that_was_sent():
     outbox = Outbox()
     links, bulk, flag = BridgeLinks(outbox), value("bulk", BRIDGE_WINDOW_BYTES - 100), value("flag", 100)
-    assert links.send_records("b", [bulk], 0.0)
+    assert links.send_records("b", Records([bulk]), 0.0)
     _, checkpoint = (send.message for send in outbox.take())
     links.on_checkpoint("b", Checkpoint(10**9, is_acknowledgement=True), 0.1)
-    assert not links.send_records("b", [bulk, flag], 0.1)
+    assert not links.send_records("b", Records([bulk, flag]), 0.1)
     assert [send.message.records for send in outbox.take()] == [[flag]]
     links.on_checkpoint("b", Checkpoint(checkpoint.position, is_acknowledgement=True), 0.25)
     assert links.open["b"].round_trip == 0.25
-    assert links.send_records("b", [value("bulk", BRIDGE_WINDOW_BYTES // 2)], 0.3)
+    assert links.send_records("b", Records([value("bulk", BRIDGE_WINDOW_BYTES // 2)]), 0.3)
 
 
 def test_the_window_follows_the_measured_throughput():
@@ -46,7 +47,7 @@ def test_the_window_follows_the_measured_throughput():
 
     def transfer(size, bytes_per_second):
         nonlocal now
-        is_sent = links.send_records("b", [value("writer", size)], now)
+        is_sent = links.send_records("b", Records([value("writer", size)]), now)
         now += 0.08 + is_sent * size / bytes_per_second
         links.on_checkpoint("b", Checkpoint(links.open["b"].checkpoint, is_acknowledgement=True), now)
         return is_sent
