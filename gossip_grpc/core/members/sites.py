@@ -13,6 +13,7 @@ shown that the path works (sites/bridge_finder.py). Two bridges are selected for
 | standby | other members, if possible                                  | only IDs, so a hung gateway delays no write  |
 
 A write crosses the primary bridges of a shortest-path tree from its writer's site, so it enters each site once.
+A *branch*, a site of non-voters, usually has a thin link. So the tree passes it only to sites without another route.
 
 The monitor rings (rings.py) order the members of each site separately. The two ends of a bridge also monitor each
 other. The members of a site that no bridge connects any more are monitored from the largest connected site.
@@ -20,14 +21,14 @@ other. The members of a site that no bridge connects any more are monitored from
 
 from __future__ import annotations
 
-from collections import defaultdict
+from collections import defaultdict, deque
 from collections.abc import Collection, Container, Iterable, Mapping
 from typing import NamedTuple
 
 from gossip_grpc.core.crdt.members import member_of
 from gossip_grpc.core.members.rings import RING_COUNT, MonitorRings
 from gossip_grpc.core.model.records import Record
-from gossip_grpc.core.replica.compatibility import has_wan_profile, supports_sites
+from gossip_grpc.core.replica.compatibility import has_wan_profile, is_branch, is_newer_than_0_7, supports_sites
 
 BRIDGE_WINDOW_BYTES = 64 << 10
 """The unacknowledged bytes of records on a slow bridge. Anti-entropy carries the rest (sites/bridge_links.py)."""
@@ -72,6 +73,7 @@ class SiteMap:
         routed_sites: those of them that also dial `own_site`. The others may reuse its private addresses.
         gateway_partners: the other ends of the primary bridges of `own`.
         standby_partners: the other ends of its standby bridges.
+        branch_sites: the sites whose members are all non-voters with the profile `wan`.
         connected: the sites that bridges between unaccused members connect to `own_site`, including itself.
     """
 
@@ -119,6 +121,12 @@ class SiteMap:
         for one, other in sorted(sorted(self._pair_of(b)) for b in primaries if self._live.issuperset(b)):
             self._working[one].append(other)
             self._working[other].append(one)
+        self.branch_sites = self.members.keys() - {
+            self._sites[name] for name, record in present.items() if not is_branch(member_of(record))
+        }
+        # Nodes that disagree about a tree would each leave a site to the other.
+        can_avoid_branches = all(is_newer_than_0_7(member_of(present[name])) for name in self._live)
+        self._avoided_sites = self.branch_sites if can_avoid_branches else set()
         self._trees: dict[str, dict[str, str]] = {}
         self._rings: dict[str, MonitorRings] = {}
         self.connected = self._find_parents(self.own_site).keys()
@@ -194,6 +202,18 @@ class SiteMap:
         # A site that seems partitioned may have just returned, and its members' refutations may be on their way.
         return site != self.site_of(writer) and parents.get(site, self.own_site) == self.own_site
 
+    def is_detour(self, sender: str, receiver: str, writers: Iterable[str]) -> bool:
+        """Whether the records of some writers should take other bridges than that between two gateways.
+
+        That is so if their routes avoid the sender's branch, or enter the receiver's site at another gateway.
+        """
+        source, target = self.site_of(sender), self.site_of(receiver)
+        parents = {self._find_parents(self.site_of(writer)).get(target, source) for writer in writers}
+        if source in parents or target in parents:
+            return False
+        bridges = (self._selected[frozenset((parent, target))].primary for parent in parents)
+        return any(source in self._avoided_sites or receiver not in bridge for bridge in bridges)
+
     def find_next_site(self, site: str) -> str:
         """The first site on the way to a connected one. The site itself if a bridge leads there."""
         return self._find_parents(site)[self.own_site]
@@ -208,14 +228,16 @@ class SiteMap:
         return bool(frontier)
 
     def _find_parents(self, root: str) -> dict[str, str]:
-        """The shortest-path tree from a site, as each site's predecessor."""
+        """The shortest-path tree from a site, as each site's predecessor. Branches relay last."""
         if root not in self._trees:
             parents = self._trees[root] = {root: root}
-            queue = [root]
-            for site in queue:
-                children = [other for other in self._working.get(site, ()) if other not in parents]
-                parents.update(dict.fromkeys(children, site))
-                queue += children
+            regions, branches = deque([root]), deque[str]()
+            while (regions or branches) and len(parents) < len(self.members):
+                site = (regions or branches).popleft()
+                for other in self._working.get(site, ()):
+                    if other not in parents:
+                        parents[other] = site
+                        (branches if other in self._avoided_sites else regions).append(other)
         return self._trees[root]
 
     # Monitors

@@ -47,6 +47,9 @@ class ContactRecorder:
             self._reachability.record_inbound_call(sender.node_id)
         self._membership.record_contact(sender, address)
         self._sync.record_contact(sender)
+        if sender.node_id in self._failure_detection.prober.inquiries and not self._membership.can_dial(sender.node_id):
+            # Probes of this member need its link. While it replaces a dead link, only its own calls show that it runs.
+            self._failure_detection.on_link_traffic(sender, self._store.now)
 
     def record_call_failure(self, peer: Peer, error: str, silence: UnreachableReason) -> None:
         """A call got no response."""

@@ -74,6 +74,7 @@ class SiteSync:
 
     def on_bridge_up(self, sites: SiteMap, name: str, now: float) -> None:
         """A link to a remote member has opened."""
+        self._scheduler.release_unanswered_rounds(name)
         if name in sites.gateway_partners:
             self._sync_with(sites, name, now)
 

@@ -395,7 +395,7 @@ class Scheduler:
             self._store.learn_context(theirs.context)
             self._report_synced(current, sender.node_id, now)
             recovery.record_report(sender.node_id, reply.purged_up_to, is_final=not reply.forgotten)
-        self._continue_round(current, self._plan_transfer(current, sender.node_id, theirs, difference), now)
+        self._continue_round(current, self._plan_transfer(current, sender.node_id, theirs, difference, now), now)
 
     def _record_responder(self, current: Round, sender: Origin, reply: PullReply | PushReply, now: float) -> None:
         """Record the peer's response time, whether it is joining, and whether it has reaped this node."""
@@ -442,7 +442,9 @@ class Scheduler:
         if theirs.sequence(store.origin) >= store.coverage.sequence(store.origin):
             self.replicated_at = store.now
 
-    def _plan_transfer(self, current: Round, name: str, theirs: Digest, difference: Comparison) -> Call | None:
+    def _plan_transfer(
+        self, current: Round, name: str, theirs: Digest, difference: Comparison, now: float
+    ) -> Call | None:
         """Return a pull if this node lacks writes or needs a repair, else a push if the peer lacks writes, else None.
 
         Only one round pulls at a time, because two peers would send the same records. A pull from another site may be
@@ -450,9 +452,7 @@ class Scheduler:
         """
         current.theirs = theirs
         if current.crosses_sites:
-            may_pull = current.fetches and not self._inbound.is_in_flight(name, theirs.coverage)
-            # Writes since the start of the round are still on the bridge. A joining peer waits even for an empty delta.
-            must_push = current.joins or not theirs.coverage.includes(current.sent)
+            may_pull, must_push = self._plan_crossing(current, name, theirs.coverage, now)
         else:
             may_pull, must_push = not self._is_pulling_locally(), difference.they_lack
         if may_pull and (difference.diverged or (difference.we_lack and current.fetches)):
@@ -461,6 +461,22 @@ class Scheduler:
             self._inbound.pulls[current] = theirs.coverage
             return Call(current.peer, PullRequest(digest=self.digest(), repair=difference.diverged), current)
         return self._build_push(current, theirs) if must_push and current.sends else None
+
+    def _plan_crossing(self, current: Round, name: str, theirs: Coverage, now: float) -> tuple[bool, bool]:
+        """Return whether a round with another site may pull, and whether it must push."""
+        own, defer_detour = self._store.origin.node_id, self._site_rules.defer_detour
+        may_pull = (
+            current.fetches
+            and not self._inbound.is_in_flight(name, theirs)
+            and not defer_detour(name, own, theirs, self._store.coverage, now)
+        )
+        # Writes since the start of the round are still on the bridge. A joining peer waits even for an empty delta.
+        must_push = current.joins or (
+            current.sends
+            and not theirs.includes(current.sent)
+            and not defer_detour(own, name, current.sent, theirs, now)
+        )
+        return may_pull, must_push
 
     def _is_pulling_locally(self) -> bool:
         return not all(one.crosses_sites for one in self._inbound.pulls)
@@ -561,10 +577,17 @@ class Scheduler:
         self._release_round(current)
         self.last_success = (now, name)
 
+    def release_unanswered_rounds(self, name: str) -> None:
+        """Allow new rounds with a peer whose link was replaced, since whatever broke the link may have hit these."""
+        for current in list(self.active_rounds.values()):
+            if current.peer.node_id == name and current.theirs is None:
+                self._release_round(current)
+
     def _release_round(self, current: Round) -> None:
         """Allow another round with this peer, and another pull."""
         self._inbound.pulls.pop(current, None)
-        self.active_rounds.pop(current.key, None)
+        if self.active_rounds.get(current.key) is current:
+            del self.active_rounds[current.key]
 
     # Extra rounds for read-your-writes sessions
 

@@ -7,10 +7,14 @@ from math import inf
 
 from gossip_grpc.core.members.membership import Membership, Peer
 from gossip_grpc.core.messages import PullReply, PushReply, Round
+from gossip_grpc.core.model.records import Dot
 from gossip_grpc.core.model.version_vector import Coverage
 
 LOCAL_JOIN_WAIT = 3.0
 """Seconds for which a joining node tries the members of its own site, before it fetches from another site."""
+
+DETOUR_DELAY = 4.0
+"""Seconds for which a write's own route may deliver nothing, before another bridge carries the write."""
 
 
 class SiteRules:
@@ -19,6 +23,7 @@ class SiteRules:
     def __init__(self, membership: Membership) -> None:
         self._membership = membership
         self._local_join_ends = inf
+        self._awaited: dict[tuple[str, str], dict[Dot, float]] = {}  # by sender and receiver: since when each is missed
 
     def restrict_round(self, current: Round, name: str) -> None:
         """Reduce the round of a ready node to a comparison, unless the two ends are gateways.
@@ -35,6 +40,29 @@ class SiteRules:
             if not current.is_one_way:
                 current.fetches, current.sends = name in sites.gateway_partners, False
 
+    def defer_detour(self, sender: str, receiver: str, held: Coverage, received: Coverage, now: float) -> bool:
+        """Decide whether a transfer between two gateways waits, because all its writes are due on other bridges.
+
+        Args:
+            sender: the gateway that has the writes.
+            receiver: the gateway that lacks them.
+            held: the sender's version vector.
+            received: the receiver's version vector.
+            now: the time on the monotonic clock.
+        """
+        sites, earlier = self._membership.sites, self._awaited.pop((sender, receiver), {})
+        awaited = {dot: earlier.get(dot, now) for dot in _list_next_writes(received, held)}
+        is_overdue = any(now >= since + DETOUR_DELAY for since in awaited.values())
+        if (
+            sites is None
+            or is_overdue
+            or not sites.is_detour(sender, receiver, (dot.origin.node_id for dot in awaited))
+        ):
+            return False
+        self._awaited = {pair: dots for pair, dots in self._awaited.items() if all(map(sites.is_present, pair))}
+        self._awaited[sender, receiver] = awaited
+        return True
+
     def redirect_join(self, current: Round, reply: PullReply | PushReply, now: float) -> list[Peer]:
         """Return the members of a joining node's own site that it should fetch from, instead of this round's peer."""
         peers = list(reply.site_members) if isinstance(reply, PullReply) else []
@@ -47,6 +75,11 @@ class SiteRules:
 
 def is_in_flight(ours: Coverage, theirs: Coverage, transfers: Iterable[Coverage]) -> bool:
     """Whether a transfer from a peer would repeat writes that one of the running `transfers` is bringing."""
-    lacking = ((origin, ours.sequence(origin) + 1) for origin in ours.differing_origins(theirs))
-    offered = [dot for dot in lacking if theirs.covers(*dot)]
+    offered = _list_next_writes(ours, theirs)
     return any(coverage.covers(*dot) for coverage in transfers for dot in offered)
+
+
+def _list_next_writes(received: Coverage, held: Coverage) -> list[Dot]:
+    """The first write of each origin that one version vector lacks, if the other has it."""
+    lacking = (Dot(origin, received.sequence(origin) + 1) for origin in received.differing_origins(held))
+    return [dot for dot in lacking if held.covers(*dot)]
