@@ -80,6 +80,12 @@ def is_in_flight(ours: Coverage, theirs: Coverage, transfers: Iterable[Coverage]
 
 
 def _list_next_writes(received: Coverage, held: Coverage) -> list[Dot]:
-    """The first write of each origin that one version vector lacks, if the other has it."""
-    lacking = (Dot(origin, received.sequence(origin) + 1) for origin in received.differing_origins(held))
-    return [dot for dot in lacking if held.covers(*dot)]
+    """The first write of each origin that only `held` has. Both have gaps while their transfers are running."""
+    dots = []
+    for origin in received.differing_origins(held):
+        gap_starts = [received.sequence(origin) + 1, *(last + 1 for _, last in received.ranges_above(origin))]
+        candidates = (*gap_starts, *(first for first, _ in held.ranges_above(origin)))
+        offered = [one for one in candidates if held.covers(origin, one) and not received.covers(origin, one)]
+        if offered:
+            dots.append(Dot(origin, min(offered)))
+    return dots

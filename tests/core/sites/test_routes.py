@@ -3,8 +3,10 @@
 import pytest
 
 from gossip_grpc.core.messages import ProbeRequest
+from gossip_grpc.core.model.records import Origin
+from gossip_grpc.core.model.version_vector import Coverage
 from gossip_grpc.core.replica.compatibility import announced_version
-from gossip_grpc.core.sync.site_rules import DETOUR_DELAY
+from gossip_grpc.core.sync.site_rules import DETOUR_DELAY, is_in_flight
 from gossip_grpc.wire import links as wire
 from tests.core.sites.test_site_map import WAN, build
 from tests.core.sites.worlds import BRANCHES, GOOD, THIN, SiteWorld
@@ -70,6 +72,13 @@ def test_a_site_with_a_gateway_for_each_neighbour_fetches_a_load_once():
     assert [world.engine(name).membership.sites.gateway_partners for name in ("n3", "n4")] == [{"n5"}, {"n1"}]
     assert world.advance(26) < 1.2 * 2 * 409_600
     assert world.has_converged()
+
+
+def test_two_sites_that_fetch_the_same_load_do_not_exchange_its_parts():
+    writer = Origin("writer", 1)  # its third write was overwritten
+    behind, ahead = (Coverage({writer: 2}, {writer: [(4, last), (61, 61)]}) for last in (10, 20))
+    assert is_in_flight(behind, ahead, [Coverage({writer: 60})])
+    assert not is_in_flight(ahead, behind, [Coverage({writer: 60})])
 
 
 def test_a_round_that_hangs_in_a_handshake_does_not_hold_up_the_rounds_of_a_new_link():
