@@ -13,7 +13,7 @@ from functools import lru_cache, partial
 from itertools import chain, islice
 from typing import Any
 
-from gossip_grpc.core.model.changes import Area, StoredRecord
+from gossip_grpc.core.model.changes import Area, KeyRun, StoredRecord
 from gossip_grpc.core.model.records import PLAIN_TYPES, Kind, Lease, Origin, Record
 from gossip_grpc.storage import schema
 from gossip_grpc.storage.schema import ClockOffsets, OriginTable, Row
@@ -95,8 +95,8 @@ def insert_records(
                 values[record.origin].append(record)
             else:
                 rows[record.kind].append(schema.encode_row(entry, offsets, origins.ensure_id))
-        for origin, records in values.items():
-            _insert_plain_values(connection, origins.ensure_id(origin), records)
+        for records in values.values():
+            insert_run(connection, origins, KeyRun(records), offsets)
         for similar in rows.values():
             columns = zip(schema.RECORD_COLUMNS, zip(*similar, strict=True), strict=True)
             insert_columns(
@@ -104,14 +104,21 @@ def insert_records(
             )
 
 
-def _insert_plain_values(connection: sqlite3.Connection, origin_id: int, records: list[Record]) -> None:
+def insert_run(connection: sqlite3.Connection, origins: OriginTable, run: KeyRun, offsets: ClockOffsets) -> None:
+    """Insert or replace the rows of one origin's keys, column by column."""
+    records, timer_ends = run
+    shared = {"origin": origins.ensure_id(records[0].origin), "kind": int(Kind.REGISTER), "area": schema.IN_SLOT}
     columns: dict[str, Sequence[object]] = {
         "sequence": schema.pack_all([record.sequence for record in records]),
         "clock": schema.pack_all([record.clock for record in records]),
         "key": [record.slot for record in records],
         "value": [record.content for record in records],
     }
-    insert_columns(connection, {"origin": origin_id, "kind": int(Kind.REGISTER), "area": schema.IN_SLOT}, columns)
+    if timer_ends:
+        columns["value"], columns["expires_at"], _, columns["lifetime"] = zip(*columns["value"], strict=True)
+        columns["timer_end"] = [end + offsets.running for end in timer_ends]
+        shared["ephemeral"] = 0
+    insert_columns(connection, shared, columns)
 
 
 def insert_columns(

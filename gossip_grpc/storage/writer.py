@@ -33,7 +33,7 @@ from collections.abc import Callable
 from pathlib import Path
 from typing import NamedTuple
 
-from gossip_grpc.core.model.changes import DiskChanges, OriginState, ShareChanges, StoredRecord
+from gossip_grpc.core.model.changes import DiskChanges, KeyRun, OriginState, ShareChanges, StoredRecord
 from gossip_grpc.core.model.records import SYSTEM_KINDS, Origin, Record
 from gossip_grpc.core.model.voters import Voters
 from gossip_grpc.core.node.identity import generation_after
@@ -123,7 +123,8 @@ class Commit:
         self.removed: set[tuple[Origin, int]] = set()
         self.origins: dict[Origin, OriginState] = {}
         self.shares: list[ShareChanges] = []
-        self.share_rows = 0
+        self.runs: list[KeyRun] = []
+        self.bulk_rows = 0  # in `shares` and `runs`
         self.origin: Origin | None = None
         self.clock = 0
         self.sequence = 0
@@ -136,7 +137,7 @@ class Commit:
         self.is_paced = False
 
     def __len__(self) -> int:
-        return len(self.stored) + len(self.removed) + len(self.origins) + self.share_rows
+        return len(self.stored) + len(self.removed) + len(self.origins) + self.bulk_rows
 
     def add(self, changes: DiskChanges, wall_offset: float, ticket: int) -> None:
         if not self.ticket:
@@ -150,7 +151,10 @@ class Commit:
         removed.difference_update(added)
         self.origins.update(changes.origins)
         self.shares += changes.shares
-        self.share_rows += count_rows(changes.shares)
+        self.bulk_rows += count_rows(changes.shares)
+        for run in changes.runs:
+            self.runs.append(run)
+            self.bulk_rows += len(run.records)
         self.origin, self.clock, self.sequence = changes.origin, changes.clock, changes.sequence
         self.now, self.needs_protocol_6, self.voters = changes.now, changes.needs_protocol_6, changes.voters
         self.wall_offset, self.ticket = wall_offset, ticket
@@ -170,7 +174,8 @@ class Commit:
         self.stored.update(later.stored)
         self.origins.update(later.origins)
         self.shares += later.shares
-        self.share_rows += later.share_rows
+        self.runs += later.runs
+        self.bulk_rows += later.bulk_rows
         self.origin, self.clock, self.sequence = later.origin, later.clock, later.sequence
         self.now, self.needs_protocol_6, self.voters = later.now, later.needs_protocol_6, later.voters
         self.wall_offset, self.ticket = later.wall_offset, later.ticket
@@ -582,6 +587,8 @@ class Storage:
             for origin, state in batch.origins.items():
                 origins.write(origin, state)
             offsets = ClockOffsets(batch.wall_offset, self._running_offset)
+            for run in batch.runs:  # first, because the other changes may replace their rows
+                record_rows.insert_run(connection, origins, run, offsets)
             record_rows.delete_records(connection, origins, batch.removed_by_origin())
             record_rows.insert_records(connection, origins, batch.stored.values(), offsets)
             self._share_rows.write_changes(connection, origins, batch.shares, offsets, closing=closing)

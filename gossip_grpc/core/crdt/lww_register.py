@@ -18,6 +18,7 @@ bound to its node; see leases.py), or a tombstone.
 from __future__ import annotations
 
 from collections.abc import Callable, Sequence
+from math import inf
 
 from gossip_grpc.core.crdt.leases import Leases
 from gossip_grpc.core.model.changes import ChangeLog, RegisterUpdate, UpdateCause
@@ -63,6 +64,31 @@ class LWWRegisters:
         """Like `get`, but also check the TTL against `now`, because `get` sees an expiry only once it is processed."""
         record = self.get(key)
         return None if record is None or self._leases.has_expired(record, now) else record
+
+    def read_range(self, prefix: str, last: str, limit: int, max_bytes: int, now: float = -inf) -> list[Record]:
+        """Return the visible records that have a prefix and follow the key `last`, in key order.
+
+        Args:
+            prefix: the prefix of the keys.
+            last: the key after which to start.
+            limit: the most records.
+            max_bytes: the result ends with the record whose value exceeds this total length.
+            now: if given, TTLs are also checked as in `read`.
+        """
+        found: list[Record] = []
+        records = self._records
+        for key in self.keys.after(prefix, last):
+            record = records[key]
+            value = record.content
+            if type(value) is Lease:
+                if self._leases.has_expired(record, now):
+                    continue
+                value = value.value
+            found.append(record)
+            max_bytes -= len(value)
+            if max_bytes < 0 or len(found) == limit:
+                break
+        return found
 
     def on_slot_change(self, old: Record | None, new: Record | None, cause: Record, now: float) -> None:
         """Update the visible keys and notify watchers; see `RecordIndex.on_slot_change` in slots.py."""
@@ -110,40 +136,41 @@ class LWWRegisters:
             self._changes.add(RegisterUpdate(record.slot, before, after, record, cause))
 
     def collect_bulk_run(
-        self, records: Sequence[Record], start: int, covered: float, is_superseded: Callable[[Record], bool] | None
-    ) -> dict[str, Record]:
+        self, records: Sequence[Record], start: int, is_superseded: Callable[[Record], bool] | None
+    ) -> list[Record]:
         """Collect the records from `start` on that `insert_bulk` can add without resolving any conflict.
 
-        These are plain values for new keys, with increasing sequences of one origin. Nearly all of a bulk load
-        consists of such runs.
+        These are new keys with increasing sequences of one origin: plain values or, for `insert_expiring`, values with
+        a TTL if the first one has a TTL. Nearly all of a bulk load consists of such runs.
 
         Args:
             records: the received records.
             start: the index of the first record to examine.
-            covered: the first sequence, from that record's on, that the store has seen.
             is_superseded: whether a record loses against an overwritten one that the store still retains
                 (tombstones.py). None if the store retains none.
         """
         origin, existing, last_sequence = records[start].origin, self._records, 0
+        has_ttl = type(records[start].content) is Lease
         run: dict[str, Record] = {}
         for index in range(start, len(records)):
             record = records[index]
             key, sequence = record.slot, record.sequence
             if (
                 record.origin is not origin
-                or type(record.content) not in PLAIN_TYPES
+                or not (is_expiring_value(record) if has_ttl else type(record.content) in PLAIN_TYPES)
                 or key in existing
                 or key in run
-                or not last_sequence < sequence < covered
+                or sequence <= last_sequence
                 or (is_superseded is not None and is_superseded(record))
             ):
                 break
             last_sequence = sequence
             run[key] = record
-        return run
+        return list(run.values())
 
-    def insert_bulk(self, values: dict[str, Record]) -> None:
+    def insert_bulk(self, records: list[Record]) -> None:
         """Insert plain values for keys that have no record yet."""
+        values = {record.slot: record for record in records}
         self._records.update(values)
         self.keys.update(values)
 
@@ -164,6 +191,18 @@ class LWWRegisters:
 def is_plain(record: Record) -> bool:
     """Whether a record is a register value that has no TTL and is not bound to a node."""
     return type(record.content) in PLAIN_TYPES
+
+
+def is_expiring_value(record: Record) -> bool:
+    """Whether a record is an application's key whose state depends only on its TTL, and not on any member."""
+    lease = record.content
+    return (
+        type(lease) is Lease
+        and lease.lifetime > 0
+        and lease.expires_at > 0
+        and not lease.node_bound
+        and not record.slot.startswith(RESERVED_PREFIX)
+    )
 
 
 def is_lost_update(received: Record, held: Record, own: Origin) -> bool:

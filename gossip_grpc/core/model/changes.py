@@ -96,10 +96,25 @@ class ShareChanges(NamedTuple):
     timer_end: float = 0.0
 
 
-Entry = Record | ShareChanges | Origin | Update
+class KeyRun(NamedTuple):
+    """Many new keys of one origin, which travel from a merge to the disk without any work for each key.
+
+    The dots were new to the store, so a run precedes every other change of its records, and needs no lookup.
+
+    Attributes:
+        records: in order of sequence. Either all are plain values, or all have a TTL and are not node-bound.
+        timer_ends: the monotonic time at which the expiry timer of each record ends. Empty for plain values.
+    """
+
+    records: Sequence[Record]
+    timer_ends: Sequence[float] = ()
+
+
+Entry = Record | KeyRun | ShareChanges | Origin | Update
 """One entry of the log.
 
 - A record: it entered or left the store, or is stored differently. The reader looks up its current state.
+- A run: its records entered the store.
 - Share changes: shares of windows entered or left the store.
 - An origin: its coverage, GC floor or causal context changed.
 - An update: a change visible to clients. Logged only while there are watchers.
@@ -245,6 +260,7 @@ class DiskChanges(NamedTuple):
         needs_protocol_6: see `Store.needs_protocol_6`.
         shares: the changes to shares of windows, in order. `stored` and `removed` do not include them.
         voters: see `Store.voters`. Empty in a snapshot, because a backup may start another cluster.
+        runs: further new records. Apply them first, because `stored` and `removed` may have their later changes.
     """
 
     origin: Origin
@@ -258,3 +274,4 @@ class DiskChanges(NamedTuple):
     needs_protocol_6: bool = False
     shares: Sequence[ShareChanges] = ()
     voters: Voters = ()
+    runs: Sequence[KeyRun] = ()

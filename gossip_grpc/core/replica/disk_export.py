@@ -6,13 +6,14 @@ Events are never persisted. disk_import.py does the reverse.
 from __future__ import annotations
 
 from collections.abc import Callable, Iterable, Iterator
+from itertools import zip_longest
 from typing import Protocol
 
 from gossip_grpc.core.crdt.counter.share_batches import (
     expand_batches,
 )
 from gossip_grpc.core.crdt.lww_register import is_plain
-from gossip_grpc.core.model.changes import Area, DiskChanges, Entry, OriginState, ShareChanges, StoredRecord
+from gossip_grpc.core.model.changes import Area, DiskChanges, Entry, KeyRun, OriginState, ShareChanges, StoredRecord
 from gossip_grpc.core.model.lamport import LamportClock
 from gossip_grpc.core.model.records import PLAIN_TYPES, Dot, Kind, Origin, Record
 from gossip_grpc.core.model.tombstones import SupersededRecords
@@ -86,14 +87,17 @@ def export_changes(store: StoreState, slots: SlotTable, changes: Iterable[Entry]
     removed: dict[Dot, None] = {}
     origins: dict[Origin, None] = {}
     shares: list[ShareChanges] = []
+    runs: list[KeyRun] = []
     for change in changes:
         if type(change) is Record and type(change.content) in PLAIN_TYPES and registers.get(change.slot) is change:
-            # Most of a join. A plain value has no timer and is no tombstone.
+            # The most common write. A plain value has no timer and is no tombstone.
             stored[change.origin, change.sequence] = _new_tuple(StoredRecord, (change, in_slot, None, None))
         elif type(change) is Origin:
             origins[change] = None
         elif type(change) is ShareChanges:
             shares.append(change)
+        elif type(change) is KeyRun:
+            runs.append(change)
         elif type(change) is Record and change.kind is not Kind.EVENT:
             area, dot = slots.area_of(change), change.dot
             if area is None:
@@ -114,11 +118,12 @@ def export_changes(store: StoreState, slots: SlotTable, changes: Iterable[Entry]
         store.needs_protocol_6,
         shares,
         store.voters,
+        runs,
     )
 
 
-def expand_share_changes(changes: DiskChanges) -> DiskChanges:
-    """Return the same changes, with the shares of windows as single records in `stored` and `removed`."""
+def expand_changes(changes: DiskChanges) -> DiskChanges:
+    """Return the same changes, with runs and the shares of windows as single records in `stored` and `removed`."""
     removed = {Dot(change.origin, sequence): None for change in changes.shares for sequence in change.removed}
     stored = [
         StoredRecord(share, Area.SLOT, None, change.timer_end)
@@ -126,7 +131,14 @@ def expand_share_changes(changes: DiskChanges) -> DiskChanges:
         for share in expand_batches([change.stored] if change.stored else [])
         if share.dot not in removed
     ]
-    return changes._replace(stored=changes.stored + stored, removed=[*changes.removed, *removed], shares=())
+    changed_later = {*changes.removed, *(entry.record.dot for entry in changes.stored)} if changes.runs else ()
+    stored += [
+        StoredRecord(record, Area.SLOT, None, timer_end)
+        for run in changes.runs
+        for record, timer_end in zip_longest(*run)
+        if record.dot not in changed_later
+    ]
+    return changes._replace(stored=changes.stored + stored, removed=[*changes.removed, *removed], shares=(), runs=())
 
 
 def prepare_snapshot(store: StoreState, superseded: SupersededRecords) -> Callable[[], DiskChanges]:

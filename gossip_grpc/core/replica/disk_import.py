@@ -15,10 +15,9 @@ from gossip_grpc.core.crdt.counter.share_batches import (
     is_window_share,
 )
 from gossip_grpc.core.crdt.leases import lease_of
-from gossip_grpc.core.crdt.lww_register import is_plain
+from gossip_grpc.core.crdt.lww_register import is_expiring_value, is_plain
 from gossip_grpc.core.model.changes import Area, OriginState, StoredRecord
-from gossip_grpc.core.model.limits import RESERVED_PREFIX
-from gossip_grpc.core.model.records import Dot, Kind, Lease, Origin, Record
+from gossip_grpc.core.model.records import Dot, Kind, Origin, Record
 from gossip_grpc.core.model.tombstones import SupersededRecords
 from gossip_grpc.core.model.version_vector import Coverage
 
@@ -34,18 +33,6 @@ def restore_coverage(origins: Mapping[Origin, OriginState]) -> Coverage:
         {origin: state.sequence for origin, state in origins.items() if state.sequence},
         {origin: list(state.above) for origin, state in origins.items() if state.above},
         {origin: list(state.lost) for origin, state in origins.items() if state.lost},
-    )
-
-
-def _is_expiring_value(record: Record) -> bool:
-    """Whether a record is an application's key whose state depends only on its TTL, and not on any member."""
-    lease = record.content
-    return (
-        type(lease) is Lease
-        and lease.lifetime > 0
-        and lease.expires_at > 0
-        and not lease.node_bound
-        and not record.slot.startswith(RESERVED_PREFIX)
     )
 
 
@@ -77,7 +64,7 @@ class DiskImport:
         for entry in stored:
             record, area, since, timer_end = entry
             if timer_end is not None:
-                if area is in_slot and since is None and _is_expiring_value(record):
+                if area is in_slot and since is None and is_expiring_value(record):
                     self._expiring_values[record.origin].append(entry)
                     continue
                 self.time_left[record.dot] = timer_end - now
@@ -101,7 +88,7 @@ class DiskImport:
         superseded: SupersededRecords,
         *,
         insert: Callable[[Record], None],
-        insert_bulk: Callable[[Origin, dict[str, Record]], object],
+        insert_bulk: Callable[[Origin, list[Record]], None],
         insert_expiring: Callable[[list[Record], list[float]], None],
         insert_ended_lease: Callable[[Record], None],
     ) -> list[Record]:
@@ -125,7 +112,7 @@ class DiskImport:
         for origin, records in self._plain_values.items():
             records.sort(key=_sequence)
             for first in range(0, len(records), LOAD_BATCH_SIZE):
-                insert_bulk(origin, {record.slot: record for record in records[first : first + LOAD_BATCH_SIZE]})
+                insert_bulk(origin, records[first : first + LOAD_BATCH_SIZE])
         for entries in self._expiring_values.values():
             entries.sort(key=attrgetter("record.sequence"))
             insert_expiring([entry[0] for entry in entries], cast("list[float]", [entry[3] for entry in entries]))

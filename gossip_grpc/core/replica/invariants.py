@@ -9,7 +9,7 @@ from __future__ import annotations
 
 from collections.abc import Iterator
 
-from gossip_grpc.core.model.changes import ChangeReader
+from gossip_grpc.core.model.changes import ChangeReader, KeyRun
 from gossip_grpc.core.model.records import DELETABLE_KINDS, Origin, Record
 from gossip_grpc.core.replica.store import Store
 
@@ -26,7 +26,8 @@ class Invariants:
         violations: list[str] = []
         store = self._store
         covers, clock = store.coverage.covers, store.clock.time
-        for change in store.changes.read(ChangeReader.INVARIANTS):
+        entries = store.changes.read(ChangeReader.INVARIANTS)
+        for change in [one for entry in entries for one in (entry.records if type(entry) is KeyRun else [entry])]:
             if type(change) is Record:
                 if not covers(change.origin, change.sequence):
                     violations.append(f"{change} was stored, but its dot is not covered (I1)")

@@ -10,6 +10,7 @@
 from __future__ import annotations
 
 from collections.abc import Iterable, Mapping
+from math import inf
 from typing import Protocol
 
 from gossip_grpc.core.crdt.counter.share_batches import (
@@ -24,6 +25,7 @@ from gossip_grpc.core.model.records import (
     TRANSIENT_KINDS,
     Dot,
     Kind,
+    Lease,
     Origin,
     Record,
     ShareBatch,
@@ -34,6 +36,8 @@ from gossip_grpc.core.model.version_vector import Coverage
 from gossip_grpc.core.replica.compatibility import needs_protocol_6
 from gossip_grpc.core.replica.slots import NO_TIMES, SlotTable
 
+_VALUE_TYPES = (*PLAIN_TYPES, Lease)
+
 
 class MergeState(Protocol):
     """The parts of a `Store` that a merge advances, apart from its slots."""
@@ -41,6 +45,7 @@ class MergeState(Protocol):
     origin: Origin
     coverage: Coverage
     clock: LamportClock
+    now: float
     needs_protocol_6: bool
     discarded_writes: int
 
@@ -75,12 +80,13 @@ class Merger:
         index = 0
         while index < len(records):
             record = records[index]
-            is_new_key = type(record.content) in PLAIN_TYPES and record.slot not in registers
-            if is_new_key and can_bulk_merge and (values := self._merge_bulk_run(records, index)):
-                index += len(values)
-                clock = max(clock, *[value.clock for value in values])
-                origins[record.origin] = None
-                fresh += values
+            is_new_key = type(record.content) in _VALUE_TYPES and record.slot not in registers
+            if is_new_key and can_bulk_merge and (run := self._collect_bulk_run(records, index)):
+                index += len(run)
+                if values := self._merge_bulk_run(run):
+                    clock = max(clock, *[value.clock for value in values])
+                    origins[record.origin] = None
+                    fresh += values
                 continue
             index += 1
             if type(record.content) is ShareBatch:
@@ -124,16 +130,24 @@ class Merger:
         self._slots.time_left = NO_TIMES
         return fresh
 
-    def _merge_bulk_run(self, records: list[Record], start: int) -> list[Record]:
-        """Merge the run of conflict-free values at `start`, if any (`LWWRegisters.collect_bulk_run`)."""
-        origin, superseded = records[start].origin, self._slots.superseded
-        is_superseded = superseded.supersedes if superseded.records else None
-        covered = self._store.coverage.next_covered(origin, records[start].sequence)
-        values = self._slots.registers.collect_bulk_run(records, start, covered, is_superseded)
-        if not values:
-            return []
-        run = self._slots.insert_bulk(origin, values)
-        self._store.coverage.add_run(origin, [record.sequence for record in run])
+    def _collect_bulk_run(self, records: list[Record], start: int) -> list[Record]:
+        superseded = self._slots.superseded
+        return self._slots.registers.collect_bulk_run(
+            records, start, superseded.supersedes if superseded.records else None
+        )
+
+    def _merge_bulk_run(self, run: list[Record]) -> list[Record]:
+        """Merge a run of conflict-free values (`LWWRegisters.collect_bulk_run`). Returns those whose dots were new."""
+        coverage, origin = self._store.coverage, run[0].origin
+        if run[-1].sequence < coverage.next_covered(origin, run[0].sequence):
+            coverage.add_run(origin, [record.sequence for record in run])
+        else:  # a chunk has its plain values first, so keys with a TTL may fill the gaps between them
+            run = [record for record in run if coverage.add(origin, record.sequence)]
+        if run and type(run[0].content) is Lease:
+            now, time_left = self._store.now, self._slots.time_left.get
+            self._slots.insert_expiring(run, [now + time_left(record.dot, inf) for record in run])
+        elif run:
+            self._slots.insert_bulk(origin, run)
         return run
 
     def apply_batch(self, record: Record) -> bool:

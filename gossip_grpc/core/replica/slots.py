@@ -21,6 +21,7 @@ from gossip_grpc.core.crdt.or_set import ORSets
 from gossip_grpc.core.model.changes import (
     Area,
     ChangeLog,
+    KeyRun,
     UpdateCause,
 )
 from gossip_grpc.core.model.origin_log import OriginLogs
@@ -46,6 +47,9 @@ from gossip_grpc.core.replica.usage import Usage
 
 MAX_UNHASHED_SHARES = 500
 """Counter shares whose hashing may be postponed. Hashing them all takes about 2 ms."""
+
+MIN_LOGGED_RUN = 32
+"""The fewest new keys that are logged as a `KeyRun`. Each run costs the disk a statement of its own."""
 
 NO_TIMES: Mapping[Dot, float] = {}
 
@@ -190,26 +194,29 @@ class SlotTable:
         for window in self.window_records.select_windows(keys, table.length, table.number):
             self.counters.refresh_window(window)
 
-    def insert_bulk(self, origin: Origin, values: dict[str, Record]) -> list[Record]:
+    def insert_bulk(self, origin: Origin, records: list[Record]) -> None:
         """Insert one origin's plain values, in sequence order, into empty slots: 4 times as fast as `replace`."""
-        self.registers.insert_bulk(values)
-        records = list(values.values())
+        self.registers.insert_bulk(records)
         self.logs.extend(records)
         self._live += len(records)
         self.usage.count_keys(records, bytes_of_values([record.content for record in records]))
         self._fingerprint += fingerprint_of_registers(origin, records)
-        self.changes.extend(records)
-        return records
+        self._log_new_keys(KeyRun(records))
 
     def insert_expiring(self, records: list[Record], timer_ends: list[float]) -> None:
-        """Like `insert_bulk`, for stored values that have a TTL and are not bound to a node."""
+        """Like `insert_bulk`, for values that have a TTL and are not bound to a node. No timer exceeds its TTL."""
         now = self._now()
         self.registers.insert_expiring(records, now)
         self.logs.extend(records)
         self._live += len(records)
         self.usage.count_keys(records, bytes_of_values([record.content.value for record in records]), has_ttl=True)
         limits = [now + record.content.lifetime / 1000 for record in records]
-        self.timers.start_all(records, list(map(min, timer_ends, limits)))
+        ends = list(map(min, timer_ends, limits))
+        self.timers.start_all(records, ends)
+        self._log_new_keys(KeyRun(records, ends))
+
+    def _log_new_keys(self, run: KeyRun) -> None:
+        self.changes.extend(run.records if len(run.records) < MIN_LOGGED_RUN else [run])
 
     def insert_ended_lease(self, record: Record) -> None:
         """Insert a stored lease as ended, whatever the wall clock says."""

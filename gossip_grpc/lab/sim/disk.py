@@ -9,7 +9,7 @@ from __future__ import annotations
 from gossip_grpc.core.model.changes import DiskChanges, OriginState, StoredRecord
 from gossip_grpc.core.model.records import Dot, Origin
 from gossip_grpc.core.model.voters import Voters
-from gossip_grpc.core.replica.disk_export import expand_share_changes
+from gossip_grpc.core.replica.disk_export import expand_changes
 from gossip_grpc.core.replica.store import Store
 
 
@@ -38,7 +38,7 @@ class SimulatedDisk:
 
     def write(self, changes: DiskChanges) -> None:
         """Apply a set of changes."""
-        changes = expand_share_changes(changes)
+        changes = expand_changes(changes)
         self._origin, self._needs_protocol_6 = changes.origin, changes.needs_protocol_6
         self._voters = changes.voters
         for dot in changes.removed:

@@ -13,7 +13,7 @@ from gossip_grpc.core.model.changes import OriginState, StoredRecord
 from gossip_grpc.core.model.records import Dot, Kind, Origin, Value
 from gossip_grpc.core.model.version_vector import Coverage
 from gossip_grpc.core.replica.digests import Digest
-from gossip_grpc.core.replica.disk_export import expand_share_changes
+from gossip_grpc.core.replica.disk_export import expand_changes
 from gossip_grpc.core.replica.store import Store
 from tests.samples import count_guards
 
@@ -35,7 +35,7 @@ class Shadow:
         changes = store.take_changes()
         if changes is None:
             return
-        changes = expand_share_changes(changes)
+        changes = expand_changes(changes)
         assert not changes.stored or len({one.record.dot for one in changes.stored}) == len(changes.stored)
         assert not {one.record.dot for one in changes.stored} & set(changes.removed)
         assert changes.sequence == store.coverage.sequence(store.origin)
