@@ -41,6 +41,7 @@ from gossip_grpc.server.fleet.sync_preference import SyncPreference
 from gossip_grpc.server.methods import BatchedCaller, client_of
 from gossip_grpc.server.session_waits import SessionWaits
 from gossip_grpc.storage.copies import write_snapshot
+from gossip_grpc.storage.journal import Journal
 from gossip_grpc.storage.writer import Storage
 from gossip_grpc.watch.log import KeyLog, Watchers, WatchView
 from gossip_grpc.watch.views import MemberEvents
@@ -72,6 +73,7 @@ class RunningNode:
     Attributes:
         peer_address: the advertised address for peers.
         client_address: the advertised address for clients.
+        journal: the history journal, while the node keeps one.
     """
 
     def __init__(
@@ -108,6 +110,7 @@ class RunningNode:
         self.stopped_at: float | None = None
         self._backup_lock = asyncio.Lock()
         self.peer_address = self.client_address = ""
+        self.journal: Journal | None = None
         self.memory = MemoryAccount(driver, storage, watchers)
         self.queries = NodeQueries(driver)
         copy_requests = CopyRequests(driver, storage, sessions, self.queries)

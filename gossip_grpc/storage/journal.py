@@ -150,9 +150,15 @@ class Journal:
         max_bytes: the size beyond which the oldest rows are removed.
         retention: the seconds after which a row is removed.
         position: describes the node's data at startup. If the journal was closed at another one, it has a gap.
+
+    Attributes:
+        displaced_rows: the number of displaced writes that were appended.
+        dropped_rows: the number of rows for which there was no room.
+        used_bytes: the size that `max_bytes` limits, as of the last commit.
     """
 
     def __init__(self, path: Path | None, *, max_bytes: int, retention: float, position: str, node_id: str) -> None:
+        self.displaced_rows = self.dropped_rows = self.used_bytes = 0
         self._path = path
         self._max_bytes = max_bytes
         self._retention = retention
@@ -173,12 +179,23 @@ class Journal:
         # unsupervised: it catches and reports the failures of the file. A daemon, so that a hung disk delays no exit
         threading.Thread(target=self._run, name="gossip-history", daemon=True).start()
 
+    @property
+    def is_failing(self) -> bool:
+        """Whether the last access to the file has failed."""
+        return bool(self._problem)
+
+    @property
+    def queued_bytes(self) -> int:
+        """The memory of the rows that wait for a commit."""
+        return self._added_bytes - self._saved_bytes
+
     def append(self, row: Row) -> None:
         """Queue a row, or record a gap if there is no room for it."""
         size = row.size
+        self.displaced_rows += row.is_displaced
         if size > self._max_bytes // 2:
             self._record_drop(row, "a value was larger than half of history_max_bytes")
-        elif self._added_bytes - self._saved_bytes + size > MAX_QUEUED_BYTES:
+        elif self.queued_bytes + size > MAX_QUEUED_BYTES:
             self._record_drop(row, "the journal was failing, or too slow")
         else:
             self._added_bytes += size
@@ -188,6 +205,7 @@ class Journal:
             self._requests.put(None)
 
     def _record_drop(self, row: Row, cause: str) -> None:
+        self.dropped_rows += 1
         gap, last = Gap(row.recorded_at, row.recorded_at, cause), self._dropped
         if last is not None and (gap.start - last.end < GAP_MERGE_PERIOD or not self._has_gap(last)):
             self._dropped = gap._replace(start=last.start)
@@ -345,7 +363,10 @@ class Journal:
 
     def _trim_to_size(self, database: sqlite3.Connection) -> None:
         used = "SELECT (page_count - freelist_count) * page_size FROM pragma_page_count, pragma_freelist_count, "
-        while (excess := database.execute(used + "pragma_page_size").fetchone()[0] - self._max_bytes) > 0:
+        while True:
+            (self.used_bytes,) = database.execute(used + "pragma_page_size").fetchone()
+            if (excess := self.used_bytes - self._max_bytes) <= 0:
+                return
             # The oldest rows whose fields add up to the excess and a margin, so that few commits have to trim.
             count, newest = database.execute(
                 """SELECT count(*), max(recorded_at) FROM (
@@ -364,6 +385,7 @@ class Journal:
     def _remove_expired(self, database: sqlite3.Connection) -> None:
         with database:
             database.execute("DELETE FROM versions WHERE recorded_at < ?", (time.time() - self._retention,))
+            self._trim_to_size(database)  # measures the new size
         database.execute("PRAGMA wal_checkpoint(TRUNCATE)")  # the log has copies of the removed values
         self._next_expiry = time.monotonic() + min(self._retention, MAX_EXPIRY_INTERVAL)
 

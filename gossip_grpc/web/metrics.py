@@ -165,6 +165,7 @@ class _NodeCollector:
         yield from self._store_metrics()
         yield from self._client_metrics()
         yield from self._disk_metrics()
+        yield from self._history_metrics()
         yield from self._certificate_metrics()
 
     def _identity_metrics(self) -> Iterator[Metric]:
@@ -376,6 +377,19 @@ class _NodeCollector:
         commits = SummaryMetricFamily("gossip_disk_commit_seconds", "How long commits to disk took.")
         commits.add_metric([], storage.commits, storage.commit_seconds)
         yield commits
+
+    def _history_metrics(self) -> Iterator[Metric]:
+        if (journal := self._node.journal) is None:
+            return
+        text = "Writes of this node that another node has replaced or deleted, under history_prefixes."
+        yield _counter("gossip_history_displaced_writes", text, journal.displaced_rows)
+        text = "Updates that the history journal had no room for. They leave a gap."
+        yield _counter("gossip_history_dropped_updates", text, journal.dropped_rows)
+        yield _gauge("gossip_history_failing", "1 if the history journal's file fails.", int(journal.is_failing))
+        text = "Memory of the updates that wait for the history journal."
+        yield _gauge("gossip_history_pending_bytes", text, journal.queued_bytes)
+        text = "Size of the history journal, which history_max_bytes limits."
+        yield _gauge("gossip_history_used_bytes", text, journal.used_bytes)
 
     def _certificate_metrics(self) -> Iterator[Metric]:
         if expiries := self._node.certificates.expiry_times():

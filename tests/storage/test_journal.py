@@ -86,7 +86,7 @@ def test_a_huge_value_is_a_gap_and_pushes_nothing_out():
         journal.append(row(1))
         journal.append(row(2, bytes(LIMIT)))
         page = read(journal)
-    assert numbers(page) == [1]
+    assert (numbers(page), journal.dropped_rows) == ([1], 1)
     assert "history_max_bytes" in page.gaps[0].cause
 
 

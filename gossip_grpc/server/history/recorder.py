@@ -51,7 +51,6 @@ class HistoryRecorder:
         self._store = node.engine.store
         self._node_id = node.config.node_id
         self._prefixes = tuple("" if prefix == "*" else prefix for prefix in node.config.history_prefixes)
-        self._journal: Journal | None = None
         self._author: bytes | None = None
 
     def start(self, stored_sequence: int) -> None:
@@ -64,7 +63,7 @@ class HistoryRecorder:
                     "history is off, but its file still has old values; delete the file", path=str(path)
                 )
             return
-        self._journal = Journal(
+        self._node.journal = Journal(
             path,
             max_bytes=config.history_max_bytes,
             retention=config.history_retention,
@@ -75,9 +74,9 @@ class HistoryRecorder:
 
     async def close(self) -> None:
         """Stop recording, and save what is queued unless the journal hangs."""
-        if (journal := self._journal) is None:
+        if (journal := self._node.journal) is None:
             return
-        self._journal = self._store.registers.on_replaced = None
+        self._node.journal = self._store.registers.on_replaced = None
         closed = journal.close(self._describe_position(self._store.coverage.sequence(self._store.origin)))
         with suppress(TimeoutError):
             await asyncio.wait_for(asyncio.wrap_future(closed), CLOSE_TIMEOUT)
@@ -95,7 +94,7 @@ class HistoryRecorder:
 
     def attribute_writes(self, work: Callable[[float], T], client: Caller | Author | None) -> Callable[[float], T]:
         """Wrap an input to the engine, so that the history names a client as the author of the keys that it writes."""
-        if self._journal is None or client is None:
+        if self._node.journal is None or client is None:
             return work
         author = client if isinstance(client, Author) else self.identify_author(client)
 
@@ -109,7 +108,7 @@ class HistoryRecorder:
         return attributed
 
     def _record_change(self, old: Record | None, new: Record | None) -> None:
-        record, journal = new or old, self._journal
+        record, journal = new or old, self._node.journal
         if journal is None or record is None or not self._is_kept(record.slot):
             return
         now = time.time()
@@ -165,10 +164,10 @@ class HistoryRecorder:
         return response
 
     async def _read_journal(self, selection: Selection) -> Page:
-        if self._journal is None:
+        if self._node.journal is None:
             raise JournalError("the node has stopped")
         try:
-            return await asyncio.wait_for(asyncio.wrap_future(self._journal.read(selection)), READ_TIMEOUT)
+            return await asyncio.wait_for(asyncio.wrap_future(self._node.journal.read(selection)), READ_TIMEOUT)
         except TimeoutError:
             raise JournalError(f"it has not responded within {READ_TIMEOUT:g} s") from None
 

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+import re
 import sqlite3
 import time
 from contextlib import closing
@@ -22,6 +23,10 @@ KEPT = {"history_prefixes": "users/", "profile": "local"}
 
 def summary(history):
     return [(version.value, version.state) for version in history]
+
+
+def metric(node, name):
+    return float(re.search(rf"^gossip_history_{name} (.+)$", node.running.metrics(), re.MULTILINE)[1])
 
 
 async def heal(one, other):
@@ -116,6 +121,8 @@ async def test_all_of_thousands_of_lost_writes_are_listed_at_their_node_after_it
             assert (lost[0].state, lost[1].state, lost[-1].is_delete) == ("deleted", "replaced", True)
             assert {version.replaced_by.origin.node_id for version in lost} == {"office"}
             assert lost.is_complete
+            assert [metric(node, "displaced_writes_total") for node in (branch, office)] == [len(lost), 0]
+            assert metric(branch, "used_bytes") > 100 * len(lost)
             assert not await office.kv.displaced()
             assert await office.kv.displaced(node_id="branch") == lost
 
@@ -213,11 +220,14 @@ async def test_a_failing_journal_fails_no_write_and_loses_nothing_that_it_could_
         await node.kv.put("users/7", "two")
         history = await node.kv.history("users/7")
         assert "cannot read its journal" in history.sources[0].problem
+        assert metric(node, "failing") == 1
+        assert metric(node, "pending_bytes") > 0
         (tmp_path / "history.db").rmdir()
         async with asyncio.timeout(30):
             while not (history := await node.kv.history("users/7")).is_complete:  # noqa: ASYNC110  no event
                 await asyncio.sleep(0.05)
         assert summary(history) == [("two", "current"), ("one", "replaced")]
+        assert [metric(node, name) for name in ("failing", "pending_bytes", "dropped_updates_total")] == [0, 0, 0]
 
 
 async def test_a_blocked_journal_delays_no_write_and_no_read_beyond_its_timeout(tmp_path, monkeypatch):
