@@ -5,7 +5,7 @@ from __future__ import annotations
 import logging
 import math
 import time
-from collections.abc import Callable, Iterable
+from collections.abc import Callable, Iterable, Sequence
 from contextlib import suppress
 from dataclasses import dataclass, replace
 from queue import Empty, SimpleQueue
@@ -213,6 +213,7 @@ class Stream(Generic[T]):
         on_open: receives, for each call, a function that interrupts it with a cause, so that the stream reconnects.
         on_interrupted: called when a call has failed or is moved, before any response of the next one.
         has_instance_lists: whether the items are lists of instances, of which a reader gets only the current one.
+        read_batch: converts a batch of responses into a single item, or returns None to leave each of them to `read`.
     """
 
     method: Callable[[Stubs], Callable[..., Any]]
@@ -233,6 +234,7 @@ class Stream(Generic[T]):
     on_open: Callable[[Callable[[str], None]], None] | None = None
     on_interrupted: Callable[[], None] | None = None
     has_instance_lists: bool = False
+    read_batch: Callable[[Sequence[Any]], T | None] | None = None
 
     @property
     def can_move(self) -> bool:

@@ -222,18 +222,22 @@ class RunningNode:
         self, listing: str, request: Any, items: Callable[[str, str | None], Iterator[tuple[str, Any]]]
     ) -> tuple[list[Any], str]:
         """Return one page of a listing in key order, and the token of the next page."""
+        prefix, last, limit = self.decode_page_request(listing, request)
+        page, more = await fill_page(partial(items, prefix), last, limit)
+        following = common.encode_page_token(f"{listing} {prefix}", page[-1][0].encode()) if more else ""
+        return [message for _, message in page], following
+
+    def decode_page_request(self, listing: str, request: Any) -> tuple[str, str | None, int]:
+        """Validate a request for a page. Returns its prefix, the previous page's last key, and the most items."""
         prefix: str = getattr(request, "prefix", "")
         self.limits.check_prefix(prefix)
         limit = self.limits.page_size(request.page_size)
-        scope = f"{listing} {prefix}"
-        token = common.decode_page_token(scope, request.page_token)
+        token = common.decode_page_token(f"{listing} {prefix}", request.page_token)
         try:
             last = token.decode() if token is not None else None
         except UnicodeDecodeError:
             raise LocalError("page_token does not belong to this listing", field="page_token") from None
-        page, more = await fill_page(partial(items, prefix), last, limit)
-        following = common.encode_page_token(scope, page[-1][0].encode()) if more else ""
-        return [message for _, message in page], following
+        return prefix, last, limit
 
     async def watch(
         self, view: Callable[[Store, str], WatchView[Update, M]], request: Any, context: Any

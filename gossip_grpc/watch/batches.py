@@ -6,7 +6,7 @@ A lone change is sent immediately. If many clients watch the same prefix, each t
 from __future__ import annotations
 
 import asyncio
-from collections.abc import Callable, Iterable
+from collections.abc import Callable, Iterable, Iterator
 from typing import Any
 
 from gossip_grpc.watch.wakeups import fan_out_pause
@@ -18,6 +18,22 @@ MAX_SHARED_BATCHES, MAX_SHARED_BATCH_BYTES = 8, 64 << 10
 
 MAX_BATCH_PAUSE = 0.4
 """The longest pause between two batches, in seconds."""
+
+
+class PackedResponses:
+    """Responses that were built inside their batch, so that a watcher which allows batches needs no copy of them.
+
+    Attributes:
+        messages: the messages for such a watcher.
+    """
+
+    def __init__(self, message: Any) -> None:
+        self._message = message
+        is_batch = len(message.batch) > 1 and message.ByteSize() <= MAX_BATCH_MESSAGE_BYTES
+        self.messages: list[Any] = [message] if is_batch else list(message.batch)
+
+    def __iter__(self) -> Iterator[Any]:
+        return iter(self._message.batch)
 
 
 class BatchCache:
@@ -57,6 +73,8 @@ class ResponseBatcher:
 
     def combine_responses(self, responses: Iterable[Any], *, is_caught_up: bool) -> list[Any]:
         """Return the messages for some responses. A watcher that has no backlog after them starts a pause."""
+        if isinstance(responses, PackedResponses):  # a chunk of a snapshot, which is not paced
+            return responses.messages
         batch = list(responses)
         if batch and is_caught_up:
             pause = fan_out_pause(self._count_watchers(), self._min_pause, MAX_BATCH_PAUSE)

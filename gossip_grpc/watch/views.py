@@ -7,7 +7,6 @@ from __future__ import annotations
 
 import asyncio
 from collections.abc import AsyncGenerator, Callable, Iterable, Iterator, Mapping, Sequence
-from functools import lru_cache
 from itertools import chain, islice, starmap, zip_longest
 from os.path import commonprefix
 from typing import Any, Generic, NamedTuple, TypeVar, cast
@@ -22,10 +21,10 @@ from gossip_grpc.core.model.records import Origin, Record, value_of, value_sort_
 from gossip_grpc.core.replica.store import Store
 from gossip_grpc.errors import LimitError, Reason
 from gossip_grpc.gen.gossip.v1 import cluster_pb2, common_pb2, counter_pb2, event_pb2, kv_pb2, set_pb2
+from gossip_grpc.watch.batches import PackedResponses
+from gossip_grpc.watch.encoded_keys import EncodedKeyCache
 from gossip_grpc.watch.log import (
     ENTRY_OVERHEAD_BYTES,
-    MAX_SHARED_ENTRY_BYTES,
-    MAX_SHARED_RESPONSES,
     LogEntry,
     ResponseCache,
     Watchers,
@@ -154,7 +153,7 @@ class _PrefixView(_Markers[R], Generic[U, P, R]):
 
 
 class KeyValueView(_PrefixView[RegisterUpdate, str, kv_pb2.KeyValueServiceWatchResponse]):
-    """The view of a watcher of registers."""
+    """The view of a watcher of registers. After a failover, hundreds of watchers share a snapshot through `cache`."""
 
     call = "kv"
     noun = "entries"
@@ -162,11 +161,17 @@ class KeyValueView(_PrefixView[RegisterUpdate, str, kv_pb2.KeyValueServiceWatchR
     markers = kv_pb2.KEY_VALUE_EVENT_KIND_RESET, kv_pb2.KEY_VALUE_EVENT_KIND_CURRENT, kv_pb2.KEY_VALUE_EVENT_KIND_SYNC
     kind = RegisterUpdate
 
+    def __init__(self, store: Store, prefix: str, cache: EncodedKeyCache | None = None) -> None:
+        super().__init__(store, prefix)
+        self._cache = cache or EncodedKeyCache()
+
     def snapshot_chunks(self) -> Iterator[Iterable[kv_pb2.KeyValueServiceWatchResponse]]:
         self._reached = LAST_RESERVED
-        while records := self._next_records():
+        while records := self._store.registers.read_range(self.prefix, self._reached, CHUNK_ITEMS, CHUNK_BYTES):
             self._reached = str(records[-1].slot)
-            yield map(_find_snapshot_entry, records)
+            if (chunk := self._cache.find_message("snapshot", records)) is None:
+                self._cache.add_message("snapshot", records, chunk := _encode_snapshot_entries(records))
+            yield chunk
         self._reached = None
 
     def change_responses(
@@ -186,18 +191,6 @@ class KeyValueView(_PrefixView[RegisterUpdate, str, kv_pb2.KeyValueServiceWatchR
 
     def _position_of(self, update: RegisterUpdate) -> str:
         return update.key
-
-    def _next_records(self) -> list[Record]:
-        records: list[Record] = []
-        size = 0
-        for key in self._store.registers.keys.after(self.prefix, self._reached):
-            record = self._store.registers.get(key)
-            if record is not None:
-                records.append(record)
-                size += len(value_of(record) or "")
-                if len(records) == CHUNK_ITEMS or size > CHUNK_BYTES:
-                    break
-        return records
 
     def _encode_update(self, update: RegisterUpdate, token: str) -> kv_pb2.KeyValueServiceWatchResponse:
         old = None if update.before is None else value_of(update.before)
@@ -302,23 +295,13 @@ class SetView(_PrefixView[SetUpdate, tuple[str, SortKey], set_pb2.SetServiceWatc
         )
 
 
-def _encode_snapshot_entry(record: Record) -> kv_pb2.KeyValueServiceWatchResponse:
-    return kv_pb2.KeyValueServiceWatchResponse(
-        kind=kv_pb2.KEY_VALUE_EVENT_KIND_SNAPSHOT,
-        key=str(record.slot),
-        entry=common.encode_entry(record),
-        dot=common.encode_dot(record),
-        clock=record.clock,
-    )
-
-
-_encode_shared_entry = lru_cache(MAX_SHARED_RESPONSES)(_encode_snapshot_entry)
-
-
-def _find_snapshot_entry(record: Record) -> kv_pb2.KeyValueServiceWatchResponse:
-    """Return the response for an entry. After a failover, hundreds of watchers need the same ones."""
-    is_small = len(value_of(record) or "") <= MAX_SHARED_ENTRY_BYTES
-    return _encode_shared_entry(record) if is_small else _encode_snapshot_entry(record)
+def _encode_snapshot_entries(records: list[Record]) -> PackedResponses:
+    message = kv_pb2.KeyValueServiceWatchResponse()
+    add_response, kind = message.batch.add, kv_pb2.KEY_VALUE_EVENT_KIND_SNAPSHOT
+    for record in records:
+        response = add_response(kind=kind, key=record.slot, clock=record.clock)
+        response.dot.CopyFrom(common.fill_entry(response.entry, record).dot)
+    return PackedResponses(message)
 
 
 def _encode_snapshot_element(key: str, place: SortKey) -> set_pb2.SetServiceWatchResponse:

@@ -207,8 +207,12 @@ _is_name_cached = lru_cache(1024)(is_name)  # a session names the same few nodes
 
 def encode_entry(record: Record) -> kv_pb2.Entry:
     """Encode a live register."""
+    return fill_entry(kv_pb2.Entry(), record)
+
+
+def fill_entry(entry: kv_pb2.Entry, record: Record) -> kv_pb2.Entry:
+    """Fill in an empty entry and return it, which is three times as fast as passing nested messages to constructors."""
     content = record.content
-    entry = kv_pb2.Entry()  # filling in a message is three times as fast as passing nested ones to its constructor
     entry.key, entry.clock = str(record.slot), record.clock
     dot = entry.dot
     writer, dot.sequence = dot.origin, record.sequence

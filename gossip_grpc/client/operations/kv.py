@@ -2,11 +2,11 @@
 
 from __future__ import annotations
 
-from collections.abc import Sequence
+from collections.abc import Iterable, Sequence
 from datetime import timedelta
-from itertools import compress
+from itertools import compress, starmap
 from types import EllipsisType
-from typing import Any, overload
+from typing import Any, NamedTuple, overload
 
 from gossip_grpc.client import arguments as checked
 from gossip_grpc.client.calls import (
@@ -21,6 +21,7 @@ from gossip_grpc.client.calls import (
 from gossip_grpc.client.operations.fields import (
     enum_reader,
     read_dot,
+    read_seconds,
     read_session,
     read_sync,
     read_time,
@@ -41,6 +42,22 @@ from gossip_grpc.client.results import (
 from gossip_grpc.gen.gossip.v1 import kv_pb2
 
 _read_kv_kind = enum_reader(kv_pb2.KeyValueEventKind, KeyValueEventKind)
+
+_new_tuple = tuple.__new__  # twice as fast as the constructor of a named tuple
+
+
+class _UnfrozenEntry:
+    """Has the layout of `Entry`, and becomes one once it is filled in: five times as fast as a frozen constructor."""
+
+    __slots__ = Entry.__slots__
+
+
+class SnapshotChunk(NamedTuple):
+    """Consecutive SNAPSHOT events of a watch, for a reader that needs only their entries."""
+
+    entries: list[Entry]
+    kind: KeyValueEventKind = KeyValueEventKind.SNAPSHOT
+    token: str = ""
 
 
 @overload
@@ -153,7 +170,7 @@ def list_entries(prefix: str = "", page_size: int = 0, *, timeout: float | None 
     return paged_call(
         lambda stubs: stubs.kv.List,
         lambda token: kv_pb2.KeyValueServiceListRequest(prefix=prefix, page_size=page_size, page_token=token),
-        lambda response: map(read_entry, response.entries),
+        lambda response: read_entries(response.entries),
         lambda _, entries: _session_of_entries(entries),
         timeout=timeout,
     )
@@ -164,7 +181,7 @@ def list_hidden_entries(prefix: str) -> Listing[Entry]:
     return paged_call(
         lambda stubs: stubs.kv.List,
         lambda token: kv_pb2.KeyValueServiceListRequest(prefix=prefix, page_token=token, only_hidden=True),
-        lambda response: map(read_entry, response.entries),
+        lambda response: read_entries(response.entries),
         timeout=None,
     )
 
@@ -195,27 +212,50 @@ def watch_entries(
 
 def _session_of_entries(entries: Sequence[Entry]) -> Session:
     """Returns the session token of a page: the dot of a single entry, or else all writes up to each origin's latest."""
-    clock = max((entry.clock for entry in entries), default=0)
+    clock = max([entry.clock for entry in entries], default=0)
     if len(entries) == 1:
         return Session(clock, (entries[0].dot,))
-    last: dict[Origin, Dot] = {}
+    last: dict[Origin, int] = {}
     for entry in entries:
-        dot = entry.dot
-        if dot.origin not in last or last[dot.origin].sequence < dot.sequence:
-            last[dot.origin] = dot
-    return Session(clock, (), tuple(last.values()))
+        origin, sequence = entry.dot
+        if sequence > last.get(origin, 0):
+            last[origin] = sequence
+    return Session(clock, (), tuple(starmap(Dot, last.items())))
 
 
 def read_entry(entry: kv_pb2.Entry) -> Entry:
     """Decodes an entry."""
-    return Entry(
-        entry.key,
-        read_value(entry.value),
-        read_dot(entry.dot),
-        entry.clock,
-        read_time(entry, "expire_time"),
-        entry.node_bound,
-    )
+    return read_entries((entry,))[0]
+
+
+def read_entries(messages: Iterable[kv_pb2.Entry]) -> list[Entry]:
+    """Decodes entries. This loop is most of the cost of a listing or a new mirror, so it avoids Python calls."""
+    entries: list[Entry] = []
+    origins: dict[tuple[str, int], Origin] = {}
+    for message in messages:
+        value, dot = message.value, message.dot
+        writer = dot.origin
+        name = writer.node_id, writer.generation
+        origin = origins.get(name) or origins.setdefault(name, Origin(*name))
+        entry: Any = _UnfrozenEntry()
+        entry.key = message.key
+        entry.value = value.text or read_value(value)
+        entry.dot = _new_tuple(Dot, (origin, dot.sequence))
+        entry.clock = message.clock
+        entry.expires_at = read_seconds(message.expire_time) if message.HasField("expire_time") else None
+        entry.node_bound = message.node_bound
+        entry.__class__ = Entry
+        entries.append(entry)
+    return entries
+
+
+def read_snapshot_chunk(batch: Sequence[kv_pb2.KeyValueServiceWatchResponse]) -> SnapshotChunk | None:
+    """Decodes a batch of a watch if it has only SNAPSHOT events. Returns None for any other batch."""
+    snapshot = kv_pb2.KEY_VALUE_EVENT_KIND_SNAPSHOT
+    if batch[0].kind != snapshot:
+        return None
+    entries = [response.entry for response in batch if response.kind == snapshot]
+    return SnapshotChunk(read_entries(entries)) if len(entries) == len(batch) else None
 
 
 def _read_kv_event(response: kv_pb2.KeyValueServiceWatchResponse) -> KeyValueEvent:

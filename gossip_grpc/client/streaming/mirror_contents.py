@@ -17,7 +17,7 @@ from typing import Any, NamedTuple
 
 from gossip_grpc.client.calls import RequestStream
 from gossip_grpc.client.operations.fields import read_dot, read_value
-from gossip_grpc.client.results import Dot, KeyValueEvent, Session, Value
+from gossip_grpc.client.results import Dot, Entry, KeyValueEvent, Session, Value
 from gossip_grpc.gen.gossip.v1 import kv_pb2
 from gossip_grpc.runtime.process import ProcessLocal
 
@@ -112,6 +112,13 @@ class Replica:
         """Apply an event. Returns whether the key's value has changed."""
         value = None if event.entry is None else event.entry.value
         return self._set_value(event.key, value, KeyVersion(event.dot, event.clock))
+
+    def add_snapshot_entries(self, entries: list[Entry]) -> None:
+        """Like `apply`, for a chunk of the snapshot. A node sends no change of a key before the key's chunk."""
+        new_tuple = tuple.__new__  # twice as fast as the constructor of a named tuple
+        self.values.update({entry.key: entry.value for entry in entries})
+        self._versions.update({entry.key: new_tuple(KeyVersion, (entry.dot, entry.clock)) for entry in entries})
+        self._clock = max(self._clock, *[entry.clock for entry in entries])
 
     def adopt_new_writes(self, unsynced: Replica, keys: Iterable[str] | None = None) -> list[str]:
         """Copy the writes that a node has made or received since this replica was last in sync.

@@ -12,12 +12,12 @@ from collections.abc import Callable, ItemsView, Iterable, Iterator, Mapping, Va
 from concurrent import futures
 from dataclasses import replace
 from functools import partial
-from typing import Any, TypeAlias, TypeVar
+from typing import Any, TypeAlias, TypeVar, cast
 
 from gossip_grpc.client.arguments import invalid_argument
 from gossip_grpc.client.calls import ClientCall, Stream
 from gossip_grpc.client.logs import log_visibly
-from gossip_grpc.client.operations.kv import watch_entries
+from gossip_grpc.client.operations.kv import SnapshotChunk, read_snapshot_chunk, watch_entries
 from gossip_grpc.client.results import KeyValueEvent, KeyValueEventKind, SyncStatus, Value
 from gossip_grpc.client.runners import AsyncStreamRunner, StreamRunner
 from gossip_grpc.client.streaming.background_stream import (
@@ -51,6 +51,8 @@ CACHED_START_WAIT = 1.0
 
 CachePath: TypeAlias = str | os.PathLike[str] | None
 
+_WatchItem: TypeAlias = KeyValueEvent | SnapshotChunk
+
 T = TypeVar("T")
 
 _forked_at: dict[Process, float] = {}
@@ -77,12 +79,12 @@ class OpenMirrors(set["_BaseMirror"]):
         return replace(call, read=read), show
 
 
-class _BaseMirror(BaseBackgroundStream[KeyValueEvent], Mapping[str, Value]):
+class _BaseMirror(BaseBackgroundStream[_WatchItem], Mapping[str, Value]):
     """The mapping behind `Mirror` and `AsyncMirror`. Reads are thread-safe."""
 
     def _init_watch(self, client: object, prefix: str, on_change: OnChange | None, on_batch: OnBatch | None) -> str:
         """Set up the watch and the empty contents. Return a description for log messages."""
-        self._watch = watch_entries(prefix, report_sync=True)
+        self._watch = cast("Stream[_WatchItem]", watch_entries(prefix, report_sync=True))
         self._prefix = prefix
         self._on_change = _checked_callback("on_change", on_change, 2, "two arguments: the key and its new value")
         self._on_batch = _checked_callback("on_batch", on_batch, 1, "one argument: a dict of the changed keys")
@@ -127,18 +129,21 @@ class _BaseMirror(BaseBackgroundStream[KeyValueEvent], Mapping[str, Value]):
         self._current_contents()
         return super().problem
 
-    def _new_stream(self) -> Stream[KeyValueEvent]:
+    def _new_stream(self) -> Stream[_WatchItem]:
         self._open.add(self)
         self._incoming, self._collector = Replica(), BatchCollector()
-        return replace(self._watch, waiting=self._waiting)
+        return replace(self._watch, waiting=self._waiting, read_batch=read_snapshot_chunk)
 
     def _on_stopped(self) -> None:
         self._open.discard(self)
         if self._cache is not None:
             self._cache.stop()
 
-    def _apply_event(self, event: KeyValueEvent) -> bool:
-        if event.kind is KeyValueEventKind.RESET:
+    def _apply_event(self, event: _WatchItem) -> bool:
+        if isinstance(event, SnapshotChunk):
+            self._incoming = self._incoming or Replica()
+            self._incoming.add_snapshot_entries(event.entries)
+        elif event.kind is KeyValueEventKind.RESET:
             self._incoming, self._collector = Replica(), BatchCollector()
             self._waiting.problem = self._waiting.problem or "a new snapshot is loading"
         elif event.kind in (KeyValueEventKind.CURRENT, KeyValueEventKind.SYNC):
@@ -237,7 +242,7 @@ class _BaseMirror(BaseBackgroundStream[KeyValueEvent], Mapping[str, Value]):
     __hash__ = object.__hash__
 
 
-class AsyncMirror(_BaseMirror, AsyncBackgroundStream[KeyValueEvent]):
+class AsyncMirror(_BaseMirror, AsyncBackgroundStream[_WatchItem]):
     """A read-only mapping of the keys with a prefix, kept current by a task inside `async with`.
 
     Create it with `client.kv.mirror()`. Entering the block waits for the initial snapshot, and raises a `GossipError`
@@ -293,7 +298,7 @@ class AsyncMirror(_BaseMirror, AsyncBackgroundStream[KeyValueEvent]):
                 _report_callback_error(f"{name} failed for {subject}")
 
 
-class Mirror(_BaseMirror, BackgroundStream[KeyValueEvent]):
+class Mirror(_BaseMirror, BackgroundStream[_WatchItem]):
     """A read-only mapping of the keys with a prefix, kept current by a thread until `close`.
 
     Create it with `client.kv.mirror()`, which waits for the initial snapshot. After that the mirror reconnects

@@ -263,6 +263,12 @@ class ResultStream(Generator[T, None, None]):
         self._buffer.close(wait=True)
 
     def __next__(self) -> T:
+        buffer = self._buffer
+        if buffer.is_listing and not buffer.is_closed:  # `read` would cost as much as decoding the item
+            try:
+                return buffer.items.popleft()
+            except IndexError:
+                pass
         try:
             return self.read()
         except EOFError:
@@ -426,6 +432,9 @@ class AsyncResultStream(AsyncGenerator[T, None]):
         await self._buffer.aclose()
 
     async def __anext__(self) -> T:
+        buffer = self._buffer
+        if buffer.is_listing and buffer.items and not buffer.is_closed:  # as in `ResultStream`
+            return buffer.items.popleft()
         try:
             return await self.read()
         except EOFError:

@@ -146,8 +146,11 @@ class ResumableStream(Generic[T]):
 
     def on_response(self, target: Target, response: Message) -> Iterator[T]:
         """Yield the events that the caller should receive for a message."""
-        if not is_empty(response):
-            for part in getattr(response, "batch", ()) or [response]:
+        batch, read_batch = getattr(response, "batch", ()), self._stream.read_batch
+        if batch and read_batch is not None and (item := read_batch(batch)) is not None:
+            yield from self._on_event(target, item)
+        elif batch or not is_empty(response):
+            for part in batch or [response]:
                 yield from self._on_event(target, self._stream.read(part))
 
     def _on_event(self, target: Target, event: T) -> Iterator[T]:

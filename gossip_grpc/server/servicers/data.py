@@ -33,10 +33,11 @@ from gossip_grpc.gen.gossip.v1 import (
 from gossip_grpc.peers.protocol import check_size
 from gossip_grpc.runtime.logs import get_logger
 from gossip_grpc.server.conditional_writes import ConditionalWrites
-from gossip_grpc.server.entry_pages import EntryPage
+from gossip_grpc.server.entry_pages import read_entry_page
 from gossip_grpc.server.history.recorder import HistoryRecorder
 from gossip_grpc.server.methods import client_of
 from gossip_grpc.server.running_node import RunningNode, fill_page
+from gossip_grpc.watch.encoded_keys import EncodedKeyCache
 from gossip_grpc.watch.views import LAST_RESERVED, EventView, KeyValueView, SetView
 from gossip_grpc.wire import common
 from gossip_grpc.wire.common import decode_ttl, encode_timestamp
@@ -58,6 +59,8 @@ class KeyValueServicer(kv_pb2_grpc.KeyValueServiceServicer):
         self._node = node
         self._history = history
         self.conditional_writes = ConditionalWrites(node, history)
+        self._encoded_keys = EncodedKeyCache()
+        node.memory.add_part("listings", lambda: self._encoded_keys.memory_bytes)
 
     async def Get(self, request: kv_pb2.KeyValueServiceGetRequest, context: Any) -> kv_pb2.KeyValueServiceGetResponse:
         await self._node.sessions.wait_for_session(request, context)
@@ -155,6 +158,8 @@ class KeyValueServicer(kv_pb2_grpc.KeyValueServiceServicer):
         self, request: kv_pb2.KeyValueServiceListRequest, context: Any
     ) -> kv_pb2.KeyValueServiceListResponse:
         await self._node.sessions.wait_for_session(request, context)
+        if not request.only_hidden:
+            return await read_entry_page(self._node, self._encoded_keys, request)
         store = self._node.engine.store
 
         def hidden_entries(prefix: str, last: str | None) -> Iterator[tuple[str, kv_pb2.Entry]]:
@@ -162,8 +167,7 @@ class KeyValueServicer(kv_pb2_grpc.KeyValueServiceServicer):
             for key in sorted(key for key in hidden if key.startswith(prefix) and key > (last or LAST_RESERVED)):
                 yield key, common.encode_entry(hidden[key])
 
-        entries = hidden_entries if request.only_hidden else EntryPage(self._node, request.page_size).read_entries
-        items, token = await self._node.list_page("kv", request, entries)
+        items, token = await self._node.list_page("kv", request, hidden_entries)
         return kv_pb2.KeyValueServiceListResponse(entries=items, next_page_token=token)
 
     async def PutMany(
@@ -210,7 +214,7 @@ class KeyValueServicer(kv_pb2_grpc.KeyValueServiceServicer):
     def Watch(
         self, request: kv_pb2.KeyValueServiceWatchRequest, context: Any
     ) -> AsyncIterator[kv_pb2.KeyValueServiceWatchResponse]:
-        return self._node.watch(KeyValueView, request, context)
+        return self._node.watch(partial(KeyValueView, cache=self._encoded_keys), request, context)
 
     def _check_client_key(self, key: str, field: str = "key") -> None:
         """Reject a key that no client can have written, such as that of a service instance."""
