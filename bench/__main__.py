@@ -13,7 +13,9 @@ from bench import (
     disk_writes,
     failures,
     fleet,
+    joins,
     latency,
+    listings,
     machine,
     memory,
     peers,
@@ -42,6 +44,8 @@ BENCHMARKS: dict[str, Benchmark] = {
         # Memory, disk and large data
         memory.BENCHMARK,
         disk_writes.BENCHMARK,
+        joins.BENCHMARK,
+        listings.BENCHMARK,
         # Membership
         peers.BENCHMARK,
         *failures.BENCHMARKS,

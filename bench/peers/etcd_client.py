@@ -1,0 +1,79 @@
+"""The few calls of etcd's gRPC API that the benchmarks of joins and listings need, on grpc.aio."""
+
+from __future__ import annotations
+
+import json
+import urllib.request
+from collections.abc import Iterable
+from typing import Any
+
+import grpc
+from google.protobuf import descriptor_pb2, message_factory, text_format
+
+_SCHEMA = """
+name: "etcd_subset.proto" syntax: "proto3"
+message_type { name: "KeyValue"
+  field { name: "key" number: 1 type: TYPE_BYTES } field { name: "value" number: 5 type: TYPE_BYTES } }
+message_type { name: "Range"
+  field { name: "key" number: 1 type: TYPE_BYTES } field { name: "range_end" number: 2 type: TYPE_BYTES }
+  field { name: "serializable" number: 7 type: TYPE_BOOL } }
+message_type { name: "RangeResponse" field { name: "kvs" number: 2 type_name: ".KeyValue" label: LABEL_REPEATED } }
+message_type { name: "Put"
+  field { name: "key" number: 1 type: TYPE_BYTES } field { name: "value" number: 2 type: TYPE_BYTES } }
+message_type { name: "Operation" field { name: "put" number: 2 type_name: ".Put" } }
+message_type { name: "Txn" field { name: "success" number: 2 type_name: ".Operation" label: LABEL_REPEATED } }
+message_type { name: "Watch" field { name: "create" number: 1 type_name: ".Range" } }
+"""
+_TYPES: dict[str, Any] = message_factory.GetMessages([text_format.Parse(_SCHEMA, descriptor_pb2.FileDescriptorProto())])
+
+TIMEOUT = 60.0
+
+_OPTIONS = [
+    ("grpc.enable_http_proxy", 0),
+    # Otherwise the wait for a starting server would be rounded up to gRPC's backoff.
+    ("grpc.initial_reconnect_backoff_ms", 100),
+    ("grpc.max_reconnect_backoff_ms", 100),
+]
+
+
+class EtcdClient:
+    """A client of one member. Its calls wait for the member to listen, and its reads are local, like ours."""
+
+    def __init__(self, address: str) -> None:
+        self._channel = grpc.aio.insecure_channel(address, _OPTIONS)
+
+    async def _call(self, method: str, request: Any) -> bytes:
+        call: Any = self._channel.unary_unary(f"/etcdserverpb.KV/{method}")
+        response: bytes = await call(request.SerializeToString(), timeout=TIMEOUT, wait_for_ready=True)
+        return response
+
+    async def put_many(self, entries: Iterable[tuple[str, str]]) -> None:
+        """Write at most 128 keys in one transaction."""
+        puts = [{"put": {"key": key.encode(), "value": value.encode()}} for key, value in entries]
+        await self._call("Txn", _TYPES["Txn"](success=puts))
+
+    async def read_prefix(self, prefix: str) -> dict[str, str]:
+        """Return the keys that have a prefix."""
+        raw = await self._call("Range", _TYPES["Range"](**_range_of(prefix), serializable=True))
+        return {pair.key.decode(): pair.value.decode() for pair in _TYPES["RangeResponse"].FromString(raw).kvs}
+
+    async def open_watch(self, prefix: str) -> None:
+        """Start a watch, and cancel it as soon as the server has confirmed it."""
+        request = _TYPES["Watch"](create=_range_of(prefix)).SerializeToString()
+        call: Any = self._channel.stream_stream("/etcdserverpb.Watch/Watch")(iter([request]), timeout=TIMEOUT)
+        await call.read()
+        call.cancel()
+
+    async def close(self) -> None:
+        await self._channel.close()
+
+
+def add_member(address: str, peer_url: str) -> None:
+    """Announce a new member, which may then start."""
+    opener = urllib.request.build_opener(urllib.request.ProxyHandler({}))
+    body = json.dumps({"peerURLs": [peer_url]}).encode()
+    opener.open(f"http://{address}/v3/cluster/member/add", body, TIMEOUT).close()
+
+
+def _range_of(prefix: str) -> dict[str, bytes]:
+    return {"key": prefix.encode(), "range_end": prefix.encode() + b"\xff"}
