@@ -225,7 +225,7 @@ def metrics() -> Rows:
 
 
 def _scrape() -> str:
-    """Scrape a node that exports every metric: it has a disk, a certificate and another site, and has run a round."""
+    """Scrape a node that exports every metric: it has a disk, a history, a certificate and another site."""
     with TemporaryDirectory() as folder:
         key = Path(folder) / "cluster.key"
         key.touch(0o600)
@@ -243,6 +243,7 @@ def _scrape() -> str:
                     client_listen=free,
                     http_listen=free,
                     data_dir=f"{folder}/{name}",
+                    history_prefixes=("*",),
                     cluster_key_file=str(key),
                 )
             )
