@@ -12,8 +12,9 @@ from typing import Any
 import pytest
 
 from gossip_grpc import AsyncClient, Client, Node
-from gossip_grpc.client import Entry, PermissionDeniedError
+from gossip_grpc.client import Dot, Entry, PermissionDeniedError
 from gossip_grpc.client.operations import kv
+from gossip_grpc.client.streaming.mirror_contents import AcknowledgedWrite, Replica, read_snapshot_chunk
 from gossip_grpc.core.model.records import Kind, Lease
 from gossip_grpc.core.replica.store import Store
 from gossip_grpc.gen.gossip.v1 import kv_pb2
@@ -22,7 +23,7 @@ from gossip_grpc.watch import encoded_keys
 from gossip_grpc.watch.encoded_keys import EncodedKeyCache
 from gossip_grpc.watch.views import KeyValueView
 from tests.nodes import config, servicers, take, until
-from tests.samples import A, register
+from tests.samples import A, B, register
 
 
 async def read_keys(client: AsyncClient, prefix: str = "") -> dict[str, Any]:
@@ -140,6 +141,21 @@ async def test_a_mirror_decodes_its_snapshot_in_chunks(node: Node, monkeypatch: 
         assert not any(decoded)
         await node.kv.put_many({"k1": "new", "k2": "new"})
         await until(lambda: mirror["k1"] == mirror["k2"] == "new")
+
+
+@pytest.mark.parametrize(
+    ("writer", "sequence", "clock", "is_included"),
+    [(A, 7, 50, True), (A, 8, 50, False), (B, 99, 50, True), (B, 1, 51, False)],
+)
+def test_a_chunk_tells_which_acknowledged_writes_it_includes(
+    writer: Any, sequence: int, clock: int, is_included: bool
+) -> None:
+    store, replica = Store(B), Replica()
+    store.merge([register("a", "1", A, 7, clock=50)], 0.0)
+    chunk = read_snapshot_chunk(list(next(KeyValueView(store, "").snapshot_chunks())))
+    assert chunk is not None
+    replica.add_chunk(chunk)
+    assert replica.has_write(AcknowledgedWrite("a", "2", Dot(writer, sequence), clock, 0.0)) == is_included
 
 
 async def test_a_listed_entry_is_an_ordinary_entry(node: Node) -> None:

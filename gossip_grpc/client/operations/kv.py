@@ -6,7 +6,7 @@ from collections.abc import Iterable, Sequence
 from datetime import timedelta
 from itertools import compress, starmap
 from types import EllipsisType
-from typing import Any, NamedTuple, overload
+from typing import Any, overload
 
 from gossip_grpc.client import arguments as checked
 from gossip_grpc.client.calls import (
@@ -50,14 +50,6 @@ class _UnfrozenEntry:
     """Has the layout of `Entry`, and becomes one once it is filled in: five times as fast as a frozen constructor."""
 
     __slots__ = Entry.__slots__
-
-
-class SnapshotChunk(NamedTuple):
-    """Consecutive SNAPSHOT events of a watch, for a reader that needs only their entries."""
-
-    entries: list[Entry]
-    kind: KeyValueEventKind = KeyValueEventKind.SNAPSHOT
-    token: str = ""
 
 
 @overload
@@ -229,7 +221,7 @@ def read_entry(entry: kv_pb2.Entry) -> Entry:
 
 
 def read_entries(messages: Iterable[kv_pb2.Entry]) -> list[Entry]:
-    """Decodes entries. This loop is most of the cost of a listing or a new mirror, so it avoids Python calls."""
+    """Decodes entries. This loop is most of the cost of a listing, so it avoids Python calls."""
     entries: list[Entry] = []
     origins: dict[tuple[str, int], Origin] = {}
     for message in messages:
@@ -247,15 +239,6 @@ def read_entries(messages: Iterable[kv_pb2.Entry]) -> list[Entry]:
         entry.__class__ = Entry
         entries.append(entry)
     return entries
-
-
-def read_snapshot_chunk(batch: Sequence[kv_pb2.KeyValueServiceWatchResponse]) -> SnapshotChunk | None:
-    """Decodes a batch of a watch if it has only SNAPSHOT events. Returns None for any other batch."""
-    snapshot = kv_pb2.KEY_VALUE_EVENT_KIND_SNAPSHOT
-    if batch[0].kind != snapshot:
-        return None
-    entries = [response.entry for response in batch if response.kind == snapshot]
-    return SnapshotChunk(read_entries(entries)) if len(entries) == len(batch) else None
 
 
 def _read_kv_event(response: kv_pb2.KeyValueServiceWatchResponse) -> KeyValueEvent:

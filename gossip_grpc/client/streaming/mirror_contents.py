@@ -11,13 +11,14 @@ from __future__ import annotations
 import threading
 import time
 from collections import OrderedDict
-from collections.abc import Iterable, Iterator
+from collections.abc import Iterable, Iterator, Sequence
 from contextlib import contextmanager
-from typing import Any, NamedTuple
+from sys import intern
+from typing import Any, NamedTuple, TypeAlias
 
 from gossip_grpc.client.calls import RequestStream
 from gossip_grpc.client.operations.fields import read_dot, read_value
-from gossip_grpc.client.results import Dot, Entry, KeyValueEvent, Session, Value
+from gossip_grpc.client.results import Dot, KeyValueEvent, KeyValueEventKind, Origin, Session, Value
 from gossip_grpc.gen.gossip.v1 import kv_pb2
 from gossip_grpc.runtime.process import ProcessLocal
 
@@ -34,6 +35,33 @@ class KeyVersion(NamedTuple):
 
     dot: Dot | None
     clock: int
+
+
+_FlatVersion: TypeAlias = tuple[str, int, int, int]
+"""A `KeyVersion` as node ID, generation, sequence and clock. The garbage collector stops scanning a plain tuple."""
+
+
+class SnapshotChunk(NamedTuple):
+    """Consecutive SNAPSHOT events of a watch, reduced to what a mirror keeps of them."""
+
+    values: dict[str, Value]
+    versions: dict[str, _FlatVersion]
+    kind: KeyValueEventKind = KeyValueEventKind.SNAPSHOT
+    token: str = ""
+
+
+def read_snapshot_chunk(batch: Sequence[kv_pb2.KeyValueServiceWatchResponse]) -> SnapshotChunk | None:
+    """Decode a batch of a watch if it has only SNAPSHOT events. Returns None for any other batch."""
+    values: dict[str, Value] = {}
+    versions: dict[str, _FlatVersion] = {}
+    for response in batch:
+        if response.kind != kv_pb2.KEY_VALUE_EVENT_KIND_SNAPSHOT:
+            return None
+        key, value, dot = response.key, response.entry.value, response.dot
+        writer = dot.origin
+        values[key] = value.text or read_value(value)
+        versions[key] = intern(writer.node_id), writer.generation, dot.sequence, response.clock
+    return SnapshotChunk(values, versions)
 
 
 class AcknowledgedWrite(NamedTuple):
@@ -105,7 +133,7 @@ class Replica:
         self.is_complete = False
         self._clock = 0  # the highest one applied
         self._synced_clock: int | None = None
-        self._versions: dict[str, KeyVersion] = {}
+        self._versions: dict[str, KeyVersion | _FlatVersion] = {}
         self._deletions: OrderedDict[str, KeyVersion] = OrderedDict()
 
     def apply(self, event: KeyValueEvent) -> bool:
@@ -113,12 +141,11 @@ class Replica:
         value = None if event.entry is None else event.entry.value
         return self._set_value(event.key, value, KeyVersion(event.dot, event.clock))
 
-    def add_snapshot_entries(self, entries: list[Entry]) -> None:
+    def add_chunk(self, chunk: SnapshotChunk) -> None:
         """Like `apply`, for a chunk of the snapshot. A node sends no change of a key before the key's chunk."""
-        new_tuple = tuple.__new__  # twice as fast as the constructor of a named tuple
-        self.values.update({entry.key: entry.value for entry in entries})
-        self._versions.update({entry.key: new_tuple(KeyVersion, (entry.dot, entry.clock)) for entry in entries})
-        self._clock = max(self._clock, *[entry.clock for entry in entries])
+        self.values.update(chunk.values)
+        self._versions.update(chunk.versions)
+        self._clock = max(self._clock, *[version[-1] for version in chunk.versions.values()])
 
     def adopt_new_writes(self, unsynced: Replica, keys: Iterable[str] | None = None) -> list[str]:
         """Copy the writes that a node has made or received since this replica was last in sync.
@@ -147,7 +174,11 @@ class Replica:
         return changed
 
     def _version_of(self, key: str) -> KeyVersion | None:
-        return self._versions.get(key) or self._deletions.get(key)
+        version = self._versions.get(key) or self._deletions.get(key)
+        if version is None or isinstance(version, KeyVersion):
+            return version
+        node_id, generation, sequence, clock = version
+        return KeyVersion(Dot(Origin(node_id, generation), sequence), clock)
 
     def _set_value(self, key: str, value: Value | None, version: KeyVersion) -> bool:
         before = self.values.get(key)

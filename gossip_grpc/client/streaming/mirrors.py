@@ -17,7 +17,7 @@ from typing import Any, TypeAlias, TypeVar, cast
 from gossip_grpc.client.arguments import invalid_argument
 from gossip_grpc.client.calls import ClientCall, Stream
 from gossip_grpc.client.logs import log_visibly
-from gossip_grpc.client.operations.kv import SnapshotChunk, read_snapshot_chunk, watch_entries
+from gossip_grpc.client.operations.kv import watch_entries
 from gossip_grpc.client.results import KeyValueEvent, KeyValueEventKind, SyncStatus, Value
 from gossip_grpc.client.runners import AsyncStreamRunner, StreamRunner
 from gossip_grpc.client.streaming.background_stream import (
@@ -32,6 +32,8 @@ from gossip_grpc.client.streaming.mirror_contents import (
     BatchCollector,
     MirrorContents,
     Replica,
+    SnapshotChunk,
+    read_snapshot_chunk,
     writes_of,
 )
 from gossip_grpc.runtime.green_threads import enable_gevent
@@ -142,7 +144,7 @@ class _BaseMirror(BaseBackgroundStream[_WatchItem], Mapping[str, Value]):
     def _apply_event(self, event: _WatchItem) -> bool:
         if isinstance(event, SnapshotChunk):
             self._incoming = self._incoming or Replica()
-            self._incoming.add_snapshot_entries(event.entries)
+            self._incoming.add_chunk(event)
         elif event.kind is KeyValueEventKind.RESET:
             self._incoming, self._collector = Replica(), BatchCollector()
             self._waiting.problem = self._waiting.problem or "a new snapshot is loading"
