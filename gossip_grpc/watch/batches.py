@@ -28,12 +28,12 @@ class PackedResponses:
     """
 
     def __init__(self, message: Any) -> None:
-        self._message = message
+        self._responses: Iterable[Any] = message.batch
         is_batch = len(message.batch) > 1 and message.ByteSize() <= MAX_BATCH_MESSAGE_BYTES
         self.messages: list[Any] = [message] if is_batch else list(message.batch)
 
     def __iter__(self) -> Iterator[Any]:
-        return iter(self._message.batch)
+        return iter(self._responses)
 
 
 class BatchCache:
