@@ -20,8 +20,14 @@ const reregistrationPeriod = 10 * time.Second
 // maxSyncExtension is the most that a node adds to a running period by coming in sync, so that no period reaches 15 s.
 const maxSyncExtension = 4 * time.Second
 
-// restartCauses say that an instance is unhealthy only because its node has restarted.
-var restartCauses = []string{"not checked yet", "not registered again since its node restarted"}
+// isUnverified reports whether an instance is unhealthy only because nothing has confirmed it yet, as after a restart.
+func isUnverified(instance *gossipv1.Instance) bool {
+	if instance.CauseCode != gossipv1.InstanceCause_INSTANCE_CAUSE_UNSPECIFIED {
+		return instance.CauseCode == gossipv1.InstanceCause_INSTANCE_CAUSE_UNVERIFIED
+	}
+	// Nodes up to 0.7.0 send only the text.
+	return instance.Cause == "not checked yet" || instance.Cause == "not registered again since its node restarted"
+}
 
 type instanceKey struct {
 	service, address string
@@ -88,7 +94,7 @@ func (l *instanceList) apply(response *gossipv1.DiscoveryServiceWatchResponse) {
 	}
 	for _, instance := range response.Removed {
 		// A restarted node lists a peer's instances from its disk, until that peer is back and doubts them.
-		if listed := l.listed[keyOf(instance)]; listed != nil && l.hasReconnected && slices.Contains(restartCauses, instance.Cause) {
+		if listed := l.listed[keyOf(instance)]; listed != nil && l.hasReconnected && isUnverified(instance) {
 			l.missing[keyOf(instance)] = listed
 		}
 		delete(l.listed, keyOf(instance))

@@ -14,11 +14,13 @@ UNCHECKED = "not checked yet"
 UNCONFIRMED = "not registered again since its node restarted"
 """Why an instance without a check is unhealthy if its node was down for longer than the registration lasts."""
 
-WITHDRAWN = "withdrawn"
-"""The cause of an instance that has left a watch's list for a reason of its own, and not because its node is down."""
 
-VANISHED = "vanished with its node"
-"""The cause of an instance that has left a watch's list only because its node is down or has restarted."""
+def is_unverified_text(cause: str) -> bool:
+    """Whether a cause stands for INSTANCE_CAUSE_UNVERIFIED. Nodes up to 0.7.0 send and store only the text.
+
+    Their clients decide by the two texts as well, so these must never change.
+    """
+    return cause in (UNCHECKED, UNCONFIRMED)
 
 
 def zone_from_environment() -> str:

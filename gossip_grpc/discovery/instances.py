@@ -23,6 +23,7 @@ from typing import cast
 from google.protobuf.message import DecodeError
 from xxhash import xxh3_64_intdigest
 
+from gossip_grpc.common.instance_lists import is_unverified_text
 from gossip_grpc.config.addresses import Address
 from gossip_grpc.core.crdt.leases import lease_of
 from gossip_grpc.core.crdt.members import member_of
@@ -52,6 +53,8 @@ HEALTHY = discovery_pb2.INSTANCE_HEALTH_HEALTHY
 UNHEALTHY = discovery_pb2.INSTANCE_HEALTH_UNHEALTHY
 DRAINING = discovery_pb2.INSTANCE_HEALTH_DRAINING
 _HEALTHS = (HEALTHY, UNHEALTHY, DRAINING)
+
+UNVERIFIED = discovery_pb2.INSTANCE_CAUSE_UNVERIFIED
 
 MAX_CAUSE_LENGTH = 500
 """Characters in the reason why an instance is unhealthy."""
@@ -269,6 +272,10 @@ def _decode_instance(key: str, value: str | bytes, node_id: str, zone: str) -> d
     for name in _STORED_FIELDS:
         instance.ClearField(name)  # type: ignore[arg-type]  # the names come from the schema
     instance.node_id, instance.zone = node_id, instance.zone or zone
+    is_unverified = instance.cause_code == UNVERIFIED or is_unverified_text(instance.cause)
+    instance.ClearField("cause_code")  # after a rollback, a node keeps the code that it does not know
+    if is_unverified and instance.health == UNHEALTHY:
+        instance.cause_code = UNVERIFIED
     return instance
 
 

@@ -6,7 +6,7 @@ from dataclasses import dataclass
 from enum import Enum, auto
 from typing import TYPE_CHECKING, NamedTuple, cast
 
-from gossip_grpc.common.instance_lists import UNCHECKED
+from gossip_grpc.common.instance_lists import UNCHECKED, UNCONFIRMED
 from gossip_grpc.discovery import instances, merge
 from gossip_grpc.gen.gossip.v1 import discovery_pb2
 
@@ -60,10 +60,13 @@ class Health(NamedTuple):
     """The verdict of an instance's health check."""
 
     is_healthy: bool = False
-    cause: str = UNCHECKED
+    cause: str = ""
+    cause_code: discovery_pb2.InstanceCause.ValueType = discovery_pb2.INSTANCE_CAUSE_UNSPECIFIED
 
 
-HEALTHY = Health(is_healthy=True, cause="")
+HEALTHY = Health(is_healthy=True)
+AWAITING_CHECK = Health(cause=UNCHECKED, cause_code=instances.UNVERIFIED)
+AWAITING_HOLDER = Health(cause=UNCONFIRMED, cause_code=instances.UNVERIFIED)
 
 
 @dataclass(frozen=True, slots=True, eq=False)
@@ -110,7 +113,7 @@ class LocalInstance:
         current.CopyFrom(self.instance)
         if current.health != instances.DRAINING:
             current.health = instances.HEALTHY if self.health.is_healthy else instances.UNHEALTHY
-            current.cause = self.health.cause
+            current.cause, current.cause_code = self.health.cause, self.health.cause_code
         return current
 
     def encode_record(self) -> bytes:
@@ -135,7 +138,7 @@ class LocalInstance:
         before = self.check, self.first_caller
         ranked = sorted(self.claims.values(), key=lambda claim: not claim.is_draining)
         if self.instance.health == instances.DRAINING and not ranked[-1].is_draining:
-            self.check, self.health = None, Health()  # the results describe a drained process, which was replaced
+            self.check, self.health = None, AWAITING_CHECK  # the results were those of a drained process
         self.instance = ranked[-1].instance
         checked = next((claim for claim in reversed(ranked) if claim.check is not None), ranked[-1])
         if checked.check is None:

@@ -37,7 +37,7 @@ from contextlib import suppress
 from functools import partial
 from typing import TYPE_CHECKING, Protocol, TypeVar
 
-from gossip_grpc.common.instance_lists import REREGISTRATION_PERIOD, UNCONFIRMED
+from gossip_grpc.common.instance_lists import REREGISTRATION_PERIOD
 from gossip_grpc.config import addresses
 from gossip_grpc.core.crdt.failover_grace import key_at_node
 from gossip_grpc.core.crdt.leases import lease_of
@@ -48,6 +48,8 @@ from gossip_grpc.core.node.lifecycle import FormerRun
 from gossip_grpc.discovery import instances, merge
 from gossip_grpc.discovery.deadlines import Deadlines
 from gossip_grpc.discovery.local_instance import (
+    AWAITING_CHECK,
+    AWAITING_HOLDER,
     HEALTHY,
     RECONNECT_CLAIM,
     TIMED_CLAIMS,
@@ -212,7 +214,7 @@ class Registrations:
             raise LimitError(f"{MAX_INSTANCES:,} instances are registered at this node; register at another one")
         # An instance that moves here keeps its health, so that it stays in lookups until its first check.
         elsewhere = instances.find_by_name(self._store, instances.name_of(key))
-        health = HEALTHY if elsewhere is not None and elsewhere.health == instances.HEALTHY else Health()
+        health = HEALTHY if elsewhere is not None and elsewhere.health == instances.HEALTHY else AWAITING_CHECK
         self.instances[key] = LocalInstance(key, instance, health, is_local=self._driver.has_address(instance.address))
         return self.instances[key]
 
@@ -357,9 +359,9 @@ class Registrations:
         asked = stored.stored_check if stored.HasField("stored_check") else None
         is_checked, ttl = stored.stored_is_checked or asked is not None, instance.ttl.seconds
         seconds = ttl or max(RECONNECT_GRACE_PERIOD, self._store.leases.grace.minimum_of(record))
-        health = Health(instance.health == instances.HEALTHY, instance.cause)
+        health = Health(instance.health == instances.HEALTHY, instance.cause, instance.cause_code)
         if former is not None and health.is_healthy and (is_checked or former.downtime > seconds):
-            health = Health() if is_checked else Health(cause=UNCONFIRMED)
+            health = AWAITING_CHECK if is_checked else AWAITING_HOLDER
         definition = _without_derived_fields(instance, stored.zone)
         held = self.instances[key] = LocalInstance(key, definition, health, is_local=is_local)
         held.is_checked, held.phase = is_checked, Phase.HELD if ttl else Phase.RESTORED

@@ -4,6 +4,7 @@ import asyncio
 import contextlib
 import json
 import math
+import socket
 import time
 import tracemalloc
 from dataclasses import replace
@@ -14,11 +15,13 @@ from dnslib import RCODE
 
 from gossip_grpc import AsyncClient, BlockingNode, Client, Node, UnavailableError
 from gossip_grpc.cli.template import TemplateSources, _describe_watch, _TemplateSource
+from gossip_grpc.client import Check
 from gossip_grpc.client.operations import instance_lists as assembly
 from gossip_grpc.client.operations.discovery import watch_service
 from gossip_grpc.client.streaming.service_watches import CATCH_UP_PAUSE
 from gossip_grpc.common import instance_lists
 from gossip_grpc.core.liveness.sync_state import SyncStatus
+from gossip_grpc.discovery import instances
 from gossip_grpc.discovery.completeness import is_awaiting_instances
 from gossip_grpc.gen.gossip.v1 import common_pb2, discovery_pb2
 from gossip_grpc.integrations.xds.catalog import EndpointCatalog
@@ -117,13 +120,22 @@ def test_the_watch_of_a_template_starts_its_period_when_the_node_has_synced(monk
     assert (ports(found), assembly.seconds_until_expiry(found)) == ([1], 10)
 
 
-def test_an_instance_that_only_a_restart_has_made_unhealthy_stays_after_a_reconnect():
+UNVERIFIED_CAUSES = [
+    {"cause": "in other words", "cause_code": discovery_pb2.INSTANCE_CAUSE_UNVERIFIED},
+    # Nodes up to 0.7.0 send only these texts, and their clients expect them.
+    {"cause": "not checked yet"},
+    {"cause": "not registered again since its node restarted"},
+]
+
+
+@pytest.mark.parametrize("cause", UNVERIFIED_CAUSES)
+def test_an_instance_that_only_a_restart_has_made_unhealthy_stays_after_a_reconnect(cause):
     watch = watch_service()
     respond(watch, 1, 2)
     watch.on_interrupted()
     delta = discovery_pb2.DiscoveryServiceWatchResponse(
         is_delta=True,
-        removed=[{"port": 1, "cause": instance_lists.UNCONFIRMED}, {"port": 2}],
+        removed=[{"port": 1, **cause}, {"port": 2}],
         sync={"status": common_pb2.SYNC_STATUS_IN_SYNC},
     )
     assert (ports(respond(watch, 1, 2)), ports(watch.read(delta))) == ([1, 2], [1])
@@ -175,10 +187,36 @@ async def test_xds_keeps_an_endpoint_that_awaits_its_first_check_after_a_restart
     watch = watch_service()
     catalog.apply_report(watch.read(discovery_pb2.DiscoveryServiceWatchResponse(instances=[{"health": 1}])))
     catalog.on_disconnect()
-    for cause, count in ((instance_lists.UNCHECKED, 1), (instance_lists.UNCONFIRMED, 1), ("connection refused", 0)):
-        response = discovery_pb2.DiscoveryServiceWatchResponse(instances=[{"health": 2, "cause": cause}])
+    for cause, count in (*((one, 1) for one in UNVERIFIED_CAUSES), ({"cause": "connection refused"}, 0)):
+        response = discovery_pb2.DiscoveryServiceWatchResponse(instances=[{"health": 2, **cause}])
         catalog.apply_report(watch.read(response))
         assert len(catalog.endpoints_of("")) == count
+
+
+@pytest.mark.parametrize(
+    ("stored", "is_unverified"),
+    [
+        *((cause, True) for cause in UNVERIFIED_CAUSES),
+        ({"cause": "connection refused"}, False),
+        ({"cause_code": discovery_pb2.INSTANCE_CAUSE_VANISHED}, False),
+        ({"health": instances.HEALTHY, "cause_code": discovery_pb2.INSTANCE_CAUSE_UNVERIFIED}, False),
+    ],
+)
+async def test_a_node_sends_the_cause_code_whichever_release_wrote_the_record(node, stored, is_unverified):
+    instance = discovery_pb2.Instance(service="web", address="10.0.0.1", port=80, health=instances.UNHEALTHY)
+    instance.MergeFrom(discovery_pb2.Instance(**stored))
+    key = instances.key_of(instance, node.config.node_id)
+    node.driver.step(lambda now: node.engine.writes.put(key, instance.SerializeToString(), now, node_bound=True))
+    found = instances.instance_at(node.engine.store, key)
+    assert (found.cause, found.cause_code) == (instance.cause, instances.UNVERIFIED if is_unverified else 0)
+
+
+async def test_the_record_of_an_unchecked_instance_has_the_code_and_the_text(node):
+    with socket.create_server(("127.0.0.1", 0)) as silent:  # its check never gets a response
+        instance = await node.renew("web", silent.getsockname()[1], check=Check("http://", timeout=60))
+        record = node.engine.store.registers.get(instances.key_of(instance, instance.node_id))
+    stored = instances.stored_instance(record)
+    assert (stored.cause, stored.cause_code) == ("not checked yet", instances.UNVERIFIED)
 
 
 async def test_dns_and_prometheus_deny_no_service_while_instances_may_register_again(monkeypatch):

@@ -25,7 +25,14 @@ _Instances: TypeAlias = dict[tuple[str, str, int], Instance]
 MAX_SYNC_EXTENSION = 4.0
 """Seconds that a node adds to a running period at most by coming in sync, so that no period reaches 15 s."""
 
-_RESTART_CAUSES = instance_lists.UNCHECKED, instance_lists.UNCONFIRMED
+
+class UnverifiedCause(str):
+    """The `cause` of an instance that is unhealthy only because nothing has confirmed it yet, as after a restart.
+
+    The type carries the cause's code, because a new field of `Instance` would change its equality and its JSON.
+    """
+
+    __slots__ = ()
 
 
 class TruncatedInstanceList(InstanceList):
@@ -48,6 +55,18 @@ class ProvisionalInstanceList(InstanceList):
     expires_at = math.inf
 
 
+def read_cause_code(instance: discovery_pb2.Instance) -> int:
+    """Return the code of an instance's cause, also if its node is too old to send one."""
+    if not instance.cause_code and instance_lists.is_unverified_text(instance.cause):
+        return discovery_pb2.INSTANCE_CAUSE_UNVERIFIED
+    return instance.cause_code
+
+
+def is_unverified(instance: discovery_pb2.Instance) -> bool:
+    """Whether an instance is unhealthy only because nothing has confirmed it yet."""
+    return read_cause_code(instance) == discovery_pb2.INSTANCE_CAUSE_UNVERIFIED
+
+
 def seconds_until_expiry(found: object) -> float:
     """Return for how long a list of a watch stays valid without a response from the node."""
     return max(found.expires_at - time.monotonic(), 0) if isinstance(found, ProvisionalInstanceList) else math.inf
@@ -60,13 +79,16 @@ def current_list(found: InstanceList) -> InstanceList:
 
 def withdrawn_instances(found: InstanceList) -> list[Instance]:
     """Return the instances that have left a watch with this list, and not merely with their node."""
-    return [instance for instance, cause in vars(found).get("_removed", ()) if cause == instance_lists.WITHDRAWN]
+    return _select_removed(found, discovery_pb2.INSTANCE_CAUSE_WITHDRAWN)
 
 
 def vanished_instances(found: InstanceList) -> list[Instance]:
     """Return the instances that have left a watch with this list only because their node is down or has restarted."""
-    causes = instance_lists.VANISHED, *_RESTART_CAUSES
-    return [instance for instance, cause in vars(found).get("_removed", ()) if cause in causes]
+    return _select_removed(found, discovery_pb2.INSTANCE_CAUSE_VANISHED, discovery_pb2.INSTANCE_CAUSE_UNVERIFIED)
+
+
+def _select_removed(found: InstanceList, *codes: int) -> list[Instance]:
+    return [instance for instance, code in vars(found).get("_removed", ()) if code in codes]
 
 
 class ListAssembler:
@@ -120,7 +142,9 @@ class ListAssembler:
             self._missing |= self._listed
             self._has_reconnected = bool(self._missing)
         self._is_new_connection = False
-        removed = [(listed, one.cause) for one in response.removed if (listed := self._listed.get(_identify(one)))]
+        removed = [
+            (listed, read_cause_code(one)) for one in response.removed if (listed := self._listed.get(_identify(one)))
+        ]
         has_news |= self._update_listed(response, received)
         if not wait:
             self._missing.clear()
@@ -161,7 +185,7 @@ class ListAssembler:
         for removed in response.removed:
             listed = self._listed.pop(_identify(removed), None)
             # A restarted node lists a peer's instances from its disk, until that peer is back and doubts them.
-            if listed and self._has_reconnected and removed.cause in _RESTART_CAUSES:
+            if listed and self._has_reconnected and is_unverified(removed):
                 self._missing[_identify(removed)] = listed
         self._listed |= received
         return bool(received or response.removed)

@@ -13,7 +13,6 @@ from collections.abc import AsyncGenerator, Iterator
 from dataclasses import dataclass, field
 from typing import NamedTuple
 
-from gossip_grpc.common.instance_lists import UNCHECKED, UNCONFIRMED, VANISHED, WITHDRAWN
 from gossip_grpc.core.liveness.sync_state import SyncStatus
 from gossip_grpc.core.model.changes import RegisterUpdate
 from gossip_grpc.core.model.records import Kind
@@ -21,6 +20,8 @@ from gossip_grpc.discovery import instances
 from gossip_grpc.discovery.zone_distances import ZoneDistances
 from gossip_grpc.errors import NotReadyError, Reason
 from gossip_grpc.gen.gossip.v1.discovery_pb2 import (
+    INSTANCE_CAUSE_VANISHED,
+    INSTANCE_CAUSE_WITHDRAWN,
     DiscoveryServiceWatchRequest,
     DiscoveryServiceWatchResponse,
     Instance,
@@ -239,11 +240,12 @@ class ServiceWatches:
     def _as_removed(self, name: str, listed: Instance) -> Instance:
         """Return an instance that has left a list. Its cause tells a withdrawal from the effects of a restart."""
         current = instances.find_by_name(self._node.engine.store, name)
-        if current is not None and current.cause in (UNCHECKED, UNCONFIRMED):
+        if current is not None and current.cause_code == instances.UNVERIFIED:
             return current
         removed = Instance()
         removed.CopyFrom(listed)
-        removed.cause = VANISHED if current is None and self._has_vanished_with_node(listed) else WITHDRAWN
+        has_vanished = current is None and self._has_vanished_with_node(listed)
+        removed.cause_code = INSTANCE_CAUSE_VANISHED if has_vanished else INSTANCE_CAUSE_WITHDRAWN
         return removed
 
     def _has_vanished_with_node(self, listed: Instance) -> bool:

@@ -79,6 +79,64 @@ func (InstanceHealth) EnumDescriptor() ([]byte, []int) {
 	return file_gossip_v1_discovery_proto_rawDescGZIP(), []int{0}
 }
 
+// Why an instance is not served, for programs to decide by. Since 0.8.0.
+type InstanceCause int32
+
+const (
+	// None of the causes below applies, or the node is older than 0.8.0.
+	InstanceCause_INSTANCE_CAUSE_UNSPECIFIED InstanceCause = 0
+	// The instance is unhealthy only because nothing has confirmed it since it was registered or its node restarted. Older
+	// nodes send only the `cause` "not checked yet" or "not registered again since its node restarted".
+	InstanceCause_INSTANCE_CAUSE_UNVERIFIED InstanceCause = 1
+	// Only in `removed` of a watch: the instance was deregistered, has expired, is draining or has failed its check.
+	InstanceCause_INSTANCE_CAUSE_WITHDRAWN InstanceCause = 2
+	// Only in `removed` of a watch: the instance may still run, but its node is down or has restarted.
+	InstanceCause_INSTANCE_CAUSE_VANISHED InstanceCause = 3
+)
+
+// Enum value maps for InstanceCause.
+var (
+	InstanceCause_name = map[int32]string{
+		0: "INSTANCE_CAUSE_UNSPECIFIED",
+		1: "INSTANCE_CAUSE_UNVERIFIED",
+		2: "INSTANCE_CAUSE_WITHDRAWN",
+		3: "INSTANCE_CAUSE_VANISHED",
+	}
+	InstanceCause_value = map[string]int32{
+		"INSTANCE_CAUSE_UNSPECIFIED": 0,
+		"INSTANCE_CAUSE_UNVERIFIED":  1,
+		"INSTANCE_CAUSE_WITHDRAWN":   2,
+		"INSTANCE_CAUSE_VANISHED":    3,
+	}
+)
+
+func (x InstanceCause) Enum() *InstanceCause {
+	p := new(InstanceCause)
+	*p = x
+	return p
+}
+
+func (x InstanceCause) String() string {
+	return protoimpl.X.EnumStringOf(x.Descriptor(), protoreflect.EnumNumber(x))
+}
+
+func (InstanceCause) Descriptor() protoreflect.EnumDescriptor {
+	return file_gossip_v1_discovery_proto_enumTypes[1].Descriptor()
+}
+
+func (InstanceCause) Type() protoreflect.EnumType {
+	return &file_gossip_v1_discovery_proto_enumTypes[1]
+}
+
+func (x InstanceCause) Number() protoreflect.EnumNumber {
+	return protoreflect.EnumNumber(x)
+}
+
+// Deprecated: Use InstanceCause.Descriptor instead.
+func (InstanceCause) EnumDescriptor() ([]byte, []int) {
+	return file_gossip_v1_discovery_proto_rawDescGZIP(), []int{1}
+}
+
 // The registrations of an instance that DeregisterScoped removes.
 type DeregisterScope int32
 
@@ -116,11 +174,11 @@ func (x DeregisterScope) String() string {
 }
 
 func (DeregisterScope) Descriptor() protoreflect.EnumDescriptor {
-	return file_gossip_v1_discovery_proto_enumTypes[1].Descriptor()
+	return file_gossip_v1_discovery_proto_enumTypes[2].Descriptor()
 }
 
 func (DeregisterScope) Type() protoreflect.EnumType {
-	return &file_gossip_v1_discovery_proto_enumTypes[1]
+	return &file_gossip_v1_discovery_proto_enumTypes[2]
 }
 
 func (x DeregisterScope) Number() protoreflect.EnumNumber {
@@ -129,7 +187,7 @@ func (x DeregisterScope) Number() protoreflect.EnumNumber {
 
 // Deprecated: Use DeregisterScope.Descriptor instead.
 func (DeregisterScope) EnumDescriptor() ([]byte, []int) {
-	return file_gossip_v1_discovery_proto_rawDescGZIP(), []int{1}
+	return file_gossip_v1_discovery_proto_rawDescGZIP(), []int{2}
 }
 
 // One instance of a service: a process that listens on an address and port.
@@ -147,6 +205,8 @@ type Instance struct {
 	Health InstanceHealth `protobuf:"varint,5,opt,name=health,proto3,enum=gossip.v1.InstanceHealth" json:"health,omitempty"`
 	// A human-readable cause if the instance is unhealthy; otherwise empty.
 	Cause string `protobuf:"bytes,6,opt,name=cause,proto3" json:"cause,omitempty"`
+	// The cause as a code, where programs need to tell causes apart.
+	CauseCode InstanceCause `protobuf:"varint,11,opt,name=cause_code,json=causeCode,proto3,enum=gossip.v1.InstanceCause" json:"cause_code,omitempty"`
 	// The TTL that its client requested. Absent if the instance is bound to a Hold call.
 	Ttl *durationpb.Duration `protobuf:"bytes,7,opt,name=ttl,proto3" json:"ttl,omitempty"`
 	// The node where it is registered. Of several nodes, the one whose registration applies.
@@ -241,6 +301,13 @@ func (x *Instance) GetCause() string {
 		return x.Cause
 	}
 	return ""
+}
+
+func (x *Instance) GetCauseCode() InstanceCause {
+	if x != nil {
+		return x.CauseCode
+	}
+	return InstanceCause_INSTANCE_CAUSE_UNSPECIFIED
 }
 
 func (x *Instance) GetTtl() *durationpb.Duration {
@@ -1372,8 +1439,7 @@ type DiscoveryServiceWatchResponse struct {
 	// With `allow_deltas`: whether this response modifies the previous list. `instances` then has only the new and the
 	// changed instances. Service, address and port identify an instance. The first response is never a delta.
 	IsDelta bool `protobuf:"varint,40,opt,name=is_delta,json=isDelta,proto3" json:"is_delta,omitempty"`
-	// In a delta: the instances that have left the list. Since 0.8.0, `cause` is "withdrawn" if an instance was
-	// deregistered, has expired, is draining or has failed its check. It is "vanished with its node" if that is down.
+	// In a delta: the instances that have left the list. Since 0.8.0, their `cause_code` says why.
 	Removed []*Instance `protobuf:"bytes,41,rep,name=removed,proto3" json:"removed,omitempty"`
 	// With `allow_deltas`: the rank of each zone in the list, where 0 is the nearest. If there are ranks, the instances are
 	// unordered. Sort them by rank, and equally near ones in a random order of your own.
@@ -1616,14 +1682,16 @@ var File_gossip_v1_discovery_proto protoreflect.FileDescriptor
 
 const file_gossip_v1_discovery_proto_rawDesc = "" +
 	"\n" +
-	"\x19gossip/v1/discovery.proto\x12\tgossip.v1\x1a\x1egoogle/protobuf/duration.proto\x1a\x16gossip/v1/common.proto\"\x9c\x04\n" +
+	"\x19gossip/v1/discovery.proto\x12\tgossip.v1\x1a\x1egoogle/protobuf/duration.proto\x1a\x16gossip/v1/common.proto\"\xd5\x04\n" +
 	"\bInstance\x12\x18\n" +
 	"\aservice\x18\x01 \x01(\tR\aservice\x12\x18\n" +
 	"\aaddress\x18\x02 \x01(\tR\aaddress\x12\x12\n" +
 	"\x04port\x18\x03 \x01(\rR\x04port\x12\x12\n" +
 	"\x04tags\x18\x04 \x03(\tR\x04tags\x121\n" +
 	"\x06health\x18\x05 \x01(\x0e2\x19.gossip.v1.InstanceHealthR\x06health\x12\x14\n" +
-	"\x05cause\x18\x06 \x01(\tR\x05cause\x12+\n" +
+	"\x05cause\x18\x06 \x01(\tR\x05cause\x127\n" +
+	"\n" +
+	"cause_code\x18\v \x01(\x0e2\x18.gossip.v1.InstanceCauseR\tcauseCode\x12+\n" +
 	"\x03ttl\x18\a \x01(\v2\x19.google.protobuf.DurationR\x03ttl\x12\x17\n" +
 	"\anode_id\x18\b \x01(\tR\x06nodeId\x12\x12\n" +
 	"\x04zone\x18\t \x01(\tR\x04zone\x123\n" +
@@ -1735,7 +1803,12 @@ const file_gossip_v1_discovery_proto_rawDesc = "" +
 	"\x1bINSTANCE_HEALTH_UNSPECIFIED\x10\x00\x12\x1b\n" +
 	"\x17INSTANCE_HEALTH_HEALTHY\x10\x01\x12\x1d\n" +
 	"\x19INSTANCE_HEALTH_UNHEALTHY\x10\x02\x12\x1c\n" +
-	"\x18INSTANCE_HEALTH_DRAINING\x10\x03*h\n" +
+	"\x18INSTANCE_HEALTH_DRAINING\x10\x03*\x89\x01\n" +
+	"\rInstanceCause\x12\x1e\n" +
+	"\x1aINSTANCE_CAUSE_UNSPECIFIED\x10\x00\x12\x1d\n" +
+	"\x19INSTANCE_CAUSE_UNVERIFIED\x10\x01\x12\x1c\n" +
+	"\x18INSTANCE_CAUSE_WITHDRAWN\x10\x02\x12\x1b\n" +
+	"\x17INSTANCE_CAUSE_VANISHED\x10\x03*h\n" +
 	"\x0fDeregisterScope\x12 \n" +
 	"\x1cDEREGISTER_SCOPE_UNSPECIFIED\x10\x00\x12\x19\n" +
 	"\x15DEREGISTER_SCOPE_NODE\x10\x01\x12\x18\n" +
@@ -1766,85 +1839,87 @@ func file_gossip_v1_discovery_proto_rawDescGZIP() []byte {
 	return file_gossip_v1_discovery_proto_rawDescData
 }
 
-var file_gossip_v1_discovery_proto_enumTypes = make([]protoimpl.EnumInfo, 2)
+var file_gossip_v1_discovery_proto_enumTypes = make([]protoimpl.EnumInfo, 3)
 var file_gossip_v1_discovery_proto_msgTypes = make([]protoimpl.MessageInfo, 19)
 var file_gossip_v1_discovery_proto_goTypes = []any{
 	(InstanceHealth)(0),                              // 0: gossip.v1.InstanceHealth
-	(DeregisterScope)(0),                             // 1: gossip.v1.DeregisterScope
-	(*Instance)(nil),                                 // 2: gossip.v1.Instance
-	(*Check)(nil),                                    // 3: gossip.v1.Check
-	(*Registration)(nil),                             // 4: gossip.v1.Registration
-	(*Route)(nil),                                    // 5: gossip.v1.Route
-	(*DiscoveryServiceHoldRequest)(nil),              // 6: gossip.v1.DiscoveryServiceHoldRequest
-	(*DiscoveryServiceHoldResponse)(nil),             // 7: gossip.v1.DiscoveryServiceHoldResponse
-	(*DiscoveryServiceRegisterRequest)(nil),          // 8: gossip.v1.DiscoveryServiceRegisterRequest
-	(*DiscoveryServiceRegisterResponse)(nil),         // 9: gossip.v1.DiscoveryServiceRegisterResponse
-	(*DiscoveryServiceDeregisterRequest)(nil),        // 10: gossip.v1.DiscoveryServiceDeregisterRequest
-	(*DiscoveryServiceDeregisterResponse)(nil),       // 11: gossip.v1.DiscoveryServiceDeregisterResponse
-	(*DiscoveryServiceDeregisterScopedRequest)(nil),  // 12: gossip.v1.DiscoveryServiceDeregisterScopedRequest
-	(*DiscoveryServiceDeregisterScopedResponse)(nil), // 13: gossip.v1.DiscoveryServiceDeregisterScopedResponse
-	(*DiscoveryServiceResolveRequest)(nil),           // 14: gossip.v1.DiscoveryServiceResolveRequest
-	(*DiscoveryServiceResolveResponse)(nil),          // 15: gossip.v1.DiscoveryServiceResolveResponse
-	(*DiscoveryServiceWatchRequest)(nil),             // 16: gossip.v1.DiscoveryServiceWatchRequest
-	(*DiscoveryServiceWatchResponse)(nil),            // 17: gossip.v1.DiscoveryServiceWatchResponse
-	(*DiscoveryServiceListRequest)(nil),              // 18: gossip.v1.DiscoveryServiceListRequest
-	(*DiscoveryServiceListResponse)(nil),             // 19: gossip.v1.DiscoveryServiceListResponse
-	nil,                                              // 20: gossip.v1.DiscoveryServiceWatchResponse.ZoneRanksEntry
-	(*durationpb.Duration)(nil),                      // 21: google.protobuf.Duration
-	(*Session)(nil),                                  // 22: gossip.v1.Session
-	(*SyncState)(nil),                                // 23: gossip.v1.SyncState
+	(InstanceCause)(0),                               // 1: gossip.v1.InstanceCause
+	(DeregisterScope)(0),                             // 2: gossip.v1.DeregisterScope
+	(*Instance)(nil),                                 // 3: gossip.v1.Instance
+	(*Check)(nil),                                    // 4: gossip.v1.Check
+	(*Registration)(nil),                             // 5: gossip.v1.Registration
+	(*Route)(nil),                                    // 6: gossip.v1.Route
+	(*DiscoveryServiceHoldRequest)(nil),              // 7: gossip.v1.DiscoveryServiceHoldRequest
+	(*DiscoveryServiceHoldResponse)(nil),             // 8: gossip.v1.DiscoveryServiceHoldResponse
+	(*DiscoveryServiceRegisterRequest)(nil),          // 9: gossip.v1.DiscoveryServiceRegisterRequest
+	(*DiscoveryServiceRegisterResponse)(nil),         // 10: gossip.v1.DiscoveryServiceRegisterResponse
+	(*DiscoveryServiceDeregisterRequest)(nil),        // 11: gossip.v1.DiscoveryServiceDeregisterRequest
+	(*DiscoveryServiceDeregisterResponse)(nil),       // 12: gossip.v1.DiscoveryServiceDeregisterResponse
+	(*DiscoveryServiceDeregisterScopedRequest)(nil),  // 13: gossip.v1.DiscoveryServiceDeregisterScopedRequest
+	(*DiscoveryServiceDeregisterScopedResponse)(nil), // 14: gossip.v1.DiscoveryServiceDeregisterScopedResponse
+	(*DiscoveryServiceResolveRequest)(nil),           // 15: gossip.v1.DiscoveryServiceResolveRequest
+	(*DiscoveryServiceResolveResponse)(nil),          // 16: gossip.v1.DiscoveryServiceResolveResponse
+	(*DiscoveryServiceWatchRequest)(nil),             // 17: gossip.v1.DiscoveryServiceWatchRequest
+	(*DiscoveryServiceWatchResponse)(nil),            // 18: gossip.v1.DiscoveryServiceWatchResponse
+	(*DiscoveryServiceListRequest)(nil),              // 19: gossip.v1.DiscoveryServiceListRequest
+	(*DiscoveryServiceListResponse)(nil),             // 20: gossip.v1.DiscoveryServiceListResponse
+	nil,                                              // 21: gossip.v1.DiscoveryServiceWatchResponse.ZoneRanksEntry
+	(*durationpb.Duration)(nil),                      // 22: google.protobuf.Duration
+	(*Session)(nil),                                  // 23: gossip.v1.Session
+	(*SyncState)(nil),                                // 24: gossip.v1.SyncState
 }
 var file_gossip_v1_discovery_proto_depIdxs = []int32{
 	0,  // 0: gossip.v1.Instance.health:type_name -> gossip.v1.InstanceHealth
-	21, // 1: gossip.v1.Instance.ttl:type_name -> google.protobuf.Duration
-	3,  // 2: gossip.v1.Instance.stored_check:type_name -> gossip.v1.Check
-	21, // 3: gossip.v1.Check.interval:type_name -> google.protobuf.Duration
-	21, // 4: gossip.v1.Check.timeout:type_name -> google.protobuf.Duration
-	3,  // 5: gossip.v1.Registration.check:type_name -> gossip.v1.Check
-	5,  // 6: gossip.v1.Registration.route:type_name -> gossip.v1.Route
-	4,  // 7: gossip.v1.DiscoveryServiceHoldRequest.registration:type_name -> gossip.v1.Registration
-	2,  // 8: gossip.v1.DiscoveryServiceHoldResponse.instance:type_name -> gossip.v1.Instance
-	22, // 9: gossip.v1.DiscoveryServiceHoldResponse.session:type_name -> gossip.v1.Session
-	4,  // 10: gossip.v1.DiscoveryServiceRegisterRequest.registration:type_name -> gossip.v1.Registration
-	21, // 11: gossip.v1.DiscoveryServiceRegisterRequest.ttl:type_name -> google.protobuf.Duration
-	22, // 12: gossip.v1.DiscoveryServiceRegisterRequest.session:type_name -> gossip.v1.Session
-	2,  // 13: gossip.v1.DiscoveryServiceRegisterResponse.instance:type_name -> gossip.v1.Instance
-	22, // 14: gossip.v1.DiscoveryServiceRegisterResponse.session:type_name -> gossip.v1.Session
-	22, // 15: gossip.v1.DiscoveryServiceDeregisterRequest.session:type_name -> gossip.v1.Session
-	22, // 16: gossip.v1.DiscoveryServiceDeregisterResponse.session:type_name -> gossip.v1.Session
-	22, // 17: gossip.v1.DiscoveryServiceDeregisterScopedRequest.session:type_name -> gossip.v1.Session
-	1,  // 18: gossip.v1.DiscoveryServiceDeregisterScopedRequest.scope:type_name -> gossip.v1.DeregisterScope
-	22, // 19: gossip.v1.DiscoveryServiceDeregisterScopedResponse.session:type_name -> gossip.v1.Session
-	22, // 20: gossip.v1.DiscoveryServiceResolveRequest.session:type_name -> gossip.v1.Session
-	2,  // 21: gossip.v1.DiscoveryServiceResolveResponse.instances:type_name -> gossip.v1.Instance
-	23, // 22: gossip.v1.DiscoveryServiceResolveResponse.sync:type_name -> gossip.v1.SyncState
-	22, // 23: gossip.v1.DiscoveryServiceWatchRequest.session:type_name -> gossip.v1.Session
-	2,  // 24: gossip.v1.DiscoveryServiceWatchResponse.instances:type_name -> gossip.v1.Instance
-	23, // 25: gossip.v1.DiscoveryServiceWatchResponse.sync:type_name -> gossip.v1.SyncState
-	2,  // 26: gossip.v1.DiscoveryServiceWatchResponse.removed:type_name -> gossip.v1.Instance
-	20, // 27: gossip.v1.DiscoveryServiceWatchResponse.zone_ranks:type_name -> gossip.v1.DiscoveryServiceWatchResponse.ZoneRanksEntry
-	22, // 28: gossip.v1.DiscoveryServiceListRequest.session:type_name -> gossip.v1.Session
-	2,  // 29: gossip.v1.DiscoveryServiceListResponse.instances:type_name -> gossip.v1.Instance
-	23, // 30: gossip.v1.DiscoveryServiceListResponse.sync:type_name -> gossip.v1.SyncState
-	6,  // 31: gossip.v1.DiscoveryService.Hold:input_type -> gossip.v1.DiscoveryServiceHoldRequest
-	8,  // 32: gossip.v1.DiscoveryService.Register:input_type -> gossip.v1.DiscoveryServiceRegisterRequest
-	10, // 33: gossip.v1.DiscoveryService.Deregister:input_type -> gossip.v1.DiscoveryServiceDeregisterRequest
-	12, // 34: gossip.v1.DiscoveryService.DeregisterScoped:input_type -> gossip.v1.DiscoveryServiceDeregisterScopedRequest
-	14, // 35: gossip.v1.DiscoveryService.Resolve:input_type -> gossip.v1.DiscoveryServiceResolveRequest
-	16, // 36: gossip.v1.DiscoveryService.Watch:input_type -> gossip.v1.DiscoveryServiceWatchRequest
-	18, // 37: gossip.v1.DiscoveryService.List:input_type -> gossip.v1.DiscoveryServiceListRequest
-	7,  // 38: gossip.v1.DiscoveryService.Hold:output_type -> gossip.v1.DiscoveryServiceHoldResponse
-	9,  // 39: gossip.v1.DiscoveryService.Register:output_type -> gossip.v1.DiscoveryServiceRegisterResponse
-	11, // 40: gossip.v1.DiscoveryService.Deregister:output_type -> gossip.v1.DiscoveryServiceDeregisterResponse
-	13, // 41: gossip.v1.DiscoveryService.DeregisterScoped:output_type -> gossip.v1.DiscoveryServiceDeregisterScopedResponse
-	15, // 42: gossip.v1.DiscoveryService.Resolve:output_type -> gossip.v1.DiscoveryServiceResolveResponse
-	17, // 43: gossip.v1.DiscoveryService.Watch:output_type -> gossip.v1.DiscoveryServiceWatchResponse
-	19, // 44: gossip.v1.DiscoveryService.List:output_type -> gossip.v1.DiscoveryServiceListResponse
-	38, // [38:45] is the sub-list for method output_type
-	31, // [31:38] is the sub-list for method input_type
-	31, // [31:31] is the sub-list for extension type_name
-	31, // [31:31] is the sub-list for extension extendee
-	0,  // [0:31] is the sub-list for field type_name
+	1,  // 1: gossip.v1.Instance.cause_code:type_name -> gossip.v1.InstanceCause
+	22, // 2: gossip.v1.Instance.ttl:type_name -> google.protobuf.Duration
+	4,  // 3: gossip.v1.Instance.stored_check:type_name -> gossip.v1.Check
+	22, // 4: gossip.v1.Check.interval:type_name -> google.protobuf.Duration
+	22, // 5: gossip.v1.Check.timeout:type_name -> google.protobuf.Duration
+	4,  // 6: gossip.v1.Registration.check:type_name -> gossip.v1.Check
+	6,  // 7: gossip.v1.Registration.route:type_name -> gossip.v1.Route
+	5,  // 8: gossip.v1.DiscoveryServiceHoldRequest.registration:type_name -> gossip.v1.Registration
+	3,  // 9: gossip.v1.DiscoveryServiceHoldResponse.instance:type_name -> gossip.v1.Instance
+	23, // 10: gossip.v1.DiscoveryServiceHoldResponse.session:type_name -> gossip.v1.Session
+	5,  // 11: gossip.v1.DiscoveryServiceRegisterRequest.registration:type_name -> gossip.v1.Registration
+	22, // 12: gossip.v1.DiscoveryServiceRegisterRequest.ttl:type_name -> google.protobuf.Duration
+	23, // 13: gossip.v1.DiscoveryServiceRegisterRequest.session:type_name -> gossip.v1.Session
+	3,  // 14: gossip.v1.DiscoveryServiceRegisterResponse.instance:type_name -> gossip.v1.Instance
+	23, // 15: gossip.v1.DiscoveryServiceRegisterResponse.session:type_name -> gossip.v1.Session
+	23, // 16: gossip.v1.DiscoveryServiceDeregisterRequest.session:type_name -> gossip.v1.Session
+	23, // 17: gossip.v1.DiscoveryServiceDeregisterResponse.session:type_name -> gossip.v1.Session
+	23, // 18: gossip.v1.DiscoveryServiceDeregisterScopedRequest.session:type_name -> gossip.v1.Session
+	2,  // 19: gossip.v1.DiscoveryServiceDeregisterScopedRequest.scope:type_name -> gossip.v1.DeregisterScope
+	23, // 20: gossip.v1.DiscoveryServiceDeregisterScopedResponse.session:type_name -> gossip.v1.Session
+	23, // 21: gossip.v1.DiscoveryServiceResolveRequest.session:type_name -> gossip.v1.Session
+	3,  // 22: gossip.v1.DiscoveryServiceResolveResponse.instances:type_name -> gossip.v1.Instance
+	24, // 23: gossip.v1.DiscoveryServiceResolveResponse.sync:type_name -> gossip.v1.SyncState
+	23, // 24: gossip.v1.DiscoveryServiceWatchRequest.session:type_name -> gossip.v1.Session
+	3,  // 25: gossip.v1.DiscoveryServiceWatchResponse.instances:type_name -> gossip.v1.Instance
+	24, // 26: gossip.v1.DiscoveryServiceWatchResponse.sync:type_name -> gossip.v1.SyncState
+	3,  // 27: gossip.v1.DiscoveryServiceWatchResponse.removed:type_name -> gossip.v1.Instance
+	21, // 28: gossip.v1.DiscoveryServiceWatchResponse.zone_ranks:type_name -> gossip.v1.DiscoveryServiceWatchResponse.ZoneRanksEntry
+	23, // 29: gossip.v1.DiscoveryServiceListRequest.session:type_name -> gossip.v1.Session
+	3,  // 30: gossip.v1.DiscoveryServiceListResponse.instances:type_name -> gossip.v1.Instance
+	24, // 31: gossip.v1.DiscoveryServiceListResponse.sync:type_name -> gossip.v1.SyncState
+	7,  // 32: gossip.v1.DiscoveryService.Hold:input_type -> gossip.v1.DiscoveryServiceHoldRequest
+	9,  // 33: gossip.v1.DiscoveryService.Register:input_type -> gossip.v1.DiscoveryServiceRegisterRequest
+	11, // 34: gossip.v1.DiscoveryService.Deregister:input_type -> gossip.v1.DiscoveryServiceDeregisterRequest
+	13, // 35: gossip.v1.DiscoveryService.DeregisterScoped:input_type -> gossip.v1.DiscoveryServiceDeregisterScopedRequest
+	15, // 36: gossip.v1.DiscoveryService.Resolve:input_type -> gossip.v1.DiscoveryServiceResolveRequest
+	17, // 37: gossip.v1.DiscoveryService.Watch:input_type -> gossip.v1.DiscoveryServiceWatchRequest
+	19, // 38: gossip.v1.DiscoveryService.List:input_type -> gossip.v1.DiscoveryServiceListRequest
+	8,  // 39: gossip.v1.DiscoveryService.Hold:output_type -> gossip.v1.DiscoveryServiceHoldResponse
+	10, // 40: gossip.v1.DiscoveryService.Register:output_type -> gossip.v1.DiscoveryServiceRegisterResponse
+	12, // 41: gossip.v1.DiscoveryService.Deregister:output_type -> gossip.v1.DiscoveryServiceDeregisterResponse
+	14, // 42: gossip.v1.DiscoveryService.DeregisterScoped:output_type -> gossip.v1.DiscoveryServiceDeregisterScopedResponse
+	16, // 43: gossip.v1.DiscoveryService.Resolve:output_type -> gossip.v1.DiscoveryServiceResolveResponse
+	18, // 44: gossip.v1.DiscoveryService.Watch:output_type -> gossip.v1.DiscoveryServiceWatchResponse
+	20, // 45: gossip.v1.DiscoveryService.List:output_type -> gossip.v1.DiscoveryServiceListResponse
+	39, // [39:46] is the sub-list for method output_type
+	32, // [32:39] is the sub-list for method input_type
+	32, // [32:32] is the sub-list for extension type_name
+	32, // [32:32] is the sub-list for extension extendee
+	0,  // [0:32] is the sub-list for field type_name
 }
 
 func init() { file_gossip_v1_discovery_proto_init() }
@@ -1858,7 +1933,7 @@ func file_gossip_v1_discovery_proto_init() {
 		File: protoimpl.DescBuilder{
 			GoPackagePath: reflect.TypeOf(x{}).PkgPath(),
 			RawDescriptor: unsafe.Slice(unsafe.StringData(file_gossip_v1_discovery_proto_rawDesc), len(file_gossip_v1_discovery_proto_rawDesc)),
-			NumEnums:      2,
+			NumEnums:      3,
 			NumMessages:   19,
 			NumExtensions: 0,
 			NumServices:   1,

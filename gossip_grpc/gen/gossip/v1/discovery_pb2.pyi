@@ -49,6 +49,38 @@ INSTANCE_HEALTH_DRAINING: InstanceHealth.ValueType  # 3
 """The instance is finishing its requests in flight, and accepts no new ones."""
 global___InstanceHealth = InstanceHealth
 
+class _InstanceCause:
+    ValueType = typing.NewType("ValueType", builtins.int)
+    V: typing_extensions.TypeAlias = ValueType
+
+class _InstanceCauseEnumTypeWrapper(google.protobuf.internal.enum_type_wrapper._EnumTypeWrapper[_InstanceCause.ValueType], builtins.type):
+    DESCRIPTOR: google.protobuf.descriptor.EnumDescriptor
+    INSTANCE_CAUSE_UNSPECIFIED: _InstanceCause.ValueType  # 0
+    """None of the causes below applies, or the node is older than 0.8.0."""
+    INSTANCE_CAUSE_UNVERIFIED: _InstanceCause.ValueType  # 1
+    """The instance is unhealthy only because nothing has confirmed it since it was registered or its node restarted. Older
+    nodes send only the `cause` "not checked yet" or "not registered again since its node restarted".
+    """
+    INSTANCE_CAUSE_WITHDRAWN: _InstanceCause.ValueType  # 2
+    """Only in `removed` of a watch: the instance was deregistered, has expired, is draining or has failed its check."""
+    INSTANCE_CAUSE_VANISHED: _InstanceCause.ValueType  # 3
+    """Only in `removed` of a watch: the instance may still run, but its node is down or has restarted."""
+
+class InstanceCause(_InstanceCause, metaclass=_InstanceCauseEnumTypeWrapper):
+    """Why an instance is not served, for programs to decide by. Since 0.8.0."""
+
+INSTANCE_CAUSE_UNSPECIFIED: InstanceCause.ValueType  # 0
+"""None of the causes below applies, or the node is older than 0.8.0."""
+INSTANCE_CAUSE_UNVERIFIED: InstanceCause.ValueType  # 1
+"""The instance is unhealthy only because nothing has confirmed it since it was registered or its node restarted. Older
+nodes send only the `cause` "not checked yet" or "not registered again since its node restarted".
+"""
+INSTANCE_CAUSE_WITHDRAWN: InstanceCause.ValueType  # 2
+"""Only in `removed` of a watch: the instance was deregistered, has expired, is draining or has failed its check."""
+INSTANCE_CAUSE_VANISHED: InstanceCause.ValueType  # 3
+"""Only in `removed` of a watch: the instance may still run, but its node is down or has restarted."""
+global___InstanceCause = InstanceCause
+
 class _DeregisterScope:
     ValueType = typing.NewType("ValueType", builtins.int)
     V: typing_extensions.TypeAlias = ValueType
@@ -85,6 +117,7 @@ class Instance(google.protobuf.message.Message):
     TAGS_FIELD_NUMBER: builtins.int
     HEALTH_FIELD_NUMBER: builtins.int
     CAUSE_FIELD_NUMBER: builtins.int
+    CAUSE_CODE_FIELD_NUMBER: builtins.int
     TTL_FIELD_NUMBER: builtins.int
     NODE_ID_FIELD_NUMBER: builtins.int
     ZONE_FIELD_NUMBER: builtins.int
@@ -104,6 +137,8 @@ class Instance(google.protobuf.message.Message):
     """The instance's health."""
     cause: builtins.str
     """A human-readable cause if the instance is unhealthy; otherwise empty."""
+    cause_code: global___InstanceCause.ValueType
+    """The cause as a code, where programs need to tell causes apart."""
     node_id: builtins.str
     """The node where it is registered. Of several nodes, the one whose registration applies."""
     zone: builtins.str
@@ -145,6 +180,7 @@ class Instance(google.protobuf.message.Message):
         tags: collections.abc.Iterable[builtins.str] | None = ...,
         health: global___InstanceHealth.ValueType = ...,
         cause: builtins.str = ...,
+        cause_code: global___InstanceCause.ValueType = ...,
         ttl: google.protobuf.duration_pb2.Duration | None = ...,
         node_id: builtins.str = ...,
         zone: builtins.str = ...,
@@ -156,7 +192,7 @@ class Instance(google.protobuf.message.Message):
         stored_is_in_process: builtins.bool = ...,
     ) -> None: ...
     def HasField(self, field_name: typing.Literal["stored_check", b"stored_check", "ttl", b"ttl"]) -> builtins.bool: ...
-    def ClearField(self, field_name: typing.Literal["address", b"address", "cause", b"cause", "health", b"health", "node_id", b"node_id", "port", b"port", "service", b"service", "stored_check", b"stored_check", "stored_holders", b"stored_holders", "stored_is_checked", b"stored_is_checked", "stored_is_in_process", b"stored_is_in_process", "stored_is_local", b"stored_is_local", "stored_is_unattended", b"stored_is_unattended", "tags", b"tags", "ttl", b"ttl", "zone", b"zone"]) -> None: ...
+    def ClearField(self, field_name: typing.Literal["address", b"address", "cause", b"cause", "cause_code", b"cause_code", "health", b"health", "node_id", b"node_id", "port", b"port", "service", b"service", "stored_check", b"stored_check", "stored_holders", b"stored_holders", "stored_is_checked", b"stored_is_checked", "stored_is_in_process", b"stored_is_in_process", "stored_is_local", b"stored_is_local", "stored_is_unattended", b"stored_is_unattended", "tags", b"tags", "ttl", b"ttl", "zone", b"zone"]) -> None: ...
 
 global___Instance = Instance
 
@@ -734,9 +770,7 @@ class DiscoveryServiceWatchResponse(google.protobuf.message.Message):
 
     @property
     def removed(self) -> google.protobuf.internal.containers.RepeatedCompositeFieldContainer[global___Instance]:
-        """In a delta: the instances that have left the list. Since 0.8.0, `cause` is "withdrawn" if an instance was
-        deregistered, has expired, is draining or has failed its check. It is "vanished with its node" if that is down.
-        """
+        """In a delta: the instances that have left the list. Since 0.8.0, their `cause_code` says why."""
 
     @property
     def zone_ranks(self) -> google.protobuf.internal.containers.ScalarMap[builtins.str, builtins.int]:
