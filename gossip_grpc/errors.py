@@ -231,7 +231,13 @@ class ConditionFailedError(GossipError):
 
 
 class UnavailableError(GossipError):
-    """No node could serve the call: each was unreachable, stopping or not ready yet. Retry later."""
+    """No node could serve the call: each was unreachable, stopping or not ready yet. Retry later.
+
+    Attributes:
+        was_refused: whether an address has refused the connection, which means that no process listens there.
+    """
+
+    was_refused = False
 
 
 class ResourceExhaustedError(GossipError):

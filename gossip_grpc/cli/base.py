@@ -61,8 +61,6 @@ _ADVICE: dict[type[GossipError], str] = {
     DeadlineError: " (--address, --timeout)",
 }
 """Hints for errors that did not come from a node."""
-_CONNECTION_REFUSED = "connection refused"
-"""Marks the error in which no node is listening. Only then does it help to start one."""
 
 _NEGATIVE_NUMBER = re.compile(r"-\.?\d")
 
@@ -508,7 +506,7 @@ class RootGroup(LazyGroup):
             fail(f"writes of the session were lost with their node ({lost}); nothing was done. Retry without --session")
         except GossipError as error:
             advice = _ADVICE.get(type(error), "") if error.reason is None else ""
-            if isinstance(error, UnavailableError) and _CONNECTION_REFUSED not in str(error):
+            if isinstance(error, UnavailableError) and not error.was_refused:  # starting a node would not help
                 advice = ""
             mark = ";" if isinstance(error, UnavailableError) and advice and not str(error).endswith("?") else ""
             fail(f"{error}{mark}{advice}", code=_EXIT_CODES.get(type(error), EXIT_FAILURE))

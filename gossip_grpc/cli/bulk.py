@@ -149,8 +149,8 @@ def _write(client: Client, items: Iterator[Item], reader: _EntryReader | BackupR
     except GossipError as error:
         written = int(error.metadata.get("written", 0))
         progress = _describe_progress(reader, written, skip)
-        if isinstance(error, InvalidArgumentError) and (place := _ENTRY_INDEX.search(str(error))):
-            about = _ENTRY_INDEX.sub("", str(error), count=1)
+        if isinstance(error, InvalidArgumentError) and (place := _ENTRY_INDEX.match(next(iter(error.fields), ""))):
+            about = str(error).replace(place[0], "", 1)
             fail(f"{reader.locate(int(place[1]))}: {about}; {progress}", code=EXIT_USAGE)
         if written:
             error.args = (f"{error}; {progress}",)

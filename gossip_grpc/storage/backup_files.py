@@ -35,11 +35,10 @@ def check_backup(backup: Path, name: str) -> Head:
         if backup.stat().st_size % _MIN_PAGE_BYTES:  # SQLite pads the last page with zeros
             raise files.unreadable_error(name, backup, "it is truncated")
     except ConfigError as error:
-        problem, has_advice, _ = str(error).partition("; it was left unchanged")
         if program := _detect_compression(backup):
             error.args = (f"{name}: {backup} is compressed; unpack it with `{program} -d` first",)
-        elif has_advice:
-            error.args = (f"{problem}; {_DAMAGED_BACKUP_ADVICE}",)
+        elif isinstance(error, files.UnusableDatabaseError):
+            error.args = (f"{error.problem}; {_DAMAGED_BACKUP_ADVICE}",)
         raise
     return head
 

@@ -52,6 +52,23 @@ _MAX_REWRITTEN_BYTES = 256 << 20
 _locked: WeakSet[Directory] = WeakSet()
 
 
+class UnusableDatabaseError(ConfigError):
+    """A file is damaged, or is not a database of gossip-grpc.
+
+    Attributes:
+        problem: the message without its advice, which suits only a node's own database.
+    """
+
+    problem = ""
+
+    @classmethod
+    def create(cls, problem: str, advice: str) -> UnusableDatabaseError:
+        """Build the error from the two parts of its message."""
+        error = cls(f"{problem}; it was left unchanged: {advice}")
+        error.problem = problem
+        return error
+
+
 def is_used_by_parent(path: Path) -> bool:
     """Whether a node had this directory locked when this process was forked."""
     return any(directory.path.resolve() == path.resolve() for directory in _locked)
@@ -336,13 +353,13 @@ def check_database(path: Path, name: str, *, cluster: str | None = None, node_id
     if header == _MAGIC[: len(header)] or (header.startswith(_MAGIC) and len(header) < _HEADER_BYTES):
         raise unreadable_error(name, path, f"it is truncated after {len(header)} bytes")
     if not header.startswith(_MAGIC):
-        raise ConfigError(f"{name}: {path} is not a gossip-grpc database; it was left unchanged: move it away")
+        raise UnusableDatabaseError.create(f"{name}: {path} is not a gossip-grpc database", "move it away")
     try:
         with contextlib.closing(connect_to_read(path)) as connection:
             (application,) = connection.execute("PRAGMA application_id").fetchone()
             found = schema.version_of(connection)
             if application != schema.APPLICATION_ID:
-                raise ConfigError(f"{name}: {path} is another program's database; it was left unchanged: move it away")
+                raise UnusableDatabaseError.create(f"{name}: {path} is another program's database", "move it away")
             if found > schema.DISK_FORMAT:
                 raise ConfigError(
                     f"{name}: {path} has format {found}, but this version of gossip-grpc supports only up to "
@@ -375,9 +392,9 @@ def unreadable_error(name: str, path: Path, error: object) -> ConfigError:
     if isinstance(error, sqlite3.OperationalError) and cause != "SQLITE_ERROR":
         return NotNowError(f"{name}: {describe_path_error(path, error)}")
     detail = " ".join(str(error).split())
-    return ConfigError(
-        f"{name}: {path} is damaged ({detail}); it was left unchanged: restore a backup, or move it away so that the "
-        "node syncs its state from its peers"
+    return UnusableDatabaseError.create(
+        f"{name}: {path} is damaged ({detail})",
+        "restore a backup, or move it away so that the node syncs its state from its peers",
     )
 
 

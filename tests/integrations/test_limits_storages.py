@@ -358,6 +358,7 @@ def test_the_cluster_key_comes_from_the_uri_an_option_or_the_environment(
         ("gossip://127.0.0.1:1?on_outage=ignore", "must be local, allow, reject or raise"),
         ("gossip://127.0.0.1:1?tracing=maybe", "tracing must be true or false"),
         ("gossip+embedded://", "at least one seed"),
+        ("gossip+embedded://127.0.0.1:0", "invalid seeds '127.0.0.1:0'; expected HOST:PORT"),
         ("gossip+embedded://127.0.0.1:1?node_id=a", "unknown option 'node_id'"),
         ("gossip+embedded://127.0.0.1:1?reap_after=never", "reap_after"),
         ("gossip+embedded://127.0.0.1:1?cluster_key_file=/missing", "cannot read the cluster key"),

@@ -14,7 +14,7 @@ from gossip_grpc.client.sessions import SessionState
 from gossip_grpc.client.transport import connections
 from gossip_grpc.client.transport.connections import PinnedCluster, closed_error
 from gossip_grpc.client.transport.failover import PROBE_TIMEOUT, Target
-from gossip_grpc.client.transport.failures import FULL, UNRESOLVED, Failure, unreachable_failure
+from gossip_grpc.client.transport.failures import FULL, Failure, Obstacle, unreachable_failure
 from gossip_grpc.client.transport.retries import FailureClass
 from gossip_grpc.errors import ConfigError
 from gossip_grpc.security import Credentials, ReloadingCredentials, ReloadingValue, Source, TokenFile
@@ -114,7 +114,7 @@ class Connector:
         if self.user_channel is not None or failure.error.reason is not None:
             return False
         has_moved = bool(target.resolved) and failure.effect is FailureClass.UNREACHABLE
-        return has_moved or failure.problem == UNRESOLVED or failure.was_closed
+        return has_moved or failure.obstacle is Obstacle.UNRESOLVED or failure.was_closed
 
 
 def diagnose_failure(target: Target, failure: Failure, seconds: float) -> Failure | None:
@@ -131,6 +131,7 @@ def diagnose_failure(target: Target, failure: Failure, seconds: float) -> Failur
         return failure
     resolved = connections.look_up(target.address, min(seconds, PROBE_TIMEOUT))
     if resolved in ("", target.resolved):
-        return None if resolved and failure.problem == UNRESOLVED else failure  # a concurrent call has fixed it
+        is_fixed = resolved and failure.obstacle is Obstacle.UNRESOLVED  # by a concurrent call
+        return None if is_fixed else failure
     target.resolved = resolved
     return None

@@ -30,7 +30,7 @@ from google.protobuf.message import Message
 from gossip_grpc.client.arguments import invalid_argument
 from gossip_grpc.client.transport.backoff import Backoff, add_jitter
 from gossip_grpc.client.transport.breaker import CircuitBreaker
-from gossip_grpc.client.transport.failures import NOT_SERVING, Failure, unreachable_failure
+from gossip_grpc.client.transport.failures import Failure, Obstacle, unreachable_failure
 from gossip_grpc.client.transport.retries import (
     ENDS_CALLS,
     ENDS_STREAMS,
@@ -40,7 +40,7 @@ from gossip_grpc.client.transport.retries import (
     is_write,
 )
 from gossip_grpc.client.transport.throttle import Throttle
-from gossip_grpc.errors import Attempt, GossipError, Reason
+from gossip_grpc.errors import Attempt, GossipError, Reason, UnavailableError
 
 AVOID_BACKOFF = Backoff(1.0, 30.0, jitter=0.25)
 """How long a failed address is avoided."""
@@ -378,12 +378,14 @@ class Attempts:
         error.may_have_taken_effect = is_write(self._request) and any(
             failure.effect in (FailureClass.UNKNOWN, FailureClass.STANDS) for _, failure in self._failures
         )
+        if isinstance(error, UnavailableError):
+            error.was_refused = any(failure.obstacle is Obstacle.REFUSED for _, failure in self._failures)
         effect = "; the write may have taken effect" if error.may_have_taken_effect else ""
         if len(self._failures) > 1:
             if is_write(self._request) and not effect:
                 effect = "; nothing was written"
             error.args = (f"all attempts failed: {_describe_attempts(error.attempts)}{effect}",)
-        elif effect and last.effect is FailureClass.UNKNOWN and "taken effect" not in str(error):
+        elif effect and last.effect is FailureClass.UNKNOWN and not last.is_timeout:  # a timeout's message has it
             error.args = (f"{error}{effect}",)
         if self._breaker is not None and all(_is_outage(failure) for _, failure in self._failures):
             self._breaker.on_call_failed(error, is_write=is_write(self._request))
@@ -397,7 +399,8 @@ class Attempts:
     def has_found_no_node(self) -> bool:
         """Whether attempts have failed, and none has reached a node, not even one that is still starting."""
         return bool(self._failures) and all(
-            one.effect is FailureClass.UNREACHABLE and one.problem != NOT_SERVING for _, one in self._failures
+            one.effect is FailureClass.UNREACHABLE and one.obstacle is not Obstacle.NOT_SERVING
+            for _, one in self._failures
         )
 
     def can_retry(self) -> bool:

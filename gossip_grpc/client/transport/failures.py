@@ -12,6 +12,7 @@ import os
 import re
 from collections.abc import Mapping
 from dataclasses import dataclass
+from enum import Enum, auto
 
 import grpc
 from google.protobuf.message import DecodeError
@@ -35,7 +36,7 @@ from gossip_grpc.errors import (
 )
 from gossip_grpc.security import tls
 
-UNRESOLVED = "the name cannot be resolved"
+_UNRESOLVED = "the name cannot be resolved"
 NOT_SERVING = "the node is not serving: it is not ready yet, or is stopping"
 FULL = "it closes new connections without reading, like a node with 10,000 clients or a proxy without a backend"
 _NO_HANDSHAKE = "it accepts connections, but the handshake timed out; the node or this machine is overloaded or hung"
@@ -87,6 +88,14 @@ _REFUSED_STREAM = re.compile(r"RST_STREAM with error code 7\b")
 _RESOLVE = re.compile(r"resolv|resolution", re.IGNORECASE)
 
 
+class Obstacle(Enum):
+    """What has kept a call from a node, in the cases that the client treats differently."""
+
+    REFUSED = auto()
+    UNRESOLVED = auto()
+    NOT_SERVING = auto()
+
+
 @dataclass(frozen=True, slots=True)
 class Failure:
     """A failed attempt.
@@ -98,6 +107,7 @@ class Failure:
         was_closed: whether the other side closed the connection before it could carry a call.
         is_slow_handshake: whether the node has accepted a connection, but gRPC has given up on the handshake.
         is_overload: whether the node is only full or slow, so that other calls should stay with it.
+        obstacle: what has kept the call from the node; None for any other failure.
     """
 
     error: GossipError
@@ -107,6 +117,7 @@ class Failure:
     was_closed: bool = False
     is_slow_handshake: bool = False
     is_overload: bool = False
+    obstacle: Obstacle | None = None
 
     @property
     def is_timeout(self) -> bool:
@@ -134,8 +145,11 @@ def failure_of(call: grpc.Call, *, address: str, timeout: float) -> Failure:
     was_closed = _NEVER_CONNECTED in details and _was_closed(details) and not is_slow_handshake
     # One address may be a load balancer with several nodes, in which case an immediate retry reaches another one.
     is_worth_again = effect is FailureClass.LATER or _is_connect_timeout(details)
-    problem = _short_problem(code, details, timeout)
-    return Failure(error, effect, problem, 0.0 if is_worth_again else None, was_closed, is_slow_handshake)
+    problem, obstacle = _describe_failure(code, details, timeout)
+    if isinstance(error, UnavailableError):
+        error.was_refused = obstacle is Obstacle.REFUSED
+    retry_after = 0.0 if is_worth_again else None
+    return Failure(error, effect, problem, retry_after, was_closed, is_slow_handshake, obstacle=obstacle)
 
 
 def _was_closed(details: str) -> bool:
@@ -148,8 +162,10 @@ def _is_connect_timeout(details: str) -> bool:
     return _NEVER_CONNECTED in details and _CONNECT_TIMED_OUT.search(details) is not None
 
 
-def unreachable_failure(address: str, problem: str) -> Failure:
-    return Failure(UnavailableError(f"cannot reach {address}: {problem}"), FailureClass.UNREACHABLE, problem)
+def unreachable_failure(address: str, problem: str, obstacle: Obstacle | None = None) -> Failure:
+    error = UnavailableError(f"cannot reach {address}: {problem}")
+    error.was_refused = obstacle is Obstacle.REFUSED
+    return Failure(error, FailureClass.UNREACHABLE, problem, obstacle=obstacle)
 
 
 def move_failure(address: str, problem: str) -> Failure:
@@ -236,20 +252,23 @@ def _classify_status(code: grpc.StatusCode, details: str) -> FailureClass:
     return FailureClass.REFUSED if _TOO_LARGE in details else classify_code(code)
 
 
-def _short_problem(code: grpc.StatusCode, details: str, timeout: float) -> str:
+def _describe_failure(code: grpc.StatusCode, details: str, timeout: float) -> tuple[str, Obstacle | None]:
+    """Return a short description of a failure that no node has explained, and its obstacle."""
     if code is grpc.StatusCode.UNAVAILABLE:
         if _is_connect_timeout(details):
-            return "the host does not respond"
+            return "the host does not respond", None
         if _SLOW_HANDSHAKE.search(details):
-            return _NO_HANDSHAKE
+            return _NO_HANDSHAKE, None
         if found := _CONNECT.search(details):
-            return found["cause"].lower()
+            problem = found["cause"].lower()
+            is_refused = problem in ("connection refused", os.strerror(errno.ECONNREFUSED).lower())
+            return problem, Obstacle.REFUSED if is_refused else None
         if distrusted := tls.explain_tls_failure(details):
-            return distrusted
-        return UNRESOLVED if _RESOLVE.search(details) else details
+            return distrusted, None
+        return (_UNRESOLVED, Obstacle.UNRESOLVED) if _RESOLVE.search(details) else (details, None)
     if code is grpc.StatusCode.DEADLINE_EXCEEDED:
-        return f"no response within {timeout:.3g} s"
-    return f"{code.name} ({details})"
+        return f"no response within {timeout:.3g} s", None
+    return f"{code.name} ({details})", None
 
 
 def _error_message(code: grpc.StatusCode, details: str, address: str, timeout: float) -> str:

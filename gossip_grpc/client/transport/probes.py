@@ -23,7 +23,7 @@ from gossip_grpc.client.results import Status
 from gossip_grpc.client.transport.backoff import add_jitter
 from gossip_grpc.client.transport.connector import diagnose_failure
 from gossip_grpc.client.transport.failover import PROBE_TIMEOUT
-from gossip_grpc.client.transport.failures import NOT_SERVING, Failure, failure_of, unreachable_failure
+from gossip_grpc.client.transport.failures import NOT_SERVING, Failure, Obstacle, failure_of, unreachable_failure
 from gossip_grpc.client.transport.node_state import NodeState, Report
 from gossip_grpc.client.transport.pool import Connection, ConnectionPool
 from gossip_grpc.client.transport.retries import ENDS_CALLS, FailureClass
@@ -181,7 +181,7 @@ def read_health(
     if _DISK_PROBLEM in trailers:
         return unreachable_failure(address, f"the node {trailers[_DISK_PROBLEM]}") if needs_disk else None
     if response.status == health_pb2.HealthCheckResponse.NOT_SERVING:
-        return unreachable_failure(address, NOT_SERVING)
+        return unreachable_failure(address, NOT_SERVING, Obstacle.NOT_SERVING)
     return None
 
 
@@ -193,7 +193,7 @@ def read_health_error(address: str, error: Any, timeout: float) -> Failure | Non
     if failure.effect is FailureClass.ELSEWHERE or failure.error.reason == Reason.QUEUE_LIMIT:
         return None
     return replace(
-        unreachable_failure(address, failure.problem),
+        unreachable_failure(address, failure.problem, failure.obstacle),
         retry_after=0.0 if failure.is_slow_handshake else None,
         was_closed=failure.was_closed,
         is_slow_handshake=failure.is_slow_handshake,

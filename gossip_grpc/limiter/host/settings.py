@@ -10,6 +10,7 @@ from typing import Any
 
 from gossip_grpc.common.srv_names import is_srv_name
 from gossip_grpc.config import Config
+from gossip_grpc.config.rules import AddressList
 from gossip_grpc.errors import ConfigError
 
 DEFAULT_SETTINGS = {
@@ -33,11 +34,10 @@ def build_config(seeds: str, options: dict[str, Any]) -> Config:
     defaults = DEFAULT_SETTINGS | {"cluster_key_file": os.environ.get("GOSSIP_CLUSTER_KEY_FILE", "")}
     settings: dict[str, Any] = defaults | options | {"join": seeds}
     try:
-        config = Config(node_id="worker", peer_listen="127.0.0.1:0", **settings)
-    except ConfigError as error:
-        if not str(error).startswith("join"):  # the caller has given the seeds under another name
-            raise
+        AddressList().check(seeds)
+    except ValueError as error:  # the error of `Config` would name `join`, which the caller has not written
         raise ConfigError(f"invalid seeds {seeds!r}; expected HOST:PORT[,HOST:PORT], such as 127.0.0.1:7950") from error
+    config = Config(node_id="worker", peer_listen="127.0.0.1:0", **settings)
     if not config.join:
         raise ConfigError("the URI needs at least one seed address, as in gossip+embedded://127.0.0.1:7950")
     if config.cluster_key_file and not os.access(config.cluster_key_file, os.R_OK):

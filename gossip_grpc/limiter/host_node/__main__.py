@@ -32,15 +32,9 @@ def _send_record(logger: str, level: int = logging.NOTSET, message: str = "") ->
         os.write(_STDOUT, f"{json.dumps([logger, level, message])}\n".encode())
 
 
-def _is_relevant(record: logging.LogRecord) -> bool:
-    """Hide the warnings about unconfirmed writes: hosts often stop together, and the slot keeps their hits."""
-    return "no peer has confirmed" not in record.getMessage()
-
-
 def _configure_log(level: int) -> None:
     log = logging.getLogger("gossip_grpc")
     log.setLevel(level)
-    log.addFilter(_is_relevant)
     unblock_pipe(_STDOUT)
     log.addHandler(_HolderLog())
 

@@ -41,6 +41,13 @@ MAX_SAVED_HOSTS = 8
 _log = logging.getLogger("gossip_grpc.integrations.limits")
 
 
+class _SlotNode(Node):
+    """A node whose hits outlive it in its worker slot."""
+
+    def _warn_of_unconfirmed_writes(self, *, has_lost_hits: bool = False) -> None:
+        """Log nothing, because hosts often stop together, and the slot keeps their hits."""
+
+
 class HostNode:
     """One run of a host's node."""
 
@@ -179,7 +186,7 @@ class HostNode:
             try:
                 with slot.try_seed_lock() as has_seed_lock:
                     configure = partial(self._configure_node, slot, may_bind_seed=may_bind_seed and has_seed_lock)
-                    node = Node(await asyncio.to_thread(configure))
+                    node = _SlotNode(await asyncio.to_thread(configure))
                     await node.start()
             except NotNowError:
                 if not attempts_left:
