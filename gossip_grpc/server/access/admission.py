@@ -16,6 +16,7 @@ from types import TracebackType
 from typing import Self, TypeAlias, TypeVar
 
 from gossip_grpc.errors import LimitError, Reason
+from gossip_grpc.runtime.shared_timeout import SharedTimeout
 
 MAX_PERMITS = 16
 """Permits per client.
@@ -55,11 +56,15 @@ _Pool: TypeAlias = tuple[str, Hashable]
 
 
 class AdmissionControl:
-    """Tracks the permits and request streams of all clients."""
+    """Tracks the permits and request streams of all clients.
+
+    Attributes:
+        read_timeout: the time limit of all requests that are being read.
+    """
 
     def __init__(self) -> None:
-        self._permits: dict[_Pool, int] = {}
-        self._pool_counts: Counter[str] = Counter()
+        self.read_timeout = SharedTimeout(REQUEST_READ_TIMEOUT)
+        self._permits: dict[str, dict[Hashable, int]] = {}  # the number taken, by the two parts of a pool
         self._waiting: dict[_Pool, deque[asyncio.Future[None]]] = {}
         self._streams: Counter[str] = Counter()
         self._stream_ended: dict[str, asyncio.Event] = {}  # by client: set when one of its streams ends
@@ -71,9 +76,9 @@ class AdmissionControl:
             client: the token or host.
             name: tells the clients with that token or host apart.
         """
-        pool = self._find_pool(client, name)
-        if self._permits.get(pool, 0) < MAX_PERMITS:
-            return self._take_permit(pool)
+        pool, taken = self._find_pool(client, name)
+        if taken < MAX_PERMITS:
+            return self._take_permit(pool, taken)
         woken: asyncio.Future[None] = asyncio.get_running_loop().create_future()
         self._waiting.setdefault(pool, deque()).append(woken)
         try:
@@ -83,6 +88,10 @@ class AdmissionControl:
                 self.release_permit(pool)
             raise
         return Permit(self, pool)
+
+    def has_free_permit(self, client: str, name: Hashable) -> bool:
+        """Whether `acquire_permit` would return without waiting."""
+        return client not in self._permits or self._find_pool(client, name)[1] < MAX_PERMITS
 
     def track_response(self, client: str, size: int, most: float = math.inf, name: Hashable = None) -> Permit:
         """Take a permit for a response if it is large, so that fewer requests are read until the client has read it.
@@ -98,39 +107,40 @@ class AdmissionControl:
         """
         if size <= SMALL_MESSAGE_BYTES:
             return Permit(None, (client, name))
-        pool = self._find_pool(client, name)
-        if (taken := self._permits.get(pool, 0)) >= most:
+        pool, taken = self._find_pool(client, name)
+        if taken >= most:
             raise LimitError(
                 f"{taken} large responses are waiting for this client to read them; make fewer concurrent calls",
                 reason=Reason.MESSAGE_LIMIT,
             )
-        return self._take_permit(pool)
+        return self._take_permit(pool, taken)
 
     def release_permit(self, pool: _Pool) -> None:
         """Release a permit, and pass it to the client's next waiting request."""
-        waiting = self._waiting.get(pool)
-        while waiting and self._permits[pool] <= MAX_PERMITS:
+        client, name = pool
+        pools, waiting = self._permits[client], self._waiting.get(pool)
+        while waiting and pools[name] <= MAX_PERMITS:
             woken = waiting.popleft()
             if not waiting:
                 del self._waiting[pool]
             if not woken.done():
                 woken.set_result(None)
                 return
-        self._permits[pool] -= 1
-        if not self._permits[pool]:
-            del self._permits[pool]
-            self._pool_counts[pool[0]] -= 1
-            if not self._pool_counts[pool[0]]:
-                del self._pool_counts[pool[0]]
+        if left := pools.pop(name) - 1:
+            pools[name] = left
+        elif not pools:
+            del self._permits[client]
 
-    def _find_pool(self, client: str, name: Hashable) -> _Pool:
-        has_own = (client, name) in self._permits or self._pool_counts.get(client, 0) < MAX_NAMED_POOLS
-        return client, name if has_own else None
+    def _find_pool(self, client: str, name: Hashable) -> tuple[_Pool, int]:
+        """Return the pool of a client's permits, and the number that are taken."""
+        if (pools := self._permits.get(client)) is None:
+            return (client, name), 0
+        if name not in pools and len(pools) >= MAX_NAMED_POOLS:
+            name = None
+        return (client, name), pools.get(name, 0)
 
-    def _take_permit(self, pool: _Pool) -> Permit:
-        if not (taken := self._permits.get(pool, 0)):
-            self._pool_counts[pool[0]] += 1
-        self._permits[pool] = taken + 1
+    def _take_permit(self, pool: _Pool, taken: int) -> Permit:
+        self._permits.setdefault(pool[0], {})[pool[1]] = taken + 1
         return Permit(self, pool)
 
     @contextlib.asynccontextmanager
@@ -173,14 +183,17 @@ class Permit:
         Raises:
             LimitError: the request did not arrive in time.
         """
+        assert self._admission is not None  # noqa: S101  the permit is held
+        timeout = self._admission.read_timeout
+        task = timeout.start()
         try:
-            async with asyncio.timeout(REQUEST_READ_TIMEOUT):
-                request = await reading
-        except TimeoutError:
-            raise LimitError(
-                f"the request has not arrived within {REQUEST_READ_TIMEOUT:g} s; send less at a time",
-                reason=Reason.MESSAGE_LIMIT,
-            ) from None
+            request = await reading
+        finally:
+            if timeout.finish(task):
+                raise LimitError(
+                    f"the request has not arrived within {timeout.seconds:g} s; send less at a time",
+                    reason=Reason.MESSAGE_LIMIT,
+                ) from None
         if len(request) <= SMALL_MESSAGE_BYTES:
             self.release()
         return request

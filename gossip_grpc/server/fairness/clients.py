@@ -20,6 +20,7 @@ from urllib.parse import unquote
 
 from gossip_grpc.common.client_names import CLIENT, parse_client, printable
 from gossip_grpc.errors import LimitError, ProtocolError, Reason
+from gossip_grpc.server.access.admission import SMALL_MESSAGE_BYTES
 from gossip_grpc.server.access.callers import forwarded_address
 from gossip_grpc.server.access.rights import AccessGuard, AuditLog, Credential
 from gossip_grpc.server.fairness.fair_queue import FairQueue, Flow
@@ -169,6 +170,13 @@ class ClientTable:
         connection = self._identify(caller)
         return Call(self, connection.client, (connection.peer, method))
 
+    def accept_call(self, caller: Caller, method: str) -> Call:
+        """Like `open_call`, for a call that gRPC has just delivered."""
+        connection = self._identify(caller)
+        self.queue.new_calls += 1
+        connection.client.calls += 1
+        return Call(self, connection.client, (connection.peer, method))
+
     def has_room(self, lane: Lane) -> bool:
         """Whether a new call of a lane may start now."""
         return lane not in self._waiters and self._is_below_limit(lane)
@@ -313,6 +321,11 @@ class Call:
         else:
             await self._table.wait_for_room(self._lane, self, size)
 
+    def reserve_request(self) -> Awaitable[None]:
+        """Like `reserve_bytes`, for a gRPC call whose request has not been read yet."""
+        # Waiting calls start in bulk, and must not take the room of other clients once their requests are read.
+        return self.reserve_bytes(CALL_BYTES if self.client.can_back_off else CALL_BYTES + SMALL_MESSAGE_BYTES)
+
     def add_bytes(self, size: int) -> None:
         """Count memory that the call holds, or release it with a negative size."""
         self._bytes += size
@@ -351,7 +364,7 @@ class Call:
 
     def close(self) -> None:
         """Release the call's bytes and its lane."""
-        self.set_bytes(0)
+        self.add_bytes(-self._bytes)
         self.client.streams -= self._is_stream
         self._lane.calls -= 1
         if not self._lane.calls:

@@ -64,10 +64,11 @@ class KeyValueServicer(kv_pb2_grpc.KeyValueServiceServicer):
 
     async def Get(self, request: kv_pb2.KeyValueServiceGetRequest, context: Any) -> kv_pb2.KeyValueServiceGetResponse:
         await self._node.sessions.wait_for_session(request, context)
-        record = self.read_record(request.key, self._node.driver.now())
-        return kv_pb2.KeyValueServiceGetResponse(
-            entry=common.encode_entry(record), session=common.encode_session([record.dot], record.clock)
-        )
+        record, response = self.read_record(request.key, self._node.driver.now()), kv_pb2.KeyValueServiceGetResponse()
+        entry, session = common.fill_entry(response.entry, record), response.session
+        session.clock = record.clock
+        session.dots.append(entry.dot)
+        return response
 
     def read_record(self, key: str, now: float) -> Record:
         """Return the visible record of a key.

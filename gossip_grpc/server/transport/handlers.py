@@ -10,7 +10,7 @@ from __future__ import annotations
 import asyncio
 import contextlib
 from collections.abc import AsyncIterator, Awaitable, Callable, Coroutine
-from typing import Any, Self, TypeVar
+from typing import Any, Self, TypeAlias, TypeVar
 
 import grpc
 import grpc.aio
@@ -18,6 +18,7 @@ import grpc.aio
 from gossip_grpc.common.responses import CLUSTER, MAX_SILENCE, REASON, empty
 from gossip_grpc.core.messages import GossipStats
 from gossip_grpc.errors import LocalError, ProtocolError
+from gossip_grpc.runtime.shared_timeout import SharedTimeout
 from gossip_grpc.server.access.admission import MAX_UNREAD_LARGE_RESPONSES, SMALL_MESSAGE_BYTES, AdmissionControl
 from gossip_grpc.server.fairness.clients import CALL_BYTES, Call, ClientTable
 from gossip_grpc.server.methods import Caller, MethodTable, RpcMethod, client_of, slow_consumer_error
@@ -30,6 +31,30 @@ KEEPALIVE_SLOTS = 10
 """Keepalives are sent at only this many moments of each interval, because waking up costs more than sending one."""
 
 T = TypeVar("T")
+
+
+class _PeerCall:
+    """Replaces a `Call` on the listener for peers, whose calls run at once and have no quota."""
+
+    client = check_capacity = None
+
+    async def delay_rejection(self, caller: Caller) -> None: ...
+
+    async def reserve_request(self) -> None: ...
+
+    def set_bytes(self, size: int) -> None: ...
+
+    def start_stream(self) -> None: ...
+
+    def close(self) -> None: ...
+
+    def run(self, work: Coroutine[Any, Any, T], *, is_stream: bool) -> Awaitable[T]:
+        return work
+
+
+_PEER_CALL = _PeerCall()
+
+_Call: TypeAlias = Call | _PeerCall
 
 
 class Handlers(grpc.GenericRpcHandler):
@@ -60,7 +85,7 @@ class Handlers(grpc.GenericRpcHandler):
         self._methods = methods
         self._stats = stats or GossipStats()
         self._identify_client = client
-        self._write_deadlines = _WriteDeadlines(patience)
+        self._write_timeout = None if patience is None else SharedTimeout(patience)
         self._clients = clients
         self._cluster = cluster
         self._admission = AdmissionControl()
@@ -71,180 +96,89 @@ class Handlers(grpc.GenericRpcHandler):
         return self._handlers.get(handler_call_details.method)
 
     def _build_handler(self, method: RpcMethod) -> grpc.RpcMethodHandler[Any, Any]:
+        admission, is_stream = self._admission, not method.is_unary
+        respond = self._send_responses if method.server_streaming else self._build_response
+
+        async def serve_call(_: object, context: Any) -> bytes | None:
+            """Admit a call, read its request, and run its handler in the client's turns."""
+            call = _PEER_CALL if self._clients is None else self._clients.accept_call(context, method.name)
+            permit = None
+            try:
+                try:
+                    self._methods.admit(method, context, call.check_capacity)
+                except ProtocolError:
+                    await call.delay_rejection(context)
+                    raise
+                await call.reserve_request()
+                owner = self._identify_client(context)
+                if method.client_streaming:
+                    async with admission.admit_stream(owner, lasts=method.server_streaming):
+                        request: Any = self._read_requests(context)
+                        return await call.run(respond(method, request, context, call, owner), is_stream=True)
+                # The request is read outside the fair queue, where it would keep a permit for which others may wait.
+                permit = await admission.acquire_permit(owner, call.client)
+                request = await permit.read_request(context.read()) or b""  # grpc.aio.EOF if the caller sent none
+                self._stats.bytes_received += (size := len(request))
+                call.set_bytes(CALL_BYTES + min(size, SMALL_MESSAGE_BYTES))  # the permits bound larger requests
+                return await call.run(respond(method, request, context, call, owner), is_stream=is_stream)
+            except ProtocolError as error:
+                failure = _strip_traceback(error)
+            finally:
+                # After an abort, gRPC keeps this frame until the next garbage collection.
+                request = None
+                if permit is not None:
+                    permit.release()
+                call.close()
+            await _abort(context, failure)  # raises
+            return None
+
         if method.server_streaming:
-            return grpc.stream_stream_rpc_method_handler(self._stream_behavior(method))
-        return grpc.stream_unary_rpc_method_handler(self._unary_behavior(method))
+            return grpc.stream_stream_rpc_method_handler(serve_call)
+        return grpc.stream_unary_rpc_method_handler(serve_call)
 
-    async def _serve_call(
-        self, method: RpcMethod, context: Any, handle: Callable[[RpcMethod, Any, Call | None], Coroutine[Any, Any, T]]
-    ) -> T | ProtocolError:
-        """Admit a call, and handle it.
-
-        Its request is read outside the fair queue. A queued call would keep its permit, for which others may wait.
-        """
-        if self._clients is None:
-            return self._admit_call(method, context, None) or await handle(method, context, None)
-        self._clients.queue.new_calls += 1
-        with self._clients.open_call(context, method.name) as call:
-            call.client.calls += 1
-            if (rejection := self._admit_call(method, context, call.check_capacity)) is not None:
-                await call.delay_rejection(context)
-                return rejection
-            # Waiting calls start in bulk, and must not take the room of other clients once their requests are read.
-            await call.reserve_bytes(CALL_BYTES + (0 if call.client.can_back_off else SMALL_MESSAGE_BYTES))
-            return await handle(method, context, call)
-
-    def _admit_call(self, method: RpcMethod, context: Any, reserve: Callable[[], None] | None) -> ProtocolError | None:
-        try:
-            self._methods.admit(method, context, reserve)
-        except ProtocolError as error:
-            return _strip_traceback(error)
-        return None
-
-    def _unary_behavior(self, method: RpcMethod) -> Callable[[Any, Any], Awaitable[bytes]]:
-        async def answering(_: object, context: Any) -> bytes:
-            outcome = await self._serve_call(method, context, self._handle_unary)
-            if isinstance(outcome, ProtocolError):
-                await _abort(context, outcome)  # raises
-                return b""
-            return outcome
-
-        return answering
-
-    async def _handle_unary(self, method: RpcMethod, context: Any, call: Call | None) -> bytes | ProtocolError:
-        """Return a call's serialized response, or its error.
-
-        The error is returned and not raised, because gRPC keeps the frames through which `_abort` raises until the next
-        garbage collection. None of those frames may hold a request.
-        """
-        try:
-            async with self._read_request(method, context, call) as request:
-                work = self._build_response(method, request, context, call)
-                data = await (work if call is None else call.run(work, is_stream=method.client_streaming))
-        except ProtocolError as error:
-            return _strip_traceback(error)
-        self._stats.bytes_sent += len(data)
-        return data
-
-    async def _build_response(self, method: RpcMethod, request: Any, context: Any, call: Call | None) -> bytes:
-        if call is not None and not method.client_streaming and len(request) <= SMALL_MESSAGE_BYTES:
-            # The request has given up its permit, and unread responses may have taken all while it was queued.
-            (await self._admission.acquire_permit(self._identify_client(context), call.client)).release()
+    async def _build_response(self, method: RpcMethod, request: Any, context: Any, call: _Call, owner: str) -> bytes:
+        """Return the serialized response of a call that has only one."""
+        admission, client = self._admission, call.client
+        # A small request has given up its permit, and unread responses may have taken all while it was queued.
+        if not admission.has_free_permit(owner, client) and method.is_unary and len(request) <= SMALL_MESSAGE_BYTES:
+            (await admission.acquire_permit(owner, client)).release()
         data: bytes = (await self._methods.handle_unary(method.name, request, context)).SerializeToString()
-        if len(data) > SMALL_MESSAGE_BYTES:
-            client, name = self._identify_client(context), call and call.client
-            _on_call_done(self._admission.track_response(client, len(data), MAX_UNREAD_LARGE_RESPONSES, name).release)
+        if (size := len(data)) > SMALL_MESSAGE_BYTES:
+            _on_call_done(admission.track_response(owner, size, MAX_UNREAD_LARGE_RESPONSES, client).release)
+        self._stats.bytes_sent += size
         return data
 
-    def _stream_behavior(self, method: RpcMethod) -> Callable[[Any, Any], Awaitable[None]]:
-        async def streaming(_: object, context: Any) -> None:
-            failure = await self._serve_call(method, context, self._handle_stream)
-            if failure is not None:
-                await _abort(context, failure)
+    async def _send_responses(self, method: RpcMethod, request: Any, context: Any, call: _Call, owner: str) -> None:
+        """Send the responses of a stream.
 
-        return streaming
-
-    async def _handle_stream(self, method: RpcMethod, context: Any, call: Call | None) -> ProtocolError | None:
-        """Send a call's responses. Returns the error that ended the stream, if any."""
-        try:
-            async with self._read_request(method, context, call) as request:
-                work = self._send_responses(method, request, context, call)
-                return await (work if call is None else call.run(work, is_stream=True))
-        except ProtocolError as error:
-            return _strip_traceback(error)
-
-    async def _send_responses(
-        self, method: RpcMethod, request: Any, context: Any, call: Call | None
-    ) -> ProtocolError | None:
-        client, deadlines, response = self._identify_client(context), self._write_deadlines, None
-        timeout = asyncio.timeout(None)
-        try:
-            async with (
-                contextlib.aclosing(self._methods.handle_stream(method.name, request, context)) as responses,
-                _response_writer(context, method.response, self._cluster) as write,
-                timeout,
-            ):
-                if call is not None:
-                    call.start_stream()
-                async for response in responses:
-                    data = response.SerializeToString()
-                    self._stats.bytes_sent += len(data)
-                    deadlines.start_write(timeout)
+        Raises:
+            ProtocolError: the handler has failed, or the caller does not read.
+        """
+        timeout = self._write_timeout
+        async with (
+            contextlib.aclosing(self._methods.handle_stream(method.name, request, context)) as responses,
+            _response_writer(context, method.response, self._cluster) as write,
+        ):
+            call.start_stream()
+            async for response in responses:
+                data = response.SerializeToString()
+                self._stats.bytes_sent += len(data)
+                task = timeout and timeout.start()
+                try:
                     if len(data) <= SMALL_MESSAGE_BYTES:
                         await write(data)
                     else:
-                        with self._admission.track_response(client, len(data), name=call and call.client):
+                        with self._admission.track_response(owner, len(data), name=call.client):
                             await write(data)
-                    deadlines.finish_write(timeout)
-        except TimeoutError:
-            if not timeout.expired():
-                raise
-            return slow_consumer_error(response, deadlines.seconds or 0.0)
-        finally:
-            deadlines.finish_write(timeout)
-        return None
-
-    @contextlib.asynccontextmanager
-    async def _read_request(self, method: RpcMethod, context: Any, call: Call | None) -> AsyncIterator[Any]:
-        """Yield a call's request, or the iterator of its requests."""
-        client = self._identify_client(context)
-        if method.client_streaming:
-            async with self._admission.admit_stream(client, lasts=method.server_streaming):
-                yield self._read_requests(context)
-            return
-        with await self._admission.acquire_permit(client, call and call.client) as turn:
-            request = await turn.read_request(context.read()) or b""  # grpc.aio.EOF if the caller sent none
-            self._stats.bytes_received += len(request)
-            if call is not None:
-                call.set_bytes(CALL_BYTES + min(len(request), SMALL_MESSAGE_BYTES))  # the permits bound larger ones
-            yield request
+                finally:
+                    if timeout and task and timeout.finish(task):
+                        raise slow_consumer_error(response, timeout.seconds)
 
     async def _read_requests(self, context: Any) -> AsyncIterator[bytes]:
         """Yield a call's requests. gRPC's own iterator would keep the last one in memory for too long."""
         while (raw := await context.read()) is not grpc.aio.EOF:
             self._stats.bytes_received += len(raw)
             yield raw
-
-
-class _WriteDeadlines:
-    """Cancels the streams whose current write takes too long. One timer serves all of them.
-
-    A timer for each write would cost a tenth of the write.
-
-    Args:
-        seconds: how long a write may take; None for no limit.
-    """
-
-    def __init__(self, seconds: float | None) -> None:
-        self.seconds = seconds
-        self._loop = asyncio.get_running_loop()
-        self._deadlines: dict[asyncio.Timeout, float] = {}  # in order of the deadlines
-        self._has_timer = False
-
-    def start_write(self, timeout: asyncio.Timeout) -> None:
-        """Make a stream's timeout expire unless `finish_write` follows in time."""
-        if self.seconds is not None:
-            deadline = self._deadlines[timeout] = self._loop.time() + self.seconds
-            if not self._has_timer:
-                self._schedule_timer(deadline)
-
-    def finish_write(self, timeout: asyncio.Timeout) -> None:
-        self._deadlines.pop(timeout, None)
-
-    def _schedule_timer(self, deadline: float) -> None:
-        self._has_timer = True
-        # unsupervised: it only expires timeouts
-        self._loop.call_at(deadline, self._expire_writes)
-
-    def _expire_writes(self) -> None:
-        self._has_timer = False
-        for timeout, deadline in list(self._deadlines.items()):
-            if deadline > self._loop.time():
-                self._schedule_timer(deadline)
-                return
-            del self._deadlines[timeout]
-            with contextlib.suppress(RuntimeError):  # the stream is already closing
-                timeout.reschedule(deadline)
 
 
 @contextlib.asynccontextmanager
