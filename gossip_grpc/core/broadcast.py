@@ -131,7 +131,8 @@ class _SendBacklog:
 
     def extend(self, recents: list[_RecentRecord]) -> None:
         self.waiting += recents
-        self._bytes += sum([recent.size for recent in recents])
+        for recent in recents:
+            self._bytes += recent.size
         while len(self.waiting) > MAX_RECENT_RECORDS or self._bytes > MAX_RECENT_BYTES:
             self._bytes -= self.waiting.popleft().size
 
@@ -295,6 +296,8 @@ class Broadcast:
         self._held_count += 1
 
     def _backoff(self) -> float:
+        if not self._lag.seconds:
+            return 0.0
         factor = max(MIN_BACKOFF_FACTOR, BACKOFF_FACTOR_PER_MEMBER * len(self._members))
         return min(factor * self._lag.seconds, MAX_BACKOFF)
 
@@ -347,17 +350,23 @@ class Broadcast:
 
     def on_records(self, name: str, fresh: Sequence[Record], repeated: Iterable[Record], now: float) -> None:
         """Handle an eager push: forward the `fresh` records, and prune the link for the writers of `repeated` ones."""
+        is_leaf = self.sites is None
         for writer in {record.origin.node_id for record in fresh}:
             tree = self._get_tree(writer, now)
             tree.lazy.discard(name)
             if self.sites is None or name not in self.sites.standby_partners:
                 tree.pushed_at = now
-        if any(record.kind not in SYSTEM_KINDS for record in fresh):
-            self._has_urgent = True
-        elif fresh and not self._fresh.waiting:
-            self._burst_due = now + BURST_DELAY if now < self._burst_ends else now
-            self._burst_ends = now + BURST_WINDOW
-        self._fresh.extend(self._remember_records(fresh, name, now, is_pushed=True))
+            is_leaf = is_leaf and self.links.keys() - tree.lazy <= {name, writer}
+        kinds, recents = {record.kind for record in fresh}, self._remember_records(fresh, name, now, is_pushed=True)
+        if fresh and is_leaf and kinds.isdisjoint(SYSTEM_KINDS):  # no link is left to push them on
+            self._announce_later(recents, now, is_broadcast=True)
+        else:
+            if not kinds.issubset(SYSTEM_KINDS):
+                self._has_urgent = True
+            elif fresh and not self._fresh.waiting:
+                self._burst_due = now + BURST_DELAY if now < self._burst_ends else now
+                self._burst_ends = now + BURST_WINDOW
+            self._fresh.extend(recents)
         to_prune: dict[str, Dot] = {}  # by writer; no copy of ours crossed these, so the neighbour needs a Prune
         for record in repeated:
             recent = self._recent.get(record.dot)

@@ -77,6 +77,17 @@ def test_a_node_that_was_alone_pushes_a_short_backlog_and_only_announces_a_long_
         assert node.take_messages(60.0) == {"x": [expected]}
 
 
+def test_a_leaf_only_announces_its_data_and_does_not_delay_the_next_write() -> None:
+    node, own = Node("parent", "lazy"), register("own", "v", B, 1)
+    node.on_prune("lazy", [FIRST.dot], 0.0)
+    node.receive("parent", [FIRST])
+    assert node.deadline() > 0.1
+    assert node.take_messages() == {}
+    node.push_records([own], None, 0.001)
+    assert node.take_messages(0.001) == {"parent": [Records([own])], "lazy": [Records([own])]}
+    assert node.take_messages(60.0) == {"lazy": [Have([FIRST.dot])]}
+
+
 # Whole networks
 
 
