@@ -319,9 +319,10 @@ class PeerProtocol:
         # The sender is field 1 of every request, and concatenated protobuf messages merge, so this can be a prefix.
         self.sender_prefix = peer_pb2.PushRequest(sender=self.sender).SerializeToString()
 
-    def _encode_message(self, message: Message) -> list[bytes]:
+    def _encode_message(self, message: Message, may_repeat_slots: bool) -> list[bytes]:
         stamps = self._stamps(message.records) if self._stamps is not None and isinstance(message, Records) else ()
-        return wire.encode_message(message, self.engine.settings.limits.chunk_bytes, stamps)
+        chunk_bytes = self.engine.settings.limits.chunk_bytes
+        return wire.encode_message(message, chunk_bytes, stamps, may_repeat_slots=may_repeat_slots)
 
     def check_sender(self, sender: peer_pb2.Sender) -> tuple[Origin, str]:
         """Validate a message's sender, and return its origin and address.

@@ -134,6 +134,7 @@ class Hello(NamedTuple):
 
     sender: peer_pb2.Sender
     accepts_share_batches: bool = True
+    accepts_repeated_slots: bool = True
 
 
 Frame = Hello | Message | Literal[LinkEnd.BYE]
@@ -158,12 +159,18 @@ class Stamp(NamedTuple):
 
 def encode_hello(sender: peer_pb2.Sender) -> bytes:
     """Encode a hello frame."""
-    return _serialize_frame(peer_pb2.LinkFrame(hello=peer_pb2.LinkHello(sender=sender, accepts_share_batches=True)))
+    hello = peer_pb2.LinkHello(sender=sender, accepts_share_batches=True, accepts_repeated_slots=True)
+    return _serialize_frame(peer_pb2.LinkFrame(hello=hello))
 
 
-def encode_message(message: Message, chunk_bytes: int, stamps: Iterable[Stamp] = ()) -> list[bytes]:
-    """Encode a message as one or more frames of up to about `chunk_bytes`. The first frame carries the stamps."""
-    first, *others = _build_frames(message, chunk_bytes)
+def encode_message(
+    message: Message, chunk_bytes: int, stamps: Iterable[Stamp] = (), *, may_repeat_slots: bool = True
+) -> list[bytes]:
+    """Encode a message as one or more frames of up to about `chunk_bytes`. The first frame carries the stamps.
+
+    Without `may_repeat_slots`, each write of a key or counter needs a frame of its own.
+    """
+    first, *others = _build_frames(message, chunk_bytes, may_repeat_slots=may_repeat_slots)
     for dot, at, span, state in stamps:
         first.stamps.add(
             origin=encode_origin(dot.origin),
@@ -186,12 +193,12 @@ def decode_frame(frame: peer_pb2.LinkFrame) -> Frame | None:
         chunk = frame.records
         if chunk.HasField("header") or chunk.HasField("snapshot") or chunk.superseded:
             raise RemoteError("records must not be a chunk of a complete delta", field="records")
-        return Records(decode_records(chunk, "records"))
+        return Records(decode_records(chunk, "records", may_repeat_slots=True))
     if kind == "heartbeat":
         beat = frame.heartbeat
         return Heartbeat(beat.incarnation, beat.beat, beat.digest_hash)
     if kind == "hello":
-        return Hello(frame.hello.sender, frame.hello.accepts_share_batches)
+        return Hello(frame.hello.sender, frame.hello.accepts_share_batches, frame.hello.accepts_repeated_slots)
     if kind == "bye":
         return LinkEnd.BYE
     if kind == "have":
@@ -287,9 +294,9 @@ def _serialize_frame(frame: peer_pb2.LinkFrame) -> bytes:
     return peer_pb2.LinkRequest(frames=[frame]).SerializeToString()
 
 
-def _build_frames(message: Message, chunk_bytes: int) -> Iterator[peer_pb2.LinkFrame]:
+def _build_frames(message: Message, chunk_bytes: int, *, may_repeat_slots: bool) -> Iterator[peer_pb2.LinkFrame]:
     if isinstance(message, Records):
-        for layer in split_by_slot(message.records):  # a frame must not contain a slot twice
+        for layer in [message.records] if may_repeat_slots else split_by_slot(message.records):
             for delta in encode_records(layer, chunk_bytes):
                 yield peer_pb2.LinkFrame(records=delta)
     elif isinstance(message, Heartbeat):

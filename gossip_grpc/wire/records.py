@@ -139,8 +139,11 @@ def split_by_slot(records: Sequence[Record]) -> list[list[Record]]:
     return result
 
 
-def decode_records(message: peer_pb2.Delta, path: str) -> list[Record]:
-    """Decode a chunk's records. Validates indices, dots, clocks, keys and contents, and that no slot occurs twice."""
+def decode_records(message: peer_pb2.Delta, path: str, *, may_repeat_slots: bool = False) -> list[Record]:
+    """Decode a chunk's records, in merge order. Validates indices, dots, clocks, keys and contents.
+
+    A slot may occur twice only with `may_repeat_slots`.
+    """
     lists = {field.name: part for field, part in message.ListFields() if field.name in _READERS}
     count = sum([len(part.keys if name == "columns" else part) for name, part in lists.items()])
     if "share_batches" in lists:
@@ -151,6 +154,7 @@ def decode_records(message: peer_pb2.Delta, path: str) -> list[Record]:
     records: list[Record] = []
     keys: set[Hashable] = set()  # register keys, which can occur in three lists
     registers: list[list[Record]] = []
+    repeat: RemoteError | None = None
     for name, (kind, read) in _READERS.items():
         if name not in lists:
             continue
@@ -158,19 +162,22 @@ def decode_records(message: peer_pb2.Delta, path: str) -> list[Record]:
         decoded = (
             _decode_list(kind, read, part, origins, list_path) if read else _decode_columns(part, origins, list_path)
         )
-        if decoded:
-            slots = {record.slot for record in decoded}
-            if len(slots) < len(decoded):
-                raise malformed_error(list_path, "each slot once", "a slot twice")
-            if message.superseded and name not in _SUPERSEDED_LISTS:
-                raise malformed_error(list_path, "empty in a chunk of superseded records", f"{len(decoded)} records")
-            if kind is _REGISTER:
-                if not keys.isdisjoint(slots):
-                    raise malformed_error(list_path, "keys that no other list of registers has", "a key of two of them")
-                keys |= slots
-                registers.append(decoded)
-            records += decoded
-    if len(registers) > 1:
+        slots = {record.slot for record in decoded}
+        if len(slots) < len(decoded):
+            repeat = repeat or malformed_error(list_path, "each slot once", "a slot twice")
+        if message.superseded and name not in _SUPERSEDED_LISTS:
+            raise malformed_error(list_path, "empty in a chunk of superseded records", f"{len(decoded)} records")
+        if kind is _REGISTER:
+            if not (repeat or keys.isdisjoint(slots)):
+                repeat = malformed_error(list_path, "keys that no other list of registers has", "a key of two of them")
+            keys |= slots
+            registers.append(decoded)
+        records += decoded
+    if repeat and not may_repeat_slots:
+        raise repeat
+    if repeat:  # the lists have lost the order of a put and a delete, or of an increment and a reset
+        records.sort(key=attrgetter("clock", "origin", "sequence"))
+    elif len(registers) > 1:
         _join_batches(records, registers)
     if "counter_voids" in lists:
         records.sort(key=is_fold_share)

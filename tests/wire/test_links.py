@@ -20,11 +20,11 @@ from gossip_grpc.core.messages import (
     RelayedProbe,
     SyncOffer,
 )
-from gossip_grpc.core.model.records import Dot, Origin
+from gossip_grpc.core.model.records import Dot, Origin, Record
 from gossip_grpc.errors import RemoteError
 from gossip_grpc.gen.gossip.v1 import common_pb2, peer_pb2
 from gossip_grpc.wire import links
-from tests.samples import A, B, member, register, share
+from tests.samples import A, B, lease, member, receipt, register, reset, share
 
 NUMBERS = st.integers(0, 2**64 - 1)
 DOTS = st.lists(st.builds(Dot, st.sampled_from([A, B, Origin("c", 7)]), NUMBERS.filter(bool)))
@@ -46,8 +46,9 @@ def frames(raw: bytes) -> list[peer_pb2.LinkFrame]:
     return list(peer_pb2.LinkResponse.FromString(raw).frames)
 
 
-def over_the_wire(message: Message) -> list[links.Frame | None]:
-    return [links.decode_frame(frame) for raw in links.encode_message(message, 1 << 20) for frame in frames(raw)]
+def over_the_wire(message: Message, *, may_repeat_slots: bool = True) -> list[links.Frame | None]:
+    encoded = links.encode_message(message, 1 << 20, may_repeat_slots=may_repeat_slots)
+    return [links.decode_frame(frame) for raw in encoded for frame in frames(raw)]
 
 
 @given(MESSAGES)
@@ -61,9 +62,28 @@ def test_a_relayed_probe_needs_a_valid_route(route: tuple[str, ...]) -> None:
         over_the_wire(RelayedProbe(1, route, ProbeRequest(A)))
 
 
-def test_records_survive_a_round_trip_and_no_frame_has_a_slot_twice() -> None:
+@pytest.mark.parametrize(
+    "sent",
+    [
+        [register("k", value, sequence=at) for at, value in enumerate(["a", None, b"b", "c"], 1)],
+        [register("k", None, sequence=1), register("k", "v", sequence=2)],
+        [lease("k", "a", sequence=1, node_bound=True), register("k", "b", B, 1, clock=2), register("k", "c", A, 2, 3)],
+        [share("n", 1, sequence=1), reset("n", A, (1, 0), sequence=2), share("n", 2, sequence=3)],
+        [
+            record
+            for at in (1, 3)
+            for record in (receipt("n", str(at), 1, (at, 0), A, at), share("n", at, 0, A, at + 1))
+        ],
+    ],
+    ids=["values", "a delete first", "two writers", "a reset", "receipts"],
+)
+def test_writes_of_one_slot_share_a_frame_and_keep_their_order(sent: list[Record]) -> None:
+    assert over_the_wire(Records(sent)) == [Records(sent)]
+
+
+def test_no_frame_for_an_older_node_has_a_slot_twice() -> None:
     sent = [member(), register("k", "new", sequence=3), register("k", "old", sequence=2), share("k", 5, sequence=4)]
-    first, second = over_the_wire(Records(sent))
+    first, second = over_the_wire(Records(sent), may_repeat_slots=False)
     assert isinstance(first, Records)
     assert isinstance(second, Records)
     assert {record.sequence for record in first.records} == {1, 3, 4}

@@ -113,7 +113,9 @@ def test_a_hub_encodes_a_write_once_for_all_branches(monkeypatch):
     world.advance(9.9)
     encoded, encode = [], wire.encode_message
     monkeypatch.setattr(
-        wire, "encode_message", lambda message, *rest: encoded.append(message) or encode(message, *rest)
+        wire,
+        "encode_message",
+        lambda message, *rest, **named: encoded.append(message) or encode(message, *rest, **named),
     )
     world.advance(10.0001)
     assert sum(hasattr(message, "records") for message in encoded) == 1

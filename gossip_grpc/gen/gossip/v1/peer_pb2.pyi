@@ -1791,8 +1791,13 @@ class LinkHello(google.protobuf.message.Message):
 
     SENDER_FIELD_NUMBER: builtins.int
     ACCEPTS_SHARE_BATCHES_FIELD_NUMBER: builtins.int
+    ACCEPTS_REPEATED_SLOTS_FIELD_NUMBER: builtins.int
     accepts_share_batches: builtins.bool
     """Whether the node reads `share_batches` in a Delta. Release 0.3.0 does not."""
+    accepts_repeated_slots: builtins.bool
+    """Whether the `records` of a frame may have a slot more than once. The node then merges them in the order of their
+    clocks. Releases up to 0.7.0 reject such a frame.
+    """
     @property
     def sender(self) -> global___Sender:
         """The sending node. No other frame repeats it."""
@@ -1802,9 +1807,10 @@ class LinkHello(google.protobuf.message.Message):
         *,
         sender: global___Sender | None = ...,
         accepts_share_batches: builtins.bool = ...,
+        accepts_repeated_slots: builtins.bool = ...,
     ) -> None: ...
     def HasField(self, field_name: typing.Literal["sender", b"sender"]) -> builtins.bool: ...
-    def ClearField(self, field_name: typing.Literal["accepts_share_batches", b"accepts_share_batches", "sender", b"sender"]) -> None: ...
+    def ClearField(self, field_name: typing.Literal["accepts_repeated_slots", b"accepts_repeated_slots", "accepts_share_batches", b"accepts_share_batches", "sender", b"sender"]) -> None: ...
 
 global___LinkHello = LinkHello
 
