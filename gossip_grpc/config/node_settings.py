@@ -483,8 +483,8 @@ class Config:
     retire_members: Switch = _setting(  # noqa: RUF009 - it makes the field
         "on",
         rule=Choice(words=get_args(Switch)),
-        help="Free the origins and counter shares of past members. The first retirement ends rollback to 0.3.0.",
-        trade_off="With off on every node, rollback stays possible, but memory and joins grow with each past member.",
+        help="Free the origins and counter shares of past members.",
+        trade_off="With off on every node, memory and joins grow with each past member.",
     )
     history_prefixes: tuple[str, ...] = _setting(
         (),
@@ -559,6 +559,14 @@ class Config:
         "client can fail over. Set 0 if the clients are containers on their node's machine.",
         trade_off="Too low: healthy instances vanish with their node. Too high: an instance that dies together with "
         "its node stays in lookups.",
+    )
+    client_acceptors: int = _setting(
+        1,
+        rule=Number(kind=int, low=1, high=16),
+        help="The number of gRPC servers that share the client port, on Linux. With 8, many concurrent stock gRPC "
+        "clients get more writes per second. Raise it only if the node has its own network namespace or user.",
+        trade_off="Too low: concurrent unary writes share few commits. Too high: above 1, another program of the same "
+        "user can bind the port with SO_REUSEPORT, as gRPC servers do by default, and gets some of the connections.",
     )
     max_connection_age: float = _setting(
         3600.0,

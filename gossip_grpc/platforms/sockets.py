@@ -12,6 +12,9 @@ from typing import Any, NamedTuple
 _IP_PKTINFO = 8  # Linux's value; Python 3.11 has no name for it
 _PKTINFO_BYTES = 20
 
+BALANCES_SHARED_PORTS = sys.platform == "linux"
+"""Whether the kernel divides new connections among the sockets that listen on one port."""
+
 
 def allow_rebinding(listener: socket.socket) -> None:
     """Let a TCP socket bind a port whose old connections are in TIME_WAIT.
@@ -20,6 +23,12 @@ def allow_rebinding(listener: socket.socket) -> None:
     """
     if sys.platform != "win32":
         listener.setsockopt(socket.SOL_SOCKET, socket.SO_REUSEADDR, 1)
+
+
+def allow_port_sharing(listener: socket.socket) -> None:
+    """Let other sockets of this user that ask for it bind the port of this one. Needs `BALANCES_SHARED_PORTS`."""
+    if sys.platform == "linux":
+        listener.setsockopt(socket.SOL_SOCKET, socket.SO_REUSEPORT, 1)
 
 
 def enable_keepalive(connection: socket.socket, *, idle: int, interval: int, count: int) -> None:

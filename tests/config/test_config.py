@@ -147,6 +147,7 @@ EXAMPLES: dict[str, tuple[str, object]] = {
     "max_records": ("10", 10),
     "max_watchers": ("0", 0),
     "failover_grace": ("0s", 0.0),
+    "client_acceptors": ("8", 8),
     "max_connection_age": ("600", 600.0),
     "history_prefixes": ("users/, my flags/", ("users/", "my flags/")),
     "history_max_bytes": ("2MiB", 2 << 20),
@@ -327,6 +328,7 @@ BAD_TEXT: list[tuple[str, str, str]] = [
     ("max_value_bytes", "4194304", "an integer from 1 to 2097152 bytes"),
     ("max_records", "0", "an integer from 1 to 1000000000"),
     ("max_watchers", "-1", "an integer from 0 to 100000"),
+    ("client_acceptors", "0", "an integer from 1 to 16"),
     ("max_connection_age", "-1", "a number from 0 to 604800 seconds"),
 ]
 

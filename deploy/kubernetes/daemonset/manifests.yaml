@@ -29,7 +29,7 @@ spec:
         - port: clients
 
 ---
-# Defaults that depend on the kind and the replicas. They are not in the pod template, so that scaling restarts no pod.
+# Defaults, some of which depend on the kind and the replicas. They are not in the pod template, so that scaling restarts no pod.
 apiVersion: v1
 kind: ConfigMap
 metadata:
@@ -39,6 +39,8 @@ metadata:
     app.kubernetes.io/instance: gossip-grpc
     app.kubernetes.io/version: "0.7.0"
 data:
+  # A pod has its own network namespace, so no other program can bind its client port.
+  GOSSIP_CLIENT_ACCEPTORS: "8"
   # Empty pods wait for DNS, instead of each serving as a cluster of one.
   GOSSIP_BOOTSTRAP_ALONE: if-resolved
   # Pods use the node on their own machine, so their instances must disappear with that machine.

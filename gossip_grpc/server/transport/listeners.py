@@ -10,10 +10,10 @@ import contextlib
 import os
 import socket
 from collections.abc import Iterable, Sequence
+from functools import partial
 from pathlib import Path
 from typing import Any
 
-import grpc.aio
 from google.protobuf.descriptor import ServiceDescriptor
 from grpc_health.v1 import health_pb2
 from grpc_reflection.v1alpha import reflection, reflection_pb2
@@ -37,6 +37,7 @@ from gossip_grpc.gen.gossip.v1 import (
 )
 from gossip_grpc.peers.channels import FIXED_WINDOW, MAX_RECEIVE_BYTES
 from gossip_grpc.peers.protocol import FETCH_TIMEOUT
+from gossip_grpc.platforms.sockets import BALANCES_SHARED_PORTS
 from gossip_grpc.platforms.unix_sockets import open_unix_socket
 from gossip_grpc.runtime.fork_safety import use_grpc
 from gossip_grpc.security import ReloadingCredentials, tls
@@ -54,6 +55,7 @@ from gossip_grpc.server.servicers.discovery import DiscoveryServicer
 from gossip_grpc.server.servicers.history import HistoryServicer, PeerHistoryServicer
 from gossip_grpc.server.servicers.peers import PeerServicer, node_of, peer_admission, peer_authorization
 from gossip_grpc.server.servicers.queries import QueryServicer
+from gossip_grpc.server.transport.acceptors import Acceptors
 from gossip_grpc.server.transport.handlers import Handlers, UnknownMethodHandler
 from gossip_grpc.server.transport.pipeline import PipelineServicer
 
@@ -114,8 +116,6 @@ MAX_QUEUED_SECONDS = 600
 """How long such a call may wait. gRPC's default cancels it after 30 s, even if its deadline is later."""
 
 _COMMON_OPTIONS = (
-    # Otherwise two processes could share a port, and each would get some of the calls.
-    ("grpc.so_reuseport", 0),
     ("grpc.max_allowed_incoming_connections", MAX_CONNECTIONS),
     ("grpc.max_concurrent_streams", MAX_CALLS),
     ("grpc.max_send_message_length", MAX_RECEIVE_BYTES),
@@ -156,7 +156,7 @@ class Servicers:
 
 
 class Servers:
-    """The two gRPC servers of one run of a node.
+    """The two gRPC listeners of one run of a node.
 
     Args:
         config: the node's configuration.
@@ -170,7 +170,7 @@ class Servers:
     def __init__(self, config: Config, certificates: Certificates) -> None:
         self._config = config
         self._certificates = certificates
-        self._open: list[grpc.aio.Server] = []
+        self._open: list[Acceptors] = []
         self.standard_services: list[StandardServices] = []  # for peers, for clients
         self._node: RunningNode
         self._pipeline = PipelineServicer()
@@ -195,6 +195,7 @@ class Servers:
                 client_options(config),
                 certificates.clients,
                 mutual=certificates.clients_have_certificates,
+                acceptors=config.client_acceptors,
             ),
         )
 
@@ -213,16 +214,16 @@ class Servers:
         client_methods = self.client_methods = self._client_methods(servicers, node.guard, traced)
         patience = max(STALLED_STREAM_TIMEOUT, self._config.peer_timeouts.message)
         handlers = Handlers(peer_methods, node_of, stats=node.engine.stats, patience=patience)
-        for_peers.add_generic_rpc_handlers((handlers,))
-        for_clients.add_generic_rpc_handlers(
-            (Handlers(client_methods, patience=STALLED_STREAM_TIMEOUT, cluster=self._config.cluster, clients=clients),)
+        for_peers.add_handlers(handlers)
+        for_clients.add_handlers(
+            Handlers(client_methods, patience=STALLED_STREAM_TIMEOUT, cluster=self._config.cluster, clients=clients)
         )
         self.standard_services = [
             StandardServices(for_peers, (PEER_SERVICE, PEER_HISTORY_SERVICE), self._config.cluster),
             StandardServices(for_clients, CLIENT_SERVICES, self._config.cluster, guard=node.guard, clients=clients),
         ]
-        for_peers.add_generic_rpc_handlers((UnknownMethodHandler(peer_methods),))
-        for_clients.add_generic_rpc_handlers((UnknownMethodHandler(client_methods),))
+        for_peers.add_handlers(UnknownMethodHandler(peer_methods))
+        for_clients.add_handlers(UnknownMethodHandler(client_methods))
         self.standard_services[0].health.set_serving(serving=True)  # the node becomes ready through its peers
         self.standard_services[1].health.set_serving(serving=False)
         self.standard_services[1].health.node = node
@@ -259,19 +260,19 @@ class Servers:
         certificates: ReloadingCredentials | None,
         *,
         mutual: bool = True,
+        acceptors: int = 1,
     ) -> int:
         address: str = getattr(self._config, name)
         use_grpc()
-        # OpenTelemetry and Sentry patch `grpc.aio.server`, and their interceptors break handlers that write.
-        server: grpc.aio.Server = tls.find_unpatched_factories("grpc.aio._server", "server").server(options=options)
+        server = Acceptors(options, acceptors if BALANCES_SHARED_PORTS and not addresses.is_socket(address) else 1)
         self._open.insert(0, server)  # stop order: clients before peers
         try:
             if addresses.is_socket(address):
                 return _bind_socket(server, address)
             if certificates is None:
-                return server.add_insecure_port(address)
-            return server.add_secure_port(address, tls.server_credentials(certificates, mutual=mutual))
-        except RuntimeError:
+                return server.bind(address)
+            return server.bind(address, partial(tls.server_credentials, certificates, mutual=mutual))
+        except (RuntimeError, OSError):
             raise NotNowError(f"{name}: cannot listen on {address}: {_explain_bind_failure(address)}") from None
 
     def _client_methods(self, servicers: Servicers, guard: AccessGuard, traced: Traced | None) -> MethodTable:
@@ -327,7 +328,7 @@ class Servers:
             self._node.driver.log_peer_error("refused a peer's message", host, str(error), reason=str(error.reason))
 
 
-def _bind_socket(server: grpc.aio.Server, address: str) -> int:
+def _bind_socket(server: Acceptors, address: str) -> int:
     """Create a Unix socket for the node's user and group, replacing a stale socket file.
 
     gRPC on its own would also replace a socket on which another process is listening.
@@ -337,7 +338,7 @@ def _bind_socket(server: grpc.aio.Server, address: str) -> int:
         raise NotNowError(f"client_listen: another process listens on {address}; stop it, or use another path")
     before = os.umask(SOCKET_UMASK)
     try:
-        return server.add_insecure_port(address)
+        return server.bind(address)
     finally:
         os.umask(before)
 
@@ -363,7 +364,7 @@ class StandardServices:
     """The health and reflection services of one listener.
 
     Args:
-        server: the listener's server.
+        server: the listener's servers.
         services: the node's own services on that listener.
         guard: authorizes every call except health checks; None to allow all.
         clients: the table in whose queue the calls take turns; None for the peer listener.
@@ -375,7 +376,7 @@ class StandardServices:
 
     def __init__(
         self,
-        server: grpc.aio.Server,
+        server: Acceptors,
         services: Iterable[ServiceDescriptor],
         cluster: str,
         *,
@@ -394,7 +395,7 @@ class StandardServices:
             authorize=guard.authorize if guard else None,
         )
         self.methods.add_service_alias(REFLECTION.full_name, REFLECTION_V1)
-        server.add_generic_rpc_handlers((Handlers(self.methods, host_of, clients=clients),))
+        server.add_handlers(Handlers(self.methods, host_of, clients=clients))
 
 
 def peer_options(timeouts: PeerTimeouts = LAN_TIMEOUTS, *, secured: bool = False) -> list[tuple[str, int]]:

@@ -1,10 +1,12 @@
-# Defaults that depend on the kind and the replicas. They are not in the pod template, so that scaling restarts no pod.
+# Defaults, some of which depend on the kind and the replicas. They are not in the pod template, so that scaling restarts no pod.
 apiVersion: v1
 kind: ConfigMap
 metadata:
   name: {{ include "gossip-grpc.name" . }}-start
   labels: {{- include "gossip-grpc.labels" . | nindent 4 }}
 data:
+  # A pod has its own network namespace, so no other program can bind its client port.
+  GOSSIP_CLIENT_ACCEPTORS: "8"
   {{- if and (eq .Values.kind "StatefulSet") (eq (int .Values.replicas) 1) }}
   GOSSIP_BOOTSTRAP_ALONE: "on"
   {{- else }}
