@@ -2,8 +2,8 @@
 
 The event loop calls `submit` and continues without waiting. The thread takes all pending changes, keeping only the last
 state of each record, and writes them in one transaction (group commit). So the disk always holds a consistent snapshot
-of the node, and under load one commit serves many writers. `submit` returns a *ticket*, with which a writer can wait
-until its change is on disk.
+of the node, and under load one commit serves many writers (group_commit.py). `submit` returns a *ticket*, with which
+a writer can wait until its change is on disk.
 
 **Disk wear.** A commit writes several kilobytes however little has changed, so it starts immediately only if a caller
 waits for it (`flush`). Commits that only replication waits for are rate limited (`flush_paced`), and all other changes
@@ -42,6 +42,7 @@ from gossip_grpc.runtime.logs import get_logger
 from gossip_grpc.storage import copies, files, record_rows, schema
 from gossip_grpc.storage.confirmations import read_confirmations, write_confirmations
 from gossip_grpc.storage.files import Directory
+from gossip_grpc.storage.group_commit import GroupCommit
 from gossip_grpc.storage.schema import ClockOffsets, Head, OriginTable
 from gossip_grpc.storage.share_rows import ShareRows, count_rows
 from gossip_grpc.storage.voters import read_voters, write_voters
@@ -216,7 +217,8 @@ class Storage:
         """See `Head`: from the last graceful shutdown, and from `close` on for the next start."""
         self._thread: threading.Thread | None = None
         self._wake = threading.Condition()
-        self._pending = Commit()  # _wake guards this and the next two attributes
+        self._pending = Commit()  # _wake guards this and the next three attributes
+        self._group = GroupCommit()
         self._writing = 0
         self._closing = False
         self._ticket = self._own_ticket = self._saved_ticket = self._saved_sequence = 0
@@ -382,7 +384,8 @@ class Storage:
         if self.error:
             raise _not_on_disk_error(self.error)
         if flush:
-            self.flush()
+            with self._wake:
+                self._schedule_commit(self._group.record_writer(ticket, time.monotonic()))
         waiter: asyncio.Future[None] = self._loop.create_future()
         self._waiters.append((ticket, waiter))
         await waiter
@@ -496,6 +499,8 @@ class Storage:
         self._saved_ticket, self._saved_sequence = ticket, sequence
         self._reserve = reserve
         self._on_recovery()
+        with self._wake:
+            self._group.end_commit(ticket, time.monotonic())
         waiters, self._waiters = self._waiters, []
         for awaited, waiter in waiters:
             if awaited > ticket:
@@ -509,6 +514,8 @@ class Storage:
             self._log.info("writing to disk again")
 
     def _fail_waiters(self, error: str) -> None:
+        with self._wake:
+            self._group.end_commit(self._ticket, time.monotonic())
         waiters, self._waiters = self._waiters, []
         for _, waiter in waiters:
             if not waiter.done():
@@ -543,6 +550,7 @@ class Storage:
                     if self._pending.ticket:
                         batch.merge(self._pending)  # the pending changes survive if this fails
                         self._pending = Commit()
+                        self._group.start_commit(batch.ticket)
                     self._writing = len(batch)
                 self.operation = DiskOperation(len(batch))
                 if batch.ticket or closing:
