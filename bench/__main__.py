@@ -22,6 +22,7 @@ from bench import (
     report,
     ring,
     sites,
+    stock_calls,
     stores,
     wan,
     write_budget,
@@ -36,6 +37,7 @@ BENCHMARKS: dict[str, Benchmark] = {
     benchmark.name: benchmark
     for benchmark in (
         # Calls and writes
+        stock_calls.BENCHMARK,
         latency.BENCHMARK,
         stores.BENCHMARK,
         write_budget.BENCHMARK,

@@ -54,6 +54,12 @@ def writes() -> str:
     return str(_go() / "writes")
 
 
+def calls() -> str:
+    """The path of the Go program that makes unary calls. It needs no generated stubs."""
+    _run(_tool("go"), "build", "-o", BUILD / "calls", "./calls", cwd=HERE / "go")
+    return str(BUILD / "calls")
+
+
 def fleet() -> str:
     """The path of the Go program that runs a fleet of clients."""
     _run(_tool("go"), "build", "-o", BUILD / "fleet", cwd=HERE.parent / "go-fleet")
