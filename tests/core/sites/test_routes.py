@@ -1,12 +1,14 @@
 """Regions do not relay through a branch, and a site with several gateways receives each write once."""
 
+from types import SimpleNamespace
+
 import pytest
 
 from gossip_grpc.core.messages import ProbeRequest
 from gossip_grpc.core.model.records import Origin
 from gossip_grpc.core.model.version_vector import Coverage
 from gossip_grpc.core.replica.compatibility import announced_version
-from gossip_grpc.core.sync.site_rules import DETOUR_DELAY, is_in_flight
+from gossip_grpc.core.sync.site_rules import DETOUR_DELAY, SiteRules, is_in_flight
 from gossip_grpc.wire import links as wire
 from tests.core.sites.test_site_map import WAN, build
 from tests.core.sites.worlds import BRANCHES, GOOD, THIN, SiteWorld
@@ -57,11 +59,15 @@ def test_a_branch_relays_no_data_between_regions(writes, arrow):
     assert count_bytes(world, "a", "d") - before < 30_000
 
 
-def test_a_branch_passes_on_a_write_that_its_own_route_has_lost():
-    faults = "at 15s down b c\nat 15s n3 put k v\nat 15.1s crash n3"
-    world = SiteWorld(4, REGIONS + connect_branch() + faults)
-    world.advance(15 + DETOUR_DELAY + 6)
-    assert world.holders("k") == {"n1", "n2", "n4"}
+def test_a_branch_passes_on_writes_once_their_own_route_has_stalled():
+    rules, writer = SiteRules(SimpleNamespace(sites=build_regions())), Origin("c1", 1)
+
+    def is_deferred(received, now):
+        return rules.defer_detour("a1", "d1", Coverage({writer: 9}), Coverage({writer: received}), now)
+
+    assert is_deferred(1, 0.0)
+    assert is_deferred(2, DETOUR_DELAY)
+    assert not is_deferred(2, 2 * DETOUR_DELAY)
 
 
 def test_a_site_with_a_gateway_for_each_neighbour_fetches_a_load_once():
