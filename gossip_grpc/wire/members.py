@@ -147,6 +147,13 @@ def _describe_verdict(engine: Engine, name: str, monitors: list[str], accusers: 
     status = engine.view.membership.status(name)
     if status is MemberState.LEFT:
         return f"it left gracefully, and is removed {_format_duration(settings.reap_after)} after leaving"
+    if not accusers and name in engine.view.membership.cut_off_members():
+        if status is MemberState.SUSPECT:
+            return f"no bridge must lead to its site for {settings.suspicion_timeout:g} s"
+        return (
+            "it is dead until a bridge leads to its site again; otherwise it is removed "
+            f"{_format_duration(settings.reap_after)} after the link was lost"
+        )
     if status is MemberState.DEAD:
         return (
             "it is dead until it responds and refutes the accusations; otherwise it is removed "

@@ -10,7 +10,7 @@ from __future__ import annotations
 from collections import deque
 
 from gossip_grpc.core.crdt.members import accusation_of
-from gossip_grpc.core.members.membership import Membership, MemberState
+from gossip_grpc.core.members.membership import Membership
 from gossip_grpc.core.model.lamport import TICKS_PER_SECOND
 from gossip_grpc.core.replica.store import Store
 
@@ -33,10 +33,9 @@ class Absences:
     def update(self, now: float) -> None:
         """Record the members that are unreachable now, and drop those that have caught up or were reaped."""
         store, membership = self._store, self._membership
-        for name in (*store.accused_ids(), *membership.unverified_members()):
-            if membership.status(name) in (MemberState.SUSPECT, MemberState.DEAD):
-                first = self._absences[name][0] if name in self._absences else self._first_accused_at(name, now)
-                self._absences[name] = first, now
+        for name in membership.unreached_members():
+            first = self._absences[name][0] if name in self._absences else self._first_missed_at(name, now)
+            self._absences[name] = first, now
         for name, (_, last) in list(self._absences.items()):
             if now - last > self._period or name not in store.members():
                 del self._absences[name]
@@ -54,6 +53,8 @@ class Absences:
         wall_clock = (time + self._store.wall_offset) * TICKS_PER_SECOND if self._store.clock.uses_wall_time else 0
         return max([wall_clock, *(clock for at, clock in self._clocks if at <= time)])
 
-    def _first_accused_at(self, name: str, now: float) -> float:
+    def _first_missed_at(self, name: str, now: float) -> float:
+        info = self._membership.member_info(name)
+        gone_at = now if info is None or info.gone_at is None else info.gone_at  # a cut-off member has no accusation
         accusations = map(accusation_of, self._membership.accusations(name).values())
-        return min([now, *(accusation.at - self._store.wall_offset for accusation in accusations)])
+        return min([gone_at, *(accusation.at - self._store.wall_offset for accusation in accusations)])

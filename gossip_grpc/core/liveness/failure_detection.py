@@ -27,6 +27,7 @@ from gossip_grpc.core.liveness.reaping import MemberReaper
 from gossip_grpc.core.members.membership import MemberChange, Membership, MemberState, Peer
 from gossip_grpc.core.members.phi_accrual import DetectorSettings, Phase, PhiAccrualDetector
 from gossip_grpc.core.members.reachability import ReachabilityTracker
+from gossip_grpc.core.members.status import NEVER
 from gossip_grpc.core.messages import Call, GossipStats, Heartbeat, Outbox, ProbeReply, ProbeRequest, Send, Stage
 from gossip_grpc.core.model.loop_lag import LoopLagDetector
 from gossip_grpc.core.model.records import Origin, UnreachableReason
@@ -254,19 +255,23 @@ class FailureDetection:
         self.prober.on_probe_failed(call, target.node_id, reason, now)
 
     def discard_doubtful_evidence(self, now: float) -> None:
-        """End the inquiries of this accused node, and withdraw its accusations if they cover most other members.
+        """End the inquiries of this accused node, and withdraw its accusations if it has lost most other members.
 
-        A node that is accused and also accuses a majority was on the small side of a partition. Its accusations would
+        A node that is accused and has also lost a majority was on the small side of a partition. Its accusations would
         count as soon as it has refuted those against itself, and two such nodes could get healthy members declared
-        dead.
+        dead. The accusation of a bridge's other end stays, because it records that the link is lost: when an office
+        returns, most of its branches are still offline.
         """
+        self._membership.on_own_accusation(now)
         for name in list(self.prober.inquiries):  # their probes may have been lost in the same outage
             self.prober.end_inquiry(name)
-        accused = self._membership.accused_by(self._store.origin.node_id)
-        if 2 * len(accused) > len(self._store.members()) - 1:
+        own, sites = self._store.origin.node_id, self._membership.sites
+        accused = self._membership.accused_by(own)
+        if 2 * len({*accused, *self._membership.cut_off_members()}) > len(self._store.members()) - 1:
             for name in accused:
-                self._accusations.withdraw_accusation(name, now)
-                self.detector.set_phase(name, Phase.LISTENING)
+                if sites is None or own not in sites.list_partners(name):
+                    self._accusations.withdraw_accusation(name, now)
+                    self.detector.set_phase(name, Phase.LISTENING)
 
     def phi(self, node_id: str, now: float) -> float | None:
         """The suspicion level of a member, or None if this node does not monitor it."""
@@ -277,7 +282,12 @@ class FailureDetection:
         own = self._store.origin.node_id
         for node_id in self._membership.members_to_forget():
             self.reaper.drop_member(node_id)
-        changes = self._membership.refresh(now, self._store.wall_offset, is_behind=self._lag.was_recently_behind(now))
+        changes = self._membership.refresh(
+            now,
+            self._store.wall_offset,
+            is_behind=self._lag.was_recently_behind(now),
+            route_timeout=self._route_timeout() if stage is Stage.READY else NEVER,
+        )
         for change in changes:
             was_up = change.before in (MemberState.ALIVE, MemberState.SUSPECT) and stage.ready
             self._store.leases.set_down(change.node_id, now, down=_is_down(change, stage), lately=was_up)
@@ -347,6 +357,10 @@ class FailureDetection:
         self._has_stalled = False
         self._stats.heartbeats_sent += len(monitors)
         self._outbox.add(*(Send(monitor, message) for monitor in monitors))
+
+    def _route_timeout(self) -> float:
+        """Seconds before the members beyond a lost link are suspect: as long as probes of them would last."""
+        return max(self._settings.host_timeout, self._settings.outage_timeout, self.health.score)
 
     def _probe_timeout(self) -> float:
         return max(self._settings.relay_timeout, self.health.score)

@@ -20,6 +20,9 @@ accusation stays valid after its author has stopped being a monitor. The accusat
 partition are *deferred*: they count only if their targets have not refuted them after `suspicion_timeout`, or
 after up to `MAX_DEFERRAL` while this node is short of CPU.
 
+A member that is *cut off* beyond a lost link (lost_routes.py) needs no accuser. It is `DEAD` if two members on this
+side could confirm the loss, and otherwise `SUSPECT` for `suspicion_timeout` first.
+
 A join or a status change costs time for the changed member and the current suspects, not for every member. The peer
 list (peer_list.py) is updated for the changed nodes when it is next read, and rebuilt only for new seeds or a new zone.
 """
@@ -32,12 +35,14 @@ from itertools import chain, filterfalse
 
 from gossip_grpc.core.crdt.members import accusation_of, member_of
 from gossip_grpc.core.members.contacts import MAX_UNKNOWN_NODES, Contacts, Peer
+from gossip_grpc.core.members.lost_routes import LostRoutes
 from gossip_grpc.core.members.peer_list import PeerList
 from gossip_grpc.core.members.seeds import Seeds
 from gossip_grpc.core.members.sites import SiteMap, SiteRings, build_site_map
 from gossip_grpc.core.members.status import (
     ALIVE_CAUSE,
     NEVER,
+    RECOVERY_CAUSES,
     UNVERIFIED_CAUSE,
     VERIFIED_CAUSE,
     MemberChange,
@@ -47,9 +52,11 @@ from gossip_grpc.core.members.status import (
     departure_time,
     describe_cause,
     incarnation_id,
+    last_accusation_time,
 )
 from gossip_grpc.core.model.changes import ChangeReader
 from gossip_grpc.core.model.records import SYSTEM_KINDS, Accusation, Kind, Member, Origin, Record, UnreachableReason
+from gossip_grpc.core.model.timeouts import WAN_TIMEOUTS
 from gossip_grpc.core.replica.compatibility import has_wan_profile
 from gossip_grpc.core.replica.store import Store
 
@@ -93,7 +100,8 @@ class Membership:
         self._suspicion_timeout = suspicion_timeout
         self._infos: dict[str, MemberInfo] = {}
         self._accused: set[str] = set()
-        self._suspects: set[str] = set()  # accused, but neither dead nor left
+        self._suspects: set[str] = set()  # accused or cut off, but neither dead nor left
+        self._lost_routes = LostRoutes(lambda name: self.status(name) is MemberState.DEAD, self._find_earlier_loss)
         self._deferred: dict[str, tuple[float, float]] = {}  # since and until when accusations are deferred
         self._gone: set[str] = set()  # dead or left
         self._left: set[str] = set()  # excludes this node
@@ -284,7 +292,8 @@ class Membership:
             seed_peers = {name: address for name, address in seed_peers.items() if name in self._records}
         reached = {address for name, address in seed_peers.items() if name not in self._unreachable}
         if self.sites is not None:
-            reached.update(seed for seed, name in self._seeds.responders.items() if self.sites.is_live(name))
+            responders = (item for item in self._seeds.responders.items() if not self._is_doubted(item[1]))
+            reached.update(seed for seed, name in responders if self.sites.is_present(name))
             if is_joining:
                 reached -= self.sites.remote_addresses | self._seeds.responders.keys()
             # The members that the disk remembers at other sites are left to sites/bridge_finder.py.
@@ -314,11 +323,17 @@ class Membership:
     def count_peers(self) -> tuple[int, int]:
         """How many other members are reachable, and how many have not left, as of the last `refresh`."""
         alive = len(self.monitors) - (self._name in self.monitors) - len(self._unverified)
+        if cut_off := self._lost_routes.cut_off:
+            alive -= len(cut_off - self._accused)
         return alive, len(self._infos) - (self._name in self._infos) - len(self._left)
 
     def unreached_members(self) -> set[str]:
         """The members that have not left, and that `count_peers` does not count as reachable."""
-        return self._accused.union(self._unverified) - self._left
+        return self._accused.union(self._unverified, self._lost_routes.cut_off) - self._left
+
+    def cut_off_members(self) -> AbstractSet[str]:
+        """The members beyond a lost link, whose status is derived from the site map. Do not modify the result."""
+        return self._lost_routes.cut_off
 
     def is_removed(self, node_id: str) -> bool:
         """Whether an operator has asked all nodes to forget a member."""
@@ -444,23 +459,31 @@ class Membership:
         return absences
 
     def deadline(self) -> float:
-        """The earliest time at which a suspicion times out."""
-        return self._deadline
+        """The earliest time at which a suspicion or the wait for a route times out."""
+        return min(self._deadline, self._lost_routes.deadline)
+
+    def on_own_accusation(self, now: float) -> None:
+        """This node has been accused. After a partition, the other side's remaining accusations arrive with that."""
+        self._lost_routes.trust_map(until=now + self._suspicion_timeout)
 
     def discount_local_pause(self, seconds: float) -> None:
         """Extend the suspicion timers by a local pause, during which no refutation could be received."""
-        for name in self._accused:
+        for name in self._accused | self._lost_routes.cut_off:
             self._infos[name].suspected_at += seconds
+        self._lost_routes.discount_local_pause(seconds)
         self._deferred = {name: (since, until + seconds) for name, (since, until) in self._deferred.items()}
         self._deadline += seconds
 
-    def refresh(self, now: float, wall_offset: float = 0.0, *, is_behind: bool = False) -> list[MemberChange]:
+    def refresh(
+        self, now: float, wall_offset: float = 0.0, *, is_behind: bool = False, route_timeout: float = NEVER
+    ) -> list[MemberChange]:
         """Recompute the status of changed members and of all suspects, and return the changes.
 
         Args:
             now: the time on the monotonic clock.
             wall_offset: Unix time minus `now`.
             is_behind: whether this node has recently been short of CPU.
+            route_timeout: seconds in which a new bridge may replace the lost ones, before members are cut off.
         """
         changed, self._dirty = self.poll_changes(), set()
         changed.update(name for name, (_, until) in self._deferred.items() if until <= now)
@@ -483,10 +506,11 @@ class Membership:
                 self._unverified.pop(name, None)
         if changed and (self._wan_members or self.sites is not None or has_wan_profile(self._local_member)):
             self._rebuild_site_map(now)
+        changed |= self._update_lost_routes(changed, now, route_timeout)
         # A second pass, because a status depends on the updated rings and on which accusers are accused themselves.
         for name in sorted((changed & members.keys()) | self._suspects):
             self._update_status(name, members[name], now, wall_offset, changes)
-            is_suspect = name in self._accused and self.status(name) is MemberState.SUSPECT
+            is_suspect = self._is_doubted(name) and self.status(name) is MemberState.SUSPECT
             (self._suspects.add if is_suspect else self._suspects.discard)(name)
         self._deadline = min(
             chain(map(self._suspicion_deadline, self._suspects), (until for _, until in self._deferred.values())),
@@ -507,6 +531,29 @@ class Membership:
         self.sites = self.monitors.sites = build_site_map(self._name, records, self.monitors)
         self.sites_since = NEVER if self.sites is None else min(self.sites_since, now)
         self._invalidate_reachable()
+
+    def _update_lost_routes(self, changed: set[str], now: float, timeout: float) -> set[str]:
+        """Return the members that have been cut off, or no longer are."""
+        due = max(now + timeout, self.sites_since + WAN_TIMEOUTS.connect)  # the first bridges need time to connect
+        flipped = self._lost_routes.update(self.sites, changed, now, due)
+        for name in flipped:
+            if name in self._lost_routes.cut_off:
+                self._unverified.pop(name, None)
+            elif name in self._infos:
+                self._infos[name].cleared_at = now
+        return flipped
+
+    def _find_earlier_loss(self, sites: SiteMap, name: str) -> float | None:
+        """When the bridges to a member were accused, unless this node has seen the member since it started."""
+        if name in self._infos and name not in self._unverified:
+            return None
+        ends = sites.find_lost_ends(sites.site_of(name))
+        accusations = (one for end in ends for one in self.accusations(end).values())
+        return last_accusation_time(accusations, self._store.now, self._store.wall_offset)
+
+    def _is_doubted(self, name: str) -> bool:
+        """Whether a member is accused or cut off."""
+        return name in self._accused or name in self._lost_routes.cut_off
 
     def _admit_accusations(self, name: str, now: float, *, is_behind: bool) -> bool:
         """Whether a member counts as accused. Defers accusations whose authors all are, or just were, accused too.
@@ -534,7 +581,7 @@ class Membership:
         """Whether an accusation's author is accused, or wrote it before a recent refutation."""
         author = accusation.origin.node_id
         info = self._infos.get(author)
-        return author in self._accused or (
+        return self._is_doubted(author) or (
             info is not None
             and now < info.cleared_at + MAX_DEFERRAL
             and accusation.clock < self._records.get(author, info.record).clock
@@ -542,16 +589,17 @@ class Membership:
 
     def _was_recently_accused(self, name: str, now: float) -> bool:
         info = self._infos.get(name)
-        return name in self._accused or (info is not None and now < info.cleared_at + self._suspicion_timeout)
+        return self._is_doubted(name) or (info is not None and now < info.cleared_at + self._suspicion_timeout)
 
     def _update_status(
         self, name: str, record: Record, now: float, wall_offset: float, changes: list[MemberChange]
     ) -> None:
         accusations = self.accusations(name) if name in self._accused else {}
         info = self._infos.get(name)
-        if not accusations and not member_of(record).left and (absence := absence_seconds(info, record, now)):
+        is_doubted = self._is_doubted(name)
+        if not is_doubted and not member_of(record).left and (absence := absence_seconds(info, record, now)):
             self._absences[name] = absence
-        if info is None and not accusations and not member_of(record).left and name not in self._unverified:
+        if info is None and not is_doubted and not member_of(record).left and name not in self._unverified:
             # Fast path: at startup this runs for nearly every member.
             self._infos[name] = MemberInfo(MemberState.ALIVE, now, record, ALIVE_CAUSE)
             changes.append(MemberChange(name, None, MemberState.ALIVE, True, ALIVE_CAUSE))
@@ -559,9 +607,9 @@ class Membership:
         before = info.status if info is not None else None
         known = info if info is not None and incarnation_id(info.record) == incarnation_id(record) else None
         suspected_at = NEVER
-        if accusations:
+        if is_doubted:
             suspected_at = now if known is None else min(known.suspected_at, now)
-        was_dead = known is not None and before is MemberState.DEAD
+        was_dead = before is MemberState.DEAD and (known is not None or name in self._lost_routes.cut_off)
         status = self._derive_status(name, record, accusations, suspected_at, now, was_dead=was_dead)
         cause = (
             UNVERIFIED_CAUSE
@@ -580,10 +628,10 @@ class Membership:
                 cause = f"restarted at {member_of(record).peer_address}"
             elif before in (MemberState.SUSPECT, MemberState.DEAD) and status is MemberState.ALIVE:
                 cause = "the accusations were withdrawn" if not updated else "refuted the accusations"
-                cause = VERIFIED_CAUSE if info.cause == UNVERIFIED_CAUSE else cause
+                cause = RECOVERY_CAUSES.get(info.cause, cause)
             if status is not before or has_restarted:
                 info.since = now
-            if status is not before or has_restarted or accusations:
+            if status is not before or has_restarted or is_doubted:
                 info.cause = cause  # there may be more accusers by now
             if status is not before or updated:
                 is_update_only = status is before and not has_restarted
@@ -593,10 +641,16 @@ class Membership:
                     )
                 )
         if status is not before or known is None:
-            info.gone_at = departure_time(status, record, accusations, now, wall_offset)
-            (self._gone.discard if info.gone_at is None else self._gone.add)(name)
-            if before is None and info.gone_at is not None:
-                info.since = info.gone_at  # it was gone before this node joined, so it is not a recent change
+            gone_at = departure_time(status, record, accusations, now, wall_offset)
+            self._record_departure(name, info, gone_at, is_new=before is None)
+
+    def _record_departure(self, name: str, info: MemberInfo, gone_at: float | None, *, is_new: bool) -> None:
+        if gone_at is None and info.status is MemberState.DEAD:  # it has no accuser
+            gone_at = self._lost_routes.get_loss_time(name)
+        info.gone_at = gone_at
+        (self._gone.discard if gone_at is None else self._gone.add)(name)
+        if is_new and gone_at is not None:
+            info.since = gone_at  # it was gone before this node joined, so it is not a recent change
 
     def _derive_status(
         self,
@@ -610,16 +664,19 @@ class Membership:
     ) -> MemberState:
         if member_of(record).left:
             return MemberState.LEFT
-        if not accusers:
+        if not self._is_doubted(name):
             return MemberState.SUSPECT if name in self._unverified else MemberState.ALIVE
-        if was_dead or sum(accuser not in self._accused for accuser in accusers) >= ACCUSER_QUORUM:
+        witnesses = sum(not self._is_doubted(accuser) for accuser in accusers)
+        if self.sites is not None and name in self._lost_routes.cut_off:
+            witnesses = max(witnesses, self.sites.count_witnesses())
+        if was_dead or witnesses >= ACCUSER_QUORUM:
             return MemberState.DEAD
         dies = self._is_dead_after_timeout(name, accusers) and now >= suspected_at + self._suspicion_timeout
         return MemberState.DEAD if dies else MemberState.SUSPECT
 
     def _is_dead_after_timeout(self, name: str, accusers: Collection[str]) -> bool:
         """Whether a suspect is declared dead when `suspicion_timeout` expires."""
-        if len(accusers) >= ACCUSER_QUORUM:
+        if len(accusers) >= ACCUSER_QUORUM or name in self._lost_routes.cut_off:
             return True
         # Dead members are not probed. So a sole monitor first adds its own accusation, which a returning member needs.
         monitors = self.monitors.monitors_of(name)

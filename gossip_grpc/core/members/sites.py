@@ -16,7 +16,16 @@ A write crosses the primary bridges of a shortest-path tree from its writer's si
 A *branch*, a site of non-voters, usually has a thin link. So the tree passes it only to sites without another route.
 
 The monitor rings (rings.py) order the members of each site separately. The two ends of a bridge also monitor each
-other. The members of a site that no bridge connects any more are monitored from the largest connected site.
+other. A site that no working bridge connects any more is *lost*:
+
+| a lost site                                              | its other members                                     |
+| -------------------------------------------------------- | ----------------------------------------------------- |
+| the connected sites have at most half of all members     | are *unprobed*: lost_routes.py derives their status   |
+| all its bridges lead to other lost sites                 | the same                                              |
+| otherwise, or if a connected member runs 0.7.0           | are monitored from the largest connected site         |
+
+So a branch that is offline accuses only the ends of its bridges, whatever the size of the cluster. The larger side does
+accuse each member of the site that it has lost, so that a member that fails meanwhile stays dead when its site returns.
 """
 
 from __future__ import annotations
@@ -53,11 +62,14 @@ def make_bridge(one: str, other: str) -> Bridge:
 
 
 def build_site_map(own: str, records: Mapping[str, Record], unaccused: Container[str]) -> SiteMap | None:
-    """Return the map, or None if the cluster has one site, or a member of a release that knows no sites."""
+    """Return the map, or None if the cluster has one site, or is still being upgraded from a release without sites.
+
+    Once a bridge is listed, a member of such a release no longer matters. The other members may need their bridges.
+    """
     present = [member_of(record) for name, record in records.items() if name == own or not member_of(record).left]
     site_zones = {member.zone for member in present if has_wan_profile(member)}
     sites = {member.zone if member.zone in site_zones else "" for member in present}
-    if len(sites) < 2 or not all(map(supports_sites, present)):
+    if len(sites) < 2 or not (all(map(supports_sites, present)) or any(member.bridges for member in present)):
         return None
     return SiteMap(own, records, unaccused, site_zones)
 
@@ -75,6 +87,7 @@ class SiteMap:
         standby_partners: the other ends of its standby bridges.
         branch_sites: the sites whose members are all non-voters with the profile `wan`.
         connected: the sites that bridges between unaccused members connect to `own_site`, including itself.
+        unprobed: the lost sites whose members are monitored only over bridges.
     """
 
     def __init__(
@@ -131,6 +144,8 @@ class SiteMap:
         self._rings: dict[str, MonitorRings] = {}
         self.connected = self._find_parents(self.own_site).keys()
         self._largest = min(self.connected, key=lambda site: (-len(self.list_live_members(site)), site))
+        self.unprobed = self._find_unprobed_sites(present)
+        self._lost_ends: dict[str, set[str]] = {}
 
     # Members and sites
 
@@ -240,6 +255,35 @@ class SiteMap:
                         (branches if other in self._avoided_sites else regions).append(other)
         return self._trees[root]
 
+    # Lost sites
+
+    def _find_unprobed_sites(self, present: Mapping[str, Record]) -> set[str]:
+        lost = self.members.keys() - self.connected
+        side = [name for site in self.connected for name in self.members[site]]
+        if not lost or not all(is_newer_than_0_7(member_of(present[name])) for name in side if name in self._live):
+            return set()
+        if 2 * len(side) <= len(present):
+            return lost
+        return {site for site in lost if site in self._adjacent and self._adjacent[site] <= lost}
+
+    def find_lost_ends(self, site: str) -> set[str]:
+        """The accused ends of the bridges over which a lost site, or the lost sites before it, would be connected."""
+        if site not in self._lost_ends:
+            ends = self._lost_ends[site] = set()
+            queue = [site]
+            for one in queue:
+                for other in self._adjacent.get(one, ()):
+                    if other in self.connected:
+                        ends.update(set().union(*self._bridges[frozenset((one, other))]) - self._live)
+                    elif other not in self._lost_ends:
+                        self._lost_ends[other] = ends
+                        queue.append(other)
+        return self._lost_ends[site]
+
+    def count_witnesses(self) -> int:
+        """The unaccused members of the largest connected site, which could each confirm that a site is lost."""
+        return len(self.list_live_members(self._largest))
+
     # Monitors
 
     def get_rings(self, site: str) -> MonitorRings:
@@ -253,13 +297,14 @@ class SiteMap:
     def list_monitors(self, name: str) -> list[str]:
         """A member's monitors: those of its site first."""
         site = self.site_of(name)
-        outside = () if site in self.connected else self.get_rings(self._largest).monitors_of(name)
+        is_probed = site not in self.connected and site not in self.unprobed
+        outside = self.get_rings(self._largest).monitors_of(name) if is_probed else ()
         return list(dict.fromkeys([*self.get_rings(site).monitors_of(name), *self.list_partners(name), *outside]))
 
     def list_monitored(self, name: str) -> list[str]:
         """The unaccused members that an unaccused member monitors."""
-        cut_off = (one for site in self.members if site not in self.connected for one in self.list_live_members(site))
-        remote = [one for one in cut_off if name in self.list_monitors(one)]
+        probed = (site for site in self.members if site not in self.connected and site not in self.unprobed)
+        remote = [one for site in probed for one in self.list_live_members(site) if name in self.list_monitors(one)]
         local = self.get_rings(self.site_of(name)).monitored_by(name)
         return list(dict.fromkeys([*local, *self.list_partners(name), *remote]))
 

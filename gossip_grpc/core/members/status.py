@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Mapping
+from collections.abc import Iterable, Mapping
 from dataclasses import dataclass
 from enum import StrEnum
 from typing import NamedTuple
@@ -19,6 +19,15 @@ UNVERIFIED_CAUSE = "known only from this node's disk"
 
 VERIFIED_CAUSE = "confirmed since this node started"
 """The cause with which such a member becomes ALIVE."""
+
+NO_ROUTE_CAUSE = "no route to its site"
+"""The cause of a member that has no accuser, but is beyond a lost link (lost_routes.py)."""
+
+ROUTE_RESTORED_CAUSE = "the route to its site has returned"
+"""The cause with which such a member becomes ALIVE."""
+
+RECOVERY_CAUSES = {UNVERIFIED_CAUSE: VERIFIED_CAUSE, NO_ROUTE_CAUSE: ROUTE_RESTORED_CAUSE}
+"""The cause with which a member that had no accuser becomes ALIVE, by its previous cause."""
 
 UNREACHABLE_CAUSES = {
     UnreachableReason.NO_ANSWER: "no answer at {}",
@@ -66,10 +75,11 @@ class MemberInfo:
             dead or had left when this node first saw it, the same as `gone_at`.
         record: the member record that the status was derived from.
         cause: the reason for the status, for display.
-        suspected_at: when this node received the first currently valid accusation. Infinite if there is none.
+        suspected_at: when this node received the first currently valid accusation, or found the member cut off.
+            Infinite if neither applies.
         gone_at: when the member died or left, as reported by itself or its accusers. Converted to the monotonic clock,
             and never later than this node learned of it.
-        cleared_at: when the member's last accusation was refuted or withdrawn.
+        cleared_at: when the member's last accusation was refuted or withdrawn, or its route returned.
     """
 
     status: MemberState
@@ -103,9 +113,13 @@ def departure_time(
     if status is MemberState.LEFT:
         left_at = member_of(record).left_at
         return min(now, left_at - wall_offset) if left_at else now
-    if status is MemberState.DEAD:
-        return min(now, max(accusation_of(accusation).at for accusation in accusations.values()) - wall_offset)
-    return None
+    return last_accusation_time(accusations.values(), now, wall_offset) if status is MemberState.DEAD else None
+
+
+def last_accusation_time(accusations: Iterable[Record], now: float, wall_offset: float) -> float | None:
+    """When the latest of some accusations was written, on the monotonic clock and at most `now`. None without any."""
+    times = [accusation_of(accusation).at - wall_offset for accusation in accusations]
+    return min(now, max(times)) if times else None
 
 
 def describe_cause(status: MemberState, address: str, accusations: Mapping[str, Record]) -> str:
@@ -113,7 +127,7 @@ def describe_cause(status: MemberState, address: str, accusations: Mapping[str, 
     if status is MemberState.LEFT:
         return "left gracefully"
     if not accusations:
-        return ALIVE_CAUSE
+        return ALIVE_CAUSE if status is MemberState.ALIVE else NO_ROUTE_CAUSE
     silences = {accusation_of(accusation).silence for accusation in accusations.values()}
     found = [UNREACHABLE_CAUSES[silence].format(address) for silence in sorted(silences) if silence]
     return ": ".join(filter(None, (f"accused by {', '.join(sorted(accusations))}", ", ".join(found))))
