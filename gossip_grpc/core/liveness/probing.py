@@ -3,7 +3,7 @@
 An *inquiry* uses three kinds of probe. A *host probe* opens a TCP connection, which the member's kernel accepts even if
 the process is stalled. A *direct probe* calls the process. *Indirect probes* ask other nodes to call it (SWIM), first
 of all its other monitors, which then start their own inquiries. A heartbeat or a successful call ends the inquiry.
-Otherwise the evidence decides how long it lasts:
+inquiry.py has the states. The evidence decides how long an inquiry lasts otherwise:
 
 | evidence                             | meaning                    | the member is accused                         |
 | ------------------------------------ | -------------------------- | --------------------------------------------- |
@@ -29,7 +29,7 @@ from collections.abc import Iterable
 from math import inf
 
 from gossip_grpc.core.liveness.accusations import AccusationWriter
-from gossip_grpc.core.liveness.inquiry import HostState, Inquiry, InquiryState
+from gossip_grpc.core.liveness.inquiry import DirectState, HostState, IndirectState, Inquiry, InquiryState
 from gossip_grpc.core.liveness.local_health import LocalHealth
 from gossip_grpc.core.members.membership import Membership
 from gossip_grpc.core.members.peer_selection import sample_peers
@@ -45,9 +45,6 @@ MAX_INQUIRIES = 32
 
 INDIRECT_PROBE_DELAY = 0.1
 """Seconds between a direct probe and the indirect ones, which a prompt response makes unnecessary."""
-
-MIN_RETRY_DELAY = 0.05
-"""Minimum seconds before a failed direct probe is retried."""
 
 MIN_RESPONSE_TIME = 0.15
 """Minimum seconds that a member gets to respond after a stall of `acceptable_pause`."""
@@ -93,15 +90,15 @@ class MemberProber:
         inquiry = self.inquiries.get(name) or self._start_inquiry(name, now)
         if inquiry is None:
             return
-        inquiry.heartbeat_due = min(inquiry.heartbeat_due, self._detector.heartbeat_due(name))
-        if inquiry.state is InquiryState.SCOUTING:
-            inquiry.state = InquiryState.PROBING
-            self._set_phase(name, Phase.ASKING if inquiry.indirect.calls else Phase.PINGING)
+        was_scouting = inquiry.state is InquiryState.SCOUTING
+        inquiry.on_member_missed(self._detector.heartbeat_due(name))
+        if was_scouting:
+            self._set_phase(name, Phase.ASKING if inquiry.indirect.state is IndirectState.WAITING else Phase.PINGING)
             self._schedule_calls(inquiry, now if is_urgent else now + self._overload_delay())
         elif is_urgent:
-            inquiry.direct.due = now
+            inquiry.direct.schedule_call(now)
         if not self._membership.can_dial(name) and not self._detector.has_open_link(name):
-            inquiry.reason = UnreachableReason.NO_ANSWER
+            inquiry.on_evidence(UnreachableReason.NO_ANSWER)
         self._send_due_calls(inquiry, now)
 
     def probe_failing_member(self, name: str, now: float) -> None:
@@ -109,7 +106,8 @@ class MemberProber:
         self.probe_member(name, now)
         inquiry = self.inquiries.get(name)
         if inquiry is not None and self._reachability.unreachable[name].reason is UnreachableReason.REFUSED:
-            inquiry.reason, inquiry.indirect.due = UnreachableReason.REFUSED, now
+            inquiry.on_evidence(UnreachableReason.REFUSED)
+            inquiry.indirect.schedule_batch(now)
             self.tick(now)
 
     def scout_members(self, names: Iterable[str], now: float) -> None:
@@ -124,14 +122,13 @@ class MemberProber:
     def _start_inquiry(self, name: str, now: float) -> Inquiry | None:
         if len(self.inquiries) >= MAX_INQUIRIES and name not in self._detector.peers:
             return None
-        inquiry = self.inquiries[name] = Inquiry(
-            self._members[name].origin, now, self._detector.heartbeat_due(name), now + self._settings.outage_timeout
-        )
-        if self._membership.can_dial(name):
+        can_dial, outage_end = self._membership.can_dial(name), now + self._settings.outage_timeout
+        if not can_dial:
+            outage_end = max(outage_end, self._membership.sites_since + WAN_TIMEOUTS.connect)
+        target = self._members[name].origin
+        inquiry = self.inquiries[name] = Inquiry(target, now, self._detector.heartbeat_due(name), outage_end)
+        if can_dial:
             self._probe_host(inquiry)
-        else:
-            inquiry.host.state = HostState.RESPONDED  # nothing can be learned about the host
-            inquiry.outage_end = max(inquiry.outage_end, self._membership.sites_since + WAN_TIMEOUTS.connect)
         return inquiry
 
     def end_inquiry(self, name: str) -> None:
@@ -145,9 +142,8 @@ class MemberProber:
             if late > self._settings.acceptable_pause:
                 self.end_inquiry(name)
             elif now - inquiry.started_at < MAX_EXCUSED_SILENCE:
-                inquiry.direct.end = max(inquiry.direct.end, now + self._settings.acceptable_pause)
-                inquiry.indirect.end += late
-                inquiry.outage_end += min(late, self._settings.outage_timeout)
+                response_end = now + self._settings.acceptable_pause
+                inquiry.on_local_pause(late, response_end=response_end, outage_timeout=self._settings.outage_timeout)
 
     # Timers
 
@@ -162,7 +158,7 @@ class MemberProber:
         """Send the probes and write the accusations that are due."""
         newly_silent = [inquiry for inquiry in self.inquiries.values() if now >= self._silent_at(inquiry)]
         for inquiry in newly_silent:
-            inquiry.host.state = HostState.SILENT
+            inquiry.host.on_silence()
         if newly_silent:
             self._take_over_silent_hosts(now)
         for name, inquiry in list(self.inquiries.items()):
@@ -186,8 +182,8 @@ class MemberProber:
             return
         orphans, beyond = self._membership.monitors.find_orphans(self._membership.node_id, silent)
         for name, inquiry in silent.items():
-            if inquiry.indirect.first_sent_at == inf and (name in orphans or name in self._detector.peers):
-                inquiry.indirect.due = now
+            if name in orphans or name in self._detector.peers:
+                inquiry.indirect.hurry_first_batch(now)
         self.scout_members([*self._detector.peers, *beyond], now)
 
     def _is_partitioned(self) -> bool:
@@ -200,38 +196,38 @@ class MemberProber:
     # Sending probes
 
     def _probe_host(self, inquiry: Inquiry) -> None:
-        inquiry.host.contact_at = inf
-        inquiry.host.probe = HostProbe(self._membership.peer(inquiry.target.node_id), self._settings.host_timeout)
-        self._outbox.add(inquiry.host.probe)
+        probe = HostProbe(self._membership.peer(inquiry.target.node_id), self._settings.host_timeout)
+        inquiry.host.on_sent(probe)
+        self._outbox.add(probe)
 
     def _overload_delay(self) -> float:
         """Seconds by which calls are put off, so that heartbeats that are late for lack of CPU cause no more load."""
         return min(max(self._health.score - self._settings.probe_timeout, 0.0), self._settings.acceptable_pause)
 
     def _schedule_calls(self, inquiry: Inquiry, start: float, pauses: int = 1) -> None:
-        inquiry.direct.due = start
-        if not inquiry.indirect.calls:
-            inquiry.indirect.due = start + INDIRECT_PROBE_DELAY + self._overload_delay() / 2
+        if inquiry.indirect.state is not IndirectState.WAITING:
+            inquiry.indirect.schedule_batch(start + INDIRECT_PROBE_DELAY + self._overload_delay() / 2)
         response_time = max(MIN_RESPONSE_TIME, self._settings.probe_timeout / 2, self._health.score)
-        inquiry.direct.end = start + pauses * self._settings.acceptable_pause + response_time
+        inquiry.direct.start_period(start, start + pauses * self._settings.acceptable_pause + response_time)
 
     def _send_due_calls(self, inquiry: Inquiry, now: float) -> None:
         if now >= inquiry.direct.due and not self._membership.can_dial(inquiry.target.node_id):
-            inquiry.direct.due = inf
+            inquiry.direct.schedule_call(inf)
         elif now >= inquiry.direct.due:
-            inquiry.direct.due = inf
             peer = self._membership.peer(inquiry.target.node_id)
             timeout = max(inquiry.direct.end - now, inquiry.outage_end - now, MIN_RESPONSE_TIME)
-            inquiry.direct.call = Call(peer, ProbeRequest(inquiry.target), timeout=timeout)
-            self._outbox.add(inquiry.direct.call)
+            call = Call(peer, ProbeRequest(inquiry.target), timeout=timeout)
+            inquiry.direct.on_sent(call)
+            self._outbox.add(call)
         if now >= inquiry.indirect.due:
             self._probe_indirectly(inquiry, now)
 
     def _probe_indirectly(self, inquiry: Inquiry, now: float) -> None:
         name, settings = inquiry.target.node_id, self._settings
         timeout = max(settings.relay_timeout, self._health.score)
-        inquiry.indirect.due = now + 2 * timeout
+        repeat_after = 2 * timeout
         if inquiry.reason is None and self._is_partitioned():
+            inquiry.indirect.schedule_batch(now + repeat_after)
             return
         self._set_phase(name, Phase.ASKING)
         request = ProbeRequest(inquiry.target, relay=True)
@@ -240,18 +236,11 @@ class MemberProber:
         calls = [Call(self._membership.peer(helper), request, timeout=2 * timeout) for helper in helpers]
         wait = min(timeout, settings.acceptable_pause) if calls else 0.0
         if self._membership.sites is not None and not helpers:
-            calls.append(
-                Call(
-                    self._membership.peer(name),
-                    DetourProbe(inquiry.target, relay=True),
-                    timeout=settings.acceptable_pause,
-                )
-            )
+            detour = DetourProbe(inquiry.target, relay=True)
+            calls = [Call(self._membership.peer(name), detour, timeout=settings.acceptable_pause)]
             wait = settings.host_timeout if self._membership.is_remote(name) else settings.probe_timeout
-            inquiry.indirect.due = now + 2 * settings.probe_timeout
-        inquiry.indirect.calls = calls
-        inquiry.indirect.first_sent_at = min(inquiry.indirect.first_sent_at, now)
-        inquiry.indirect.end = min(inquiry.indirect.end, now + wait)
+            repeat_after = 2 * settings.probe_timeout
+        inquiry.indirect.on_sent(calls, now, wait=wait, repeat_after=repeat_after)
         self.limit_detour(name)
         self._outbox.add(*calls)
 
@@ -265,8 +254,7 @@ class MemberProber:
             return
         is_accused_at_home = sites.site_of(name) in map(sites.site_of, self._membership.accusations(name))
         if is_accused_at_home or inquiry.reason not in (None, UnreachableReason.NO_ANSWER):
-            brief_end = inquiry.indirect.first_sent_at + self._settings.probe_timeout
-            inquiry.indirect.end = min(inquiry.indirect.end, brief_end)
+            inquiry.indirect.limit_wait(self._settings.probe_timeout)
 
     def _select_helpers(self, inquiry: Inquiry) -> list[str]:
         """The member's other monitors, then the helpers of other inquiries, which are connected already, then any."""
@@ -289,9 +277,8 @@ class MemberProber:
 
     def _set_phase(self, name: str, phase: Phase) -> None:
         inquiry = self.inquiries.get(name)
-        if (
-            inquiry is None or inquiry.state is InquiryState.PROBING
-        ):  # while scouting, the detector keeps waiting for a heartbeat
+        # While scouting, the detector keeps waiting for a heartbeat.
+        if inquiry is None or inquiry.state is InquiryState.PROBING:
             self._detector.set_phase(name, phase)
 
     # Results
@@ -299,7 +286,7 @@ class MemberProber:
     def record_contact(self, now: float) -> None:
         """Record that some host has been heard, so this node's own network works."""
         for inquiry in self.inquiries.values():
-            inquiry.host.contact_at = min(inquiry.host.contact_at, now)
+            inquiry.host.on_other_contact(now)
 
     def on_host_result(self, probe: HostProbe, failure: UnreachableReason | None, now: float) -> None:
         """Handle the result of a host probe. `failure` is None if the host has accepted the connection."""
@@ -312,8 +299,8 @@ class MemberProber:
             return
         self.record_contact(now)
         was_silent = inquiry.host.state is HostState.SILENT
-        inquiry.host.state = HostState.RESPONDED
-        if failure is UnreachableReason.REFUSED and inquiry.direct.call is None:
+        inquiry.host.on_response()
+        if failure is UnreachableReason.REFUSED and inquiry.direct.state is DirectState.UNSENT:
             self.probe_member(name, now, is_urgent=True)
         elif inquiry.state is InquiryState.SCOUTING:
             self.end_inquiry(name)
@@ -324,8 +311,9 @@ class MemberProber:
         name = inquiry.target.node_id
         # A contact at the last moment may be the end of a local outage.
         is_connected = inquiry.host.contact_at <= now - self._settings.probe_timeout
-        if is_connected and inquiry.indirect.first_sent_at < inf and not self._reachability.describe_problem(name):
-            inquiry.reason = UnreachableReason.NO_ANSWER
+        has_asked = inquiry.indirect.state is not IndirectState.UNASKED
+        if is_connected and has_asked and not self._reachability.describe_problem(name):
+            inquiry.on_evidence(UnreachableReason.NO_ANSWER)
             if now < inquiry.outage_end:  # only calls can notice the end of the outage
                 self.probe_member(name, now)
         elif inquiry.state is InquiryState.SCOUTING:
@@ -344,7 +332,7 @@ class MemberProber:
             return False
         is_stale = timeout <= now - inquiry.indirect.first_sent_at < 2 * timeout
         if is_stale:
-            inquiry.indirect.end = inf
+            inquiry.indirect.extend_wait(inf)
         return is_stale
 
     def on_probe_failed(self, call: Call, name: str, reason: UnreachableReason, now: float) -> None:
@@ -353,20 +341,15 @@ class MemberProber:
         if inquiry is None or name not in self._members:
             return
         if call in inquiry.indirect.calls:
-            inquiry.indirect.calls.remove(call)
-            if not inquiry.indirect.calls:
-                inquiry.indirect.end = now
+            inquiry.indirect.on_failed(call, now)
         elif call is not inquiry.direct.call:
             return
         elif reason is not UnreachableReason.NO_ANSWER and not self._detector.has_open_link(name):
-            inquiry.reason = reason
-            if inquiry.indirect.first_sent_at == inf:
-                inquiry.indirect.due = now
+            inquiry.on_evidence(reason)
+            inquiry.indirect.hurry_first_batch(now)
             self.limit_detour(name)
         elif inquiry.host.state is not HostState.SILENT:
-            # gRPC fails calls at once while it reconnects. Retry soon, and then more often towards the end.
-            delay = (inquiry.direct.end - now) / 2 if inquiry.direct.has_retried else 0.0
-            inquiry.direct.due, inquiry.direct.has_retried = now + max(delay, MIN_RETRY_DELAY), True
+            inquiry.direct.schedule_retry(now)
         if call is inquiry.direct.call and now < inquiry.outage_end:
-            inquiry.direct.due = now + OUTAGE_RETRY_DELAY
+            inquiry.direct.schedule_call(now + OUTAGE_RETRY_DELAY)
         self.tick(now)
