@@ -243,6 +243,8 @@ def encode_delta(delta: Delta, chunk_bytes: ChunkBytes) -> Iterator[peer_pb2.Del
     )
     if (horizon := delta.event_horizon) is not None:
         header.event_horizon.CopyFrom(encode_origins(Digest(horizon), horizon.origins()))
+    if (abandoned := delta.abandoned) is not None:
+        header.abandoned.CopyFrom(encode_origins(Digest(abandoned), abandoned.origins()))
     last = first = peer_pb2.Delta(header=header)
     for begin in range(MAX_ORIGINS_PER_CHUNK, len(entries), MAX_ORIGINS_PER_CHUNK):
         yield last
@@ -300,6 +302,8 @@ def decode_delta(message: peer_pb2.Delta, path: str = "delta") -> Chunk:
         )
         if sent.HasField("event_horizon"):
             header.event_horizon = decode_digest(sent.event_horizon, f"{path}.header.event_horizon").coverage
+        if sent.HasField("abandoned"):
+            header.abandoned = decode_digest(sent.abandoned, f"{path}.header.abandoned").coverage
     chunk = Chunk(header, snapshot, decode_records(message, path), message.superseded, message.complete)
     chunk.ages = _read_times(message, "tombstone_ages", _AGED, path)
     chunk.ages |= _read_times(message, "counter_tombstone_ages", _AGED_COUNTERS, path)

@@ -188,6 +188,10 @@ class Leases:
         """Whether any lease is bound to a node."""
         return node_id in self._bound
 
+    def is_bound_to_live_member(self, record: Record) -> bool:
+        """Whether a record is a visible node-bound value in its slot."""
+        return self._bound.get(record.origin.node_id, {}).get(record.slot) is record and self.is_shown(record)
+
     def hidden_registers(self, now: float) -> list[Record]:
         """Return the node-bound registers that are invisible, and would reappear if their node returned."""
         return [

@@ -4,9 +4,10 @@ That happens in a partition longer than `reap_after` plus `tombstone_retention`.
 because leases are not part of the fingerprint. So the writer writes the values again, in two cases:
 
 - The writer still holds them. It asks the peers that may have reaped it for the highest sequence that they purged.
-- A full sync has dropped them here too, because a missing record looks like a purged deletion. The two cannot be told
-  apart, so the values are restored only if this node may have been reaped. Otherwise one node that returns from a long
-  isolation would remove every service instance of the cluster.
+- A full sync has dropped them here too, because a missing record looks like a purged deletion. A sender normally names
+  the members that it has reaped (replica/deltas.py), but 0.7.0 and older do not. So the values are restored if this
+  node may have been reaped. Otherwise one node that returns from a long isolation would remove every service instance
+  of the cluster.
 """
 
 from __future__ import annotations

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Container, Hashable, Iterator
+from heapq import nlargest
 from itertools import islice
 from typing import Protocol
 
@@ -29,6 +30,9 @@ MAX_HELD_RANGES = 20_000
 
 A more fragmented store lists its dots individually.
 """
+
+MAX_ABANDONED_ORIGINS = 1_000
+"""The most reaped origins in the header of a full delta. The writers of the others restore their values afterwards."""
 
 
 class SyncedStore(CollectedStore, Protocol):
@@ -92,8 +96,23 @@ class Deltas:
             drops_counters=full and self._store.needs_protocol_6,
             held_records=self._slots.logs.covered_by(coverage) if lists_dots else [],
             event_horizon=self._slots.events.gaps.horizon_for(base.coverage),
+            abandoned=self._find_abandoned(base.coverage) if full else None,
             select_needed=self._omit_spent_receipts if self._slots.receipts and base.coverage.is_empty else None,
         )
+
+    def _find_abandoned(self, base: Coverage) -> Coverage | None:
+        """The writes of reaped members that may have been node-bound values, which this store has purged since.
+
+        A member is left out if the peer has missed some of its purged writes, because those may be real deletions.
+        """
+        members, returned = self._slots.by_kind[Kind.MEMBER], self._slots.leases.returned
+        purged = {
+            origin: returned.get(origin, floor)
+            for origin, floor in self._store.floor.items()
+            if (origin.node_id not in members or origin in returned) and base.sequence(origin) >= floor
+        }
+        newest = nlargest(MAX_ABANDONED_ORIGINS, purged, key=lambda origin: origin.generation)
+        return Coverage({origin: purged[origin] for origin in newest}) if purged else None
 
     def _omit_spent_receipts(self, records: list[Record]) -> list[Record]:
         """Omit the receipts that an empty node cannot need (idempotency.py)."""
@@ -123,14 +142,15 @@ class Deltas:
     def _purged_by_sender(self, header: Delta, received: Coverage) -> Iterator[Record]:
         """Yield the local records that the sender of a full delta has purged.
 
-        Shares come first, because a deleted share would count again if its delete were dropped before it.
+        Shares come first, because a deleted share would count again if its delete were dropped before it. The values of
+        a running member stay if the sender has merely reaped that member, as both sides of a long partition do.
         """
         sender_coverage, counters = header.snapshot.coverage, header.drops_counters
-        deferred = []
+        abandoned, deferred = header.abandoned or Coverage(), []
         for record in self._slots.logs.purged_by_peer(sender_coverage, received, counters=counters):
             if record.kind in (Kind.COUNTER_RESET, Kind.COUNTER_VOID):
                 deferred.append(record)
-            else:
+            elif not (abandoned.covers(*record.dot) and self._slots.leases.is_bound_to_live_member(record)):
                 yield record
         yield from deferred
 

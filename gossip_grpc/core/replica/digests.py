@@ -97,6 +97,8 @@ class Delta:
         event_horizon: the part of the sender's horizon that concerns `base` (see event_gaps.py); None if unknown.
         timer_end: returns when the sender's expiry timer for a record ends, on the clock of `snapshot.made_at`.
         drops_counters: whether a full delta also drops counter records. Senders of protocol 5 do not list these.
+        abandoned: in a full delta, the writes among which the sender may have purged node-bound values because it had
+            reaped their writer. Nobody has deleted those values.
         select_needed: filters `records`, a part at a time while they are sent. One pass would stall the sender.
     """
 
@@ -113,6 +115,7 @@ class Delta:
     timer_end: Callable[[Record], float | None] | None = field(default=None, compare=False)
     drops_counters: bool = False
     held_records: list[Record] = field(default_factory=list)
+    abandoned: Coverage | None = None
     select_needed: Callable[[list[Record]], list[Record]] | None = field(default=None, compare=False)
 
 

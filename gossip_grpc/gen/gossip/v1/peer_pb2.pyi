@@ -249,6 +249,7 @@ class DeltaHeader(google.protobuf.message.Message):
     HELD_FIELD_NUMBER: builtins.int
     DROPS_COUNTERS_FIELD_NUMBER: builtins.int
     EVENT_HORIZON_FIELD_NUMBER: builtins.int
+    ABANDONED_FIELD_NUMBER: builtins.int
     full: builtins.bool
     """The delta has all records, because the base is below the sender's GC floor. At the end the receiver drops its
     registers and set elements that the snapshot covers and the delta does not have. A superseded record
@@ -290,6 +291,13 @@ class DeltaHeader(google.protobuf.message.Message):
         its subscribers if it covers such a write without having received it. Absent if unknown, or above 5,000 origins.
         """
 
+    @property
+    def abandoned(self) -> global___Digest:
+        """In a full delta: for each member that the sender has reaped, the highest sequence that may belong to a node-bound
+        value which the sender has purged for that reason. The receiver keeps these values if their member is alive in its
+        view. At most 1,000 origins. Absent in 0.7.0 and older.
+        """
+
     def __init__(
         self,
         *,
@@ -301,9 +309,10 @@ class DeltaHeader(google.protobuf.message.Message):
         held: global___Digest | None = ...,
         drops_counters: builtins.bool = ...,
         event_horizon: global___Digest | None = ...,
+        abandoned: global___Digest | None = ...,
     ) -> None: ...
-    def HasField(self, field_name: typing.Literal["base", b"base", "event_horizon", b"event_horizon", "held", b"held", "snapshot", b"snapshot"]) -> builtins.bool: ...
-    def ClearField(self, field_name: typing.Literal["base", b"base", "clock", b"clock", "drops_counters", b"drops_counters", "event_horizon", b"event_horizon", "full", b"full", "held", b"held", "repair", b"repair", "snapshot", b"snapshot"]) -> None: ...
+    def HasField(self, field_name: typing.Literal["abandoned", b"abandoned", "base", b"base", "event_horizon", b"event_horizon", "held", b"held", "snapshot", b"snapshot"]) -> builtins.bool: ...
+    def ClearField(self, field_name: typing.Literal["abandoned", b"abandoned", "base", b"base", "clock", b"clock", "drops_counters", b"drops_counters", "event_horizon", b"event_horizon", "full", b"full", "held", b"held", "repair", b"repair", "snapshot", b"snapshot"]) -> None: ...
 
 global___DeltaHeader = DeltaHeader
 
