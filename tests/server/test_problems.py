@@ -77,8 +77,9 @@ async def test_a_partition_and_a_full_store_are_reported(node: Node, monkeypatch
         await node.kv.put(f"k{number}", "v")
     assert told(node) == ["90% of max_records are in use. At the limit this node rejects new keys."]
     states = {"a": MemberState.ALIVE, "b": MemberState.DEAD, "c": MemberState.DEAD}
+    records = dict.fromkeys(states, *node.engine.store.members().values())
     with monkeypatch.context() as patch:  # the node needs its real members to leave
-        patch.setattr(node.engine.store, "members", lambda: states)
+        patch.setattr(node.engine.store, "members", lambda: records)
         patch.setattr(node.engine.membership, "status", states.__getitem__)
         assert "2 members appear dead: b, c. If they are running" in told(node)[0]
 
