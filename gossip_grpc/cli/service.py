@@ -176,14 +176,16 @@ def deregister(
 def overview(settings: SharedOptions) -> None:
     """Show one row for each service, with the unhealthy services first.
 
+    The instances at a site that the node cannot reach count as unreachable.
+
     Examples:
       gossip-grpc service overview
       gossip-grpc service overview --output json
     """
     with settings.client() as client:
-        by_name = groupby(client.instances(), key=lambda instance: instance.service)
+        by_name = groupby(client.instances(include_unreachable=True), key=lambda instance: instance.service)
         found = [_summarize_service(name, list(instances)) for name, instances in by_name]
-    found.sort(key=lambda one: (one.healthy > 0, -one.unhealthy, one.service))
+    found.sort(key=lambda one: (one.healthy > 0, -one.unhealthy - one.unreachable, one.service))
     if settings.json:
         show.as_json_array(one._asdict() for one in found)
     else:
@@ -191,26 +193,31 @@ def overview(settings: SharedOptions) -> None:
 
 
 class _ServiceSummary(NamedTuple):
-    """The instances of a service, counted by health. `cause` describes the first unhealthy one."""
+    """The instances of a service, counted by health. `cause` describes the first unhealthy or unreachable one."""
 
     service: str
     instances: int
     healthy: int
     unhealthy: int
     draining: int
+    unreachable: int
     cause: str
 
 
 def _summarize_service(name: str, found: list[Instance]) -> _ServiceSummary:
     counts = Counter(str(instance.health) for instance in found)
-    cause = next((f"{instance}: {instance.cause}" for instance in found if instance.health == "unhealthy"), "")
-    return _ServiceSummary(name, len(found), counts["healthy"], counts["unhealthy"], counts["draining"], cause)
+    failing = (instance for health in ("unhealthy", "unreachable") for instance in found if instance.health == health)
+    cause = next((f"{instance}: {instance.cause}" for instance in failing), "")
+    return _ServiceSummary(
+        name, len(found), counts["healthy"], counts["unhealthy"], counts["draining"], counts["unreachable"], cause
+    )
 
 
 def _summary_row(summary: _ServiceSummary) -> tuple[str, ...]:
-    health = "unhealthy" if summary.unhealthy else "healthy" if summary.healthy else "draining"
-    draining = f", {summary.draining} draining" if summary.draining else ""
-    counts = f"{summary.healthy} of {summary.instances} healthy{draining}"
+    states = summary._asdict()
+    health = next((state for state in ("unhealthy", "unreachable", "healthy") if states[state]), "draining")
+    others = "".join(f", {states[state]} {state}" for state in ("unreachable", "draining") if states[state])
+    counts = f"{summary.healthy} of {summary.instances} healthy{others}"
     return summary.service, health, counts, show.format_cell(summary.cause)
 
 

@@ -145,6 +145,7 @@ class Overview:
             "trends": self._trends.samples_after(request["since"]),
             "problems": list(status.problems),
             "version": version,
+            "visibleKeys": len(self._node.engine.store.registers.keys),  # the status does not show that keys are hidden
         }
         if version != request["monitors"]:
             found["monitors"] = monitors

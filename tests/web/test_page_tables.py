@@ -11,6 +11,7 @@ from gossip_grpc import Node
 from tests.nodes import config
 from tests.peers.test_sites import sites
 from tests.ports import closed_port
+from tests.sites.lost_shop import cut_link, open_office_and_shop
 from tests.web.test_http import ask
 
 __all__ = ["sites"]
@@ -121,3 +122,15 @@ async def test_the_total_appears_although_the_network_has_dropped_its_first_requ
     await page.get_by_label("Keys that begin with").fill("user/")
     await page.get_by_text("100 of 150 keys").wait_for()
     assert dropped
+
+
+async def test_a_service_with_instances_at_a_lost_site_does_not_turn_green(page):
+    async with open_office_and_shop() as (office, shop):
+        await page.goto(f"http://{office.http_address}/#services")
+        await page.get_by_text("2 services, 4 instances", exact=True).wait_for()
+        cut_link(office, shop)
+        await page.get_by_text("2 services, 4 instances, 3 unreachable").wait_for()
+        assert await page.locator("tbody .badge.dead, tbody .badge.suspect").all_inner_texts() == [
+            "0 of 2 healthy",
+            "1 of 2 healthy",
+        ]

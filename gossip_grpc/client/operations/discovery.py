@@ -124,18 +124,24 @@ def _build_watch(
     )
 
 
-def list_instances(service: str = "", page_size: int = 0, *, timeout: float | None = None) -> Listing[Instance]:
+def list_instances(
+    service: str = "", page_size: int = 0, *, include_unreachable: bool = False, timeout: float | None = None
+) -> Listing[Instance]:
     """Iterate over registered instances, healthy or not, ordered by service, address and port.
 
     Args:
         service: the service name; empty for all services.
         page_size: instances to fetch per call; 0 for the node's default.
+        include_unreachable: also list the instances at sites that the node cannot reach, which lookups hide.
         timeout: the deadline in seconds for each page; None for the client's default.
     """
     service, page_size = checked.check_text("service", service), checked.check_page_size(page_size)
+    include_unreachable = checked.check_flag("include_unreachable", include_unreachable)
     return paged_call(
         lambda stubs: stubs.discovery.List,
-        lambda token: discovery_pb2.DiscoveryServiceListRequest(service=service, page_size=page_size, page_token=token),
+        lambda token: discovery_pb2.DiscoveryServiceListRequest(
+            service=service, page_size=page_size, page_token=token, include_unreachable=include_unreachable
+        ),
         lambda response: map(_read_instance, response.instances),
         timeout=timeout,
     )

@@ -19,6 +19,8 @@ class InstanceHealth(StrEnum):
     """The instance's health check is failing, or has not passed yet."""
     DRAINING = "draining"
     """The instance is finishing its open requests, and accepts no new ones."""
+    UNREACHABLE = "unreachable"
+    """The instance is at a site that the node cannot reach. Only `instances(include_unreachable=True)` lists it."""
 
 
 @dataclass(frozen=True, slots=True)

@@ -15,6 +15,7 @@ from gossip_grpc.discovery import checks, instances, merge
 from gossip_grpc.discovery.default_address import own_address
 from gossip_grpc.discovery.local_instance import InstanceClaim, LocalInstance, Phase
 from gossip_grpc.discovery.registry import Registry
+from gossip_grpc.discovery.unreachable import iter_with_unreachable
 from gossip_grpc.errors import LocalError, NotReadyError, ProtocolError, Reason
 from gossip_grpc.gen.gossip.v1 import common_pb2, discovery_pb2, discovery_pb2_grpc
 from gossip_grpc.peers.urgent import DISK_WAIT_TIMEOUT
@@ -161,6 +162,9 @@ class DiscoveryServicer(discovery_pb2_grpc.DiscoveryServiceServicer):
         store = self._node.engine.store
 
         def items(_: str, last: str | None) -> Iterator[tuple[str, discovery_pb2.Instance]]:
+            if request.include_unreachable:
+                membership = self._node.engine.view.membership
+                return iter_with_unreachable(store, membership, request.service, last, self._node.driver.now())
             return instances.iter_instances(store, request.service, last)
 
         found, token = await self._node.list_page(f"service {request.service}", request, items)

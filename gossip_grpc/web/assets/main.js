@@ -73,7 +73,7 @@ async function pollOverview(signal) {
       showProblems(found.problems);
       // Keys with a TTL are not in the fingerprint, and expire without a write.
       const { coverageHash, records, membersAlive } = found.status;
-      const now = `${coverageHash} ${records} ${membersAlive}`;
+      const now = `${coverageHash} ${records} ${membersAlive} ${found.visibleKeys}`;
       if (now !== seen) catalog.refresh();
       if (view.poll) view.poll();
       else if (now !== seen) view.refresh?.();

@@ -7,15 +7,15 @@ import { contains, paced, Table } from "./table.js";
 
 const PAGE_SIZE = 1000;
 const MAX_PAGES = 50;
-const STATES = ["unhealthy", "draining", "healthy"]; // in the order of the rows
-const TONES = { healthy: "alive", unhealthy: "dead" };
+const STATES = ["unhealthy", "unreachable", "draining", "healthy"]; // in the order of the rows
+const TONES = { healthy: "alive", unhealthy: "dead", unreachable: "suspect" };
 
 const count = (instances, wanted) => instances.filter(({ state }) => state === wanted).length;
 const byState = (a, b) => STATES.indexOf(a.state) - STATES.indexOf(b.state) || compareNames(a.key, b.key);
 const matches = (query, { service, endpoint, nodeId, zone, tags = [] }) => contains(query, service, endpoint, nodeId, zone, ...tags);
 
 function describeHealth(instances) {
-  const others = ["unhealthy", "draining"].filter((state) => count(instances, state)).map((state) => `${count(instances, state).toLocaleString("en")} ${state}`);
+  const others = ["unhealthy", "unreachable", "draining"].filter((state) => count(instances, state)).map((state) => `${count(instances, state).toLocaleString("en")} ${state}`);
   return [plural(instances.length, "instance"), ...others].join(", ");
 }
 
@@ -39,7 +39,7 @@ export class Catalog {
     const found = [];
     let pageToken = "";
     for (let pages = 0; pages < MAX_PAGES; pages += 1) {
-      const { instances = [], nextPageToken } = await call("Discovery", "List", { pageSize: PAGE_SIZE, pageToken });
+      const { instances = [], nextPageToken } = await call("Discovery", "List", { pageSize: PAGE_SIZE, pageToken, includeUnreachable: true });
       for (const instance of instances) {
         const { address, port = 0, health, nodeId } = instance;
         const endpoint = `${address.includes(":") ? `[${address}]` : address}:${port}`;
@@ -69,24 +69,26 @@ export class Services extends Table {
       total: instances.length,
       healthy: count(instances, "healthy"),
       unhealthy: count(instances, "unhealthy"),
+      unreachable: count(instances, "unreachable"),
       draining: count(instances, "draining"),
-      failing: instances.filter(({ state }) => state === "unhealthy").slice(0, 1).map(({ endpoint, cause }) => `${endpoint}: ${cause ?? "unhealthy"}`),
+      failing: instances.filter(({ state }) => state === "unhealthy" || state === "unreachable").sort(byState).slice(0, 1).map(({ endpoint, cause }) => `${endpoint}: ${cause ?? "unhealthy"}`),
       tags: [...new Set(instances.flatMap(({ tags = [] }) => tags))].sort().join(", "),
     }));
-    const rank = ({ healthy, unhealthy }) => (healthy ? (unhealthy ? 1 : 2) : 0);
-    items.sort((a, b) => rank(a) - rank(b) || b.unhealthy / b.total - a.unhealthy / a.total || compareNames(a.key, b.key));
+    const failingShare = ({ unhealthy, unreachable, total }) => (unhealthy + unreachable) / total;
+    const rank = (item) => (item.healthy ? (failingShare(item) ? 1 : 2) : 0);
+    items.sort((a, b) => rank(a) - rank(b) || failingShare(b) - failingShare(a) || compareNames(a.key, b.key));
     const summary = `${plural(items.length, "service")}, ${describeHealth(services.flatMap(([, instances]) => instances))}`;
     return this.firstRows(items, summary + this.catalog.caveat);
   }
 
-  row({ key, total, healthy, unhealthy, draining, failing, tags }) {
-    const tone = healthy ? (unhealthy ? "suspect" : "alive") : "dead";
+  row({ key, total, healthy, unhealthy, unreachable, draining, failing, tags }) {
+    const tone = healthy ? (unhealthy || unreachable ? "suspect" : "alive") : "dead";
     return h(
       "tr",
       {},
       h("th", { scope: "row" }, h("a", { href: linkTo("services", { service: key }) }, key)),
-      h("td", { class: "whole" }, h("span", { class: `badge ${tone}` }, `${healthy} of ${total} healthy`), draining > 0 && h("small", {}, ` ${draining} draining`)),
-      h("td", { class: "long" }, failing, unhealthy > 1 && h("small", {}, ` and ${unhealthy - 1} more`)),
+      h("td", { class: "whole" }, h("span", { class: `badge ${tone}` }, `${healthy} of ${total} healthy`), unreachable > 0 && h("small", {}, ` ${unreachable} unreachable`), draining > 0 && h("small", {}, ` ${draining} draining`)),
+      h("td", { class: "long" }, failing, unhealthy + unreachable > 1 && h("small", {}, ` and ${unhealthy + unreachable - 1} more`)),
       h("td", { class: "long" }, h("span", { class: "clamped", title: tags }, tags)),
     );
   }

@@ -34,6 +34,8 @@ const (
 	InstanceHealth_INSTANCE_HEALTH_UNHEALTHY InstanceHealth = 2
 	// The instance is finishing its requests in flight, and accepts no new ones.
 	InstanceHealth_INSTANCE_HEALTH_DRAINING InstanceHealth = 3
+	// The instance is at a site that this node cannot reach, so its health is unknown. Sent only by List, on request.
+	InstanceHealth_INSTANCE_HEALTH_UNREACHABLE InstanceHealth = 4
 )
 
 // Enum value maps for InstanceHealth.
@@ -43,12 +45,14 @@ var (
 		1: "INSTANCE_HEALTH_HEALTHY",
 		2: "INSTANCE_HEALTH_UNHEALTHY",
 		3: "INSTANCE_HEALTH_DRAINING",
+		4: "INSTANCE_HEALTH_UNREACHABLE",
 	}
 	InstanceHealth_value = map[string]int32{
 		"INSTANCE_HEALTH_UNSPECIFIED": 0,
 		"INSTANCE_HEALTH_HEALTHY":     1,
 		"INSTANCE_HEALTH_UNHEALTHY":   2,
 		"INSTANCE_HEALTH_DRAINING":    3,
+		"INSTANCE_HEALTH_UNREACHABLE": 4,
 	}
 )
 
@@ -1551,9 +1555,11 @@ type DiscoveryServiceListRequest struct {
 	// The previous page's `next_page_token`, for the same service. Empty for the first page.
 	PageToken string `protobuf:"bytes,3,opt,name=page_token,json=pageToken,proto3" json:"page_token,omitempty"`
 	// The response reflects at least the writes that this session has seen, as in Resolve.
-	Session       *Session `protobuf:"bytes,4,opt,name=session,proto3" json:"session,omitempty"`
-	unknownFields protoimpl.UnknownFields
-	sizeCache     protoimpl.SizeCache
+	Session *Session `protobuf:"bytes,4,opt,name=session,proto3" json:"session,omitempty"`
+	// Also list the instances at sites that this node cannot reach, which all lookups hide. Ignored by 0.7.0 and older.
+	IncludeUnreachable bool `protobuf:"varint,5,opt,name=include_unreachable,json=includeUnreachable,proto3" json:"include_unreachable,omitempty"`
+	unknownFields      protoimpl.UnknownFields
+	sizeCache          protoimpl.SizeCache
 }
 
 func (x *DiscoveryServiceListRequest) Reset() {
@@ -1612,6 +1618,13 @@ func (x *DiscoveryServiceListRequest) GetSession() *Session {
 		return x.Session
 	}
 	return nil
+}
+
+func (x *DiscoveryServiceListRequest) GetIncludeUnreachable() bool {
+	if x != nil {
+		return x.IncludeUnreachable
+	}
+	return false
 }
 
 // Response of List.
@@ -1788,22 +1801,24 @@ const file_gossip_v1_discovery_proto_rawDesc = "" +
 	"zone_ranks\x18* \x03(\v27.gossip.v1.DiscoveryServiceWatchResponse.ZoneRanksEntryR\tzoneRanks\x1a<\n" +
 	"\x0eZoneRanksEntry\x12\x10\n" +
 	"\x03key\x18\x01 \x01(\tR\x03key\x12\x14\n" +
-	"\x05value\x18\x02 \x01(\rR\x05value:\x028\x01\"\xa1\x01\n" +
+	"\x05value\x18\x02 \x01(\rR\x05value:\x028\x01\"\xd2\x01\n" +
 	"\x1bDiscoveryServiceListRequest\x12\x18\n" +
 	"\aservice\x18\x01 \x01(\tR\aservice\x12\x1b\n" +
 	"\tpage_size\x18\x02 \x01(\x05R\bpageSize\x12\x1d\n" +
 	"\n" +
 	"page_token\x18\x03 \x01(\tR\tpageToken\x12,\n" +
-	"\asession\x18\x04 \x01(\v2\x12.gossip.v1.SessionR\asession\"\xa3\x01\n" +
+	"\asession\x18\x04 \x01(\v2\x12.gossip.v1.SessionR\asession\x12/\n" +
+	"\x13include_unreachable\x18\x05 \x01(\bR\x12includeUnreachable\"\xa3\x01\n" +
 	"\x1cDiscoveryServiceListResponse\x121\n" +
 	"\tinstances\x18\x01 \x03(\v2\x13.gossip.v1.InstanceR\tinstances\x12&\n" +
 	"\x0fnext_page_token\x18\x02 \x01(\tR\rnextPageToken\x12(\n" +
-	"\x04sync\x18\x1e \x01(\v2\x14.gossip.v1.SyncStateR\x04sync*\x8b\x01\n" +
+	"\x04sync\x18\x1e \x01(\v2\x14.gossip.v1.SyncStateR\x04sync*\xac\x01\n" +
 	"\x0eInstanceHealth\x12\x1f\n" +
 	"\x1bINSTANCE_HEALTH_UNSPECIFIED\x10\x00\x12\x1b\n" +
 	"\x17INSTANCE_HEALTH_HEALTHY\x10\x01\x12\x1d\n" +
 	"\x19INSTANCE_HEALTH_UNHEALTHY\x10\x02\x12\x1c\n" +
-	"\x18INSTANCE_HEALTH_DRAINING\x10\x03*\x89\x01\n" +
+	"\x18INSTANCE_HEALTH_DRAINING\x10\x03\x12\x1f\n" +
+	"\x1bINSTANCE_HEALTH_UNREACHABLE\x10\x04*\x89\x01\n" +
 	"\rInstanceCause\x12\x1e\n" +
 	"\x1aINSTANCE_CAUSE_UNSPECIFIED\x10\x00\x12\x1d\n" +
 	"\x19INSTANCE_CAUSE_UNVERIFIED\x10\x01\x12\x1c\n" +

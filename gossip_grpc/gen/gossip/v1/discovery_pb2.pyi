@@ -35,6 +35,8 @@ class _InstanceHealthEnumTypeWrapper(google.protobuf.internal.enum_type_wrapper.
     """The instance's health check is failing, or has not succeeded yet."""
     INSTANCE_HEALTH_DRAINING: _InstanceHealth.ValueType  # 3
     """The instance is finishing its requests in flight, and accepts no new ones."""
+    INSTANCE_HEALTH_UNREACHABLE: _InstanceHealth.ValueType  # 4
+    """The instance is at a site that this node cannot reach, so its health is unknown. Sent only by List, on request."""
 
 class InstanceHealth(_InstanceHealth, metaclass=_InstanceHealthEnumTypeWrapper):
     """The health of an instance."""
@@ -47,6 +49,8 @@ INSTANCE_HEALTH_UNHEALTHY: InstanceHealth.ValueType  # 2
 """The instance's health check is failing, or has not succeeded yet."""
 INSTANCE_HEALTH_DRAINING: InstanceHealth.ValueType  # 3
 """The instance is finishing its requests in flight, and accepts no new ones."""
+INSTANCE_HEALTH_UNREACHABLE: InstanceHealth.ValueType  # 4
+"""The instance is at a site that this node cannot reach, so its health is unknown. Sent only by List, on request."""
 global___InstanceHealth = InstanceHealth
 
 class _InstanceCause:
@@ -806,12 +810,15 @@ class DiscoveryServiceListRequest(google.protobuf.message.Message):
     PAGE_SIZE_FIELD_NUMBER: builtins.int
     PAGE_TOKEN_FIELD_NUMBER: builtins.int
     SESSION_FIELD_NUMBER: builtins.int
+    INCLUDE_UNREACHABLE_FIELD_NUMBER: builtins.int
     service: builtins.str
     """The service. Empty for all services."""
     page_size: builtins.int
     """Maximum instances per page, up to 10,000. Default: 1,000. Only an empty `next_page_token` ends the listing."""
     page_token: builtins.str
     """The previous page's `next_page_token`, for the same service. Empty for the first page."""
+    include_unreachable: builtins.bool
+    """Also list the instances at sites that this node cannot reach, which all lookups hide. Ignored by 0.7.0 and older."""
     @property
     def session(self) -> gossip_grpc.gen.gossip.v1.common_pb2.Session:
         """The response reflects at least the writes that this session has seen, as in Resolve."""
@@ -823,9 +830,10 @@ class DiscoveryServiceListRequest(google.protobuf.message.Message):
         page_size: builtins.int = ...,
         page_token: builtins.str = ...,
         session: gossip_grpc.gen.gossip.v1.common_pb2.Session | None = ...,
+        include_unreachable: builtins.bool = ...,
     ) -> None: ...
     def HasField(self, field_name: typing.Literal["session", b"session"]) -> builtins.bool: ...
-    def ClearField(self, field_name: typing.Literal["page_size", b"page_size", "page_token", b"page_token", "service", b"service", "session", b"session"]) -> None: ...
+    def ClearField(self, field_name: typing.Literal["include_unreachable", b"include_unreachable", "page_size", b"page_size", "page_token", b"page_token", "service", b"service", "session", b"session"]) -> None: ...
 
 global___DiscoveryServiceListRequest = DiscoveryServiceListRequest
 
