@@ -9,6 +9,7 @@ from datetime import UTC, datetime
 from pathlib import Path
 
 from bench import (
+    branches,
     children,
     disk_writes,
     failures,
@@ -54,6 +55,7 @@ BENCHMARKS: dict[str, Benchmark] = {
         load.BENCHMARK,
         # Several sites
         *wan.BENCHMARKS,
+        *branches.BENCHMARKS,
         # Rate limits
         *sites.BENCHMARKS,
         # Sharding, which has no table
