@@ -98,6 +98,13 @@ async def test_a_grpc_call_waits_for_its_own_clients_turn_only(node, channel, mo
     await call
 
 
+async def test_a_request_that_never_arrives_ends_its_call(monkeypatch):
+    monkeypatch.setattr("gossip_grpc.server.access.admission.REQUEST_READ_TIMEOUT", 0.05)
+    async with Node(config()) as node, grpc.aio.insecure_channel(node.client_address) as channel:
+        with pytest.raises(grpc.aio.AioRpcError, match="has not arrived"):
+            await channel.stream_stream(KV + "Get")(timeout=DEADLINE).read()
+
+
 async def test_queued_calls_hold_no_permits_that_another_connection_of_the_client_needs(node, channel, monkeypatch):
     put = PUT.SerializeToString()
     await list_keys(channel, NOISY)
