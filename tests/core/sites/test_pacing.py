@@ -51,6 +51,14 @@ def test_a_branch_tries_each_other_branch_once_and_then_one_a_minute(monkeypatch
     assert [round(later - earlier) for earlier, later in pairwise(probes[3:])] == [60]
 
 
+def test_a_member_that_has_left_and_returned_is_probed_without_its_earlier_backoff(monkeypatch):
+    faults = "at 7s leave n2 disk\nat 11s restart n2"
+    world = SiteWorld(3, THREE + f"path b > a {GOOD}\npath a c {GOOD}\n{faults}")
+    probes = record_effects(monkeypatch, world, "n1", lambda one: is_path_probe(one) and one.peer.node_id == "n2")
+    world.advance(24)
+    assert [round(later - earlier) for earlier, later in pairwise(probes)][-1] == 10
+
+
 def test_the_younger_members_of_a_site_leave_the_first_probes_to_the_older_ones(monkeypatch):
     world = SiteWorld(4, f"site a n1 n2 n3 n4\nsite b n5\npath b > a {GOOD}\nat 10s join n5 via n1")
     world.advance(9)
