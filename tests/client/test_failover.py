@@ -7,6 +7,7 @@ from contextlib import suppress
 import grpc
 import pytest
 from google.protobuf.message import Message
+from grpc_health.v1.health_pb2 import HealthCheckResponse
 
 from gossip_grpc.client import Attempt, GossipError, InvalidArgumentError, UnavailableError
 from gossip_grpc.client.transport.breaker import CircuitBreaker
@@ -19,7 +20,8 @@ from gossip_grpc.client.transport.failover import (
     NextStep,
     Targets,
 )
-from gossip_grpc.client.transport.failures import Failure, failure_of, unreachable_failure
+from gossip_grpc.client.transport.failures import Failure, Obstacle, failure_of, unreachable_failure
+from gossip_grpc.client.transport.probes import read_health
 from gossip_grpc.client.transport.retries import RULES, FailureClass, classify_reason, is_idempotent, is_write
 from gossip_grpc.errors import Reason
 from gossip_grpc.gen.gossip.v1 import cluster_pb2, common_pb2, counter_pb2, event_pb2, kv_pb2, set_pb2
@@ -482,3 +484,37 @@ def test_without_a_reason_only_calls_that_never_started_count_as_not_executed(
 ) -> None:
     call: grpc.Call = Failed(grpc.StatusCode[code], details)  # type: ignore[assignment]
     assert failure_of(call, address="a:1", timeout=1.0).effect is effect
+
+
+def test_a_write_that_times_out_says_only_once_that_it_may_have_taken_effect() -> None:
+    call: grpc.Call = Failed(grpc.StatusCode.DEADLINE_EXCEEDED, "Deadline Exceeded")  # type: ignore[assignment]
+    attempts = World("a").attempts(WRITE)
+    target = attempts.next_step().target
+    assert target is not None
+    with pytest.raises(GossipError) as caught:
+        attempts.on_failure(target, failure_of(call, address="a:1", timeout=1.0))
+    assert str(caught.value).count("taken effect") == 1
+
+
+@pytest.mark.parametrize("is_starting", [False, True])
+def test_a_node_that_is_not_serving_yet_counts_as_found(is_starting: bool) -> None:
+    response = HealthCheckResponse(status=HealthCheckResponse.NOT_SERVING)
+    attempts = World("a", "b").attempts()
+    target, failed = attempts.next_step().target, read_health("a", response, {}) if is_starting else refused()
+    assert target is not None
+    assert failed is not None
+    attempts.on_failure(target, failed)
+    assert attempts.has_found_no_node() is not is_starting
+
+
+@pytest.mark.parametrize(
+    ("details", "obstacle"),
+    [
+        ("errors resolving box.local:7947: [field:hostname lookup error]", Obstacle.UNRESOLVED),
+        ("Failed to connect to remote host: connect: Connection refused (111)", Obstacle.REFUSED),
+        ("Failed to connect to remote host: connect: No route to host (113)", None),
+    ],
+)
+def test_a_connection_failure_names_its_obstacle(details: str, obstacle: Obstacle | None) -> None:
+    call: grpc.Call = Failed(grpc.StatusCode.UNAVAILABLE, details)  # type: ignore[assignment]
+    assert failure_of(call, address="a:1", timeout=1.0).obstacle is obstacle
