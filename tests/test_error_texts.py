@@ -31,7 +31,6 @@ EXCEPTIONS = {
     "gossip_grpc/cli/service.py": "the state of a registration",
     "gossip_grpc/client/membership.py": "the state of a registration",
     "gossip_grpc/client/streaming/registrations.py": "the state of a registration",
-    "gossip_grpc/core/members/membership.py": "a member that is known only from the disk",
     "gossip_grpc/embedding/bare_node.py": "a member that is known only from the disk",
 }
 
