@@ -159,6 +159,11 @@ def deregister(
                 )
                 if scope == "all":
                     fail(f"{message}; deregister it there")
+                if not found:
+                    fail(
+                        f"{message} and not at {node_id or 'this node'}; pass --node-id or --scope all",
+                        code=EXIT_NOT_FOUND,
+                    )
                 warn(message)
     if not found:
         place = f" at {node_id or 'this node'}" if scope == "node" else ""

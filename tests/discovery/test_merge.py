@@ -191,6 +191,7 @@ def test_the_command_says_where_an_instance_stays_listed():
         def deregister(*options):
             words = ["--address", a.client_address, "service", "deregister", "web", "80", "--host", REMOTE, *options]
             result = CliRunner().invoke(root, words)
+            assert "--host" not in result.stderr  # the address is right
             return result.exit_code, f"registered at {b.config.node_id}" in result.stderr
 
         for node in (a, b):
