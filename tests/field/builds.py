@@ -41,6 +41,12 @@ class Build:
         return self.folder / "application/application"
 
 
+def is_known_release(release: str) -> bool:
+    """Whether `build` can find a version, a commit or `TREE`."""
+    command = ["git", "cat-file", "-e", f"{RELEASES.get(release, release)}^{{commit}}"]
+    return release == TREE or subprocess.run(command, cwd=ROOT, capture_output=True, check=False).returncode == 0
+
+
 def build(release: str, folder: Path) -> Build:
     """Build a version, a commit or `TREE` in a new directory. The tree is copied, so later edits have no effect."""
     folder.mkdir()

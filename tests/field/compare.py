@@ -16,7 +16,7 @@ from pathlib import Path
 
 from tests import networks
 from tests.field.accepted import find_acceptance
-from tests.field.builds import TREE, Build, build
+from tests.field.builds import TREE, Build, build, is_known_release
 from tests.field.deployments import DEPLOYMENTS
 from tests.field.events import EVENTS
 from tests.field.observations import Observations, locate_observations
@@ -212,18 +212,23 @@ def main() -> int:
     parser = argparse.ArgumentParser(
         prog="python -m tests.field.compare",
         description="Runs one application in every deployment on two releases, and reports what has become worse.",
+        epilog="It needs root, Go, HAProxy and two quiet cores, and takes up to 30 minutes. tests/field/README.md "
+        "describes the deployments and events. The exit code is 1 for a regression or a violated guarantee.",
     )
     parser.add_argument("before", nargs="?", default=[*RELEASES][-1], help="a version or commit (default %(default)s)")
     parser.add_argument("after", nargs="?", default=TREE, help="the same, or `tree` for the working tree (default)")
     for flag, table in (("--deployments", DEPLOYMENTS), ("--events", EVENTS)):
         parser.add_argument(flag, type=_parse_names(table), default=list(table), help=f"some of {','.join(table)}")
-    parser.add_argument("--output", type=Path, default=ROOT / "build/field", help="the folder for the observations")
+    parser.add_argument("--output", type=Path, default=ROOT / "build/field", help="for the observations (build/field)")
     parser.add_argument("--reuse", choices=("before", "both"), help="keep these sides' runs, and add only missing ones")
     parser.add_argument("--runs", type=int, default=RUNS, help="of a scenario with a regression (default %(default)s)")
     parser.add_argument("--jobs", type=int, default=1, help="deployments at once; each needs over a core (default 1)")
     options = parser.parse_args()
     if min(options.runs, options.jobs) < 1:
         parser.error("--runs and --jobs must be at least 1")
+    for release in (options.before, options.after):
+        if not is_known_release(release):
+            parser.error(f"{release} is no commit of this repository, and none of {', '.join([*RELEASES, TREE])}")
     if reason := networks.missing() or find_missing_tool():
         parser.error(reason)
     scenarios = [one for one in product(options.deployments, options.events) if EVENTS[one[1]].applies_to(one[0])]
