@@ -152,3 +152,4 @@ def test_a_member_of_a_release_without_sites_does_not_disturb_the_bridges(monkey
     world.advance(46)
     assert {member for _, _, member in world.deaths} == {"n5"}
     assert world.holders("k") == {"n1", "n2", "n3", "n4"}
+    assert world.bridges() == {"n1": (), "n2": (), "n3": ("n1", "n2"), "n4": ("n1", "n2")}
