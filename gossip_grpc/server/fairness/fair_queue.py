@@ -58,6 +58,9 @@ They queue even on an idle node. Otherwise gRPC would deliver a flood only as fa
 would wait in gRPC, where no other client can overtake it.
 """
 
+STREAM_START_WORK = 0.01
+"""Seconds of a new stream's work that `MAX_DIRECT_WORK` limits as for a call, so that a flood of snapshots queues."""
+
 MIN_STEP = 0.000_03
 """The lowest estimate of a step in seconds, which bounds the steps that one iteration wakes."""
 
@@ -122,13 +125,13 @@ class FairQueue:
         """
         client, number, loop = lane.parent, next(self._numbers), self._loop
         spent = MAX_DIRECT_WORK if is_stream else 0.0  # a stream's share of its idle time is taken off
-        idle_since = loop.time()
+        total, idle_since = 0.0, loop.time()
         error: BaseException | None = None
         while True:
             if is_stream:
                 spent = max(min(spent, SLICE) - (loop.time() - idle_since) * LIGHT_SHARE, 0.0)
             is_light = is_stream and spent < MAX_DIRECT_WORK / 2 and self._spent_lightly < LIGHT_SLICE
-            is_small = is_stream or spent <= MAX_DIRECT_WORK
+            is_small = spent <= MAX_DIRECT_WORK or (is_stream and total > STREAM_START_WORK)
             if is_queued := error is None and not (is_light or (is_small and self._admit_directly(client))):
                 try:
                     yield from self._wait_for_turn(lane, next(self._numbers) if is_stream else number)
@@ -143,7 +146,9 @@ class FairQueue:
                 return end.value  # type: ignore[no-any-return]
             finally:
                 error = None  # its traceback refers to this frame
-                spent += self._charge_light_step(client) if is_light else self._charge_step(lane, was_queued=is_queued)
+                step = self._charge_light_step(client) if is_light else self._charge_step(lane, was_queued=is_queued)
+            spent += step
+            total += step
             idle_since = loop.time()
             try:
                 yield awaited

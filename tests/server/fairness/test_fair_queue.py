@@ -248,3 +248,16 @@ async def test_endless_new_calls_do_not_starve_the_queue(bench):
         bench.queue.new_calls += 1
         await asyncio.sleep(0)
     assert len(bench.steps) == 3
+
+
+async def test_a_new_stream_queues_like_a_call_and_an_established_one_does_not(bench):
+    client = bench.add_client()
+    stream = bench.start(Flow(client), "snapshot", SLICE / 10, steps=100, is_stream=True)
+    queued_at = []
+    while not stream.done():
+        await asyncio.sleep(0)
+        if client.waiting:
+            queued_at.append(bench.now)
+    assert queued_at
+    assert queued_at[0] < fair_queue.MAX_DIRECT_WORK
+    assert queued_at[-1] <= fair_queue.STREAM_START_WORK
