@@ -68,6 +68,19 @@ async def test_the_servers_divide_the_connection_limit(monkeypatch: pytest.Monke
     assert 1 <= sum(isinstance(result, int) for result in results) <= ACCEPTORS
 
 
+async def test_one_connection_can_use_the_whole_limit_of_waiting_calls(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr("gossip_grpc.server.transport.listeners.MAX_QUEUED_CALLS", 300)
+    async with Node(config(client_acceptors=ACCEPTORS)) as node:
+        await node.wait_ready()
+        with grpc.insecure_channel(node.client_address) as channel:
+            add = counter_pb2_grpc.CounterServiceStub(channel).Add
+            request = counter_pb2.CounterServiceAddRequest(key="n", amount=1)
+            await asyncio.to_thread(add, request, timeout=DEADLINE)
+            calls = [add.future(request, timeout=DEADLINE) for _ in range(300)]  # the node's loop is blocked meanwhile
+            codes = await asyncio.to_thread(lambda: {call.code() for call in calls})
+    assert codes == {grpc.StatusCode.OK}
+
+
 async def test_a_unix_socket_has_one_server(tmp_path_factory: pytest.TempPathFactory) -> None:
     address = f"unix:{tmp_path_factory.mktemp('s')}/node"
     async with Node(config(client_listen=address, client_acceptors=ACCEPTORS)), AsyncClient(address) as client:

@@ -22,25 +22,23 @@ from gossip_grpc.runtime.sockets import listening_socket
 from gossip_grpc.security import tls
 
 IMBALANCE_MARGIN = 1.25
-"""Each server gets this multiple of its share of a listener's limits, because connections are assigned at random."""
+"""Each server gets this multiple of its share of a listener's connections, because they are assigned at random."""
 
-_LISTENER_LIMITS = ("grpc.max_allowed_incoming_connections", "grpc.server.max_pending_requests")
+_CONNECTION_LIMIT = "grpc.max_allowed_incoming_connections"
 
 
 class Acceptors:
     """The servers of one listener.
 
     Args:
-        options: the gRPC options. Their limits on connections and waiting calls apply to the servers together.
+        options: the gRPC options. Their limit on connections applies to the servers together. That on waiting calls
+            applies to each, because a few connections can carry all calls, and may reach the same server.
         count: the number of servers.
     """
 
     def __init__(self, options: Sequence[tuple[str, int]], count: int = 1) -> None:
         share = min(IMBALANCE_MARGIN / count, 1)
-        own = [
-            (name, max(int(value * share), 1) if name.startswith(_LISTENER_LIMITS) else value)
-            for name, value in options
-        ]
+        own = [(name, max(int(value * share), 1) if name == _CONNECTION_LIMIT else value) for name, value in options]
         own.append(("grpc.so_reuseport", int(count > 1)))
         # OpenTelemetry and Sentry patch `grpc.aio.server`, and their interceptors break handlers that write.
         create = tls.find_unpatched_factories("grpc.aio._server", "server").server
