@@ -89,11 +89,11 @@ class MemberReaper:
         return dead
 
     def drop_reaped_by_peer(self, members: Container[str], coverage: Coverage) -> None:
-        """Drop the members known only from the disk that a peer has reaped: it covers their records, but lacks them.
+        """Drop the unverified and cut-off members that a peer has reaped: it covers their records, but lacks them.
 
         They left or died while this node was away. No record shows that any more, and no monitor would accuse them.
         """
-        for name in self._membership.unverified_members():
+        for name in sorted({*self._membership.unverified_members(), *self._membership.cut_off_members()}):
             record = self._store.members().get(name)
             if record is not None and name not in members and coverage.covers(*record.dot):
                 self.drop_member(name)

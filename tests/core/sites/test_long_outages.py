@@ -71,3 +71,13 @@ def test_a_full_delta_names_the_reaped_writers_unless_the_receiver_has_missed_th
 
     assert send_header(informed).abandoned.sequence(writer) == informed.coverage.sequence(writer)
     assert send_header(Digest()).abandoned is None
+
+
+@pytest.mark.parametrize("returns_at", [95, 105, 115])
+@pytest.mark.parametrize(("stop", "start"), [("crash n3 disk", "restart n3"), ("pause n3", "resume n3")])
+def test_a_returning_branch_drops_a_member_that_the_office_has_reaped_meanwhile(stop, start, returns_at):
+    outage = f"at 20s {stop}\nat 20s down a b\nat 22s crash n4\nat 60s {start}\nat {returns_at}s up a b"
+    world = SiteWorld(4, f"{BRANCHES}at 5s n4 put till open node-bound\n{outage}", "reap=60s")
+    world.run_until(200)
+    assert "n4" not in world.engine("n3").store.members()
+    assert not world.holders("till")
