@@ -5,8 +5,9 @@ from __future__ import annotations
 from collections.abc import Iterator
 from heapq import merge
 
-from gossip_grpc.core.members.membership import Membership, MemberState
+from gossip_grpc.core.members.membership import MemberState
 from gossip_grpc.core.replica.store import Store
+from gossip_grpc.core.view import MembershipView
 from gossip_grpc.discovery import instances
 from gossip_grpc.gen.gossip.v1 import discovery_pb2
 
@@ -14,7 +15,7 @@ _Item = tuple[str, discovery_pb2.Instance]
 
 
 def iter_with_unreachable(
-    store: Store, membership: Membership, service: str, last: str | None, now: float
+    store: Store, membership: MembershipView, service: str, last: str | None, now: float
 ) -> Iterator[_Item]:
     """Like `instances.iter_instances`, but with the hidden instances of lost sites."""
     hidden = _find_unreachable(store, membership, service, now)
@@ -26,7 +27,7 @@ def iter_with_unreachable(
 
 
 def _find_unreachable(
-    store: Store, membership: Membership, service: str, now: float
+    store: Store, membership: MembershipView, service: str, now: float
 ) -> dict[str, tuple[discovery_pb2.Instance, str]]:
     """The instances with their sites, by cursor. Branches may share a private address, so each site counts apart."""
     sites, prefix, found = membership.sites, instances.prefix_of(service), {}
