@@ -14,6 +14,7 @@ from gossip_grpc.core.node import leaving
 from gossip_grpc.core.sites import bridge_finder
 from gossip_grpc.gen.gossip.v1 import kv_pb2, kv_pb2_grpc
 from gossip_grpc.server.copies import requests, unconfirmed
+from gossip_grpc.storage.copies import read_stored_records
 from tests.nodes import agree, cluster, config, failing_disks, until
 from tests.ports import closed_port
 from tests.processes import DEADLINE
@@ -51,7 +52,7 @@ async def test_a_copy_is_on_the_disk_of_a_member_that_has_one(tmp_path):
         await client.kv.put("sale", "1")
         both = [Copy("disk", "east", "disk"), Copy("memory", "", "memory")]
         assert await client.wait_for_copies(2, timeout=DEADLINE) == both
-        assert disk.storage.saved_ticket == disk.storage.ticket
+        assert len(list(read_stored_records(tmp_path, "sale"))) == 1
         assert (await memory.kv.get("sale")).value == "1"
         assert both[0] in await client.wait_for_copies(zone="east", timeout=DEADLINE)
         with pytest.raises(DeadlineError, match="needs 2 other members with a disk") as caught:
