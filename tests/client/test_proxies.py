@@ -297,7 +297,9 @@ def shown(name: str) -> str:
     return "\0".join(re.findall(r"```\w+\n(.*?)```", section, re.DOTALL))
 
 
-def configure(name: str, text: str, folder: Path, node: Sequence[str], ports: Sequence[str]) -> list[str]:
+def configure(
+    name: str, text: str, folder: Path, node: Sequence[str], ports: Sequence[str], patience: int = PATIENCE
+) -> list[str]:
     """Write a proxy's configuration, with short timeouts and this node as upstream. Returns its start command."""
     places = dict(zip(("127.0.0.1:7947", "127.0.0.1:7948", "17947", "17948"), (*node, *ports), strict=True))
     text = re.sub("|".join(places), lambda found: places[found[0]], text).replace("50s", f"{PATIENCE}s")
@@ -306,7 +308,7 @@ def configure(name: str, text: str, folder: Path, node: Sequence[str], ports: Se
         text = re.sub(r"request_buffers .*: ", "", text)
     text = text.replace("/etc/traefik/gossip.yml", str(folder / "1.yml"))
     for number, file in enumerate((f"{NGINX}{text}}}" if name == "nginx" else text).split("\0")):
-        (folder / f"{number}.yml").write_text(file)
+        (folder / f"{number}.yml").write_text(re.sub(rf"\b{PATIENCE}s\b", f"{patience}s", file))
     return COMMANDS[name].format(folder).split()
 
 
@@ -325,14 +327,20 @@ def running(command: Sequence[str], folder: Path, is_ready: Callable[[], bool]) 
         process.wait()
 
 
+@pytest.fixture
+def patience() -> int:
+    """The proxy's timeout in seconds, which a test may parametrize."""
+    return PATIENCE
+
+
 @pytest.fixture(params=PROXIES)
-def proxy(request: pytest.FixtureRequest, node: BlockingNode, tmp_path: Path) -> Iterator[list[str]]:
+def proxy(request: pytest.FixtureRequest, node: BlockingNode, tmp_path: Path, patience: int) -> Iterator[list[str]]:
     """The gRPC and HTTP addresses of a proxy in front of the node."""
     name: str = request.param
     need(name)
     free = free_ports(2)
     ports = [address.rpartition(":")[2] for address in free]
-    command = configure(name, shown(name), tmp_path, (node.client_address, node.http_address), ports)
+    command = configure(name, shown(name), tmp_path, (node.client_address, node.http_address), ports, patience)
     with running(command, tmp_path, lambda: passes_on(free[1])):
         yield free
 
@@ -392,6 +400,7 @@ def test_idle_streams_survive_a_proxy(proxy: list[str], node: BlockingNode) -> N
 
 
 @pytest.mark.long
+@pytest.mark.parametrize("patience", [50])  # the usual timeout: the node shares this process with 24 busy threads
 def test_a_proxy_aborts_none_of_many_short_streams(proxy: list[str], caplog: pytest.LogCaptureFixture) -> None:
     """Go's reverse proxy has a race between the end of a request's body and the start of its response."""
 
