@@ -111,11 +111,15 @@ class BatchWatcher:
 
     async def _record_views(self) -> None:
         versions: dict[str, int] = {}
+        is_current = False  # a change can arrive between two chunks of a snapshot, while the copy is still incomplete
         async for event in self._client.kv.watch(BATCH_PREFIX, reconnect=math.inf):
             if event.kind is KeyValueEventKind.RESET:
                 versions.clear()
+                is_current = False
+            elif event.kind is KeyValueEventKind.CURRENT:
+                is_current = True
             elif event.entry is not None:
                 versions[event.key] = int(event.entry.value[:VERSION_DIGITS])
-            if event.kind is not KeyValueEventKind.SNAPSHOT and not event.batch_continues:
+            if is_current and not event.batch_continues:
                 reader = f"a watch at {self._world.node_at(self._address)}"
                 self._world.history.batch_views.append(BatchView(reader, tuple(versions.values())))
