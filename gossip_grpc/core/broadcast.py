@@ -34,7 +34,7 @@ from dataclasses import dataclass, field
 from heapq import heappop, heappush
 from itertools import islice
 
-from gossip_grpc.core.members.sites import BRIDGE_WINDOW_BYTES, RECORD_OVERHEAD_BYTES, SiteMap
+from gossip_grpc.core.members.sites import BRIDGE_WINDOW_BYTES, RECORD_OVERHEAD_BYTES, SMALL_BATCH_BYTES, SiteMap
 from gossip_grpc.core.messages import Graft, Have, Message, Prune, Records, Send
 from gossip_grpc.core.model.announcements import MAX_DEFERRED_DOTS, AnnouncementTimer
 from gossip_grpc.core.model.atomic_batches import group_by_batch
@@ -550,8 +550,8 @@ class Broadcast:
             if holder is None or self._covers(*dot):
                 continue  # already merged, or left to anti-entropy
             is_remote = self.sites is not None and self.sites.is_remote(holder)
-            if is_remote and self._get_tree(dot.origin.node_id, now).pushed_at > missing.announced_at:
-                continue  # the primary bridge is slow, but works
+            if is_remote and self._is_due_on_primary(dot, missing, now):
+                continue
             missing.due = now + self.graft_timeout.seconds + self._backoff()
             self._missing[dot] = missing
             if is_remote and now < missing.announced_at + BRIDGE_GRAFT_DELAY:
@@ -563,24 +563,35 @@ class Broadcast:
         for name, dots in grafts.items():
             self._queue_message(name, Graft(dots))
 
+    def _is_due_on_primary(self, dot: Dot, missing: _MissingRecord, now: float) -> bool:
+        """Whether the primary bridge is slow, but works. It never pushes a record that it has announced."""
+        is_announced = self.sites is not None and not self.sites.gateway_partners.isdisjoint(missing.holders)
+        return not is_announced and self._get_tree(dot.origin.node_id, now).pushed_at > missing.announced_at
+
     def _queue_message(self, name: str, message: Message) -> None:
         self._sends.append(Send(name, message))
 
 
 def _select_for_bridge(sites: SiteMap, name: str, recents: list[_RecentRecord]) -> list[_RecentRecord]:
-    """The records to announce to another site. Bulk writes are left out, because the gateways transfer those."""
-    sizes: Counter[str] = Counter()
+    """The records to announce to another site. Bulk writes are left out, because the gateways transfer those.
+
+    A writer's small records count separately, so that they need not wait for a transfer on a broken connection.
+    """
+    totals: Counter[tuple[str, bool]] = Counter()
+    groups = []
     for recent in recents:
-        for record in (*recent.earlier, recent.record):
-            sizes[record.origin.node_id] += RECORD_OVERHEAD_BYTES + value_bytes_of(
-                record.kind, record.slot, record.content
-            )
+        records = (*recent.earlier, recent.record)
+        size = sum([RECORD_OVERHEAD_BYTES + value_bytes_of(one.kind, one.slot, one.content) for one in records])
+        groups.append(group := (recent.dot.origin.node_id, size <= SMALL_BATCH_BYTES))
+        totals[group] += size
     is_selected, site = name in sites.gateway_partners or name in sites.standby_partners, sites.site_of(name)
-    writers = {one for one, size in sizes.items() if size <= BRIDGE_WINDOW_BYTES and sites.is_downstream(site, one)}
+    announced = {
+        one for one, size in totals.items() if size <= BRIDGE_WINDOW_BYTES and sites.is_downstream(site, one[0])
+    }
     return [
         recent
-        for recent in recents
-        if recent.record.kind in SYSTEM_KINDS or (is_selected and recent.dot.origin.node_id in writers)
+        for recent, group in zip(recents, groups, strict=True)
+        if recent.record.kind in SYSTEM_KINDS or (is_selected and group in announced)
     ]
 
 

@@ -47,7 +47,7 @@ from gossip_grpc.errors import ProtocolError, Reason
 from gossip_grpc.peers.channels import DETAILS_KEY, PROBE, PUSH, Channels, is_from_foreign_server
 from gossip_grpc.peers.handshakes import HandshakeBackoff
 from gossip_grpc.peers.host_probes import probe_host
-from gossip_grpc.peers.links import Close, Dial, MessageRejected, WriteFrames
+from gossip_grpc.peers.links import Close, Dial, DiscardChannels, MessageRejected, WriteFrames
 from gossip_grpc.peers.protocol import FOREIGN_REASONS, Exchange, Output, PeerProtocol, ProbeExchange
 from gossip_grpc.peers.routes import accepts_tls, look_up_address
 from gossip_grpc.peers.stamps import Spans, Stamps
@@ -382,8 +382,8 @@ class Driver:
             self.background.run("calling peers", partial(self._run_host_probe, effect), ends=True)
         elif isinstance(effect, Dial):
             self.streams.dial(effect.link, self._channels.redirects)
-            if effect.link.is_bridge and effect.link.peer is not None:  # whatever broke the link has broken these too
-                self._channels.discard(effect.link.peer.address)
+        elif isinstance(effect, DiscardChannels):
+            self._channels.discard(effect.address)
         elif isinstance(effect, Close):
             self.streams.close(effect.link)
         elif isinstance(effect, MessageRejected):

@@ -5,7 +5,7 @@ clock, and both carry the same bytes. After every input, including a client's wr
 
     for effect in protocol.take_effects(now()):
         match effect:
-            case Dial() | WriteFrames() | Close(): ...    # links: see links.py
+            case Dial() | WriteFrames() | Close() | DiscardChannels(): ...    # links: see links.py
             case Exchange(): ...                          # a call to a peer: see below
             case HostProbe(): ...                         # report to `Engine.on_host_result`
             case MessageRejected() | Notice() | MemberChange() | Renewed() | StepDown(): ...    # notifications
@@ -50,7 +50,7 @@ from gossip_grpc.core.sync.responder import MAX_SITE_MEMBERS
 from gossip_grpc.errors import LimitError, ProtocolError, Reason, RemoteError
 from gossip_grpc.gen.gossip.v1 import peer_pb2
 from gossip_grpc.peers.failures import classify_connection_error
-from gossip_grpc.peers.links import Close, Dial, Links, MessageRejected, WriteFrames
+from gossip_grpc.peers.links import LinkEffect, Links
 from gossip_grpc.wire import common, digests
 from gossip_grpc.wire import links as wire
 from gossip_grpc.wire.chunk_sizes import MIN_CHUNK_BYTES, STREAM_WINDOW_BYTES, encode_transfer
@@ -209,9 +209,7 @@ class ProbeExchange(Exchange):
             self._protocol.engine.on_probe_reply(self.call, origin, address, reply, now)
 
 
-Output = (
-    Exchange | HostProbe | Dial | WriteFrames | Close | MessageRejected | Notice | MemberChange | Renewed | StepDown
-)
+Output = Exchange | HostProbe | LinkEffect | Notice | MemberChange | Renewed | StepDown
 """An effect for the driver to execute."""
 
 

@@ -42,6 +42,9 @@ from gossip_grpc.core.replica.compatibility import has_wan_profile, is_branch, i
 BRIDGE_WINDOW_BYTES = 64 << 10
 """The unacknowledged bytes of records on a slow bridge. Anti-entropy carries the rest (sites/bridge_links.py)."""
 
+SMALL_BATCH_BYTES = 2 << 10
+"""A writer's batch up to this size may use a second window, so that a flag overtakes a bulk load."""
+
 RECORD_OVERHEAD_BYTES = 50
 """The estimated size of a record without its value."""
 

@@ -12,12 +12,9 @@ from __future__ import annotations
 from dataclasses import dataclass
 from math import inf
 
-from gossip_grpc.core.members.sites import BRIDGE_WINDOW_BYTES, RECORD_OVERHEAD_BYTES
+from gossip_grpc.core.members.sites import BRIDGE_WINDOW_BYTES, RECORD_OVERHEAD_BYTES, SMALL_BATCH_BYTES
 from gossip_grpc.core.messages import Checkpoint, Outbox, Records, Send
 from gossip_grpc.core.model.records import SYSTEM_KINDS, value_bytes_of
-
-SMALL_BATCH_BYTES = 2 << 10
-"""A writer's batch up to this size may use a second window, so that a flag overtakes a bulk load."""
 
 CHECKPOINT_BYTES = BRIDGE_WINDOW_BYTES // 4
 """Bytes of records after which the sender asks for an acknowledgement."""

@@ -452,6 +452,8 @@ class Scheduler:
         """
         current.theirs = theirs
         if current.crosses_sites:
+            if self.active_rounds.get(current.key) is not current:
+                return None  # see `release_unanswered_rounds`
             may_pull, must_push = self._plan_crossing(current, name, theirs.coverage, now)
         else:
             may_pull, must_push = not self._is_pulling_locally(), difference.they_lack
@@ -578,7 +580,11 @@ class Scheduler:
         self.last_success = (now, name)
 
     def release_unanswered_rounds(self, name: str) -> None:
-        """Allow new rounds with a peer whose link was replaced, since whatever broke the link may have hit these."""
+        """Allow new rounds with a peer whose link was replaced, since whatever broke the link may have hit these.
+
+        If one gets a response after all, it transfers nothing. Its next call would wait for a new connection, and then
+        ask with an old digest for the writes that this node has sent to the peer meanwhile.
+        """
         for current in list(self.active_rounds.values()):
             if current.peer.node_id == name and current.theirs is None:
                 self._release_round(current)

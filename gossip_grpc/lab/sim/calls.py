@@ -97,6 +97,9 @@ class SimulatedCalls(SimulatedTransport):
         limit = self.events.now + FETCH_TIMEOUT if kind == KIND_FETCH else NO_DEADLINE
         self._send_request(Flight(host, engine, exchange, kind, limit, asked))
 
+    def discard_channels(self, host: SimulatedHost, address: str) -> None:
+        """Do nothing: only the model of sites has channels."""
+
     def blackhole_host(self, host: SimulatedHost) -> None:
         """Blackhole all connections of a host, as a firewall does when it loses their state."""
         end = self.events.now + BLACKHOLE_TIMEOUT

@@ -36,7 +36,7 @@ from gossip_grpc.lab.sim.services import SimulatedServices
 from gossip_grpc.lab.sim.sites.network import SiteNetwork
 from gossip_grpc.lab.sim.stats import SimulationStats
 from gossip_grpc.lab.sim.trace import TraceRecorder
-from gossip_grpc.peers.links import Dial, MessageRejected, WriteFrames
+from gossip_grpc.peers.links import Dial, DiscardChannels, MessageRejected, WriteFrames
 from gossip_grpc.peers.protocol import Exchange, Output
 
 if TYPE_CHECKING:
@@ -116,7 +116,7 @@ class World:
 
             self.tcp = tcp.SimulatedTcp(self.events, self.sites, self.hosts)
             self.exchanges = calls.SiteCalls(*parts, tcp=self.tcp)
-            self.connections = links.SiteLinks(*parts, self.tcp, self.exchanges)
+            self.connections = links.SiteLinks(*parts, self.tcp)
         self._ended = [0, 0, 0]  # rounds of exited processes: started, agreed, failed
         for spec in schedule.clusters:
             self._build_cluster(spec)
@@ -262,6 +262,8 @@ class World:
             self.connections.write(host, effect)
         elif isinstance(effect, Dial) and host.spec.links:
             self.connections.dial(host, effect.link)
+        elif isinstance(effect, DiscardChannels):
+            self.exchanges.discard_channels(host, effect.address)
         elif isinstance(effect, MessageRejected) and self.trace is not None:
             source = effect.link.origin.node_id if effect.link.origin is not None else ""
             self.trace.add_event(self.now, "refused", host.name, source, str(effect.error))

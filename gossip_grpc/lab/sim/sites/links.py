@@ -13,7 +13,6 @@ from gossip_grpc.errors import RemoteError
 from gossip_grpc.lab.sim.carrier import SimulatedTransport
 from gossip_grpc.lab.sim.connections import MessageCache, message_kind
 from gossip_grpc.lab.sim.host import SimulatedHost
-from gossip_grpc.lab.sim.sites.calls import SiteCalls
 from gossip_grpc.lab.sim.sites.tcp import SimulatedTcp, Socket
 from gossip_grpc.lab.sim.stats import KINDS
 from gossip_grpc.lab.sim.trace import describe_frame
@@ -37,7 +36,6 @@ class SiteLinks(SimulatedTransport):
     """The links of all hosts."""
 
     tcp: SimulatedTcp
-    calls: SiteCalls
     _ends: dict[Link, _LinkEnd] = field(default_factory=dict)
     _cache: MessageCache = field(default_factory=MessageCache)
 
@@ -46,8 +44,6 @@ class SiteLinks(SimulatedTransport):
         assert link.peer is not None  # noqa: S101  # an outbound link always has a peer
         timeouts = host.timeouts.for_link(is_bridge=link.is_bridge)
         socket = self.tcp.connect(host, link.peer.address, timeouts, lambda _: self._flush_queue(end))
-        if link.is_bridge:
-            self.calls.discard_channels(host, link.peer.address)
         end = self._add_end(link, socket)
         self.tcp.expect(socket, self.events.now + socket.limits.hello_timeout, lambda: link.origin, error="")
 
