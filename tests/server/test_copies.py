@@ -242,6 +242,16 @@ async def test_a_repeated_delete_is_in_the_session():
             assert sessions[0] == sessions[1] != ()
 
 
+async def test_a_repeated_delete_has_the_clock_of_the_first():
+    """A mirror of 0.7.0 hides every put with a lower clock than the token's, for 30 s."""
+    async with Node(config()) as node, grpc.aio.insecure_channel(node.client_address) as channel:
+        delete, request = kv_pb2_grpc.KeyValueServiceStub(channel).Delete, kv_pb2.KeyValueServiceDeleteRequest(key="k")
+        await node.kv.put("k", "value")
+        first = await delete(request)
+        await node.kv.put("other", "advances the clock")
+        assert (await delete(request)).session == first.session
+
+
 async def test_a_repeated_delete_of_many_keys_demands_no_write_that_its_node_lacks():
     async with Node(config()) as node, AsyncClient(node.client_address) as client:
         crashed = Origin("crashed", 1)

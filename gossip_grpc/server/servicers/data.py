@@ -108,11 +108,20 @@ class KeyValueServicer(kv_pb2_grpc.KeyValueServiceServicer):
         self, request: kv_pb2.KeyValueServiceDeleteRequest, context: Any
     ) -> kv_pb2.KeyValueServiceDeleteResponse:
         def delete(now: float) -> tuple[kv_pb2.KeyValueServiceDeleteResponse, list[Dot]]:
+            nonlocal earlier
             self._check_client_key(request.key)
+            stored = self._node.engine.store.get(Kind.REGISTER, request.key)
             (found,), dots = self._delete_keys([request.key], now)
+            if stored is not None and stored.dot in dots:
+                earlier = stored
             return kv_pb2.KeyValueServiceDeleteResponse(found=found), dots
 
-        return await self._node.write(request, context, self._history.attribute_writes(delete, context))
+        earlier: Record | None = None
+        response = await self._node.write(request, context, self._history.attribute_writes(delete, context))
+        if earlier is not None:
+            # Mirrors up to 0.7.0 hide the puts below this clock, even those that win over the tombstone.
+            response.session.clock = earlier.clock
+        return response
 
     async def DeleteMany(
         self, request: kv_pb2.KeyValueServiceDeleteManyRequest, context: Any
