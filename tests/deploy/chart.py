@@ -305,6 +305,14 @@ def test_a_pod_has_one_writable_temporary_directory_for_backups(is_given: bool) 
     assert (name == "mine") == is_given
 
 
+@pytest.mark.parametrize("given", ["", "cache"])
+def test_the_temporary_directory_does_not_block_the_cluster_autoscaler(given: str) -> None:
+    name = "cluster-autoscaler.kubernetes.io/safe-to-evict-local-volumes"
+    made = render({"podAnnotations": {name: given}} if given else {})
+    [pod] = [each["spec"]["template"] for each in made if each["kind"] == "StatefulSet"]
+    assert pod["metadata"]["annotations"] == {name: "cache,gossip-tmp" if given else "gossip-tmp"}
+
+
 def test_a_setting_may_be_a_list() -> None:
     origins = ["https://a.example", "https://b.example"]
     variables = render_variables({"settings": {"http_origins": origins}})

@@ -124,6 +124,8 @@ spec:
       labels:
         app.kubernetes.io/name: gossip-grpc
         app.kubernetes.io/instance: gossip-grpc
+      annotations:
+        cluster-autoscaler.kubernetes.io/safe-to-evict-local-volumes: gossip-tmp
     spec:
       
       # A node asks nothing of Kubernetes.

@@ -13,7 +13,12 @@ metadata:
   labels:
     {{- include "gossip-grpc.selector" . | nindent 4 }}
     {{- with .Values.podLabels }}{{ toYaml . | nindent 4 }}{{ end }}
-  {{- with .Values.podAnnotations }}
+  {{- $annotations := deepCopy (.Values.podAnnotations | default dict) }}
+  {{- if not (or $daemon $hasOwnTmp) }}{{- /* Otherwise the emptyDir keeps the autoscaler from removing the machine. */}}
+  {{- $evictable := "cluster-autoscaler.kubernetes.io/safe-to-evict-local-volumes" }}
+  {{- $_ := set $annotations $evictable (list (get $annotations $evictable) "gossip-tmp" | compact | join ",") }}
+  {{- end }}
+  {{- with $annotations }}
   annotations: {{- toYaml . | nindent 4 }}
   {{- end }}
 spec:
