@@ -1,7 +1,8 @@
 """A chain of branches: a head office with three voters, and single non-voting nodes behind NAT (docs/sites.md).
 
-`chain` runs real nodes in network namespaces (tests/sites/offices.py), and needs root. `chain-simulated` runs a larger
-chain in the simulator. Work takes no simulated time there, so its CPU time is that of the core, without gRPC and disk.
+`chain` and `chain-idle` run real nodes in network namespaces (tests/sites/offices.py), and need root. `chain-simulated`
+runs a larger chain in the simulator. Work takes no simulated time there, so its CPU time is that of the core, without
+gRPC and disk.
 
 A *false death* is one that any node records after the office's line has returned.
 
@@ -18,7 +19,8 @@ import os
 import random
 import time
 from collections import defaultdict
-from collections.abc import Callable, Iterable
+from collections.abc import AsyncIterator, Callable, Iterable
+from contextlib import asynccontextmanager
 from itertools import product
 from string import ascii_letters, ascii_lowercase
 from unittest.mock import patch
@@ -28,11 +30,17 @@ from gossip_grpc.core.members.membership import MemberChange, MemberState
 from gossip_grpc.lab.sim.actions import Simulation
 from gossip_grpc.lab.sim.host import SimulatedHost
 from gossip_grpc.lab.sim.schedule import parse
+from gossip_grpc.security.cluster_key import new_key
 from tests.networks import Network
 from tests.sites.offices import Offices, open_offices
 
 BRANCHES = int(os.environ.get("GOSSIP_BENCH_BRANCHES", "30"))
 SIMULATED_BRANCHES = int(os.environ.get("GOSSIP_BENCH_SIMULATED_BRANCHES", "200"))
+
+BRANCH_SITES = ascii_letters[1 : BRANCHES + 1]
+BRANCH_NODES = [f"{site}1" for site in BRANCH_SITES]
+OFFICE_LINES = [f"a{site}" for site in BRANCH_SITES]
+NON_VOTER = {"GOSSIP_VOTER": "off"}
 
 LATENCY = 0.02
 """One-way seconds between a branch and the office."""
@@ -44,6 +52,9 @@ SETTLE_SECONDS = 35.0
 
 AFTERMATH_SECONDS = 10.0
 """Records and deaths are still counted for this long after all nodes agree."""
+
+BACKOFF_SECONDS, METERING_SECONDS = 600.0, 300.0
+"""Idle traffic is counted once all backoffs have grown, for as long as the longest of a rejected branch."""
 
 TIMEOUT = 120.0
 """Seconds after which a wait fails."""
@@ -77,26 +88,33 @@ async def _time_flag(offices: Offices, readers: Iterable[str]) -> float:
     return time.monotonic() - begun
 
 
-async def _run_real_chain() -> list[Measurement]:
-    office, sites = ["a1", "a2", "a3"], ascii_letters[1 : BRANCHES + 1]
-    branches, lines = [f"{site}1" for site in sites], [f"a{site}" for site in sites]
-    with Network() as network:
-        async with open_offices(network, [*office, *branches]) as offices:
-            offices.set_lines(*lines, seconds=LATENCY)
-            offices.put_behind_nat(sites)
+@asynccontextmanager
+async def _start_chain() -> AsyncIterator[Offices]:
+    office = ["a1", "a2", "a3"]
+    # A node rejects unknown variables.
+    environment = {name: value for name, value in os.environ.items() if not name.startswith("GOSSIP_BENCH_")}
+    with Network() as network, patch.dict(os.environ, environment, clear=True):
+        async with open_offices(network, [*office, *BRANCH_NODES]) as offices:
+            offices.set_lines(*OFFICE_LINES, seconds=LATENCY)
+            offices.put_behind_nat(BRANCH_SITES)
             await offices.start(office)
-            for first in range(0, len(branches), 3):  # a start takes much CPU time
-                await offices.start(branches[first : first + 3], {"GOSSIP_VOTER": "off"})
+            for first in range(0, BRANCHES, 3):  # a start takes much CPU time
+                await offices.start(BRANCH_NODES[first : first + 3], NON_VOTER)
             await asyncio.sleep(SETTLE_SECONDS)
-            writes = await _wait_for_agreement(offices)
-            offices.set_lines(*lines, loss=1)
-            await asyncio.sleep(OUTAGE_SECONDS)
-            deaths = offices.count_deaths()
-            offices.set_lines(*lines, loss=0)
-            seconds = await _time_flag(offices, branches)
-            await _wait_for_agreement(offices)
-            await asyncio.sleep(AFTERMATH_SECONDS)
-            writes, deaths = await _wait_for_agreement(offices) - writes - 1, offices.count_deaths() - deaths
+            yield offices
+
+
+async def _measure_outage() -> list[Measurement]:
+    async with _start_chain() as offices:
+        writes = await _wait_for_agreement(offices)
+        offices.set_lines(*OFFICE_LINES, loss=1)
+        await asyncio.sleep(OUTAGE_SECONDS)
+        deaths = offices.count_deaths()
+        offices.set_lines(*OFFICE_LINES, loss=0)
+        seconds = await _time_flag(offices, BRANCH_NODES)
+        await _wait_for_agreement(offices)
+        await asyncio.sleep(AFTERMATH_SECONDS)
+        writes, deaths = await _wait_for_agreement(offices) - writes - 1, offices.count_deaths() - deaths
     return [
         Measurement(f"{BRANCHES} branches, the office's line fails", "records", [writes], at_most(10 * BRANCHES)),
         Measurement("false deaths on its return", "", [deaths], at_most(0)),
@@ -104,10 +122,36 @@ async def _run_real_chain() -> list[Measurement]:
     ]
 
 
-def _measure_real_chain() -> list[Measurement]:
-    environment = {name: value for name, value in os.environ.items() if not name.startswith("GOSSIP_BENCH_")}
-    with patch.dict(os.environ, environment, clear=True):  # a node rejects unknown variables
-        return asyncio.run(_run_real_chain())
+async def _restart_with_another_key(offices: Offices, name: str) -> None:
+    key = offices.folder / f"{name}.key"
+    key.touch(mode=0o600)
+    key.write_text(new_key())
+    await offices.nodes.kill(name)
+    with patch.object(offices.nodes, "cluster_key", str(key)):
+        await offices.start([name], NON_VOTER)
+
+
+async def _measure_idle_traffic(runs: int) -> list[Measurement]:
+    """One chain takes a quarter of an hour, so each branch is a sample. The office rejects `runs` of them."""
+    rejected, accepted = BRANCH_SITES[:runs], BRANCH_SITES[runs:]
+    async with _start_chain() as offices:
+        for name in BRANCH_NODES[:runs]:
+            await _restart_with_another_key(offices, name)
+        await asyncio.sleep(BACKOFF_SECONDS)
+        for line in offices.lines.values():
+            line.carried = line.blocked = 0
+        await asyncio.sleep(METERING_SECONDS)
+        scale = 86_400 / METERING_SECONDS / 1e6
+        dials = {
+            site: scale * sum(line.blocked for pair, line in offices.lines.items() if pair[0] == site)
+            for site in BRANCH_SITES
+        }
+        total = {site: scale * offices.count_bytes(site) + dials[site] for site in BRANCH_SITES}
+    return [
+        Measurement("an idle branch", "MB a day", [total[site] for site in accepted]),
+        Measurement("its attempts to dial other branches", "MB a day", [dials[site] for site in accepted], at_most(2)),
+        Measurement("a branch whose key is rejected", "MB a day", [total[site] for site in rejected], at_most(20)),
+    ]
 
 
 # The simulator
@@ -211,6 +255,13 @@ def _measure_simulated_chain() -> list[Measurement]:
 
 
 BENCHMARKS = (
-    Benchmark("chain", "an outage of the head office of 30 real branches", repeated(_measure_real_chain)),
+    Benchmark(
+        "chain", "an outage of the head office of 30 real branches", repeated(lambda: asyncio.run(_measure_outage()))
+    ),
+    Benchmark(
+        "chain-idle",
+        "the daily traffic of idle and of rejected branches",
+        lambda runs: asyncio.run(_measure_idle_traffic(runs)),
+    ),
     Benchmark("chain-simulated", "outages and writes of 200 simulated branches", repeated(_measure_simulated_chain)),
 )

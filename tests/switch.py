@@ -40,6 +40,7 @@ class Line:
         can_dial: whether connections may be opened in this direction. A NAT allows only one direction.
         connections: the table of the NAT or firewall, shared with the opposite line. Other TCP packets are dropped.
         carried: the bytes that the line has carried, with IP headers.
+        blocked: the bytes that the NAT or firewall has dropped. A metered link charges their sender for them too.
     """
 
     seconds: float = 0.04
@@ -49,11 +50,15 @@ class Line:
     can_dial: bool = True
     connections: set[frozenset[bytes]] = field(default_factory=set)
     carried: int = 0
+    blocked: int = 0
     free_at: float = 0.0
 
     def send(self, packet: memoryview, now: float) -> float | None:
         """The arrival time of an IPv4 packet; None if it is dropped."""
-        if random.random() < self.loss or self.free_at - now > self.queue or not self._is_admitted(packet):
+        if random.random() < self.loss or self.free_at - now > self.queue:
+            return None
+        if not self._is_admitted(packet):
+            self.blocked += len(packet)
             return None
         self.carried += len(packet)
         self.free_at = max(self.free_at, now) + len(packet) / self.bandwidth
