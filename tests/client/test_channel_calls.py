@@ -307,6 +307,21 @@ async def test_a_service_config_sets_the_defaults_for_waiting_and_the_timeout(sh
         assert await code_of(call(channel, "stream_unary", wait_for_ready=False)) is StatusCode.UNAVAILABLE
 
 
+@pytest.mark.parametrize("is_sent", [True, False])
+async def test_a_call_can_be_cancelled_under_a_lock_that_its_callback_needs(shop, is_sent):
+    lock, acquired, requests = threading.Lock(), queue.SimpleQueue(), queue.SimpleQueue()
+    shop.add() if is_sent else shop.add_unreachable()
+    async with shop.connect("stream_future") as channel:
+        if is_sent:
+            await until_connected(channel, 1)
+        future = channel.stream_unary("/Shop/SU").future(iter(requests.get, None), wait_for_ready=True)
+        future.add_done_callback(lambda _: acquired.put(lock.acquire(timeout=DEADLINE)))
+        with lock:
+            assert future.cancel()
+        requests.put(None)
+    assert acquired.get(timeout=DEADLINE)
+
+
 async def test_pick_first_keeps_to_one_instance(shop):
     shop.add(), shop.add()
     async with shop.connect("unary", balanced_by({"pick_first": {}})) as channel:
@@ -462,12 +477,8 @@ async def test_a_waiting_future_keeps_its_request_and_can_be_cancelled_or_closed
         cancelled.add_done_callback((ended := []).append)
         with pytest.raises(grpc.FutureTimeoutError):
             kept.result(0.01)
-        assert (cancelled.cancel(), cancelled.cancel(), cancelled.cancelled(), ended) == (
-            True,
-            False,
-            True,
-            [cancelled],
-        )
+        assert (cancelled.cancel(), cancelled.cancel(), cancelled.cancelled()) == (True, False, True)
+        await until(lambda: ended == [cancelled])
         with pytest.raises(grpc.FutureCancelledError):
             cancelled.result()
         instance = shop.add()

@@ -90,6 +90,14 @@ def _should_retry(attempts: Attempts, attempt: Any) -> bool:
     )
 
 
+def _run_callbacks(callbacks: list[Callable[[], object]]) -> None:
+    for callback in callbacks:
+        try:
+            callback()
+        except Exception:  # noqa: BLE001  as in gRPC, the other callbacks still run
+            client_log.exception("the callback of a call has failed")
+
+
 class _Progress:
     """Takes a future or stream from attempt to attempt. gRPC's callbacks refer to this, and not to `BlockingCall`.
 
@@ -161,7 +169,7 @@ class _Progress:
             self.attempt, self._is_settling = None, False
         self._send_later()
 
-    def finish(self, status: Status | None) -> bool:
+    def finish(self, status: Status | None, *, defers_callbacks: bool = False) -> bool:
         """End the call, and return whether it was still running."""
         with self.changed:
             if self.is_done:
@@ -172,13 +180,16 @@ class _Progress:
                 self._waits.dequeue(self._queued)
             self.changed.notify_all()
         if status is not None and attempt is not None:
+            run_callbacks = partial(_run_callbacks, callbacks)
+            if callbacks and isinstance(attempt, grpc.Call) and attempt.add_callback(run_callbacks):
+                callbacks = []  # gRPC's thread runs them
             attempt.cancel()
         self.attempts.on_end(attempt.code() if status is None else status.code)
-        for callback in callbacks:
-            try:
-                callback()
-            except Exception:  # noqa: BLE001  as in gRPC, the other callbacks still run
-                client_log.exception("the callback of a call has failed")
+        if defers_callbacks and callbacks:
+            with suppress(RuntimeError):  # no thread can start while the interpreter exits
+                self._waits.enqueue(_NO_WAIT, partial(_run_callbacks, callbacks))
+                return True
+        _run_callbacks(callbacks)
         return True
 
     def add_callback(self, callback: Callable[[], object]) -> bool:
@@ -286,7 +297,8 @@ class BlockingCall(grpc.RpcError, grpc.Call, grpc.Future):  # type: ignore[type-
 
     def cancel(self) -> bool:
         """Cancel the call, and return whether it was still running."""
-        return self._progress.finish(CANCELLED)
+        # As in gRPC, another thread runs the callbacks, because they may need a lock that the caller holds.
+        return self._progress.finish(CANCELLED, defers_callbacks=True)
 
     def close(self) -> None:
         """Cancel the call. Under OpenTelemetry, gRPC's response streams are generators, which end in this way."""
@@ -335,7 +347,7 @@ class BlockingCall(grpc.RpcError, grpc.Call, grpc.Future):  # type: ignore[type-
     def __del__(self, _is_finalizing: Callable[[], bool] = sys.is_finalizing) -> None:
         # At exit and in a forked child, a thread that no longer runs may hold the lock.
         if not (self._progress.is_done or _is_finalizing()) and self._progress.process.is_current():
-            self.cancel()
+            self._progress.finish(CANCELLED)  # a finalizer cannot safely start a thread
 
 
 class _GeneratorAttempt:
