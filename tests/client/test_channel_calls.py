@@ -322,6 +322,14 @@ async def test_a_call_can_be_cancelled_under_a_lock_that_its_callback_needs(shop
     assert acquired.get(timeout=DEADLINE)
 
 
+@pytest.mark.parametrize("form", ["unary", "aio unary"])
+async def test_pick_first_without_a_service_config_keeps_the_balancing(shop, form):
+    shop.add(), shop.add()
+    async with shop.connect(form, options=[("grpc.lb_policy_name", "pick_first")]) as channel:
+        await until_connected(channel, 2)
+        assert len({await call(channel, form) for _ in range(6)}) == 2
+
+
 async def test_pick_first_keeps_to_one_instance(shop):
     shop.add(), shop.add()
     async with shop.connect("unary", balanced_by({"pick_first": {}})) as channel:

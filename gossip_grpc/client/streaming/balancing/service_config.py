@@ -92,6 +92,8 @@ class ServiceConfig:
             except (ValueError, TypeError, LookupError, AttributeError):
                 self.is_valid = False
                 self._methods.clear()
+        elif self.is_sticky:  # programs copy this option from gRPC's examples, and it has never ended the balancing
+            self._policy_name = "round_robin"
         # With round_robin, a subchannel reconnects by itself and obeys `healthCheckConfig`.
         self._options: Options = (*options, (_POLICY_NAME, "round_robin"))
 
