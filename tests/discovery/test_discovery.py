@@ -847,6 +847,7 @@ async def test_a_new_instance_where_another_one_drains_gets_no_requests_before_i
         await old.drain(0)
         async with a.register("web", port, check=check) as new:
             assert (new.instance.health, new.instance.cause) == ("unhealthy", UNCHECKED)
+            assert type(new.instance.cause) is str  # YAML rejects a subclass
             await seen(b, "web", lambda found: [one.cause for one in found] == ["HTTP status 503"])
 
 

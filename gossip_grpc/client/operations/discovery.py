@@ -20,12 +20,7 @@ from gossip_grpc.client.calls import (
 )
 from gossip_grpc.client.logs import log_visibly
 from gossip_grpc.client.operations.fields import enum_reader, read_sync, read_time
-from gossip_grpc.client.operations.instance_lists import (
-    ListAssembler,
-    TruncatedInstanceList,
-    UnverifiedCause,
-    is_unverified,
-)
+from gossip_grpc.client.operations.instance_lists import ListAssembler, TruncatedInstanceList, read_cause
 from gossip_grpc.client.results import Check, Deregistration, Instance, InstanceHealth, InstanceList, Session
 from gossip_grpc.gen.gossip.v1 import discovery_pb2
 
@@ -327,7 +322,7 @@ def _read_instance(instance: discovery_pb2.Instance) -> Instance:
         port=instance.port,
         tags=tuple(instance.tags),
         health=_read_health(instance.health),
-        cause=UnverifiedCause(instance.cause) if instance.cause and is_unverified(instance) else instance.cause,
+        cause=read_cause(instance),
         ttl_seconds=read_time(instance, "ttl"),
         node_id=instance.node_id,
         zone=instance.zone,

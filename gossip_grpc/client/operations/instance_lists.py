@@ -67,6 +67,17 @@ def is_unverified(instance: discovery_pb2.Instance) -> bool:
     return read_cause_code(instance) == discovery_pb2.INSTANCE_CAUSE_UNVERIFIED
 
 
+def read_cause(instance: discovery_pb2.Instance) -> str:
+    """Return an instance's cause. A text that implies its code stays a plain `str`, which YAML and `marshal` need."""
+    needs_code = instance.cause and is_unverified(instance) and not instance_lists.is_unverified_text(instance.cause)
+    return UnverifiedCause(instance.cause) if needs_code else instance.cause
+
+
+def has_unverified_cause(instance: Instance) -> bool:
+    """Like `is_unverified`, for a decoded instance."""
+    return isinstance(instance.cause, UnverifiedCause) or instance_lists.is_unverified_text(instance.cause)
+
+
 def seconds_until_expiry(found: object) -> float:
     """Return for how long a list of a watch stays valid without a response from the node."""
     return max(found.expires_at - time.monotonic(), 0) if isinstance(found, ProvisionalInstanceList) else math.inf

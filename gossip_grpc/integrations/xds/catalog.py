@@ -26,7 +26,7 @@ from gossip_grpc.client import (
 )
 from gossip_grpc.client.membership import is_truncated
 from gossip_grpc.client.operations.discovery import watch_service
-from gossip_grpc.client.operations.instance_lists import UnverifiedCause
+from gossip_grpc.client.operations.instance_lists import has_unverified_cause
 from gossip_grpc.client.transport.backoff import add_jitter
 from gossip_grpc.common.instance_lists import REREGISTRATION_PERIOD
 
@@ -168,7 +168,7 @@ class EndpointCatalog:
             key = instance.service, instance.address, instance.port
             if instance.health is InstanceHealth.HEALTHY:
                 served[key] = instance
-            elif not (self._is_holding and isinstance(instance.cause, UnverifiedCause)):  # a restart is no verdict
+            elif not (self._is_holding and has_unverified_cause(instance)):  # a restart is no verdict
                 self._fallback.pop(key, None)
         if self._is_holding:
             served = {key: instance for key, (instance, _) in self._fallback.items()} | served
