@@ -224,3 +224,10 @@ def test_a_pull_that_brings_more_than_the_compared_digest_is_not_repeated_over_a
     thin = "path a c latency=75ms bandwidth=125000\npath b c latency=110ms bandwidth=125000\n"
     loads = "at 41s n1 fill k 40 10000\nat 41200ms n1 fill l 200 10000\nat 80s check\nend 81s"
     assert run(f"cluster 3 profile=wan\n{PAIR}site c n3\npath a b latency=20ms\n{thin}{loads}", 1).violations == ()
+
+
+@pytest.mark.long
+def test_the_records_that_unlist_surplus_bridges_are_not_idle_traffic(monkeypatch):
+    assert replay_seed(7000505).violations == ()
+    monkeypatch.setattr("gossip_grpc.lab.sim.sites.checks.UNLISTING_BYTES", 0)
+    assert replay_seed(7000505).kinds == {"idle"}

@@ -53,7 +53,10 @@ MIN_BULK_BYTES = 400_000
 """Less data does not outweigh the other traffic, so its copies are not checked."""
 
 MAX_IDLE_RATE, IDLE_SECONDS = 4_000, 15.0
-"""The most bytes a second on an average idle path, over this time. Surplus bridges may be closed meanwhile."""
+"""The most bytes a second on an average idle path, over this time."""
+
+UNLISTING_BYTES = 500
+"""Surplus bridges are unlisted in that time. Each takes a member record, which may add this much to every path."""
 
 MAX_SLACK_PATHS = 10
 """The slowest paths whose delays extend the time limits. The many branches of a hub do not add up."""
@@ -270,13 +273,18 @@ class SiteChecks:
     def _start_idle_period(self) -> None:
         world = self._world
         if world.has_converged():
-            world.events.at(world.now + IDLE_SECONDS, self._check_idle_traffic, self._network.traffic.total())
+            before = self._network.traffic.total()
+            world.events.at(world.now + IDLE_SECONDS, self._check_idle_traffic, before, self._count_bridges())
 
-    def _check_idle_traffic(self, before: int) -> None:
+    def _count_bridges(self) -> int:
+        return sum(len(host.protocol.engine.lifecycle.member.bridges) for host in self._world.live_hosts())
+
+    def _check_idle_traffic(self, before: int, bridges: int) -> None:
         world = self._world
         start = world.now - IDLE_SECONDS
         is_idle = not any(start <= action.time < world.now for action in world.schedule.actions)
         rate = (self._network.traffic.total() - before) / IDLE_SECONDS / max(len(world.schedule.paths), 1)
+        rate -= max(bridges - self._count_bridges(), 0) * UNLISTING_BYTES / IDLE_SECONDS
         is_disturbed = not is_idle or bool(self._list_faults(world.now - SETTLE_SECONDS + _MARGIN))
         if self.counts.admit_check("idle", is_disturbed=is_disturbed) and rate > MAX_IDLE_RATE:
             self._report("idle", f"each path carries {rate:.0f} bytes a second; the limit is {MAX_IDLE_RATE}")
