@@ -262,7 +262,6 @@ class FailureDetection:
         dead. The accusation of a bridge's other end stays, because it records that the link is lost: when an office
         returns, most of its branches are still offline.
         """
-        self._membership.on_own_accusation(now)
         for name in list(self.prober.inquiries):  # their probes may have been lost in the same outage
             self.prober.end_inquiry(name)
         own, sites = self._store.origin.node_id, self._membership.sites

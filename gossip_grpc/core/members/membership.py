@@ -307,6 +307,9 @@ class Membership:
                 self._dirty.add(change.slot if change.kind is Kind.MEMBER else change.slot[0])
                 if change.kind is Kind.MEMBER:
                     self._stale_peers.add(change.slot)
+                elif self._store.accusations(self._name).get(change.slot[1]) is change:
+                    # After a partition, the other side's accusations arrive with this one, even if it is withdrawn.
+                    self._lost_routes.trust_map(until=self._store.now + self._suspicion_timeout)
         return self._dirty
 
     # Status
@@ -461,10 +464,6 @@ class Membership:
     def deadline(self) -> float:
         """The earliest time at which a suspicion or the wait for a route times out."""
         return min(self._deadline, self._lost_routes.deadline)
-
-    def on_own_accusation(self, now: float) -> None:
-        """This node has been accused. After a partition, the other side's remaining accusations arrive with that."""
-        self._lost_routes.trust_map(until=now + self._suspicion_timeout)
 
     def discount_local_pause(self, seconds: float) -> None:
         """Extend the suspicion timers by a local pause, during which no refutation could be received."""

@@ -153,3 +153,16 @@ def test_a_member_of_a_release_without_sites_does_not_disturb_the_bridges(monkey
     assert {member for _, _, member in world.deaths} == {"n5"}
     assert world.holders("k") == {"n1", "n2", "n3", "n4"}
     assert world.bridges() == {"n1": (), "n2": (), "n3": ("n1", "n2"), "n4": ("n1", "n2")}
+
+
+def test_a_withdrawn_accusation_of_a_returning_branch_also_ends_its_wait():
+    world = Chain(2, "at 25s down a b\nat 50s up a b")
+    world.advance(50)
+    for host in (world.hosts["n1"], world.hosts["n2"]):  # as an office of 0.7.0 does when its own line returns
+        accusations = host.engine.failure_detection._accusations
+        accusations.withdraw_accusation("n3", host.store.now)
+        world.pump(host)
+    while find_status(world, "n3", "n1") is DEAD:
+        world.advance(world.now + 0.1)
+    world.advance(world.now + 1)
+    assert world.list_statuses("n3", "n4", since=25) == [SUSPECT, DEAD, ALIVE]
