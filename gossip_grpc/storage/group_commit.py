@@ -6,7 +6,7 @@ would also slow down a few callers, who can never fill them.
 
 So a commit waits only for writers that are known to exist: all but one of those that were waiting when the previous
 commit ended. One or two callers are never delayed. With more callers, the group grows for as long as several of them
-arrive during a commit.
+arrive during a commit. The wait also ends as soon as writers stop arriving, as at the end of a burst.
 """
 
 from __future__ import annotations
@@ -14,7 +14,10 @@ from __future__ import annotations
 import math
 from collections import deque
 
-MAX_GROUP_DELAY = 0.005
+MAX_WRITER_GAP = 0.005
+"""Seconds for which a commit waits for its next writer."""
+
+MAX_GROUP_DELAY = 0.02
 """Seconds for which the first writer of a commit waits at most."""
 
 GROUP_SIZE_TTL = 0.02
@@ -22,26 +25,34 @@ GROUP_SIZE_TTL = 0.02
 
 
 class GroupCommit:
-    """The writers that wait for one storage. Tickets are those of `Storage.submit`."""
+    """The writers that wait for one storage. Tickets are those of `Storage.submit`.
+
+    Attributes:
+        deadline: the time at which these writers need the next commit to start.
+    """
 
     def __init__(self) -> None:
+        self.deadline = self._latest_start = math.inf
         self._tickets: deque[int] = deque()  # one for each waiting writer
         self._started_ticket = 0
         self._writers = 0  # of the next commit
         self._expected_writers = 0
         self._expires_at = -math.inf
 
-    def record_writer(self, ticket: int, now: float) -> float:
-        """Count a writer that waits for a ticket. Returns the seconds within which the next commit must start."""
+    def record_writer(self, ticket: int, now: float) -> None:
+        """Count a writer that waits for a ticket, and move the deadline."""
         self._tickets.append(ticket)
         if ticket <= self._started_ticket:
-            return math.inf
+            return
         self._writers += 1
-        return MAX_GROUP_DELAY if self._writers < self._expected_writers and now < self._expires_at else 0.0
+        expects_more = self._writers < self._expected_writers and now < self._expires_at
+        self._latest_start = min(self._latest_start, now + MAX_GROUP_DELAY if expects_more else now)
+        self.deadline = min(self._latest_start, now + MAX_WRITER_GAP)
 
     def start_commit(self, ticket: int) -> None:
         """A commit has taken the changes up to a ticket."""
         self._started_ticket, self._writers = ticket, 0
+        self.deadline = self._latest_start = math.inf
 
     def end_commit(self, ticket: int, now: float) -> None:
         """The changes up to a ticket are on disk, or their writers have been told of a failure."""

@@ -355,7 +355,7 @@ class Storage:
             pending, now = self._pending, time.monotonic()
             if pending.sequence - pending.first_sequence >= MAX_PACED_SEQUENCES:
                 self._schedule_commit(0.0)
-            elif pending.ticket and pending.due > now and not pending.is_paced:
+            elif pending.ticket and self._commit_due > now and not pending.is_paced:
                 pending.is_paced = True
                 burst = PACED_COMMIT_BURST * PACED_COMMIT_INTERVAL
                 debt = min(max(self._bucket_full_at - now, 0.0), burst) + PACED_COMMIT_INTERVAL
@@ -367,6 +367,10 @@ class Storage:
         if self._pending.ticket and due < self._pending.due:
             self._pending.due = due
             self._wake.notify()
+
+    @property
+    def _commit_due(self) -> float:
+        return min(self._pending.due, self._group.deadline)
 
     @property
     def ticket(self) -> int:
@@ -385,7 +389,10 @@ class Storage:
             raise _not_on_disk_error(self.error)
         if flush:
             with self._wake:
-                self._schedule_commit(self._group.record_writer(ticket, time.monotonic()))
+                due = self._commit_due
+                self._group.record_writer(ticket, time.monotonic())
+                if self._group.deadline < due:
+                    self._wake.notify()
         waiter: asyncio.Future[None] = self._loop.create_future()
         self._waiters.append((ticket, waiter))
         await waiter
@@ -584,7 +591,7 @@ class Storage:
     def _wait_until_due(self) -> None:
         """Wait until the pending changes are due or, if there are none, until the files need a check."""
         self._wake.wait_for(lambda: self._pending.ticket or self._closing, CHECK_INTERVAL)
-        while self._pending.ticket and not self._closing and (delay := self._pending.due - time.monotonic()) > 0:
+        while self._pending.ticket and not self._closing and (delay := self._commit_due - time.monotonic()) > 0:
             self._wake.wait(min(delay, COMMIT_DELAY))
 
     def _commit_batch(self, batch: Commit, *, closing: bool) -> None:

@@ -10,7 +10,7 @@ import pytest
 
 from gossip_grpc.core.model.records import Kind
 from gossip_grpc.storage import group_commit
-from gossip_grpc.storage.group_commit import GROUP_SIZE_TTL, MAX_GROUP_DELAY, GroupCommit
+from gossip_grpc.storage.group_commit import GROUP_SIZE_TTL, MAX_GROUP_DELAY, MAX_WRITER_GAP, GroupCommit
 from tests.processes import DEADLINE
 from tests.storage.test_storage import Followed, followed
 
@@ -24,30 +24,43 @@ def after_commit_of(writers: int) -> GroupCommit:
     return group
 
 
+def add_writer(group, ticket, now=0.0):
+    """Return the seconds until the next commit."""
+    group.record_writer(ticket, now)
+    return group.deadline - now
+
+
 @pytest.mark.parametrize("writers", [0, 1, 2])
 def test_one_or_two_callers_are_never_delayed(writers: int) -> None:
-    assert after_commit_of(writers).record_writer(2, 0.0) == 0
+    assert add_writer(after_commit_of(writers), 2) == 0
 
 
 def test_a_commit_starts_when_all_but_one_of_the_last_writers_are_back() -> None:
     group = after_commit_of(4)
-    assert [group.record_writer(ticket, 0.0) for ticket in (2, 3, 4)] == [MAX_GROUP_DELAY, MAX_GROUP_DELAY, 0]
+    assert [add_writer(group, ticket) for ticket in (2, 3, 4)] == [MAX_WRITER_GAP, MAX_WRITER_GAP, 0]
+
+
+def test_each_writer_extends_the_wait_up_to_a_limit():
+    group = after_commit_of(32)
+    delays = [add_writer(group, 2 + number, number * MAX_GROUP_DELAY / 5) for number in range(5)]
+    assert delays[:4] == pytest.approx([MAX_WRITER_GAP] * 4)
+    assert group.deadline == MAX_GROUP_DELAY
 
 
 def test_a_lone_write_after_a_burst_is_not_delayed() -> None:
-    assert after_commit_of(32).record_writer(2, GROUP_SIZE_TTL) == 0
+    assert add_writer(after_commit_of(32), 2, GROUP_SIZE_TTL) == 0
 
 
 def test_writers_that_arrive_during_a_commit_enlarge_the_next_group() -> None:
     group = GroupCommit()
     group.record_writer(1, 0.0)
     group.start_commit(1)
-    assert group.record_writer(1, 0.0) == math.inf  # this commit has its change
+    assert add_writer(group, 1) == math.inf  # this commit has its change
     group.record_writer(2, 0.0)
     group.record_writer(3, 0.0)
     group.end_commit(1, 0.0)
     group.start_commit(3)
-    assert group.record_writer(4, 0.0) == MAX_GROUP_DELAY
+    assert add_writer(group, 4) == MAX_WRITER_GAP
 
 
 async def write_and_wait(node: Followed, key: str) -> None:
@@ -59,6 +72,7 @@ async def test_writers_that_return_one_by_one_share_a_commit(tmp_path: Path, mon
     async with followed(tmp_path / "d") as node:
         node.store.write(Kind.REGISTER, "first", "v", 0)
         monkeypatch.setattr(group_commit, "MAX_GROUP_DELAY", DEADLINE)
+        monkeypatch.setattr(group_commit, "MAX_WRITER_GAP", DEADLINE)
         monkeypatch.setattr(group_commit, "GROUP_SIZE_TTL", DEADLINE)
         monkeypatch.setattr("gossip_grpc.storage.writer.COMMIT_DELAY", DEADLINE)
         ticket = node.submit()
