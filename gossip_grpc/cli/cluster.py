@@ -74,14 +74,14 @@ def status(settings: SharedOptions) -> None:
     if found.coverage:
         click.echo()
         rows = (
-            (show.format_cell(str(origin)), str(sequence), _format_ranges(found.coverage_above.get(origin, ())))
+            (show.format_cell(str(origin)), str(sequence), show.format_ranges(found.coverage_above.get(origin, ())))
             for origin, sequence in found.coverage.items()
         )
         show.print_table(["covered origin", "up to", "and"], rows, right=["up to"])
     if found.problems:  # last, because the rest does not fit on a terminal
         click.echo("\nNeeds attention:")
         for problem in found.problems:
-            click.echo(f"- {show.format_cell(problem)}")
+            show.print_item(problem)
 
 
 @click.command(cls=Command)
@@ -270,10 +270,6 @@ def _format_storage(storage: StorageStatus) -> str:
             f"{format_count(storage.pending_changes, 'change')} waiting; {state}"
         )
     return state
-
-
-def _format_ranges(ranges: tuple[tuple[int, int], ...]) -> str:
-    return ", ".join(str(first) if first == last else f"{first}-{last}" for first, last in ranges)
 
 
 def _print_memory(status: Status) -> None:

@@ -216,7 +216,7 @@ def inspect(settings: SharedOptions, path: Path, *, records: bool, prefix: str) 
         (
             show.format_cell(str(origin)),
             str(known.sequence),
-            ", ".join(f"{first}-{last}" for first, last in known.above),
+            show.format_ranges(known.above),
             str(known.context),
             str(known.floor or ""),
         )

@@ -8,6 +8,7 @@ whatever text was stored. Bytes are shown in base64.
 from __future__ import annotations
 
 import json
+import shutil
 import sys
 import textwrap
 from base64 import b64encode
@@ -40,6 +41,8 @@ STYLES = {
 """Styles of cells that show a status."""
 
 _ORDER = {"alive": 0, "suspect": 1, "dead": 2, "left": 3}
+
+_MAX_SHOWN_RANGES = 5
 
 
 def status_rank(status: str) -> int:
@@ -106,6 +109,21 @@ def format_cell(value: str | bytes) -> str:
     if value.isprintable():
         return value
     return "".join(letter if letter.isprintable() else letter.encode("unicode_escape").decode() for letter in value)
+
+
+def format_ranges(ranges: Sequence[tuple[int, int]]) -> str:
+    """Format the first few ranges of sequences. An interrupted sync can leave thousands."""
+    shown = [str(first) if first == last else f"{first}-{last}" for first, last in ranges[:_MAX_SHOWN_RANGES]]
+    return ", ".join(shown) + (f" and {len(ranges) - len(shown):,} more" if len(ranges) > len(shown) else "")
+
+
+def print_item(text: str) -> None:
+    """Print an item of a list. On a terminal it wraps between words, and in a pipe it stays on one line."""
+    line = f"- {format_cell(text)}"
+    if sys.stdout.isatty():
+        width = shutil.get_terminal_size().columns
+        line = textwrap.fill(line, width, subsequent_indent="  ", break_long_words=False, break_on_hyphens=False)
+    click.echo(line)
 
 
 def print_pairs(rows: Mapping[str, str]) -> None:
