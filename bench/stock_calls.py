@@ -26,8 +26,8 @@ from bench.results import Benchmark, Measurement
 from gossip_grpc.embedding.node import run_loop
 from gossip_grpc.gen.gossip.v1 import common_pb2, counter_pb2, kv_pb2
 
-DEFAULT, CHART, ETCD, FLOOR = "1 acceptor", "8 acceptors", "etcd", "floor"
-ACCEPTORS = {DEFAULT: 1, CHART: 8}
+DEFAULT, CHART, ETCD, FLOOR = "1 acceptor", "16 acceptors", "etcd", "floor"
+ACCEPTORS = {DEFAULT: 1, CHART: 16}
 
 KEYS = 50
 SLICE_SECONDS = 0.6

@@ -58,7 +58,7 @@ metadata:
     app.kubernetes.io/version: "0.7.0"
 data:
   # A pod has its own network namespace, so no other program can bind its client port.
-  GOSSIP_CLIENT_ACCEPTORS: "8"
+  GOSSIP_CLIENT_ACCEPTORS: "16"
   # Empty pods wait for DNS, instead of each serving as a cluster of one.
   GOSSIP_BOOTSTRAP_ALONE: if-resolved
 

@@ -6,7 +6,7 @@ metadata:
   labels: {{- include "gossip-grpc.labels" . | nindent 4 }}
 data:
   # A pod has its own network namespace, so no other program can bind its client port.
-  GOSSIP_CLIENT_ACCEPTORS: "8"
+  GOSSIP_CLIENT_ACCEPTORS: "16"
   {{- if and (eq .Values.kind "StatefulSet") (eq (int .Values.replicas) 1) }}
   GOSSIP_BOOTSTRAP_ALONE: "on"
   {{- else }}
