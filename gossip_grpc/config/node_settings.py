@@ -430,8 +430,9 @@ class Config:
         86400.0,
         rule=Time(low=1, high=315_360_000),
         help="How long the node keeps the tombstones of deleted data. Expired data is kept for at most a minute.",
-        trade_off="Too low: a node that was away for longer needs a full sync. Too high: tombstones use memory, and "
-        "make full syncs larger.",
+        trade_off="Too low: a node that was away for longer needs a full sync, and its changes can undo later "
+        "deletes. Too high: tombstones use memory, and make full syncs larger.",
+        flag="--tombstone-retention",
         alike=True,
     )
     event_retention: float = _setting(
@@ -471,6 +472,7 @@ class Config:
         help="How long a dead or departed member stays listed, counted from its last accusation or its departure.",
         trade_off="Too low: the sides of a long partition reap each other, and only seeds can reunite them. Too high: "
         "member lists fill up with former members.",
+        flag="--reap-after",
         alike=True,
     )
     voter: Switch = _setting(  # noqa: RUF009 - it makes the field
@@ -563,7 +565,7 @@ class Config:
     client_acceptors: int = _setting(
         1,
         rule=Number(kind=int, low=1, high=16),
-        help="The number of gRPC servers that share the client port, on Linux. With 8, many concurrent stock gRPC "
+        help="The number of gRPC servers that share the client port, on Linux. With 16, many concurrent stock gRPC "
         "clients get more writes per second. Raise it only if the node has its own network namespace or user.",
         trade_off="Too low: concurrent unary writes share few commits. Too high: above 1, another program of the same "
         "user can bind the port with SO_REUSEPORT, as gRPC servers do by default, and gets some of the connections.",

@@ -217,8 +217,8 @@ def test_only_settings_with_a_flag_can_be_given_as_one() -> None:
         "access_file advertise advertise_client client_listen client_tls client_tls_ca client_tls_cert client_tls_key "
         "cluster cluster_key_file data_dir dns_listen gossip_interval history_prefixes http_listen insecure "
         "join log_format log_level "
-        "node_id peer_listen peer_tls_ca peer_tls_cert peer_tls_key peer_tls_name profile selector services_file "
-        "strategy tags voter zone"
+        "node_id peer_listen peer_tls_ca peer_tls_cert peer_tls_key peer_tls_name profile reap_after selector "
+        "services_file strategy tags tombstone_retention voter zone"
     )
     assert SETTINGS["tags"].flag == "--tag"
     for name in ("max_records", "nonsense"):

@@ -211,10 +211,13 @@ def test_links_in_released_programs_and_alerts_keep_working(commit: str | None) 
 
 
 def shown(page: Path) -> list[str]:
-    """The commands of gossip-grpc in the shell sessions of a page."""
-    blocks = re.findall(r"^```console\n(.*?)^```", page.read_text(), re.MULTILINE | re.DOTALL)
-    lines = "".join(blocks).replace("\\\n", " ").splitlines()
-    return [line.removeprefix("$ gossip-grpc ") for line in lines if line.startswith("$ gossip-grpc ")]
+    """The commands of gossip-grpc in the shell sessions and scripts of a page."""
+    blocks = re.findall(r"^ *```(console|sh|bash|shell)\n(.*?)^ *```", page.read_text(), re.MULTILINE | re.DOTALL)
+    commands = []
+    for language, block in blocks:
+        prompt = r"\$ " if language == "console" else ""
+        commands += re.findall(rf"^ *{prompt}(?:\w+=\S+ +)*gossip-grpc (.*)", block.replace("\\\n", " "), re.MULTILINE)
+    return commands
 
 
 COMMANDS = sorted({command for page in PAGES_READ for command in shown(page)})
