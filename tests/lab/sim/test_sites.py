@@ -231,3 +231,9 @@ def test_the_records_that_unlist_surplus_bridges_are_not_idle_traffic(monkeypatc
     assert replay_seed(7000505).violations == ()
     monkeypatch.setattr("gossip_grpc.lab.sim.sites.checks.UNLISTING_BYTES", 0)
     assert replay_seed(7000505).kinds == {"idle"}
+
+
+def test_the_backlog_before_a_load_is_not_counted_as_its_copies():
+    writes = "at 40900ms n1 fill early/ 30 10000\nat 41s n1 fill load/ 40 10000\nat 60s check\nend 61s"
+    checked = run(f"cluster 2 profile=wan\n{PAIR}path a b bandwidth=125000\n{writes}", 1)
+    assert (checked.violations, checked.site_checks.due["copies"], checked.site_checks.skipped["copies"]) == ((), 1, 0)

@@ -20,13 +20,13 @@ A check that another fault disturbs is skipped, and counted in `CheckCounts`. Th
 
 from __future__ import annotations
 
-from collections import Counter
+from collections import Counter, defaultdict
 from collections.abc import Iterator
 from dataclasses import dataclass, field
 from math import inf
 
 from gossip_grpc.core.members.membership import MemberChange, MemberState
-from gossip_grpc.core.model.records import Dot, Kind
+from gossip_grpc.core.model.records import Dot, Kind, value_bytes_of
 from gossip_grpc.core.replica.store import Store
 from gossip_grpc.core.sites.coordinator import REDIAL_ROUND_TRIPS
 from gossip_grpc.lab.sim.host import SimulatedHost
@@ -156,7 +156,8 @@ class SiteChecks:
             is_load = action.verb == "fill" and size >= MIN_BULK_BYTES
             if is_load and action.time >= SETTLE_SECONDS and not self._is_measuring_load:
                 self._is_measuring_load = True
-                self._poll_copies(action, size, self._count_data_bytes(), is_finished=False)
+                before = self._count_data_bytes() + self._count_backlog_bytes(action.args[0])
+                self._poll_copies(action, size, before, is_finished=False)
         elif action.time < SETTLE_SECONDS:
             return
         elif len(self._sides) != 1:
@@ -296,6 +297,21 @@ class SiteChecks:
 
     def _count_data_bytes(self) -> int:
         return sum(size for (_, _, kind), size in self._network.traffic.items() if kind in _DATA_KINDS)
+
+    def _count_backlog_bytes(self, load_prefix: str) -> int:
+        """The bytes of the writes before a load that have yet to enter sites. They are no copies of the load."""
+        sizes: dict[Dot, int] = {}
+        stores: dict[str, list[Store]] = defaultdict(list)
+        for host in self._world.live_hosts():
+            stores[host.protocol.engine.lifecycle.member.zone].append(host.store)
+            earlier = (one for one in host.store.records() if not str(one.slot).startswith(load_prefix))
+            sizes |= {one.dot: value_bytes_of(one.kind, one.slot, one.content) for one in earlier}
+        return sum(
+            size
+            for site in stores.values()
+            for dot, size in sizes.items()
+            if not any(store.coverage.covers(*dot) for store in site)
+        )
 
     def _poll_copies(self, action: Action, size: int, before: int, *, is_finished: bool) -> None:
         """Wait until all nodes have the data, and a little longer for duplicates that are still on the way."""
