@@ -237,3 +237,7 @@ def test_the_backlog_before_a_load_is_not_counted_as_its_copies():
     writes = "at 40900ms n1 fill early/ 30 10000\nat 41s n1 fill load/ 40 10000\nat 60s check\nend 61s"
     checked = run(f"cluster 2 profile=wan\n{PAIR}path a b bandwidth=125000\n{writes}", 1)
     assert (checked.violations, checked.site_checks.due["copies"], checked.site_checks.skipped["copies"]) == ((), 1, 0)
+
+
+def test_a_replaced_link_that_a_nat_has_dropped_does_not_hide_a_later_crash():
+    assert replay_seed(9000376).violations == ()

@@ -112,6 +112,9 @@ class SiteLinks(SimulatedTransport):
             for raw, kind in batch:
                 self.stats.count_message(socket.host, kind, len(raw))
             self.tcp.send(socket, size, KINDS[batch[-1][1]], partial(self._on_batch, end, batch))
+        # The accepting end finishes its call with the bye. Only on a dead connection does the other end not follow.
+        if end.link.is_closing and end.link.peer is None and socket.is_forgotten and not end.frames:
+            self.tcp.expect(socket, self.events.now, lambda: False, error="")
 
     def _on_batch(self, sender: _LinkEnd, batch: list[tuple[bytes, int]]) -> None:
         host, now = sender.socket.other.host, self.events.now
