@@ -41,7 +41,7 @@ KILL_SECONDS, HOST_SECONDS, HANG_SECONDS, LONE_WITNESS_SECONDS = 1.0, 4.5, 9.0, 
 """The detection times of the profile `wan` in docs/faults.md. The last is added if no second node can confirm."""
 
 UNDIALABLE_HANG_SECONDS = 12.0
-"""The detection time of a node that no other node can dial."""
+"""The detection time of a node that one of its two accusers cannot dial."""
 
 DELIVERY_SECONDS = 5.0
 """Seconds in which a small write must arrive, in addition to the delays of the paths."""
@@ -191,7 +191,7 @@ class SiteChecks:
         ]
         callers = [other for other in witnesses if network.can_dial(other, name)]
         # Only a node that can dial the host can tell a crash from a hang.
-        if not callers:
+        if not callers or len(callers) == 1 < len(witnesses):
             return UNDIALABLE_HANG_SECONDS + LONE_WITNESS_SECONDS * (len(witnesses) < 2)
         if action.verb == "pause" or len(callers) < 2:
             return HANG_SECONDS + LONE_WITNESS_SECONDS * (len(witnesses) < 2)
