@@ -348,7 +348,7 @@ class PeerProtocol:
         if request.digest is None:
             about = map(common.encode_origin, request.about)
             body = peer_pb2.PullRequest(
-                wants_voters=not self.engine.sync_state.has_majority,
+                wants_voters=self.engine.wants_voters,
                 digest_hash=request.digest_hash,
                 whole=self._take_whole_flag(call),
                 about=about,

@@ -38,6 +38,11 @@ MAX_BATCH_DELAY = 10.0
 TAKEOVER_DELAY = 2.0
 """Minimum seconds that a node leaves to each coordinator before it."""
 
+LONG_WAIT = 20.0
+"""A node that is this many seconds from its turn may only have missed a commit, as a site does whose bridges are still
+opening. The last of 200 branches would wait for over an hour, so it asks for the voters in its rounds meanwhile.
+"""
+
 MAX_DISPUTE_DELAY = 6.0
 """Upper bound of the wait for other coordinators during a dispute, of which they may not know."""
 
@@ -63,10 +68,12 @@ class Reconfiguration:
 
     Attributes:
         deadline: the time at which `tick` must be called next.
+        wants_voters: whether rounds should ask for the voters; see `LONG_WAIT`.
     """
 
     def __init__(self, store: Store, membership: Membership, quorum: Quorum, guard: VoterGuard, outbox: Outbox) -> None:
         self.deadline = NEVER
+        self.wants_voters = False
         self._members = store.members()
         self._membership = membership
         self._quorum = quorum
@@ -93,7 +100,7 @@ class Reconfiguration:
         """Start a change if one is needed, and if it is this node's turn."""
         self._guard.review_dispute()
         self._follow_voters(now)
-        self.deadline = NEVER
+        self.deadline, self.wants_voters = NEVER, False
         if self._calls or not self._voters:
             return  # the last response, or the first voter, schedules another check
         self._fresh_commit = ()
@@ -111,6 +118,7 @@ class Reconfiguration:
         turn = self._waiting_since + self._turn_delay()
         if now < turn:
             self.deadline = turn
+            self.wants_voters = turn - self._waiting_since > LONG_WAIT and self._membership.sites is not None
             return
         self._waiting_since = NEVER
         self._acks.clear()
@@ -134,6 +142,12 @@ class Reconfiguration:
         else:
             self.deadline = NEVER  # this node could achieve no more than the caller
         return ProbeReply(is_stored and request.target.node_id == self._membership.node_id, voters=differing)
+
+    def on_pulled_voters(self, sender: str, voters: Voters, now: float) -> None:
+        """Handle the sets in the response to a round."""
+        if self.wants_voters:
+            self._guard.offer_voters(sender, voters)
+            self.schedule_check(now)
 
     def on_result(self, call: Call, reply: ProbeReply | None, now: float) -> None:
         """Handle a member's response, or with None the failure of its call."""

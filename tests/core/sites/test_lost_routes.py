@@ -166,3 +166,19 @@ def test_a_withdrawn_accusation_of_a_returning_branch_also_ends_its_wait():
         world.advance(world.now + 0.1)
     world.advance(world.now + 1)
     assert world.list_statuses("n3", "n4", since=25) == [SUSPECT, DEAD, ALIVE]
+
+
+def test_a_branch_that_has_missed_a_change_of_the_voters_does_not_wait_for_its_turn(monkeypatch):
+    monkeypatch.setattr("gossip_grpc.core.liveness.reconfiguration.TAKEOVER_DELAY", 1000.0)  # as in a long chain
+    world = SiteWorld(
+        3, f"site a n1 n2 n4\nsite b n3 private non-voter\npath b > a {GOOD}\nat 10s join n4", start="formed"
+    )
+    world.advance(10)
+    branch = world.engine("n3")
+    with monkeypatch.context() as patch:
+        patch.setattr(branch.quorum, "merge_voters", lambda _: None)
+        world.advance(15)
+    assert (branch.quorum.committed, world.engine("n1").quorum.committed) == ({"n1", "n2"}, {"n1", "n2", "n4"})
+    world.advance(90)
+    assert branch.quorum.committed == {"n1", "n2", "n4"}
+    assert not branch.wants_voters
