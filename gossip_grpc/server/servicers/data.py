@@ -107,6 +107,8 @@ class KeyValueServicer(kv_pb2_grpc.KeyValueServiceServicer):
     async def Delete(
         self, request: kv_pb2.KeyValueServiceDeleteRequest, context: Any
     ) -> kv_pb2.KeyValueServiceDeleteResponse:
+        earlier: Record | None = None
+
         def delete(now: float) -> tuple[kv_pb2.KeyValueServiceDeleteResponse, list[Dot]]:
             nonlocal earlier
             self._check_client_key(request.key)
@@ -116,7 +118,6 @@ class KeyValueServicer(kv_pb2_grpc.KeyValueServiceServicer):
                 earlier = stored
             return kv_pb2.KeyValueServiceDeleteResponse(found=found), dots
 
-        earlier: Record | None = None
         response = await self._node.write(request, context, self._history.attribute_writes(delete, context))
         if earlier is not None:
             # Mirrors up to 0.7.0 hide the puts below this clock, even those that win over the tombstone.
