@@ -8,7 +8,7 @@ metadata:
   labels:
     app.kubernetes.io/name: gossip-grpc
     app.kubernetes.io/instance: gossip-grpc
-    app.kubernetes.io/version: "0.7.0"
+    app.kubernetes.io/version: "0.8.0"
 spec:
   podSelector:
     matchLabels:
@@ -37,7 +37,7 @@ metadata:
   labels:
     app.kubernetes.io/name: gossip-grpc
     app.kubernetes.io/instance: gossip-grpc
-    app.kubernetes.io/version: "0.7.0"
+    app.kubernetes.io/version: "0.8.0"
 data:
   # A pod has its own network namespace, so no other program can bind its client port.
   GOSSIP_CLIENT_ACCEPTORS: "16"
@@ -55,7 +55,7 @@ metadata:
   labels:
     app.kubernetes.io/name: gossip-grpc
     app.kubernetes.io/instance: gossip-grpc
-    app.kubernetes.io/version: "0.7.0"
+    app.kubernetes.io/version: "0.8.0"
 spec:
   clusterIP: None
   publishNotReadyAddresses: true
@@ -73,7 +73,7 @@ metadata:
   labels:
     app.kubernetes.io/name: gossip-grpc
     app.kubernetes.io/instance: gossip-grpc
-    app.kubernetes.io/version: "0.7.0"
+    app.kubernetes.io/version: "0.8.0"
 spec:
   type: ClusterIP
   # Each pod gets the node of its own machine.
@@ -92,7 +92,7 @@ metadata:
   labels:
     app.kubernetes.io/name: gossip-grpc
     app.kubernetes.io/instance: gossip-grpc
-    app.kubernetes.io/version: "0.7.0"
+    app.kubernetes.io/version: "0.8.0"
 spec:
   selector:
     matchLabels:
@@ -122,7 +122,7 @@ spec:
       terminationGracePeriodSeconds: 30
       containers:
         - name: node
-          image: localhost/gossip-grpc:0.7.0
+          image: localhost/gossip-grpc:0.8.0
           imagePullPolicy: IfNotPresent
           args: [node]
           # A node rejects a GOSSIP_ variable that it does not know, but ignores such a default. So any image starts.

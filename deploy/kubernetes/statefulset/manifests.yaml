@@ -8,7 +8,7 @@ metadata:
   labels:
     app.kubernetes.io/name: gossip-grpc
     app.kubernetes.io/instance: gossip-grpc
-    app.kubernetes.io/version: "0.7.0"
+    app.kubernetes.io/version: "0.8.0"
 spec:
   podSelector:
     matchLabels:
@@ -36,7 +36,7 @@ metadata:
   labels:
     app.kubernetes.io/name: gossip-grpc
     app.kubernetes.io/instance: gossip-grpc
-    app.kubernetes.io/version: "0.7.0"
+    app.kubernetes.io/version: "0.8.0"
 spec:
   maxUnavailable: 1
   # A pod that is not ready serves nobody: it shall not keep a machine from being drained.
@@ -55,7 +55,7 @@ metadata:
   labels:
     app.kubernetes.io/name: gossip-grpc
     app.kubernetes.io/instance: gossip-grpc
-    app.kubernetes.io/version: "0.7.0"
+    app.kubernetes.io/version: "0.8.0"
 data:
   # A pod has its own network namespace, so no other program can bind its client port.
   GOSSIP_CLIENT_ACCEPTORS: "16"
@@ -71,7 +71,7 @@ metadata:
   labels:
     app.kubernetes.io/name: gossip-grpc
     app.kubernetes.io/instance: gossip-grpc
-    app.kubernetes.io/version: "0.7.0"
+    app.kubernetes.io/version: "0.8.0"
 spec:
   clusterIP: None
   publishNotReadyAddresses: true
@@ -89,7 +89,7 @@ metadata:
   labels:
     app.kubernetes.io/name: gossip-grpc
     app.kubernetes.io/instance: gossip-grpc
-    app.kubernetes.io/version: "0.7.0"
+    app.kubernetes.io/version: "0.8.0"
 spec:
   type: ClusterIP
   selector:
@@ -106,7 +106,7 @@ metadata:
   labels:
     app.kubernetes.io/name: gossip-grpc
     app.kubernetes.io/instance: gossip-grpc
-    app.kubernetes.io/version: "0.7.0"
+    app.kubernetes.io/version: "0.8.0"
 spec:
   selector:
     matchLabels:
@@ -159,7 +159,7 @@ spec:
               app.kubernetes.io/instance: gossip-grpc
       containers:
         - name: node
-          image: localhost/gossip-grpc:0.7.0
+          image: localhost/gossip-grpc:0.8.0
           imagePullPolicy: IfNotPresent
           args: [node]
           # A node rejects a GOSSIP_ variable that it does not know, but ignores such a default. So any image starts.

@@ -30,13 +30,12 @@ _WAN_MARK = "+wan"
 _RELEASES_WITHOUT_SITES = ("0.0.", "0.1.", "0.2.", "0.3.", "0.4.", "0.5.", "0.6.")
 
 _AFTER_0_7 = "0.7.0" + _PROTOCOL_7_MARK + _PROTOCOL_7_MARK
-"""The start of the version of later code that still has the number 0.7.0. Older nodes would display a new mark."""
+"""The start of the version of the development builds between 0.7.0 and 0.8.0, which had the number 0.7.0."""
 
 
 def announced_version(release: str, *, hybrid_clock: bool = False, is_voter: bool = True, is_wan: bool = False) -> str:
     """The version that a node of this release puts into its member record."""
     role = ("" if is_voter else _NON_VOTER_MARK) + (_WAN_MARK if is_wan else "")
-    release = _AFTER_0_7 if release == "0.7.0" else release
     return release + role + (_HYBRID_CLOCK_MARK if hybrid_clock else _PROTOCOL_7_MARK) + _PROTOCOL_6_SUFFIX
 
 
