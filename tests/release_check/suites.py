@@ -166,10 +166,12 @@ OUTSIDE_THE_POLICY = (
         "the_reset_time_follows_the_clock",
     ),
     Difference(
-        "0.5.0",
-        "The test expects that no setting or method is ever added",
-        "the_table_of_bad_values the_documentation_names_every_setting both_clients_have_the_same",
+        "0.7.0",
+        "The test expects that no setting, flag or method is ever added, nor a command with a hyphen",
+        """the_table_of_bad_values the_documentation_names_every_setting both_clients_have_the_same
+        only_settings_with_a_flag the_help_lists_each_command_once""",
     ),
+    Difference("0.7.0", "The test lists the attributes of an internal object", "a_query_leaves_nothing_behind"),
     Difference(
         "0.2.0",
         "The test expects an error for a large payload or a list of addresses, which are now valid",
