@@ -40,7 +40,7 @@ class Deployment:
     Attributes:
         seeds: how many of the first nodes are seeds.
         victims: the nodes that fail, one after another. Behind one address that is all of them, because each client
-            uses a random one.
+            uses a random one. The first is the oldest member, and so a gateway.
         remote: the nodes of the site that goes offline.
         bandwidth: bytes per second between zones, all but the first of which are behind NAT. 0 is a fast, open network.
         spread: seconds for a write to reach all nodes.

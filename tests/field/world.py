@@ -20,6 +20,7 @@ from tests.field.deployments import FIVE_NODES, Deployment, NodeSpec
 from tests.field.history import UNSAVED, History, Loss, Trouble, now
 from tests.field.keys import Keys
 from tests.networks import CLIENT_PORT, Network
+from tests.nodes import until
 from tests.sites.offices import connect_sites
 
 DISKS = Path(tempfile.gettempdir())
@@ -150,7 +151,15 @@ class World:
         for node in self.deployment.nodes:
             if node.has_disk:
                 self.disks[node.name] = Disk(node.name)
-        await asyncio.gather(*(self.start(name) for name in self.names))
+        # The oldest member is its site's gateway, so it must be the same node on both sides of a comparison.
+        oldest = self.deployment.victims[:1]
+        async with asyncio.TaskGroup() as starts:
+            for name in oldest:
+                starts.create_task(self.start(name))
+            await until(lambda: self.history.ended or self.nodes.processes.keys() >= set(oldest))
+            for name in self.names:
+                if name not in oldest:
+                    starts.create_task(self.start(name))
         assert not self.history.ended, self.history.ended
         await self.nodes.wait_converged()
 
