@@ -223,6 +223,7 @@ def main() -> int:
     parser.add_argument("--reuse", choices=("before", "both"), help="keep these sides' runs, and add only missing ones")
     parser.add_argument("--runs", type=int, default=RUNS, help="of a scenario with a regression (default %(default)s)")
     parser.add_argument("--jobs", type=int, default=1, help="deployments at once; each needs over a core (default 1)")
+    parser.add_argument("--minutes", type=float, default=TIME_LIMIT / 60, help="limit for repetitions (%(default)g)")
     options = parser.parse_args()
     if min(options.runs, options.jobs) < 1:
         parser.error("--runs and --jobs must be at least 1")
@@ -236,6 +237,7 @@ def main() -> int:
         parser.error("these events do not happen in these deployments")
     releases = dict(zip(SIDES, (options.before, options.after), strict=True))
     comparison = Comparison(releases, scenarios, options.output.resolve(), options.runs, options.jobs)
+    comparison.time_limit = 60 * options.minutes
     comparison.clear(SIDES if options.reuse == "both" else [options.reuse])
     sys.stdout.reconfigure(line_buffering=True)
     asyncio.run(comparison.observe())
