@@ -38,6 +38,16 @@ ACCEPTED_CHANGES = (
         "timed out",
         "a channel keeps its last instance for 15 s, in case only the instance's node is down",
     ),
+    *(
+        AcceptedChange(
+            "0.7.0",
+            ("offline",),
+            r"channel to shop, with a retry policy",
+            problem,
+            "such a channel now balances like a plain one, instead of calling one instance that may be a local one",
+        )
+        for problem in ("timed out", "failed")  # each timeout also counts as a failure
+    ),
 )
 
 
