@@ -1,4 +1,4 @@
-"""Measures how long an empty node with a disk takes to join a node with many keys, compared with etcd.
+"""Measures how long a node with a disk takes to join a node with many keys, and to restart, compared with etcd.
 
 Each time begins with the start of the process.
 """
@@ -31,6 +31,8 @@ MAX_RATIO_TO_ETCD = 2.0
 POLL_INTERVAL = 0.1
 TIMEOUT = 300.0
 
+ROWS = ("until it serves all keys", "until its disk has them", "a restart from that disk")
+
 ETCD_WRITERS = 16
 ETCD_BATCH, ETCD_SNAPSHOT_COUNT = 50, 1_000
 """etcd keeps its last 5,000 log entries. Small transactions make the log longer, so that a join uses a snapshot."""
@@ -45,31 +47,48 @@ async def _filled_node(ttl: float | None) -> AsyncIterator[NodeProcess]:
             yield seed
 
 
-async def _join_node(seed: NodeProcess, node_id: str) -> tuple[float, float]:
-    """Return the seconds until a new node serves all keys, and until it has them on its disk."""
+async def _start_with_all_keys(node: NodeProcess) -> float:
+    """Start a node, and return the seconds until it serves all keys."""
+    begun = time.monotonic()
+    await node.start()
+    async with asyncio.timeout(TIMEOUT):
+        while not (status := await node.client.status()).ready or status.records < KEYS:  # noqa: ASYNC110  another process
+            await asyncio.sleep(POLL_INTERVAL)
+    return time.monotonic() - begun
+
+
+async def _join_node(seed: NodeProcess, node_id: str) -> tuple[float, ...]:
+    """Return the seconds for each of `ROWS`."""
     with tempfile.TemporaryDirectory(prefix="gossip-bench-") as directory:
         joiner, begun = NodeProcess(node_id, [seed.peer_address], {"data_dir": directory}), time.monotonic()
         try:
-            await joiner.start()
-            async with asyncio.timeout(TIMEOUT):
-                while not (status := await joiner.client.status()).ready or status.records < KEYS:  # noqa: ASYNC110  another process
-                    await asyncio.sleep(POLL_INTERVAL)
-            served = time.monotonic() - begun
+            served = await _start_with_all_keys(joiner)
             await joiner.client.kv.put("last", "v", durability="disk")  # commits keep the order of changes
-            return served, time.monotonic() - begun
+            stored = time.monotonic() - begun
+            await joiner.kill()
+            return served, stored, await _start_with_all_keys(joiner)
         finally:
             await joiner.kill()
 
 
-async def _join_etcd() -> float:
-    """Return the seconds until a new member serves all keys, which it then has on its disk."""
+async def _wait_for_last_key(member: EtcdClient) -> None:
+    while True:
+        with contextlib.suppress(grpc.aio.AioRpcError):  # etcd rejects calls while it installs the snapshot
+            if await member.read_prefix(data.key(KEYS - 1)):
+                return
+        await asyncio.sleep(POLL_INTERVAL)
+
+
+async def _join_etcd() -> tuple[float, ...]:
+    """Return the seconds for each of `ROWS`. A member serves only keys that are on its disk."""
     program = programs.server("etcd")
     addresses = [f"127.0.0.1:{find_free_port()}" for _ in range(2)]
     peers = [f"http://127.0.0.1:{find_free_port()}" for _ in range(2)]
     async with contextlib.AsyncExitStack() as running, asyncio.timeout(TIMEOUT):
         directory = running.enter_context(tempfile.TemporaryDirectory(prefix="gossip-bench-"))
 
-        def start_member(number: int, state: str) -> EtcdClient:
+        @contextlib.asynccontextmanager
+        async def run_member(number: int, state: str) -> AsyncIterator[EtcdClient]:
             url, members = f"http://{addresses[number]}", [f"e{one}={peers[one]}" for one in range(number + 1)]
             command = (
                 *(program, "--name", f"e{number}", "--data-dir", f"{directory}/e{number}"),
@@ -78,12 +97,20 @@ async def _join_etcd() -> float:
                 *("--initial-cluster", ",".join(members), "--initial-cluster-state", state),
                 *("--snapshot-count", str(ETCD_SNAPSHOT_COUNT)),
             )
-            running.enter_context(run_process(*command, stop=signal.SIGKILL))
-            client = EtcdClient(addresses[number])
-            running.push_async_callback(client.close)
-            return client
+            with run_process(*command, stop=signal.SIGKILL):
+                client = EtcdClient(addresses[number])
+                try:
+                    yield client
+                finally:
+                    await client.close()
 
-        seed = start_member(0, "new")
+        async def time_start() -> float:
+            begun = time.monotonic()
+            async with run_member(1, "existing") as joiner:
+                await _wait_for_last_key(joiner)
+                return time.monotonic() - begun
+
+        seed = await running.enter_async_context(run_member(0, "new"))
         entries = ((data.key(number), data.value(number)) for number in range(KEYS))
 
         async def write_batches() -> None:
@@ -92,17 +119,12 @@ async def _join_etcd() -> float:
 
         await asyncio.gather(*(write_batches() for _ in range(ETCD_WRITERS)))
         await asyncio.to_thread(etcd_client.add_member, addresses[0], peers[1])
-        begun = time.monotonic()
-        joiner = start_member(1, "existing")
-        while True:
-            with contextlib.suppress(grpc.aio.AioRpcError):  # it rejects calls while it installs the snapshot
-                if await joiner.read_prefix(data.key(KEYS - 1)):
-                    return time.monotonic() - begun
-            await asyncio.sleep(POLL_INTERVAL)
+        joined = await time_start()
+        return joined, joined, await time_start()
 
 
 async def _measure(runs: int) -> list[Measurement]:
-    times: dict[str, list[tuple[float, float]]] = defaultdict(list)
+    times: dict[str, list[tuple[float, ...]]] = defaultdict(list)
     async with _filled_node(None) as plain, _filled_node(86_400.0) as expiring:
         for run in range(runs):  # alternate, so that all see the same machine load
             times["gossip-grpc"].append(await _join_node(plain, f"joiner-{run}"))
@@ -112,17 +134,15 @@ async def _measure(runs: int) -> list[Measurement]:
             except programs.Missing as missing:
                 print(f"etcd is skipped: {missing}", file=sys.stderr)
             else:
-                times["etcd"].append((seconds, seconds))
+                times["etcd"].append(seconds)
     found = [
         Measurement(what, "s", seconds, who=who)
-        for who, pairs in times.items()
-        for what, seconds in zip(
-            ("until it serves all keys", "until its disk has them"), zip(*pairs, strict=True), strict=True
-        )
+        for who, results in times.items()
+        for what, seconds in zip(ROWS, zip(*results, strict=True), strict=True)
     ]
     targets = {"gossip-grpc": at_most(MAX_RATIO_TO_ETCD), "keys with a TTL": None} if "etcd" in times else {}
     for who, target in targets.items():
-        ratios = [ours / theirs for (ours, _), (theirs, _) in zip(times[who], times["etcd"], strict=True)]
+        ratios = [ours / theirs for (ours, *_), (theirs, *_) in zip(times[who], times["etcd"], strict=True)]
         found.append(Measurement("until it serves all keys: ratio", "x etcd", ratios, target, who=who))
     return found
 
