@@ -78,9 +78,9 @@ def status(settings: SharedOptions) -> None:
             for origin, sequence in found.coverage.items()
         )
         show.print_table(["covered origin", "up to", "and"], rows, right=["up to"])
-    if found.problems:  # last, because the rest does not fit on a terminal
+    if problems := _list_problems(found):  # last, because the rest does not fit on a terminal
         click.echo("\nNeeds attention:")
-        for problem in found.problems:
+        for problem in problems:
             show.print_item(problem)
 
 
@@ -147,6 +147,14 @@ def _fetch_not_ready_reason(settings: SharedOptions, address: str, timeout: floa
         reason = client.status().not_ready_reason
         return f": it {reason}" if reason else ""
     return ""
+
+
+def _list_problems(status: Status) -> list[str]:
+    problems = list(status.problems)
+    # The node omits a single dead member, which `top` and the web UI show in their member lists. `status` has none.
+    if len(status.absent_members) == 1:
+        problems.append(f"1 member is unreachable: {status.absent_members[0]}.")
+    return problems
 
 
 def _as_json(status: Status) -> dict[str, Any]:

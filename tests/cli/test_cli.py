@@ -945,6 +945,13 @@ def test_status_lists_what_needs_attention(node: FakeNode, cli: Cli) -> None:
     assert "Needs attention:\n- The disk fails.\n- A peer says \\x1b[2J\n" in cli("status").out
 
 
+def test_status_ends_with_a_single_unreachable_member(node: FakeNode, cli: Cli) -> None:
+    response = cluster_pb2.ClusterServiceGetStatusResponse(absent_members=["c"], coverage=STATUS.coverage)
+    node.answers[cluster_pb2.ClusterServiceGetStatusRequest] = response
+    assert cli("status").out.endswith("Needs attention:\n- 1 member is unreachable: c.\n")
+    assert cli("status", "--output", "json").json["problems"] == [], "a script may alert on any problem"
+
+
 def test_status_as_json_has_all_of_the_response(node: FakeNode, cli: Cli) -> None:
     node.answers[cluster_pb2.ClusterServiceGetStatusRequest] = STATUS
     status = cli("status", "--output", "json").json
