@@ -2,7 +2,6 @@
 
 import asyncio
 from contextlib import AsyncExitStack
-from dataclasses import replace
 
 import pytest
 
@@ -13,6 +12,7 @@ from gossip_grpc.errors import LocalError, PermissionDeniedError, Reason
 from gossip_grpc.security.access import Role, format_entry
 from gossip_grpc.server.conditional_writes import ConditionalWrites
 from tests.nodes import agree, cluster, config, failing_disks, until
+from tests.ports import free_ports
 from tests.processes import DEADLINE
 
 
@@ -180,7 +180,9 @@ async def test_a_rolling_restart_loses_no_update(tmp_path):
     async with AsyncExitStack() as stack:
         nodes = []
         for name in ("a", "b", "c"):
-            nodes.append(await stack.enter_async_context(Node(config(name, *nodes, data_dir=str(tmp_path / name)))))
+            peer, client = free_ports(2)
+            settings = config(name, *nodes, data_dir=str(tmp_path / name), peer_listen=peer, client_listen=client)
+            nodes.append(await stack.enter_async_context(Node(settings)))
         await agree(*nodes)
         addresses = [node.client_address for node in nodes]
         done, unknown, is_over = [], [], False
@@ -199,8 +201,7 @@ async def test_a_rolling_restart_loses_no_update(tmp_path):
             count, old = len(done), nodes[index % 3]
             await until(lambda: len(done) > count + 20)  # noqa: B023  awaited here
             await old.stop()
-            ports = {"peer_listen": node.peer_address, "client_listen": node.client_address}
-            nodes[index % 3] = await stack.enter_async_context(Node(replace(node.config, **ports)))
+            nodes[index % 3] = await stack.enter_async_context(Node(node.config))
             await nodes[index % 3].wait_ready()
         is_over = True
         await asyncio.gather(*writers)

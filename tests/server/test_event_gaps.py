@@ -19,6 +19,7 @@ from gossip_grpc.watch import notices
 from gossip_grpc.watch.views import EventView
 from tests.core.crdt.test_event_gaps import publish
 from tests.nodes import agree, cluster, config, take, until
+from tests.ports import free_ports
 from tests.processes import DEADLINE, NodeProcess
 from tests.samples import B, C
 from tests.server.test_events import Subscribed
@@ -105,7 +106,7 @@ async def test_a_graceful_restart_of_the_only_node_reports_a_loss_only_without_a
 ) -> None:
     settings = {"data_dir": str(tmp_path / "data")} if with_disk else {}
     async with (
-        Node(config(**settings)) as node,
+        Node(config(client_listen=free_ports(1)[0], **settings)) as node,
         AsyncClient(node.client_address) as client,
         aclosing(client.event.subscribe("t")) as stream,
     ):

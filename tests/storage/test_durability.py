@@ -11,6 +11,7 @@ import pytest
 
 from gossip_grpc.client import Dot
 from gossip_grpc.storage import copies
+from tests.ports import free_ports
 from tests.processes import NodeProcess, agree
 
 
@@ -27,11 +28,10 @@ class Fleet:
         if name in self.nodes:
             await self.nodes[name].close()
         directory = ("--node-id", name, "--data-dir", str(self.path / name))
-        if name in self.flags:
-            node = await NodeProcess.start(*directory, *self.flags[name], *flags, listen=False)
-        else:
-            node = await NodeProcess.start(*directory, *flags)
-            self.flags[name] = ("--peer-listen", node.peer_address, "--client-listen", node.client_address)
+        if name not in self.flags:
+            peer_address, client_address = free_ports(2)
+            self.flags[name] = ("--peer-listen", peer_address, "--client-listen", client_address)
+        node = await NodeProcess.start(*directory, *self.flags[name], *flags, listen=False)
         self.nodes[name] = node
         return node
 
