@@ -17,7 +17,7 @@ from dataclasses import dataclass, field
 import pytest
 
 from gossip_grpc import AsyncClient, GossipError, Session
-from tests.ports import free_ports
+from tests.ports import free_ports, stop_listening
 from tests.processes import DEADLINE, NodeProcess
 
 REMOTE = "192.0.2.1"
@@ -36,8 +36,20 @@ class Service:
     def __init__(self, backends, rng):
         self.backends, self.rng, self.is_open = backends, rng, True
         [self.address] = free_ports(1)
+        self._connections = []
 
-    async def forward(self, from_client, to_client):
+    @contextlib.asynccontextmanager
+    async def serve(self):
+        server = await asyncio.start_server(self._forward, *self.address.split(":"))
+        try:
+            yield
+        finally:
+            await stop_listening(server)
+            for connection in self._connections:  # or their warnings fail a later test
+                connection.abort()
+
+    async def _forward(self, from_client, to_client):
+        self._connections.append(to_client.transport)
         with contextlib.closing(to_client):
             for backend in self.rng.sample(self.backends, len(self.backends)) if self.is_open else ():
                 with contextlib.suppress(OSError):
@@ -235,7 +247,7 @@ async def test_running_instances_are_listed_and_stopped_ones_are_not(seed, tmp_p
     workload = Workload(seed, tmp_path / "nodes")
     async with contextlib.AsyncExitStack() as stack, asyncio.timeout(2 * DEADLINE):
         for service in (workload.for_servers, workload.for_consumers):
-            stack.callback((await asyncio.start_server(service.forward, *service.address.split(":"))).close)
+            await stack.enter_async_context(service.serve())
         try:
             await workload.run()
         finally:
