@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import asyncio
 import json
+import sys
 from collections.abc import AsyncIterator, Callable, Iterator
 from concurrent import futures
 from contextlib import aclosing
@@ -168,6 +169,24 @@ def test_a_batch_callback_is_checked_before_the_mirror_starts() -> None:
                 client.kv.mirror(on_batch=callback)
 
 
+WITH_LATE_WATCH = """
+import sys, time
+from gossip_grpc.cli import main, template
+from gossip_grpc.client.streaming.mirror_contents import BatchCollector
+
+def add_late(collector, event, add=BatchCollector.add_event):
+    if event.key == "config/z":
+        time.sleep(0.2)
+    return add(collector, event)
+
+BatchCollector.add_event = add_late
+template.BATCH_SKEW *= 10
+del sys.argv[1:4]  # python -m gossip_grpc
+main()
+"""
+"""Runs the command with one watch always late. The tolerance is scaled, because a loaded machine exceeds its 0.1 s."""
+
+
 @pytest.mark.long
 @pytest.mark.parametrize(
     "template",
@@ -180,7 +199,8 @@ def test_a_batch_callback_is_checked_before_the_mirror_starts() -> None:
 async def test_a_template_never_renders_a_part_of_a_batch(node: Node, tmp_path: Path, template: str) -> None:
     out, log = tmp_path / "out", tmp_path / "log"
     await node.kv.put_many({"config/z": "0"} | release(0, 99))
-    async with running(node, template + "\n", out, "--exec", f"sh -c 'cat {out} >> {log}'"):
+    wrapper = (sys.executable, "-c", WITH_LATE_WATCH)
+    async with running(node, template + "\n", out, "--exec", f"sh -c 'cat {out} >> {log}'", before=wrapper):
         await until_written(log, lambda text: text == "0\n")
         for number in range(1, 11):
             await node.kv.put_many({"config/z": str(number)} | release(number, 99))
