@@ -16,6 +16,7 @@ RELEASES = {
     "0.5.0": "6b658961",
     "0.6.0": "c67ae316",
     "0.7.0": "e72467ea",
+    "0.8.0": "8f8bbfe9",
 }
 """The commit of each release, oldest first. Programs written against any of them must work today."""
 
