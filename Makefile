@@ -58,7 +58,7 @@ MKDOCS := NO_MKDOCS_2_WARNING=1 $(BIN)/mkdocs
   setup test coverage format lint lint-style lint-types mypy-linux mypy-win32 mypy-darwin demo use-case site site-serve clean \
   proto surface docs manifests theory transcript pictures \
   clients package test-chart test-images test-fleet compare test-kubernetes test-releases test-windows test-macos \
-  field soak fuzz attack test-outages test-alerts test-connect bench \
+  field soak same-traces fuzz attack test-outages test-alerts test-connect bench \
   release-check freeze build image deb
 
 help:
@@ -186,6 +186,10 @@ soak: $(VENV)/dev.stamp ## Run SEEDS (default 100,000) store schedules, and as m
 	$(PYTEST) --override-ini faulthandler_timeout=0 --seeds $(SEEDS) tests/core/crdt/test_schedules.py \
 	  tests/core/replica/test_disk_changes.py::test_a_disk_that_follows_holds_the_store_at_any_moment
 	$(BIN)/gossip-grpc simulate check --seeds $(SEEDS)
+
+same-traces: SEEDS = 0..11
+same-traces: $(VENV)/run.stamp ## Check that the simulator's traces of SEEDS (default 12) are the same as on FROM (default HEAD)
+	@$(BIN)/python scripts/same_traces.py $(FROM) --seeds $(SEEDS)
 
 fuzz: $(VENV)/dev.stamp ## Send MESSAGES (default 1,000,000) mutated messages to all methods of a node, by SEED
 	@$(BIN)/python -m tests.server.fuzz --messages $(MESSAGES) --seed $(SEED)
