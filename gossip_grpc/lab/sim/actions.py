@@ -209,6 +209,16 @@ class Simulation(World):
             # queued inputs must be handled before new ones
             host.hindered = host.paused or host.slow > 0 or host.busy > self.now
 
+    def _on_disk(self, action: Action) -> None:
+        from gossip_grpc.lab.sim.commits import SimulatedCommits  # noqa: PLC0415  it imports the real storage
+
+        host = self.hosts.get(action.nodes[0])
+        if host is not None:
+            if host.commits is None:
+                host.save_store()
+                host.commits = SimulatedCommits(host, self.events, lambda: self.pump(host))
+            host.commits.set_state(action.args[0])
+
     def _on_skew(self, action: Action) -> None:
         host = self.hosts.get(action.nodes[0])
         if host is None:
@@ -332,6 +342,7 @@ class Simulation(World):
         "up": _on_path_change,
         "nat-reset": _on_nat_reset,
         "slow": _on_slow,
+        "disk": _on_disk,
         "skew": _on_skew,
         "drift": _on_drift,
         "join": _on_join,

@@ -12,9 +12,10 @@ from __future__ import annotations
 
 from collections.abc import Callable, Generator
 from dataclasses import dataclass, field, replace
+from functools import partial
 from typing import Any
 
-from google.protobuf.message import DecodeError
+from google.protobuf.message import DecodeError, Message
 
 from gossip_grpc.core.engine import Engine
 from gossip_grpc.core.messages import PushRequest, Rejecter
@@ -35,7 +36,13 @@ CHANNEL_TTL = 30.0
 
 _TIMEOUT_ERROR = "nobody answered in time"
 
+_DISK_ERROR = "the node's writes cannot be sent to peers until they are on disk"
+
 Responses = Generator[peer_pb2.PullResponse, None, None]
+
+
+def _has_digest(response: Message) -> bool:
+    return isinstance(response, peer_pb2.PushResponse) and response.HasField("digest")
 
 
 @dataclass(slots=True)
@@ -95,7 +102,18 @@ class SimulatedCalls(SimulatedTransport):
         """Start a call, or an indirect probe on behalf of the request `asked`. The result is delivered by events."""
         kind = kind_of(exchange.call)
         limit = self.events.now + FETCH_TIMEOUT if kind == KIND_FETCH else NO_DEADLINE
-        self._send_request(Flight(host, engine, exchange, kind, limit, asked))
+        flight, request = Flight(host, engine, exchange, kind, limit, asked), exchange.call.request
+        if host.commits is not None and isinstance(request, PushRequest) and not request.is_urgent:
+            host.commits.when_revealable(partial(self._send_if_committed, flight))
+        else:
+            self._send_request(flight)
+
+    def _send_if_committed(self, flight: Flight, is_committed: bool) -> None:
+        if is_committed:
+            self._send_request(flight)
+        else:
+            fail = partial(self._fail_call, answered=True)
+            self.events.at(self.events.now, self._deliver_to_caller, flight, fail, _DISK_ERROR)
 
     def discard_channels(self, host: SimulatedHost, address: str) -> None:
         """Do nothing: only the model of sites has channels."""
@@ -227,6 +245,18 @@ class SimulatedCalls(SimulatedTransport):
         if isinstance(found, ProbeExchange):
             self.events.at(flight.deadline, self._check_deadline, flight)
             self.start_call(target, engine, found, flight)
+        elif target.commits is not None and (isinstance(found, Generator) or _has_digest(found)):
+            self.events.at(flight.deadline, self._check_deadline, flight)
+            target.commits.when_revealable(partial(self._respond, flight, target, engine, found), has_timeout=True)
+        else:
+            self._respond(flight, target, engine, found, is_committed=True)
+
+    def _respond(
+        self, flight: Flight, target: SimulatedHost, engine: Engine, found: Message | Responses, is_committed: bool
+    ) -> None:
+        if not is_committed:
+            if not flight.done:
+                self._send_to_caller(flight, target, 0, partial(self._fail_call, answered=True), _DISK_ERROR)
         elif isinstance(found, Generator):
             self._stream_response(flight, target, engine, found)
         else:

@@ -17,6 +17,7 @@ from gossip_grpc.core.replica.store import Store
 ACKNOWLEDGED = "acknowledged"
 DOWN = "down"
 PAUSED = "paused"
+LOST = "lost"
 
 SlotKey = tuple[str, ...]
 """The target of a write: ("register", key), ("counter", key), ("window", key), ("event", topic) or
@@ -72,7 +73,8 @@ class ClientWrite:
         args: as in `Action.args`.
         keys: its targets; several for set elements.
         records: the records that the engine wrote; empty for a no-op or an unacknowledged call.
-        outcome: `acknowledged`, `down`, `paused` (no response and no effect), or the reason of the rejection.
+        outcome: `acknowledged`, `down`, `paused` (no response and no effect), `lost` (its node crashed before the
+            commit), or the reason of the rejection.
     """
 
     __slots__ = ("_history", "_knew", "args", "keys", "node", "number", "origin", "outcome", "records", "time", "verb")
@@ -217,6 +219,7 @@ class ClientHistory:
         writes: in order of time.
         lives: the process runs, in order of their start.
         rots: (time, node, key) of each record that corruption removed.
+        lost: the dots of the writes that a crash took before their commit.
         heals: how often a node found different fingerprints at equal version vectors.
         purged: whether any node has purged a tombstone.
         preloaded: cluster -> number of registers `preload/1` ... that all its nodes started with. They are not in
@@ -227,6 +230,7 @@ class ClientHistory:
         self.writes: list[ClientWrite] = []
         self.lives: list[ProcessRun] = []
         self.rots: list[tuple[float, str, str]] = []
+        self.lost: set[Dot] = set()
         self.heals = 0
         self.purged = False
         self.preloaded: dict[str, int] = {}
@@ -252,6 +256,16 @@ class ClientHistory:
         """Record that a node resumes the same origin from a backup, and so has lost its later writes."""
         written = (dot.sequence for write in self.writes for dot in write.dots if dot.origin == origin)
         self._undone.append((origin, backup, max(written, default=0)))
+
+    def record_loss(self, origin: Origin, committed: int) -> None:
+        """Record that an origin's writes above a sequence have ended with its process, unseen by any peer."""
+        for write in self.writes:
+            if write.is_acknowledged and any(dot.origin == origin and dot.sequence > committed for dot in write.dots):
+                write.outcome = LOST
+                self.lost.update(write.dots)
+                for key in write.keys:
+                    self._about[key].remove(write)
+                    self._dots[key].difference_update(write.dots)
 
     def is_rolled_back(self, dot: Dot) -> bool:
         """Whether a write is newer than the backup from which its node resumed."""

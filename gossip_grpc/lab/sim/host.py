@@ -6,7 +6,7 @@ import heapq
 import random
 from collections import deque
 from collections.abc import Callable
-from typing import Any
+from typing import TYPE_CHECKING, Any
 
 from gossip_grpc.core.engine import Engine, EngineSettings
 from gossip_grpc.core.members.phi_accrual import DetectorSettings
@@ -22,6 +22,9 @@ from gossip_grpc.lab.sim.history import ProcessRun
 from gossip_grpc.lab.sim.schedule import ClockKind, ClusterSpec, Profile
 from gossip_grpc.peers.protocol import PeerProtocol
 from gossip_grpc.version import __version__
+
+if TYPE_CHECKING:
+    from gossip_grpc.lab.sim.commits import OnCommit, SimulatedCommits
 
 START_UNIX_TIME = 1_700_000_000.0
 """Unix time at the start of every simulation. As in a real node, a generation is Unix time in milliseconds."""
@@ -52,7 +55,8 @@ class SimulatedHost:
         zone: its zone, which is the name of its site if the cluster has sites.
         engine: the state machine; None while the process is down.
         store: the records, or those of the last run while the process is down. Empty after a crash that lost the disk.
-        disk: its persisted state, if it has a disk. Written after every input.
+        disk: its persisted state, if it has a disk. Written after every input, unless it has `commits`.
+        commits: the changes that wait for a disk that lags or fails; None before the first `disk` action.
         backup: a copy of the disk as of the last snapshot.
         protocol: encodes and decodes calls. Invalid while the process is down.
         up: whether the process runs.
@@ -63,7 +67,7 @@ class SimulatedHost:
         hindered: whether it is paused or slow, so that inputs must queue.
         life: the current process run, or the last one.
         lives: the number of process runs.
-        restores: the number of runs that started from a backup.
+        restores: the number of runs that started from a backup, or from a disk that may have lagged.
         adjusted: when it last started, resumed or had a clock changed. Timers may fire slightly late after that.
         set_back: whether its wall clock was ever set back.
         lacks: dots of acknowledged writes that it does not cover yet.
@@ -86,6 +90,7 @@ class SimulatedHost:
         "backup",
         "busy",
         "clock",
+        "commits",
         "cores",
         "disk",
         "engine",
@@ -129,6 +134,7 @@ class SimulatedHost:
         self.set_back = False
         self.is_voter = True
         self.disk: SimulatedDisk | None = None
+        self.commits: SimulatedCommits | None = None
         self.backup: SimulatedDisk | None = None
         self.up = self.paused = self.left = False
         self.slow = self.input_seconds
@@ -338,6 +344,8 @@ class SimulatedHost:
         self.timer = NO_DEADLINE
         self.version = -1
         self.busy = now
+        if self.commits is not None:
+            self.commits.on_start()
 
     def load_store(self, now: float, origin: Origin | None = None) -> Store:
         """Load a store from the host's disk."""
@@ -354,7 +362,26 @@ class SimulatedHost:
         if self.disk is None:
             self.disk = SimulatedDisk()
             self.store.track_disk_changes()
-        self.disk.save_changes(self.store)
+        if self.commits is None:
+            self.disk.save_changes(self.store)
+        else:
+            self.commits.submit()
+
+    @property
+    def is_disk_failing(self) -> bool:
+        """Whether the last commit has failed, so that the node rejects writes."""
+        return self.commits is not None and self.commits.is_failing
+
+    def when_committed(self, callback: OnCommit) -> None:
+        """Call back with True once all that the store holds now is committed, or with False if the commit fails.
+
+        The call is immediate if there is nothing to wait for, and never comes if the process ends first. A later call
+        is an input of the host, after which the world executes the effects.
+        """
+        if self.commits is None:
+            callback(True)
+        else:
+            self.commits.when_committed(callback)
 
     def stop(self, now: float, how: str) -> None:
         """Kill the process without notifying peers. This also ends a pause."""

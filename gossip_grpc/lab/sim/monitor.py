@@ -166,6 +166,8 @@ class WorldMonitor:
 
     def _after_load(self, host: SimulatedHost, store: Store) -> None:
         """Check that a node recovers from its disk the state that it had when it crashed."""
+        if host.commits is not None:
+            return  # it has lost its uncommitted changes
         for name, (before, after) in _image_differences(host.store, store).items():
             self._violations.append(f"recovery: {host.name} crashed with the {name} {before} and starts with {after}")
 
@@ -273,6 +275,7 @@ class WorldMonitor:
         if deletions:
             rotten = {key for _, _, key in self._world.history.rots}
             suspects = [one for one in deletions if not (one[0].kind is Kind.REGISTER and one[0].slot in rotten)]
+            suspects = [one for one in suspects if one[0].dot not in self._world.history.lost]
             found = [f"ghosts: {ghost} (at {self._world.now:.3f} s)" for ghost in find_ghosts(host, suspects)]
             self._violations += found[: max(0, _MAX_GHOSTS - len(self._violations))]
 

@@ -186,6 +186,7 @@ class Action(NamedTuple):
     | restore                     | (node,)          | (as an unmarked copy: a bool,)                   |
     | join                        | (node,)          | (name of the seed,) or ()                        |
     | slow                        | (node,)          | (seconds that each input takes,)                 |
+    | disk                        | (node,)          | (seconds that each commit takes, or None if it fails,) |
     | skew                        | (node,)          | (seconds that its wall clock jumps by,)          |
     | drift                       | (node,)          | (rate of its monotonic clock,)                    |
     | rot                         | (node,)          | (key of a register,)                             |
@@ -688,6 +689,13 @@ def _read_crash(parser: _ScenarioParser) -> _Read:
     return (parser.take_node(),), (parser.accept_keyword("disk"),)
 
 
+def _read_disk(parser: _ScenarioParser) -> _Read:
+    node = parser.take_node()
+    if parser.accept_keyword("failing"):
+        return (node,), (None,)
+    return (node,), (parser.take_value("a duration or `failing`", spelling.read_duration),)
+
+
 def _read_restore(parser: _ScenarioParser) -> _Read:
     return (parser.take_node(),), (parser.accept_keyword("unmarked"),)
 
@@ -800,6 +808,9 @@ _VERBS = {
     "nat-reset": _ActionCodec(lambda parser: ((), (parser.take_site(),)), _write_valued(str)),
     "slow": _ActionCodec(
         _node_value_reader("a duration", spelling.read_duration), _write_valued(spelling.write_duration)
+    ),
+    "disk": _ActionCodec(
+        _read_disk, _write_valued(lambda seconds: "failing" if seconds is None else spelling.write_duration(seconds))
     ),
     "skew": _ActionCodec(_node_value_reader("a jump", spelling.read_signed), _write_valued(spelling.write_signed)),
     "drift": _ActionCodec(_node_value_reader("a rate", spelling.read_rate), _write_valued(spelling.write_number)),

@@ -7,6 +7,7 @@ its own named random source, so removing one action does not change the others.
 from __future__ import annotations
 
 from collections.abc import Callable
+from functools import partial
 from math import nextafter
 from typing import TYPE_CHECKING, Any
 
@@ -14,7 +15,7 @@ from gossip_grpc.common.rate_limit import RateLimit
 from gossip_grpc.core.engine import Engine
 from gossip_grpc.core.members.membership import MemberChange
 from gossip_grpc.core.messages import HostProbe, Notice, StepDown
-from gossip_grpc.core.model.records import Kind, Record
+from gossip_grpc.core.model.records import Kind, Origin, Record
 from gossip_grpc.core.replica.store import Store
 from gossip_grpc.core.sync.scheduler import DIVERGED_EVENT
 from gossip_grpc.core.writing.writes import PutEntry
@@ -104,7 +105,7 @@ class World:
         self._kept = {
             action.nodes[0]
             for action in schedule.actions
-            if action.verb == "snapshot" or (action.verb in ("crash", "leave") and any(action.args))
+            if action.verb in ("snapshot", "disk") or (action.verb in ("crash", "leave") and any(action.args))
         }
         parts = (self.events, self.network, self.stats, trace, self._at_address, self.pump)
         self.tcp: SimulatedTcp | None = None
@@ -235,6 +236,8 @@ class World:
         engine = self._engine_of(host)
         for broken in host.invariants.find_violations():
             self.failures.append(f"invariants: {broken} (at {host.name}, {self.now:.3f} s)")
+        if host.commits is not None:
+            host.commits.submit()
         for effect in host.protocol.take_effects(host.monotonic_time(self.events.now)):
             self._dispatch_effect(host, engine, effect)
         due = host.to_virtual_time(host.protocol.deadline())
@@ -258,6 +261,8 @@ class World:
             self.exchanges.start_call(host, engine, effect)
         elif isinstance(effect, HostProbe):
             self.connections.probe_host(host, engine, effect)
+        elif isinstance(effect, WriteFrames) and host.commits is not None:
+            host.commits.send_on_link(effect, partial(self.connections.write, host))
         elif isinstance(effect, WriteFrames):
             self.connections.write(host, effect)
         elif isinstance(effect, Dial) and host.spec.links:
@@ -383,9 +388,17 @@ class World:
         if how.startswith("leave"):
             host.protocol.links.close(host.monotonic_time(self.now))
             self.pump(host)
+        if host.commits is not None:
+            self._lose_uncommitted(host, *host.commits.close(is_graceful=how.startswith("leave")))
         host.stop(self.now, how)
         self.connections.on_host_stop(host)
         self.stats.on_host_stop(host, self.now)
+
+    def _lose_uncommitted(self, host: SimulatedHost, origin: Origin, sequence: int) -> None:
+        """Record that a process ends with its own writes committed only up to a sequence."""
+        own = host.store.origin
+        self.history.record_loss(own, sequence if origin == own else 0)
+        host.restores += 1  # its knowledge may shrink, as with a backup
 
     def _is_converged(self, hosts: list[SimulatedHost]) -> bool:
         live = [host.engine for host in hosts if host.engine is not None]
