@@ -21,49 +21,64 @@ watch:
   - proto
 
 nav:
-  - Manual:
-      - Start:
-          - Overview: index.md
-          - Quick start: quick-start.md
-          - "Tutorial: how gossip works": learn/index.md
-          - Windows and macOS: platforms.md
-          - Comparison: comparison.md
-      - Guides:
-          - Membership: membership.md
-          - Counters, TTLs and sessions: data.md
+  - Start:
+      - Overview: index.md
+      - Concepts: concepts.md
+      - Installation: install.md
+      - Quick start: quick-start.md
+      - Comparison: comparison.md
+  - Guides:
+      - Clients:
+          - Python: python.md
+          - Go: go.md
+          - Other languages: clients.md
+          - grpcurl: grpcurl.md
+          - HTTP API and web UI: http.md
+          - Embedding a node: embedding.md
+      - Features:
+          - Keys, counters and sets: data.md
           - Records that people edit: records.md
           - History of keys: history.md
           - Service discovery: discovery.md
           - Load balancing: load-balancing.md
+          - Membership: membership.md
           - Pub/sub: pubsub.md
-          - Socket.IO: socketio.md
           - Leader election and sharding: coordination.md
           - Rate limiting: rate-limits.md
-          - Flask-Limiter and slowapi: flask-limiter.md
+          - Surviving outages: outages.md
+      - Web frameworks:
           - Django: django.md
           - FastAPI and ASGI: asgi.md
-          - Embedding a node: embedding.md
-          - Python client: python.md
-          - Go client: go.md
-          - Other languages: clients.md
-          - grpcurl: grpcurl.md
-          - HTTP API and web UI: http.md
+          - Flask-Limiter and slowapi: flask-limiter.md
+          - Socket.IO: socketio.md
+  - Operations:
+      - Deploy:
+          - Sizing a cluster: sizing.md
+          - Deploying on machines: operations.md
+          - Kubernetes: kubernetes.md
+          - Several sites: sites.md
+          - Security: security.md
+          - Reverse proxies: proxies.md
+      - Maintain:
+          - Changing a cluster: cluster-changes.md
+          - Storage and backups: storage.md
+          - Upgrades and rollbacks: upgrades.md
+          - Monitoring: monitoring.md
+          - Alert runbook: alerts.md
+          - Troubleshooting: troubleshooting.md
+  - Reference:
       - Behaviour:
           - Guarantees: guarantees.md
           - Faults: faults.md
-      - Operate:
-          - Kubernetes: kubernetes.md
-          - Several sites: sites.md
-          - Running a node: operations.md
-          - Security: security.md
-          - Reverse proxies: proxies.md
-          - Storage and backups: storage.md
-          - Monitoring: monitoring.md
-          - Alert runbook: alerts.md
-          - Upgrades: upgrades.md
-      - Reference:
+          - Limits: limits.md
+          - Nodes: node-reference.md
+          - Clients: client-reference.md
+          - Data: data-reference.md
+          - Service discovery: discovery-reference.md
+          - Rate limits: rate-limit-reference.md
+          - Windows and macOS: platforms.md
+      - Interfaces:
           - Configuration: configuration.md
-          - Limits, memory and ports: limits.md
           - Command line: cli.md
           - gRPC API: api.md
           - Python API:
@@ -72,32 +87,32 @@ nav:
               - Embedded nodes: python-api/nodes.md
               - Results and event kinds: python-api/results.md
               - Exceptions: python-api/errors.md
-          - Client reference: client-reference.md
           - Errors: errors.md
           - Exit codes: exit-codes.md
           - Metrics: metrics.md
           - Log events: log-events.md
-          - Benchmarks:
-              - Overview: benchmarks.md
-              - Calls and writes: benchmarks/calls.md
-              - Many clients: benchmarks/clients.md
-              - Memory, disk and large data: benchmarks/data.md
-              - Membership: benchmarks/membership.md
-              - Several sites: benchmarks/sites.md
-              - Rate limits: benchmarks/rate-limits.md
-          - Glossary: glossary.md
+      - Benchmarks:
+          - Overview: benchmarks.md
+          - Calls and writes: benchmarks/calls.md
+          - Many clients: benchmarks/clients.md
+          - Memory, disk and large data: benchmarks/data.md
+          - Membership: benchmarks/membership.md
+          - Several sites: benchmarks/sites.md
+          - Rate limits: benchmarks/rate-limits.md
+      - Glossary: glossary.md
+      - Changelog: changelog.md
   - Internals:
-      - Architecture: architecture.md
-      - Gossip protocol: protocol.md
-      - Source layout: source.md
-      - Memory bounds: memory.md
+      - "Tutorial: how gossip works": learn/index.md
       - How fast gossip spreads: learn/spread.md
       - Rumors and trees: learn/rumors.md
+      - Architecture: architecture.md
+      - Gossip protocol: protocol.md
+      - Memory bounds: memory.md
       - Simulation: simulation.md
       - Scenarios: scenarios.md
-  - Project:
-      - Changelog: changelog.md
-      - Contributing: contributing.md
+  - Contributing:
+      - Your first change: contributing.md
+      - Source layout: source.md
       - Conventions: conventions.md
       - Testing: testing.md
       - Releasing: releasing.md

@@ -193,9 +193,10 @@ def test_relative_links_lead_to_files_and_headings_that_exist(page: Path) -> Non
         assert not heading or heading in anchors(target), link
 
 
-def test_the_overview_links_to_every_page() -> None:
-    linked = set(re.findall(r"\(([\w-]+\.md)", (ROOT / "docs" / "index.md").read_text()))
-    assert linked | {"index.md"} == {page.name for page in (ROOT / "docs").glob("*.md")}
+def test_every_page_is_linked_either_for_users_or_for_contributors() -> None:
+    for_users = set(re.findall(r"\(([\w-]+\.md)", (ROOT / "docs" / "index.md").read_text()))
+    for_contributors = set(re.findall(r"\(docs/([\w-]+\.md)", (ROOT / "CONTRIBUTING.md").read_text()))
+    assert for_users | for_contributors | {"index.md"} == {page.name for page in (ROOT / "docs").glob("*.md")}
 
 
 @pytest.mark.parametrize("commit", [*RELEASES.values(), None], ids=[*RELEASES, "current"])

@@ -94,7 +94,7 @@ MAX_UNREAD_BYTES = 64 << 10
 PING_INTERVAL = 0.5
 """Minimum seconds between a client's pings. After more than two violations it is disconnected (too_many_pings).
 
-This is half of the one second in docs/operations.md, because pings arrive unevenly.
+This is half of the one second in docs/node-reference.md, because pings arrive unevenly.
 """
 
 KEEPALIVE_TIME, KEEPALIVE_TIMEOUT = 20.0, 10.0
