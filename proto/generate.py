@@ -108,6 +108,8 @@ def generate(python: Path) -> dict[Path, str]:
         out = Path(directory)
         files = {str(path.relative_to(out)): path.read_text(encoding="utf-8") for path in out.rglob("*.py*")}
         service_config = build_service_config(python, services, out)
+        describe(python, str(out / "schema"))
+        files["comments.py"] = subprocess.check_output([python, SCHEMA / "comments.py", out / "schema"], text=True)
     stubs = {TARGET / name: rewrite(text) for name, text in files.items()}
     packages = {str(parent) for name in files for parent in Path(name).parents}
     note = '"""Generated from proto/ by proto/generate.py; do not edit."""\n'

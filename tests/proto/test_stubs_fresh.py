@@ -57,6 +57,7 @@ def test_stale_missing_and_orphaned_stubs_are_told_apart(tmp_path: Path) -> None
     assert done.returncode == 1
     assert done.stderr.splitlines() == [
         "without source: gossip_grpc/gen/gossip/v1/gone_pb2.py",
+        "stale: gossip_grpc/gen/comments.py",
         "stale: gossip_grpc/gen/gossip/v1/common_pb2.py",
         "stale: gossip_grpc/gen/gossip/v1/common_pb2.pyi",
         "missing: gossip_grpc/gen/gossip/v1/peer_pb2.py",

@@ -3,10 +3,12 @@
 from __future__ import annotations
 
 import asyncio
+import socket
 import ssl
 import sys
 from contextlib import AsyncExitStack
 from pathlib import Path
+from typing import Any
 
 import grpc.aio
 import pytest
@@ -52,6 +54,22 @@ async def test_a_second_node_cannot_listen_on_the_same_port(first: int, second: 
     async with Node(config(client_acceptors=first)) as node:
         with pytest.raises(ConfigError, match=f"cannot listen on {node.client_address}: Address already in use"):
             await Node(config("b", client_listen=node.client_address, client_acceptors=second)).start()
+
+
+@pytest.mark.parametrize(("first", "second"), [(ACCEPTORS, ACCEPTORS), (1, 1)])
+async def test_a_second_node_cannot_listen_on_a_name_of_which_any_address_is_in_use(
+    first: int, second: int, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    resolve = socket.getaddrinfo
+
+    def resolve_both(host: str, *arguments: Any, **options: Any) -> list[Any]:
+        hosts = ("127.0.0.2", "127.0.0.1") if host == "localhost" else (host,)
+        return [found for each in hosts for found in resolve(each, *arguments, **options)]
+
+    monkeypatch.setattr(socket, "getaddrinfo", resolve_both)
+    async with Node(config(client_acceptors=first)) as node:
+        with pytest.raises(ConfigError, match="Address already in use"):
+            await Node(config("b", client_listen=f"localhost:{port_of(node)}", client_acceptors=second)).start()
 
 
 async def test_by_default_no_other_grpc_server_can_share_the_port(node: Node) -> None:

@@ -69,6 +69,14 @@ async def test_grpcurl_gets_reflection_by_the_name_that_it_tries_first(node: Nod
         assert list(common.methods.calls) == ["/grpc.reflection.v1.ServerReflection/ServerReflectionInfo"]
 
 
+async def test_grpcurl_describes_a_method_and_shows_comments(node: Node, grpcurl: str) -> None:
+    describe = partial(output, grpcurl, "-plaintext", node.client_address, "describe")
+    method = await describe("gossip.v1.CounterService.List")
+    assert "// Lists permanent counters in order of their keys, a page at a time.\nrpc List" in method
+    assert "// The amount to add." in await describe("gossip.v1.CounterServiceAddRequest")
+    assert "is a method" in await describe("grpc.health.v1.Health.Check")
+
+
 async def test_grpcurl_shows_the_reason_and_the_field_of_an_error(grpcurl: str) -> None:
     node = await NodeProcess.start()
     try:

@@ -10,6 +10,8 @@ program of the same user that sets this option can, as gRPC does by default. So 
 from __future__ import annotations
 
 import asyncio
+import contextlib
+import errno
 import socket
 from collections.abc import Callable, Sequence
 
@@ -53,15 +55,20 @@ class Acceptors:
         Raises:
             RuntimeError, OSError: the address cannot be bound.
         """
-        if len(self._servers) == 1:
+        if addresses.is_socket(address):
             return self._bind_servers(address, create_credentials)
-        # A plain socket cannot bind a port that is in use, shared or not. It keeps listening until the servers do, so
-        # that only one of two nodes succeeds even if they start together.
+        # gRPC succeeds if it can bind any address of a host, and shared ports never conflict. Plain sockets do.
         host, port = addresses.parse(address)
-        with listening_socket("::" if host == "0.0.0.0" else host, port, socket.SOCK_STREAM) as claim:  # noqa: S104  as gRPC
-            claim.listen()
-            allow_port_sharing(claim)
-            return self._bind_servers(f"{address.rpartition(':')[0]}:{claim.getsockname()[1]}", create_credentials)
+        with contextlib.ExitStack() as stack:
+            claims = _claim_port(stack, host, port, is_shared=len(self._servers) > 1)
+            if len(self._servers) == 1:
+                stack.close()
+                return self._bind_servers(address, create_credentials)
+            # The claims stay until the servers listen, so that only one of two nodes succeeds if they start together.
+            for claimed, claim in claims.items():
+                allow_port_sharing(claim)
+                port = self._bind_servers(addresses.join(claimed, claim.getsockname()[1]), create_credentials)
+            return port
 
     def _bind_servers(self, address: str, create_credentials: Callable[[], grpc.ServerCredentials] | None) -> int:
         if create_credentials is None:
@@ -83,3 +90,31 @@ class Acceptors:
     async def stop(self, grace: float | None) -> None:
         """Close the port. Calls in progress get `grace` seconds to finish."""
         await asyncio.gather(*(server.stop(grace) for server in self._servers))
+
+
+def _claim_port(stack: contextlib.ExitStack, host: str, port: int, *, is_shared: bool) -> dict[str, socket.socket]:
+    """Listen on a port of every local address of a host, until `stack` closes. Returns the sockets by address.
+
+    Raises:
+        OSError: one of the addresses is in use, or none belongs to this machine.
+    """
+    resolved = socket.getaddrinfo(host, port, type=socket.SOCK_STREAM)
+    found = [socket.getnameinfo(target, socket.NI_NUMERICHOST | socket.NI_NUMERICSERV)[0] for *_, target in resolved]
+    if is_shared and "0.0.0.0" in found:  # noqa: S104  gRPC then listens on IPv6 too
+        found = ["::"]
+    claims: dict[str, socket.socket] = {}
+    errors = []
+    for address in dict.fromkeys(found):
+        try:
+            claims[address] = claim = stack.enter_context(listening_socket(address, port, socket.SOCK_STREAM))
+        except OSError as error:
+            if error.errno not in (errno.EADDRNOTAVAIL, errno.EAFNOSUPPORT):  # as for ::1 without IPv6
+                raise
+            errors.append(error)
+        else:
+            if is_shared:
+                claim.listen()
+            port = claim.getsockname()[1]
+    if not claims:
+        raise errors[0]
+    return claims

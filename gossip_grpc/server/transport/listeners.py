@@ -16,7 +16,7 @@ from typing import Any
 
 from google.protobuf.descriptor import ServiceDescriptor
 from grpc_health.v1 import health_pb2
-from grpc_reflection.v1alpha import reflection, reflection_pb2
+from grpc_reflection.v1alpha import reflection_pb2
 
 from gossip_grpc.config import Config, addresses
 from gossip_grpc.core.model.timeouts import LAN_TIMEOUTS, PeerTimeouts
@@ -58,6 +58,7 @@ from gossip_grpc.server.servicers.queries import QueryServicer
 from gossip_grpc.server.transport.acceptors import Acceptors
 from gossip_grpc.server.transport.handlers import Handlers, UnknownMethodHandler
 from gossip_grpc.server.transport.pipeline import PipelineServicer
+from gossip_grpc.server.transport.reflection import ReflectionServicer
 
 CLIENT_SERVICES = tuple(
     module.DESCRIPTOR.services_by_name[name]
@@ -272,8 +273,8 @@ class Servers:
             if certificates is None:
                 return server.bind(address)
             return server.bind(address, partial(tls.server_credentials, certificates, mutual=mutual))
-        except (RuntimeError, OSError):
-            raise NotNowError(f"{name}: cannot listen on {address}: {_explain_bind_failure(address)}") from None
+        except (RuntimeError, OSError) as error:
+            raise NotNowError(f"{name}: cannot listen on {address}: {_explain_bind_failure(address, error)}") from None
 
     def _client_methods(self, servicers: Servicers, guard: AccessGuard, traced: Traced | None) -> MethodTable:
         limits = ", ".join(
@@ -343,19 +344,14 @@ def _bind_socket(server: Acceptors, address: str) -> int:
         os.umask(before)
 
 
-def _explain_bind_failure(address: str) -> str:
+def _explain_bind_failure(address: str, error: Exception) -> str:
     """Find out why an address cannot be bound, since gRPC does not report it."""
     if addresses.is_socket(address):
         folder = Path(address.removeprefix(addresses.SOCKET)).parent
         if not folder.is_dir():
             return f"there is no directory {folder}; create it, or use another path"
         return f"cannot create a socket in {folder}; check that this user can write there and that the name is free"
-    host, port = addresses.parse(address)
-    try:
-        family, kind, protocol, _, target = socket.getaddrinfo(host, port, type=socket.SOCK_STREAM)[0]
-        with socket.socket(family, kind, protocol) as probe:
-            probe.bind(target)
-    except OSError as error:
+    if isinstance(error, OSError):
         return f"{error.strerror or error}; use another address, or stop the process that uses this one"
     return "gRPC could not bind it; is another process listening there?"
 
@@ -385,7 +381,7 @@ class StandardServices:
     ) -> None:
         self.health = HealthServicer(["", *(service.full_name for service in services)], cluster)
         names = [*(service.full_name for service in services), HEALTH.full_name, REFLECTION.full_name]
-        others: dict[Any, object] = {HEALTH: self.health, REFLECTION: reflection.aio.ReflectionServicer(names)}
+        others: dict[Any, object] = {HEALTH: self.health, REFLECTION: ReflectionServicer(names)}
         self.methods = MethodTable(
             others,
             listener="this listener",
