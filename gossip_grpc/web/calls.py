@@ -16,17 +16,18 @@ import json
 import time
 from collections.abc import AsyncGenerator, AsyncIterator, Callable, Iterable, Mapping
 from dataclasses import dataclass, replace
+from functools import cache
 from typing import Any
-from urllib.parse import quote
+from urllib.parse import parse_qsl, quote
 
-from google.protobuf import json_format
+from google.protobuf import descriptor_pool, json_format
 from google.protobuf.message import Message
 from google.rpc.status_pb2 import Status
 
 from gossip_grpc.common import parsing
 from gossip_grpc.common.responses import REASON, empty
 from gossip_grpc.errors import LimitError, LocalError, ProtocolError, Reason
-from gossip_grpc.gen.gossip.v1 import kv_pb2
+from gossip_grpc.gen.gossip.v1 import common_pb2, kv_pb2
 from gossip_grpc.server.access.admission import MAX_UNREAD_LARGE_RESPONSES, AdmissionControl
 from gossip_grpc.server.fairness.clients import CALL_BYTES, ClientTable
 from gossip_grpc.server.methods import MAX_DATA_REQUEST_BYTES, MethodTable, RpcMethod, client_of, slow_consumer_error
@@ -34,7 +35,7 @@ from gossip_grpc.server.transport.handlers import KeepaliveTimer, keepalive_inte
 from gossip_grpc.server.transport.statuses import RETRY_SECONDS, reason_of, status_of
 from gossip_grpc.web import http
 from gossip_grpc.web.http import HttpExchange, TooLargeError
-from gossip_grpc.web.requests import FieldError, from_json
+from gossip_grpc.web.requests import UNSUPPORTED_CONDITION, FieldError, from_json, is_condition_name
 
 MAX_BODY_BYTES = 2 * MAX_DATA_REQUEST_BYTES
 """The largest message that is read. It exceeds the gRPC limit because JSON is larger than protobuf."""
@@ -96,7 +97,7 @@ class HttpCaller:
         return tuple(self._exchange.headers.items())
 
     def auth_context(self) -> Mapping[str, Iterable[bytes]]:
-        """Return no TLS identity, because this port has no TLS."""
+        """Return no TLS identity, because this port asks for no client certificate."""
         return {}
 
 
@@ -133,7 +134,9 @@ class _WireFormat:
 
     def _from_json(self, method: RpcMethod, raw: bytes, ignored: set[str]) -> Message:
         try:
-            return from_json(method.request, raw, is_strict=self.is_strict, ignored=ignored)
+            return from_json(
+                method.request, raw, is_strict=self.is_strict, is_write=_is_write(method.name), ignored=ignored
+            )
         except FieldError as error:
             raise LocalError(str(error), field=error.field) from None
         except (json_format.ParseError, ValueError, RecursionError) as error:
@@ -261,6 +264,8 @@ class JsonCalls:
             caller = HttpCaller(exchange, _parse_timeout(exchange.headers, form))
             _check_encoding(exchange.headers, form)
             self._methods.admit(method, caller)
+            if _is_write(method.name):
+                _check_unconditional(exchange)
         except ProtocolError as error:
             await self.reject(exchange, error, is_counted=True)
             return
@@ -518,6 +523,23 @@ def _parse_timeout(headers: Mapping[str, str], form: _WireFormat) -> float | Non
     if unit is None or not (digits.isascii() and digits.isdecimal() and len(digits) <= 10):
         raise LocalError(f"the header {name} is {text[:40]!r}; expected an integer of up to 10 digits")
     return int(digits) * unit
+
+
+@cache
+def _is_write(method: str) -> bool:
+    """Whether the method with this path may change something."""
+    descriptor = descriptor_pool.Default().FindMethodByName(method[1:].replace("/", "."))
+    return bool(descriptor.GetOptions().Extensions[common_pb2.rule].retry != common_pb2.RETRY_READ_ONLY)
+
+
+def _check_unconditional(exchange: HttpExchange) -> None:
+    """Reject a write whose headers or query ask for a condition, which it would otherwise ignore."""
+    for name in ("if-match", "if-none-match"):
+        if exchange.headers.get(name):
+            raise LocalError(f"the header {name} {UNSUPPORTED_CONDITION}")
+    for name, _ in parse_qsl(exchange.query):
+        if is_condition_name(name):
+            raise LocalError(f"the query parameter {name[:80]} {UNSUPPORTED_CONDITION}")
 
 
 def _check_encoding(headers: Mapping[str, str], form: _WireFormat) -> None:

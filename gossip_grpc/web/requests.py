@@ -30,6 +30,19 @@ _MAX_ITEMS = {"elements": MAX_ELEMENTS, "topics": MAX_TOPICS, "calls": MAX_TOKEN
 _SYNONYMS = {"expiresAt": "ttl", "expire": "ttl", "timeToLive": "ttl", "ephemeral": "nodeBound", "delta": "amount"}
 """Other names that people use for a field. Ignoring one of them would change the meaning of a write."""
 
+_CONDITION_NAMES = frozenset({"conditions", "condition", "cas", "ifmatch", "ifnonematch"})
+"""How other stores ask for a conditional write, in lower case and without separators."""
+
+UNSUPPORTED_CONDITION = (
+    "asks for a condition that this call cannot check, so nothing was written; to write keys conditionally, use the "
+    "field `conditions` of gossip.v1.KeyValueService/Apply"
+)
+
+_INCREMENTS = frozenset({"CounterServiceAddRequest", "CounterServiceAddWindowRequest"})
+"""The requests that add nothing if `amount` is absent."""
+
+_NUMBER = re.compile(r"\s*[+-]?[0-9]+(\.[0-9]*)?\s*")
+
 _MAX_SECONDS = 315_576_000_000
 """The longest protobuf Duration."""
 
@@ -55,13 +68,21 @@ class FieldError(ValueError):
         self.field = field
 
 
-def from_json(kind: type[Message], raw: bytes, *, is_strict: bool, ignored: set[str] | None = None) -> Message:
+def is_condition_name(name: str) -> bool:
+    """Whether a field, header or query parameter with this name asks for a conditional write."""
+    return name.lower().replace("-", "").replace("_", "") in _CONDITION_NAMES
+
+
+def from_json(
+    kind: type[Message], raw: bytes, *, is_strict: bool, is_write: bool = False, ignored: set[str] | None = None
+) -> Message:
     """Build a message from JSON.
 
     Args:
         raw: the JSON; an empty body is an empty message.
         is_strict: whether to reject unknown enum values, and unknown fields that look like misspelled known ones.
             Other unknown fields are ignored, as always in protobuf.
+        is_write: whether to reject, even if not strict, the unknown fields without which a write does something else.
         ignored: receives the names of the unknown fields in a strict request.
 
     Raises:
@@ -71,7 +92,7 @@ def from_json(kind: type[Message], raw: bytes, *, is_strict: bool, ignored: set[
     found = json.loads(raw.decode() or "{}", object_pairs_hook=_reject_duplicate_fields, parse_int=parsing.json_integer)
     if not isinstance(found, dict):
         raise ValueError("it must be an object")
-    reader = _RequestValidator(is_strict)
+    reader = _RequestValidator(is_strict, is_write)
     fields = reader.check_message(kind.DESCRIPTOR, found, "")
     if ignored is not None:
         ignored.update(name for _, name in reader.unknown)
@@ -108,7 +129,8 @@ class _RequestValidator:
         unknown: the unknown fields of a strict request, as pairs of message name and field name.
     """
 
-    def __init__(self, is_strict: bool) -> None:
+    def __init__(self, is_strict: bool, is_write: bool) -> None:
+        self._is_write = is_write
         self._is_strict = is_strict
         self.unknown: set[tuple[str, str]] = set()
 
@@ -122,10 +144,15 @@ class _RequestValidator:
         if not isinstance(given, dict):
             raise _field_error(path, given, _describe_message(kind))
         fields = {name: field for field in kind.fields for name in (field.json_name, field.name)}
-        if self._is_strict:
-            for name in sorted(given.keys() - fields.keys()):
-                self._check_unknown(kind, name[:80], given)
         prefix = f"{path}." if path else ""
+        for name in sorted(given.keys() - fields.keys()):
+            if self._is_write and is_condition_name(name) and not _is_empty(given[name]):
+                raise FieldError(prefix + name[:80], UNSUPPORTED_CONDITION)
+            if self._is_strict:
+                self._check_unknown(kind, name[:80], given)
+        if kind.name in _INCREMENTS and given.get("amount") is None:
+            for name in sorted(name for name in given.keys() - fields.keys() if _is_number(given[name])):
+                raise FieldError("amount", f"is missing, so nothing would be added; rename {name[:80]!r} to 'amount'")
         return {
             name: self._check_field(fields[name], one, prefix + name) for name, one in given.items() if name in fields
         }
@@ -178,6 +205,15 @@ class _RequestValidator:
         if word is None and self._is_strict:
             raise FieldError(path, f"is invalid: {parsing.unknown_name_message(given[:80], short)}")
         return given if word is None else short.get(word, word)
+
+
+def _is_empty(given: Any) -> bool:
+    """0 is not empty: in Consul, `cas=0` requires the key to be absent."""
+    return given is None or given is False or given in ("", [], {})
+
+
+def _is_number(given: Any) -> bool:
+    return bool(_NUMBER.fullmatch(given)) if isinstance(given, str) else type(given) in (int, float)
 
 
 def _is_repeated(field: Any) -> bool:

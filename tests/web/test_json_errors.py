@@ -79,6 +79,37 @@ async def test_an_extra_field_is_ignored_with_a_warning_unless_it_resembles_a_mi
         assert "the nearest is 'ttl'" in (await call(node, f"{KV}/Put", request | {name: "5s"})).text
 
 
+async def test_a_write_that_asks_for_a_condition_is_rejected_and_names_apply(node: Node) -> None:
+    await node.kv.put("a", "old")
+    put = {"key": "a", "value": {"text": "new"}}
+    batch = json.dumps({"entries": [put | {"cas": 7}]}).encode()
+    responses = [
+        await call(node, f"{KV}/Put", put | {"conditions": [{"key": "a", "absent": True}]}),
+        await call(node, f"{KV}/Put", put | {"cas": 0}, connect_protocol_version="1"),
+        await call(node, f"{KV}/Put?cas=0", put),
+        await call(node, f"{KV}/Put", put, if_none_match="*"),
+        await call(node, f"{KV}/Apply", {"puts": [put]}, if_match='"7"'),
+        await call(node, f"{KV}/Delete", {"key": "a", "ifMatch": "7"}),
+        await call(node, f"{KV}/DeleteMany", {"entries": [{"key": "a", "CAS": 7}]}),
+    ]
+    assert {(response.status, "KeyValueService/Apply" in response.text) for response in responses} == {(400, True)}
+    streamed = await call(node, f"{KV}/PutMany", len(batch).to_bytes(5) + batch, "application/connect+json")
+    assert "entries[0].cas asks for a condition" in streamed.text
+    assert (await node.kv.get("a")).value == "old"
+    assert (await call(node, f"{KV}/Get", {"key": "a", "cas": 1}, if_none_match='"7"')).status == 200
+    assert (await call(node, f"{KV}/Put", put | {"conditions": [], "cas": None})).status == 200
+
+
+async def test_an_increment_whose_only_amount_is_in_an_unknown_field_is_rejected(node: Node) -> None:
+    counters = "/gossip.v1.CounterService"
+    for method, request in (("Add", {"value": 5}), ("Add", {"by": "-5"}), ("AddWindow", {"n": 1, "window": "1m"})):
+        response = await call(node, f"{counters}/{method}", {"key": "n", **request})
+        assert (response.status, "to 'amount'" in response.text) == (400, True)
+    for request in ({"amount": 2, "value": 5}, {"amount": 0, "value": 5}, {"comment": "only reads"}):
+        assert (await call(node, f"{counters}/Add", {"key": "n", **request})).status == 200
+    assert await node.counter.get("n") == 2
+
+
 async def test_apply_rejects_an_unknown_field_that_may_be_meant_as_a_condition(node: Node) -> None:
     response = await call(node, f"{KV}/Apply", {"if": [{"key": "a"}], "puts": [{"key": "a", "value": {"text": "b"}}]})
     assert (response.status, "no field 'if'" in response.text) == (400, True)
