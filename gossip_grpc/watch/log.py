@@ -83,7 +83,7 @@ _MAX_BATCH_ENTRIES = 100
 _MAX_BATCH_BYTES = 64 << 10
 """Limits of one read from the log, unless it would end within an atomic batch. A stalled watcher keeps it in memory."""
 
-_TOKEN = re.compile(r"([^/]+)/([0-9]{1,20})/([0-9]{1,20})/([0-9a-f]{16})", re.ASCII)
+_TOKEN = re.compile(r"([^/]+)/([0-9]{1,20})/([0-9]{1,20})/([0-9a-f]{16})([0-9a-f]{16}|)", re.ASCII)
 
 
 class Keyed(Protocol):
@@ -264,11 +264,13 @@ class WatchView(Protocol[T, R_co]):
 
     Attributes:
         scope: the call and its parameters. A token is valid only for the same scope.
+        narrowing: a checksum of the prefixes to which the watcher's permissions narrow the scope; usually empty.
         noun: what is watched, for messages, such as "entries".
         is_current: whether CURRENT has been sent, and no RESET since.
     """
 
     scope: str
+    narrowing: str
     noun: str
     is_current: bool
 
@@ -447,7 +449,7 @@ class _Cursor(Generic[T, R]):
         self.slack = float("inf") if snapshot is not None else MAX_WATCHER_LAG + source.log.number - last
         self._source = source
         self._view = view
-        self._checksum = _scope_checksum(view.scope)
+        self._checksum = scope_checksum(view.scope) + view.narrowing
         self._mark = source.log.number  # the next marker follows this entry
         self._state = source.engine.sync_state  # as of `_mark`
         self._reported: SyncStatus | None = None
@@ -527,7 +529,9 @@ def _find_start(source: WatchSource[T], view: WatchView[T, R], given: str) -> tu
     """Return the entry number to resume after, or None if a snapshot is needed, and an explanation for the client."""
     if not given:
         return None, f"these are all {view.noun}"
-    node_id, life, number = _parse_token(view, given)
+    node_id, life, number, narrowing = _parse_token(view, given)
+    if narrowing != view.narrowing:
+        return None, f"the caller's permissions have changed, so these are all {view.noun}"
     if (node_id, life) != (source.node_id, source.run_id):
         whose = f"another run of {node_id}" if node_id == source.node_id else f"node {node_id}"
         return None, f"the token is from {whose}, so these are all {view.noun}"
@@ -536,18 +540,21 @@ def _find_start(source: WatchSource[T], view: WatchView[T, R], given: str) -> tu
     return start, "resumed"
 
 
-def _parse_token(view: WatchView[T, R], token: str) -> tuple[str, int, int]:
-    """Return the node id, the run id and the entry number in a resume token."""
+def _parse_token(view: WatchView[T, R], token: str) -> tuple[str, int, int, str]:
+    """Return the node id, the run id, the entry number and the narrowing in a resume token."""
     found = _TOKEN.fullmatch(token)
-    if found and found[4] == _scope_checksum(view.scope) and int(found[2]) <= UINT64_MAX:
-        return found[1], int(found[2]), int(found[3])
+    # Other permissions may also have changed the scope, because a single permitted prefix replaces the requested one.
+    is_ours = found and (found[4] == scope_checksum(view.scope) or found[5] != view.narrowing)
+    if found and is_ours and int(found[2]) <= UINT64_MAX:
+        return found[1], int(found[2]), int(found[3]), found[5]
     raise LocalError(
         "resume_token was not issued for this method and request; omit it to start over",
         field="resume_token",
     )
 
 
-def _scope_checksum(scope: str) -> str:
+def scope_checksum(scope: str) -> str:
+    """Return the checksum that binds a resume token to its request."""
     return f"{xxh3_64_intdigest(scope.encode()):016x}"
 
 

@@ -18,6 +18,7 @@ from gossip_grpc.core.members.membership import MemberChange, MemberState
 from gossip_grpc.core.model.changes import CounterUpdate, EventUpdate, RegisterUpdate, SetUpdate, Update, UpdateCause
 from gossip_grpc.core.model.limits import RESERVED_PREFIX
 from gossip_grpc.core.model.records import Origin, Record, value_of, value_sort_key
+from gossip_grpc.core.model.sorted_keys import SortedKeys
 from gossip_grpc.core.replica.store import Store
 from gossip_grpc.errors import LimitError, Reason
 from gossip_grpc.gen.gossip.v1 import cluster_pb2, common_pb2, counter_pb2, event_pb2, kv_pb2, set_pb2
@@ -33,6 +34,7 @@ from gossip_grpc.watch.log import (
     continues_batch,
     event_size,
     follow_log,
+    scope_checksum,
 )
 from gossip_grpc.watch.notices import GapNotice, Notice, PositionNotice
 from gossip_grpc.wire import common, digests, members
@@ -83,12 +85,18 @@ P = TypeVar("P", str, tuple[str, SortKey])
 R = TypeVar("R")
 
 
+def iter_keys(keys: SortedKeys, prefixes: Iterable[str], last: str | None) -> Iterator[str]:
+    """Iterate in order over the keys after `last` that have one of some sorted, disjoint prefixes."""
+    return chain.from_iterable(keys.after(prefix, last) for prefix in prefixes)
+
+
 class _Markers(Generic[R]):
     """Builds the responses that carry no data: RESET, CURRENT and SYNC."""
 
     response: Callable[..., R]
     markers: tuple[int, int, int]  # the enum values of RESET, CURRENT and SYNC
     is_current = False
+    narrowing = ""
 
     def reset_marker(self, cause: str) -> R:
         """Return RESET, which tells the watcher to discard its state because a snapshot follows."""
@@ -113,15 +121,22 @@ class _Markers(Generic[R]):
 
 
 class _PrefixView(_Markers[R], Generic[U, P, R]):
-    """A view of the keys with a prefix, which tracks how far the snapshot has got."""
+    """A view of the keys with a prefix, which tracks how far the snapshot has got.
+
+    Args:
+        parts: the parts of the prefix that the watcher may read, sorted and disjoint; by default all of it.
+    """
 
     call: str
     kind: type[U]
 
-    def __init__(self, store: Store, prefix: str) -> None:
+    def __init__(self, store: Store, prefix: str, parts: tuple[str, ...] = ()) -> None:
         self.scope = f"{self.call} {prefix}"
         self._store = store
-        self.prefix = prefix
+        self._parts = parts or (prefix,)
+        self.prefix = commonprefix(self._parts)  # noqa: RUF071  letters are meant
+        if self._parts != (prefix,):
+            self.narrowing = scope_checksum(repr(self._parts))
         self._reached: P | None = None  # the snapshot's last position; None once it is complete
 
     def change_responses(
@@ -132,10 +147,8 @@ class _PrefixView(_Markers[R], Generic[U, P, R]):
         return (cache.get_or_build(entry, token(entry.number), self._build_response) for entry in found)
 
     def _select_entries(self, entries: list[LogEntry[Update]]) -> list[Any]:
-        kind, prefix, reached = self.kind, self.prefix, self._reached
-        found: list[Any] = [
-            entry for entry in entries if type(entry.item) is kind and entry.item.key.startswith(prefix)
-        ]
+        kind, parts, reached = self.kind, self._parts, self._reached
+        found: list[Any] = [entry for entry in entries if type(entry.item) is kind and entry.item.key.startswith(parts)]
         if reached is not None:
             found = [entry for entry in found if self._position_of(entry.item) <= reached]
         return found
@@ -161,17 +174,20 @@ class KeyValueView(_PrefixView[RegisterUpdate, str, kv_pb2.KeyValueServiceWatchR
     markers = kv_pb2.KEY_VALUE_EVENT_KIND_RESET, kv_pb2.KEY_VALUE_EVENT_KIND_CURRENT, kv_pb2.KEY_VALUE_EVENT_KIND_SYNC
     kind = RegisterUpdate
 
-    def __init__(self, store: Store, prefix: str, cache: EncodedKeyCache | None = None) -> None:
-        super().__init__(store, prefix)
+    def __init__(
+        self, store: Store, prefix: str, cache: EncodedKeyCache | None = None, parts: tuple[str, ...] = ()
+    ) -> None:
+        super().__init__(store, prefix, parts)
         self._cache = cache or EncodedKeyCache()
 
     def snapshot_chunks(self) -> Iterator[Iterable[kv_pb2.KeyValueServiceWatchResponse]]:
         self._reached = LAST_RESERVED
-        while records := self._store.registers.read_range(self.prefix, self._reached, CHUNK_ITEMS, CHUNK_BYTES):
-            self._reached = str(records[-1].slot)
-            if (chunk := self._cache.find_message("snapshot", records)) is None:
-                self._cache.add_message("snapshot", records, chunk := _encode_snapshot_entries(records))
-            yield chunk
+        for prefix in self._parts:
+            while records := self._store.registers.read_range(prefix, self._reached, CHUNK_ITEMS, CHUNK_BYTES):
+                self._reached = str(records[-1].slot)
+                if (chunk := self._cache.find_message("snapshot", records)) is None:
+                    self._cache.add_message("snapshot", records, chunk := _encode_snapshot_entries(records))
+                yield chunk
         self._reached = None
 
     def change_responses(
@@ -225,7 +241,7 @@ class CounterView(_PrefixView[CounterUpdate, str, counter_pb2.CounterServiceWatc
     def snapshot_chunks(self) -> Iterator[Iterable[counter_pb2.CounterServiceWatchResponse]]:
         store = self._store
         self._reached = ""
-        while keys := list(islice(store.counters.keys.after(self.prefix, self._reached), CHUNK_ITEMS)):
+        while keys := list(islice(iter_keys(store.counters.keys, self._parts, self._reached), CHUNK_ITEMS)):
             self._reached = keys[-1]
             kind = counter_pb2.COUNTER_EVENT_KIND_SNAPSHOT
             yield [
@@ -272,7 +288,7 @@ class SetView(_PrefixView[SetUpdate, tuple[str, SortKey], set_pb2.SetServiceWatc
         sets = self._store.sets
         places: list[tuple[str, SortKey]] = []
         size = 0
-        for key in chain([last_key], sets.keys.after(self.prefix, last_key)):
+        for key in chain([last_key], iter_keys(sets.keys, self._parts, last_key)):
             for place in sets.sort_keys(key, last if key == last_key else _START_OF_SET):
                 places.append((key, place))
                 size += len(place[1])

@@ -217,7 +217,7 @@ ASKED = kv_pb2.KeyValueServiceListRequest
         (["a/"], "a", "a/"),
         (["a/", "a/b/"], "", "a/"),
         (["a/", "b/"], "b", "b/"),
-        (["a/", "b/"], "", "choose one of 'a/', 'b/'"),
+        (["a/", "b/"], "", ""),  # the servicer narrows it
         (["a/"], "b/", "may only read names that start with 'a/'"),
         ([], "", "may not read anything"),
     ],
@@ -582,8 +582,6 @@ async def test_a_client_registers_and_finds_only_the_services_of_its_rights(file
         for refused in (client.renew("db", 1), client.resolve("db"), client.deregister("db", 1)):
             with pytest.raises(GossipError, match=r"service is 'db', and the caller may .* 'web'"):
                 await refused
-        with pytest.raises(GossipError, match="service is ''"):
-            await anext(client.watch_service())
 
 
 async def test_a_token_with_5000_prefixes_gets_exactly_those(tmp_path: Path) -> None:
@@ -599,7 +597,12 @@ async def test_a_token_with_5000_prefixes_gets_exactly_those(tmp_path: Path) -> 
             with pytest.raises(PermissionDeniedError, match="and 4995 more"):
                 await client.kv.put(key, "v")
         assert [one.key async for one in client.kv.list("team/4999")] == ["team/4999/x"]
-        with pytest.raises(PermissionDeniedError, match=r"choose one of .* and 106 more"):
-            await anext(client.kv.list("team/49"))
+        await node.kv.put("team/49999/x", "v")
+        assert [one.key async for one in client.kv.list("team/")] == [
+            "team/0/",
+            "team/4999/x",
+            "team/7/b",
+            "team/999/x",
+        ]
         with pytest.raises(GossipError, match="permissions expand it to 5,000 topics"):
             await anext(client.event.subscribe("*"))

@@ -1,8 +1,8 @@
 """Authorizes each client call against the permission that the schema names for its method (`Right` in common.proto).
 
 A method that names no permission cannot be called. A listing, watch or subscription that asks for more than its caller
-may read is narrowed to the permitted prefix. If a listing or watch would span several prefixes, the caller must choose
-one.
+may read is narrowed to the permitted prefixes. A request has room for only one prefix, so the servicer of a listing or
+watch must take its prefixes from `AccessGuard.find_readable`.
 
 The audit log records admin calls and rejected calls, without values or tokens. A client that is rejected repeatedly
 must not flood the log or hide other clients, so each combination of method and host is logged once per
@@ -119,11 +119,12 @@ def _require_publish(rights: Rights, request: Any) -> None:
 def _require_list(data: Data) -> PermissionCheck:
     def check(rights: Rights, request: Any) -> None:
         found = _narrow_prefix(rights.reads.get(data, ()), request.prefix, "prefix")
-        if len(found) > 1:
+        if len(found) == 1:
+            request.prefix = found[0]
+        elif request.DESCRIPTOR.file is history_pb2.DESCRIPTOR:
             raise _permission_error(
                 f"prefix is {format_value(request.prefix)}; choose one of {_format_prefixes(found)}", "prefix"
             )
-        request.prefix = found[0]
 
     return check
 
@@ -156,7 +157,9 @@ def _require_register(rights: Rights, request: Any) -> None:
 
 
 def _require_resolve(rights: Rights, request: Any) -> None:
-    _check_key(rights.reads.get(Data.SERVICE, ()), request.service, "service", "see")
+    allowed = rights.reads.get(Data.SERVICE, ())
+    if request.service or not allowed:  # an empty name asks for all services that the caller may see
+        _check_key(allowed, request.service, "service", "see")
 
 
 def _require_ask(rights: Rights, request: Any) -> None:
@@ -212,6 +215,13 @@ PERMISSION_CHECKS: dict[str, PermissionCheck] = {
     "/grpc.reflection.v1alpha.ServerReflection/": _allow_authenticated,
 }
 """The permission check for each method, or for all methods of a service."""
+
+_WATCHED_DATA = {
+    "/gossip.v1.KeyValueService/Watch": Data.KV,
+    "/gossip.v1.CounterService/Watch": Data.COUNTER,
+    "/gossip.v1.SetService/Watch": Data.SET,
+    "/gossip.v1.DiscoveryService/Watch": Data.SERVICE,
+}
 
 
 def check_for(method: str) -> PermissionCheck | None:
@@ -322,6 +332,7 @@ class AccessGuard:
             return None
         access = self._access
         known = access.current if access else None
+        listed = self._find_listed(method, request, caller)
 
         def check() -> None:
             nonlocal known
@@ -335,10 +346,28 @@ class AccessGuard:
                 self.authorize(method, allowed, caller)
             except LocalError as error:  # retryable, since the client may have the new key or token by now
                 raise NotReadyError(str(error)) from None
-            if allowed != request:
+            still_listed = self._find_listed(method, allowed, caller)
+            if allowed != request or not all(matches_prefix(still_listed, prefix) for prefix in listed):
                 raise _permission_error("the caller may no longer read all of this stream; open a new one")
 
         return check
+
+    def find_readable(self, caller: Caller | None, data: Data, prefix: str) -> tuple[str, ...]:
+        """Return the parts of a prefix that an authorized caller may read. They are sorted, and do not overlap.
+
+        Raises:
+            LocalError: the caller has lost its permission meanwhile.
+        """
+        if caller is None or self._access is None:
+            return (prefix,)
+        return tuple(_narrow_prefix(self._find_rights(caller).reads.get(data, ()), prefix, "prefix"))
+
+    def _find_listed(self, method: RpcMethod, request: Any, caller: Caller) -> tuple[str, ...]:
+        """Return the prefixes to which the servicer narrows a stream; none if the request itself says what it gets."""
+        data = _WATCHED_DATA.get(method.name)
+        if data is None or getattr(request, "service", ""):
+            return ()
+        return self.find_readable(caller, data, getattr(request, "prefix", ""))
 
     def identify_credential(self, caller: Caller) -> Credential:
         """Describe how a caller authenticates, for the list of clients."""

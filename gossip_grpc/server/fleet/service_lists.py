@@ -46,6 +46,7 @@ class _Selection(NamedTuple):
     tags: frozenset[str]
     include_unhealthy: bool
     zone: str
+    readable: tuple[str, ...]  # the prefixes of the services that the watchers may see
 
 
 class _Delta(NamedTuple):
@@ -137,7 +138,9 @@ class _SharedList:
 
     def _is_selected(self, instance: Instance) -> bool:
         selection = self._selection
-        return instances.is_selected(instance, selection.tags, include_unhealthy=selection.include_unhealthy)
+        return instance.service.startswith(selection.readable) and instances.is_selected(
+            instance, selection.tags, include_unhealthy=selection.include_unhealthy
+        )
 
     async def _announce_changes(self) -> None:
         log = self._node.keys.log
@@ -165,16 +168,16 @@ class ServiceWatches:
         self._lists: dict[_Selection, _SharedList] = {}
 
     async def watch_service(
-        self, request: DiscoveryServiceWatchRequest, client: str
+        self, request: DiscoveryServiceWatchRequest, client: str, readable: tuple[str, ...] = ("",)
     ) -> AsyncGenerator[DiscoveryServiceWatchResponse]:
-        """Yield the responses to a valid request.
+        """Yield the responses to a valid request, for the services whose names have a prefix in `readable`.
 
         Raises:
             LimitError: there are too many watchers.
             NotReadyError: the node is stopping.
         """
         node, salt = self._node, random.getrandbits(32)
-        with self._join_list(request, client) as shared:
+        with self._join_list(request, client, readable) as shared:
             sent = None
             while not (shared.is_closed or node.keys.log.closed or node.engine.leaving):
                 seen, version = shared.wakeups.count, shared.read_version()
@@ -185,8 +188,12 @@ class ServiceWatches:
         raise NotReadyError("the node is stopping; watch another one", reason=Reason.STOPPING)
 
     @contextlib.contextmanager
-    def _join_list(self, request: DiscoveryServiceWatchRequest, client: str) -> Iterator[_SharedList]:
-        selection = _Selection(request.service, frozenset(request.tags), request.include_unhealthy, request.zone)
+    def _join_list(
+        self, request: DiscoveryServiceWatchRequest, client: str, readable: tuple[str, ...]
+    ) -> Iterator[_SharedList]:
+        selection = _Selection(
+            request.service, frozenset(request.tags), request.include_unhealthy, request.zone, readable
+        )
         with self._node.keys.track_watcher(client, RegisterUpdate, instances.prefix_of(request.service)):
             self._node.keys.refresh(if_store_changed=True)
             if (shared := self._lists.get(selection)) is None:

@@ -16,9 +16,10 @@ from gossip_grpc.core.writing.hit_buffer import FLUSH_INTERVAL, MAX_BUFFERED_KEY
 from gossip_grpc.errors import LimitError, LocalError
 from gossip_grpc.gen.gossip.v1 import common_pb2, counter_pb2_grpc
 from gossip_grpc.gen.gossip.v1 import counter_pb2 as pb
+from gossip_grpc.security.access import Data
 from gossip_grpc.server.running_node import RunningNode
 from gossip_grpc.server.servicers.limiters import LimiterCalls
-from gossip_grpc.watch.views import CounterView
+from gossip_grpc.watch.views import CounterView, iter_keys
 from gossip_grpc.wire import common
 
 MAX_LIMIT_ENTRIES = 1_000
@@ -116,9 +117,10 @@ class CounterServicer(counter_pb2_grpc.CounterServiceServicer):
 
     async def List(self, request: pb.CounterServiceListRequest, context: Any) -> pb.CounterServiceListResponse:
         await self._prepare_read(request, context)
+        parts = self._node.guard.find_readable(context, Data.COUNTER, request.prefix)
 
-        def counters(prefix: str, last: str | None) -> Iterator[tuple[str, pb.Counter]]:
-            for key in self._store.counters.keys.after(prefix, last):
+        def counters(_: str, last: str | None) -> Iterator[tuple[str, pb.Counter]]:
+            for key in iter_keys(self._store.counters.keys, parts, last):
                 yield key, self._encode_counter(key)
 
         items, token = await self._node.list_page("counter", request, counters)
@@ -127,10 +129,11 @@ class CounterServicer(counter_pb2_grpc.CounterServiceServicer):
     async def Watch(
         self, request: pb.CounterServiceWatchRequest, context: Any
     ) -> AsyncIterator[pb.CounterServiceWatchResponse]:
+        view = partial(CounterView, parts=self._node.guard.find_readable(context, Data.COUNTER, request.prefix))
         self._hits.counter_watchers += 1
         try:
             self._node.flush_hits()
-            async with contextlib.aclosing(self._node.watch(CounterView, request, context)) as responses:
+            async with contextlib.aclosing(self._node.watch(view, request, context)) as responses:
                 async for response in responses:
                     yield response
         finally:
@@ -255,17 +258,17 @@ class CounterServicer(counter_pb2_grpc.CounterServiceServicer):
         await self._prepare_read(request, context)
         now, windows = self._node.driver.now(), self._store.windows
         _, length, number = self._find_window(request, "", now, request.ago)
+        parts = self._node.guard.find_readable(context, Data.COUNTER, request.prefix)
 
-        def counters(prefix: str, last: str | None) -> Iterator[tuple[str, pb.Counter]]:
-            for key in windows.keys(length, number).after(prefix, last):
+        def counters(_: str, last: str | None) -> Iterator[tuple[str, pb.Counter]]:
+            for key in iter_keys(windows.keys(length, number), parts, last):
                 window = Window(key, length, number)
                 if windows.is_readable(window, self._store.unix_milliseconds(now)):
                     yield key, self._encode_window(window, now)
 
         items, token = await self._node.list_page(f"window {length} {request.ago}", request, counters)
-        lengths = [
-            common.encode_duration(one / 1000) for one in sorted(windows.lengths(request.prefix))[:MAX_LISTED_LENGTHS]
-        ]
+        in_use = sorted({length for prefix in parts for length in windows.lengths(prefix)})
+        lengths = [common.encode_duration(one / 1000) for one in in_use[:MAX_LISTED_LENGTHS]]
         return pb.CounterServiceListWindowResponse(counters=items, next_page_token=token, window_lengths=lengths)
 
     async def _wait_for_disk(self) -> None:

@@ -19,6 +19,7 @@ from gossip_grpc.discovery.unreachable import iter_with_unreachable
 from gossip_grpc.errors import LocalError, NotReadyError, ProtocolError, Reason
 from gossip_grpc.gen.gossip.v1 import common_pb2, discovery_pb2, discovery_pb2_grpc
 from gossip_grpc.peers.urgent import DISK_WAIT_TIMEOUT
+from gossip_grpc.security.access import Data
 from gossip_grpc.server.access import callers
 from gossip_grpc.server.fleet.service_lists import ServiceWatches
 from gossip_grpc.server.methods import client_of
@@ -148,8 +149,9 @@ class DiscoveryServicer(discovery_pb2_grpc.DiscoveryServiceServicer):
             instances.check_service(request.service)
         instances.check_tags(request.tags)
         instances.check_zone(request.zone)
+        readable = self._node.guard.find_readable(context, Data.SERVICE, request.service)
         await self._wait_until_readable(request, context)
-        async with aclosing(self._watches.watch_service(request, client_of(context))) as responses:
+        async with aclosing(self._watches.watch_service(request, client_of(context), readable)) as responses:
             async for response in responses:
                 yield response
 
@@ -160,12 +162,15 @@ class DiscoveryServicer(discovery_pb2_grpc.DiscoveryServiceServicer):
             instances.check_service(request.service)
         await self._wait_until_readable(request, context)
         store = self._node.engine.store
+        readable = self._node.guard.find_readable(context, Data.SERVICE, request.service)
 
         def items(_: str, last: str | None) -> Iterator[tuple[str, discovery_pb2.Instance]]:
             if request.include_unreachable:
                 membership = self._node.engine.view.membership
-                return iter_with_unreachable(store, membership, request.service, last, self._node.driver.now())
-            return instances.iter_instances(store, request.service, last)
+                listed = iter_with_unreachable(store, membership, request.service, last, self._node.driver.now())
+            else:
+                listed = instances.iter_instances(store, request.service, last)
+            return (item for item in listed if item[1].service.startswith(readable))
 
         found, token = await self._node.list_page(f"service {request.service}", request, items)
         return discovery_pb2.DiscoveryServiceListResponse(

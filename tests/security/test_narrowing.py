@@ -1,0 +1,135 @@
+"""A token sees its own part: listings and watches are narrowed to all of its prefixes."""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import AsyncIterator
+from pathlib import Path
+from typing import Any
+
+import grpc.aio
+import pytest
+from google.protobuf.message_factory import GetMessageClass
+
+from gossip_grpc import Node
+from gossip_grpc.gen.gossip.v1 import common_pb2, kv_pb2
+from gossip_grpc.security.access import Role
+from gossip_grpc.server.access import certificates
+from gossip_grpc.server.transport.listeners import CLIENT_SERVICES
+from tests.processes import DEADLINE
+from tests.security.test_access import TOKENS, access, of_role, serving
+
+OWN = ["b-mine1", "b-mine2", "d-mine3"]
+FOREIGN = ["a-foreign", "c-foreign", "e-foreign"]
+
+LISTINGS = {
+    f"{service.name}/{method.name}": method
+    for service in CLIENT_SERVICES
+    for method in service.methods
+    if method.GetOptions().Extensions[common_pb2.rule].right in (common_pb2.RIGHT_READ_PREFIX, common_pb2.RIGHT_RESOLVE)
+    and method.name != "Resolve"
+    and service.name != "HistoryService"
+}
+"""Taken from the schema, so that a new method is tested too."""
+
+REQUIRED_FIELDS: dict[str, dict[str, Any]] = {"CounterService/ListWindow": {"window": {"seconds": 31_536_000}}}
+
+
+async def write_everything(node: Node, names: list[str]) -> None:
+    for name in names:
+        await node.kv.put(name, "v")
+        await node.counter.add(name, 1)
+        await node.counter.add(name, 1, window=31_536_000)
+        await node.set.add(name, "element")
+        await node.renew(name, 80, ttl=600)
+
+
+def allow(directory: Path, *prefixes: str) -> str:
+    return access(directory / "access.toml", of_role(Role.READ, prefixes=list(prefixes)))
+
+
+@pytest.fixture
+async def shared(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> AsyncIterator[tuple[Node, grpc.aio.Channel]]:
+    monkeypatch.setattr(certificates, "CREDENTIALS_POLL_INTERVAL", 0.02)
+    async with (
+        serving(access_file=allow(tmp_path, "b-", "bb-", "d-"), history_prefixes="*") as node,
+        grpc.aio.insecure_channel(node.client_address) as channel,
+        asyncio.timeout(DEADLINE),
+    ):
+        await write_everything(node, OWN + FOREIGN)
+        yield node, channel
+
+
+def call(channel: grpc.aio.Channel, name: str, **fields: Any) -> Any:
+    method = LISTINGS[name]
+    request: Any = GetMessageClass(method.input_type)(**REQUIRED_FIELDS.get(name, {}), **fields)
+    create: Any = channel.unary_stream if method.server_streaming else channel.unary_unary
+    send = create(f"/gossip.v1.{name}", type(request).SerializeToString, GetMessageClass(method.output_type).FromString)
+    return send(request, metadata=[("authorization", f"Bearer {TOKENS[Role.READ]}")])
+
+
+async def read_until(stream: Any, text: str) -> list[Any]:
+    responses = [await stream.read()]
+    while text not in str(responses[-1]):
+        responses.append(await stream.read())
+    return responses
+
+
+async def test_every_listing_has_all_of_a_tokens_prefixes_and_nothing_else(shared: tuple[Node, Any]) -> None:
+    for name in (name for name, method in LISTINGS.items() if not method.server_streaming):
+        for page_size in (1, 2, 100):
+            pages = [await call(shared[1], name, page_size=page_size)]
+            while token := pages[-1].next_page_token:
+                pages.append(await call(shared[1], name, page_size=page_size, page_token=token))
+            text = "".join(map(str, pages))
+            assert [text.count(f'"{key}"') for key in OWN + FOREIGN] == [1, 1, 1, 0, 0, 0], (name, page_size)
+
+
+async def test_every_watch_has_all_of_a_tokens_prefixes_and_nothing_else(shared: tuple[Node, Any]) -> None:
+    node, channel = shared
+    streams = {name: call(channel, name) for name, method in LISTINGS.items() if method.server_streaming}
+    seen = {name: await read_until(stream, OWN[-1]) for name, stream in streams.items()}
+    await write_everything(node, ["c-foreign-later", "b-later"])
+    for name, stream in streams.items():
+        text = "".join(map(str, seen[name] + await read_until(stream, "b-later")))
+        assert all(key in text for key in OWN), name
+        assert "foreign" not in text, name
+
+
+async def test_every_watch_ends_when_its_token_loses_a_prefix(shared: tuple[Node, Any], tmp_path: Path) -> None:
+    streams = [call(shared[1], name) for name, method in LISTINGS.items() if method.server_streaming]
+    for stream in streams:
+        await stream.read()
+    allow(tmp_path, "b-", "bb-")
+    for stream in streams:
+        with pytest.raises(grpc.aio.AioRpcError, match="may no longer read all"):
+            await read_until(stream, "never")
+
+
+async def test_a_watch_resumes_unless_its_token_has_other_prefixes(shared: tuple[Node, Any], tmp_path: Path) -> None:
+    _, channel = shared
+    watch = "KeyValueService/Watch"
+    token = (await read_until(call(channel, watch), "CURRENT"))[-1].resume_token
+    assert (await call(channel, watch, resume_token=token).read()).kind == kv_pb2.KEY_VALUE_EVENT_KIND_CURRENT
+
+    async def list_keys() -> list[str]:
+        return [entry.key for entry in (await call(channel, "KeyValueService/List")).entries]
+
+    for prefixes, keys in ((("b-", "c-", "d-"), [*OWN[:2], "c-foreign", OWN[2]]), (("d-",), OWN[2:])):
+        allow(tmp_path, *prefixes)
+        while await list_keys() != keys:  # noqa: ASYNC110  there is no event to wait for
+            await asyncio.sleep(0.01)
+        first, *snapshot, _ = await read_until(call(channel, watch, resume_token=token), "CURRENT")
+        assert (first.kind, [each.key for each in snapshot]) == (kv_pb2.KEY_VALUE_EVENT_KIND_RESET, keys)
+
+
+async def test_large_values_of_several_prefixes_are_paged(shared: tuple[Node, Any]) -> None:
+    node, channel = shared
+    keys = [f"{prefix}large{number}" for prefix in ("b-", "bb-", "d-") for number in range(12)]
+    for key in keys:
+        await node.kv.put(key, bytes(200_000))
+    pages = [await call(channel, "KeyValueService/List")]
+    while token := pages[-1].next_page_token:
+        pages.append(await call(channel, "KeyValueService/List", page_token=token))
+    assert len(pages) > 1
+    assert [entry.key for page in pages for entry in page.entries] == sorted(keys + OWN)
