@@ -2818,7 +2818,10 @@ type ClusterServiceWaitForCopiesRequest struct {
 	Durability Durability `protobuf:"varint,5,opt,name=durability,proto3,enum=gossip.v1.Durability" json:"durability,omitempty"`
 	// How long to wait, from 1 ms to 30 days. An earlier deadline of the call shortens it. Absent: until shortly before
 	// the deadline, or 5 s without one.
-	Timeout       *durationpb.Duration `protobuf:"bytes,6,opt,name=timeout,proto3" json:"timeout,omitempty"`
+	Timeout *durationpb.Duration `protobuf:"bytes,6,opt,name=timeout,proto3" json:"timeout,omitempty"`
+	// Whether to wait for all writes that the connected node has, besides those of `session`. Nodes up to 0.8.0 ignore
+	// this field. Default: false.
+	AllWrites     bool `protobuf:"varint,7,opt,name=all_writes,json=allWrites,proto3" json:"all_writes,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -2893,6 +2896,13 @@ func (x *ClusterServiceWaitForCopiesRequest) GetTimeout() *durationpb.Duration {
 		return x.Timeout
 	}
 	return nil
+}
+
+func (x *ClusterServiceWaitForCopiesRequest) GetAllWrites() bool {
+	if x != nil {
+		return x.AllWrites
+	}
+	return false
 }
 
 // Response of WaitForCopies.
@@ -3964,7 +3974,7 @@ const file_gossip_v1_cluster_proto_rawDesc = "" +
 	"\atimeout\x18\x01 \x01(\v2\x19.google.protobuf.DurationR\atimeout\"i\n" +
 	"(ClusterServiceLeaveAfterHandoverResponse\x12\x14\n" +
 	"\x05peers\x18\x01 \x01(\rR\x05peers\x12'\n" +
-	"\x06copies\x18\x02 \x03(\v2\x0f.gossip.v1.CopyR\x06copies\"\x87\x02\n" +
+	"\x06copies\x18\x02 \x03(\v2\x0f.gossip.v1.CopyR\x06copies\"\xa6\x02\n" +
 	"\"ClusterServiceWaitForCopiesRequest\x12,\n" +
 	"\asession\x18\x01 \x01(\v2\x12.gossip.v1.SessionR\asession\x12\x14\n" +
 	"\x05nodes\x18\x02 \x01(\rR\x05nodes\x12\x1d\n" +
@@ -3974,7 +3984,9 @@ const file_gossip_v1_cluster_proto_rawDesc = "" +
 	"\n" +
 	"durability\x18\x05 \x01(\x0e2\x15.gossip.v1.DurabilityR\n" +
 	"durability\x123\n" +
-	"\atimeout\x18\x06 \x01(\v2\x19.google.protobuf.DurationR\atimeout\"N\n" +
+	"\atimeout\x18\x06 \x01(\v2\x19.google.protobuf.DurationR\atimeout\x12\x1d\n" +
+	"\n" +
+	"all_writes\x18\a \x01(\bR\tallWrites\"N\n" +
 	"#ClusterServiceWaitForCopiesResponse\x12'\n" +
 	"\x06copies\x18\x01 \x03(\v2\x0f.gossip.v1.CopyR\x06copies\"\x1d\n" +
 	"\x1bClusterServiceBackupRequest\"S\n" +

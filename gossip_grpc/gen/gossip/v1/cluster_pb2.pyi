@@ -1440,6 +1440,7 @@ class ClusterServiceWaitForCopiesRequest(google.protobuf.message.Message):
     ZONE_FIELD_NUMBER: builtins.int
     DURABILITY_FIELD_NUMBER: builtins.int
     TIMEOUT_FIELD_NUMBER: builtins.int
+    ALL_WRITES_FIELD_NUMBER: builtins.int
     nodes: builtins.int
     """How many members besides the connected node must hold the writes, at most 100. Default: 1."""
     other_site: builtins.bool
@@ -1449,6 +1450,10 @@ class ClusterServiceWaitForCopiesRequest(google.protobuf.message.Message):
     durability: gossip_grpc.gen.gossip.v1.common_pb2.Durability.ValueType
     """Where a copy must be. With DISK, members without a data directory do not count. Default: on the disk of a member
     that has one, and otherwise in its memory.
+    """
+    all_writes: builtins.bool
+    """Whether to wait for all writes that the connected node has, besides those of `session`. Nodes up to 0.8.0 ignore
+    this field. Default: false.
     """
     @property
     def session(self) -> gossip_grpc.gen.gossip.v1.common_pb2.Session:
@@ -1469,9 +1474,10 @@ class ClusterServiceWaitForCopiesRequest(google.protobuf.message.Message):
         zone: builtins.str = ...,
         durability: gossip_grpc.gen.gossip.v1.common_pb2.Durability.ValueType = ...,
         timeout: google.protobuf.duration_pb2.Duration | None = ...,
+        all_writes: builtins.bool = ...,
     ) -> None: ...
     def HasField(self, field_name: typing.Literal["session", b"session", "timeout", b"timeout"]) -> builtins.bool: ...
-    def ClearField(self, field_name: typing.Literal["durability", b"durability", "nodes", b"nodes", "other_site", b"other_site", "session", b"session", "timeout", b"timeout", "zone", b"zone"]) -> None: ...
+    def ClearField(self, field_name: typing.Literal["all_writes", b"all_writes", "durability", b"durability", "nodes", b"nodes", "other_site", b"other_site", "session", b"session", "timeout", b"timeout", "zone", b"zone"]) -> None: ...
 
 global___ClusterServiceWaitForCopiesRequest = ClusterServiceWaitForCopiesRequest
 

@@ -113,8 +113,9 @@ class ClusterServiceStub:
         gossip_grpc.gen.gossip.v1.cluster_pb2.ClusterServiceLeaveAfterHandoverResponse,
     ]
     """Like Leave, but first waits until another member has confirmed all data of this node: on its disk, if this node has
-    a disk. The node rejects writes during the last part of the wait. After DEADLINE_EXCEEDED, reason COPIES_MISSING,
-    or a cancellation, the node stays a member and accepts writes. Nodes up to 0.7.0 return UNIMPLEMENTED.
+    a disk. The node rejects writes during the last part of the wait, for at most 10 s at a time. After
+    DEADLINE_EXCEEDED, reason COPIES_MISSING, or a cancellation, the node stays a member and accepts writes. Nodes up to
+    0.7.0 return UNIMPLEMENTED.
     """
 
     WaitForCopies: grpc.UnaryUnaryMultiCallable[
@@ -125,7 +126,19 @@ class ClusterServiceStub:
     survives the loss of this node, but can still lose a conflict against a concurrent write.
 
     A timeout undoes nothing. It gives DEADLINE_EXCEEDED, reason COPIES_MISSING, and `copies` in the ErrorInfo metadata
-    names the members that have confirmed. Nodes up to 0.7.0 return UNIMPLEMENTED, and confirm no copy.
+    names the members that have confirmed. Nodes up to 0.7.0 return UNIMPLEMENTED, and confirm no copy. If a write was
+    lost with its node, the error is DATA_LOSS, reason SESSION_LOST.
+
+    Only `session` proves a caller's writes, because another node may respond than the one that accepted them. A client
+    library therefore follows these rules, even if it keeps no session for reads:
+
+    1. Merge the `session` of every write's response into a token of its own, which only this call sends. No other
+       call's SESSION_LOST changes that token, and a successful wait does not clear it.
+    2. Also keep the highest sequence for each origin and each value of `sequence / 8192`, and send these in `dots`. A
+       node skips more sequences than that after a crash, so later writes cannot hide a lost one.
+    3. After SESSION_LOST from this call, keep the lost writes until the caller's next write, so that repeating the wait
+       fails again.
+    4. A call without `session` concerns one node. Do not retry it at another address.
     """
 
     Backup: grpc.UnaryStreamMultiCallable[
@@ -240,8 +253,9 @@ class ClusterServiceAsyncStub:
         gossip_grpc.gen.gossip.v1.cluster_pb2.ClusterServiceLeaveAfterHandoverResponse,
     ]
     """Like Leave, but first waits until another member has confirmed all data of this node: on its disk, if this node has
-    a disk. The node rejects writes during the last part of the wait. After DEADLINE_EXCEEDED, reason COPIES_MISSING,
-    or a cancellation, the node stays a member and accepts writes. Nodes up to 0.7.0 return UNIMPLEMENTED.
+    a disk. The node rejects writes during the last part of the wait, for at most 10 s at a time. After
+    DEADLINE_EXCEEDED, reason COPIES_MISSING, or a cancellation, the node stays a member and accepts writes. Nodes up to
+    0.7.0 return UNIMPLEMENTED.
     """
 
     WaitForCopies: grpc.aio.UnaryUnaryMultiCallable[
@@ -252,7 +266,19 @@ class ClusterServiceAsyncStub:
     survives the loss of this node, but can still lose a conflict against a concurrent write.
 
     A timeout undoes nothing. It gives DEADLINE_EXCEEDED, reason COPIES_MISSING, and `copies` in the ErrorInfo metadata
-    names the members that have confirmed. Nodes up to 0.7.0 return UNIMPLEMENTED, and confirm no copy.
+    names the members that have confirmed. Nodes up to 0.7.0 return UNIMPLEMENTED, and confirm no copy. If a write was
+    lost with its node, the error is DATA_LOSS, reason SESSION_LOST.
+
+    Only `session` proves a caller's writes, because another node may respond than the one that accepted them. A client
+    library therefore follows these rules, even if it keeps no session for reads:
+
+    1. Merge the `session` of every write's response into a token of its own, which only this call sends. No other
+       call's SESSION_LOST changes that token, and a successful wait does not clear it.
+    2. Also keep the highest sequence for each origin and each value of `sequence / 8192`, and send these in `dots`. A
+       node skips more sequences than that after a crash, so later writes cannot hide a lost one.
+    3. After SESSION_LOST from this call, keep the lost writes until the caller's next write, so that repeating the wait
+       fails again.
+    4. A call without `session` concerns one node. Do not retry it at another address.
     """
 
     Backup: grpc.aio.UnaryStreamMultiCallable[
@@ -391,8 +417,9 @@ class ClusterServiceServicer(metaclass=abc.ABCMeta):
         context: _ServicerContext,
     ) -> typing.Union[gossip_grpc.gen.gossip.v1.cluster_pb2.ClusterServiceLeaveAfterHandoverResponse, collections.abc.Awaitable[gossip_grpc.gen.gossip.v1.cluster_pb2.ClusterServiceLeaveAfterHandoverResponse]]:
         """Like Leave, but first waits until another member has confirmed all data of this node: on its disk, if this node has
-        a disk. The node rejects writes during the last part of the wait. After DEADLINE_EXCEEDED, reason COPIES_MISSING,
-        or a cancellation, the node stays a member and accepts writes. Nodes up to 0.7.0 return UNIMPLEMENTED.
+        a disk. The node rejects writes during the last part of the wait, for at most 10 s at a time. After
+        DEADLINE_EXCEEDED, reason COPIES_MISSING, or a cancellation, the node stays a member and accepts writes. Nodes up to
+        0.7.0 return UNIMPLEMENTED.
         """
 
     @abc.abstractmethod
@@ -405,7 +432,19 @@ class ClusterServiceServicer(metaclass=abc.ABCMeta):
         survives the loss of this node, but can still lose a conflict against a concurrent write.
 
         A timeout undoes nothing. It gives DEADLINE_EXCEEDED, reason COPIES_MISSING, and `copies` in the ErrorInfo metadata
-        names the members that have confirmed. Nodes up to 0.7.0 return UNIMPLEMENTED, and confirm no copy.
+        names the members that have confirmed. Nodes up to 0.7.0 return UNIMPLEMENTED, and confirm no copy. If a write was
+        lost with its node, the error is DATA_LOSS, reason SESSION_LOST.
+
+        Only `session` proves a caller's writes, because another node may respond than the one that accepted them. A client
+        library therefore follows these rules, even if it keeps no session for reads:
+
+        1. Merge the `session` of every write's response into a token of its own, which only this call sends. No other
+           call's SESSION_LOST changes that token, and a successful wait does not clear it.
+        2. Also keep the highest sequence for each origin and each value of `sequence / 8192`, and send these in `dots`. A
+           node skips more sequences than that after a crash, so later writes cannot hide a lost one.
+        3. After SESSION_LOST from this call, keep the lost writes until the caller's next write, so that repeating the wait
+           fails again.
+        4. A call without `session` concerns one node. Do not retry it at another address.
         """
 
     @abc.abstractmethod
