@@ -12,6 +12,9 @@ from pathlib import Path
 from typing import Any
 
 from gossip_grpc import AsyncClient, Node
+from gossip_grpc.core.model.changes import Area
+from gossip_grpc.core.model.records import Kind
+from gossip_grpc.storage import copies
 
 FOLDER = Path(__file__).parent
 
@@ -20,6 +23,17 @@ WINDOW = 366 * 86_400
 
 LONG = 300
 """The length from which a value is recorded as its hash."""
+
+
+def read_own_address(directory: Path) -> str:
+    """The address that the recorded node advertised. At another one it could be a clone, and begin a new generation."""
+    own = Kind.MEMBER, copies.inspect(directory).head.node_id, Area.SLOT
+    [address] = [
+        kept.record.content.peer_address
+        for kept in copies.read_stored_records(directory)
+        if (kept.record.kind, kept.record.slot, kept.area) == own
+    ]
+    return str(address)
 
 
 async def read(client: AsyncClient | Node) -> dict[str, Any]:

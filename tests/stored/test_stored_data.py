@@ -18,15 +18,14 @@ from typing import Any
 import pytest
 
 from gossip_grpc import Config, Node
-from gossip_grpc.core.model.changes import Area
-from gossip_grpc.core.model.records import Kind, Origin
+from gossip_grpc.core.model.records import Origin
 from gossip_grpc.core.replica.store import Store
 from gossip_grpc.errors import ConfigError
 from gossip_grpc.storage import copies, files, schema
 from gossip_grpc.storage.schema import ClockOffsets, Head, OriginTable
 from gossip_grpc.storage.writer import Storage
 from tests.core.crdt.world import World, content
-from tests.stored import FOLDER, read
+from tests.stored import FOLDER, read, read_own_address
 
 RECORDED = sorted(path.name.removesuffix(".json") for path in FOLDER.glob("*.json"))
 """As `FORMAT-COMMIT`."""
@@ -74,17 +73,12 @@ async def test_all_data_stored_by_an_earlier_version_is_readable(
     began = held.pop("at") - time.monotonic()
     monkeypatch.setattr(time, "time", lambda: began + time.monotonic())  # some values expire after years
     free = "127.0.0.1:0"
-    [own] = [
-        kept.record
-        for kept in copies.read_stored_records(path)
-        if (kept.record.kind, kept.record.slot, kept.area) == (Kind.MEMBER, head.node_id, Area.SLOT)
-    ]
     config = Config(
         node_id=head.node_id,
         cluster=head.cluster,
         data_dir=str(path),
         peer_listen=free,
-        advertise=own.content.peer_address,  # at another address, the node could be a clone and begin a new generation
+        advertise=read_own_address(path),
         client_listen=free,
         bootstrap_window=0.1,
     )
