@@ -14,7 +14,7 @@ PACKAGE = Path(gossip_grpc.__file__).parent
 CORE = PACKAGE / "core"
 TABLE = PACKAGE.parent / "docs/source.md"
 
-SHARED = [PACKAGE / f"common/{name}.py" for name in ("rate_limit", "request_ids", "session_tokens")]
+SHARED = [PACKAGE / f"common/{name}.py" for name in ("backoff", "rate_limit", "request_ids", "session_tokens")]
 """Pure as the core is: clients use it too."""
 
 OURS = ("gossip_grpc.core", "gossip_grpc.errors", *(f"gossip_grpc.common.{path.stem}" for path in SHARED))

@@ -9,9 +9,10 @@ from __future__ import annotations
 from collections.abc import Callable
 from dataclasses import dataclass
 
+from gossip_grpc.common.backoff import Backoff
 from gossip_grpc.security.tls import explain_tls_failure
 
-MIN_HANDSHAKE_BACKOFF, MAX_HANDSHAKE_BACKOFF, HANDSHAKE_BACKOFF_FACTOR = 4.0, 300.0, 10
+HANDSHAKE_BACKOFF = Backoff(4.0, 300.0, factor=10.0)
 """Seconds between attempts at one address. The first is short, because a peer that stops can fail a handshake too."""
 
 BACKOFF_PER_ADDRESS = 75.0
@@ -23,6 +24,7 @@ class _Failure:
     error: str
     backoff: float
     retry_at: float
+    retries: int = 0
     is_retrying: bool = False
 
 
@@ -56,13 +58,13 @@ class HandshakeBackoff:
         if failure is None:
             if not self._is_metered(address):
                 return False
-            recent = now - MAX_HANDSHAKE_BACKOFF  # the other addresses are no longer dialled
+            recent = now - HANDSHAKE_BACKOFF.maximum  # the other addresses are no longer dialled
             self._failures = {key: one for key, one in self._failures.items() if one.retry_at > recent}
-            self._failures[address] = _Failure(error, MIN_HANDSHAKE_BACKOFF, now + MIN_HANDSHAKE_BACKOFF)
+            self._failures[address] = _Failure(error, HANDSHAKE_BACKOFF.initial, now + HANDSHAKE_BACKOFF.initial)
         elif failure.is_retrying:  # concurrent calls that fail together count once
-            limit = min(BACKOFF_PER_ADDRESS * len(self._failures), MAX_HANDSHAKE_BACKOFF)
-            backoff = min(HANDSHAKE_BACKOFF_FACTOR * failure.backoff, limit)
-            self._failures[address] = _Failure(error, backoff, now + backoff)
+            retries = failure.retries + 1
+            backoff = min(HANDSHAKE_BACKOFF.delay(retries), BACKOFF_PER_ADDRESS * len(self._failures))
+            self._failures[address] = _Failure(error, backoff, now + backoff, retries)
         return True
 
     def clear_address(self, address: str) -> None:

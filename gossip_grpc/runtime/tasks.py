@@ -15,16 +15,14 @@ from functools import partial
 from pathlib import Path
 from typing import Any, TypeVar
 
+from gossip_grpc.common.backoff import Backoff
 from gossip_grpc.runtime.logs import LogRateLimiter, get_logger
 from gossip_grpc.runtime.process import current_process
 
 T = TypeVar("T")
 
-INITIAL_BACKOFF = 0.25
-"""Seconds before a failed task restarts. Each further failure doubles the delay."""
-
-MAX_BACKOFF = 10.0
-"""Maximum seconds before a restart. A task that has run for longer than this starts over at the initial backoff."""
+RESTART_BACKOFF = Backoff(0.25, 10.0)
+"""The delay before a failed task restarts. A task that has run for longer than the maximum starts over."""
 
 FAILURE_LOG_PERIOD = 600.0
 """Seconds before the same failure is logged again."""
@@ -121,7 +119,7 @@ class TaskSupervisor:
     async def _run_with_restarts(
         self, task_name: str, work: Callable[[], Coroutine[Any, Any, None]], *, ends: bool, facts: dict[str, object]
     ) -> None:
-        backoff = INITIAL_BACKOFF
+        retries = 0
         while True:
             started_at = time.monotonic()
             try:
@@ -133,10 +131,10 @@ class TaskSupervisor:
                 if isinstance(error, asyncio.CancelledError) and is_cancelled():
                     raise
                 self.report_failure(task_name, error, **facts)
-            if time.monotonic() - started_at > MAX_BACKOFF:
-                backoff = INITIAL_BACKOFF
-            await asyncio.sleep(backoff)
-            backoff = min(2 * backoff, MAX_BACKOFF)
+            if time.monotonic() - started_at > RESTART_BACKOFF.maximum:
+                retries = 0
+            await asyncio.sleep(RESTART_BACKOFF.delay(retries))
+            retries += 1
 
 
 def run_in_daemon_thread(name: str, work: Callable[[], T]) -> asyncio.Future[T]:

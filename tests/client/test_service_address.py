@@ -17,9 +17,9 @@ import pytest
 from gossip_grpc import AsyncClient, Client, ClusterKeyFile, DeadlineError, Node, UnavailableError
 from gossip_grpc.cli.template import _find_failover_delay
 from gossip_grpc.client.transport import chooser, failover, loop_pool, node_choice, pool, probes, stream_moves
-from gossip_grpc.client.transport.backoff import Backoff
 from gossip_grpc.client.transport.blocking_pool import BlockingPool
 from gossip_grpc.client.transport.node_state import Report
+from gossip_grpc.common.backoff import Backoff
 from gossip_grpc.errors import LocalError, Reason
 from gossip_grpc.security.cluster_key import new_key
 from gossip_grpc.server.fleet import heartbeats
@@ -41,7 +41,7 @@ def _hurry(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(node_choice, "CHECK_INTERVAL", 0.05)
     monkeypatch.setattr(node_choice, "PARTITION_CONFIRMATION", 0.02)
     monkeypatch.setattr(stream_moves, "PLANNED_OVERLAP_PERIOD", 0.5)
-    monkeypatch.setattr(pool, "CONNECT_TIMEOUTS", Backoff(0.1, 16.0, jitter=0.0))
+    monkeypatch.setattr(pool, "CONNECT_TIMEOUTS", Backoff(0.1, 16.0))
     monkeypatch.setattr(heartbeats, "MIN_HEARTBEAT_INTERVAL", 0.05)
     monkeypatch.setattr(heartbeats, "MIN_TOLERATED_DELAY", DEADLINE)  # a busy machine must not cause a move
     monkeypatch.setattr(heartbeats, "MAX_TOLERATED_DELAY", DEADLINE)

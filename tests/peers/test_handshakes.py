@@ -7,6 +7,7 @@ from itertools import product
 import pytest
 
 from gossip_grpc import Node
+from gossip_grpc.common.backoff import Backoff
 from gossip_grpc.peers import handshakes
 from gossip_grpc.peers.handshakes import HandshakeBackoff
 from gossip_grpc.security import tls
@@ -43,7 +44,7 @@ def test_another_failure_ends_the_backoff_and_an_unmetered_address_has_none():
 @pytest.mark.long
 async def test_a_branch_that_has_missed_a_key_rotation(tmp_path, monkeypatch):
     monkeypatch.setattr(certificates, "CREDENTIALS_POLL_INTERVAL", 0.02)
-    monkeypatch.setattr(handshakes, "MIN_HANDSHAKE_BACKOFF", 3600.0)
+    monkeypatch.setattr(handshakes, "HANDSHAKE_BACKOFF", Backoff(3600.0, 3600.0))
     office_key, shop_key = (write(tmp_path / f"{name}.key", KEYS[0]) for name in ("office", "shop"))
     async with AsyncExitStack() as stack:
         office = Node(config("hub", profile="wan", zone="office", cluster_key_file=office_key))

@@ -9,6 +9,7 @@ from typing import Any
 
 import pytest
 
+from gossip_grpc.common.backoff import Backoff
 from gossip_grpc.runtime import tasks
 from gossip_grpc.runtime.tasks import TaskSupervisor
 from tests.processes import DEADLINE
@@ -16,7 +17,7 @@ from tests.processes import DEADLINE
 
 @pytest.fixture(autouse=True)
 def soon(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(tasks, "INITIAL_BACKOFF", 0.001)
+    monkeypatch.setattr(tasks, "RESTART_BACKOFF", Backoff(0.001, 10.0))
 
 
 def failing(*outcomes: BaseException | None) -> tuple[Callable[[], Coroutine[Any, Any, None]], asyncio.Event]:
@@ -83,7 +84,7 @@ async def test_backoff_grows_and_the_same_error_is_logged_once(monkeypatch: pyte
         await asleep(0)
 
     monkeypatch.setattr(asyncio, "sleep", sleep)
-    monkeypatch.setattr(tasks, "INITIAL_BACKOFF", 1.0)
+    monkeypatch.setattr(tasks, "RESTART_BACKOFF", Backoff(1.0, 10.0))
     work, lasts = failing(*[KeyError("k")] * 6)
     made.run("testing", work, service="web")
     await soon_over(lasts.wait())

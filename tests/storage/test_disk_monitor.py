@@ -18,7 +18,7 @@ from grpc_health.v1 import health_pb2, health_pb2_grpc
 from gossip_grpc import AsyncClient, DeadlineError, GossipError, Node, UnavailableError
 from gossip_grpc.cli.root import root
 from gossip_grpc.client.transport import breaker
-from gossip_grpc.client.transport.backoff import Backoff
+from gossip_grpc.common.backoff import Backoff
 from gossip_grpc.core.messages import Records
 from gossip_grpc.gen.gossip.v1 import (
     cluster_pb2,

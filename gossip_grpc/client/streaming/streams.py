@@ -18,6 +18,7 @@ from gossip_grpc.client.results import SyncStatus
 from gossip_grpc.client.sessions import SessionState
 from gossip_grpc.client.streaming.pacing import ReadPacer
 from gossip_grpc.client.streaming.positions import StreamPosition
+from gossip_grpc.client.transport.backoff import add_jitter
 from gossip_grpc.client.transport.failover import RETRY_BACKOFF, Attempts, NextStep, Target, Targets
 from gossip_grpc.client.transport.failures import Failure, move_failure
 from gossip_grpc.client.transport.retries import ENDS_STREAMS, FailureClass
@@ -220,7 +221,7 @@ class ResumableStream(Generic[T]):
         was_stable = self._targets.clock() - self._connected_at > STABLE_CONNECTION_AGE
         self._restarts = 0 if was_stable else self._restarts + 1
         if self._restarts > 1:
-            self._backoff = RETRY_BACKOFF.delay(self._restarts)
+            self._backoff = add_jitter(RETRY_BACKOFF.delay(self._restarts))
         # Another address is tried instead of waiting. So is the only one if its node stops, since it may be a proxy.
         if slow or (len(self._targets) == 1 and failure.error.reason != Reason.STOPPING):
             self._backoff = max(self._backoff, failure.retry_after or 0.0)

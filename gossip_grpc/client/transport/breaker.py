@@ -17,7 +17,7 @@ import time
 from collections.abc import Callable
 
 from gossip_grpc.client.logs import log_visibly
-from gossip_grpc.client.transport.backoff import Backoff
+from gossip_grpc.common.backoff import Backoff
 from gossip_grpc.errors import GossipError, UnavailableError
 
 VERDICT_WAIT, VERDICT_POLL_INTERVAL = 0.02, 0.004
@@ -26,7 +26,7 @@ VERDICT_WAIT, VERDICT_POLL_INTERVAL = 0.02, 0.004
 If only one node has failed, the probe finds another one within this time, and no further call fails.
 """
 
-REOPEN_BACKOFF = Backoff(0.5, 8.0, jitter=0.0)
+REOPEN_BACKOFF = Backoff(0.5, 8.0)
 """The delay of the first probe if the breaker opens again without a successful call in between."""
 
 PROBE_OVERDUE_TIMEOUT = 15.0

@@ -28,7 +28,7 @@ from typing import NamedTuple
 from google.protobuf.message import Message
 
 from gossip_grpc.client.arguments import invalid_argument
-from gossip_grpc.client.transport.backoff import Backoff, add_jitter
+from gossip_grpc.client.transport.backoff import add_jitter
 from gossip_grpc.client.transport.breaker import CircuitBreaker
 from gossip_grpc.client.transport.failures import Failure, Obstacle, unreachable_failure
 from gossip_grpc.client.transport.retries import (
@@ -40,9 +40,10 @@ from gossip_grpc.client.transport.retries import (
     is_write,
 )
 from gossip_grpc.client.transport.throttle import Throttle
+from gossip_grpc.common.backoff import Backoff
 from gossip_grpc.errors import Attempt, GossipError, Reason, UnavailableError
 
-AVOID_BACKOFF = Backoff(1.0, 30.0, jitter=0.25)
+AVOID_BACKOFF = Backoff(1.0, 30.0)
 """How long a failed address is avoided."""
 
 RETRY_BACKOFF = Backoff(0.05, 1.0)
@@ -174,7 +175,7 @@ class Targets:
         target.trusted = False
         if target.avoided_until > self.clock() and not min_period:
             return  # if many calls failed together, only the first one counts
-        target.avoided_until = self.clock() + max(min_period, AVOID_BACKOFF.delay(target.failures))
+        target.avoided_until = self.clock() + max(min_period, add_jitter(AVOID_BACKOFF.delay(target.failures), 0.25))
         target.failures += 1
 
     def require_probe(self, target: Target) -> None:
@@ -419,7 +420,8 @@ class Attempts:
         backoff = RETRY_BACKOFF if self._breaker is None else RESTART_BACKOFF
         if self._failures[-1][1].effect in ENDS_CALLS:
             backoff = replace(backoff, maximum=min(REJECTED_BACKOFF, self._timeout / 10))
-        return max(backoff.delay(self._rounds), min(self._retry_not_before.get(node, now) for node in usable) - now)
+        delay = add_jitter(backoff.delay(self._rounds))
+        return max(delay, min(self._retry_not_before.get(node, now) for node in usable) - now)
 
 
 def _step_without_alternative(target: Target, timeout: float) -> NextStep:

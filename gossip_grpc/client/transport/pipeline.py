@@ -36,7 +36,8 @@ from google.protobuf.message import DecodeError, Message
 from google.rpc.status_pb2 import Status
 
 from gossip_grpc.client.calls import CancelToken
-from gossip_grpc.client.transport.backoff import Backoff
+from gossip_grpc.client.transport.backoff import add_jitter
+from gossip_grpc.common.backoff import Backoff
 from gossip_grpc.gen.gossip.v1 import pipeline_pb2, pipeline_pb2_grpc
 from gossip_grpc.platforms.waits import wait_for_item
 from gossip_grpc.runtime.fork_safety import has_green_threads
@@ -275,7 +276,7 @@ class StreamPool(Generic[S]):
         with self._lock:
             self._open.discard(stream)
             self._failures = 0 if in_order else self._failures + 1
-            self._retry_at = 0.0 if in_order else time.monotonic() + REOPEN_BACKOFF.delay(self._failures)
+            self._retry_at = 0.0 if in_order else time.monotonic() + add_jitter(REOPEN_BACKOFF.delay(self._failures))
             if self._pending is stream:
                 self._pending = None
             if self.current is stream:

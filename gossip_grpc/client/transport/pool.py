@@ -20,7 +20,6 @@ from typing import Any, TypeAlias, TypeVar
 
 from gossip_grpc.client.calls import CancelToken, Stream, Stubs
 from gossip_grpc.client.transport import connections
-from gossip_grpc.client.transport.backoff import Backoff
 from gossip_grpc.client.transport.connections import MetadataChannel
 from gossip_grpc.client.transport.connector import Connector, DialSettings
 from gossip_grpc.client.transport.failover import Attempts, Target
@@ -28,13 +27,14 @@ from gossip_grpc.client.transport.failures import Failure
 from gossip_grpc.client.transport.node_state import NodeState
 from gossip_grpc.client.transport.open_channels import ChannelHandle, OpenChannels
 from gossip_grpc.client.transport.retries import FailureClass
+from gossip_grpc.common.backoff import Backoff
 from gossip_grpc.errors import Reason
 from gossip_grpc.runtime.fork_safety import use_grpc
 from gossip_grpc.security import Credentials, tls
 
 T = TypeVar("T")
 
-CONNECT_TIMEOUTS = Backoff(2.0, 16.0, jitter=0.0)
+CONNECT_TIMEOUTS = Backoff(2.0, 16.0)
 """The timeout of a connection attempt, which grows while handshakes are too slow: 2, 2, 8, 8, then 16 seconds.
 
 If a fleet that connects at once gave up and redialled every two seconds, its node would complete no handshake at all.

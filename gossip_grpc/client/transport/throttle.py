@@ -14,14 +14,15 @@ from collections.abc import Callable
 from copy import copy
 from dataclasses import replace
 
-from gossip_grpc.client.transport.backoff import Backoff, add_jitter
+from gossip_grpc.client.transport.backoff import add_jitter
 from gossip_grpc.client.transport.failures import Failure
+from gossip_grpc.common.backoff import Backoff
 from gossip_grpc.errors import Reason
 
 FREE_REFUSALS = 3
 """Consecutive UNAUTHENTICATED errors before calls are held back."""
 
-PROBE_BACKOFF = Backoff(0.05, 0.5, jitter=0.0)
+PROBE_BACKOFF = Backoff(0.05, 0.5)
 """The time between two calls that are sent nonetheless."""
 
 VERDICT_POLL_INTERVAL = 0.25

@@ -19,6 +19,7 @@ from dataclasses import dataclass
 from functools import partial
 from math import inf
 
+from gossip_grpc.common.backoff import Backoff
 from gossip_grpc.core.crdt.members import member_of
 from gossip_grpc.core.liveness.probing import DetourProbe
 from gossip_grpc.core.members.membership import Membership, Peer
@@ -28,7 +29,7 @@ from gossip_grpc.core.node.lifecycle import Lifecycle
 from gossip_grpc.core.replica.store import Store
 from gossip_grpc.core.sites.probe_relay import ProbeRelay
 
-MIN_PROBE_BACKOFF, MAX_PROBE_BACKOFF = 10.0, 600.0
+PROBE_BACKOFF = Backoff(10.0, 600.0)
 """Seconds between probes of one member. The backoff doubles, but stays at its minimum during a partition."""
 
 BRANCH_RETRY_INTERVAL = 60.0
@@ -55,10 +56,10 @@ MAX_EARLY_RESPONDERS = 16
 
 @dataclass(slots=True)
 class _Attempt:
-    """When a path was last probed, and the backoff that follows."""
+    """When a path was last probed, and the failures in a row, counting that probe."""
 
     at: float = -inf
-    backoff: float = 0.0
+    failures: int = 0
 
 
 class BridgeFinder:
@@ -137,7 +138,7 @@ class BridgeFinder:
         name = str(call.peer.node_id)
         if self._probes.pop(call, None) is None and self._rechecks.pop(name, None) is not None:
             self._listed.discard(name)
-            self._attempts[name] = _Attempt(now, MIN_PROBE_BACKOFF)
+            self._attempts[name] = _Attempt(now, failures=1)
         if not has_responded and name not in self._listed:
             self._membership.set_alias(name, None)
         self._review_bridges(now)
@@ -196,13 +197,13 @@ class BridgeFinder:
             site, attempt = sites.site_of(name), self._attempts.get(name, _Attempt())
             if len(self._probes) >= MAX_PATH_PROBES or site in self._probes.values():
                 continue
-            backoff = attempt.backoff if site in sites.connected else MIN_PROBE_BACKOFF
+            failures = attempt.failures if site in sites.connected else 1
             is_paced = site in unlikely_sites and name in self._attempts
             turn = max(self._candidates[name], self._next_branch_retry if is_paced else -inf)
-            if self._is_due(max(turn, attempt.at + backoff), now):
+            if self._is_due(max(turn, attempt.at + PROBE_BACKOFF.delay(failures - 1)), now):
                 if is_paced:  # the members of a site share its link
                     self._next_branch_retry = now + BRANCH_RETRY_INTERVAL * len(sites.members[sites.own_site])
-                self._attempts[name] = _Attempt(now, min(max(2 * backoff, MIN_PROBE_BACKOFF), MAX_PROBE_BACKOFF))
+                self._attempts[name] = _Attempt(now, failures + 1)
                 # An alias may be a load balancer, so a bridge that uses one moves to the advertised address if it can.
                 peer = (
                     Peer(self._advertised_address(name), name) if name in self._listed else self._membership.peer(name)
