@@ -162,7 +162,9 @@ def print_table(
         _print_plain_table(columns, rows, right)
 
 
-def _print_plain_table(columns: Sequence[str], rows: Iterable[Sequence[str]], right: Sequence[str]) -> None:
+def _print_plain_table(
+    columns: Sequence[str], rows: Iterable[Sequence[str]], right: Sequence[str], max_width: int | None = None
+) -> None:
     every: Iterator[Sequence[str]] = ([text or "-" for text in row] for row in rows)
     measured = [[name.upper() for name in columns], *islice(every, _WIDTH_SAMPLE_ROWS)]
     widths = [max(map(len, column)) for column in zip(*measured, strict=True)]
@@ -171,7 +173,11 @@ def _print_plain_table(columns: Sequence[str], rows: Iterable[Sequence[str]], ri
             text.rjust(width) if name in right else text.ljust(width)
             for name, text, width in zip(columns, row, widths, strict=True)
         )
-        click.echo("  ".join(padded).rstrip())
+        line = "  ".join(padded).rstrip()
+        if max_width is not None:  # only the last column is cut
+            end = max(max_width, len(line) - len(row[-1]) + len(columns[-1]))
+            line = line if len(line) <= end else f"{line[: end - 1]}…"
+        click.echo(line)
 
 
 def _print_terminal_table(
@@ -188,6 +194,9 @@ def _print_terminal_table(
         click.echo("(none)")
         return
     console = Console()
+    if len(listed) > _WIDTH_SAMPLE_ROWS:  # rich takes a millisecond or more to lay out each row
+        _print_plain_table(columns, listed, right, console.width if cut else None)
+        return
     if not cut and (lines := _wrap_columns(columns, listed, right, console.width)):
         for line in lines:
             console.print(Text.assemble(*line), soft_wrap=True)

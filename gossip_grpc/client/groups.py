@@ -98,6 +98,7 @@ class KeyValue(_BlockingGroup):
     list = listing_method(kv.list_entries)
     watch = stream_method(kv.watch_entries)
     history = collecting_method(history_calls.get_history, history_calls.join_pages)
+    changes = collecting_method(history_calls.list_changes, history_calls.join_pages)
     displaced = collecting_method(history_calls.list_displaced, history_calls.join_pages)
     restore = unary_method(history_calls.restore_version)
 
@@ -302,6 +303,7 @@ class AsyncKeyValue(_AsyncGroup):
     list = async_listing_method(kv.list_entries)
     watch = async_stream_method(kv.watch_entries)
     history = async_collecting_method(history_calls.get_history, history_calls.join_pages)
+    changes = async_collecting_method(history_calls.list_changes, history_calls.join_pages)
     displaced = async_collecting_method(history_calls.list_displaced, history_calls.join_pages)
     restore = async_unary_method(history_calls.restore_version)
 

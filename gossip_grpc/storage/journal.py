@@ -45,6 +45,12 @@ RETRY_INTERVAL = 1.0
 MAX_EXPIRY_INTERVAL = 60.0
 """The most seconds for which a row stays in the file after its retention. Readers no longer see it."""
 
+MAX_DATE_STEP = 60.0
+"""Seconds by which the wall clock may jump before the times of the rows are in doubt."""
+
+DATE_STEP_GRACE = 3600.0
+"""Seconds for which no row is erased after such a jump, so that NTP can correct a wrong date first."""
+
 MAX_WAITING_READS = 1_000
 """A hung thread leaves its reads in the queue, even after their timeout."""
 
@@ -101,13 +107,14 @@ class Row(NamedTuple):
 
 
 class Selection(NamedTuple):
-    """The rows of one page: those of a key or, with `only_displaced`, the displaced ones of a prefix.
+    """The rows of one page: those of a key, or those of a prefix with `only_displaced` or `last_key`.
 
     Attributes:
         since: the earliest `recorded_at`.
         after: the key and rank of the previous page's last row.
         live_rank: the rank of the key's current version, whose author is wanted.
         max_bytes: the page ends with the row that reaches this size.
+        last_key: selects all rows of the prefix up to this key, or to its end if empty. Some have only an author.
     """
 
     key: str
@@ -118,6 +125,7 @@ class Selection(NamedTuple):
     live_rank: bytes
     limit: int
     max_bytes: int
+    last_key: str | None = None
 
 
 class Gap(NamedTuple):
@@ -165,6 +173,7 @@ class Journal:
         self._log = get_logger(node_id=node_id)
         self._start_position: str | None = position  # None once the stored state has been read
         self._start = self._started_at = time.time()
+        self._clock_offset = self._start - time.monotonic()
         self._queue: deque[Row] = deque()
         self._added_bytes = self._saved_bytes = 0  # each is changed by one thread only
         self._dropped: Gap | None = None  # the latest drops. Only the event loop assigns it
@@ -281,6 +290,7 @@ class Journal:
         count = len(self._queue)
         try:
             database = self._database or self._open_file()
+            self._check_date()
             left = count
             while left or self._gaps != self._saved_gaps:
                 left -= self._save_batch(database, left)
@@ -293,6 +303,21 @@ class Journal:
             self._problem = ""
             self._log.info("the history journal works again")
         return count > 0
+
+    def _check_date(self) -> None:
+        offset = time.time() - time.monotonic()
+        if abs(offset - self._clock_offset) > MAX_DATE_STEP:
+            self._on_date_step("the node's date jumped, or the node was suspended")
+        self._clock_offset = offset
+
+    def _on_date_step(self, cause: str) -> None:
+        """Nobody knows which date is right. Rows may have expired early, or have times at which no reader looks."""
+        now = time.time()
+        self._start = min(self._start, now)
+        self._gaps = [Gap(min(gap.start, now), min(gap.end, now), gap.cause) for gap in self._gaps]
+        self._add_gap(Gap(self._start, now, cause))
+        self._next_expiry = time.monotonic() + min(self._retention, DATE_STEP_GRACE)
+        self._log.warning("the history journal has a gap", cause=cause)
 
     def _on_failure(self, error: Exception) -> None:
         if not self._problem:
@@ -325,6 +350,8 @@ class Journal:
                 gaps = [Gap(min(state["saved_at"], self._started_at), self._started_at, cause), *gaps]
             for gap in gaps:
                 self._add_gap(gap)
+            if not -MAX_DATE_STEP <= self._started_at - state["saved_at"] <= max(self._retention, MAX_DATE_STEP):
+                self._on_date_step("the node's date was wrong, or the node was off for longer than history_retention")
         self._start_position = None
         self._save_batch(database, 0)
         return database
@@ -394,12 +421,25 @@ class Journal:
             raise JournalError(self._problem)
         key, cutoff = selection.key, time.time() - self._retention
         value = "value" if selection.with_values else "NULL"
+        after_key, after_rank = max(selection.after, (key, b""))
         # No UTF-8 text has the byte 0xff.
-        scope = "is_displaced AND key < ? || x'ff'" if selection.only_displaced else "key = ? AND version NOT NULL"
+        scope = "(key, rank) > (:after_key, :after_rank) AND key < :key || x'ff'"
+        if selection.only_displaced:
+            scope += " AND is_displaced"
+        elif selection.last_key is None:  # with the row value, SQLite would scan the key's rows from the first one
+            scope = "key = :key AND rank > :after_rank AND version NOT NULL"
+        elif selection.last_key:
+            scope = "(key, rank) > (:after_key, :after_rank) AND key <= :last_key"
         cursor = self._database.execute(
             f"SELECT key, rank, recorded_at, is_displaced, author, version, {value} FROM versions "  # noqa: S608  constants
-            f"WHERE (key, rank) > (?, ?) AND recorded_at >= ? AND {scope} ORDER BY key, rank",
-            (*max(selection.after, (key, b"")), max(selection.since, cutoff), key),
+            f"WHERE {scope} AND +recorded_at >= :since ORDER BY key, rank",  # the + rules out the index by_age
+            {
+                "key": key,
+                "after_key": after_key,
+                "after_rank": after_rank,
+                "last_key": selection.last_key,
+                "since": max(selection.since, cutoff),
+            },
         )
         rows: list[Row] = []
         size = 0

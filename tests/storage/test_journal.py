@@ -2,9 +2,11 @@
 
 from __future__ import annotations
 
+import sqlite3
 import threading
 import time
-from contextlib import contextmanager
+from contextlib import ExitStack, contextmanager
+from types import SimpleNamespace
 
 import pytest
 
@@ -112,3 +114,47 @@ def test_a_damaged_file_is_replaced(tmp_path, monkeypatch):
 
         wait_until(has_recovered)
         assert "damaged" in read(journal).gaps[0].cause
+
+
+@pytest.mark.parametrize("restarts", [True, False])
+@pytest.mark.parametrize("error", [365 * 86400, 3000, -1.7e9])
+def test_a_wrong_date_erases_no_row_at_once_and_is_a_gap(tmp_path, monkeypatch, error, restarts):
+    clock = SimpleNamespace(time=time.time, monotonic=time.monotonic)
+    monkeypatch.setattr(module, "time", clock)
+    with ExitStack() as stack:
+        journal = stack.enter_context(opened(tmp_path / "history.db"))
+        journal.append(row(1))
+        for offset in error, 0:
+            read(journal)
+            if restarts:
+                stack.close()
+            clock.time = lambda offset=offset: time.time() + offset
+            if restarts:
+                journal = stack.enter_context(opened(tmp_path / "history.db", position="stop"))
+        page = read(journal)
+    assert numbers(page) == [1]
+    assert "date" in page.gaps[-1].cause
+    assert page.start <= page.rows[0].recorded_at <= page.gaps[-1].end <= time.time()
+
+
+@pytest.mark.parametrize("last_key", [None, "", "k"])
+def test_a_late_page_costs_no_more_than_the_first(monkeypatch, last_key):
+    steps, connect = [], sqlite3.connect
+
+    def connect_counting(*args, **options):
+        database = connect(*args, **options)
+        database.set_progress_handler(lambda: steps.append(None), 10)
+        return database
+
+    def count_steps(first):
+        steps.clear()
+        selection = Selection("k", False, True, 0.0, ("k", first.to_bytes(4)), b"", 10, LIMIT, last_key)
+        assert len(journal.read(selection).result(DEADLINE).rows) == 10
+        return len(steps)
+
+    monkeypatch.setattr(sqlite3, "connect", connect_counting)
+    with opened(None) as journal:
+        for number in range(3_000):
+            journal.append(row(number))
+        read(journal)
+        assert max(count_steps(0), count_steps(2_980)) < 100

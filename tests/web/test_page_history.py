@@ -1,4 +1,4 @@
-"""The web UI shows the history of a key and the displaced writes, and restores a value."""
+"""The web UI shows the history of a key, the changes and the displaced writes, and restores a value."""
 
 from __future__ import annotations
 
@@ -27,6 +27,14 @@ async def test_a_lost_write_is_found_through_another_node_and_restored(page):
         await answer(page, "users/7", "Restore")
         await history.get_by_role("row").filter(has_text="current").filter(has_text="web UI").wait_for()
         assert (await office.kv.get("users/7")).value == "<b>lost</b>"
+
+        await office.kv.delete("users/7")
+        await page.reload()
+        await page.get_by_role("button", name="Changes").click()
+        await page.get_by_label("Period").select_option("Last 10 minutes")
+        await page.get_by_role("row").filter(has_text="deleted at office").get_by_role("button", name="Restore").click()
+        await answer(page, "users/7", "Restore")
+        await page.get_by_role("row").filter(has_text="current").filter(has_text="<b>lost</b>").wait_for()
 
         await page.reload()
         await page.get_by_role("button", name="flag").click()

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import json
 from collections.abc import Iterator
-from dataclasses import dataclass
+from dataclasses import dataclass, field
 from enum import StrEnum
 from typing import Any
 
@@ -62,6 +62,10 @@ class Version:
     """The write that replaced it. None if there is none, or if it was a delete whose tombstone has been purged."""
     ended_at: float | None
     """When a node saw the version end, in Unix seconds. None while it is current."""
+    expires_at: float | None = None
+    """When the value's TTL ends or would have ended, in Unix seconds. None if it has none."""
+    node_bound: bool = False
+    """Whether the value is bound to the node that accepted it."""
 
     @property
     def node_id(self) -> str:
@@ -104,6 +108,8 @@ class HistorySource:
     """The journal has the versions that ended since this Unix time, apart from `gaps`. None if there is a problem."""
     gaps: tuple[HistoryGap, ...]
     """The gaps since then, oldest first."""
+    read_at: float | None = field(default=None, compare=False)
+    """The node's Unix time when it read the journal. None if there is a problem."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -114,6 +120,8 @@ class History:
     """The versions in key order, and newest first for each key."""
     sources: tuple[HistorySource, ...]
     """The selected nodes, in the order of their IDs."""
+    has_more: bool = False
+    """Whether `limit` has ended the listing, so that further versions may exist."""
 
     @property
     def is_complete(self) -> bool:

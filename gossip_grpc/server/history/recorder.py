@@ -8,8 +8,9 @@ for a live key.
 from __future__ import annotations
 
 import asyncio
+import sys
 import time
-from collections.abc import Callable
+from collections.abc import Callable, Iterable, Mapping
 from contextlib import suppress
 from pathlib import Path
 from typing import TypeVar
@@ -17,14 +18,13 @@ from typing import TypeVar
 from gossip_grpc.core.model.limits import RESERVED_PREFIX
 from gossip_grpc.core.model.records import Kind, Record, value_of
 from gossip_grpc.gen.gossip.v1 import history_pb2
-from gossip_grpc.gen.gossip.v1.history_pb2 import Author, HistorySource, Version
+from gossip_grpc.gen.gossip.v1.history_pb2 import Author, Version
 from gossip_grpc.gen.gossip.v1.peer_history_pb2 import PeerHistoryServiceReadRequest, PeerHistoryServiceReadResponse
 from gossip_grpc.runtime.logs import get_logger
 from gossip_grpc.server.history.versions import (
     encode_version,
     has_expired,
     is_displaced,
-    position_of,
     rank_of,
     state_after,
     trim_page,
@@ -39,6 +39,12 @@ READ_TIMEOUT = 3.0
 
 CLOSE_TIMEOUT = 2.0
 """Seconds for which a stopping node waits for its journal."""
+
+MAX_SCANNED_KEYS = 5_000
+"""The current keys that a listing of changes checks in one turn of the event loop."""
+
+_LAST_RANK = b"\xff" * 1024
+"""Sorts after the rank of every write."""
 
 T = TypeVar("T")
 
@@ -130,38 +136,90 @@ class HistoryRecorder:
 
     async def read_page(self, request: PeerHistoryServiceReadRequest) -> PeerHistoryServiceReadResponse:
         """Read one page of this node's history. A problem is reported in the response's source."""
-        response = PeerHistoryServiceReadResponse(source=HistorySource(node_id=self._node_id))
+        response = PeerHistoryServiceReadResponse(lists_changes=request.lists_changes)
         key, source = request.key, response.source
-        has_kept_keys = request.only_displaced and any(prefix.startswith(key) for prefix in self._prefixes)
-        if not (has_kept_keys or self._is_kept(key)):
+        source.node_id = self._node_id
+        is_prefix = request.only_displaced or request.lists_changes
+        if not (self._is_kept(key) or (is_prefix and any(prefix.startswith(key) for prefix in self._prefixes))):
             source.is_off = True
             source.problem = f"keeps no history of {key!r}" if self._prefixes else "keeps no history"
             return response
-        # Read before the journal, so that a version which ends in between is in one of the two.
-        current = None if request.only_displaced else self._store.get(Kind.REGISTER, key)
         after = request.after_key, request.after_rank
-        if current is not None and (current.is_released or (key, _rank(current)) <= after):
-            current = None
         filters = request.only_displaced, request.with_values, request.since_seconds
-        live_rank = b"" if current is None else _rank(current)
+        selection = Selection(key, *filters, after, b"", request.limit, PAGE_BYTES)
         try:
-            page = await self._read_journal(Selection(key, *filters, after, live_rank, request.limit, PAGE_BYTES))
+            versions, page = await (self._read_changes if request.lists_changes else self._read_versions)(selection)
         except JournalError as error:
             source.problem = f"cannot read its journal: {error}"
             return response
-        versions = [_decode_row(row) for row in page.rows]
-        if current is not None and all(row.rank != live_rank for row in page.rows):
-            versions = sorted([*versions, self._encode_current(current, page.live_author)], key=position_of)
-        # A version that sorts after the journal's page belongs to a later one.
-        end = (page.rows[-1].key, page.rows[-1].rank) if page.has_more else None
-        response.versions.extend(each for each in versions if end is None or position_of(each) <= end)
+        response.versions.extend(versions)
         response.has_more = page.has_more
         trim_page(response, request.limit)
         source.start_time.CopyFrom(encode_timestamp(int(page.start * 1000)))
+        source.read_time.CopyFrom(encode_timestamp(int(time.time() * 1000)))
         for gap in page.gaps:
             start_time, end_time = encode_timestamp(int(gap.start * 1000)), encode_timestamp(int(gap.end * 1000) + 1)
             source.gaps.add(start_time=start_time, end_time=end_time, cause=gap.cause)
         return response
+
+    async def _read_versions(self, selection: Selection) -> tuple[list[Version], Page]:
+        """Read the versions of a key, or the displaced writes of a prefix."""
+        # Read before the journal, so that a version which ends in between is in one of the two.
+        current = None if selection.only_displaced else self._store.get(Kind.REGISTER, selection.key)
+        page = await self._read_journal(selection._replace(live_rank=b"" if current is None else _rank(current)))
+        authors = {} if current is None else {_position(current): page.live_author}
+        return self._join_versions(selection, page, [current], authors), page
+
+    async def _read_changes(self, selection: Selection) -> tuple[list[Version], Page]:
+        """Read the changes of a prefix. A new key has no row, so this walks the store and the journal side by side.
+
+        Each step covers a bounded range of keys, so that no page scans the rest of either, or blocks the event loop.
+        """
+        while True:
+            written, last_key = self._find_written(selection)
+            page = await self._read_journal(selection._replace(last_key=last_key))
+            # A deleted key is not among the visible ones, and a write from a partition may be older than its arrival.
+            others = {row.key for row in page.rows} - {record.slot for record in written}
+            records = [*written, *(self._store.get(Kind.REGISTER, key) for key in others)]
+            authors = {(row.key, row.rank): row.author for row in page.rows}
+            versions = self._join_versions(selection, page, records, authors)
+            versions = [each for each in versions if not _is_purge(each, selection.since)]
+            if versions or not (page.has_more or last_key):
+                return versions, page._replace(has_more=page.has_more or bool(last_key))
+            after = (page.rows[-1].key, page.rows[-1].rank) if page.has_more else (last_key, _LAST_RANK)
+            selection = selection._replace(after=after)
+
+    def _find_written(self, selection: Selection) -> tuple[list[Record], str]:
+        """Return the next visible records that were written in the period, and the last key checked if more follow."""
+        first_key, min_clock = selection.after[0], selection.since * 1e6
+        scanned = self._store.registers.read_range(selection.key, first_key, MAX_SCANNED_KEYS, sys.maxsize)
+        written: list[Record] = []
+        size = 0
+        for record in scanned:
+            if record.clock >= min_clock and self._is_kept(record.slot):
+                written.append(record)
+                size += len(value_of(record) or "") * selection.with_values
+                if len(written) == selection.limit or size > selection.max_bytes:
+                    return written, record.slot
+        return written, scanned[-1].slot if len(scanned) == MAX_SCANNED_KEYS else ""
+
+    def _join_versions(
+        self,
+        selection: Selection,
+        page: Page,
+        records: Iterable[Record | None],
+        authors: Mapping[tuple[str, bytes], bytes | None],
+    ) -> list[Version]:
+        """Sort the rows of a page and the current records of their keys into one list."""
+        versions = {(row.key, row.rank): _decode_row(row) for row in page.rows if row.version is not None}
+        # A version that sorts after the journal's page belongs to a later one.
+        end = (page.rows[-1].key, page.rows[-1].rank) if page.has_more else None
+        for record in records:
+            if record is None or record.is_released or (position := _position(record)) in versions:
+                continue
+            if selection.after < position and (end is None or position <= end):
+                versions[position] = _encode_current(record, authors.get(position), with_value=selection.with_values)
+        return [versions[position] for position in sorted(versions)]
 
     async def _read_journal(self, selection: Selection) -> Page:
         if self._node.journal is None:
@@ -171,16 +229,26 @@ class HistoryRecorder:
         except TimeoutError:
             raise JournalError(f"it has not responded within {READ_TIMEOUT:g} s") from None
 
-    def _encode_current(self, record: Record, author: bytes | None) -> Version:
-        is_over = has_expired(record, time.time())
-        version = encode_version(
-            record, history_pb2.VERSION_STATE_EXPIRED if is_over else history_pb2.VERSION_STATE_CURRENT
-        )
-        if (value := value_of(record)) is not None:
-            version.value.CopyFrom(encode_value(value))
-        if author:
-            version.author.ParseFromString(author)
-        return version
+
+def _encode_current(record: Record, author: bytes | None, *, with_value: bool) -> Version:
+    is_over = has_expired(record, time.time())
+    version = encode_version(
+        record, history_pb2.VERSION_STATE_EXPIRED if is_over else history_pb2.VERSION_STATE_CURRENT
+    )
+    if with_value and (value := value_of(record)) is not None:
+        version.value.CopyFrom(encode_value(value))
+    if author:
+        version.author.ParseFromString(author)
+    return version
+
+
+def _is_purge(version: Version, since: float) -> bool:
+    """Whether a version is an earlier delete, of which only the tombstone has gone since a Unix time."""
+    return version.is_delete and version.state == history_pb2.VERSION_STATE_EXPIRED and version.clock < since * 1e6
+
+
+def _position(record: Record) -> tuple[str, bytes]:
+    return record.slot, _rank(record)
 
 
 def _rank(record: Record) -> bytes:

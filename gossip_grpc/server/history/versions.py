@@ -9,6 +9,7 @@ from gossip_grpc.gen.gossip.v1 import history_pb2
 from gossip_grpc.gen.gossip.v1.history_pb2 import Version, VersionState
 from gossip_grpc.gen.gossip.v1.peer_history_pb2 import PeerHistoryServiceReadResponse
 from gossip_grpc.server.running_node import PAGE_BYTES
+from gossip_grpc.wire.common import encode_timestamp
 
 _INVERTED_BYTES = bytes(range(255, -1, -1))
 
@@ -43,6 +44,10 @@ def encode_version(record: Record, state: VersionState.ValueType, replaced_by: R
         if write is not None:
             dot.origin.node_id, dot.origin.generation = write.origin
             dot.sequence = write.sequence
+    if (lease := record.lease) is not None:
+        version.node_bound = lease.node_bound
+        if lease.expires_at:
+            version.expire_time.CopyFrom(encode_timestamp(lease.expires_at))
     return version
 
 

@@ -47,18 +47,27 @@ class HistoryServicer(history_pb2_grpc.HistoryServiceServicer):
         versions, sources, token = await self._list_versions(request, context, selection)
         return history_pb2.HistoryServiceGetResponse(versions=versions, sources=sources, next_page_token=token)
 
+    async def ListChanges(
+        self, request: history_pb2.HistoryServiceListChangesRequest, context: Any
+    ) -> history_pb2.HistoryServiceListChangesResponse:
+        versions, sources, token = await self._list_prefix(request, context, ReadRequest(lists_changes=True))
+        return history_pb2.HistoryServiceListChangesResponse(versions=versions, sources=sources, next_page_token=token)
+
     async def ListDisplaced(
         self, request: history_pb2.HistoryServiceListDisplacedRequest, context: Any
     ) -> history_pb2.HistoryServiceListDisplacedResponse:
-        self._node.limits.check_prefix(request.prefix)
-        since = request.since_time.seconds + request.since_time.nanos / 1e9
-        selection = ReadRequest(
-            key=request.prefix, only_displaced=True, with_values=request.with_values, since_seconds=since
-        )
-        versions, sources, token = await self._list_versions(request, context, selection)
+        versions, sources, token = await self._list_prefix(request, context, ReadRequest(only_displaced=True))
         return history_pb2.HistoryServiceListDisplacedResponse(
             versions=versions, sources=sources, next_page_token=token
         )
+
+    async def _list_prefix(
+        self, request: Any, context: Any, selection: ReadRequest
+    ) -> tuple[list[Version], list[HistorySource], str]:
+        self._node.limits.check_prefix(request.prefix)
+        selection.key, selection.with_values = request.prefix, request.with_values
+        selection.since_seconds = request.since_time.seconds + request.since_time.nanos / 1e9
+        return await self._list_versions(request, context, selection)
 
     async def _list_versions(
         self, request: Any, context: Any, selection: ReadRequest
@@ -67,7 +76,8 @@ class HistoryServicer(history_pb2_grpc.HistoryServiceServicer):
         if request.all_nodes and request.node_id:
             raise LocalError("node_id and all_nodes exclude each other; give one of them", field="node_id")
         selection.limit = self._node.limits.page_size(request.page_size)
-        scope = f"history {selection.only_displaced} {request.all_nodes} {request.node_id} {selection.key}"
+        kind = "changes" if selection.lists_changes else selection.only_displaced
+        scope = f"history {kind} {request.all_nodes} {request.node_id} {selection.key}"
         node_id = request.node_id or self._node.config.node_id
         if (token := common.decode_page_token(scope, request.page_token)) is not None:
             node_id = _apply_token(token, selection)
@@ -129,7 +139,10 @@ class HistoryServicer(history_pb2_grpc.HistoryServiceServicer):
             request.MergeFrom(selection)
             try:
                 timeout = max(deadline - driver.now(), 0.001)
-                return Page.FromString(await driver.call_peer(READ_HISTORY, address, request, timeout))
+                page = Page.FromString(await driver.call_peer(READ_HISTORY, address, request, timeout))
+                if page.lists_changes == selection.lists_changes:
+                    return page
+                source.problem = "runs 0.8.0, which cannot list the changes of a prefix"
             except grpc.aio.AioRpcError as error:
                 source.is_off = error.code() is grpc.StatusCode.UNIMPLEMENTED
                 cause = summarize_call_error(error.details() or error.code().name)

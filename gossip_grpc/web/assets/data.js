@@ -70,11 +70,11 @@ function restoreLineEndings(edited, original = "") {
 export class Keys extends PrefixTable {
   constructor() {
     super("key", ["Key", "Value", "Written by", "Written at", "Expires"]);
-    this.search.after(this.historyButton("History"), this.historyButton("Displaced writes", { isDisplaced: true }));
+    this.search.after(this.historyButton("History"), ...["Changes", "Displaced writes"].map((view) => this.historyButton(view)));
   }
 
-  historyButton(label, { key, isDisplaced } = {}) {
-    return h("button", { type: "button", onclick: () => openHistory(key ?? this.query, (made) => this.write(made), isDisplaced) }, label);
+  historyButton(view, { key } = {}) {
+    return h("button", { type: "button", onclick: () => openHistory(key ?? this.query, (made) => this.write(made), view) }, view);
   }
 
   // Each refresh reads all pages again, so large values must not make it read hundreds of megabytes.

@@ -1,12 +1,28 @@
-// The history of a key, and the writes that other nodes have displaced. Both merge the journals of all members, because
-// a load balancer may have chosen this page's node.
+// The history of a key, the changes under a prefix, and the writes that other nodes have displaced. All merge the journals
+// of all members, because a load balancer may have chosen this page's node.
 
-import { call } from "./api.js";
+import { call, nodeTime } from "./api.js";
 import { confirm, input, open } from "./dialog.js";
 import { h, plural, show } from "./dom.js";
 
 const PAGE = 100;
 const LONG = 2000; // characters of a value in the table
+
+const VIEWS = {
+  History: { method: "Get", empty: "This key has no history." },
+  Changes: {
+    method: "ListChanges",
+    about: "Keys that were written or deleted. To restore all deleted keys of a prefix, run `gossip-grpc kv restore --prefix`.",
+    empty: "No key has changed in this period.",
+    period: 3600,
+  },
+  "Displaced writes": {
+    method: "ListDisplaced",
+    about: "Writes that another node has replaced: in a partition, or deliberately.",
+    empty: "No write was displaced.",
+  },
+};
+const PERIODS = { "Last 10 minutes": 600, "Last hour": 3600, "Last day": 86400, "Last week": 604800, "All time": 0 };
 
 const localTime = (time) => new Date(time).toLocaleString("sv-SE");
 // A hybrid clock is Unix time in microseconds. A smaller clock only counts writes.
@@ -37,13 +53,18 @@ function describeSources(sources) {
   ];
 }
 
-// Opens the history of a key or, with `isDisplaced`, the displaced writes of a prefix. `write` passes on a restoring call.
-export function openHistory(key, write, isDisplaced = false) {
-  const search = input({ value: key, "aria-label": isDisplaced ? "Prefix" : "Key", placeholder: isDisplaced ? "all keys" : "a key, even a deleted one" });
+// Opens one of VIEWS. Except in the history of one key, `key` is a prefix. `write` passes on a restoring call.
+export function openHistory(key, write, title = "History") {
+  const view = VIEWS[title];
+  const isListing = title !== "History";
+  const period = h("select", { "aria-label": "Period", onchange: () => period.form.requestSubmit() },
+    Object.entries(PERIODS).map(([name, seconds]) => h("option", { value: seconds, selected: seconds === (view.period ?? 0) }, name)));
+  let sinceTime; // fixed while the pages of a listing are read
+  const search = input({ value: key, "aria-label": isListing ? "Prefix" : "Key", placeholder: isListing ? "all keys" : "a key, even a deleted one" });
   const [sources, rows] = [h("div"), h("tbody")];
   const trouble = h("p", { class: "trouble", role: "alert" });
   const more = h("button", { hidden: true }, "Show more");
-  const columns = [isDisplaced && "Key", "Written at", "Node", "Client", "Value", "State", ""].filter((name) => name !== false);
+  const columns = [isListing && "Key", "Written at", "Node", "Client", "Value", "State", ""].filter((name) => name !== false);
   const table = h("table", { hidden: true }, h("thead", {}, h("tr", {}, columns.map((name) => h("th", { scope: "col" }, name)))), rows);
   const report = (work) => work.then(() => { trouble.textContent = ""; }, (error) => { trouble.textContent = error.message; });
   let latest = 0;
@@ -61,7 +82,7 @@ export function openHistory(key, write, isDisplaced = false) {
     const { credential, name, host } = version.author ?? {};
     const isCurrent = version.state === "VERSION_STATE_CURRENT";
     return h("tr", {},
-      isDisplaced && h("th", { scope: "row" }, h("button", { class: "link", onclick: () => openHistory(version.key, write) }, version.key)),
+      isListing && h("th", { scope: "row" }, h("button", { class: "link", onclick: () => openHistory(version.key, write) }, version.key)),
       h("td", { class: "whole" }, writeTime(version.clock)),
       h("td", { class: "whole" }, version.dot.origin.nodeId),
       h("td", { class: "whole" }, credential || name || host || "", h("small", {}, [credential && name, (credential || name) && host].filter(Boolean).join(", "))),
@@ -72,14 +93,15 @@ export function openHistory(key, write, isDisplaced = false) {
 
   async function load(pageToken, session) {
     const turn = ++latest;
-    const request = { allNodes: true, pageSize: PAGE, pageToken, session, ...(isDisplaced ? { prefix: key, withValues: true } : { key }) };
+    if (!pageToken) sinceTime = Number(period.value) ? new Date(nodeTime() - period.value * 1000).toISOString() : undefined;
+    const request = { allNodes: true, pageSize: PAGE, pageToken, session, ...(isListing ? { prefix: key, withValues: true, sinceTime } : { key }) };
     more.hidden = true;
-    const page = await call("History", isDisplaced ? "ListDisplaced" : "Get", request);
+    const page = await call("History", view.method, request);
     if (turn !== latest) return;
     if (!pageToken) rows.replaceChildren();
     rows.append(...(page.versions ?? []).map(row));
     table.hidden = !rows.children.length;
-    show(sources, table.hidden && h("p", {}, isDisplaced ? "No write was displaced." : "This key has no history."), describeSources(page.sources));
+    show(sources, table.hidden && h("p", {}, view.empty), describeSources(page.sources));
     more.hidden = !page.nextPageToken;
     more.onclick = () => report(load(page.nextPageToken));
   }
@@ -91,14 +113,13 @@ export function openHistory(key, write, isDisplaced = false) {
     sources.replaceChildren();
     report(load(""));
   };
-  const title = isDisplaced ? "Displaced writes" : "History";
   const element = open(h("dialog", { class: "history", "aria-label": title },
     h("h2", {}, title),
-    isDisplaced && h("p", { class: "quiet" }, "Writes that another node has replaced: in a partition, or deliberately."),
-    h("form", { class: "bar", onsubmit }, search, h("button", {}, "Show")),
+    isListing && h("p", { class: "quiet" }, view.about.split("`").map((part, index) => (index % 2 ? h("code", {}, part) : part))),
+    h("form", { class: "bar", onsubmit }, search, isListing && period, h("button", {}, "Show")),
     trouble,
     h("div", { class: "scroll" }, table),
     sources,
     h("p", { class: "actions" }, more, h("button", { onclick: () => element.close() }, "Close"))));
-  if (key || isDisplaced) report(load(""));
+  if (key || isListing) report(load(""));
 }

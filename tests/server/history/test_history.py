@@ -13,6 +13,7 @@ import pytest
 
 from gossip_grpc import AsyncClient, BlockingNode, Client, GossipError, InvalidArgumentError, Node
 from gossip_grpc.client import Author, MemberNotFoundError, PermissionDeniedError
+from gossip_grpc.client.operations import history as operations
 from gossip_grpc.gen.gossip.v1 import history_pb2, history_pb2_grpc
 from gossip_grpc.security.access import token_hash
 from gossip_grpc.server.history import recorder
@@ -87,6 +88,7 @@ async def test_only_the_named_prefixes_have_a_history_and_bad_arguments_are_reje
             node.kv.history(""),
             node.kv.history("users/7", node_id="a", all_nodes=True),
             node.kv.displaced(since=-1),
+            node.kv.changes(limit=0),
             node.kv.restore("users/7"),
         ):
             with pytest.raises(InvalidArgumentError):
@@ -174,6 +176,47 @@ async def test_the_journals_of_all_nodes_are_merged_and_a_listing_continues_at_a
 
         assert await read_pages([a, b, c], all_nodes=True) == "54321"
         assert await read_pages([b, a, c]) == "542"
+
+
+async def test_the_changes_of_a_prefix_are_complete_for_every_page_size(monkeypatch):
+    monkeypatch.setattr(recorder, "MAX_SCANNED_KEYS", 3)
+    async with cluster(2, **KEPT) as (one, other), AsyncClient(one.client_address, client_name="crm") as client:
+        await one.kv.put_many({f"users/{number:02}": "old" for number in range(20)})
+        await one.kv.put("users/03", "older change")
+        await agree(one, other)
+        since = time.time()
+        await client.kv.delete("users/01")
+        await one.kv.put_many({"users/10": "new", "users/15a": "created", "users/15b": "created", "no history": "x"})
+        await agree(one, other)
+        changes = await other.kv.changes(since=since, all_nodes=True)
+        assert [(each.key[6:], each.value, each.state) for each in changes] == [
+            ("01", None, "current"),
+            ("01", "old", "deleted"),
+            ("10", "new", "current"),
+            ("10", "old", "replaced"),
+            ("15a", "created", "current"),
+            ("15b", "created", "current"),
+        ]
+        assert (changes[0].author.name, changes.is_complete, changes.has_more) == ("crm", True, False)
+        assert {each.value for each in await other.kv.changes("users/1", since=since, values=False)} == {None}
+        for size in 1, 2, 4:
+            monkeypatch.setattr(operations, "_PAGE_SIZE", size)
+            assert await other.kv.changes(since=since, all_nodes=True) == changes
+            few = await other.kv.changes(since=since, all_nodes=True, limit=3)
+            assert (few.versions, few.has_more) == (changes.versions[:3], True)
+
+
+async def test_a_member_that_takes_the_prefix_for_a_key_is_named(monkeypatch):
+    read_page = recorder.HistoryRecorder.read_page
+
+    async def read_like_0_8(self, request):
+        request.lists_changes = request.lists_changes and not request.target_node_id
+        return await read_page(self, request)
+
+    monkeypatch.setattr(recorder.HistoryRecorder, "read_page", read_like_0_8)
+    async with cluster(2, **KEPT) as (node, old):
+        await agree(node, old)
+        assert "runs 0.8.0" in (await node.kv.changes("users/", all_nodes=True)).sources[1].problem
 
 
 async def test_a_losing_write_that_arrives_late_is_kept_at_the_winners_node_too():

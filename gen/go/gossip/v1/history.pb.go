@@ -152,7 +152,7 @@ type Version struct {
 	state protoimpl.MessageState `protogen:"open.v1"`
 	// The key.
 	Key string `protobuf:"bytes,1,opt,name=key,proto3" json:"key,omitempty"`
-	// The value. Absent for a delete, and in ListDisplaced without `with_values`.
+	// The value. Absent for a delete, and in a listing without `with_values`.
 	Value *Value `protobuf:"bytes,2,opt,name=value,proto3" json:"value,omitempty"`
 	// Whether the write is a delete.
 	IsDelete bool `protobuf:"varint,3,opt,name=is_delete,json=isDelete,proto3" json:"is_delete,omitempty"`
@@ -167,7 +167,11 @@ type Version struct {
 	// The write that replaced it. Absent if there is none, or if it was a delete whose tombstone has been purged.
 	ReplacedBy *Dot `protobuf:"bytes,8,opt,name=replaced_by,json=replacedBy,proto3" json:"replaced_by,omitempty"`
 	// When a node saw the version end, by that node's clock. Absent while it is current.
-	EndTime       *timestamppb.Timestamp `protobuf:"bytes,9,opt,name=end_time,json=endTime,proto3" json:"end_time,omitempty"`
+	EndTime *timestamppb.Timestamp `protobuf:"bytes,9,opt,name=end_time,json=endTime,proto3" json:"end_time,omitempty"`
+	// When the value's TTL ends, or would have ended. Absent if it has none, or if 0.8.0 has recorded the version.
+	ExpireTime *timestamppb.Timestamp `protobuf:"bytes,10,opt,name=expire_time,json=expireTime,proto3" json:"expire_time,omitempty"`
+	// Whether the value is bound to the node that accepted it.
+	NodeBound     bool `protobuf:"varint,11,opt,name=node_bound,json=nodeBound,proto3" json:"node_bound,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -265,6 +269,20 @@ func (x *Version) GetEndTime() *timestamppb.Timestamp {
 	return nil
 }
 
+func (x *Version) GetExpireTime() *timestamppb.Timestamp {
+	if x != nil {
+		return x.ExpireTime
+	}
+	return nil
+}
+
+func (x *Version) GetNodeBound() bool {
+	if x != nil {
+		return x.NodeBound
+	}
+	return false
+}
+
 // A period in which a journal may have missed versions.
 type HistoryGap struct {
 	state protoimpl.MessageState `protogen:"open.v1"`
@@ -341,7 +359,9 @@ type HistorySource struct {
 	// The journal has the versions that ended since this time, apart from `gaps`. Absent if there is a problem.
 	StartTime *timestamppb.Timestamp `protobuf:"bytes,4,opt,name=start_time,json=startTime,proto3" json:"start_time,omitempty"`
 	// The gaps since then, oldest first. At most 20; older ones are merged.
-	Gaps          []*HistoryGap `protobuf:"bytes,5,rep,name=gaps,proto3" json:"gaps,omitempty"`
+	Gaps []*HistoryGap `protobuf:"bytes,5,rep,name=gaps,proto3" json:"gaps,omitempty"`
+	// The node's time when it read the journal. Absent if there is a problem.
+	ReadTime      *timestamppb.Timestamp `protobuf:"bytes,6,opt,name=read_time,json=readTime,proto3" json:"read_time,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -407,6 +427,13 @@ func (x *HistorySource) GetStartTime() *timestamppb.Timestamp {
 func (x *HistorySource) GetGaps() []*HistoryGap {
 	if x != nil {
 		return x.Gaps
+	}
+	return nil
+}
+
+func (x *HistorySource) GetReadTime() *timestamppb.Timestamp {
+	if x != nil {
+		return x.ReadTime
 	}
 	return nil
 }
@@ -566,6 +593,179 @@ func (x *HistoryServiceGetResponse) GetNextPageToken() string {
 	return ""
 }
 
+// Request of ListChanges.
+type HistoryServiceListChangesRequest struct {
+	state protoimpl.MessageState `protogen:"open.v1"`
+	// Only keys that begin with this. At most 512 bytes. Default: all keys that have a history.
+	Prefix string `protobuf:"bytes,1,opt,name=prefix,proto3" json:"prefix,omitempty"`
+	// The member whose journal to read, as in Get. Default: the connected node.
+	NodeId string `protobuf:"bytes,2,opt,name=node_id,json=nodeId,proto3" json:"node_id,omitempty"`
+	// Whether to merge the journals of all members that have not left. It excludes `node_id`. Default: false.
+	AllNodes bool `protobuf:"varint,3,opt,name=all_nodes,json=allNodes,proto3" json:"all_nodes,omitempty"`
+	// Maximum versions per page, as in Get.
+	PageSize int32 `protobuf:"varint,4,opt,name=page_size,json=pageSize,proto3" json:"page_size,omitempty"`
+	// The previous page's `next_page_token`, as in Get.
+	PageToken string `protobuf:"bytes,5,opt,name=page_token,json=pageToken,proto3" json:"page_token,omitempty"`
+	// The connected node first waits for the writes that this session has seen. Absent: no wait.
+	Session *Session `protobuf:"bytes,6,opt,name=session,proto3" json:"session,omitempty"`
+	// Whether to include the values. Default: false.
+	WithValues bool `protobuf:"varint,7,opt,name=with_values,json=withValues,proto3" json:"with_values,omitempty"`
+	// Only changes at or after this time. Absent: all versions.
+	SinceTime     *timestamppb.Timestamp `protobuf:"bytes,8,opt,name=since_time,json=sinceTime,proto3" json:"since_time,omitempty"`
+	unknownFields protoimpl.UnknownFields
+	sizeCache     protoimpl.SizeCache
+}
+
+func (x *HistoryServiceListChangesRequest) Reset() {
+	*x = HistoryServiceListChangesRequest{}
+	mi := &file_gossip_v1_history_proto_msgTypes[6]
+	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+	ms.StoreMessageInfo(mi)
+}
+
+func (x *HistoryServiceListChangesRequest) String() string {
+	return protoimpl.X.MessageStringOf(x)
+}
+
+func (*HistoryServiceListChangesRequest) ProtoMessage() {}
+
+func (x *HistoryServiceListChangesRequest) ProtoReflect() protoreflect.Message {
+	mi := &file_gossip_v1_history_proto_msgTypes[6]
+	if x != nil {
+		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+		if ms.LoadMessageInfo() == nil {
+			ms.StoreMessageInfo(mi)
+		}
+		return ms
+	}
+	return mi.MessageOf(x)
+}
+
+// Deprecated: Use HistoryServiceListChangesRequest.ProtoReflect.Descriptor instead.
+func (*HistoryServiceListChangesRequest) Descriptor() ([]byte, []int) {
+	return file_gossip_v1_history_proto_rawDescGZIP(), []int{6}
+}
+
+func (x *HistoryServiceListChangesRequest) GetPrefix() string {
+	if x != nil {
+		return x.Prefix
+	}
+	return ""
+}
+
+func (x *HistoryServiceListChangesRequest) GetNodeId() string {
+	if x != nil {
+		return x.NodeId
+	}
+	return ""
+}
+
+func (x *HistoryServiceListChangesRequest) GetAllNodes() bool {
+	if x != nil {
+		return x.AllNodes
+	}
+	return false
+}
+
+func (x *HistoryServiceListChangesRequest) GetPageSize() int32 {
+	if x != nil {
+		return x.PageSize
+	}
+	return 0
+}
+
+func (x *HistoryServiceListChangesRequest) GetPageToken() string {
+	if x != nil {
+		return x.PageToken
+	}
+	return ""
+}
+
+func (x *HistoryServiceListChangesRequest) GetSession() *Session {
+	if x != nil {
+		return x.Session
+	}
+	return nil
+}
+
+func (x *HistoryServiceListChangesRequest) GetWithValues() bool {
+	if x != nil {
+		return x.WithValues
+	}
+	return false
+}
+
+func (x *HistoryServiceListChangesRequest) GetSinceTime() *timestamppb.Timestamp {
+	if x != nil {
+		return x.SinceTime
+	}
+	return nil
+}
+
+// Response of ListChanges.
+type HistoryServiceListChangesResponse struct {
+	state protoimpl.MessageState `protogen:"open.v1"`
+	// The versions in key order, and newest first for each key. The versions of a key may continue on the next page.
+	Versions []*Version `protobuf:"bytes,1,rep,name=versions,proto3" json:"versions,omitempty"`
+	// The selected nodes, in the order of their IDs.
+	Sources []*HistorySource `protobuf:"bytes,2,rep,name=sources,proto3" json:"sources,omitempty"`
+	// The token for the next page. Empty on the last page.
+	NextPageToken string `protobuf:"bytes,3,opt,name=next_page_token,json=nextPageToken,proto3" json:"next_page_token,omitempty"`
+	unknownFields protoimpl.UnknownFields
+	sizeCache     protoimpl.SizeCache
+}
+
+func (x *HistoryServiceListChangesResponse) Reset() {
+	*x = HistoryServiceListChangesResponse{}
+	mi := &file_gossip_v1_history_proto_msgTypes[7]
+	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+	ms.StoreMessageInfo(mi)
+}
+
+func (x *HistoryServiceListChangesResponse) String() string {
+	return protoimpl.X.MessageStringOf(x)
+}
+
+func (*HistoryServiceListChangesResponse) ProtoMessage() {}
+
+func (x *HistoryServiceListChangesResponse) ProtoReflect() protoreflect.Message {
+	mi := &file_gossip_v1_history_proto_msgTypes[7]
+	if x != nil {
+		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+		if ms.LoadMessageInfo() == nil {
+			ms.StoreMessageInfo(mi)
+		}
+		return ms
+	}
+	return mi.MessageOf(x)
+}
+
+// Deprecated: Use HistoryServiceListChangesResponse.ProtoReflect.Descriptor instead.
+func (*HistoryServiceListChangesResponse) Descriptor() ([]byte, []int) {
+	return file_gossip_v1_history_proto_rawDescGZIP(), []int{7}
+}
+
+func (x *HistoryServiceListChangesResponse) GetVersions() []*Version {
+	if x != nil {
+		return x.Versions
+	}
+	return nil
+}
+
+func (x *HistoryServiceListChangesResponse) GetSources() []*HistorySource {
+	if x != nil {
+		return x.Sources
+	}
+	return nil
+}
+
+func (x *HistoryServiceListChangesResponse) GetNextPageToken() string {
+	if x != nil {
+		return x.NextPageToken
+	}
+	return ""
+}
+
 // Request of ListDisplaced.
 type HistoryServiceListDisplacedRequest struct {
 	state protoimpl.MessageState `protogen:"open.v1"`
@@ -591,7 +791,7 @@ type HistoryServiceListDisplacedRequest struct {
 
 func (x *HistoryServiceListDisplacedRequest) Reset() {
 	*x = HistoryServiceListDisplacedRequest{}
-	mi := &file_gossip_v1_history_proto_msgTypes[6]
+	mi := &file_gossip_v1_history_proto_msgTypes[8]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -603,7 +803,7 @@ func (x *HistoryServiceListDisplacedRequest) String() string {
 func (*HistoryServiceListDisplacedRequest) ProtoMessage() {}
 
 func (x *HistoryServiceListDisplacedRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_gossip_v1_history_proto_msgTypes[6]
+	mi := &file_gossip_v1_history_proto_msgTypes[8]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -616,7 +816,7 @@ func (x *HistoryServiceListDisplacedRequest) ProtoReflect() protoreflect.Message
 
 // Deprecated: Use HistoryServiceListDisplacedRequest.ProtoReflect.Descriptor instead.
 func (*HistoryServiceListDisplacedRequest) Descriptor() ([]byte, []int) {
-	return file_gossip_v1_history_proto_rawDescGZIP(), []int{6}
+	return file_gossip_v1_history_proto_rawDescGZIP(), []int{8}
 }
 
 func (x *HistoryServiceListDisplacedRequest) GetPrefix() string {
@@ -690,7 +890,7 @@ type HistoryServiceListDisplacedResponse struct {
 
 func (x *HistoryServiceListDisplacedResponse) Reset() {
 	*x = HistoryServiceListDisplacedResponse{}
-	mi := &file_gossip_v1_history_proto_msgTypes[7]
+	mi := &file_gossip_v1_history_proto_msgTypes[9]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -702,7 +902,7 @@ func (x *HistoryServiceListDisplacedResponse) String() string {
 func (*HistoryServiceListDisplacedResponse) ProtoMessage() {}
 
 func (x *HistoryServiceListDisplacedResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_gossip_v1_history_proto_msgTypes[7]
+	mi := &file_gossip_v1_history_proto_msgTypes[9]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -715,7 +915,7 @@ func (x *HistoryServiceListDisplacedResponse) ProtoReflect() protoreflect.Messag
 
 // Deprecated: Use HistoryServiceListDisplacedResponse.ProtoReflect.Descriptor instead.
 func (*HistoryServiceListDisplacedResponse) Descriptor() ([]byte, []int) {
-	return file_gossip_v1_history_proto_rawDescGZIP(), []int{7}
+	return file_gossip_v1_history_proto_rawDescGZIP(), []int{9}
 }
 
 func (x *HistoryServiceListDisplacedResponse) GetVersions() []*Version {
@@ -749,7 +949,7 @@ const file_gossip_v1_history_proto_rawDesc = "" +
 	"credential\x18\x01 \x01(\tR\n" +
 	"credential\x12\x12\n" +
 	"\x04name\x18\x02 \x01(\tR\x04name\x12\x12\n" +
-	"\x04host\x18\x03 \x01(\tR\x04host\"\xda\x02\n" +
+	"\x04host\x18\x03 \x01(\tR\x04host\"\xb6\x03\n" +
 	"\aVersion\x12\x10\n" +
 	"\x03key\x18\x01 \x01(\tR\x03key\x12&\n" +
 	"\x05value\x18\x02 \x01(\v2\x10.gossip.v1.ValueR\x05value\x12\x1b\n" +
@@ -760,20 +960,26 @@ const file_gossip_v1_history_proto_rawDesc = "" +
 	"\x05state\x18\a \x01(\x0e2\x17.gossip.v1.VersionStateR\x05state\x12/\n" +
 	"\vreplaced_by\x18\b \x01(\v2\x0e.gossip.v1.DotR\n" +
 	"replacedBy\x125\n" +
-	"\bend_time\x18\t \x01(\v2\x1a.google.protobuf.TimestampR\aendTime\"\x94\x01\n" +
+	"\bend_time\x18\t \x01(\v2\x1a.google.protobuf.TimestampR\aendTime\x12;\n" +
+	"\vexpire_time\x18\n" +
+	" \x01(\v2\x1a.google.protobuf.TimestampR\n" +
+	"expireTime\x12\x1d\n" +
+	"\n" +
+	"node_bound\x18\v \x01(\bR\tnodeBound\"\x94\x01\n" +
 	"\n" +
 	"HistoryGap\x129\n" +
 	"\n" +
 	"start_time\x18\x01 \x01(\v2\x1a.google.protobuf.TimestampR\tstartTime\x125\n" +
 	"\bend_time\x18\x02 \x01(\v2\x1a.google.protobuf.TimestampR\aendTime\x12\x14\n" +
-	"\x05cause\x18\x03 \x01(\tR\x05cause\"\xbf\x01\n" +
+	"\x05cause\x18\x03 \x01(\tR\x05cause\"\xf8\x01\n" +
 	"\rHistorySource\x12\x17\n" +
 	"\anode_id\x18\x01 \x01(\tR\x06nodeId\x12\x18\n" +
 	"\aproblem\x18\x02 \x01(\tR\aproblem\x12\x15\n" +
 	"\x06is_off\x18\x03 \x01(\bR\x05isOff\x129\n" +
 	"\n" +
 	"start_time\x18\x04 \x01(\v2\x1a.google.protobuf.TimestampR\tstartTime\x12)\n" +
-	"\x04gaps\x18\x05 \x03(\v2\x15.gossip.v1.HistoryGapR\x04gaps\"\xcc\x01\n" +
+	"\x04gaps\x18\x05 \x03(\v2\x15.gossip.v1.HistoryGapR\x04gaps\x127\n" +
+	"\tread_time\x18\x06 \x01(\v2\x1a.google.protobuf.TimestampR\breadTime\"\xcc\x01\n" +
 	"\x18HistoryServiceGetRequest\x12\x10\n" +
 	"\x03key\x18\x01 \x01(\tR\x03key\x12\x17\n" +
 	"\anode_id\x18\x02 \x01(\tR\x06nodeId\x12\x1b\n" +
@@ -783,6 +989,22 @@ const file_gossip_v1_history_proto_rawDesc = "" +
 	"page_token\x18\x05 \x01(\tR\tpageToken\x12,\n" +
 	"\asession\x18\x06 \x01(\v2\x12.gossip.v1.SessionR\asession\"\xa7\x01\n" +
 	"\x19HistoryServiceGetResponse\x12.\n" +
+	"\bversions\x18\x01 \x03(\v2\x12.gossip.v1.VersionR\bversions\x122\n" +
+	"\asources\x18\x02 \x03(\v2\x18.gossip.v1.HistorySourceR\asources\x12&\n" +
+	"\x0fnext_page_token\x18\x03 \x01(\tR\rnextPageToken\"\xb6\x02\n" +
+	" HistoryServiceListChangesRequest\x12\x16\n" +
+	"\x06prefix\x18\x01 \x01(\tR\x06prefix\x12\x17\n" +
+	"\anode_id\x18\x02 \x01(\tR\x06nodeId\x12\x1b\n" +
+	"\tall_nodes\x18\x03 \x01(\bR\ballNodes\x12\x1b\n" +
+	"\tpage_size\x18\x04 \x01(\x05R\bpageSize\x12\x1d\n" +
+	"\n" +
+	"page_token\x18\x05 \x01(\tR\tpageToken\x12,\n" +
+	"\asession\x18\x06 \x01(\v2\x12.gossip.v1.SessionR\asession\x12\x1f\n" +
+	"\vwith_values\x18\a \x01(\bR\n" +
+	"withValues\x129\n" +
+	"\n" +
+	"since_time\x18\b \x01(\v2\x1a.google.protobuf.TimestampR\tsinceTime\"\xaf\x01\n" +
+	"!HistoryServiceListChangesResponse\x12.\n" +
 	"\bversions\x18\x01 \x03(\v2\x12.gossip.v1.VersionR\bversions\x122\n" +
 	"\asources\x18\x02 \x03(\v2\x18.gossip.v1.HistorySourceR\asources\x12&\n" +
 	"\x0fnext_page_token\x18\x03 \x01(\tR\rnextPageToken\"\xb8\x02\n" +
@@ -807,9 +1029,10 @@ const file_gossip_v1_history_proto_rawDesc = "" +
 	"\x15VERSION_STATE_CURRENT\x10\x01\x12\x1a\n" +
 	"\x16VERSION_STATE_REPLACED\x10\x02\x12\x19\n" +
 	"\x15VERSION_STATE_DELETED\x10\x03\x12\x19\n" +
-	"\x15VERSION_STATE_EXPIRED\x10\x042\xe6\x01\n" +
+	"\x15VERSION_STATE_EXPIRED\x10\x042\xda\x02\n" +
 	"\x0eHistoryService\x12Z\n" +
-	"\x03Get\x12#.gossip.v1.HistoryServiceGetRequest\x1a$.gossip.v1.HistoryServiceGetResponse\"\b\xf2\xe6&\x04\b\x03\x10\x01\x12x\n" +
+	"\x03Get\x12#.gossip.v1.HistoryServiceGetRequest\x1a$.gossip.v1.HistoryServiceGetResponse\"\b\xf2\xe6&\x04\b\x03\x10\x01\x12r\n" +
+	"\vListChanges\x12+.gossip.v1.HistoryServiceListChangesRequest\x1a,.gossip.v1.HistoryServiceListChangesResponse\"\b\xf2\xe6&\x04\b\x04\x10\x01\x12x\n" +
 	"\rListDisplaced\x12-.gossip.v1.HistoryServiceListDisplacedRequest\x1a..gossip.v1.HistoryServiceListDisplacedResponse\"\b\xf2\xe6&\x04\b\x04\x10\x01BZ\n" +
 	"\fio.gossip.v1P\x01Z<github.com/gossip-grpc/gossip-grpc/gen/go/gossip/v1;gossipv1\xaa\x02\tGossip.V1b\x06proto3"
 
@@ -826,7 +1049,7 @@ func file_gossip_v1_history_proto_rawDescGZIP() []byte {
 }
 
 var file_gossip_v1_history_proto_enumTypes = make([]protoimpl.EnumInfo, 1)
-var file_gossip_v1_history_proto_msgTypes = make([]protoimpl.MessageInfo, 8)
+var file_gossip_v1_history_proto_msgTypes = make([]protoimpl.MessageInfo, 10)
 var file_gossip_v1_history_proto_goTypes = []any{
 	(VersionState)(0),                           // 0: gossip.v1.VersionState
 	(*Author)(nil),                              // 1: gossip.v1.Author
@@ -835,40 +1058,50 @@ var file_gossip_v1_history_proto_goTypes = []any{
 	(*HistorySource)(nil),                       // 4: gossip.v1.HistorySource
 	(*HistoryServiceGetRequest)(nil),            // 5: gossip.v1.HistoryServiceGetRequest
 	(*HistoryServiceGetResponse)(nil),           // 6: gossip.v1.HistoryServiceGetResponse
-	(*HistoryServiceListDisplacedRequest)(nil),  // 7: gossip.v1.HistoryServiceListDisplacedRequest
-	(*HistoryServiceListDisplacedResponse)(nil), // 8: gossip.v1.HistoryServiceListDisplacedResponse
-	(*Value)(nil),                               // 9: gossip.v1.Value
-	(*Dot)(nil),                                 // 10: gossip.v1.Dot
-	(*timestamppb.Timestamp)(nil),               // 11: google.protobuf.Timestamp
-	(*Session)(nil),                             // 12: gossip.v1.Session
+	(*HistoryServiceListChangesRequest)(nil),    // 7: gossip.v1.HistoryServiceListChangesRequest
+	(*HistoryServiceListChangesResponse)(nil),   // 8: gossip.v1.HistoryServiceListChangesResponse
+	(*HistoryServiceListDisplacedRequest)(nil),  // 9: gossip.v1.HistoryServiceListDisplacedRequest
+	(*HistoryServiceListDisplacedResponse)(nil), // 10: gossip.v1.HistoryServiceListDisplacedResponse
+	(*Value)(nil),                               // 11: gossip.v1.Value
+	(*Dot)(nil),                                 // 12: gossip.v1.Dot
+	(*timestamppb.Timestamp)(nil),               // 13: google.protobuf.Timestamp
+	(*Session)(nil),                             // 14: gossip.v1.Session
 }
 var file_gossip_v1_history_proto_depIdxs = []int32{
-	9,  // 0: gossip.v1.Version.value:type_name -> gossip.v1.Value
-	10, // 1: gossip.v1.Version.dot:type_name -> gossip.v1.Dot
+	11, // 0: gossip.v1.Version.value:type_name -> gossip.v1.Value
+	12, // 1: gossip.v1.Version.dot:type_name -> gossip.v1.Dot
 	1,  // 2: gossip.v1.Version.author:type_name -> gossip.v1.Author
 	0,  // 3: gossip.v1.Version.state:type_name -> gossip.v1.VersionState
-	10, // 4: gossip.v1.Version.replaced_by:type_name -> gossip.v1.Dot
-	11, // 5: gossip.v1.Version.end_time:type_name -> google.protobuf.Timestamp
-	11, // 6: gossip.v1.HistoryGap.start_time:type_name -> google.protobuf.Timestamp
-	11, // 7: gossip.v1.HistoryGap.end_time:type_name -> google.protobuf.Timestamp
-	11, // 8: gossip.v1.HistorySource.start_time:type_name -> google.protobuf.Timestamp
-	3,  // 9: gossip.v1.HistorySource.gaps:type_name -> gossip.v1.HistoryGap
-	12, // 10: gossip.v1.HistoryServiceGetRequest.session:type_name -> gossip.v1.Session
-	2,  // 11: gossip.v1.HistoryServiceGetResponse.versions:type_name -> gossip.v1.Version
-	4,  // 12: gossip.v1.HistoryServiceGetResponse.sources:type_name -> gossip.v1.HistorySource
-	12, // 13: gossip.v1.HistoryServiceListDisplacedRequest.session:type_name -> gossip.v1.Session
-	11, // 14: gossip.v1.HistoryServiceListDisplacedRequest.since_time:type_name -> google.protobuf.Timestamp
-	2,  // 15: gossip.v1.HistoryServiceListDisplacedResponse.versions:type_name -> gossip.v1.Version
-	4,  // 16: gossip.v1.HistoryServiceListDisplacedResponse.sources:type_name -> gossip.v1.HistorySource
-	5,  // 17: gossip.v1.HistoryService.Get:input_type -> gossip.v1.HistoryServiceGetRequest
-	7,  // 18: gossip.v1.HistoryService.ListDisplaced:input_type -> gossip.v1.HistoryServiceListDisplacedRequest
-	6,  // 19: gossip.v1.HistoryService.Get:output_type -> gossip.v1.HistoryServiceGetResponse
-	8,  // 20: gossip.v1.HistoryService.ListDisplaced:output_type -> gossip.v1.HistoryServiceListDisplacedResponse
-	19, // [19:21] is the sub-list for method output_type
-	17, // [17:19] is the sub-list for method input_type
-	17, // [17:17] is the sub-list for extension type_name
-	17, // [17:17] is the sub-list for extension extendee
-	0,  // [0:17] is the sub-list for field type_name
+	12, // 4: gossip.v1.Version.replaced_by:type_name -> gossip.v1.Dot
+	13, // 5: gossip.v1.Version.end_time:type_name -> google.protobuf.Timestamp
+	13, // 6: gossip.v1.Version.expire_time:type_name -> google.protobuf.Timestamp
+	13, // 7: gossip.v1.HistoryGap.start_time:type_name -> google.protobuf.Timestamp
+	13, // 8: gossip.v1.HistoryGap.end_time:type_name -> google.protobuf.Timestamp
+	13, // 9: gossip.v1.HistorySource.start_time:type_name -> google.protobuf.Timestamp
+	3,  // 10: gossip.v1.HistorySource.gaps:type_name -> gossip.v1.HistoryGap
+	13, // 11: gossip.v1.HistorySource.read_time:type_name -> google.protobuf.Timestamp
+	14, // 12: gossip.v1.HistoryServiceGetRequest.session:type_name -> gossip.v1.Session
+	2,  // 13: gossip.v1.HistoryServiceGetResponse.versions:type_name -> gossip.v1.Version
+	4,  // 14: gossip.v1.HistoryServiceGetResponse.sources:type_name -> gossip.v1.HistorySource
+	14, // 15: gossip.v1.HistoryServiceListChangesRequest.session:type_name -> gossip.v1.Session
+	13, // 16: gossip.v1.HistoryServiceListChangesRequest.since_time:type_name -> google.protobuf.Timestamp
+	2,  // 17: gossip.v1.HistoryServiceListChangesResponse.versions:type_name -> gossip.v1.Version
+	4,  // 18: gossip.v1.HistoryServiceListChangesResponse.sources:type_name -> gossip.v1.HistorySource
+	14, // 19: gossip.v1.HistoryServiceListDisplacedRequest.session:type_name -> gossip.v1.Session
+	13, // 20: gossip.v1.HistoryServiceListDisplacedRequest.since_time:type_name -> google.protobuf.Timestamp
+	2,  // 21: gossip.v1.HistoryServiceListDisplacedResponse.versions:type_name -> gossip.v1.Version
+	4,  // 22: gossip.v1.HistoryServiceListDisplacedResponse.sources:type_name -> gossip.v1.HistorySource
+	5,  // 23: gossip.v1.HistoryService.Get:input_type -> gossip.v1.HistoryServiceGetRequest
+	7,  // 24: gossip.v1.HistoryService.ListChanges:input_type -> gossip.v1.HistoryServiceListChangesRequest
+	9,  // 25: gossip.v1.HistoryService.ListDisplaced:input_type -> gossip.v1.HistoryServiceListDisplacedRequest
+	6,  // 26: gossip.v1.HistoryService.Get:output_type -> gossip.v1.HistoryServiceGetResponse
+	8,  // 27: gossip.v1.HistoryService.ListChanges:output_type -> gossip.v1.HistoryServiceListChangesResponse
+	10, // 28: gossip.v1.HistoryService.ListDisplaced:output_type -> gossip.v1.HistoryServiceListDisplacedResponse
+	26, // [26:29] is the sub-list for method output_type
+	23, // [23:26] is the sub-list for method input_type
+	23, // [23:23] is the sub-list for extension type_name
+	23, // [23:23] is the sub-list for extension extendee
+	0,  // [0:23] is the sub-list for field type_name
 }
 
 func init() { file_gossip_v1_history_proto_init() }
@@ -883,7 +1116,7 @@ func file_gossip_v1_history_proto_init() {
 			GoPackagePath: reflect.TypeOf(x{}).PkgPath(),
 			RawDescriptor: unsafe.Slice(unsafe.StringData(file_gossip_v1_history_proto_rawDesc), len(file_gossip_v1_history_proto_rawDesc)),
 			NumEnums:      1,
-			NumMessages:   8,
+			NumMessages:   10,
 			NumExtensions: 0,
 			NumServices:   1,
 		},

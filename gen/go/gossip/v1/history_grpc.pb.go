@@ -20,6 +20,7 @@ const _ = grpc.SupportPackageIsVersion9
 
 const (
 	HistoryService_Get_FullMethodName           = "/gossip.v1.HistoryService/Get"
+	HistoryService_ListChanges_FullMethodName   = "/gossip.v1.HistoryService/ListChanges"
 	HistoryService_ListDisplaced_FullMethodName = "/gossip.v1.HistoryService/ListDisplaced"
 )
 
@@ -35,6 +36,9 @@ const (
 type HistoryServiceClient interface {
 	// Lists the versions of one key, newest first, including the current one. A key without any is no error.
 	Get(ctx context.Context, in *HistoryServiceGetRequest, opts ...grpc.CallOption) (*HistoryServiceGetResponse, error)
+	// Lists what has changed under a prefix since a time, including deleted keys. The result has the versions that were
+	// written or have ended since then, and the current versions of their keys. Nodes up to 0.8.0 return UNIMPLEMENTED.
+	ListChanges(ctx context.Context, in *HistoryServiceListChangesRequest, opts ...grpc.CallOption) (*HistoryServiceListChangesResponse, error)
 	// Lists a node's own writes that another node has replaced or deleted, in key order. These are the writes that lost in
 	// a partition, and also those that were overwritten deliberately. A write of the same value displaces nothing.
 	ListDisplaced(ctx context.Context, in *HistoryServiceListDisplacedRequest, opts ...grpc.CallOption) (*HistoryServiceListDisplacedResponse, error)
@@ -52,6 +56,16 @@ func (c *historyServiceClient) Get(ctx context.Context, in *HistoryServiceGetReq
 	cOpts := append([]grpc.CallOption{grpc.StaticMethod()}, opts...)
 	out := new(HistoryServiceGetResponse)
 	err := c.cc.Invoke(ctx, HistoryService_Get_FullMethodName, in, out, cOpts...)
+	if err != nil {
+		return nil, err
+	}
+	return out, nil
+}
+
+func (c *historyServiceClient) ListChanges(ctx context.Context, in *HistoryServiceListChangesRequest, opts ...grpc.CallOption) (*HistoryServiceListChangesResponse, error) {
+	cOpts := append([]grpc.CallOption{grpc.StaticMethod()}, opts...)
+	out := new(HistoryServiceListChangesResponse)
+	err := c.cc.Invoke(ctx, HistoryService_ListChanges_FullMethodName, in, out, cOpts...)
 	if err != nil {
 		return nil, err
 	}
@@ -80,6 +94,9 @@ func (c *historyServiceClient) ListDisplaced(ctx context.Context, in *HistorySer
 type HistoryServiceServer interface {
 	// Lists the versions of one key, newest first, including the current one. A key without any is no error.
 	Get(context.Context, *HistoryServiceGetRequest) (*HistoryServiceGetResponse, error)
+	// Lists what has changed under a prefix since a time, including deleted keys. The result has the versions that were
+	// written or have ended since then, and the current versions of their keys. Nodes up to 0.8.0 return UNIMPLEMENTED.
+	ListChanges(context.Context, *HistoryServiceListChangesRequest) (*HistoryServiceListChangesResponse, error)
 	// Lists a node's own writes that another node has replaced or deleted, in key order. These are the writes that lost in
 	// a partition, and also those that were overwritten deliberately. A write of the same value displaces nothing.
 	ListDisplaced(context.Context, *HistoryServiceListDisplacedRequest) (*HistoryServiceListDisplacedResponse, error)
@@ -95,6 +112,9 @@ type UnimplementedHistoryServiceServer struct{}
 
 func (UnimplementedHistoryServiceServer) Get(context.Context, *HistoryServiceGetRequest) (*HistoryServiceGetResponse, error) {
 	return nil, status.Error(codes.Unimplemented, "method Get not implemented")
+}
+func (UnimplementedHistoryServiceServer) ListChanges(context.Context, *HistoryServiceListChangesRequest) (*HistoryServiceListChangesResponse, error) {
+	return nil, status.Error(codes.Unimplemented, "method ListChanges not implemented")
 }
 func (UnimplementedHistoryServiceServer) ListDisplaced(context.Context, *HistoryServiceListDisplacedRequest) (*HistoryServiceListDisplacedResponse, error) {
 	return nil, status.Error(codes.Unimplemented, "method ListDisplaced not implemented")
@@ -138,6 +158,24 @@ func _HistoryService_Get_Handler(srv interface{}, ctx context.Context, dec func(
 	return interceptor(ctx, in, info, handler)
 }
 
+func _HistoryService_ListChanges_Handler(srv interface{}, ctx context.Context, dec func(interface{}) error, interceptor grpc.UnaryServerInterceptor) (interface{}, error) {
+	in := new(HistoryServiceListChangesRequest)
+	if err := dec(in); err != nil {
+		return nil, err
+	}
+	if interceptor == nil {
+		return srv.(HistoryServiceServer).ListChanges(ctx, in)
+	}
+	info := &grpc.UnaryServerInfo{
+		Server:     srv,
+		FullMethod: HistoryService_ListChanges_FullMethodName,
+	}
+	handler := func(ctx context.Context, req interface{}) (interface{}, error) {
+		return srv.(HistoryServiceServer).ListChanges(ctx, req.(*HistoryServiceListChangesRequest))
+	}
+	return interceptor(ctx, in, info, handler)
+}
+
 func _HistoryService_ListDisplaced_Handler(srv interface{}, ctx context.Context, dec func(interface{}) error, interceptor grpc.UnaryServerInterceptor) (interface{}, error) {
 	in := new(HistoryServiceListDisplacedRequest)
 	if err := dec(in); err != nil {
@@ -166,6 +204,10 @@ var HistoryService_ServiceDesc = grpc.ServiceDesc{
 		{
 			MethodName: "Get",
 			Handler:    _HistoryService_Get_Handler,
+		},
+		{
+			MethodName: "ListChanges",
+			Handler:    _HistoryService_ListChanges_Handler,
 		},
 		{
 			MethodName: "ListDisplaced",

@@ -26,7 +26,7 @@ from google.protobuf import timestamp_pb2 as google_dot_protobuf_dot_timestamp__
 from gossip_grpc.gen.gossip.v1 import common_pb2 as gossip_dot_v1_dot_common__pb2
 
 
-DESCRIPTOR = _descriptor_pool.Default().AddSerializedFile(b'\n\x17gossip/v1/history.proto\x12\tgossip.v1\x1a\x1fgoogle/protobuf/timestamp.proto\x1a\x16gossip/v1/common.proto\"8\n\x06\x41uthor\x12\x12\n\ncredential\x18\x01 \x01(\t\x12\x0c\n\x04name\x18\x02 \x01(\t\x12\x0c\n\x04host\x18\x03 \x01(\t\"\x94\x02\n\x07Version\x12\x0b\n\x03key\x18\x01 \x01(\t\x12\x1f\n\x05value\x18\x02 \x01(\x0b\x32\x10.gossip.v1.Value\x12\x11\n\tis_delete\x18\x03 \x01(\x08\x12\x1b\n\x03\x64ot\x18\x04 \x01(\x0b\x32\x0e.gossip.v1.Dot\x12\r\n\x05\x63lock\x18\x05 \x01(\x04\x12!\n\x06\x61uthor\x18\x06 \x01(\x0b\x32\x11.gossip.v1.Author\x12&\n\x05state\x18\x07 \x01(\x0e\x32\x17.gossip.v1.VersionState\x12#\n\x0breplaced_by\x18\x08 \x01(\x0b\x32\x0e.gossip.v1.Dot\x12,\n\x08\x65nd_time\x18\t \x01(\x0b\x32\x1a.google.protobuf.Timestamp\"y\n\nHistoryGap\x12.\n\nstart_time\x18\x01 \x01(\x0b\x32\x1a.google.protobuf.Timestamp\x12,\n\x08\x65nd_time\x18\x02 \x01(\x0b\x32\x1a.google.protobuf.Timestamp\x12\r\n\x05\x63\x61use\x18\x03 \x01(\t\"\x96\x01\n\rHistorySource\x12\x0f\n\x07node_id\x18\x01 \x01(\t\x12\x0f\n\x07problem\x18\x02 \x01(\t\x12\x0e\n\x06is_off\x18\x03 \x01(\x08\x12.\n\nstart_time\x18\x04 \x01(\x0b\x32\x1a.google.protobuf.Timestamp\x12#\n\x04gaps\x18\x05 \x03(\x0b\x32\x15.gossip.v1.HistoryGap\"\x97\x01\n\x18HistoryServiceGetRequest\x12\x0b\n\x03key\x18\x01 \x01(\t\x12\x0f\n\x07node_id\x18\x02 \x01(\t\x12\x11\n\tall_nodes\x18\x03 \x01(\x08\x12\x11\n\tpage_size\x18\x04 \x01(\x05\x12\x12\n\npage_token\x18\x05 \x01(\t\x12#\n\x07session\x18\x06 \x01(\x0b\x32\x12.gossip.v1.Session\"\x85\x01\n\x19HistoryServiceGetResponse\x12$\n\x08versions\x18\x01 \x03(\x0b\x32\x12.gossip.v1.Version\x12)\n\x07sources\x18\x02 \x03(\x0b\x32\x18.gossip.v1.HistorySource\x12\x17\n\x0fnext_page_token\x18\x03 \x01(\t\"\xe9\x01\n\"HistoryServiceListDisplacedRequest\x12\x0e\n\x06prefix\x18\x01 \x01(\t\x12\x0f\n\x07node_id\x18\x02 \x01(\t\x12\x11\n\tall_nodes\x18\x03 \x01(\x08\x12\x11\n\tpage_size\x18\x04 \x01(\x05\x12\x12\n\npage_token\x18\x05 \x01(\t\x12#\n\x07session\x18\x06 \x01(\x0b\x32\x12.gossip.v1.Session\x12\x13\n\x0bwith_values\x18\x07 \x01(\x08\x12.\n\nsince_time\x18\x08 \x01(\x0b\x32\x1a.google.protobuf.Timestamp\"\x8f\x01\n#HistoryServiceListDisplacedResponse\x12$\n\x08versions\x18\x01 \x03(\x0b\x32\x12.gossip.v1.Version\x12)\n\x07sources\x18\x02 \x03(\x0b\x32\x18.gossip.v1.HistorySource\x12\x17\n\x0fnext_page_token\x18\x03 \x01(\t*\x9a\x01\n\x0cVersionState\x12\x1d\n\x19VERSION_STATE_UNSPECIFIED\x10\x00\x12\x19\n\x15VERSION_STATE_CURRENT\x10\x01\x12\x1a\n\x16VERSION_STATE_REPLACED\x10\x02\x12\x19\n\x15VERSION_STATE_DELETED\x10\x03\x12\x19\n\x15VERSION_STATE_EXPIRED\x10\x04\x32\xe6\x01\n\x0eHistoryService\x12Z\n\x03Get\x12#.gossip.v1.HistoryServiceGetRequest\x1a$.gossip.v1.HistoryServiceGetResponse\"\x08\xf2\xe6&\x04\x08\x03\x10\x01\x12x\n\rListDisplaced\x12-.gossip.v1.HistoryServiceListDisplacedRequest\x1a..gossip.v1.HistoryServiceListDisplacedResponse\"\x08\xf2\xe6&\x04\x08\x04\x10\x01\x42Z\n\x0cio.gossip.v1P\x01Z<github.com/gossip-grpc/gossip-grpc/gen/go/gossip/v1;gossipv1\xaa\x02\tGossip.V1b\x06proto3')
+DESCRIPTOR = _descriptor_pool.Default().AddSerializedFile(b'\n\x17gossip/v1/history.proto\x12\tgossip.v1\x1a\x1fgoogle/protobuf/timestamp.proto\x1a\x16gossip/v1/common.proto\"8\n\x06\x41uthor\x12\x12\n\ncredential\x18\x01 \x01(\t\x12\x0c\n\x04name\x18\x02 \x01(\t\x12\x0c\n\x04host\x18\x03 \x01(\t\"\xd9\x02\n\x07Version\x12\x0b\n\x03key\x18\x01 \x01(\t\x12\x1f\n\x05value\x18\x02 \x01(\x0b\x32\x10.gossip.v1.Value\x12\x11\n\tis_delete\x18\x03 \x01(\x08\x12\x1b\n\x03\x64ot\x18\x04 \x01(\x0b\x32\x0e.gossip.v1.Dot\x12\r\n\x05\x63lock\x18\x05 \x01(\x04\x12!\n\x06\x61uthor\x18\x06 \x01(\x0b\x32\x11.gossip.v1.Author\x12&\n\x05state\x18\x07 \x01(\x0e\x32\x17.gossip.v1.VersionState\x12#\n\x0breplaced_by\x18\x08 \x01(\x0b\x32\x0e.gossip.v1.Dot\x12,\n\x08\x65nd_time\x18\t \x01(\x0b\x32\x1a.google.protobuf.Timestamp\x12/\n\x0b\x65xpire_time\x18\n \x01(\x0b\x32\x1a.google.protobuf.Timestamp\x12\x12\n\nnode_bound\x18\x0b \x01(\x08\"y\n\nHistoryGap\x12.\n\nstart_time\x18\x01 \x01(\x0b\x32\x1a.google.protobuf.Timestamp\x12,\n\x08\x65nd_time\x18\x02 \x01(\x0b\x32\x1a.google.protobuf.Timestamp\x12\r\n\x05\x63\x61use\x18\x03 \x01(\t\"\xc5\x01\n\rHistorySource\x12\x0f\n\x07node_id\x18\x01 \x01(\t\x12\x0f\n\x07problem\x18\x02 \x01(\t\x12\x0e\n\x06is_off\x18\x03 \x01(\x08\x12.\n\nstart_time\x18\x04 \x01(\x0b\x32\x1a.google.protobuf.Timestamp\x12#\n\x04gaps\x18\x05 \x03(\x0b\x32\x15.gossip.v1.HistoryGap\x12-\n\tread_time\x18\x06 \x01(\x0b\x32\x1a.google.protobuf.Timestamp\"\x97\x01\n\x18HistoryServiceGetRequest\x12\x0b\n\x03key\x18\x01 \x01(\t\x12\x0f\n\x07node_id\x18\x02 \x01(\t\x12\x11\n\tall_nodes\x18\x03 \x01(\x08\x12\x11\n\tpage_size\x18\x04 \x01(\x05\x12\x12\n\npage_token\x18\x05 \x01(\t\x12#\n\x07session\x18\x06 \x01(\x0b\x32\x12.gossip.v1.Session\"\x85\x01\n\x19HistoryServiceGetResponse\x12$\n\x08versions\x18\x01 \x03(\x0b\x32\x12.gossip.v1.Version\x12)\n\x07sources\x18\x02 \x03(\x0b\x32\x18.gossip.v1.HistorySource\x12\x17\n\x0fnext_page_token\x18\x03 \x01(\t\"\xe7\x01\n HistoryServiceListChangesRequest\x12\x0e\n\x06prefix\x18\x01 \x01(\t\x12\x0f\n\x07node_id\x18\x02 \x01(\t\x12\x11\n\tall_nodes\x18\x03 \x01(\x08\x12\x11\n\tpage_size\x18\x04 \x01(\x05\x12\x12\n\npage_token\x18\x05 \x01(\t\x12#\n\x07session\x18\x06 \x01(\x0b\x32\x12.gossip.v1.Session\x12\x13\n\x0bwith_values\x18\x07 \x01(\x08\x12.\n\nsince_time\x18\x08 \x01(\x0b\x32\x1a.google.protobuf.Timestamp\"\x8d\x01\n!HistoryServiceListChangesResponse\x12$\n\x08versions\x18\x01 \x03(\x0b\x32\x12.gossip.v1.Version\x12)\n\x07sources\x18\x02 \x03(\x0b\x32\x18.gossip.v1.HistorySource\x12\x17\n\x0fnext_page_token\x18\x03 \x01(\t\"\xe9\x01\n\"HistoryServiceListDisplacedRequest\x12\x0e\n\x06prefix\x18\x01 \x01(\t\x12\x0f\n\x07node_id\x18\x02 \x01(\t\x12\x11\n\tall_nodes\x18\x03 \x01(\x08\x12\x11\n\tpage_size\x18\x04 \x01(\x05\x12\x12\n\npage_token\x18\x05 \x01(\t\x12#\n\x07session\x18\x06 \x01(\x0b\x32\x12.gossip.v1.Session\x12\x13\n\x0bwith_values\x18\x07 \x01(\x08\x12.\n\nsince_time\x18\x08 \x01(\x0b\x32\x1a.google.protobuf.Timestamp\"\x8f\x01\n#HistoryServiceListDisplacedResponse\x12$\n\x08versions\x18\x01 \x03(\x0b\x32\x12.gossip.v1.Version\x12)\n\x07sources\x18\x02 \x03(\x0b\x32\x18.gossip.v1.HistorySource\x12\x17\n\x0fnext_page_token\x18\x03 \x01(\t*\x9a\x01\n\x0cVersionState\x12\x1d\n\x19VERSION_STATE_UNSPECIFIED\x10\x00\x12\x19\n\x15VERSION_STATE_CURRENT\x10\x01\x12\x1a\n\x16VERSION_STATE_REPLACED\x10\x02\x12\x19\n\x15VERSION_STATE_DELETED\x10\x03\x12\x19\n\x15VERSION_STATE_EXPIRED\x10\x04\x32\xda\x02\n\x0eHistoryService\x12Z\n\x03Get\x12#.gossip.v1.HistoryServiceGetRequest\x1a$.gossip.v1.HistoryServiceGetResponse\"\x08\xf2\xe6&\x04\x08\x03\x10\x01\x12r\n\x0bListChanges\x12+.gossip.v1.HistoryServiceListChangesRequest\x1a,.gossip.v1.HistoryServiceListChangesResponse\"\x08\xf2\xe6&\x04\x08\x04\x10\x01\x12x\n\rListDisplaced\x12-.gossip.v1.HistoryServiceListDisplacedRequest\x1a..gossip.v1.HistoryServiceListDisplacedResponse\"\x08\xf2\xe6&\x04\x08\x04\x10\x01\x42Z\n\x0cio.gossip.v1P\x01Z<github.com/gossip-grpc/gossip-grpc/gen/go/gossip/v1;gossipv1\xaa\x02\tGossip.V1b\x06proto3')
 
 _globals = globals()
 _builder.BuildMessageAndEnumDescriptors(DESCRIPTOR, _globals)
@@ -36,26 +36,32 @@ if not _descriptor._USE_C_DESCRIPTORS:
   _globals['DESCRIPTOR']._serialized_options = b'\n\014io.gossip.v1P\001Z<github.com/gossip-grpc/gossip-grpc/gen/go/gossip/v1;gossipv1\252\002\tGossip.V1'
   _globals['_HISTORYSERVICE'].methods_by_name['Get']._loaded_options = None
   _globals['_HISTORYSERVICE'].methods_by_name['Get']._serialized_options = b'\362\346&\004\010\003\020\001'
+  _globals['_HISTORYSERVICE'].methods_by_name['ListChanges']._loaded_options = None
+  _globals['_HISTORYSERVICE'].methods_by_name['ListChanges']._serialized_options = b'\362\346&\004\010\004\020\001'
   _globals['_HISTORYSERVICE'].methods_by_name['ListDisplaced']._loaded_options = None
   _globals['_HISTORYSERVICE'].methods_by_name['ListDisplaced']._serialized_options = b'\362\346&\004\010\004\020\001'
-  _globals['_VERSIONSTATE']._serialized_start=1381
-  _globals['_VERSIONSTATE']._serialized_end=1535
+  _globals['_VERSIONSTATE']._serialized_start=1875
+  _globals['_VERSIONSTATE']._serialized_end=2029
   _globals['_AUTHOR']._serialized_start=95
   _globals['_AUTHOR']._serialized_end=151
   _globals['_VERSION']._serialized_start=154
-  _globals['_VERSION']._serialized_end=430
-  _globals['_HISTORYGAP']._serialized_start=432
-  _globals['_HISTORYGAP']._serialized_end=553
-  _globals['_HISTORYSOURCE']._serialized_start=556
-  _globals['_HISTORYSOURCE']._serialized_end=706
-  _globals['_HISTORYSERVICEGETREQUEST']._serialized_start=709
-  _globals['_HISTORYSERVICEGETREQUEST']._serialized_end=860
-  _globals['_HISTORYSERVICEGETRESPONSE']._serialized_start=863
-  _globals['_HISTORYSERVICEGETRESPONSE']._serialized_end=996
-  _globals['_HISTORYSERVICELISTDISPLACEDREQUEST']._serialized_start=999
-  _globals['_HISTORYSERVICELISTDISPLACEDREQUEST']._serialized_end=1232
-  _globals['_HISTORYSERVICELISTDISPLACEDRESPONSE']._serialized_start=1235
-  _globals['_HISTORYSERVICELISTDISPLACEDRESPONSE']._serialized_end=1378
-  _globals['_HISTORYSERVICE']._serialized_start=1538
-  _globals['_HISTORYSERVICE']._serialized_end=1768
+  _globals['_VERSION']._serialized_end=499
+  _globals['_HISTORYGAP']._serialized_start=501
+  _globals['_HISTORYGAP']._serialized_end=622
+  _globals['_HISTORYSOURCE']._serialized_start=625
+  _globals['_HISTORYSOURCE']._serialized_end=822
+  _globals['_HISTORYSERVICEGETREQUEST']._serialized_start=825
+  _globals['_HISTORYSERVICEGETREQUEST']._serialized_end=976
+  _globals['_HISTORYSERVICEGETRESPONSE']._serialized_start=979
+  _globals['_HISTORYSERVICEGETRESPONSE']._serialized_end=1112
+  _globals['_HISTORYSERVICELISTCHANGESREQUEST']._serialized_start=1115
+  _globals['_HISTORYSERVICELISTCHANGESREQUEST']._serialized_end=1346
+  _globals['_HISTORYSERVICELISTCHANGESRESPONSE']._serialized_start=1349
+  _globals['_HISTORYSERVICELISTCHANGESRESPONSE']._serialized_end=1490
+  _globals['_HISTORYSERVICELISTDISPLACEDREQUEST']._serialized_start=1493
+  _globals['_HISTORYSERVICELISTDISPLACEDREQUEST']._serialized_end=1726
+  _globals['_HISTORYSERVICELISTDISPLACEDRESPONSE']._serialized_start=1729
+  _globals['_HISTORYSERVICELISTDISPLACEDRESPONSE']._serialized_end=1872
+  _globals['_HISTORYSERVICE']._serialized_start=2032
+  _globals['_HISTORYSERVICE']._serialized_end=2378
 # @@protoc_insertion_point(module_scope)

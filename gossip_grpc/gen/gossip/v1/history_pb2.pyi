@@ -94,6 +94,8 @@ class Version(google.protobuf.message.Message):
     STATE_FIELD_NUMBER: builtins.int
     REPLACED_BY_FIELD_NUMBER: builtins.int
     END_TIME_FIELD_NUMBER: builtins.int
+    EXPIRE_TIME_FIELD_NUMBER: builtins.int
+    NODE_BOUND_FIELD_NUMBER: builtins.int
     key: builtins.str
     """The key."""
     is_delete: builtins.bool
@@ -102,9 +104,11 @@ class Version(google.protobuf.message.Message):
     """Lamport clock of the write. From 10^15 on it is a hybrid clock: the Unix time of the write, in microseconds."""
     state: global___VersionState.ValueType
     """Whether the version is current, or how it ended."""
+    node_bound: builtins.bool
+    """Whether the value is bound to the node that accepted it."""
     @property
     def value(self) -> gossip_grpc.gen.gossip.v1.common_pb2.Value:
-        """The value. Absent for a delete, and in ListDisplaced without `with_values`."""
+        """The value. Absent for a delete, and in a listing without `with_values`."""
 
     @property
     def dot(self) -> gossip_grpc.gen.gossip.v1.common_pb2.Dot:
@@ -122,6 +126,10 @@ class Version(google.protobuf.message.Message):
     def end_time(self) -> google.protobuf.timestamp_pb2.Timestamp:
         """When a node saw the version end, by that node's clock. Absent while it is current."""
 
+    @property
+    def expire_time(self) -> google.protobuf.timestamp_pb2.Timestamp:
+        """When the value's TTL ends, or would have ended. Absent if it has none, or if 0.8.0 has recorded the version."""
+
     def __init__(
         self,
         *,
@@ -134,9 +142,11 @@ class Version(google.protobuf.message.Message):
         state: global___VersionState.ValueType = ...,
         replaced_by: gossip_grpc.gen.gossip.v1.common_pb2.Dot | None = ...,
         end_time: google.protobuf.timestamp_pb2.Timestamp | None = ...,
+        expire_time: google.protobuf.timestamp_pb2.Timestamp | None = ...,
+        node_bound: builtins.bool = ...,
     ) -> None: ...
-    def HasField(self, field_name: typing.Literal["author", b"author", "dot", b"dot", "end_time", b"end_time", "replaced_by", b"replaced_by", "value", b"value"]) -> builtins.bool: ...
-    def ClearField(self, field_name: typing.Literal["author", b"author", "clock", b"clock", "dot", b"dot", "end_time", b"end_time", "is_delete", b"is_delete", "key", b"key", "replaced_by", b"replaced_by", "state", b"state", "value", b"value"]) -> None: ...
+    def HasField(self, field_name: typing.Literal["author", b"author", "dot", b"dot", "end_time", b"end_time", "expire_time", b"expire_time", "replaced_by", b"replaced_by", "value", b"value"]) -> builtins.bool: ...
+    def ClearField(self, field_name: typing.Literal["author", b"author", "clock", b"clock", "dot", b"dot", "end_time", b"end_time", "expire_time", b"expire_time", "is_delete", b"is_delete", "key", b"key", "node_bound", b"node_bound", "replaced_by", b"replaced_by", "state", b"state", "value", b"value"]) -> None: ...
 
 global___Version = Version
 
@@ -182,6 +192,7 @@ class HistorySource(google.protobuf.message.Message):
     IS_OFF_FIELD_NUMBER: builtins.int
     START_TIME_FIELD_NUMBER: builtins.int
     GAPS_FIELD_NUMBER: builtins.int
+    READ_TIME_FIELD_NUMBER: builtins.int
     node_id: builtins.str
     """The node's ID."""
     problem: builtins.str
@@ -196,6 +207,10 @@ class HistorySource(google.protobuf.message.Message):
     def gaps(self) -> google.protobuf.internal.containers.RepeatedCompositeFieldContainer[global___HistoryGap]:
         """The gaps since then, oldest first. At most 20; older ones are merged."""
 
+    @property
+    def read_time(self) -> google.protobuf.timestamp_pb2.Timestamp:
+        """The node's time when it read the journal. Absent if there is a problem."""
+
     def __init__(
         self,
         *,
@@ -204,9 +219,10 @@ class HistorySource(google.protobuf.message.Message):
         is_off: builtins.bool = ...,
         start_time: google.protobuf.timestamp_pb2.Timestamp | None = ...,
         gaps: collections.abc.Iterable[global___HistoryGap] | None = ...,
+        read_time: google.protobuf.timestamp_pb2.Timestamp | None = ...,
     ) -> None: ...
-    def HasField(self, field_name: typing.Literal["start_time", b"start_time"]) -> builtins.bool: ...
-    def ClearField(self, field_name: typing.Literal["gaps", b"gaps", "is_off", b"is_off", "node_id", b"node_id", "problem", b"problem", "start_time", b"start_time"]) -> None: ...
+    def HasField(self, field_name: typing.Literal["read_time", b"read_time", "start_time", b"start_time"]) -> builtins.bool: ...
+    def ClearField(self, field_name: typing.Literal["gaps", b"gaps", "is_off", b"is_off", "node_id", b"node_id", "problem", b"problem", "read_time", b"read_time", "start_time", b"start_time"]) -> None: ...
 
 global___HistorySource = HistorySource
 
@@ -280,6 +296,87 @@ class HistoryServiceGetResponse(google.protobuf.message.Message):
     def ClearField(self, field_name: typing.Literal["next_page_token", b"next_page_token", "sources", b"sources", "versions", b"versions"]) -> None: ...
 
 global___HistoryServiceGetResponse = HistoryServiceGetResponse
+
+@typing.final
+class HistoryServiceListChangesRequest(google.protobuf.message.Message):
+    """Request of ListChanges."""
+
+    DESCRIPTOR: google.protobuf.descriptor.Descriptor
+
+    PREFIX_FIELD_NUMBER: builtins.int
+    NODE_ID_FIELD_NUMBER: builtins.int
+    ALL_NODES_FIELD_NUMBER: builtins.int
+    PAGE_SIZE_FIELD_NUMBER: builtins.int
+    PAGE_TOKEN_FIELD_NUMBER: builtins.int
+    SESSION_FIELD_NUMBER: builtins.int
+    WITH_VALUES_FIELD_NUMBER: builtins.int
+    SINCE_TIME_FIELD_NUMBER: builtins.int
+    prefix: builtins.str
+    """Only keys that begin with this. At most 512 bytes. Default: all keys that have a history."""
+    node_id: builtins.str
+    """The member whose journal to read, as in Get. Default: the connected node."""
+    all_nodes: builtins.bool
+    """Whether to merge the journals of all members that have not left. It excludes `node_id`. Default: false."""
+    page_size: builtins.int
+    """Maximum versions per page, as in Get."""
+    page_token: builtins.str
+    """The previous page's `next_page_token`, as in Get."""
+    with_values: builtins.bool
+    """Whether to include the values. Default: false."""
+    @property
+    def session(self) -> gossip_grpc.gen.gossip.v1.common_pb2.Session:
+        """The connected node first waits for the writes that this session has seen. Absent: no wait."""
+
+    @property
+    def since_time(self) -> google.protobuf.timestamp_pb2.Timestamp:
+        """Only changes at or after this time. Absent: all versions."""
+
+    def __init__(
+        self,
+        *,
+        prefix: builtins.str = ...,
+        node_id: builtins.str = ...,
+        all_nodes: builtins.bool = ...,
+        page_size: builtins.int = ...,
+        page_token: builtins.str = ...,
+        session: gossip_grpc.gen.gossip.v1.common_pb2.Session | None = ...,
+        with_values: builtins.bool = ...,
+        since_time: google.protobuf.timestamp_pb2.Timestamp | None = ...,
+    ) -> None: ...
+    def HasField(self, field_name: typing.Literal["session", b"session", "since_time", b"since_time"]) -> builtins.bool: ...
+    def ClearField(self, field_name: typing.Literal["all_nodes", b"all_nodes", "node_id", b"node_id", "page_size", b"page_size", "page_token", b"page_token", "prefix", b"prefix", "session", b"session", "since_time", b"since_time", "with_values", b"with_values"]) -> None: ...
+
+global___HistoryServiceListChangesRequest = HistoryServiceListChangesRequest
+
+@typing.final
+class HistoryServiceListChangesResponse(google.protobuf.message.Message):
+    """Response of ListChanges."""
+
+    DESCRIPTOR: google.protobuf.descriptor.Descriptor
+
+    VERSIONS_FIELD_NUMBER: builtins.int
+    SOURCES_FIELD_NUMBER: builtins.int
+    NEXT_PAGE_TOKEN_FIELD_NUMBER: builtins.int
+    next_page_token: builtins.str
+    """The token for the next page. Empty on the last page."""
+    @property
+    def versions(self) -> google.protobuf.internal.containers.RepeatedCompositeFieldContainer[global___Version]:
+        """The versions in key order, and newest first for each key. The versions of a key may continue on the next page."""
+
+    @property
+    def sources(self) -> google.protobuf.internal.containers.RepeatedCompositeFieldContainer[global___HistorySource]:
+        """The selected nodes, in the order of their IDs."""
+
+    def __init__(
+        self,
+        *,
+        versions: collections.abc.Iterable[global___Version] | None = ...,
+        sources: collections.abc.Iterable[global___HistorySource] | None = ...,
+        next_page_token: builtins.str = ...,
+    ) -> None: ...
+    def ClearField(self, field_name: typing.Literal["next_page_token", b"next_page_token", "sources", b"sources", "versions", b"versions"]) -> None: ...
+
+global___HistoryServiceListChangesResponse = HistoryServiceListChangesResponse
 
 @typing.final
 class HistoryServiceListDisplacedRequest(google.protobuf.message.Message):

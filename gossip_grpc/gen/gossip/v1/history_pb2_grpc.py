@@ -44,6 +44,11 @@ class HistoryServiceStub(object):
                 request_serializer=gossip_dot_v1_dot_history__pb2.HistoryServiceGetRequest.SerializeToString,
                 response_deserializer=gossip_dot_v1_dot_history__pb2.HistoryServiceGetResponse.FromString,
                 _registered_method=True)
+        self.ListChanges = channel.unary_unary(
+                '/gossip.v1.HistoryService/ListChanges',
+                request_serializer=gossip_dot_v1_dot_history__pb2.HistoryServiceListChangesRequest.SerializeToString,
+                response_deserializer=gossip_dot_v1_dot_history__pb2.HistoryServiceListChangesResponse.FromString,
+                _registered_method=True)
         self.ListDisplaced = channel.unary_unary(
                 '/gossip.v1.HistoryService/ListDisplaced',
                 request_serializer=gossip_dot_v1_dot_history__pb2.HistoryServiceListDisplacedRequest.SerializeToString,
@@ -66,6 +71,14 @@ class HistoryServiceServicer(object):
         context.set_details('Method not implemented!')
         raise NotImplementedError('Method not implemented!')
 
+    def ListChanges(self, request, context):
+        """Lists what has changed under a prefix since a time, including deleted keys. The result has the versions that were
+        written or have ended since then, and the current versions of their keys. Nodes up to 0.8.0 return UNIMPLEMENTED.
+        """
+        context.set_code(grpc.StatusCode.UNIMPLEMENTED)
+        context.set_details('Method not implemented!')
+        raise NotImplementedError('Method not implemented!')
+
     def ListDisplaced(self, request, context):
         """Lists a node's own writes that another node has replaced or deleted, in key order. These are the writes that lost in
         a partition, and also those that were overwritten deliberately. A write of the same value displaces nothing.
@@ -81,6 +94,11 @@ def add_HistoryServiceServicer_to_server(servicer, server):
                     servicer.Get,
                     request_deserializer=gossip_dot_v1_dot_history__pb2.HistoryServiceGetRequest.FromString,
                     response_serializer=gossip_dot_v1_dot_history__pb2.HistoryServiceGetResponse.SerializeToString,
+            ),
+            'ListChanges': grpc.unary_unary_rpc_method_handler(
+                    servicer.ListChanges,
+                    request_deserializer=gossip_dot_v1_dot_history__pb2.HistoryServiceListChangesRequest.FromString,
+                    response_serializer=gossip_dot_v1_dot_history__pb2.HistoryServiceListChangesResponse.SerializeToString,
             ),
             'ListDisplaced': grpc.unary_unary_rpc_method_handler(
                     servicer.ListDisplaced,
@@ -120,6 +138,33 @@ class HistoryService(object):
             '/gossip.v1.HistoryService/Get',
             gossip_dot_v1_dot_history__pb2.HistoryServiceGetRequest.SerializeToString,
             gossip_dot_v1_dot_history__pb2.HistoryServiceGetResponse.FromString,
+            options,
+            channel_credentials,
+            insecure,
+            call_credentials,
+            compression,
+            wait_for_ready,
+            timeout,
+            metadata,
+            _registered_method=True)
+
+    @staticmethod
+    def ListChanges(request,
+            target,
+            options=(),
+            channel_credentials=None,
+            call_credentials=None,
+            insecure=False,
+            compression=None,
+            wait_for_ready=None,
+            timeout=None,
+            metadata=None):
+        return grpc.experimental.unary_unary(
+            request,
+            target,
+            '/gossip.v1.HistoryService/ListChanges',
+            gossip_dot_v1_dot_history__pb2.HistoryServiceListChangesRequest.SerializeToString,
+            gossip_dot_v1_dot_history__pb2.HistoryServiceListChangesResponse.FromString,
             options,
             channel_credentials,
             insecure,

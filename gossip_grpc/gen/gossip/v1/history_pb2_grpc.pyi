@@ -32,6 +32,14 @@ class HistoryServiceStub:
     ]
     """Lists the versions of one key, newest first, including the current one. A key without any is no error."""
 
+    ListChanges: grpc.UnaryUnaryMultiCallable[
+        gossip_grpc.gen.gossip.v1.history_pb2.HistoryServiceListChangesRequest,
+        gossip_grpc.gen.gossip.v1.history_pb2.HistoryServiceListChangesResponse,
+    ]
+    """Lists what has changed under a prefix since a time, including deleted keys. The result has the versions that were
+    written or have ended since then, and the current versions of their keys. Nodes up to 0.8.0 return UNIMPLEMENTED.
+    """
+
     ListDisplaced: grpc.UnaryUnaryMultiCallable[
         gossip_grpc.gen.gossip.v1.history_pb2.HistoryServiceListDisplacedRequest,
         gossip_grpc.gen.gossip.v1.history_pb2.HistoryServiceListDisplacedResponse,
@@ -53,6 +61,14 @@ class HistoryServiceAsyncStub:
         gossip_grpc.gen.gossip.v1.history_pb2.HistoryServiceGetResponse,
     ]
     """Lists the versions of one key, newest first, including the current one. A key without any is no error."""
+
+    ListChanges: grpc.aio.UnaryUnaryMultiCallable[
+        gossip_grpc.gen.gossip.v1.history_pb2.HistoryServiceListChangesRequest,
+        gossip_grpc.gen.gossip.v1.history_pb2.HistoryServiceListChangesResponse,
+    ]
+    """Lists what has changed under a prefix since a time, including deleted keys. The result has the versions that were
+    written or have ended since then, and the current versions of their keys. Nodes up to 0.8.0 return UNIMPLEMENTED.
+    """
 
     ListDisplaced: grpc.aio.UnaryUnaryMultiCallable[
         gossip_grpc.gen.gossip.v1.history_pb2.HistoryServiceListDisplacedRequest,
@@ -77,6 +93,16 @@ class HistoryServiceServicer(metaclass=abc.ABCMeta):
         context: _ServicerContext,
     ) -> typing.Union[gossip_grpc.gen.gossip.v1.history_pb2.HistoryServiceGetResponse, collections.abc.Awaitable[gossip_grpc.gen.gossip.v1.history_pb2.HistoryServiceGetResponse]]:
         """Lists the versions of one key, newest first, including the current one. A key without any is no error."""
+
+    @abc.abstractmethod
+    def ListChanges(
+        self,
+        request: gossip_grpc.gen.gossip.v1.history_pb2.HistoryServiceListChangesRequest,
+        context: _ServicerContext,
+    ) -> typing.Union[gossip_grpc.gen.gossip.v1.history_pb2.HistoryServiceListChangesResponse, collections.abc.Awaitable[gossip_grpc.gen.gossip.v1.history_pb2.HistoryServiceListChangesResponse]]:
+        """Lists what has changed under a prefix since a time, including deleted keys. The result has the versions that were
+        written or have ended since then, and the current versions of their keys. Nodes up to 0.8.0 return UNIMPLEMENTED.
+        """
 
     @abc.abstractmethod
     def ListDisplaced(

@@ -26,7 +26,7 @@ from gossip_grpc.gen.gossip.v1 import history_pb2 as gossip_dot_v1_dot_history__
 from gossip_grpc.gen.gossip.v1 import peer_pb2 as gossip_dot_v1_dot_peer__pb2
 
 
-DESCRIPTOR = _descriptor_pool.Default().AddSerializedFile(b'\n\x1cgossip/v1/peer_history.proto\x12\tgossip.v1\x1a\x17gossip/v1/history.proto\x1a\x14gossip/v1/peer.proto\"\xe1\x01\n\x1dPeerHistoryServiceReadRequest\x12!\n\x06sender\x18\x01 \x01(\x0b\x32\x11.gossip.v1.Sender\x12\x16\n\x0etarget_node_id\x18\x02 \x01(\t\x12\x0b\n\x03key\x18\x03 \x01(\t\x12\x16\n\x0eonly_displaced\x18\x04 \x01(\x08\x12\x13\n\x0bwith_values\x18\x05 \x01(\x08\x12\x15\n\rsince_seconds\x18\x06 \x01(\x01\x12\x11\n\tafter_key\x18\x07 \x01(\t\x12\x12\n\nafter_rank\x18\x08 \x01(\x0c\x12\r\n\x05limit\x18\t \x01(\x05\"\x82\x01\n\x1ePeerHistoryServiceReadResponse\x12$\n\x08versions\x18\x01 \x03(\x0b\x32\x12.gossip.v1.Version\x12(\n\x06source\x18\x02 \x01(\x0b\x32\x18.gossip.v1.HistorySource\x12\x10\n\x08has_more\x18\x03 \x01(\x08\x32q\n\x12PeerHistoryService\x12[\n\x04Read\x12(.gossip.v1.PeerHistoryServiceReadRequest\x1a).gossip.v1.PeerHistoryServiceReadResponseBZ\n\x0cio.gossip.v1P\x01Z<github.com/gossip-grpc/gossip-grpc/gen/go/gossip/v1;gossipv1\xaa\x02\tGossip.V1b\x06proto3')
+DESCRIPTOR = _descriptor_pool.Default().AddSerializedFile(b'\n\x1cgossip/v1/peer_history.proto\x12\tgossip.v1\x1a\x17gossip/v1/history.proto\x1a\x14gossip/v1/peer.proto\"\xf8\x01\n\x1dPeerHistoryServiceReadRequest\x12!\n\x06sender\x18\x01 \x01(\x0b\x32\x11.gossip.v1.Sender\x12\x16\n\x0etarget_node_id\x18\x02 \x01(\t\x12\x0b\n\x03key\x18\x03 \x01(\t\x12\x16\n\x0eonly_displaced\x18\x04 \x01(\x08\x12\x13\n\x0bwith_values\x18\x05 \x01(\x08\x12\x15\n\rsince_seconds\x18\x06 \x01(\x01\x12\x11\n\tafter_key\x18\x07 \x01(\t\x12\x12\n\nafter_rank\x18\x08 \x01(\x0c\x12\r\n\x05limit\x18\t \x01(\x05\x12\x15\n\rlists_changes\x18\n \x01(\x08\"\x99\x01\n\x1ePeerHistoryServiceReadResponse\x12$\n\x08versions\x18\x01 \x03(\x0b\x32\x12.gossip.v1.Version\x12(\n\x06source\x18\x02 \x01(\x0b\x32\x18.gossip.v1.HistorySource\x12\x10\n\x08has_more\x18\x03 \x01(\x08\x12\x15\n\rlists_changes\x18\x04 \x01(\x08\x32q\n\x12PeerHistoryService\x12[\n\x04Read\x12(.gossip.v1.PeerHistoryServiceReadRequest\x1a).gossip.v1.PeerHistoryServiceReadResponseBZ\n\x0cio.gossip.v1P\x01Z<github.com/gossip-grpc/gossip-grpc/gen/go/gossip/v1;gossipv1\xaa\x02\tGossip.V1b\x06proto3')
 
 _globals = globals()
 _builder.BuildMessageAndEnumDescriptors(DESCRIPTOR, _globals)
@@ -35,9 +35,9 @@ if not _descriptor._USE_C_DESCRIPTORS:
   _globals['DESCRIPTOR']._loaded_options = None
   _globals['DESCRIPTOR']._serialized_options = b'\n\014io.gossip.v1P\001Z<github.com/gossip-grpc/gossip-grpc/gen/go/gossip/v1;gossipv1\252\002\tGossip.V1'
   _globals['_PEERHISTORYSERVICEREADREQUEST']._serialized_start=91
-  _globals['_PEERHISTORYSERVICEREADREQUEST']._serialized_end=316
-  _globals['_PEERHISTORYSERVICEREADRESPONSE']._serialized_start=319
-  _globals['_PEERHISTORYSERVICEREADRESPONSE']._serialized_end=449
-  _globals['_PEERHISTORYSERVICE']._serialized_start=451
-  _globals['_PEERHISTORYSERVICE']._serialized_end=564
+  _globals['_PEERHISTORYSERVICEREADREQUEST']._serialized_end=339
+  _globals['_PEERHISTORYSERVICEREADRESPONSE']._serialized_start=342
+  _globals['_PEERHISTORYSERVICEREADRESPONSE']._serialized_end=495
+  _globals['_PEERHISTORYSERVICE']._serialized_start=497
+  _globals['_PEERHISTORYSERVICE']._serialized_end=610
 # @@protoc_insertion_point(module_scope)

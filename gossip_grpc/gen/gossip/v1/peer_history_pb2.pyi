@@ -29,10 +29,11 @@ class PeerHistoryServiceReadRequest(google.protobuf.message.Message):
     AFTER_KEY_FIELD_NUMBER: builtins.int
     AFTER_RANK_FIELD_NUMBER: builtins.int
     LIMIT_FIELD_NUMBER: builtins.int
+    LISTS_CHANGES_FIELD_NUMBER: builtins.int
     target_node_id: builtins.str
     """The member that is meant. Any other rejects the call."""
     key: builtins.str
-    """The key whose versions to list or, with `only_displaced`, a prefix."""
+    """The key whose versions to list or, with `only_displaced` or `lists_changes`, a prefix."""
     only_displaced: builtins.bool
     """Whether to list the receiver's displaced writes."""
     with_values: builtins.bool
@@ -45,6 +46,8 @@ class PeerHistoryServiceReadRequest(google.protobuf.message.Message):
     """That version's position among the versions of its key."""
     limit: builtins.int
     """The most versions to return: 1 to 10,000."""
+    lists_changes: builtins.bool
+    """Whether to list all changes under the prefix."""
     @property
     def sender(self) -> gossip_grpc.gen.gossip.v1.peer_pb2.Sender:
         """The calling node."""
@@ -61,9 +64,10 @@ class PeerHistoryServiceReadRequest(google.protobuf.message.Message):
         after_key: builtins.str = ...,
         after_rank: builtins.bytes = ...,
         limit: builtins.int = ...,
+        lists_changes: builtins.bool = ...,
     ) -> None: ...
     def HasField(self, field_name: typing.Literal["sender", b"sender"]) -> builtins.bool: ...
-    def ClearField(self, field_name: typing.Literal["after_key", b"after_key", "after_rank", b"after_rank", "key", b"key", "limit", b"limit", "only_displaced", b"only_displaced", "sender", b"sender", "since_seconds", b"since_seconds", "target_node_id", b"target_node_id", "with_values", b"with_values"]) -> None: ...
+    def ClearField(self, field_name: typing.Literal["after_key", b"after_key", "after_rank", b"after_rank", "key", b"key", "limit", b"limit", "lists_changes", b"lists_changes", "only_displaced", b"only_displaced", "sender", b"sender", "since_seconds", b"since_seconds", "target_node_id", b"target_node_id", "with_values", b"with_values"]) -> None: ...
 
 global___PeerHistoryServiceReadRequest = PeerHistoryServiceReadRequest
 
@@ -76,8 +80,11 @@ class PeerHistoryServiceReadResponse(google.protobuf.message.Message):
     VERSIONS_FIELD_NUMBER: builtins.int
     SOURCE_FIELD_NUMBER: builtins.int
     HAS_MORE_FIELD_NUMBER: builtins.int
+    LISTS_CHANGES_FIELD_NUMBER: builtins.int
     has_more: builtins.bool
     """Whether more versions follow."""
+    lists_changes: builtins.bool
+    """Repeats the request's field. 0.8.0 ignores that field, and takes the prefix for a key."""
     @property
     def versions(self) -> google.protobuf.internal.containers.RepeatedCompositeFieldContainer[gossip_grpc.gen.gossip.v1.history_pb2.Version]:
         """The versions in key order, and newest first for each key."""
@@ -92,8 +99,9 @@ class PeerHistoryServiceReadResponse(google.protobuf.message.Message):
         versions: collections.abc.Iterable[gossip_grpc.gen.gossip.v1.history_pb2.Version] | None = ...,
         source: gossip_grpc.gen.gossip.v1.history_pb2.HistorySource | None = ...,
         has_more: builtins.bool = ...,
+        lists_changes: builtins.bool = ...,
     ) -> None: ...
     def HasField(self, field_name: typing.Literal["source", b"source"]) -> builtins.bool: ...
-    def ClearField(self, field_name: typing.Literal["has_more", b"has_more", "source", b"source", "versions", b"versions"]) -> None: ...
+    def ClearField(self, field_name: typing.Literal["has_more", b"has_more", "lists_changes", b"lists_changes", "source", b"source", "versions", b"versions"]) -> None: ...
 
 global___PeerHistoryServiceReadResponse = PeerHistoryServiceReadResponse
