@@ -100,8 +100,8 @@ _T = TypeVar("_T")
 class RegistryDriver(Protocol):
     """What the state machine needs from the program that runs it."""
 
-    def apply_write(self, work: Callable[[float], _T], *, is_urgent: bool) -> _T:
-        """Call `work` with the time, to write to the engine. A failing disk must not reject an urgent write."""
+    def apply_write(self, work: Callable[[float], _T]) -> _T:
+        """Call `work` with the time, to write to the engine."""
 
     def has_address(self, address: str) -> bool:
         """Whether an IP address belongs to the node's machine."""
@@ -265,7 +265,7 @@ class Registrations:
         older = [one for one in records if own is not None and one.holders and one.version < own.version]
         leftovers = [one.record for one in older if merge.is_leftover(one, records)]
         for record in leftovers:
-            self._driver.apply_write(partial(self._engine.writes.delete, record.slot), is_urgent=True)
+            self._driver.apply_write(partial(self._engine.writes.delete, record.slot, is_urgent=True))
         return any(record.origin.node_id not in self._store.leases.down for record in leftovers)
 
     def deregister(self, key: str, node_id: str | None, now: float) -> list[Record]:
@@ -276,7 +276,7 @@ class Registrations:
         """
         put = partial(self._engine.writes.put, ttl=DEREGISTERED_TTL)
         written = [
-            self._driver.apply_write(partial(put, one.record.slot, DEREGISTERED), is_urgent=True)
+            self._driver.apply_write(partial(put, one.record.slot, DEREGISTERED, is_urgent=True))
             for one in self._find_stored_records(key)
             # A record without holders is from a node up to 0.6.0, which would neither tell them nor write it again.
             if one.record.slot != key and one.holders and node_id in (None, one.record.origin.node_id)
@@ -478,13 +478,13 @@ class Registrations:
         held, record = self.instances.get(key), store.registers.get(key)
         if held is None:
             if record is not None or key in store.leases.dropped:
-                self._driver.apply_write(partial(writes.delete, key), is_urgent=is_urgent)
+                self._driver.apply_write(partial(writes.delete, key, is_urgent=is_urgent))
             return
         value = held.encode_record()
         # A record of an earlier generation disappears with that generation, so it must be rewritten.
         is_own = record is not None and record.is_lease and record.origin == store.origin
         if is_forced or record is None or not is_own or lease_of(record).value != value:
-            self._driver.apply_write(partial(writes.put, key, value, node_bound=True), is_urgent=is_urgent)
+            self._driver.apply_write(partial(writes.put, key, value, node_bound=True, is_urgent=is_urgent))
             self._changed[held] = None
 
 

@@ -6,7 +6,7 @@ import asyncio
 import math
 from collections.abc import Callable, Collection, Iterator
 from functools import partial
-from typing import TypeVar
+from typing import Any, TypeVar, cast
 
 from gossip_grpc.config import addresses
 from gossip_grpc.core.model.records import Record
@@ -29,10 +29,14 @@ class Registry:
     """All instances that are registered at one node. `Registrations` documents the inputs.
 
     Args:
+        write: the node's write path, `RunningNode.apply_write`.
         failover_grace: seconds for which an instance on another machine outlives its node.
     """
 
-    def __init__(self, driver: Driver, zone: str, failover_grace: float = 0.0) -> None:
+    def __init__(
+        self, driver: Driver, write: Callable[[Callable[[float], Any]], Any], zone: str, failover_grace: float = 0.0
+    ) -> None:
+        self._write = write
         self.distances = ZoneDistances(driver, zone)
         self._driver = driver
         self._state = Registrations(driver.engine, self, failover_grace)
@@ -104,9 +108,9 @@ class Registry:
 
     # The `RegistryDriver` of the state machine
 
-    def apply_write(self, work: Callable[[float], _T], *, is_urgent: bool) -> _T:
+    def apply_write(self, work: Callable[[float], _T]) -> _T:
         """Apply a write to the engine."""
-        return self._driver.write_urgent(work) if is_urgent else self._driver.write(work)
+        return cast("_T", self._write(work))
 
     def has_address(self, address: str) -> bool:
         """Whether an IP address belongs to this machine."""

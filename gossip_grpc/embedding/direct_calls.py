@@ -9,7 +9,7 @@ call with another reader, such as one that a mirror has wrapped, takes the ordin
 
 from __future__ import annotations
 
-from collections.abc import Callable, Sequence
+from collections.abc import Callable
 from functools import lru_cache
 from typing import Any, TypeAlias
 
@@ -25,8 +25,8 @@ from gossip_grpc.wire.common import clamp_int64
 DirectRead: TypeAlias = Callable[[Servicers, Any, float], Any]
 """Takes the servicers, a request and the time, and returns the call's result. It must not change any state."""
 
-DirectWrite: TypeAlias = Callable[[Servicers, Any, float], tuple[Any, Sequence[records.Dot]]]
-"""Takes the same arguments, and returns the call's result and the dots that it has written."""
+DirectWrite: TypeAlias = Callable[[Servicers, Any, float], Any]
+"""Takes the same arguments, and returns the call's result."""
 
 
 @lru_cache(1024)
@@ -46,43 +46,35 @@ def _get_counter(servicers: Servicers, request: counter_pb2.CounterServiceGetReq
     return servicers.counter.read_value(request.key)
 
 
-def _put_entry(
-    servicers: Servicers, request: kv_pb2.KeyValueServicePutRequest, now: float
-) -> tuple[Session, Sequence[records.Dot]]:
+def _put_entry(servicers: Servicers, request: kv_pb2.KeyValueServicePutRequest, now: float) -> Session:
     record = servicers.kv.apply_put(request, now)
-    return Session(record.clock, (Dot(_convert_origin(record.origin), record.sequence),)), (record.dot,)
+    return Session(record.clock, (Dot(_convert_origin(record.origin), record.sequence),))
 
 
-def _add_to_counter(
-    servicers: Servicers, request: counter_pb2.CounterServiceAddRequest, now: float
-) -> tuple[int, Sequence[records.Dot]]:
-    value, _, dots = servicers.counter.apply_add(request, now)
+def _add_to_counter(servicers: Servicers, request: counter_pb2.CounterServiceAddRequest, now: float) -> int:
+    value, _, _ = servicers.counter.apply_add(request, now)
     servicers.counter.record_embedded_call(now)
-    return value, dots
+    return value
 
 
-def _add_to_window(
-    servicers: Servicers, request: counter_pb2.CounterServiceAddWindowRequest, now: float
-) -> tuple[int, Sequence[records.Dot]]:
-    value, _, dots = servicers.counter.apply_add_window(request, now)
+def _add_to_window(servicers: Servicers, request: counter_pb2.CounterServiceAddWindowRequest, now: float) -> int:
+    value, _, _ = servicers.counter.apply_add_window(request, now)
     servicers.counter.record_embedded_call(now)
-    return value, dots
+    return value
 
 
-def _check_limit(
-    servicers: Servicers, request: counter_pb2.CounterServiceLimitRequest, now: float
-) -> tuple[LimitResult, Sequence[records.Dot]]:
-    (allowed, remaining, reset_after), dots = servicers.counter.apply_limit(request, now)
+def _check_limit(servicers: Servicers, request: counter_pb2.CounterServiceLimitRequest, now: float) -> LimitResult:
+    (allowed, remaining, reset_after), _ = servicers.counter.apply_limit(request, now)
     servicers.counter.record_embedded_call(now)
-    return LimitResult(allowed, clamp_int64(remaining), reset_after / 1000), dots
+    return LimitResult(allowed, clamp_int64(remaining), reset_after / 1000)
 
 
 def _decide_for_limiter(
     servicers: Servicers, request: counter_pb2.CounterServiceLimitRequest, now: float
-) -> tuple[NodeAnswer, Sequence[records.Dot]]:
-    decision, dots = servicers.counter.apply_limit(request, now)
+) -> NodeAnswer:
+    decision, _ = servicers.counter.apply_limit(request, now)
     servicers.counter.record_embedded_call(now)
-    return (decision, 0), dots
+    return decision, 0
 
 
 DIRECT_READS: dict[object, DirectRead] = {

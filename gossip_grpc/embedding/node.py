@@ -212,11 +212,10 @@ class Node(BareNode, AsyncCluster):
         servicers = self._require_servicers()
         try:
             self.sessions.check_joined()
-            result, dots = self._gossip_driver.write(partial(write, servicers, request))
+            result = self._gossip_running.apply_write(partial(write, servicers, request))
         except ProtocolError as error:
             raise _to_client_error(error) from error
         self._written_at = time.monotonic()
-        self._gossip_driver.stamps.on_local_write(dots)
         return result
 
     async def stream(self, stream: Stream[T], /) -> AsyncGenerator[T, None]:

@@ -7,7 +7,7 @@ arrive by anti-entropy have no stamps.
 from __future__ import annotations
 
 import time
-from collections.abc import Callable, Collection, Iterable, Sequence
+from collections.abc import Callable, Collection, Iterable
 from typing import Protocol
 
 from gossip_grpc.core.model.records import Dot, Origin, Record
@@ -51,13 +51,13 @@ class Stamps:
         self._stamps: dict[Dot, Stamp] = {}
         self._next_sample_at = 0.0
 
-    def on_local_write(self, dots: Sequence[Dot]) -> None:
-        """Stamp a client's call if it is traced or a sample is due. Its last write represents all of them."""
+    def on_local_write(self, origin: Origin, sequence: int) -> None:
+        """Stamp the last write of a call, if the call is traced or a sample is due."""
         span, state = self._spans.current_span() if self._spans else ("", "")
         now = time.monotonic()
-        if dots and (span or now >= self._next_sample_at):
+        if span or now >= self._next_sample_at:
             self._next_sample_at = now + SAMPLE_INTERVAL
-            self._store_stamp(Stamp(dots[-1], time.time(), span, state))
+            self._store_stamp(Stamp(Dot(origin, sequence), time.time(), span, state))
 
     def for_records(self, records: Collection[Record]) -> list[Stamp]:
         """Return the stamps to send with these records."""

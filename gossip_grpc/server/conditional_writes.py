@@ -145,8 +145,7 @@ class ConditionalWrites:
                 seconds = min(deadline - node.driver.now(), MAX_RETRY_DELAY)
                 await node.sessions.wait(Session(complete=tuple(pending)), seconds)
         try:
-            write = self._recorder.attribute_writes(partial(self._check_and_write, change), author)
-            return await node.write(request, context, write)
+            return await node.write(request, context, partial(self._check_and_write, change), author=author or Author())
         except _ConflictError as conflict:
             return conflict.response
 

@@ -11,6 +11,7 @@ import asyncio
 from functools import partial
 from typing import Any
 
+from gossip_grpc.core.copies.waits import list_lost_prefixes
 from gossip_grpc.core.members.membership import MemberState
 from gossip_grpc.core.model.limits import FairQuota
 from gossip_grpc.core.model.records import Origin
@@ -116,6 +117,12 @@ class SessionWaits:
         if not session.is_covered_by(self._store.coverage):
             await self._wait_for_writes(session, max_wait, "")
         self._store.clock.witness_session(session.clock, self._store.unix_time)
+
+    async def wait_for_proof(self, session: Session, max_wait: float) -> None:
+        """Like `wait`, but a crash must not have taken the last writes of a version vector entry either."""
+        await self.wait(session, max_wait)
+        if lost := list_lost_prefixes(session, self._store.coverage):
+            raise _lost_error(lost)
 
     def find_timeout(self, context: Any) -> float:
         """Return the seconds for which a call may wait for other nodes, so that its error arrives in time."""

@@ -154,15 +154,21 @@ def test_a_handover_is_pending_until_the_writes_before_the_new_record_have_arriv
     assert site.order.list_pending_handovers() == []
 
 
-def test_all_data_is_only_at_the_node_once_every_other_member_has_left(site, monkeypatch):
-    alone = Store(SHOP)
-    assert Confirmations(alone, Membership(alone, "shop:1")).count_after_last_departure(0.0) is None
+def test_a_departure_orphans_the_writes_until_a_remaining_member_has_them(site):
+    site.merge(register("theirs", "1", TILL, 2))
+    site.confirmations.record_departure(TILL)
+    site.confirmations.record_coverage("spare", Coverage({TILL: 1, SHOP: 1}))
+    assert site.confirmations.orphaned == {TILL: 2, SHOP: 1}
+    site.confirmations.record_coverage("spare", site.store.coverage)
+    assert not site.confirmations.orphaned
+    for number in range(MAX_RECENT_ORIGINS + 5):
+        site.confirmations.record_departure(Origin("pod", number))
+    assert len(site.confirmations.orphaned) == MAX_RECENT_ORIGINS
+
+
+def test_all_live_client_writes_are_counted(site, monkeypatch):
     site.merge(register("theirs", "1", TILL, 2), register("deleted", None, TILL, 3))
     site.put("ours")
-    site.confirmations.record_coverage("till", site.store.coverage)
-    for origin in (TILL, SPARE, OFFICE):
-        assert site.confirmations.count_after_last_departure(5.0) is None
-        site.merge(member(origin, 20, incarnation=2, left=True))
-    assert site.confirmations.count_after_last_departure(5.0) == (2, 5.0)
+    assert site.confirmations.count_all_writes() == 2
     monkeypatch.setattr(confirmations, "MAX_EXAMINED_RECORDS", 0)
-    assert site.confirmations.count_after_last_departure(5.0).writes >= 2
+    assert site.confirmations.count_all_writes() >= 2

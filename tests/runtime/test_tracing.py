@@ -250,8 +250,8 @@ def record(sequence: int) -> Record:
 
 def test_one_write_per_second_is_stamped_and_its_latency_measured_once(monkeypatch: pytest.MonkeyPatch) -> None:
     writer, reader = Stamps(lambda *_: True, None), Stamps(lambda *_: False, None)
-    writer.on_local_write([record(1).dot])
-    writer.on_local_write([record(2).dot])
+    writer.on_local_write(*record(1).dot)
+    writer.on_local_write(*record(2).dot)
     assert writer.for_records([record(2)]) == []
     [stamp] = writer.for_records([record(1), record(2)])
     seen: list[tuple[str, float]] = []

@@ -23,10 +23,12 @@ HOUR_MS = 3_600_000
 class World:
     def __init__(self, rule, **settings):
         self.rule, self.now, self.engine = rule, 0.0, start(**settings)
-        driver = SimpleNamespace(write=lambda work: work(self.now))
         self.node = LimiterCalls(
             SimpleNamespace(
-                engine=self.engine, driver=driver, limits=Limits(), memory=SimpleNamespace(add_part=lambda *_: None)
+                engine=self.engine,
+                apply_write=lambda work, _: work(self.now),
+                limits=Limits(),
+                memory=SimpleNamespace(add_part=lambda *_: None),
             )
         )
         self.admitted, self.local_hits, self.exchanges = Counter(), 0, {}

@@ -7,7 +7,7 @@ from dataclasses import replace
 import grpc.aio
 import pytest
 
-from gossip_grpc import AsyncClient, DeadlineError, GossipError, Node, UnavailableError
+from gossip_grpc import AsyncClient, DeadlineError, Node, UnavailableError
 from gossip_grpc.client import Copy, Session
 from gossip_grpc.core.model.records import Origin
 from gossip_grpc.core.node import leaving
@@ -171,13 +171,19 @@ async def test_no_write_is_acknowledged_after_the_last_confirmation_of_a_handove
         assert isinstance(outcomes[-1], UnavailableError)
 
 
-async def test_two_nodes_that_leave_together_do_not_rely_on_each_other():
+async def test_of_two_nodes_that_leave_together_one_leaves_and_the_other_accepts_writes():
     async with cluster(2) as nodes:
         await nodes[0].kv.put("sale", "1")
         await agree(*nodes)
-        results = await asyncio.gather(*(node.leave(wait=True, timeout=1) for node in nodes), return_exceptions=True)
-        assert any(isinstance(result, GossipError) for result in results)
-        assert not all(node.engine.leaving for node in nodes)
+        calls = [asyncio.create_task(node.leave(wait=True, timeout=DEADLINE)) for node in nodes]
+        (done,), (waiting,) = await asyncio.wait(calls, return_when=asyncio.FIRST_COMPLETED)
+        assert done.result() == 1
+        last = nodes[calls.index(waiting)]
+        await last.kv.put("sale", "2")
+        assert any("`leave --wait` has waited" in problem for problem in (await last.status()).problems)
+        waiting.cancel()
+        await asyncio.wait([waiting])
+        assert not any("leave --wait" in problem for problem in (await last.status()).problems)
 
 
 async def test_a_node_with_a_disk_is_not_handed_over_to_memory(tmp_path):

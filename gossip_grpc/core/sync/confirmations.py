@@ -77,11 +77,14 @@ class Confirmations:
     Attributes:
         by_other_node: for this node's own writes.
         by_other_site: for all writes. Only the ends of bridges see the evidence, and tell their site on request.
+        orphaned: how far this node held the writes of departed members, and its own, at their departure. Empty once a
+            remaining member has confirmed those.
     """
 
     def __init__(self, store: Store, membership: Membership) -> None:
         self.by_other_node = ConfirmedSequences(store)
         self.by_other_site = ConfirmedSequences(store)
+        self.orphaned: dict[Origin, int] = {}
         self._store = store
         self._membership = membership
         self._agreed_version = -1
@@ -92,6 +95,8 @@ class Confirmations:
         if name == store.origin.node_id or self._membership.status(name) is MemberState.LEFT:
             return
         self.by_other_node.confirm([(store.origin, theirs.sequence(store.origin))])
+        if self.orphaned and all(theirs.sequence(origin) >= last for origin, last in self.orphaned.items()):
+            self.orphaned = {}
         is_agreement = theirs is store.coverage
         # The hub of many idle sites gets hundreds of equal heartbeats a second.
         if not self._membership.is_remote(name) or (is_agreement and self._agreed_version == store.version):
@@ -110,21 +115,19 @@ class Confirmations:
         """Count this node's writes that no other member has confirmed."""
         return self.by_other_node.count_unconfirmed([self._store.origin], now)
 
-    def count_after_last_departure(self, now: float) -> Unconfirmed | None:
-        """Count all data if every other member has left, because their copies may be gone. Otherwise return None."""
-        store, departures = self._store, []
-        for name in store.members().keys() - {store.origin.node_id}:
-            info = self._membership.member_info(name)
-            if info is None or info.status is not MemberState.LEFT:
-                return None
-            departures.append(info.since)
-        if not departures:
-            return None
-        examined = [
-            record for record in islice(store.records(batched=True), MAX_EXAMINED_RECORDS) if not record.is_tombstone
-        ]
-        count = sum(record.kind not in SYSTEM_KINDS and _is_client_write(record) for record in examined)
-        return Unconfirmed(count + max(store.live_count - MAX_EXAMINED_RECORDS, 0), now - max(departures))
+    def record_departure(self, departed: Origin) -> None:
+        """Record that a member's copies may be gone."""
+        for origin in (departed, self._store.origin):
+            self.orphaned.pop(origin, None)
+            self.orphaned[origin] = self._store.coverage.sequence(origin)
+        while len(self.orphaned) > MAX_RECENT_ORIGINS:
+            del self.orphaned[next(iter(self.orphaned))]
+
+    def count_all_writes(self) -> int:
+        """Count the client writes of all origins, confirmed or not."""
+        records = islice(self._store.records(batched=True), MAX_EXAMINED_RECORDS)
+        count = sum(not one.is_tombstone and one.kind not in SYSTEM_KINDS and _is_client_write(one) for one in records)
+        return count + max(self._store.live_count - MAX_EXAMINED_RECORDS, 0)
 
     def count_only_at_site(self, now: float) -> Unconfirmed:
         """Count the writes of this node's site that no other site has confirmed."""

@@ -137,7 +137,7 @@ class SimulatedRegistry:
         elif action.verb == "unhealthy" and (held := self.state.instances.get(key)) is not None:
             self.state.on_health(held, Health(cause="connection refused"), now)
 
-    def apply_write(self, work: Callable[[float], _T], *, is_urgent: bool) -> _T:  # noqa: ARG002  disks never fail here
+    def apply_write(self, work: Callable[[float], _T]) -> _T:
         """Write to the engine."""
         return work(self._now())
 

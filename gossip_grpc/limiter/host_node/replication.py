@@ -302,7 +302,7 @@ class TableReplicator(asyncio.DatagramProtocol):
     def _write(self, work: Callable[[float], object]) -> None:
         self._is_writing = self._node.driver.is_commit_urgent = True
         try:
-            self._node.driver.write(work)
+            self._node.running.apply_write(work)
         finally:
             self._is_writing = False
 

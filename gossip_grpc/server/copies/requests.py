@@ -6,16 +6,20 @@ Their payloads are `Session` messages. A node of release 0.7.0 relays these quer
 from __future__ import annotations
 
 import asyncio
+import random
 import secrets
 from collections.abc import Awaitable, Callable
-from contextlib import aclosing
+from contextlib import aclosing, suppress
 from functools import partial
 
 from google.protobuf.message import DecodeError
 
+from gossip_grpc.core.copies.retirement import Retirements
+from gossip_grpc.core.copies.unconfirmed import ProgressQuery, UnconfirmedCounts
+from gossip_grpc.core.copies.waits import QUERY_TIMEOUT, RESPONSE_WAIT, CopyQuery, Durability
 from gossip_grpc.core.model.records import Dot
 from gossip_grpc.core.replica.session import Session
-from gossip_grpc.errors import NotReadyError, ProtocolError
+from gossip_grpc.errors import LocalError, NotReadyError, ProtocolError
 from gossip_grpc.gen.gossip.v1 import common_pb2, query_pb2
 from gossip_grpc.peers.driver import Driver
 from gossip_grpc.platforms.clocks import seconds_since_boot
@@ -31,11 +35,8 @@ CONFIRM_IN_MEMORY, CONFIRM_ON_DISK = "gossip-grpc/copies/memory", "gossip-grpc/c
 REPORT_PROGRESS = "gossip-grpc/copies/other-site"
 """Asks up to which sequences some origins' writes are known to exist outside the asking node's site."""
 
-RESPONSE_WAIT = 0.5
-"""Seconds for which a member waits for missing writes, before it responds that it lacks them."""
-
-QUERY_TIMEOUT = 6.0
-"""Seconds for a query, including a slow link and the member's commit."""
+HANDOVER_CLOCK = 1
+"""The `clock` in the payload of a handover's query. Other queries have none, and release 0.8.0 ignores it."""
 
 MAX_QUERY_DOTS = 300
 """The most write IDs in one query. Even with the longest node IDs, they fit into its payload."""
@@ -43,16 +44,20 @@ MAX_QUERY_DOTS = 300
 MAX_RUNNING_RESPONSES = 1_000
 """The most queries that a node works on at a time. Further ones get the answer BUSY, and are asked again."""
 
+_DURABILITIES: dict[bytes | None, Durability] = {b"memory": Durability.MEMORY, b"disk": Durability.DISK}
+
 
 class CopyRequests:
     """Asks other members about their copies, and answers their questions.
 
     Attributes:
-        is_retiring: whether this node is about to leave, so that it must not count as a copy.
+        retirements: decides whether this node counts as a copy.
+        counts: knows what other sites have.
     """
 
     def __init__(self, driver: Driver, storage: Storage | None, sessions: SessionWaits, queries: NodeQueries) -> None:
-        self.is_retiring = False
+        self.retirements = Retirements(driver.engine, has_disk=storage is not None)
+        self.counts = UnconfirmedCounts(driver.engine, random.SystemRandom(), has_disk=storage is not None)
         self._driver = driver
         self._storage = storage
         self._sessions = sessions
@@ -66,26 +71,29 @@ class CopyRequests:
 
     # Asking
 
-    async def ask_for_copy(self, name: str, writes: Session, *, on_disk: bool) -> common_pb2.Durability.ValueType:
+    async def ask_for_copy(self, query: CopyQuery) -> Durability:
         """Return where a member holds some writes; UNSPECIFIED if it does not confirm them now."""
-        answer = None
-        for part in _split_session(writes):
-            if (answer := await self._ask(name, CONFIRM_ON_DISK if on_disk else CONFIRM_IN_MEMORY, part)) is None:
-                return common_pb2.DURABILITY_UNSPECIFIED
-        return common_pb2.DURABILITY_DISK if answer == b"disk" else common_pb2.DURABILITY_MEMORY
+        if query.member == self._driver.background.node_id:
+            with suppress(LocalError):
+                return await self._commit_store()
+            return Durability.UNSPECIFIED
+        name, clock = CONFIRM_ON_DISK if query.on_disk else CONFIRM_IN_MEMORY, HANDOVER_CLOCK * query.is_handover
+        parts = (self._ask(query.member, name, part._replace(clock=clock)) for part in _split_session(query.writes))
+        answers = await asyncio.gather(*parts)
+        return min(_DURABILITIES.get(answer, Durability.UNSPECIFIED) for answer in answers)
 
-    async def ask_for_progress(self, name: str, ends: list[Dot]) -> list[Dot]:
-        """Return how far the writes up to these IDs are at another site, as far as a member knows."""
+    async def ask_for_progress(self, query: ProgressQuery) -> Session:
+        """Return how far the writes of a query are at another site, as far as its member knows."""
         confirmed: list[Dot] = []
-        for part in _split_session(Session(complete=tuple(ends))):
+        for part in _split_session(Session(complete=query.ends)):
             try:
-                confirmed += _decode_writes(await self._ask(name, REPORT_PROGRESS, part) or b"").complete
+                confirmed += _decode_writes(await self._ask(query.member, REPORT_PROGRESS, part) or b"").complete
             except (ProtocolError, DecodeError):
                 break
-        return confirmed
+        return Session(complete=tuple(confirmed))
 
     async def _ask(self, name: str, query_name: str, writes: Session) -> bytes | None:
-        """Return the payload of a member's answer, or None if the query has failed."""
+        """Return the payload of a member's answer, or None if the query has failed. This is the only transport."""
         query = query_pb2.Query(
             id=secrets.token_hex(12),
             name=query_name,
@@ -127,35 +135,30 @@ class CopyRequests:
         self._running -= 1
 
     async def _confirm_copy(self, query: query_pb2.Query, writes: Session) -> bytes:
-        await self._sessions.wait(writes, RESPONSE_WAIT)
-        storage = self._storage if query.name == CONFIRM_ON_DISK else None
-        if storage is not None:
-            await self._driver.wait_submitted()
-            await storage.wait_saved(storage.ticket)
-        self._check_staying()  # last, or two nodes that leave together could each rely on the other
-        return b"memory" if storage is None else b"disk"
+        await self._sessions.wait(writes._replace(clock=0), RESPONSE_WAIT)  # a question must not move this node's clock
+        durability = await self._commit_store() if query.name == CONFIRM_ON_DISK else Durability.MEMORY
+        self._check_staying(query, is_handover=writes.clock == HANDOVER_CLOCK)
+        return durability.name.lower().encode()
+
+    async def _commit_store(self) -> Durability:
+        """Save all that the store holds, if the node has a disk, and return where it is then."""
+        if self._storage is None:
+            return Durability.MEMORY
+        await self._driver.wait_submitted()
+        await self._storage.wait_saved(self._storage.ticket)
+        return Durability.DISK
 
     async def _report_progress(self, query: query_pb2.Query, writes: Session) -> bytes:
-        self._check_staying()
-        engine = self._driver.engine
-        coverage, known = engine.store.coverage, engine.confirmations.by_other_site.sequences
-        is_other_site = engine.view.membership.is_remote(query.asked_by)
-        ends = (
-            Dot(origin, coverage.sequence(origin) if is_other_site else known.get(origin, 0))
-            for origin, _ in writes.complete
-        )
-        confirmed = Session(complete=tuple(end for end in ends if end.sequence))
-        return common.encode_whole_session(confirmed).SerializeToString()
+        self._check_staying(query)
+        return common.encode_whole_session(self.counts.report_progress(query.asked_by, writes)).SerializeToString()
 
-    def _check_staying(self) -> None:
-        engine = self._driver.engine
-        if self.is_retiring or engine.leaving or not engine.ready:
+    def _check_staying(self, query: query_pb2.Query, *, is_handover: bool = False) -> None:
+        if not self._driver.step(partial(self.retirements.may_confirm, query.asked_by, is_handover=is_handover)):
             raise NotReadyError("the member is joining or leaving")
 
 
 def _decode_writes(raw: bytes) -> Session:
-    """Decode a payload. Its clock is dropped, because a question must not move this node's clock."""
-    return common.decode_session(common_pb2.Session.FromString(raw))._replace(clock=0)
+    return common.decode_session(common_pb2.Session.FromString(raw))
 
 
 def _split_session(writes: Session) -> list[Session]:

@@ -10,10 +10,9 @@ from __future__ import annotations
 import asyncio
 import sys
 import time
-from collections.abc import Callable, Iterable, Mapping
+from collections.abc import Iterable, Mapping
 from contextlib import suppress
 from pathlib import Path
-from typing import TypeVar
 
 from gossip_grpc.core.model.limits import RESERVED_PREFIX
 from gossip_grpc.core.model.records import Kind, Record, value_of
@@ -46,8 +45,6 @@ MAX_SCANNED_KEYS = 5_000
 _LAST_RANK = b"\xff" * 1024
 """Sorts after the rank of every write."""
 
-T = TypeVar("T")
-
 
 class HistoryRecorder:
     """The history of one node. Without `history_prefixes`, it has no journal and no hook in the store."""
@@ -57,7 +54,7 @@ class HistoryRecorder:
         self._store = node.engine.store
         self._node_id = node.config.node_id
         self._prefixes = tuple("" if prefix == "*" else prefix for prefix in node.config.history_prefixes)
-        self._author: bytes | None = None
+        self._author: tuple[object, bytes] = None, b""
 
     def start(self, stored_sequence: int) -> None:
         """Start recording. `stored_sequence` is that of the node's last write in the data that it has loaded."""
@@ -98,20 +95,14 @@ class HistoryRecorder:
         identity = self._node.clients.find_client(caller).identity
         return Author(credential=identity.credential.name, name=identity.name, host=identity.host)
 
-    def attribute_writes(self, work: Callable[[float], T], client: Caller | Author | None) -> Callable[[float], T]:
-        """Wrap an input to the engine, so that the history names a client as the author of the keys that it writes."""
-        if self._node.journal is None or client is None:
-            return work
-        author = client if isinstance(client, Author) else self.identify_author(client)
-
-        def attributed(now: float) -> T:
-            self._author = author.SerializeToString()
-            try:
-                return work(now)
-            finally:
-                self._author = None
-
-        return attributed
+    def _encode_author(self) -> bytes:
+        """Return the author of the write in progress; empty if it has none. The keys of a batch share the work."""
+        if (client := self._node.author) is None:
+            return b""
+        if client is not self._author[0]:
+            author = client if isinstance(client, Author) else self.identify_author(client)
+            self._author = client, author.SerializeToString()
+        return self._author[1]
 
     def _record_change(self, old: Record | None, new: Record | None) -> None:
         record, journal = new or old, self._node.journal
@@ -126,8 +117,8 @@ class HistoryRecorder:
             value = None if (content := value_of(old)) is None else encode_value(content).SerializeToString()
             displaced = is_displaced(old, new, self._node_id, unix_time)
             journal.append(Row(old.slot, _rank(old), now, displaced, None, version, value))
-        if new is not None and self._author:
-            journal.append(Row(new.slot, _rank(new), now, author=self._author))
+        if new is not None and (author := self._encode_author()):
+            journal.append(Row(new.slot, _rank(new), now, author=author))
 
     def _is_kept(self, key: str) -> bool:
         return key.startswith(self._prefixes) and not key.startswith(RESERVED_PREFIX)

@@ -13,11 +13,13 @@ from pathlib import Path
 from typing import Any, cast
 
 from gossip_grpc.config.rules import AddressList, Tags
+from gossip_grpc.core.copies.waits import MAX_COPIES, Durability, WantedCopies
 from gossip_grpc.core.crdt.members import member_of
 from gossip_grpc.core.engine import Engine
 from gossip_grpc.core.members.membership import MemberState
 from gossip_grpc.core.model.limits import MAX_NAME_LENGTH
 from gossip_grpc.core.model.records import Record
+from gossip_grpc.core.replica.session import Session
 from gossip_grpc.errors import LocalError, Reason
 from gossip_grpc.gen.gossip.v1 import (
     cluster_pb2,
@@ -28,7 +30,6 @@ from gossip_grpc.peers.new_seeds import MAX_NEW_SEEDS, join_seeds
 from gossip_grpc.peers.pings import ping, ping_timeout
 from gossip_grpc.platforms.process_data import resident_bytes
 from gossip_grpc.server.copies.unconfirmed import encode_unconfirmed
-from gossip_grpc.server.copies.waits import MAX_COPIES, WantedCopies
 from gossip_grpc.server.diagnostics import diagnosis
 from gossip_grpc.server.diagnostics.health import count_members, health_of
 from gossip_grpc.server.diagnostics.majority import describe_majority_problem
@@ -305,12 +306,12 @@ class ClusterServicer(cluster_pb2_grpc.ClusterServiceServicer):
         if len(request.zone) > MAX_NAME_LENGTH:
             raise LocalError(f"zone must have at most {MAX_NAME_LENGTH} characters", field="zone")
         node.sessions.check_joined()
-        if request.HasField("session"):
-            writes = common.decode_session(request.session)
-            await node.sessions.wait(writes, deadline - node.driver.now())
-        else:
-            writes = node.copies.list_all_writes()
-        wanted = WantedCopies(request.nodes or 1, request.other_site, request.zone, request.durability)
+        writes = common.decode_session(request.session)
+        await node.sessions.wait_for_proof(writes, deadline - node.driver.now())
+        if request.all_writes or not request.HasField("session"):
+            held = node.copies.list_all_writes()
+            writes = Session(0, writes.dots + held.dots, writes.complete + held.complete)
+        wanted = WantedCopies(request.nodes or 1, request.other_site, request.zone, Durability(request.durability))
         copies = await node.copies.wait(writes, wanted, deadline, client_of(context))
         return cluster_pb2.ClusterServiceWaitForCopiesResponse(copies=copies)
 

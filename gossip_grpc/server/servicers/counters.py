@@ -75,7 +75,7 @@ class CounterServicer(counter_pb2_grpc.CounterServiceServicer):
         return await self._node.write(request, context, add)
 
     def apply_add(self, request: pb.CounterServiceAddRequest, now: float) -> tuple[int, bool, list[Dot]]:
-        """Validate and apply an increment. Call it inside `Driver.write`.
+        """Validate and apply an increment. Call it inside `RunningNode.apply_write`.
 
         Returns:
             The new value, whether the request was a duplicate, and the dots for the session token.
@@ -153,7 +153,7 @@ class CounterServicer(counter_pb2_grpc.CounterServiceServicer):
         return await self._node.write(request, context, limit)
 
     def apply_limit(self, request: pb.CounterServiceLimitRequest, now: float) -> tuple[RateLimitDecision, list[Dot]]:
-        """Validate a rate-limited request, and count it if it is allowed. Call it inside `Driver.write`."""
+        """Validate a rate-limited request, and count it if it is allowed. Call it inside `RunningNode.apply_write`."""
         if request_id := request.request_id:
             self._node.limits.check_request_id(request_id)
         rule, amount = self._decode_limit(request, round_down=request.round_down)
@@ -170,7 +170,7 @@ class CounterServicer(counter_pb2_grpc.CounterServiceServicer):
         for entry in entries:
             await self.limiters.wait_for_reports(*entry, deadline)
             try:
-                verdict, _ = self._node.driver.write(partial(self._count_hit, *entry, "", may_wait=True))
+                verdict, _ = self._node.apply_write(partial(self._count_hit, *entry, "", may_wait=True), context)
                 response.outcomes.add(**_encode_decision(verdict))
             except LimitError:
                 response.outcomes.add(node_full=True)
@@ -180,7 +180,7 @@ class CounterServicer(counter_pb2_grpc.CounterServiceServicer):
         self, request: pb.CounterServiceReportHitsRequest, context: Any
     ) -> pb.CounterServiceReportHitsResponse:
         await self._wait_for_disk()
-        return self.limiters.handle_report(request)
+        return self.limiters.handle_report(request, context)
 
     def WatchRecalls(
         self, request: pb.CounterServiceWatchRecallsRequest, context: Any

@@ -69,14 +69,16 @@ class LimiterCalls:
             async with asyncio.timeout(min(seconds, LEASE_GRACE)):
                 await self._reported.wait()
 
-    def handle_report(self, request: pb.CounterServiceReportHitsRequest) -> pb.CounterServiceReportHitsResponse:
+    def handle_report(
+        self, request: pb.CounterServiceReportHitsRequest, context: Any = None
+    ) -> pb.CounterServiceReportHitsResponse:
         self._check_request(request)
         reports = dict(
             self._decode_report(request.prefix, one, f"reports[{at}]") for at, one in enumerate(request.reports)
         )
         if len(reports) < len(request.reports):
             raise LocalError("reports has the same limit and window twice; combine them", field="reports")
-        response = self._node.driver.write(partial(self._apply_report, request, reports))
+        response = self._node.apply_write(partial(self._apply_report, request, reports), context)
         self._reported.set()
         self._reported.clear()
         return response
