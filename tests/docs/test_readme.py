@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+import os
 import re
 import subprocess
 import sys
@@ -11,8 +12,7 @@ from textwrap import indent
 
 import pytest
 
-from tests.integrations.app_servers import avoid_midnight
-from tests.ports import closed_port
+from tests.ports import free_ports
 from tests.processes import DEADLINE, cluster
 
 ROOT = Path(__file__).parents[2]
@@ -24,6 +24,16 @@ PAGES = [
 
 def programs_of(page: str) -> list[str]:
     return re.findall(r"```python\n(.*?)```", (ROOT / page).read_text(), re.DOTALL)
+
+
+def short_lived_worker() -> str:
+    """The program of docs/embedding.md that joins a cluster for one job."""
+    return re.findall(r"```py\n(.*?)```", (ROOT / "docs/embedding.md").read_text(), re.DOTALL)[0]
+
+
+def readme_session() -> str:
+    """The shell commands of the README's example."""
+    return re.findall(r"```sh\n(gossip-grpc node .*?)```", (ROOT / "README.md").read_text("utf-8"), re.DOTALL)[0]
 
 
 PROGRAMS = [(page, number, program) for page in PAGES for number, program in enumerate(programs_of(page))]
@@ -55,14 +65,13 @@ async def test_the_python_programs_run_and_print_what_they_say(tmp_path: Path, m
             for address, its in real.items():
                 program = program.replace(address, its)  # noqa: PLW2901 - it is the same one
             printed[page].append(await run(program))
+        worker = await run(short_lived_worker().replace("127.0.0.1:7946", nodes[0].peer_address))
+    assert worker[:4] == ["jobs done by all workers: 1", "n0 alive", "n1 alive", "n2 alive"]
+    assert re.fullmatch(r"worker-0-\w+ alive", worker[-1])
     readme, quick_start, python, data, rate_limits, pubsub = printed.values()
-    assert readme == [["jobs: 1", "n0 alive", "n1 alive", "n2 alive"]]
-    assert quick_start[1][0] == "jobs done by all workers: 2"
-    assert quick_start[1][1:4] == ["n0 alive", "n1 alive", "n2 alive"]
-    assert re.fullmatch(r"worker-0-\w+ alive", quick_start[1][4])
-    assert quick_start[0] == ["hello", "5", "['apple', 'pear']"]
-    assert python[0][:-1] == ["hello", "10", "['apple', 'pear']", "n0 alive", "n1 alive", "n2 alive"]
-    assert python[0][-1] == quick_start[1][4].replace("alive", "left")
+    assert readme == [["dark mode: off", "orders: 1", "checkout: 127.0.0.1:8080"]]
+    assert quick_start == [["hello", "5", "['apple', 'pear']"]]
+    assert python[0] == ["hello", "10", "['apple', 'pear']", "n0 alive", "n1 alive", "n2 alive"]
     assert python[1:] == [
         ["off", "100", "off 0.0"],
         ["worker left"],
@@ -88,16 +97,31 @@ def test_the_python_programs_have_the_right_types(tmp_path: Path) -> None:
 
 
 @pytest.mark.long
-async def test_the_rate_limit_example_shares_its_limit_with_the_next_worker(
-    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
-) -> None:
-    monkeypatch.setenv("TMPDIR", str(tmp_path))
-    avoid_midnight()
-    shown = re.findall(r"```py\n(.*?)```", (ROOT / "docs/quick-start.md").read_text(), re.DOTALL)[0]
-    worker = shown.replace("127.0.0.1:7950?", f"{closed_port()}?timeout={DEADLINE}&").replace("/minute", "/day")
-    worker += "app.get('/')(lambda: 'hello')\n"
-    worker += "print(sum(app.test_client().get('/').status_code == 200 for _ in range(60)))\n"
-    assert [await run(worker), await run(worker)] == [["60"], ["40"]]
+def test_the_commands_of_the_readme_work_when_they_are_pasted_together(tmp_path: Path) -> None:
+    ports = dict(zip(("7946", "7947", "8946", "8947"), free_ports(4), strict=True))
+    script = re.sub(r"127\.0\.0\.1:(\d+)", lambda found: ports[found[1]], readme_session())
+    assert script.count("--join") == script.count("gossip-grpc node") == 2
+    defaults = {"GOSSIP_PEER_LISTEN": ports["7946"], "GOSSIP_CLIENT_LISTEN": ports["7947"]}
+    path = f"{Path(sys.executable).parent}{os.pathsep}{os.environ['PATH']}"
+    done = subprocess.run(
+        ["timeout", str(DEADLINE), "bash", "-ec", f"trap 'kill $(jobs -p); wait' EXIT\n{script}"],
+        cwd=tmp_path,
+        env={**os.environ, **defaults, "GOSSIP_ADDRESS": ports["7947"], "PATH": path},
+        capture_output=True,
+        text=True,
+        check=False,
+    )
+    assert (done.stdout, done.stderr) == ("ready\non\n", "")
+
+
+def test_the_figures_of_the_readme_are_those_of_the_benchmarks() -> None:
+    readme = (ROOT / "README.md").read_text("utf-8")
+    rows = re.findall(r"^\| \[.*\]\((docs/benchmarks/.*)#.*\) \|(.*)", readme, re.MULTILINE)
+    assert len(rows) >= 5
+    for page, cells in rows:
+        figures = set(re.findall(r"\d[\d,.]*", cells))
+        measured = [set(line.strip("| ").split(" | ")) for line in (ROOT / page).read_text("utf-8").splitlines()]
+        assert any(figures <= row for row in measured), f"no row of {page} has {figures}"
 
 
 def test_what_is_shown_of_embedding_is_in_the_programs_that_are_run() -> None:

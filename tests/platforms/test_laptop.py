@@ -15,7 +15,7 @@ import pytest
 
 from gossip_grpc import Node
 from tests import nodes
-from tests.docs.test_readme import ROOT, programs_of
+from tests.docs.test_readme import ROOT, programs_of, readme_session, short_lived_worker
 from tests.integrations.app_servers import avoid_midnight
 from tests.platforms.systems import CLI, IS_WINDOWS, native_path, run, running_node, started
 from tests.ports import closed_port, free_ports
@@ -23,8 +23,7 @@ from tests.processes import DEADLINE, NodeProcess
 
 pytestmark = pytest.mark.long
 
-README = (ROOT / "README.md").read_text(encoding="utf-8")
-QUICK_START = (ROOT / "docs/quick-start.md").read_text(encoding="utf-8")
+FLASK_GUIDE = (ROOT / "docs/flask-limiter.md").read_text(encoding="utf-8")
 TEXT = "Grüße, 世界"
 
 
@@ -97,42 +96,42 @@ async def test_every_module_imports() -> None:
 
 
 @pytest.mark.soak
-async def test_the_readme_and_the_embedded_node_of_the_quick_start(monkeypatch: pytest.MonkeyPatch) -> None:
+async def test_the_readme_and_the_short_lived_worker(monkeypatch: pytest.MonkeyPatch) -> None:
     ports = dict(zip(("7946", "7947", "8946", "8947"), free_ports(4), strict=True))
 
     def relocate(text: str) -> str:
         return re.sub(r"127\.0\.0\.1:([78]94[67])", lambda found: ports[found[1]], text)
 
     monkeypatch.setenv("GOSSIP_ADDRESS", ports["7947"])
-    session = relocate(re.search(r"```console\n(\$ python3.*?)```", README, re.DOTALL)[1].replace("\\\n", ""))
+    session = relocate(readme_session().replace("\\\n", ""))
     async with AsyncExitStack() as stack:
-        for line, shown in re.findall(r"^\$ gossip-grpc (.*)\n([^$]*)", session, re.MULTILINE):
-            words = shlex.split(line, comments=True)
+        for line in re.findall(r"^gossip-grpc (.*)", session, re.MULTILINE):
+            words = shlex.split(line.partition(" 2> ")[0])
             if words[0] == "node":
                 defaults = ("--peer-listen", ports["7946"], "--client-listen", ports["7947"])
-                await stack.enter_async_context(running_node(*defaults, *words[1:-1]))
+                await stack.enter_async_context(running_node(*defaults, *words[1:]))
             else:
                 printed = await run("gossip-grpc", *words)
-                assert not shown or printed == shown.strip()
+        assert printed == "on"
         printed = await run("python", "-c", relocate(programs_of("README.md")[0]))
-        assert printed.splitlines() == ["jobs: 6", "a alive", "b alive"]
-        for total in (7, 8):
-            lines = (await run("python", "-c", relocate(programs_of("docs/quick-start.md")[1]))).splitlines()
+        assert printed.splitlines() == ["dark mode: on", "orders: 1", "checkout: 127.0.0.1:8080"]
+        for total in (1, 2):
+            lines = (await run("python", "-c", relocate(short_lived_worker()))).splitlines()
             assert lines[:-1] == [f"jobs done by all workers: {total}", "a alive", "b alive"]
 
 
 def flask_worker(data_dir: str = "") -> str:
-    """The quick start's Flask application, which prints how many of 60 requests it admits."""
+    """The guide's Flask application, which prints how many of 60 requests it admits."""
     avoid_midnight()
-    shown = re.search(r"```py\n(.*?)```", QUICK_START, re.DOTALL)[1].replace("/minute", "/day")
+    shown = re.search(r"```py\n(.*?)```", FLASK_GUIDE, re.DOTALL)[1]
     options = f"timeout={DEADLINE}&" + (data_dir and f"data_dir={data_dir}&")
-    worker = shown.replace("127.0.0.1:7950?", f"{closed_port()}?{options}").replace('uri = "', 'uri = r"')
-    worker = worker.replace("on_outage=local", "on_outage=raise") + "app.get('/')(lambda: 'hello')\n"
+    worker = shown.replace("127.0.0.1:7950?", f"{closed_port()}?{options}").replace('"gossip+', 'r"gossip+')
+    worker = worker.replace("on_outage=local", "on_outage=raise")
     return worker + "print(sum(app.test_client().get('/').status_code == 200 for _ in range(60)))\n"
 
 
 @pytest.mark.soak
-async def test_the_rate_limit_of_the_quick_start_is_exact_for_concurrent_workers() -> None:
+async def test_the_rate_limit_of_the_flask_guide_is_exact_for_concurrent_workers() -> None:
     worker = flask_worker()
     assert sum(map(int, await asyncio.gather(*(run("python", "-c", worker) for _ in range(3))))) == 100
 
