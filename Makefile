@@ -105,10 +105,10 @@ demo: $(VENV)/run.stamp ## Run a cluster of NODES (default 5) nodes on this mach
 use-case: $(VENV)/run.stamp ## Run an example with the real programs: NAME=nginx, or another from examples/use-cases
 	@$(BIN)/python examples/use-cases/$(NAME)/run_$(NAME).py $(ARGS)
 
-site: $(VENV)/dev.stamp ## Build the documentation as a site into build/site
+site: $(VENV)/docs.stamp ## Build the documentation as a site into build/site
 	@$(MKDOCS) build
 
-site-serve: $(VENV)/dev.stamp ## Serve the site on http://127.0.0.1:8000 while you write
+site-serve: $(VENV)/docs.stamp ## Serve the site on http://127.0.0.1:8000 while you write
 	@$(MKDOCS) serve
 
 clean: ## Remove all environments, tools and build output
@@ -250,9 +250,13 @@ $(VENV)/test.stamp: $(VENV)/python.stamp pyproject.toml
 	@scripts/environment $(VENV) --editable '.[test]'
 	@touch $(VENV)/run.stamp $@
 
+$(VENV)/docs.stamp: $(VENV)/python.stamp pyproject.toml
+	@scripts/environment $(VENV) --editable '.[docs]'
+	@touch $(VENV)/run.stamp $@
+
 $(VENV)/dev.stamp: $(VENV)/python.stamp pyproject.toml
 	@scripts/environment $(VENV) --editable '.[dev,docs]'
-	@touch $(VENV)/run.stamp $(VENV)/test.stamp $@
+	@touch $(VENV)/run.stamp $(VENV)/test.stamp $(VENV)/docs.stamp $@
 
 # Compiles the tests and what they import, or each worker of the first run would do so. That run reports any errors.
 $(VENV)/compiled.stamp: $(VENV)/test.stamp

@@ -81,6 +81,7 @@ nav:
           - Configuration: configuration.md
           - Command line: cli.md
           - gRPC API: api.md
+          - gRPC messages: api-messages.md
           - Python API:
               - Blocking client: python-api/index.md
               - Asyncio client: python-api/asyncio.md

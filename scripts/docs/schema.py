@@ -1,4 +1,4 @@
-"""Generates the rows of docs/api.md from the descriptors and comments that protoc reads from the schema."""
+"""Generates docs/api.md and docs/api-messages.md from the descriptors and comments that protoc reads."""
 
 from __future__ import annotations
 
@@ -10,10 +10,10 @@ from collections.abc import Iterator
 from functools import cache
 from pathlib import Path
 
-from google.protobuf.descriptor_pb2 import FileDescriptorProto, FileDescriptorSet
+from google.protobuf.descriptor_pb2 import DescriptorProto, FieldDescriptorProto, FileDescriptorProto, FileDescriptorSet
 
 from gossip_grpc.config.node_settings import SETTINGS
-from scripts.docs.tables import codes, first_sentence, no_settings
+from scripts.docs.tables import first_sentence, no_settings
 
 SCHEMA = Path(__file__).resolve().parents[2] / "proto"
 
@@ -22,17 +22,67 @@ _MESSAGES, _ENUMS, _SERVICES, _PARTS = 4, 5, 6, 2
 
 
 def methods(stem: str) -> Iterator[list[str]]:
-    """The methods of a file's service, each with its summary and the fields of its request and response."""
+    """The methods of a file's service, each with its summary and links to its request and response."""
     file = _files()[stem]
     comments = _comments(file)
-    fields = {f".{file.package}.{one.name}": codes(field.name for field in one.field) for one in file.message_type}
     for number, method in enumerate(file.service[0].method):
         yield [
             f"`{method.name}`",
             first_sentence(comments[_SERVICES, 0, _PARTS, number]),
-            "*stream:* " * method.client_streaming + fields[method.input_type],
-            "*stream:* " * method.server_streaming + fields[method.output_type],
+            "stream of " * method.client_streaming + _link(method.input_type, "api-messages.md"),
+            "stream of " * method.server_streaming + _link(method.output_type, "api-messages.md"),
         ]
+
+
+def messages() -> Iterator[str]:
+    """The lines that describe all messages and enums for clients, file by file."""
+    for stem, file in sorted(_files().items()):
+        if stem.startswith("peer"):
+            continue
+        comments = _comments(file)
+        yield from (f"## {stem}.proto", "")
+        for number, message in enumerate(file.message_type):
+            yield from (f"### {message.name}", "", comments[_MESSAGES, number], "")
+            if message.field:
+                yield from ("| field | type | description |", "| --- | --- | --- |")
+                for place, field in enumerate(message.field):
+                    text = comments[_MESSAGES, number, _PARTS, place].replace("|", r"\|")
+                    yield f"| `{field.name}` | {_describe_type(field, message)} | {text} |"
+                yield ""
+        for number, enum in enumerate(file.enum_type):
+            yield from (
+                f"### {enum.name}",
+                "",
+                comments[_ENUMS, number],
+                "",
+                "| value | description |",
+                "| --- | --- |",
+            )
+            for place, value in enumerate(enum.value):
+                yield f"| `{value.name}` | {comments[_ENUMS, number, _PARTS, place]} |"
+            yield ""
+
+
+def _describe_type(field: FieldDescriptorProto, message: DescriptorProto) -> str:
+    """The type of a field as the schema declares it, such as `repeated string`."""
+    for entry in message.nested_type:
+        if entry.options.map_entry and field.type_name.endswith(f".{message.name}.{entry.name}"):
+            return "map of " + " to ".join(_describe_type(part, entry) for part in entry.field)
+    scalar = FieldDescriptorProto.Type.Name(field.type).removeprefix("TYPE_").lower()
+    name = _link(field.type_name) if field.type_name else scalar
+    if field.label == FieldDescriptorProto.LABEL_REPEATED:
+        return f"repeated {name}"
+    if field.proto3_optional:
+        return f"optional {name}"
+    if field.HasField("oneof_index"):
+        return f"{name}, in oneof `{message.oneof_decl[field.oneof_index].name}`"
+    return name
+
+
+def _link(full_name: str, page: str = "") -> str:
+    """A link to one of our types, or the full name of a well-known type."""
+    name = full_name.removeprefix(".gossip.v1.")
+    return full_name.lstrip(".") if name == full_name else f"[{name}]({page}#{name.lower()})"
 
 
 @cache

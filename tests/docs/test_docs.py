@@ -70,7 +70,7 @@ def test_a_changed_schema_comment_makes_its_page_stale_until_it_is_regenerated(t
 
     assert (done.returncode, done.stderr) == (1, "api.md is stale: run `make docs` and commit\n")
     assert generate(tree, "docs/api.md").stdout == "written: api.md\n"
-    assert "| `Get` | Fetches one key. | `key`, `session` |" in (tree / "docs" / "api.md").read_text()
+    assert "| `Get` | Fetches one key. | " in (tree / "docs" / "api.md").read_text()
 
 
 @pytest.mark.usefixtures("stub_generator")
@@ -106,6 +106,13 @@ def test_the_api_reference_has_every_service_for_clients() -> None:
     schema = "".join(path.read_text() for path in (ROOT / "proto").rglob("*.proto"))
     headings = re.findall(r"^## (\w+Service)$", (ROOT / "docs" / "api.md").read_text(), re.MULTILINE)
     assert {*headings, "PeerService", "PeerHistoryService"} == set(re.findall(r"^service (\w+)", schema, re.MULTILINE))
+
+
+def test_the_api_reference_has_the_type_and_the_comment_of_each_field() -> None:
+    page = (ROOT / "docs" / "api-messages.md").read_text()
+    for row in ("`key` | string", "`entries` | repeated [Entry](#entry)", "`tags` | map of string to string"):
+        assert f"\n| {row} | " in page
+    assert "|  |" not in page
 
 
 def test_every_public_metric_has_a_row() -> None:
