@@ -53,11 +53,11 @@ def test_a_peer_that_compared_before_the_drop_fetches_after_it() -> None:
     begin_to_drop(engine, deleter(engine.store))
     fetch = PullRequest(digest=Digest())
     with pytest.raises(RemoteError, match="compare digests again"):
-        engine.on_pull(D, "d:1", fetch)
-    assert engine.on_pull(None, "", fetch).delta is not None, "an onlooker keeps nothing"
+        engine.on_pull(D, "d:1", fetch, engine.store.now)
+    assert engine.on_pull(None, "", fetch, engine.store.now).delta is not None, "an onlooker keeps nothing"
     while engine.store.live_count:
         engine.tick(2.0)
-    assert engine.on_pull(D, "d:1", fetch).delta is not None
+    assert engine.on_pull(D, "d:1", fetch, engine.store.now).delta is not None
 
 
 def test_a_round_whose_fetch_ends_during_the_drop_sends_after_it() -> None:

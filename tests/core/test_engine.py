@@ -645,7 +645,7 @@ def test_a_round_ends_if_hashes_differ_but_digests_are_equal() -> None:
     before = engine.stats.backstop_heals
     call = round_of(engine, 4.0)
     assert isinstance(call.request, PullRequest)
-    theirs = engine.on_pull(B, "b:1", PullRequest(digest_hash=(call.request.digest_hash or 0) + 1))
+    theirs = engine.on_pull(B, "b:1", PullRequest(digest_hash=(call.request.digest_hash or 0) + 1), engine.store.now)
     assert theirs.digest == engine.store.digest()
     engine.on_pull_reply(call, B, "b:1", theirs, 4.0)
     assert calls(engine) == []
@@ -730,14 +730,16 @@ def test_a_pull_is_answered_with_agreement_a_digest_or_a_delta() -> None:
     engine = ready_engine()
     engine.writes.put("x", "1", 1.0)
     digest_hash = engine.digest()[1]
-    assert engine.on_pull(B, "b:1", PullRequest(digest_hash=digest_hash)) == PullReply(agreed=True)
+    assert engine.on_pull(B, "b:1", PullRequest(digest_hash=digest_hash), engine.store.now) == PullReply(agreed=True)
     digest = engine.digest()[0]
-    assert engine.on_pull(B, "b:1", PullRequest(digest_hash=digest_hash + 1)) == PullReply(digest=digest)
-    assert engine.on_pull(B, "b:1", PullRequest()) == PullReply(digest=digest)
-    delta = engine.on_pull(B, "b:1", PullRequest(digest=Digest())).delta
+    assert engine.on_pull(B, "b:1", PullRequest(digest_hash=digest_hash + 1), engine.store.now) == PullReply(
+        digest=digest
+    )
+    assert engine.on_pull(B, "b:1", PullRequest(), engine.store.now) == PullReply(digest=digest)
+    delta = engine.on_pull(B, "b:1", PullRequest(digest=Digest()), engine.store.now).delta
     assert delta is not None
     assert len(delta.records) == 4
-    delta = engine.on_pull(B, "b:1", PullRequest(digest=digest, repair=True)).delta
+    delta = engine.on_pull(B, "b:1", PullRequest(digest=digest, repair=True), engine.store.now).delta
     assert delta is not None
     assert (len(delta.records), delta.repair) == (4, True)
 
@@ -745,8 +747,10 @@ def test_a_pull_is_answered_with_agreement_a_digest_or_a_delta() -> None:
 def test_an_observer_is_served_but_does_not_become_a_peer() -> None:
     engine = ready_engine()
     before = (engine.membership.peers(), engine.store.context)
-    assert engine.on_pull(None, "", PullRequest(digest_hash=engine.digest()[1])) == PullReply(agreed=True)
-    assert engine.on_pull(None, "", PullRequest()) == PullReply(digest=engine.digest()[0])
+    assert engine.on_pull(None, "", PullRequest(digest_hash=engine.digest()[1]), engine.store.now) == PullReply(
+        agreed=True
+    )
+    assert engine.on_pull(None, "", PullRequest(), engine.store.now) == PullReply(digest=engine.digest()[0])
     assert (engine.membership.peers(), engine.store.context) == before
 
 
