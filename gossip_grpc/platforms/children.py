@@ -9,8 +9,9 @@ import shutil
 import signal
 import subprocess
 import sys
+import threading
 from collections.abc import Sequence
-from contextlib import suppress
+from contextlib import ExitStack, suppress
 from pathlib import Path
 from typing import Any
 
@@ -49,6 +50,23 @@ def quote_argument(word: str) -> str:
     if sys.platform == "win32":
         return word if re.fullmatch(r"[\w./:\\-]+", word) else '"' + word.replace('"', r"\"") + '"'
     return shlex.quote(word)
+
+
+def run_interactive(line: str) -> int:
+    """Run a shell command that takes over the terminal, and return its exit code.
+
+    The terminal sends SIGINT and SIGQUIT to this process and to the shell too. Both leave them to the command, as git
+    does for its editor. They catch the signals, because the command would inherit an ignored one.
+    """
+    numbers = [signal.SIGINT]
+    if sys.platform != "win32":
+        numbers.append(signal.SIGQUIT)
+        line = f"trap : INT QUIT; {line}"
+    with ExitStack() as stack:
+        for number in numbers:
+            if threading.current_thread() is threading.main_thread() and signal.getsignal(number) is not signal.SIG_IGN:
+                stack.callback(signal.signal, number, signal.signal(number, lambda *_: None))
+        return subprocess.run(line, shell=True, check=False).returncode  # noqa: S602  the user's own command
 
 
 def start_in_group(arguments: Sequence[str], **options: Any) -> subprocess.Popen[bytes]:

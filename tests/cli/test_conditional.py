@@ -1,9 +1,13 @@
 """The commands for conditional writes and confirmed copies."""
 
 import json
+import os
 import re
 import shlex
+import signal
+import subprocess
 import sys
+import time
 from pathlib import Path
 
 import pytest
@@ -11,6 +15,7 @@ from click.testing import CliRunner
 
 from gossip_grpc.cli.root import root
 from gossip_grpc.testing import cluster
+from tests.processes import DEADLINE
 
 
 @pytest.fixture(scope="module")
@@ -38,15 +43,63 @@ def test_a_failed_condition_has_its_own_exit_code(nodes):
     assert (again.exit_code, "'logins/ann' has failed" in again.stderr) == (7, True)
 
 
-def test_edit_keeps_the_expiry_and_adds_no_newline(nodes):
-    nodes[1].kv.put("motd", "old", ttl=600)
+def test_apply_sets_or_keeps_a_ttl(nodes):
+    expiry_times = []
+    for option in "--ttl 10m", "--keep-expiry", "":
+        assert run(nodes[1], f"kv apply --put seat ann {option}").exit_code == 0
+        expiry_times.append(nodes[1].kv.get("seat").expires_at)
+    assert expiry_times == [pytest.approx(time.time() + 600, abs=60), pytest.approx(expiry_times[0], abs=1), None]
+
+
+def test_edit_lets_the_node_keep_the_expiry(nodes):
+    nodes[1].kv.put("motd", "old", ttl=300)
     expires_at = nodes[1].kv.get("motd").expires_at
-    assert run(nodes[1], "kv edit motd", **editor("path.write_text(path.read_text() + 'er' + chr(10))")).exit_code == 0
+    fast_clock = "import time; now = time.time; time.time = lambda: now() + 600; import gossip_grpc.__main__ as m"
+    command = [sys.executable, "-c", f"{fast_clock}; m.main()", "kv", "edit", "motd"]
+    environment = {**os.environ, "GOSSIP_ADDRESS": nodes[1].client_address, "VISUAL": "echo er >>"}
+    subprocess.run(command, env=environment, check=True, timeout=DEADLINE)
     entry = nodes[1].kv.get("motd")
-    assert (entry.value, entry.expires_at) == ("older", pytest.approx(expires_at, abs=30))
-    assert "unchanged" in run(nodes[1], "kv edit motd", **editor("pass")).stderr
-    assert run(nodes[1], "kv edit motd", **editor("path.write_text('half'); sys.exit(1)")).exit_code == 2
-    assert nodes[1].kv.get("motd") == entry
+    assert (entry.value, entry.expires_at) == ("older", pytest.approx(expires_at, abs=1))
+
+
+@pytest.mark.parametrize(
+    ("before", "option", "after"),
+    [("a", "", "a"), (b"a", "", b"a"), ("a\r", "", "a\r"), (b"a\n", "", b"a\n\n"), ("a", "--exact", "a\n")],
+)
+def test_edit_removes_only_the_newline_that_ends_the_last_line(nodes, before, option, after):
+    nodes[1].kv.put("password", before)
+    result = run(nodes[1], f"kv edit password {option}", VISUAL="echo >>")
+    assert (nodes[1].kv.get("password").value, "unchanged" in result.stderr) == (after, before == after)
+
+
+@pytest.mark.parametrize(
+    ("script", "code", "value", "left"),
+    [
+        ('trap "" INT QUIT; kill -INT 0; kill -QUIT 0; printf new > "$0"', 0, "new", []),
+        ("kill -INT 0", 130, "old", []),
+        ("kill -HUP 0", -signal.SIGHUP, "old", []),
+        ('printf half > "$0"; kill -TERM 0', -signal.SIGTERM, "old", ["half"]),
+        ('printf half > "$0"; exit 1', 2, "old", ["half"]),
+    ],
+)
+def test_edit_leaves_signals_to_the_editor_and_names_each_file_that_stays(nodes, tmp_path, script, code, value, left):
+    nodes[1].kv.put("secret", "old")
+    # A background job ignores these signals, and so would its children.
+    reset = "import signal as s; s.signal(s.SIGINT, s.default_int_handler); s.signal(s.SIGHUP, s.SIG_DFL)"
+    done = subprocess.run(
+        [sys.executable, "-c", f"{reset}; import gossip_grpc.__main__ as m; m.main()", "kv", "edit", "secret"],
+        env={**os.environ, "GOSSIP_ADDRESS": nodes[1].client_address, "TMPDIR": str(tmp_path)}
+        | {"VISUAL": shlex.join(["sh", "-c", script])},
+        start_new_session=True,
+        capture_output=True,
+        text=True,
+        check=False,
+        timeout=DEADLINE,
+    )
+    files = list(tmp_path.glob("*/*"))
+    assert (done.returncode, nodes[1].kv.get("secret").value) == (code, value), done.stderr
+    assert [file.read_text() for file in files] == left
+    assert all(str(file) in done.stderr for file in files)
 
 
 def test_edit_keeps_both_versions_after_a_conflict(nodes, tmp_path, monkeypatch):

@@ -25,6 +25,7 @@ def apply_changes(
     conditions: Mapping[str, Expected] | None = None,
     put: Mapping[str, Value | Json] | Iterable[tuple[str, Value | Json] | Item] = (),
     delete: Iterable[str] = (),
+    keep_expiry: bool = False,
     durability: str | None = None,
     timeout: float | None = None,
 ) -> ClientCall[Applied]:
@@ -38,6 +39,7 @@ def apply_changes(
         conditions: for each key, the entry that you have read, or its `dot`. None means that the key must be absent.
         put: a mapping, or an iterable of `(key, value)` pairs or `Item`s. Several values may have 256 KiB in all.
         delete: the keys to delete.
+        keep_expiry: whether a key that is written without a TTL keeps its expiry time. Otherwise it never expires.
         durability: `"memory"` or `"disk"`, as in `put`.
         timeout: the deadline in seconds; None for the client's default.
 
@@ -55,6 +57,9 @@ def apply_changes(
         deletes=[checked.check_text("delete", key) for key in delete],
         durability=checked.encode_durability(durability),
     )
+    if checked.check_flag("keep_expiry", keep_expiry):
+        for each in request.puts:
+            each.keep_expiry = True
     return unary_call(lambda stubs: stubs.kv.Apply, request, _read_applied, read_session, timeout=timeout)
 
 
