@@ -13,6 +13,7 @@ from pathlib import Path
 from typing import IO
 
 from gossip_grpc.cli import show
+from gossip_grpc.cli.base import warn
 from gossip_grpc.cli.termination import on_termination
 from gossip_grpc.client import Item
 from gossip_grpc.core.model.changes import Area
@@ -20,7 +21,7 @@ from gossip_grpc.core.model.limits import RESERVED_PREFIX
 from gossip_grpc.core.model.records import Kind, Lease, Record
 from gossip_grpc.errors import ConfigError
 from gossip_grpc.storage import copies
-from gossip_grpc.storage.backup_files import check_backup
+from gossip_grpc.storage.backup_files import check_backup, check_log
 
 
 class BackupReader:
@@ -85,7 +86,7 @@ def open_backup(file: IO[bytes], prefix: str) -> Iterator[BackupReader]:
     """
     path = Path(str(getattr(file, "name", "")))
     if path.is_file():
-        check_backup(path, "FILE")
+        _check_complete(path, str(path))
         yield BackupReader(path, prefix)
         return
     with tempfile.TemporaryDirectory() as folder, on_termination(partial(shutil.rmtree, folder)):
@@ -95,5 +96,10 @@ def open_backup(file: IO[bytes], prefix: str) -> Iterator[BackupReader]:
                 shutil.copyfileobj(file, copy)
         except OSError as error:
             raise ConfigError(f"the backup cannot be copied to {folder}: {error.strerror}; pass it as a file") from None
-        check_backup(path, "FILE")
+        _check_complete(path, path.name)
         yield BackupReader(path, prefix)
+
+
+def _check_complete(path: Path, label: str) -> None:
+    if doubt := check_log(path, label, check_backup(path, "FILE")):
+        warn(doubt)

@@ -14,7 +14,16 @@ import click
 
 from gossip_grpc.cli import show
 from gossip_grpc.cli.backup_source import connect_to_source
-from gossip_grpc.cli.base import EXIT_USAGE, Command, SharedOptions, fail, is_stdout_target, node_options, output_option
+from gossip_grpc.cli.base import (
+    EXIT_USAGE,
+    Command,
+    SharedOptions,
+    fail,
+    is_stdout_target,
+    node_options,
+    output_option,
+    warn,
+)
 from gossip_grpc.cli.progress import ProgressLine
 from gossip_grpc.cli.termination import on_termination
 from gossip_grpc.config.rules import expand_home
@@ -140,9 +149,14 @@ def _expand_home(_: click.Context, __: click.Parameter, path: Path) -> Path:
     help="Cluster name. A different name starts a new cluster with the backup's data but not its members.  "
     "[default: the name in the backup]",
 )
+@click.option(
+    "--without-log", is_flag=True, help="Accept a state.db whose state.db-wal is lost, with its latest writes."
+)
 @output_option()
 @click.pass_obj
-def restore(settings: SharedOptions, file: Path, data_dir: Path, node_id: str | None, cluster: str | None) -> None:
+def restore(
+    settings: SharedOptions, file: Path, data_dir: Path, node_id: str | None, cluster: str | None, without_log: bool
+) -> None:
     """Create a data directory from a backup.
 
     FILE may be compressed with gzip; - is standard input. An interrupted restore can be run again. The node starts a
@@ -156,6 +170,7 @@ def restore(settings: SharedOptions, file: Path, data_dir: Path, node_id: str | 
     """
     from gossip_grpc.core.model.limits import is_name  # noqa: PLC0415 - for this command only
     from gossip_grpc.storage import copies  # noqa: PLC0415
+    from gossip_grpc.storage.backup_files import MissingLogError  # noqa: PLC0415
 
     for flag, name in (("--node-id", node_id), ("--cluster", cluster)):
         if name is not None and not is_name(name):
@@ -166,7 +181,17 @@ def restore(settings: SharedOptions, file: Path, data_dir: Path, node_id: str | 
     if is_piped and (sys.stdin is None or sys.stdin.isatty()):
         fail("standard input is not a backup. Redirect it with | or <, or name a file", code=EXIT_USAGE)
     try:
-        head = copies.restore(sys.stdin.buffer if is_piped else file, data_dir, node_id, cluster, on_termination)
+        head = copies.restore(
+            sys.stdin.buffer if is_piped else file,
+            data_dir,
+            node_id,
+            cluster,
+            on_termination,
+            allow_missing_log=without_log,
+            warn=warn,
+        )
+    except MissingLogError as error:
+        fail(f"{error}. If the log is lost, add --without-log", code=EXIT_USAGE)
     except ConfigError as error:
         fail(str(error), code=EXIT_USAGE)
     if settings.json:

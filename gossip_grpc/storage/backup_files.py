@@ -9,18 +9,23 @@ import os
 import shutil
 import sqlite3
 import zlib
-from collections.abc import Iterator
+from collections.abc import Callable, Iterator
 from pathlib import Path
 from typing import IO
 
 from gossip_grpc.errors import ConfigError
-from gossip_grpc.storage import files
+from gossip_grpc.storage import files, schema
 from gossip_grpc.storage.schema import Head
 
 _GZIP_MAGIC = b"\x1f\x8b"
 _COMPRESSORS = {_GZIP_MAGIC: "gzip", b"\x28\xb5\x2f\xfd": "zstd", b"\xfd7zXZ": "xz", b"BZh": "bzip2"}
 
 _DAMAGED_BACKUP_ADVICE = "copy the backup again, or use another one"
+
+_SQLITE_MAGIC = b"SQLite format 3\x00"
+_HEADER_BYTES = 100
+_JOURNAL_MODE_BYTE, _APPLICATION_ID_BYTES = slice(18, 19), slice(68, 72)
+"""Fields of SQLite's header. The first is 2 in a node's own database, and 1 in a backup."""
 
 _COPY_BYTES = 1 << 20
 
@@ -43,6 +48,35 @@ def check_backup(backup: Path, name: str) -> Head:
     return head
 
 
+class MissingLogError(ConfigError):
+    """The database of a running or killed node lacks its write-ahead log, and so its latest writes."""
+
+
+def check_log(database: Path, label: str, head: Head) -> str:
+    """Check that a node's own `state.db` has not been separated from its log. Returns a warning if that is unknown.
+
+    Raises:
+        MissingLogError: it has.
+    """
+    with database.open("rb") as file:
+        has_own_log = file.read(_HEADER_BYTES)[_JOURNAL_MODE_BYTE] == b"\x02"
+    if not has_own_log or files.wal_path(database).exists():
+        return ""
+    # A node's first commit reserves sequences, so without any the database has not even that commit.
+    if not (head.closed and head.sequence_reserve):
+        raise MissingLogError(
+            f"FILE: {label} is the {files.DATABASE} of a node that was running or killed, and its latest writes are in "
+            f"{files.DATABASE}-wal. Copy both files into one directory, and pass the path of {files.DATABASE}"
+        )
+    if files.wal_path(database).with_name(files.LOCK).exists() and label == str(database):
+        return ""  # still in its data directory, where SQLite has removed the log
+    # Up to 0.8.0, a node recorded its start only in the log.
+    return (
+        f"{label} is a node's {files.DATABASE} without a log. If its directory has a {files.DATABASE}-wal, the latest "
+        "writes are missing; start again with both files"
+    )
+
+
 def _detect_compression(path: Path) -> str | None:
     """Return the name of the program that has compressed a file, if any."""
     if not (path.is_file() and os.access(path, os.R_OK)):
@@ -53,8 +87,12 @@ def _detect_compression(path: Path) -> str | None:
 
 
 @contextlib.contextmanager
-def open_backup(backup: Path | IO[bytes]) -> Iterator[Path | IO[bytes]]:
-    """Yield the checked path of a database that SQLite can read in place, or else a stream."""
+def open_backup(backup: Path | IO[bytes], inspect: Callable[[Path, Head], None]) -> Iterator[Path | IO[bytes]]:
+    """Yield the checked path of a database that SQLite can read in place, or else a stream.
+
+    Args:
+        inspect: receives such a database, for further checks.
+    """
     if not isinstance(backup, Path):
         yield backup
         return
@@ -66,7 +104,7 @@ def open_backup(backup: Path | IO[bytes]) -> Iterator[Path | IO[bytes]]:
         if not backup.is_file() or file.peek(len(_GZIP_MAGIC)).startswith(_GZIP_MAGIC):
             yield file
             return
-    check_backup(backup, "FILE")
+    inspect(backup, check_backup(backup, "FILE"))
     yield backup
 
 
@@ -79,18 +117,22 @@ def copy_with_log(source: Path, target: Path) -> None:
         original.backup(copy)
 
 
-def unpack_stream(stream: IO[bytes], target: Path, label: str) -> None:
+def unpack_stream(stream: IO[bytes], target: Path, label: str) -> Head:
     """Write a stream directly to the new database, so that a restore needs no space elsewhere, and check it."""
     start = stream.read(len(_GZIP_MAGIC))
     whole = io.BufferedReader(_RewoundStream(start, stream))
     unpacked = gzip.GzipFile(fileobj=whole) if start == _GZIP_MAGIC else whole
     try:
         with target.open("wb") as file:
-            shutil.copyfileobj(unpacked, file, _COPY_BYTES)
+            file.write(header := unpacked.read(_HEADER_BYTES))
+            if header.startswith(_SQLITE_MAGIC) and len(header) == _HEADER_BYTES:  # a wrong file must not fill the disk
+                if int.from_bytes(header[_APPLICATION_ID_BYTES]) != schema.APPLICATION_ID:
+                    raise ConfigError(f"FILE: {label} is another program's database; {_DAMAGED_BACKUP_ADVICE}")
+                shutil.copyfileobj(unpacked, file, _COPY_BYTES)
     except (gzip.BadGzipFile, EOFError, zlib.error) as error:
         raise ConfigError(f"FILE: {label} is damaged (gzip: {error}); {_DAMAGED_BACKUP_ADVICE}") from error
     try:
-        check_backup(target, "FILE")
+        return check_backup(target, "FILE")
     except ConfigError as error:
         error.args = (str(error).replace(str(target), label),)
         raise

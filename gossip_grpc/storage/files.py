@@ -40,7 +40,12 @@ _WAL_SIZE_LIMIT = 64 << 20
 """The size in bytes to which the write-ahead log is truncated after a checkpoint."""
 
 PAGE_BYTES = 1024
-"""SQLite's page size. A commit writes at least one page of each table, so the default of 4096 wears the disk more."""
+"""SQLite's page size. A commit writes at least one page of each table, so the default of 4096 wears the disk more.
+
+Pages of 2 KiB would store a value of 200 bytes in 300 bytes, but a single put of a small value would write about 40 %
+more. A table with row IDs and pages of 512 bytes would store it in 540 bytes, but imports and batches of values up to
+100 bytes would write 8 to 32 % more.
+"""
 
 _CHECKPOINT_BYTES = 4 << 20
 """The size of the write-ahead log that triggers a checkpoint."""

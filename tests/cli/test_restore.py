@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import asyncio
 import gzip
+import io
 import lzma
 import os
 import signal
@@ -74,6 +75,34 @@ def test_a_new_volume_is_filled_from_a_file_or_a_pipe(backup: bytes, tmp_path: P
 def test_an_unusable_stream_changes_nothing(backup: bytes, tmp_path: Path, spoil, complaint: str) -> None:
     done = restore("-", tmp_path / "a" / "b", spoil(backup))
     assert (done.exit_code, complaint in done.stderr, names(tmp_path)) == (2, True, set()), done.output
+
+
+@pytest.mark.parametrize("start", [b"not a backup", b"SQLite format 3\x00"])
+@pytest.mark.parametrize("pack", [bytes, gzip.compress], ids=["plain", "gzip"])
+def test_a_wrong_stream_is_rejected_by_its_first_bytes(tmp_path: Path, pack, start: bytes) -> None:
+    stream = io.BytesIO(pack(start + os.urandom(1 << 20)))
+    with pytest.raises(ConfigError, match=r"not a gossip-grpc database|another program's"):
+        copies.restore(stream, tmp_path)
+    assert stream.tell() < 1 << 19
+
+
+async def test_a_database_without_its_log_is_never_restored_silently(tmp_path: Path) -> None:
+    database, copy = tmp_path / "node" / "state.db", tmp_path / "copy.db"
+    for run in "first", "after a graceful stop":
+        async with Node(config(data_dir=str(database.parent))) as node:
+            await node.kv.put(run, "only in the log")
+            copy.write_bytes(subprocess.check_output(["cat", database]))  # noqa: ASYNC221  closing a file drops its locks
+        for file, given in (copy, b""), ("-", copy.read_bytes()), ("-", gzip.compress(copy.read_bytes())):
+            done = restore(file, tmp_path / "new", given)
+            assert (done.exit_code, "state.db-wal" in done.stderr, (tmp_path / "new").exists()) == (2, True, False)
+    done = CliRunner().invoke(root, ["kv", "load", str(copy), "--prefix", "", "--address", node.client_address])
+    assert (done.exit_code, "state.db-wal" in done.stderr) == (2, True)
+    done = CliRunner().invoke(root, ["restore", str(copy), "--data-dir", str(tmp_path / "rest"), "--without-log"])
+    assert (done.exit_code, "lacks the writes" in done.stderr) == (0, True)
+
+    assert restore(database, tmp_path / "named").stderr == ""
+    assert "Warning" in restore("-", tmp_path / "piped", database.read_bytes()).stderr
+    assert copies.inspect(tmp_path / "piped").counts[Kind.REGISTER] == 2
 
 
 def test_a_write_ahead_log_counts_as_a_database(backup: bytes, tmp_path: Path) -> None:
