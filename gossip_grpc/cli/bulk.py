@@ -17,9 +17,9 @@ from typing import IO, TYPE_CHECKING, Any, NamedTuple
 
 import click
 
-from gossip_grpc.cli import several, show, watching
+from gossip_grpc.cli import entry_files, several, show, watching
 from gossip_grpc.cli.base import EXIT_USAGE, Command, SharedOptions, fail, node_options, warn
-from gossip_grpc.cli.foreign_formats import ConsulImportDetector, describe_foreign_format
+from gossip_grpc.cli.foreign_formats import ConsulImportDetector, decode_start, describe_foreign_format
 from gossip_grpc.cli.progress import ProgressLine
 from gossip_grpc.common import input_files, parsing
 from gossip_grpc.errors import ConfigError, GossipError, InvalidArgumentError
@@ -53,17 +53,22 @@ _EXPIRY_TOLERANCE = 1.0
 @click.command(cls=Command)
 @click.argument("file", type=click.File("rb"))
 @click.option("--prefix", metavar="TEXT", help="Load only the keys with this prefix. A backup requires this option.")
+@click.option("--map", "is_map", is_flag=True, help='FILE is one JSON object of keys and values, such as {"a": 1}.')
 @click.option("--dry-run", is_flag=True, help="List the keys that would change, and write nothing.")
 @click.option("--skip", type=click.IntRange(0), default=0, metavar="N", help="Skip the first N entries.")
 @node_options()
 @click.pass_obj
-def load(settings: SharedOptions, file: IO[bytes], prefix: str | None, dry_run: bool, skip: int) -> None:
-    """Import keys from JSON lines or a backup in FILE, or `-` for standard input.
+def load(
+    settings: SharedOptions, file: IO[bytes], prefix: str | None, *, is_map: bool, dry_run: bool, skip: int
+) -> None:
+    """Import keys from JSON lines, CSV or a backup in FILE, or `-` for standard input.
 
     Each line is an object with a key and a value: text, or {"base64": "..."} for bytes. Optional fields are ttl (such
     as 30s) or expires_at (a date such as 2027-01-31T00:00:00Z, or Unix time in seconds), and node_bound (see `kv put`).
     Objects may span several lines or be in an array, so the JSON output of `kv get`, `kv list` and `consul kv export`
     is accepted too. An entry whose expires_at has passed is skipped, so an old dump removes no key.
+
+    CSV needs a header that names these fields, in any order. Cells, and numbers in a --map, are stored as written.
 
     A file from `gossip-grpc backup` undoes a wrong delete or overwrite. Its keys keep their expiry times. Expired and
     node-bound keys are skipped, and keys that the backup lacks stay as they are.
@@ -86,7 +91,7 @@ def load(settings: SharedOptions, file: IO[bytes], prefix: str | None, dry_run: 
         else:
             progress = stack.enter_context(ProgressLine("read", _file_size(file)))
             load_command = _format_load_command(settings, prefix, dry_run=dry_run)
-            reader = _EntryReader(file, progress, skip, prefix or "", start, load_command=load_command)
+            reader = _EntryReader(file, progress, skip, prefix or "", start, load_command=load_command, is_map=is_map)
         items = several.warn_if_pattern(prefix, reader.items()) if prefix else reader.items()
         result = _compare(client, items) if dry_run else _write(client, items, reader, skip)
     for warning in reader.warnings:
@@ -258,6 +263,7 @@ class _EntryReader:
         skip: the number of entries with the prefix to pass over.
         start: the file's first bytes, to name its format if that is not ours.
         load_command: the command to suggest for such a file, once it is converted.
+        is_map: whether the file is one JSON object of keys and values.
 
     Attributes:
         line_numbers: the line number of each entry.
@@ -265,7 +271,15 @@ class _EntryReader:
     """
 
     def __init__(
-        self, file: IO[bytes], progress: ProgressLine, skip: int, prefix: str, start: bytes, *, load_command: str
+        self,
+        file: IO[bytes],
+        progress: ProgressLine,
+        skip: int,
+        prefix: str,
+        start: bytes,
+        *,
+        load_command: str,
+        is_map: bool = False,
     ) -> None:
         self.line_numbers = array("L")
         self.error: str | None = None
@@ -280,6 +294,9 @@ class _EntryReader:
         self._start = start
         self._load_command = load_command
         self._consul = ConsulImportDetector(load_command)
+        self._is_map = is_map
+        self._csv_layout = None if is_map else entry_files.find_csv_layout(decode_start(start))
+        self._is_json_lines = not (is_map or self._csv_layout)
 
     def __len__(self) -> int:
         return len(self.line_numbers)
@@ -306,11 +323,11 @@ class _EntryReader:
 
     def items(self) -> Iterator[Item]:
         yield from self._iter_items()
-        if self.error is not None and not (self.line_numbers or self._expired_positions):
+        if self.error is not None and self._is_json_lines and not (self.line_numbers or self._expired_positions):
             self.error = describe_foreign_format(self._start, self._load_command) or self.error
 
     def _iter_items(self) -> Iterator[Item]:
-        objects = self._iter_objects()
+        objects = self._iter_objects() if self._is_json_lines else self._iter_other_format()
         while True:
             try:
                 found = next(objects, None)
@@ -323,7 +340,8 @@ class _EntryReader:
                     self._skip -= 1
                     continue
                 item = _parse_item(found[0], self._warn_once)
-                self._consul.observe(found[0])
+                if self._is_json_lines:
+                    self._consul.observe(found[0])
             except json.JSONDecodeError as error:
                 number = self._line - error.doc.count("\n") + error.lineno - 1
                 character = input_files.describe_character(error.doc, error.pos)
@@ -352,6 +370,13 @@ class _EntryReader:
             self._warned.add(field)
             warn(f"line {self._line}: {field} {message}")
 
+    def _iter_other_format(self) -> Iterator[tuple[Any]]:
+        if self._csv_layout is not None:
+            yield from ((row,) for row in entry_files.read_csv(self._read_lines(), self._csv_layout, warn))
+            return
+        for self._line, member in entry_files.read_json_map("".join(self._read_lines()).removesuffix("\n")):  # noqa: B020  for errors
+            yield (member,)
+
     def _iter_objects(self) -> Iterator[tuple[Any]]:
         """Yield each JSON object, whether alone or in an array, regardless of line breaks."""
         decoder = json.JSONDecoder(parse_int=parsing.json_integer)
@@ -377,11 +402,13 @@ class _EntryReader:
 
     def _iter_lines(self) -> Iterator[str]:
         """Yield the non-empty lines."""
+        return filter(None, map(str.rstrip, self._read_lines()))
+
+    def _read_lines(self) -> Iterator[str]:
         for line in input_files.read_lines(self._file):
             self._line += 1
             self._read += len(line.encode())
-            if text := line.rstrip():
-                yield text
+            yield line
 
 
 def _up_to_brace(text: str, lines: Iterator[str]) -> str:

@@ -7,17 +7,20 @@ import re
 from base64 import b64decode
 from codecs import BOM_UTF16_BE, BOM_UTF16_LE
 
-_GZIP_MAGIC = b"\x1f\x8b"
+from gossip_grpc.common.input_files import CONSUL_SERVICE_ADVICE, is_consul_service
 
+_GZIP_MAGIC, _ZIP_MAGIC = b"\x1f\x8b", b"PK\x03\x04"
+
+# jq gets only strings to pass on, because it would round a number.
 # With `flags`, an entry counts as Consul's: its base64 value becomes text, or bytes if it is not UTF-8.
 _FROM_ETCD = "jq '.kvs[] | {key: (.key | @base64d), flags: 0, value}' FILE"
 _FROM_CONSUL_API = "jq '.[] | {key: .Key, flags: 0, value: .Value}' FILE"
 _FROM_CONSUL_IMPORT = "jq '(arrays[] // objects) + {flags: 0}' FILE"
-_FROM_MAP = "jq 'to_entries[] | .value |= (strings // tojson)' FILE"
-_FROM_CSV = (
-    "python3 -c 'import csv, json; "
-    """print(json.dumps([*csv.DictReader(open(0, encoding="{encoding}", newline=""))]))' < FILE"""
-)
+
+
+def decode_start(start: bytes) -> str:
+    """Decode the first bytes of a file, which may end within a character."""
+    return start.decode("utf-16" if start.startswith((BOM_UTF16_LE, BOM_UTF16_BE)) else "utf-8-sig", "ignore")
 
 
 def describe_foreign_format(start: bytes, load_command: str) -> str | None:
@@ -26,29 +29,32 @@ def describe_foreign_format(start: bytes, load_command: str) -> str | None:
     Args:
         load_command: the command that loads the converted file from standard input.
     """
-    encoding = "utf-16" if start.startswith((BOM_UTF16_LE, BOM_UTF16_BE)) else "utf-8-sig"
-    text = re.sub(r"\A(\s*#.*\n)*\s*", "", start.decode(encoding, "ignore"))
+    text = re.sub(r"\A(\s*#.*\n)*\s*", "", decode_start(start))
     fields = _read_field_names(text)
     caveat = ""
     if start.startswith(_GZIP_MAGIC):
         name, converter = "compressed with gzip", "gunzip -c FILE"
+    elif start.startswith(_ZIP_MAGIC):
+        return "the file is a ZIP archive or a spreadsheet; save it as CSV in UTF-8, with the columns key and value"
+    elif is_consul_service(text):
+        return f"the file is a Consul service definition, and has no keys; {CONSUL_SERVICE_ADVICE}"
     elif "header" in fields and '"cluster_id"' in text:
         name, converter = "the JSON output of etcdctl", _FROM_ETCD
         caveat = ". That output has no expiry times, so a key with a lease gets no TTL"
     elif {"Key", "Flags"} <= fields or {"Key", "ModifyIndex"} <= fields:
         name, converter = "a response of Consul's HTTP API", _FROM_CONSUL_API
     elif text.startswith("{") and fields and not {"key", "value"} & {field.lower() for field in fields}:
-        name, converter = "a JSON map of keys to values", _FROM_MAP
+        return f"the file is a JSON map of keys to values; load it with `cat FILE | {load_command} --map`"
     elif re.match(r"(export +)?[\w./-]+ *=", text):
         # No converter, because the shell, Docker, dotenv and Java each have their own rules for quotes and comments.
         return (
             "the file is a list of KEY=VALUE lines, which `kv load` does not read. Parse it with the library that your "
             'application uses, and write each value as a line such as {"key": "MODE", "value": "live"}'
         )
-    elif re.match(r'"?key"?,"?value\b', text):
-        name, converter = "CSV", _FROM_CSV.format(encoding=encoding)
     elif re.match(r"---\s|[\w./-]+:\s", text):
-        return f"the file looks like YAML; convert it to a JSON map, and load that with `{_FROM_MAP} | {load_command}`"
+        return f"the file looks like YAML; convert it to a JSON map, and load that with `{load_command} --map`"
+    elif re.match(r"[^{\[\0-\x1f][^\0-\x1f]*[,;\t]", text):
+        return "the file looks like CSV, but its first row must name the columns key and value"
     else:
         return None
     return f"the file is {name}, which `kv load` does not read; convert it with `{converter} | {load_command}`{caveat}"

@@ -23,6 +23,10 @@ MAX_FILE_BYTES = 16 << 20
 The largest value fits into a line even if fully escaped.
 """
 
+CONSUL_SERVICE_ADVICE = (
+    "rewrite it as a [[service]] table of a services file; see docs/discovery-reference.md#consul-service-definitions"
+)
+
 _MAX_SIZE_TEXT = f"{MAX_FILE_BYTES >> 20} MiB"
 _ADVICE = "fix it or use another file"
 
@@ -113,12 +117,22 @@ def parse_toml(path: str, text: str) -> dict[str, Any]:
     except RecursionError:
         raise ConfigError(f"{path}: is nested too deeply for a table of settings; {_ADVICE}") from None
     except ValueError as error:  # includes TOMLDecodeError, and the error for too many digits
-        if re.match(r'\s*(\[\s*)?\{\s*"', text):  # such as Consul's service definitions
+        if is_consul_service(text):
+            raise ConfigError(f"{path}: is a Consul service definition; {CONSUL_SERVICE_ADVICE}") from None
+        if re.match(r'\s*(\[\s*)?\{\s*"', text):
             raise ConfigError(f"{path}: is JSON, but must be TOML; {_ADVICE}") from None
         problem, position = _split_position(str(error), text)
         is_escape = "\\" in problem or "hex value" in problem
         advice = "put a path with backslashes in single quotes" if is_escape else _ADVICE
         raise ConfigError(f"{path}{position}: is not valid TOML 1.0 ({problem}); {advice}") from None
+
+
+def is_consul_service(text: str) -> bool:
+    """Whether a text looks like a Consul service definition: in JSON or HCL, or as a request of the agent's API."""
+    # `service = [{` on one line would be TOML.
+    in_file = r'^[ \t]*(\{\s*)?("services?"\s*:\s*(\[\s*)?|services?\s*(=\s*\[\s*)?(?=\{\s*\n)|services?\s*)\{'
+    has_frame = re.search(in_file, text, re.MULTILINE) or re.search(r'"Checks?"\s*:', text)
+    return bool(has_frame and re.search(r'\bname"?\s*[:=]', text, re.IGNORECASE))
 
 
 def describe_character(text: str, index: int) -> str:

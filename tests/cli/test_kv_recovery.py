@@ -3,7 +3,9 @@
 from __future__ import annotations
 
 import asyncio
+import csv
 import gzip
+import io
 import json
 import re
 import shutil
@@ -145,8 +147,6 @@ FOREIGN = {
     "consul kv import": json.dumps([{"key": key, "value": encode(value)} for key, value in VALUES.items()]),
     "kv import": "\n".join(json.dumps({"key": key, "value": encode(value)}) for key, value in VALUES.items()),
     "JSON map": '{"app/name": "shop", "app/port": 80}',
-    "CSV": "key,value\napp/name,shop\napp/port,80\n",
-    "is CSV": "\ufeffkey,value\r\napp/name,shop\r\napp/port,80\r\n",
 }
 
 
@@ -155,12 +155,41 @@ async def test_a_foreign_format_is_named_with_a_converter_that_works(node, tmp_p
     refused = await load(node, FOREIGN[name])
     assert (refused.exit_code, name in refused.stderr) == (0 if "import" in name else 2, True), refused.stderr
     [converter] = re.findall(r"`([^`]*) \| gossip-grpc kv load -[^`]*`", refused.stderr)
+    options = ["--map"] * ("--map`" in refused.stderr)
     if not shutil.which("jq"):
         pytest.skip("jq is missing")
     (tmp_path / "FILE").write_bytes(FOREIGN[name].encode())
     converted = await asyncio.to_thread(subprocess.check_output, ["sh", "-c", converter], cwd=tmp_path, timeout=60)
-    assert (await load(node, converted)).stderr == ""
+    assert (await command(node, "load", "-", *options, given=converted)).stderr == ""
     assert await read_all(node) == VALUES
+
+
+async def test_a_json_map_keeps_the_text_of_its_numbers(node):
+    values = {"id": "1234567890123456789", "price": "1.10", "huge": "1e999", "nested": '{"a": [1.10, "}"]}'}
+    members = "".join(f'"{key}" : {text} ,\r\n' for key, text in values.items())
+    done = await command(node, "load", "-", "--map", given=f' {{{members} "text": "a\\n"}}\n'.encode("utf-16"))
+    assert (done.stderr, await read_all(node)) == ("", {**values, "text": "a\n"})
+    for text, complaint in (b"[]", "one JSON object"), (b'{"a": 1,\n"b" 2}\n', "line 2: invalid"), (b"{ }", ""):
+        done = await command(node, "load", "-", "--map", given=text)
+        assert (complaint in done.stderr, "0 entries written" in done.output) == (True, True), done.output
+
+
+async def test_csv_is_loaded_as_spreadsheets_save_it(node):
+    values = {"id": "007", "price": " 1,10", "text": 'a;"b"\r\n\nc', "empty": ""}
+    for delimiter, header, title, encoding, line_end in (
+        (",", ["key", "value"], "", "utf-8", "\n"),
+        (";", ["Key", "Value", "TTL"], "sep=;\r\n", "utf-8-sig", "\r\n"),
+        ("\t", ["VALUE", "Note", "KEY"], "Flags\t\t\r\n\r\n", "utf-16", "\r\n"),
+        (",", ["key", "value"], "", "utf-8", "\r"),
+    ):
+        file = io.StringIO()
+        writer = csv.DictWriter(file, [name.lower() for name in header], delimiter=delimiter, lineterminator=line_end)
+        writer.writerow({name.lower(): name for name in header})
+        writer.writerows([{}, *({"key": key, "value": value} for key, value in values.items())])
+        await node.kv.put_many(dict.fromkeys(values, "old"))
+        done = await command(node, "load", "-", given=(title + file.getvalue()).encode(encoding))
+        assert (done.exit_code, await read_all(node)) == (0, values), done.output
+        assert ("'note' is ignored" in done.stderr) == ("Note" in header)
 
 
 async def test_an_env_file_is_named_without_a_converter_that_would_garble_it(node):
@@ -182,7 +211,7 @@ async def test_a_dry_run_shows_when_a_new_key_would_expire(node):
 @pytest.mark.parametrize("name", ["JSON map", "kv import"])
 async def test_a_suggested_command_keeps_the_prefix_the_dry_run_and_the_address(node, name):
     done = await command(node, "load", "-", "--prefix", "app/", "--dry-run", given=FOREIGN[name].encode())
-    assert f"| gossip-grpc kv load - --prefix app/ --dry-run --address {node.client_address}`" in done.stderr
+    assert f"| gossip-grpc kv load - --prefix app/ --dry-run --address {node.client_address}" in done.stderr
 
 
 @pytest.mark.parametrize(
@@ -190,10 +219,16 @@ async def test_a_suggested_command_keeps_the_prefix_the_dry_run_and_the_address(
     [
         (json.dumps({f"key{number}": "v" for number in range(999)}, indent=1).encode("utf-16"), "a JSON map"),
         ("app:\n  name: shop\n", "YAML"),
+        ("name;setting\nkey;value\n", "must name the columns key and value"),
+        ("key,value\nprice,1,10\n", "line 2: the CSV row has a cell without a column"),
+        ("key,value\nprice\n", "line 2: the CSV row has fewer cells"),
+        ('key,value\na,"b\nc,d\n', "invalid CSV"),
+        (b"PK\x03\x04\xff", "save it as CSV"),
+        ('{"service": {"name": "web", "port": 80}}', "Consul service definition"),
         ('{"kye": "a", "value": "b"}', "line 1: there is no 'kye'"),
         ('{"key": "a", "value": "b"}\n{"a": "b"}', "line 2: unknown name 'a'"),
     ],
-    ids=["long map", "YAML", "typo", "later line"],
+    ids=lambda text: ascii(text[:20]),
 )
 async def test_only_a_foreign_file_is_called_foreign(node, text, complaint):
     assert complaint in (await load(node, text)).stderr
