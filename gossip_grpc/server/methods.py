@@ -214,11 +214,17 @@ class MethodTable:
         """
         method = self._methods.get(name)
         if method is None:
-            raise LocalError(
-                f"{self._listener}; version {__version__} has no method {format_value(name.removeprefix('/'))} there",
-                reason=Reason.NOT_IMPLEMENTED,
-            )
+            raise LocalError(self._describe_unknown_method(name), reason=Reason.NOT_IMPLEMENTED)
         return method
+
+    def _describe_unknown_method(self, name: str) -> str:
+        """Blame the port only if it lacks the whole service."""
+        problem = f"version {__version__} has no method {format_value(name.removeprefix('/'))}"
+        service = name.rpartition("/")[0]
+        siblings = [known.rpartition("/")[2] for known in self._methods if known.startswith(f"{service}/")]
+        if service and siblings:
+            return f"{problem}; the methods of that service are {', '.join(siblings)}"
+        return f"{self._listener}; {problem} there"
 
     def admit(self, method: RpcMethod, caller: Caller, reserve: Callable[[], None] | None = None) -> None:
         """Reject a caller before reading its requests, if none of them could be accepted.

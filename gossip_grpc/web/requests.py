@@ -150,6 +150,12 @@ class _RequestValidator:
                 raise FieldError(prefix + name[:80], UNSUPPORTED_CONDITION)
             if self._is_strict:
                 self._check_unknown(kind, name[:80], given)
+        if "registration" in fields and given.get("registration") is None:
+            # The call fails anyway, but would blame an empty service name, or the caller's token.
+            for name in sorted(
+                given.keys() & fields["registration"].message_type.fields_by_name.keys() - fields.keys()
+            ):
+                raise FieldError("registration", f'is missing; write {{"registration": {{"{name}": ...}}}}')
         if kind.name in _INCREMENTS and given.get("amount") is None:
             for name in sorted(name for name in given.keys() - fields.keys() if _is_number(given[name])):
                 raise FieldError("amount", f"is missing, so nothing would be added; rename {name[:80]!r} to 'amount'")

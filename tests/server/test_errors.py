@@ -547,6 +547,11 @@ async def test_a_call_at_the_wrong_port_names_the_right_port(made: Bench) -> Non
         assert method in told.message
 
 
+async def test_an_unknown_method_of_a_known_service_gets_its_siblings_instead_of_another_port(made: Bench) -> None:
+    told = await fail(made.node.client_address, "gossip.v1.KeyValueService/Set", b"")
+    assert (told.code, "Put" in told.message, "port" in told.message) == (grpc.StatusCode.UNIMPLEMENTED, True, False)
+
+
 async def test_the_python_client_says_that_it_reached_a_port_for_peers(made: Bench) -> None:
     async with AsyncClient(made.node.peer_address) as client:
         with pytest.raises(GossipError, match="this port is for peers") as caught:

@@ -110,6 +110,11 @@ async def test_an_increment_whose_only_amount_is_in_an_unknown_field_is_rejected
     assert await node.counter.get("n") == 2
 
 
+async def test_a_registration_without_its_wrapper_is_named(node: Node) -> None:
+    response = await call(node, "/gossip.v1.DiscoveryService/Register", {"service": "web", "port": 80})
+    assert (response.status, "registration is missing" in response.text) == (400, True)
+
+
 async def test_apply_rejects_an_unknown_field_that_may_be_meant_as_a_condition(node: Node) -> None:
     response = await call(node, f"{KV}/Apply", {"if": [{"key": "a"}], "puts": [{"key": "a", "value": {"text": "b"}}]})
     assert (response.status, "no field 'if'" in response.text) == (400, True)
