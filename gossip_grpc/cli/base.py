@@ -478,7 +478,20 @@ class LazyGroup(CommandGroup):
 
 
 class RootGroup(LazyGroup):
-    """The top-level group. It turns every failure into one error line and an exit code."""
+    """The top-level group. It turns every failure into one error line and an exit code.
+
+    Args:
+        first_steps: command line -> purpose. The help ends with them, because its start scrolls off the screen.
+    """
+
+    def __init__(self, *args: Any, first_steps: Mapping[str, str], **options: Any) -> None:
+        super().__init__(*args, **options)
+        self._first_steps = first_steps
+
+    def format_epilog(self, ctx: click.Context, formatter: click.HelpFormatter) -> None:
+        super().format_epilog(ctx, formatter)
+        with formatter.section("Getting started"):
+            formatter.write_dl([(f"{PROGRAM} {line}", text) for line, text in self._first_steps.items()], col_max=40)
 
     def suggest(self, ctx: click.Context, name: str) -> list[str]:
         """Suggest subcommands of the same name, such as `kv get` for `get`."""

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import json
+import sys
 import time
 from collections.abc import Mapping
 from contextlib import suppress
@@ -13,11 +14,13 @@ import click
 
 from gossip_grpc.cli import show
 from gossip_grpc.cli.base import Command, SharedOptions, node_options
+from gossip_grpc.cli.progress import format_size
 from gossip_grpc.cli.show import format_count
+from gossip_grpc.cli.status_screen import print_screen
 from gossip_grpc.errors import GossipError, UnavailableError
 
 if TYPE_CHECKING:
-    from gossip_grpc.client import Status, StorageStatus, WorkFailures, ZoneStatus
+    from gossip_grpc.client import Client, Status, StorageStatus, WorkFailures, ZoneStatus
 
 _FIXED_LIMITS = {
     "max_inbound_syncs": "concurrent syncs (fixed)",
@@ -32,10 +35,13 @@ _FIXED_LIMITS = {
 
 
 @click.command(cls=Command)
+@click.option("--all", "every", is_flag=True, help="At a terminal, show everything instead of a summary.")
 @node_options()
 @click.pass_obj
-def status(settings: SharedOptions) -> None:
+def status(settings: SharedOptions, *, every: bool) -> None:
     """Show the state of the node.
+
+    At a terminal this is a summary that fits on one screen. --all, a pipe and JSON have everything.
 
     Nodes that have converged have the same fingerprint. Coverage is the node's version vector: for each origin (node
     and generation), the sequence number up to which it has every write. In JSON, `coverage` maps origins to sequence
@@ -43,10 +49,15 @@ def status(settings: SharedOptions) -> None:
 
     Examples:
       gossip-grpc status
+      gossip-grpc status --all
       gossip-grpc status --output json | jq -r .fingerprint
     """
     with settings.client() as client:
         found = client.status()
+        if sys.stdout.isatty() and not (every or settings.json):
+            facts = {**_summarize_status(found), "clients": _summarize_clients(client, found)}
+            print_screen(_list_problems(found), facts, "`gossip-grpc status --all` shows the rest.")
+            return
     if settings.json:
         show.as_json(_as_json(found))
         return
@@ -239,6 +250,45 @@ def _format_status(status: Status) -> dict[str, str]:
         f"{format_count(status.tombstones_blocked, 'old one')} waiting for an unresponsive node",
         "expired": format_count(gossip.expired, "value"),
     }
+
+
+def _summarize_status(status: Status) -> dict[str, str]:
+    state = "ready" if status.ready else f"NOT READY: it {_not_ready_reason(status)}"
+    members = f"{status.members_alive:,} of {status.members:,} alive in cluster {status.cluster}"
+    roles = [f"{len(status.voters):,} voting"] * bool(status.voters)
+    roles += [f"{status.deciding_member} decides"] * bool(status.deciding_member)
+    reached = f"{sum(zone.is_reached for zone in status.zones)} of {len(status.zones)} reached"
+    unreached = ", ".join(zone.zone or "(none)" for zone in status.zones if not zone.is_reached)
+    unconfirmed = "; ".join(f"{place}: {text}" for place, text in _format_unconfirmed(status).items())
+    data = f"{format_count(status.records, 'record')}, {format_count(status.tombstones, 'tombstone')}"
+    if (use := status.limits.get("max_records")) and use.limit:
+        data += f", {(use.used or 0) / use.limit:.0%} of max_records"
+    storage = status.storage
+    disk = _format_storage(storage)
+    if storage.format_version and not storage.error:
+        disk = f"{format_size(storage.file_bytes)} on disk"
+    uptime = show.format_duration(status.uptime_seconds)
+    facts = {
+        "node": f"{status.node_id}, {state}, up {uptime}, version {status.version}",
+        "members": ", ".join([members, *roles]),
+        "sync": show.format_sync(status.sync) if status.sync else "",
+        "zones": reached + f"; not {unreached}" * bool(unreached) if status.zones else "",
+        "copies": unconfirmed,
+        "data": data,
+        "storage": disk + f"; the process uses {format_size(status.resident_bytes)}" * bool(status.resident_bytes),
+    }
+    return {name: text for name, text in facts.items() if text}
+
+
+def _summarize_clients(client: Client, status: Status) -> str:
+    place = f"at {status.client_address}, {'without' if status.certificate_expires_at is None else 'with'} TLS"
+    try:
+        found = client.clients()
+    except GossipError:  # the list needs the admin role
+        return place
+    rate = sum(each.calls_per_second for each in found.clients)
+    streams = format_count(sum(each.streams for each in found.clients), "stream")
+    return f"{len(found.clients) + found.omitted:,} {place}; {rate:,.0f} calls/s, {streams}"
 
 
 def _format_voters(status: Status) -> str:

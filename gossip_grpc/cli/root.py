@@ -54,11 +54,22 @@ HELP_SECTIONS = {
 }
 """The headings of `--help`. The remaining commands are listed last."""
 
+FIRST_STEPS = {
+    "demo": "Watch a cluster on this machine.",
+    "node": "Run a node. Then, in another terminal:",
+    "kv put greeting hello": "Write a key.",
+    "kv get greeting": "Read it.",
+    "members": "List the nodes of the cluster.",
+    "status": "See whether the node is in sync.",
+    "COMMAND --help": "Explain a command, with examples.",
+}
+
 
 @click.group(
     cls=RootGroup,
     lazy=COMMANDS,
     sections=HELP_SECTIONS,
+    first_steps=FIRST_STEPS,
     context_settings={"help_option_names": ["-h", "--help"], "max_content_width": 100},
     epilog="Exit codes: 0 success, 1 not found, 2 usage error, 3 the node is unreachable, not ready or too slow, "
     "4 any other failure, 5 `counter limit` rejected the hit, 6 "
@@ -68,12 +79,6 @@ HELP_SECTIONS = {
 @node_options()
 def root() -> None:
     """Membership and shared state for small clusters, over gRPC.
-
-    Start a node, and use it from another terminal:
-      gossip-grpc node
-      gossip-grpc kv put greeting hello
-      gossip-grpc kv get greeting
-      gossip-grpc members --output json
 
     The options below may come before or after a command.
     """

@@ -952,6 +952,23 @@ def test_status_ends_with_a_single_unreachable_member(node: FakeNode, cli: Cli) 
     assert cli("status", "--output", "json").json["problems"] == [], "a script may alert on any problem"
 
 
+@pytest.mark.parametrize("count", [0, 2, 30])
+def test_status_fits_a_terminal_with_its_problems_first(node: FakeNode, cli: Cli, monkeypatch, count: int) -> None:
+    monkeypatch.setenv("LINES", "24")
+    response = cluster_pb2.ClusterServiceGetStatusResponse(
+        problems=[f"Fault {n}." + " word" * 200 for n in range(count)]
+    )
+    response.MergeFrom(STATUS)
+    node.answers[cluster_pb2.ClusterServiceGetStatusRequest] = response
+    lines = cli("status", terminal=80).out.splitlines()
+    assert (len(lines) <= 22, max(map(len, lines)) <= 80) == (True, True)
+    assert lines[0] == ("Needs attention:" if count else "Nothing needs attention.")
+    named = sum(line.startswith("- Fault") for line in lines)
+    assert named == count or f"- and {count - named} more" in lines
+    assert re.findall(r"^(members|data|clients) ", "\n".join(lines), re.MULTILINE) == ["members", "data", "clients"]
+    assert "fingerprint" in cli("status", "--all", terminal=80).out
+
+
 def test_status_as_json_has_all_of_the_response(node: FakeNode, cli: Cli) -> None:
     node.answers[cluster_pb2.ClusterServiceGetStatusRequest] = STATUS
     status = cli("status", "--output", "json").json
@@ -1156,6 +1173,7 @@ def test_the_help_lists_each_command_once_under_a_heading(cli: Cli) -> None:
     listed = {heading: re.findall(r"^  ([\w-]+)", rows, re.MULTILINE) for heading, rows in sections}
     assert listed["Data"] == ["kv", "counter", "set", "event"]
     assert "completion" in listed["Other"]
+    assert "gossip-grpc kv put greeting hello" in "".join(cli("--help").out.splitlines()[-10:])
     assert sorted(name for names in listed.values() for name in names) == sorted(COMMANDS)
 
 
