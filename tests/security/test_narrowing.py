@@ -15,7 +15,9 @@ from gossip_grpc import Node
 from gossip_grpc.gen.gossip.v1 import common_pb2, kv_pb2
 from gossip_grpc.security.access import Role
 from gossip_grpc.server.access import certificates
+from gossip_grpc.server.servicers import history
 from gossip_grpc.server.transport.listeners import CLIENT_SERVICES
+from tests.nodes import config
 from tests.processes import DEADLINE
 from tests.security.test_access import TOKENS, access, of_role, serving
 
@@ -28,7 +30,6 @@ LISTINGS = {
     for method in service.methods
     if method.GetOptions().Extensions[common_pb2.rule].right in (common_pb2.RIGHT_READ_PREFIX, common_pb2.RIGHT_RESOLVE)
     and method.name != "Resolve"
-    and service.name != "HistoryService"
 }
 """Taken from the schema, so that a new method is tested too."""
 
@@ -75,14 +76,30 @@ async def read_until(stream: Any, text: str) -> list[Any]:
     return responses
 
 
-async def test_every_listing_has_all_of_a_tokens_prefixes_and_nothing_else(shared: tuple[Node, Any]) -> None:
+async def count_keys(channel: grpc.aio.Channel, name: str, page_size: int) -> list[int]:
+    """Read all pages of a listing, and return how often each key is in them."""
+    pages = [await call(channel, name, page_size=page_size)]
+    while token := pages[-1].next_page_token:
+        pages.append(await call(channel, name, page_size=page_size, page_token=token))
+    return ["".join(map(str, pages)).count(f'"{key}"') for key in OWN + FOREIGN]
+
+
+@pytest.mark.parametrize("history_page_seconds", [0, 60])
+async def test_every_listing_has_all_of_a_tokens_prefixes_and_nothing_else(
+    shared: tuple[Node, Any], history_page_seconds: int, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    node, channel = shared
+    monkeypatch.setattr(history, "MAX_PAGE_SECONDS", history_page_seconds)
+    async with Node(config("b", node)) as peer:  # its writes displace the node's, which the history lists
+        await peer.wait_ready()
+        for key in FOREIGN + OWN:
+            await peer.kv.put(key, "later")
+        while (await count_keys(channel, "HistoryService/ListDisplaced", 100))[:3] != [1, 1, 1]:  # noqa: ASYNC110
+            await asyncio.sleep(0.01)
     for name in (name for name, method in LISTINGS.items() if not method.server_streaming):
+        each = 2 if name == "HistoryService/ListChanges" else 1
         for page_size in (1, 2, 100):
-            pages = [await call(shared[1], name, page_size=page_size)]
-            while token := pages[-1].next_page_token:
-                pages.append(await call(shared[1], name, page_size=page_size, page_token=token))
-            text = "".join(map(str, pages))
-            assert [text.count(f'"{key}"') for key in OWN + FOREIGN] == [1, 1, 1, 0, 0, 0], (name, page_size)
+            assert await count_keys(channel, name, page_size) == [each] * 3 + [0] * 3, (name, page_size)
 
 
 async def test_every_watch_has_all_of_a_tokens_prefixes_and_nothing_else(shared: tuple[Node, Any]) -> None:

@@ -121,10 +121,6 @@ def _require_list(data: Data) -> PermissionCheck:
         found = _narrow_prefix(rights.reads.get(data, ()), request.prefix, "prefix")
         if len(found) == 1:
             request.prefix = found[0]
-        elif request.DESCRIPTOR.file is history_pb2.DESCRIPTOR:
-            raise _permission_error(
-                f"prefix is {format_value(request.prefix)}; choose one of {_format_prefixes(found)}", "prefix"
-            )
 
     return check
 

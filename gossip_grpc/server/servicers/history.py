@@ -7,6 +7,8 @@ from __future__ import annotations
 
 import asyncio
 import json
+from bisect import bisect_right
+from collections.abc import Sequence
 from typing import Any
 
 import grpc.aio
@@ -20,6 +22,7 @@ from gossip_grpc.gen.gossip.v1.peer_history_pb2 import PeerHistoryServiceReadReq
 from gossip_grpc.gen.gossip.v1.peer_history_pb2 import PeerHistoryServiceReadResponse as Page
 from gossip_grpc.peers.channels import READ_HISTORY
 from gossip_grpc.peers.failures import summarize_call_error
+from gossip_grpc.security.access import Data
 from gossip_grpc.server.history.recorder import READ_TIMEOUT, HistoryRecorder
 from gossip_grpc.server.history.versions import position_of, trim_page
 from gossip_grpc.server.running_node import RunningNode
@@ -27,6 +30,9 @@ from gossip_grpc.wire import common, members
 
 GATHER_TIMEOUT = READ_TIMEOUT + 0.5
 """Seconds within which all selected members must have returned their pages."""
+
+MAX_PAGE_SECONDS = 1.0
+"""Seconds after which a page ends rather than continue with the next of its caller's prefixes."""
 
 MAX_CONCURRENT_READS = 32
 """The members that one call reads at a time, which bounds the memory of their pages."""
@@ -44,7 +50,7 @@ class HistoryServicer(history_pb2_grpc.HistoryServiceServicer):
     ) -> history_pb2.HistoryServiceGetResponse:
         self._node.limits.check_key(request.key)
         selection = ReadRequest(key=request.key, with_values=True)
-        versions, sources, token = await self._list_versions(request, context, selection)
+        versions, sources, token = await self._list_versions(request, context, selection, [request.key])
         return history_pb2.HistoryServiceGetResponse(versions=versions, sources=sources, next_page_token=token)
 
     async def ListChanges(
@@ -67,12 +73,17 @@ class HistoryServicer(history_pb2_grpc.HistoryServiceServicer):
         self._node.limits.check_prefix(request.prefix)
         selection.key, selection.with_values = request.prefix, request.with_values
         selection.since_seconds = request.since_time.seconds + request.since_time.nanos / 1e9
-        return await self._list_versions(request, context, selection)
+        parts = self._node.guard.find_readable(context, Data.KV, request.prefix)
+        return await self._list_versions(request, context, selection, parts)
 
     async def _list_versions(
-        self, request: Any, context: Any, selection: ReadRequest
+        self, request: Any, context: Any, selection: ReadRequest, parts: Sequence[str]
     ) -> tuple[list[Version], list[HistorySource], str]:
-        """Return one page of the selected journals, their states, and the token of the next page."""
+        """Return one page of the selected journals, their states, and the token of the next page.
+
+        Args:
+            parts: the selection's key, or the parts of its prefix that the caller may read.
+        """
         if request.all_nodes and request.node_id:
             raise LocalError("node_id and all_nodes exclude each other; give one of them", field="node_id")
         selection.limit = self._node.limits.page_size(request.page_size)
@@ -82,19 +93,19 @@ class HistoryServicer(history_pb2_grpc.HistoryServiceServicer):
         if (token := common.decode_page_token(scope, request.page_token)) is not None:
             node_id = _apply_token(token, selection)
         await self._node.sessions.wait_for_session(request, context)
-        page, sources = await self._gather_pages(
-            self._select_members(None if request.all_nodes else node_id), selection
-        )
-        if all(source.is_off for source in sources):
+        names = self._select_members(None if request.all_nodes else node_id)
+        page, sources, position = await self._gather_parts(names, selection, parts)
+        is_partial = len(parts) > 1 and (token is not None or position is not None)
+        if all(source.is_off for source in sources) and not is_partial:
             subject = "no member keeps a history of this" if len(sources) > 1 else f"{node_id} {sources[0].problem}"
             raise LocalError(
                 f"{subject}; start the nodes with this release and with the prefix in history_prefixes "
                 "(--history-prefixes)",
                 reason=Reason.NO_HISTORY,
             )
-        if not (page.has_more and page.versions):
+        if position is None:
             return list(page.versions), sources, ""
-        key, rank = position_of(page.versions[-1])
+        key, rank = position
         following = common.encode_page_token(scope, json.dumps([node_id, key, rank.hex()]).encode())
         return list(page.versions), sources, following
 
@@ -107,6 +118,27 @@ class HistoryServicer(history_pb2_grpc.HistoryServiceServicer):
         if node_id != own:
             members.find_member(engine, node_id)
         return [node_id]
+
+    async def _gather_parts(
+        self, names: list[str], selection: ReadRequest, parts: Sequence[str]
+    ) -> tuple[Page, list[HistorySource], tuple[str, bytes] | None]:
+        """Read prefixes in order until a page is full. Also returns the position after which the next page starts."""
+        merged, deadline = Page(), self._node.driver.now() + MAX_PAGE_SECONDS
+        sources: dict[str, HistorySource] = {}
+        for part in parts[max(bisect_right(parts, selection.after_key) - 1, 0) :]:
+            if sources and self._node.driver.now() > deadline:
+                return merged, list(sources.values()), (part, b"")
+            selection.key = part
+            page, found = await self._gather_pages(names, selection)
+            for source in found:  # a prefix without a history must not hide the state of a journal
+                known = sources.get(source.node_id, source)
+                sources[source.node_id] = max(known, source, key=lambda each: (not each.is_off, bool(each.problem)))
+            merged.versions.extend(page.versions)
+            merged.has_more = page.has_more
+            trim_page(merged, selection.limit)
+            if merged.has_more and merged.versions:
+                return merged, list(sources.values()), position_of(merged.versions[-1])
+        return merged, list(sources.values()), None
 
     async def _gather_pages(self, names: list[str], selection: ReadRequest) -> tuple[Page, list[HistorySource]]:
         merged, turns = Page(), asyncio.Semaphore(MAX_CONCURRENT_READS)
