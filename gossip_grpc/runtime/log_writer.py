@@ -16,9 +16,6 @@ from typing import TextIO
 from gossip_grpc.platforms.terminal import wait_until_writable
 from gossip_grpc.runtime.process import call_at_normal_exit
 
-MAX_RECENT_LINES = 500
-"""Number of recent lines kept for bug reports."""
-
 MAX_PENDING_LINES = 10_000
 """Maximum number of queued lines. Further lines are dropped."""
 
@@ -34,16 +31,12 @@ class LogWriter:
 
     Args:
         format_gap: builds the line that reports a number of dropped lines.
-
-    Attributes:
-        recent_lines: the most recent lines, whether or not they were written.
     """
 
     def __init__(self, format_gap: Callable[[int], str]) -> None:
         self._format_gap = format_gap
         self._changed = threading.Condition()  # a reentrant lock, since a signal handler may log
         self._lines: deque[tuple[TextIO, str]] = deque()
-        self.recent_lines: deque[str] = deque(maxlen=MAX_RECENT_LINES)
         self._lost = 0
         self._stream: TextIO | None = None
         self._writing = self._failing = False
@@ -53,7 +46,6 @@ class LogWriter:
 
     def put(self, stream: TextIO | None, line: str) -> None:
         """Queue a line without blocking. If stderr is closed, the line is discarded."""
-        self.recent_lines.append(line)
         if stream is None:
             return
         with self._changed:

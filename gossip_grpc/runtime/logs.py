@@ -17,6 +17,7 @@ import sys
 import threading
 import time
 import traceback
+from collections import deque
 from collections.abc import Callable, Mapping, MutableMapping
 from datetime import UTC, datetime
 from functools import cache, partialmethod
@@ -35,6 +36,9 @@ MAX_VALUE_LENGTH = 500
 
 MAX_TRACEBACK = 8000
 """Maximum characters of a traceback. Its end, which names the error, is kept."""
+
+MAX_RECENT_EVENTS = 500
+"""Number of recent events kept for bug reports."""
 
 SHORTAGE_LOG_PERIOD, MAX_LOGGED_SHORTAGES = 30.0, 100
 """Rate limit for asyncio's resource shortage errors: the period in seconds, and distinct errors per period.
@@ -221,7 +225,7 @@ class _StdlibHandler(logging.Handler):
             text = f"{_plain_value(record.msg)} {_plain_value(record.args)}"
         event = {"level": record.levelname.lower(), "event": text, "logger": record.name, "exc_info": record.exc_info}
         when = datetime.fromtimestamp(record.created, UTC)
-        _LineSink().msg(_LineSink.render(_plain_event(event, when)))
+        _LineSink().msg(_record_event(_plain_event(event, when)))
 
 
 def write(text: str) -> None:
@@ -229,9 +233,15 @@ def write(text: str) -> None:
     _writer.put(sys.stderr, text)
 
 
-def recent_lines() -> list[str]:
-    """Return the most recent log lines."""
-    return list(_writer.recent_lines)
+def render_recent_events(redact: Callable[[Mapping[str, Plain]], Mapping[str, Plain]]) -> list[str]:
+    """Return the lines of the most recent events, whether or not they were written, as `redact` changes them."""
+    return [_LineSink.render(redact(event)) for event in list(_recent_events)]
+
+
+def _record_event(event: Mapping[str, Plain]) -> str:
+    """Keep an event for bug reports, and return its line."""
+    _recent_events.append(event)
+    return _LineSink.render(event)
 
 
 def flush(timeout: float) -> bool:
@@ -249,11 +259,12 @@ def _format_gap(count: int) -> str:
 
 
 _writer = LogWriter(_format_gap)
+_recent_events: deque[Mapping[str, Plain]] = deque(maxlen=MAX_RECENT_EVENTS)
 
 
 def _to_line(_: object, __: str, event: MutableMapping[str, Any]) -> str:
     """Render an event. This is the last structlog processor."""
-    return _LineSink.render(_plain_event(event, datetime.now(UTC)))
+    return _record_event(_plain_event(event, datetime.now(UTC)))
 
 
 def _plain_event(event: MutableMapping[str, Any], when: datetime) -> dict[str, Plain]:

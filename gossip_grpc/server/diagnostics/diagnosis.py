@@ -17,6 +17,7 @@ from google.protobuf.message import Message
 
 from gossip_grpc.core.members.membership import MemberState
 from gossip_grpc.runtime import logs
+from gossip_grpc.server.diagnostics.redaction import redact_document, redact_event
 from gossip_grpc.server.running_node import RunningNode
 from gossip_grpc.version import __version__
 from gossip_grpc.wire import members
@@ -34,11 +35,11 @@ MAX_FILE_LENGTH = 2 << 20
 def report_files(node: RunningNode, status: Message) -> Iterator[tuple[str, str]]:
     """Yield the name and contents of each file, building them lazily."""
     yield "versions.txt", _versions_report()
-    yield "status.json", json_format.MessageToJson(status)
+    yield "status.json", json.dumps(redact_document(json_format.MessageToDict(status)), indent=2)
     yield "configuration.json", _config_report(node)
     yield "members.json", _members_report(node)
     yield "metrics.txt", node.metrics()
-    yield "log.txt", "\n".join(logs.recent_lines())[-MAX_FILE_LENGTH:]
+    yield "log.txt", "\n".join(logs.render_recent_events(redact_event))[-MAX_FILE_LENGTH:]
     yield "tasks.txt", _tasks_report()[:MAX_FILE_LENGTH]
 
 
@@ -77,7 +78,7 @@ def _members_report(node: RunningNode) -> str:
         json_format.MessageToDict(members.explain_member(engine, name, now, complaints))
         for name in names[:MAX_EXPLAINED_MEMBERS]
     ]
-    return json.dumps({"members": len(names), "explained": explained}, indent=1)
+    return json.dumps({"members": len(names), "explained": redact_document(explained)}, indent=1)
 
 
 def _tasks_report() -> str:
