@@ -45,6 +45,7 @@ from gossip_grpc.errors import ConfigError
 
 LogFormat = Literal["auto", "json", "console"]
 Profile = Literal["lan", "wan", "local"]
+HttpTls = Literal["off", "on", "except-loopback"]
 Switch = Literal["off", "on"]
 BootstrapRule = Literal["off", "on", "if-resolved"]
 ClockKind = Literal["hybrid", "logical"]
@@ -250,6 +251,14 @@ class Config:
         flag="--http-listen",
         default="off",
     )
+    http_tls: HttpTls = _setting(  # noqa: RUF009 - it makes the field
+        "off",
+        rule=Choice(words=get_args(HttpTls)),
+        help="Whether the JSON API and the web UI require TLS, with the certificate of the client port. Health checks "
+        "and metrics remain available without TLS. `except-loopback` also serves plain HTTP to the node's own machine.",
+        trade_off="With off, tokens cross the network in plaintext. With on, a browser must trust the certificate.",
+        flag="--http-tls",
+    )
     http_origins: str = _setting(
         "",
         rule=TextRule(
@@ -301,6 +310,12 @@ class Config:
         "unreplicated writes, and all state is lost when the last node stops.",
         flag="--data-dir",
         default="in memory only",
+    )
+    stay_retired: Switch = _setting(  # noqa: RUF009 - it makes the field
+        "off",
+        rule=Choice(words=get_args(Switch)),
+        help="Whether a node refuses to start from a data directory that was retired with `gossip-grpc leave --wait`.",
+        trade_off="With off, a supervisor or a reboot brings a retired node back, and its disk gets new writes.",
     )
     join: tuple[str, ...] = _setting(
         (),
@@ -781,6 +796,12 @@ def _complete_and_check(values: dict[str, Any], source: Callable[[str], str]) ->
     problems += _port_conflicts(values, source)
     problems += filter(None, (_security_problem(listener, values, source) for listener in TLS_SETTINGS))
     problems += filter(None, (_plain_port_problem(name, values, source) for name in ("http_listen", "dns_listen")))
+    certificates = ("cluster_key_file", "client_tls_cert", "peer_tls_cert")
+    if values.get("http_tls", "off") != "off" and not any(values.get(name, True) for name in certificates):
+        problems.append(
+            f"http_tls ({source('http_tls')}): got {format_value(values['http_tls'])}, but the node has no "
+            f"certificate; {_how_to_set('cluster_key_file')}, or set client_tls_cert"
+        )
     size = Tags.size(values.get("tags", {}))
     if size > _LIMITS.max_tags_bytes:
         problems.append(
@@ -849,7 +870,7 @@ def _exposure_problem(name: str, values: Mapping[str, Any], source: Callable[[st
 
 
 def _plain_port_problem(name: str, values: Mapping[str, Any], source: Callable[[str], str]) -> str:
-    """Check the exposure of the HTTP or DNS port. It has no TLS settings, so those of the client port count."""
+    """Check the exposure of the HTTP or DNS port. The client port's TLS settings count for both."""
     if not {name, "client_tls_cert", "cluster_key_file", "insecure"} <= values.keys():
         return ""
     return values[name] and _exposure_problem(name, values, source, secured=bool(values["client_tls_cert"]))

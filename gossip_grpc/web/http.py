@@ -14,13 +14,16 @@ import time
 from collections.abc import AsyncIterator, Awaitable, Callable, Coroutine, Sequence
 from email.utils import formatdate
 from http import HTTPStatus
-from typing import Any
+from typing import TYPE_CHECKING, Any
 from urllib.parse import quote
 
 import h11
 
 from gossip_grpc.config import addresses
 from gossip_grpc.platforms.sockets import enable_keepalive
+
+if TYPE_CHECKING:
+    from gossip_grpc.web.tls import TlsSession
 
 MAX_CONNECTIONS = 1_000
 """Concurrent connections. At the limit, the oldest one that is waiting for input is closed, so that slow clients cannot
@@ -50,6 +53,9 @@ READ_BYTES = 65_536
 
 Headers = Sequence[tuple[str, str]]
 
+_TLS_HANDSHAKE = b"\x16"
+"""The first byte of a TLS connection. No HTTP request starts with it."""
+
 _ABSOLUTE = re.compile(r"https?://([^/?]*)", re.IGNORECASE)
 """The start of an absolute-form request target, as proxies send it."""
 
@@ -75,6 +81,7 @@ class HttpExchange:
         query: the query string.
         headers: by lower-case name; repeated headers are joined with commas.
         peer: the client's address.
+        is_encrypted: whether the connection uses TLS.
         extra_headers: added to the response, whatever its status.
     """
 
@@ -93,6 +100,7 @@ class HttpExchange:
         path, _, self.query = target.partition("?")
         self.path = path or "/"
         self.peer = connection.peer
+        self.is_encrypted = connection.tls is not None
         self.extra_headers: list[tuple[str, str]] = []
 
     async def read_body(self, most: int) -> bytes:
@@ -182,7 +190,11 @@ Handler = Callable[[HttpExchange], Awaitable[None]]
 class _HttpConnection:
     """One client connection, which serves requests in sequence."""
 
-    def __init__(self, reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
+    def __init__(
+        self, reader: asyncio.StreamReader, writer: asyncio.StreamWriter, start_tls: Callable[[], TlsSession] | None
+    ) -> None:
+        self._start_tls = start_tls  # until the first byte has arrived
+        self.tls: TlsSession | None = None
         self._reader = reader
         self._writer = writer
         self._protocol = h11.Connection(h11.SERVER, max_incomplete_event_size=MAX_HEAD_BYTES)
@@ -194,7 +206,8 @@ class _HttpConnection:
     @property
     def is_at_end(self) -> bool:
         """Whether no more input will arrive."""
-        return self._reader.at_eof() or self._reader.exception() is not None
+        has_closed_tls = self.tls is not None and self.tls.is_closed_by_client
+        return has_closed_tls or self._reader.at_eof() or self._reader.exception() is not None
 
     async def serve(self, handle: Handler) -> None:
         """Serve requests until one side closes the connection."""
@@ -205,8 +218,8 @@ class _HttpConnection:
                 return
 
     async def _next_request(self) -> h11.Request | None:
-        if not self._protocol.trailing_data[0]:
-            await self._read_data(IDLE_TIMEOUT)
+        while not any(self._protocol.trailing_data):
+            await self._read_data(IDLE_TIMEOUT if self.tls is None or self.tls.is_established else READ_TIMEOUT)
         async with asyncio.timeout(READ_TIMEOUT):
             event = await self.receive_event(READ_TIMEOUT)
         return event if isinstance(event, h11.Request) else None
@@ -231,8 +244,26 @@ class _HttpConnection:
     async def _read_data(self, timeout_seconds: float) -> None:
         self.is_reading = True
         async with asyncio.timeout(timeout_seconds):
-            self._protocol.receive_data(await self._reader.read(READ_BYTES))
+            await self._receive_bytes()
         self.is_reading = False
+
+    async def _receive_bytes(self) -> int:
+        """Read from the socket once, and pass any data to h11. Returns the number of bytes read."""
+        received = await self._reader.read(READ_BYTES)
+        if self._start_tls is not None and received.startswith(_TLS_HANDSHAKE):
+            self.tls = self._start_tls()
+        self._start_tls = None
+        if self.tls is None or not received:
+            self._protocol.receive_data(received)
+            return len(received)
+        if data := self.tls.decrypt(received):
+            self._protocol.receive_data(data)
+        if self.tls.is_closed_by_client:
+            self._protocol.receive_data(b"")
+        if output := self.tls.take_output():
+            self._write_bytes(output)
+            await self._writer.drain()
+        return len(received)
 
     def skip_request(self) -> None:
         """Discard the part of the request body that has already arrived."""
@@ -260,6 +291,12 @@ class _HttpConnection:
     def send_soon(self, *events: Any) -> None:
         """Buffer h11 events without waiting."""
         data = b"".join(self._protocol.send(event) or b"" for event in events)
+        if self.tls is not None:
+            self.tls.encrypt(data)
+            data = self.tls.take_output()
+        self._write_bytes(data)
+
+    def _write_bytes(self, data: bytes) -> None:
         if not self._writer.is_closing():  # asyncio would ignore the write, but uvloop raises RuntimeError
             self._writer.write(data)
 
@@ -271,9 +308,8 @@ class _HttpConnection:
     async def wait_disconnected(self) -> None:
         """Wait until the client disconnects. A short pipelined request that arrives meanwhile is kept."""
         size = 0
-        while size <= MAX_HEAD_BYTES and (data := await self._reader.read(READ_BYTES)):
-            self._protocol.receive_data(data)
-            size += len(data)
+        while size <= MAX_HEAD_BYTES and not self.is_at_end:
+            size += await self._receive_bytes()
 
     async def reject_request(self, status: int, text: str) -> None:
         """Respond to a malformed request, if a response can still be sent."""
@@ -290,6 +326,9 @@ class _HttpConnection:
         response.
         """
         try:
+            if self.tls is not None:
+                self.tls.close()
+                self._write_bytes(self.tls.take_output())  # or the alert that explains a failed handshake
             is_unread = self._protocol.our_state is h11.MUST_CLOSE and self._protocol.their_state in _UNREAD
             if is_unread and not self._writer.is_closing():
                 with contextlib.suppress(OSError, TimeoutError, NotImplementedError):
@@ -318,9 +357,17 @@ class HttpListener:
         bound: the bound socket.
         handle: serves one request. An exception closes the connection.
         failed: called with unexpected exceptions.
+        start_tls: starts a session for a client that begins with a TLS handshake; None for plain HTTP only.
     """
 
-    def __init__(self, bound: socket.socket, handle: Handler, failed: Callable[[Exception], None]) -> None:
+    def __init__(
+        self,
+        bound: socket.socket,
+        handle: Handler,
+        failed: Callable[[Exception], None],
+        start_tls: Callable[[], TlsSession] | None = None,
+    ) -> None:
+        self._start_tls = start_tls
         self._socket = bound
         self._handle = handle
         self._on_error = failed
@@ -349,7 +396,7 @@ class HttpListener:
             return
         task = asyncio.current_task()
         assert task is not None  # noqa: S101 - asyncio creates one per connection
-        connection = self._serving[task] = _HttpConnection(reader, writer)
+        connection = self._serving[task] = _HttpConnection(reader, writer, self._start_tls)
         enable_keepalive(writer.get_extra_info("socket"), **_KEEPALIVE)
         try:
             await connection.serve(self._handle)

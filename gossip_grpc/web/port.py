@@ -14,12 +14,13 @@ from functools import partial
 from typing import Any
 from urllib.parse import urlsplit
 
-from gossip_grpc.config import addresses
+from gossip_grpc.config import Config, addresses
 from gossip_grpc.discovery.registry import Registry
 from gossip_grpc.errors import LocalError, NotNowError, NotReadyError, Reason
 from gossip_grpc.runtime.sockets import listening_socket
 from gossip_grpc.runtime.tasks import TaskFailures, TaskSupervisor
 from gossip_grpc.security.access import token_hash
+from gossip_grpc.server.access.certificates import Certificates
 from gossip_grpc.server.diagnostics.health import Health
 from gossip_grpc.server.methods import MethodTable
 from gossip_grpc.server.running_node import RunningNode
@@ -49,18 +50,28 @@ TEXT = ("content-type", "text/plain; charset=utf-8")
 
 
 class HttpPort:
-    """Serves HTTP at HOST:PORT for one run of a node.
+    """Serves `http_listen` for one run of a node.
 
     Raises:
         NotNowError: the address cannot be bound.
+        ConfigError: `http_tls` is set, and the certificate cannot be loaded.
     """
 
-    def __init__(self, address: str, background: TaskSupervisor, health: Callable[[], Health]) -> None:
+    def __init__(
+        self, config: Config, certificates: Certificates, background: TaskSupervisor, health: Callable[[], Health]
+    ) -> None:
+        address, self._tls_mode, start_tls = config.http_listen, config.http_tls, None
+        if self._tls_mode != "off" and (credentials := certificates.clients or certificates.peers):
+            from gossip_grpc.web.tls import TlsSessions  # noqa: PLC0415  cryptography takes time to import
+
+            start_tls = TlsSessions(credentials).start_session
         self._health = health
         self._background = background
         bound = _bind_socket(address)
         self.address = addresses.join(addresses.parse(address).host, bound.getsockname()[1])
-        self._listener = HttpListener(bound, self._serve_request, partial(background.report_failure, "answering HTTP"))
+        self._listener = HttpListener(
+            bound, self._serve_request, partial(background.report_failure, "answering HTTP"), start_tls
+        )
         self._metrics: Metrics | None = None
         self._calls: JsonCalls | None = None
         self._api_routes: dict[str, Callable[[HttpExchange], Awaitable[None]]] = {}
@@ -119,6 +130,10 @@ class HttpPort:
             await self._calls.serve_in_turns(exchange, self._route_request)
 
     async def _route_request(self, exchange: HttpExchange) -> None:
+        if exchange.path not in self._routes and self._lacks_tls(exchange):
+            advice = "this port serves only health checks and metrics without TLS; use https:// instead of http://"
+            await send_error(exchange, LocalError(advice, reason=Reason.PERMISSION_DENIED))
+            return
         if self._origins:
             exchange.extra_headers.append(("vary", "origin"))
         if exchange.headers.get("origin") in self._origins and await self._handle_cors(exchange):
@@ -138,6 +153,12 @@ class HttpPort:
             await respond_text(exchange, 405, f"{path} requires {allowed[0]}")
         else:
             await route(exchange)
+
+    def _lacks_tls(self, exchange: HttpExchange) -> bool:
+        """Whether a request came without the TLS that `http_tls` requires of its client."""
+        if self._tls_mode == "off" or exchange.is_encrypted:
+            return False
+        return self._tls_mode == "on" or not _is_loopback(exchange.peer)
 
     async def _handle_cors(self, exchange: HttpExchange) -> bool:
         """Add CORS headers for an allowed origin. Respond to a preflight request, and return whether it was one."""
@@ -172,7 +193,7 @@ class HttpPort:
             await self._calls.reject(exchange, LocalError(advice, reason=Reason.UNAUTHENTICATED))
             return
         origin = self._origin_of(exchange)
-        if self._is_foreign(origin, exchange.headers):
+        if self._is_foreign(origin, exchange):
             remedy = (
                 "for the node's own web UI, make the proxy forward the Host header with its port (nginx: "
                 "`proxy_set_header Host $http_host;`)"
@@ -211,12 +232,13 @@ class HttpPort:
         asked_here = exchange.method != "POST" and addresses.parse(self.address).is_loopback
         return headers.get("origin", f"http://{headers.get('host', '')}" if asked_here else "")
 
-    def _is_foreign(self, origin: str, headers: Mapping[str, str]) -> bool:
+    def _is_foreign(self, origin: str, exchange: HttpExchange) -> bool:
         """Return whether an origin is neither this node's own nor listed in `http_origins`."""
         if not origin or origin in self._origins:
             return False
-        host = headers.get("host", "").lower()
-        return _host_of(origin) != host or not self._is_own(host)
+        host = exchange.headers.get("host", "").lower()
+        # With TLS, the browser has checked the name against the certificate, which rules out DNS rebinding.
+        return _host_of(origin) != host or not (exchange.is_encrypted or self._is_own(host))
 
     def _is_own(self, host: str) -> bool:
         """Return whether a host is safe from DNS rebinding: an IP address, localhost, or one of this node's names."""
@@ -267,6 +289,12 @@ def _requires_transport_identity(node: RunningNode) -> bool:
     if certificates.clients is not None:
         return certificates.clients_have_certificates
     return certificates.access is None and addresses.is_socket(node.config.client_listen)
+
+
+def _is_loopback(peer: str) -> bool:
+    """Whether a client's HOST:PORT is on this machine. A listener on `::` sees IPv4 clients as mapped addresses."""
+    host = peer.rpartition(":")[0].strip("[]").removeprefix("::ffff:")
+    return host == "::1" or host.startswith("127.")
 
 
 def _host_of(origin: str) -> str:

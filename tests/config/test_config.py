@@ -105,6 +105,8 @@ EXAMPLES: dict[str, tuple[str, object]] = {
     "peer_listen": ("[::1]:0", "[::1]:0"),
     "client_listen": ("localhost:7", "localhost:7"),
     "http_listen": ("localhost:8", "localhost:8"),
+    "http_tls": ("except-loopback", "except-loopback"),
+    "stay_retired": ("on", "on"),
     "http_origins": ("https://a.example,http://[::1]:80", "https://a.example,http://[::1]:80"),
     "dns_listen": ("localhost:9", "localhost:9"),
     "dns_domain": ("gossip.internal", "gossip.internal"),
@@ -158,7 +160,7 @@ EXAMPLES: dict[str, tuple[str, object]] = {
 def together(name: str) -> dict[str, str]:
     """Examples of a setting and of those without which it is refused."""
     group = next((group for group in TLS_SETTINGS.values() if name in group), (name,))
-    return {each: EXAMPLES[each][0] for each in group}
+    return {each: EXAMPLES[each][0] for each in ((name, "cluster_key_file") if name == "http_tls" else group)}
 
 
 @pytest.mark.parametrize("name", SETTINGS)
@@ -215,7 +217,7 @@ def test_only_settings_with_a_flag_can_be_given_as_one() -> None:
     flags = {name for name, setting in SETTINGS.items() if setting.flag}
     assert " ".join(sorted(flags)) == (
         "access_file advertise advertise_client client_listen client_tls client_tls_ca client_tls_cert client_tls_key "
-        "cluster cluster_key_file data_dir dns_listen gossip_interval history_prefixes http_listen insecure "
+        "cluster cluster_key_file data_dir dns_listen gossip_interval history_prefixes http_listen http_tls insecure "
         "join log_format log_level "
         "node_id peer_listen peer_tls_ca peer_tls_cert peer_tls_key peer_tls_name profile reap_after selector "
         "services_file strategy tags tombstone_retention voter zone"
@@ -282,6 +284,8 @@ BAD_TEXT: list[tuple[str, str, str]] = [
     ("join", "0.0.0.0:1", "means all interfaces"),
     ("insecure", "maybe", "one of off, on"),
     ("client_tls", "maybe", "one of off, on"),
+    ("http_tls", "maybe", "one of off, on, except-loopback"),
+    ("stay_retired", "maybe", "one of off, on"),
     *((name, "$DIR/x", "this would be a relative path under") for name in FILES),
     ("peer_tls_name", "a b", "empty, or a DNS name"),
     ("strategy", "gossip", "one of push, pull, push-pull"),

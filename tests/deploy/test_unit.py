@@ -1,13 +1,39 @@
-"""The sandbox of the systemd unit leaves the node what its dashboard needs."""
+"""The systemd unit: its sandbox leaves the node what its dashboard needs, and a retired node stays retired."""
 
 from __future__ import annotations
 
 import re
+from pathlib import Path
 
+import pytest
+
+from gossip_grpc import AsyncClient, ConfigError, Node
+from tests.nodes import config, until
 from tests.releases import ROOT
+
+UNIT = (ROOT / "deploy/systemd/gossip-grpc.service").read_text()
 
 
 def test_the_unit_does_not_hide_the_files_that_process_metrics_are_read_from() -> None:
     assert "process_cpu_seconds_total" in (ROOT / "deploy/grafana/dashboard.json").read_text()
-    unit = (ROOT / "deploy/systemd/gossip-grpc.service").read_text()
-    assert not re.search(r"^(ProcSubset=pid|InaccessiblePaths=.*/proc)", unit, re.MULTILINE)
+    assert not re.search(r"^(ProcSubset=pid|InaccessiblePaths=.*/proc)", UNIT, re.MULTILINE)
+
+
+async def test_a_retired_node_is_not_restarted_and_does_not_rejoin_at_the_next_boot(tmp_path: Path) -> None:
+    directives = dict(re.findall(r"^(\w+)=(.*)$", UNIT, re.MULTILINE))
+    assert {"0", "2"} <= set(directives["RestartPreventExitStatus"].split())
+    variable, _, value = directives["Environment"].partition("=")
+    async with Node(config(data_dir=str(tmp_path / "a"))) as a:
+        disk = str(tmp_path / "b")
+        supervised = config("b", a, data_dir=disk, **{variable.removeprefix("DEFAULT_GOSSIP_").lower(): value})
+        async with Node(supervised) as b:
+            await b.wait_ready()  # an ordinary stop retires nothing
+        async with Node(supervised) as b, AsyncClient(b.client_address) as client:
+            await until(lambda: b.engine.sync_state.is_in_sync)
+            await client.leave(wait=True)
+        for _ in range(2):
+            with pytest.raises(ConfigError, match=r"was retired with .* delete .*retired to let it rejoin"):
+                await Node(supervised).start()
+        for settings in (config("b", a, data_dir=disk), supervised):  # by default it rejoins, which ends its retirement
+            async with Node(settings) as b:
+                await b.wait_ready()

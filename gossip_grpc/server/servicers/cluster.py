@@ -37,6 +37,7 @@ from gossip_grpc.server.diagnostics.problems import list_problems
 from gossip_grpc.server.fairness.listing import list_clients
 from gossip_grpc.server.methods import client_of
 from gossip_grpc.server.running_node import PAGE_BYTES, RunningNode
+from gossip_grpc.storage.retirement import mark_retired
 from gossip_grpc.storage.schema import DISK_FORMAT
 from gossip_grpc.version import __version__
 from gossip_grpc.wire import common, digests, members
@@ -286,9 +287,13 @@ class ClusterServicer(cluster_pb2_grpc.ClusterServiceServicer):
         deadline = self._find_wait_deadline(request, context, DEFAULT_HANDOVER_TIMEOUT)
         self._node.sessions.check_joined()
         copies = await self._node.copies.hand_over(deadline, client_of(context))
-        return cluster_pb2.ClusterServiceLeaveAfterHandoverResponse(peers=await self._leave_and_stop(), copies=copies)
+        peers = await self._leave_and_stop(is_retiring=True)
+        return cluster_pb2.ClusterServiceLeaveAfterHandoverResponse(peers=peers, copies=copies)
 
-    async def _leave_and_stop(self) -> int:
+    async def _leave_and_stop(self, *, is_retiring: bool = False) -> int:
+        config = self._node.config
+        if is_retiring and config.data_dir:  # not in a thread: the node must not accept a write before it leaves
+            mark_retired(config.data_dir, config.node_id)
         try:
             return await self._node.leave()
         finally:  # a node that has begun to leave cannot resume, even if its caller gives up
