@@ -83,7 +83,8 @@ def render(*values: str) -> str:
     for value in values:
         command += ["--set", value]
     text = subprocess.run(command, check=True, capture_output=True, text=True).stdout
-    return re.sub(r"^# Source: .*\n", "", text, flags=re.MULTILINE)
+    about_helm = r"^(# Source| +helm\.sh/chart| +app\.kubernetes\.io/managed-by): .*\n"
+    return re.sub(about_helm, "", text, flags=re.MULTILINE)
 
 
 def sidecar(plain: str) -> dict[str, Any]:

@@ -30,8 +30,12 @@ CHART = ROOT / "deploy" / "helm" / "gossip-grpc"
 VERSIONS = ("1.30", "1.33", "1.35", "1.37")
 """Kubernetes versions: the oldest that the chart supports, the newest, and some in between."""
 
+PRODUCTION = yaml.safe_load((CHART / "values-production.yaml").read_text())
+EVICTABLE = "cluster-autoscaler.kubernetes.io/safe-to-evict-local-volumes"
+
 VALUES: dict[str, dict[str, Any]] = {
     "defaults": {},
+    "production": PRODUCTION,
     "a daemon set": {"kind": "DaemonSet", "networkPolicy": {"clients": [{"namespaceSelector": {}}]}},
     "a daemon set without host port": {"kind": "DaemonSet", "hostPort": 0},
     "with names": {"dns": {"enabled": True}},
@@ -82,6 +86,16 @@ VALUES: dict[str, dict[str, Any]] = {
 }
 
 
+PLATFORM: dict[str, Any] = {
+    "commonLabels": {"owner": "platform", "app.kubernetes.io/instance": "ignored"},
+    "podSecurityContext": {"runAsUser": 1_000_620_000, "fsGroup": 0},
+    "securityContext": {"readOnlyRootFilesystem": False, "capabilities": {"add": ["NET_BIND_SERVICE"]}},
+    "extraContainers": [{"name": "logs", "image": "shipper"}],
+    "service": {"port": 443},
+}
+"""What a platform team may require."""
+
+
 def helm(*arguments: str, values: dict[str, Any], fails: bool = False) -> str:
     """Run Helm with these values, and return its output. `fails` expects an error."""
     command = ["helm", *arguments, "--values", "-"]
@@ -106,9 +120,12 @@ def pods(rendered: list[Any]) -> Iterator[Any]:
             yield each["spec"]
         elif each["kind"] in ("StatefulSet", "DaemonSet", "Deployment"):
             yield each["spec"]["template"]["spec"]
+    for each in rendered:
+        if each["kind"] in ("Job", "CronJob"):
+            yield each["spec"].get("jobTemplate", each)["spec"]["template"]["spec"]
 
 
-@pytest.mark.parametrize("name", ["defaults", "all that can be set"])
+@pytest.mark.parametrize("name", ["defaults", "production", "all that can be set"])
 def test_helm_lint_passes(name: str) -> None:
     assert "0 chart(s) failed" in helm("lint", "--strict", str(CHART), values=VALUES[name])
 
@@ -206,7 +223,7 @@ def test_a_node_takes_its_settings(rendered: list[Any], values: dict[str, Any], 
     assert loaded.config.join == ("shop-gossip-grpc-peers:7946",)
     assert loaded.config.peer_address(7946) == peer
     for name, value in values.get("settings", {}).items():
-        assert getattr(loaded.config, name) == value
+        assert getattr(loaded.config, name) in (value, (value,), "on" if value is True else value)
 
 
 def render(values: dict[str, Any]) -> list[Any]:
@@ -288,7 +305,8 @@ def test_an_upgrade_from_the_last_release_changes_no_immutable_field(tmp_path: P
     releases.unpack(releases.LAST, tmp_path, str(chart))
 
     def immutable_fields(path: Path) -> list[Any]:
-        made = yaml.safe_load_all(helm("template", "shop", str(path), values={"persistence": {"storageClass": "fast"}}))
+        values = {"persistence": {"storageClass": "fast"}} | (PRODUCTION | PLATFORM if path == CHART else {})
+        made = yaml.safe_load_all(helm("template", "shop", str(path), values=values))
         [spec] = [each["spec"] for each in made if each and each["kind"] == "StatefulSet"]
         return [spec[name] for name in ("selector", "serviceName", "podManagementPolicy", "volumeClaimTemplates")]
 
@@ -307,10 +325,54 @@ def test_a_pod_has_one_writable_temporary_directory_for_backups(is_given: bool) 
 
 @pytest.mark.parametrize("given", ["", "cache"])
 def test_the_temporary_directory_does_not_block_the_cluster_autoscaler(given: str) -> None:
-    name = "cluster-autoscaler.kubernetes.io/safe-to-evict-local-volumes"
-    made = render({"podAnnotations": {name: given}} if given else {})
+    made = render({"podAnnotations": {EVICTABLE: given}} if given else {})
     [pod] = [each["spec"]["template"] for each in made if each["kind"] == "StatefulSet"]
-    assert pod["metadata"]["annotations"] == {name: "cache,gossip-tmp" if given else "gossip-tmp"}
+    assert pod["metadata"]["annotations"] == {EVICTABLE: "cache,gossip-tmp" if given else "gossip-tmp"}
+
+
+def test_a_platform_team_sets_labels_security_contexts_containers_and_the_port() -> None:
+    more = {"monitoring": {"dashboard": True, "from": [{"podSelector": {}}]}, "serviceAccount": {"create": True}}
+    text = helm("template", "shop", str(CHART), values=PRODUCTION | PLATFORM | more | {"dns": {"enabled": True}})
+    found = list(filter(None, yaml.safe_load_all(text)))
+    for each in found:
+        kubernetes_validate.validate(each, VERSIONS[-1], strict=True)
+        labels = each["metadata"]["labels"]
+        assert (labels["owner"], labels["app.kubernetes.io/managed-by"]) == ("platform", "Helm")
+        assert labels["helm.sh/chart"].startswith("gossip-grpc-")
+        if template := each.get("spec", {}).get("jobTemplate", each).get("spec", {}).get("template"):
+            assert template["metadata"]["labels"]["owner"] == "platform"
+    assert "ignored" not in text
+    made = list(pods(found))
+    assert len(made) == 4
+    for pod in made:
+        assert pod["securityContext"].items() >= {"runAsNonRoot": True, **PLATFORM["podSecurityContext"]}.items()
+        assert pod["containers"][0]["securityContext"] == {
+            "allowPrivilegeEscalation": False,
+            "readOnlyRootFilesystem": False,
+            "capabilities": {"drop": ["ALL"], "add": ["NET_BIND_SERVICE"]},
+        }
+    assert [container["name"] for container in made[0]["containers"]] == ["node", "logs"]
+    [service] = [each for each in found if (each["kind"], each["metadata"]["name"]) == ("Service", "shop-gossip-grpc")]
+    assert [(port["port"], port["targetPort"]) for port in service["spec"]["ports"]] == [(443, "clients")]
+    assert "shop-gossip-grpc:7947" not in text
+
+
+def test_no_selector_of_the_nodes_matches_the_backups_or_the_test() -> None:
+    found = list(filter(None, yaml.safe_load_all(helm("template", "shop", str(CHART), values=PRODUCTION))))
+    others = [each for each in found if each["kind"] in ("PersistentVolumeClaim", "Pod")]
+    others += [each["spec"]["template"] for each in found if each["kind"] == "Job"]
+    instances = sorted(each["metadata"]["labels"]["app.kubernetes.io/instance"] for each in others)
+    assert instances == ["shop-backup", "shop-backup", "shop-test"]
+
+
+@pytest.mark.parametrize(
+    ("values", "advice"),
+    [({}, "Secret shop-gossip-grpc-key"), (PRODUCTION, "token new --kubernetes default/shop-gossip-grpc")],
+)
+def test_the_notes_say_how_to_connect_and_to_open_the_web_ui(values: dict[str, Any], advice: str) -> None:
+    notes = helm("install", "shop", str(CHART), "--dry-run=client", values=values).partition("NOTES:")[2]
+    for text in ("shop-gossip-grpc:7947", advice, "http://localhost:7948/", "statefulset/shop-gossip-grpc 7948"):
+        assert text in notes
 
 
 def test_a_setting_may_be_a_list() -> None:
@@ -370,6 +432,8 @@ def test_fields_that_kubernetes_freezes_contain_no_version(rendered: list[Any]) 
         ({"resources": {"limit": {"cpu": 1}}}, "limit"),
         ({"settings": {"insecure": "on"}}, "insecure"),
         ({"security": {"issuer": {"name": "ca"}}}, "accessSecret"),
+        ({"security": {"issuer": {"name": "ca"}, "tokens": True}, "backup": {"enabled": True}}, "backup.tokenSecret"),
+        ({"service": {"port": 0}}, "port"),
     ],
 )
 def test_invalid_values_are_rejected(values: dict[str, Any], hint: str) -> None:
@@ -409,12 +473,14 @@ def test_a_kustomization_of_ones_own_sets_namespace_image_and_replicas(tmp_path:
     assert nodes["spec"]["template"]["spec"]["containers"][0]["image"] == "registry.example/gossip-grpc:7"
 
 
-def test_the_sidecar_gets_into_every_deployment(tmp_path: Path) -> None:
+@pytest.mark.parametrize("evictable", [[], ["cache"]])
+def test_the_sidecar_gets_into_every_deployment(tmp_path: Path, evictable: list[str]) -> None:
+    annotations = f"annotations: {{{EVICTABLE}: {evictable[0]}}}, " if evictable else ""
     (tmp_path / "sidecar").symlink_to(ROOT / "deploy/kubernetes/sidecar")
     (tmp_path / "kustomization.yaml").write_text("resources: [web.yaml]\ncomponents: [sidecar]\n")
     (tmp_path / "web.yaml").write_text(
         "{apiVersion: apps/v1, kind: Deployment, metadata: {name: web}, spec: {selector: {matchLabels: {app: web}}, "
-        "template: {metadata: {labels: {app: web}}, spec: {containers: [{name: web, image: web}]}}}}"
+        "template: {metadata: {" + annotations + "labels: {app: web}}, spec: {containers: [{name: web, image: web}]}}}}"
     )
     found = kustomize(tmp_path)
     for each in found:
@@ -422,6 +488,7 @@ def test_the_sidecar_gets_into_every_deployment(tmp_path: Path) -> None:
     web = next(each for each in found if each["kind"] == "Deployment")["spec"]["template"]
     assert web["metadata"]["labels"] == {"app": "web", "gossip-sidecar": "node"}
     assert [container["name"] for container in web["spec"]["containers"]] == ["web"]
+    assert web["metadata"]["annotations"][EVICTABLE].rstrip(",").split(",") == ["gossip-tmp", *evictable]
     (node,) = web["spec"]["initContainers"]
     settings = node_settings.load(flags={}, environ=environment(node), file=None).config
     assert (settings.client_listen, settings.join) == ("127.0.0.1:7947", ("gossip-sidecar:7946",))

@@ -1,134 +1,161 @@
-# What can be set, and the defaults. values.schema.json refuses everything else.
-# docs/kubernetes.md explains when to change what.
+# The chart's values and their defaults. Helm rejects any other value.
+# For production, start from values-production.yaml. docs/kubernetes.md is the guide.
 
-# StatefulSet: some nodes that others talk to. DaemonSet: a node on every machine.
+# StatefulSet runs a few nodes that all applications share. DaemonSet runs a node on every machine.
 kind: StatefulSet
 
-# Only of a StatefulSet. Scale as you like, but come back from 0 with as many as there were.
+# The number of nodes (StatefulSet only). After scaling to 0, return to the previous number first, because the last pods to
+# stop have the newest writes.
 replicas: 3
 
 image:
-  # Where your machines get the image from. The default is the name that a local build has.
+  # There is no public image. The default is the name of a local build.
   repository: localhost/gossip-grpc
   # Default: the chart's appVersion.
   tag: ""
-  # sha256:...; goes before the tag.
+  # A digest such as sha256:... If it is set, the tag is ignored.
   digest: ""
   pullPolicy: IfNotPresent
   pullSecrets: []
 
-# The cluster's name. Nodes of other names are refused. Default: NAMESPACE.NAME, where NAME is the StatefulSet's or
-# DaemonSet's, such as default.staging-gossip-grpc for the release staging.
-# It is kept in the volumes: a node does not start on those of another cluster.
+# The cluster's name. Nodes reject peers and volumes of a cluster with another name. Default: NAMESPACE.NAME, where NAME is
+# that of the StatefulSet or DaemonSet, such as default.staging-gossip-grpc for the release staging.
 cluster: ""
 
-# The zone of all nodes, if the release is one site of a larger cluster. Default: the zone of each node's machine.
+# The zone of all nodes, if this release is one site of a larger cluster. Default: the zone of each node's machine.
 zone: ""
-# Nodes at other sites, as HOST:PORT. The nodes of the release find each other without this.
+# The peer addresses (HOST:PORT) of nodes at other sites. The nodes of this release find each other through DNS.
 seeds: []
 
-# Settings of the nodes by their names in docs/configuration.md, for example:
+# Node settings, by their names in docs/configuration.md. For example:
 #   settings: {log_level: warning, tags: {team: shop}}
 settings:
-  # With keys of up to 100 bytes, a node refuses new data before it needs more than the memory of `resources`.
+  # With keys of up to 100 bytes, a node reaches this limit, and rejects new data, before it exceeds its memory limit.
   max_records: 1000000
 
-# Nodes and clients speak TLS. docs/kubernetes.md says what clients need.
 security:
-  # false: whoever reaches the pods gets in. Only the network policy is left then.
+  # Whether nodes and clients use TLS. If false, only the NetworkPolicy protects the nodes.
   enabled: true
-  # A Secret with the cluster's key as its entry cluster.key. Default: the chart makes one, named NAME-key, and keeps it.
+  # An existing Secret with the cluster key in the entry cluster.key. By default the chart generates the Secret NAME-key once.
   keySecret: ""
-  # A Secret with the entry access.toml, which says who may do what. Default: whoever has the key may do everything.
+  # Whether applications authenticate with tokens, which `gossip-grpc token new --kubernetes NAME` creates. That command keeps
+  # their permissions in the Secret NAME-access. Without tokens, every application needs the cluster key, and is an admin.
+  tokens: false
+  # An existing Secret with an access file in the entry access.toml, to use instead of NAME-access. It implies tokens.
   accessSecret: ""
-  # Take certificates of cert-manager in place of a key, for example {name: gossip, kind: Issuer}. Only of a StatefulSet, and
-  # with accessSecret: clients show tokens then.
+  # A cert-manager issuer, such as {name: gossip, kind: Issuer}, whose certificates replace the cluster key. It requires a
+  # StatefulSet, and tokens or accessSecret.
   issuer: {}
 
 persistence:
-  # Only of a StatefulSet. Without, a node keeps its state as long as its pod exists.
+  # Whether each node has a persistent volume (StatefulSet only). Without one, a node's data is deleted with its pod.
   enabled: true
   size: 1Gi
   # Default: the cluster's default class. "-" means no class, for volumes that you create yourself.
   storageClass: ""
 
-# The limit fits max_records and 1,000 clients per node; see docs/kubernetes.md#resources.
-# There is no CPU limit on purpose: a throttled node looks dead to others.
+# A CronJob that writes backups to the volume NAME-backups. The files are named after the weekday, such as Monday.db, so each
+# is replaced after a week. The volume is kept after `helm uninstall`.
+backup:
+  enabled: false
+  # In cron syntax.
+  schedule: "17 3 * * *"
+  size: 10Gi
+  # As for persistence. Prefer a class that does not fail together with the nodes' volumes.
+  storageClass: ""
+  # A Secret with an admin token in the entry token. Required only with security.issuer, which has no cluster key.
+  tokenSecret: ""
+  resources:
+    requests: {cpu: 100m, memory: 128Mi}
+    limits: {memory: 256Mi}
+
+# The memory limit fits max_records and 1,000 clients per node; see docs/kubernetes.md#resources.
+# Do not add a CPU limit: a throttled node looks dead to its peers.
 resources:
   requests: {cpu: 100m, memory: 256Mi}
   limits: {memory: 2560Mi}
 
+# The Service to which applications connect.
 service:
   type: ClusterIP
+  port: 7947
   annotations: {}
 
-# Only of a DaemonSet: the port of each machine at which pods reach their node. 0 for none.
+# The port on each machine at which pods reach their node (DaemonSet only). 0 disables it.
 hostPort: 7947
 
 networkPolicy:
   enabled: true
-  # Who may talk to the client port, as in `from` of a NetworkPolicy. Default: all pods of the namespace.
+  # The pods that may connect to the client port, as in `from` of a NetworkPolicy. Default: all pods of the namespace.
   clients:
     - podSelector: {}
 
-# For Prometheus and Grafana. docs/alerts.md explains the alerts.
 monitoring:
-  # Make a PodMonitor, so that Prometheus reads the metrics of all nodes. Its operator must be there, also for the alerts.
+  # Create a PodMonitor, so that Prometheus scrapes all nodes. This and the alerts require the Prometheus Operator.
   podMonitor: false
-  # Make a PrometheusRule with the alerts.
+  # Create a PrometheusRule with the alerts of docs/alerts.md.
   alerts: false
-  # Make a ConfigMap with the dashboard, which Grafana's sidecar takes up.
+  # Create a ConfigMap with the dashboard, which Grafana's sidecar loads.
   dashboard: false
-  # Labels that your operator looks for, such as {release: prometheus}.
+  # The labels by which your Prometheus selects these objects, such as {release: prometheus}.
   labels: {}
-  # Who may read metrics, as in `from` of a NetworkPolicy, for example [{namespaceSelector: {}}].
+  # The pods that may connect to the HTTP port, as in `from` of a NetworkPolicy, such as [{namespaceSelector: {}}].
   from: []
 
-# Answer DNS questions about services and members. docs/kubernetes.md says how the cluster's name server gets to ask.
+# Serve DNS records for services and members. CoreDNS must forward to the nodes; see docs/kubernetes.md.
 dns:
   enabled: false
-  # Who may ask, as in `from` of a NetworkPolicy. Default: the name server of most clusters.
+  # The pods that may send queries, as in `from` of a NetworkPolicy. Default: the namespace in which CoreDNS usually runs.
   clients:
     - namespaceSelector: {matchLabels: {kubernetes.io/metadata.name: kube-system}}
 
 podDisruptionBudget:
-  # Only of a StatefulSet.
+  # StatefulSet only.
   maxUnavailable: 1
 
-# How long a node may take to open its state, before it is killed.
+# Seconds that a node may take to load its data before Kubernetes restarts it.
 startupSeconds: 600
-# How long a node goes on serving after it was taken out of the services, so that no client comes too late.
+# Seconds for which a terminating pod keeps serving, while Kubernetes removes it from the Service.
 drainSeconds: 5
 
-# Variables of the nodes beside their settings, such as those of OpenTelemetry, as in `env` of a container.
+# Additional environment variables of the node's container, such as those of OpenTelemetry.
 extraEnv: []
-# More files, for example a services file: docs/kubernetes.md shows it.
+# Additional volumes of the pod, and mounts of the node's container, such as for a services file.
 extraVolumes: []
 extraVolumeMounts: []
+# Additional containers in each node's pod, such as a log shipper.
+extraContainers: []
 
-# How pods are replaced, as in `updateStrategy`. {rollingUpdate: {partition: 2}} leaves the pods 0 and 1 as they are.
+# These override fields of the chart's security contexts, in all of its pods. The defaults meet the restricted Pod Security
+# Standard. For example: podSecurityContext: {runAsUser: 10001, fsGroup: 10001}
+podSecurityContext: {}
+securityContext: {}
+
+# The `updateStrategy` of the StatefulSet or DaemonSet. {rollingUpdate: {partition: 2}} leaves pods 0 and 1 unchanged.
 updateStrategy: {}
 
 serviceAccount:
-  # Default: the namespace's.
+  # By default the pods use the namespace's default account.
   create: false
   name: ""
   annotations: {}
-  # Nodes need no token; some things that are put into pods do.
+  # Whether to mount the account's token. Nodes do not need it, but an injected sidecar might.
   automount: false
 
-# What the objects are called. Default: the release's name, with the chart's behind it unless it is a part of that.
+# The name of the objects (NAME above). Default: RELEASE-gossip-grpc, or RELEASE if that already contains gossip-grpc.
 fullnameOverride: ""
-# In place of the chart's name in it.
+# Replaces gossip-grpc in the default name.
 nameOverride: ""
 
-# Of the StatefulSet or DaemonSet itself.
+# Labels for all objects and pods. The nodes' volume claims do not get them, because Kubernetes cannot change their template.
+commonLabels: {}
+# Annotations of the StatefulSet or DaemonSet.
 annotations: {}
 podAnnotations: {}
 podLabels: {}
 nodeSelector: {}
 tolerations: []
-# Default: the nodes prefer machines of their own.
+# Default: the nodes prefer separate machines.
 affinity: {}
 # Default: the nodes are spread over the zones.
 topologySpreadConstraints: []

@@ -6,9 +6,9 @@ kind: NetworkPolicy
 metadata:
   name: gossip-grpc
   labels:
-    app.kubernetes.io/name: gossip-grpc
     app.kubernetes.io/instance: gossip-grpc
-    app.kubernetes.io/version: "0.8.0"
+    app.kubernetes.io/name: gossip-grpc
+    app.kubernetes.io/version: 0.8.0
 spec:
   podSelector:
     matchLabels:
@@ -23,6 +23,8 @@ spec:
               app.kubernetes.io/instance: gossip-grpc
       ports:
         - port: peers
+        # For commands in one node's pod that call another node.
+        - port: clients
     - from:
         - podSelector: {}
       ports:
@@ -35,9 +37,9 @@ kind: ConfigMap
 metadata:
   name: gossip-grpc-start
   labels:
-    app.kubernetes.io/name: gossip-grpc
     app.kubernetes.io/instance: gossip-grpc
-    app.kubernetes.io/version: "0.8.0"
+    app.kubernetes.io/name: gossip-grpc
+    app.kubernetes.io/version: 0.8.0
 data:
   # A pod has its own network namespace, so no other program can bind its client port.
   GOSSIP_CLIENT_ACCEPTORS: "16"
@@ -53,9 +55,9 @@ kind: Service
 metadata:
   name: gossip-grpc-peers
   labels:
-    app.kubernetes.io/name: gossip-grpc
     app.kubernetes.io/instance: gossip-grpc
-    app.kubernetes.io/version: "0.8.0"
+    app.kubernetes.io/name: gossip-grpc
+    app.kubernetes.io/version: 0.8.0
 spec:
   clusterIP: None
   publishNotReadyAddresses: true
@@ -71,9 +73,9 @@ kind: Service
 metadata:
   name: gossip-grpc
   labels:
-    app.kubernetes.io/name: gossip-grpc
     app.kubernetes.io/instance: gossip-grpc
-    app.kubernetes.io/version: "0.8.0"
+    app.kubernetes.io/name: gossip-grpc
+    app.kubernetes.io/version: 0.8.0
 spec:
   type: ClusterIP
   # Each pod gets the node of its own machine.
@@ -90,9 +92,9 @@ kind: DaemonSet
 metadata:
   name: gossip-grpc
   labels:
-    app.kubernetes.io/name: gossip-grpc
     app.kubernetes.io/instance: gossip-grpc
-    app.kubernetes.io/version: "0.8.0"
+    app.kubernetes.io/name: gossip-grpc
+    app.kubernetes.io/version: 0.8.0
 spec:
   selector:
     matchLabels:
@@ -105,8 +107,8 @@ spec:
   template:
     metadata:
       labels:
-        app.kubernetes.io/name: gossip-grpc
         app.kubernetes.io/instance: gossip-grpc
+        app.kubernetes.io/name: gossip-grpc
     spec:
       
       # A node asks nothing of Kubernetes.
@@ -114,9 +116,9 @@ spec:
       # Else a service named gossip-... would set variables that look like settings.
       enableServiceLinks: false
       securityContext:
-        runAsNonRoot: true
         fsGroup: 65532
         fsGroupChangePolicy: OnRootMismatch
+        runAsNonRoot: true
         seccompProfile:
           type: RuntimeDefault
       terminationGracePeriodSeconds: 30
@@ -194,9 +196,10 @@ spec:
               memory: 256Mi
           securityContext:
             allowPrivilegeEscalation: false
-            readOnlyRootFilesystem: true
             capabilities:
-              drop: [ALL]
+              drop:
+              - ALL
+            readOnlyRootFilesystem: true
           volumeMounts:
             - {name: data, mountPath: /data}
             # For the copy that a backup needs, if the data volume is too full or has failed.

@@ -1,8 +1,11 @@
-# Where the nodes of all those pods find each other.
+# The sidecars find each other through this Service.
 apiVersion: v1
 kind: Service
 metadata:
   name: gossip-sidecar
+  annotations:
+    # The kustomization copies this to the pods.
+    evictable-volume: gossip-tmp
 spec:
   clusterIP: None
   publishNotReadyAddresses: true

@@ -6,9 +6,9 @@ kind: NetworkPolicy
 metadata:
   name: gossip-grpc
   labels:
-    app.kubernetes.io/name: gossip-grpc
     app.kubernetes.io/instance: gossip-grpc
-    app.kubernetes.io/version: "0.8.0"
+    app.kubernetes.io/name: gossip-grpc
+    app.kubernetes.io/version: 0.8.0
 spec:
   podSelector:
     matchLabels:
@@ -23,6 +23,8 @@ spec:
               app.kubernetes.io/instance: gossip-grpc
       ports:
         - port: peers
+        # For commands in one node's pod that call another node.
+        - port: clients
     - from:
         - podSelector: {}
       ports:
@@ -34,9 +36,9 @@ kind: PodDisruptionBudget
 metadata:
   name: gossip-grpc
   labels:
-    app.kubernetes.io/name: gossip-grpc
     app.kubernetes.io/instance: gossip-grpc
-    app.kubernetes.io/version: "0.8.0"
+    app.kubernetes.io/name: gossip-grpc
+    app.kubernetes.io/version: 0.8.0
 spec:
   maxUnavailable: 1
   # A pod that is not ready serves nobody: it shall not keep a machine from being drained.
@@ -53,9 +55,9 @@ kind: ConfigMap
 metadata:
   name: gossip-grpc-start
   labels:
-    app.kubernetes.io/name: gossip-grpc
     app.kubernetes.io/instance: gossip-grpc
-    app.kubernetes.io/version: "0.8.0"
+    app.kubernetes.io/name: gossip-grpc
+    app.kubernetes.io/version: 0.8.0
 data:
   # A pod has its own network namespace, so no other program can bind its client port.
   GOSSIP_CLIENT_ACCEPTORS: "16"
@@ -69,9 +71,9 @@ kind: Service
 metadata:
   name: gossip-grpc-peers
   labels:
-    app.kubernetes.io/name: gossip-grpc
     app.kubernetes.io/instance: gossip-grpc
-    app.kubernetes.io/version: "0.8.0"
+    app.kubernetes.io/name: gossip-grpc
+    app.kubernetes.io/version: 0.8.0
 spec:
   clusterIP: None
   publishNotReadyAddresses: true
@@ -87,9 +89,9 @@ kind: Service
 metadata:
   name: gossip-grpc
   labels:
-    app.kubernetes.io/name: gossip-grpc
     app.kubernetes.io/instance: gossip-grpc
-    app.kubernetes.io/version: "0.8.0"
+    app.kubernetes.io/name: gossip-grpc
+    app.kubernetes.io/version: 0.8.0
 spec:
   type: ClusterIP
   selector:
@@ -104,9 +106,9 @@ kind: StatefulSet
 metadata:
   name: gossip-grpc
   labels:
-    app.kubernetes.io/name: gossip-grpc
     app.kubernetes.io/instance: gossip-grpc
-    app.kubernetes.io/version: "0.8.0"
+    app.kubernetes.io/name: gossip-grpc
+    app.kubernetes.io/version: 0.8.0
 spec:
   selector:
     matchLabels:
@@ -122,8 +124,8 @@ spec:
   template:
     metadata:
       labels:
-        app.kubernetes.io/name: gossip-grpc
         app.kubernetes.io/instance: gossip-grpc
+        app.kubernetes.io/name: gossip-grpc
       annotations:
         cluster-autoscaler.kubernetes.io/safe-to-evict-local-volumes: gossip-tmp
     spec:
@@ -133,9 +135,9 @@ spec:
       # Else a service named gossip-... would set variables that look like settings.
       enableServiceLinks: false
       securityContext:
-        runAsNonRoot: true
         fsGroup: 65532
         fsGroupChangePolicy: OnRootMismatch
+        runAsNonRoot: true
         seccompProfile:
           type: RuntimeDefault
       terminationGracePeriodSeconds: 30
@@ -230,9 +232,10 @@ spec:
               memory: 256Mi
           securityContext:
             allowPrivilegeEscalation: false
-            readOnlyRootFilesystem: true
             capabilities:
-              drop: [ALL]
+              drop:
+              - ALL
+            readOnlyRootFilesystem: true
           volumeMounts:
             - {name: data, mountPath: /data}
             # For the copy that a backup needs, if the data volume is too full or has failed.

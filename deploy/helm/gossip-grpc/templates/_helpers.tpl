@@ -5,15 +5,22 @@
 {{- .Values.fullnameOverride | default $whole | trunc 45 | trimSuffix "-" }}
 {{- end }}
 
-{{- /* What selects the pods. It never changes: selectors are for ever. */ -}}
+{{- /* The labels that select the nodes' pods. Selectors are immutable, so these must never change. */ -}}
 {{- define "gossip-grpc.selector" -}}
 app.kubernetes.io/name: {{ .Chart.Name }}
 app.kubernetes.io/instance: {{ .Release.Name }}
 {{- end }}
 
 {{- define "gossip-grpc.labels" -}}
-{{ include "gossip-grpc.selector" . }}
-app.kubernetes.io/version: {{ .Chart.AppVersion | quote }}
+{{- $labels := include "gossip-grpc.selector" . | fromYaml }}
+{{- $chart := printf "%s-%s" .Chart.Name .Chart.Version | replace "+" "_" | trunc 63 }}
+{{- $helm := dict "app.kubernetes.io/managed-by" .Release.Service "helm.sh/chart" $chart }}
+{{- merge $labels $helm (.Values.commonLabels | default dict) (dict "app.kubernetes.io/version" .Chart.AppVersion) | toYaml }}
+{{- end }}
+
+{{- /* Where applications connect. */ -}}
+{{- define "gossip-grpc.address" -}}
+{{ include "gossip-grpc.name" . }}:{{ .Values.service.port | default 7947 }}
 {{- end }}
 
 {{- /* A value as it was written. Helm reads all numbers as floats: 1000000 would become 1e+06. */ -}}
@@ -76,7 +83,7 @@ app.kubernetes.io/version: {{ .Chart.AppVersion | quote }}
 - name: GOSSIP_CLUSTER_KEY_FILE
   value: /security/cluster.key
 {{- end }}
-{{- if .accessSecret }}
+{{- if or .tokens .accessSecret }}
 - name: GOSSIP_ACCESS_FILE
   value: /security/access.toml
 {{- end }}
@@ -97,10 +104,14 @@ app.kubernetes.io/version: {{ .Chart.AppVersion | quote }}
           name: {{ include "gossip-grpc.keySecret" $ }}
           items: [{key: cluster.key, path: cluster.key}]
       {{- end }}
-      {{- with .accessSecret }}
+      {{- if .accessSecret }}
       - secret:
-          name: {{ . }}
+          name: {{ .accessSecret }}
           items: [{key: access.toml, path: access.toml}]
+      {{- else if .tokens }}
+      # Helm does not manage the Secret, so no rollback can restore a revoked token. Its file replaces the empty one.
+      - configMap: {name: {{ include "gossip-grpc.name" $ }}-no-clients}
+      - secret: {name: {{ include "gossip-grpc.name" $ }}-access, optional: true}
       {{- end }}
 {{- end }}
 {{- end }}
@@ -123,19 +134,24 @@ imagePullSecrets: {{- toYaml . | nindent 2 }}
 
 {{- /* What the restricted pod security standard asks for, and a root that cannot be written to. */ -}}
 {{- define "gossip-grpc.containerSecurity" -}}
-allowPrivilegeEscalation: false
-readOnlyRootFilesystem: true
-capabilities:
-  drop: [ALL]
+{{- $context := dict "allowPrivilegeEscalation" false "readOnlyRootFilesystem" true "capabilities" (dict "drop" (list "ALL")) }}
+{{- include "gossip-grpc.override" (list $context .Values.securityContext) }}
 {{- end }}
 
 {{- /* The user is that of the image. OpenShift sets user and group itself, and refuses pods that name others. */ -}}
 {{- define "gossip-grpc.podSecurity" -}}
-runAsNonRoot: true
-{{- if not (.Capabilities.APIVersions.Has "security.openshift.io/v1") }}
-fsGroup: 65532
+{{- $context := dict "runAsNonRoot" true "fsGroupChangePolicy" "OnRootMismatch" "seccompProfile" (dict "type" "RuntimeDefault") }}
+{{- if not (.Capabilities.APIVersions.Has "security.openshift.io/v1") }}{{ $_ := set $context "fsGroup" 65532 }}{{ end }}
+{{- include "gossip-grpc.override" (list $context .Values.podSecurityContext) }}
 {{- end }}
-fsGroupChangePolicy: OnRootMismatch
-seccompProfile:
-  type: RuntimeDefault
+
+{{- /* Takes a list of defaults and overrides. Unlike with `merge`, false and 0 override too, and null removes a field. */ -}}
+{{- define "gossip-grpc.override" -}}
+{{- $result := first . }}
+{{- range $name, $value := last . | default dict }}
+{{- if kindIs "invalid" $value }}{{ $_ := unset $result $name }}
+{{- else if and (kindIs "map" $value) (hasKey $result $name) }}{{ $_ := set $result $name (mergeOverwrite (get $result $name) $value) }}
+{{- else }}{{ $_ := set $result $name $value }}{{ end }}
+{{- end }}
+{{- toYaml $result }}
 {{- end }}

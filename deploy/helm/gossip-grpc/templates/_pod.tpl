@@ -1,22 +1,24 @@
 {{- /* The pod of a node, for both kinds. */ -}}
 {{- define "gossip-grpc.pod" -}}
 {{- $daemon := eq .Values.kind "DaemonSet" }}
-{{- $secrets := or .Values.security.enabled .Values.security.accessSecret }}
+{{- $secrets := or .Values.security.enabled .Values.security.tokens .Values.security.accessSecret }}
 {{- $hasOwnTmp := false }}
 {{- range .Values.extraVolumeMounts }}{{ if eq (clean .mountPath) "/tmp" }}{{ $hasOwnTmp = true }}{{ end }}{{ end }}
 {{- if .Values.security.issuer }}
-{{- if or $daemon (not .Values.security.accessSecret) }}
-{{- fail "security.issuer is for a StatefulSet with security.accessSecret; set kind and accessSecret, or leave out issuer" }}
+{{- if or $daemon (not (or .Values.security.tokens .Values.security.accessSecret)) }}
+{{- fail "security.issuer requires a StatefulSet, and security.tokens or security.accessSecret" }}
 {{- end }}
 {{- end }}
 metadata:
-  labels:
-    {{- include "gossip-grpc.selector" . | nindent 4 }}
-    {{- with .Values.podLabels }}{{ toYaml . | nindent 4 }}{{ end }}
+  {{- $labels := merge (include "gossip-grpc.selector" . | fromYaml) (.Values.podLabels | default dict) (.Values.commonLabels | default dict) }}
+  labels: {{- toYaml $labels | nindent 4 }}
   {{- $annotations := deepCopy (.Values.podAnnotations | default dict) }}
   {{- if not (or $daemon $hasOwnTmp) }}{{- /* Otherwise the emptyDir keeps the autoscaler from removing the machine. */}}
   {{- $evictable := "cluster-autoscaler.kubernetes.io/safe-to-evict-local-volumes" }}
   {{- $_ := set $annotations $evictable (list (get $annotations $evictable) "gossip-tmp" | compact | join ",") }}
+  {{- end }}
+  {{- if and .Values.extraContainers (not (hasKey $annotations "kubectl.kubernetes.io/default-container")) }}
+  {{- $_ := set $annotations "kubectl.kubernetes.io/default-container" "node" }}
   {{- end }}
   {{- with $annotations }}
   annotations: {{- toYaml . | nindent 4 }}
@@ -170,6 +172,7 @@ spec:
         - {name: security, mountPath: /security, readOnly: true}
         {{- end }}
         {{- with .Values.extraVolumeMounts }}{{ toYaml . | nindent 8 }}{{ end }}
+    {{- with .Values.extraContainers }}{{ toYaml . | nindent 4 }}{{ end }}
   {{- $unkept := or $daemon (not .Values.persistence.enabled) }}
   {{- if or $unkept $secrets .Values.extraVolumes (not $hasOwnTmp) }}
   volumes:

@@ -15,8 +15,17 @@ spec:
             matchLabels: {{- include "gossip-grpc.selector" . | nindent 14 }}
       ports:
         - port: peers
+        # For commands in one node's pod that call another node.
+        - port: clients
     {{- with .Values.networkPolicy.clients }}
     - from: {{- toYaml . | nindent 8 }}
+      ports:
+        - port: clients
+    {{- end }}
+    {{- if (.Values.backup).enabled }}
+    - from:
+        - podSelector:
+            matchLabels: {{- include "gossip-grpc.backupSelector" . | nindent 14 }}
       ports:
         - port: clients
     {{- end }}

@@ -7,6 +7,10 @@ metadata:
   labels: {{- include "gossip-grpc.labels" . | nindent 4 }}
 spec:
   secretName: {{ include "gossip-grpc.name" . }}-tls
+  {{- with .Values.commonLabels }}
+  secretTemplate:
+    labels: {{- toYaml . | nindent 6 }}
+  {{- end }}
   issuerRef: {{- toYaml .Values.security.issuer | nindent 4 }}
   usages: [server auth, client auth]
   privateKey: {algorithm: ECDSA, rotationPolicy: Always}
@@ -38,4 +42,15 @@ data:
   {{- else }}
   cluster.key: {{ randBytes 32 | replace "+" "-" | replace "/" "_" | trimSuffix "=" | printf "gossip-key-1:%s" | b64enc }}
   {{- end }}
+{{- end }}
+{{- if and .Values.security.tokens (not .Values.security.accessSecret) }}
+---
+apiVersion: v1
+kind: ConfigMap
+metadata:
+  name: {{ include "gossip-grpc.name" . }}-no-clients
+  labels: {{- include "gossip-grpc.labels" . | nindent 4 }}
+data:
+  access.toml: |
+    # No token has been created yet, so only the holders of the cluster key have access.
 {{- end }}

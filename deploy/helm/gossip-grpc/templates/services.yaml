@@ -28,7 +28,7 @@ spec:
   {{- end }}
   selector: {{- include "gossip-grpc.selector" . | nindent 4 }}
   ports:
-    - {name: clients, port: 7947, targetPort: clients, appProtocol: {{ ternary "https" "kubernetes.io/h2c" .Values.security.enabled }}}
+    - {name: clients, port: {{ .Values.service.port | default 7947 }}, targetPort: clients, appProtocol: {{ ternary "https" "kubernetes.io/h2c" .Values.security.enabled }}}
 {{- if .Values.dns.enabled }}
 ---
 # Where the cluster's name server asks for the domain `gossip`.

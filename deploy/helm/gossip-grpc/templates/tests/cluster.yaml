@@ -4,6 +4,9 @@ apiVersion: v1
 kind: Pod
 metadata:
   name: {{ include "gossip-grpc.name" . }}-test
+  {{- /* As another instance, because the Services must not select this pod. */}}
+  {{- $instance := dict "app.kubernetes.io/instance" (printf "%s-test" .Release.Name) }}
+  labels: {{- merge $instance (include "gossip-grpc.labels" . | fromYaml) | toYaml | nindent 4 }}
   annotations:
     helm.sh/hook: test
     helm.sh/hook-delete-policy: before-hook-creation
@@ -21,7 +24,7 @@ spec:
         - {name: security, mountPath: /security, readOnly: true}
       {{- end }}
       {{- if .Values.security.issuer }}
-      args: [health, --address, "{{ include "gossip-grpc.name" . }}:7947"]
+      args: [health, --address, "{{ include "gossip-grpc.address" . }}"]
       {{- else }}
       command: [/usr/lib/gossip-grpc/bin/python, -c]
       args:
@@ -40,7 +43,7 @@ spec:
           for member in alive:
               with Client(member.client_address, session=session, security=security) as client:
                   print(member.node_id, client.kv.get("helm-test").value, flush=True)
-        - {{ include "gossip-grpc.name" . }}:7947
+        - {{ include "gossip-grpc.address" . }}
       {{- end }}
   {{- if .Values.security.enabled }}
   volumes: {{- include "gossip-grpc.securityVolume" . | trim | nindent 4 }}

@@ -1,0 +1,52 @@
+{{- if (.Values.backup).enabled }}
+{{- $name := include "gossip-grpc.name" . }}
+{{- $backup := .Values.backup }}
+{{- if and .Values.security.issuer (not $backup.tokenSecret) }}
+{{- fail "with security.issuer, backups need an admin token; set backup.tokenSecret, or set backup.enabled to false" }}
+{{- end }}
+{{- $labels := include "gossip-grpc.backupLabels" . }}
+apiVersion: v1
+kind: PersistentVolumeClaim
+metadata:
+  name: {{ $name }}-backups
+  labels: {{- $labels | nindent 4 }}
+  annotations:
+    helm.sh/resource-policy: keep
+spec:
+  accessModes: [ReadWriteOnce]
+  {{- with $backup.storageClass }}
+  storageClassName: {{ ternary "" . (eq . "-") | quote }}
+  {{- end }}
+  resources:
+    requests:
+      storage: {{ $backup.size | default "10Gi" }}
+---
+apiVersion: batch/v1
+kind: CronJob
+metadata:
+  name: {{ $name }}-backup
+  labels: {{- $labels | nindent 4 }}
+spec:
+  schedule: {{ $backup.schedule | default "17 3 * * *" | quote }}
+  concurrencyPolicy: Forbid
+  jobTemplate:
+    metadata:
+      labels: {{- $labels | nindent 8 }}
+    spec:
+      # A job that hangs must not block the following ones.
+      activeDeadlineSeconds: 10800
+      {{- /* The image has no shell. A backup replaces its file only when complete, and never with that of an unsynced node. */}}
+      {{- $script := "import os, time; os.execvp('gossip-grpc', ['gossip-grpc', 'backup', '--force', time.strftime('/backups/%A.db')])" }}
+      template: {{- include "gossip-grpc.backupPod" (list . $script) | trim | nindent 8 }}
+---
+# Most storage classes create a volume only for its first pod, and `helm install --wait` waits for every volume.
+{{- $pod := include "gossip-grpc.backupPod" (list . "import tempfile; tempfile.TemporaryFile(dir='/backups')") | trim }}
+apiVersion: batch/v1
+kind: Job
+metadata:
+  {{- /* A Job's pod cannot be changed, so another pod needs another name. */}}
+  name: {{ $name }}-volume-{{ sha256sum $pod | trunc 8 }}
+  labels: {{- $labels | nindent 4 }}
+spec:
+  template: {{- $pod | nindent 4 }}
+{{- end }}

@@ -1,0 +1,102 @@
+"""Stores a token in the Secrets of a Helm release, through kubectl, so that the user's own context applies."""
+
+from __future__ import annotations
+
+import base64
+import json
+import re
+import subprocess
+from collections.abc import Mapping
+from typing import Any
+
+from gossip_grpc.cli.base import EXIT_USAGE, fail, warn
+
+_ACCESS_FILE = "access.toml"
+
+_OBJECT_NAME = re.compile(r"[a-z0-9]([-a-z0-9.]*[a-z0-9])?")
+
+
+class KubernetesRelease:
+    """The nodes of one release of the chart, and their access file.
+
+    Args:
+        target: NAME or NAMESPACE/NAME of the StatefulSet or DaemonSet.
+
+    Attributes:
+        access_secret: the name of the Secret with the access file.
+        access_text: the current access file.
+    """
+
+    def __init__(self, target: str) -> None:
+        namespace, _, name = target.rpartition("/")
+        if not all(map(_OBJECT_NAME.fullmatch, (namespace or "default", name))):
+            fail(f"--kubernetes is {target!r}; expected NAME or NAMESPACE/NAME", code=EXIT_USAGE)
+        self._kubectl = ["kubectl", *([f"--namespace={namespace}"] if namespace else [])]
+        nodes = self._get_object("statefulset", name) or self._get_object("daemonset", name)
+        if nodes is None:
+            fail(f"there is no StatefulSet or DaemonSet {target}; check the name, the namespace and kubectl's context")
+        self._selector = ",".join(map("=".join, nodes["spec"]["selector"]["matchLabels"].items()))
+        pod = nodes["spec"]["template"]["spec"]
+        self._variables = {each["name"]: each.get("value") for each in pod["containers"][0].get("env", ())}
+        volume = next((each for each in pod.get("volumes", ()) if each["name"] == "security"), {})
+        sources = volume.get("projected", {}).get("sources", ())
+        names = [source["secret"]["name"] for source in sources if "secret" in source]
+        if "GOSSIP_ACCESS_FILE" not in self._variables or not names:
+            fail(f"{target} accepts no tokens; upgrade its release with --set security.tokens=true", code=EXIT_USAGE)
+        *self._tls_secrets, self.access_secret = names
+        self._access = self._get_object("secret", self.access_secret)
+        self.access_text = _read_entry(self._access, _ACCESS_FILE).decode()
+
+    def store_token(self, client: str, token: str, access_text: str) -> str:
+        """Replace the access file, and store the token with the CA certificate. Returns the name of that Secret."""
+        name = f"{client}-gossip"
+        if not _OBJECT_NAME.fullmatch(name) or name in (*self._tls_secrets, self.access_secret):
+            fail(f"{name!r} cannot name the token's Secret; use a --name of a-z, 0-9 and -", code=EXIT_USAGE)
+        entries = {"token": token.encode(), **self._read_authorities()}
+        # The nodes must know a token before an application that reloads its file can use it.
+        self._write_secret(self.access_secret, self._access, {_ACCESS_FILE: access_text.encode()})
+        self._write_secret(name, self._get_object("secret", name), entries)
+        return name
+
+    def refresh_pods(self, mark: str) -> None:
+        """Change an annotation of the nodes' pods, which makes the kubelet update their files at once."""
+        command = ["annotate", "pods", f"--selector={self._selector}", "--overwrite", f"gossip-grpc/access-file={mark}"]
+        if subprocess.run([*self._kubectl, *command], capture_output=True, check=False).returncode:
+            warn("the nodes' pods cannot be annotated, so they may take two minutes to accept the token")
+
+    def _read_authorities(self) -> dict[str, bytes]:
+        """Return `ca.crt` for clients; nothing if the nodes use no TLS."""
+        from gossip_grpc.security import cluster_key  # noqa: PLC0415  cryptography takes time to import
+
+        if not self._tls_secrets:
+            return {}
+        secret = self._get_object("secret", self._tls_secrets[0])
+        if "GOSSIP_CLUSTER_KEY_FILE" not in self._variables:
+            return {"ca.crt": _read_entry(secret, "ca.crt")}
+        try:
+            keys = cluster_key.parse_keys(_read_entry(secret, "cluster.key").decode(errors="replace"))
+        except ValueError as error:
+            fail(f"cluster.key in the Secret {self._tls_secrets[0]}: {error}")
+        return {"ca.crt": b"".join(cluster_key.Authority(key).pem for key in keys)}
+
+    def _get_object(self, kind: str, name: str) -> Any:
+        return json.loads(self._run_kubectl("get", kind, name, "--ignore-not-found", "--output=json") or "null")
+
+    def _write_secret(self, name: str, existing: Any, entries: Mapping[str, bytes]) -> None:
+        """Create a Secret, or change some of its entries. This fails if the Secret has changed since it was read."""
+        secret = existing or {"apiVersion": "v1", "kind": "Secret", "metadata": {"name": name}}
+        data = secret.get("data", {}) | {entry: base64.b64encode(value).decode() for entry, value in entries.items()}
+        self._run_kubectl("replace" if existing else "create", "--filename=-", text=json.dumps(secret | {"data": data}))
+
+    def _run_kubectl(self, *arguments: str, text: str = "") -> str:
+        try:
+            done = subprocess.run([*self._kubectl, *arguments], input=text, capture_output=True, text=True, check=False)
+        except OSError as error:
+            fail(f"--kubernetes needs kubectl on PATH: {error.strerror}", code=EXIT_USAGE)
+        if done.returncode:
+            fail(f"kubectl {arguments[0]} failed:", *done.stderr.strip().splitlines()[-3:])
+        return done.stdout.strip()
+
+
+def _read_entry(secret: Any, name: str) -> bytes:
+    return base64.b64decode((secret or {}).get("data", {}).get(name, ""))
