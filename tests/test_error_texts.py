@@ -16,7 +16,6 @@ ROOT = Path(__file__).parents[1]
 
 EXCEPTIONS = {
     # These sources send only text.
-    "gossip_grpc/client/streaming/balancing/attempts.py": "gRPC's connection errors",
     "gossip_grpc/client/streaming/balancing/subchannels.py": "gRPC's connection errors",
     "gossip_grpc/client/transport/failures.py": "gRPC's connection errors",
     "gossip_grpc/peers/failures.py": "gRPC's connection errors",

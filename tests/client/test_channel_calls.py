@@ -1,4 +1,7 @@
-"""Each form of call on a `client.channel` is bound to an instance only when it is sent, and acts like gRPC's own."""
+"""Each form of call on a `client.channel` is bound to an instance only when it is sent, and never twice.
+
+tests/differential/ compares the calls with those of a plain gRPC channel.
+"""
 
 import asyncio
 import gc
@@ -17,7 +20,8 @@ from grpc import StatusCode
 from gossip_grpc import AsyncClient, BlockingNode, Client
 from gossip_grpc.client.streaming import channels
 from gossip_grpc.client.streaming.balancing.balancer import Balancer
-from tests.nodes import config, until
+from gossip_grpc.client.streaming.balancing.service_config import ServiceConfig
+from tests.nodes import config, until, wait_until
 from tests.ports import closed_port
 from tests.processes import DEADLINE
 
@@ -150,7 +154,8 @@ async def until_connected(channel, count):
 
 
 def retry_config(**policy):
-    backoff = {"initialBackoff": "0.001s", "maxBackoff": "0.001s", "backoffMultiplier": 1}
+    # With a backoff of a millisecond, gRPC's retries can hang on a loaded machine (grpcio 1.86).
+    backoff = {"initialBackoff": "0.2s", "maxBackoff": "0.2s", "backoffMultiplier": 1}
     policy = {"maxAttempts": 2, "retryableStatusCodes": ["UNAVAILABLE"], **backoff, **policy}
     return {"methodConfig": [{"name": [{"service": "Shop"}], "retryPolicy": policy}]}
 
@@ -167,7 +172,7 @@ def lose_next_connection(monkeypatch, port):
     """Make the next pick return an instance as connected, whose connection is gone by the time of sending."""
     pick = Balancer.pick
 
-    def pick_lost(balancer, _avoided):
+    def pick_lost(balancer):
         monkeypatch.setattr(Balancer, "pick", pick)
         lost = next(one for one in balancer.list_subchannels() if one.address.endswith(f":{port}"))
         return lost, grpc.ChannelConnectivity.READY
@@ -198,25 +203,64 @@ async def test_wait_for_ready_reaches_a_replacement_and_other_calls_fail_meanwhi
         assert shop.add().port == await waiting
 
 
-@every_form
+@pytest.mark.parametrize("form", ["unary", "stream_stream", "aio write"])
 async def test_a_retry_policy_keeps_the_balancing_and_retries_at_another_instance(shop, form):
     good, failing = {shop.add().port, shop.add().port}, shop.add(overloaded)
-    async with shop.connect(form, retry_config()) as channel:
-        await until_connected(channel, 3)
-        assert {await call(channel, form) for _ in range(6)} == good
-    assert failing.calls
+    async with shop.connect(form, retry_config(maxAttempts=5)) as channel, asyncio.timeout(DEADLINE):
+        answered = set()
+        while answered != good or not failing.calls:
+            answered.add(await call(channel, form))
 
 
-async def test_a_retry_avoids_the_failed_instance_even_if_that_is_next_in_turn(shop):
-    def use_a_turn_and_fail(context):
-        channel.unary_unary("/Shop/UU")(b"", timeout=DEADLINE)
+@pytest.mark.parametrize("form", ["unary", "future", "aio unary"])
+async def test_a_retry_reaches_a_replacement_but_the_instances_get_at_most_max_attempts(shop, form):
+    def stop(context):
+        shop.client.deregister("shop", old.port)
+        old.server.stop(DEADLINE)
+        replacements.append(shop.add(overloaded))
+        wait_until(lambda: channel.target.endswith(f":{replacements[0].port}") and "," not in channel.target)
         overloaded(context)
 
-    good, failing = shop.add(), shop.add(use_a_turn_and_fail)
-    async with shop.connect("unary", retry_config()) as channel:
-        await until_connected(channel, 2)
-        assert [await call(channel, "unary") for _ in range(2)] == [good.port] * 2
-    assert failing.calls
+    old, replacements = shop.add(stop), []
+    async with shop.connect(form, retry_config()) as channel:
+        assert await code_of(call(channel, form)) is StatusCode.UNAVAILABLE
+    assert (old.calls, replacements[0].calls) == (1, 1)
+
+
+@pytest.mark.parametrize(
+    ("policy", "attempts"),
+    [
+        ({"maxAttempts": 1}, 1),
+        ({"retryableStatusCodes": []}, 1),
+        ({"retryableStatusCodes": [14], "maxAttempts": 2.0}, 2),
+    ],
+)
+async def test_a_retry_policy_may_be_less_strict_than_grpc_requires(shop, policy, attempts):
+    instance = shop.add(overloaded)
+    async with shop.connect("unary", retry_config(**policy)) as channel:
+        assert await code_of(call(channel, "unary")) is StatusCode.UNAVAILABLE
+    assert instance.calls == attempts
+
+
+@pytest.mark.parametrize(
+    ("has_tls", "pools"),
+    [(False, ["10.0.0.1:1,10.0.0.1:2,10.0.0.2:1"] * 3), (True, ["10.0.0.1:1,10.0.0.1:2"] * 2 + ["10.0.0.2:1"])],
+)
+def test_a_retry_policy_gives_each_instance_a_turn_and_lets_tls_verify_its_address(has_tls, pools):
+    options = [("grpc.service_config", json.dumps(retry_config()))]
+    addresses = ["[fd00::1]:1", "10.0.0.2:1", "10.0.0.1:2", "10.0.0.1:1"]
+    assert ServiceConfig(options, has_tls=has_tls).assign_subchannels(addresses) == [*pools, "[fd00::1]:1"]
+
+
+@every_form
+async def test_the_error_without_an_instance_names_the_service(shop, form):
+    port = shop.add_unreachable()
+    async with shop.connect(form) as channel:
+        shop.client.deregister("shop", port)
+        await until(lambda: not channel.target)
+        with pytest.raises(grpc.RpcError) as raised:
+            await call(channel, form)
+    assert raised.value.details() == "there is no healthy instance of shop"
 
 
 @pytest.mark.parametrize("form", ["unary", "future", "aio unary"])
@@ -225,41 +269,6 @@ async def test_a_sent_call_is_not_repeated_even_if_the_server_reports_a_failed_c
     async with shop.connect(form) as channel:
         assert await code_of(call(channel, form)) is StatusCode.UNAVAILABLE
     assert sum(instance.calls for instance in instances) == 1
-
-
-def push_back(milliseconds):
-    def respond(context):
-        context.set_trailing_metadata([("grpc-retry-pushback-ms", milliseconds)])
-        overloaded(context)
-
-    return respond
-
-
-def send_headers(context):
-    context.send_initial_metadata([("started", "yes")])
-    overloaded(context)
-
-
-@pytest.mark.parametrize("form", ["stream_future", "aio stream_unary"])
-@pytest.mark.parametrize(
-    ("respond", "service_config", "options", "size", "attempts"),
-    [
-        (overloaded, retry_config(maxAttempts=9), (), 1, 5),
-        (overloaded, retry_config(retryableStatusCodes=["ABORTED"]), (), 1, 1),
-        (overloaded, retry_config(), [("grpc.enable_retries", 0)], 1, 1),
-        (overloaded, retry_config(), (), 300_000, 1),
-        (overloaded, retry_config(maxAttempts=5) | {"retryThrottling": {"maxTokens": 4, "tokenRatio": 1}}, (), 1, 2),
-        (push_back("-1"), retry_config(), (), 1, 1),
-        (push_back("1"), retry_config(initialBackoff="9999s", maxBackoff="9999s"), (), 1, 2),
-        (send_headers, retry_config(), (), 1, 1),
-    ],
-    ids=["limit", "other code", "disabled", "large stream", "throttled", "forbidden", "pushback", "headers"],
-)
-async def test_retries_end_where_those_of_grpc_do(shop, form, respond, service_config, options, size, attempts):
-    instance = shop.add(respond)
-    async with shop.connect(form, service_config, options) as channel:
-        assert await code_of(call(channel, form, [b"x" * size, b"y"])) is StatusCode.UNAVAILABLE
-    assert instance.calls == attempts
 
 
 async def test_a_stream_is_retried_while_its_iterator_waits_but_not_after_a_response(shop):
@@ -384,70 +393,6 @@ async def test_an_unsent_call_waits_for_a_new_instance_under_a_policy_of_grpc(sh
         assert shop.add().port == await waiting
 
 
-def record_attempts(seen, *messages):
-    """Return a handler that records each attempt's number and its metadata `own` or peer, and fails the first ones."""
-
-    def respond(context):
-        metadata = dict(context.invocation_metadata())
-        seen.append((metadata.get("grpc-previous-rpc-attempts"), metadata.get("own", context.peer())))
-        if len(seen) <= len(messages):
-            context.abort(StatusCode.UNAVAILABLE, messages[len(seen) - 1])
-
-    return respond
-
-
-@pytest.mark.parametrize("form", ["unary", "stream_stream", "aio unary", "aio write"])
-async def test_a_retry_tells_the_server_the_number_of_previous_attempts(shop, form):
-    shop.add(record_attempts(seen := [], "overloaded", "overloaded"))
-    async with shop.connect(form, retry_config(maxAttempts=3)) as channel:
-        await call(channel, form, metadata=[("own", "kept")])
-    assert seen == [(None, "kept"), ("1", "kept"), ("2", "kept")]
-
-
-async def test_under_a_policy_of_grpc_a_retry_uses_the_same_channel_and_has_its_number(shop):
-    shop.add(record_attempts(seen := [], *["overloaded"] * 4))
-    # With a backoff of a millisecond, gRPC's own retries can hang on a loaded machine (grpcio 1.86).
-    retries = retry_config(initialBackoff="0.5s", maxBackoff="0.5s")
-    async with shop.connect("unary", retries | balanced_by({"weighted_round_robin": {}})) as channel:
-        assert await code_of(call(channel, "unary")) is StatusCode.UNAVAILABLE
-    assert [number for number, _ in seen] == [None, "1"]
-    assert len({peer for _, peer in seen}) == 1
-
-
-async def test_a_retry_that_is_refused_with_goaway_is_resent_only_once(shop):
-    refused = "Stream removed (GOAWAY received; Error code: 0; Debug Text: Server shutdown)"
-    shop.add(record_attempts(seen := [], *[refused] * 4))
-    async with shop.connect("unary", retry_config()) as channel:
-        assert await code_of(call(channel, "unary")) is StatusCode.UNAVAILABLE
-    assert [number for number, _ in seen] == [None, "1", None]
-
-
-async def test_a_retry_that_loses_its_connection_unsent_does_not_count_as_an_attempt(shop, monkeypatch):
-    def fail_once(context):
-        if instance.calls == 1:
-            lose_next_connection(monkeypatch, lost)
-            overloaded(context)
-
-    instance, lost = shop.add(fail_once), shop.add_unreachable()
-    async with shop.connect("unary", retry_config()) as channel:
-        assert await call(channel, "unary") == instance.port
-
-
-@pytest.mark.parametrize("form", ["unary", "future", *ASYNC_FORMS[:4]])
-async def test_invalid_metadata_raises_as_on_a_plain_channel(shop, form):
-    async def find_error(channel):
-        (error,) = await asyncio.gather(call(channel, form, metadata=[("X-Request-ID", "x")]), return_exceptions=True)
-        assert isinstance(error, Exception)
-        return error.code() if isinstance(error, grpc.RpcError) else type(error)
-
-    address, is_async = f"127.0.0.1:{shop.add().port}", form.startswith("aio")
-    plain = (grpc.aio if is_async else grpc).insecure_channel(address)
-    async with shop.connect(form) as channel, asyncio.timeout(DEADLINE):
-        await until_connected(channel, 1)
-        assert await find_error(channel) == await find_error(plain)
-    await plain.close() if is_async else plain.close()
-
-
 async def test_an_asyncio_request_of_the_wrong_type_raises_and_leaves_a_stream_usable(shop):
     shop.add()
     async with shop.connect("aio") as channel, asyncio.timeout(DEADLINE):
@@ -480,7 +425,6 @@ async def test_a_waiting_future_keeps_its_request_and_can_be_cancelled_or_closed
     async with shop.connect("future") as channel:
         method, request = channel.unary_unary("/Shop/UU", request_serializer=bytes), bytearray(b"first")
         kept, cancelled = (method.future(request, wait_for_ready=True) for _ in range(2))
-        invalid = method.future(request, metadata=[("key", 1)], wait_for_ready=True)
         request[:] = b"reused"
         cancelled.add_done_callback((ended := []).append)
         with pytest.raises(grpc.FutureTimeoutError):
@@ -491,7 +435,6 @@ async def test_a_waiting_future_keeps_its_request_and_can_be_cancelled_or_closed
             cancelled.result()
         instance = shop.add()
         assert (kept.result(DEADLINE).split()[1], kept.code(), instance.calls) == (b"first", StatusCode.OK, 1)
-        assert invalid.exception(DEADLINE).code() is StatusCode.INTERNAL
         shop.client.deregister("shop", instance.port)
         await until(lambda: str(instance.port) not in channel.target)
         waiting = method.future(request, wait_for_ready=True)
@@ -567,5 +510,21 @@ async def test_calls_move_to_another_instance_under_opentelemetry(shop, form, mo
         async with shop.connect(form) as channel:
             lose_next_connection(monkeypatch, lost)
             assert await call(channel, form) == instance.port
+    finally:
+        instrumentor.uninstrument()
+
+
+async def test_a_stream_that_opentelemetry_has_made_a_generator_can_be_cancelled(shop):
+    instrumentor = pytest.importorskip("opentelemetry.instrumentation.grpc").GrpcInstrumentorClient()
+    shop.add()
+    instrumentor.instrument()
+    try:
+        async with shop.connect("blocking") as channel:
+            responses = channel.stream_stream("/Shop/Echo")(itertools.repeat(b"x"))
+            responses.add_done_callback((ended := queue.SimpleQueue()).put)
+            assert (next(responses), responses.cancel(), responses.cancelled()) == (b"x", True, True)
+            assert ended.get(timeout=DEADLINE).code() is StatusCode.CANCELLED
+            with pytest.raises(grpc.RpcError):
+                next(responses)
     finally:
         instrumentor.uninstrument()

@@ -6,7 +6,6 @@ A service channel watches its service, and `balancing/` sends each call to an in
 from __future__ import annotations
 
 import asyncio
-import math
 import threading
 from abc import abstractmethod
 from collections.abc import Callable
@@ -150,7 +149,10 @@ class _BaseChannel:
 
     @abstractmethod
     def _connect(self, address: str, options: tls.Options) -> Subchannel:
-        """Create the blocking or asyncio channel to an instance or a pool."""
+        """Create the blocking or asyncio channel to an instance or a pool.
+
+        Tracing libraries do not see the empty subchannel, because they would record each placeholder as a call.
+        """
 
     @abstractmethod
     def _make_callable(self, method: Method) -> Any:
@@ -235,7 +237,7 @@ class ServiceChannel(_BaseChannel, grpc.Channel):
                     if cancelled.is_set() or state is grpc.ChannelConnectivity.SHUTDOWN:
                         return
                     if state is reported:
-                        waits.wait(Wait(state, math.inf))
+                        waits.wait(Wait(state))
                         continue
                 try:
                     callback(reported := state)
@@ -263,7 +265,7 @@ class ServiceChannel(_BaseChannel, grpc.Channel):
         self._waits.get().notify()
 
     def _connect(self, address: str, options: tls.Options) -> Subchannel:
-        channel = tls.connect(_target_of(address), options, self._credentials, is_ours=False)
+        channel = tls.connect(_target_of(address), options, self._credentials, is_ours=not address)
         return BlockingSubchannel(address, channel)
 
     def __enter__(self) -> Self:
@@ -323,7 +325,7 @@ class AsyncServiceChannel(_BaseChannel, grpc.aio.Channel):
         while self.get_state() is last_observed_state:
             if last_observed_state is grpc.ChannelConnectivity.SHUTDOWN:
                 raise grpc.aio.UsageError("Channel is closed.")
-            await self._waits.wait(Wait(last_observed_state, math.inf))
+            await self._waits.wait(Wait(last_observed_state))
 
     async def channel_ready(self) -> None:
         """Wait until the channel is connected to an instance."""
@@ -345,7 +347,8 @@ class AsyncServiceChannel(_BaseChannel, grpc.aio.Channel):
         self._waits.on_subchannels_changed()
 
     def _connect(self, address: str, options: tls.Options) -> Subchannel:
-        return Subchannel(address, tls.connect_async(_target_of(address), options, self._credentials, is_ours=False))
+        channel = tls.connect_async(_target_of(address), options, self._credentials, is_ours=not address)
+        return Subchannel(address, channel)
 
     async def __aenter__(self) -> Self:
         self._waits.loop = asyncio.get_running_loop()

@@ -1,15 +1,17 @@
 """The balancing behind `client.channel`, which is written here because Python has no API for gRPC's balancers.
 
-Each instance has its own gRPC channel, a *subchannel*, so TLS verifies each address and a change of the list leaves
-the other connections alone. A call is a series of *attempts*, each an ordinary gRPC call on one subchannel:
+The channel chooses an instance, and gRPC does the rest. Each instance has its own gRPC channel, a *subchannel*, so TLS
+verifies each address and a change of the list leaves the other connections alone. Only two rules are added to gRPC's:
 
 1. A call waits here, and not inside a subchannel, until some instance is connected. So it is never tied to an address.
-2. If that connection ends before the attempt is sent, the call starts over.
-3. If the attempt fails after it was sent, the application's retry policy decides whether the call starts over.
+2. If that connection ends before the call is sent, the call starts over. Each start is an *attempt*.
 
-A policy that only gRPC implements, such as `weighted_round_robin`, must see all instances. They then share one
-subchannel, a *pool*, in which gRPC picks the instance and applies the retry policy.
+Every status, deadline, cancellation and callback comes from a real gRPC call. While there is no instance to call, that
+call is on the *empty subchannel*, which has no address. A future or stream that waits has a *placeholder* call there.
 
-`attempts.py` makes these decisions for all call forms. `blocking_calls.py` and `async_calls.py` only wait, and present
-the attempts to the application as one call.
+Retries are gRPC's, because only gRPC knows whether a call is committed (gRFC A6). A retry policy, like a balancing
+policy such as `weighted_round_robin`, must see all instances. They then share one subchannel, a *pool*.
+
+`attempts.py` applies the two rules to all call forms. `blocking_calls.py` and `async_calls.py` only wait, and pass the
+application's operations to the current attempt. The scope is frozen: further policies belong to xDS.
 """

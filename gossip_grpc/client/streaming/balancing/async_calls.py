@@ -1,4 +1,4 @@
-"""Runs the attempts of an asyncio call in a task, and presents them as one gRPC call."""
+"""Runs the attempts of an asyncio call, and presents them as one gRPC call."""
 
 from __future__ import annotations
 
@@ -7,7 +7,7 @@ import math
 import sys
 import time
 from collections import deque
-from collections.abc import AsyncIterable, AsyncIterator, Awaitable, Callable, Generator, Iterable
+from collections.abc import AsyncIterable, AsyncIterator, Awaitable, Callable, Coroutine, Generator, Iterable
 from contextlib import suppress
 from functools import partial
 from typing import Any
@@ -15,9 +15,9 @@ from typing import Any
 import grpc
 import grpc.aio
 
-from gossip_grpc.client.streaming.balancing.attempts import CANCELLED, Attempts, Method, Status, Wait
+from gossip_grpc.client.streaming.balancing.attempts import Attempts, Method, Wait
 from gossip_grpc.client.streaming.balancing.balancer import Balancer
-from gossip_grpc.client.streaming.balancing.requests import AsyncRequests, Requests
+from gossip_grpc.client.streaming.balancing.requests import AsyncRequests, Requests, WrittenRequests
 from gossip_grpc.client.streaming.balancing.subchannels import Subchannel
 
 
@@ -40,10 +40,12 @@ class AsyncWaits:
 
     Attributes:
         calls: the unfinished calls.
+        has_interceptors: whether a tracing library has added interceptors to the subchannels.
     """
 
     def __init__(self, balancer: Balancer[Subchannel]) -> None:
         self.calls: set[_Progress] = set()
+        self.has_interceptors = False
         self.loop: asyncio.AbstractEventLoop
         self._balancer = balancer
         self._changed = _Signal()
@@ -56,6 +58,7 @@ class AsyncWaits:
             one: previous.pop(one) if one in previous else self.loop.create_task(self._watch(one))
             for one in self._balancer.list_subchannels()
         }
+        self.has_interceptors |= any(getattr(one.channel, "_stream_unary_interceptors", ()) for one in self._watches)
         for watch in previous.values():
             watch.cancel()
         self._changed.notify()
@@ -79,7 +82,7 @@ class AsyncWaits:
         """Cancel the calls in progress after `grace` seconds, and close the subchannels."""
         try:
             if grace and self.calls:
-                await asyncio.wait([call.task for call in self.calls], timeout=grace)
+                await asyncio.wait([self.loop.create_task(call.wait_for_end()) for call in self.calls], timeout=grace)
         finally:
             for call in list(self.calls):
                 call.cancel()
@@ -88,7 +91,7 @@ class AsyncWaits:
 
 
 class _KeptStatus:
-    """Wraps gRPC's private call object, so that a request stream keeps the status on which a retry depends.
+    """Wraps gRPC's private call object, so that a request stream keeps the status that tells whether it was sent.
 
     If a call ends during a write, grpc.aio replaces its status with INTERNAL (grpcio 1.66 to 1.86).
     """
@@ -104,69 +107,80 @@ class _KeptStatus:
 
 
 class _Progress:
-    """Takes a call from attempt to attempt. The task refers to this object, and not to the application's.
+    """Takes a call from attempt to attempt. The tasks refer to this object, and not to the application's.
 
     Attributes:
-        attempt: the current or last attempt; None while the call waits.
-        status: the end of the call, unless that is the end of `attempt`.
+        call: gRPC's call: the current attempt or the placeholder. Once `is_done` is set, it has the outcome.
     """
 
     def __init__(self, attempts: Attempts, waits: AsyncWaits) -> None:
         self.attempts = attempts
-        self.attempt: Any = None
-        self.status: Status | None = None
+        self.call: Any = None
         self.is_done = False
         self.callbacks: list[Callable[[], object]] = []
         self._waits = waits
         self._changed = _Signal()
-        self._is_reading = False
-        step = attempts.next_step()
-        if isinstance(step, Subchannel):  # here, so that invalid arguments raise in the caller
-            self._start_attempt(step)
-        self.task = waits.loop.create_task(self._run(None if isinstance(step, Subchannel) else step))
-        self.task.add_done_callback(lambda _: self.cancel())  # the end of `asyncio.run` cancels all tasks
+        self._is_waiting = False
+        self._tasks: list[asyncio.Task[None]] = []
+        self._send(attempts.next_step())  # here, so that invalid arguments raise in the caller
         waits.calls.add(self)
 
-    def _start_attempt(self, subchannel: Subchannel) -> None:
-        self.attempt = attempt = self.attempts.start(subchannel)
-        if isinstance(self.attempts.requests, AsyncRequests) and hasattr(attempt, "_cython_call"):
-            attempt._cython_call = _KeptStatus(attempt._cython_call)  # noqa: SLF001  no public API has that status
+    def _send(self, step: Subchannel | Wait) -> None:
+        """Replace the current gRPC call with an attempt, or with a placeholder."""
+        call = self.attempts.start_placeholder() if isinstance(step, Wait) else self.attempts.start(step)
+        if self.attempts.method.has_request_stream and hasattr(call, "_cython_call"):
+            call._cython_call = _KeptStatus(call._cython_call)  # noqa: SLF001  no public API has that status
+        previous, self.call, self._is_waiting = self.call, call, isinstance(step, Wait)
+        if previous is not None:
+            previous.cancel()
+        self._cancel_tasks()
+        self._start_task(self._follow(call))
+        if isinstance(step, Wait):
+            self._start_task(self._wait_for_instance(step))
         self._changed.notify()
 
-    async def _run(self, step: Subchannel | Wait | Status | None) -> None:
-        code = None
+    def _start_task(self, coroutine: Coroutine[Any, Any, None]) -> None:
+        self._tasks.append(task := self._waits.loop.create_task(coroutine))
+        task.add_done_callback(self._on_task_done)
+
+    def _on_task_done(self, task: asyncio.Task[None]) -> None:
+        """End the call if a task has ended without replacing gRPC's call, as all do at the end of `asyncio.run`."""
+        if not task.cancelled() and (error := task.exception()) is not None and not self.is_done:
+            message = "cannot send a call that has waited for an instance"
+            self._waits.loop.call_exception_handler({"message": message, "exception": error})
+        if task in self._tasks:
+            self.cancel()
+
+    def _cancel_tasks(self) -> None:
+        tasks, self._tasks = self._tasks, []
+        for task in tasks:
+            if task is not asyncio.current_task(self._waits.loop):
+                task.cancel()
+
+    async def _wait_for_instance(self, step: Subchannel | Wait) -> None:
+        while isinstance(step, Wait):
+            await self._waits.wait(Wait(step.state))  # the placeholder has the deadline
+            step = self.attempts.next_step()
+        self._send(step)
+
+    async def _follow(self, call: Any) -> None:
         try:
-            while not isinstance(step, Status):
-                if isinstance(step, Wait):
-                    await self._waits.wait(step)
-                else:
-                    if step is not None:
-                        self._start_attempt(step)
-                    if isinstance(self.attempt, Awaitable):  # after an error in sending, no status ever arrives
-                        with suppress(grpc.RpcError):
-                            await self.attempt
-                    code = await self.attempt.code()
-                    if not (self.attempts.may_retry(code) and await self._should_retry(code)):
-                        break
-                    self.attempt = None
-                step = self.attempts.next_step()
-        except Exception as error:  # noqa: BLE001  from invalid arguments, or from an interceptor
-            if self.attempt is None:
-                step = Status(grpc.StatusCode.INTERNAL, f"cannot send: {error!r}")
-            else:
-                self.attempt.cancel()  # gives the attempt a status; awaiting it still raises the error
-        self._finish(step if isinstance(step, Status) else None, code)
+            if isinstance(call, Awaitable):  # after an error in sending, no status ever arrives
+                with suppress(grpc.RpcError):
+                    await call
+            code = await call.code()
+        except Exception:  # noqa: BLE001  from invalid arguments or an interceptor; awaiting the call raises it again
+            self.cancel()
+            return
+        if code is grpc.StatusCode.UNAVAILABLE and self.attempts.on_failure(code, await call.details()):
+            self._send(self.attempts.next_step())
+        else:
+            self._finish()
 
-    async def _should_retry(self, code: grpc.StatusCode) -> bool:
-        attempt = self.attempt
-        result = await attempt.details(), await attempt.initial_metadata(), await attempt.trailing_metadata()
-        while self._is_reading:  # the reader may have got a response
-            await self._changed.wait()
-        return self.attempts.on_failure(code, *result)
-
-    def _finish(self, status: Status | None, code: grpc.StatusCode | None) -> None:
-        self.status, self.is_done = status, True
-        self.attempts.on_end(code)
+    def _finish(self) -> None:
+        self.is_done = True
+        self._cancel_tasks()
+        self.attempts.on_end()
         self._waits.calls.discard(self)
         self._changed.notify()
         callbacks, self.callbacks = self.callbacks, []
@@ -180,97 +194,87 @@ class _Progress:
         """Cancel the call, and return whether it was still running."""
         if self.is_done or self._waits.loop.is_closed():
             return False
-        self.task.cancel()
-        if self.attempt is not None:
-            self.attempt.cancel()
-        if isinstance(self.attempts.requests, AsyncRequests):
-            self.attempts.requests.cancel_read()
-        self._finish(CANCELLED, None)
-        return True
+        was_running = bool(self.call.cancel())
+        self.attempts.requests.cancel_read()
+        self._finish()
+        return was_running
 
-    async def wait_for_end(self) -> Status | None:
-        """Wait for the end of the call, and return `status`."""
+    async def wait_for_end(self) -> Any:
+        """Return the gRPC call that has the outcome."""
         while not self.is_done:
             await self._changed.wait()
-        return self.status
+        return self.call
 
-    async def wait_for_attempt(self, other_than: Any = None) -> Any:
-        """Return the next attempt. After the end of the call, return its last one or None."""
-        while not self.is_done and (self.attempt is None or self.attempt is other_than):
+    async def _wait_for_attempt(self, other_than: Any = None) -> Any:
+        while not self.is_done and (self._is_waiting or self.call is other_than):
             await self._changed.wait()
-        return self.attempt
+        return self.call
 
-    def raise_own_status(self) -> None:
-        """Raise the call's error, unless the call ends as its attempt does."""
-        if self.status is CANCELLED:
-            raise asyncio.CancelledError
-        if (status := self.status) is not None:
-            raise grpc.aio.AioRpcError(status.code, grpc.aio.Metadata(), grpc.aio.Metadata(), status.details)
+    async def apply(self, operation: Callable[[Any], Awaitable[Any]], *, commits: bool = False) -> Any:
+        """Apply an operation to the current attempt, and again to the next one if the call starts over.
 
-    async def read(self) -> Any:
-        """Return the next response of a stream, or EOF."""
-        attempt = None
+        Args:
+            operation: takes gRPC's call.
+            commits: whether the operation's success shows that the attempt has been sent.
+        """
+        attempt = await self._wait_for_attempt()
         while True:
-            attempt = await self.wait_for_attempt(other_than=attempt)
-            self.raise_own_status()
-            self._is_reading = True
             try:
-                response = await anext(aiter(attempt), grpc.aio.EOF)
-                self.attempts.requests.commit()
-                if response is not grpc.aio.EOF:
-                    return response
-            except grpc.RpcError:
-                pass  # the next attempt follows, or the status below is this error
-            finally:
-                self._is_reading = False
-                self._changed.notify()
-            if await self.wait_for_attempt(other_than=attempt) is attempt:
-                await self.raise_for_status()
-                return grpc.aio.EOF
+                result = await operation(attempt)
+            except (grpc.RpcError, asyncio.InvalidStateError) as error:
+                if not attempt.done() or await self._wait_for_attempt(other_than=attempt) is attempt:
+                    raise self.explain(error) from None
+            else:
+                if not attempt.done() or await self._wait_for_attempt(other_than=attempt) is attempt:
+                    if commits:
+                        self.attempts.requests.commit()
+                    return result
+            attempt = self.call
 
-    async def raise_for_status(self) -> None:
-        """Raise the error of a finished call, if it has one."""
-        self.raise_own_status()
-        attempt = self.attempt
-        if (code := await attempt.code()) is not grpc.StatusCode.OK:
-            metadata = await attempt.initial_metadata(), await attempt.trailing_metadata()
-            raise grpc.aio.AioRpcError(code, *metadata, await attempt.details(), await attempt.debug_error_string())
+    def explain(self, error: Exception) -> Exception:
+        """Return gRPC's error, with the channel's message if there was no instance to call."""
+        details = self.attempts.explanation
+        if details and isinstance(error, grpc.aio.AioRpcError) and error.code() is grpc.StatusCode.UNAVAILABLE:
+            metadata = error.initial_metadata(), error.trailing_metadata()
+            return grpc.aio.AioRpcError(error.code(), *metadata, details, error.debug_error_string())
+        return error
 
 
 class _Writes:
-    """Turns the calls of `write` into a request iterator, because another attempt must be able to replay them."""
+    """Turns the calls of `write` into a request iterator, for subchannels with interceptors.
+
+    gRPC's `write` waits until the interceptors have returned, and OpenTelemetry's waits for the end of the call.
+    """
 
     def __init__(self) -> None:
-        self.is_closed = False
-        self._requests: deque[Any] = deque()
-        self._written = self._taken = self._sent = 0
+        self.is_closed = self._has_ended = False
+        self._requests: deque[Any] = deque()  # the first one is being sent
         self._changed = _Signal()
 
-    async def write(self, request: Any, is_done: Callable[[], bool]) -> bool:
-        """Return True once the request is sent, or False if the call ends first."""
+    async def put(self, request: Any) -> bool:
+        """Pass on a request or EOF. Return True once gRPC has sent it, or False if the call ends first."""
+        self.is_closed |= request is grpc.aio.EOF
         self._requests.append(request)
-        self._written = number = self._written + 1
         self._changed.notify()
-        while self._sent < number and not is_done():
+        while self._requests and not self._has_ended:
             await self._changed.wait()
-        return self._sent >= number
+        return not self._requests
 
-    def close(self) -> None:
-        self.is_closed = True
+    def on_end(self) -> None:
+        self.is_closed = self._has_ended = True
         self._changed.notify()
 
-    def __aiter__(self) -> _Writes:
-        return self
-
-    async def __anext__(self) -> Any:
-        self._sent = self._taken  # gRPC asks for a request after it has sent the last one
-        self._changed.notify()
-        while not self._requests:
-            if self.is_closed:
-                raise StopAsyncIteration
-            await self._changed.wait()
-        self._taken += 1
-        return self._requests.popleft()
+    async def __aiter__(self) -> AsyncIterator[Any]:
+        while not self._has_ended:
+            if not self._requests:
+                await self._changed.wait()
+                continue
+            if (request := self._requests[0]) is not grpc.aio.EOF:
+                yield request  # gRPC asks for the next request after it has sent this one
+            self._requests.popleft()
+            self._changed.notify()
+            if request is grpc.aio.EOF:
+                return
 
 
 class _Call(grpc.aio.Call):
@@ -288,8 +292,7 @@ class _Call(grpc.aio.Call):
         return self._progress.cancel()
 
     def cancelled(self) -> bool:
-        progress = self._progress
-        return progress.status is CANCELLED if progress.status else progress.is_done and progress.attempt.cancelled()
+        return self._progress.is_done and bool(self._progress.call.cancelled())
 
     def done(self) -> bool:
         return self._progress.is_done
@@ -304,39 +307,23 @@ class _Call(grpc.aio.Call):
             self._progress.callbacks.append(partial(callback, self))
 
     async def code(self) -> Any:
-        status = await self._progress.wait_for_end()
-        return status.code if status else await self._progress.attempt.code()
+        return await (await self._progress.wait_for_end()).code()
 
     async def details(self) -> Any:
-        status = await self._progress.wait_for_end()
-        return status.details if status else await self._progress.attempt.details()
+        is_unavailable = await self.code() is grpc.StatusCode.UNAVAILABLE
+        return (is_unavailable and self._progress.attempts.explanation) or await self._progress.call.details()
 
     async def debug_error_string(self) -> Any:
-        status = await self._progress.wait_for_end()
-        return status.details if status else await self._progress.attempt.debug_error_string()
+        return await (await self._progress.wait_for_end()).debug_error_string()
 
     async def trailing_metadata(self) -> Any:
-        status = await self._progress.wait_for_end()
-        return grpc.aio.Metadata() if status else await self._progress.attempt.trailing_metadata()
+        return await (await self._progress.wait_for_end()).trailing_metadata()
 
     async def initial_metadata(self) -> Any:
-        attempt = None
-        while (following := await self._progress.wait_for_attempt(other_than=attempt)) is not None:
-            metadata = await following.initial_metadata()
-            if metadata or following is attempt or not following.done():
-                return metadata
-            attempt = following
-        return grpc.aio.Metadata()
+        return await self._progress.apply(lambda call: call.initial_metadata())
 
     async def wait_for_connection(self) -> None:
-        attempt = None
-        while (following := await self._progress.wait_for_attempt(other_than=attempt)) is not attempt:
-            self._progress.raise_own_status()
-            with suppress(grpc.RpcError):
-                await following.wait_for_connection()
-                return
-            attempt = following
-        await self._progress.raise_for_status()
+        await self._progress.apply(lambda call: call.wait_for_connection())
 
     async def _cancel_with_caller(self, operation: Any) -> Any:
         """Await an operation. As in gRPC, cancelling the task that waits for it cancels the call."""
@@ -347,7 +334,7 @@ class _Call(grpc.aio.Call):
             raise
 
     def __repr__(self) -> str:
-        return f"<{type(self).__name__} {self._progress.status or self._progress.attempt or 'waiting for an instance'}>"
+        return repr(self._progress.call)
 
 
 class _UnaryResponse(_Call):
@@ -355,9 +342,18 @@ class _UnaryResponse(_Call):
         return self._wait_for_response().__await__()
 
     async def _wait_for_response(self) -> Any:
-        await self._cancel_with_caller(self._progress.wait_for_end())
-        self._progress.raise_own_status()
-        return await self._progress.attempt
+        call = await self._cancel_with_caller(self._progress.wait_for_end())
+        try:
+            return await call
+        except grpc.RpcError as error:
+            raise self._progress.explain(error) from None
+
+
+async def _read_response(call: Any) -> Any:
+    """Return the next response or EOF. gRPC's `read` would drop the responses that arrive with the status."""
+    if (response := await anext(aiter(call), grpc.aio.EOF)) is grpc.aio.EOF:
+        await call.wait_for_connection()  # raises the status, also if an earlier read has raised it
+    return response
 
 
 class _StreamResponse(_Call):
@@ -366,7 +362,7 @@ class _StreamResponse(_Call):
             yield response
 
     async def read(self) -> Any:
-        return await self._cancel_with_caller(self._progress.read())
+        return await self._cancel_with_caller(self._progress.apply(_read_response, commits=True))
 
     def __del__(self, _is_finalizing: Callable[[], bool] = sys.is_finalizing) -> None:
         if not _is_finalizing() and hasattr(self, "_progress"):
@@ -375,15 +371,15 @@ class _StreamResponse(_Call):
 
 class _StreamRequest(_Call):
     def __init__(self, method: Method, waits: AsyncWaits, request: Any, options: dict[str, Any]) -> None:
-        self._writes = _Writes() if request is None else None
-        self._has_serializer = method.serializer is not None
-        super().__init__(method, waits, request, options)
+        self._writes = _Writes() if request is None and waits.has_interceptors else None
+        super().__init__(method, waits, self._writes or request, options)
         if self._writes is not None:
-            self._progress.callbacks.append(self._writes.close)
+            self._progress.callbacks.append(self._writes.on_end)
 
     def _keep_requests(self, method: Method, request: Any) -> Requests:
-        source = self._writes or self._iterate(request)
-        return AsyncRequests(source, method.serializer, method.balancer.config.retry_buffer_bytes)
+        if request is None:
+            return WrittenRequests(method.serializer)
+        return AsyncRequests(self._iterate(request), method.serializer, method.balancer.config.retry_buffer_bytes)
 
     async def _iterate(self, requests: AsyncIterable[Any] | Iterable[Any]) -> AsyncIterator[Any]:
         """Yield the requests. As a method, this keeps the call alive meanwhile, as gRPC does."""
@@ -394,22 +390,26 @@ class _StreamRequest(_Call):
             for request in requests:
                 yield request
 
-    def _require_writes(self) -> _Writes:
-        if self._writes is None:
-            raise grpc.aio.UsageError("The iterator and read/write APIs may not be mixed on a single RPC.")
-        return self._writes
-
     async def write(self, request: Any) -> None:
-        writes = self._require_writes()
-        if writes.is_closed:
+        was_done = self.done()
+        try:
+            await self._cancel_with_caller(self._write(request))
+        except asyncio.InvalidStateError:
+            if not self.done() or was_done:
+                raise
+            await self.wait_for_connection()  # as in gRPC, a write that has waited raises the call's status
+
+    async def _write(self, request: Any) -> None:
+        if self._writes is None:
+            await self._progress.apply(lambda call: call.write(request), commits=True)
+        elif self._writes.is_closed or not await self._writes.put(request):
             raise asyncio.InvalidStateError("RPC already finished." if self.done() else "RPC is half closed.")
-        if not (self._has_serializer or isinstance(request, bytes | None)):  # later, gRPC would cancel the call
-            raise TypeError(f"a method without a request serializer takes bytes, not {type(request).__name__}")
-        if not await self._cancel_with_caller(writes.write(request, self.done)):
-            await self._progress.raise_for_status()
 
     async def done_writing(self) -> None:
-        self._require_writes().close()
+        if self._writes is None:
+            await self._cancel_with_caller(self._progress.apply(lambda call: call.done_writing(), commits=True))
+        elif not self._writes.is_closed:
+            await self._cancel_with_caller(self._writes.put(grpc.aio.EOF))
 
 
 class UnaryUnaryCall(_UnaryResponse, grpc.aio.UnaryUnaryCall):  # type: ignore[type-arg]  # not generic in old grpcio

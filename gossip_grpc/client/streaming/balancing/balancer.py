@@ -14,7 +14,7 @@ import threading
 import time
 from collections.abc import Callable
 from typing import Generic, TypeVar
-from weakref import WeakSet
+from weakref import WeakSet, WeakValueDictionary
 
 from grpc import ChannelConnectivity
 
@@ -61,7 +61,7 @@ class Balancer(Generic[S_co]):
         self.lock = ProcessLocal(threading.RLock)
         self.has_had_instances = False
         self.is_closed = False
-        self._connect = connect
+        self.connect = connect
         self._on_change = on_change
         self._instances = InstanceList()
         self._listed: list[S_co] = []
@@ -69,6 +69,8 @@ class Balancer(Generic[S_co]):
         self._unlisted: list[S_co] = []  # neither withdrawn nor on standby, and kept only while nothing is listed
         self._vanished: set[str] = set()  # still listed, because the node that reported them is out of sync
         self._opened: WeakSet[S_co] = WeakSet()
+        self._without_retries: WeakValueDictionary[str, S_co] = WeakValueDictionary()
+        self._empty: S_co | None = None
         self._turn = 0
 
     def update(self, instances: InstanceList) -> None:
@@ -93,11 +95,14 @@ class Balancer(Generic[S_co]):
             instances = InstanceList(one for one in self._instances if str(one) not in withdrawn)
         now = time.monotonic()
         previous = self._standby | {
-            one: now + STANDBY_PERIOD if vanished.issuperset(one.address.split(",")) else now for one in self._listed
+            one: now + STANDBY_PERIOD if vanished.issuperset(one.address.split(",")) else now
+            for one in dict.fromkeys(self._listed)
         }
         reusable = {subchannel.address: subchannel for subchannel in previous}
         accounted_for = withdrawn.union(map(str, instances))
-        listed = [reusable.get(address) or self._open(address) for address in self._list_addresses(instances)]
+        addresses = self.config.assign_subchannels(list(map(str, _nearest_zone(instances)))) if instances else []
+        current = {address: reusable.get(address) or self._open(address) for address in dict.fromkeys(addresses)}
+        listed = [current[address] for address in addresses]
         missing = [one for one in (*previous, *self._unlisted) if accounted_for.isdisjoint(one.address.split(","))]
         self._standby = {one: previous[one] for one in missing if previous.get(one, now) > now}
         self._unlisted = [] if listed else [one for one in missing if one not in self._standby]
@@ -106,28 +111,30 @@ class Balancer(Generic[S_co]):
         self.has_had_instances |= bool(listed)
         self._on_change()
 
-    def _list_addresses(self, instances: InstanceList) -> list[str]:
-        """Return the address of each subchannel for these instances."""
-        addresses = list(map(str, _nearest_zone(instances)))
-        if not (addresses and self.config.is_pooled):
-            return addresses
-        is_ipv6 = addresses[0].startswith("[")  # a gRPC target has one address family
-        return [",".join(sorted(address for address in addresses if address.startswith("[") == is_ipv6))]
-
     def _open(self, address: str, overrides: Options = ()) -> S_co:
-        self._opened.add(subchannel := self._connect(address, (*overrides, *self.config.list_options(address))))
+        self._require_open()
+        self._opened.add(subchannel := self.connect(address, (*overrides, *self.config.list_options(address))))
         subchannel.read_state()  # starts to connect
         return subchannel
 
-    def open_retry_subchannel(self, subchannel: Subchannel) -> Subchannel:
-        """Return a channel to the same instance without gRPC's retry filter, which removes a retry's attempt number.
+    def _require_open(self) -> None:
+        if self.is_closed:
+            raise ValueError("Cannot invoke RPC on closed channel!")
 
-        First attempts need that filter, because it resends the calls that a server has refused with GOAWAY.
-        """
+    def open_empty(self) -> S_co:
+        """Return the subchannel without an address. Raise ValueError if the balancer is closed."""
         with self.lock.get():
-            if subchannel.retry_subchannel is None and not self.is_closed:
-                subchannel.retry_subchannel = self._open(subchannel.address, (("grpc.enable_retries", 0),))
-            return subchannel.retry_subchannel or subchannel
+            self._require_open()
+            if self._empty is None:
+                self._empty = self._open("")
+            return self._empty
+
+    def open_without_retries(self, address: str) -> S_co:
+        """Return a subchannel on which gRPC applies no retry policy. It lasts as long as its calls."""
+        with self.lock.get():
+            if (subchannel := self._without_retries.get(address)) is None:
+                subchannel = self._without_retries[address] = self._open(address, (("grpc.enable_retries", 0),))
+            return subchannel
 
     def seconds_until_expiry(self) -> float:
         """Return the time until the subchannels change without an update. The next use applies that change."""
@@ -141,17 +148,13 @@ class Balancer(Generic[S_co]):
 
     def list_subchannels(self) -> list[S_co]:
         """Return the subchannels that may get new calls."""
-        return [*self._listed, *self._standby]
+        return [*dict.fromkeys(self._listed), *self._standby]
 
-    def pick(self, avoided: Subchannel | None = None) -> tuple[S_co | None, ChannelConnectivity]:
-        """Return the state of the whole channel, after the next connected subchannel or else any listed one.
-
-        Args:
-            avoided: the subchannel of a call's failed attempt, which is picked only if no other one is connected.
-        """
+    def pick(self) -> tuple[S_co | None, ChannelConnectivity]:
+        """Return the next connected subchannel or else any listed one, and the state of the whole channel."""
         start = self._turn
         self._turn += not self.config.is_sticky
-        subchannel, state, skipped = self._search(start, avoided)
+        subchannel, state, skipped = self._search(start)
         self._turn += skipped  # otherwise this instance would also get the turns of the skipped ones
         return subchannel, state
 
@@ -169,25 +172,21 @@ class Balancer(Generic[S_co]):
 
         IDLE means that the next call will connect, because a policy such as ring hash does not connect earlier.
         """
-        return self._search(self._turn, None)[1]
+        return self._search(self._turn)[1]
 
-    def _search(self, start: int, avoided: Subchannel | None) -> tuple[S_co | None, ChannelConnectivity, int]:
+    def _search(self, start: int) -> tuple[S_co | None, ChannelConnectivity, int]:
         self._expire()
         if self.is_closed:
             return None, ChannelConnectivity.SHUTDOWN, 0
         listed, standby = self._listed, self._standby
-        last_resort, best_state = None, ChannelConnectivity.TRANSIENT_FAILURE
+        best_state = ChannelConnectivity.TRANSIENT_FAILURE
         for skipped in range(len(listed)):
             subchannel = listed[(start + skipped) % len(listed)]
             state = subchannel.read_state()
             if state is _READY or (state is ChannelConnectivity.IDLE and self.config.has_grpc_policy):
-                if subchannel is not avoided or self.config.is_sticky:
-                    return subchannel, state, skipped
-                last_resort = subchannel, state, 0
-            elif state in (ChannelConnectivity.IDLE, _CONNECTING):
+                return subchannel, state, skipped
+            if state in (ChannelConnectivity.IDLE, _CONNECTING):
                 best_state = _CONNECTING
-        if last_resort is not None:
-            return last_resort
         if connected := [subchannel for subchannel in standby if subchannel.read_state() is _READY]:
             return connected[start % len(connected)], _READY, 0
         return (listed[start % len(listed)] if listed else None), best_state, 0

@@ -8,18 +8,16 @@ from collections.abc import Callable, Iterator
 from contextlib import suppress
 from contextvars import copy_context
 from functools import partial
-from types import TracebackType
 from typing import Any, Self
 
 import grpc
 
 from gossip_grpc.client.logs import client_log
-from gossip_grpc.client.streaming.balancing.attempts import CANCELLED, CHANNEL_CLOSED, Attempts, Method, Status, Wait
+from gossip_grpc.client.streaming.balancing.attempts import Attempts, Method, Wait
 from gossip_grpc.client.streaming.balancing.blocking_waits import BlockingWaits, QueuedCall
 from gossip_grpc.client.streaming.balancing.requests import BlockingRequests, Requests
+from gossip_grpc.client.transport.pipeline import GRPC_CHANNEL_MODULE
 from gossip_grpc.runtime.process import current_process
-
-_NO_WAIT = Wait(None, 0.0)
 
 
 class BlockingMethod:
@@ -67,35 +65,40 @@ class BlockingMethod:
 
     def _run(self, form: str, args: tuple[Any, ...], options: dict[str, Any]) -> Any:
         waits, attempts = self._admit_call(), self._plan_attempts(args, options)
-        while not isinstance(step := attempts.next_step(), Status):
-            if isinstance(step, Wait):
+        while True:
+            if isinstance(step := attempts.next_step(), Wait):
+                if attempts.time_remaining() == 0:
+                    return attempts.start_placeholder(kind="unary_unary")  # raises DEADLINE_EXCEEDED
                 waits.wait(step)
+                if self._method.balancer.is_closed:
+                    raise _make_closed_error(attempts)
                 continue
             try:
-                response = attempts.start(step, form)
+                return attempts.start(step, form)
             except grpc.RpcError as error:
-                if not (hasattr(error, "code") and _should_retry(attempts, error)):
+                if not (hasattr(error, "code") and _should_start_over(attempts, error)):
                     raise
-            else:
-                attempts.on_end(grpc.StatusCode.OK)
-                return response
-        failed = _Progress(attempts, waits, form)
-        failed.finish(step)
-        raise BlockingCall(failed)
 
 
-def _should_retry(attempts: Attempts, attempt: Any) -> bool:
-    return attempts.may_retry(code := attempt.code()) and attempts.on_failure(
-        code, attempt.details(), attempt.initial_metadata(), attempt.trailing_metadata()
-    )
+def _should_start_over(attempts: Attempts, attempt: Any) -> bool:
+    """Decide about an attempt that has ended. If it is the last one, complete its error message."""
+    if (code := attempt.code()) is not grpc.StatusCode.UNAVAILABLE:
+        return False
+    if attempts.explanation is not None:
+        with suppress(AttributeError):
+            attempt._state.details = attempts.explanation  # noqa: SLF001  programs catch the class of gRPC's own error
+    return attempts.on_failure(code, attempt.details())
 
 
-def _run_callbacks(callbacks: list[Callable[[], object]]) -> None:
-    for callback in callbacks:
-        try:
-            callback()
-        except Exception:  # noqa: BLE001  as in gRPC, the other callbacks still run
-            client_log.exception("the callback of a call has failed")
+def _make_closed_error(attempts: Attempts) -> Any:
+    """Return the error that gRPC raises in a blocked caller when the channel is closed."""
+    subchannel = attempts.method.balancer.connect("", ())
+    with subchannel.channel:
+        error = attempts.start_placeholder("future", "unary_unary", subchannel)
+    error.code()
+    with suppress(KeyError, AttributeError):
+        return sys.modules[GRPC_CHANNEL_MODULE]._InactiveRpcError(error._state)  # noqa: SLF001  as above
+    return error
 
 
 class _Progress:
@@ -104,14 +107,12 @@ class _Progress:
     gRPC's objects are used only without the lock, because a finalizer may want the lock while gRPC holds its own.
 
     Attributes:
-        attempt: the current or last attempt; None while the call waits.
-        status: the end of the call, unless that is the end of `attempt`.
+        call: gRPC's call: the current attempt or the placeholder. Once `is_done` is set, it has the outcome.
     """
 
     def __init__(self, attempts: Attempts, waits: BlockingWaits, form: str) -> None:
         self.attempts = attempts
-        self.attempt: Any = None
-        self.status: Status | None = None
+        self.call: Any = None
         self.is_done = False
         self.process = current_process()
         self.changed = threading.Condition(waits.lock)
@@ -120,76 +121,81 @@ class _Progress:
         self._context = copy_context()  # for the interceptors of tracing libraries
         self._queued: QueuedCall | None = None
         self._callbacks: list[Callable[[], object]] = []
-        self._is_reading = self._is_settling = False
+        self._is_waiting = self._is_cancelled = False
 
     def send(self) -> None:
         """Start the next attempt, or queue the call."""
         step = self.attempts.next_step()
-        if isinstance(step, Status):
-            self.finish(step)
-        elif isinstance(step, Wait):
-            with self.changed:
-                self._queued = None if self.is_done else self._waits.enqueue(step, self._send_later)
-        else:
+        if not isinstance(step, Wait):
             attempt = self.attempts.start(step, self._form)
-            if not hasattr(attempt, "add_done_callback"):
-                attempt = _GeneratorAttempt(attempt)
-            with self.changed:
-                self.attempt, is_cancelled = attempt, self.is_done
-                self.changed.notify_all()
-            if is_cancelled:
-                attempt.cancel()
-            attempt.add_done_callback(lambda _: self._on_attempt_done(attempt))
+            is_call = hasattr(attempt, "add_done_callback")
+            self._switch_to(attempt if is_call else _GeneratorAttempt(attempt, self.attempts))
+            return
+        if not self._is_waiting:
+            self._switch_to(self.attempts.start_placeholder("future", "unary_unary"), is_placeholder=True)
+        with self.changed:
+            self._queued = None if self.is_done else self._waits.enqueue(step, self._resume)
 
-    def _send_later(self) -> None:
+    def _switch_to(self, call: Any, *, is_placeholder: bool = False) -> None:
+        with self.changed:
+            unwanted = call
+            if not self.is_done:
+                unwanted, self.call, self._is_waiting = self.call, call, is_placeholder
+            is_cancelled = self._is_cancelled
+            self.changed.notify_all()
+        if unwanted is not None:
+            unwanted.cancel()
+        if is_cancelled:
+            call.cancel()
+        call.add_done_callback(lambda _: self._on_done(call))
+
+    def _resume(self) -> None:
+        """Send the call when its caller is no longer there to get an exception."""
         try:
             if not self.is_done:
                 self._context.copy().run(self.send)
-        except Exception as error:  # noqa: BLE001  such as invalid metadata; the caller is no longer there to get it
-            is_closed = self.attempts.next_step() is CHANNEL_CLOSED
-            self.finish(CHANNEL_CLOSED if is_closed else Status(grpc.StatusCode.INTERNAL, f"cannot send: {error!r}"))
+        except Exception:  # noqa: BLE001  from an interceptor, unless the call or the channel has just ended
+            if not (self.is_done or self.attempts.method.balancer.is_closed):
+                client_log.exception("cannot send a call that has waited for an instance")
+                self.call.cancel()
 
-    def _on_attempt_done(self, attempt: Any) -> None:
-        if self.attempts.may_retry(attempt.code()):
-            # The decision needs the initial metadata, which this thread of gRPC may still have to deliver.
-            self._waits.enqueue(_NO_WAIT, partial(self._settle, attempt))
-        else:
-            self._settle(attempt)
-
-    def _settle(self, attempt: Any) -> None:
-        """Retry or finish after an attempt has ended. A reader does that itself, because it may have got a response."""
-        with self.changed:
-            if self.attempt is not attempt or self.is_done or self._is_reading or self._is_settling:
-                return
-            self._is_settling = True
-        if not _should_retry(self.attempts, attempt):
-            self.finish(None)
+    def _on_done(self, call: Any) -> None:
+        """Start over, or run the application's callbacks, in the thread in which gRPC runs its own."""
+        if call is not self.call:
+            return
+        if not self._is_cancelled and _should_start_over(self.attempts, call):
+            self._resume()
+        if not self._finish(call):
             return
         with self.changed:
-            self.attempt, self._is_settling = None, False
-        self._send_later()
-
-    def finish(self, status: Status | None, *, defers_callbacks: bool = False) -> bool:
-        """End the call, and return whether it was still running."""
-        with self.changed:
-            if self.is_done:
-                return False
-            self.status, self.is_done, attempt = status, True, self.attempt
             callbacks, self._callbacks = self._callbacks, []
+        for callback in callbacks:
+            try:
+                callback()
+            except Exception:  # noqa: BLE001  as in gRPC, the other callbacks still run
+                client_log.exception("the callback of a call has failed")
+
+    def _finish(self, call: Any) -> bool:
+        """Make the outcome of gRPC's call final, unless another attempt has replaced that call."""
+        with self.changed:
+            if call is not self.call:
+                return False
+            self.is_done = True
             if self._queued is not None:
                 self._waits.dequeue(self._queued)
             self.changed.notify_all()
-        if status is not None and attempt is not None:
-            run_callbacks = partial(_run_callbacks, callbacks)
-            if callbacks and isinstance(attempt, grpc.Call) and attempt.add_callback(run_callbacks):
-                callbacks = []  # gRPC's thread runs them
-            attempt.cancel()
-        self.attempts.on_end(attempt.code() if status is None else status.code)
-        if defers_callbacks and callbacks:
-            with suppress(RuntimeError):  # no thread can start while the interpreter exits
-                self._waits.enqueue(_NO_WAIT, partial(_run_callbacks, callbacks))
-                return True
-        _run_callbacks(callbacks)
+        self.attempts.on_end()
+        return True
+
+    def cancel(self) -> bool:
+        """Cancel the call, and return whether it was still running."""
+        with self.changed:
+            if self.is_done:
+                return False
+            call, self._is_cancelled = self.call, True
+        if not call.cancel():
+            return call is not self.call
+        self._finish(call)
         return True
 
     def add_callback(self, callback: Callable[[], object]) -> bool:
@@ -200,34 +206,33 @@ class _Progress:
             return not self.is_done
 
     def wait_for_attempt(self, other_than: Any = None) -> Any:
-        """Return the next attempt that may still be running. After the end of the call, return its last one or None."""
+        """Return the next attempt, or after the end of the call the gRPC call that has its outcome."""
         with self.changed:
-            self.changed.wait_for(
-                lambda: self.is_done or not (self._is_settling or self.attempt is None or self.attempt is other_than)
-            )
-            return self.attempt
+            self.changed.wait_for(lambda: self.is_done or not (self._is_waiting or self.call is other_than))
+            return self.call
+
+    def wait_for_end(self, timeout: float | None = None) -> Any:
+        """Return the gRPC call that has the outcome."""
+        with self.changed:
+            if not self.changed.wait_for(lambda: self.is_done, timeout):
+                raise grpc.FutureTimeoutError
+            return self.call
 
     def read(self) -> Any:
-        """Return the next response of a stream, or the call's status if that did not come from an attempt."""
-        attempt = None
+        """Return the next response of a stream."""
+        attempt = self.wait_for_attempt()
         while True:
-            with self.changed:
-                attempt = self.wait_for_attempt(other_than=attempt)
-                if self.status is not None:
-                    return self.status
-                self._is_reading, is_last = True, self.is_done
             try:
                 response = next(attempt)
-                self.attempts.requests.commit()
-            except grpc.RpcError:
-                if is_last:
+            except (grpc.RpcError, StopIteration):
+                if attempt.code() is not grpc.StatusCode.UNAVAILABLE:  # gRPC's callback may come much later
+                    self._finish(attempt)
+                if (following := self.wait_for_attempt(other_than=attempt)) is attempt:
                     raise
+                attempt = following
             else:
+                self.attempts.requests.commit()
                 return response
-            finally:
-                self._is_reading = False
-                if attempt.done():
-                    self._settle(attempt)
 
 
 class BlockingCall(grpc.RpcError, grpc.Call, grpc.Future):  # type: ignore[type-arg]  # not generic at run time
@@ -237,59 +242,42 @@ class BlockingCall(grpc.RpcError, grpc.Call, grpc.Future):  # type: ignore[type-
         super().__init__()
         self._progress = progress
 
-    def _wait_for_end(self, timeout: float | None = None) -> Status | None:
-        progress = self._progress
-        with progress.changed:
-            if not progress.changed.wait_for(lambda: progress.is_done, timeout):
-                raise grpc.FutureTimeoutError
-        return progress.status
-
     def result(self, timeout: float | None = None) -> Any:
         """Wait for the response, and return it or raise the call's error."""
-        if (error := self.exception(timeout)) is self:
-            raise error
-        return self._progress.attempt.result()
+        return self._progress.wait_for_end(timeout).result()
 
     def exception(self, timeout: float | None = None) -> Any:
         """Wait for the end of the call, and return its error or None."""
-        if (status := self._wait_for_end(timeout)) is CANCELLED:
-            raise grpc.FutureCancelledError
-        return self._progress.attempt.exception() if status is None else self
+        return self._progress.wait_for_end(timeout).exception()
 
-    def traceback(self, timeout: float | None = None) -> TracebackType | None:
+    def traceback(self, timeout: float | None = None) -> Any:
         """Wait for the end of the call, and return the traceback of its error or None."""
-        if (error := self.exception(timeout)) is None:
-            return None
-        try:
-            raise error  # only raising creates a traceback
-        except Exception as raised:  # noqa: BLE001  an interceptor may have failed
-            return raised.__traceback__
+        return self._progress.wait_for_end(timeout).traceback()
 
     def code(self) -> Any:
         """Wait for the end of the call, and return its status code."""
-        return status.code if (status := self._wait_for_end()) else self._progress.attempt.code()
+        return self._progress.wait_for_end().code()
 
     def details(self) -> Any:
         """Wait for the end of the call, and return the message of its status."""
-        return status.details if (status := self._wait_for_end()) else self._progress.attempt.details()
+        return self._progress.wait_for_end().details()
 
     def debug_error_string(self) -> Any:
         """Wait for the end of the call, and return gRPC's description of its error."""
-        return status.details if (status := self._wait_for_end()) else self._progress.attempt.debug_error_string()
+        return self._progress.wait_for_end().debug_error_string()
 
     def trailing_metadata(self) -> Any:
         """Wait for the end of the call, and return the server's trailing metadata."""
-        return () if self._wait_for_end() else self._progress.attempt.trailing_metadata()
+        return self._progress.wait_for_end().trailing_metadata()
 
     def initial_metadata(self) -> Any:
         """Wait for the server's initial metadata, and return it."""
-        attempt = None
-        while (following := self._progress.wait_for_attempt(other_than=attempt)) is not None:
-            metadata = following.initial_metadata()
-            if metadata or following is attempt or not following.done():
-                return metadata
+        attempt = self._progress.wait_for_attempt()
+        while not (metadata := attempt.initial_metadata()) and attempt.done():
+            if (following := self._progress.wait_for_attempt(other_than=attempt)) is attempt:
+                break
             attempt = following
-        return ()
+        return metadata
 
     def time_remaining(self) -> Any:
         """Return the seconds until the deadline, or None."""
@@ -297,8 +285,7 @@ class BlockingCall(grpc.RpcError, grpc.Call, grpc.Future):  # type: ignore[type-
 
     def cancel(self) -> bool:
         """Cancel the call, and return whether it was still running."""
-        # As in gRPC, another thread runs the callbacks, because they may need a lock that the caller holds.
-        return self._progress.finish(CANCELLED, defers_callbacks=True)
+        return self._progress.cancel()
 
     def close(self) -> None:
         """Cancel the call. Under OpenTelemetry, gRPC's response streams are generators, which end in this way."""
@@ -306,7 +293,7 @@ class BlockingCall(grpc.RpcError, grpc.Call, grpc.Future):  # type: ignore[type-
 
     def cancelled(self) -> bool:
         """Whether the application has cancelled the call."""
-        return self._progress.status is CANCELLED
+        return self._progress.is_done and bool(self._progress.call.cancelled())
 
     def done(self) -> bool:
         """Whether the call has ended."""
@@ -331,56 +318,73 @@ class BlockingCall(grpc.RpcError, grpc.Call, grpc.Future):  # type: ignore[type-
         return self
 
     def __next__(self) -> Any:
-        if isinstance(response := self._progress.read(), Status):
-            raise self
-        return response
+        return self._progress.read()
 
     next = __next__
 
     def __repr__(self) -> str:
-        if (status := self._progress.status) is not None:
-            return f'<RPC that terminated with:\n\tstatus = {status.code}\n\tdetails = "{status.details}"\n>'
-        return repr(self._progress.attempt) if self._progress.is_done else "<RPC in progress>"
+        return repr(self._progress.call) if self._progress.is_done else "<RPC in progress>"
 
     __str__ = __repr__
 
     def __del__(self, _is_finalizing: Callable[[], bool] = sys.is_finalizing) -> None:
         # At exit and in a forked child, a thread that no longer runs may hold the lock.
         if not (self._progress.is_done or _is_finalizing()) and self._progress.process.is_current():
-            self._progress.finish(CANCELLED)  # a finalizer cannot safely start a thread
+            self._progress.cancel()
 
 
 class _GeneratorAttempt:
     """A response stream that an interceptor has replaced with a generator. Only reading it reveals its end."""
 
-    def __init__(self, responses: Iterator[Any]) -> None:
+    def __init__(self, responses: Iterator[Any], attempts: Attempts) -> None:
         self._responses = responses
+        self._attempts = attempts
         self._error: Any = None
-        self._is_done = False
+        self._on_done: Callable[[object], None] | None = None
 
     def __next__(self) -> Any:
-        if self._error is not None:
-            raise self._error
-        try:
-            return next(self._responses)
-        except Exception as error:
-            self._error, self._is_done = error, True
-            raise
+        if self._error is None:
+            try:
+                return next(self._responses)
+            except Exception as error:  # noqa: BLE001  raised below
+                self._end(error)
+        raise self._error
+
+    def _end(self, error: Any) -> None:
+        if self._error is None:
+            self._error = error
+            self._report_end()
+
+    def _report_end(self) -> None:
+        if self._error is not None and (on_done := self._on_done) is not None:
+            self._on_done = None
+            on_done(self)
 
     def done(self) -> bool:
-        return self._is_done
+        return self._error is not None
 
     def code(self) -> Any:
         if isinstance(self._error, grpc.Call):
             return self._error.code()
         return grpc.StatusCode.OK if isinstance(self._error, StopIteration) else grpc.StatusCode.UNKNOWN
 
-    def cancel(self) -> None:
+    def cancel(self) -> bool:
+        if self.done():
+            return False
         with suppress(ValueError, AttributeError):  # another thread is reading, or the iterator has no `close`
             self._responses.close()  # type: ignore[attr-defined]  # as said
+        try:  # the generator has no status, and the callbacks must run in a thread of gRPC
+            self._error = placeholder = self._attempts.start_placeholder("future", "unary_unary")
+        except ValueError:  # the channel is closed
+            self._end(StopIteration())
+        else:
+            placeholder.add_done_callback(lambda _: self._report_end())
+            placeholder.cancel()
+        return True
 
-    def add_done_callback(self, _: object) -> None:
-        """Do nothing, because the reader settles the attempt."""
+    def add_done_callback(self, callback: Callable[[object], None]) -> None:
+        self._on_done = callback
+        self._report_end()
 
     def __getattr__(self, name: str) -> Any:
         """Provide the other accessors of a call, such as `details`, which only a gRPC error has."""

@@ -7,8 +7,6 @@ calls find a connected instance has none of these threads.
 
 from __future__ import annotations
 
-import heapq
-import itertools
 import math
 import threading
 import time
@@ -36,7 +34,7 @@ _REWATCH_PAUSE = 0.005
 class QueuedCall:
     """A future or stream that waits. `resume` is None once the call has left the queue."""
 
-    state: ChannelConnectivity | None
+    state: ChannelConnectivity
     resume: Callable[[], None] | None
 
 
@@ -53,9 +51,7 @@ class BlockingWaits:
         self._changed = threading.Condition(self.lock)
         self._waiting_threads = 0
         self._watched: set[BlockingSubchannel] = set()
-        self._queued: defaultdict[ChannelConnectivity | None, dict[QueuedCall, None]] = defaultdict(dict)
-        self._timers: list[tuple[float, int, QueuedCall]] = []
-        self._numbers = itertools.count()
+        self._queued: defaultdict[ChannelConnectivity, dict[QueuedCall, None]] = defaultdict(dict)
         self._has_dispatcher = False
 
     def notify(self) -> None:
@@ -67,18 +63,16 @@ class BlockingWaits:
         """Block until the wait is over. It may end early, so the caller must check its condition again."""
         with self.lock:
             if not wait.is_over(self._balancer.read_state()):
-                self._sleep(wait.until, watches=wait.state is not None)
+                self._sleep(wait.until)
 
     def enqueue(self, wait: Wait, resume: Callable[[], None]) -> QueuedCall:
-        """Call `resume` in the dispatcher's thread when the wait is over."""
+        """Call `resume` in the dispatcher's thread when the state changes. The call's placeholder has the deadline."""
         call = QueuedCall(wait.state, resume)
         with self.lock:
             if not self._has_dispatcher:
                 self._start_thread("calls", self._dispatch)
                 self._has_dispatcher = True
             self._queued[call.state][call] = None
-            if wait.until < math.inf:
-                heapq.heappush(self._timers, (wait.until, next(self._numbers), call))
             self._changed.notify_all()
         return call
 
@@ -102,15 +96,15 @@ class BlockingWaits:
         for thread in closing:
             thread.join(CLOSE_TIMEOUT)
 
-    def _sleep(self, until: float, *, watches: bool) -> None:
+    def _sleep(self, until: float) -> None:
         timeout = min(until - time.monotonic(), self._balancer.seconds_until_expiry(), threading.TIMEOUT_MAX)
-        if watches and not self._watch_subchannels():
+        if not self._watch_subchannels():
             timeout = min(timeout, WATCH_PERIOD)
-        self._waiting_threads += watches
+        self._waiting_threads += 1
         try:
             self._changed.wait(max(timeout, 0))
         finally:
-            self._waiting_threads -= watches
+            self._waiting_threads -= 1
 
     def _watch_subchannels(self) -> bool:
         """Start the missing watches, and return whether all subchannels have one."""
@@ -147,15 +141,11 @@ class BlockingWaits:
         """Return the calls whose wait is over, with the first one last. None ends the dispatcher."""
         with self.lock:
             while any(self._queued.values()):
-                current, now = self._balancer.read_state(), time.monotonic()
-                states = [state for state in self._queued if Wait(state, now).is_over(current)]
-                due = [call for state in states for call in self._queued[state].copy()]
-                while self._timers and (self._timers[0][0] <= now or self._timers[0][2].resume is None):
-                    due.append(heapq.heappop(self._timers)[2])
-                if due:
+                current = self._balancer.read_state()
+                states = [state for state in self._queued if Wait(state).is_over(current)]
+                if due := [call for state in states for call in self._queued[state].copy()]:
                     return due[::-1]
-                self._sleep(self._timers[0][0] if self._timers else math.inf, watches=bool(self._queued[current]))
-            self._timers.clear()
+                self._sleep(math.inf)
             self._has_dispatcher = False
             return None
 

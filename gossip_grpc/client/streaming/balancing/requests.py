@@ -1,4 +1,4 @@
-"""Keeps the requests of a call, so that another attempt can send them again.
+"""Keeps the requests of a call, so that another attempt can send them if the first one has found no connection.
 
 Each request is serialized when the application hands it over, because the application may then reuse the object.
 Attempts still pass the object to gRPC, for the interceptors of tracing libraries, with a serializer that has the bytes.
@@ -50,6 +50,9 @@ class Requests:
         """Rule out another attempt."""
         self._kept = None
 
+    def cancel_read(self) -> None:
+        """Interrupt the application's iterator, which only an asyncio call can do."""
+
     def rewind(self) -> bool:
         """Queue all requests for another attempt. Return False if the call is committed."""
         with self._lock:
@@ -61,6 +64,14 @@ class Requests:
         """Return the request or the request iterator for the current attempt, and its serializer."""
         feed = _Feed(self)
         return feed.take(), feed.serialize
+
+
+class WrittenRequests(Requests):
+    """The requests of an asyncio call that uses `write`. None is kept, because a completed write commits the call."""
+
+    def open_feed(self) -> tuple[Any, Serializer]:
+        """Return no request iterator, and the serializer."""
+        return None, self.serialize
 
 
 class _Feed:

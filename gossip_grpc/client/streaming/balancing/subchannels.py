@@ -28,14 +28,12 @@ class Subchannel:
     """The asyncio channel to an instance or a pool, and the base of the blocking one.
 
     Attributes:
-        address: HOST:PORT, or several of them with commas for a pool.
-        retry_subchannel: a second channel to the instance, once `Balancer.open_retry_subchannel` has opened it.
+        address: HOST:PORT, several of them with commas for a pool, or nothing for the empty subchannel.
     """
 
     def __init__(self, address: str, channel: Any) -> None:
         self.address = address
         self.channel = channel
-        self.retry_subchannel: Subchannel | None = None
 
     def read_state(self) -> ChannelConnectivity:
         """Return the connectivity, and connect an idle channel."""
@@ -48,9 +46,10 @@ class Subchannel:
         gRPC reports that only in its message. A server may pass on that message from a call of its own, but then the
         message names another address, and the server is still connected.
         """
-        return (
-            code is StatusCode.UNAVAILABLE
-            and details.startswith(_NOT_CONNECTED)
+        if code is not StatusCode.UNAVAILABLE:
+            return False
+        return not self.address or (
+            details.startswith(_NOT_CONNECTED)
             and any(f":{address}:" in unquote(details) for address in self.address.split(","))
             and self.read_state() is not ChannelConnectivity.READY
         )
