@@ -75,6 +75,7 @@ nav:
           - Clients: client-reference.md
           - Data: data-reference.md
           - Service discovery: discovery-reference.md
+          - Membership: membership-reference.md
           - Rate limits: rate-limit-reference.md
           - Windows and macOS: platforms.md
       - Interfaces:
