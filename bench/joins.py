@@ -22,7 +22,7 @@ from bench.children import find_free_port, run_process
 from bench.cluster import NodeProcess, one_node
 from bench.peers import etcd_client, programs
 from bench.peers.etcd_client import EtcdClient
-from bench.results import Benchmark, Measurement, at_most
+from bench.results import Benchmark, Measurement, at_most, divide_by_median
 from gossip_grpc.client import Item
 from gossip_grpc.embedding.node import run_loop
 
@@ -142,7 +142,7 @@ async def _measure(runs: int) -> list[Measurement]:
     ]
     targets = {"gossip-grpc": at_most(MAX_RATIO_TO_ETCD), "keys with a TTL": None} if "etcd" in times else {}
     for who, target in targets.items():
-        ratios = [ours / theirs for (ours, *_), (theirs, *_) in zip(times[who], times["etcd"], strict=True)]
+        ratios = divide_by_median((ours for ours, *_ in times[who]), (theirs for theirs, *_ in times["etcd"]))
         found.append(Measurement("until it serves all keys: ratio", "x etcd", ratios, target, who=who))
     return found
 

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import statistics
-from collections.abc import Callable, Sequence
+from collections.abc import Callable, Iterable, Sequence
 from dataclasses import dataclass, field, replace
 from typing import Any
 
@@ -88,6 +88,12 @@ def repeated(measure: Callable[[], list[Measurement]]) -> Callable[[int], list[M
         return [replace(row[0], values=[value for one in row for value in one.values]) for row in rows]
 
     return run
+
+
+def divide_by_median(values: Iterable[float], baseline: Iterable[float]) -> list[float]:
+    """Ratios whose median is the ratio of the two medians, so that it agrees with the other rows of its table."""
+    median = statistics.median(baseline)
+    return [value / median for value in values]
 
 
 def at_least(bound: float) -> Target:

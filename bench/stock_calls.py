@@ -22,7 +22,7 @@ from bench import processes
 from bench.children import find_free_port, run_process, run_worker
 from bench.cluster import Cluster
 from bench.peers import programs, servers
-from bench.results import Benchmark, Measurement
+from bench.results import Benchmark, Measurement, divide_by_median
 from gossip_grpc.embedding.node import run_loop
 from gossip_grpc.gen.gossip.v1 import common_pb2, counter_pb2, kv_pb2
 
@@ -198,11 +198,11 @@ def run(runs: int) -> list[Measurement]:
         for name, slices in samples[case].items()
     ]
     for name, slices in samples[PUTS].items():
-        ratios = [own.rate / etcd.rate for own, etcd in zip(slices, samples[PUTS][ETCD], strict=True)]
+        ratios = divide_by_median((own.rate for own in slices), (etcd.rate for etcd in samples[PUTS][ETCD]))
         lines.append(Measurement(f"{PUTS.name}: rate", "x etcd", ratios, who=name))
     for case in CPU_CASES:
         for name, slices in samples[case].items():
-            ratios = [own.cpu / floor.cpu for own, floor in zip(slices, samples[case][FLOOR], strict=True)]
+            ratios = divide_by_median((own.cpu for own in slices), (floor.cpu for floor in samples[case][FLOOR]))
             lines.append(Measurement(f"{case.name}: CPU time", "x floor", ratios, who=name))
     return lines
 
