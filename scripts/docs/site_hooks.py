@@ -55,8 +55,9 @@ def on_files(files: Files, config: MkDocsConfig) -> Files:
 
 
 def on_page_markdown(markdown: str, page: Page, config: MkDocsConfig, files: Files) -> str:  # noqa: ARG001 - mkdocs' signature
-    """Rewrite links to files outside docs/ so that they point to the generated pages."""
+    """Rewrite links to files outside docs/ so that they point to the generated pages, and add hints for the search."""
     source = _sources.get(page.file.src_uri, f"docs/{page.file.src_uri}")
+    page.meta.update(_SEARCH_HINTS.get(page.file.src_uri, {}))
 
     def rewrite_link(found: re.Match[str]) -> str:
         target = found["target"]
@@ -74,6 +75,17 @@ def on_page_markdown(markdown: str, page: Page, config: MkDocsConfig, files: Fil
 
     return _LINK.sub(rewrite_link, markdown)
 
+
+_SEARCH_HINTS: dict[str, dict[str, object]] = {
+    "records.md": {"tags": ["compare-and-swap", "CAS", "transaction"]},
+    "cluster-changes.md": {"tags": ["replace", "remove", "move", "decommission", "quorum"]},
+    "api-messages.md": {"search": {"boost": 0.3}},
+    "changelog.md": {"search": {"boost": 0.3}},
+}
+"""Words that readers search for and a guide's headings lack, and long pages that would crowd out the guides.
+
+This is front matter, which is kept here because GitHub would show it above the page.
+"""
 
 _NAMED = {"CHANGELOG.md": "changelog.md", "CONTRIBUTING.md": "contributing.md"}
 """Pages that mkdocs.yml has in its navigation."""

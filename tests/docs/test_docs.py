@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import json
 import re
 import shlex
 import shutil
@@ -147,7 +148,8 @@ def test_the_site_builds_cleanly_with_a_complete_python_reference_and_no_externa
 
     assert done.returncode == 0, done.stderr
     check_python_reference("".join(page.read_text() for page in (tmp_path / "python-api").glob("*.html")))
-    assert (tmp_path / "search" / "search_index.json").exists()
+    index = json.loads((tmp_path / "search" / "search_index.json").read_text())["docs"]
+    assert "compare-and-swap" in next(entry for entry in index if entry["location"] == "records.html")["tags"]
     assert (tmp_path / "source" / "proto" / "gossip" / "v1" / "kv.proto.html").exists()
     for page in tmp_path.rglob("*.html"):
         loaded = re.findall(r"<(?:script|link|img|iframe)\b[^>]*?(?:src|href)=\"?([^\s\">]+)", page.read_text())
