@@ -343,7 +343,7 @@ class _EntryReader:
                 if self._is_json_lines:
                     self._consul.observe(found[0])
             except json.JSONDecodeError as error:
-                number = self._line - error.doc.count("\n") + error.lineno - 1
+                number = max(self._line, 1) - error.doc.count("\n") + error.lineno - 1
                 character = input_files.describe_character(error.doc, error.pos)
                 self.error = f"line {number}: invalid JSON: {error.msg.lower()} at column {error.colno}{character}"
                 return

@@ -53,7 +53,7 @@ def describe_foreign_format(start: bytes, load_command: str) -> str | None:
         )
     elif re.match(r"---\s|[\w./-]+:\s", text):
         return f"the file looks like YAML; convert it to a JSON map, and load that with `{load_command} --map`"
-    elif re.match(r"[^{\[\0-\x1f][^\0-\x1f]*[,;\t]", text):
+    elif re.match(r"[^{\[\0-\x1f][^\0-\x1f]*[,;\t]|(?i:key|value)\s", text):
         return "the file looks like CSV, but its first row must name the columns key and value"
     else:
         return None

@@ -136,7 +136,7 @@ def history(
     if not is_listing and key is None:
         raise click.UsageError("Give a KEY, --prefix, --deleted or --displaced.")
     if not is_listing and since is not None:
-        raise click.UsageError("--since needs --prefix, --deleted or --displaced.")
+        raise click.UsageError("--since needs --displaced, --deleted or --prefix.")
     key = prefix or key or ""
     selection: dict[str, Any] = {"values": values, "since": since, "node_id": node_id, "all_nodes": all_nodes}
     with settings.client() as client:

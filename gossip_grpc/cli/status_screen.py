@@ -32,6 +32,7 @@ def print_screen(problems: Sequence[str], facts: Mapping[str, str], footer: str)
 
 def _fit_problems(problems: Sequence[str], width: int, room: int) -> list[str]:
     """Shorten the longest problems first, so that as many as possible are named."""
+    lines: list[str] = []
     for most_lines in range(room, 0, -1):
         lines = [line for problem in problems for line in _wrap("- ", problem, width, most_lines)]
         if len(lines) <= room:

@@ -265,6 +265,7 @@ class Config:
             accepts=_are_origins,
             allowed="empty, or comma-separated origins such as https://app.example",
             normalize=_normalize_origins,
+            is_list=True,
         ),
         help="Origins from which browser scripts may call the HTTP port (CORS), such as `https://app.example`.",
         trade_off="Scripts from these origins get all the permissions that their visitor has at the node.",
@@ -749,8 +750,8 @@ def load(*, flags: Mapping[str, object], environ: Mapping[str, str], file: Path 
         if setting is None or not setting.flag:
             raise TypeError(f"there is no flag for {name!r}")
         if given not in (None, (), []):
-            is_literal = isinstance(setting.rule, Tags) and isinstance(given, list | tuple)
-            set_value(name, f"flag {setting.flag}", given, Tags().from_flags if is_literal else setting.rule.check)
+            convert = getattr(setting.rule, "from_flags", None) if isinstance(given, list | tuple) else None
+            set_value(name, f"flag {setting.flag}", given, convert or setting.rule.check)
     if readable:
         valid = {name: value for name, value in values.items() if name not in invalid}
         problems += _complete_and_check(valid, lambda name: sources[name])

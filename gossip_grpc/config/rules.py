@@ -109,9 +109,12 @@ class TextRule:
     accepts: Callable[[str], bool]
     allowed: str
     normalize: Callable[[str], str] = str
+    is_list: bool = False
 
     def check(self, value: object) -> object:
-        """Reject other types, and text that does not match."""
+        """Reject other types, and text that does not match. With `is_list`, a list becomes comma-separated text."""
+        if self.is_list and isinstance(value, list | tuple):
+            value = ",".join(map(_require_string, value))
         text = self.normalize(_require_string(value))
         # `isprintable` rejects control characters and lone surrogates, which no message can carry.
         if not text.isprintable() or not self.accepts(text):
@@ -264,10 +267,13 @@ class PrefixList:
     allowed: str = "a list of key prefixes such as users/, or * for all keys"
 
     def check(self, value: object) -> object:
-        """Accept a list, or one text with comma-separated prefixes. Reject patterns, which would match nothing."""
+        """Accept a text with several prefixes, or a list. Reject patterns, which would match nothing.
+
+        An item of a list may have spaces and semicolons. It is still split at commas, as in 0.8.0.
+        """
         if not isinstance(value, str | list | tuple):
             raise ValueError(f"its type is {type(value).__name__}")
-        texts = [value] if isinstance(value, str) else value
+        texts = _split_prefixes(value) if isinstance(value, str) else value
         prefixes = [parsing.unquote(part) for text in texts for part in re.split(r"[,\n]", _require_string(text))]
         if not isinstance(value, str) and "" in value:
             raise ValueError("a prefix is empty")
@@ -277,6 +283,16 @@ class PrefixList:
             if prefix != "*" and ("*" in prefix or prefix.startswith("[")):
                 raise ValueError(f"{format_value(prefix)} is a pattern or a list, and not a prefix")
         return tuple(dict.fromkeys(filter(None, prefixes)))
+
+    def from_flags(self, flags: Iterable[str]) -> object:
+        """Read each flag like an environment variable."""
+        return self.check([prefix for flag in flags for prefix in _split_prefixes(flag) or [flag]])
+
+
+def _split_prefixes(text: str) -> list[str]:
+    """Split a list, except that "users/, my flags/" keeps the meaning that it had in 0.8.0, with a warning."""
+    has_only_commas = "," in text and not re.search(r";|/\s+[^\s,]", text)
+    return [parsing.unquote(text)] if has_only_commas else parsing.split_list(text)
 
 
 @dataclass(frozen=True)
@@ -344,6 +360,10 @@ def likely_mistake(rule: Rule, given: object, value: object) -> str:
         return parsing.duration_warning(given, rule.high)
     if isinstance(rule, DirectoryPath) and _is_misnamed(str(given)):
         return f"{format_value(given)} is read literally, because {value} exists. Move it, and correct the setting"
+    if isinstance(rule, PrefixList) and isinstance(value, tuple):
+        for prefix in value:
+            if len(parsing.split_list(prefix)) > 1:
+                return f"{format_value(prefix)} is read as one prefix. If it is several, separate them with commas"
     if isinstance(value, Mapping) and not isinstance(given, Mapping):
         for name, content in value.items():
             if re.match(r"[^=]*[,;\s][A-Za-z_][^\s,;=]*=", content):

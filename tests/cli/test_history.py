@@ -40,7 +40,7 @@ async def test_a_history_is_listed_with_its_source_and_a_version_is_printed_and_
             (["restore", "other"], 1, "no earlier value"),
             (["history", "k", "--version", rows[0][0]], 1, "is a delete"),
             (["history"], 2, "Give a KEY"),
-            (["history", "k", "--since", "1h"], 2, "--since needs --prefix"),
+            (["history", "k", "--since", "1h"], 2, "--since needs --displaced"),
             (["history", "k", "--prefix", "k"], 2, "either a KEY or --prefix"),
             (["history", "--prefix", "k", "--since", "2999-01-01"], 2, "in the future"),
             (["restore", "--prefix", "k", "--since", "yesterday"], 2, "a duration such as 10m"),

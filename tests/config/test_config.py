@@ -1,6 +1,7 @@
 """The configuration: where values come from, what is refused, and what is said about it."""
 
 import dataclasses
+import json
 import re
 import runpy
 import tomllib
@@ -810,3 +811,29 @@ def test_a_deployment_default_yields_to_other_sources_and_may_be_unknown(tmp_pat
     sources = [(environ, None), (environ, file), (environ | {"GOSSIP_ZONE": "c"}, None)]
     zones = [load(flags={}, environ=given, file=path).config.zone for given, path in sources]
     assert zones == ["a", "b", "c"]
+
+
+LISTS = {
+    "join": ("a:1", "b:2", "c:3"),
+    "history_prefixes": ("users/", "flags/", "job:"),
+    "http_origins": ("https://a.example", "https://b.example", "http://c.example:80"),
+}
+
+
+@pytest.mark.parametrize("name", LISTS)
+def test_every_list_takes_the_documented_spellings(tmp_path: Path, name: str) -> None:
+    defaults = Config()
+    assert {each for each in SETTINGS if isinstance(getattr(defaults, each), tuple)} <= LISTS.keys()
+    items = LISTS[name]
+    texts = [separator.join(items) for separator in (",", ", ", " ", ";", "; ", "\n", "\t")]
+    texts += [f'"{texts[0]}"', f"'{texts[2]}'", "{} {},{}".format(*items), "{},{};{};".format(*items)]
+    results = [loaded(environ={f"GOSSIP_{name.upper()}": text}) for text in texts]
+    results += [loaded(file=toml(tmp_path, f"{name} = {json.dumps(given)}")) for given in (items, *texts)]
+    if SETTINGS[name].flag:
+        results += [loaded({name: flags}) for flags in (items, *((text,) for text in texts))]
+    assert {(getattr(each.config, name), each.warnings) for each in results} in ({(items, ())}, {(texts[0], ())})
+
+
+def test_a_prefix_with_a_space_stays_one_in_a_list_and_gets_a_warning(tmp_path: Path) -> None:
+    result = loaded(file=toml(tmp_path, 'history_prefixes = ["my flags/"]'))
+    assert (result.config.history_prefixes, "as one prefix" in result.warnings[0]) == (("my flags/",), True)

@@ -73,6 +73,12 @@ class Difference(NamedTuple):
 
 CORRECTED_RESULTS = (
     Difference(
+        "0.8.0",
+        "The conversion that `kv load` printed for a JSON map rounded numbers. It now reads maps and CSV itself",
+        """a_foreign_format_is_named_with_a_converter_that_works?JSON?map
+        a_foreign_format_is_named_with_a_converter_that_works*CSV a_suggested_command_keeps_the_prefix*JSON?map""",
+    ),
+    Difference(
         "0.7.0",
         "`kv load` wrote an expired entry over a key that had been renewed since",
         "an_expired_entry_is_still_expired_after_it_is_loaded load_warns_once_about_expiry_times_in_the_past",

@@ -30,6 +30,8 @@ CORRECT_RELEASE = {
     # 0.1.0 kept the quotes that `docker run --env-file` leaves, and took a URL for a relative path.
     r"""^setting (zone|data_dir|\w+_file) (flag |variable |file "\\?)["']""": "0.2.0",
     r"^setting (data_dir|\w+_file) .*https?://": "neither",
+    # 0.8.0 took a list with spaces or semicolons for one prefix, and so kept no history.
+    r"^setting history_prefixes \w+ .*\S[ ;]\S": "neither",
 }
 """Wrong results of releases: a pattern of cases, and the release that reads them correctly. The first match wins."""
 
