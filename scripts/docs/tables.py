@@ -80,7 +80,8 @@ def _commands(context: click.Context) -> Rows:
         arguments = [one.make_metavar(context) for one in command.params if isinstance(one, click.Argument)]
         usage = re.sub(r"\{(.*)\}", lambda found: found[1].replace("|", "/"), " ".join(arguments))
         usage = usage.replace("] [", "] \\[")  # Markdown would read two brackets as a link
-        own = [flag for flag in _options(command) if flag not in _options(root)]
+        shared = _options(root).keys() - {"--version"}  # a command's own --version means something else
+        own = [flag for flag in _options(command) if flag not in shared]
         shown = "[settings](configuration.md)" if {"--config", "--peer-listen"} <= set(own) else codes(own)
         text = first_sentence(command.help or "") + (shown and f"<br>{shown}")
         yield [f"`{context.command_path.strip()}` {usage}".strip(), text]

@@ -11,7 +11,6 @@ import asyncio
 import os
 import re
 import shlex
-import shutil
 import sys
 from pathlib import Path
 
@@ -149,15 +148,12 @@ class Machine:
 
     async def _control_service(self, arguments: list[str]) -> None:
         verb = arguments[0]
-        assert verb in ("start", "stop", "restart", "disable", "clean", "daemon-reload"), verb
+        assert verb in ("start", "stop", "restart", "disable", "daemon-reload"), verb
         if verb in ("stop", "restart", "disable") and self.node:
             if self.node.process.returncode is None:
                 self.node.terminate()
             await self.node.wait()
             self.node = None
-        if verb == "clean":
-            assert not self.node, "systemd cleans only a stopped unit"
-            shutil.rmtree(self.path(STATE), ignore_errors=True)
         if verb in ("start", "restart") and not self.node:
             node = await self._start_node(["--config", str(self.path(CONFIG))], self._service_environment())
             if "--no-block" not in arguments:
