@@ -35,7 +35,7 @@ func isRejection(err error) bool {
 	if _, ok := retryDelay(err); ok && reason != "" {
 		return reason != "SLOW_WATCHER" // only the same node can resume that watch
 	}
-	return reason == "FOREIGN_CLUSTER"
+	return reason == "FOREIGN_CLUSTER" || reason == "NO_MAJORITY"
 }
 
 // retryDelay returns the time after which a node may accept a request that it has rejected.
@@ -81,7 +81,7 @@ func checkEncoding(request proto.Message) error {
 }
 
 // Reason returns the reason of a node's error, such as "KEY_NOT_FOUND". It is empty if the error comes from gRPC or a
-// proxy; a write may then have taken effect.
+// proxy.
 func Reason(err error) string {
 	for _, detail := range status.Convert(err).Details() {
 		if info, ok := detail.(*errdetails.ErrorInfo); ok && info.Domain == "gossip-grpc" {
@@ -97,7 +97,9 @@ type repeatable struct{ grpc.EmptyCallOption }
 // failoverConn is the connection behind a client's stubs.
 type failoverConn struct{ *Client }
 
-func (c failoverConn) Invoke(ctx context.Context, method string, request, response any, options ...grpc.CallOption) error {
+func (c failoverConn) Invoke(ctx context.Context, method string, request, response any, options ...grpc.CallOption) (err error) {
+	isInDoubt := false // whether any attempt may have taken effect
+	defer func() { err = withEffect(err, isInDoubt) }()
 	if _, hasDeadline := ctx.Deadline(); !hasDeadline {
 		var cancel context.CancelFunc
 		ctx, cancel = context.WithTimeout(ctx, callTimeout)
@@ -136,6 +138,10 @@ func (c failoverConn) Invoke(ctx context.Context, method string, request, respon
 		if c.throttle.recordResult(err); err == nil {
 			return nil
 		}
+		isInDoubt = isInDoubt || rule != gossipv1.Retry_RETRY_READ_ONLY && reached.Addr != nil && MayHaveTakenEffect(err)
+		if method != gossipv1.KeyValueService_Apply_FullMethodName && Reason(err) == "MEMBER_UNREACHABLE" {
+			return err // the result that the caller has asked for, as with Ping
+		}
 		isRejected := c.reportFailure(l, err)
 		canRetry := isRejected || Reason(err) == "" && !isPermanent(err) && (canRepeat || reached.Addr == nil)
 		if !canRetry {
@@ -172,7 +178,9 @@ func (c failoverConn) NewStream(ctx context.Context, desc *grpc.StreamDesc, meth
 func (c *Client) reportFailure(l *link, err error) bool {
 	reason := Reason(err)
 	isRejected := isRejection(err)
-	if reason == queueLimit { // the node is healthy, and a move would only take the flood to another one
+	if reason == "MEMBER_UNREACHABLE" { // the node is healthy, and the others would forward to the same member
+		return true
+	} else if reason == queueLimit { // the node is healthy, and a move would only take the flood to another one
 		c.throttle.pause(err)
 	} else if isRejected {
 		l.reportRejection(err)

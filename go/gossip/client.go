@@ -22,6 +22,8 @@ import (
 	"sync/atomic"
 	"time"
 
+	"google.golang.org/grpc"
+
 	gossipv1 "github.com/gossip-grpc/gossip-grpc/gen/go/gossip/v1"
 	"github.com/gossip-grpc/gossip-grpc/go/gossip/internal/choice"
 )
@@ -49,12 +51,17 @@ type Config struct {
 	Logger *slog.Logger
 	// Name identifies the client in `gossip-grpc clients`. The default is PROGRAM@HOST.
 	Name string
+	// Interceptors wrap each attempt of a unary call, whether it is pipelined or not. The first is the outermost.
+	Interceptors []grpc.UnaryClientInterceptor
 }
 
 // Client is a connection to a cluster. It is safe for concurrent use, so create one per process.
 //
 // Unary calls of the stubs fail over, and are retried if their method's rule allows it. Their default deadline is 10
-// seconds. Streams of the stubs do not resume; use Register, WatchPrefix and WatchService for that.
+// seconds. Streams of the stubs do not resume; use Register, Mirror, Subscribe and the watches for that.
+//
+// Concurrent calls for keys, counters, sets and events are pipelined: they share the messages of one stream. A call with
+// outgoing metadata or call options is sent by itself.
 type Client struct {
 	KV        gossipv1.KeyValueServiceClient
 	History   gossipv1.HistoryServiceClient

@@ -27,6 +27,8 @@ const (
 	// With fixed flow control windows, gRPC does not answer each message with a ping, which the node would have to handle.
 	streamWindowBytes, connectionWindowBytes = 1 << 20, 4 << 20
 
+	maxResponseBytes = 16 << 20
+
 	clusterKey, clientKey = "gossip-cluster", "gossip-client"
 )
 
@@ -74,7 +76,9 @@ func (c *Client) openLink(address string) *link {
 		grpc.WithTransportCredentials(transport),
 		grpc.WithPerRPCCredentials(callMetadata{c, l.credentials.token}),
 		grpc.WithNoProxy(),
-		grpc.WithDefaultCallOptions(grpc.MaxCallRecvMsgSize(16<<20)),
+		grpc.WithDefaultCallOptions(grpc.MaxCallRecvMsgSize(maxResponseBytes)),
+		grpc.WithChainUnaryInterceptor(c.config.Interceptors...),
+		grpc.WithChainUnaryInterceptor((&pipeline{ctx: c.ctx}).intercept),
 		grpc.WithStaticStreamWindowSize(streamWindowBytes),
 		grpc.WithStaticConnWindowSize(connectionWindowBytes),
 		grpc.WithKeepaliveParams(keepalive.ClientParameters{Time: 10 * time.Second, Timeout: 5 * time.Second}),

@@ -24,8 +24,7 @@ const (
 // The conditional writers of one site do not overwrite each other. This is no lock: between sites, during a partition,
 // when the deciding member crashes, and against Put, two writes can succeed, and the later one wins.
 //
-// Update never applies a change twice. After an error whose Reason is empty or "OUTCOME_UNKNOWN", the change may have
-// been applied, so read the key before trying again.
+// Update never applies a change twice. If MayHaveTakenEffect holds for its error, read the key before trying again.
 func (c *Client) Update(ctx context.Context, key string, change func(*gossipv1.Entry) (*gossipv1.Value, error)) (*gossipv1.KeyValueServiceApplyResponse, error) {
 	read, err := c.KV.Get(ctx, &gossipv1.KeyValueServiceGetRequest{Key: key})
 	if err != nil && Reason(err) != "KEY_NOT_FOUND" {
@@ -51,7 +50,7 @@ func (c *Client) Update(ctx context.Context, key string, change func(*gossipv1.E
 		}
 		entry = response.Conflict.Entry
 		if conflicts%immediateAttempts == 0 && !sleep(ctx, rand.N(min(time.Duration(conflicts)*backoffPerConflict, maxConflictBackoff))) {
-			return nil, status.FromContextError(ctx.Err()).Err()
+			return nil, withEffect(status.FromContextError(ctx.Err()).Err(), false)
 		}
 	}
 }

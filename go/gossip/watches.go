@@ -15,38 +15,46 @@ import (
 //
 // The sequence ends with ctx, or after an error that a retry cannot fix. It waits out any outage.
 func (c *Client) WatchPrefix(ctx context.Context, prefix string) iter.Seq2[*gossipv1.KeyValueServiceWatchResponse, error] {
-	const reset = gossipv1.KeyValueEventKind_KEY_VALUE_EVENT_KIND_RESET
 	return func(yield func(*gossipv1.KeyValueServiceWatchResponse, error) bool) {
-		token, hasYielded := "", false
 		request := &gossipv1.KeyValueServiceWatchRequest{Prefix: prefix, AllowBatches: true}
-		err := c.keepStreaming(ctx, "watch of "+prefix, request, func(ctx context.Context, l *link, onResponse func()) error {
-			ctx, cancel := bind(ctx, l.inUse)
-			defer cancel()
-			// An interrupted snapshot has no token, and without a token the node sends no RESET.
-			needsReset := hasYielded && token == ""
-			request.ResumeToken = token
-			for event, err := range unbatch(responses(gossipv1.NewKeyValueServiceClient(l.conn).Watch(ctx, request))) {
-				if err != nil {
-					return err
-				}
-				onResponse()
-				if event.Kind == gossipv1.KeyValueEventKind_KEY_VALUE_EVENT_KIND_UNSPECIFIED { // a keepalive
-					continue
-				}
-				if event.ResumeToken != "" || event.Kind == reset {
-					token = event.ResumeToken
-				}
-				if needsReset && !yield(&gossipv1.KeyValueServiceWatchResponse{Kind: reset}, nil) || !yield(event, nil) {
-					break
-				}
-				needsReset, hasYielded = false, true
-			}
-			return nil
-		})
+		err := c.followPrefix(ctx, request, func(event *gossipv1.KeyValueServiceWatchResponse) bool { return yield(event, nil) }, func() {})
 		if err != nil && ctx.Err() == nil {
 			yield(nil, err)
 		}
 	}
+}
+
+func (c *Client) followPrefix(ctx context.Context, request *gossipv1.KeyValueServiceWatchRequest, yield func(*gossipv1.KeyValueServiceWatchResponse) bool, onInterrupted func()) error {
+	const reset = gossipv1.KeyValueEventKind_KEY_VALUE_EVENT_KIND_RESET
+	token, hasYielded := "", false
+	return c.keepStreaming(ctx, "watch of "+request.Prefix, request, func(ctx context.Context, l *link, onResponse func()) error {
+		ctx, cancel := bind(ctx, l.inUse)
+		defer cancel()
+		defer onInterrupted()
+		// An interrupted snapshot has no token, and without a token the node sends no RESET.
+		needsReset := hasYielded && token == ""
+		request.ResumeToken = token
+		for event, err := range unbatch(responses(gossipv1.NewKeyValueServiceClient(l.conn).Watch(ctx, request))) {
+			if Reason(err) == "INVALID_ARGUMENT" { // a token is void once the caller's rights have changed
+				token = ""
+			}
+			if err != nil {
+				return err
+			}
+			onResponse()
+			if event.Kind == gossipv1.KeyValueEventKind_KEY_VALUE_EVENT_KIND_UNSPECIFIED { // a keepalive
+				continue
+			}
+			if event.ResumeToken != "" || event.Kind == reset {
+				token = event.ResumeToken
+			}
+			if needsReset && !yield(&gossipv1.KeyValueServiceWatchResponse{Kind: reset}) || !yield(event) {
+				break
+			}
+			needsReset, hasYielded = false, true
+		}
+		return nil
+	})
 }
 
 // WatchService yields the healthy instances of a service that have all the tags, nearest first, initially and after every

@@ -1,0 +1,40 @@
+package gossip
+
+import (
+	"errors"
+
+	"google.golang.org/grpc/status"
+)
+
+// MayHaveTakenEffect reports whether a call that has failed may have changed data. If it returns false, the call is safe
+// to make again. The exception is PutMany, whose earlier batches stay written.
+func MayHaveTakenEffect(err error) bool {
+	if failure := (*callError)(nil); errors.As(err, &failure) {
+		return failure.mayHaveTakenEffect
+	}
+	switch Reason(err) {
+	case "OUTCOME_UNKNOWN", "NOT_ON_DISK", "INTERNAL":
+		return true
+	case "":
+		_, isFromGRPC := status.FromError(err)
+		return err != nil && isFromGRPC && !isPermanent(err)
+	}
+	return false
+}
+
+// callError is the last error of a call, with what is known from all of its attempts.
+type callError struct {
+	error
+	mayHaveTakenEffect bool
+}
+
+func (e *callError) Unwrap() error              { return e.error }
+func (e *callError) GRPCStatus() *status.Status { return status.Convert(e.error) }
+
+// withEffect wraps an error only if the error alone would mislead.
+func withEffect(err error, mayHaveTakenEffect bool) error {
+	if err == nil || MayHaveTakenEffect(err) == mayHaveTakenEffect {
+		return err
+	}
+	return &callError{err, mayHaveTakenEffect}
+}

@@ -1,0 +1,141 @@
+// The Go program of the contract suite. It runs the requests on its standard input with the package gossip.
+package main
+
+import (
+	"bufio"
+	"cmp"
+	"context"
+	"fmt"
+	"log"
+	"os"
+	"slices"
+	"strconv"
+	"strings"
+	"time"
+
+	gossipv1 "github.com/gossip-grpc/gossip-grpc/gen/go/gossip/v1"
+	"github.com/gossip-grpc/gossip-grpc/go/gossip"
+)
+
+func main() {
+	client, err := gossip.Connect()
+	if err != nil {
+		log.Fatal(err)
+	}
+	defer client.Close()
+	fmt.Println("ready")
+	for lines := bufio.NewScanner(os.Stdin); lines.Scan(); {
+		words := strings.Fields(lines.Text())
+		respond := func(kind string, rest ...string) {
+			fmt.Println(strings.Join(append([]string{words[0], kind}, rest...), " "))
+		}
+		go func() {
+			ctx, cancel := context.WithTimeout(context.Background(), time.Duration(parse(words[1]))*time.Second)
+			defer cancel()
+			result, err := run(ctx, client, words[2], words[3:], func(item ...string) { respond("item", item...) })
+			if err == nil {
+				respond("ok", result...)
+				return
+			}
+			effect := map[bool]string{true: "maybe", false: "no"}[gossip.MayHaveTakenEffect(err)]
+			respond("error", append([]string{cmp.Or(gossip.Reason(err), "-"), effect}, strings.Fields(err.Error())...)...)
+		}()
+	}
+}
+
+func run(ctx context.Context, client *gossip.Client, verb string, arguments []string, emit func(...string)) ([]string, error) {
+	name, forever := arguments[0], context.Background()
+	switch verb {
+	case "get":
+		response, err := client.KV.Get(ctx, &gossipv1.KeyValueServiceGetRequest{Key: name})
+		if gossip.Reason(err) == "KEY_NOT_FOUND" {
+			return nil, nil
+		}
+		return []string{response.GetEntry().GetValue().GetText()}, err
+	case "put":
+		_, err := client.KV.Put(ctx, &gossipv1.KeyValueServicePutRequest{Key: name, Value: text(arguments[1])})
+		return nil, err
+	case "delete":
+		_, err := client.KV.Delete(ctx, &gossipv1.KeyValueServiceDeleteRequest{Key: name})
+		return nil, err
+	case "create":
+		response, err := client.KV.Apply(ctx, &gossipv1.KeyValueServiceApplyRequest{
+			Conditions:     []*gossipv1.Condition{{Key: name, Expected: &gossipv1.Condition_Absent{Absent: true}}},
+			Puts:           []*gossipv1.ApplyPut{{Key: name, Value: text(arguments[1])}},
+			ReturnConflict: true,
+		})
+		return []string{strconv.FormatBool(response.GetConflict() == nil)}, err
+	case "append":
+		_, err := client.Update(ctx, name, func(entry *gossipv1.Entry) (*gossipv1.Value, error) {
+			return text(entry.GetValue().GetText() + arguments[1] + ","), nil
+		})
+		return nil, err
+	case "add":
+		response, err := client.Counter.Add(ctx, &gossipv1.CounterServiceAddRequest{Key: name, Amount: parse(arguments[1])})
+		return []string{fmt.Sprint(response.GetCounter().GetValue())}, err
+	case "publish":
+		_, err := client.Event.Publish(ctx, &gossipv1.EventServicePublishRequest{Topic: name, Payload: text(arguments[1])})
+		return nil, err
+	case "copies":
+		_, err := client.Cluster.WaitForCopies(ctx, &gossipv1.ClusterServiceWaitForCopiesRequest{Nodes: uint32(parse(name))})
+		return nil, err
+	case "register":
+		return nil, client.Register(forever, &gossip.Registration{Service: name, Address: arguments[1], Port: uint32(parse(arguments[2]))})
+	case "resolve":
+		response, err := client.Discovery.Resolve(ctx, &gossipv1.DiscoveryServiceResolveRequest{Service: name})
+		return listAddresses(response.GetInstances()), err
+	case "watch":
+		for instances, err := range client.WatchService(forever, name) {
+			if err != nil {
+				return nil, err
+			}
+			emit(listAddresses(instances)...)
+		}
+	case "subscribe":
+		for response, err := range client.Subscribe(forever, name) {
+			if err != nil {
+				return nil, err
+			} else if response.Event != nil {
+				emit(response.Event.Payload.GetText())
+			}
+		}
+	case "mirror":
+		return nil, followMirror(client.Mirror(forever, name), emit)
+	}
+	return nil, fmt.Errorf("%s is no verb of the contract", verb)
+}
+
+func followMirror(mirror *gossip.Mirror, emit func(...string)) error {
+	if err := mirror.Wait(context.Background()); err != nil {
+		return err
+	}
+	for last := []string(nil); ; time.Sleep(20 * time.Millisecond) {
+		item := []string{map[bool]string{true: "current", false: "stale"}[mirror.Problem() == nil]}
+		for key, entry := range mirror.Snapshot() {
+			item = append(item, key+"="+entry.Value.GetText())
+		}
+		if slices.Sort(item[1:]); !slices.Equal(item, last) {
+			last = item
+			emit(item...)
+		}
+	}
+}
+
+func listAddresses(instances []*gossipv1.Instance) (addresses []string) {
+	for _, instance := range instances {
+		addresses = append(addresses, fmt.Sprint(instance.Address, ":", instance.Port))
+	}
+	return addresses
+}
+
+func text(value string) *gossipv1.Value {
+	return &gossipv1.Value{Kind: &gossipv1.Value_Text{Text: value}}
+}
+
+func parse(word string) int64 {
+	number, err := strconv.ParseInt(word, 10, 64)
+	if err != nil {
+		log.Fatal(err)
+	}
+	return number
+}
