@@ -10,16 +10,13 @@ import asyncio
 import contextlib
 import statistics
 import sys
-import tempfile
 import time
 from collections import defaultdict
-from collections.abc import AsyncIterator
 from typing import Any
 
 import grpc
 
 from bench import data
-from bench.cluster import Cluster
 from bench.peers import programs, servers
 from bench.peers.etcd_client import EtcdClient
 from bench.results import Benchmark, Measurement, at_least
@@ -165,18 +162,11 @@ async def _measure_flood(system: str, server: servers.Server, flood: str) -> dic
         }
 
 
-@contextlib.asynccontextmanager
-async def _nodes_with_disks() -> AsyncIterator[servers.Server]:
-    with tempfile.TemporaryDirectory(prefix="gossip-bench-") as directory:
-        async with Cluster(servers.NODES, {"data_dir": f"{directory}/{{node_id}}"}) as cluster:
-            yield servers.Server(cluster.nodes[0].client_address, [node.pid for node in cluster.nodes])
-
-
 async def _measure(runs: int) -> list[Measurement]:
     values: dict[tuple[str, str, str], list[float]] = defaultdict(list)
     async with contextlib.AsyncExitStack() as running:
         started = dict.fromkeys(
-            ("gossip-grpc", "generated stub"), await running.enter_async_context(_nodes_with_disks())
+            ("gossip-grpc", "generated stub"), await running.enter_async_context(servers.gossip_grpc())
         )
         try:
             started["etcd"] = await running.enter_async_context(servers.etcd())

@@ -32,32 +32,25 @@ def _run(*command: str | Path, cwd: Path) -> None:
         raise Missing(f"`{' '.join(map(str, command))}` failed: {done.stdout.strip()[-500:]}")
 
 
-def _go() -> Path:
-    """Build the Go programs (memberlist and serf nodes, and the write client), and return their directory."""
-    go, buf = _tool("go"), _tool("buf")
-    place = BUILD / "go"
-    shutil.copytree(HERE / "go", place, dirs_exist_ok=True)
-    template = (HERE / "go" / "buf.gen.yaml").read_text().replace("../../../proto", str(ROOT / "proto"))
-    (place / "buf.gen.yaml").write_text(template)
-    _run(buf, "generate", "--timeout", "20m", cwd=place)
-    _run(go, "build", "-o", "bin/", "./members", "./writes", cwd=place)
-    return place / "bin"
+def _go(name: str) -> str:
+    """Build one of the Go programs, and return its path."""
+    _run(_tool("go"), "build", "-o", BUILD / name, f"./{name}", cwd=HERE / "go")
+    return str(BUILD / name)
 
 
 def members(kind: str) -> list[str]:
     """The command that runs a memberlist or serf node."""
-    return [str(_go() / "members"), kind]
+    return [_go("members"), kind]
 
 
 def writes() -> str:
     """The path of the Go write client."""
-    return str(_go() / "writes")
+    return _go("writes")
 
 
 def calls() -> str:
-    """The path of the Go program that makes unary calls. It needs no generated stubs."""
-    _run(_tool("go"), "build", "-o", BUILD / "calls", "./calls", cwd=HERE / "go")
-    return str(BUILD / "calls")
+    """The path of the Go program that makes unary calls."""
+    return _go("calls")
 
 
 def fleet() -> str:

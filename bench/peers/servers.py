@@ -44,8 +44,10 @@ def _running(*commands: Sequence[str]) -> Iterator[list[int]]:
 
 @contextlib.asynccontextmanager
 async def gossip_grpc() -> AsyncIterator[Server]:
-    async with Cluster(NODES) as cluster:
-        yield Server(cluster.nodes[0].client_address, [node.pid for node in cluster.nodes])
+    """A cluster whose nodes have disks, like those of etcd."""
+    with tempfile.TemporaryDirectory(prefix="gossip-bench-") as directory:
+        async with Cluster(NODES, {"data_dir": f"{directory}/{{node_id}}"}) as cluster:
+            yield Server(cluster.nodes[0].client_address, [node.pid for node in cluster.nodes])
 
 
 @contextlib.asynccontextmanager
@@ -82,11 +84,11 @@ async def etcd() -> AsyncIterator[Server]:
 SERVERS = {"gossip-grpc": gossip_grpc, "etcd": etcd, "redis": redis}
 
 
-async def measure(program: str, name: str, server: Server) -> tuple[float, float]:
+async def measure(program: str, name: str, server: Server, callers: int = CALLERS) -> tuple[float, float]:
     """Writes per second from the Go client, and server CPU seconds per write."""
     before = server.cpu_seconds()
     process = await asyncio.create_subprocess_exec(
-        *(program, name, server.address, str(CALLERS), str(SECONDS)), stdout=subprocess.PIPE, stderr=subprocess.PIPE
+        *(program, name, server.address, str(callers), str(SECONDS)), stdout=subprocess.PIPE, stderr=subprocess.PIPE
     )
     output, problem = await process.communicate()
     if process.returncode:

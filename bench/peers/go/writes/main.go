@@ -1,6 +1,6 @@
 // Writes measures how many small writes a server takes from the callers of one client, each waiting for its answer.
 //
-//	writes etcd|redis|gossip-grpc ADDRESS CALLERS SECONDS
+//	writes etcd|redis|gossip-grpc|unary ADDRESS CALLERS SECONDS
 //
 // It prints the writes per second, and how many there were in all.
 package main
@@ -18,9 +18,9 @@ import (
 	"github.com/redis/go-redis/v9"
 	clientv3 "go.etcd.io/etcd/client/v3"
 	"google.golang.org/grpc"
-	"google.golang.org/grpc/credentials/insecure"
 
-	gossipv1 "gossip.example/tour/gen/gossip/v1"
+	gossipv1 "github.com/gossip-grpc/gossip-grpc/gen/go/gossip/v1"
+	"github.com/gossip-grpc/gossip-grpc/go/gossip"
 )
 
 const keys = 1000 // of each caller
@@ -42,21 +42,24 @@ func connect(server, address string) (put, error) {
 	case "redis":
 		client := redis.NewClient(&redis.Options{Addr: address})
 		return func(ctx context.Context, key string) error { return client.Set(ctx, key, value, 0).Err() }, nil
-	case "gossip-grpc":
-		conn, err := grpc.NewClient(address, grpc.WithTransportCredentials(insecure.NewCredentials()))
-		client := gossipv1.NewKeyValueServiceClient(Pipelined(conn))
+	case "gossip-grpc", "unary":
+		client, err := gossip.New(gossip.Config{Addresses: []string{address}})
+		var options []grpc.CallOption
+		if server == "unary" { // a call with an option is not pipelined
+			options = append(options, grpc.EmptyCallOption{})
+		}
 		text := &gossipv1.Value{Kind: &gossipv1.Value_Text{Text: value}}
 		return func(ctx context.Context, key string) error {
-			_, err := client.Put(ctx, &gossipv1.KeyValueServicePutRequest{Key: key, Value: text})
+			_, err := client.KV.Put(ctx, &gossipv1.KeyValueServicePutRequest{Key: key, Value: text}, options...)
 			return err
 		}, err
 	}
-	return nil, fmt.Errorf("%s is none of etcd, redis and gossip-grpc", server)
+	return nil, fmt.Errorf("%s is none of etcd, redis, gossip-grpc and unary", server)
 }
 
 func main() {
 	if len(os.Args) != 5 {
-		fail(fmt.Errorf("usage: writes etcd|redis|gossip-grpc ADDRESS CALLERS SECONDS"))
+		fail(fmt.Errorf("usage: writes etcd|redis|gossip-grpc|unary ADDRESS CALLERS SECONDS"))
 	}
 	callers, err := strconv.Atoi(os.Args[3])
 	fail(err)

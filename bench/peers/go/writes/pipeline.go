@@ -17,7 +17,7 @@ import (
 	"google.golang.org/grpc/status"
 	"google.golang.org/protobuf/proto"
 
-	gossipv1 "gossip.example/tour/gen/gossip/v1"
+	gossipv1 "github.com/gossip-grpc/gossip-grpc/gen/go/gossip/v1"
 )
 
 const (
