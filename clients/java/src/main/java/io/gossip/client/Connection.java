@@ -1,0 +1,243 @@
+package io.gossip.client;
+
+import static java.lang.System.Logger.Level.INFO;
+import static java.lang.System.Logger.Level.WARNING;
+import static java.util.concurrent.TimeUnit.NANOSECONDS;
+import static java.util.stream.Collectors.joining;
+
+import io.gossip.client.Link.Health;
+import io.grpc.Deadline;
+import io.grpc.Status;
+import java.time.Duration;
+import java.util.ArrayList;
+import java.util.LinkedHashMap;
+import java.util.List;
+import java.util.Map;
+import java.util.concurrent.ExecutorService;
+import java.util.concurrent.Executors;
+import java.util.function.BooleanSupplier;
+
+/**
+ * Chooses the one node that all calls and streams use.
+ *
+ * <p>While the current node is not good, a thread dials the addresses in turn, and moves to the first better node. It keeps the
+ * current link until then, because that node may recover, or may still be the best.
+ */
+final class Connection {
+  static final System.Logger LOG = System.getLogger("io.gossip.client");
+
+  private static final Duration CHECK_INTERVAL = Duration.ofMillis(200);
+  private static final Duration MIN_STAY = Duration.ofSeconds(5);
+  private static final int MIN_DIALS_PER_ROUND = 3; // one address may lead to several nodes
+
+  /** Runs the search, the streams, and the calls of stubs. */
+  final ExecutorService threads = Executors.newCachedThreadPool(task -> {
+    var thread = new Thread(task, "gossip-grpc");
+    thread.setDaemon(true);
+    return thread;
+  });
+
+  private final Settings settings;
+  private final List<Link> candidates = new ArrayList<>();
+  private final List<Link> retired = new ArrayList<>();
+  private final Map<String, GossipException> problems = new LinkedHashMap<>(); // of this search, by address
+  private Link current;
+  private int dials; // of this search
+  private Deadline nextDial = Times.after(Duration.ZERO);
+  private Deadline stagger = nextDial;
+  private Deadline staysUntil = nextDial; // in spite of rejections
+  private boolean isClosed;
+
+  Connection(Settings settings) {
+    this.settings = settings;
+    candidates.add(dial()); // here, so that the application gets the error of an unusable file
+    threads.execute(this::run);
+  }
+
+  /** Returns the link in use, once its node responds. Fails without waiting if all nodes reject this client. */
+  synchronized Link awaitLink(Deadline deadline) throws InterruptedException {
+    await(() -> isUp() || isRefused(), deadline);
+    if (!isUp()) {
+      throw problem();
+    }
+    return current;
+  }
+
+  synchronized boolean isUp() {
+    return !isClosed && current != null && current.health() != Health.DOWN;
+  }
+
+  synchronized boolean isClosed() {
+    return isClosed;
+  }
+
+  /** Why no node is available. */
+  synchronized GossipException problem() {
+    if (isClosed) {
+      return new GossipException(Status.CANCELLED, "the client is closed");
+    }
+    var all = new LinkedHashMap<String, GossipException>();
+    candidates.forEach(link -> all.put(link.address, link.problem()));
+    if (current != null) {
+      all.put(current.address, current.problem());
+    }
+    all.putAll(problems);
+    String message = all.values().stream().map(one -> one.getStatus().getDescription()).collect(joining("; ", "no node is available: ", ""));
+    if (!isRefused()) {
+      return new GossipException(Status.UNAVAILABLE, message);
+    }
+    var refusal = problems.values().iterator().next();
+    return new GossipException(refusal.getStatus().withDescription(message), refusal.getTrailers(), false);
+  }
+
+  /** Takes note of a failed call or stream. */
+  synchronized void report(Link link, GossipException error) {
+    if (error.suggestsAnotherNode() && staysUntil.isExpired()) {
+      link.hasRejected = true;
+    } else if (error.reason().equals("UNAUTHENTICATED")) { // a new link reads the token file again
+      link.isExpiring = true;
+    }
+    notifyAll();
+  }
+
+  /** Backs off before a retry, but no longer than until the link is replaced. */
+  synchronized void awaitRetry(Link link, GossipException error, int failures, Deadline deadline) throws InterruptedException {
+    Duration backoff = Times.backoff(failures, Duration.ofSeconds(error.isPermanent() ? 10 : 1));
+    await(() -> link != null && link != current, Times.after(backoff.plus(error.retryDelay())).minimum(deadline));
+  }
+
+  synchronized void close() {
+    isClosed = true;
+    endSearch();
+    if (current != null) {
+      current.retire();
+      retired.add(current);
+    }
+    retired.forEach(link -> link.channel.shutdownNow());
+    threads.shutdown();
+    notifyAll();
+  }
+
+  private synchronized void await(BooleanSupplier condition, Deadline deadline) throws InterruptedException {
+    while (!isClosed && !condition.getAsBoolean() && !deadline.isExpired()) {
+      NANOSECONDS.timedWait(this, deadline.timeRemaining(NANOSECONDS));
+    }
+  }
+
+  private synchronized void wake() {
+    notifyAll();
+  }
+
+  private boolean isRefused() {
+    return problems.keySet().containsAll(settings.addresses()) && problems.values().stream().allMatch(GossipException::isPermanent);
+  }
+
+  private synchronized void run() {
+    while (!isClosed) {
+      if (current != null && current.health() == Health.GOOD && !current.isExpiring && !current.hasRejected) {
+        endSearch();
+      } else {
+        search();
+      }
+      try {
+        wait(CHECK_INTERVAL.toMillis());
+      } catch (InterruptedException stopped) {
+        close();
+      }
+    }
+  }
+
+  private void search() {
+    for (Link candidate : List.copyOf(candidates)) {
+      if (candidate.isConnecting()) {
+        continue;
+      }
+      candidates.remove(candidate);
+      if (isBetter(candidate)) {
+        moveTo(candidate);
+        return;
+      }
+      recordProblem(candidate.address, candidate.problem());
+      discard(candidate);
+    }
+    if (!nextDial.isExpired() || (!candidates.isEmpty() && !stagger.isExpired())) {
+      return;
+    }
+    if (current != null && current.hasRejected && round() > 0) { // no other node is better, until the next rejection
+      current.hasRejected = false;
+      return;
+    }
+    String address = nextAddress();
+    try {
+      candidates.add(dial());
+    } catch (RuntimeException error) { // a file is being replaced, for example
+      recordProblem(address, new GossipException(Status.UNAVAILABLE, address + ": " + error));
+    }
+  }
+
+  private boolean isBetter(Link candidate) {
+    Health here = current == null ? Health.DOWN : current.health();
+    Health there = candidate.health();
+    if (there != here) { // a degraded node is the last resort
+      return there.compareTo(here) > 0 && (there == Health.GOOD || round() > 0);
+    }
+    return there != Health.DOWN && (current.isExpiring || (there == Health.GOOD && !candidate.nodeId().equals(current.nodeId())));
+  }
+
+  private int round() {
+    return dials / Math.max(settings.addresses().size(), MIN_DIALS_PER_ROUND);
+  }
+
+  /** The addresses in order of preference. That of the current link comes last, unless the link only needs renewal. */
+  private String nextAddress() {
+    var order = new ArrayList<>(settings.addresses());
+    if (current != null && order.remove(current.address)) {
+      order.add(current.isExpiring && current.health() == Health.GOOD ? 0 : order.size(), current.address);
+    }
+    return order.get(dials % order.size());
+  }
+
+  private Link dial() {
+    String address = nextAddress();
+    dials++;
+    // The first connection of a JVM is slow, and should not lose against a less preferred address for that.
+    stagger = Times.after(Duration.ofSeconds(current == null ? 3 : 1 + Math.min(round(), 3)));
+    nextDial = Times.after(round() == 0 ? Duration.ZERO : Times.backoff(round(), Duration.ofSeconds(isUp() || isRefused() ? 4 : 1)));
+    return new Link(address, settings, current == null ? null : current.cluster(), this::wake);
+  }
+
+  private void recordProblem(String address, GossipException problem) {
+    if (problems.put(address, problem) == null && !isUp() && problems.keySet().containsAll(settings.addresses())) {
+      LOG.log(WARNING, problem().getMessage());
+    }
+    notifyAll();
+  }
+
+  private void moveTo(Link next) {
+    if (current != null) {
+      LOG.log(INFO, "moving to the node " + next.nodeId() + " at " + next.address + ", from " + current.problem().getStatus().getDescription());
+      if (current.hasRejected && current.health() == Health.GOOD) { // every node may reject the request
+        staysUntil = Times.after(MIN_STAY);
+      }
+      current.retire();
+      retired.removeIf(link -> link.channel.isTerminated());
+      retired.add(current);
+    }
+    current = next;
+    endSearch();
+    nextDial = Times.after(Times.backoff(1, Duration.ofSeconds(1))); // the next connection may fail at once too
+    notifyAll();
+  }
+
+  private void endSearch() {
+    candidates.forEach(Connection::discard);
+    candidates.clear();
+    problems.clear();
+    dials = 0;
+  }
+
+  private static void discard(Link link) {
+    link.retire();
+    link.channel.shutdownNow();
+  }
+}

@@ -1,0 +1,400 @@
+package io.gossip.client;
+
+import static java.lang.System.Logger.Level.WARNING;
+
+import io.gossip.v1.ApplyPut;
+import io.gossip.v1.ClusterServiceGrpc;
+import io.gossip.v1.ClusterServiceWaitForCopiesRequest;
+import io.gossip.v1.Condition;
+import io.gossip.v1.Conflict;
+import io.gossip.v1.CounterServiceAddRequest;
+import io.gossip.v1.CounterServiceGrpc;
+import io.gossip.v1.DiscoveryServiceGrpc;
+import io.gossip.v1.DiscoveryServiceResolveRequest;
+import io.gossip.v1.DiscoveryServiceWatchRequest;
+import io.gossip.v1.Entry;
+import io.gossip.v1.Event;
+import io.gossip.v1.EventServiceGrpc;
+import io.gossip.v1.EventServicePublishRequest;
+import io.gossip.v1.Instance;
+import io.gossip.v1.KeyValueServiceApplyRequest;
+import io.gossip.v1.KeyValueServiceApplyResponse;
+import io.gossip.v1.KeyValueServiceDeleteRequest;
+import io.gossip.v1.KeyValueServiceGetRequest;
+import io.gossip.v1.KeyValueServiceGrpc;
+import io.gossip.v1.KeyValueServicePutRequest;
+import io.gossip.v1.Registration;
+import io.gossip.v1.Value;
+import io.grpc.CallOptions;
+import io.grpc.Channel;
+import io.grpc.Context;
+import io.grpc.Deadline;
+import io.grpc.MethodDescriptor;
+import io.grpc.Status;
+import java.nio.file.Path;
+import java.time.Duration;
+import java.util.Arrays;
+import java.util.List;
+import java.util.Map;
+import java.util.Optional;
+import java.util.UUID;
+import java.util.concurrent.ThreadLocalRandom;
+import java.util.function.Consumer;
+import java.util.function.Function;
+
+/**
+ * A connection to a gossip-grpc cluster. It is thread-safe, so create one per process.
+ *
+ * <p>The client uses one node at a time, and moves all calls and streams when that node fails, hangs or is partitioned. A call
+ * blocks, is retried until its timeout if that is safe, and throws {@link GossipException}.
+ *
+ * <p>A method that opens a stream returns once a node serves that stream, and throws if the node rejects it. In an outage it
+ * returns after the timeout, and the stream keeps trying; see {@link ResumingStream#awaitReady()}.
+ */
+public final class GossipClient implements AutoCloseable {
+  private final Connection connection;
+  private final Calls calls;
+  private final String holder; // identifies this process in registrations
+  private final String zone;
+  private final Duration timeout;
+
+  private GossipClient(Connection connection, Calls calls, String holder, String zone, Duration timeout) {
+    this.connection = connection;
+    this.calls = calls;
+    this.holder = holder;
+    this.zone = zone;
+    this.timeout = timeout;
+  }
+
+  /** Creates a client from the environment; see {@link Builder#environment}. */
+  public static GossipClient connect() {
+    return builder().environment(System.getenv()).build();
+  }
+
+  /** Returns a builder with the defaults: 127.0.0.1:7947, no TLS, and a timeout of 10 seconds. */
+  public static Builder builder() {
+    return new Builder();
+  }
+
+  /** Returns a view of this client with another timeout. Closing either closes both. */
+  public GossipClient withTimeout(Duration timeout) {
+    return new GossipClient(connection, calls, holder, zone, checkTimeout(timeout));
+  }
+
+  /** Returns the channel for generated stubs. Their unary calls fail over like the methods here. Their streams do not resume. */
+  public Channel channel() {
+    return new StubChannel(connection, calls, this::deadline);
+  }
+
+  /** Returns a key's text. Throws IllegalStateException if the value is binary. */
+  public Optional<String> get(String key) {
+    return getEntry(key).map(GossipClient::readText);
+  }
+
+  /** Returns a key's entry, which may have a binary value. */
+  public Optional<Entry> getEntry(String key) {
+    return read(key, deadline());
+  }
+
+  /** Writes a key unconditionally. */
+  public void put(String key, String text) {
+    put(key, toValue(text));
+  }
+
+  /** Writes a key with a value that may be binary. */
+  public void put(String key, Value value) {
+    call(KeyValueServiceGrpc.getPutMethod(), KeyValueServicePutRequest.newBuilder().setKey(key).setValue(value).build(), deadline());
+  }
+
+  /** Writes a key that expires. */
+  public void put(String key, String text, Duration ttl) {
+    var request = KeyValueServicePutRequest.newBuilder().setKey(key).setValue(toValue(text)).setTtl(Times.toMessage(ttl));
+    call(KeyValueServiceGrpc.getPutMethod(), request.build(), deadline());
+  }
+
+  /** Deletes a key, and returns whether it had a value. */
+  public boolean delete(String key) {
+    return call(KeyValueServiceGrpc.getDeleteMethod(), KeyValueServiceDeleteRequest.newBuilder().setKey(key).build(), deadline()).getFound();
+  }
+
+  /** Writes a key unless it has a value, and returns whether it did. Like {@link #update}, this is no lock. */
+  public boolean create(String key, String text) {
+    return !replace(key, Optional.empty(), toValue(text), deadline()).hasConflict();
+  }
+
+  /**
+   * Changes a key's text with a conditional write, and returns the new text. The key keeps its expiry time.
+   *
+   * <p>If another client was faster, {@code change} runs again, so it must have no side effects. A change is never applied twice.
+   * This is no lock: a concurrent {@link #put}, or a write at another site, may still win.
+   */
+  public String update(String key, Function<Optional<String>, String> change) {
+    return updateEntry(key, entry -> toValue(change.apply(entry.map(GossipClient::readText)))).getText();
+  }
+
+  /** Like {@link #update}, for values that may be binary. */
+  public Value updateEntry(String key, Function<Optional<Entry>, Value> change) {
+    Deadline deadline = deadline();
+    Optional<Entry> entry = read(key, deadline);
+    for (int conflicts = 1; ; conflicts++) {
+      Value value = change.apply(entry);
+      var response = replace(key, entry, value, deadline);
+      if (!response.hasConflict()) {
+        return value;
+      }
+      entry = Optional.of(response.getConflict()).filter(Conflict::hasEntry).map(Conflict::getEntry);
+      if (conflicts % 3 == 0) { // not always, because the entry becomes stale during a pause
+        pause(ThreadLocalRandom.current().nextInt(Math.min(3 * conflicts, 250)));
+      }
+      if (deadline.isExpired()) {
+        throw new GossipException(Status.DEADLINE_EXCEEDED, "other clients kept changing " + key + "; nothing was written");
+      }
+    }
+  }
+
+  /** Adds to a counter, and returns its new value. The amount counts once, however often the call is retried. */
+  public long add(String key, long amount) {
+    var request = CounterServiceAddRequest.newBuilder().setKey(key).setAmount(amount);
+    return call(CounterServiceGrpc.getAddMethod(), request.build(), deadline()).getCounter().getValue();
+  }
+
+  /** Publishes an event once, however often the call is retried. */
+  public void publish(String topic, String text) {
+    var request = EventServicePublishRequest.newBuilder().setTopic(topic).setPayload(toValue(text));
+    call(EventServiceGrpc.getPublishMethod(), request.build(), deadline());
+  }
+
+  /**
+   * Waits until {@code nodes} other nodes have all writes that this client has made, also those before a failover.
+   *
+   * <p>A timeout has the reason COPIES_MISSING, and undoes nothing. After SESSION_LOST, write the data again.
+   */
+  public void waitForCopies(int nodes) {
+    if (nodes < 1) {
+      throw new IllegalArgumentException("nodes must be at least 1, but is " + nodes);
+    }
+    call(ClusterServiceGrpc.getWaitForCopiesMethod(), ClusterServiceWaitForCopiesRequest.newBuilder().setNodes(nodes).build(), deadline());
+  }
+
+  /** Returns the healthy instances of a service that have all the tags, nearest first. */
+  public List<Instance> resolve(String service, String... tags) {
+    var request = DiscoveryServiceResolveRequest.newBuilder().setService(service).addAllTags(List.of(tags)).setZone(zone);
+    return call(DiscoveryServiceGrpc.getResolveMethod(), request.build(), deadline()).getInstancesList();
+  }
+
+  /** Registers an instance that listens on an IP address and a port. */
+  public RegisteredInstance register(String service, String address, int port) {
+    return register(Registration.newBuilder().setService(service).setAddress(address).setPort(port).build());
+  }
+
+  /** Registers an instance that may have tags or a health check. */
+  public RegisteredInstance register(Registration registration) {
+    var defaults = Registration.newBuilder().setHolder(holder).setZone(zone);
+    return start(new RegisteredInstance(connection, defaults.mergeFrom(registration).build()));
+  }
+
+  /** Follows the result of {@link #resolve}. The listener gets the first list, and each changed one. */
+  public ServiceWatch watchService(String service, Consumer<List<Instance>> onChange, String... tags) {
+    var request = DiscoveryServiceWatchRequest.newBuilder().setService(service).addAllTags(List.of(tags)).setZone(zone);
+    return start(new ServiceWatch(connection, request.build(), onChange));
+  }
+
+  /** Keeps a local copy of the keys with a prefix. */
+  public Mirror mirror(String prefix) {
+    return mirror(prefix, mirror -> {});
+  }
+
+  /** Keeps a local copy of the keys with a prefix. The listener runs when the copy is loaded, and after changes. */
+  public Mirror mirror(String prefix, Consumer<Mirror> onChange) {
+    return start(new Mirror(connection, prefix, onChange));
+  }
+
+  /** Receives the events of a topic, or of a prefix that ends in {@code *}. A possible loss of events is logged. */
+  public Subscription subscribe(String topic, Consumer<Event> onEvent) {
+    return subscribe(List.of(topic), onEvent, () -> Connection.LOG.log(WARNING, "events of " + topic + " may have been lost"));
+  }
+
+  /** Receives the events of several topics. {@code onGap} runs if events may have been lost, as after a long outage. */
+  public Subscription subscribe(List<String> topics, Consumer<Event> onEvent, Runnable onGap) {
+    return start(new Subscription(connection, topics, onEvent, onGap));
+  }
+
+  /** Ends all calls, streams and registrations. */
+  @Override
+  public void close() {
+    connection.close();
+  }
+
+  static String readText(Entry entry) {
+    if (!entry.getValue().hasText()) {
+      throw new IllegalStateException("the value of " + entry.getKey() + " is binary; use getEntry or updateEntry");
+    }
+    return entry.getValue().getText();
+  }
+
+  private static Value toValue(String text) {
+    return Value.newBuilder().setText(text).build();
+  }
+
+  private static Duration checkTimeout(Duration timeout) {
+    if (timeout.isNegative() || timeout.isZero()) {
+      throw new IllegalArgumentException("the timeout must be positive, but is " + timeout);
+    }
+    return timeout;
+  }
+
+  private static void pause(long millis) {
+    try {
+      Thread.sleep(millis);
+    } catch (InterruptedException interrupted) {
+      Thread.currentThread().interrupt();
+      throw new GossipException(Status.CANCELLED, "the thread was interrupted");
+    }
+  }
+
+  /** A gRPC server's handler passes its own deadline on. */
+  private Deadline deadline() {
+    Deadline inherited = Context.current().getDeadline();
+    return inherited == null ? Times.after(timeout) : inherited.minimum(Times.after(timeout));
+  }
+
+  private <Q, R> R call(MethodDescriptor<Q, R> method, Q request, Deadline deadline) {
+    return calls.call(method, request, CallOptions.DEFAULT.withDeadline(deadline));
+  }
+
+  private <S extends ResumingStream> S start(S stream) {
+    stream.start(deadline());
+    return stream;
+  }
+
+  private Optional<Entry> read(String key, Deadline deadline) {
+    try {
+      return Optional.of(call(KeyValueServiceGrpc.getGetMethod(), KeyValueServiceGetRequest.newBuilder().setKey(key).build(), deadline).getEntry());
+    } catch (GossipException error) {
+      if (error.reason().equals("KEY_NOT_FOUND")) {
+        return Optional.empty();
+      }
+      throw error;
+    }
+  }
+
+  private KeyValueServiceApplyResponse replace(String key, Optional<Entry> expected, Value value, Deadline deadline) {
+    var condition = Condition.newBuilder().setKey(key).setAbsent(true);
+    expected.ifPresent(entry -> condition.setDot(entry.getDot()));
+    var put = ApplyPut.newBuilder().setKey(key).setValue(value).setKeepExpiry(true);
+    var request = KeyValueServiceApplyRequest.newBuilder().addConditions(condition).addPuts(put).setReturnConflict(true);
+    return call(KeyValueServiceGrpc.getApplyMethod(), request.build(), deadline);
+  }
+
+  /** The settings of a client. A later call overrides an earlier one. */
+  public static final class Builder {
+    private List<String> addresses = List.of("127.0.0.1");
+    private boolean usesTls;
+    private Path ca;
+    private Path certificate;
+    private Path key;
+    private String serverName;
+    private String token = "";
+    private Path tokenFile;
+    private String zone = "";
+    private String name = "java@" + System.getenv().getOrDefault("HOSTNAME", "pid-" + ProcessHandle.current().pid());
+    private Duration timeout = Duration.ofSeconds(10);
+
+    private Builder() {}
+
+    /**
+     * Applies GOSSIP_ADDRESS, GOSSIP_TLS_CA, GOSSIP_TLS_CERT, GOSSIP_TLS_KEY, GOSSIP_TLS_NAME, GOSSIP_TOKEN or else
+     * GOSSIP_TOKEN_FILE, and GOSSIP_ZONE. A value may have quotes and spaces around it, and an empty one counts as unset.
+     */
+    public Builder environment(Map<String, String> variables) {
+      Function<String, Optional<String>> read =
+          suffix -> Optional.ofNullable(variables.get("GOSSIP_" + suffix)).map(Builder::unquote).filter(value -> !value.isEmpty());
+      read.apply("ADDRESS").ifPresent(list -> addresses = Arrays.stream(list.split("[,;\\s]+"))
+          .map(item -> unquote(item).replaceAll("(?i)^(https?|grpcs?|tcp)://|/$", "")).filter(item -> !item.isEmpty()).toList());
+      read.apply("TLS_CA").map(Path::of).ifPresent(this::tls);
+      read.apply("TLS_CERT").map(Path::of).ifPresent(file -> clientCertificate(file, read.apply("TLS_KEY").map(Path::of).orElse(null)));
+      read.apply("TLS_NAME").ifPresent(this::serverName);
+      read.apply("TOKEN_FILE").map(Path::of).ifPresent(this::tokenFile);
+      read.apply("TOKEN").ifPresent(this::token);
+      read.apply("ZONE").ifPresent(this::zone);
+      if (!usesTls && read.apply("CLUSTER_KEY_FILE").isPresent()) {
+        throw new IllegalArgumentException(
+            "this client cannot use GOSSIP_CLUSTER_KEY_FILE; set GOSSIP_TLS_CA, and either GOSSIP_TOKEN or GOSSIP_TLS_CERT and GOSSIP_TLS_KEY");
+      }
+      return this;
+    }
+
+    /** Sets one address in front of the nodes, or the nodes' addresses in order of preference, as HOST or HOST:PORT. */
+    public Builder addresses(String... addresses) {
+      this.addresses = List.of(addresses);
+      return this;
+    }
+
+    /** Enables TLS with the JVM's trust store, as for a proxy with a public certificate. */
+    public Builder tls() {
+      usesTls = true;
+      return this;
+    }
+
+    /** Enables TLS with the CA certificate from {@code gossip-grpc key ca}. */
+    public Builder tls(Path ca) {
+      this.ca = ca;
+      return tls();
+    }
+
+    /** Enables TLS with the PEM files from {@code gossip-grpc key client}. */
+    public Builder clientCertificate(Path certificate, Path key) {
+      this.certificate = certificate;
+      this.key = key;
+      return tls();
+    }
+
+    /** Sets the name in the nodes' certificates. The default is gossip-grpc with a CA file, and otherwise the host. */
+    public Builder serverName(String serverName) {
+      this.serverName = serverName;
+      return this;
+    }
+
+    /** Sets the token for nodes with an access file. */
+    public Builder token(String token) {
+      this.token = token;
+      return this;
+    }
+
+    /** Sets a file that has the token. */
+    public Builder tokenFile(Path file) {
+      tokenFile = file;
+      return token("");
+    }
+
+    /** Sets the zone in which this process registers its instances, and whose instances come first in its lookups. */
+    public Builder zone(String zone) {
+      this.zone = zone;
+      return this;
+    }
+
+    /** Sets the name that {@code gossip-grpc clients} shows. */
+    public Builder name(String name) {
+      this.name = name;
+      return this;
+    }
+
+    /** Sets the timeout of a call, including its retries. */
+    public Builder timeout(Duration timeout) {
+      this.timeout = checkTimeout(timeout);
+      return this;
+    }
+
+    /** Creates the client. It connects in the background, so this succeeds even if no node is running. */
+    public GossipClient build() {
+      String authority = serverName != null ? serverName : ca != null ? "gossip-grpc" : "";
+      var connection = new Connection(new Settings(addresses, usesTls, ca, certificate, key, authority, token, tokenFile, name));
+      return new GossipClient(connection, new Calls(connection, addresses.size() > 1), UUID.randomUUID().toString(), zone, timeout);
+    }
+
+    /** {@code docker run --env-file} passes on the quotes in its file. */
+    private static String unquote(String text) {
+      return text.strip().replaceAll("^(?:\"([^\"]*)\"|'([^']*)'|“([^“]*)”)$", "$1$2$3").strip();
+    }
+  }
+}

@@ -1,0 +1,126 @@
+package io.gossip.client;
+
+import com.google.protobuf.Any;
+import com.google.protobuf.InvalidProtocolBufferException;
+import com.google.protobuf.Message;
+import com.google.rpc.ErrorInfo;
+import com.google.rpc.RetryInfo;
+import io.grpc.Metadata;
+import io.grpc.Status;
+import io.grpc.StatusRuntimeException;
+import io.grpc.protobuf.ProtoUtils;
+import java.security.cert.CertificateException;
+import java.time.Duration;
+import java.util.Map;
+import java.util.Optional;
+import java.util.Set;
+
+/** A failed call or stream. Decide by {@link #reason()} and {@link #mayHaveTakenEffect()}, because messages may change. */
+public final class GossipException extends StatusRuntimeException {
+  private static final long serialVersionUID = 1;
+  private static final Metadata.Key<com.google.rpc.Status> DETAILS =
+      Metadata.Key.of("grpc-status-details-bin", ProtoUtils.metadataMarshaller(com.google.rpc.Status.getDefaultInstance()));
+
+  private final boolean mayHaveTakenEffect;
+
+  GossipException(Status status, Metadata trailers, boolean mayHaveTakenEffect) {
+    super(status, trailers == null ? new Metadata() : trailers);
+    this.mayHaveTakenEffect = mayHaveTakenEffect;
+  }
+
+  /** An error that the client has raised by itself, without sending anything. */
+  GossipException(Status status, String message) {
+    this(status.withDescription(message), null, false);
+  }
+
+  /** Converts the error of a stub that uses {@link GossipClient#channel()}. */
+  public static GossipException from(Throwable error) {
+    for (Throwable cause = error; cause != null; cause = cause.getCause()) {
+      if (cause instanceof GossipException known) {
+        return known;
+      }
+    }
+    var failure = new GossipException(Status.fromThrowable(error), Status.trailersFromThrowable(error), false);
+    return failure.withEffect(failure.leavesDoubt());
+  }
+
+  /** The node's reason, such as {@code PERMISSION_DENIED}. Empty if the error comes from gRPC, a proxy or the client. */
+  public String reason() {
+    return findDetail(ErrorInfo.class).map(ErrorInfo::getReason).orElse("");
+  }
+
+  /** The details that the reason comes with. */
+  public Map<String, String> metadata() {
+    return findDetail(ErrorInfo.class).map(ErrorInfo::getMetadataMap).orElse(Map.of());
+  }
+
+  /** Whether any attempt of the call may have changed data. If not, the call is safe to make again. */
+  public boolean mayHaveTakenEffect() {
+    return mayHaveTakenEffect;
+  }
+
+  GossipException withEffect(boolean isPossible) {
+    return new GossipException(getStatus(), getTrailers(), isPossible);
+  }
+
+  /** Adds a context and gRPC's underlying cause to the message, which often says only "io exception". */
+  GossipException describe(String context) {
+    Throwable cause = getCause();
+    while (cause != null && cause.getCause() != null) {
+      cause = cause.getCause();
+    }
+    String message = context + ": " + getStatus().getDescription() + (cause == null ? "" : " (" + cause + ")");
+    if (hasBadCertificate()) {
+      message += "; the node's certificate does not match the client's CA and server name";
+    }
+    return new GossipException(getStatus().withDescription(message), getTrailers(), mayHaveTakenEffect);
+  }
+
+  /** Whether a write that was sent may have been applied in spite of this error. */
+  boolean leavesDoubt() {
+    return reason().isEmpty() ? !isPermanent() : Set.of("OUTCOME_UNKNOWN", "NOT_ON_DISK", "INTERNAL").contains(reason());
+  }
+
+  /** Whether a retry would fail in the same way, until somebody changes the request or the configuration. */
+  boolean isPermanent() {
+    if (!reason().isEmpty()) {
+      return findDetail(RetryInfo.class).isEmpty() && !Set.of("NO_MAJORITY", "MEMBER_UNREACHABLE", "FOREIGN_CLUSTER").contains(reason());
+    }
+    return switch (getStatus().getCode()) {
+      case INVALID_ARGUMENT, NOT_FOUND, UNIMPLEMENTED, UNAUTHENTICATED, PERMISSION_DENIED -> true;
+      case RESOURCE_EXHAUSTED -> getMessage().contains("larger than max"); // otherwise an overloaded server
+      default -> hasBadCertificate();
+    };
+  }
+
+  /** Whether another node may accept what this one has rejected. After the excepted reasons, the node itself is healthy. */
+  boolean suggestsAnotherNode() {
+    return !isPermanent() && !Set.of("", "MEMBER_UNREACHABLE", "QUEUE_LIMIT", "SLOW_WATCHER").contains(reason());
+  }
+
+  Duration retryDelay() {
+    return findDetail(RetryInfo.class).map(info -> Times.toDuration(info.getRetryDelay())).orElse(Duration.ZERO);
+  }
+
+  private boolean hasBadCertificate() {
+    Throwable cause = getCause();
+    while (cause != null && !(cause instanceof CertificateException)) {
+      cause = cause.getCause();
+    }
+    return cause != null;
+  }
+
+  private <T extends Message> Optional<T> findDetail(Class<T> type) {
+    try {
+      var details = getTrailers().get(DETAILS);
+      for (Any detail : (details == null ? com.google.rpc.Status.getDefaultInstance() : details).getDetailsList()) {
+        if (detail.is(type)) {
+          return Optional.of(detail.unpack(type));
+        }
+      }
+      return Optional.empty();
+    } catch (InvalidProtocolBufferException | IllegalArgumentException malformed) {
+      return Optional.empty(); // so the error counts as one without a reason
+    }
+  }
+}

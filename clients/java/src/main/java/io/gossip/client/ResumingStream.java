@@ -1,0 +1,218 @@
+package io.gossip.client;
+
+import static java.lang.System.Logger.Level.ERROR;
+import static java.lang.System.Logger.Level.WARNING;
+import static java.util.concurrent.TimeUnit.NANOSECONDS;
+import static java.util.concurrent.TimeUnit.SECONDS;
+
+import io.grpc.CallOptions;
+import io.grpc.ClientCall;
+import io.grpc.Context;
+import io.grpc.Deadline;
+import io.grpc.Metadata;
+import io.grpc.MethodDescriptor;
+import io.grpc.Status;
+import java.time.Duration;
+import java.util.Optional;
+import java.util.concurrent.BlockingQueue;
+import java.util.concurrent.LinkedBlockingQueue;
+import java.util.function.Consumer;
+
+/**
+ * A stream that follows the client from node to node, and waits out any outage, until it or the client is closed.
+ *
+ * <p>Each stream has one thread, which also runs its listener. A slow listener therefore delays only its own stream.
+ */
+public abstract class ResumingStream implements AutoCloseable {
+  final Connection connection;
+  private final String name;
+  private final Context.CancellableContext open = Context.ROOT.withCancellation();
+  private final Object lock = new Object();
+  private boolean isReady;
+  private volatile GossipException failure; // until the next response
+
+  ResumingStream(Connection connection, String name) {
+    this.connection = connection;
+    this.name = name;
+  }
+
+  /** Follows the stream at one node, by calling {@link #follow}. */
+  abstract void followAt(Link link) throws InterruptedException;
+
+  /** Runs about once a second while the node sends nothing. */
+  void onIdle() {}
+
+  /**
+   * Waits until a node has served the stream for the first time, however long that takes.
+   *
+   * @throws GossipException if the nodes reject the stream, or if it is closed
+   */
+  public void awaitReady() throws InterruptedException {
+    awaitReady(Times.FOREVER);
+  }
+
+  /** Like {@link #awaitReady()}, but returns false after a timeout. */
+  public boolean awaitReady(Duration timeout) throws InterruptedException {
+    return awaitReady(Times.after(timeout));
+  }
+
+  private boolean awaitReady(Deadline deadline) throws InterruptedException {
+    synchronized (lock) {
+      while (!isReady && !deadline.isExpired()) {
+        var error = failure;
+        if (open.isCancelled() || (error != null && error.isPermanent())) {
+          throw problem().orElseThrow().withEffect(false);
+        }
+        NANOSECONDS.timedWait(lock, deadline.timeRemaining(NANOSECONDS));
+      }
+      return isReady;
+    }
+  }
+
+  /** Why no node serves the stream at the moment. */
+  public Optional<GossipException> problem() {
+    if (open.isCancelled()) {
+      return Optional.of(new GossipException(Status.CANCELLED, "the " + name + " is closed"));
+    }
+    return connection.isUp() ? Optional.ofNullable(failure) : Optional.of(connection.problem());
+  }
+
+  /** Ends the stream. A listener that is running may still finish. */
+  @Override
+  public void close() {
+    open.cancel(null);
+    wake();
+  }
+
+  /** Starts the stream, and waits for a node's verdict. An outage is no error, so that a service can start during one. */
+  final void start(Deadline deadline) {
+    if (connection.isClosed()) {
+      throw connection.problem();
+    }
+    connection.threads.execute(this::run);
+    try {
+      if (!awaitReady(deadline)) {
+        Connection.LOG.log(WARNING, "no node has accepted the " + name + " yet; retrying in the background");
+      }
+    } catch (InterruptedException interrupted) {
+      close();
+      Thread.currentThread().interrupt();
+      throw new GossipException(Status.CANCELLED, "the thread was interrupted");
+    } catch (GossipException rejection) {
+      close();
+      throw rejection;
+    }
+  }
+
+  final void markReady() {
+    synchronized (lock) {
+      isReady = true;
+      lock.notifyAll();
+    }
+  }
+
+  /** Runs the application's code, whose exception must not end the stream. */
+  final void notifyListener(Runnable listener) {
+    try {
+      if (!open.isCancelled()) {
+        listener.run();
+      }
+    } catch (RuntimeException error) {
+      Connection.LOG.log(ERROR, "the listener of the " + name + " has failed", error);
+    }
+  }
+
+  /** Returns a context for a call, which ends with this stream at the latest. */
+  final Context.CancellableContext newCallContext() {
+    return open.withCancellation();
+  }
+
+  /**
+   * Makes a call, and passes on its responses. Throws its error, and leaves it to the caller to cancel the context.
+   *
+   * @return true if the node has completed the call, and false if the client has left the link
+   */
+  final <Q, R> boolean follow(Link link, Context context, MethodDescriptor<Q, R> method, Q request, Consumer<R> onResponse)
+      throws InterruptedException {
+    BlockingQueue<Runnable> events = new LinkedBlockingQueue<>(); // bounded, because responses are requested one by one
+    Runnable completed = () -> {};
+    Context previous = context.attach();
+    ClientCall<Q, R> call = link.channel.newCall(method, CallOptions.DEFAULT);
+    context.detach(previous);
+    call.start(new ClientCall.Listener<>() {
+      @Override
+      public void onMessage(R response) {
+        events.add(() -> {
+          failure = null;
+          onResponse.accept(response);
+          call.request(1);
+        });
+      }
+
+      @Override
+      public void onClose(Status status, Metadata trailers) {
+        events.add(status.isOk() ? completed : () -> {
+          throw new GossipException(status, trailers, false).describe(link.address);
+        });
+      }
+    }, new Metadata());
+    call.sendMessage(request);
+    call.halfClose();
+    call.request(1);
+
+    Context.CancellationListener wakeUp = ended -> events.add(() -> {});
+    link.inUse.addListener(wakeUp, Runnable::run);
+    try {
+      while (!link.inUse.isCancelled()) {
+        Runnable event = events.poll(1, SECONDS);
+        if (event == completed) {
+          return true;
+        } else if (event == null) {
+          onIdle();
+        } else {
+          event.run();
+        }
+      }
+      return false;
+    } finally {
+      link.inUse.removeListener(wakeUp);
+    }
+  }
+
+  private void run() {
+    try {
+      for (int failures = 0; !open.isCancelled() && !connection.isClosed(); ) {
+        Link link = null;
+        try {
+          link = connection.awaitLink(Times.after(Duration.ofSeconds(1)));
+          followAt(link);
+        } catch (GossipException error) {
+          boolean isNew = failure == null || !failure.reason().equals(error.reason());
+          failures = isNew ? 0 : failures + 1;
+          failure = error;
+          wake();
+          if (link != null) {
+            connection.report(link, error);
+          }
+          // Even a rejection is retried, because one node's access file may be out of date.
+          if (isNew && error.isPermanent()) {
+            Connection.LOG.log(WARNING, "the " + name + " was rejected: " + error.getMessage());
+          }
+          if (link != null || error.isPermanent()) {
+            connection.awaitRetry(link, error, failures, Times.after(Times.FOREVER));
+          }
+        }
+      }
+    } catch (InterruptedException interrupted) {
+      Thread.currentThread().interrupt();
+    } finally {
+      close();
+    }
+  }
+
+  private void wake() {
+    synchronized (lock) {
+      lock.notifyAll();
+    }
+  }
+}

@@ -1,0 +1,126 @@
+package io.gossip.client;
+
+import static java.util.concurrent.TimeUnit.SECONDS;
+
+import io.gossip.v1.DiscoveryServiceGrpc;
+import io.gossip.v1.DiscoveryServiceWatchRequest;
+import io.gossip.v1.DiscoveryServiceWatchResponse;
+import io.gossip.v1.Instance;
+import io.gossip.v1.InstanceCause;
+import io.gossip.v1.SyncStatus;
+import io.grpc.Deadline;
+import java.time.Duration;
+import java.util.ArrayList;
+import java.util.Collections;
+import java.util.Comparator;
+import java.util.HashMap;
+import java.util.List;
+import java.util.Map;
+import java.util.function.Consumer;
+
+/**
+ * The healthy instances of a service.
+ *
+ * <p>After a restart, nodes sync before the instances have registered again. So an instance that the watch no longer finds after
+ * a reconnect stays in the list until the node has been in sync for 10 seconds.
+ */
+public final class ServiceWatch extends ResumingStream {
+  private static final Duration REREGISTRATION_PERIOD = Duration.ofSeconds(10);
+  private static final long MAX_SYNC_EXTENSION_SECONDS = 4;
+
+  private record Key(String service, String address, int port) {
+    Key(Instance instance) {
+      this(instance.getService(), instance.getAddress(), instance.getPort());
+    }
+  }
+
+  private final DiscoveryServiceWatchRequest request;
+  private final Consumer<List<Instance>> onChange;
+  private final List<Instance> parts = new ArrayList<>();
+  private final Map<Key, Instance> listed = new HashMap<>();
+  private final Map<Key, Instance> missing = new HashMap<>();
+  private Map<String, Integer> zoneRanks = Map.of();
+  private Deadline periodEnd; // null until this call's first list
+  private Deadline missingUntil;
+  private Map<Key, Instance> published;
+  private volatile List<Instance> instances = List.of();
+
+  ServiceWatch(Connection connection, DiscoveryServiceWatchRequest request, Consumer<List<Instance>> onChange) {
+    super(connection, "watch of " + request.getService());
+    this.request = request.toBuilder().setReportSync(true).setAllowDeltas(true).build();
+    this.onChange = onChange;
+  }
+
+  /** Returns the latest list, nearest first, and equally near instances in random order. It is empty until the watch is ready. */
+  public List<Instance> instances() {
+    return instances;
+  }
+
+  @Override
+  void followAt(Link link) throws InterruptedException {
+    periodEnd = null;
+    try (var call = newCallContext()) {
+      follow(link, call, DiscoveryServiceGrpc.getWatchMethod(), request, this::apply);
+    }
+  }
+
+  @Override
+  void onIdle() {
+    if (periodEnd != null && !missing.isEmpty()) {
+      publish();
+    }
+  }
+
+  private void apply(DiscoveryServiceWatchResponse response) {
+    if (response.getUnchanged()) { // a keepalive
+      return;
+    }
+    if (response.getOffset() == 0) {
+      parts.clear();
+    }
+    parts.addAll(response.getInstancesList());
+    if (response.getHasMore()) {
+      return;
+    }
+    if (periodEnd == null) {
+      periodEnd = Times.after(REREGISTRATION_PERIOD);
+      missing.putAll(listed);
+    }
+    if (!response.getIsDelta()) {
+      listed.clear();
+    }
+    for (Instance removed : response.getRemovedList()) {
+      Instance known = listed.remove(new Key(removed));
+      // A restarted node lists a peer's instances from its disk, until that peer is back and doubts them.
+      if (known != null && removed.getCauseCode() == InstanceCause.INSTANCE_CAUSE_UNVERIFIED) {
+        missing.put(new Key(known), known);
+      }
+    }
+    parts.forEach(instance -> listed.put(new Key(instance), instance));
+    missing.keySet().removeIf(listed::containsKey);
+    missingUntil = periodEnd;
+    if (response.getSync().getStatus() == SyncStatus.SYNC_STATUS_IN_SYNC) {
+      Deadline settledAt = Times.after(REREGISTRATION_PERIOD.minus(Times.toDuration(response.getSync().getAge())));
+      missingUntil = settledAt.minimum(periodEnd.offset(MAX_SYNC_EXTENSION_SECONDS, SECONDS));
+    }
+    zoneRanks = response.getZoneRanksMap();
+    publish();
+  }
+
+  private void publish() {
+    if (missingUntil.isExpired()) {
+      missing.clear();
+    }
+    var all = new HashMap<>(missing);
+    all.putAll(listed);
+    if (!all.equals(published)) {
+      published = all;
+      var sorted = new ArrayList<>(all.values());
+      Collections.shuffle(sorted);
+      sorted.sort(Comparator.comparing(instance -> zoneRanks.getOrDefault(instance.getZone(), Integer.MAX_VALUE)));
+      instances = List.copyOf(sorted);
+      markReady();
+      notifyListener(() -> onChange.accept(instances));
+    }
+  }
+}

@@ -1,0 +1,208 @@
+package io.gossip.client;
+
+import static org.junit.jupiter.api.Assertions.assertEquals;
+import static org.junit.jupiter.api.Assertions.assertFalse;
+import static org.junit.jupiter.api.Assertions.assertNull;
+import static org.junit.jupiter.api.Assertions.assertThrows;
+import static org.junit.jupiter.api.Assertions.assertTrue;
+
+import com.google.protobuf.Any;
+import com.google.rpc.ErrorInfo;
+import io.gossip.v1.*;
+import io.grpc.*;
+import io.grpc.netty.shaded.io.grpc.netty.NettyServerBuilder;
+import io.grpc.protobuf.StatusProto;
+import io.grpc.stub.MetadataUtils;
+import io.grpc.stub.ServerCalls;
+import io.grpc.stub.StreamObserver;
+import java.io.IOException;
+import java.io.UncheckedIOException;
+import java.net.InetAddress;
+import java.net.InetSocketAddress;
+import java.nio.file.Path;
+import java.time.Duration;
+import java.util.List;
+import java.util.Map;
+import java.util.concurrent.BlockingQueue;
+import java.util.concurrent.CompletableFuture;
+import java.util.concurrent.ExecutionException;
+import java.util.concurrent.Future;
+import java.util.concurrent.LinkedBlockingQueue;
+import java.util.function.Function;
+import org.junit.jupiter.api.AfterEach;
+import org.junit.jupiter.api.BeforeEach;
+import org.junit.jupiter.api.Test;
+import org.junit.jupiter.api.Timeout;
+
+/** Responses that real nodes send too rarely for a test. tests/stock_clients runs the client against real nodes. */
+@Timeout(120)
+class GossipClientTest {
+  private static final Metadata.Key<String> TRACE = Metadata.Key.of("trace", Metadata.ASCII_STRING_MARSHALLER);
+  private static final Origin ORIGIN = Origin.newBuilder().setNodeId("a").setGeneration(1).build();
+
+  private record Call(Object request, Metadata headers, StreamObserver<Object> responses) {
+    void respond(Object response) {
+      responses.onNext(response);
+      responses.onCompleted();
+    }
+
+    void reject(String reason, Map<String, String> metadata) {
+      var info = ErrorInfo.newBuilder().setReason(reason).putAllMetadata(metadata).build();
+      responses.onError(StatusProto.toStatusRuntimeException(com.google.rpc.Status.newBuilder().setCode(14).addDetails(Any.pack(info)).build()));
+    }
+
+    void breakOff() {
+      responses.onError(Status.UNAVAILABLE.asException());
+    }
+  }
+
+  private final BlockingQueue<Call> calls = new LinkedBlockingQueue<>();
+  private Server node;
+  private GossipClient client;
+
+  @BeforeEach
+  void start() throws IOException {
+    var builder = NettyServerBuilder.forAddress(new InetSocketAddress(InetAddress.getLoopbackAddress(), 0));
+    for (var service : List.of(ClusterServiceGrpc.getServiceDescriptor(), KeyValueServiceGrpc.getServiceDescriptor(), CounterServiceGrpc.getServiceDescriptor())) {
+      var definition = ServerServiceDefinition.builder(service);
+      service.getMethods().forEach(method -> definition.addMethod(script(method)));
+      builder.addService(definition.build());
+    }
+    node = builder.build().start();
+    client = GossipClient.builder().addresses("127.0.0.1:" + node.getPort()).timeout(Duration.ofMinutes(1)).build();
+  }
+
+  @AfterEach
+  void stop() {
+    client.close();
+    node.shutdownNow();
+  }
+
+  @SuppressWarnings("unchecked")
+  private <Q, R> ServerMethodDefinition<Q, R> script(MethodDescriptor<Q, R> method) {
+    return ServerMethodDefinition.create(method, (call, headers) -> ServerCalls.<Q, R>asyncServerStreamingCall((request, responses) -> {
+      var received = new Call(request, headers, (StreamObserver<Object>) responses);
+      if (request instanceof ClusterServiceWatchNodeRequest) {
+        received.responses().onNext(ClusterServiceWatchNodeResponse.newBuilder().setNodeId("a").setIsReady(true)
+            .setSyncStatus(SyncStatus.SYNC_STATUS_IN_SYNC).setTimeout(Times.toMessage(Duration.ofHours(1))).build());
+      } else {
+        calls.add(received);
+      }
+    }).startCall(call, headers));
+  }
+
+  private <T> CompletableFuture<T> begin(Function<GossipClient, T> call) {
+    return CompletableFuture.supplyAsync(() -> call.apply(client), task -> new Thread(task).start());
+  }
+
+  private static GossipException failureOf(Future<?> result) {
+    return GossipException.from(assertThrows(ExecutionException.class, result::get));
+  }
+
+  @Test
+  void aStubRetriesAnIncrementWithItsIdAndMetadata() throws Exception {
+    var headers = new Metadata();
+    headers.put(TRACE, "7");
+    var counters = CounterServiceGrpc.newBlockingStub(client.channel()).withInterceptors(MetadataUtils.newAttachHeadersInterceptor(headers));
+    var result = begin(unused -> counters.add(CounterServiceAddRequest.getDefaultInstance()));
+    Call first = calls.take();
+    first.breakOff();
+    Call second = calls.take();
+    second.respond(CounterServiceAddResponse.newBuilder().setRepeatedRequest(true).build());
+
+    assertTrue(result.get().getRepeatedRequest());
+    assertFalse(((CounterServiceAddRequest) first.request()).getRequestId().isEmpty());
+    assertEquals(first.request(), second.request());
+    assertEquals("7", second.headers().get(TRACE));
+  }
+
+  @Test
+  void anErrorSaysWhetherAnyAttemptMayHaveTakenEffect() throws Exception {
+    var put = KeyValueServiceGrpc.newFutureStub(client.channel()).put(KeyValueServicePutRequest.getDefaultInstance());
+    calls.take().breakOff();
+    assertTrue(failureOf(put).mayHaveTakenEffect());
+
+    var add = begin(client -> client.add("visits", 1));
+    calls.take().breakOff();
+    calls.take().reject("PERMISSION_DENIED", Map.of());
+    assertEquals("PERMISSION_DENIED", failureOf(add).reason());
+    assertTrue(failureOf(add).mayHaveTakenEffect());
+
+    for (String last : List.of("OUTCOME_UNKNOWN", "PERMISSION_DENIED")) {
+      var create = begin(client -> client.create("key", ""));
+      for (String reason : List.of("NO_MAJORITY", "MEMBER_UNREACHABLE", last)) {
+        calls.take().reject(reason, Map.of());
+      }
+      assertEquals(last.equals("OUTCOME_UNKNOWN"), failureOf(create).mayHaveTakenEffect());
+    }
+    assertNull(calls.peek());
+  }
+
+  @Test
+  void aLostWriteFailsEachWaitUntilTheNextWrite() throws Exception {
+    write(5);
+    for (int attempt = 0; attempt < 2; attempt++) {
+      assertEquals(List.of(dot(5)), waitAndLose().getDotsList());
+    }
+    write(20_000);
+    Session session = waitAndLose();
+    assertEquals(List.of(dot(3), dot(20_000)), session.getDotsList());
+    assertEquals(List.of(dot(20_000)), session.getCompleteList());
+  }
+
+  private static Dot dot(long sequence) {
+    return Dot.newBuilder().setOrigin(ORIGIN).setSequence(sequence).build();
+  }
+
+  private void write(long sequence) throws Exception {
+    var result = begin(client -> client.delete("key"));
+    calls.take().respond(KeyValueServiceDeleteResponse.newBuilder().setSession(Session.newBuilder().addDots(dot(sequence))).build());
+    result.get();
+  }
+
+  private Session waitAndLose() throws InterruptedException {
+    var result = CompletableFuture.runAsync(() -> client.waitForCopies(1));
+    Call wait = calls.take();
+    wait.reject("SESSION_LOST", Map.of("lost", "a/1:4-5"));
+    assertEquals("SESSION_LOST", failureOf(result).reason());
+    return ((ClusterServiceWaitForCopiesRequest) wait.request()).getSession();
+  }
+
+  @Test
+  void aMirrorShowsNeitherAPartOfABatchNorTheDataOfAnUnsyncedNode() throws Exception {
+    var seen = new LinkedBlockingQueue<String>();
+    var mirror = begin(client -> client.mirror("", changed -> seen.add(changed.snapshot().keySet().stream().sorted().toList().toString())));
+    Call watch = calls.take();
+    List.of(event("SNAPSHOT", "a"), sync("CURRENT", true), event("PUT", "b").setBatchContinues(true), event("PUT", "c"))
+        .forEach(event -> watch.responses().onNext(event.build()));
+    assertEquals(List.of("[a]", "[a, b, c]"), List.of(seen.take(), seen.take()));
+    assertFalse(mirror.get().isStale());
+
+    watch.breakOff();
+    Call next = calls.take();
+    assertTrue(mirror.get().isStale());
+    List.of(event("RESET", ""), sync("CURRENT", false), event("PUT", "d"), sync("SYNC", true)).forEach(event -> next.responses().onNext(event.build()));
+    assertEquals("[d]", seen.take());
+  }
+
+  private static KeyValueServiceWatchResponse.Builder event(String kind, String key) {
+    return KeyValueServiceWatchResponse.newBuilder().setKind(KeyValueEventKind.valueOf("KEY_VALUE_EVENT_KIND_" + kind)).setKey(key)
+        .setEntry(Entry.newBuilder().setKey(key)).setResumeToken(kind.equals("PUT") ? "token" : "");
+  }
+
+  private static KeyValueServiceWatchResponse.Builder sync(String kind, boolean hasSynced) {
+    var status = hasSynced ? SyncStatus.SYNC_STATUS_IN_SYNC : SyncStatus.SYNC_STATUS_GAVE_UP;
+    return event(kind, "").setSync(SyncState.newBuilder().setHasSynced(hasSynced).setStatus(status));
+  }
+
+  @Test
+  void badSettingsAndAClosedClientFailAtOnce() {
+    for (String address : List.of(",", "host:0", "host:70000", "srv:nodes", "unix:/socket")) {
+      assertThrows(IllegalArgumentException.class, () -> GossipClient.builder().environment(Map.of("GOSSIP_ADDRESS", address)).build());
+    }
+    assertThrows(UncheckedIOException.class, () -> GossipClient.builder().addresses("127.0.0.1:" + node.getPort()).tls(Path.of("missing")).build());
+    client.close();
+    assertFalse(assertThrows(GossipException.class, () -> client.put("key", "")).mayHaveTakenEffect());
+    assertThrows(GossipException.class, () -> client.mirror(""));
+  }
+}

@@ -1,0 +1,80 @@
+import static java.nio.charset.StandardCharsets.UTF_8;
+import static java.util.stream.Collectors.joining;
+
+import io.gossip.client.GossipClient;
+import io.gossip.client.GossipException;
+import io.gossip.client.Mirror;
+import io.gossip.v1.Instance;
+import java.io.BufferedReader;
+import java.io.IOException;
+import java.io.InputStreamReader;
+import java.time.Duration;
+import java.util.List;
+import java.util.function.Consumer;
+
+/** The Java program of the contract suite. It runs the requests on its standard input with the library. */
+public class Contract {
+  public static void main(String[] args) throws IOException {
+    try (var client = GossipClient.connect()) {
+      System.out.println("ready");
+      new BufferedReader(new InputStreamReader(System.in, UTF_8)).lines().forEach(line -> {
+        var thread = new Thread(() -> respond(client, line.split(" ")));
+        thread.setDaemon(true);
+        thread.start();
+      });
+    }
+  }
+
+  static void respond(GossipClient client, String[] words) {
+    Consumer<String> print = line -> System.out.println((words[0] + " " + line).strip());
+    try {
+      var timed = client.withTimeout(Duration.ofSeconds(Math.max(Long.parseLong(words[1]), 1)));
+      String result = run(timed, words[2], List.of(words).subList(3, words.length), item -> print.accept("item " + item));
+      if (result != null) {
+        print.accept("ok " + result);
+      }
+    } catch (GossipException error) {
+      String reason = error.reason().isEmpty() ? "-" : error.reason();
+      print.accept("error " + reason + (error.mayHaveTakenEffect() ? " maybe " : " no ") + error.getMessage().replaceAll("\\s+", " "));
+    } catch (InterruptedException interrupted) {
+      Thread.currentThread().interrupt();
+    }
+  }
+
+  /** Returns the words of a call's result, or null for a stream. */
+  static String run(GossipClient client, String verb, List<String> arguments, Consumer<String> emit) throws InterruptedException {
+    String name = arguments.get(0);
+    switch (verb) {
+      case "get": return client.get(name).orElse("");
+      case "put": client.put(name, arguments.get(1)); return "";
+      case "delete": client.delete(name); return "";
+      case "create": return String.valueOf(client.create(name, arguments.get(1)));
+      case "append": client.update(name, old -> old.orElse("") + arguments.get(1) + ","); return "";
+      case "add": return String.valueOf(client.add(name, Long.parseLong(arguments.get(1))));
+      case "publish": client.publish(name, arguments.get(1)); return "";
+      case "copies": client.waitForCopies(Integer.parseInt(name)); return "";
+      case "register": client.register(name, arguments.get(1), Integer.parseInt(arguments.get(2))); return "";
+      case "resolve": return listAddresses(client.resolve(name));
+      case "watch": client.watchService(name, instances -> emit.accept(listAddresses(instances))); return null;
+      case "subscribe": client.subscribe(name, event -> emit.accept(event.getPayload().getText())); return null;
+      case "mirror": followMirror(client.mirror(name), emit); return null;
+      default: throw new IllegalArgumentException(verb + " is no verb of the contract");
+    }
+  }
+
+  static void followMirror(Mirror mirror, Consumer<String> emit) throws InterruptedException {
+    mirror.awaitReady();
+    for (String last = ""; ; Thread.sleep(20)) {
+      String item = (mirror.isStale() ? "stale " : "current ") + mirror.snapshot().values().stream()
+          .map(entry -> entry.getKey() + "=" + entry.getValue().getText()).sorted().collect(joining(" "));
+      if (!item.equals(last)) {
+        emit.accept(item);
+        last = item;
+      }
+    }
+  }
+
+  static String listAddresses(List<Instance> instances) {
+    return instances.stream().map(instance -> instance.getAddress() + ":" + instance.getPort()).collect(joining(" "));
+  }
+}
