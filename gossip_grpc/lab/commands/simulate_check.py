@@ -51,6 +51,12 @@ class _SeedRange(click.ParamType):  # type: ignore[type-arg]  # not generic befo
     help="Inclusive range of seeds. Each seed generates one schedule.",
 )
 @click.option("--sites", is_flag=True, help="Generate clusters that span sites, over slow, missing and one-way paths.")
+@click.option(
+    "--workload",
+    type=click.Choice(["general", "copies"]),
+    help="What the clients do. `copies` waits for copies and retires nodes, with disks that lag and fail.  "
+    "[default: general, or the one that --plant needs]",
+)
 @click.option("--jobs", type=click.IntRange(1, 1024), help="Number of processes.  [default: one per CPU core]")
 @click.option(
     "--scenario",
@@ -73,6 +79,7 @@ def check(
     settings: SharedOptions,
     seeds: range,
     sites: bool,
+    workload: str | None,
     jobs: int | None,
     scenario: str | None,
     no_shrink: bool,
@@ -106,12 +113,15 @@ def check(
         fail("--seeds and --scenario cannot be combined; use --seed with --scenario", code=EXIT_USAGE)
     if scenario is not None and sites:
         fail("--sites and --scenario cannot be combined; a scenario has its own `site` lines", code=EXIT_USAGE)
+    if workload is not None and (sites or scenario is not None):
+        fail("--workload cannot be combined with --sites or --scenario", code=EXIT_USAGE)
     if scenario is None and is_option_given("seed"):
         fail("--seed requires --scenario; use --seeds to select random schedules", code=EXIT_USAGE)
     if scenario is not None:
         _check_scenario(settings, scenario, seed, plant)
     else:
-        _check_seeds(settings, seeds, jobs, plant, shrinking=not no_shrink, has_sites=sites)
+        workload = workload or faults.WORKLOAD_OF.get(plant or "", "general")
+        _check_seeds(settings, seeds, jobs, plant, shrinking=not no_shrink, has_sites=sites, workload=workload)
 
 
 def _check_scenario(settings: SharedOptions, scenario: str, seed: int, plant: str | None) -> None:
@@ -134,7 +144,14 @@ def _check_scenario(settings: SharedOptions, scenario: str, seed: int, plant: st
 
 
 def _check_seeds(
-    settings: SharedOptions, seeds: range, jobs: int | None, plant: str | None, *, shrinking: bool, has_sites: bool
+    settings: SharedOptions,
+    seeds: range,
+    jobs: int | None,
+    plant: str | None,
+    *,
+    shrinking: bool,
+    has_sites: bool,
+    workload: str,
 ) -> None:
     from gossip_grpc.lab.sim.check import run_seeds  # noqa: PLC0415
     from gossip_grpc.lab.sim.sites.checks import CheckCounts  # noqa: PLC0415
@@ -147,7 +164,7 @@ def _check_seeds(
     try:
         with (
             progress_bar(len(seeds), "Checking") as on_progress,
-            closing(run_seeds(seeds, jobs, plant, has_sites=has_sites)) as batches,
+            closing(run_seeds(seeds, jobs, plant, has_sites=has_sites, workload=workload)) as batches,
         ):
             for batch in batches:
                 done += batch.seeds

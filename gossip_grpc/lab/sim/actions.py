@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections.abc import Callable
 from dataclasses import replace
 from random import Random
-from typing import ClassVar
+from typing import TYPE_CHECKING, ClassVar
 
 from xxhash import xxh3_64_intdigest
 
@@ -20,6 +20,7 @@ from gossip_grpc.lab.sim.host import SimulatedHost
 from gossip_grpc.lab.sim.schedule import (
     ANY,
     CLIENT_VERBS,
+    COPY_VERBS,
     NON_VOTER,
     SERIES_VERBS,
     SERVICE_VERBS,
@@ -31,6 +32,9 @@ from gossip_grpc.lab.sim.schedule import (
 from gossip_grpc.lab.sim.sessions import SessionClients
 from gossip_grpc.lab.sim.trace import TraceRecorder
 from gossip_grpc.lab.sim.world import World
+
+if TYPE_CHECKING:
+    from gossip_grpc.lab.sim.copies.workload import CopiesWorkload
 
 MAX_AGREE_POLLS = 1_000
 """Approximate maximum number of convergence checks for one `agree` action."""
@@ -44,12 +48,18 @@ class Simulation(World):
 
     Attributes:
         checker: the function that a `check` action runs; by default `checkers.check_invariants`.
+        copies: the clients that wait for copies, if the schedule has any.
     """
 
     def __init__(self, schedule: Schedule, seed: int, *, trace: TraceRecorder | None = None) -> None:
         super().__init__(schedule, seed, trace=trace)
         self.checker: Callable[[World], list[str]] = checkers.check_invariants
         self._clients = SessionClients(self)
+        self.copies: CopiesWorkload | None = None
+        if any(action.verb in COPY_VERBS for action in schedule.actions):
+            from gossip_grpc.lab.sim.copies import workload  # noqa: PLC0415  it imports the client, and so gRPC
+
+            self.copies = workload.CopiesWorkload(self, lambda host: self.apply(Action(0.0, "leave", (host.name,))))
         for action in schedule.actions:
             self.events.at(action.time, self.apply, action)
         for repeat in schedule.repeats:
@@ -63,6 +73,8 @@ class Simulation(World):
             self._run_client_action(action)
         elif self.services is not None and action.verb in SERVICE_VERBS:
             self.services.apply(action)
+        elif self.copies is not None and action.verb in COPY_VERBS:
+            self.copies.apply(action)
         else:
             self._actions[action.verb](self, action)
 

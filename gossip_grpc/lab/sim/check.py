@@ -16,12 +16,16 @@ from time import process_time
 from gossip_grpc.lab.sim import faults
 from gossip_grpc.lab.sim.actions import Simulation
 from gossip_grpc.lab.sim.checkers import check_end, check_invariants
+from gossip_grpc.lab.sim.copies.generate import generate_copies
 from gossip_grpc.lab.sim.generate import generate
 from gossip_grpc.lab.sim.monitor import WorldMonitor
 from gossip_grpc.lab.sim.schedule import Schedule, format_action, parse
 from gossip_grpc.lab.sim.sites.checks import CheckCounts
 from gossip_grpc.lab.sim.sites.generate import generate_sites
 from gossip_grpc.platforms.signals import block_interrupts
+
+WORKLOADS: dict[str, Callable[[int], str]] = {"general": generate, "copies": generate_copies}
+"""The generators of schedules, by the value of `--workload`."""
 
 _BATCH_SIZE = 25
 """Seeds per task of a worker process."""
@@ -148,9 +152,9 @@ def _run_to_the_end(world: Simulation, schedule: Schedule) -> None:
         world.run_until(min(world.now + _AGREE_POLL_INTERVAL, schedule.end))
 
 
-def run_seed(seed: int, *, has_sites: bool = False) -> CheckedSchedule:
-    """Run the schedule of a seed, or its schedule with sites."""
-    return run(generate_sites(seed) if has_sites else generate(seed), seed)
+def run_seed(seed: int, *, has_sites: bool = False, workload: str = "general") -> CheckedSchedule:
+    """Run the schedule of a seed for a workload, or its schedule with sites."""
+    return run(generate_sites(seed) if has_sites else WORKLOADS[workload](seed), seed)
 
 
 def with_plant(name: str | None) -> AbstractContextManager[None]:
@@ -180,11 +184,13 @@ class BatchResult:
     site_checks: CheckCounts = field(default_factory=CheckCounts)
 
 
-def run_batch(seeds: Sequence[int], plant: str | None = None, *, has_sites: bool = False) -> BatchResult:
+def run_batch(
+    seeds: Sequence[int], plant: str | None = None, *, has_sites: bool = False, workload: str = "general"
+) -> BatchResult:
     """Run some seeds in this process, with a planted fault if one is named."""
     start = process_time()
     with with_plant(plant):
-        outcomes = [run_seed(seed, has_sites=has_sites) for seed in seeds]
+        outcomes = [run_seed(seed, has_sites=has_sites, workload=workload) for seed in seeds]
     return BatchResult(
         len(outcomes),
         tuple(outcome for outcome in outcomes if outcome.has_failed),
@@ -198,7 +204,12 @@ def run_batch(seeds: Sequence[int], plant: str | None = None, *, has_sites: bool
 
 
 def run_seeds(
-    seeds: range, jobs: int | None = None, plant: str | None = None, *, has_sites: bool = False
+    seeds: range,
+    jobs: int | None = None,
+    plant: str | None = None,
+    *,
+    has_sites: bool = False,
+    workload: str = "general",
 ) -> Generator[BatchResult, None, None]:
     """Run seeds in a process pool (by default one process per core), and yield the result of each batch.
 
@@ -206,7 +217,7 @@ def run_seeds(
     """
     batches = [seeds[start : start + _BATCH_SIZE] for start in range(0, len(seeds), _BATCH_SIZE)]
     jobs = min(jobs or os.cpu_count() or 1, len(batches))
-    run_one = partial(run_batch, plant=plant, has_sites=has_sites)
+    run_one = partial(run_batch, plant=plant, has_sites=has_sites, workload=workload)
     if jobs <= 1:
         yield from map(run_one, batches)
         return

@@ -24,10 +24,7 @@ from gossip_grpc.lab.sim.events import EventQueue
 from gossip_grpc.peers import urgent
 from gossip_grpc.peers.links import WriteFrames
 from gossip_grpc.peers.protocol import PeerProtocol
-from gossip_grpc.storage.writer import COMMIT_DELAY, DISK_WAIT_TIMEOUT, RETRY_INTERVAL
-
-SEQUENCE_RESERVE = 10
-"""The sequences that a node skips after a crash, beyond those that it has used."""
+from gossip_grpc.storage.writer import COMMIT_DELAY, DISK_WAIT_TIMEOUT, RETRY_INTERVAL, SEQUENCE_RESERVE
 
 OnCommit = Callable[[bool], object]
 """Called with whether the commit has succeeded."""

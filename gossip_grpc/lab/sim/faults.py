@@ -51,6 +51,7 @@ from gossip_grpc.discovery import instances as instances_module
 from gossip_grpc.discovery.deadlines import Deadlines
 from gossip_grpc.lab.planting import Patch, apply_patches, patch_attribute
 from gossip_grpc.lab.sim import calls as calls_module
+from gossip_grpc.lab.sim.copies import faults as copy_faults
 from gossip_grpc.lab.sim.host import SimulatedHost
 
 
@@ -874,6 +875,10 @@ FAULTS: dict[str, Callable[[], list[Patch]]] = {
         uncommitted_fold_counts,
         claims_never_expire,
         draining_worker_wins,
+        *copy_faults.PLANTS,
     )
 }
 """The faults by name."""
+
+WORKLOAD_OF = {plant.__name__.replace("_", "-"): "copies" for plant in copy_faults.PLANTS}
+"""The faults that only the schedules of one of `check.WORKLOADS` expose."""

@@ -60,6 +60,9 @@ SERIES_VERBS = ("fill", "batch", "publish")
 SERVICE_VERBS = ("hold", "release", "renew", "deregister", "unhealthy")
 """The actions of the service registry."""
 
+COPY_VERBS = ("write", "wait-for-copies", "retire")
+"""The actions of copies/workload.py."""
+
 MAX_NODES = 100_000
 
 _NODE = re.compile(r"([A-Za-z]+)([1-9]\d*)\Z")
@@ -200,6 +203,9 @@ class Action(NamedTuple):
     | renew                       | (node,)          | (service, seconds of the TTL)                    |
     | deregister                  | (node,)          | (service, only at that node: a bool)             |
     | unhealthy                   | (node,)          | (service,)                                       |
+    | write                       | (node,)          | (client,)                                        |
+    | wait-for-copies             | (node,)          | (client, number of members)                      |
+    | retire                      | (node,)          | (seconds of the timeout,)                        |
     | agree                       | ()               | (seconds,)                                       |
     """
 
@@ -735,6 +741,11 @@ def _node_value_reader(what: str, read: Callable[[str], Any]) -> Callable[[_Scen
     return lambda parser: ((parser.take_node(),), (parser.take_value(what, read),))
 
 
+def _read_wait(parser: _ScenarioParser) -> _Read:
+    node, client = parser.take_node(), parser.take_value("a client", spelling.read_label)
+    return (node,), (client, parser.take_value("a number of members", spelling.number_reader(1, 100)))
+
+
 def _read_agree(parser: _ScenarioParser) -> _Read:
     return (), (parser.take_value("a duration", spelling.read_duration),)
 
@@ -825,6 +836,11 @@ _VERBS = {
     ),
     "deregister": _service_codec(flag="node"),
     "unhealthy": _service_codec(),
+    "write": _ActionCodec(_node_value_reader("a client", spelling.read_label), _write_valued(str)),
+    "wait-for-copies": _ActionCodec(_read_wait, _write_valued(str)),
+    "retire": _ActionCodec(
+        _node_value_reader("a timeout", spelling.read_duration), _write_valued(spelling.write_duration)
+    ),
     "agree": _ActionCodec(_read_agree, _write_valued(spelling.write_duration)),
     "check": _ActionCodec(_read_nothing, _write_nodes),
 }

@@ -122,6 +122,15 @@ FIRST_SEED = {
     "retired-records-kept": 5,
     "claims-never-expire": 2,
     "draining-worker-wins": 62,
+    "wait-without-own-writes": 1,
+    "reported-loss-forgotten": 10,
+    "version-vector-hides-a-loss": 22,
+    "own-commit-not-awaited": 1,
+    "final-round-unlimited": 72,
+    "retiring-nodes-never-yield": 5,
+    "departed-copies-count": 30,
+    "retiring-node-confirms": 7,
+    "final-round-accepts-writes": 18,
 }
 """A seed that is known to expose a fault. It is only tried first, so a stale entry costs time but fails no test."""
 
@@ -212,8 +221,10 @@ def test_directed_schedules_expose_their_faults(plant: str) -> None:
 @pytest.mark.parametrize("plant", [name for name in faults.FAULTS if name not in DIRECTED_SCHEDULES])
 def test_every_planted_fault_is_found(plant: str) -> None:
     seeds = dict.fromkeys((FIRST_SEED.get(plant, 0), *range(MAX_SEEDS)))
+    workload = faults.WORKLOAD_OF.get(plant, "general")
     with faults.plant_fault(plant):
-        assert any(detects(run_seed(seed), plant) for seed in seeds), "no checker detects the fault"
+        outcomes = (run_seed(seed, workload=workload) for seed in seeds)
+        assert any(detects(outcome, plant) for outcome in outcomes), "no checker detects the fault"
 
 
 def test_a_crashing_patch_does_not_count_as_a_detected_fault(monkeypatch: pytest.MonkeyPatch) -> None:

@@ -1,0 +1,114 @@
+"""The writes that a client has made, for `wait_for_copies`. WaitForCopies in cluster.proto states the rules.
+
+A session cannot prove writes: a client may have none, and any call may drop lost writes from it. These tokens drop a
+lost write only after a wait has reported it and its caller has written again.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import threading
+from collections.abc import Iterable
+from weakref import WeakKeyDictionary
+
+from gossip_grpc.client.results import Dot, Origin, Session
+from gossip_grpc.common.session_tokens import MAX_ENTRIES, join
+
+SEQUENCE_BLOCK = 8192
+"""A node skips more sequences than this after a crash, so its last write before the crash is the last of a block."""
+
+MAX_BLOCKS = 400
+"""The most blocks whose last write a log keeps. Earlier writes remain in its version vector."""
+
+MAX_UNMERGED_TOKENS = 200
+"""The most tokens that a log keeps before it merges them."""
+
+
+class WriteLog:
+    """A summary of some writes. Like `SessionState`, it needs no lock."""
+
+    def __init__(self) -> None:
+        self._tokens: dict[int, Session] = {}  # by identity
+        self._reported = ""
+
+    def add(self, token: Session) -> None:
+        """Add a write, and drop those that a wait has reported as lost."""
+        if self._reported:
+            lost, self._reported = self._reported, ""
+            self.summarize(without=lost)
+        self._tokens[id(token)] = token
+        if len(self._tokens) > MAX_UNMERGED_TOKENS:
+            self.summarize()
+
+    def on_loss_reported(self, lost: str) -> None:
+        """Record `metadata["lost"]` of a wait's error."""
+        self._reported = lost
+
+    def summarize(self, without: str = "") -> Session:
+        """Merge the tokens, and return the result."""
+        known = self._tokens.copy()
+        merged = _merge_tokens(_drop_lost(token, without) if without else token for token in known.values())
+        self._tokens[id(merged)] = merged
+        for name in known:
+            self._tokens.pop(name, None)
+        return merged
+
+
+class OwnWrites:
+    """The writes of one client, and separately those of each thread or task that uses it.
+
+    A wait covers all of them. The separate logs keep one caller from consuming the report of another's lost write.
+    """
+
+    def __init__(self) -> None:
+        self._all = WriteLog()
+        self._by_caller: WeakKeyDictionary[object, WriteLog] = WeakKeyDictionary()
+
+    def add(self, token: Session) -> None:
+        """Add the token of a write that the current thread or task has made."""
+        if token.dots or token.complete:
+            self._all.add(token)
+            self._find_callers_log().add(token)
+
+    def on_loss_reported(self, lost: str) -> None:
+        """Record `metadata["lost"]` of an error that a wait of the current thread or task raises."""
+        self._all.on_loss_reported(lost)
+        self._find_callers_log().on_loss_reported(lost)
+
+    def build_token(self, session: Session) -> Session:
+        """Return the token for a wait of the current thread or task, which also covers a session."""
+        tokens = (self._all.summarize(), self._find_callers_log().summarize(), session)
+        _, complete = join((), (end for token in tokens for end in token.complete))
+        dots = tuple(dict.fromkeys(dot for token in tokens for dot in token.dots))
+        return Session(session.clock, dots[-MAX_ENTRIES:], complete)
+
+    def _find_callers_log(self) -> WriteLog:
+        loop = asyncio._get_running_loop()  # noqa: SLF001  documented, and unlike `get_running_loop` it does not raise
+        caller = (loop and asyncio.current_task(loop)) or threading.current_thread()
+        return self._by_caller.get(caller) or self._by_caller.setdefault(caller, WriteLog())
+
+
+def _merge_tokens(tokens: Iterable[Session]) -> Session:
+    dots: list[Dot] = []
+    ends: list[Dot] = []
+    for token in tokens:
+        dots += token.dots
+        ends += token.complete
+    exact, complete = join(dots, ends)
+    return Session(0, tuple(dict.fromkeys((*list_block_ends((*dots, *ends)), *exact))), complete)
+
+
+def list_block_ends(writes: Iterable[Dot]) -> list[Dot]:
+    """Return the last write in each block of an origin's sequences, for the most recently begun blocks."""
+    ends: dict[tuple[Origin, int], Dot] = {}
+    for dot in writes:
+        block = dot.origin, dot.sequence // SEQUENCE_BLOCK
+        if ends.setdefault(block, dot).sequence < dot.sequence:
+            ends[block] = dot
+    return list(ends.values())[-MAX_BLOCKS:]
+
+
+def _drop_lost(token: Session, lost: str) -> Session:
+    """Drop lost writes. A version vector entry goes entirely, because the writes just below its end may be lost too."""
+    rest = token.without(lost)
+    return Session(0, rest.dots, tuple(end for end in rest.complete if end in token.complete))

@@ -1,0 +1,101 @@
+"""Planted faults in the rules for copies. All but the last two were in release 0.8.0."""
+
+from __future__ import annotations
+
+from gossip_grpc.client import own_writes
+from gossip_grpc.client.own_writes import OwnWrites, WriteLog
+from gossip_grpc.core.copies import retirement, waits
+from gossip_grpc.core.copies.retirement import Retirement, Retirements
+from gossip_grpc.core.copies.unconfirmed import UnconfirmedCounts
+from gossip_grpc.core.copies.waits import CopyWait, WantedCopies
+from gossip_grpc.core.engine import Engine
+from gossip_grpc.core.members.membership import MemberState
+from gossip_grpc.core.replica.session import Session
+from gossip_grpc.lab.planting import Patch
+
+
+def wait_without_own_writes() -> list[Patch]:
+    """A client without a session waits for what the responding node holds."""
+    return [(OwnWrites, "build_token", lambda self, session: session)]
+
+
+def reported_loss_forgotten() -> list[Patch]:
+    """A client drops a lost write with its first error, so that a repeated wait succeeds."""
+    return [(WriteLog, "on_loss_reported", lambda self, lost: self.summarize(without=lost))]
+
+
+def version_vector_hides_a_loss() -> list[Patch]:
+    """A token has only the last few writes exactly, so the lost ones before them count as covered."""
+    return [
+        (own_writes, "list_block_ends", lambda writes: []),
+        (waits, "list_lost_prefixes", lambda writes, coverage: []),
+    ]
+
+
+def own_commit_not_awaited() -> list[Patch]:
+    """A wait for another node's write succeeds before the connected node has it on its disk."""
+    original = CopyWait.__init__
+
+    def init(
+        self: CopyWait,
+        engine: Engine,
+        writes: Session,
+        wanted: WantedCopies,
+        deadline: float,
+        *,
+        has_disk: bool,
+        is_handover: bool = False,
+    ) -> None:
+        original(self, engine, writes, wanted, deadline, has_disk=False, is_handover=is_handover)
+
+    return [(CopyWait, "__init__", init)]
+
+
+def final_round_unlimited() -> list[Patch]:
+    """A retiring node rejects writes until its deadline."""
+    return [(retirement, "FINAL_ROUND_TIMEOUT", float("inf"))]
+
+
+def retiring_nodes_never_yield() -> list[Patch]:
+    """Two nodes that retire together refuse to confirm each other's data."""
+    original = Retirements.may_confirm
+
+    def may_confirm(self: Retirements, asked_by: str, now: float, *, is_handover: bool = False) -> bool:
+        return original(self, asked_by, now)
+
+    return [(Retirements, "may_confirm", may_confirm)]
+
+
+def departed_copies_count() -> list[Patch]:
+    """The copies of a departed member count as long as any other member is listed as dead."""
+    original = UnconfirmedCounts.count_last_copy
+
+    def count_last_copy(self: UnconfirmedCounts, now: float) -> object:
+        engine = vars(self)["_engine"]
+        has_dead = any(engine.membership.status(name) is MemberState.DEAD for name in engine.store.members())
+        return None if has_dead else original(self, now)
+
+    return [(UnconfirmedCounts, "count_last_copy", count_last_copy)]
+
+
+def retiring_node_confirms() -> list[Patch]:
+    """A node confirms copies during its final round."""
+    return [(Retirements, "may_confirm", lambda self, asked_by, now, *, is_handover=False: True)]
+
+
+def final_round_accepts_writes() -> list[Patch]:
+    """A retiring node accepts writes until it leaves."""
+    return [(Retirement, "set_final", lambda self, *, is_final: setattr(self, "is_final", is_final))]
+
+
+PLANTS = (
+    wait_without_own_writes,
+    reported_loss_forgotten,
+    version_vector_hides_a_loss,
+    own_commit_not_awaited,
+    final_round_unlimited,
+    retiring_nodes_never_yield,
+    departed_copies_count,
+    retiring_node_confirms,
+    final_round_accepts_writes,
+)
