@@ -7,7 +7,7 @@ import sys
 import time
 from collections import Counter
 from collections.abc import Callable, Iterable, Iterator, Sequence
-from contextlib import suppress
+from contextlib import contextmanager, suppress
 from dataclasses import asdict, replace
 from datetime import datetime
 from math import inf
@@ -34,6 +34,7 @@ from gossip_grpc.cli.base import (
 from gossip_grpc.cli.several import warn_if_pattern
 from gossip_grpc.cli.undo import Outcome, Step
 from gossip_grpc.common import parsing
+from gossip_grpc.errors import GossipError, Reason
 
 if TYPE_CHECKING:
     from gossip_grpc.client import Client, History, Version
@@ -139,7 +140,7 @@ def history(
         raise click.UsageError("--since needs --displaced, --deleted or --prefix.")
     key = prefix or key or ""
     selection: dict[str, Any] = {"values": values, "since": since, "node_id": node_id, "all_nodes": all_nodes}
-    with settings.client() as client:
+    with _connect(settings) as client:
         if wanted is not None:
             # An earlier call may have reached another node, so a version is looked for everywhere.
             _print_value(_find_version(client, key, wanted, node_id), as_json=settings.json)
@@ -217,7 +218,7 @@ def restore(
         raise click.UsageError("--prefix needs --since, a time just before the mistake, such as --since 10m.")
     if until is not None and until <= since:
         raise click.UsageError("--until must be later than --since.")
-    with settings.client() as client:
+    with _connect(settings) as client:
         found = client.kv.changes(prefix, since=since, all_nodes=True)
         _check_sources(found, since)
         warn_if_pattern(prefix, found)
@@ -261,6 +262,18 @@ def _restore_key(
         written = f" at {_format_time(version.written_at)}" if version.written_at else ""
         verb = "would restore" if dry_run else "restored"
         click.echo(f"{verb} version {_short_id(version)}, which {version.node_id} wrote{written}")
+
+
+@contextmanager
+def _connect(settings: SharedOptions) -> Iterator[Client]:
+    """Yield a client. An older node blames the port for a method that it lacks, so this adds the likely cause."""
+    with settings.client() as client:
+        try:
+            yield client
+        except GossipError as error:
+            if error.reason == Reason.NOT_IMPLEMENTED:
+                fail(f"the node at {client.address} cannot do this; it may need an upgrade ({error})")
+            raise
 
 
 def _reject_together(options: dict[str, bool]) -> None:
