@@ -38,7 +38,7 @@ class KubernetesRelease:
         self._selector = ",".join(map("=".join, nodes["spec"]["selector"]["matchLabels"].items()))
         pod = nodes["spec"]["template"]["spec"]
         self._variables = {each["name"]: each.get("value") for each in pod["containers"][0].get("env", ())}
-        volume = next((each for each in pod.get("volumes", ()) if each["name"] == "security"), {})
+        volume: Any = next((each for each in pod.get("volumes", ()) if each["name"] == "security"), {})
         sources = volume.get("projected", {}).get("sources", ())
         names = [source["secret"]["name"] for source in sources if "secret" in source]
         if "GOSSIP_ACCESS_FILE" not in self._variables or not names:

@@ -20,6 +20,9 @@ from gossip_grpc.server.transport.listeners import CLIENT_SERVICES
 from tests.nodes import config
 from tests.processes import DEADLINE
 from tests.security.test_access import TOKENS, access, of_role, serving
+from tests.web.conftest import browser, page
+
+__all__ = ["browser", "page"]
 
 OWN = ["b-mine1", "b-mine2", "d-mine3"]
 FOREIGN = ["a-foreign", "c-foreign", "e-foreign"]
@@ -55,7 +58,6 @@ async def shared(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> AsyncIterat
     async with (
         serving(access_file=allow(tmp_path, "b-", "bb-", "d-"), history_prefixes="*") as node,
         grpc.aio.insecure_channel(node.client_address) as channel,
-        asyncio.timeout(DEADLINE),
     ):
         await write_everything(node, OWN + FOREIGN)
         yield node, channel
@@ -66,7 +68,7 @@ def call(channel: grpc.aio.Channel, name: str, **fields: Any) -> Any:
     request: Any = GetMessageClass(method.input_type)(**REQUIRED_FIELDS.get(name, {}), **fields)
     create: Any = channel.unary_stream if method.server_streaming else channel.unary_unary
     send = create(f"/gossip.v1.{name}", type(request).SerializeToString, GetMessageClass(method.output_type).FromString)
-    return send(request, metadata=[("authorization", f"Bearer {TOKENS[Role.READ]}")])
+    return send(request, metadata=[("authorization", f"Bearer {TOKENS[Role.READ]}")], timeout=DEADLINE)
 
 
 async def read_until(stream: Any, text: str) -> list[Any]:
@@ -94,8 +96,9 @@ async def test_every_listing_has_all_of_a_tokens_prefixes_and_nothing_else(
         await peer.wait_ready()
         for key in FOREIGN + OWN:
             await peer.kv.put(key, "later")
-        while (await count_keys(channel, "HistoryService/ListDisplaced", 100))[:3] != [1, 1, 1]:  # noqa: ASYNC110
-            await asyncio.sleep(0.01)
+        async with asyncio.timeout(DEADLINE):
+            while (await count_keys(channel, "HistoryService/ListDisplaced", 100))[:3] != [1, 1, 1]:  # noqa: ASYNC110
+                await asyncio.sleep(0.01)
     for name in (name for name, method in LISTINGS.items() if not method.server_streaming):
         each = 2 if name == "HistoryService/ListChanges" else 1
         for page_size in (1, 2, 100):
@@ -134,10 +137,23 @@ async def test_a_watch_resumes_unless_its_token_has_other_prefixes(shared: tuple
 
     for prefixes, keys in ((("b-", "c-", "d-"), [*OWN[:2], "c-foreign", OWN[2]]), (("d-",), OWN[2:])):
         allow(tmp_path, *prefixes)
-        while await list_keys() != keys:  # noqa: ASYNC110  there is no event to wait for
-            await asyncio.sleep(0.01)
+        async with asyncio.timeout(DEADLINE):
+            while await list_keys() != keys:  # noqa: ASYNC110  there is no event to wait for
+                await asyncio.sleep(0.01)
         first, *snapshot, _ = await read_until(call(channel, watch, resume_token=token), "CURRENT")
         assert (first.kind, [each.key for each in snapshot]) == (kv_pb2.KEY_VALUE_EVENT_KIND_RESET, keys)
+
+
+@pytest.mark.long
+async def test_the_web_ui_shows_a_token_its_own_part(shared: tuple[Node, Any], page: Any) -> None:
+    await page.goto(f"http://{shared[0].http_address}/")
+    await page.get_by_label("Token").fill(TOKENS[Role.READ])
+    await page.get_by_role("button", name="Continue").click()
+    for view in ("Services", "Keys", "Counters", "Sets"):
+        await page.get_by_role("link", name=view).click()
+        await page.get_by_text(f"3 {view.lower()}").wait_for()
+        text = await page.locator("body").inner_text()
+        assert [key for key in OWN + FOREIGN if key in text] == OWN, view
 
 
 async def test_large_values_of_several_prefixes_are_paged(shared: tuple[Node, Any]) -> None:

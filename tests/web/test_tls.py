@@ -35,7 +35,7 @@ def key_file(tmp_path: Path) -> Path:
 
 @pytest.fixture
 async def secured(key_file: Path, quick_looks: None) -> AsyncIterator[Node]:  # noqa: F811
-    async with Node(config(cluster_key_file=str(key_file), http_tls="on")) as node, asyncio.timeout(DEADLINE):
+    async with Node(config(cluster_key_file=str(key_file), http_tls="on")) as node:
         await node.wait_ready()
         yield node
 
@@ -48,6 +48,10 @@ async def connect(node: Node, key_file: Path) -> tuple[asyncio.StreamReader, asy
     context = ssl.create_default_context(cadata=ClusterKeyFile(str(key_file)).load().authorities.decode())
     host, _, number = node.http_address.rpartition(":")
     return await asyncio.open_connection(host, number, ssl=context, server_hostname="gossip-grpc")
+
+
+async def read_until(reader: asyncio.StreamReader, text: bytes) -> None:
+    await asyncio.wait_for(reader.readuntil(text), DEADLINE)
 
 
 def post(path: str, request: object, key_file: Path, *headers: str) -> bytes:
@@ -116,9 +120,9 @@ async def test_except_loopback_serves_plain_http_only_to_this_machine(
 async def test_the_web_ui_can_watch_under_the_certificates_name_until_it_leaves(secured: Node, key_file: Path) -> None:
     reader, writer = await connect(secured, key_file)
     writer.write(post(f"{KV}/Watch", {}, key_file, "origin: https://gossip-grpc"))
-    await reader.readuntil(b"CURRENT")
+    await read_until(reader, b"CURRENT")
     await secured.kv.put("news", "v")
-    await reader.readuntil(b'"news"')
+    await read_until(reader, b'"news"')
     writer.close()
     await until(lambda: not secured.watchers.count)
     writer.transport.abort()
@@ -127,14 +131,15 @@ async def test_the_web_ui_can_watch_under_the_certificates_name_until_it_leaves(
 async def test_a_new_key_applies_to_new_connections_and_ends_no_old_one(secured: Node, key_file: Path) -> None:
     reader, writer = await connect(secured, key_file)
     await asyncio.to_thread(key_file.write_text, new_key())
-    while True:
-        try:
-            _, renewed = await connect(secured, key_file)
-            break
-        except ssl.SSLCertVerificationError:
-            await asyncio.sleep(0.01)
+    async with asyncio.timeout(DEADLINE):
+        while True:
+            try:
+                _, renewed = await connect(secured, key_file)
+                break
+            except ssl.SSLCertVerificationError:
+                await asyncio.sleep(0.01)
     writer.write(b"GET /livez HTTP/1.1\r\nhost: a\r\n\r\n")
-    await reader.readuntil(b"the node is alive")
+    await read_until(reader, b"the node is alive")
     for each in (writer, renewed):
         each.transport.abort()
 
@@ -146,7 +151,7 @@ async def test_a_stalled_or_invalid_handshake_is_closed(
     monkeypatch.setattr(http, "READ_TIMEOUT", 0.05)
     reader, writer = await asyncio.open_connection(*secured.http_address.split(":"))
     writer.write(start)
-    assert b"HTTP" not in await reader.read()
+    assert b"HTTP" not in await asyncio.wait_for(reader.read(), DEADLINE)
     writer.close()
     assert not any(failure.count for failure in (await secured.status()).failures.values())
 

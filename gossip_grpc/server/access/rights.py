@@ -361,7 +361,8 @@ class AccessGuard:
     def _find_listed(self, method: RpcMethod, request: Any, caller: Caller) -> tuple[str, ...]:
         """Return the prefixes to which the servicer narrows a stream; none if the request itself says what it gets."""
         data = _WATCHED_DATA.get(method.name)
-        if data is None or getattr(request, "service", ""):
+        service: str = getattr(request, "service", "")
+        if data is None or service:
             return ()
         return self.find_readable(caller, data, getattr(request, "prefix", ""))
 

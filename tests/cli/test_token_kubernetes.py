@@ -1,0 +1,93 @@
+"""`token new --kubernetes` against a kubectl that keeps its objects in files. tests/kubernetes runs the real one."""
+
+from __future__ import annotations
+
+import base64
+import json
+import os
+import sys
+from datetime import UTC, datetime
+from pathlib import Path
+from typing import Any
+
+import pytest
+import yaml
+from click.testing import CliRunner
+
+from gossip_grpc.cli.root import root
+from gossip_grpc.security import access, cluster_key
+from tests.releases import ROOT
+
+KUBECTL = """
+import json, pathlib, sys
+namespace, verb, *rest = sys.argv[1:]
+assert namespace == "--namespace=shop"
+folder = pathlib.Path(sys.argv[0]).parent
+if verb == "get" and (file := folder / f"{rest[0]}-{rest[1]}").exists():
+    print(file.read_text())
+elif verb in ("create", "replace"):
+    given = json.load(sys.stdin)
+    if (folder / "conflict").exists():
+        sys.exit("Error from server (Conflict): the object has been modified")
+    file = folder / f"secret-{given['metadata']['name']}"
+    assert file.exists() == (verb == "replace")
+    file.write_text(json.dumps(given))
+"""
+
+KEY = cluster_key.new_key()
+
+
+@pytest.fixture
+def objects(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Path:
+    (tmp_path / "kubectl").write_text(f"#!{sys.executable} -IS\n{KUBECTL}")
+    (tmp_path / "kubectl").chmod(0o755)
+    monkeypatch.setenv("PATH", f"{tmp_path}{os.pathsep}{os.environ['PATH']}")
+    key = {"data": {"cluster.key": base64.b64encode(KEY.encode()).decode()}}
+    (tmp_path / "secret-gossip-grpc-key").write_text(json.dumps(key))
+    manifests = yaml.safe_load_all((ROOT / "deploy/kubernetes/statefulset/manifests.yaml").read_text())
+    [nodes] = [each for each in manifests if each["kind"] == "StatefulSet"]
+    (tmp_path / "statefulset-without-tokens").write_text(json.dumps(nodes))
+    pod = nodes["spec"]["template"]["spec"]
+    pod["containers"][0]["env"].append({"name": "GOSSIP_ACCESS_FILE", "value": "/security/access.toml"})
+    pod["volumes"][-1]["projected"]["sources"].append({"secret": {"name": "who"}})
+    (tmp_path / "statefulset-nodes").write_text(json.dumps(nodes))
+    return tmp_path
+
+
+def create_token(target: str, name: str) -> Any:
+    return CliRunner().invoke(root, ["token", "new", "--kubernetes", target, "--role=write", f"--name={name}"])
+
+
+def read_secret(objects: Path, name: str) -> dict[str, str]:
+    data = json.loads((objects / f"secret-{name}").read_text())["data"]
+    return {entry: base64.b64decode(value).decode() for entry, value in data.items()}
+
+
+def test_each_application_gets_a_secret_and_earlier_tokens_stay_valid(objects: Path) -> None:
+    tokens = []
+    for name in ("web", "api", "web"):
+        result = create_token("shop/nodes", name)
+        assert (result.exit_code, access.TOKEN_PREFIX in result.output) == (0, False), result.output
+        tokens.append((secret := read_secret(objects, f"{name}-gossip"))["token"])
+    certificate, _ = cluster_key.Authority(cluster_key.parse_keys(KEY)[0]).issue_certificate("a", (), datetime.now(UTC))
+    assert cluster_key.has_issued(secret["ca.crt"].encode(), certificate)
+    clients = access.parse_access_file("", read_secret(objects, "who")["access.toml"])
+    assert [(rights := clients.find_rights(token, ())) and rights.name for token in tokens] == ["web", "api", "web"]
+
+
+@pytest.mark.parametrize(
+    ("target", "name", "error"),
+    [
+        ("shop/missing", "web", "there is no StatefulSet or DaemonSet shop/missing"),
+        ("shop/without-tokens", "web", "--set security.tokens=true"),
+        ("shop/--all", "web", "expected NAME or NAMESPACE/NAME"),
+        ("shop/nodes", "", "requires --name"),
+        ("shop/nodes", "Web UI", "cannot name the token's Secret"),
+        ("shop/nodes", "web", "the object has been modified"),
+    ],
+)
+def test_a_mistake_or_a_concurrent_change_stores_nothing(objects: Path, target: str, name: str, error: str) -> None:
+    (objects / "conflict").touch()
+    result = create_token(target, name)
+    assert (result.exit_code > 1, error in result.output) == (True, True), result.output
+    assert [path.name for path in objects.glob("secret-*")] == ["secret-gossip-grpc-key"]
