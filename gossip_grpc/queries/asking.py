@@ -219,7 +219,7 @@ class AskedQuery:
                 return
             except grpc.aio.AioRpcError as failure:
                 if failure.code() is grpc.StatusCode.UNIMPLEMENTED:
-                    error = "the member cannot answer queries; upgrade it to 0.5.0 or later"
+                    error = "the server at the address of the member does not implement queries"
                     self._add_answer(QueryAnswer(node_id=name, status=query_pb2.ANSWER_STATUS_UNSUPPORTED, error=error))
                 elif not self._membership.may_have_path(name):
                     # Only the attempt can show this, because a node that has just joined has no bridges yet.

@@ -101,7 +101,7 @@ async def test_a_bad_argument_is_named_and_nothing_is_written(
         await getattr(getattr(node, group), name)(*args, **options)
     assert list(caught.value.fields) == [field]
     status = await node.status()
-    assert (status.records, status.oldest_protocol) == (0, 5)
+    assert status.records == 0
 
 
 async def test_a_limit_works_at_once_after_its_node_has_restarted_without_its_data() -> None:

@@ -281,16 +281,6 @@ def test_the_fold_of_an_heir_that_was_cut_off_never_counts_and_is_dropped(is_com
     assert [(one.origin, one.content) for one in heir.counters.all_records("jobs")] == [(heir.origin, (10, 0))]
 
 
-def test_a_repair_drops_the_resets_of_folded_shares_which_older_peers_count_as_live():
-    writes = "1s n1 put k v", "1s n1 add gone 1", "2s n1 counter-delete gone", "3s n1 add gone 1"
-    world = simulate(
-        *WORKERS, *writes, "3s cut n3 | n1 n2", "30s n3 reset jobs", "31s heal", "50s rot n2 k", until=49.0
-    )
-    assert count_records(world) == {3}
-    world.run_until(65.0)
-    assert (count_records(world), world.has_converged()) == ({1}, True)
-
-
 def test_nodes_agree_whether_or_not_a_dropped_reset_had_superseded_a_late_one():
     late, heir = make_replicas(2)
     for store in (late, heir):

@@ -4,12 +4,8 @@ from __future__ import annotations
 
 import pytest
 
-from gossip_grpc.core.cleanup.past_members import ANNOUNCEMENT_KEY
-from gossip_grpc.core.model.records import Origin
-from gossip_grpc.errors import RemoteError
 from gossip_grpc.lab.sim.actions import Simulation
 from gossip_grpc.lab.sim.schedule import parse
-from gossip_grpc.wire.links import Versions, encode_sender
 
 
 def simulate(actions: str = "", settings: str = "") -> Simulation:
@@ -29,26 +25,6 @@ def test_one_member_retires_a_reaped_origin_which_can_still_return(clock: str) -
     world.run_until(45.0)
     assert [host.store.counters.value("jobs") for host in world.live_hosts()] == [1, 1, 1]
     assert world.has_converged()
-
-
-def test_an_older_member_postpones_retirement_and_is_rejected_after_it() -> None:
-    world = simulate()
-    first, second = world.hosts["n1"], world.hosts["n2"]
-    older = encode_sender("n", Origin("old", 1), "old:1", Versions(5, 6))
-    member = second.engine.lifecycle.member
-    while first.store.registers.get(ANNOUNCEMENT_KEY) is None and world.now < 30:
-        world.run_until(world.now + 0.5)
-    for version, seconds in (("0.3.0+p6", 20), (member.version, 4.5)):
-        second.engine.lifecycle.announce_member(member._replace(version=version), world.now)
-        world.pump(second)
-        world.run_until(world.now + seconds)
-        assert archived(world) == [0, 0]
-        first.protocol.check_sender(older)
-    world.run_until(world.now + 20)
-    for host in (first, second):
-        assert host.protocol.sender.protocol == 7
-        with pytest.raises(RemoteError, match="upgrade the older node"):
-            host.protocol.check_sender(older)
 
 
 def test_a_running_node_whose_origin_is_retired_lists_itself_again() -> None:

@@ -19,19 +19,18 @@ from gossip_grpc.core.model.records import Deletion, Epoch, Kind, Member, Origin
 from gossip_grpc.core.model.timers import EXPIRED_RETENTION
 from gossip_grpc.core.model.tombstones import Tombstones
 from gossip_grpc.core.replica import deltas, garbage
-from gossip_grpc.core.replica.compatibility import announced_version
 from gossip_grpc.core.replica.digests import Digest
 from gossip_grpc.core.replica.store import Store
 from gossip_grpc.core.replica.usage import DataType
 from gossip_grpc.core.sync.inbound import InboundDelta
 from gossip_grpc.core.writing import writes
 from gossip_grpc.core.writing.writes import PutEntry
-from gossip_grpc.errors import LimitError, LocalError, NotReadyError, Reason
+from gossip_grpc.errors import LimitError, NotReadyError, Reason
 from gossip_grpc.wire import digests
 from tests.core.crdt.expiry_world import ExpiryWorld
 from tests.core.crdt.shadow import Shadow
 from tests.core.crdt.test_schedules import run_schedule
-from tests.samples import A, B, C, addition, member, share, void
+from tests.samples import A, B, C, addition, share, void
 
 UNIX = 1_800_000_000.0
 DAY = 86_400.0
@@ -151,9 +150,8 @@ def test_a_superseded_value_is_released_by_its_timer_too() -> None:
     assert (other.store.usage.value_bytes, held(other.store)) == (0, {"keys": 1})
 
 
-@pytest.mark.parametrize("accepts_held_dots", [True, False])
 def test_a_returning_node_is_not_sent_the_permanent_keys_that_lie_between_expired_ones(
-    accepts_held_dots: bool, monkeypatch: pytest.MonkeyPatch
+    monkeypatch: pytest.MonkeyPatch,
 ) -> None:
     monkeypatch.setattr(deltas, "MAX_HELD_RANGES", 10)
     writer, away = start(A), start(B)
@@ -163,11 +161,7 @@ def test_a_returning_node_is_not_sent_the_permanent_keys_that_lie_between_expire
     sync(away.store, writer.store, 0.0)
     writer.writes.put("permanent/0", "now short", 0.0, ttl=1_000)
     run_until(writer, 100.0)
-    if not accepts_held_dots:
-        digest = away.store.digest()
-        digest.accepts_held_dots = False
-        monkeypatch.setattr(away.store, "digest", lambda: digest)
-    assert sync(away.store, writer.store, 100.0) == (0 if accepts_held_dots else 50)
+    assert sync(away.store, writer.store, 100.0) == 0
     assert away.store.fingerprint == writer.store.fingerprint
     run_until(away, 200.0)
     assert held(away.store) == {"keys": 49}
@@ -361,33 +355,6 @@ def test_a_void_to_a_live_share_revives_a_dead_bundle() -> None:
 
 
 # Mixed versions
-
-
-def test_new_writes_wait_for_every_member_that_has_not_left() -> None:
-    engine = start()
-    old = [member(Origin(f"old{number}", 1), version="0.2.0") for number in range(6)]
-    engine.store.merge([*old, member(B, version=announced_version("0.3.0"))], 0.0)
-    engine.writes.put("k", "v", 0.0, ttl=1_000)
-    engine.writes.add("n", 1, 0.0, request_id="r")
-    for call in (
-        lambda: engine.writes.delete_counter("n", 0.0),
-        lambda: engine.writes.add(Window("n", 1_000, 1), 1, 0.0),
-        lambda: engine.writes.limit("n", RateLimit(0, 1_000), 1, 0.0),
-        lambda: engine.writes.set_add("s", ["e"], 0.0, node_bound=True),
-    ):
-        with pytest.raises(LocalError, match=r"older release: old0 \(0.2.0\), .* old4 \(0.2.0\), \.\.\.;") as caught:
-            call()
-        assert caught.value.reason is Reason.UPGRADE_INCOMPLETE
-    before = engine.store.needs_protocol_6
-    engine.store.merge([member(one.origin, 2, incarnation=2, version="0.2.0", left=True) for one in old], 0.0)
-    engine.writes.delete_counter("n", 0.0)
-    assert (before, engine.store.needs_protocol_6) == (False, True)
-
-
-def test_a_superseded_element_with_a_ttl_needs_protocol_6_too() -> None:
-    store = Store(B)
-    store.merge_superseded(start().writes.set_add("s", ["e"], 0.0, ttl=1_000), 0.0)
-    assert store.needs_protocol_6
 
 
 # Capacity

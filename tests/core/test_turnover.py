@@ -141,15 +141,11 @@ def test_non_voters_alone_are_in_sync_and_have_a_majority_once_a_voter_joins():
         assert set(cluster.statuses_at(time)) == {"IN_SYNC"}
 
 
-@pytest.mark.parametrize(("release", "voters"), [("0.6.0", 3), ("0.5.0", 4)])
-def test_a_voter_that_restarts_as_a_non_voter_loses_its_vote_unless_a_peer_would_return_it(
-    release, voters, monkeypatch
-):
-    monkeypatch.setattr("gossip_grpc.lab.sim.host.__version__", release)
+def test_a_voter_that_restarts_as_a_non_voter_loses_its_vote():
     cluster = Cluster("cluster 4", "at 1s crash n4 disk", "at 2s restart n4")
     cluster.hosts["n4"].is_voter = False
     assert len(list_majority(cluster, 8)) == 4
-    assert len(list_voters(cluster, "n1")) == voters
+    assert len(list_voters(cluster, "n1")) == 3
 
 
 @pytest.mark.no_cover

@@ -9,12 +9,12 @@ import pytest
 from gossip_grpc.core.engine import Engine, EngineSettings
 from gossip_grpc.core.model.lamport import MAX_SESSION_ADVANCE, SESSION_SKEW_ALLOWANCE, TICKS_PER_SECOND, LamportClock
 from gossip_grpc.core.model.records import Kind, Member, Origin, Record
-from gossip_grpc.core.replica.compatibility import announced_version, release_of, speaks_protocol_6
+from gossip_grpc.core.replica.compatibility import announced_version, release_of
 from gossip_grpc.errors import LocalError
 from gossip_grpc.lab.sim.host import START_UNIX_TIME
 from tests.core.test_sync_state import Cluster
 
-HYBRID, OLD = announced_version("0.4.0", hybrid_clock=True), announced_version("0.3.0")
+HYBRID, OLD = announced_version("0.8.0", hybrid_clock=True), announced_version("0.8.0")
 NOW = int(START_UNIX_TIME * TICKS_PER_SECOND)
 YEAR = 365 * 86_400
 
@@ -82,9 +82,9 @@ def test_an_older_member_counts_until_it_is_forgotten_with_a_majority() -> None:
     assert engine.write_order.is_by_time
 
 
-def test_the_announcement_hides_neither_the_release_nor_protocol_6() -> None:
+def test_the_announcement_does_not_hide_the_release() -> None:
     member = Member(1, "a:1", version=HYBRID)
-    assert (release_of(member), speaks_protocol_6(member)) == ("0.4.0", True)
+    assert release_of(member) == "0.8.0"
 
 
 def test_a_wrong_wall_clock_is_not_used_until_it_agrees_again_or_is_set() -> None:
@@ -128,9 +128,3 @@ def test_a_session_may_bring_any_clock_up_to_wall_time_but_little_more() -> None
     with pytest.raises(LocalError):
         clock.witness_session(2**53, START_UNIX_TIME)
     assert clock.time == limit
-
-
-def test_a_token_without_writes_carries_wall_time_only_once_the_node_has_met_its_cluster() -> None:
-    engine = start_engine()
-    engine.writes.put("key", "1", 0.0)
-    assert [engine.write_order.clock_for_empty_token(has_synced=met) for met in (False, True)] == [0, NOW]

@@ -1,4 +1,4 @@
-"""The hybrid clock in real processes: with a wrong wall clock, and next to a node of release 0.3.0."""
+"""The hybrid clock in real processes: with a wrong wall clock, and next to a node with a logical clock."""
 
 from __future__ import annotations
 
@@ -16,7 +16,6 @@ import pytest
 from gossip_grpc import Node
 from tests.nodes import cluster, config, until
 from tests.processes import NodeProcess
-from tests.releases import RELEASES, unpack
 
 pytestmark = pytest.mark.long
 
@@ -66,16 +65,15 @@ async def test_a_node_that_restarts_with_a_wrong_clock_and_a_new_address_rejoins
         assert (await a.kv.get("flag")).written_at == pytest.approx(time.time(), abs=600)
 
 
-async def test_writes_carry_wall_time_only_once_the_last_older_node_is_upgraded(tmp_path: Path) -> None:
-    unpack(RELEASES["0.3.0"], tmp_path, "gossip_grpc")
-    flags, release = ("--data-dir", str(tmp_path / "data")), ("env", "-C", str(tmp_path))
+async def test_writes_carry_wall_time_only_once_the_last_member_has_the_hybrid_clock(tmp_path: Path) -> None:
+    flags, logical = ("--data-dir", str(tmp_path / "data")), ("env", "GOSSIP_CLOCK=logical")
     async with Node(config()) as new, AsyncExitStack() as stack:
-        for command in (release, (), release):  # an upgrade, and its rollback
+        for command in (logical, (), logical):
             other = await start_process(stack, new, *flags, command=command)
             await wait_for_member(new, other)
             status = await new.status()
             assert status.orders_by_time == (not command)
-            assert any("older release" in problem for problem in status.problems) == bool(command)
+            assert any("clock = logical" in problem for problem in status.problems) == bool(command)
             async with other.client() as client:
                 client.session = (await new.kv.put("flag", "on")).merge((await new.kv.delete("absent")).session)
                 await new.reach(await client.kv.put("flag", "off"))
@@ -85,21 +83,6 @@ async def test_writes_carry_wall_time_only_once_the_last_older_node_is_upgraded(
 
 
 ALONE = {"join": ["127.0.0.1:1"], "bootstrap_window": 0}
-
-
-async def test_the_tokens_of_a_node_that_started_alone_work_at_an_older_node(tmp_path: Path) -> None:
-    unpack(RELEASES["0.3.0"], tmp_path, "gossip_grpc")
-    async with Node(config("lone", **ALONE)) as lone:
-        await lone.wait_ready()
-        written = await lone.kv.put("flag", "on")
-        unchanged = (await lone.kv.delete("absent")).session
-    async with Node(config()) as seed, AsyncExitStack() as stack:
-        older = await start_process(stack, seed, command=("env", "-C", str(tmp_path)))
-        async with older.client() as client:
-            client.session = unchanged
-            await client.kv.put("flag", "off")
-            client.session = written.without(str(written.dots[0]))  # as a client does after SESSION_LOST
-            await client.kv.put("flag", "off")
 
 
 @pytest.mark.parametrize("clock", ["hybrid", "logical"])

@@ -1,13 +1,10 @@
-"""Short-lived data on real nodes: wrong clocks, disks and backups, and beside release 0.2.0."""
+"""Short-lived data on real nodes: wrong clocks, disks and backups."""
 
 from __future__ import annotations
 
 import asyncio
 import contextlib
 import json
-import sqlite3
-import subprocess
-import sys
 import time
 from collections.abc import AsyncIterator
 from pathlib import Path
@@ -15,13 +12,13 @@ from pathlib import Path
 import pytest
 from click.testing import CliRunner
 
-from gossip_grpc import AsyncClient, GossipError, Node, UnavailableError
+from gossip_grpc import AsyncClient, Node, UnavailableError
 from gossip_grpc.cli.root import root
 from gossip_grpc.core.model.records import Kind
-from gossip_grpc.storage import copies, files
+from gossip_grpc.storage import copies
 from tests.nodes import config, until
 from tests.processes import DEADLINE, NodeProcess, agree
-from tests.releases import ROOT, unpack
+from tests.releases import ROOT
 from tests.web.test_calls import call
 
 YEAR = 366 * 86_400
@@ -58,7 +55,7 @@ async def read_one_of_each(node: Node) -> tuple[object, ...]:
         await node.counter.get("hits", window=YEAR),
         [counter.key async for counter in node.counter.list()],
         await node.set.get("online"),
-        (status.tombstones, status.oldest_protocol),
+        status.tombstones,
     )
 
 
@@ -73,7 +70,7 @@ async def test_a_backup_has_windows_deletes_and_timers(has_disk: bool, tmp_path:
     assert {record["kind"] for record in json.loads(listed.output)} >= {"counter_reset", "set_element"}
     for _ in range(2):  # restored, and then restarted
         async with Node(config(data_dir=str(tmp_path / "restored"))) as node:
-            assert await read_one_of_each(node) == ("v", 5, ["again"], {"ada"}, (2, 6))
+            assert await read_one_of_each(node) == ("v", 5, ["again"], {"ada"}, 2)
             record = node.engine.store.get(Kind.REGISTER, "session")
             assert record is not None
             assert node.engine.store.timer_end(record) == pytest.approx(node.driver.now() + YEAR, abs=DEADLINE)
@@ -140,43 +137,3 @@ async def test_a_retry_at_another_node_counts_once_in_a_window() -> None:
         async with asyncio.timeout(DEADLINE):
             while [await node.counter.get("hits", window=YEAR) for node in (a, b)] != [1, 1]:  # noqa: ASYNC110  windows have no watch
                 await asyncio.sleep(0.01)
-
-
-async def inspect(data_dir: Path) -> str:
-    command = [sys.executable, "-m", "gossip_grpc", "inspect", str(data_dir)]
-    return await asyncio.to_thread(subprocess.check_output, command, text=True)
-
-
-@pytest.mark.long
-async def test_new_calls_wait_for_the_last_node_of_0_2_0_and_then_lock_it_out(
-    stack: contextlib.AsyncExitStack, tmp_path: Path
-) -> None:
-    if not (ROOT / ".git").exists():
-        pytest.skip("a source archive has no history, and so no files of releases")
-    unpack("1b110cb", tmp_path, "gossip_grpc")
-    release = {"PYTHONPATH": str(tmp_path), "PYTHONSAFEPATH": "1"}
-    old = await start(stack, "old", env=release)
-    a = await start(stack, "a", "--join", old.peer_address, "--data-dir", str(tmp_path / "a"))
-    b = await start(stack, "b", "--join", old.peer_address)
-    await agree([old, a, b], members=3)
-    async with a.client() as new_client, old.client() as old_client:
-        await new_client.kv.put("session", "v", ttl=600)
-        await agree([old, a, b])
-        assert (await old_client.kv.get("session")).value == "v"
-        for client, reason in ((new_client, "UPGRADE_INCOMPLETE"), (old_client, "NOT_IMPLEMENTED")):
-            with pytest.raises(GossipError, match=r"old \(0.2.0\)|version 0.2.0 has no method") as caught:
-                await client.counter.add("hits", window=60)
-            assert (caught.value.reason, await client.counter.get("hits")) == (reason, 0)
-        old.terminate()
-        await a.wait_for_log("member has left", member="old")
-        assert "0.2.0 can open this file" in await inspect(tmp_path / "a")
-        assert await new_client.counter.limit("rate", 5, window=YEAR)
-    await agree([a, b])
-    for node in (a, b):
-        await node.wait_for_log("the cluster uses features of 0.3.0, and can no longer be rolled back to 0.2.0")
-    assert "0.2.0 cannot open this file" in await inspect(tmp_path / "a")
-    late = await start(stack, "late", "--join", b.peer_address, env=release)
-    refusal = await late.wait_for_log("this node is refused, and takes no writes until its cluster accepts it")
-    assert "the receiver versions 6 to 7" in refusal["error"]
-    with contextlib.closing(sqlite3.connect(tmp_path / "a" / files.DATABASE)) as connection:
-        assert connection.execute("PRAGMA user_version").fetchone() == (4,), "0.2.0 no longer opens the directory"

@@ -3,7 +3,7 @@
 import threading
 
 from gossip_grpc.limiter.host import holder
-from gossip_grpc.limiter.host_node import catch_up, node
+from gossip_grpc.limiter.host_node import node
 
 
 def run_nodes_in_threads(monkeypatch):
@@ -14,4 +14,3 @@ def run_nodes_in_threads(monkeypatch):
 
     monkeypatch.setattr(holder, "run_node_process", run)
     monkeypatch.setattr(node, "BATCH_INTERVAL", 0.1)
-    monkeypatch.setattr(catch_up, "UNASKED_BATCH_WAIT", 0)

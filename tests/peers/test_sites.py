@@ -94,15 +94,6 @@ async def test_a_lost_site_needs_attention_and_so_does_the_end_of_a_retention():
         assert "(hub) at other sites; check them" in describe_lost_majority(shop.engine)
 
 
-async def test_the_status_names_a_member_of_a_release_without_sites(sites):
-    hub, left, _ = sites
-    assert not [problem for problem in list_problems(hub.running) if "before 0.7.0" in problem]
-    old = left.engine.lifecycle.member._replace(version="0.6.0+hlc+p6")
-    left.driver.step(lambda now: left.engine.lifecycle.announce_member(old, now))
-    await until(lambda: "they run a release before 0.7.0: left." in " ".join(list_problems(hub.running)))
-    assert hub.engine.membership.has_sites
-
-
 async def test_an_operator_sees_the_route_and_the_traffic_of_each_site(sites):
     hub, left, _ = sites
     await hub.kv.put("catalogue", bytes(500_000))

@@ -16,7 +16,7 @@ from gossip_grpc import Node
 from gossip_grpc.client import DeadlineError, MemberStatus
 from gossip_grpc.runtime import commands
 from gossip_grpc.runtime.commands import CommandError, CommandRun
-from tests import networks, releases
+from tests import networks
 from tests.nodes import agree, cluster, config, until
 from tests.ports import free_ports
 from tests.processes import DEADLINE, NodeProcess
@@ -135,21 +135,6 @@ async def test_no_paused_process_runs_an_expired_query(tmp_path: Path) -> None:
         finally:
             await b.close()
     assert log.read_text() == "++++"
-
-
-@pytest.mark.long
-async def test_an_old_member_is_reported_as_unable_to_answer(tmp_path: Path) -> None:
-    releases.unpack(releases.RELEASES["0.4.0"], tmp_path, "gossip_grpc")
-    async with Node(config("new")) as new, new.query.respond("q", lambda _: None):
-        old = await NodeProcess.start(
-            "--node-id", "old", "--join", new.peer_address, command=("env", "-C", str(tmp_path))
-        )
-        try:
-            await until(lambda: "old" in new.driver.protocol.links.open and "old" in new.engine.store.members())
-            result = await new.query.ask("q", timeout=DEADLINE)
-            assert {answer.node_id: answer.status for answer in result} == {"new": "ok", "old": "unsupported"}
-        finally:
-            await old.close()
 
 
 @pytest.mark.long

@@ -157,6 +157,11 @@ CHANGED_BEHAVIOUR = (
 """Released changes that correct no wrong result. Undoing one would break programs of later releases. Add none."""
 
 OUTSIDE_THE_POLICY = (
+    Difference(
+        "0.8.0",
+        "The test expects that the node supports peer protocol 5, that of 0.2.0",
+        "a_bad_argument_is_named_and_nothing_is_written",
+    ),
     Difference("0.7.0", "The test compares the old chart with the new package's version", "the_chart_knows"),
     Difference(
         "0.5.0",

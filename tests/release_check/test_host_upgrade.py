@@ -24,7 +24,7 @@ while sys.stdin.readline():
 @pytest.mark.skipif(not (ROOT / ".git").exists(), reason="a source archive has no files of releases")
 @pytest.mark.parametrize(
     "version",
-    [*(pytest.param(old, marks=pytest.mark.long(tier="old-programs")) for old in ("0.5.0", "0.6.0")), "0.7.0"],
+    [pytest.param("0.7.0", marks=pytest.mark.long(tier="old-programs")), "0.8.0"],
 )
 def test_old_and_new_workers_count_together_whichever_created_the_table(tmp_path, version):
     release, seed = tmp_path, closed_port()

@@ -1,4 +1,4 @@
-"""A cluster counts every rate limit hit while it is upgraded from release 0.3.0, and after a rollback."""
+"""A cluster counts every rate limit hit while it is upgraded from the last release, and after a rollback."""
 
 import asyncio
 from collections import Counter
@@ -10,7 +10,7 @@ from gossip_grpc import Client
 from tests.integrations.app_servers import eventually
 from tests.ports import free_ports
 from tests.processes import DEADLINE, NodeProcess
-from tests.releases import RELEASES, unpack
+from tests.releases import LAST, unpack
 
 YEAR = 366 * 86_400
 
@@ -18,7 +18,7 @@ YEAR = 366 * 86_400
 @pytest.mark.long
 @pytest.mark.usefixtures("batch_early")
 async def test_a_rolling_upgrade_under_rate_limit_traffic_loses_no_hit(tmp_path):
-    unpack(RELEASES["0.3.0"], tmp_path, "gossip_grpc")
+    unpack(LAST, tmp_path, "gossip_grpc")
     peers, nodes, admitted = free_ports(3), {}, Counter()
 
     async def start_node(number, *, is_old):
@@ -27,7 +27,7 @@ async def test_a_rolling_upgrade_under_rate_limit_traffic_loses_no_hit(tmp_path)
             assert await nodes[number].wait() == 0
         flags = [f"--node-id=n{number}", f"--data-dir={tmp_path}/n{number}", f"--peer-listen={peers[number]}"]
         flags += ["--client-listen=127.0.0.1:0", *(f"--join={peers[other]}" for other in nodes if other != number)]
-        old_command = "env", "-u", "GOSSIP_BATCH_AFTER", "-C", str(tmp_path)  # that release rejects the variable
+        old_command = "env", "-C", str(tmp_path)
         node = await NodeProcess.start(*flags, listen=False, command=old_command if is_old else ())
         stack.push_async_callback(node.close)
         if nodes:

@@ -200,13 +200,6 @@ async def _(bench: Bench) -> Told:
     return await bench.fail(PUT, put(ttl={"seconds": 60}))
 
 
-@provokes(Reason.UPGRADE_INCOMPLETE)
-async def _(bench: Bench) -> Told:
-    node, old = bench.node, Origin("old", 1)
-    node.driver.step(partial(node.engine.on_push, old, closed_port(), [member(old, version="0.2.0")], None))
-    return await bench.fail("gossip.v1.CounterService/Delete", counter_pb2.CounterServiceDeleteRequest(key="k"))
-
-
 @provokes(Reason.MALFORMED)
 async def _(bench: Bench) -> Told:
     return await bench.fail(PUT, b"\xff\xff\xff\xff")
@@ -313,10 +306,19 @@ async def _(bench: Bench) -> Told:
     return await bench.fail(APPLY, CREATE)
 
 
+@provokes(Reason.UPGRADE_INCOMPLETE)
+async def _(bench: Bench) -> Told:
+    return await fail_at_deciding_member(bench, grpc.StatusCode.UNIMPLEMENTED)
+
+
 @provokes(Reason.OUTCOME_UNKNOWN)
 async def _(bench: Bench) -> Told:
+    return await fail_at_deciding_member(bench, grpc.StatusCode.UNAVAILABLE)
+
+
+async def fail_at_deciding_member(bench: Bench, code: grpc.StatusCode) -> Told:
     async def break_off(*_: object) -> None:
-        raise grpc.aio.AioRpcError(grpc.StatusCode.UNAVAILABLE, grpc.aio.Metadata(), grpc.aio.Metadata(), "closed")
+        raise grpc.aio.AioRpcError(code, grpc.aio.Metadata(), grpc.aio.Metadata(), "closed")
 
     node = bench.node
     bench.monkeypatch.setattr(node.engine.deciding_order, "select_member", lambda: "other")

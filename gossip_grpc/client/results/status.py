@@ -216,7 +216,7 @@ class Status:
     usage: dict[str, DataUsage] = field(default_factory=dict)
     """Records and memory by data type, such as `keys` or `receipts`. Empty from nodes before 0.3.0."""
     oldest_protocol: int = 5
-    """The oldest peer protocol that the node supports. From 6 on, it cannot be rolled back to 0.2.0."""
+    """The oldest peer protocol that the node supports. Nodes that support only older ones are rejected."""
     orders_by_time: bool = False
     """Whether the node's writes carry the current time, so that the later of two concurrent writes wins."""
     memory: dict[str, int] = field(default_factory=dict)

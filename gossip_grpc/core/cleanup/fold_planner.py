@@ -26,7 +26,7 @@ from gossip_grpc.core.replica import folding
 from gossip_grpc.core.replica.store import Store
 
 HEIR_PREFIX = f"{RESERVED_PREFIX}heir/"
-"""The prefix of the keys of heir records, which end with the writer's origin. Only release 0.4.0 reads their values."""
+"""The prefix of the keys of heir records, which end with the writer's origin. Their values are informational."""
 
 MAX_FOLDED_SHARES, MAX_COMPACTED_SHARES = 2_000, 200
 """Shares that one period and one compaction fold, which limits the pause of the event loop."""

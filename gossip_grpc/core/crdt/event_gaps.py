@@ -135,7 +135,7 @@ class EventGaps:
     def check_delta(self, sender: Coverage, horizon: Coverage | None, now: float) -> None:
         """Look for gaps after a delta's records were merged, and before the sender's coverage is.
 
-        The sender's `horizon` is None if it is unknown, as from nodes before 0.3.0. Every dot without a record may then
+        The sender's `horizon` is None if it has too many origins to be sent. Every dot without a record may then
         be an event. That is only assumed after a disruption, because such dots are common under load.
         """
         if horizon is None:

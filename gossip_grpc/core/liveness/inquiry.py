@@ -180,7 +180,7 @@ class IndirectProbes:
         self.end = min(self.end, self.first_sent_at + seconds)
 
     def extend_wait(self, seconds: float) -> None:
-        """Wait longer. After an infinite extension, the next batch starts the wait again."""
+        """Wait longer."""
         self.end += seconds
 
 

@@ -9,23 +9,20 @@ from __future__ import annotations
 import asyncio
 from pathlib import Path
 
-from gossip_grpc.client import AnswerStatus, AsyncResponder
+from gossip_grpc.client import AsyncResponder
 from gossip_grpc.config import Config
 from gossip_grpc.core.model.records import Dot, Origin
 from gossip_grpc.core.replica.session import Session
 from gossip_grpc.embedding.node import Node
 from gossip_grpc.errors import GossipError, ProtocolError
 from gossip_grpc.limiter.host.other_hosts import find_other_host
-from gossip_grpc.limiter.host_node.replication import BATCH_INTERVAL, TableReplicator
+from gossip_grpc.limiter.host_node.replication import TableReplicator
 from gossip_grpc.limiter.outage import limiter_log
 
 BATCH_QUERY = "gossip-grpc/host-table/send-batch"
 
 CATCH_UP_TIMEOUT = 8.0
 """Seconds after which a node does without the hosts that have not answered."""
-
-UNASKED_BATCH_WAIT = BATCH_INTERVAL + 0.25
-"""Seconds within which a host of release 0.5.0, which has no responder, sends a batch by itself."""
 
 JOIN_POLL_INTERVAL = 0.02
 
@@ -69,5 +66,3 @@ async def _collect_batches(node: Node) -> None:
             generation, sequence = answer.json()
             last_writes.append(Dot(Origin(answer.node_id, generation), sequence))
     await node.sessions.wait(Session(complete=tuple(last_writes)), CATCH_UP_TIMEOUT)
-    if any(answer.status is AnswerStatus.NO_RESPONDER for answer in result.answers):
-        await asyncio.sleep(UNASKED_BATCH_WAIT)

@@ -217,9 +217,6 @@ class ExpiryWorld(World):
             self.settle()
 
     def pull(self, a: int, b: int, *, cut: bool = False) -> bool:
-        if self.stores[a].needs_protocol_6 or self.stores[b].needs_protocol_6:
-            self.stores[a].require_protocol_6()
-            self.stores[b].require_protocol_6()
         self.stores[b].now = self.now
         return super().pull(a, b, cut=cut)
 

@@ -24,7 +24,6 @@ class Shadow:
     def __init__(self, store: Store) -> None:
         self.origin = store.origin
         self.clock = store.clock.time
-        self.needs_protocol_6 = store.needs_protocol_6
         self.kept: dict[Dot, StoredRecord] = {}
         self.origins: dict[Origin, OriginState] = {}
         store.track_disk_changes()
@@ -41,7 +40,7 @@ class Shadow:
         assert changes.sequence == store.coverage.sequence(store.origin)
         if changes.sequence > self.sequence(changes.origin):
             assert changes.has_own_writes
-        self.origin, self.clock, self.needs_protocol_6 = changes.origin, changes.clock, changes.needs_protocol_6
+        self.origin, self.clock = changes.origin, changes.clock
         for dot in changes.removed:
             self.kept.pop(dot, None)
         for one in changes.stored:
@@ -55,7 +54,7 @@ class Shadow:
     def copy(self) -> Shadow:
         """Return a backup of the current contents."""
         copy = Shadow.__new__(Shadow)
-        copy.origin, copy.clock, copy.needs_protocol_6 = self.origin, self.clock, self.needs_protocol_6
+        copy.origin, copy.clock = self.origin, self.clock
         copy.kept, copy.origins = dict(self.kept), dict(self.origins)
         return copy
 
@@ -64,9 +63,7 @@ class Shadow:
         kept = list(self.kept.values())
         if rng is not None:
             rng.shuffle(kept)
-        store = Store.load(self.origin, self.clock, kept, self.origins, now, wall_offset)
-        store.needs_protocol_6 = self.needs_protocol_6
-        return store
+        return Store.load(self.origin, self.clock, kept, self.origins, now, wall_offset)
 
     def check(self, store: Store, now: float, rng: random.Random | None = None) -> Store:
         """Assert that a store loaded now equals this store, and return the loaded one.
@@ -102,7 +99,7 @@ def same(one: Store, other: Store) -> None:
     assert other.leases._states == one.leases._states
     assert other.leases._bound == one.leases._bound
     assert other.leases.deadline() == pytest.approx(one.leases.deadline(), abs=1e-6)
-    assert (other.usage.by_type(), other.needs_protocol_6) == (one.usage.by_type(), one.needs_protocol_6)
+    assert other.usage.by_type() == one.usage.by_type()
     assert list(other.registers.keys.after()) == list(one.registers.keys.after())
     assert list(other.counters.keys.after()) == list(one.counters.keys.after())
     for key in one.counters.keys.after():

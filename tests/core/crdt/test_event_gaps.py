@@ -24,7 +24,7 @@ def publish(store: Store, now: float = 0.0, request_id: str = "") -> Record:
 
 
 def sync(source: Store, target: Store, now: float = 0.0, *, old_version: bool = False) -> None:
-    """Send a delta over the wire. Nodes before 0.3.0 send no horizon."""
+    """Send a delta over the wire. A horizon with too many origins is not sent."""
     [message] = encode_delta(source.delta(target.digest()), 1 << 20)
     if old_version:
         message.header.ClearField("event_horizon")

@@ -59,15 +59,6 @@ def test_batches_single_shares_and_deltas_converge_despite_loss_and_reordering(s
         assert held(disk.load(1_000.0)) == {}
 
 
-def test_a_peer_of_release_0_3_0_gets_single_shares():
-    store = Store(A)
-    store.add_to_windows(PERIOD, many_keys(3), 0.0)
-    digest = Store(B).digest()
-    assert [record.kind for record in store.delta(digest).records] == [Kind.SHARE_BATCH]
-    digest.accepts_share_batches = False
-    assert [record.slot[0].key for record in store.delta(digest).records] == list(many_keys(3))
-
-
 def test_a_reset_cancels_only_the_batched_hits_before_it():
     engine, peer = start(A), Store(B)
     engine.store.add_to_windows(PERIOD, {"ann": 5, "bob": 5}, 0.0)

@@ -755,15 +755,6 @@ def test_a_full_delta_drops_deletable_records_but_no_members() -> None:
     check(here)
 
 
-def test_a_full_delta_without_drops_counters_keeps_all_counters() -> None:
-    here = Store(A)
-    here.merge([share("n", 7, 0, B, 1), share("n", 3, 0, C, 1), reset("n", C, (1, 0), C, 2)], 0.0)
-    header = Delta(Digest(), Digest(Coverage({B: 1, C: 2}), floor={B: 1}), full=True)
-    assert here.complete_delta(header, Coverage()) == 0
-    assert here.counters.value("n") == 9
-    check(here)
-
-
 def test_a_full_delta_never_lowers_the_floor() -> None:
     here = Store(A)
     put(here, "x", None)

@@ -142,19 +142,6 @@ def test_members_are_accused_one_by_one_for_a_member_of_0_7_on_this_side(old, ac
     assert world.dead_at("n3") == {"n1", "n2", "n4"}
 
 
-def test_a_member_of_a_release_without_sites_does_not_disturb_the_bridges(monkeypatch):
-    def announce(host, current=SimulatedHost.member_record):
-        return current(host)._replace(version="0.6.0+hlc+p6") if host.name == "n5" else current(host)
-
-    monkeypatch.setattr(SimulatedHost, "member_record", announce)
-    sites = f"site a n1 n2 n5\nsite b n3 private\nsite c n4 private\npath b > a {GOOD}\npath c > a {GOOD}\n"
-    world = SiteWorld(4, sites + "at 15s join n5 via n1\nat 18s crash n5\nat 45s n3 put k v")
-    world.advance(46)
-    assert {member for _, _, member in world.deaths} == {"n5"}
-    assert world.holders("k") == {"n1", "n2", "n3", "n4"}
-    assert world.bridges() == {"n1": (), "n2": (), "n3": ("n1", "n2"), "n4": ("n1", "n2")}
-
-
 def test_a_withdrawn_accusation_of_a_returning_branch_also_ends_its_wait():
     world = Chain(2, "at 25s down a b\nat 50s up a b")
     world.advance(50)

@@ -30,9 +30,8 @@ def build(own, *members, accused=()):
     [
         [("a1", LAN), ("b1", LAN)],
         [("a1", WAN), ("a2", WAN)],
-        [("a1", WAN), ("b1", WAN), ("b2", announced_version("0.6.0"))],
     ],
-    ids=["zones of one region", "one zone", "a member of 0.6.0"],
+    ids=["zones of one region", "one zone"],
 )
 def test_a_cluster_without_sites_has_no_map(members):
     assert build("a1", *members) is None
@@ -50,11 +49,6 @@ def test_the_mark_of_the_profile_is_not_shown():
 @pytest.mark.parametrize("version", ["0.6.0+p7+p6", "0.7.0+p7+p6", "0.7.0+hlc+p6", "0.7.0+nv+wan+p7+p6"])
 def test_a_member_of_an_earlier_release_is_recognized(version):
     assert not is_newer_than_0_7(Member(1, "a:1", version=version))
-
-
-def test_a_development_build_after_0_7_is_recognized_as_newer():
-    member = Member(1, "a:1", version="0.7.0+p7+p7+hlc+p6")
-    assert (is_newer_than_0_7(member), release_of(member)) == (True, "0.7.0")
 
 
 @pytest.mark.parametrize("release", ["0.8.0", "0.10.0", "1.0.0"])

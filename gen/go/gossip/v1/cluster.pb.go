@@ -1262,26 +1262,25 @@ type ClusterServiceGetStatusResponse struct {
 	Sync *SyncState `protobuf:"bytes,31,opt,name=sync,proto3" json:"sync,omitempty"`
 	// Records and memory in use, with one entry for each data type.
 	Usage []*DataUsage `protobuf:"bytes,40,rep,name=usage,proto3" json:"usage,omitempty"`
-	// The oldest peer protocol version that the node still supports. From 6 on, it cannot run alongside release 0.2.0 or
-	// be rolled back to it. 0 from that release and older ones.
+	// The oldest peer protocol version that the node supports.
 	OldestProtocol uint32 `protobuf:"varint,41,opt,name=oldest_protocol,json=oldestProtocol,proto3" json:"oldest_protocol,omitempty"`
 	// Whether the node's writes carry the current time, so that the later of two concurrent writes wins. Otherwise its
 	// clock only counts writes, and `problems` says why, unless the node's own `clock` setting is the reason.
 	OrdersByTime bool `protobuf:"varint,42,opt,name=orders_by_time,json=ordersByTime,proto3" json:"orders_by_time,omitempty"`
-	// The node IDs of the voters, sorted. Empty from release 0.5.0 and older ones.
+	// The node IDs of the voters, sorted.
 	Voters []string `protobuf:"bytes,60,rep,name=voters,proto3" json:"voters,omitempty"`
 	// The unreachable members that count against the node's majority or its sync status, sorted. ForgetMember accepts
-	// them even if they have been reaped. Empty from release 0.5.0 and older ones.
+	// them even if they have been reaped.
 	AbsentMembers []string `protobuf:"bytes,61,rep,name=absent_members,json=absentMembers,proto3" json:"absent_members,omitempty"`
 	// Why a job that needs a majority must not run at this node, as a phrase that follows "the node". The wording may
-	// change. Empty if the job may run. Absent from release 0.5.0 and older ones.
+	// change. Empty if the job may run.
 	MajorityProblem *string `protobuf:"bytes,62,opt,name=majority_problem,json=majorityProblem,proto3,oneof" json:"majority_problem,omitempty"`
 	// Estimated bytes of memory by part: `baseline`, `data`, `origins`, `membership`, `watches`, `broadcast`, `links` and
-	// `disk`. More may follow. `data` is the sum of `usage`. Empty from release 0.3.0 and older ones.
+	// `disk`. More may follow. `data` is the sum of `usage`.
 	Memory map[string]uint64 `protobuf:"bytes,50,rep,name=memory,proto3" json:"memory,omitempty" protobuf_key:"bytes,1,opt,name=key" protobuf_val:"varint,2,opt,name=value"`
 	// The resident set size of the node's process in bytes. 0 if it is unknown.
 	ResidentBytes uint64 `protobuf:"varint,51,opt,name=resident_bytes,json=residentBytes,proto3" json:"resident_bytes,omitempty"`
-	// The other sites, sorted by zone. Empty unless the cluster has several: see docs/sites.md. Since release 0.7.0.
+	// The other sites, sorted by zone. Empty unless the cluster has several: see docs/sites.md.
 	Zones []*ZoneStatus `protobuf:"bytes,70,rep,name=zones,proto3" json:"zones,omitempty"`
 	// The writes of this node that no other member is known to have. Absent if the node is meant to run alone, and from
 	// release 0.7.0 and older ones.
@@ -3358,9 +3357,9 @@ type ClusterServiceWatchNodeResponse struct {
 	// Whether it is this client's turn to try one other connection. If that node is in sync, and its `clients` are under 90 %
 	// of this node's, move there and end this call. The node asks more clients while they do move.
 	ShouldRebalance bool `protobuf:"varint,8,opt,name=should_rebalance,json=shouldRebalance,proto3" json:"should_rebalance,omitempty"`
-	// Why the node cannot store writes: its disk is full or failing, or a commit is overdue. Empty if the disk works. Prefer
-	// any other node, but stay if there is none, because reads, watches and renewals still work. `is_ready` stays true, except
-	// in version 0.7.0. Always empty from version 0.6.0.
+	// Why the node cannot store writes: its disk is full or failing, or a commit is overdue. Empty if the disk works.
+	// Prefer any other node, but stay if there is none, because reads, watches and renewals still work. `is_ready` stays
+	// true, except in version 0.7.0.
 	DiskProblem   string `protobuf:"bytes,9,opt,name=disk_problem,json=diskProblem,proto3" json:"disk_problem,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache

@@ -56,11 +56,9 @@ type ClusterServiceClient interface {
 	// Streams the state of the node at the other end of this connection: immediately, when it changes, and as a heartbeat.
 	// A client opens it first on each connection, and then needs no health checks. It takes no slot of `max_watchers`.
 	//
-	// The stream ends with UNAVAILABLE, reason STOPPING, when the node begins to stop. Nodes up to 0.5.0 return
-	// UNIMPLEMENTED.
+	// The stream ends with UNAVAILABLE, reason STOPPING, when the node begins to stop.
 	WatchNode(ctx context.Context, in *ClusterServiceWatchNodeRequest, opts ...grpc.CallOption) (grpc.ServerStreamingClient[ClusterServiceWatchNodeResponse], error)
-	// Lists the clients of this node, the busiest first. A client is listed until a minute after its last call. Nodes up
-	// to 0.6.0 return UNIMPLEMENTED.
+	// Lists the clients of this node, the busiest first. A client is listed until a minute after its last call.
 	ListClients(ctx context.Context, in *ClusterServiceListClientsRequest, opts ...grpc.CallOption) (*ClusterServiceListClientsResponse, error)
 	// Replaces the tags of this node. The new tags replicate to all nodes.
 	SetTags(ctx context.Context, in *ClusterServiceSetTagsRequest, opts ...grpc.CallOption) (*ClusterServiceSetTagsResponse, error)
@@ -322,11 +320,9 @@ type ClusterServiceServer interface {
 	// Streams the state of the node at the other end of this connection: immediately, when it changes, and as a heartbeat.
 	// A client opens it first on each connection, and then needs no health checks. It takes no slot of `max_watchers`.
 	//
-	// The stream ends with UNAVAILABLE, reason STOPPING, when the node begins to stop. Nodes up to 0.5.0 return
-	// UNIMPLEMENTED.
+	// The stream ends with UNAVAILABLE, reason STOPPING, when the node begins to stop.
 	WatchNode(*ClusterServiceWatchNodeRequest, grpc.ServerStreamingServer[ClusterServiceWatchNodeResponse]) error
-	// Lists the clients of this node, the busiest first. A client is listed until a minute after its last call. Nodes up
-	// to 0.6.0 return UNIMPLEMENTED.
+	// Lists the clients of this node, the busiest first. A client is listed until a minute after its last call.
 	ListClients(context.Context, *ClusterServiceListClientsRequest) (*ClusterServiceListClientsResponse, error)
 	// Replaces the tags of this node. The new tags replicate to all nodes.
 	SetTags(context.Context, *ClusterServiceSetTagsRequest) (*ClusterServiceSetTagsResponse, error)

@@ -644,7 +644,7 @@ func (x *SequenceRange) GetLast() uint64 {
 }
 
 // Whether a node's data is current. This is informational: the node serves reads and writes in every state except
-// SYNCING. Nodes before 0.3.0 do not send it.
+// SYNCING.
 type SyncState struct {
 	state protoimpl.MessageState `protogen:"open.v1"`
 	// The summary.

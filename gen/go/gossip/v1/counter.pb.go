@@ -821,7 +821,7 @@ type CounterServiceLimitRequest struct {
 	Session *Session `protobuf:"bytes,7,opt,name=session,proto3" json:"session,omitempty"`
 	// The durability that the write must have before the node responds. Default: the highest that the node offers.
 	Durability Durability `protobuf:"varint,8,opt,name=durability,proto3,enum=gossip.v1.Durability" json:"durability,omitempty"`
-	// With `sliding`, round the previous window's part down instead of up. Nodes before release 0.4.0 ignore this.
+	// With `sliding`, round the previous window's part down instead of up.
 	RoundDown     bool `protobuf:"varint,9,opt,name=round_down,json=roundDown,proto3" json:"round_down,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
@@ -933,7 +933,7 @@ type CounterServiceLimitResponse struct {
 	Remaining int64 `protobuf:"varint,4,opt,name=remaining,proto3" json:"remaining,omitempty"`
 	// Time until the current window ends. If a sliding limit has rejected the request, until it would admit it.
 	ResetAfter *durationpb.Duration `protobuf:"bytes,5,opt,name=reset_after,json=resetAfter,proto3" json:"reset_after,omitempty"`
-	// The node's wall clock, which selects the window, in Unix milliseconds. 0 before release 0.4.0.
+	// The node's wall clock, which selects the window, in Unix milliseconds.
 	UnixMilliseconds int64 `protobuf:"varint,6,opt,name=unix_milliseconds,json=unixMilliseconds,proto3" json:"unix_milliseconds,omitempty"`
 	unknownFields    protoimpl.UnknownFields
 	sizeCache        protoimpl.SizeCache
@@ -1133,7 +1133,7 @@ type CounterServiceAddWindowResponse struct {
 	Counter *Counter `protobuf:"bytes,3,opt,name=counter,proto3" json:"counter,omitempty"`
 	// Whether an earlier call with the same `request_id` was counted, so that this one changed nothing.
 	RepeatedRequest bool `protobuf:"varint,4,opt,name=repeated_request,json=repeatedRequest,proto3" json:"repeated_request,omitempty"`
-	// The node's wall clock, which selects the window, in Unix milliseconds. 0 before release 0.4.0.
+	// The node's wall clock, which selects the window, in Unix milliseconds.
 	UnixMilliseconds int64 `protobuf:"varint,5,opt,name=unix_milliseconds,json=unixMilliseconds,proto3" json:"unix_milliseconds,omitempty"`
 	unknownFields    protoimpl.UnknownFields
 	sizeCache        protoimpl.SizeCache
@@ -1576,7 +1576,7 @@ type CounterServiceListWindowResponse struct {
 	Counters []*Counter `protobuf:"bytes,1,rep,name=counters,proto3" json:"counters,omitempty"`
 	// The token for the next page. Empty on the last page.
 	NextPageToken string `protobuf:"bytes,2,opt,name=next_page_token,json=nextPageToken,proto3" json:"next_page_token,omitempty"`
-	// Up to 1,000 window lengths of which the node holds a counter with the prefix. Empty before release 0.4.0.
+	// Up to 1,000 window lengths of which the node holds a counter with the prefix.
 	WindowLengths []*durationpb.Duration `protobuf:"bytes,3,rep,name=window_lengths,json=windowLengths,proto3" json:"window_lengths,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
@@ -1774,7 +1774,6 @@ type CounterServiceWatchRequest struct {
 	// the kinds that they know.
 	ReportSync bool `protobuf:"varint,30,opt,name=report_sync,json=reportSync,proto3" json:"report_sync,omitempty"`
 	// Whether the node may send several responses in one message, as `batch`, which costs far less CPU. Default: false.
-	// Nodes up to 0.5.0 never do.
 	AllowBatches bool `protobuf:"varint,40,opt,name=allow_batches,json=allowBatches,proto3" json:"allow_batches,omitempty"`
 	// With `allow_batches`: milliseconds for which the node collects further changes after a message, for a client that
 	// cannot read many messages. More than 400 counts as 400. Default: 0.

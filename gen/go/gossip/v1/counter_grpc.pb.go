@@ -46,9 +46,6 @@ const (
 // A *windowed* counter starts at 0 in each window, and is freed afterwards. It is separate from the permanent counter
 // with the same key, and from windows of another length. Windows are aligned to Unix time. Their methods fail with
 // UNAVAILABLE (reason CLOCK_WRONG) on a node whose clock is over 10 s away from its peers' clocks.
-//
-// Delete, Limit and AddWindow fail with FAILED_PRECONDITION (reason UPGRADE_INCOMPLETE) while a member runs release
-// 0.2.0 or older.
 type CounterServiceClient interface {
 	// Reads a counter's value on this node.
 	Get(ctx context.Context, in *CounterServiceGetRequest, opts ...grpc.CallOption) (*CounterServiceGetResponse, error)
@@ -280,9 +277,6 @@ type CounterService_WatchClient = grpc.ServerStreamingClient[CounterServiceWatch
 // A *windowed* counter starts at 0 in each window, and is freed afterwards. It is separate from the permanent counter
 // with the same key, and from windows of another length. Windows are aligned to Unix time. Their methods fail with
 // UNAVAILABLE (reason CLOCK_WRONG) on a node whose clock is over 10 s away from its peers' clocks.
-//
-// Delete, Limit and AddWindow fail with FAILED_PRECONDITION (reason UPGRADE_INCOMPLETE) while a member runs release
-// 0.2.0 or older.
 type CounterServiceServer interface {
 	// Reads a counter's value on this node.
 	Get(context.Context, *CounterServiceGetRequest) (*CounterServiceGetResponse, error)

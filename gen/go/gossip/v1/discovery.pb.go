@@ -487,8 +487,7 @@ type Registration struct {
 	// Identifies the registering process, in at most 64 characters. Default: its connection. Set it if the process can move
 	// between nodes, or its call at the old node keeps the instance from draining.
 	Holder string `protobuf:"bytes,8,opt,name=holder,proto3" json:"holder,omitempty"`
-	// The zone in which the instance runs, in at most 128 printable characters. Default: the node's zone. Nodes up to 0.6.0
-	// ignore it.
+	// The zone in which the instance runs, in at most 128 printable characters. Default: the node's zone.
 	Zone          string `protobuf:"bytes,9,opt,name=zone,proto3" json:"zone,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
@@ -1108,9 +1107,9 @@ type DiscoveryServiceDeregisterScopedResponse struct {
 	Found bool `protobuf:"varint,1,opt,name=found,proto3" json:"found,omitempty"`
 	// Session token of the removal. Has no dots if there was nothing to remove.
 	Session *Session `protobuf:"bytes,2,opt,name=session,proto3" json:"session,omitempty"`
-	// The nodes whose registrations keep the instance listed, in any health, as far as the responding node knows. Empty if
-	// the instance is gone. Even DEREGISTER_SCOPE_ALL spares the same private address at another site, the same loopback
-	// address on another host, and open Hold calls at nodes up to 0.6.0.
+	// The nodes whose registrations keep the instance listed, in any health, as far as the responding node knows. Empty
+	// if the instance is gone. Even DEREGISTER_SCOPE_ALL spares the same private address at another site, and the same
+	// loopback address on another host.
 	ListedAt      []string `protobuf:"bytes,3,rep,name=listed_at,json=listedAt,proto3" json:"listed_at,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
@@ -1178,7 +1177,7 @@ type DiscoveryServiceResolveRequest struct {
 	IncludeUnhealthy bool `protobuf:"varint,3,opt,name=include_unhealthy,json=includeUnhealthy,proto3" json:"include_unhealthy,omitempty"`
 	// The response reflects at least the writes that this session has seen, as in KeyValueService.Get. Absent: no wait.
 	Session *Session `protobuf:"bytes,4,opt,name=session,proto3" json:"session,omitempty"`
-	// The caller's zone, whose instances come first. Default: the node's zone. Nodes up to 0.6.0 ignore it.
+	// The caller's zone, whose instances come first. Default: the node's zone.
 	Zone          string `protobuf:"bytes,5,opt,name=zone,proto3" json:"zone,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
@@ -1325,14 +1324,13 @@ type DiscoveryServiceWatchRequest struct {
 	// The first response reflects at least the writes that this session has seen, as in Resolve.
 	Session *Session `protobuf:"bytes,4,opt,name=session,proto3" json:"session,omitempty"`
 	// Whether to send a list that does not fit in one response as several consecutive responses. Default: false, which
-	// truncates the list. Nodes up to 0.3.0 always truncate it.
+	// truncates the list.
 	AllowParts bool `protobuf:"varint,5,opt,name=allow_parts,json=allowParts,proto3" json:"allow_parts,omitempty"`
 	// The caller's zone, as in Resolve.
 	Zone string `protobuf:"bytes,6,opt,name=zone,proto3" json:"zone,omitempty"`
 	// Whether to send the list again whenever the node's sync status changes. Default: false.
 	ReportSync bool `protobuf:"varint,30,opt,name=report_sync,json=reportSync,proto3" json:"report_sync,omitempty"`
 	// Whether the node may send only the changes of the list; see `is_delta`. It implies `allow_parts`. Default: false.
-	// Nodes up to 0.5.0 always send the whole list.
 	AllowDeltas   bool `protobuf:"varint,40,opt,name=allow_deltas,json=allowDeltas,proto3" json:"allow_deltas,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache

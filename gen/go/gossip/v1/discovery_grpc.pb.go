@@ -48,7 +48,7 @@ type DiscoveryServiceClient interface {
 	Hold(ctx context.Context, in *DiscoveryServiceHoldRequest, opts ...grpc.CallOption) (grpc.ServerStreamingClient[DiscoveryServiceHoldResponse], error)
 	// Registers an instance with a TTL. To renew it, call again. A renewal at another node moves the registration there.
 	Register(ctx context.Context, in *DiscoveryServiceRegisterRequest, opts ...grpc.CallOption) (*DiscoveryServiceRegisterResponse, error)
-	// Removes an instance, regardless of how and at which nodes it was registered. Nodes up to 0.6.0 remove only their own.
+	// Removes an instance, regardless of how and at which nodes it was registered.
 	//
 	// There is one exception, for programs that move an instance by renewing it at a new node and then deregistering it at
 	// the old one: while the old registration lasts, the connection that made it removes only that one, unless its session
@@ -187,7 +187,7 @@ type DiscoveryServiceServer interface {
 	Hold(*DiscoveryServiceHoldRequest, grpc.ServerStreamingServer[DiscoveryServiceHoldResponse]) error
 	// Registers an instance with a TTL. To renew it, call again. A renewal at another node moves the registration there.
 	Register(context.Context, *DiscoveryServiceRegisterRequest) (*DiscoveryServiceRegisterResponse, error)
-	// Removes an instance, regardless of how and at which nodes it was registered. Nodes up to 0.6.0 remove only their own.
+	// Removes an instance, regardless of how and at which nodes it was registered.
 	//
 	// There is one exception, for programs that move an instance by renewing it at a new node and then deregistering it at
 	// the old one: while the old registration lasts, the connection that made it removes only that one, unless its session

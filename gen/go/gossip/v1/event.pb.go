@@ -148,7 +148,7 @@ func (SubscriptionEventKind) EnumDescriptor() ([]byte, []int) {
 type ResetCause int32
 
 const (
-	// Not a RESET, or sent by a node before 0.3.0. Treat a RESET without a known cause as EVENTS_MAY_BE_LOST.
+	// Not a RESET. Treat a RESET without a known cause as EVENTS_MAY_BE_LOST.
 	ResetCause_RESET_CAUSE_UNSPECIFIED ResetCause = 0
 	// No event is missing. The node sends its retained events after `before`, so events repeat unless `before` is the
 	// subscriber's current position.
@@ -464,7 +464,6 @@ type EventServiceSubscribeRequest struct {
 	// Whether to send `position`. Without it, a failover reports EVENTS_MAY_BE_LOST more often than necessary.
 	ReportPosition bool `protobuf:"varint,31,opt,name=report_position,json=reportPosition,proto3" json:"report_position,omitempty"`
 	// Whether the node may send several responses in one message, as `batch`, which costs far less CPU. Default: false.
-	// Nodes up to 0.5.0 never do.
 	AllowBatches bool `protobuf:"varint,40,opt,name=allow_batches,json=allowBatches,proto3" json:"allow_batches,omitempty"`
 	// With `allow_batches`: milliseconds for which the node collects further changes after a message, for a client that
 	// cannot read many messages. More than 400 counts as 400. Default: 0.

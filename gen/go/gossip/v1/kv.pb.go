@@ -611,7 +611,7 @@ type KeyValueServiceListRequest struct {
 	// The response reflects at least the writes that this session has seen, as in Get. Absent: no wait.
 	Session *Session `protobuf:"bytes,4,opt,name=session,proto3" json:"session,omitempty"`
 	// Whether to list, instead of the visible entries, the node-bound ones that are hidden because their node is dead or
-	// has left. They reappear if the node returns, unless they are deleted. Default: false. Nodes up to 0.3.0 ignore this.
+	// has left. They reappear if the node returns, unless they are deleted. Default: false.
 	OnlyHidden    bool `protobuf:"varint,5,opt,name=only_hidden,json=onlyHidden,proto3" json:"only_hidden,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
@@ -1519,7 +1519,6 @@ type KeyValueServiceWatchRequest struct {
 	// the kinds that they know.
 	ReportSync bool `protobuf:"varint,30,opt,name=report_sync,json=reportSync,proto3" json:"report_sync,omitempty"`
 	// Whether the node may send several responses in one message, as `batch`, which costs far less CPU. Default: false.
-	// Nodes up to 0.5.0 never do.
 	AllowBatches bool `protobuf:"varint,40,opt,name=allow_batches,json=allowBatches,proto3" json:"allow_batches,omitempty"`
 	// With `allow_batches`: milliseconds for which the node collects further changes after a message, for a client that
 	// cannot read many messages. More than 400 counts as 400. Default: 0.

@@ -63,7 +63,7 @@ type KeyValueServiceClient interface {
 	// batch of up to 100 keys and 256 KiB of values is atomic at the other nodes too.
 	PutMany(ctx context.Context, opts ...grpc.CallOption) (grpc.ClientStreamingClient[KeyValueServicePutManyRequest, KeyValueServicePutManyResponse], error)
 	// Deletes up to 1,000 keys, each as Delete does, with one write to the disk. An invalid key fails the call before
-	// anything is deleted. Up to 100 keys are an atomic batch. Nodes up to 0.6.0 return UNIMPLEMENTED.
+	// anything is deleted. Up to 100 keys are an atomic batch.
 	DeleteMany(ctx context.Context, in *KeyValueServiceDeleteManyRequest, opts ...grpc.CallOption) (*KeyValueServiceDeleteManyResponse, error)
 	// Checks conditions, and then applies puts and deletes together, or nothing (compare-and-set). A failed condition
 	// gives ABORTED, reason CONDITION_FAILED, with `key` and the `session` of that key's last write in the ErrorInfo
@@ -225,7 +225,7 @@ type KeyValueServiceServer interface {
 	// batch of up to 100 keys and 256 KiB of values is atomic at the other nodes too.
 	PutMany(grpc.ClientStreamingServer[KeyValueServicePutManyRequest, KeyValueServicePutManyResponse]) error
 	// Deletes up to 1,000 keys, each as Delete does, with one write to the disk. An invalid key fails the call before
-	// anything is deleted. Up to 100 keys are an atomic batch. Nodes up to 0.6.0 return UNIMPLEMENTED.
+	// anything is deleted. Up to 100 keys are an atomic batch.
 	DeleteMany(context.Context, *KeyValueServiceDeleteManyRequest) (*KeyValueServiceDeleteManyResponse, error)
 	// Checks conditions, and then applies puts and deletes together, or nothing (compare-and-set). A failed condition
 	// gives ABORTED, reason CONDITION_FAILED, with `key` and the `session` of that key's last write in the ErrorInfo

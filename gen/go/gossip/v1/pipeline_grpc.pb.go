@@ -31,7 +31,7 @@ const (
 // responses as they become ready. Requests, responses, errors, deadlines and durability are the same as for unary
 // calls.
 //
-// This service is optional for clients. Older nodes do not have it, and return UNIMPLEMENTED.
+// This service is optional for clients.
 type PipelineServiceClient interface {
 	// Carries unary calls of the other services. Each call needs its own permission.
 	//
@@ -72,7 +72,7 @@ type PipelineService_CallClient = grpc.BidiStreamingClient[PipelineServiceCallRe
 // responses as they become ready. Requests, responses, errors, deadlines and durability are the same as for unary
 // calls.
 //
-// This service is optional for clients. Older nodes do not have it, and return UNIMPLEMENTED.
+// This service is optional for clients.
 type PipelineServiceServer interface {
 	// Carries unary calls of the other services. Each call needs its own permission.
 	//

@@ -40,7 +40,7 @@ const (
 	AnswerStatus_ANSWER_STATUS_DIED AnswerStatus = 5
 	// No answer has arrived before the deadline. The handler may have run.
 	AnswerStatus_ANSWER_STATUS_TIMED_OUT AnswerStatus = 6
-	// The member runs a release before 0.5.0, and cannot answer queries.
+	// The member does not implement queries.
 	AnswerStatus_ANSWER_STATUS_UNSUPPORTED AnswerStatus = 7
 )
 
@@ -338,7 +338,7 @@ type Query struct {
 	Timeout *durationpb.Duration `protobuf:"bytes,5,opt,name=timeout,proto3" json:"timeout,omitempty"`
 	// The handler must not start after this time on the receiving node's monotonic clock, in seconds.
 	StartBySeconds float64 `protobuf:"fixed64,6,opt,name=start_by_seconds,json=startBySeconds,proto3" json:"start_by_seconds,omitempty"`
-	// The member for which the responder answers. Empty between nodes, and from nodes before 0.6.0.
+	// The member for which the responder answers. Empty between nodes.
 	NodeId        string `protobuf:"bytes,7,opt,name=node_id,json=nodeId,proto3" json:"node_id,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache

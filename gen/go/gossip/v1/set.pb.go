@@ -927,7 +927,6 @@ type SetServiceWatchRequest struct {
 	// the kinds that they know.
 	ReportSync bool `protobuf:"varint,30,opt,name=report_sync,json=reportSync,proto3" json:"report_sync,omitempty"`
 	// Whether the node may send several responses in one message, as `batch`, which costs far less CPU. Default: false.
-	// Nodes up to 0.5.0 never do.
 	AllowBatches bool `protobuf:"varint,40,opt,name=allow_batches,json=allowBatches,proto3" json:"allow_batches,omitempty"`
 	// With `allow_batches`: milliseconds for which the node collects further changes after a message, for a client that
 	// cannot read many messages. More than 400 counts as 400. Default: 0.

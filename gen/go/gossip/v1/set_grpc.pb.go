@@ -39,9 +39,8 @@ type SetServiceClient interface {
 	// Adds elements to a set. If the call is rejected, none is added.
 	Add(ctx context.Context, in *SetServiceAddRequest, opts ...grpc.CallOption) (*SetServiceAddResponse, error)
 	// Adds elements that expire after a TTL or are bound to this node, as for presence. An element is present while any
-	// node's add of it is live. Adding it again on the same node replaces that node's add. FAILED_PRECONDITION (reason
-	// UPGRADE_INCOMPLETE) while a member runs release 0.2.0 or older. With a TTL, UNAVAILABLE (reason CLOCK_WRONG) on a
-	// node whose clock is over 10 s away from its peers' clocks.
+	// node's add of it is live. Adding it again on the same node replaces that node's add. With a TTL, UNAVAILABLE
+	// (reason CLOCK_WRONG) on a node whose clock is over 10 s away from its peers' clocks.
 	AddEphemeral(ctx context.Context, in *SetServiceAddEphemeralRequest, opts ...grpc.CallOption) (*SetServiceAddEphemeralResponse, error)
 	// Removes elements from a set, including hidden ones. Removing an element that the node does not have is not an
 	// error.
@@ -142,9 +141,8 @@ type SetServiceServer interface {
 	// Adds elements to a set. If the call is rejected, none is added.
 	Add(context.Context, *SetServiceAddRequest) (*SetServiceAddResponse, error)
 	// Adds elements that expire after a TTL or are bound to this node, as for presence. An element is present while any
-	// node's add of it is live. Adding it again on the same node replaces that node's add. FAILED_PRECONDITION (reason
-	// UPGRADE_INCOMPLETE) while a member runs release 0.2.0 or older. With a TTL, UNAVAILABLE (reason CLOCK_WRONG) on a
-	// node whose clock is over 10 s away from its peers' clocks.
+	// node's add of it is live. Adding it again on the same node replaces that node's add. With a TTL, UNAVAILABLE
+	// (reason CLOCK_WRONG) on a node whose clock is over 10 s away from its peers' clocks.
 	AddEphemeral(context.Context, *SetServiceAddEphemeralRequest) (*SetServiceAddEphemeralResponse, error)
 	// Removes elements from a set, including hidden ones. Removing an element that the node does not have is not an
 	// error.

@@ -1,4 +1,4 @@
-"""Converts between batches of window shares and single records, which release 0.3.0 and the disk format use."""
+"""Converts between batches of window shares and single records, which the disk format uses."""
 
 from __future__ import annotations
 

@@ -737,16 +737,14 @@ class ClusterServiceGetStatusResponse(google.protobuf.message.Message):
     not_ready_reason: builtins.str
     """Why the node does not accept writes yet, such as a seed that rejects it. Empty if the node is ready."""
     oldest_protocol: builtins.int
-    """The oldest peer protocol version that the node still supports. From 6 on, it cannot run alongside release 0.2.0 or
-    be rolled back to it. 0 from that release and older ones.
-    """
+    """The oldest peer protocol version that the node supports."""
     orders_by_time: builtins.bool
     """Whether the node's writes carry the current time, so that the later of two concurrent writes wins. Otherwise its
     clock only counts writes, and `problems` says why, unless the node's own `clock` setting is the reason.
     """
     majority_problem: builtins.str
     """Why a job that needs a majority must not run at this node, as a phrase that follows "the node". The wording may
-    change. Empty if the job may run. Absent from release 0.5.0 and older ones.
+    change. Empty if the job may run.
     """
     resident_bytes: builtins.int
     """The resident set size of the node's process in bytes. 0 if it is unknown."""
@@ -800,23 +798,23 @@ class ClusterServiceGetStatusResponse(google.protobuf.message.Message):
 
     @property
     def voters(self) -> google.protobuf.internal.containers.RepeatedScalarFieldContainer[builtins.str]:
-        """The node IDs of the voters, sorted. Empty from release 0.5.0 and older ones."""
+        """The node IDs of the voters, sorted."""
 
     @property
     def absent_members(self) -> google.protobuf.internal.containers.RepeatedScalarFieldContainer[builtins.str]:
         """The unreachable members that count against the node's majority or its sync status, sorted. ForgetMember accepts
-        them even if they have been reaped. Empty from release 0.5.0 and older ones.
+        them even if they have been reaped.
         """
 
     @property
     def memory(self) -> google.protobuf.internal.containers.ScalarMap[builtins.str, builtins.int]:
         """Estimated bytes of memory by part: `baseline`, `data`, `origins`, `membership`, `watches`, `broadcast`, `links` and
-        `disk`. More may follow. `data` is the sum of `usage`. Empty from release 0.3.0 and older ones.
+        `disk`. More may follow. `data` is the sum of `usage`.
         """
 
     @property
     def zones(self) -> google.protobuf.internal.containers.RepeatedCompositeFieldContainer[global___ZoneStatus]:
-        """The other sites, sorted by zone. Empty unless the cluster has several: see docs/sites.md. Since release 0.7.0."""
+        """The other sites, sorted by zone. Empty unless the cluster has several: see docs/sites.md."""
 
     @property
     def only_at_node(self) -> global___UnconfirmedWrites:
@@ -1687,9 +1685,9 @@ class ClusterServiceWatchNodeResponse(google.protobuf.message.Message):
     of this node's, move there and end this call. The node asks more clients while they do move.
     """
     disk_problem: builtins.str
-    """Why the node cannot store writes: its disk is full or failing, or a commit is overdue. Empty if the disk works. Prefer
-    any other node, but stay if there is none, because reads, watches and renewals still work. `is_ready` stays true, except
-    in version 0.7.0. Always empty from version 0.6.0.
+    """Why the node cannot store writes: its disk is full or failing, or a commit is overdue. Empty if the disk works.
+    Prefer any other node, but stay if there is none, because reads, watches and renewals still work. `is_ready` stays
+    true, except in version 0.7.0.
     """
     @property
     def timeout(self) -> google.protobuf.duration_pb2.Duration:

@@ -151,16 +151,14 @@ class ClusterServiceServicer(object):
         """Streams the state of the node at the other end of this connection: immediately, when it changes, and as a heartbeat.
         A client opens it first on each connection, and then needs no health checks. It takes no slot of `max_watchers`.
 
-        The stream ends with UNAVAILABLE, reason STOPPING, when the node begins to stop. Nodes up to 0.5.0 return
-        UNIMPLEMENTED.
+        The stream ends with UNAVAILABLE, reason STOPPING, when the node begins to stop.
         """
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
         context.set_details('Method not implemented!')
         raise NotImplementedError('Method not implemented!')
 
     def ListClients(self, request, context):
-        """Lists the clients of this node, the busiest first. A client is listed until a minute after its last call. Nodes up
-        to 0.6.0 return UNIMPLEMENTED.
+        """Lists the clients of this node, the busiest first. A client is listed until a minute after its last call.
         """
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
         context.set_details('Method not implemented!')

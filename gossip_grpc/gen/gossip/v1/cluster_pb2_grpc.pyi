@@ -58,17 +58,14 @@ class ClusterServiceStub:
     """Streams the state of the node at the other end of this connection: immediately, when it changes, and as a heartbeat.
     A client opens it first on each connection, and then needs no health checks. It takes no slot of `max_watchers`.
 
-    The stream ends with UNAVAILABLE, reason STOPPING, when the node begins to stop. Nodes up to 0.5.0 return
-    UNIMPLEMENTED.
+    The stream ends with UNAVAILABLE, reason STOPPING, when the node begins to stop.
     """
 
     ListClients: grpc.UnaryUnaryMultiCallable[
         gossip_grpc.gen.gossip.v1.cluster_pb2.ClusterServiceListClientsRequest,
         gossip_grpc.gen.gossip.v1.cluster_pb2.ClusterServiceListClientsResponse,
     ]
-    """Lists the clients of this node, the busiest first. A client is listed until a minute after its last call. Nodes up
-    to 0.6.0 return UNIMPLEMENTED.
-    """
+    """Lists the clients of this node, the busiest first. A client is listed until a minute after its last call."""
 
     SetTags: grpc.UnaryUnaryMultiCallable[
         gossip_grpc.gen.gossip.v1.cluster_pb2.ClusterServiceSetTagsRequest,
@@ -198,17 +195,14 @@ class ClusterServiceAsyncStub:
     """Streams the state of the node at the other end of this connection: immediately, when it changes, and as a heartbeat.
     A client opens it first on each connection, and then needs no health checks. It takes no slot of `max_watchers`.
 
-    The stream ends with UNAVAILABLE, reason STOPPING, when the node begins to stop. Nodes up to 0.5.0 return
-    UNIMPLEMENTED.
+    The stream ends with UNAVAILABLE, reason STOPPING, when the node begins to stop.
     """
 
     ListClients: grpc.aio.UnaryUnaryMultiCallable[
         gossip_grpc.gen.gossip.v1.cluster_pb2.ClusterServiceListClientsRequest,
         gossip_grpc.gen.gossip.v1.cluster_pb2.ClusterServiceListClientsResponse,
     ]
-    """Lists the clients of this node, the busiest first. A client is listed until a minute after its last call. Nodes up
-    to 0.6.0 return UNIMPLEMENTED.
-    """
+    """Lists the clients of this node, the busiest first. A client is listed until a minute after its last call."""
 
     SetTags: grpc.aio.UnaryUnaryMultiCallable[
         gossip_grpc.gen.gossip.v1.cluster_pb2.ClusterServiceSetTagsRequest,
@@ -348,8 +342,7 @@ class ClusterServiceServicer(metaclass=abc.ABCMeta):
         """Streams the state of the node at the other end of this connection: immediately, when it changes, and as a heartbeat.
         A client opens it first on each connection, and then needs no health checks. It takes no slot of `max_watchers`.
 
-        The stream ends with UNAVAILABLE, reason STOPPING, when the node begins to stop. Nodes up to 0.5.0 return
-        UNIMPLEMENTED.
+        The stream ends with UNAVAILABLE, reason STOPPING, when the node begins to stop.
         """
 
     @abc.abstractmethod
@@ -358,9 +351,7 @@ class ClusterServiceServicer(metaclass=abc.ABCMeta):
         request: gossip_grpc.gen.gossip.v1.cluster_pb2.ClusterServiceListClientsRequest,
         context: _ServicerContext,
     ) -> typing.Union[gossip_grpc.gen.gossip.v1.cluster_pb2.ClusterServiceListClientsResponse, collections.abc.Awaitable[gossip_grpc.gen.gossip.v1.cluster_pb2.ClusterServiceListClientsResponse]]:
-        """Lists the clients of this node, the busiest first. A client is listed until a minute after its last call. Nodes up
-        to 0.6.0 return UNIMPLEMENTED.
-        """
+        """Lists the clients of this node, the busiest first. A client is listed until a minute after its last call."""
 
     @abc.abstractmethod
     def SetTags(

@@ -347,7 +347,7 @@ global___SequenceRange = SequenceRange
 @typing.final
 class SyncState(google.protobuf.message.Message):
     """Whether a node's data is current. This is informational: the node serves reads and writes in every state except
-    SYNCING. Nodes before 0.3.0 do not send it.
+    SYNCING.
     """
 
     DESCRIPTOR: google.protobuf.descriptor.Descriptor

@@ -428,7 +428,7 @@ class CounterServiceLimitRequest(google.protobuf.message.Message):
     durability: gossip_grpc.gen.gossip.v1.common_pb2.Durability.ValueType
     """The durability that the write must have before the node responds. Default: the highest that the node offers."""
     round_down: builtins.bool
-    """With `sliding`, round the previous window's part down instead of up. Nodes before release 0.4.0 ignore this."""
+    """With `sliding`, round the previous window's part down instead of up."""
     @property
     def window(self) -> google.protobuf.duration_pb2.Duration:
         """The length of the window: 1 ms to 366 days, rounded up to milliseconds. Required."""
@@ -478,7 +478,7 @@ class CounterServiceLimitResponse(google.protobuf.message.Message):
     remaining: builtins.int
     """How many more hits the node would admit now. Not negative."""
     unix_milliseconds: builtins.int
-    """The node's wall clock, which selects the window, in Unix milliseconds. 0 before release 0.4.0."""
+    """The node's wall clock, which selects the window, in Unix milliseconds."""
     @property
     def session(self) -> gossip_grpc.gen.gossip.v1.common_pb2.Session:
         """Session token of this write. Has no dots if nothing was counted."""
@@ -576,7 +576,7 @@ class CounterServiceAddWindowResponse(google.protobuf.message.Message):
     repeated_request: builtins.bool
     """Whether an earlier call with the same `request_id` was counted, so that this one changed nothing."""
     unix_milliseconds: builtins.int
-    """The node's wall clock, which selects the window, in Unix milliseconds. 0 before release 0.4.0."""
+    """The node's wall clock, which selects the window, in Unix milliseconds."""
     @property
     def session(self) -> gossip_grpc.gen.gossip.v1.common_pb2.Session:
         """Session token of this write. Has no dots if the amount was 0."""
@@ -791,7 +791,7 @@ class CounterServiceListWindowResponse(google.protobuf.message.Message):
 
     @property
     def window_lengths(self) -> google.protobuf.internal.containers.RepeatedCompositeFieldContainer[google.protobuf.duration_pb2.Duration]:
-        """Up to 1,000 window lengths of which the node holds a counter with the prefix. Empty before release 0.4.0."""
+        """Up to 1,000 window lengths of which the node holds a counter with the prefix."""
 
     def __init__(
         self,
@@ -882,9 +882,7 @@ class CounterServiceWatchRequest(google.protobuf.message.Message):
     the kinds that they know.
     """
     allow_batches: builtins.bool
-    """Whether the node may send several responses in one message, as `batch`, which costs far less CPU. Default: false.
-    Nodes up to 0.5.0 never do.
-    """
+    """Whether the node may send several responses in one message, as `batch`, which costs far less CPU. Default: false."""
     batch_interval_milliseconds: builtins.int
     """With `allow_batches`: milliseconds for which the node collects further changes after a message, for a client that
     cannot read many messages. More than 400 counts as 400. Default: 0.

@@ -32,9 +32,6 @@ class CounterServiceStub(object):
     A *windowed* counter starts at 0 in each window, and is freed afterwards. It is separate from the permanent counter
     with the same key, and from windows of another length. Windows are aligned to Unix time. Their methods fail with
     UNAVAILABLE (reason CLOCK_WRONG) on a node whose clock is over 10 s away from its peers' clocks.
-
-    Delete, Limit and AddWindow fail with FAILED_PRECONDITION (reason UPGRADE_INCOMPLETE) while a member runs release
-    0.2.0 or older.
     """
 
     def __init__(self, channel):
@@ -127,9 +124,6 @@ class CounterServiceServicer(object):
     A *windowed* counter starts at 0 in each window, and is freed afterwards. It is separate from the permanent counter
     with the same key, and from windows of another length. Windows are aligned to Unix time. Their methods fail with
     UNAVAILABLE (reason CLOCK_WRONG) on a node whose clock is over 10 s away from its peers' clocks.
-
-    Delete, Limit and AddWindow fail with FAILED_PRECONDITION (reason UPGRADE_INCOMPLETE) while a member runs release
-    0.2.0 or older.
     """
 
     def Get(self, request, context):
@@ -342,9 +336,6 @@ class CounterService(object):
     A *windowed* counter starts at 0 in each window, and is freed afterwards. It is separate from the permanent counter
     with the same key, and from windows of another length. Windows are aligned to Unix time. Their methods fail with
     UNAVAILABLE (reason CLOCK_WRONG) on a node whose clock is over 10 s away from its peers' clocks.
-
-    Delete, Limit and AddWindow fail with FAILED_PRECONDITION (reason UPGRADE_INCOMPLETE) while a member runs release
-    0.2.0 or older.
     """
 
     @staticmethod

@@ -24,9 +24,6 @@ class CounterServiceStub:
     A *windowed* counter starts at 0 in each window, and is freed afterwards. It is separate from the permanent counter
     with the same key, and from windows of another length. Windows are aligned to Unix time. Their methods fail with
     UNAVAILABLE (reason CLOCK_WRONG) on a node whose clock is over 10 s away from its peers' clocks.
-
-    Delete, Limit and AddWindow fail with FAILED_PRECONDITION (reason UPGRADE_INCOMPLETE) while a member runs release
-    0.2.0 or older.
     """
 
     def __init__(self, channel: typing.Union[grpc.Channel, grpc.aio.Channel]) -> None: ...
@@ -149,9 +146,6 @@ class CounterServiceAsyncStub:
     A *windowed* counter starts at 0 in each window, and is freed afterwards. It is separate from the permanent counter
     with the same key, and from windows of another length. Windows are aligned to Unix time. Their methods fail with
     UNAVAILABLE (reason CLOCK_WRONG) on a node whose clock is over 10 s away from its peers' clocks.
-
-    Delete, Limit and AddWindow fail with FAILED_PRECONDITION (reason UPGRADE_INCOMPLETE) while a member runs release
-    0.2.0 or older.
     """
 
     Get: grpc.aio.UnaryUnaryMultiCallable[
@@ -273,9 +267,6 @@ class CounterServiceServicer(metaclass=abc.ABCMeta):
     A *windowed* counter starts at 0 in each window, and is freed afterwards. It is separate from the permanent counter
     with the same key, and from windows of another length. Windows are aligned to Unix time. Their methods fail with
     UNAVAILABLE (reason CLOCK_WRONG) on a node whose clock is over 10 s away from its peers' clocks.
-
-    Delete, Limit and AddWindow fail with FAILED_PRECONDITION (reason UPGRADE_INCOMPLETE) while a member runs release
-    0.2.0 or older.
     """
 
     @abc.abstractmethod

@@ -278,9 +278,7 @@ class Registration(google.protobuf.message.Message):
     between nodes, or its call at the old node keeps the instance from draining.
     """
     zone: builtins.str
-    """The zone in which the instance runs, in at most 128 printable characters. Default: the node's zone. Nodes up to 0.6.0
-    ignore it.
-    """
+    """The zone in which the instance runs, in at most 128 printable characters. Default: the node's zone."""
     @property
     def tags(self) -> google.protobuf.internal.containers.RepeatedScalarFieldContainer[builtins.str]:
         """At most 32 tags, each of 1 to 128 characters of `A-Za-z0-9._:/@+=-`, not starting with `-`. A tag `NAME=VALUE`
@@ -577,9 +575,9 @@ class DiscoveryServiceDeregisterScopedResponse(google.protobuf.message.Message):
 
     @property
     def listed_at(self) -> google.protobuf.internal.containers.RepeatedScalarFieldContainer[builtins.str]:
-        """The nodes whose registrations keep the instance listed, in any health, as far as the responding node knows. Empty if
-        the instance is gone. Even DEREGISTER_SCOPE_ALL spares the same private address at another site, the same loopback
-        address on another host, and open Hold calls at nodes up to 0.6.0.
+        """The nodes whose registrations keep the instance listed, in any health, as far as the responding node knows. Empty
+        if the instance is gone. Even DEREGISTER_SCOPE_ALL spares the same private address at another site, and the same
+        loopback address on another host.
         """
 
     def __init__(
@@ -610,7 +608,7 @@ class DiscoveryServiceResolveRequest(google.protobuf.message.Message):
     include_unhealthy: builtins.bool
     """Whether to return unhealthy and draining instances too. Default: false."""
     zone: builtins.str
-    """The caller's zone, whose instances come first. Default: the node's zone. Nodes up to 0.6.0 ignore it."""
+    """The caller's zone, whose instances come first. Default: the node's zone."""
     @property
     def tags(self) -> google.protobuf.internal.containers.RepeatedScalarFieldContainer[builtins.str]:
         """Only instances with all of these tags."""
@@ -684,16 +682,14 @@ class DiscoveryServiceWatchRequest(google.protobuf.message.Message):
     """Whether to send unhealthy and draining instances too. Default: false."""
     allow_parts: builtins.bool
     """Whether to send a list that does not fit in one response as several consecutive responses. Default: false, which
-    truncates the list. Nodes up to 0.3.0 always truncate it.
+    truncates the list.
     """
     zone: builtins.str
     """The caller's zone, as in Resolve."""
     report_sync: builtins.bool
     """Whether to send the list again whenever the node's sync status changes. Default: false."""
     allow_deltas: builtins.bool
-    """Whether the node may send only the changes of the list; see `is_delta`. It implies `allow_parts`. Default: false.
-    Nodes up to 0.5.0 always send the whole list.
-    """
+    """Whether the node may send only the changes of the list; see `is_delta`. It implies `allow_parts`. Default: false."""
     @property
     def tags(self) -> google.protobuf.internal.containers.RepeatedScalarFieldContainer[builtins.str]:
         """Only instances with all of these tags."""

@@ -106,7 +106,7 @@ class DiscoveryServiceServicer(object):
         raise NotImplementedError('Method not implemented!')
 
     def Deregister(self, request, context):
-        """Removes an instance, regardless of how and at which nodes it was registered. Nodes up to 0.6.0 remove only their own.
+        """Removes an instance, regardless of how and at which nodes it was registered.
 
         There is one exception, for programs that move an instance by renewing it at a new node and then deregistering it at
         the old one: while the old registration lasts, the connection that made it removes only that one, unless its session

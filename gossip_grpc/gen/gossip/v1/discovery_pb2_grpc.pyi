@@ -49,7 +49,7 @@ class DiscoveryServiceStub:
         gossip_grpc.gen.gossip.v1.discovery_pb2.DiscoveryServiceDeregisterRequest,
         gossip_grpc.gen.gossip.v1.discovery_pb2.DiscoveryServiceDeregisterResponse,
     ]
-    """Removes an instance, regardless of how and at which nodes it was registered. Nodes up to 0.6.0 remove only their own.
+    """Removes an instance, regardless of how and at which nodes it was registered.
 
     There is one exception, for programs that move an instance by renewing it at a new node and then deregistering it at
     the old one: while the old registration lasts, the connection that made it removes only that one, unless its session
@@ -121,7 +121,7 @@ class DiscoveryServiceAsyncStub:
         gossip_grpc.gen.gossip.v1.discovery_pb2.DiscoveryServiceDeregisterRequest,
         gossip_grpc.gen.gossip.v1.discovery_pb2.DiscoveryServiceDeregisterResponse,
     ]
-    """Removes an instance, regardless of how and at which nodes it was registered. Nodes up to 0.6.0 remove only their own.
+    """Removes an instance, regardless of how and at which nodes it was registered.
 
     There is one exception, for programs that move an instance by renewing it at a new node and then deregistering it at
     the old one: while the old registration lasts, the connection that made it removes only that one, unless its session
@@ -199,7 +199,7 @@ class DiscoveryServiceServicer(metaclass=abc.ABCMeta):
         request: gossip_grpc.gen.gossip.v1.discovery_pb2.DiscoveryServiceDeregisterRequest,
         context: _ServicerContext,
     ) -> typing.Union[gossip_grpc.gen.gossip.v1.discovery_pb2.DiscoveryServiceDeregisterResponse, collections.abc.Awaitable[gossip_grpc.gen.gossip.v1.discovery_pb2.DiscoveryServiceDeregisterResponse]]:
-        """Removes an instance, regardless of how and at which nodes it was registered. Nodes up to 0.6.0 remove only their own.
+        """Removes an instance, regardless of how and at which nodes it was registered.
 
         There is one exception, for programs that move an instance by renewing it at a new node and then deregistering it at
         the old one: while the old registration lasts, the connection that made it removes only that one, unless its session

@@ -102,7 +102,7 @@ class _ResetCause:
 class _ResetCauseEnumTypeWrapper(google.protobuf.internal.enum_type_wrapper._EnumTypeWrapper[_ResetCause.ValueType], builtins.type):
     DESCRIPTOR: google.protobuf.descriptor.EnumDescriptor
     RESET_CAUSE_UNSPECIFIED: _ResetCause.ValueType  # 0
-    """Not a RESET, or sent by a node before 0.3.0. Treat a RESET without a known cause as EVENTS_MAY_BE_LOST."""
+    """Not a RESET. Treat a RESET without a known cause as EVENTS_MAY_BE_LOST."""
     RESET_CAUSE_EVENTS_MAY_REPEAT: _ResetCause.ValueType  # 1
     """No event is missing. The node sends its retained events after `before`, so events repeat unless `before` is the
     subscriber's current position.
@@ -116,7 +116,7 @@ class ResetCause(_ResetCause, metaclass=_ResetCauseEnumTypeWrapper):
     """Why a subscriber receives RESET."""
 
 RESET_CAUSE_UNSPECIFIED: ResetCause.ValueType  # 0
-"""Not a RESET, or sent by a node before 0.3.0. Treat a RESET without a known cause as EVENTS_MAY_BE_LOST."""
+"""Not a RESET. Treat a RESET without a known cause as EVENTS_MAY_BE_LOST."""
 RESET_CAUSE_EVENTS_MAY_REPEAT: ResetCause.ValueType  # 1
 """No event is missing. The node sends its retained events after `before`, so events repeat unless `before` is the
 subscriber's current position.
@@ -276,9 +276,7 @@ class EventServiceSubscribeRequest(google.protobuf.message.Message):
     report_position: builtins.bool
     """Whether to send `position`. Without it, a failover reports EVENTS_MAY_BE_LOST more often than necessary."""
     allow_batches: builtins.bool
-    """Whether the node may send several responses in one message, as `batch`, which costs far less CPU. Default: false.
-    Nodes up to 0.5.0 never do.
-    """
+    """Whether the node may send several responses in one message, as `batch`, which costs far less CPU. Default: false."""
     batch_interval_milliseconds: builtins.int
     """With `allow_batches`: milliseconds for which the node collects further changes after a message, for a client that
     cannot read many messages. More than 400 counts as 400. Default: 0.

@@ -349,7 +349,7 @@ class KeyValueServiceListRequest(google.protobuf.message.Message):
     """The previous page's `next_page_token`, for the same prefix. Empty for the first page."""
     only_hidden: builtins.bool
     """Whether to list, instead of the visible entries, the node-bound ones that are hidden because their node is dead or
-    has left. They reappear if the node returns, unless they are deleted. Default: false. Nodes up to 0.3.0 ignore this.
+    has left. They reappear if the node returns, unless they are deleted. Default: false.
     """
     @property
     def session(self) -> gossip_grpc.gen.gossip.v1.common_pb2.Session:
@@ -793,9 +793,7 @@ class KeyValueServiceWatchRequest(google.protobuf.message.Message):
     the kinds that they know.
     """
     allow_batches: builtins.bool
-    """Whether the node may send several responses in one message, as `batch`, which costs far less CPU. Default: false.
-    Nodes up to 0.5.0 never do.
-    """
+    """Whether the node may send several responses in one message, as `batch`, which costs far less CPU. Default: false."""
     batch_interval_milliseconds: builtins.int
     """With `allow_batches`: milliseconds for which the node collects further changes after a message, for a client that
     cannot read many messages. More than 400 counts as 400. Default: 0.

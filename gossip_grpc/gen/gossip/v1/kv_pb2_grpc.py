@@ -143,7 +143,7 @@ class KeyValueServiceServicer(object):
 
     def DeleteMany(self, request, context):
         """Deletes up to 1,000 keys, each as Delete does, with one write to the disk. An invalid key fails the call before
-        anything is deleted. Up to 100 keys are an atomic batch. Nodes up to 0.6.0 return UNIMPLEMENTED.
+        anything is deleted. Up to 100 keys are an atomic batch.
         """
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
         context.set_details('Method not implemented!')

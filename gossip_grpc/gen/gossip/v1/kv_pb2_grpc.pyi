@@ -79,7 +79,7 @@ class KeyValueServiceStub:
         gossip_grpc.gen.gossip.v1.kv_pb2.KeyValueServiceDeleteManyResponse,
     ]
     """Deletes up to 1,000 keys, each as Delete does, with one write to the disk. An invalid key fails the call before
-    anything is deleted. Up to 100 keys are an atomic batch. Nodes up to 0.6.0 return UNIMPLEMENTED.
+    anything is deleted. Up to 100 keys are an atomic batch.
     """
 
     Apply: grpc.UnaryUnaryMultiCallable[
@@ -177,7 +177,7 @@ class KeyValueServiceAsyncStub:
         gossip_grpc.gen.gossip.v1.kv_pb2.KeyValueServiceDeleteManyResponse,
     ]
     """Deletes up to 1,000 keys, each as Delete does, with one write to the disk. An invalid key fails the call before
-    anything is deleted. Up to 100 keys are an atomic batch. Nodes up to 0.6.0 return UNIMPLEMENTED.
+    anything is deleted. Up to 100 keys are an atomic batch.
     """
 
     Apply: grpc.aio.UnaryUnaryMultiCallable[
@@ -287,7 +287,7 @@ class KeyValueServiceServicer(metaclass=abc.ABCMeta):
         context: _ServicerContext,
     ) -> typing.Union[gossip_grpc.gen.gossip.v1.kv_pb2.KeyValueServiceDeleteManyResponse, collections.abc.Awaitable[gossip_grpc.gen.gossip.v1.kv_pb2.KeyValueServiceDeleteManyResponse]]:
         """Deletes up to 1,000 keys, each as Delete does, with one write to the disk. An invalid key fails the call before
-        anything is deleted. Up to 100 keys are an atomic batch. Nodes up to 0.6.0 return UNIMPLEMENTED.
+        anything is deleted. Up to 100 keys are an atomic batch.
         """
 
     @abc.abstractmethod

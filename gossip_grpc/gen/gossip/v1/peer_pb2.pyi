@@ -70,8 +70,8 @@ class Sender(google.protobuf.message.Message):
     cluster: builtins.str
     """Name of the cluster; must be the receiver's own."""
     protocol: builtins.int
-    """The oldest peer protocol version that the sender supports, currently 5 to 7. The receiver must support a version
-    from this to `newest_protocol`. A caller without a node_id, such as grpcurl, may omit it.
+    """The oldest peer protocol version that the sender supports, currently 7. The receiver must support a version from
+    this to `newest_protocol`. A caller without a node_id, such as grpcurl, may omit it.
     """
     node_id: builtins.str
     """The node's stable ID."""
@@ -125,9 +125,9 @@ class Digest(google.protobuf.message.Message):
     others_hash: builtins.int
     """Hash of the coverage of all unlisted origins. Absent if there are none."""
     accepts_held_dots: builtins.bool
-    """The node understands `Delta.held_dots`."""
+    """Always true: the node understands `Delta.held_dots`."""
     accepts_share_batches: builtins.bool
-    """Whether the node reads `share_batches` in a Delta. Release 0.3.0 does not."""
+    """Always true: the node reads `share_batches` in a Delta."""
     @property
     def origins(self) -> google.protobuf.internal.containers.RepeatedCompositeFieldContainer[global___OriginDigest]:
         """The state of each listed origin. No origin appears twice."""
@@ -264,7 +264,7 @@ class DeltaHeader(google.protobuf.message.Message):
     purged ones. The receiver advances past it at the end.
     """
     drops_counters: builtins.bool
-    """The full delta also drops shares, resets and voids of counters. Set by senders that support only protocol 6."""
+    """Set in every full delta, which also drops shares, resets and voids of counters."""
     @property
     def base(self) -> global___Digest:
         """`run` and `made_at` of the digest that the delta was made for. A delta for an earlier run of the receiver would
@@ -432,7 +432,7 @@ class Delta(google.protobuf.message.Message):
 
     @property
     def share_batches(self) -> google.protobuf.internal.containers.RepeatedCompositeFieldContainer[global___ShareBatchRecord]:
-        """Shares of windows, in columns. Sent only to a node that has set `accepts_share_batches`."""
+        """Shares of windows, in columns."""
 
     def __init__(
         self,
@@ -912,7 +912,7 @@ class CounterVoidRecord(google.protobuf.message.Message):
     """The amount, which is never 0. Negative for a decrement."""
     @property
     def additions(self) -> google.protobuf.internal.containers.RepeatedCompositeFieldContainer[global___CounterAddition]:
-        """The two increments. Voids from before version 0.1.0 list the same increment twice, which means that an unnamed
+        """The two increments. Voids from disks of format 2 list the same increment twice, which means that an unnamed
         duplicate counts in its place.
         """
 
@@ -1075,7 +1075,7 @@ class AccusationRecord(google.protobuf.message.Message):
     forget: builtins.bool
     """Marks an operator's request to reap this and all earlier incarnations of the member, instead of an accusation."""
     silence: global___MemberSilence.ValueType
-    """How the accuser's probe failed. Unspecified from older versions."""
+    """How the accuser's probe failed. Unspecified in old stored records."""
     def __init__(
         self,
         *,
@@ -1156,7 +1156,7 @@ class MemberRecord(google.protobuf.message.Message):
     @property
     def bridges(self) -> google.protobuf.internal.containers.RepeatedScalarFieldContainer[builtins.str]:
         """The node IDs of the members of other sites that it can dial, and keeps a link to. Empty unless the cluster has
-        several sites. Releases before 0.7.0 drop this field.
+        several sites.
         """
 
     def __init__(
@@ -1411,7 +1411,7 @@ class PullResponse(google.protobuf.message.Message):
     """The responder knows some members only from its disk, so a sync with it does not confirm that they are alive."""
     unix_microseconds: builtins.int
     """Comparison: the responder's wall clock, as Unix time in microseconds. A joining caller whose own clock disagrees
-    does not stamp its writes with it. 0 from version 0.3.0 and older.
+    does not stamp its writes with it.
     """
     @property
     def sender(self) -> global___Sender:
@@ -1427,15 +1427,11 @@ class PullResponse(google.protobuf.message.Message):
 
     @property
     def missing_members(self) -> google.protobuf.internal.containers.RepeatedCompositeFieldContainer[gossip_grpc.gen.gossip.v1.common_pb2.Origin]:
-        """Dead members that the responder reaped while it had no majority, at most 1,000. A caller that has not synced yet
-        counts them too, so that a restart does not turn a minority into a majority.
-        """
+        """No longer sent or read; see `voters`."""
 
     @property
     def replaced_members(self) -> google.protobuf.internal.containers.ScalarMap[builtins.str, builtins.str]:
-        """Comparison: dead members that no longer count towards the cluster's size, each with a distinct ID for its
-        successor. At most 1,000. Nodes of 0.4.0 use this instead of `voters`.
-        """
+        """No longer sent or read; see `voters`."""
 
     @property
     def member_ids(self) -> google.protobuf.internal.containers.RepeatedScalarFieldContainer[builtins.str]:
@@ -1450,7 +1446,7 @@ class PullResponse(google.protobuf.message.Message):
     @property
     def baseline(self) -> global___VoterSet:
         """With `wants_voters`: the members that count for the sync status of a responder that has recovered without a
-        majority of the voters. Its ballot is unrelated to theirs. Absent otherwise, and from version 0.5.0 and older.
+        majority of the voters. Its ballot is unrelated to theirs. Absent otherwise.
         """
 
     @property
@@ -1574,13 +1570,11 @@ class ProbeResponse(google.protobuf.message.Message):
     """The responder's wall clock: Unix time in microseconds."""
     in_sync_seconds: builtins.float
     """Seconds for which the target has been in sync with its cluster without interruption, or 0. It decides which of two
-    nodes with one id stops. Absent in a relayed response, and from version 0.2.0. A node that has just started alone
-    reports a negative value, and one that has just taken over its id with a majority adds 10^9.
+    nodes with one id stops. Absent in a relayed response. A node that has just started alone reports a negative value,
+    and one that has just taken over its id with a majority adds 10^9.
     """
     accepts_writes: builtins.bool
-    """Whether the responder is ready, and has a disk that works. False from version 0.6.0 and older. Version 0.7.0 also sets
-    it without a disk.
-    """
+    """Whether the responder is ready, and has a disk that works. Version 0.7.0 also sets it without a disk."""
     cluster_uptime_seconds: builtins.float
     """Seconds for which the cluster has been up, as far as the responder knows: since the responder, or a member that it
     has probed, first came in sync. 0 if it knows of no such time. Absent from version 0.7.0 and older.
@@ -1591,7 +1585,7 @@ class ProbeResponse(google.protobuf.message.Message):
 
     @property
     def voters(self) -> google.protobuf.internal.containers.RepeatedCompositeFieldContainer[global___VoterSet]:
-        """The responder's voters, if the request had others. Empty from version 0.4.0 and older."""
+        """The responder's voters, if the request had others."""
 
     def __init__(
         self,
@@ -1802,7 +1796,7 @@ class LinkHello(google.protobuf.message.Message):
     ACCEPTS_SHARE_BATCHES_FIELD_NUMBER: builtins.int
     ACCEPTS_REPEATED_SLOTS_FIELD_NUMBER: builtins.int
     accepts_share_batches: builtins.bool
-    """Whether the node reads `share_batches` in a Delta. Release 0.3.0 does not."""
+    """Always true: the node reads `share_batches` in a Delta."""
     accepts_repeated_slots: builtins.bool
     """Whether the `records` of a frame may have a slot more than once. The node then merges them in the order of their
     clocks. Releases up to 0.7.0 reject such a frame.

@@ -107,7 +107,7 @@ class PeerServiceServicer(object):
         raise NotImplementedError('Method not implemented!')
 
     def Query(self, request, context):
-        """Runs a query on the receiver, unless it has arrived before, and returns the answer. Since release 0.5.0.
+        """Runs a query on the receiver, unless it has arrived before, and returns the answer.
         """
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
         context.set_details('Method not implemented!')

@@ -53,7 +53,7 @@ class PeerServiceStub:
         gossip_grpc.gen.gossip.v1.peer_pb2.QueryRequest,
         gossip_grpc.gen.gossip.v1.peer_pb2.QueryResponse,
     ]
-    """Runs a query on the receiver, unless it has arrived before, and returns the answer. Since release 0.5.0."""
+    """Runs a query on the receiver, unless it has arrived before, and returns the answer."""
 
     Decide: grpc.UnaryUnaryMultiCallable[
         gossip_grpc.gen.gossip.v1.peer_pb2.DecideRequest,
@@ -106,7 +106,7 @@ class PeerServiceAsyncStub:
         gossip_grpc.gen.gossip.v1.peer_pb2.QueryRequest,
         gossip_grpc.gen.gossip.v1.peer_pb2.QueryResponse,
     ]
-    """Runs a query on the receiver, unless it has arrived before, and returns the answer. Since release 0.5.0."""
+    """Runs a query on the receiver, unless it has arrived before, and returns the answer."""
 
     Decide: grpc.aio.UnaryUnaryMultiCallable[
         gossip_grpc.gen.gossip.v1.peer_pb2.DecideRequest,
@@ -167,7 +167,7 @@ class PeerServiceServicer(metaclass=abc.ABCMeta):
         request: gossip_grpc.gen.gossip.v1.peer_pb2.QueryRequest,
         context: _ServicerContext,
     ) -> typing.Union[gossip_grpc.gen.gossip.v1.peer_pb2.QueryResponse, collections.abc.Awaitable[gossip_grpc.gen.gossip.v1.peer_pb2.QueryResponse]]:
-        """Runs a query on the receiver, unless it has arrived before, and returns the answer. Since release 0.5.0."""
+        """Runs a query on the receiver, unless it has arrived before, and returns the answer."""
 
     @abc.abstractmethod
     def Decide(

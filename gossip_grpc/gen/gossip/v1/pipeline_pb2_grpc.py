@@ -31,7 +31,7 @@ class PipelineServiceStub(object):
     responses as they become ready. Requests, responses, errors, deadlines and durability are the same as for unary
     calls.
 
-    This service is optional for clients. Older nodes do not have it, and return UNIMPLEMENTED.
+    This service is optional for clients.
     """
 
     def __init__(self, channel):
@@ -53,7 +53,7 @@ class PipelineServiceServicer(object):
     responses as they become ready. Requests, responses, errors, deadlines and durability are the same as for unary
     calls.
 
-    This service is optional for clients. Older nodes do not have it, and return UNIMPLEMENTED.
+    This service is optional for clients.
     """
 
     def Call(self, request_iterator, context):
@@ -90,7 +90,7 @@ class PipelineService(object):
     responses as they become ready. Requests, responses, errors, deadlines and durability are the same as for unary
     calls.
 
-    This service is optional for clients. Older nodes do not have it, and return UNIMPLEMENTED.
+    This service is optional for clients.
     """
 
     @staticmethod

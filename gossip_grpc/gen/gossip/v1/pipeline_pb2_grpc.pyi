@@ -23,7 +23,7 @@ class PipelineServiceStub:
     responses as they become ready. Requests, responses, errors, deadlines and durability are the same as for unary
     calls.
 
-    This service is optional for clients. Older nodes do not have it, and return UNIMPLEMENTED.
+    This service is optional for clients.
     """
 
     def __init__(self, channel: typing.Union[grpc.Channel, grpc.aio.Channel]) -> None: ...
@@ -45,7 +45,7 @@ class PipelineServiceAsyncStub:
     responses as they become ready. Requests, responses, errors, deadlines and durability are the same as for unary
     calls.
 
-    This service is optional for clients. Older nodes do not have it, and return UNIMPLEMENTED.
+    This service is optional for clients.
     """
 
     Call: grpc.aio.StreamStreamMultiCallable[
@@ -66,7 +66,7 @@ class PipelineServiceServicer(metaclass=abc.ABCMeta):
     responses as they become ready. Requests, responses, errors, deadlines and durability are the same as for unary
     calls.
 
-    This service is optional for clients. Older nodes do not have it, and return UNIMPLEMENTED.
+    This service is optional for clients.
     """
 
     @abc.abstractmethod

@@ -42,7 +42,7 @@ class _AnswerStatusEnumTypeWrapper(google.protobuf.internal.enum_type_wrapper._E
     ANSWER_STATUS_TIMED_OUT: _AnswerStatus.ValueType  # 6
     """No answer has arrived before the deadline. The handler may have run."""
     ANSWER_STATUS_UNSUPPORTED: _AnswerStatus.ValueType  # 7
-    """The member runs a release before 0.5.0, and cannot answer queries."""
+    """The member does not implement queries."""
 
 class AnswerStatus(_AnswerStatus, metaclass=_AnswerStatusEnumTypeWrapper):
     """The outcome of a query at one member. Treat an unknown value as a failure."""
@@ -62,7 +62,7 @@ ANSWER_STATUS_DIED: AnswerStatus.ValueType  # 5
 ANSWER_STATUS_TIMED_OUT: AnswerStatus.ValueType  # 6
 """No answer has arrived before the deadline. The handler may have run."""
 ANSWER_STATUS_UNSUPPORTED: AnswerStatus.ValueType  # 7
-"""The member runs a release before 0.5.0, and cannot answer queries."""
+"""The member does not implement queries."""
 global___AnswerStatus = AnswerStatus
 
 @typing.final
@@ -218,7 +218,7 @@ class Query(google.protobuf.message.Message):
     start_by_seconds: builtins.float
     """The handler must not start after this time on the receiving node's monotonic clock, in seconds."""
     node_id: builtins.str
-    """The member for which the responder answers. Empty between nodes, and from nodes before 0.6.0."""
+    """The member for which the responder answers. Empty between nodes."""
     @property
     def payload(self) -> gossip_grpc.gen.gossip.v1.common_pb2.Value:
         """The input."""

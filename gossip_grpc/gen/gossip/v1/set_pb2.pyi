@@ -477,9 +477,7 @@ class SetServiceWatchRequest(google.protobuf.message.Message):
     the kinds that they know.
     """
     allow_batches: builtins.bool
-    """Whether the node may send several responses in one message, as `batch`, which costs far less CPU. Default: false.
-    Nodes up to 0.5.0 never do.
-    """
+    """Whether the node may send several responses in one message, as `batch`, which costs far less CPU. Default: false."""
     batch_interval_milliseconds: builtins.int
     """With `allow_batches`: milliseconds for which the node collects further changes after a message, for a client that
     cannot read many messages. More than 400 counts as 400. Default: 0.

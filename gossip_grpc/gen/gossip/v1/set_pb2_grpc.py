@@ -89,9 +89,8 @@ class SetServiceServicer(object):
 
     def AddEphemeral(self, request, context):
         """Adds elements that expire after a TTL or are bound to this node, as for presence. An element is present while any
-        node's add of it is live. Adding it again on the same node replaces that node's add. FAILED_PRECONDITION (reason
-        UPGRADE_INCOMPLETE) while a member runs release 0.2.0 or older. With a TTL, UNAVAILABLE (reason CLOCK_WRONG) on a
-        node whose clock is over 10 s away from its peers' clocks.
+        node's add of it is live. Adding it again on the same node replaces that node's add. With a TTL, UNAVAILABLE
+        (reason CLOCK_WRONG) on a node whose clock is over 10 s away from its peers' clocks.
         """
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
         context.set_details('Method not implemented!')

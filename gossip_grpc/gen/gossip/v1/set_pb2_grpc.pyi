@@ -40,9 +40,8 @@ class SetServiceStub:
         gossip_grpc.gen.gossip.v1.set_pb2.SetServiceAddEphemeralResponse,
     ]
     """Adds elements that expire after a TTL or are bound to this node, as for presence. An element is present while any
-    node's add of it is live. Adding it again on the same node replaces that node's add. FAILED_PRECONDITION (reason
-    UPGRADE_INCOMPLETE) while a member runs release 0.2.0 or older. With a TTL, UNAVAILABLE (reason CLOCK_WRONG) on a
-    node whose clock is over 10 s away from its peers' clocks.
+    node's add of it is live. Adding it again on the same node replaces that node's add. With a TTL, UNAVAILABLE
+    (reason CLOCK_WRONG) on a node whose clock is over 10 s away from its peers' clocks.
     """
 
     Remove: grpc.UnaryUnaryMultiCallable[
@@ -89,9 +88,8 @@ class SetServiceAsyncStub:
         gossip_grpc.gen.gossip.v1.set_pb2.SetServiceAddEphemeralResponse,
     ]
     """Adds elements that expire after a TTL or are bound to this node, as for presence. An element is present while any
-    node's add of it is live. Adding it again on the same node replaces that node's add. FAILED_PRECONDITION (reason
-    UPGRADE_INCOMPLETE) while a member runs release 0.2.0 or older. With a TTL, UNAVAILABLE (reason CLOCK_WRONG) on a
-    node whose clock is over 10 s away from its peers' clocks.
+    node's add of it is live. Adding it again on the same node replaces that node's add. With a TTL, UNAVAILABLE
+    (reason CLOCK_WRONG) on a node whose clock is over 10 s away from its peers' clocks.
     """
 
     Remove: grpc.aio.UnaryUnaryMultiCallable[
@@ -144,9 +142,8 @@ class SetServiceServicer(metaclass=abc.ABCMeta):
         context: _ServicerContext,
     ) -> typing.Union[gossip_grpc.gen.gossip.v1.set_pb2.SetServiceAddEphemeralResponse, collections.abc.Awaitable[gossip_grpc.gen.gossip.v1.set_pb2.SetServiceAddEphemeralResponse]]:
         """Adds elements that expire after a TTL or are bound to this node, as for presence. An element is present while any
-        node's add of it is live. Adding it again on the same node replaces that node's add. FAILED_PRECONDITION (reason
-        UPGRADE_INCOMPLETE) while a member runs release 0.2.0 or older. With a TTL, UNAVAILABLE (reason CLOCK_WRONG) on a
-        node whose clock is over 10 s away from its peers' clocks.
+        node's add of it is live. Adding it again on the same node replaces that node's add. With a TTL, UNAVAILABLE
+        (reason CLOCK_WRONG) on a node whose clock is over 10 s away from its peers' clocks.
         """
 
     @abc.abstractmethod
