@@ -31,6 +31,7 @@ nav:
       - Clients:
           - Python: python.md
           - Go: go.md
+          - TypeScript: typescript.md
           - Java: java.md
           - Other languages: clients.md
           - grpcurl: grpcurl.md

@@ -12,8 +12,7 @@ ROOT = Path(__file__).parents[2]
     [
         ("coordination.md", "examples/recipes/singleton_job.py"),
         ("go.md", "go/examples/peers/main.go"),
-        ("clients.md", "examples/clients/typescript/minimal.mjs"),
-        ("clients.md", "examples/clients/java/Minimal.java"),
+        ("typescript.md", "examples/clients/typescript/src/shop.ts"),
         ("clients.md", "examples/clients/rust/examples/minimal.rs"),
     ],
 )

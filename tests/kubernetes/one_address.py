@@ -45,11 +45,11 @@ ISOLATION_SECONDS = 40
 COMMANDS = {
     "python": [PYTHON, "-c", (Path(__file__).parent / "shops/shop.py").read_text()],
     "go": ["./go-shop"],
-    "typescript": ["node", "dist/shop.js"],
+    "typescript": ["node", "--input-type=module", "--eval", (Path(__file__).parent / "shops/shop.mjs").read_text()],
 }
-QUERIES = {"python": "python", "go": "go", "typescript": "version"}
+RESPONDERS = ("python", "go")
 COLUMNS = ("calls", "failed", "queries", "unanswered", "missing")
-GO_ENVIRONMENT = {
+ENVIRONMENT = {
     "GOSSIP_ADDRESS": "gossip-grpc:7947",
     "GOSSIP_TLS_CA": "/tls/ca.crt",
     "GOSSIP_TLS_CERT": "/tls/client.crt",
@@ -72,8 +72,8 @@ def start_shop(language):
     [container] = spec["containers"]
     container["image"] = "localhost/gossip-grpc:test" if language == "python" else "localhost/shop:test"
     container["command"] = COMMANDS[language]
-    if language == "go":
-        container["env"] += [{"name": name, "value": value} for name, value in GO_ENVIRONMENT.items()]
+    if language != "python":
+        container["env"] += [{"name": name, "value": value} for name, value in ENVIRONMENT.items()]
     apply("Pod", language, spec={**spec, "restartPolicy": "Never"})
     kubectl("wait", "--for=condition=Ready", f"pod/{language}", f"--timeout={WAIT_TIMEOUT}")
     return of(language, ".status.podIP")
@@ -163,14 +163,14 @@ class Traffic:
         queries = []
         while not self._has_stopped.wait(0.2):
             with contextlib.suppress(RuntimeError):  # the pool has just shut down
-                queries += [pool.submit(self._ask, language) for language in self.addresses]
+                queries += [pool.submit(self._ask, language) for language in RESPONDERS]
         for query in queries:
             query.result()
 
     def _ask(self, language):
         self._record(language, "queries")
         try:
-            statuses = [str(answer.status) for answer in self.client.query.ask(QUERIES[language])]
+            statuses = [str(answer.status) for answer in self.client.query.ask(language)]
         except GossipError as error:
             statuses = [repr(error)]
         if "ok" not in statuses:
@@ -191,17 +191,17 @@ def isolate(pod):
 
 
 def wait_for_planned_move():
-    """Wait until the stock client has changed its node, so that its next move comes after a partition is detected.
+    """Wait until the TypeScript client has changed its node, so that its next move comes after a partition is detected.
 
     A move into or out of an undetected partition hides the instance from one side, as docs/clients.md says.
     """
 
     def count_moves():
-        return kubectl("logs", "typescript", "--container=shop").count("reconnecting: age")
+        return kubectl("logs", "typescript", "--container=shop").count("maximum age")
 
     before = count_moves()
     wait_until(lambda: count_moves() > before)
-    time.sleep(5)  # the example's pause and overlap, which it does not log
+    time.sleep(6)  # the overlap of the registrations
 
 
 def check_limiters():

@@ -1,0 +1,157 @@
+// Calls and streams over a connection: deadlines, retries where they are safe, and streams that follow a move.
+import { randomUUID } from "node:crypto";
+import { type DescMessage, getOption, type MessageInitShape, type MessageShape } from "@bufbuild/protobuf";
+import { status } from "@grpc/grpc-js";
+import type { Connection } from "./connection.js";
+import { GossipError, isTransient } from "./errors.js";
+import { Retry, rule } from "./gen/gossip/v1/common_pb.js";
+import { encode, type Link, type Many, type Method } from "./link.js";
+import { checkTimeout } from "./settings.js";
+import { computeBackoff, createScope } from "./waiting.js";
+
+/** A retry with fewer milliseconds left would only turn a clear rejection into an unknown outcome. */
+const MIN_ATTEMPT = 250;
+
+export interface CallOptions {
+  /** The milliseconds that the call may take, with all its retries. Default: the client's `timeout`. */
+  timeout?: number;
+  /** Cancels the call, which then rejects with the signal's reason. A cancelled write may have taken effect. */
+  signal?: AbortSignal;
+}
+
+export function findDeadline(connection: Connection, { timeout }: CallOptions): number {
+  return Date.now() + checkTimeout(timeout ?? connection.settings.timeout);
+}
+
+/** Waits for a node that is not down. Without one, it throws an error that names the cause for each address. */
+async function awaitLink(connection: Connection, signal: AbortSignal, deadline: number): Promise<Link> {
+  await connection.changes.until(() => connection.link || connection.isRefused, signal, deadline - Date.now());
+  signal.throwIfAborted();
+  if (connection.link) return connection.link;
+  throw connection.describeOutage();
+}
+
+/** Backs off, but only until the client has moved. */
+function awaitRetry(connection: Connection, link: Link, milliseconds: number, signal: AbortSignal): Promise<void> {
+  return connection.changes.until(() => link.retired.aborted, signal, milliseconds);
+}
+
+/** Makes a unary call. Retries it if it had no effect, or if the method's rule in the schema allows a repetition. */
+export async function call<I extends DescMessage, O extends DescMessage>(
+  connection: Connection,
+  method: Method<I, O>,
+  request: MessageInitShape<I>,
+  options: CallOptions & { deadline?: number; staysAtNode?: boolean },
+): Promise<MessageShape<O>> {
+  const deadline = options.deadline ?? findDeadline(connection, options);
+  const retry = options.staysAtNode ? Retry.NODE_LOCAL : getOption(method, rule).retry;
+  const canRepeat = [Retry.READ_ONLY, Retry.IDEMPOTENT, Retry.WITH_REQUEST_ID].includes(retry);
+  const bytes = encode(method, retry === Retry.WITH_REQUEST_ID ? addRequestId(request, deadline) : request);
+  const scope = createScope(options.signal, connection.closed);
+  let mayHaveTakenEffect = false;
+  try {
+    for (let failures = 1; ; failures++) {
+      const link = await awaitLink(connection, scope.signal, deadline);
+      if (Date.now() >= deadline) throw createTimeoutError(`${method.name} has timed out before it was sent`);
+      // A write that cannot be repeated stays at its node, which may still respond.
+      const attempt = createScope(scope.signal, canRepeat ? link.retired : undefined);
+      try {
+        return await link.call(method, bytes, attempt.signal, deadline);
+      } catch (error) {
+        if (!(error instanceof GossipError)) throw error;
+        mayHaveTakenEffect ||= error.mayHaveTakenEffect;
+        if (!isTransient(error) || (mayHaveTakenEffect && !canRepeat) || retry === Retry.NODE_LOCAL) throw error;
+        const backoff = Math.max(computeBackoff(failures), error.retryDelay ?? 0);
+        const remaining = deadline - Date.now() - MIN_ATTEMPT;
+        if (remaining > 0) await awaitRetry(connection, link, Math.min(backoff, remaining), scope.signal);
+        if (remaining <= 0 || (remaining <= backoff && !link.retired.aborted)) throw error;
+      } finally {
+        attempt.abort();
+      }
+    }
+  } catch (error) {
+    options.signal?.throwIfAborted();
+    const cause = connection.closed.aborted ? connection.closed.reason : error;
+    if (!(cause instanceof GossipError)) throw cause;
+    throw new GossipError(cause.message, cause.code, { ...cause, mayHaveTakenEffect });
+  } finally {
+    scope.abort();
+  }
+}
+
+/** The ID makes all attempts count once, and tells the nodes for how many seconds they must remember it. */
+function addRequestId<T>(request: T, deadline: number): T {
+  if ((request as { requestId?: string }).requestId) return request;
+  const seconds = Math.min(Math.ceil((deadline - Date.now()) / 1e3), 9_999);
+  return { ...request, requestId: `~${seconds}~${randomUUID().replaceAll("-", "")}` };
+}
+
+/** Makes a streaming call at the current node. It is neither retried nor moved. */
+export async function* stream<I extends DescMessage, O extends DescMessage>(
+  connection: Connection,
+  method: Method<I, O>,
+  requests: Many<MessageInitShape<I>>,
+  options: CallOptions,
+): AsyncGenerator<MessageShape<O>> {
+  const deadline = findDeadline(connection, options);
+  const hasDeadline = options.timeout !== undefined || method.methodKind === "client_streaming";
+  const scope = createScope(options.signal, connection.closed);
+  try {
+    const link = await awaitLink(connection, scope.signal, deadline);
+    yield* link.stream(method, requests, scope.signal, hasDeadline ? deadline : Infinity);
+  } catch (error) {
+    options.signal?.throwIfAborted();
+    throw error;
+  } finally {
+    scope.abort();
+  }
+}
+
+/**
+ * Yields from `open` at the current node, and again after every failure or move, until a signal aborts or the client is
+ * closed. It ends if `open` does. A permanent error is thrown only before the first item: later it probably comes from one
+ * node whose access file is out of date. `canThrow` can end that period earlier.
+ */
+export async function* follow<T>(
+  connection: Connection,
+  name: string,
+  signal: AbortSignal | undefined,
+  open: (link: Link, signal: AbortSignal) => AsyncIterable<T>,
+  canThrow = () => true,
+): AsyncGenerator<T> {
+  const scope = createScope(signal, connection.closed);
+  let hasWorked = false;
+  const isRefused = () => connection.isRefused && !hasWorked && canThrow();
+  try {
+    for (let failures = 1; ; failures++) {
+      await connection.changes.until(() => connection.link || isRefused(), scope.signal);
+      if (scope.signal.aborted) return;
+      const { link } = connection;
+      if (isRefused()) throw connection.describeOutage();
+      if (!link) continue;
+      const attempt = createScope(scope.signal, link.retired);
+      try {
+        for await (const item of open(link, attempt.signal)) {
+          if (scope.signal.aborted) return;
+          hasWorked = true;
+          failures = 1;
+          yield item;
+        }
+        return;
+      } catch (error) {
+        if (!(error instanceof GossipError) || (!isTransient(error) && !hasWorked && canThrow())) throw error;
+        if (failures === 3) connection.settings.warn(`${name} is interrupted, and will be retried: ${error.message}`);
+        const backoff = computeBackoff(failures, isTransient(error) ? 1_000 : 10_000);
+        await awaitRetry(connection, link, Math.max(backoff, error.retryDelay ?? 0), scope.signal);
+      } finally {
+        attempt.abort();
+      }
+    }
+  } finally {
+    scope.abort();
+  }
+}
+
+export function createTimeoutError(message: string): GossipError {
+  return new GossipError(message, status.DEADLINE_EXCEEDED);
+}

@@ -1,0 +1,144 @@
+// Keeps a client at the best node that it can find.
+//
+// The client uses one link at a time. While that link is not healthy, the client dials its addresses in turn, and moves
+// to the first candidate that is in better health. A dial does not wait for the previous one to finish, because behind
+// one address that one may have reached the hung node again.
+import { setMaxListeners } from "node:events";
+import { status } from "@grpc/grpc-js";
+import { GossipError, isTransient } from "./errors.js";
+import { Health, Link } from "./link.js";
+import type { Settings } from "./settings.js";
+import { Changes, computeBackoff } from "./waiting.js";
+
+/** The milliseconds by which each unfinished dial delays the next one. */
+const DIAL_STAGGER = 500;
+/** The most milliseconds between dials: in an outage, and while the client is degraded or its settings are wrong. */
+const MAX_OUTAGE_BACKOFF = 1_000;
+const MAX_BACKOFF = 4_000;
+
+export class Connection {
+  /** Notified when the link or its health changes. */
+  readonly changes = new Changes();
+  readonly #closing = new AbortController();
+  readonly #candidates = new Set<Link>();
+  /** Why the last dial of each address has failed. */
+  readonly #problems = new Map<string, GossipError>();
+  #link: Link | undefined;
+  #nextAddress = 0;
+  #dials = 0;
+  #dialledAt = -Infinity;
+  #timer: NodeJS.Timeout | undefined;
+  #hasWarned = false;
+
+  constructor(readonly settings: Settings) {
+    setMaxListeners(0, this.closed); // each open call has one
+    this.#dial();
+  }
+
+  get closed(): AbortSignal {
+    return this.#closing.signal;
+  }
+
+  /** The link in use, unless its node is down. */
+  get link(): Link | undefined {
+    return this.#link?.health && !this.closed.aborted ? this.#link : undefined;
+  }
+
+  /** Whether every address refuses this client's settings, so that waiting is pointless. */
+  get isRefused(): boolean {
+    const problems = this.settings.addresses.map((address) => this.#problems.get(address));
+    return !this.link && problems.every((problem) => problem && !isTransient(problem));
+  }
+
+  /** Says why there is no link. */
+  describeOutage(): GossipError {
+    const problems = new Map(this.#problems);
+    for (const link of [this.#link, ...this.#candidates]) {
+      if (link?.problem && !problems.has(link.address)) problems.set(link.address, link.problem);
+    }
+    const message = `no node is available: ${[...problems.values()].map((problem) => problem.message).join("; ")}`;
+    const [refusal] = this.isRefused ? problems.values() : [];
+    return new GossipError(message, refusal?.code ?? status.UNAVAILABLE, { reason: refusal?.reason });
+  }
+
+  close(): void {
+    this.#closing.abort(new GossipError("the client is closed", status.CANCELLED));
+    this.#endSearch();
+    this.#link?.retire();
+  }
+
+  #dial(): void {
+    const { addresses } = this.settings;
+    const address = addresses[this.#nextAddress++ % addresses.length] as string;
+    const link = new Link(address, this.settings.reloadIdentity(), this.#link?.clusterName, () => this.#review());
+    setMaxListeners(0, link.retired);
+    this.#candidates.add(link);
+    this.#dials++;
+    this.#dialledAt = performance.now();
+    this.#review();
+  }
+
+  #review(): void {
+    if (this.closed.aborted) return;
+    for (const candidate of this.#candidates) {
+      if (candidate.isConnecting) continue;
+      this.#candidates.delete(candidate);
+      if (this.#isBetter(candidate)) this.#moveTo(candidate);
+      else this.#discard(candidate);
+    }
+    clearTimeout(this.#timer);
+    if (this.#link?.health === Health.Healthy) this.#endSearch();
+    else
+      this.#timer = setTimeout(
+        () => this.#dial(),
+        Math.max(this.#dialledAt + this.#findDelay() - performance.now(), 0),
+      );
+    this.changes.notify();
+  }
+
+  #isBetter(candidate: Link): boolean {
+    const current = this.#link;
+    if (!current?.health) return candidate.health > Health.Down;
+    const isSameNode = candidate.report?.nodeId === current.report?.nodeId;
+    if (current.report?.shouldReconnect && isSameNode) return candidate.health > Health.Down;
+    return candidate.health === Health.Healthy && !isSameNode;
+  }
+
+  #findDelay(): number {
+    const stagger = DIAL_STAGGER * this.#candidates.size;
+    if (this.isRefused) return MAX_BACKOFF;
+    if (!this.link) return Math.max(stagger, computeBackoff(this.#dials, MAX_OUTAGE_BACKOFF));
+    // Every node may reject this client, which must not make it move in a tight loop.
+    return Math.max(stagger, DIAL_STAGGER, computeBackoff(this.#dials, MAX_BACKOFF));
+  }
+
+  #moveTo(next: Link): void {
+    const previous = this.#link;
+    if (previous || this.#hasWarned) {
+      const cause = previous?.problem ? ` after ${previous.problem.message}` : "";
+      this.settings.warn(`connected to the node ${next.report?.nodeId} at ${next.address}${cause}`);
+    }
+    this.#link = next;
+    this.#nextAddress = this.settings.addresses.indexOf(next.address) + 1;
+    this.#endSearch();
+    previous?.retire();
+  }
+
+  #discard(candidate: Link): void {
+    if (candidate.problem) this.#problems.set(candidate.address, candidate.problem);
+    candidate.retire();
+    if (!this.link && !this.#hasWarned && (this.isRefused || this.#dials > this.settings.addresses.length + 1)) {
+      this.#hasWarned = true;
+      this.settings.warn(this.describeOutage().message);
+    }
+  }
+
+  #endSearch(): void {
+    clearTimeout(this.#timer);
+    for (const candidate of this.#candidates) candidate.retire();
+    this.#candidates.clear();
+    this.#problems.clear();
+    this.#dials = 0;
+    this.#hasWarned = false;
+  }
+}

@@ -1,0 +1,16 @@
+export type { CallOptions } from "./calls.js";
+export {
+  Client,
+  type CopiesOptions,
+  type RequestOptions,
+  type StreamOptions,
+  type Stub,
+  type WriteOptions,
+} from "./client.js";
+export { GossipError } from "./errors.js";
+export type { Event, SubscribeOptions } from "./events.js";
+export type { Instance } from "./gen/gossip/v1/discovery_pb.js";
+export type { Mirror } from "./mirror.js";
+export type { InstanceOptions, Registration } from "./registration.js";
+export type { ClientOptions, TlsOptions } from "./settings.js";
+export type { Value } from "./values.js";

@@ -1,0 +1,99 @@
+// Keeps an instance registered, across moves between nodes.
+import { randomUUID } from "node:crypto";
+import type { MessageInitShape } from "@bufbuild/protobuf";
+import { status } from "@grpc/grpc-js";
+import { follow } from "./calls.js";
+import type { Connection } from "./connection.js";
+import { GossipError } from "./errors.js";
+import { DiscoveryService, type RegistrationSchema } from "./gen/gossip/v1/discovery_pb.js";
+import type { Link } from "./link.js";
+import { Changes, createScope } from "./waiting.js";
+
+/** The milliseconds for which a new node holds an instance before the old call ends, so that all nodes learn of it. */
+const OVERLAP_PERIOD = 5_000;
+/** The milliseconds after which `register` returns in an outage, because a service should start without its registry. */
+const REGISTER_WAIT = 2_000;
+
+export type InstanceOptions = Exclude<MessageInitShape<typeof RegistrationSchema>, { $typeName: string }> & {
+  service: string;
+  port: number;
+};
+
+export interface Registration {
+  /** Deregisters the instance. */
+  close(): void;
+}
+
+export async function register(
+  connection: Connection,
+  instance: InstanceOptions,
+  signal?: AbortSignal,
+): Promise<Registration> {
+  const registration = { holder: randomUUID(), zone: connection.settings.zone, ...instance };
+  const name = `the registration of "${instance.service}"`;
+  const scope = createScope(signal, connection.closed);
+  /** The calls that a node has accepted, oldest first. They outlast their link, because its node may only be slow. */
+  const accepted = new Set<AbortController>();
+
+  function endCallsBefore(successor: AbortController) {
+    for (const call of accepted) {
+      if (call === successor) break;
+      call.abort();
+    }
+  }
+
+  /** Runs one Hold call to its end. */
+  async function hold(link: Link, call: AbortController, onAccepted: () => void) {
+    let overlap: NodeJS.Timeout | undefined;
+    try {
+      for await (const _ of link.stream(DiscoveryService.method.hold, [{ registration }], call.signal)) {
+        accepted.add(call);
+        overlap ??= setTimeout(endCallsBefore, OVERLAP_PERIOD, call);
+        onAccepted();
+      }
+    } finally {
+      clearTimeout(overlap); // a call that fails during the overlap replaces nothing
+      accepted.delete(call);
+      call.abort();
+    }
+  }
+
+  /** Yields when the node has accepted the instance, and returns if another client deregisters it. */
+  async function* holdAt(link: Link, moved: AbortSignal) {
+    const call = createScope(scope.signal);
+    const changes = new Changes();
+    const ended = hold(link, call, () => changes.notify());
+    const attempt = createScope(moved, call.signal);
+    ended.catch(() => {}); // after a move, the end of this call no longer matters
+    await changes.until(() => accepted.has(call), attempt.signal);
+    if (accepted.has(call)) yield;
+    else call.abort();
+    await changes.until(() => false, attempt.signal);
+    if (call.signal.aborted) return await ended;
+    throw new GossipError("the client has moved to another node", status.UNAVAILABLE);
+  }
+
+  await new Promise<void>((resolve, reject) => {
+    let hasReturned = false;
+    const finish = (error?: unknown) => {
+      hasReturned = true;
+      clearTimeout(timer);
+      if (error) reject(error);
+      else resolve();
+    };
+    const timer = setTimeout(() => {
+      connection.settings.warn(`no node has accepted ${name} yet; retrying in the background`);
+      finish();
+    }, REGISTER_WAIT);
+    void (async () => {
+      // Nobody can catch an error after `register` has returned, so the registration then outlasts rejections.
+      for await (const _ of follow(connection, name, scope.signal, holdAt, () => !hasReturned)) finish();
+      if (!scope.signal.aborted)
+        connection.settings.warn(`${name} has ended, because another client has deregistered it`);
+      scope.signal.throwIfAborted();
+    })()
+      .then(finish, finish)
+      .finally(() => scope.abort());
+  });
+  return { close: () => scope.abort() };
+}

@@ -1,0 +1,54 @@
+// Cancellation and wake-ups. Knows nothing of gRPC.
+
+/** Wakes everything that waits for a change of some state. */
+export class Changes {
+  readonly #listeners = new Set<() => void>();
+
+  /** Calls a function after every change, until the returned function is called. */
+  listen(listener: () => void): () => void {
+    this.#listeners.add(listener);
+    return () => this.#listeners.delete(listener);
+  }
+
+  notify(): void {
+    for (const listener of [...this.#listeners]) listener();
+  }
+
+  /** Resolves when a condition holds, a signal aborts or the milliseconds have passed, whichever comes first. */
+  until(condition: () => unknown, signal?: AbortSignal, milliseconds?: number): Promise<void> {
+    if (condition() || signal?.aborted) return Promise.resolve();
+    return new Promise((resolve) => {
+      const finish = () => {
+        stopListening();
+        clearTimeout(timer);
+        signal?.removeEventListener("abort", finish);
+        resolve();
+      };
+      const stopListening = this.listen(() => condition() && finish());
+      const timer = milliseconds === undefined ? undefined : setTimeout(finish, milliseconds);
+      signal?.addEventListener("abort", finish);
+    });
+  }
+}
+
+/**
+ * A controller that also aborts with any of its parents. Abort it when the work is done, which removes its listeners.
+ * `AbortSignal.any` would leak memory in a long-lived parent on Node.js 20.
+ */
+export function createScope(...parents: (AbortSignal | undefined)[]): AbortController {
+  const scope = new AbortController();
+  for (const parent of parents) {
+    if (!parent) continue;
+    if (parent.aborted) scope.abort(parent.reason);
+    if (scope.signal.aborted) break;
+    const abort = () => scope.abort(parent.reason);
+    parent.addEventListener("abort", abort);
+    scope.signal.addEventListener("abort", () => parent.removeEventListener("abort", abort));
+  }
+  return scope;
+}
+
+/** Milliseconds to wait after some failures. The jitter keeps the clients of a failed node from arriving together. */
+export function computeBackoff(failures: number, limit = 1_000): number {
+  return Math.min(50 * 2 ** failures, limit) * (0.5 + Math.random() / 2);
+}

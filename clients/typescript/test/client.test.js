@@ -1,0 +1,161 @@
+// What the contract in tests/stock_clients cannot see. `make clients` runs this with a node at GOSSIP_ADDRESS.
+import assert from "node:assert/strict";
+import { getEventListeners, once } from "node:events";
+import { readFileSync } from "node:fs";
+import { connect, createServer } from "node:net";
+import { after, test } from "node:test";
+import { setTimeout as sleep } from "node:timers/promises";
+import { Client } from "gossip-grpc";
+import { ClusterService } from "gossip-grpc/v1/cluster";
+import { DiscoveryService } from "gossip-grpc/v1/discovery";
+import { KeyValueEventKind, KeyValueService } from "gossip-grpc/v1/kv";
+import { SetService } from "gossip-grpc/v1/set";
+import { Settings } from "../dist/settings.js";
+
+const address = process.env.GOSSIP_ADDRESS;
+const logger = { warn() {} };
+const client = new Client({ logger });
+after(() => client.close());
+
+async function until(check) {
+  while (!(await check())) await sleep(20);
+}
+
+/** Connects a client through a proxy, whose connections can drop the node's responses or be cut. */
+async function connectThroughProxy(t) {
+  const relays = [];
+  const server = createServer((toClient) => {
+    const toNode = connect(Number(address.split(":")[1]), address.split(":")[0]);
+    const relay = { isMuted: false, openedAt: Date.now(), cut: () => toClient.destroy() };
+    relays.push(relay);
+    toClient.pipe(toNode).on("data", (data) => relay.isMuted || toClient.write(data));
+    for (const socket of [toClient, toNode]) socket.on("error", () => {});
+    toClient.on("close", () => {
+      relay.closedAt = Date.now();
+      toNode.destroy();
+    });
+  });
+  await once(server.listen(0, "127.0.0.1"), "listening");
+  const proxied = new Client({ address: `127.0.0.1:${server.address().port}`, logger });
+  t.after(() => {
+    proxied.close();
+    server.close();
+    for (const relay of relays) relay.cut();
+  });
+  await proxied.get("connected");
+  return { proxied, relays };
+}
+
+test("variables are read as in Python and Go", () => {
+  const cases = JSON.parse(readFileSync(new URL("../../../go/gossip/testdata/environment.json", import.meta.url)));
+  for (const { name, value, read } of cases) {
+    const original = process.env;
+    process.env = { [`GOSSIP_${name}`]: value };
+    const settings = new Settings({});
+    process.env = original;
+    const token = settings.reloadIdentity().headers.authorization?.slice("Bearer ".length);
+    assert.deepEqual({ ZONE: [settings.zone], TOKEN: [token], ADDRESS: settings.addresses }[name], read, value);
+  }
+});
+
+test("invalid options and values are rejected at once", async () => {
+  assert.throws(() => new Client({ address: "host:99999" }), /not HOST:PORT/);
+  assert.throws(() => new Client({ address: [] }), /at least one node/);
+  assert.throws(() => new Client({ token: "two words" }), /one word/);
+  assert.throws(() => new Client({ timeout: Infinity }), /timeout must be/);
+  assert.throws(() => new Client({ tls: { caFile: "package.json" } }), /has no certificate/);
+  assert.throws(() => new Client({ tls: { certFile: "client.crt" } }), /key file/);
+  await assert.rejects(client.put("key", 5), /string or a Uint8Array/);
+  await assert.rejects(client.register({ service: "web", port: -1 }), /invalid/);
+  await assert.rejects(client.register({ service: "Web!", port: 80 }), { reason: "INVALID_ARGUMENT" });
+  await assert.rejects(client.mirror("x".repeat(2 << 20)).ready(), { reason: "MESSAGE_LIMIT" });
+  await assert.rejects(client.watchService("Web!").next(), { reason: "INVALID_ARGUMENT" });
+  await assert.rejects(client.put("huge", new Uint8Array(13 << 20)), { mayHaveTakenEffect: false });
+});
+
+test("bytes stay bytes, and an update keeps the expiry", async () => {
+  await client.put("bytes", Uint8Array.of(1), { ttl: 1_000 });
+  await client.update("bytes", async (value) => Uint8Array.of(...value, 2));
+  assert.deepEqual([...(await client.get("bytes"))], [1, 2]);
+  await until(async () => (await client.get("bytes")) === undefined);
+});
+
+test("stubs make unary calls, uploads and streams", async () => {
+  const kv = client.stub(KeyValueService);
+  const value = { kind: { case: "text", value: "pear" } };
+  const batches = ["stub/a", "stub/b"].map((key) => ({ entries: [{ key, value }] }));
+  assert.equal((await kv.putMany(batches)).written, 2n);
+  const keys = [];
+  for await (const event of kv.watch({ prefix: "stub/" })) {
+    if (event.kind === KeyValueEventKind.CURRENT) break;
+    keys.push(event.key);
+  }
+  assert.deepEqual(keys.sort(), ["stub/a", "stub/b"]);
+  await client.stub(SetService).add({ key: "fruit", elements: [value] });
+  const conditions = [{ key: "stub/a", expected: { case: "absent", value: true } }];
+  const error = await kv.apply({ conditions, deletes: ["stub/a"] }).catch((error) => error);
+  assert.deepEqual([error.reason, error.metadata.key, error.mayHaveTakenEffect], ["CONDITION_FAILED", "stub/a", false]);
+  await assert.rejects(kv.putMany([batches[0], { entries: [{ key: "", value }] }]), { mayHaveTakenEffect: true });
+});
+
+test("a call that acts on one node needs one address", async (t) => {
+  const several = new Client({ address: [address, address] });
+  t.after(() => several.close());
+  await assert.rejects(several.stub(ClusterService).setTags({}), /acts on one node/);
+});
+
+test("a signal ends calls and streams, and finished calls leave no listeners", async () => {
+  const controller = new AbortController();
+  const { signal } = controller;
+  await client.add("listeners", 1, { signal });
+  assert.deepEqual(getEventListeners(signal, "abort"), []);
+  const mirror = await client.mirror("signal/", { signal }).ready();
+  await client.register({ service: "signal", port: 80 }, { signal });
+  const [events, lists] = [client.subscribe("signal", { signal }), client.watchService("other", { signal })];
+  await lists.next();
+  const ends = [events.next(), lists.next()];
+  const wait = client.waitForCopies({ nodes: 5, signal });
+  controller.abort(new Error("stop"));
+  await assert.rejects(wait, /stop/);
+  for (const end of ends) assert.equal((await end).done, true);
+  assert.equal(mirror.isStale, true);
+  await until(async () => !(await client.resolve("signal")).length);
+});
+
+test("a subscription says when it is ready", async () => {
+  for await (const event of client.subscribe("ready/*", { onReady: () => client.publish("ready/now", "text") })) {
+    assert.deepEqual(event, { topic: "ready/now", payload: "text" });
+    break;
+  }
+});
+
+test("after a lost response, a put is reported as uncertain and is not repeated", async (t) => {
+  const { proxied, relays } = await connectThroughProxy(t);
+  relays[0].isMuted = true;
+  const put = proxied.put("uncertain", "first");
+  await until(() => client.get("uncertain"));
+  await client.put("uncertain", "second");
+  relays[0].cut();
+  await assert.rejects(put, { mayHaveTakenEffect: true });
+  assert.equal(await proxied.get("uncertain"), "second");
+});
+
+test("a registration stays at a silent node for five seconds after the move", async (t) => {
+  const { proxied, relays } = await connectThroughProxy(t);
+  await proxied.register({ service: "moving", address: "192.0.2.1", port: 80 });
+  relays[0].isMuted = true;
+  await until(() => relays[0].closedAt);
+  assert.ok(relays[0].closedAt - relays[1].openedAt >= 5_000);
+  assert.equal((await client.resolve("moving")).length, 1);
+});
+
+test("an instance that another client has deregistered does not come back", async (t) => {
+  const warnings = [];
+  const holder = new Client({ logger: { warn: (message) => warnings.push(message) } });
+  t.after(() => holder.close());
+  const instance = { service: "removed", address: "192.0.2.1", port: 80 };
+  await holder.register(instance);
+  await client.stub(DiscoveryService).deregister(instance);
+  await until(() => warnings.some((message) => message.includes("deregistered")));
+  assert.deepEqual(await client.resolve("removed"), []);
+});
