@@ -1,217 +1,38 @@
-"""The programs of examples/clients. `make clients` runs this file, because it needs four toolchains."""
+"""The examples that use a client library, and the TypeScript library's own tests. `make clients` runs this file."""
 
-import asyncio
-import contextlib
-import ipaddress
-import os
-import signal
+import json
 import subprocess
-import sys
 
 import pytest
 
-from gossip_grpc import Node, testing
-from gossip_grpc.security.cluster_key import new_key
-from tests.networks import CLIENT_PORT, Cluster, eventually
-from tests.nodes import config, read_into, until
+from gossip_grpc import __version__, testing
 from tests.processes import DEADLINE
-from tests.stock_clients.service_address import ServiceAddress
-from tests.stock_clients.shops import BUILD_TIMEOUT, EXAMPLES, build_example, visit_shop
+from tests.stock_clients.contract_programs import LANGUAGES
+from tests.stock_clients.shops import BUILD_TIMEOUT, EXAMPLES, build_typescript_library, check_shop
 
-SHOPS = {"typescript": "node dist/shop.js", "java": "java -jar target/shop.jar", "rust": "target/debug/shop"}
-
-
-@pytest.mark.parametrize(
-    ("language", "command", "output"),
-    [
-        ("typescript", "node minimal.mjs", "1\n"),
-        ("java", "java -cp target/shop.jar:target/lib/* Minimal.java", "hello\n"),
-        ("rust", "target/debug/examples/minimal", "hello\n"),
-    ],
-    ids=list(SHOPS),
-)
-def test_the_manuals_first_program_reads_its_write(language, command, output):
-    directory = build_example(language)
-    with testing.cluster(1) as [node]:
-        arguments = [*command.split(), node.client_address]
-        assert subprocess.check_output(arguments, cwd=directory, text=True, timeout=DEADLINE) == output
+SOURCES = {"typescript": "src/shop.ts", "java": "src/main/java/Shop.java"}
 
 
-def test_the_go_recipes_pass_their_tests(monkeypatch):
+@pytest.fixture
+def _node(monkeypatch):
     with testing.cluster(1) as [node]:
         monkeypatch.setenv("GOSSIP_ADDRESS", node.client_address)
-        subprocess.run(["go", "test", "-count=1"], cwd=EXAMPLES / "go", check=True, timeout=BUILD_TIMEOUT)
-
-
-class Deployment:
-    """Three nodes with a cluster key behind one address, as the chart installs them, and a shop in each language."""
-
-    def __init__(self, nodes):
-        self.nodes = nodes
-        self.service = ServiceAddress(nodes.hosts)
-        self.addresses = set()
-        self.visits = 0
-
-    async def visit_shops(self):
-        self.visits += len(self.addresses)
-        return await asyncio.gather(*(asyncio.to_thread(visit_shop, address) for address in self.addresses))
-
-    async def wait_for_visits(self, name):
-        """Wait until a node has counted each visit exactly once."""
-        await wait_for(lambda: self.nodes.client(name).counter.get("visits"), self.visits)
-
-    async def wait_for_connections(self, count):
-        await until(lambda: all(self.service.connections[address] >= count for address in self.addresses))
-
-    async def check_shops(self, name):
-        """Wait until every shop is registered at a node, answers its queries, and follows its data."""
-        client, banner, answers = self.nodes.client(name), f"after {self.visits} visits", set()
-
-        async def read_registrations():
-            return {instance.address: instance.node_id for instance in await client.resolve("shop")}
-
-        async def collect_answers():
-            # A node passes each query to its least busy responder.
-            results = await asyncio.gather(*(client.query.ask("version", nodes=[name]) for _ in SHOPS))
-            answers.update(answer.payload for result in results if result.ok for answer in result)
-            return answers
-
-        await wait_for(read_registrations, dict.fromkeys(self.addresses, name))
-        await wait_for(collect_answers, set(SHOPS))
-        await client.kv.put("flags/banner", banner)
-        await wait_for(self.visit_shops, [(banner, self.addresses)] * len(SHOPS))
-        await client.kv.delete("flags/banner")
-        await wait_for(self.visit_shops, [("", self.addresses)] * len(SHOPS))
-
-    @contextlib.asynccontextmanager
-    async def expect_move(self, source, target):
-        """Expect the shops to move, and to stay in lookups. Their first attempt leads to the old node again."""
-        self.service.route(source, target)
-        lists = []
-        watch = asyncio.create_task(read_into(lists, self.nodes.client(target).watch_service("shop")))
-        await until(lambda: lists)
         yield
-        await self.check_shops(target)
-        watch.cancel()
-        for instances in lists:
-            assert {instance.address for instance in instances} == self.addresses
 
 
-async def wait_for(read, expected):
-    found = None
-
-    async def has_arrived():
-        nonlocal found
-        found = await read()
-        return found == expected
-
-    await eventually(has_arrived, lambda: f"expected {expected}, found {found}")
+@pytest.mark.usefixtures("_node")
+def test_the_go_recipes_pass_their_tests():
+    subprocess.run(["go", "test", "-count=1"], cwd=EXAMPLES / "go", check=True, timeout=BUILD_TIMEOUT)
 
 
-@pytest.fixture
-def cluster_key(tmp_path):
-    """A cluster key, with a client certificate in the same directory."""
-    key = tmp_path / "cluster.key"
-    key.touch(0o600)
-    key.write_text(new_key())
-    command = [sys.executable, "-m", "gossip_grpc", "key", "client", tmp_path, "--cluster-key-file", key]
-    subprocess.run(command, check=True, timeout=DEADLINE)
-    return key
+@pytest.mark.usefixtures("_node")
+def test_the_typescript_library_passes_its_tests():
+    library = build_typescript_library()
+    subprocess.run(["node", "test/client.test.js"], cwd=library, check=True, timeout=DEADLINE)
+    assert json.loads((library / "package.json").read_text())["version"] == __version__, "see docs/releasing.md"
 
 
-@pytest.fixture
-async def deployment(network, cluster_key):
-    directories = {language: build_example(language) for language in SHOPS}
-    hosts = {name: network.add() for name in "abc"}
-    nodes = Cluster(network, [host.peer_address for host in hosts.values()], str(cluster_key))
-    made = Deployment(nodes)
-    own_address = str(ipaddress.ip_address(network.hub_address) - 1)
-    async with contextlib.AsyncExitStack() as stack:
-        await stack.enter_async_context(await asyncio.start_server(made.service.forward, own_address, CLIENT_PORT))
-        stack.push_async_callback(nodes.close)
-        await asyncio.gather(*(nodes.start(name, host) for name, host in hosts.items()))
-        await nodes.wait_converged()
-        made.service.route("a")
-        env = os.environ | {"GOSSIP_ADDRESS": f"{own_address}:{CLIENT_PORT}", "TLS_DIR": str(cluster_key.parent)}
-        for language, command in SHOPS.items():
-            host = network.add()
-            made.addresses.add(host.address)
-            shop = await asyncio.create_subprocess_exec(
-                *host.command(), *command.split(), cwd=directories[language], env=env | {"POD_IP": host.address}
-            )
-            stack.push_async_callback(shop.wait)
-            stack.callback(shop.kill)
-        await made.check_shops("a")
-        yield made
-
-
-async def test_shops_survive_an_isolated_a_hung_and_a_killed_node(deployment, network):
-    nodes = deployment.nodes
-
-    async with deployment.expect_move("a", "b"):
-        network.split([nodes.hosts["a"]], [nodes.hosts["b"], nodes.hosts["c"]])
-        await deployment.visit_shops()
-    network.heal()
-    await nodes.wait_converged()
-
-    async with deployment.expect_move("b", "c"):
-        deployment.service.route("b", "b", "c")  # the old channel reconnects too
-        nodes.processes["b"].process.send_signal(signal.SIGSTOP)
-        await deployment.visit_shops()
-    nodes.processes["b"].process.send_signal(signal.SIGCONT)
-    await nodes.wait_converged()
-
-    async with deployment.expect_move("c", "a"):
-        # The node counts a visit of each shop, and dies before they learn that.
-        deployment.service.drops_responses = True
-        visits = asyncio.create_task(deployment.visit_shops())
-        await asyncio.sleep(0)
-        await deployment.wait_for_visits("a")
-        await nodes.kill("c")
-        deployment.service.drops_responses = False
-        await visits
-    await deployment.wait_for_visits("a")
-
-
-async def test_shops_replace_aging_connections_and_work_when_no_node_is_in_sync(deployment):
-    nodes = deployment.nodes
-    await nodes.start("aging", env={"GOSSIP_MAX_CONNECTION_AGE": "30s"})
-    await nodes.wait_converged()
-
-    async with deployment.expect_move("a", "aging"):
-        await nodes.stop("a")
-    async with deployment.expect_move("aging", "b"):
-        deployment.service.route("b")
-        await deployment.wait_for_connections(1)
-    await deployment.wait_for_visits("b")
-
-    async with deployment.expect_move("b", "b"):
-        await asyncio.gather(nodes.kill("aging"), nodes.kill("c"))
-        await deployment.wait_for_connections(2)
-    await deployment.wait_for_visits("b")
-
-
-@pytest.mark.parametrize("language", SHOPS)
-async def test_a_shop_with_a_token_has_its_flags_when_it_registers_and_fails_fast_in_an_outage(language, cluster_key):
-    directory, access = build_example(language), cluster_key.with_name("access.toml")
-    command = [sys.executable, "-m", "gossip_grpc", "token", "new", "--role", "write", "--name", "shop"]
-    token = await asyncio.to_thread(subprocess.check_output, [*command, "--access-file", access], text=True)
-    cluster_key.with_name("client.key").unlink()
-    host = f"127.0.91.{list(SHOPS).index(language) + 1}"
-    env = {"TLS_DIR": str(cluster_key.parent), "GOSSIP_TOKEN": token.strip(), "GOSSIP_ZONE": "east", "POD_IP": host}
-    async with contextlib.AsyncExitStack() as stack:
-        node = await stack.enter_async_context(Node(config(cluster_key_file=str(cluster_key), access_file=str(access))))
-        await node.kv.put_many({f"flags/{number}": "" for number in range(2000)} | {"flags/banner": "sale"})
-        env["GOSSIP_ADDRESS"] = node.client_address
-        shop = await asyncio.create_subprocess_exec(*SHOPS[language].split(), cwd=directory, env=os.environ | env)
-        stack.push_async_callback(shop.wait)
-        stack.callback(shop.kill)
-        async with node.watch_service("shop") as watch:
-            while not (found := await watch.read(DEADLINE)):
-                pass
-        assert (found[0].zone, (await asyncio.to_thread(visit_shop, host))[0]) == ("east", "sale")
-        await wait_for(lambda: asyncio.to_thread(visit_shop, host), ("sale", {host}))
-        await node.stop()
-        async with asyncio.timeout(45):  # a visit that kept retrying would take 60 s
-            with pytest.raises(OSError, match=host):
-                await asyncio.to_thread(visit_shop, host)
+@pytest.mark.parametrize("language", [language for language in LANGUAGES if language in SOURCES])
+async def test_a_shop_of_forty_lines_serves_with_a_token_and_fails_fast_in_an_outage(language, cluster_key):
+    assert len((EXAMPLES / language / SOURCES[language]).read_text().splitlines()) <= 40
+    await check_shop(language, cluster_key)

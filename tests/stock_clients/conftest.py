@@ -1,0 +1,29 @@
+import subprocess
+import sys
+
+import pytest
+
+from gossip_grpc.security.cluster_key import new_key
+from tests.processes import DEADLINE
+
+
+@pytest.fixture
+def cluster_key(tmp_path):
+    """A cluster key, with a client certificate in the same directory."""
+    return create_cluster_key(tmp_path)
+
+
+@pytest.fixture
+def foreign_key(tmp_path):
+    """The same for another cluster."""
+    return create_cluster_key(tmp_path / "foreign")
+
+
+def create_cluster_key(directory):
+    directory.mkdir(exist_ok=True)
+    key = directory / "cluster.key"
+    key.touch(0o600)
+    key.write_text(new_key())
+    command = [sys.executable, "-m", "gossip_grpc", "key", "client", directory, "--cluster-key-file", key]
+    subprocess.run(command, check=True, timeout=DEADLINE)
+    return key

@@ -1,0 +1,85 @@
+"""The contract's program in Python. ../contract_programs.py describes the protocol."""
+
+import contextlib
+import logging
+import sys
+import threading
+import time
+
+from gossip_grpc import Client, ConditionFailedError, GossipError
+
+logging.basicConfig(level=logging.INFO, format="%(asctime)s %(message)s")
+# With a session, a client that keeps writing stays with an isolated node, so that it can read its own writes.
+client = Client.from_env(sessions=False)
+resources = contextlib.ExitStack()
+output_lock = threading.Lock()
+
+
+def call(verb, words, timeout):
+    match verb, words:
+        case "get", [key]:
+            entry = client.kv.get(key, default=None, timeout=timeout)
+            return [] if entry is None else [entry.value]
+        case "put", [key, value]:
+            client.kv.put(key, value, timeout=timeout)
+        case "delete", [key]:
+            client.kv.delete(key, timeout=timeout)
+        case "create", [key, value]:
+            try:
+                client.kv.create(key, value, timeout=timeout)
+            except ConditionFailedError:
+                return ["false"]
+            return ["true"]
+        case "append", [key, word]:
+            client.kv.update(key, lambda text: f"{text}{word},", default="", retry_for=timeout, timeout=timeout)
+        case "add", [key, amount]:
+            return [int(client.counter.add(key, int(amount), timeout=timeout))]
+        case "publish", [topic, text]:
+            client.event.publish(topic, text, timeout=timeout)
+        case "copies", [nodes]:
+            client.wait_for_copies(int(nodes), timeout=timeout)
+        case "register", [service, address, port]:
+            resources.enter_context(client.register(service, int(port), address=address, wait=2))
+        case "resolve", [service]:
+            return client.resolve(service, timeout=timeout)
+    return []
+
+
+def mirror(prefix):
+    keys, shown = resources.enter_context(client.kv.mirror(prefix, wait=2)), ["stale"]
+    while True:  # a mirror has no callback for its staleness
+        state = ["stale" if keys.problem else "current", *(f"{key}={value}" for key, value in keys.items())]
+        if state != shown:
+            yield (shown := state)
+        time.sleep(0.02)
+
+
+def subscribe(topic):
+    return ([message.event.payload] for message in client.event.subscribe(topic) if message.event)
+
+
+def serve(line):
+    number, seconds, verb, *words = line.split()
+    streams = {"mirror": mirror, "subscribe": subscribe, "watch": client.watch_service}
+    try:
+        if verb in streams:
+            for item in streams[verb](*words):
+                respond(number, "item", *item)
+        else:
+            respond(number, "ok", *call(verb, words, int(seconds)))
+    except GossipError as error:
+        respond(
+            number, "error", error.reason or "-", "maybe" if error.may_have_taken_effect else "no", *str(error).split()
+        )
+
+
+def respond(*words):
+    with output_lock:
+        sys.stdout.write(" ".join(map(str, words)) + "\n")
+        sys.stdout.flush()
+
+
+with client, resources:
+    respond("ready")
+    for request in sys.stdin:
+        threading.Thread(target=serve, args=[request], daemon=True).start()
