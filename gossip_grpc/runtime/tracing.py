@@ -150,10 +150,12 @@ class TracedChannel:
     Args:
         channel: the channel to wrap.
         address: the channel's target.
+        is_async: whether the channel's calls are awaited.
     """
 
-    def __init__(self, channel: Any, address: str) -> None:
+    def __init__(self, channel: Any, address: str, *, is_async: bool) -> None:
         self._channel = channel
+        self._is_async = is_async
         host, _, port = address.rpartition(":")
         self._server: dict[str, str | int] = {"server.address": address}
         if port.isdecimal():
@@ -179,7 +181,7 @@ class TracedChannel:
             with self._client_span(path) as headers:
                 return await method(request, timeout=timeout, metadata=(*metadata, *headers))
 
-        return call_async if isinstance(self._channel, grpc.aio.Channel) else call
+        return call_async if self._is_async else call
 
     @contextmanager
     def _client_span(self, path: str) -> Iterator[list[tuple[str, str]]]:

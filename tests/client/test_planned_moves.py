@@ -24,7 +24,7 @@ OLD_TOKEN, NEW_TOKEN = "o" * 40, "n" * 40
 @pytest.fixture(autouse=True)
 def _hurry(monkeypatch):
     monkeypatch.setattr(node_choice, "CHECK_INTERVAL", 0.05)
-    monkeypatch.setattr(stream_moves, "PLANNED_OVERLAP_PERIOD", 0.1)
+    monkeypatch.setattr(stream_moves, "OVERLAP_PERIOD", 0.1)
     monkeypatch.setattr(stream_moves, "TRIAL_TIMEOUT", DEADLINE)
     monkeypatch.setattr(stream_moves, "RENEWAL_RETRY_INTERVAL", 0.05)
     monkeypatch.setattr(connector, "CREDENTIALS_POLL_INTERVAL", 0.0)

@@ -40,7 +40,7 @@ def kind(request: pytest.FixtureRequest) -> type:
 def _hurry(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(node_choice, "CHECK_INTERVAL", 0.05)
     monkeypatch.setattr(node_choice, "PARTITION_CONFIRMATION", 0.02)
-    monkeypatch.setattr(stream_moves, "PLANNED_OVERLAP_PERIOD", 0.5)
+    monkeypatch.setattr(stream_moves, "OVERLAP_PERIOD", 0.5)
     monkeypatch.setattr(pool, "CONNECT_TIMEOUTS", Backoff(0.1, 16.0))
     monkeypatch.setattr(heartbeats, "MIN_HEARTBEAT_INTERVAL", 0.05)
     monkeypatch.setattr(heartbeats, "MIN_TOLERATED_DELAY", DEADLINE)  # a busy machine must not cause a move
@@ -242,7 +242,6 @@ async def test_the_monitor_sleeps_while_a_registration_overlaps(kind, monkeypatc
     monkeypatch.setattr(heartbeats, "MAX_TOLERATED_DELAY", 0.3)
     monkeypatch.setattr(node_choice, "CHECK_INTERVAL", 2 * DEADLINE)
     monkeypatch.setattr(stream_moves, "MOVE_POLL_INTERVAL", 0.001)
-    monkeypatch.setattr(stream_moves, "MAX_OVERLAP", 2 * DEADLINE)
     read_in_background = {one: one.read_in_background for one in (BlockingPool, loop_pool.LoopPool)}
 
     def delay_duplicate(self: Any, method: Any, request: Any, *rest: Any) -> None:
@@ -419,6 +418,59 @@ async def test_an_instance_stays_if_its_old_connection_fails_during_a_move(kind,
             relay.cancel()
         await until(lambda: me.raw.instance.node_id == "n1" or not len(new.registry))
         assert len(new.registry)
+
+
+@pytest.mark.parametrize("failure", ["rejects", "hangs", "drops"])
+async def test_a_registration_stays_at_its_old_node_until_another_one_holds_it(kind, failure, monkeypatch) -> None:
+    monkeypatch.setattr(stream_moves, "DUPLICATE_RETRY_INTERVAL", 0.05)
+    monkeypatch.setattr(stream_moves, "URGENT_MOVE_TIMEOUT", 0.0)
+    attempts, is_repaired = [], asyncio.Event()
+    read_in_background = {one: one.read_in_background for one in (BlockingPool, loop_pool.LoopPool)}
+
+    def fail_duplicate(self: Any, method: Any, request: Any, ending: Any, on_response: Any, on_end: Any) -> None:
+        if "Hold" not in type(request).__name__ or is_repaired.is_set():
+            read_in_background[type(self)](self, method, request, ending, on_response, on_end)
+            return
+        attempts.append(on_end)
+        if failure == "drops":
+            on_response(None)
+        if failure != "hangs":
+            on_end(None)
+
+    for one in read_in_background:
+        monkeypatch.setattr(one, "read_in_background", fail_duplicate)
+    async with isolated_node() as alone, Node(config("better")) as better, balance(alone) as service:
+        await alone.wait_ready()
+        async with (
+            client_of(kind, service.address, sessions=False) as client,
+            await client.register("web", 80, address="127.0.0.1") as me,
+        ):
+            service.nodes = [better]
+            await until(lambda: attempts)
+            await asyncio.sleep(1.5 * stream_moves.OVERLAP_PERIOD)
+            assert (me.raw.instance.node_id, len(alone.registry)) == ("alone", 1)
+            is_repaired.set()
+            attempts[-1](None)
+            await until(lambda: me.raw.instance.node_id == "better" and not len(alone.registry))
+
+
+@pytest.mark.parametrize("callers", [1, 3])
+async def test_calls_leave_a_hung_node_while_a_registration_stays_there(kind, callers, monkeypatch) -> None:
+    monkeypatch.setattr(heartbeats, "MAX_TOLERATED_DELAY", 0.3)
+    monkeypatch.setattr(stream_moves, "OVERLAP_PERIOD", 2 * DEADLINE)
+    async with (
+        cluster(2) as (hung, other),
+        balance(hung) as service,
+        client_of(kind, service.address, sessions=False) as client,
+        await client.register("web", 80, address="127.0.0.1") as me,
+    ):
+        await until(lambda: count_clients(hung))
+        for _ in range(callers):  # concurrent calls open a pipeline
+            await asyncio.gather(*(client.status() for _ in range(callers)))
+        service.frozen, service.nodes = {hung}, [other]
+        statuses = await asyncio.gather(*(client.status() for _ in range(callers)))
+        assert {status.node_id for status in statuses} == {"n1"}
+        assert (me.raw.instance.node_id, me.raw.problem) == ("n0", None)
 
 
 async def test_clients_spread_to_a_new_node_unless_they_prefer_an_address(kind, monkeypatch) -> None:

@@ -118,6 +118,7 @@ class BaseDispatcher(ABC):
     ) -> Iterator[None]:
         """Let the monitor see a stream's current call, and move it."""
         pool.streams.add(opened)
+        opened.connection.interruptible.is_enabled |= opened.stream.on_overlap is not None
         try:
             if opened.stream.on_open is not None:
                 opened.stream.on_open(opened.move_away)

@@ -522,7 +522,7 @@ class Pipeline(_BasePipeline["_ThreadStream"]):
         decode = coders["response_deserializer"]
 
         def call(request: Any, *, timeout: float) -> Any:
-            if _may_hold_grpc_lock():
+            if may_hold_grpc_lock():
                 self._prepare(request)
                 return unary_rpc(request, timeout=timeout)
             if opening := self._open_if_concurrent(request, timeout):
@@ -553,7 +553,7 @@ class Pipeline(_BasePipeline["_ThreadStream"]):
             stream.close()
 
 
-def _may_hold_grpc_lock() -> bool:
+def may_hold_grpc_lock() -> bool:
     """Whether a signal handler or a finalizer may have interrupted this thread while it holds a gRPC stream's lock.
 
     One thread delivers the events of all streams on a channel, and takes each stream's lock to do so. A pipelined call

@@ -24,6 +24,7 @@ from gossip_grpc.client.transport.connections import MetadataChannel
 from gossip_grpc.client.transport.connector import Connector, DialSettings
 from gossip_grpc.client.transport.failover import Attempts, Target
 from gossip_grpc.client.transport.failures import Failure
+from gossip_grpc.client.transport.interruptible import InterruptibleChannel
 from gossip_grpc.client.transport.node_state import NodeState
 from gossip_grpc.client.transport.open_channels import ChannelHandle, OpenChannels
 from gossip_grpc.client.transport.retries import FailureClass
@@ -58,12 +59,13 @@ class Connection:
         plain_channel: for the monitor's calls. It only adds the token and the cluster name.
         calls: the unary calls in flight.
         is_polled: whether the node has rejected WatchNode, as releases up to 0.5.0 do.
-        is_aborted: whether the monitor has closed the channel, so that its calls are retried at another node.
+        is_aborted: whether the monitor has ended the channel's calls, so that they are retried at another node.
     """
 
     target: Target
     settings: DialSettings
     handle: ChannelHandle[Any]
+    interruptible: InterruptibleChannel
     pipeline: Any
     stubs: Stubs
     plain_channel: Any
@@ -180,11 +182,12 @@ class ConnectionPool(ABC):
         else:
             handle = ChannelHandle(connector.user_channel)
         connector.check_open()
-        traced = handle.channel
+        interruptible = InterruptibleChannel(handle.channel)
+        traced: Any = interruptible
         if connector.tracing:
             from gossip_grpc.runtime.tracing import TracedChannel  # noqa: PLC0415  optional dependency
 
-            traced = TracedChannel(handle.channel, target.address)
+            traced = TracedChannel(interruptible, target.address, is_async=interruptible.is_async)
         pipeline = self._create_pipeline(
             MetadataChannel(traced, settings.token, connector.cluster, connector.introduction)
         )
@@ -192,7 +195,8 @@ class ConnectionPool(ABC):
         stubs = Stubs(pipeline, handle.channel)
         if connector.introduction:
             stubs.check_health = connections.add_metadata(stubs.check_health, connector.introduction)
-        return Connection(target, settings, handle, pipeline, stubs, plain, connect_timeout, NodeState(target.address))
+        node = NodeState(target.address)
+        return Connection(target, settings, handle, interruptible, pipeline, stubs, plain, connect_timeout, node)
 
     # Any thread
 
@@ -236,6 +240,11 @@ class ConnectionPool(ABC):
         connection.is_aborted = True
         self._close_channel(connection.handle.channel)
 
+    def interrupt_calls(self, connection: Connection) -> None:
+        """Fail the calls of a discarded connection, and keep its registrations open."""
+        connection.is_aborted = True
+        self._schedule(connection.interruptible.interrupt_calls)
+
     def close_unused(self) -> None:
         """Close the channels that neither the pool nor a call refers to."""
         for connection in self._connections.copy().values():
@@ -253,6 +262,7 @@ class ConnectionPool(ABC):
         for one in self.movable_streams():
             if one.connection is old:
                 one.connection = new
+                new.interruptible.is_enabled |= old.interruptible.is_enabled
 
     # The monitor's thread
 

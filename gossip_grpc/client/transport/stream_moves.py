@@ -1,7 +1,7 @@
 """Moves the streams of a connection that the client has left, for the monitor's thread.
 
 A stream moves by being cancelled: it then resumes over the current connection, as after any interruption. Two kinds
-wait first. A registration waits until a duplicate at the new node has replicated, so that its instance never
+wait first. A registration waits until the new node has held a duplicate for some seconds, so that its instance never
 disappears. A responder waits until its handlers have answered, and stays behind if its node is healthy: a query may
 always be on its way.
 
@@ -26,14 +26,14 @@ from gossip_grpc.client.transport.pool import Connection, ConnectionPool, OpenSt
 from gossip_grpc.client.transport.probes import fetch_status
 from gossip_grpc.runtime.green_threads import create_queue
 
-OVERLAP_PERIOD, PLANNED_OVERLAP_PERIOD = 0.5, 3.0
-"""Seconds for which both nodes hold a moving registration, so that the new record reaches every node first.
+OVERLAP_PERIOD = 5.0
+"""Seconds for which another node holds a registration before its old call ends, as in the clients of all languages.
 
-A move between healthy nodes has the time to allow for slow replication.
+Nothing ends the old call earlier, because its node may only be slow, and would then remove the instance.
 """
 
-MAX_OVERLAP = 20.0
-"""Seconds for which a registration waits for its duplicate, even in an urgent move: the old node may only be slow."""
+DUPLICATE_RETRY_INTERVAL = 1.0
+"""Seconds after which a failed duplicate is opened again."""
 
 URGENT_MOVE_TIMEOUT, PLANNED_MOVE_TIMEOUT = 2.0, 30.0
 """Seconds for which a busy stream may delay its move: from a failing node, and from a healthy one."""
@@ -49,21 +49,39 @@ RENEWAL_RETRY_INTERVAL = 2.0
 
 
 @dataclass(slots=True)
+class Duplicate:
+    """A registration's call at its next node.
+
+    Attributes:
+        connection: stays open while the call's callbacks refer to this object, even if the pool replaces it.
+        overlap_ends: when the old call may end. Never, unless the node has accepted this call and still holds it.
+        retry_at: when to open another call, if this one has failed.
+    """
+
+    connection: Connection
+    ending: CancelToken = field(default_factory=CancelToken)
+    overlap_ends: float = math.inf
+    retry_at: float = math.inf
+
+    def is_at(self, connection: Connection) -> bool:
+        """Whether a connection leads to this call's node."""
+        return connection is self.connection or connection.node.is_same_node(self.connection.node)
+
+
+@dataclass(slots=True)
 class StreamMove:
     """The departure from one connection.
 
     Attributes:
         deadline: when even a busy stream moves.
         keeps_pinned: whether pinned streams stay behind.
-        overlap_ends: when each duplicated registration may end its old call.
     """
 
     cause: str
     deadline: float
-    overlap_period: float
     is_node_silent: bool = False
     keeps_pinned: bool = False
-    overlap_ends: dict[OpenStream, float] = field(default_factory=dict)
+    duplicates: dict[OpenStream, Duplicate] = field(default_factory=dict)
 
 
 class StreamMoves:
@@ -85,7 +103,7 @@ class StreamMoves:
     def leave_connection(self, connection: Connection, cause: str) -> None:
         """Start to move the streams of a node that has a fault."""
         now = time.monotonic()
-        move = StreamMove(cause, now + URGENT_MOVE_TIMEOUT, OVERLAP_PERIOD, connection.node.is_silent(now))
+        move = StreamMove(cause, now + URGENT_MOVE_TIMEOUT, connection.node.is_silent(now))
         self.start_move(connection, move)
 
     def plan_move(
@@ -99,13 +117,13 @@ class StreamMoves:
         tries_watches: bool,
     ) -> StreamMove | None:
         """Open a connection's streams at another node too. Return the move if that node accepts all, and else None."""
-        move = StreamMove(cause, time.monotonic() + PLANNED_MOVE_TIMEOUT, PLANNED_OVERLAP_PERIOD, False, keeps_pinned)
+        move = StreamMove(cause, time.monotonic() + PLANNED_MOVE_TIMEOUT, keeps_pinned=keeps_pinned)
         streams = [one for one in self._pool.movable_streams() if one.connection is old and not one.stream.is_pinned]
         registrations = [one for one in streams if one.stream.on_overlap is not None and not one.has_duplicate]
         watches = [one for one in streams if one.stream.on_overlap is None][: MAX_TRIAL_WATCHES * tries_watches]
         # Watches come first, because their trial changes nothing.
         if self._try_streams(watches, partial(self._try_watch, new)) and self._try_streams(
-            registrations, partial(self._open_duplicate, new, node_id, move)
+            registrations, partial(self._open_duplicate, new, move, node_id=node_id)
         ):
             return move
         for one in registrations:
@@ -119,8 +137,7 @@ class StreamMoves:
         """Start to move a connection's streams."""
         self._pool.discard_connection(connection)
         if (earlier := self.leaving.get(connection)) is not None:
-            earlier.overlap_ends |= move.overlap_ends
-            move.overlap_ends = earlier.overlap_ends
+            move.duplicates = earlier.duplicates | move.duplicates
         self.leaving[connection] = move
 
     def renew_credentials(self, targets: Targets) -> None:
@@ -155,15 +172,21 @@ class StreamMoves:
             ]
             if not streams:
                 del self.leaving[connection]
-                if move.is_node_silent:
-                    self._retry_calls(connection)
             for one in streams:
-                if one.stream.on_overlap is not None and one not in move.overlap_ends:
-                    self._open_duplicate(destination, destination.node.report.node_id, move, one, lambda _: None)
+                due = -math.inf if one.stream.on_overlap is None else self._keep_duplicate(destination, move, one)
                 if _is_ready(one, move):
                     one.move_away(move.cause)
-                until = min(until, max(move.overlap_ends.get(one, -math.inf), time.monotonic() + MOVE_POLL_INTERVAL))
+                until = min(until, max(due, time.monotonic() + MOVE_POLL_INTERVAL))
+            if move.is_node_silent:
+                self._retry_calls(connection)
         return until
+
+    def _keep_duplicate(self, destination: Connection, move: StreamMove, one: OpenStream) -> float:
+        """Keep a duplicate open where the registration is going to resume. Returns when to look again."""
+        duplicate = move.duplicates.get(one)
+        if duplicate is None or not duplicate.is_at(destination) or time.monotonic() >= duplicate.retry_at:
+            self._open_duplicate(destination, move, one, lambda _: None, destination.node.report.node_id)
+        return min(move.duplicates[one].overlap_ends, move.duplicates[one].retry_at)
 
     def _try_streams(
         self, streams: list[OpenStream], open_trial: Callable[[OpenStream, Callable[[bool], None]], CancelToken | None]
@@ -196,36 +219,41 @@ class StreamMoves:
         return ending
 
     def _open_duplicate(
-        self, destination: Connection, node_id: str, move: StreamMove, one: OpenStream, report: Callable[[bool], None]
+        self, destination: Connection, move: StreamMove, one: OpenStream, report: Callable[[bool], None], node_id: str
     ) -> None:
-        started = time.monotonic()
+        if (earlier := move.duplicates.get(one)) is not None:
+            earlier.ending.cancel()
+        duplicate = move.duplicates[one] = Duplicate(destination)
 
         def on_response(_: object) -> None:
-            now = time.monotonic()  # a node that is slow to respond is also slow to replicate
-            move.overlap_ends[one] = min(move.overlap_ends[one], now + move.overlap_period + (now - started))
+            duplicate.overlap_ends = min(duplicate.overlap_ends, time.monotonic() + OVERLAP_PERIOD)
             report(True)
             self._wake_up()
 
-        def on_end(_: object) -> Connection:
-            move.overlap_ends[one] = min(move.overlap_ends[one], move.deadline)
+        def on_end(_: object) -> None:
+            duplicate.overlap_ends, duplicate.retry_at = math.inf, time.monotonic() + DUPLICATE_RETRY_INTERVAL
             report(False)
             self._wake_up()
-            return destination  # this reference keeps the connection open even if the pool replaces it
 
         if one.stream.on_overlap is not None:
             one.stream.on_overlap(node_id)
         one.has_duplicate = True
-        move.overlap_ends[one] = started + MAX_OVERLAP
+        one.overlap.set_callback(duplicate.ending.cancel)
         request = deepcopy(one.request)
         if needs_route(request):
             add_route(request, destination.target.address)
-        self._pool.read_in_background(one.stream.method(destination.stubs), request, one.overlap, on_response, on_end)
+        method = one.stream.method(destination.stubs)
+        self._pool.read_in_background(method, request, duplicate.ending, on_response, on_end)
 
     def _retry_calls(self, connection: Connection) -> None:
         """Interrupt the calls that wait for a silent node, unless one of them could not be retried."""
-        has_streams = any(one.connection is connection and not one.move_cause for one in self._pool.streams.copy())
-        if not has_streams and all(attempts.can_retry() for attempts in connection.calls.copy()):
+        streams = [one for one in self._pool.streams.copy() if one.connection is connection and not one.move_cause]
+        if not all(attempts.can_retry() for attempts in connection.calls.copy()):
+            return
+        if not streams:
             self._pool.abort_connection(connection)
+        elif connection.calls and all(one.stream.on_overlap is not None for one in streams):
+            self._pool.interrupt_calls(connection)
 
 
 def _put_verdict(verdicts: SimpleQueue[Any], one: OpenStream, is_accepted: bool) -> None:
@@ -235,4 +263,5 @@ def _put_verdict(verdicts: SimpleQueue[Any], one: OpenStream, is_accepted: bool)
 def _is_ready(one: OpenStream, move: StreamMove) -> bool:
     now = time.monotonic()
     is_busy = one.stream.is_busy is not None and one.stream.is_busy()
-    return now >= move.overlap_ends.get(one, now) and (now >= move.deadline or not is_busy)
+    is_overlapping = one in move.duplicates and now < move.duplicates[one].overlap_ends
+    return not is_overlapping and (now >= move.deadline or not is_busy)
