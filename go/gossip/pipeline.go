@@ -30,10 +30,9 @@ const (
 	streamOpenTimeout                  = 5 * time.Second
 	minReopenBackoff, maxReopenBackoff = time.Second, 10 * time.Minute
 
-	// A message costs a node as much as many calls, so a queued call may wait for others. It waits for up to batchDelay
-	// while the node works on more calls than are queued, and for up to returnDelay for the callers that have just got
-	// their responses. A lone caller never waits.
-	batchDelay, returnDelay = 5 * time.Millisecond, time.Millisecond
+	// A message costs a node as much as many calls, so queued calls may wait for others: for the response to a message
+	// that is no smaller than the queue, and then for its callers to call again. A lone caller never waits.
+	batchDelay, returnDelay = 10 * time.Millisecond, time.Millisecond
 )
 
 var errNotSent = errors.New("the call was not sent")
@@ -63,8 +62,11 @@ type callStream struct {
 	sent      map[uint64]*pipelinedCall
 	cancelled []uint64
 
-	returning             int // callers that have got a response, and have not called again
-	queuedAt, respondedAt time.Time
+	lastSentAt  time.Time
+	lastFirstID uint64 // of the last message
+	lastOpen    int    // calls of the last message that have no response yet
+	returning   int    // callers that have got a response, and have not called again
+	returnBy    time.Time
 }
 
 type pipelinedCall struct {
@@ -130,15 +132,17 @@ func (p *pipeline) enqueue(ctx context.Context, conn *grpc.ClientConn, method st
 	if s == nil || !p.isProven { // calls wait only for the successor of a stream that has worked
 		return nil, nil
 	}
-	if len(s.queue) == 0 {
-		s.queuedAt = time.Now()
-	}
-	s.lastID++
-	call := &pipelinedCall{PipelinedCall: &gossipv1.PipelinedCall{Id: s.lastID, Method: method, Request: encoded}, done: make(chan struct{})}
+	call := &pipelinedCall{PipelinedCall: &gossipv1.PipelinedCall{Method: method, Request: encoded}, done: make(chan struct{})}
 	call.deadline, _ = ctx.Deadline()
+	s.add(call, size)
+	return s, call
+}
+
+func (s *callStream) add(call *pipelinedCall, size int) {
+	s.lastID++
+	call.Id = s.lastID
 	s.queue, s.bytes, s.returning = append(s.queue, call), s.bytes+size, max(s.returning-1, 0)
 	notify(s.changed)
-	return s, call
 }
 
 // await returns what the unary call would have returned, or errNotSent.
@@ -229,20 +233,21 @@ func (p *pipeline) receive(conn *grpc.ClientConn, s *callStream) error {
 		if response.Closing {
 			p.retire(s)
 		}
-		s.deliver(response.Answers)
+		s.deliver(response.Answers, time.Now())
 		p.mu.Unlock()
 	}
 }
 
-func (s *callStream) deliver(answers []*gossipv1.PipelinedAnswer) {
-	if time.Since(s.respondedAt) > returnDelay {
-		s.returning = 0
+func (s *callStream) deliver(answers []*gossipv1.PipelinedAnswer, now time.Time) {
+	if now.After(s.returnBy) { // further responses do not prolong the wait
+		s.returning, s.returnBy = 0, now.Add(returnDelay)
 	}
-	s.respondedAt = time.Now()
 	for _, answer := range answers {
 		if call := s.sent[answer.Id]; call != nil {
 			delete(s.sent, answer.Id)
-			s.returning++
+			if s.returning++; answer.Id >= s.lastFirstID {
+				s.lastOpen--
+			}
 			call.answer = answer
 			close(call.done)
 		}
@@ -285,14 +290,17 @@ func (s *callStream) takeRequest(now time.Time) (*gossipv1.PipelineServiceCallRe
 		case len(s.queue) == 0:
 			return nil, 0
 		case s.isClosing:
-		case s.returning > 0 && now.Sub(s.respondedAt) < returnDelay && now.Sub(s.queuedAt) < batchDelay+returnDelay:
-			return nil, returnDelay - now.Sub(s.respondedAt)
-		case len(s.sent) > len(s.queue) && now.Sub(s.queuedAt) < batchDelay:
-			return nil, batchDelay - now.Sub(s.queuedAt)
+		case s.lastOpen >= max(len(s.queue), 2) && now.Sub(s.lastSentAt) < batchDelay:
+			return nil, batchDelay - now.Sub(s.lastSentAt)
+		case s.returning > 0 && now.Before(s.returnBy):
+			return nil, s.returnBy.Sub(now)
 		}
 	}
 	request := &gossipv1.PipelineServiceCallRequest{CancelledIds: s.cancelled}
 	count := min(len(s.queue), maxCallsPerMessage)
+	if count > 0 {
+		s.lastSentAt, s.lastFirstID, s.lastOpen = now, s.queue[0].Id, count
+	}
 	for _, call := range s.queue[:count] {
 		if !call.deadline.IsZero() { // rounded up, so that the node never gives up before the caller
 			call.TimeoutMs = uint32(min(max(call.deadline.Sub(now).Milliseconds(), 0)+1, math.MaxUint32))
