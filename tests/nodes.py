@@ -36,7 +36,7 @@ async def cluster(count: int, **settings: Any) -> AsyncIterator[list[Node]]:
         nodes: list[Node] = []
         for number in range(count):
             nodes.append(await stack.enter_async_context(Node(config(f"n{number}", *nodes[:1], **settings))))
-        await until(lambda: all(len(node.engine.membership.reachable_peers()) == count - 1 for node in nodes))
+        await until(lambda: all(len(node.engine.membership.directory.reachable_peers()) == count - 1 for node in nodes))
         for node in nodes:
             await node.wait_ready()
         yield nodes

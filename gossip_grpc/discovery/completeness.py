@@ -36,7 +36,7 @@ def is_awaiting_instances(engine: Engine) -> bool:
 def is_awaiting_members(engine: Engine) -> bool:
     """Whether the node has just restarted, and most other nodes are not back with their instances."""
     has_restarted = engine.view.lifecycle.former_run is not None
-    are_most_down = len(engine.store.leases.down) > len(engine.view.membership.reachable_peers())
+    are_most_down = len(engine.store.leases.down) > len(engine.view.membership.directory.reachable_peers())
     return has_restarted and are_most_down and is_awaiting_instances(engine)
 
 
@@ -65,7 +65,11 @@ def _estimate_uptime(engine: Engine) -> float:
     if engine.view.lifecycle.former_run is not None:
         return 0.0
     members = engine.store.members()
-    starts = (members[name].origin.generation for name in engine.view.membership.reachable_peers() if name in members)
+    starts = (
+        members[name].origin.generation
+        for name in engine.view.membership.directory.reachable_peers()
+        if name in members
+    )
     return max((engine.store.unix_time - milliseconds / 1000 for milliseconds in starts), default=0.0)
 
 
@@ -73,9 +77,9 @@ def _probe_peers(driver: Driver) -> None:
     """Start the probes. The peer protocol records the uptime in their responses."""
     engine = driver.engine
     membership, members = engine.view.membership, engine.store.members()
-    names = [name for name in membership.peers() if membership.may_have_path(name)]
+    names = [name for name in membership.directory.peers() if membership.topology.may_have_path(name)]
     random.shuffle(names)
-    names.sort(key=lambda name: (not membership.is_reachable(name), membership.is_remote(name)))
+    names.sort(key=lambda name: (not membership.directory.is_reachable(name), membership.is_remote(name)))
 
     async def probe(name: str) -> None:
         if (member := members.get(name)) is not None:

@@ -141,7 +141,7 @@ class Registrations:
         store.leases.grace.minimum_of = lambda record: failover_grace if instances.can_fail_over(store, record) else 0.0
         store.leases.grace.takes_over = partial(instances.takes_over, store)
         store.leases.on_instance_change = self._on_record_change
-        store.leases.shares_network = engine.view.membership.shares_network
+        store.leases.shares_network = engine.view.membership.topology.shares_network
 
     # Outputs and time
 

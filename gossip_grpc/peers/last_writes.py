@@ -24,9 +24,10 @@ async def save_last_writes(driver: Driver, seconds: float, *, has_disk: bool) ->
         async with asyncio.timeout(seconds):
             await driver.wait_own_writes_durable()
             is_on_disk = has_disk
-            while names := engine.view.membership.reachable_peers():
+            while names := engine.view.membership.directory.reachable_peers():
                 peers = [
-                    engine.view.membership.peer(name) for name in random.sample(names, min(len(names), LEAVE_FANOUT))
+                    engine.view.membership.directory.peer(name)
+                    for name in random.sample(names, min(len(names), LEAVE_FANOUT))
                 ]
                 if await _update_any_peer(driver, peers):
                     return True

@@ -84,7 +84,7 @@ class NodeQueries:
         """Pass a responder's answer to the member that has delivered the query. Returns whether it was accepted."""
         if answer.node_id in ("", self.driver.background.node_id):
             return self.responders.accept_answer(answer)
-        address = self.driver.engine.view.membership.address(answer.node_id)
+        address = self.driver.engine.view.membership.directory.address(answer.node_id)
         if address is None:
             return False
         limit_answer(answer)
@@ -144,7 +144,7 @@ class AskedQuery:
         try:
             self._report_deaths()
             set_time_left(self._query, self._deadline)
-            is_direct = is_private and all(map(self._membership.may_have_path, self._pending))
+            is_direct = is_private and all(map(self._membership.topology.may_have_path, self._pending))
             self._sent = node.relay.send_query(self._query, self._pending, self._pending if is_direct else None)
             self._call_members(self._pending.keys() - self._sent)
             while self._pending or self._unread:
@@ -180,7 +180,7 @@ class AskedQuery:
             if uncalled and deadline == relay_deadline:  # only some members of their site accept calls
                 set_time_left(self._query, self._deadline)
                 self._sent |= self._node.relay.send_query(self._query, uncalled, None)
-            self._call_members(list(filter(self._membership.may_have_path, self._pending)))
+            self._call_members(list(filter(self._membership.topology.may_have_path, self._pending)))
         for name, error in list(self._pending.items()):
             self._add_answer(QueryAnswer(node_id=name, status=query_pb2.ANSWER_STATUS_TIMED_OUT, error=error))
 
@@ -221,7 +221,7 @@ class AskedQuery:
                 if failure.code() is grpc.StatusCode.UNIMPLEMENTED:
                     error = "the server at the address of the member does not implement queries"
                     self._add_answer(QueryAnswer(node_id=name, status=query_pb2.ANSWER_STATUS_UNSUPPORTED, error=error))
-                elif not self._membership.may_have_path(name):
+                elif not self._membership.topology.may_have_path(name):
                     # Only the attempt can show this, because a node that has just joined has no bridges yet.
                     status = query_pb2.ANSWER_STATUS_FAILED
                     self._add_answer(QueryAnswer(node_id=name, status=status, error=NO_PATH_ERROR))
@@ -257,7 +257,7 @@ class AskedQuery:
 
     async def _send_request(self, request: peer_pb2.QueryRequest) -> peer_pb2.QueryResponse:
         driver = self._node.driver
-        address = driver.engine.view.membership.address(request.target_node_id)
+        address = driver.engine.view.membership.directory.address(request.target_node_id)
         if address is None:
             raise RemoteError("the member was removed")
         left = max(self._deadline - seconds_since_boot(), 0.001)

@@ -223,7 +223,7 @@ class _NodeCollector:
             if standing.status is MemberState.DEAD and standing.gone_at is not None
         )
         yield _labelled_gauge("gossip_member_dead_seconds", "For how long a member has been dead.", "member", dead)
-        unreachable = sum(name in records for name in membership.unreachable_nodes())
+        unreachable = sum(name in records for name in membership.directory.unreachable_nodes())
         yield _gauge("gossip_members_unreachable", "Members that recently did not respond to this node.", unreachable)
         detection = node.engine.view.failure_detection
         watches = detection.detector.peers

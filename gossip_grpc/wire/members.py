@@ -42,7 +42,7 @@ def encode_member(engine: Engine, record: Record, now: float) -> cluster_pb2.Mem
         tags=dict(member.tags),
         version=release_of(member),
         status=_NUMBERS[membership.status(name)],
-        reachable=is_reachable(membership.status(name), answered=membership.is_reachable(name)),
+        reachable=is_reachable(membership.status(name), answered=membership.directory.is_reachable(name)),
         phi=None if phi is None else round(phi, 3),
         status_age=encode_duration(round(now - info.since, 3) if info else 0.0),
         cause="the connected node" if name == membership.node_id else info.cause if info else "",

@@ -18,7 +18,7 @@ class Receiver:
         cluster = grown(2)
         cluster.pass_time(5.0)
         neighbour, self.engine = cluster.engines.values()
-        self._sender = neighbour.store.origin, neighbour.membership.own_address
+        self._sender = neighbour.store.origin, neighbour.membership.directory.own_address
         self.start = cluster.now + CONTACT_RESOLUTION
         for _ in range(5 * is_behind):
             self.engine.record_loop_lag(1.0, self.start)

@@ -240,7 +240,7 @@ def test_a_node_that_is_its_own_seed_stops_calling_itself() -> None:
 def bootstrapping(answering_until: float) -> Engine:
     """A cluster after a minute with a seed that responds to digest exchanges for a while, but never to a fetch."""
     engine = new_engine(has_seeds=True)
-    engine.membership.set_seeds(["b:1"])
+    engine.membership.directory.set_seeds(["b:1"])
     for second in range(60):
         engine.tick(float(second))
         for call in calls(engine):
@@ -255,7 +255,7 @@ def bootstrapping(answering_until: float) -> Engine:
 
 def test_repeatedly_lost_transfers_are_logged_once() -> None:
     engine = new_engine(has_seeds=True)
-    engine.membership.set_seeds(["b:1"])
+    engine.membership.directory.set_seeds(["b:1"])
     said = []
     for second in range(10):
         engine.tick(float(second))
@@ -318,7 +318,7 @@ def test_a_peer_becomes_unreachable_when_another_node_has_its_address() -> None:
         for call in calls(engine):
             if call.round is not None:
                 engine.on_pull_reply(call, C, "b:1", PullReply(), float(second))
-    assert not engine.membership.is_reachable("b")
+    assert not engine.membership.directory.is_reachable("b")
 
 
 def test_a_leaving_node_does_not_count_its_own_acknowledgement() -> None:
@@ -379,7 +379,7 @@ def test_two_nodes_that_have_each_other_as_seeds_become_ready() -> None:
 
 def test_a_joining_node_runs_frequent_push_pull_rounds_with_all_seeds() -> None:
     engine = new_engine(has_seeds=True, strategy=Strategy.PUSH)
-    engine.membership.set_seeds(["b:1", "c:1"])
+    engine.membership.directory.set_seeds(["b:1", "c:1"])
     engine.tick(0.0)
     first = calls(engine)
     assert [call.peer for call in first] == [Peer("b:1"), Peer("c:1")]
@@ -394,7 +394,7 @@ def test_joining_nodes_learn_all_members_quickly() -> None:
     cluster = grown(10)
     cluster.add("late", seeds=("n4",))
     assert cluster.pass_time(
-        1.0, lambda: all(len(engine.membership.peers()) == 10 for engine in cluster.engines.values())
+        1.0, lambda: all(len(engine.membership.directory.peers()) == 10 for engine in cluster.engines.values())
     )
 
 
@@ -430,7 +430,7 @@ def test_a_member_that_left_is_left_everywhere_and_gets_no_calls() -> None:
     cluster.pass_time(1.0)
     for name, engine in cluster.engines.items():
         assert engine.membership.status("n3") is MemberState.LEFT
-        assert name == "n3" or "n3" not in engine.membership.peers()
+        assert name == "n3" or "n3" not in engine.membership.directory.peers()
     assert len(cluster.engines["n3"].leave_acks) >= 3
     assert "n3" not in cluster.engines["n3"].leave_acks
 
@@ -525,7 +525,7 @@ def test_a_node_that_was_away_for_longer_than_the_retention_gets_a_full_sync() -
 def test_members_that_were_unreachable_are_tried_again_without_any_seed() -> None:
     cluster = grown(6)
     for engine in cluster.engines.values():
-        engine.membership.set_seeds([])
+        engine.membership.directory.set_seeds([])
     cluster.partition("n0", "n1")
     cluster.pass_time(600.0)
     cluster.act("n0", put("x", "1"))
@@ -746,12 +746,12 @@ def test_a_pull_is_answered_with_agreement_a_digest_or_a_delta() -> None:
 
 def test_an_observer_is_served_but_does_not_become_a_peer() -> None:
     engine = ready_engine()
-    before = (engine.membership.peers(), engine.store.context)
+    before = (engine.membership.directory.peers(), engine.store.context)
     assert engine.on_pull(None, "", PullRequest(digest_hash=engine.digest()[1]), engine.store.now) == PullReply(
         agreed=True
     )
     assert engine.on_pull(None, "", PullRequest(), engine.store.now) == PullReply(digest=engine.digest()[0])
-    assert (engine.membership.peers(), engine.store.context) == before
+    assert (engine.membership.directory.peers(), engine.store.context) == before
 
 
 def test_the_digest_is_cached_for_each_store_version() -> None:
@@ -901,7 +901,7 @@ def test_a_rejection_does_not_make_a_peer_unreachable() -> None:
     for _ in range(3):
         engine.on_failure(round_of(engine, 2.0), "refused", 3.0, answered=True)
         engine.effects()
-    assert engine.membership.is_reachable("b")
+    assert engine.membership.directory.is_reachable("b")
 
 
 def test_rounds_request_the_full_digest_while_tombstones_are_unsettled() -> None:
@@ -1658,7 +1658,7 @@ def test_a_restored_node_in_a_cluster_catches_up_and_loses_nothing() -> None:
     assert own is not None
     settings = EngineSettings(has_seeds=True, detector=SILENT)
     again = Engine(Origin("n1", 1), own, settings, random.Random(1), cluster.now, disk.load(cluster.now))
-    again.membership.set_seeds(["n0:1"])
+    again.membership.directory.set_seeds(["n0:1"])
     cluster.adopt("n1", again)
     assert cluster.pass_time(20.0, lambda: again.ready and cluster.has_converged())
     assert again.store.origin.generation > 1

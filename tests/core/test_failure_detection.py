@@ -149,7 +149,7 @@ def test_a_member_that_crashes_with_its_monitors_is_dead_within_a_second(crashed
 def test_a_dead_member_is_only_called_occasionally(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(DetectorSettings, "silence_probe_delay", float("inf"))  # those probes go to live members
     world = run("cluster 10\nat 5s crash n4", 10.0)
-    assert all("n4" not in world.of(host.name).membership.peers() for host in world.live_hosts())
+    assert all("n4" not in world.of(host.name).membership.directory.peers() for host in world.live_hosts())
     probes = world.stats.requests[KIND_PROBE][0]
     world.run_until(60.0)
     assert world.stats.requests[KIND_PROBE][0] == probes
@@ -169,7 +169,9 @@ def test_a_node_back_without_its_disk_under_another_address_is_alive_everywhere_
     text = "cluster 8\ncluster B 2\nat 5s crash n1\nat 5s crash B1\nat 10s swap n1 B1\nat 15s restart n1"
     world = run(text, 18.0)
     assert {world.of(f"n{number}").membership.status("n1") for number in range(2, 9)} == {ALIVE}
-    assert {world.of(f"n{number}").membership.address("n1") for number in range(2, 9)} == {world.hosts["n1"].address}
+    assert {world.of(f"n{number}").membership.directory.address("n1") for number in range(2, 9)} == {
+        world.hosts["n1"].address
+    }
 
 
 def test_a_leaving_member_is_left_and_never_suspect() -> None:
@@ -943,7 +945,7 @@ def test_a_node_wants_links_to_its_monitors() -> None:
     engine.store.merge([member(peer) for peer in (B, C)], 0.0)
     engine.lifecycle.update_derived_state(0.0)
     (wanted,) = [one for one in engine.effects() if isinstance(one, Neighbours)]
-    assert wanted.peers == tuple(map(engine.membership.peer, engine.membership.monitors.monitors_of("a")))
+    assert wanted.peers == tuple(map(engine.membership.directory.peer, engine.membership.monitors.monitors_of("a")))
     engine.on_link_up(B, "b:1", 0.1)
     engine.lifecycle.update_derived_state(0.2)
     assert not [one for one in engine.effects() if isinstance(one, Neighbours)]

@@ -246,5 +246,5 @@ def test_forged_members_do_not_block_replication(cluster: Attacked) -> None:
     for name in cluster.engines:
         cluster.act(name, lambda engine, now, name=name: engine.writes.put(name, "y", now))  # type: ignore[misc]
     assert cluster.pass_time(10, lambda: all(cluster.have(name, "y")() for name in cluster.engines))
-    assert cluster.engines["n0"].membership.peers()[100:], "long before they are all found out"
+    assert cluster.engines["n0"].membership.directory.peers()[100:], "long before they are all found out"
     assert cluster.works()

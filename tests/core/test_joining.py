@@ -30,7 +30,7 @@ SEEDS = ["b:1", "c:1"]
 
 def joining(*seeds: str) -> JoinTracker:
     membership = Membership(Store(A), "a:1")
-    membership.set_seeds(seeds)
+    membership.directory.set_seeds(seeds)
     return JoinTracker(membership, 10.0, 0.0)
 
 

@@ -94,7 +94,9 @@ def test_a_leaving_node_relays_a_probe_but_starts_no_inquiry():
     now = helper.store.now
     helper.leave(now)
     request = ProbeRequest(target.store.origin, relay=True)
-    assert helper.on_probe(asker.store.origin, asker.membership.own_address, request, now).peer.node_id == "n3"
+    assert (
+        helper.on_probe(asker.store.origin, asker.membership.directory.own_address, request, now).peer.node_id == "n3"
+    )
     assert not helper.failure_detection.prober.inquiries
 
 

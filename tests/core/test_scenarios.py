@@ -169,7 +169,7 @@ class Interpreter:
     def do_members(self, node: str) -> Iterator[str]:
         engine = self.cluster.engines[node]
         for name, record in sorted(engine.store.members().items()):
-            reachable = "reachable" if name == node or engine.membership.is_reachable(name) else "unreachable"
+            reachable = "reachable" if name == node or engine.membership.directory.is_reachable(name) else "unreachable"
             member = member_of(record)
             yield (
                 f"{name}: {engine.membership.status(name)}, {reachable}, "

@@ -55,7 +55,7 @@ class VirtualCluster(World):
         settings = replace(settings or EngineSettings(), has_seeds=bool(seeds), detector=SILENT)
         rng = random.Random(self._rng.random())
         engine = Engine(Origin(name, generation), Member(0, f"{name}:1", zone=zone), settings, rng, self.now)
-        engine.membership.set_seeds(f"{seed}:1" for seed in seeds)
+        engine.membership.directory.set_seeds(f"{seed}:1" for seed in seeds)
         self.adopt(name, engine)
         return engine
 

@@ -50,7 +50,7 @@ async def test_a_restored_copy_that_began_alone_does_not_stop_its_original(tmp_p
                 assert original.failure is None
                 await copy.stop()
                 await agree(original, b)
-                assert b.engine.membership.address("a") == original.peer_address
+                assert b.engine.membership.directory.address("a") == original.peer_address
                 assert (await b.kv.get("bound")).value == "1"
 
 

@@ -67,7 +67,7 @@ class Neighbour:
     async def start(self) -> None:
         self.server = grpc.aio.server()
         self.address = f"127.0.0.1:{self.server.add_insecure_port('127.0.0.1:0')}"
-        self.membership.own_address = self.address
+        self.membership.directory.own_address = self.address
         ignore: Any = lambda *_: None  # noqa: E731
         told = dict.fromkeys(("ready", "changed", "applied", "step_down", "resolved"), ignore)
         background = TaskSupervisor(self.name)

@@ -77,7 +77,7 @@ def test_a_push_of_rumors_is_merged_and_answered() -> None:
     push(here, there, PushRequest(records=[here.engine.writes.put("k", "v", 0.0)]))
     assert there.engine.store.registers.get("k") is not None
     assert there.engine.stats.pushes_received == 1
-    assert here.engine.membership.is_reachable("b")
+    assert here.engine.membership.directory.is_reachable("b")
 
 
 def test_rumors_of_one_slot_are_sent_in_separate_requests() -> None:
@@ -194,10 +194,10 @@ def test_a_rejection_by_another_cluster_counts_as_no_response() -> None:
     push(here, there, PushRequest(records=[]))
     for _ in range(2):
         here.on_call_failure(call_of(here, there, PullRequest(digest_hash=1)), "no", 0.0, answered=True)
-    assert here.engine.membership.is_reachable("b")
+    assert here.engine.membership.directory.is_reachable("b")
     for _ in range(2):
         here.on_call_failure(call_of(here, there, PullRequest(digest_hash=1)), "no", 0.0, answered=True, foreign=True)
-    assert not here.engine.membership.is_reachable("b")
+    assert not here.engine.membership.directory.is_reachable("b")
 
 
 def test_a_sync_beyond_the_limit_is_rejected_until_another_ends() -> None:

@@ -145,7 +145,7 @@ async def test_a_query_calls_a_reachable_site_to_which_no_bridge_is_open_yet(mon
         await job.wait_ready()
         await respond_everywhere(stack, [office])
         monkeypatch.setattr(job.driver.streams, "write_query", lambda *_: False)
-        monkeypatch.setattr(job.engine.membership, "may_have_path", lambda _: False)
+        monkeypatch.setattr(job.engine.membership.topology, "may_have_path", lambda _: False)
         answers = await job.query.ask("echo", "hello", nodes=["office"], timeout=DEADLINE)
         assert [answer.status for answer in answers] == ["ok"]
 

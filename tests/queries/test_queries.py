@@ -54,7 +54,7 @@ async def respond_everywhere(stack: AsyncExitStack, nodes: list[Node]) -> Counte
 
     def is_linked(node: Node) -> bool:
         links = node.driver.protocol.links.open
-        wanted = node.engine.membership.neighbours()
+        wanted = node.engine.membership.directory.neighbours()
         return all(any(link.clock for link in links.get(str(peer.node_id), ())) for peer in wanted)
 
     await until(lambda: all(map(is_linked, nodes)))

@@ -21,7 +21,7 @@ from gossip_grpc.client import (
     SubscriptionEvent,
     SubscriptionEventKind,
 )
-from gossip_grpc.core.members.membership import Membership
+from gossip_grpc.core.members.directory import PeerDirectory
 from gossip_grpc.core.replica.usage import BYTES_PER_RECORD
 from gossip_grpc.embedding.node import Node
 from gossip_grpc.errors import LimitError, Reason
@@ -403,7 +403,7 @@ async def test_each_event_is_delivered_once_to_each_subscriber_at_every_node(
     monkeypatch: pytest.MonkeyPatch, how: str
 ) -> None:
     if how == "anti-entropy":
-        monkeypatch.setattr(Membership, "neighbours", lambda _: ())
+        monkeypatch.setattr(PeerDirectory, "neighbours", lambda _: ())
     async with cluster(3, gossip_interval=0.05) as found, AsyncExitStack() as stack:
         if how == "rumor":
             await silence(*found)

@@ -15,7 +15,7 @@ import pytest
 from gossip_grpc.client import AsyncClient, Client, Dot, Entry, Origin, Session
 from gossip_grpc.client.calls import ClientCall
 from gossip_grpc.common.session_tokens import MAX_EXACT_DOTS
-from gossip_grpc.core.members.membership import Membership
+from gossip_grpc.core.members.directory import PeerDirectory
 from gossip_grpc.core.model.lamport import MAX_CLOCK, MAX_SESSION_ADVANCE
 from gossip_grpc.embedding.node import Node
 from gossip_grpc.errors import (
@@ -71,7 +71,7 @@ def mute(node: Node, monkeypatch: pytest.MonkeyPatch) -> list[str]:
 @pytest.fixture(autouse=True)
 def without_links(monkeypatch: pytest.MonkeyPatch) -> None:
     """Disable the links on which nodes broadcast new writes."""
-    monkeypatch.setattr(Membership, "neighbours", lambda _: ())
+    monkeypatch.setattr(PeerDirectory, "neighbours", lambda _: ())
 
 
 @pytest.fixture
@@ -92,7 +92,7 @@ def begin_reading(c: Cluster) -> asyncio.Task[Entry]:
 async def compare(node: Node, other: Node) -> None:
     """Run one anti-entropy round between two nodes."""
     rounds = node.engine.stats.rounds
-    peer = node.engine.membership.peer(other.config.node_id)
+    peer = node.engine.membership.directory.peer(other.config.node_id)
     node.driver.step(lambda now: node.engine.scheduler.start_round(peer, now))
     assert node.engine.stats.rounds > rounds
     await until(lambda: not node.engine.scheduler.active_rounds)
@@ -230,8 +230,8 @@ async def test_if_the_writer_is_unreachable_another_node_is_asked_for_its_writes
         await c.first.kv.put("a", "1")
         await compare(c.nodes[2], c.nodes[0])
         membership = c.nodes[1].engine.membership
-        membership.record_failure(membership.peer("n0"))
-        membership.record_failure(membership.peer("n0"))
+        membership.directory.record_failure(membership.directory.peer("n0"))
+        membership.directory.record_failure(membership.directory.peer("n0"))
         asked = mute(c.nodes[1], monkeypatch)
         c.second.adopt(c.first.session)
         reading = begin_reading(c)

@@ -144,7 +144,7 @@ async def test_a_node_stays_in_its_load_balancer_if_the_writable_member_is_not_b
         Node(config("b", a, **{"data_dir": str(tmp_path / "b")} | settings)) as b,
     ):
         await agree(a, b)
-        await until(lambda: "b" in a.engine.view.membership.reachable_peers())
+        await until(lambda: "b" in a.engine.view.membership.directory.reachable_peers())
         monitor = a.running.disk
         search = patch.object(monitor, "_find_writable_peers", wraps=monitor._find_writable_peers)  # noqa: SLF001
         with broken_disk(a, "full"), search as searches:

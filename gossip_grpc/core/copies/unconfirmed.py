@@ -68,7 +68,9 @@ class UnconfirmedCounts:
         for name in engine.leave_acks:
             self._confirmations.record_coverage(name, engine.store.coverage)
         counts = [self._count_own_writes(now)]
-        if all(map(membership.is_remote, engine.leave_acks or membership.peers())):  # the last node of its site
+        if all(
+            map(membership.is_remote, engine.leave_acks or membership.directory.peers())
+        ):  # the last node of its site
             counts.append(self.count_only_at_site(now))
         return max((found.writes for found in counts if found is not None), default=0)
 
@@ -130,7 +132,7 @@ class UnconfirmedCounts:
         if remote := [name for name in view.broadcast.links if view.membership.is_remote(name)]:
             return self._rng.choice(remote) if age > REMOTE_QUERY_AGE else ""
         gateways = (site.gateway for site in view.sites.describe_sites() if site.gateway)
-        return next((name for name in gateways if name in view.membership.peers()), "")
+        return next((name for name in gateways if name in view.membership.directory.peers()), "")
 
     def report_progress(self, asked_by: str, writes: Session) -> Session:
         """Answer a `ProgressQuery`."""
@@ -149,4 +151,6 @@ class UnconfirmedCounts:
 
 def runs_alone(engine: Engine) -> bool:
     """Whether a node knows no other member, and has no seed that could lead to one."""
-    return len(engine.store.members()) <= 1 and not (engine.settings.has_seeds and engine.membership.expects_peers())
+    return len(engine.store.members()) <= 1 and not (
+        engine.settings.has_seeds and engine.membership.directory.expects_peers()
+    )

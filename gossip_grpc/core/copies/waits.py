@@ -197,7 +197,7 @@ class CopyWait:
     def _choose_members(self) -> list[str]:
         """Return the best candidates. A member whose copy would not count is asked only to report it in an error."""
         membership, members, links = self._membership, self._engine.store.members(), self._engine.broadcast.links
-        live = [name for name in membership.peers() if name in members and name not in self._copies]
+        live = [name for name in membership.directory.peers() if name in members and name not in self._copies]
 
         def rank(name: str) -> tuple[bool, ...]:
             is_suspect = membership.status(name) is not MemberState.ALIVE
@@ -221,7 +221,7 @@ class CopyWait:
     def _build_timeout_error(self) -> LocalError:
         own, names = self._node_id, sorted(self._copies)[:MAX_NAMED_COPIES]
         holders = f"{own} and {', '.join(names)}" if names else f"only {own}"
-        candidates = sum(map(self._is_in_place, self._membership.peers()))
+        candidates = sum(map(self._is_in_place, self._membership.directory.peers()))
         cause = f", and {candidates} can be reached" if candidates < self._wanted.nodes else ""
         if len(self._counted) >= self._wanted.nodes:
             cause = f" besides the disk of {own}, which has not saved them"

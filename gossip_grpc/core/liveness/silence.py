@@ -68,7 +68,9 @@ class SilenceDetector:
     def _probe_members(self, names: list[str]) -> None:
         for name in names:
             probe = SilenceProbe(self._members[name].origin)
-            self._outbox.add(Call(self._membership.peer(name), probe, timeout=self._settings.isolation_timeout))
+            self._outbox.add(
+                Call(self._membership.directory.peer(name), probe, timeout=self._settings.isolation_timeout)
+            )
 
     @property
     def _is_probing(self) -> bool:

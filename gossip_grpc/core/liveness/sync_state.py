@@ -250,7 +250,7 @@ class SyncTracker:
         if not stage.ready:
             return SyncStatus.SYNCING
         if not self._has_synced:
-            if members > 1 or self._membership.expects_peers():
+            if members > 1 or self._membership.directory.expects_peers():
                 return SyncStatus.GAVE_UP
             self._has_synced = True  # its only seed is itself, or it has none and its former peers have left
         if 2 * reachable <= members + self.size.discounted:  # a majority is needed without those members, too

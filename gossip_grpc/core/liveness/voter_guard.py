@@ -68,7 +68,7 @@ class VoterGuard:
     def _has_majority_to_lose(self, offered: Voters) -> bool:
         # A node that has started alone must not outvote the cluster that it was looking for, or that it belonged to.
         was_voter = any(origin.node_id == self._membership.node_id for origin in offered[0].origins)
-        if self._quorum.is_self_appointed and (was_voter or self._membership.expects_peers()):
+        if self._quorum.is_self_appointed and (was_voter or self._membership.directory.expects_peers()):
             return False
         return self._sync.state.has_majority
 

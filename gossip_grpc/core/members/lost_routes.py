@@ -11,7 +11,7 @@ This concerns the `unprobed` sites of the map (sites.py). Each node takes their 
 | `RETURNING` | a record about the member, an accusation of this node, or the timeout            | none        |
 | `RETURNING` | the site is lost again                                                           | `CUT_OFF`   |
 
-A `WAITING` member keeps its status. In the other two states it counts as accused (membership.py).
+A `WAITING` member keeps its status. In the other two states it counts as accused (status.py).
 
 When a link returns, the local map is as old as the outage, and shows all other sites as connected. So a `RETURNING`
 member stays dead until the accusations of the other side have arrived, as the one against this node shows. Otherwise

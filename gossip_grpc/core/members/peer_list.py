@@ -1,6 +1,6 @@
 """The sorted list of a node's peers, updated one member at a time.
 
-A join or a status change costs a binary search instead of a pass over all members. membership.py decides which nodes
+A join or a status change costs a binary search instead of a pass over all members. directory.py decides which nodes
 are peers; this module only indexes them.
 """
 

@@ -166,7 +166,7 @@ class DetectorSettings:
     def suspicion_timeout(self) -> float:
         """Seconds that a suspect has to refute before it can be declared dead.
 
-        Two accusers that are not accused themselves make it dead immediately; see the table in membership.py.
+        Two accusers that are not accused themselves make it dead immediately; see the table in status.py.
         """
         return 0.75 * self.acceptable_pause
 

@@ -1,4 +1,22 @@
-"""A member's status, with its cause and times. membership.py derives these values; this module has no state."""
+"""One member's entry, and the pure functions that derive its status, cause and times. membership.py keeps the entries.
+
+`derive_status` applies the first row of this table that holds:
+
+| status    | condition                                                                                          |
+| --------- | -------------------------------------------------------------------------------------------------- |
+| `LEFT`    | its member record says that it has left                                                            |
+| `ALIVE`   | it is neither *doubted* (accused in its current incarnation, or cut off) nor unverified            |
+| `SUSPECT` | it is not doubted, but *unverified*: known only from this node's disk                              |
+| `DEAD`    | it was `DEAD` already, or has two *witnesses*: accusers that are not doubted themselves            |
+| `DEAD`    | it has been doubted for `suspicion_timeout`, and has any two accusers, one monitor, or is cut off  |
+| `SUSPECT` | otherwise                                                                                          |
+
+So one faulty monitor cannot get a healthy node declared dead. Nor can two monitors that were partitioned together and
+accuse everyone: they are accused themselves, which gives their targets time to refute by raising their incarnation.
+
+A member that is *cut off* beyond a lost link (lost_routes.py) needs no accuser. Its witnesses are the members on this
+side that could confirm the loss.
+"""
 
 from __future__ import annotations
 
@@ -11,6 +29,9 @@ from gossip_grpc.core.crdt.members import accusation_of, member_of
 from gossip_grpc.core.model.records import Record, UnreachableReason
 
 NEVER = float("inf")
+
+ACCUSER_QUORUM = 2
+"""Accusers needed to declare a member dead: a majority of three monitors, or both of two."""
 
 ALIVE_CAUSE = "not suspected"
 
@@ -67,7 +88,7 @@ class MemberChange(NamedTuple):
 
 @dataclass(slots=True)
 class MemberInfo:
-    """The derived state of one member, like memberlist's `nodeState`.
+    """All derived state of one member, like memberlist's `nodeState`.
 
     Attributes:
         status: derived from the records.
@@ -80,6 +101,10 @@ class MemberInfo:
         gone_at: when the member died or left, as reported by itself or its accusers. Converted to the monotonic clock,
             and never later than this node learned of it.
         cleared_at: when the member's last accusation was refuted or withdrawn, or its route returned.
+        is_accused: whether its current incarnation has accusations that count.
+        deferral: since and until when its accusations do not count yet. None unless they are deferred.
+        is_unverified: whether `record` comes from this node's disk, and nothing has confirmed it since.
+        is_new: whether no status has been derived yet.
     """
 
     status: MemberState
@@ -89,6 +114,69 @@ class MemberInfo:
     suspected_at: float = NEVER
     gone_at: float | None = None
     cleared_at: float = float("-inf")
+    is_accused: bool = False
+    deferral: tuple[float, float] | None = None
+    is_unverified: bool = False
+    is_new: bool = False
+
+    def apply_status(self, status: MemberState, record: Record, cause: str, now: float) -> MemberChange | None:
+        """Store a newly derived status, and return the change that it makes, if any."""
+        name = record.origin.node_id
+        if self.is_new:
+            self.status, self.since, self.record, self.cause, self.is_new = status, now, record, cause, False
+            return MemberChange(name, None, status, True, cause)
+        # Ignore clocks and dots, because a restart from disk rewrites the same content.
+        before, has_restarted = self.status, self.record.origin != record.origin
+        is_updated = has_restarted or self.record.content != record.content
+        self.status, self.record = status, record
+        if status is before and not has_restarted:
+            if self.suspected_at != NEVER:
+                self.cause = cause  # there may be more accusers by now
+            return MemberChange(name, before, status, True, "updated its member record") if is_updated else None
+        if has_restarted and status is MemberState.ALIVE:
+            cause = f"restarted at {member_of(record).peer_address}"
+        elif before is not MemberState.LEFT and status is MemberState.ALIVE:
+            cause = "refuted the accusations" if is_updated else "the accusations were withdrawn"
+            cause = RECOVERY_CAUSES.get(self.cause, cause)
+        self.since, self.cause = now, cause
+        return MemberChange(name, before, status, is_updated, cause)
+
+
+class Evidence(NamedTuple):
+    """The facts from which a member's status follows; see the table in the module docstring.
+
+    Attributes:
+        accusers: the number of accusations that count.
+        was_dead: whether it was DEAD in this incarnation, or in any while it is cut off.
+        has_sole_monitor: whether no second monitor could accuse it.
+        timeout_at: when it will have been doubted for `suspicion_timeout`.
+    """
+
+    has_left: bool = False
+    is_unverified: bool = False
+    is_cut_off: bool = False
+    accusers: int = 0
+    witnesses: int = 0
+    was_dead: bool = False
+    has_sole_monitor: bool = False
+    timeout_at: float = NEVER
+
+    @property
+    def dies_at(self) -> float:
+        """When a suspect is declared dead without further evidence. Infinite if the timeout would change nothing."""
+        is_enough = self.accusers >= ACCUSER_QUORUM or self.has_sole_monitor or self.is_cut_off
+        return self.timeout_at if is_enough else NEVER
+
+
+def derive_status(evidence: Evidence, now: float) -> MemberState:
+    """A member's status, by the table in the module docstring."""
+    if evidence.has_left:
+        return MemberState.LEFT
+    if not (evidence.accusers or evidence.is_cut_off):
+        return MemberState.SUSPECT if evidence.is_unverified else MemberState.ALIVE
+    if evidence.was_dead or evidence.witnesses >= ACCUSER_QUORUM or now >= evidence.dies_at:
+        return MemberState.DEAD
+    return MemberState.SUSPECT
 
 
 def incarnation_id(record: Record) -> tuple[int, int]:
@@ -96,12 +184,12 @@ def incarnation_id(record: Record) -> tuple[int, int]:
     return record.origin.generation, member_of(record).incarnation
 
 
-def absence_seconds(info: MemberInfo | None, record: Record, now: float) -> float:
+def absence_seconds(info: MemberInfo, record: Record, now: float) -> float:
     """Seconds for which a member that is now alive was considered dead.
 
     Infinite if the member is new to this node but past its first incarnation, because this node may have reaped it.
     """
-    if info is None:
+    if info.is_new:
         return NEVER if member_of(record).incarnation > 1 else 0.0
     return now - info.since if info.status is MemberState.DEAD else 0.0
 

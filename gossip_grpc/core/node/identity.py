@@ -94,7 +94,7 @@ class NodeIdConflicts:
         if record is None or record.origin in self._ended:
             return None
         member = member_of(record)
-        is_here = member.peer_address == self._membership.own_address and not self.is_out_of_reach(record)
+        is_here = member.peer_address == self._membership.directory.own_address and not self.is_out_of_reach(record)
         return None if member.left or is_here else record
 
     def is_out_of_reach(self, record: Record) -> bool:
@@ -120,10 +120,10 @@ class NodeIdConflicts:
         self._is_confirmed = False
         name = record.origin.node_id
         calls = [Call(Peer(member_of(record).peer_address, name), ProbeRequest(record.origin), timeout=timeout)]
-        others = self._membership.reachable_peers()
+        others = self._membership.directory.reachable_peers()
         for helper in sample_peers(others, helpers, rng, avoid={name}) if others else []:
             request = ProbeRequest(record.origin, relay=True)
-            calls.append(Call(self._membership.peer(helper), request, timeout=timeout))
+            calls.append(Call(self._membership.directory.peer(helper), request, timeout=timeout))
         self._pending_probes = set(calls)
         return calls
 

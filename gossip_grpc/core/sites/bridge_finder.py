@@ -113,9 +113,9 @@ class BridgeFinder:
         elif sites.is_remote(name):
             self._rechecks.pop(name, None)
             if address == self._advertised_address(name):
-                self._membership.set_alias(name, None)
+                self._membership.directory.set_alias(name, None)
             elif not (has_link and name in self._listed):  # a seed, such as a forwarded port
-                self._membership.set_alias(name, address)
+                self._membership.directory.set_alias(name, address)
             if name not in self._listed and sites.would_select(name):
                 self._listed.add(name)
                 self._attempts.pop(name, None)
@@ -140,7 +140,7 @@ class BridgeFinder:
             self._listed.discard(name)
             self._attempts[name] = _Attempt(now, failures=1)
         if not has_responded and name not in self._listed:
-            self._membership.set_alias(name, None)
+            self._membership.directory.set_alias(name, None)
         self._review_bridges(now)
 
     # Decisions
@@ -164,7 +164,7 @@ class BridgeFinder:
             name: min(self._candidates.get(name, turn), turn)
             for site in remote
             for name in sites.members[site]
-            if (name not in self._listed or self._membership.address(name) != self._advertised_address(name))
+            if (name not in self._listed or self._membership.directory.address(name) != self._advertised_address(name))
             and (site not in sites.connected or (sites.is_live(name) and sites.would_select(name)))
         }
 
@@ -185,7 +185,7 @@ class BridgeFinder:
             for name, due in self._rechecks.items():
                 if self._is_due(due, now):
                     self._rechecks[name] = inf
-                    self._probe_path(self._membership.peer(name))
+                    self._probe_path(self._membership.directory.peer(name))
             self._probe_candidates(sites, now)
 
     def _probe_candidates(self, sites: SiteMap, now: float) -> None:
@@ -206,7 +206,9 @@ class BridgeFinder:
                 self._attempts[name] = _Attempt(now, failures + 1)
                 # An alias may be a load balancer, so a bridge that uses one moves to the advertised address if it can.
                 peer = (
-                    Peer(self._advertised_address(name), name) if name in self._listed else self._membership.peer(name)
+                    Peer(self._advertised_address(name), name)
+                    if name in self._listed
+                    else self._membership.directory.peer(name)
                 )
                 self._probes[self._probe_path(peer)] = site
 

@@ -92,7 +92,7 @@ class SiteSync:
         """Whether the site is split, so that this node must use its own bridge."""
         bridges = sites.find_bridges(sites.site_of(name))
         local = [end for end in (bridges.primary if bridges else ()) if not sites.is_remote(end)]
-        return not all(map(self._membership.is_reachable, local))
+        return not all(map(self._membership.directory.is_reachable, local))
 
     def on_offer(self, sites: SiteMap, name: str, now: float) -> None:
         """A neighbour has writes that its link will not carry."""
@@ -149,7 +149,7 @@ class SiteSync:
                 self._start_round(name, Strategy.PUSH, self._offers, now)
 
     def _start_round(self, name: str, strategy: Strategy, retries: set[str], now: float) -> None:
-        peer = self._membership.peer(name)
+        peer = self._membership.directory.peer(name)
         if now < self._partners.get(name, now) or not self._scheduler.start_one_way_round(peer, strategy, now):
             retries.add(name)
             self._schedule_batch(now)

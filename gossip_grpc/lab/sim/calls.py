@@ -362,7 +362,7 @@ class SimulatedCalls(SimulatedTransport):
         if flight.asked is not None:
             self._relay_probe_result(flight)
         elif isinstance(error, ProtocolError):
-            is_seed = call.peer.address in flight.engine.membership.seeds()
+            is_seed = call.peer.address in flight.engine.membership.directory.seeds()
             refusal = str(error) if is_seed and error.reason is not Reason.BROKEN_TRANSFER else ""
             rejecter = Rejecter.STRANGER if error.reason is Reason.FOREIGN_CLUSTER else Rejecter.OWN_CLUSTER
             foreign = error.reason in FOREIGN_REASONS

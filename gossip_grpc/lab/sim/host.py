@@ -355,7 +355,7 @@ class SimulatedHost:
     @property
     def has_peers(self) -> bool:
         """Whether the node knows any other member."""
-        return self.engine is not None and bool(self.engine.membership.peers())
+        return self.engine is not None and bool(self.engine.membership.directory.peers())
 
     def save_store(self) -> None:
         """Persist the store's changes, or the whole store if the host had no disk yet."""

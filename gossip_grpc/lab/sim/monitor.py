@@ -248,7 +248,7 @@ class WorldMonitor:
             ready = [other for other in self._world.live_hosts(host.cluster) if other.engine and other.engine.ready]
             dots = {dot for write in self._writes if write.is_acknowledged for dot in write.dots}
             held = {dot for dot in dots if all(other.store.coverage.covers(*dot) for other in ready)}
-            seeds = engine.membership.seeds() if network.plain and not engine.ready else []
+            seeds = engine.membership.directory.seeds() if network.plain and not engine.ready else []
             found = [(other, other.engine) for other in ready if other.address in seeds]
             self._joins[host.name] = _JoinState(engine, self._world.now, found, held)
         elif join.seeds and engine.ready:

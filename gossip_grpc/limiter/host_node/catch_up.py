@@ -57,7 +57,7 @@ async def fetch_other_hosts(node: Node, config: Config, directory: Path) -> None
 
 
 async def _collect_batches(node: Node) -> None:
-    if not (peers := node.engine.view.membership.reachable_peers()):
+    if not (peers := node.engine.view.membership.directory.reachable_peers()):
         return
     result = await node.query.ask(BATCH_QUERY, nodes=peers, timeout=CATCH_UP_TIMEOUT)
     last_writes = []

@@ -129,7 +129,10 @@ class HostNode:
         replicator.on_caught_up()
         membership, saved = node.engine.view.membership, None
         while True:
-            addresses = [membership.peer(name).address for name in membership.reachable_peers()[:MAX_SAVED_HOSTS]]
+            addresses = [
+                membership.directory.peer(name).address
+                for name in membership.directory.reachable_peers()[:MAX_SAVED_HOSTS]
+            ]
             if addresses != saved:
                 save_other_hosts(self._directory, saved := addresses)
             await asyncio.sleep(BATCH_INTERVAL)

@@ -38,7 +38,7 @@ def make(*records: Record) -> Known:
 def test_peers_are_the_sorted_other_members_that_have_not_left() -> None:
     membership = make(member(C, zone="z"), member(B), member(A), member(D, left=True))
     assert membership.node_id == "a"
-    assert membership.peers() == ("b", "c")
+    assert membership.directory.peers() == ("b", "c")
 
 
 # Addresses
@@ -58,47 +58,47 @@ def test_a_peers_address_comes_from_its_newest_generation(
 ) -> None:
     membership = make(*records)
     for origin, address in heard:
-        membership.record_contact(origin, address)
-    assert membership.peers() == ("b",)
-    assert membership.address("b") == "new:1"
-    assert membership.peer("b") == Peer("new:1", "b")
+        membership.directory.record_contact(origin, address)
+    assert membership.directory.peers() == ("b",)
+    assert membership.directory.address("b") == "new:1"
+    assert membership.directory.peer("b") == Peer("new:1", "b")
 
 
 def test_a_new_generation_of_a_member_that_left_is_a_peer_again() -> None:
     membership = make(member(B, left=True))
-    assert membership.peers() == ()
-    membership.record_contact(B, "b:1")
-    assert membership.peers() == (), "its farewell calls do not bring it back"
-    membership.record_contact(B2, "b:1")
-    assert membership.peers() == ("b",)
+    assert membership.directory.peers() == ()
+    membership.directory.record_contact(B, "b:1")
+    assert membership.directory.peers() == (), "its farewell calls do not bring it back"
+    membership.directory.record_contact(B2, "b:1")
+    assert membership.directory.peers() == ("b",)
 
 
 def test_an_unknown_node_has_no_address() -> None:
     membership = make()
-    assert membership.address("nobody") is None
+    assert membership.directory.address("nobody") is None
     with pytest.raises(KeyError):
-        membership.peer("nobody")
+        membership.directory.peer("nobody")
 
 
 def test_a_node_is_not_its_own_peer() -> None:
     membership = make(member(A))
-    membership.record_contact(A, "a:1")
-    membership.record_contact(Origin("a", 9), "elsewhere:1")
-    assert membership.peers() == ()
+    membership.directory.record_contact(A, "a:1")
+    membership.directory.record_contact(Origin("a", 9), "elsewhere:1")
+    assert membership.directory.peers() == ()
 
 
 def test_contacts_of_unknown_nodes_are_bounded(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr("gossip_grpc.core.members.contacts.MAX_UNKNOWN_NODES", 3)
     membership = make(member(B))
     for number in range(10):
-        membership.record_contact(Origin(f"s{number}", 1), "s:1")
-    assert membership.peers() == ("b", "s0", "s1", "s2")
-    membership.record_contact(Origin("s1", 2), "moved:1")
-    assert membership.address("s1") == "moved:1", "those known are still heard"
-    membership.record_failure(Peer("b:1", "b"))
-    membership.record_failure(Peer("b:1", "b"))
-    membership.record_contact(B, "b:1")
-    assert membership.is_reachable("b"), "and so are members"
+        membership.directory.record_contact(Origin(f"s{number}", 1), "s:1")
+    assert membership.directory.peers() == ("b", "s0", "s1", "s2")
+    membership.directory.record_contact(Origin("s1", 2), "moved:1")
+    assert membership.directory.address("s1") == "moved:1", "those known are still heard"
+    membership.directory.record_failure(Peer("b:1", "b"))
+    membership.directory.record_failure(Peer("b:1", "b"))
+    membership.directory.record_contact(B, "b:1")
+    assert membership.directory.is_reachable("b"), "and so are members"
 
 
 # Reachability
@@ -106,62 +106,62 @@ def test_contacts_of_unknown_nodes_are_bounded(monkeypatch: pytest.MonkeyPatch) 
 
 def test_a_peer_is_unreachable_after_two_consecutive_failures() -> None:
     membership = make(member(B), member(C))
-    membership.record_failure(Peer("b:1", "b"))
-    assert membership.is_reachable("b")
-    membership.record_failure(Peer("b:1", "b"))
-    assert not membership.is_reachable("b")
-    assert membership.reachable_peers() == ("c",)
-    assert membership.unreachable_peers() == ["b"]
-    assert membership.peers() == ("b", "c")
+    membership.directory.record_failure(Peer("b:1", "b"))
+    assert membership.directory.is_reachable("b")
+    membership.directory.record_failure(Peer("b:1", "b"))
+    assert not membership.directory.is_reachable("b")
+    assert membership.directory.reachable_peers() == ("c",)
+    assert membership.directory.unreachable_peers() == ["b"]
+    assert membership.directory.peers() == ("b", "c")
 
 
 @pytest.mark.parametrize("records", [[member(B)], []], ids=["a member", "a node without a record"])
 def test_a_message_from_an_unreachable_peer_makes_it_reachable(records: list[Record]) -> None:
     membership = make(*records)
-    membership.record_contact(B, "b:1")
+    membership.directory.record_contact(B, "b:1")
     for _ in range(5):
-        membership.record_failure(Peer("b:1", "b"))
-    assert membership.reachable_peers() == ()
-    membership.record_contact(B, "b:1")
-    assert membership.is_reachable("b")
-    assert membership.reachable_peers() == ("b",)
-    membership.record_failure(Peer("b:1", "b"))
-    assert membership.is_reachable("b"), "the failures before do not count"
-    membership.record_failure(Peer("b:1", "b"))
-    assert not membership.is_reachable("b")
+        membership.directory.record_failure(Peer("b:1", "b"))
+    assert membership.directory.reachable_peers() == ()
+    membership.directory.record_contact(B, "b:1")
+    assert membership.directory.is_reachable("b")
+    assert membership.directory.reachable_peers() == ("b",)
+    membership.directory.record_failure(Peer("b:1", "b"))
+    assert membership.directory.is_reachable("b"), "the failures before do not count"
+    membership.directory.record_failure(Peer("b:1", "b"))
+    assert not membership.directory.is_reachable("b")
 
 
 def test_a_message_from_an_older_generation_does_not_restore_reachability() -> None:
     membership = make(member(B2))
     for _ in range(2):
-        membership.record_failure(Peer("b:1", "b"))
-    membership.record_contact(B, "b:1")
-    assert not membership.is_reachable("b")
+        membership.directory.record_failure(Peer("b:1", "b"))
+    membership.directory.record_contact(B, "b:1")
+    assert not membership.directory.is_reachable("b")
 
 
 def test_a_peer_that_was_never_called_counts_as_reachable() -> None:
-    assert make().is_reachable("anybody")
+    assert make().directory.is_reachable("anybody")
 
 
 def test_a_failed_call_does_not_override_the_address_of_a_newer_record() -> None:
     membership = make(member(B2, address="new:1"))
-    membership.record_failure(Peer("old:1", "b"))
-    assert membership.address("b") == "new:1"
+    membership.directory.record_failure(Peer("old:1", "b"))
+    assert membership.directory.address("b") == "new:1"
 
 
 def test_a_failed_seed_call_counts_against_no_member() -> None:
     membership = make(member(B))
     for _ in range(3):
-        membership.record_failure(Peer("b:1"))
-    assert membership.is_reachable("b")
+        membership.directory.record_failure(Peer("b:1"))
+    assert membership.directory.is_reachable("b")
 
 
 def test_a_node_without_a_record_can_become_unreachable_too() -> None:
     membership = make()
-    membership.record_contact(B, "b:1")
+    membership.directory.record_contact(B, "b:1")
     for _ in range(2):
-        membership.record_failure(Peer("b:1", "b"))
-    assert membership.unreachable_peers() == ["b"]
+        membership.directory.record_failure(Peer("b:1", "b"))
+    assert membership.directory.unreachable_peers() == ["b"]
 
 
 # Seeds
@@ -169,36 +169,36 @@ def test_a_node_without_a_record_can_become_unreachable_too() -> None:
 
 def test_a_seed_is_unreached_until_a_reachable_peer_has_its_address() -> None:
     membership = make(member(B))
-    membership.set_seeds(["b:1", "c:1", "c:1"])
-    assert membership.unreached_seeds() == ["c:1"]
-    membership.record_contact(C, "c:1")
-    assert membership.unreached_seeds() == []
+    membership.directory.set_seeds(["b:1", "c:1", "c:1"])
+    assert membership.directory.unreached_seeds() == ["c:1"]
+    membership.directory.record_contact(C, "c:1")
+    assert membership.directory.unreached_seeds() == []
     for _ in range(2):
-        membership.record_failure(Peer("b:1", "b"))
-    assert membership.unreached_seeds() == ["b:1"]
+        membership.directory.record_failure(Peer("b:1", "b"))
+    assert membership.directory.unreached_seeds() == ["b:1"]
 
 
 def test_a_seed_that_points_to_this_node_is_ignored_until_it_is_resolved_again() -> None:
     membership = make()
-    membership.set_seeds(["alias:1", "b:1"])
-    membership.record_contact(A, "a:1", called="alias:1")
-    assert membership.unreached_seeds() == ["b:1"]
-    membership.set_seeds(["alias:1", "b:1"])
-    assert membership.unreached_seeds() == ["alias:1", "b:1"]
+    membership.directory.set_seeds(["alias:1", "b:1"])
+    membership.directory.record_contact(A, "a:1", called="alias:1")
+    assert membership.directory.unreached_seeds() == ["b:1"]
+    membership.directory.set_seeds(["alias:1", "b:1"])
+    assert membership.directory.unreached_seeds() == ["alias:1", "b:1"]
 
 
 def test_another_generation_with_our_id_is_not_this_node() -> None:
     membership = make()
-    membership.set_seeds(["alias:1"])
-    membership.record_contact(Origin("a", 9), "a:1", called="alias:1")
-    assert membership.unreached_seeds() == ["alias:1"]
+    membership.directory.set_seeds(["alias:1"])
+    membership.directory.record_contact(Origin("a", 9), "a:1", called="alias:1")
+    assert membership.directory.unreached_seeds() == ["alias:1"]
 
 
 def test_seeds_are_replaced_on_resolution_and_exclude_our_own_address() -> None:
     membership = make()
-    membership.set_seeds(["old:1"])
-    membership.set_seeds(["a:1", "new:1"])
-    assert membership.unreached_seeds() == ["new:1"]
+    membership.directory.set_seeds(["old:1"])
+    membership.directory.set_seeds(["a:1", "new:1"])
+    assert membership.directory.unreached_seeds() == ["new:1"]
 
 
 # The cached view
@@ -227,15 +227,15 @@ def a_record_goes(name: str) -> Event:
 
 
 def is_heard(origin: Origin, address: str) -> Event:
-    return lambda membership: membership.record_contact(origin, address)
+    return lambda membership: membership.directory.record_contact(origin, address)
 
 
 def fails(name: str, address: str) -> Event:
-    return lambda membership: membership.record_failure(Peer(address, name))
+    return lambda membership: membership.directory.record_failure(Peer(address, name))
 
 
 def are_seeds(addresses: list[str]) -> Event:
-    return lambda membership: membership.set_seeds(addresses)
+    return lambda membership: membership.directory.set_seeds(addresses)
 
 
 events = st.one_of(
@@ -252,11 +252,11 @@ events = st.one_of(
 
 def seen(membership: Membership) -> tuple[object, ...]:
     return (
-        membership.peers(),
-        membership.reachable_peers(),
-        membership.unreachable_peers(),
-        membership.unreached_seeds(),
-        membership.neighbours() if not membership.poll_changes() else (),  # only read after `refresh`
+        membership.directory.peers(),
+        membership.directory.reachable_peers(),
+        membership.directory.unreachable_peers(),
+        membership.directory.unreached_seeds(),
+        membership.directory.neighbours() if not membership.poll_changes() else (),  # only read after `refresh`
     )
 
 
@@ -268,7 +268,9 @@ def test_the_cached_view_equals_a_rebuilt_one(history: list[Event]) -> None:
         rebuilt = copy.copy(membership)
         rebuilt._peer_list = None  # noqa: SLF001  the cache itself is what is tested
         assert seen(membership) == seen(rebuilt)
-        assert membership.unaccused_peers() == tuple(name for name in rebuilt.peers() if name in rebuilt.monitors)
+        assert membership.directory.unaccused_peers() == tuple(
+            name for name in rebuilt.directory.peers() if name in rebuilt.monitors
+        )
 
 
 def test_a_join_or_a_death_reads_only_a_few_member_records(monkeypatch: pytest.MonkeyPatch) -> None:
@@ -295,36 +297,36 @@ def test_neighbours_are_the_monitors_plus_one_peer_of_the_same_zone() -> None:
     others = [Origin(f"n{number}", 1) for number in range(30)]
     alone = make(member(A), *map(member, others))
     alone.refresh(0.0)
-    assert [peer.node_id for peer in alone.neighbours()] == alone.monitors.monitors_of("a")
+    assert [peer.node_id for peer in alone.directory.neighbours()] == alone.monitors.monitors_of("a")
     here = [member(origin, zone="there") for origin in others[1:]]
     zoned = make(member(A, zone="here"), member(others[0], zone="here"), *here)
     zoned.refresh(0.0)
-    assert {peer.node_id for peer in zoned.neighbours()} == {*zoned.monitors.monitors_of("a"), "n0"}
+    assert {peer.node_id for peer in zoned.directory.neighbours()} == {*zoned.monitors.monitors_of("a"), "n0"}
 
 
 def test_peers_are_the_same_tuple_until_they_change() -> None:
     membership = make(member(B), member(C))
-    membership.record_failure(Peer("c:1", "c"))
-    peers, reachable = membership.peers(), membership.reachable_peers()
-    membership.record_contact(B, "b:1")
-    membership.record_contact(C, "c:1")
-    membership.record_failure(Peer("b:1", "b"))
+    membership.directory.record_failure(Peer("c:1", "c"))
+    peers, reachable = membership.directory.peers(), membership.directory.reachable_peers()
+    membership.directory.record_contact(B, "b:1")
+    membership.directory.record_contact(C, "c:1")
+    membership.directory.record_failure(Peer("b:1", "b"))
     membership.store.write(Kind.REGISTER, "k", "v", 0.0)
-    assert membership.peers() is peers
-    assert membership.reachable_peers() is reachable
-    membership.record_failure(Peer("b:1", "b"))
-    assert membership.peers() is peers
-    assert membership.reachable_peers() == ("c",)
+    assert membership.directory.peers() is peers
+    assert membership.directory.reachable_peers() is reachable
+    membership.directory.record_failure(Peer("b:1", "b"))
+    assert membership.directory.peers() is peers
+    assert membership.directory.reachable_peers() == ("c",)
 
 
 def test_a_contact_that_matches_its_record_uses_no_memory() -> None:
     membership = make(member(B))
-    membership.record_failure(Peer("b:1", "b"))
-    membership.record_contact(B, "b:1")
-    membership.record_contact(C, "c:1")
+    membership.directory.record_failure(Peer("b:1", "b"))
+    membership.directory.record_contact(B, "b:1")
+    membership.directory.record_contact(C, "c:1")
     membership.store.merge([member(C)], 0.0)
-    membership.record_contact(C, "c:1")
-    assert list(membership._contacts) == []  # noqa: SLF001  # memory use has no public view
+    membership.directory.record_contact(C, "c:1")
+    assert list(membership.directory._contacts) == []  # noqa: SLF001  # memory use has no public view
 
 
 # Our own record
@@ -491,10 +493,10 @@ def test_every_change_has_its_cause() -> None:
 def test_dead_and_left_members_are_no_peers_and_only_dead_ones_are_retried() -> None:
     membership = five_members(member(C, 3, left=True, incarnation=2))
     learn(membership, accusation(B, D), accusation(B, E))
-    assert membership.peers() == ("d", "e")
-    assert membership.unreachable_peers() == ["b"]
-    membership.record_contact(B2, "new:1")
-    assert membership.peers() == ("b", "d", "e"), "a newer life is another matter"
+    assert membership.directory.peers() == ("d", "e")
+    assert membership.directory.unreachable_peers() == ["b"]
+    membership.directory.record_contact(B2, "new:1")
+    assert membership.directory.peers() == ("b", "d", "e"), "a newer life is another matter"
 
 
 def test_suspects_stay_monitored_and_dead_members_do_not() -> None:
@@ -523,9 +525,9 @@ def test_statuses_are_derived_from_a_restored_store() -> None:
 
 def test_an_accusation_of_an_unknown_node_keeps_its_contact() -> None:
     membership = five_members()
-    membership.record_contact(Origin("z", 1), "z:1")
+    membership.directory.record_contact(Origin("z", 1), "z:1")
     assert learn(membership, accusation(Origin("z", 1), B)) == []
-    assert membership.address("z") == "z:1"
+    assert membership.directory.address("z") == "z:1"
 
 
 # Refuting
@@ -748,21 +750,21 @@ def test_a_local_pause_extends_the_suspicion_timer() -> None:
 def test_a_failed_call_to_a_reaped_member_leaves_no_state() -> None:
     membership = five_members()
     for _ in range(20):
-        membership.record_failure(Peer("x:1", "x"))
-    assert "x" not in membership.peers()
-    assert "x" not in membership.unreachable_nodes()
+        membership.directory.record_failure(Peer("x:1", "x"))
+    assert "x" not in membership.directory.peers()
+    assert "x" not in membership.directory.unreachable_nodes()
 
 
 def test_an_unknown_node_that_never_responds_stops_being_a_peer() -> None:
     membership = five_members()
-    membership.record_contact(Origin("x", 1), "x:1")
-    assert "x" in membership.peers()
+    membership.directory.record_contact(Origin("x", 1), "x:1")
+    assert "x" in membership.directory.peers()
     for _ in range(DROP_CONTACT_AFTER_FAILURES):
-        membership.record_failure(Peer("x:1", "x"))
-    assert "x" not in membership.peers()
-    assert "x" not in membership.unreachable_nodes()
-    membership.record_contact(Origin("x", 1), "x:1")
-    assert "x" in membership.peers()
+        membership.directory.record_failure(Peer("x:1", "x"))
+    assert "x" not in membership.directory.peers()
+    assert "x" not in membership.directory.unreachable_nodes()
+    membership.directory.record_contact(Origin("x", 1), "x:1")
+    assert "x" in membership.directory.peers()
 
 
 def test_a_generation_is_reaped_if_its_writes_are_covered_without_a_member_record() -> None:

@@ -123,9 +123,9 @@ def test_a_seed_that_cannot_call_back_is_retried_until_its_member_record_has_arr
     world = SiteWorld(1, "site a n1")
     world.advance(1)
     membership = world.engine("n1").membership
-    membership.set_seeds(["hub:1"])
-    membership.record_contact(Origin("hub", 1), "hub:1", called="hub:1")
-    assert membership.unreached_seeds() == ["hub:1"]
+    membership.directory.set_seeds(["hub:1"])
+    membership.directory.record_contact(Origin("hub", 1), "hub:1", called="hub:1")
+    assert membership.directory.unreached_seeds() == ["hub:1"]
 
 
 def test_a_branch_finds_a_hub_that_has_left_and_returned():
@@ -146,10 +146,10 @@ def test_the_halves_of_a_split_site_stay_connected_through_another_site(one, oth
 def test_a_seed_at_a_forwarded_port_carries_the_bridge_until_the_advertised_address_works():
     world = SiteWorld(3, THREE + f"path a b {GOOD}\npath a c {GOOD}")
     world.advance(10)
-    engine, advertised = world.engine("n2"), world.engine("n2").membership.peer("n1")
+    engine, advertised = world.engine("n2"), world.engine("n2").membership.directory.peer("n1")
     engine.sites.finder.record_response("n1", "forwarded:1", engine.store.now, has_link=True)
-    assert engine.membership.peer("n1") == advertised  # a working bridge does not move
+    assert engine.membership.directory.peer("n1") == advertised  # a working bridge does not move
     engine.sites.finder.record_response("n1", "forwarded:1", engine.store.now)
-    assert Peer("forwarded:1", "n1") in engine.membership.neighbours()
+    assert Peer("forwarded:1", "n1") in engine.membership.directory.neighbours()
     world.advance(25)
-    assert engine.membership.peer("n1") == advertised
+    assert engine.membership.directory.peer("n1") == advertised

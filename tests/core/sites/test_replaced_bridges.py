@@ -11,7 +11,7 @@ PAIR = "site a n1\nsite b n2\n"
 
 def start_round(world, name, peer):
     host = world.hosts[name]
-    host.engine.scheduler.start_round(host.engine.membership.peer(peer), host.engine.store.now)
+    host.engine.scheduler.start_round(host.engine.membership.directory.peer(peer), host.engine.store.now)
     world.pump(host)
 
 

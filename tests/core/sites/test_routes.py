@@ -91,7 +91,7 @@ def test_a_round_that_hangs_in_a_handshake_does_not_hold_up_the_rounds_of_a_new_
     world = SiteWorld(2, "site a n1\nsite b n2\npath a b latency=110ms\nat 10.3s nat-reset b\nat 11s n2 fill k 20 10KB")
     world.advance(10)
     host = world.hosts["n1"]
-    peer = host.engine.membership.peer("n2")
+    peer = host.engine.membership.directory.peer("n2")
     world.exchanges.discard_channels(host, peer.address)
     host.engine.scheduler.start_round(peer, host.engine.store.now)
     world.pump(host)

@@ -141,7 +141,7 @@ def test_nodes_that_start_together_on_a_busy_machine_raise_no_suspicion(slow: st
     assert found == {MemberState.ALIVE}
     for host in world.live_hosts():
         assert host.engine is not None
-        assert set(host.engine.membership.peers()) == {*names} - {host.name}
+        assert set(host.engine.membership.directory.peers()) == {*names} - {host.name}
 
 
 @pytest.mark.long

@@ -35,10 +35,10 @@ def push(sim: Simulation, host: SimulatedHost) -> None:
     if engine is None or host.spec.links:
         return
     fresh = engine.broadcast._fresh.take()  # noqa: SLF001  else only links get it
-    for peer in engine.membership.peers():
+    for peer in engine.membership.directory.peers():
         records = [recent.record for recent in fresh if peer not in recent.known]
         if records:
-            call = Call(engine.membership.peer(peer), PushRequest(records=records))
+            call = Call(engine.membership.directory.peer(peer), PushRequest(records=records))
             sim.exchanges.start_call(host, engine, host.protocol.begin_call(call))
 
 
@@ -700,7 +700,7 @@ def test_clusters_that_swap_addresses_refuse_each_other() -> None:
     assert all("sender.cluster" in event.what for event in refused)
     engine = sim.hosts["n2"].engine
     assert engine is not None
-    assert not engine.membership.is_reachable("n1")  # a foreign node's rejection is no sign of life
+    assert not engine.membership.directory.is_reachable("n1")  # a foreign node's rejection is no sign of life
 
 
 def test_a_swapped_node_announces_its_new_address_when_it_starts_again() -> None:
