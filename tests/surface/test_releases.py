@@ -83,14 +83,19 @@ def lost_parts(name: str, released: ast.stmt | None, today: Any) -> Iterator[str
         yield from (f"{name}({one.arg})" for one in arguments if one.arg not in parameters)
 
 
+def find_imports(path: Path) -> Iterator[tuple[str, list[str]]]:
+    """The modules of the package that a program or a page imports, each with the imported names."""
+    for source, listed, whole in _IMPORT.findall(path.read_text(encoding="utf-8")):
+        yield source or whole, re.findall(r"(\w+)(?: as \w+)?", listed)
+
+
 def lost_imports(tree: Path) -> Iterator[str]:
     """What the docs and examples of a release import, or could import from the same modules, and no longer exists."""
     for path in tree.rglob("*"):
         if path.suffix not in (".md", ".py") or path.relative_to(tree).parts[0] == "gossip_grpc":
             continue
         builds_docs = path.suffix == ".py" and path.relative_to(tree).parts[0] == "docs"  # no model for users
-        for source, listed, whole in _IMPORT.findall(path.read_text(encoding="utf-8")):
-            module, imported = source or whole, re.findall(r"(\w+)(?: as \w+)?", listed)
+        for module, imported in find_imports(path):
             try:
                 today = import_module(module)
             except ImportError:
