@@ -170,5 +170,22 @@ def test_all_live_client_writes_are_counted(site, monkeypatch):
     site.merge(register("theirs", "1", TILL, 2), register("deleted", None, TILL, 3))
     site.put("ours")
     assert site.confirmations.count_all_writes() == 2
-    monkeypatch.setattr(confirmations, "MAX_EXAMINED_RECORDS", 0)
-    assert site.confirmations.count_all_writes() >= 2
+    monkeypatch.setattr(confirmations, "MAX_QUICKLY_EXAMINED_RECORDS", 0)
+    monkeypatch.delattr(Store, "records")
+    assert site.confirmations.count_all_writes() == 2
+
+
+def test_a_quick_count_examines_only_the_writes_since_the_last_thorough_one(site, monkeypatch):
+    for number in range(500):
+        site.store.write(Kind.COUNTER_RECEIPT, ("sales", f"request {number}", SHOP), Receipt(1, (1, 0)), 0.0)
+        last = site.put(f"old/{number}")
+    assert site.confirmations.count_only_at_node(1.0).writes == 500
+    site.put("new")
+    examined, is_client_write = [], confirmations._is_client_write  # noqa: SLF001  the work is not visible otherwise
+    monkeypatch.setattr(
+        confirmations, "_is_client_write", lambda one: examined.append(one.slot) or is_client_write(one)
+    )
+    assert site.confirmations.count_only_at_node(2.0, is_quick=True).writes == 501
+    site.confirmations.record_coverage("till", Coverage({SHOP: last.sequence - 1}))
+    assert site.confirmations.count_only_at_node(3.0, is_quick=True).writes == 2
+    assert examined == ["new", "new"]

@@ -10,11 +10,14 @@ all data counts as unconfirmed whenever no other member is alive, until a remain
 from __future__ import annotations
 
 import random
+from collections.abc import Iterator
 from typing import NamedTuple
 
+from gossip_grpc.core.crdt.members import member_of
 from gossip_grpc.core.engine import Engine
 from gossip_grpc.core.members.membership import MemberState
 from gossip_grpc.core.model.records import Dot, Origin
+from gossip_grpc.core.replica.compatibility import is_branch, is_newer_than_0_7, is_non_voter
 from gossip_grpc.core.replica.session import Session
 from gossip_grpc.core.sync.confirmations import Unconfirmed
 
@@ -50,16 +53,24 @@ class UnconfirmedCounts:
         self.checked_version = -1
 
     def count_only_at_node(self, now: float) -> Unconfirmed | None:
-        """Count the writes that no other member has. None if the node is meant to run alone."""
-        return self.count_last_copy(now) or self._count_own_writes(now)
+        """Count the writes that no other member has, without a scan. None if the node is meant to run alone."""
+        return self.count_last_copy(now) or self._count_own_writes(now, is_quick=True)
 
-    def count_only_at_site(self, now: float) -> Unconfirmed | None:
-        """Count the writes that no other site has. None if there is no other site."""
+    def count_only_at_site(self, now: float, *, is_quick: bool = True) -> Unconfirmed | None:
+        """Count the writes that no other site has. None if there is no other site, or if this node cannot tell."""
         # A site that is offline for longer than `reap_after` no longer lists the others.
         has_lost_sites = bool(self._confirmations.by_other_site.sequences) and not self._engine.sync_state.has_majority
         if not (self._membership.has_sites or has_lost_sites):
             return None
-        return self._confirmations.count_only_at_site(now)
+        gateways = [] if self._list_remote_links() else self._list_gateways()
+        if gateways and not any(map(self._reports_progress, gateways)):
+            return None
+        return self._confirmations.count_only_at_site(now, is_quick=is_quick)
+
+    def is_alone_again(self) -> bool:
+        """Whether a node without seeds has only had members that have left, as jobs do that join a lone daemon."""
+        statuses = map(self._membership.status, self._list_replicas())
+        return not _expects_peers(self._engine) and all(status is MemberState.LEFT for status in statuses)
 
     def count_left_behind(self, now: float) -> int:
         """Count the writes that no other member has ever confirmed. Call it when the node has left."""
@@ -68,10 +79,9 @@ class UnconfirmedCounts:
         for name in engine.leave_acks:
             self._confirmations.record_coverage(name, engine.store.coverage)
         counts = [self._count_own_writes(now)]
-        if all(
-            map(membership.is_remote, engine.leave_acks or membership.directory.peers())
-        ):  # the last node of its site
-            counts.append(self.count_only_at_site(now))
+        is_last_of_site = all(map(membership.is_remote, engine.leave_acks or membership.directory.peers()))
+        if is_last_of_site:
+            counts.append(self.count_only_at_site(now, is_quick=False))
         return max((found.writes for found in counts if found is not None), default=0)
 
     def count_lost_at_stop(self, now: float) -> int:
@@ -83,14 +93,27 @@ class UnconfirmedCounts:
     def count_last_copy(self, now: float) -> Unconfirmed | None:
         """Count all data if a departure may have left this node with the only copy. Otherwise return None."""
         self._record_departures(now)
-        if not self._confirmations.orphaned or runs_alone(self._engine):
+        if not self._confirmations.orphaned or self._needs_no_copies():
             return None
         if any(self._membership.status(name) is MemberState.ALIVE for name in self._members):
             return None
         return Unconfirmed(self._confirmations.count_all_writes(), now - self._departed_at)
 
-    def _count_own_writes(self, now: float) -> Unconfirmed | None:
-        return None if runs_alone(self._engine) else self._confirmations.count_only_at_node(now)
+    def _count_own_writes(self, now: float, *, is_quick: bool = False) -> Unconfirmed | None:
+        return None if self._needs_no_copies() else self._confirmations.count_only_at_node(now, is_quick=is_quick)
+
+    def _needs_no_copies(self) -> bool:
+        return not (any(self._list_replicas()) or _expects_peers(self._engine))
+
+    def _list_replicas(self) -> Iterator[str]:
+        """Yield the other members, except for a voter's past workers, which were not meant to keep its data."""
+        store, own = self._engine.store, self._membership.own_member()
+        is_voter = own is not None and not is_non_voter(own)
+        for name, record in store.members().items():
+            is_worker = is_voter and is_non_voter(member_of(record)) and not is_branch(member_of(record))
+            is_past_worker = is_worker and self._membership.status(name) in (MemberState.LEFT, MemberState.DEAD)
+            if name != store.origin.node_id and not is_past_worker:
+                yield name
 
     def _record_departures(self, now: float) -> None:
         """Find the members that have left or were forgotten since the last count. A dead member keeps its copies."""
@@ -119,7 +142,8 @@ class UnconfirmedCounts:
             return None
         self._record_departures(now)
         # Counting also notes the oldest write, before a later one replaces its record.
-        at_node, at_site = self._count_own_writes(now) or Unconfirmed(), self.count_only_at_site(now) or Unconfirmed()
+        at_node = self._count_own_writes(now) or Unconfirmed()
+        at_site = self.count_only_at_site(now, is_quick=False) or Unconfirmed()
         self.checked_version = -1 if at_node.writes or at_site.writes else store.version
         if not (at_site.writes and (name := self._select_informant(at_site.age))):
             return None
@@ -128,11 +152,21 @@ class UnconfirmedCounts:
 
     def _select_informant(self, age: float) -> str:
         """Return a member that knows more about the other sites than this node; empty if there is none to ask now."""
-        view = self._engine.view
-        if remote := [name for name in view.broadcast.links if view.membership.is_remote(name)]:
+        if remote := self._list_remote_links():
             return self._rng.choice(remote) if age > REMOTE_QUERY_AGE else ""
-        gateways = (site.gateway for site in view.sites.describe_sites() if site.gateway)
-        return next((name for name in gateways if name in view.membership.directory.peers()), "")
+        return next(filter(self._reports_progress, self._list_gateways()), "")
+
+    def _list_remote_links(self) -> list[str]:
+        return [name for name in self._engine.view.broadcast.links if self._membership.is_remote(name)]
+
+    def _list_gateways(self) -> list[str]:
+        """Return the other members of this site that hold its bridges."""
+        view = self._engine.view
+        gateways = dict.fromkeys(site.gateway for site in view.sites.describe_sites() if site.gateway)
+        return [name for name in gateways if name in view.membership.directory.peers()]
+
+    def _reports_progress(self, name: str) -> bool:
+        return is_newer_than_0_7(member_of(self._engine.store.members()[name]))
 
     def report_progress(self, asked_by: str, writes: Session) -> Session:
         """Answer a `ProgressQuery`."""
@@ -151,6 +185,8 @@ class UnconfirmedCounts:
 
 def runs_alone(engine: Engine) -> bool:
     """Whether a node knows no other member, and has no seed that could lead to one."""
-    return len(engine.store.members()) <= 1 and not (
-        engine.settings.has_seeds and engine.membership.directory.expects_peers()
-    )
+    return len(engine.store.members()) <= 1 and not _expects_peers(engine)
+
+
+def _expects_peers(engine: Engine) -> bool:
+    return engine.settings.has_seeds and engine.membership.directory.expects_peers()

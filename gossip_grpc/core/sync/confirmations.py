@@ -8,7 +8,6 @@ too many unconfirmed writes.
 from __future__ import annotations
 
 from collections.abc import Iterable
-from itertools import islice
 from typing import NamedTuple
 
 from gossip_grpc.common.session_tokens import WALL_TIME_CLOCKS
@@ -19,9 +18,13 @@ from gossip_grpc.core.model.limits import RESERVED_PREFIX
 from gossip_grpc.core.model.records import SYSTEM_KINDS, Dot, Kind, Origin, Record
 from gossip_grpc.core.model.version_vector import MAX_RECENT_ORIGINS, Coverage
 from gossip_grpc.core.replica.store import Store
+from gossip_grpc.core.replica.usage import DataType
 
 MAX_EXAMINED_RECORDS = 20_000
 """Further unconfirmed records of an origin all count as client writes, so that a backlog does not stall a node."""
+
+MAX_QUICKLY_EXAMINED_RECORDS = 200
+"""The same for a quick count, which a client can request at any rate."""
 
 
 class Unconfirmed(NamedTuple):
@@ -42,6 +45,7 @@ class ConfirmedSequences:
         self.sequences: dict[Origin, int] = {}
         self._store = store
         self._oldest: tuple[Dot, float] | None = None  # an unconfirmed write, and when it was made
+        self._backlogs: dict[Origin, tuple[int, int]] = {}  # a sequence, and the last thorough count up to it
 
     def confirm(self, ends: Iterable[tuple[Origin, int]]) -> None:
         """Record that the writes of these origins are confirmed up to these sequences."""
@@ -51,14 +55,26 @@ class ConfirmedSequences:
         while len(sequences) > MAX_RECENT_ORIGINS:
             del sequences[next(iter(sequences))]
 
-    def count_unconfirmed(self, origins: Iterable[Origin], now: float) -> Unconfirmed:
-        """Count the client writes of some origins that are not confirmed. An overwritten write does not count."""
-        count, firsts = 0, []
+    def count_unconfirmed(self, origins: Iterable[Origin], now: float, *, is_quick: bool = False) -> Unconfirmed:
+        """Count the client writes of some origins that are not confirmed. An overwritten write does not count.
+
+        A quick count takes a large backlog from the last thorough count, and adds only the writes since.
+        """
+        count, firsts, backlogs = 0, [], {}
+        limit = MAX_QUICKLY_EXAMINED_RECORDS if is_quick else MAX_EXAMINED_RECORDS
         for origin in origins:
-            records = self._store.records_by(origin, self.sequences.get(origin, 0))
-            written = list(filter(_is_client_write, records[:MAX_EXAMINED_RECORDS]))
-            count += len(written) + max(len(records) - MAX_EXAMINED_RECORDS, 0)
+            start = self.sequences.get(origin, 0)
+            if is_quick and (backlog := self._backlogs.get(origin)) and backlog[0] > start:
+                count, start = count + min(backlog[1], backlog[0] - start), backlog[0]
+            records = self._store.records_by(origin, start)
+            written = list(filter(_is_client_write, records[:limit]))
+            found = len(written) + max(len(records) - limit, 0)
+            if len(records) > MAX_QUICKLY_EXAMINED_RECORDS:
+                backlogs[origin] = records[-1].sequence, found
+            count += found
             firsts += [(record.dot, self._estimate_write_time(record, now)) for record in written[:1]]
+        if not is_quick:
+            self._backlogs = backlogs
         # A busy counter keeps replacing its record, whose time would then never grow old.
         if count and (oldest := self._oldest) and oldest[0].sequence > self.sequences.get(oldest[0].origin, 0):
             firsts.append(oldest)
@@ -111,9 +127,9 @@ class Confirmations:
             one for one in self._store.coverage.recent_origins() if not self._membership.is_remote(one.node_id)
         )
 
-    def count_only_at_node(self, now: float) -> Unconfirmed:
+    def count_only_at_node(self, now: float, *, is_quick: bool = False) -> Unconfirmed:
         """Count this node's writes that no other member has confirmed."""
-        return self.by_other_node.count_unconfirmed([self._store.origin], now)
+        return self.by_other_node.count_unconfirmed([self._store.origin], now, is_quick=is_quick)
 
     def record_departure(self, departed: Origin) -> None:
         """Record that a member's copies may be gone."""
@@ -124,14 +140,17 @@ class Confirmations:
             del self.orphaned[next(iter(self.orphaned))]
 
     def count_all_writes(self) -> int:
-        """Count the client writes of all origins, confirmed or not."""
-        records = islice(self._store.records(batched=True), MAX_EXAMINED_RECORDS)
-        count = sum(not one.is_tombstone and one.kind not in SYSTEM_KINDS and _is_client_write(one) for one in records)
-        return count + max(self._store.live_count - MAX_EXAMINED_RECORDS, 0)
+        """Count the client writes of all origins, confirmed or not. A large store gets the lower of two bounds."""
+        store, usage = self._store, self._store.usage.by_type()
+        if sum(one.records for one in usage.values()) > MAX_QUICKLY_EXAMINED_RECORDS:
+            with_tombstones = sum(usage[one].records for one in (DataType.KEYS, DataType.COUNTERS, DataType.SETS))
+            return min(store.live_count, with_tombstones)
+        records = store.records(batched=True)
+        return sum(not one.is_tombstone and one.kind not in SYSTEM_KINDS and _is_client_write(one) for one in records)
 
-    def count_only_at_site(self, now: float) -> Unconfirmed:
+    def count_only_at_site(self, now: float, *, is_quick: bool = False) -> Unconfirmed:
         """Count the writes of this node's site that no other site has confirmed."""
-        return self.by_other_site.count_unconfirmed(self.list_site_origins(), now)
+        return self.by_other_site.count_unconfirmed(self.list_site_origins(), now, is_quick=is_quick)
 
 
 def _find_confirmed_end(ours: Coverage, theirs: Coverage, origin: Origin) -> Dot:

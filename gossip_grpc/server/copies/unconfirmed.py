@@ -35,6 +35,10 @@ class UnconfirmedWrites:
         """Count the writes that no other site has."""
         return self._counts.count_only_at_site(self._driver.now())
 
+    def is_alone_again(self) -> bool:
+        """Whether the node has no seeds, and all members that joined it have left."""
+        return self._counts.is_alone_again()
+
     def count_left_behind(self) -> int:
         """Count the writes that no other member has ever confirmed. Call it when the node has left."""
         count = self._counts.count_left_behind(self._driver.now())

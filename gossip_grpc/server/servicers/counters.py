@@ -19,6 +19,7 @@ from gossip_grpc.gen.gossip.v1 import counter_pb2 as pb
 from gossip_grpc.security.access import Data
 from gossip_grpc.server.running_node import RunningNode
 from gossip_grpc.server.servicers.limiters import LimiterCalls
+from gossip_grpc.server.servicers.removals import write_removal
 from gossip_grpc.watch.views import CounterView, iter_keys
 from gossip_grpc.wire import common
 
@@ -91,7 +92,7 @@ class CounterServicer(counter_pb2_grpc.CounterServiceServicer):
             self._writes.reset(request.key, now)
             return pb.CounterServiceResetResponse(), self._list_resets(request.key)
 
-        return await self._node.write(request, context, reset)
+        return await write_removal(self._node, request, context, reset)
 
     async def Delete(self, request: pb.CounterServiceDeleteRequest, context: Any) -> pb.CounterServiceDeleteResponse:
         def delete(now: float) -> tuple[pb.CounterServiceDeleteResponse, list[Dot]]:
@@ -99,7 +100,7 @@ class CounterServicer(counter_pb2_grpc.CounterServiceServicer):
             found = bool(self._writes.delete_counter(request.key, now))
             return pb.CounterServiceDeleteResponse(found=found), self._list_resets(request.key)
 
-        return await self._node.write(request, context, delete)
+        return await write_removal(self._node, request, context, delete)
 
     def _list_resets(self, key: CounterKey) -> list[Dot]:
         """Return the resets of a counter, old or new, because a repeated reset must be in the session too."""
@@ -250,7 +251,7 @@ class CounterServicer(counter_pb2_grpc.CounterServiceServicer):
             self._node.resolve_durability(request.durability)
             await self._node.sessions.wait_for_session(request, context)
             await self.limiters.collect_reports(request.key, self.limiters.recall_deadline(context))
-        return await self._node.write(request, context, reset)
+        return await write_removal(self._node, request, context, reset)
 
     async def ListWindow(
         self, request: pb.CounterServiceListWindowRequest, context: Any

@@ -492,7 +492,8 @@ func (x *CounterServiceResetRequest) GetDurability() Durability {
 // Response of Reset.
 type CounterServiceResetResponse struct {
 	state protoimpl.MessageState `protogen:"open.v1"`
-	// Session token of this write. Has no dots if there was nothing to reset.
+	// Session token of this write. Has no dots if there was nothing to reset, and then covers the earlier resets in
+	// `complete`. Only an earlier reset that follows a write which this node lacks is a dot.
 	Session *Session `protobuf:"bytes,1,opt,name=session,proto3" json:"session,omitempty"`
 	// The durability of the write, which is at least the requested one.
 	Durability    Durability `protobuf:"varint,2,opt,name=durability,proto3,enum=gossip.v1.Durability" json:"durability,omitempty"`
@@ -611,7 +612,7 @@ func (x *CounterServiceDeleteRequest) GetDurability() Durability {
 // Response of Delete.
 type CounterServiceDeleteResponse struct {
 	state protoimpl.MessageState `protogen:"open.v1"`
-	// Session token of this write. Has no dots if there was nothing to delete.
+	// Session token of this write. Has no dots if there was nothing to delete, as in Reset.
 	Session *Session `protobuf:"bytes,1,opt,name=session,proto3" json:"session,omitempty"`
 	// The durability of the write, which is at least the requested one.
 	Durability Durability `protobuf:"varint,2,opt,name=durability,proto3,enum=gossip.v1.Durability" json:"durability,omitempty"`
@@ -1426,7 +1427,7 @@ func (x *CounterServiceResetWindowRequest) GetSkipReports() bool {
 // Response of ResetWindow.
 type CounterServiceResetWindowResponse struct {
 	state protoimpl.MessageState `protogen:"open.v1"`
-	// Session token of this write. Has no dots if there was nothing to reset.
+	// Session token of this write. Has no dots if there was nothing to reset, as in Reset.
 	Session *Session `protobuf:"bytes,1,opt,name=session,proto3" json:"session,omitempty"`
 	// The durability of the write, which is at least the requested one.
 	Durability    Durability `protobuf:"varint,2,opt,name=durability,proto3,enum=gossip.v1.Durability" json:"durability,omitempty"`

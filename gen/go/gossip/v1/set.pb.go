@@ -725,7 +725,8 @@ func (x *SetServiceRemoveRequest) GetDurability() Durability {
 // Response of Remove.
 type SetServiceRemoveResponse struct {
 	state protoimpl.MessageState `protogen:"open.v1"`
-	// Session token of this write. Has no dots if the node had none of the elements.
+	// Session token of this write. Has no dots if the node had none of the elements, and then covers their earlier
+	// removals in `complete`. Only an earlier removal that follows a write which this node lacks is a dot.
 	Session *Session `protobuf:"bytes,1,opt,name=session,proto3" json:"session,omitempty"`
 	// The durability of the write, which is at least the requested one.
 	Durability Durability `protobuf:"varint,2,opt,name=durability,proto3,enum=gossip.v1.Durability" json:"durability,omitempty"`

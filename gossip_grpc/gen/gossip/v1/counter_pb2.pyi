@@ -267,7 +267,9 @@ class CounterServiceResetResponse(google.protobuf.message.Message):
     """The durability of the write, which is at least the requested one."""
     @property
     def session(self) -> gossip_grpc.gen.gossip.v1.common_pb2.Session:
-        """Session token of this write. Has no dots if there was nothing to reset."""
+        """Session token of this write. Has no dots if there was nothing to reset, and then covers the earlier resets in
+        `complete`. Only an earlier reset that follows a write which this node lacks is a dot.
+        """
 
     def __init__(
         self,
@@ -324,7 +326,7 @@ class CounterServiceDeleteResponse(google.protobuf.message.Message):
     """Whether the node had the counter."""
     @property
     def session(self) -> gossip_grpc.gen.gossip.v1.common_pb2.Session:
-        """Session token of this write. Has no dots if there was nothing to delete."""
+        """Session token of this write. Has no dots if there was nothing to delete, as in Reset."""
 
     def __init__(
         self,
@@ -718,7 +720,7 @@ class CounterServiceResetWindowResponse(google.protobuf.message.Message):
     """The durability of the write, which is at least the requested one."""
     @property
     def session(self) -> gossip_grpc.gen.gossip.v1.common_pb2.Session:
-        """Session token of this write. Has no dots if there was nothing to reset."""
+        """Session token of this write. Has no dots if there was nothing to reset, as in Reset."""
 
     def __init__(
         self,

@@ -385,7 +385,9 @@ class SetServiceRemoveResponse(google.protobuf.message.Message):
     """How many of the elements this node held before."""
     @property
     def session(self) -> gossip_grpc.gen.gossip.v1.common_pb2.Session:
-        """Session token of this write. Has no dots if the node had none of the elements."""
+        """Session token of this write. Has no dots if the node had none of the elements, and then covers their earlier
+        removals in `complete`. Only an earlier removal that follows a write which this node lacks is a dot.
+        """
 
     def __init__(
         self,
