@@ -118,6 +118,12 @@ func (c failoverConn) Invoke(ctx context.Context, method string, request, respon
 	if leavesNodeState(request) {
 		c.hasNodeState.Store(true)
 	}
+	isPinned := false
+	if wait, ok := request.(*gossipv1.ClusterServiceWaitForCopiesRequest); ok {
+		wait = c.ownWrites.complete(wait)
+		request, isPinned = wait, wait.GetSession() == nil && c.hasSeveralNodes() // it concerns what one node holds
+		defer func() { c.ownWrites.recordWait(err) }()
+	}
 	for failures := 1; ; failures++ {
 		if err := c.throttle.admit(ctx, !isLimiter); err != nil {
 			return err
@@ -136,6 +142,9 @@ func (c failoverConn) Invoke(ctx context.Context, method string, request, respon
 		l.calls.Add(-1)
 		cancel()
 		if c.throttle.recordResult(err); err == nil {
+			if !isLimiter && isProvable(method, rule) {
+				c.ownWrites.add(response)
+			}
 			return nil
 		}
 		isInDoubt = isInDoubt || rule != gossipv1.Retry_RETRY_READ_ONLY && reached.Addr != nil && MayHaveTakenEffect(err)
@@ -144,7 +153,7 @@ func (c failoverConn) Invoke(ctx context.Context, method string, request, respon
 		}
 		isRejected := c.reportFailure(l, err)
 		canRetry := isRejected || Reason(err) == "" && !isPermanent(err) && (canRepeat || reached.Addr == nil)
-		if !canRetry {
+		if !canRetry || isPinned {
 			return err
 		}
 		if delay, _ := retryDelay(err); !l.awaitRetry(ctx, max(backoffAfter(failures), delay)) {
@@ -170,6 +179,8 @@ func (c failoverConn) NewStream(ctx context.Context, desc *grpc.StreamDesc, meth
 	if err != nil {
 		release()
 		c.reportFailure(l, err)
+	} else if method == gossipv1.KeyValueService_PutMany_FullMethodName {
+		stream = uploadStream{stream, &c.ownWrites}
 	}
 	return stream, err
 }

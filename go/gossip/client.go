@@ -85,6 +85,7 @@ type Client struct {
 	credentials   *credentialSource
 	introduction  string // the client's name and library, for the nodes' list of clients
 	throttle      throttle
+	ownWrites     ownWrites
 	hasNodeState  atomic.Bool // whether the client has left state at its node, so that it makes no optional move
 	streams       sync.Map    // the open watches, responders and registrations, as keys
 	limiters      sync.Map    // the open limiters, as keys

@@ -3,17 +3,26 @@
 from __future__ import annotations
 
 import sys
-from dataclasses import asdict
+from dataclasses import asdict, replace
 from typing import TYPE_CHECKING
 
 import click
 
 from gossip_grpc.cli import show
-from gossip_grpc.cli.base import CaseInsensitiveChoice, Command, SharedOptions, node_options, session_option
+from gossip_grpc.cli.base import (
+    EXIT_UNAVAILABLE,
+    CaseInsensitiveChoice,
+    Command,
+    SharedOptions,
+    fail,
+    node_options,
+    session_option,
+)
 from gossip_grpc.cli.show import format_count
+from gossip_grpc.errors import DeadlineError, SessionLostError, UnavailableError
 
 if TYPE_CHECKING:
-    from gossip_grpc.client import Copy
+    from gossip_grpc.client import Copy, Session
 
 
 @click.command("wait-for-copies", cls=Command)
@@ -31,8 +40,11 @@ if TYPE_CHECKING:
 def wait_for_copies(settings: SharedOptions, nodes: int, other_site: bool, zone: str, durability: str | None) -> None:
     """Wait until other members have confirmed the node's writes.
 
-    The command waits for everything that the node holds, or with --session for the writes of that session. After
-    --timeout the exit code is 3. Nothing is undone, and the message says which copies exist.
+    The command waits for everything that the node holds, or with --session for the writes of that session. Without
+    --session, every given address must respond, because an earlier command may have written at any of them. Behind a
+    load balancer, only --session proves a write.
+
+    After --timeout the exit code is 3. Nothing is undone, and the message says which copies exist.
 
     Examples:
       gossip-grpc wait-for-copies --nodes 2
@@ -42,12 +54,38 @@ def wait_for_copies(settings: SharedOptions, nodes: int, other_site: bool, zone:
 
     seconds = settings.timeout or DEFAULT_COPY_TIMEOUT
     with settings.client() as client:
-        copies = client.wait_for_copies(nodes, other_site=other_site, zone=zone, durability=durability, timeout=seconds)
+        is_ambiguous = settings.session is None and len(client.addresses) > 1
+        held = _read_held_writes(settings, client.addresses) if is_ambiguous else None
+        try:
+            copies = client.wait_for_copies(
+                nodes, other_site=other_site, zone=zone, durability=durability, session=held, timeout=seconds
+            )
+        except SessionLostError as error:  # the usual advice, to retry without the session, would hide the loss
+            fail(str(error))
     if settings.json:
         show.as_json({"copies": list(map(asdict, copies))})
     else:
         rows = ((copy.node_id, show.format_cell(copy.zone), str(copy.durability)) for copy in copies)
         show.print_table(["member", "zone", "copy"], rows)
+
+
+def _read_held_writes(settings: SharedOptions, addresses: tuple[str, ...]) -> Session:
+    """Return a session of all that the nodes at some addresses hold."""
+    from gossip_grpc.client import Dot, Session  # noqa: PLC0415 - imports gRPC
+
+    advice = "That node may hold writes without a copy; pass --session, or only the address that you wrote to"
+    held, above_gaps = Session(), set[Dot]()
+    for address in addresses:
+        with replace(settings, address=(address,)).client() as client:
+            try:
+                status = client.status()
+            except (UnavailableError, DeadlineError) as error:
+                fail(f"{error}. {advice}", code=EXIT_UNAVAILABLE)
+        if status.coverage_omitted:
+            fail(f"the node at {address} has too many writers to list. {advice}")
+        held = held.merge(Session(complete=tuple(Dot(*end) for end in status.coverage.items())))
+        above_gaps |= {Dot(origin, ranges[-1][1]) for origin, ranges in status.coverage_above.items() if ranges}
+    return Session(0, tuple(sorted(above_gaps)), held.complete)
 
 
 @click.command(cls=Command)

@@ -166,7 +166,8 @@ class BaseClient(Generic[C, D]):
         If writes were lost with their node, one call raises `SessionLostError`, and the client drops them from its
         session. If several nodes were lost, the next call may report further writes.
 
-        Assign to this property to replace the session; `Session()` resets it.
+        Assign to this property to replace the session; `Session()` resets it. That also ends the client's
+        record of its earlier writes for `wait_for_copies`.
         """
         return self._session.session
 
@@ -180,10 +181,10 @@ class BaseClient(Generic[C, D]):
         Args:
             session: the other client's `session`, the result of a write, or the result of `Session.parse`.
         """
-        self._session.add_token(session)
+        self._session.adopt(session)
 
     def _add_to_session(self, session: Session) -> None:
-        self.adopt(session)
+        self._session.add_token(session)
 
     def _default_timeout(self) -> float:
         return self.timeout

@@ -9,10 +9,11 @@ from __future__ import annotations
 import asyncio
 import threading
 from collections.abc import Iterable
+from operator import itemgetter
 from weakref import WeakKeyDictionary
 
 from gossip_grpc.client.results import Dot, Origin, Session
-from gossip_grpc.common.session_tokens import MAX_ENTRIES, join
+from gossip_grpc.common.session_tokens import MAX_ENTRIES, MAX_EXACT_DOTS, join
 
 SEQUENCE_BLOCK = 8192
 """A node skips more sequences than this after a crash, so its last write before the crash is the last of a block."""
@@ -22,6 +23,8 @@ MAX_BLOCKS = 400
 
 MAX_UNMERGED_TOKENS = 200
 """The most tokens that a log keeps before it merges them."""
+
+_sequence = itemgetter(1)
 
 
 class WriteLog:
@@ -94,7 +97,11 @@ def _merge_tokens(tokens: Iterable[Session]) -> Session:
     for token in tokens:
         dots += token.dots
         ends += token.complete
-    exact, complete = join(dots, ends)
+    dots = list(dict.fromkeys(dots))
+    older, recent = dots[:-MAX_EXACT_DOTS], dots[-MAX_EXACT_DOTS:]
+    # `join` would fold the older writes into the version vector too, but it takes far longer for each.
+    highest = map(Dot._make, dict(sorted(older, key=_sequence)).items())
+    exact, complete = join(recent, (*ends, *highest))
     return Session(0, tuple(dict.fromkeys((*list_block_ends((*dots, *ends)), *exact))), complete)
 
 

@@ -9,7 +9,9 @@ from typing import Any
 from google.protobuf.message import Message
 
 from gossip_grpc.client.arguments import invalid_argument
+from gossip_grpc.client.own_writes import OwnWrites
 from gossip_grpc.client.results import Session
+from gossip_grpc.gen.gossip.v1 import cluster_pb2
 
 MAX_UNMERGED_TOKENS = 1_000
 """The most tokens that wait for the next call to merge them. A client may adopt sessions without ever making one."""
@@ -39,6 +41,9 @@ class SessionState:
 
     Args:
         on: whether calls carry the session. Without one, a node responds from its current state and never waits.
+
+    Attributes:
+        own_writes: the writes that a wait for copies must prove, also if calls carry no session.
     """
 
     def __init__(self, session: Session | None, *, on: bool) -> None:
@@ -67,6 +72,14 @@ class SessionState:
             )
         self._tokens = {id(session): session}
         self.trailing_puts = None
+        self.own_writes = OwnWrites()
+        self.adopt(session)
+
+    def adopt(self, token: Session) -> None:
+        """Add the writes of another client, which a wait for copies must then prove too."""
+        if self.is_enabled:
+            self.add_token(token)
+            self.own_writes.add(token)
 
     def add_token(self, token: Session, overwritten_key: str | None = None) -> None:
         """Add the token of a call's writes or reads."""
@@ -104,6 +117,15 @@ class SessionState:
             tokens[id(rest)] = rest
             tokens.pop(name, None)
         self.trailing_puts = None
+
+    def attach_own_writes(self, request: cluster_pb2.ClusterServiceWaitForCopiesRequest) -> bool:
+        """Give a wait for copies its token, unless the caller has. Returns whether the request has one now."""
+        if not request.HasField("session"):
+            token = self.own_writes.build_token(self.session if self.is_enabled else Session())
+            if raw := token.to_bytes():
+                request.session.MergeFromString(raw)
+                request.all_writes = not self.is_enabled
+        return request.HasField("session")
 
     def attach(self, request: Message, without: str = "") -> None:
         """Add the session to a request, if the request has a field for it.

@@ -120,9 +120,17 @@ class SessionWaits:
 
     async def wait_for_proof(self, session: Session, max_wait: float) -> None:
         """Like `wait`, but a crash must not have taken the last writes of a version vector entry either."""
-        await self.wait(session, max_wait)
-        if lost := list_lost_prefixes(session, self._store.coverage):
-            raise _lost_error(lost)
+        try:
+            await self.wait(session, max_wait)
+            lost = []
+        except LostError as error:
+            lost = error.metadata["lost"].split(",")
+        if lost := [*list_lost_prefixes(session, self._store.coverage), *lost]:
+            raise LostError(
+                f"the writes {_format_writes(lost)} were lost with their node, and no running member has a copy; make "
+                "those writes again before you wait again",
+                metadata={"lost": ",".join(lost[:MAX_NAMED_WRITES]), "lost_count": str(len(lost))},
+            )
 
     def find_timeout(self, context: Any) -> float:
         """Return the seconds for which a call may wait for other nodes, so that its error arrives in time."""

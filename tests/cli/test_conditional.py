@@ -15,6 +15,7 @@ from click.testing import CliRunner
 
 from gossip_grpc.cli.root import root
 from gossip_grpc.testing import cluster
+from tests.ports import closed_port
 from tests.processes import DEADLINE
 
 
@@ -122,6 +123,14 @@ def test_wait_for_copies_names_the_copies_also_after_a_timeout(nodes):
     ]
     result = run(nodes[0], "wait-for-copies --nodes 2 --timeout 1s")
     assert (result.exit_code, "known to be at n1 and n2" in result.stderr) == (3, True)
+
+
+def test_wait_for_copies_needs_every_address_unless_it_has_a_session(nodes):
+    session = nodes[1].kv.put("sale", "1")
+    assert run(nodes[0], f"wait-for-copies --timeout 30s --address {nodes[1].client_address}").exit_code == 0
+    result = run(nodes[0], f"wait-for-copies --address {closed_port()}")
+    assert (result.exit_code, "may hold writes without a copy" in result.stderr) == (3, True)
+    assert run(nodes[0], f"wait-for-copies --timeout 30s --address {closed_port()} --session {session}").exit_code == 0
 
 
 def test_leave_with_wait_names_the_member_that_has_the_data():

@@ -2,18 +2,21 @@
 
 import asyncio
 import logging
+from contextlib import suppress
 from dataclasses import replace
+from unittest.mock import patch
 
 import grpc.aio
 import pytest
 
-from gossip_grpc import AsyncClient, DeadlineError, Node, UnavailableError
+from gossip_grpc import AsyncClient, DeadlineError, Node, SessionLostError, UnavailableError
 from gossip_grpc.client import Copy, Session
-from gossip_grpc.core.model.records import Origin
+from gossip_grpc.core.model.records import Dot, Origin
 from gossip_grpc.core.node import leaving
 from gossip_grpc.core.sites import bridge_finder
 from gossip_grpc.gen.gossip.v1 import kv_pb2, kv_pb2_grpc
-from gossip_grpc.server.copies import requests, unconfirmed
+from gossip_grpc.server import session_waits
+from gossip_grpc.server.copies import requests, unconfirmed, waits
 from gossip_grpc.storage.copies import read_stored_records
 from tests.nodes import agree, cluster, config, failing_disks, until
 from tests.ports import closed_port
@@ -79,6 +82,58 @@ async def test_a_wait_times_out_in_a_partition_and_succeeds_after_it():
         heal(a, b)
         assert [copy.node_id for copy in await waiting] == ["n1"]
         assert (await b.kv.get("sale")).value == "1"
+
+
+@pytest.mark.parametrize("sessions", [True, False])
+async def test_a_wait_fails_for_a_lost_write_until_its_task_has_written_again(sessions, monkeypatch):
+    monkeypatch.setattr(session_waits, "LOST_WRITE_TIMEOUT", 0.05)
+    async with cluster(3) as (doomed, *others):
+        await agree(doomed, *others)
+        addresses = [node.client_address for node in (doomed, *others)]
+        async with AsyncClient(addresses, sessions=sessions, shuffle=False, prefer_in_sync=False) as client:
+            await cut_off(doomed, *others)
+            await client.kv.put("sale", "1")
+            await doomed.stop()
+
+            async def use_in_another_task():
+                with suppress(SessionLostError):
+                    await client.kv.get("other", default=None)
+                with pytest.raises(SessionLostError):
+                    await client.wait_for_copies(timeout=DEADLINE)
+                await client.kv.put("other", "1")
+                assert await client.wait_for_copies(timeout=DEADLINE)
+
+            await asyncio.create_task(use_in_another_task())
+            for _ in range(2):
+                with pytest.raises(SessionLostError, match="make those writes again"):
+                    await client.wait_for_copies(timeout=DEADLINE)
+            await client.kv.put("sale", "1")
+            assert await client.wait_for_copies(timeout=DEADLINE)
+
+
+async def test_a_client_without_a_session_also_waits_for_what_its_node_holds():
+    async with cluster(2) as (a, b), AsyncClient(a.client_address, sessions=False) as client:
+        await client.kv.put("own", "1")
+        await client.wait_for_copies(timeout=DEADLINE)
+        await cut_off(a, b)
+        await a.kv.put("of another client", "1")
+        with patch.object(waits, "CopyWait", wraps=waits.CopyWait) as wait, pytest.raises(DeadlineError):
+            await client.wait_for_copies(timeout=0.1)
+        assert not wait.call_args.args[1].is_covered_by(b.engine.store.coverage)
+
+
+async def test_a_wait_names_the_writes_that_a_crash_has_cut_from_a_version_vector():
+    async with cluster(2) as (a, _):
+        a.driver.step(lambda _: a.engine.store.coverage.mark_lost(Origin("crashed", 1), 1, 100))
+        with pytest.raises(SessionLostError) as caught:
+            await a.wait_for_copies(session=Session(complete=(Dot(Origin("crashed", 1), 7),)), timeout=DEADLINE)
+        assert caught.value.metadata["lost"] == "crashed/1:1-7"
+
+
+async def test_a_wait_without_a_token_does_not_fail_over():
+    async with cluster(2) as (a, _), AsyncClient([closed_port(), a.client_address], shuffle=False) as client:
+        with pytest.raises(UnavailableError):
+            await client.wait_for_copies(timeout=DEADLINE)
 
 
 async def test_a_member_that_lacks_one_part_of_a_large_session_does_not_confirm(monkeypatch):

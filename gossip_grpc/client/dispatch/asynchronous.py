@@ -75,7 +75,7 @@ class AsyncDispatcher(BaseDispatcher):
                     connection.calls.add(attempts)
                     response = await self._send_attempt(connection, call, seconds)
                 except grpc.RpcError as error:
-                    failure = self._classify_call_error(error, connection, seconds)
+                    failure = self._classify_call_error(call, error, connection, seconds)
                     await self._on_failure(pool, connection, attempts, failure, error)
                     continue
                 finally:

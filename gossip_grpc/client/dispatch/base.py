@@ -24,13 +24,15 @@ from gossip_grpc.client.transport.monitor import NodeMonitor
 from gossip_grpc.client.transport.pipeline import PipelineRpcError
 from gossip_grpc.client.transport.pool import Connection, ConnectionPool, OpenStream
 from gossip_grpc.client.transport.probes import read_health
-from gossip_grpc.client.transport.retries import leaves_node_state
+from gossip_grpc.client.transport.retries import is_provable_write, leaves_node_state
 from gossip_grpc.common.request_ids import format_request_id
 from gossip_grpc.errors import GossipError, InvalidArgumentError, Reason, ResourceExhaustedError
-from gossip_grpc.gen.gossip.v1 import event_pb2
+from gossip_grpc.gen.gossip.v1 import cluster_pb2, event_pb2
 from gossip_grpc.runtime.process import ProcessLocal
 
 T = TypeVar("T")
+
+_WaitRequest = cluster_pb2.ClusterServiceWaitForCopiesRequest
 
 RetryState: TypeAlias = Attempts | ResumableStream[Any]
 
@@ -84,11 +86,14 @@ class BaseDispatcher(ABC):
             request.request_id = str(uuid4()) if is_event else format_request_id(uuid4().hex, timeout)
         if isinstance(call.request, RequestStream):
             self._session.attach(request)  # a unary request gets the session when it is sent
+        retries = self._retries
+        if type(request) is _WaitRequest and not self._session.attach_own_writes(request):
+            retries = retries and len(self.targets) == 1  # the call concerns what one node holds
         return Attempts(
             self.targets,
             request,
             timeout=timeout,
-            retries=self._retries,
+            retries=retries,
             idempotent=call.idempotent,
             breaker=monitor.breaker if self._fail_fast or call.fail_fast else None,
             waits_for_restart=call.waits_for_restart,
@@ -139,6 +144,8 @@ class BaseDispatcher(ABC):
             token = call.token(response, result)
             if token is not None:
                 self._session.add_token(token, call.overwritten_key)
+                if is_provable_write(call.message):
+                    self._session.own_writes.add(token)
         return result
 
     def _read_health(self, target: Target, step: NextStep, response: Any, trailers: Any) -> Failure | None:
@@ -162,11 +169,16 @@ class BaseDispatcher(ABC):
             self.connector.cluster.log_foreign_node(connection.target.address, failure.error)
         return replace(failure, is_overload=connection.is_overloaded(failure, timeout))
 
-    def _classify_call_error(self, failed: Any, connection: Connection, timeout: float) -> Failure:
+    def _classify_call_error(
+        self, call: ClientCall[Any], failed: Any, connection: Connection, timeout: float
+    ) -> Failure:
         """Classify a failed call. Lost writes leave the session only here, because a call reports them."""
         failure = self._classify_error(failed, connection, timeout)
         if lost := failure.error.metadata.get("lost"):
             self._session.drop_lost_writes(lost)
+            if type(call.request) is _WaitRequest:
+                self._session.own_writes.on_loss_reported(lost)
+                return failure
             # The node's message is meant for clients that manage their session themselves.
             problem = (
                 f"writes that this client made or read were lost with their node ({lost[:200]}); the call had no "

@@ -69,7 +69,7 @@ class BlockingDispatcher(BaseDispatcher):
                     connection.calls.add(attempts)
                     response = _send_attempt(pool, connection, call, seconds)
                 except grpc.RpcError as error:
-                    failure = self._classify_call_error(error, connection, seconds)
+                    failure = self._classify_call_error(call, error, connection, seconds)
                     self._on_failure(pool, connection, attempts, failure, error)
                     continue
                 finally:

@@ -36,10 +36,11 @@ def wait_for_copies(
     session: Session | None = None,
     timeout: float = DEFAULT_COPY_TIMEOUT,
 ) -> ClientCall[list[Copy]]:
-    """Wait until other members hold the writes of this client's session, like WAIT in Redis.
+    """Wait until other members hold all writes that this client has made, like WAIT in Redis.
 
-    An embedded node, and a client without a session, wait for all writes that the node has. A confirmed write survives
-    the loss of the connected node, but can still lose a conflict against a concurrent write.
+    The wait also covers the client's session or, with `sessions=False`, all that the connected node holds. An embedded
+    node waits for all that it holds. A confirmed write survives the loss of the connected node, but can still lose a
+    conflict against a concurrent write.
 
     Args:
         nodes: how many members besides the connected node must hold the writes.
@@ -56,6 +57,8 @@ def wait_for_copies(
     Raises:
         DeadlineError: too few members have confirmed in time (reason `COPIES_MISSING`). `metadata["copies"]` lists
             those that have. The writes stay in effect, and you can wait again.
+        SessionLostError: a write was lost with its node. Each further wait raises this too, until the calling thread
+            or task has written again.
     """
     if type(nodes) is not int or not 1 <= nodes < 2**32:
         raise checked.invalid_argument("nodes", f"must be a number of nodes, at least 1, not {nodes!r}")

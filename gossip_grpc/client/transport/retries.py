@@ -40,6 +40,11 @@ RULES: dict[type[Message], int] = {
 }
 """The `Retry` rule of each method, by request type."""
 
+_PROVABLE_WRITES = frozenset(
+    kind
+    for kind, rule in RULES.items()
+    if rule != common_pb2.RETRY_READ_ONLY and kind.DESCRIPTOR.file is not discovery_pb2.DESCRIPTOR
+)
 _CAN_BE_NODE_BOUND = frozenset(kind for kind in RULES if "node_bound" in kind.DESCRIPTOR.fields_by_name)
 _LEAVES_NODE_STATE = frozenset(
     {discovery_pb2.DiscoveryServiceRegisterRequest, cluster_pb2.ClusterServiceSetTagsRequest}
@@ -124,6 +129,11 @@ def classify_code(code: grpc.StatusCode) -> FailureClass:
 
 def is_write(request: Message) -> bool:
     return RULES[type(request)] != common_pb2.RETRY_READ_ONLY
+
+
+def is_provable_write(request: Message) -> bool:
+    """Whether a wait for copies must cover a call. A service instance is meant to end with its node."""
+    return type(request) in _PROVABLE_WRITES
 
 
 def is_node_local(request: Message) -> bool:

@@ -1,0 +1,47 @@
+"""The record of a client's writes stays small, and loses no write that a wait must prove."""
+
+from concurrent.futures import ThreadPoolExecutor
+
+from gossip_grpc.client import Dot, Origin, Session
+from gossip_grpc.client.own_writes import MAX_BLOCKS, SEQUENCE_BLOCK, OwnWrites
+
+NODE = Origin("a", 1)
+
+
+def write(own, *sequences):
+    for sequence in sequences:
+        own.add(Session(1, (Dot(NODE, sequence),)))
+
+
+def list_sequences(own):
+    token = own.build_token(Session())
+    return sorted(dot.sequence for dot in token.dots), [end.sequence for end in token.complete]
+
+
+def test_the_last_write_before_a_crash_stays_exact_however_many_follow():
+    own = OwnWrites()
+    write(own, *range(1, 500), *range(100_001, 101_000))
+    assert list_sequences(own) == ([499, 100_999], [100_999])
+
+
+def test_the_token_is_bounded_and_still_covers_the_oldest_writes():
+    own = OwnWrites()
+    write(own, *range(2, 1000 * SEQUENCE_BLOCK, SEQUENCE_BLOCK))
+    dots, (end,) = list_sequences(own)
+    assert len(dots) == MAX_BLOCKS
+    assert end >= dots[0]
+
+
+def test_a_loss_that_another_thread_was_told_of_stays_in_the_writers_token():
+    own = OwnWrites()
+    write(own, 5)
+
+    def wait_and_write():
+        own.on_loss_reported("a/1:5")
+        before = list_sequences(own)
+        write(own, 100_001)
+        return before, list_sequences(own)
+
+    with ThreadPoolExecutor(1) as pool:
+        assert pool.submit(wait_and_write).result() == (([5], []), ([100_001], []))
+    assert list_sequences(own) == ([5, 100_001], [])
