@@ -163,7 +163,7 @@ test-fleet: $(VENV)/dev.stamp ## Fail nodes under 1,000 clients, which must lose
 compare: $(VENV)/dev.stamp ## Run one application in every deployment, on FROM (default: the last release) and on this tree (needs root)
 	@$(BIN)/python -m tests.field.compare $(FROM) $(ARGS)
 
-test-kubernetes: $(VENV)/dev.stamp $(HELM) .tools/kubernetes-$(KUBERNETES_VERSION).stamp ## Run the chart on a real Kubernetes (needs root; see tests/kubernetes)
+test-kubernetes: $(VENV)/dev.stamp $(HELM) .tools/grpcurl-$(GRPCURL_VERSION).stamp .tools/kubernetes-$(KUBERNETES_VERSION).stamp ## Run the chart on a real Kubernetes (needs root; see tests/kubernetes)
 	@$(WITH_TOOLS) tests/kubernetes/run $(ARGS)
 
 test-releases: $(VENV)/dev.stamp .tools/grpcurl-$(GRPCURL_VERSION).stamp ## Run the public-API tests and use cases of each release, or of RELEASE, against this code (needs root)
