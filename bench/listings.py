@@ -19,7 +19,7 @@ import grpc
 from bench import data
 from bench.peers import programs, servers
 from bench.peers.etcd_client import EtcdClient
-from bench.results import Benchmark, Measurement, at_least
+from bench.results import Benchmark, Measurement, at_least, divide_by_median
 from gossip_grpc.client import AsyncClient
 from gossip_grpc.embedding.node import run_loop
 from gossip_grpc.gen.gossip.v1 import kv_pb2, kv_pb2_grpc
@@ -179,8 +179,7 @@ async def _measure(runs: int) -> list[Measurement]:
     found = [Measurement(what, unit, samples, who=system) for (what, unit, system), samples in values.items()]
     for flood, ratio in MIN_RATIOS_TO_ETCD.items() if "etcd" in started else ():
         for system in ("gossip-grpc", "generated stub"):
-            pairs = zip(values[flood, "per second", system], values[flood, "per second", "etcd"], strict=True)
-            ratios = [ours / theirs for ours, theirs in pairs]
+            ratios = divide_by_median(values[flood, "per second", system], values[flood, "per second", "etcd"])
             found.append(Measurement(f"{flood}: ratio", "x etcd", ratios, at_least(ratio), who=system))
     return found
 

@@ -7,7 +7,7 @@ import sys
 from collections import defaultdict
 
 from bench.peers import programs, servers
-from bench.results import Benchmark, Measurement, at_least
+from bench.results import Benchmark, Measurement, at_least, divide_by_median
 from gossip_grpc.embedding.node import run_loop
 
 MIN_RATIO_TO_ETCD = 1.2
@@ -41,8 +41,8 @@ async def _measure(runs: int) -> list[Measurement]:
             Measurement(f"server CPU time per write, {load}", "µs", [1e6 * c for c in costs], who=name),
         ]
     if ("etcd", GO) in measured:
-        pairs = zip(measured["gossip-grpc", GO], measured["etcd", GO], strict=True)
-        ratios = [rate / etcd_rate for (rate, _), (etcd_rate, _) in pairs]
+        ours, etcd = ([rate for rate, _ in measured[system, GO]] for system in ("gossip-grpc", "etcd"))
+        ratios = divide_by_median(ours, etcd)
         target = at_least(MIN_RATIO_TO_ETCD)
         found.append(Measurement("write rate of the Go client", "x etcd", ratios, target, who="gossip-grpc"))
     return found
