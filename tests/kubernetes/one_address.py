@@ -49,12 +49,6 @@ COMMANDS = {
 }
 RESPONDERS = ("python", "go")
 COLUMNS = ("calls", "failed", "queries", "unanswered", "missing")
-ENVIRONMENT = {
-    "GOSSIP_ADDRESS": "gossip-grpc:7947",
-    "GOSSIP_TLS_CA": "/tls/ca.crt",
-    "GOSSIP_TLS_CERT": "/tls/client.crt",
-    "GOSSIP_TLS_KEY": "/tls/client.key",
-}
 LIMITERS = """
 import sys
 from gossip_grpc import CertificateFiles, Client
@@ -72,8 +66,6 @@ def start_shop(language):
     [container] = spec["containers"]
     container["image"] = "localhost/gossip-grpc:test" if language == "python" else "localhost/shop:test"
     container["command"] = COMMANDS[language]
-    if language != "python":
-        container["env"] += [{"name": name, "value": value} for name, value in ENVIRONMENT.items()]
     apply("Pod", language, spec={**spec, "restartPolicy": "Never"})
     kubectl("wait", "--for=condition=Ready", f"pod/{language}", f"--timeout={WAIT_TIMEOUT}")
     return of(language, ".status.podIP")
