@@ -149,7 +149,7 @@ class Followed:
     def __init__(self, path: Path, node_id: str = "a", generation: int = 1, now: float = 0.0) -> None:
         self.storage = Storage(path, "c", node_id)
         self.contents: RecoveredState = self.storage.open(generation, OFFSET, now)
-        origin, clock, kept, known, reserved, fresh, _, values = self.contents
+        origin, clock, kept, known, reserved, fresh, values = self.contents
         self.store = Store(origin) if fresh else Store.load(origin, clock, kept, known, now, OFFSET, values)
         self.store.reserved_sequence = reserved
         if fresh:
