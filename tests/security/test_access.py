@@ -299,6 +299,18 @@ async def test_a_token_reads_and_writes_below_its_prefix_only(file: Path) -> Non
 # Who is known, and how
 
 
+async def test_a_malformed_call_is_not_told_to_get_another_token(tmp_path: Path) -> None:
+    token, file = new_token(), tmp_path / "access.toml"
+    file.write_text(format_entry("web", token, Role.WRITE, {"service": ("web",)}))
+    async with serving(access_file=str(file)) as node, grpc.aio.insecure_channel(node.client_address) as channel:
+        register = channel.unary_unary("/gossip.v1.DiscoveryService/Register")
+        for header, cause in (token, "has no bearer token"), (f"Bearer {token}", "service is empty or missing"):
+            with pytest.raises(grpc.aio.AioRpcError) as caught:
+                await register(b"", metadata=[("authorization", header)])
+            assert cause in caught.value.details()
+            assert not re.search(f"another token|create a token|{token}", caught.value.details())
+
+
 async def test_with_a_cluster_key_clients_need_a_token_and_no_certificate(file: Path, key_file: str) -> None:
     [secret] = cluster_key.parse_keys(Path(key_file).read_text())  # noqa: ASYNC240  a small file
     ca = file.with_name("ca.crt")

@@ -409,6 +409,11 @@ class AccessGuard:
             return admin_rights("cluster key")
         rights = self._access.current.find_rights(token, names)
         if rights is None:
+            if not token and any(name == "authorization" for name, _ in caller.invocation_metadata() or ()):
+                raise LocalError(
+                    "the header `authorization` has no bearer token; send it as `authorization: Bearer TOKEN`",
+                    reason=Reason.UNAUTHENTICATED,
+                )
             shows = "a token that is not in the access file" if token else "no token"
             raise LocalError(
                 f"the caller has sent {shows}"
@@ -452,6 +457,9 @@ def _check_key(allowed: tuple[str, ...], key: str, field: str, verb: str) -> Non
             if allowed
             else f"may not {verb} anything of this kind"
         )
+        if allowed and not key:  # no other token would help, if the request needs a name
+            problem = f"{field} is empty or missing, and the caller {may}; give such a name"
+            raise LocalError(problem, reason=Reason.PERMISSION_DENIED, field=field)
         raise _permission_error(f"{field} is {format_value(key)}, and the caller {may}", field)
 
 
