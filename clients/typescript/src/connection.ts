@@ -101,7 +101,7 @@ export class Connection {
     if (!current?.health) return candidate.health > Health.Down;
     const isSameNode = candidate.report?.nodeId === current.report?.nodeId;
     if (current.report?.shouldReconnect && isSameNode) return candidate.health > Health.Down;
-    return candidate.health === Health.Healthy && !isSameNode;
+    return candidate.health === Health.Healthy && candidate.isInSync && !isSameNode;
   }
 
   #findDelay(): number {

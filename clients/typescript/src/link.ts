@@ -21,6 +21,8 @@ import type { Identity } from "./settings.js";
 const FIRST_HEARTBEAT_TIMEOUT = 15_000;
 /** The milliseconds for which a rejected call makes the client look for a better node. */
 const REJECTION_PERIOD = 3_000;
+/** A node that is catching up may be overloaded, and clients that left it would only add to the cluster's load. */
+const CONNECTED_STATES = [SyncStatus.IN_SYNC, SyncStatus.CATCHING_UP];
 
 const CHANNEL_OPTIONS: ChannelOptions = {
   "grpc.use_local_subchannel_pool": 1, // or a new channel would reuse the old connection
@@ -97,7 +99,7 @@ export class Link {
     if (this.#failure) return this.#failure;
     if (this.#isSilent || !this.report) return describe("the node does not respond");
     if (!this.report.isReady) return describe("the node is starting or stopping");
-    if (this.report.syncStatus !== SyncStatus.IN_SYNC) return describe("the node is out of sync with its cluster");
+    if (!CONNECTED_STATES.includes(this.report.syncStatus)) return describe("the node is partitioned from its cluster");
     if (this.report.diskProblem) return describe("the node cannot write to its disk");
     if (this.report.shouldReconnect) return describe("the connection is reaching its maximum age");
     return this.#rejection;
