@@ -55,9 +55,9 @@ PYTEST = $(BIN)/pytest --numprocesses $(WORKERS) --dist worksteal --durations 10
 MKDOCS := NO_MKDOCS_2_WARNING=1 $(BIN)/mkdocs
 
 .PHONY: help \
-  setup test coverage format lint lint-style lint-types mypy-linux mypy-win32 mypy-darwin demo use-case site site-serve clean \
+  setup test coverage format lint lint-style lint-types lint-clients mypy-linux mypy-win32 mypy-darwin demo use-case site site-serve clean \
   proto surface docs manifests theory transcript pictures \
-  clients package test-chart test-images test-fleet compare test-kubernetes test-releases test-windows test-macos \
+  clients test-rust package test-chart test-images test-fleet compare test-kubernetes test-releases test-windows test-macos \
   field soak same-traces fuzz attack test-outages test-alerts test-connect bench \
   release-check freeze build image deb
 
@@ -93,6 +93,10 @@ lint-style: $(VENV)/dev.stamp .tools/buf-$(BUF_VERSION).stamp
 lint-types: $(VENV)/dev.stamp
 	@$(MAKE) --no-print-directory --jobs 3 --output-sync mypy-linux mypy-win32 mypy-darwin
 
+lint-clients: ## Check the style and types of the TypeScript and Java libraries (needs Node.js and Maven)
+	cd clients/typescript && npm ci --silent --prefer-offline && npm run --silent lint && npm run --silent build
+	cd clients/java && mvn --batch-mode --no-transfer-progress -Plint install
+
 mypy-linux:
 	$(BIN)/mypy --platform linux
 
@@ -113,8 +117,7 @@ site-serve: $(VENV)/docs.stamp ## Serve the site on http://127.0.0.1:8000 while 
 
 clean: ## Remove all environments, tools and build output
 	rm -rf .venv .tools .cache build dist .mypy_cache .pytest_cache .ruff_cache .hypothesis .coverage .coverage.*
-	cd examples/clients && rm -rf */proto java/target rust/target \
-	  typescript/dist typescript/node_modules typescript/src/gen
+	rm -rf {.,examples}/clients/{java/target,typescript/{dist,node_modules,src/gen}} examples/clients/rust/{proto,target}
 	find . -name __pycache__ -type d -not -path './.git/*' -prune -exec rm -rf {} +
 
 ##@ Regenerate after a change
@@ -145,8 +148,11 @@ pictures: $(VENV)/dev.stamp ## Regenerate the pictures of the terminal, the web 
 
 ##@ Parts of the release check
 
-clients: $(VENV)/test.stamp ## Build the example services, and run them against a cluster whose nodes fail (needs root)
-	@$(BIN)/pytest tests/stock_clients/programs.py $(ARGS)
+clients: $(VENV)/test.stamp ## Test the client libraries of all languages against a cluster whose nodes fail (needs root)
+	@$(BIN)/pytest tests/stock_clients/programs.py tests/stock_clients/scenarios.py $(ARGS)
+
+test-rust: $(VENV)/test.stamp ## Run the example service in Rust against a cluster whose nodes fail (needs root and cargo)
+	@$(BIN)/pytest tests/stock_clients/rust_example.py $(ARGS)
 
 package: .tools/package.stamp ## Test the installed package (PYTHONS=all: on every Python it supports)
 	@.ci/package

@@ -27,11 +27,26 @@ def run_build(directory, *command):
     subprocess.run(command, cwd=directory, check=True, timeout=BUILD_TIMEOUT)
 
 
+def is_newer(output, *inputs):
+    return output.exists() and all(path.stat().st_mtime <= output.stat().st_mtime for path in inputs)
+
+
+@functools.cache
+def build_java_library():
+    """Install the library in Maven's repository. Maven would compile it again after `make lint-clients`."""
+    directory = ROOT / "clients/java"
+    inputs = [directory / "pom.xml", *(directory / "src").rglob("*"), *(ROOT / "proto").rglob("*.proto")]
+    is_built = any(is_newer(jar, *inputs) for jar in directory.glob("target/*.jar"))
+    goals = ["jar:jar", "install:install"] if is_built else ["install"]
+    run_build(directory, "mvn", "--batch-mode", "--quiet", *goals)
+
+
 @functools.cache
 def build_typescript_library():
     """Build the library, which checks its types, and return its directory."""
     directory = ROOT / "clients/typescript"
-    run_build(directory, "npm", "ci", "--silent", "--prefer-offline")
+    if not is_newer(directory / "node_modules/.package-lock.json", directory / "package-lock.json"):
+        run_build(directory, "npm", "ci", "--silent", "--prefer-offline")
     run_build(directory, "npm", "run", "--silent", "build")
     return directory
 
@@ -45,7 +60,7 @@ def build_example(language):
         run_build(directory, "npm", "ci", "--silent", "--prefer-offline")
         run_build(directory, "npm", "run", "--silent", "build")
     elif language == "java":
-        run_build(ROOT / "clients/java", "mvn", "--batch-mode", "--quiet", "install")
+        build_java_library()
         run_build(directory, "mvn", "--batch-mode", "--quiet", "package")
     else:
         run_build(directory, sys.executable, "-m", "gossip_grpc", "proto", "proto")
