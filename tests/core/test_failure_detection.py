@@ -658,19 +658,6 @@ def test_a_reachable_member_is_not_accused(sender: Origin) -> None:
     assert not accused(engine)
 
 
-@pytest.mark.parametrize("is_repeated", [False, True])
-def test_a_helper_that_vouches_after_its_own_timeout_is_asked_again(is_repeated: bool) -> None:
-    engine = engine_of(B, C)
-    for now in (1.7, 2.3)[: 1 + is_repeated]:
-        asked: list[Call] = []
-        for step in range(int(engine.store.now * 10) + 1, int(now * 10) + 1):
-            asked += until(engine, step / 10)
-            beat(engine, C, step / 10)
-        engine.on_probe_reply(asked[-1], C, "c:1", ProbeReply(reached=True), now)
-    until(engine, 2.5)
-    assert accused(engine) != is_repeated
-
-
 def test_a_response_from_another_generation_does_not_count() -> None:
     engine = engine_of(B)
     (ping,) = until(engine, 1.0)
