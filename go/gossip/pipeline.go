@@ -32,7 +32,7 @@ const (
 
 	// A message costs a node as much as many calls, so queued calls may wait for others: for the response to a message
 	// that is no smaller than the queue, and then for its callers to call again. A lone caller never waits.
-	batchDelay, returnDelay = 10 * time.Millisecond, time.Millisecond
+	batchDelay, returnDelay = 10 * time.Millisecond, 2 * time.Millisecond
 )
 
 var errNotSent = errors.New("the call was not sent")
