@@ -1,6 +1,7 @@
 """The examples that use a client library, and the TypeScript library's own tests. `make clients` runs this file."""
 
 import json
+import re
 import subprocess
 
 import pytest
@@ -8,7 +9,7 @@ import pytest
 from gossip_grpc import __version__, testing
 from tests.processes import DEADLINE
 from tests.stock_clients.contract_programs import LANGUAGES
-from tests.stock_clients.shops import BUILD_TIMEOUT, EXAMPLES, build_typescript_library, check_shop
+from tests.stock_clients.shops import BUILD_TIMEOUT, EXAMPLES, ROOT, build_typescript_library, check_shop
 
 SOURCES = {"typescript": "src/shop.ts", "java": "src/main/java/Shop.java"}
 
@@ -30,6 +31,12 @@ def test_the_typescript_library_passes_its_tests():
     library = build_typescript_library()
     subprocess.run(["node", "test/client.test.js"], cwd=library, check=True, timeout=DEADLINE)
     assert json.loads((library / "package.json").read_text())["version"] == __version__, "see docs/releasing.md"
+
+
+@pytest.mark.parametrize("directory", [ROOT / "clients/java", EXAMPLES / "java"], ids=["library", "example"])
+def test_the_java_library_has_the_version_of_the_package(directory):
+    [version] = re.findall(r"gossip-grpc-client</artifactId>\s*<version>(.*)<", (directory / "pom.xml").read_text())
+    assert version == __version__, "see docs/releasing.md"
 
 
 @pytest.mark.parametrize("language", [language for language in LANGUAGES if language in SOURCES])

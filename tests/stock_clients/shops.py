@@ -37,8 +37,8 @@ def build_java_library():
     directory = ROOT / "clients/java"
     inputs = [directory / "pom.xml", *(directory / "src").rglob("*"), *(ROOT / "proto").rglob("*.proto")]
     is_built = any(is_newer(jar, *inputs) for jar in directory.glob("target/*.jar"))
-    goals = ["jar:jar", "install:install"] if is_built else ["install"]
-    run_build(directory, "mvn", "--batch-mode", "--quiet", *goals)
+    goals = ["--quiet", "jar:jar", "install:install"] if is_built else ["-Plint", "install"]  # --quiet hides warnings
+    run_build(directory, "mvn", "--batch-mode", "--no-transfer-progress", *goals)
 
 
 @functools.cache
