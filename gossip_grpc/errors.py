@@ -52,6 +52,7 @@ class Reason(StrEnum):
     JOIN_FAILED = "JOIN_FAILED"
     CONDITION_FAILED = "CONDITION_FAILED"
     OUTCOME_UNKNOWN = "OUTCOME_UNKNOWN"
+    NO_MAJORITY = "NO_MAJORITY"
     COPIES_MISSING = "COPIES_MISSING"
     COUNTER_OVERFLOW = "COUNTER_OVERFLOW"
     RECORD_LIMIT = "RECORD_LIMIT"
@@ -92,6 +93,7 @@ class ProtocolError(Exception):
         reason: the machine-readable kind of failure.
         field: path of the invalid field, such as `delta.registers[3].key`; empty if the error is not about a field.
         metadata: further machine-readable details.
+        retry_after: the seconds after which the call may succeed, if its reason alone does not say so; otherwise 0.
     """
 
     default_reason = Reason.INTERNAL
@@ -103,8 +105,10 @@ class ProtocolError(Exception):
         reason: Reason | None = None,
         field: str = "",
         metadata: Mapping[str, str] | None = None,
+        retry_after: int = 0,
     ) -> None:
         super().__init__(message)
+        self.retry_after = retry_after
         self.reason = reason or self.default_reason
         self.field = field
         self.metadata = dict(metadata or {})

@@ -498,6 +498,14 @@ class Config:
         trade_off="Any number of non-voters can fail without costing the majority, but they have none without voters.",
         flag="--voter",
     )
+    strict_conditions: Switch = _setting(  # noqa: RUF009 - it makes the field
+        "off",
+        rule=Choice(words=get_args(Switch)),
+        help="Let a majority of the site's voters confirm each conditional write. Set it on all nodes of a site.",
+        trade_off="With on, a node without a majority rejects conditional writes. With off, a partition can erase the "
+        "updates of one side.",
+        flag="--strict-conditions",
+    )
     retire_members: Switch = _setting(  # noqa: RUF009 - it makes the field
         "on",
         rule=Choice(words=get_args(Switch)),

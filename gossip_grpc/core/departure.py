@@ -7,6 +7,7 @@ from typing import cast
 
 from gossip_grpc.core.broadcast import Broadcast
 from gossip_grpc.core.cleanup.past_members import PastMembers
+from gossip_grpc.core.conditions.decider import Decider
 from gossip_grpc.core.members.membership import Membership
 from gossip_grpc.core.messages import (
     Call,
@@ -34,6 +35,7 @@ class Departure:
         hits: HitBuffer,
         past_members: PastMembers,
         scheduler: Scheduler,
+        conditions: Decider,
         outbox: Outbox,
         rng: random.Random,
     ) -> None:
@@ -44,6 +46,7 @@ class Departure:
         self._hits = hits
         self._past_members = past_members
         self._scheduler = scheduler
+        self._conditions = conditions
         self._outbox = outbox
         self._rng = rng
         self._handover: Handover | None = None
@@ -62,7 +65,8 @@ class Departure:
                     self._lifecycle.announce_member(member, now), self._store.coverage.copy(), now
                 )
                 self._push_leave_record(self._handover)
-        if self._handover is None or self._handover.is_finished(len(self._membership.reachable_peers()), now):
+        peers, is_needed = len(self._membership.directory.reachable_peers()), self._conditions.holds_up_leave()
+        if self._handover is None or self._handover.is_finished(peers, now, is_needed=is_needed):
             return None
         if self._handover.take_retry(now):
             self._push_leave_record(self._handover)

@@ -28,6 +28,8 @@ class EngineSettings:
     min_retired_origins: int = MIN_RETIRED_ORIGINS
     retires_members: bool = True
     has_seeds: bool = False
+    may_be_seed: bool = False
+    """Whether other nodes may have this node's address as a seed, because the address outlasts a restart."""
     bootstrap_alone: BootstrapAlone = "on"
     check_invariants: bool = True
     timeouts: PeerTimeouts = LAN_TIMEOUTS

@@ -26,6 +26,11 @@ def classify_connection_error(error: str) -> UnreachableReason:
     return UnreachableReason.INSECURE if any(sign in text for sign in _TLS_FAILURES) else UnreachableReason.NO_ANSWER
 
 
+def is_connect_failure(error: str) -> bool:
+    """Whether gRPC's description of a failed call says that no connection opened, so that nothing was sent."""
+    return error.lower().startswith(("failed to connect to all addresses", "dns resolution failed", "errors resolving"))
+
+
 def summarize_call_error(error: str) -> str:
     """Shorten gRPC's description of a failed call for a user."""
     return "connection refused" if classify_connection_error(error) is UnreachableReason.REFUSED else error[:300]

@@ -5,16 +5,13 @@ from __future__ import annotations
 import asyncio
 from contextlib import suppress
 
-import grpc.aio
-from google.protobuf.message import DecodeError
-
 from gossip_grpc.config import Config, addresses
 from gossip_grpc.core.members.membership import MemberState
 from gossip_grpc.errors import ConfigError, LocalError, ProtocolError, Reason
 from gossip_grpc.gen.gossip.v1 import cluster_pb2, peer_pb2
-from gossip_grpc.peers.channels import PROBE, is_from_foreign_server
+from gossip_grpc.peers.channels import PROBE
 from gossip_grpc.peers.driver import Driver
-from gossip_grpc.peers.failures import summarize_call_error
+from gossip_grpc.peers.member_calls import MemberCallError, RejectedError, UnsupportedError
 from gossip_grpc.peers.routes import advertise_by_seed_route, look_up_or_empty
 from gossip_grpc.security import tls
 
@@ -68,16 +65,16 @@ def _is_alive(driver: Driver, node_id: str) -> bool:
 
 async def _contact_seed(driver: Driver, address: str, seconds: float) -> cluster_pb2.SeedContact:
     own = driver.engine.store.origin
+    request, deadline = peer_pb2.ProbeRequest(target_node_id=own.node_id), driver.now() + seconds
     try:
-        raw = await driver.call_peer(PROBE, address, peer_pb2.ProbeRequest(target_node_id=own.node_id), seconds)
-        origin, _ = driver.step(lambda _: driver.protocol.check_sender(peer_pb2.ProbeResponse.FromString(raw).sender))
-    except grpc.aio.AioRpcError as failure:
-        error = summarize_call_error(failure.details() or failure.code().name)
-        if is_from_foreign_server(failure):
+        response = await driver.members.call_address(address, PROBE, request, peer_pb2.ProbeResponse, deadline)
+        origin, _ = driver.step(lambda _: driver.protocol.check_sender(response.sender))
+    except (MemberCallError, ProtocolError) as failure:
+        is_foreign = isinstance(failure, RejectedError) and failure.rejection.reason is Reason.FOREIGN_CLUSTER
+        error = str(failure)
+        if is_foreign or isinstance(failure, UnsupportedError):
             error = f"it is not a peer port of this cluster ({error})"
         return cluster_pb2.SeedContact(address=address, error=tls.explain_tls_failure(error) or error)
-    except (ProtocolError, DecodeError) as failure:
-        return cluster_pb2.SeedContact(address=address, error=str(failure))
     if origin.node_id != own.node_id:
         driver.add_seed(origin.node_id, address)
     elif origin != own:

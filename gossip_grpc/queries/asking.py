@@ -8,9 +8,6 @@ from collections.abc import AsyncGenerator, Collection, Iterator
 from contextlib import contextmanager
 from functools import partial
 
-import grpc.aio
-from google.protobuf.message import DecodeError
-
 from gossip_grpc.common.queries import MAX_PAYLOAD_BYTES, RemoteClock
 from gossip_grpc.core.members.membership import MemberState
 from gossip_grpc.core.model.limits import FairQuota
@@ -19,9 +16,10 @@ from gossip_grpc.gen.gossip.v1 import peer_pb2, query_pb2
 from gossip_grpc.gen.gossip.v1.query_pb2 import Query, QueryAnswer
 from gossip_grpc.peers.channels import QUERY
 from gossip_grpc.peers.driver import Driver
-from gossip_grpc.peers.failures import summarize_call_error
+from gossip_grpc.peers.member_calls import MemberCallError, UnsupportedError
 from gossip_grpc.platforms.clocks import seconds_since_boot
 from gossip_grpc.queries.relay import QueryRelay
+from gossip_grpc.queries.relayed_calls import relay_call
 from gossip_grpc.queries.responders import (
     LocalResponders,
     check_peer_query,
@@ -45,6 +43,9 @@ RELAY_TIMEOUT = 1.5
 POLL_INTERVAL = 0.25
 """Seconds between checks for members that have died, and between attempts to call a member."""
 
+DEADLINE_MARGIN = 0.02
+"""A call that fails this close to the query's deadline has only run out of time, and says nothing about the member."""
+
 FORWARD_TIMEOUT = 5.0
 """Seconds that a member has to accept a forwarded answer."""
 
@@ -62,6 +63,7 @@ class NodeQueries:
         self.driver = driver
         self.responders = LocalResponders(driver.background.node_id)
         self.relay = QueryRelay(driver, self.responders)
+        driver.members.relay = partial(relay_call, self.relay, driver.background.node_id)
         self.unread_bytes = 0
         self.is_closed = False
         self._quota = FairQuota(MAX_ASKED_QUERIES)
@@ -84,15 +86,11 @@ class NodeQueries:
         """Pass a responder's answer to the member that has delivered the query. Returns whether it was accepted."""
         if answer.node_id in ("", self.driver.background.node_id):
             return self.responders.accept_answer(answer)
-        address = self.driver.engine.view.membership.directory.address(answer.node_id)
-        if address is None:
-            return False
         limit_answer(answer)
         request = peer_pb2.QueryRequest(target_node_id=answer.node_id, forwarded_answer=answer)
         try:
-            response = await self.driver.call_peer(QUERY, address, request, FORWARD_TIMEOUT)
-            return peer_pb2.QueryResponse.FromString(response).accepted
-        except (grpc.aio.AioRpcError, DecodeError):
+            return (await _call_directly(self.driver, request, FORWARD_TIMEOUT)).accepted
+        except (MemberCallError, RemoteError):
             return False
 
     async def handle_call(self, request: peer_pb2.QueryRequest) -> peer_pb2.QueryResponse:
@@ -217,18 +215,17 @@ class AskedQuery:
             try:
                 self._add_answer(await self._fetch_answer(name))
                 return
-            except grpc.aio.AioRpcError as failure:
-                if failure.code() is grpc.StatusCode.UNIMPLEMENTED:
-                    error = "the server at the address of the member does not implement queries"
-                    self._add_answer(QueryAnswer(node_id=name, status=query_pb2.ANSWER_STATUS_UNSUPPORTED, error=error))
-                elif not self._membership.topology.may_have_path(name):
+            except UnsupportedError:
+                error = "the server at the address of the member does not implement queries"
+                self._add_answer(QueryAnswer(node_id=name, status=query_pb2.ANSWER_STATUS_UNSUPPORTED, error=error))
+            except MemberCallError as failure:
+                if not self._membership.topology.may_have_path(name):
                     # Only the attempt can show this, because a node that has just joined has no bridges yet.
                     status = query_pb2.ANSWER_STATUS_FAILED
                     self._add_answer(QueryAnswer(node_id=name, status=status, error=NO_PATH_ERROR))
-                elif failure.code() is not grpc.StatusCode.DEADLINE_EXCEEDED:
-                    cause = summarize_call_error(failure.details() or failure.code().name)
-                    self._record_progress(name, f"the member is unreachable: {cause}")
-            except (ProtocolError, DecodeError) as failure:
+                elif seconds_since_boot() < self._deadline - DEADLINE_MARGIN:
+                    self._record_progress(name, f"the member is unreachable: {failure}")
+            except ProtocolError as failure:
                 self._record_progress(name, str(failure))
             await asyncio.sleep(POLL_INTERVAL)
 
@@ -256,9 +253,10 @@ class AskedQuery:
         return answer
 
     async def _send_request(self, request: peer_pb2.QueryRequest) -> peer_pb2.QueryResponse:
-        driver = self._node.driver
-        address = driver.engine.view.membership.directory.address(request.target_node_id)
-        if address is None:
-            raise RemoteError("the member was removed")
-        left = max(self._deadline - seconds_since_boot(), 0.001)
-        return peer_pb2.QueryResponse.FromString(await driver.call_peer(QUERY, address, request, left))
+        return await _call_directly(self._node.driver, request, self._deadline - seconds_since_boot())
+
+
+async def _call_directly(driver: Driver, request: peer_pb2.QueryRequest, seconds: float) -> peer_pb2.QueryResponse:
+    if (address := driver.engine.view.membership.directory.address(request.target_node_id)) is None:
+        raise RemoteError("the member was removed")
+    return await driver.members.call_address(address, QUERY, request, peer_pb2.QueryResponse, driver.now() + seconds)

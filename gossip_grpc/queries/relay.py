@@ -21,10 +21,10 @@ from gossip_grpc.gen.gossip.v1.query_pb2 import Query, QueryAnswer
 from gossip_grpc.peers.driver import Driver
 from gossip_grpc.peers.links import Link
 from gossip_grpc.platforms.clocks import seconds_since_boot
-from gossip_grpc.queries.responders import LocalResponders, check_peer_query, timeout_of
+from gossip_grpc.queries.responders import LocalResponders, check_peer_query, is_call, timeout_of
 
 MAX_RELAYED_ANSWER_BYTES = 4 << 10
-"""Larger answers are fetched directly, so that they do not delay gossip, unless they are for another site."""
+"""Larger answers are fetched directly, so that they do not delay gossip, unless the asking node cannot dial."""
 
 MERGE_DELAY, MAX_MERGED_BYTES = 0.05, 32 << 10
 """For how many seconds, and up to which size, a relay holds answers while it waits for the rest of its subtree."""
@@ -129,8 +129,8 @@ class QueryRelay:
         expiry = self._loop.call_later(timeout_of(query), self._relayed.pop, query.id)
         self._relayed[query.id] = _RelayedQuery(parent, len(members), expiry)
         unreached = self._forward_query(query, route.children)
-        is_remote = self._driver.engine.view.membership.is_remote(query.asked_by)
-        report = partial(self._report_answer, query.id, inf if is_remote else MAX_RELAYED_ANSWER_BYTES)
+        has_no_other_way = is_call(query) or self._driver.engine.view.membership.is_remote(query.asked_by)
+        report = partial(self._report_answer, query.id, inf if has_no_other_way else MAX_RELAYED_ANSWER_BYTES)
         if route.is_addressed and not self._responders.run_query(query, report):
             unreached.append(route.node_id)
         if unreached:

@@ -27,6 +27,9 @@ ANSWER_RETENTION, MAX_RETAINED_BYTES = 5.0, 16 << 20
 CLOCK_INTERVAL = 60.0
 """Idle seconds after which a responder receives the node's clock again."""
 
+CALL_ID_PREFIX, MAX_CALL_BYTES = "call.", 2 << 20
+"""How the ID of a query begins that carries a call between members (relayed_calls.py), and its largest payload."""
+
 _QUERY_NAME = re.compile(r"[A-Za-z0-9._/-]{1,128}")
 
 OnAnswer = Callable[[QueryAnswer], None]
@@ -42,8 +45,14 @@ def check_peer_query(query: Query) -> None:
     """Raise RemoteError if a peer has sent an invalid query."""
     query.DiscardUnknownFields()
     has_names = is_name(query.id) and is_name(query.asked_by) and _QUERY_NAME.fullmatch(query.name)
-    if not has_names or payload_size(query.payload) > MAX_PAYLOAD_BYTES or timeout_of(query) > MAX_QUERY_TIMEOUT:
+    max_bytes = MAX_CALL_BYTES if is_call(query) else MAX_PAYLOAD_BYTES
+    if not has_names or payload_size(query.payload) > max_bytes or timeout_of(query) > MAX_QUERY_TIMEOUT:
         raise RemoteError("query has an invalid name or ID, or exceeds the size or timeout limit", field="query")
+
+
+def is_call(query: Query) -> bool:
+    """Whether a query carries a call between members."""
+    return query.id.startswith(CALL_ID_PREFIX)
 
 
 def payload_size(payload: common_pb2.Value) -> int:
@@ -93,10 +102,12 @@ class LocalResponders:
 
     Attributes:
         built_in: the node's own responders, by query name. They are idempotent, so their queries are not remembered.
+        serve_call: the responder for calls between members, which are sent only once.
     """
 
     def __init__(self, node_id: str) -> None:
         self.built_in: dict[str, Callable[[Query, OnAnswer], None]] = {}
+        self.serve_call: Callable[[Query, OnAnswer], None] | None = None
         self._node_id = node_id
         self._loop = asyncio.get_running_loop()
         self._started_at = seconds_since_boot()
@@ -112,7 +123,7 @@ class LocalResponders:
         now = seconds_since_boot()
         if query.id in self._seen or not now < query.start_by_seconds:
             return False
-        if (respond := self.built_in.get(query.name)) is not None:
+        if (respond := self.serve_call if is_call(query) else self.built_in.get(query.name)) is not None:
             respond(query, on_answer)
             return True
         if len(self._seen) >= MAX_REMEMBERED_QUERIES:

@@ -130,6 +130,7 @@ EXAMPLES: dict[str, tuple[str, object]] = {
     "clock": ("logical", "logical"),
     "bootstrap_alone": ("off", "off"),
     "voter": ("off", "off"),
+    "strict_conditions": ("on", "on"),
     "retire_members": ("off", "off"),
     "selector": ("round-robin", SelectorKind.ROUND_ROBIN),
     "zone": ("eu west/räck 1", "eu west/räck 1"),
@@ -221,7 +222,7 @@ def test_only_settings_with_a_flag_can_be_given_as_one() -> None:
         "cluster cluster_key_file data_dir dns_listen gossip_interval history_prefixes http_listen http_tls insecure "
         "join log_format log_level "
         "node_id peer_listen peer_tls_ca peer_tls_cert peer_tls_key peer_tls_name profile reap_after selector "
-        "services_file strategy tags tombstone_retention voter zone"
+        "services_file strategy strict_conditions tags tombstone_retention voter zone"
     )
     assert SETTINGS["tags"].flag == "--tag"
     for name in ("max_records", "nonsense"):
@@ -292,6 +293,7 @@ BAD_TEXT: list[tuple[str, str, str]] = [
     ("strategy", "gossip", "one of push, pull, push-pull"),
     ("selector", "best", "one of random, round-robin"),
     ("voter", "maybe", "one of off, on"),
+    ("strict_conditions", "maybe", "one of off, on"),
     ("retire_members", "maybe", "one of off, on"),
     ("bootstrap_alone", "maybe", "one of off, on, if-resolved"),
     ("clock", "wall", "one of hybrid, logical"),

@@ -10,7 +10,7 @@ from gossip_grpc.client import Item
 from gossip_grpc.core.messages import Records
 from gossip_grpc.errors import LocalError, PermissionDeniedError, Reason
 from gossip_grpc.security.access import Role, format_entry
-from gossip_grpc.server.conditional_writes import ConditionalWrites
+from gossip_grpc.server.conditions.forwarding import ConditionalWrites
 from tests.nodes import agree, cluster, config, failing_disks, until
 from tests.ports import free_ports
 from tests.processes import DEADLINE
@@ -124,7 +124,7 @@ async def test_the_next_member_decides_only_once_it_has_the_writes_of_its_predec
     await first.kv.create("login", "ann")
     await asyncio.sleep(2 * first.engine.settings.rumor_interval)  # the next record must get a frame of its own
     await first.set_tags({"role": "past"})
-    await until(lambda: successor.engine.deciding_order.select_member() != "n0")
+    await until(lambda: successor.engine.conditions.order.select_member() != "n0")
     with pytest.raises(ConditionFailedError):
         await successor.kv.create("login", "bob", timeout=DEADLINE)
 
@@ -162,7 +162,7 @@ async def test_a_deciding_member_with_a_failing_disk_passes_the_role_on(tmp_path
             with pytest.raises(GossipError):
                 await full.kv.put("key", "unsaved")
             await until(lambda: full.storage.error)
-            worker.running.engine.deciding_order.list_pending_handovers = list  # the unsaved write never arrives
+            worker.running.engine.conditions.handover.list_missing_writes = list  # the unsaved write never arrives
             applied = await worker.kv.create("login", "ann", timeout=DEADLINE)
     assert applied.dots["login"].origin.node_id == "worker"
 

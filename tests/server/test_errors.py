@@ -30,6 +30,7 @@ from gossip_grpc.core.writing.writes import Writes
 from gossip_grpc.embedding.node import Node
 from gossip_grpc.errors import Reason
 from gossip_grpc.gen.gossip.v1 import cluster_pb2, common_pb2, counter_pb2, history_pb2, kv_pb2, peer_pb2, query_pb2
+from gossip_grpc.peers.member_calls import OutcomeUnknownError, UnsupportedError
 from gossip_grpc.queries.asking import MAX_ASKED_QUERIES
 from gossip_grpc.security import ClusterKeyFile, tls
 from gossip_grpc.server import session_waits
@@ -308,22 +309,29 @@ async def _(bench: Bench) -> Told:
 
 @provokes(Reason.UPGRADE_INCOMPLETE)
 async def _(bench: Bench) -> Told:
-    return await fail_at_deciding_member(bench, grpc.StatusCode.UNIMPLEMENTED)
+    return await fail_at_deciding_member(bench, UnsupportedError("no such method"))
 
 
 @provokes(Reason.OUTCOME_UNKNOWN)
 async def _(bench: Bench) -> Told:
-    return await fail_at_deciding_member(bench, grpc.StatusCode.UNAVAILABLE)
+    return await fail_at_deciding_member(bench, OutcomeUnknownError("closed"))
 
 
-async def fail_at_deciding_member(bench: Bench, code: grpc.StatusCode) -> Told:
-    async def break_off(*_: object) -> None:
-        raise grpc.aio.AioRpcError(code, grpc.aio.Metadata(), grpc.aio.Metadata(), "closed")
+async def fail_at_deciding_member(bench: Bench, error: Exception) -> Told:
+    async def break_off(*_: object, **__: object) -> None:
+        raise error
 
-    node = bench.node
-    bench.monkeypatch.setattr(node.engine.deciding_order, "select_member", lambda: "other")
-    bench.monkeypatch.setattr(node.engine.membership, "address", lambda _: node.peer_address)
-    bench.monkeypatch.setattr(node.driver, "call_peer", break_off)
+    bench.monkeypatch.setattr(bench.node.engine.conditions.order, "select_member", lambda: "other")
+    bench.monkeypatch.setattr(bench.node.driver.members, "call", break_off)
+    return await bench.fail(APPLY, CREATE)
+
+
+@provokes(Reason.NO_MAJORITY)
+async def _(bench: Bench) -> Told:
+    conditions = bench.node.engine.conditions
+    bench.monkeypatch.setattr(conditions, "is_strict", True)
+    bench.monkeypatch.setattr(conditions.rules, "list_candidates", list)
+    bench.monkeypatch.setattr(conditions.rules, "list_unreached", lambda: ["b", "c"])
     return await bench.fail(APPLY, CREATE)
 
 

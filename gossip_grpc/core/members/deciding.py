@@ -6,17 +6,17 @@ nor have left. Every node derives it from the member list, and the role passes o
 - A member that joins or restarts writes its record after its first sync, so it is last in line, and displaces nobody.
 - A running member loses the role only by writing a new record, as when it leaves. It stops deciding in the same step.
 - That record follows all writes that the member has decided. So its successor has them all, once its version vector has
-  no gap below the record.
+  no gap below the record (conditions/handover.py).
 
-A member that is declared dead hands nothing over, and each side of a partition chooses its own. Conditions are
-therefore no lock.
+A member that is declared dead hands nothing over, and each side of a partition chooses its own. Only
+`strict_conditions` makes that safe (conditions/reservation.py).
 """
 
 from __future__ import annotations
 
 from gossip_grpc.core.crdt.members import member_of
 from gossip_grpc.core.members.membership import Membership, MemberState
-from gossip_grpc.core.model.records import Dot, Record
+from gossip_grpc.core.model.records import Record
 from gossip_grpc.core.replica.store import Store
 
 
@@ -27,17 +27,23 @@ class DecidingOrder:
         self._store = store
         self._membership = membership
 
+    @staticmethod
+    def rank(record: Record) -> tuple[int, str]:
+        """The sort key of a member record; the lowest decides. All releases must agree on it."""
+        return record.clock, record.origin.node_id
+
     def select_member(self) -> str:
         """Return the node ID of the deciding member; empty if the site has no live member."""
-        present = (record for record in self._list_site_records() if not member_of(record).left)
-        return min(((record.clock, record.origin.node_id) for record in present), default=(0, ""))[1]
+        present = (record for record in self.list_site_records() if not member_of(record).left)
+        return min(map(self.rank, present), default=(0, ""))[1]
 
-    def list_pending_handovers(self) -> list[Dot]:
-        """Return the IDs of the member records that have arrived before some earlier writes of their members."""
-        covered = self._store.coverage.sequence
-        return [record.dot for record in self._list_site_records() if covered(record.origin) < record.sequence]
+    def list_successors(self) -> list[Record]:
+        """Return the records of the other members that could take the role."""
+        others = (record for record in self.list_site_records() if record.slot != self._store.origin.node_id)
+        return [record for record in others if not member_of(record).left]
 
-    def _list_site_records(self) -> list[Record]:
+    def list_site_records(self) -> list[Record]:
+        """Return the records of the site's members that are not dead."""
         membership = self._membership
         return [
             record

@@ -77,6 +77,7 @@ class ContactRecorder:
         peer = call.peer
         if not self._lifecycle.stage.ready:
             self._lifecycle.joining.record_attempt(peer.address, answered=True)
+        self._lifecycle.joining.record_response(peer.address)
         if peer.node_id != name and peer.node_id is not None:
             self._membership.record_failure(peer)  # the address now belongs to another node
             self.record_call_failure(peer, f"{name} answers there", UnreachableReason.REPLACED)

@@ -49,9 +49,10 @@ class Handover:
         self._next_retry = now + LEAVE_RETRY_INTERVAL
         self._settlements: dict[str, PushRequest] = {}  # unanswered, by peer
 
-    def is_finished(self, peers: int, now: float) -> bool:
-        """Whether the node may stop, given the number of reachable peers."""
-        return (len(self.acks) >= min(REQUIRED_LEAVE_ACKS, peers) and not self._settlements) or now >= self._deadline
+    def is_finished(self, peers: int, now: float, *, is_needed: bool = False) -> bool:
+        """Whether the node may stop, given the number of reachable peers, and whether it `is_needed` as a voter."""
+        is_handed_over = len(self.acks) >= min(REQUIRED_LEAVE_ACKS, peers) and not self._settlements
+        return (is_handed_over and not is_needed) or now >= self._deadline
 
     def take_retry(self, now: float) -> bool:
         """Return whether a retry is due, and if so schedule the next one."""

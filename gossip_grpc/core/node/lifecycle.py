@@ -178,6 +178,7 @@ class Lifecycle:
         self._store.events.deliver_due(now)  # events from the first sync are history, not new events
         self._seniority.on_ready(now, has_synced=self.is_synced, has_replaced=self._id_conflicts.has_outlived_rival)
         self.set_stage(Stage.READY)
+        self.joining.record_readiness()
         self._outbox.notice("ready", level, why=reason)
         self.become_member(now)
 

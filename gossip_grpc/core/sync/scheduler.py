@@ -332,22 +332,23 @@ class Scheduler:
         """The hash of the store's digest. Most rounds exchange only this hash."""
         return hash_digest(self._store.coverage, self._store.fingerprint)
 
-    def start_round(self, peer: Peer, now: float, *, fetch: bool = False) -> None:
-        """Start a round, unless one with this peer is in progress or this node is busy with a large sync.
+    def start_round(self, peer: Peer, now: float, *, fetch: bool = False) -> Round | None:
+        """Start and return a round, unless one with this peer is in progress or this node is busy with a large sync.
 
         With `fetch`, and while the node is joining, the round both pulls and pushes regardless of the configured
         strategy.
         """
         if peer.address in self.active_rounds or self._inbound.is_busy:
-            return
+            return None
         both_ways = fetch or not self._lifecycle.stage.ready
         current = self._open_round(peer, peer.address, Strategy.PUSH_PULL if both_ways else self._strategy, now)
         current.is_demanded = fetch
+        return current
 
     def start_one_way_round(self, peer: Peer, strategy: Strategy, now: float) -> bool:
         """Start a round that only pulls, or only pushes. Returns False if it must wait for another transfer."""
         key = peer.address if strategy.fetches else f"push to {peer.address}"
-        if key in self.active_rounds or self._inbound.is_busy or (strategy.fetches and self._is_pulling_locally()):
+        if key in self.active_rounds or self._inbound.is_busy or (strategy.fetches and self.is_pulling_locally()):
             return False
         self._open_round(peer, key, strategy, now).is_one_way = True
         return True
@@ -400,6 +401,7 @@ class Scheduler:
     def _record_responder(self, current: Round, sender: Origin, reply: PullReply | PushReply, now: float) -> None:
         """Record the peer's response time, whether it is joining, and whether it has reaped this node."""
         self._unanswered_rounds = 0
+        current.responder = sender
         self._remember_peer(sender.node_id)
         latency = now - current.begun
         if not self._membership.is_remote(sender.node_id):  # a slow link is no sign of overload
@@ -456,7 +458,7 @@ class Scheduler:
                 return None  # see `release_unanswered_rounds`
             may_pull, must_push = self._plan_crossing(current, name, theirs.coverage, now)
         else:
-            may_pull, must_push = not self._is_pulling_locally(), difference.they_lack
+            may_pull, must_push = not self.is_pulling_locally(), difference.they_lack
         if may_pull and (difference.diverged or (difference.we_lack and current.fetches)):
             if difference.diverged:
                 self._report_divergence(name, self.digest(), theirs)
@@ -480,7 +482,8 @@ class Scheduler:
         )
         return may_pull, must_push
 
-    def _is_pulling_locally(self) -> bool:
+    def is_pulling_locally(self) -> bool:
+        """Whether a round is fetching records from a member of this site."""
         return not all(one.crosses_sites for one in self._inbound.pulls)
 
     def _report_divergence(self, node_id: str, ours: Digest, theirs: Digest) -> None:
@@ -561,6 +564,7 @@ class Scheduler:
 
     def _report_synced(self, current: Round, name: str, now: float) -> None:
         """Tell the lifecycle that this node has all of the peer's writes, which may complete its join."""
+        current.synced_with = current.responder
         self._lifecycle.on_synced(name, now, joins=current.joins, has_unverified=current.has_unverified)
 
     def on_call_failed(self, current: Round, error: str, *, answered: bool) -> None:

@@ -53,8 +53,9 @@ class _SeedRange(click.ParamType):  # type: ignore[type-arg]  # not generic befo
 @click.option("--sites", is_flag=True, help="Generate clusters that span sites, over slow, missing and one-way paths.")
 @click.option(
     "--workload",
-    type=click.Choice(["general", "copies"]),
-    help="What the clients do. `copies` waits for copies and retires nodes, with disks that lag and fail.  "
+    type=click.Choice(["general", "copies", "conditions", "strict-conditions"]),
+    help="What the clients do. `copies` waits for copies and retires nodes, with disks that lag and fail. "
+    "`conditions` makes conditional writes, and `strict-conditions` does so with that setting.  "
     "[default: general, or the one that --plant needs]",
 )
 @click.option("--jobs", type=click.IntRange(1, 1024), help="Number of processes.  [default: one per CPU core]")

@@ -16,10 +16,12 @@ from gossip_grpc.core.node.identity import generation_after
 from gossip_grpc.core.node.leaving import LEAVE_RETRY_INTERVAL
 from gossip_grpc.core.writing.writes import PutEntry
 from gossip_grpc.lab.sim import checkers
+from gossip_grpc.lab.sim.conditions.workload import ConditionsWorkload
 from gossip_grpc.lab.sim.host import SimulatedHost
 from gossip_grpc.lab.sim.schedule import (
     ANY,
     CLIENT_VERBS,
+    CONDITION_VERBS,
     COPY_VERBS,
     NON_VOTER,
     SERIES_VERBS,
@@ -49,6 +51,7 @@ class Simulation(World):
     Attributes:
         checker: the function that a `check` action runs; by default `checkers.check_invariants`.
         copies: the clients that wait for copies, if the schedule has any.
+        conditions: the clients that make conditional writes, likewise.
     """
 
     def __init__(self, schedule: Schedule, seed: int, *, trace: TraceRecorder | None = None) -> None:
@@ -60,6 +63,8 @@ class Simulation(World):
             from gossip_grpc.lab.sim.copies import workload  # noqa: PLC0415  it imports the client, and so gRPC
 
             self.copies = workload.CopiesWorkload(self, lambda host: self.apply(Action(0.0, "leave", (host.name,))))
+        has_conditions = any(action.verb in CONDITION_VERBS for action in schedule.actions)
+        self.conditions = ConditionsWorkload(self) if has_conditions else None
         for action in schedule.actions:
             self.events.at(action.time, self.apply, action)
         for repeat in schedule.repeats:
@@ -75,6 +80,8 @@ class Simulation(World):
             self.services.apply(action)
         elif self.copies is not None and action.verb in COPY_VERBS:
             self.copies.apply(action)
+        elif self.conditions is not None and action.verb in CONDITION_VERBS:
+            self.conditions.apply(action)
         else:
             self._actions[action.verb](self, action)
 
@@ -236,6 +243,8 @@ class Simulation(World):
         if host is None:
             return
         host.step_wall_clock(action.args[0], self.now)
+        if self.conditions is not None:
+            self.conditions.compare_clocks()
         if host.engine is not None:
             self.pump(host)
 

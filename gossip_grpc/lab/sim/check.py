@@ -16,6 +16,7 @@ from time import process_time
 from gossip_grpc.lab.sim import faults
 from gossip_grpc.lab.sim.actions import Simulation
 from gossip_grpc.lab.sim.checkers import check_end, check_invariants
+from gossip_grpc.lab.sim.conditions.generate import generate_conditions, generate_strict_conditions
 from gossip_grpc.lab.sim.copies.generate import generate_copies
 from gossip_grpc.lab.sim.generate import generate
 from gossip_grpc.lab.sim.monitor import WorldMonitor
@@ -24,7 +25,12 @@ from gossip_grpc.lab.sim.sites.checks import CheckCounts
 from gossip_grpc.lab.sim.sites.generate import generate_sites
 from gossip_grpc.platforms.signals import block_interrupts
 
-WORKLOADS: dict[str, Callable[[int], str]] = {"general": generate, "copies": generate_copies}
+WORKLOADS: dict[str, Callable[[int], str]] = {
+    "general": generate,
+    "copies": generate_copies,
+    "conditions": generate_conditions,
+    "strict-conditions": generate_strict_conditions,
+}
 """The generators of schedules, by the value of `--workload`."""
 
 _BATCH_SIZE = 25
@@ -103,7 +109,8 @@ def run(text: str, seed: int) -> CheckedSchedule:
 def find_violations(world: Simulation, monitor: WorldMonitor) -> list[str]:
     """All violations in a finished world. The final checks run only if the cluster has converged."""
     at_the_end = check_end if world.has_converged() else check_invariants
-    return [*monitor.take_violations(), *at_the_end(world), *_unreachable_expectations(world)]
+    lost = world.conditions.find_violations() if world.conditions is not None and at_the_end is check_end else ()
+    return [*monitor.take_violations(), *at_the_end(world), *lost, *_unreachable_expectations(world)]
 
 
 @contextmanager

@@ -51,6 +51,7 @@ from gossip_grpc.discovery import instances as instances_module
 from gossip_grpc.discovery.deadlines import Deadlines
 from gossip_grpc.lab.planting import Patch, apply_patches, patch_attribute
 from gossip_grpc.lab.sim import calls as calls_module
+from gossip_grpc.lab.sim.conditions import faults as condition_faults
 from gossip_grpc.lab.sim.copies import faults as copy_faults
 from gossip_grpc.lab.sim.host import SimulatedHost
 
@@ -876,9 +877,19 @@ FAULTS: dict[str, Callable[[], list[Patch]]] = {
         claims_never_expire,
         draining_worker_wins,
         *copy_faults.PLANTS,
+        *condition_faults.DEFAULT_PLANTS,
+        *condition_faults.STRICT_PLANTS,
     )
 }
 """The faults by name."""
 
-WORKLOAD_OF = {plant.__name__.replace("_", "-"): "copies" for plant in copy_faults.PLANTS}
+WORKLOAD_OF = {
+    plant.__name__.replace("_", "-"): workload
+    for workload, plants in (
+        ("copies", copy_faults.PLANTS),
+        ("conditions", condition_faults.DEFAULT_PLANTS),
+        ("strict-conditions", condition_faults.STRICT_PLANTS),
+    )
+    for plant in plants
+}
 """The faults that only the schedules of one of `check.WORKLOADS` expose."""

@@ -264,6 +264,7 @@ class SimulatedHost:
             hybrid_clock=self.spec.clock is ClockKind.HYBRID,
             is_voter=self.is_voter,
             is_wan=self.spec.profile is Profile.WAN,
+            is_strict=self.spec.strict,
         )
         return Member(0, self.address, client, self.zone, {}, version)
 
@@ -309,6 +310,7 @@ class SimulatedHost:
             min_retired_origins=spec.retire,
             check_invariants=False,  # the world checks them itself, and continues after a violation
             has_seeds=not ready and any(seed != self.address for seed in seeds),
+            may_be_seed=True,
             timeouts=self.timeouts,
             detector=DetectorSettings(
                 heartbeat_interval=spec.heartbeat,

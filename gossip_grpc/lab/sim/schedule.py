@@ -63,6 +63,9 @@ SERVICE_VERBS = ("hold", "release", "renew", "deregister", "unhealthy")
 COPY_VERBS = ("write", "wait-for-copies", "retire")
 """The actions of copies/workload.py."""
 
+CONDITION_VERBS = ("update", "create")
+"""The actions of conditions/workload.py."""
+
 MAX_NODES = 100_000
 
 _NODE = re.compile(r"([A-Za-z]+)([1-9]\d*)\Z")
@@ -133,6 +136,7 @@ class ClusterSpec:
         cpu: each node's share of a core; 0 for no limit. Inputs queue when a node has used it up.
         cores: the cores that all nodes share, as on one test machine; 0 if each node has its own.
         profile: in a scenario, it also sets the defaults of `interval`, `heartbeat`, `pause` and `timeout`.
+        strict: `strict_conditions`.
     """
 
     nodes: int
@@ -160,6 +164,7 @@ class ClusterSpec:
     cores: int = 0
     outage: float = _DEFAULTS.detector.acceptable_outage
     profile: Profile = Profile.LAN
+    strict: bool = False
 
 
 def _default_spec(nodes: int, name: str, profile: Profile) -> ClusterSpec:
@@ -206,6 +211,7 @@ class Action(NamedTuple):
     | write                       | (node,)          | (client,)                                        |
     | wait-for-copies             | (node,)          | (client, number of members)                      |
     | retire                      | (node,)          | (seconds of the timeout,)                        |
+    | update, create              | (node,)          | (must succeed: a bool, key, ...)                 |
     | agree                       | ()               | (seconds,)                                       |
     """
 
@@ -264,6 +270,7 @@ _CLUSTER_OPTIONS = {
     "strategy": _OptionCodec(spelling.choice_reader(Strategy), str),
     "selector": _OptionCodec(spelling.choice_reader(SelectorKind), str),
     "links": _OptionCodec(spelling.read_switch, spelling.write_switch),
+    "strict": _OptionCodec(spelling.read_switch, spelling.write_switch),
     "interval": _OptionCodec(lambda word: spelling.read_duration(word, 0.01), spelling.write_duration),
     "heartbeat": _OptionCodec(lambda word: spelling.read_duration(word, 0.01), spelling.write_duration),
     "threshold": _OptionCodec(spelling.read_threshold, spelling.write_number),
@@ -594,6 +601,10 @@ class _ScenarioParser:
             )
         return tuple((name, options[name]) for name in _LINK_OPTIONS if name in options)
 
+    def at_end(self) -> bool:
+        """Whether the line has no further token."""
+        return self._peek() is None
+
     def at_option(self) -> bool:
         """Whether the next token has the form name=value."""
         word = self._peek()
@@ -746,6 +757,18 @@ def _read_wait(parser: _ScenarioParser) -> _Read:
     return (node,), (client, parser.take_value("a number of members", spelling.number_reader(1, 100)))
 
 
+def _read_conditional(parser: _ScenarioParser) -> _Read:
+    node, keys = parser.take_node(), [parser.take_value("a key", spelling.read_label)]
+    while not (is_required := parser.accept_keyword("required")) and not parser.at_end():
+        keys.append(parser.take_value("a key", spelling.read_label))
+    return (node,), (is_required, *dict.fromkeys(keys))
+
+
+def _write_conditional(action: Action) -> Iterable[str]:
+    is_required, *keys = action.args
+    return *action.nodes, *keys, *["required"] * is_required
+
+
 def _read_agree(parser: _ScenarioParser) -> _Read:
     return (), (parser.take_value("a duration", spelling.read_duration),)
 
@@ -841,6 +864,8 @@ _VERBS = {
     "retire": _ActionCodec(
         _node_value_reader("a timeout", spelling.read_duration), _write_valued(spelling.write_duration)
     ),
+    "update": _ActionCodec(_read_conditional, _write_conditional),
+    "create": _ActionCodec(_read_conditional, _write_conditional),
     "agree": _ActionCodec(_read_agree, _write_valued(spelling.write_duration)),
     "check": _ActionCodec(_read_nothing, _write_nodes),
 }

@@ -14,7 +14,7 @@ from typing import TYPE_CHECKING, Any
 from gossip_grpc.common.rate_limit import RateLimit
 from gossip_grpc.core.engine import Engine
 from gossip_grpc.core.members.membership import MemberChange
-from gossip_grpc.core.messages import HostProbe, Notice, StepDown
+from gossip_grpc.core.messages import DecisionProgress, HostProbe, Notice, StepDown
 from gossip_grpc.core.model.records import Kind, Origin, Record
 from gossip_grpc.core.replica.store import Store
 from gossip_grpc.core.sync.scheduler import DIVERGED_EVENT
@@ -78,6 +78,7 @@ class World:
         after_load: hooks called with a stopped host and the store loaded from its disk, before it starts.
         after_call: hooks called with a host and its response to a client with a session.
         after_change: hooks called with a host and a membership change in its view.
+        after_progress: hooks called with a host whose conditional writes can continue.
     """
 
     def __init__(self, schedule: Schedule, seed: int, *, trace: TraceRecorder | None = None) -> None:
@@ -98,6 +99,7 @@ class World:
         self.after_load: list[Callable[[SimulatedHost, Store], object]] = []
         self.after_call: list[Callable[[SimulatedHost, SessionResponse], object]] = []
         self.after_change: list[Callable[[SimulatedHost, MemberChange], object]] = []
+        self.after_progress: list[Callable[[SimulatedHost, DecisionProgress], object]] = []
         self._specs = {spec.name: spec for spec in schedule.clusters}
         self._places = {name: place for place, name in enumerate(self._specs)}
         self._clusters: dict[str, list[SimulatedHost]] = {spec.name: [] for spec in schedule.clusters}
@@ -276,6 +278,9 @@ class World:
             self._on_member_change(host, effect)
         elif isinstance(effect, Notice):
             self._on_notice(host, effect)
+        elif isinstance(effect, DecisionProgress):
+            for hook in self.after_progress:
+                hook(host, effect)
         elif isinstance(effect, StepDown):
             self.events.at(self.now, self._step_down, host, engine)
 

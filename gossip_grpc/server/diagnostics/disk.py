@@ -15,15 +15,13 @@ import asyncio
 import random
 from collections.abc import Callable
 
-import grpc.aio
-from google.protobuf.message import DecodeError
-
 from gossip_grpc.core.crdt.members import member_of
 from gossip_grpc.core.replica.compatibility import is_non_voter
 from gossip_grpc.errors import LocalError, Reason
 from gossip_grpc.gen.gossip.v1 import peer_pb2
 from gossip_grpc.peers.channels import PROBE
 from gossip_grpc.peers.driver import Driver
+from gossip_grpc.peers.member_calls import MemberCallError
 from gossip_grpc.runtime.logs import get_logger
 from gossip_grpc.server.methods import Caller
 from gossip_grpc.storage.writer import DiskOperation, Storage
@@ -148,10 +146,11 @@ class DiskMonitor:
     async def _accepts_writes(self, name: str) -> bool:
         if (address := self._driver.engine.view.membership.address(name)) is None:
             return False
+        request, deadline = peer_pb2.ProbeRequest(target_node_id=name), self._driver.now() + PEER_PROBE_TIMEOUT
         try:
-            raw = await self._driver.call_peer(
-                PROBE, address, peer_pb2.ProbeRequest(target_node_id=name), PEER_PROBE_TIMEOUT
+            response = await self._driver.members.call_address(
+                address, PROBE, request, peer_pb2.ProbeResponse, deadline
             )
-            return peer_pb2.ProbeResponse.FromString(raw).accepts_writes
-        except (grpc.aio.AioRpcError, DecodeError):
+        except MemberCallError:
             return False
+        return response.accepts_writes

@@ -91,7 +91,7 @@ class ClusterServicer(cluster_pb2_grpc.ClusterServiceServicer):
             zones=map(members.encode_site, engine.view.sites.describe_sites()),
             only_at_node=encode_unconfirmed(node.unconfirmed.count_only_at_node()),
             only_at_site=encode_unconfirmed(node.unconfirmed.count_only_at_site()),
-            deciding_member=engine.deciding_order.select_member() if engine.ready else "",
+            deciding_member=engine.conditions.order.select_member() if engine.ready else "",
             absent_members=engine.list_absent_members(),
             majority_problem=describe_majority_problem(engine),
             clock=store.clock.time,

@@ -11,9 +11,6 @@ from bisect import bisect_right
 from collections.abc import Sequence
 from typing import Any
 
-import grpc.aio
-from google.protobuf.message import DecodeError
-
 from gossip_grpc.core.members.membership import MemberState
 from gossip_grpc.errors import LocalError, Reason, RemoteError
 from gossip_grpc.gen.gossip.v1 import history_pb2, history_pb2_grpc, peer_history_pb2_grpc
@@ -21,7 +18,7 @@ from gossip_grpc.gen.gossip.v1.history_pb2 import HistorySource, Version
 from gossip_grpc.gen.gossip.v1.peer_history_pb2 import PeerHistoryServiceReadRequest as ReadRequest
 from gossip_grpc.gen.gossip.v1.peer_history_pb2 import PeerHistoryServiceReadResponse as Page
 from gossip_grpc.peers.channels import READ_HISTORY
-from gossip_grpc.peers.failures import summarize_call_error
+from gossip_grpc.peers.member_calls import MemberCallError, UnsupportedError
 from gossip_grpc.security.access import Data
 from gossip_grpc.server.history.recorder import READ_TIMEOUT, HistoryRecorder
 from gossip_grpc.server.history.versions import position_of, trim_page
@@ -160,30 +157,19 @@ class HistoryServicer(history_pb2_grpc.HistoryServiceServicer):
         """Read a page of one member. A failure is reported in the page's source."""
         if name == self._node.config.node_id:
             return await self._recorder.read_page(selection)
-        driver, membership = self._node.driver, self._node.engine.view.membership
-        source, address = HistorySource(node_id=name), membership.address(name)
-        if address is None or membership.status(name) in (MemberState.DEAD, MemberState.LEFT):
-            source.problem = "has left" if membership.status(name) is MemberState.LEFT else "is dead or partitioned"
-        elif not membership.may_have_path(name):
-            source.problem = "is at a site that this site cannot dial; ask a node of that site"
-        else:
-            request = ReadRequest(target_node_id=name)
-            request.MergeFrom(selection)
-            try:
-                timeout = max(deadline - driver.now(), 0.001)
-                page = Page.FromString(await driver.call_peer(READ_HISTORY, address, request, timeout))
-                if page.lists_changes == selection.lists_changes:
-                    return page
-                source.problem = "runs 0.8.0, which cannot list the changes of a prefix"
-            except grpc.aio.AioRpcError as error:
-                source.is_off = error.code() is grpc.StatusCode.UNIMPLEMENTED
-                cause = summarize_call_error(error.details() or error.code().name)
-                source.problem = (
-                    "runs 0.7.0 or older, which keeps no history" if source.is_off else f"is unreachable: {cause}"
-                )
-            except DecodeError:
-                source.problem = "has sent a malformed response"
-        return Page(source=source)
+        status, request = self._node.engine.view.membership.status(name), ReadRequest(target_node_id=name)
+        if status in (MemberState.DEAD, MemberState.LEFT):
+            return _build_failure(name, "has left" if status is MemberState.LEFT else "is dead or partitioned")
+        request.MergeFrom(selection)
+        try:
+            page = await self._node.driver.members.call(name, READ_HISTORY, request, Page, deadline)
+        except UnsupportedError:
+            return _build_failure(name, "runs 0.7.0 or older, which keeps no history", is_off=True)
+        except MemberCallError as error:
+            return _build_failure(name, f"is unreachable: {error}")
+        if page.lists_changes != selection.lists_changes:
+            return _build_failure(name, "runs 0.8.0, which cannot list the changes of a prefix")
+        return page
 
 
 class PeerHistoryServicer(peer_history_pb2_grpc.PeerHistoryServiceServicer):
@@ -200,6 +186,10 @@ class PeerHistoryServicer(peer_history_pb2_grpc.PeerHistoryServiceServicer):
             raise RemoteError(f"this address now belongs to {own}", field="target_node_id")
         request.limit = self._node.limits.page_size(request.limit)
         return await self._recorder.read_page(request)
+
+
+def _build_failure(name: str, problem: str, *, is_off: bool = False) -> Page:
+    return Page(source=HistorySource(node_id=name, problem=problem, is_off=is_off))
 
 
 def _apply_token(token: bytes, selection: ReadRequest) -> str:

@@ -16,7 +16,7 @@ from gossip_grpc.peers.driver import Driver
 from gossip_grpc.peers.protocol import ProbeExchange
 from gossip_grpc.queries.asking import NodeQueries
 from gossip_grpc.security import ReloadingCredentials, tls
-from gossip_grpc.server.conditional_writes import ConditionalWrites
+from gossip_grpc.server.conditions.forwarding import ConditionalWrites
 from gossip_grpc.server.diagnostics.disk import DiskMonitor
 from gossip_grpc.server.methods import Admit, Authorize, Caller, RpcMethod
 
@@ -41,7 +41,9 @@ class PeerServicer(peer_pb2_grpc.PeerServiceServicer):
         driver.check_disk_backlog()
         response = driver.step(partial(driver.protocol.handle_push, request))
         self._count_site_traffic(request.sender, request, response)
-        if response.HasField("digest"):
+        if response.HasField("vote"):
+            await driver.wait_all_durable()
+        elif response.HasField("digest"):
             await driver.wait_own_writes_durable()
         return response
 

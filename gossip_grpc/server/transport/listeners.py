@@ -59,6 +59,7 @@ from gossip_grpc.server.transport.acceptors import Acceptors
 from gossip_grpc.server.transport.handlers import Handlers, UnknownMethodHandler
 from gossip_grpc.server.transport.pipeline import PipelineServicer
 from gossip_grpc.server.transport.reflection import ReflectionServicer
+from gossip_grpc.server.transport.relayed_calls import RelayedCallServer
 
 CLIENT_SERVICES = tuple(
     module.DESCRIPTOR.services_by_name[name]
@@ -211,6 +212,7 @@ class Servers:
         self._node = node
         for_clients, for_peers = self._open
         peer_methods = self.peer_methods = self._peer_methods(node, servicers)
+        node.queries.responders.serve_call = RelayedCallServer(peer_methods, node.driver.background).start_call
         self._pipeline.clients = clients = node.clients
         client_methods = self.client_methods = self._client_methods(servicers, node.guard, traced)
         patience = max(STALLED_STREAM_TIMEOUT, self._config.peer_timeouts.message)

@@ -24,6 +24,7 @@ STATUS: dict[Reason, grpc.StatusCode] = {
     Reason.JOIN_FAILED: grpc.StatusCode.FAILED_PRECONDITION,
     Reason.CONDITION_FAILED: grpc.StatusCode.ABORTED,
     Reason.OUTCOME_UNKNOWN: grpc.StatusCode.UNKNOWN,
+    Reason.NO_MAJORITY: grpc.StatusCode.UNAVAILABLE,
     Reason.COPIES_MISSING: grpc.StatusCode.DEADLINE_EXCEEDED,
     Reason.COUNTER_OVERFLOW: grpc.StatusCode.OUT_OF_RANGE,
     Reason.RECORD_LIMIT: grpc.StatusCode.RESOURCE_EXHAUSTED,
@@ -60,7 +61,8 @@ STATUS: dict[Reason, grpc.StatusCode] = {
 
 # After these errors the same call may succeed later, unchanged and without a duplicate effect.
 #
-# Four other errors may be temporary too, but are not listed. MEMBER_UNREACHABLE is the result that Ping asked for.
+# Four other errors may be temporary too, but are not listed. MEMBER_UNREACHABLE is the result that Ping asked for,
+# and has a delay only after a conditional write (`ProtocolError.retry_after`).
 # RECORD_LIMIT needs deletions and a day's wait. After BROKEN_TRANSFER the transfer restarts, not the call. NOT_ON_DISK
 # concerns a write that is in memory, which a retry would duplicate.
 RETRY_SECONDS = {
@@ -79,6 +81,7 @@ RETRY_SECONDS = {
     # Watches are long-lived, and a vanished watcher is detected only after 30 s.
     Reason.WATCH_LIMIT: 5,
     Reason.DISK_FAILED: 1,
+    Reason.NO_MAJORITY: 1,
     # Clients that do not know this reason fail over because of the delay.
     Reason.CLOCK_WRONG: 5,
 }
@@ -98,9 +101,9 @@ def status_of(error: ProtocolError) -> RpcStatus:
     if error.field:
         violation = BadRequest.FieldViolation(field=error.field, description=message)
         details.append(BadRequest(field_violations=[violation]))
-    if error.reason in RETRY_SECONDS:
+    if seconds := RETRY_SECONDS.get(error.reason, error.retry_after):
         retry = RetryInfo()
-        retry.retry_delay.FromSeconds(RETRY_SECONDS[error.reason])
+        retry.retry_delay.FromSeconds(seconds)
         details.append(retry)
     packed = []
     for detail in details:

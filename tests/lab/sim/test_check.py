@@ -131,6 +131,16 @@ FIRST_SEED = {
     "departed-copies-count": 30,
     "retiring-node-confirms": 7,
     "final-round-accepts-writes": 18,
+    "wrong-clock-decides": 11,
+    "stalled-member-decides": 18,
+    "uncommitted-decision-acknowledged": 119,
+    "old-generation-not-awaited": 52,
+    "handover-not-awaited": 7,
+    "unsynced-node-decides": 1,
+    "decision-not-relayed": 1,
+    "majority-ignored": 5,
+    "grant-counts-without-data": 21,
+    "write-not-confirmed": 17,
 }
 """A seed that is known to expose a fault. It is only tried first, so a stale entry costs time but fails no test."""
 

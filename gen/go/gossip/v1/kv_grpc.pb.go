@@ -70,12 +70,12 @@ type KeyValueServiceClient interface {
 	// metadata.
 	//
 	// The node forwards the call to the deciding member of its own site, so the conditional writers of one site do not
-	// overwrite each other while the nodes agree on that member. THIS IS NO LOCK: two calls can both succeed at different
-	// sites, during a partition, or when the deciding member crashes, and Put ignores conditions. The later write then
-	// wins. For locks and leader election, use a store with consensus.
+	// overwrite each other while the nodes agree on that member. With the setting `strict_conditions`, that holds through
+	// crashes and partitions too. THIS IS NO LOCK: two calls can both succeed at different sites, and Put ignores
+	// conditions. The later write then wins. For locks and leader election, use a store with consensus.
 	//
 	// After UNKNOWN, reason OUTCOME_UNKNOWN, the changes may have been applied, so read the keys before trying again.
-	// UNAVAILABLE, reason MEMBER_UNREACHABLE, means that no deciding member got the call. Nodes up to 0.7.0 return
+	// After UNAVAILABLE with the reason MEMBER_UNREACHABLE or NO_MAJORITY, nothing was changed. Nodes up to 0.7.0 return
 	// UNIMPLEMENTED, and the reason is UPGRADE_INCOMPLETE while such a node is the deciding member.
 	Apply(ctx context.Context, in *KeyValueServiceApplyRequest, opts ...grpc.CallOption) (*KeyValueServiceApplyResponse, error)
 	// Streams a snapshot of a key prefix, then CURRENT, then every change on this node. Changes come in the order in
@@ -232,12 +232,12 @@ type KeyValueServiceServer interface {
 	// metadata.
 	//
 	// The node forwards the call to the deciding member of its own site, so the conditional writers of one site do not
-	// overwrite each other while the nodes agree on that member. THIS IS NO LOCK: two calls can both succeed at different
-	// sites, during a partition, or when the deciding member crashes, and Put ignores conditions. The later write then
-	// wins. For locks and leader election, use a store with consensus.
+	// overwrite each other while the nodes agree on that member. With the setting `strict_conditions`, that holds through
+	// crashes and partitions too. THIS IS NO LOCK: two calls can both succeed at different sites, and Put ignores
+	// conditions. The later write then wins. For locks and leader election, use a store with consensus.
 	//
 	// After UNKNOWN, reason OUTCOME_UNKNOWN, the changes may have been applied, so read the keys before trying again.
-	// UNAVAILABLE, reason MEMBER_UNREACHABLE, means that no deciding member got the call. Nodes up to 0.7.0 return
+	// After UNAVAILABLE with the reason MEMBER_UNREACHABLE or NO_MAJORITY, nothing was changed. Nodes up to 0.7.0 return
 	// UNIMPLEMENTED, and the reason is UPGRADE_INCOMPLETE while such a node is the deciding member.
 	Apply(context.Context, *KeyValueServiceApplyRequest) (*KeyValueServiceApplyResponse, error)
 	// Streams a snapshot of a key prefix, then CURRENT, then every change on this node. Changes come in the order in

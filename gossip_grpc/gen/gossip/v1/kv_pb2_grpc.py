@@ -155,12 +155,12 @@ class KeyValueServiceServicer(object):
         metadata.
 
         The node forwards the call to the deciding member of its own site, so the conditional writers of one site do not
-        overwrite each other while the nodes agree on that member. THIS IS NO LOCK: two calls can both succeed at different
-        sites, during a partition, or when the deciding member crashes, and Put ignores conditions. The later write then
-        wins. For locks and leader election, use a store with consensus.
+        overwrite each other while the nodes agree on that member. With the setting `strict_conditions`, that holds through
+        crashes and partitions too. THIS IS NO LOCK: two calls can both succeed at different sites, and Put ignores
+        conditions. The later write then wins. For locks and leader election, use a store with consensus.
 
         After UNKNOWN, reason OUTCOME_UNKNOWN, the changes may have been applied, so read the keys before trying again.
-        UNAVAILABLE, reason MEMBER_UNREACHABLE, means that no deciding member got the call. Nodes up to 0.7.0 return
+        After UNAVAILABLE with the reason MEMBER_UNREACHABLE or NO_MAJORITY, nothing was changed. Nodes up to 0.7.0 return
         UNIMPLEMENTED, and the reason is UPGRADE_INCOMPLETE while such a node is the deciding member.
         """
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)

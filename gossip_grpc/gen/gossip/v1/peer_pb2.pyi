@@ -1193,6 +1193,7 @@ class PushRequest(google.protobuf.message.Message):
     WHOLE_FIELD_NUMBER: builtins.int
     JOINING_FIELD_NUMBER: builtins.int
     HAS_UNVERIFIED_MEMBERS_FIELD_NUMBER: builtins.int
+    VOTE_FIELD_NUMBER: builtins.int
     transfer: builtins.int
     """Identifies the complete delta that this chunk belongs to. Chosen by the sender, and 0 for a rumor."""
     chunk: builtins.int
@@ -1213,6 +1214,10 @@ class PushRequest(google.protobuf.message.Message):
     def delta(self) -> global___Delta:
         """The records."""
 
+    @property
+    def vote(self) -> global___VoteRequest:
+        """With `strict_conditions`: asks for a range of clock values, and to confirm the conditional writes in `delta`."""
+
     def __init__(
         self,
         *,
@@ -1224,9 +1229,10 @@ class PushRequest(google.protobuf.message.Message):
         whole: builtins.bool = ...,
         joining: builtins.bool = ...,
         has_unverified_members: builtins.bool = ...,
+        vote: global___VoteRequest | None = ...,
     ) -> None: ...
-    def HasField(self, field_name: typing.Literal["_digest_hash", b"_digest_hash", "delta", b"delta", "digest_hash", b"digest_hash", "sender", b"sender"]) -> builtins.bool: ...
-    def ClearField(self, field_name: typing.Literal["_digest_hash", b"_digest_hash", "chunk", b"chunk", "delta", b"delta", "digest_hash", b"digest_hash", "has_unverified_members", b"has_unverified_members", "joining", b"joining", "sender", b"sender", "transfer", b"transfer", "whole", b"whole"]) -> None: ...
+    def HasField(self, field_name: typing.Literal["_digest_hash", b"_digest_hash", "delta", b"delta", "digest_hash", b"digest_hash", "sender", b"sender", "vote", b"vote"]) -> builtins.bool: ...
+    def ClearField(self, field_name: typing.Literal["_digest_hash", b"_digest_hash", "chunk", b"chunk", "delta", b"delta", "digest_hash", b"digest_hash", "has_unverified_members", b"has_unverified_members", "joining", b"joining", "sender", b"sender", "transfer", b"transfer", "vote", b"vote", "whole", b"whole"]) -> None: ...
     def WhichOneof(self, oneof_group: typing.Literal["_digest_hash", b"_digest_hash"]) -> typing.Literal["digest_hash"] | None: ...
 
 global___PushRequest = PushRequest
@@ -1244,6 +1250,7 @@ class PushResponse(google.protobuf.message.Message):
     FORGOTTEN_FIELD_NUMBER: builtins.int
     PURGED_UP_TO_FIELD_NUMBER: builtins.int
     JOINING_FIELD_NUMBER: builtins.int
+    VOTE_FIELD_NUMBER: builtins.int
     fresh: builtins.int
     """How many of the records were new to the receiver."""
     agreed: builtins.bool
@@ -1264,6 +1271,12 @@ class PushResponse(google.protobuf.message.Message):
     def digest(self) -> global___Digest:
         """The receiver's digest, if the request's hash differs from its own."""
 
+    @property
+    def vote(self) -> global___Vote:
+        """The response to `PushRequest.vote`, which is sent once the responder has committed its state. Absent if the
+        responder does not vote.
+        """
+
     def __init__(
         self,
         *,
@@ -1274,11 +1287,110 @@ class PushResponse(google.protobuf.message.Message):
         forgotten: builtins.bool = ...,
         purged_up_to: builtins.int = ...,
         joining: builtins.bool = ...,
+        vote: global___Vote | None = ...,
     ) -> None: ...
-    def HasField(self, field_name: typing.Literal["digest", b"digest", "sender", b"sender"]) -> builtins.bool: ...
-    def ClearField(self, field_name: typing.Literal["agreed", b"agreed", "digest", b"digest", "forgotten", b"forgotten", "fresh", b"fresh", "joining", b"joining", "purged_up_to", b"purged_up_to", "sender", b"sender"]) -> None: ...
+    def HasField(self, field_name: typing.Literal["digest", b"digest", "sender", b"sender", "vote", b"vote"]) -> builtins.bool: ...
+    def ClearField(self, field_name: typing.Literal["agreed", b"agreed", "digest", b"digest", "forgotten", b"forgotten", "fresh", b"fresh", "joining", b"joining", "purged_up_to", b"purged_up_to", "sender", b"sender", "vote", b"vote"]) -> None: ...
 
 global___PushResponse = PushResponse
+
+@typing.final
+class VoteRequest(google.protobuf.message.Message):
+    """Asks a voter to confirm only the sender's conditional writes in a range of Lamport clock values."""
+
+    DESCRIPTOR: google.protobuf.descriptor.Descriptor
+
+    FLOOR_FIELD_NUMBER: builtins.int
+    CEILING_FIELD_NUMBER: builtins.int
+    VOTERS_FIELD_NUMBER: builtins.int
+    floor: builtins.int
+    """The first clock of the range."""
+    ceiling: builtins.int
+    """The last clock of the range."""
+    @property
+    def voters(self) -> global___SiteVoters:
+        """The newest voters that the sender knows."""
+
+    def __init__(
+        self,
+        *,
+        floor: builtins.int = ...,
+        ceiling: builtins.int = ...,
+        voters: global___SiteVoters | None = ...,
+    ) -> None: ...
+    def HasField(self, field_name: typing.Literal["voters", b"voters"]) -> builtins.bool: ...
+    def ClearField(self, field_name: typing.Literal["ceiling", b"ceiling", "floor", b"floor", "voters", b"voters"]) -> None: ...
+
+global___VoteRequest = VoteRequest
+
+@typing.final
+class Vote(google.protobuf.message.Message):
+    """A voter's promise, after it has handled a request."""
+
+    DESCRIPTOR: google.protobuf.descriptor.Descriptor
+
+    HOLDER_FIELD_NUMBER: builtins.int
+    FLOOR_FIELD_NUMBER: builtins.int
+    CEILING_FIELD_NUMBER: builtins.int
+    VOTERS_FIELD_NUMBER: builtins.int
+    HAS_CAUGHT_UP_FIELD_NUMBER: builtins.int
+    floor: builtins.int
+    """The first clock of the promised range. It changes only with the holder."""
+    ceiling: builtins.int
+    """The last clock of the promised range. The range of another member must begin above it."""
+    has_caught_up: builtins.bool
+    """During a change of the voters: the responder has all writes that the holder had when it first sent these voters."""
+    @property
+    def holder(self) -> gossip_grpc.gen.gossip.v1.common_pb2.Origin:
+        """The member that holds the promise. The request was granted if that is its sender. Absent if there is no promise."""
+
+    @property
+    def voters(self) -> global___SiteVoters:
+        """The newest voters that the responder knows."""
+
+    def __init__(
+        self,
+        *,
+        holder: gossip_grpc.gen.gossip.v1.common_pb2.Origin | None = ...,
+        floor: builtins.int = ...,
+        ceiling: builtins.int = ...,
+        voters: global___SiteVoters | None = ...,
+        has_caught_up: builtins.bool = ...,
+    ) -> None: ...
+    def HasField(self, field_name: typing.Literal["holder", b"holder", "voters", b"voters"]) -> builtins.bool: ...
+    def ClearField(self, field_name: typing.Literal["ceiling", b"ceiling", "floor", b"floor", "has_caught_up", b"has_caught_up", "holder", b"holder", "voters", b"voters"]) -> None: ...
+
+global___Vote = Vote
+
+@typing.final
+class SiteVoters(google.protobuf.message.Message):
+    """One version of the voters that confirm a site's conditional writes."""
+
+    DESCRIPTOR: google.protobuf.descriptor.Descriptor
+
+    CLOCK_FIELD_NUMBER: builtins.int
+    CURRENT_FIELD_NUMBER: builtins.int
+    FORMER_FIELD_NUMBER: builtins.int
+    clock: builtins.int
+    """The Lamport clock at which this version was written. The higher one is newer. 0 if no version is known."""
+    @property
+    def current(self) -> google.protobuf.internal.containers.RepeatedCompositeFieldContainer[gossip_grpc.gen.gossip.v1.common_pb2.Origin]:
+        """The voters. A vote belongs to one generation of a node."""
+
+    @property
+    def former(self) -> google.protobuf.internal.containers.RepeatedCompositeFieldContainer[gossip_grpc.gen.gossip.v1.common_pb2.Origin]:
+        """The voters that are being replaced, whose majority is needed too. Empty unless a change is in progress."""
+
+    def __init__(
+        self,
+        *,
+        clock: builtins.int = ...,
+        current: collections.abc.Iterable[gossip_grpc.gen.gossip.v1.common_pb2.Origin] | None = ...,
+        former: collections.abc.Iterable[gossip_grpc.gen.gossip.v1.common_pb2.Origin] | None = ...,
+    ) -> None: ...
+    def ClearField(self, field_name: typing.Literal["clock", b"clock", "current", b"current", "former", b"former"]) -> None: ...
+
+global___SiteVoters = SiteVoters
 
 @typing.final
 class PullRequest(google.protobuf.message.Message):
@@ -2127,7 +2239,7 @@ class QueryReport(google.protobuf.message.Message):
     """The query's ID."""
     @property
     def answers(self) -> google.protobuf.internal.containers.RepeatedCompositeFieldContainer[gossip_grpc.gen.gossip.v1.query_pb2.QueryAnswer]:
-        """Answers of up to 4 KiB each, or of any permitted size for an asking node at another site."""
+        """Answers of up to 4 KiB each, or of any permitted size for a call, or for an asking node at another site."""
 
     @property
     def call_directly(self) -> google.protobuf.internal.containers.RepeatedScalarFieldContainer[builtins.str]:

@@ -1,0 +1,166 @@
+"""A member decides only while it is fit to. The first row that applies says what happens otherwise.
+
+| the member | passes the role on | until then, or if no member can take it |
+| --- | --- | --- |
+| is joining or leaving | (its leave record does) | rejects calls |
+| started empty, and has given up on its seeds | once it meets its cluster | rejects calls |
+| started empty and alone, just now | once it meets its cluster | waits for the members whose seed it may be |
+| has a failing disk | at the next call | rejects calls |
+| has a wrong clock | at the next call | rejects calls that depend on an expiry time |
+| is a non-voter, and its site has a live voter | at once | decides |
+| has stalled, or has just taken the role | if it was accused meanwhile | waits for the handover (handover.py) |
+
+A member passes the role on by writing its member record again, which makes it the last in line (members/deciding.py).
+"""
+
+from __future__ import annotations
+
+from math import inf
+
+from gossip_grpc.core.conditions.changes import Change, find_hidden_key
+from gossip_grpc.core.conditions.handover import Handover
+from gossip_grpc.core.crdt.members import member_of
+from gossip_grpc.core.liveness.failure_detection import FailureDetection
+from gossip_grpc.core.liveness.sync_state import SyncTracker
+from gossip_grpc.core.members.deciding import DecidingOrder
+from gossip_grpc.core.messages import Stage
+from gossip_grpc.core.model.limits import MAX_CLOCK_SKEW
+from gossip_grpc.core.node.lifecycle import Lifecycle
+from gossip_grpc.core.node.write_order import WriteOrder
+from gossip_grpc.core.replica.compatibility import is_non_voter
+from gossip_grpc.core.replica.store import Store
+from gossip_grpc.core.settings import EngineSettings
+from gossip_grpc.core.writing.writes import Writes
+from gossip_grpc.errors import NotReadyError, Reason
+
+RESIGN_INTERVAL = 10.0
+"""Minimum seconds between two resignations of a member, because the role would otherwise circle if all are unfit."""
+
+RECONNECT_SECONDS, DISCOVERY_ROUNDS = 1.5, 1.5
+"""Members find a seed that has restarted within the backoff of their connection, plus this many gossip intervals."""
+
+
+class Fitness:
+    """Applies the table above to one node.
+
+    Attributes:
+        deadline: when `review_role` must be called again, even if no member has changed.
+        started_empty: whether the node started without any data of a cluster.
+    """
+
+    def __init__(
+        self,
+        store: Store,
+        order: DecidingOrder,
+        lifecycle: Lifecycle,
+        sync: SyncTracker,
+        failure_detection: FailureDetection,
+        write_order: WriteOrder,
+        writes: Writes,
+        handover: Handover,
+        settings: EngineSettings,
+        now: float,
+    ) -> None:
+        self.deadline = inf
+        self.started_empty = not store.live_count and store.members().keys() <= {store.origin.node_id}
+        self._store = store
+        self._order = order
+        self._lifecycle = lifecycle
+        self._sync = sync
+        self._failure_detection = failure_detection
+        self._write_order = write_order
+        self._writes = writes
+        self._handover = handover
+        self._discovery_end = (
+            now + RECONNECT_SECONDS + DISCOVERY_ROUNDS * settings.gossip_interval if settings.may_be_seed else now
+        )
+        self._has_started_alone = False  # and so its member record is older than all others, whatever their age
+        self._resigned_at = self._stalled_at = -inf
+
+    def review_role(self, now: float) -> None:
+        """Pass the role on for the causes that cannot wait for a call. Call this whenever the members have changed."""
+        self.deadline = inf
+        if self._lifecycle.stage is not Stage.READY:
+            return
+        members, own = self._store.members(), self._store.origin
+        if len(members) == 1:
+            self._has_started_alone |= self.started_empty and not self._lifecycle.is_synced
+        elif self._has_started_alone and any(one.origin.generation < own.generation for one in members.values()):
+            self._has_started_alone = False
+            self._handover.mark_stale()
+            self._lifecycle.announce_again(now)
+        elif self.is_ahead_of_voters() and not self._resign(now):
+            self.deadline = self._resigned_at + RESIGN_INTERVAL
+
+    def is_ahead_of_voters(self) -> bool:
+        """Whether this node is a non-voter that would decide before all live voters of its site."""
+        if not is_non_voter(self._lifecycle.member):
+            return False
+        own = self._store.members().get(self._store.origin.node_id)
+        voters = [record for record in self._order.list_successors() if not is_non_voter(member_of(record))]
+        return own is not None and bool(voters) and min(own, *voters, key=DecidingOrder.rank) is own
+
+    @property
+    def has_wrong_clock(self) -> bool:
+        """Whether this node's wall clock differs from those of most peers."""
+        return abs(self._writes.clock_skew) > MAX_CLOCK_SKEW
+
+    def resign_if_faulty(self, now: float, *, is_disk_failing: bool) -> None:
+        """Pass the role on if this node's disk or clock is faulty. Call this at the deciding member, for each call."""
+        is_faulty = is_disk_failing or not self._writes.is_writable() or self.has_wrong_clock
+        if is_faulty and self._order.list_successors():
+            self._resign(now)
+
+    def _resign(self, now: float) -> bool:
+        if is_due := now >= self._resigned_at + RESIGN_INTERVAL:
+            self._resigned_at = now
+            self._lifecycle.announce_again(now)
+        return is_due
+
+    @property
+    def has_joined(self) -> bool:
+        """Whether `check_joined` passes."""
+        return self._lifecycle.stage is Stage.READY and (self._sync.state.has_synced or not self.started_empty)
+
+    def check_joined(self) -> None:
+        """Reject a call at a node that takes no writes, or that would take every key for absent.
+
+        Raises:
+            NotReadyError: the client should use another node.
+        """
+        if self._lifecycle.stage is not Stage.READY:
+            self._writes.check_writable()
+        if not self.has_joined:
+            raise NotReadyError(
+                f"the node {self._sync.state.problem}, so it cannot check conditions, and nothing was changed; ask "
+                "another node"
+            )
+
+    def check_clock(self, change: Change, now: float) -> None:
+        """Reject a change that reads a key which only a doubtful clock has expired, and let another member try.
+
+        Of two members whose clocks differ, neither can tell which one is wrong.
+
+        Raises:
+            NotReadyError: the outcome would depend on that clock.
+        """
+        is_trusted = self._write_order.is_wall_clock_trusted and not self.has_wrong_clock
+        if not is_trusted and find_hidden_key(self._store, change, now) is not None:
+            self._resign(now)
+            raise NotReadyError(
+                f"the clock of {self._store.origin.node_id} differs from its peers' clocks, so it cannot tell whether "
+                "a key has expired; check NTP",
+                reason=Reason.CLOCK_WRONG,
+            )
+
+    def find_discovery_end(self) -> float:
+        """Return the time until which this node may be the restarted seed of a cluster that has not found it yet."""
+        return self._discovery_end if self._has_started_alone and len(self._store.members()) == 1 else -inf
+
+    def find_last_stall(self, now: float) -> float:
+        """Return when this process last ended a stall. A new one makes the node wait for a handover."""
+        self._failure_detection.check_local_pause(now)
+        if self._failure_detection.stalled_at > self._stalled_at:
+            self._stalled_at = self._failure_detection.stalled_at
+            self._handover.mark_stale()
+        return self._stalled_at
