@@ -25,6 +25,7 @@ from bench import (
     sites,
     stock_calls,
     stores,
+    updates,
     wan,
     write_budget,
 )
@@ -40,6 +41,7 @@ BENCHMARKS: dict[str, Benchmark] = {
         # Calls and writes
         stock_calls.BENCHMARK,
         latency.BENCHMARK,
+        updates.BENCHMARK,
         stores.BENCHMARK,
         write_budget.BENCHMARK,
         # Many clients

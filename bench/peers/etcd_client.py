@@ -1,4 +1,4 @@
-"""The few calls of etcd's gRPC API that the benchmarks of joins and listings need, on grpc.aio."""
+"""The few calls of etcd's gRPC API that the benchmarks of joins, listings and updates need, on grpc.aio."""
 
 from __future__ import annotations
 
@@ -13,7 +13,8 @@ from google.protobuf import descriptor_pb2, message_factory, text_format
 _SCHEMA = """
 name: "etcd_subset.proto" syntax: "proto3"
 message_type { name: "KeyValue"
-  field { name: "key" number: 1 type: TYPE_BYTES } field { name: "value" number: 5 type: TYPE_BYTES } }
+  field { name: "key" number: 1 type: TYPE_BYTES } field { name: "value" number: 5 type: TYPE_BYTES }
+  field { name: "mod_revision" number: 3 type: TYPE_INT64 } }
 message_type { name: "Range"
   field { name: "key" number: 1 type: TYPE_BYTES } field { name: "range_end" number: 2 type: TYPE_BYTES }
   field { name: "serializable" number: 7 type: TYPE_BOOL } }
@@ -21,12 +22,18 @@ message_type { name: "RangeResponse" field { name: "kvs" number: 2 type_name: ".
 message_type { name: "Put"
   field { name: "key" number: 1 type: TYPE_BYTES } field { name: "value" number: 2 type: TYPE_BYTES } }
 message_type { name: "Operation" field { name: "put" number: 2 type_name: ".Put" } }
-message_type { name: "Txn" field { name: "success" number: 2 type_name: ".Operation" label: LABEL_REPEATED } }
+message_type { name: "Compare" field { name: "target" number: 2 type: TYPE_INT32 }
+  field { name: "key" number: 3 type: TYPE_BYTES } field { name: "mod_revision" number: 6 type: TYPE_INT64 } }
+message_type { name: "Txn" field { name: "compare" number: 1 type_name: ".Compare" label: LABEL_REPEATED }
+  field { name: "success" number: 2 type_name: ".Operation" label: LABEL_REPEATED } }
+message_type { name: "TxnResponse" field { name: "succeeded" number: 2 type: TYPE_BOOL } }
 message_type { name: "Watch" field { name: "create" number: 1 type_name: ".Range" } }
 """
 _TYPES: dict[str, Any] = message_factory.GetMessages([text_format.Parse(_SCHEMA, descriptor_pb2.FileDescriptorProto())])
 
 TIMEOUT = 60.0
+
+_COMPARE_MOD_REVISION = 2
 
 _OPTIONS = [
     ("grpc.enable_http_proxy", 0),
@@ -51,6 +58,16 @@ class EtcdClient:
         """Write at most 128 keys in one transaction."""
         puts = [{"put": {"key": key.encode(), "value": value.encode()}} for key, value in entries]
         await self._call("Txn", _TYPES["Txn"](success=puts))
+
+    async def update(self, key: str, value: str) -> None:
+        """Read a key, and replace its value in a transaction that requires the revision that was read."""
+        raw = await self._call("Range", _TYPES["Range"](key=key.encode(), serializable=True))
+        (pair,) = _TYPES["RangeResponse"].FromString(raw).kvs
+        compare = {"target": _COMPARE_MOD_REVISION, "key": pair.key, "mod_revision": pair.mod_revision}
+        put = {"put": {"key": pair.key, "value": value.encode()}}
+        raw = await self._call("Txn", _TYPES["Txn"](compare=[compare], success=[put]))
+        if not _TYPES["TxnResponse"].FromString(raw).succeeded:
+            raise RuntimeError(f"another client has changed {key}")
 
     async def read_prefix(self, prefix: str) -> dict[str, str]:
         """Return the keys that have a prefix."""

@@ -1,0 +1,106 @@
+"""The latency of one conditional update on an idle cluster of three nodes with disks, beside etcd's transaction.
+
+An update is a local read and a conditional write. The clusters run at once and take turns, so that a change in the
+machine's speed affects them alike. All of them are called with generated stubs on grpc.aio.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import contextlib
+import statistics
+import sys
+import tempfile
+import time
+from collections import defaultdict
+from collections.abc import Awaitable, Callable
+from functools import partial
+from pathlib import Path
+from typing import cast
+
+import grpc
+
+from bench.cluster import Cluster
+from bench.peers import programs, servers
+from bench.peers.etcd_client import EtcdClient
+from bench.results import Benchmark, Measurement, at_most
+from gossip_grpc.embedding.node import run_loop
+from gossip_grpc.gen.gossip.v1 import common_pb2, kv_pb2, kv_pb2_grpc
+
+DEFAULT, STRICT, ETCD = "default", "strict_conditions", "etcd"
+KEY = "record"
+
+PACES = {"50 a second": (0.02, 60), "one every 1.5 s": (1.5, 5)}
+"""The pause before each update, and the updates of one run. The longer pause outlasts a reserved range."""
+
+PLACES = ("at the deciding member", "at another node")
+
+Update = Callable[[], Awaitable[None]]
+
+
+async def _update(stub: kv_pb2_grpc.KeyValueServiceAsyncStub) -> None:
+    entry = (await stub.Get(kv_pb2.KeyValueServiceGetRequest(key=KEY))).entry
+    request = kv_pb2.KeyValueServiceApplyRequest()
+    request.conditions.add(key=KEY, dot=entry.dot)
+    request.puts.add(key=KEY).value.text = servers.VALUE
+    await stub.Apply(request, timeout=10)
+
+
+async def _start_nodes(stack: contextlib.AsyncExitStack, directory: Path, name: str) -> list[Update]:
+    """Start a cluster, and return an update at its deciding member and one at another node."""
+    settings = {"data_dir": directory / f"{name}-{{node_id}}", "strict_conditions": "on" if name == STRICT else "off"}
+    cluster = await stack.enter_async_context(Cluster(servers.NODES, settings))
+    deciding = (await cluster.statuses())[0].deciding_member
+    updates: list[Update] = []
+    for node in sorted(cluster.nodes, key=lambda node: node.node_id != deciding)[: len(PLACES)]:
+        channel = await stack.enter_async_context(grpc.aio.insecure_channel(node.client_address))
+        stub = cast("kv_pb2_grpc.KeyValueServiceAsyncStub", kv_pb2_grpc.KeyValueServiceStub(channel))
+        await stub.Put(kv_pb2.KeyValueServicePutRequest(key=KEY, value=common_pb2.Value(text=servers.VALUE)))
+        updates.append(partial(_update, stub))
+    await cluster.wait_converged()
+    return updates
+
+
+async def _measure_median(update: Update, pause: float, count: int) -> float:
+    seconds = []
+    for _ in range(count):
+        await asyncio.sleep(pause)
+        begun = time.perf_counter()
+        await update()
+        seconds.append(time.perf_counter() - begun)
+    return 1000 * statistics.median(seconds)
+
+
+async def _collect_medians(runs: int) -> dict[str, dict[str, list[float]]]:
+    medians: dict[str, dict[str, list[float]]] = defaultdict(lambda: defaultdict(list))
+    async with contextlib.AsyncExitStack() as stack:
+        directory = Path(stack.enter_context(tempfile.TemporaryDirectory(prefix="gossip-bench-")))
+        etcd = EtcdClient((await stack.enter_async_context(servers.etcd())).address)
+        stack.push_async_callback(etcd.close)
+        await etcd.put_many([(KEY, servers.VALUE)])
+        systems = {name: await _start_nodes(stack, directory, name) for name in (DEFAULT, STRICT)}
+        systems[ETCD] = [partial(etcd.update, KEY, servers.VALUE)]
+        for updates in systems.values():
+            for update in updates:
+                await _measure_median(update, 0.02, 10)  # connects, and forms the broadcast trees
+        for pace, (pause, count) in list(PACES.items()) * runs:
+            for name, updates in systems.items():
+                for place, update in zip(PLACES, updates, strict=False):
+                    medians[f"{pace}, {place}"][name].append(await _measure_median(update, pause, count))
+    return medians
+
+
+def run(runs: int) -> list[Measurement]:
+    try:
+        medians = run_loop(_collect_medians(runs))
+    except programs.Missing as missing:
+        print(f"updates is skipped: {missing}", file=sys.stderr)
+        return []
+    lines = [Measurement(case, "ms", values, who=name) for case in medians for name, values in medians[case].items()]
+    for case, values in medians.items():
+        ratios = [strict / default for strict, default in zip(values[STRICT], values[DEFAULT], strict=True)]
+        lines.append(Measurement(f"{case}: ratio", "x default", ratios, at_most(2), who=STRICT))
+    return lines
+
+
+BENCHMARK = Benchmark("updates", "a conditional update with and without strict_conditions, beside etcd", run)
