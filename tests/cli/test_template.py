@@ -19,8 +19,8 @@ from types import SimpleNamespace
 import pytest
 
 from gossip_grpc import Node
-from gossip_grpc.cli import template
-from gossip_grpc.cli.template import OutputFile, TemplateError
+from gossip_grpc.cli.template_output import COMMAND_TIMEOUT, OutputFile
+from gossip_grpc.cli.template_rendering import TemplateError
 from tests.integrations.test_xds_clients import ROOT, require_tools
 from tests.nodes import config, until, wait_until
 from tests.ports import closed_port
@@ -215,7 +215,7 @@ def test_a_hung_command_is_killed_with_its_children(
 
     def now() -> float:
         """A fake clock that starts at 0, and jumps to the timeout once the command has started its child."""
-        return template.COMMAND_TIMEOUT if next(asked) and content(started).endswith("\n") else 0.0
+        return COMMAND_TIMEOUT if next(asked) and content(started).endswith("\n") else 0.0
 
     monkeypatch.setattr("gossip_grpc.runtime.commands.time", SimpleNamespace(monotonic=now, sleep=time.sleep))
     command = f"sh -c 'sleep 600 & echo $! > {started}; wait'"

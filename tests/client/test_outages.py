@@ -15,7 +15,7 @@ from typing import Any
 import pytest
 
 from gossip_grpc import AsyncClient, Client, DeadlineError, KeyNotFoundError, Node, UnavailableError
-from gossip_grpc.cli.template import TemplateSources
+from gossip_grpc.cli.template_sources import TemplateSources
 from gossip_grpc.client import Session
 from gossip_grpc.client.streaming import mirror_cache
 from gossip_grpc.client.transport import breaker, node_choice, probes, session_moves

@@ -15,7 +15,7 @@ from typing import Any
 import pytest
 
 from gossip_grpc import AsyncClient, Client, ClusterKeyFile, DeadlineError, Node, UnavailableError
-from gossip_grpc.cli.template import _find_failover_delay
+from gossip_grpc.cli.template_sources import _find_failover_delay
 from gossip_grpc.client.transport import chooser, failover, loop_pool, node_choice, pool, probes, stream_moves
 from gossip_grpc.client.transport.blocking_pool import BlockingPool
 from gossip_grpc.client.transport.node_state import Report

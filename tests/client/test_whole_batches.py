@@ -171,7 +171,7 @@ def test_a_batch_callback_is_checked_before_the_mirror_starts() -> None:
 
 WITH_LATE_WATCH = """
 import sys, time
-from gossip_grpc.cli import main, template
+from gossip_grpc.cli import main, template_sources
 from gossip_grpc.client.streaming.mirror_contents import BatchCollector
 
 def add_late(collector, event, add=BatchCollector.add_event):
@@ -180,7 +180,7 @@ def add_late(collector, event, add=BatchCollector.add_event):
     return add(collector, event)
 
 BatchCollector.add_event = add_late
-template.BATCH_SKEW *= 10
+template_sources.BATCH_SKEW *= 10
 del sys.argv[1:4]  # python -m gossip_grpc
 main()
 """

@@ -111,7 +111,7 @@ ELSEWHERE = {
     "cli/disk.py": "the backup that it writes",
     "cli/backup_keys.py": "its copy of a backup",
     "cli/bulk.py": "entries, read by `input_files.read_lines`",
-    "cli/template.py": "what it has written itself",
+    "cli/template_output.py": "what it has written itself",
     "client/streaming/mirror_cache.py": "the cache file that it has written itself",
     "client/transport/pipeline.py": "streams",
     "runtime/srv_lookup.py": "/etc/resolv.conf",

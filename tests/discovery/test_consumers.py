@@ -14,7 +14,7 @@ import pytest
 from dnslib import RCODE
 
 from gossip_grpc import AsyncClient, BlockingNode, Client, Node, UnavailableError
-from gossip_grpc.cli.template import TemplateSources, _describe_watch, _TemplateSource
+from gossip_grpc.cli.template_sources import TemplateSources, _describe_watch, _TemplateSource
 from gossip_grpc.client import Check
 from gossip_grpc.client.operations import instance_lists as assembly
 from gossip_grpc.client.operations.discovery import watch_service
