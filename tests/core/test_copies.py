@@ -1,5 +1,7 @@
 """Waits for copies, retirements and the counts of unconfirmed writes, on simulated nodes."""
 
+from random import Random
+
 import pytest
 
 from gossip_grpc.core.copies import unconfirmed
@@ -158,6 +160,42 @@ def test_the_last_copy_is_counted_until_a_remaining_member_has_it():
     assert count_at_node(world, "n2") == 0
 
 
+def test_a_departure_that_was_confirmed_does_not_count_again_after_a_restart():
+    world = simulate("cluster 3\nat 2s write n2 c1\nat 5s retire n1 5s\nat 15s crash n3 disk", 30)
+    engine = world.hosts["n2"].engine
+    restarted = unconfirmed.UnconfirmedCounts(engine, Random(1), has_disk=True)
+    assert restarted.count_only_at_node(world.now).writes == 0
+
+
+def test_a_site_counts_its_writes_again_when_the_site_that_confirmed_them_retires():
+    text = """cluster 3 profile=wan
+        site office n1
+        site shop n2
+        site offline n3
+        path shop office latency=5ms
+        path offline office latency=5ms
+        at 10s crash n3 disk
+        at 12s write n1 c1
+        at 12s write n2 c1
+        at 40s retire n2 20s
+        at 50s restart n3
+        at 60s crash n3 disk"""
+    world, counts = simulate(text, 0), []
+    for time in (39, 49, 90):
+        world.run_until(time)
+        counts.append(world.copies.find_driver("n1").counts.count_only_at_site(world.now).writes)
+    assert counts == [0, 2, 0]
+
+
+def test_a_lone_daemon_needs_no_copies_after_its_worker_has_left():
+    world = simulate("cluster 1\nat 12s join n2 non-voter\nat 15s write n1 c1\nat 20s leave n2", 19)
+    counts = world.copies.find_driver("n1").counts
+    assert not counts.is_alone_again()
+    world.run_until(25)
+    assert counts.is_alone_again()
+    assert counts.count_only_at_node(world.now) is None
+
+
 def test_a_forgotten_member_no_longer_holds_copies():
     world = simulate("cluster 3\nat 1s crash n3\nat 2s write n2 c1\nat 10s crash n1", 40)
     assert count_at_node(world, "n2") == 0
@@ -181,14 +219,14 @@ def test_a_node_with_a_disk_warns_if_it_stops_with_the_last_copy_beside_a_dead_m
 
 def test_every_node_of_a_site_learns_what_the_other_site_has(monkeypatch):
     monkeypatch.setattr(unconfirmed, "REMOTE_QUERY_AGE", 3.0)
-    world = simulate(f"{SITES}at 100s down branch office\nat 101s write n4 c1\nat 110s up branch office", 109)
+    world = simulate(f"{SITES}at 60s down branch office\nat 61s write n4 c1\nat 70s up branch office", 69)
 
     def count():
         drivers = map(world.copies.find_driver, ("n2", "n3", "n4"))
         return [driver.counts.count_only_at_site(driver.now).writes for driver in drivers]
 
     assert count() == [1, 1, 1]
-    world.run_until(160)
+    world.run_until(100)
     assert count() == [0, 0, 0]
 
 

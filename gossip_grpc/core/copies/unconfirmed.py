@@ -4,13 +4,14 @@ sync/confirmations.py collects the evidence of anti-entropy. This module decides
 to ask for the evidence that this node does not see.
 
 A member that departs takes its copies with it, and may have handed its own writes to this node. So after a departure,
-all data counts as unconfirmed whenever no other member is alive, until a remaining member has confirmed it.
+earlier confirmations do not count whenever no other member is alive, until a remaining member has confirmed that
+departure's writes. The same holds for a site, after a member of another site has left.
 """
 
 from __future__ import annotations
 
 import random
-from collections.abc import Iterator
+from collections.abc import Callable, Iterator
 from typing import NamedTuple
 
 from gossip_grpc.core.crdt.members import member_of
@@ -49,6 +50,7 @@ class UnconfirmedCounts:
         self._rng = rng
         self._has_disk = has_disk
         self._members: dict[str, tuple[Origin, bool]] = {}  # at the last count, each with whether it had left
+        self._has_remote_leave = False  # whether a leave record from another site is at no remaining other site
         self._departed_at = 0.0
         self.checked_version = -1
 
@@ -65,7 +67,9 @@ class UnconfirmedCounts:
         gateways = [] if self._list_remote_links() else self._list_gateways()
         if gateways and not any(map(self._reports_progress, gateways)):
             return None
-        return self._confirmations.count_only_at_site(now, is_quick=is_quick)
+        self._record_departures(now)
+        last_copy = self._count_if_none_is_alive(self._membership.is_remote, now) if self._has_remote_leave else None
+        return last_copy or self._confirmations.count_only_at_site(now, is_quick=is_quick)
 
     def is_alone_again(self) -> bool:
         """Whether a node without seeds has only had members that have left, as jobs do that join a lone daemon."""
@@ -95,9 +99,15 @@ class UnconfirmedCounts:
         self._record_departures(now)
         if not self._confirmations.orphaned or self._needs_no_copies():
             return None
-        if any(self._membership.status(name) is MemberState.ALIVE for name in self._members):
+        return self._count_if_none_is_alive(lambda _: True, now)
+
+    def _count_if_none_is_alive(self, is_holder: Callable[[str], bool], now: float) -> Unconfirmed | None:
+        """Count all writes, apart from those that the remaining holders have made themselves."""
+        holders = [name for name, (_, has_left) in self._members.items() if not has_left and is_holder(name)]
+        if any(self._membership.status(name) is MemberState.ALIVE for name in holders):
             return None
-        return Unconfirmed(self._confirmations.count_all_writes(), now - self._departed_at)
+        count = self._confirmations.count_all_writes({self._members[name][0] for name in holders})
+        return Unconfirmed(count, now - self._departed_at)
 
     def _count_own_writes(self, now: float, *, is_quick: bool = False) -> Unconfirmed | None:
         return None if self._needs_no_copies() else self._confirmations.count_only_at_node(now, is_quick=is_quick)
@@ -132,6 +142,11 @@ class UnconfirmedCounts:
         for origin in departed:
             self._confirmations.record_departure(origin)
             self._departed_at = now
+        confirmed = self._confirmations.by_other_site.sequences
+        self._has_remote_leave = any(
+            has_left and membership.is_remote(name) and confirmed.get(origin, 0) < store.coverage.sequence(origin)
+            for name, (origin, has_left) in self._members.items()
+        )
 
     # Evidence from other members
 
@@ -144,10 +159,11 @@ class UnconfirmedCounts:
         # Counting also notes the oldest write, before a later one replaces its record.
         at_node = self._count_own_writes(now) or Unconfirmed()
         at_site = self.count_only_at_site(now, is_quick=False) or Unconfirmed()
-        self.checked_version = -1 if at_node.writes or at_site.writes else store.version
-        if not (at_site.writes and (name := self._select_informant(at_site.age))):
+        needs_evidence = at_site.writes > 0 or self._has_remote_leave
+        self.checked_version = -1 if at_node.writes or needs_evidence or self._confirmations.orphaned else store.version
+        if not (needs_evidence and (name := self._select_informant(at_site.age))):
             return None
-        origins = self._confirmations.list_site_origins()
+        origins = self._confirmations.list_site_origins(with_departed=True)
         return ProgressQuery(name, tuple(Dot(origin, store.coverage.highest_sequence(origin)) for origin in origins))
 
     def _select_informant(self, age: float) -> str:

@@ -7,7 +7,7 @@ too many unconfirmed writes.
 
 from __future__ import annotations
 
-from collections.abc import Iterable
+from collections.abc import Container, Iterable
 from typing import NamedTuple
 
 from gossip_grpc.common.session_tokens import WALL_TIME_CLOCKS
@@ -91,7 +91,7 @@ class Confirmations:
     """The confirmations of one node.
 
     Attributes:
-        by_other_node: for this node's own writes.
+        by_other_node: for this node's own writes, and those of departed members.
         by_other_site: for all writes. Only the ends of bridges see the evidence, and tell their site on request.
         orphaned: how far this node held the writes of departed members, and its own, at their departure. Empty once a
             remaining member has confirmed those.
@@ -112,6 +112,7 @@ class Confirmations:
             return
         self.by_other_node.confirm([(store.origin, theirs.sequence(store.origin))])
         if self.orphaned and all(theirs.sequence(origin) >= last for origin, last in self.orphaned.items()):
+            self.by_other_node.confirm(self.orphaned.items())
             self.orphaned = {}
         is_agreement = theirs is store.coverage
         # The hub of many idle sites gets hundreds of equal heartbeats a second.
@@ -119,12 +120,17 @@ class Confirmations:
             return
         if is_agreement:
             self._agreed_version = store.version
-        self.by_other_site.confirm(_find_confirmed_end(store.coverage, theirs, one) for one in self.list_site_origins())
+        origins = self.list_site_origins(with_departed=True)
+        self.by_other_site.confirm(_find_confirmed_end(store.coverage, theirs, one) for one in origins)
 
-    def list_site_origins(self) -> list[Origin]:
-        """The recent writers that are not known to be at another site."""
+    def list_site_origins(self, *, with_departed: bool = False) -> list[Origin]:
+        """The recent writers that are not known to be at another site, and optionally those that have left one."""
+        membership = self._membership
         return sorted(
-            one for one in self._store.coverage.recent_origins() if not self._membership.is_remote(one.node_id)
+            one
+            for one in self._store.coverage.recent_origins()
+            if not membership.is_remote(one.node_id)
+            or (with_departed and membership.status(one.node_id) is MemberState.LEFT)
         )
 
     def count_only_at_node(self, now: float, *, is_quick: bool = False) -> Unconfirmed:
@@ -132,20 +138,22 @@ class Confirmations:
         return self.by_other_node.count_unconfirmed([self._store.origin], now, is_quick=is_quick)
 
     def record_departure(self, departed: Origin) -> None:
-        """Record that a member's copies may be gone."""
+        """Record that a member's copies may be gone, unless an earlier run has found other copies since."""
+        if self.by_other_node.sequences.get(departed, -1) >= self._store.coverage.sequence(departed):
+            return
         for origin in (departed, self._store.origin):
             self.orphaned.pop(origin, None)
             self.orphaned[origin] = self._store.coverage.sequence(origin)
         while len(self.orphaned) > MAX_RECENT_ORIGINS:
             del self.orphaned[next(iter(self.orphaned))]
 
-    def count_all_writes(self) -> int:
-        """Count the client writes of all origins, confirmed or not. A large store gets the lower of two bounds."""
+    def count_all_writes(self, excluded: Container[Origin] = ()) -> int:
+        """Count the client writes of all other origins, confirmed or not. A large store gets an upper bound."""
         store, usage = self._store, self._store.usage.by_type()
         if sum(one.records for one in usage.values()) > MAX_QUICKLY_EXAMINED_RECORDS:
             with_tombstones = sum(usage[one].records for one in (DataType.KEYS, DataType.COUNTERS, DataType.SETS))
             return min(store.live_count, with_tombstones)
-        records = store.records(batched=True)
+        records = (record for record in store.records(batched=True) if record.origin not in excluded)
         return sum(not one.is_tombstone and one.kind not in SYSTEM_KINDS and _is_client_write(one) for one in records)
 
     def count_only_at_site(self, now: float, *, is_quick: bool = False) -> Unconfirmed:
