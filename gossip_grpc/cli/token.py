@@ -87,7 +87,7 @@ def new(
     tags and take backups.
 
     Examples:
-      gossip-grpc token new --role write --name web --service web --kv flags/ > web.token
+      gossip-grpc token new --role write --service web --kv flags/ > web.token
       gossip-grpc node --cluster-key-file cluster.key --access-file access.toml
       gossip-grpc kv put flags/banner on --token-file web.token
       gossip-grpc token new --kubernetes gossip-grpc --role read --name ops

@@ -6,6 +6,8 @@ security:
   tokens: true
 
 settings:
+  # A node without a majority rejects conditional writes, so that a partition cannot erase them.
+  strict_conditions: true
   # Keep the earlier values of all keys, so that `gossip-grpc kv restore` can undo a mistake. A deleted value stays readable
   # meanwhile, so list other prefixes here if you store secrets.
   history_prefixes: "*"
