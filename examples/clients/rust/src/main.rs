@@ -1,8 +1,8 @@
-//! An HTTP service that registers itself, follows its flags and peers, counts its visits, and answers a query.
+//! An HTTP service that registers itself, follows its flags and peers, counts and records its visits, and answers a query.
 use std::sync::{LazyLock, Mutex};
 use std::{collections::HashMap, collections::HashSet, time::Duration};
 
-use axum::{Router, http::StatusCode, routing::get};
+use axum::{Router, http::StatusCode, http::Uri, routing::get};
 use gossip::{cluster_service_client::*, counter_service_client::*, discovery_service_client::*};
 use gossip::{key_value_service_client::*, query_service_client::*, value::Kind, *};
 use tokio::time::{Instant, sleep, timeout};
@@ -139,8 +139,44 @@ async fn follow_peers(mut client: DiscoveryServiceClient<Channel>) -> Outcome {
     Ok(())
 }
 
+/// A conditional update: it writes only if the entry is still the one that it has read, and otherwise starts again.
+async fn record_visit(path: &str) -> Result<(), tonic::Status> {
+    let key = || "shop/last-visits".to_string();
+    loop {
+        let mut kv = KeyValueServiceClient::new(CURRENT.lock().unwrap().clone());
+        let entry = match kv.get(with_headers(KeyValueServiceGetRequest { key: key(), ..Default::default() })).await {
+            Err(error) if reason(&error) == "KEY_NOT_FOUND" => Entry::default(),
+            response => response?.into_inner().entry.unwrap_or_default(),
+        };
+        let old = if let Some(Kind::Text(text)) = entry.value.and_then(|value| value.kind) { text } else { "".into() };
+        let paths: Vec<_> = old.split_whitespace().chain([path]).collect();
+        let value = Some(Value { kind: Some(Kind::Text(paths[paths.len().saturating_sub(10)..].join(" ") + " ")) });
+        let expected = Some(entry.dot.map_or(condition::Expected::Absent(true), condition::Expected::Dot));
+        let request = KeyValueServiceApplyRequest {
+            conditions: vec![Condition { key: key(), expected }],
+            puts: vec![ApplyPut { key: key(), value, ..Default::default() }],
+            ..Default::default()
+        };
+        match kv.apply(with_headers(request)).await {
+            // Nothing was written. After OUTCOME_UNKNOWN or a lost response, a retry could apply the change twice.
+            Err(error) if ["CONDITION_FAILED", "MEMBER_UNREACHABLE", "NO_MAJORITY"].contains(&reason(&error)) => {
+                sleep(Duration::from_millis(fastrand::u64(..100))).await
+            }
+            response => return response.map(drop),
+        }
+    }
+}
+
+fn time_out<T>(_: tokio::time::error::Elapsed) -> Result<T, tonic::Status> {
+    Err(tonic::Status::deadline_exceeded("timeout"))
+}
+
+fn reason(error: &tonic::Status) -> &str {
+    error.metadata().get("gossip-reason").and_then(|reason| reason.to_str().ok()).unwrap_or_default()
+}
+
 /// All attempts have the same request ID, so the visit counts once. Retries outlast a failover, but not an outage.
-async fn serve_visit() -> (StatusCode, String) {
+async fn serve_visit(uri: Uri) -> (StatusCode, String) {
     let Some(banner) = FLAGS.lock().unwrap().as_ref().map(|flags| flags.get("flags/banner").cloned()) else {
         return (StatusCode::SERVICE_UNAVAILABLE, "the flags are not loaded yet\n".into());
     };
@@ -148,14 +184,17 @@ async fn serve_visit() -> (StatusCode, String) {
     let request = CounterServiceAddRequest { key: "visits".into(), amount: 1, request_id, ..Default::default() };
     let counters = || CounterServiceClient::new(CURRENT.lock().unwrap().clone());
     let attempt = || with_headers(request.clone());
-    let timed_out = |_| Err(tonic::Status::deadline_exceeded("timeout"));
-    while let Err(error) = timeout(5 * SECOND, counters().add(attempt())).await.unwrap_or_else(timed_out) {
-        let is_rejected = error.code() != tonic::Code::Unavailable && error.metadata().contains_key("gossip-reason");
+    while let Err(error) = timeout(5 * SECOND, counters().add(attempt())).await.unwrap_or_else(time_out) {
+        let is_rejected = error.code() != tonic::Code::Unavailable && !reason(&error).is_empty();
         let is_outage = DISCONNECTED_AT.lock().unwrap().is_some_and(|since| since.elapsed() > 10 * SECOND);
         if is_rejected || is_outage || Instant::now() > deadline {
             return (StatusCode::SERVICE_UNAVAILABLE, format!("{error}\n"));
         }
         sleep(SECOND / 5).await;
+    }
+    // The visit has been counted, so the page is served even if it cannot be recorded.
+    if let Err(error) = timeout(5 * SECOND, record_visit(uri.path())).await.unwrap_or_else(time_out) {
+        eprintln!("the visit may not be recorded: {error}");
     }
     (StatusCode::OK, format!("banner={} peers={}\n", banner.unwrap_or_default(), PEERS.lock().unwrap().join(",")))
 }
@@ -165,7 +204,7 @@ async fn main() -> Outcome {
     LazyLock::force(&CURRENT);
     let (address, port) = (env("POD_IP", "127.0.0.1"), env("PORT", "8080").parse::<u16>()?);
     let listener = TcpListener::bind((address.as_str(), port)).await?;
-    tokio::spawn(axum::serve(listener, Router::new().route("/", get(serve_visit))).into_future());
+    tokio::spawn(axum::serve(listener, Router::new().fallback(get(serve_visit))).into_future());
     let (service, holder, zone) = ("shop".into(), CLIENT_ID.to_string(), env("GOSSIP_ZONE", ""));
     let registration = Registration { service, address, port: port.into(), holder, zone, ..Default::default() };
     let (mut tasks, mut wait) = (JoinSet::new(), 5 * SECOND);
