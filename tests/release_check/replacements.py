@@ -38,6 +38,8 @@ INTERNAL_RECORDS = {
 """The limits storage no longer writes a record for each window length."""
 
 RENAMED_INTERNALS = {
+    "template.COMMAND_TIMEOUT": "__import__('sys').modules['gossip_grpc.cli.template_output'].COMMAND_TIMEOUT",
+    "pick_lost(balancer, _avoided)": "pick_lost(balancer)",
     "client.clients.Targets": "client.base.Targets",
     "integrations.host import holder": "limiter.host import holder",
     "client.limiter import ledger, reporter": "limiter.node import ledger, reporter",

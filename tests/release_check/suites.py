@@ -159,10 +159,26 @@ CHANGED_BEHAVIOUR = (
 OUTSIDE_THE_POLICY = (
     Difference(
         "0.8.0",
+        "The test depends on the channel's own retries, with their subchannels and turns. gRPC now retries",
+        """a_retry_policy_keeps_the_balancing a_retry_avoids_the_failed_instance a_retry_that_is_refused_with_goaway
+        a_retry_that_loses_its_connection""",
+    ),
+    Difference(
+        "0.8.0",
+        "The test expects invalid metadata to fail a waiting future later. It raises at once, as on a plain channel",
+        "a_waiting_future_keeps_its_request",
+    ),
+    Difference(
+        "0.8.0",
+        "The server asks for a retry after a millisecond, with which the retries of grpcio 1.86 hang",
+        "retries_end_where_those_of_grpc_do?pushback",
+    ),
+    Difference(
+        "0.8.0",
         "The test expects that the node supports peer protocol 5, that of 0.2.0",
         "a_bad_argument_is_named_and_nothing_is_written",
     ),
-    Difference("0.7.0", "The test compares the old chart with the new package's version", "the_chart_knows"),
+    Difference("0.8.0", "The test compares the old chart with the new package's version", "the_chart_knows"),
     Difference(
         "0.5.0",
         "The test counts the entries of internal snapshot chunks, which small sets now share",
@@ -184,7 +200,7 @@ OUTSIDE_THE_POLICY = (
         "the_reset_time_follows_the_clock",
     ),
     Difference(
-        "0.7.0",
+        "0.8.0",
         "The test expects that no setting, flag or method is ever added, nor a command with a hyphen",
         """the_table_of_bad_values the_documentation_names_every_setting both_clients_have_the_same
         only_settings_with_a_flag the_help_lists_each_command_once""",

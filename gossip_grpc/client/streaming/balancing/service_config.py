@@ -17,7 +17,8 @@ DEFAULT_RETRY_BUFFER_BYTES = 256 * 1024
 
 _SERVICE_CONFIG, _POLICY_NAME, _AUTHORITY = "grpc.service_config", "grpc.lb_policy_name", "grpc.default_authority"
 
-_MIN_BACKOFF = 0.001
+MIN_BACKOFF = 0.025
+"""Seconds before a retry. With a millisecond, most retries of grpcio 1.86 hang (grpc/grpc#41036)."""
 
 _CODE_NAMES = {key: code.name for code in grpc.StatusCode for key in (code.name, code.value[0])}
 
@@ -120,7 +121,7 @@ def _normalize_retries(policy: dict[str, Any]) -> dict[str, Any] | None:
     """Return a retry policy in the strict form that gRPC accepts, or None if the policy never retries."""
     codes = [_CODE_NAMES[code] for code in policy["retryableStatusCodes"]]
     backoffs = {
-        name: f"{max(_parse_duration(policy[name]), _MIN_BACKOFF):.9f}s" for name in ("initialBackoff", "maxBackoff")
+        name: f"{max(_parse_duration(policy[name]), MIN_BACKOFF):.9f}s" for name in ("initialBackoff", "maxBackoff")
     }
     attempts = int(policy["maxAttempts"])
     if not codes or attempts < 2:
