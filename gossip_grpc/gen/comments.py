@@ -1298,6 +1298,7 @@ COMMENTS: dict[str, dict[tuple[int, ...], str]] = {
         (4, 28, 2, 4): " The responder's voters, if the request had others.\n",
         (4, 28, 2, 5): ' Whether the responder is ready, and has a disk that works. Version 0.7.0 also sets it without a disk.\n',
         (4, 28, 2, 6): ' Seconds for which the cluster has been up, as far as the responder knows: since the responder, or a member that it\n has probed, first came in sync. 0 if it knows of no such time. Absent from version 0.7.0 and older.\n',
+        (4, 28, 2, 7): ' Whether the responder has an HTTP port that the machines of other members can reach. Absent without a disk, and\n from version 0.8.0 and older.\n',
         (4, 29): ' A batch of frames, in order, from the node that opened the link.\n',
         (4, 29, 2, 0): ' The frames.\n',
         (4, 30): ' A batch of frames, in order, from the node that accepted the link.\n',

@@ -7,6 +7,7 @@ import json
 import sqlite3
 import threading
 from contextlib import asynccontextmanager, contextmanager
+from tempfile import TemporaryDirectory
 from unittest.mock import Mock, patch
 
 import grpc.aio
@@ -182,6 +183,21 @@ async def test_writes_that_time_out_at_a_hung_disk_stop_no_reads_of_a_fail_fast_
         with pytest.raises(UnavailableError, match="was not sent"):
             await client.kv.put("key", "1")
         assert (await client.kv.get("flag", timeout=DEADLINE)).value == "on"
+
+
+@pytest.mark.parametrize("other_http", ["127.0.0.1:0", ""])
+async def test_a_node_that_serves_only_http_leaves_its_balancer_if_another_one_serves_http(tmp_path, other_http):
+    def without_grpc(name, *seeds, **settings):
+        return config(name, *seeds, data_dir=str(tmp_path / name), client_listen=f"unix:{sockets}/{name}", **settings)
+
+    with TemporaryDirectory() as sockets:  # a short path
+        async with Node(without_grpc("a")) as a, Node(without_grpc("b", a, http_listen=other_http)) as b:
+            await agree(a, b)
+            members = a.driver.members
+            with broken_disk(a, "full"), patch.object(members, "call_address", wraps=members.call_address) as probes:
+                await a.kv.put("a", "1", durability="memory")
+                await until(lambda: a.running.disk.problem and probes.call_count > 3)
+                assert (await ask(a.http_address, "/readyz")).status == (503 if other_http else 200)
 
 
 async def test_a_new_client_reads_at_a_hung_disk_and_writes_at_its_next_address(tmp_path):

@@ -15,6 +15,7 @@ import asyncio
 import random
 from collections.abc import Callable
 
+from gossip_grpc.config import addresses
 from gossip_grpc.core.crdt.members import member_of
 from gossip_grpc.core.replica.compatibility import is_non_voter
 from gossip_grpc.errors import LocalError, Reason
@@ -46,10 +47,11 @@ class DiskMonitor:
         on_change: called when `problem` or `should_drain` has changed.
     """
 
-    def __init__(self, driver: Driver, storage: Storage | None) -> None:
+    def __init__(self, driver: Driver, storage: Storage | None, http_listen: str) -> None:
         self.on_change: list[Callable[[], None]] = []
         self._driver = driver
         self._storage = storage
+        self._http_listen = http_listen
         self._operation: DiskOperation | None = None  # in progress at the last check
         self._stalled_seconds = 0.0  # of that operation
         self._writable_peers: list[str] = []
@@ -63,6 +65,14 @@ class DiskMonitor:
     def has_disk(self) -> bool:
         """Whether the node has a data directory."""
         return self._storage is not None
+
+    @property
+    def serves_http(self) -> bool:
+        """Whether the node has an HTTP port that the machines of other members can reach."""
+        own = self._driver.engine.view.membership.own_member()
+        if own is None or not self._http_listen:
+            return False
+        return not addresses.parse(self._http_listen).is_loopback or addresses.parse(own.peer_address).is_loopback
 
     @property
     def problem(self) -> str:
@@ -135,16 +145,18 @@ class DiskMonitor:
         return [name for name, accepts_writes in zip(names, results, strict=True) if accepts_writes]
 
     def _is_substitute(self, name: str) -> bool:
-        """Whether a member has this node's site and role, and both serve the clients of other machines."""
+        """Whether a member has this node's site and role, and may serve the same clients of other machines."""
         membership = self._driver.engine.view.membership
         own, info = membership.own_member(), membership.member_info(name)
         if own is None or info is None or membership.is_remote(name):
             return False
         other = member_of(info.record)
-        return is_non_voter(other) == is_non_voter(own) and bool(own.client_address and other.client_address)
+        may_share_clients = bool(other.client_address) if own.client_address else self.serves_http
+        return is_non_voter(other) == is_non_voter(own) and may_share_clients
 
     async def _accepts_writes(self, name: str) -> bool:
-        if (address := self._driver.engine.view.membership.address(name)) is None:
+        membership = self._driver.engine.view.membership
+        if (address := membership.address(name)) is None or (own := membership.own_member()) is None:
             return False
         request, deadline = peer_pb2.ProbeRequest(target_node_id=name), self._driver.now() + PEER_PROBE_TIMEOUT
         try:
@@ -153,4 +165,6 @@ class DiskMonitor:
             )
         except MemberCallError:
             return False
-        return response.accepts_writes
+        # A member record has no HTTP address. A member of 0.8.0 does not report one either, and is assumed to be alike.
+        lacks_http = response.HasField("serves_http") and not response.serves_http
+        return response.accepts_writes and (bool(own.client_address) or not lacks_http)

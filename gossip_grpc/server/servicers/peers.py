@@ -75,6 +75,7 @@ class PeerServicer(peer_pb2_grpc.PeerServiceServicer):
         found.unix_microseconds = time.time_ns() // 1000
         if self._disk is not None and self._disk.has_disk:
             found.accepts_writes = driver.engine.ready and not driver.engine.leaving and not self._disk.problem
+            found.serves_http = self._disk.serves_http
         return found
 
     async def Query(self, request: peer_pb2.QueryRequest, context: Any) -> peer_pb2.QueryResponse:

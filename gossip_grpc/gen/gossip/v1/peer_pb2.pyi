@@ -1676,6 +1676,7 @@ class ProbeResponse(google.protobuf.message.Message):
     VOTERS_FIELD_NUMBER: builtins.int
     ACCEPTS_WRITES_FIELD_NUMBER: builtins.int
     CLUSTER_UPTIME_SECONDS_FIELD_NUMBER: builtins.int
+    SERVES_HTTP_FIELD_NUMBER: builtins.int
     reached: builtins.bool
     """Whether the receiver is the target, or got a response from the target."""
     unix_microseconds: builtins.int
@@ -1690,6 +1691,10 @@ class ProbeResponse(google.protobuf.message.Message):
     cluster_uptime_seconds: builtins.float
     """Seconds for which the cluster has been up, as far as the responder knows: since the responder, or a member that it
     has probed, first came in sync. 0 if it knows of no such time. Absent from version 0.7.0 and older.
+    """
+    serves_http: builtins.bool
+    """Whether the responder has an HTTP port that the machines of other members can reach. Absent without a disk, and
+    from version 0.8.0 and older.
     """
     @property
     def sender(self) -> global___Sender:
@@ -1709,13 +1714,16 @@ class ProbeResponse(google.protobuf.message.Message):
         voters: collections.abc.Iterable[global___VoterSet] | None = ...,
         accepts_writes: builtins.bool = ...,
         cluster_uptime_seconds: builtins.float | None = ...,
+        serves_http: builtins.bool | None = ...,
     ) -> None: ...
-    def HasField(self, field_name: typing.Literal["_cluster_uptime_seconds", b"_cluster_uptime_seconds", "_in_sync_seconds", b"_in_sync_seconds", "cluster_uptime_seconds", b"cluster_uptime_seconds", "in_sync_seconds", b"in_sync_seconds", "sender", b"sender"]) -> builtins.bool: ...
-    def ClearField(self, field_name: typing.Literal["_cluster_uptime_seconds", b"_cluster_uptime_seconds", "_in_sync_seconds", b"_in_sync_seconds", "accepts_writes", b"accepts_writes", "cluster_uptime_seconds", b"cluster_uptime_seconds", "in_sync_seconds", b"in_sync_seconds", "reached", b"reached", "sender", b"sender", "unix_microseconds", b"unix_microseconds", "voters", b"voters"]) -> None: ...
+    def HasField(self, field_name: typing.Literal["_cluster_uptime_seconds", b"_cluster_uptime_seconds", "_in_sync_seconds", b"_in_sync_seconds", "_serves_http", b"_serves_http", "cluster_uptime_seconds", b"cluster_uptime_seconds", "in_sync_seconds", b"in_sync_seconds", "sender", b"sender", "serves_http", b"serves_http"]) -> builtins.bool: ...
+    def ClearField(self, field_name: typing.Literal["_cluster_uptime_seconds", b"_cluster_uptime_seconds", "_in_sync_seconds", b"_in_sync_seconds", "_serves_http", b"_serves_http", "accepts_writes", b"accepts_writes", "cluster_uptime_seconds", b"cluster_uptime_seconds", "in_sync_seconds", b"in_sync_seconds", "reached", b"reached", "sender", b"sender", "serves_http", b"serves_http", "unix_microseconds", b"unix_microseconds", "voters", b"voters"]) -> None: ...
     @typing.overload
     def WhichOneof(self, oneof_group: typing.Literal["_cluster_uptime_seconds", b"_cluster_uptime_seconds"]) -> typing.Literal["cluster_uptime_seconds"] | None: ...
     @typing.overload
     def WhichOneof(self, oneof_group: typing.Literal["_in_sync_seconds", b"_in_sync_seconds"]) -> typing.Literal["in_sync_seconds"] | None: ...
+    @typing.overload
+    def WhichOneof(self, oneof_group: typing.Literal["_serves_http", b"_serves_http"]) -> typing.Literal["serves_http"] | None: ...
 
 global___ProbeResponse = ProbeResponse
 
