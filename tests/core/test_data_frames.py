@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from gossip_grpc.core.engine import CONTACT_RESOLUTION
+from gossip_grpc.core.handlers.links import CONTACT_RESOLUTION
 from gossip_grpc.core.messages import Records
 from gossip_grpc.core.model.records import Record
 from tests.core.test_engine import grown

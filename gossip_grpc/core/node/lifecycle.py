@@ -25,6 +25,7 @@ from gossip_grpc.core.messages import (
     Outbox,
     ProbeReply,
     ProbeRequest,
+    Rejecter,
     Renewed,
     Stage,
     StepDown,
@@ -38,6 +39,9 @@ from gossip_grpc.core.node.write_order import WriteOrder
 from gossip_grpc.core.replica.compatibility import is_branch
 from gossip_grpc.core.replica.store import Store
 from gossip_grpc.errors import NotReadyError
+
+REJECTED_EVENT = "this node is refused, and takes no writes until its cluster accepts it"
+"""Log event: the node's own cluster rejects it."""
 
 MAX_ID_RECLAIMS = 5
 """How often a node reclaims its id from unresponsive rivals before it gives up and stops."""
@@ -196,12 +200,24 @@ class Lifecycle:
             else self.joining.describe_wait()
         )
 
-    def is_outside_known_cluster(self, address: str) -> bool:
+    def on_rejection(self, address: str, error: str, rejecter: Rejecter) -> None:
+        """Decide whether a rejection comes from this node's own cluster, and so keeps it from starting alone."""
+        if self.stage.ready:
+            return
+        if rejecter is Rejecter.STRANGER or self._may_start_without(address):
+            self.joining.record_foreign_rejection(address, error)
+        elif rejecter is Rejecter.UNKNOWN and self._is_outside_known_cluster(address):
+            self.joining.record_foreign_rejection(address, error)
+            self.joining.record_activity()  # it may still be this node's cluster, so do not bootstrap alone
+        elif self.joining.record_rejection(address, error):
+            self._outbox.notice(REJECTED_EVENT, "warning", peer=address, error=error)
+
+    def _is_outside_known_cluster(self, address: str) -> bool:
         """Whether this node knows its cluster from its disk, and no member that has not left has this address."""
         members = map(member_of, self._store.members().values())
         return self._is_restored and all(member.left or member.peer_address != address for member in members)
 
-    def may_start_without(self, address: str) -> bool:
+    def _may_start_without(self, address: str) -> bool:
         """Whether this is a branch with its data on disk, and the address is not that of a member of its own site.
 
         A branch starts while it is offline, so a rejection by another site must not stop it either.
