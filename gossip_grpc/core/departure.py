@@ -82,7 +82,7 @@ class Departure:
         request = cast("PushRequest", call.request)
         if self._handover is not None and name != self._store.origin.node_id:
             if self._handover.on_push_reply(request, name, reply):
-                self._scheduler.start_round(self._membership.peer(name), now, fetch=True)
+                self._scheduler.start_round(self._membership.directory.peer(name), now, fetch=True)
             elif settlement := self._handover.build_settlement(name, reply, self._store):
                 self._outbox.add(Call(call.peer, settlement))
 
@@ -98,5 +98,7 @@ class Departure:
 
     def _push_leave_record(self, handover: Handover) -> None:
         """Push the leave record to peers that have not acknowledged it yet."""
-        for name in handover.select_peers(self._membership.reachable_peers(), self._rng):
-            self._outbox.add(Call(self._membership.peer(name), handover.build_request(self._scheduler.digest_hash())))
+        for name in handover.select_peers(self._membership.directory.reachable_peers(), self._rng):
+            self._outbox.add(
+                Call(self._membership.directory.peer(name), handover.build_request(self._scheduler.digest_hash()))
+            )

@@ -71,7 +71,7 @@ class QueryRelay:
         """
         membership = self._driver.engine.view.membership
         rings = membership.monitors
-        relays = filter(membership.is_reachable, membership.peers()) if relays is None else relays
+        relays = filter(membership.directory.is_reachable, membership.directory.peers()) if relays is None else relays
         usable = {name for name in relays if name in rings} - {query.asked_by}
         neighbours: defaultdict[str, list[str]] = defaultdict(list)
         for name in usable:

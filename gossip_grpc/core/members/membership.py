@@ -17,7 +17,6 @@ from __future__ import annotations
 from collections.abc import Collection
 from collections.abc import Set as AbstractSet
 from itertools import chain
-from typing import Any
 
 from gossip_grpc.core.crdt.members import accusation_of, member_of
 from gossip_grpc.core.members.contacts import MAX_UNKNOWN_NODES, Peer
@@ -100,10 +99,6 @@ class Membership:
         self._has_joined = False
         self._absences: dict[str, float] = {}
         self.directory = PeerDirectory(store, address, self, self.topology)
-
-    def __getattr__(self, name: str) -> Any:
-        """Serve the callers that do not use `directory` and `topology` yet."""
-        return getattr(self.topology if hasattr(Topology, name) else self.directory, name)
 
     @property
     def node_id(self) -> str:

@@ -45,7 +45,7 @@ class ContactRecorder:
             self._lifecycle.log_id_conflict(sender, address)
         if self._reachability.unreachable:
             self._reachability.record_inbound_call(sender.node_id)
-        self._membership.record_contact(sender, address)
+        self._membership.directory.record_contact(sender, address)
         self._sync.record_contact(sender)
         if sender.node_id in self._failure_detection.prober.inquiries and not self._membership.can_dial(sender.node_id):
             # Probes of this member need its link. While it replaces a dead link, only its own calls show that it runs.
@@ -79,8 +79,8 @@ class ContactRecorder:
             self._lifecycle.joining.record_attempt(peer.address, answered=True)
         self._lifecycle.joining.record_response(peer.address)
         if peer.node_id != name and peer.node_id is not None:
-            self._membership.record_failure(peer)  # the address now belongs to another node
+            self._membership.directory.record_failure(peer)  # the address now belongs to another node
             self.record_call_failure(peer, f"{name} answers there", UnreachableReason.REPLACED)
         self._reachability.record_response(name)
-        self._membership.record_contact(sender, address, called=peer.address)
+        self._membership.directory.record_contact(sender, address, called=peer.address)
         self._sync.record_contact(sender)

@@ -99,7 +99,9 @@ class JoinTracker:
 
     def pending_seeds(self) -> list[str]:
         """The seeds that have no result yet, or that are joining and expect a cluster."""
-        return [seed for seed in self._membership.seeds() if seed not in self._contacted or seed in self._waiting]
+        return [
+            seed for seed in self._membership.directory.seeds() if seed not in self._contacted or seed in self._waiting
+        ]
 
     @property
     def expects_cluster(self) -> bool:
@@ -107,7 +109,9 @@ class JoinTracker:
 
         Waiting peers do not count, because nodes that are each other's seeds would deadlock.
         """
-        has_tried_all_seeds = self._membership.has_seeds and self._contacted.issuperset(self._membership.seeds())
+        has_tried_all_seeds = self._membership.directory.has_seeds and self._contacted.issuperset(
+            self._membership.directory.seeds()
+        )
         return self._has_seen_cluster or self.rejection is not None or not has_tried_all_seeds
 
     def has_started_without_seeds(self) -> bool:
@@ -136,7 +140,7 @@ class JoinTracker:
 
     @property
     def _is_waiting_for_dns(self) -> bool:
-        return self._alone == "if-resolved" and not self._membership.has_resolved_seeds
+        return self._alone == "if-resolved" and not self._membership.directory.has_resolved_seeds
 
     @property
     def is_fetching(self) -> bool:

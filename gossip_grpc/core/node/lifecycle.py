@@ -331,7 +331,7 @@ class Lifecycle:
         absences = self._membership.take_absences()
         if returned := [name for name, seconds in absences.items() if seconds > self._settings.reap_after / 2]:
             self.on_reaped_by_peers(returned, now)
-        peers = self._membership.neighbours() if self.stage.ready else ()
+        peers = self._membership.directory.neighbours() if self.stage.ready else ()
         if peers != self._neighbours:
             self._neighbours = peers
             self._outbox.add(Neighbours(peers))
@@ -433,7 +433,7 @@ class Lifecycle:
     def log_id_conflict(self, origin: Origin, address: str) -> None:
         """Log an error if another node uses this node's id."""
         own = self._store.origin
-        if origin == own or address == self._membership.own_address:
+        if origin == own or address == self._membership.directory.own_address:
             return  # our own message: a seed may point to this node, or it was sent before the node joined
         if origin.generation in self._logged_conflicts or len(self._logged_conflicts) >= MAX_LOGGED_CONFLICTS:
             return
@@ -451,7 +451,7 @@ class Lifecycle:
             self._previous_origin or self._store.origin
         )  # a generation that was never announced has no values
         self._store.start_generation(next_generation(self._store, min_generation, self._rng))
-        self._membership.on_new_generation()
+        self._membership.directory.on_new_generation()
         self._outbox.add(Renewed(self._store.origin))
 
     def _probe_rival(self, now: float) -> bool:

@@ -239,10 +239,10 @@ class Scheduler:
 
     def start_rounds(self, now: float) -> None:
         """Start a round with one reachable peer, and sometimes with an unreachable peer or a seed."""
-        reachable = self._membership.reachable_peers()
+        reachable = self._membership.directory.reachable_peers()
         if reachable and not self._skip_round_if_converged(now):
             if self._try_start(now):
-                self.start_round(self._membership.peer(self._select_peer(reachable)), now)
+                self.start_round(self._membership.directory.peer(self._select_peer(reachable)), now)
                 self._unanswered_rounds += 1
                 self._quiet.record_round()
             # If most members have just died, or are forged, random choices would not find a survivor for minutes.
@@ -251,22 +251,22 @@ class Scheduler:
                 and (recent := [name for name in self._recent_peers if name in reachable])
                 and self._recent_backoff.try_start(now, in_flight=0, peers=len(reachable))
             ):
-                self.start_round(self._membership.peer(self._rng.choice(recent)), now)
+                self.start_round(self._membership.directory.peer(self._rng.choice(recent)), now)
         recovery = self._lifecycle.lease_recovery
         if (name := recovery.next_peer_to_ask()) is not None and self._membership.is_remote(name):
             # It may be impossible to ask, so assume that the peer has purged everything.
             recovery.record_report(name, self._store.coverage.sequence(self._store.origin), is_final=True)
         elif name is not None and name in reachable:
-            self.start_round(self._membership.peer(name), now)
+            self.start_round(self._membership.directory.peer(name), now)
         self._retry_unreachable(len(reachable), now)
         if not self._lifecycle.stage.ready:
             self._call_seeds(now)
 
     def _retry_unreachable(self, reachable: int, now: float) -> None:
         """Try an unreachable member and a seed. This is how the two sides of a healed partition find each other."""
-        name = select_unreachable_peer(self._membership.unreachable_peers(), reachable, self._rng)
-        peers = [] if name is None else [self._membership.peer(name)]
-        if self._lifecycle.stage.ready and (seeds := self._membership.unreached_seeds()):
+        name = select_unreachable_peer(self._membership.directory.unreachable_peers(), reachable, self._rng)
+        peers = [] if name is None else [self._membership.directory.peer(name)]
+        if self._lifecycle.stage.ready and (seeds := self._membership.directory.unreached_seeds()):
             peers.append(Peer(self._rng.choice(seeds)))
         if peers and self._try_start(now, is_retry=True):
             for peer in peers:
@@ -274,7 +274,9 @@ class Scheduler:
 
     def _call_seeds(self, now: float) -> None:
         joining = self._lifecycle.joining
-        seeds = list(dict.fromkeys(self._membership.unreached_seeds(is_joining=True) + joining.pending_seeds()))
+        seeds = list(
+            dict.fromkeys(self._membership.directory.unreached_seeds(is_joining=True) + joining.pending_seeds())
+        )
         for seed in self._seed_rotation.select_seeds(seeds, now, busy=set(self.active_rounds)):
             self.start_round(Peer(seed), now)
         if self._seed_rotation.has_untried:
@@ -282,18 +284,18 @@ class Scheduler:
 
     def record_heartbeat(self, *, matches: bool) -> bool:
         """Record whether a heartbeat had the local digest hash, and return whether rounds may still be skipped."""
-        monitored, peers = self._failure_detection.detector.peers, self._membership.reachable_peers()
+        monitored, peers = self._failure_detection.detector.peers, self._membership.directory.reachable_peers()
         return self._quiet.record_heartbeat(matches=matches, monitored=len(monitored), peers=len(peers))
 
     def on_digest_mismatch(self, peer: Peer, now: float) -> None:
         """Start a round with a neighbour whose heartbeats keep showing another digest, if the pacing allows it."""
         # A node has few neighbours, and this one is running, so calls that hang at other peers do not count.
-        if self._backoff.try_start(now, in_flight=0, peers=len(self._membership.reachable_peers())):
+        if self._backoff.try_start(now, in_flight=0, peers=len(self._membership.directory.reachable_peers())):
             self.start_round(peer, now)
 
     def _try_start(self, now: float, *, is_retry: bool = False) -> bool:
         """Ask the pacing for a round. Calls that hang at dead members must not block those to live ones."""
-        reachable = self._membership.reachable_peers()
+        reachable = self._membership.directory.reachable_peers()
         in_flight = sum((one.peer.node_id not in reachable) == is_retry for one in self.active_rounds.values())
         backoff = self._retry_backoff if is_retry else self._backoff
         return backoff.try_start(now, in_flight=in_flight, peers=len(reachable))
@@ -307,7 +309,9 @@ class Scheduler:
         """
         neighbour = self._failure_detection.converged_neighbour(now)
         is_converged = neighbour is not None and not self._store.unsettled_origins
-        if not self._quiet.skip_round(is_converged=is_converged, peers=len(self._membership.reachable_peers())):
+        if not self._quiet.skip_round(
+            is_converged=is_converged, peers=len(self._membership.directory.reachable_peers())
+        ):
             return False
         self._backoff.restart_wait(now)
         self.timer.align_with(self._failure_detection.next_heartbeat, now)
@@ -607,16 +611,18 @@ class Scheduler:
         if self._lifecycle.stage.leaving:
             return
         name = (missing.dots or missing.complete)[0].origin.node_id
-        is_callable = membership.address(name) is not None and membership.is_reachable(name)
+        is_callable = membership.directory.address(name) is not None and membership.directory.is_reachable(name)
         if name == self._store.origin.node_id or not is_callable or membership.is_remote(name):
-            peers = membership.reachable_peers()
+            peers = membership.directory.reachable_peers()
             if not peers:
                 return
             self._session_fallbacks += 1
             name = peers[self._session_fallbacks % len(peers)]
         if now - self._session_fetch_times.get(name, -SESSION_FETCH_INTERVAL) >= SESSION_FETCH_INTERVAL:
             self._session_fetch_times[name] = now
-            self.start_round(membership.peer(name), now, fetch=not membership.is_remote(name))  # only gateways do
+            self.start_round(
+                membership.directory.peer(name), now, fetch=not membership.is_remote(name)
+            )  # only gateways do
 
     def clear_session_fetches(self) -> None:
         """Reset the rate limit of `fetch_for_session` once no session is waiting."""

@@ -138,7 +138,7 @@ class DiskMonitor:
 
     async def _find_writable_peers(self) -> list[str]:
         """Return some substitutes that accept writes. Those that did at the last check are asked again."""
-        substitutes = list(filter(self._is_substitute, self._driver.engine.view.membership.reachable_peers()))
+        substitutes = list(filter(self._is_substitute, self._driver.engine.view.membership.directory.reachable_peers()))
         sampled = random.sample(substitutes, min(len(substitutes), PROBED_PEERS))
         names = list(dict.fromkeys([*self._writable_peers, *sampled]))[:PROBED_PEERS]
         results = await asyncio.gather(*map(self._accepts_writes, names))
@@ -156,7 +156,7 @@ class DiskMonitor:
 
     async def _accepts_writes(self, name: str) -> bool:
         membership = self._driver.engine.view.membership
-        if (address := membership.address(name)) is None or (own := membership.own_member()) is None:
+        if (address := membership.directory.address(name)) is None or (own := membership.own_member()) is None:
             return False
         request, deadline = peer_pb2.ProbeRequest(target_node_id=name), self._driver.now() + PEER_PROBE_TIMEOUT
         try:
