@@ -1221,7 +1221,8 @@ def test_additions_and_subtractions_are_kept_apart() -> None:
     engine = ready_engine()
     for amount in (5, -2, 4, -9):
         engine.writes.add("n", amount, 1.0)
-    assert engine.store.counters.share("n", A) == (9, 11)
+    [own] = engine.store.counters.actors("n")
+    assert engine.store.counters.share("n", own) == (9, 11)
     assert engine.store.counters.value("n") == -2
 
 
@@ -1246,7 +1247,8 @@ def test_a_counter_accepts_unlimited_additions_while_its_value_is_small() -> Non
         engine.writes.reset("n", 1.0)
     engine.writes.add("n", 1, 1.0)
     assert engine.store.counters.value("n") == 1
-    assert engine.store.counters.share("n", A)[0] > UINT64_MAX, "what 64 bits have no room for"
+    [own] = engine.store.counters.actors("n")
+    assert engine.store.counters.share("n", own)[0] > UINT64_MAX, "what 64 bits have no room for"
 
 
 def test_a_reset_writes_one_record_for_each_origin_with_a_live_share() -> None:
@@ -1257,7 +1259,7 @@ def test_a_reset_writes_one_record_for_each_origin_with_a_live_share() -> None:
     assert engine.store.counters.value("n") == 0
     assert engine.writes.reset("n", 1.0) == []
     engine.writes.add("n", -1, 1.0)
-    assert [record.slot for record in engine.writes.reset("n", 1.0)] == [("n", A)]
+    assert [record.slot[1].node_id for record in engine.writes.reset("n", 1.0)] == ["a"]
     assert engine.store.counters.value("n") == 0
     assert engine.writes.reset("unknown", 1.0) == []
 
