@@ -200,10 +200,13 @@ final class Connection {
   private Link dial() {
     String address = nextAddress();
     dials++;
-    // The first connection of a JVM is slow, and should not lose against a less preferred address for that.
-    stagger = Times.after(Duration.ofSeconds(current == null ? 3 : 1 + Math.min(round(), 3)));
-    nextDial = Times.after(round() == 0 ? Duration.ZERO : Times.backoff(round(), Duration.ofSeconds(isUp() || isRefused() ? 4 : 1)));
-    return new Link(address, settings, current == null ? null : current.cluster(), this::wake);
+    try {
+      return new Link(address, settings, current == null ? null : current.cluster(), this::wake);
+    } finally {
+      // The first connection of a JVM loads classes for seconds, and should not lose against a less preferred address for that.
+      stagger = Times.after(Duration.ofSeconds(current == null ? 5 : 1 + Math.min(round(), 3)));
+      nextDial = Times.after(round() == 0 ? Duration.ZERO : Times.backoff(round(), Duration.ofSeconds(isUp() || isRefused() ? 4 : 1)));
+    }
   }
 
   private void recordProblem(String address, GossipException problem) {

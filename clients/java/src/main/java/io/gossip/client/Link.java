@@ -40,7 +40,7 @@ final class Link {
 
   private final AtomicReference<Metadata> headers = new AtomicReference<>(new Metadata());
   private volatile ClusterServiceWatchNodeResponse heartbeat;
-  private volatile Deadline silentAt = Times.after(FIRST_HEARTBEAT_TIMEOUT);
+  private volatile Deadline silentAt;
   private volatile GossipException failure;
 
   /** Starts to connect. A node of another cluster than {@code cluster} rejects all calls, unless that is null. */
@@ -70,6 +70,7 @@ final class Link {
       builder.overrideAuthority(settings.serverName());
     }
     channel = builder.build();
+    silentAt = Times.after(FIRST_HEARTBEAT_TIMEOUT);
     var stub = ClusterServiceGrpc.newStub(channel).withInterceptors(MetadataUtils.newCaptureMetadataInterceptor(headers, new AtomicReference<>()));
     inUse.run(() -> stub.watchNode(ClusterServiceWatchNodeRequest.getDefaultInstance(), new Heartbeats(onChange)));
   }
