@@ -142,11 +142,8 @@ class CopyRequests:
 
     async def _commit_store(self) -> Durability:
         """Save all that the store holds, if the node has a disk, and return where it is then."""
-        if self._storage is None:
-            return Durability.MEMORY
-        await self._driver.wait_submitted()
-        await self._storage.wait_saved(self._storage.ticket)
-        return Durability.DISK
+        await self._driver.wait_all_durable()
+        return Durability.MEMORY if self._storage is None else Durability.DISK
 
     async def _report_progress(self, query: query_pb2.Query, writes: Session) -> bytes:
         self._check_staying(query)

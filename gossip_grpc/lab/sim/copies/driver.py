@@ -123,7 +123,7 @@ class CopyDriver:
             def reply(durability: Durability) -> None:
                 if durability and query in run.waiting.queries.values():
                     run.on_confirm(member.host, durability)
-                member._send(self.host.name, lambda asker: asker is self and on_answer(durability))
+                member._send(self.host.name, lambda asker: on_answer(durability) if asker is self else None)
 
             member.confirm_copy(self.host.name, query, reply)
 
