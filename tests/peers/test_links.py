@@ -56,7 +56,8 @@ class Neighbour:
         self.failure_detection = SimpleNamespace(next_heartbeat=0.0)
         self.set_wall_offset = lambda _: None
         self.store = Store(Origin(name, 1))
-        self.membership = SimpleNamespace(own_address="", unreached_seeds=list, is_remote=lambda _: False)
+        directory = SimpleNamespace(own_address="", unreached_seeds=list)
+        self.membership = SimpleNamespace(directory=directory, is_remote=lambda _: False)
         self.ready = True
         self.sync_state = None
         self.cluster = cluster

@@ -664,7 +664,7 @@ def sequence_reused_after_loss() -> list[Patch]:
 
 def writes_taken_before_the_first_sync() -> list[Patch]:
     """A node accepts writes before its first sync."""
-    return [(Writes, "check_writable", lambda self: None)]
+    return [(Writes, "check_writable", lambda self, *, is_urgent=False: None)]
 
 
 # Readiness and sessions
@@ -755,7 +755,7 @@ def retired_records_kept() -> list[Patch]:
     """A returning node keeps the deleted records of retired origins."""
     return [
         (Coverage, "differing_origins", lambda self, other: self.origins()),
-        (retirement_module, "is_droppable", lambda record, *, counters: False),
+        (retirement_module, "is_droppable", lambda record: False),
     ]
 
 
