@@ -121,7 +121,7 @@ async def run_program(name, command, variables):
     """Start a program with these environment variables. Its log goes to the test's output, under its name."""
     env = os.environ | {variable: str(value) for variable, value in variables.items()}
     pipes = dict.fromkeys(("stdin", "stdout", "stderr"), asyncio.subprocess.PIPE)
-    process = await asyncio.create_subprocess_exec(*command, env=env, **pipes)
+    process = await asyncio.create_subprocess_exec(*command, env=env, start_new_session=True, **pipes)
 
     async def copy_log():
         async for line in process.stderr:

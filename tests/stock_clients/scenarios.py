@@ -6,7 +6,6 @@ Every language runs twice, behind one address and with a list, and all programs 
 import asyncio
 import contextlib
 import itertools
-import os
 import re
 import signal
 import socket
@@ -19,7 +18,7 @@ from concurrent.futures import ThreadPoolExecutor
 import pytest
 
 from gossip_grpc import Node
-from tests.networks import CLIENT_PORT, Cluster, eventually
+from tests.networks import CLIENT_PORT, Cluster, Network, eventually
 from tests.nodes import config, read_into
 from tests.stock_clients.contract_programs import LANGUAGES, build_program, run_program
 from tests.stock_clients.service_address import ServiceAddress
@@ -206,6 +205,13 @@ def find_repeated(words):
 
 
 @pytest.fixture
+def network(networks_possible):
+    """Each node has its own share of the CPU, like each program, so that the time limits hold beside other checks."""
+    with Network(has_cpu_shares=True) as made:
+        yield made
+
+
+@pytest.fixture
 async def fleet(commands, network, cluster_key):
     """Neither the nodes nor the programs run yet."""
     hosts = {name: network.add() for name in "abc"}
@@ -213,10 +219,6 @@ async def fleet(commands, network, cluster_key):
     nodes.hosts |= hosts
     async with contextlib.AsyncExitStack() as stack:
         stack.push_async_callback(nodes.close)
-        # The time limits must hold while other checks use the machine. Nodes and programs inherit the priority.
-        stack.callback(os.setpriority, os.PRIO_PROCESS, 0, os.getpriority(os.PRIO_PROCESS, 0))
-        with contextlib.suppress(PermissionError):
-            os.nice(-5)
         yield Fleet(nodes, cluster_key, commands, stack)
 
 
