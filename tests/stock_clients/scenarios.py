@@ -46,7 +46,7 @@ class Fleet:
         self.programs, self.services = [], []
         self.mirrors, self.watches, self.subscriptions = {}, {}, {}
         self.instances = set()
-        self.settings = {}
+        self.settings = {"GOSSIP_STRICT_CONDITIONS": "true"}
         self._cluster_key = cluster_key
         self._commands = commands
         self._stack = stack
@@ -239,7 +239,8 @@ async def test_clients_leave_a_failed_node_in_time_and_lose_nothing(fleet, netwo
             adds = await drop_responses(fleet)
         failed_at = time.monotonic()
         if fault == "killed":
-            await nodes.kill("a")
+            nodes.processes["a"].kill()
+            await nodes.processes["a"].wait()
             for service in fleet.services:
                 service.drops_responses = False
         elif fault == "hung":
@@ -296,6 +297,7 @@ async def test_clients_work_from_before_the_first_node_through_a_rolling_restart
     fleet.settings["GOSSIP_MAX_CONNECTION_AGE"] = "30s"
     await fleet.start_programs()
     await fleet.register_and_mirror()
+    await fleet.each(lambda program: program.attempt("put", "key", "value", seconds=1))  # a JVM loads its classes
     await expect_outage(fleet, "put", "key", "value")
 
     await fleet.start_nodes(*"abc")
