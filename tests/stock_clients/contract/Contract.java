@@ -15,6 +15,7 @@ import java.util.function.Consumer;
 /** The Java program of the contract suite. It runs the requests on its standard input with the library. */
 public class Contract {
   public static void main(String[] args) throws IOException {
+    warmUp();
     try (var client = GossipClient.connect()) {
       System.out.println("ready");
       new BufferedReader(new InputStreamReader(System.in, UTF_8)).lines().forEach(line -> {
@@ -22,6 +23,20 @@ public class Contract {
         thread.setDaemon(true);
         thread.start();
       });
+    }
+  }
+
+  /** Loads the classes of a connection. On a busy machine that takes so long that the client would give up on its first address. */
+  static void warmUp() {
+    try (var client = GossipClient.connect().withTimeout(Duration.ofMillis(500))) {
+      for (boolean isConnecting = true; isConnecting; ) {
+        try {
+          client.get("warm-up");
+          return;
+        } catch (GossipException error) {
+          isConnecting = error.getMessage().contains("does not respond");
+        }
+      }
     }
   }
 
