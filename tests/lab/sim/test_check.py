@@ -138,9 +138,15 @@ FIRST_SEED = {
     "handover-not-awaited": 7,
     "unsynced-node-decides": 1,
     "decision-not-relayed": 1,
-    "majority-ignored": 5,
-    "grant-counts-without-data": 21,
-    "write-not-confirmed": 17,
+    "majority-ignored": 2,
+    "ranges-overlap": 4,
+    "grant-counts-without-data": 41,
+    "write-above-ceiling": 13,
+    "write-not-confirmed": 2,
+    "copy-counts-without-promise": 21,
+    "voters-change-in-one-step": 6,
+    "empty-voter-keeps-its-vote": 76,
+    "restart-forgets-promise": 51,
 }
 """A seed that is known to expose a fault. It is only tried first, so a stale entry costs time but fails no test."""
 

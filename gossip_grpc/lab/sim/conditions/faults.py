@@ -156,6 +156,12 @@ DEFAULT_PLANTS = (
 
 STRICT_PLANTS = (
     majority_ignored,
+    ranges_overlap,
     grant_counts_without_data,
+    write_above_ceiling,
     write_not_confirmed,
+    copy_counts_without_promise,
+    voters_change_in_one_step,
+    empty_voter_keeps_its_vote,
+    restart_forgets_promise,
 )

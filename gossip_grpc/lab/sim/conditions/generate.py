@@ -160,7 +160,7 @@ class _DefaultGenerator(_Generator):
             add_fault()
             self.now += 6000
         self.add(f"update {self.rng.choice(self.nodes)} last required", 5000)
-        self.add("check", 8500)
+        self.add("check", 8100)
         return self.format_lines("bootstrap=2s")
 
 
@@ -202,6 +202,54 @@ class _StrictGenerator(_Generator):
         self.add_calls(5, 0, 2000, [lagging])
         self.add_fault(begin, end, 6000, lagging)
 
+    def add_duel(self) -> None:
+        """The deciding member and its successor claim one name. The former may have the clock that is ahead.
+
+        The former is cut off, or its messages are late. Meanwhile its clock may jump, or the voters may restart.
+        """
+        rng, first, name = self.rng, self.pick_victim(), f"duel{self.now}"
+        others, lead = self.nodes[:-1], rng.choice([0, 8, 8])
+        is_ahead_early = rng.random() < 0.6
+        self.add(f"skew {first} +{lead}s", 0 if is_ahead_early else 501)
+        self.add(f"update {first} list", 200)
+        self.now += 500
+        if rng.random() < 0.35:
+            for other in others:
+                self.add(f"link {first} > {other} latency={rng.randint(3000, 4400)}ms")
+        else:
+            self.add(f"cut {first} | {' '.join(others)}")
+        self.add(f"create {first} {name}", 2)
+        for other in others if rng.random() < 0.4 and self.disks.keys() >= set(others) else ():
+            self.add(f"crash {other} disk", 5)
+            self.add(f"restart {other}", 10)
+        for after in (1000, 2500, 5000):
+            self.add(f"create {rng.choice(others)} {name}", after)
+        self.now += 8000
+        self.add(f"skew {first} -{lead}s")
+
+    def add_empty_voter(self) -> None:
+        """The only two voters that have some writes go down, and one of them returns without its data."""
+        first, wiped, *lagging = self.nodes
+        if len(lagging) == 1 and first in self.disks:
+            self.add(f"cut {lagging[0]} | {first} {wiped}")
+            self.add_calls(4, 0, 500, [first])
+            self.now += 900
+            for line in (f"crash {first} disk", f"crash {wiped}", "heal", f"restart {wiped} via {lagging[0]}"):
+                self.add(line)
+            self.add_calls(6, 3000, 7000, [wiped, *lagging])
+            self.now += 8000
+
+    def add_split_growth(self) -> None:
+        """Two nodes join the deciding member while it is cut off from the other voters."""
+        first, *others = self.nodes
+        self.add(f"update {first} list")
+        self.now += 300
+        self.add(f"cut {first} n{self.highest + 1} n{self.highest + 2} | {' '.join(others)}")
+        for _ in range(2):
+            self.add_node(f"via {first}")
+        self.add_calls(10, 300, 7000)
+        self.now += 8000
+
     def add_any_fault(self, *, may_lose_data: bool = False) -> None:
         faults: list[Callable[[], None]] = [self.add_partition] * 3 + [self.add_stall, self.add_crash] * 2
         faults += [self.add_failing_disk, lambda: self.add_wrong_clock((5, -5, 3, 3600))]
@@ -239,11 +287,11 @@ class _StrictGenerator(_Generator):
 
     def generate_text(self) -> list[str]:
         rng = self.rng
-        episodes: list[Callable[[], None]] = [self.add_overlapping_faults] * 3
-        episodes += [self.add_lagging_voter, self.add_restart, self.add_data_loss]
-        episodes += [self.add_growth] * 3 * (self.count == 3)
+        episodes: list[Callable[[], None]] = [self.add_overlapping_faults] * 4 + [self.add_duel] * 4
+        episodes += [self.add_lagging_voter, self.add_restart, self.add_data_loss, self.add_empty_voter]
+        episodes += [*[self.add_growth] * 4, self.add_split_growth] * (self.count == 3)
         self.now += 1000
-        for add_episode in rng.sample(episodes, rng.choice([1, 1, 2])):
+        for add_episode in rng.sample(episodes, rng.choice([1, 1, 1, 2])):
             add_episode()
             self.now += 1000
             self.add("heal")
@@ -251,8 +299,8 @@ class _StrictGenerator(_Generator):
                 self.add(f"resume {node}")
                 self.add(f"restart {node}")
             self.now += 9000
-        self.add(f"update {rng.choice(self.nodes)} last required", 3000)
-        self.add("check", 6500)
+        self.add(f"update {rng.choice(self.nodes)} last required")
+        self.add("check", 3100)
         # An impatient failure detector is often wrong.
         return self.format_lines(f"strict=on bootstrap=2s {rng.choice(['', 'heartbeat=500ms pause=600ms'])}")
 

@@ -13,7 +13,6 @@ Without `strict_conditions`, a write is excused if its member was declared dead 
 
 from __future__ import annotations
 
-from collections import Counter
 from collections.abc import Iterator
 from dataclasses import dataclass
 from functools import partial
@@ -72,9 +71,9 @@ class ConditionsWorkload:
         world.after_change.append(self._on_member_change)
 
     @property
-    def outcomes(self) -> Counter[str]:
-        """How often each outcome has occurred."""
-        return Counter(operation.outcome for operation in self._operations)
+    def outcomes(self) -> list[str]:
+        """The outcome of each action, in the order of their beginnings."""
+        return [operation.outcome for operation in self._operations]
 
     def find_process(self, name: str) -> Process | None:
         """Return the process of a host; None while the host is down."""
