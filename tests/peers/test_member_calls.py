@@ -1,0 +1,115 @@
+"""Unary calls to a member: directly, over links, and what their failures say about the outcome."""
+
+import asyncio
+from unittest.mock import AsyncMock
+
+import grpc
+import pytest
+from google.rpc import error_details_pb2, status_pb2
+
+from gossip_grpc import AsyncClient, ConditionFailedError, GossipError
+from gossip_grpc.errors import Reason
+from gossip_grpc.gen.gossip.v1 import common_pb2, kv_pb2, kv_pb2_grpc, peer_pb2
+from gossip_grpc.peers import member_calls
+from gossip_grpc.peers.channels import Channels
+from gossip_grpc.peers.member_calls import NotSentError, RejectedError
+from gossip_grpc.server.conditions.forwarding import ConditionalWrites
+from gossip_grpc.server.transport import relayed_calls
+from tests.nodes import agree, cluster, until
+from tests.processes import DEADLINE
+from tests.sites.offices import open_offices
+
+
+async def forbid_dialing(node, monkeypatch):
+    """Let a node's calls find no connection, while its links stay open."""
+    await until(lambda: any(link.clock for link in node.driver.protocol.links.open.get("n0", ())))
+    monkeypatch.setattr(Channels, "try_connect", AsyncMock(return_value=False))
+
+
+@pytest.fixture
+def held_calls(monkeypatch):
+    """The forwarded calls that have arrived, and the event for which they wait."""
+    arrived, release, decide = [], asyncio.Event(), ConditionalWrites.decide_for_peer
+
+    async def hold_call(self, request, context):
+        arrived.append(request)
+        await release.wait()
+        return await decide(self, request, context)
+
+    monkeypatch.setattr(ConditionalWrites, "decide_for_peer", hold_call)
+    return arrived, release
+
+
+async def test_calls_travel_over_links_if_no_connection_opens(monkeypatch):
+    async with cluster(3, history_prefixes=("k",)) as (deciding, caller, _):
+        await agree(deciding, caller)
+        await forbid_dialing(caller, monkeypatch)
+        large = "x" * 200_000
+        applied = await caller.kv.create("k", large, timeout=DEADLINE)
+        assert applied.dots["k"].origin.node_id == "n0"
+        with pytest.raises(ConditionFailedError):
+            await caller.kv.create("k", "second", timeout=DEADLINE)
+        assert [version.value for version in await caller.kv.history("k", node_id="n0")] == [large]
+
+
+async def test_only_the_listed_methods_can_be_called_over_links(monkeypatch):
+    async with cluster(2) as (callee, caller):
+        await forbid_dialing(caller, monkeypatch)
+        method, deadline = "/gossip.v1.PeerService/Pull", asyncio.get_running_loop().time() + DEADLINE
+        with pytest.raises(RejectedError, match="cannot be called over links"):
+            await caller.driver.members.call("n0", method, peer_pb2.PullRequest(), peer_pb2.PullResponse, deadline)
+        with pytest.raises(NotSentError, match="was removed"):
+            await callee.driver.members.call("n9", method, peer_pb2.PullRequest(), peer_pb2.PullResponse, deadline)
+
+
+async def test_a_relayed_call_without_a_response_has_an_unknown_outcome(monkeypatch, held_calls):
+    async with cluster(2) as (deciding, caller):
+        await agree(deciding, caller)
+        await forbid_dialing(caller, monkeypatch)
+        with pytest.raises(GossipError) as caught:
+            await caller.kv.create("k", "v", timeout=1)
+        assert (caught.value.may_have_taken_effect, len(held_calls[0])) == (True, 1)
+
+
+async def test_a_call_that_was_never_sent_is_reported_as_safe_to_retry(monkeypatch):
+    monkeypatch.setattr(relayed_calls, "MAX_RUNNING_CALLS", 0)
+    request = kv_pb2.KeyValueServiceApplyRequest(puts=[{"key": "k", "value": common_pb2.Value(text="v")}])
+    async with cluster(2) as (deciding, caller), grpc.aio.insecure_channel(caller.client_address) as channel:
+        await agree(deciding, caller)
+        await forbid_dialing(caller, monkeypatch)
+        with pytest.raises(grpc.aio.AioRpcError) as caught:
+            await kv_pb2_grpc.KeyValueServiceStub(channel).Apply(request, timeout=4)
+        assert deciding.engine.store.registers.get("k") is None
+    status = status_pb2.Status.FromString(caught.value.trailing_metadata()["grpc-status-details-bin"])
+    info, retry = error_details_pb2.ErrorInfo(), error_details_pb2.RetryInfo()
+    assert [any(detail.Unpack(message) for detail in status.details) for message in (info, retry)] == [True, True]
+    assert (info.reason, retry.retry_delay.seconds) == (Reason.MEMBER_UNREACHABLE, 1)
+
+
+async def test_calls_beyond_the_limit_wait_at_the_caller(monkeypatch, held_calls):
+    monkeypatch.setattr(member_calls, "MAX_CALLS_IN_FLIGHT", 3)
+    arrived, release = held_calls
+    async with cluster(2) as (deciding, caller), AsyncClient(caller.client_address) as client:
+        await agree(deciding, caller)
+        calls = asyncio.gather(*(caller.kv.create(f"k{number}", "v", timeout=DEADLINE) for number in range(10)))
+        await until(lambda: len(arrived) >= 3)
+        with pytest.raises(GossipError, match="3 earlier calls are still waiting") as caught:
+            await client.kv.create("hurried", "v", timeout=3)
+        assert (caught.value.may_have_taken_effect, len(arrived)) == (False, 3)
+        release.set()
+        assert len(await calls) == 10
+
+
+@pytest.mark.long
+async def test_a_head_office_reads_the_history_of_a_branch_behind_nat(network):
+    async with open_offices(network, ("a1", "b1")) as offices:
+        offices.put_behind_nat("b")
+        await offices.start(("a1", "b1"), env={"GOSSIP_HISTORY_PREFIXES": "users/"})
+        await offices.nodes.wait_converged()
+        await offices.nodes.client("b1").kv.put("users/7", "ann")
+        office = offices.nodes.client("a1")
+        async with asyncio.timeout(DEADLINE):  # the nodes can converge before the branch has opened its link
+            while not (history := await office.kv.history("users/7", all_nodes=True)).is_complete:  # noqa: ASYNC110
+                await asyncio.sleep(0.1)
+        assert [version.value for version in history] == ["ann"]
+        assert [source.node_id for source in history.sources] == ["a1", "b1"]
