@@ -41,8 +41,8 @@ async def _measure(runs: int) -> list[Measurement]:
             Measurement(f"server CPU time per write, {load}", "µs", [1e6 * c for c in costs], who=name),
         ]
     if ("etcd", GO) in measured:
-        ours, theirs = ([rate for rate, _ in measured[system, GO]] for system in ("gossip-grpc", "etcd"))
-        ratios = divide_by_median(ours, theirs)
+        our_rates, etcd_rates = ([rate for rate, _ in measured[system, GO]] for system in ("gossip-grpc", "etcd"))
+        ratios = divide_by_median(our_rates, etcd_rates)
         target = at_least(MIN_RATIO_TO_ETCD)
         found.append(Measurement("write rate of the Go client", "x etcd", ratios, target, who="gossip-grpc"))
     return found
