@@ -5,6 +5,7 @@ import (
 	"fmt"
 	"math/rand/v2"
 	"slices"
+	"strings"
 	"time"
 
 	"github.com/gossip-grpc/gossip-grpc/go/gossip/internal/choice"
@@ -182,6 +183,8 @@ func (m *monitor) giveUp(l *link) {
 		problem := candidate.state.Load().problem()
 		if problem == nil {
 			problem = errors.New("the node is no better than the current one")
+		} else if strings.Contains(problem.Error(), "server preface") {
+			problem = fmt.Errorf("%w; check that this is a running node's client port, and its TLS settings", problem)
 		}
 		problems = append(problems, fmt.Errorf("%s: %w", candidate.address, problem))
 	}

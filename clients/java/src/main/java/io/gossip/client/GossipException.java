@@ -69,7 +69,8 @@ public final class GossipException extends StatusRuntimeException {
     while (cause != null && cause.getCause() != null) {
       cause = cause.getCause();
     }
-    String message = context + ": " + getStatus().getDescription() + (cause == null ? "" : " (" + cause + ")");
+    String description = String.valueOf(getStatus().getDescription()).lines().findFirst().orElse(""); // Netty appends its internals
+    String message = context + ": " + description + (cause == null || cause.getMessage() == null ? "" : " (" + cause.getMessage() + ")");
     if (hasBadCertificate()) {
       message += "; the node's certificate does not match the client's CA and server name";
     }

@@ -101,6 +101,9 @@ final class Link {
       case DEGRADED -> heartbeat.getDiskProblem().isEmpty() ? "the node is partitioned from its cluster" : heartbeat.getDiskProblem();
       case GOOD -> hasRejected ? "the node has rejected a request" : "the connection is due for renewal";
     };
+    if (heartbeat == null && failure != null && failure.reason().isEmpty() && failure.getMessage().contains(" closed ")) {
+      return failure.describe(address + " has closed the connection; check that it is a running node's client port, and its TLS settings");
+    }
     return (failure != null ? failure : new GossipException(Status.UNAVAILABLE, cause)).describe(address);
   }
 
