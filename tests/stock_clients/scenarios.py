@@ -226,11 +226,15 @@ async def fleet(commands, network, cluster_key):
 async def test_clients_leave_a_failed_node_in_time_and_lose_nothing(fleet, network, fault):
     nodes, lists = fleet.nodes, []
     await fleet.start_nodes(*"abc")
+    for name in "bc":  # a program that starts slowly would try the next address too
+        nodes.hosts[name].reject_clients()
     await fleet.start_programs()
     await fleet.register_and_mirror()
+    await fleet.wait_for_registrations("a")
+    for name in "bc":
+        nodes.hosts[name].reject_clients(is_rejecting=False)
     await fleet.watch_and_subscribe()
     await fleet.change_flags("b")
-    await fleet.wait_for_registrations("a")
     bystander = asyncio.create_task(read_into(lists, nodes.client("c").watch_service("shop")))
 
     async with fleet.expect_all_instances(), fleet.expect_exact_writes():
