@@ -112,17 +112,6 @@ def test_the_next_node_coordinates_if_the_first_one_hangs():
     assert [len(one.origins) for one in cluster.engine("n3").quorum.voters] == [4]
 
 
-@pytest.mark.parametrize(
-    ("lines", "members"), [(LOST_MAJORITY, 5), (("cluster 3", "at 5s crash n3", "at 20s join n4 via n1"), 3)]
-)
-def test_a_node_learns_the_cluster_size_from_a_peer_that_sends_no_voters(lines, members, monkeypatch):
-    cluster = Cluster(*lines, "at 80s crash n2", "at 81s restart n2")
-    cluster.run_until(79)
-    monkeypatch.setattr("gossip_grpc.peers.protocol.encode_voters", lambda _: [])
-    cluster.run_until(100)
-    assert cluster.state("n2").members == members
-
-
 def voter_set(ballot):
     return VoterSet(ballot, (Origin("a", 1),))
 

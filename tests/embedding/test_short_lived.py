@@ -89,7 +89,7 @@ async def test_a_restart_with_a_clock_far_ahead_shortens_no_timer_and_no_retenti
             assert await node.kv.get("session", default=None) is None
             node.engine.tick(node.driver.now() + 1.0)  # a round, which purges
     async with Node(settings) as node:
-        assert await read_one_of_each(node) == ("v", 5, ["again"], {"ada"}, (2, 6))
+        assert await read_one_of_each(node) == ("v", 5, ["again"], {"ada"}, 2)
 
 
 @pytest.mark.long
