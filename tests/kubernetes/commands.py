@@ -21,7 +21,6 @@ PYTHON = "/usr/lib/gossip-grpc/bin/python"
 EXAMPLES = {
     f"registry.example/team/gossip-grpc:{__version__}": "localhost/gossip-grpc:test",
     "image: busybox": "image: localhost/gossip-grpc-debian:trixie",
-    "storage: 10Gi": "storage: 1Gi",
 }
 """What docs/kubernetes.md names, and what there is here."""
 

@@ -47,6 +47,7 @@ from tests.kubernetes.commands import (
     wait_until,
 )
 from tests.kubernetes.one_address import check_one_address
+from tests.kubernetes.production import check_production
 
 LOOKS = 6
 """Seconds within which nodes and clients see that a file has changed."""
@@ -531,6 +532,7 @@ def check_modes() -> None:
 
 
 PARTS = {
+    "production": check_production,
     "installs": check_installs,
     "lifecycle": check_lifecycle,
     "modes": check_modes,
