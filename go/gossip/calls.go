@@ -147,6 +147,9 @@ func (c failoverConn) Invoke(ctx context.Context, method string, request, respon
 			}
 			return nil
 		}
+		if status.Code(err) == codes.Unavailable && Reason(err) == "" { // gRPC does not always name the address
+			err = status.Errorf(codes.Unavailable, "gossip: %s: %s", l.address, status.Convert(err).Message())
+		}
 		isInDoubt = isInDoubt || rule != gossipv1.Retry_RETRY_READ_ONLY && reached.Addr != nil && MayHaveTakenEffect(err)
 		if method != gossipv1.KeyValueService_Apply_FullMethodName && Reason(err) == "MEMBER_UNREACHABLE" {
 			return err // the result that the caller has asked for, as with Ping
