@@ -22,7 +22,8 @@ import java.util.function.Consumer;
  * The healthy instances of a service.
  *
  * <p>After a restart, nodes sync before the instances have registered again. So an instance that the watch no longer finds after
- * a reconnect stays in the list until the node has been in sync for 10 seconds.
+ * a reconnect stays in the list until the node has been in sync for 10 seconds. One that a partitioned node removes stays for up
+ * to 10 seconds too.
  */
 public final class ServiceWatch extends ResumingStream {
   private static final Duration REREGISTRATION_PERIOD = Duration.ofSeconds(10);
@@ -89,17 +90,23 @@ public final class ServiceWatch extends ResumingStream {
     if (!response.getIsDelta()) {
       listed.clear();
     }
+    SyncStatus status = response.getSync().getStatus();
+    boolean isPartitioned = status == SyncStatus.SYNC_STATUS_ISOLATED || status == SyncStatus.SYNC_STATUS_MINORITY;
+    if (isPartitioned && missing.isEmpty()) {
+      periodEnd = Times.after(REREGISTRATION_PERIOD);
+    }
     for (Instance removed : response.getRemovedList()) {
       Instance known = listed.remove(new Key(removed));
-      // A restarted node lists a peer's instances from its disk, until that peer is back and doubts them.
-      if (known != null && removed.getCauseCode() == InstanceCause.INSTANCE_CAUSE_UNVERIFIED) {
+      // A partitioned node does not see the new registration of an instance that has moved away. A restarted node lists a
+      // peer's instances from its disk, until that peer is back and doubts them.
+      if (known != null && (isPartitioned || removed.getCauseCode() == InstanceCause.INSTANCE_CAUSE_UNVERIFIED)) {
         missing.put(new Key(known), known);
       }
     }
     parts.forEach(instance -> listed.put(new Key(instance), instance));
     missing.keySet().removeIf(listed::containsKey);
     missingUntil = periodEnd;
-    if (response.getSync().getStatus() == SyncStatus.SYNC_STATUS_IN_SYNC) {
+    if (status == SyncStatus.SYNC_STATUS_IN_SYNC) {
       Deadline settledAt = Times.after(REREGISTRATION_PERIOD.minus(Times.toDuration(response.getSync().getAge())));
       missingUntil = settledAt.minimum(periodEnd.offset(MAX_SYNC_EXTENSION_SECONDS, SECONDS));
     }

@@ -63,7 +63,8 @@ class GossipClientTest {
   @BeforeEach
   void start() throws IOException {
     var builder = NettyServerBuilder.forAddress(new InetSocketAddress(InetAddress.getLoopbackAddress(), 0));
-    for (var service : List.of(ClusterServiceGrpc.getServiceDescriptor(), KeyValueServiceGrpc.getServiceDescriptor(), CounterServiceGrpc.getServiceDescriptor())) {
+    for (var service : List.of(ClusterServiceGrpc.getServiceDescriptor(), KeyValueServiceGrpc.getServiceDescriptor(),
+        CounterServiceGrpc.getServiceDescriptor(), DiscoveryServiceGrpc.getServiceDescriptor())) {
       var definition = ServerServiceDefinition.builder(service);
       service.getMethods().forEach(method -> definition.addMethod(script(method)));
       builder.addService(definition.build());
@@ -193,6 +194,22 @@ class GossipClientTest {
   private static KeyValueServiceWatchResponse.Builder sync(String kind, boolean hasSynced) {
     var status = hasSynced ? SyncStatus.SYNC_STATUS_IN_SYNC : SyncStatus.SYNC_STATUS_GAVE_UP;
     return event(kind, "").setSync(SyncState.newBuilder().setHasSynced(hasSynced).setStatus(status));
+  }
+
+  @Test
+  void aServiceWatchBelievesARemovalOnlyFromANodeThatIsNotPartitioned() throws Exception {
+    var sizes = new LinkedBlockingQueue<Integer>();
+    var opened = begin(client -> client.watchService("shop", instances -> sizes.add(instances.size())));
+    Call watch = calls.take();
+    var first = Instance.newBuilder().setPort(1);
+    var isolated = SyncState.newBuilder().setStatus(SyncStatus.SYNC_STATUS_ISOLATED);
+    var inSync = SyncState.newBuilder().setStatus(SyncStatus.SYNC_STATUS_IN_SYNC).setAge(Times.toMessage(Duration.ofMinutes(1)));
+    watch.responses().onNext(DiscoveryServiceWatchResponse.newBuilder().addInstances(first).setSync(inSync).build());
+    watch.responses().onNext(DiscoveryServiceWatchResponse.newBuilder().setIsDelta(true).addRemoved(first)
+        .addInstances(Instance.newBuilder().setPort(2)).setSync(isolated).build());
+    watch.responses().onNext(DiscoveryServiceWatchResponse.newBuilder().setIsDelta(true).setSync(inSync).build());
+    assertEquals(List.of(1, 2, 1), List.of(sizes.take(), sizes.take(), sizes.take()));
+    assertEquals(2, opened.get().instances().get(0).getPort());
   }
 
   @Test
