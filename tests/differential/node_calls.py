@@ -53,6 +53,9 @@ STABLE = {"node_id", "request_id", "node_ids"}
 STATUS_FIELDS = {"node_id", "cluster", "ready", "members", "members_alive", "problems", "only_at_node", "only_at_site"}
 """The other fields of a status are measurements, of which only the names are compared."""
 
+OVERLOAD_PROBLEMS = "This node is slow", "This node is saturated"
+"""These depend on the other tests that share the machine."""
+
 WINDOW = f"{7 * 86400}s"
 
 
@@ -100,7 +103,8 @@ def describe(value, name=""):
 
 def describe_status(status):
     found = {name: value if name in STATUS_FIELDS else "present" for name, value in describe(status).items()}
-    return found | {"problems": [re.sub(r"\d[\d,.:-]*", "N", problem) for problem in found["problems"]]}
+    problems = [one for one in found["problems"] if not one.startswith(OVERLOAD_PROBLEMS)]
+    return found | {"problems": [re.sub(r"\d[\d,.:-]*", "N", problem) for problem in problems]}
 
 
 def describe_error(error):
