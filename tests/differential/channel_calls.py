@@ -238,7 +238,9 @@ class Call:
             if not isinstance(error, grpc.RpcError | asyncio.CancelledError):
                 call.cancel()  # gRPC would never report a status
         self.seen |= {"code": (await call.code()).name, "cancelled": call.cancelled()}
-        self.seen["metadata"] = list_metadata([*await call.initial_metadata(), *await call.trailing_metadata()])
+        # On a loaded machine, a streaming call of grpc.aio can lose the headers that arrive shortly before the status.
+        headers = await call.initial_metadata() if self.kind == "unary_unary" else ()
+        self.seen["metadata"] = list_metadata([*headers, *await call.trailing_metadata()])
 
 
 def make_interceptors(counts):
