@@ -163,6 +163,9 @@ func (c failoverConn) Invoke(ctx context.Context, method string, request, respon
 			if errors.Is(ctx.Err(), context.Canceled) {
 				return status.FromContextError(ctx.Err()).Err()
 			}
+			if Reason(err) == "" && reached.Addr == nil { // a failed handshake names no address
+				return status.Errorf(status.Code(err), "gossip: cannot reach %s: %s", l.address, status.Convert(err).Message())
+			}
 			return err
 		}
 	}
