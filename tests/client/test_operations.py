@@ -130,7 +130,9 @@ async def test_each_job_is_assigned_to_its_first_owner_among_the_live_members() 
             for job in JOBS:
                 assert [one.config.node_id for one in nodes if await one.has_turn(job)] == [ring.owners(job)[0].node_id]
             await nodes.pop().stop()
-            await until(lambda: all(len(one.engine.membership.reachable_peers()) == len(nodes) - 1 for one in nodes))
+            await until(
+                lambda: all(len(one.engine.membership.directory.reachable_peers()) == len(nodes) - 1 for one in nodes)
+            )
 
 
 async def test_has_turn_considers_only_members_with_the_tags(ask: Asked) -> None:
