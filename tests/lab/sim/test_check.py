@@ -552,7 +552,7 @@ def test_the_command_reports_success() -> None:
 def ties(monkeypatch: pytest.MonkeyPatch) -> None:
     """Make every seed generate a short schedule that fails if arrival order breaks ties."""
     text = "cluster 3\nat 1s n3 add visits 1\nat 2s n1 put key one\nat 2s n2 put key two\nat 3s agree 5s\nend 9s\n"
-    monkeypatch.setattr(check, "generate", lambda seed: f"# Random schedule {seed}.\n{text}")
+    monkeypatch.setitem(check.WORKLOADS, "general", lambda seed: f"# Random schedule {seed}.\n{text}")
 
 
 @pytest.mark.usefixtures("ties")
