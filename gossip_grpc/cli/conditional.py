@@ -34,8 +34,8 @@ def create(
 ) -> None:
     """Write a key only if it has no value.
 
-    The exit code is 7 if the key has one. This is no lock: two sites, or the two sides of a partition, can both create
-    the key, and the later write wins.
+    The exit code is 7 if the key has one. This is no lock: two sites can both create the key, and the later write wins.
+    So can the two sides of a partition, unless the nodes run with --strict-conditions.
 
     Examples:
       gossip-grpc kv create logins/ann 7f3a
@@ -80,7 +80,8 @@ def apply(
     As with `kv put`, a written key never expires, unless you pass --ttl or --keep-expiry.
 
     One member checks the conditions of a whole site. This is no lock: two commands can both succeed at different sites,
-    during a partition, or when that member crashes, and `kv put` ignores conditions. The later write then wins.
+    and `kv put` ignores conditions. The later write then wins. Unless the nodes run with --strict-conditions, the same
+    holds during a partition, and when that member crashes.
 
     Examples:
       gossip-grpc kv apply --if stock/7 n1/1798737600000:42 --put stock/7 11
