@@ -21,6 +21,7 @@ EXCEPTIONS = {
     "gossip_grpc/peers/failures.py": "gRPC's connection errors",
     "gossip_grpc/security/tls.py": "gRPC's TLS errors",
     "go/gossip/calls.go": "grpc-go's errors for a request that it cannot send",
+    "go/gossip/monitor.go": "grpc-go's connection errors",
     "gossip_grpc/common/input_files.py": "tomllib, whose errors have no position before Python 3.14",
     "gossip_grpc/limiter/host/database.py": "SQLite, which has no code for a damaged header",
     "gossip_grpc/runtime/fork_safety.py": "asyncio's error for a closed loop",

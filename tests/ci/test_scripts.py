@@ -18,7 +18,8 @@ ROOT = Path(__file__).parents[2]
 CHECKS = runpy.run_path(str(ROOT / ".ci/plan"))["CHECKS"]
 
 SHELL_TOOLS = "awk bash cat cut dirname env git grep mkdir mktemp nice rm sed sh tee"
-NEEDED_PROGRAMS = re.findall(r"^ *need (\S+)", (ROOT / ".ci/system-packages").read_text(), re.MULTILINE)
+NEEDED_PROGRAMS = re.findall(r"^ *need ([^/\s]+) ", (ROOT / ".ci/system-packages").read_text(), re.MULTILINE)
+"""Without those that are named by a path, because a stand-in would overwrite the installed program."""
 
 # It fails if its call matches $FAIL, and runs $SIDE_EFFECT.
 RECORDER = """#!/bin/sh

@@ -251,9 +251,8 @@ def test_a_client_sends_its_route_to_the_node() -> None:
 def test_the_ipv6_address_of_an_http_caller_is_detected() -> None:
     writer = Mock()
     writer.get_extra_info.return_value = ("2001:db8::7", 4321, 0, 0)
-    caller = HttpCaller(
-        HttpExchange(_HttpConnection(Mock(), writer), h11.Request(method="POST", target="/", headers=[("host", "a")]))
-    )
+    request = h11.Request(method="POST", target="/", headers=[("host", "a")])
+    caller = HttpCaller(HttpExchange(_HttpConnection(Mock(), writer, None), request))
     assert callers.address_of(caller) == "2001:db8::7"
 
 

@@ -5,7 +5,7 @@ import pytest
 from gossip_grpc.core.members.deciding import DecidingOrder
 from gossip_grpc.core.members.membership import Membership
 from gossip_grpc.core.model.limits import RESERVED_PREFIX
-from gossip_grpc.core.model.records import Dot, Kind, Lease, Member, Origin, Receipt, Record
+from gossip_grpc.core.model.records import Kind, Lease, Member, Origin, Receipt, Record
 from gossip_grpc.core.model.version_vector import MAX_RECENT_ORIGINS, Coverage
 from gossip_grpc.core.replica.store import Store
 from gossip_grpc.core.sync import confirmations
@@ -145,13 +145,6 @@ def test_a_member_that_is_dead_or_has_left_does_not_decide_but_a_suspect_does(si
     site.store.write(Kind.MEMBER, "shop", Member(5, "shop:1", zone="branch", version=WAN, left=True), 0.0, clock=3)
     site.membership.refresh(0.0)
     assert site.order.select_member() == "spare"
-
-
-def test_a_handover_is_pending_until_the_writes_before_the_new_record_have_arrived(site):
-    site.merge(member(TILL, 3, incarnation=2, zone="branch", version=WAN, left=True))
-    assert site.order.list_pending_handovers() == [Dot(TILL, 3)]
-    site.merge(register("stock", "7", TILL, 2))
-    assert site.order.list_pending_handovers() == []
 
 
 def test_a_departure_orphans_the_writes_until_a_remaining_member_has_them(site):

@@ -482,11 +482,11 @@ async def test_a_failed_write_is_retried(monkeypatch: pytest.MonkeyPatch, error:
         tries = []
         delete = Writes.delete
 
-        def full(writes: Writes, key: str, now: float) -> Any:
+        def full(writes: Writes, key: str, now: float, **options: bool) -> Any:
             tries.append(key)
             if len(tries) < 3:
                 raise error
-            return delete(writes, key, now)
+            return delete(writes, key, now, **options)
 
         monkeypatch.setattr(Writes, "delete", full)
         assert await node.deregister("web", 8080)

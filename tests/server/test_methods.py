@@ -79,7 +79,8 @@ async def test_streaming_calls_are_dispatched_too() -> None:
         (GET, b"x" * (MAX_QUERY_REQUEST_BYTES + 1), Reason.MESSAGE_LIMIT, "at most 1,048,576 are allowed: be brief"),
         (PUT, b"x" * (MAX_DATA_REQUEST_BYTES + 1), Reason.MESSAGE_LIMIT, "at most 8,388,608 are allowed: be brief"),
         (PUT, b"", Reason.INTERNAL, "internal error; see the node's log"),
-        ("/gossip.v1.KeyValueService/Rename", b"", Reason.NOT_IMPLEMENTED, "a test; version"),
+        ("/gossip.v1.KeyValueService/Rename", b"", Reason.NOT_IMPLEMENTED, "the methods of that service are Get"),
+        ("/gossip.v1.NoService/Rename", b"", Reason.NOT_IMPLEMENTED, "a test; version"),
     ],
 )
 async def test_malformed_messages_raise_protocol_errors_only(
