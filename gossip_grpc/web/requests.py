@@ -30,7 +30,7 @@ _MAX_ITEMS = {"elements": MAX_ELEMENTS, "topics": MAX_TOPICS, "calls": MAX_TOKEN
 _SYNONYMS = {"expiresAt": "ttl", "expire": "ttl", "timeToLive": "ttl", "ephemeral": "nodeBound", "delta": "amount"}
 """Other names that people use for a field. Ignoring one of them would change the meaning of a write."""
 
-_CONDITION_NAMES = frozenset({"conditions", "condition", "cas", "ifmatch", "ifnonematch"})
+_CONDITION_NAMES = frozenset({"conditions", "cas", "ifmatch", "ifnonematch"})
 """How other stores ask for a conditional write, in lower case and without separators."""
 
 UNSUPPORTED_CONDITION = (

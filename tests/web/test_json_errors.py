@@ -97,7 +97,7 @@ async def test_a_write_that_asks_for_a_condition_is_rejected_and_names_apply(nod
     assert "entries[0].cas asks for a condition" in streamed.text
     assert (await node.kv.get("a")).value == "old"
     assert (await call(node, f"{KV}/Get", {"key": "a", "cas": 1}, if_none_match='"7"')).status == 200
-    assert (await call(node, f"{KV}/Put", put | {"conditions": [], "cas": None})).status == 200
+    assert (await call(node, f"{KV}/Put", put | {"conditions": [], "cas": None, "condition": "used"})).status == 200
 
 
 async def test_an_increment_whose_only_amount_is_in_an_unknown_field_is_rejected(node: Node) -> None:
