@@ -290,9 +290,9 @@ class PrefixList:
 
 
 def _split_prefixes(text: str) -> list[str]:
-    """Split a list, except that "users/, my flags/" keeps the meaning that it had in 0.8.0, with a warning."""
-    has_only_commas = "," in text and not re.search(r";|/\s+[^\s,]", text)
-    return [parsing.unquote(text)] if has_only_commas else parsing.split_list(text)
+    """Split a list, except at a space after a word: "my flags/" is one prefix as in 0.8.0, and gets a warning."""
+    parts = re.split(r"[,;\n\t]|(?<![\w ]) +", parsing.unquote(text))
+    return [prefix for part in parts if (prefix := parsing.unquote(part))]
 
 
 @dataclass(frozen=True)

@@ -836,6 +836,7 @@ def test_every_list_takes_the_documented_spellings(tmp_path: Path, name: str) ->
     assert {(getattr(each.config, name), each.warnings) for each in results} in ({(items, ())}, {(texts[0], ())})
 
 
-def test_a_prefix_with_a_space_stays_one_in_a_list_and_gets_a_warning(tmp_path: Path) -> None:
-    result = loaded(file=toml(tmp_path, 'history_prefixes = ["my flags/"]'))
+@pytest.mark.parametrize("given", ['["my flags/"]', '"my flags/"'])
+def test_a_prefix_with_a_space_stays_one_and_gets_a_warning(tmp_path: Path, given: str) -> None:
+    result = loaded(file=toml(tmp_path, f"history_prefixes = {given}"))
     assert (result.config.history_prefixes, "as one prefix" in result.warnings[0]) == (("my flags/",), True)
