@@ -27,6 +27,10 @@ _HEADER_BYTES = 100
 _JOURNAL_MODE_BYTE, _APPLICATION_ID_BYTES = slice(18, 19), slice(68, 72)
 """Fields of SQLite's header. The first is 2 in a node's own database, and 1 in a backup."""
 
+_SCHEMA_VERSION_BYTES = slice(40, 44)
+COPIED_SCHEMA_VERSION = 1
+"""SQLite's count of schema changes in a new file from `sqlite3 .backup`, which otherwise looks like a bare state.db."""
+
 _COPY_BYTES = 1 << 20
 
 _MIN_PAGE_BYTES = 512
@@ -59,18 +63,19 @@ def check_log(database: Path, label: str, head: Head) -> str:
         MissingLogError: it has.
     """
     with database.open("rb") as file:
-        has_own_log = file.read(_HEADER_BYTES)[_JOURNAL_MODE_BYTE] == b"\x02"
-    if not has_own_log or files.wal_path(database).exists():
+        header = file.read(_HEADER_BYTES)
+    if header[_JOURNAL_MODE_BYTE] != b"\x02" or files.wal_path(database).exists():
         return ""
+    is_complete_copy = int.from_bytes(header[_SCHEMA_VERSION_BYTES]) == COPIED_SCHEMA_VERSION
     # A node's first commit reserves sequences, so without any the database has not even that commit.
-    if not (head.closed and head.sequence_reserve):
+    if not (is_complete_copy or (head.closed and head.sequence_reserve)):
         raise MissingLogError(
             f"FILE: {label} is the {files.DATABASE} of a node that was running or killed, and its latest writes are in "
             f"{files.DATABASE}-wal. Copy both files into one directory, and pass the path of {files.DATABASE}"
         )
     if files.wal_path(database).with_name(files.LOCK).exists() and label == str(database):
         return ""  # still in its data directory, where SQLite has removed the log
-    # Up to 0.8.0, a node recorded its start only in the log.
+    # Up to 0.8.0, a node recorded its start only in the log, and a restored database looked like a copy.
     return (
         f"{label} is a node's {files.DATABASE} without a log. If its directory has a {files.DATABASE}-wal, the latest "
         "writes are missing; start again with both files"

@@ -86,6 +86,21 @@ def test_a_wrong_stream_is_rejected_by_its_first_bytes(tmp_path: Path, pack, sta
     assert stream.tell() < 1 << 19
 
 
+async def test_a_copy_that_sqlite_has_made_is_complete_but_a_bare_copy_of_its_node_is_not(tmp_path: Path) -> None:
+    copy, script = (
+        tmp_path / "copy.db",
+        "import sys; from sqlite3 import connect as c; c(sys.argv[1]).backup(c(sys.argv[2]))",
+    )
+    async with Node(config(data_dir=str(tmp_path / "node"))) as node:
+        await node.kv.put("key", "only in the log")
+        subprocess.check_call([sys.executable, "-c", script, tmp_path / "node" / "state.db", copy])  # noqa: ASYNC221
+    assert restore(copy, tmp_path / "new").exit_code == 0
+    async with Node(config(data_dir=str(tmp_path / "new"))) as node:
+        assert (await node.kv.get("key")).value == "only in the log"
+        bare = subprocess.check_output(["cat", tmp_path / "new" / "state.db"])  # noqa: ASYNC221
+    assert restore("-", tmp_path / "third", bare).exit_code == 2
+
+
 async def test_a_database_without_its_log_is_never_restored_silently(tmp_path: Path) -> None:
     database, copy = tmp_path / "node" / "state.db", tmp_path / "copy.db"
     for run in "first", "after a graceful stop":
