@@ -57,6 +57,8 @@ DOCUMENTED_PROGRAMS = {
     "test_recipes": "not page_shows",
 }
 
+SUPPORTED_PEERS = [commit for version, commit in RELEASES.items() if tuple(map(int, version.split("."))) >= (0, 7)]
+
 MISSING_TESTS = {("0.1.0", "test_recipes"), ("0.2.0", "test_recipes")}
 
 
@@ -83,8 +85,13 @@ def test_programs_and_commands_of_its_pages_work(release: Path, tests: str) -> N
         for commit in RELEASES.values()
     ],
 )
-def test_its_client_library_works_with_todays_nodes(release: Path) -> None:
+def test_its_client_library_works_with_todays_nodes(release: Path, commit: str) -> None:
     (release / "gossip_grpc" / "__main__.py").write_text(TODAYS_NODE.format(root=str(ROOT)))
+    if commit not in SUPPORTED_PEERS:  # a program that joins the cluster is a node too, so it gets today's package
+        [file] = release.glob("tests/**/test_readme.py")
+        upgrade = f"import sys; sys.path.insert(0, {str(ROOT)!r})\n"
+        call = f"append(await run({upgrade!r} * (nodes[0].peer_address in program) + program))"
+        replace(file, "append(await run(program))", call)
     passes(release, "test_readme", "not types")
 
 
