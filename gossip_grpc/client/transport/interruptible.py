@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import sys
 from collections.abc import Callable
 from typing import Any
 
@@ -36,7 +37,7 @@ class InterruptibleChannel:
         method = self._channel.unary_unary(path, **coders)
 
         def call(request: Any, **options: Any) -> Any:
-            if not self.is_enabled or (not self.is_async and may_hold_grpc_lock()):
+            if not self.is_enabled or (not self.is_async and (sys.is_finalizing() or may_hold_grpc_lock())):
                 return method(request, **options)
             if self.is_async:
                 return self._track(method(request, **options))
@@ -56,6 +57,7 @@ class InterruptibleChannel:
         return lambda *requests, **options: self._track(method(*requests, **options))
 
     def _track(self, call: Any) -> Any:
-        self._calls.add(call)
-        call.add_done_callback(self._calls.discard)
+        if hasattr(call, "add_done_callback"):  # an interceptor may return a plain generator
+            self._calls.add(call)
+            call.add_done_callback(self._calls.discard)
         return call
