@@ -620,6 +620,15 @@ def test_an_overdue_member_is_probed_directly_then_indirectly_and_accused_after_
     assert accusation_of(engine.membership.accusations("b")["a"]).phi > QUICK.phi_threshold
 
 
+@pytest.mark.parametrize("answered", [False, True])
+def test_only_a_probe_without_any_response_makes_its_peer_unreachable(answered: bool) -> None:
+    engine = engine_of(B, C)
+    beat(engine, C, 0.2)
+    ping, _ = until(engine, 1.4)
+    engine.on_failure(ping, "failed", 1.4, answered=answered)
+    assert ("b" in engine.reachability.unreachable) is not answered
+
+
 def test_all_indirect_probes_are_awaited_despite_late_results() -> None:
     engine = engine_of(B, C, D)
     engine.on_link_down(B, LinkEnd.ENDED, 0.1)

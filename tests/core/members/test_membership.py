@@ -775,6 +775,26 @@ def test_a_generation_is_reaped_if_its_writes_are_covered_without_a_member_recor
     assert membership.is_reaped(B)
 
 
+def test_the_peers_are_still_listed_where_programs_for_0_8_look() -> None:
+    membership = make(member(A), member(B))
+    membership.refresh(0.0)
+    assert membership.reachable_peers() == ("b",)
+    assert membership.neighbours() == (membership.peer("b"),)
+
+
+def test_a_local_pause_extends_the_deferral_of_an_accusation() -> None:
+    membership = make(member(A), member(B), member(C), member(D))
+    membership.refresh(0.0)
+    for now, record in enumerate([accusation(C, A), accusation(B, C)]):
+        membership.store.merge([record], now)
+        membership.refresh(now)
+    membership.discount_local_pause(60.0)
+    membership.refresh(63.9)
+    assert membership.status("b") is MemberState.ALIVE
+    membership.refresh(64.0)
+    assert membership.status("b") is MemberState.SUSPECT
+
+
 def test_an_accusation_by_an_accused_member_is_deferred_until_the_suspicion_timeout() -> None:
     membership = make(member(A), member(B), member(C), member(D))
     membership.refresh(0.0)
