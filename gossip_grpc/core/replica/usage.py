@@ -53,7 +53,7 @@ _TYPE_OF_KIND = {
 # from a disk do not, so each figure lies between the two.
 _RECORD_OVERHEAD = {
     DataType.KEYS: 360,
-    DataType.COUNTERS: 830,
+    DataType.COUNTERS: 860,
     DataType.WINDOWS: 1_400,
     DataType.SETS: 540,
     DataType.EVENTS: 760,
