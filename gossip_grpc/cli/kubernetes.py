@@ -90,7 +90,9 @@ class KubernetesRelease:
 
     def _run_kubectl(self, *arguments: str, text: str = "") -> str:
         try:
-            done = subprocess.run([*self._kubectl, *arguments], input=text, capture_output=True, text=True, check=False)
+            done = subprocess.run(
+                [*self._kubectl, *arguments], input=text, capture_output=True, encoding="utf-8", check=False
+            )
         except OSError as error:
             fail(f"--kubernetes needs kubectl on PATH: {error.strerror}", code=EXIT_USAGE)
         if done.returncode:
