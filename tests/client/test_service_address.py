@@ -363,7 +363,8 @@ async def test_an_expiring_connection_is_renewed_at_the_same_node(kind, monkeypa
 
 
 async def test_a_planned_move_loses_neither_an_instance_nor_an_answer(kind, monkeypatch) -> None:
-    monkeypatch.setattr(heartbeats, "RECONNECT_AGE_RANGE", (0.0, 0.0))
+    share = 3 * stream_moves.OVERLAP_PERIOD / config().max_connection_age  # each move starts the overlap again
+    monkeypatch.setattr(heartbeats, "RECONNECT_AGE_RANGE", (share, share))
     started, released, lists = threading.Event(), threading.Event(), []
 
     def answer(_: object) -> str:

@@ -211,13 +211,14 @@ async def test_explain_rejects_an_unknown_member(node: Node) -> None:
 
 
 async def test_tags_are_replaced_while_the_node_runs(node: Node) -> None:
+    last = (await node.members(zone=""))[0].incarnation + 2
     await node.set_tags({"role": "db", "disk": "ssd"})
     await node.set_tags({"role": "web"})
     before, _ = await node.members(zone="")
-    assert (before.node_id, before.tags, before.incarnation) == ("a", {"role": "web"}, 3)
+    assert (before.node_id, before.tags, before.incarnation) == ("a", {"role": "web"}, last)
     await node.set_tags({"role": "web"})
     assert (await node.members(tags={"role": "web"}, zone=""))[0] == replace(
-        before, status_age_seconds=ANY, incarnation=3
+        before, status_age_seconds=ANY, incarnation=last
     )
     for wrong in ({"": "x"}, {"a=b": "c"}, {"a": "\n"}, {"a": "x" * 9000}):
         with pytest.raises(InvalidArgumentError) as caught:
