@@ -9,6 +9,8 @@ import { decodeValue, type Value } from "./values.js";
 /** The most origins that a request may name. */
 const MAX_ORIGINS = 10_000;
 
+const MAX_RECENT_EVENTS = 10_000;
+
 export interface Event {
   topic: string;
   payload: Value;
@@ -31,7 +33,18 @@ export async function* subscribe(
   const name = `the subscription to ${topics.join(", ")}`;
   const { onGap = (cause) => connection.settings.warn(`${name} may have lost events: ${cause}`) } = options;
   const position = new Sequences(MAX_ORIGINS);
+  const recent = new Set<string>();
   let resumeToken = "";
+
+  /** A publisher's retry at another node is a second event with the same topic and request ID. */
+  function isRepeated({ topic, requestId }: { topic: string; requestId: string }): boolean {
+    const id = JSON.stringify([topic, requestId]);
+    if (!requestId) return false;
+    if (recent.has(id)) return true;
+    recent.add(id);
+    if (recent.size > MAX_RECENT_EVENTS) recent.delete(recent.values().next().value ?? "");
+    return false;
+  }
 
   function subscribeAt(link: Link, signal: AbortSignal) {
     const request = { topics, resumeToken, before: position.list(), reportPosition: true, allowBatches: true };
@@ -47,7 +60,7 @@ export async function* subscribe(
         onGap(response.cause);
       resumeToken = response.resumeToken || resumeToken;
       position.advance([...response.before, ...response.position, ...(event?.dot ? [event.dot] : [])]);
-      if (event) yield { topic: event.topic, payload: decodeValue(event.payload) ?? "" };
+      if (event && !isRepeated(event)) yield { topic: event.topic, payload: decodeValue(event.payload) ?? "" };
     }
   }
 }
