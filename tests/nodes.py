@@ -59,6 +59,18 @@ async def agree(*nodes: Node) -> None:
     )
 
 
+async def wait_for_links(*nodes: Node) -> None:
+    """Wait until the nodes' links can carry queries. If both ends have dialled, the first link may yet be replaced."""
+
+    def has_final_links(node: Node) -> bool:
+        links = node.driver.protocol.links
+        is_dialing = any(link.origin is None and not link.is_closed for link in links._dialled.values())  # noqa: SLF001
+        found = (links.open.get(str(peer.node_id), ()) for peer in node.engine.membership.directory.neighbours())
+        return not is_dialing and all(len(one) == 1 and one[0].clock and not one[0].is_closing for one in found)
+
+    await until(lambda: all(map(has_final_links, nodes)))
+
+
 def servicers(node: Node) -> Servicers:
     """A node's servicers, for calls without gRPC."""
     return Servicers(node.running, node.registry)

@@ -15,14 +15,15 @@ from gossip_grpc.peers.channels import Channels
 from gossip_grpc.peers.member_calls import NotSentError, RejectedError
 from gossip_grpc.server.conditions.forwarding import ConditionalWrites
 from gossip_grpc.server.transport import relayed_calls
-from tests.nodes import agree, cluster, until
+from tests.nodes import agree, cluster, until, wait_for_links
 from tests.processes import DEADLINE
 from tests.sites.offices import open_offices
 
 
-async def forbid_dialing(node, monkeypatch):
-    """Let a node's calls find no connection, while its links stay open."""
-    await until(lambda: any(link.clock for link in node.driver.protocol.links.open.get("n0", ())))
+async def forbid_dialing(monkeypatch, *nodes):
+    """Let the nodes' calls find no connection, while their links stay open."""
+    await agree(*nodes)
+    await wait_for_links(*nodes)
     monkeypatch.setattr(Channels, "try_connect", AsyncMock(return_value=False))
 
 
@@ -42,8 +43,7 @@ def held_calls(monkeypatch):
 
 async def test_calls_travel_over_links_if_no_connection_opens(monkeypatch):
     async with cluster(3, history_prefixes=("k",)) as (deciding, caller, _):
-        await agree(deciding, caller)
-        await forbid_dialing(caller, monkeypatch)
+        await forbid_dialing(monkeypatch, deciding, caller)
         large = "x" * 200_000
         applied = await caller.kv.create("k", large, timeout=DEADLINE)
         assert applied.dots["k"].origin.node_id == "n0"
@@ -54,7 +54,7 @@ async def test_calls_travel_over_links_if_no_connection_opens(monkeypatch):
 
 async def test_only_the_listed_methods_can_be_called_over_links(monkeypatch):
     async with cluster(2) as (callee, caller):
-        await forbid_dialing(caller, monkeypatch)
+        await forbid_dialing(monkeypatch, callee, caller)
         method, deadline = "/gossip.v1.PeerService/Pull", asyncio.get_running_loop().time() + DEADLINE
         with pytest.raises(RejectedError, match="cannot be called over links"):
             await caller.driver.members.call("n0", method, peer_pb2.PullRequest(), peer_pb2.PullResponse, deadline)
@@ -64,8 +64,7 @@ async def test_only_the_listed_methods_can_be_called_over_links(monkeypatch):
 
 async def test_a_relayed_call_without_a_response_has_an_unknown_outcome(monkeypatch, held_calls):
     async with cluster(2) as (deciding, caller):
-        await agree(deciding, caller)
-        await forbid_dialing(caller, monkeypatch)
+        await forbid_dialing(monkeypatch, deciding, caller)
         with pytest.raises(GossipError) as caught:
             await caller.kv.create("k", "v", timeout=1)
         assert (caught.value.may_have_taken_effect, len(held_calls[0])) == (True, 1)
@@ -75,8 +74,7 @@ async def test_a_call_that_was_never_sent_is_reported_as_safe_to_retry(monkeypat
     monkeypatch.setattr(relayed_calls, "MAX_RUNNING_CALLS", 0)
     request = kv_pb2.KeyValueServiceApplyRequest(puts=[{"key": "k", "value": common_pb2.Value(text="v")}])
     async with cluster(2) as (deciding, caller), grpc.aio.insecure_channel(caller.client_address) as channel:
-        await agree(deciding, caller)
-        await forbid_dialing(caller, monkeypatch)
+        await forbid_dialing(monkeypatch, deciding, caller)
         with pytest.raises(grpc.aio.AioRpcError) as caught:
             await kv_pb2_grpc.KeyValueServiceStub(channel).Apply(request, timeout=4)
         assert deciding.engine.store.registers.get("k") is None

@@ -32,7 +32,7 @@ from gossip_grpc.queries import asking, responders
 from gossip_grpc.queries.relay import QueryRelay
 from gossip_grpc.security import access
 from gossip_grpc.server.access.rights import PERMISSION_CHECKS
-from tests.nodes import agree, cluster, config, until
+from tests.nodes import agree, cluster, config, until, wait_for_links
 from tests.processes import DEADLINE
 
 
@@ -51,13 +51,7 @@ async def respond_everywhere(stack: AsyncExitStack, nodes: list[Node]) -> Counte
 
         await stack.enter_async_context(node.query.respond("echo", echo))
     await agree(*nodes)
-
-    def is_linked(node: Node) -> bool:
-        links = node.driver.protocol.links.open
-        wanted = node.engine.membership.directory.neighbours()
-        return all(any(link.clock for link in links.get(str(peer.node_id), ())) for peer in wanted)
-
-    await until(lambda: all(map(is_linked, nodes)))
+    await wait_for_links(*nodes)
     return runs
 
 
