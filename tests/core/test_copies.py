@@ -139,6 +139,14 @@ def test_of_two_nodes_that_retire_together_exactly_one_leaves():
     assert world.write("n2", "put", "key", "value").is_acknowledged
 
 
+def test_a_node_accepts_writes_again_as_soon_as_the_only_other_disk_has_left():
+    disks = "at 0s disk n1 2ms\nat 0s disk n2 2ms"
+    world = simulate(f"cluster 3\nnetwork latency=100ms\n{disks}\nat 1s retire n1 60s\nat 1250ms leave n2", 1.3)
+    assert world.write("n1", "put", "key", "early").outcome == "STOPPING"
+    world.run_until(4)
+    assert world.write("n1", "put", "key", "late").is_acknowledged
+
+
 def test_only_one_call_can_be_in_its_final_round():
     world = simulate("cluster 2\nnetwork latency=50ms\nat 1s retire n1 3s\nat 1010ms retire n1 3s", 5)
     assert world.copies.outcomes == {("retire", "confirmed"): 1, ("retire", "STOPPING"): 1}

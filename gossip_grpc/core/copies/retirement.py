@@ -5,8 +5,9 @@ A *retirement* has two rounds, each of which waits until another member holds al
 | round | the node                                    | ends                                                      |
 | ----- | ------------------------------------------- | --------------------------------------------------------- |
 | bulk  | serves as usual                             | with a confirmation, and the final round starts           |
-| final | rejects writes, and confirms no more copies | with a confirmation, and the node leaves; otherwise after |
-|       |                                             | `FINAL_ROUND_TIMEOUT`, and the bulk round starts again    |
+| final | rejects writes, and confirms no more copies | with a confirmation, and the node leaves                  |
+
+The bulk round starts again after `FINAL_ROUND_TIMEOUT`, or as soon as the members that confirmed it have gone.
 
 Two nodes in their final rounds must not rely on each other, nor block each other. So the one with the greater ID
 returns to its bulk round, which discards its confirmations, and then confirms the other's data.
@@ -36,6 +37,7 @@ class Retirement:
         self._engine = engine
         self._deadline = deadline
         self._has_disk = has_disk
+        self._heirs: set[str] = set()  # the members that confirmed the bulk round
         self.start_round(now, is_final=False)
 
     @property
@@ -51,10 +53,14 @@ class Retirement:
         if now >= self._round_end:
             self.start_round(now, is_final=False)
         copies = self._wait.advance(now)
+        if copies is None and self.is_final and self._heirs.isdisjoint(self._engine.membership.directory.peers()):
+            self.start_round(now, is_final=False)
+            copies = self._wait.advance(now)
         if copies is None or self.is_final:
             return copies
         if self._engine.writes.is_retiring:
             raise NotReadyError("another call is already handing over this node's data", reason=Reason.STOPPING)
+        self._heirs = self._wait.counted
         self.start_round(now, is_final=True)
         return self._wait.advance(now)
 

@@ -120,7 +120,11 @@ class Waiting(Protocol):
 
 
 class CopyWait:
-    """One wait, for writes that this node holds. `Waiting` documents the methods."""
+    """One wait, for writes that this node holds. `Waiting` documents the methods.
+
+    Attributes:
+        counted: the members whose copies are in the wanted place, with the wanted durability.
+    """
 
     def __init__(
         self,
@@ -145,7 +149,7 @@ class CopyWait:
         has_foreign_writes = any(dot.origin != engine.store.origin for dot in (*writes.dots, *writes.complete))
         self._needs_commit = has_disk and self._on_disk and has_foreign_writes and not is_handover
         self._copies: dict[str, Copy] = {}
-        self._counted: set[str] = set()
+        self.counted: set[str] = set()
         self._chosen: list[str] = []
         self._retries: dict[str, tuple[float, int]] = {}  # by member: when to ask again, and its failed queries
         self._spare = self._widenings = 0
@@ -186,13 +190,13 @@ class CopyWait:
         else:
             self._copies[name] = Copy(name, self._find_zone(name), durability)
             if self._is_in_place(name) and durability >= self._wanted.durability:
-                self._counted.add(name)
+                self.counted.add(name)
 
     def _is_confirmed(self) -> bool:
         if not self._needs_commit:
-            return len(self._counted) >= self._wanted.nodes
+            return len(self.counted) >= self._wanted.nodes
         disks = (copy.node_id for copy in self._copies.values() if copy.durability is Durability.DISK)
-        return any(len(self._counted - {substitute}) >= self._wanted.nodes for substitute in disks)
+        return any(len(self.counted - {substitute}) >= self._wanted.nodes for substitute in disks)
 
     def _choose_members(self) -> list[str]:
         """Return the best candidates. A member whose copy would not count is asked only to report it in an error."""
@@ -205,7 +209,7 @@ class CopyWait:
             is_new = name not in self._chosen
             return not self._is_in_place(name), is_suspect, membership.is_remote(name), name not in links, is_new
 
-        best = sorted(live, key=rank)[: max(self._wanted.nodes - len(self._counted), 0) + self._spare]
+        best = sorted(live, key=rank)[: max(self._wanted.nodes - len(self.counted), 0) + self._spare]
         return [name for name in best if self._is_in_place(name) or not membership.is_remote(name)]
 
     def _find_zone(self, name: str) -> str:
@@ -223,7 +227,7 @@ class CopyWait:
         holders = f"{own} and {', '.join(names)}" if names else f"only {own}"
         candidates = sum(map(self._is_in_place, self._membership.directory.peers()))
         cause = f", and {candidates} can be reached" if candidates < self._wanted.nodes else ""
-        if len(self._counted) >= self._wanted.nodes:
+        if len(self.counted) >= self._wanted.nodes:
             cause = f" besides the disk of {own}, which has not saved them"
         return LocalError(
             f"the writes are not confirmed: the call needs {self._wanted.describe()}{cause}. They are known to "
