@@ -6,7 +6,7 @@ from gossip_grpc.core.conditions.changes import Change, Conflict
 from gossip_grpc.core.conditions.decider import Wait
 from gossip_grpc.core.conditions.handover import INCOMPLETE_EVENT
 from gossip_grpc.core.conditions.promises import grant_range
-from gossip_grpc.core.conditions.reservation import LOST_MAJORITY_EVENT, DecidedWrite
+from gossip_grpc.core.conditions.reservation import KEEP_SECONDS, LOST_MAJORITY_EVENT, DecidedWrite
 from gossip_grpc.core.model.promise import Promise, SiteVoters, VoteRequest
 from gossip_grpc.core.model.records import Origin
 from gossip_grpc.core.writing.writes import PutEntry
@@ -210,6 +210,16 @@ def test_concurrent_writes_share_their_requests_and_a_busy_member_needs_one_roun
     world.run_until(2.221)
     assert world.conditions.outcomes == [ACKNOWLEDGED] * 202
     assert world.hosts["n2"].engine.stats.pushes_received - before <= 5
+
+
+def test_a_member_keeps_its_range_between_writes_and_then_falls_silent():
+    world = play(f"{STRICT}; {DISKS}; network latency=10ms; at 2s update n1 list", 20.0)
+    assert isinstance(decide(world, "n1", creation("soon")), DecidedWrite)
+    world.run_until(20.0 + KEEP_SECONDS + 1)
+    promise = world.hosts["n2"].store.promise
+    world.run_until(world.now + 10)
+    assert world.hosts["n2"].store.promise == promise
+    assert isinstance(decide(world, "n1", creation("late")), Wait)
 
 
 def test_calls_wait_while_too_many_writes_are_unconfirmed(monkeypatch):

@@ -13,7 +13,8 @@ Simple", 2001), with the Lamport clock as the ballot. Records, merges and gossip
 The quorum that confirmed a write shares a voter with the quorum of any other write, and that voter's ranges follow each
 other. So the other write either has a lower clock and loses, or was decided by a member that had the confirmed write.
 No timeout matters for that, and the choice of the deciding member only avoids duels. One request carries rules 1 and 4,
-so a busy member needs one round trip for any number of concurrent writes, and an idle one needs two.
+so any number of concurrent writes need one round trip. Between writes the member renews its range, but only for
+`KEEP_SECONDS`, because each renewal is a commit at each voter. The first write after that needs two round trips.
 
 The voters change by joint consensus (Ongaro and Ousterhout, 2014), and each version is written like any other write:
 
@@ -46,6 +47,9 @@ MIN_RANGE, MAX_RANGE, RANGE_PER_ROUND_TRIP = 1.0, 10.0, 3.0
 
 DEMAND_SECONDS = 0.5
 """Seconds for which a member keeps reserving after it has made a call wait."""
+
+KEEP_SECONDS, RENEW_INTERVAL = 30.0, 0.75 * MIN_RANGE
+"""Seconds after a write for which a member renews its range, and seconds between two renewals."""
 
 RETRY_BACKOFF = Backoff(0.01, 1.0)
 """Seconds before a voter is asked again that has not responded, has refused, or is still catching up."""
@@ -139,7 +143,8 @@ class Reservation:
         self._outbox = outbox
         self._origin = store.origin
         self._voters: dict[str, _Voter] = {}
-        self._demand_until = -inf
+        self._demand_until = self._keep_until = -inf
+        self._renew_at = inf
         self._outbid_at, self._outbids, self._last_outbid = inf, 0, -inf
 
     # Rules 1 to 3
@@ -184,6 +189,7 @@ class Reservation:
         """Begin to collect the votes for a write that was just made. `DecisionProgress` reports the outcome."""
         write.is_confirmed = None
         self.unconfirmed.append(write)
+        self._keep_until, self._renew_at = write.time + KEEP_SECONDS, write.time + RENEW_INTERVAL
         self.is_active = True
 
     def is_confirmation(self, grant: _Grant | None, write: DecidedWrite) -> bool:
@@ -250,12 +256,27 @@ class Reservation:
         self._ask_voters(now, reserves=is_awaited or is_changing)
         while (is_awaited or is_changing) and self._change_voters():
             self._ask_voters(now, reserves=True)
+        if now >= self._renew_at:
+            self._renew_range(now, is_deciding=is_deciding)
         self._settle_writes(now)
         if is_awaited and self.is_reserved():
             self._demand_until = -inf
             self._outbox.add(DecisionProgress(None))
         self.is_active = is_awaited or is_changing or bool(self.unconfirmed)
-        self.deadline = min([self.deadline, *(write.deadline for write in self.unconfirmed)])
+        self.deadline = min([self.deadline, self._renew_at, *(write.deadline for write in self.unconfirmed)])
+
+    def _renew_range(self, now: float, *, is_deciding: bool) -> None:
+        """Extend the grants that this node holds. A voter that has refused is asked again only for a write."""
+        if not is_deciding or now >= self._keep_until:
+            self._renew_at = inf
+            return
+        self._renew_at = now + RENEW_INTERVAL
+        self._store.clock.tick(self._store.unix_time)
+        for name, voter in self._voters.items():
+            if voter.grant is not None and name == self._origin.node_id:
+                self._vote_locally(voter, now, reserves=True)
+            elif voter.grant is not None and voter.call is None:
+                self._send_request(name, voter, [], now)
 
     def _outbid_if_due(self, now: float) -> None:
         """Raise the clock above the ranges of other members, unless a quorum has granted a range without that."""
@@ -311,7 +332,10 @@ class Reservation:
             return
         if now < voter.retry_at:
             self.deadline = min(self.deadline, voter.retry_at)
-            return
+        else:
+            self._send_request(name, voter, writes, now)
+
+    def _send_request(self, name: str, voter: _Voter, writes: list[DecidedWrite], now: float) -> None:
         records = [record for write in writes for record in write.records]
         request = PushRequest(records, vote=self._build_request(writes))
         voter.call, voter.writes, voter.sent_at = Call(self._membership.directory.peer(name), request), writes, now
