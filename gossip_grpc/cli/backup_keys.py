@@ -78,15 +78,20 @@ class BackupReader:
 
 
 @contextmanager
-def open_backup(file: IO[bytes], prefix: str) -> Iterator[BackupReader]:
+def open_backup(file: IO[bytes], prefix: str, *, allow_missing_log: bool) -> Iterator[BackupReader]:
     """Check a backup, and return its reader. SQLite needs a file, so a pipe is copied to a temporary one.
 
     Raises:
         ConfigError: the backup is damaged, or there is no room for the copy.
     """
+
+    def check_complete(path: Path, label: str) -> None:
+        if doubt := check_log(path, label, check_backup(path, "FILE"), allow_missing=allow_missing_log):
+            warn(doubt)
+
     path = Path(str(getattr(file, "name", "")))
     if path.is_file():
-        _check_complete(path, str(path))
+        check_complete(path, str(path))
         yield BackupReader(path, prefix)
         return
     with tempfile.TemporaryDirectory() as folder, on_termination(partial(shutil.rmtree, folder)):
@@ -96,10 +101,5 @@ def open_backup(file: IO[bytes], prefix: str) -> Iterator[BackupReader]:
                 shutil.copyfileobj(file, copy)
         except OSError as error:
             raise ConfigError(f"the backup cannot be copied to {folder}: {error.strerror}; pass it as a file") from None
-        _check_complete(path, path.name)
+        check_complete(path, path.name)
         yield BackupReader(path, prefix)
-
-
-def _check_complete(path: Path, label: str) -> None:
-    if doubt := check_log(path, label, check_backup(path, "FILE")):
-        warn(doubt)

@@ -19,6 +19,7 @@ import click
 
 from gossip_grpc.cli import entry_files, several, show, watching
 from gossip_grpc.cli.base import EXIT_USAGE, Command, SharedOptions, fail, node_options, warn
+from gossip_grpc.cli.disk import without_log_option
 from gossip_grpc.cli.foreign_formats import ConsulImportDetector, decode_start, describe_foreign_format
 from gossip_grpc.cli.progress import ProgressLine
 from gossip_grpc.common import input_files, parsing
@@ -56,10 +57,18 @@ _EXPIRY_TOLERANCE = 1.0
 @click.option("--map", "is_map", is_flag=True, help='FILE is one JSON object of keys and values, such as {"a": 1}.')
 @click.option("--dry-run", is_flag=True, help="List the keys that would change, and write nothing.")
 @click.option("--skip", type=click.IntRange(0), default=0, metavar="N", help="Skip the first N entries.")
+@without_log_option
 @node_options()
 @click.pass_obj
 def load(
-    settings: SharedOptions, file: IO[bytes], prefix: str | None, *, is_map: bool, dry_run: bool, skip: int
+    settings: SharedOptions,
+    file: IO[bytes],
+    prefix: str | None,
+    *,
+    is_map: bool,
+    dry_run: bool,
+    skip: int,
+    without_log: bool,
 ) -> None:
     """Import keys from JSON lines, CSV or a backup in FILE, or `-` for standard input.
 
@@ -87,7 +96,7 @@ def load(
         client = stack.enter_context(settings.client())
         reader: _EntryReader | BackupReader
         if start.startswith(_SQLITE_MAGIC):
-            reader = _open_backup(stack, file, prefix, skip)
+            reader = _open_backup(stack, file, prefix, skip, without_log=without_log)
         else:
             progress = stack.enter_context(ProgressLine("read", _file_size(file)))
             load_command = _format_load_command(settings, prefix, dry_run=dry_run)
@@ -129,7 +138,9 @@ def _peek(file: IO[bytes]) -> bytes:
     return start
 
 
-def _open_backup(stack: ExitStack, file: IO[bytes], prefix: str | None, skip: int) -> BackupReader:
+def _open_backup(
+    stack: ExitStack, file: IO[bytes], prefix: str | None, skip: int, *, without_log: bool
+) -> BackupReader:
     from gossip_grpc.cli.backup_keys import open_backup  # noqa: PLC0415 - heavy; see base.py
 
     if prefix is None:
@@ -137,7 +148,7 @@ def _open_backup(stack: ExitStack, file: IO[bytes], prefix: str | None, skip: in
     if skip:  # keys expire meanwhile, so a position would not be stable
         raise click.UsageError("--skip does not apply to a backup. Load the whole prefix again.")
     try:
-        return stack.enter_context(open_backup(file, prefix))
+        return stack.enter_context(open_backup(file, prefix, allow_missing_log=without_log))
     except ConfigError as error:
         fail(str(error), code=EXIT_USAGE)
 

@@ -35,6 +35,10 @@ if TYPE_CHECKING:
     from gossip_grpc.core.model.changes import StoredRecord
     from gossip_grpc.storage.copies import DatabaseSummary
 
+without_log_option = click.option(
+    "--without-log", is_flag=True, help="Accept a state.db whose state.db-wal is lost, with its latest writes."
+)
+
 
 @click.command(cls=Command)
 @click.argument("file", type=click.Path(dir_okay=False, path_type=Path))
@@ -149,9 +153,7 @@ def _expand_home(_: click.Context, __: click.Parameter, path: Path) -> Path:
     help="Cluster name. A different name starts a new cluster with the backup's data but not its members.  "
     "[default: the name in the backup]",
 )
-@click.option(
-    "--without-log", is_flag=True, help="Accept a state.db whose state.db-wal is lost, with its latest writes."
-)
+@without_log_option
 @output_option()
 @click.pass_obj
 def restore(
@@ -170,7 +172,6 @@ def restore(
     """
     from gossip_grpc.core.model.limits import is_name  # noqa: PLC0415 - for this command only
     from gossip_grpc.storage import copies  # noqa: PLC0415
-    from gossip_grpc.storage.backup_files import MissingLogError  # noqa: PLC0415
 
     for flag, name in (("--node-id", node_id), ("--cluster", cluster)):
         if name is not None and not is_name(name):
@@ -190,8 +191,6 @@ def restore(
             allow_missing_log=without_log,
             warn=warn,
         )
-    except MissingLogError as error:
-        fail(f"{error}. If the log is lost, add --without-log", code=EXIT_USAGE)
     except ConfigError as error:
         fail(str(error), code=EXIT_USAGE)
     if settings.json:

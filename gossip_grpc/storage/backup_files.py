@@ -52,15 +52,11 @@ def check_backup(backup: Path, name: str) -> Head:
     return head
 
 
-class MissingLogError(ConfigError):
-    """The database of a running or killed node lacks its write-ahead log, and so its latest writes."""
-
-
-def check_log(database: Path, label: str, head: Head) -> str:
+def check_log(database: Path, label: str, head: Head, *, allow_missing: bool) -> str:
     """Check that a node's own `state.db` has not been separated from its log. Returns a warning if that is unknown.
 
     Raises:
-        MissingLogError: it has.
+        ConfigError: it has, and `allow_missing` is false.
     """
     with database.open("rb") as file:
         header = file.read(_HEADER_BYTES)
@@ -69,9 +65,12 @@ def check_log(database: Path, label: str, head: Head) -> str:
     is_complete_copy = int.from_bytes(header[_SCHEMA_VERSION_BYTES]) == COPIED_SCHEMA_VERSION
     # A node's first commit reserves sequences, so without any the database has not even that commit.
     if not (is_complete_copy or (head.closed and head.sequence_reserve)):
-        raise MissingLogError(
+        if allow_missing:
+            return f"{label} lacks the writes that were in its log"
+        raise ConfigError(
             f"FILE: {label} is the {files.DATABASE} of a node that was running or killed, and its latest writes are in "
-            f"{files.DATABASE}-wal. Copy both files into one directory, and pass the path of {files.DATABASE}"
+            f"{files.DATABASE}-wal. Copy both files into one directory, and pass the path of {files.DATABASE}. If "
+            "the log is lost, add --without-log"
         )
     if files.wal_path(database).with_name(files.LOCK).exists() and label == str(database):
         return ""  # still in its data directory, where SQLite has removed the log

@@ -110,8 +110,12 @@ async def test_a_database_without_its_log_is_never_restored_silently(tmp_path: P
         for file, given in (copy, b""), ("-", copy.read_bytes()), ("-", gzip.compress(copy.read_bytes())):
             done = restore(file, tmp_path / "new", given)
             assert (done.exit_code, "state.db-wal" in done.stderr, (tmp_path / "new").exists()) == (2, True, False)
-    done = CliRunner().invoke(root, ["kv", "load", str(copy), "--prefix", "", "--address", node.client_address])
-    assert (done.exit_code, "state.db-wal" in done.stderr) == (2, True)
+    async with Node(config()) as other:
+        load = [*CLI, "kv", "load", str(copy), "--prefix", "", "--address", other.client_address]
+        done = await asyncio.to_thread(subprocess.run, load, capture_output=True, text=True)
+        assert (done.returncode, "state.db-wal" in done.stderr) == (2, True)
+        done = await asyncio.to_thread(subprocess.run, [*load, "--without-log"], capture_output=True, text=True)
+        assert (done.stdout, "lacks the writes" in done.stderr) == ("1 entry written\n", True)
     done = CliRunner().invoke(root, ["restore", str(copy), "--data-dir", str(tmp_path / "rest"), "--without-log"])
     assert (done.exit_code, "lacks the writes" in done.stderr) == (0, True)
 
