@@ -220,6 +220,7 @@ def _format_status(status: Status) -> dict[str, str]:
         **({"voters": _format_voters(status)} if status.voters else {}),
         **_format_unconfirmed(status),
         **({"deciding member": status.deciding_member} if status.deciding_member else {}),
+        **({"conditions": "strict"} if status.has_strict_conditions else {}),
         **({"failures": _format_failures(status.failures)} if status.failures else {}),
         "version": status.version,
         "uptime": show.format_duration(status.uptime_seconds),
@@ -257,6 +258,7 @@ def _summarize_status(status: Status) -> dict[str, str]:
     members = f"{status.members_alive:,} of {status.members:,} alive in cluster {status.cluster}"
     roles = [f"{len(status.voters):,} voting"] * bool(status.voters)
     roles += [f"{status.deciding_member} decides"] * bool(status.deciding_member)
+    roles += ["strict conditions"] * status.has_strict_conditions
     reached = f"{sum(zone.is_reached for zone in status.zones)} of {len(status.zones)} reached"
     unreached = ", ".join(zone.zone or "(none)" for zone in status.zones if not zone.is_reached)
     unconfirmed = "; ".join(f"{place}: {text}" for place, text in _format_unconfirmed(status).items())

@@ -31,6 +31,7 @@ def test_an_acknowledged_write_is_at_a_majority_and_a_minority_rejects_calls():
         store = first._node.engine.store  # noqa: SLF001  no call reports the site's voters
         wait_until(lambda: len(store.promise.voters.current) == 3 and not store.promise.voters.former)
         first.kv.create("login", "ann", timeout=DEADLINE)
+        assert first.status().has_strict_conditions
         with testing.partition([first], others):
             with pytest.raises(GossipError) as caught:
                 first.kv.create("other", "bob")
@@ -47,6 +48,7 @@ async def test_status_names_the_members_without_the_setting():
         await agree(strict, lenient)
         for node in strict, lenient:
             assert (await find_problem(node, "only some members")).endswith(": lenient.")
+            assert not (await node.status()).has_strict_conditions
 
 
 async def test_status_reports_a_handover_that_has_timed_out(monkeypatch):

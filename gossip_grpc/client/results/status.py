@@ -237,3 +237,5 @@ class Status:
     """The writes of the node's site that no other site is known to have. None unless the cluster has several sites."""
     deciding_member: str = ""
     """The member of the node's site that checks the conditions of writes. Empty from nodes up to 0.7.0."""
+    has_strict_conditions: bool = False
+    """Whether all members of the node's site have the setting `strict_conditions`."""

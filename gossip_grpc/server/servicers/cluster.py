@@ -92,6 +92,7 @@ class ClusterServicer(cluster_pb2_grpc.ClusterServiceServicer):
             only_at_node=encode_unconfirmed(node.unconfirmed.count_only_at_node()),
             only_at_site=encode_unconfirmed(node.unconfirmed.count_only_at_site()),
             deciding_member=engine.conditions.order.select_member() if engine.ready else "",
+            has_strict_conditions=engine.conditions.is_enforced and not engine.conditions.rules.list_lenient_members(),
             absent_members=engine.list_absent_members(),
             majority_problem=describe_majority_problem(engine),
             clock=store.clock.time,

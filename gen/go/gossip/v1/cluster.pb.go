@@ -1290,8 +1290,10 @@ type ClusterServiceGetStatusResponse struct {
 	// The member of this node's site that checks the conditions of KeyValueService.Apply. Empty while the node joins, and
 	// from release 0.7.0 and older ones.
 	DecidingMember string `protobuf:"bytes,82,opt,name=deciding_member,json=decidingMember,proto3" json:"deciding_member,omitempty"`
-	unknownFields  protoimpl.UnknownFields
-	sizeCache      protoimpl.SizeCache
+	// Whether a majority confirms the conditional writes of this node's site: all its members have `strict_conditions`.
+	HasStrictConditions bool `protobuf:"varint,83,opt,name=has_strict_conditions,json=hasStrictConditions,proto3" json:"has_strict_conditions,omitempty"`
+	unknownFields       protoimpl.UnknownFields
+	sizeCache           protoimpl.SizeCache
 }
 
 func (x *ClusterServiceGetStatusResponse) Reset() {
@@ -1623,6 +1625,13 @@ func (x *ClusterServiceGetStatusResponse) GetDecidingMember() string {
 		return x.DecidingMember
 	}
 	return ""
+}
+
+func (x *ClusterServiceGetStatusResponse) GetHasStrictConditions() bool {
+	if x != nil {
+		return x.HasStrictConditions
+	}
+	return false
 }
 
 // Writes that would be lost with a node or a site. Confirmations lag by a few seconds, so a busy node always has some.
@@ -3832,7 +3841,7 @@ const file_gossip_v1_cluster_proto_rawDesc = "" +
 	"\x06origin\x18\x01 \x01(\v2\x11.gossip.v1.OriginR\x06origin\x12\x1a\n" +
 	"\bsequence\x18\x02 \x01(\x04R\bsequence\x12.\n" +
 	"\x05above\x18\x03 \x03(\v2\x18.gossip.v1.SequenceRangeR\x05above\" \n" +
-	"\x1eClusterServiceGetStatusRequest\"\xd7\x0e\n" +
+	"\x1eClusterServiceGetStatusRequest\"\x8b\x0f\n" +
 	"\x1fClusterServiceGetStatusResponse\x12\x17\n" +
 	"\anode_id\x18\x01 \x01(\tR\x06nodeId\x12\x1e\n" +
 	"\n" +
@@ -3883,7 +3892,8 @@ const file_gossip_v1_cluster_proto_rawDesc = "" +
 	"onlyAtNode\x12>\n" +
 	"\fonly_at_site\x18Q \x01(\v2\x1c.gossip.v1.UnconfirmedWritesR\n" +
 	"onlyAtSite\x12'\n" +
-	"\x0fdeciding_member\x18R \x01(\tR\x0edecidingMember\x1a9\n" +
+	"\x0fdeciding_member\x18R \x01(\tR\x0edecidingMember\x122\n" +
+	"\x15has_strict_conditions\x18S \x01(\bR\x13hasStrictConditions\x1a9\n" +
 	"\vMemoryEntry\x12\x10\n" +
 	"\x03key\x18\x01 \x01(\tR\x03key\x12\x14\n" +
 	"\x05value\x18\x02 \x01(\x04R\x05value:\x028\x01B\x13\n" +
