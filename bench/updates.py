@@ -24,6 +24,7 @@ from bench.cluster import Cluster
 from bench.peers import programs, servers
 from bench.peers.etcd_client import EtcdClient
 from bench.results import Benchmark, Measurement, at_most
+from gossip_grpc.core.conditions.reservation import KEEP_SECONDS
 from gossip_grpc.embedding.node import run_loop
 from gossip_grpc.gen.gossip.v1 import common_pb2, kv_pb2, kv_pb2_grpc
 
@@ -31,7 +32,10 @@ DEFAULT, STRICT, ETCD = "default", "strict_conditions", "etcd"
 KEY = "record"
 
 PACES = {"50 a second": (0.02, 60), "one every 1.5 s": (1.5, 5)}
-"""The pause before each update, and the updates of one run. The longer pause outlasts a reserved range."""
+"""The pause before each update, and the updates of one run. The longer pause outlasts a range that is not renewed."""
+
+AFTER_SILENCE = f"the first after {KEEP_SECONDS:.0f} idle seconds, at the deciding member"
+"""The worst case: the deciding member no longer renews its range. All systems share that pause."""
 
 PLACES = ("at the deciding member", "at another node")
 
@@ -87,6 +91,10 @@ async def _collect_medians(runs: int) -> dict[str, dict[str, list[float]]]:
             for name, updates in systems.items():
                 for place, update in zip(PLACES, updates, strict=False):
                     medians[f"{pace}, {place}"][name].append(await _measure_median(update, pause, count))
+        for _ in range(runs):
+            await asyncio.sleep(KEEP_SECONDS)
+            for name, (update, *_) in systems.items():
+                medians[AFTER_SILENCE][name].append(await _measure_median(update, 1.5, 1))
     return medians
 
 
