@@ -93,7 +93,7 @@ class ProtocolError(Exception):
         reason: the machine-readable kind of failure.
         field: path of the invalid field, such as `delta.registers[3].key`; empty if the error is not about a field.
         metadata: further machine-readable details.
-        retry_after: the seconds after which the call may succeed, if its reason alone does not say so; otherwise 0.
+        retry_after: the seconds after which the call may succeed, if its reason has no fixed delay; otherwise 0.
     """
 
     default_reason = Reason.INTERNAL

@@ -131,7 +131,7 @@ async def cut_off(site, victim, writers):
 
     site.network.split([site.hosts[victim]], [host for name, host in site.hosts.items() if name != victim])
     await writers.wait_for_updates()
-    await eventually(is_rejected, lambda: "a node without a majority does not say so")
+    await eventually(is_rejected, lambda: "a node without a majority does not reject the write")
     site.network.heal()
 
 

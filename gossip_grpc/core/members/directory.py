@@ -30,7 +30,7 @@ class MemberList(Protocol):
     dead: set[str]
 
     def is_doubted(self, node_id: str) -> bool:
-        """Whether a member is accused or cut off."""
+        """Whether a member is accused, or has no route to this node."""
 
     def poll_changes(self) -> set[str]:
         """The members with changes that have not been processed."""

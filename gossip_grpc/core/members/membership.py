@@ -189,7 +189,7 @@ class Membership:
         return MemberState.ALIVE if info is None else info.status
 
     def is_doubted(self, node_id: str) -> bool:
-        """Whether a member is accused or cut off."""
+        """Whether a member is accused, or has no route to this node."""
         entry = self._entries.get(node_id)
         return (entry is not None and entry.is_accused) or node_id in self._lost_routes.cut_off
 

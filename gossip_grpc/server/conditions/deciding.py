@@ -1,4 +1,4 @@
-"""Serves a conditional write at the deciding member: waits wherever core/conditions/decider.py says so."""
+"""Serves a conditional write at the deciding member: performs the waits that core/conditions/decider.py requires."""
 
 from __future__ import annotations
 

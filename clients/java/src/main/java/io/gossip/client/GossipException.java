@@ -82,7 +82,7 @@ public final class GossipException extends StatusRuntimeException {
     return reason().isEmpty() ? !isPermanent() : Set.of("OUTCOME_UNKNOWN", "NOT_ON_DISK", "INTERNAL").contains(reason());
   }
 
-  /** Whether a retry would fail in the same way, until somebody changes the request or the configuration. */
+  /** Whether a retry would fail in the same way, until the request or the configuration changes. */
   boolean isPermanent() {
     if (!reason().isEmpty()) {
       return findDetail(RetryInfo.class).isEmpty() && !Set.of("NO_MAJORITY", "MEMBER_UNREACHABLE", "FOREIGN_CLUSTER").contains(reason());
