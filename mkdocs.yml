@@ -76,6 +76,7 @@ nav:
           - Nodes: node-reference.md
           - Clients: client-reference.md
           - Data: data-reference.md
+          - Storage: storage-reference.md
           - Service discovery: discovery-reference.md
           - Membership: membership-reference.md
           - Rate limits: rate-limit-reference.md

@@ -1,6 +1,7 @@
 """A compromised member with a valid certificate sends false data, and the cluster recovers.
 
-Each test is a row of the table in docs/security.md. Messages pass through the same wire validation as in a node.
+Each test is a row of "Compromised peers" in docs/node-reference.md. Messages pass through the same wire validation as
+in a node.
 """
 
 from __future__ import annotations

@@ -183,7 +183,7 @@ def test_broken_links_fail_the_build(tree: Path) -> None:
 
 def anchors(path: Path) -> set[str]:
     text = re.sub(r"```.*?```", "", path.read_text(), flags=re.DOTALL)
-    headings = re.findall(r"^#+ (.*)$", text, re.MULTILINE) + re.findall(r'<a id="(\w+)">', text)
+    headings = re.findall(r"^#+ (.*)$", text, re.MULTILINE) + re.findall(r'<a id="([\w-]+)">', text)
     return {re.sub(r"[^\w\- ]", "", heading).lower().replace(" ", "-") for heading in headings}
 
 
