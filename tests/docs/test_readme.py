@@ -12,8 +12,11 @@ from textwrap import indent
 
 import pytest
 
+from gossip_grpc import AsyncClient, PermissionDeniedError
+from gossip_grpc.security.access import Role
 from tests.ports import free_ports
 from tests.processes import DEADLINE, cluster
+from tests.security.test_access import TOKENS, access, of_role, serving
 
 ROOT = Path(__file__).parents[2]
 PAGES = [
@@ -82,6 +85,25 @@ async def test_the_python_programs_run_and_print_what_they_say(tmp_path: Path, m
     assert data == [["3"], ["1", "0"], [batch], ["['ann', 'bot']"]]
     assert rate_limits == [["True 1", "True 0", "False 0"]]
     assert pubsub == [["{'user/2': 'Bob'}"]]
+
+
+@pytest.mark.long
+async def test_the_service_channel_of_the_guide_works_with_the_tokens_that_it_names(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    [program] = [program for program in programs_of("docs/discovery.md") if "client.channel" in program]
+    entries = (of_role(role, service=["shop"]) for role in (Role.READ, Role.WRITE))
+    async with serving(access_file=access(tmp_path / "access.toml", *entries)) as node:
+        monkeypatch.setenv("GOSSIP_ADDRESS", node.client_address)
+        monkeypatch.setenv("GOSSIP_TOKEN", TOKENS[Role.WRITE])
+        assert await run(program) == ["b'hello'"]
+        async with AsyncClient(node.client_address, token=TOKENS[Role.READ]) as reader:
+            await node.renew("shop", 1, address="127.0.0.1", ttl=60)
+            async with reader.channel("shop"):
+                pass
+            with pytest.raises(PermissionDeniedError):
+                async with reader.channel("other"):
+                    pass
 
 
 @pytest.mark.long
