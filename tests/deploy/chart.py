@@ -170,6 +170,15 @@ def test_alerts_know_the_nodes_of_their_release_whatever_its_name(release: str) 
     assert all("up{job" in each and each.count("up{") == each.count(f"up{{{job}}}") for each in asked)
 
 
+@pytest.mark.parametrize("url", ["", "https://wiki.example/gossip/alerts.html"])
+def test_alerts_link_to_the_given_runbook(url: str) -> None:
+    wanted = {"monitoring": {"alerts": True, "runbookUrl": url}}
+    found = filter(None, yaml.safe_load_all(helm("template", "shop", str(CHART), values=wanted)))
+    [rules] = [each for each in found if each["kind"] == "PrometheusRule"]
+    for rule in rules["spec"]["groups"][0]["rules"]:
+        assert rule["annotations"]["runbook_url"] == f"{url or 'docs/alerts.md'}#{rule['alert'].lower()}"
+
+
 def test_numbers_stay_as_they_were_written() -> None:
     wanted = {"settings": {"max_records": 12_000_000, "tags": {"build": 20_261_222, "load": 0.5}}}
     found = list(filter(None, yaml.safe_load_all(helm("template", "shop", str(CHART), values=wanted))))

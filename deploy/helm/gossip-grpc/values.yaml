@@ -95,6 +95,8 @@ monitoring:
   podMonitor: false
   # Create a PrometheusRule with the alerts of docs/alerts.md.
   alerts: false
+  # The URL of your copy of that page, to which each alert links in its runbook_url. Default: its path in the source tree.
+  runbookUrl: ""
   # Create a ConfigMap with the dashboard, which Grafana's sidecar loads.
   dashboard: false
   # The labels by which your Prometheus selects these objects, such as {release: prometheus}.

@@ -1,6 +1,6 @@
 # Made of deploy/helm/gossip-grpc by `make manifests`; do not edit.
 ---
-# Strangers get no further than the handshake, if TLS is on; this keeps them from trying.
+# TLS rejects unauthenticated callers in the handshake. This policy keeps them from connecting at all.
 apiVersion: networking.k8s.io/v1
 kind: NetworkPolicy
 metadata:
