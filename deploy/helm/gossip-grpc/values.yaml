@@ -95,7 +95,7 @@ monitoring:
   podMonitor: false
   # Create a PrometheusRule with the alerts of docs/alerts.md.
   alerts: false
-  # The URL of your copy of that page, to which each alert links in its runbook_url. Default: its path in the source tree.
+  # The URL of your copy of that page, to which each alert links in its runbook_url. The default leads nowhere yet.
   runbookUrl: ""
   # Create a ConfigMap with the dashboard, which Grafana's sidecar loads.
   dashboard: false

@@ -6,7 +6,7 @@
 # The first rules know the nodes by the name of their job, since those that are gone say nothing. If yours has no
 # "gossip" in it, put it there.
 #
-# Each `runbook_url` is a path in the source tree. docs/monitoring.md shows how to make it a link to your copy.
+# docs/monitoring.md shows how to point each `runbook_url` at your copy of the runbook.
 groups:
   - name: gossip-grpc
     rules:
@@ -17,7 +17,7 @@ groups:
         labels: {severity: critical}
         annotations:
           summary: "no node answers Prometheus{{ if $labels.job }}, of the job {{ $labels.job }}{{ end }}"
-          runbook_url: docs/alerts.md#gossipclusterdown
+          runbook_url: https://github.com/gossip-grpc/gossip-grpc/blob/main/docs/alerts.md#gossipclusterdown
       - alert: GossipNodesDown
         # Two or more, and a third or more, of which none has answered for two minutes.
         expr: >-
@@ -30,21 +30,21 @@ groups:
           summary: >-
             {{ $value }} nodes do not answer Prometheus:{{ range printf "up{job='%s'} == 0" $labels.job | query }}
             {{ .Labels.instance }}{{ end }}
-          runbook_url: docs/alerts.md#gossipnodesdown
+          runbook_url: https://github.com/gossip-grpc/gossip-grpc/blob/main/docs/alerts.md#gossipnodesdown
       - alert: GossipNodeDown
         expr: up{job=~".*gossip.*"} == 0
         for: 5m
         labels: {severity: warning}
         annotations:
           summary: "{{ $labels.instance }} does not answer Prometheus"
-          runbook_url: docs/alerts.md#gossipnodedown
+          runbook_url: https://github.com/gossip-grpc/gossip-grpc/blob/main/docs/alerts.md#gossipnodedown
       - alert: GossipNodeNotReady
         expr: gossip_ready * on (job, instance) group_left (node_id) gossip_node_info == 0
         for: 5m
         labels: {severity: warning}
         annotations:
           summary: "{{ $labels.node_id }} ({{ $labels.instance }}) takes no writes"
-          runbook_url: docs/alerts.md#gossipnodenotready
+          runbook_url: https://github.com/gossip-grpc/gossip-grpc/blob/main/docs/alerts.md#gossipnodenotready
       - alert: GossipMemberDead
         expr: >-
           max by (namespace, job, cluster, member, address)
@@ -52,7 +52,7 @@ groups:
         labels: {severity: warning}
         annotations:
           summary: "{{ $labels.member }} at {{ $labels.address }} is dead"
-          runbook_url: docs/alerts.md#gossipmemberdead
+          runbook_url: https://github.com/gossip-grpc/gossip-grpc/blob/main/docs/alerts.md#gossipmemberdead
       - alert: GossipClusterSplit
         # Ready nodes for which no more than half of those that run are alive: a lone one, or the smaller side of a cut.
         expr: >-
@@ -65,7 +65,7 @@ groups:
         annotations:
           summary: >-
             {{ $labels.node_id }} ({{ $labels.instance }}) is cut off from most nodes; alive to it, with itself: {{ $value }}
-          runbook_url: docs/alerts.md#gossipclustersplit
+          runbook_url: https://github.com/gossip-grpc/gossip-grpc/blob/main/docs/alerts.md#gossipclustersplit
       - alert: GossipNodeOutOfSync
         # The node's own verdict. Unlike GossipClusterSplit, it does not need Prometheus to reach the other side.
         expr: >-
@@ -74,7 +74,7 @@ groups:
         labels: {severity: warning}
         annotations:
           summary: "{{ $labels.node_id }} ({{ $labels.instance }}) is out of sync, and may serve stale data"
-          runbook_url: docs/alerts.md#gossipnodeoutofsync
+          runbook_url: https://github.com/gossip-grpc/gossip-grpc/blob/main/docs/alerts.md#gossipnodeoutofsync
       - alert: GossipMajorityLost
         # A node that is out of sync has its own alert.
         expr: >-
@@ -87,7 +87,7 @@ groups:
         labels: {severity: warning}
         annotations:
           summary: "Cluster {{ $labels.cluster }} has lost its majority, so jobs that need one do not run"
-          runbook_url: docs/alerts.md#gossipmajoritylost
+          runbook_url: https://github.com/gossip-grpc/gossip-grpc/blob/main/docs/alerts.md#gossipmajoritylost
       - alert: GossipSyncStalled
         expr: >-
           gossip_last_round_age_seconds * on (job, instance) group_left (node_id) gossip_node_info > 60
@@ -99,20 +99,20 @@ groups:
           summary: >-
             {{ $labels.node_id }} ({{ $labels.instance }}) has not compared its data with a peer for
             {{ $value | humanizeDuration }}
-          runbook_url: docs/alerts.md#gossipsyncstalled
+          runbook_url: https://github.com/gossip-grpc/gossip-grpc/blob/main/docs/alerts.md#gossipsyncstalled
       - alert: GossipStateHealed
         expr: increase(gossip_heals_total[15m]) * on (job, instance) group_left (node_id) gossip_node_info > 0
         labels: {severity: warning}
         annotations:
           summary: >-
             {{ $labels.node_id }} ({{ $labels.instance }}) held other records than a peer that had the same writes
-          runbook_url: docs/alerts.md#gossipstatehealed
+          runbook_url: https://github.com/gossip-grpc/gossip-grpc/blob/main/docs/alerts.md#gossipstatehealed
       - alert: GossipPeerRefused
         expr: increase(gossip_messages_refused_total[5m]) * on (job, instance) group_left (node_id) gossip_node_info > 0
         labels: {severity: warning}
         annotations:
           summary: "{{ $labels.node_id }} ({{ $labels.instance }}) refuses messages of a peer"
-          runbook_url: docs/alerts.md#gossippeerrefused
+          runbook_url: https://github.com/gossip-grpc/gossip-grpc/blob/main/docs/alerts.md#gossippeerrefused
       - alert: GossipClientsRefused
         # A few rejections are normal, because people mistype tokens. This rule fires if they continue.
         expr: >-
@@ -122,14 +122,14 @@ groups:
         labels: {severity: warning}
         annotations:
           summary: "{{ $labels.node_id }} ({{ $labels.instance }}) refuses calls of clients: {{ $labels.reason }}"
-          runbook_url: docs/alerts.md#gossipclientsrefused
+          runbook_url: https://github.com/gossip-grpc/gossip-grpc/blob/main/docs/alerts.md#gossipclientsrefused
       - alert: GossipServiceUnhealthy
         expr: gossip_instance_unhealthy == 1
         for: 5m
         labels: {severity: warning}
         annotations:
           summary: "{{ $labels.service }} at {{ $labels.address }} is unhealthy"
-          runbook_url: docs/alerts.md#gossipserviceunhealthy
+          runbook_url: https://github.com/gossip-grpc/gossip-grpc/blob/main/docs/alerts.md#gossipserviceunhealthy
       - alert: GossipFileRefused
         expr: gossip_file_refused * on (job, instance) group_left (node_id) gossip_node_info == 1
         for: 1m
@@ -138,7 +138,7 @@ groups:
           summary: >-
             {{ $labels.node_id }} ({{ $labels.instance }}) goes on with what was there before, for {{ $labels.file }} has a
             mistake
-          runbook_url: docs/alerts.md#gossipfilerefused
+          runbook_url: https://github.com/gossip-grpc/gossip-grpc/blob/main/docs/alerts.md#gossipfilerefused
       - alert: GossipSettingsDiffer
         expr: >-
           gossip_setting * on (job, instance) group_left (node_id, cluster) gossip_node_info
@@ -151,7 +151,7 @@ groups:
           summary: >-
             {{ $labels.setting }} is {{ $value }} at {{ $labels.node_id }} ({{ $labels.instance }}), and not what most nodes
             of {{ $labels.cluster }} have
-          runbook_url: docs/alerts.md#gossipsettingsdiffer
+          runbook_url: https://github.com/gossip-grpc/gossip-grpc/blob/main/docs/alerts.md#gossipsettingsdiffer
       - alert: GossipWritesUnconfirmed
         expr: gossip_unconfirmed_age_seconds * on (job, instance) group_left (node_id) gossip_node_info > 300
         for: 1m
@@ -160,14 +160,14 @@ groups:
           summary: >-
             {{ $labels.node_id }} ({{ $labels.instance }}) has had writes that exist only at this {{ $labels.scope }} for
             {{ $value | humanizeDuration }}
-          runbook_url: docs/alerts.md#gossipwritesunconfirmed
+          runbook_url: https://github.com/gossip-grpc/gossip-grpc/blob/main/docs/alerts.md#gossipwritesunconfirmed
       - alert: GossipDiskFailing
         expr: gossip_disk_failing * on (job, instance) group_left (node_id) gossip_node_info == 1
         for: 1m
         labels: {severity: critical}
         annotations:
           summary: "{{ $labels.node_id }} ({{ $labels.instance }}) cannot write to its disk, and refuses writes"
-          runbook_url: docs/alerts.md#gossipdiskfailing
+          runbook_url: https://github.com/gossip-grpc/gossip-grpc/blob/main/docs/alerts.md#gossipdiskfailing
       - alert: GossipDiskSlow
         expr: >-
           rate(gossip_disk_commit_seconds_sum[5m]) / rate(gossip_disk_commit_seconds_count[5m])
@@ -177,7 +177,7 @@ groups:
         annotations:
           summary: >-
             the disk of {{ $labels.node_id }} ({{ $labels.instance }}) takes {{ $value | humanizeDuration }} for a commit
-          runbook_url: docs/alerts.md#gossipdiskslow
+          runbook_url: https://github.com/gossip-grpc/gossip-grpc/blob/main/docs/alerts.md#gossipdiskslow
       - alert: GossipRecordsNearLimit
         expr: >-
           sum by (job, instance) (gossip_records) / on (job, instance) gossip_records_limit
@@ -187,7 +187,7 @@ groups:
         annotations:
           summary: >-
             {{ $labels.node_id }} ({{ $labels.instance }}) holds {{ $value | humanizePercentage }} of the records that it may
-          runbook_url: docs/alerts.md#gossiprecordsnearlimit
+          runbook_url: https://github.com/gossip-grpc/gossip-grpc/blob/main/docs/alerts.md#gossiprecordsnearlimit
       - alert: GossipNodeSaturated
         expr: gossip_saturated * on (job, instance) group_left (node_id) gossip_node_info == 1
         for: 2m
@@ -195,7 +195,7 @@ groups:
         annotations:
           summary: >-
             clients exhaust the {{ $labels.resource }} of {{ $labels.node_id }} ({{ $labels.instance }}); add nodes
-          runbook_url: docs/alerts.md#gossipnodesaturated
+          runbook_url: https://github.com/gossip-grpc/gossip-grpc/blob/main/docs/alerts.md#gossipnodesaturated
       - alert: GossipEventLoopLate
         # Again and again: a single long pause raises the average too, and is over.
         expr: >-
@@ -208,14 +208,14 @@ groups:
         annotations:
           summary: >-
             {{ $labels.node_id }} ({{ $labels.instance }}) comes {{ $value | humanizeDuration }} late to what it has to do
-          runbook_url: docs/alerts.md#gossipeventlooplate
+          runbook_url: https://github.com/gossip-grpc/gossip-grpc/blob/main/docs/alerts.md#gossipeventlooplate
       - alert: GossipWorkFails
         expr: increase(gossip_work_failures_total[15m]) * on (job, instance) group_left (node_id) gossip_node_info > 0
         labels: {severity: warning}
         annotations:
           summary: >-
             an unexpected error has interrupted {{ $labels.work }} at {{ $labels.node_id }} ({{ $labels.instance }})
-          runbook_url: docs/alerts.md#gossipworkfails
+          runbook_url: https://github.com/gossip-grpc/gossip-grpc/blob/main/docs/alerts.md#gossipworkfails
       - alert: GossipClocksDiffer
         # All monitors of a member report its skew. If only one does, its own clock is wrong.
         expr: >-
@@ -227,7 +227,7 @@ groups:
           summary: >-
             the clock of {{ $labels.member }}{{ range printf "gossip_node_info{job='%s', node_id='%s'}" $labels.job
             $labels.member | query }} ({{ .Labels.instance }}){{ end }} differs from others by {{ $value | humanizeDuration }}
-          runbook_url: docs/alerts.md#gossipclocksdiffer
+          runbook_url: https://github.com/gossip-grpc/gossip-grpc/blob/main/docs/alerts.md#gossipclocksdiffer
       - alert: GossipCertificateExpires
         # Certificates of a cluster key last a week and are renewed daily.
         expr: >-
@@ -238,7 +238,7 @@ groups:
           summary: >-
             the certificate for {{ $labels.listener }}s of {{ $labels.node_id }} ({{ $labels.instance }})
             {{ if gt $value 0.0 }}expires in {{ $value | humanizeDuration }}{{ else }}has expired{{ end }}
-          runbook_url: docs/alerts.md#gossipcertificateexpires
+          runbook_url: https://github.com/gossip-grpc/gossip-grpc/blob/main/docs/alerts.md#gossipcertificateexpires
       - alert: GossipCertificateExpires
         expr: >-
           (gossip_certificate_expiry_timestamp_seconds - time())

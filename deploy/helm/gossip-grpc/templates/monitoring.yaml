@@ -22,8 +22,8 @@ metadata:
 spec:
   {{- /* A long name of the release has no room for "gossip", by which the rules know the job. */}}
   {{- $job := printf "job=\"%s/%s\"" .Release.Namespace (include "gossip-grpc.name" .) }}
-  {{- $runbook := printf "runbook_url: %s#" (.Values.monitoring.runbookUrl | default "docs/alerts.md") }}
-  {{- .Files.Get "files/alerts.yaml" | replace "job=~\".*gossip.*\"" $job | replace "runbook_url: docs/alerts.md#" $runbook | nindent 2 }}
+  {{- $runbook := "https://github.com/gossip-grpc/gossip-grpc/blob/main/docs/alerts.md" }}
+  {{- .Files.Get "files/alerts.yaml" | replace "job=~\".*gossip.*\"" $job | replace $runbook (.Values.monitoring.runbookUrl | default $runbook) | nindent 2 }}
 {{- end }}
 {{- if .Values.monitoring.dashboard }}
 ---
