@@ -11,7 +11,7 @@ A server or the simulator serves each call with these steps:
             sleep()                                   # until `DecisionProgress(result)`, or for `RETRY_BACKOFF`
 
 A rejection never has an effect. After one for which `may_retry` holds, the node that the client has called routes the
-call again. Nothing else is repeated, so no change is applied twice.
+call again. Nothing else is retried, so no change is applied twice.
 """
 
 from __future__ import annotations
@@ -256,7 +256,7 @@ class Decider:
         return self._promises.vote(sender, request, now) if self._may_vote() else None
 
     def _may_vote(self) -> bool:
-        """New nodes that are cut off from their seeds may start a cluster, but must not appoint its first voters."""
+        """New nodes that cannot reach their seeds may start a cluster, but must not appoint its first voters."""
         return bool(self.rules.voters.clock) or not (
             self.fitness.started_empty and self._lifecycle.joining.has_started_without_seeds()
         )
@@ -269,6 +269,6 @@ def _join_names(names: list[str]) -> str:
 def _no_majority_error(cause: str) -> LocalError:
     return LocalError(
         f"strict_conditions needs a majority of the site's voters, but {cause}; nothing was changed. Use another "
-        "node, or retry. Remove voters that are gone for good with `gossip-grpc members forget`",
+        "node, or retry. Remove voters that will not return with `gossip-grpc members forget`",
         reason=Reason.NO_MAJORITY,
     )

@@ -159,7 +159,7 @@ class VoterRules:
         return bool(self.voters.former) or self.select_voters(self.list_running()) != self.voters.current
 
     def is_needed_to_shrink(self) -> bool:
-        """Whether the members that stay need the vote of this node, which is leaving, to go on without it."""
+        """Whether the members that stay need the vote of this node, which is leaving, to drop it from the voters."""
         running = self.list_running()
         is_voter = self._store.origin in (*self.voters.current, *self.voters.former)
         return is_voter and bool(running) and not self.is_quorum(running.values())

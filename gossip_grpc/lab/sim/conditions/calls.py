@@ -191,7 +191,7 @@ class SimulatedCall:
             self._respond(outcome)
 
     def find_path(self, source: str, target: str) -> list[str]:
-        """Return the nodes that a call passes: none if it is not sent, and a relay if the direct link is cut."""
+        """Return the nodes that a call passes: none if it is not sent, and a relay if the direct link is down."""
         world = self._process.world
 
         def is_open(one: str, other: str) -> bool:

@@ -138,7 +138,7 @@ class _DefaultGenerator(_Generator):
             self.add("heal")
 
     def add_worker(self) -> None:
-        """A non-voter outlives a restart of all voters, and then stands still."""
+        """A non-voter outlives a restart of all voters, and then stalls."""
         voters = list(self.nodes)
         worker = self.add_node("non-voter")
         for node in voters:
@@ -205,7 +205,7 @@ class _StrictGenerator(_Generator):
     def add_duel(self) -> None:
         """The deciding member and its successor claim one name. The former may have the clock that is ahead.
 
-        The former is cut off, or its messages are late. Meanwhile its clock may jump, or the voters may restart.
+        The former is isolated, or its messages are late. Meanwhile its clock may jump, or the voters may restart.
         """
         rng, first, name = self.rng, self.pick_victim(), f"duel{self.now}"
         others, lead = self.nodes[:-1], rng.choice([0, 8, 8])
@@ -240,7 +240,7 @@ class _StrictGenerator(_Generator):
             self.now += 8000
 
     def add_split_growth(self) -> None:
-        """Two nodes join the deciding member while it is cut off from the other voters."""
+        """Two nodes join the deciding member while it is partitioned from the other voters."""
         first, *others = self.nodes
         self.add(f"update {first} list")
         self.now += 300
