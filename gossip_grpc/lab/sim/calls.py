@@ -246,10 +246,10 @@ class SimulatedCalls(SimulatedTransport):
             self.events.at(flight.deadline, self._check_deadline, flight)
             self.start_call(target, engine, found, flight)
         elif target.commits is not None and isinstance(found, peer_pb2.PushResponse) and found.HasField("vote"):
-            self.events.at(flight.deadline, self._check_deadline, flight)
+            self._wait_at_target(flight, target, engine)
             target.commits.when_committed(partial(self._respond, flight, target, engine, found))
         elif target.commits is not None and (isinstance(found, Generator) or _has_digest(found)):
-            self.events.at(flight.deadline, self._check_deadline, flight)
+            self._wait_at_target(flight, target, engine)
             target.commits.when_revealable(partial(self._respond, flight, target, engine, found), has_timeout=True)
         else:
             self._respond(flight, target, engine, found, is_committed=True)
