@@ -243,6 +243,19 @@ def test_the_voters_grow_and_shrink_down_to_one():
     assert list_voters(world) == ["n1"]
 
 
+@pytest.mark.parametrize(("nodes", "kept"), [(4, 3), (5, 5)])
+def test_a_voter_that_has_left_keeps_its_vote_only_if_the_majority_stays_the_same(nodes, kept):
+    world = play(f"cluster {nodes} strict=on; at 1s update n1 list; at 2s leave n4; at 4s crash n2", 3.9)
+    assert len(list_voters(world)) == kept
+    world.run_until(12.0)
+    assert world.hosts["n1"].engine.conditions.rules.list_missing_voters() == []
+
+
+def test_a_node_names_the_voters_whose_absence_blocks_its_writes():
+    world = play("cluster 5 strict=on; at 1s update n1 list; at 2s crash n2; at 2s crash n3; at 2s leave n4", 12.0)
+    assert world.hosts["n1"].engine.conditions.rules.list_missing_voters() == ["n2", "n3", "n4"]
+
+
 def test_the_former_voters_count_until_the_new_ones_have_the_data():
     world = play("cluster 1 strict=on; at 4s update n1 list; at 5s join n2; at 5s join n3", 5.0)
     first = world.hosts["n1"]

@@ -141,16 +141,26 @@ class VoterRules:
         unreached = [name for name in others if is_isolated or status(name) is not MemberState.ALIVE]
         return unreached if 2 * len(unreached) >= len(staying) else []
 
+    def list_missing_voters(self) -> list[str]:
+        """Return the voters that are gone, if the others are no quorum. Otherwise none.
+
+        This is only for reports, because a node may have missed the newest version of the voters.
+        """
+        running = self.list_running()
+        if self._store.origin not in self.voters.current or self.is_quorum(running.values()):
+            return []
+        return [name for name in self.list_asked() if name not in running]
+
     def select_voters(self, responders: Mapping[str, Origin]) -> tuple[Origin, ...]:
         """Return the voters that should follow the current ones, given the members that respond.
 
-        A voter that has left keeps its vote while the others are a majority, because it may be restarting.
+        A voter that has left may be restarting, so it keeps its vote unless that makes the majority larger.
         """
         current = {origin.node_id: origin for origin in self.voters.current}
         origins = {**current, **{name: one for name, one in responders.items() if not self.has_left(name)}}
         wanted = [origins[name] for name in self.list_candidates() if name in origins and self.is_strict(name)]
         staying = [origin for origin in wanted if not self.has_left(origin.node_id)]
-        selected = wanted if 2 * len(staying) > len(wanted) else staying
+        selected = wanted if len(staying) // 2 == len(wanted) // 2 else staying
         has_majority = 2 * sum(responders.get(origin.node_id) == origin for origin in selected) > len(selected)
         return tuple(sorted(selected)) if has_majority else self.voters.current
 

@@ -285,6 +285,19 @@ class _StrictGenerator(_Generator):
             self.add_any_fault()
         self.now += 3500
 
+    def add_shrinking(self) -> None:
+        """All but three nodes leave. Soon afterwards, two of those three must be enough."""
+        while len(self.nodes) > 3:
+            self.add_calls(3, -100, 100)
+            self.add(self.stop_gracefully(self.nodes.pop(self.rng.randrange(len(self.nodes)))))
+            self.now += self.rng.choice([0, 300, 3000])
+        self.now += 4000
+        first, *others = self.rng.sample(self.nodes, 3)
+        if others[0] in self.disks:
+            self.add(f"crash {others[0]} disk")
+            self.add(f"update {first} linked required", 6000)
+            self.now += 9200
+
     def generate_text(self) -> list[str]:
         rng = self.rng
         episodes: list[Callable[[], None]] = [self.add_overlapping_faults] * 4 + [self.add_duel] * 4
@@ -299,6 +312,8 @@ class _StrictGenerator(_Generator):
                 self.add(f"resume {node}")
                 self.add(f"restart {node}")
             self.now += 9000
+        if self.count > 3 and rng.random() < 0.3:
+            self.add_shrinking()
         self.add(f"update {rng.choice(self.nodes)} last required")
         self.add("check", 3100)
         # An impatient failure detector is often wrong.
