@@ -254,6 +254,11 @@ def combine_options(*options: Callable[[Any], Any]) -> Callable[[F], F]:
     return decorate
 
 
+without_log_option = click.option(
+    "--without-log", is_flag=True, help="Accept a state.db whose state.db-wal is lost, with its latest writes."
+)
+
+
 def output_option(*more: str, hidden: bool = False) -> Callable[[F], F]:
     """Add `--output`, with `more` formats besides table and json."""
     return click.option(

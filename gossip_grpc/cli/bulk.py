@@ -18,8 +18,7 @@ from typing import IO, TYPE_CHECKING, Any, NamedTuple
 import click
 
 from gossip_grpc.cli import entry_files, several, show, watching
-from gossip_grpc.cli.base import EXIT_USAGE, Command, SharedOptions, fail, node_options, warn
-from gossip_grpc.cli.disk import without_log_option
+from gossip_grpc.cli.base import EXIT_USAGE, Command, SharedOptions, fail, node_options, warn, without_log_option
 from gossip_grpc.cli.foreign_formats import ConsulImportDetector, decode_start, describe_foreign_format
 from gossip_grpc.cli.progress import ProgressLine
 from gossip_grpc.common import input_files, parsing

@@ -23,6 +23,7 @@ from gossip_grpc.cli.base import (
     node_options,
     output_option,
     warn,
+    without_log_option,
 )
 from gossip_grpc.cli.progress import ProgressLine
 from gossip_grpc.cli.termination import on_termination
@@ -34,10 +35,6 @@ if TYPE_CHECKING:
     from gossip_grpc.client import Client
     from gossip_grpc.core.model.changes import StoredRecord
     from gossip_grpc.storage.copies import DatabaseSummary
-
-without_log_option = click.option(
-    "--without-log", is_flag=True, help="Accept a state.db whose state.db-wal is lost, with its latest writes."
-)
 
 
 @click.command(cls=Command)
