@@ -72,6 +72,13 @@ def create_directories(path: Path, mode: int = 0o700) -> None:
         os.close(descriptor)
 
 
+def give_to_directory_owner(path: Path) -> None:
+    """If root has created a file in another user's directory, let that user own it."""
+    if sys.platform != "win32" and os.geteuid() == 0 and (parent := path.parent.stat()).st_uid != 0:
+        with suppress(OSError):  # a container's root may lack the capability
+            os.lchown(path, parent.st_uid, parent.st_gid)
+
+
 def permission_bits(path: str | Path) -> int:
     """Return a file's mode. On Windows it has only the owner's bits, because Python makes up the others."""
     mode = stat.S_IMODE(Path(path).stat().st_mode)

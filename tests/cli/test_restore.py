@@ -124,6 +124,15 @@ async def test_a_database_without_its_log_is_never_restored_silently(tmp_path: P
     assert copies.inspect(tmp_path / "piped").counts[Kind.REGISTER] == 2
 
 
+def test_root_restores_for_the_user_who_owns_the_directory(backup: bytes, tmp_path: Path) -> None:
+    if sys.platform == "win32" or os.geteuid() != 0:
+        pytest.skip("only root can give a file away")
+    os.chown(tmp_path, 61234, 61235)
+    assert restore("-", tmp_path, backup).exit_code == 0
+    status = (tmp_path / "state.db").stat()
+    assert (status.st_uid, status.st_gid, status.st_mode & 0o777) == (61234, 61235, 0o600)
+
+
 def test_a_write_ahead_log_counts_as_a_database(backup: bytes, tmp_path: Path) -> None:
     (tmp_path / "state.db-wal").write_text("acknowledged writes")
     assert (restore("-", tmp_path, backup).exit_code, names(tmp_path)) == (2, {"state.db-wal"})

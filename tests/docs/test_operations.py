@@ -119,8 +119,8 @@ async def test_a_cluster_is_deployed_changed_rolled_back_and_restored_as_the_gui
 
     await follow(five, "storage.md", "Backup and restore")
     await five.power_off()
-    six = site.add_machine()
-    await six.run("export GOSSIP_CLUSTER=shop GOSSIP_BOOTSTRAP_WINDOW=0")
+    six = await prepare(site)
+    six.name = five.name
     await follow(six, "storage.md", "Restoring a cluster")
     assert await six.run("gossip-grpc kv get farewell") == "goodbye\n"
 
