@@ -45,7 +45,7 @@ def apply_changes(
 
     Raises:
         ConditionFailedError: a condition does not hold, and nothing was changed.
-        GossipError: the call has failed. If `may_have_taken_effect` is set, read the keys before you try again.
+        GossipError: the call has failed. If `may_have_taken_effect` is set, retry only with the same conditions.
     """
     if not isinstance(conditions, Mapping | None):
         raise checked.invalid_argument("conditions", f"must be a mapping, not {type(conditions).__name__}")

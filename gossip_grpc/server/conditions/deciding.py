@@ -91,6 +91,6 @@ class Decisions:
 def unknown_outcome_error(cause: str) -> LocalError:
     """Return the error for a change that has been applied once, or not at all."""
     return LocalError(
-        f"{cause}; the write may have taken effect, so read the keys before you try again",
+        f"{cause}; the write may have taken effect, or still may, so retry it only with the same conditions",
         reason=Reason.OUTCOME_UNKNOWN,
     )

@@ -159,7 +159,8 @@ class KeyValueServiceServicer(object):
         crashes and partitions too. THIS IS NO LOCK: two calls can both succeed at different sites, and Put ignores
         conditions. The later write then wins. For locks and leader election, use a store with consensus.
 
-        After UNKNOWN, reason OUTCOME_UNKNOWN, the changes may have been applied, so read the keys before trying again.
+        After UNKNOWN, reason OUTCOME_UNKNOWN, the changes may have been applied, or still may be. Retry only with the same
+        conditions, or put an ID into the value, by which you can recognize your change.
         After UNAVAILABLE with the reason MEMBER_UNREACHABLE or NO_MAJORITY, nothing was changed. Nodes up to 0.7.0 return
         UNIMPLEMENTED, and the reason is UPGRADE_INCOMPLETE while such a node is the deciding member.
         """
