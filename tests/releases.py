@@ -40,6 +40,11 @@ def install_current_package(release: Path) -> None:
         text = path.read_text().replace("gossip_grpc.server.servers", "gossip_grpc.server.transport.listeners")
         text = text.replace("gossip_grpc.client.limiter.limiter", "gossip_grpc.limiter.node.backends")
         path.write_text(text.replace("gossip_grpc.wire.clients", "gossip_grpc.wire.common"))
+    for path in release.glob("tests/**/test_sessions.py"):  # it switches off the links with an internal method
+        text = path.read_text().replace(
+            '(Membership, "neighbours",', '("gossip_grpc.core.members.directory.PeerDirectory.neighbours",'
+        )
+        path.write_text(text)
     # These two use internal names, and none of the selected tests calls them.
     (release / "tests/slow_gossip.py").write_text("")
     for generator in release.glob("scripts/docs/generate.py"):
