@@ -147,6 +147,20 @@ def test_a_node_accepts_writes_again_as_soon_as_the_only_other_disk_has_left():
     assert world.write("n1", "put", "key", "late").is_acknowledged
 
 
+def test_a_node_accepts_writes_again_if_a_live_member_never_confirms_the_final_round():
+    text = """cluster 2
+        network latency=100ms
+        at 0s disk n1 2ms
+        at 0s disk n2 2ms
+        at 1s retire n1 60s
+        at 1150ms disk n2 1h
+        at 1150ms write n1 c1"""
+    world = simulate(text, 10)
+    assert world.write("n1", "put", "key", "early").outcome == "STOPPING"
+    world.run_until(12)
+    assert world.write("n1", "put", "key", "late").is_acknowledged
+
+
 def test_only_one_call_can_be_in_its_final_round():
     world = simulate("cluster 2\nnetwork latency=50ms\nat 1s retire n1 3s\nat 1010ms retire n1 3s", 5)
     assert world.copies.outcomes == {("retire", "confirmed"): 1, ("retire", "STOPPING"): 1}
