@@ -33,6 +33,12 @@ settings:
   # With keys of up to 100 bytes, a node reaches this limit, and rejects new data, before it exceeds its memory limit.
   max_records: 1000000
 
+# The memory limit fits max_records and 1,000 clients per node; see docs/kubernetes.md#resources.
+# Do not add a CPU limit: a throttled node looks dead to its peers.
+resources:
+  requests: {cpu: 100m, memory: 256Mi}
+  limits: {memory: 2560Mi}
+
 security:
   # Whether nodes and clients use TLS. If false, only the NetworkPolicy protects the nodes.
   enabled: true
@@ -68,12 +74,6 @@ backup:
   resources:
     requests: {cpu: 100m, memory: 128Mi}
     limits: {memory: 256Mi}
-
-# The memory limit fits max_records and 1,000 clients per node; see docs/kubernetes.md#resources.
-# Do not add a CPU limit: a throttled node looks dead to its peers.
-resources:
-  requests: {cpu: 100m, memory: 256Mi}
-  limits: {memory: 2560Mi}
 
 # The Service to which applications connect.
 service:
