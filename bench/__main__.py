@@ -14,6 +14,7 @@ from bench import (
     disk_writes,
     failures,
     fleet,
+    items,
     joins,
     latency,
     listings,
@@ -48,6 +49,7 @@ BENCHMARKS: dict[str, Benchmark] = {
         *fleet.BENCHMARKS,
         # Memory, disk and large data
         memory.BENCHMARK,
+        items.BENCHMARK,
         disk_writes.BENCHMARK,
         joins.BENCHMARK,
         listings.BENCHMARK,
