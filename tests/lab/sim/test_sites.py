@@ -28,9 +28,11 @@ def simulate(text, seconds):
     return world
 
 
-def replay_seed(seed):
-    """Run the schedule that an earlier generator made for a seed."""
-    return run((Path(__file__).parent / "site_schedules" / f"{seed}.txt").read_text(), seed)
+def replay_seed(seed, timing=None):
+    """Run the schedule that an earlier generator made for a seed. `timing` is another seed for the run itself."""
+    return run(
+        (Path(__file__).parent / "site_schedules" / f"{seed}.txt").read_text(), seed if timing is None else timing
+    )
 
 
 def test_the_profiles_are_those_of_a_node():
@@ -228,9 +230,9 @@ def test_a_pull_that_brings_more_than_the_compared_digest_is_not_repeated_over_a
 
 @pytest.mark.long
 def test_the_records_that_unlist_surplus_bridges_are_not_idle_traffic(monkeypatch):
-    assert replay_seed(7000505).violations == ()
+    assert replay_seed(7000505, timing=0).violations == ()
     monkeypatch.setattr("gossip_grpc.lab.sim.sites.checks.UNLISTING_BYTES", 0)
-    assert replay_seed(7000505).kinds == {"idle"}
+    assert replay_seed(7000505, timing=0).kinds == {"idle"}
 
 
 def test_the_backlog_before_a_load_is_not_counted_as_its_copies():
