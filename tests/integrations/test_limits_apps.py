@@ -45,6 +45,10 @@ async def test_workers_share_a_limit_through_daemons_while_one_is_killed(
         async with serve(server, app, *flags, STORAGE_URI=uri, GOSSIP_BATCH_AFTER="0") as running:
             assert await running.count_admitted(60) == 60
             await wait_for_hits(survivor, 60)
+            # A hit can replicate before its report is answered, and an unanswered report counts twice after a kill.
+            # One more call lets the node send that response first.
+            async with first.client() as victim:
+                await wait_for_hits(victim, 60)
             first.kill()
             await first.wait()
             assert await running.count_admitted(60) == 40
