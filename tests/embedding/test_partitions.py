@@ -1,5 +1,7 @@
 """`gossip_grpc.testing.partition`, as the tests of an application use it."""
 
+import time
+
 import pytest
 
 from gossip_grpc.testing import cluster, partition
@@ -20,3 +22,16 @@ def test_each_side_decides_for_itself_and_the_later_write_wins(sites):
 def test_the_sides_must_name_every_node():
     with cluster(3) as (first, second, _), pytest.raises(ValueError, match="each running node"):
         partition([first], [second]).__enter__()
+
+
+@pytest.mark.parametrize("step", [0.0, 0.25])
+def test_a_write_carries_the_wall_time_of_its_call(monkeypatch, step):
+    # Nodes on one machine have no skew, so even writes within one tick of the event loop's clock must keep their order.
+    with cluster(1) as (node,):
+        monkeypatch.setattr(time, "time", lambda real=time.time: real() + step)
+        for writes in range(1, 21):
+            before = time.time() * 1e6
+            node.kv.put("key", "value")
+            after = time.time() * 1e6
+            # Where the wall clock is coarse, as on Windows, the Lamport clock counts the writes in between.
+            assert before - 2 <= node.kv.get("key").clock <= after + 2 * writes

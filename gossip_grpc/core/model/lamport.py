@@ -58,20 +58,22 @@ class LamportClock:
 
     Attributes:
         uses_wall_time: whether the clock is hybrid now. Otherwise it only counts.
+        wall_correction: seconds to add to the time that `tick` is given, which is derived from a coarser clock.
     """
 
-    __slots__ = ("_session_advance", "time", "uses_wall_time")
+    __slots__ = ("_session_advance", "time", "uses_wall_time", "wall_correction")
 
     def __init__(self, time: int = 0) -> None:
         self.time = time
         self.uses_wall_time = False
+        self.wall_correction = 0.0
         self._session_advance = 0  # total advance caused by sessions
 
     def tick(self, unix_time: float = 0.0) -> int:
         """Advance the clock by one, or to `unix_time` if that is later. Returns the timestamp for a local write."""
         self.time += 1
-        if self.uses_wall_time and (wall := int(unix_time * TICKS_PER_SECOND)) > self.time:
-            self.time = wall
+        if self.uses_wall_time and unix_time:
+            self.time = max(self.time, int((unix_time + self.wall_correction) * TICKS_PER_SECOND))
         return self.time
 
     def witness(self, time: int) -> None:
