@@ -408,6 +408,15 @@ async def test_an_asyncio_request_of_the_wrong_type_raises_and_leaves_a_stream_u
         assert (await upload).endswith(b" bytes")
 
 
+async def test_done_writing_does_not_overtake_the_writes_of_other_tasks(shop):
+    port = shop.add().port
+    async with shop.connect("aio") as channel, asyncio.timeout(DEADLINE):
+        await channel.channel_ready()
+        upload = channel.stream_unary("/Shop/SU")()
+        await asyncio.gather(upload.write(b"a"), upload.write(b"b"), upload.done_writing())
+        assert await upload == b"%d ab" % port
+
+
 async def test_an_asyncio_channel_is_connected_on_entry(shop, monkeypatch):
     monkeypatch.setattr(channels, "CONNECT_WAIT_TIMEOUT", DEADLINE)
     shop.add()

@@ -372,6 +372,7 @@ class _StreamResponse(_Call):
 class _StreamRequest(_Call):
     def __init__(self, method: Method, waits: AsyncWaits, request: Any, options: dict[str, Any]) -> None:
         self._writes = _Writes() if request is None and waits.has_interceptors else None
+        self._write_order = asyncio.Lock()
         super().__init__(method, waits, self._writes or request, options)
         if self._writes is not None:
             self._progress.callbacks.append(self._writes.on_end)
@@ -401,13 +402,18 @@ class _StreamRequest(_Call):
 
     async def _write(self, request: Any) -> None:
         if self._writes is None:
-            await self._progress.apply(lambda call: call.write(request), commits=True)
+            await self._send_in_order(lambda call: call.write(request))
         elif self._writes.is_closed or not await self._writes.put(request):
             raise asyncio.InvalidStateError("RPC already finished." if self.done() else "RPC is half closed.")
 
+    async def _send_in_order(self, operation: Callable[[Any], Awaitable[None]]) -> None:
+        """Wait for the writes of other tasks. gRPC's `done_writing` would overtake them, which drops their requests."""
+        async with self._write_order:
+            await self._progress.apply(operation, commits=True)
+
     async def done_writing(self) -> None:
         if self._writes is None:
-            await self._cancel_with_caller(self._progress.apply(lambda call: call.done_writing(), commits=True))
+            await self._cancel_with_caller(self._send_in_order(lambda call: call.done_writing()))
         elif not self._writes.is_closed:
             await self._cancel_with_caller(self._writes.put(grpc.aio.EOF))
 
