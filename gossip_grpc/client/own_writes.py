@@ -9,6 +9,7 @@ from __future__ import annotations
 import asyncio
 import threading
 from collections.abc import Iterable
+from contextvars import ContextVar
 from operator import itemgetter
 from weakref import WeakKeyDictionary
 
@@ -26,6 +27,9 @@ MAX_UNMERGED_TOKENS = 200
 
 _sequence = itemgetter(1)
 
+_last_report: ContextVar[tuple[OwnWrites, WriteLog, str] | None] = ContextVar("last_report", default=None)
+"""The last loss that a wait has reported, with its caller's log. The tasks that the caller then starts inherit it."""
+
 
 class WriteLog:
     """A summary of some writes. Like `SessionState`, it needs no lock."""
@@ -37,8 +41,7 @@ class WriteLog:
     def add(self, token: Session) -> None:
         """Add a write, and drop those that a wait has reported as lost."""
         if self._reported:
-            lost, self._reported = self._reported, ""
-            self.summarize(without=lost)
+            self.drop_reported(self._reported)
         self._tokens[id(token)] = token
         if len(self._tokens) > MAX_UNMERGED_TOKENS:
             self.summarize()
@@ -46,6 +49,12 @@ class WriteLog:
     def on_loss_reported(self, lost: str) -> None:
         """Record `metadata["lost"]` of a wait's error."""
         self._reported = lost
+
+    def drop_reported(self, lost: str) -> None:
+        """Drop the writes of a report, unless that is done or another report has followed."""
+        if self._reported == lost:
+            self._reported = ""
+            self.summarize(without=lost)
 
     def summarize(self, without: str = "") -> Session:
         """Merge the tokens, and return the result."""
@@ -72,11 +81,17 @@ class OwnWrites:
         if token.dots or token.complete:
             self._all.add(token)
             self._find_callers_log().add(token)
+            if report := _last_report.get():  # `gather` and `wait_for` repeat a caller's writes in new tasks
+                owner, log, lost = report
+                if owner is self:
+                    log.drop_reported(lost)
 
     def on_loss_reported(self, lost: str) -> None:
         """Record `metadata["lost"]` of an error that a wait of the current thread or task raises."""
         self._all.on_loss_reported(lost)
-        self._find_callers_log().on_loss_reported(lost)
+        log = self._find_callers_log()
+        log.on_loss_reported(lost)
+        _last_report.set((self, log, lost))
 
     def build_token(self, session: Session) -> Session:
         """Return the token for a wait of the current thread or task, which also covers a session."""

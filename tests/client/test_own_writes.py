@@ -1,5 +1,6 @@
 """The record of a client's writes stays small, and loses no write that a wait must prove."""
 
+import asyncio
 from concurrent.futures import ThreadPoolExecutor
 
 from gossip_grpc.client import Dot, Origin, Session
@@ -45,3 +46,17 @@ def test_a_loss_that_another_thread_was_told_of_stays_in_the_writers_token():
     with ThreadPoolExecutor(1) as pool:
         assert pool.submit(wait_and_write).result() == (([5], []), ([100_001], []))
     assert list_sequences(own) == ([5, 100_001], [])
+
+
+async def test_a_caller_can_repeat_a_lost_write_in_a_task_that_it_starts_after_the_report():
+    async def write_in_task(own, sequence):
+        write(own, sequence)
+
+    own = OwnWrites()
+    write(own, 5)
+    started_earlier = asyncio.create_task(write_in_task(own, 100_001))
+    own.on_loss_reported("a/1:5")
+    await asyncio.gather(started_earlier, write_in_task(OwnWrites(), 100_002))
+    assert 5 in list_sequences(own)[0]
+    await asyncio.create_task(write_in_task(own, 100_003))
+    assert list_sequences(own) == ([100_001, 100_003], [])
