@@ -291,7 +291,10 @@ class PrefixList:
 
 def _split_prefixes(text: str) -> list[str]:
     """Split a list, except at a space after a word: "my flags/" is one prefix as in 0.8.0, and gets a warning."""
-    parts = re.split(r"[,;\n\t]|(?<![\w ]) +", parsing.unquote(text))
+    parts: list[str] = []
+    for item in re.split(r"[,\n]", parsing.unquote(text)):
+        is_quoted = parsing.unquote(item) != item.strip()
+        parts += [item] if is_quoted else re.split(r"[;\t]|(?<![\w ]) +", item)
     return [prefix for part in parts if (prefix := parsing.unquote(part))]
 
 

@@ -840,3 +840,10 @@ def test_every_list_takes_the_documented_spellings(tmp_path: Path, name: str) ->
 def test_a_prefix_with_a_space_stays_one_and_gets_a_warning(tmp_path: Path, given: str) -> None:
     result = loaded(file=toml(tmp_path, f"history_prefixes = {given}"))
     assert (result.config.history_prefixes, "as one prefix" in result.warnings[0]) == (("my flags/",), True)
+
+
+@pytest.mark.parametrize("prefix", ["Acme Inc. users/", "tenant;7/"])
+def test_a_quoted_prefix_among_others_stays_one(prefix: str) -> None:
+    text = f'flags/, "{prefix}"'
+    for result in loaded(environ={"GOSSIP_HISTORY_PREFIXES": text}), loaded({"history_prefixes": (text,)}):
+        assert result.config.history_prefixes == ("flags/", prefix)
