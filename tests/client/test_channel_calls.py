@@ -232,6 +232,7 @@ async def test_a_retry_reaches_a_replacement_but_the_instances_get_at_most_max_a
     [
         ({"maxAttempts": 1}, 1),
         ({"initialBackoff": "0s", "maxBackoff": "0s"}, 2),
+        ({"backoffMultiplier": 0}, 2),
         ({"retryableStatusCodes": []}, 1),
         ({"retryableStatusCodes": [14], "maxAttempts": 2.0}, 2),
     ],

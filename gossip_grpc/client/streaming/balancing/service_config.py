@@ -126,6 +126,8 @@ def _normalize_retries(policy: dict[str, Any]) -> dict[str, Any] | None:
     attempts = int(policy["maxAttempts"])
     if not codes or attempts < 2:
         return None
+    if float(policy["backoffMultiplier"]) <= 0:
+        policy = policy | {"backoffMultiplier": 1}
     return policy | backoffs | {"maxAttempts": attempts, "retryableStatusCodes": codes}
 
 
