@@ -51,6 +51,14 @@ async def test_status_names_the_members_without_the_setting():
             assert not (await node.status()).has_strict_conditions
 
 
+async def test_status_names_departed_voters_that_block_the_majority():
+    async with Node(config(**STRICT)) as node:
+        await node.kv.create("login", "ann", timeout=DEADLINE)
+        assert not await find_problem(node, "no majority")
+        node.engine.conditions.rules.list_missing_voters = lambda: ["b"]
+        assert (await find_problem(node, "no majority")).endswith("does not reach b.")
+
+
 async def test_status_reports_a_handover_that_has_timed_out(monkeypatch):
     monkeypatch.setattr(handover, "HANDOVER_TIMEOUT", 0.2)
     async with Node(config()) as node:
