@@ -58,7 +58,7 @@ def wait_for_copies(
         DeadlineError: too few members have confirmed in time (reason `COPIES_MISSING`). `metadata["copies"]` lists
             those that have. The writes stay in effect, and you can wait again.
         SessionLostError: a write was lost with its node. Each further wait raises this too, until the calling thread
-            or task has written again.
+            or task, or a task that it then starts, has written again.
     """
     if type(nodes) is not int or not 1 <= nodes < 2**32:
         raise checked.invalid_argument("nodes", f"must be a number of nodes, at least 1, not {nodes!r}")
