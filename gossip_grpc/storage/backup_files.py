@@ -81,6 +81,12 @@ def check_log(database: Path, label: str, head: Head, *, allow_missing: bool) ->
     )
 
 
+def mark_in_use(connection: sqlite3.Connection) -> None:
+    """Keep `check_log` from taking a node's database for the copy that it once was."""
+    if connection.execute("PRAGMA schema_version").fetchone()[0] == COPIED_SCHEMA_VERSION:
+        connection.execute(f"PRAGMA schema_version = {COPIED_SCHEMA_VERSION + 1}")
+
+
 def _detect_compression(path: Path) -> str | None:
     """Return the name of the program that has compressed a file, if any."""
     if not (path.is_file() and os.access(path, os.R_OK)):

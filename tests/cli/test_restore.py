@@ -100,6 +100,13 @@ async def test_a_copy_that_sqlite_has_made_is_complete_but_a_bare_copy_of_its_no
         bare = subprocess.check_output(["cat", tmp_path / "new" / "state.db"])  # noqa: ASYNC221
     assert restore("-", tmp_path / "third", bare).exit_code == 2
 
+    (tmp_path / "moved").mkdir()
+    database = copy.rename(tmp_path / "moved" / "state.db")
+    async with Node(config(data_dir=str(database.parent))) as node:
+        await node.kv.put("later", "only in the log")
+        bare = subprocess.check_output(["cat", database])  # noqa: ASYNC221
+    assert restore("-", tmp_path / "fourth", bare).exit_code == 2
+
 
 async def test_a_database_without_its_log_is_never_restored_silently(tmp_path: Path) -> None:
     database, copy = tmp_path / "node" / "state.db", tmp_path / "copy.db"
