@@ -156,6 +156,25 @@ def test_an_empty_node_that_gave_up_on_its_seeds_rejects_calls_until_it_has_the_
     assert isinstance(decide(world, member, creation("name")), Conflict)
 
 
+WITHOUT_DATA = {
+    "gave up": "at 1s cut n3 | n1 n2; at 1s join n3",
+    "may be a seed": "at 1s join n3; at 3s leave n3; at 4s cut n3 | n1 n2; at 5s restart n3 via n3",
+}
+
+
+@pytest.mark.parametrize("start", WITHOUT_DATA)
+def test_a_node_without_data_applies_a_batch_that_reads_no_key(start):
+    world = play(f"cluster 2 bootstrap=1s; {WITHOUT_DATA[start]}", 5.0)
+    assert isinstance(decide(world, "n3", Change([], [PutEntry("own", "1")], [])), DecidedWrite)
+
+
+@pytest.mark.parametrize(("setting", "kept"), [("strict=on", ()), ("", ("unknown",))])
+def test_a_node_without_data_rejects_a_batch_that_is_strict_or_keeps_an_unknown_expiry(setting, kept):
+    world = play(f"cluster 2 bootstrap=1s {setting}; {WITHOUT_DATA['gave up']}", 5.0)
+    with pytest.raises(LocalError, match="started alone because no seed responded"):
+        decide(world, "n3", Change([], [PutEntry("unknown", "1")], [], frozenset(kept)))
+
+
 def test_a_restarted_seed_waits_to_be_found_unless_the_call_has_no_time_for_that():
     world = play("cluster 3; at 1s update n1 list; at 2s leave n1; at 3s restart n1 via n1; at 3s update n1 list", 3.0)
     assert isinstance(decide(world, "n1", creation("patient")), Wait)

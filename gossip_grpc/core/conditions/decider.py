@@ -2,7 +2,7 @@
 
 A server or the simulator serves each call with these steps:
 
-    member = decider.route_call()                     # if it is another node, forward the call there
+    member = decider.route_call(change)               # if it is another node, forward the call there
     while isinstance(result := engine.decide(change, now, ...), Wait):
         sleep()                                       # until `DecisionProgress(None)`, or for `RETRY_BACKOFF`
     if isinstance(result, DecidedWrite):              # otherwise it is a `Conflict`
@@ -153,19 +153,23 @@ class Decider:
 
     # At the node that the client has called
 
-    def route_call(self) -> str:
-        """Return the deciding member.
+    def route_call(self, change: Change | None = None) -> str:
+        """Return the deciding member for a change, or for one that may read any key.
 
         Raises:
             LocalError: the client should use another node.
         """
-        self.fitness.check_joined()
+        self.fitness.check_joined(needs_data=change is None or self._needs_cluster_data(change))
         if self.is_enforced and (unreached := self.rules.list_unreached()):
             raise _no_majority_error(f"this node does not reach {_join_names(unreached)}")
         name = self.order.select_member()
         if name != self._store.origin.node_id:
             self._writes.check_writable()  # the response waits until this node has the write
         return name
+
+    def _needs_cluster_data(self, change: Change) -> bool:
+        """Whether a change needs voters, or reads a key. Any other is as safe as a plain put."""
+        return self.is_strict or bool(change.read_keys)
 
     def add_seen_writes(self, session: Session, change: Change) -> Session:
         """Extend the session of a forwarded call, since its client may have read what the deciding member lacks."""
@@ -194,13 +198,13 @@ class Decider:
             LocalError: the call is rejected, and nothing was changed.
         """
         own, fitness = self._store.origin.node_id, self.fitness
-        if self.route_call() == own:
+        if self.route_call(change) == own:
             fitness.resign_if_faulty(now, is_disk_failing=is_disk_failing)
         self._writes.check_writable()
         if (name := self.order.select_member()) != own:
             raise NotReadyError(f"{own} takes {name} for the deciding member")
         self._is_selected = True
-        if (wait := self._find_obstacle(now, give_up_at)) is not None:
+        if (wait := self._find_obstacle(change, now, give_up_at)) is not None:
             return wait
         fitness.check_clock(change, now)
         if (conflict := find_conflict(self._store, change, now)) is not None:
@@ -212,10 +216,11 @@ class Decider:
             self.reservation.confirm_write(write)
         return write
 
-    def _find_obstacle(self, now: float, give_up_at: float) -> Wait | None:
+    def _find_obstacle(self, change: Change, now: float, give_up_at: float) -> Wait | None:
         own, is_enforced = self._store.origin.node_id, self.is_enforced
+        discovery_end = self.fitness.find_discovery_end() if self._needs_cluster_data(change) else -inf
         # Without the setting, a call that cannot wait that long is decided at once, as a single node always has.
-        if now < (discovery_end := self.fitness.find_discovery_end()) and (is_enforced or discovery_end < give_up_at):
+        if now < discovery_end and (is_enforced or discovery_end < give_up_at):
             return Wait(NotReadyError(f"{own} has just started without data, and may still be found by its cluster"))
         self.fitness.find_last_stall(now)
         if name := self.handover.find_awaited_member(now, takes_over=not is_enforced):

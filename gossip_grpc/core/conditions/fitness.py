@@ -10,6 +10,8 @@
 | is a non-voter, and its site has a live voter | at once | decides |
 | has stalled, or has just taken the role | if it was accused meanwhile | waits for the handover (handover.py) |
 
+Without `strict_conditions`, a member that started empty still applies a batch that reads no key.
+
 A member passes the role on by writing its member record again, which makes it the last in line (members/deciding.py).
 """
 
@@ -119,10 +121,10 @@ class Fitness:
 
     @property
     def has_joined(self) -> bool:
-        """Whether `check_joined` passes."""
+        """Whether `check_joined` passes for every call."""
         return self._lifecycle.stage is Stage.READY and (self._sync.state.has_synced or not self.started_empty)
 
-    def check_joined(self) -> None:
+    def check_joined(self, *, needs_data: bool) -> None:
         """Reject a call at a node that takes no writes, or that would take every key for absent.
 
         Raises:
@@ -130,7 +132,7 @@ class Fitness:
         """
         if self._lifecycle.stage is not Stage.READY:
             self._writes.check_writable()
-        if not self.has_joined:
+        if needs_data and not self.has_joined:
             raise NotReadyError(
                 f"the node {self._sync.state.problem}, so it cannot check conditions, and nothing was changed; ask "
                 "another node"

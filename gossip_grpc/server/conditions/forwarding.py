@@ -71,7 +71,7 @@ class ConditionalWrites:
         last_attempt_at = deadline - max(MIN_ATTEMPT_SECONDS, ATTEMPT_SHARE * seconds)
         author = Author() if context is None else self._recorder.identify_author(context)
         while True:
-            name = self._conditions.route_call()
+            name = self._conditions.route_call(change)
             try:
                 if name == node.config.node_id:
                     return await self._decisions.decide(change, request, author, context, deadline)
