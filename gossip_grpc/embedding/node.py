@@ -34,6 +34,7 @@ from gossip_grpc.gen.gossip.v1 import cluster_pb2, common_pb2
 from gossip_grpc.peers.last_writes import save_last_writes
 from gossip_grpc.runtime.process import EXIT_TIMEOUT, call_at_exit, current_process
 from gossip_grpc.runtime.tasks import run_at_exit
+from gossip_grpc.server.conditions.deciding import embedded_deadline
 from gossip_grpc.server.session_waits import DEFAULT_WAIT_TIMEOUT
 from gossip_grpc.server.transport.listeners import Servicers
 from gossip_grpc.server.transport.statuses import STATUS
@@ -177,6 +178,7 @@ class Node(BareNode, AsyncCluster):
             self._written_at = time.monotonic()
         self._gossip_running.flush_hits()
         deadline = asyncio.timeout(call.timeout)
+        embedded_deadline.set(deadline.when())
         try:
             async with deadline:
                 response = await call.method(servicers)(call.request_for_attempt(), None)  # type: ignore[arg-type]  # servicers have the stubs' methods

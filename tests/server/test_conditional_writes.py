@@ -267,3 +267,11 @@ async def test_the_history_of_the_deciding_member_names_the_client_of_a_forwarde
         await client.kv.create("login", "ann")
         (version,) = await nodes[0].kv.history("login")
     assert (version.node_id, version.author.name) == ("n0", "desk")
+
+
+async def test_an_embedded_call_does_not_wait_to_be_found_for_longer_than_its_timeout(monkeypatch):
+    monkeypatch.setattr("gossip_grpc.core.conditions.fitness.RECONNECT_SECONDS", 100 * DEADLINE)
+    monkeypatch.setattr("gossip_grpc.server.session_waits.DEFAULT_WAIT_TIMEOUT", 1000 * DEADLINE)
+    (peer,) = free_ports(1)
+    async with Node(config(peer_listen=peer)) as node:
+        await node.kv.create("key", "1", timeout=DEADLINE)

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import asyncio
 from contextlib import suppress
+from contextvars import ContextVar
 from itertools import count
 from typing import Any
 
@@ -19,6 +20,9 @@ from gossip_grpc.server.running_node import RunningNode
 
 MIN_DECISION_SECONDS, DECISION_SHARE = 0.05, 0.2
 """A call that has had to wait stops with this much of its time left: too little to commit and confirm a write."""
+
+embedded_deadline: ContextVar[float | None] = ContextVar("embedded_deadline", default=None)
+"""The deadline of an embedding application's call, which has no context that could carry it."""
 
 
 class Decisions:
@@ -50,7 +54,8 @@ class Decisions:
         self, change: Change, author: Author, context: Any, deadline: float
     ) -> DecidedWrite | Conflict:
         node, retries = self._node, count()
-        give_up_at = deadline - max(MIN_DECISION_SECONDS, DECISION_SHARE * (deadline - node.driver.now()))
+        end = min(deadline, embedded_deadline.get() or deadline) if context is None else deadline
+        give_up_at = end - max(MIN_DECISION_SECONDS, DECISION_SHARE * (end - node.driver.now()))
 
         def decide(now: float) -> DecidedWrite | Conflict | Wait:
             return node.engine.decide(change, now, give_up_at, deadline, is_disk_failing=bool(node.disk.problem))
