@@ -56,6 +56,12 @@ async def ask(machine: Machine, command: str) -> Any:
     return json.loads(await machine.run(f"gossip-grpc {command} --output json"))
 
 
+async def wait_for_output(machine: Machine, command: str, text: str) -> None:
+    async with asyncio.timeout(DEADLINE):
+        while text not in await machine.run(command):  # noqa: ASYNC110  there is no event to wait for
+            await asyncio.sleep(0.1)
+
+
 async def wait_for_members(machine: Machine, expected: dict[int, str]) -> None:
     """Wait until a node lists exactly these members, by the numbers in their names."""
     async with asyncio.timeout(DEADLINE):
@@ -67,14 +73,26 @@ async def wait_for_members(machine: Machine, expected: dict[int, str]) -> None:
             await asyncio.sleep(0.5)
 
 
+async def check_cluster(one: Machine, two: Machine, three: Machine) -> None:
+    """Step 5. A node is in sync once it has met one other, and a read at another node can overtake the write."""
+    [check] = read_sessions("operations.md", "5. Check the cluster")
+    wait, write, read = re.split(r"(?=\$ gossip-grpc (?:members +#|kv get))", check)
+    await three.follow(wait)
+    for machine in (three, one, two):
+        await wait_for_members(machine, {1: "alive", 2: "alive", 3: "alive"})
+    await three.follow(write)
+    for machine in (one, two):
+        await wait_for_output(machine, "gossip-grpc kv list", "greeting")
+    await three.follow(read)
+
+
 @pytest.mark.long
 async def test_a_cluster_is_deployed_changed_rolled_back_and_restored_as_the_guides_say(site: Site) -> None:
     """One cluster lives through all tasks, because starting nodes is what takes the time."""
     one, two, three = [await prepare(site) for _ in range(3)]
     for machine in (one, two, three):
         await follow(machine, "operations.md", "4. Start the nodes")
-    await follow(three, "operations.md", "5. Check the cluster")
-    await wait_for_members(one, {1: "alive", 2: "alive", 3: "alive"})
+    await check_cluster(one, two, three)
 
     await two.power_off()
     two.path(f"{STATE}/state.db").write_bytes(b"corrupt" * 1000)
@@ -92,7 +110,7 @@ async def test_a_cluster_is_deployed_changed_rolled_back_and_restored_as_the_gui
     four.address = "10.0.0.40"
     four.write_shown_file(read_section("operations.md", "3. Configure the nodes"))  # 0.0.0.0 is now the new address
     assert four.localize("10.0.0.40:7946") in await follow(four, "cluster-changes.md", "Changing a node's address")
-    assert four.localize("10.0.0.40:7946") in await one.run("gossip-grpc members")
+    await wait_for_output(one, "gossip-grpc members", four.localize("10.0.0.40:7946"))
 
     four.release = site.folder / "release"
     four.release.mkdir()
