@@ -18,6 +18,10 @@ func TestAWaitForCopiesFailsForALostWriteUntilTheClientWritesAgain(t *testing.T)
 	must(upload.CloseAndRecv())
 	kill(alone.Cmd)
 	startNode(t, "n1", "--join", startNode(t, "n0", "--client-listen", address).Peer)
+	observer := connect(t, address)
+	eventually(t, func() bool { // a node that knows no other member does not wait for copies
+		return must(observer.Cluster.GetStatus(bounded(t), &gossipv1.ClusterServiceGetStatusRequest{})).MembersAlive == 2
+	})
 	wait := func() error {
 		_, err := client.Cluster.WaitForCopies(bounded(t), &gossipv1.ClusterServiceWaitForCopiesRequest{})
 		return err
