@@ -156,7 +156,7 @@ class Call:
         self.method = getattr(channel, self.kind)(f"/Shop/{self.kind}" + "?" * (outcome == "unknown"), *codecs)
         self.options = {"timeout": TIMEOUT, "metadata": [("name", name), ("outcome", outcome)]} | options
         self.seen, self.call, self.callbacks = {}, None, []
-        self.has_called_back, self.is_over = threading.Event(), threading.Event()
+        self.is_starting, self.has_called_back, self.is_over = (threading.Event() for _ in range(3))
 
     def iterate(self):
         if self.requests is None:
@@ -174,6 +174,7 @@ class Call:
             await asyncio.sleep(0.002)
 
     def start(self):
+        self.is_starting.set()
         request = b"".join(self.requests or ()) if self.kind.startswith("unary") else self.iterate()
         if self.form in BLOCKING_FORMS:
             self.call = getattr(self.method, self.style)(request, **self.options)
@@ -350,7 +351,10 @@ class Script:
             blocked = self.plan(channels, f"{step}, close", forms=["unary"], **options) if action == "close" else []
             observing = asyncio.create_task(self.observe(calls + blocked))
             if shop is None:
-                await asyncio.sleep(SHORT_TIMEOUT)
+                for call in blocked:  # on a closed channel, it would raise another error
+                    await asyncio.to_thread(call.is_starting.wait, TIMEOUT)
+                for _ in range(10):  # in steps, so that one stall of the process cannot use up the time
+                    await asyncio.sleep(SHORT_TIMEOUT / 10)
             for call in (calls + blocked) * bool(shop):
                 await asyncio.to_thread(shop.started[call.name].wait, TIMEOUT)
             for call in calls:

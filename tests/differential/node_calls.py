@@ -469,9 +469,11 @@ def run(stack, linger, addresses):
     measure_work(single)
 
     b, c = (Caller(stack, seen, f"cluster, at {name}", embed(stack, name, cluster.node)) for name in "bc")
-    wait_for_members(cluster, 3)
+    for node in cluster, b, c:  # the response to a leave counts the peers that the leaving node knows
+        wait_for_members(node, 3)
     c.call("ClusterService.Leave")
-    wait_for_members(cluster, 2)
+    for node in cluster, b:
+        wait_for_members(node, 2)
     cluster.call("ClusterService.GetStatus", "after a member has left", None, describe_status)
     call_everything(cluster, "b")
     cluster.call("ClusterService.Join", addresses=[b.node.peer_address])
