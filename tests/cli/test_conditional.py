@@ -9,11 +9,13 @@ import subprocess
 import sys
 import time
 from pathlib import Path
+from unittest.mock import patch
 
 import pytest
 from click.testing import CliRunner
 
 from gossip_grpc.cli.root import root
+from gossip_grpc.server.conditions import forwarding
 from gossip_grpc.testing import cluster
 from tests.ports import closed_port
 from tests.processes import DEADLINE
@@ -21,7 +23,8 @@ from tests.processes import DEADLINE
 
 @pytest.fixture(scope="module")
 def nodes():
-    with cluster(2) as nodes:
+    # The tests read a forwarded write at the called node, without a session.
+    with patch.object(forwarding, "ARRIVAL_TIMEOUT", DEADLINE), cluster(2) as nodes:
         yield nodes
 
 

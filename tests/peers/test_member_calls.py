@@ -1,7 +1,7 @@
 """Unary calls to a member: directly, over links, and what their failures say about the outcome."""
 
 import asyncio
-from unittest.mock import AsyncMock
+from unittest.mock import AsyncMock, Mock
 
 import grpc
 import pytest
@@ -13,6 +13,7 @@ from gossip_grpc.gen.gossip.v1 import common_pb2, kv_pb2, kv_pb2_grpc, peer_pb2
 from gossip_grpc.peers import member_calls
 from gossip_grpc.peers.channels import Channels
 from gossip_grpc.peers.member_calls import NotSentError, RejectedError
+from gossip_grpc.server.conditions import forwarding
 from gossip_grpc.server.conditions.forwarding import ConditionalWrites
 from gossip_grpc.server.transport import relayed_calls
 from tests.nodes import agree, cluster, until, wait_for_links
@@ -63,20 +64,31 @@ async def test_only_the_listed_methods_can_be_called_over_links(monkeypatch):
 
 
 async def test_a_relayed_call_without_a_response_has_an_unknown_outcome(monkeypatch, held_calls):
+    timeouts = []
+
+    def record_timeout(seconds):
+        timeouts.append(asyncio.timeout(seconds))
+        return timeouts[-1]
+
+    monkeypatch.setattr("gossip_grpc.queries.relayed_calls.asyncio", Mock(wraps=asyncio, timeout=record_timeout))
     async with cluster(2) as (deciding, caller):
         await forbid_dialing(monkeypatch, deciding, caller)
-        with pytest.raises(GossipError) as caught:
-            await caller.kv.create("k", "v", timeout=1)
+        call = asyncio.ensure_future(caller.kv.create("k", "v", timeout=DEADLINE))
+        await until(lambda: held_calls[0])
+        timeouts[-1].reschedule(0)  # only now, because a call that expires on its way is never executed
+        with pytest.raises(GossipError, match="no response has arrived over the links") as caught:
+            await call
         assert (caught.value.may_have_taken_effect, len(held_calls[0])) == (True, 1)
 
 
 async def test_a_call_that_was_never_sent_is_reported_as_safe_to_retry(monkeypatch):
     monkeypatch.setattr(relayed_calls, "MAX_RUNNING_CALLS", 0)
+    monkeypatch.setattr(forwarding, "MIN_ATTEMPT_SECONDS", DEADLINE - 2)  # the last attempt is far from the deadline
     request = kv_pb2.KeyValueServiceApplyRequest(puts=[{"key": "k", "value": common_pb2.Value(text="v")}])
     async with cluster(2) as (deciding, caller), grpc.aio.insecure_channel(caller.client_address) as channel:
         await forbid_dialing(monkeypatch, deciding, caller)
         with pytest.raises(grpc.aio.AioRpcError) as caught:
-            await kv_pb2_grpc.KeyValueServiceStub(channel).Apply(request, timeout=4)
+            await kv_pb2_grpc.KeyValueServiceStub(channel).Apply(request, timeout=DEADLINE)
         assert deciding.engine.store.registers.get("k") is None
     status = status_pb2.Status.FromString(caught.value.trailing_metadata()["grpc-status-details-bin"])
     info, retry = error_details_pb2.ErrorInfo(), error_details_pb2.RetryInfo()
@@ -87,12 +99,14 @@ async def test_a_call_that_was_never_sent_is_reported_as_safe_to_retry(monkeypat
 async def test_calls_beyond_the_limit_wait_at_the_caller(monkeypatch, held_calls):
     monkeypatch.setattr(member_calls, "MAX_CALLS_IN_FLIGHT", 3)
     arrived, release = held_calls
-    async with cluster(2) as (deciding, caller), AsyncClient(caller.client_address) as client:
+    async with cluster(2) as (deciding, caller), AsyncClient(caller.client_address, retries=False) as client:
         await agree(deciding, caller)
         calls = asyncio.gather(*(caller.kv.create(f"k{number}", "v", timeout=DEADLINE) for number in range(10)))
         await until(lambda: len(arrived) >= 3)
+        # Only the node is in a hurry, so that its error cannot lose against the client's deadline.
+        monkeypatch.setattr(caller.running.sessions, "find_timeout", lambda _: 0.5)
         with pytest.raises(GossipError, match="3 earlier calls are still waiting") as caught:
-            await client.kv.create("hurried", "v", timeout=3)
+            await client.kv.create("hurried", "v", timeout=DEADLINE)
         assert (caught.value.may_have_taken_effect, len(arrived)) == (False, 3)
         release.set()
         assert len(await calls) == 10

@@ -117,9 +117,14 @@ async def test_a_client_without_a_session_also_waits_for_what_its_node_holds():
         await client.wait_for_copies(timeout=DEADLINE)
         await cut_off(a, b)
         await a.kv.put("of another client", "1")
-        with patch.object(waits, "CopyWait", wraps=waits.CopyWait) as wait, pytest.raises(DeadlineError):
+        with patch.object(waits, "CopyWait", wraps=waits.CopyWait) as wait:
+            waiting = asyncio.create_task(client.wait_for_copies(timeout=DEADLINE))
+            await until(lambda: wait.called)  # a call with a short timeout may expire before it reaches the node
+        with pytest.raises(DeadlineError):
             await client.wait_for_copies(timeout=0.1)
         assert not wait.call_args.args[1].is_covered_by(b.engine.store.coverage)
+        assert waiting.cancel()
+        await asyncio.wait([waiting])
 
 
 async def test_a_wait_names_the_writes_that_a_crash_has_cut_from_a_version_vector():
