@@ -275,3 +275,9 @@ async def test_an_embedded_call_does_not_wait_to_be_found_for_longer_than_its_ti
     (peer,) = free_ports(1)
     async with Node(config(peer_listen=peer)) as node:
         await node.kv.create("key", "1", timeout=DEADLINE)
+
+
+async def test_an_embedded_call_may_wait_for_all_of_its_timeout(monkeypatch, nodes):
+    monkeypatch.setattr("gossip_grpc.server.session_waits.DEFAULT_WAIT_TIMEOUT", 0.0)
+    applied = await nodes[1].kv.create("key", "1", timeout=DEADLINE)
+    assert applied.dots["key"].origin.node_id == "n0"

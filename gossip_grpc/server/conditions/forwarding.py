@@ -16,10 +16,11 @@ from gossip_grpc.gen.gossip.v1 import common_pb2, peer_pb2
 from gossip_grpc.gen.gossip.v1.history_pb2 import Author
 from gossip_grpc.peers.channels import DECIDE
 from gossip_grpc.peers.member_calls import NotSentError, OutcomeUnknownError, RejectedError, UnsupportedError
-from gossip_grpc.server.conditions.deciding import Decisions, unknown_outcome_error
+from gossip_grpc.server.conditions.deciding import Decisions, embedded_deadline, unknown_outcome_error
 from gossip_grpc.server.conditions.messages import Request, Response, build_condition_error, decode_change
 from gossip_grpc.server.history.recorder import HistoryRecorder
 from gossip_grpc.server.running_node import RunningNode
+from gossip_grpc.server.session_waits import MAX_DEADLINE_MARGIN
 from gossip_grpc.wire import common
 
 ARRIVAL_TIMEOUT = 1.0
@@ -67,6 +68,8 @@ class ConditionalWrites:
     async def _reach_deciding_member(self, change: Change, request: Request, context: Any) -> Response:
         node, retries = self._node, count()
         seconds = node.sessions.find_timeout(context)
+        if context is None and (end := embedded_deadline.get()) is not None:
+            seconds = max(seconds, end - node.driver.now() - MAX_DEADLINE_MARGIN)
         deadline = node.driver.now() + seconds
         last_attempt_at = deadline - max(MIN_ATTEMPT_SECONDS, ATTEMPT_SHARE * seconds)
         author = Author() if context is None else self._recorder.identify_author(context)
