@@ -178,7 +178,11 @@ OUTSIDE_THE_POLICY = (
         "The test expects that the node supports peer protocol 5, that of 0.2.0",
         "a_bad_argument_is_named_and_nothing_is_written",
     ),
-    Difference("0.8.0", "The test replaces an internal method, which has a new parameter", "a_failed_write_is_retried"),
+    Difference(
+        "0.8.0",
+        "The test replaces an internal method, which has a new parameter",
+        "a_failed_write_is_retried what_could_not_be_written_is_written_later",
+    ),
     Difference("0.8.0", "The test compares the old chart with the new package's version", "the_chart_knows"),
     Difference(
         "0.5.0",
