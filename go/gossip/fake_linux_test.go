@@ -42,6 +42,8 @@ type fakeNode struct {
 	beat    *heartbeat
 	rejects map[string]error // by the end of the method's name
 	calls   []*fakeCall
+	// beforeResponse may delay the first response of a call.
+	beforeResponse func(method string)
 }
 
 type fakeCall struct {
@@ -77,9 +79,14 @@ func (n *fakeNode) serve(_ any, stream grpc.ServerStream) (err error) {
 		return err
 	}
 	method = strings.TrimPrefix(method, "/gossip.v1.")
+	var beforeResponse func(string)
 	n.change(func() {
+		beforeResponse = n.beforeResponse
 		n.calls, err = append(n.calls, &fakeCall{method, pairs, must(proto.Marshal(request)), ctx}), n.rejects[method]
 	})
+	if beforeResponse != nil {
+		beforeResponse(method)
+	}
 	for ; err == nil && method == watchNode; time.Sleep(20 * time.Millisecond) {
 		n.change(func() { err = stream.SendMsg(n.beat) })
 	}
@@ -182,6 +189,39 @@ func TestClientRebalancesOnlyWithoutStateAndIfTheOtherNodeAcceptsItsStreams(t *t
 			if must(0, read(bounded(t), client)); len(b.list(get)) > 0 || a.list(hold)[0].ctx.Err() != nil {
 				t.Fatal("the client has moved")
 			}
+		})
+	}
+}
+
+func TestATrialKeepsTheInstanceRegisteredAtASlowNodeWhileTheOldOneStops(t *testing.T) {
+	t.Parallel()
+	for name, promptHolds := range map[string]int{"the trial is late": 0, "the registration is late": 1} {
+		t.Run(name, func(t *testing.T) {
+			t.Parallel()
+			a, b := startFake(t, "a"), startFake(t, "b")
+			slowness, speedUp := context.WithCancel(t.Context())
+			defer speedUp()
+			b.change(func() {
+				b.beat.Clients, b.beforeResponse = 1, func(method string) {
+					if method == hold && len(b.list(hold)) > promptHolds {
+						a.change(func() { a.beat.IsReady = false })
+						<-slowness.Done()
+					}
+				}
+			})
+			balancer := startService(t, &node{Address: a.address})
+			must(0, connect(t, balancer.address).Register(t.Context(), &gossip.Registration{Service: "shop", Port: 1}))
+			balancer.setNodes(&node{Address: b.address})
+			a.change(func() { a.beat.ShouldRebalance = true })
+			eventually(t, func() bool { return len(b.list(hold)) > 1 })
+			trial := b.list(hold)[0].ctx
+			select {
+			case <-trial.Done():
+				t.Fatal("the trial has ended before the node accepted the registration")
+			case <-time.After(6 * time.Second): // longer than two calls overlap
+			}
+			speedUp()
+			eventually(t, func() bool { return trial.Err() != nil })
 		})
 	}
 }

@@ -152,7 +152,11 @@ func (m *monitor) move(old, next *link) {
 	isRenewal := !cause.IsOutage() && nextState.IsSameNode(&state.NodeState)
 	isPlanned := isRenewal || cause == choice.Expiring || cause == choice.Rebalance || cause == choice.Return
 	if isPlanned && !isRenewal {
-		if err := m.tryStreams(next, cause == choice.Rebalance); err != nil {
+		err := m.tryStreams(next, cause == choice.Rebalance)
+		// If the old node has failed meanwhile, only the trials still hold the registrations.
+		if state = old.state.Load(); err != nil && choice.FindFault(&state.NodeState, clock(), 0).IsOutage() {
+			isPlanned = false
+		} else if err != nil {
 			m.config.Logger.Info("gossip: staying, because the other node has rejected a stream", "address", next.address, "error", err)
 			m.giveUp(old)
 			return

@@ -6,6 +6,7 @@ import (
 	"iter"
 	"math/rand/v2"
 	"strings"
+	"sync/atomic"
 	"time"
 
 	"google.golang.org/grpc"
@@ -21,6 +22,8 @@ const watchLimitBackoff = 2500 * time.Millisecond
 
 const trialTimeout, maxTrialWatches = 5 * time.Second, 8
 
+const trialPollInterval = 100 * time.Millisecond
+
 // keepStreaming calls run with the link in use until run returns nil, ctx ends, or a node rejects the first request.
 // A stream that has worked once survives rejections, because a node's access file may be out of date.
 func (c *Client) keepStreaming(ctx context.Context, name string, request proto.Message, run func(ctx context.Context, l *link, onResponse func()) error) error {
@@ -28,7 +31,7 @@ func (c *Client) keepStreaming(ctx context.Context, name string, request proto.M
 		return err
 	}
 	ctx = metadata.AppendToOutgoingContext(ctx, "gossip-max-silence", "20") // proxies close idle streams
-	stream := &openStream{ctx, proto.Clone(request)}
+	stream := &openStream{ctx: ctx, request: proto.Clone(request)}
 	c.streams.Store(stream, nil)
 	defer c.streams.Delete(stream)
 	failures, hasWorked := 0, false
@@ -43,7 +46,7 @@ func (c *Client) keepStreaming(ctx context.Context, name string, request proto.M
 		// gRPC would reconnect a failed link by itself, and the stream would then have to move a second time.
 		if err = l.state.Load().failure; err != nil {
 			err = errors.New(err.Error()) // without its status, which is not about this stream
-		} else if err = run(ctx, l, func() { failures, hasWorked = 0, true }); err == nil || ctx.Err() != nil {
+		} else if err = run(ctx, l, func() { failures, hasWorked = 0, true; stream.servedBy.Store(l) }); err == nil || ctx.Err() != nil {
 			return err
 		}
 		if !c.reportFailure(l, err) && (Reason(err) != "" || isPermanent(err)) && !hasWorked {
@@ -98,8 +101,9 @@ func (c *Client) tryStreams(l *link, withWatches bool) error {
 
 // openStream is a watch, a responder or a registration.
 type openStream struct {
-	ctx     context.Context
-	request proto.Message
+	ctx      context.Context
+	request  proto.Message
+	servedBy atomic.Pointer[link] // the link of the last response
 }
 
 func (s *openStream) isRegistration() bool {
@@ -108,8 +112,12 @@ func (s *openStream) isRegistration() bool {
 }
 
 func (s *openStream) try(l *link, verdicts chan<- error) {
-	ctx, cancel := bind(s.ctx, l.trusted)
+	ctx, cancel := context.WithCancel(s.ctx)
 	defer cancel()
+	if s.isRegistration() {
+		l.holds.Add(1)
+		defer l.holds.Add(-1)
+	}
 	service, method, _ := strings.Cut(strings.TrimSuffix(string(proto.MessageName(s.request)), "Request"), "Service")
 	call, err := l.conn.NewStream(ctx, &grpc.StreamDesc{ServerStreams: true}, "/"+service+"Service/"+method)
 	if err == nil {
@@ -117,8 +125,17 @@ func (s *openStream) try(l *link, verdicts chan<- error) {
 		err = call.RecvMsg(new(emptypb.Empty))
 	}
 	if verdicts <- err; err == nil && s.isRegistration() {
-		sleep(ctx, drainPeriod) // until the registration has its own call at this node
+		// The end of this call would remove the instance, even at an old node that has stopped and cannot restore it.
+		for !s.hasReached(l) && sleep(call.Context(), trialPollInterval) {
+		}
+		sleep(call.Context(), drainPeriod)
 	}
+}
+
+// hasReached reports whether the stream's own call has had a response over a link, or over a later one.
+func (s *openStream) hasReached(l *link) bool {
+	served := s.servedBy.Load()
+	return served != nil && served.state.Load().DialledAt >= l.state.Load().DialledAt
 }
 
 // responses yields the responses of a stream, and finally its error, which is io.EOF for the status OK.
