@@ -11,7 +11,7 @@ node writes the instance's record only if the record would change, so renewals a
 | --- | --- | --- |
 | `register` | | sets the holder's claim, and ends `RECONNECT_CLAIM` |
 | | another node has a newer record of that holder | writes even an unchanged record, which becomes the newest |
-| `release`, or a claim expires | | deletes the leftovers (`merge.py`) that the node's record hides |
+| `release`, or a claim expires | it was its holder's last | deletes the leftovers (`merge.py`) that the record hides |
 | | the node has no majority | takes no other node for down, so deletes only the records of moved holders |
 | | it has deleted a leftover at a live node | keeps a serving call's claim for `REWRITE_TIMEOUT` |
 | | no claim is left | ends the instance |
@@ -240,7 +240,9 @@ class Registrations:
             self._deadlines.cancel((held.key, holder))
         with suppress(ProtocolError):  # a leftover that remains still ends with its node's grace period
             is_serving_call = holder not in TIMED_CLAIMS and not claim.is_draining
-            if self._delete_leftovers(held.key) and is_serving_call and RECONNECT_CLAIM not in held.claims:
+            # During a move, the old node would write its record again, and later take this node's for the leftover.
+            has_deleted = not _has_another_call(held, claim) and self._delete_leftovers(held.key)
+            if has_deleted and is_serving_call and RECONNECT_CLAIM not in held.claims:
                 self._add_timed_claim(held, RECONNECT_CLAIM, claim, now + REWRITE_TIMEOUT)
         if held.claims:
             held.is_yielding = False
@@ -486,6 +488,12 @@ class Registrations:
         if is_forced or record is None or not is_own or lease_of(record).value != value:
             self._driver.apply_write(partial(writes.put, key, value, node_bound=True, is_urgent=is_urgent))
             self._changed[held] = None
+
+
+def _has_another_call(held: LocalInstance, ended: InstanceClaim) -> bool:
+    """Whether the holder of a claim that has ended is known to have another open call at this node."""
+    calls = (claim for holder, claim in held.claims.items() if holder not in TIMED_CLAIMS)
+    return merge.UNNAMED_HOLDER not in ended.holder_ids and any(one.holder_ids == ended.holder_ids for one in calls)
 
 
 def _without_derived_fields(instance: discovery_pb2.Instance, stated_zone: str) -> discovery_pb2.Instance:

@@ -54,6 +54,20 @@ CASES = {
     "an abandoned move leaves no gap": Case(
         "1 hold n1 web w1; 2 hold n2 web w1; 3 release n2 web w1", "1 n1; 2 n2; 3 n1", 5, "n1"
     ),
+    "the end of a trial does not turn a move around": Case(
+        "1 hold n1 web w1; 2 hold n2 web w1trial; 2 hold n2 web w1; 3 release n2 web w1trial; 3.1 pause n2; "
+        "3.2 release n1 web w1; 5 resume n2",
+        "1 n1; 2 n2",
+        7,
+        "n2",
+    ),
+    "the last call of a holder deletes the leftover": Case(
+        "1 hold n1 web w1; 2 pause n1; 2 hold n2 web w1trial; 2 hold n2 web w1; 3 release n2 web w1trial; "
+        "3 release n2 web w1",
+        "1 n1; 2 n2; 4 gone",
+        5,
+        "n1",
+    ),
     "the check of a leftover does not make it the newest record": Case(
         "1 renew n1 web 1h; 2 renew n2 web 1h; 3 unhealthy n1 web", "1 n1; 2 n2", 4, "n1 n2"
     ),

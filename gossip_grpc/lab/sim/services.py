@@ -123,7 +123,7 @@ class SimulatedRegistry:
         if action.verb == "hold":
             worker, is_draining = args
             instance.health = instances.DRAINING if is_draining else instances.HEALTHY
-            claim = _build_claim(instance, worker, merge.identify_holder(worker))
+            claim = _build_claim(instance, worker, merge.identify_holder(worker.removesuffix("trial")))
             self.calls[service, worker] = HoldCall(self.state.register(claim, (worker,), now), claim)
         elif action.verb == "release" and (call := self.calls.pop((service, args[0]), None)) is not None:
             if args[1]:
