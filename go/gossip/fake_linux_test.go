@@ -226,6 +226,36 @@ func TestATrialKeepsTheInstanceRegisteredAtASlowNodeWhileTheOldOneStops(t *testi
 	}
 }
 
+func TestAnUnansweredRegistrationStaysOpenUntilAnotherNodeAcceptsIt(t *testing.T) {
+	t.Parallel()
+	a, b := startFake(t, "a"), startFake(t, "b")
+	slowness, speedUp := context.WithCancel(t.Context())
+	defer speedUp()
+	for n, delay := range map[*fakeNode]context.Context{a: t.Context(), b: slowness} {
+		n.change(func() {
+			n.beforeResponse = func(method string) {
+				if method == hold {
+					<-delay.Done()
+				}
+			}
+		})
+	}
+	balancer := startService(t, &node{Address: a.address})
+	go connect(t, balancer.address).Register(t.Context(), &gossip.Registration{Service: "shop", Port: 1})
+	eventually(t, func() bool { return len(a.list(hold)) > 0 })
+	balancer.setNodes(&node{Address: b.address})
+	a.change(func() { a.beat.IsReady = false })
+	eventually(t, func() bool { return len(b.list(hold)) > 0 })
+	unanswered := a.list(hold)[0].ctx
+	select {
+	case <-unanswered.Done():
+		t.Fatal("the call has ended, although its node may hold the only record of the instance")
+	case <-time.After(time.Second):
+	}
+	speedUp()
+	eventually(t, func() bool { return unanswered.Err() != nil })
+}
+
 func TestAFullQueuePausesAllCallsAndCausesNoFailover(t *testing.T) {
 	t.Parallel()
 	a, b := startFake(t, "a"), startFake(t, "b")

@@ -6,6 +6,7 @@ import (
 	"errors"
 	"fmt"
 	"io"
+	"sync"
 	"sync/atomic"
 	"time"
 
@@ -79,25 +80,21 @@ func (c *Client) Register(ctx context.Context, registration *Registration) error
 // holder has the Hold calls of one registration.
 type holder struct {
 	request *gossipv1.DiscoveryServiceHoldRequest
-	// endAccepted ends the last call that a node has accepted. That call outlasts its link: a node that is merely slow would
-	// otherwise remove the instance before the next one has replicated it.
-	endAccepted context.CancelFunc
+	// open has the cancel function of each open call, by its context. A call outlasts its link, even without a response: a
+	// node that is merely slow would otherwise remove the instance before the next one has replicated it.
+	open sync.Map
 }
 
 // hold holds the registration at one node, and returns nil if it was deregistered.
 func (h *holder) hold(ctx context.Context, l *link, onResponse func()) error {
 	ctx, cancel := context.WithCancel(ctx)
 	isAccepted := false
-	defer func() {
-		if !isAccepted {
-			cancel()
-		}
-	}()
+	h.open.Store(ctx, cancel)
 	l.holds.Add(1)
 	notify(l.checkRequests) // switches to the shorter interval
 	results := make(chan error)
 	go func() {
-		defer l.holds.Add(-1)
+		defer func() { cancel(); h.open.Delete(ctx); l.holds.Add(-1) }()
 		for _, err := range responses(gossipv1.NewDiscoveryServiceClient(l.conn).Hold(ctx, h.request)) {
 			select {
 			case results <- err:
@@ -116,10 +113,12 @@ func (h *holder) hold(ctx context.Context, l *link, onResponse func()) error {
 				return err
 			}
 			if !isAccepted {
-				if h.endAccepted != nil {
-					time.AfterFunc(drainPeriod, h.endAccepted)
+				isAccepted = true
+				for other, end := range h.open.Range {
+					if other != ctx {
+						time.AfterFunc(drainPeriod, end.(context.CancelFunc))
+					}
 				}
-				isAccepted, h.endAccepted = true, cancel
 			}
 			onResponse()
 		}

@@ -18,8 +18,9 @@ from concurrent.futures import ThreadPoolExecutor
 import pytest
 
 from gossip_grpc import Node
+from gossip_grpc.server.servicers.discovery import DiscoveryServicer
 from tests.networks import CLIENT_PORT, Cluster, Network, eventually
-from tests.nodes import config, read_into
+from tests.nodes import cluster, config, read_into, until
 from tests.stock_clients.contract_programs import LANGUAGES, build_program, run_program
 from tests.stock_clients.service_address import ServiceAddress
 from tests.stock_clients.shops import list_tls_variables
@@ -398,3 +399,32 @@ async def test_a_wrong_setting_gives_an_error_that_names_it(commands, cluster_ke
                     await program.close()
 
             await asyncio.gather(*map(check, commands))
+
+
+@pytest.mark.parametrize("language", LANGUAGES)
+async def test_an_unanswered_registration_overlaps_with_the_next_one(commands, language, monkeypatch):
+    """A slow node may have registered the instance, and would remove it when the call ends."""
+    hold, starts, ends = DiscoveryServicer.Hold, [], []
+
+    async def answer_all_but_the_first(self, request, context):
+        starts.append(time.monotonic())
+        is_first = len(starts) == 1
+        try:
+            async for response in hold(self, request, context):
+                if not is_first:
+                    yield response
+        finally:
+            if is_first:
+                ends.append(time.monotonic())
+
+    monkeypatch.setattr(DiscoveryServicer, "Hold", answer_all_but_the_first)
+    async with cluster(2) as nodes:
+        variables = {"GOSSIP_ADDRESS": ",".join(node.client_address for node in nodes)}
+        async with run_program(language, commands[language], variables) as program:
+            await program.call("register", "shop", "192.0.2.1", 8000)
+            await eventually(lambda: nodes[0].resolve("shop"), lambda: "the instance is not registered")
+            (instance,) = await nodes[0].resolve("shop")
+            slow = next(node for node in nodes if node.config.node_id == instance.node_id)
+            monkeypatch.setattr(slow.running.heartbeats, "send_state", lambda: None)
+            await until(lambda: ends and len(starts) > 1)
+            assert ends[0] - starts[1] > OVERLAP_SECONDS - 0.1

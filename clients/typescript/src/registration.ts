@@ -32,11 +32,11 @@ export async function register(
   const registration = { holder: randomUUID(), zone: connection.settings.zone, ...instance };
   const name = `the registration of "${instance.service}"`;
   const scope = createScope(signal, connection.closed);
-  /** The calls that a node has accepted, oldest first. They outlast their link, because its node may only be slow. */
-  const accepted = new Set<AbortController>();
+  /** The open calls, oldest first. Even an unanswered one outlasts its link, because its node may only be slow. */
+  const open = new Set<AbortController>();
 
   function endCallsBefore(successor: AbortController) {
-    for (const call of accepted) {
+    for (const call of open) {
       if (call === successor) break;
       call.abort();
     }
@@ -45,15 +45,15 @@ export async function register(
   /** Runs one Hold call to its end. */
   async function hold(link: Link, call: AbortController, onAccepted: () => void) {
     let overlap: NodeJS.Timeout | undefined;
+    open.add(call);
     try {
       for await (const _ of link.stream(DiscoveryService.method.hold, [{ registration }], call.signal)) {
-        accepted.add(call);
         overlap ??= setTimeout(endCallsBefore, OVERLAP_PERIOD, call);
         onAccepted();
       }
     } finally {
       clearTimeout(overlap); // a call that fails during the overlap replaces nothing
-      accepted.delete(call);
+      open.delete(call);
       call.abort();
     }
   }
@@ -62,12 +62,15 @@ export async function register(
   async function* holdAt(link: Link, moved: AbortSignal) {
     const call = createScope(scope.signal);
     const changes = new Changes();
-    const ended = hold(link, call, () => changes.notify());
+    let isAccepted = false;
+    const ended = hold(link, call, () => {
+      isAccepted = true;
+      changes.notify();
+    });
     const attempt = createScope(moved, call.signal);
     ended.catch(() => {}); // after a move, the end of this call no longer matters
-    await changes.until(() => accepted.has(call), attempt.signal);
-    if (accepted.has(call)) yield;
-    else call.abort();
+    await changes.until(() => isAccepted, attempt.signal);
+    if (isAccepted) yield;
     await changes.until(() => false, attempt.signal);
     if (call.signal.aborted) return await ended;
     throw new GossipError("the client has moved to another node", status.UNAVAILABLE);
