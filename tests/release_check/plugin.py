@@ -8,6 +8,7 @@ from fnmatch import fnmatchcase
 
 import pytest
 
+from tests.release_check.rewriting import InternalNameError
 from tests.release_check.suites import DIFFERENCES
 
 TEST_TIMEOUT = 90
@@ -54,7 +55,7 @@ def is_caused_by_internal_name(failure: pytest.ExceptionInfo[BaseException]) -> 
     """Whether the test itself, and not the package, has used a name of the package that no longer exists."""
     error = failure.value
     if not isinstance(error, AttributeError):
-        return False
+        return isinstance(error, InternalNameError)
     frame = failure.traceback[-1].frame
     raised_in = frame.f_globals["__name__"]
     if raised_in in ("_pytest.monkeypatch", "unittest.mock", "gossip_grpc._moved"):
@@ -68,7 +69,7 @@ def pytest_runtest_makereport(
     item: pytest.Item, call: pytest.CallInfo[None]
 ) -> Generator[None, pytest.TestReport, pytest.TestReport]:
     report = yield
-    if report.failed and call.excinfo is not None and is_caused_by_internal_name(call.excinfo):
+    if call.excinfo is not None and is_caused_by_internal_name(call.excinfo):
         report.outcome, report.longrepr = "skipped", (str(item.path), 0, f"internal: {call.excinfo.value}")
         report.wasxfail = "uses an internal name"  # the tests of some releases fail on any other skip in CI
     return report
