@@ -421,7 +421,7 @@ async def test_an_unanswered_registration_overlaps_with_the_next_one(commands, l
     async with cluster(2) as nodes:
         variables = {"GOSSIP_ADDRESS": ",".join(node.client_address for node in nodes)}
         async with run_program(language, commands[language], variables) as program:
-            await program.call("register", "shop", "192.0.2.1", 8000)
+            program.send("register", "shop", "192.0.2.1", 8000)  # Java would wait until a keepalive answers the call
             await eventually(lambda: nodes[0].resolve("shop"), lambda: "the instance is not registered")
             (instance,) = await nodes[0].resolve("shop")
             slow = next(node for node in nodes if node.config.node_id == instance.node_id)
