@@ -202,7 +202,7 @@ class WatchLog(Generic[T]):
         """Discard all entries. This invalidates earlier tokens, so every watcher needs a new snapshot."""
         self._entries = {}
         self.size = 0
-        self.number += not self.closed  # watchers of a closed log must still know whether they were caught up
+        self.number += 1
         self.waits.wake_all()
 
     def close(self) -> None:
@@ -636,15 +636,18 @@ class KeyLog:
             watched.complete_after = max(watched.complete_after, entry.number)
 
     def _add_notice(self, notice: Notice | None) -> None:
-        if notice is not None and self.is_recording and not self.log.closed:
+        if notice is not None and self.is_recording:
             size = ENTRY_OVERHEAD_BYTES * (1 if isinstance(notice, GapNotice) else 1 + len(notice.position))
             self.log.add([(notice, size)], asyncio.get_running_loop().time())
             self.log.waits.wake_kind(EventUpdate, self.log.number)
 
     def close(self) -> None:
-        """Disconnect all watchers, and discard the log."""
+        """Disconnect all watchers, and discard the log once the last one has ended.
+
+        Peers can push events until then. Unless those are logged, a subscriber's final position would skip them.
+        """
         self.log.close()
-        self._set_recording(on=False)
+        self._set_recording(on=self._count > 0)
 
     def watch(
         self,
@@ -685,7 +688,9 @@ class KeyLog:
             finally:
                 self._count -= 1
                 self._prefixes.release(watched, loop.time())
-                if not self._count and not self.log.closed:
+                if self.log.closed:
+                    self._set_recording(on=self._count > 0)
+                elif not self._count:
                     # unsupervised: the next watcher to finish sets a new timer
                     self._linger_timer = loop.call_later(LOG_LINGER_SECONDS, partial(self._set_recording, on=False))
 

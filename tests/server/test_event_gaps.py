@@ -14,6 +14,7 @@ from gossip_grpc.client import AsyncClient, ResetCause
 from gossip_grpc.core.model.records import Origin
 from gossip_grpc.core.replica.store import Store
 from gossip_grpc.embedding.node import Node
+from gossip_grpc.errors import NotReadyError
 from gossip_grpc.gen.gossip.v1 import event_pb2
 from gossip_grpc.watch import notices
 from gossip_grpc.watch.views import EventView
@@ -166,6 +167,25 @@ async def test_a_gap_while_the_subscriber_was_disconnected_is_reported_when_it_r
     subscribed.store.events.gaps.record_crash(B)
     async with aclosing(subscribed.subscribe(token=token)) as stream:
         assert (await anext(stream)).reset_cause == event_pb2.RESET_CAUSE_EVENTS_MAY_BE_LOST
+
+
+@pytest.mark.parametrize("late", ["nothing", "an event", "a gap"])
+async def test_the_final_position_skips_nothing_that_arrives_while_the_node_stops(late: str) -> None:
+    subscribed = Subscribed()
+    view = EventView(subscribed.store, ("t",), retained=False, before=None, report_position=True)
+    async with aclosing(subscribed.changes.watch(view, "")) as stream:
+        await anext(stream)
+        subscribed.changes.close()
+        if late == "an event":
+            subscribed.store.merge([publish(Store(B))], 0.0)
+        elif late == "a gap":
+            subscribed.store.events.gaps.record_crash(B)
+        subscribed.changes.refresh()
+        if late == "nothing":
+            assert (await anext(stream)).kind == event_pb2.SUBSCRIPTION_EVENT_KIND_POSITION
+        with pytest.raises(NotReadyError, match="is stopping"):
+            await anext(stream)
+    assert not subscribed.changes.is_recording
 
 
 @pytest.mark.parametrize("has_published", [False, True])
