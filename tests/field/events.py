@@ -59,6 +59,7 @@ async def restart(world: World, _application: Application) -> None:
 async def upgrade(world: World, application: Application) -> None:
     """A rolling restart from the earlier release, on the data directories that it has created."""
     world.build = application.build
+    world.history.is_upgrade = True
     await restart(world, application)
 
 

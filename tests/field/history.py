@@ -353,6 +353,8 @@ class History:
         self.begun = now()
         self.has_faults = True
         """False if the act has only routine operations, such as a rolling restart."""
+        self.is_upgrade = False
+        """Whether the nodes that stop are of an earlier release."""
         self.spread = SPREAD
         """Seconds for a write to reach all nodes, which is longer on thin links."""
         self.writes: defaultdict[str, list[Write]] = defaultdict(list)

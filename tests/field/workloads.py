@@ -501,6 +501,9 @@ class FailoverProber:
             if (found := (await self._client.kv.get("probe/any")).value) != value:
                 error = f"it wrote {value}, and read {found}"
         except GossipError as failure:
+            # The node that stops is of the earlier release, which decides when to cancel the calls in progress.
+            if failure.may_have_taken_effect and self._world.history.is_upgrade:
+                return
             error = str(failure)
         self._world.history.probes.append(Probe("", begun, now(), error))
 

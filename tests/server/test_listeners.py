@@ -18,6 +18,7 @@ import pytest
 from grpc_health.v1 import health_pb2, health_pb2_grpc
 
 from gossip_grpc.client import AsyncClient, KeyValueEventKind
+from gossip_grpc.embedding import bare_node
 from gossip_grpc.embedding.node import Node
 from gossip_grpc.server.transport import listeners
 from tests.client.balancer import balance
@@ -25,6 +26,7 @@ from tests.embedding.test_node import output
 from tests.nodes import config, until
 from tests.ports import closed_port
 from tests.processes import DEADLINE, NodeProcess
+from tests.storage.test_failing_disk import broken_disk
 
 SERVICES = {
     "gossip.v1.ClusterService",
@@ -248,3 +250,22 @@ async def test_a_watch_outlives_the_age_of_its_connection() -> None:
             await client.status()
         await node.kv.put("k", "v")
         assert (await anext(events)).kind is KeyValueEventKind.PUT
+
+
+async def test_a_stopping_node_answers_a_write_that_waits_for_a_slow_disk(tmp_path, monkeypatch) -> None:
+    monkeypatch.setattr(bare_node, "BUSY_STOP_GRACE", DEADLINE)
+    async with (
+        Node(config(data_dir=str(tmp_path))) as node,
+        AsyncClient(node.client_address, timeout=DEADLINE) as client,
+    ):
+        await client.kv.put("first", "1")
+        async with broken_disk(node, "stalled") as repair:
+            writing = asyncio.create_task(client.kv.put("slow", "1"))
+            await until(lambda: node.engine.store.registers.get("slow"))
+            stopping = asyncio.create_task(node.stop())
+            await until(lambda: node.key_log.log.closed)
+            await asyncio.wait([writing], timeout=2 * listeners.STOP_GRACE)
+            repair()
+            await stopping
+            await asyncio.wait([writing])
+        assert writing.exception() is None

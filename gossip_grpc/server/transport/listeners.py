@@ -135,6 +135,12 @@ PEER_CONNECTION_AGE = 3600.0
 STOP_GRACE = 0.5
 """Seconds that calls in progress get to finish when a listener closes."""
 
+BUSY_STOP_GRACE = 1.5
+"""The same while clients wait for responses, because a cancelled write has an unknown outcome.
+
+With the leave, it fits into the 5 s of a shutdown. An idle node does not wait as long, since some streams never end.
+"""
+
 SOCKET_UMASK = 0o117
 """Restricts a Unix socket to its owner and group."""
 
