@@ -9,8 +9,10 @@ import itertools
 import json
 import queue
 import threading
+import time
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import asynccontextmanager
+from functools import partial
 from types import SimpleNamespace
 
 import grpc
@@ -19,6 +21,7 @@ from grpc import StatusCode
 
 from gossip_grpc import AsyncClient, BlockingNode, Client
 from gossip_grpc.client.streaming import channels
+from gossip_grpc.client.streaming.balancing import retried_writes
 from gossip_grpc.client.streaming.balancing.balancer import Balancer
 from gossip_grpc.client.streaming.balancing.service_config import ServiceConfig
 from tests.nodes import config, until, wait_until
@@ -45,6 +48,7 @@ class Instance:
             "US": grpc.unary_stream_rpc_method_handler(lambda *call: iter([self.respond(*call)])),
             "SU": grpc.stream_unary_rpc_method_handler(self.respond),
             "SS": grpc.stream_stream_rpc_method_handler(lambda *call: iter([self.respond(*call)])),
+            "Upload": grpc.stream_unary_rpc_method_handler(self.upload),
             "Echo": grpc.stream_stream_rpc_method_handler(self.echo),
         }
         self.server = grpc.server(ThreadPoolExecutor(4), [grpc.method_handlers_generic_handler("Shop", handlers)])
@@ -56,6 +60,10 @@ class Instance:
         self.calls += 1
         self._before(context)
         return b"%d %b" % (self.port, request)
+
+    def upload(self, requests, context):
+        self._before(context)
+        return b"".join(requests)
 
     def echo(self, requests, context):
         self.calls += 1
@@ -539,3 +547,50 @@ async def test_a_stream_that_opentelemetry_has_made_a_generator_can_be_cancelled
                 next(responses)
     finally:
         instrumentor.uninstrument()
+
+
+class Tracing(grpc.aio.StreamUnaryClientInterceptor):
+    async def intercept_stream_unary(self, continuation, details, requests):
+        return await continuation(details, requests)
+
+
+@pytest.mark.long
+@pytest.mark.parametrize("interceptors", [None, [Tracing()]], ids=["plain", "traced"])
+async def test_an_upload_that_is_rejected_during_a_write_does_not_hang(shop, interceptors, monkeypatch):
+    """Only a few writes meet the end of their attempt, so this takes many calls."""
+    monkeypatch.setattr(grpc.aio, "insecure_channel", partial(grpc.aio.insecure_channel, interceptors=interceptors))
+    rejected = set()
+
+    def reject_once(context):
+        if (name := dict(context.invocation_metadata())["call"]) not in rejected:
+            rejected.add(name)
+            overloaded(context)
+
+    shop.add(reject_once)
+    requests = [b"%d," % number for number in range(10)]
+    async with shop.connect("aio", retry_config()) as channel:
+        upload, calls = channel.stream_unary("/Shop/Upload"), []
+        for number in range(200):
+            calls.append(upload(iter(requests), metadata=[("call", str(number))], timeout=DEADLINE))
+            await asyncio.sleep(0.01)
+        responses = await asyncio.gather(*calls)
+    assert responses.count(b"".join(requests)) > 190  # the manual warns that gRPC can still drop a request
+
+
+@pytest.mark.parametrize("form", ["stream_unary", "stream_stream", "aio stream_unary", "aio write"])
+async def test_a_blocked_write_pauses_its_stream_only_under_a_retry_policy(shop, form, monkeypatch):
+    shop.add()
+    monkeypatch.setattr(retried_writes, "BLOCKED_WRITE", 0.0)
+    async with shop.connect(form, retry_config()) as channel:
+        started = time.monotonic()
+        await call(channel, form)
+        assert time.monotonic() - started > 2 * retried_writes.REPLAY_PAUSE
+    monkeypatch.setattr(retried_writes, "REPLAY_PAUSE", DEADLINE)
+    async with shop.connect(form) as channel:
+        await call(channel, form)
+
+
+def test_only_blocked_writes_pause_a_stream_and_only_a_few_times():
+    pacer = retried_writes.ReplayPacer(has_retry_policy=True)
+    assert not pacer.take_pause(0.001)
+    assert sum(pacer.take_pause(0.02) for _ in range(100)) == pytest.approx(0.4)

@@ -90,22 +90,6 @@ class AsyncWaits:
                 await subchannel.channel.close()
 
 
-class _KeptStatus:
-    """Wraps gRPC's private call object, so that a request stream keeps the status that tells whether it was sent.
-
-    If a call ends during a write, grpc.aio replaces its status with INTERNAL (grpcio 1.66 to 1.86).
-    """
-
-    def __init__(self, call: Any) -> None:
-        self._call = call
-
-    def set_internal_error(self, _: str) -> None:
-        """Do nothing. gRPC then waits for the real status."""
-
-    def __getattr__(self, name: str) -> Any:
-        return getattr(self._call, name)
-
-
 class _Progress:
     """Takes a call from attempt to attempt. The tasks refer to this object, and not to the application's.
 
@@ -128,8 +112,6 @@ class _Progress:
     def _send(self, step: Subchannel | Wait) -> None:
         """Replace the current gRPC call with an attempt, or with a placeholder."""
         call = self.attempts.start_placeholder() if isinstance(step, Wait) else self.attempts.start(step)
-        if self.attempts.method.has_request_stream and hasattr(call, "_cython_call"):
-            call._cython_call = _KeptStatus(call._cython_call)  # noqa: SLF001  no public API has that status
         previous, self.call, self._is_waiting = self.call, call, isinstance(step, Wait)
         if previous is not None:
             previous.cancel()

@@ -8,10 +8,11 @@ from collections.abc import Iterable
 from dataclasses import dataclass
 from typing import Any, TypeAlias
 
-from grpc import ChannelConnectivity, StatusCode
+from grpc import ChannelConnectivity, StatusCode, aio
 
 from gossip_grpc.client.streaming.balancing.balancer import Balancer
 from gossip_grpc.client.streaming.balancing.requests import Requests, Serializer, WrittenRequests
+from gossip_grpc.client.streaming.balancing.retried_writes import guard_writes
 from gossip_grpc.client.streaming.balancing.subchannels import Subchannel
 
 Metadata: TypeAlias = Iterable[tuple[str, Any]] | None
@@ -58,7 +59,10 @@ class Method:
     def bind(self, subchannel: Subchannel, serializer: Serializer, kind: str | None = None) -> Any:
         """Return gRPC's callable for this method at an instance."""
         make_callable = getattr(subchannel.channel, kind or self.kind)
-        return make_callable(self._path, request_serializer=serializer, **self._options)
+        method = make_callable(self._path, request_serializer=serializer, **self._options)
+        if self.has_request_stream and isinstance(subchannel.channel, aio.Channel):
+            guard_writes(method, has_retry_policy=self.config.has_retry_policy)
+        return method
 
     def keep_request(self, request: Any) -> Requests:
         """Return the requests of a call without a request stream."""
