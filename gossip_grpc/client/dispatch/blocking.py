@@ -2,12 +2,14 @@
 
 from __future__ import annotations
 
+import sys
 import threading
 import time
 from collections.abc import Generator
-from contextlib import closing
+from contextlib import closing, suppress
 from functools import partial
 from typing import Any, TypeVar
+from weakref import WeakKeyDictionary
 
 import grpc
 
@@ -24,9 +26,12 @@ from gossip_grpc.client.transport.pool import Connection, OpenStream
 from gossip_grpc.client.transport.probes import HEALTH_REQUEST, read_health_error
 from gossip_grpc.errors import GossipError
 from gossip_grpc.runtime.fork_safety import use_threads
-from gossip_grpc.runtime.process import ProcessLocal, current_process, keep_inherited
+from gossip_grpc.runtime.process import ProcessLocal, call_at_normal_exit, current_process, keep_inherited
 
 T = TypeVar("T")
+
+_dispatchers: WeakKeyDictionary[BlockingDispatcher, None] = WeakKeyDictionary()
+"""Unlike a `WeakSet`, this can be listed while another thread adds to it."""
 
 
 class BlockingDispatcher(BaseDispatcher):
@@ -34,6 +39,18 @@ class BlockingDispatcher(BaseDispatcher):
 
     def _init_pools(self) -> None:
         self._pools = ProcessLocal(partial(BlockingPool, self.connector))
+        self._exit_pool: BlockingPool | None = None
+        _dispatchers[self] = None
+
+    def create_exit_pool(self) -> None:
+        """Set channels aside for the finalizers that run at exit. The channels connect only if they are used.
+
+        Before those finalizers, Python freezes all daemon threads, and one of them may hold a usual channel's lock.
+        gRPC cannot create a channel by then, because imports no longer work.
+        """
+        if (pool := self._pools.peek()) is not None:
+            with suppress(GossipError):  # the client is closed
+                self._exit_pool = pool.duplicate_connections()
 
     def list_pools(self) -> list[BlockingPool]:
         """Return the one pool of this process."""
@@ -47,6 +64,8 @@ class BlockingDispatcher(BaseDispatcher):
         if INSIDE_GRPC.get():  # a signal handler or a finalizer; this thread may hold the locks of the usual channels
             with closing(BlockingPool(self.connector)) as pool:
                 return self._make_attempts(pool, monitor, call, timeout)
+        if self._exit_pool is not None and sys.is_finalizing():
+            return self._make_attempts(self._exit_pool, monitor, call, timeout)
         pool = self._pools.get()
         monitor.on_call(pool)
         return self._make_attempts(pool, monitor, call, timeout)
@@ -173,6 +192,8 @@ class BlockingDispatcher(BaseDispatcher):
     def close(self) -> None:
         """Close the connections of this process."""
         self._mark_closed()
+        if sys.is_finalizing():  # gRPC would wait forever for the calls of frozen threads
+            return
         pool = self._pools.get()
         if INSIDE_GRPC.get():  # gRPC would deadlock, waiting for the interrupted call
             threading.Thread(target=pool.close, name="gossip-grpc close", daemon=True).start()
@@ -187,3 +208,12 @@ def _send_attempt(pool: BlockingPool, connection: Connection, call: ClientCall[A
         if connection.is_aborted:
             raise aborted_error() from None
         raise
+
+
+def _create_exit_pools() -> None:
+    for reference in _dispatchers.keyrefs():
+        if (dispatcher := reference()) is not None:
+            dispatcher.create_exit_pool()
+
+
+call_at_normal_exit(_create_exit_pools)

@@ -55,6 +55,13 @@ class BlockingPool(ConnectionPool):
             self.connector.check_open(error)
             raise
 
+    def duplicate_connections(self) -> BlockingPool:
+        """Return a pool with new channels to the same addresses."""
+        duplicate = BlockingPool(self.connector)
+        for target in self._connections.copy():
+            duplicate.get_connection(target)
+        return duplicate
+
     def list_channels(self) -> list[grpc.Channel]:
         """Return the channels whose threads must be parked during a fork."""
         return list(self._channels) if self._process.is_current() else []

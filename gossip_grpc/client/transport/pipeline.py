@@ -522,7 +522,7 @@ class Pipeline(_BasePipeline["_ThreadStream"]):
         decode = coders["response_deserializer"]
 
         def call(request: Any, *, timeout: float) -> Any:
-            if may_hold_grpc_lock():
+            if sys.is_finalizing() or may_hold_grpc_lock():
                 self._prepare(request)
                 return unary_rpc(request, timeout=timeout)
             if opening := self._open_if_concurrent(request, timeout):
