@@ -45,7 +45,11 @@ async def running(
     finally:
         if process.returncode is None:
             process.terminate()
-        await process.communicate()
+        try:
+            await asyncio.wait_for(process.communicate(), DEADLINE)
+        except TimeoutError:
+            process.kill()
+            raise
 
 
 def content(path: Path) -> str:
