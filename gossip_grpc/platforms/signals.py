@@ -38,7 +38,7 @@ else:
 STOP_SIGNALS = (signal.SIGINT, *TERMINATE_SIGNALS)
 
 INTERRUPT_REPEAT_DELAY = 0.01
-"""Seconds until a discarded interrupt is repeated. The main thread must first leave the finalizer."""
+"""Seconds to wait before sending a stop signal again, so that the main thread has left the finalizer."""
 
 
 def add_loop_handler(

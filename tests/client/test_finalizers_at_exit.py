@@ -19,7 +19,7 @@ class Application:
         exec(sys.argv[1], {"client": self.client})  # a frozen thread keeps its globals from being finalized
 
     def __del__(self):
-        for _ in range(200):  # so many calls would usually open a pipeline
+        for _ in range(200):  # 200 calls in a row would usually open a pipeline
             self.client.kv.get("state")
         self.client.kv.put("state", "down")
         self.client.close()
