@@ -23,7 +23,7 @@ import grpc
 from bench.cluster import Cluster
 from bench.peers import programs, servers
 from bench.peers.etcd_client import EtcdClient
-from bench.results import Benchmark, Measurement, at_most
+from bench.results import Benchmark, Measurement, at_most, divide_by_median
 from gossip_grpc.core.conditions.reservation import KEEP_SECONDS
 from gossip_grpc.embedding.node import run_loop
 from gossip_grpc.gen.gossip.v1 import common_pb2, kv_pb2, kv_pb2_grpc
@@ -106,7 +106,7 @@ def run(runs: int) -> list[Measurement]:
         return []
     lines = [Measurement(case, "ms", values, who=name) for case in medians for name, values in medians[case].items()]
     for case, values in medians.items():
-        ratios = [strict / default for strict, default in zip(values[STRICT], values[DEFAULT], strict=True)]
+        ratios = divide_by_median(values[STRICT], values[DEFAULT])
         lines.append(Measurement(f"{case}: ratio", "x default", ratios, at_most(2), who=STRICT))
     return lines
 
