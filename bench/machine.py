@@ -9,7 +9,9 @@ from importlib.metadata import PackageNotFoundError, version
 from pathlib import Path
 from typing import Any
 
-_PACKAGES = ("gossip-grpc", "grpcio", "protobuf", "uvloop", "xxhash")
+from gossip_grpc import __version__
+
+_PACKAGES = ("grpcio", "protobuf", "uvloop", "xxhash")
 
 
 def facts() -> dict[str, Any]:
@@ -19,6 +21,7 @@ def facts() -> dict[str, Any]:
         "load": round(os.getloadavg()[0], 1),
         "system": f"{platform.system()} {platform.machine()}",
         "python": platform.python_version(),
+        "gossip-grpc": __version__,  # the metadata of an editable installation can be older than the code
         **{package: _version(package) for package in _PACKAGES},
     }
 
