@@ -32,7 +32,7 @@ def _run_fleet(system: str, *flags: str) -> dict[str, float]:
         done = subprocess.run(
             command, cwd=folder, env=environment, stdout=subprocess.PIPE, text=True, timeout=900, check=False
         )
-    if system == "etcd" and done.returncode == _NOT_STARTED:  # a result, which the table shows as an empty cell
+    if system == "etcd" and done.returncode == _NOT_STARTED:  # etcd's figures then come from the other runs
         return {}
     done.check_returncode()  # the program has printed the cause
     return {name: float(value) for name, value in (line.split("\t") for line in done.stdout.splitlines())}

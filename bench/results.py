@@ -81,11 +81,14 @@ class Benchmark:
 
 
 def repeated(measure: Callable[[], list[Measurement]]) -> Callable[[int], list[Measurement]]:
-    """Make a benchmark from a function that measures one run. Every run must return the same rows."""
+    """Make a benchmark from a function that measures one run. A row has the samples of the runs that returned it."""
 
     def run(runs: int) -> list[Measurement]:
-        rows = zip(*(measure() for _ in range(runs)), strict=True)
-        return [replace(row[0], values=[value for one in row for value in one.values]) for row in rows]
+        rows: dict[tuple[str, str, str], list[Measurement]] = {}
+        for _ in range(runs):
+            for one in measure():
+                rows.setdefault((one.who, one.what, one.unit), []).append(one)
+        return [replace(row[0], values=[value for one in row for value in one.values]) for row in rows.values()]
 
     return run
 

@@ -140,7 +140,7 @@ func (f *fleet) measureStart() {
 	}
 	seconds := f.awaitPods(time.Now(), func(p *pod) bool { return p.hasAllInstances() && f.hasLastFlag(p) })
 	if math.IsInf(seconds, 1) {
-		log.Print("the fleet has not started within ", waitLimit)
+		log.Printf("the %d pods of %s have not started within %v", *podCount, *system, waitLimit)
 		os.Exit(exitNotStarted)
 	}
 	report("all are current after the last start, s", seconds)

@@ -10,7 +10,7 @@ from pathlib import Path
 import pytest
 
 from bench import children, report
-from bench.results import Measurement
+from bench.results import Measurement, repeated
 from tests.processes import DEADLINE
 
 ROOT = Path(__file__).parents[2]
@@ -65,3 +65,9 @@ def test_every_published_table_names_its_release():
     heads = [line for line, below in itertools.pairwise(lines) if below.startswith("| ---")]
     assert heads
     assert [head for head in heads if not head.startswith("| release 0.")] == []
+
+
+def test_a_system_that_fails_in_one_run_keeps_the_samples_of_the_other_runs():
+    runs = iter([{"etcd": 1, "redis": 2}, {"redis": 4}, {"etcd": 5, "redis": 6}])
+    run = repeated(lambda: [Measurement("memory", "MB", [value], who=who) for who, value in next(runs).items()])
+    assert {row.who: row.values for row in run(3)} == {"etcd": [1, 5], "redis": [2, 4, 6]}
