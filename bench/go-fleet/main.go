@@ -138,9 +138,14 @@ func (f *fleet) measureStart() {
 		f.startPod(n, addresses)
 		time.Sleep(*startPeriod / time.Duration(*podCount))
 	}
-	seconds := f.awaitPods(time.Now(), func(p *pod) bool { return p.hasAllInstances() && f.hasLastFlag(p) })
+	isCurrent := func(p *pod) bool { return p.hasAllInstances() && f.hasLastFlag(p) }
+	seconds := f.awaitPods(time.Now(), isCurrent)
 	if math.IsInf(seconds, 1) {
-		log.Printf("the %d pods of %s have not started within %v", *podCount, *system, waitLimit)
+		stale := slices.DeleteFunc(slices.Clone(f.pods), isCurrent)
+		log.Printf("%s: %d of %d pods are not current after %v", *system, len(stale), *podCount, waitLimit)
+		for _, p := range stale[:min(len(stale), 5)] {
+			log.Printf("a pod has %d and %d instances, and flag %d of %d", p.seen[0].Load(), p.seen[1].Load(), p.flag.Load(), f.version)
+		}
 		os.Exit(exitNotStarted)
 	}
 	report("all are current after the last start, s", seconds)
