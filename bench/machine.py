@@ -5,13 +5,16 @@ from __future__ import annotations
 import os
 import platform
 import re
+import subprocess
 from importlib.metadata import PackageNotFoundError, version
 from pathlib import Path
 from typing import Any
 
+from bench.peers import programs
 from gossip_grpc import __version__
 
-_PACKAGES = ("grpcio", "protobuf", "uvloop", "xxhash")
+_PACKAGES = ("grpcio", "protobuf", "uvloop", "xxhash", "redis")
+_SERVERS = ("etcd", "redis-server")
 
 
 def facts() -> dict[str, Any]:
@@ -23,6 +26,7 @@ def facts() -> dict[str, Any]:
         "python": platform.python_version(),
         "gossip-grpc": __version__,  # the metadata of an editable installation can be older than the code
         **{package: _version(package) for package in _PACKAGES},
+        **{server: _read_server_version(server) for server in _SERVERS},
     }
 
 
@@ -30,6 +34,15 @@ def _read_cpu_model() -> str:
     info = Path("/proc/cpuinfo")
     found = re.search(r"^model name\s*: (.*)", info.read_text(), re.MULTILINE) if info.exists() else None
     return found[1] if found else platform.processor()
+
+
+def _read_server_version(name: str) -> str:
+    try:
+        done = subprocess.run([programs.server(name), "--version"], capture_output=True, text=True, check=False)
+    except programs.Missing:
+        return "none"
+    found = re.search(r"\d+\.\d+\.\d+", done.stdout)
+    return found[0] if found else "unknown"
 
 
 def _version(package: str) -> str:

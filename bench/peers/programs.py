@@ -91,4 +91,4 @@ NODES: dict[str, Callable[[], Sequence[str]]] = {
 
 def server(name: str) -> str:
     """The path of a server that is installed from a Debian package."""
-    return _tool(name)
+    return shutil.which(name) or _tool(name)  # the Kubernetes tests put an older etcd among the project's tools

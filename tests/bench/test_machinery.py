@@ -9,7 +9,8 @@ from pathlib import Path
 
 import pytest
 
-from bench import children, report
+from bench import children, machine, report
+from bench.peers import programs
 from bench.results import Measurement, repeated
 from tests.processes import DEADLINE
 
@@ -71,3 +72,14 @@ def test_a_system_that_fails_in_one_run_keeps_the_samples_of_the_other_runs():
     runs = iter([{"etcd": 1, "redis": 2}, {"redis": 4}, {"etcd": 5, "redis": 6}])
     run = repeated(lambda: [Measurement("memory", "MB", [value], who=who) for who, value in next(runs).items()])
     assert {row.who: row.values for row in run(3)} == {"etcd": [1, 5], "redis": [2, 4, 6]}
+
+
+def test_a_run_uses_and_reports_the_etcd_on_the_path(tmp_path, monkeypatch):
+    for folder, version in ((tmp_path / ".tools" / "bin", "3.4.16"), (tmp_path / "bin", "3.4.23")):
+        folder.mkdir(parents=True)
+        (folder / "etcd").write_text(f"#!/bin/sh\necho etcd Version: {version}\n")
+        (folder / "etcd").chmod(0o755)
+    monkeypatch.setattr(programs, "ROOT", tmp_path)
+    monkeypatch.setenv("PATH", str(tmp_path / "bin"))
+    facts = machine.facts()
+    assert (facts["etcd"], facts["redis-server"]) == ("3.4.23", "none")
