@@ -91,4 +91,7 @@ NODES: dict[str, Callable[[], Sequence[str]]] = {
 
 def server(name: str) -> str:
     """The path of a server that is installed from a Debian package."""
-    return shutil.which(name) or _tool(name)  # the Kubernetes tests put an older etcd among the project's tools
+    found = shutil.which(name)  # not in .tools, where the Kubernetes tests put an older and slower etcd
+    if found is None:
+        raise Missing(f"{name} is not on PATH")
+    return found

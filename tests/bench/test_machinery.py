@@ -83,3 +83,6 @@ def test_a_run_uses_and_reports_the_etcd_on_the_path(tmp_path, monkeypatch):
     monkeypatch.setenv("PATH", str(tmp_path / "bin"))
     facts = machine.facts()
     assert (facts["etcd"], facts["redis-server"]) == ("3.4.23", "none")
+    (tmp_path / "bin" / "etcd").unlink()
+    with pytest.raises(programs.Missing, match="etcd is not on PATH"):
+        programs.server("etcd")
