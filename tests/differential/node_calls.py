@@ -454,6 +454,11 @@ def wait_for_members(node, count):
     wait_until(lambda: node.client.status().members_alive == count)
 
 
+def wait_for_round(node):
+    """A node has no metric for the age of its last round until one has succeeded, and a peer can leave before that."""
+    wait_until(lambda: node.client.status().last_round_peer)
+
+
 def run(stack, linger, addresses):
     seen, daemons = {}, [Daemon(stack, "single", addresses[:3]), Daemon(stack, "a", addresses[3:])]
     wait_until(lambda: all(daemon.is_ready() for daemon in daemons))
@@ -462,6 +467,7 @@ def run(stack, linger, addresses):
     with ExitStack() as visit:
         embed(visit, "job", single.node, voter="off")
         wait_for_members(single, 2)
+        wait_for_round(single)
     wait_for_members(single, 1)
     load(single)
     lingers_until = time.monotonic() + linger
@@ -471,6 +477,7 @@ def run(stack, linger, addresses):
     b, c = (Caller(stack, seen, f"cluster, at {name}", embed(stack, name, cluster.node)) for name in "bc")
     for node in cluster, b, c:  # the response to a leave counts the peers that the leaving node knows
         wait_for_members(node, 3)
+    wait_for_round(cluster)
     c.call("ClusterService.Leave")
     for node in cluster, b:
         wait_for_members(node, 2)
