@@ -127,7 +127,7 @@ proto: $(VENV)/python.stamp .tools/buf-$(BUF_VERSION).stamp ## Generate the Pyth
 	@$(WITH_TOOLS) proto/generate-go
 
 surface: $(VENV)/dev.stamp ## Regenerate the list of public interfaces, and report any that were removed
-	@$(BIN)/python -m tests.surface
+	@$(BIN)/python -m tests.compatibility.surface
 
 docs: $(VENV)/dev.stamp ## Fill the tables of docs/ from the code
 	$(BIN)/python -m scripts.docs.generate
@@ -164,7 +164,7 @@ test-images: ## Test the container image and the Debian package (needs root)
 	@tests/deploy/run $(ARGS)
 
 test-fleet: $(VENV)/dev.stamp ## Fail nodes under 1,000 clients, which must lose no instance (needs Go and a quiet machine)
-	@$(BIN)/python -m tests.release_check.fleet $(ARGS)
+	@$(BIN)/python -m tests.compatibility.release_check.fleet $(ARGS)
 
 compare: $(VENV)/dev.stamp ## Run one application in every deployment, on FROM (default: the last release) and on this tree (needs root)
 	@$(BIN)/python -m tests.field.compare $(FROM) $(ARGS)
@@ -173,8 +173,8 @@ test-kubernetes: $(VENV)/dev.stamp $(HELM) .tools/grpcurl-$(GRPCURL_VERSION).sta
 	@$(WITH_TOOLS) tests/kubernetes/run $(ARGS)
 
 test-releases: $(VENV)/dev.stamp .tools/grpcurl-$(GRPCURL_VERSION).stamp ## Run the public-API tests and use cases of each release, or of RELEASE, against this code (needs root)
-	@$(BIN)/pytest -q -rfEx tests/release_check/test_programs.py
-	@$(WITH_TOOLS) $(BIN)/python -m tests.release_check $(RELEASE) --numprocesses $(WORKERS) --dist worksteal $(ARGS)
+	@$(BIN)/pytest -q -rfEx tests/compatibility/release_check/test_programs.py
+	@$(WITH_TOOLS) $(BIN)/python -m tests.compatibility.release_check $(RELEASE) --numprocesses $(WORKERS) --dist worksteal $(ARGS)
 
 test-windows: $(VENV)/dev.stamp .tools/bin/uv ## Run the README and the portable tests on a Windows Python under Wine (needs micromamba)
 	@tests/platforms/install-windows

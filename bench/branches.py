@@ -31,8 +31,8 @@ from gossip_grpc.lab.sim.actions import Simulation
 from gossip_grpc.lab.sim.host import SimulatedHost
 from gossip_grpc.lab.sim.schedule import parse
 from gossip_grpc.security.cluster_key import new_key
-from tests.networks import Network
 from tests.sites.offices import Offices, open_offices
+from tests.support.networks import Network
 
 BRANCHES = int(os.environ.get("GOSSIP_BENCH_BRANCHES", "30"))
 SIMULATED_BRANCHES = int(os.environ.get("GOSSIP_BENCH_SIMULATED_BRANCHES", "200"))

@@ -28,7 +28,7 @@ from bench.peers.daemons import DaemonMember, daemon_command
 from bench.peers.nodes import CONCURRENT_STARTS, Member
 from bench.results import Benchmark, Measurement, repeated
 from bench.simulated_failures import TIMEOUT, WARM_UP, simulate_failure
-from tests.networks import Network
+from tests.support.networks import Network
 
 HOSTS = int(os.environ.get("GOSSIP_BENCH_HOSTS", "18"))
 

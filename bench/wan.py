@@ -28,8 +28,8 @@ from unittest.mock import patch
 from bench.peers import programs
 from bench.results import Benchmark, Measurement, at_most, repeated
 from bench.wan_etcd import run_etcd
-from tests.networks import Network
 from tests.sites.offices import Offices, open_offices
+from tests.support.networks import Network
 
 SITE_NODES = int(os.environ.get("GOSSIP_BENCH_SITE_NODES", "3"))
 NODES = [f"{site}{number}" for site in "abc" for number in range(1, SITE_NODES + 1)]

@@ -14,8 +14,8 @@ from threading import Thread
 
 from bench.children import run_process
 from bench.peers import programs
-from tests.networks import CLIENT_PORT, WAIT_TIMEOUT
 from tests.sites.offices import Offices
+from tests.support.networks import CLIENT_PORT, WAIT_TIMEOUT
 
 TUNING = ("--heartbeat-interval=220", "--election-timeout=2200")
 """Milliseconds: the longest round trip and ten times that, as etcd's tuning guide advises."""

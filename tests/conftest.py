@@ -18,8 +18,8 @@ from hypothesis import settings
 
 from gossip_grpc.embedding.node import Node
 from gossip_grpc.platforms.signals import CONTROL_SIGNALS
-from tests import networks, nodes, slow_gossip, tiers
-from tests.processes import AS_FIRST, NodeProcess
+from tests.support import networks, nodes, slow_gossip, tiers
+from tests.support.processes import AS_FIRST, NodeProcess
 
 # No deadline, because a busy machine is not a bug. CI uses the same examples in every run, so that only a change can
 # make it fail. Elsewhere the examples are new each time, and Hypothesis saves failing ones.
@@ -193,7 +193,7 @@ def networks_possible() -> None:
 
 @pytest.fixture
 def network(networks_possible: None) -> Iterator[networks.Network]:
-    """An empty private network; see tests/networks.py."""
+    """An empty private network; see tests/support/networks.py."""
     with networks.Network() as made:
         yield made
 

@@ -20,7 +20,7 @@ RECORDED_BYTECODES = {"get": 1602, "put": 3651, "replicated put": 8986, "put on 
 TOLERANCE = 0.1
 
 ADVICE = (
-    "find the functions with `python -m tests.call_costs --profile`; "
+    "find the functions with `python -m tests.support.call_costs --profile`; "
     "if the change is intended, update RECORDED_BYTECODES and give the reason in the commit"
 )
 
@@ -35,6 +35,6 @@ def test_the_counts_are_recorded_for_the_oldest_supported_python() -> None:
     sys.version_info[:2] != RECORDED_PYTHON or sys.platform != "linux", reason="the counts are those of 3.11 on Linux"
 )
 def test_calls_execute_within_a_tenth_of_their_recorded_bytecodes() -> None:
-    output = subprocess.check_output([sys.executable, "-m", "tests.call_costs"], cwd=ROOT, timeout=300)
+    output = subprocess.check_output([sys.executable, "-m", "tests.support.call_costs"], cwd=ROOT, timeout=300)
     # A lower count fails too, because an outdated record would leave room for a later slowdown.
     assert json.loads(output) == pytest.approx(RECORDED_BYTECODES, rel=TOLERANCE), ADVICE

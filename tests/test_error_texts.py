@@ -10,7 +10,7 @@ from pathlib import Path
 import pytest
 
 from gossip_grpc import Client, UnavailableError
-from tests.ports import free_ports
+from tests.support.ports import free_ports
 
 ROOT = Path(__file__).parents[1]
 

@@ -14,7 +14,7 @@ import grpc.aio
 import gossip_grpc
 from gossip_grpc.client.streaming.balancing.subchannels import _find_core_channel
 from gossip_grpc.security.tls import find_unpatched_factories
-from tests.processes import DEADLINE
+from tests.support.processes import DEADLINE
 
 PRIVATE_MODULE = re.compile(
     r"""(?:^\s*import |^\s*from |")(?!gossip_grpc|self)([a-z][\w.]*\._[a-z][\w.]*)""", re.MULTILINE

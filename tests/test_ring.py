@@ -19,7 +19,7 @@ from gossip_grpc import AsyncClient, Client, Node
 from gossip_grpc.client import Member, MemberEvent, MemberEventKind, MemberStatus, SyncState, SyncStatus
 from gossip_grpc.gen.gossip.v1 import cluster_pb2
 from gossip_grpc.ring import Ring
-from tests.nodes import config
+from tests.support.nodes import config
 
 VECTORS = Path(__file__).parent.parent / "examples/clients/go/testdata/ring.json"
 KEYS = [f"user:{number}" for number in range(300)]

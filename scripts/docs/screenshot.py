@@ -11,7 +11,7 @@ from pathlib import Path
 
 from playwright.async_api import async_playwright
 
-from tests.processes import NodeProcess
+from tests.support.processes import NodeProcess
 
 PICTURE = Path(__file__).parents[2] / "docs" / "images" / "page.png"
 NODES = ("cache-1", "cache-2", "cache-3", "web-1", "web-2", "web-3", "web-4")

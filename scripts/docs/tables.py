@@ -219,7 +219,7 @@ def exit_codes(whose: str) -> Rows:
 
 def metrics() -> Rows:
     """The metrics that a node exports. Labels come from facts.txt, since many metrics have no series when healthy."""
-    facts = (ROOT / "tests" / "surface" / "facts.txt").read_text(encoding="utf-8")
+    facts = (ROOT / "tests" / "compatibility" / "surface" / "facts.txt").read_text(encoding="utf-8")
     for name, text, kind in sorted(re.findall(r"^# HELP (gossip_\w+) (.*)\n# TYPE \w+ (\w+)", _scrape(), re.MULTILINE)):
         labels = codes(re.findall(rf"^metric {name}(?:_count)?\{{(\w+)\}}", facts, re.MULTILINE))
         if not name.endswith("_created"):

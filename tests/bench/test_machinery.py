@@ -12,7 +12,7 @@ import pytest
 from bench import children, machine, report
 from bench.peers import programs
 from bench.results import Measurement, repeated
-from tests.processes import DEADLINE
+from tests.support.processes import DEADLINE
 
 ROOT = Path(__file__).parents[2]
 

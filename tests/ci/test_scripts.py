@@ -11,8 +11,8 @@ from pathlib import Path
 
 import pytest
 
-from tests import tiers
-from tests.release_check import fleet
+from tests.compatibility.release_check import fleet
+from tests.support import tiers
 
 ROOT = Path(__file__).parents[2]
 CHECKS = runpy.run_path(str(ROOT / ".ci/plan"))["CHECKS"]
@@ -48,7 +48,7 @@ class Repository:
         (self.path / ".gitignore").write_text("/build/\n/.venv/\n")
         self.git("init", "--initial-branch", "main")
         (self.path / "README.md").touch()
-        self.commit("tests/releases.py", "LAST = 'release'")
+        self.commit("tests/support/releases.py", "LAST = 'release'")
         self.git("tag", "release")
 
     @staticmethod

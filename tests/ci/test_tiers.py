@@ -4,7 +4,7 @@ from types import SimpleNamespace
 
 import pytest
 
-from tests import tiers
+from tests.support import tiers
 
 LONG, XDS, SOAK = pytest.mark.long.mark, pytest.mark.long(tier="xds").mark, pytest.mark.soak.mark
 

@@ -36,8 +36,8 @@ from gossip_grpc.config.node_settings import Loaded, load
 from gossip_grpc.gen.gossip.v1 import cluster_pb2, common_pb2, counter_pb2, event_pb2, kv_pb2, set_pb2
 from gossip_grpc.wire.common import encode_duration, encode_timestamp
 from tests.client.fake_node import FakeNode, Fault, serving
-from tests.ports import closed_port
-from tests.processes import DEADLINE
+from tests.support.ports import closed_port
+from tests.support.processes import DEADLINE
 
 ORIGIN = common_pb2.Origin(node_id="a", generation=7)
 TOKEN = common_pb2.Session(clock=9, dots=[common_pb2.Dot(origin=ORIGIN, sequence=3)])

@@ -17,8 +17,8 @@ from click.testing import CliRunner
 from gossip_grpc.cli.root import root
 from gossip_grpc.server.conditions import forwarding
 from gossip_grpc.testing import cluster
-from tests.ports import closed_port
-from tests.processes import DEADLINE
+from tests.support.ports import closed_port
+from tests.support.processes import DEADLINE
 
 
 @pytest.fixture(scope="module")

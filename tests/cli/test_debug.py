@@ -14,8 +14,8 @@ import pytest
 from gossip_grpc import Node
 from gossip_grpc.cli.top import _converged_members, _TopViewport
 from gossip_grpc.client import Origin, Status
-from tests.nodes import config, until
-from tests.ports import closed_port
+from tests.support.nodes import config, until
+from tests.support.ports import closed_port
 from tests.web.test_calls import run
 from tests.web.test_http import ask
 

@@ -18,11 +18,11 @@ from gossip_grpc.runtime import logs
 from gossip_grpc.security.access import Role
 from gossip_grpc.server.diagnostics.redaction import OMITTED, redact_event
 from tests.cli.test_debug import cli
-from tests.nodes import config, until
-from tests.ports import closed_port
-from tests.processes import DEADLINE
-from tests.releases import ROOT
 from tests.security.test_access import TOKENS, access, of_role
+from tests.support.nodes import config, until
+from tests.support.ports import closed_port
+from tests.support.processes import DEADLINE
+from tests.support.releases import ROOT
 
 MARKER = "zq7marker"
 

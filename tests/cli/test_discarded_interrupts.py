@@ -7,7 +7,7 @@ import sys
 import pytest
 
 from tests.cli.test_template import running
-from tests.processes import DEADLINE
+from tests.support.processes import DEADLINE
 
 SIGNALS_IN_A_FINALIZER = """
 import signal, sys

@@ -18,8 +18,8 @@ from click.testing import CliRunner, Result
 
 from gossip_grpc import Node
 from gossip_grpc.cli.root import root
-from tests.nodes import config
-from tests.processes import DEADLINE
+from tests.support.nodes import config
+from tests.support.processes import DEADLINE
 
 Run = Callable[..., Awaitable[Result]]
 

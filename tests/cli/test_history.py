@@ -11,7 +11,7 @@ from gossip_grpc.cli import undo
 from gossip_grpc.errors import LocalError, Reason
 from gossip_grpc.server.servicers.history import HistoryServicer
 from tests.cli.test_bulk import command
-from tests.nodes import agree, config
+from tests.support.nodes import agree, config
 
 
 async def test_a_history_is_listed_with_its_source_and_a_version_is_printed_and_restored():

@@ -23,7 +23,7 @@ from gossip_grpc.client.operations.kv import delete_entries
 from gossip_grpc.errors import LocalError, Reason
 from gossip_grpc.server.servicers import data
 from tests.cli.test_bulk import command, load
-from tests.nodes import config
+from tests.support.nodes import config
 
 
 async def read_all(node):

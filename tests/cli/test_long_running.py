@@ -15,7 +15,7 @@ import pytest
 
 from gossip_grpc import Node
 from tests.integrations.test_xds_clients import CLI, run_program
-from tests.processes import DEADLINE
+from tests.support.processes import DEADLINE
 
 FEW_FILES = ("prlimit", "--nofile=256:")
 

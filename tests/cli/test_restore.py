@@ -22,8 +22,8 @@ from gossip_grpc.cli.root import root
 from gossip_grpc.core.model.records import Kind
 from gossip_grpc.errors import ConfigError
 from gossip_grpc.storage import copies
-from tests.nodes import config, wait_until
-from tests.processes import DEADLINE
+from tests.support.nodes import config, wait_until
+from tests.support.processes import DEADLINE
 
 CLI = (sys.executable, "-m", "gossip_grpc")
 

@@ -18,9 +18,9 @@ from click.testing import CliRunner, Result
 from gossip_grpc import Node
 from gossip_grpc.cli.root import root
 from gossip_grpc.client import Instance
-from tests.nodes import config, until
-from tests.ports import free_ports
-from tests.processes import DEADLINE
+from tests.support.nodes import config, until
+from tests.support.ports import free_ports
+from tests.support.processes import DEADLINE
 
 
 async def command(node: Node, *args: str) -> Result:

@@ -9,7 +9,7 @@ from click.testing import CliRunner, Result
 
 from gossip_grpc import Node
 from gossip_grpc.cli.root import root
-from tests.nodes import cluster, until
+from tests.support.nodes import cluster, until
 
 
 async def command(node: Node, line: str) -> Result:

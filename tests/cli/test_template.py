@@ -22,9 +22,9 @@ from gossip_grpc import Node
 from gossip_grpc.cli.template_output import COMMAND_TIMEOUT, OutputFile
 from gossip_grpc.cli.template_rendering import TemplateError
 from tests.integrations.test_xds_clients import ROOT, require_tools
-from tests.nodes import config, until, wait_until
-from tests.ports import closed_port
-from tests.processes import DEADLINE
+from tests.support.nodes import config, until, wait_until
+from tests.support.ports import closed_port
+from tests.support.processes import DEADLINE
 from tests.web.test_http import ask
 
 WEB = "{% for one in service('web') %}server {{ one }};\n{% endfor %}"

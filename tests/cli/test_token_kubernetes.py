@@ -16,7 +16,7 @@ from click.testing import CliRunner
 
 from gossip_grpc.cli.root import root
 from gossip_grpc.security import access, cluster_key
-from tests.releases import ROOT
+from tests.support.releases import ROOT
 
 KUBECTL = """
 import json, pathlib, sys

@@ -13,8 +13,8 @@ from click.testing import CliRunner, Result
 from gossip_grpc import AsyncClient, Node, UnavailableError
 from gossip_grpc.cli.root import root
 from gossip_grpc.storage import copies
-from tests.nodes import agree, config
-from tests.ports import closed_port
+from tests.support.nodes import agree, config
+from tests.support.ports import closed_port
 
 PROBLEM = "has not synced with its cluster"
 

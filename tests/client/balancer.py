@@ -7,7 +7,7 @@ from collections.abc import AsyncIterator
 from contextlib import asynccontextmanager, closing, suppress
 
 from gossip_grpc import Node
-from tests.ports import stop_listening
+from tests.support.ports import stop_listening
 
 
 class Balancer:

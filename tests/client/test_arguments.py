@@ -8,7 +8,7 @@ from typing import Any
 import pytest
 
 from gossip_grpc import Client, ConfigError, InvalidArgumentError, Node
-from tests.nodes import config
+from tests.support.nodes import config
 
 
 async def test_a_mapping_of_service_tags_keeps_its_values() -> None:

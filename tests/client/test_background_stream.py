@@ -19,8 +19,8 @@ from gossip_grpc.errors import Reason
 from gossip_grpc.gen.gossip.v1 import common_pb2, discovery_pb2, kv_pb2
 from tests.client import proxy
 from tests.client.fake_node import FakeNode, Fault, serving
-from tests.nodes import config, threads, until, wait_until
-from tests.processes import DEADLINE
+from tests.support.nodes import config, threads, until, wait_until
+from tests.support.processes import DEADLINE
 
 Code = grpc.StatusCode
 WATCH, HOLD = kv_pb2.KeyValueServiceWatchRequest, discovery_pb2.DiscoveryServiceHoldRequest

@@ -7,8 +7,8 @@ from gossip_grpc.client.operations.kv import watch_entries
 from gossip_grpc.client.streaming import pacing
 from gossip_grpc.embedding.blocking import MAX_EVENTS_PER_HANDOVER
 from gossip_grpc.watch import log
-from tests.nodes import config, wait_until
-from tests.processes import DEADLINE
+from tests.support.nodes import config, wait_until
+from tests.support.processes import DEADLINE
 
 
 def test_a_blocking_node_reads_a_bounded_number_of_events_ahead():

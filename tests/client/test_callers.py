@@ -26,8 +26,8 @@ from gossip_grpc.client import (
 )
 from gossip_grpc.watch import log
 from tests.client.facade import CALLERS, Facade, Running, running
-from tests.nodes import config, threads, until
-from tests.processes import DEADLINE
+from tests.support.nodes import config, threads, until
+from tests.support.processes import DEADLINE
 
 
 @pytest.fixture(params=CALLERS)

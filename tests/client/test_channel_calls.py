@@ -1,6 +1,6 @@
 """Each form of call on a `client.channel` is bound to an instance only when it is sent, and never twice.
 
-tests/differential/ compares the calls with those of a plain gRPC channel.
+tests/compatibility/differential/ compares the calls with those of a plain gRPC channel.
 """
 
 import asyncio
@@ -24,9 +24,9 @@ from gossip_grpc.client.streaming import channels
 from gossip_grpc.client.streaming.balancing import retried_writes
 from gossip_grpc.client.streaming.balancing.balancer import Balancer
 from gossip_grpc.client.streaming.balancing.service_config import ServiceConfig
-from tests.nodes import config, until, wait_until
-from tests.ports import closed_port
-from tests.processes import DEADLINE
+from tests.support.nodes import config, until, wait_until
+from tests.support.ports import closed_port
+from tests.support.processes import DEADLINE
 
 BLOCKING_FORMS = ["unary", "with_call", "future", "unary_stream", "stream_unary", "stream_future", "stream_stream"]
 ASYNC_FORMS = ["aio unary", "aio unary_stream", "aio stream_unary", "aio stream_stream", "aio write", "aio read_write"]

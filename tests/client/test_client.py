@@ -59,8 +59,8 @@ from gossip_grpc.gen.gossip.v1 import cluster_pb2, common_pb2, counter_pb2, kv_p
 from gossip_grpc.wire import common
 from gossip_grpc.wire.common import encode_duration, encode_timestamp
 from tests.client.fake_node import SERVICES, FakeNode, Fault, serving, serving_async
-from tests.nodes import config, wait_until
-from tests.ports import closed_port
+from tests.support.nodes import config, wait_until
+from tests.support.ports import closed_port
 
 ORIGIN = common_pb2.Origin(node_id="a", generation=7)
 DOT = common_pb2.Dot(origin=ORIGIN, sequence=3)

@@ -16,8 +16,8 @@ from gossip_grpc import AsyncClient, DeadlineError, Node, UnavailableError
 from gossip_grpc.client.transport import pipeline
 from gossip_grpc.discovery import instances
 from tests.client.facade import CALLERS, running
-from tests.nodes import config, until
-from tests.processes import DEADLINE
+from tests.support.nodes import config, until
+from tests.support.processes import DEADLINE
 
 
 async def test_a_mirror_does_not_wait_for_a_task_that_its_callback_returns() -> None:

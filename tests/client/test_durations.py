@@ -21,9 +21,9 @@ from gossip_grpc.client.transport import pipeline
 from gossip_grpc.security.cluster_key import new_key
 from tests.cli.test_short_lived import command
 from tests.client.facade import CALLERS, Facade, running
-from tests.nodes import config
-from tests.ports import closed_port
-from tests.processes import DEADLINE
+from tests.support.nodes import config
+from tests.support.ports import closed_port
+from tests.support.processes import DEADLINE
 
 TINY = (5e-324, 1e-10, 1e-4)
 HUGE = (2**31, 1e10, 2**53 - 1, 2**63, sys.float_info.max, 10**400)

@@ -9,7 +9,7 @@ import sys
 import pytest
 
 from gossip_grpc import Node
-from tests.processes import DEADLINE
+from tests.support.processes import DEADLINE
 
 IN_STARTING_THREADS = """
 import os, sys, threading

@@ -6,7 +6,7 @@ import sys
 import pytest
 
 from gossip_grpc import testing
-from tests.processes import DEADLINE
+from tests.support.processes import DEADLINE
 
 PROGRAM = """
 import sys

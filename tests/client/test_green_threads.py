@@ -9,9 +9,9 @@ import sys
 import pytest
 
 from gossip_grpc import Node
-from tests import processes
-from tests.ports import closed_port
-from tests.processes import DEADLINE
+from tests.support import processes
+from tests.support.ports import closed_port
+from tests.support.processes import DEADLINE
 
 CREATE = """
 import os, signal, sys, time

@@ -9,9 +9,9 @@ from contextlib import aclosing
 import pytest
 
 from gossip_grpc import AsyncClient, Node
-from tests.nodes import config, until
-from tests.ports import free_ports
-from tests.processes import DEADLINE
+from tests.support.nodes import config, until
+from tests.support.ports import free_ports
+from tests.support.processes import DEADLINE
 
 FAILING_CALLBACK = """
 import logging, sys, threading

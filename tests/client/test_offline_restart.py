@@ -4,8 +4,8 @@ import asyncio
 
 from gossip_grpc import AsyncClient, Node
 from tests.cli.test_template import running, until_written
-from tests.nodes import config, until
-from tests.ports import closed_port, free_ports
+from tests.support.nodes import config, until
+from tests.support.ports import closed_port, free_ports
 
 TEMPLATE = "{{ keys() | tojson }} {{ service('web') | map(attribute='port') | list }} {{ members()[0].node_id }}"
 

@@ -24,9 +24,9 @@ from gossip_grpc.client import MemberEvent, MemberEventKind, MemberStatus
 from gossip_grpc.client.membership import DepartureTracker
 from gossip_grpc.client.streaming.mirrors import Mirror
 from gossip_grpc.ring import Ring
-from tests.nodes import agree, allow_connections, cluster, config, until
-from tests.ports import closed_port
-from tests.processes import DEADLINE
+from tests.support.nodes import agree, allow_connections, cluster, config, until
+from tests.support.ports import closed_port
+from tests.support.processes import DEADLINE
 
 Asked = Callable[[Callable[[Any], Any]], Any]
 """Applies a function to a client or a node, and waits for what it returns."""

@@ -18,9 +18,9 @@ from gossip_grpc.gen.gossip.v1 import discovery_pb2, kv_pb2
 from gossip_grpc.security import cluster_key
 from tests.client.facade import Facade
 from tests.client.fake_node import Fault, serving
-from tests.nodes import cluster, config
-from tests.ports import closed_port
-from tests.processes import DEADLINE
+from tests.support.nodes import cluster, config
+from tests.support.ports import closed_port
+from tests.support.processes import DEADLINE
 
 both_clients = pytest.mark.parametrize("kind", [Client, AsyncClient])
 

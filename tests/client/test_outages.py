@@ -21,11 +21,11 @@ from gossip_grpc.client.streaming import mirror_cache
 from gossip_grpc.client.transport import breaker, node_choice, probes, session_moves
 from gossip_grpc.core.model.lamport import TICKS_PER_SECOND
 from gossip_grpc.integrations.xds.catalog import EndpointCatalog
-from tests import processes
 from tests.client.facade import Facade
-from tests.nodes import config, until
-from tests.ports import closed_port, free_ports
-from tests.processes import DEADLINE
+from tests.support import processes
+from tests.support.nodes import config, until
+from tests.support.ports import closed_port, free_ports
+from tests.support.processes import DEADLINE
 
 both_clients = pytest.mark.parametrize("kind", [Client, AsyncClient])
 

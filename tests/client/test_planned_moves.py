@@ -15,8 +15,8 @@ from gossip_grpc.server.access import certificates
 from gossip_grpc.server.fleet import heartbeats
 from tests.client.balancer import balance
 from tests.client.facade import Facade
-from tests.nodes import agree, cluster, config, read_into, until
-from tests.processes import DEADLINE
+from tests.support.nodes import agree, cluster, config, read_into, until
+from tests.support.processes import DEADLINE
 
 OLD_TOKEN, NEW_TOKEN = "o" * 40, "n" * 40
 

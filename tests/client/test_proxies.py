@@ -41,12 +41,12 @@ from gossip_grpc.server.access import callers
 from gossip_grpc.server.transport import handlers
 from gossip_grpc.web.calls import HttpCaller
 from gossip_grpc.web.http import HttpExchange, _HttpConnection
-from tests.callers import Caller
 from tests.conftest import IN_CI
-from tests.networks import Network
-from tests.nodes import config, servicers, wait_until
-from tests.ports import free_ports
-from tests.processes import DEADLINE, NodeProcess
+from tests.support.callers import Caller
+from tests.support.networks import Network
+from tests.support.nodes import config, servicers, wait_until
+from tests.support.ports import free_ports
+from tests.support.processes import DEADLINE, NodeProcess
 
 PACKAGE = Path(gossip_grpc.__file__).parent
 

@@ -23,12 +23,12 @@ from gossip_grpc.common.backoff import Backoff
 from gossip_grpc.errors import LocalError, Reason
 from gossip_grpc.security.cluster_key import new_key
 from gossip_grpc.server.fleet import heartbeats
-from tests import processes
 from tests.client.balancer import balance
 from tests.client.facade import Facade
-from tests.nodes import agree, cluster, config, read_into, until
-from tests.ports import closed_port
-from tests.processes import DEADLINE
+from tests.support import processes
+from tests.support.nodes import agree, cluster, config, read_into, until
+from tests.support.ports import closed_port
+from tests.support.processes import DEADLINE
 
 
 @pytest.fixture(params=[Client, AsyncClient])

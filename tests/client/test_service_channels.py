@@ -21,9 +21,9 @@ from cryptography.hazmat.primitives.asymmetric import ec
 from gossip_grpc import AsyncClient, BlockingNode, Client
 from gossip_grpc.client import InstanceList, SyncState, SyncStatus
 from gossip_grpc.client.streaming.balancing import balancer, subchannels
-from tests.nodes import config, threads, until, wait_until
-from tests.ports import closed_port
-from tests.processes import DEADLINE
+from tests.support.nodes import config, threads, until, wait_until
+from tests.support.ports import closed_port
+from tests.support.processes import DEADLINE
 
 
 @pytest.fixture

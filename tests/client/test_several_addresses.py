@@ -30,9 +30,9 @@ from gossip_grpc.client.operations import counters, kv
 from gossip_grpc.client.transport.failover import Targets
 from gossip_grpc.gen.gossip.v1 import common_pb2, counter_pb2, discovery_pb2, event_pb2, kv_pb2
 from tests.client.fake_node import FakeNode, Fault, serving
-from tests.nodes import wait_until
-from tests.ports import closed_port
-from tests.processes import DEADLINE
+from tests.support.nodes import wait_until
+from tests.support.ports import closed_port
+from tests.support.processes import DEADLINE
 
 T = TypeVar("T")
 

@@ -12,9 +12,9 @@ import pytest
 from gossip_grpc import AsyncClient, InvalidArgumentError, Node
 from gossip_grpc.client import Counter, LimitResult
 from tests.client.facade import CALLERS, Running, running
-from tests.nodes import config
-from tests.ports import free_ports
-from tests.processes import DEADLINE
+from tests.support.nodes import config
+from tests.support.ports import free_ports
+from tests.support.processes import DEADLINE
 
 YEAR = timedelta(days=366)
 """A window that practically never ends during a test."""

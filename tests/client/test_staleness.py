@@ -13,11 +13,11 @@ import pytest
 from gossip_grpc import AsyncClient, Client, Node
 from gossip_grpc.client import MemberEvent, MemberEventKind, ResetCause, SyncState, SyncStatus
 from gossip_grpc.client.membership import DepartureTracker
-from tests import processes
 from tests.client.facade import CALLERS, Facade, running
-from tests.nodes import agree, cluster, config, until
-from tests.ports import closed_port, free_ports
-from tests.processes import DEADLINE
+from tests.support import processes
+from tests.support.nodes import agree, cluster, config, until
+from tests.support.ports import closed_port, free_ports
+from tests.support.processes import DEADLINE
 
 both_clients = pytest.mark.parametrize("kind", [Client, AsyncClient])
 

@@ -4,7 +4,7 @@ import pytest
 
 from gossip_grpc import AsyncClient, BlockingNode, Client, Node
 from tests.client.facade import CALLERS
-from tests.nodes import config
+from tests.support.nodes import config
 
 FIRST_RELEASE = """address addresses client_address config counter dns_address event failure http_address kv limits
 peer_address session set started storage timeout"""

@@ -13,8 +13,8 @@ from gossip_grpc.client.transport.failures import Failure
 from gossip_grpc.client.transport.retries import FailureClass
 from gossip_grpc.gen.gossip.v1 import kv_pb2
 from tests.client.fake_node import Fault, serving_async
-from tests.nodes import config
-from tests.processes import DEADLINE
+from tests.support.nodes import config
+from tests.support.processes import DEADLINE
 
 GET = kv_pb2.KeyValueServiceGetRequest
 

@@ -29,8 +29,8 @@ from gossip_grpc.client import (
 from gossip_grpc.client.streaming.mirror_contents import AcknowledgedWrite, MirrorContents
 from gossip_grpc.server import running_node
 from tests.cli.test_template import content, running, until_written
-from tests.nodes import take, until
-from tests.ports import closed_port
+from tests.support.nodes import take, until
+from tests.support.ports import closed_port
 from tests.web.test_calls import KV, call
 
 

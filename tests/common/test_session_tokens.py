@@ -17,7 +17,7 @@ from gossip_grpc.core.model.version_vector import Coverage
 from gossip_grpc.core.replica.session import Session
 from gossip_grpc.core.replica.store import Store
 from gossip_grpc.errors import LocalError, Reason
-from tests.samples import A, B, C, cover_dots
+from tests.support.samples import A, B, C, cover_dots
 
 origins = st.sampled_from([A, B, C])
 dots = st.builds(Dot, origins, st.integers(1, 8))

@@ -25,7 +25,7 @@ from tests.core.sites.worlds import GOOD, THIN
 from tests.core.test_broadcast import Node
 from tests.core.test_engine import connected, ready_engine
 from tests.core.virtual import VirtualCluster
-from tests.samples import A, register
+from tests.support.samples import A, register
 
 
 def values_in(store: Store) -> dict[str, object]:

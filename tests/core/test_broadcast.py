@@ -24,7 +24,7 @@ from gossip_grpc.core.model.records import Event, Kind, Member, Record
 from gossip_grpc.core.model.version_vector import Coverage
 from gossip_grpc.core.replica.store import Store
 from gossip_grpc.lab.sim.trees import TreeNetwork, ring_links
-from tests.samples import A, B, lease, register
+from tests.support.samples import A, B, lease, register
 
 
 class Node(Broadcast):

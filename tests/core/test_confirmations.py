@@ -10,7 +10,7 @@ from gossip_grpc.core.model.version_vector import MAX_RECENT_ORIGINS, Coverage
 from gossip_grpc.core.replica.store import Store
 from gossip_grpc.core.sync import confirmations
 from gossip_grpc.core.sync.confirmations import Confirmations
-from tests.samples import accusation, member, register
+from tests.support.samples import accusation, member, register
 
 SHOP, TILL, OFFICE, SPARE = (Origin(name, 1) for name in ("shop", "till", "office", "spare"))
 WAN = "1+wan+p6"

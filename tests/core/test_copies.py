@@ -11,7 +11,7 @@ from gossip_grpc.errors import LocalError, NotReadyError
 from gossip_grpc.lab.sim.actions import Simulation
 from gossip_grpc.lab.sim.check import run_seed
 from gossip_grpc.lab.sim.schedule import format, parse  # noqa: A004
-from tests.samples import register
+from tests.support.samples import register
 
 SITES = """cluster 4 profile=wan
 site office n1

@@ -6,7 +6,7 @@ from gossip_grpc.core.handlers.links import CONTACT_RESOLUTION
 from gossip_grpc.core.messages import Records
 from gossip_grpc.core.model.records import Record
 from tests.core.test_engine import grown
-from tests.samples import A, B, member, register
+from tests.support.samples import A, B, member, register
 
 MOMENT = 1e-6
 

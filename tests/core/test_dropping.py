@@ -15,7 +15,7 @@ from gossip_grpc.errors import RemoteError
 from tests.core.crdt.shadow import Shadow
 from tests.core.crdt.world import receive
 from tests.core.virtual import VirtualCluster
-from tests.samples import C, D
+from tests.support.samples import C, D
 
 KEYS = 10
 

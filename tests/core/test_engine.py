@@ -50,7 +50,7 @@ from gossip_grpc.wire.digests import decode_delta
 from gossip_grpc.wire.records import encode_records
 from tests.core.crdt.shadow import Shadow
 from tests.core.virtual import SILENT, VirtualCluster
-from tests.samples import A, B, C, count_guards, cover_dots, member, new_engine, register
+from tests.support.samples import A, B, C, count_guards, cover_dots, member, new_engine, register
 
 ROOT = Path(__file__).parents[2]
 

@@ -8,7 +8,7 @@ from contextlib import suppress
 import pytest
 
 from gossip_grpc.core.engine import Engine
-from tests.samples import new_engine
+from tests.support.samples import new_engine
 
 INPUTS = [
     name

@@ -35,7 +35,7 @@ from gossip_grpc.lab.sim.actions import Simulation
 from gossip_grpc.lab.sim.schedule import parse
 from gossip_grpc.lab.sim.stats import KIND_PROBE
 from gossip_grpc.wire import digests
-from tests.samples import A, B, C, D, accusation, member
+from tests.support.samples import A, B, C, D, accusation, member
 
 ALIVE, SUSPECT, DEAD, LEFT = MemberState.ALIVE, MemberState.SUSPECT, MemberState.DEAD, MemberState.LEFT
 

@@ -12,7 +12,7 @@ from gossip_grpc.core.model.records import Kind
 from gossip_grpc.core.replica.store import Store
 from tests.core.crdt.test_idempotency import add, node
 from tests.core.test_sync_state import Cluster
-from tests.nodes import config
+from tests.support.nodes import config
 
 SHORT, OTHER, LONG = (format_request_id(32 * letter, timeout) for letter, timeout in (("a", 5), ("b", 5), ("c", 100)))
 

@@ -20,7 +20,7 @@ from gossip_grpc.lab.sim.actions import Simulation
 from gossip_grpc.lab.sim.schedule import parse
 from gossip_grpc.lab.sim.stats import KIND_COMPARE
 from tests.core.virtual import VirtualCluster
-from tests.samples import C, D, accusation, register
+from tests.support.samples import C, D, accusation, register
 
 
 @pytest.mark.parametrize(

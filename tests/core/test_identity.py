@@ -27,7 +27,7 @@ from gossip_grpc.core.replica.digests import Digest
 from gossip_grpc.core.replica.store import Store
 from gossip_grpc.errors import NotReadyError, Reason, RemoteError
 from tests.core.virtual import SILENT
-from tests.samples import A, B, C, accusation, member, register
+from tests.support.samples import A, B, C, accusation, member, register
 
 NEWER = Origin("a", 1000)
 """A later generation of node a than `A`."""

@@ -21,9 +21,9 @@ from gossip_grpc.lab.sim.actions import Simulation
 from gossip_grpc.lab.sim.schedule import parse
 from gossip_grpc.server.servicers.peers import PeerServicer
 from tests.core.virtual import VirtualCluster
-from tests.nodes import config
-from tests.processes import DEADLINE
-from tests.samples import A
+from tests.support.nodes import config
+from tests.support.processes import DEADLINE
+from tests.support.samples import A
 
 SEEDS = ["b:1", "c:1"]
 

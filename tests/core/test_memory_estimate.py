@@ -13,7 +13,7 @@ from gossip_grpc.core.model.limits import RESERVED_PREFIX
 from gossip_grpc.core.model.records import Kind, Lease, Window
 from gossip_grpc.core.replica.usage import DataType
 from tests.core.test_short_lived import DAY, UNIX, run_until, start, sync
-from tests.samples import B
+from tests.support.samples import B
 
 COUNT = 1_000
 DAY_MS = int(DAY * 1000)

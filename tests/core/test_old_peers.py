@@ -1,4 +1,4 @@
-"""Which peers of protocol 7 are rejected as too old. tests/release_check/test_old_nodes.py runs real ones."""
+"""Which peers of protocol 7 are rejected as too old. tests/compatibility/ runs real ones."""
 
 from __future__ import annotations
 
@@ -15,7 +15,7 @@ from gossip_grpc.peers.links import Link
 from gossip_grpc.peers.protocol import PeerProtocol
 from gossip_grpc.wire import links as wire
 from gossip_grpc.wire.records import encode_records
-from tests.samples import A, B, C, member, new_engine, register
+from tests.support.samples import A, B, C, member, new_engine, register
 
 OLD, UPGRADED = member(B, 1, version="0.6.0+hlc+p6"), member(B, 2, incarnation=2, version="0.7.0+hlc+p6")
 

@@ -14,7 +14,7 @@ from gossip_grpc.core.node.identity import CONFLICT_TIMEOUT, TAKEOVER_PERIOD
 from gossip_grpc.core.replica.store import Store
 from tests.core.test_identity import NEWER, answer, joining, questions
 from tests.core.test_sync_state import Cluster
-from tests.samples import A, B, member
+from tests.support.samples import A, B, member
 
 
 def cut(size: int, *side: int, at: float) -> str:

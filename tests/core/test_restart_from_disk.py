@@ -26,7 +26,7 @@ from gossip_grpc.core.replica.compatibility import announced_version
 from gossip_grpc.core.replica.store import Store
 from tests.core.test_identity import NEWER, answer, later, questions
 from tests.core.test_sync_state import Cluster
-from tests.samples import A, B, C, accusation, member
+from tests.support.samples import A, B, C, accusation, member
 
 
 def restart(former: Member, *, synced: bool = True, reserved: int = 0) -> Engine:

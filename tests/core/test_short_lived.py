@@ -30,7 +30,7 @@ from gossip_grpc.wire import digests
 from tests.core.crdt.expiry_world import ExpiryWorld
 from tests.core.crdt.shadow import Shadow
 from tests.core.crdt.test_schedules import run_schedule
-from tests.samples import A, B, C, addition, share, void
+from tests.support.samples import A, B, C, addition, share, void
 
 UNIX = 1_800_000_000.0
 DAY = 86_400.0

@@ -26,9 +26,9 @@ from gossip_grpc.daemon.start import read_flags
 from gossip_grpc.daemon.supervisor import Supervisor
 from gossip_grpc.errors import GossipError
 from gossip_grpc.platforms.file_limit import MIN_FREE_FILES, is_short_of_files
-from tests.nodes import config
-from tests.ports import free_ports
-from tests.processes import DEADLINE, first_of
+from tests.support.nodes import config
+from tests.support.ports import free_ports
+from tests.support.processes import DEADLINE, first_of
 
 
 @asynccontextmanager

@@ -14,8 +14,8 @@ from pathlib import Path
 import pytest
 
 from gossip_grpc import Node
-from tests.nodes import cluster, config, until
-from tests.processes import NodeProcess
+from tests.support.nodes import cluster, config, until
+from tests.support.processes import NodeProcess
 
 pytestmark = pytest.mark.long
 

@@ -28,8 +28,8 @@ from gossip_grpc import AsyncClient, ClusterKeyFile, GossipError
 from gossip_grpc.security.access import new_token
 from gossip_grpc.security.cluster_key import Authority, new_key, parse_keys
 from gossip_grpc.storage.files import DATABASE
-from tests.networks import CLIENT_PORT, Cluster, Network
-from tests.ports import free_ports
+from tests.support.networks import CLIENT_PORT, Cluster, Network
+from tests.support.ports import free_ports
 
 RULES = Path(__file__).parents[2] / "deploy" / "prometheus" / "alerts.yaml"
 NAMES = ("n1", "n2", "n3", "n4", "n5")

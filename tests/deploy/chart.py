@@ -22,8 +22,8 @@ import yaml
 
 from gossip_grpc.config import node_settings
 from gossip_grpc.security import cluster_key
-from tests import releases
 from tests.deploy.manifest import environment
+from tests.support import releases
 
 ROOT = Path(__file__).parents[2]
 CHART = ROOT / "deploy" / "helm" / "gossip-grpc"

@@ -14,9 +14,9 @@ import yaml
 from gossip_grpc import Node
 from gossip_grpc.discovery import definitions
 from gossip_grpc.server.access import certificates
-from tests.nodes import config
-from tests.ports import closed_port
-from tests.processes import DEADLINE
+from tests.support.nodes import config
+from tests.support.ports import closed_port
+from tests.support.processes import DEADLINE
 from tests.web.test_http import ask
 
 DEPLOY = Path(__file__).parents[2] / "deploy"

@@ -8,8 +8,8 @@ from pathlib import Path
 import pytest
 
 from gossip_grpc import AsyncClient, ConfigError, Node
-from tests.nodes import config, until
-from tests.releases import ROOT
+from tests.support.nodes import config, until
+from tests.support.releases import ROOT
 
 UNIT = (ROOT / "deploy/systemd/gossip-grpc.service").read_text()
 

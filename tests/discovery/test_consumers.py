@@ -27,9 +27,9 @@ from gossip_grpc.gen.gossip.v1 import common_pb2, discovery_pb2
 from gossip_grpc.integrations.xds.catalog import EndpointCatalog
 from tests.discovery.test_dns import ask as ask_dns
 from tests.discovery.test_dns import query
-from tests.nodes import agree, config, until, wait_until
-from tests.ports import free_ports
-from tests.processes import DEADLINE
+from tests.support.nodes import agree, config, until, wait_until
+from tests.support.ports import free_ports
+from tests.support.processes import DEADLINE
 from tests.web.test_http import ask as ask_http
 
 

@@ -46,12 +46,12 @@ from gossip_grpc.errors import LocalError, NotReadyError
 from gossip_grpc.gen.gossip.v1 import discovery_pb2
 from gossip_grpc.gen.gossip.v1.discovery_pb2_grpc import DiscoveryServiceStub
 from gossip_grpc.peers.pings import PingResult
-from tests.callers import Caller
 from tests.discovery.test_dns import ask as ask_dns
 from tests.discovery.test_dns import query
-from tests.nodes import config, servicers, until, wait_until
-from tests.ports import closed_port
-from tests.processes import DEADLINE, NodeProcess
+from tests.support.callers import Caller
+from tests.support.nodes import config, servicers, until, wait_until
+from tests.support.ports import closed_port
+from tests.support.processes import DEADLINE, NodeProcess
 from tests.web.test_http import ask as ask_http
 
 

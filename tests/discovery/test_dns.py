@@ -21,10 +21,10 @@ from gossip_grpc.core.model.records import Member
 from gossip_grpc.discovery import dns_port, dns_zone, instances
 from gossip_grpc.discovery.dns_zone import DEFAULT_UDP_BYTES, MAX_EDNS_BYTES, DnsZone, empty_response
 from gossip_grpc.gen.gossip.v1 import discovery_pb2
-from tests import nodes
-from tests.ports import closed_port, free_ports
-from tests.processes import DEADLINE
-from tests.samples import A
+from tests.support import nodes
+from tests.support.ports import closed_port, free_ports
+from tests.support.processes import DEADLINE
+from tests.support.samples import A
 
 
 def config(**more: Any) -> Config:

@@ -19,7 +19,7 @@ from gossip_grpc.gen.gossip.v1 import discovery_pb2
 from tests.cli.test_template import rendered
 from tests.discovery.test_dns import ask as ask_dns
 from tests.discovery.test_dns import data, query
-from tests.nodes import config
+from tests.support.nodes import config
 from tests.web.conftest import browser
 from tests.web.test_http import ask
 from tests.web.test_page import MILLISECONDS

@@ -20,8 +20,8 @@ from tests.cli.test_short_lived import command
 from tests.client.facade import CALLERS, running
 from tests.integrations.test_xds_clients import CLI, run_program
 from tests.integrations.test_xds_server import open_stream, read_ports
-from tests.nodes import config, servicers, until
-from tests.processes import DEADLINE
+from tests.support.nodes import config, servicers, until
+from tests.support.processes import DEADLINE
 
 PORTS = range(1, 8)
 

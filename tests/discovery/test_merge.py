@@ -14,8 +14,8 @@ from gossip_grpc.core.model.records import Kind, Origin, Record
 from gossip_grpc.discovery import instances, merge, registrations
 from gossip_grpc.errors import InvalidArgumentError, LocalError
 from gossip_grpc.gen.gossip.v1 import discovery_pb2
-from tests.callers import Caller
-from tests.nodes import agree, cluster, config, read_into, servicers, until, wait_until
+from tests.support.callers import Caller
+from tests.support.nodes import agree, cluster, config, read_into, servicers, until, wait_until
 
 REMOTE = "192.0.2.7"
 

@@ -13,9 +13,9 @@ from gossip_grpc import Node, UnavailableError, testing
 from gossip_grpc.common.instance_lists import UNCONFIRMED
 from gossip_grpc.discovery import checks, instances, registry
 from gossip_grpc.storage import copies
-from tests.nodes import agree, config, until
-from tests.ports import closed_port
-from tests.processes import DEADLINE
+from tests.support.nodes import agree, config, until
+from tests.support.ports import closed_port
+from tests.support.processes import DEADLINE
 
 
 async def listed(node: Node) -> dict[str, tuple[str, str]]:

@@ -6,8 +6,8 @@ import pytest
 
 from gossip_grpc.discovery import instances
 from tests.cli.test_service import command
-from tests.nodes import until
 from tests.sites.lost_shop import cut_link, open_office_and_shop
+from tests.support.nodes import until
 
 
 async def list_health(node, service="", **options):

@@ -17,8 +17,8 @@ from dataclasses import dataclass, field
 import pytest
 
 from gossip_grpc import AsyncClient, GossipError, Session
-from tests.ports import free_ports, stop_listening
-from tests.processes import DEADLINE, NodeProcess
+from tests.support.ports import free_ports, stop_listening
+from tests.support.processes import DEADLINE, NodeProcess
 
 REMOTE = "192.0.2.1"
 """The instances seem to run on another machine. They have no checks, so nothing connects to it."""

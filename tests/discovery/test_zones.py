@@ -7,8 +7,8 @@ import pytest
 from gossip_grpc import AsyncClient, InvalidArgumentError, Node
 from tests.cli.test_service import command
 from tests.discovery.test_dns import ask, query
-from tests.nodes import config
-from tests.processes import DEADLINE
+from tests.support.nodes import config
+from tests.support.processes import DEADLINE
 
 
 async def test_instances_and_callers_have_their_own_zones(monkeypatch, tmp_path):

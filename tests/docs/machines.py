@@ -17,9 +17,9 @@ from pathlib import Path
 from click.testing import CliRunner
 
 from gossip_grpc.cli.root import root
-from tests.ports import free_ports
-from tests.processes import DEADLINE, NodeProcess
-from tests.releases import ROOT
+from tests.support.ports import free_ports
+from tests.support.processes import DEADLINE, NodeProcess
+from tests.support.releases import ROOT
 
 CONFIG = "/etc/gossip-grpc/node.toml"
 DROP_IN = "/etc/systemd/system/gossip-grpc.service.d/key.conf"

@@ -18,7 +18,7 @@ import gossip_grpc
 from gossip_grpc import client
 from gossip_grpc.cli.root import root
 from scripts.docs.generate import filled
-from tests.releases import RELEASES
+from tests.support.releases import RELEASES
 
 ROOT = Path(__file__).parents[2]
 OUTSIDE = [
@@ -117,7 +117,7 @@ def test_the_api_reference_has_the_type_and_the_comment_of_each_field() -> None:
 
 
 def test_every_public_metric_has_a_row() -> None:
-    facts = (ROOT / "tests" / "surface" / "facts.txt").read_text()
+    facts = (ROOT / "tests" / "compatibility" / "surface" / "facts.txt").read_text()
     promised = re.findall(r"^metric (gossip_\w+?)(?:_count|_sum|_bucket|_created)?:", facts, re.MULTILINE)
     rows = re.findall(r"^\| `(\w+)`", (ROOT / "docs" / "metrics.md").read_text(), re.MULTILINE)
     assert set(rows) == set(promised)
@@ -131,7 +131,7 @@ def check_python_reference(html: str) -> None:
     entries = {".".join(name.split(".")[-2:]) for name in re.findall(r'id="(gossip_grpc[\w.]+)"', html)}
     exported = {name for name in (*gossip_grpc.__all__, *client.__all__) if name[0].isupper() and not name.isupper()}
     assert exported <= {entry.partition(".")[2] for entry in entries}
-    facts = (ROOT / "tests" / "surface" / "facts.txt").read_text()
+    facts = (ROOT / "tests" / "compatibility" / "surface" / "facts.txt").read_text()
     members = set(re.findall(r"^python ((?:Async)?Client\.\w+|\w+(?:Kind|Result|Event)\.\w+)", facts, re.MULTILINE))
     assert members
     assert members <= entries

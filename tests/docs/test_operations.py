@@ -15,10 +15,10 @@ import pytest
 from gossip_grpc import Node
 from gossip_grpc.client import Item
 from tests.docs.machines import CONFIG, STATE, Machine, Site, read_section, read_sessions
-from tests.nodes import config, until
-from tests.ports import closed_port
-from tests.processes import DEADLINE
-from tests.releases import LAST, ROOT, unpack
+from tests.support.nodes import config, until
+from tests.support.ports import closed_port
+from tests.support.processes import DEADLINE
+from tests.support.releases import LAST, ROOT, unpack
 
 KEY = "/etc/gossip-grpc/cluster.key"
 

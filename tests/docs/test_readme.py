@@ -14,9 +14,9 @@ import pytest
 
 from gossip_grpc import AsyncClient, PermissionDeniedError
 from gossip_grpc.security.access import Role
-from tests.ports import free_ports
-from tests.processes import DEADLINE, cluster
 from tests.security.test_access import TOKENS, access, of_role, serving
+from tests.support.ports import free_ports
+from tests.support.processes import DEADLINE, cluster
 
 ROOT = Path(__file__).parents[2]
 PAGES = [

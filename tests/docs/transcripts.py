@@ -17,7 +17,7 @@ from dataclasses import dataclass, field
 from itertools import islice
 from pathlib import Path
 
-from tests.processes import DEADLINE, NodeProcess, agree
+from tests.support.processes import DEADLINE, NodeProcess, agree
 
 _BLOCK = re.compile(r"(?<=^```console\n)(.*?)(?=^```$)", re.DOTALL | re.MULTILINE)
 _COMMAND = re.compile(r"^\$ ((?:[^'\\\n]|\\.|\\\n|'[^']*')*\n)", re.MULTILINE)

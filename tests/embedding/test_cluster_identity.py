@@ -12,9 +12,9 @@ import pytest
 from gossip_grpc import Node, UnavailableError
 from gossip_grpc.core.node.identity import SENIORITY_MARGIN
 from gossip_grpc.storage import copies
-from tests.nodes import agree, config, until
-from tests.ports import closed_port, free_ports
-from tests.processes import DEADLINE, NodeProcess
+from tests.support.nodes import agree, config, until
+from tests.support.ports import closed_port, free_ports
+from tests.support.processes import DEADLINE, NodeProcess
 
 
 async def save_backup(node: Node, path: Path) -> None:

@@ -17,8 +17,8 @@ from gossip_grpc.core.model.records import Record
 from gossip_grpc.core.replica.store import Store
 from gossip_grpc.server.running_node import RunningNode
 from tests.client.facade import running
-from tests.nodes import config, wait_until
-from tests.processes import DEADLINE
+from tests.support.nodes import config, wait_until
+from tests.support.processes import DEADLINE
 
 YEAR = 365 * 86_400
 

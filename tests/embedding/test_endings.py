@@ -1,4 +1,4 @@
-"""What an embedded node saves and reports when it ends. tests/release_check/test_programs.py covers exits."""
+"""What an embedded node saves and reports when it ends. tests/compatibility/ covers exits."""
 
 import asyncio
 import os
@@ -8,8 +8,8 @@ import pytest
 
 from gossip_grpc import BlockingNode, Node, testing
 from gossip_grpc.embedding import node as node_module
-from tests.nodes import config, until, wait_until
-from tests.processes import DEADLINE, NodeProcess
+from tests.support.nodes import config, until, wait_until
+from tests.support.processes import DEADLINE, NodeProcess
 
 
 async def test_a_stopped_node_its_mirror_and_its_limiter_say_so_until_it_restarts():

@@ -16,9 +16,9 @@ from gossip_grpc.client.results import MemberStatus, Status
 from gossip_grpc.core.crdt import leases
 from gossip_grpc.embedding.node import Node
 from gossip_grpc.errors import KeyNotFoundError
-from tests.nodes import config, until
-from tests.ports import closed_port, free_ports
-from tests.processes import DEADLINE, NodeProcess, cluster
+from tests.support.nodes import config, until
+from tests.support.ports import closed_port, free_ports
+from tests.support.processes import DEADLINE, NodeProcess, cluster
 
 QUICK = ("--gossip-interval", "0.2")
 

@@ -16,9 +16,9 @@ from gossip_grpc import AsyncClient, Node, UnavailableError
 from gossip_grpc.cli.root import root
 from gossip_grpc.core.model.records import Kind
 from gossip_grpc.storage import copies
-from tests.nodes import config, until
-from tests.processes import DEADLINE, NodeProcess, agree
-from tests.releases import ROOT
+from tests.support.nodes import config, until
+from tests.support.processes import DEADLINE, NodeProcess, agree
+from tests.support.releases import ROOT
 from tests.web.test_calls import call
 
 YEAR = 366 * 86_400

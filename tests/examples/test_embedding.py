@@ -29,9 +29,9 @@ from gossip_grpc.embedding.node import run_loop
 from gossip_grpc.server.transport.listeners import Servers
 from gossip_grpc.storage.files import Directory
 from gossip_grpc.storage.writer import Storage
-from tests.nodes import config, threads, wait_until
-from tests.ports import closed_port, free_ports
-from tests.processes import DEADLINE
+from tests.support.nodes import config, threads, wait_until
+from tests.support.ports import closed_port, free_ports
+from tests.support.processes import DEADLINE
 
 EXAMPLES = Path(__file__).parents[2] / "examples" / "embedding"
 APPS = ["fastapi_app", "starlette_app"]

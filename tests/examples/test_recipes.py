@@ -18,9 +18,9 @@ from typing import Any
 import pytest
 
 from gossip_grpc import Node
-from tests.nodes import cluster, config
-from tests.ports import closed_port
-from tests.processes import DEADLINE
+from tests.support.nodes import cluster, config
+from tests.support.ports import closed_port
+from tests.support.processes import DEADLINE
 
 ROOT = Path(__file__).parents[2]
 RECIPES = ROOT / "examples" / "recipes"

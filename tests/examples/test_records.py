@@ -14,7 +14,7 @@ import pytest
 from gossip_grpc import Client, DeadlineError
 from gossip_grpc.client import MemberStatus
 from tests.client.balancer import balance
-from tests.networks import CLIENT_PORT, WAIT_TIMEOUT, Cluster, eventually
+from tests.support.networks import CLIENT_PORT, WAIT_TIMEOUT, Cluster, eventually
 
 EXAMPLE = Path(__file__).parents[2] / "examples" / "records"
 OFFICE, BRANCH = ("office-1", "office-2"), ("branch-1", "branch-2")

@@ -11,7 +11,7 @@ from textwrap import indent
 import pytest
 
 from tests.conftest import IN_CI
-from tests.processes import DEADLINE
+from tests.support.processes import DEADLINE
 
 EXAMPLES = Path(__file__).parents[2] / "examples"
 MISSING = 77

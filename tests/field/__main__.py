@@ -7,9 +7,9 @@ import asyncio
 import statistics
 import sys
 
-from tests import networks
 from tests.field.promises import PROMISES
 from tests.field.run import Report, run
+from tests.support import networks
 
 
 def main() -> int:

@@ -9,7 +9,7 @@ import sys
 from dataclasses import dataclass
 from pathlib import Path
 
-from tests.releases import RELEASES, ROOT, unpack
+from tests.support.releases import RELEASES, ROOT, unpack
 
 TREE = "tree"
 """Stands for the working tree where a release is expected."""

@@ -14,14 +14,14 @@ from dataclasses import dataclass
 from itertools import product
 from pathlib import Path
 
-from tests import networks
 from tests.field.accepted import find_acceptance
 from tests.field.builds import TREE, Build, build, is_known_release
 from tests.field.deployments import DEPLOYMENTS
 from tests.field.events import EVENTS
 from tests.field.observations import Observations, locate_observations
 from tests.field.regressions import Regression, find_idle_activities, find_regressions
-from tests.releases import RELEASES, ROOT
+from tests.support import networks
+from tests.support.releases import RELEASES, ROOT
 
 SIDES = ("before", "after")
 

@@ -19,7 +19,7 @@ from tests.field.deployments import SERVICE, MachineSpec
 from tests.field.history import SPREAD
 from tests.field.observations import Sample
 from tests.field.world import DATABASE_PORT, DNS_PORT, HTTP_PORT, World
-from tests.networks import CLIENT_PORT, WAIT_TIMEOUT, Host, eventually
+from tests.support.networks import CLIENT_PORT, WAIT_TIMEOUT, Host, eventually
 
 LOAD_BALANCER = """\
 defaults

@@ -21,7 +21,7 @@ from tests.field.promises import AGREEMENT, PROMISES, RECOVERY, STALENESS, Promi
 from tests.field.short_lived import read_windows
 from tests.field.workloads import Workloads, workloads
 from tests.field.world import World, world
-from tests.networks import Network
+from tests.support.networks import Network
 
 WORK_AFTER_FAULTS = 1.0
 """Seconds that clients continue after the last fault: some guarantees cover only writes after the last kill."""

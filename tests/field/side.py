@@ -22,7 +22,7 @@ from tests.field.promises import PROMISES
 from tests.field.run import WINDOW, Report, notice_stalls, play
 from tests.field.workloads import workloads
 from tests.field.world import World, world
-from tests.networks import Network
+from tests.support.networks import Network
 
 PAUSE = 4.0
 """Seconds between two calls of each client of the guarantees, which share the CPU with the application."""

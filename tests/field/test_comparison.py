@@ -12,7 +12,7 @@ from tests.field.compare import SIDES, Comparison, find_missing_tool
 from tests.field.machines import Lifetime, judge_listing
 from tests.field.observations import Observations, Sample, locate_observations
 from tests.field.regressions import find_idle_activities, find_regressions
-from tests.releases import LAST, ROOT
+from tests.support.releases import LAST, ROOT
 
 SCENARIO = ("pair", "kill")
 

@@ -11,8 +11,8 @@ import pytest
 from gossip_grpc import AsyncClient, ConditionFailedError, GossipError
 from tests.field.machines import LOAD_BALANCER
 from tests.field.world import HTTP_PORT
-from tests.networks import CLIENT_PORT, Cluster, eventually
-from tests.nodes import until
+from tests.support.networks import CLIENT_PORT, Cluster, eventually
+from tests.support.nodes import until
 
 NAMES = ("n0", "n1", "n2")
 LISTS = ("lists/0", "lists/1")

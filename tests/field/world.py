@@ -14,14 +14,14 @@ from collections.abc import AsyncIterator, Iterable, Mapping
 from contextlib import asynccontextmanager, suppress
 from pathlib import Path
 
-from tests import networks
 from tests.field.builds import Build
 from tests.field.deployments import FIVE_NODES, Deployment, NodeSpec
 from tests.field.history import UNSAVED, History, Loss, Trouble, now
 from tests.field.keys import Keys
-from tests.networks import CLIENT_PORT, Network
-from tests.nodes import until
 from tests.sites.offices import connect_sites
+from tests.support import networks
+from tests.support.networks import CLIENT_PORT, Network
+from tests.support.nodes import until
 
 DISKS = Path(tempfile.gettempdir())
 DISK_BYTES = 256 * 2**20

@@ -12,7 +12,7 @@ import pytest
 
 from gossip_grpc import testing
 from tests.conftest import skip_or_fail
-from tests.nodes import wait_until
+from tests.support.nodes import wait_until
 
 ROOT = Path(__file__).parents[2]
 MODULE = "github.com/gossip-grpc/gossip-grpc"

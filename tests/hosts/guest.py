@@ -20,8 +20,8 @@ from importlib import import_module
 from typing import Any
 
 from gossip_grpc import AsyncClient, BlockingNode, Client, GossipError, Node
-from tests.nodes import config
-from tests.processes import DEADLINE
+from tests.support.nodes import config
+from tests.support.processes import DEADLINE
 
 KINDS = ("Client", "AsyncClient", "Node", "BlockingNode")
 

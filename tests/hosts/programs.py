@@ -11,7 +11,7 @@ from contextlib import asynccontextmanager, suppress
 from pathlib import Path
 
 from gossip_grpc import Node
-from tests.processes import DEADLINE
+from tests.support.processes import DEADLINE
 
 ROOT = Path(__file__).parents[2]
 

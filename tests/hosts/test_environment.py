@@ -13,7 +13,7 @@ import pytest
 from gossip_grpc import AsyncClient, BlockingNode, Client, Node
 from gossip_grpc.web.page import ASSETS
 from tests.hosts.programs import ROOT, output
-from tests.processes import DEADLINE
+from tests.support.processes import DEADLINE
 
 pytestmark = pytest.mark.long
 

@@ -5,7 +5,7 @@ import sys
 
 import pytest
 
-from tests.processes import DEADLINE
+from tests.support.processes import DEADLINE
 
 PREAMBLE = """
 import asyncio, contextlib, os, sys

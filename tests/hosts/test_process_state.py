@@ -9,7 +9,7 @@ from contextlib import aclosing
 import pytest
 
 from tests.hosts.programs import output
-from tests.processes import DEADLINE
+from tests.support.processes import DEADLINE
 from tests.test_imports import sources
 
 OTHER_USES = {

@@ -16,7 +16,7 @@ from contextlib import asynccontextmanager, suppress
 from pathlib import Path
 from tempfile import TemporaryFile
 
-from tests.processes import DEADLINE
+from tests.support.processes import DEADLINE
 
 ROOT = Path(__file__).parents[2]
 DAY = 86_400

@@ -12,8 +12,8 @@ import pytest
 
 from gossip_grpc import AsyncClient, Config, Node
 from tests.integrations.app_servers import DAY, ROOT, avoid_midnight, eventually, serve
-from tests.ports import closed_port
-from tests.processes import DEADLINE, cluster
+from tests.support.ports import closed_port
+from tests.support.processes import DEADLINE, cluster
 
 FLASK_APP = "examples.integrations.flask_app:app"
 SLOWAPI_APP = "examples.integrations.slowapi_app:app"

@@ -28,8 +28,8 @@ from gossip_grpc.limiter.host import holder
 from gossip_grpc.testing import cluster
 from tests.integrations.app_servers import DAY, avoid_midnight, eventually
 from tests.limiter.host_nodes import run_nodes_in_threads
-from tests.ports import closed_port
-from tests.processes import DEADLINE
+from tests.support.ports import closed_port
+from tests.support.processes import DEADLINE
 
 OpenStorage = Callable[..., Any]
 THREE_A_DAY = parse("3/day")

@@ -19,10 +19,10 @@ from gossip_grpc.integrations import _socketio_backlog
 from gossip_grpc.integrations import socketio as managers
 from gossip_grpc.integrations.socketio import AsyncGossipManager, GossipManager
 from gossip_grpc.testing import cluster
-from tests import processes
 from tests.integrations.app_servers import eventually, serve
-from tests.ports import closed_port
-from tests.processes import DEADLINE
+from tests.support import processes
+from tests.support.ports import closed_port
+from tests.support.processes import DEADLINE
 
 
 class ChatUser:

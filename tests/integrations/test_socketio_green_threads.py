@@ -13,10 +13,10 @@ from http.client import HTTPConnection
 import pytest
 
 from gossip_grpc.integrations.socketio import GossipManager
-from tests import processes
 from tests.integrations.app_servers import ROOT
-from tests.ports import closed_port
-from tests.processes import DEADLINE
+from tests.support import processes
+from tests.support.ports import closed_port
+from tests.support.processes import DEADLINE
 
 pytestmark = pytest.mark.long
 

@@ -9,11 +9,11 @@ from pathlib import Path
 
 import pytest
 
-from tests import processes
 from tests.integrations.test_xds_clients import CLI, ROOT, require_tools, run_program
-from tests.nodes import until
-from tests.ports import free_ports
-from tests.processes import DEADLINE
+from tests.support import processes
+from tests.support.nodes import until
+from tests.support.ports import free_ports
+from tests.support.processes import DEADLINE
 
 TEMPLATE = ROOT / "examples" / "integrations" / "traefik" / "routes.yml.j2"
 

@@ -24,8 +24,8 @@ from gossip_grpc import testing
 from gossip_grpc.integrations.django import get_client, get_flag, is_enabled, rate_limit, rate_limit_middleware
 from gossip_grpc.integrations.testing import fresh_limits
 from tests.integrations.app_servers import DAY, avoid_midnight
-from tests.ports import closed_port
-from tests.processes import DEADLINE
+from tests.support.ports import closed_port
+from tests.support.processes import DEADLINE
 
 
 @pytest.fixture(scope="module")

@@ -20,8 +20,8 @@ from gossip_grpc.integrations.asgi import RateLimitMiddleware
 from gossip_grpc.integrations.http_limits import RequestRate, TrustedProxies
 from gossip_grpc.integrations.testing import fresh_limits, no_limits
 from tests.integrations.app_servers import DAY, avoid_midnight
-from tests.ports import closed_port
-from tests.processes import DEADLINE
+from tests.support.ports import closed_port
+from tests.support.processes import DEADLINE
 
 SITE = Starlette(routes=[Route("/{rest:path}", PlainTextResponse("hello"))])
 

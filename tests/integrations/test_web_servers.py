@@ -14,8 +14,8 @@ from tempfile import TemporaryFile
 import pytest
 
 from tests.integrations.app_servers import DAY, ROOT, AppServer, avoid_midnight, eventually, serve
-from tests.ports import closed_port
-from tests.processes import DEADLINE
+from tests.support.ports import closed_port
+from tests.support.processes import DEADLINE
 
 pytestmark = pytest.mark.long
 

@@ -22,11 +22,11 @@ from google.protobuf.wrappers_pb2 import StringValue
 from gossip_grpc import Node
 from gossip_grpc.cli.root import root
 from gossip_grpc.security.cluster_key import Authority
-from tests import processes
 from tests.conftest import IN_CI
-from tests.nodes import config, until
-from tests.ports import free_ports
-from tests.processes import DEADLINE, NodeProcess
+from tests.support import processes
+from tests.support.nodes import config, until
+from tests.support.ports import free_ports
+from tests.support.processes import DEADLINE, NodeProcess
 
 ROOT = Path(__file__).parents[2]
 EXAMPLE = ROOT / "examples" / "integrations" / "xds"

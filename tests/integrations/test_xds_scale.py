@@ -15,7 +15,7 @@ from gossip_grpc.integrations.xds.resources import ENDPOINTS_TYPE
 from gossip_grpc.integrations.xds.server import ADS_SERVICE
 from gossip_grpc.platforms.file_limit import raise_file_limit
 from tests.integrations.test_xds_clients import CLI, ROOT, run_program, wait_for_port
-from tests.processes import DEADLINE
+from tests.support.processes import DEADLINE
 
 INSTANCES, CLIENTS = 10_000, 2_000
 ADDRESS = "127.1.2.3"

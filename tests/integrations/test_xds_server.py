@@ -20,9 +20,9 @@ from gossip_grpc.integrations.xds import catalog as catalog_module
 from gossip_grpc.integrations.xds.catalog import EndpointCatalog
 from gossip_grpc.integrations.xds.resources import ENDPOINTS_TYPE, LISTENER_TYPE
 from gossip_grpc.integrations.xds.server import ADS_SERVICE, MAX_SUBSCRIPTIONS, XdsServer
-from tests import networks
-from tests.nodes import until
-from tests.processes import DEADLINE
+from tests.support import networks
+from tests.support.nodes import until
+from tests.support.processes import DEADLINE
 
 
 @asynccontextmanager

@@ -22,7 +22,6 @@ import yaml
 
 from gossip_grpc.security.cluster_key import Authority, new_key, parse_keys
 from gossip_grpc.version import __version__
-from tests import releases
 from tests.deploy.alerts import Prometheus
 from tests.kubernetes.branch import check_branch
 from tests.kubernetes.commands import (
@@ -48,6 +47,7 @@ from tests.kubernetes.commands import (
 )
 from tests.kubernetes.one_address import check_one_address
 from tests.kubernetes.production import check_production
+from tests.support import releases
 
 LOOKS = 6
 """Seconds within which nodes and clients see that a file has changed."""

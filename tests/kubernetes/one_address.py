@@ -18,7 +18,6 @@ from pathlib import Path
 import yaml
 
 from gossip_grpc import Client, ClusterKeyFile, GossipError
-from tests import releases
 from tests.kubernetes.commands import (
     CHART,
     PYTHON,
@@ -37,6 +36,7 @@ from tests.kubernetes.commands import (
     wait_until,
 )
 from tests.stock_clients.shops import visit_shop
+from tests.support import releases
 
 CONNECTION_AGE = 30
 ISOLATION_SECONDS = 40

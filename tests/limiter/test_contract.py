@@ -16,8 +16,8 @@ from gossip_grpc.limiter.host.backend import HostTableSource
 from gossip_grpc.limiter.host.settings import build_config
 from gossip_grpc.testing import cluster
 from tests.integrations.app_servers import eventually
-from tests.ports import closed_port
-from tests.processes import DEADLINE
+from tests.support.ports import closed_port
+from tests.support.processes import DEADLINE
 
 YEAR = 366 * 86_400
 KEY = "ann/3/366/day"

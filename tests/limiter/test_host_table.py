@@ -26,8 +26,8 @@ from gossip_grpc.limiter.host_node.replication import TableReplicator
 from gossip_grpc.runtime.directories import prepare_slots_directory
 from tests.integrations.app_servers import eventually
 from tests.limiter.host_nodes import run_nodes_in_threads
-from tests.ports import closed_port
-from tests.processes import DEADLINE
+from tests.support.ports import closed_port
+from tests.support.processes import DEADLINE
 
 YEAR = 366 * 86_400
 THREE, WIDE = RateLimit(3, 1000 * YEAR), RateLimit(10_000, 1000 * YEAR, counts_rejected=True)

@@ -29,8 +29,8 @@ from gossip_grpc.server.servicers import limiters
 from gossip_grpc.storage.copies import inspect
 from gossip_grpc.testing import cluster
 from tests.integrations.app_servers import eventually
-from tests.ports import closed_port
-from tests.processes import DEADLINE
+from tests.support.ports import closed_port
+from tests.support.processes import DEADLINE
 
 YEAR = 366 * 86_400
 

@@ -22,9 +22,9 @@ from uuid import uuid4
 
 from gossip_grpc import AsyncClient, ResourceExhaustedError
 from gossip_grpc.client import Item
-from tests.networks import CLIENT_PORT, Cluster, Network
 from tests.outages import rows
 from tests.outages.application import ROOT, Application
+from tests.support.networks import CLIENT_PORT, Cluster, Network
 
 LOGS = ROOT / "build" / "outages"
 FAULTS = ("down", "killed", "hung", "isolated", "full", "clock")

@@ -12,10 +12,10 @@ from functools import partial
 from pathlib import Path
 
 from gossip_grpc import AsyncClient
-from tests.networks import CLIENT_PORT, Cluster, Host
 from tests.outages import programs
 from tests.outages.application import ROOT, Application
-from tests.ports import free_ports
+from tests.support.networks import CLIENT_PORT, Cluster, Host
+from tests.support.ports import free_ports
 
 PYTHON, DAY = sys.executable, 86_400
 CLI = (PYTHON, "-m", "gossip_grpc")

@@ -23,8 +23,8 @@ from gossip_grpc.core.model.timeouts import WAN_TIMEOUTS, PeerTimeouts
 from gossip_grpc.peers import channels
 from gossip_grpc.peers.channels import PUSH, Channels
 from gossip_grpc.runtime.tasks import TaskSupervisor
-from tests.nodes import until
-from tests.ports import closed_port, stop_listening
+from tests.support.nodes import until
+from tests.support.ports import closed_port, stop_listening
 
 SHORT_TIMEOUTS = PeerTimeouts(ping_interval=0.2, sender_ping_interval=0.2)
 

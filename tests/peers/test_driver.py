@@ -20,8 +20,8 @@ from gossip_grpc.peers.channels import PUSH, Channels
 from gossip_grpc.runtime.tasks import TaskSupervisor
 from gossip_grpc.wire.links import PROTOCOL_VERSION
 from tests.peers.test_channels import relayed
-from tests.ports import closed_port, free_ports
-from tests.processes import DEADLINE
+from tests.support.ports import closed_port, free_ports
+from tests.support.processes import DEADLINE
 
 HANG = b"hang"
 JUNK = b"\xff\xff\xff\xff"

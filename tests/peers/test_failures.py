@@ -19,9 +19,9 @@ from gossip_grpc import Config, Node
 from gossip_grpc.core.model.records import UnreachableReason
 from gossip_grpc.peers.failures import classify_connection_error
 from gossip_grpc.security import cluster_key
-from tests.nodes import agree, config, until
-from tests.ports import free_ports
-from tests.processes import DEADLINE
+from tests.support.nodes import agree, config, until
+from tests.support.ports import free_ports
+from tests.support.processes import DEADLINE
 
 
 @pytest.mark.parametrize(

@@ -13,9 +13,9 @@ from gossip_grpc.peers.handshakes import HandshakeBackoff
 from gossip_grpc.security import tls
 from gossip_grpc.server.access import certificates
 from gossip_grpc.server.diagnostics.problems import list_problems
-from tests.nodes import agree, config, until
-from tests.ports import closed_port
 from tests.security.test_security import KEYS, write
+from tests.support.nodes import agree, config, until
+from tests.support.ports import closed_port
 
 REJECTED = "failed to connect to all addresses; last error: CERTIFICATE_VERIFY_FAILED: unable to get local issuer"
 

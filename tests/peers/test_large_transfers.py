@@ -22,8 +22,8 @@ from gossip_grpc.core.replica.store import Store
 from gossip_grpc.gen.gossip.v1 import peer_pb2
 from gossip_grpc.peers.protocol import PeerProtocol
 from gossip_grpc.wire.digests import decode_delta, encode_delta
-from tests import samples
-from tests.samples import count_guards
+from tests.support import samples
+from tests.support.samples import count_guards
 
 RECORDS = 3_000
 CUTS = 100

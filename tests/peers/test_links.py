@@ -35,9 +35,9 @@ from gossip_grpc.server.transport.handlers import Handlers
 from gossip_grpc.server.transport.listeners import PEER_SERVICE
 from gossip_grpc.wire import links as wire
 from tests.peers.test_channels import relayed
-from tests.ports import closed_port
-from tests.processes import DEADLINE
-from tests.samples import A, register
+from tests.support.ports import closed_port
+from tests.support.processes import DEADLINE
+from tests.support.samples import A, register
 
 
 class Neighbour:

@@ -16,9 +16,9 @@ from gossip_grpc.peers.member_calls import NotSentError, RejectedError
 from gossip_grpc.server.conditions import forwarding
 from gossip_grpc.server.conditions.forwarding import ConditionalWrites
 from gossip_grpc.server.transport import relayed_calls
-from tests.nodes import agree, cluster, until, wait_for_links
-from tests.processes import DEADLINE
 from tests.sites.offices import open_offices
+from tests.support.nodes import agree, cluster, until, wait_for_links
+from tests.support.processes import DEADLINE
 
 
 async def forbid_dialing(monkeypatch, *nodes):

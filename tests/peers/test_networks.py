@@ -20,9 +20,9 @@ from typing import Any
 import pytest
 
 from gossip_grpc.client.results import MemberStatus
-from tests import networks, switch
-from tests.networks import WAIT_TIMEOUT, Cluster, NameServer, Network, cluster, eventually
-from tests.processes import NodeProcess
+from tests.support import networks, switch
+from tests.support.networks import WAIT_TIMEOUT, Cluster, NameServer, Network, cluster, eventually
+from tests.support.processes import NodeProcess
 
 pytestmark = pytest.mark.long
 
@@ -186,8 +186,8 @@ def test_a_network_leaves_nothing_behind_and_removes_what_a_killed_run_left(netw
 
 
 def test_networks_that_begin_at_once_do_not_disturb_each_other(networks_possible: None) -> None:
-    left = "from tests.networks import Network; network = Network().__enter__(); network.add(); os._exit(0)"
-    made = "from tests.networks import Network\nwith Network() as network: network.add()"
+    left = "from tests.support.networks import Network; network = Network().__enter__(); network.add(); os._exit(0)"
+    made = "from tests.support.networks import Network\nwith Network() as network: network.add()"
     options: dict[str, Any] = {"cwd": Path(__file__).parents[2], "stderr": subprocess.PIPE, "text": True}
     subprocess.run([sys.executable, "-c", f"import os; {left}"], check=True, **options)  # each would remove it
     processes = [subprocess.Popen([sys.executable, "-c", made], **options) for _ in range(3)]

@@ -24,7 +24,7 @@ from gossip_grpc.gen.gossip.v1 import peer_pb2
 from gossip_grpc.peers.protocol import Exchange, PeerProtocol, ProbeExchange, check_size
 from gossip_grpc.wire import digests
 from gossip_grpc.wire.records import encode_records
-from tests.samples import register
+from tests.support.samples import register
 
 SMALL = Limits(chunk_bytes=200, max_inbound_syncs=1)
 

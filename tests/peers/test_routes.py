@@ -12,9 +12,9 @@ from gossip_grpc.config.addresses import Address
 from gossip_grpc.embedding import bare_node as node_module
 from gossip_grpc.errors import ConfigError
 from gossip_grpc.peers import driver, routes
-from tests import nodes
-from tests.nodes import until
-from tests.processes import DEADLINE
+from tests.support import nodes
+from tests.support.nodes import until
+from tests.support.processes import DEADLINE
 
 WAYS = {"10.0.0.9": "10.0.0.1", "10.0.0.1": "10.0.0.1", "127.0.0.1": "127.0.0.1", "2001:db8::9": "2001:db8::5"}
 OUT = {"192.0.2.1": "192.168.0.7", "2001:db8::1": "2001:db8::7"}

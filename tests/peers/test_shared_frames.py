@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from contextlib import aclosing
 
-from tests.nodes import agree, cluster, take
+from tests.support.nodes import agree, cluster, take
 
 
 async def test_a_watcher_sees_every_change_of_a_frame_in_order() -> None:

@@ -18,10 +18,10 @@ from gossip_grpc.discovery import instances
 from gossip_grpc.queries.asking import NO_PATH_ERROR
 from gossip_grpc.server.diagnostics.majority import describe_lost_majority
 from gossip_grpc.server.diagnostics.problems import list_problems
-from tests.nodes import agree, config, until
-from tests.ports import closed_port, free_ports
-from tests.processes import DEADLINE
 from tests.queries.test_queries import respond_everywhere
+from tests.support.nodes import agree, config, until
+from tests.support.ports import closed_port, free_ports
+from tests.support.processes import DEADLINE
 
 
 @pytest.fixture

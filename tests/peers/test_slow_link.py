@@ -7,7 +7,7 @@ from contextlib import closing, suppress
 
 from gossip_grpc import Node
 from gossip_grpc.core.model.timeouts import LAN_TIMEOUTS
-from tests.nodes import config
+from tests.support.nodes import config
 
 BYTES_PER_SECOND = 300_000
 VALUE = "v" * 500

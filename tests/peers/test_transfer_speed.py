@@ -14,7 +14,7 @@ from gossip_grpc.core.replica.digests import Digest
 from gossip_grpc.gen.gossip.v1 import peer_pb2
 from gossip_grpc.peers.protocol import PeerProtocol
 from gossip_grpc.wire.chunk_sizes import MIN_CHUNK_BYTES, STREAM_WINDOW_BYTES
-from tests.samples import A
+from tests.support.samples import A
 
 
 @pytest.mark.parametrize("method", ["pull", "push"])

@@ -17,7 +17,7 @@ from gossip_grpc.lab.sim.schedule import parse
 from gossip_grpc.peers.links import WriteFrames
 from gossip_grpc.peers.protocol import PeerProtocol
 from gossip_grpc.wire.links import PROTOCOL_VERSION, SUPPORTED_VERSIONS, Versions
-from tests.processes import DEADLINE
+from tests.support.processes import DEADLINE
 
 NEXT = Versions(PROTOCOL_VERSION, PROTOCOL_VERSION + 1)
 """The versions of the next release, which still supports the previous version."""

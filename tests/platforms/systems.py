@@ -10,7 +10,7 @@ from contextlib import asynccontextmanager
 from pathlib import Path
 from subprocess import PIPE
 
-from tests.processes import DEADLINE, NodeProcess
+from tests.support.processes import DEADLINE, NodeProcess
 
 HERE = Path(__file__).parent
 PREFIXES = {

@@ -14,12 +14,12 @@ from urllib.parse import quote
 import pytest
 
 from gossip_grpc import Node
-from tests import nodes
 from tests.docs.test_readme import ROOT, programs_of, readme_session, short_lived_worker
 from tests.integrations.app_servers import avoid_midnight
 from tests.platforms.systems import CLI, IS_WINDOWS, native_path, run, running_node, started
-from tests.ports import closed_port, free_ports
-from tests.processes import DEADLINE, NodeProcess
+from tests.support import nodes
+from tests.support.ports import closed_port, free_ports
+from tests.support.processes import DEADLINE, NodeProcess
 
 pytestmark = pytest.mark.long
 

@@ -17,8 +17,8 @@ from gossip_grpc.platforms.file_limit import is_short_of_files, raise_file_limit
 from gossip_grpc.platforms.interfaces import list_addresses
 from gossip_grpc.platforms.process_data import create_work_clock, resident_bytes
 from gossip_grpc.runtime.sockets import listening_socket
-from tests.nodes import wait_until
-from tests.processes import DEADLINE
+from tests.support.nodes import wait_until
+from tests.support.processes import DEADLINE
 
 
 def test_a_lock_excludes_others_until_it_is_released_and_leaves_the_file_readable(tmp_path: Path) -> None:

@@ -32,8 +32,8 @@ from gossip_grpc.queries import asking, responders
 from gossip_grpc.queries.relay import QueryRelay
 from gossip_grpc.security import access
 from gossip_grpc.server.access.rights import PERMISSION_CHECKS
-from tests.nodes import agree, cluster, config, until, wait_for_links
-from tests.processes import DEADLINE
+from tests.support.nodes import agree, cluster, config, until, wait_for_links
+from tests.support.processes import DEADLINE
 
 
 def statuses(result: QueryResult) -> dict[str, str]:

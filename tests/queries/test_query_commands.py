@@ -16,10 +16,10 @@ from gossip_grpc import Node
 from gossip_grpc.client import DeadlineError, MemberStatus
 from gossip_grpc.runtime import commands
 from gossip_grpc.runtime.commands import CommandError, CommandRun
-from tests import networks
-from tests.nodes import agree, cluster, config, until
-from tests.ports import free_ports
-from tests.processes import DEADLINE, NodeProcess
+from tests.support import networks
+from tests.support.nodes import agree, cluster, config, until
+from tests.support.ports import free_ports
+from tests.support.processes import DEADLINE, NodeProcess
 
 
 @asynccontextmanager

@@ -9,7 +9,7 @@ import pytest
 from gossip_grpc.cli.handlers import HandlerCommand
 from gossip_grpc.platforms import children
 from gossip_grpc.runtime.commands import CommandError, CommandRun
-from tests.processes import DEADLINE
+from tests.support.processes import DEADLINE
 
 SLEEP = ["sleep", str(DEADLINE)]
 

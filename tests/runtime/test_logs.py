@@ -23,7 +23,7 @@ from hypothesis import strategies as st
 
 from gossip_grpc.config.node_settings import LogFormat
 from gossip_grpc.runtime import log_writer, logs
-from tests.nodes import wait_until
+from tests.support.nodes import wait_until
 
 ESCAPE = "\x1b"
 

@@ -7,7 +7,7 @@ import asyncio
 import pytest
 
 from gossip_grpc.runtime.shared_timeout import SharedTimeout
-from tests.processes import DEADLINE
+from tests.support.processes import DEADLINE
 
 
 async def wait_within(shared: SharedTimeout, event: asyncio.Event) -> None:

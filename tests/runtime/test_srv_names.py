@@ -18,9 +18,9 @@ from gossip_grpc.peers import driver
 from gossip_grpc.runtime import srv_lookup
 from gossip_grpc.runtime.srv_lookup import look_up_srv
 from tests.conftest import skip_or_fail
-from tests.nodes import config, until, wait_until
-from tests.ports import closed_port
-from tests.processes import DEADLINE
+from tests.support.nodes import config, until, wait_until
+from tests.support.ports import closed_port
+from tests.support.processes import DEADLINE
 
 NAME = "_gossip._tcp.example.test"
 

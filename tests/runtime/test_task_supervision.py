@@ -22,9 +22,9 @@ from gossip_grpc.embedding import bare_node as node_module
 from gossip_grpc.runtime import logs
 from gossip_grpc.runtime.tasks import TaskSupervisor
 from gossip_grpc.security import cluster_key
-from tests import nodes
 from tests.discovery.test_dns import ask, data, query
-from tests.processes import DEADLINE
+from tests.support import nodes
+from tests.support.processes import DEADLINE
 from tests.test_imports import imports, place, sources
 
 BEGINNERS = {

@@ -12,7 +12,7 @@ import pytest
 from gossip_grpc.common.backoff import Backoff
 from gossip_grpc.runtime import tasks
 from gossip_grpc.runtime.tasks import TaskSupervisor
-from tests.processes import DEADLINE
+from tests.support.processes import DEADLINE
 
 
 @pytest.fixture(autouse=True)

@@ -7,7 +7,7 @@ import pytest
 from gossip_grpc.core.crdt.leases import EXPIRY_BATCH_SIZE
 from gossip_grpc.core.writing.writes import PutEntry
 from gossip_grpc.runtime import time_slices
-from tests.nodes import until
+from tests.support.nodes import until
 
 
 @pytest.mark.parametrize(

@@ -21,9 +21,9 @@ from gossip_grpc.peers.stamps import Stamps
 from gossip_grpc.wire import links as wire
 from gossip_grpc.wire.links import Stamp
 from tests.conftest import IN_CI
-from tests.nodes import agree, config, silence, until
-from tests.processes import DEADLINE, NodeProcess
-from tests.samples import A, register
+from tests.support.nodes import agree, config, silence, until
+from tests.support.processes import DEADLINE, NodeProcess
+from tests.support.samples import A, register
 from tests.web.test_http import ask
 
 GET, PUT = "gossip.v1.KeyValueService/Get", "gossip.v1.KeyValueService/Put"

@@ -39,7 +39,7 @@ from gossip_grpc.gen.gossip.v1 import (
 from gossip_grpc.security import cluster_key, tls
 from gossip_grpc.security.access import Role, format_entry, new_token
 from gossip_grpc.wire.links import PROTOCOL_VERSION
-from tests.processes import NodeProcess
+from tests.support.processes import NodeProcess
 
 NODES = 3
 GROWTH = 1_000

@@ -58,11 +58,11 @@ from gossip_grpc.server.access.rights import (
 )
 from gossip_grpc.server.methods import RpcMethod
 from gossip_grpc.server.transport.listeners import REFLECTION_V1
-from tests import nodes
-from tests.callers import Caller
-from tests.nodes import until
-from tests.ports import free_ports
-from tests.processes import DEADLINE
+from tests.support import nodes
+from tests.support.callers import Caller
+from tests.support.nodes import until
+from tests.support.ports import free_ports
+from tests.support.processes import DEADLINE
 
 TOKENS = {role: f"gossip-token-1.{role}" for role in Role}
 

@@ -17,9 +17,9 @@ from gossip_grpc.security.access import Role
 from gossip_grpc.server.access import certificates
 from gossip_grpc.server.servicers import history
 from gossip_grpc.server.transport.listeners import CLIENT_SERVICES
-from tests.nodes import config
-from tests.processes import DEADLINE
 from tests.security.test_access import TOKENS, access, of_role, serving
+from tests.support.nodes import config
+from tests.support.processes import DEADLINE
 from tests.web.conftest import browser, page
 
 __all__ = ["browser", "page"]

@@ -34,9 +34,9 @@ from gossip_grpc.security import Credentials, ReloadingCredentials, Source, clus
 from gossip_grpc.server.access import certificates as node_certificates
 from gossip_grpc.server.transport import listeners
 from gossip_grpc.wire.links import PROTOCOL_VERSION
-from tests import nodes
-from tests.nodes import allow_connections, until
-from tests.processes import DEADLINE
+from tests.support import nodes
+from tests.support.nodes import allow_connections, until
+from tests.support.processes import DEADLINE
 
 KEYS = [f"gossip-key-1:{letter * 43}" for letter in "AE"]  # the same in each process: they name tests
 

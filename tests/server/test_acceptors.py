@@ -15,9 +15,9 @@ import pytest
 
 from gossip_grpc import AsyncClient, ConfigError, Node
 from gossip_grpc.gen.gossip.v1 import counter_pb2, counter_pb2_grpc
-from tests.nodes import allow_connections, config, until
-from tests.processes import DEADLINE
 from tests.security.test_security import Office, quick_looks  # noqa: F401  a fixture
+from tests.support.nodes import allow_connections, config, until
+from tests.support.processes import DEADLINE
 
 pytestmark = pytest.mark.skipif(sys.platform != "linux", reason="other systems use one server")
 

@@ -19,7 +19,7 @@ from gossip_grpc.server.access.admission import (
     SMALL_MESSAGE_BYTES,
     AdmissionControl,
 )
-from tests.processes import DEADLINE
+from tests.support.processes import DEADLINE
 
 # Quotas
 

@@ -15,7 +15,7 @@ from gossip_grpc.limiter.node.ledger import Ledger
 from gossip_grpc.server import allowances
 from gossip_grpc.server.servicers.limiters import LimiterCalls
 from tests.core.test_short_lived import start
-from tests.planting import is_fault_found
+from tests.support.planting import is_fault_found
 
 HOUR_MS = 3_600_000
 

@@ -21,7 +21,7 @@ from gossip_grpc.embedding.node import Node
 from gossip_grpc.gen.gossip.v1 import cluster_pb2, common_pb2, counter_pb2, kv_pb2, peer_pb2, set_pb2
 from gossip_grpc.wire.common import encode_page_token
 from gossip_grpc.wire.links import PROTOCOL_VERSION
-from tests.nodes import config
+from tests.support.nodes import config
 
 Code = grpc.StatusCode
 text = common_pb2.Value(text="x")

@@ -19,7 +19,7 @@ from gossip_grpc.embedding.node import Node
 from gossip_grpc.errors import KeyNotFoundError, UnavailableError
 from gossip_grpc.gen.gossip.v1 import kv_pb2
 from gossip_grpc.wire.common import encode_duration
-from tests.nodes import config, servicers
+from tests.support.nodes import config, servicers
 
 Code = grpc.StatusCode
 

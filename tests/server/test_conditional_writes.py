@@ -11,9 +11,9 @@ from gossip_grpc.core.messages import Records
 from gossip_grpc.errors import LocalError, PermissionDeniedError, Reason
 from gossip_grpc.security.access import Role, format_entry
 from gossip_grpc.server.conditions.forwarding import ConditionalWrites
-from tests.nodes import agree, cluster, config, failing_disks, until
-from tests.ports import free_ports
-from tests.processes import DEADLINE
+from tests.support.nodes import agree, cluster, config, failing_disks, until
+from tests.support.ports import free_ports
+from tests.support.processes import DEADLINE
 
 
 def increment(value):

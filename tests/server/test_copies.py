@@ -18,10 +18,10 @@ from gossip_grpc.gen.gossip.v1 import kv_pb2, kv_pb2_grpc
 from gossip_grpc.server import session_waits
 from gossip_grpc.server.copies import requests, unconfirmed, waits
 from gossip_grpc.storage.copies import read_stored_records
-from tests.nodes import agree, cluster, config, failing_disks, until
-from tests.ports import closed_port
-from tests.processes import DEADLINE
-from tests.samples import register
+from tests.support.nodes import agree, cluster, config, failing_disks, until
+from tests.support.ports import closed_port
+from tests.support.processes import DEADLINE
+from tests.support.samples import register
 
 
 async def cut_off(node, *others):

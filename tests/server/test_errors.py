@@ -39,10 +39,10 @@ from gossip_grpc.server.transport.statuses import MESSAGE_BYTES, RETRY_SECONDS, 
 from gossip_grpc.storage import writer
 from gossip_grpc.watch.views import MAX_MEMBER_LOG_ENTRIES
 from gossip_grpc.wire.links import PROTOCOL_VERSION
-from tests.nodes import config, failing_disks
-from tests.ports import closed_port
-from tests.processes import DEADLINE
-from tests.samples import member
+from tests.support.nodes import config, failing_disks
+from tests.support.ports import closed_port
+from tests.support.processes import DEADLINE
+from tests.support.samples import member
 
 GET = "gossip.v1.KeyValueService/Get"
 PUT = "gossip.v1.KeyValueService/Put"

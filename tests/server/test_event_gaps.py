@@ -19,12 +19,12 @@ from gossip_grpc.gen.gossip.v1 import event_pb2
 from gossip_grpc.watch import notices
 from gossip_grpc.watch.views import EventView
 from tests.core.crdt.test_event_gaps import publish
-from tests.nodes import agree, cluster, config, take, until
-from tests.ports import free_ports
-from tests.processes import DEADLINE, NodeProcess
-from tests.samples import B, C
 from tests.server.test_events import Subscribed
 from tests.server.test_sync_reporting import get, read_until, without_seed
+from tests.support.nodes import agree, cluster, config, take, until
+from tests.support.ports import free_ports
+from tests.support.processes import DEADLINE, NodeProcess
+from tests.support.samples import B, C
 
 LOST, REPEAT = ResetCause.EVENTS_MAY_BE_LOST, ResetCause.EVENTS_MAY_REPEAT
 

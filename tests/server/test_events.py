@@ -29,9 +29,9 @@ from gossip_grpc.gen.gossip.v1 import event_pb2, event_pb2_grpc
 from gossip_grpc.watch import log, views
 from gossip_grpc.watch.log import MAX_WATCHER_LAG, KeyLog, Watchers
 from gossip_grpc.watch.views import EventView
-from tests.nodes import cluster, config, silence, take, until
-from tests.processes import DEADLINE
-from tests.samples import new_engine
+from tests.support.nodes import cluster, config, silence, take, until
+from tests.support.processes import DEADLINE
+from tests.support.samples import new_engine
 
 
 @pytest.fixture

@@ -20,7 +20,7 @@ from gossip_grpc.embedding.node import Node
 from gossip_grpc.errors import GossipError, InvalidArgumentError, Reason, ResourceExhaustedError
 from gossip_grpc.gen.gossip.v1 import kv_pb2
 from gossip_grpc.server.access.admission import MAX_PERMITS
-from tests.nodes import config, until
+from tests.support.nodes import config, until
 
 
 @pytest.fixture

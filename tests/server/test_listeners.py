@@ -23,10 +23,10 @@ from gossip_grpc.embedding.node import Node
 from gossip_grpc.server.transport import listeners
 from tests.client.balancer import balance
 from tests.embedding.test_node import output
-from tests.nodes import config, until
-from tests.ports import closed_port
-from tests.processes import DEADLINE, NodeProcess
 from tests.storage.test_failing_disk import broken_disk
+from tests.support.nodes import config, until
+from tests.support.ports import closed_port
+from tests.support.processes import DEADLINE, NodeProcess
 
 SERVICES = {
     "gossip.v1.ClusterService",

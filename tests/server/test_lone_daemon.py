@@ -4,7 +4,7 @@ import pytest
 
 from gossip_grpc import Node
 from gossip_grpc.server.diagnostics import problems
-from tests.nodes import agree, config, until
+from tests.support.nodes import agree, config, until
 
 
 @pytest.mark.parametrize("voter", ["on", "off"])

@@ -28,8 +28,8 @@ from gossip_grpc.errors import LocalError
 from gossip_grpc.gen.gossip.v1 import cluster_pb2
 from gossip_grpc.wire import members
 from gossip_grpc.wire.common import encode_duration, encode_timestamp
-from tests.nodes import config, servicers
-from tests.samples import A, B, C, D, member
+from tests.support.nodes import config, servicers
+from tests.support.samples import A, B, C, D, member
 
 NOW = 10.0
 

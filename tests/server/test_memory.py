@@ -15,8 +15,8 @@ from gossip_grpc.core.broadcast import TREE_TTL, Broadcast
 from gossip_grpc.core.engine import Engine, EngineSettings
 from gossip_grpc.core.messages import Call, PullReply
 from gossip_grpc.core.model.records import Dot, Member, Origin
-from tests.nodes import config, until
-from tests.samples import register
+from tests.support.nodes import config, until
+from tests.support.samples import register
 
 
 @pytest.mark.long

@@ -17,7 +17,7 @@ from gossip_grpc.server.methods import (
     MethodTable,
     RpcMethod,
 )
-from tests.callers import Caller
+from tests.support.callers import Caller
 
 KEY_VALUE = kv_pb2.DESCRIPTOR.services_by_name["KeyValueService"]
 GET, PUT, PUT_MANY, WATCH = (f"/gossip.v1.KeyValueService/{name}" for name in ("Get", "Put", "PutMany", "Watch"))

@@ -22,9 +22,9 @@ from gossip_grpc.server.fairness.clients import ClientTable
 from gossip_grpc.server.methods import MethodTable
 from gossip_grpc.server.transport import pipeline
 from gossip_grpc.server.transport.pipeline import PipelineServicer
-from tests.callers import Caller
-from tests.nodes import config
-from tests.processes import DEADLINE
+from tests.support.callers import Caller
+from tests.support.nodes import config
+from tests.support.processes import DEADLINE
 
 Frame = pipeline_pb2.PipelineServiceCallRequest
 Answers = pipeline_pb2.PipelineServiceCallResponse

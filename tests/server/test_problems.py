@@ -16,8 +16,8 @@ from gossip_grpc.peers.pings import PingResult
 from gossip_grpc.server.diagnostics import problems as module
 from gossip_grpc.server.diagnostics import vitals
 from gossip_grpc.server.diagnostics.problems import list_problems
-from tests.nodes import config, until
-from tests.ports import closed_port
+from tests.support.nodes import config, until
+from tests.support.ports import closed_port
 
 
 @pytest.fixture

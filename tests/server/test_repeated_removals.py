@@ -5,7 +5,7 @@ import grpc.aio
 from gossip_grpc import Node
 from gossip_grpc.core.model.records import Kind
 from gossip_grpc.gen.gossip.v1 import counter_pb2, counter_pb2_grpc, set_pb2, set_pb2_grpc
-from tests.nodes import config
+from tests.support.nodes import config
 
 REMOVE = set_pb2.SetServiceRemoveRequest(key="key", elements=[{"text": "element"}])
 

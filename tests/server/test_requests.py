@@ -13,9 +13,9 @@ import pytest
 from gossip_grpc.config import Config
 from gossip_grpc.embedding.node import Node
 from gossip_grpc.gen.gossip.v1 import common_pb2, counter_pb2, counter_pb2_grpc, event_pb2, event_pb2_grpc
-from tests import nodes
-from tests.nodes import agree, until
-from tests.processes import DEADLINE
+from tests.support import nodes
+from tests.support.nodes import agree, until
+from tests.support.processes import DEADLINE
 
 
 def config(node_id: str, *seeds: Node, **more: Any) -> Config:

@@ -28,10 +28,10 @@ from gossip_grpc.errors import (
 )
 from gossip_grpc.gen.gossip.v1 import common_pb2, counter_pb2, kv_pb2, kv_pb2_grpc, set_pb2
 from gossip_grpc.server import session_waits
-from tests import nodes
-from tests.nodes import agree, silence, until
-from tests.processes import DEADLINE
-from tests.samples import C, D, accusation
+from tests.support import nodes
+from tests.support.nodes import agree, silence, until
+from tests.support.processes import DEADLINE
+from tests.support.samples import C, D, accusation
 
 NEVER = 3600.0
 

@@ -14,8 +14,8 @@ from gossip_grpc.errors import ProtocolError, Reason
 from gossip_grpc.storage.promises import decode_promise, encode_promise
 from gossip_grpc.storage.schema import Head
 from gossip_grpc.wire.promises import decode_vote, decode_vote_request, encode_vote, encode_vote_request
-from tests.nodes import agree, config, wait_until
-from tests.processes import DEADLINE
+from tests.support.nodes import agree, config, wait_until
+from tests.support.processes import DEADLINE
 
 STRICT = {"strict_conditions": "on"}
 A, B = Origin("a", 1), Origin("b", 2)

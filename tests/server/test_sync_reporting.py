@@ -22,8 +22,8 @@ from gossip_grpc.client import AsyncClient, SyncStatus, UnavailableError
 from gossip_grpc.discovery.dns_zone import DnsZone
 from gossip_grpc.embedding.node import Node
 from tests.cli.test_template import WEB, rendered, running, until_written
-from tests.nodes import cluster, config, take, until
-from tests.processes import DEADLINE, NodeProcess
+from tests.support.nodes import cluster, config, take, until
+from tests.support.processes import DEADLINE, NodeProcess
 
 STREAMS: dict[str, Callable[..., Any]] = {
     "keys": lambda client, **options: client.kv.watch("", **options),

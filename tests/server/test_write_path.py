@@ -14,9 +14,9 @@ from gossip_grpc.client.transport.retries import RULES
 from gossip_grpc.errors import ProtocolError
 from gossip_grpc.gen.gossip.v1 import common_pb2, counter_pb2, discovery_pb2, event_pb2, kv_pb2, set_pb2
 from gossip_grpc.peers import stamps
-from tests.callers import Caller
-from tests.nodes import config, failing_disks, until
-from tests.samples import register
+from tests.support.callers import Caller
+from tests.support.nodes import config, failing_disks, until
+from tests.support.samples import register
 
 TEXT, DAY = {"text": "v"}, "86400s"
 WEB = {"service": "web", "address": "127.0.0.1"}

@@ -6,8 +6,8 @@ from collections.abc import AsyncIterator
 from contextlib import asynccontextmanager
 
 from gossip_grpc import Node
-from tests.nodes import agree, config, until
-from tests.ports import closed_port
+from tests.support.nodes import agree, config, until
+from tests.support.ports import closed_port
 
 
 @asynccontextmanager

@@ -1,6 +1,6 @@
 """Real nodes at several sites, for tests and benchmarks. The node `b2` is the second one of the site `b`.
 
-Each node has a network namespace (tests/networks.py). Packets between two sites cross a `Line`, which delays, limits,
+Each node has a network namespace (`Network`). Packets between two sites cross a `Line`, which delays, limits,
 drops and counts them. Clients reach every node directly, as an application at its site does.
 """
 
@@ -14,8 +14,8 @@ from itertools import combinations
 from pathlib import Path
 
 from gossip_grpc.security.cluster_key import new_key
-from tests.networks import Cluster, Host, Network
-from tests.switch import Line
+from tests.support.networks import Cluster, Host, Network
+from tests.support.switch import Line
 
 
 def connect_sites(network: Network, hosts: Mapping[str, Host], congestion: str = "") -> dict[str, Line]:

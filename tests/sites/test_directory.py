@@ -7,8 +7,8 @@ import random
 import pytest
 
 from gossip_grpc.client.results import MemberStatus
-from tests.networks import eventually
 from tests.sites.offices import open_offices
+from tests.support.networks import eventually
 
 NODES = ("a1", "a2", "b1", "b2", "c1")
 

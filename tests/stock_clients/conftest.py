@@ -4,7 +4,7 @@ import sys
 import pytest
 
 from gossip_grpc.security.cluster_key import new_key
-from tests.processes import DEADLINE
+from tests.support.processes import DEADLINE
 
 
 @pytest.fixture

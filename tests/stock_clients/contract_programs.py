@@ -30,8 +30,8 @@ from collections import defaultdict
 from pathlib import Path
 from typing import NamedTuple
 
-from tests.processes import DEADLINE
 from tests.stock_clients.shops import ROOT, build_example, build_typescript_library, run_build
+from tests.support.processes import DEADLINE
 
 LANGUAGES = os.environ.get("CLIENT_LANGUAGES", "python go typescript java").split()
 SOURCES = Path(__file__).with_name("contract")

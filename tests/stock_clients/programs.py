@@ -7,9 +7,9 @@ import subprocess
 import pytest
 
 from gossip_grpc import __version__, testing
-from tests.processes import DEADLINE
 from tests.stock_clients.contract_programs import LANGUAGES
 from tests.stock_clients.shops import BUILD_TIMEOUT, EXAMPLES, ROOT, build_typescript_library, check_shop
+from tests.support.processes import DEADLINE
 
 SOURCES = {"typescript": "src/shop.ts", "java": "src/main/java/Shop.java"}
 

@@ -10,11 +10,11 @@ import subprocess
 import pytest
 
 from gossip_grpc import testing
-from tests.networks import CLIENT_PORT, Cluster, eventually
-from tests.nodes import read_into, until
-from tests.processes import DEADLINE
 from tests.stock_clients.service_address import ServiceAddress
 from tests.stock_clients.shops import build_example, check_shop, visit_shop
+from tests.support.networks import CLIENT_PORT, Cluster, eventually
+from tests.support.nodes import read_into, until
+from tests.support.processes import DEADLINE
 
 
 def test_the_manuals_first_program_reads_its_write():

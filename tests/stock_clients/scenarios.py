@@ -19,11 +19,11 @@ import pytest
 
 from gossip_grpc import Node
 from gossip_grpc.server.servicers.discovery import DiscoveryServicer
-from tests.networks import CLIENT_PORT, Cluster, Network, eventually
-from tests.nodes import cluster, config, read_into, until
 from tests.stock_clients.contract_programs import LANGUAGES, build_program, run_program
 from tests.stock_clients.service_address import ServiceAddress
 from tests.stock_clients.shops import list_tls_variables
+from tests.support.networks import CLIENT_PORT, Cluster, Network, eventually
+from tests.support.nodes import cluster, config, read_into, until
 
 FAILOVER_SECONDS = {"killed": 3, "hung": 12, "isolated": 12}
 OVERLAP_SECONDS = 5

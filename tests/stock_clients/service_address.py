@@ -4,7 +4,7 @@ import asyncio
 import contextlib
 from collections import Counter
 
-from tests.networks import CLIENT_PORT
+from tests.support.networks import CLIENT_PORT
 
 
 class ServiceAddress:

@@ -13,9 +13,9 @@ from pathlib import Path
 import pytest
 
 from gossip_grpc import Node
-from tests.networks import eventually
-from tests.nodes import config
-from tests.processes import DEADLINE
+from tests.support.networks import eventually
+from tests.support.nodes import config
+from tests.support.processes import DEADLINE
 
 ROOT = Path(__file__).parents[2]
 EXAMPLES = ROOT / "examples/clients"

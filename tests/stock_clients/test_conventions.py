@@ -10,7 +10,7 @@ import grpc
 import pytest
 
 from gossip_grpc.gen.gossip.v1 import discovery_pb2, kv_pb2
-from tests.processes import DEADLINE
+from tests.support.processes import DEADLINE
 
 SCHEMA = Path(__file__).parents[2] / "proto"
 

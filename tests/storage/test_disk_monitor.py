@@ -31,9 +31,9 @@ from gossip_grpc.gen.gossip.v1 import (
     pipeline_pb2_grpc,
 )
 from gossip_grpc.server.diagnostics import disk
-from tests.nodes import agree, config, until
-from tests.ports import closed_port
-from tests.processes import DEADLINE
+from tests.support.nodes import agree, config, until
+from tests.support.ports import closed_port
+from tests.support.processes import DEADLINE
 from tests.web.test_http import ask
 
 SERVING, NOT_SERVING = health_pb2.HealthCheckResponse.SERVING, health_pb2.HealthCheckResponse.NOT_SERVING

@@ -12,7 +12,7 @@ import pytest
 
 from gossip_grpc import Node
 from gossip_grpc.storage import files, writer
-from tests.nodes import agree, config, silence, until
+from tests.support.nodes import agree, config, silence, until
 
 
 @contextlib.asynccontextmanager

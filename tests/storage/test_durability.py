@@ -11,8 +11,8 @@ import pytest
 
 from gossip_grpc.client import Dot
 from gossip_grpc.storage import copies
-from tests.ports import free_ports
-from tests.processes import NodeProcess, agree
+from tests.support.ports import free_ports
+from tests.support.processes import NodeProcess, agree
 
 
 class Fleet:

@@ -17,8 +17,8 @@ from gossip_grpc.client import Check
 from gossip_grpc.core.members.membership import MemberState
 from gossip_grpc.discovery import instances
 from gossip_grpc.storage import schema
-from tests.nodes import agree, config, until
-from tests.processes import DEADLINE
+from tests.support.nodes import agree, config, until
+from tests.support.processes import DEADLINE
 
 pytestmark = pytest.mark.parametrize("fault", ["full", "stalled"])
 

@@ -11,8 +11,8 @@ import pytest
 from gossip_grpc.core.model.records import Kind
 from gossip_grpc.storage import group_commit
 from gossip_grpc.storage.group_commit import GROUP_SIZE_TTL, MAX_GROUP_DELAY, MAX_WRITER_GAP, GroupCommit
-from tests.processes import DEADLINE
 from tests.storage.test_storage import Followed, followed
+from tests.support.processes import DEADLINE
 
 
 def after_commit_of(writers: int) -> GroupCommit:

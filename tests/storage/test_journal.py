@@ -12,8 +12,8 @@ import pytest
 
 from gossip_grpc.storage import journal as module
 from gossip_grpc.storage.journal import Journal, JournalError, Row, Selection
-from tests.nodes import wait_until
-from tests.processes import DEADLINE
+from tests.support.nodes import wait_until
+from tests.support.processes import DEADLINE
 
 LIMIT = 1 << 20
 

@@ -15,10 +15,10 @@ from gossip_grpc.core.replica.invariants import Invariants
 from gossip_grpc.core.replica.store import Store
 from gossip_grpc.storage.writer import Storage
 from tests.core.crdt.shadow import same
-from tests.nodes import config, failing_disks, until
-from tests.processes import DEADLINE, NodeProcess
-from tests.samples import A, B, register
 from tests.storage.test_storage import OFFSET, Followed, Held, followed
+from tests.support.nodes import config, failing_disks, until
+from tests.support.processes import DEADLINE, NodeProcess
+from tests.support.samples import A, B, register
 
 COUNT = 40
 IN_A_MINUTE = int(1000 * (OFFSET + 60))

@@ -12,7 +12,7 @@ import pytest
 
 from gossip_grpc import AsyncClient, Config, Node
 from gossip_grpc.core.model.records import Kind, Origin, Record
-from tests.processes import DEADLINE
+from tests.support.processes import DEADLINE
 
 
 def config(name: str, **settings: Any) -> Config:

@@ -30,10 +30,10 @@ from gossip_grpc.storage import copies, files, record_rows, schema, writer
 from gossip_grpc.storage.files import Directory
 from gossip_grpc.storage.schema import Head, OriginTable
 from gossip_grpc.storage.writer import Commit, RecoveredState, Storage
-from tests import samples
-from tests.nodes import config, failing_disks, until
-from tests.processes import DEADLINE
-from tests.samples import A, B, register
+from tests.support import samples
+from tests.support.nodes import config, failing_disks, until
+from tests.support.processes import DEADLINE
+from tests.support.samples import A, B, register
 
 OFFSET = 1_000_000.0
 """Unix time minus monotonic time in these tests."""

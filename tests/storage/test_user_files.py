@@ -15,7 +15,7 @@ from gossip_grpc import Node
 from gossip_grpc.cli.root import root
 from gossip_grpc.errors import ConfigError
 from gossip_grpc.storage import copies
-from tests.nodes import config
+from tests.support.nodes import config
 
 KEYS = [f"key/{number}" for number in range(20)]
 

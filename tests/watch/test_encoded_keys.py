@@ -22,8 +22,8 @@ from gossip_grpc.security.access import Role, format_entry
 from gossip_grpc.watch import encoded_keys
 from gossip_grpc.watch.encoded_keys import EncodedKeyCache
 from gossip_grpc.watch.views import KeyValueView
-from tests.nodes import config, servicers, take, until
-from tests.samples import A, B, register
+from tests.support.nodes import config, servicers, take, until
+from tests.support.samples import A, B, register
 
 
 async def read_keys(client: AsyncClient, prefix: str = "") -> dict[str, Any]:

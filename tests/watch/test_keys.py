@@ -55,9 +55,9 @@ from gossip_grpc.watch import views as key_views
 from gossip_grpc.watch.log import MAX_WATCHER_LAG, KeyLog, Watchers, WatchLog
 from gossip_grpc.watch.views import CounterView, KeyValueView, SetView
 from gossip_grpc.wire.common import encode_timestamp
-from tests.nodes import config, read_into, take, until
-from tests.processes import DEADLINE
-from tests.samples import B, new_engine, register
+from tests.support.nodes import config, read_into, take, until
+from tests.support.processes import DEADLINE
+from tests.support.samples import B, new_engine, register
 
 T = TypeVar("T")
 Response = (

@@ -27,9 +27,9 @@ from gossip_grpc.gen.gossip.v1 import cluster_pb2
 from gossip_grpc.watch.log import MAX_WATCHER_LAG, Watchers
 from gossip_grpc.watch.views import MAX_MEMBER_LOG_ENTRIES, MemberEvents
 from gossip_grpc.watch.wakeups import MAX_WAKEUPS_PER_STEP, PrefixWaits
-from tests.nodes import config, take
-from tests.processes import NodeProcess
-from tests.samples import B, C, member, new_engine
+from tests.support.nodes import config, take
+from tests.support.processes import NodeProcess
+from tests.support.samples import B, C, member, new_engine
 
 UPDATE = MemberChange("a", MemberState.ALIVE, MemberState.ALIVE, True, "updated its member record")
 Response = cluster_pb2.ClusterServiceWatchMembersResponse

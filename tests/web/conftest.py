@@ -11,7 +11,7 @@ from typing import Any
 import pytest
 
 from tests.conftest import IN_CI
-from tests.processes import DEADLINE
+from tests.support.processes import DEADLINE
 
 
 @pytest.fixture

@@ -21,8 +21,8 @@ from gossip_grpc.gen.gossip.v1 import kv_pb2
 from gossip_grpc.security.access import Role, format_entry, new_token
 from gossip_grpc.security.cluster_key import new_key
 from tests.conftest import IN_CI
-from tests.nodes import config, until
-from tests.processes import DEADLINE
+from tests.support.nodes import config, until
+from tests.support.processes import DEADLINE
 from tests.web.test_http import Answer, ask, ask_strictly, connect
 
 KV = "/gossip.v1.KeyValueService"

@@ -9,7 +9,7 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from gossip_grpc.web.http import HttpExchange, HttpListener
-from tests.processes import DEADLINE
+from tests.support.processes import DEADLINE
 
 TOKEN = st.text("abcXYZ019-_.~!", min_size=1, max_size=9)
 VALUE = st.text(st.characters(min_codepoint=33, max_codepoint=255, exclude_characters="\x7f"), max_size=9)

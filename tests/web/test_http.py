@@ -23,9 +23,9 @@ from gossip_grpc.storage.writer import Storage
 from gossip_grpc.web import http as web_http
 from gossip_grpc.web.port import HttpPort
 from tests.conftest import IN_CI
-from tests.nodes import config, until
-from tests.ports import closed_port
-from tests.processes import DEADLINE
+from tests.support.nodes import config, until
+from tests.support.ports import closed_port
+from tests.support.processes import DEADLINE
 
 
 class Answer(NamedTuple):

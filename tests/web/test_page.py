@@ -17,9 +17,9 @@ from gossip_grpc.core.model.records import Origin
 from gossip_grpc.security.cluster_key import new_key
 from gossip_grpc.security.sources import read_keys
 from gossip_grpc.web.page import ASSETS
-from tests.nodes import config, silence, until
-from tests.processes import DEADLINE, NodeProcess, agree
-from tests.samples import member
+from tests.support.nodes import config, silence, until
+from tests.support.processes import DEADLINE, NodeProcess, agree
+from tests.support.samples import member
 from tests.web.test_calls import run
 from tests.web.test_http import ask
 

@@ -7,7 +7,7 @@ import time
 
 import pytest
 
-from tests.nodes import cluster
+from tests.support.nodes import cluster
 
 pytestmark = pytest.mark.long
 

@@ -5,7 +5,7 @@ from __future__ import annotations
 import pytest
 
 from gossip_grpc import Node
-from tests.nodes import agree, config
+from tests.support.nodes import agree, config
 from tests.web.test_page_edits import answer, click, open_dialog
 
 pytestmark = pytest.mark.long

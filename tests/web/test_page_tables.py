@@ -8,10 +8,10 @@ from urllib.parse import urlencode
 import pytest
 
 from gossip_grpc import Node
-from tests.nodes import config
 from tests.peers.test_sites import sites
-from tests.ports import closed_port
 from tests.sites.lost_shop import cut_link, open_office_and_shop
+from tests.support.nodes import config
+from tests.support.ports import closed_port
 from tests.web.test_http import ask
 
 __all__ = ["sites"]

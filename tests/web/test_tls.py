@@ -17,10 +17,10 @@ import pytest
 from gossip_grpc import AsyncClient, ClusterKeyFile, ConfigError, Node
 from gossip_grpc.security.cluster_key import new_key
 from gossip_grpc.web import http, port
-from tests.nodes import config, until
-from tests.processes import DEADLINE
-from tests.releases import ROOT
 from tests.security.test_security import quick_looks  # noqa: F401  a fixture
+from tests.support.nodes import config, until
+from tests.support.processes import DEADLINE
+from tests.support.releases import ROOT
 from tests.web.test_calls import KV, call, run
 from tests.web.test_http import ask
 

@@ -11,7 +11,7 @@ from gossip_grpc.core.replica.store import Store
 from gossip_grpc.wire.chunk_sizes import MIN_CHUNK_BYTES, STREAM_WINDOW_BYTES, encode_transfer
 from gossip_grpc.wire.digests import decode_delta
 from gossip_grpc.wire.records import MAX_CHUNK_RECORDS
-from tests.samples import A, B
+from tests.support.samples import A, B
 
 MAX_BYTES, VALUE_BYTES, THIN, FAST = 1 << 20, 4_000, 125_000, 125_000_000
 push_and_pull = pytest.mark.parametrize("window", [0, STREAM_WINDOW_BYTES], ids=["push", "pull"])

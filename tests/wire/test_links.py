@@ -24,7 +24,7 @@ from gossip_grpc.core.model.records import Dot, Origin, Record
 from gossip_grpc.errors import RemoteError
 from gossip_grpc.gen.gossip.v1 import common_pb2, peer_pb2
 from gossip_grpc.wire import links
-from tests.samples import A, B, lease, member, receipt, register, reset, share
+from tests.support.samples import A, B, lease, member, receipt, register, reset, share
 
 NUMBERS = st.integers(0, 2**64 - 1)
 DOTS = st.lists(st.builds(Dot, st.sampled_from([A, B, Origin("c", 7)]), NUMBERS.filter(bool)))

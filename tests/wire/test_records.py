@@ -23,8 +23,21 @@ from gossip_grpc.errors import LocalError, Reason, RemoteError, UnreadableDigest
 from gossip_grpc.gen.gossip.v1 import common_pb2, peer_pb2
 from gossip_grpc.wire import common, digests, links
 from gossip_grpc.wire.records import MAX_UNIX_SECONDS, _ChunkBuilder, encode_records, split_by_slot
-from tests import samples
-from tests.samples import A, B, accusation, addition, lease, member, receipt, register, removal, reset, share, void
+from tests.support import samples
+from tests.support.samples import (
+    A,
+    B,
+    accusation,
+    addition,
+    lease,
+    member,
+    receipt,
+    register,
+    removal,
+    reset,
+    share,
+    void,
+)
 
 UINT64 = 2**64 - 1
 

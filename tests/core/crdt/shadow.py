@@ -15,7 +15,7 @@ from gossip_grpc.core.model.version_vector import Coverage
 from gossip_grpc.core.replica.digests import Digest
 from gossip_grpc.core.replica.disk_export import expand_changes
 from gossip_grpc.core.replica.store import Store
-from tests.samples import count_guards
+from tests.support.samples import count_guards
 
 
 class Shadow:

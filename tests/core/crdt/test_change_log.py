@@ -8,7 +8,7 @@ from weakref import WeakSet
 import pytest
 
 from gossip_grpc.core.model.changes import ChangeLog, ChangeReader
-from tests.samples import A, B, C
+from tests.support.samples import A, B, C
 
 
 def test_each_reader_resumes_from_its_own_cursor() -> None:

@@ -15,7 +15,7 @@ from gossip_grpc.core.model.version_vector import Coverage
 from gossip_grpc.core.replica.store import Store
 from gossip_grpc.wire.digests import decode_delta, encode_delta
 from tests.core.crdt.test_events import event, kept
-from tests.samples import A, B, C
+from tests.support.samples import A, B, C
 
 
 def publish(store: Store, now: float = 0.0, request_id: str = "") -> Record:

@@ -18,7 +18,7 @@ from gossip_grpc.errors import LimitError, Reason, RemoteError
 from gossip_grpc.gen.gossip.v1 import common_pb2, peer_pb2
 from gossip_grpc.wire.digests import decode_delta
 from tests.core.replica.test_store import pull
-from tests.samples import A, B, C, new_engine
+from tests.support.samples import A, B, C, new_engine
 
 
 def event(sequence: int, previous: int = 0, origin: Origin = A, topic: str = "t") -> Record:

@@ -19,7 +19,7 @@ from gossip_grpc.core.writing import writes
 from gossip_grpc.lab.planting import Patch
 from tests.core.crdt.expiry_world import ExpiryWorld
 from tests.core.crdt.test_schedules import run_schedule
-from tests.planting import is_fault_found
+from tests.support.planting import is_fault_found
 
 Plant = Callable[[], list[Patch]]
 

@@ -21,7 +21,7 @@ from gossip_grpc.core.replica.store import Store
 from gossip_grpc.errors import LocalError
 from tests.core.crdt.shadow import Shadow
 from tests.core.replica.test_store import check
-from tests.samples import A, B, C, D, receipt, reset, share, void
+from tests.support.samples import A, B, C, D, receipt, reset, share, void
 
 # The writes of a and b when one caller retried at both: each added 5, besides its own other additions.
 AT_A = [share("n", 1, 0, A, 1), receipt("n", "r", 5, (6, 0), A, 2), share("n", 6, 0, A, 3)]

@@ -16,7 +16,7 @@ from gossip_grpc.core.replica.digests import Delta, Digest
 from gossip_grpc.core.replica.store import Store
 from tests.core.crdt.shadow import Shadow
 from tests.core.replica.test_store import DAY, aging, check, graves, pull, put, value
-from tests.samples import A, B, C, lease, member, register
+from tests.support.samples import A, B, C, lease, member, register
 
 UNIX = 1_700_000_000.25
 """Unix time minus the monotonic time of these stores."""

@@ -10,8 +10,8 @@ from hypothesis import assume, given
 from hypothesis import strategies as st
 
 from gossip_grpc.core.model.records import Dot, Kind, Member, Origin, Record, fingerprint, wins
-from tests import samples
-from tests.samples import A, B, addition, lease, member, register, removal, reset, share
+from tests.support import samples
+from tests.support.samples import A, B, addition, lease, member, register, removal, reset, share
 
 
 def is_of_the_set_slot(record: Record) -> bool:

@@ -14,7 +14,7 @@ from gossip_grpc.errors import LimitError, RemoteError
 from gossip_grpc.wire.records import decode_records, encode_records
 from tests.core.crdt.shadow import Shadow
 from tests.core.test_short_lived import DAY, MINUTE_MS, UNIX, held, start, sync
-from tests.samples import A, B, C
+from tests.support.samples import A, B, C
 
 NUMBER = int(UNIX * 1000) // MINUTE_MS
 PERIOD = MINUTE_MS, NUMBER, 0

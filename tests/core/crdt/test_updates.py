@@ -15,7 +15,7 @@ from gossip_grpc.core.replica.store import Store
 from tests.core.crdt.world import World
 from tests.core.replica.test_disk_changes import CHANGES, Change
 from tests.core.replica.test_store import add, put, set_add, set_remove
-from tests.samples import A, B, C, addition, lease, member, register, removal, reset, share
+from tests.support.samples import A, B, C, addition, lease, member, register, removal, reset, share
 
 V = TypeVar("V")
 

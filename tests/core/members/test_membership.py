@@ -15,7 +15,7 @@ from gossip_grpc.core.members.membership import MAX_INCARNATION, MemberChange, M
 from gossip_grpc.core.members.rings import MonitorRings
 from gossip_grpc.core.model.records import Kind, Origin, Record, UnreachableReason
 from gossip_grpc.core.replica.store import Store
-from tests.samples import A, B, C, D, accusation, member
+from tests.support.samples import A, B, C, D, accusation, member
 
 B2 = Origin("b", 2)
 

@@ -19,7 +19,7 @@ from gossip_grpc.core.members.reachability import (
 from gossip_grpc.core.members.status import UNREACHABLE_CAUSES
 from gossip_grpc.core.messages import Call, Heartbeat, LinkEnd, Notice, ProbeReply, ProbeRequest
 from gossip_grpc.core.model.records import Member, UnreachableReason
-from tests.samples import A, B, C, D, member
+from tests.support.samples import A, B, C, D, member
 
 
 def made() -> Engine:

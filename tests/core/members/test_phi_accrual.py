@@ -20,7 +20,7 @@ from gossip_grpc.core.members.phi_accrual import (
     phi,
 )
 from gossip_grpc.core.model.records import Origin
-from tests.samples import B, C
+from tests.support.samples import B, C
 
 B2 = Origin("b", 2)
 BEAT = 0.5

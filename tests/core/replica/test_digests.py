@@ -10,8 +10,8 @@ from gossip_grpc.core.model.records import Record
 from gossip_grpc.core.model.version_vector import Coverage
 from gossip_grpc.core.replica.digests import Comparison, Digest, Strategy, compare_digests
 from gossip_grpc.wire.records import split_by_slot
-from tests import samples
-from tests.samples import A, B, addition, register
+from tests.support import samples
+from tests.support.samples import A, B, addition, register
 
 SOME, MORE, OTHER = Coverage({A: 1}), Coverage({A: 2}), Coverage({B: 1})
 

@@ -13,11 +13,11 @@ from gossip_grpc.core.model.records import Kind, Lease, Member, Origin, Receipt,
 from gossip_grpc.core.model.version_vector import Coverage
 from gossip_grpc.core.replica.digests import Delta, Digest
 from gossip_grpc.core.replica.store import Store
-from tests import samples
 from tests.core.crdt.shadow import Shadow, same
 from tests.core.crdt.world import RETENTION, World
 from tests.core.replica.test_store import DAY, aging, pull, put
-from tests.samples import A, B, C, D, count_guards, lease, register, share
+from tests.support import samples
+from tests.support.samples import A, B, C, D, count_guards, lease, register, share
 
 few_keys = st.sampled_from(["k", "l"])
 anything = st.one_of(

@@ -11,7 +11,7 @@ from gossip_grpc.core.replica.digests import Delta, Digest
 from gossip_grpc.core.replica.store import Store
 from gossip_grpc.core.sync.inbound import MAX_LOGGED_KEY_LENGTH, InboundDelta, check_records
 from gossip_grpc.errors import Reason, RemoteError
-from tests.samples import A, B, C, D, cover_dots, register
+from tests.support.samples import A, B, C, D, cover_dots, register
 
 
 def sender_of(count: int) -> Store:

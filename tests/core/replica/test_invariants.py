@@ -14,7 +14,7 @@ from gossip_grpc.core.replica.digests import Digest
 from gossip_grpc.core.replica.invariants import Invariants
 from gossip_grpc.core.replica.store import Store
 from tests.core.crdt.world import World
-from tests.samples import A, B, C, register
+from tests.support.samples import A, B, C, register
 
 
 @given(st.integers(0, 10_000))

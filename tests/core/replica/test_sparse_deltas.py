@@ -13,7 +13,7 @@ from gossip_grpc.core.model.records import Kind, Origin, Record
 from gossip_grpc.core.model.version_vector import Coverage
 from gossip_grpc.core.replica.disk_export import MAX_UNPACED_GAPS, ExportPacer
 from gossip_grpc.core.replica.store import Store
-from tests.samples import cover_dots
+from tests.support.samples import cover_dots
 
 HERE, WRITER = Origin("here", 1), Origin("writer", 1)
 

@@ -22,9 +22,9 @@ from gossip_grpc.core.replica.store import Store
 from gossip_grpc.core.sync.inbound import InboundDelta
 from gossip_grpc.lab.sim.checkers.counter_bounds import classify_deleted
 from gossip_grpc.lab.sim.checkers.counters import counter_surplus
-from tests import samples
 from tests.core.crdt.shadow import Shadow
-from tests.samples import A, B, C, D, addition, count_guards, cover_dots, lease, member, register, reset, share
+from tests.support import samples
+from tests.support.samples import A, B, C, D, addition, count_guards, cover_dots, lease, member, register, reset, share
 
 DAY = 86_400.0
 

@@ -13,7 +13,7 @@ from xxhash import xxh3_64_intdigest
 from gossip_grpc.core.model import version_vector as module
 from gossip_grpc.core.model.records import Dot, Origin
 from gossip_grpc.core.model.version_vector import MAX_LOST_RANGES, Coverage, merge_ranges
-from tests.samples import cover_dots
+from tests.support.samples import cover_dots
 
 A, B, C = Origin("a", 1), Origin("a", 2), Origin("b", 1)
 ORIGINS = [A, B, C]

@@ -37,8 +37,8 @@ from gossip_grpc.lab.demo.checks import ExpectedData, ObservedData
 from gossip_grpc.lab.demo.nodes import NodeProcessError, NodeProcesses
 from gossip_grpc.lab.demo.services import ListedService, ServiceList
 from gossip_grpc.lab.demo.story import DemoClient, Story
-from tests.ports import free_ports
-from tests.processes import DEADLINE
+from tests.support.ports import free_ports
+from tests.support.processes import DEADLINE
 
 # --- the parser ---
 

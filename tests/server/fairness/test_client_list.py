@@ -16,10 +16,10 @@ from gossip_grpc.security.cluster_key import new_key
 from gossip_grpc.server.fairness import clients, listing
 from gossip_grpc.server.fairness.clients import FORGET_AFTER, RATE_WINDOW, ClientTable
 from gossip_grpc.server.fleet import saturation
-from tests.callers import Caller
 from tests.cli.test_debug import cli
-from tests.nodes import cluster, config, until
-from tests.processes import DEADLINE
+from tests.support.callers import Caller
+from tests.support.nodes import cluster, config, until
+from tests.support.processes import DEADLINE
 
 KV = "/gossip.v1.KeyValueService/"
 

@@ -24,10 +24,10 @@ from gossip_grpc.server.access.admission import (
 from gossip_grpc.server.fairness import clients, fair_queue
 from gossip_grpc.server.transport.statuses import reason_of
 from gossip_grpc.web import calls, http
-from tests.callers import Caller
-from tests.nodes import config, until
-from tests.processes import DEADLINE
 from tests.server.test_errors import told_by
+from tests.support.callers import Caller
+from tests.support.nodes import config, until
+from tests.support.processes import DEADLINE
 from tests.web.test_http import ask
 
 KV = "/gossip.v1.KeyValueService/"

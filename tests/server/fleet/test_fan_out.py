@@ -6,9 +6,9 @@ import pytest
 
 from gossip_grpc import Node
 from gossip_grpc.gen.gossip.v1 import counter_pb2, discovery_pb2, event_pb2, kv_pb2, set_pb2
-from tests.nodes import agree, cluster, config, until
-from tests.processes import DEADLINE
 from tests.server.fleet.streams import connect, read_reason, read_until
+from tests.support.nodes import agree, cluster, config, until
+from tests.support.processes import DEADLINE
 
 KINDS = {
     "kv": (kv_pb2.KeyValueServiceWatchRequest(), lambda node, key: node.kv.put(key, "v")),

@@ -6,9 +6,9 @@ import time
 from gossip_grpc import Node
 from gossip_grpc.gen.gossip.v1 import cluster_pb2, common_pb2, kv_pb2
 from gossip_grpc.server.fleet import heartbeats, saturation
-from tests.nodes import cluster, config, until
-from tests.processes import DEADLINE
 from tests.server.fleet.streams import PARTITIONED, connect, read_reason, read_until
+from tests.support.nodes import cluster, config, until
+from tests.support.processes import DEADLINE
 
 
 def watch_node(stubs, **fields):

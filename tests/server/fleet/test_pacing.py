@@ -8,9 +8,9 @@ import pytest
 from gossip_grpc.gen.gossip.v1 import discovery_pb2, kv_pb2
 from gossip_grpc.server.fleet import service_lists
 from gossip_grpc.watch import batches, wakeups
-from tests.nodes import agree, cluster, servicers, until
 from tests.server.fleet.streams import connect
 from tests.server.fleet.test_fan_out import register
+from tests.support.nodes import agree, cluster, servicers, until
 
 
 class Watchers:

@@ -9,9 +9,9 @@ from gossip_grpc import Node
 from gossip_grpc.discovery import registrations
 from gossip_grpc.gen.gossip.v1 import discovery_pb2, kv_pb2
 from gossip_grpc.server.fleet import sync_preference
-from tests.nodes import config, until
-from tests.processes import DEADLINE
 from tests.server.fleet.streams import PARTITIONED, connect, read_reason, read_until
+from tests.support.nodes import config, until
+from tests.support.processes import DEADLINE
 
 WATCH = kv_pb2.KeyValueServiceWatchRequest()
 HOLD = discovery_pb2.DiscoveryServiceHoldRequest(registration={"service": "web", "port": 80})

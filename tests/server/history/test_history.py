@@ -17,7 +17,7 @@ from gossip_grpc.client.operations import history as operations
 from gossip_grpc.gen.gossip.v1 import history_pb2, history_pb2_grpc
 from gossip_grpc.security.access import token_hash
 from gossip_grpc.server.history import recorder
-from tests.nodes import agree, cluster, config, until
+from tests.support.nodes import agree, cluster, config, until
 
 KEPT = {"history_prefixes": "users/", "profile": "local"}
 

@@ -9,7 +9,7 @@ import pytest
 from gossip_grpc import Node
 from gossip_grpc.server.history import lost_writes
 from gossip_grpc.testing import cluster, partition
-from tests.nodes import agree, config, until, wait_until
+from tests.support.nodes import agree, config, until, wait_until
 
 
 def logged_losses(caplog):

@@ -1,0 +1,1 @@
+"""Compares this tree with earlier releases: their interfaces, results, programs and stored data."""

@@ -1,0 +1,125 @@
+"""Runs the scripts of this folder on two versions of the package, and lists the differences between their results."""
+
+from __future__ import annotations
+
+import compileall
+import json
+import os
+import re
+import subprocess
+import sys
+from collections.abc import Iterator
+from concurrent.futures import ThreadPoolExecutor
+from pathlib import Path
+from typing import Any, NamedTuple
+
+from tests.compatibility.differential.accepted import ACCEPTED
+from tests.compatibility.differential.node_calls import METHODS, is_between_nodes
+from tests.support.ports import free_ports
+from tests.support.releases import unpack
+
+FOLDER = Path(__file__).parent
+
+SCRIPT_TIMEOUT = 600
+
+LINGER = 62
+"""Seconds after which a node reports its unconfirmed writes as a problem, with a margin."""
+
+MAX_WORK_FACTOR, WORK_MARGIN = 3, 0.002
+"""A call may take this many times the CPU time, plus these seconds. That finds a scan even on a loaded machine."""
+
+HOW_TO_COVER = (
+    'To cover an RPC, add `call("Service.Method", field=value)` with a request that succeeds to the fitting function '
+    "of differential/node_calls.py. A release without that RPC leaves the call out, so write only to keys that "
+    "no other call reads. `python -m tests.compatibility.differential --quick` runs the comparison."
+)
+
+Results = dict[str, Any]
+
+
+class Difference(NamedTuple):
+    """A value that differs. `where` is the name of the call, followed by the path within its result."""
+
+    where: str
+    expected: object
+    found: object
+
+    def __str__(self) -> str:
+        return f"{self.where}: {self.expected!r:.200} -> {self.found!r:.200}"
+
+
+def unpack_package(commit: str, folder: Path) -> Path:
+    """Return a folder with the package of a commit."""
+    (tree := folder / commit).mkdir()
+    unpack(commit, tree, "gossip_grpc")
+    compileall.compile_dir(tree, rx=re.compile("/lab/"), quiet=2)  # once, and not in each of the processes
+    return tree
+
+
+def run_script(tree: Path, script: str, *arguments: object) -> Results:
+    """Run a script of this folder on the package in `tree`."""
+    environment = {name: value for name, value in os.environ.items() if not name.startswith(("GOSSIP_", "COV"))}
+    command = [sys.executable, str(FOLDER / script), *map(str, arguments)]
+    options: dict[str, Any] = {"cwd": tree, "env": environment | {"PYTHONPATH": str(tree)}, "timeout": SCRIPT_TIMEOUT}
+    result = subprocess.run(command, capture_output=True, text=True, check=False, **options)
+    assert result.returncode == 0, f"{script} has failed on {tree}:\n{result.stderr[-3000:]}"
+    return json.loads(result.stdout)
+
+
+def find_differences(expected: Any, found: Any, where: str = "") -> Iterator[Difference]:
+    """Compare two results. A call or a field that only `found` has is no difference."""
+    if isinstance(expected, dict) and isinstance(found, dict):
+        for name, value in expected.items():
+            if name == "CPU seconds":
+                if found[name] > MAX_WORK_FACTOR * value + WORK_MARGIN:
+                    yield Difference(f"{where}/{name}", round(value, 4), round(found[name], 4))
+            elif name in found or not re.search(r": Peer\w+\.", name):  # the peer protocol may lose a method
+                yield from find_differences(value, found.get(name, "missing"), f"{where}/{name}" if where else name)
+    elif isinstance(expected, list) and isinstance(found, list) and len(expected) == len(found):
+        for index, pair in enumerate(zip(expected, found, strict=True)):
+            yield from find_differences(*pair, f"{where}/{index}")
+    elif expected != found:
+        yield Difference(where, expected, found)
+
+
+def list_uncovered_methods(results: Results) -> list[str]:
+    """Return the RPCs that have not succeeded in a run of node_calls.py. Those between nodes are called anyway."""
+    succeeded = {name.partition(": ")[2].partition(" ")[0] for name, seen in results.items() if "responses" in seen}
+    return [name for name in METHODS if name not in succeeded and not is_between_nodes(name)]
+
+
+def compare_nodes(old: Path, new: Path, linger: float = LINGER) -> tuple[list[Difference], Results]:
+    """Return the differences between the nodes and clients of two trees, and the results of the new tree."""
+    runs = [(tree, "node_calls.py", linger, *free_ports(6)) for tree in (old, new)]
+    with ThreadPoolExecutor() as pool:
+        before, after = pool.map(lambda run: run_script(*run), runs)
+    return list(find_differences(before, after)), after
+
+
+def compare_channels(old: Path, new: Path) -> tuple[list[Difference], list[Difference]]:
+    """Return how the new `client.channel` differs from the old one, and how it differs from a plain channel.
+
+    The plain channel is the specification, so a change towards it is no difference.
+    """
+    runs = [(old, "service"), (new, "service"), (new, "plain")]
+    with ThreadPoolExecutor() as pool:
+        before, after, plain = pool.map(lambda run: run_script(run[0], "channel_calls.py", run[1]), runs)
+    deviating = {name: seen for name, seen in before.items() if after[name] != plain[name]}
+    deviations = {one.where: one for one in find_differences(after, plain)}
+    deviations = {where: Difference(where, one.found, one.expected) for where, one in deviations.items()}
+    deviations |= {one.where: one for one in find_differences(plain, after)}
+    return list(find_differences(deviating, after)), list(deviations.values())
+
+
+def remove_accepted(differences: list[Difference], release: str) -> list[Difference]:
+    """Return the differences from a release that accepted.py does not explain."""
+    patterns = ACCEPTED.get(release, {})
+    return [one for one in differences if not any(re.search(pattern, one.where) for pattern in patterns)]
+
+
+def describe_differences(differences: list[Difference]) -> str:
+    """List differences for a person, with at most three for each call."""
+    by_call: dict[str, list[Difference]] = {}
+    for one in differences:
+        by_call.setdefault(one.where.partition("/")[0], []).append(one)
+    return "\n".join(str(one) for found in by_call.values() for one in found[:3])

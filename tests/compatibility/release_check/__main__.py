@@ -1,0 +1,54 @@
+"""Usage: python -m tests.compatibility.release_check [VERSION...] [PYTEST ARGUMENT...]."""
+
+from __future__ import annotations
+
+import os
+import shutil
+import subprocess
+import sys
+import tempfile
+from itertools import takewhile
+from pathlib import Path
+
+from tests.compatibility.release_check.rewriting import rewrite_tests
+from tests.compatibility.release_check.suites import PUBLIC_TESTS, REWORDED_RELEASES
+from tests.support.releases import RELEASES, ROOT, install_current_package, unpack
+
+ISOLATION = ["unshare", "--net", "sh", "-c", 'ip link set lo up && exec "$@"', "sh"]
+"""Old tests name default ports and other hosts, so they run in a network that has only loopback."""
+
+HELPER_MODULES = ("tests/nodes.py", "tests/samples.py", "tests/**/fake_node.py", "tests/client/proxy.py")
+
+
+def check_release(version: str, arguments: list[str]) -> bool:
+    """Run the tests of one release, and return whether all had their expected results."""
+    print(f"Tests of {version}", flush=True)  # noqa: T201
+    with tempfile.TemporaryDirectory() as name:
+        folder = Path(name)
+        unpack(RELEASES[version], folder)
+        install_current_package(folder)
+        files = [f"tests/{module}.py" for module in PUBLIC_TESTS[version].split()]
+        for file in [*files, *(path for pattern in HELPER_MODULES for path in folder.glob(pattern))]:
+            source = (folder / file).read_text()
+            (folder / file).write_text(rewrite_tests(source, ignore_messages=version in REWORDED_RELEASES))
+        shutil.copytree(
+            ROOT / "tests/compatibility/release_check", folder / "tests/compatibility/release_check", dirs_exist_ok=True
+        )
+        command = [
+            *ISOLATION,
+            sys.executable,
+            "-m",
+            "pytest",
+            "-q",
+            "-rfE",
+            "-p",
+            "tests.compatibility.release_check.plugin",
+        ]
+        command += ["-W", "ignore::DeprecationWarning", "-W", "ignore::FutureWarning"]  # the policy allows warnings
+        command += [f"--release={version}", f"--junitxml={ROOT}/build/junit-{version}.xml", *files, *arguments]
+        return subprocess.run(command, cwd=folder, env=os.environ | {"PYTHONPATH": name}, check=False).returncode == 0
+
+
+versions = list(takewhile(RELEASES.__contains__, sys.argv[1:]))
+failed = [version for version in versions or RELEASES if not check_release(version, sys.argv[1 + len(versions) :])]
+sys.exit(f"Tests of {', '.join(failed)} have failed." if failed else 0)

@@ -1,0 +1,85 @@
+"""The history journals and the backups of earlier releases open completely.
+
+`history/COMMIT.tar.xz` has two data directories with a journal, and a file of `gossip-grpc backup`.
+`history/COMMIT.json` has what the client of that commit read from them.
+"""
+
+from __future__ import annotations
+
+import json
+import tarfile
+import time
+from pathlib import Path
+from typing import Any
+
+import pytest
+
+from gossip_grpc import Config, Node
+from gossip_grpc.peers import driver
+from gossip_grpc.storage import copies
+from tests.compatibility.stored import FOLDER, read, read_own_address
+
+
+@pytest.fixture(params=sorted(FOLDER.glob("history/*.json")), ids=lambda path: path.stem)
+def recorded(request: pytest.FixtureRequest, tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> dict[str, Any]:
+    """Unpack a recording into `tmp_path`, set the wall clock to its time, and return its expected contents."""
+    with tarfile.open(request.param.with_suffix(".tar.xz")) as archive:
+        archive.extractall(tmp_path, filter="data")
+    contents: dict[str, Any] = json.loads(request.param.read_text())
+    began = contents["at"] - time.monotonic()
+    monkeypatch.setattr(time, "time", lambda: began + time.monotonic())  # versions and values expire
+    monkeypatch.setattr(driver, "MAX_REMEMBERED_SEEDS", 0)  # other programs may have the recorded ports by now
+    return contents
+
+
+def open_node(directory: Path) -> Node:
+    free = "127.0.0.1:0"
+    config = Config(
+        node_id="a",
+        cluster="compat",
+        data_dir=str(directory),
+        peer_listen=free,
+        advertise=read_own_address(directory),
+        client_listen=free,
+        history_prefixes=("h/",),
+        bootstrap_window=0.1,
+    )
+    return Node(config)
+
+
+def describe_version(version: Any) -> dict[str, Any]:
+    return {
+        "key": version.key,
+        "value": f"b:{version.value.hex()}" if isinstance(version.value, bytes) else version.value,
+        "is_delete": version.is_delete,
+        "dot": str(version.dot),
+        "clock": version.clock,
+        "author": version.author and version.author.name,
+        "state": str(version.state),
+        "replaced_by": version.replaced_by and str(version.replaced_by),
+    }
+
+
+@pytest.mark.parametrize("directory", ["history-stopped", "history-killed"])
+async def test_every_version_in_the_journal_of_a_release_is_readable(
+    recorded: dict[str, Any], directory: str, tmp_path: Path
+) -> None:
+    expected = recorded[directory]
+    async with open_node(tmp_path / directory) as node:
+        await node.wait_ready()
+        for key, versions in expected["versions"].items():
+            assert list(map(describe_version, await node.kv.history(key))) == versions
+        assert list(map(describe_version, await node.kv.displaced("h/"))) == expected["displaced"]
+        assert {entry.key: entry.clock async for entry in node.kv.list("h/")} == expected["clocks"]
+
+
+async def test_the_backup_of_a_release_restores_all_but_its_node_bound_values(
+    recorded: dict[str, Any], tmp_path: Path
+) -> None:
+    expected = recorded["backup"]
+    assert expected["kv"].pop("node/a") == ["bound to a", None, True]
+    copies.restore(tmp_path / "backup.db", tmp_path / "restored")
+    async with open_node(tmp_path / "restored") as node:
+        await node.wait_ready()
+        found = await read(node)
+    assert {part: found[part] for part in expected} == expected
