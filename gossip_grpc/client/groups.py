@@ -58,6 +58,7 @@ from gossip_grpc.client.streaming.mirrors import AsyncMirror, CachePath, Mirror,
 from gossip_grpc.client.streaming.readers import AsyncResultStream, ResultStream
 from gossip_grpc.client.streaming.registrations import AsyncRegistration, Registration
 from gossip_grpc.client.transport.connections import DEFAULT_TIMEOUT, ClosedError
+from gossip_grpc.client.update_queues import UpdateQueues
 from gossip_grpc.client.updates import DEFAULT_RETRY_SECONDS, Update
 from gossip_grpc.client.upload import MAX_BATCH_ENTRIES, MAX_CALL_BATCHES, Entries, Upload, entries_of
 from gossip_grpc.common.rate_limit import DEFAULT_LIMITER_TIMEOUT
@@ -106,6 +107,7 @@ class KeyValue(_BlockingGroup):
         super().__init__(client)
         self._client = client
         self._mirrors = OpenMirrors()
+        self._updates = UpdateQueues()
         self.run = self._run
 
     def _run(self, call: ClientCall[T], /) -> T:
@@ -163,7 +165,7 @@ class KeyValue(_BlockingGroup):
 
         If another client changes the key in between, the function is called again with the new value, so it should have
         no side effects. This is no lock, and has the limits of `apply`: between sites, during a partition and against
-        `put`, the later write wins.
+        `put`, the later write wins. The updates of one client take turns for each key.
 
         Args:
             key: the key.
@@ -186,12 +188,18 @@ class KeyValue(_BlockingGroup):
         update = Update(
             key, function, default=default, ttl=ttl, durability=durability, retry_for=retry_for, timeout=timeout
         )
-        entry = self.get(key, default=None, timeout=timeout)
-        while True:
-            is_written, entry = self.run(update.build_call(entry, function(update.read_value(entry))))
-            if is_written and entry is not None:
-                return update.complete_entry(entry)
-            time.sleep(update.on_conflict())
+        with self._updates.join_queue(key, update.deadline, check_timeout(timeout)) as turn:
+            entry = self.get(key, default=None, timeout=timeout)  # before the wait, so that an outage fails in time
+            if turn.is_queued:
+                turn.wait()
+                entry = self.get(key, default=None, timeout=timeout)
+            while True:
+                with turn.time_function():
+                    value = function(update.read_value(entry))
+                is_written, entry = self.run(update.build_call(entry, value))
+                if is_written and entry is not None:
+                    return update.complete_entry(entry)
+                time.sleep(update.on_conflict())
 
     def put_many(self, entries: Entries, *, durability: str | None = None, timeout: float | None = None) -> Written:
         """Write many keys in order. This is much faster than calling `put` for each.
@@ -311,6 +319,7 @@ class AsyncKeyValue(_AsyncGroup):
         super().__init__(client)
         self._client = client
         self._mirrors = OpenMirrors()
+        self._updates = UpdateQueues()
         self.run = self._run
 
     async def _run(self, call: ClientCall[T], /) -> T:
@@ -367,7 +376,7 @@ class AsyncKeyValue(_AsyncGroup):
 
         If another client changes the key in between, the function is called again with the new value, so it should have
         no side effects. This is no lock, and has the limits of `apply`: between sites, during a partition and against
-        `put`, the later write wins.
+        `put`, the later write wins. The updates of one client take turns for each key.
 
         Args:
             key: the key.
@@ -390,13 +399,19 @@ class AsyncKeyValue(_AsyncGroup):
         update = Update(
             key, function, default=default, ttl=ttl, durability=durability, retry_for=retry_for, timeout=timeout
         )
-        entry = await self.get(key, default=None, timeout=timeout)
-        while True:
-            value = function(update.read_value(entry))
-            is_written, entry = await self.run(update.build_call(entry, await value if isawaitable(value) else value))
-            if is_written and entry is not None:
-                return update.complete_entry(entry)
-            await asyncio.sleep(update.on_conflict())
+        with self._updates.join_queue(key, update.deadline, check_timeout(timeout)) as turn:
+            entry = await self.get(key, default=None, timeout=timeout)  # as in the blocking method
+            if turn.is_queued:
+                await turn.wait_async()
+                entry = await self.get(key, default=None, timeout=timeout)
+            while True:
+                with turn.time_function():
+                    result = function(update.read_value(entry))
+                    value = await result if isawaitable(result) else result
+                is_written, entry = await self.run(update.build_call(entry, value))
+                if is_written and entry is not None:
+                    return update.complete_entry(entry)
+                await asyncio.sleep(update.on_conflict())
 
     async def put_many(
         self,

@@ -31,7 +31,11 @@ _random = random.SystemRandom()  # has no state that forked workers would share
 
 
 class Update:
-    """The attempts of one call of `update`."""
+    """The attempts of one call of `update`.
+
+    Attributes:
+        deadline: the monotonic time after which a conflict is not retried.
+    """
 
     def __init__(
         self,
@@ -52,7 +56,7 @@ class Update:
         self._ttl = ttl
         self._durability = durability
         self._timeout = timeout
-        self._deadline = time.monotonic() + checked.check_seconds("retry_for", retry_for)
+        self.deadline = time.monotonic() + checked.check_seconds("retry_for", retry_for)
         self._conflicts = 0
 
     def read_value(self, entry: Entry | None) -> Any:
@@ -86,7 +90,7 @@ class Update:
             ConditionFailedError: the time for attempts is over.
         """
         self._conflicts += 1
-        if time.monotonic() >= self._deadline:
+        if time.monotonic() >= self.deadline:
             raise ConditionFailedError(
                 f"other clients changed {self._key!r} before each of {self._conflicts} attempts, and nothing was "
                 "written; increase retry_for, or use a counter or a set for a value with many writers",
