@@ -50,17 +50,17 @@ class Caller(Protocol):
         """The caller's TLS properties under gRPC's names; empty without TLS."""
 
 
-class BatchedCaller:
+class BatchedCaller(Caller):
     """A caller whose transport can hold a response back, so that many writes wait for the disk in a single task.
 
     Attributes:
-        wait_durable: a handler may set this instead of awaiting it. The transport must then await it before it sends
-            the response, and send its error instead if it raises one.
+        can_hold_response: whether the transport does so for this call.
+        wait_durable: a handler may then set this instead of awaiting it. The transport awaits it, with the number of
+            waiting calls, before it sends their responses, and sends its error instead if it raises one.
     """
 
-    __slots__ = ("wait_durable",)
-
-    wait_durable: Callable[[], Awaitable[None]] | None
+    can_hold_response = False
+    wait_durable: Callable[[int], Awaitable[None]] | None = None
 
 
 Request: TypeAlias = bytes | Message
@@ -164,6 +164,7 @@ class MethodTable:
     Attributes:
         calls: the number of calls, by method name.
         failures: the number of failed calls, by reason.
+        unary_names: the names of the methods that have one request and one response.
     """
 
     def __init__(
@@ -195,6 +196,7 @@ class MethodTable:
             for service, servicer in servicers.items()
             for method in (_build_method(each, servicer, traced) for each in service.methods)
         }
+        self.unary_names = frozenset(method.name for method in self if method.is_unary)
 
     def add_service_alias(self, service: str, name: str) -> None:
         """Serve a service under a second name."""
@@ -257,10 +259,11 @@ class MethodTable:
         Raises:
             ProtocolError: the call failed.
         """
-        method = self.find(name)
+        method = self._methods.get(name) or self.find(name)
+        decode: Any = self._decode_requests if method.client_streaming else self._decode_request
         self.calls[name] += 1
         try:
-            return await method.handler(self._decode_input(method, request, caller), caller)
+            return await method.handler(decode(method, request, caller), caller)
         except Exception as error:
             raise self.record_failure(error, caller) from error
 
@@ -269,9 +272,10 @@ class MethodTable:
     ) -> AsyncGenerator[Any, None]:
         """Like `handle_unary`, for a stream of responses. Closing the generator ends the call."""
         method = self.find(name)
+        decode: Any = self._decode_requests if method.client_streaming else self._decode_request
         self.calls[name] += 1
         try:
-            given = self._decode_input(method, request, caller)
+            given = decode(method, request, caller)
             checks = [] if method.client_streaming else [follow(method, given, caller) for follow in self._follow]
             responses = method.handler(given, caller)
             for check in filter(None, checks):
@@ -281,14 +285,6 @@ class MethodTable:
                     yield response
         except Exception as error:
             raise self.record_failure(error, caller) from error
-
-    def _decode_input(self, method: RpcMethod, request: Any, caller: Caller) -> Any:
-        """Return the handler's argument: a checked message, or an iterator of checked messages."""
-        return (
-            self._decode_requests(method, request, caller)
-            if method.client_streaming
-            else self._decode_request(method, request, caller)
-        )
 
     async def _decode_requests(
         self, method: RpcMethod, requests: AsyncIterator[Request], caller: Caller

@@ -39,12 +39,12 @@ class GroupCommit:
         self._expected_writers = 0
         self._expires_at = -math.inf
 
-    def record_writer(self, ticket: int, now: float) -> None:
-        """Count a writer that waits for a ticket, and move the deadline."""
-        self._tickets.append(ticket)
+    def record_writer(self, ticket: int, now: float, count: int = 1) -> None:
+        """Count one or more writers that wait for a ticket, and move the deadline."""
+        self._tickets.extend([ticket] * count)
         if ticket <= self._started_ticket:
             return
-        self._writers += 1
+        self._writers += count
         expects_more = self._writers < self._expected_writers and now < self._expires_at
         self._latest_start = min(self._latest_start, now + MAX_GROUP_DELAY if expects_more else now)
         self.deadline = min(self._latest_start, now + MAX_WRITER_GAP)

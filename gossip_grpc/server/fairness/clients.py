@@ -121,7 +121,7 @@ class Client:
 
 
 class Lane:
-    """The open calls of one method on one connection."""
+    """The open calls of one method on one connection, or on a client's quiet connections if the peer is empty."""
 
     __slots__ = ("calls", "client", "flow", "open_bytes")
 
@@ -242,7 +242,7 @@ class ClientTable:
         """Count the connections on which each client has an open or a recent call."""
         since = time.monotonic() - 2 * RATE_WINDOW
         found = {(each.client, each.peer) for each in self._connections.values() if each.last_seen >= since}
-        found.update((client, peer) for client in self._clients.values() for peer, _ in client.lanes)
+        found.update((client, peer) for client in self._clients.values() for peer, _ in client.lanes if peer)
         return Counter(client for client, _ in found)
 
     def sweep(self) -> None:
@@ -291,7 +291,7 @@ class ClientTable:
 
 
 class Call:
-    """One open call, or all calls of a pipeline. As a context manager, it is closed on exit."""
+    """One open call, or all calls of a batch. As a context manager, it is closed on exit."""
 
     __slots__ = ("_bytes", "_is_stream", "_key", "_lane", "_table", "client")
 
@@ -320,6 +320,12 @@ class Call:
             self.add_bytes(size)
         else:
             await self._table.wait_for_room(self._lane, self, size)
+
+    def try_reserve(self, size: int) -> bool:
+        """Count `size` bytes for a further call of a batch, unless there is no room."""
+        if has_room := self._table.has_room(self._lane):
+            self.add_bytes(size)
+        return has_room
 
     def reserve_request(self) -> Awaitable[None]:
         """Like `reserve_bytes`, for a gRPC call whose request has not been read yet."""

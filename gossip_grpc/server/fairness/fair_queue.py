@@ -86,7 +86,7 @@ class Flow:
         self.clock = 0.0  # virtual time: the `used` of the child that was served last
         self.backlog: list[tuple[float, int, Any]] = []  # a heap of children, or of a lane's futures
         self.waiting = 0  # a client's queued steps, including woken ones that have not run yet
-        self.estimate = MIN_STEP  # the seconds of a lane's next step
+        self.estimate: float = parent.estimate if parent else MIN_STEP  # the seconds of a lane's next step
 
 
 class FairQueue:
@@ -95,11 +95,13 @@ class FairQueue:
     Attributes:
         root: the parent of the clients' flows.
         new_calls: increment it when gRPC has delivered a call.
+        accept_pause: set it to 0 if the transport delivers all waiting calls in each iteration.
     """
 
     def __init__(self) -> None:
         self.root = Flow(None)
         self.new_calls = 0
+        self.accept_pause = ACCEPT_PAUSE
         self._loop = asyncio.get_running_loop()
         self._clock = create_work_clock()
         self._numbers = count()
@@ -193,6 +195,7 @@ class FairQueue:
         if was_queued:
             lane.used += seconds
             lane.estimate += (max(seconds, MIN_STEP) - lane.estimate) / 4
+            client.estimate = min(lane.estimate, MAX_DIRECT_WORK / 4)  # a lane often lives for only one call
             self._spent_queued += seconds
         else:
             self._spent_directly += seconds
@@ -230,7 +233,7 @@ class FairQueue:
         spent = max(self._spent_directly / 2, self._spent_queued)
         pause = spent * PAUSE_SHARE if spent > 2 * self._slice else 0.0
         if self.root.backlog and self.new_calls >= (2 if self._pauses else 1):
-            pause = max(pause, ACCEPT_PAUSE)
+            pause = max(pause, self.accept_pause)
         self._spent_lightly = self._spent_directly = self._spent_queued = 0.0
         self.new_calls = 0
         if pause and self._pauses < MAX_PAUSES:

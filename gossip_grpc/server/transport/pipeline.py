@@ -1,9 +1,7 @@
 """Serves pipelined calls: many unary calls on one stream.
 
-A single task handles the calls of a message in order, so their writes share one commit, one push and one response
-message. Their responses wait for that commit together. If a call blocks for another reason, the remaining calls get
-their own tasks, so it delays none of them. A client that reads slowly delays only itself, because the node stops
-reading its calls while too many are open.
+The calls of a stream are a batch (batches.py), and the responses that are ready share a message. A client that reads
+slowly delays only itself, because the node stops reading its calls while too many are open.
 
 The calls have their own lane in the fair queue. The stream is read and written ahead of them, so that deadlines start
 on time and cancellations arrive before the work is done.
@@ -12,15 +10,16 @@ on time and cancellations arrive before the work is done.
 from __future__ import annotations
 
 import asyncio
-from collections import deque
-from collections.abc import AsyncIterator, Awaitable, Callable, Iterable, Mapping, Sequence
+from collections.abc import AsyncIterator, Awaitable, Iterable, Mapping, Sequence
 from math import inf
-from typing import Any, NamedTuple
+from typing import Any
 
 from gossip_grpc.errors import LimitError, LocalError, ProtocolError
 from gossip_grpc.gen.gossip.v1 import pipeline_pb2, pipeline_pb2_grpc
 from gossip_grpc.server.fairness.clients import ClientTable
-from gossip_grpc.server.methods import BatchedCaller, Caller, MethodTable
+from gossip_grpc.server.methods import Caller, MethodTable
+from gossip_grpc.server.transport.batches import Batch, BatchedCall, CommitWaits
+from gossip_grpc.server.transport.deadlines import Deadlines
 from gossip_grpc.server.transport.statuses import status_of
 
 MAX_OPEN_CALLS = 1_000
@@ -36,7 +35,7 @@ MAX_MESSAGE_BYTES = 1 << 20
 """Maximum size of a response message, unless a single response is larger."""
 
 CALLS_PER_STEP = 100
-"""Number of calls that are read, or that get their own tasks, before the stream yields to other tasks."""
+"""Number of calls that are read before the stream yields to other tasks."""
 
 MAX_STREAM_AGE = 10.0
 """Seconds after which the node asks the client to close a stream.
@@ -71,6 +70,7 @@ class PipelineServicer(pipeline_pb2_grpc.PipelineServiceServicer):
         self.methods: MethodTable
         self.clients: ClientTable
         self._streams: set[_ServerPipeline] = set()
+        self._commits = CommitWaits()
         self._closing = False
 
     def close(self) -> None:
@@ -82,7 +82,7 @@ class PipelineServicer(pipeline_pb2_grpc.PipelineServiceServicer):
     async def Call(
         self, requests: AsyncIterator[pipeline_pb2.PipelineServiceCallRequest], context: Any
     ) -> AsyncIterator[pipeline_pb2.PipelineServiceCallResponse]:
-        stream = _ServerPipeline(self.methods, context, self.clients)
+        stream = _ServerPipeline(self.methods, context, self.clients, self._commits)
         # unsupervised: awaited below
         reading = asyncio.create_task(stream.read_calls(requests))
         # The stream may end without awaiting it
@@ -102,20 +102,14 @@ class PipelineServicer(pipeline_pb2_grpc.PipelineServiceServicer):
             stream.close()
 
 
-class _PipelinedCall(BatchedCaller):
+class _PipelinedCall(BatchedCall):
     """One open call. As a `Caller`, it is the stream's caller with the call's own deadline."""
-
-    __slots__ = ("_caller", "_loop", "commit", "deadline", "is_queued", "method", "name", "request", "task")
 
     def __init__(self, caller: Caller, loop: asyncio.AbstractEventLoop, message: pipeline_pb2.PipelinedCall) -> None:
         self.name, self.method, self.request = message.id, message.method, message.request
         self._caller = caller
         self._loop = loop
         self.deadline = loop.time() + (message.timeout_ms / 1000 or inf)
-        self.is_queued = True
-        self.task: asyncio.Task[None] | None = None  # while its handler runs
-        self.commit: _SharedCommit | None = None  # after its handler, while its response waits for the disk
-        self.wait_durable = None
 
     def peer(self) -> str:
         return self._caller.peer()
@@ -130,27 +124,15 @@ class _PipelinedCall(BatchedCaller):
         return self._caller.auth_context()
 
 
-class _SharedCommit(NamedTuple):
-    """The task that waits for one commit, and the responses that it then sends, by call id."""
-
-    task: asyncio.Task[None]
-    responses: dict[int, bytes]
-
-
-class _ServerPipeline:
+class _ServerPipeline(Batch[_PipelinedCall]):
     """The open calls and unsent responses of one stream."""
 
-    def __init__(self, methods: MethodTable, caller: Caller, clients: ClientTable) -> None:
-        self._methods = methods
-        self._queue = clients.queue
-        self._reading, self._calls = clients.open_call(caller, "reading"), clients.open_call(caller, "pipelined")
-        self._unstarted_workers = 0
+    def __init__(self, methods: MethodTable, caller: Caller, clients: ClientTable, commits: CommitWaits) -> None:
+        super().__init__(methods, clients.queue, clients.open_call(caller, "pipelined"), commits)
+        self._reading = clients.open_call(caller, "reading")
         self._caller = caller
-        self._loop = asyncio.get_running_loop()
         self._open: dict[int, _PipelinedCall] = {}
-        self._queued: deque[_PipelinedCall] = deque()  # open calls that have not started
-        self._next_commit: _SharedCommit | None = None  # until its task starts
-        self._calls_block = False  # whether recent calls blocked, so that the next ones start together
+        self._deadlines = Deadlines(self._cancel_by_id)
         self._answers: list[tuple[int, bytes, bool]] = []  # call id, response or status, and whether it succeeded
         self._answer_bytes = 0
         self._request_bytes = 0  # bytes of the requests of open calls
@@ -159,8 +141,6 @@ class _ServerPipeline:
         self._closing = False
         self._changed = asyncio.Event()  # wakes `next_response`
         self._capacity_freed = asyncio.Event()  # wakes `read_calls`
-        self._timer: asyncio.TimerHandle | None = None
-        self._due = inf
 
     def request_close(self) -> None:
         """Ask the client to close the stream."""
@@ -169,12 +149,10 @@ class _ServerPipeline:
 
     def close(self) -> None:
         """Cancel all open calls, and leave the fair queue."""
-        if self._timer is not None:
-            self._timer.cancel()
         for name in list(self._open):
-            self._cancel_call(name)
+            self._cancel_by_id(name)
         self._reading.close()
-        self._calls.close()
+        self.turn.close()
 
     async def read_calls(self, requests: AsyncIterator[pipeline_pb2.PipelineServiceCallRequest]) -> None:
         """Read and start calls until the client closes its side of the stream.
@@ -188,13 +166,13 @@ class _ServerPipeline:
         try:
             async for request in requests:
                 for name in request.cancelled_ids:
-                    self._cancel_call(name)
+                    self._cancel_by_id(name)
                 for first in range(0, len(request.calls), CALLS_PER_STEP):
                     await self._wait_for_capacity()
                     self._accept_calls(request.calls[first : first + CALLS_PER_STEP])
                     await asyncio.sleep(0)  # lets the workers and other tasks run
         finally:
-            self._start_workers()
+            self.start_workers()
             self._complete = True
             self._changed.set()
 
@@ -206,7 +184,7 @@ class _ServerPipeline:
         ):
             self._capacity_freed.clear()
             await self._capacity_freed.wait()
-        await self._calls.reserve_bytes(0)  # clients up to 0.6.0 do not back off
+        await self.turn.reserve_bytes(0)  # clients up to 0.6.0 do not back off
 
     async def next_response(self) -> pipeline_pb2.PipelineServiceCallResponse | None:
         """Wait for responses, and return them in one message. Returns None once the stream is complete."""
@@ -230,18 +208,18 @@ class _ServerPipeline:
             taken += 1
         del self._answers[:taken]
         self._answer_bytes -= size
-        self._calls.set_bytes(self._request_bytes + len(self._open) * OPEN_CALL_BYTES)
+        self.turn.set_bytes(self._request_bytes + len(self._open) * OPEN_CALL_BYTES)
         self._capacity_freed.set()
         return response
 
     def _accept_calls(self, messages: Sequence[pipeline_pb2.PipelinedCall]) -> None:
-        client = self._calls.client
+        client = self.turn.client
         client.calls += len(messages)
         try:
-            self._calls.check_capacity()
+            self.turn.check_capacity()
         except LimitError as error:
             client.rejections += len(messages)
-            self._methods.failures[error.reason] += len(messages)
+            self.methods.failures[error.reason] += len(messages)
             status = status_of(error).SerializeToString()
             self._answers += [(message.id, status, False) for message in messages]
             self._answer_bytes += len(status) * len(messages)
@@ -249,8 +227,8 @@ class _ServerPipeline:
             return
         for message in messages:
             self._enqueue_call(message)
-        self._calls.set_bytes(self._request_bytes + len(self._open) * OPEN_CALL_BYTES)
-        self._start_workers()
+        self.turn.set_bytes(self._request_bytes + len(self._open) * OPEN_CALL_BYTES)
+        self.start_workers()
 
     def _enqueue_call(self, message: pipeline_pb2.PipelinedCall) -> None:
         call = _PipelinedCall(self._caller, self._loop, message)
@@ -263,123 +241,47 @@ class _ServerPipeline:
             if self._bytes_left <= 0:
                 self.request_close()
         self._open[call.name] = call
-        self._queued.append(call)
         self._request_bytes += len(call.request)
-        if call.deadline < self._due:
-            self._schedule_expiry(call.deadline)
+        if call.method not in self.methods.unary_names:
+            self.fail_call(call, self._explain_wrong_method(call.method))
+            return
+        self.queued.append(call)
+        if call.deadline < inf:
+            self._deadlines.add(call.name, call.deadline)
 
-    def _start_workers(self) -> None:
-        """Start tasks for the queued calls, unless earlier tasks have yet to get their turn."""
-        if self._queued and not self._unstarted_workers:
-            self._unstarted_workers = min(len(self._queued), CALLS_PER_STEP) if self._calls_block else 1
-            for _ in range(self._unstarted_workers):
-                # unsupervised: `_handle_call` turns every failure into a response
-                self._loop.create_task(self._run_worker())
+    def _explain_wrong_method(self, name: str) -> ProtocolError:
+        try:
+            self.methods.find(name)
+        except ProtocolError as error:
+            return error
+        return LocalError(
+            f"{name} is a streaming method and cannot be pipelined; call it directly", field="calls.method"
+        )
 
-    def _check_blocked(self) -> None:
-        """Start more tasks if the earlier ones have left calls behind."""
-        if self._queued and not self._unstarted_workers:
-            self._calls_block = True
-            self._start_workers()
-
-    def _cancel_call(self, name: int) -> None:
-        if (call := self._open.pop(name, None)) is not None:
-            self._request_bytes -= len(call.request)
-            if call.is_queued:
-                self._queued.remove(call)
-            elif call.commit is not None:  # a hung disk must not keep what the caller has given up
-                del call.commit.responses[name]
-                if not call.commit.responses:
-                    call.commit.task.cancel()
-            elif call.task is not None:
-                call.task.cancel()
-            self._changed.set()
+    def _cancel_by_id(self, name: int) -> None:
+        if (call := self._open.get(name)) is not None:
+            self.cancel_call(call)
+            self._close_call(call)
             self._capacity_freed.set()
 
-    async def _run_worker(self) -> None:
-        await self._calls.run(self._handle_queued_calls())
+    def find_backpressure(self) -> Awaitable[None] | None:
+        return self._wait_until_read() if self._answer_bytes >= MAX_ANSWER_BYTES else None
 
-    async def _handle_queued_calls(self) -> None:
-        self._unstarted_workers -= 1
-        if not self._queued:
-            self._calls_block = False  # an earlier worker has handled this one's call without blocking
-        elif not self._unstarted_workers and len(self._queued) > 1:
-            # unsupervised: it only starts tasks
-            self._loop.call_soon(self._check_blocked)
-        task = asyncio.current_task()
-        while self._queued:
-            call = self._queued.popleft()
-            call.task, call.is_queued = task, False
-            await self._handle_call(call)
-            if self._queued and self._queue.should_yield:
-                self._start_workers()
-                return
-
-    async def _handle_call(self, call: _PipelinedCall) -> None:
+    async def _wait_until_read(self) -> None:
         while self._answer_bytes >= MAX_ANSWER_BYTES:
             self._capacity_freed.clear()
             await self._capacity_freed.wait()
-        try:
-            if not self._methods.find(call.method).is_unary:
-                raise LocalError(
-                    f"{call.method} is a streaming method and cannot be pipelined; call it directly",
-                    field="calls.method",
-                )
-            data = (await self._methods.handle_unary(call.method, call.request, call)).SerializeToString()
-        except ProtocolError as error:
-            self._finish_call(call, status_of(error).SerializeToString(), succeeded=False)
-            return
-        if call.wait_durable is None:
-            self._finish_call(call, data)
-            return
-        if self._next_commit is None or not self._next_commit.responses:
-            responses: dict[int, bytes] = {}
-            # unsupervised: it turns every failure into responses
-            task = self._loop.create_task(self._finish_after_commit(call.wait_durable, responses))
-            self._next_commit = _SharedCommit(task, responses)
-        call.task, call.commit = None, self._next_commit
-        call.commit.responses[call.name] = data
 
-    async def _finish_after_commit(
-        self, wait_durable: Callable[[], Awaitable[None]], responses: dict[int, bytes]
-    ) -> None:
-        """Wait for the disk on behalf of the calls that have written before this task starts."""
-        self._next_commit = None
-        failure = None
-        try:
-            await wait_durable()
-        except Exception as error:  # noqa: BLE001  each caller gets it as a status, and a bug is also logged
-            failure = error
-        for name, data in responses.items():
-            call = self._open[name]
-            if failure is None:
-                self._finish_call(call, data)
-            else:
-                status = status_of(self._methods.record_failure(failure, call))
-                self._finish_call(call, status.SerializeToString(), succeeded=False)
+    def finish_call(self, call: _PipelinedCall, response: bytes, *, succeeded: bool = True) -> None:
+        self._answers.append((call.name, response, succeeded))
+        self._answer_bytes += len(response)
+        self._close_call(call)
 
-    def _finish_call(self, call: _PipelinedCall, data: bytes, *, succeeded: bool = True) -> None:
+    def fail_call(self, call: _PipelinedCall, error: ProtocolError) -> None:
+        self.finish_call(call, status_of(error).SerializeToString(), succeeded=False)
+
+    def _close_call(self, call: _PipelinedCall) -> None:
         del self._open[call.name]
+        self._deadlines.discard(call.name)
         self._request_bytes -= len(call.request)
-        self._answers.append((call.name, data, succeeded))
-        self._answer_bytes += len(data)
         self._changed.set()
-
-    # Deadlines share one timer, because nearly all calls complete long before theirs.
-
-    def _schedule_expiry(self, due: float) -> None:
-        if self._timer is not None:
-            self._timer.cancel()
-        self._due = due
-        # unsupervised: clients also enforce their own deadlines
-        self._timer = self._loop.call_at(due, self._expire_calls) if due < inf else None
-
-    def _expire_calls(self) -> None:
-        now = self._loop.time()
-        due = inf
-        for name, call in list(self._open.items()):
-            if call.deadline <= now:
-                self._cancel_call(name)
-            else:
-                due = min(due, call.deadline)
-        self._schedule_expiry(due)
