@@ -10,7 +10,7 @@ import sys
 from typing import cast
 
 from gossip_grpc.daemon.signals import capture_signals
-from gossip_grpc.platforms.signals import repeat_discarded_interrupts, reset_child_signal, run_as_init
+from gossip_grpc.platforms.signals import reset_child_signal, run_as_init
 from gossip_grpc.platforms.terminal import prepare_output
 
 _STRUCTLOG_COMMANDS = frozenset({"node", "config", "demo", "simulate"})
@@ -62,7 +62,6 @@ def _run_plain_node(args: list[str]) -> None:
         sys.exit(start(**flags))
 
 
-@repeat_discarded_interrupts()
 def main() -> None:
     gc_thresholds = gc.get_threshold()
     try:

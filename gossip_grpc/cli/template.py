@@ -6,7 +6,6 @@ This module is the loop. `template_sources.py` watches the data, `template_rende
 
 from __future__ import annotations
 
-import signal
 from functools import partial
 from pathlib import Path
 
@@ -17,10 +16,10 @@ from gossip_grpc.cli.base import Command as GossipCommand
 from gossip_grpc.cli.long_running import system_service
 from gossip_grpc.cli.template_output import OutputFile
 from gossip_grpc.cli.template_rendering import TemplateError, compile_template
+from gossip_grpc.cli.template_signals import TemplateSignals
 from gossip_grpc.cli.template_sources import TemplateSources
 from gossip_grpc.common.parsing import escape_controls
 from gossip_grpc.errors import ConfigError
-from gossip_grpc.platforms.signals import HANGUP_SIGNALS, has_terminal, interrupt_on_terminate
 
 
 @click.command(cls=GossipCommand)
@@ -59,19 +58,19 @@ def template(
       gossip-grpc template web.j2 web.conf --exec "nginx -s reload"
       gossip-grpc template --once hosts.j2 hosts
     """
-    interrupt_on_terminate()  # so that temporary files are removed
+    signals = TemplateSignals()
+    signals.install_handlers()
     with system_service(notifies=not once) as report_ready, settings.client() as client:
-        sources = TemplateSources(client, retries_start=retries_start, allow_unsynced=allow_unsynced)
-        hangups = _install_sighup_handler(sources)
+        sources = TemplateSources(client, signals, retries_start=retries_start, allow_unsynced=allow_unsynced)
         try:
             render = compile_template(source, sources.functions)
         except TemplateError as error:
             fail(str(error))
-        file = OutputFile(target, check, command)
+        file = OutputFile(target, check, command, signals.raise_if_stopped)
         last_reported = ""
         while True:
-            if hangups:
-                hangups.clear()
+            if signals.must_reload:
+                signals.must_reload = False
                 last_reported = ""
                 try:
                     render = compile_template(source, sources.functions)
@@ -82,6 +81,7 @@ def template(
                 text = render()
             except Exception as error:  # noqa: BLE001 - a template may raise anything
                 text, problem = "", f"{source}: {error}"
+            signals.raise_if_stopped()
             if sources.update_watches() or sources.complete_batches():
                 continue  # the template read sources that were not loaded yet, or a part of a batch
             sources.adopt_as_baseline(None if once or problem else partial(file.has_content, text))
@@ -112,21 +112,3 @@ def _check_unsynced_target(target: Path, sync_problem: str, *, allow: bool, warn
     if warns:
         warn(f"the node {sync_problem}, so the result may lack the cluster's data")
     return ""
-
-
-def _install_sighup_handler(sources: TemplateSources) -> list[int]:
-    """Return a list that collects SIGHUPs. A closed terminal acts like Ctrl-C, and under nohup SIGHUP stays ignored."""
-    received: list[int] = []
-    had_terminal = has_terminal()
-
-    def handle(number: int, _: object) -> None:
-        if had_terminal and not has_terminal():
-            signal.signal(number, signal.SIG_IGN)  # the shell and the kernel each send one
-            raise KeyboardInterrupt
-        received.append(number)
-        sources.wake()
-
-    for number in HANGUP_SIGNALS:
-        if signal.getsignal(number) is not signal.SIG_IGN:
-            signal.signal(number, handle)
-    return received

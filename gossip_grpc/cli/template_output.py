@@ -5,6 +5,7 @@ from __future__ import annotations
 import errno
 import os
 import secrets
+from collections.abc import Callable
 from contextlib import suppress
 from pathlib import Path
 
@@ -26,9 +27,13 @@ class OutputFile:
     Args:
         check: a command that must accept the new content; None for no check.
         command: a command to run after each change; None for no command.
+        raise_if_stopped: called while a command runs. Its exception stops the command.
     """
 
-    def __init__(self, path: Path, check: str | None, command: str | None) -> None:
+    def __init__(
+        self, path: Path, check: str | None, command: str | None, raise_if_stopped: Callable[[], None] = lambda: None
+    ) -> None:
+        self._raise_if_stopped = raise_if_stopped
         self._path = path
         self._check = check
         self._command = command
@@ -92,6 +97,6 @@ class OutputFile:
         words = [word.replace("{}", path) if path else word for word in split_command(command)]
         stays = "; keeping the old file" if path else ""
         try:
-            CommandRun(words, is_silent=False).check_result(repr(command), COMMAND_TIMEOUT)
+            CommandRun(words, is_silent=False).check_result(repr(command), COMMAND_TIMEOUT, self._raise_if_stopped)
         except CommandError as error:
             raise TemplateError(f"{error}{stays}") from None

@@ -16,12 +16,13 @@ from collections.abc import Callable, Iterator
 from contextlib import suppress
 from copy import copy
 from itertools import chain
-from queue import Empty, SimpleQueue
+from queue import Empty
 from typing import TYPE_CHECKING, Any, NamedTuple
 
 from gossip_grpc.cli.base import warn
 from gossip_grpc.cli.instance_lists import complete_instances
 from gossip_grpc.cli.template_rendering import MissingKey, wrap_value
+from gossip_grpc.cli.template_signals import TemplateSignals
 from gossip_grpc.errors import DeadlineError, GossipError, UnavailableError
 
 if TYPE_CHECKING:
@@ -97,7 +98,15 @@ _ALL_SERVICES = _TemplateSource("service", "")
 class TemplateSources:
     """The functions that a template may call, and their cached data. A source is watched while it is in use."""
 
-    def __init__(self, client: Client, *, retries_start: bool = False, allow_unsynced: bool = False) -> None:
+    def __init__(
+        self,
+        client: Client,
+        signals: TemplateSignals | None = None,
+        *,
+        retries_start: bool = False,
+        allow_unsynced: bool = False,
+    ) -> None:
+        self._signals = signals or TemplateSignals()
         self._allow_unsynced = allow_unsynced
         self._client = client
         self._known: dict[_TemplateSource, Any] = {}
@@ -109,7 +118,7 @@ class TemplateSources:
         self._taken_batches: set[tuple[Origin, int]] = set()  # since the last rendering
         self._problem = ""
         self._is_disconnected = False
-        self._wakeups: SimpleQueue[None] = SimpleQueue()
+        self._wakeups = self._signals.wakeups
 
     @property
     def functions(self) -> list[Callable[..., object]]:
@@ -182,15 +191,16 @@ class TemplateSources:
     def wait(self, seconds: float, *, retry: bool) -> None:
         """Wait for a change, then collect further changes for `seconds`. With `retry`, give up after a second."""
         if self._wait_for_news(retry=retry):
-            time.sleep(seconds)
+            self._signals.sleep(seconds)
             self._take_news()
 
     def wake(self) -> None:
-        """Interrupt `wait`. Safe to call from a signal handler."""
+        """Interrupt `wait`."""
         self._wakeups.put(None)
 
     def _wait_for_news(self, *, retry: bool) -> bool:
         while not any(_has_expired(watch.taken) for watch in self._watches.values()):
+            self._signals.raise_if_stopped()
             with suppress(Empty):
                 self._wakeups.get(timeout=RETRY_INTERVAL)  # also handles a signal that another thread received
                 return True
@@ -220,7 +230,7 @@ class TemplateSources:
         watches = {source: watch for source, watch in self._watches.items() if source.kind == "keys"}
         was_torn, deadline = False, time.monotonic() + MAX_BATCH_WAIT
         while len(watches) > 1 and self._taken_batches and time.monotonic() < deadline:
-            time.sleep(BATCH_SKEW)
+            self._signals.sleep(BATCH_SKEW)
             if all(self._taken_batches.isdisjoint(watch.new_batches.copy()) for watch in watches.values()):
                 break
             was_torn = True

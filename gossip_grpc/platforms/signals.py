@@ -2,11 +2,9 @@
 
 from __future__ import annotations
 
-import _thread
 import os
 import signal
 import sys
-import time
 from contextlib import contextmanager, suppress
 from typing import TYPE_CHECKING
 
@@ -37,9 +35,6 @@ else:
 
 STOP_SIGNALS = (signal.SIGINT, *TERMINATE_SIGNALS)
 
-INTERRUPT_REPEAT_DELAY = 0.01
-"""Seconds to wait before sending a stop signal again, so that the main thread has left the finalizer."""
-
 
 def add_loop_handler(
     loop: asyncio.AbstractEventLoop, number: signal.Signals, handler: Callable[[signal.Signals], object]
@@ -65,39 +60,6 @@ def remove_loop_handler(loop: asyncio.AbstractEventLoop, number: signal.Signals)
         signal.signal(number, signal.default_int_handler if number == signal.SIGINT else signal.SIG_DFL)
     else:
         loop.remove_signal_handler(number)
-
-
-def interrupt_on_terminate() -> None:
-    """Make a request to stop raise KeyboardInterrupt, as Ctrl-C does."""
-    for number in TERMINATE_SIGNALS:
-        signal.signal(number, signal.default_int_handler)
-
-
-@contextmanager
-def repeat_discarded_interrupts() -> Iterator[None]:
-    """Repeat a stop signal that has interrupted a finalizer, because Python discards a finalizer's exceptions."""
-    report, main_thread = sys.unraisablehook, _thread.get_ident()
-
-    def repeat(number: int) -> None:
-        time.sleep(INTERRUPT_REPEAT_DELAY)
-        if sys.platform == "win32":
-            signal.raise_signal(number)
-        else:
-            signal.pthread_kill(main_thread, number)
-
-    def on_discarded(failure: sys.UnraisableHookArgs) -> None:
-        numbers = [one for one in STOP_SIGNALS if signal.getsignal(one) is signal.default_int_handler]
-        if failure.exc_type is KeyboardInterrupt and numbers:
-            _thread.start_new_thread(repeat, (numbers[0],))  # the interrupted code may hold the locks of `threading`
-        else:
-            report(failure)
-
-    sys.unraisablehook = on_discarded
-    try:
-        yield
-    finally:
-        if sys.unraisablehook is on_discarded:  # a node installs its own
-            sys.unraisablehook = report
 
 
 def reset_child_signal() -> None:

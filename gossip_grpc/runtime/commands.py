@@ -7,7 +7,7 @@ import os
 import subprocess
 import threading
 import time
-from collections.abc import Collection, Mapping, Sequence
+from collections.abc import Callable, Collection, Mapping, Sequence
 from concurrent.futures import Future
 from contextlib import suppress
 from typing import IO
@@ -111,8 +111,12 @@ class CommandRun(threading.Thread):
         with suppress(OSError), pipe:  # a command need not read its input
             pipe.write(self._input)
 
-    def check_result(self, name: str, seconds: float) -> str | bytes:
+    def check_result(
+        self, name: str, seconds: float, raise_if_stopped: Callable[[], None] = lambda: None
+    ) -> str | bytes:
         """Run the command, and return its captured output, as text if it is UTF-8. `name` appears in errors.
+
+        `raise_if_stopped` is called during the wait, and its exception stops the command.
 
         Raises:
             CommandError: the command has failed, or was stopped after `seconds` (see `stop_commands`).
@@ -122,9 +126,10 @@ class CommandRun(threading.Thread):
             if self.ident is None:
                 self.start()
             while not self.code.done():
+                raise_if_stopped()
                 if (left := end - time.monotonic()) <= 0:
                     raise CommandError(f"{name} did not exit within {round(seconds, 2):g} s, and was killed")
-                self.join(min(left, 1))  # wakes up to handle a signal that another thread received
+                self.join(min(left, STOP_POLL_INTERVAL))  # also handles a signal that another thread received
             code = self.code.result()
         except OSError as error:
             hint = "; a script needs a first line such as #!/bin/sh" if error.errno == errno.ENOEXEC else ""

@@ -1,4 +1,4 @@
-"""Python discards the KeyboardInterrupt of a signal that arrives in a finalizer. A command must stop regardless."""
+"""Python discards the KeyboardInterrupt of a signal that arrives in a finalizer. `template` must stop regardless."""
 
 import asyncio
 import signal
@@ -7,6 +7,7 @@ import sys
 import pytest
 
 from tests.cli.test_template import running
+from tests.support.nodes import until
 from tests.support.processes import DEADLINE
 
 SIGNALS_IN_A_FINALIZER = """
@@ -33,3 +34,12 @@ async def test_a_signal_that_interrupts_a_finalizer_stops_the_command(node, tmp_
         _, errors = await process.communicate()
     assert process.returncode == 128 + signal.SIGINT
     assert b"Traceback" not in errors
+
+
+async def test_a_signal_ends_a_long_wait_for_further_changes(node, tmp_path):
+    out = tmp_path / "out"
+    async with running(node, "{{ key('k', '') }}", out, "--wait", "1h") as process, asyncio.timeout(DEADLINE):
+        await until(out.exists)
+        await node.kv.put("k", "changed")
+        process.terminate()
+        assert await process.wait() == 128 + signal.SIGINT
