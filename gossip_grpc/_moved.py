@@ -95,9 +95,10 @@ MOVED_MODULES = {
     "fork_safety": ("runtime.fork_safety",),
     "daemon.file_limit": ("platforms.file_limit",),
     "input_files": ("common.input_files",),
-    "integrations.host": ("limiter.host_node",),
+    "integrations.host": ("host_node",),
     "integrations.limits.worker_node": ("limiter.host.holder",),
     "integrations.limits.worker_slots": ("embedding.worker_slots",),
+    "limiter.host_node": ("host_node",),
     "log_writer": ("runtime.log_writer",),
     "logs": ("runtime.logs",),
     "lab.sim.counter_checks": ("lab.sim.checkers.counter_bounds",),
@@ -168,7 +169,7 @@ class MovedModuleImporter:
         """Let Python create the module."""
 
     def get_code(self, fullname: str) -> CodeType:
-        """Serve `python -m`. A worker of 0.6.0 starts its node that way, also after the package was upgraded."""
+        """Serve `python -m`. An older worker starts its node that way, also after the package was upgraded."""
         target = _PREFIX + _find_targets(fullname)[0]
         return compile(f"import runpy; runpy.run_module({target!r}, run_name='__main__')", fullname, "exec")
 

@@ -151,8 +151,6 @@ def place(module: str) -> str:
     _, *parts = module.split(".")
     if not parts:
         return "__init__.py"
-    if parts[:2] == ["limiter", "host_node"]:
-        return "limiter/host_node/"
     return f"{parts[0]}/" if (PACKAGE / parts[0]).is_dir() else f"{parts[0]}.py"
 
 

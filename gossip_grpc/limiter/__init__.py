@@ -4,7 +4,6 @@
 - `engine.py` passes each call to a backend, and applies the outage policy if the backend fails.
 - `backend.py` says what a backend must do, and `tests/limiter/test_contract.py` checks that for all three.
 - `node/` has the backends for a daemon and for an embedded node, and `host/` the backend for the host table.
-- `host_node/` is the child process that runs a host table's node. It embeds a node, so nothing else here imports it.
 
 The front end and `host/` must not import gRPC or protobuf, which workers that use the host table never need.
 """

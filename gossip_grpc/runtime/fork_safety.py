@@ -249,4 +249,4 @@ def _init_grpc(variable: str, default: str) -> None:
 
 def pyinstaller_hooks() -> list[str]:
     """Return the directories with PyInstaller hooks. PyInstaller finds this function through an entry point."""
-    return [str(Path(__file__).parents[1] / folder) for folder in ("web", "limiter/host_node")]
+    return [str(Path(__file__).parents[1] / folder) for folder in ("web", "host_node")]

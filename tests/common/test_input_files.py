@@ -119,7 +119,7 @@ ELSEWHERE = {
     "embedding/worker_slots.py": "a lock file",
     "runtime/directories.py": "what its workers have written",
     "limiter/host/database.py": "the table of rate limits",
-    "limiter/host_node/__main__.py": "the pipe from its parent",
+    "host_node/__main__.py": "the pipe from its parent",
     "lab/commands/simulate_cluster.py": "scenarios of the package",
     "lab/demo/nodes.py": "logs of its nodes",
     "lab/demo/services.py": "a list of the package",

@@ -308,7 +308,7 @@ async def test_hits_that_are_cleared_during_an_outage_are_not_reported_after_it(
 def test_a_hung_seed_delays_only_the_first_request_and_fails_none(
     open_storage: OpenStorage, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr("gossip_grpc.limiter.host_node.node.LAST_SYNC_TIMEOUT", 0.01)
+    monkeypatch.setattr("gossip_grpc.host_node.node.LAST_SYNC_TIMEOUT", 0.01)
     with socket.create_server(("127.0.0.1", 0)) as silent:
         uri = f"gossip+embedded://127.0.0.1:{silent.getsockname()[1]}?bootstrap_window=600&data_dir={tmp_path}"
         started = time.monotonic()

@@ -2,8 +2,8 @@
 
 import threading
 
+from gossip_grpc.host_node import node
 from gossip_grpc.limiter.host import holder
-from gossip_grpc.limiter.host_node import node
 
 
 def run_nodes_in_threads(monkeypatch):

@@ -18,11 +18,11 @@ import pytest
 from gossip_grpc import BlockingNode, Config, ConfigError, ResourceExhaustedError, UnavailableError
 from gossip_grpc.common.rate_limit import RateLimit
 from gossip_grpc.embedding.worker_slots import WorkerSlot
+from gossip_grpc.host_node import node
+from gossip_grpc.host_node.replication import TableReplicator
 from gossip_grpc.limiter.engine import LimiterEngine
 from gossip_grpc.limiter.host import backend, database, holder, node_process, other_hosts, table
 from gossip_grpc.limiter.host.settings import build_config, identify_cluster
-from gossip_grpc.limiter.host_node import node
-from gossip_grpc.limiter.host_node.replication import TableReplicator
 from gossip_grpc.runtime.directories import prepare_slots_directory
 from tests.integrations.app_servers import eventually
 from tests.limiter.host_nodes import run_nodes_in_threads
@@ -217,8 +217,9 @@ def test_a_hit_on_an_event_loop_never_waits_for_the_lock(no_node, open_host, tmp
         assert other.execute("SELECT key FROM urgent").fetchall() == [("k",)]
 
 
-def test_the_log_and_the_failure_of_the_node_process_reach_the_holder(seed, tmp_path, caplog, monkeypatch):
-    monkeypatch.setattr(node_process, "NODE_PROGRAM", "gossip_grpc.integrations.host")  # as a holder of 0.6.0 does
+@pytest.mark.parametrize("program", ["integrations.host", "limiter.host_node"], ids=["0.6.0", "0.9.0"])
+def test_the_log_and_the_failure_of_the_node_process_reach_the_holder(seed, tmp_path, caplog, monkeypatch, program):
+    monkeypatch.setattr(node_process, "NODE_PROGRAM", f"gossip_grpc.{program}")  # as an older holder does
     (tmp_path / "0/data").mkdir(parents=True)
     (tmp_path / "0/data/state.db").touch()
     (tmp_path / "key").write_text("no key")

@@ -4,7 +4,7 @@ A hit is one transaction, so a limit is exact on a host. A node exchanges the to
 
 - `backend.py` decides on hits.
 - `table.py` has the schema and the queries, `database.py` the files and their faults, and `directory.py` their place.
-- `holder.py` elects the worker that starts the node, with `node_process.py`. `limiter/host_node/` is that program.
+- `holder.py` elects the worker that starts the node, with `node_process.py`. `host_node/` is that program.
 - `other_hosts.py` tells whether a first call has any host to wait for.
 
 Workers of different releases share a table during an upgrade, so its schema, path and locks must stay as they are.

@@ -1,4 +1,4 @@
-"""Runs the node of a host table in a child process, whose side is `limiter/host_node/__main__.py`.
+"""Runs the node of a host table in a child process, whose side is `host_node/__main__.py`.
 
 A thread would not do: while a request computes, the node would wait for the GIL with the table locked, and so stall
 every worker of the host.
@@ -29,7 +29,7 @@ from gossip_grpc.config import Config
 from gossip_grpc.platforms.children import start_in_group, unblock_pipe
 from gossip_grpc.runtime.process import current_process
 
-NODE_PROGRAM = "gossip_grpc.limiter.host_node"
+NODE_PROGRAM = "gossip_grpc.host_node"
 
 CHILD_POLL_INTERVAL = 1.0
 """Seconds between two looks at the child. A blocking read could stop all greenlets."""

@@ -20,12 +20,12 @@ from gossip_grpc.embedding.node import Node, run_loop
 from gossip_grpc.embedding.worker_slots import WorkerSlot
 from gossip_grpc.errors import ConfigError, GossipError, NotNowError, ProtocolError, UnavailableError
 from gossip_grpc.gen.gossip.v1.common_pb2 import DURABILITY_DISK
+from gossip_grpc.host_node.catch_up import CATCH_UP_TIMEOUT, answer_batch_queries, fetch_other_hosts
+from gossip_grpc.host_node.listening import WILDCARD_HOSTS, choose_listen_address, find_local_seeds, probe_port
+from gossip_grpc.host_node.replication import BATCH_INTERVAL, TableReplicator, describe_problem
 from gossip_grpc.limiter.host.other_hosts import save_other_hosts
 from gossip_grpc.limiter.host.settings import join_address, split_address
 from gossip_grpc.limiter.host.table import HitTable, read_report
-from gossip_grpc.limiter.host_node.catch_up import CATCH_UP_TIMEOUT, answer_batch_queries, fetch_other_hosts
-from gossip_grpc.limiter.host_node.listening import WILDCARD_HOSTS, choose_listen_address, find_local_seeds, probe_port
-from gossip_grpc.limiter.host_node.replication import BATCH_INTERVAL, TableReplicator, describe_problem
 from gossip_grpc.runtime.directories import DirectoryLock
 
 MAX_BIND_ATTEMPTS = 5

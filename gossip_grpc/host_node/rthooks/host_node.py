@@ -3,5 +3,5 @@
 import sys
 from importlib import import_module
 
-if sys.argv[1:] == ["-m", "gossip_grpc.limiter.host_node"]:
-    sys.exit(import_module("gossip_grpc.limiter.host_node.__main__").main())
+if sys.argv[1:] == ["-m", "gossip_grpc.host_node"]:
+    sys.exit(import_module("gossip_grpc.host_node.__main__").main())

@@ -1,3 +1,3 @@
 """Declares the host table's node to PyInstaller."""  # noqa: N999  PyInstaller chooses the name
 
-hiddenimports = ["gossip_grpc.limiter.host_node.__main__"]
+hiddenimports = ["gossip_grpc.host_node.__main__"]

@@ -12,9 +12,9 @@ import threading
 from contextlib import suppress
 
 from gossip_grpc.errors import ConfigError, GossipError
+from gossip_grpc.host_node.node import HostNode
 from gossip_grpc.limiter.host.node_process import FAILURE_LOGGER, SWEEP_LOGGER
 from gossip_grpc.limiter.host.table import HitTable
-from gossip_grpc.limiter.host_node.node import HostNode
 from gossip_grpc.platforms.children import unblock_pipe
 
 _STDIN, _STDOUT = 0, 1

@@ -15,8 +15,8 @@ from gossip_grpc.core.model.records import Dot, Origin
 from gossip_grpc.core.replica.session import Session
 from gossip_grpc.embedding.node import Node
 from gossip_grpc.errors import GossipError, ProtocolError
+from gossip_grpc.host_node.replication import TableReplicator
 from gossip_grpc.limiter.host.other_hosts import find_other_host
-from gossip_grpc.limiter.host_node.replication import TableReplicator
 from gossip_grpc.limiter.outage import limiter_log
 
 BATCH_QUERY = "gossip-grpc/host-table/send-batch"
