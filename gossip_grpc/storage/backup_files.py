@@ -15,6 +15,7 @@ from typing import IO
 
 from gossip_grpc.errors import ConfigError
 from gossip_grpc.storage import files, schema
+from gossip_grpc.storage.checkpoints import has_log_marker
 from gossip_grpc.storage.schema import Head
 
 _GZIP_MAGIC = b"\x1f\x8b"
@@ -30,6 +31,8 @@ _JOURNAL_MODE_BYTE, _APPLICATION_ID_BYTES = slice(18, 19), slice(68, 72)
 _SCHEMA_VERSION_BYTES = slice(40, 44)
 COPIED_SCHEMA_VERSION = 1
 """SQLite's count of schema changes in a new file from `sqlite3 .backup`, which otherwise looks like a bare state.db."""
+
+_LOG_MAGIC, _LOG_HEADER_BYTES = b"\x37\x7f\x06", 32
 
 _COPY_BYTES = 1 << 20
 
@@ -60,17 +63,19 @@ def check_log(database: Path, label: str, head: Head, *, allow_missing: bool) ->
     """
     with database.open("rb") as file:
         header = file.read(_HEADER_BYTES)
-    if header[_JOURNAL_MODE_BYTE] != b"\x02" or files.wal_path(database).exists():
+    if header[_JOURNAL_MODE_BYTE] != b"\x02" or _has_frames(files.wal_path(database)):
         return ""
-    is_complete_copy = int.from_bytes(header[_SCHEMA_VERSION_BYTES]) == COPIED_SCHEMA_VERSION
+    with contextlib.closing(files.connect_to_read(database)) as connection:
+        is_complete_copy = has_log_marker(connection)
+    is_complete_copy |= int.from_bytes(header[_SCHEMA_VERSION_BYTES]) == COPIED_SCHEMA_VERSION
     # A node's first commit reserves sequences, so without any the database has not even that commit.
     if not (is_complete_copy or (head.closed and head.sequence_reserve)):
         if allow_missing:
             return f"{label} lacks the writes that were in its log"
         raise ConfigError(
             f"FILE: {label} is the {files.DATABASE} of a node that was running or killed, and its latest writes are in "
-            f"{files.DATABASE}-wal. Copy both files into one directory, and pass the path of {files.DATABASE}. If "
-            "the log is lost, add --without-log"
+            f"{files.DATABASE}-wal, which is missing or empty. Copy both files into one directory, and pass the path "
+            f"of {files.DATABASE}. If the log is lost, add --without-log"
         )
     if files.wal_path(database).with_name(files.LOCK).exists() and label == str(database):
         return ""  # still in its data directory, where SQLite has removed the log
@@ -79,6 +84,15 @@ def check_log(database: Path, label: str, head: Head, *, allow_missing: bool) ->
         f"{label} is a node's {files.DATABASE} without a log. If its directory has a {files.DATABASE}-wal, the latest "
         "writes are missing; start again with both files"
     )
+
+
+def _has_frames(log: Path) -> bool:
+    """Whether a log has any contents. A program that merely looks at a database can leave an empty one."""
+    if not log.is_file():
+        return False
+    with log.open("rb") as file:
+        start = file.read(_LOG_HEADER_BYTES + _MIN_PAGE_BYTES)
+    return start.startswith(_LOG_MAGIC) and len(start) == _LOG_HEADER_BYTES + _MIN_PAGE_BYTES
 
 
 def mark_in_use(connection: sqlite3.Connection) -> None:

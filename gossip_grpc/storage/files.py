@@ -36,8 +36,6 @@ _LOCK_OWNER = re.compile(rb"pid [0-9]+\n")
 
 _MAGIC = b"SQLite format 3\x00"
 _HEADER_BYTES = 100
-_WAL_SIZE_LIMIT = 64 << 20
-"""The size in bytes to which the write-ahead log is truncated after a checkpoint."""
 
 PAGE_BYTES = 1024
 """SQLite's page size. A commit writes at least one page of each table, so the default of 4096 wears the disk more.
@@ -46,9 +44,6 @@ Pages of 2 KiB would store a value of 200 bytes in 300 bytes, but a single put o
 more. A table with row IDs and pages of 512 bytes would store it in 540 bytes, but imports and batches of values up to
 100 bytes would write 8 to 32 % more.
 """
-
-_CHECKPOINT_BYTES = 4 << 20
-"""The size of the write-ahead log that triggers a checkpoint."""
 
 _MAX_REWRITTEN_BYTES = 256 << 20
 """The largest database whose page size is changed at startup. A larger one would delay the start too long."""
@@ -86,6 +81,7 @@ class Directory:
         self.path = Path(path)
         self.database = self.path / DATABASE
         self.log = wal_path(self.database)
+        self.log_bytes = 0  # as of the last `verify_files`
         self._lock = LockDescriptor()
         self._inodes: dict[Path, tuple[int, int]] = {}
 
@@ -198,6 +194,7 @@ class Directory:
                     "node's data with `gossip-grpc backup` before you restart it"
                 )
             total += found.st_size
+            self.log_bytes = found.st_size  # the log comes last
         if is_mounted_read_only(self.database):
             raise PermissionError(f"{self.path} is mounted read-only; mount it writable")
         return total
@@ -305,8 +302,6 @@ def connect(path: Path) -> sqlite3.Connection:
         connection.execute("PRAGMA fullfsync = ON")  # flushes the drive's cache on macOS, and has no effect elsewhere
         # A statement with many rows has a journal of its own, and a container may have no directory for that file.
         connection.execute("PRAGMA temp_store = MEMORY")
-        connection.execute(f"PRAGMA journal_size_limit = {_WAL_SIZE_LIMIT}")
-        connection.execute(f"PRAGMA wal_autocheckpoint = {_CHECKPOINT_BYTES // _page_size(connection)}")
     return connection
 
 
