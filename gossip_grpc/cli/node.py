@@ -201,6 +201,7 @@ def check(settings: SharedOptions, /, file: str | None, **flags: object) -> None
         asyncio.run(check_files(loaded.config))
         if loaded.config.data_dir:
             check_directory(Path(loaded.config.data_dir), loaded.config.cluster, loaded.config.node_id)
+            _check_retirement(loaded.config.data_dir, stays_retired=loaded.config.stay_retired == "on")
     except ConfigError as error:
         fail(*str(error).splitlines(), code=EXIT_USAGE)
     if settings.json:
@@ -262,3 +263,14 @@ def _format_value(value: object) -> str:
     if isinstance(value, Mapping):
         return ",".join(f"{name}={text}" for name, text in value.items())
     return ",".join(value) if isinstance(value, tuple) else str(value)
+
+
+def _check_retirement(data_dir: str, *, stays_retired: bool) -> None:
+    from gossip_grpc.storage.retirement import reject_retired  # noqa: PLC0415 - for `config check` only
+
+    try:
+        reject_retired(data_dir)
+    except ConfigError as error:
+        if stays_retired:
+            raise
+        warn(str(error))  # the systemd unit turns the setting on, which this command cannot see

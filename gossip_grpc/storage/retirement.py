@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import os
 from pathlib import Path
 
 from gossip_grpc.errors import ConfigError
@@ -24,17 +25,20 @@ def check_retirement(data_dir: str, node_id: str, *, stays_retired: bool) -> Non
     Raises:
         ConfigError: the node is retired, and is to stay so.
     """
-    marker = Path(data_dir, RETIRED_MARKER)
-    try:
-        if not marker.is_file():
-            return
-        if not stays_retired:
-            marker.unlink()
-    except OSError:
-        return  # opening the directory reports the cause
     if stays_retired:
-        raise ConfigError(
-            f"this node was retired with `gossip-grpc leave --wait`, and stay_retired is on; remove the node from its "
-            f"supervisor, or delete {marker} to let it rejoin"
-        )
+        reject_retired(data_dir)
+        return
+    try:
+        Path(data_dir, RETIRED_MARKER).unlink()
+    except OSError:
+        return  # there is no marker, or opening the directory reports the cause
     get_logger(node_id=node_id).warning("a retired node is rejoining; retire it again before you delete its disk")
+
+
+def reject_retired(data_dir: str) -> None:
+    """Raise ConfigError if a directory belongs to a retired node. Read-only."""
+    if os.path.isfile(marker := Path(data_dir, RETIRED_MARKER)):  # noqa: PTH113  Path raises without a permission
+        raise ConfigError(
+            f"this node was retired with `gossip-grpc leave --wait`, and does not start if stay_retired is on; remove "
+            f"the node from its supervisor, or delete {marker} to let it rejoin"
+        )
