@@ -265,7 +265,7 @@ class JsonCalls:
             _check_encoding(exchange.headers, form)
             self._methods.admit(method, caller)
             if _is_write(method.name):
-                _check_unconditional(exchange)
+                _check_unconditional(exchange, method.name)
         except ProtocolError as error:
             await self.reject(exchange, error, is_counted=True)
             return
@@ -532,8 +532,10 @@ def _is_write(method: str) -> bool:
     return bool(descriptor.GetOptions().Extensions[common_pb2.rule].retry != common_pb2.RETRY_READ_ONLY)
 
 
-def _check_unconditional(exchange: HttpExchange) -> None:
-    """Reject a write whose headers or query ask for a condition, which it would otherwise ignore."""
+def _check_unconditional(exchange: HttpExchange, method: str) -> None:
+    """Reject a write of keys whose headers or query ask for a condition, which it would otherwise ignore."""
+    if not method.startswith("/gossip.v1.KeyValueService/"):
+        return  # a proxy that counts or limits a browser's request passes on its headers and its query
     for name in ("if-match", "if-none-match"):
         if exchange.headers.get(name):
             raise LocalError(f"the header {name} {UNSUPPORTED_CONDITION}")
