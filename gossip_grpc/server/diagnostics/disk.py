@@ -86,13 +86,28 @@ class DiskMonitor:
         """Whether load balancers should avoid this node, because a substitute can store the writes that it cannot."""
         return bool(self._writable_peers and self.problem)
 
+    @property
+    def should_drain_grpc(self) -> bool:
+        """Like `should_drain`, for the client port. A substitute for the HTTP port is of no use to local clients."""
+        return self.should_drain and self._has_remote_clients()
+
+    def _has_remote_clients(self) -> bool:
+        own = self._driver.engine.view.membership.own_member()
+        return own is not None and bool(own.client_address)
+
+    def _has_other_node(self, caller: Caller) -> bool:
+        if self._has_remote_clients():
+            return True
+        kind, _, address = caller.peer().partition(":")
+        return kind == "http" and bool(address) and not addresses.parse(address).is_loopback
+
     def check_write(self, caller: Caller | None, *, waits_for_disk: bool) -> None:
         """Reject a client's write if the disk has been hanging for longer than the client would wait.
 
         Raises:
             LocalError: the client should use another node. An embedding application has none, and is never rejected.
         """
-        if caller is None or not (self._writable_peers and self._is_overdue()):
+        if caller is None or not (self._writable_peers and self._is_overdue() and self._has_other_node(caller)):
             return
         patience = caller.time_remaining() if waits_for_disk else None
         if self._stalled_seconds >= (DEFAULT_WRITE_PATIENCE if patience is None else patience):

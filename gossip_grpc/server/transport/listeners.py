@@ -246,7 +246,7 @@ class Servers:
         self._node.heartbeats.send_state()
 
     def _update_client_health(self) -> None:
-        self.standard_services[1].health.set_serving(serving=not self._node.disk.should_drain)
+        self.standard_services[1].health.set_serving(serving=not self._node.disk.should_drain_grpc)
 
     def end_serving(self) -> None:
         """Report NOT_SERVING on both listeners, because the node is stopping."""
