@@ -10,8 +10,9 @@ import datetime
 import os
 import re
 import time
+from collections.abc import Callable, Sequence
 from dataclasses import dataclass
-from typing import TYPE_CHECKING, Generic, Protocol, TypeVar
+from typing import TYPE_CHECKING, Any, Generic, Protocol, TypeVar
 
 from gossip_grpc.common import input_files
 from gossip_grpc.errors import ConfigError
@@ -196,12 +197,16 @@ def check_token(token: str, where: str) -> str:
 class ReloadingValue(Generic[T]):
     """The value that a loader has read from its files. `refresh` reloads it after a change.
 
+    Attributes:
+        checks: each receives a new value before it becomes current, and may reject it with a ConfigError.
+
     Raises:
         ConfigError: the files are unusable.
     """
 
     def __init__(self, source: Loader[T]) -> None:
         self.source = source
+        self.checks: list[Callable[[T], object]] = []
         self._state = _file_states(source)
         self._loaded = time.time()
         self.current = source.load()
@@ -217,12 +222,50 @@ class ReloadingValue(Generic[T]):
         Raises:
             ConfigError: the new files are unusable. The old value stays, and the next call tries again.
         """
+        if (adopt := self.prepare_reload()) is not None:
+            adopt()
+        return adopt is not None
+
+    def prepare_reload(self) -> Callable[[], None] | None:
+        """Like `refresh`, but return the function that makes the new value current; None if there is no new value."""
         state, now, lifetime = _file_states(self.source), time.time(), self.source.renew_after
         if state == self._state and -lifetime * CLOCK_SETBACK_SHARE < now - self._loaded < lifetime:
-            return False
-        self.current = self.source.load()
-        self._state, self._loaded = state, now
-        return True
+            return None
+        value = self.source.load()
+        for check in self.checks:
+            check(value)
+
+        def adopt() -> None:
+            self.current, self._state, self._loaded = value, state, now
+
+        return adopt
+
+    def list_changed_files(self) -> set[str]:
+        """Return the files that have changed since the current value was loaded."""
+        states = zip(self.source.files, self._state, _file_states(self.source), strict=True)
+        return {path for path, loaded, found in states if loaded != found}
+
+
+def reload_together(
+    values: Sequence[ReloadingValue[Any]],
+) -> tuple[list[ReloadingValue[Any]], dict[ReloadingValue[Any], str]]:
+    """Refresh several values, so that a changed file applies to all of its users or to none.
+
+    Returns the values that were reloaded, and the errors of those that have rejected their files.
+    """
+    prepared, errors = {}, {}
+    for value in values:
+        try:
+            if adopt := value.prepare_reload():
+                prepared[value] = adopt
+        except ConfigError as error:
+            errors[value] = str(error)
+    # This includes a file that has changed after one of its users was checked.
+    unready = {path for value in values if value not in prepared for path in value.list_changed_files()}
+    reloaded = [value for value in prepared if unready.isdisjoint(value.list_changed_files())]
+    for value in reloaded:
+        prepared[value]()
+    return reloaded, errors
 
 
 ReloadingCredentials = ReloadingValue[Credentials]
@@ -302,6 +345,7 @@ def _as_pem(certificates: list[x509.Certificate]) -> bytes:
 
 def _read_private_key(files: CertificateFiles, certificate: x509.Certificate) -> bytes:
     """Read the private key, check that it matches the certificate, and return it as PEM."""
+    from cryptography.exceptions import UnsupportedAlgorithm  # noqa: PLC0415  it takes time to import
     from cryptography.hazmat.primitives.serialization import (  # noqa: PLC0415  it takes time to import
         Encoding,
         NoEncryption,
@@ -313,6 +357,8 @@ def _read_private_key(files: CertificateFiles, certificate: x509.Certificate) ->
     text = _read_secret(files.key)
     try:
         key = load_pem_private_key(text.encode(), password=None)
+    except UnsupportedAlgorithm:
+        raise ConfigError(f"{files.key}: has an unsupported type of key; use RSA, P-256 or P-384") from None
     except (ValueError, TypeError):
         raise ConfigError(f"{files.key}: contains no unencrypted private key; expected a PEM file in UTF-8") from None
     form = Encoding.DER, PublicFormat.SubjectPublicKeyInfo

@@ -5,6 +5,7 @@ from __future__ import annotations
 import asyncio
 from collections.abc import Callable, MutableMapping
 from datetime import UTC, datetime
+from functools import partial
 from typing import Any
 
 from gossip_grpc.config import Config, addresses
@@ -12,7 +13,7 @@ from gossip_grpc.errors import ConfigError
 from gossip_grpc.runtime.logs import get_logger
 from gossip_grpc.security import CertificateFiles, ClusterKeyFile, ReloadingCredentials, ReloadingValue, Source
 from gossip_grpc.security.access import AccessFile
-from gossip_grpc.security.sources import expires_soon
+from gossip_grpc.security.sources import Credentials, expires_soon, reload_together
 
 CREDENTIALS_POLL_INTERVAL = 5.0
 """Seconds between checks for a changed cluster key, certificate or access file."""
@@ -44,6 +45,13 @@ class Certificates:
         self.clients_have_certificates = bool(config.client_tls_ca if config.client_tls_cert else not self.access)
         """Whether clients must present a certificate."""
         self._log = get_logger(node_id=config.node_id)
+        self._http_tls = {"http": config.http_tls} if config.http_listen else {}
+        self.reload_errors: dict[str, str] = {}
+        """Why new keys or certificates were rejected, by their files. These errors quote no secret."""
+        peer_names = config.peer_tls_name, f"{config.node_id}.{config.peer_tls_name}"
+        for watched, names in (self.peers, peer_names), (self.clients, ()):
+            if watched is not None and isinstance(watched.source, CertificateFiles):
+                watched.checks.append(partial(_check_renewal, watched, names))
 
     async def watch_files(self, on_renewed: Callable[[], None], rejected: MutableMapping[str, str]) -> None:
         """Reload changed files forever. If a new file is unusable, log the reason and keep the old contents.
@@ -56,20 +64,19 @@ class Certificates:
         followed: list[ReloadingValue[Any]] = [each for each in (self.peers, self.clients, self.access) if each]
         while True:
             await asyncio.sleep(CREDENTIALS_POLL_INTERVAL)
-            reloaded = set()  # peers and clients may share files
+            reloaded, errors = await asyncio.to_thread(reload_together, followed)
+            for files in dict.fromkeys(map(_name_files, reloaded)):  # peers and clients may share files
+                self._log.info("reloaded security files", files=files)
+            if self.peers in reloaded:
+                on_renewed()
+            failures = {_name_files(watched): error for watched, error in errors.items()}
+            self.reload_errors = {_name_files(each): errors[each] for each in errors if each is not self.access}
             for watched in followed:
-                files, problem = ", ".join(watched.source.files), ""
-                try:
-                    if await asyncio.to_thread(watched.refresh):
-                        if files not in reloaded:
-                            self._log.info("reloaded security files", files=files)
-                        reloaded.add(files)
-                        if watched is self.peers:
-                            on_renewed()
-                    rejected.pop(files, None)
-                except ConfigError as error:
-                    rejected[files] = str(error)
-                    problem = f"{error}; the node keeps the previous files"
+                files, problem = _name_files(watched), ""
+                rejected.pop(files, None)
+                if files in failures:
+                    rejected[files] = failures[files]
+                    problem = f"{failures[files]}; the node keeps the previous files"
                 if not problem and watched is not self.access and expires_soon(watched):
                     problem = _expiry_message(watched.current.expires)
                 if problem and problems.get(files) != problem:
@@ -86,6 +93,11 @@ class Certificates:
         ends = {listener: watched.current.expires for listener, watched in credentials.items() if watched is not None}
         return {listener: end.timestamp() for listener, end in ends.items() if end is not None}
 
+    def list_tls_modes(self) -> dict[str, str]:
+        """Return the TLS of each listener, for the node's status."""
+        clients = "off" if self.clients is None else "mutual" if self.clients_have_certificates else "on"
+        return {"peer": "mutual" if self.peers else "off", "client": clients, **self._http_tls}
+
     def describe_security(self) -> str:
         """Describe how the listeners are secured, for the log."""
         plain = [] if self.peers else ["peers"]
@@ -93,6 +105,19 @@ class Certificates:
         text = f"none for {' and '.join(plain)}: any caller is accepted" if plain else "TLS"
         text += "; the socket's permissions for clients" if self._socket else ""
         return f"{text}; permissions from {self.access.source.files[0]}" if self.access else text
+
+
+def _check_renewal(watched: ReloadingCredentials, peer_names: tuple[str, ...], renewed: Credentials) -> None:
+    """Reject new flaws only, because this node's callers evidently accept those of the current certificate."""
+    from gossip_grpc.security.suitability import list_flaws  # noqa: PLC0415  cryptography takes time to import
+
+    known = set(list_flaws(watched.current, peer_names))
+    if flaws := [flaw for flaw in list_flaws(renewed, peer_names) if flaw not in known]:
+        raise ConfigError(f"the certificate {', and '.join(flaws)}")
+
+
+def _name_files(watched: ReloadingValue[Any]) -> str:
+    return ", ".join(watched.source.files)
 
 
 def _expiry_message(at: datetime | None) -> str:
