@@ -226,6 +226,7 @@ def _format_status(status: Status) -> dict[str, str]:
         "uptime": show.format_duration(status.uptime_seconds),
         "peer address": status.peer_address,
         "client address": status.client_address,
+        **({"TLS": _format_tls(status)} if status.tls else {}),
         "certificate": _format_expiry(status.certificate_expires_at),
         "fingerprint": status.fingerprint,
         "records": f"{status.records:,}, and {format_count(status.tombstones, 'tombstone')}",
@@ -277,13 +278,17 @@ def _summarize_status(status: Status) -> dict[str, str]:
         "zones": reached + f"; not {unreached}" * bool(unreached) if status.zones else "",
         "copies": unconfirmed,
         "data": data,
+        "fingerprint": status.fingerprint,
         "storage": disk + f"; the process uses {format_size(status.resident_bytes)}" * bool(status.resident_bytes),
+        "TLS": _format_tls(status) if status.certificate_expires_at else "",
     }
     return {name: text for name, text in facts.items() if text}
 
 
 def _summarize_clients(client: Client, status: Status) -> str:
-    place = f"at {status.client_address}, {'without' if status.certificate_expires_at is None else 'with'} TLS"
+    # An older node reports only whether any of its listeners has a certificate.
+    mode = status.tls.get("client", "off" if status.certificate_expires_at is None else "")
+    place = f"at {status.client_address}" + {"": "", "off": ", without TLS"}.get(mode, ", with TLS")
     try:
         found = client.clients()
     except GossipError:  # the list needs the admin role
@@ -291,6 +296,10 @@ def _summarize_clients(client: Client, status: Status) -> str:
     rate = sum(each.calls_per_second for each in found.clients)
     streams = format_count(sum(each.streams for each in found.clients), "stream")
     return f"{len(found.clients) + found.omitted:,} {place}; {rate:,.0f} calls/s, {streams}"
+
+
+def _format_tls(status: Status) -> str:
+    return ", ".join(f"{listener} port: {mode}" for listener, mode in status.tls.items())
 
 
 def _format_voters(status: Status) -> str:

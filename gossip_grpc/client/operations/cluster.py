@@ -355,6 +355,7 @@ def _read_status(response: cluster_pb2.ClusterServiceGetStatusResponse) -> Statu
         usage={use.data_type: DataUsage(use.records, use.memory_bytes) for use in response.usage},
         memory=dict(sorted(response.memory.items())),
         resident_bytes=response.resident_bytes,
+        tls=dict(sorted(response.tls.items())),
         oldest_protocol=response.oldest_protocol or 5,
         orders_by_time=response.orders_by_time,
         voters=tuple(response.voters),

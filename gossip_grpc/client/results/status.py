@@ -239,3 +239,5 @@ class Status:
     """The member of the node's site that checks the conditions of writes. Empty from nodes up to 0.7.0."""
     has_strict_conditions: bool = False
     """Whether all members of the node's site have the setting `strict_conditions`."""
+    tls: dict[str, str] = field(default_factory=dict)
+    """For `peer`, `client` and `http`: `off`, `on`, `mutual` or `except-loopback`. Empty from nodes up to 0.9.0."""

@@ -6,6 +6,7 @@ from collections.abc import Iterable
 from typing import NamedTuple
 
 from gossip_grpc.core.crdt.leases import lease_of
+from gossip_grpc.core.model.limits import MAX_TTL
 from gossip_grpc.core.model.records import Dot, Kind, Record
 from gossip_grpc.core.replica.store import Store
 from gossip_grpc.core.writing.writes import PutEntry, Writes
@@ -18,12 +19,14 @@ class Change(NamedTuple):
     Attributes:
         conditions: each key with the ID of the write that it must have, or with None if it must be absent.
         keeps_expiry: the keys of the puts that keep the key's expiry time.
+        expiry_times: the keys of the puts that expire at a given time, each with its Unix milliseconds.
     """
 
     conditions: list[tuple[str, Dot | None]]
     puts: list[PutEntry]
     deletes: list[str]
     keeps_expiry: frozenset[str] = frozenset()
+    expiry_times: tuple[tuple[str, int], ...] = ()
 
     @property
     def read_keys(self) -> list[str]:
@@ -73,6 +76,8 @@ def write_change(store: Store, writes: Writes, change: Change, now: float) -> li
         LocalError: the write is rejected, and nothing was changed.
     """
     puts = [_keep_expiry(store, put, now) if put.key in change.keeps_expiry else put for put in change.puts]
+    ttls = {key: max(at - store.unix_milliseconds(now), 1) for key, at in change.expiry_times}
+    puts = [put._replace(ttl=min(ttls[put.key], MAX_TTL)) if put.key in ttls else put for put in puts]
     return writes.apply_batch(puts, change.deletes, now)
 
 

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from collections.abc import Iterator
 from typing import TypeAlias
 
 from gossip_grpc.core.conditions.changes import Change, Conflict, find_last_writes
@@ -29,7 +30,7 @@ def decode_change(request: Request, limits: Limits) -> Change:
     if (count := len(request.conditions)) > MAX_ATOMIC_KEYS:
         raise LocalError(f"conditions has {count} items; at most {MAX_ATOMIC_KEYS} are allowed", field="conditions")
     keeps_expiry = frozenset(put.key for put in request.puts if put.keep_expiry and not put.HasField("ttl"))
-    change = Change([], [], list(request.deletes), keeps_expiry)
+    change = Change([], [], list(request.deletes), keeps_expiry, tuple(_decode_expiry_times(request)))
     for index, condition in enumerate(request.conditions):
         path = f"conditions[{index}]"
         limits.check_key(condition.key, f"{path}.key", held=not condition.key.startswith(RESERVED_PREFIX))
@@ -55,6 +56,15 @@ def decode_change(request: Request, limits: Limits) -> Change:
             field="puts",
         )
     return change
+
+
+def _decode_expiry_times(request: Request) -> Iterator[tuple[str, int]]:
+    for index, put in enumerate(request.puts):
+        if put.HasField("expire_time"):
+            if not put.HasField("ttl"):
+                path = f"puts[{index}].ttl"
+                raise LocalError(f"{path} is missing; give it with expire_time, which older nodes ignore", field=path)
+            yield put.key, put.expire_time.seconds * 1000 + put.expire_time.nanos // 10**6
 
 
 def _check_distinct(paths: dict[str, str], key: str, path: str) -> None:

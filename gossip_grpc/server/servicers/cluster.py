@@ -119,6 +119,7 @@ class ClusterServicer(cluster_pb2_grpc.ClusterServiceServicer):
             ],
             memory=node.memory.by_part(),
             resident_bytes=resident_bytes(),
+            tls=node.certificates.list_tls_modes(),
             oldest_protocol=node.driver.protocol.supported_versions.oldest,
             storage=self._storage_status(),
             origins=len(store.coverage.origins()),

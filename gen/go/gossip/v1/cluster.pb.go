@@ -1292,8 +1292,11 @@ type ClusterServiceGetStatusResponse struct {
 	DecidingMember string `protobuf:"bytes,82,opt,name=deciding_member,json=decidingMember,proto3" json:"deciding_member,omitempty"`
 	// Whether a majority confirms the conditional writes of this node's site: all its members have `strict_conditions`.
 	HasStrictConditions bool `protobuf:"varint,83,opt,name=has_strict_conditions,json=hasStrictConditions,proto3" json:"has_strict_conditions,omitempty"`
-	unknownFields       protoimpl.UnknownFields
-	sizeCache           protoimpl.SizeCache
+	// The TLS of the listeners `peer`, `client` and, if the node has one, `http`: `off`, `on`, `mutual` (callers need a
+	// certificate) or `except-loopback`. Empty from nodes up to 0.9.0.
+	Tls           map[string]string `protobuf:"bytes,100,rep,name=tls,proto3" json:"tls,omitempty" protobuf_key:"bytes,1,opt,name=key" protobuf_val:"bytes,2,opt,name=value"`
+	unknownFields protoimpl.UnknownFields
+	sizeCache     protoimpl.SizeCache
 }
 
 func (x *ClusterServiceGetStatusResponse) Reset() {
@@ -1632,6 +1635,13 @@ func (x *ClusterServiceGetStatusResponse) GetHasStrictConditions() bool {
 		return x.HasStrictConditions
 	}
 	return false
+}
+
+func (x *ClusterServiceGetStatusResponse) GetTls() map[string]string {
+	if x != nil {
+		return x.Tls
+	}
+	return nil
 }
 
 // Writes that would be lost with a node or a site. Confirmations lag by a few seconds, so a busy node always has some.
@@ -3841,7 +3851,7 @@ const file_gossip_v1_cluster_proto_rawDesc = "" +
 	"\x06origin\x18\x01 \x01(\v2\x11.gossip.v1.OriginR\x06origin\x12\x1a\n" +
 	"\bsequence\x18\x02 \x01(\x04R\bsequence\x12.\n" +
 	"\x05above\x18\x03 \x03(\v2\x18.gossip.v1.SequenceRangeR\x05above\" \n" +
-	"\x1eClusterServiceGetStatusRequest\"\x8b\x0f\n" +
+	"\x1eClusterServiceGetStatusRequest\"\x8a\x10\n" +
 	"\x1fClusterServiceGetStatusResponse\x12\x17\n" +
 	"\anode_id\x18\x01 \x01(\tR\x06nodeId\x12\x1e\n" +
 	"\n" +
@@ -3893,10 +3903,14 @@ const file_gossip_v1_cluster_proto_rawDesc = "" +
 	"\fonly_at_site\x18Q \x01(\v2\x1c.gossip.v1.UnconfirmedWritesR\n" +
 	"onlyAtSite\x12'\n" +
 	"\x0fdeciding_member\x18R \x01(\tR\x0edecidingMember\x122\n" +
-	"\x15has_strict_conditions\x18S \x01(\bR\x13hasStrictConditions\x1a9\n" +
+	"\x15has_strict_conditions\x18S \x01(\bR\x13hasStrictConditions\x12E\n" +
+	"\x03tls\x18d \x03(\v23.gossip.v1.ClusterServiceGetStatusResponse.TlsEntryR\x03tls\x1a9\n" +
 	"\vMemoryEntry\x12\x10\n" +
 	"\x03key\x18\x01 \x01(\tR\x03key\x12\x14\n" +
-	"\x05value\x18\x02 \x01(\x04R\x05value:\x028\x01B\x13\n" +
+	"\x05value\x18\x02 \x01(\x04R\x05value:\x028\x01\x1a6\n" +
+	"\bTlsEntry\x12\x10\n" +
+	"\x03key\x18\x01 \x01(\tR\x03key\x12\x14\n" +
+	"\x05value\x18\x02 \x01(\tR\x05value:\x028\x01B\x13\n" +
 	"\x11_majority_problem\"V\n" +
 	"\x11UnconfirmedWrites\x12\x14\n" +
 	"\x05count\x18\x01 \x01(\x04R\x05count\x12+\n" +
@@ -4111,7 +4125,7 @@ func file_gossip_v1_cluster_proto_rawDescGZIP() []byte {
 }
 
 var file_gossip_v1_cluster_proto_enumTypes = make([]protoimpl.EnumInfo, 3)
-var file_gossip_v1_cluster_proto_msgTypes = make([]protoimpl.MessageInfo, 50)
+var file_gossip_v1_cluster_proto_msgTypes = make([]protoimpl.MessageInfo, 51)
 var file_gossip_v1_cluster_proto_goTypes = []any{
 	(MemberStatus)(0),                                // 0: gossip.v1.MemberStatus
 	(MonitorPhase)(0),                                // 1: gossip.v1.MonitorPhase
@@ -4164,110 +4178,112 @@ var file_gossip_v1_cluster_proto_goTypes = []any{
 	nil,                                              // 48: gossip.v1.Member.TagsEntry
 	nil,                                              // 49: gossip.v1.GossipCounters.RepairsEntry
 	nil,                                              // 50: gossip.v1.ClusterServiceGetStatusResponse.MemoryEntry
-	nil,                                              // 51: gossip.v1.ClusterServiceListMembersRequest.TagsEntry
-	nil,                                              // 52: gossip.v1.ClusterServiceSetTagsRequest.TagsEntry
-	(*durationpb.Duration)(nil),                      // 53: google.protobuf.Duration
-	(*timestamppb.Timestamp)(nil),                    // 54: google.protobuf.Timestamp
-	(Durability)(0),                                  // 55: gossip.v1.Durability
-	(*Origin)(nil),                                   // 56: gossip.v1.Origin
-	(*SequenceRange)(nil),                            // 57: gossip.v1.SequenceRange
-	(*SyncState)(nil),                                // 58: gossip.v1.SyncState
-	(*Session)(nil),                                  // 59: gossip.v1.Session
-	(SyncStatus)(0),                                  // 60: gossip.v1.SyncStatus
+	nil,                                              // 51: gossip.v1.ClusterServiceGetStatusResponse.TlsEntry
+	nil,                                              // 52: gossip.v1.ClusterServiceListMembersRequest.TagsEntry
+	nil,                                              // 53: gossip.v1.ClusterServiceSetTagsRequest.TagsEntry
+	(*durationpb.Duration)(nil),                      // 54: google.protobuf.Duration
+	(*timestamppb.Timestamp)(nil),                    // 55: google.protobuf.Timestamp
+	(Durability)(0),                                  // 56: gossip.v1.Durability
+	(*Origin)(nil),                                   // 57: gossip.v1.Origin
+	(*SequenceRange)(nil),                            // 58: gossip.v1.SequenceRange
+	(*SyncState)(nil),                                // 59: gossip.v1.SyncState
+	(*Session)(nil),                                  // 60: gossip.v1.Session
+	(SyncStatus)(0),                                  // 61: gossip.v1.SyncStatus
 }
 var file_gossip_v1_cluster_proto_depIdxs = []int32{
 	48, // 0: gossip.v1.Member.tags:type_name -> gossip.v1.Member.TagsEntry
 	0,  // 1: gossip.v1.Member.status:type_name -> gossip.v1.MemberStatus
-	53, // 2: gossip.v1.Member.status_age:type_name -> google.protobuf.Duration
-	53, // 3: gossip.v1.MonitorView.heartbeat_interval:type_name -> google.protobuf.Duration
-	53, // 4: gossip.v1.MonitorView.heartbeat_deviation:type_name -> google.protobuf.Duration
-	53, // 5: gossip.v1.MonitorView.heartbeat_age:type_name -> google.protobuf.Duration
+	54, // 2: gossip.v1.Member.status_age:type_name -> google.protobuf.Duration
+	54, // 3: gossip.v1.MonitorView.heartbeat_interval:type_name -> google.protobuf.Duration
+	54, // 4: gossip.v1.MonitorView.heartbeat_deviation:type_name -> google.protobuf.Duration
+	54, // 5: gossip.v1.MonitorView.heartbeat_age:type_name -> google.protobuf.Duration
 	1,  // 6: gossip.v1.MonitorView.phase:type_name -> gossip.v1.MonitorPhase
 	4,  // 7: gossip.v1.Monitor.view:type_name -> gossip.v1.MonitorView
-	54, // 8: gossip.v1.MemberAccusation.accuse_time:type_name -> google.protobuf.Timestamp
-	53, // 9: gossip.v1.MemberAccusation.age:type_name -> google.protobuf.Duration
+	55, // 8: gossip.v1.MemberAccusation.accuse_time:type_name -> google.protobuf.Timestamp
+	54, // 9: gossip.v1.MemberAccusation.age:type_name -> google.protobuf.Duration
 	49, // 10: gossip.v1.GossipCounters.repairs:type_name -> gossip.v1.GossipCounters.RepairsEntry
-	55, // 11: gossip.v1.StorageStatus.default_durability:type_name -> gossip.v1.Durability
-	53, // 12: gossip.v1.WorkFailures.age:type_name -> google.protobuf.Duration
-	56, // 13: gossip.v1.OriginCoverage.origin:type_name -> gossip.v1.Origin
-	57, // 14: gossip.v1.OriginCoverage.above:type_name -> gossip.v1.SequenceRange
-	53, // 15: gossip.v1.ClusterServiceGetStatusResponse.uptime:type_name -> google.protobuf.Duration
+	56, // 11: gossip.v1.StorageStatus.default_durability:type_name -> gossip.v1.Durability
+	54, // 12: gossip.v1.WorkFailures.age:type_name -> google.protobuf.Duration
+	57, // 13: gossip.v1.OriginCoverage.origin:type_name -> gossip.v1.Origin
+	58, // 14: gossip.v1.OriginCoverage.above:type_name -> gossip.v1.SequenceRange
+	54, // 15: gossip.v1.ClusterServiceGetStatusResponse.uptime:type_name -> google.protobuf.Duration
 	11, // 16: gossip.v1.ClusterServiceGetStatusResponse.coverage:type_name -> gossip.v1.OriginCoverage
-	53, // 17: gossip.v1.ClusterServiceGetStatusResponse.last_round_age:type_name -> google.protobuf.Duration
+	54, // 17: gossip.v1.ClusterServiceGetStatusResponse.last_round_age:type_name -> google.protobuf.Duration
 	7,  // 18: gossip.v1.ClusterServiceGetStatusResponse.gossip:type_name -> gossip.v1.GossipCounters
 	8,  // 19: gossip.v1.ClusterServiceGetStatusResponse.limits:type_name -> gossip.v1.LimitUse
 	9,  // 20: gossip.v1.ClusterServiceGetStatusResponse.storage:type_name -> gossip.v1.StorageStatus
-	54, // 21: gossip.v1.ClusterServiceGetStatusResponse.certificate_expire_time:type_name -> google.protobuf.Timestamp
+	55, // 21: gossip.v1.ClusterServiceGetStatusResponse.certificate_expire_time:type_name -> google.protobuf.Timestamp
 	10, // 22: gossip.v1.ClusterServiceGetStatusResponse.failures:type_name -> gossip.v1.WorkFailures
-	58, // 23: gossip.v1.ClusterServiceGetStatusResponse.sync:type_name -> gossip.v1.SyncState
+	59, // 23: gossip.v1.ClusterServiceGetStatusResponse.sync:type_name -> gossip.v1.SyncState
 	16, // 24: gossip.v1.ClusterServiceGetStatusResponse.usage:type_name -> gossip.v1.DataUsage
 	50, // 25: gossip.v1.ClusterServiceGetStatusResponse.memory:type_name -> gossip.v1.ClusterServiceGetStatusResponse.MemoryEntry
 	15, // 26: gossip.v1.ClusterServiceGetStatusResponse.zones:type_name -> gossip.v1.ZoneStatus
 	14, // 27: gossip.v1.ClusterServiceGetStatusResponse.only_at_node:type_name -> gossip.v1.UnconfirmedWrites
 	14, // 28: gossip.v1.ClusterServiceGetStatusResponse.only_at_site:type_name -> gossip.v1.UnconfirmedWrites
-	53, // 29: gossip.v1.UnconfirmedWrites.age:type_name -> google.protobuf.Duration
-	53, // 30: gossip.v1.ZoneStatus.round_trip:type_name -> google.protobuf.Duration
-	0,  // 31: gossip.v1.ClusterServiceListMembersRequest.statuses:type_name -> gossip.v1.MemberStatus
-	51, // 32: gossip.v1.ClusterServiceListMembersRequest.tags:type_name -> gossip.v1.ClusterServiceListMembersRequest.TagsEntry
-	3,  // 33: gossip.v1.ClusterServiceListMembersResponse.members:type_name -> gossip.v1.Member
-	3,  // 34: gossip.v1.ClusterServiceExplainMemberResponse.member:type_name -> gossip.v1.Member
-	5,  // 35: gossip.v1.ClusterServiceExplainMemberResponse.monitors:type_name -> gossip.v1.Monitor
-	6,  // 36: gossip.v1.ClusterServiceExplainMemberResponse.accusations:type_name -> gossip.v1.MemberAccusation
-	2,  // 37: gossip.v1.ClusterServiceWatchMembersResponse.kind:type_name -> gossip.v1.MemberEventKind
-	3,  // 38: gossip.v1.ClusterServiceWatchMembersResponse.member:type_name -> gossip.v1.Member
-	54, // 39: gossip.v1.ClusterServiceWatchMembersResponse.observe_time:type_name -> google.protobuf.Timestamp
-	58, // 40: gossip.v1.ClusterServiceWatchMembersResponse.sync:type_name -> gossip.v1.SyncState
-	52, // 41: gossip.v1.ClusterServiceSetTagsRequest.tags:type_name -> gossip.v1.ClusterServiceSetTagsRequest.TagsEntry
-	53, // 42: gossip.v1.ClusterServicePingResponse.round_trip:type_name -> google.protobuf.Duration
-	53, // 43: gossip.v1.ClusterServicePingResponse.clock_ahead:type_name -> google.protobuf.Duration
-	55, // 44: gossip.v1.Copy.durability:type_name -> gossip.v1.Durability
-	53, // 45: gossip.v1.ClusterServiceLeaveAfterHandoverRequest.timeout:type_name -> google.protobuf.Duration
-	31, // 46: gossip.v1.ClusterServiceLeaveAfterHandoverResponse.copies:type_name -> gossip.v1.Copy
-	59, // 47: gossip.v1.ClusterServiceWaitForCopiesRequest.session:type_name -> gossip.v1.Session
-	55, // 48: gossip.v1.ClusterServiceWaitForCopiesRequest.durability:type_name -> gossip.v1.Durability
-	53, // 49: gossip.v1.ClusterServiceWaitForCopiesRequest.timeout:type_name -> google.protobuf.Duration
-	31, // 50: gossip.v1.ClusterServiceWaitForCopiesResponse.copies:type_name -> gossip.v1.Copy
-	42, // 51: gossip.v1.ClusterServiceJoinResponse.seeds:type_name -> gossip.v1.SeedContact
-	60, // 52: gossip.v1.ClusterServiceWatchNodeResponse.sync_status:type_name -> gossip.v1.SyncStatus
-	53, // 53: gossip.v1.ClusterServiceWatchNodeResponse.timeout:type_name -> google.protobuf.Duration
-	47, // 54: gossip.v1.ClusterServiceListClientsResponse.clients:type_name -> gossip.v1.ClientInfo
-	53, // 55: gossip.v1.ClientInfo.age:type_name -> google.protobuf.Duration
-	53, // 56: gossip.v1.ClientInfo.idle:type_name -> google.protobuf.Duration
-	12, // 57: gossip.v1.ClusterService.GetStatus:input_type -> gossip.v1.ClusterServiceGetStatusRequest
-	17, // 58: gossip.v1.ClusterService.ListMembers:input_type -> gossip.v1.ClusterServiceListMembersRequest
-	19, // 59: gossip.v1.ClusterService.ExplainMember:input_type -> gossip.v1.ClusterServiceExplainMemberRequest
-	21, // 60: gossip.v1.ClusterService.WatchMembers:input_type -> gossip.v1.ClusterServiceWatchMembersRequest
-	43, // 61: gossip.v1.ClusterService.WatchNode:input_type -> gossip.v1.ClusterServiceWatchNodeRequest
-	45, // 62: gossip.v1.ClusterService.ListClients:input_type -> gossip.v1.ClusterServiceListClientsRequest
-	23, // 63: gossip.v1.ClusterService.SetTags:input_type -> gossip.v1.ClusterServiceSetTagsRequest
-	25, // 64: gossip.v1.ClusterService.ForgetMember:input_type -> gossip.v1.ClusterServiceForgetMemberRequest
-	27, // 65: gossip.v1.ClusterService.Ping:input_type -> gossip.v1.ClusterServicePingRequest
-	40, // 66: gossip.v1.ClusterService.Join:input_type -> gossip.v1.ClusterServiceJoinRequest
-	29, // 67: gossip.v1.ClusterService.Leave:input_type -> gossip.v1.ClusterServiceLeaveRequest
-	32, // 68: gossip.v1.ClusterService.LeaveAfterHandover:input_type -> gossip.v1.ClusterServiceLeaveAfterHandoverRequest
-	34, // 69: gossip.v1.ClusterService.WaitForCopies:input_type -> gossip.v1.ClusterServiceWaitForCopiesRequest
-	36, // 70: gossip.v1.ClusterService.Backup:input_type -> gossip.v1.ClusterServiceBackupRequest
-	38, // 71: gossip.v1.ClusterService.Diagnose:input_type -> gossip.v1.ClusterServiceDiagnoseRequest
-	13, // 72: gossip.v1.ClusterService.GetStatus:output_type -> gossip.v1.ClusterServiceGetStatusResponse
-	18, // 73: gossip.v1.ClusterService.ListMembers:output_type -> gossip.v1.ClusterServiceListMembersResponse
-	20, // 74: gossip.v1.ClusterService.ExplainMember:output_type -> gossip.v1.ClusterServiceExplainMemberResponse
-	22, // 75: gossip.v1.ClusterService.WatchMembers:output_type -> gossip.v1.ClusterServiceWatchMembersResponse
-	44, // 76: gossip.v1.ClusterService.WatchNode:output_type -> gossip.v1.ClusterServiceWatchNodeResponse
-	46, // 77: gossip.v1.ClusterService.ListClients:output_type -> gossip.v1.ClusterServiceListClientsResponse
-	24, // 78: gossip.v1.ClusterService.SetTags:output_type -> gossip.v1.ClusterServiceSetTagsResponse
-	26, // 79: gossip.v1.ClusterService.ForgetMember:output_type -> gossip.v1.ClusterServiceForgetMemberResponse
-	28, // 80: gossip.v1.ClusterService.Ping:output_type -> gossip.v1.ClusterServicePingResponse
-	41, // 81: gossip.v1.ClusterService.Join:output_type -> gossip.v1.ClusterServiceJoinResponse
-	30, // 82: gossip.v1.ClusterService.Leave:output_type -> gossip.v1.ClusterServiceLeaveResponse
-	33, // 83: gossip.v1.ClusterService.LeaveAfterHandover:output_type -> gossip.v1.ClusterServiceLeaveAfterHandoverResponse
-	35, // 84: gossip.v1.ClusterService.WaitForCopies:output_type -> gossip.v1.ClusterServiceWaitForCopiesResponse
-	37, // 85: gossip.v1.ClusterService.Backup:output_type -> gossip.v1.ClusterServiceBackupResponse
-	39, // 86: gossip.v1.ClusterService.Diagnose:output_type -> gossip.v1.ClusterServiceDiagnoseResponse
-	72, // [72:87] is the sub-list for method output_type
-	57, // [57:72] is the sub-list for method input_type
-	57, // [57:57] is the sub-list for extension type_name
-	57, // [57:57] is the sub-list for extension extendee
-	0,  // [0:57] is the sub-list for field type_name
+	51, // 29: gossip.v1.ClusterServiceGetStatusResponse.tls:type_name -> gossip.v1.ClusterServiceGetStatusResponse.TlsEntry
+	54, // 30: gossip.v1.UnconfirmedWrites.age:type_name -> google.protobuf.Duration
+	54, // 31: gossip.v1.ZoneStatus.round_trip:type_name -> google.protobuf.Duration
+	0,  // 32: gossip.v1.ClusterServiceListMembersRequest.statuses:type_name -> gossip.v1.MemberStatus
+	52, // 33: gossip.v1.ClusterServiceListMembersRequest.tags:type_name -> gossip.v1.ClusterServiceListMembersRequest.TagsEntry
+	3,  // 34: gossip.v1.ClusterServiceListMembersResponse.members:type_name -> gossip.v1.Member
+	3,  // 35: gossip.v1.ClusterServiceExplainMemberResponse.member:type_name -> gossip.v1.Member
+	5,  // 36: gossip.v1.ClusterServiceExplainMemberResponse.monitors:type_name -> gossip.v1.Monitor
+	6,  // 37: gossip.v1.ClusterServiceExplainMemberResponse.accusations:type_name -> gossip.v1.MemberAccusation
+	2,  // 38: gossip.v1.ClusterServiceWatchMembersResponse.kind:type_name -> gossip.v1.MemberEventKind
+	3,  // 39: gossip.v1.ClusterServiceWatchMembersResponse.member:type_name -> gossip.v1.Member
+	55, // 40: gossip.v1.ClusterServiceWatchMembersResponse.observe_time:type_name -> google.protobuf.Timestamp
+	59, // 41: gossip.v1.ClusterServiceWatchMembersResponse.sync:type_name -> gossip.v1.SyncState
+	53, // 42: gossip.v1.ClusterServiceSetTagsRequest.tags:type_name -> gossip.v1.ClusterServiceSetTagsRequest.TagsEntry
+	54, // 43: gossip.v1.ClusterServicePingResponse.round_trip:type_name -> google.protobuf.Duration
+	54, // 44: gossip.v1.ClusterServicePingResponse.clock_ahead:type_name -> google.protobuf.Duration
+	56, // 45: gossip.v1.Copy.durability:type_name -> gossip.v1.Durability
+	54, // 46: gossip.v1.ClusterServiceLeaveAfterHandoverRequest.timeout:type_name -> google.protobuf.Duration
+	31, // 47: gossip.v1.ClusterServiceLeaveAfterHandoverResponse.copies:type_name -> gossip.v1.Copy
+	60, // 48: gossip.v1.ClusterServiceWaitForCopiesRequest.session:type_name -> gossip.v1.Session
+	56, // 49: gossip.v1.ClusterServiceWaitForCopiesRequest.durability:type_name -> gossip.v1.Durability
+	54, // 50: gossip.v1.ClusterServiceWaitForCopiesRequest.timeout:type_name -> google.protobuf.Duration
+	31, // 51: gossip.v1.ClusterServiceWaitForCopiesResponse.copies:type_name -> gossip.v1.Copy
+	42, // 52: gossip.v1.ClusterServiceJoinResponse.seeds:type_name -> gossip.v1.SeedContact
+	61, // 53: gossip.v1.ClusterServiceWatchNodeResponse.sync_status:type_name -> gossip.v1.SyncStatus
+	54, // 54: gossip.v1.ClusterServiceWatchNodeResponse.timeout:type_name -> google.protobuf.Duration
+	47, // 55: gossip.v1.ClusterServiceListClientsResponse.clients:type_name -> gossip.v1.ClientInfo
+	54, // 56: gossip.v1.ClientInfo.age:type_name -> google.protobuf.Duration
+	54, // 57: gossip.v1.ClientInfo.idle:type_name -> google.protobuf.Duration
+	12, // 58: gossip.v1.ClusterService.GetStatus:input_type -> gossip.v1.ClusterServiceGetStatusRequest
+	17, // 59: gossip.v1.ClusterService.ListMembers:input_type -> gossip.v1.ClusterServiceListMembersRequest
+	19, // 60: gossip.v1.ClusterService.ExplainMember:input_type -> gossip.v1.ClusterServiceExplainMemberRequest
+	21, // 61: gossip.v1.ClusterService.WatchMembers:input_type -> gossip.v1.ClusterServiceWatchMembersRequest
+	43, // 62: gossip.v1.ClusterService.WatchNode:input_type -> gossip.v1.ClusterServiceWatchNodeRequest
+	45, // 63: gossip.v1.ClusterService.ListClients:input_type -> gossip.v1.ClusterServiceListClientsRequest
+	23, // 64: gossip.v1.ClusterService.SetTags:input_type -> gossip.v1.ClusterServiceSetTagsRequest
+	25, // 65: gossip.v1.ClusterService.ForgetMember:input_type -> gossip.v1.ClusterServiceForgetMemberRequest
+	27, // 66: gossip.v1.ClusterService.Ping:input_type -> gossip.v1.ClusterServicePingRequest
+	40, // 67: gossip.v1.ClusterService.Join:input_type -> gossip.v1.ClusterServiceJoinRequest
+	29, // 68: gossip.v1.ClusterService.Leave:input_type -> gossip.v1.ClusterServiceLeaveRequest
+	32, // 69: gossip.v1.ClusterService.LeaveAfterHandover:input_type -> gossip.v1.ClusterServiceLeaveAfterHandoverRequest
+	34, // 70: gossip.v1.ClusterService.WaitForCopies:input_type -> gossip.v1.ClusterServiceWaitForCopiesRequest
+	36, // 71: gossip.v1.ClusterService.Backup:input_type -> gossip.v1.ClusterServiceBackupRequest
+	38, // 72: gossip.v1.ClusterService.Diagnose:input_type -> gossip.v1.ClusterServiceDiagnoseRequest
+	13, // 73: gossip.v1.ClusterService.GetStatus:output_type -> gossip.v1.ClusterServiceGetStatusResponse
+	18, // 74: gossip.v1.ClusterService.ListMembers:output_type -> gossip.v1.ClusterServiceListMembersResponse
+	20, // 75: gossip.v1.ClusterService.ExplainMember:output_type -> gossip.v1.ClusterServiceExplainMemberResponse
+	22, // 76: gossip.v1.ClusterService.WatchMembers:output_type -> gossip.v1.ClusterServiceWatchMembersResponse
+	44, // 77: gossip.v1.ClusterService.WatchNode:output_type -> gossip.v1.ClusterServiceWatchNodeResponse
+	46, // 78: gossip.v1.ClusterService.ListClients:output_type -> gossip.v1.ClusterServiceListClientsResponse
+	24, // 79: gossip.v1.ClusterService.SetTags:output_type -> gossip.v1.ClusterServiceSetTagsResponse
+	26, // 80: gossip.v1.ClusterService.ForgetMember:output_type -> gossip.v1.ClusterServiceForgetMemberResponse
+	28, // 81: gossip.v1.ClusterService.Ping:output_type -> gossip.v1.ClusterServicePingResponse
+	41, // 82: gossip.v1.ClusterService.Join:output_type -> gossip.v1.ClusterServiceJoinResponse
+	30, // 83: gossip.v1.ClusterService.Leave:output_type -> gossip.v1.ClusterServiceLeaveResponse
+	33, // 84: gossip.v1.ClusterService.LeaveAfterHandover:output_type -> gossip.v1.ClusterServiceLeaveAfterHandoverResponse
+	35, // 85: gossip.v1.ClusterService.WaitForCopies:output_type -> gossip.v1.ClusterServiceWaitForCopiesResponse
+	37, // 86: gossip.v1.ClusterService.Backup:output_type -> gossip.v1.ClusterServiceBackupResponse
+	39, // 87: gossip.v1.ClusterService.Diagnose:output_type -> gossip.v1.ClusterServiceDiagnoseResponse
+	73, // [73:88] is the sub-list for method output_type
+	58, // [58:73] is the sub-list for method input_type
+	58, // [58:58] is the sub-list for extension type_name
+	58, // [58:58] is the sub-list for extension extendee
+	0,  // [0:58] is the sub-list for field type_name
 }
 
 func init() { file_gossip_v1_cluster_proto_init() }
@@ -4287,7 +4303,7 @@ func file_gossip_v1_cluster_proto_init() {
 			GoPackagePath: reflect.TypeOf(x{}).PkgPath(),
 			RawDescriptor: unsafe.Slice(unsafe.StringData(file_gossip_v1_cluster_proto_rawDesc), len(file_gossip_v1_cluster_proto_rawDesc)),
 			NumEnums:      3,
-			NumMessages:   50,
+			NumMessages:   51,
 			NumExtensions: 0,
 			NumServices:   1,
 		},

@@ -361,9 +361,20 @@ type HistorySource struct {
 	// The gaps since then, oldest first. At most 20; older ones are merged.
 	Gaps []*HistoryGap `protobuf:"bytes,5,rep,name=gaps,proto3" json:"gaps,omitempty"`
 	// The node's time when it read the journal. Absent if there is a problem.
-	ReadTime      *timestamppb.Timestamp `protobuf:"bytes,6,opt,name=read_time,json=readTime,proto3" json:"read_time,omitempty"`
-	unknownFields protoimpl.UnknownFields
-	sizeCache     protoimpl.SizeCache
+	ReadTime *timestamppb.Timestamp `protobuf:"bytes,6,opt,name=read_time,json=readTime,proto3" json:"read_time,omitempty"`
+	// Whether the journal is as old as the node's keys, and has removed no version, so that nothing precedes `start_time`.
+	// Always false from nodes up to 0.9.0.
+	StartsWithData bool `protobuf:"varint,7,opt,name=starts_with_data,json=startsWithData,proto3" json:"starts_with_data,omitempty"`
+	// The parts of the requested prefix that the node keeps and the caller may read, up to the first 10. This is the
+	// prefix itself if nothing is left out. Empty in Get, and from nodes up to 0.9.0.
+	Prefixes []string `protobuf:"bytes,8,rep,name=prefixes,proto3" json:"prefixes,omitempty"`
+	// The node's `history_max_bytes`. 0 if there is a problem, and from nodes up to 0.9.0.
+	MaxBytes uint64 `protobuf:"varint,9,opt,name=max_bytes,json=maxBytes,proto3" json:"max_bytes,omitempty"`
+	// Whether the node is unreachable but may be running, so that it may accept writes which the response lacks. False
+	// if its host refuses connections. Set only on the first page of ListChanges, and not by nodes up to 0.9.0.
+	MayBePartitioned bool `protobuf:"varint,10,opt,name=may_be_partitioned,json=mayBePartitioned,proto3" json:"may_be_partitioned,omitempty"`
+	unknownFields    protoimpl.UnknownFields
+	sizeCache        protoimpl.SizeCache
 }
 
 func (x *HistorySource) Reset() {
@@ -436,6 +447,34 @@ func (x *HistorySource) GetReadTime() *timestamppb.Timestamp {
 		return x.ReadTime
 	}
 	return nil
+}
+
+func (x *HistorySource) GetStartsWithData() bool {
+	if x != nil {
+		return x.StartsWithData
+	}
+	return false
+}
+
+func (x *HistorySource) GetPrefixes() []string {
+	if x != nil {
+		return x.Prefixes
+	}
+	return nil
+}
+
+func (x *HistorySource) GetMaxBytes() uint64 {
+	if x != nil {
+		return x.MaxBytes
+	}
+	return 0
+}
+
+func (x *HistorySource) GetMayBePartitioned() bool {
+	if x != nil {
+		return x.MayBePartitioned
+	}
+	return false
 }
 
 // Request of Get.
@@ -971,7 +1010,7 @@ const file_gossip_v1_history_proto_rawDesc = "" +
 	"\n" +
 	"start_time\x18\x01 \x01(\v2\x1a.google.protobuf.TimestampR\tstartTime\x125\n" +
 	"\bend_time\x18\x02 \x01(\v2\x1a.google.protobuf.TimestampR\aendTime\x12\x14\n" +
-	"\x05cause\x18\x03 \x01(\tR\x05cause\"\xf8\x01\n" +
+	"\x05cause\x18\x03 \x01(\tR\x05cause\"\x89\x03\n" +
 	"\rHistorySource\x12\x17\n" +
 	"\anode_id\x18\x01 \x01(\tR\x06nodeId\x12\x18\n" +
 	"\aproblem\x18\x02 \x01(\tR\aproblem\x12\x15\n" +
@@ -979,7 +1018,12 @@ const file_gossip_v1_history_proto_rawDesc = "" +
 	"\n" +
 	"start_time\x18\x04 \x01(\v2\x1a.google.protobuf.TimestampR\tstartTime\x12)\n" +
 	"\x04gaps\x18\x05 \x03(\v2\x15.gossip.v1.HistoryGapR\x04gaps\x127\n" +
-	"\tread_time\x18\x06 \x01(\v2\x1a.google.protobuf.TimestampR\breadTime\"\xcc\x01\n" +
+	"\tread_time\x18\x06 \x01(\v2\x1a.google.protobuf.TimestampR\breadTime\x12(\n" +
+	"\x10starts_with_data\x18\a \x01(\bR\x0estartsWithData\x12\x1a\n" +
+	"\bprefixes\x18\b \x03(\tR\bprefixes\x12\x1b\n" +
+	"\tmax_bytes\x18\t \x01(\x04R\bmaxBytes\x12,\n" +
+	"\x12may_be_partitioned\x18\n" +
+	" \x01(\bR\x10mayBePartitioned\"\xcc\x01\n" +
 	"\x18HistoryServiceGetRequest\x12\x10\n" +
 	"\x03key\x18\x01 \x01(\tR\x03key\x12\x17\n" +
 	"\anode_id\x18\x02 \x01(\tR\x06nodeId\x12\x1b\n" +

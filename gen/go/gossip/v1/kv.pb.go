@@ -1220,7 +1220,10 @@ type ApplyPut struct {
 	Ttl *durationpb.Duration `protobuf:"bytes,3,opt,name=ttl,proto3" json:"ttl,omitempty"`
 	// Without `ttl`, the new value expires when the key's present value would. The call fails with INVALID_ARGUMENT if that
 	// value is node-bound, because another node may write the new one.
-	KeepExpiry    bool `protobuf:"varint,4,opt,name=keep_expiry,json=keepExpiry,proto3" json:"keep_expiry,omitempty"`
+	KeepExpiry bool `protobuf:"varint,4,opt,name=keep_expiry,json=keepExpiry,proto3" json:"keep_expiry,omitempty"`
+	// The exact time at which the value expires, such as the `expire_time` of a version in the history. It needs `ttl`,
+	// which deciding members up to 0.9.0 use instead. A value whose time has passed expires at once.
+	ExpireTime    *timestamppb.Timestamp `protobuf:"bytes,5,opt,name=expire_time,json=expireTime,proto3" json:"expire_time,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -1281,6 +1284,13 @@ func (x *ApplyPut) GetKeepExpiry() bool {
 		return x.KeepExpiry
 	}
 	return false
+}
+
+func (x *ApplyPut) GetExpireTime() *timestamppb.Timestamp {
+	if x != nil {
+		return x.ExpireTime
+	}
+	return nil
 }
 
 // Request of Apply. It needs 1 to 100 puts and deletes, each of another key. If there are several, their values may
@@ -1853,13 +1863,15 @@ const file_gossip_v1_kv_proto_rawDesc = "" +
 	"\x03dot\x18\x02 \x01(\v2\x0e.gossip.v1.DotH\x00R\x03dot\x12\x18\n" +
 	"\x06absent\x18\x03 \x01(\bH\x00R\x06absentB\n" +
 	"\n" +
-	"\bexpected\"\x92\x01\n" +
+	"\bexpected\"\xcf\x01\n" +
 	"\bApplyPut\x12\x10\n" +
 	"\x03key\x18\x01 \x01(\tR\x03key\x12&\n" +
 	"\x05value\x18\x02 \x01(\v2\x10.gossip.v1.ValueR\x05value\x12+\n" +
 	"\x03ttl\x18\x03 \x01(\v2\x19.google.protobuf.DurationR\x03ttl\x12\x1f\n" +
 	"\vkeep_expiry\x18\x04 \x01(\bR\n" +
-	"keepExpiry\"\xa4\x02\n" +
+	"keepExpiry\x12;\n" +
+	"\vexpire_time\x18\x05 \x01(\v2\x1a.google.protobuf.TimestampR\n" +
+	"expireTime\"\xa4\x02\n" +
 	"\x1bKeyValueServiceApplyRequest\x124\n" +
 	"\n" +
 	"conditions\x18\x01 \x03(\v2\x14.gossip.v1.ConditionR\n" +
@@ -2016,45 +2028,46 @@ var file_gossip_v1_kv_proto_depIdxs = []int32{
 	25, // 31: gossip.v1.Condition.dot:type_name -> gossip.v1.Dot
 	24, // 32: gossip.v1.ApplyPut.value:type_name -> gossip.v1.Value
 	29, // 33: gossip.v1.ApplyPut.ttl:type_name -> google.protobuf.Duration
-	16, // 34: gossip.v1.KeyValueServiceApplyRequest.conditions:type_name -> gossip.v1.Condition
-	17, // 35: gossip.v1.KeyValueServiceApplyRequest.puts:type_name -> gossip.v1.ApplyPut
-	27, // 36: gossip.v1.KeyValueServiceApplyRequest.session:type_name -> gossip.v1.Session
-	28, // 37: gossip.v1.KeyValueServiceApplyRequest.durability:type_name -> gossip.v1.Durability
-	1,  // 38: gossip.v1.Conflict.entry:type_name -> gossip.v1.Entry
-	27, // 39: gossip.v1.KeyValueServiceApplyResponse.session:type_name -> gossip.v1.Session
-	28, // 40: gossip.v1.KeyValueServiceApplyResponse.durability:type_name -> gossip.v1.Durability
-	23, // 41: gossip.v1.KeyValueServiceApplyResponse.dots:type_name -> gossip.v1.KeyValueServiceApplyResponse.DotsEntry
-	19, // 42: gossip.v1.KeyValueServiceApplyResponse.conflict:type_name -> gossip.v1.Conflict
-	27, // 43: gossip.v1.KeyValueServiceWatchRequest.session:type_name -> gossip.v1.Session
-	0,  // 44: gossip.v1.KeyValueServiceWatchResponse.kind:type_name -> gossip.v1.KeyValueEventKind
-	1,  // 45: gossip.v1.KeyValueServiceWatchResponse.entry:type_name -> gossip.v1.Entry
-	24, // 46: gossip.v1.KeyValueServiceWatchResponse.old_value:type_name -> gossip.v1.Value
-	25, // 47: gossip.v1.KeyValueServiceWatchResponse.dot:type_name -> gossip.v1.Dot
-	26, // 48: gossip.v1.KeyValueServiceWatchResponse.observe_time:type_name -> google.protobuf.Timestamp
-	30, // 49: gossip.v1.KeyValueServiceWatchResponse.sync:type_name -> gossip.v1.SyncState
-	22, // 50: gossip.v1.KeyValueServiceWatchResponse.batch:type_name -> gossip.v1.KeyValueServiceWatchResponse
-	25, // 51: gossip.v1.KeyValueServiceApplyResponse.DotsEntry.value:type_name -> gossip.v1.Dot
-	2,  // 52: gossip.v1.KeyValueService.Get:input_type -> gossip.v1.KeyValueServiceGetRequest
-	4,  // 53: gossip.v1.KeyValueService.Put:input_type -> gossip.v1.KeyValueServicePutRequest
-	6,  // 54: gossip.v1.KeyValueService.Delete:input_type -> gossip.v1.KeyValueServiceDeleteRequest
-	8,  // 55: gossip.v1.KeyValueService.List:input_type -> gossip.v1.KeyValueServiceListRequest
-	11, // 56: gossip.v1.KeyValueService.PutMany:input_type -> gossip.v1.KeyValueServicePutManyRequest
-	14, // 57: gossip.v1.KeyValueService.DeleteMany:input_type -> gossip.v1.KeyValueServiceDeleteManyRequest
-	18, // 58: gossip.v1.KeyValueService.Apply:input_type -> gossip.v1.KeyValueServiceApplyRequest
-	21, // 59: gossip.v1.KeyValueService.Watch:input_type -> gossip.v1.KeyValueServiceWatchRequest
-	3,  // 60: gossip.v1.KeyValueService.Get:output_type -> gossip.v1.KeyValueServiceGetResponse
-	5,  // 61: gossip.v1.KeyValueService.Put:output_type -> gossip.v1.KeyValueServicePutResponse
-	7,  // 62: gossip.v1.KeyValueService.Delete:output_type -> gossip.v1.KeyValueServiceDeleteResponse
-	9,  // 63: gossip.v1.KeyValueService.List:output_type -> gossip.v1.KeyValueServiceListResponse
-	12, // 64: gossip.v1.KeyValueService.PutMany:output_type -> gossip.v1.KeyValueServicePutManyResponse
-	15, // 65: gossip.v1.KeyValueService.DeleteMany:output_type -> gossip.v1.KeyValueServiceDeleteManyResponse
-	20, // 66: gossip.v1.KeyValueService.Apply:output_type -> gossip.v1.KeyValueServiceApplyResponse
-	22, // 67: gossip.v1.KeyValueService.Watch:output_type -> gossip.v1.KeyValueServiceWatchResponse
-	60, // [60:68] is the sub-list for method output_type
-	52, // [52:60] is the sub-list for method input_type
-	52, // [52:52] is the sub-list for extension type_name
-	52, // [52:52] is the sub-list for extension extendee
-	0,  // [0:52] is the sub-list for field type_name
+	26, // 34: gossip.v1.ApplyPut.expire_time:type_name -> google.protobuf.Timestamp
+	16, // 35: gossip.v1.KeyValueServiceApplyRequest.conditions:type_name -> gossip.v1.Condition
+	17, // 36: gossip.v1.KeyValueServiceApplyRequest.puts:type_name -> gossip.v1.ApplyPut
+	27, // 37: gossip.v1.KeyValueServiceApplyRequest.session:type_name -> gossip.v1.Session
+	28, // 38: gossip.v1.KeyValueServiceApplyRequest.durability:type_name -> gossip.v1.Durability
+	1,  // 39: gossip.v1.Conflict.entry:type_name -> gossip.v1.Entry
+	27, // 40: gossip.v1.KeyValueServiceApplyResponse.session:type_name -> gossip.v1.Session
+	28, // 41: gossip.v1.KeyValueServiceApplyResponse.durability:type_name -> gossip.v1.Durability
+	23, // 42: gossip.v1.KeyValueServiceApplyResponse.dots:type_name -> gossip.v1.KeyValueServiceApplyResponse.DotsEntry
+	19, // 43: gossip.v1.KeyValueServiceApplyResponse.conflict:type_name -> gossip.v1.Conflict
+	27, // 44: gossip.v1.KeyValueServiceWatchRequest.session:type_name -> gossip.v1.Session
+	0,  // 45: gossip.v1.KeyValueServiceWatchResponse.kind:type_name -> gossip.v1.KeyValueEventKind
+	1,  // 46: gossip.v1.KeyValueServiceWatchResponse.entry:type_name -> gossip.v1.Entry
+	24, // 47: gossip.v1.KeyValueServiceWatchResponse.old_value:type_name -> gossip.v1.Value
+	25, // 48: gossip.v1.KeyValueServiceWatchResponse.dot:type_name -> gossip.v1.Dot
+	26, // 49: gossip.v1.KeyValueServiceWatchResponse.observe_time:type_name -> google.protobuf.Timestamp
+	30, // 50: gossip.v1.KeyValueServiceWatchResponse.sync:type_name -> gossip.v1.SyncState
+	22, // 51: gossip.v1.KeyValueServiceWatchResponse.batch:type_name -> gossip.v1.KeyValueServiceWatchResponse
+	25, // 52: gossip.v1.KeyValueServiceApplyResponse.DotsEntry.value:type_name -> gossip.v1.Dot
+	2,  // 53: gossip.v1.KeyValueService.Get:input_type -> gossip.v1.KeyValueServiceGetRequest
+	4,  // 54: gossip.v1.KeyValueService.Put:input_type -> gossip.v1.KeyValueServicePutRequest
+	6,  // 55: gossip.v1.KeyValueService.Delete:input_type -> gossip.v1.KeyValueServiceDeleteRequest
+	8,  // 56: gossip.v1.KeyValueService.List:input_type -> gossip.v1.KeyValueServiceListRequest
+	11, // 57: gossip.v1.KeyValueService.PutMany:input_type -> gossip.v1.KeyValueServicePutManyRequest
+	14, // 58: gossip.v1.KeyValueService.DeleteMany:input_type -> gossip.v1.KeyValueServiceDeleteManyRequest
+	18, // 59: gossip.v1.KeyValueService.Apply:input_type -> gossip.v1.KeyValueServiceApplyRequest
+	21, // 60: gossip.v1.KeyValueService.Watch:input_type -> gossip.v1.KeyValueServiceWatchRequest
+	3,  // 61: gossip.v1.KeyValueService.Get:output_type -> gossip.v1.KeyValueServiceGetResponse
+	5,  // 62: gossip.v1.KeyValueService.Put:output_type -> gossip.v1.KeyValueServicePutResponse
+	7,  // 63: gossip.v1.KeyValueService.Delete:output_type -> gossip.v1.KeyValueServiceDeleteResponse
+	9,  // 64: gossip.v1.KeyValueService.List:output_type -> gossip.v1.KeyValueServiceListResponse
+	12, // 65: gossip.v1.KeyValueService.PutMany:output_type -> gossip.v1.KeyValueServicePutManyResponse
+	15, // 66: gossip.v1.KeyValueService.DeleteMany:output_type -> gossip.v1.KeyValueServiceDeleteManyResponse
+	20, // 67: gossip.v1.KeyValueService.Apply:output_type -> gossip.v1.KeyValueServiceApplyResponse
+	22, // 68: gossip.v1.KeyValueService.Watch:output_type -> gossip.v1.KeyValueServiceWatchResponse
+	61, // [61:69] is the sub-list for method output_type
+	53, // [53:61] is the sub-list for method input_type
+	53, // [53:53] is the sub-list for extension type_name
+	53, // [53:53] is the sub-list for extension extendee
+	0,  // [0:53] is the sub-list for field type_name
 }
 
 func init() { file_gossip_v1_kv_proto_init() }

@@ -193,12 +193,26 @@ class HistorySource(google.protobuf.message.Message):
     START_TIME_FIELD_NUMBER: builtins.int
     GAPS_FIELD_NUMBER: builtins.int
     READ_TIME_FIELD_NUMBER: builtins.int
+    STARTS_WITH_DATA_FIELD_NUMBER: builtins.int
+    PREFIXES_FIELD_NUMBER: builtins.int
+    MAX_BYTES_FIELD_NUMBER: builtins.int
+    MAY_BE_PARTITIONED_FIELD_NUMBER: builtins.int
     node_id: builtins.str
     """The node's ID."""
     problem: builtins.str
     """Why the response lacks this node's versions, as a phrase that follows its ID. Empty if it has them."""
     is_off: builtins.bool
     """Whether the problem is that the node keeps no history of these keys."""
+    starts_with_data: builtins.bool
+    """Whether the journal is as old as the node's keys, and has removed no version, so that nothing precedes `start_time`.
+    Always false from nodes up to 0.9.0.
+    """
+    max_bytes: builtins.int
+    """The node's `history_max_bytes`. 0 if there is a problem, and from nodes up to 0.9.0."""
+    may_be_partitioned: builtins.bool
+    """Whether the node is unreachable but may be running, so that it may accept writes which the response lacks. False
+    if its host refuses connections. Set only on the first page of ListChanges, and not by nodes up to 0.9.0.
+    """
     @property
     def start_time(self) -> google.protobuf.timestamp_pb2.Timestamp:
         """The journal has the versions that ended since this time, apart from `gaps`. Absent if there is a problem."""
@@ -211,6 +225,12 @@ class HistorySource(google.protobuf.message.Message):
     def read_time(self) -> google.protobuf.timestamp_pb2.Timestamp:
         """The node's time when it read the journal. Absent if there is a problem."""
 
+    @property
+    def prefixes(self) -> google.protobuf.internal.containers.RepeatedScalarFieldContainer[builtins.str]:
+        """The parts of the requested prefix that the node keeps and the caller may read, up to the first 10. This is the
+        prefix itself if nothing is left out. Empty in Get, and from nodes up to 0.9.0.
+        """
+
     def __init__(
         self,
         *,
@@ -220,9 +240,13 @@ class HistorySource(google.protobuf.message.Message):
         start_time: google.protobuf.timestamp_pb2.Timestamp | None = ...,
         gaps: collections.abc.Iterable[global___HistoryGap] | None = ...,
         read_time: google.protobuf.timestamp_pb2.Timestamp | None = ...,
+        starts_with_data: builtins.bool = ...,
+        prefixes: collections.abc.Iterable[builtins.str] | None = ...,
+        max_bytes: builtins.int = ...,
+        may_be_partitioned: builtins.bool = ...,
     ) -> None: ...
     def HasField(self, field_name: typing.Literal["read_time", b"read_time", "start_time", b"start_time"]) -> builtins.bool: ...
-    def ClearField(self, field_name: typing.Literal["gaps", b"gaps", "is_off", b"is_off", "node_id", b"node_id", "problem", b"problem", "read_time", b"read_time", "start_time", b"start_time"]) -> None: ...
+    def ClearField(self, field_name: typing.Literal["gaps", b"gaps", "is_off", b"is_off", "max_bytes", b"max_bytes", "may_be_partitioned", b"may_be_partitioned", "node_id", b"node_id", "prefixes", b"prefixes", "problem", b"problem", "read_time", b"read_time", "start_time", b"start_time", "starts_with_data", b"starts_with_data"]) -> None: ...
 
 global___HistorySource = HistorySource
 

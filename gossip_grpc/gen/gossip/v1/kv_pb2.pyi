@@ -610,6 +610,7 @@ class ApplyPut(google.protobuf.message.Message):
     VALUE_FIELD_NUMBER: builtins.int
     TTL_FIELD_NUMBER: builtins.int
     KEEP_EXPIRY_FIELD_NUMBER: builtins.int
+    EXPIRE_TIME_FIELD_NUMBER: builtins.int
     key: builtins.str
     """The key: UTF-8, 1 to 512 bytes."""
     keep_expiry: builtins.bool
@@ -624,6 +625,12 @@ class ApplyPut(google.protobuf.message.Message):
     def ttl(self) -> google.protobuf.duration_pb2.Duration:
         """The TTL, as in Put. Absent: no expiry, unless `keep_expiry` is set."""
 
+    @property
+    def expire_time(self) -> google.protobuf.timestamp_pb2.Timestamp:
+        """The exact time at which the value expires, such as the `expire_time` of a version in the history. It needs `ttl`,
+        which deciding members up to 0.9.0 use instead. A value whose time has passed expires at once.
+        """
+
     def __init__(
         self,
         *,
@@ -631,9 +638,10 @@ class ApplyPut(google.protobuf.message.Message):
         value: gossip_grpc.gen.gossip.v1.common_pb2.Value | None = ...,
         ttl: google.protobuf.duration_pb2.Duration | None = ...,
         keep_expiry: builtins.bool = ...,
+        expire_time: google.protobuf.timestamp_pb2.Timestamp | None = ...,
     ) -> None: ...
-    def HasField(self, field_name: typing.Literal["ttl", b"ttl", "value", b"value"]) -> builtins.bool: ...
-    def ClearField(self, field_name: typing.Literal["keep_expiry", b"keep_expiry", "key", b"key", "ttl", b"ttl", "value", b"value"]) -> None: ...
+    def HasField(self, field_name: typing.Literal["expire_time", b"expire_time", "ttl", b"ttl", "value", b"value"]) -> builtins.bool: ...
+    def ClearField(self, field_name: typing.Literal["expire_time", b"expire_time", "keep_expiry", b"keep_expiry", "key", b"key", "ttl", b"ttl", "value", b"value"]) -> None: ...
 
 global___ApplyPut = ApplyPut
 
