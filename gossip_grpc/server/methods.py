@@ -10,6 +10,7 @@ from __future__ import annotations
 import contextlib
 from collections import Counter
 from collections.abc import AsyncGenerator, AsyncIterator, Awaitable, Callable, Iterable, Iterator, Mapping, Sequence
+from copy import copy
 from dataclasses import dataclass, replace
 from typing import Any, Protocol, TypeAlias
 
@@ -22,6 +23,7 @@ from gossip_grpc.config.rules import format_value
 from gossip_grpc.errors import LimitError, LocalError, ProtocolError, Reason, RemoteError
 from gossip_grpc.gen.gossip.v1 import common_pb2
 from gossip_grpc.runtime.logs import get_logger
+from gossip_grpc.server.access.stream_limit import StreamLimit
 from gossip_grpc.server.stream_checks import StreamCheck, StreamChecker
 from gossip_grpc.version import __version__
 
@@ -188,6 +190,7 @@ class MethodTable:
         self._authorize = authorize
         self._follow = follow
         self._checker = StreamChecker()
+        self._stream_limit = StreamLimit()
         self.calls: Counter[str] = Counter()
         self.failures: Counter[str] = Counter()
         self._log = get_logger()
@@ -275,14 +278,18 @@ class MethodTable:
         decode: Any = self._decode_requests if method.client_streaming else self._decode_request
         self.calls[name] += 1
         try:
-            given = decode(method, request, caller)
-            checks = [] if method.client_streaming else [follow(method, given, caller) for follow in self._follow]
+            sent = copy(request) if isinstance(request, Message) else request
+            given, checks = decode(method, request, caller), []
+            if self._follow and not method.client_streaming:  # authorization has narrowed `given` in place
+                original = method.request.FromString(sent) if isinstance(sent, bytes) else sent
+                checks = [follow(method, original, caller) for follow in self._follow]
             responses = method.handler(given, caller)
             for check in filter(None, checks):
                 responses = self._checker.guard_stream(responses, check)
             async with contextlib.aclosing(responses):
-                async for response in responses:
-                    yield response
+                with self._stream_limit.admit_stream(name, caller):
+                    async for response in responses:
+                        yield response
         except Exception as error:
             raise self.record_failure(error, caller) from error
 

@@ -314,13 +314,15 @@ class Watchers:
     Args:
         most: the maximum number of watchers.
         life: identifies this run of the node.
+        has_permissions: whether an access file may narrow a request, and thereby change the scope of its tokens.
 
     Attributes:
         logs: the logs that the watchers read.
     """
 
-    def __init__(self, most: int, life: int) -> None:
+    def __init__(self, most: int, life: int, *, has_permissions: bool = False) -> None:
         self.run_id = life
+        self.has_permissions = has_permissions
         self.logs: list[WatchLog[Any]] = []
         self._quota = FairQuota(most)
 
@@ -377,6 +379,7 @@ async def follow_log(
     *,
     report_sync: bool = False,
     batcher: ResponseBatcher | None = None,
+    has_permissions: bool = False,
 ) -> AsyncGenerator[R, None]:
     """Yield a snapshot, or the changes after a resume token, and then new changes.
 
@@ -386,6 +389,7 @@ async def follow_log(
         admitted: holds the watcher's slot.
         report_sync: whether to report changes of the node's sync status.
         batcher: None if the watcher needs one message for each response.
+        has_permissions: as in `Watchers`.
 
     Raises:
         LocalError: the token is malformed.
@@ -394,13 +398,12 @@ async def follow_log(
     """
     with admitted:
         log, engine, loop = source.log, source.engine, asyncio.get_running_loop()
-        if given:
-            _parse_token(view, given)  # reject a malformed token without waiting
+        token = _parse_token(view, given, has_permissions=has_permissions) if given else None
         if report_sync and engine.sync_state.status is SyncStatus.SYNCING:
             yield view.sync_marker("", encode_sync_state(engine.sync_state, loop.time()))
         await _wait_until_ready(source)
         source.refresh()
-        start, cause = _find_start(source, view, given)
+        start, cause = _find_start(source, view, token)
         snapshot = view.snapshot_chunks() if start is None else None
         if given and snapshot is not None:
             yield view.reset_marker(cause)
@@ -525,12 +528,19 @@ def _slow_watcher_error(behind: int, token: str) -> LimitError:
     )
 
 
-def _find_start(source: WatchSource[T], view: WatchView[T, R], given: str) -> tuple[int | None, str]:
+class _Token(NamedTuple):
+    node_id: str
+    run_id: int
+    number: int
+    checksum: str  # of the scope and its narrowing
+
+
+def _find_start(source: WatchSource[T], view: WatchView[T, R], token: _Token | None) -> tuple[int | None, str]:
     """Return the entry number to resume after, or None if a snapshot is needed, and an explanation for the client."""
-    if not given:
+    if token is None:
         return None, f"these are all {view.noun}"
-    node_id, life, number, narrowing = _parse_token(view, given)
-    if narrowing != view.narrowing:
+    node_id, life, number, checksum = token
+    if checksum != scope_checksum(view.scope) + view.narrowing:
         return None, f"the caller's permissions have changed, so these are all {view.noun}"
     if (node_id, life) != (source.node_id, source.run_id):
         whose = f"another run of {node_id}" if node_id == source.node_id else f"node {node_id}"
@@ -540,13 +550,12 @@ def _find_start(source: WatchSource[T], view: WatchView[T, R], given: str) -> tu
     return start, "resumed"
 
 
-def _parse_token(view: WatchView[T, R], token: str) -> tuple[str, int, int, str]:
-    """Return the node id, the run id, the entry number and the narrowing in a resume token."""
+def _parse_token(view: WatchView[T, R], token: str, *, has_permissions: bool) -> _Token:
     found = _TOKEN.fullmatch(token)
-    # Other permissions may also have changed the scope, because a single permitted prefix replaces the requested one.
-    is_ours = found and (found[4] == scope_checksum(view.scope) or found[5] != view.narrowing)
+    # Other permissions may also have changed the scope, because permitted prefixes replace the requested ones.
+    is_ours = found and (has_permissions or found[4] == scope_checksum(view.scope) or found[5] != view.narrowing)
     if found and is_ours and int(found[2]) <= UINT64_MAX:
-        return found[1], int(found[2]), int(found[3]), found[5]
+        return _Token(found[1], int(found[2]), int(found[3]), found[4] + found[5])
     raise LocalError(
         "resume_token was not issued for this method and request; omit it to start over",
         field="resume_token",
@@ -672,7 +681,15 @@ class KeyLog:
             if allow_batches
             else None
         )
-        return follow_log(self, view, token, admitted, report_sync=report_sync, batcher=batcher)
+        return follow_log(
+            self,
+            view,
+            token,
+            admitted,
+            report_sync=report_sync,
+            batcher=batcher,
+            has_permissions=self._watchers.has_permissions,
+        )
 
     @contextmanager
     def track_watcher(self, client: str, kind: object, prefix: str) -> Iterator[None]:

@@ -11,14 +11,14 @@ import grpc.aio
 import pytest
 from google.protobuf.message_factory import GetMessageClass
 
-from gossip_grpc import Node
+from gossip_grpc import AsyncClient, Node
 from gossip_grpc.gen.gossip.v1 import common_pb2, kv_pb2
 from gossip_grpc.security.access import Role
 from gossip_grpc.server.access import certificates
 from gossip_grpc.server.servicers import history
 from gossip_grpc.server.transport.listeners import CLIENT_SERVICES
 from tests.security.test_access import TOKENS, access, of_role, serving
-from tests.support.nodes import config
+from tests.support.nodes import config, read_into, until
 from tests.support.processes import DEADLINE
 from tests.web.conftest import browser, page
 
@@ -124,6 +124,45 @@ async def test_every_watch_ends_when_its_token_loses_a_prefix(shared: tuple[Node
     for stream in streams:
         with pytest.raises(grpc.aio.AioRpcError, match="may no longer read all"):
             await read_until(stream, "never")
+
+
+async def test_only_a_watch_that_gains_keys_is_told_to_resume(shared, tmp_path):
+    node, channel = shared
+    streams = [call(channel, name) for name, method in LISTINGS.items() if method.server_streaming]
+    unaffected = call(channel, "KeyValueService/Watch", prefix="d")
+    for stream in (*streams, unaffected):
+        await stream.read()
+    allow(tmp_path, "b-", "bb-", "c-", "d-")
+    for stream in streams:
+        with pytest.raises(grpc.aio.AioRpcError, match=r"UNAVAILABLE\s.*may now read more"):
+            await read_until(stream, "never")
+    await node.kv.put("d-later", "v")
+    await read_until(unaffected, "d-later")
+
+
+async def test_a_watch_starts_over_when_its_only_prefix_is_replaced(shared, tmp_path):
+    watch = call(shared[1], "KeyValueService/Watch", prefix="d")
+    token = (await read_until(watch, "CURRENT"))[-1].resume_token
+    allow(tmp_path, "dd-")
+    with pytest.raises(grpc.aio.AioRpcError, match="may no longer read all"):
+        await watch.read()
+    first = await call(shared[1], "KeyValueService/Watch", prefix="d", resume_token=token).read()
+    assert first.kind == kv_pb2.KEY_VALUE_EVENT_KIND_RESET
+
+
+@pytest.mark.long
+async def test_a_subscription_gains_a_topic_although_it_loses_another(shared, tmp_path):
+    node, messages = shared[0], []
+    async with AsyncClient(node.client_address, token=TOKENS[Role.READ]) as client:
+        reader = asyncio.create_task(read_into(messages, client.event.subscribe("b-news", "d*")))
+        await until(lambda: messages)
+        allow(tmp_path, "d-", "dd-")
+        await until(lambda: [one.kind for one in messages].count("current") > 1)
+        for topic in ("b-news", "dd-news"):
+            await node.event.publish(topic, "")
+        await until(lambda: any(one.event for one in messages))
+        reader.cancel()
+    assert [one.event.topic for one in messages if one.event] == ["dd-news"]
 
 
 async def test_a_watch_resumes_unless_its_token_has_other_prefixes(shared: tuple[Node, Any], tmp_path: Path) -> None:

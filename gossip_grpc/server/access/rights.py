@@ -12,6 +12,7 @@ must not flood the log or hide other clients, so each combination of method and 
 from __future__ import annotations
 
 from collections.abc import Callable, Mapping, Sequence
+from copy import copy
 from functools import partial
 from operator import attrgetter
 from types import ModuleType
@@ -130,20 +131,28 @@ def _require_subscribe(rights: Rights, request: Any) -> None:
     if matches_prefix(allowed, ""):
         return
     _check_count(request.topics, MAX_TOPICS, "topics")
-    topics = []
+    topics: list[str] = []
+    rejections = []
     for index, topic in enumerate(request.topics):
         field = f"topics[{index}]"
-        if topic.endswith("*"):
-            topics += [f"{prefix}*" for prefix in _narrow_prefix(allowed, topic[:-1], field)]
-        else:
-            _check_key(allowed, topic, field, "subscribe to")
-            topics.append(topic)
+        try:
+            if topic.endswith("*"):
+                topics += [f"{prefix}*" for prefix in _narrow_prefix(allowed, topic[:-1], field)]
+            else:
+                _check_key(allowed, topic, field, "subscribe to")
+                topics.append(topic)
+        except LocalError as error:
+            if not request.resume_token:
+                raise
+            rejections.append(error)  # a running subscriber that has lost one topic keeps its other ones
         if len(topics) > MAX_TOPICS:
             many = f"the caller's permissions expand it to {len(topics):,} topics, but at most {MAX_TOPICS} are allowed"
             raise LocalError(
                 f"{field} is {format_value(topic)}: {many}; choose some, such as {_format_prefixes(topics)}",
                 field=field,
             )
+    if rejections and not topics:
+        raise rejections[0]
     request.topics[:] = topics
 
 
@@ -323,12 +332,16 @@ class AccessGuard:
             )
 
     def stream_check(self, method: RpcMethod, request: Any, caller: Caller) -> Callable[[], None] | None:
-        """Return a check that ends a stream once a changed key or access file no longer allows it."""
+        """Return a check that ends a stream once a changed key or access file gives its caller less of it, or more.
+
+        Args:
+            request: as the caller has sent it, before `authorize` has narrowed it.
+        """
         if self.is_open:
             return None
         access = self._access
         known = access.current if access else None
-        listed = self._find_listed(method, request, caller)
+        served = self._list_served(method, request, caller)
 
         def check() -> None:
             nonlocal known
@@ -337,14 +350,14 @@ class AccessGuard:
                 if access is None or access.current is known:
                     return
                 known = access.current
-                allowed = type(request)()
-                allowed.CopyFrom(request)
-                self.authorize(method, allowed, caller)
+                self.authorize(method, copy(request), caller)
             except LocalError as error:  # retryable, since the client may have the new key or token by now
                 raise NotReadyError(str(error)) from None
-            still_listed = self._find_listed(method, allowed, caller)
-            if allowed != request or not all(matches_prefix(still_listed, prefix) for prefix in listed):
+            if (allowed := self._list_served(method, request, caller)) == served:
+                return
+            if not all(matches_prefix(allowed, prefix) for prefix in served):
                 raise _permission_error("the caller may no longer read all of this stream; open a new one")
+            raise NotReadyError("the caller may now read more than this stream has; resume it to get the rest")
 
         return check
 
@@ -358,8 +371,12 @@ class AccessGuard:
             return (prefix,)
         return tuple(_narrow_prefix(self._find_rights(caller).reads.get(data, ()), prefix, "prefix"))
 
-    def _find_listed(self, method: RpcMethod, request: Any, caller: Caller) -> tuple[str, ...]:
-        """Return the prefixes to which the servicer narrows a stream; none if the request itself says what it gets."""
+    def _list_served(self, method: RpcMethod, request: Any, caller: Caller) -> tuple[str, ...]:
+        """Return the sorted prefixes to which permissions narrow an authorized stream; none if they never do."""
+        if self._access is not None and check_for(method.name) is _require_subscribe:
+            _require_subscribe(self._find_rights(caller), narrowed := copy(request))
+            names = sorted({topic[:-1] if topic.endswith("*") else f"{topic}\0" for topic in narrowed.topics})
+            return tuple(name for index, name in enumerate(names) if not name.startswith(tuple(names[:index])))
         data = _WATCHED_DATA.get(method.name)
         service: str = getattr(request, "service", "")
         if data is None or service:

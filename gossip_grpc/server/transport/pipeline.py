@@ -37,11 +37,12 @@ MAX_MESSAGE_BYTES = 1 << 20
 CALLS_PER_STEP = 100
 """Number of calls that are read before the stream yields to other tasks."""
 
-MAX_STREAM_AGE = 10.0
+MAX_STREAM_AGE = 2.0
 """Seconds after which the node asks the client to close a stream.
 
-Traefik aborts a request after 60 s, and HAProxy an idle one after 50 s. Also, all applications behind a proxy share one
-address and its stream quota (`admission.MAX_REQUEST_STREAMS`), so unused streams should close soon.
+A proxy that reloads sends GOAWAY, and aborts the remaining streams some seconds later. Most gRPC libraries do not show
+that to a stream. Also, all applications behind a proxy share one address and its stream quota
+(`admission.MAX_REQUEST_STREAMS`), so unused streams should close soon.
 """
 
 MAX_STREAM_BYTES = 900_000

@@ -1,0 +1,54 @@
+"""Keeps a connection's streams from taking all of its HTTP/2 slots, because gRPC would silently queue further calls."""
+
+from __future__ import annotations
+
+from collections import Counter
+from collections.abc import Iterator
+from contextlib import contextmanager
+from typing import Any
+
+from gossip_grpc.errors import LimitError, Reason
+
+MAX_STREAMS = 995
+"""Of a connection's 1,000 calls. The libraries stop at 990, and open a few more while a registration drains."""
+
+_LASTING_METHODS = ("/Watch", "/WatchMembers", "/Subscribe", "/Hold", "/Respond")
+_PROXY_HEADERS = ("x-forwarded-", "x-envoy-", "l5d-", "forwarded")
+
+
+class StreamLimit:
+    """Counts the long-lived streams of each connection to one listener."""
+
+    def __init__(self) -> None:
+        self._streams: Counter[str] = Counter()
+
+    @contextmanager
+    def admit_stream(self, method: str, caller: Any) -> Iterator[None]:
+        """Count a stream while it is open.
+
+        Raises:
+            LimitError: its connection is full. The reason is not WATCH_LIMIT, after which clients change their node.
+        """
+        if not method.endswith(_LASTING_METHODS):
+            yield
+            return
+        peer = caller.peer()
+        if self._streams[peer] >= MAX_STREAMS and _is_one_clients_connection(caller):
+            raise LimitError(
+                f"this connection already has {MAX_STREAMS} watches, subscriptions and registrations, and more would "
+                "block its other calls; watch a common prefix instead, or open another connection",
+                reason=Reason.MESSAGE_LIMIT,
+            )
+        self._streams[peer] += 1
+        try:
+            yield
+        finally:
+            self._streams[peer] -= 1
+            if not self._streams[peer]:
+                del self._streams[peer]
+
+
+def _is_one_clients_connection(caller: Any) -> bool:
+    """All connections to a Unix socket look alike, and a proxy opens another connection once this one is full."""
+    is_proxy = any(name.startswith(_PROXY_HEADERS) for name, _ in caller.invocation_metadata() or ())
+    return caller.peer().startswith("ipv") and not is_proxy

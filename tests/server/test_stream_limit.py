@@ -1,0 +1,30 @@
+"""A stock client cannot block its own calls with streams."""
+
+import grpc.aio
+import pytest
+
+from gossip_grpc import Node
+from gossip_grpc.gen.gossip.v1 import kv_pb2, kv_pb2_grpc
+from gossip_grpc.server.access import stream_limit
+from tests.support.nodes import config, until
+from tests.support.processes import DEADLINE
+
+
+async def test_a_full_connection_rejects_streams_unless_it_is_a_proxys(monkeypatch):
+    monkeypatch.setattr(stream_limit, "MAX_STREAMS", 1)
+    async with Node(config()) as node, grpc.aio.insecure_channel(node.client_address) as channel:
+        kv = kv_pb2_grpc.KeyValueServiceStub(channel)
+
+        async def watch(*metadata):
+            call = kv.Watch(kv_pb2.KeyValueServiceWatchRequest(), metadata=metadata, timeout=DEADLINE)
+            await call.read()
+            return call
+
+        first = await watch()
+        with pytest.raises(grpc.aio.AioRpcError, match="open another connection"):
+            await watch()
+        await kv.List(kv_pb2.KeyValueServiceListRequest(), timeout=DEADLINE)
+        (await watch(("x-forwarded-proto", "http"))).cancel()
+        first.cancel()
+        await until(lambda: not node.running.watchers.count)
+        await watch()
