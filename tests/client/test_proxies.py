@@ -109,6 +109,7 @@ def node(monkeypatch: pytest.MonkeyPatch) -> Iterator[BlockingNode]:
     """A node that allows very short keepalive intervals."""
     monkeypatch.setattr(handlers, "MIN_KEEPALIVE_INTERVAL", 0.01)
     monkeypatch.setattr(connections, "STREAM_KEEPALIVE_SECONDS", "0.05")
+    monkeypatch.setattr(connections, "KEY_WATCH_KEEPALIVE_SECONDS", "0.05")
     with BlockingNode(config(http_listen="127.0.0.1:0")) as running:
         running.wait_ready()
         yield running

@@ -122,8 +122,11 @@ class BaseDispatcher(ABC):
         self, pool: ConnectionPool, resumable: ResumableStream[Any], opened: OpenStream
     ) -> Iterator[None]:
         """Let the monitor see a stream's current call, and move it."""
+        opened.liveness = resumable.liveness
+        opened.liveness.on_open(time.monotonic())
         pool.streams.add(opened)
-        opened.connection.interruptible.is_enabled |= opened.stream.on_overlap is not None
+        if self.connector.user_channel is None:  # that has no other node, and its interceptors would see futures
+            opened.connection.interruptible.is_enabled |= opened.stream.on_overlap is not None
         try:
             if opened.stream.on_open is not None:
                 opened.stream.on_open(opened.move_away)

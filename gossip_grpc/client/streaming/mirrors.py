@@ -26,6 +26,7 @@ from gossip_grpc.client.streaming.background_stream import (
     BackgroundStream,
     BaseBackgroundStream,
 )
+from gossip_grpc.client.streaming.callback_delay import CallbackDelay
 from gossip_grpc.client.streaming.mirror_cache import MirrorCache
 from gossip_grpc.client.streaming.mirror_contents import (
     AcknowledgedWrite,
@@ -95,6 +96,7 @@ class _BaseMirror(BaseBackgroundStream[_WatchItem], Mapping[str, Value]):
         self._incoming: Replica | None = None  # a snapshot that is incomplete, or whose node has not synced
         self._collector = BatchCollector()
         self._changes: dict[str, Value | None] = {}  # for the callbacks
+        self._delay = CallbackDelay()
         self._has_contents = self._has_synced = False
         self._cache: MirrorCache | None = None
         self._process = current_process()
@@ -122,17 +124,19 @@ class _BaseMirror(BaseBackgroundStream[_WatchItem], Mapping[str, Value]):
         return self._read_age()
 
     def _read_age(self) -> float:
-        since = self._waiting.since
-        return 0.0 if since is None else time.monotonic() - since
+        since, now = self._waiting.since, time.monotonic()
+        return self._delay.read_staleness(now) if since is None else now - since
 
     @property
     def problem(self) -> str | None:
         """Why the mirror may be stale, such as an unreachable or out-of-sync node. None while it is current."""
         self._current_contents()
-        return super().problem
+        is_delayed = self._delay.read_staleness(time.monotonic())
+        return super().problem or ("a slow callback keeps the mirror from receiving changes" if is_delayed else None)
 
     def _new_stream(self) -> Stream[_WatchItem]:
         self._open.add(self)
+        self._delay = CallbackDelay()  # a fork may have interrupted a callback
         self._incoming, self._collector = Replica(), BatchCollector()
         return replace(self._watch, waiting=self._waiting, read_batch=read_snapshot_chunk)
 
@@ -200,13 +204,16 @@ class _BaseMirror(BaseBackgroundStream[_WatchItem], Mapping[str, Value]):
     def _take_callbacks(self) -> Iterator[tuple[str, str, Callable[[], object]]]:
         """Yield each due call after its callback's name and its subject, until the mirror is closed."""
         changes, self._changes = self._changes, {}
+        if not changes:
+            return
+        self._delay.set_running(time.monotonic(), is_running=True)
         if self._on_change is not None:
             for key, value in changes.items():
-                if self._is_closed:
-                    return
-                yield "on_change", key, partial(self._on_change, key, value)
-        if self._on_batch is not None and changes and not self._is_closed:
+                if not self._is_closed:
+                    yield "on_change", key, partial(self._on_change, key, value)
+        if self._on_batch is not None and not self._is_closed:
             yield "on_batch", f"the batch of {next(iter(changes))}", partial(self._on_batch, changes)
+        self._delay.set_running(time.monotonic(), is_running=False)
 
     def _show_writes(self, writes: Iterable[AcknowledgedWrite]) -> None:
         if self._process.is_current():  # after a fork, the first read loads a snapshot with these writes
@@ -294,7 +301,9 @@ class AsyncMirror(_BaseMirror, AsyncBackgroundStream[_WatchItem]):
                 result = call()
                 if inspect.isawaitable(result) and not asyncio.isfuture(result):  # a task or future runs on its own
                     await result
-            except (Exception, asyncio.CancelledError):  # an application error must not stop the mirror
+            except (KeyboardInterrupt, SystemExit, GeneratorExit):  # these end the event loop
+                raise
+            except BaseException:  # an application error must not stop the mirror
                 if (task := asyncio.current_task()) is not None and task.cancelling():
                     raise
                 _report_callback_error(f"{name} failed for {subject}")
@@ -350,7 +359,7 @@ class Mirror(_BaseMirror, BackgroundStream[_WatchItem]):
                 if inspect.iscoroutine(result := call()):
                     result.close()
                     _report_callback_error(f"{name} {_NEEDS_LOOP}")
-            except (Exception, SystemExit):  # noqa: BLE001  as above; `sys.exit` would end only this thread
+            except BaseException:  # noqa: BLE001  as above; `sys.exit` would end only this thread
                 _report_callback_error(f"{name} failed for {subject}")
 
     def _current_contents(self) -> MirrorContents:

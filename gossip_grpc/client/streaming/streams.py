@@ -8,6 +8,7 @@ and otherwise fails over. A stream that keeps breaking backs off exponentially.
 
 from __future__ import annotations
 
+import time
 from collections.abc import Iterator
 from typing import Any, Generic, TypeVar, cast
 
@@ -22,6 +23,7 @@ from gossip_grpc.client.transport.backoff import add_jitter
 from gossip_grpc.client.transport.failover import RETRY_BACKOFF, Attempts, NextStep, Target, Targets
 from gossip_grpc.client.transport.failures import Failure, move_failure
 from gossip_grpc.client.transport.retries import ENDS_STREAMS, FailureClass
+from gossip_grpc.client.transport.stream_liveness import StreamLiveness
 from gossip_grpc.common.responses import is_empty
 from gossip_grpc.errors import GossipError, Reason, UnavailableError
 
@@ -52,6 +54,7 @@ class ResumableStream(Generic[T]):
 
     Attributes:
         is_reconnecting: whether the stream retries under its `reconnect` limit instead of the call's timeout.
+        liveness: tells the monitor when to reopen the stream.
     """
 
     def __init__(
@@ -64,6 +67,7 @@ class ResumableStream(Generic[T]):
         self._position = StreamPosition(stream)
         self._waiting = stream.waiting or StreamHealth(_method_name(stream.request))
         self.is_reconnecting = False
+        self.liveness = StreamLiveness(stream.request)
         self._attempts = Attempts(targets, stream.request, timeout=timeout, retries=retries, is_stream=True)
         self._has_received = False  # on the current connection
         self._connected_at = 0.0
@@ -147,12 +151,14 @@ class ResumableStream(Generic[T]):
 
     def on_response(self, target: Target, response: Message) -> Iterator[T]:
         """Yield the events that the caller should receive for a message."""
+        self.liveness.on_response(response, time.monotonic())
         batch, read_batch = getattr(response, "batch", ()), self._stream.read_batch
         if batch and read_batch is not None and (item := read_batch(batch)) is not None:
             yield from self._on_event(target, item)
         elif batch or not is_empty(response):
             for part in batch or [response]:
                 yield from self._on_event(target, self._stream.read(part))
+        self.liveness.on_wait(time.monotonic())
 
     def _on_event(self, target: Target, event: T) -> Iterator[T]:
         if not self._has_received:

@@ -92,6 +92,7 @@ class NodeChooser:
             current = self._connect(self._targets.current)
             self._forgive_addresses(current)
             until = min(self._take_action(current, preferences), self._gather_streams(current, preferences))
+            until = min(until, self._moves.reopen_stranded())
             self._follow_nodes()
         if self._moves.leaving:
             until = min(until, self._moves.advance_moves(self._connect(self._targets.current)))

@@ -32,6 +32,9 @@ STREAM_KEEPALIVE_SECONDS = "20"
 This is below common proxy timeouts: HAProxy's guides set 30 to 50 seconds, and nginx has 60.
 """
 
+KEY_WATCH_KEEPALIVE_SECONDS = "5"
+"""The same for watches of keys, because a mirror must soon notice that its node hangs."""
+
 _MAX_LOGGED_ADDRESSES = 1_000
 """The most foreign nodes that are remembered as logged. An SRV name can yield new addresses forever."""
 
@@ -118,12 +121,14 @@ class MetadataChannel:
     def __getattr__(self, kind: str) -> Callable[..., Any]:
         """Wrap the method factories, such as `unary_unary`."""
         make = getattr(self._channel, kind)
-        metadata = (*self._labels, (MAX_SILENCE, STREAM_KEEPALIVE_SECONDS)) if kind == "unary_stream" else self._labels
 
         def method(*args: Any, **named: Any) -> Callable[..., Any]:
             # GRPC crashes if it registers a method on a channel that was just closed
             named.pop("_registered_method", None)
             plain = make(*args, **named)
+            metadata = self._labels
+            if kind == "unary_stream":
+                metadata += ((MAX_SILENCE, choose_keepalive(is_key_watch="/gossip.v1.KeyValueService/Watch" in args)),)
 
             def call(*given: Any, **more: Any) -> Any:
                 labels = (*metadata, *self._cluster.metadata)
@@ -132,6 +137,11 @@ class MetadataChannel:
             return call
 
         return method
+
+
+def choose_keepalive(*, is_key_watch: bool) -> str:
+    """Return the keepalive interval that a stream asks for, in seconds."""
+    return KEY_WATCH_KEEPALIVE_SECONDS if is_key_watch else STREAM_KEEPALIVE_SECONDS
 
 
 def introduce_client(name: str) -> tuple[str, str]:

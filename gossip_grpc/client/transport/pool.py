@@ -28,6 +28,7 @@ from gossip_grpc.client.transport.interruptible import InterruptibleChannel
 from gossip_grpc.client.transport.node_state import NodeState
 from gossip_grpc.client.transport.open_channels import ChannelHandle, OpenChannels
 from gossip_grpc.client.transport.retries import FailureClass
+from gossip_grpc.client.transport.stream_liveness import StreamLiveness
 from gossip_grpc.common.backoff import Backoff
 from gossip_grpc.errors import Reason
 from gossip_grpc.runtime.fork_safety import use_grpc
@@ -110,6 +111,7 @@ class OpenStream:
         move_cause: why `move_away` has cancelled the call; empty if it has not.
         overlap: ends the duplicate call that keeps a registration alive during a move.
         has_duplicate: whether that call has been opened.
+        liveness: what the responses say about the stream's node.
     """
 
     stream: Stream[Any]
@@ -119,6 +121,7 @@ class OpenStream:
     move_cause: str = ""
     overlap: CancelToken = field(default_factory=CancelToken)
     has_duplicate: bool = False
+    liveness: StreamLiveness | None = None
 
     def move_away(self, cause: str) -> None:
         """Cancel the call, so that the stream resumes over the current connection. Any thread may call this."""

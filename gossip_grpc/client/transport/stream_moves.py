@@ -158,6 +158,19 @@ class StreamMoves:
                 return
             self.start_move(old, move)
 
+    def reopen_stranded(self) -> float:
+        """Reopen the streams that a proxy has sent to a worse node than the heartbeats. Returns when to look again."""
+        now, until = time.monotonic(), math.inf
+        for one in self._pool.movable_streams():
+            node = one.connection.node
+            if one.liveness is None or not node.report.node_id or not node.is_healthy(now):
+                continue
+            if (deadline := one.liveness.find_deadline(node.in_sync_at)) <= now:
+                one.move_away(one.liveness.give_up(now))
+            else:
+                until = min(until, deadline)
+        return until
+
     def is_moving(self, one: OpenStream) -> bool:
         """Whether a stream is about to leave its connection."""
         move = self.leaving.get(one.connection)
