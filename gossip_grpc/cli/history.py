@@ -1,80 +1,40 @@
-"""`gossip-grpc kv history` and `kv restore`: the earlier values of keys."""
+"""`gossip-grpc kv history`: the earlier values of keys."""
 
 from __future__ import annotations
 
 import hashlib
 import sys
-import time
-from collections import Counter
-from collections.abc import Callable, Iterable, Iterator, Sequence
-from contextlib import contextmanager, suppress
+from collections.abc import Callable, Iterable, Iterator
+from contextlib import contextmanager
 from dataclasses import asdict, replace
-from datetime import datetime
+from functools import partial
 from math import inf
 from typing import TYPE_CHECKING, Any
 
 import click
 
-from gossip_grpc.cli import show, undo
+from gossip_grpc.cli import show
 from gossip_grpc.cli.base import (
-    DURATION,
-    EXIT_CONDITION_FAILED,
     EXIT_INCOMPLETE,
     EXIT_NOT_FOUND,
     EXIT_UNAVAILABLE,
     Command,
     SharedOptions,
-    durability_option,
     fail,
     node_options,
-    reject_empty,
     session_option,
     warn,
 )
 from gossip_grpc.cli.several import warn_if_pattern
-from gossip_grpc.cli.undo import Outcome, Step
-from gossip_grpc.common import parsing
+from gossip_grpc.cli.times import PastTimeType, format_time
 from gossip_grpc.errors import GossipError, Reason
 
 if TYPE_CHECKING:
-    from gossip_grpc.client import Client, History, Version
+    from gossip_grpc.client import Client, Dot, History, Version
     from gossip_grpc.client.calls import Listing
 
 _MAX_NAMED_SOURCES = 5
 """The most nodes that the summary below a table names."""
-
-_SKIPPED = {
-    Outcome.EDITED: ("keep: edited", "edited since; --overwrite restores the earlier value"),
-    Outcome.EDITED_LATER: ("keep: changed later", "changed after --until"),
-    Outcome.CONFLICT: ("keep: conflict", "written while this command ran"),
-    Outcome.CREATED: ("keep: new", "created since"),
-    Outcome.EXPIRED: ("skip: expired", "whose TTL has ended"),
-    Outcome.NODE_BOUND: ("skip: node-bound", "bound to a node, which only its application can write again"),
-}
-"""For each key that is not restored, its cell in the table, and the words that follow their number in the summary."""
-
-
-class PastTimeType(click.ParamType):  # type: ignore[type-arg]  # not generic in older versions
-    """A moment as Unix time, from a duration before now, a date or a Unix time."""
-
-    name = "time"
-
-    def convert(self, value: Any, param: click.Parameter | None, ctx: click.Context | None) -> float:
-        """A date without a time zone is local, as the dates in the tables are."""
-        text, now = parsing.unquote(value), time.time()
-        if "-" in text[1:] or ":" in text:
-            with suppress(ValueError, OverflowError):
-                if (moment := datetime.fromisoformat(text).timestamp()) > now:
-                    self.fail(f"{value!r} is in the future; the local time is {_format_time(now)}", param, ctx)
-                return max(moment, 0)
-        try:
-            seconds = DURATION.convert(value, param, ctx)
-        except click.BadParameter:
-            self.fail(
-                f"{value!r}: expected a duration such as 10m or 3d, or a date such as '{_format_time(now)}'", param, ctx
-            )
-        return seconds if parsing.MIN_LIKELY_TIMESTAMP <= seconds <= now + 86_400 else max(now - seconds, 0)
-
 
 since_option = click.option(
     "--since", type=PastTimeType(), help="Only the changes since then: 10m or 3d ago, or a date as in the tables."
@@ -140,132 +100,37 @@ def history(
         raise click.UsageError("--since needs --displaced, --deleted or --prefix.")
     key = prefix or key or ""
     selection: dict[str, Any] = {"values": values, "since": since, "node_id": node_id, "all_nodes": all_nodes}
-    with _connect(settings) as client:
+    delete_times: dict[Dot | None, float] = {}
+    with connect_for_history(settings) as client:
         if wanted is not None:
             # An earlier call may have reached another node, so a version is looked for everywhere.
-            _print_value(_find_version(client, key, wanted, node_id), as_json=settings.json)
+            _print_value(find_version(client, key, wanted, node_id), as_json=settings.json)
             return
         if deleted:
-            found = _search(client, list_changes(key, **selection), _select_deleted, limit)
+            found = search_pages(client, list_changes(key, **selection), partial(_select_deleted, delete_times), limit)
         elif is_listing:
             found = (client.kv.displaced if displaced else client.kv.changes)(key, limit=limit, **selection)
         else:
             found = client.kv.history(key, node_id=node_id, all_nodes=all_nodes, limit=limit)
-    _check_sources(found)
+    check_sources(found)
     if is_listing:
         warn_if_pattern(key, found)
     if settings.json:
-        versions = list(map(_as_json, found))
-        show.as_json({"versions": versions, **_sources_as_json(found), "has_more": found.has_more})
+        versions = list(map(version_as_json, found))
+        show.as_json({"versions": versions, **sources_as_json(found), "has_more": found.has_more})
     else:
-        if is_listing:
-            (_print_displaced if displaced else _print_deleted if deleted else _print_changes)(
-                found, with_values=values
-            )
+        if deleted:
+            _print_deleted(found, delete_times, with_values=values)
+        elif is_listing:
+            (_print_displaced if displaced else _print_changes)(found, with_values=values)
         else:
             _print_versions(found)
         click.echo(_describe_sources(found, is_default=not (node_id or all_nodes)), err=True)
     _exit_if_unread(found)
 
 
-@click.command(cls=Command)
-@click.argument("key", required=False)
-@click.argument("wanted", metavar="[VERSION]", required=False)
-@click.option("--prefix", metavar="TEXT", callback=reject_empty, help="Restore the deleted keys with this prefix.")
-@since_option
-@click.option("--until", type=PastTimeType(), help="With --prefix: leave the keys that have changed after this time.")
-@click.option("--overwrite", is_flag=True, help="With --prefix: also undo edits, back to the values at --since.")
-@click.option("--dry-run", is_flag=True, help="Show what would be restored, and write nothing.")
-@durability_option
-@node_options()
-@session_option()
-@click.pass_obj
-def restore(
-    settings: SharedOptions,
-    key: str | None,
-    wanted: str | None,
-    *,
-    prefix: str | None,
-    since: float | None,
-    until: float | None,
-    overwrite: bool,
-    dry_run: bool,
-    durability: str | None,
-) -> None:
-    """Write an earlier value of a key again, or undo the deletes under a prefix.
-
-    VERSION is from `kv history`. The default is the last value that was replaced or deleted, in the journal of any
-    member. This is an ordinary put without a TTL, so the value that it replaces enters the history in turn.
-
-    With --prefix and --since, each key that was deleted since then gets its last value and expiry time back. A key that
-    has a value keeps it, unless you pass --overwrite. No key is deleted. The exit code is 6 if a journal could not be
-    read, and 7 if a key was left because it was written while the command ran.
-
-    Examples:
-      gossip-grpc kv restore users/7/phone
-      gossip-grpc kv restore users/7/phone 3fa9c1e
-      gossip-grpc kv restore --prefix users/ --since 10m --dry-run
-      gossip-grpc kv restore --prefix flags/ --since 2027-01-31 --overwrite
-    """
-    if (key is None) == (prefix is None):
-        raise click.UsageError("Give either a KEY, or --prefix and --since.")
-    if prefix is None:
-        if since is not None or until is not None or overwrite:
-            raise click.UsageError("--since, --until and --overwrite need --prefix.")
-        _restore_key(settings, str(key), wanted, durability, dry_run=dry_run)
-        return
-    if since is None:
-        raise click.UsageError("--prefix needs --since, a time just before the mistake, such as --since 10m.")
-    if until is not None and until <= since:
-        raise click.UsageError("--until must be later than --since.")
-    with _connect(settings) as client:
-        found = client.kv.changes(prefix, since=since, all_nodes=True)
-        _check_sources(found, since)
-        warn_if_pattern(prefix, found)
-        steps = undo.plan_steps(found, since=since, until=inf if until is None else until, overwrite=overwrite)
-        if not dry_run:
-            undo.apply_steps(client, steps, durability)
-    if settings.json:
-        keys = [
-            {"key": step.version.key, "version": _short_id(step.version), "outcome": step.outcome} for step in steps
-        ]
-        show.as_json({"keys": keys, "dry_run": dry_run, **_sources_as_json(found), "session": str(client.session)})
-    else:
-        _print_steps(steps, found, since, dry_run=dry_run)
-    _exit_if_unread(found)
-    if any(step.outcome is Outcome.CONFLICT for step in steps):
-        raise click.exceptions.Exit(EXIT_CONDITION_FAILED)
-
-
-def _restore_key(
-    settings: SharedOptions, key: str, wanted: str | None, durability: str | None, *, dry_run: bool
-) -> None:
-    from gossip_grpc.client.operations.history import get_history  # noqa: PLC0415 - imports gRPC
-
-    def select_earlier(page: History) -> Iterator[Version]:
-        return (each for each in page if each.state != "current" and not each.is_delete)
-
-    with settings.client() as client:
-        if wanted is not None:
-            version = _find_version(client, key, wanted)
-        else:
-            _check_sources(found := _search(client, get_history(key, all_nodes=True), select_earlier, 1))
-            if not found:
-                advice = ". For several keys, pass --prefix and --since" * key.endswith(("/", "*"))
-                fail(f"the history has no earlier value of {key!r}{advice}", code=EXIT_NOT_FOUND)
-            version = found[0]
-        if not dry_run:
-            client.kv.restore(version, durability=durability)
-    if settings.json:
-        show.as_json({"key": key, "restored": _as_json(version), "dry_run": dry_run, "session": str(client.session)})
-    else:
-        written = f" at {_format_time(version.written_at)}" if version.written_at else ""
-        verb = "would restore" if dry_run else "restored"
-        click.echo(f"{verb} version {_short_id(version)}, which {version.node_id} wrote{written}")
-
-
 @contextmanager
-def _connect(settings: SharedOptions) -> Iterator[Client]:
+def connect_for_history(settings: SharedOptions) -> Iterator[Client]:
     """Yield a client. An older node blames the port for a method that it lacks, so this adds the likely cause."""
     with settings.client() as client:
         try:
@@ -281,7 +146,7 @@ def _reject_together(options: dict[str, bool]) -> None:
         raise click.UsageError(f"Give either {given[0]} or {given[1]}.")
 
 
-def _search(
+def search_pages(
     client: Client, listing: Listing[History], select: Callable[[History], Iterable[Version]], limit: int | None = None
 ) -> History:
     """Keep the selected versions of each page, and read no further than `limit` of them."""
@@ -299,22 +164,23 @@ def _search(
     return join_pages(read_pages())
 
 
-def _select_deleted(page: History) -> Iterator[Version]:
+def _select_deleted(delete_times: dict[Dot | None, float], page: History) -> Iterator[Version]:
+    delete_times.update((each.dot, each.written_at) for each in page if each.is_delete and each.written_at)
     return (each for each in page if each.state == "deleted" and not each.is_delete)
 
 
-def _short_id(version: Version) -> str:
+def short_id(version: Version) -> str:
     """Abbreviate a write ID. Unlike a row number, it is the same at every node, and after further writes."""
     return hashlib.sha256(str(version.dot).encode()).hexdigest()[:7]
 
 
-def _find_version(client: Client, key: str, wanted: str, node_id: str = "") -> Version:
+def find_version(client: Client, key: str, wanted: str, node_id: str = "") -> Version:
     from gossip_grpc.client.operations.history import get_history  # noqa: PLC0415 - imports gRPC
 
     def select(page: History) -> Iterator[Version]:
-        return (each for each in page if wanted in (_short_id(each), str(each.dot)))
+        return (each for each in page if wanted in (short_id(each), str(each.dot)))
 
-    _check_sources(matches := _search(client, get_history(key, node_id=node_id, all_nodes=not node_id), select))
+    check_sources(matches := search_pages(client, get_history(key, node_id=node_id, all_nodes=not node_id), select))
     if not matches:
         fail(
             f"the history has no version {wanted!r}; `gossip-grpc kv history KEY --all-nodes` lists them",
@@ -325,7 +191,7 @@ def _find_version(client: Client, key: str, wanted: str, node_id: str = "") -> V
     return matches[0]
 
 
-def _check_sources(found: History, since: float = 0) -> None:
+def check_sources(found: History, since: float = 0) -> None:
     """Warn of everything that the result lacks, and exit if no journal was read."""
     problems = [f"{source.node_id} {source.problem}" for source in found.sources if source.problem]
     if len(problems) == len(found.sources) and not found.versions:
@@ -334,7 +200,7 @@ def _check_sources(found: History, since: float = 0) -> None:
         warn(problem)
     for source in found.sources:
         for gap in (gap for gap in source.gaps if gap.ended_at >= since):
-            period = f"from {_format_time(gap.started_at)} to {_format_time(gap.ended_at)}"
+            period = f"from {format_time(gap.started_at)} to {format_time(gap.ended_at)}"
             warn(f"the journal of {source.node_id} may have a gap {period}, because {gap.cause}")
 
 
@@ -343,7 +209,7 @@ def _exit_if_unread(found: History) -> None:
         raise click.exceptions.Exit(EXIT_INCOMPLETE)
 
 
-def _sources_as_json(found: History) -> dict[str, Any]:
+def sources_as_json(found: History) -> dict[str, Any]:
     return {"sources": list(map(asdict, found.sources)), "is_complete": found.is_complete}
 
 
@@ -353,7 +219,7 @@ def _describe_sources(found: History, *, is_default: bool) -> str:
     start = max(source.started_at or 0 for source in read)
     return (
         f"{show.format_count(len(found), 'version')} from {show.format_cell(names)}"
-        + (f", recorded since {_format_time(start)}." if start else ".")
+        + (f", recorded since {format_time(start)}." if start else ".")
         + "\nThe listing ends at --limit." * found.has_more
         + "\nAdd --all-nodes for the journals of the other members." * is_default
     )
@@ -361,7 +227,7 @@ def _describe_sources(found: History, *, is_default: bool) -> str:
 
 def _print_versions(found: History) -> None:
     rows = (
-        (_short_id(each), _format_time(each.written_at), each.node_id, _format_author(each), _format_value(each))
+        (short_id(each), format_time(each.written_at), each.node_id, _format_author(each), _format_value(each))
         for each in found
     )
     show.print_table(["version", "written", "node", "client", "value"], rows, cut=True)
@@ -370,18 +236,18 @@ def _print_versions(found: History) -> None:
 def _print_changes(found: History, *, with_values: bool) -> None:
     def cells(version: Version) -> list[str]:
         last = _format_value(version) if with_values else "delete" if version.is_delete else "put"
-        row = [show.format_cell(version.key), _short_id(version), _format_time(version.written_at)]
+        row = [show.format_cell(version.key), short_id(version), format_time(version.written_at)]
         return [*row, _format_author(version), last]
 
     columns = ["key", "version", "written", "client", "value" if with_values else "write"]
     show.print_table(columns, map(cells, found), cut=with_values)
 
 
-def _print_deleted(found: History, *, with_values: bool) -> None:
-    rows = (
-        [show.format_cell(each.key), _short_id(each), _format_time(each.ended_at), _format_content(each)]
-        for each in found
-    )
+def _print_deleted(found: History, delete_times: dict[Dot | None, float], *, with_values: bool) -> None:
+    def format_end(version: Version) -> str:  # the time of a delete's arrival would be too late for --since
+        return format_time(min(version.ended_at or 0, delete_times.get(version.replaced_by, inf)))
+
+    rows = ([show.format_cell(each.key), short_id(each), format_end(each), _format_content(each)] for each in found)
     show.print_table(
         ["key", "version", "deleted", *["value"] * with_values],
         (row[: 3 + with_values] for row in rows),
@@ -389,37 +255,12 @@ def _print_deleted(found: History, *, with_values: bool) -> None:
     )
 
 
-def _print_steps(steps: Sequence[Step], found: History, since: float, *, dry_run: bool) -> None:
-    """List every key in a dry run, and otherwise those that need the user's attention."""
-    shown = [step for step in steps if dry_run or step.outcome not in (Outcome.RESTORED, Outcome.CREATED)]
-
-    def cells(step: Step) -> list[str]:
-        action = _SKIPPED[step.outcome][0] if step.outcome in _SKIPPED else "overwrite" if step.expected else "restore"
-        return [
-            show.format_cell(step.version.key),
-            _short_id(step.version),
-            _format_time(step.version.written_at),
-            action,
-        ]
-
-    if shown:
-        show.print_table(["key", "version", "written", "action"], map(cells, shown))
-    counts = Counter(step.outcome for step in steps)
-    verb = "would be restored" if dry_run else "restored"
-    click.echo(f"{show.format_count(counts[Outcome.RESTORED], 'key')} {verb} (changes since {_format_time(since)})")
-    for outcome, (_, reason) in _SKIPPED.items():
-        if counts[outcome]:
-            click.echo(f"not restored: {show.format_count(counts[outcome], 'key')} {reason}")
-    if (start := min((source.started_at for source in found.sources if source.started_at), default=0)) > since:
-        warn(f"the history begins only at {_format_time(start)}")
-
-
 def _print_displaced(found: History, *, with_values: bool) -> None:
     def cells(version: Version) -> list[str]:
         writer = "" if version.replaced_by is None else version.replaced_by.origin.node_id
         ending = f"deleted at {writer}" if version.state == "deleted" and writer else writer or "deleted"
-        row = [show.format_cell(version.key), _short_id(version)]
-        row += [_format_time(version.written_at)] * has_time + [version.node_id] * has_node + [ending]
+        row = [show.format_cell(version.key), short_id(version)]
+        row += [format_time(version.written_at)] * has_time + [version.node_id] * has_node + [ending]
         return row + [_format_content(version)] * with_values
 
     has_node = len(found.sources) > 1
@@ -430,7 +271,7 @@ def _print_displaced(found: History, *, with_values: bool) -> None:
 
 def _print_value(version: Version, *, as_json: bool) -> None:
     if as_json:
-        show.as_json(_as_json(version))
+        show.as_json(version_as_json(version))
     elif version.value is None:
         fail("this version is a delete, and has no value", code=EXIT_NOT_FOUND)
     else:
@@ -453,14 +294,10 @@ def _format_author(version: Version) -> str:
     return "" if author is None else show.format_cell(author.credential or author.name or author.host)
 
 
-def _format_time(unix_time: float | None) -> str:
-    return "" if unix_time is None else f"{datetime.fromtimestamp(unix_time).astimezone():%Y-%m-%d %H:%M:%S}"
-
-
-def _as_json(version: Version) -> dict[str, Any]:
+def version_as_json(version: Version) -> dict[str, Any]:
     return {
         "key": version.key,
-        "version": _short_id(version),
+        "version": short_id(version),
         "value": None if version.value is None else show.value_as_json(version.value),
         "is_delete": version.is_delete,
         "state": version.state.value,

@@ -5,14 +5,16 @@ from __future__ import annotations
 from collections.abc import Iterator, Sequence
 from datetime import datetime
 from functools import partial
+from itertools import chain
 from typing import IO, TYPE_CHECKING, Any
 
 import click
 
-from gossip_grpc.cli import bulk, conditional, history, several, show, watching
+from gossip_grpc.cli import bulk, conditional, history, kv_restore, several, show, watching
 from gossip_grpc.cli.base import DURATION, CommandGroup, SharedOptions, durability_option, node_options, session_option
+from gossip_grpc.cli.history_coverage import warn_if_delete_overflows
 from gossip_grpc.cli.long_running import long_running
-from gossip_grpc.cli.values import read_content
+from gossip_grpc.cli.values import count_bytes, read_content
 from gossip_grpc.errors import GossipError, Reason
 
 if TYPE_CHECKING:
@@ -180,12 +182,18 @@ def _delete_batch(client: Client, durability: str | None, keys: Sequence[str]) -
 
 
 def _list_deletable(client: Client, prefix: str) -> Iterator[Entry]:
-    """List the visible entries, and the hidden ones, which would otherwise reappear with their node."""
+    """List the visible entries, and the hidden ones, which would otherwise reappear with their node.
+
+    The listing ends with a warning if the history has no room for them, so that this precedes the confirmation.
+    """
     from gossip_grpc.client.methods import listing_method  # noqa: PLC0415 - imports gRPC
     from gossip_grpc.client.operations.kv import list_hidden_entries  # noqa: PLC0415 - imports gRPC
 
-    yield from client.kv.list(prefix)
-    yield from listing_method(list_hidden_entries)(client, prefix)
+    sizes = {}
+    for entry in chain(client.kv.list(prefix), listing_method(list_hidden_entries)(client, prefix)):
+        sizes[entry.key] = count_bytes(entry.value)
+        yield entry
+    warn_if_delete_overflows(client, prefix, sizes)
 
 
 @kv.command("list")
@@ -285,7 +293,7 @@ kv.add_command(conditional.edit)
 kv.add_command(bulk.load)
 kv.add_command(bulk.dump)
 kv.add_command(history.history)
-kv.add_command(history.restore)
+kv.add_command(kv_restore.restore)
 
 
 def _as_json(entry: Entry) -> dict[str, Any]:

@@ -6,12 +6,11 @@ import json
 import sys
 from collections.abc import Iterator, Mapping
 from dataclasses import asdict, replace
-from datetime import datetime
 from typing import TYPE_CHECKING, Any
 
 import click
 
-from gossip_grpc.cli import show, watching
+from gossip_grpc.cli import show, times, watching
 from gossip_grpc.cli.base import (
     CaseInsensitiveChoice,
     CommandGroup,
@@ -231,10 +230,10 @@ def _format_explanation(found: Explanation) -> Iterator[str]:
     yield "accused by:" if found.accusations else "accused by nobody"
     width = max((len(one.accuser) for one in found.accusations), default=0)
     for one in found.accusations:
-        at = datetime.fromtimestamp(one.made_at).astimezone()
+        at = times.format_time(one.made_at)
         ago = show.format_duration(max(one.age_seconds, 0.0))
         phi = f", phi {one.phi:.1f}" if one.phi >= 1 else ""  # a dead host or process is accused at a low phi
-        yield f"  {one.accuser:{width}}  cannot reach it, since {at:%Y-%m-%d %H:%M:%S}, {ago} ago{phi}"
+        yield f"  {one.accuser:{width}}  cannot reach it, since {at}, {ago} ago{phi}"
     yield found.verdict if member.status in ("dead", "left") else f"to be declared dead: {found.verdict}"
 
 

@@ -73,7 +73,7 @@ FIRST_STEPS = {
     context_settings={"help_option_names": ["-h", "--help"], "max_content_width": 100},
     epilog="Exit codes: 0 success, 1 not found, 2 usage error, 3 the node is unreachable, not ready or too slow, "
     "4 any other failure, 5 `counter limit` rejected the hit, 6 "
-    "`query ask` or `kv history` did not succeed on all members, 7 the condition of a write has failed.",
+    "the result of `query ask`, `kv history` or `kv restore` is incomplete, 7 the condition of a write has failed.",
 )
 @click.version_option(__version__, prog_name=PROGRAM, message="%(prog)s %(version)s")
 @node_options()

@@ -5,22 +5,28 @@ Each write is conditional on the version that the history showed as current, so 
 
 from __future__ import annotations
 
-from collections.abc import Iterator, Sequence
+import time
+from collections.abc import Iterator, Mapping, Sequence
 from dataclasses import dataclass
 from enum import StrEnum
 from itertools import groupby
 from math import inf
 from operator import attrgetter
-from typing import TYPE_CHECKING
+from typing import TYPE_CHECKING, Any
 
 from gossip_grpc.cli import show
+from gossip_grpc.cli.history_coverage import has_missed
+from gossip_grpc.cli.values import count_bytes
 from gossip_grpc.errors import ConditionFailedError, GossipError
 
 if TYPE_CHECKING:
-    from gossip_grpc.client import Client, Dot, History, Version
+    from gossip_grpc.client import Client, Dot, History, HistorySource, Version
 
 MAX_BATCH_KEYS, MAX_BATCH_BYTES = 100, 240 << 10
 """What one Apply accepts, with room for the TTLs. A single value may be larger."""
+
+MAX_ARRIVAL_DELAY = 2.0
+"""Seconds after which a write reaches a node so late that the node may have missed the key's previous value."""
 
 
 class Outcome(StrEnum):
@@ -33,6 +39,9 @@ class Outcome(StrEnum):
     CREATED = "created"
     EXPIRED = "expired"
     NODE_BOUND = "node_bound"
+    UNDATED = "undated"
+    LOST = "lost"
+    UNSYNCED = "unsynced"
 
 
 @dataclass(slots=True)
@@ -40,67 +49,92 @@ class Step:
     """The plan for one key.
 
     Attributes:
-        version: the value to restore or, for a key that is new, its current one.
+        version: the value to restore or, for a key that is new or lost, its current version.
         expected: the write that the key must still have; None if it must have no value.
-        ttl: the rest of the version's TTL in seconds.
+        is_doubtful: whether the key may have had a later value, which no journal has.
     """
 
     version: Version
     outcome: Outcome
     expected: Dot | None = None
-    ttl: float | None = None
+    is_doubtful: bool = False
+
+    @property
+    def is_write(self) -> bool:
+        return self.outcome is Outcome.RESTORED
 
 
 def plan_steps(changes: History, *, since: float, until: float = inf, overwrite: bool = False) -> list[Step]:
     """Decide what to do with each key of a listing of changes. Keys that need nothing are left out."""
-    # The nodes' clock, because a fast one on this machine would cut a TTL short.
-    now = min((source.read_at for source in changes.sources if source.read_at), default=since)
-    steps = (
-        _plan_key(list(versions), since, until, now, overwrite=overwrite)
-        for _, versions in groupby(changes, attrgetter("key"))
-    )
-    return [step for step in steps if step is not None]
+    now, sources = read_node_time(changes), {source.node_id: source for source in changes.sources}
+    steps = []
+    for _, group in groupby(changes, attrgetter("key")):
+        versions = list(group)
+        step = _plan_key(versions, since, until, now, overwrite=overwrite)
+        if since <= (versions[0].written_at or since) <= until and _may_lack_deleted_value(versions, sources):
+            step = step or Step(versions[0], Outcome.LOST)
+            step.is_doubtful = True
+        if step is not None:
+            steps.append(step)
+    return steps
+
+
+def read_node_time(changes: History) -> float:
+    """Return the nodes' Unix time, because a fast clock on this machine would cut a TTL short."""
+    return min((source.read_at for source in changes.sources if source.read_at), default=time.time())
+
+
+def _may_lack_deleted_value(versions: Sequence[Version], sources: Mapping[str, HistorySource]) -> bool:
+    """Whether a delete is missing from its own node's journal, while no other node was there to record its value."""
+    delete, source = versions[0], sources.get(versions[0].node_id)
+    if not (delete.is_delete and delete.written_at and source and has_missed(source, delete.written_at)):
+        return False
+    return len(versions) == 1 or (versions[1].ended_at or inf) > delete.written_at + MAX_ARRIVAL_DELAY
+
+
+def _select_values(versions: Sequence[Version], since: float) -> list[Version]:
+    """Return the values that a key has had since a time, newest first."""
+    dots, values = {each.dot for each in versions}, []
+    for each in versions:
+        is_earlier = (each.written_at or since) < since
+        # A listing has all deletes of its period. A node that was away learns of earlier ones only when it returns.
+        if not (each.is_delete or (is_earlier and each.state == "deleted" and each.replaced_by not in dots)):
+            values.append(each)
+        if is_earlier:  # journals differ, so one may list versions that had been replaced before the period began
+            break
+    return values
 
 
 def _plan_key(versions: Sequence[Version], since: float, until: float, now: float, *, overwrite: bool) -> Step | None:
-    newest = versions[0]
-    # Journals differ, so one may list versions that had been replaced elsewhere before the period began.
-    first = next((index for index, each in enumerate(versions) if (each.written_at or since) < since), len(versions))
-    values = [each for each in versions[: first + 1] if not each.is_delete]
+    newest, values = versions[0], _select_values(versions, since)
     if not values:
-        return None
+        return Step(newest, Outcome.UNDATED) if not newest.is_delete and newest.replaced_by is None else None
     wanted = values[-1] if overwrite else values[0]
     is_deleted = newest.is_delete or newest.state == "deleted"
     has_value = not is_deleted and newest.state != "expired"
     if not is_deleted and len(values) == 1:
-        return Step(newest, Outcome.CREATED) if has_value and first else None
-    if has_value and newest.value == values[-1].value:
+        return Step(newest, Outcome.CREATED) if has_value and (newest.written_at or since) >= since else None
+    content_of = attrgetter("value", "expires_at", "node_bound")
+    if has_value and content_of(newest) == content_of(values[-1]):
         return None
     if not (is_deleted or overwrite):
         return Step(values[-1], Outcome.EDITED) if has_value else None
-    if (newest.written_at or since) > until:
+    if (newest.written_at or max(each.ended_at or since for each in values)) > until:  # a logical clock has no time
         return Step(wanted, Outcome.EDITED_LATER)
-    ttl = None if wanted.expires_at is None else wanted.expires_at - now
-    if wanted.state == "expired" or (ttl is not None and ttl < 1):
+    if wanted.state == "expired" or (wanted.expires_at or inf) <= now:
         return Step(wanted, Outcome.EXPIRED)
     if wanted.node_bound:  # a write would bind it to the wrong node
         return Step(wanted, Outcome.NODE_BOUND)
-    return Step(wanted, Outcome.RESTORED, newest.dot if has_value else None, ttl)
+    return Step(wanted, Outcome.RESTORED, newest.dot if has_value else None)
 
 
-def apply_steps(client: Client, steps: Sequence[Step], durability: str | None) -> None:
+def apply_steps(client: Client, steps: Sequence[Step], durability: str | None, node_time: float) -> None:
     """Write the values of a plan. The step of a key that has changed meanwhile gets the outcome CONFLICT."""
-    from gossip_grpc.client.results import Item  # noqa: PLC0415 - see the docstring of base.py
-
-    done = 0
-    for batch in _split_batches([step for step in steps if step.outcome is Outcome.RESTORED]):
+    done, clock_offset = 0, node_time - time.monotonic()
+    for batch in _split_batches([step for step in steps if step.is_write]):
         while batch:
             try:
-                client.kv.apply(
-                    conditions={key: step.expected for key, step in batch.items()},
-                    put=[Item(key, _value_of(step), step.ttl) for key, step in batch.items()],
-                    durability=durability,
-                )
+                _write_batch(client, batch, durability, time.monotonic() + clock_offset)
             except ConditionFailedError as error:
                 batch.pop(error.metadata["key"]).outcome = Outcome.CONFLICT
             except GossipError as error:
@@ -111,12 +145,27 @@ def apply_steps(client: Client, steps: Sequence[Step], durability: str | None) -
                 break
 
 
+def _write_batch(client: Client, batch: Mapping[str, Step], durability: str | None, now: float) -> None:
+    from gossip_grpc.client.operations.conditional import apply_changes  # noqa: PLC0415 - imports gRPC
+
+    call = apply_changes(
+        conditions={key: step.expected for key, step in batch.items()},
+        put={key: _value_of(step) for key, step in batch.items()},
+        durability=durability,
+    )
+    request: Any = call.request
+    for put in request.puts:
+        if (expires_at := batch[put.key].version.expires_at) is not None:
+            put.expire_time.FromMilliseconds(round(expires_at * 1000))
+            put.ttl.FromMilliseconds(max(int((expires_at - now) * 1000), 1))
+    client.run(call)
+
+
 def _split_batches(steps: Sequence[Step]) -> Iterator[dict[str, Step]]:
     batch: dict[str, Step] = {}
     total = 0
     for step in steps:
-        value = _value_of(step)
-        size = len(value.encode() if isinstance(value, str) else value)
+        size = count_bytes(_value_of(step))
         if batch and (len(batch) == MAX_BATCH_KEYS or total + size > MAX_BATCH_BYTES):
             yield batch
             batch, total = {}, 0

@@ -22,3 +22,8 @@ def read_content(given: str | None, file: IO[bytes] | None, name: str) -> str | 
         return input_files.read_bytes(sys.stdin.buffer, name).decode()
     except UnicodeDecodeError as error:
         raise click.UsageError("Standard input is not UTF-8; write it as bytes with `--file -`.") from error
+
+
+def count_bytes(value: str | bytes) -> int:
+    """Return the size of a value as a node's limits count it."""
+    return len(value.encode() if isinstance(value, str) else value)

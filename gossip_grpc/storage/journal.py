@@ -25,7 +25,14 @@ from gossip_grpc.runtime.logs import get_logger
 JOURNAL_FILE = "history.db"
 
 MAX_QUEUED_BYTES = 32 << 20
-"""The memory of the rows that wait for the thread."""
+"""The memory of the rows that wait for a failing file. While the file works, its own limit is added, because a single
+small request can delete that much at once.
+"""
+
+STALL_TIMEOUT = 10.0
+"""Seconds after which a file that saves none of the waiting rows counts as failing."""
+
+_PAGE_BYTES = 4096
 
 ROW_OVERHEAD_BYTES = 300
 """The memory of a queued row, apart from its fields."""
@@ -137,13 +144,18 @@ class Gap(NamedTuple):
 
 
 class Page(NamedTuple):
-    """The result of a read. The journal has every row that was recorded since `start`, apart from `gaps`."""
+    """The result of a read. The journal has every row that was recorded since `start`, apart from `gaps`.
+
+    Attributes:
+        founded_at: as given to a new journal; None once a row may have been removed.
+    """
 
     rows: list[Row]
     has_more: bool
     live_author: bytes | None
     start: float
     gaps: list[Gap]
+    founded_at: float | None
 
 
 class JournalError(Exception):
@@ -158,6 +170,7 @@ class Journal:
         max_bytes: the size beyond which the oldest rows are removed.
         retention: the seconds after which a row is removed.
         position: describes the node's data at startup. If the journal was closed at another one, it has a gap.
+        founded_at: the Unix time at which the node began without data; None if it has loaded some.
 
     Attributes:
         displaced_rows: the number of displaced writes that were appended.
@@ -165,9 +178,20 @@ class Journal:
         used_bytes: the size that `max_bytes` limits, as of the last commit.
     """
 
-    def __init__(self, path: Path | None, *, max_bytes: int, retention: float, position: str, node_id: str) -> None:
+    def __init__(
+        self,
+        path: Path | None,
+        *,
+        max_bytes: int,
+        retention: float,
+        position: str,
+        node_id: str,
+        founded_at: float | None = None,
+    ) -> None:
         self.displaced_rows = self.dropped_rows = self.used_bytes = 0
         self._path = path
+        self._founded_at = founded_at
+        self._progress_at = time.monotonic()
         self._max_bytes = max_bytes
         self._retention = retention
         self._log = get_logger(node_id=node_id)
@@ -190,8 +214,13 @@ class Journal:
 
     @property
     def is_failing(self) -> bool:
-        """Whether the last access to the file has failed."""
-        return bool(self._problem)
+        """Whether the last access to the file has failed, or hangs."""
+        return bool(self._problem or (self._queue and time.monotonic() - self._progress_at > STALL_TIMEOUT))
+
+    @property
+    def start(self) -> float:
+        """The Unix time at which the journal's rows begin."""
+        return self._start
 
     @property
     def queued_bytes(self) -> int:
@@ -204,9 +233,13 @@ class Journal:
         self.displaced_rows += row.is_displaced
         if size > self._max_bytes // 2:
             self._record_drop(row, "a value was larger than half of history_max_bytes")
-        elif self.queued_bytes + size > MAX_QUEUED_BYTES:
+        elif (excess := self.queued_bytes + size - MAX_QUEUED_BYTES) > 0 and (
+            excess > self._max_bytes or self.is_failing
+        ):
             self._record_drop(row, "the journal was failing, or too slow")
         else:
+            if not self._queue:
+                self._progress_at = time.monotonic()
             self._added_bytes += size
             self._queue.append(row)
         if self._is_idle:
@@ -343,7 +376,7 @@ class Journal:
         stored = database.execute("SELECT json FROM state").fetchone()
         if stored is not None and self._start_position is not None:
             state = json.loads(stored[0])
-            self._start = state["start"]
+            self._start, self._founded_at = state["start"], state.get("founded_at")
             gaps, self._gaps = self._gaps, [Gap(*gap) for gap in state["gaps"]]
             if state["position"] != self._start_position:
                 cause = "the node did not stop gracefully, or its data or history_prefixes changed"
@@ -381,11 +414,18 @@ class Journal:
         for _ in rows:
             self._queue.popleft()
         self._saved_bytes += size
+        self._progress_at = time.monotonic()
         return len(rows)
 
     def _save_state(self, database: sqlite3.Connection, position: str) -> None:
         saved_at = self._queue[0].recorded_at if self._queue else time.time()
-        state = {"start": self._start, "saved_at": saved_at, "gaps": self._gaps, "position": position}
+        state = {
+            "start": self._start,
+            "saved_at": saved_at,
+            "gaps": self._gaps,
+            "position": position,
+            "founded_at": self._founded_at,
+        }
         database.execute("INSERT OR REPLACE INTO state VALUES (0, ?)", (json.dumps(state),))
 
     def _trim_to_size(self, database: sqlite3.Connection) -> None:
@@ -407,11 +447,14 @@ class Journal:
                 return
             oldest = "SELECT rowid FROM versions ORDER BY recorded_at LIMIT ?"
             database.execute(f"DELETE FROM versions WHERE rowid IN ({oldest})", (count,))  # noqa: S608  a constant
-            self._start = max(self._start, newest)
+            self._start, self._founded_at = max(self._start, newest), None
 
     def _remove_expired(self, database: sqlite3.Connection) -> None:
         with database:
-            database.execute("DELETE FROM versions WHERE recorded_at < ?", (time.time() - self._retention,))
+            cutoff = time.time() - self._retention
+            if database.execute("DELETE FROM versions WHERE recorded_at < ?", (cutoff,)).rowcount:
+                self._start, self._founded_at = max(self._start, cutoff), None  # the retention may be raised later
+                self._save_state(database, "")
             self._trim_to_size(database)  # measures the new size
         database.execute("PRAGMA wal_checkpoint(TRUNCATE)")  # the log has copies of the removed values
         self._next_expiry = time.monotonic() + min(self._retention, MAX_EXPIRY_INTERVAL)
@@ -453,7 +496,16 @@ class Journal:
             (key, selection.live_rank, cutoff),
         ).fetchone()
         start = max(self._start, cutoff)
-        return Page(rows, has_more, author, start, [gap for gap in self._gaps if gap.end >= start])
+        gaps = [gap for gap in self._gaps if gap.end >= start]
+        return Page(rows, has_more, author, start, gaps, self._founded_at if cutoff < self._start else None)
+
+
+def estimate_delete_bytes(key_bytes: int, value_bytes: int) -> int:
+    """Return about how much of a journal the delete of a key takes: a row for the value, and one for the author."""
+    row = key_bytes + value_bytes + 200
+    pages, rest = divmod(row, _PAGE_BYTES - 4)  # SQLite spills whole pages, and never splits the rest
+    rest = max(rest, _PAGE_BYTES // 8 * bool(pages), 1)
+    return pages * _PAGE_BYTES + _PAGE_BYTES // (_PAGE_BYTES // rest) + 4 * key_bytes + 200
 
 
 def _insert_rows(database: sqlite3.Connection, rows: Sequence[Row]) -> None:

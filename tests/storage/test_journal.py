@@ -72,6 +72,7 @@ def test_rows_that_do_not_fit_behind_a_hung_disk_are_a_gap_even_after_a_restart(
     disk_works, insert_rows = threading.Event(), module._insert_rows  # noqa: SLF001  stands for the disk
     monkeypatch.setattr(module, "_insert_rows", lambda *args: disk_works.wait(DEADLINE) and insert_rows(*args))
     monkeypatch.setattr(module, "MAX_QUEUED_BYTES", 3 * row(0).size)
+    monkeypatch.setattr(module, "STALL_TIMEOUT", -1)
     with opened(tmp_path / "history.db") as journal:
         rows = [row(number) for number in range(10)]
         for each in rows:
@@ -81,6 +82,17 @@ def test_rows_that_do_not_fit_behind_a_hung_disk_are_a_gap_even_after_a_restart(
         page = read(journal)
     assert numbers(page) == [0, 1, 2]
     assert [gap[:2] for gap in page.gaps] == [(rows[3].recorded_at, rows[9].recorded_at)]
+
+
+def test_a_burst_that_fits_the_journal_waits_for_a_working_disk(monkeypatch):
+    disk_works, insert_rows = threading.Event(), module._insert_rows  # noqa: SLF001  stands for the disk
+    monkeypatch.setattr(module, "_insert_rows", lambda *args: disk_works.wait(DEADLINE) and insert_rows(*args))
+    monkeypatch.setattr(module, "MAX_QUEUED_BYTES", 1)
+    with opened(None) as journal:
+        for number in range(12):
+            journal.append(row(number, bytes(100_000)))
+        disk_works.set()
+        assert journal.dropped_rows == 2
 
 
 def test_a_huge_value_is_a_gap_and_pushes_nothing_out():

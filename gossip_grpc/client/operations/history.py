@@ -105,13 +105,14 @@ def _list_versions(
         raise checked.invalid_argument("limit", f"must be a positive integer or None, not {limit!r:.60}")
     timeout = checked.check_timeout(timeout)
     left = limit or sys.maxsize
+    since = read_time(request, "since_time") if hasattr(request, "since_time") else None
 
     def read(response: Any) -> tuple[list[History], str]:
         nonlocal left
         left -= len(response.versions)
         token = response.next_page_token
         versions, sources = tuple(map(_read_version, response.versions)), tuple(map(_read_source, response.sources))
-        return [History(versions, sources, has_more=bool(token) and left <= 0)], token if left > 0 else ""
+        return [History(versions, sources, has_more=bool(token) and left <= 0, since=since)], token if left > 0 else ""
 
     def build_call(token: str) -> ClientCall[tuple[list[History], str]]:
         page = type(request)(page_token=token, page_size=min(left, _PAGE_SIZE))
@@ -142,14 +143,14 @@ def join_pages(pages: Iterable[History]) -> History:
     """Joins the pages of a history. A node that had a problem with any page keeps it."""
     versions: list[Version] = []
     sources: dict[str, HistorySource] = {}
-    has_more = False
+    has_more, since = False, None
     for page in pages:
-        has_more = page.has_more
+        has_more, since = page.has_more, page.since
         versions += page.versions
         for source in page.sources:
             if not sources.setdefault(source.node_id, source).problem:
                 sources[source.node_id] = source
-    return History(tuple(versions), tuple(sources[name] for name in sorted(sources)), has_more)
+    return History(tuple(versions), tuple(sources[name] for name in sorted(sources)), has_more, since)
 
 
 def _read_version(version: history_pb2.Version) -> Version:
@@ -172,4 +173,15 @@ def _read_version(version: history_pb2.Version) -> Version:
 def _read_source(source: history_pb2.HistorySource) -> HistorySource:
     gaps = (HistoryGap(read_seconds(gap.start_time), read_seconds(gap.end_time), gap.cause) for gap in source.gaps)
     started_at, read_at = read_time(source, "start_time"), read_time(source, "read_time")
-    return HistorySource(source.node_id, source.problem, source.is_off, started_at, tuple(gaps), read_at)
+    return HistorySource(
+        source.node_id,
+        source.problem,
+        source.is_off,
+        started_at,
+        tuple(gaps),
+        read_at,
+        source.starts_with_data,
+        tuple(source.prefixes),
+        source.max_bytes,
+        source.may_be_partitioned,
+    )

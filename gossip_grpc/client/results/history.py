@@ -110,6 +110,14 @@ class HistorySource:
     """The gaps since then, oldest first."""
     read_at: float | None = field(default=None, compare=False)
     """The node's Unix time when it read the journal. None if there is a problem."""
+    starts_with_data: bool = False
+    """Whether the journal is as old as the cluster and has removed no version, so that nothing precedes it."""
+    prefixes: tuple[str, ...] = ()
+    """Up to 10 parts of the prefix that the node keeps and the caller may read, or else the whole prefix."""
+    max_bytes: int = 0
+    """The node's `history_max_bytes`; 0 if it is unknown."""
+    may_be_partitioned: bool = False
+    """In a listing of changes: whether the node is unreachable, but may be running and accepting writes."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -122,11 +130,16 @@ class History:
     """The selected nodes, in the order of their IDs."""
     has_more: bool = False
     """Whether `limit` has ended the listing, so that further versions may exist."""
+    since: float | None = None
+    """The Unix time from which versions were requested, if any."""
 
     @property
     def is_complete(self) -> bool:
-        """Whether every selected node has a journal of these keys that was read, and that has no gap."""
-        return not any(source.problem or source.gaps for source in self.sources)
+        """Whether the journal of every selected node was read and has no gap, and one reaches back to `since`."""
+        if any(source.problem or source.gaps for source in self.sources):
+            return False
+        since = self.since
+        return not since or any(each.starts_with_data or (each.started_at or 0) <= since for each in self.sources)
 
     def __iter__(self) -> Iterator[Version]:
         return iter(self.versions)

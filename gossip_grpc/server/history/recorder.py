@@ -12,6 +12,7 @@ import sys
 import time
 from collections.abc import Iterable, Mapping
 from contextlib import suppress
+from math import inf
 from pathlib import Path
 
 from gossip_grpc.core.model.limits import RESERVED_PREFIX
@@ -42,6 +43,9 @@ CLOSE_TIMEOUT = 2.0
 MAX_SCANNED_KEYS = 5_000
 """The current keys that a listing of changes checks in one turn of the event loop."""
 
+MAX_NAMED_PREFIXES = 10
+"""The parts of a prefix that a source lists."""
+
 _LAST_RANK = b"\xff" * 1024
 """Sorts after the rank of every write."""
 
@@ -66,12 +70,14 @@ class HistoryRecorder:
                     "history is off, but its file still has old values; delete the file", path=str(path)
                 )
             return
+        founded_at = min(self._store.origin.generation / 1000 or inf, time.time())
         self._node.journal = Journal(
             path,
             max_bytes=config.history_max_bytes,
             retention=config.history_retention,
             position=self._describe_position(stored_sequence),
             node_id=self._node_id,
+            founded_at=None if stored_sequence else founded_at,
         )
         self._store.registers.on_replaced = self._record_change
 
@@ -119,6 +125,8 @@ class HistoryRecorder:
             journal.append(Row(old.slot, _rank(old), now, displaced, None, version, value))
         if new is not None and (author := self._encode_author()):
             journal.append(Row(new.slot, _rank(new), now, author=author))
+        elif old is None and record.content is None and record.clock > journal.start * 1e6:
+            journal.append(Row(record.slot, _rank(record), now))  # so that an undo can report the missing value
 
     def _is_kept(self, key: str) -> bool:
         return key.startswith(self._prefixes) and not key.startswith(RESERVED_PREFIX)
@@ -131,7 +139,8 @@ class HistoryRecorder:
         key, source = request.key, response.source
         source.node_id = self._node_id
         is_prefix = request.only_displaced or request.lists_changes
-        if not (self._is_kept(key) or (is_prefix and any(prefix.startswith(key) for prefix in self._prefixes))):
+        kept_parts = sorted(prefix for prefix in self._prefixes if is_prefix and prefix.startswith(key))
+        if not (self._is_kept(key) or kept_parts):
             source.is_off = True
             source.problem = f"keeps no history of {key!r}" if self._prefixes else "keeps no history"
             return response
@@ -148,10 +157,19 @@ class HistoryRecorder:
         trim_page(response, request.limit)
         source.start_time.CopyFrom(encode_timestamp(int(page.start * 1000)))
         source.read_time.CopyFrom(encode_timestamp(int(time.time() * 1000)))
+        source.starts_with_data = page.founded_at is not None and self._precedes_all_writes(page.founded_at)
+        source.max_bytes = self._node.config.history_max_bytes
+        if is_prefix:
+            source.prefixes.extend([key] if self._is_kept(key) else kept_parts[:MAX_NAMED_PREFIXES])
         for gap in page.gaps:
             start_time, end_time = encode_timestamp(int(gap.start * 1000)), encode_timestamp(int(gap.end * 1000) + 1)
             source.gaps.add(start_time=start_time, end_time=end_time, cause=gap.cause)
         return response
+
+    def _precedes_all_writes(self, unix_time: float) -> bool:
+        """Whether the cluster is younger than a time. A generation is the time of a node's start, in milliseconds."""
+        coverage = self._store.coverage
+        return not coverage.archive.batches and all(each.generation / 1000 >= unix_time for each in coverage.origins())
 
     async def _read_versions(self, selection: Selection) -> tuple[list[Version], Page]:
         """Read the versions of a key, or the displaced writes of a prefix."""

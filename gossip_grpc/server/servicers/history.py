@@ -9,24 +9,32 @@ import asyncio
 import json
 from bisect import bisect_right
 from collections.abc import Sequence
+from contextlib import suppress
 from typing import Any
 
+from gossip_grpc.core.members.contacts import Peer
 from gossip_grpc.core.members.membership import MemberState
+from gossip_grpc.core.messages import HostProbe
+from gossip_grpc.core.model.records import UnreachableReason
 from gossip_grpc.errors import LocalError, Reason, RemoteError
 from gossip_grpc.gen.gossip.v1 import history_pb2, history_pb2_grpc, peer_history_pb2_grpc
 from gossip_grpc.gen.gossip.v1.history_pb2 import HistorySource, Version
 from gossip_grpc.gen.gossip.v1.peer_history_pb2 import PeerHistoryServiceReadRequest as ReadRequest
 from gossip_grpc.gen.gossip.v1.peer_history_pb2 import PeerHistoryServiceReadResponse as Page
 from gossip_grpc.peers.channels import READ_HISTORY
+from gossip_grpc.peers.host_probes import probe_host
 from gossip_grpc.peers.member_calls import MemberCallError, UnsupportedError
 from gossip_grpc.security.access import Data
-from gossip_grpc.server.history.recorder import READ_TIMEOUT, HistoryRecorder
+from gossip_grpc.server.history.recorder import MAX_NAMED_PREFIXES, READ_TIMEOUT, HistoryRecorder
 from gossip_grpc.server.history.versions import position_of, trim_page
 from gossip_grpc.server.running_node import RunningNode
 from gossip_grpc.wire import common, members
 
 GATHER_TIMEOUT = READ_TIMEOUT + 0.5
 """Seconds within which all selected members must have returned their pages."""
+
+PROBE_TIMEOUT = 0.5
+"""Seconds within which the host of a crashed member refuses a connection."""
 
 MAX_PAGE_SECONDS = 1.0
 """Seconds after which a page ends rather than continue with the next of its caller's prefixes."""
@@ -92,6 +100,8 @@ class HistoryServicer(history_pb2_grpc.HistoryServiceServicer):
         await self._node.sessions.wait_for_session(request, context)
         names = self._select_members(None if request.all_nodes else node_id)
         page, sources, position = await self._gather_parts(names, selection, parts)
+        for source in sources if len(parts) > 1 else ():
+            source.prefixes[:] = parts[:MAX_NAMED_PREFIXES]
         is_partial = len(parts) > 1 and (token is not None or position is not None)
         if all(source.is_off for source in sources) and not is_partial:
             subject = "no member keeps a history of this" if len(sources) > 1 else f"{node_id} {sources[0].problem}"
@@ -158,17 +168,32 @@ class HistoryServicer(history_pb2_grpc.HistoryServiceServicer):
         if name == self._node.config.node_id:
             return await self._recorder.read_page(selection)
         status, request = self._node.engine.view.membership.status(name), ReadRequest(target_node_id=name)
-        if status in (MemberState.DEAD, MemberState.LEFT):
-            return _build_failure(name, "has left" if status is MemberState.LEFT else "is dead or partitioned")
+        if status is MemberState.LEFT:
+            return _build_failure(name, "has left")
+        if status is MemberState.DEAD:
+            return await self._report_unreachable(name, "is dead or partitioned", selection)
         request.MergeFrom(selection)
         try:
             page = await self._node.driver.members.call(name, READ_HISTORY, request, Page, deadline)
         except UnsupportedError:
             return _build_failure(name, "runs 0.7.0 or older, which keeps no history", is_off=True)
         except MemberCallError as error:
-            return _build_failure(name, f"is unreachable: {error}")
+            return await self._report_unreachable(name, f"is unreachable: {error}", selection)
         if page.lists_changes != selection.lists_changes:
             return _build_failure(name, "runs 0.8.0, which cannot list the changes of a prefix")
+        return page
+
+    async def _report_unreachable(self, name: str, problem: str, selection: ReadRequest) -> Page:
+        """Tell a crashed member from one that may still accept writes, which an undo must not overwrite."""
+        page, membership = _build_failure(name, problem), self._node.engine.view.membership
+        if not selection.lists_changes or selection.after_key:
+            return page
+        page.source.may_be_partitioned = True
+        # Between sites, a proxy or a NAT may refuse connections in place of a running node.
+        if (address := membership.directory.address(name)) and not membership.is_remote(name):
+            with suppress(TimeoutError):
+                reason = await asyncio.wait_for(probe_host(HostProbe(Peer(address), PROBE_TIMEOUT)), PROBE_TIMEOUT)
+                page.source.may_be_partitioned = reason is not UnreachableReason.REFUSED
         return page
 
 

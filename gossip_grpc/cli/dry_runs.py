@@ -1,0 +1,53 @@
+"""Predicts the errors of writes without making them, so that a dry run fails where the real run would."""
+
+from __future__ import annotations
+
+from collections.abc import Sequence
+from typing import TYPE_CHECKING
+
+from gossip_grpc.cli.base import fail, warn
+from gossip_grpc.errors import GossipError, InvalidArgumentError, Reason
+
+if TYPE_CHECKING:
+    from gossip_grpc.client import Client, Status
+    from gossip_grpc.core.model.limits import Limits
+
+_PROBED_KEYS = 1_000
+
+
+def read_limits(status: Status) -> Limits:
+    """Return a node's limits on keys and values."""
+    from gossip_grpc.core.model.limits import Limits  # noqa: PLC0415 - heavy; see base.py
+
+    return Limits(**{name: status.limits[name].limit for name in ("max_key_bytes", "max_value_bytes")})
+
+
+def check_capacity(status: Status, new_keys: int, added_bytes: int) -> None:
+    """Exit if a node cannot store so many more keys and bytes of values, and warn if that is uncertain."""
+    from gossip_grpc.core.replica.usage import BYTES_PER_RECORD  # noqa: PLC0415 - heavy; see base.py
+
+    if status.storage.error:
+        fail(f"the real run would fail, because the disk of {status.node_id} is failing: {status.storage.error}")
+    use, needed = status.limits["max_records"], new_keys + max(added_bytes, 0) // BYTES_PER_RECORD
+    free = max(use.limit - (use.used or 0), 0)
+    problem = f"it needs up to {needed:,} more records, and max_records leaves {free:,}"
+    # A key may take the place of its own tombstone, and rate limits give way to other data.
+    reusable = min(new_keys, status.tombstones) + (status.usage["windows"].records if "windows" in status.usage else 0)
+    if needed - reusable > free:
+        fail(f"the real run would fail, because {problem}")
+    if needed > free:
+        warn(f"the real run may fail, because {problem}")
+
+
+def warn_if_unwritable(client: Client, keys: Sequence[str]) -> None:
+    """Warn if the client may not write all keys. That is no error, because a reader may preview another's change."""
+    for start in range(0, len(keys), _PROBED_KEYS):
+        batch = keys[start : start + _PROBED_KEYS]
+        try:
+            # A node checks permissions first. It then rejects the repeated key, and the condition could not hold.
+            client.kv.apply(conditions={batch[0]: "dry-run/1:1"}, delete=[batch[0], *batch])
+        except GossipError as error:
+            if error.reason == Reason.PERMISSION_DENIED:
+                warn(f"the real run would fail with these credentials: {error}")
+            if not isinstance(error, InvalidArgumentError):
+                return
