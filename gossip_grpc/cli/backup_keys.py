@@ -36,6 +36,7 @@ class BackupReader:
         self._path = path
         self._prefix = prefix
         self._keys: list[str] = []
+        self._has_other_data = False
         self._skipped: Counter[str] = Counter()
 
     def __len__(self) -> int:
@@ -47,9 +48,12 @@ class BackupReader:
 
     @property
     def warnings(self) -> list[str]:
-        if not (self._keys or self._skipped or self.error):
-            return [f"the backup has no key that begins with {self._prefix!r}"]
-        return [f"skipped {show.format_count(count, 'key')} {why}" for why, count in self._skipped.items()]
+        found = [f"skipped {show.format_count(count, 'key')} {why}" for why, count in self._skipped.items()]
+        if not (self._keys or found or self.error):
+            found.append(f"the backup has no key that begins with {self._prefix!r}")
+        if self._has_other_data:
+            found.append("skipped the counters and sets with this prefix, which only `gossip-grpc restore` restores")
+        return found
 
     def items(self) -> Iterator[Item]:
         try:
@@ -58,6 +62,8 @@ class BackupReader:
                 if is_key and (item := self._convert(stored.record)) is not None:
                     self._keys.append(item.key)
                     yield item
+                elif stored.record.kind in (Kind.COUNTER_SHARE, Kind.SET_ELEMENT):
+                    self._has_other_data = True
         except ConfigError as error:
             self.error = str(error)
 

@@ -17,16 +17,17 @@ from typing import IO, TYPE_CHECKING, Any, NamedTuple
 
 import click
 
-from gossip_grpc.cli import entry_files, several, show, watching
+from gossip_grpc.cli import dry_runs, entry_files, several, show, watching
 from gossip_grpc.cli.base import EXIT_USAGE, Command, SharedOptions, fail, node_options, warn, without_log_option
 from gossip_grpc.cli.foreign_formats import ConsulImportDetector, decode_start, describe_foreign_format
 from gossip_grpc.cli.progress import ProgressLine
+from gossip_grpc.cli.values import count_bytes
 from gossip_grpc.common import input_files, parsing
-from gossip_grpc.errors import ConfigError, GossipError, InvalidArgumentError
+from gossip_grpc.errors import ConfigError, GossipError, InvalidArgumentError, LocalError
 
 if TYPE_CHECKING:
     from gossip_grpc.cli.backup_keys import BackupReader
-    from gossip_grpc.client import Client, Item, Written
+    from gossip_grpc.client import Client, Item, Status, Written
 
 _FIELDS = {"key", "value", "ttl", "expires_at", "node_bound"}
 _IGNORED_FIELDS = {"clock", "dot", "written_by", "written_at"}
@@ -43,6 +44,9 @@ _MAX_ENTRY_LINES = 100
 
 _TRUNCATED_MESSAGE = "an entry or the array is not closed, so the file may be truncated"
 
+MAX_MAP_BYTES = 64 << 20
+"""The size of a --map, which is parsed in memory."""
+
 _SQLITE_MAGIC = b"SQLite format 3\x00"
 _SNIFFED_BYTES = 4096
 
@@ -53,7 +57,9 @@ _EXPIRY_TOLERANCE = 1.0
 @click.command(cls=Command)
 @click.argument("file", type=click.File("rb"))
 @click.option("--prefix", metavar="TEXT", help="Load only the keys with this prefix. A backup requires this option.")
-@click.option("--map", "is_map", is_flag=True, help='FILE is one JSON object of keys and values, such as {"a": 1}.')
+@click.option(
+    "--map", "is_map", is_flag=True, help='FILE is one JSON object of keys and values, such as {"a": 1}, up to 64 MiB.'
+)
 @click.option("--dry-run", is_flag=True, help="List the keys that would change, and write nothing.")
 @click.option("--skip", type=click.IntRange(0), default=0, metavar="N", help="Skip the first N entries.")
 @without_log_option
@@ -90,7 +96,7 @@ def load(
       gossip-grpc kv dump --address 10.0.0.7:7947 | gossip-grpc kv load -
       consul kv export | gossip-grpc kv load -
     """
-    start = _peek(file)
+    start, file = _peek(file)
     with ExitStack() as stack:
         client = stack.enter_context(settings.client())
         reader: _EntryReader | BackupReader
@@ -101,7 +107,7 @@ def load(
             load_command = _format_load_command(settings, prefix, dry_run=dry_run)
             reader = _EntryReader(file, progress, skip, prefix or "", start, load_command=load_command, is_map=is_map)
         items = several.warn_if_pattern(prefix, reader.items()) if prefix else reader.items()
-        result = _compare(client, items) if dry_run else _write(client, items, reader, skip)
+        result = _compare(client, items, reader) if dry_run else _write(client, items, reader, skip)
     for warning in reader.warnings:
         warn(warning)
     if isinstance(result, _Changes):
@@ -128,13 +134,15 @@ def _format_load_command(settings: SharedOptions, prefix: str | None, *, dry_run
     return shlex.join(words)
 
 
-def _peek(file: IO[bytes]) -> bytes:
-    """Return the first bytes of a file or a pipe, without consuming them."""
-    if hasattr(file, "peek"):
-        return bytes(file.peek(_SNIFFED_BYTES))
+def _peek(file: IO[bytes]) -> tuple[bytes, IO[bytes]]:
+    """Return the first bytes of a file or a pipe, and the whole input. JSON lines need not wait for more."""
+    if hasattr(file, "peek") and (start := bytes(file.peek(_SNIFFED_BYTES))).startswith(b"{"):
+        return start, file
     start = file.read(_SNIFFED_BYTES)
+    if not file.seekable():
+        return start, input_files.rewind_stream(start, file)
     file.seek(-len(start), os.SEEK_CUR)
-    return start
+    return start, file
 
 
 def _open_backup(
@@ -189,16 +197,36 @@ class _Changes(NamedTuple):
     unchanged: int
 
 
-def _compare(client: Client, items: Iterator[Item]) -> _Changes:
+def _check_items(items: Iterator[Item], reader: _EntryReader | BackupReader, status: Status) -> Iterator[Item]:
+    """Pass on the entries, and exit at the first one that the node would reject."""
+    from gossip_grpc.core.model.limits import MAX_TTL  # noqa: PLC0415 - heavy; see base.py
+
+    limits = dry_runs.read_limits(status)
+    for index, item in enumerate(items):
+        try:
+            count_bytes(item.key), count_bytes(item.value)  # JSON can escape half of a character
+            limits.check_key(item.key)
+            limits.check_value(item.value)
+        except (LocalError, UnicodeEncodeError) as error:
+            fail(f"{reader.locate(index)}: {error}", code=EXIT_USAGE)
+        if isinstance(item.ttl, float) and item.ttl * 1000 > MAX_TTL:
+            fail(f"{reader.locate(index)}: the TTL is longer than the maximum of ten years", code=EXIT_USAGE)
+        yield item
+
+
+def _compare(client: Client, items: Iterator[Item], reader: _EntryReader | BackupReader) -> _Changes:
     """Compare the entries with the node's. Of several entries for one key, the last one counts."""
+    items = _check_items(items, reader, status := client.status())
     loaded = {item.key: (item, time.time() + item.ttl if isinstance(item.ttl, float) else 0.0) for item in items}
     changed = {key: ("create", _format_new_entry(item, expires_at)) for key, (item, expires_at) in loaded.items()}
+    new_keys, added_bytes = len(loaded), sum(count_bytes(item.value) for item, _ in loaded.values())
     # A token may be limited to the prefix of its own keys.
     prefix = os.path.commonprefix(list(loaded))  # noqa: RUF071 - keys are not paths
     for entry in client.kv.list(prefix, 10_000) if loaded else ():
         if entry.key not in loaded:
             continue
         item, expires_at = loaded[entry.key]
+        new_keys, added_bytes = new_keys - 1, added_bytes - count_bytes(entry.value)
         details = []
         if entry.node_bound != item.node_bound or abs((entry.expires_at or 0) - expires_at) > _EXPIRY_TOLERANCE:
             old_expiry = _format_expiry(entry.expires_at, is_node_bound=entry.node_bound)
@@ -209,6 +237,8 @@ def _compare(client: Client, items: Iterator[Item]) -> _Changes:
             changed[entry.key] = ("expiry" if entry.value == item.value else "overwrite", "; ".join(details))
         else:
             del changed[entry.key]
+    dry_runs.warn_if_unwritable(client, list(loaded))
+    dry_runs.check_capacity(status, new_keys, added_bytes)
     return _Changes(changed, len(loaded) - len(changed))
 
 
@@ -380,11 +410,26 @@ class _EntryReader:
             self._warned.add(field)
             warn(f"line {self._line}: {field} {message}")
 
+    def _warn_about_line(self, message: str) -> None:
+        if message not in self._warned:
+            self._warned.add(message)
+            warn(f"line {self._line}: {message}")
+
+    def _read_map(self) -> str:
+        data = bytearray()
+        for line in self._read_lines(MAX_MAP_BYTES):
+            if self._read > MAX_MAP_BYTES:
+                raise ConfigError(f"a --map may have at most {MAX_MAP_BYTES >> 20} MiB; split it, or use JSON lines")
+            data += line.encode()
+        return data.decode().removesuffix("\n")
+
     def _iter_other_format(self) -> Iterator[tuple[Any]]:
         if self._csv_layout is not None:
-            yield from ((row,) for row in entry_files.read_csv(self._read_lines(), self._csv_layout, warn))
+            yield from (
+                (row,) for row in entry_files.read_csv(self._read_lines(), self._csv_layout, self._warn_about_line)
+            )
             return
-        for self._line, member in entry_files.read_json_map("".join(self._read_lines()).removesuffix("\n")):  # noqa: B020  for errors
+        for self._line, member in entry_files.read_json_map(self._read_map()):  # noqa: B020  for errors
             yield (member,)
 
     def _iter_objects(self) -> Iterator[tuple[Any]]:
@@ -414,8 +459,8 @@ class _EntryReader:
         """Yield the non-empty lines."""
         return filter(None, map(str.rstrip, self._read_lines()))
 
-    def _read_lines(self) -> Iterator[str]:
-        for line in input_files.read_lines(self._file):
+    def _read_lines(self, max_bytes: int = input_files.MAX_FILE_BYTES) -> Iterator[str]:
+        for line in input_files.read_lines(self._file, max_bytes):
             self._line += 1
             self._read += len(line.encode())
             yield line

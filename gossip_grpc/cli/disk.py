@@ -121,6 +121,8 @@ def _receive_backup(source: AbstractContextManager[Client], target: IO[bytes]) -
         for data, progress.total in client.stream(backup_with_size()):
             size += target.write(data)
             progress.show(size)
+    if not size or size < progress.total:
+        fail(f"the backup is incomplete, because the node has ended it after {size:,} bytes; run the command again")
     target.flush()
     return size
 

@@ -6,6 +6,8 @@ caller.
 
 from __future__ import annotations
 
+import io
+import os
 import re
 import tomllib
 import unicodedata
@@ -65,7 +67,7 @@ def read_bytes(file: IO[bytes], name: str) -> bytes:
     return found
 
 
-def read_lines(file: IO[bytes]) -> Iterator[str]:
+def read_lines(file: IO[bytes], max_bytes: int = MAX_FILE_BYTES) -> Iterator[str]:
     """Yield the lines of an open file of any size as they arrive, with only one in memory at a time.
 
     Raises:
@@ -75,13 +77,13 @@ def read_lines(file: IO[bytes]) -> Iterator[str]:
     encoding = _detect_encoding(line)
     end = "\n".encode(encoding)
     for number in count(1):
-        while len(line) <= MAX_FILE_BYTES and not line.endswith(end):
-            if not (more := file.readline(MAX_FILE_BYTES + 1 - len(line))):
+        while len(line) <= max_bytes and not line.endswith(end):
+            if not (more := file.readline(max_bytes + 1 - len(line))):
                 break
             line += more
             line += file.read(-len(line) % len(end))  # in UTF-16, a newline byte may be half of another character
-        if len(line) > MAX_FILE_BYTES:
-            raise ConfigError(f"line {number}: it is longer than the maximum of {_MAX_SIZE_TEXT}")
+        if len(line) > max_bytes:
+            raise ConfigError(f"line {number}: it is longer than the maximum of {max_bytes >> 20} MiB")
         if not line:
             return
         try:
@@ -99,6 +101,18 @@ def append_text(path: str | Path, added: str) -> None:
     with Path(path).open("a+b") as file:
         file.seek(0)
         file.write(added.encode(_detect_encoding(file.read(2))))
+
+
+def shorten_text(path: str | Path, text: str) -> None:
+    """Replace a file's text with a shorter one, in place, so that its owner, links and bind mounts stay valid."""
+    with Path(path).open("r+b") as file:
+        encoding = _detect_encoding(file.read(2))
+        data, newline = ("\ufeff" * (encoding != "utf-8") + text).encode(encoding), "\n".encode(encoding)
+        padding = newline * ((file.seek(0, os.SEEK_END) - len(data)) // len(newline))
+        file.seek(0)
+        file.write(data + padding)  # the file is valid before and after the truncation
+        file.truncate(len(data))
+        os.fsync(file.fileno())
 
 
 def read_toml(path: str | Path) -> dict[str, Any]:
@@ -168,3 +182,22 @@ def _detect_encoding(start: bytes) -> str:
     """Detect the encoding from the first bytes. Valid UTF-8 never starts like a UTF-16 byte order mark."""
     marks = {"utf-16-le": BOM_UTF16_LE, "utf-16-be": BOM_UTF16_BE}
     return next((name for name, mark in marks.items() if start and mark.startswith(start[:2])), "utf-8")
+
+
+def rewind_stream(start: bytes, rest: IO[bytes]) -> IO[bytes]:
+    """Return a pipe, preceded by the bytes that were already read from it. `peek` may return too few of them."""
+    return io.BufferedReader(_RewoundStream(start, rest))
+
+
+class _RewoundStream(io.RawIOBase):
+    def __init__(self, start: bytes, rest: IO[bytes]) -> None:
+        self._start = io.BytesIO(start)
+        self._read_available = getattr(rest, "read1", rest.read)
+
+    def readable(self) -> bool:
+        return True
+
+    def readinto(self, buffer: memoryview) -> int:  # type: ignore[override]  # BufferedReader passes a memoryview
+        data = self._start.read(len(buffer)) or self._read_available(len(buffer))
+        buffer[: len(data)] = data
+        return len(data)

@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import contextlib
 import gzip
-import io
 import os
 import shutil
 import sqlite3
@@ -13,6 +12,7 @@ from collections.abc import Callable, Iterator
 from pathlib import Path
 from typing import IO
 
+from gossip_grpc.common.input_files import rewind_stream
 from gossip_grpc.errors import ConfigError
 from gossip_grpc.storage import files, schema
 from gossip_grpc.storage.checkpoints import has_log_marker
@@ -144,7 +144,7 @@ def copy_with_log(source: Path, target: Path) -> None:
 def unpack_stream(stream: IO[bytes], target: Path, label: str) -> Head:
     """Write a stream directly to the new database, so that a restore needs no space elsewhere, and check it."""
     start = stream.read(len(_GZIP_MAGIC))
-    whole = io.BufferedReader(_RewoundStream(start, stream))
+    whole = rewind_stream(start, stream)
     unpacked = gzip.GzipFile(fileobj=whole) if start == _GZIP_MAGIC else whole
     try:
         with target.open("wb") as file:
@@ -160,19 +160,3 @@ def unpack_stream(stream: IO[bytes], target: Path, label: str) -> Head:
     except ConfigError as error:
         error.args = (str(error).replace(str(target), label),)
         raise
-
-
-class _RewoundStream(io.RawIOBase):
-    """A pipe, preceded by the bytes that were already read from it. `peek` may return too few of them."""
-
-    def __init__(self, start: bytes, rest: IO[bytes]) -> None:
-        self._start = io.BytesIO(start)
-        self._rest = rest
-
-    def readable(self) -> bool:
-        return True
-
-    def readinto(self, buffer: memoryview) -> int:  # type: ignore[override]  # BufferedReader passes a memoryview
-        data = self._start.read(len(buffer)) or self._rest.read(len(buffer))
-        buffer[: len(data)] = data
-        return len(data)
