@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import base64
+import hashlib
 import json
 import re
 import subprocess
@@ -12,6 +13,9 @@ from typing import Any
 from gossip_grpc.cli.base import EXIT_USAGE, fail, warn
 
 _ACCESS_FILE = "access.toml"
+
+_OWNER_LABEL = "gossip-grpc/nodes"
+"""On a token's Secret: the StatefulSet or DaemonSet that accepts the token."""
 
 _OBJECT_NAME = re.compile(r"[a-z0-9]([-a-z0-9.]*[a-z0-9])?")
 
@@ -35,6 +39,7 @@ class KubernetesRelease:
         nodes = self._get_object("statefulset", name) or self._get_object("daemonset", name)
         if nodes is None:
             fail(f"there is no StatefulSet or DaemonSet {target}; check the name, the namespace and kubectl's context")
+        self._name = name
         self._selector = ",".join(map("=".join, nodes["spec"]["selector"]["matchLabels"].items()))
         pod = nodes["spec"]["template"]["spec"]
         self._variables = {each["name"]: each.get("value") for each in pod["containers"][0].get("env", ())}
@@ -47,22 +52,37 @@ class KubernetesRelease:
         self._access = self._get_object("secret", self.access_secret)
         self.access_text = _read_entry(self._access, _ACCESS_FILE).decode()
 
-    def store_token(self, client: str, token: str, access_text: str) -> str:
-        """Replace the access file, and store the token with the CA certificate. Returns the name of that Secret."""
-        name = f"{client}-gossip"
+    def store_token(self, name: str, token: str, access_text: str) -> None:
+        """Replace the access file, and store the token with the CA certificate in the Secret `name`."""
         if not _OBJECT_NAME.fullmatch(name) or name in (*self._tls_secrets, self.access_secret):
             fail(f"{name!r} cannot name the token's Secret; use a --name of a-z, 0-9 and -", code=EXIT_USAGE)
+        if (existing := self._get_object("secret", name)) and (owner := self._find_other_owner(existing)):
+            fail(
+                f"the Secret {name} {owner}, so nothing was changed. Choose another with --secret, or delete it if no "
+                "application uses it",
+                code=EXIT_USAGE,
+            )
         entries = {"token": token.encode(), **self._read_authorities()}
-        # The nodes must know a token before an application that reloads its file can use it.
-        self._write_secret(self.access_secret, self._access, {_ACCESS_FILE: access_text.encode()})
-        self._write_secret(name, self._get_object("secret", name), entries)
-        return name
+        self.store_access_file(access_text)  # first, because an application may reload its token at once
+        self._write_secret(name, existing, entries, {_OWNER_LABEL: self._name})
 
-    def refresh_pods(self, mark: str) -> None:
-        """Change an annotation of the nodes' pods, which makes the kubelet update their files at once."""
+    def _find_other_owner(self, secret: Any) -> str:
+        """Say whose Secret this is, unless it is this release's or unused. Up to 0.9.0, Secrets had no label."""
+        if owner := (secret["metadata"].get("labels") or {}).get(_OWNER_LABEL):
+            return "" if owner == self._name else f"belongs to {owner}"
+        if any(_read_entry(secret, entry) for entry in ("cluster.key", "tls.key", _ACCESS_FILE)):
+            return "has the files of other nodes"
+        token = _read_entry(secret, "token").strip()
+        is_foreign = token and hashlib.sha256(token).hexdigest() not in self.access_text
+        return f"has a token that {self._name} does not know" if is_foreign else ""
+
+    def store_access_file(self, text: str) -> None:
+        """Replace the access file. A changed annotation makes the kubelet update the pods' files at once."""
+        self._write_secret(self.access_secret, self._access, {_ACCESS_FILE: text.encode()}, {})
+        mark = hashlib.sha256(text.encode()).hexdigest()[:8]
         command = ["annotate", "pods", f"--selector={self._selector}", "--overwrite", f"gossip-grpc/access-file={mark}"]
         if subprocess.run([*self._kubectl, *command], capture_output=True, check=False).returncode:
-            warn("the nodes' pods cannot be annotated, so they may take two minutes to accept the token")
+            warn("the nodes' pods cannot be annotated, so they may take two minutes to get the change")
 
     def _read_authorities(self) -> dict[str, bytes]:
         """Return `ca.crt` for clients; nothing if the nodes use no TLS."""
@@ -82,9 +102,10 @@ class KubernetesRelease:
     def _get_object(self, kind: str, name: str) -> Any:
         return json.loads(self._run_kubectl("get", kind, name, "--ignore-not-found", "--output=json") or "null")
 
-    def _write_secret(self, name: str, existing: Any, entries: Mapping[str, bytes]) -> None:
+    def _write_secret(self, name: str, existing: Any, entries: Mapping[str, bytes], labels: dict[str, str]) -> None:
         """Create a Secret, or change some of its entries. This fails if the Secret has changed since it was read."""
         secret = existing or {"apiVersion": "v1", "kind": "Secret", "metadata": {"name": name}}
+        secret["metadata"]["labels"] = (secret["metadata"].get("labels") or {}) | labels
         data = secret.get("data", {}) | {entry: base64.b64encode(value).decode() for entry, value in entries.items()}
         self._run_kubectl("replace" if existing else "create", "--filename=-", text=json.dumps(secret | {"data": data}))
 

@@ -85,6 +85,7 @@ backup: {folder}/backup
 restore: {folder}/backup --data-dir {folder}/restored
 inspect: {folder}/backup
 inspect --records: {folder}/backup
+token list: --access-file {folder}/access.toml
 config check:
 config print:
 simulate rumor: --nodes 10 --runs 2
@@ -147,6 +148,7 @@ def shown(folder: Path) -> Iterator[str]:
     key, entries = folder / "cluster.key", folder / "entries"
     key.write_text(_run("key new")[0])
     key.chmod(0o600)
+    _run(f"token new --role read --kv flags/ --access-file {folder}/access.toml")
     entries.write_text('{"key": "loaded", "value": "1"}\n')
     with _cluster(folder, key) as node:
         os.environ |= {"GOSSIP_ADDRESS": node.client_address, "GOSSIP_CLUSTER_KEY_FILE": str(key)}
