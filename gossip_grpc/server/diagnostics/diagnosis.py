@@ -17,7 +17,7 @@ from google.protobuf.message import Message
 
 from gossip_grpc.core.members.membership import MemberState
 from gossip_grpc.runtime import logs
-from gossip_grpc.server.diagnostics.redaction import redact_document, redact_event
+from gossip_grpc.server.diagnostics.redaction import redact_document, redact_event, redact_metrics
 from gossip_grpc.server.running_node import RunningNode
 from gossip_grpc.version import __version__
 from gossip_grpc.wire import members
@@ -38,7 +38,7 @@ def report_files(node: RunningNode, status: Message) -> Iterator[tuple[str, str]
     yield "status.json", json.dumps(redact_document(json_format.MessageToDict(status)), indent=2)
     yield "configuration.json", _config_report(node)
     yield "members.json", _members_report(node)
-    yield "metrics.txt", node.metrics()
+    yield "metrics.txt", redact_metrics(node.metrics())
     yield "log.txt", "\n".join(logs.render_recent_events(redact_event))[-MAX_FILE_LENGTH:]
     yield "tasks.txt", _tasks_report()[:MAX_FILE_LENGTH]
 

@@ -48,6 +48,11 @@ def redact_document(document: Any) -> Any:
     return redact_text(document) if isinstance(document, str) else document
 
 
+def redact_metrics(text: str) -> str:
+    """Return metrics without the labels of the series that describe a service instance."""
+    return re.sub(r'\{(?:.*,)?service=".*\}', f'{{service="{OMITTED}"}}', text)
+
+
 def redact_event(event: Mapping[str, Plain]) -> dict[str, Plain]:
     """Return a log event without application data."""
     allowed = _PUBLIC_FIELDS - _SERVICE_DETAILS if "service" in str(event["event"]) else _PUBLIC_FIELDS
