@@ -353,7 +353,7 @@ def promtool(folder: Path, *tests: Mapping[str, Any]) -> subprocess.CompletedPro
     return subprocess.run([command, "test", "rules", str(file)], capture_output=True, text=True, check=False)
 
 
-@pytest.mark.long(tier="alert-rules")
+@pytest.mark.long
 @pytest.mark.parametrize("every", [15, 30, 60])
 @pytest.mark.parametrize("name", WEEK)
 def test_only_the_expected_alerts_fire_and_in_time(name: str, every: int, tmp_path: Path) -> None:
@@ -368,7 +368,7 @@ def test_nodes_are_missed_of_which_no_series_is_left(tmp_path: Path) -> None:
     assert found.returncode == 0, found.stdout + found.stderr
 
 
-@pytest.mark.long(tier="alert-rules")
+@pytest.mark.long
 def test_alerts_name_the_node_and_its_address(tmp_path: Path) -> None:
     expected = {(alert, text) for event in WEEK.values() for alert, (_, text) in event.alerts.items()}
     tests = [

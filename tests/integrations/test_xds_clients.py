@@ -137,7 +137,7 @@ def client_commands(tmp_path: Path) -> list[tuple[str, ...]]:
     return [PYTHON_CLIENT, (f"{tmp_path}/client",), (*java, str(EXAMPLE / "java" / "Client.java"))]
 
 
-@pytest.mark.long(tier="xds")
+@pytest.mark.long
 async def test_python_go_and_java_clients_follow_a_service_through_failures(
     client_commands: list[tuple[str, ...]], tmp_path: Path
 ) -> None:

@@ -40,7 +40,7 @@ async def run_clients(target: str, services: int) -> None:
         print(stage, *set(await asyncio.gather(*(call.read() for call in calls))), flush=True)  # noqa: T201
 
 
-@pytest.mark.long(tier="xds")
+@pytest.mark.long
 @pytest.mark.parametrize("services", [100, pytest.param(1, marks=pytest.mark.soak)])
 async def test_every_client_gets_all_instances_and_then_a_change(node: Node, services: int) -> None:
     for number in range(INSTANCES):

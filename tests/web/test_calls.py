@@ -229,8 +229,8 @@ async def run(*command: str, cwd: Path) -> str:
 async def test_official_clients_in_javascript_put_get_watch_and_upload(node: Node, tmp_path: Path) -> None:
     modules = CLIENT.parents[2] / ".tools/connect/node_modules"
     if not modules.is_dir():
-        assert not IN_CI, f"{modules} is missing: make test TIER=long installs it"
-        pytest.skip("make test TIER=long installs these clients, if npm is there")
+        assert not IN_CI, f"{modules} is missing: make test STAGE=long installs it"
+        pytest.skip("make test STAGE=long installs these clients, if npm is there")
     (tmp_path / "node_modules").symlink_to(modules)
     shutil.copy(CLIENT / "client.mjs", tmp_path)
     (tmp_path / "schema.binpb").write_bytes(descriptors())
