@@ -17,6 +17,7 @@ RELEASES = {
     "0.6.0": "c67ae316",
     "0.7.0": "e72467ea",
     "0.8.0": "8f8bbfe9",
+    "0.9.0": "6bd68e5c",
 }
 """The commit of each release, oldest first. Programs written against any of them must work today."""
 

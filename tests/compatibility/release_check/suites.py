@@ -35,6 +35,12 @@ _MOVED_IN_0_7 = _SINCE_0_6.replace("client/test_limiter", "limiter/test_limiter"
 
 _SINCE_0_7 = f"{_MOVED_IN_0_7} cli/test_kv_recovery client/test_offline_restart discovery/test_zones"
 
+_SINCE_0_8 = f"""{_SINCE_0_7}
+    cli/test_conditional cli/test_history cli/test_long_lines cli/test_restore client/test_channel_calls
+    client/test_whole_batches examples/test_records server/history/test_history server/test_conditional_writes
+    server/test_copies
+"""
+
 PUBLIC_TESTS = {
     "0.1.0": """
         test_bulk test_cli test_cli_bulk test_cli_disk test_cli_health test_cli_service test_client test_config
@@ -52,11 +58,8 @@ PUBLIC_TESTS = {
     "0.5.0": _SINCE_0_5,
     "0.6.0": _SINCE_0_6,
     "0.7.0": _SINCE_0_7,
-    "0.8.0": f"""{_SINCE_0_7}
-        cli/test_conditional cli/test_history cli/test_long_lines cli/test_restore client/test_channel_calls
-        client/test_whole_batches examples/test_records server/history/test_history server/test_conditional_writes
-        server/test_copies
-    """,
+    "0.8.0": _SINCE_0_8,
+    "0.9.0": _SINCE_0_8,
 }
 
 REWORDED_RELEASES = ("0.1.0", "0.2.0")

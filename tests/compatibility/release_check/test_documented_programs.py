@@ -64,7 +64,7 @@ SUPPORTED_PEERS = [commit for version, commit in RELEASES.items() if tuple(map(i
 MISSING_TESTS = {("0.1.0", "test_recipes"), ("0.2.0", "test_recipes")}
 
 
-@pytest.mark.long(tier="old-programs")
+@pytest.mark.long
 @pytest.mark.parametrize(
     ("commit", "tests"),
     [
@@ -80,13 +80,7 @@ def test_programs_and_commands_of_its_pages_work(release: Path, tests: str) -> N
 
 
 @pytest.mark.long
-@pytest.mark.parametrize(
-    "commit",
-    [
-        pytest.param(commit, marks=() if commit == LAST else pytest.mark.long(tier="old-programs"))
-        for commit in RELEASES.values()
-    ],
-)
+@pytest.mark.parametrize("commit", RELEASES.values())
 def test_its_client_library_works_with_todays_nodes(release: Path, commit: str) -> None:
     (release / "gossip_grpc" / "__main__.py").write_text(TODAYS_NODE.format(root=str(ROOT)))
     if commit not in SUPPORTED_PEERS:  # a program that joins the cluster is a node too, so it gets today's package
@@ -97,7 +91,7 @@ def test_its_client_library_works_with_todays_nodes(release: Path, commit: str) 
     passes(release, "test_readme", "not types")
 
 
-@pytest.mark.long(tier="old-programs")
+@pytest.mark.long
 @pytest.mark.parametrize("commit", [FIRST])
 def test_its_client_library_goes_on_when_one_of_todays_nodes_ends(release: Path) -> None:
     (release / "gossip_grpc" / "__main__.py").write_text(TODAYS_NODE.format(root=str(ROOT)))

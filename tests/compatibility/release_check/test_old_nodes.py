@@ -13,7 +13,7 @@ from tests.support.processes import NodeProcess, agree
 from tests.support.releases import RELEASES, ROOT, unpack
 
 pytestmark = [
-    pytest.mark.long(tier="old-programs"),
+    pytest.mark.long,
     pytest.mark.skipif(not (ROOT / ".git").exists(), reason="a source archive has no files of releases"),
 ]
 

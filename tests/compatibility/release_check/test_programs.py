@@ -93,7 +93,7 @@ async def test_a_program_has_its_result_when_it_has_ended(package, name):
     compare(package, name, (output.decode().strip(), count), RESULTS[name])
 
 
-@pytest.mark.long(tier="old-programs")
+@pytest.mark.long
 @pytest.mark.parametrize("name", OUTPUTS)
 async def test_a_client_behaves_as_in_the_last_release(package, name):
     async with start_program(package, name, file="clients.py") as program:

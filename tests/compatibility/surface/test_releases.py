@@ -161,7 +161,7 @@ def read_inputs(tree: Path) -> dict[str, object]:
     return dict(json.loads(done.stdout))
 
 
-@pytest.mark.long(tier="old-programs")
+@pytest.mark.long
 def test_input_that_a_release_accepted_has_the_same_meaning(releases: dict[str, Path]) -> None:
     released = {version: read_inputs(tree) for version, tree in releases.items()}
     today = read_inputs(ROOT)
