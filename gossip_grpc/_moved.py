@@ -123,6 +123,7 @@ MOVED_MODULES = {
     "server.problems": ("server.diagnostics.problems",),
     "server.rights": ("server.access.rights",),
     "server.statuses": ("server.transport.statuses",),
+    "web.tls": ("security.tls_sessions",),
     "server.vitals": ("server.diagnostics.vitals",),
     "session_tokens": ("common.session_tokens",),
     "sim": ("lab.sim", "lab.epidemics"),

@@ -18,7 +18,7 @@ from hypothesis import settings
 
 from gossip_grpc.embedding.node import Node
 from gossip_grpc.platforms.signals import CONTROL_SIGNALS
-from tests.support import networks, nodes, slow_gossip, tiers
+from tests.support import engines, networks, nodes, slow_gossip, tiers
 from tests.support.processes import AS_FIRST, NodeProcess
 
 # No deadline, because a busy machine is not a bug. CI uses the same examples in every run, so that only a change can
@@ -75,12 +75,15 @@ def pytest_addoption(parser: pytest.Parser) -> None:
         help="save the current output of tests/core/scenarios/ as the expected output",
     )
     group.addoption("--tier", action="append", choices=tiers.TIERS, help="run only this tier; may be repeated")
+    group.addoption("--client-engine", choices=engines.ENGINES, help="serve the client port of all nodes with this")
     group.addoption("--slow-gossip", action="store_true", help="find the tests that do not wait for other nodes")
 
 
 def pytest_configure(config: pytest.Config) -> None:
     if IN_CI and sys.platform == "linux":  # other systems skip the tests of Linux
         config.pluginmanager.import_plugin("tests.ci.no_skips")
+    if engine := config.getoption("--client-engine"):
+        engines.use_engine(pytest.MonkeyPatch(), engine)
     if config.getoption("--slow-gossip"):
         slow_gossip.slow_down()
         NodeProcess.module = slow_gossip.__name__

@@ -226,6 +226,7 @@ def _format_status(status: Status) -> dict[str, str]:
         "uptime": show.format_duration(status.uptime_seconds),
         "peer address": status.peer_address,
         "client address": status.client_address,
+        **({"client engine": status.client_engine} if status.client_engine else {}),
         **({"TLS": _format_tls(status)} if status.tls else {}),
         "certificate": _format_expiry(status.certificate_expires_at),
         "fingerprint": status.fingerprint,
@@ -289,6 +290,7 @@ def _summarize_clients(client: Client, status: Status) -> str:
     # An older node reports only whether any of its listeners has a certificate.
     mode = status.tls.get("client", "off" if status.certificate_expires_at is None else "")
     place = f"at {status.client_address}" + {"": "", "off": ", without TLS"}.get(mode, ", with TLS")
+    place += f", served by {status.client_engine}" * bool(status.client_engine)
     try:
         found = client.clients()
     except GossipError:  # the list needs the admin role

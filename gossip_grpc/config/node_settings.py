@@ -45,6 +45,7 @@ from gossip_grpc.errors import ConfigError
 
 LogFormat = Literal["auto", "json", "console"]
 Profile = Literal["lan", "wan", "local"]
+ClientEngine = Literal["grpcio", "nghttp2"]
 HttpTls = Literal["off", "on", "except-loopback"]
 Switch = Literal["off", "on"]
 BootstrapRule = Literal["off", "on", "if-resolved"]
@@ -586,10 +587,17 @@ class Config:
         trade_off="Too low: healthy instances vanish with their node. Too high: an instance that dies together with "
         "its node stays in lookups.",
     )
+    client_engine: ClientEngine = _setting(  # noqa: RUF009 - it makes the field
+        "grpcio",
+        rule=Choice(words=get_args(ClientEngine)),
+        help="The gRPC implementation of the daemon's client port. `nghttp2` serves stock gRPC clients several times "
+        "as fast, and needs the extra of that name. Embedded nodes always use `grpcio`.",
+        trade_off="grpcio needs more CPU for each call. nghttp2 depends on a Python binding that is alpha software.",
+    )
     client_acceptors: int = _setting(
         1,
         rule=Number(kind=int, low=1, high=16),
-        help="The number of gRPC servers that share the client port, on Linux. With 16, many concurrent stock gRPC "
+        help="The number of grpcio servers that share the client port, on Linux. With 16, many concurrent stock gRPC "
         "clients get more writes per second. Raise it only if the node has its own network namespace or user.",
         trade_off="Too low: concurrent unary writes share few commits. Too high: above 1, another program of the same "
         "user can bind the port with SO_REUSEPORT, as gRPC servers do by default, and gets some of the connections.",

@@ -79,6 +79,10 @@ class Node(BareNode, AsyncCluster):
         self._loop: asyncio.AbstractEventLoop | None = None
         self._written_at = -inf
 
+    def _select_client_engine(self) -> str:
+        """The application may block the loop, and only grpcio's threads would then respond to the pings of clients."""
+        return "grpcio"
+
     def _on_ready(self) -> None:
         super()._on_ready()
         self._loop = asyncio.get_running_loop()

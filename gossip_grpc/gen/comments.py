@@ -221,6 +221,7 @@ COMMENTS: dict[str, dict[tuple[int, ...], str]] = {
         (4, 10, 2, 42): " The member of this node's site that checks the conditions of KeyValueService.Apply. Empty while the node joins, and\n from release 0.7.0 and older ones.\n",
         (4, 10, 2, 43): " Whether a majority confirms the conditional writes of this node's site: all its members have `strict_conditions`.\n",
         (4, 10, 2, 44): ' The TLS of the listeners `peer`, `client` and, if the node has one, `http`: `off`, `on`, `mutual` (callers need a\n certificate) or `except-loopback`. Empty from nodes up to 0.9.0.\n',
+        (4, 10, 2, 45): ' The gRPC implementation that serves the client port: `grpcio` or `nghttp2`. Empty from nodes up to 0.9.0.\n',
         (4, 11): ' Writes that would be lost with a node or a site. Confirmations lag by a few seconds, so a busy node always has some.\n',
         (4, 11, 2, 0): ' How many there are. A key or a counter that was changed several times counts once. Service instances, node-bound\n values and rate limits do not count.\n',
         (4, 11, 2, 1): ' How long the oldest has been waiting. Absent if there are none.\n',

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import os
 import sys
+import tempfile
 from contextlib import suppress
 from pathlib import Path
 from urllib.parse import quote
@@ -19,6 +20,16 @@ def open_descriptor(path: str | Path, flags: int, mode: int) -> int:
     if sys.platform == "win32":
         flags |= os.O_BINARY
     return os.open(path, flags, mode)
+
+
+def create_temporary_directory() -> tempfile.TemporaryDirectory[str]:
+    """Return a private directory for small files. A container with a read-only root may have only shared memory."""
+    try:
+        return tempfile.TemporaryDirectory()
+    except OSError:
+        if sys.platform != "linux":
+            raise
+        return tempfile.TemporaryDirectory(dir="/dev/shm")
 
 
 def sync_descriptor(descriptor: int) -> None:

@@ -41,6 +41,13 @@ def enable_keepalive(connection: socket.socket, *, idle: int, interval: int, cou
                 connection.setsockopt(socket.IPPROTO_TCP, getattr(socket, name), value)
 
 
+def limit_unacknowledged_time(connection: socket.socket, seconds: float) -> None:
+    """On Linux, close a TCP connection whose sent data stays unacknowledged for this long, as gRPC does."""
+    if sys.platform == "linux":
+        with suppress(OSError):
+            connection.setsockopt(socket.IPPROTO_TCP, socket.TCP_USER_TIMEOUT, int(1000 * seconds))
+
+
 class Datagram(NamedTuple):
     """A received UDP message. `destination` is the ancillary data with the address to which it was sent."""
 

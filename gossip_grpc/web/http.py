@@ -23,7 +23,7 @@ from gossip_grpc.config import addresses
 from gossip_grpc.platforms.sockets import enable_keepalive
 
 if TYPE_CHECKING:
-    from gossip_grpc.web.tls import TlsSession
+    from gossip_grpc.security.tls_sessions import TlsSession
 
 MAX_CONNECTIONS = 1_000
 """Concurrent connections. At the limit, the oldest one that is waiting for input is closed, so that slow clients cannot

@@ -62,7 +62,7 @@ class HttpPort:
     ) -> None:
         address, self._tls_mode, start_tls = config.http_listen, config.http_tls, None
         if self._tls_mode != "off" and (credentials := certificates.clients or certificates.peers):
-            from gossip_grpc.web.tls import TlsSessions  # noqa: PLC0415  cryptography takes time to import
+            from gossip_grpc.security.tls_sessions import TlsSessions  # noqa: PLC0415  slow to import
 
             start_tls = TlsSessions(credentials).start_session
         self._health = health

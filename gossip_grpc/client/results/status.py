@@ -241,3 +241,5 @@ class Status:
     """Whether all members of the node's site have the setting `strict_conditions`."""
     tls: dict[str, str] = field(default_factory=dict)
     """For `peer`, `client` and `http`: `off`, `on`, `mutual` or `except-loopback`. Empty from nodes up to 0.9.0."""
+    client_engine: str = ""
+    """The gRPC implementation that serves the client port: `grpcio` or `nghttp2`. Empty from nodes up to 0.9.0."""

@@ -107,6 +107,7 @@ class ClusterServicer(cluster_pb2_grpc.ClusterServiceServicer):
             selector=str(node.config.selector),
             peer_address=node.peer_address,
             client_address=node.client_address,
+            client_engine=node.client_engine,
             members=known,
             members_alive=alive,
             gossip=cluster_pb2.GossipCounters(**{name: getattr(counters, name) for name in counters.__slots__}),

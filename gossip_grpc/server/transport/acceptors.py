@@ -14,6 +14,7 @@ import contextlib
 import errno
 import socket
 from collections.abc import Callable, Sequence
+from functools import partial
 
 import grpc
 import grpc.aio
@@ -21,7 +22,7 @@ import grpc.aio
 from gossip_grpc.config import addresses
 from gossip_grpc.platforms.sockets import allow_port_sharing
 from gossip_grpc.runtime.sockets import listening_socket
-from gossip_grpc.security import tls
+from gossip_grpc.security import ReloadingCredentials, tls
 
 IMBALANCE_MARGIN = 1.25
 """Each server gets this multiple of its share of a listener's connections, because they are assigned at random."""
@@ -46,21 +47,24 @@ class Acceptors:
         create = tls.find_unpatched_factories("grpc.aio._server", "server").server
         self._servers: list[grpc.aio.Server] = [create(options=own) for _ in range(count)]
 
-    def bind(self, address: str, create_credentials: Callable[[], grpc.ServerCredentials] | None = None) -> int:
+    def bind(self, address: str, certificates: ReloadingCredentials | None = None, *, mutual: bool = True) -> int:
         """Listen on an address, and return its port.
 
         Args:
-            create_credentials: called for each server, because credentials report a new certificate only once.
+            certificates: None to serve without TLS.
+            mutual: whether clients need a certificate.
 
         Raises:
             RuntimeError, OSError: the address cannot be bound.
         """
+        # Each server needs its own credentials, because they report a new certificate only once.
+        create_credentials = partial(tls.server_credentials, certificates, mutual=mutual) if certificates else None
         if addresses.is_socket(address):
             return self._bind_servers(address, create_credentials)
         # gRPC succeeds if it can bind any address of a host, and shared ports never conflict. Plain sockets do.
         host, port = addresses.parse(address)
         with contextlib.ExitStack() as stack:
-            claims = _claim_port(stack, host, port, is_shared=len(self._servers) > 1)
+            claims = claim_port(stack, host, port, listens=len(self._servers) > 1)
             if len(self._servers) == 1:
                 stack.close()
                 return self._bind_servers(address, create_credentials)
@@ -92,15 +96,15 @@ class Acceptors:
         await asyncio.gather(*(server.stop(grace) for server in self._servers))
 
 
-def _claim_port(stack: contextlib.ExitStack, host: str, port: int, *, is_shared: bool) -> dict[str, socket.socket]:
-    """Listen on a port of every local address of a host, until `stack` closes. Returns the sockets by address.
+def claim_port(stack: contextlib.ExitStack, host: str, port: int, *, listens: bool) -> dict[str, socket.socket]:
+    """Bind a port of every local address of a host, until `stack` closes. Returns the sockets by address.
 
     Raises:
         OSError: one of the addresses is in use, or none belongs to this machine.
     """
     resolved = socket.getaddrinfo(host, port, type=socket.SOCK_STREAM)
     found = [socket.getnameinfo(target, socket.NI_NUMERICHOST | socket.NI_NUMERICSERV)[0] for *_, target in resolved]
-    if is_shared and "0.0.0.0" in found:  # noqa: S104  gRPC then listens on IPv6 too
+    if listens and "0.0.0.0" in found:  # noqa: S104  gRPC then listens on IPv6 too
         found = ["::"]
     claims: dict[str, socket.socket] = {}
     errors = []
@@ -112,7 +116,7 @@ def _claim_port(stack: contextlib.ExitStack, host: str, port: int, *, is_shared:
                 raise
             errors.append(error)
         else:
-            if is_shared:
+            if listens:
                 claim.listen()
             port = claim.getsockname()[1]
     if not claims:

@@ -82,13 +82,13 @@ class Handlers(grpc.GenericRpcHandler):
         cluster: str = "",
         clients: ClientTable | None = None,
     ) -> None:
-        self._methods = methods
+        self.methods = methods
         self._stats = stats or GossipStats()
-        self._identify_client = client
+        self.identify_client = client
         self._write_timeout = None if patience is None else SharedTimeout(patience)
-        self._clients = clients
+        self.clients = clients
         self._cluster = cluster
-        self._admission = AdmissionControl()
+        self.admission = AdmissionControl()
         self._handlers = {method.name: self._build_handler(method) for method in methods}
 
     def service(self, handler_call_details: grpc.HandlerCallDetails) -> grpc.RpcMethodHandler[Any, Any] | None:
@@ -96,21 +96,21 @@ class Handlers(grpc.GenericRpcHandler):
         return self._handlers.get(handler_call_details.method)
 
     def _build_handler(self, method: RpcMethod) -> grpc.RpcMethodHandler[Any, Any]:
-        admission, is_stream = self._admission, not method.is_unary
+        admission, is_stream = self.admission, not method.is_unary
         respond = self._send_responses if method.server_streaming else self._build_response
 
         async def serve_call(_: object, context: Any) -> bytes | None:
             """Admit a call, read its request, and run its handler in the client's turns."""
-            call = _PEER_CALL if self._clients is None else self._clients.accept_call(context, method.name)
+            call = _PEER_CALL if self.clients is None else self.clients.accept_call(context, method.name)
             permit = None
             try:
                 try:
-                    self._methods.admit(method, context, call.check_capacity)
+                    self.methods.admit(method, context, call.check_capacity)
                 except ProtocolError:
                     await call.delay_rejection(context)
                     raise
                 await call.reserve_request()
-                owner = self._identify_client(context)
+                owner = self.identify_client(context)
                 if method.client_streaming:
                     async with admission.admit_stream(owner, lasts=method.server_streaming):
                         request: Any = self._read_requests(context)
@@ -138,11 +138,11 @@ class Handlers(grpc.GenericRpcHandler):
 
     async def _build_response(self, method: RpcMethod, request: Any, context: Any, call: _Call, owner: str) -> bytes:
         """Return the serialized response of a call that has only one."""
-        admission, client = self._admission, call.client
+        admission, client = self.admission, call.client
         # A small request has given up its permit, and unread responses may have taken all while it was queued.
         if not admission.has_free_permit(owner, client) and method.is_unary and len(request) <= SMALL_MESSAGE_BYTES:
             (await admission.acquire_permit(owner, client)).release()
-        data: bytes = (await self._methods.handle_unary(method.name, request, context)).SerializeToString()
+        data: bytes = (await self.methods.handle_unary(method.name, request, context)).SerializeToString()
         if (size := len(data)) > SMALL_MESSAGE_BYTES:
             _on_call_done(admission.track_response(owner, size, MAX_UNREAD_LARGE_RESPONSES, client).release)
         self._stats.bytes_sent += size
@@ -156,7 +156,7 @@ class Handlers(grpc.GenericRpcHandler):
         """
         timeout = self._write_timeout
         async with (
-            contextlib.aclosing(self._methods.handle_stream(method.name, request, context)) as responses,
+            contextlib.aclosing(self.methods.handle_stream(method.name, request, context)) as responses,
             _response_writer(context, method.response, self._cluster) as write,
         ):
             call.start_stream()
@@ -168,7 +168,7 @@ class Handlers(grpc.GenericRpcHandler):
                     if len(data) <= SMALL_MESSAGE_BYTES:
                         await write(data)
                     else:
-                        with self._admission.track_response(owner, len(data), name=call.client):
+                        with self.admission.track_response(owner, len(data), name=call.client):
                             await write(data)
                 finally:
                     if timeout and task and timeout.finish(task):
@@ -255,9 +255,14 @@ def _strip_traceback(error: ProtocolError) -> ProtocolError:
 
 
 async def _abort(context: Any, error: ProtocolError) -> None:
+    await context.abort(*describe_failure(error))
+
+
+def describe_failure(error: ProtocolError) -> tuple[grpc.StatusCode, str, Any]:
+    """Return the code, the message and the trailing metadata of a failed call."""
     status = status_of(error)
     trailer = (("grpc-status-details-bin", status.SerializeToString()), (REASON, error.reason.value))
-    await context.abort(STATUS[error.reason], status.message, trailer)
+    return STATUS[error.reason], status.message, trailer
 
 
 def keepalive_interval_of(caller: Caller) -> float | None:

@@ -9,8 +9,7 @@ import asyncio
 import contextlib
 import os
 import socket
-from collections.abc import Iterable, Sequence
-from functools import partial
+from collections.abc import Iterable
 from pathlib import Path
 from typing import Any
 
@@ -37,10 +36,9 @@ from gossip_grpc.gen.gossip.v1 import (
 )
 from gossip_grpc.peers.channels import FIXED_WINDOW, MAX_RECEIVE_BYTES
 from gossip_grpc.peers.protocol import FETCH_TIMEOUT
-from gossip_grpc.platforms.sockets import BALANCES_SHARED_PORTS
 from gossip_grpc.platforms.unix_sockets import open_unix_socket
 from gossip_grpc.runtime.fork_safety import use_grpc
-from gossip_grpc.security import ReloadingCredentials, tls
+from gossip_grpc.security import ReloadingCredentials
 from gossip_grpc.server.access.certificates import Certificates
 from gossip_grpc.server.access.rights import AccessGuard
 from gossip_grpc.server.diagnostics.health import HealthServicer
@@ -56,6 +54,7 @@ from gossip_grpc.server.servicers.history import HistoryServicer, PeerHistorySer
 from gossip_grpc.server.servicers.peers import PeerServicer, node_of, peer_admission, peer_authorization
 from gossip_grpc.server.servicers.queries import QueryServicer
 from gossip_grpc.server.transport.acceptors import Acceptors
+from gossip_grpc.server.transport.engines import Listener, create_client_listener
 from gossip_grpc.server.transport.handlers import Handlers, UnknownMethodHandler
 from gossip_grpc.server.transport.pipeline import PipelineServicer
 from gossip_grpc.server.transport.reflection import ReflectionServicer
@@ -169,16 +168,18 @@ class Servers:
     Args:
         config: the node's configuration.
         certificates: the node's credentials.
+        engine: the engine of the client port.
 
     Attributes:
         client_methods: the methods for clients; set by `start`.
         peer_methods: the methods for peers; set by `start`.
     """
 
-    def __init__(self, config: Config, certificates: Certificates) -> None:
+    def __init__(self, config: Config, certificates: Certificates, engine: str) -> None:
+        self._engine = engine
         self._config = config
         self._certificates = certificates
-        self._open: list[Acceptors] = []
+        self._open: list[Listener] = []
         self.standard_services: list[StandardServices] = []  # for peers, for clients
         self._node: RunningNode
         self._pipeline = PipelineServicer()
@@ -192,18 +193,18 @@ class Servers:
             NotNowError: an address cannot be bound.
         """
         config, certificates = self._config, self._certificates
+        use_grpc()
         return (
             self._bind_listener(
                 "peer_listen",
-                peer_options(config.peer_timeouts, secured=certificates.peers is not None),
+                Acceptors(peer_options(config.peer_timeouts, secured=certificates.peers is not None)),
                 certificates.peers,
             ),
             self._bind_listener(
                 "client_listen",
-                client_options(config),
+                create_client_listener(self._engine, config, client_options(config)),
                 certificates.clients,
                 mutual=certificates.clients_have_certificates,
-                acceptors=config.client_acceptors,
             ),
         )
 
@@ -220,6 +221,9 @@ class Servers:
         peer_methods = self.peer_methods = self._peer_methods(node, servicers)
         node.queries.responders.serve_call = RelayedCallServer(peer_methods, node.driver.background).start_call
         self._pipeline.clients = clients = node.clients
+        node.client_engine = self._engine
+        if not isinstance(for_clients, Acceptors):
+            clients.queue.accept_pause = 0.0
         client_methods = self.client_methods = self._client_methods(servicers, node.guard, traced)
         patience = max(STALLED_STREAM_TIMEOUT, self._config.peer_timeouts.message)
         handlers = Handlers(peer_methods, node_of, stats=node.engine.stats, patience=patience)
@@ -263,24 +267,14 @@ class Servers:
         await asyncio.gather(*(server.stop(grace) for server in servers))
 
     def _bind_listener(
-        self,
-        name: str,
-        options: Sequence[tuple[str, int]],
-        certificates: ReloadingCredentials | None,
-        *,
-        mutual: bool = True,
-        acceptors: int = 1,
+        self, name: str, server: Listener, certificates: ReloadingCredentials | None, *, mutual: bool = True
     ) -> int:
         address: str = getattr(self._config, name)
-        use_grpc()
-        server = Acceptors(options, acceptors if BALANCES_SHARED_PORTS and not addresses.is_socket(address) else 1)
         self._open.insert(0, server)  # stop order: clients before peers
         try:
             if addresses.is_socket(address):
                 return _bind_socket(server, address)
-            if certificates is None:
-                return server.bind(address)
-            return server.bind(address, partial(tls.server_credentials, certificates, mutual=mutual))
+            return server.bind(address, certificates, mutual=mutual)
         except (RuntimeError, OSError) as error:
             raise NotNowError(f"{name}: cannot listen on {address}: {_explain_bind_failure(address, error)}") from None
 
@@ -337,7 +331,7 @@ class Servers:
             self._node.driver.log_peer_error("refused a peer's message", host, str(error), reason=str(error.reason))
 
 
-def _bind_socket(server: Acceptors, address: str) -> int:
+def _bind_socket(server: Listener, address: str) -> int:
     """Create a Unix socket for the node's user and group, replacing a stale socket file.
 
     gRPC on its own would also replace a socket on which another process is listening.
@@ -380,7 +374,7 @@ class StandardServices:
 
     def __init__(
         self,
-        server: Acceptors,
+        server: Listener,
         services: Iterable[ServiceDescriptor],
         cluster: str,
         *,

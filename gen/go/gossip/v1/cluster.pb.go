@@ -1294,7 +1294,9 @@ type ClusterServiceGetStatusResponse struct {
 	HasStrictConditions bool `protobuf:"varint,83,opt,name=has_strict_conditions,json=hasStrictConditions,proto3" json:"has_strict_conditions,omitempty"`
 	// The TLS of the listeners `peer`, `client` and, if the node has one, `http`: `off`, `on`, `mutual` (callers need a
 	// certificate) or `except-loopback`. Empty from nodes up to 0.9.0.
-	Tls           map[string]string `protobuf:"bytes,100,rep,name=tls,proto3" json:"tls,omitempty" protobuf_key:"bytes,1,opt,name=key" protobuf_val:"bytes,2,opt,name=value"`
+	Tls map[string]string `protobuf:"bytes,100,rep,name=tls,proto3" json:"tls,omitempty" protobuf_key:"bytes,1,opt,name=key" protobuf_val:"bytes,2,opt,name=value"`
+	// The gRPC implementation that serves the client port: `grpcio` or `nghttp2`. Empty from nodes up to 0.9.0.
+	ClientEngine  string `protobuf:"bytes,110,opt,name=client_engine,json=clientEngine,proto3" json:"client_engine,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -1642,6 +1644,13 @@ func (x *ClusterServiceGetStatusResponse) GetTls() map[string]string {
 		return x.Tls
 	}
 	return nil
+}
+
+func (x *ClusterServiceGetStatusResponse) GetClientEngine() string {
+	if x != nil {
+		return x.ClientEngine
+	}
+	return ""
 }
 
 // Writes that would be lost with a node or a site. Confirmations lag by a few seconds, so a busy node always has some.
@@ -3851,7 +3860,7 @@ const file_gossip_v1_cluster_proto_rawDesc = "" +
 	"\x06origin\x18\x01 \x01(\v2\x11.gossip.v1.OriginR\x06origin\x12\x1a\n" +
 	"\bsequence\x18\x02 \x01(\x04R\bsequence\x12.\n" +
 	"\x05above\x18\x03 \x03(\v2\x18.gossip.v1.SequenceRangeR\x05above\" \n" +
-	"\x1eClusterServiceGetStatusRequest\"\x8a\x10\n" +
+	"\x1eClusterServiceGetStatusRequest\"\xaf\x10\n" +
 	"\x1fClusterServiceGetStatusResponse\x12\x17\n" +
 	"\anode_id\x18\x01 \x01(\tR\x06nodeId\x12\x1e\n" +
 	"\n" +
@@ -3904,7 +3913,8 @@ const file_gossip_v1_cluster_proto_rawDesc = "" +
 	"onlyAtSite\x12'\n" +
 	"\x0fdeciding_member\x18R \x01(\tR\x0edecidingMember\x122\n" +
 	"\x15has_strict_conditions\x18S \x01(\bR\x13hasStrictConditions\x12E\n" +
-	"\x03tls\x18d \x03(\v23.gossip.v1.ClusterServiceGetStatusResponse.TlsEntryR\x03tls\x1a9\n" +
+	"\x03tls\x18d \x03(\v23.gossip.v1.ClusterServiceGetStatusResponse.TlsEntryR\x03tls\x12#\n" +
+	"\rclient_engine\x18n \x01(\tR\fclientEngine\x1a9\n" +
 	"\vMemoryEntry\x12\x10\n" +
 	"\x03key\x18\x01 \x01(\tR\x03key\x12\x14\n" +
 	"\x05value\x18\x02 \x01(\x04R\x05value:\x028\x01\x1a6\n" +

@@ -1,0 +1,187 @@
+"""Both engines respond alike to unusual frames, and end connections by the same rules."""
+
+import asyncio
+import gzip
+import time
+import zlib
+
+import pytest
+
+from gossip_grpc import Node
+from gossip_grpc.server.transport import listeners
+from gossip_grpc.server.transport.http2 import lifetime
+from tests.server.http2.frames import (
+    ACK,
+    DATA,
+    GET,
+    GOAWAY,
+    MAX_WINDOW,
+    PING,
+    RST_STREAM,
+    call,
+    connect,
+    data,
+    frame,
+    headers,
+    message,
+    put,
+    reset,
+    window_update,
+)
+from tests.support.nodes import config, until
+
+GZIP, PUT = {"grpc-encoding": "gzip"}, message(put())
+
+REQUESTS = {
+    "gzip": (GZIP, message(gzip.compress(put()), 1), "OK"),
+    "deflate": ({"grpc-encoding": "deflate"}, message(zlib.compress(put()), 1), "OK"),
+    "large gzip": (GZIP, message(gzip.compress(put(bytes(500_000))), 1), "OK"),
+    "plain message in a gzip call": (GZIP, PUT, "OK"),
+    "too large after gzip": (GZIP, message(gzip.compress(bytes(13 << 20)), 1), "RESOURCE_EXHAUSTED"),
+    "broken gzip": (GZIP, message(b"not gzip", 1), "INTERNAL"),
+    "truncated gzip": (GZIP, message(gzip.compress(put())[:-9], 1), "INTERNAL"),
+    "unknown encoding": ({"grpc-encoding": "brotli"}, message(put(), 1), "INTERNAL"),
+    "unused unknown encoding": ({"grpc-encoding": "brotli"}, PUT, "INTERNAL"),
+    "compressed without an encoding": ({}, message(put(), 1), "INTERNAL"),
+    "unknown flag": ({}, message(put(), 2), "INTERNAL"),
+    "no message": ({}, b"", "INVALID_ARGUMENT"),
+    "two messages": ({}, PUT + PUT, "OK"),
+    "half a message": ({}, PUT[:-1], "INTERNAL"),
+    "half a prefix": ({}, PUT[:3], "INTERNAL"),
+    "no protobuf": ({}, message(b"\xff"), "INVALID_ARGUMENT"),
+    "4 GiB announced": ({}, b"\0\xff\xff\xff\xff", "RESOURCE_EXHAUSTED"),
+    "unknown method": ({":path": "/no/such"}, PUT, "UNIMPLEMENTED"),
+    "GET": ({":method": "GET"}, PUT, "UNKNOWN"),
+    "no te": ({"te": None}, PUT, "UNKNOWN"),
+    "no content type": ({"content-type": None}, PUT, "OK"),
+    "content subtype": ({"content-type": "application/grpc+proto"}, PUT, "OK"),
+    "longest timeout": ({"grpc-timeout": "99999999H"}, PUT, "OK"),
+    "malformed timeout": ({"grpc-timeout": "soon"}, PUT, "INTERNAL"),
+    "zero timeout": ({"grpc-timeout": "0n"}, PUT, "DEADLINE_EXCEEDED"),
+    "6 KB of metadata": ({"padding": "x" * 6_000}, PUT, "OK"),
+    "20 KB of metadata": ({"padding": "x" * 20_000}, PUT, "RESOURCE_EXHAUSTED"),
+    "binary metadata": ({"a-bin": "AA", "b-bin": "AA=="}, PUT, "OK"),
+    "broken binary metadata": ({"a-bin": "!"}, PUT, "INTERNAL"),
+    "space after a value": ({"name": "value "}, PUT, "RESET"),
+    "another cluster": ({"gossip-cluster": "other"}, PUT, "FAILED_PRECONDITION"),
+}
+
+GRPCIO_DIFFERS = {
+    # grpc.aio reports a broken message as the end of the requests, so the handler sees an empty request.
+    **dict.fromkeys(("unknown flag", "half a message", "half a prefix"), "INVALID_ARGUMENT"),
+    **dict.fromkeys(("GET", "no te"), "RESET"),  # without a reason
+    "space after a value": "OK",  # RFC 9113 forbids it, and ngh2 has no option to allow it
+}
+
+
+@pytest.fixture
+async def client(engine, node):
+    async with connect(node.client_address, window=1 << 20) as client:
+        yield client
+
+
+@pytest.mark.parametrize("case", REQUESTS)
+async def test_an_unusual_request_gets_its_status_and_keeps_the_connection(client, engine, case):
+    extra, body, expected = REQUESTS[case]
+    if engine == "grpcio":
+        expected = GRPCIO_DIFFERS.get(case, expected)
+    client.send(headers(1, "Put", extra) + data(1, body))
+    assert await client.read_outcome(1) == expected
+    client.send(call(3, "Get", GET))
+    assert await client.read_outcome(3) == ("OK" if expected == "OK" else "NOT_FOUND")
+
+
+async def test_a_request_may_arrive_byte_by_byte(client):
+    for byte in headers(1, "Put") + b"".join(frame(DATA, 0, 1, bytes([byte])) for byte in PUT) + data(1, b""):
+        client.send(bytes([byte]))
+        await asyncio.sleep(0.001)
+    assert await client.read_outcome(1) == "OK"
+    assert client.headers[1]["grpc-accept-encoding"] == "identity, deflate, gzip"
+
+
+async def test_a_finished_call_frees_its_stream_although_the_client_has_not_half_closed(client):
+    client.send(headers(1, "Put") + data(1, PUT, is_last=False))
+    await client.read_until(lambda: client.find(RST_STREAM))
+    assert (client.outcomes, client.find(RST_STREAM)[0].payload) == ({1: "OK"}, bytes(4))
+
+
+@pytest.mark.parametrize("window", [0, 65_535])
+@pytest.mark.parametrize("end", ["deadline", "reset", "disconnect"])
+async def test_a_watch_is_freed_when_its_call_ends(engine, node, end, window):
+    def count_streams():
+        return sum(each.streams for each in node.running.clients.list_busiest())
+
+    async with connect(node.client_address, window=window) as client:
+        client.send(call(1, "Watch", b"", {"grpc-timeout": "1S" if end == "deadline" else None}))
+        await client.read_until(lambda: client.headers or client.outcomes)
+        if end == "deadline":
+            assert await client.read_outcome(1) in ("DEADLINE_EXCEEDED", "RESET")
+        else:
+            assert count_streams() == 1
+            client.send(reset(1)) if end == "reset" else client.writer.close()
+        await until(lambda: not count_streams())
+
+
+async def test_a_response_waits_for_its_own_window_only(engine, node):
+    await node.kv.put("k", bytes(500_000))
+    async with connect(node.client_address, window=1_000) as client:
+        client.send(call(1, "Get", GET) + call(3, "Put", put(key="other")))
+        await client.read_until(lambda: client.outcomes and len(client.bodies[1]) >= 1_000)
+        assert (client.outcomes, len(client.bodies[1])) == ({3: "OK"}, 1_000)
+        client.send(window_update(1, 600_000))
+        assert await client.read_outcome(1) == "OK"
+        assert bytes(500_000) in client.bodies[1]
+
+
+async def test_a_client_that_pings_too_often_is_disconnected(client):
+    client.send(frame(PING, payload=bytes(8)) * 5)
+    await client.read_until()
+    assert client.find(GOAWAY)[0].payload.endswith(b"too_many_pings")
+
+
+async def test_a_client_may_ping_after_each_response(client):
+    for count, stream in enumerate(range(1, 20, 2), 1):
+        client.send(call(stream, "Put", put()))
+        assert await client.read_outcome(stream) == "OK"
+        client.send(frame(PING, payload=bytes(8)))
+        await client.read_until(lambda count=count: len(client.find(PING, ACK)) == count)
+    assert not client.is_closed
+
+
+async def test_a_connection_without_a_handshake_is_closed(engine, monkeypatch):
+    monkeypatch.setattr(listeners, "HANDSHAKE_TIMEOUT", 0.1)
+    monkeypatch.setattr(listeners, "KEEPALIVE_TIME", 3600)
+    async with Node(config()) as node, connect(node.client_address, handshake=False) as client:
+        await client.read_until()
+
+
+@pytest.mark.long
+async def test_a_connection_stays_while_its_client_responds_to_pings_even_if_the_node_stalls(engine, monkeypatch):
+    monkeypatch.setattr(listeners, "KEEPALIVE_TIME", 0.1)
+    monkeypatch.setattr(listeners, "KEEPALIVE_TIMEOUT", 1)
+    async with Node(config()) as node, connect(node.client_address) as client:
+        for count, stall in enumerate((0, 2.5, 0), 1):
+            await client.read_until(lambda count=count: len(client.find(PING)) == count)
+            assert not client.is_closed
+            client.send(frame(PING, ACK, 0, client.find(PING)[-1].payload))
+            time.sleep(stall)  # noqa: ASYNC251  stalls the node
+        await client.read_until()
+
+
+async def test_an_old_connection_serves_the_calls_that_cross_its_goaway(engine):
+    async with Node(config(max_connection_age=0.5)) as node, connect(node.client_address) as client:
+        await node.wait_ready()
+        await client.read_until(lambda: client.find(GOAWAY) and client.find(PING))
+        client.send(headers(1, "Put") + frame(PING, ACK, 0, client.find(PING)[0].payload))
+        await client.read_until(lambda: len(client.find(GOAWAY)) == 2)
+        assert [int.from_bytes(each.payload[:4]) for each in client.find(GOAWAY)] == [MAX_WINDOW, 1]
+        client.send(data(1, PUT))
+        await client.read_until()
+        assert client.outcomes == {1: "OK"}
+
+
+async def test_a_client_cannot_keep_an_old_connection_by_ignoring_its_goaway(nghttp2, monkeypatch):
+    monkeypatch.setattr(lifetime, "DRAIN_TIMEOUT", 0.1)
+    async with Node(config(max_connection_age=0.1)) as node, connect(node.client_address) as client:
+        await client.read_until()
+        assert len(client.find(GOAWAY)) == 2
