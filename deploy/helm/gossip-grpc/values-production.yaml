@@ -4,6 +4,8 @@
 security:
   # Each application gets a token with its own permissions, and not the cluster key.
   tokens: true
+  # With Argo CD or `helm template`, each rendering generates another cluster key. Create the Secret yourself, and name it:
+  # keySecret: gossip-grpc-key
 
 settings:
   # A node without a majority rejects conditional writes, so that a partition cannot erase them.
@@ -11,7 +13,10 @@ settings:
   # Keep the earlier values of all keys, so that `gossip-grpc kv restore` can undo a mistake. A deleted value stays readable
   # meanwhile, so list other prefixes here if you store secrets.
   history_prefixes: "*"
-  # Tokens reach the HTTP port only through TLS or `kubectl port-forward`. Probes and Prometheus are not affected.
+  # 128 MiB can undo the delete of 50,000 values of 1,500 bytes. Raise it together with persistence.size: see docs/sizing.md.
+  history_max_bytes: 134217728
+  # Tokens reach the HTTP port only through TLS or `kubectl port-forward`. Probes and /metrics need no TLS, but
+  # Prometheus' service discovery at /sd/prometheus does.
   http_tls: except-loopback
   # Kubernetes restarts a node after `gossip-grpc leave --wait`. This keeps it from rejoining.
   stay_retired: true

@@ -61,11 +61,17 @@ persistence:
   storageClass: ""
 
 # A CronJob that writes backups to the volume NAME-backups. The files are named after the weekday, such as Monday.db, so each
-# is replaced after a week. The volume is kept after `helm uninstall`.
+# is replaced after a week. A Job that you start yourself writes manual-DATE-TIME.db. The volume is kept after `helm uninstall`.
 backup:
   enabled: false
   # In cron syntax.
   schedule: "17 3 * * *"
+  # The time zone of the schedule, such as Europe/Paris; empty for that of Kubernetes. File names are always in UTC.
+  timeZone: ""
+  # For the backup pods only, for example to turn off a service mesh's sidecar.
+  podAnnotations: {}
+  # A PersistentVolumeClaim of your own, instead of NAME-backups.
+  existingClaim: ""
   size: 10Gi
   # As for persistence. Prefer a class that does not fail together with the nodes' volumes.
   storageClass: ""

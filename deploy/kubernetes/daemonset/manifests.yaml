@@ -49,7 +49,7 @@ data:
   GOSSIP_FAILOVER_GRACE: "0"
 
 ---
-# Where nodes find each other: the addresses of all pods, ready or not, for it is by their peers that they become ready.
+# Nodes find their peers through this Service. It includes pods that are not ready, because they need a peer to become ready.
 apiVersion: v1
 kind: Service
 metadata:
@@ -67,7 +67,7 @@ spec:
   ports:
     - {name: peers, port: 7946, targetPort: peers, appProtocol: https}
 ---
-# Where clients find a node that is ready.
+# Connects clients to a ready node.
 apiVersion: v1
 kind: Service
 metadata:
@@ -100,7 +100,7 @@ spec:
     matchLabels:
       app.kubernetes.io/name: gossip-grpc
       app.kubernetes.io/instance: gossip-grpc
-  # So long the services get to hear of a new pod before the next one goes.
+  # Gives the Services time to route to a new pod before a rolling update stops the next one.
   minReadySeconds: 5
   updateStrategy:
     type: RollingUpdate
@@ -111,9 +111,9 @@ spec:
         app.kubernetes.io/name: gossip-grpc
     spec:
       
-      # A node asks nothing of Kubernetes.
+      # A node never calls the Kubernetes API.
       automountServiceAccountToken: false
-      # Else a service named gossip-... would set variables that look like settings.
+      # Otherwise a Service named gossip-... would set variables that look like settings.
       enableServiceLinks: false
       securityContext:
         fsGroup: 65532
@@ -127,7 +127,7 @@ spec:
           image: localhost/gossip-grpc:0.9.0
           imagePullPolicy: IfNotPresent
           args: [node]
-          # A node rejects a GOSSIP_ variable that it does not know, but ignores such a default. So any image starts.
+          # A node rejects a GOSSIP_ variable that it does not know, but ignores an unknown DEFAULT_GOSSIP_ one, so older images start too.
           envFrom:
             - prefix: DEFAULT_
               configMapRef: {name: gossip-grpc-start, optional: true}
@@ -138,7 +138,7 @@ spec:
               valueFrom: {fieldRef: {fieldPath: status.podIP}}
             - name: GOSSIP_NODE_ID
               valueFrom: {fieldRef: {fieldPath: spec.nodeName}}
-            # The label is there since Kubernetes 1.35; before, the zone is empty.
+            # Kubernetes sets this label from 1.35 on. With older versions the zone is empty.
             - name: GOSSIP_ZONE
               valueFrom: {fieldRef: {fieldPath: "metadata.labels['topology.kubernetes.io/zone']"}}
             - name: GOSSIP_CLUSTER
@@ -149,7 +149,7 @@ spec:
               value: "[::]:7946"
             - name: GOSSIP_CLIENT_LISTEN
               value: "[::]:7947"
-            # Health and metrics: the kubelet asks here, for it cannot speak TLS to the other ports.
+            # For metrics and probes. The kubelet's gRPC probes do not support TLS.
             - name: GOSSIP_HTTP_LISTEN
               value: "[::]:7948"
             - name: GOSSIP_CLUSTER_KEY_FILE
@@ -166,19 +166,19 @@ spec:
               containerPort: 7947
               hostPort: 7947
             - {name: http, containerPort: 7948}
-          # Has it opened its state? That may take long.
+          # Passes once the node has loaded its data, which can take minutes.
           startupProbe:
             httpGet: {path: /startupz, port: http}
             periodSeconds: 2
             timeoutSeconds: 5
             failureThreshold: 300
-          # Does it answer at all? A restart would help. Peers, clients and the disk do not matter.
+          # Fails only if the node hangs, because a restart does not repair its peers or its disk.
           livenessProbe:
             httpGet: {path: /livez, port: http}
             periodSeconds: 10
             timeoutSeconds: 10
             failureThreshold: 6
-          # Is it of use to clients? It is from its first sync until it stops, whatever happens to its peers.
+          # Passes from the node's first sync until it stops, even if its peers fail.
           readinessProbe:
             # The machine's pods have no other node, so they keep reading from one whose disk fails.
             httpGet: {path: "/readyz?exclude=disk", port: http}

@@ -14,8 +14,12 @@ app.kubernetes.io/instance: {{ .Release.Name }}-backup
 {{- with first . }}
 metadata:
   labels: {{- merge (include "gossip-grpc.backupSelector" . | fromYaml) (.Values.commonLabels | default dict) | toYaml | nindent 4 }}
+  {{- with .Values.backup.podAnnotations }}
+  annotations: {{- toYaml . | nindent 4 }}
+  {{- end }}
 spec:
-  restartPolicy: OnFailure
+  # With OnFailure, Kubernetes would delete the pod of a failed Job, and so its log.
+  restartPolicy: Never
   {{- include "gossip-grpc.podIdentity" . | nindent 2 }}
   {{- with .Values.nodeSelector }}
   nodeSelector: {{- toYaml . | nindent 4 }}
@@ -29,6 +33,8 @@ spec:
       imagePullPolicy: {{ .Values.image.pullPolicy }}
       command: [/usr/lib/gossip-grpc/bin/python, -c, {{ $script | quote }}]
       env:
+        - name: JOB_NAME
+          valueFrom: {fieldRef: {fieldPath: "metadata.labels['batch.kubernetes.io/job-name']"}}
         - name: GOSSIP_ADDRESS
           value: {{ include "gossip-grpc.address" . }}
         {{- if .Values.backup.tokenSecret }}
@@ -47,7 +53,7 @@ spec:
         {{- end }}
   volumes:
     - name: backups
-      persistentVolumeClaim: {claimName: {{ include "gossip-grpc.name" . }}-backups}
+      persistentVolumeClaim: {claimName: {{ .Values.backup.existingClaim | default (printf "%s-backups" (include "gossip-grpc.name" .)) }}}
     {{- if .Values.security.enabled }}
     {{- include "gossip-grpc.securityVolume" . | trim | nindent 4 }}
     {{- end }}

@@ -1,7 +1,7 @@
 {{- define "gossip-grpc.name" -}}
 {{- $part := .Values.nameOverride | default .Chart.Name }}
 {{- $whole := contains $part .Release.Name | ternary .Release.Name (printf "%s-%s" .Release.Name $part) }}
-{{- /* A StatefulSet's pods have their name as a label, with a hash of 10 characters behind it: 63 at most. */ -}}
+{{- /* A label has at most 63 characters, and Kubernetes labels a StatefulSet's pods with this name and a hash of 10. */ -}}
 {{- .Values.fullnameOverride | default $whole | trunc 45 | trimSuffix "-" }}
 {{- end }}
 
@@ -18,18 +18,18 @@ app.kubernetes.io/instance: {{ .Release.Name }}
 {{- merge $labels $helm (.Values.commonLabels | default dict) (dict "app.kubernetes.io/version" .Chart.AppVersion) | toYaml }}
 {{- end }}
 
-{{- /* Where applications connect. */ -}}
+{{- /* The address to which applications connect. */ -}}
 {{- define "gossip-grpc.address" -}}
 {{ include "gossip-grpc.name" . }}:{{ .Values.service.port | default 7947 }}
 {{- end }}
 
-{{- /* A value as it was written. Helm reads all numbers as floats: 1000000 would become 1e+06. */ -}}
+{{- /* Formats a value as it was written. Helm reads all numbers as floats, so 1000000 would become 1e+06. */ -}}
 {{- define "gossip-grpc.text" -}}
 {{- if kindIs "float64" . }}{{ ternary (. | int64 | toString) (. | toString) (eq . (floor .)) }}
 {{- else }}{{ . | toString }}{{ end }}
 {{- end }}
 
-{{- /* The settings that nodes still have. Others, of earlier versions, do nothing. */ -}}
+{{- /* The given settings, without the removed ones, which have no effect. */ -}}
 {{- define "gossip-grpc.settings" -}}
 {{- $gone := .Files.Lines "files/retired-settings.txt" }}
 {{- $kept := dict }}
@@ -49,16 +49,16 @@ app.kubernetes.io/instance: {{ .Release.Name }}
 {{ .Values.security.keySecret | default (printf "%s-key" (include "gossip-grpc.name" .)) }}
 {{- end }}
 
-{{- /* The DNS name that all nodes have in their certificates, if those are cert-manager's. */ -}}
+{{- /* The DNS name that all nodes share in a certificate from cert-manager. */ -}}
 {{- define "gossip-grpc.certificateName" -}}
 {{ include "gossip-grpc.name" . }}.{{ .Release.Namespace }}.nodes
 {{- end }}
 
-{{- /* How a node, or a command beside it, is secured: variables. */ -}}
+{{- /* The environment variables for TLS, of a node or of the CLI. */ -}}
 {{- define "gossip-grpc.securityEnv" -}}
 {{- with .Values.security }}
 {{- if not .enabled }}
-# Whoever reaches the pods gets in: the network policies decide who does.
+# Without TLS, only the network policies restrict access.
 - name: GOSSIP_INSECURE
   value: "on"
 {{- else if .issuer }}
@@ -74,7 +74,7 @@ app.kubernetes.io/instance: {{ .Release.Name }}
   value: /security/tls.crt
 - name: GOSSIP_CLIENT_TLS_KEY
   value: /security/tls.key
-# For commands in the pod.
+# For the CLI inside the pod.
 - name: GOSSIP_TLS_CA
   value: /security/ca.crt
 - name: GOSSIP_TLS_NAME
@@ -90,7 +90,7 @@ app.kubernetes.io/instance: {{ .Release.Name }}
 {{- end }}
 {{- end }}
 
-{{- /* ... and the volume with its files. New ones get there while the pod runs. */ -}}
+{{- /* The volume with the keys, certificates and access file. The kubelet updates them in a running pod. */ -}}
 {{- define "gossip-grpc.securityVolume" -}}
 {{- with .Values.security }}
 - name: security
@@ -116,15 +116,15 @@ app.kubernetes.io/instance: {{ .Release.Name }}
 {{- end }}
 {{- end }}
 
-{{- /* Who the pods are to Kubernetes, and whether they see variables and images of others. */ -}}
+{{- /* The fields that all pods share, such as the service account and the image pull secrets. */ -}}
 {{- define "gossip-grpc.podIdentity" -}}
 {{- $account := .Values.serviceAccount | default dict }}
-# A node asks nothing of Kubernetes.
+# A node never calls the Kubernetes API.
 automountServiceAccountToken: {{ $account.automount | default false }}
 {{- if or $account.create $account.name }}
 serviceAccountName: {{ $account.name | default (include "gossip-grpc.name" .) }}
 {{- end }}
-# Else a service named gossip-... would set variables that look like settings.
+# Otherwise a Service named gossip-... would set variables that look like settings.
 enableServiceLinks: false
 securityContext: {{- include "gossip-grpc.podSecurity" . | nindent 2 }}
 {{- with .Values.image.pullSecrets }}
@@ -132,13 +132,13 @@ imagePullSecrets: {{- toYaml . | nindent 2 }}
 {{- end }}
 {{- end }}
 
-{{- /* What the restricted pod security standard asks for, and a root that cannot be written to. */ -}}
+{{- /* Meets the "restricted" Pod Security Standard, with a read-only root file system. */ -}}
 {{- define "gossip-grpc.containerSecurity" -}}
 {{- $context := dict "allowPrivilegeEscalation" false "readOnlyRootFilesystem" true "capabilities" (dict "drop" (list "ALL")) }}
 {{- include "gossip-grpc.override" (list $context .Values.securityContext) }}
 {{- end }}
 
-{{- /* The user is that of the image. OpenShift sets user and group itself, and refuses pods that name others. */ -}}
+{{- /* The image sets the user. OpenShift assigns its own user and group, and rejects pods that set others. */ -}}
 {{- define "gossip-grpc.podSecurity" -}}
 {{- $context := dict "runAsNonRoot" true "fsGroupChangePolicy" "OnRootMismatch" "seccompProfile" (dict "type" "RuntimeDefault") }}
 {{- if not (.Capabilities.APIVersions.Has "security.openshift.io/v1") }}{{ $_ := set $context "fsGroup" 65532 }}{{ end }}

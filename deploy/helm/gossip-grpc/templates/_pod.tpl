@@ -1,4 +1,4 @@
-{{- /* The pod of a node, for both kinds. */ -}}
+{{- /* The pod of a node, in a StatefulSet or a DaemonSet. */ -}}
 {{- define "gossip-grpc.pod" -}}
 {{- $daemon := eq .Values.kind "DaemonSet" }}
 {{- $secrets := or .Values.security.enabled .Values.security.tokens .Values.security.accessSecret }}
@@ -62,7 +62,7 @@ spec:
       image: {{ include "gossip-grpc.image" . }}
       imagePullPolicy: {{ .Values.image.pullPolicy }}
       args: [node]
-      # A node rejects a GOSSIP_ variable that it does not know, but ignores such a default. So any image starts.
+      # A node rejects a GOSSIP_ variable that it does not know, but ignores an unknown DEFAULT_GOSSIP_ one, so older images start too.
       envFrom:
         - prefix: DEFAULT_
           configMapRef: {name: {{ include "gossip-grpc.name" . }}-start, optional: true}
@@ -73,7 +73,7 @@ spec:
           valueFrom: {fieldRef: {fieldPath: status.podIP}}
         - name: GOSSIP_NODE_ID
           valueFrom: {fieldRef: {fieldPath: {{ ternary "spec.nodeName" "metadata.name" $daemon }}}}
-        # The label is there since Kubernetes 1.35; before, the zone is empty.
+        # Kubernetes sets this label from 1.35 on. With older versions the zone is empty.
         - name: GOSSIP_ZONE
           {{- if .Values.zone }}
           value: {{ .Values.zone | quote }}
@@ -88,7 +88,7 @@ spec:
           value: "[::]:7946"
         - name: GOSSIP_CLIENT_LISTEN
           value: "[::]:7947"
-        # Health and metrics: the kubelet asks here, for it cannot speak TLS to the other ports.
+        # For metrics and probes. The kubelet's gRPC probes do not support TLS.
         - name: GOSSIP_HTTP_LISTEN
           value: "[::]:7948"
         {{- if .Values.dns.enabled }}
@@ -133,19 +133,19 @@ spec:
         - {name: dns, containerPort: 7953, protocol: UDP}
         - {name: dns-tcp, containerPort: 7953}
         {{- end }}
-      # Has it opened its state? That may take long.
+      # Passes once the node has loaded its data, which can take minutes.
       startupProbe:
         httpGet: {path: /startupz, port: http}
         periodSeconds: 2
         timeoutSeconds: 5
         failureThreshold: {{ div (add .Values.startupSeconds 1) 2 }}
-      # Does it answer at all? A restart would help. Peers, clients and the disk do not matter.
+      # Fails only if the node hangs, because a restart does not repair its peers or its disk.
       livenessProbe:
         httpGet: {path: /livez, port: http}
         periodSeconds: 10
         timeoutSeconds: 10
         failureThreshold: 6
-      # Is it of use to clients? It is from its first sync until it stops, whatever happens to its peers.
+      # Passes from the node's first sync until it stops, even if its peers fail.
       readinessProbe:
         {{- if $daemon }}
         # The machine's pods have no other node, so they keep reading from one whose disk fails.

@@ -5,6 +5,7 @@
 {{- fail "with security.issuer, backups need an admin token; set backup.tokenSecret, or set backup.enabled to false" }}
 {{- end }}
 {{- $labels := include "gossip-grpc.backupLabels" . }}
+{{- if not $backup.existingClaim }}
 apiVersion: v1
 kind: PersistentVolumeClaim
 metadata:
@@ -20,6 +21,7 @@ spec:
   resources:
     requests:
       storage: {{ $backup.size | default "10Gi" }}
+{{- end }}
 ---
 apiVersion: batch/v1
 kind: CronJob
@@ -28,6 +30,9 @@ metadata:
   labels: {{- $labels | nindent 4 }}
 spec:
   schedule: {{ $backup.schedule | default "17 3 * * *" | quote }}
+  {{- with $backup.timeZone }}
+  timeZone: {{ . | quote }}
+  {{- end }}
   concurrencyPolicy: Forbid
   jobTemplate:
     metadata:
@@ -35,9 +40,7 @@ spec:
     spec:
       # A job that hangs must not block the following ones.
       activeDeadlineSeconds: 10800
-      {{- /* The image has no shell. A backup replaces its file only when complete, and never with that of an unsynced node. */}}
-      {{- $script := "import os, time; os.execvp('gossip-grpc', ['gossip-grpc', 'backup', '--force', time.strftime('/backups/%A.db')])" }}
-      template: {{- include "gossip-grpc.backupPod" (list . $script) | trim | nindent 8 }}
+      template: {{- include "gossip-grpc.backupPod" (list . (.Files.Get "files/backup.py")) | trim | nindent 8 }}
 ---
 # Most storage classes create a volume only for its first pod, and `helm install --wait` waits for every volume.
 {{- $pod := include "gossip-grpc.backupPod" (list . "import tempfile; tempfile.TemporaryFile(dir='/backups')") | trim }}

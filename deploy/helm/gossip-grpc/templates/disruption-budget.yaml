@@ -6,7 +6,7 @@ metadata:
   labels: {{- include "gossip-grpc.labels" . | nindent 4 }}
 spec:
   maxUnavailable: {{ .Values.podDisruptionBudget.maxUnavailable }}
-  # A pod that is not ready serves nobody: it shall not keep a machine from being drained.
+  # A pod that is not ready serves no clients, so it must not block the drain of a machine.
   unhealthyPodEvictionPolicy: AlwaysAllow
   selector:
     matchLabels: {{- include "gossip-grpc.selector" . | nindent 6 }}

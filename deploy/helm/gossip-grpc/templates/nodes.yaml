@@ -9,7 +9,7 @@ metadata:
 spec:
   selector:
     matchLabels: {{- include "gossip-grpc.selector" . | nindent 6 }}
-  # So long the services get to hear of a new pod before the next one goes.
+  # Gives the Services time to route to a new pod before a rolling update stops the next one.
   minReadySeconds: 5
   {{- if eq .Values.kind "StatefulSet" }}
   serviceName: {{ include "gossip-grpc.name" . }}-peers

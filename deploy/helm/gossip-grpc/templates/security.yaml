@@ -1,5 +1,5 @@
 {{- if .Values.security.issuer }}
-# One certificate for all nodes, with a name for each; ten more than there are, so that new ones have theirs at once.
+# All nodes share one certificate. It names ten spare pods, so that scaling up need not wait for a new one.
 apiVersion: cert-manager.io/v1
 kind: Certificate
 metadata:
@@ -28,7 +28,7 @@ spec:
 {{- else if and .Values.security.enabled (not .Values.security.keySecret) }}
 {{- $name := include "gossip-grpc.keySecret" . }}
 {{- $made := lookup "v1" "Secret" .Release.Namespace $name }}
-# The cluster's key. It is made once: upgrades keep it, and so does a release that is deleted.
+# The cluster key is generated once, and is kept across upgrades and `helm uninstall`.
 apiVersion: v1
 kind: Secret
 metadata:

@@ -1,4 +1,4 @@
-# Where nodes find each other: the addresses of all pods, ready or not, for it is by their peers that they become ready.
+# Nodes find their peers through this Service. It includes pods that are not ready, because they need a peer to become ready.
 apiVersion: v1
 kind: Service
 metadata:
@@ -11,7 +11,7 @@ spec:
   ports:
     - {name: peers, port: 7946, targetPort: peers, appProtocol: {{ ternary "https" "kubernetes.io/h2c" .Values.security.enabled }}}
 ---
-# Where clients find a node that is ready.
+# Connects clients to a ready node.
 apiVersion: v1
 kind: Service
 metadata:
@@ -31,7 +31,7 @@ spec:
     - {name: clients, port: {{ .Values.service.port | default 7947 }}, targetPort: clients, appProtocol: {{ ternary "https" "kubernetes.io/h2c" .Values.security.enabled }}}
 {{- if .Values.dns.enabled }}
 ---
-# Where the cluster's name server asks for the domain `gossip`.
+# CoreDNS forwards queries for the domain `gossip` to this Service.
 apiVersion: v1
 kind: Service
 metadata:

@@ -1,10 +1,10 @@
 # `helm test RELEASE`: writes through the service, and reads at every node. With cert-manager it only asks whether a node is
-# ready, for it has no token.
+# ready, because the test has no token.
 apiVersion: v1
 kind: Pod
 metadata:
   name: {{ include "gossip-grpc.name" . }}-test
-  {{- /* As another instance, because the Services must not select this pod. */}}
+  {{- /* The instance label differs, because the Services must not select this pod. */}}
   {{- $instance := dict "app.kubernetes.io/instance" (printf "%s-test" .Release.Name) }}
   labels: {{- merge $instance (include "gossip-grpc.labels" . | fromYaml) | toYaml | nindent 4 }}
   annotations:
