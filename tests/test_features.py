@@ -31,7 +31,7 @@ async def cluster():
         http, dns = free_ports(2)
         flags = "--node-id", "n2", "--join", started[0].peer_address, "--http-listen", http, "--dns-listen", dns
         started.append(await NodeProcess.start(*flags))
-        await processes.agree(started, members=3)
+        await processes.settle(started)
         a, b, c = [await stack.enter_async_context(node.client()) for node in started]
         yield SimpleNamespace(all=started, a=a, b=b, c=c, http_address=http, dns_address=dns)
 

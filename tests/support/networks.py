@@ -48,6 +48,7 @@ from gossip_grpc import ClusterKeyFile
 from gossip_grpc.client import AsyncClient, GossipError
 from gossip_grpc.client.results import MemberStatus
 from tests.support.processes import NodeProcess
+from tests.support.settling import wait_until_settled
 from tests.support.switch import Line, Switch
 
 WAIT_TIMEOUT = 180.0
@@ -529,6 +530,7 @@ async def cluster(network: Network, count: int, *, seeds: int = 3) -> AsyncItera
     try:
         await asyncio.gather(*(nodes.start(name, host) for name, host in hosts.items()))
         print(f"\n{count} nodes agree {await nodes.wait_converged():.1f} s after their start")  # noqa: T201  pytest -s
+        await wait_until_settled(*map(nodes.client, hosts))
         yield nodes
     finally:
         await nodes.close()

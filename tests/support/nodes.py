@@ -19,6 +19,7 @@ from gossip_grpc.server.transport import listeners
 from gossip_grpc.server.transport.listeners import Servicers
 from gossip_grpc.storage import schema
 from tests.support.processes import DEADLINE
+from tests.support.settling import wait_until_settled
 
 T = TypeVar("T")
 
@@ -31,15 +32,19 @@ def config(node_id: str = "a", *join: Node, **settings: Any) -> Config:
 
 @asynccontextmanager
 async def cluster(count: int, **settings: Any) -> AsyncIterator[list[Node]]:
-    """Nodes n0 ... n<count-1> that are ready, and reach each other."""
+    """Nodes n0 ... n<count-1> that have settled."""
     async with AsyncExitStack() as stack:
         nodes: list[Node] = []
         for number in range(count):
             nodes.append(await stack.enter_async_context(Node(config(f"n{number}", *nodes[:1], **settings))))
-        await until(lambda: all(len(node.engine.membership.directory.reachable_peers()) == count - 1 for node in nodes))
-        for node in nodes:
-            await node.wait_ready()
+        await settle(*nodes)
         yield nodes
+
+
+async def settle(*nodes: Node) -> None:
+    """Wait until the nodes have settled, and have their final links, which a status does not show."""
+    await wait_until_settled(*nodes)
+    await wait_for_links(*nodes)
 
 
 async def silence(*nodes: Node) -> None:

@@ -16,12 +16,12 @@ _PORTS = range(10_000, 32_000)
 # hands them out round-robin: two tests with the same port would fail to start, or join each other's clusters.
 _WORKER = int(os.environ.get("PYTEST_XDIST_WORKER", "gw0").removeprefix("gw"))
 _OWN = _PORTS[_WORKER :: int(os.environ.get("PYTEST_XDIST_WORKER_COUNT", "1"))]
-_TURNS = itertools.cycle(random.SystemRandom().sample(_OWN, len(_OWN)))
+candidates = itertools.cycle(random.SystemRandom().sample(_OWN, len(_OWN)))
 
 
 def free_ports(count: int) -> list[str]:
     """Addresses on which nothing listens now, such as `127.0.0.1:12345`."""
-    free = filter(_is_free, itertools.islice(_TURNS, len(_OWN)))
+    free = filter(_is_free, itertools.islice(candidates, len(_OWN)))
     return [f"127.0.0.1:{port}" for port in itertools.islice(free, count)]
 
 

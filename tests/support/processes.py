@@ -8,11 +8,12 @@ import os
 import signal
 import sys
 from collections.abc import AsyncIterator, Sequence
-from contextlib import asynccontextmanager
+from contextlib import AsyncExitStack, asynccontextmanager
 from pathlib import Path
 from typing import Any, Self
 
 from gossip_grpc.client import AsyncClient
+from tests.support.settling import wait_until_settled
 
 DEADLINE = 180.0
 """Timeout in seconds for every wait. It is generous, and never a measure of speed."""
@@ -129,7 +130,7 @@ class NodeProcess:
 
 @asynccontextmanager
 async def cluster(count: int, *flags: str) -> AsyncIterator[list[NodeProcess]]:
-    """Start n0 ... n<count-1>, the first without seeds, and wait until all know each other."""
+    """Start n0 ... n<count-1>, the first without seeds, and wait until they have settled."""
     nodes: list[NodeProcess] = []
     try:
         nodes.append(await NodeProcess.start("--node-id", "n0", *flags))
@@ -137,12 +138,16 @@ async def cluster(count: int, *flags: str) -> AsyncIterator[list[NodeProcess]]:
             NodeProcess.start("--node-id", f"n{i}", "--join", nodes[0].peer_address, *flags) for i in range(1, count)
         ]
         nodes += await asyncio.gather(*joined)
-        for node in nodes:
-            await node.wait_for_log("ready") if node is not nodes[0] else None
-        await agree(nodes, members=count)
+        await settle(nodes)
         yield nodes
     finally:
         await asyncio.gather(*(node.close() for node in nodes))
+
+
+async def settle(nodes: list[NodeProcess]) -> None:
+    """Wait until the nodes have settled."""
+    async with AsyncExitStack() as stack:
+        await wait_until_settled(*[await stack.enter_async_context(node.client()) for node in nodes])
 
 
 async def agree(nodes: list[NodeProcess], *, members: int | None = None) -> None:
