@@ -1,10 +1,10 @@
 # Development tasks. They need Python 3.11, and Go or micromamba to install grpcurl (long tests) and buf (lint).
 #
 # PYTHON=python3.12 make test   selects the Python for .venv
-# make test TIER="fast slow"    selects tiers of tests; see docs/testing.md
+# make test STAGE="fast pure"   selects stages of tests; see docs/testing.md
 # make test ARGS="-x"           passes arguments to pytest
 # make use-case NAME=nginx      runs one of examples/use-cases
-# make test WORKERS=0           runs the tests in one process; the default exceeds the cores, because many tests wait
+# make test WORKERS=0           runs the tests in one process
 # make field SECONDS=600 SEED=7 tests the guarantees for ten minutes, with the faults of seed 7
 SHELL := /bin/bash
 # Without the bytecode cache, each process that a test starts would recompile everything.
@@ -17,12 +17,9 @@ PYTHON ?= python3
 GO ?= go
 ARGS ?=
 COVERAGE ?=
-TIER = fast
-# Each worker first imports all tests, which only a longer run repays. The long tests wait most.
-WORKERS ?= $(or $(WORKERS_$(TIER)),4)
-WORKERS_fast = 3
-WORKERS_long = 6
-WORKERS_xds = 0
+STAGE = fast
+# One worker for each core. Tests on real time mostly wait, so they get more.
+WORKERS ?= $(if $(filter-out fast pure,$(STAGE)),4,logical)
 NODES ?= 5
 SEEDS ?= 0..99999
 SECONDS ?= 60
@@ -32,6 +29,7 @@ MESSAGES ?= 1000000
 ENGINE ?= podman
 DIST ?= dist
 VERSION ?= $(shell sed -n 's/^__version__ = "\(.*\)"/\1/p' gossip_grpc/version.py)
+PYTHON_VERSIONS = $(shell sed -n 's/.*"Programming Language :: Python :: \(3\.[0-9]*\)",/\1/p' pyproject.toml)
 # Build artifacts carry the commit's timestamp.
 EPOCH = $(or $(SOURCE_DATE_EPOCH),$(shell git log -1 --format=%ct 2>/dev/null),1580601600)
 # Docker has neither of these options. Podman needs Docker's format for the health check.
@@ -50,14 +48,16 @@ TOOLS := $(CURDIR)/.tools/bin
 WITH_TOOLS := PATH="$(TOOLS):$$PATH"
 HELM := .tools/helm-$(HELM_VERSION).stamp
 TEST_TOOLS := .tools/buf-$(BUF_VERSION).stamp .tools/grpcurl-$(GRPCURL_VERSION).stamp .tools/traefik-$(TRAEFIK_VERSION).stamp .tools/connect/node_modules
-PYTEST = $(BIN)/pytest --numprocesses $(WORKERS) --dist worksteal --durations 10
+PYTEST_OPTIONS = --numprocesses $(WORKERS) --dist worksteal --durations 10 $(if $(COVERAGE),--cov --cov-report=)
+PYTEST = $(BIN)/pytest $(PYTEST_OPTIONS)
+VIRTUAL_PYTEST = $(BIN)/python -m tests.virtual $(PYTEST_OPTIONS)
 # Silences the theme's notice about MkDocs 2.
 MKDOCS := NO_MKDOCS_2_WARNING=1 $(BIN)/mkdocs
 
 .PHONY: help \
-  setup test coverage format lint lint-style lint-types lint-clients mypy-linux mypy-win32 mypy-darwin demo use-case site site-serve clean \
+  setup test test-virtual test-all coverage format lint lint-style lint-types lint-clients mypy-linux mypy-win32 mypy-darwin demo use-case site site-serve clean \
   proto surface docs manifests theory transcript pictures \
-  clients test-rust package test-chart test-images test-fleet compare test-kubernetes test-releases test-windows test-macos \
+  test-seeds test-pythons clients test-rust package test-chart test-images test-fleet compare test-kubernetes test-releases test-windows test-macos \
   field soak same-traces fuzz attack test-outages test-alerts test-connect bench \
   release-check freeze build image deb
 
@@ -68,11 +68,17 @@ help:
 
 setup: $(VENV)/dev.stamp ## Create .venv with the development dependencies
 
-test: $(if $(filter-out fast slow,$(TIER)),$(VENV)/dev.stamp $(TEST_TOOLS),$(VENV)/compiled.stamp) ## Run the fast tests, or another TIER
-	@$(WITH_TOOLS) $(PYTEST) $(TIER:%=--tier %) --junitxml=build/junit-$(lastword $(TIER)).xml \
-	  $(if $(COVERAGE),--cov --cov-report= $(if $(filter fast,$(TIER)),,--cov-append)) $(ARGS)
+test: $(if $(filter-out fast pure,$(STAGE)),$(VENV)/dev.stamp $(TEST_TOOLS),$(VENV)/test.stamp) ## Run the fast tests, or another STAGE, on real time
+	@$(WITH_TOOLS) $(PYTEST) $(STAGE:%=--stage %) --junitxml=build/junit-$(lastword $(STAGE)).xml \
+	  $(if $(filter fast,$(STAGE)),,--cov-append) $(ARGS)
 
-coverage: $(VENV)/test.stamp ## Check the two coverage gates, after `make test TIER="fast slow" COVERAGE=1`
+test-virtual: $(VENV)/test.stamp ## Run the tests of nodes and clients on virtual time; ARGS="--timings 0..49" tries more seeds
+	@$(VIRTUAL_PYTEST) --junitxml=build/junit-virtual-time.xml --cov-append $(ARGS)
+
+test-all: ## Run all tests, or resume that; ARGS name single parts (needs root)
+	@$(PYTHON) .ci/all $(ARGS)
+
+coverage: $(VENV)/test.stamp ## Check the two coverage gates, after `make test test-virtual STAGE="fast pure" COVERAGE=1`
 	@echo "Coverage of gossip_grpc/core: every line and every branch"
 	@$(BIN)/coverage report --include='gossip_grpc/core/**' --fail-under=100
 	@echo "Coverage of the package: 90 % of lines and branches"
@@ -93,7 +99,9 @@ lint-style: $(VENV)/dev.stamp .tools/buf-$(BUF_VERSION).stamp
 lint-types: $(VENV)/dev.stamp
 	@$(MAKE) --no-print-directory --jobs 3 --output-sync mypy-linux mypy-win32 mypy-darwin
 
-lint-clients: ## Check the style and types of the TypeScript and Java libraries (needs Node.js and Maven)
+lint-clients: ## Check the style and types of the Go, TypeScript and Java libraries (needs Go, Node.js and Maven)
+	unformatted=$$(gofmt -l go); [[ -z $$unformatted ]] || { echo "run gofmt -w on $$unformatted" >&2; exit 1; }
+	$(GO) vet ./go/...
 	cd clients/typescript && npm ci --silent --prefer-offline && npm run --silent lint && npm run --silent build
 	cd clients/java && mvn --batch-mode --no-transfer-progress -Plint install
 
@@ -146,7 +154,19 @@ pictures: $(VENV)/dev.stamp ## Regenerate the pictures of the terminal, the web 
 	$(BIN)/python -m scripts.docs.screenshot
 	$(BIN)/python -m bench.ring docs/images/ring.svg
 
-##@ Parts of the release check
+##@ Parts of test-all and of the release check
+
+test-seeds: FIRST_SEED := $(shell echo $$((1000 * RANDOM)))
+test-seeds: $(VENV)/test.stamp ## Run each simulated workload and the one on virtual time with new seeds, from FIRST_SEED
+	$(PYTEST) tests/lab/test_workloads.py --seeds $(FIRST_SEED)..$$(($(FIRST_SEED) + 99))
+	$(VIRTUAL_PYTEST) tests/virtual/workload --timings $(FIRST_SEED)..$$(($(FIRST_SEED) + 49))
+
+test-pythons: .tools/package.stamp ## Test virtual time and its workload on every supported Python
+	@for version in $(PYTHON_VERSIONS); do \
+	  python=$$(.ci/python $$version .tools/package/bin/uv .tools/package/bin/patchelf); \
+	  PYTHON=$$python scripts/environment .tools/virtual-$$version --editable '.[test-core]'; \
+	  .tools/virtual-$$version/bin/python -m tests.virtual -q tests/virtual tests/server/test_sessions.py; \
+	done
 
 clients: $(VENV)/test.stamp ## Test the client libraries of all languages against a cluster whose nodes fail (needs root)
 	@$(BIN)/pytest tests/stock_clients/programs.py tests/stock_clients/scenarios.py $(ARGS)
@@ -174,7 +194,7 @@ test-kubernetes: $(VENV)/dev.stamp $(HELM) .tools/grpcurl-$(GRPCURL_VERSION).sta
 
 test-releases: $(VENV)/dev.stamp .tools/grpcurl-$(GRPCURL_VERSION).stamp ## Run the public-API tests and use cases of each release, or of RELEASE, against this code (needs root)
 	@$(BIN)/pytest -q -rfEx tests/compatibility/release_check/test_programs.py
-	@$(WITH_TOOLS) $(BIN)/python -m tests.compatibility.release_check $(RELEASE) --numprocesses $(WORKERS) --dist worksteal $(ARGS)
+	@$(WITH_TOOLS) $(BIN)/python -m tests.compatibility.release_check $(RELEASE) --numprocesses 4 --dist worksteal $(ARGS)
 
 test-windows: $(VENV)/dev.stamp .tools/bin/uv ## Run the README and the portable tests on a Windows Python under Wine (needs micromamba)
 	@tests/platforms/install-windows
@@ -217,8 +237,8 @@ bench: $(VENV)/dev.stamp .tools/buf-$(BUF_VERSION).stamp .tools/bin/uv ## Run th
 
 ##@ Releases
 
-release-check: ## Run every check that a release must pass, or resume that; ARGS name single checks (needs root)
-	@$(PYTHON) .ci/release $(ARGS)
+release-check: ## Run every check that a release must pass, or resume that; ARGS name single parts (needs root)
+	@$(PYTHON) .ci/all --release $(ARGS)
 
 freeze: .tools/buf-$(BUF_VERSION).stamp ## Freeze the current schema: later versions must be compatible with it
 	@$(WITH_TOOLS) .ci/buf-lint
@@ -263,12 +283,6 @@ $(VENV)/docs.stamp: $(VENV)/python.stamp pyproject.toml
 $(VENV)/dev.stamp: $(VENV)/python.stamp pyproject.toml
 	@scripts/environment $(VENV) --editable '.[dev,docs]'
 	@touch $(VENV)/run.stamp $(VENV)/test.stamp $(VENV)/docs.stamp $@
-
-# Compiles the tests and what they import, or each worker of the first run would do so. That run reports any errors.
-$(VENV)/compiled.stamp: $(VENV)/test.stamp
-	@echo "Compiling the tests"
-	@$(BIN)/pytest --collect-only >/dev/null || true
-	@touch $@
 
 # Separate, pinned environments for building and for testing the package.
 .tools/build.stamp .tools/package.stamp: .tools/%.stamp: .ci/%-requirements.txt $(VENV)/python.stamp

@@ -8,7 +8,7 @@ import shutil
 import signal
 import subprocess
 import sys
-from collections.abc import AsyncIterator, Generator, Iterator
+from collections.abc import AsyncIterator, Generator, Iterator, Sequence
 from pathlib import Path
 from typing import NoReturn
 
@@ -18,8 +18,9 @@ from hypothesis import settings
 
 from gossip_grpc.embedding.node import Node
 from gossip_grpc.platforms.signals import CONTROL_SIGNALS
-from tests.support import engines, networks, nodes, slow_gossip, tiers
+from tests.support import engines, networks, nodes, slow_gossip, stages
 from tests.support.processes import AS_FIRST, NodeProcess
+from tests.support.seeds import parse_seeds
 
 # No deadline, because a busy machine is not a bug. CI uses the same examples in every run, so that only a change can
 # make it fail. Elsewhere the examples are new each time, and Hypothesis saves failing ones.
@@ -52,17 +53,11 @@ def skip_or_fail(reason: str) -> NoReturn:
     pytest.skip(reason)
 
 
-def seeds(text: str) -> range:
-    """Parse an inclusive range of seeds, written as `A..B`."""
-    first, _, last = text.partition("..")
-    return range(int(first), int(last) + 1)
-
-
 def pytest_addoption(parser: pytest.Parser) -> None:
     group = parser.getgroup("gossip-grpc")
     group.addoption(
         "--seeds",
-        type=seeds,
+        type=parse_seeds,
         metavar="A..B",
         help="seeds of the random schedules of stores, and of the random clusters (default: 0..399, and 0..99)",
     )
@@ -74,7 +69,7 @@ def pytest_addoption(parser: pytest.Parser) -> None:
         action="store_true",
         help="save the current output of tests/core/scenarios/ as the expected output",
     )
-    group.addoption("--tier", action="append", choices=tiers.TIERS, help="run only this tier; may be repeated")
+    group.addoption("--stage", action="append", choices=stages.STAGES, help="run only this stage; may be repeated")
     group.addoption("--client-engine", choices=engines.ENGINES, help="serve the client port of all nodes with this")
     group.addoption("--slow-gossip", action="store_true", help="find the tests that do not wait for other nodes")
 
@@ -89,21 +84,27 @@ def pytest_configure(config: pytest.Config) -> None:
         NodeProcess.module = slow_gossip.__name__
 
 
+def is_virtual(config: pytest.Config) -> bool:
+    return config.pluginmanager.has_plugin("tests.virtual.plugin")
+
+
+def choose_stages(config: pytest.Config) -> Sequence[str]:
+    return config.getoption("--stage") or (["virtual"] if is_virtual(config) else stages.STAGES)
+
+
 def pytest_ignore_collect(collection_path: Path, config: pytest.Config) -> bool | None:
-    chosen = config.getoption("--tier")
-    if chosen and not tiers.may_have_tests(collection_path.relative_to(config.rootpath).as_posix(), chosen):
-        return True
-    return None
+    path = collection_path.relative_to(config.rootpath).as_posix()
+    return True if path.endswith(".py") and not stages.may_have_tests(path, choose_stages(config)) else None
 
 
-@pytest.hookimpl(tryfirst=True)  # before `-m` selects tests
 def pytest_collection_modifyitems(config: pytest.Config, items: list[pytest.Item]) -> None:
+    chosen, selected, deselected = choose_stages(config), [], []
     for item in items:
-        if not tiers.TOOL_FIXTURES.isdisjoint(item.fixturenames):
-            item.add_marker(pytest.mark.long)
-    if chosen := config.getoption("--tier"):
-        config.hook.pytest_deselected(items=[item for item in items if tiers.find_tier(item) not in chosen])
-        items[:] = [item for item in items if tiers.find_tier(item) in chosen]
+        marks = {mark.name for mark in item.iter_markers()}
+        is_chosen = stages.find_stage(item.nodeid, marks, item.fixturenames) in chosen
+        (selected if is_chosen and (is_virtual(config) or "timings" not in marks) else deselected).append(item)
+    config.hook.pytest_deselected(items=deselected)
+    items[:] = selected
     # Run long tests first, so that no worker is left with one at the end.
     items.sort(key=lambda item: item.get_closest_marker("long") is None)
 

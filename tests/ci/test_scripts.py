@@ -12,10 +12,20 @@ from pathlib import Path
 import pytest
 
 from tests.compatibility.release_check import fleet
-from tests.support import tiers
+from tests.support import stages
 
 ROOT = Path(__file__).parents[2]
-CHECKS = runpy.run_path(str(ROOT / ".ci/plan"))["CHECKS"]
+PARTS = runpy.run_path(str(ROOT / ".ci/all"))
+GATE = (
+    "make lint-style",
+    "make lint-types",
+    "make lint-clients",
+    "wheel ",
+    "make test COVERAGE=1",
+    "make test-virtual COVERAGE=1",
+    "make test STAGE=pure COVERAGE=1",
+    "make coverage",
+)
 
 SHELL_TOOLS = "awk bash cat cut dirname env git grep mkdir mktemp nice rm sed sh tee"
 NEEDED_PROGRAMS = re.findall(r"^ *need ([^/\s]+) ", (ROOT / ".ci/system-packages").read_text(), re.MULTILINE)
@@ -32,7 +42,7 @@ eval "$SIDE_EFFECT"
 
 
 class Repository:
-    """Has the scripts, and a commit that counts as the last release."""
+    """Has the scripts, and one commit."""
 
     def __init__(self, folder):
         self.path, self.programs, self._calls = folder / "repository", folder / "bin", folder / "calls"
@@ -47,9 +57,7 @@ class Repository:
         self.write_program(self.path / "scripts/conda", "#!/bin/sh\nexit 1\n")
         (self.path / ".gitignore").write_text("/build/\n/.venv/\n")
         self.git("init", "--initial-branch", "main")
-        (self.path / "README.md").touch()
-        self.commit("tests/support/releases.py", "LAST = 'release'")
-        self.git("tag", "release")
+        self.commit("README.md")
 
     @staticmethod
     def write_program(path, text):
@@ -79,12 +87,9 @@ class Repository:
         done.calls = self._calls.read_text().splitlines()
         return done
 
-    def plan(self, *arguments, **variables):
-        return [line.split()[0] for line in self.run("plan", *arguments, **variables).stdout.splitlines()]
-
     def read_report(self):
         tree = self.git("rev-parse", "HEAD^{tree}")
-        return json.loads((self.path / "build/release-check" / tree[:12] / "report.json").read_text())
+        return json.loads((self.path / "build/test-all" / tree[:12] / "report.json").read_text())
 
 
 @pytest.fixture
@@ -92,110 +97,81 @@ def repository(tmp_path):
     return Repository(tmp_path)
 
 
-def test_on_main_all_commits_since_the_release_count_and_on_a_branch_its_own_changes(repository):
-    assert repository.plan() == []
-    before = repository.commit("deploy/helm/values.yaml")
-    repository.commit("README.md", "again")
-    assert (repository.plan(), repository.plan(CI_BASE=before)) == (["chart"], [])
-    repository.git("switch", "--create", "branch")
-    repository.commit("deploy/prometheus/alerts.yaml")
-    (repository.path / ".dockerignore").touch()
-    assert repository.plan() == ["alert-rules", "images"]
+def list_make_calls(done):
+    return [call for call in done.calls if call.startswith("make")]
 
 
-def test_an_unknown_base_selects_all_checks_as_far_as_they_fit(repository):
-    assert repository.plan(CI_BASE="0" * 40) == list(CHECKS)
-    done = repository.run("plan", "--seconds", str(CHECKS["xds"].seconds), CI_BASE="0" * 40)
-    assert done.stdout == "xds test TIER=xds\n"
-    assert "No time for chart: run `make test-chart`" in done.stderr
-
-
-def test_every_pattern_of_the_plan_matches_a_file_and_every_tier_is_run():
-    patterns = [pattern for check in CHECKS.values() for pattern in check.inputs.split()]
-    assert [pattern for pattern in patterns if not any(ROOT.glob(pattern))] == []
-    commands = [(ROOT / ".ci/run").read_text(), *runpy.run_path(str(ROOT / ".ci/release"))["COMMANDS"].values()]
-    assert {"fast", *re.findall(r"TIER=([\w-]+)", " ".join(commands))} == set(tiers.TIERS)
-    targets = set(re.findall(r"^make ([\w-]+)", "\n".join(commands[1:]), re.MULTILINE))
+def test_every_stage_is_run_and_every_part_has_a_target():
+    commands = " ".join([*GATE, *PARTS["TEST_PARTS"].values()])
+    assert {"fast", "soak", *re.findall(r"STAGE=(\w+)", commands)} == set(stages.STAGES)
+    assert set(re.findall(r"--ignore (tests/\w+)", commands)) <= set(re.findall(r"(?<!--ignore )tests/\w+", commands))
+    targets = set(re.findall(r"make ([\w-]+)", " ".join(PARTS["COMMANDS"].values())))
     assert targets <= set(re.findall(r"^([\w-]+):", (ROOT / "Makefile").read_text(), re.MULTILINE))
 
 
-def test_ci_runs_four_tiers_the_gates_and_the_checks_of_the_diff(repository):
-    repository.commit("deploy/helm/gossip-grpc/files/alerts.yaml")
+def test_ci_runs_the_same_checks_for_every_change(repository):
+    before = repository.run("run", CI="true")
+    repository.commit("deploy/helm/values.yaml")
     done = repository.run("run", CI="true")
     assert done.returncode == 0, done.stdout + done.stderr
-    tests = [call for call in done.calls if call.startswith(("make test", "make coverage"))]
-    assert tests[:5] == [
-        "make test COVERAGE=1",
-        "make test TIER=slow COVERAGE=1",
-        "make coverage",
-        "make test TIER=long",
-        "make test TIER=browser",
-    ]
-    assert set(tests[5:]) == {"make test-chart", "make test TIER=alert-rules"}
-    assert {"make lint-style", "make lint-types", "wheel "} <= set(done.calls)
+    assert set(GATE) <= set(done.calls) == set(before.calls)
 
 
-def test_ci_leaves_out_the_checks_for_which_no_time_is_left(repository):
-    repository.commit("deploy/helm/values.yaml")
-    script = repository.path / ".ci/run"
-    script.write_text(re.sub(r"time_limit=\d+ base_seconds=\d+", "time_limit=0 base_seconds=-999", script.read_text()))
-    done = repository.run("run")
-    assert (done.returncode, "make test-chart" in done.calls) == (0, False)
-    assert "No time for chart" in done.stderr
-    assert "make test-chart" in repository.run("run", CI_CHECKS="chart").calls
-
-
-@pytest.mark.parametrize(
-    "call",
-    [
-        "make lint-types",
-        "wheel ",
-        "make test COVERAGE=1",
-        "make test TIER=slow COVERAGE=1",
-        "make coverage",
-        "make test TIER=long",
-        "make test TIER=browser",
-        "make test-chart",
-    ],
-)
-def test_any_failed_step_fails_ci(repository, call):
-    done = repository.run("run", CI_CHECKS="chart", FAIL=call)
-    assert call in done.calls
+@pytest.mark.parametrize("call", GATE)
+def test_any_failed_step_fails_ci_and_is_not_repeated(repository, call):
+    done = repository.run("run", FAIL=call)
+    assert done.calls.count(call) == 1
     assert done.returncode
+
+
+def test_all_tests_run_by_name_or_resume_until_a_file_changes(repository):
+    (repository.path / "uncommitted").touch()
+    done = repository.run("all", "chart")
+    assert (done.returncode, list_make_calls(done)) == (0, ["make test-chart"])
+    done = repository.run("all", FAIL="make clients")
+    assert done.returncode == 1
+    assert {*GATE, "make test-images"} <= set(done.calls)
+    assert {"make test-chart", "make test-fleet"}.isdisjoint(done.calls)
+    done = repository.run("all")
+    assert (done.returncode, list_make_calls(done)) == (0, ["make clients"])
+    (repository.path / "uncommitted").write_text("changed")
+    assert list_make_calls(repository.run("all", "chart")) == ["make test-chart"]
 
 
 @pytest.mark.parametrize("variables", [{}, {"CI": "true"}, {"INSTALL_PACKAGES": "1"}], ids=str)
 def test_a_system_package_is_installed_only_in_ci_or_on_request(repository, variables):
-    (repository.programs / "wrk").unlink()
+    (repository.programs / "mvn").unlink()
     done = repository.run("run", **variables)
     installs = [call.split()[-1] for call in done.calls if "apt-get install" in call]
-    assert (installs, done.returncode) == ((["wrk"], 0) if variables else ([], 1))
-    assert variables or "sudo apt-get install wrk" in done.stderr
+    assert (installs, done.returncode) == ((["maven"], 0) if variables else ([], 1))
+    assert variables or "sudo apt-get install maven" in done.stderr
 
 
 def test_the_release_check_reports_each_result_and_resumes_until_the_tree_changes(repository):
-    assert repository.run("release", FAIL="make test-fleet").returncode == 1
+    assert repository.run("all", "--release", FAIL="make test-fleet").returncode == 1
     report = repository.read_report()
     assert (report["tree"], report["passed"]) == (repository.git("rev-parse", "HEAD^{tree}"), False)
     assert [name for name, check in report["checks"].items() if check["result"] != "passed"] == ["fleet"]
-    assert {"ci", "soak", *CHECKS} < set(report["checks"])
+    assert {"ci", "soak", *PARTS["TEST_PARTS"]} < set(report["checks"])
 
-    done = repository.run("release")
-    assert (done.returncode, [call for call in done.calls if call.startswith("make")]) == (0, ["make test-fleet"])
+    done = repository.run("all", "--release")
+    assert (done.returncode, list_make_calls(done)) == (0, ["make test-fleet"])
     report = repository.read_report()
     assert report["passed"]
     assert [attempt["exit_code"] for attempt in report["checks"]["fleet"]["attempts"]] == [1, 0]
 
     repository.commit("README.md", "again")
-    assert repository.run("release", "fleet").returncode == 1
+    assert repository.run("all", "--release", "fleet").returncode == 1
     assert [name for name, check in repository.read_report()["checks"].items() if check["attempts"]] == ["fleet"]
 
 
 def test_the_release_check_records_nothing_about_uncommitted_files(repository):
-    done = repository.run("release", "fleet", SIDE_EFFECT='[ "$call" != "make test-fleet" ] || echo >>README.md')
+    done = repository.run(
+        "all", "--release", "fleet", SIDE_EFFECT='[ "$call" != "make test-fleet" ] || echo >>README.md'
+    )
     assert "have changed during fleet" in done.stderr
     assert repository.read_report()["checks"]["fleet"]["result"] == "not run"
-    done = repository.run("release")
+    done = repository.run("all", "--release")
     assert (done.returncode, done.calls) == (1, [])
 
 

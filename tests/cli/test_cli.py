@@ -1210,6 +1210,7 @@ def test_a_command_whose_module_is_missing_does_not_exist() -> None:
         assert "gone" not in group.get_help(context)
 
 
+@pytest.mark.real
 @pytest.mark.parametrize("shell", ["bash", "zsh", "fish"])
 def test_completion_prints_a_script_for_the_shell(cli: Cli, shell: str) -> None:
     done = cli("completion", shell)
@@ -1394,6 +1395,7 @@ def start(*args: str, **options: Any) -> subprocess.Popen[bytes]:
     return subprocess.Popen(command, stdout=subprocess.PIPE, stderr=subprocess.PIPE, env=dict(os.environ), **options)
 
 
+@pytest.mark.real
 def test_an_interrupt_ends_a_command_without_a_traceback() -> None:
     with socket.create_server(("127.0.0.1", 0)) as silent:
         process = start("status", "--timeout", "60", "--address", f"127.0.0.1:{silent.getsockname()[1]}")
@@ -1404,6 +1406,7 @@ def test_an_interrupt_ends_a_command_without_a_traceback() -> None:
     assert (process.returncode, out, err) == (130, b"", b"")
 
 
+@pytest.mark.real
 def test_grpc_log_output_is_suppressed(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.delenv("GRPC_VERBOSITY")
     settings, goaway = bytes([0, 0, 0, 4, 0, 0, 0, 0, 0]), bytes([0, 0, 8, 7, 0, 0, 0, 0, 0, 0, 0, 0, 0, 0, 0, 0, 2])
@@ -1417,6 +1420,7 @@ def test_grpc_log_output_is_suppressed(monkeypatch: pytest.MonkeyPatch) -> None:
     assert err.count(b"\n") == 1
 
 
+@pytest.mark.real
 def test_a_broken_pipe_ends_a_list_quietly(node: FakeNode) -> None:
     entries = [entry(f"k{number}", "v" * 100) for number in range(1000)]
 
@@ -1434,6 +1438,7 @@ def test_a_broken_pipe_ends_a_list_quietly(node: FakeNode) -> None:
         assert process.stderr.read() == b""
 
 
+@pytest.mark.real
 @pytest.mark.parametrize("unbuffered", ["", "1"])
 def test_a_broken_pipe_ends_the_output_of_a_large_value_quietly(
     node: FakeNode, monkeypatch: pytest.MonkeyPatch, unbuffered: str
@@ -1450,6 +1455,7 @@ def test_a_broken_pipe_ends_the_output_of_a_large_value_quietly(
         assert process.stderr.read() == b""
 
 
+@pytest.mark.real
 @pytest.mark.skipif(not Path("/dev/full").exists(), reason="a device of Linux")
 @pytest.mark.parametrize("args", [["kv", "get", "k"], ["kv", "get", "large"], ["kv", "list"], ["--help"]], ids=" ".join)
 def test_a_failed_write_to_stdout_is_a_one_line_error(node: FakeNode, args: list[str]) -> None:
@@ -1482,6 +1488,7 @@ def test_a_closed_stdout_is_a_one_line_error_and_a_closed_stderr_is_harmless(arg
     assert run(">&- 2>&-")[0] == 4
 
 
+@pytest.mark.real
 def test_a_character_that_the_terminal_lacks_is_escaped(node: FakeNode, monkeypatch: pytest.MonkeyPatch) -> None:
     node.answers = holding(entry("ü", "日"))
     monkeypatch.setenv("PYTHONIOENCODING", "iso-8859-1")
@@ -1489,6 +1496,7 @@ def test_a_character_that_the_terminal_lacks_is_escaped(node: FakeNode, monkeypa
     assert (out.splitlines()[1].split(), err) == ([b"\xfc", b"-", b"\\u65e5"], b"")
 
 
+@pytest.mark.real
 @pytest.mark.parametrize("args", [["--help"], ["kv", "--help"], ["node", "--help"]], ids=" ".join)
 def test_help_imports_neither_grpc_nor_rich(args: list[str]) -> None:
     code = (
@@ -1501,6 +1509,7 @@ def test_help_imports_neither_grpc_nor_rich(args: list[str]) -> None:
     assert done.stderr.split() == []
 
 
+@pytest.mark.real
 def test_a_client_command_imports_no_node_code(node: FakeNode) -> None:
     node.answers = holding()
     command = [sys.executable, "-X", "importtime", "-m", "gossip_grpc", "kv", "list"]

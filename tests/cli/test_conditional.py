@@ -55,6 +55,7 @@ def test_apply_sets_or_keeps_a_ttl(nodes):
     assert expiry_times == [pytest.approx(time.time() + 600, abs=60), pytest.approx(expiry_times[0], abs=1), None]
 
 
+@pytest.mark.real
 def test_edit_lets_the_node_keep_the_expiry(nodes):
     nodes[1].kv.put("motd", "old", ttl=300)
     expires_at = nodes[1].kv.get("motd").expires_at
@@ -66,6 +67,7 @@ def test_edit_lets_the_node_keep_the_expiry(nodes):
     assert (entry.value, entry.expires_at) == ("older", pytest.approx(expires_at, abs=1))
 
 
+@pytest.mark.real
 @pytest.mark.parametrize(
     ("before", "option", "after"),
     [("a", "", "a"), (b"a", "", b"a"), ("a\r", "", "a\r"), (b"a\n", "", b"a\n\n"), ("a", "--exact", "a\n")],
@@ -76,6 +78,7 @@ def test_edit_removes_only_the_newline_that_ends_the_last_line(nodes, before, op
     assert (nodes[1].kv.get("password").value, "unchanged" in result.stderr) == (after, before == after)
 
 
+@pytest.mark.real
 @pytest.mark.parametrize(
     ("script", "code", "value", "left"),
     [
@@ -106,6 +109,7 @@ def test_edit_leaves_signals_to_the_editor_and_names_each_file_that_stays(nodes,
     assert all(str(file) in done.stderr for file in files)
 
 
+@pytest.mark.real
 def test_edit_keeps_both_versions_after_a_conflict(nodes, tmp_path, monkeypatch):
     monkeypatch.setattr("tempfile.tempdir", str(tmp_path))
     theirs = f"import gossip_grpc; gossip_grpc.Client({nodes[0].client_address!r}).kv.put('config.json', 'theirs')"

@@ -25,6 +25,7 @@ async def cli(*arguments: str) -> str:
     return await run(sys.executable, "-m", "gossip_grpc", *arguments, cwd=Path.cwd())
 
 
+@pytest.mark.real
 async def test_debug_writes_an_archive_of_all_nodes_that_answer(tmp_path: Path) -> None:
     async with Node(config()) as a, Node(config("b", a, advertise_client=closed_port())) as b:
         await until(lambda: len(a.engine.store.members()) == len(b.engine.store.members()) == 2)
@@ -37,6 +38,7 @@ async def test_debug_writes_an_archive_of_all_nodes_that_answer(tmp_path: Path) 
     assert {"report/a/status.json", "report/a/log.txt", "report/b/error.txt"} <= names
 
 
+@pytest.mark.real
 async def test_another_node_at_a_members_address_is_detected(tmp_path: Path) -> None:
     async with Node(config()) as a, Node(config("b", a, advertise_client=a.client_address)) as b:
         await until(lambda: len(a.engine.store.members()) == len(b.engine.store.members()) == 2)
@@ -58,6 +60,7 @@ async def test_another_node_at_a_members_address_is_detected(tmp_path: Path) -> 
     assert said in json.loads(compared.text)["message"]
 
 
+@pytest.mark.real
 async def test_addresses_use_the_system_resolver(node: Node) -> None:
     port = node.client_address.rpartition(":")[2]
     assert "ready" in await cli("status", "--timeout", "60s", "--address", f"127.1:{port}")  # DNS has no such name
@@ -80,6 +83,7 @@ async def test_top_shows_one_line_per_member_and_supports_json(tmp_path: Path) -
     assert [look[0]["records"] for look in looks] == [1, 1]
 
 
+@pytest.mark.real
 async def test_a_key_that_is_not_there_is_one_line_and_not_a_traceback(tmp_path: Path) -> None:
     with pytest.raises(AssertionError, match=r"^.*cluster.key: cannot be read \(No such file or directory\)"):
         await cli("status", "--cluster-key-file", str(tmp_path / "cluster.key"))
@@ -111,6 +115,7 @@ def test_top_lists_live_members_first_and_hides_departed_ones() -> None:
     assert view.quit_requested.is_set()
 
 
+@pytest.mark.real
 async def test_top_has_one_line_of_80_columns_for_a_pod(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setenv("COLUMNS", "80")
     async with Node(config("payments-" * 5 + "gossip-grpc-12", zone="europe-west1-b")) as node:

@@ -10,6 +10,8 @@ from tests.cli.test_template import running
 from tests.support.nodes import until
 from tests.support.processes import DEADLINE
 
+pytestmark = pytest.mark.real
+
 SIGNALS_IN_A_FINALIZER = """
 import signal, sys
 from gossip_grpc.cli import main

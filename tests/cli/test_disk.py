@@ -118,6 +118,7 @@ async def test_a_node_without_a_disk_can_be_backed_up_too(memory: Node, run: Run
     await memory.kv.put("z", "3")  # no journal is left behind
 
 
+@pytest.mark.real
 async def test_a_dash_means_standard_output(disk: Node, tmp_path: Path) -> None:
     async def printed(command: str) -> bytes:
         process = await asyncio.create_subprocess_exec(

@@ -11,6 +11,8 @@ from grpc_health.v1 import health_pb2
 
 from tests.client.fake_node import FakeNode, serving
 
+pytestmark = pytest.mark.real
+
 Answer = health_pb2.HealthCheckResponse
 
 

@@ -150,6 +150,7 @@ FOREIGN = {
 }
 
 
+@pytest.mark.real
 @pytest.mark.parametrize("name", FOREIGN)
 async def test_a_foreign_format_is_named_with_a_converter_that_works(node, tmp_path, name):
     refused = await load(node, FOREIGN[name])

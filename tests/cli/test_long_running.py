@@ -17,6 +17,8 @@ from gossip_grpc import Node
 from tests.integrations.test_xds_clients import CLI, run_program
 from tests.support.processes import DEADLINE
 
+pytestmark = pytest.mark.real
+
 FEW_FILES = ("prlimit", "--nofile=256:")
 
 

@@ -46,6 +46,7 @@ def names(directory: Path) -> set[str]:
     return {path.name for path in directory.iterdir()}
 
 
+@pytest.mark.real
 @pytest.mark.parametrize("pack", [bytes, gzip.compress], ids=["plain", "gzip"])
 @pytest.mark.parametrize("source", ["file", "standard input", "named pipe"])
 def test_a_new_volume_is_filled_from_a_file_or_a_pipe(backup: bytes, tmp_path: Path, pack, source: str) -> None:
@@ -86,6 +87,7 @@ def test_a_wrong_stream_is_rejected_by_its_first_bytes(tmp_path: Path, pack, sta
     assert stream.tell() < 1 << 19
 
 
+@pytest.mark.real
 async def test_a_copy_that_sqlite_has_made_is_complete_but_a_bare_copy_of_its_node_is_not(tmp_path: Path) -> None:
     copy, script = (
         tmp_path / "copy.db",
@@ -108,6 +110,7 @@ async def test_a_copy_that_sqlite_has_made_is_complete_but_a_bare_copy_of_its_no
     assert restore("-", tmp_path / "fourth", bare).exit_code == 2
 
 
+@pytest.mark.real
 async def test_a_database_without_its_log_is_never_restored_silently(tmp_path: Path) -> None:
     database, copy = tmp_path / "node" / "state.db", tmp_path / "copy.db"
     for run in "first", "after a graceful stop":
@@ -145,6 +148,7 @@ def test_a_write_ahead_log_counts_as_a_database(backup: bytes, tmp_path: Path) -
     assert (restore("-", tmp_path, backup).exit_code, names(tmp_path)) == (2, {"state.db-wal"})
 
 
+@pytest.mark.real
 @pytest.mark.parametrize("ending", [signal.SIGTERM, signal.SIGKILL])
 def test_an_interrupted_restore_starts_no_node_and_can_be_repeated(backup: bytes, tmp_path: Path, ending: int) -> None:
     async def start_node() -> None:
@@ -162,6 +166,7 @@ def test_an_interrupted_restore_starts_no_node_and_can_be_repeated(backup: bytes
     assert (restore("-", tmp_path, backup).exit_code, names(tmp_path)) == (0, {"lock", "state.db"})
 
 
+@pytest.mark.real
 def test_a_terminated_backup_leaves_no_partial_file(tmp_path: Path) -> None:
     with socket.create_server(("127.0.0.1", 0)) as silent:
         address = f"127.0.0.1:{silent.getsockname()[1]}"

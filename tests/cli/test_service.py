@@ -86,6 +86,7 @@ async def test_instances_are_listed_resolved_and_removed(node: Node) -> None:
     assert (await command(node, *gone)).exit_code == 1
 
 
+@pytest.mark.real
 async def test_a_program_is_registered_while_it_runs_and_drained_before_it_is_stopped(
     node: Node, tmp_path: Path
 ) -> None:
@@ -102,6 +103,7 @@ async def test_a_program_is_registered_while_it_runs_and_drained_before_it_is_st
         assert await process.wait() == 7
 
 
+@pytest.mark.real
 async def test_signals_are_forwarded_and_a_second_stop_signal_skips_the_drain(node: Node, tmp_path: Path) -> None:
     async def seen(name: str) -> None:
         await until((tmp_path / name).exists)
@@ -121,6 +123,7 @@ async def test_signals_are_forwarded_and_a_second_stop_signal_skips_the_drain(no
             assert await process.wait() == 7
 
 
+@pytest.mark.real
 async def test_a_program_runs_without_a_node_and_is_registered_once_there_is_one(tmp_path: Path) -> None:
     [address] = free_ports(1)
     begun = tmp_path / "begun"
@@ -139,6 +142,7 @@ async def test_a_program_runs_without_a_node_and_is_registered_once_there_is_one
         assert await process.wait() == 7
 
 
+@pytest.mark.real
 async def test_as_pid_1_it_reaps_the_orphans_of_a_program(node: Node, as_first: tuple[str, ...]) -> None:
     program = "orphan=$(sleep 0.1 > /dev/null & echo $!); while [ -e /proc/$orphan ]; do sleep 0.01; done; exit 7"
     words = ("register", "web", "80", "--", "sh", "-c", program)
@@ -146,6 +150,7 @@ async def test_as_pid_1_it_reaps_the_orphans_of_a_program(node: Node, as_first: 
         assert await process.wait() == 7
 
 
+@pytest.mark.real
 async def test_a_program_and_its_workers_are_killed_with_the_command(node: Node) -> None:
     program = "trap '' TERM HUP; sleep 600 & echo begun; wait"
     async with started(node, "register", "web", "80", "--", "sh", "-c", program, before=["setsid"]) as process:
@@ -158,6 +163,7 @@ async def test_a_program_and_its_workers_are_killed_with_the_command(node: Node)
             await process.wait()
 
 
+@pytest.mark.real
 @pytest.mark.parametrize("is_first", [False, True])
 async def test_a_program_inherits_only_the_file_descriptors_that_a_supervisor_passed(
     node: Node, tmp_path: Path, request: pytest.FixtureRequest, is_first: bool
@@ -173,6 +179,7 @@ async def test_a_program_inherits_only_the_file_descriptors_that_a_supervisor_pa
     assert files == ["0", "1", "2", "3", "4"]  # the last is the folder that ls reads
 
 
+@pytest.mark.real
 async def test_background_processes_of_a_command_survive_its_exit(node: Node, tmp_path: Path) -> None:
     go = tmp_path / "go"
     program = f"(until [ -e {go} ]; do sleep 0.01; done; touch {go}.seen) > /dev/null &"
@@ -183,6 +190,7 @@ async def test_background_processes_of_a_command_survive_its_exit(node: Node, tm
     await until(go.with_suffix(".seen").exists)
 
 
+@pytest.mark.real
 async def test_a_program_that_exits_is_deregistered_immediately(node: Node) -> None:
     async with started(node, "register", "web", "80", "--", "sh", "-c", "exit 3") as process:
         async with asyncio.timeout(DEADLINE):
@@ -193,6 +201,7 @@ async def test_a_program_that_exits_is_deregistered_immediately(node: Node) -> N
             assert await process.wait() == 4
 
 
+@pytest.mark.real
 async def test_an_instance_without_a_program_stays_until_a_signal(node: Node) -> None:
     async with started(node, "register", "web", "80", "--drain", "1ms") as process:
         await until_found(node, lambda found: len(found) == 1)
@@ -202,6 +211,7 @@ async def test_an_instance_without_a_program_stays_until_a_signal(node: Node) ->
             assert await process.wait() == 0
 
 
+@pytest.mark.real
 async def test_register_without_a_command_fails_when_the_instance_is_deregistered(node: Node) -> None:
     async with started(node, "register", "web", "80", stderr=subprocess.PIPE) as process:
         await until_found(node, lambda found: len(found) == 1)
@@ -212,6 +222,7 @@ async def test_register_without_a_command_fails_when_the_instance_is_deregistere
     assert "another client deregistered web at 127.0.0.1:80; run this again" in errors.decode()
 
 
+@pytest.mark.real
 async def test_a_watch_shows_each_change_on_a_line(node: Node) -> None:
     async with started(node, "watch") as plain, started(node, "watch", "--output", "json") as whole:
         assert plain.stdout is not None

@@ -67,6 +67,7 @@ async def rendered(node: Node, template: str, out: Path, *flags: str) -> tuple[i
         return process.returncode, errors
 
 
+@pytest.mark.real
 async def test_the_file_follows_the_cluster_and_is_kept_while_the_node_is_down(node: Node, tmp_path: Path) -> None:
     out = tmp_path / "web.conf"
     await node.renew("web", 81, address="10.0.0.1")
@@ -85,6 +86,7 @@ async def test_the_file_follows_the_cluster_and_is_kept_while_the_node_is_down(n
         assert log.read_text().count("-") == 2
 
 
+@pytest.mark.real
 async def test_after_sighup_a_template_is_read_again_and_a_wrong_one_is_rejected(node: Node, tmp_path: Path) -> None:
     out, source = tmp_path / "out", tmp_path / "in.j2"
     await node.kv.put("k", "one")
@@ -103,6 +105,7 @@ async def test_after_sighup_a_template_is_read_again_and_a_wrong_one_is_rejected
         await until_written(out, lambda text: text == "two")
 
 
+@pytest.mark.real
 async def test_a_closed_terminal_ends_it_and_leaves_no_half_written_file(node: Node, tmp_path: Path) -> None:
     terminal, inside = os.openpty()
     check = ("--check", "sh -c 'echo begun >&2; exec sleep 600 2>&-'")
@@ -117,6 +120,7 @@ async def test_a_closed_terminal_ends_it_and_leaves_no_half_written_file(node: N
     assert os.listdir(tmp_path) == ["in.j2"]  # noqa: PTH208  it has one file
 
 
+@pytest.mark.real
 async def test_a_template_reads_services_members_and_keys(node: Node, tmp_path: Path) -> None:
     await node.renew("web", 80, address="10.0.0.1", tags=["v2"])
     await node.renew("api", 81, address="10.0.0.2")
@@ -132,6 +136,7 @@ async def test_a_template_reads_services_members_and_keys(node: Node, tmp_path: 
     assert out.read_text() == "10 api web a one none 2 '{{ 7 * 7 }} $(id); `id`'\n"
 
 
+@pytest.mark.real
 @pytest.mark.parametrize(
     ("template", "text"),
     [
@@ -151,6 +156,7 @@ async def test_a_template_writes_text_for_bytes_and_nothing_for_none(
     assert (tmp_path / "out").read_text() == text
 
 
+@pytest.mark.real
 async def test_a_template_and_what_it_includes_may_come_from_any_editor(node: Node, tmp_path: Path) -> None:
     (tmp_path / "part").write_bytes("ü\r\n".encode("utf-16"))
     out = tmp_path / "out"
@@ -158,6 +164,7 @@ async def test_a_template_and_what_it_includes_may_come_from_any_editor(node: No
     assert out.read_text() == "ü\n"
 
 
+@pytest.mark.real
 @pytest.mark.parametrize(
     ("template", "flags", "problem"),
     [
@@ -186,6 +193,7 @@ async def test_the_old_file_stays_if_the_new_one_is_wrong(
     assert sorted(os.listdir(tmp_path)) == ["in.j2", "out"]  # noqa: PTH208  it has two files
 
 
+@pytest.mark.real
 def test_a_command_that_has_failed_is_run_again_though_the_file_is_the_same(tmp_path: Path) -> None:
     out, there = tmp_path / "out", tmp_path / "there"
     file = OutputFile(out, None, f"test -e {there}")
@@ -198,6 +206,7 @@ def test_a_command_that_has_failed_is_run_again_though_the_file_is_the_same(tmp_
     file.write("text")  # the command has succeeded, and is not run again
 
 
+@pytest.mark.real
 def test_the_next_run_retries_a_failed_command(tmp_path: Path) -> None:
     out, ran = tmp_path / "out", tmp_path / "ran"
     with pytest.raises(TemplateError, match="exited with code 1"):
@@ -209,6 +218,7 @@ def test_the_next_run_retries_a_failed_command(tmp_path: Path) -> None:
     OutputFile(out, None, "false").write("text")  # nothing is left to do
 
 
+@pytest.mark.real
 @pytest.mark.parametrize("is_check", [True, False])
 def test_a_hung_command_is_killed_with_its_children(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch, is_check: bool
@@ -231,6 +241,7 @@ def test_a_hung_command_is_killed_with_its_children(
     wait_until(lambda: "State:\tZ" in (content(status) or "State:\tZ"))
 
 
+@pytest.mark.real
 async def test_a_failing_command_is_logged_once_and_retried(node: Node, tmp_path: Path) -> None:
     there, done = tmp_path / "there", tmp_path / "done"
     command = f"sh -c 'test -e {there} && touch {done}'"
@@ -302,6 +313,7 @@ async def wait_for_watchers(node: Node, count: int) -> None:
             await asyncio.sleep(0.05)
 
 
+@pytest.mark.real
 async def test_only_the_sources_that_the_template_still_reads_are_watched(node: Node, tmp_path: Path) -> None:
     out = tmp_path / "out"
     async with running(node, "{{ service(key('active', 'none')) | map(attribute='port') | join }}", out):
@@ -312,6 +324,7 @@ async def test_only_the_sources_that_the_template_still_reads_are_watched(node: 
             await wait_for_watchers(node, 2)
 
 
+@pytest.mark.real
 async def test_a_loop_over_all_services_or_keys_needs_no_watch_for_each(node: Node, tmp_path: Path) -> None:
     out = tmp_path / "out"
     for port in range(1, 4):
@@ -324,6 +337,7 @@ async def test_a_loop_over_all_services_or_keys_needs_no_watch_for_each(node: No
         await wait_for_watchers(node, 2)
 
 
+@pytest.mark.real
 async def test_with_retry_the_command_starts_without_a_node_and_keeps_the_old_file(tmp_path: Path) -> None:
     out, address = tmp_path / "out", closed_port()
     out.write_text("old")
@@ -334,6 +348,7 @@ async def test_with_retry_the_command_starts_without_a_node_and_keeps_the_old_fi
             await until_written(out, lambda text: text == "new")
 
 
+@pytest.mark.real
 def test_the_documented_check_accepts_only_a_valid_nginx_fragment(tmp_path: Path) -> None:
     require_tools("nginx")
     file = OutputFile(tmp_path / "web.conf", f"'{ROOT}/examples/integrations/check-nginx' {{}}", None)

@@ -137,6 +137,7 @@ async def test_a_cancelled_read_loses_nothing(kind: type) -> None:
             assert keys == [f"k{number:02}" for number in range(30)]
 
 
+@pytest.mark.real
 def test_a_read_that_a_signal_handler_interrupts_loses_nothing() -> None:
     def interrupt(*_: object) -> None:
         raise InterruptedError

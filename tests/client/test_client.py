@@ -597,6 +597,7 @@ client.kv.put("written by", "the child")
 """
 
 
+@pytest.mark.real
 async def test_a_forked_child_can_use_the_client_of_its_parent() -> None:
     async with Node(config()) as node:
         program = await asyncio.create_subprocess_exec(sys.executable, "-c", FORKING, node.client_address)

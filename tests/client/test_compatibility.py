@@ -68,6 +68,7 @@ async def test_exactly_one_candidate_has_the_turn_although_lookups_are_truncated
             assert await node.has_turn(job, among=one) != await node.has_turn(job, among=other)
 
 
+@pytest.mark.real
 def test_the_private_modules_of_grpc_still_have_the_expected_contents() -> None:
     with grpc.insecure_channel("unix:/") as channel:
         call = channel.unary_stream("/a/b")(b"")

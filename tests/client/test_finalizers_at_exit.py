@@ -55,6 +55,7 @@ EARLIER_USES = {
 }
 
 
+@pytest.mark.real
 @pytest.mark.parametrize("use", EARLIER_USES)
 def test_a_finalizer_can_write_and_close_its_client_while_the_interpreter_exits(use):
     with testing.cluster(1) as (node,):

@@ -27,6 +27,7 @@ with Client(sys.argv[1]) as client, client.kv.mirror(on_change=lambda key, _: do
 """
 
 
+@pytest.mark.real
 @pytest.mark.parametrize("has_logging", [False, True])
 async def test_an_exception_in_a_callback_is_printed_once(has_logging: bool) -> None:
     async with Node(config()) as node, asyncio.timeout(DEADLINE):

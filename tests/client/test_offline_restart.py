@@ -2,6 +2,8 @@
 
 import asyncio
 
+import pytest
+
 from gossip_grpc import AsyncClient, Node
 from tests.cli.test_template import running, until_written
 from tests.support.nodes import config, until
@@ -36,6 +38,7 @@ async def test_new_writes_arrive_and_an_old_disk_rolls_nothing_back(tmp_path):
                 await until_written(out, lambda text: text == '{"changed": "2", "kept": "1"} [1, 2] a')
 
 
+@pytest.mark.real
 async def test_consumers_that_start_offline_follow_later_writes(tmp_path):
     [address], cache, out = free_ports(1), tmp_path / "cache", tmp_path / "out"
     async with Node(config()) as node:

@@ -208,6 +208,7 @@ async def test_a_member_that_restarts_without_state_before_detection_counts_as_d
     assert [[(one.generation, one.status) for one in gone] for gone in told] == [[], [(old.generation, "dead")], []]
 
 
+@pytest.mark.real
 async def test_a_client_reports_that_a_node_is_at_its_connection_limit(monkeypatch: pytest.MonkeyPatch) -> None:
     allow_connections(monkeypatch, 1)
     monkeypatch.setattr("gossip_grpc.client.transport.connections.FULL_PROBE_TIMEOUT", DEADLINE)

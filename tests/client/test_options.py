@@ -25,6 +25,7 @@ from tests.support.processes import DEADLINE
 both_clients = pytest.mark.parametrize("kind", [Client, AsyncClient])
 
 
+@pytest.mark.real
 @both_clients
 async def test_from_env_reads_the_variables_of_the_command_line(
     kind: Any, tmp_path: Path, monkeypatch: pytest.MonkeyPatch

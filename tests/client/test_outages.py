@@ -231,6 +231,7 @@ async def test_an_offline_start_does_not_wait_if_all_addresses_refuse(kind: type
         assert "refused" in me.raw.problem
 
 
+@pytest.mark.real
 async def test_an_open_mirror_saves_its_last_change_at_exit(tmp_path: Path) -> None:
     [address], path = free_ports(1), tmp_path / "cache"
     program = f"""
@@ -252,6 +253,7 @@ while "new" not in seen:
     assert json.loads(path.read_bytes())["text"] == {"flag": "new"}
 
 
+@pytest.mark.real
 def test_an_application_without_logging_is_told_of_an_outage(tmp_path: Path) -> None:
     (tmp_path / "cache").write_text("damaged")
     program = f"""

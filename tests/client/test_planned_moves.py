@@ -103,6 +103,7 @@ async def test_a_move_is_abandoned_if_the_new_node_rejects_a_stream(limits, tmp_
         assert "moving" not in caplog.text
 
 
+@pytest.mark.real
 @pytest.mark.parametrize(
     ("kind", "rotated", "options"),
     [(Client, "key", {}), (AsyncClient, "token", {}), (Client, "token", {"prefer_in_sync": False})],

@@ -460,6 +460,7 @@ async def test_a_service_behind_a_proxy_gets_its_real_address_or_a_clear_error(
         await node.close()
 
 
+@pytest.mark.real
 def test_a_cluster_key_works_through_a_tcp_proxy(tmp_path: Path) -> None:
     need("haproxy")
     key = tmp_path / "cluster.key"

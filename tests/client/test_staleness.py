@@ -26,6 +26,7 @@ def client_of(kind: type, *addresses: str) -> Any:
     return Facade(kind(addresses, shuffle=False), is_blocking=kind is Client)
 
 
+@pytest.mark.real
 @pytest.mark.parametrize("kind", CALLERS)
 async def test_on_an_isolated_node_mirrors_report_staleness_and_has_turn_finds_no_majority(kind: type) -> None:
     async with (

@@ -271,6 +271,7 @@ async def test_an_instance_with_a_ttl_is_still_checked_after_its_node_has_starte
         assert not told.HasField("stored_check"), "its URL may have a secret"
 
 
+@pytest.mark.real
 async def test_a_killed_instance_is_removed_from_all_lookups() -> None:
     program = (
         "import sys, time; from gossip_grpc import Client\n"
@@ -687,6 +688,7 @@ LOOPS = [asyncio.run, pytest.importorskip("uvloop").run]
 """The event loops that a node can run on. It uses uvloop if that is installed."""
 
 
+@pytest.mark.real
 @pytest.mark.parametrize("run", LOOPS)
 def test_a_command_is_healthy_if_it_exits_with_0(run: Callable[[Any], None]) -> None:
     async def main() -> None:
@@ -699,12 +701,14 @@ def test_a_command_is_healthy_if_it_exits_with_0(run: Callable[[Any], None]) -> 
     run(main())
 
 
+@pytest.mark.real
 async def test_a_command_does_not_inherit_the_systemd_notify_variables(monkeypatch: pytest.MonkeyPatch) -> None:
     for name in ("NOTIFY_SOCKET", "WATCHDOG_USEC", "WATCHDOG_PID", "PGUSER"):
         monkeypatch.setenv(name, "1")
     await checks.command_probe(["sh", "-c", '[ "$NOTIFY_SOCKET$WATCHDOG_USEC$WATCHDOG_PID,$PGUSER" = ,1 ]'])()
 
 
+@pytest.mark.real
 async def test_command_checks_work_if_the_parent_ignores_sigchld(tmp_path: Path) -> None:
     ignoring = (
         "import os, signal, sys; signal.signal(signal.SIGCHLD, signal.SIG_IGN); os.execv(sys.argv[1], sys.argv[1:])"
@@ -724,6 +728,7 @@ def test_checks_are_rate_limited(monkeypatch: pytest.MonkeyPatch) -> None:
     assert [round(limiter.reserve_slot() / 1000) for _ in range(3)] == [1, 2, 3]
 
 
+@pytest.mark.real
 @pytest.mark.parametrize("run", LOOPS)
 def test_a_hung_check_script_is_killed_with_its_children(tmp_path: Path, run: Callable[[Any], None]) -> None:
     pipe = tmp_path / "pipe"
@@ -750,6 +755,7 @@ def test_a_hung_check_script_is_killed_with_its_children(tmp_path: Path, run: Ca
     os.close(reading)
 
 
+@pytest.mark.real
 @pytest.mark.parametrize("left", ["script", "child"])
 async def test_an_unkillable_check_command_is_neither_awaited_nor_run_twice(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch, left: str
@@ -788,6 +794,7 @@ async def test_an_unkillable_check_command_is_neither_awaited_nor_run_twice(
                 await asyncio.sleep(0.01)
 
 
+@pytest.mark.real
 async def test_a_program_on_a_disk_that_hangs_does_not_hold_up_the_node(tmp_path: Path) -> None:
     program = tmp_path / "program"
     program.write_text("#!/bin/sh\n")
@@ -874,6 +881,7 @@ def definitions_at(path: Path, *services: str) -> str:
     return str(path)
 
 
+@pytest.mark.real
 async def test_a_node_registers_what_its_file_says_and_follows_changes(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:

@@ -85,6 +85,7 @@ async def test_prometheus_gets_only_valid_addresses_and_labels(node: Node) -> No
         assert all(re.fullmatch(r"[a-zA-Z_][a-zA-Z0-9_]*", name) for name in one["labels"])
 
 
+@pytest.mark.real
 async def test_template_values_have_no_shell_or_nginx_metacharacters(node: Node, tmp_path: Path) -> None:
     out = tmp_path / "out"
     template = "{% for one in service('web') %}server {{ one }}; # {{ one.tags[0] }}\n{% endfor %}"

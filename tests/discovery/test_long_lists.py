@@ -70,6 +70,7 @@ async def test_the_resolve_command_prints_all_matching_instances(crowded: Node) 
     assert sorted(one["port"] for one in json.loads(result.stdout)) == list(PORTS[1:])
 
 
+@pytest.mark.real
 async def test_commands_complete_the_truncated_watch_of_an_older_node(
     crowded: Node, monkeypatch: pytest.MonkeyPatch, tmp_path: Path
 ) -> None:

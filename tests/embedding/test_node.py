@@ -136,6 +136,7 @@ async def test_sigterm_leaves_in_order_and_exits_0() -> None:
             assert (await client.status()).members == 2
 
 
+@pytest.mark.real
 async def test_ctrl_c_of_a_node_alone_exits_0_without_a_traceback() -> None:
     async with cluster(1) as nodes:
         nodes[0].process.send_signal(2)
@@ -161,6 +162,7 @@ async def test_nothing_is_logged_per_round_at_info() -> None:
         assert [line for line in nodes[0].log[before:] if line["event"] != "member joined"] == []
 
 
+@pytest.mark.real
 async def test_a_port_in_use_is_a_clear_error_and_exit_3() -> None:
     with socket.create_server(("127.0.0.1", 0)) as holder:
         port = holder.getsockname()[1]

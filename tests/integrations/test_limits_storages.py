@@ -329,6 +329,7 @@ def test_flask_limiter_falls_back_to_memory_without_a_node() -> None:
         assert [app.test_client().get("/").status_code for _ in range(3)] == [200, 200, 429]
 
 
+@pytest.mark.real
 def test_the_cluster_key_comes_from_the_uri_an_option_or_the_environment(
     open_storage: OpenStorage, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
@@ -370,6 +371,7 @@ def test_an_invalid_uri_is_rejected_at_once(uri: str, message: str) -> None:
         storage_from_string(uri)
 
 
+@pytest.mark.real
 @pytest.mark.parametrize("extra", ["limits", "socketio"])
 def test_an_integration_names_its_missing_extra(extra: str) -> None:
     program = f"""
@@ -409,6 +411,7 @@ def is_listening(address: str) -> bool:
         return probe.connect_ex(("127.0.0.1", int(address.rpartition(":")[2]))) == 0
 
 
+@pytest.mark.real
 def test_a_node_starts_at_the_first_call(open_storage: OpenStorage, seed: str, tmp_path: Path) -> None:
     storage = open_storage(f"gossip+embedded://{seed}", data_dir=str(tmp_path))
     assert not is_listening(seed)
@@ -434,6 +437,7 @@ async def test_workers_of_one_machine_find_each_other_without_a_seed(start_worke
         await eventually(lambda: [worker.get("key") for worker in workers] == [2, 2])
 
 
+@pytest.mark.real
 async def test_recycled_workers_add_no_origins_or_records(start_worker: OpenStorage, seed: str) -> None:
     config = Config(node_id="observer", cluster="limits", peer_listen=seed, client_listen="127.0.0.1:0")
     with BlockingNode(config) as observer:

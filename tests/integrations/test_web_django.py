@@ -341,6 +341,7 @@ def test_the_system_checks_find_a_misplaced_cors_middleware_and_a_bad_throttle_r
         assert "gossip_grpc.W002" in find_problems()
 
 
+@pytest.mark.real
 async def test_an_embedded_limit_needs_no_daemon(configure, tmp_path):
     configure(ADDRESS=closed_port(), EMBEDDED=f"{closed_port()}?data_dir={tmp_path}", RATE_LIMIT="2/day")
     await check_limit_of_two(rate_limit_middleware(hello))

@@ -112,6 +112,7 @@ async def test_a_key_function_may_return_any_text_or_exempt_a_request(node):
             assert [(await get(user=user))["status"] for _ in range(2)] == [200, second]
 
 
+@pytest.mark.real
 async def test_an_embedded_limit_needs_no_daemon_and_survives_a_restart(tmp_path):
     options = {"embedded": f"{closed_port()}?data_dir={tmp_path}", "on_outage": "raise", "timeout": DEADLINE}
     for statuses in ([200, 200], [200, 429]):

@@ -276,6 +276,7 @@ def test_invalid_options_are_usage_errors(flags: str, message: str) -> None:
     assert message in result.output
 
 
+@pytest.mark.real
 def test_without_the_extra_the_server_names_it_and_the_bootstrap_file_is_still_printed() -> None:
     program = "import sys; sys.modules['envoy_data_plane'] = None; from gossip_grpc.cli import main; main()"
     command = [sys.executable, "-c", program, "xds"]

@@ -111,6 +111,7 @@ def hold_lock(tmp_path, statement="BEGIN IMMEDIATE"):
 # One host
 
 
+@pytest.mark.real
 def test_forked_processes_that_end_abruptly_get_distinct_totals_without_loading_grpc(open_host, start_program):
     host = open_host()
     assert host.backend.is_healthy()
@@ -217,6 +218,7 @@ def test_a_hit_on_an_event_loop_never_waits_for_the_lock(no_node, open_host, tmp
         assert other.execute("SELECT key FROM urgent").fetchall() == [("k",)]
 
 
+@pytest.mark.real
 @pytest.mark.parametrize("program", ["integrations.host", "limiter.host_node"], ids=["0.6.0", "0.9.0"])
 def test_the_log_and_the_failure_of_the_node_process_reach_the_holder(seed, tmp_path, caplog, monkeypatch, program):
     monkeypatch.setattr(node_process, "NODE_PROGRAM", f"gossip_grpc.{program}")  # as an older holder does
@@ -315,6 +317,7 @@ def test_the_first_call_of_a_new_host_gets_the_hits_that_other_hosts_have_not_se
         assert host.backend.is_healthy()
 
 
+@pytest.mark.real
 async def test_the_first_call_of_the_only_seed_finds_its_former_peers(open_host, monkeypatch, tmp_path):
     monkeypatch.setattr(table, "HANDOVER_PERIOD", 0)
     monkeypatch.setattr(node, "probe_port", lambda *_: 0)  # as on another machine, which cannot take the seed over
@@ -416,6 +419,7 @@ def test_the_next_hit_notices_a_deleted_table_and_logs_it(open_host, no_node, mo
     assert "was deleted or corrupt, and was replaced" in caplog.text
 
 
+@pytest.mark.real
 def test_a_hit_during_the_exit_does_not_restart_the_node(start_program):
     before = (
         "import atexit, threading; atexit.register(lambda: print(hit(), 'host node' in str(threading.enumerate())))"
@@ -423,6 +427,7 @@ def test_a_hit_during_the_exit_does_not_restart_the_node(start_program):
     assert start_program("hit()", before).communicate(timeout=DEADLINE)[0] == "2 False\n"
 
 
+@pytest.mark.real
 def test_a_thread_that_outlives_the_main_thread_can_import_the_middleware():
     program = """import threading, gossip_grpc.client.blocking
 def serve():

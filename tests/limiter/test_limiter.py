@@ -74,6 +74,7 @@ def test_a_busy_limiter_batches_its_hits_and_reports_the_last_ones_at_close(node
         limiter.hit("k", 10**6, YEAR)
 
 
+@pytest.mark.real
 @pytest.mark.parametrize(("batch_after", "is_batched"), [("", False), ("900", False), ("0", True), ('"50"\r', True)])
 def test_a_new_process_batches_only_after_the_configured_number_of_calls(node, monkeypatch, batch_after, is_batched):
     monkeypatch.setenv("GOSSIP_BATCH_AFTER", batch_after)
@@ -119,6 +120,7 @@ async def test_a_reset_reaches_a_limiter_that_rejects_by_itself(node):
         await eventually(lambda: any(limiter.hit("k", 3, YEAR) for _ in range(50)))
 
 
+@pytest.mark.real
 def test_a_process_and_its_forked_child_each_report_their_own_hits_at_exit(node, monkeypatch):
     monkeypatch.setenv("GOSSIP_BATCH_AFTER", "0")
     program = f"""

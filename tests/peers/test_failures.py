@@ -92,6 +92,7 @@ async def test_a_foreign_server_at_one_seed_does_not_delay_a_cold_start(stranger
         await until(lambda: all(node.engine.sync_state.reachable == 2 for node in nodes))
 
 
+@pytest.mark.real
 async def test_a_node_with_another_key_at_the_address_of_a_former_seed_does_not_block_a_restart(
     tmp_path: Path,
 ) -> None:

@@ -15,6 +15,8 @@ from gossip_grpc.errors import ConfigError, NotNowError
 from gossip_grpc.peers import routes
 from tests.conftest import skip_or_fail
 
+pytestmark = pytest.mark.real
+
 CLONE_NEWNET = 0x40000000
 
 

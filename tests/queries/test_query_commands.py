@@ -21,6 +21,8 @@ from tests.support.nodes import agree, cluster, config, until
 from tests.support.ports import free_ports
 from tests.support.processes import DEADLINE, NodeProcess
 
+pytestmark = pytest.mark.real
+
 
 @asynccontextmanager
 async def command(address: str, *arguments: str, ready: str = "") -> AsyncIterator[asyncio.subprocess.Process]:

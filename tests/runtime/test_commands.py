@@ -14,6 +14,7 @@ from tests.support.processes import DEADLINE
 SLEEP = ["sleep", str(DEADLINE)]
 
 
+@pytest.mark.real
 def test_a_command_that_is_stopped_while_it_is_spawned_gets_sigterm_once(monkeypatch):
     run, signalled = CommandRun(SLEEP), []
     spawn, terminate = children.start_in_group, children.terminate_group
@@ -25,6 +26,7 @@ def test_a_command_that_is_stopped_while_it_is_spawned_gets_sigterm_once(monkeyp
     assert len(signalled) == 1
 
 
+@pytest.mark.real
 def test_a_signal_that_interrupts_the_start_stops_the_command(monkeypatch, tmp_path):
     runs = []
 

@@ -147,6 +147,7 @@ def test_events_below_the_level_are_left_out(stderr: Stream) -> None:
     assert [json.loads(line)["event"] for line in stderr.lines()] == ["yes"] * 3
 
 
+@pytest.mark.real
 def test_an_event_below_the_level_costs_next_to_nothing(stderr: Stream) -> None:
     logs.configure("json", "info")
     log = logs.get_logger(node_id="n1")
@@ -406,6 +407,7 @@ def pipe(monkeypatch: pytest.MonkeyPatch) -> Iterator[tuple[int, int]]:
     os.close(writer)
 
 
+@pytest.mark.real
 def test_logging_never_waits_for_the_reader_and_reports_the_gap(pipe: tuple[int, int]) -> None:
     reader, _ = pipe
     logs.configure("json", "info")

@@ -20,6 +20,7 @@ def test_the_ipv6_wildcard_includes_ipv4() -> None:
     assert reached_by_ipv4()
 
 
+@pytest.mark.real
 def test_without_ipv6_the_wildcard_falls_back_to_ipv4(monkeypatch: pytest.MonkeyPatch) -> None:
     class Socket(socket.socket):
         def __init__(self, family: int = -1, kind: int = -1, protocol: int = -1, fileno: int | None = None) -> None:

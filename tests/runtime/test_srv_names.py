@@ -64,6 +64,7 @@ def dns(monkeypatch):
     server.stop()
 
 
+@pytest.mark.real
 def test_a_lookup_orders_by_priority_and_skips_unusable_targets(dns):
     targets = ("node.test,1,20", "separate.test,2,10", "missing.test,3,0")
     # dnsmasq sends no additional record for a name from --address.
@@ -71,12 +72,14 @@ def test_a_lookup_orders_by_priority_and_skips_unusable_targets(dns):
     assert list(look_up_srv(dns.name).items()) == [("[::1]:2", 10), ("127.0.0.1:1", 20)]
 
 
+@pytest.mark.real
 def test_a_response_that_is_too_large_for_udp_is_read_over_tcp_and_limited(dns):
     addresses = [f"127.0.0.1:{port}" for port in range(100, 300)]
     dns.publish(*addresses)
     assert list(look_up_srv(dns.name)) == addresses[:64]
 
 
+@pytest.mark.real
 def test_a_lookup_uses_the_servers_and_search_domains_of_the_system(dns, monkeypatch, tmp_path):
     (path := tmp_path / "resolv.conf").write_text("nameserver 127.0.0.2\nnameserver 127.0.0.1\nsearch example.test\n")
     monkeypatch.setattr(srv_lookup, "RESOLV_CONF", path)
@@ -85,6 +88,7 @@ def test_a_lookup_uses_the_servers_and_search_domains_of_the_system(dns, monkeyp
     assert look_up_srv("srv:_gossip._tcp") == {"127.0.0.1:1": 0}
 
 
+@pytest.mark.real
 async def test_a_node_joins_a_seed_that_is_published_later(dns):
     async with Node(config("a")) as first, Node(config("b")) as second, asyncio.timeout(DEADLINE):
         dns.publish(first.peer_address)
@@ -96,6 +100,7 @@ async def test_a_node_joins_a_seed_that_is_published_later(dns):
             await until(lambda: "b" in keys)
 
 
+@pytest.mark.real
 def test_a_client_and_its_mirror_follow_replaced_nodes_without_keeping_their_channels(dns):
     with testing.cluster(4) as nodes, Client(dns.name, timeout=DEADLINE) as client:
         dns.publish(nodes[0].client_address)
@@ -110,6 +115,7 @@ def test_a_client_and_its_mirror_follow_replaced_nodes_without_keeping_their_cha
         assert len(pool._connections) <= 2  # noqa: SLF001  as above
 
 
+@pytest.mark.real
 def test_clients_that_do_not_shuffle_choose_the_same_node(dns):
     with testing.cluster(2) as nodes:
         dns.publish(*(addresses := [node.client_address for node in nodes]))
@@ -119,6 +125,7 @@ def test_clients_that_do_not_shuffle_choose_the_same_node(dns):
                 assert client.address == min(addresses)
 
 
+@pytest.mark.real
 def test_clients_follow_weights_and_fail_over_by_priority(dns):
     with testing.cluster(3) as (light, heavy, backup), ExitStack() as stack:
 
@@ -135,6 +142,7 @@ def test_clients_follow_weights_and_fail_over_by_priority(dns):
         assert {client.status().node_id for client in clients} == {light.config.node_id}
 
 
+@pytest.mark.real
 def test_a_client_fails_over_while_dns_is_down(dns, caplog):
     with testing.cluster(2) as nodes, Client(dns.name, timeout=DEADLINE) as client:
         dns.publish(*(node.client_address for node in nodes))
@@ -145,6 +153,7 @@ def test_a_client_fails_over_while_dns_is_down(dns, caplog):
         assert client.status().node_id != first
 
 
+@pytest.mark.real
 async def test_the_circuit_breaker_closes_when_the_name_appears(dns, node):
     dns.publish()
     async with AsyncClient(dns.name, fail_fast=True, timeout=DEADLINE) as client:

@@ -155,6 +155,7 @@ async def test_tracestate_travels_with_a_write_to_all_nodes(recorded: Any) -> No
         assert states == ["vendor=x,other=y"] * 2
 
 
+@pytest.mark.real
 @pytest.mark.usefixtures("recorded")
 async def test_a_standalone_node_exports_its_spans_to_a_collector() -> None:
     from opentelemetry.proto.collector.trace.v1 import trace_service_pb2 as otlp  # noqa: PLC0415  it may be missing

@@ -311,6 +311,7 @@ async def test_a_malformed_call_is_not_told_to_get_another_token(tmp_path: Path)
             assert not re.search(f"another token|create a token|{token}", caught.value.details())
 
 
+@pytest.mark.real
 async def test_with_a_cluster_key_clients_need_a_token_and_no_certificate(file: Path, key_file: str) -> None:
     [secret] = cluster_key.parse_keys(Path(key_file).read_text())  # noqa: ASYNC240  a small file
     ca = file.with_name("ca.crt")

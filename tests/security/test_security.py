@@ -123,6 +123,7 @@ async def test_a_node_does_not_start_without_its_key(tmp_path: Path) -> None:
 # Who gets in
 
 
+@pytest.mark.real
 async def test_nodes_and_clients_with_the_key_work_together(key_file: str) -> None:
     key = ClusterKeyFile(key_file)
     async with pair(cluster_key_file=key_file) as (a, b):
@@ -159,6 +160,7 @@ async def test_a_client_or_node_without_the_key_is_rejected_everywhere(
             assert len(a.engine.store.members()) == 1
 
 
+@pytest.mark.real
 async def test_the_status_tells_when_the_certificate_expires(key_file: str) -> None:
     async with Node(config("a", cluster_key_file=key_file)) as a, Node(config("b")) as b:
         expires = (await a.status()).certificate_expires_at
@@ -167,6 +169,7 @@ async def test_the_status_tells_when_the_certificate_expires(key_file: str) -> N
         assert (await b.status()).certificate_expires_at is None
 
 
+@pytest.mark.real
 async def test_a_command_without_the_key_reports_the_missing_key(key_file: str) -> None:
     async with Node(config("a", cluster_key_file=key_file)) as a:
         command = ["status", "--address", a.client_address]
@@ -176,6 +179,7 @@ async def test_a_command_without_the_key_reports_the_missing_key(key_file: str) 
     assert "start one" not in done.stderr
 
 
+@pytest.mark.real
 async def test_strict_tls_accepts_what_a_key_issues(key_file: str, tmp_path: Path) -> None:
     sides = []
     for purpose, source in (
@@ -216,6 +220,7 @@ AgEAMAoGCCqGSM49BAMCA0cAMEQCIDpazKaCMuWg1V/rblndEF1gp/8K+w6LwYF6
 """What `gossip-grpc key ca` of version 0.1 printed for the first key."""
 
 
+@pytest.mark.real
 async def test_clients_with_the_ca_certificate_of_version_0_1_are_accepted(key_file: str, tmp_path: Path) -> None:
     own = ClusterKeyFile(key_file).load()
     names = {"ca": AUTHORITY_OF_0_1, "cert": own.certificate.decode(), "key": own.key.decode()}
@@ -227,6 +232,7 @@ async def test_clients_with_the_ca_certificate_of_version_0_1_are_accepted(key_f
         await client.kv.put("k", "v")
 
 
+@pytest.mark.real
 async def test_local_clients_may_be_allowed_without_the_key(key_file: str) -> None:
     async with pair(cluster_key_file=key_file, client_tls="off") as (a, b):
         async with AsyncClient(a.client_address) as client:
@@ -250,6 +256,7 @@ async def call_as(address: str, credentials: Credentials | None, sender: str) ->
         return code
 
 
+@pytest.mark.real
 @pytest.mark.parametrize(
     ("certificate_of", "sender", "code"),
     [
@@ -308,6 +315,7 @@ async def unnoticed(changes: Iterable[Callable[[], object]], *callers: tuple[Nod
     print(f"calls made: {made}, calls failed: 0")  # noqa: T201  for who asks, with pytest -s
 
 
+@pytest.mark.real
 @pytest.mark.usefixtures("quick_looks")
 async def test_keys_are_rotated_under_load_without_a_failed_call(key_file: str) -> None:
     path, key = Path(key_file), ClusterKeyFile(key_file)
@@ -329,6 +337,7 @@ async def test_keys_are_rotated_under_load_without_a_failed_call(key_file: str) 
         assert a.engine.stats.refused == b.engine.stats.refused == 0
 
 
+@pytest.mark.real
 @pytest.mark.usefixtures("quick_looks")
 async def test_clients_with_exported_certificates_work_at_each_step_of_a_key_rotation(key_file: str) -> None:
     path = Path(key_file)
@@ -375,6 +384,7 @@ async def test_a_seed_that_closes_all_connections_does_not_count_as_a_rejection(
             await a.wait_ready()
 
 
+@pytest.mark.real
 @pytest.mark.usefixtures("quick_looks")
 @pytest.mark.parametrize("days", [-10, 10])
 async def test_nodes_and_clients_reconnect_soon_after_their_clocks_are_corrected(key_file: str, days: float) -> None:
@@ -427,6 +437,7 @@ def office(tmp_path: Path) -> Office:
     return Office(tmp_path)
 
 
+@pytest.mark.real
 @pytest.mark.usefixtures("quick_looks")
 async def test_certificates_are_rotated_under_load_without_a_failed_call(office: Office) -> None:
     def reissue() -> None:
@@ -440,6 +451,7 @@ async def test_certificates_are_rotated_under_load_without_a_failed_call(office:
         assert a.engine.stats.refused == b.engine.stats.refused == 0
 
 
+@pytest.mark.real
 @pytest.mark.usefixtures("quick_looks")
 @pytest.mark.parametrize("kind", [Client, AsyncClient])
 async def test_a_client_closes_replaced_connections_but_not_those_in_use(kind: type, tmp_path: Path) -> None:
@@ -470,6 +482,7 @@ async def test_a_client_closes_replaced_connections_but_not_those_in_use(kind: t
             await call(client.close)
 
 
+@pytest.mark.real
 async def test_a_certificate_without_the_node_name_is_rejected(office: Office) -> None:
     async with Node(config("a", **office.settings("a"))) as a:
         await a.wait_ready()
@@ -480,6 +493,7 @@ async def test_a_certificate_without_the_node_name_is_rejected(office: Office) -
         ) is (grpc.StatusCode.OK)
 
 
+@pytest.mark.real
 @pytest.mark.usefixtures("quick_looks")
 async def test_new_certificates_are_reloaded_and_invalid_ones_are_not(
     office: Office, caplog: pytest.LogCaptureFixture
@@ -559,6 +573,7 @@ async def tapped(address: str) -> AsyncIterator[tuple[str, bytearray]]:
     await asyncio.gather(*(one.wait_closed() for one in open_ones), return_exceptions=True)
 
 
+@pytest.mark.real
 @pytest.mark.parametrize("secured", [True, False])
 async def test_with_a_key_nothing_can_be_read_on_the_wire(key_file: str, secured: bool) -> None:
     key = key_file if secured else ""
@@ -579,6 +594,7 @@ async def test_with_a_key_nothing_can_be_read_on_the_wire(key_file: str, secured
 # Who connects and says nothing
 
 
+@pytest.mark.real
 @pytest.mark.parametrize("said", [b"", b"\x16\x03\x01\x02\x00\x01"], ids=["nothing", "half a greeting"])
 async def test_an_incomplete_handshake_is_disconnected(
     key_file: str, monkeypatch: pytest.MonkeyPatch, said: bytes
@@ -595,6 +611,7 @@ async def test_an_incomplete_handshake_is_disconnected(
             writer.close()
 
 
+@pytest.mark.real
 async def test_one_connection_too_many_is_closed_and_the_others_work(monkeypatch: pytest.MonkeyPatch) -> None:
     allow_connections(monkeypatch, 20)
     async with Node(config("a")) as a, AsyncClient(a.client_address) as client:
@@ -625,6 +642,7 @@ def socket_file() -> Iterator[Path]:
         yield Path(folder) / "a.sock"
 
 
+@pytest.mark.real
 async def test_clients_reach_a_node_by_a_socket_that_only_its_user_and_group_may_use(
     socket_file: Path, key_file: str
 ) -> None:
@@ -642,6 +660,7 @@ async def test_clients_reach_a_node_by_a_socket_that_only_its_user_and_group_may
         assert not os.listdir(socket_file.parent)  # noqa: PTH208  as above
 
 
+@pytest.mark.real
 async def test_a_node_does_not_replace_a_socket_in_use(socket_file: Path) -> None:
     listen = f"unix:{socket_file}"
     async with Node(config("a", client_listen=listen)) as a:
@@ -651,6 +670,7 @@ async def test_a_node_does_not_replace_a_socket_in_use(socket_file: Path) -> Non
             await client.kv.put("k", "v")
 
 
+@pytest.mark.real
 async def test_a_node_replaces_a_stale_socket(socket_file: Path) -> None:
     with socket.socket(socket.AF_UNIX) as left:
         left.bind(str(socket_file))
@@ -658,6 +678,7 @@ async def test_a_node_replaces_a_stale_socket(socket_file: Path) -> None:
         await client.kv.put("k", "v")
 
 
+@pytest.mark.real
 async def test_a_socket_in_a_missing_directory_is_rejected(socket_file: Path) -> None:
     with pytest.raises(ConfigError, match="there is no directory"):
         await Node(config("a", client_listen=f"unix:{socket_file}/none/a.sock")).start()

@@ -40,6 +40,7 @@ async def add_on_new_connection(stack: AsyncExitStack, node: Node) -> int:
     return (await stub.Add(counter_pb2.CounterServiceAddRequest(key="n", amount=1), timeout=DEADLINE)).counter.value
 
 
+@pytest.mark.real
 async def test_all_servers_serve_the_same_node_and_release_the_port() -> None:
     async with Node(config(client_acceptors=ACCEPTORS)) as node, AsyncExitStack() as stack:
         await until(lambda: count_listening_sockets(port_of(node)) == ACCEPTORS)
@@ -49,6 +50,7 @@ async def test_all_servers_serve_the_same_node_and_release_the_port() -> None:
         pass
 
 
+@pytest.mark.real
 @pytest.mark.parametrize(("first", "second"), [(ACCEPTORS, ACCEPTORS), (ACCEPTORS, 1), (1, ACCEPTORS)])
 async def test_a_second_node_cannot_listen_on_the_same_port(first: int, second: int) -> None:
     async with Node(config(client_acceptors=first)) as node:
@@ -56,6 +58,7 @@ async def test_a_second_node_cannot_listen_on_the_same_port(first: int, second: 
             await Node(config("b", client_listen=node.client_address, client_acceptors=second)).start()
 
 
+@pytest.mark.real
 @pytest.mark.parametrize(("first", "second"), [(ACCEPTORS, ACCEPTORS), (1, 1)])
 async def test_a_second_node_cannot_listen_on_a_name_of_which_any_address_is_in_use(
     first: int, second: int, monkeypatch: pytest.MonkeyPatch
@@ -72,12 +75,14 @@ async def test_a_second_node_cannot_listen_on_a_name_of_which_any_address_is_in_
             await Node(config("b", client_listen=f"localhost:{port_of(node)}", client_acceptors=second)).start()
 
 
+@pytest.mark.real
 async def test_by_default_no_other_grpc_server_can_share_the_port(node: Node) -> None:
     server = grpc.aio.server(options=[("grpc.so_reuseport", 1)])
     with pytest.raises(RuntimeError):
         server.add_insecure_port(node.client_address)
 
 
+@pytest.mark.real
 async def test_the_servers_divide_the_connection_limit(monkeypatch: pytest.MonkeyPatch) -> None:
     allow_connections(monkeypatch, ACCEPTORS)
     async with Node(config(client_acceptors=ACCEPTORS)) as node, AsyncExitStack() as stack:
@@ -86,6 +91,7 @@ async def test_the_servers_divide_the_connection_limit(monkeypatch: pytest.Monke
     assert 1 <= sum(isinstance(result, int) for result in results) <= ACCEPTORS
 
 
+@pytest.mark.real
 async def test_one_connection_can_use_the_whole_limit_of_waiting_calls(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr("gossip_grpc.server.transport.listeners.MAX_QUEUED_CALLS", 300)
     async with Node(config(client_acceptors=ACCEPTORS)) as node:
@@ -99,12 +105,14 @@ async def test_one_connection_can_use_the_whole_limit_of_waiting_calls(monkeypat
     assert codes == {grpc.StatusCode.OK}
 
 
+@pytest.mark.real
 async def test_a_unix_socket_has_one_server(tmp_path_factory: pytest.TempPathFactory) -> None:
     address = f"unix:{tmp_path_factory.mktemp('s')}/node"
     async with Node(config(client_listen=address, client_acceptors=ACCEPTORS)), AsyncClient(address) as client:
         await client.kv.put("k", "v")
 
 
+@pytest.mark.real
 @pytest.mark.usefixtures("quick_looks")
 async def test_every_server_presents_a_renewed_certificate(tmp_path: Path) -> None:
     office = Office(tmp_path)

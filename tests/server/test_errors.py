@@ -166,6 +166,7 @@ async def bench(monkeypatch: pytest.MonkeyPatch, tmp_path: Path, **settings: Any
         yield Bench(node, monkeypatch)
 
 
+@pytest.mark.real
 @pytest.mark.parametrize("reason", Reason)
 async def test_each_error_reaches_the_caller_with_its_reason(
     reason: Reason, monkeypatch: pytest.MonkeyPatch, tmp_path: Path

@@ -170,6 +170,7 @@ async def test_a_rejected_request_leaves_nothing_in_memory() -> None:
             gc.enable()
 
 
+@pytest.mark.real
 @pytest.mark.parametrize("is_queued", [False, True])
 async def test_a_client_that_reads_no_responses_is_throttled_and_delays_no_other_client(monkeypatch, is_queued) -> None:
     if is_queued:  # each step waits for many iterations, as on a busy node

@@ -111,6 +111,7 @@ async def test_the_current_marker_reports_a_failed_join_and_a_later_sync_event_f
     assert sum(event.kind == "put" for event in found) == 500
 
 
+@pytest.mark.real
 async def test_every_stream_reports_isolation_only_to_clients_that_ask() -> None:
     async with AsyncExitStack() as stack:
         node = await stack.enter_async_context(Node(config("a")))
@@ -187,6 +188,7 @@ async def test_dns_and_prometheus_discovery_report_no_absence_before_the_first_s
         assert (await get(node, "/sd/prometheus"))[0] == 200
 
 
+@pytest.mark.real
 @pytest.mark.parametrize("template", [WEB, "{{ keys() | length }}", "{{ members() | length }}"])
 async def test_a_template_keeps_its_file_until_the_node_has_synced(template: str, tmp_path: Path) -> None:
     out = tmp_path / "out"

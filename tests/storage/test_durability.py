@@ -68,6 +68,7 @@ async def test_a_cluster_that_was_stopped_forms_again_from_its_disks_without_see
             assert (await client.kv.get("x")).value == "1"
 
 
+@pytest.mark.real
 async def test_a_gracefully_stopped_node_resumes_where_it_was(tmp_path: Path) -> None:
     async with fleet(tmp_path, 1) as nodes:
         async with nodes.nodes["n0"].client() as client:

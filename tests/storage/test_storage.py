@@ -477,6 +477,7 @@ def test_a_path_that_is_a_file_is_rejected(tmp_path: Path) -> None:
     assert (tmp_path / "f").read_text() == "mine"
 
 
+@pytest.mark.real
 def test_an_unwritable_directory_is_rejected(small_disk: Path) -> None:
     subprocess.run(["mount", "-o", "remount,ro", small_disk], check=True)
     assert "read-only file system; choose a directory with free space that this user can write to" in open_error(
@@ -485,6 +486,7 @@ def test_an_unwritable_directory_is_rejected(small_disk: Path) -> None:
     assert "read-only file system" in open_error(small_disk)
 
 
+@pytest.mark.real
 def test_a_disk_without_space_for_a_database_is_rejected(small_disk: Path) -> None:
     _fill(small_disk)
     message = open_error(small_disk / "d")
@@ -651,6 +653,7 @@ def _fill(disk: Path) -> Path:
 # A full disk
 
 
+@pytest.mark.real
 async def test_a_full_disk_stops_writes_until_there_is_space_and_loses_nothing(small_disk: Path) -> None:
     async with (
         asyncio.timeout(DEADLINE),
@@ -762,6 +765,7 @@ def _read_only(path: Path) -> Iterator[None]:
         subprocess.run(["umount", path], check=True)
 
 
+@pytest.mark.real
 async def test_an_idle_node_notices_that_its_disk_has_become_read_only(
     small_disk: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
@@ -827,6 +831,7 @@ async def test_a_backup_is_a_consistent_snapshot_of_a_running_node(tmp_path: Pat
         assert three.contents.origin == Origin("a", 50)  # one new generation is enough
 
 
+@pytest.mark.real
 async def test_a_backup_that_does_not_fit_beside_the_database_goes_to_the_temporary_directory(small_disk: Path) -> None:
     async with Node(config(data_dir=str(small_disk))) as node:
         await node.kv.put("large", bytes(900_000))
@@ -876,6 +881,7 @@ async def test_inspecting_a_directory_changes_nothing(directory: Path) -> None:
         assert not found.head.closed
 
 
+@pytest.mark.real
 async def test_a_read_only_snapshot_of_a_killed_nodes_volume_is_readable(small_disk: Path) -> None:
     snapshot = small_disk / "snapshot"
     snapshot.mkdir()
@@ -910,6 +916,7 @@ async def test_overwrites_do_not_grow_the_file_beyond_its_content(tmp_path: Path
     assert (tmp_path / "d" / files.DATABASE).stat().st_size < 2 << 20
 
 
+@pytest.mark.real
 def test_two_processes_cannot_share_a_directory(directory: Path) -> None:
     code = (
         "import sys; from gossip_grpc.storage.files import Directory; d = Directory(sys.argv[1]); d.lock(); "

@@ -151,6 +151,7 @@ async def test_an_allowed_origin_gets_cors_headers() -> None:
         assert (await call(node, f"{KV}/Get", {"key": "k"}, origin="https://b.example")).status == 403
 
 
+@pytest.mark.real
 async def test_with_a_cluster_key_calls_need_its_token(tmp_path: Path) -> None:
     key = tmp_path / "cluster.key"
     key.write_text(f"{new_key()}\n")
@@ -169,6 +170,7 @@ async def test_with_a_cluster_key_calls_need_its_token(tmp_path: Path) -> None:
         assert [(await ask(node.http_address, path)).status for path in ("/readyz", "/metrics")] == [200, 200]
 
 
+@pytest.mark.real
 async def test_with_an_access_file_a_token_says_what_its_bearer_may_do(tmp_path: Path) -> None:
     key, access, token = tmp_path / "cluster.key", tmp_path / "access.toml", new_token()
     key.write_text(f"{new_key()}\n")

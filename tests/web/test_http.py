@@ -151,6 +151,7 @@ async def test_metrics_show_what_the_node_holds_in_both_formats(node: Node) -> N
     assert (await ask(node.http_address, "/metrics", headers=accept)).text.endswith("# EOF\n")
 
 
+@pytest.mark.real
 def test_metrics_leave_the_folder_of_another_program_alone(tmp_path: Path) -> None:
     code = """
 from prometheus_client import CollectorRegistry, generate_latest
@@ -167,6 +168,7 @@ print(generate_latest(registry).decode())
     assert list(tmp_path.iterdir()) == []
 
 
+@pytest.mark.real
 async def test_promtool_has_nothing_to_say_against_the_metrics(tmp_path: Path) -> None:
     promtool = shutil.which("promtool")
     if promtool is None:

@@ -60,6 +60,7 @@ def post(path: str, request: object, key_file: Path, *headers: str) -> bytes:
     return "\r\n".join([*head, "content-type: application/json", f"content-length: {len(body)}", "", body]).encode()
 
 
+@pytest.mark.real
 async def test_curl_writes_and_reads_a_large_value_with_tls(secured: Node, key_file: Path, tmp_path: Path) -> None:
     (tmp_path / "ca.crt").write_bytes(ClusterKeyFile(str(key_file)).load().authorities)
     (tmp_path / "put.json").write_text(json.dumps({"key": "k", "value": {"text": "v" * 200_000}}))
@@ -98,6 +99,7 @@ async def test_the_manuals_grpcurl_and_curl_commands_work_with_its_token(key_fil
             await client.renew("web", 8080, ttl=30)
 
 
+@pytest.mark.real
 async def test_without_tls_only_probes_and_metrics_are_served(secured: Node, key_file: Path) -> None:
     for path in ("/livez", "/startupz", "/readyz", "/metrics"):
         assert (await ask(secured.http_address, path)).status == 200
@@ -107,6 +109,7 @@ async def test_without_tls_only_probes_and_metrics_are_served(secured: Node, key
     assert await secured.kv.get("k", default=None) is None
 
 
+@pytest.mark.real
 async def test_except_loopback_serves_plain_http_only_to_this_machine(
     key_file: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
@@ -117,6 +120,7 @@ async def test_except_loopback_serves_plain_http_only_to_this_machine(
         assert (await ask(address, "/")).status == 403
 
 
+@pytest.mark.real
 async def test_the_web_ui_can_watch_under_the_certificates_name_until_it_leaves(secured: Node, key_file: Path) -> None:
     reader, writer = await connect(secured, key_file)
     writer.write(post(f"{KV}/Watch", {}, key_file, "origin: https://gossip-grpc"))
@@ -128,6 +132,7 @@ async def test_the_web_ui_can_watch_under_the_certificates_name_until_it_leaves(
     writer.transport.abort()
 
 
+@pytest.mark.real
 async def test_a_new_key_applies_to_new_connections_and_ends_no_old_one(secured: Node, key_file: Path) -> None:
     reader, writer = await connect(secured, key_file)
     await asyncio.to_thread(key_file.write_text, new_key())
@@ -144,6 +149,7 @@ async def test_a_new_key_applies_to_new_connections_and_ends_no_old_one(secured:
         each.transport.abort()
 
 
+@pytest.mark.real
 @pytest.mark.parametrize("start", [b"\x16\x03\x01", b"\x16 not a handshake"])
 async def test_a_stalled_or_invalid_handshake_is_closed(
     secured: Node, start: bytes, monkeypatch: pytest.MonkeyPatch

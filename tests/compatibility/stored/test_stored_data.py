@@ -132,6 +132,7 @@ def test_a_backup_of_an_earlier_version_can_be_inspected_and_restored(name: str,
     assert list(copies.read_stored_records(tmp_path / "new")) == kept
 
 
+@pytest.mark.real
 @pytest.mark.parametrize(("name", "step"), [("2-0f42246", 2), ("2-0f42246", 3), ("3-04830c5", 3)])
 def test_a_crash_in_a_migration_leaves_the_old_format(name: str, step: int, tmp_path: Path) -> None:
     path = unpack(name, "killed", tmp_path)

@@ -87,6 +87,7 @@ async def test_the_list_names_tokens_counts_rejections_and_needs_the_admin_role(
     assert writer not in repr(found)
 
 
+@pytest.mark.real
 @pytest.mark.parametrize("has_access_file", [False, True])
 async def test_the_list_shows_who_still_uses_the_old_key(tmp_path, has_access_file):
     old, new = new_key(), new_key()

@@ -273,6 +273,7 @@ async def test_a_failing_journal_fails_no_write_and_loses_nothing_that_it_could_
         assert [metric(node, name) for name in ("failing", "pending_bytes", "dropped_updates_total")] == [0, 0, 0]
 
 
+@pytest.mark.real
 async def test_a_blocked_journal_delays_no_write_and_no_read_beyond_its_timeout(tmp_path, monkeypatch):
     async with Node(config(data_dir=str(tmp_path), **KEPT)) as node:
         await node.kv.history("users/7")
