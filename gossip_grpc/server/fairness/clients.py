@@ -121,7 +121,7 @@ class Client:
 
 
 class Lane:
-    """The open calls of one method on one connection, or on a client's quiet connections if the peer is empty."""
+    """The open calls of one method on one connection."""
 
     __slots__ = ("calls", "client", "flow", "open_bytes")
 
@@ -242,7 +242,7 @@ class ClientTable:
         """Count the connections on which each client has an open or a recent call."""
         since = time.monotonic() - 2 * RATE_WINDOW
         found = {(each.client, each.peer) for each in self._connections.values() if each.last_seen >= since}
-        found.update((client, peer) for client in self._clients.values() for peer, _ in client.lanes if peer)
+        found.update((client, peer) for client in self._clients.values() for peer, _ in client.lanes)
         return Counter(client for client, _ in found)
 
     def sweep(self) -> None:

@@ -110,8 +110,8 @@ async def test_queued_calls_hold_no_permits_that_another_connection_of_the_clien
     await list_keys(channel, NOISY)
     async with stalled(node, noisy := find(node, "noisy"), monkeypatch):
         flood = [channel.unary_unary(KV + "Put")(put, metadata=NOISY) for _ in range(2 * MAX_PERMITS)]
-        await until(lambda: noisy.flow.waiting == len(flood))
-        assert noisy.open_bytes == len(flood) * (clients.CALL_BYTES + len(put))  # so all have been read
+        await until(lambda: noisy.open_bytes == len(flood) * (clients.CALL_BYTES + len(put)))  # so all have been read
+        assert not any(call.done() for call in flood)
     await asyncio.gather(*flood)
 
 

@@ -31,7 +31,7 @@ WRITE_BYTES = 256 << 10
 MAX_UNANSWERED_BYTES = 256 << 10
 """Input that is still read while the node cannot respond. Each frame of it may queue another in response."""
 
-PING_ACK_DELAY = 0.015
+PING_ACK_DELAY = 0.04
 """Seconds for which the acknowledgement of a ping waits for the next response. grpc-go pings after each response."""
 
 CHECK_RESOLUTION = 0.1

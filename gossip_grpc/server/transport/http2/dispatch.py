@@ -34,8 +34,8 @@ ADMISSION_TTL = 1.0
 Each request is still authenticated and authorized.
 """
 
-MAX_CALLS_IN_SHARED_LANE = 8
-"""A connection with more open calls gets a lane of its own, so that it cannot delay its client's other connections."""
+MAX_CALLS_TO_SHARE = 8
+"""A connection with more open calls shares no batch, so that it cannot delay its client's other connections."""
 
 REQUEST_WAIT = 0.01
 """Seconds for which a unary call waits for its request before it takes the ordinary handler.
@@ -83,20 +83,23 @@ class Dispatcher:
         elif int.from_bytes(buffer[:PREFIX_BYTES]) != len(buffer) - PREFIX_BYTES:  # the flag is the highest byte
             self._start_handler(stream)
         elif now < route.admitted_until or self._admit_route(stream, handlers, clients, now):
-            lane = route.lanes[len(stream.session.streams) > MAX_CALLS_IN_SHARED_LANE]
-            batch = self._batches.get(lane) or _ClientBatch(lane, self._batches, self._commits)
+            own, shared = route.keys
+            if (batch := self._batches.get(own)) is None:
+                batch, streams = self._batches.get(shared), stream.session.streams
+                if batch is None or max(len(streams), len(batch.owner_streams)) > MAX_CALLS_TO_SHARE:
+                    batch = _ClientBatch(stream, self._batches, self._commits)
             if not batch.try_add(stream):
                 self._start_handler(stream)
 
     def _admit_route(self, stream: Stream, handlers: Handlers, clients: ClientTable, now: float) -> bool:
-        """Find the lanes of a call's route, or reject the call."""
+        """Find the keys of a call's route, or reject the call."""
         try:
             handlers.methods.admit(handlers.methods.find(stream.method), stream)
         except ProtocolError as error:
             self._start_handler(stream, partial(_reject_call, clients, describe_failure(error)))
             return False
         common = handlers, clients, clients.find_client(stream), handlers.identify_client(stream), stream.method
-        stream.route.lanes = BatchKey(*common, ""), BatchKey(*common, stream.peer())
+        stream.route.keys = BatchKey(*common, stream.peer()), BatchKey(*common, "")
         stream.route.admitted_until = now + ADMISSION_TTL
         return True
 
@@ -135,14 +138,19 @@ async def _run_handler(serve: Callable[[None, Stream], Awaitable[bytes | None]],
 
 
 class _ClientBatch(Batch[Stream]):
-    """The open calls of a lane. It is in `batches` for as long as there are any."""
+    """The open calls in one connection's lane. The client's newest batch also takes those of its other connections.
 
-    def __init__(self, lane: BatchKey, batches: dict[BatchKey, _ClientBatch], commits: CommitWaits) -> None:
-        turn = Call(lane.clients, lane.client, (lane.peer, lane.method))
-        super().__init__(lane.handlers.methods, lane.clients.queue, turn, commits)
-        self._lane, self._batches, self._admission = lane, batches, lane.handlers.admission
+    It is in `batches` for as long as it has calls.
+    """
+
+    def __init__(self, first: Stream, batches: dict[BatchKey, _ClientBatch], commits: CommitWaits) -> None:
+        key, self._shared_key = first.route.keys
+        self.owner_streams = first.session.streams
+        turn = Call(key.clients, key.client, (key.peer, key.method))
+        super().__init__(key.handlers.methods, key.clients.queue, turn, commits)
+        self._key, self._batches, self._admission = key, batches, key.handlers.admission
         self._open_calls = 0
-        batches[lane] = self
+        batches[key] = batches[self._shared_key] = self
 
     def try_add(self, stream: Stream) -> bool:
         """Queue a call whose buffer has exactly its request, unless the client has no room for it."""
@@ -152,7 +160,7 @@ class _ClientBatch(Batch[Stream]):
             return False
         stream.request, stream.buffer = bytes(stream.buffer[PREFIX_BYTES:]), b""
         stream.batch, stream.is_started = self, True
-        self._lane.client.calls += 1
+        self._key.client.calls += 1
         self._open_calls += 1
         self.queued.append(stream)
         if len(self.queued) == 1:
@@ -160,16 +168,16 @@ class _ClientBatch(Batch[Stream]):
         return True
 
     def find_backpressure(self) -> Awaitable[None] | None:
-        return None if self._admission.has_free_permit(self._lane.owner, self._lane.client) else self._wait_for_permit()
+        return None if self._admission.has_free_permit(self._key.owner, self._key.client) else self._wait_for_permit()
 
     async def _wait_for_permit(self) -> None:
-        (await self._admission.acquire_permit(self._lane.owner, self._lane.client)).release()
+        (await self._admission.acquire_permit(self._key.owner, self._key.client)).release()
 
     def finish_call(self, call: Stream, response: bytes) -> None:
         if (size := len(response)) > SMALL_MESSAGE_BYTES:
             try:
-                lane = self._lane
-                call.permit = self._admission.track_response(lane.owner, size, MAX_UNREAD_LARGE_RESPONSES, lane.client)
+                key = self._key
+                call.permit = self._admission.track_response(key.owner, size, MAX_UNREAD_LARGE_RESPONSES, key.client)
             except ProtocolError as error:
                 self.fail_call(call, error)
                 return
@@ -193,5 +201,7 @@ class _ClientBatch(Batch[Stream]):
             self._close()
 
     def _close(self) -> None:
-        del self._batches[self._lane]
+        del self._batches[self._key]
+        if self._batches.get(self._shared_key) is self:
+            del self._batches[self._shared_key]
         self.turn.close()

@@ -28,13 +28,13 @@ class Route:
     Attributes:
         serve: the handler.
         unary_handlers: the table that has the method, if the calls can be batched.
-        lanes: the shared lane and the connection's own, until `admitted_until`.
+        keys: the key of the connection's own batch, and the same without the peer. Valid until `admitted_until`.
     """
 
     serve: Callable[[None, Any], Awaitable[bytes | None]]
     has_one_request = False
     unary_handlers: Handlers | None = None
-    lanes: tuple[BatchKey, BatchKey]
+    keys: tuple[BatchKey, BatchKey]
     admitted_until = -inf
 
     def __init__(self, head: RequestHead) -> None:
