@@ -89,6 +89,7 @@ BROKEN: dict[str, proxy.Frames] = {
 }
 
 
+@pytest.mark.real
 @pytest.mark.parametrize("what", BROKEN)
 def test_a_watch_resumes_after_any_proxy_error(watch: Callable[..., list[str]], what: str) -> None:
     told, broken = threading.Event(), BROKEN[what]
@@ -259,6 +260,7 @@ async def test_a_registration_at_an_embedded_node_survives_its_restart() -> None
 GET, PUT = kv_pb2.KeyValueServiceGetRequest, kv_pb2.KeyValueServicePutRequest
 
 
+@pytest.mark.real
 @pytest.mark.parametrize("what", ["reset 7", "a page with status 401", "a page with status 403"])
 def test_a_write_that_a_proxy_rejects_fails_over(node: FakeNode, what: str) -> None:
     node.answers[PUT] = kv_pb2.KeyValueServicePutResponse()
@@ -268,6 +270,7 @@ def test_a_write_that_a_proxy_rejects_fails_over(node: FakeNode, what: str) -> N
     assert len(node.requests) == 1
 
 
+@pytest.mark.real
 @pytest.mark.parametrize("what", ["reset 2", "a page with status 502", "an end without trailers"])
 def test_only_reads_are_retried_if_a_proxy_may_have_forwarded_the_call(node: FakeNode, what: str) -> None:
     node.answers[GET] = kv_pb2.KeyValueServiceGetResponse(entry=kv_pb2.Entry(value=common_pb2.Value(text="v")))

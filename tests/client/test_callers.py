@@ -302,6 +302,7 @@ async def test_draining_a_closed_registration_does_not_register_it_again(api: An
     assert await api.resolve("web", include_unhealthy=True) == []
 
 
+@pytest.mark.real
 async def test_a_channel_calls_the_instances_of_a_service(caller: Running) -> None:
     await caller.api.renew("api", int(caller.node.raw.client_address.rpartition(":")[2]))
     async with await caller.api.channel("api") as channel:

@@ -16,6 +16,7 @@ def offline(address, **settings):
     return Node(config("b", client_listen=address, join=(closed_port(),), bootstrap_window=0.1, **settings))
 
 
+@pytest.mark.real
 async def test_new_writes_arrive_and_an_old_disk_rolls_nothing_back(tmp_path):
     [address], disk, out, changes = free_ports(1), str(tmp_path / "disk"), tmp_path / "out", []
     async with Node(config("b", data_dir=disk)) as old:

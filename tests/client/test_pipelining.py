@@ -191,6 +191,7 @@ async def test_calls_fall_back_to_unary_if_the_node_has_no_pipeline_or_a_proxy_b
         assert (node.alone, node.streamed) == (alone + 5, 0)
 
 
+@pytest.mark.real
 async def test_a_stream_that_opens_just_as_it_times_out_fails_no_call(monkeypatch: pytest.MonkeyPatch) -> None:
     loop, timed_out, may_cancel = asyncio.get_running_loop(), asyncio.Event(), threading.Event()
     cancel, earlier_threads = _Rendezvous.cancel, set(threading.enumerate())

@@ -80,6 +80,7 @@ def test_the_channel_check_detects_a_channel_created_elsewhere(source: str) -> N
     assert len(channels_made(source)) == 1
 
 
+@pytest.mark.real
 def test_a_service_channel_ignores_the_proxy_variables(monkeypatch: pytest.MonkeyPatch) -> None:
     for name in ("no_proxy", "no_grpc_proxy", "grpc_proxy", "https_proxy"):
         monkeypatch.delenv(name, raising=False)

@@ -25,6 +25,8 @@ from tests.support.nodes import config, threads, until, wait_until
 from tests.support.ports import closed_port
 from tests.support.processes import DEADLINE
 
+pytestmark = pytest.mark.real
+
 
 @pytest.fixture
 def shop():
@@ -77,7 +79,6 @@ def make_certificate():
     return grpc.ssl_server_credentials([(private, pem)]), grpc.ssl_channel_credentials(pem)
 
 
-@pytest.mark.real
 @pytest.mark.parametrize(("name", "count"), [(None, 2), ("127.0.0.1", 1)], ids=["without a name", "with a name"])
 def test_a_policy_of_grpc_spans_tls_instances_only_if_they_share_a_name(shop, name, count):
     served, trusted = make_certificate()
@@ -92,7 +93,6 @@ def test_a_policy_of_grpc_spans_tls_instances_only_if_they_share_a_name(shop, na
         assert len({who(b"", timeout=DEADLINE, metadata=[("key", "a")]).split()[0] for _ in range(20)}) == count
 
 
-@pytest.mark.real
 def test_tls_verifies_each_instance_and_a_change_keeps_the_other_connections(shop):
     served, trusted = make_certificate()
     with shop.client.channel("shop", trusted) as channel:
@@ -180,7 +180,6 @@ def test_an_isolated_node_does_not_empty_a_channel(shop):
         call_until(channel, 1)
 
 
-@pytest.mark.real
 async def test_an_asyncio_channel_balances_over_tls_and_drops_removed_instances(shop):
     served, trusted = make_certificate()
     ports = {shop.add(served), shop.add(served)}

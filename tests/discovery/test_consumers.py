@@ -141,6 +141,7 @@ def test_an_instance_that_only_a_restart_has_made_unhealthy_stays_after_a_reconn
     assert (ports(respond(watch, 1, 2)), ports(watch.read(delta))) == ([1, 2], [1])
 
 
+@pytest.mark.real
 async def test_watches_templates_and_channels_keep_their_instances_through_a_restart(monkeypatch):
     monkeypatch.setattr(instance_lists, "REREGISTRATION_PERIOD", 3600)
     [address] = free_ports(1)

@@ -49,7 +49,7 @@ from gossip_grpc.peers.pings import PingResult
 from tests.discovery.test_dns import ask as ask_dns
 from tests.discovery.test_dns import query
 from tests.support.callers import Caller
-from tests.support.nodes import config, servicers, until, wait_until
+from tests.support.nodes import config, servicers, settle, until, wait_until
 from tests.support.ports import closed_port
 from tests.support.processes import DEADLINE, NodeProcess
 from tests.web.test_http import ask as ask_http
@@ -59,7 +59,7 @@ from tests.web.test_http import ask as ask_http
 async def pair(**more: Any) -> AsyncIterator[tuple[Node, Node]]:
     """Two nodes that know each other."""
     async with Node(config("a", **more)) as a, Node(config("b", join=(a.peer_address,), zone="far")) as b:
-        await asyncio.gather(a.wait_ready(), b.wait_ready())
+        await settle(a, b)
         yield a, b
 
 

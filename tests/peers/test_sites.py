@@ -19,7 +19,7 @@ from gossip_grpc.queries.asking import NO_PATH_ERROR
 from gossip_grpc.server.diagnostics.majority import describe_lost_majority
 from gossip_grpc.server.diagnostics.problems import list_problems
 from tests.queries.test_queries import respond_everywhere
-from tests.support.nodes import agree, config, until
+from tests.support.nodes import agree, config, settle, until
 from tests.support.ports import closed_port, free_ports
 from tests.support.processes import DEADLINE
 
@@ -37,7 +37,7 @@ async def sites():
             nodes.append(await stack.enter_async_context(Node(settings)))
             await nodes[-1].wait_ready()
         await until(lambda: all(len(node.engine.view.quorum.list_remaining_voters()) == 3 for node in nodes))
-        await agree(*nodes)
+        await settle(*nodes)
         yield nodes
 
 

@@ -35,7 +35,7 @@ from gossip_grpc.server.access import certificates as node_certificates
 from gossip_grpc.server.transport import listeners
 from gossip_grpc.wire.links import PROTOCOL_VERSION
 from tests.support import nodes
-from tests.support.nodes import allow_connections, until
+from tests.support.nodes import allow_connections, settle, until
 from tests.support.processes import DEADLINE
 
 KEYS = [f"gossip-key-1:{letter * 43}" for letter in "AE"]  # the same in each process: they name tests
@@ -70,8 +70,7 @@ def config(name: str, *join: Node, **settings: Any) -> Config:
 async def pair(**settings: Any) -> AsyncIterator[tuple[Node, Node]]:
     """Two nodes that know each other."""
     async with Node(config("a", **settings)) as a, Node(config("b", a, **settings)) as b:
-        await b.wait_ready()
-        await until(lambda: len(a.engine.store.members()) == 2)
+        await settle(a, b)
         yield a, b
 
 

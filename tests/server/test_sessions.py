@@ -29,7 +29,7 @@ from gossip_grpc.errors import (
 from gossip_grpc.gen.gossip.v1 import common_pb2, counter_pb2, kv_pb2, kv_pb2_grpc, set_pb2
 from gossip_grpc.server import session_waits
 from tests.support import nodes
-from tests.support.nodes import agree, silence, until
+from tests.support.nodes import silence, until
 from tests.support.processes import DEADLINE
 from tests.support.samples import C, D, accusation
 
@@ -55,7 +55,6 @@ class Cluster:
 async def cluster(count: int = 2) -> AsyncIterator[Cluster]:
     """Nodes that know each other, and a client of each."""
     async with nodes.cluster(count, gossip_interval=0.05) as running, AsyncExitStack() as stack:
-        await agree(*running)
         await silence(*running)
         clients = [await stack.enter_async_context(AsyncClient(node.client_address)) for node in running]
         yield Cluster(running, clients)

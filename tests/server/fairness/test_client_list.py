@@ -41,6 +41,7 @@ def entry(node, name):
     return next(client for client in node.running.clients.list_busiest() if client.identity.name == name)
 
 
+@pytest.mark.real
 async def test_a_client_is_one_row_with_all_of_its_connections_calls_and_streams(node):
     async with AsyncExitStack() as stack:
         watches = []

@@ -111,6 +111,7 @@ async def test_all_of_thousands_of_lost_writes_are_listed_at_their_node_after_it
         async with Node(stored) as branch:
             await branch.kv.put_many({"users/gone": "x", "users/same": "x", **dict.fromkeys(keys, "branch")})
             await branch.kv.delete("users/gone")
+        await asyncio.sleep(0.01)  # a burst of writes can push their clock ahead of the time
         await office.kv.put_many({"users/gone": "back", "users/same": "x", **dict.fromkeys(keys, "office")})
         await office.kv.delete(keys[0])
         async with Node(stored) as branch:
