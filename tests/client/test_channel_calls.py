@@ -594,3 +594,28 @@ def test_only_blocked_writes_pause_a_stream_and_only_a_few_times():
     pacer = retried_writes.ReplayPacer(has_retry_policy=True)
     assert not pacer.take_pause(0.001)
     assert sum(pacer.take_pause(0.02) for _ in range(100)) == pytest.approx(0.4)
+
+
+@pytest.mark.parametrize("form", ["unary", "future", "aio unary"])
+async def test_concurrent_calls_each_retry_at_the_other_instance_over_shared_connections(shop, form):
+    connections = set()
+    good, _ = shop.add(lambda context: connections.add(context.peer())), shop.add(overloaded)
+    async with shop.connect(form, retry_config(maxAttempts=3)) as channel:
+        await until(lambda: "," in channel.target)
+        while not connections:
+            await asyncio.gather(call(channel, form), return_exceptions=True)
+
+        async def call_often():
+            return {await call(channel, form) for _ in range(20)}
+
+        assert await asyncio.gather(*(call_often() for _ in range(6))) == [{good.port}] * 6
+        [pool] = channel._balancer.list_subchannels()  # noqa: SLF001  a leak would show only after hundreds of calls
+        assert (len(connections), pool.lane_count <= 12) == (1, True)
+
+
+async def test_a_retry_policy_that_covers_a_request_stream_is_logged_once(shop, caplog):
+    shop.add()
+    async with shop.connect("unary", retry_config()) as channel:
+        for form in "unary", "unary_stream", "stream_unary", "stream_unary":
+            await call(channel, form)
+    assert ["/Shop/SU" in text for text in caplog.messages if "request stream" in text] == [True]

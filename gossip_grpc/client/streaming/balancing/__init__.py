@@ -11,6 +11,8 @@ call is on the *empty subchannel*, which has no address. A future or stream that
 
 Retries are gRPC's, because only gRPC knows whether a call is committed (gRFC A6). A retry policy, like a balancing
 policy such as `weighted_round_robin`, must see all instances. They then share one subchannel, a *pool*.
+A pool has a single round-robin position, which concurrent calls would advance between the attempts of a call. So a call
+with a retry policy borrows a *lane*: a gRPC channel to the pool's addresses that no other call is using.
 
 `attempts.py` applies the two rules to all call forms. `blocking_calls.py` and `async_calls.py` only wait, and pass the
 application's operations to the current attempt. The scope is frozen: further policies belong to xDS.

@@ -5,6 +5,7 @@ from __future__ import annotations
 import math
 import time
 from collections.abc import Iterable
+from contextlib import suppress
 from dataclasses import dataclass
 from typing import Any, TypeAlias
 
@@ -51,6 +52,8 @@ class Method:
         self.has_request_stream = kind.startswith("stream")
         self.serializer = request_serializer
         self.config = balancer.config.find_method(method)
+        if self.has_request_stream and self.config.has_retry_policy:
+            balancer.config.warn_of_retried_stream(method)
         self._path = method
         self._options = {"response_deserializer": response_deserializer}
         if _registered_method:
@@ -100,6 +103,7 @@ class Attempts:
         self._options = {"metadata": metadata, "credentials": credentials, "compression": compression}
         self._subchannel: Subchannel | None = None
         self._may_have_retried = False
+        self._loans: list[tuple[Subchannel, Subchannel]] = []  # a pool and its lane; a list, because `pop` is atomic
 
     def time_remaining(self) -> float | None:
         """Return the seconds until the call's deadline, or None if it has none."""
@@ -124,14 +128,35 @@ class Attempts:
 
     def start(self, subchannel: Subchannel, form: str = "__call__") -> Any:
         """Make an attempt with this method of gRPC's callable. It fails instead of waiting for a broken connection."""
+        self.return_lane()
         if self._may_have_retried and subchannel.address:
             # This attempt replaces only the last of gRPC's, so that the instances never get more than `maxAttempts`.
             subchannel = self._balancer.open_without_retries(subchannel.address)
+        elif "," in subchannel.address and not self._balancer.config.has_grpc_policy:
+            subchannel = self._choose_lane(subchannel)
         self._subchannel = subchannel  # also keeps a dropped subchannel open
         self.explanation = None if subchannel.address else f"there is no healthy instance of {self._balancer.service}"
         request, serializer = self.requests.open_feed()
-        send = getattr(self.method.bind(subchannel, serializer), form)
-        return send(request, timeout=self.time_remaining(), **self._options)
+        try:
+            send = getattr(self.method.bind(subchannel, serializer), form)
+            return send(request, timeout=self.time_remaining(), **self._options)
+        except BaseException:
+            self.return_lane()
+            raise
+
+    def _choose_lane(self, pool: Subchannel) -> Subchannel:
+        if self.method.config.has_retry_policy and (lane := self._balancer.borrow_lane(pool)):
+            self._loans.append((pool, lane))
+            return lane
+        pool.is_shared = True
+        return pool
+
+    def return_lane(self) -> None:
+        """Let another call use the lane of an attempt that has ended."""
+        if self._loans:
+            with suppress(IndexError):  # two threads may end a call
+                pool, lane = self._loans.pop()
+                pool.free_lanes.append(None if lane is pool else lane)  # a cycle would keep a dropped pool connected
 
     def start_placeholder(self, form: str = "__call__", kind: str | None = None, at: Subchannel | None = None) -> Any:
         """Make a call that waits on the empty subchannel, so that gRPC checks the arguments and ends the wait.
@@ -165,6 +190,7 @@ class Attempts:
 
     def on_end(self) -> None:
         """Release the call's subchannel and requests, because the application may keep a finished call."""
+        self.return_lane()
         self._subchannel = None
         self.requests.commit()
         self.requests = WrittenRequests(None)

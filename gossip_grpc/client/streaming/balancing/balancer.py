@@ -33,6 +33,9 @@ from gossip_grpc.security.tls import Options
 STANDBY_PERIOD = 15.0
 """Seconds for which an instance that has vanished with its node may still be called. Its address may then be reused."""
 
+MAX_LANE_CONNECTIONS = 128
+"""The connections of a pool's lanes, if they cannot share those of the pool."""
+
 _READY, _CONNECTING = ChannelConnectivity.READY, ChannelConnectivity.CONNECTING
 
 S_co = TypeVar("S_co", bound=Subchannel, covariant=True)
@@ -135,6 +138,18 @@ class Balancer(Generic[S_co]):
             if (subchannel := self._without_retries.get(address)) is None:
                 subchannel = self._without_retries[address] = self._open(address, (("grpc.enable_retries", 0),))
             return subchannel
+
+    def borrow_lane(self, pool: Subchannel) -> Subchannel | None:
+        """Return a lane of a pool, which the caller must give back; None if all are in use."""
+        with self.lock.get():
+            while pool.free_lanes:
+                if (lane := pool.free_lanes.pop()) is not None or not pool.is_shared:
+                    return lane or pool
+            limit = pool.max_lane_addresses if self.config.shares_connections else MAX_LANE_CONNECTIONS
+            if pool.lane_count >= limit // len(pool.address.split(",")) or pool not in self._listed:
+                return None
+            pool.lane_count += 1
+            return self._open(pool.address)
 
     def seconds_until_expiry(self) -> float:
         """Return the time until the subchannels change without an update. The next use applies that change."""

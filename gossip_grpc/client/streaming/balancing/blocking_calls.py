@@ -80,6 +80,8 @@ class BlockingMethod:
             except grpc.RpcError as error:
                 if not (hasattr(error, "code") and _should_start_over(attempts, error)):
                     raise
+            finally:
+                attempts.return_lane()
 
 
 def _should_start_over(attempts: Attempts, attempt: Any) -> bool:

@@ -29,11 +29,20 @@ class Subchannel:
 
     Attributes:
         address: HOST:PORT, several of them with commas for a pool, or nothing for the empty subchannel.
+        free_lanes: the lanes of a pool that no call is using. None stands for the pool's own channel.
+        lane_count: the number of lanes that were opened.
+        is_shared: whether calls without a lane use the pool's own channel.
     """
+
+    max_lane_addresses = 2_048
+    """The most lanes of a pool, multiplied by its addresses. Among many instances, few retries reach the same one."""
 
     def __init__(self, address: str, channel: Any) -> None:
         self.address = address
         self.channel = channel
+        self.free_lanes: list[Subchannel | None] = [None]
+        self.lane_count = 0
+        self.is_shared = False
 
     def read_state(self) -> ChannelConnectivity:
         """Return the connectivity, and connect an idle channel."""
@@ -57,6 +66,8 @@ class Subchannel:
 
 class BlockingSubchannel(Subchannel):
     """The blocking channel to an instance. It needs a thread only while a caller waits for its connectivity."""
+
+    max_lane_addresses = 512  # gRPC runs a thread for each channel that has a future or a stream
 
     def __init__(self, address: str, channel: Any) -> None:
         super().__init__(address, channel)
