@@ -119,3 +119,8 @@ async def test_apply_rejects_an_unknown_field_that_may_be_meant_as_a_condition(n
     response = await call(node, f"{KV}/Apply", {"if": [{"key": "a"}], "puts": [{"key": "a", "value": {"text": "b"}}]})
     assert (response.status, "no field 'if'" in response.text) == (400, True)
     assert await node.kv.get("a", default=None) is None
+
+
+async def test_a_counter_ignores_the_conditions_of_a_browser_that_a_proxy_passes_on(node: Node) -> None:
+    await call(node, "/gossip.v1.CounterService/Add?cas=1", {"key": "views", "amount": 1}, if_none_match='"7"')
+    assert await node.counter.get("views") == 1

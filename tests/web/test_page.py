@@ -150,6 +150,10 @@ async def test_the_web_ui_prompts_for_a_token_once_and_hides_departed_members(br
         await page.get_by_role("button", name=f"Show {MANY_GONE} departed").click()
         await page.get_by_role("button", name="worker-7, left").wait_for()
 
+        await page.get_by_role("button", name="Sign out").click()
+        await page.get_by_label("Token").wait_for()
+        assert (await page.locator(".member").count(), await page.evaluate("sessionStorage.length")) == (0, 0)
+
 
 @pytest.mark.long
 async def test_short_lived_data_is_managed_in_the_browser(browser: Any) -> None:

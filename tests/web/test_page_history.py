@@ -40,3 +40,17 @@ async def test_a_lost_write_is_found_through_another_node_and_restored(page):
         await page.get_by_role("button", name="flag").click()
         await click(page, "History")
         await page.get_by_role("alert").filter(has_text="history_prefixes").wait_for()
+
+
+async def test_changes_show_the_time_zone_and_keep_restore_in_view_beside_a_long_key(browser):
+    async with Node(config("gossip-grpc-0", history_prefixes="*")) as node:
+        await node.kv.put(key := "users/" + "long" * 100, "a value of some length", ttl=600)
+        await node.kv.delete(key)
+        page = await browser.new_page(timezone_id="Asia/Kolkata")
+        await open_dialog(page, node, "keys", "Changes")
+        row = page.get_by_role("row").filter(has_text="a value").filter(has_text="+05:30")
+        button = row.get_by_role("button", name="Restore")
+        assert (await row.locator(".value").bounding_box())["width"] > 150
+        assert (await button.bounding_box())["x"] < page.viewport_size["width"] - 140
+        await button.click()
+        await page.get_by_text("This version had a TTL").wait_for()

@@ -14,6 +14,8 @@ export class CallError extends Error {
 }
 
 export const setToken = (token) => sessionStorage.setItem(TOKEN, token);
+export const hasToken = () => Boolean(sessionStorage.getItem(TOKEN));
+export const forgetToken = () => sessionStorage.removeItem(TOKEN);
 
 function post(path, request, signal) {
   const headers = { "content-type": "application/json", "gossip-client": "name=web+UI" };

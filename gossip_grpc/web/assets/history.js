@@ -24,7 +24,14 @@ const VIEWS = {
 };
 const PERIODS = { "Last 10 minutes": 600, "Last hour": 3600, "Last day": 86400, "Last week": 604800, "All time": 0 };
 
-const localTime = (time) => new Date(time).toLocaleString("sv-SE");
+// With its offset, so that it can be pasted into a command that runs in another time zone.
+function localTime(time) {
+  const date = new Date(time);
+  const west = date.getTimezoneOffset();
+  const offset = west ? (west > 0 ? "-" : "+") + new Date(Math.abs(west) * 60000).toISOString().slice(11, 16) : "Z";
+  return date.toLocaleString("sv-SE") + offset;
+}
+
 // A hybrid clock is Unix time in microseconds. A smaller clock only counts writes.
 export const writeTime = (clock) => (clock >= 1e15 && clock < 2 ** 53 ? localTime(clock / 1000) : "");
 
@@ -39,7 +46,7 @@ function ending({ state, isDelete, replacedBy }) {
   return replacedBy ? `${word} at ${replacedBy.origin.nodeId}` : word;
 }
 
-function describeSources(sources) {
+function describeSources(sources, sinceTime) {
   const read = sources.filter((source) => !source.problem);
   const start = Math.max(...read.map((source) => Date.parse(source.startTime)));
   const names = read.length > 5 ? plural(read.length, "node") : read.map((source) => source.nodeId).join(", ");
@@ -47,6 +54,8 @@ function describeSources(sources) {
     ...(problem ? [`${nodeId} ${problem}.`] : []),
     ...gaps.map((gap) => `The journal of ${nodeId} may have a gap from ${localTime(gap.startTime)} to ${localTime(gap.endTime)}, because ${gap.cause}.`),
   ]);
+  const reachesBack = (source) => source.startsWithData || Date.parse(source.startTime) <= Date.parse(sinceTime);
+  if (sinceTime && read.length && !read.some(reachesBack)) warnings.push("The history lacks the start of this period.");
   return [
     read.length > 0 && h("p", { class: "quiet" }, `From ${names}, recorded since ${localTime(start)}.`),
     warnings.map((warning) => h("p", { class: "warning" }, warning)),
@@ -72,6 +81,8 @@ export function openHistory(key, write, title = "History") {
   const restore = async (version) => {
     const question = version.isDelete ? `Delete the key “${version.key}” again?` : `Restore this value of “${version.key}”?`;
     const details = [!version.isDelete && h("pre", {}, content(version)), "This applies to all nodes. The current value enters the history."];
+    if (version.expireTime) details.push("This version had a TTL. The restored value has none, and never expires.");
+    if (version.nodeBound) details.push("This version was bound to a node. The restored value is not.");
     if (!(await confirm(question, "Restore", ...details))) return;
     const written = call("KeyValue", version.isDelete ? "Delete" : "Put", { key: version.key, value: version.value });
     await write(written);
@@ -82,7 +93,7 @@ export function openHistory(key, write, title = "History") {
     const { credential, name, host } = version.author ?? {};
     const isCurrent = version.state === "VERSION_STATE_CURRENT";
     return h("tr", {},
-      isListing && h("th", { scope: "row" }, h("button", { class: "link", onclick: () => openHistory(version.key, write) }, version.key)),
+      isListing && h("th", { scope: "row" }, h("button", { class: "link", title: version.key, onclick: () => openHistory(version.key, write) }, version.key)),
       h("td", { class: "whole" }, writeTime(version.clock)),
       h("td", { class: "whole" }, version.dot.origin.nodeId),
       h("td", { class: "whole" }, credential || name || host || "", h("small", {}, [credential && name, (credential || name) && host].filter(Boolean).join(", "))),
@@ -101,7 +112,7 @@ export function openHistory(key, write, title = "History") {
     if (!pageToken) rows.replaceChildren();
     rows.append(...(page.versions ?? []).map(row));
     table.hidden = !rows.children.length;
-    show(sources, table.hidden && h("p", {}, view.empty), describeSources(page.sources));
+    show(sources, table.hidden && h("p", {}, view.empty), describeSources(page.sources, sinceTime));
     more.hidden = !page.nextPageToken;
     more.onclick = () => report(load(page.nextPageToken));
   }

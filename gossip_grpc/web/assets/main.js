@@ -1,6 +1,6 @@
 // The entry point of the web UI: switches between views, and polls the node. A hidden tab sends no requests.
 
-import { ask, follow, setToken } from "./api.js";
+import { ask, follow, forgetToken, hasToken, setToken } from "./api.js";
 import { Clients } from "./clients.js";
 import { Cluster } from "./cluster.js";
 import { Counters, Keys, Sets } from "./data.js";
@@ -50,6 +50,7 @@ function show() {
 
 // Streams stay open only while the tab is visible, because browsers limit the connections to one host across all tabs.
 function restart() {
+  find("sign-out").hidden = !hasToken();
   watching.abort();
   watching = new AbortController();
   if (document.hidden) return;
@@ -138,6 +139,8 @@ function askToken() {
   dialog("Sign in", [{ name: "token", label: "Token", input }], [{ name: "Continue", work: enter }], text);
 }
 
+// The reload discards all that the token has read, and asks for another token.
+find("sign-out").addEventListener("click", () => { forgetToken(); location.reload(); });
 addEventListener("hashchange", () => { show(); find("view").focus(); });
 document.addEventListener("visibilitychange", restart);
 addEventListener("keydown", (event) => {
