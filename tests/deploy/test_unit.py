@@ -6,8 +6,10 @@ import re
 from pathlib import Path
 
 import pytest
+from click.testing import CliRunner
 
 from gossip_grpc import AsyncClient, ConfigError, Node
+from gossip_grpc.cli.root import root
 from tests.support.nodes import config, until
 from tests.support.releases import ROOT
 
@@ -21,7 +23,7 @@ def test_the_unit_does_not_hide_the_files_that_process_metrics_are_read_from() -
 
 async def test_a_retired_node_is_not_restarted_and_does_not_rejoin_at_the_next_boot(tmp_path: Path) -> None:
     directives = dict(re.findall(r"^(\w+)=(.*)$", UNIT, re.MULTILINE))
-    assert {"0", "2"} <= set(directives["RestartPreventExitStatus"].split())
+    assert (directives["Restart"], directives["RestartPreventExitStatus"]) == ("on-failure", "2 4")
     variable, _, value = directives["Environment"].partition("=")
     async with Node(config(data_dir=str(tmp_path / "a"))) as a:
         disk = str(tmp_path / "b")
@@ -37,3 +39,10 @@ async def test_a_retired_node_is_not_restarted_and_does_not_rejoin_at_the_next_b
         for settings in (config("b", a, data_dir=disk), supervised):  # by default it rejoins, which ends its retirement
             async with Node(settings) as b:
                 await b.wait_ready()
+
+
+@pytest.mark.parametrize(("setting", "code"), [("on", 2), ("off", 0)])
+def test_config_check_names_a_retired_node(tmp_path: Path, setting: str, code: int) -> None:
+    (tmp_path / "retired").touch()
+    done = CliRunner().invoke(root, ["config", "check", f"--data-dir={tmp_path}"], env={"GOSSIP_STAY_RETIRED": setting})
+    assert (done.exit_code, "was retired" in done.stderr, (tmp_path / "retired").exists()) == (code, True, True)
