@@ -368,6 +368,9 @@ class _NodeCollector:
 
     def _disk_metrics(self) -> Iterator[Metric]:
         storage = self._node.storage
+        if storage is not None or self._node.backed_up_at:
+            text = "When the node last sent a whole backup; 0 if it has sent none since its start."
+            yield _gauge("gossip_last_backup_timestamp_seconds", text, self._node.backed_up_at)
         if storage is None:
             return
         is_failing = bool(self._node.disk.problem)
@@ -385,7 +388,9 @@ class _NodeCollector:
         yield _counter("gossip_history_displaced_writes", text, journal.displaced_rows)
         text = "Updates that the history journal had no room for. They leave a gap."
         yield _counter("gossip_history_dropped_updates", text, journal.dropped_rows)
-        yield _gauge("gossip_history_failing", "1 if the history journal's file fails.", int(journal.is_failing))
+        yield _gauge(
+            "gossip_history_failing", "1 if the history journal's file fails or hangs.", int(journal.is_failing)
+        )
         text = "Memory of the updates that wait for the history journal."
         yield _gauge("gossip_history_pending_bytes", text, journal.queued_bytes)
         text = "Size of the history journal, which history_max_bytes limits."

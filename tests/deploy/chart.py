@@ -501,3 +501,14 @@ def test_the_sidecar_gets_into_every_deployment(tmp_path: Path, evictable: list[
     (node,) = web["spec"]["initContainers"]
     settings = node_settings.load(flags={}, environ=environment(node), file=None).config
     assert (settings.client_listen, settings.join) == ("127.0.0.1:7947", ("gossip-sidecar:7946",))
+
+
+def test_backups_take_a_claim_a_time_zone_and_annotations_and_alert_on_a_failed_job() -> None:
+    backup = {"enabled": True, "existingClaim": "mine", "timeZone": "Europe/Paris", "podAnnotations": {"mesh": "off"}}
+    text = helm("template", "shop", str(CHART), values={"backup": backup, "monitoring": {"alerts": True}})
+    found = {each["kind"]: each.get("spec") for each in yaml.safe_load_all(text) if each}
+    assert ("PersistentVolumeClaim" in found, found["CronJob"]["timeZone"]) == (False, "Europe/Paris")
+    for pod in found["Job"]["template"], found["CronJob"]["jobTemplate"]["spec"]["template"]:
+        assert pod["metadata"]["annotations"] == {"mesh": "off"}
+        assert pod["spec"]["volumes"][0]["persistentVolumeClaim"] == {"claimName": "mine"}
+    assert 'cronjob="shop-gossip-grpc-backup"' in found["PrometheusRule"]["groups"][0]["rules"][-1]["expr"]

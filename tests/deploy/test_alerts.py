@@ -184,6 +184,10 @@ WEEK: dict[str, Event] = {
         at(2, lambda _: {"gossip_disk_failing": 1, "gossip_last_round_age_seconds": 900}),
         {"GossipDiskFailing": (150, "n2 (10.0.0.2:7948) cannot write to its disk, and refuses writes")},
     ),
+    "the history fails": Event(
+        at(2, lambda _: {"gossip_history_failing": 1}),
+        {"GossipHistoryFailing": (150, "the history of n2 (10.0.0.2:7948) is failing, or has dropped versions")},
+    ),
     "a branch keeps its writes": Event(
         at(2, lambda second: {'gossip_unconfirmed_age_seconds{scope="site"}': min(second, 400)}),
         {
@@ -361,6 +365,19 @@ def test_only_the_expected_alerts_fire_and_in_time(name: str, every: int, tmp_pa
     assert found.returncode == 0, (found.stdout + found.stderr)[:5_000]
 
 
+@pytest.mark.long(tier="alert-rules")
+@pytest.mark.parametrize(("samples", "hour"), [("0x400", 26), ("0x24 7200x3 0x400", 28)], ids=["never", "restarted"])
+def test_a_backup_is_missed_after_26_hours(tmp_path: Path, samples: str, hour: int) -> None:
+    fires = 'count(ALERTS{alertstate="firing", alertname="GossipBackupMissing"})'
+    looks = [
+        {"expr": fires, "eval_time": f"{hour}h", "exp_samples": []},
+        {"expr": fires, "eval_time": f"{hour}h15m", "exp_samples": [{"labels": "{}", "value": 1}]},
+    ]
+    series = [{"series": 'gossip_last_backup_timestamp_seconds{job="gossip", instance="a"}', "values": samples}]
+    found = promtool(tmp_path, {"interval": "5m", "input_series": series, "promql_expr_test": looks})
+    assert found.returncode == 0, found.stdout + found.stderr
+
+
 def test_nodes_are_missed_of_which_no_series_is_left(tmp_path: Path) -> None:
     fires = 'count(ALERTS{alertstate="firing", alertname="GossipClusterDown"})'
     look = {"expr": fires, "eval_time": "150s", "exp_samples": [{"labels": "{}", "value": 1}]}
@@ -392,7 +409,8 @@ def test_alerts_name_the_node_and_its_address(tmp_path: Path) -> None:
 def test_each_alert_is_played_and_has_a_section_in_the_runbook() -> None:
     rules = yaml.safe_load(RULES.read_text())["groups"][0]["rules"]
     sections = set(re.findall(r"^### (Gossip\w+)$", RUNBOOK.read_text(), re.MULTILINE))
-    assert {rule["alert"] for rule in rules} == {alert for event in WEEK.values() for alert in event.alerts} == sections
+    tested = {"GossipBackupMissing", *(alert for event in WEEK.values() for alert in event.alerts)}
+    assert {rule["alert"] for rule in rules} == tested == sections
     critical = {rule["alert"] for rule in rules if rule["labels"]["severity"] == "critical"}
     assert critical == {
         "GossipClusterDown",

@@ -39,9 +39,12 @@ def test_the_dashboard_is_what_its_program_writes() -> None:
 
 
 async def test_alerts_and_dashboard_ask_for_metrics_that_there_are(tmp_path: Path) -> None:
-    async with Node(config(data_dir=str(tmp_path / "d"))) as node:
+    async with Node(config(data_dir=str(tmp_path / "d"), history_prefixes="*")) as node:
         await node.kv.put("k", "v")
         text = (await ask(node.http_address, "/metrics")).text
+        assert (never := "gossip_last_backup_timestamp_seconds 0.0") in text
+        assert [data async for data in node.backup()]
+        assert never not in (await ask(node.http_address, "/metrics")).text
     there = set(re.findall(r"^# HELP (\w+)", text, re.MULTILINE)) | {"gossip_certificate_expiry_timestamp_seconds"}
     there |= {f"{name}_{part}" for name in there for part in ("sum", "count", "bucket")}
     # One that is only there once a round has ended well.

@@ -7,6 +7,7 @@ import contextlib
 import json
 import math
 import os
+import time
 from collections.abc import AsyncIterator, Iterator, Mapping
 from functools import partial
 from pathlib import Path
@@ -171,6 +172,7 @@ class ClusterServicer(cluster_pb2_grpc.ClusterServiceServicer):
                     path.unlink()  # so that a node that is killed during the transfer leaves no copy behind
                 while data := await asyncio.to_thread(file.read, PAGE_BYTES):
                     yield cluster_pb2.ClusterServiceBackupResponse(data=data, total_bytes=total)
+            self._node.backed_up_at = time.time()
         finally:
             path.unlink(missing_ok=True)
 

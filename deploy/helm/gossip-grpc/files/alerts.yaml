@@ -216,6 +216,25 @@ groups:
           summary: >-
             an unexpected error has interrupted {{ $labels.work }} at {{ $labels.node_id }} ({{ $labels.instance }})
           runbook_url: https://github.com/gossip-grpc/gossip-grpc/blob/main/docs/alerts.md#gossipworkfails
+      - alert: GossipHistoryFailing
+        expr: >-
+          (gossip_history_failing == 1 or increase(gossip_history_dropped_updates_total[15m]) > 0)
+          * on (job, instance) group_left (node_id) gossip_node_info
+        for: 1m
+        labels: {severity: warning}
+        annotations:
+          summary: "the history of {{ $labels.node_id }} ({{ $labels.instance }}) is failing, or has dropped versions"
+          runbook_url: https://github.com/gossip-grpc/gossip-grpc/blob/main/docs/alerts.md#gossiphistoryfailing
+      - alert: GossipBackupMissing
+        # A node forgets its last backup when it restarts, and a new cluster has a day for its first one.
+        expr: >-
+          time() - max by (namespace, job) (max_over_time(gossip_last_backup_timestamp_seconds[26h])) > 26 * 3600
+          and count by (namespace, job) (gossip_last_backup_timestamp_seconds offset 26h)
+        for: 5m
+        labels: {severity: warning}
+        annotations:
+          summary: "no node of the job {{ $labels.job }} has been backed up for 26 hours"
+          runbook_url: https://github.com/gossip-grpc/gossip-grpc/blob/main/docs/alerts.md#gossipbackupmissing
       - alert: GossipClocksDiffer
         # All monitors of a member report its skew. If only one does, its own clock is wrong.
         expr: >-

@@ -1,4 +1,4 @@
-{{- /* For Prometheus and Grafana. All of it is off by default: the first two kinds are those of Prometheus' operator. */ -}}
+{{- /* Objects for Prometheus and Grafana. They are off by default, because PodMonitor and PrometheusRule need the Prometheus Operator. */ -}}
 {{- $labels := merge (deepCopy .Values.monitoring.labels) (include "gossip-grpc.labels" . | fromYaml) }}
 {{- if .Values.monitoring.podMonitor }}
 apiVersion: monitoring.coreos.com/v1
@@ -20,10 +20,23 @@ metadata:
   name: {{ include "gossip-grpc.name" . }}
   labels: {{- toYaml $labels | nindent 4 }}
 spec:
-  {{- /* A long name of the release has no room for "gossip", by which the rules know the job. */}}
+  {{- /* The rules select jobs whose name contains "gossip", which a truncated release name may not. */}}
   {{- $job := printf "job=\"%s/%s\"" .Release.Namespace (include "gossip-grpc.name" .) }}
   {{- $runbook := "https://github.com/gossip-grpc/gossip-grpc/blob/main/docs/alerts.md" }}
   {{- .Files.Get "files/alerts.yaml" | replace "job=~\".*gossip.*\"" $job | replace $runbook (.Values.monitoring.runbookUrl | default $runbook) | nindent 2 }}
+  {{- if (.Values.backup).enabled }}
+        # A node cannot tell whether a backup that it has sent was stored. This rule needs kube-state-metrics.
+        {{- $cronJob := printf "{namespace=%q, cronjob=\"%s-backup\"}" .Release.Namespace (include "gossip-grpc.name" .) }}
+        - alert: GossipBackupMissing
+          expr: >-
+            kube_cronjob_status_last_schedule_time{{ $cronJob }}
+            unless kube_cronjob_status_last_successful_time{{ $cronJob }} >= kube_cronjob_status_last_schedule_time{{ $cronJob }}
+          for: 3h
+          labels: {severity: warning}
+          annotations:
+            summary: the last Job of the CronJob {{ include "gossip-grpc.name" . }}-backup has not succeeded
+            runbook_url: {{ .Values.monitoring.runbookUrl | default $runbook }}#gossipbackupmissing
+  {{- end }}
 {{- end }}
 {{- if .Values.monitoring.dashboard }}
 ---
@@ -38,7 +51,7 @@ data:
 {{- end }}
 {{- if and .Values.networkPolicy.enabled .Values.monitoring.from }}
 ---
-# Who may read metrics and see the page.
+# Admits Prometheus and the users of the web UI to the HTTP port.
 apiVersion: networking.k8s.io/v1
 kind: NetworkPolicy
 metadata:
