@@ -2,17 +2,19 @@
 
 from __future__ import annotations
 
+import os
 from collections.abc import Sequence
 from typing import TYPE_CHECKING
 
 from gossip_grpc.cli.base import fail, warn
-from gossip_grpc.errors import GossipError, InvalidArgumentError, Reason
+from gossip_grpc.errors import GossipError, Reason
 
 if TYPE_CHECKING:
     from gossip_grpc.client import Client, Status
     from gossip_grpc.core.model.limits import Limits
 
-_PROBED_KEYS = 1_000
+_PROBED_KEYS = 99
+"""One less than an Apply may have."""
 
 
 def read_limits(status: Status) -> Limits:
@@ -41,13 +43,21 @@ def check_capacity(status: Status, new_keys: int, added_bytes: int) -> None:
 
 def warn_if_unwritable(client: Client, keys: Sequence[str]) -> None:
     """Warn if the client may not write all keys. That is no error, because a reader may preview another's change."""
+    # Permissions are prefixes, so one probe usually stands for all keys.
+    if not keys or not _probe_permission(client, [os.path.commonprefix(keys) or "\x01"]):  # noqa: RUF071 - no paths
+        return
     for start in range(0, len(keys), _PROBED_KEYS):
-        batch = keys[start : start + _PROBED_KEYS]
-        try:
-            # A node checks permissions first. It then rejects the repeated key, and the condition could not hold.
-            client.kv.apply(conditions={batch[0]: "dry-run/1:1"}, delete=[batch[0], *batch])
-        except GossipError as error:
-            if error.reason == Reason.PERMISSION_DENIED:
-                warn(f"the real run would fail with these credentials: {error}")
-            if not isinstance(error, InvalidArgumentError):
-                return
+        if denial := _probe_permission(client, keys[start : start + _PROBED_KEYS]):
+            warn(f"the real run would fail with these credentials: {denial}")
+            return
+
+
+def _probe_permission(client: Client, keys: Sequence[str]) -> str:
+    """Return the node's error if the client may not write these keys."""
+    try:
+        # A node checks permissions first. It then rejects the repeated key, and the condition could not hold anyway.
+        client.kv.apply(conditions={keys[0]: "dry-run/1:1"}, delete=[keys[0], *keys])
+    except GossipError as error:
+        if error.reason == Reason.PERMISSION_DENIED:
+            return str(error)
+    return ""

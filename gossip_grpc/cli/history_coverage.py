@@ -86,7 +86,8 @@ def warn_if_delete_overflows(client: Client, prefix: str, value_sizes: dict[str,
         return
     largest = max(sources, key=lambda source: source.max_bytes)
     kept = [size for key, size in sizes.items() if key.startswith(largest.prefixes)]
-    needed = max(sum(kept), 2 * max(kept, default=0))  # one value may take half of a journal
+    # A journal needs room for its indexes and for trimming, and one value may take only half of it.
+    needed = max(sum(kept) * 11 // 10, 2 * max(kept, default=0))
     if all(source.problem for source in sources):
         warn("no journal can be read, so `kv restore` may be unable to undo this delete. Take a backup first")
     elif 0 < largest.max_bytes < needed:

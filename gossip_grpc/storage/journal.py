@@ -502,10 +502,16 @@ class Journal:
 
 def estimate_delete_bytes(key_bytes: int, value_bytes: int) -> int:
     """Return about how much of a journal the delete of a key takes: a row for the value, and one for the author."""
-    row = key_bytes + value_bytes + 200
-    pages, rest = divmod(row, _PAGE_BYTES - 4)  # SQLite spills whole pages, and never splits the rest
-    rest = max(rest, _PAGE_BYTES // 8 * bool(pages), 1)
-    return pages * _PAGE_BYTES + _PAGE_BYTES // (_PAGE_BYTES // rest) + 4 * key_bytes + 200
+
+    def count_table_bytes(row_bytes: int) -> int:
+        pages, rest = divmod(row_bytes + 30, _PAGE_BYTES - 4)  # SQLite spills whole pages, and never splits the rest
+        both_rows = max(rest, _PAGE_BYTES // 8 * bool(pages)) + key_bytes + 120
+        per_page = _PAGE_BYTES // both_rows
+        return pages * _PAGE_BYTES + (_PAGE_BYTES // per_page if per_page else 2 * _PAGE_BYTES)
+
+    # The other fields depend on the names of the node and the client, and a smaller row can waste more of a page.
+    table_bytes = max(count_table_bytes(2 * key_bytes + value_bytes + other) for other in (70, 160))
+    return table_bytes + 3 * key_bytes + 150
 
 
 def _insert_rows(database: sqlite3.Connection, rows: Sequence[Row]) -> None:

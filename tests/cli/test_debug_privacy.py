@@ -57,6 +57,7 @@ async def write_everything(client: AsyncClient | Node) -> None:
 
 
 @pytest.mark.usefixtures("_logging_of_a_daemon")
+@pytest.mark.real
 async def test_the_archive_has_no_data_after_faults_that_log_it(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
@@ -70,6 +71,7 @@ async def test_the_archive_has_no_data_after_faults_that_log_it(
         await write_everything(b)
         await b.join(a.peer_address)
         await until(lambda: logged("has lost to a concurrent write") and logged("a service is unhealthy"))
+        assert [name async for name, text in a.diagnose() if MARKER in text or f":{port}" in text] == []
 
         async with AsyncClient(a.client_address, token=TOKENS[Role.WRITE]) as stranger:
             await write_everything(stranger)

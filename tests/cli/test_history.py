@@ -101,7 +101,7 @@ async def test_a_wrong_prefix_delete_is_listed_and_undone_without_overwriting_a_
         await node.kv.put("u/bound", "x", node_bound=True)
         expires_at = (await node.kv.get("u/ttl")).expires_at
         await node.kv.delete("u/gone")
-        since = datetime.now().isoformat(" ")  # noqa: DTZ005  local, as a user would type it
+        since = datetime.fromtimestamp(time.time()).isoformat(" ")  # noqa: DTZ006  local, as a user would type it
         await node.kv.put_many({"u/002": "edited before", "u/young": "x"})
         await command(node, "delete", "--prefix", "u/", "--yes")
         await node.kv.delete("other")
@@ -120,7 +120,7 @@ async def test_a_wrong_prefix_delete_is_listed_and_undone_without_overwriting_a_
         assert (code, left) == (0, {"u/001": "edited", "u/new": "created", "u/bound": "node_bound"})
         kept = {"u/bytes": b"\xff", "u/ttl": "x", "u/young": "x", "u/new": "x"}
         assert await read_all(node) == {**before, **kept, "u/001": "edited after", "u/002": "edited before"}
-        assert abs((await node.kv.get("u/ttl")).expires_at - expires_at) < 30
+        assert (await node.kv.get("u/ttl")).expires_at == expires_at
         assert "restored" not in (await restore(node, since))[1].values()
 
         until = time.time()

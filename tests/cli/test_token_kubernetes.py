@@ -18,6 +18,8 @@ from gossip_grpc.cli.root import root
 from gossip_grpc.security import access, cluster_key
 from tests.support.releases import ROOT
 
+pytestmark = pytest.mark.real
+
 KUBECTL = """
 import json, pathlib, sys
 namespace, verb, *rest = sys.argv[1:]
@@ -91,3 +93,26 @@ def test_a_mistake_or_a_concurrent_change_stores_nothing(objects: Path, target: 
     result = create_token(target, name)
     assert (result.exit_code > 1, error in result.output) == (True, True), result.output
     assert [path.name for path in objects.glob("secret-*")] == ["secret-gossip-grpc-key"]
+
+
+def test_a_rotation_ends_by_revoking_all_but_the_newest_token(objects: Path) -> None:
+    assert ["older tokens" in create_token("shop/nodes", "web").stderr for _ in range(3)] == [False, True, True]
+    CliRunner().invoke(root, ["token", "revoke", "web", "--keep-newest", "--kubernetes=shop/nodes"])
+    listed = CliRunner().invoke(root, ["token", "list", "--kubernetes=shop/nodes", "--output=json"]).stdout
+    newest = read_secret(objects, "web-gossip")["token"]
+    assert [each["sha256"] for each in json.loads(listed)] == [access.token_hash(newest)]
+
+
+@pytest.mark.parametrize("has_label", [True, False])
+def test_the_secret_of_another_release_is_never_overwritten(objects: Path, has_label: bool) -> None:
+    (objects / "statefulset-staging").write_text((objects / "statefulset-nodes").read_text().replace('"who"', '"few"'))
+    create_token("shop/nodes", "web")
+    if not has_label:
+        (objects / "secret-web-gossip").write_text(
+            (objects / "secret-web-gossip").read_text().replace('"labels"', '"x"')
+        )
+    before = read_secret(objects, "web-gossip")
+    assert (create_token("shop/staging", "web").exit_code, (objects / "secret-few").exists()) == (2, False)
+    CliRunner().invoke(root, ["token", "new", "--kubernetes=shop/staging", "--role=read", "--name=web", "--secret=own"])
+    assert read_secret(objects, "own") != read_secret(objects, "web-gossip") == before
+    assert create_token("shop/nodes", "web").exit_code == 0

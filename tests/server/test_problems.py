@@ -141,3 +141,10 @@ async def test_a_rejected_file_is_reported_without_its_contents(node: Node) -> N
     [said] = (await node.status()).problems
     assert said.startswith("A change to access.toml was rejected")
     assert "secret" not in said
+
+
+async def test_a_failing_history_is_a_problem(tmp_path):
+    (tmp_path / "history.db").mkdir()
+    async with Node(config(data_dir=str(tmp_path), history_prefixes="*")) as node:
+        await until(lambda: node.running.journal.is_failing)
+        assert "The history is failing" in " ".join((await node.status()).problems)

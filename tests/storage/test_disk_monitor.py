@@ -104,6 +104,7 @@ async def next_state(stream, *, is_ready, has_problem):
 
 
 @pytest.mark.parametrize("fault", ["full", "hung"])
+@pytest.mark.real
 async def test_a_node_leaves_its_load_balancer_only_while_another_member_can_write(tmp_path, fault):
     async with two_nodes(tmp_path) as (a, b, channel):
         states = cluster_pb2_grpc.ClusterServiceStub(channel).WatchNode(WATCH_NODE)
@@ -132,6 +133,7 @@ async def test_a_node_leaves_its_load_balancer_only_while_another_member_can_wri
 
 
 @pytest.mark.parametrize("kind", ["without a disk", "without a vote", "for local clients", "at another site"])
+@pytest.mark.real
 async def test_a_node_stays_in_its_load_balancer_if_the_writable_member_is_not_behind_it(tmp_path, kind):
     settings = {
         "without a disk": {"data_dir": ""},
@@ -155,6 +157,7 @@ async def test_a_node_stays_in_its_load_balancer_if_the_writable_member_is_not_b
             assert (await ask(a.http_address, "/readyz")).status == 200
 
 
+@pytest.mark.real
 async def test_a_draining_node_fails_the_health_checks_of_load_balancers_but_not_those_of_clients(tmp_path):
     async with draining_node(tmp_path) as (a, _, channel):
         check = health_pb2_grpc.HealthStub(channel).Check
@@ -186,6 +189,7 @@ async def test_writes_that_time_out_at_a_hung_disk_stop_no_reads_of_a_fail_fast_
 
 
 @pytest.mark.parametrize("other_http", ["127.0.0.1:0", ""])
+@pytest.mark.real
 async def test_a_node_that_serves_only_http_leaves_its_balancer_if_another_one_serves_http(tmp_path, other_http):
     def without_grpc(name, *seeds, **settings):
         return config(name, *seeds, data_dir=str(tmp_path / name), client_listen=f"unix:{sockets}/{name}", **settings)
@@ -198,6 +202,23 @@ async def test_a_node_that_serves_only_http_leaves_its_balancer_if_another_one_s
                 await a.kv.put("a", "1", durability="memory")
                 await until(lambda: a.running.disk.problem and probes.call_count > 3)
                 assert (await ask(a.http_address, "/readyz")).status == (503 if other_http else 200)
+
+
+@pytest.mark.real
+async def test_an_open_http_port_sends_no_local_client_away(tmp_path, monkeypatch):
+    def local(name, *seeds):
+        return Node(config(name, *seeds, data_dir=str(tmp_path / name), client_listen=f"unix:{sockets}/{name}"))
+
+    monkeypatch.setattr(disk, "DEFAULT_WRITE_PATIENCE", 0.1)
+    with TemporaryDirectory() as sockets:
+        async with local("a") as a, local("b", a) as b, grpc.aio.insecure_channel(f"unix:{sockets}/a") as channel:
+            await agree(a, b)
+            with broken_disk(a, "hung"):
+                await a.kv.put("a", "1", durability="memory")
+                await until(lambda: a.running.disk.should_drain)
+                await put(channel, "local", DEADLINE, common_pb2.DURABILITY_MEMORY)
+                request = health_pb2.HealthCheckRequest(service="gossip.v1.KeyValueService")
+                assert (await health_pb2_grpc.HealthStub(channel).Check(request)).status == SERVING
 
 
 async def test_a_new_client_reads_at_a_hung_disk_and_writes_at_its_next_address(tmp_path):

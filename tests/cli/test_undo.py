@@ -1,0 +1,141 @@
+"""An undo at its edges: pasted times, absent nodes, and tokens for a part of the prefix."""
+
+import re
+import socket
+import time
+
+import pytest
+
+from gossip_grpc import Node
+from gossip_grpc.cli import undo
+from gossip_grpc.cli.history_coverage import find_uncovered
+from gossip_grpc.cli.times import PastTimeType, format_time
+from gossip_grpc.client import Dot, History, HistoryGap, HistorySource, Origin, Version, VersionState
+from gossip_grpc.core.model import records
+from gossip_grpc.security.access import Role
+from tests.cli.test_bulk import command
+from tests.cli.test_history import read_all, restore
+from tests.security.test_access import TOKENS, access, of_role
+from tests.support.nodes import agree, cluster, config
+from tests.support.ports import closed_port
+from tests.support.samples import member
+
+MOMENT = 1_700_000_000
+
+
+@pytest.mark.skipif(not hasattr(time, "tzset"), reason="the time zone cannot be changed")
+@pytest.mark.parametrize("zone", ["EST5", "UTC0", "NPT-5:45"])
+def test_a_printed_time_means_the_same_in_another_zone(zone, monkeypatch):
+    others = "2023-11-14 22:13:20 UTC.", "2023-11-14 17:13:20 -0500", "2023-11-14T22:13:20.000Z", f"{MOMENT}000ms"
+    try:
+        monkeypatch.setenv("TZ", zone)
+        time.tzset()
+        printed = format_time(MOMENT)
+        monkeypatch.setenv("TZ", "JST-9")
+        time.tzset()
+        assert {PastTimeType()(text) for text in (printed, *others)} == {MOMENT}
+    finally:
+        monkeypatch.undo()
+        time.tzset()
+
+
+async def test_a_number_is_silently_a_duration_only_if_it_looks_like_one():
+    rejected = "20230102", "02012023", "202301021030", f"{MOMENT}000", f"{MOMENT}000000"
+    expected = dict.fromkeys(rejected, (2, True)) | dict.fromkeys(("2023", "230102", "0900", "600000"), (0, True))
+    expected |= dict.fromkeys(("600", "3600", "86400", "20230102s", str(MOMENT)), (0, False))
+    async with Node(config(history_prefixes="*")) as node:
+        for text, outcome in expected.items():
+            done = await command(node, "restore", "--prefix=u/", "--since", text)
+            assert (done.exit_code, bool(done.stderr)) == outcome, text
+
+
+async def test_a_period_may_precede_the_cluster_but_not_its_journals():
+    async with Node(config("a", history_prefixes="*")) as a:
+        await a.kv.put("u/1", "x")
+        await a.kv.delete("u/1")
+        async with Node(config("b", a, history_prefixes="*")) as b:
+            await agree(a, b)
+            assert not (await b.kv.changes("u/", since=time.time() - 3600)).is_complete
+            assert await restore(b, "1h", "--dry-run") == (0, {"u/1": "restored"})
+            await a.stop()
+            assert (await restore(b, "1h"))[0] == 6
+
+
+@pytest.mark.long
+@pytest.mark.parametrize("has_crashed", [False, True])
+async def test_nothing_is_written_while_an_unreachable_member_may_be_running(has_crashed):
+    async with cluster(2, history_prefixes="*") as (node, _):
+        await node.kv.put("u/1", "x")
+        await node.kv.delete("u/1")
+        with socket.create_server(("127.0.0.1", 0)) as silent:
+            address = closed_port() if has_crashed else f"127.0.0.1:{silent.getsockname()[1]}"
+            record = member(origin := records.Origin("z", 1), address=address)
+            node.driver.step(lambda now: node.engine.on_push(origin, address, [record], None, now))
+            if not has_crashed:
+                assert await restore(node, "1h", "--timeout=1m") == (6, {"u/1": "unsynced"})
+                assert await read_all(node) == {}
+            options = ["--allow-unsynced"] * (not has_crashed)
+            assert await restore(node, "1h", "--timeout=1m", *options) == (6, {"u/1": "restored"})
+
+
+@pytest.mark.parametrize("allowed", [["u/a/"], ["u/a/", "u/b/"]])
+async def test_a_token_for_a_part_of_the_prefix_is_told_so(allowed, tmp_path, monkeypatch):
+    file = access(tmp_path / "access.toml", of_role(Role.WRITE, kv=allowed), of_role(Role.READ))
+    async with Node(config(history_prefixes="*", access_file=file)) as node:
+        keys = [f"u/{part}/{number}" for part in "ac" for number in range(120)]
+        await node.kv.put_many(dict.fromkeys(keys, "x"))
+        for key in keys:
+            await node.kv.delete(key)
+        monkeypatch.setenv("GOSSIP_TOKEN", TOKENS[Role.READ])
+        assert "would fail" in (await command(node, "restore", "--prefix=u/", "--since=1h", "--dry-run")).stderr
+        monkeypatch.setenv("GOSSIP_TOKEN", TOKENS[Role.WRITE])
+        planned = await command(node, "restore", "--prefix=u/a/", "--since=1h", "--dry-run")
+        assert (planned.exit_code, planned.stderr) == (0, "")
+        done = await command(node, "restore", "--prefix=u/", "--since=1h")
+        assert (done.exit_code, "only a part of 'u/': 'u/a/'" in done.stderr) == (6, True)
+
+
+async def test_one_key_does_not_get_an_older_value_in_place_of_a_lost_one():
+    async with Node(config(history_prefixes="*", history_max_bytes=1 << 20)) as node:
+        for value in "older", bytes(600_000), "wrong":
+            await node.kv.put("k", value)
+        failed = await command(node, "restore", "k")
+        assert (failed.exit_code, await read_all(node)) == (6, {"k": "wrong"})
+        await command(node, "restore", "k", re.findall(r"version, (\w+)", failed.stderr)[0])
+        assert await read_all(node) == {"k": "older"}
+
+
+def version(second, value, state="current", replaced_by=None, ended=None):
+    """A write of node a, whose times count from MOMENT, and whose time is also its ID."""
+    dot, successor = (None if at is None else Dot(Origin("a", 1), 1000 + at) for at in (second, replaced_by))
+    clock = (MOMENT + second) * 10**6
+    return Version(
+        "k", value, value is None, dot, clock, None, VersionState(state), successor, ended and MOMENT + ended
+    )
+
+
+def source(name, *gaps):
+    return HistorySource(name, "", False, 1, tuple(HistoryGap(MOMENT + at, MOMENT + at + 1, "") for at in gaps))
+
+
+@pytest.mark.parametrize(
+    ("versions", "expected"),
+    [
+        ([version(-90, "x", "deleted", None, 5)], [("undated", False)]),
+        ([version(-90, "x", "deleted", -50, 5)], []),
+        ([version(9, "y"), version(-90, "x", "deleted", None, 5)], [("created", False)]),
+        ([version(5, None), version(-90, "x", "deleted", 5, 70)], [("restored", False)]),
+        ([version(20, None), version(-90, "x", "deleted", 20, 20)], [("restored", False)]),
+        ([version(20, None), version(-90, "x", "deleted", 20, 70)], [("restored", True)]),
+        ([version(20, None)], [("lost", True)]),
+    ],
+)
+def test_a_node_that_was_away_neither_revives_an_old_delete_nor_fills_a_gap(versions, expected):
+    steps = undo.plan_steps(History(tuple(versions), (source("a", 20), source("b"))), since=MOMENT, overwrite=True)
+    assert [(step.outcome, step.is_doubtful) for step in steps] == expected
+
+
+def test_journals_cover_each_others_gaps_unless_those_may_be_of_one_write():
+    assert find_uncovered([source("a", 100), source("b", 900)], MOMENT) is None
+    assert find_uncovered([source("a", -9)], MOMENT) is None
+    assert find_uncovered([source("a", 100), source("b", 103)], MOMENT) is not None
