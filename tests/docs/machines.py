@@ -39,11 +39,11 @@ def read_sessions(page: str, heading: str) -> list[str]:
 
 
 class Site:
-    """The machines of one test. They use the same two free ports, each on its own loopback address."""
+    """The machines of one test. They use the same free ports, each on its own loopback address."""
 
     def __init__(self, folder: Path) -> None:
         self.folder = folder
-        self.peer_port, self.client_port = (address.partition(":")[2] for address in free_ports(2))
+        self.peer_port, self.client_port, self.http_port = (address.partition(":")[2] for address in free_ports(3))
         self.machines: list[Machine] = []
 
     def add_machine(self) -> Machine:
@@ -76,6 +76,7 @@ class Machine:
         """Replace the paths, addresses and ports of a page with those of the test."""
         text = re.sub(r"(?<![\w/])/(?=etc/|var/)", f"{self._folder}/", text)
         text = re.sub(r"\b10\.0\.0\.", "127.0.9.", re.sub(r"\b0\.0\.0\.0\b", self.address, text))
+        text = text.replace(":7948", f":{self._site.http_port}")
         return text.replace(":7946", f":{self._site.peer_port}").replace(":7947", f":{self._site.client_port}")
 
     def path(self, name: str) -> Path:

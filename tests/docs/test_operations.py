@@ -14,7 +14,7 @@ import pytest
 
 from gossip_grpc import Node
 from gossip_grpc.client import Item
-from tests.docs.machines import CONFIG, STATE, Machine, Site, read_section, read_sessions
+from tests.docs.machines import CONFIG, DROP_IN, STATE, Machine, Site, read_section, read_sessions
 from tests.support.nodes import config, until
 from tests.support.ports import closed_port
 from tests.support.processes import DEADLINE
@@ -141,6 +141,43 @@ async def test_a_cluster_is_deployed_changed_rolled_back_and_restored_as_the_gui
     six.name = five.name
     await follow(six, "storage.md", "Restoring a cluster")
     assert await six.run("gossip-grpc kv get farewell") == "goodbye\n"
+
+
+@pytest.mark.long
+async def test_a_cluster_is_stopped_gets_tls_and_is_monitored_as_the_guides_say(site: Site) -> None:
+    one, two = machines = [await prepare(site) for _ in range(2)]
+    secured = [machine.path(CONFIG).read_text() for machine in machines]
+    for machine, text in zip(machines, secured, strict=True):
+        machine.path(DROP_IN).unlink()
+        machine.path(CONFIG).write_text(f"{text}insecure = true\n")
+        await machine.run("export GOSSIP_CLUSTER_KEY_FILE= no_proxy=*")
+        await follow(machine, "operations.md", "Stopping and starting the cluster", block=1)
+    await one.run("gossip-grpc kv put flags/a on --timeout 1m")
+    await two.run("gossip-grpc kv put flags/b on --timeout 1m")
+    for machine, text in zip(machines, secured, strict=True):
+        await follow(machine, "operations.md", "Stopping and starting the cluster")
+        machine.write_shown_file(read_section("operations.md", "2. Install the cluster key"))
+        machine.path(CONFIG).write_text(f'{text}client_tls = "off"\ninsecure = true\n')
+    for machine in machines:
+        await follow(machine, "security.md", "Turning on TLS in a running cluster")
+    await wait_for_output(two, "gossip-grpc kv list --timeout 1m", "flags/a")
+    assert "client port: off, peer port: mutual" in await two.run("gossip-grpc status")
+
+    one.path(CONFIG).write_text(secured[0])
+    await one.run(f"export GOSSIP_CLUSTER_KEY_FILE={KEY}")
+    await follow(one, "monitoring.md", "Prometheus and Grafana")
+    await wait_for_members(one, {1: "alive", 2: "alive"})
+    await wait_for_output(one, "gossip-grpc kv list", "flags/b")
+    by_prefix, by_value = read_sessions("sizing.md", "Finding the keys that use the memory")[0].splitlines(
+        keepends=True
+    )
+    assert (await one.follow(by_prefix), await one.follow(by_value)) == ("780 flags\n", "2 flags/b\n2 flags/a\n")
+
+    await two.power_off()
+    await one.run("umask 077 && gossip-grpc key new > staging.key")
+    async with Node(config(client_listen=two.localize("10.0.0.2:7947"), cluster_key_file="staging.key")) as staging:
+        await follow(one, "storage.md", "Copying a prefix to another cluster")
+        assert [entry.key async for entry in staging.kv.list()] == ["flags/a", "flags/b"]
 
 
 def test_the_deployment_changes_the_file_that_the_unit_reads() -> None:

@@ -7,8 +7,10 @@ import http.client
 import json
 import re
 import shlex
+import shutil
 import subprocess
 import tempfile
+import time
 from collections.abc import Iterator
 from pathlib import Path
 
@@ -142,8 +144,51 @@ def back_up() -> None:
     create, wait, delete = list_commands("Backups")
     shell(create)
     shell(wait)
-    assert re.search(r"bytes written to /backups/\w+day\.db", kubectl("logs", "job/backup-now"))
+    assert re.search(r"bytes written to /backups/manual-[-\d]+\.db", kubectl("logs", "job/backup-now"))
     shell(delete)
+
+
+def copy_backup_out() -> None:
+    """Take a scheduled backup, make a mistake, take a backup on demand, and undo the mistake from the first."""
+    ask(FIRST, "kv", "put", "flags/late", "only in the scheduled backup")
+    schedule = "patch", "cronjob", "gossip-grpc-backup", "--field-manager=helm", "--patch"
+    kubectl(*schedule, json.dumps({"spec": {"schedule": "* * * * *"}}))
+    wait_until(lambda: bool(of("gossip-grpc-backup", ".status.lastScheduleTime", "cronjob")))
+    kubectl(*schedule, json.dumps({"spec": {"schedule": "17 3 * * *"}}))
+    kubectl("wait", "--for=condition=Complete", "job", "--all", f"--timeout={WAIT_TIMEOUT}")
+    ask(FIRST, "kv", "delete", "--prefix", "flags/", "--yes")
+    back_up()
+    for command in (*list_commands("Copying a backup out"), *list_commands("Loading keys from a backup")):
+        shell(command.replace("/Monday", time.strftime("/%A", time.gmtime())))
+    wait_until(lambda: "flags/late" in ask(FIRST, "kv", "list", "flags/"))
+    wait_for_banner("sale")
+
+
+def accepts_token(token: str) -> bool:
+    with forward_ports(list_commands("Inspecting the cluster")[1]):
+        return request("127.0.0.1:7948", "/gossip.v1.KeyValueService/List", token)[0] == 200
+
+
+def rebuild() -> None:
+    run("helm", "uninstall", "gossip-grpc", "--wait")
+    kubectl("delete", "jobs,pvc,secrets", "--all")
+    for command in list_commands("Rebuilding a lost cluster"):
+        shell(command)
+    wait_for_rollout()
+    assert {key: ask(LAST, "kv", "get", key) for key in FLAGS} == FLAGS
+    ask(LAST, "kv", "create", "flags/rebuilt", "yes", "--timeout=2m")
+    ask(LAST, "kv", "put", "flags/banner", "rebuilt")
+    wait_for_banner("rebuilt")  # with the application's old token and CA
+
+
+def rotate_token() -> None:
+    old = Path("shop.token").read_text()
+    shell(*list_commands("Connecting an application"))
+    assert accepts_token(old)
+    listed, _ = map(shell, list_commands("Rotating a token"))
+    assert listed.count(" shop ") == 2
+    wait_until(lambda: not accepts_token(old))
+    assert accepts_token(shell("kubectl get secret shop-gossip --output 'jsonpath={.data.token}' | base64 --decode"))
 
 
 def leave(command: str, pod: str) -> None:
@@ -181,8 +226,11 @@ STEPS = {
     "inspect with grpcurl, and through the web UI's port": inspect,
     "delete a prefix by mistake, and restore it": delete_and_restore,
     "take a backup": back_up,
+    "copy a backup out, and load a prefix from it": copy_backup_out,
     "retire a pod": retire,
     "give a pod a new volume": replace_volume,
+    "lose everything, and rebuild the cluster": rebuild,
+    "rotate a token": rotate_token,
 }
 
 
@@ -190,7 +238,9 @@ def check_production() -> None:
     kubectl("create", "namespace", "production")
     kubectl("config", "set-context", "--current", "--namespace=production")
     with tempfile.TemporaryDirectory() as folder, contextlib.chdir(folder):
-        Path("deploy").symlink_to(ROOT / "deploy")
+        shutil.copytree(ROOT / "deploy", "deploy")
+        for manifest in Path("deploy/kubernetes/backups").iterdir():
+            manifest.write_text(shown(manifest.name))
         for text, follow in STEPS.items():
             with step(text):
                 follow()

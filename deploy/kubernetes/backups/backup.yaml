@@ -14,7 +14,7 @@ spec:
     spec:
       template:
         spec:
-          restartPolicy: OnFailure
+          restartPolicy: Never
           securityContext: {runAsNonRoot: true, runAsUser: 65532, fsGroup: 65532, seccompProfile: {type: RuntimeDefault}}
           initContainers:
             - name: backup
@@ -25,7 +25,16 @@ spec:
           containers:
             - name: keep
               image: busybox
-              command: [sh, -c, 'mv /backups/new.db "/backups/$(date +%A).db"']
+              # A Job that you start yourself must not replace last night's file, so it writes manual.db.
+              command:
+                - sh
+                - -c
+                - |
+                  file=/backups/$(date +%A).db
+                  case $JOB_NAME in *-29??????|*-[3-9]???????) ;; *) [ ! -e "$file" ] || file=/backups/manual.db ;; esac
+                  mv /backups/new.db "$file"
+              # The name of a scheduled Job ends with its time, in minutes since 1970.
+              env: [{name: JOB_NAME, valueFrom: {fieldRef: {fieldPath: "metadata.labels['batch.kubernetes.io/job-name']"}}}]
               securityContext: *restricted
               volumeMounts: [{name: backups, mountPath: /backups}]
           volumes:

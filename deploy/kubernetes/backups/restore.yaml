@@ -3,7 +3,7 @@
 #
 #   kubectl apply -f restore.yaml
 #   kubectl wait job/gossip-restore --for=condition=complete --timeout=10m
-#   helm install staging deploy/helm/gossip-grpc --wait --timeout 10m --set replicas=1 --values values.yaml
+#   helm install staging deploy/helm/gossip-grpc --wait --timeout 10m --set replicas=1 --values deploy/helm/gossip-grpc/values-production.yaml --values values.yaml
 #   helm upgrade staging deploy/helm/gossip-grpc --wait --timeout 10m --reset-then-reuse-values --set replicas=3
 apiVersion: v1
 kind: PersistentVolumeClaim
