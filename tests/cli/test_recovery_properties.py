@@ -91,7 +91,7 @@ async def test_an_undo_is_exact_or_says_what_is_missing(random, fault, tmp_path)
 async def test_a_delete_without_a_warning_can_be_undone(random, value_bytes):
     async with Node(config(history_prefixes="*", history_max_bytes=HISTORY_BYTES)) as node:
         value, prefix = bytes(int(value_bytes * random.uniform(0.8, 1.2))), "u/" + "k" * random.randrange(60)
-        keys = [f"{prefix}{random.random()}" for _ in range(HISTORY_BYTES // (len(value) + 300))]
+        keys = [f"{prefix}{random.random()}" for _ in range(HISTORY_BYTES // (len(value) + 3 * len(prefix) + 300))]
         step = max(len(keys) // 20, 1)
         await node.kv.put_many(dict.fromkeys(keys, value))
         while "could not undo" in (await command(node, "delete", "--prefix=u/")).stderr:  # it awaits a confirmation

@@ -365,7 +365,7 @@ def test_only_the_expected_alerts_fire_and_in_time(name: str, every: int, tmp_pa
     assert found.returncode == 0, (found.stdout + found.stderr)[:5_000]
 
 
-@pytest.mark.long(tier="alert-rules")
+@pytest.mark.long
 @pytest.mark.parametrize(("samples", "hour"), [("0x400", 26), ("0x24 7200x3 0x400", 28)], ids=["never", "restarted"])
 def test_a_backup_is_missed_after_26_hours(tmp_path: Path, samples: str, hour: int) -> None:
     fires = 'count(ALERTS{alertstate="firing", alertname="GossipBackupMissing"})'
