@@ -14,6 +14,7 @@ from bench import (
     disk_writes,
     failures,
     fleet,
+    full_load,
     items,
     joins,
     latency,
@@ -41,6 +42,7 @@ BENCHMARKS: dict[str, Benchmark] = {
     for benchmark in (
         # Calls and writes
         stock_calls.BENCHMARK,
+        full_load.BENCHMARK,
         latency.BENCHMARK,
         updates.BENCHMARK,
         stores.BENCHMARK,
@@ -86,6 +88,8 @@ def main() -> int:
         parser.error("--runs must be at least 1")
     if options.publish and options.runs < MIN_PUBLISHED_RUNS:
         parser.error(f"--publish needs at least {MIN_PUBLISHED_RUNS} runs")
+    if options.publish and not machine.is_python_optimized():
+        parser.error("--publish needs an optimized Python, as in the image; create .venv with PYTHON=/usr/bin/python3")
     if options.list:
         for benchmark in BENCHMARKS.values():
             print(f"{benchmark.name:<13} {benchmark.summary}")

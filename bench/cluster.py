@@ -42,6 +42,7 @@ class NodeProcess:
         self.node_id = node_id
         self.peer_address = ""
         self.client_address = ""
+        self.suspicions = 0  # how often it has logged that a member is suspect or dead
         self.client: AsyncClient
         given: dict[str, object] = {
             "node_id": node_id,
@@ -130,6 +131,7 @@ class NodeProcess:
 
     async def _read(self) -> None:
         async for line in self._errors():
+            self.suspicions += b"member is suspect" in line or b"member is dead" in line
             self._log.append(line.decode())
 
 

@@ -8,7 +8,7 @@ import sys
 import tempfile
 from pathlib import Path
 
-from bench.peers import programs
+from bench.peers import programs, servers
 from bench.results import Benchmark, Measurement, repeated
 
 SYSTEMS = ("gossip-grpc", "etcd")
@@ -25,10 +25,13 @@ _NOT_STARTED = 3
 
 
 def _run_fleet(system: str, *flags: str) -> dict[str, float]:
+    """The name of an engine stands for gossip-grpc with that engine."""
+    system, engine = ("gossip-grpc", system) if system in servers.ENGINES else (system, "grpcio")
     server = programs.server("etcd") if system == "etcd" else Path(sys.executable).with_name("gossip-grpc")
     command = [programs.fleet(), f"-system={system}", f"-command={server}", *flags]
     with tempfile.TemporaryDirectory() as folder:
         environment = os.environ | {"PYTHONPATH": str(Path(__file__).parents[1])}  # for fleet_pods.py
+        environment["GOSSIP_CLIENT_ENGINE"] = engine
         done = subprocess.run(
             command, cwd=folder, env=environment, stdout=subprocess.PIPE, text=True, timeout=900, check=False
         )
@@ -40,7 +43,17 @@ def _run_fleet(system: str, *flags: str) -> dict[str, float]:
 
 def _compare_systems() -> list[Measurement]:
     return [
-        Measurement(name, "", [value], who=system) for system in SYSTEMS for name, value in _run_fleet(system).items()
+        Measurement(name, "", [value], who=system)
+        for system in (*SYSTEMS, "nghttp2")
+        for name, value in _run_fleet(system).items()
+    ]
+
+
+def _compare_engines() -> list[Measurement]:
+    return [
+        Measurement(name, "", [value], who=engine)
+        for engine in servers.ENGINES
+        for name, value in _run_fleet(engine, "-tls").items()
     ]
 
 
@@ -68,6 +81,7 @@ def _compare_sizes() -> list[Measurement]:
 
 BENCHMARKS = (
     Benchmark("fleet", "1,000 clients of three servers, compared with etcd", repeated(_compare_systems)),
+    Benchmark("fleet-tls", "the same with mutual TLS, on each engine", repeated(_compare_engines)),
     Benchmark("fleet-sizes", "the same with 100 and 2,000 clients", repeated(_compare_sizes)),
     Benchmark("fleet-service", "Python and Go clients with TLS behind one address", repeated(_compare_languages)),
 )

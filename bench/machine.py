@@ -6,6 +6,8 @@ import os
 import platform
 import re
 import subprocess
+import sys
+import sysconfig
 from importlib.metadata import PackageNotFoundError, version
 from pathlib import Path
 from typing import Any
@@ -13,7 +15,7 @@ from typing import Any
 from bench.peers import programs
 from gossip_grpc import __version__
 
-_PACKAGES = ("grpcio", "protobuf", "uvloop", "xxhash", "redis")
+_PACKAGES = ("grpcio", "ngh2", "protobuf", "uvloop", "xxhash", "redis")
 _SERVERS = ("etcd", "redis-server")
 
 
@@ -24,10 +26,19 @@ def facts() -> dict[str, Any]:
         "load": round(os.getloadavg()[0], 1),
         "system": f"{platform.system()} {platform.machine()}",
         "python": platform.python_version(),
+        "python build": sys.version,
+        "optimized python": is_python_optimized(),
         "gossip-grpc": __version__,  # the metadata of an editable installation can be older than the code
         **{package: _version(package) for package in _PACKAGES},
         **{server: _read_server_version(server) for server in _SERVERS},
     }
+
+
+def is_python_optimized() -> bool:
+    """Whether Python was built with profile-guided optimization. Debian does that without the configure option."""
+    options = f"{sysconfig.get_config_var('CONFIG_ARGS')} {sysconfig.get_config_var('PY_CORE_CFLAGS')}"
+    is_from_debian = sys.base_prefix == "/usr" and Path("/etc/debian_version").exists()
+    return is_from_debian or "--enable-optimizations" in options or "-fprofile-use" in options
 
 
 def _read_cpu_model() -> str:

@@ -22,12 +22,16 @@ from bench import processes
 from bench.children import find_free_port, run_process, run_worker
 from bench.cluster import Cluster
 from bench.peers import programs, servers
-from bench.results import Benchmark, Measurement, divide_by_median
+from bench.results import Benchmark, Measurement, at_least, divide_by_median
 from gossip_grpc.embedding.node import run_loop
 from gossip_grpc.gen.gossip.v1 import common_pb2, counter_pb2, kv_pb2
 
-DEFAULT, CHART, ETCD, FLOOR = "1 acceptor", "16 acceptors", "etcd", "floor"
-ACCEPTORS = {DEFAULT: 1, CHART: 16}
+NGHTTP2, ETCD, FLOOR = "nghttp2", "etcd", "floor"
+SETTINGS: dict[str, dict[str, object]] = {
+    "grpcio": {},
+    "16 acceptors": {"client_acceptors": 16},
+    NGHTTP2: {"client_engine": NGHTTP2},
+}
 
 KEYS = 50
 SLICE_SECONDS = 0.6
@@ -47,6 +51,7 @@ class Case(NamedTuple):
     keys: int = KEYS
     pause: float = 0.0
     is_secure: bool = False
+    seconds: float = SLICE_SECONDS
 
 
 PUTS = Case("puts, 32 callers", "put")
@@ -63,9 +68,13 @@ RATE_CASES = (
     ONE_COUNTER,
     Case("increments with TLS and tokens, 32 callers", "add", is_secure=True),
     GETS,
+    Case("gets with TLS and tokens, 32 callers", "get", is_secure=True),
 )
 LONE_CASES = (Case("a lone put", "put", 1, pause=LONE_PAUSE), Case("a lone get", "get", 1, pause=LONE_PAUSE))
 CPU_CASES = (PUTS, INCREMENTS, ONE_COUNTER, GETS, *LONE_CASES)
+
+MIN_RATIOS_TO_ETCD = {PUTS: 1.0, GETS: 1.25, INCREMENTS: 0.75}
+"""The targets for the nghttp2 engine."""
 
 
 class System(NamedTuple):
@@ -95,6 +104,8 @@ def _encode_etcd_request(operation: str, key: str) -> tuple[str, bytes]:
 def _encode_request(operation: str, key: str) -> tuple[str, bytes]:
     if operation == "get":
         return "/gossip.v1.KeyValueService/Get", kv_pb2.KeyValueServiceGetRequest(key=key).SerializeToString()
+    if operation == "list":
+        return "/gossip.v1.KeyValueService/List", kv_pb2.KeyValueServiceListRequest(page_size=1000).SerializeToString()
     if operation == "add":
         return "/gossip.v1.CounterService/Add", counter_pb2.CounterServiceAddRequest(
             key=key, amount=1
@@ -116,13 +127,13 @@ def _describe_job(system: System, case: Case) -> str:
         "Requests": [base64.b64encode(request).decode() for _, request in calls],
         "RequestIDField": counter_pb2.CounterServiceAddRequest.REQUEST_ID_FIELD_NUMBER * has_request_id,
         "Callers": case.callers,
-        "Seconds": SLICE_SECONDS,
+        "Seconds": case.seconds,
         "Pause": case.pause,
     }
     return json.dumps(job)
 
 
-async def _run_slice(caller: subprocess.Popen[str], system: System, case: Case) -> Sample:
+async def run_slice(caller: subprocess.Popen[str], system: System, case: Case) -> Sample:
     if caller.stdout is None:
         raise RuntimeError("the caller has no pipes")
     pids = system.server.pids[: 1 if case.operation == "get" else None]
@@ -152,18 +163,14 @@ def _create_credentials(directory: Path) -> tuple[dict[str, object], str, str]:
 async def _start_systems() -> AsyncIterator[list[System]]:
     async with contextlib.AsyncExitStack() as stack:
         directory = Path(stack.enter_context(tempfile.TemporaryDirectory(prefix="gossip-bench-")))
-        etcd = System(ETCD, await stack.enter_async_context(servers.etcd()))
+        etcd = System(ETCD, await stack.enter_async_context(servers.etcd_leader()))
         address, program = f"127.0.0.1:{find_free_port()}", (sys.executable, "-m", "bench.empty_server")
         roles = (address, str(directory / "floor")), (address,), (address,)
         pids = [stack.enter_context(run_process(*program, *arguments)) for arguments in roles]
         systems: list[System] = []
         for security, ca, token in (({}, "", ""), _create_credentials(directory)):
-            for name, count in ACCEPTORS.items():
-                settings = {
-                    "data_dir": directory / f"{len(systems)}-{{node_id}}",
-                    "client_acceptors": count,
-                    **security,
-                }
+            for name, engine in SETTINGS.items():
+                settings = {"data_dir": directory / f"{len(systems)}-{{node_id}}", **engine, **security}
                 nodes = (await stack.enter_async_context(Cluster(servers.NODES, settings))).nodes
                 systems.append(
                     System(name, servers.Server(nodes[0].client_address, [node.pid for node in nodes]), ca, token)
@@ -178,11 +185,11 @@ async def _collect_samples(runs: int) -> dict[Case, dict[str, list[Sample]]]:
         async with _start_systems() as systems:
             caller = stack.enter_context(run_worker([program]))
             for system in systems * 2:  # connects, creates the keys, and forms the broadcast trees
-                await _run_slice(caller, system, PUTS)
+                await run_slice(caller, system, PUTS)
             for case in (*RATE_CASES, *LONE_CASES) * runs:
                 for system in systems:
                     if case.is_secure == bool(system.ca):
-                        samples[case][system.name].append(await _run_slice(caller, system, case))
+                        samples[case][system.name].append(await run_slice(caller, system, case))
     return samples
 
 
@@ -197,9 +204,11 @@ def run(runs: int) -> list[Measurement]:
         for case in RATE_CASES
         for name, slices in samples[case].items()
     ]
-    for name, slices in samples[PUTS].items():
-        ratios = divide_by_median((own.rate for own in slices), (etcd.rate for etcd in samples[PUTS][ETCD]))
-        lines.append(Measurement(f"{PUTS.name}: rate", "x etcd", ratios, who=name))
+    for case, least in MIN_RATIOS_TO_ETCD.items():
+        for name, slices in samples[case].items():
+            ratios = divide_by_median((own.rate for own in slices), (etcd.rate for etcd in samples[case][ETCD]))
+            target = at_least(least) if name == NGHTTP2 else None
+            lines.append(Measurement(f"{case.name}: rate", "x etcd", ratios, target, who=name))
     for case in CPU_CASES:
         for name, slices in samples[case].items():
             ratios = divide_by_median((own.cpu for own in slices), (floor.cpu for floor in samples[case][FLOOR]))

@@ -8,15 +8,19 @@ import signal
 import subprocess
 import tempfile
 import time
-from collections.abc import AsyncIterator, Iterator, Sequence
+from collections import deque
+from collections.abc import AsyncIterator, Callable, Iterator, Sequence
+from functools import partial
+from http.client import HTTPConnection
 from typing import NamedTuple
 
 from bench import processes
 from bench.children import find_free_port, run_process
-from bench.cluster import Cluster
+from bench.cluster import START_TIMEOUT, Cluster
 from bench.peers import programs
 from gossip_grpc.client import AsyncClient
 
+ENGINES = ("grpcio", "nghttp2")
 NODES = 3
 CALLERS = 32
 SECONDS = 2.0
@@ -31,6 +35,7 @@ class Server(NamedTuple):
 
     address: str
     pids: list[int]
+    all_addresses: Sequence[str] = ()
 
     def cpu_seconds(self) -> float:
         return sum(map(processes.cpu_seconds, self.pids))
@@ -43,10 +48,10 @@ def _running(*commands: Sequence[str]) -> Iterator[list[int]]:
 
 
 @contextlib.asynccontextmanager
-async def gossip_grpc() -> AsyncIterator[Server]:
+async def gossip_grpc(engine: str = "grpcio") -> AsyncIterator[Server]:
     """A cluster whose nodes have disks, like those of etcd."""
     with tempfile.TemporaryDirectory(prefix="gossip-bench-") as directory:
-        async with Cluster(NODES, {"data_dir": f"{directory}/{{node_id}}"}) as cluster:
+        async with Cluster(NODES, {"data_dir": f"{directory}/{{node_id}}", "client_engine": engine}) as cluster:
             yield Server(cluster.nodes[0].client_address, [node.pid for node in cluster.nodes])
 
 
@@ -78,10 +83,35 @@ async def etcd() -> AsyncIterator[Server]:
             for number, (client, peer) in enumerate(zip(clients, peers, strict=True))
         ]
         with _running(*commands) as pids:
-            yield Server(clients[0].removeprefix("http://"), pids)
+            addresses = [client.removeprefix("http://") for client in clients]
+            yield Server(addresses[0], pids, addresses)
 
 
-SERVERS = {"gossip-grpc": gossip_grpc, "etcd": etcd, "redis": redis}
+def _is_etcd_leader(address: str) -> bool:
+    with contextlib.suppress(OSError), contextlib.closing(HTTPConnection(address, timeout=5)) as connection:
+        connection.request("GET", "/metrics")
+        return b"\netcd_server_is_leader 1\n" in connection.getresponse().read()
+    return False
+
+
+@contextlib.asynccontextmanager
+async def etcd_leader() -> AsyncIterator[Server]:
+    """An etcd cluster that is called at its leader, which is its best case. The leader's process comes first."""
+    async with etcd() as server:
+        members = deque(zip(server.all_addresses, server.pids, strict=True))
+        async with asyncio.timeout(START_TIMEOUT):
+            while not await asyncio.to_thread(_is_etcd_leader, members[0][0]):
+                members.rotate()
+                await asyncio.sleep(0.1)
+        yield Server(members[0][0], [pid for _, pid in members])
+
+
+SERVERS: dict[str, Callable[[], contextlib.AbstractAsyncContextManager[Server]]] = {
+    "gossip-grpc": gossip_grpc,
+    "nghttp2": partial(gossip_grpc, "nghttp2"),
+    "etcd": etcd_leader,
+    "redis": redis,
+}
 
 
 async def measure(program: str, name: str, server: Server, callers: int = CALLERS) -> tuple[float, float]:
