@@ -36,6 +36,7 @@ EPOCH = $(or $(SOURCE_DATE_EPOCH),$(shell git log -1 --format=%ct 2>/dev/null),1
 IMAGE = --file deploy/Containerfile $(if $(findstring docker,$(ENGINE)),,--format docker --timestamp $(EPOCH))
 
 GRPCURL_VERSION := v1.9.3
+H2SPEC_VERSION := v2.2.1
 BUF_VERSION := v1.66.0
 HELM_VERSION := v4.2.0
 KUSTOMIZE_VERSION := v5.8.1
@@ -57,7 +58,7 @@ MKDOCS := NO_MKDOCS_2_WARNING=1 $(BIN)/mkdocs
 .PHONY: help \
   setup test test-virtual test-all coverage format lint lint-style lint-types lint-clients mypy-linux mypy-win32 mypy-darwin demo use-case site site-serve clean \
   proto surface docs manifests theory transcript pictures \
-  test-seeds test-pythons clients test-rust package test-chart test-images test-fleet compare test-kubernetes test-releases test-windows test-macos \
+  test-seeds test-pythons clients test-nghttp2 test-interop soak-nghttp2 test-rust package test-chart test-images test-fleet compare test-kubernetes test-releases test-windows test-macos \
   field soak same-traces fuzz attack test-outages test-alerts test-connect bench \
   release-check freeze build image deb
 
@@ -170,6 +171,18 @@ test-pythons: .tools/package.stamp ## Test virtual time and its workload on ever
 
 clients: $(VENV)/test.stamp ## Test the client libraries of all languages against a cluster whose nodes fail (needs root)
 	@$(BIN)/pytest tests/stock_clients/programs.py tests/stock_clients/scenarios.py $(ARGS)
+
+test-nghttp2: $(VENV)/dev.stamp $(TEST_TOOLS) ## Run the tests of the server, the clients, the proxies and grpcurl on the nghttp2 engine
+	@$(WITH_TOOLS) $(PYTEST) --numprocesses 4 --client-engine nghttp2 -m 'not soak' --ignore tests/server/http2 \
+	  tests/{client,discovery,go,queries,security,server,watch} tests/runtime/test_tracing.py tests/docs/test_grpcurl.py \
+	  tests/web/test_tls.py $(ARGS)
+
+test-interop: $(VENV)/test.stamp .tools/h2spec-$(H2SPEC_VERSION).stamp ## Run gRPC's interop cases in four languages on both engines, and h2spec
+	@$(WITH_TOOLS) $(BIN)/pytest tests/server/http2/interop/cases.py tests/server/http2/h2spec.py $(ARGS)
+
+soak-nghttp2: $(VENV)/test.stamp ## Send random frames to the nghttp2 engine, and watch its memory for 30 minutes
+	$(PYTEST) tests/server/http2/test_random_frames.py --seeds 0..9999
+	@GRPC_VERBOSITY=NONE $(BIN)/python -m tests.server.http2.soak $(ARGS)
 
 test-rust: $(VENV)/test.stamp ## Run the example service in Rust against a cluster whose nodes fail (needs root and cargo)
 	@$(BIN)/pytest tests/stock_clients/rust_example.py $(ARGS)
@@ -305,6 +318,10 @@ $(VENV)/dev.stamp: $(VENV)/python.stamp pyproject.toml
 
 .tools/buf-$(BUF_VERSION).stamp:
 	$(call go-install,buf=$(BUF_VERSION:v%=%),github.com/bufbuild/buf/cmd/buf@$(BUF_VERSION),the schema is not linted)
+
+.tools/h2spec-$(H2SPEC_VERSION).stamp:
+	GOBIN="$(TOOLS)" $(GO) install github.com/summerwind/h2spec/cmd/h2spec@$(H2SPEC_VERSION)+incompatible
+	@touch $@
 
 $(HELM):
 	$(call go-install,kubernetes-helm=$(HELM_VERSION:v%=%),helm.sh/helm/v4/cmd/helm@$(HELM_VERSION),the chart is not tested)

@@ -16,12 +16,18 @@ import pytest
 from gossip_grpc import AsyncClient, ConfigError, Node
 from gossip_grpc.gen.gossip.v1 import counter_pb2, counter_pb2_grpc
 from tests.security.test_security import Office, quick_looks  # noqa: F401  a fixture
+from tests.support.engines import use_engine
 from tests.support.nodes import allow_connections, config, until
 from tests.support.processes import DEADLINE
 
 pytestmark = pytest.mark.skipif(sys.platform != "linux", reason="other systems use one server")
 
 ACCEPTORS = 4
+
+
+@pytest.fixture(autouse=True)
+def only_grpcio_has_acceptors(monkeypatch: pytest.MonkeyPatch) -> None:
+    use_engine(monkeypatch, "grpcio")
 
 
 def port_of(node: Node) -> int:

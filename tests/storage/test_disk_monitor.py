@@ -314,7 +314,7 @@ async def test_pipelined_writes_wait_for_the_disk_without_a_task_each(tmp_path):
 
 async def test_cancelled_pipelined_writes_leave_no_task_behind_while_the_disk_hangs(tmp_path):
     def count_waiting_tasks():
-        return sum(task.get_coro().__name__ == "_finish_after_commit" for task in asyncio.all_tasks())
+        return sum(task.get_coro().__name__ == "_finish_calls" for task in asyncio.all_tasks())
 
     async with two_nodes(tmp_path) as (a, _, channel):
         stream = pipeline_pb2_grpc.PipelineServiceStub(channel).Call()
