@@ -53,7 +53,17 @@ def _versions_report() -> str:
         f"system {platform.platform()}",
         f"sqlite {sqlite3.sqlite_version}",
     ]
-    packages = ("grpcio", "protobuf", "structlog", "cryptography", "xxhash", "h11", "prometheus-client", "uvloop")
+    packages = (
+        "grpcio",
+        "protobuf",
+        "structlog",
+        "cryptography",
+        "xxhash",
+        "h11",
+        "prometheus-client",
+        "uvloop",
+        "ngh2",
+    )
     for name in packages:
         try:
             lines.append(f"{name} {metadata.version(name)}")
