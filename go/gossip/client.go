@@ -53,6 +53,8 @@ type Config struct {
 	Name string
 	// Interceptors wrap each attempt of a unary call, whether it is pipelined or not. The first is the outermost.
 	Interceptors []grpc.UnaryClientInterceptor
+	// DisablePipelining sends each call by itself, for a proxy that must see, balance or limit single calls.
+	DisablePipelining bool
 }
 
 // Client is a connection to a cluster. It is safe for concurrent use, so create one per process.
@@ -86,6 +88,9 @@ type Client struct {
 	introduction  string // the client's name and library, for the nodes' list of clients
 	throttle      throttle
 	ownWrites     ownWrites
+	updates       updateQueues
+	streamCount   atomic.Int64
+	holders       sync.Map    // the open registrations, as keys
 	hasNodeState  atomic.Bool // whether the client has left state at its node, so that it makes no optional move
 	streams       sync.Map    // the open watches, responders and registrations, as keys
 	limiters      sync.Map    // the open limiters, as keys
@@ -94,7 +99,9 @@ type Client struct {
 }
 
 // Connect creates a client from the environment: GOSSIP_TLS_CA, GOSSIP_TLS_CERT, GOSSIP_TLS_KEY, GOSSIP_TLS_NAME,
-// GOSSIP_ZONE, GOSSIP_TOKEN or GOSSIP_TOKEN_FILE and, if no addresses are given, GOSSIP_ADDRESS (default 127.0.0.1:7947).
+// GOSSIP_ZONE, GOSSIP_PIPELINING, GOSSIP_TOKEN or GOSSIP_TOKEN_FILE and, if no addresses are given, GOSSIP_ADDRESS
+// (default 127.0.0.1:7947).
+//
 // As in Python, a variable may have quotes and spaces around its value, and an empty one counts as unset.
 // If a file changes, the client moves to a new connection within seconds, without interrupting its registrations.
 func Connect(addresses ...string) (*Client, error) {

@@ -3,6 +3,7 @@ package gossip
 import (
 	"cmp"
 	"errors"
+	"fmt"
 	"log/slog"
 	"os"
 	"regexp"
@@ -29,6 +30,13 @@ func readEnvironment(addresses []string) (Config, *credentialSource, error) {
 	if config.Token != "" && files.tokenFile != "" { // the other order would change the rights of existing programs
 		slog.Warn("gossip: using GOSSIP_TOKEN, although Python clients would use GOSSIP_TOKEN_FILE; set only one of them")
 		files.tokenFile = ""
+	}
+	switch value := readVariable("PIPELINING"); strings.ToLower(value) {
+	case "", "on", "true", "yes", "1":
+	case "off", "false", "no", "0":
+		config.DisablePipelining = true
+	default:
+		return config, nil, fmt.Errorf("gossip: GOSSIP_PIPELINING is %q; set it to on or off", value)
 	}
 	var err error
 	if files.caFile != "" || files.certFile != "" {

@@ -78,7 +78,7 @@ func (c *Client) openLink(address string) *link {
 		grpc.WithNoProxy(),
 		grpc.WithDefaultCallOptions(grpc.MaxCallRecvMsgSize(maxResponseBytes)),
 		grpc.WithChainUnaryInterceptor(c.config.Interceptors...),
-		grpc.WithChainUnaryInterceptor((&pipeline{ctx: c.ctx}).intercept),
+		grpc.WithChainUnaryInterceptor((&pipeline{ctx: c.ctx, isDisabled: c.config.DisablePipelining}).intercept),
 		grpc.WithStaticStreamWindowSize(streamWindowBytes),
 		grpc.WithStaticConnWindowSize(connectionWindowBytes),
 		grpc.WithKeepaliveParams(keepalive.ClientParameters{Time: 10 * time.Second, Timeout: 5 * time.Second}),

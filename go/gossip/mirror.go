@@ -21,22 +21,16 @@ type Mirror struct {
 	ended  chan struct{}
 
 	mu      sync.RWMutex
-	entries map[string]*gossipv1.Entry // nil until the mirror is loaded
+	replica replica
 	problem error
-
-	// The node's entries. They replace the mirror's once they are complete, and are the same map from then on.
-	incoming  map[string]*gossipv1.Entry
-	batch     []*gossipv1.KeyValueServiceWatchResponse
-	isCurrent bool
 }
 
 // Mirror starts to copy the keys with a prefix, and keeps the copy current until ctx ends or the client is closed.
 func (c *Client) Mirror(ctx context.Context, prefix string) *Mirror {
-	m := &Mirror{client: c, loaded: make(chan struct{}), ended: make(chan struct{}), problem: errNotCurrent, incoming: map[string]*gossipv1.Entry{}}
+	m := &Mirror{client: c, loaded: make(chan struct{}), ended: make(chan struct{}), problem: errNotCurrent}
 	go func() {
 		defer close(m.ended)
-		request := &gossipv1.KeyValueServiceWatchRequest{Prefix: prefix, AllowBatches: true, ReportSync: true}
-		err := c.followPrefix(ctx, request, m.apply, func() { m.interrupt(errNotCurrent) })
+		err := c.followPrefix(ctx, prefix, m.apply, func(cause error) { m.interrupt(fmt.Errorf("%w: %w", errNotCurrent, cause)) })
 		m.interrupt(cmp.Or(ctx.Err(), err))
 	}()
 	return m
@@ -61,21 +55,21 @@ func (m *Mirror) Wait(ctx context.Context) error {
 func (m *Mirror) Get(key string) *gossipv1.Entry {
 	m.mu.RLock()
 	defer m.mu.RUnlock()
-	return m.entries[key]
+	return m.replica.entries[key]
 }
 
 // Snapshot returns all entries by their full keys, as of one moment.
 func (m *Mirror) Snapshot() map[string]*gossipv1.Entry {
 	m.mu.RLock()
 	defer m.mu.RUnlock()
-	return maps.Clone(m.entries)
+	return maps.Clone(m.replica.entries)
 }
 
 // Problem returns why the entries may be stale, or nil while the mirror follows a node that is in sync.
 func (m *Mirror) Problem() error {
 	m.mu.RLock()
 	defer m.mu.RUnlock()
-	if cause := m.client.problem.Load(); errors.Is(m.problem, errNotCurrent) && cause != nil && m.entries == nil {
+	if cause := m.client.problem.Load(); errors.Is(m.problem, errNotCurrent) && cause != nil && m.replica.entries == nil {
 		return fmt.Errorf("%w: %w", m.problem, *cause)
 	}
 	state := *m.client.current.Load().state.Load()
@@ -86,45 +80,23 @@ func (m *Mirror) Problem() error {
 func (m *Mirror) interrupt(cause error) {
 	m.mu.Lock()
 	defer m.mu.Unlock()
-	m.problem, m.isCurrent = cause, false
+	m.problem, m.replica.sync = cause, nil
 }
 
 func (m *Mirror) apply(event *gossipv1.KeyValueServiceWatchResponse) bool {
 	m.mu.Lock()
 	defer m.mu.Unlock()
-	switch event.Kind {
-	case gossipv1.KeyValueEventKind_KEY_VALUE_EVENT_KIND_RESET:
-		m.incoming, m.batch = map[string]*gossipv1.Entry{}, nil
-	case gossipv1.KeyValueEventKind_KEY_VALUE_EVENT_KIND_CURRENT:
-		m.isCurrent = true
-		m.applySync(event.Sync)
-	case gossipv1.KeyValueEventKind_KEY_VALUE_EVENT_KIND_SYNC:
-		m.applySync(event.Sync)
+	wasLoaded := m.replica.entries != nil
+	if m.replica.apply(event); !wasLoaded && m.replica.entries != nil {
+		close(m.loaded)
+	}
+	switch state := m.replica.sync; {
+	case state == nil:
+		m.problem = errNotCurrent
+	case state.Status == gossipv1.SyncStatus_SYNC_STATUS_IN_SYNC:
+		m.problem = nil
 	default:
-		if m.batch = append(m.batch, event); event.BatchContinues {
-			break
-		}
-		for _, change := range m.batch {
-			if m.incoming[change.Key] = change.Entry; change.Entry == nil {
-				delete(m.incoming, change.Key)
-			}
-		}
-		m.batch = nil
+		m.problem = errors.New("gossip: the node " + state.Problem)
 	}
 	return true
-}
-
-func (m *Mirror) applySync(state *gossipv1.SyncState) {
-	if !m.isCurrent {
-		return
-	}
-	if state.GetHasSynced() { // otherwise the node may lack keys that exist
-		if m.entries == nil {
-			close(m.loaded)
-		}
-		m.entries = m.incoming
-	}
-	if m.problem = nil; state.GetStatus() != gossipv1.SyncStatus_SYNC_STATUS_IN_SYNC {
-		m.problem = errors.New("gossip: the node " + state.GetProblem())
-	}
 }

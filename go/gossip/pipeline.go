@@ -13,6 +13,7 @@ import (
 	statuspb "google.golang.org/genproto/googleapis/rpc/status"
 	"google.golang.org/grpc"
 	"google.golang.org/grpc/codes"
+	"google.golang.org/grpc/connectivity"
 	"google.golang.org/grpc/metadata"
 	"google.golang.org/grpc/peer"
 	"google.golang.org/grpc/status"
@@ -24,6 +25,7 @@ import (
 const (
 	maxPipelinedBytes  = 64 << 10  // a larger request would delay the other calls
 	maxStreamBytes     = 1_000_000 // nginx aborts a request of more than 1 MiB
+	maxLimitedBytes    = 60_000    // its client_max_body_size may be far lower, which shows only when calls have failed
 	callOverheadBytes  = 50        // beyond a call's request and method name, including its cancellation
 	maxCallsPerMessage = 100
 
@@ -40,14 +42,16 @@ var errNotSent = errors.New("the call was not sent")
 // pipeline sends the concurrent unary calls of one connection together, over a stream of PipelineService. It is the
 // innermost interceptor, so neither the failover nor the application's interceptors know how a call was sent.
 type pipeline struct {
-	ctx context.Context
+	ctx        context.Context
+	isDisabled bool
 
-	mu       sync.Mutex // also guards the streams
-	calls    int        // in flight, on a stream or not
-	stream   *callStream
-	isProven bool // whether the last stream has worked
-	backoff  time.Duration
-	reopenAt time.Time
+	mu        sync.Mutex // also guards the streams
+	calls     int        // in flight, on a stream or not
+	stream    *callStream
+	isProven  bool // whether the last stream has worked
+	isLimited bool // whether a proxy may limit the size of a stream
+	backoff   time.Duration
+	reopenAt  time.Time
 }
 
 // callStream is one stream. Nothing is sent before the node has responded, so an old node or a buffering proxy never
@@ -100,7 +104,7 @@ func canPipeline(ctx context.Context, method string, options []grpc.CallOption) 
 }
 
 func (p *pipeline) intercept(ctx context.Context, method string, request, response any, conn *grpc.ClientConn, invoke grpc.UnaryInvoker, options ...grpc.CallOption) error {
-	if canPipeline(ctx, method, options) {
+	if !p.isDisabled && canPipeline(ctx, method, options) {
 		defer func() { p.mu.Lock(); p.calls--; p.mu.Unlock() }()
 		if stream, call := p.enqueue(ctx, conn, method, request); call != nil {
 			if err := p.await(ctx, stream, call, response, options); !errors.Is(err, errNotSent) {
@@ -118,10 +122,14 @@ func (p *pipeline) enqueue(ctx context.Context, conn *grpc.ClientConn, method st
 	size := len(encoded) + len(method) + callOverheadBytes
 	p.mu.Lock()
 	defer p.mu.Unlock()
-	if p.calls++; message == nil || err != nil || size > maxPipelinedBytes {
+	limit := maxStreamBytes
+	if p.isLimited {
+		limit = maxLimitedBytes
+	}
+	if p.calls++; message == nil || err != nil || size > min(maxPipelinedBytes, limit/8) {
 		return nil, nil
 	}
-	if p.stream != nil && p.stream.bytes+size > maxStreamBytes {
+	if p.stream != nil && p.stream.bytes+size > limit {
 		p.retire(p.stream)
 	}
 	if p.stream == nil && p.calls > 1 && time.Now().After(p.reopenAt) {
@@ -194,6 +202,9 @@ func (p *pipeline) run(conn *grpc.ClientConn, s *callStream) {
 	defer p.mu.Unlock()
 	if p.retire(s); !errors.Is(err, io.EOF) || s.peer == nil {
 		p.backoff = min(max(2*p.backoff, minReopenBackoff), maxReopenBackoff)
+		if code := status.Code(err); len(s.sent) > 0 && (code == codes.Internal || code == codes.Unknown) {
+			p.backoff = maxReopenBackoff // a proxy has reset this stream, and would reset the next one
+		}
 		p.isProven, p.reopenAt = false, time.Now().Add(p.backoff)
 	} else {
 		p.backoff = 0
@@ -227,14 +238,29 @@ func (p *pipeline) receive(conn *grpc.ClientConn, s *callStream) error {
 		p.mu.Lock()
 		if s.peer == nil && timeout.Stop() {
 			s.peer, _ = peer.FromContext(stream.Context())
-			p.isProven = true
+			header, _ := stream.Header() // has arrived before the response
+			p.isProven, p.isLimited = true, slices.ContainsFunc(header["server"], isNginx)
 			go p.send(ctx, stream, s)
+			go p.retireAfterGoAway(ctx, conn, s)
 		}
 		if response.Closing {
 			p.retire(s)
 		}
 		s.deliver(response.Answers, time.Now())
 		p.mu.Unlock()
+	}
+}
+
+func isNginx(server string) bool {
+	return strings.HasPrefix(server, "nginx") || strings.HasPrefix(server, "openresty")
+}
+
+// retireAfterGoAway keeps new calls off a connection that is draining, because a proxy soon closes that connection.
+func (p *pipeline) retireAfterGoAway(ctx context.Context, conn *grpc.ClientConn, s *callStream) {
+	if conn.WaitForStateChange(ctx, connectivity.Ready) {
+		p.mu.Lock()
+		defer p.mu.Unlock()
+		p.retire(s)
 	}
 }
 

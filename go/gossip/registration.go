@@ -53,13 +53,21 @@ func (c *Client) Register(ctx context.Context, registration *Registration) error
 			c.config.Logger.Warn("gossip: no node has accepted the " + name + " yet; retrying in the background")
 		}
 	}).Stop()
+	holder := &holder{request: request}
+	holder.draining, holder.startDrain = context.WithCancel(context.Background())
+	holder.drained, holder.finishDrain = context.WithCancel(ctx)
+	c.holders.Store(holder, nil)
 	go func() {
 		defer cancel()
-		holder := &holder{request: request}
+		defer c.holders.Delete(holder)
 		for {
+			request := holder.buildRequest()
 			err := c.keepStreaming(ctx, name, request, func(ctx context.Context, l *link, onResponse func()) error {
-				return holder.hold(ctx, l, func() { onResponse(); setResult(nil) })
+				return holder.hold(ctx, l, request, func() { onResponse(); setResult(nil) })
 			})
+			if errors.Is(err, errRequestChanged) {
+				continue
+			}
 			if err == nil {
 				err = errors.New("another client has deregistered the instance")
 				c.config.Logger.Warn("gossip: the "+name+" has ended", "error", err)
@@ -77,16 +85,53 @@ func (c *Client) Register(ctx context.Context, registration *Registration) error
 	return <-result
 }
 
+// Drain hides an instance that this client has registered from lookups, and then waits for clients to notice, for which 5
+// seconds are usual. Call it before a graceful shutdown, while the context of Register is still open. Service, Address and
+// Port identify the instance. In an outage, the instance drains once a node is back.
+func (c *Client) Drain(ctx context.Context, registration *Registration, wait time.Duration) error {
+	isFound := false
+	for key := range c.holders.Range {
+		h := key.(*holder)
+		if held := h.request.Registration; held.Service == registration.GetService() && held.Address == registration.GetAddress() && held.Port == registration.GetPort() {
+			isFound = true
+			h.startDrain()
+			pending, cancel := bind(ctx, h.drained)
+			sleep(pending, cmp.Or(c.config.RegisterWait, defaultRegisterWait))
+			cancel()
+		}
+	}
+	if !isFound {
+		return fmt.Errorf("gossip: this client has no open registration of %q with that address and port", registration.GetService())
+	}
+	sleep(ctx, wait)
+	return ctx.Err()
+}
+
 // holder has the Hold calls of one registration.
 type holder struct {
 	request *gossipv1.DiscoveryServiceHoldRequest
 	// open has the cancel function of each open call, by its context. A call outlasts its link, even without a response: a
 	// node that is merely slow would otherwise remove the instance before the next one has replicated it.
 	open sync.Map
+
+	draining, drained       context.Context // they end when Drain is called, and when a node has accepted that
+	startDrain, finishDrain context.CancelFunc
+}
+
+func (h *holder) buildRequest() *gossipv1.DiscoveryServiceHoldRequest {
+	request := proto.CloneOf(h.request)
+	request.Registration.Draining = request.Registration.Draining || h.draining.Err() != nil
+	return request
 }
 
 // hold holds the registration at one node, and returns nil if it was deregistered.
-func (h *holder) hold(ctx context.Context, l *link, onResponse func()) error {
+func (h *holder) hold(ctx context.Context, l *link, request *gossipv1.DiscoveryServiceHoldRequest, onResponse func()) error {
+	outdated := h.draining.Done()
+	if request.Registration.Draining {
+		outdated = nil
+	} else if h.draining.Err() != nil {
+		return errRequestChanged
+	}
 	ctx, cancel := context.WithCancel(ctx)
 	isAccepted := false
 	h.open.Store(ctx, cancel)
@@ -95,9 +140,10 @@ func (h *holder) hold(ctx context.Context, l *link, onResponse func()) error {
 	results := make(chan error)
 	go func() {
 		defer func() { cancel(); h.open.Delete(ctx); l.holds.Add(-1) }()
-		for _, err := range responses(gossipv1.NewDiscoveryServiceClient(l.conn).Hold(ctx, h.request)) {
+		for _, err := range responses(gossipv1.NewDiscoveryServiceClient(l.conn).Hold(ctx, request)) {
 			select {
 			case results <- err:
+			case <-outdated:
 			case <-l.inUse.Done():
 			}
 		}
@@ -106,6 +152,8 @@ func (h *holder) hold(ctx context.Context, l *link, onResponse func()) error {
 		select {
 		case <-l.inUse.Done():
 			return l.inUse.Err()
+		case <-outdated:
+			return errRequestChanged
 		case err := <-results:
 			if errors.Is(err, io.EOF) {
 				return nil
@@ -113,7 +161,9 @@ func (h *holder) hold(ctx context.Context, l *link, onResponse func()) error {
 				return err
 			}
 			if !isAccepted {
-				isAccepted = true
+				if isAccepted = true; request.Registration.Draining {
+					h.finishDrain()
+				}
 				for other, end := range h.open.Range {
 					if other != ctx {
 						time.AfterFunc(drainPeriod, end.(context.CancelFunc))

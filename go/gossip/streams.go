@@ -5,12 +5,16 @@ import (
 	"errors"
 	"iter"
 	"math/rand/v2"
+	"strconv"
 	"strings"
 	"sync/atomic"
 	"time"
 
+	"google.golang.org/genproto/googleapis/rpc/errdetails"
 	"google.golang.org/grpc"
+	"google.golang.org/grpc/codes"
 	"google.golang.org/grpc/metadata"
+	"google.golang.org/grpc/status"
 	"google.golang.org/protobuf/proto"
 	"google.golang.org/protobuf/types/known/emptypb"
 
@@ -24,13 +28,29 @@ const trialTimeout, maxTrialWatches = 5 * time.Second, 8
 
 const trialPollInterval = 100 * time.Millisecond
 
+// errRequestChanged ends keepStreaming, so that its caller can start again with another request.
+var errRequestChanged = errors.New("the request has changed")
+
+// maxStreams leaves room for calls. A node allows 1,000 on a connection, and gRPC silently queues the others.
+const maxStreams = 990
+
+func newStreamLimitError() error {
+	failure := status.Newf(codes.ResourceExhausted, "gossip: this client already has %d streams, the limit for one connection; watch a common prefix, or create another client", maxStreams)
+	failure, _ = failure.WithDetails(&errdetails.ErrorInfo{Domain: "gossip-grpc", Reason: "WATCH_LIMIT"})
+	return failure.Err()
+}
+
 // keepStreaming calls run with the link in use until run returns nil, ctx ends, or a node rejects the first request.
 // A stream that has worked once survives rejections, because a node's access file may be out of date.
 func (c *Client) keepStreaming(ctx context.Context, name string, request proto.Message, run func(ctx context.Context, l *link, onResponse func()) error) error {
 	if err := checkEncoding(request); err != nil {
 		return err
 	}
-	ctx = metadata.AppendToOutgoingContext(ctx, "gossip-max-silence", "20") // proxies close idle streams
+	defer c.streamCount.Add(-1)
+	if c.streamCount.Add(1) > maxStreams {
+		return newStreamLimitError()
+	}
+	ctx = metadata.AppendToOutgoingContext(ctx, "gossip-max-silence", strconv.FormatInt(chooseKeepalive(request), 10))
 	stream := &openStream{ctx: ctx, request: proto.Clone(request)}
 	c.streams.Store(stream, nil)
 	defer c.streams.Delete(stream)
@@ -46,7 +66,7 @@ func (c *Client) keepStreaming(ctx context.Context, name string, request proto.M
 		// gRPC would reconnect a failed link by itself, and the stream would then have to move a second time.
 		if err = l.state.Load().failure; err != nil {
 			err = errors.New(err.Error()) // without its status, which is not about this stream
-		} else if err = run(ctx, l, func() { failures, hasWorked = 0, true; stream.servedBy.Store(l) }); err == nil || ctx.Err() != nil {
+		} else if err = run(ctx, l, func() { failures, hasWorked = 0, true; stream.servedBy.Store(l) }); err == nil || err == errRequestChanged || ctx.Err() != nil {
 			return err
 		}
 		if !c.reportFailure(l, err) && (Reason(err) != "" || isPermanent(err)) && !hasWorked {

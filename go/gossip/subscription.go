@@ -16,15 +16,14 @@ const maxPositionOrigins, maxRecentEvents = 10_000, 10_000
 // repeats no event. If events may have been lost, it yields RESET, and CURRENT again. It ends like WatchPrefix.
 func (c *Client) Subscribe(ctx context.Context, topics ...string) iter.Seq2[*gossipv1.EventServiceSubscribeResponse, error] {
 	return func(yield func(*gossipv1.EventServiceSubscribeResponse, error) bool) {
-		request := &gossipv1.EventServiceSubscribeRequest{Topics: topics, ReportPosition: true, AllowBatches: true}
+		request := &gossipv1.EventServiceSubscribeRequest{Topics: topics, ReportPosition: true, AllowBatches: true, ReportSync: true}
+		guard := new(watchdog)
 		seen := &position{sequences: map[origin]uint64{}, recent: map[eventName]bool{}}
 		err := c.keepStreaming(ctx, "subscription", request, func(ctx context.Context, l *link, onResponse func()) error {
-			ctx, cancel := bind(ctx, l.inUse)
-			defer cancel()
 			if request.ResumeToken != "" {
 				request.Before = seen.listDots()
 			}
-			for response, err := range unbatch(responses(gossipv1.NewEventServiceClient(l.conn).Subscribe(ctx, request))) {
+			for response, err := range unbatch(guardResponses(ctx, l, guard, gossipv1.NewEventServiceClient(l.conn).Subscribe, request)) {
 				if err != nil {
 					return err
 				}

@@ -19,20 +19,27 @@ const (
 
 // Update changes a key with a function of its entry, which is nil if the key has no value. If another client changes the
 // key in between, the function is called again, until ctx ends. An error of the function ends the update unwritten.
-// The key keeps its expiry time.
+// The key keeps its expiry time. The updates of one client take turns for each key.
 //
 // The conditional writers of one site do not overwrite each other. This is no lock: between sites, during a partition,
 // when the deciding member crashes, and against Put, two writes can succeed, and the later one wins.
 //
 // Update never applies a change twice. If MayHaveTakenEffect holds for its error, read the key before trying again.
 func (c *Client) Update(ctx context.Context, key string, change func(*gossipv1.Entry) (*gossipv1.Value, error)) (*gossipv1.KeyValueServiceApplyResponse, error) {
+	dissolveQueue, leaveQueue := c.updates.awaitTurn(ctx, key)
+	defer leaveQueue()
 	read, err := c.KV.Get(ctx, &gossipv1.KeyValueServiceGetRequest{Key: key})
 	if err != nil && Reason(err) != "KEY_NOT_FOUND" {
+		if ctx.Err() == nil { // in an outage, updates without a deadline would otherwise time out one after the other
+			dissolveQueue()
+		}
 		return nil, err
 	}
 	entry := read.GetEntry()
 	for conflicts := 1; ; conflicts++ {
+		stall := time.AfterFunc(maxFunctionTime, dissolveQueue)
 		value, err := change(entry)
+		stall.Stop()
 		if err != nil {
 			return nil, err
 		}

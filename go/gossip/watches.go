@@ -16,33 +16,36 @@ import (
 // The sequence ends with ctx, or after an error that a retry cannot fix. It waits out any outage.
 func (c *Client) WatchPrefix(ctx context.Context, prefix string) iter.Seq2[*gossipv1.KeyValueServiceWatchResponse, error] {
 	return func(yield func(*gossipv1.KeyValueServiceWatchResponse, error) bool) {
-		request := &gossipv1.KeyValueServiceWatchRequest{Prefix: prefix, AllowBatches: true}
-		err := c.followPrefix(ctx, request, func(event *gossipv1.KeyValueServiceWatchResponse) bool { return yield(event, nil) }, func() {})
+		err := c.followPrefix(ctx, prefix, func(event *gossipv1.KeyValueServiceWatchResponse) bool {
+			return event.Kind == gossipv1.KeyValueEventKind_KEY_VALUE_EVENT_KIND_SYNC || yield(event, nil)
+		}, func(error) {})
 		if err != nil && ctx.Err() == nil {
 			yield(nil, err)
 		}
 	}
 }
 
-func (c *Client) followPrefix(ctx context.Context, request *gossipv1.KeyValueServiceWatchRequest, yield func(*gossipv1.KeyValueServiceWatchResponse) bool, onInterrupted func()) error {
+func (c *Client) followPrefix(ctx context.Context, prefix string, yield func(*gossipv1.KeyValueServiceWatchResponse) bool, onInterrupted func(error)) error {
 	const reset = gossipv1.KeyValueEventKind_KEY_VALUE_EVENT_KIND_RESET
-	token, hasYielded := "", false
+	request := &gossipv1.KeyValueServiceWatchRequest{Prefix: prefix, AllowBatches: true, ReportSync: true}
+	token, hasYielded, guard := "", false, new(watchdog)
 	return c.keepStreaming(ctx, "watch of "+request.Prefix, request, func(ctx context.Context, l *link, onResponse func()) error {
-		ctx, cancel := bind(ctx, l.inUse)
-		defer cancel()
-		defer onInterrupted()
 		// An interrupted snapshot has no token, and without a token the node sends no RESET.
 		needsReset := hasYielded && token == ""
 		request.ResumeToken = token
-		for event, err := range unbatch(responses(gossipv1.NewKeyValueServiceClient(l.conn).Watch(ctx, request))) {
-			if Reason(err) == "INVALID_ARGUMENT" { // a token is void once the caller's rights have changed
+		for event, err := range unbatch(guardResponses(ctx, l, guard, gossipv1.NewKeyValueServiceClient(l.conn).Watch, request)) {
+			if Reason(err) == "INVALID_ARGUMENT" { // up to 0.9.0, a token is void once the caller's rights have changed
 				token = ""
 			}
 			if err != nil {
+				onInterrupted(err)
 				return err
 			}
 			onResponse()
 			if event.Kind == gossipv1.KeyValueEventKind_KEY_VALUE_EVENT_KIND_UNSPECIFIED { // a keepalive
+				continue
+			}
+			if event.Kind == gossipv1.KeyValueEventKind_KEY_VALUE_EVENT_KIND_SYNC && event.ResumeToken == "" { // a starting node
 				continue
 			}
 			if event.ResumeToken != "" || event.Kind == reset {
@@ -83,11 +86,10 @@ func (c *Client) WatchService(ctx context.Context, service string, tags ...strin
 }
 
 func (c *Client) followService(ctx context.Context, request *gossipv1.DiscoveryServiceWatchRequest, instances *instanceList) error {
+	guard := new(watchdog)
 	return c.keepStreaming(ctx, "watch of "+request.Service, request, func(ctx context.Context, l *link, onResponse func()) error {
-		ctx, cancel := bind(ctx, l.inUse)
-		defer cancel()
 		defer instances.onInterrupted()
-		for response, err := range responses(gossipv1.NewDiscoveryServiceClient(l.conn).Watch(ctx, request)) {
+		for response, err := range guardResponses(ctx, l, guard, gossipv1.NewDiscoveryServiceClient(l.conn).Watch, request) {
 			if err != nil {
 				return err
 			}
