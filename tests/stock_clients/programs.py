@@ -29,7 +29,7 @@ def test_the_go_recipes_pass_their_tests():
 @pytest.mark.usefixtures("_node")
 def test_the_typescript_library_passes_its_tests():
     library = build_typescript_library()
-    subprocess.run(["node", "test/client.test.js"], cwd=library, check=True, timeout=DEADLINE)
+    subprocess.run(["node", "--expose-gc", "test/client.test.mjs"], cwd=library, check=True, timeout=DEADLINE)
     assert json.loads((library / "package.json").read_text())["version"] == __version__, "see docs/releasing.md"
 
 

@@ -6,6 +6,7 @@ import type { Connection } from "./connection.js";
 import { GossipError, isTransient } from "./errors.js";
 import { Retry, rule } from "./gen/gossip/v1/common_pb.js";
 import { encode, type Link, type Many, type Method } from "./link.js";
+import type { Receipt } from "./receipt.js";
 import { checkTimeout } from "./settings.js";
 import { computeBackoff, createScope } from "./waiting.js";
 
@@ -17,6 +18,8 @@ export interface CallOptions {
   timeout?: number;
   /** Cancels the call, which then rejects with the signal's reason. A cancelled write may have taken effect. */
   signal?: AbortSignal;
+  /** A write is added to this receipt. A read or a wait for copies covers the writes that are in it. */
+  receipt?: Receipt;
 }
 
 export function findDeadline(connection: Connection, { timeout }: CallOptions): number {
@@ -98,6 +101,7 @@ export async function* stream<I extends DescMessage, O extends DescMessage>(
   const hasDeadline = options.timeout !== undefined || method.methodKind === "client_streaming";
   const scope = createScope(options.signal, connection.closed);
   try {
+    if (method.methodKind === "server_streaming") connection.admitStream(scope.signal);
     const link = await awaitLink(connection, scope.signal, deadline);
     yield* link.stream(method, requests, scope.signal, hasDeadline ? deadline : Infinity);
   } catch (error) {
@@ -124,6 +128,7 @@ export async function* follow<T>(
   let hasWorked = false;
   const isRefused = () => connection.isRefused && !hasWorked && canThrow();
   try {
+    connection.admitStream(scope.signal);
     for (let failures = 1; ; failures++) {
       await connection.changes.until(() => connection.link || isRefused(), scope.signal);
       if (scope.signal.aborted) return;

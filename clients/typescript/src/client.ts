@@ -11,10 +11,10 @@ import {
 } from "@bufbuild/protobuf";
 import { durationFromMs } from "@bufbuild/protobuf/wkt";
 import { status } from "@grpc/grpc-js";
-import { type CallOptions, call, findDeadline, stream } from "./calls.js";
+import { type CallOptions, call, createTimeoutError, findDeadline, stream } from "./calls.js";
 import { Connection } from "./connection.js";
 import { GossipError } from "./errors.js";
-import { type Event, type SubscribeOptions, subscribe } from "./events.js";
+import { type SubscribeOptions, type Subscription, Subscriptions } from "./events.js";
 import { ClusterService, ClusterServiceWaitForCopiesRequestSchema } from "./gen/gossip/v1/cluster_pb.js";
 import { Retry, rule } from "./gen/gossip/v1/common_pb.js";
 import { CounterService } from "./gen/gossip/v1/counter_pb.js";
@@ -22,11 +22,15 @@ import { DiscoveryService, type Instance } from "./gen/gossip/v1/discovery_pb.js
 import { EventService } from "./gen/gossip/v1/event_pb.js";
 import { type Entry, KeyValueService } from "./gen/gossip/v1/kv_pb.js";
 import { watchService } from "./instances.js";
+import { makeAbortable } from "./iterators.js";
 import type { Many, Method } from "./link.js";
-import { Mirror } from "./mirror.js";
+import { Mirror, watchKeys } from "./mirror.js";
 import { OwnWrites } from "./own-writes.js";
-import { type InstanceOptions, type Registration, register } from "./registration.js";
+import { Receipt } from "./receipt.js";
+import { type DrainableRegistration, type InstanceOptions, register } from "./registration.js";
+import type { KeyChange } from "./replica.js";
 import { type ClientOptions, Settings } from "./settings.js";
+import { Turn } from "./update-queues.js";
 import { decodeValue, encodeValue, type Value } from "./values.js";
 
 export interface StreamOptions {
@@ -68,10 +72,13 @@ type StubMethod<M extends DescMethod> = (
 export class Client {
   readonly #connection: Connection;
   readonly #ownWrites = new OwnWrites();
+  readonly #updates = new Map<string, Set<Turn>>();
+  readonly #subscriptions: Subscriptions;
 
   /** Connects in the background, so it throws only for invalid options, and not because the nodes are down. */
   constructor(options: ClientOptions = {}) {
     this.#connection = new Connection(new Settings(options));
+    this.#subscriptions = new Subscriptions(this.#connection);
   }
 
   /** Ends all calls, streams and registrations. Until then, the client keeps the process alive. */
@@ -83,7 +90,7 @@ export class Client {
    * Registers an instance until it is closed, or another client deregisters it. Resolves when a node has accepted the
    * instance, or after 2 s without a response, because the registration then continues in the background.
    */
-  register(instance: InstanceOptions, options: StreamOptions = {}): Promise<Registration> {
+  register(instance: InstanceOptions, options: StreamOptions = {}): Promise<DrainableRegistration> {
     return register(this.#connection, instance, options.signal);
   }
 
@@ -95,12 +102,30 @@ export class Client {
 
   /** Yields what `resolve` would return, at first and after every change. It waits out any outage. */
   watchService(service: string, options: StreamOptions & { tags?: string[] } = {}): AsyncGenerator<Instance[]> {
-    return watchService(this.#connection, service, options.tags, options.signal);
+    return makeAbortable(options.signal, (signal) => watchService(this.#connection, service, options.tags, signal));
   }
 
   /** Returns a key's value at the connected node, or undefined. */
   async get(key: string, options: CallOptions = {}): Promise<Value | undefined> {
     return decodeValue((await this.#getEntry(key, options))?.value);
+  }
+
+  /** Yields the keys with a prefix, in order. Each page is a call with its own timeout, so this is no snapshot. */
+  async *list(prefix: string, options: CallOptions = {}): AsyncGenerator<{ key: string; value: Value }> {
+    let pageToken = "";
+    do {
+      const page = await this.#call(KeyValueService.method.list, { prefix, pageToken }, options);
+      for (const { key, value } of page.entries) yield { key, value: decodeValue(value) ?? "" };
+      pageToken = page.nextPageToken;
+    } while (pageToken);
+  }
+
+  /**
+   * Yields each key with a prefix, and then every change. It waits out any outage, and then yields the keys that differ. For
+   * that it keeps a copy of the values, like a mirror.
+   */
+  watch(prefix: string, options: StreamOptions = {}): AsyncGenerator<KeyChange> {
+    return makeAbortable(options.signal, (signal) => watchKeys(this.#connection, prefix, signal));
   }
 
   /** Writes a key unconditionally. */
@@ -125,7 +150,8 @@ export class Client {
 
   /**
    * Replaces a key's value with a function of it, and returns the new value. If another client changes the key in between,
-   * the function is called again. A change is never applied twice, and the key keeps its expiry time.
+   * the function is called again. A change is never applied twice, and the key keeps its expiry time. The updates of one
+   * client take turns for each key.
    */
   async update<T extends Value>(
     key: string,
@@ -133,7 +159,27 @@ export class Client {
     options: CallOptions = {},
   ): Promise<T> {
     const deadline = findDeadline(this.#connection, options);
-    let entry = await this.#getEntry(key, options);
+    const turn = new Turn(this.#updates, key);
+    try {
+      if (!(await turn.wait(options.signal, deadline))) {
+        if (!this.#connection.link) throw this.#connection.describeOutage();
+        throw createTimeoutError(
+          `the update of "${key}" has timed out behind others of this client; nothing was written`,
+        );
+      }
+      return await this.#update(key, (value) => turn.runFunction(() => change(value)), options, deadline);
+    } finally {
+      turn.leave();
+    }
+  }
+
+  async #update<T extends Value>(
+    key: string,
+    change: (value: Value | undefined) => Promise<T>,
+    options: CallOptions,
+    deadline: number,
+  ): Promise<T> {
+    let entry = await this.#getEntry(key, options, deadline);
     for (let conflicts = 1; ; conflicts++) {
       const value = await change(decodeValue(entry?.value));
       const puts = [{ key, value: encodeValue(value), keepExpiry: true }];
@@ -157,20 +203,30 @@ export class Client {
     return (await this.#call(CounterService.method.add, request, options)).counter?.value ?? 0n;
   }
 
+  /** Returns a counter's value at the connected node. A counter that does not exist reads as 0. */
+  async getCounter(key: string, options: CallOptions = {}): Promise<bigint> {
+    return (await this.#call(CounterService.method.get, { key }, options)).counter?.value ?? 0n;
+  }
+
   /** Publishes an event, which subscribers receive once however often the call is retried. */
   async publish(topic: string, payload: Value, options: RequestOptions = {}): Promise<void> {
     const request = { topic, payload: encodeValue(payload), requestId: options.requestId };
-    await this.#call(EventService.method.publish, request, options);
-  }
-
-  /** Yields new events of some topics, which may end in `*`. It starts with the loop, and waits out any outage. */
-  subscribe(topics: string | string[], options: SubscribeOptions = {}): AsyncGenerator<Event> {
-    return subscribe(this.#connection, [topics].flat(), options);
+    const deadline = findDeadline(this.#connection, options);
+    await this.#subscriptions.awaitStarts(options.signal, (deadline - Date.now()) / 2);
+    await this.#call(EventService.method.publish, request, options, deadline);
   }
 
   /**
-   * Waits until other nodes hold all writes of this client, also those from before a failover, and returns their IDs.
-   * After the reason `SESSION_LOST`, make the writes again.
+   * Yields new events of some topics, which may end in `*`. It starts now, keeps the events for the loop, and waits out any
+   * outage. Await its `ready()` before you cause an event in another process.
+   */
+  subscribe(topics: string | string[], options: SubscribeOptions = {}): Subscription {
+    return this.#subscriptions.open([topics].flat(), options);
+  }
+
+  /**
+   * Waits until other nodes hold the writes of the `receipt`, or else all writes of this client, also those from before a
+   * failover. Returns the IDs of those nodes. After the reason `SESSION_LOST`, make the writes again.
    */
   async waitForCopies(options: CopiesOptions = {}): Promise<string[]> {
     const { nodes, otherSite, zone } = options;
@@ -184,13 +240,12 @@ export class Client {
       (method: DescMethod) =>
       (request: never, options: CallOptions = {}) => {
         if (method.methodKind === "unary") return this.#call(method, request, options);
-        const responses = stream(
-          this.#connection,
-          method,
-          method.methodKind === "server_streaming" ? [request] : request,
-          options,
+        checkReceipt(options);
+        const requests = method.methodKind === "server_streaming" ? [request] : request;
+        const responses = makeAbortable(options.signal, (signal) =>
+          stream(this.#connection, method, requests, { ...options, signal }),
         );
-        return method.methodKind === "client_streaming" ? this.#readResponse(method, responses) : responses;
+        return method.methodKind === "client_streaming" ? this.#readResponse(method, responses, options) : responses;
       };
     return Object.fromEntries(service.methods.map((method) => [method.localName, bind(method)])) as Stub<S>;
   }
@@ -208,37 +263,46 @@ export class Client {
         status.INVALID_ARGUMENT,
       );
     }
-    const isOwnWait =
-      method.input.typeName === ClusterServiceWaitForCopiesRequestSchema.typeName &&
-      !(request as { session?: unknown }).session;
-    const session = isOwnWait ? this.#ownWrites.session : undefined;
+    checkReceipt(options);
+    const lacksSession = method.input.field.session && !(request as { session?: unknown }).session;
+    const isWait = lacksSession && method.input.typeName === ClusterServiceWaitForCopiesRequestSchema.typeName;
+    const isRead = lacksSession && getOption(method, rule).retry === Retry.READ_ONLY;
+    const given = isWait || isRead ? options.receipt?.session : undefined;
+    const ownWait = isWait && !given ? this.#ownWrites.startWait() : undefined;
+    const session = given ?? ownWait?.session;
     // Without a session, a wait concerns the writes of one node, which no other node can vouch for.
-    const plan = { ...options, deadline, staysAtNode: isOwnWait && !session };
+    const plan = { ...options, deadline, staysAtNode: isWait && !session };
     try {
       const response = await call(this.#connection, method, session ? { ...request, session } : request, plan);
-      this.#ownWrites.onResponse(method, response);
+      this.#ownWrites.onResponse(method, request, response, options.receipt);
+      ownWait?.onConfirmed();
       return response;
     } catch (error) {
-      if (session && error instanceof GossipError && error.metadata.lost) this.#ownWrites.onLost(error.metadata.lost);
+      if (ownWait && error instanceof GossipError && error.metadata.lost) this.#ownWrites.onLost(error.metadata.lost);
       throw error;
     }
   }
 
-  async #readResponse(method: DescMethod, responses: AsyncIterable<object>): Promise<object> {
+  async #readResponse(method: DescMethod, responses: AsyncIterable<object>, options: CallOptions): Promise<object> {
     let response: object = create(method.output);
     for await (const one of responses) response = one;
-    this.#ownWrites.onResponse(method, response);
+    this.#ownWrites.onResponse(method, {}, response, options.receipt);
     return response;
   }
 
-  async #getEntry(key: string, options: CallOptions): Promise<Entry | undefined> {
+  async #getEntry(key: string, options: CallOptions, deadline?: number): Promise<Entry | undefined> {
     try {
-      return (await this.#call(KeyValueService.method.get, { key }, options)).entry;
+      return (await this.#call(KeyValueService.method.get, { key }, options, deadline)).entry;
     } catch (error) {
       if (error instanceof GossipError && error.reason === "KEY_NOT_FOUND") return undefined;
       throw error;
     }
   }
+}
+
+function checkReceipt({ receipt }: CallOptions): void {
+  if (receipt !== undefined && !(receipt instanceof Receipt))
+    throw new TypeError("the receipt must come from `new Receipt()`");
 }
 
 function describePut(key: string, value: Value, { ttl }: WriteOptions) {

@@ -2,8 +2,8 @@
 //
 // The client uses one link at a time. While that link is not healthy, the client dials its addresses in turn, and moves
 // to the first candidate that is in better health. A dial does not wait for the previous one to finish, because behind
-// one address that one may have reached the hung node again.
-import { setMaxListeners } from "node:events";
+// one address that one may have reached the hung node again. A healthy link that expires is renewed at its own address.
+import { randomUUID } from "node:crypto";
 import { status } from "@grpc/grpc-js";
 import { GossipError, isTransient } from "./errors.js";
 import { Health, Link } from "./link.js";
@@ -15,10 +15,20 @@ const DIAL_STAGGER = 500;
 /** The most milliseconds between dials: in an outage, and while the client is degraded or its settings are wrong. */
 const MAX_OUTAGE_BACKOFF = 1_000;
 const MAX_BACKOFF = 4_000;
+/** The milliseconds between checks of the files with the credentials. */
+const RELOAD_INTERVAL = 1_000;
+/** The dials in which a renewal looks for its own node behind one address. */
+const RENEWAL_DIALS = 3;
+/** A node allows 1,000 calls on a connection, and gRPC silently queues the others. */
+const MAX_STREAMS = 990;
 
 export class Connection {
   /** Notified when the link or its health changes. */
   readonly changes = new Changes();
+  /** Identifies this client in registrations. */
+  readonly holder = randomUUID();
+  readonly #reloading = setInterval(() => this.#checkCredentials(), RELOAD_INTERVAL);
+  #streams = 0;
   readonly #closing = new AbortController();
   readonly #candidates = new Set<Link>();
   /** Why the last dial of each address has failed. */
@@ -31,7 +41,6 @@ export class Connection {
   #hasWarned = false;
 
   constructor(readonly settings: Settings) {
-    setMaxListeners(0, this.closed); // each open call has one
     this.#dial();
   }
 
@@ -61,17 +70,35 @@ export class Connection {
     return new GossipError(message, refusal?.code ?? status.UNAVAILABLE, { reason: refusal?.reason });
   }
 
+  /** Counts a stream until its signal aborts. Throws if it would leave no room for calls. */
+  admitStream(signal: AbortSignal): void {
+    if (signal.aborted) return;
+    if (this.#streams >= MAX_STREAMS) {
+      const message = `this client already has ${MAX_STREAMS} streams, the limit for one connection; watch a common prefix, or create another client`;
+      throw new GossipError(message, status.RESOURCE_EXHAUSTED, { reason: "WATCH_LIMIT" });
+    }
+    this.#streams++;
+    signal.addEventListener("abort", () => this.#streams--);
+  }
+
   close(): void {
+    clearInterval(this.#reloading);
     this.#closing.abort(new GossipError("the client is closed", status.CANCELLED));
     this.#endSearch();
     this.#link?.retire();
   }
 
+  #checkCredentials(): void {
+    if (!this.#link || this.#link.isOutdated || this.#link.identity === this.settings.reloadIdentity()) return;
+    this.#link.isOutdated = true;
+    this.#review();
+  }
+
   #dial(): void {
     const { addresses } = this.settings;
-    const address = addresses[this.#nextAddress++ % addresses.length] as string;
+    const renewed = this.#link?.health === Health.Healthy ? this.#link.address : undefined;
+    const address = renewed ?? (addresses[this.#nextAddress++ % addresses.length] as string);
     const link = new Link(address, this.settings.reloadIdentity(), this.#link?.clusterName, () => this.#review());
-    setMaxListeners(0, link.retired);
     this.#candidates.add(link);
     this.#dials++;
     this.#dialledAt = performance.now();
@@ -87,7 +114,7 @@ export class Connection {
       else this.#discard(candidate);
     }
     clearTimeout(this.#timer);
-    if (this.#link?.health === Health.Healthy) this.#endSearch();
+    if (this.#link?.health === Health.Healthy && !this.#link.isExpiring) this.#endSearch();
     else
       this.#timer = setTimeout(
         () => this.#dial(),
@@ -100,7 +127,8 @@ export class Connection {
     const current = this.#link;
     if (!current?.health) return candidate.health > Health.Down;
     const isSameNode = candidate.report?.nodeId === current.report?.nodeId;
-    if (current.report?.shouldReconnect && isSameNode) return candidate.health > Health.Down;
+    if (current.isExpiring && isSameNode) return candidate.health > Health.Down;
+    if (current.health === Health.Healthy && (!current.isExpiring || this.#dials < RENEWAL_DIALS)) return false;
     return candidate.health === Health.Healthy && candidate.isInSync && !isSameNode;
   }
 
@@ -114,7 +142,8 @@ export class Connection {
 
   #moveTo(next: Link): void {
     const previous = this.#link;
-    if (previous || this.#hasWarned) {
+    const isRenewal = previous?.health === Health.Healthy && previous.report?.nodeId === next.report?.nodeId;
+    if (previous ? !isRenewal : this.#hasWarned) {
       const cause = previous?.problem ? ` after ${previous.problem.message}` : "";
       this.settings.warn(`connected to the node ${next.report?.nodeId} at ${next.address}${cause}`);
     }

@@ -1,15 +1,20 @@
 // A subscription that continues at another node without repeating events.
-import { follow } from "./calls.js";
+import { type CallOptions, createTimeoutError, findDeadline, follow } from "./calls.js";
 import type { Connection } from "./connection.js";
 import { EventService, ResetCause, SubscriptionEventKind } from "./gen/gossip/v1/event_pb.js";
+import { makeAbortable, startEarly } from "./iterators.js";
 import type { Link } from "./link.js";
 import { Sequences } from "./sequences.js";
 import { decodeValue, type Value } from "./values.js";
+import { Changes } from "./waiting.js";
+import { Watchdog } from "./watchdog.js";
 
 /** The most origins that a request may name. */
 const MAX_ORIGINS = 10_000;
 
 const MAX_RECENT_EVENTS = 10_000;
+/** The milliseconds that a subscription may take to start, before that counts as a gap. */
+const START_PERIOD = 1_000;
 
 export interface Event {
   topic: string;
@@ -25,13 +30,90 @@ export interface SubscribeOptions {
   onGap?: (cause: string) => void;
 }
 
-export async function* subscribe(
+export interface Subscription extends AsyncGenerator<Event> {
+  /** Waits until the subscription receives every event that is published from then on. It keeps trying after a timeout. */
+  ready(options?: CallOptions): Promise<this>;
+}
+
+/** Starts the subscriptions of one client. */
+export class Subscriptions {
+  readonly #connection: Connection;
+  readonly #changes = new Changes();
+  /** When each subscription that no node has accepted yet was created. */
+  readonly #starting = new Set<{ createdAt: number }>();
+
+  constructor(connection: Connection) {
+    this.#connection = connection;
+  }
+
+  /** Waits briefly for new subscriptions, so that an event of this client does not overtake them. */
+  async awaitStarts(signal: AbortSignal | undefined, limit: number): Promise<void> {
+    const starts = [...this.#starting];
+    const remaining = (starts.at(-1)?.createdAt ?? -Infinity) + START_PERIOD - performance.now();
+    const haveStarted = () => remaining <= 0 || !starts.some((start) => this.#starting.has(start));
+    await this.#changes.until(haveStarted, signal, Math.min(remaining, limit));
+  }
+
+  open(topics: string[], options: SubscribeOptions): Subscription {
+    const { events, awaitReady } = this.#start(topics, options);
+    return Object.assign(events, {
+      async ready(this: Subscription, limits: CallOptions = {}) {
+        await awaitReady(limits);
+        return this;
+      },
+    });
+  }
+
+  #start(topics: string[], options: SubscribeOptions) {
+    const connection = this.#connection;
+    const name = `the subscription to ${topics.join(", ")}`;
+    const { onGap = (cause) => connection.settings.warn(`${name} may have lost events: ${cause}`) } = options;
+    const start = { createdAt: performance.now() };
+    let isAwaited = Boolean(options.onReady);
+    let failure: unknown;
+    const endStart = (error?: unknown) => {
+      if (this.#starting.delete(start)) failure = error;
+      this.#changes.notify();
+    };
+    const onReady = () => {
+      const delay = Math.ceil(performance.now() - start.createdAt);
+      endStart();
+      options.onReady?.();
+      if (!isAwaited && delay >= START_PERIOD) onGap(`it has started only after ${delay} ms`);
+    };
+    async function* run(signal: AbortSignal) {
+      try {
+        yield* receiveEvents(connection, name, topics, { signal, onReady, onGap });
+        endStart(signal.reason ?? connection.closed.reason);
+      } catch (error) {
+        endStart(error);
+        throw error;
+      }
+    }
+    const awaitReady = async (limits: CallOptions) => {
+      isAwaited = true;
+      await this.#changes.until(
+        () => !this.#starting.has(start),
+        limits.signal,
+        findDeadline(connection, limits) - Date.now(),
+      );
+      if (failure) throw failure;
+      if (!this.#starting.has(start)) return;
+      limits.signal?.throwIfAborted();
+      throw connection.link ? createTimeoutError(`no node has accepted ${name} yet`) : connection.describeOutage();
+    };
+    this.#starting.add(start);
+    return { events: makeAbortable(options.signal, (signal) => startEarly(run(signal), signal)), awaitReady };
+  }
+}
+
+async function* receiveEvents(
   connection: Connection,
+  name: string,
   topics: string[],
-  options: SubscribeOptions,
+  options: Required<SubscribeOptions>,
 ): AsyncGenerator<Event> {
-  const name = `the subscription to ${topics.join(", ")}`;
-  const { onGap = (cause) => connection.settings.warn(`${name} may have lost events: ${cause}`) } = options;
+  const watchdog = new Watchdog();
   const position = new Sequences(MAX_ORIGINS);
   const recent = new Set<string>();
   let resumeToken = "";
@@ -48,16 +130,16 @@ export async function* subscribe(
 
   function subscribeAt(link: Link, signal: AbortSignal) {
     const request = { topics, resumeToken, before: position.list(), reportPosition: true, allowBatches: true };
-    return link.stream(EventService.method.subscribe, [request], signal);
+    return watchdog.stream(link, EventService.method.subscribe, { ...request, reportSync: true }, signal);
   }
 
   for await (const message of follow(connection, name, options.signal, subscribeAt)) {
     for (const response of message.batch.length ? message.batch : [message]) {
       const { kind, event } = response;
-      if (options.signal?.aborted) return;
-      if (kind === SubscriptionEventKind.CURRENT && !resumeToken) options.onReady?.();
+      if (options.signal.aborted) return;
+      if (kind === SubscriptionEventKind.CURRENT && !resumeToken) options.onReady();
       if (kind === SubscriptionEventKind.RESET && response.resetCause !== ResetCause.EVENTS_MAY_REPEAT)
-        onGap(response.cause);
+        options.onGap(response.cause);
       resumeToken = response.resumeToken || resumeToken;
       position.advance([...response.before, ...response.position, ...(event?.dot ? [event.dot] : [])]);
       if (event && !isRepeated(event)) yield { topic: event.topic, payload: decodeValue(event.payload) ?? "" };

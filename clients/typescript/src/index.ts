@@ -8,9 +8,11 @@ export {
   type WriteOptions,
 } from "./client.js";
 export { GossipError } from "./errors.js";
-export type { Event, SubscribeOptions } from "./events.js";
+export type { Event, SubscribeOptions, Subscription } from "./events.js";
 export type { Instance } from "./gen/gossip/v1/discovery_pb.js";
 export type { Mirror } from "./mirror.js";
-export type { InstanceOptions, Registration } from "./registration.js";
+export { Receipt } from "./receipt.js";
+export type { DrainableRegistration, InstanceOptions, Registration } from "./registration.js";
+export type { KeyChange } from "./replica.js";
 export type { ClientOptions, TlsOptions } from "./settings.js";
 export type { Value } from "./values.js";

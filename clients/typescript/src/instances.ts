@@ -11,6 +11,7 @@ import {
 } from "./gen/gossip/v1/discovery_pb.js";
 import type { Link } from "./link.js";
 import { Changes, createScope } from "./waiting.js";
+import { Watchdog } from "./watchdog.js";
 
 /** The milliseconds that running instances have to register again after their nodes have restarted. */
 const REREGISTRATION_PERIOD = 10_000;
@@ -90,11 +91,12 @@ export async function* watchService(
 ): AsyncGenerator<Instance[]> {
   const request = { service, tags, zone: connection.settings.zone, reportSync: true, allowDeltas: true };
   const instances = new InstanceList();
+  const watchdog = new Watchdog();
   const scope = createScope(signal, connection.closed);
 
   async function* watchAt(link: Link, signal: AbortSignal) {
     try {
-      yield* link.stream(DiscoveryService.method.watch, [request], signal);
+      yield* watchdog.stream(link, DiscoveryService.method.watch, request, signal);
     } finally {
       instances.onInterrupted();
     }

@@ -1,4 +1,5 @@
 // One connection to one node: single attempts of calls, and the node's health. Retries nothing.
+import { setMaxListeners } from "node:events";
 import { Readable, type Writable } from "node:stream";
 import {
   create,
@@ -11,11 +12,12 @@ import {
   toBinary,
 } from "@bufbuild/protobuf";
 import { durationMs } from "@bufbuild/protobuf/wkt";
-import { type ChannelOptions, Client, Metadata, type ServiceError, status } from "@grpc/grpc-js";
+import { type ChannelOptions, type Client, Metadata, type ServiceError, status } from "@grpc/grpc-js";
 import { blamesNode, convertError, GossipError } from "./errors.js";
 import { ClusterService, type ClusterServiceWatchNodeResponse } from "./gen/gossip/v1/cluster_pb.js";
 import { Retry, rule, SyncStatus } from "./gen/gossip/v1/common_pb.js";
 import type { Identity } from "./settings.js";
+import { openChannel } from "./sockets.js";
 
 /** New calls queue at a busy node, so a client that gave up earlier would only join the queue again. */
 const FIRST_HEARTBEAT_TIMEOUT = 15_000;
@@ -23,11 +25,13 @@ const FIRST_HEARTBEAT_TIMEOUT = 15_000;
 const REJECTION_PERIOD = 3_000;
 /** A node that is catching up may be overloaded, and clients that left it would only add to the cluster's load. */
 const CONNECTED_STATES = [SyncStatus.IN_SYNC, SyncStatus.CATCHING_UP];
+/** The milliseconds in which a closed connection can end in order, before its socket is destroyed. */
+const CLOSE_GRACE = 200;
 
 const CHANNEL_OPTIONS: ChannelOptions = {
   "grpc.use_local_subchannel_pool": 1, // or a new channel would reuse the old connection
   "grpc.enable_http_proxy": 0,
-  "grpc.enable_retries": 0,
+  "grpc.enable_retries": 1, // without a policy, only for calls that the other side has refused unread, as after GOAWAY
   "grpc.keepalive_time_ms": 10_000,
   "grpc.keepalive_timeout_ms": 5_000,
   "grpc.max_receive_message_length": 16 << 20,
@@ -50,6 +54,9 @@ export class Link {
   /** The node's last heartbeat. */
   report: ClusterServiceWatchNodeResponse | undefined;
   clusterName: string | undefined;
+  /** Whether the files with the credentials have changed since this link was opened. */
+  isOutdated = false;
+  readonly #sockets = new AbortController();
   readonly #grpc: Client;
   readonly #headers: Record<string, string>;
   readonly #onChange: () => void;
@@ -63,14 +70,16 @@ export class Link {
 
   constructor(
     readonly address: string,
-    { credentials, serverName, headers }: Identity,
+    readonly identity: Identity,
     clusterName: string | undefined,
     onChange: () => void,
   ) {
+    const { credentials, serverName, headers } = identity;
     const options = { ...CHANNEL_OPTIONS, ...(serverName && { "grpc.ssl_target_name_override": serverName }) };
-    this.#grpc = new Client(address.startsWith("unix:") ? address : `dns:${address}`, credentials, options);
-    // The node of another cluster rejects the name. HTTP proxies close streams that stay silent.
-    this.#headers = { ...headers, "gossip-max-silence": "20", ...(clusterName && { "gossip-cluster": clusterName }) };
+    setMaxListeners(0, this.#sockets.signal); // each IP address of a name has one
+    this.#grpc = openChannel(address, credentials, options, this.#sockets.signal);
+    // The node of another cluster rejects the name.
+    this.#headers = { ...headers, ...(clusterName && { "gossip-cluster": clusterName }) };
     this.#onChange = onChange;
     void this.#followNode();
   }
@@ -93,6 +102,11 @@ export class Link {
     return this.problem ? Health.Degraded : Health.Healthy;
   }
 
+  /** Whether the connection must be replaced soon, if only by another one to the same node. */
+  get isExpiring(): boolean {
+    return this.isOutdated || Boolean(this.report?.shouldReconnect);
+  }
+
   /** Why the node is not healthy. */
   get problem(): GossipError | undefined {
     const describe = (text: string) => new GossipError(`${this.address}: ${text}`, status.UNAVAILABLE);
@@ -101,7 +115,6 @@ export class Link {
     if (!this.report.isReady) return describe("the node is starting or stopping");
     if (!CONNECTED_STATES.includes(this.report.syncStatus)) return describe("the node is partitioned from its cluster");
     if (this.report.diskProblem) return describe("the node cannot write to its disk");
-    if (this.report.shouldReconnect) return describe("the connection is reaching its maximum age");
     return this.#rejection;
   }
 
@@ -110,7 +123,7 @@ export class Link {
     clearTimeout(this.#silenceTimer);
     clearTimeout(this.#rejectionTimer);
     this.#retirement.abort();
-    if (!this.#cancellers.size) this.#grpc.close();
+    if (!this.#cancellers.size) this.#close();
   }
 
   call<I extends DescMessage, O extends DescMessage>(
@@ -148,6 +161,7 @@ export class Link {
   ): AsyncGenerator<MessageShape<O>> {
     const decode = (bytes: Buffer) => fromBinary<O>(method.output, bytes);
     const headers = Metadata.fromHttp2Headers(this.#headers);
+    headers.set("gossip-max-silence", `${chooseKeepalive(method)}`);
     const call = this.#grpc.makeBidiStreamRequest<Uint8Array, MessageShape<O>>(
       pathOf(method),
       Buffer.from,
@@ -176,6 +190,11 @@ export class Link {
     }
   }
 
+  #close(): void {
+    this.#grpc.close();
+    setTimeout(() => this.#sockets.abort(), CLOSE_GRACE).unref();
+  }
+
   /** Keeps the connection open for a call, and cancels that call with a signal. Returns the function that ends both. */
   #track(cancel: () => void, signal: AbortSignal): () => void {
     this.#cancellers.add(cancel);
@@ -184,7 +203,7 @@ export class Link {
     return () => {
       signal.removeEventListener("abort", cancel);
       this.#cancellers.delete(cancel);
-      if (this.retired.aborted && !this.#cancellers.size) this.#grpc.close();
+      if (this.retired.aborted && !this.#cancellers.size) this.#close();
     };
   }
 
@@ -251,6 +270,11 @@ export function encode<I extends DescMessage>(
 
 async function* encodeAll<I extends DescMessage>(method: Method<I, DescMessage>, requests: Many<MessageInitShape<I>>) {
   for await (const request of requests) yield encode(method, request);
+}
+
+/** The seconds between keepalives. HTTP proxies close silent streams, and a mirror must soon notice a hung node. */
+export function chooseKeepalive(method: DescMethod): number {
+  return pathOf(method) === "/gossip.v1.KeyValueService/Watch" ? 5 : 20;
 }
 
 function pathOf(method: DescMethod): string {

@@ -1,11 +1,13 @@
-// A local copy of the keys with a prefix.
+// A local copy of the keys with a prefix, and a watch of their changes.
 import { type CallOptions, createTimeoutError, findDeadline, follow } from "./calls.js";
 import type { Connection } from "./connection.js";
-import { SyncStatus } from "./gen/gossip/v1/common_pb.js";
-import { KeyValueEventKind, KeyValueService, type KeyValueServiceWatchResponse } from "./gen/gossip/v1/kv_pb.js";
+import { KeyValueService } from "./gen/gossip/v1/kv_pb.js";
+import { makeAbortable } from "./iterators.js";
 import type { Link } from "./link.js";
-import { decodeValue, type Value } from "./values.js";
+import { type KeyChange, Replica } from "./replica.js";
+import type { Value } from "./values.js";
 import { Changes, createScope } from "./waiting.js";
+import { Watchdog } from "./watchdog.js";
 
 /** Follows its keys in the background, never shows a part of an atomic batch, and keeps its contents in an outage. */
 export class Mirror {
@@ -13,12 +15,9 @@ export class Mirror {
   readonly #prefix: string;
   readonly #scope: AbortController;
   readonly #changes = new Changes();
-  #entries: Map<string, Value> | undefined;
-  /** The state at the watched node. It replaces `#entries` once it is complete, and is the same map from then on. */
-  #incoming = new Map<string, Value>();
-  #batch: KeyValueServiceWatchResponse[] = [];
-  #resumeToken = "";
-  /** The link whose watch has caught up, while its node is in sync. */
+  readonly #replica = new Replica();
+  readonly #watchdog = new Watchdog();
+  /** The link of the latest watch. */
   #source: Link | undefined;
   #version = 0;
   #error: unknown;
@@ -33,23 +32,28 @@ export class Mirror {
 
   /** The keys, with their prefix. Empty until the mirror is ready. Read it again after each `await`. */
   get entries(): ReadonlyMap<string, Value> {
-    return this.#entries ?? new Map();
+    return this.#replica.entries ?? new Map();
   }
 
   /** Whether changes may be missing: the mirror is loading or closed, or its node is down or out of sync. */
   get isStale(): boolean {
-    return !this.#source?.isInSync || this.#source !== this.#connection.link || this.#scope.signal.aborted;
+    return (
+      !this.#replica.isCurrent ||
+      !this.#source?.isInSync ||
+      this.#source !== this.#connection.link ||
+      this.#scope.signal.aborted
+    );
   }
 
   get(key: string): Value | undefined {
-    return this.#entries?.get(key);
+    return this.#replica.entries?.get(key);
   }
 
   /** Waits for the first complete copy. After a timeout, the mirror keeps trying, so you can wait again. */
   async ready(options: CallOptions = {}): Promise<this> {
     const timeout = findDeadline(this.#connection, options) - Date.now();
-    await this.#changes.until(() => this.#entries || this.#scope.signal.aborted, options.signal, timeout);
-    if (this.#entries) return this;
+    await this.#changes.until(() => this.#replica.entries || this.#scope.signal.aborted, options.signal, timeout);
+    if (this.#replica.entries) return this;
     options.signal?.throwIfAborted();
     this.#scope.signal.throwIfAborted();
     if (!this.#connection.link) throw this.#connection.describeOutage();
@@ -58,19 +62,23 @@ export class Mirror {
   }
 
   /** Yields the mirror when it is ready, and after its entries or `isStale` have changed. A slow loop skips states. */
-  async *changes(): AsyncGenerator<this> {
-    const { signal } = this.#scope;
-    for (let seen = 0, wasStale = true; ; ) {
-      await this.#changes.until(() => this.#entries && (this.#version !== seen || this.isStale !== wasStale), signal);
+  changes(): AsyncGenerator<this> {
+    return makeAbortable(this.#scope.signal, (signal) => this.#followChanges(signal));
+  }
+
+  close(): void {
+    this.#scope.abort();
+  }
+
+  async *#followChanges(signal: AbortSignal): AsyncGenerator<this> {
+    for (let seen = -1, wasStale = true; ; ) {
+      const hasChanged = () => this.#replica.entries && (this.#version !== seen || this.isStale !== wasStale);
+      await this.#changes.until(hasChanged, signal);
       if (this.#error) throw this.#error;
       if (signal.aborted) return;
       [seen, wasStale] = [this.#version, this.isStale];
       yield this;
     }
-  }
-
-  close(): void {
-    this.#scope.abort();
   }
 
   async #run(): Promise<void> {
@@ -90,43 +98,38 @@ export class Mirror {
   }
 
   async *#watch(link: Link, signal: AbortSignal): AsyncGenerator<void> {
-    if (!this.#resumeToken) this.#startSnapshot(); // without a token, the node sends no RESET
-    const request = { prefix: this.#prefix, resumeToken: this.#resumeToken, reportSync: true, allowBatches: true };
+    this.#source = link;
     try {
-      for await (const response of link.stream(KeyValueService.method.watch, [request], signal)) {
-        for (const event of response.batch.length ? response.batch : [response]) this.#apply(event, link);
+      for await (const changes of replicate(link, this.#prefix, this.#replica, this.#watchdog, signal)) {
+        if (changes.length) this.#version++;
         yield;
       }
     } finally {
-      this.#source = undefined;
       this.#changes.notify();
     }
   }
+}
 
-  #startSnapshot(): void {
-    this.#incoming = new Map();
-    this.#batch = [];
-    this.#resumeToken = "";
-    this.#source = undefined;
+export async function* watchKeys(
+  connection: Connection,
+  prefix: string,
+  signal: AbortSignal,
+): AsyncGenerator<KeyChange> {
+  const [replica, watchdog] = [new Replica(), new Watchdog()];
+  const watchAt = (link: Link, attempt: AbortSignal) => replicate(link, prefix, replica, watchdog, attempt);
+  for await (const changes of follow(connection, `the watch of "${prefix}"`, signal, watchAt)) {
+    for (const change of changes) if (!signal.aborted) yield change;
   }
+}
 
-  #apply(event: KeyValueServiceWatchResponse, link: Link): void {
-    if (event.kind === KeyValueEventKind.RESET) this.#startSnapshot();
-    this.#resumeToken = event.resumeToken || this.#resumeToken;
-    if (event.key) {
-      this.#batch.push(event);
-      if (event.batchContinues) return;
-      for (const { key, entry } of this.#batch.splice(0)) {
-        const value = decodeValue(entry?.value);
-        if (value === undefined) this.#incoming.delete(key);
-        else this.#incoming.set(key, value);
-      }
-      if (this.#incoming === this.#entries) this.#version++;
-    } else if (event.sync?.hasSynced && event.resumeToken) {
-      // Only CURRENT and later events have a token. A node that has never synced may lack keys that the old copy has.
-      if (this.#incoming !== this.#entries) this.#version++;
-      this.#entries = this.#incoming;
-      this.#source = event.sync.status === SyncStatus.IN_SYNC ? link : undefined;
+/** Follows the keys at one node, and yields the changes of each response. */
+async function* replicate(link: Link, prefix: string, replica: Replica, watchdog: Watchdog, signal: AbortSignal) {
+  const request = { prefix, resumeToken: replica.resumeToken, reportSync: true, allowBatches: true };
+  try {
+    for await (const response of watchdog.stream(link, KeyValueService.method.watch, request, signal)) {
+      yield (response.batch.length ? response.batch : [response]).flatMap((event) => replica.apply(event));
     }
+  } finally {
+    replica.onInterrupted();
   }
 }

@@ -1,5 +1,4 @@
 // Keeps an instance registered, across moves between nodes.
-import { randomUUID } from "node:crypto";
 import type { MessageInitShape } from "@bufbuild/protobuf";
 import { status } from "@grpc/grpc-js";
 import { follow } from "./calls.js";
@@ -13,6 +12,7 @@ import { Changes, createScope } from "./waiting.js";
 const OVERLAP_PERIOD = 5_000;
 /** The milliseconds after which `register` returns in an outage, because a service should start without its registry. */
 const REGISTER_WAIT = 2_000;
+const DRAIN_WAIT = 5_000;
 
 export type InstanceOptions = Exclude<MessageInitShape<typeof RegistrationSchema>, { $typeName: string }> & {
   service: string;
@@ -24,16 +24,26 @@ export interface Registration {
   close(): void;
 }
 
+export interface DrainableRegistration extends Registration {
+  /**
+   * Hides the instance from lookups, and then waits for clients to notice: `wait` milliseconds, by default 5,000. Call this
+   * before a graceful shutdown. In an outage, the instance drains once a node is back.
+   */
+  drain(options?: { wait?: number }): Promise<void>;
+}
+
 export async function register(
   connection: Connection,
   instance: InstanceOptions,
   signal?: AbortSignal,
-): Promise<Registration> {
-  const registration = { holder: randomUUID(), zone: connection.settings.zone, ...instance };
+): Promise<DrainableRegistration> {
+  const registration = { holder: connection.holder, zone: connection.settings.zone, ...instance };
   const name = `the registration of "${instance.service}"`;
   const scope = createScope(signal, connection.closed);
   /** The open calls, oldest first. Even an unanswered one outlasts its link, because its node may only be slow. */
   const open = new Set<AbortController>();
+  const changes = new Changes();
+  let isDrained = false;
 
   function endCallsBefore(successor: AbortController) {
     for (const call of open) {
@@ -61,19 +71,21 @@ export async function register(
   /** Yields when the node has accepted the instance, and returns if another client deregisters it. */
   async function* holdAt(link: Link, moved: AbortSignal) {
     const call = createScope(scope.signal);
-    const changes = new Changes();
+    const { draining } = registration;
+    const isOutdated = () => registration.draining !== draining;
     let isAccepted = false;
     const ended = hold(link, call, () => {
       isAccepted = true;
+      isDrained ||= Boolean(draining);
       changes.notify();
     });
     const attempt = createScope(moved, call.signal);
     ended.catch(() => {}); // after a move, the end of this call no longer matters
-    await changes.until(() => isAccepted, attempt.signal);
+    await changes.until(() => isAccepted || isOutdated(), attempt.signal);
     if (isAccepted) yield;
-    await changes.until(() => false, attempt.signal);
+    await changes.until(isOutdated, attempt.signal);
     if (call.signal.aborted) return await ended;
-    throw new GossipError("the client has moved to another node", status.UNAVAILABLE);
+    throw new GossipError("the client has moved to another node, or the instance drains", status.UNAVAILABLE);
   }
 
   await new Promise<void>((resolve, reject) => {
@@ -98,5 +110,15 @@ export async function register(
       .then(finish, finish)
       .finally(() => scope.abort());
   });
-  return { close: () => scope.abort() };
+
+  async function drain({ wait = DRAIN_WAIT } = {}) {
+    if (!(wait >= 0 && wait < 2 ** 31))
+      throw new RangeError(`wait must be 0 to ${2 ** 31 - 1} milliseconds, not ${wait}`);
+    registration.draining = true;
+    changes.notify();
+    await changes.until(() => isDrained, scope.signal, REGISTER_WAIT);
+    await changes.until(() => false, scope.signal, wait);
+  }
+
+  return { close: () => scope.abort(), drain };
 }

@@ -31,10 +31,6 @@ export class Sequences {
     }
     return this;
   }
-
-  forget(isUnwanted: (dot: Dot) => boolean): void {
-    for (const [key, dot] of this.#dots) if (isUnwanted(dot)) this.#dots.delete(key);
-  }
 }
 
 /** The origin as the nodes write it in errors. */

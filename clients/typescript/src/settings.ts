@@ -6,7 +6,7 @@ import { basename } from "node:path";
 import { type ChannelCredentials, credentials } from "@grpc/grpc-js";
 import { version } from "./gen/version.js";
 
-/** The paths of PEM files. They are read again for each new connection. */
+/** The paths of PEM files. If one changes, the client moves to a new connection within seconds. */
 export interface TlsOptions {
   /** The cluster's CA certificate. Default: the authorities that Node.js trusts. */
   caFile?: string;
@@ -23,7 +23,7 @@ export interface ClientOptions {
   tls?: TlsOptions | false;
   /** The bearer token for nodes with an access file. Default: `GOSSIP_TOKEN`. */
   token?: string;
-  /** A file with the token, which is read again for each new connection. Default: `GOSSIP_TOKEN_FILE`. */
+  /** A file with the token, which may be replaced while the client runs. Default: `GOSSIP_TOKEN_FILE`. */
   tokenFile?: string;
   /** Where this process runs, for its instances and lookups. Default: `GOSSIP_ZONE`, or the node's zone. */
   zone?: string;
@@ -50,6 +50,7 @@ export class Settings {
   readonly warn: (message: string) => void;
   readonly #options: ClientOptions;
   #identity: Identity;
+  #files: string;
 
   constructor(options: ClientOptions) {
     const address = options.address ?? readVariable("ADDRESS") ?? "127.0.0.1";
@@ -61,11 +62,15 @@ export class Settings {
     const hasToken = options.token !== undefined || options.tokenFile !== undefined;
     const token = hasToken ? {} : { token: readVariable("TOKEN"), tokenFile: readVariable("TOKEN_FILE") };
     this.#options = { ...options, ...token, tls: options.tls ?? readTlsVariables() };
+    this.#files = readFiles(this.#options);
     this.#identity = loadIdentity(this.#options);
   }
 
-  /** Reads the files again. While one is missing or invalid, as during its replacement, the earlier contents apply. */
+  /** Returns the same object until a file changes, and while one is missing or invalid, as during its replacement. */
   reloadIdentity(): Identity {
+    const files = readFiles(this.#options);
+    if (files === this.#files) return this.#identity;
+    this.#files = files;
     try {
       this.#identity = loadIdentity(this.#options);
     } catch (error) {
@@ -78,6 +83,18 @@ export class Settings {
 export function checkTimeout(milliseconds: number): number {
   if (milliseconds > 0 && milliseconds < 2 ** 31) return milliseconds; // a greater timer would fire at once
   throw new RangeError(`the timeout must be between 1 and ${2 ** 31 - 1} milliseconds, not ${milliseconds}`);
+}
+
+/** Returns a text that changes with the files. */
+function readFiles({ tls, token, tokenFile }: ClientOptions): string {
+  const read = (path?: string) => {
+    try {
+      return path && readFileSync(path, "latin1");
+    } catch {
+      return ""; // `loadIdentity` reports it
+    }
+  };
+  return [token ? "" : tokenFile, ...(tls ? [tls.caFile, tls.certFile, tls.keyFile] : [])].map(read).join("\0");
 }
 
 function loadIdentity({ tls, token, tokenFile, name }: ClientOptions): Identity {

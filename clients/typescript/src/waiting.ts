@@ -18,17 +18,25 @@ export class Changes {
   until(condition: () => unknown, signal?: AbortSignal, milliseconds?: number): Promise<void> {
     if (condition() || signal?.aborted) return Promise.resolve();
     return new Promise((resolve) => {
+      const scope = signal && createScope(signal);
       const finish = () => {
         stopListening();
         clearTimeout(timer);
-        signal?.removeEventListener("abort", finish);
+        scope?.abort();
         resolve();
       };
       const stopListening = this.listen(() => condition() && finish());
       const timer = milliseconds === undefined ? undefined : setTimeout(finish, milliseconds);
-      signal?.addEventListener("abort", finish);
+      scope?.signal.addEventListener("abort", finish);
     });
   }
+}
+
+/** The scopes of each signal. They share one listener, because Node.js warns of a leak at the eleventh. */
+const children = new WeakMap<AbortSignal, Set<AbortController>>();
+
+function abortChildren(this: AbortSignal): void {
+  for (const scope of children.get(this) ?? []) scope.abort(this.reason);
 }
 
 /**
@@ -41,9 +49,13 @@ export function createScope(...parents: (AbortSignal | undefined)[]): AbortContr
     if (!parent) continue;
     if (parent.aborted) scope.abort(parent.reason);
     if (scope.signal.aborted) break;
-    const abort = () => scope.abort(parent.reason);
-    parent.addEventListener("abort", abort);
-    scope.signal.addEventListener("abort", () => parent.removeEventListener("abort", abort));
+    const siblings = children.get(parent) ?? new Set();
+    children.set(parent, siblings.add(scope));
+    parent.addEventListener("abort", abortChildren);
+    scope.signal.addEventListener("abort", () => {
+      siblings.delete(scope);
+      if (!siblings.size) parent.removeEventListener("abort", abortChildren);
+    });
   }
   return scope;
 }

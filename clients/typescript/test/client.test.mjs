@@ -3,13 +3,17 @@ import assert from "node:assert/strict";
 import { getEventListeners, once } from "node:events";
 import { readFileSync } from "node:fs";
 import { connect, createServer } from "node:net";
+import { Readable } from "node:stream";
 import { after, test } from "node:test";
 import { setTimeout as sleep } from "node:timers/promises";
-import { Client } from "gossip-grpc";
+import { fromJson } from "@bufbuild/protobuf";
+import { Client, Receipt } from "gossip-grpc";
 import { ClusterService } from "gossip-grpc/v1/cluster";
 import { DiscoveryService } from "gossip-grpc/v1/discovery";
-import { KeyValueEventKind, KeyValueService } from "gossip-grpc/v1/kv";
+import { KeyValueEventKind, KeyValueService, KeyValueServiceWatchResponseSchema } from "gossip-grpc/v1/kv";
 import { SetService } from "gossip-grpc/v1/set";
+import { OwnWrites } from "../dist/own-writes.js";
+import { Replica } from "../dist/replica.js";
 import { Settings } from "../dist/settings.js";
 
 const address = process.env.GOSSIP_ADDRESS;
@@ -158,4 +162,117 @@ test("an instance that another client has deregistered does not come back", asyn
   await client.stub(DiscoveryService).deregister(instance);
   await until(() => warnings.some((message) => message.includes("deregistered")));
   assert.deepEqual(await client.resolve("removed"), []);
+});
+
+test("a mirror shows what those of the other languages show, and a watch names each difference", () => {
+  const cases = JSON.parse(readFileSync(new URL("../../../go/gossip/testdata/mirror.json", import.meta.url)));
+  for (const [name, steps] of Object.entries(cases)) {
+    const [replica, watched] = [new Replica(), new Map()];
+    for (const { event, shows } of steps) {
+      for (const { key, value } of replica.apply(fromJson(KeyValueServiceWatchResponseSchema, event))) {
+        if (value === undefined) watched.delete(key);
+        else watched.set(key, value);
+      }
+      const pairs = [...watched].map((pair) => pair.join("=")).sort();
+      assert.equal([replica.isCurrent ? "current" : "stale", ...pairs].join(" "), shows, name);
+      assert.deepEqual(replica.entries ?? new Map(), watched, name);
+    }
+  }
+});
+
+test("an abandoned iterator ends at once, and frees its stream", async (t) => {
+  const own = new Client({ logger });
+  t.after(() => own.close());
+  const countStreams = async () => {
+    for await (const { freeWatchSlots } of client.stub(ClusterService).watchNode({})) return -freeWatchSlots;
+  };
+  const mirror = await own.mirror("idle/").ready();
+  const before = await countStreams();
+  const open = () => [
+    own.subscribe("idle"),
+    own.watch("idle/"),
+    own.watchService("idle"),
+    own.stub(KeyValueService).watch({ prefix: "idle/" }),
+    mirror.changes(),
+  ];
+  const readers = open().map((items) => Readable.from(items).resume());
+  await until(async () => (await countStreams()) === before + 4);
+  await Promise.all(readers.map((reader) => once(reader.destroy(), "close")));
+  await own
+    .subscribe("forgotten")
+    .ready()
+    .then(() => {});
+  await until(async () => {
+    globalThis.gc();
+    return (await countStreams()) === before;
+  });
+});
+
+test("a waiting loop survives a garbage collection", async () => {
+  const next = client.subscribe("collected").next();
+  await client.get("key");
+  globalThis.gc();
+  await client.publish("collected", "text");
+  assert.equal((await next).value.payload, "text");
+});
+
+test("events from before the loop arrive, and a late start is a gap", async (t) => {
+  const events = client.subscribe("early");
+  for (const text of ["1", "2"]) await client.publish("early", text);
+  assert.deepEqual([(await events.next()).value.payload, (await events.next()).value.payload], ["1", "2"]);
+  await events.return();
+  await assert.rejects(client.subscribe([]).ready(), { reason: "INVALID_ARGUMENT" });
+
+  const { proxied, relays } = await connectThroughProxy(t);
+  relays[0].isMuted = true;
+  assert.match(await new Promise((onGap) => proxied.subscribe("late", { onGap }).next()), /started only after/);
+});
+
+test("concurrent calls share one listener on a signal", async () => {
+  const { signal } = new AbortController();
+  const calls = Array.from({ length: 12 }, () => client.update("listeners", () => "", { signal }));
+  assert.equal(getEventListeners(signal, "abort").length, 1);
+  await Promise.all(calls);
+});
+
+test("a queued update keeps its timeout, and a failed one passes its turn on", async () => {
+  const first = client.update("queue", () => second.then(() => Promise.reject(new Error("mine"))));
+  const second = assert.rejects(client.update("queue", assert.fail, { timeout: 1 }), { mayHaveTakenEffect: false });
+  const third = client.update("queue", () => "third");
+  await assert.rejects(first, /mine/);
+  assert.equal(await third, "third");
+});
+
+test("every write fills a receipt", async () => {
+  const entries = [{ key: "receipt", value: { kind: { case: "text", value: "" } } }];
+  for (const write of [
+    (options) => client.create("receipt", "", options),
+    (options) => client.update("receipt", () => "", options),
+    (options) => client.delete("receipt", options),
+    (options) => client.add("receipt", 1, options),
+    (options) => client.publish("receipt", "", options),
+    (options) => client.stub(KeyValueService).putMany([{ entries }], options),
+  ]) {
+    const receipt = new Receipt();
+    await write({ receipt });
+    assert.ok(receipt.session, `${write}`);
+  }
+  await assert.rejects(client.put("receipt", "", { receipt: {} }), /new Receipt/);
+});
+
+test("a lost write that nobody repeats fails the waits for thirty seconds", (t) => {
+  const writes = new OwnWrites();
+  const put = (key, nodeId, sequence) => {
+    const session = { dots: [{ origin: { nodeId, generation: 1n }, sequence }], complete: [] };
+    writes.onResponse(KeyValueService.method.put, { key }, { session });
+  };
+  const listNodes = () => writes.startWait().session.dots.map((dot) => dot.origin.nodeId);
+  put("first", "a", 1n);
+  put("second", "a", 2n);
+  writes.onLost("a/1:1-2");
+  put("first", "b", 1n);
+  assert.deepEqual(listNodes(), ["a", "b"]);
+  const later = Date.now() + 30_000;
+  t.mock.method(Date, "now", () => later);
+  assert.deepEqual(listNodes(), ["b"]);
 });

@@ -1,0 +1,110 @@
+// The keys that the events of a watch amount to. No IO. All languages are tested with go/gossip/testdata/mirror.json.
+import { SyncStatus } from "./gen/gossip/v1/common_pb.js";
+import { KeyValueEventKind, type KeyValueServiceWatchResponse as WatchEvent } from "./gen/gossip/v1/kv_pb.js";
+import { decodeValue, isSameValue, type Value } from "./values.js";
+
+/** The most deleted keys whose clock is kept while the node has not synced. */
+const MAX_DELETIONS = 10_000;
+
+export interface KeyChange {
+  key: string;
+  /** Undefined if the key was deleted, or has expired. */
+  value: Value | undefined;
+}
+
+/**
+ * A node that has never synced may have no data or an old disk, so its snapshot does not replace that of a synced node. But
+ * its site may be offline, and must see its own writes, so the writes that are newer than the old snapshot apply.
+ */
+export class Replica {
+  /** Undefined until the first snapshot is complete. */
+  entries: Map<string, Value> | undefined;
+  resumeToken = "";
+  /** Whether the watch has caught up with a node that is in sync. */
+  isCurrent = false;
+  /** The state at the watched node. It replaces `entries` once it can be trusted, and is the same map from then on. */
+  #incoming = new Map<string, Value>();
+  #incomingClock = 0n;
+  #isComplete = false;
+  #batch: WatchEvent[] = [];
+  /** The highest clock from a synced node. */
+  #syncedClock: bigint | undefined;
+  /** The incoming writes after that clock, until they are shown, and then their clocks. */
+  readonly #newer = new Map<string, WatchEvent>();
+  readonly #adopted = new Map<string, bigint>();
+
+  onInterrupted(): void {
+    this.isCurrent = false;
+    if (!this.resumeToken) this.#startSnapshot(); // without a token, the node sends no RESET
+  }
+
+  /** Returns what the event has changed in `entries`. */
+  apply(event: WatchEvent): KeyChange[] {
+    if (event.kind === KeyValueEventKind.RESET) this.#startSnapshot();
+    this.resumeToken = event.resumeToken || this.resumeToken;
+    if (event.key) {
+      this.#batch.push(event);
+      return event.batchContinues ? [] : this.#applyBatch(this.#batch.splice(0));
+    }
+    if (!event.sync || !event.resumeToken) return []; // only CURRENT and later events have a token
+    this.#isComplete = true;
+    this.isCurrent = event.sync.status === SyncStatus.IN_SYNC;
+    if (event.sync.hasSynced) this.#syncedClock = this.#incomingClock;
+    return event.sync.hasSynced || this.#syncedClock === undefined ? this.#showSnapshot() : this.#showNewerWrites();
+  }
+
+  #startSnapshot(): void {
+    if (this.entries === this.#incoming && this.#syncedClock !== undefined) this.#syncedClock = this.#incomingClock;
+    this.#incoming = new Map();
+    this.#incomingClock = 0n;
+    this.#batch = [];
+    this.#newer.clear();
+    this.resumeToken = "";
+    this.#isComplete = this.isCurrent = false;
+  }
+
+  #applyBatch(batch: WatchEvent[]): KeyChange[] {
+    const isShown = this.entries === this.#incoming;
+    const changes = batch.map((event) => {
+      if (event.clock > this.#incomingClock) this.#incomingClock = event.clock;
+      if (!isShown && event.clock > (this.#syncedClock ?? Infinity)) this.#newer.set(event.key, event);
+      return write(this.#incoming, event);
+    });
+    if (isShown) return changes;
+    return this.#isComplete ? this.#showNewerWrites() : [];
+  }
+
+  #showSnapshot(): KeyChange[] {
+    const [before = new Map<string, Value>(), after] = [this.entries, this.#incoming];
+    if (before === after) return [];
+    this.entries = after;
+    this.#newer.clear();
+    this.#adopted.clear();
+    const keys = [...after.keys(), ...[...before.keys()].filter((key) => !after.has(key))];
+    return keys
+      .filter((key) => !isSameValue(before.get(key), after.get(key)))
+      .map((key) => ({ key, value: after.get(key) }));
+  }
+
+  #showNewerWrites(): KeyChange[] {
+    const entries = this.entries as Map<string, Value>;
+    const changes = [];
+    for (const [key, event] of this.#newer) {
+      if (event.clock < (this.#adopted.get(key) ?? 0n)) continue;
+      this.#adopted.set(key, event.clock);
+      if (!isSameValue(entries.get(key), decodeValue(event.entry?.value))) changes.push(write(entries, event));
+    }
+    this.#newer.clear();
+    if (this.#adopted.size > entries.size + MAX_DELETIONS) {
+      for (const key of this.#adopted.keys()) if (!entries.has(key)) this.#adopted.delete(key);
+    }
+    return changes;
+  }
+}
+
+function write(entries: Map<string, Value>, { key, entry }: WatchEvent): KeyChange {
+  const value = decodeValue(entry?.value);
+  if (value === undefined) entries.delete(key);
+  else entries.set(key, value);
+  return { key, value };
+}

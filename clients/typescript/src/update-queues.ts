@@ -1,0 +1,59 @@
+// Lets the updates of one client take turns for each key, so that they do not conflict with each other.
+//
+// The queue only saves attempts: the write's condition keeps an update correct. So all queued updates go ahead when a
+// function takes long, because it may be waiting for one of them.
+import { Changes } from "./waiting.js";
+
+/** The milliseconds for which an update's function may hold up the queue. */
+const MAX_FUNCTION_TIME = 1_000;
+
+export class Turn {
+  readonly #queues: Map<string, Set<Turn>>;
+  readonly #key: string;
+  readonly #queue: Set<Turn>;
+  readonly #changes = new Changes();
+  #isDue: boolean;
+
+  /** Joins a key's queue, until `leave`. */
+  constructor(queues: Map<string, Set<Turn>>, key: string) {
+    this.#queues = queues;
+    this.#key = key;
+    this.#queue = queues.get(key) ?? new Set();
+    this.#isDue = !this.#queue.size;
+    queues.set(key, this.#queue.add(this));
+  }
+
+  /** Returns whether the turn has come in time. */
+  async wait(signal: AbortSignal | undefined, deadline: number): Promise<boolean> {
+    await this.#changes.until(() => this.#isDue, signal, deadline - Date.now());
+    signal?.throwIfAborted();
+    return this.#isDue;
+  }
+
+  async runFunction<T>(run: () => T | Promise<T>): Promise<T> {
+    const timer = setTimeout(() => this.#dissolveQueue(), MAX_FUNCTION_TIME);
+    try {
+      return await run();
+    } finally {
+      clearTimeout(timer);
+    }
+  }
+
+  leave(): void {
+    this.#queue.delete(this);
+    const [next] = this.#queue;
+    if (next) next.#begin();
+    else this.#dissolveQueue();
+  }
+
+  #begin(): void {
+    this.#isDue = true;
+    this.#changes.notify();
+  }
+
+  #dissolveQueue(): void {
+    if (this.#queues.get(this.#key) === this.#queue) this.#queues.delete(this.#key);
+    for (const turn of this.#queue) turn.#begin();
+    this.#queue.clear();
+  }
+}
